@@ -10,10 +10,11 @@ use crate::keys::TopicKey;
 /// Maximum number of backlog entries that a shard delivers per event loop iteration, in addition to
 /// the first [`STRIDE`] of each dispatch pass.
 const TURN_ENTRIES: usize = 512;
-/// Number of entries charged to the catch-up budget at a time.
+/// Number of backlog entries charged at a time to the catch-up read budget of an event loop
+/// iteration.
 pub(crate) const STRIDE: usize = 16;
-/// An entry counts as a catch-up read once this many blocks were committed after its block, or once
-/// it is sorted into a table.
+/// Reading an entry counts as a catch-up read once this many log blocks were committed after the
+/// entry's block, or once the entry was moved into a sorted table on disk.
 pub(crate) const RECENT_BLOCKS: u64 = 32;
 /// Number of waiting topics that resume dispatch in each event loop iteration.
 const RESUMED: usize = 2;

@@ -17,13 +17,15 @@ use vela_log::checkpoint::CheckpointEncoder;
 use vela_log::idle::{IdleTopic, IdleTopics, IdleTopicsSnapshot, TopicIds};
 use vela_log::{ShardLog, TopicId, TopicState};
 
-/// Maximum milliseconds of encoding budget that one event loop iteration may use when it runs late.
+/// Checkpoint encoding has a byte budget per millisecond. An event loop iteration that runs late
+/// may use the budget of at most this many milliseconds.
 const CATCH_UP_MS: u64 = 2;
 /// Number of log bytes by which the next checkpoint is postponed after an internal error.
 const BROKEN_PENALTY: u64 = 64 << 20;
-/// The fixed cost of visiting a topic, in bytes of encoding budget.
+/// The fixed cost of visiting a topic, in bytes of the checkpoint encoding budget.
 const VISIT_BYTES: usize = 128;
-/// The fixed cost of unpacking an unloaded topic's state, in bytes of encoding budget.
+/// The fixed cost of unpacking an unloaded topic's state, in bytes of the checkpoint encoding
+/// budget.
 const UNPACK_BYTES: usize = 1024;
 /// Approximate size of a small topic in a checkpoint, in bytes.
 const TOPIC_BYTES: u64 = 320;
@@ -36,7 +38,8 @@ const ROOM_STEP: u64 = 16 << 10;
 #[derive(Debug)]
 pub(crate) struct CheckpointedTopicState {
     state: TopicState,
-    /// The number of the last checkpoint that already contains this state, or does not need it.
+    /// The number of the last checkpoint that already contains this topic state, or does not need
+    /// it.
     cut: u64,
 }
 
@@ -92,14 +95,14 @@ struct CheckpointEncoding {
     next_topic: TopicId,
     /// Number of topics that belong in the checkpoint and are not added yet.
     missing: i64,
-    /// All loaded topics with an id below this have been added.
+    /// All loaded topics with an id below this have been added to the checkpoint.
     from: TopicId,
     /// `idle` is a snapshot of the topics that were unloaded when the checkpoint began. `packed`
     /// lists those with in-memory state that are not added yet.
     idle: IdleTopicsSnapshot,
     packed: TopicIds,
-    /// The loaded topics that were already added. This set is needed because a topic loses its own
-    /// marker when it is unloaded and loaded again.
+    /// The loaded topics that were already added to the checkpoint. This set is needed because a
+    /// topic's own record of that (`cut`) is lost when it is unloaded and loaded again.
     added: TopicIds,
     /// Time when the next encoding step is due, in monotonic milliseconds.
     due_ms: u64,
@@ -119,7 +122,7 @@ impl CheckpointEncoding {
             }
             self.encoder.write(budget);
             if *budget == 0 {
-                // Some of the topic's bitmaps may not be encoded yet.
+                // Some of the topic's large bitmaps may not be encoded into the checkpoint yet.
                 return false;
             }
             *budget = budget.saturating_sub(UNPACK_BYTES);
@@ -133,7 +136,8 @@ enum CheckpointStage {
     #[default]
     Idle,
     Encoding(Box<CheckpointEncoding>),
-    /// The checkpoint waits for the commit of this block.
+    /// The checkpoint is encoded, and waits for the commit of the log block with this sequence
+    /// number.
     Encoded(u64, Bytes),
     Writing,
 }
@@ -146,17 +150,18 @@ pub(crate) struct Checkpoint {
     pub(super) last_len: u64,
     /// The memory charge for the bytes of the running checkpoint.
     pub(super) charge: Charge,
-    /// Memory reserved for the growth of unloaded topics' state when it is encoded. See
-    /// [`Self::reserve`].
+    /// Memory reserved for checkpointing unloaded topics, whose compact in-memory state grows when
+    /// it is encoded. See [`Self::reserve`].
     room: Promise,
-    /// The log's total sealed bytes when the last checkpoint began.
+    /// The total bytes of the log's sealed blocks when the last checkpoint began.
     pub(super) cut_at: u64,
-    /// Whether a checkpoint is due immediately. Set after startup and after sorts and merges,
-    /// because files can be deleted only after a checkpoint.
+    /// Whether a checkpoint is due immediately. Set after startup and after background sort and
+    /// merge jobs, because files can be deleted only after a checkpoint.
     pub(super) requested: bool,
     /// Additional log bytes to wait for before retrying a failed checkpoint.
     pub(super) penalty: u64,
-    /// Number of topics whose state was moved to catalog files since the last checkpoint began.
+    /// Number of unloaded topics whose state was moved from memory to catalog files on disk since
+    /// the last checkpoint began.
     pub(super) stored_since: u64,
 }
 
@@ -179,8 +184,9 @@ impl Checkpoint {
         self.requested |= self.is_idle();
     }
 
-    /// Returns whether much of the last checkpoint consists of topics that have since moved to
-    /// catalog files, which would slow down startup needlessly.
+    /// Returns whether much of the last checkpoint consists of unloaded topics whose state has
+    /// since moved to catalog files on disk. Reading such a checkpoint would slow down startup
+    /// needlessly.
     pub(super) fn is_outweighed(&self) -> bool {
         2 * self.stored_since * TOPIC_BYTES > self.last_len
     }
@@ -192,9 +198,9 @@ impl Checkpoint {
         }
     }
 
-    /// Reserves memory for the growth of packed topic states when they are encoded, unless the
-    /// running checkpoint is already charged for it. The memory account by itself reserves only
-    /// their packed size.
+    /// Reserves memory for checkpointing unloaded topics, whose compact in-memory (packed) state
+    /// grows when it is encoded, unless the running checkpoint is already charged for that. The
+    /// memory account by itself reserves only the packed size.
     pub(super) fn reserve(&mut self, idle: &IdleTopics, account: &Account) {
         let covered = self.charge.bytes().max(idle.state_bytes() as u64);
         let growth = (idle.checkpoint_bytes() as u64).saturating_sub(covered);
@@ -254,8 +260,8 @@ impl Checkpoint {
         }
     }
 
-    /// Returns the number of bytes that may be encoded now at `bytes_per_ms`, or `None` if no
-    /// encoding step is due.
+    /// Returns the number of checkpoint bytes that may be encoded now at `bytes_per_ms`, or `None`
+    /// if no encoding step is due.
     pub(crate) fn begin_part(&mut self, bytes_per_ms: usize, now_ms: u64) -> Option<usize> {
         let CheckpointStage::Encoding(encoding) = &mut self.stage else {
             return None;

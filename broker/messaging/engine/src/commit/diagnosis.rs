@@ -35,7 +35,7 @@ impl CommitLog {
     }
 
     /// Returns the usage of whichever log limit is closest to full: uncommitted bytes, pending
-    /// responses or in-memory index items.
+    /// responses or the size of the in-memory entry index.
     pub(crate) fn usage(&self) -> LimitUsage {
         if self.index.is_full() {
             return LimitUsage::messages(self.index.extents() as u64, self.index.max as u64);

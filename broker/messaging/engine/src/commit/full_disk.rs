@@ -7,8 +7,9 @@
 /// The time that readers get to catch up on a full disk, and the interval of retention checks while
 /// it is full, in milliseconds.
 pub(crate) const PATIENCE_MS: u64 = 5000;
-/// How long purges keep ignoring readers after the disk was full, in milliseconds. Without this,
-/// the first freed file would end the shortage and stop the purges.
+/// How long, after the disk was full, acknowledged entries keep being purged although readers have
+/// not read them, in milliseconds. Without this, the first freed file would end the shortage and
+/// stop the purging.
 const PURGE_MS: u64 = 600_000;
 
 /// Tracks how long the disk has been full, which decides when retention ignores slow readers. Times
@@ -36,12 +37,13 @@ impl FullDiskTracker {
         self.since.is_some()
     }
 
-    /// Whether ledgers are deleted although readers have not read them.
+    /// Whether, because the disk is full, ledgers are deleted although readers have not read them.
     pub(crate) fn overtakes_readers(&self) -> bool {
         self.overtakes_readers
     }
 
-    /// Whether acknowledged entries are purged although readers have not read them.
+    /// Whether, because the disk is or recently was full, acknowledged entries are purged although
+    /// readers have not read them.
     pub(crate) fn purges_unread(&self, now_ms: u64) -> bool {
         now_ms < self.purges_until
     }

@@ -42,16 +42,19 @@ pub struct ShardStats {
     pub tables: TableStats,
 }
 
-/// Statistics of a shard's on-disk tables of older entries, and of the pending sort and merge work.
+/// Statistics of a shard's sorted on-disk tables of older entries, and of the pending background
+/// jobs that build and merge those tables.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TableStats {
-    /// The number of tables.
+    /// The number of sorted tables.
     pub tables: u64,
     /// Total size of the tables' index files and sorted data files, in bytes.
     pub file_bytes: u64,
-    /// Bytes of the log that will be sorted unless they are consumed first, and bytes that the running merge writes.
+    /// Bytes of the log that will be sorted into tables unless they are consumed first, plus the
+    /// bytes that the running table merge writes.
     pub pending_bytes: u64,
-    /// Number of items (extents) in the in-memory entry index.
+    /// Number of extents (a topic's consecutive entries in one log block) in the in-memory entry
+    /// index.
     pub index_extents: u64,
 }
 
@@ -73,8 +76,8 @@ impl CommitLog {
         }
     }
 
-    /// Returns the reason why a compacted view cannot be written, if any. Compaction frees space,
-    /// so like a merge it may run when disk space is low.
+    /// Returns the reason why a compacted view cannot be written, if any. Topic compaction frees
+    /// space, so like a merge of sorted tables it may run when disk space is low.
     pub(crate) fn compaction_refusal(&self) -> Option<StaticServerError> {
         self.refusal()
             .filter(|_| self.is_stuck() || self.space != DiskSpaceState::Low)

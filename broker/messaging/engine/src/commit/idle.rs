@@ -1,5 +1,6 @@
 //! The unloaded (idle) topics of a shard. All loading and unloading goes through this module, which
-//! keeps the log, the running checkpoint and the running index scan (survey) consistent.
+//! keeps the log, the running checkpoint and the running scan of the in-memory entry index (survey)
+//! consistent.
 
 use std::collections::VecDeque;
 
@@ -13,24 +14,25 @@ use vela_log::{LogRecord, Position, TopicId, TopicState};
 
 use super::{CheckpointedTopicState, CommitLog};
 
-/// Maximum number of concurrent reads of topic state from catalog files per shard. Further topics
-/// are queued in order.
+/// Maximum number of concurrent reads per shard from catalog files, which store the state of
+/// unloaded topics. Further topics are queued in order.
 const LOADS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct IdleTopicLoader {
     pub(super) topics: IdleTopics,
-    /// The unloaded topics that an index scan (survey) must visit: they had in-memory index items
-    /// when the scan began, or were unloaded since.
+    /// The unloaded topics that the running scan of the in-memory entry index (survey) must visit:
+    /// they had entries in that index when the scan began, or were unloaded since.
     pub(super) to_survey: TopicIds,
-    /// Number of topics unloaded (packed) since the merger was last notified.
+    /// Number of topics unloaded since the scheduler of background sort and merge jobs was last
+    /// notified.
     newly_packed: usize,
     /// Topics for which a read of the stored state is queued or in flight.
     requested: TopicIds,
     waiting: VecDeque<TopicId>,
     loads: usize,
-    /// Topics whose large state was read and is being appended to the log in parts, one topic at a
-    /// time. These still count in `loads`.
+    /// Topics whose large state was read from a catalog file and is being appended to the log in
+    /// parts, one topic at a time. These topics still count in `loads`.
     returning: VecDeque<LoadedTopicState>,
     /// Number of state bytes of the first topic in `returning` that were already appended to the
     /// log.
@@ -50,7 +52,7 @@ impl CommitLog {
     }
 
     /// Installs the unloaded topics recovered at startup or received from another core. The log's
-    /// tables must already be set.
+    /// sorted tables must already be set.
     pub(crate) fn set_idle(&mut self, topics: IdleTopics) {
         let (known, stored) = (topics.stored(), self.log.tables().stored());
         if known != stored && !topics.is_adopting() {
@@ -84,8 +86,8 @@ impl CommitLog {
             .format()
             .allows(vela_log::Feature::RedeliveryCounts)
         {
-            // Drop the redelivery counts, or a catalog file would contain state that older brokers
-            // cannot read.
+            // Drop the redelivery counts, or the catalog file that later stores this topic's state
+            // would be unreadable for older broker versions.
             let cursors = state.change(&mut self.checkpoint).cursors.values_mut();
             cursors.for_each(|it| it.acks.forget_redeliveries());
         }
@@ -101,13 +103,13 @@ impl CommitLog {
     }
 
     /// Removes an unloaded topic and returns its state, which the caller must load in the same
-    /// event loop iteration. Returns `None` if the state is only in a catalog file.
+    /// event loop iteration. Returns `None` if the state is only on disk, in a catalog file.
     pub(crate) fn unpack(&mut self, id: TopicId) -> Option<TopicState> {
         let state = self.idle.topics.get(id)?.state()?;
         let topic = self.idle.topics.remove(id)?;
         self.idle_totals.remove(&topic);
-        // A new catalog file may already hold this topic's state, although the topic's record has
-        // not been updated yet.
+        // A new catalog file on disk may already hold this topic's state, although the topic's
+        // in-memory record does not say so yet.
         self.put_back(&topic);
         Some(state)
     }
@@ -132,8 +134,8 @@ impl CommitLog {
         }
     }
 
-    /// Requests a read of a topic's state from its catalog file, unless a read is already pending.
-    /// Afterwards the state is packed in memory.
+    /// Requests a read of an unloaded topic's state from its catalog file, unless a read is already
+    /// pending. Afterwards the state is in memory, in compact (packed) form.
     pub(crate) fn request_load(&mut self, id: TopicId) {
         if self.idle.requested.insert(id) {
             self.idle.waiting.push_back(id);
@@ -161,9 +163,9 @@ impl CommitLog {
         Some(NextTopicLoad::Read(load))
     }
 
-    /// Handles the result of reading a topic's state. Returns `None` if the load is not finished:
-    /// either the read is retried because a merge moved the state, or [`Self::return_part`]
-    /// continues it.
+    /// Handles the result of reading an unloaded topic's state from its catalog file. Returns
+    /// `None` if the load is not finished: either the read is retried because a background merge
+    /// moved the state, or [`Self::return_part`] continues it.
     pub(crate) fn loaded(
         &mut self,
         load: &TopicLoadRequest,
@@ -196,8 +198,8 @@ impl CommitLog {
         Some(Ok(()))
     }
 
-    /// Finishes loading a topic's state from a catalog into memory, unless the topic was deleted.
-    /// `state` is the part not yet appended to the log.
+    /// Finishes loading a topic's state from a catalog file into memory, unless the topic was
+    /// deleted. `state` is the part not yet appended to the log.
     fn end_load(&mut self, packed: IdleTopic, state: &[u8]) {
         let topic = packed.id();
         if self.log.supersede(topic) {
@@ -232,15 +234,17 @@ impl CommitLog {
         Some(topic)
     }
 
-    /// Immediately marks the large topics of a newly adopted catalog as stored, because
-    /// [`Self::unpack`] could not append their state to the log again.
+    /// For a newly written catalog file (the on-disk state of unloaded topics), immediately marks
+    /// its large topics as stored there, because [`Self::unpack`] could not append their state to
+    /// the log again.
     pub(super) fn take_in_large(&mut self, live: &TopicIds) {
         for id in self.idle.topics.large() & live {
             self.change_record(id, |topics| topics.take_in(id));
         }
     }
 
-    /// Applies a finished sort to an unloaded topic's record. See [`IdleTopics::sort_through`].
+    /// Updates an unloaded topic's record after a background job has sorted its entries into a
+    /// table. See [`IdleTopics::sort_through`].
     pub(crate) fn sort_idle(&mut self, id: TopicId, through: Position, sort: u64) -> usize {
         self.change_record(id, |topics| topics.sort_through(id, through, sort))
     }
@@ -257,14 +261,15 @@ impl CommitLog {
         result
     }
 
-    /// Marks the next topic of a newly adopted catalog as stored. See [`IdleTopics::take_in_next`].
+    /// Marks the next unloaded topic of a newly written catalog file as having its state stored on
+    /// disk. See [`IdleTopics::take_in_next`].
     pub(crate) fn take_in_stored(&mut self) -> bool {
         let next = self.idle.topics.next_arriving();
         next.is_some_and(|id| self.change_record(id, IdleTopics::take_in_next))
     }
 
-    /// Returns the lowest id at or above `from` that the index scan (survey) must visit if that
-    /// topic is unloaded.
+    /// Returns the lowest topic id at or above `from` that the running scan of the in-memory entry
+    /// index (survey) must visit if that topic is unloaded.
     pub(crate) fn first_to_survey(&self, from: TopicId) -> Option<TopicId> {
         self.idle.to_survey.range(from..).next()
     }

@@ -1,8 +1,8 @@
-//! Decides when a shard sorts its log into tables, merges tables, and deletes unneeded files.
+//! Decides when a shard sorts its log into on-disk tables, merges those tables, and deletes unneeded files.
 //!
-//! Every decision is based on a [`IndexSurvey`], a scan of the shard's in-memory index. Job results are
-//! applied only between two surveys, so each survey sees a consistent set of tables. The actions
-//! that follow a survey are in [`decisions`].
+//! Every decision is based on an [`IndexSurvey`], a scan of the shard's in-memory entry index. Job results are applied
+//! only between two surveys, so each survey sees a consistent set of tables. The actions that follow a survey are in
+//! [`decisions`].
 
 mod catalogs;
 mod decisions;
@@ -31,24 +31,25 @@ use crate::context::EngineContext;
 use crate::settings::Settings;
 use crate::time::Now;
 
-/// Delay before a failed sort or merge is retried, in milliseconds.
+/// Delay before a failed background job (sorting the log into a table, or merging tables) is retried, in milliseconds.
 const RETRY_MS: u64 = 5000;
-/// Delay before a damaged file is tried again, in milliseconds.
+/// Delay before a background sort or merge job tries a damaged file again, in milliseconds.
 const STUCK_MS: u64 = 3_600_000;
-/// Maximum number of log blocks covered by the first sort after startup.
+/// Maximum number of log blocks that the first background sort job after startup turns into a sorted table.
 const FIRST_WINDOW: u64 = 4096;
-/// Number of consecutive jobs that fail with a disk error, after which the next job treats an
+/// Number of consecutive background sort or merge jobs that fail with a disk error, after which the next job treats an
 /// unreadable sector as damage.
 const ERRORS_MAX: u32 = 12;
-/// Number of tables at which new sorts wait for the running merge to finish.
+/// Number of sorted tables at which new sort jobs, which would add more, wait for the running table merge to finish.
 const TABLES_MAX: usize = 1024;
 
-/// The state of one background job. A shard has one slot for sorts, and one for all other jobs.
+/// The state of one background job. A shard has one slot for jobs that sort the log into tables, and one for all other
+/// jobs.
 #[derive(Debug, Default)]
 struct BackgroundJobSlot {
     limits: TableJobLimits,
     is_running: bool,
-    /// The result of a finished job, kept until the running index scan (survey) ends.
+    /// The result of a finished job, kept until the running scan of the in-memory entry index (survey) ends.
     outcome: Option<Result<TableJobReport, WalError>>,
     /// After a failure, the earliest time at which the next job may start.
     retry_at: Option<u64>,
@@ -83,79 +84,79 @@ impl BackgroundJobSlot {
     }
 }
 
-/// Schedules the sort and merge jobs of one shard. Moves between cores with the shard, including
-/// running jobs. Times are monotonic.
+/// Schedules one shard's background jobs that sort the log into on-disk tables and merge those tables. Moves between
+/// cores with the shard, including running jobs. Times are monotonic.
 #[derive(Debug, Default)]
 pub(crate) struct SortMergeScheduler {
     /// Closed log segments that a checkpoint covers. Only the message entries in these segments are
     /// still needed.
     segments: Vec<WalSegment>,
-    /// Total bytes of the segments not covered by the last checkpoint, when it completed.
+    /// Total bytes of the log segments not covered by the last checkpoint, when that checkpoint completed.
     uncovered: u64,
-    /// The last block covered by the last checkpoint.
+    /// The last log block covered by the last checkpoint.
     checkpointed: u64,
     retired: RetiredFiles,
-    /// The running scan of the shard's in-memory index.
+    /// The running scan of the shard's in-memory entry index.
     pub(crate) survey: Option<IndexSurvey>,
     wants_survey: bool,
-    /// Whether the next index scan (survey) also looks for reclaimable space in the tables.
+    /// Whether the next scan of the in-memory entry index (survey) also looks for reclaimable space in the sorted
+    /// tables.
     seeks_waste: bool,
     step_at: Option<u64>,
     check_at: Option<u64>,
-    /// The last committed block at each of the last three periodic checks, oldest first. Blocks up
-    /// to the first value are *aged*, meaning old enough to sort. Most entries of younger blocks
-    /// are consumed before they need sorting.
+    /// The last committed log block at each of the last three periodic checks, oldest first. Blocks up to the first
+    /// value are *aged*, meaning old enough to sort into tables. Most entries of younger blocks are consumed before
+    /// they need sorting.
     checks: [u64; 3],
 
     intake: intake::LogGrowthRate,
     sort: BackgroundJobSlot,
     small_sorts: small_sorts::SmallSortDelay,
-    /// The block range of the running sort, and the oldest block with index items (extents) that
-    /// the sort does not include.
+    /// The log blocks that the running sort job reads, and the oldest block with entries in the in-memory entry index
+    /// that the job does not include.
     sorting: Option<(RangeInclusive<u64>, u64)>,
-    /// The topics to which the last sort's result has not been applied yet, and the number of that
-    /// sort.
+    /// The topics that have not yet been updated with the result of the last background sort job, and that job's
+    /// number.
     unapplied: (VecDeque<(TopicId, Position)>, u64),
-    /// The log position at which the last sort ended.
+    /// The position in the log files at which the last background sort job ended.
     resume: BlockFilePosition,
-    /// The oldest block that the in-memory index may still refer to.
+    /// The oldest log block that the in-memory entry index may still refer to.
     oldest: u64,
-    /// Maximum number of blocks, starting at `oldest`, that one sort covers; 0 before the first
-    /// sort.
+    /// Maximum number of log blocks, starting at `oldest`, that one background sort job covers; 0 before the first job.
     window: u64,
-    /// The block up to which the log must be sorted, and whether the purpose is to free disk space.
+    /// The block up to which the log must be sorted into tables, and whether the purpose is to free disk space.
     goal: (u64, bool),
-    /// On a full disk, the segments before the `goal` block that have too much live data to be
-    /// copied.
+    /// On a full disk, the log segments before the `goal` block that have too much live data to be copied into a sorted
+    /// table.
     dense: Vec<u64>,
-    /// Whether consumed entries occupy more than one segment, in which case the next sort trims
+    /// Whether consumed entries occupy more than one log segment, in which case the next background sort job trims
     /// them.
     has_much_consumed: bool,
-    /// The lowest size of the in-memory index, in extents, since sorting was last unavailable.
+    /// The lowest size of the in-memory entry index since background sorting was last unavailable, in extents (a
+    /// topic's consecutive entries in one log block).
     floor: usize,
 
     merge: BackgroundJobSlot,
-    /// Set after a merge failed, possibly for lack of disk space. Merges that free space then take
-    /// priority until none is left.
+    /// Set after a table merge failed, possibly for lack of disk space. Merges that free space then take priority until
+    /// none is left.
     frees_first: bool,
     catalogs: catalogs::CatalogJobState,
-    /// While a job recounts the tables' live bytes: the amount by which the tables' recorded live
-    /// bytes exceeded the topics' own total.
+    /// While a background job recounts the live (still needed) bytes in the sorted tables: the amount by which the
+    /// tables' recorded live bytes exceeded the topics' own total.
     counting: Option<i64>,
-    /// The difference in live bytes that remained after the last recount, caused by size estimates
-    /// and unreadable tables.
+    /// The difference between the sorted tables' and the topics' counts of live bytes that remained after the last
+    /// recount. It is caused by size estimates and unreadable tables.
     explained: i64,
-    /// Damaged files, each with the time at which it is tried again.
+    /// Damaged files, each with the time at which a background job tries it again.
     stuck: BTreeMap<ShardFileId, u64>,
-    /// The bytes waiting to be sorted, and the bytes that the running merge writes.
+    /// The log bytes waiting to be sorted into tables, and the bytes that the running table merge writes.
     pending: (u64, u64),
     /// The broker is stopping.
     stopped: bool,
 }
 
 impl SortMergeScheduler {
-    /// Creates the merger for a shard whose in-memory index has `extents` items, for example after
-    /// startup.
+    /// Creates the scheduler for a shard whose in-memory entry index has `extents` items, for example after startup.
     pub(crate) fn new(extents: usize) -> Self {
         Self {
             floor: extents,
@@ -173,7 +174,7 @@ impl SortMergeScheduler {
         times.into_iter().flatten().min().filter(|_| !self.stopped)
     }
 
-    /// Stops starting new jobs, so that the log can become idle. The output of a running job is
+    /// Stops starting background sort and merge jobs, so that the log can become idle. The output of a running job is
     /// deleted at the next startup.
     pub(crate) fn stop(&mut self, commits: &mut CommitLog) {
         (self.stopped, self.survey) = (true, None);
@@ -184,7 +185,7 @@ impl SortMergeScheduler {
         self.stopped
     }
 
-    /// Schedules the periodic check after a change. A shard without activity has no timer.
+    /// Schedules the periodic check for due sort and merge jobs after a change. A shard without activity has no timer.
     #[inline]
     pub(crate) fn plan_check(&mut self, settings: &Settings, now: Now) {
         if self.check_at.is_none() {
@@ -192,7 +193,8 @@ impl SortMergeScheduler {
         }
     }
 
-    /// Returns whether the in-memory index is so large that a sort must start now.
+    /// Returns whether the in-memory entry index is so large that a background job must start sorting its entries into
+    /// an on-disk table now.
     #[inline]
     pub(crate) fn must_sort(&self, commits: &CommitLog, settings: &Settings) -> bool {
         is_pressed(commits)
@@ -207,19 +209,19 @@ impl SortMergeScheduler {
         self.sort.is_free() && settings.segment_cleaning_bytes_per_second > 0 && !is_crowded
     }
 
-    /// Cancels the index scan (survey) because the shard is leaving this core. The next core
+    /// Cancels the scan of the in-memory entry index (survey) because the shard is leaving this core. The next core
     /// restarts the scan and recounts the index size.
     pub(crate) fn interrupt_survey(&mut self, now: Now) {
         (self.survey, self.wants_survey, self.step_at) = (None, true, Some(now.ms));
     }
 
-    /// Requests a scan of the in-memory index (survey).
+    /// Requests a scan of the in-memory entry index (survey).
     pub(crate) fn request_survey(&mut self) {
         self.wants_survey = true;
     }
 
-    /// Handles a durable checkpoint up to block `seq`, given the log's current `segments`. Returns
-    /// the table files that can now be deleted.
+    /// Handles a durable checkpoint up to log block `seq`, given the log's current `segments`. Returns the files of
+    /// sorted tables that can now be deleted.
     pub(crate) fn covered(&mut self, seq: u64, segments: &[WalSegment]) -> Vec<ShardFileId> {
         let (covered, others): (Vec<_>, Vec<_>) = segments
             .iter()
@@ -231,16 +233,15 @@ impl SortMergeScheduler {
         self.retired.covered(seq)
     }
 
-    /// Handles a change in free disk space: other files may now be worth rewriting, and a failed
-    /// job may succeed.
+    /// Handles a change in free disk space: other files may now be worth rewriting, and a failed sort or merge job may
+    /// succeed.
     pub(crate) fn space_changed(&mut self) {
         (self.wants_survey, self.seeks_waste) = (true, true);
         (self.sort.retry_at, self.merge.retry_at) = (None, None);
     }
 
-    /// Requests that the blocks up to `seq` be sorted now, for offloading. Their segments can leave
-    /// the disk only after two checkpoints: one that covers the blocks, and one that includes their
-    /// table.
+    /// Requests that the log blocks up to `seq` be sorted into a table now, for offloading. Their log segments can
+    /// leave the disk only after two checkpoints: one that covers the blocks, and one that includes their table.
     pub(crate) fn hurry(&mut self, commits: &mut CommitLog, seq: u64) {
         commits.offload.hurried = commits.offload.hurried.max(seq);
         if self.checkpointed < seq || self.retired.has_blocks() {
@@ -249,18 +250,18 @@ impl SortMergeScheduler {
         self.wants_survey = true;
     }
 
-    /// Schedules an index scan (survey) for the next event loop iteration.
+    /// Schedules a scan of the in-memory entry index (survey) for the next event loop iteration.
     pub(crate) fn survey_soon(&mut self, now: Now) {
         (self.wants_survey, self.step_at) = (true, Some(now.ms));
     }
 
-    /// Whether offloading waits for a sort.
+    /// Whether offloading waits for log blocks to be sorted into a table.
     fn is_hurried(&self, commits: &CommitLog) -> bool {
         commits.offload.hurried >= self.oldest.max(1)
     }
 
-    /// Records the result of a finished job: a sort if `is_sort`, otherwise a merge or a recount of
-    /// live bytes.
+    /// Records the result of a finished background job: a sort of the log into a table if `is_sort`, otherwise a table
+    /// merge or a recount of the tables' live bytes.
     pub(crate) fn job_ended(&mut self, is_sort: bool, outcome: Result<TableJobReport, WalError>) {
         let slot = if is_sort {
             &mut self.sort
@@ -302,7 +303,7 @@ impl SortMergeScheduler {
         }
     }
 
-    /// Returns the topics from which the just-finished merge removed acknowledged entries.
+    /// Returns the topics from which the just-finished table merge removed acknowledged entries.
     pub(crate) fn purged(&self) -> &[TopicId] {
         match &self.merge.outcome {
             Some(Ok(report)) => &report.purged,
@@ -310,7 +311,7 @@ impl SortMergeScheduler {
         }
     }
 
-    /// Discards the output table of the just-finished merge, and pauses purging.
+    /// Discards the output of the just-finished table merge, and pauses the purging of acknowledged entries by merges.
     pub(crate) fn discard_merge(&mut self, commits: &mut CommitLog, now: Now) {
         if let Some(Ok(report)) = &mut self.merge.outcome {
             for table in report.changes.drain(..).filter_map(|change| change.added) {
@@ -323,8 +324,8 @@ impl SortMergeScheduler {
         }
     }
 
-    /// Appends the table changes of finished jobs to the log, unless an index scan (survey) is
-    /// running.
+    /// Appends to the log the changes that finished background jobs made to the set of sorted tables, unless a scan of
+    /// the in-memory entry index (survey) is running.
     pub(crate) fn take_outcomes(
         &mut self,
         commits: &mut CommitLog,
@@ -356,8 +357,8 @@ impl SortMergeScheduler {
             Err(WalError::Corrupt { .. } | WalError::Unavailable(_))
         ) && !self.merge.has_failed
         {
-            // Force a recount of live bytes, which reveals whether a damaged table index caused the
-            // failure.
+            // Force a recount of the sorted tables' live bytes, which reveals whether a damaged table index caused the
+            // job's failure.
             (self.explained, self.seeks_waste) = (i64::MIN / 2, true);
         }
         self.pending.1 = 0;
@@ -427,8 +428,8 @@ impl SortMergeScheduler {
             for (file, bytes) in
                 sources.chain([(ShardFileId::index(table.id), table.index_bytes())])
             {
-                // Only a log segment can also be used by another table, and the index scan checks
-                // that before deleting the segment.
+                // Of the files that a sorted table points into, only a log segment can also be used by another table.
+                // The scan of the in-memory entry index checks that before deleting the segment.
                 if !stays(file) {
                     self.retired.add_file(commits.last_seq, file, bytes);
                 }
@@ -440,8 +441,8 @@ impl SortMergeScheduler {
         }
     }
 
-    /// Returns the next topic to which the last sort must be applied, with the topic's last sorted
-    /// entry and the sort's number.
+    /// Returns the next topic that must be updated with the result of the last background sort job, with the topic's
+    /// last sorted entry and the job's number.
     pub(crate) fn next_unapplied(&mut self) -> Option<(TopicId, Position, u64)> {
         let (topics, sort) = &mut self.unapplied;
         let Some((topic, through)) = topics.pop_front() else {
@@ -451,15 +452,15 @@ impl SortMergeScheduler {
         Some((topic, through, *sort))
     }
 
-    /// Returns whether the last sort is still being applied to topics. No checkpoint may begin
-    /// until then.
+    /// Returns whether the result of the last background sort job is still being applied to topics. No checkpoint may
+    /// begin until that is done.
     #[inline]
     pub(crate) fn is_applying(&self) -> bool {
         !self.unapplied.0.is_empty()
     }
 
-    /// Starts an index scan (survey) if one is due and no job result is waiting. Returns whether a
-    /// scan is now running.
+    /// Starts a scan of the in-memory entry index (survey) if one is due and no background job's result is waiting.
+    /// Returns whether a scan is now running.
     pub(crate) fn begin_survey(&mut self, commits: &mut CommitLog, settings: &Settings) -> bool {
         let waits = self.has_outcome() && !commits.is_stuck();
         if self.survey.is_some() || waits || !std::mem::take(&mut self.wants_survey) {
@@ -512,8 +513,8 @@ impl SortMergeScheduler {
         self.sort.outcome.is_some() || self.merge.outcome.is_some()
     }
 
-    /// Finishes a merger step: sets the timer for the next step, the jobs' rate limits, and the
-    /// size limit of the in-memory index.
+    /// Finishes one step of scheduling sort and merge jobs: sets the timer for the next step, the jobs' rate limits,
+    /// and the size limit of the in-memory entry index.
     pub(crate) fn end_step(&mut self, commits: &mut CommitLog, settings: &Settings, now: Now) {
         let outlines = commits.log.keep_outlines_from(self.oldest) as u64;
         let bytes = commits.index.bytes()
@@ -532,7 +533,7 @@ impl SortMergeScheduler {
             () if has_outcome || self.wants_survey => Some(now.ms),
             () => None,
         };
-        // A job that blocks other work is exempt from the rate limit.
+        // A background job that blocks other work is exempt from the I/O rate limit.
         let rate = settings.segment_cleaning_bytes_per_second;
         let rate = (self.intake).job_rate(rate, commits.log.sealed_bytes(), now.ms);
         let tables = commits.log.tables().all().iter().rev();
@@ -544,8 +545,8 @@ impl SortMergeScheduler {
             let rate = if is_urgent { 0 } else { rate };
             slot.limits.rate.store(rate, Ordering::Relaxed);
         }
-        // Throttle publishes only while sorts are succeeding, and only for the index growth that
-        // the publishes caused themselves.
+        // Throttle publishes only while background sort jobs are succeeding, and only for the growth of the in-memory
+        // entry index that the publishes caused themselves.
         let (extents, limit) = (commits.index.extents(), commits.log.config().extents);
         let works = rate > 0
             && !self.sort.has_failed
@@ -557,7 +558,7 @@ impl SortMergeScheduler {
             extents
         };
         commits.index.max = match works {
-            // The log ends this throttling automatically if offloading makes no progress.
+            // The log ends this throttling of publishes automatically if offloading makes no progress.
             true if commits.offload.holds() => 0,
             true => limit.max(self.floor + limit / 2),
             false => usize::MAX,
@@ -582,15 +583,14 @@ impl SortMergeScheduler {
     }
 }
 
-/// Returns whether the in-memory index is so large that its oldest part must be sorted regardless
-/// of age. Always false on a full disk, where the index does not grow and there is no space to
-/// sort.
+/// Returns whether the in-memory entry index is so large that its oldest entries must be sorted into an on-disk table
+/// regardless of age. Always false on a full disk, where the index does not grow and there is no space to sort.
 #[inline]
 fn is_pressed(commits: &CommitLog) -> bool {
     commits.index.extents() >= commits.log.config().extents / 2 && !commits.is_disk_space_low()
 }
 
-/// Returns the total live bytes as recorded in the shard's tables.
+/// Returns the total bytes of live (still needed) entries as recorded in the shard's sorted tables.
 fn claimed(commits: &CommitLog) -> i64 {
     let tables = commits.log.tables().all().iter();
     tables.map(|table| table.live()).sum::<u64>().cast_signed()

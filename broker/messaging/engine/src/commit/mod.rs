@@ -53,7 +53,8 @@ pub(crate) const MAX_PENDING: usize = 65_536;
 pub(crate) const BROKEN: &str = "the log cannot be written; the broker's own log names the cause";
 const DISK_FULL: &str =
     "the disk of the data directory is full; free space, or delete what is no longer needed";
-/// Minimum number of log bytes between checkpoints while disk space is low: half of a short segment.
+/// Minimum number of log bytes between checkpoints while disk space is low: half of one of the short log segments that
+/// are written then.
 const SHORT_INTERVAL: u64 = 1 << 20;
 
 /// An action that is deferred until the preceding log records are committed.
@@ -77,18 +78,19 @@ pub(crate) enum AfterCommitAction {
     },
     /// An answer to the admin API that belongs to no single topic.
     Admin(admin::AdminResponder, Box<admin::AdminResponse>),
-    /// Store the partitioned or scalable topic definition with this id, now that the log confirms its name is unused.
+    /// Store the pending definition with this id of a partitioned or scalable topic in the metadata store, now that the
+    /// log confirms its name is unused.
     Definition(u64),
     /// Any other response.
     Response(TopicKey, AfterCommitResponse),
-    /// Delete these segments, now that the records which freed them are committed.
+    /// Delete these log segments, now that the records which freed them are committed.
     Drop { segments: Vec<u64> },
     /// Offload these files, now that the records which made them eligible are committed.
     Offloadable(Box<OffloadCandidates>),
 }
 
 impl AfterCommitAction {
-    /// Returns the number of responses that this queue item stands for.
+    /// Returns the number of responses that this deferred action sends.
     fn answers(&self) -> usize {
         match self {
             AfterCommitAction::Receipts { run, .. } => run.len(),
@@ -125,7 +127,7 @@ pub(crate) enum AfterCommitResponse {
     },
     /// Internal event: the transaction's decision is committed, so the participating topics may be notified.
     Decided(TxnId),
-    /// Internal event: a marker written by the broker is committed and may be read.
+    /// Internal event: a marker entry written by the broker is committed and may be read.
     Marker(Position),
     /// Internal event: the metadata store may now record whether a subscription has drained a scalable topic's segment.
     Mark(crate::keys::SubscriptionKey, bool),
@@ -152,15 +154,18 @@ impl AfterCommitResponse {
     }
 }
 
-/// The size of a shard's in-memory entry index, in items (extents). Trimmed items are subtracted only after the next index scan.
+/// The size of a shard's in-memory entry index, in extents (a topic's consecutive entries in one log block). Trimmed
+/// extents are subtracted only after the next scan of the index.
 #[derive(Debug)]
 pub(crate) struct MemoryIndexSize {
-    /// Total number of index items (extents) ever added.
+    /// Total number of extents (a topic's consecutive entries in one log block) ever added to the in-memory entry
+    /// index.
     pub(crate) added: usize,
     removed: usize,
-    /// The index size at which publishing connections are throttled until a sort finishes.
+    /// The size of the in-memory entry index at which publishing connections are throttled, until a background sort job
+    /// moves entries to an on-disk table.
     max: usize,
-    /// The index's memory charge, as of the merger's last step.
+    /// The memory charge of the in-memory entry index, as of the last step of the sort and merge scheduler.
     charge: Charge,
 }
 
@@ -184,12 +189,13 @@ impl MemoryIndexSize {
         self.extents() >= self.max
     }
 
-    /// Returns the index's memory use in bytes, including the spare capacity of its queues.
+    /// Returns the memory use of the in-memory entry index in bytes, including the spare capacity of its queues.
     fn bytes(&self) -> u64 {
         (self.extents() * size_of::<EntryExtent>() * 3 / 2) as u64
     }
 
-    /// Removes the size limit, because no further sort will run to shrink the index.
+    /// Removes the size limit of the in-memory entry index, because no further background sort job will run to shrink
+    /// it.
     pub(crate) fn lift_bound(&mut self) {
         self.max = usize::MAX;
     }
@@ -198,8 +204,8 @@ impl MemoryIndexSize {
         self.removed += extents.min(self.extents());
     }
 
-    /// Corrects the index size with an index scan's count of `extents`. `added` is the value of [`Self::added`] when the scan began; the
-    /// scan may also have seen later items.
+    /// Corrects the size of the in-memory entry index with the number of items (`extents`) that a scan has counted.
+    /// `added` is the value of [`Self::added`] when the scan began; the scan may also have seen later items.
     fn counted(&mut self, extents: usize, added: usize) {
         self.removed = self.removed.max(added.saturating_sub(extents));
     }
@@ -215,11 +221,11 @@ pub(crate) struct CommitLog {
     pending: VecDeque<(u64, AfterCommitAction)>,
     /// Number of responses in the `pending` queue.
     answers: usize,
-    /// The sequence number of the block that contains the newest record.
+    /// The sequence number of the log block that contains the newest record.
     last_seq: u64,
     held: BTreeSet<SessionRef>,
     failure: Option<WalError>,
-    /// The last block in flight when the log failed. A transient failure is over once that block is committed.
+    /// The last block in flight when a log write failed. A transient failure is over once that block is committed.
     failed_at: u64,
     pub(crate) next_topic: TopicId,
     /// Topics in the log that clients cannot address: the storage of compacted views, and topics whose stored name is invalid.
@@ -236,7 +242,7 @@ pub(crate) struct CommitLog {
     pub(crate) purge: purge::PurgeCandidates,
     pub(crate) write_times: BlockWriteTimes,
     pub(crate) catch_up: CatchUpReadBudget,
-    /// Topics that wait for a block to be read from the disk.
+    /// Topics that wait for a log block to be read from the disk.
     pub(crate) readers: BTreeSet<TopicKey>,
     /// Deadline (monotonic milliseconds) until which topics without cursors keep their ledgers, so that readers disconnected by a shard
     /// move can reconnect.
@@ -285,7 +291,7 @@ impl CommitLog {
         }
     }
 
-    /// Charges the memory of the in-memory index and of checkpoints to the broker's memory account.
+    /// Charges the memory of the in-memory entry index and of checkpoints to the broker's memory account.
     pub(crate) fn charge_to(&mut self, account: &Account) {
         self.checkpoint.charge = account.charge(Kind::Checkpoints, Owner::BROKER, 0);
         self.index.charge = account.charge(Kind::Index, Owner::BROKER, self.index.bytes());
@@ -414,7 +420,7 @@ impl CommitLog {
         ));
     }
 
-    /// Queues the confirmation of a marker in block `seq`, which must be the newest block.
+    /// Queues an event for the commit of the marker entry in log block `seq`, which must be the newest block.
     pub(crate) fn push_marker(&mut self, seq: u64, topic: TopicKey, position: Position) {
         self.last_seq = seq;
         self.push_after(AfterCommitAction::Response(
@@ -429,13 +435,13 @@ impl CommitLog {
         self.pending.push_back((self.last_seq, pending));
     }
 
-    /// Whether the block of the first item of the queue is committed.
+    /// Whether the first queued response or action can run, because the log block that it waits for is committed.
     #[inline]
     pub(crate) fn has_committed_answers(&self) -> bool {
         (self.pending.front()).is_some_and(|(seq, _)| *seq <= self.log.committed())
     }
 
-    /// Removes the first item of the queue if its block is committed.
+    /// Removes the first queued response or action if the log block that it waits for is committed.
     pub(crate) fn next_committed(&mut self) -> Option<AfterCommitAction> {
         if !self.has_committed_answers() {
             return None;
@@ -476,7 +482,8 @@ impl CommitLog {
         }
     }
 
-    /// Handles a failed write. If the failure is permanent, drains and returns the response queue.
+    /// Handles a failed log write. If the failure is permanent, drains and returns the queue of responses that wait for
+    /// a commit.
     pub(crate) fn fail(&mut self, error: WalError) -> Option<FailedLogBacklog> {
         let lasts = !error.is_transient();
         self.failure = Some(error);
@@ -539,7 +546,7 @@ impl CommitLog {
                 && !self.checkpoint.is_being_written())
     }
 
-    /// Whether enough was logged for a new index checkpoint.
+    /// Whether enough was logged since the last checkpoint to begin a new one.
     pub(crate) fn wants_checkpoint(&self, interval: u64) -> bool {
         let due = interval.max(2 * self.checkpoint.last_len) + self.checkpoint.penalty;
         let due = self.checkpoint.requested || self.log.bytes_since_checkpoint() >= due;
@@ -549,8 +556,8 @@ impl CommitLog {
             && self.idle.returned == 0
     }
 
-    /// Returns whether low disk space forces a checkpoint. Short segments must then be deleted as fast as they are written, which requires
-    /// checkpoints.
+    /// Returns whether low disk space forces a checkpoint. The log then writes short segments, which must be deleted as
+    /// fast as they are written, and that requires checkpoints.
     fn must_free_segments(&self) -> bool {
         let every = || {
             self.checkpoint
@@ -561,11 +568,13 @@ impl CommitLog {
         self.is_disk_space_low() && self.log.sealed_bytes() - self.checkpoint.cut_at >= every()
     }
 
-    /// Seals the open block, and begins a checkpoint of the shard's current state.
+    /// Seals the log's open block, and begins a checkpoint of the shard's current state.
     pub(crate) fn begin_checkpoint(&mut self, topics: usize, now_ms: u64) {
-        // The in-memory index already includes the open block's entries, so seal the block to let the checkpoint cover all of it.
+        // The in-memory entry index already includes the open log block's entries, so seal the block to let the
+        // checkpoint cover all of it.
         let seq = self.log.seal_open_block();
-        // Restart any topic state that is being appended in parts, because a replay from this checkpoint must find all parts.
+        // If a large topic state is being appended to the log in parts, start it over, because a replay from this
+        // checkpoint must find all parts.
         self.idle.returned = 0;
         let topics = topics + self.companions.len();
         self.checkpoint.cut_at = self.log.sealed_bytes();

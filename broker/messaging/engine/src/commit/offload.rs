@@ -9,12 +9,14 @@ use vela_log::wal::{LedgerOffloadMark, OffloadState};
 pub(crate) struct ShardOffloadState {
     /// The log's last offload report; `None` if no object store is configured.
     pub(crate) state: Option<OffloadState>,
-    /// The ledgers up to this mark should be offloaded.
+    /// The closed ledgers within this bound (by sort job number and closing time) should be
+    /// offloaded.
     pub(crate) wanted: Option<LedgerOffloadMark>,
-    /// Blocks up to this sequence number are sorted into tables immediately, regardless of age.
+    /// Log blocks up to this sequence number are sorted into on-disk tables immediately, regardless
+    /// of age.
     pub(crate) hurried: u64,
-    /// Whether a new index scan is needed: `wanted` or `hurried` has advanced, or a subscription
-    /// has requested a sort or merge.
+    /// Whether a new scan of the in-memory entry index is needed: `wanted` or `hurried` has
+    /// advanced, or a subscription has requested a background sort or merge job.
     pub(crate) has_news: bool,
 }
 
@@ -36,8 +38,8 @@ impl ShardOffloadState {
         self.want_through(LedgerOffloadMark { sort, closed_ms }, unsorted);
     }
 
-    /// Requests offloading up to `ledger`. If the ledger still has `unsorted` entries, requests a
-    /// sort up to that block first.
+    /// Requests offloading up to `ledger`. If the ledger still has entries outside the sorted
+    /// tables, first requests a sort job up to the log block `unsorted`.
     pub(crate) fn want_through(&mut self, ledger: LedgerOffloadMark, unsorted: Option<u64>) {
         let before = (self.wanted, self.hurried);
         match unsorted {
@@ -51,7 +53,8 @@ impl ShardOffloadState {
         self.has_news |= before != (self.wanted, self.hurried);
     }
 
-    /// Returns whether the output of a sort will be offloaded soon, which frees disk space.
+    /// Returns whether the output of a background sort job will be offloaded soon, which frees disk
+    /// space.
     pub(super) fn makes_room(&self) -> bool {
         self.state.is_some_and(|state| state.makes_room)
     }

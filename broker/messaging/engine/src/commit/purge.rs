@@ -1,4 +1,5 @@
-//! Tracks the topics from which the next or running merge may remove (purge) acknowledged entries.
+//! Tracks the topics from which the next or running merge of sorted tables may remove (purge)
+//! acknowledged entries.
 //!
 //! The merge works from a snapshot of the topics' cursors. If the removed entries may be needed
 //! again by the time the merge ends, its output table is discarded.
@@ -10,32 +11,35 @@ use vela_log::{Position, ShardLog, TopicId, TopicState};
 
 use super::CommitLog;
 
-/// Maximum number of cursors in one purge snapshot. Further topics keep their entries until their
-/// ledgers are deleted.
+/// Maximum number of cursors whose acknowledgments one table merge uses to purge entries. Further
+/// topics keep their entries until their ledgers are deleted.
 const CURSORS_MAX: usize = 4096;
-/// A topic is purged only if its acknowledged entries amount to at least the segment size divided
-/// by this number.
+/// A table merge purges a topic's acknowledged entries only if they amount to at least the log
+/// segment size divided by this number.
 const WORTH_SHARE: u64 = 16;
-/// How long purging pauses after a merge's output was discarded, so that merges still make
-/// progress, in milliseconds.
+/// How long table merges purge no acknowledged entries after a merge's output was discarded, so
+/// that merges still make progress, in milliseconds.
 const PAUSE_MS: u64 = 600_000;
 
-/// The topics whose acknowledged entries a merge may remove. Moves between cores with the shard.
+/// The topics whose acknowledged entries a merge of sorted tables may remove. Moves between cores
+/// with the shard.
 #[derive(Debug, Default)]
 pub(crate) struct PurgeCandidates {
-    /// For each topic, the last entry that may be removed.
+    /// For each topic, the last entry that the table merge may remove.
     topics: BTreeMap<TopicId, Position>,
     cursors: usize,
-    /// Memory that the snapshot takes if all of its cursors change, bytes.
+    /// Memory that the snapshot of the topics' cursors takes if all of those cursors change, in
+    /// bytes.
     memory: u64,
-    /// The time until which purging is paused, in monotonic milliseconds.
+    /// The time until which table merges purge no acknowledged entries, in monotonic milliseconds.
     paused_until: u64,
 }
 
 impl CommitLog {
-    /// Returns whether purging a topic may be worthwhile: it has delayed entries, or its slowest
-    /// cursor has acknowledged many entries beyond an unacknowledged one. A backlog that is
-    /// consumed in order is deleted with its ledgers, without copying.
+    /// Returns whether purging a topic's acknowledged entries in a table merge may be worthwhile:
+    /// it has delayed entries, or its slowest cursor has acknowledged many entries beyond an
+    /// unacknowledged one. A backlog that is consumed in order is deleted with its ledgers, without
+    /// copying.
     pub(crate) fn may_purge(&self, state: &TopicState, now_ms: u64) -> bool {
         let has_holes = || {
             let cursors = state.cursors.values().map(|it| &it.acks);
@@ -53,15 +57,15 @@ impl CommitLog {
 }
 
 impl PurgeCandidates {
-    /// Clears the purge snapshot.
+    /// Forgets all topics whose acknowledged entries a table merge was allowed to remove.
     pub(super) fn clear(&mut self) {
         self.topics.clear();
         (self.cursors, self.memory) = (0, 0);
     }
 
-    /// Adds a topic to the purge snapshot, if worthwhile. Entries up to `through` must be needed
-    /// only by the topic's cursors. Returns the approximate bytes of sorted entries that all
-    /// cursors have acknowledged.
+    /// Allows the next table merge to purge a topic's acknowledged entries, if worthwhile. Entries
+    /// up to `through` must be needed only by the topic's cursors. Returns the approximate bytes of
+    /// entries in sorted tables that all cursors have acknowledged.
     pub(super) fn add(
         &mut self,
         state: &TopicState,
@@ -74,7 +78,8 @@ impl PurgeCandidates {
             return None;
         }
         let last = ledgers.last_sorted()?;
-        // Never purge the last sorted entry, so that the topic's last message id is preserved.
+        // Never purge the topic's last entry in the sorted tables, so that its last message id is
+        // preserved.
         let through = through.min(last.before());
         let count = |to| ledgers.entries_between(Position::EARLIEST, to);
         let waiting = cursors().map(|it| it.backlog(ledgers, through)).max()?;
@@ -94,16 +99,16 @@ impl PurgeCandidates {
         self.memory
     }
 
-    /// Cancels a topic's purge if a cursor that was created or reset at `mark_delete` needs entries
-    /// that the purge may remove.
+    /// Cancels the purge of a topic's acknowledged entries if a cursor that was created or reset at
+    /// `mark_delete` needs entries that the purge may remove.
     pub(super) fn revoke(&mut self, topic: TopicId, mark_delete: Position) {
         if !self.holds(topic, mark_delete) {
             self.topics.remove(&topic);
         }
     }
 
-    /// Returns whether a topic's purge is still valid, given that entries up to `through` are
-    /// needed only by its cursors.
+    /// Returns whether a table merge's purge of a topic's acknowledged entries is still valid,
+    /// given that entries up to `through` are needed only by its cursors.
     pub(crate) fn holds(&self, topic: TopicId, through: Position) -> bool {
         self.topics.get(&topic).is_some_and(|last| *last <= through)
     }

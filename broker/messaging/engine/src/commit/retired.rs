@@ -1,4 +1,4 @@
-//! Files that the tables no longer need, but that cannot be deleted yet.
+//! Files that a shard's sorted tables no longer need, but that cannot be deleted yet.
 //!
 //! A file is deleted only after a checkpoint includes the change that replaced it. Startup rejects
 //! a log that ends before its checkpoint, so damage at the end of the log cannot be mistaken for a
@@ -9,13 +9,14 @@ use std::ops::RangeInclusive;
 use vela_log::sorted::ShardFileId;
 use vela_log::wal::WalSegment;
 
-/// Files and block ranges that wait for a checkpoint before deletion, each with the block of the
-/// record that made it obsolete. A checkpoint is requested before much accumulates.
+/// Files and ranges of log blocks that wait for a checkpoint before deletion, each with the block
+/// of the log record that made it obsolete. A checkpoint is requested before much accumulates.
 #[derive(Debug, Default)]
 pub(super) struct RetiredFiles {
     /// The obsolete files, each with its size in bytes unless it is a log segment.
     files: Vec<(u64, ShardFileId, u64)>,
-    /// The blocks that sorts have read.
+    /// The ranges of log blocks that finished sort jobs have read, each with the block of the log
+    /// record that made it obsolete.
     blocks: Vec<(u64, RangeInclusive<u64>)>,
 }
 
@@ -28,25 +29,26 @@ impl RetiredFiles {
         self.blocks.push((record, blocks));
     }
 
-    /// Returns whether a segment must be kept until a later checkpoint.
+    /// Returns whether a log segment must be kept until a later checkpoint.
     pub(super) fn keeps(&self, segment: &WalSegment) -> bool {
         let file = ShardFileId::segment(segment.id);
         self.blocks.iter().any(|(_, it)| overlaps(it, segment))
             || self.files.iter().any(|(_, it, _)| *it == file)
     }
 
-    /// Returns whether a finished sort is still waiting for a checkpoint.
+    /// Returns whether log blocks that were sorted into a table are still waiting for a checkpoint.
     pub(super) fn has_blocks(&self) -> bool {
         !self.blocks.is_empty()
     }
 
-    /// Returns the total bytes of the table files that are waiting for deletion.
+    /// Returns the total bytes of the obsolete files of sorted tables that are waiting for
+    /// deletion.
     pub(super) fn bytes(&self) -> u64 {
         self.files.iter().map(|(.., bytes)| bytes).sum()
     }
 
-    /// Handles a stored checkpoint up to block `seq`. Returns the table files that can now be
-    /// deleted.
+    /// Handles a stored checkpoint up to log block `seq`. Returns the files of sorted tables that
+    /// can now be deleted.
     pub(super) fn covered(&mut self, seq: u64) -> Vec<ShardFileId> {
         self.blocks.retain(|(record, _)| *record > seq);
         let files = self.files.extract_if(.., |(record, ..)| *record <= seq);
@@ -55,7 +57,7 @@ impl RetiredFiles {
     }
 }
 
-/// Whether a segment has any of these blocks.
+/// Whether a log segment contains any block in the range `blocks`.
 pub(super) fn overlaps(blocks: &RangeInclusive<u64>, segment: &WalSegment) -> bool {
     *blocks.start() <= segment.last_seq && segment.first_seq <= *blocks.end()
 }

@@ -1,5 +1,6 @@
-//! Requests from subscriptions with delayed entries to the merger: add a delivery time index
-//! (schedule) to old tables, or sort early.
+//! Requests from subscriptions with delayed entries to the scheduler of background sort and merge
+//! jobs: add a delivery time index (schedule) to old sorted tables, or sort the log into a table
+//! early.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,28 +10,29 @@ use vela_log::{TopicId, TopicState};
 
 use super::CommitLog;
 
-/// Maximum number of topics waiting for a delivery time index. Other topics ask again later, and
-/// each merge indexes all topics that have ever asked.
+/// Maximum number of topics waiting for a delivery time index in the sorted tables. Other topics
+/// ask again later, and each table merge indexes all topics that have ever asked.
 const WANTED_MAX: usize = 64;
-/// Minimum interval between two early sorts, in milliseconds.
+/// Minimum interval between two requests to sort the log into a table early, in milliseconds.
 const HURRY_MS: u64 = 1000;
 
-/// A shard's pending requests for delivery time indexes and early sorts. Moves between cores with
-/// the shard.
+/// A shard's pending requests for delivery time indexes, and for sorting the log into a table
+/// early. Moves between cores with the shard.
 #[derive(Debug, Default)]
 pub(super) struct DelayIndexRequests {
-    /// The topics that need a delivery time index, each with the number of the first sort that
-    /// contains its entries.
+    /// The topics that need a delivery time index, each with the number of the first background
+    /// sort job that moved its entries into a table.
     wanted: BTreeMap<TopicId, u64>,
-    /// Blocks up to this sequence number are sorted immediately, regardless of age.
+    /// Log blocks up to this sequence number are sorted into on-disk tables immediately, regardless
+    /// of age.
     pub(super) sort_through: u64,
     /// The earliest time at which `sort_through` may advance again, in monotonic milliseconds.
     hurry_at: u64,
 }
 
 impl CommitLog {
-    /// Requests a delivery time index (schedule) for the topic in all tables with its entries.
-    /// Existing tables are indexed in the background.
+    /// Requests a delivery time index (schedule) for the topic in all sorted tables with its
+    /// entries. Existing tables are indexed in the background.
     pub(crate) fn want_schedule(&mut self, state: &TopicState) {
         let (log, wanted, ledgers) = (&mut self.log, &mut self.schedules.wanted, &state.ledgers);
         if log.schedule(state.id)
@@ -44,8 +46,8 @@ impl CommitLog {
         }
     }
 
-    /// Requests an immediate sort of all committed blocks regardless of age, at most once per
-    /// `HURRY_MS`.
+    /// Requests that all committed log blocks be sorted into a table now, regardless of age, at
+    /// most once per `HURRY_MS`.
     pub(crate) fn hurry_sort(&mut self, now_ms: u64) {
         if self.log.scheduled().is_some() && now_ms >= self.schedules.hurry_at {
             self.schedules.hurry_at = now_ms + HURRY_MS;
@@ -54,8 +56,8 @@ impl CommitLog {
         }
     }
 
-    /// Returns the next table that lacks a requested delivery time index. Skips tables with a
-    /// damaged file (`is_stuck`), which would only fail again.
+    /// Returns the next sorted table that lacks a requested delivery time index. Skips tables with
+    /// a damaged file (`is_stuck`), which would only fail again.
     pub(super) fn next_to_schedule(
         &mut self,
         floors: &FirstRetainedEntries,

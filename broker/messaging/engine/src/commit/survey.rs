@@ -1,10 +1,10 @@
-//! A survey: an incremental scan of a shard's in-memory index, which finds the live data in each
-//! segment and the entries to sort.
+//! A survey: an incremental scan of a shard's in-memory entry index, which finds the live data in
+//! each log segment and the entries to sort into on-disk tables.
 //!
 //! No entry is ever added to a closed segment, so the index may safely change during the scan: a
 //! segment's live data may be overestimated, but never underestimated.
 //!
-//! Unloaded topics with no in-memory index items (extents) are skipped. A snapshot provides their
+//! Unloaded topics with no entries in the in-memory index are skipped. A snapshot provides their
 //! first retained positions (floors), and a running total provides their bytes.
 
 use std::ops::Range;
@@ -16,10 +16,12 @@ use vela_log::{Position, TopicId, TopicLedgers, TopicState};
 
 use super::CommitLog;
 
-/// Maximum number of topics in one sort, because the sort's log record lists them all.
+/// Maximum number of topics in one background sort job, because the job's log record lists them
+/// all.
 const SORT_TOPICS_MAX: usize = 65_536;
 
-/// A count of in-memory index items (extents), and the bytes of their entries.
+/// A count of extents (a topic's consecutive entries in one log block), and the bytes of their
+/// entries.
 #[derive(Copy, Clone, Debug, Default)]
 pub(super) struct ExtentTotals {
     pub(super) extents: usize,
@@ -33,69 +35,78 @@ impl ExtentTotals {
     }
 }
 
-/// The in-memory index items (extents) selected for the next sort.
+/// The extents (a topic's consecutive entries in one log block) that the next background sort job
+/// moves into a sorted table.
 #[derive(Debug)]
 pub(super) struct SortPlan {
-    /// The last log block that the sort covers.
+    /// The last log block that the sort job covers.
     pub(super) upto: u64,
-    /// Number of extents in the blocks up to `upto`.
+    /// Number of extents (a topic's consecutive entries in one log block) in the blocks up to
+    /// `upto`.
     pub(super) due: usize,
-    /// Maximum number of extents that the sort includes.
+    /// Maximum number of extents (a topic's consecutive entries in one log block) that the sort job
+    /// includes.
     pub(super) most: usize,
-    /// Whether consumed entries that retention does not keep are trimmed instead of sorted.
+    /// Whether consumed entries that retention does not keep are trimmed instead of being sorted
+    /// into the table.
     pub(super) trims: bool,
     pub(super) extents: Vec<ExtentToSort>,
     pub(super) topics: usize,
-    /// The oldest block among the extents that the sort does not include.
+    /// The oldest log block with unsorted entries that the sort job does not include.
     pub(super) rest: u64,
 }
 
-/// The state of an incremental scan of a shard's in-memory index, which drives sorts, merges and
-/// file deletion.
+/// The state of an incremental scan of a shard's in-memory entry index, which drives background
+/// sort jobs, table merges and file deletion.
 #[derive(Debug)]
 pub(crate) struct IndexSurvey {
-    /// The ids of the topics still to visit. Newer topics have no entries in the blocks that were
-    /// committed when the scan began.
+    /// The ids of the topics that the scan has yet to visit. Newer topics have no entries in the
+    /// log blocks that were committed when the scan began.
     pub(crate) topics: Range<TopicId>,
-    /// The topics that were unloaded when the scan began.
+    /// The topics that were unloaded when the scan of the in-memory entry index began.
     pub(super) idle: IdleTopicsSnapshot,
-    /// The newest block that holds unsorted entries of an unloaded topic.
+    /// The newest log block with entries of an unloaded topic that are not in a sorted table yet.
     pub(super) newest_packed: u64,
-    /// The closed log segments, oldest first, each with the amount of live unsorted data in it.
+    /// The closed log segments, oldest first, each with the amount of its live data that is not in
+    /// a sorted table yet.
     pub(super) segments: Vec<(WalSegment, ExtentTotals)>,
-    /// Blocks up to this one are old enough to be sorted.
+    /// Log blocks up to this one are old enough to be sorted into on-disk tables.
     pub(super) aged: u64,
-    /// The oldest block with unsorted entries, or the first block that was uncommitted when the
-    /// scan began.
+    /// The oldest log block with entries that are not in a sorted table yet, or the first block
+    /// that was uncommitted when the scan began.
     pub(super) oldest: u64,
-    /// The extents that a subscription or a retention policy needs: in total, and those old enough
-    /// to sort.
+    /// The entries in the in-memory index that a subscription or a retention policy needs: in
+    /// total, and those old enough to sort into tables.
     pub(super) needed: ExtentTotals,
     pub(super) needed_aged: ExtentTotals,
-    /// The extents that are old enough to sort, but that no subscription or retention policy needs.
+    /// The entries in the in-memory index that are old enough to sort into tables, but that no
+    /// subscription or retention policy needs.
     pub(super) consumed_aged: ExtentTotals,
-    /// Total number of extents, summed over the topics at the time each was visited.
+    /// Total number of extents (a topic's consecutive entries in one log block), summed over the
+    /// topics at the time each was visited.
     pub(super) extents: usize,
-    /// The value of [`MemoryIndexSize::added`](super::MemoryIndexSize::added) when the scan began.
+    /// The number of items ever added to the in-memory entry index
+    /// ([`MemoryIndexSize::added`](super::MemoryIndexSize::added)) when the scan began.
     pub(super) added: usize,
-    /// Bytes of the entries that are read from tables.
+    /// Bytes of the visited topics' entries that are stored in sorted tables.
     pub(super) sorted_bytes: u64,
-    /// The approximate part of `sorted_bytes` that is purged or could be purged.
+    /// The approximate part of `sorted_bytes` that a table merge has purged or could purge, because
+    /// all cursors have acknowledged it.
     pub(super) purgeable_bytes: u64,
-    /// The first retained position of each topic, collected for the next merge; `None` while a
-    /// merge is running.
+    /// The first retained position of each topic, collected for the next table merge; `None` while
+    /// a merge is running.
     pub(super) floors: Option<FirstRetainedEntries>,
     pub(super) plan: Option<SortPlan>,
 }
 
 impl IndexSurvey {
-    /// Whether consumed entries are to be trimmed before a topic is visited.
+    /// Whether a topic's consumed entries are to be trimmed before this scan visits the topic.
     pub(crate) fn trims(&self) -> bool {
         self.plan.as_ref().is_some_and(|plan| plan.trims)
     }
 
-    /// Allows the next merge to purge a topic's acknowledged entries. Entries up to `through` must
-    /// be needed only by the topic's cursors.
+    /// Allows the next table merge to purge a topic's acknowledged entries. Entries up to `through`
+    /// must be needed only by the topic's cursors.
     pub(crate) fn allow_purge(
         &mut self,
         state: &TopicState,
@@ -108,7 +119,8 @@ impl IndexSurvey {
         }
     }
 
-    /// Like [`Self::visit`], for an unloaded topic whose state is packed in memory.
+    /// Adds an unloaded topic whose state is in memory (packed) to the scan's totals, like
+    /// [`Self::visit`].
     pub(crate) fn visit_packed(
         &mut self,
         id: TopicId,
@@ -121,7 +133,7 @@ impl IndexSurvey {
     }
 
     /// Adds a topic to the scan's totals. Entries up to `consumed` are no longer needed. Returns
-    /// the number of the topic's extents.
+    /// the number of the topic's items (extents) in the in-memory entry index.
     pub(crate) fn visit(
         &mut self,
         id: TopicId,
@@ -155,8 +167,8 @@ impl IndexSurvey {
                     self.needed.add(bytes);
                 }
                 let holds = |it: &WalSegment| (it.first_seq..=it.last_seq).contains(&seq);
-                // Avoid the binary search if possible: most index items (extents) are in the same
-                // segment as the previous item.
+                // Avoid the binary search if possible: most items of the in-memory entry index are
+                // in the same log segment as the previous item.
                 if !self.segments.get(at).is_some_and(|(it, _)| holds(it)) {
                     at = self.segments.partition_point(|(it, _)| it.last_seq < seq);
                 }

@@ -9,10 +9,10 @@ use crate::time::Now;
 
 /// Maximum number of write time samples per shard. At this limit, older samples are thinned out.
 const SAMPLES_MAX: usize = 8192;
-/// Minimum interval between two samples, in milliseconds.
+/// Minimum interval between two samples of the log's write progress, in milliseconds.
 const STEP_MS: u64 = 1000;
-/// Thinning keeps the gap between two samples below their age divided by this number. Ten years
-/// then need fewer than [`SAMPLES_MAX`] samples.
+/// Thinning keeps the gap between two write time samples below their age divided by this number.
+/// Ten years then need fewer than [`SAMPLES_MAX`] samples.
 const PRECISION: u64 = 256;
 
 /// Samples of log progress: a monotonic time in milliseconds, and the last block written by then.
@@ -21,7 +21,7 @@ const PRECISION: u64 = 256;
 pub(crate) struct BlockWriteTimes(Vec<(u64, u64)>);
 
 impl BlockWriteTimes {
-    /// Records that the blocks up to `seq` have been written by `now_ms`.
+    /// Records that the log blocks up to `seq` have been written by `now_ms`.
     pub(crate) fn note(&mut self, seq: u64, now_ms: u64) {
         match self.0.as_mut_slice() {
             [.., (_, last)] if *last >= seq => {}
@@ -35,7 +35,7 @@ impl BlockWriteTimes {
         }
     }
 
-    /// The last block that is known to have been written before this time.
+    /// The last log block that is known to have been written before the monotonic time `ms`.
     pub(crate) fn written_before(&self, ms: u64) -> Option<u64> {
         let earlier = self.0.partition_point(|(at, _)| *at < ms);
         Some(self.0.get(earlier.checked_sub(1)?)?.1)

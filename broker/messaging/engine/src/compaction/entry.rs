@@ -22,7 +22,7 @@ pub(crate) struct CompactedEntry {
     /// For a chunk: the last chunk of its message has not been seen.
     pub(super) unfinished: bool,
     /// For a batch: it could not be unpacked when it was first compacted, so its keys may occur
-    /// more than once in the view.
+    /// more than once in the compacted view.
     pub(super) unlearnt: bool,
     pub(crate) data: Bytes,
 }
@@ -39,14 +39,14 @@ impl CompactedEntry {
         }
     }
 
-    /// Whether this message of the batch is kept.
+    /// Whether compaction has kept the message at `index` in the batch.
     pub(super) fn has(&self, index: usize) -> bool {
         let word = self.kept.get(index / 64);
         self.kept.is_empty() || word.is_some_and(|word| (word >> (index % 64)) & 1 == 1)
     }
 
-    /// Returns the header size in bytes for a batch of `messages` messages, when some of them are
-    /// removed.
+    /// Returns the size in bytes of a compacted entry's header for a batch of `messages` messages,
+    /// when some of them are removed.
     pub(crate) fn header_len(messages: usize) -> usize {
         8 + 4 + 1 + 2 + 8 * messages.div_ceil(64)
     }

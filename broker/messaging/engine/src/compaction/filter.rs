@@ -21,7 +21,7 @@ use crate::settings::Settings;
 /// Maximum number of messages in a batch that compaction unpacks, which is the maximum number of
 /// bits in an ack set.
 const BATCH_MAX: i32 = 64 * 1024;
-/// The cost of processing a message, in addition to its bytes.
+/// The compaction work that a message costs in addition to its own size, in bytes.
 const MESSAGE_COST: usize = 512;
 /// Bytes that AES-GCM, the cipher of Pulsar's clients, adds to a value.
 const GCM_TAG: usize = 16;
@@ -44,7 +44,7 @@ enum CompactionEntryKind<'a> {
 /// compacted view and the new entries in order.
 pub(super) struct CompactionFilter {
     keys: LatestKeyIndex,
-    /// The last chunks of messages, by their uuids.
+    /// The position of each chunked message's last chunk, keyed by the message's uuid.
     chunked: LatestKeyIndex,
     /// For each chunked message's uuid, the number of chunks seen in order, starting with the first
     /// chunk.
@@ -54,16 +54,17 @@ pub(super) struct CompactionFilter {
     unpacked_max: usize,
     /// Maximum decoded size of a message's metadata, in bytes.
     decoded_max: usize,
-    /// Whether tombstones must be kept, because an earlier segment or a batch that could not be
-    /// unpacked may contain any key.
+    /// Whether tombstones must be kept, because an earlier segment of a scalable topic, or a batch
+    /// that could not be unpacked, may contain any key.
     keeps_deletions: bool,
-    /// A message that was begun before this time and has no last chunk is considered abandoned.
+    /// A chunked message that was begun before this time and has no last chunk is considered
+    /// abandoned.
     pub(super) abandoned_ms: u64,
-    /// Number of messages removed so far.
+    /// Number of messages that compaction has removed so far.
     pub(super) removed: u64,
     /// Number of new batches that could not be unpacked.
     pub(super) unopened: u64,
-    /// Work done, in bytes; the caller resets it.
+    /// Compaction work done, in bytes. The compaction pass charges it to its budget and resets it.
     pub(super) cost: usize,
 }
 
@@ -89,7 +90,7 @@ impl CompactionFilter {
         self.keys.bytes() + self.chunked.bytes() + self.begun.bytes()
     }
 
-    /// Frees one key of the indexes. Returns `false` if they are empty.
+    /// Frees one key of the compaction's in-memory key indexes. Returns `false` if they are empty.
     pub(super) fn free_one(&mut self) -> bool {
         self.cost += MESSAGE_COST / 4;
         self.keys.free_one() || self.chunked.free_one() || self.begun.free_one()
@@ -157,7 +158,7 @@ impl CompactionFilter {
     pub(super) fn apply(&mut self, entry: &mut CompactedEntry) -> Option<i32> {
         let data = entry.data.clone();
         // A larger `maxMessageSize` may allow unpacking this batch now, but no compaction will
-        // index the tombstones that are already in the view.
+        // index the tombstones that are already in the compacted view.
         self.keeps_deletions |= entry.unlearnt;
         match self.open(&data) {
             CompactionEntryKind::Hidden => None,
@@ -197,7 +198,8 @@ impl CompactionFilter {
         let Some(key) = key else {
             return self.retain_keyless;
         };
-        // A key missing from the index comes from the old view, and no new message has that key.
+        // A key missing from the key index comes from the old compacted view, and no new message
+        // has that key.
         let is_last = self.keys.get(key).is_none_or(|last| last <= id);
         is_last && (!deletes || self.keeps_deletions)
     }
@@ -226,7 +228,8 @@ impl CompactionFilter {
         if removed > 0 && last.is_some() {
             entry.kept = kept;
             self.cost += payload.len();
-            // `kept` alone hides the removed messages, so the original stays if the rebuilt batch would exceed a frame.
+            // The `kept` bit set alone hides the removed messages, so the original batch stays if
+            // the rebuilt one would exceed a frame.
             let most = self.unpacked_max.max(entry.data.len());
             if let Some(data) = rebuild(entry, payload, count).filter(|data| data.len() <= most) {
                 entry.data = data;
@@ -317,7 +320,7 @@ fn is_empty(entry: &Entry<'_>, metadata: &MetadataView<'_>, decoded_max: usize) 
             .is_ok_and(|all| all.uncompressed_size == Some(0))
 }
 
-/// The key as it was sent, which need not be UTF-8.
+/// The key of a message in a batch, as the producer sent it. It need not be UTF-8.
 fn key_of<'a>(message: &'a BatchMessage<'_>) -> Option<&'a [u8]> {
     let metadata = &message.metadata;
     let exact = metadata.exact.as_ref();

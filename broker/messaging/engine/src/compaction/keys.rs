@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 
 use vela_log::Position;
 
-/// Memory of a key in addition to its bytes: its slot in a half-full node of the tree, and the allocator's overhead.
+/// Memory of a message key in addition to its bytes: its slot in a half-full B-tree node, and the
+/// allocator's overhead.
 const KEY_COST: usize = 96;
 
-/// An entry, and the index of a message in it.
+/// The position of an entry, and the batch index of a message in it.
 pub(super) type MessageId = (Position, usize);
 
 /// Maps each key to its latest message. A B-tree is used because it grows without rehashing pauses
@@ -33,7 +34,7 @@ impl LatestKeyIndex {
         self.last.get(key).copied()
     }
 
-    /// The peak memory, in bytes.
+    /// The peak memory of the key index, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }

@@ -33,9 +33,9 @@ pub(crate) struct CompactionMeters {
 
 /// The reason why a compaction pass cannot continue now.
 pub(crate) enum CompactionPause {
-    /// The budget is used up for now.
+    /// The compaction's work budget is used up for now.
     Budget,
-    /// A block is being read.
+    /// A log block is being read from disk.
     Read,
     /// The log has yet to commit the pass's writes.
     Write,
@@ -69,12 +69,13 @@ enum CompactionPhase {
     Free,
 }
 
-/// Entries that were appended and may not be committed yet.
+/// The entries that a compaction pass has appended to the log and that may not be committed yet.
 #[derive(Default)]
 struct CompactionWriteWindow {
     entries: usize,
     bytes: usize,
-    /// The block of the last appended entry, and the time when the first entry was appended.
+    /// The log block of the last appended entry, and (`since_ms`) the time when the first entry was
+    /// appended.
     seq: u64,
     since_ms: u64,
 }
@@ -82,14 +83,14 @@ struct CompactionWriteWindow {
 /// A compaction pass in progress.
 pub(crate) struct CompactionPass {
     old: Option<CompactedView>,
-    /// The view being built. A caller that abandons the pass must delete the view's hidden storage
-    /// topic (companion).
+    /// The compacted view being built. A caller that abandons the pass must delete the view's
+    /// hidden storage topic (companion).
     pub(crate) new: CompactedView,
     phase: CompactionPhase,
-    /// The last position that this phase has processed.
+    /// The last position that the current phase of the compaction pass has processed.
     done: Position,
-    /// Whether the search of the old view for the first chunks of messages has started. Key
-    /// indexing then continues after `resume`.
+    /// Whether the search of the old compacted view for the first chunks of messages has started.
+    /// Indexing the keys of new entries then continues after `resume`.
     has_searched: bool,
     resume: Option<Position>,
     filter: CompactionFilter,
@@ -103,10 +104,10 @@ pub(crate) struct CompactionPass {
 }
 
 impl CompactionPass {
-    /// Begins a pass that ends at `target` or before.
+    /// Begins a compaction pass that ends at `target` or before.
     ///
     /// # Errors
-    /// The new view cannot be created.
+    /// The new compacted view cannot be created.
     pub(crate) fn begin(
         step: &mut CompactionContext<'_>,
         old: Option<CompactedView>,
@@ -169,7 +170,8 @@ impl CompactionPass {
         Err(CompactionPause::Budget)
     }
 
-    /// Returns whether all appended entries are committed, and resets the write window if so.
+    /// Returns whether all entries that the compaction pass has appended are committed, and if so
+    /// lets it append more.
     fn is_written(&mut self, step: &mut CompactionContext<'_>) -> bool {
         if self.window.entries > 0 && self.window.seq <= step.commits.log.committed() {
             let window = std::mem::take(&mut self.window);
@@ -194,15 +196,16 @@ impl CompactionPass {
             }
             self.new.horizon = entry.position;
         } else {
-            // Only a pass that has read to the end knows that a last chunk is missing.
+            // Only a compaction pass that has read to the end knows that a message's last chunk is
+            // missing.
             self.filter.abandoned_ms = step.now.wall_ms.saturating_sub(ABANDONED_MS);
         }
         (self.phase, self.done) = (CompactionPhase::Copy, Position::EARLIEST);
         Ok(())
     }
 
-    /// Scans the old view once if a chunked message began before the new entries. Returns `false`
-    /// if the caller should index `entry` now.
+    /// Scans the old compacted view once if a chunked message began before the new entries. Returns
+    /// `false` if the caller should index `entry` now.
     fn search_view(&mut self, entry: &CompactedEntry, before: Position) -> bool {
         let Some(old) = self.old else { return false };
         if entry.position <= old.horizon {
@@ -219,8 +222,8 @@ impl CompactionPass {
         true
     }
 
-    /// Returns whether there is memory for more keys. Buffer memory counts as available, because
-    /// buffers shrink under pressure.
+    /// Returns whether there is memory to index more message keys. Buffer memory counts as
+    /// available, because buffers shrink under pressure.
     fn has_room(&self) -> bool {
         self.account.needed()
             < self
@@ -251,7 +254,7 @@ impl CompactionPass {
         Ok(())
     }
 
-    /// Takes the next entry up to the new horizon.
+    /// Takes the next entry to compact, up to the new compaction horizon.
     fn next(
         &mut self,
         step: &mut CompactionContext<'_>,

@@ -8,12 +8,12 @@ use crate::commit::CommitLog;
 use vela_base::invariant::broken;
 use vela_log::{LogEntryRead, Position, SequentialReadHint};
 
-/// Why an entry cannot be read now.
+/// Why an entry of a compacted view cannot be read now.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub(crate) enum CompactedReadError {
     /// The entry's block is being read from disk.
     Miss,
-    /// The log does not match the index at this position.
+    /// The entry at this position is damaged: the log does not match the entry index.
     Damaged(Position),
 }
 
@@ -28,8 +28,8 @@ impl CompactedReadError {
     }
 }
 
-/// A binary search over a compacted view. The search resumes after an [`CompactedReadError::Miss`], and
-/// restarts if the view was replaced.
+/// A binary search over a compacted view. The search resumes after a [`CompactedReadError::Miss`],
+/// and restarts if the view was replaced.
 #[derive(Debug, Default)]
 pub(crate) struct CompactedViewSearch {
     ledger: Option<i64>,
@@ -51,7 +51,8 @@ impl CompactedViewSearch {
             (self.low, self.high) = (0, view.entries);
         }
         while self.low < self.high {
-            // Most readers start at the beginning.
+            // Most readers start at the beginning of the compacted view, so try its first entry
+            // first.
             let middle = match self.low {
                 0 => 0,
                 low => low.midpoint(self.high),
@@ -117,7 +118,7 @@ pub(crate) struct CompactedViewReader {
 }
 
 impl CompactedViewReader {
-    /// The first entry of the view after a position of the topic.
+    /// Returns the first entry of the compacted view after a position of the topic.
     pub(crate) fn next(
         &mut self,
         view: &CompactedView,

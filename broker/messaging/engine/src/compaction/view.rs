@@ -23,7 +23,8 @@ pub(crate) struct CompactedView {
     /// The id of the hidden topic in [`CommitLog::companions`] that stores the view's entries.
     pub(crate) companion: TopicId,
     pub(crate) ledger: i64,
-    /// The view replaces the topic up to and including this position.
+    /// The compaction horizon: the compacted view replaces the topic's entries up to and including
+    /// this position.
     pub(crate) horizon: Position,
     /// The position of the view's last entry; [`Position::EARLIEST`] if the view is empty.
     pub(crate) last: Position,
@@ -62,7 +63,7 @@ pub fn unclaimed_views<'a>(topics: impl Iterator<Item = &'a TopicState>) -> Vec<
     names.map(str::to_owned).collect()
 }
 
-/// Deletes the entries of a view.
+/// Deletes the hidden topic (companion) that stores the entries of a compacted view.
 pub(crate) fn delete_companion(commits: &mut CommitLog, companion: TopicId) {
     if let Some(mut state) = commits.companions.remove(&companion) {
         state.delete(&mut commits.checkpoint);
@@ -71,7 +72,7 @@ pub(crate) fn delete_companion(commits: &mut CommitLog, companion: TopicId) {
 }
 
 impl CompactedView {
-    /// Creates an empty view that the topic does not refer to yet.
+    /// Creates an empty compacted view that the topic does not refer to yet.
     ///
     /// # Errors
     /// No ledger id is available.
@@ -114,7 +115,8 @@ impl CompactedView {
         })
     }
 
-    /// Appends an entry, encoding it in `buffer`. Returns the sequence number of its block.
+    /// Appends an entry to the compacted view, encoding it in `buffer`. Returns the sequence number
+    /// of its log block.
     ///
     /// # Errors
     /// The log refuses the entry: `maxMessageSize` was lowered since it was published.

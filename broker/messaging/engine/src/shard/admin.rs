@@ -31,8 +31,8 @@ use crate::topic::transactions;
 const IDLE_FINDINGS: usize = 16;
 
 /// Returns whether a transaction request creates its missing topic. A coordinator's topic is
-/// created by its first transaction. So is a partition or segment that no client has opened,
-/// because a lazy producer adds it to the transaction while still connecting.
+/// created by its first transaction. So is a partition, or a segment of a scalable topic, that no
+/// client has opened, because a lazy producer adds it to the transaction while still connecting.
 fn is_made_for_transaction(
     shard: &Shard,
     cx: &ShardContext<'_>,
@@ -41,8 +41,9 @@ fn is_made_for_transaction(
 ) -> bool {
     match request {
         TopicRequest::Transaction(TransactionRequest::Open { .. }) => true,
-        // In a cluster, create the coordinator's topic even for these requests: only a committed
-        // write proves that no later owner of the shard has the coordinator.
+        // In a cluster, create the transaction coordinator's topic even for requests about an
+        // existing transaction: only a committed write proves that no later owner of the shard has
+        // the coordinator.
         TopicRequest::Transaction(
             TransactionRequest::Add { .. }
             | TransactionRequest::End { .. }
@@ -75,8 +76,8 @@ fn memory_refusal(
     Some(AdminResponse::Crowded(cause.to_string()))
 }
 
-/// Returns the subscription at which a page resumes `topic`, if the previous page ended within that
-/// topic.
+/// Returns the subscription at which a page of metrics or findings resumes `topic`, if the previous
+/// page ended within that topic.
 fn resumed<'a>(from: Option<&'a TopicPageStart>, topic: &str) -> Option<&'a str> {
     from.filter(|from| from.topic == topic)?
         .subscription
@@ -91,7 +92,7 @@ fn page_start(topic: &str, subscription: Option<String>) -> Option<TopicPageStar
 }
 
 impl Shard {
-    /// Creates topics with these properties, and answers which of them existed.
+    /// Creates topics with the given properties, and answers which of the topics already existed.
     pub(crate) fn create_topics(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -282,7 +283,7 @@ impl Shard {
         (name, key): (&TopicName, TopicKey),
         request: TopicRequest,
     ) {
-        // The periodic check of a segment must not keep it in memory.
+        // The periodic usage check of a scalable topic's segment must not keep the segment loaded.
         if !matches!(request, TopicRequest::Usage) {
             unloading::note_use(self, key, cx.now.ms);
         }
@@ -355,8 +356,8 @@ impl Shard {
         }
         let start = from.map_or("", |from| &from.topic);
         let corrections = self.commits.idle_totals.scrapes.resume(start);
-        // Each topic except a resumed one costs at least one budget unit, and one more topic is
-        // needed to start the next page.
+        // Each topic, except one continued from the previous page of metrics, costs at least one
+        // budget unit. One more topic is needed to start the next page.
         let names = self.topics.names_from(start);
         let keys: Vec<_> = names.take(budget.left + 2).map(|(_, key)| key).collect();
         for key in keys {
@@ -422,8 +423,8 @@ impl Shard {
         }
     }
 
-    /// Adds the reasons why the shard's loaded and unloaded topics retain their data to a page, in
-    /// topic name order.
+    /// Adds to a page of diagnosis findings the reasons why the shard's loaded and unloaded topics
+    /// retain their data, in topic name order.
     fn find_keepers(
         &self,
         from: &str,

@@ -15,7 +15,7 @@ const RECHECK_MS: u64 = 10_000;
 /// the locations are reported again.
 const REPORTED_MAX: usize = 4096;
 
-/// The location of a damaged read: a log block, or a topic's entries in the tables.
+/// The location of a damaged read: a log block, or a topic's entries in the sorted tables.
 #[derive(Copy, Clone, Eq, Hash, PartialEq)]
 pub(super) enum DamagedLocation {
     Block(u64),

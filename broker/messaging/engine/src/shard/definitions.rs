@@ -25,15 +25,17 @@ use crate::topic::segment::{self, SegmentListing};
 /// Maximum number of a shard's reserved topic names plus the requests waiting for them. Further
 /// requests get a retryable error.
 const MAX_PENDING: usize = 4096;
-/// Delay before metadata writes with an unknown outcome are retried, in milliseconds.
+/// Delay before a metadata store write that defines a partitioned or scalable topic is retried
+/// after an unknown outcome, in milliseconds.
 const RETRY_MS: u64 = 1000;
 /// Maximum number of metadata writes that a shard retries at a time. The others wait for the next
 /// retry interval.
 const MAX_RETRIES: usize = 64;
-/// How long a topic name stays reserved after a write with an unknown outcome, even if the store
-/// rejects the retries, in milliseconds.
+/// How long a topic name stays reserved after a metadata store write with an unknown outcome, even
+/// if the store rejects the retries, in milliseconds.
 const DOUBT_MS: u64 = 30_000;
-/// Memory overhead of a name reservation in addition to its name, key and value, in bytes.
+/// Memory overhead of a topic name reservation in addition to its name, metadata key and value, in
+/// bytes.
 const HOLD_BYTES: usize = 512;
 
 /// The reason why a shard cannot create a missing topic.
@@ -42,7 +44,8 @@ pub(super) enum TopicCreationBlocker {
     Held(u64),
     /// The name is that of a partitioned or scalable topic.
     OtherKind(String),
-    /// This core's metadata has no such partition or segment. The sender's metadata may be newer.
+    /// This core's copy of the metadata has no such partition or scalable topic segment. The
+    /// metadata of the core that sent the request may be newer.
     Unlisted(String),
     /// The namespace is missing, or the topic is being deleted.
     Closed(String),
@@ -50,7 +53,7 @@ pub(super) enum TopicCreationBlocker {
 
 /// A request that waits for the creation of a partitioned or scalable topic to finish.
 pub(super) enum TopicCreationWaiter {
-    /// An admin request, which is handled again afterwards.
+    /// An admin request, which is handled again once the topic creation has finished.
     Request(Box<AdminRequest>),
     /// A request to delete this missing topic, which is answered once earlier creations in its
     /// namespace have finished.
@@ -60,9 +63,10 @@ pub(super) enum TopicCreationWaiter {
 struct TopicNameReservation {
     name: TopicName,
     entry: (String, Bytes),
-    /// The requester; `None` after it was sent the error of a write with an unknown outcome.
+    /// Answers the request to create the topic; `None` after it was sent the error of a metadata
+    /// store write with an unknown outcome.
     responder: Option<AdminResponder>,
-    /// When a write last ended with an unknown outcome, monotonic milliseconds.
+    /// When the metadata store write last ended with an unknown outcome, in monotonic milliseconds.
     doubted_at: Option<u64>,
     /// Whether the metadata write is waiting to be retried.
     is_paused: bool,
@@ -90,7 +94,8 @@ impl TopicNameReservations {
         self.holds.values().any(|it| it.doubted_at.is_some())
     }
 
-    /// When [`retry`] is due, monotonic milliseconds.
+    /// When metadata store writes with an unknown outcome are [retried](retry) next, in monotonic
+    /// milliseconds.
     pub(super) fn retry_at(&self) -> Option<u64> {
         self.retry_at
     }
@@ -117,8 +122,8 @@ impl TopicNameReservations {
         match segment::listing(cx, name) {
             SegmentListing::Ordinary => {}
             SegmentListing::Listed => return closed(),
-            // The child segments of a split or merge are created before the stored layout lists
-            // them.
+            // The child segments of a scalable topic's split or merge are created before the stored
+            // layout lists them.
             SegmentListing::Unknown(_) if cx.metadata.scalable(name).is_some() => return closed(),
             SegmentListing::Taken((_, text)) => return Some(TopicCreationBlocker::OtherKind(text)),
             SegmentListing::Unknown((_, text)) | SegmentListing::Gone((_, text)) => {
@@ -187,7 +192,7 @@ fn refusal(
     }
 }
 
-/// Handles [`TopicRequest::Define`].
+/// Handles [`TopicRequest::Define`], the request to create a partitioned or scalable topic.
 pub(super) fn define(
     shard: &mut Shard,
     cx: &mut ShardContext<'_>,
@@ -308,8 +313,8 @@ pub(crate) fn written(
     if hold.doubted_at.is_none() || has_key(cx.engine, &hold.name) {
         return end(shard, cx, id, answer);
     }
-    // Retry the write: no read can prove that it will not take effect later, but a successful retry
-    // settles the outcome.
+    // Retry the metadata store write: no read can prove that it will not take effect later, but a
+    // successful retry settles the outcome.
     hold.is_paused = true;
     if let Some(responder) = hold.responder.take() {
         cx.engine.answer(responder, answer);
@@ -323,8 +328,8 @@ pub(crate) fn written(
             .answer(responder, AdminResponse::Crowded(being_created(&hold.name)));
     }
     plan_retry(shard, cx);
-    // Cancel only a move to another core. A move to another broker needs the metadata store anyway,
-    // so it can wait.
+    // Cancel only a move of the shard to another core. A move to another broker needs the metadata
+    // store anyway, so it can wait.
     if matches!(shard.leaving_for, Some(ShardDestination::Core(_))) {
         shard.cancel_drain(cx);
     }
@@ -338,7 +343,8 @@ fn plan_retry(shard: &mut Shard, cx: &ShardContext<'_>) {
     shard.timers.set(*at, ShardTimer::Definitions);
 }
 
-/// Repeats writes with an unknown outcome, if that is due.
+/// Repeats the metadata store writes of topic definitions that had an unknown outcome, if that is
+/// due.
 #[cold]
 pub(super) fn retry(shard: &mut Shard, cx: &mut ShardContext<'_>) {
     let Some(at) = shard.definitions.retry_at.take_if(|at| *at <= cx.now.ms) else {
@@ -399,7 +405,8 @@ pub(super) fn end(shard: &mut Shard, cx: &mut ShardContext<'_>, id: u64, answer:
 }
 
 /// Answers the deletion of a missing topic after all topic creations in its namespace with ids
-/// `below` have finished. A namespace deletion then finds all keys that this shard will ever write.
+/// `below` have finished. A namespace deletion then finds all metadata store keys that this shard
+/// will ever write for it.
 pub(super) fn answer_missing(
     shard: &mut Shard,
     cx: &mut ShardContext<'_>,

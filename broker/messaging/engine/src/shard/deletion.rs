@@ -19,7 +19,7 @@ use crate::name::TopicName;
 use crate::topic::admin::metrics::take_traffic;
 use crate::topic::compaction;
 
-/// Maximum number of metadata keys of one key set that a topic deletion removes concurrently.
+/// Maximum number of metadata store keys that a topic deletion removes concurrently.
 const KEYS_AT_ONCE: usize = 8;
 
 /// A topic deletion that is waiting for the metadata store.
@@ -27,7 +27,7 @@ pub(super) struct PendingTopicDeletion {
     topic: TopicKey,
     /// The sets of metadata keys that remain to be deleted, in order.
     sets: std::vec::IntoIter<MetadataKeySet>,
-    /// The remaining keys of the current key set.
+    /// The metadata store keys that remain to be deleted from the key set being processed.
     keys: Vec<String>,
     /// Number of metadata requests in flight.
     requests: usize,
@@ -48,8 +48,8 @@ fn metadata_keys(cx: &EngineContext, name: &TopicName) -> Vec<MetadataKeySet> {
     let mut sets = keys::of_topic(name.base());
     sets.retain(|(MetadataKeySet::One(key) | MetadataKeySet::Below(key))| {
         match Table::of(key).map(|it| it.0) {
-            // Skip these keys: they would belong to a partitioned or scalable topic that has taken
-            // the same name.
+            // Skip these kinds of metadata keys: they would belong to a partitioned or scalable
+            // topic that has taken the same name.
             Some(
                 Table::Partitioned | Table::Scalable | Table::ScalableSubscription | Table::Drained,
             ) => false,
@@ -127,7 +127,7 @@ impl Shard {
         self.deletions.insert(id, deletion);
     }
 
-    /// The metadata store has listed keys for a deletion.
+    /// Handles the metadata store's list of keys to delete with a topic.
     pub(crate) fn metadata_listed(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -140,7 +140,8 @@ impl Shard {
         self.metadata_deleted(cx, id, keys.err());
     }
 
-    /// The metadata store has answered a request of a deletion. A key that did not exist counts as deleted.
+    /// Handles the metadata store's answer to a request that deletes one of a topic's keys. A key
+    /// that did not exist counts as deleted.
     pub(crate) fn metadata_deleted(
         &mut self,
         cx: &mut ShardContext<'_>,

@@ -1,4 +1,5 @@
-//! The loaded topics of a shard: by key, by name, and by their id in the log.
+//! The loaded topics of a shard, looked up by handle ([`TopicKey`]), by name, or by their id in the
+//! log.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Index, IndexMut};
@@ -69,7 +70,7 @@ impl LoadedTopics {
         self.by_name.get(name.as_str()).copied()
     }
 
-    /// Returns the names and keys of the loaded topics in name order, starting at `from`.
+    /// Returns the names and handles of the loaded topics in name order, starting at `from`.
     pub(super) fn names_from<'a>(
         &'a self,
         from: &str,
@@ -85,7 +86,7 @@ impl LoadedTopics {
         &self.by_id
     }
 
-    /// The first topic in `slot` or a later one.
+    /// The first loaded topic at index `slot` or later in the shard's table of topics.
     pub(super) fn next_from_slot(&self, slot: usize) -> Option<TopicKey> {
         (slot..self.topics.slots()).find_map(|slot| Some(self.topics.at_slot(slot)?.key))
     }

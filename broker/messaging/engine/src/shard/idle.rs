@@ -23,15 +23,16 @@ use crate::topic::residence::{IdleTopicNotes, seconds};
 
 /// Maximum number of topics that a core's periodic checks load per second.
 const LOADS_PER_SECOND: u64 = 1000;
-/// Number of topics that a check loads before it pauses. The check also pauses while four times as
-/// many loads are pending.
+/// Number of topics that a periodic check loads before it pauses. The check also pauses while four
+/// times as many loads are pending.
 pub(super) const STEP_LOADS: usize = 16;
 /// Number of unloaded topics' records that take as long to check as one loaded topic.
 const RECORDS_PER_UNIT: usize = 4;
-/// Minimum interval, in seconds, at which an unloaded topic is loaded for a check that its summary
-/// cannot decide.
+/// Minimum interval, in seconds, at which an unloaded topic is loaded for a periodic check that the
+/// topic's in-memory summary cannot decide.
 const RECHECK_SECONDS: u32 = 3600;
-/// How long a pass pauses while the shard is busy, milliseconds.
+/// How long a periodic check's pass over the unloaded topics pauses while the shard is busy, in
+/// milliseconds.
 pub(super) const PAUSE_MS: u64 = 100;
 
 /// A running or scheduled pass of a periodic check over the unloaded topics.
@@ -58,7 +59,7 @@ pub(super) struct ShardIdleTopicState {
     passes: BTreeMap<PeriodicCheck, IdleTopicCheckPass>,
     /// Whether the timer for loading topics with a replication backlog is set.
     pub(super) loads_behind: bool,
-    /// The memory charge for `notes`.
+    /// The memory charge for `notes`, the policy timestamps kept for unloaded topics.
     charge: Charge,
 }
 
@@ -122,8 +123,8 @@ fn plan_pass(shard: &mut Shard, check: PeriodicCheck, at: u64, next: String) {
         .insert(check, IdleTopicCheckPass { at, next });
 }
 
-/// Schedules a check's pass over the unloaded topics to begin by `at`, unless it is already
-/// running. `None` cancels the pass.
+/// Schedules a periodic check's pass over the unloaded topics to begin by `at`, unless it is
+/// already running. `None` cancels the pass.
 pub(super) fn plan(shard: &mut Shard, check: PeriodicCheck, at: Option<u64>) {
     let at = at.filter(|_| !shard.commits.idle().is_empty());
     match (take_pass(shard, check), at) {
@@ -145,7 +146,8 @@ pub(super) fn policies_changed(shard: &mut Shard, now_ms: u64) {
     plan(shard, PeriodicCheck::MessageExpiry, Some(now_ms + wait_ms));
 }
 
-/// Whether passes that load topics have to pause.
+/// Whether background work that loads topics has to pause, because many loads are pending or the
+/// log is full or stuck.
 pub(super) fn is_too_busy(shard: &Shard) -> bool {
     shard.loading.len() >= 4 * STEP_LOADS || shard.commits.log.is_full() || shard.commits.is_stuck()
 }
@@ -191,8 +193,8 @@ pub(super) fn sweep(
     }
 }
 
-/// A cache of the lifetime rules of the last visited topic, with its namespace if the rules apply
-/// to the whole namespace.
+/// Caches the retention, expiry and inactivity rules of the last visited unloaded topic, with its
+/// namespace if the rules apply to the whole namespace.
 #[derive(Default)]
 struct LifetimeRulesCache<'a>(Option<&'a str>, Option<IdleTopicRules>);
 
@@ -219,8 +221,8 @@ impl<'a> LifetimeRulesCache<'a> {
     }
 }
 
-/// Returns the next unloaded topics for which a check has work, and the topic name at which to
-/// continue.
+/// Returns the next unloaded topics for which a periodic check has work, and the topic name at
+/// which to continue.
 fn find_due(
     shard: &mut Shard,
     cx: &ShardContext<'_>,

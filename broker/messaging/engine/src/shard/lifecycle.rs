@@ -33,11 +33,11 @@ use crate::topic::admin::metrics::take_traffic;
 use crate::topic::clients::{ShardClients, moving_error};
 use crate::topic::{Topic, compaction};
 
-/// How long a draining shard keeps starting reads for GET_LAST_MESSAGE_ID, in milliseconds. A
-/// request that needs longer fails.
+/// How long a shard that is about to move (draining) keeps starting reads for GET_LAST_MESSAGE_ID,
+/// in milliseconds. A request that needs longer fails.
 const DRAIN_READS_MS: u64 = 5000;
 
-/// Where a shard goes when it has drained.
+/// Where a moving shard goes once it has finished its pending work (drained).
 #[derive(Copy, Clone, Debug)]
 pub(crate) enum ShardDestination {
     /// To another core of this broker.
@@ -194,7 +194,7 @@ impl Shard {
             })
     }
 
-    /// Ends the drain without a move, because a write has failed.
+    /// Cancels the shard's move, so that it accepts work again, because a write has failed.
     pub(super) fn cancel_drain(&mut self, cx: &ShardContext<'_>) {
         if let Some(to) = self.leaving_for.take() {
             cx.engine.routing.assign(self.commits.number, None);

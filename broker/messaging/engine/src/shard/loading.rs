@@ -1,9 +1,9 @@
 //! Loads an unloaded (idle) topic on first use. Requests for the topic wait in order until it is
 //! loaded.
 //!
-//! A small topic is read from its catalog file and unpacked immediately; the limits on commands and
-//! reads bound that work. Large (*heavy*) topics are queued for both steps, are paced by their
-//! size, and need free memory.
+//! A small topic's state is read from disk (its catalog file) and decoded (unpacked) immediately;
+//! the limits on commands and reads bound that work. Large (*heavy*) topics are queued for both
+//! steps, are paced by their size, and need free memory.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -32,7 +32,8 @@ use crate::topic::{compaction, residence, segment};
 const MAX_WAITERS: usize = 16_384;
 /// The loaded size in bytes at which a topic counts as heavy, so that its loading is paced.
 const HEAVY_BYTES: usize = 16 << 10;
-/// The large topics being read may together use the memory working size divided by this number.
+/// The large topics whose state is being read from disk may together use the broker's working
+/// memory divided by this number.
 const READ_PARTS: u64 = 16;
 /// Minimum interval between two log messages about topics that cannot be read, in milliseconds.
 const REPORT_MS: u64 = 10_000;
@@ -56,7 +57,8 @@ pub(super) enum TopicLoadWaiter {
 #[derive(Default)]
 pub(super) struct PendingTopicLoads {
     waiters: BTreeMap<TopicId, Vec<TopicLoadWaiter>>,
-    /// The queues of large (heavy) topics that wait to be read, and to be unpacked.
+    /// The queues of large (heavy) topics whose state waits to be read from disk, and to be decoded
+    /// (unpacked).
     to_read: VecDeque<TopicId>,
     to_unpack: VecDeque<TopicId>,
     /// The memory charged for each large topic from its read until it is unpacked, and the total of
@@ -72,7 +74,7 @@ impl PendingTopicLoads {
         self.len
     }
 
-    /// Whether [`unpack_heavy`] has anything to do.
+    /// Whether any large topic is queued for a loading step by [`unpack_heavy`].
     #[inline]
     pub(super) fn has_work(&self) -> bool {
         !self.to_unpack.is_empty()
@@ -83,8 +85,8 @@ impl PendingTopicLoads {
         self.len += 1;
     }
 
-    /// Takes a topic's waiters, and releases the memory charged for its load. There may be no
-    /// waiters if the shard has started draining.
+    /// Takes the requests that wait for a topic's load, and releases the memory charged for the
+    /// load. There may be none if the shard has started to move (drain).
     fn take(&mut self, id: TopicId) -> Vec<TopicLoadWaiter> {
         let bytes = self.charges.remove(&id).map_or(0, |it| it.bytes());
         subtract!(self.charged, bytes, "bytes of topics that are read");
@@ -131,7 +133,8 @@ fn is_stored(shard: &Shard, id: TopicId) -> bool {
         .is_some_and(IdleTopic::is_stored)
 }
 
-/// Starts the next loading step of a topic (read or unpack), or queues a large topic for that step.
+/// Starts the next loading step of a topic (reading its state from disk, or decoding it), or queues
+/// a large topic for that step.
 fn advance(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
     match (is_stored(shard, id), heavy_bytes(shard, id)) {
         (true, None) => read(shard, cx, id),
@@ -153,8 +156,8 @@ fn read_heavy(shard: &mut Shard, cx: &mut ShardContext<'_>) {
     }
 }
 
-/// Unpacks queued large topics within `budget`. Each subscription costs one unit, as does other
-/// state of the same size.
+/// Loads queued large topics from their compact state within `budget`. Each subscription costs one
+/// unit, as does other state of the same size.
 #[cold]
 pub(super) fn unpack_heavy(shard: &mut Shard, cx: &mut ShardContext<'_>, budget: &mut usize) {
     while *budget > 0
@@ -162,7 +165,8 @@ pub(super) fn unpack_heavy(shard: &mut Shard, cx: &mut ShardContext<'_>, budget:
         && let Some(id) = shard.loading.to_unpack.pop_front()
     {
         *budget = budget.saturating_sub(heavy_bytes(shard, id).unwrap_or(0) / SUBSCRIPTION_BYTES);
-        // The topic's state may have been moved to a catalog file while it was queued.
+        // The topic's state may have been moved from memory to a catalog file on disk while it was
+        // queued.
         match is_stored(shard, id) {
             true => read(shard, cx, id),
             false => finish(shard, cx, id),
@@ -171,8 +175,8 @@ pub(super) fn unpack_heavy(shard: &mut Shard, cx: &mut ShardContext<'_>, budget:
     read_heavy(shard, cx);
 }
 
-/// Requests a read of a topic's state from its catalog file. Charges memory for a heavy topic's
-/// size, its large bitmaps, and a segment's new cursors.
+/// Requests a read of an unloaded topic's state from its catalog file. Charges memory for a large
+/// topic's size, its large bitmaps, and the new cursors of a scalable topic's segment.
 fn read(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
     let waiters = take_admitted(shard, cx, id);
     let large = shard
@@ -201,7 +205,7 @@ fn read(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
     shard.commits.request_load(id);
 }
 
-/// Unpacks a topic whose state is in memory, and resumes its waiters.
+/// Loads a topic from its compact in-memory state, and resumes the requests that waited for it.
 fn finish(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
     for waiter in take_admitted(shard, cx, id) {
         unpack(shard, cx, id);
@@ -209,7 +213,8 @@ fn finish(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
     }
 }
 
-/// Takes a topic's waiters, rejecting those for which there is not enough memory to load the topic.
+/// Takes the requests that wait for a topic's load, rejecting those for which there is not enough
+/// memory to load the topic.
 fn take_admitted(
     shard: &mut Shard,
     cx: &mut ShardContext<'_>,
@@ -235,8 +240,8 @@ fn take_admitted(
 }
 
 /// Checks whether there is memory to load a topic for `waiter`. A client keeps the topic loaded, so
-/// that counts as growth of its tenant. Consumers may use part of the reserve, because they free
-/// memory. After any other waiter, the topic can be unloaded again.
+/// that counts as growth of its tenant. Consumers may use part of the memory reserve, because they
+/// free memory. After any other waiter, the topic can be unloaded again.
 fn admit(
     account: &Account,
     record: &IdleTopic,
@@ -271,8 +276,8 @@ fn growth_at_load(shard: &Shard, cx: &ShardContext<'_>, id: TopicId) -> u64 {
     growth.unwrap_or(0)
 }
 
-/// Returns whether a load of `bytes` fits in memory. Any load fits while memory is not full,
-/// because topics too large for that are never unloaded.
+/// Returns whether loading a topic of `bytes` fits in memory. Any load fits while memory is not
+/// full, because topics too large for that are never unloaded.
 fn fits(account: &Account, bytes: u64) -> bool {
     let needed = account.needed();
     needed <= account.full_mark() || needed + bytes <= account.limit() - account.headroom() / 4
@@ -362,7 +367,8 @@ fn refuse(
             };
             cx.engine.answer(responder, answer(text(&name)));
         }
-        // Background tasks need no response, because their next pass finds the topic again.
+        // Background tasks need no response, because their next pass over the unloaded topics finds
+        // the topic again.
         TopicLoadWaiter::Check(..) | TopicLoadWaiter::Replicators | TopicLoadWaiter::Featured => {}
     }
 }

@@ -1,5 +1,5 @@
-//! A shard's part in sorting and merging: iterating over its topics on behalf of the
-//! [`SortMergeScheduler`](crate::commit::SortMergeScheduler).
+//! A shard's part in the background jobs that sort the log into tables and merge them: iterating
+//! over its topics on behalf of the [`SortMergeScheduler`](crate::commit::SortMergeScheduler).
 
 use vela_base::invariant::subtract;
 use vela_limiter::Reason;
@@ -13,32 +13,36 @@ use super::{Shard, ShardContext, loading};
 use crate::commit::IndexSurvey;
 use crate::topic::lifetime::{offload, retention};
 
-/// Approximate number of in-memory index items (extents) that a core's shards scan or drop per
-/// event loop iteration. The other costs here use the same unit.
+/// Approximate number of extents (a topic's consecutive entries in one log block) that a core's
+/// shards scan or drop from their in-memory entry indexes per event loop iteration. The other costs
+/// in this file use the same unit.
 const STEP_EXTENTS: usize = 16_384;
-/// Minimum budget of a shard's merger step, in index items, when other shards have used up the
-/// core's budget.
+/// Minimum number of in-memory entry index items that a shard may scan or drop in one step, when
+/// other shards have used up the core's budget.
 const STEP_EXTENTS_MIN: usize = 2048;
-/// A merger step gets one [`STEP_EXTENTS`] budget per this many unloaded in-memory (packed) topics,
-/// up to [`HASTE_MAX`] budgets.
+/// A step of the sort and merge scheduler gets one [`STEP_EXTENTS`] budget per this many unloaded
+/// topics whose state is in memory, up to [`HASTE_MAX`] budgets.
 const HASTE_TOPICS: usize = 4096;
 const HASTE_MAX: usize = 8;
-/// The fixed budget cost of visiting a topic, in addition to its index items (extents).
+/// The fixed cost of visiting a topic in a scan of the in-memory entry index, counted in index
+/// items (extents), in addition to the topic's own items.
 const TOPIC_EXTENTS: usize = 96;
-/// The budget cost of each subscription of a visited topic. The cost doubles for an unloaded
-/// (packed) topic.
+/// The cost of each subscription of a topic that a scan of the in-memory entry index visits,
+/// counted in index items. The cost doubles for an unloaded topic.
 const SUBSCRIPTION_EXTENTS: usize = 8;
-/// The additional budget cost of an unloaded (packed) topic, plus one unit per [`PACKED_BYTES`] of
-/// its size.
+/// The additional cost of visiting an unloaded topic in a scan of the in-memory entry index,
+/// counted in index items, plus one per [`PACKED_BYTES`] of its state.
 const PACKED_EXTENTS: usize = 160;
 const PACKED_BYTES: usize = 8;
 /// The cost of modifying an unloaded (packed) topic, as a multiple of the cost of reading it.
 const REPACK_FACTOR: usize = 3;
-/// The fixed budget cost of an index scan (survey), in addition to the cost of its topics.
+/// The fixed cost of a scan of the in-memory entry index (survey), counted in index items, in
+/// addition to the cost of its topics.
 const SURVEY_EXTENTS: usize = 1024;
 
 impl Shard {
-    /// Handles the result of background work, such as a read, a sort or a merge.
+    /// Handles the result of background work, such as a disk read, a sort of the log into a table,
+    /// or a table merge.
     pub(crate) fn work_done(&mut self, cx: &mut ShardContext<'_>, done: BackgroundWorkResult) {
         match done {
             BackgroundWorkResult::Read {
@@ -63,7 +67,8 @@ impl Shard {
             }
             BackgroundWorkResult::Ranges { from, result } => {
                 subtract!(self.requests, 1, "requests of a shard");
-                // Fall back to reading the whole block. That read reports the error if it persists.
+                // Fall back to reading the whole log block. That read reports the error if it
+                // persists.
                 let result = result.inspect_err(|error| {
                     tracing::debug!(shard = self.commits.number, %error, "a block is read whole");
                 });
@@ -99,7 +104,7 @@ impl Shard {
         self.merge(cx);
     }
 
-    /// Stops sorting and merging because the broker is shutting down.
+    /// Stops the background sort and merge jobs because the broker is shutting down.
     pub(crate) fn stop_merging(&mut self, cx: &mut ShardContext<'_>) {
         self.apply_sort(&mut { usize::MAX });
         self.merger.stop(&mut self.commits);
@@ -112,10 +117,12 @@ impl Shard {
         }
     }
 
-    /// One bounded step of sorting, merging and deleting files.
+    /// Runs one bounded step of the scheduler that sorts the log into tables, merges tables and
+    /// deletes files.
     pub(super) fn merge(&mut self, cx: &mut ShardContext<'_>) {
         if self.commits.is_broken() {
-            // The index may have dropped entries that the log still needs.
+            // The in-memory entry index of a failed shard may have dropped entries that the log on
+            // disk still needs.
             self.merger.stop(&mut self.commits);
         }
         if self.merger.is_stopped() {
@@ -134,7 +141,8 @@ impl Shard {
                 .max(STEP_EXTENTS_MIN);
             let mut budget = granted;
             self.apply_sort(&mut budget);
-            // Loop, because one index scan (survey) may determine what the next scan must plan.
+            // Loop, because one scan of the in-memory entry index (survey) may determine which sort
+            // job the next scan must plan.
             while budget > 0
                 && self
                     .merger
@@ -151,9 +159,10 @@ impl Shard {
         self.release_sessions(cx);
     }
 
-    /// Returns the multiplier for a merger step's budget. An index scan visits all packed topics
-    /// and starts at most one catalog job, so at a fixed pace, a larger number of waiting topics
-    /// would be stored more slowly.
+    /// Returns the multiplier for the budget of a sort and merge scheduler step. A scan of the
+    /// in-memory entry index visits all unloaded topics whose state is in memory, and starts at
+    /// most one job that stores such state in a catalog file. So at a fixed pace, a larger number
+    /// of waiting topics would be stored more slowly.
     fn haste(&self) -> usize {
         if !self.commits.log.format().allows(Feature::Catalogs) {
             return 1;
@@ -161,7 +170,8 @@ impl Shard {
         (self.commits.idle().packed() / HASTE_TOPICS).clamp(1, HASTE_MAX)
     }
 
-    /// Discards a finished merge if it removed entries that may be needed again by now.
+    /// Discards a finished table merge if it removed acknowledged entries that may be needed again
+    /// by now.
     fn verify_purge(&mut self, cx: &ShardContext<'_>) {
         let holds = |id: &TopicId| {
             // Without the topic in memory, its retention is not known.
@@ -177,8 +187,8 @@ impl Shard {
         }
     }
 
-    /// Resumes the sessions that were throttled by a full log or index, if capacity is available
-    /// again.
+    /// Resumes the sessions that were throttled by a full log or a full in-memory entry index, if
+    /// capacity is available again.
     pub(super) fn release_sessions(&mut self, cx: &mut ShardContext<'_>) {
         if self.is_draining() {
             self.commits.index.lift_bound();
@@ -189,8 +199,9 @@ impl Shard {
         }
     }
 
-    /// Applies the last sort and the last catalog to the topics, dropping sorted items from the
-    /// in-memory index, within about `budget` units.
+    /// Applies the results of the last sort job and the last written catalog file to the topics,
+    /// within about `budget` units. Entries that are now in a sorted table are dropped from the
+    /// in-memory entry index.
     pub(super) fn apply_sort(&mut self, budget: &mut usize) {
         while *budget > 0
             && let Some((id, through, sort)) = self.merger.next_unapplied()
@@ -215,8 +226,8 @@ impl Shard {
         }
     }
 
-    /// Returns a topic's cost in a merger step's budget, excluding its index items. The cost of
-    /// unpacking an unloaded topic is multiplied by `factor`.
+    /// Returns the budget cost of visiting a topic, excluding its items in the in-memory entry
+    /// index. The cost of unpacking an unloaded topic is multiplied by `factor`.
     fn cost_of(&self, id: TopicId, factor: usize) -> usize {
         let Some(idle) = self.commits.idle().get(id) else {
             let key = self.topics.logged().get(&id);
@@ -254,8 +265,8 @@ impl Shard {
         }
     }
 
-    /// Adds one topic to the index scan (survey). Returns the number of index items (extents)
-    /// visited.
+    /// Adds one topic to the scan of the in-memory entry index (survey). Returns the number of
+    /// index items (extents) visited.
     fn survey_topic(
         &mut self,
         cx: &ShardContext<'_>,
@@ -263,8 +274,8 @@ impl Shard {
         id: TopicId,
     ) -> usize {
         if let Some(idle) = self.commits.idle().get(id) {
-            // The topic's state must be in memory, because no topic moves to a catalog file while a
-            // scan is running.
+            // The topic's state must be in memory, because no topic's state moves to a catalog file
+            // on disk while a scan of the entry index is running.
             let Some(state) = idle.state() else {
                 self.commits.stop_for("a survey lacks the state of a topic");
                 return 0;

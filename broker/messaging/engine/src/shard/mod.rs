@@ -51,8 +51,8 @@ pub(crate) struct SharedShardState {
     pub(crate) limits: CoreLimits,
     pub(crate) namespaces: NamespaceTracker,
     pub(crate) intervals: PeriodicCheckIntervals,
-    /// Number of index items (extents) that index scans and sorts have processed in this event loop
-    /// iteration.
+    /// Number of in-memory entry index items (extents) that the core's shards have scanned, or
+    /// dropped after a sort job, in this event loop iteration.
     pub(crate) merge_work: usize,
     /// The time until which periodic checks have used up their rate limit for loading topics, in
     /// monotonic milliseconds.
@@ -105,15 +105,16 @@ pub(crate) struct Shard {
     age_reads: Vec<(TopicKey, SubscriptionKey)>,
     /// Number of pending reads and ledger id reservations.
     requests: usize,
-    /// A read has failed, and the timer for the next attempt is set.
+    /// A disk read has failed, and the timer for the next attempt is set.
     rereading: bool,
     damage: DamageTracker,
-    /// The time at which the open block is sealed, if it is waiting for the log's write interval.
+    /// The time at which the log's open block is sealed for writing, if it is waiting for the log's
+    /// write interval.
     beat_at: Option<u64>,
     /// The destination, if the shard is moving. A moving shard drains, and accepts no new work.
     leaving_for: Option<ShardDestination>,
-    /// While the shard drains, the deadline for starting reads for pending requests, in monotonic
-    /// milliseconds.
+    /// While the shard prepares to move (drains), the deadline for starting reads for pending
+    /// requests, in monotonic milliseconds.
     reads_until: u64,
 }
 
@@ -238,7 +239,8 @@ impl Shard {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Runs the timers that are due. Each timer, and each topic that a check visits, takes one from `budget`.
+    /// Runs the timers that are due. Each timer, and each topic that a periodic check visits, takes
+    /// one from `budget`.
     pub(crate) fn run_timers(&mut self, cx: &mut ShardContext<'_>, budget: &mut usize) {
         if self.leaving_for.is_some() {
             return definitions::retry(self, cx);

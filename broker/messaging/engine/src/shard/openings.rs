@@ -247,8 +247,9 @@ impl Shard {
         }
     }
 
-    /// Handles the result of a liveness probe: rejects the waiting client if the probed connection
-    /// is alive, and retries its open request otherwise.
+    /// Handles the result of a liveness probe of a connection whose producer or consumer conflicts
+    /// with a new one: rejects the waiting client if the probed connection is alive, and retries
+    /// its open request otherwise.
     pub(crate) fn probed(&mut self, cx: &mut ShardContext<'_>, probe: u64, alive: bool) {
         let Some(client) = self.clients.probed(probe) else {
             return;
@@ -365,7 +366,7 @@ impl Shard {
         names.take_while(move |name| name.starts_with(prefix))
     }
 
-    /// A page of the names of the topics.
+    /// Returns one page of the shard's topic names, for the given name `range`.
     pub(crate) fn inventory(&self, range: &TopicNameRange) -> ShardInventory {
         let (mut topics, mut bytes) = (Vec::new(), 0);
         for name in self.names_from(range.after.as_str().max(&range.prefix)) {
@@ -396,8 +397,8 @@ impl Shard {
         self.commits.is_damaged().then(text)
     }
 
-    /// Like `out_of_service`, for a request about a persistent topic that may be stored in the
-    /// damaged log.
+    /// Returns an error message if the shard's log could not be read at startup and the persistent
+    /// topic `name` may be stored in it.
     pub(super) fn damage(&self, name: &TopicName) -> Option<String> {
         let text = self
             .out_of_service()

@@ -1,6 +1,6 @@
 //! A shard's part in geo-replication: it loads the unloaded topics whose replicators have a
-//! backlog, so that they resume sending. Such topics exist after startup or a takeover, and while
-//! the replication sender (pump) is at capacity.
+//! backlog, so that they resume sending. Such topics exist after startup or the takeover of a shard
+//! from another broker, and while the replication sender (pump) is at capacity.
 
 use vela_log::TopicId;
 
@@ -43,7 +43,8 @@ pub(super) fn load_behind(
         behind.next(),
     );
     let resumes = idle::pay_for_loads(cx, due.len());
-    // Loading a topic costs about as much time as eight timers.
+    // Loading a topic costs about as much time as running eight timers, which are the unit of
+    // `budget`.
     *budget = budget.saturating_sub(8 * due.len());
     for id in due {
         loading::load_for(shard, cx, id, TopicLoadWaiter::Replicators);

@@ -24,8 +24,8 @@ use crate::topic::commands::{respond, respond_failed};
 
 /// Delay before a failed block read is retried, in milliseconds.
 const REREAD_MS: u64 = 1000;
-/// The factor by which checkpoint encoding speeds up while disk space is low. Segments are freed
-/// only after a checkpoint, and no publish is waiting meanwhile.
+/// The factor by which checkpoint encoding speeds up while disk space is low. Log segments are
+/// freed only after a checkpoint, and no publish is waiting meanwhile.
 const SHORT_OF_ROOM_HASTE: usize = 32;
 /// Maximum number of responses and receipt batches that a shard sends at a time. One commit in a
 /// cluster can release tens of thousands; the rest follow in later event loop iterations.
@@ -34,9 +34,9 @@ const ANSWERS_AT_ONCE: usize = 1024;
 /// A shard's usage of the resources that it shares with the core's other shards.
 #[derive(Copy, Clone, Default, Debug)]
 pub(crate) struct ShardResourceUsage {
-    /// Bytes of blocks that are not committed.
+    /// Bytes of log blocks that are not committed.
     pub(crate) log: usize,
-    /// Bytes of cached blocks and entries.
+    /// Bytes of log blocks and entries in the read cache.
     pub(crate) cache: usize,
     /// Number of checkpoints being encoded.
     pub(crate) encoding: usize,
@@ -96,7 +96,7 @@ impl Shard {
         self.commits.is_quiet()
     }
 
-    /// Whether a block is being written, and its commit can be expected.
+    /// Whether the log block `seq` is being written, and its commit can be expected.
     pub(crate) fn is_writing(&self, seq: u64) -> bool {
         let log = &self.commits.log;
         log.committed() < seq && seq <= log.submitted() && !self.commits.is_stuck()
@@ -126,8 +126,8 @@ impl Shard {
         while let Some(block) = log.next_write_within(cx.engine.sealing.window_bytes()) {
             effects.writes.push((number, block));
         }
-        // A draining shard leaves its read requests queued in the log, where its next core picks
-        // them up.
+        // A shard that is about to move leaves its read requests queued in the log, where its next
+        // core picks them up.
         if !reads {
             return;
         }
@@ -171,8 +171,8 @@ impl Shard {
         }
     }
 
-    /// Starts the queued reads of topic state from catalog files, and notifies the merger of newly
-    /// unloaded topics.
+    /// Starts the queued reads of unloaded topics' state from catalog files, and notifies the sort
+    /// and merge scheduler of newly unloaded topics.
     #[cold]
     fn flush_idle(&mut self, cx: &mut ShardContext<'_>) {
         while let Some(next) = self.commits.next_load() {
@@ -197,8 +197,8 @@ impl Shard {
         self.commits.checkpoint.request();
     }
 
-    /// Raises the log's storage format, and schedules a merger check even on a quiet shard, because
-    /// unloaded topics may now move to catalog files.
+    /// Raises the log's storage format version. Also schedules a check for background jobs, even on
+    /// a quiet shard, because the state of unloaded topics may now move to catalog files on disk.
     pub(crate) fn format_raised(&mut self, cx: &ShardContext<'_>, to: vela_log::Format) {
         if to > self.commits.log.format() {
             self.commits.log.set_format(to);
@@ -212,7 +212,7 @@ impl Shard {
         self.commits.log.ids.reserved(done);
     }
 
-    /// Handles the commit of the blocks up to `upto`. The blocks up to `synced` would survive a
+    /// Handles the commit of the log blocks up to `upto`. The blocks up to `synced` would survive a
     /// power loss.
     pub(crate) fn committed(&mut self, cx: &mut ShardContext<'_>, upto: u64, synced: u64) {
         self.commits.commit(upto, synced);
@@ -353,12 +353,13 @@ impl Shard {
                 definitions::end(self, cx, id, AdminResponse::Failed(BROKEN.into()))
             }
             refused @ AfterCommitAction::Refused { .. } => self.complete(cx, refused),
-            // The records that freed these segments may be lost.
+            // Do nothing: the log records that allowed deleting or offloading these files may be
+            // lost.
             AfterCommitAction::Drop { .. } | AfterCommitAction::Offloadable(_) => {}
         }
     }
 
-    /// A block was read from the disk, or could not be.
+    /// Handles the result of reading a log block from the disk.
     pub(crate) fn block_read(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -394,8 +395,8 @@ impl Shard {
             .note(cx, &mut self.commits, &mut self.timers, place, error);
     }
 
-    /// Schedules all waiting readers to retry after a delay, because an immediate retry would fail
-    /// again.
+    /// Schedules all topics that wait for a disk read to retry after a delay, because an immediate
+    /// retry would fail again.
     pub(super) fn read_failed(&mut self, cx: &mut ShardContext<'_>, error: &WalError) {
         // Object store errors are reported by the object store's own thread, and say nothing about
         // the local disk.
@@ -418,8 +419,8 @@ impl Shard {
                 self.wake_readers();
                 continue;
             };
-            // Read the backlog ages immediately, because the cache may evict the entries before the
-            // event loop iteration ends.
+            // Record the backlog ages for metrics immediately, because the cache may evict the
+            // entries before the event loop iteration ends.
             let (topic, commits) = (&mut self.topics[key], &mut self.commits);
             let mut used = Vec::new();
             self.age_reads
@@ -427,8 +428,8 @@ impl Shard {
             if commits.readers.remove(&key) {
                 self.mark_dirty(key);
             } else {
-                // Evict the entries again, or metrics scrapes would fill the cache with data that
-                // no consumer needs.
+                // Evict the entries that were read only for backlog ages, or metrics scrapes would
+                // fill the cache with data that no consumer needs.
                 (used.into_iter()).for_each(|at| commits.log.forget_piece(id, at));
             }
         }
@@ -475,7 +476,7 @@ impl Shard {
         }
     }
 
-    /// Encodes about `budget` more bytes, if any are due.
+    /// Encodes about `budget` more bytes of the running checkpoint, if any are due.
     fn encode_checkpoint(&mut self, cx: &mut ShardContext<'_>, mut budget: Option<usize>) {
         let (commits, topics) = (&mut self.commits, &mut self.topics);
         while let Some(budget) = &mut budget
@@ -500,7 +501,8 @@ impl Shard {
         }
     }
 
-    /// A checkpoint is durable. The segments that it covers are deleted once no live entry is in them.
+    /// Handles a checkpoint that has become durable. The log segments that it covers are deleted
+    /// once no live entry is in them.
     pub(crate) fn checkpoint_done(
         &mut self,
         cx: &mut ShardContext<'_>,

@@ -18,7 +18,8 @@ const MAX_STALE_RANGES: usize = 1024;
 /// Number of subscriptions that take as long to check as one topic.
 const SUBSCRIPTIONS_PER_UNIT: usize = 8;
 
-/// The milliseconds between two passes of each check that some setting or policy needs.
+/// The interval, in milliseconds, of each periodic check over the topics that some setting or
+/// policy needs.
 #[derive(Clone, Default, Eq, PartialEq, Debug)]
 pub(crate) struct PeriodicCheckIntervals {
     by_check: BTreeMap<PeriodicCheck, u64>,
@@ -60,7 +61,7 @@ impl PolicyChangeScope {
         PolicyChangeScope(vec![with_prefix(String::new())])
     }
 
-    /// The topics of `tenant/namespace`.
+    /// Returns the scope that covers all topics of `tenant/namespace`.
     pub(crate) fn namespace(namespace: &str) -> Self {
         let prefixes = TopicDomain::ALL.map(|domain| domain.prefix(namespace));
         let segments = format!("{SEGMENT_SCHEME}{namespace}/");
@@ -73,7 +74,7 @@ impl PolicyChangeScope {
         )
     }
 
-    /// A topic, its partitions and its segments.
+    /// Returns the scope that covers a topic and its partitions or scalable topic segments.
     pub(crate) fn topic(name: &str) -> Self {
         let segments = name
             .strip_prefix("persistent://")
@@ -91,7 +92,7 @@ impl PolicyChangeScope {
 struct PeriodicCheckPass {
     /// The deadline of the pass's timer, in monotonic milliseconds.
     at: u64,
-    /// The slot of the next topic.
+    /// The index, in the shard's table of loaded topics, of the next topic to check.
     slot: usize,
     began_ms: Option<u64>,
 }
@@ -120,7 +121,8 @@ impl TopicSweeps {
 }
 
 impl Shard {
-    /// Plans the checks and the merger, after settings or policies have changed. An empty shard has no timers.
+    /// Schedules the periodic topic checks and the background sort and merge jobs, after settings
+    /// or policies have changed. An empty shard has no timers.
     pub(crate) fn schedule(&mut self, cx: &mut ShardContext<'_>) {
         self.note_full_disk(cx);
         for check in PeriodicCheck::ALL {
@@ -175,7 +177,7 @@ impl Shard {
         idle::plan(self, check, Some(cx.now.ms));
     }
 
-    /// Applies a check to a loaded topic.
+    /// Applies a periodic check, such as retention or message expiry, to a loaded topic.
     pub(super) fn check_topic(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -220,8 +222,8 @@ impl Shard {
                 .record(cx.now.ms.saturating_sub(began_ms));
         }
         if check == PeriodicCheck::Retention && self.commits.disk.is_full() {
-            // Schedule a merger check, because a shard without writes would otherwise never look
-            // for entries to purge.
+            // Schedule a check for table merges, because a shard without writes would otherwise
+            // never look for acknowledged entries to purge.
             self.merger.plan_check(&cx.engine.settings, cx.now);
         }
         if let Some(at) = self.next_pass_at(cx, check) {

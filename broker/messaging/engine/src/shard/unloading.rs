@@ -26,7 +26,8 @@ use crate::topic::{Topic, compaction};
 
 /// Bytes of topics without clients that a broker keeps loaded however short memory is.
 const ALWAYS_KEPT: usize = 2 << 20;
-/// While memory is plentiful, unused topics may use the memory working size divided by this number.
+/// While memory is plentiful, loaded topics without clients may use the broker's working memory
+/// divided by this number.
 const KEPT_PARTS: u64 = 8;
 /// How long an unused topic stays loaded after its last use when the shard exceeds its memory
 /// share, in milliseconds.
@@ -37,9 +38,11 @@ const REVIEW_MS: u64 = 1000;
 /// Delay before retrying to unload a topic right after its use, when it is usually just waiting for
 /// a commit, in milliseconds.
 const COMMIT_MS: u64 = 25;
-/// Delay before retrying to unload a topic that was too large to pack, in milliseconds.
+/// Delay before retrying to unload a topic whose state was too large to pack into a compact record,
+/// in milliseconds.
 const TOO_LARGE_MS: u64 = 60_000;
-/// Number of bytes of a topic's packed record that take as long to process as one subscription.
+/// Number of bytes of an unloaded topic's compact record that take as long to process as one
+/// subscription.
 pub(super) const UNIT_BYTES: usize = 1024;
 
 /// The persistent topics of a shard that had no clients when they were last seen.
@@ -52,7 +55,8 @@ pub(super) struct UnusedTopicQueue {
     bytes: usize,
     /// Whether the last event loop iteration ran out of budget before unloading all due topics.
     is_behind: bool,
-    /// The queued topics that have large bitmaps.
+    /// The topics queued for unloading whose state contains large bitmaps, which are expensive to
+    /// store and load.
     large: BTreeSet<(u64, TopicKey)>,
     /// The time of the next check of the unload queue.
     pub(super) review_at: Option<u64>,
@@ -104,12 +108,12 @@ impl UnusedTopicQueue {
         self.is_behind && cx.account.level() > Level::Roomy
     }
 
-    /// The next topic to unload.
+    /// Returns the next unused topic that is due for unloading.
     fn due(&self, cx: &EngineContext, now_ms: u64) -> Option<TopicKey> {
         let (kept, is_roomy) = (kept(cx), cx.account.level() == Level::Roomy);
         let is_short = cx.account.needed() >= cx.account.tight_mark();
-        // A single topic may exceed its shard's whole share, and must not be reloaded for each
-        // request.
+        // A single topic may exceed its shard's whole memory share, and must not be reloaded for
+        // each request.
         let is_last = self.queue.len() == 1 && kept > 0;
         let stays_ms = match () {
             () if is_roomy && (is_last || self.bytes / 2 < kept) => UNUSED_MS,
@@ -133,7 +137,7 @@ fn least(cx: &EngineContext) -> usize {
     ALWAYS_KEPT / cx.routing.shards().max(1) as usize
 }
 
-/// The bytes of unused topics that a shard keeps at present.
+/// Returns how many bytes of unused topics a shard may keep loaded at the current memory level.
 fn kept(cx: &EngineContext) -> usize {
     let roomy = cx.account.working_size() / KEPT_PARTS / u64::from(cx.routing.shards().max(1));
     match cx.account.level() {
@@ -203,7 +207,7 @@ fn review(shard: &mut Shard, cx: &mut ShardContext<'_>, budget: &mut usize) {
     shard.unused.review_at = has_more.then_some(next);
 }
 
-/// Unloads a topic, or gives it a later place in the queue.
+/// Unloads a topic, or gives it a later place in the queue of topics to unload.
 fn unload(shard: &mut Shard, cx: &mut ShardContext<'_>, key: TopicKey, budget: &mut usize) {
     let now = cx.now;
     if shard.unused.featured.keeps(&shard.topics[key], cx.engine) {

@@ -111,7 +111,8 @@ impl Subscription {
             done.refusal = self.ack_cumulative(cx, log, id);
             if let Some(replicator) = &mut self.replicator {
                 replicator.target.confirm(id.position, now.ms);
-                // The cursor may now advance past entries that are not replicated.
+                // The replicator's cursor may now advance past entries that are not to be
+                // replicated.
                 done.unblocks = true;
             }
         }
@@ -171,8 +172,8 @@ impl Subscription {
         }
         let wide = self.is_too_wide(log, id).then_some(WIDE_SET);
         let id = if wide.is_some() || is_partial(self, cx, &id.ack_set) {
-            // If batch index acknowledgment is off or the set is refused, only the entries before the batch are
-            // acknowledged.
+            // If batch index acknowledgment is off or the ack set is refused, only the entries
+            // before the batch are acknowledged.
             let position = log.state.ledgers.prev(id.position);
             if position <= self.mark_delete(log.state) {
                 return wide;
@@ -273,7 +274,7 @@ impl Subscription {
 
     /// Acknowledges the consecutive whole entries `first..=last` in one step. Returns `false` and
     /// changes nothing unless all of them are committed and unacknowledged, and no consumer holds
-    /// an excerpt (a batch filtered by a selector).
+    /// an excerpt (a batch filtered by a message selector).
     fn ack_run(
         &mut self,
         log: &mut TopicLogView<'_>,
@@ -435,7 +436,8 @@ impl Subscription {
         if epoch.is_some() {
             let entry = &mut self.consumers[consumer];
             if epoch < entry.epoch {
-                // The request is stale: one with a higher epoch was already handled.
+                // The redelivery request is stale: one with a higher consumer epoch was already
+                // handled.
                 return false;
             }
             entry.epoch = epoch;
@@ -452,7 +454,7 @@ impl Subscription {
 /// The effect of acknowledgments on the pending acks.
 #[derive(Default)]
 pub(super) struct ReleasedPendingAcks {
-    /// The consumers that held the entries.
+    /// The consumers at which the acknowledged entries were pending.
     holders: Vec<ConsumerKey>,
     /// The number of newly acknowledged messages.
     messages: u64,
@@ -511,7 +513,8 @@ impl Subscription {
         }
     }
 
-    /// Like [`Self::release`], for the whole entries `first..=last` of one ledger.
+    /// Removes the acknowledged whole entries `first..=last` of one ledger from the consumers that
+    /// hold them, like [`Self::release`].
     fn release_run(&mut self, first: Position, last: Position, released: &mut ReleasedPendingAcks) {
         if !self.dispatcher.tracks_pending() {
             released.messages += last.entry.abs_diff(first.entry) + 1;

@@ -107,18 +107,20 @@ struct ChunkBinding {
     consumer: ConsumerKey,
 }
 
-/// The consumers that unfinished messages are bound to, and the parked chunks.
+/// Routes chunks on a Shared subscription: records the consumer of each incomplete chunked message,
+/// and the chunks that wait for that consumer (parked chunks).
 #[derive(Default, Debug)]
 pub(crate) struct ChunkRouter {
-    /// The bindings, ordered by their most recently dispatched chunk; at most [`MAX_BOUND`].
+    /// The bindings of incomplete chunked messages to consumers, ordered by their most recently
+    /// dispatched chunk; at most [`MAX_BOUND`].
     bound: VecDeque<ChunkBinding>,
     /// The chunks that wait for their consumer; at most [`MAX_PARKED`].
     parked: BTreeMap<Position, ConsumerKey>,
 }
 
 impl ChunkRouter {
-    /// Returns the index of the binding for a chunk's message: the latest binding with the same
-    /// uuid that began at or before the chunk.
+    /// Returns the index of the consumer binding for a chunk's message: the latest binding with the
+    /// same uuid that began at or before the chunk.
     fn find(&self, chunk: Chunk, at: Position) -> Option<usize> {
         let all = self.bound.iter().enumerate();
         all.filter(|(_, it)| it.message == chunk.message)
@@ -128,7 +130,7 @@ impl ChunkRouter {
     }
 
     /// Returns the consumer that received the message's earlier chunks, or `None` for a first chunk
-    /// or if the binding was evicted.
+    /// or if the record of that consumer was evicted.
     pub(crate) fn owner(&self, chunk: Chunk, at: Position) -> Option<ConsumerKey> {
         if chunk.first {
             return None;
@@ -165,7 +167,7 @@ impl ChunkRouter {
         true
     }
 
-    /// The parked chunks and their consumers.
+    /// The chunks that wait until their consumer can receive them, each with that consumer.
     pub(crate) fn parked(&self) -> impl Iterator<Item = (Position, ConsumerKey)> + '_ {
         self.parked
             .iter()
@@ -188,8 +190,8 @@ impl ChunkRouter {
         self.parked.remove(&position);
     }
 
-    /// Removes the bindings of a consumer that disconnects, and returns the chunks that were parked
-    /// for it.
+    /// Unbinds a disconnecting consumer from its incomplete chunked messages, and returns the
+    /// chunks that were waiting for it.
     pub(crate) fn left(&mut self, consumer: ConsumerKey) -> Vec<Position> {
         self.bound.retain(|it| it.consumer != consumer);
         let free: Vec<Position> = self

@@ -37,15 +37,17 @@ pub(crate) struct CompactedReadState {
     /// Whether the mark-delete position still has to catch up with the acknowledgments in the
     /// compacted view.
     lags: bool,
-    /// Whether an acknowledgment triggered the catch-up. If so, the cursor also skips the
-    /// compacted-away entries before the first unacknowledged entry.
+    /// Whether an acknowledgment caused the mark-delete position to catch up with the compacted
+    /// view. If so, the cursor also skips the compacted-away entries before the first
+    /// unacknowledged entry.
     acked: bool,
     /// The ledger id of the last compacted view that was passed to [`Subscription::meet_view`].
     met: Option<i64>,
 }
 
 impl CompactedReadState {
-    /// Approximate memory of the deferred acknowledgments.
+    /// Approximate memory, in bytes, of the acknowledgments of compacted entries that the cursor
+    /// cannot record yet.
     pub(super) fn bytes(&self) -> usize {
         self.deferred.bytes()
     }
@@ -93,9 +95,10 @@ impl Subscription {
             .is_some_and(|compacted| compacted.lags)
     }
 
-    /// Schedules one catch-up of a durable cursor for each new compacted view. If compaction
-    /// removed the whole backlog, no acknowledgment would ever arrive, and that backlog would
-    /// retain its ledgers and count against the backlog quota forever.
+    /// Schedules, once for each new compacted view, advancing a durable cursor over the entries
+    /// that compaction has removed. If compaction removed the whole backlog, no acknowledgment
+    /// would ever arrive, and that backlog would retain its ledgers and count against the backlog
+    /// quota forever.
     pub(crate) fn meet_view(&mut self, state: &TopicState, view: &CompactedView) {
         if self.cursor.is_some() && !self.resetting && self.reads_compacted() {
             let mut compacted = self.take_compacted(state);
@@ -133,7 +136,8 @@ impl Subscription {
             compacted.deferred.add(position, &open);
         }
         compacted.deferred.save(log);
-        // Force a catch-up for the current or next `readCompacted` consumer.
+        // Force the cursor to catch up with the compacted view for the current or next
+        // `readCompacted` consumer.
         compacted.met = None;
         self.compacted = Some(compacted);
     }
@@ -154,7 +158,8 @@ impl Subscription {
         }
     }
 
-    /// Advances the read position past the next log entries that have a deferred acknowledgment.
+    /// Advances the read position past the next log entries that are acknowledged although the
+    /// cursor cannot record that yet (deferred acknowledgments).
     pub(super) fn pass_deferred(&mut self, state: &TopicState) {
         while let Some(compacted) = &self.compacted
             && !compacted.deferred.is_empty()
@@ -183,7 +188,8 @@ impl Subscription {
         next
     }
 
-    /// Removes the ids that must be deferred from an ACK, and records whether the cursor has to catch up.
+    /// Removes from an ACK the ids of compacted entries that the cursor cannot record yet, defers
+    /// them, and records whether the mark-delete position has to catch up.
     #[cold]
     pub(super) fn defer_acks(
         &mut self,
@@ -234,7 +240,8 @@ impl Subscription {
         refusal
     }
 
-    /// Completes an ACK: the cursor catches up, and the remaining deferred acknowledgments are stored.
+    /// Completes an ACK in the compacted view: advances the mark-delete position, and stores the
+    /// acknowledgments that the cursor still cannot record.
     #[cold]
     pub(super) fn settle_deferred(
         &mut self,
@@ -359,9 +366,9 @@ impl Subscription {
         self.defer_all(log, acked);
     }
 
-    /// Acknowledges the entries up to `to` in the compacted view, but not the earlier keys that
-    /// exist only in the view. Call this before the entries are skipped. Returns `false` and does
-    /// nothing if there are no such keys.
+    /// Acknowledges the entries up to `to` in the compacted view, but not the earlier message keys
+    /// that exist only in the view. Call this before the entries are skipped. Returns `false` and
+    /// does nothing if there are no such keys.
     pub(crate) fn skip_in_view(&mut self, log: &mut TopicLogView<'_>, to: Position) -> bool {
         let ledgers = &log.state.ledgers;
         let first = ledgers.next(self.mark_delete(log.state));

@@ -20,7 +20,7 @@ use vela_base::invariant::subtract;
 /// Consumers on one connection share its memory: the n-th consumer gets 1/n of this window, but at
 /// least [`WINDOW_MIN`].
 const WINDOW: usize = 1 << 20;
-/// Minimum size of a consumer's window of unwritten bytes.
+/// Minimum of a consumer's limit on bytes that are dispatched but not yet written to its socket.
 const WINDOW_MIN: usize = 64 << 10;
 
 /// A connected consumer.
@@ -44,7 +44,8 @@ pub(crate) struct Consumer {
     pub(crate) connected_ms: u64,
     /// The consumer's group of identical message selectors, if the subscription uses selectors.
     pub(super) group: FilterKey,
-    /// The value of the pick counter when selector-based dispatch last chose this consumer.
+    /// Orders consumers by when dispatch with message selectors last chose them: the value of an
+    /// increasing counter at that time.
     picked: u64,
     account: PermitAccount,
     expires_chunks: bool,
@@ -57,20 +58,22 @@ pub(crate) struct Consumer {
     blocked: bool,
     /// The consumer's connection is being closed: it is sent nothing more.
     barred: bool,
-    /// The handle of the consumer's connection in the shared output memory pool.
+    /// The handle of the consumer's connection in the memory pool that all connections share for
+    /// unwritten output.
     pub(crate) outlet: OutletKey,
     awaits_pool: bool,
-    /// Whether output pool memory was reserved for the consumer's next entry before the entry was
-    /// read.
+    /// Whether memory for outgoing data was reserved for the consumer's next entry before the entry
+    /// was read.
     pub(super) has_reserved: bool,
-    /// Whether the consumer is in the ready list, and in the list of blocked consumers.
+    /// Whether the consumer is in the list of consumers that can receive an entry, and
+    /// (`in_blocked`) in the list of blocked consumers.
     in_ready: bool,
     in_blocked: bool,
     /// The number of dispatched bytes that the connection has not written yet, and (`window`) the
     /// limit on that number.
     unwritten: usize,
     window: usize,
-    /// The sum of the permits of the MESSAGEs posted to the consumer.
+    /// The total permits consumed by the MESSAGE commands sent to the consumer's session.
     delivered: u64,
     pub(crate) sent: EventRateMeter,
     pub(crate) sent_bytes: EntryMeter,
@@ -139,7 +142,8 @@ impl Consumer {
         self.blocked
     }
 
-    /// Returns whether the consumer is waiting for memory from the shared output pool.
+    /// Returns whether the consumer is waiting for memory from the pool that all connections share
+    /// for unwritten output.
     pub(crate) fn awaits_pool(&self) -> bool {
         self.awaits_pool
     }
@@ -174,7 +178,8 @@ impl Consumer {
         self.accepts_entries() && (self.account.balance() > 0 || self.unfinished.any())
     }
 
-    /// Whether the consumer is available only for the remaining chunks of its unfinished messages.
+    /// Whether the consumer is available only for the remaining chunks of its partly delivered
+    /// chunked messages.
     #[inline]
     pub(super) fn only_accepts_chunks(&self) -> bool {
         self.unfinished.any() && self.account.balance() <= 0
@@ -188,13 +193,14 @@ impl Consumer {
 /// A snapshot of a consumer's permit accounting since it subscribed. Permits count messages.
 #[derive(Copy, Clone, Debug)]
 pub struct ConsumerPermitStats {
-    /// The consumer.
+    /// The consumer to which these statistics belong.
     pub client: ClientRef,
     /// The total permits granted by the consumer's FLOW commands.
     pub granted: u64,
-    /// The sum of the permits of the MESSAGEs posted to the consumer.
+    /// The total permits consumed by the MESSAGE commands sent to the consumer's session.
     pub delivered: u64,
-    /// Permits taken back because the client returned whole batches that were delivered in part.
+    /// Permits taken back because the client returned permits for whole batches that were delivered
+    /// only in part.
     pub reclaimed: u64,
     /// The available permits, excluding those held back while the consumer is blocked.
     pub balance: i64,
@@ -204,7 +210,8 @@ pub struct ConsumerPermitStats {
     pub unwritten: usize,
 }
 
-/// The sort key of the ready list: priority level, arrival order, consumer handle.
+/// The sort key of the consumers that can receive an entry: priority level, arrival order, consumer
+/// handle.
 type ReadyConsumerOrder = (i32, u64, ConsumerKey);
 
 #[derive(Default, Debug)]
@@ -223,7 +230,8 @@ pub(crate) struct ConsumerSet {
     picks: u64,
     /// The consumers that were sent something since the last [`ConsumerSet::finish_pass`].
     served: Vec<ConsumerKey>,
-    /// The consumers that became ready since the last [`ConsumerSet::finish_pass`].
+    /// The consumers that became able to receive an entry since the last
+    /// [`ConsumerSet::finish_pass`].
     risen: Vec<ConsumerKey>,
 }
 
@@ -236,7 +244,8 @@ impl Index<ConsumerKey> for ConsumerSet {
     }
 }
 
-/// Use only for fields that do not affect dispatch: the ready and blocked lists are not updated.
+/// Use only for consumer fields that do not affect dispatch: the lists of ready and blocked
+/// consumers are not updated.
 impl IndexMut<ConsumerKey> for ConsumerSet {
     #[inline]
     fn index_mut(&mut self, consumer: ConsumerKey) -> &mut Consumer {
@@ -291,7 +300,7 @@ impl ConsumerSet {
         index
     }
 
-    /// Removes a consumer, and subtracts its balance from the total.
+    /// Removes a consumer, and subtracts its available permits from the subscription's total.
     pub(crate) fn remove(&mut self, index: ConsumerKey) -> Option<Consumer> {
         let gone = self.consumers.remove(index)?;
         self.ready.remove(&gone.key(index));
@@ -308,14 +317,16 @@ impl ConsumerSet {
         Some(gone)
     }
 
-    /// Changes a consumer and updates the total and the lists. `change` returns the change of the balance.
+    /// Changes a consumer, and updates the total permits and the lists of ready and blocked
+    /// consumers. `change` returns the change in the consumer's available permits.
     #[inline]
     fn change(&mut self, index: ConsumerKey, change: impl FnOnce(&mut Consumer) -> i64) {
         self.total += change(&mut self.consumers[index]);
         self.refresh(index);
     }
 
-    /// Updates the lists after a consumer has changed. Usually that takes only two comparisons.
+    /// Updates the lists of ready and blocked consumers after a consumer has changed. Usually that
+    /// takes only two comparisons.
     fn refresh(&mut self, index: ConsumerKey) {
         let consumer = &mut self.consumers[index];
         let key = consumer.key(index);
@@ -354,7 +365,8 @@ impl ConsumerSet {
         });
     }
 
-    /// Sets whether the consumer is waiting for memory from the shared output pool.
+    /// Sets whether the consumer is waiting for memory from the pool that all connections share for
+    /// unwritten output.
     pub(crate) fn await_pool(&mut self, index: ConsumerKey, waits: bool) {
         self.change(index, |consumer| {
             consumer.awaits_pool = waits;
@@ -378,7 +390,8 @@ impl ConsumerSet {
         self.refresh(index);
     }
 
-    /// See [`PermitAccount::refund`].
+    /// Refunds the permits of a batch that the consumer has discarded. See
+    /// [`PermitAccount::refund`].
     pub(crate) fn refund(&mut self, index: ConsumerKey, permits: Option<u32>) {
         self.change(index, |consumer| consumer.account.refund(permits));
     }
@@ -442,7 +455,7 @@ impl ConsumerSet {
     }
 
     /// Records that the consumer's connection has written `bytes` dispatched bytes. Returns `true`
-    /// if the consumer's window was full and it can now receive entries again.
+    /// if the consumer was at its limit of unwritten bytes and can now receive entries again.
     pub(crate) fn written(&mut self, index: ConsumerKey, bytes: usize) -> bool {
         let consumer = &self.consumers[index];
         let was_full = consumer.unwritten >= consumer.window;
@@ -457,7 +470,7 @@ impl ConsumerSet {
         was_full && self.consumers[index].accepts_entries()
     }
 
-    /// The consumers that became ready since the last dispatch pass.
+    /// The consumers that became able to receive an entry since the last dispatch pass.
     pub(crate) fn risen(&self) -> &[ConsumerKey] {
         &self.risen
     }
@@ -479,7 +492,8 @@ impl ConsumerSet {
     pub(crate) fn pick(&mut self, turn_size: u32) -> Option<ConsumerKey> {
         let (best, _, _) = *self.ready.first()?;
         let (level, at) = self.turn;
-        // Start at the consumer whose turn it is, or after it if its turn is over, and wrap around within the level.
+        // Start at the consumer whose round-robin turn it is, or after it if its turn is over, and
+        // wrap around within the priority level.
         let from = match best == level {
             true if self.turn_left > 0 => at,
             true => at.saturating_add(1),

@@ -12,7 +12,7 @@ use vela_log::{LogEntryRead, Position, SequentialReadHint, TopicState};
 
 /// The classification of a stored entry for dispatch, based on its metadata.
 pub(crate) enum EntryContent {
-    /// Messages, or a part of one.
+    /// The entry holds messages, or a chunk of one.
     Messages(EntryMessageInfo),
     /// Not a message. Dispatch acknowledges, logs and counts it.
     Hidden(HiddenEntryKind),
@@ -36,7 +36,7 @@ pub(crate) struct EntryMessageInfo {
 /// Why an entry is not a message.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum HiddenEntryKind {
-    /// A marker, which the protocol reserves for brokers.
+    /// A marker entry, which the Pulsar protocol reserves for brokers.
     Marker,
     /// The metadata is malformed. Such a SEND is refused, so the entry is from an older log, or damaged.
     Unreadable,
@@ -85,8 +85,8 @@ impl HiddenEntryKind {
 pub(crate) enum DispatchHashKind {
     Nothing,
     Key,
-    /// The hash of the entry bucket for which the producer built the batch, or the key hash if
-    /// there is none.
+    /// The hash of the entry bucket (PIP-486) for which the producer built the batch, or the key
+    /// hash if there is none.
     Bucket,
 }
 

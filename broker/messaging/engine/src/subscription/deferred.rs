@@ -12,13 +12,14 @@ use crate::commit::CommitLog;
 use crate::compaction::intersect;
 use vela_log::{CursorId, Position, TopicState};
 
-/// Maximum number of deferred acknowledgments per subscription. Further acks are rejected, and
-/// their messages are redelivered.
+/// Maximum number of acknowledgments of compacted entries per subscription that wait until the
+/// cursor can record them. Further acks are rejected, and their messages are redelivered.
 pub(super) const DEFERRED_MAX: usize = 16_384;
 /// Approximate memory of one deferred acknowledgment with a short ack set, in bytes.
 const ENTRY_BYTES: usize = 96;
 
-/// The unacknowledged messages of each entry that has a deferred acknowledgment.
+/// Acknowledgments of compacted entries that the cursor cannot record yet: for each such entry, its
+/// unacknowledged messages.
 #[derive(Default)]
 pub(super) struct DeferredAcks {
     /// The subscription's cursor, or `None` if the subscription is not durable.
@@ -69,7 +70,7 @@ impl DeferredAcks {
             .is_some_and(|open| open.iter().all(|word| *word == 0))
     }
 
-    /// The positions after `at`, possibly with duplicates.
+    /// The positions after `at` that have a deferred acknowledgment, possibly with duplicates.
     pub(super) fn after(&self, at: Position) -> impl Iterator<Item = Position> {
         let all = self.saved.keys().chain(self.new.keys()).copied();
         all.filter(move |position| *position > at)
@@ -84,8 +85,8 @@ impl DeferredAcks {
         }
     }
 
-    /// Stores the new acknowledgments that are still needed. Returns `false` if some were dropped
-    /// because of the limit.
+    /// Stores the new deferred acknowledgments that are still needed. Returns `false` if some were
+    /// dropped because of [`DEFERRED_MAX`].
     pub(super) fn save(&mut self, log: &mut TopicLogView<'_>) -> bool {
         let mut all = true;
         while let Some((at, open)) = self.new.pop_first() {
@@ -103,7 +104,7 @@ impl DeferredAcks {
         all
     }
 
-    /// Drops the acknowledgments up to and including `through`.
+    /// Drops the deferred acknowledgments up to and including `through`.
     pub(super) fn forget(
         &mut self,
         commits: &mut CommitLog,

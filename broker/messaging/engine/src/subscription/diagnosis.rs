@@ -141,8 +141,8 @@ impl Subscription {
         if let Some(held) = self.throttle_stats().held.filter(|_| backlog.deliverable) {
             return Some(rate_wait(held));
         }
-        // While a consumer's pending entries are being requeued, the consumer that holds the keys
-        // may already have left.
+        // While a consumer's pending entries are being requeued, the consumer that holds the
+        // blocked Key_Shared keys may already have left.
         let keys = self
             .dispatcher
             .keys()

@@ -35,7 +35,7 @@ pub(super) const TURN_ENTRIES: usize = 4096;
 /// Number of entries after which a subscription yields once the event loop iteration has used its [work
 /// budget](POLL_WORK).
 const PASS_ENTRIES: usize = 64;
-/// The overhead of an entry in transit, counted against the consumer's window in addition to its bytes.
+/// The overhead of an entry in transit, in bytes. It counts, with the entry's size, against the consumer's limit of unwritten bytes.
 pub(crate) const ENTRY_COST: usize = 64;
 /// The first protocol version in which clients understand batches.
 const BATCH_VERSION: i32 = 4;
@@ -114,7 +114,8 @@ impl Subscription {
         if self.unreadable.is_some() && !log.commits.readers.contains(&key.0) {
             self.unreadable = None;
         }
-        // Account for the entries after the last full `STRIDE`, which the dispatch loop has not counted.
+        // Count the entries after the last full `STRIDE` toward the next memory measurement, because the dispatch loop has not counted
+        // them.
         self.memory.note(2);
         DispatchOutcome {
             again,
@@ -149,7 +150,7 @@ struct DispatchPass<'a, 'l> {
     /// up to here are committed and wholly unacknowledged. The cursor does not change during a pass.
     untouched: Option<Position>,
     has_redeliveries: bool,
-    /// Bytes of their output pool grants that consumers keep after the pass, because it stopped only for a read or to
+    /// Bytes of reserved output memory that consumers keep after the dispatch pass, because the pass stopped only for a disk read or to
     /// yield.
     kept: usize,
     rule: DelayedDeliveryRule,
@@ -290,8 +291,8 @@ impl DispatchPass<'_, '_> {
         }
     }
 
-    /// Charges an entry to the shared output memory pool. Returns `false` if the consumer must wait for pool memory or
-    /// for permits.
+    /// Charges an entry to the memory pool that all connections share for unwritten output. Returns `false` if the consumer must wait for
+    /// that memory or for permits.
     #[inline(always)]
     fn admit(
         &mut self,
@@ -311,8 +312,8 @@ impl DispatchPass<'_, '_> {
         } else {
             self.sub.consumers.await_pool(index, true);
         }
-        // The read position does not advance, and acknowledged entries may lie between it and the cached range, so
-        // discard that range.
+        // The read position does not advance, and acknowledged entries may lie between it and the cached range of unacknowledged entries,
+        // so discard that range.
         self.untouched = None;
         false
     }
@@ -364,14 +365,14 @@ impl DispatchPass<'_, '_> {
             }
         };
         if !self.sub.dispatcher.wants(content.key_hash) {
-            // Skipped but not acknowledged: a later consumer may want it.
+            // No consumer wants this key hash. Skip the entry without acknowledging it, because a later consumer may want it.
             self.taken(position, source);
             return InspectOutcome::Passed;
         }
         if let Some(at) = content.deliver_at
             && self.delay((at, position), source, &data, now.wall_ms)
         {
-            // The entry costs nothing, and dispatch continues with later entries.
+            // The skipped entry costs no permits, and dispatch continues with later entries.
             return self.skip_entry(position, source);
         }
         let ack_set = unreserved
@@ -582,8 +583,8 @@ impl Subscription {
         false
     }
 
-    /// Deducts the permits for an entry of `count` messages and sends the entry to the consumer's session. The entry
-    /// must already be [prepared](prepare) and charged to the output pool.
+    /// Deducts the permits for an entry of `count` messages and sends the entry to the consumer's session. The entry must already be
+    /// [prepared](prepare) and charged to the memory pool for unwritten output.
     #[inline(always)]
     pub(crate) fn deliver(
         &mut self,

@@ -216,7 +216,8 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the approximate memory of the parked entries, in bytes.
+    /// Returns the approximate memory of the entries that wait (are parked) for a particular
+    /// consumer, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Dispatcher::Single { .. } => 0,
@@ -254,8 +255,8 @@ impl Dispatcher {
         }
     }
 
-    /// Chooses the consumer for an entry. If the result is [`DispatchChoice::Aside`], the dispatcher has
-    /// parked the entry.
+    /// Chooses the consumer for an entry. If the result is [`DispatchChoice::Aside`], the
+    /// dispatcher keeps the entry until its consumer can receive it.
     #[inline(always)]
     pub(crate) fn choose(
         &mut self,
@@ -340,8 +341,8 @@ impl Dispatcher {
         self.keys().is_none_or(KeySharedDispatcher::reads_on)
     }
 
-    /// Returns whether a parked entry could be delivered now. Intended for tests: it scans all
-    /// parked entries.
+    /// Returns whether an entry that waits for a particular consumer could be delivered now.
+    /// Intended for tests: it scans all such entries.
     pub(crate) fn has_aside(&self, consumers: &ConsumerSet) -> bool {
         match self {
             Dispatcher::Single { .. } => false,
@@ -352,7 +353,8 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the first parked entry that can be delivered now.
+    /// Returns the first entry that was waiting (parked) for a particular consumer and can be
+    /// delivered now.
     #[inline(always)]
     pub(crate) fn next_parked(&mut self, consumers: &ConsumerSet) -> Option<Position> {
         match self {
@@ -367,7 +369,8 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the number of parked entries at or after `first`.
+    /// Returns the number of entries at or after `first` that wait (are parked) for a particular
+    /// consumer.
     pub(crate) fn aside_from(&self, first: Position) -> usize {
         match self {
             Dispatcher::Single { .. } => 0,
@@ -376,7 +379,7 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the parked entries in log order.
+    /// Returns the entries that wait (are parked) for a particular consumer, in log order.
     pub(super) fn all_aside(&self) -> Box<dyn Iterator<Item = Position> + '_> {
         match self {
             Dispatcher::Single { .. } => Box::new(std::iter::empty()),
@@ -393,8 +396,8 @@ impl Dispatcher {
         }
     }
 
-    /// Removes a parked entry when it is delivered or acknowledged. Returns `true` if that frees
-    /// capacity for new entries.
+    /// Removes an entry that was waiting (parked) for a particular consumer, when it is delivered
+    /// or acknowledged. Returns `true` if that frees capacity for new entries.
     pub(crate) fn remove_parked(&mut self, position: Position) -> bool {
         match self {
             Dispatcher::Single { .. } => false,

@@ -118,7 +118,8 @@ impl PendingChunks {
         done.into_iter().for_each(|at| self.remove(at));
     }
 
-    /// Continues the sweep, and returns the approximate memory.
+    /// Removes some more chunks that are no longer pending, and returns the approximate memory in
+    /// bytes.
     pub(super) fn measure(&mut self, pending: &PendingAcks) -> usize {
         self.sweep(pending, SWEEP_STEPS_AT_REST);
         (5 * self.chunks.len() + 2 * self.incomplete.len()) * POSITION_BYTES

@@ -57,7 +57,8 @@ pub(crate) struct ConsumerKeyStatistics {
     pub(crate) drained: u64,
 }
 
-/// A consumer's index in [`super::sticky`].
+/// Converts a consumer's handle to the index by which the key routing in [`super::sticky`]
+/// identifies it.
 fn member(consumer: ConsumerKey) -> ConsumerIndex {
     consumer.slot() as ConsumerIndex
 }
@@ -66,7 +67,7 @@ fn consumer(member: ConsumerIndex) -> ConsumerKey {
     ConsumerKey::new(member)
 }
 
-/// The policy that a consumer asks for.
+/// The Key_Shared policy that a consumer asks for.
 fn policy(meta: Option<&KeySharedMeta>) -> SlotAssignPolicy {
     match meta {
         None => SlotAssignPolicy::default(),
@@ -102,7 +103,7 @@ impl KeySharedDispatcher {
         }
     }
 
-    /// The policy that all consumers share.
+    /// The Key_Shared policy that all consumers of the subscription share.
     pub(crate) fn policy(&self) -> SlotAssignPolicy {
         self.policy
     }
@@ -156,7 +157,8 @@ impl KeySharedDispatcher {
         self.keys.is_settled()
     }
 
-    /// See [`KeyRouter::settle`].
+    /// Updates the queues of at most `lines` hash slots that have moved to another consumer. See
+    /// [`KeyRouter::settle`].
     pub(crate) fn settle(&mut self, lines: usize) {
         self.keys.settle(lines);
     }
@@ -165,7 +167,8 @@ impl KeySharedDispatcher {
         self.keys.forget_drained(member(index));
     }
 
-    /// Approximate memory of the waiting entries, each of which is in up to three trees.
+    /// Approximate memory in bytes of the entries that wait for their key's consumer. Each is in up
+    /// to three B-trees.
     pub(crate) fn bytes(&self) -> usize {
         self.keys.waiting() * 3 * POSITION_BYTES
     }
@@ -266,7 +269,8 @@ impl KeySharedDispatcher {
         self.keys.all_waiting()
     }
 
-    /// See [`KeyRouter::blocker`].
+    /// Returns the consumer whose unacknowledged entries block waiting entries of the same key, or
+    /// `Some(None)` if no consumer owns the key. See [`KeyRouter::blocker`].
     pub(crate) fn blocker(&self) -> Option<Option<ConsumerKey>> {
         self.keys.blocker().map(|holder| holder.map(consumer))
     }
@@ -301,7 +305,7 @@ impl KeySharedDispatcher {
         })
     }
 
-    /// Checks the slots against the pending acks.
+    /// Checks that the state of the hash slots matches the pending acks.
     pub(crate) fn audit<'a>(
         &self,
         held: impl Iterator<Item = &'a PendingEntry>,

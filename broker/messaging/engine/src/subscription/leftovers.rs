@@ -1,7 +1,7 @@
 //! Incremental freeing of large collections that a subscription no longer needs. Freeing one at
 //! once could take tens of milliseconds.
 
-/// Number of items freed per step.
+/// Number of collection items freed per step of incremental freeing.
 const STEP_ITEMS: usize = 4096;
 
 /// Collections that are waiting to be freed incrementally.

@@ -35,7 +35,8 @@ const TRIAL_MS: u64 = 15_000;
 #[derive(Copy, Clone)]
 struct SuspectTrial {
     entry: Position,
-    /// The number of timer periods that have ended since the delivery.
+    /// The number of [`TRIAL_MS`] timer periods that have ended since the suspected entry was
+    /// delivered.
     age: u8,
 }
 
@@ -60,16 +61,16 @@ pub(crate) struct LostDeliveryTracker {
     /// The last entry that was sent although it exceeds `maxMessageSize`. The Java client drops its connection then.
     oversized: Option<Position>,
     suspects: BTreeMap<Position, SuspectDelivery>,
-    /// The total number of deliveries of suspected entries.
+    /// The total number of deliveries of entries that are suspected of crashing consumers.
     deliveries: u64,
-    /// The suspected entry that each consumer received last.
+    /// The last entry suspected of crashing consumers that each consumer has received.
     trials: BTreeMap<ConsumerKey, SuspectTrial>,
     has_timer: bool,
 }
 
 impl LostDeliveryTracker {
-    /// Returns the deadline for a new timer, if a consumer is blocked on a suspected entry and no
-    /// timer is set.
+    /// Returns the deadline for a new timer, if a consumer is blocked on an entry that is suspected
+    /// of crashing consumers and no timer is set.
     #[cold]
     pub(crate) fn start_timer(&mut self, now_ms: u64) -> Option<u64> {
         let starts = !self.has_timer && self.trials.values().any(|it| !it.is_over());
@@ -84,8 +85,9 @@ impl LostDeliveryTracker {
             .for_each(|it| it.age = it.age.saturating_add(1));
     }
 
-    /// Clears the suspicion on an entry, because a consumer that negatively acknowledges it has
-    /// survived it. If the consumer had only part of the batch, the rest stays suspected.
+    /// Stops suspecting an entry of crashing consumers, because a consumer that negatively
+    /// acknowledges it has survived it. If the consumer had only part of the batch, the rest stays
+    /// suspected.
     pub(super) fn acquit(&mut self, entry: Position, consumer: ConsumerKey, is_part: bool) {
         if !is_part {
             self.suspects.remove(&entry);
@@ -94,8 +96,8 @@ impl LostDeliveryTracker {
             .retain(|key, it| it.entry != entry || (is_part && *key != consumer));
     }
 
-    /// Returns the entries of the first suspected message that was delivered among `held`. The
-    /// consumer may have only prefetched the later ones.
+    /// Returns the entries of the first delivered message among `held` that is suspected of
+    /// crashing consumers. The consumer may have only prefetched the later ones.
     fn first_message(&self, held: &[Position]) -> Vec<Position> {
         let suspects = held
             .iter()
@@ -139,7 +141,8 @@ pub(crate) fn note(
     if !counts {
         return;
     }
-    // A suspected entry that was pending for a whole trial period was not merely prefetched.
+    // An entry suspected of crashing consumers was not merely prefetched if it was pending for a
+    // whole `TRIAL_MS` period.
     let trial = losses
         .trials
         .remove(&consumer)
@@ -190,7 +193,7 @@ pub(super) fn tries_suspect(
             age: 0,
         },
     )));
-    // Force a memory measurement, which also starts the trial timer.
+    // Force a memory measurement, which also starts the timer that unblocks this consumer again.
     sub.memory.note(if is_trial { usize::MAX } else { 0 });
     is_trial
 }
@@ -211,8 +214,8 @@ pub(super) fn note_oversized(sub: &mut Subscription, at: Position) {
     sub.losses.get_or_insert_default().oversized = Some(at);
 }
 
-/// Returns a diagnosis for an oversized entry, or for an entry that repeatedly coincides with lost
-/// connections that are not counted.
+/// Returns a diagnosis for an entry that exceeds `maxMessageSize`, or for an entry that is
+/// repeatedly pending when a connection is lost, without that raising its redelivery count.
 pub(super) fn wait(sub: &Subscription, state: &TopicState) -> Option<DiagnosedWait> {
     if let Some(at) = sub
         .losses

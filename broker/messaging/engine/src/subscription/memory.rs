@@ -20,22 +20,25 @@ use crate::name::{TopicDomain, TopicName};
 /// Bytes of acknowledgment state, or of in-flight entry state, above which a subscription pauses if
 /// its tenant gets no more memory.
 const MUCH_BYTES: usize = 64 << 10;
-/// The pause threshold in bytes once the memory reserve for small tenants is also used up.
+/// Bytes of state above which a subscription pauses once the memory reserve for small tenants is
+/// also used up.
 const LITTLE_BYTES: usize = 4 << 10;
-/// The pause threshold in bytes when, in addition, many subscriptions together [fill](is_crowded)
-/// the memory headroom.
+/// Bytes of state above which a subscription pauses when the memory reserve is used up and many
+/// subscriptions together [fill](is_crowded) the memory headroom.
 const LEAST_BYTES: usize = 512;
 /// Number of pending entries at which a subscription that is [throttled for memory](is_slowed)
 /// pauses.
 const SMALL_WINDOW: usize = 16;
 /// Maximum number of entries per dispatch pass of a subscription that is throttled for memory.
 const SHORT_PASS: usize = 8;
-/// Bytes that deliveries can add to a Shared subscription's state before the smallest window pauses
-/// it.
+/// Bytes that deliveries can add to a Shared subscription's state before it pauses at the lowest
+/// limit on pending entries.
 const SHARED_PROMISE: usize = 2 << 10;
-/// Like `SHARED_PROMISE`, for a Key_Shared subscription, which also has a table of keys.
+/// Bytes that deliveries can add to a Key_Shared subscription's state before it pauses. More than
+/// `SHARED_PROMISE`, because it also has a table of keys.
 const KEY_SHARED_PROMISE: usize = 3 << 10;
-/// Bytes of a subscription's promised memory that stay allocated after the first delivery.
+/// Bytes of the memory reserved for a subscription's deliveries that stay allocated after the first
+/// delivery.
 const FIRST_DELIVERY: usize = 1 << 10;
 /// State smaller than this many bytes is not charged separately; it counts as part of a
 /// subscription's fixed cost.
@@ -72,7 +75,8 @@ pub(crate) struct SubscriptionMemoryState {
     /// acknowledgment holes if the cursor is too large, or [`Position::EARLIEST`] if too much is in
     /// flight.
     reads_through: Position,
-    /// The work that is left until the next measurement.
+    /// The number of entries, message ids and ack set words that may still be processed before the
+    /// next memory measurement.
     credit: usize,
     has_timer: bool,
     has_sent_chunks: bool,
@@ -102,14 +106,14 @@ impl SubscriptionMemoryState {
         self.credit = self.credit.saturating_sub(work);
     }
 
-    /// Records that a chunk was sent, which exempts the subscription from [`SMALL_WINDOW`]. Clients
-    /// acknowledge no chunk before the last one, so that window could stall the subscription
-    /// forever.
+    /// Records that a chunk was sent, which exempts the subscription from the pending entry limit
+    /// [`SMALL_WINDOW`]. Clients acknowledge no chunk before the last one, so that limit could
+    /// stall the subscription forever.
     pub(super) fn note_chunk(&mut self) {
         self.has_sent_chunks = true;
     }
 
-    /// Whether it is time to [`measure`].
+    /// Whether it is time to [`measure`] the subscription's memory again.
     #[inline]
     pub(crate) fn is_stale(&self) -> bool {
         self.credit == 0
@@ -141,7 +145,7 @@ impl SubscriptionMemoryState {
         account.has_room(Kind::Acknowledgments, owner.unwrap_or(Owner::BROKER), 1)
     }
 
-    /// The bytes that are charged.
+    /// The bytes that are charged to the broker's memory account for this subscription.
     pub(super) fn bytes(&self) -> u64 {
         let charges = self.charges.as_ref();
         charges.map_or(0, |it| it.acknowledgments.bytes() + it.deliveries.bytes())
@@ -162,7 +166,8 @@ impl SubscriptionMemoryState {
     }
 }
 
-/// Returns whether memory is so full that even an owner that holds nothing is denied.
+/// Returns whether memory is so full that even a tenant or other memory owner that holds nothing is
+/// denied more.
 fn is_exhausted(account: &Account, kind: Kind) -> bool {
     !account.has_room(kind, Owner::BROKER, 1)
 }
@@ -173,8 +178,8 @@ pub(crate) fn is_pressed(account: &Account) -> bool {
     account.committed() >= account.full_mark() + account.headroom() / 4
 }
 
-/// Returns whether this kind of memory takes more than an eighth of the headroom. Thousands of
-/// subscriptions could fill the headroom without any of them holding much.
+/// Returns whether this kind of memory takes more than an eighth of the broker's memory headroom.
+/// Thousands of subscriptions could fill the headroom without any of them holding much.
 fn is_crowded(account: &Account, kind: Kind) -> bool {
     account.held(kind) > account.headroom() / 8
 }
@@ -289,7 +294,8 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
     (in_flight, waiting)
 }
 
-/// Updates the charges and the pause. True if the subscription may read further than before.
+/// Updates a subscription's memory charges, and pauses or resumes it. Returns `true` if the
+/// subscription may read further than before.
 pub(crate) fn measure(
     sub: &mut Subscription,
     state: &TopicState,
@@ -358,7 +364,8 @@ pub(super) struct AckShortageFilter<'a> {
 }
 
 impl<'a> AckShortageFilter<'a> {
-    /// Returns a filter for the ids, or `None` if there is enough memory for all of them.
+    /// Returns a filter for the message ids of an ACK, or `None` if there is enough memory to
+    /// record all of them.
     pub(super) fn of<'i>(
         sub: &'a Subscription,
         state: &'a TopicState,

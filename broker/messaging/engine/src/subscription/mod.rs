@@ -79,8 +79,8 @@ pub(crate) struct Subscription {
     pub(crate) role: CursorRole,
     /// The id of the durable cursor, or `None` if the subscription is non-durable and uses `own`.
     pub(crate) cursor: Option<CursorId>,
-    /// The cursor id under which transactions reserve this subscription's messages. A non-durable
-    /// subscription is assigned one on first use.
+    /// The cursor id under which open transactions record their pending acknowledgments on this
+    /// subscription. A non-durable subscription is assigned one on first use.
     pub(crate) reserver: Option<CursorId>,
     /// The cursor of a non-durable subscription.
     pub(crate) own: AckState,
@@ -127,7 +127,8 @@ pub(crate) struct Subscription {
     pub(crate) sent_to_departed: (u64, u64),
     /// A seek is in progress.
     pub(crate) resetting: bool,
-    /// The consumer that asked for the seek. Its completion must not apply to another subscription in the same slot.
+    /// The consumer that asked for the seek. The seek's completion must not apply to another
+    /// subscription that reuses this one's handle.
     pub(crate) reset_for: Option<ClientKey>,
     /// Consumers that arrived during a seek.
     pub(crate) waiting: Vec<(ClientRef, Box<OpenConsumer>)>,
@@ -145,8 +146,8 @@ pub(crate) struct Subscription {
     pub(crate) orphaned_until: Option<u64>,
     /// Since when the subscription is known to have no consumer, in monotonic milliseconds.
     pub(crate) idle_since: Option<u64>,
-    /// Whether the subscription's mark on a sealed segment of a scalable topic must be updated
-    /// after the next log commit.
+    /// Whether the metadata store's record that this subscription has drained a sealed segment of a
+    /// scalable topic must be updated after the next log commit.
     pub(crate) awaits_mark: bool,
     /// Nothing is dispatched until the acknowledgments of other clusters are applied.
     pub(crate) awaits_acks: bool,
@@ -478,7 +479,8 @@ impl Subscription {
         if let Some(keys) = self.dispatcher.keys() {
             keys.audit(self.pending_acks.pending_entries())?;
         }
-        // After an abort, an entry that is not due is also in the replay set until dispatch has read its time.
+        // After a transaction abort, a delayed entry that is not due is also in the replay set
+        // until dispatch has read its delivery time.
         self.delayed.audit(|at| {
             self.pending_acks.get(at).is_some()
                 || (self.replay.contains(&at) && self.delayed.is_due(at))

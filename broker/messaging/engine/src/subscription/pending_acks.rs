@@ -1,7 +1,8 @@
 //! Pending acks: which consumer holds which entry, and how many of its messages are unacknowledged.
 //!
-//! Entries are delivered and acknowledged in runs, so they are kept in *pages* of 64 consecutive positions. A run takes
-//! one lookup for each page, and a page takes memory only for the entries that it has.
+//! Consecutive entries are usually delivered and acknowledged together, so they are kept in *pages*
+//! of 64 consecutive positions. Such a sequence takes one lookup for each page, and a page takes
+//! memory only for the entries that it has.
 
 mod holders;
 
@@ -17,13 +18,15 @@ use crate::keys::ConsumerKey;
 use vela_base::invariant::{broken, subtract};
 use vela_log::Position;
 
-/// Number of positions in a page, equal to the number of bits in a [`PendingPageMask`].
+/// Number of consecutive positions in a page of pending acks, equal to the number of bits in a
+/// [`PendingPageMask`].
 const PAGE: i64 = 64;
 
-/// Memory overhead of a page in bytes, excluding its entries.
+/// Memory overhead of a page of pending acks in bytes, excluding its entries.
 const PAGE_BYTES: usize = 128;
 
-/// A bit set of the entries in a page; the lowest bit is the first entry.
+/// A bit set of the entries in a page of 64 consecutive positions; the lowest bit is the first
+/// entry.
 type PendingPageMask = u64;
 
 /// Returns the first position of the page that contains `position`, and the entry's bit within that
@@ -66,12 +69,12 @@ pub(super) enum RecallReason {
 #[derive(Default, Debug)]
 struct PendingAckPage {
     mask: PendingPageMask,
-    /// One item for each bit of the mask, in order.
+    /// One pending entry for each set bit of `mask`, in order.
     held: Vec<PendingEntry>,
 }
 
 impl PendingAckPage {
-    /// The index in `held` that belongs to this bit.
+    /// The index in `held` of the pending entry that `bit` stands for.
     fn index(&self, bit: PendingPageMask) -> usize {
         (self.mask & (bit - 1)).count_ones() as usize
     }
@@ -167,10 +170,11 @@ impl PendingAcksByConsumer {
 /// The size is bounded by the per-subscription and per-consumer limits on unacknowledged messages.
 #[derive(Default, Debug)]
 pub(crate) struct PendingAcks {
-    /// The pages, keyed by their first position. No page is empty.
+    /// The pending entries in pages of 64 consecutive positions, keyed by each page's first
+    /// position. No page is empty.
     pages: BTreeMap<Position, PendingAckPage>,
-    /// Additional consumers that hold part of an entry, besides the one recorded in its page. No
-    /// list is empty.
+    /// Additional consumers that hold part of a batch, besides the one recorded in `pages`. No list
+    /// is empty.
     further: BTreeMap<Position, Vec<PendingEntry>>,
     shares: PendingAcksByConsumer,
     /// The consumers whose pending entries are being requeued, with the reason.
@@ -346,7 +350,8 @@ impl PendingAcks {
         taken
     }
 
-    /// Removes a page's entries that are in `wanted`, and calls `each` for them in order.
+    /// Removes the pending entries in `wanted` from one page of 64 consecutive positions, and calls
+    /// `each` for them in order.
     fn take_of_page(
         &mut self,
         first: Position,
@@ -408,7 +413,8 @@ impl PendingAcks {
     }
 
     /// Estimates the memory in bytes from existing counters. The estimate is too high for scattered
-    /// batches. Additional holders of an entry are charged with their selector excerpts instead.
+    /// batches. Additional consumers that hold part of a batch are charged with their
+    /// selector-filtered batches (excerpts) instead.
     pub(super) fn bytes(&self) -> usize {
         let pages = self.pages.len();
         let entries = (pages * PAGE as usize).min(self.unacked() as usize);
@@ -420,7 +426,7 @@ impl PendingAcks {
         *self = PendingAcks::default();
     }
 
-    /// Checks that the pages and the per-consumer counts are consistent.
+    /// Checks that the pending entries and the per-consumer counts are consistent.
     pub(crate) fn audit(&self) -> Result<(), String> {
         let mut shares = PendingAcksByConsumer::default();
         for (first, page) in &self.pages {

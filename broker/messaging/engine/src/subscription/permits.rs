@@ -69,7 +69,7 @@ pub(crate) struct PermitAccount {
     balance: i64,
     /// Permits that arrived while the consumer was blocked.
     parked: i64,
-    /// The highest balance so far.
+    /// The highest number of available permits so far.
     peak: i64,
     /// Permits that the client may return for messages that were never delivered: the sum of batch
     /// size minus delivered messages.
@@ -86,7 +86,7 @@ pub(crate) struct PermitAccount {
     largest: u32,
     /// The moving average of messages per delivered entry; 0 before the first delivery.
     average: f64,
-    /// Entries and messages sent since the average was last brought up to date.
+    /// Entries and messages sent since `average` was last updated.
     recent: (u32, u64),
 }
 
@@ -106,7 +106,7 @@ impl PermitAccount {
         self.balance
     }
 
-    /// Credits a FLOW. Returns the change of the balance.
+    /// Credits the permits of a FLOW command. Returns the change in the available permits.
     pub(crate) fn flow(&mut self, permits: u32, blocked: bool) -> i64 {
         self.granted += u64::from(permits);
         if blocked {
@@ -162,12 +162,14 @@ impl PermitAccount {
         -cost
     }
 
-    /// Returns whether nothing was sent since the last [`PermitAccount::update_average`].
+    /// Returns whether nothing was sent since [`PermitAccount::update_average`] last updated the
+    /// average number of messages per entry.
     pub(crate) fn is_average_current(&self) -> bool {
         self.recent.0 == 0
     }
 
-    /// Updates the average with the recent deliveries. The first sample sets it, later ones weigh a tenth.
+    /// Updates the average number of messages per entry with the recent deliveries. The first
+    /// sample sets it, later ones weigh a tenth.
     pub(crate) fn update_average(&mut self) {
         let (entries, messages) = std::mem::take(&mut self.recent);
         if entries == 0 {

@@ -12,7 +12,7 @@ use crate::lapses::DroppedGuarantee;
 use crate::time::Now;
 
 /// Number of redelivery counts updated per step. Dispatch waits for the remaining steps, as it does
-/// for a [recall](super::recall).
+/// while a consumer's pending entries are [requeued](super::recall).
 const STEP_ENTRIES: usize = 128;
 /// Number of redelivery counts that a cursor may store even when it gets no more memory. Further
 /// entries are not counted until some counted entries are acknowledged, for example as dead

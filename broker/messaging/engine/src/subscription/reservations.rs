@@ -23,8 +23,8 @@ use crate::keys::{SlotKey, SubscriptionKey};
 use crate::message::{AckedId, StaticServerError, SubType, TransactionalAck};
 use crate::time::Now;
 
-/// Maximum number of transactional ack reservations per topic; a batch counts once per 64 messages.
-/// Bounded because a transaction is ended within one event loop iteration.
+/// Maximum number of pending transactional acknowledgments (reservations) per topic; a batch counts
+/// once per 64 messages. Bounded because a transaction is ended within one event loop iteration.
 const RESERVED_MAX: usize = 100_000;
 
 const ACKNOWLEDGED: StaticServerError = (
@@ -126,7 +126,8 @@ fn left_by_both(a: &[i64], b: &[i64]) -> Vec<i64> {
     a.iter().zip(b).map(|(a, b)| a & b).collect()
 }
 
-/// Reserves the messages of a transactional ACK atomically: either all ids or none.
+/// Records the messages of a transactional ACK as reserved by its transaction, atomically: either
+/// all ids or none.
 pub(crate) fn reserve(
     sub: &mut Subscription,
     key: SubscriptionKey,
@@ -140,7 +141,7 @@ pub(crate) fn reserve(
         ack.txn,
     );
     // Compaction may move any of these messages into the compacted view, which does not support
-    // reservations.
+    // transactional acknowledgments.
     if sub.reads_compacted() {
         return Err(COMPACTED);
     }
@@ -221,7 +222,8 @@ fn check_room(
     Ok(())
 }
 
-/// Applies a change to the reservations, and logs it if the subscription is durable.
+/// Applies a change to the subscription's pending transactional acknowledgments, and logs it if the
+/// subscription is durable.
 fn record(sub: &Subscription, log: &mut TopicLogView<'_>, change: &TxnStateChange) {
     match sub.cursor {
         Some(_) => log.commits.change_transactions(log.state, change),
@@ -229,14 +231,14 @@ fn record(sub: &Subscription, log: &mut TopicLogView<'_>, change: &TxnStateChang
     }
 }
 
-/// Drops the reservations of a subscription that is deleted.
+/// Drops the pending transactional acknowledgments of a subscription that is deleted.
 pub(crate) fn forget(sub: &Subscription, state: &mut TopicState) {
     if let Some((transactions, cursor)) = state.transactions.as_mut().zip(sub.reserver) {
         transactions.participant.forget_cursor(cursor);
     }
 }
 
-/// Merges two reservations of the same entry by the same transaction.
+/// Merges two pending acknowledgments of the same entry by the same transaction.
 fn merge(before: &PendingTxnAck, new: PendingTxnAck) -> PendingTxnAck {
     PendingTxnAck {
         ack_set: left_by_both(&before.ack_set, &new.ack_set),
@@ -249,8 +251,8 @@ fn is_gone(sub: &Subscription, log: &TopicLogView<'_>, at: Position) -> bool {
     at > log.confirmed || !log.state.ledgers.contains(at) || sub.acks(log.state).is_acked(at)
 }
 
-/// Returns the transaction's reservation for the entry with `id` added, or an error on a conflict.
-/// `earlier` is the reservation built from preceding ids of the same ACK.
+/// Returns the transaction's pending acknowledgment (reservation) of the entry with `id` added, or
+/// an error on a conflict. `earlier` is the reservation built from preceding ids of the same ACK.
 fn check(
     sub: &Subscription,
     log: &mut TopicLogView<'_>,
@@ -314,8 +316,9 @@ fn check(
     }
 }
 
-/// Reserves a cumulative acknowledgment. Only one transaction at a time may hold one on a
-/// subscription, and it can only move forward. Dispatch does not skip the covered entries.
+/// Records a transaction's pending cumulative acknowledgment. Only one transaction at a time may
+/// hold one on a subscription, and it can only move forward. Dispatch does not skip the covered
+/// entries.
 fn reserve_through(
     sub: &Subscription,
     log: &mut TopicLogView<'_>,
@@ -362,7 +365,7 @@ fn reserve_through(
     Ok(())
 }
 
-/// Turns reservations into acknowledgments.
+/// Applies the pending acknowledgments of a committed transaction to the subscription's cursor.
 pub(crate) fn commit(
     sub: &mut Subscription,
     cx: &EngineContext,
@@ -409,8 +412,8 @@ pub(crate) fn pass_on(sub: &mut Subscription, state: &TopicState, held: &TxnPend
     }
 }
 
-/// Redelivers the messages of an aborted transaction. Its reservations must already be removed from
-/// `state`.
+/// Redelivers the messages that an aborted transaction had acknowledged. Its pending
+/// acknowledgments must already be removed from `state`.
 pub(crate) fn give_back(
     sub: &mut Subscription,
     cx: &EngineContext,

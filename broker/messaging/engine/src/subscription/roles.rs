@@ -45,7 +45,8 @@ sets! {
     replicators: [Replicator] not [Durable | Reader | Compaction];
 }
 
-/// A [`SlotTable`] of subscriptions that cannot be iterated without a set of roles.
+/// A [`SlotTable`] of subscriptions that can be iterated only with a predicate on their cursor
+/// roles (durable, reader, compaction, replicator).
 #[derive(Default)]
 pub(crate) struct SubscriptionTable(SlotTable<SubscriptionKey, Subscription>);
 
@@ -68,7 +69,8 @@ impl SubscriptionTable {
         self.0.find_mut(key)
     }
 
-    /// Returns the number of subscriptions of all roles.
+    /// Returns the number of subscriptions, including readers, replicators and the compaction
+    /// subscription.
     pub(crate) fn len(&self) -> usize {
         self.0.len()
     }

@@ -57,7 +57,7 @@ fn ranges(open: &OpenConsumer) -> Option<&[(i32, i32)]> {
     (!meta.ranges.is_empty()).then_some(meta.ranges.as_slice())
 }
 
-/// The outcome of an election.
+/// The outcome of electing a Failover subscription's active consumer.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum ElectionOutcome {
     Same,
@@ -112,7 +112,8 @@ impl SingleActiveConsumer {
             .is_none_or(|wanted| wanted.owner(slot).is_some())
     }
 
-    /// Adds a consumer. Linear in the number of candidates, but hashes only the newcomer's name.
+    /// Adds a consumer. Takes linear time in the number of consumers, but hashes only the new
+    /// consumer's name.
     pub(crate) fn join(&mut self, index: ConsumerKey, consumer: &Consumer, topic: &str) {
         let newcomer = FailoverCandidate {
             priority: consumer.priority(),
@@ -141,7 +142,8 @@ impl SingleActiveConsumer {
         }
     }
 
-    /// Elects the active consumer. `partition` is the topic's index, or negative.
+    /// Elects the active consumer. `partition` is the topic's partition index, or negative if it is
+    /// not a partition.
     pub(crate) fn elect(&mut self, partition: i32, settings: &Settings) -> ElectionOutcome {
         let Some(best) = self.candidates.first().map(|c| c.priority) else {
             self.active = None;
@@ -220,7 +222,7 @@ impl SingleActiveConsumer {
     }
 }
 
-/// The distance on the ring from a hash to the next point of a consumer.
+/// The distance on the consistent hash ring from `hash` to the next point of the consumer `name`.
 fn distance(name: &str, hash: u32) -> u32 {
     let points = (0..POINTS).map(|n| murmur3(format!("{name}{n}").as_bytes()));
     points

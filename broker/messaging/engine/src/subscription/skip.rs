@@ -6,7 +6,8 @@ use crate::context::EngineContext;
 use crate::message::{AckedId, StaticServerError};
 use crate::time::Now;
 
-/// Acknowledges readable entries, or parts of them. Returns the refusal if there was no memory for all.
+/// Acknowledges readable entries, or parts of them, for an admin request. Returns an error if there
+/// was no memory to record all acknowledgments.
 pub(crate) fn acknowledge(
     sub: &mut Subscription,
     cx: &EngineContext,

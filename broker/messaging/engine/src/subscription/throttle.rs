@@ -18,14 +18,15 @@ pub(crate) enum DispatchLimiterKey {
 /// The state of a subscription to which a dispatch rate applies, or did.
 #[derive(Default, Debug)]
 pub(crate) struct DispatchThrottle {
-    /// The limiters that apply, the narrowest first.
+    /// The dispatch rate limiters that apply, starting with the one of the narrowest scope.
     pub(crate) limiters: Vec<DispatchLimiterKey>,
     /// The subscription's place in a limiter's wait queue. It increases whenever the subscription
     /// is served, and the lowest value goes first.
     pub(crate) ticket: u64,
     /// The limiter in whose queue the subscription is waiting.
     pub(crate) queued: Option<DispatchLimiterKey>,
-    /// The budget of the current pass, or `None` if the pass is neither limited nor charged.
+    /// The dispatch rate budget of the current dispatch pass, or `None` if the pass is neither
+    /// limited nor charged.
     pub(crate) budget: Option<DispatchBudget>,
     pub(crate) stats: ThrottleStats,
 }
@@ -38,7 +39,7 @@ pub(crate) struct DispatchBudget {
     pub(crate) used: MessageAndByteRate,
     /// Whether a batch counts as one message.
     pub(crate) by_entries: bool,
-    /// The pass has ended because of the budget.
+    /// The dispatch pass has ended because this rate budget was used up.
     pub(crate) exhausted: bool,
 }
 
@@ -59,7 +60,7 @@ impl Subscription {
         })
     }
 
-    /// Charges a delivered entry to the budget.
+    /// Charges a delivered entry to the dispatch rate budget of the current pass.
     #[inline]
     pub(super) fn spend(&mut self, messages: u64, bytes: u64) {
         if let Some(budget) = self.budget() {

@@ -17,7 +17,7 @@ use vela_base::invariant::subtract;
 pub(crate) struct CoreUnackedCounter {
     total: u64,
     over: bool,
-    /// The subscriptions that the limit has stopped.
+    /// The subscriptions that `maxUnackedMessagesPerBroker` has stopped.
     blocked: BTreeSet<(TopicKey, SubscriptionKey)>,
 }
 
@@ -68,13 +68,13 @@ impl CoreUnackedCounter {
         }
     }
 
-    /// Removes a subscription from the count.
+    /// Removes a subscription's unacknowledged messages from the core's total.
     pub(crate) fn forget(&mut self, key: (TopicKey, SubscriptionKey), sub: &Subscription) {
         subtract!(self.total, sub.counted, "unacknowledged messages of a core");
         self.blocked.remove(&key);
     }
 
-    /// Returns the topics of the subscriptions that the limit has stopped.
+    /// Returns the topics of the subscriptions that `maxUnackedMessagesPerBroker` has stopped.
     pub(crate) fn stopped(&self) -> Vec<TopicKey> {
         self.blocked.iter().map(|(topic, _)| *topic).collect()
     }

@@ -20,7 +20,7 @@ pub(super) fn load(state: &TopicState, cursor: CursorId) -> Option<Position> {
     Some(Position::new(number()?, number()?))
 }
 
-/// Stores the view position of a cursor; `None` deletes it.
+/// Stores a cursor's separate mark-delete position in the compacted view; `None` deletes it.
 pub(super) fn store(
     commits: &mut CommitLog,
     state: &mut TopicState,

@@ -14,8 +14,8 @@ use super::Subscription;
 pub(crate) struct UndeliveredCounts {
     /// Entries that wait for their delivery time.
     pub(crate) delayed: u64,
-    /// Entries that wait for a consumer: redeliveries, due delayed entries, and entries parked by
-    /// the dispatcher.
+    /// Entries that wait for a consumer: redeliveries, due delayed entries, and entries that the
+    /// dispatcher keeps for a particular consumer.
     pub(crate) queued: u64,
     /// The queued entries that wait because they match no connected consumer's selector.
     pub(crate) unselected: u64,
@@ -62,8 +62,8 @@ fn held_and_queued(sub: &Subscription, first: Position) -> usize {
     })
 }
 
-/// Counts the unacknowledged entries up to the read position that are fully reserved by
-/// transactions and not in flight.
+/// Counts the unacknowledged entries up to the read position that open transactions have fully
+/// acknowledged (reserved) and that are not in flight.
 fn reserved(sub: &Subscription, state: &TopicState) -> usize {
     let Some((transactions, cursor)) = state.transactions.as_ref().zip(sub.reserver) else {
         return 0;

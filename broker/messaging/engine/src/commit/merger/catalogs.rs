@@ -1,8 +1,8 @@
-//! Decides when the state of unloaded topics moves from memory to a catalog file, sorts their
-//! entries early for that purpose, and applies the written catalog.
+//! Decides when the state of unloaded topics moves from memory to a catalog file on disk, sorts
+//! their entries into tables early for that purpose, and applies the written catalog.
 //!
-//! A catalog job uses the merge job slot, so its result is also applied between two index scans
-//! (surveys).
+//! A catalog job uses the job slot of table merges, so its result is also applied between two scans
+//! of the in-memory entry index (surveys).
 
 use vela_base::invariant::broken;
 use vela_limiter::{Charge, Kind, Owner};
@@ -17,44 +17,48 @@ use crate::context::EngineContext;
 use crate::settings::Settings;
 use crate::time::Now;
 
-/// When this multiple of `catalog_topics_min` topics has been unloaded, a catalog is started
-/// without waiting for the periodic check.
+/// When this multiple of `catalog_topics_min` topics has been unloaded, their state is written to a
+/// catalog file without waiting for the periodic check.
 const BURST_FACTOR: usize = 8;
-/// A catalog is also started early when the state of unloaded topics exceeds the memory working
-/// size divided by this number.
+/// A catalog file of unloaded topics' state is also written early when that state exceeds the
+/// broker's working memory divided by this number.
 const BURST_PARTS: u64 = 32;
-/// Upper limit of one shard's threshold for starting a catalog early, in bytes of unloaded topic
-/// state.
+/// Upper limit of one shard's threshold for writing the state of unloaded topics to a catalog file
+/// early, in bytes of that state.
 const BURST_BYTES: u64 = 4 << 20;
-/// Number of topics moved to catalogs after which a checkpoint is requested immediately, because
-/// startup would have to replay their log records.
+/// Number of unloaded topics moved to catalog files on disk after which a checkpoint is requested
+/// immediately, because startup would have to replay their log records.
 const REPLAYED_MAX: u64 = 32_768;
-/// Delay before a job tries again to read a catalog that was unreadable, in milliseconds.
+/// Delay before a background job tries again to read an unreadable catalog file of unloaded topics'
+/// state, in milliseconds.
 const UNREAD_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
 pub(super) struct CatalogJobState {
-    /// Number of topics unloaded since an index scan last checked whether to sort their entries
-    /// early.
+    /// Number of topics unloaded since a scan of the in-memory entry index last checked whether to
+    /// sort their entries into a table early.
     packed: usize,
-    /// State bytes of the topics unloaded since that check.
+    /// Total state size, in bytes, of the topics counted in `packed`.
     packed_bytes: usize,
-    /// The amount of unloaded topic state, in bytes, that justifies a catalog regardless of the
-    /// number of topics.
+    /// The amount of unloaded topic state, in bytes, that justifies writing it to a catalog file
+    /// regardless of the number of topics.
     enough_bytes: usize,
-    /// Whether the next index scan (survey) checks if unloaded topics should be sorted early.
+    /// Whether the next scan of the in-memory entry index (survey) checks if the entries of
+    /// unloaded topics should be sorted into a table early.
     pub(super) may_hurry: bool,
-    /// Blocks up to this one are sorted regardless of age, because a topic with unsorted entries
-    /// cannot move to a catalog.
+    /// Log blocks up to this one are sorted into tables regardless of age, because the state of an
+    /// unloaded topic with unsorted entries cannot move to a catalog file.
     pub(super) sort_through: u64,
-    /// Whether a catalog job was postponed for lack of memory, so another periodic check is needed.
+    /// Whether writing unloaded topics' state to a catalog file was postponed for lack of memory,
+    /// so another periodic check is needed.
     pub(super) is_put_off: bool,
-    /// The memory charge of the running catalog job.
+    /// The memory charge of the running job that writes unloaded topics' state to a catalog file.
     pub(super) job: Option<Charge>,
 }
 
 impl SortMergeScheduler {
-    /// Records that `count` topics were unloaded, and schedules a check.
+    /// Records that `count` topics were unloaded, and schedules a check of whether to write their
+    /// state to a catalog file.
     pub(crate) fn note_packed(&mut self, count: usize, settings: &Settings, now: Now) {
         self.catalogs.packed += count;
         self.plan_check(settings, now);
@@ -77,8 +81,8 @@ impl SortMergeScheduler {
         }
     }
 
-    /// Runs after an index scan: requests an early sort if many unloaded topics have unsorted
-    /// entries, and drops catalogs that have no live topic.
+    /// Runs after a scan of the in-memory entry index: requests an early sort job if many unloaded
+    /// topics have unsorted entries, and drops catalog files that hold no topic's current state.
     pub(super) fn tend_catalogs(
         &mut self,
         survey: &IndexSurvey,
@@ -111,8 +115,8 @@ impl SortMergeScheduler {
         }
     }
 
-    /// Starts a catalog job if one is due. On a full disk, the state of unloaded topics stays in
-    /// memory.
+    /// Starts a job that writes the state of unloaded topics to a catalog file, if one is due. On a
+    /// full disk, the state stays in memory.
     pub(super) fn begin_catalog(&mut self, commits: &mut CommitLog, cx: &mut EngineContext) {
         let all = commits.log.tables().catalog_list().iter();
         let readable = all.filter(|it| !self.stuck.contains_key(&it.file()));
@@ -129,7 +133,7 @@ impl SortMergeScheduler {
             && cx.settings.segment_cleaning_bytes_per_second > 0
         {
             // A large topic state is encoded and then copied, so it needs twice its size. Shards
-            // run one at a time if the memory headroom is too small for all.
+            // write their catalog files one at a time if the memory headroom is too small for all.
             let copies = 2 * commits.idle().largest_bytes() as u64;
             let others = cx.account.held(Kind::Checkpoints);
             if copies.min(others) > 0 && copies + others > cx.account.headroom() {

@@ -1,5 +1,6 @@
-//! The actions taken after an index scan (survey): deleting segments, and starting a checkpoint, a
-//! sort, a merge or a recount of live bytes.
+//! The actions taken after a scan of the in-memory entry index (survey): deleting log segments, and
+//! starting a checkpoint, a sort of the log into a table, a table merge or a recount of the tables'
+//! live bytes.
 
 use rustc_hash::FxHashMap;
 use vela_limiter::Kind;
@@ -20,26 +21,26 @@ use crate::context::EngineContext;
 use crate::time::Now;
 
 /// While disk space is scarce, only files with less than this percentage of live data are
-/// rewritten, so that the copies fit into the reserve.
+/// rewritten, so that the copies fit into the reserved disk space.
 const SCARCE_PERCENT: u64 = 5;
-/// Old entries that are still needed are sorted once they reach this number of index items
-/// (extents) or bytes.
+/// Old entries that are still needed are sorted into an on-disk table once they reach this number
+/// of bytes, or of extents (a topic's consecutive entries in one log block).
 const WORTH_SORTING: ExtentTotals = ExtentTotals {
     extents: 64,
     bytes: 1 << 20,
 };
-/// Maximum number of log blocks that one sort covers.
+/// Maximum number of log blocks that one background sort job turns into a sorted table.
 const WINDOW_MAX: u64 = 1 << 20;
-/// While jobs are running, a checkpoint is requested only if the files that it would free are this
-/// many times larger than the checkpoint.
+/// While background sort or merge jobs are running, a checkpoint is requested only if the files
+/// that it would free are this many times larger than the checkpoint.
 const CHECKPOINT_SHARE: u64 = 16;
-/// A sort's memory use as a multiple of the entry bytes that it buffers, including its plan and IO
-/// buffers.
+/// A background sort job's memory use, including its plan and IO buffers, as a multiple of the
+/// entry bytes that it buffers.
 const SORT_OVERHEAD: u64 = 3;
-/// When memory is full, the sorts of all cores together may buffer the memory headroom divided by
-/// this number.
+/// When memory is full, the background sort jobs of all cores together may buffer the memory
+/// headroom divided by this number.
 const HEADROOM_DIVISOR: u64 = 16;
-/// Minimum size of a sort's buffer, in bytes, even when memory is short.
+/// Minimum size of a background sort job's entry buffer, in bytes, even when memory is short.
 const GATHER_MIN: u64 = 64 << 10;
 
 fn is_worth_sorting(amount: ExtentTotals) -> bool {
@@ -54,8 +55,8 @@ fn percent(space: DiskSpaceState) -> u64 {
     }
 }
 
-/// Returns the topics for which a job builds a delivery time index (schedule). Returns `None` on a
-/// full disk, which has no space for the index.
+/// Returns the topics for which a sort or merge job indexes delayed entries by delivery time.
+/// Returns `None` on a full disk, which has no space for that index.
 fn scheduled(commits: &CommitLog) -> Option<TopicIds> {
     commits
         .log
@@ -64,8 +65,8 @@ fn scheduled(commits: &CommitLog) -> Option<TopicIds> {
         .cloned()
 }
 
-/// Returns the bytes of entries that the next sort may buffer. Sorting frees memory, so the buffer
-/// shrinks under memory pressure but the sort never waits.
+/// Returns the bytes of entries that the next background sort job may buffer. Sorting frees memory,
+/// so the buffer shrinks under memory pressure but the job never waits.
 fn gather_bytes(commits: &CommitLog, cx: &EngineContext) -> usize {
     let account = &cx.account;
     let state = account.needed().saturating_sub(account.held(Kind::Buffers));
@@ -88,7 +89,8 @@ pub(super) fn begin(
 }
 
 impl SortMergeScheduler {
-    /// Acts on the results of the index scan (survey) after it has visited all topics.
+    /// Acts on the results of the scan of the in-memory entry index (survey) after it has visited
+    /// all topics.
     pub(crate) fn end_survey(&mut self, commits: &mut CommitLog, cx: &mut EngineContext, now: Now) {
         let Some(mut survey) = self.survey.take() else {
             return;
@@ -113,7 +115,7 @@ impl SortMergeScheduler {
         // On a full disk one file is deleted before the next is copied.
         let is_short = commits.is_disk_space_low();
         let may_write = !(commits.is_stuck() || (is_short && waiting > 0));
-        // Offloading frees more disk space than a merge, which may even copy files that were
+        // Offloading frees more disk space than a table merge, which may even copy files that were
         // already offloaded.
         let sorts_first = is_short && self.is_offloading(commits) && self.sort.retry_at.is_none();
         if may_write && !sorts_first {
@@ -122,8 +124,8 @@ impl SortMergeScheduler {
             }
             self.begin_catalog(commits, cx);
         }
-        // A sort leaves long runs of entries in their segment, so it consumes disk space that only
-        // the next merge reclaims.
+        // A sort job leaves long sequences of consecutive entries in their log segment, so it
+        // consumes disk space that only the next table merge reclaims.
         let merges_first = is_short && self.merge.is_running;
         let may_sort = may_write || self.must_shrink_checkpoint(commits);
         if may_sort && !merges_first && cx.settings.segment_cleaning_bytes_per_second > 0 {
@@ -149,26 +151,26 @@ impl SortMergeScheduler {
         }
     }
 
-    /// Returns whether the disk is nearly full and offloading of segments is waiting only for
-    /// sorts.
+    /// Returns whether the disk is nearly full and offloading of log segments is waiting only for
+    /// background sort jobs.
     fn is_offloading(&self, commits: &CommitLog) -> bool {
         commits.offload.makes_room() && self.is_hurried(commits)
     }
 
-    /// Returns whether offloading is blocked by a failed checkpoint. Each sort makes the next
-    /// checkpoint smaller.
+    /// Returns whether offloading is blocked by a failed checkpoint. Each job that sorts entries
+    /// into a table makes the next checkpoint smaller.
     fn must_shrink_checkpoint(&self, commits: &CommitLog) -> bool {
         self.is_offloading(commits) && commits.checkpoint.penalty > 0 && !commits.is_stuck()
     }
 
-    /// Returns whether the running sort reads from `segment`.
+    /// Returns whether the running background sort job reads from the log `segment`.
     fn is_read(&self, segment: &WalSegment) -> bool {
         let sorting = self.sorting.as_ref();
         sorting.is_some_and(|(blocks, _)| overlaps(blocks, segment))
     }
 
-    /// Reports to the log which segments are referenced only by tables, and which tables the
-    /// offload policies select.
+    /// Reports to the log which of its segments are referenced only by sorted tables, and which
+    /// tables the offload policies select.
     fn report_offloadable(
         &self,
         survey: &IndexSurvey,
@@ -190,8 +192,8 @@ impl SortMergeScheduler {
         }
     }
 
-    /// Deletes the segments that are no longer needed. Returns the bytes of segments whose deletion
-    /// or offloading waits only for a checkpoint.
+    /// Deletes the log segments that are no longer needed. Returns the bytes of segments whose
+    /// deletion or offloading waits only for a checkpoint.
     fn drop_segments(
         &mut self,
         survey: &IndexSurvey,
@@ -216,7 +218,8 @@ impl SortMergeScheduler {
         }
         self.segments
             .retain(|it| dead.binary_search(&it.id).is_err());
-        // Segments are deleted when the records that freed them are committed: a crash before that revives their entries.
+        // Log segments are deleted when the records that freed them are committed: a crash before
+        // that revives their entries.
         match dead.is_empty() {
             true => {}
             false if commits.is_committed() => {
@@ -227,8 +230,9 @@ impl SortMergeScheduler {
         waiting
     }
 
-    /// Sets how far the log is sorted: through the segments that waste space, or else through the
-    /// old entries that are still needed. Returns `true` if there is something to sort.
+    /// Sets how far the log is to be sorted into tables: through the log segments that waste space,
+    /// or else through the old entries that are still needed. Returns `true` if there is something
+    /// to sort.
     fn set_goal(
         &mut self,
         survey: &IndexSurvey,
@@ -246,7 +250,7 @@ impl SortMergeScheduler {
             let own = own.bytes + in_tables.get(&segment.id).unwrap_or(&0);
             live += own;
             wasted += segment.bytes.saturating_sub(own);
-            // A full disk has space to copy only one segment.
+            // A full disk has space to copy the live entries of only one log segment.
             let is_wanted = !is_short || thin.is_none();
             if is_wanted && own * 100 < segment.bytes * percent(commits.space) {
                 thin = Some(segment.last_seq);
@@ -276,8 +280,9 @@ impl SortMergeScheduler {
             || (is_pressed(commits) && self.oldest <= commits.log.committed())
     }
 
-    /// Extends the sort goal to the blocks that offloading waits for. On a full disk there is no
-    /// space for copies, so the entries stay in their segments.
+    /// Extends the part of the log that is to be sorted into tables to the blocks that offloading
+    /// waits for. On a full disk there is no space for copies, so the entries stay in their log
+    /// segments.
     fn raise_goal(&mut self, survey: &IndexSurvey, commits: &CommitLog) {
         let hurried = commits.offload.hurried;
         if !commits.is_disk_space_low() {
@@ -286,7 +291,8 @@ impl SortMergeScheduler {
             let mut due = (survey.segments.iter())
                 .filter(|(it, live)| live.extents > 0 && it.first_seq <= hurried);
             self.dense = due.clone().map(|(segment, _)| segment.id).collect();
-            // The index scan lists only the segments that a checkpoint covers.
+            // The scan of the in-memory entry index lists only the log segments that a checkpoint
+            // covers.
             let uncovered = hurried * u64::from(self.must_shrink_checkpoint(commits));
             let last = due.next_back().map(|(segment, _)| segment.last_seq);
             self.goal = (last.unwrap_or(uncovered), true);
@@ -302,8 +308,8 @@ impl SortMergeScheduler {
     ) {
         let blocks = || plan.extents.iter().map(|planned| planned.extent.seq);
         let (Some(first), Some(last)) = (blocks().min(), blocks().max()) else {
-            // There is nothing to sort: the scan has only now located the oldest index item, or
-            // that item was trimmed.
+            // There is nothing to sort: the scan has only now located the oldest entry of the
+            // in-memory entry index, or that entry was trimmed.
             let goal = if is_pressed(commits) {
                 commits.log.committed()
             } else {
@@ -313,18 +319,19 @@ impl SortMergeScheduler {
             return;
         };
         if commits.is_disk_space_low() && plan.upto > self.goal.0 {
-            // The plan was made for an earlier sort goal, so scan again.
+            // The sort job was planned for an earlier target block, so scan the in-memory entry
+            // index again.
             self.wants_survey |= self.goal.0 >= self.oldest;
             return;
         }
         if plan.upto > self.goal.0 && commits.index.extents() < commits.log.config().extents / 4 {
-            // Trimming has shrunk the in-memory index enough, and the remaining entries may be
-            // consumed soon.
+            // Trimming has shrunk the in-memory entry index enough, and the remaining entries may
+            // be consumed soon.
             self.wants_survey |= self.goal.0 >= self.oldest;
             return;
         }
-        // Resize the block window to fit the plan's limit. A truncated plan omits some topics, so
-        // their blocks would be read twice.
+        // Resize the number of log blocks per sort job to fit the size limit of the job's plan. A
+        // truncated plan omits some topics, so their blocks would be read twice.
         let blocks = (plan.upto + 1).saturating_sub(self.oldest);
         let fitting = blocks * (plan.most - plan.most / 8) as u64 / plan.due.max(1) as u64;
         self.window = fitting.clamp(1, WINDOW_MAX).min(4 * self.window);
@@ -344,8 +351,8 @@ impl SortMergeScheduler {
         begin(&mut self.sort, TableJob::Sort(job), frees_room, commits, cx);
     }
 
-    /// Starts a recount of the tables' live bytes if enough data was deleted since the last
-    /// recount. Otherwise starts the merge that is due.
+    /// Starts a recount of the live (still needed) bytes in the sorted tables if enough data was
+    /// deleted since the last recount. Otherwise starts the table merge that is due.
     fn begin_merge(
         &mut self,
         survey: &IndexSurvey,
@@ -361,16 +368,16 @@ impl SortMergeScheduler {
             .iter()
             .map(|table| u64::from(table.pages) * PAGE as u64)
             .sum();
-        // A recount reads all table indexes, but no delivery time index. Looking up acknowledgments
-        // for purging costs more than that.
+        // A recount of live bytes reads the indexes of all sorted tables, but no delivery time
+        // index. Looking up acknowledgments to purge entries costs more than that.
         let cost = if survey.purgeable_bytes > 0 {
             u64::MAX
         } else {
             8 * indexes
         };
         let least = u64::from(!is_short) * cost.min(live / 20);
-        // Compare the absolute difference: the gap can also shrink, because purgeable entries may
-        // be needed again.
+        // Compare the absolute difference: the gap between the tables' and the topics' counts of
+        // live bytes can also shrink, because purgeable entries may be needed again.
         if seeks_waste && gap.abs_diff(self.explained) > least {
             self.counting = Some(gap);
             let tables = tables.to_vec();
@@ -414,8 +421,8 @@ impl SortMergeScheduler {
         );
     }
 
-    /// Chooses a merge based on the number of tables or their wasted space. The returned flag is
-    /// set if the merge's purpose is to free disk space.
+    /// Chooses sorted tables to merge, based on their number or their wasted space. The returned
+    /// flag is set if the merge's purpose is to free disk space.
     fn choose(
         &self,
         survey: &IndexSurvey,
@@ -433,7 +440,8 @@ impl SortMergeScheduler {
         let reclaim = SpaceReclaimParams {
             segment_bytes,
             percent: percent(commits.space),
-            // A failed merge may have run out of disk space, so rewrite only one file at a time.
+            // A failed table merge may have run out of disk space, so rewrite only one file at a
+            // time.
             one_file: is_short || self.merge.has_failed,
         };
         let by_waste = || {

@@ -1,6 +1,7 @@
-//! Measures how fast a shard's log grows, so that sorts and merges can keep up.
+//! Measures how fast a shard's log grows, so that the background jobs that sort it into tables and
+//! merge them can keep up.
 
-/// Minimum length of a measurement period, in milliseconds.
+/// Minimum length of a period over which the log's growth rate is measured, in milliseconds.
 const PERIOD_MS: u64 = 5000;
 
 #[derive(Debug, Default)]
@@ -11,16 +12,16 @@ pub(super) struct LogGrowthRate {
 }
 
 impl LogGrowthRate {
-    /// Returns a job's rate limit in bytes per second: `configured`, or more if that is too slow to
-    /// keep up with the log's growth.
+    /// Returns a background sort or merge job's rate limit in bytes per second: `configured`, or
+    /// more if that is too slow to keep up with the log's growth.
     pub(super) fn job_rate(&mut self, configured: u64, log_bytes: u64, now_ms: u64) -> u64 {
         let (since_ms, before) = *self.since.get_or_insert((now_ms, log_bytes));
         if now_ms >= since_ms + PERIOD_MS {
             self.bytes_per_second = (log_bytes - before) * 1000 / (now_ms - since_ms);
             self.since = Some((now_ms, log_bytes));
         }
-        // The rate limit applies only while a job reads, which may be only half of its running
-        // time.
+        // The rate limit applies only while a sort or merge job reads, which may be only half of
+        // its running time.
         match (1..2 * self.bytes_per_second).contains(&configured) {
             true => 4 * self.bytes_per_second,
             false => configured,

@@ -1,25 +1,26 @@
-//! Postpones small sorts in a cluster, where every sort costs several object store requests
-//! regardless of its size.
+//! Postpones small background jobs that sort the log into tables. In a cluster, every such job
+//! costs several object store requests regardless of its size.
 
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
 use crate::time::Now;
 
-/// Maximum time to postpone sorting old entries that amount to less than one segment, in
-/// milliseconds.
+/// Maximum time to postpone sorting old entries into a table while they amount to less than one log
+/// segment, in milliseconds.
 const DELAY_MS: u64 = 600_000;
-/// The default age at which entries are sorted, in milliseconds. If a lower age is configured,
-/// small sorts are not postponed.
+/// The default age at which entries are sorted into tables, in milliseconds. If a lower age is
+/// configured, small sort jobs are not postponed.
 const AGE_MS_MIN: u64 = 30_000;
 
-/// The deadline until which a small sort is postponed to save object store requests.
+/// The deadline until which a small background sort job is postponed to save object store requests.
 #[derive(Debug, Default)]
 pub(super) struct SmallSortDelay {
     due_ms: Option<u64>,
 }
 
 impl SmallSortDelay {
-    /// Updates the deadline, given the bytes of old entries that an index scan found worth sorting.
+    /// Updates the deadline of the postponed sort job, given the bytes of old entries that a scan
+    /// of the in-memory entry index found worth sorting into a table.
     pub(super) fn note(
         &mut self,
         bytes: Option<u64>,

@@ -16,13 +16,14 @@ use super::queue::DelayedQueue;
 use super::stretches::DelayedLogRange;
 use crate::commit::CommitLog;
 
-/// Maximum number of unacknowledged entries listed in a bookmark. The bookmark ends before the
-/// first entry that does not fit.
+/// Maximum number of unacknowledged entries listed in a bookmark (the resume point for delayed
+/// delivery). The bookmark ends before the first entry that does not fit.
 const OPEN_MAX: usize = 4096;
-/// Interval in milliseconds at which a bookmark is updated, if any entry was delayed or dispatched.
+/// Interval in milliseconds at which a bookmark (the resume point for delayed delivery) is updated,
+/// if any entry was delayed or dispatched.
 const RENEW_MS: u64 = 60_000;
-/// Number of delayed or dispatched entries after which a bookmark is updated early. The in-memory
-/// limit on delayed entries applies if it is lower.
+/// Number of delayed or dispatched entries after which a bookmark (the resume point for delayed
+/// delivery) is updated early. The in-memory limit on delayed entries applies if it is lower.
 const RENEW_ENTRIES: usize = 16_384;
 
 /// A resume point for delayed delivery. Every unacknowledged entry up to `read` is either listed in
@@ -35,8 +36,8 @@ pub(super) struct DelayedBookmark {
 }
 
 impl DelayedBookmark {
-    /// Builds a bookmark from the current state. Returns `None` while an entry whose delivery time
-    /// was lost is due.
+    /// Builds a resume point for delayed delivery from the subscription's current state. Returns
+    /// `None` while an entry whose delivery time was lost to damage is due.
     fn of(sub: &Subscription, queue: &DelayedQueue, state: &TopicState) -> Option<Self> {
         let acks = sub.acks(state);
         let from = queue
@@ -95,12 +96,12 @@ impl DelayedBookmark {
     }
 }
 
-/// Tracks the activity since the bookmark was last updated. After a crash, about that many entries
-/// are read again.
+/// Counts the entries delayed or dispatched since the bookmark (the resume point for delayed
+/// delivery) was last updated. After a crash, about that many entries are read again.
 #[derive(Default)]
 pub(super) struct BookmarkRenewal {
     entries: usize,
-    /// The time of the last update, in monotonic milliseconds.
+    /// The time of the bookmark's last update, in monotonic milliseconds.
     at_ms: u64,
 }
 
@@ -110,7 +111,8 @@ impl BookmarkRenewal {
         self.entries += 1;
     }
 
-    /// Returns whether the bookmark should be updated now, and resets the count if so.
+    /// Returns whether the bookmark (the resume point for delayed delivery) should be updated now,
+    /// and resets the entry count if so.
     pub(super) fn is_due(&mut self, rule: &DelayedDeliveryRule, now_ms: u64) -> bool {
         let is_old = self.entries > 0 && now_ms >= self.at_ms + RENEW_MS;
         let is_due = is_old || self.entries > rule.limit.min(RENEW_ENTRIES);
@@ -125,7 +127,7 @@ fn property(cursor: CursorId) -> String {
     format!("{BOOKMARKS}{cursor}")
 }
 
-/// Loads the stored bookmark of a subscription.
+/// Loads a subscription's stored bookmark (its resume point for delayed delivery).
 pub(crate) fn load(sub: &mut Subscription, state: &TopicState) {
     let cursor = sub.cursor.filter(|_| !state.properties.is_empty());
     let value = cursor.and_then(|cursor| state.properties.get(&property(cursor)));
@@ -134,7 +136,8 @@ pub(crate) fn load(sub: &mut Subscription, state: &TopicState) {
         .map(Box::new);
 }
 
-/// Brings the bookmark up to date. A subscription with few delayed entries has none.
+/// Updates a subscription's bookmark (its resume point for delayed delivery). A subscription with
+/// few delayed entries has none.
 pub(crate) fn renew(sub: &mut Subscription, commits: &mut CommitLog, state: &mut TopicState) {
     let Some(queue) = sub.delayed.queue().filter(|queue| queue.is_large()) else {
         return forget(sub, commits, state);
@@ -145,7 +148,8 @@ pub(crate) fn renew(sub: &mut Subscription, commits: &mut CommitLog, state: &mut
     let Some(new) = DelayedBookmark::of(sub, queue, state).filter(is_better) else {
         return;
     };
-    // A broker that supports only older storage formats would not delete the property on a seek.
+    // A broker that supports only older storage formats would not delete the bookmark's topic
+    // property on a seek.
     if let Some(cursor) = sub.cursor
         && commits.log.format().allows(Feature::Schedules)
         && commits.refusal().is_none()
@@ -155,8 +159,8 @@ pub(crate) fn renew(sub: &mut Subscription, commits: &mut CommitLog, state: &mut
     sub.delayed.bookmark = Some(Box::new(new));
 }
 
-/// Deletes the bookmark. Must be called before logging the record that resets or deletes the
-/// cursor.
+/// Deletes a subscription's bookmark (its resume point for delayed delivery). Must be called before
+/// logging the record that resets or deletes the cursor.
 pub(crate) fn forget(sub: &mut Subscription, commits: &mut CommitLog, state: &mut TopicState) {
     if sub.delayed.bookmark.take().is_some()
         && let Some(key) = sub.cursor.map(property)
@@ -166,8 +170,8 @@ pub(crate) fn forget(sub: &mut Subscription, commits: &mut CommitLog, state: &mu
     }
 }
 
-/// Moves a rewound subscription forward to its bookmark, if the subscription type supports delayed
-/// delivery.
+/// Moves a rewound subscription forward to its bookmark (its resume point for delayed delivery), if
+/// the subscription type supports delayed delivery.
 pub(crate) fn resume(sub: &mut Subscription, state: &TopicState) {
     let acks = sub.acks(state);
     if let Some(bookmark) = &sub.delayed.bookmark

@@ -32,10 +32,11 @@ pub(crate) struct DelayedDeliveryRule {
     pub(crate) enabled: bool,
     /// `delayedDeliveryTickTimeMillis`, at least 1.
     pub(crate) tick_ms: u64,
-    /// `isDelayedDeliveryDeliverAtTimeStrict`: entries that are due within a tick are delayed too.
+    /// `isDelayedDeliveryDeliverAtTimeStrict`: entries that are due within `tick_ms` are delayed
+    /// too.
     pub(crate) strict: bool,
-    /// The maximum number of entries in each stage of the delayed queue. The byte limits are
-    /// derived from this number.
+    /// The maximum number of entries in each in-memory stage of the delayed queue (waiting, due,
+    /// recently sent). The byte limits are derived from this number.
     pub(crate) limit: usize,
     /// Whether memory is so low that clients are about to be rejected. No entry data is copied
     /// then.
@@ -54,13 +55,14 @@ impl DelayedDeliveryRule {
         if self.enabled { now_ms } else { u64::MAX }
     }
 
-    /// Returns the number of entries that one dispatch pass scans, marks as due or evicts. The
-    /// number shrinks as more subscriptions share the core.
+    /// Returns the number of delayed entries that one dispatch pass scans, marks as due or evicts.
+    /// The number shrinks as more subscriptions share the core.
     fn step(&self) -> usize {
         (self.limit / 32).clamp(64, 1024)
     }
 
-    /// When to check for an entry that is due at `at_ms`. Entries within the same eighth of a tick share one check.
+    /// When to check for an entry that is due at `at_ms`. Entries within the same eighth of
+    /// `delayedDeliveryTickTimeMillis` share one check.
     fn check_time(&self, at_ms: u64) -> u64 {
         let step = (self.tick_ms / 8).max(1);
         at_ms.div_ceil(step).saturating_mul(step)
@@ -73,8 +75,8 @@ struct ActiveDelayedState {
     queue: DelayedQueue,
     reader: reading::RefillState,
     renewal: bookmark::BookmarkRenewal,
-    /// Whether new entries must wait because some overdue entries are not yet loaded or marked as
-    /// due. New entries with the same keys must not overtake those.
+    /// Whether new entries must wait because some overdue delayed entries are not yet loaded or
+    /// marked as due. New entries with the same message keys must not overtake the overdue ones.
     holds_new: bool,
 }
 
@@ -99,7 +101,8 @@ impl DelayedTracker {
         self.active.is_none()
     }
 
-    /// Whether there are delayed entries or a bookmark.
+    /// Whether the subscription has delayed entries, or a bookmark (a resume point for delayed
+    /// delivery).
     pub(crate) fn is_in_use(&self) -> bool {
         self.active.is_some() || self.bookmark.is_some()
     }
@@ -151,20 +154,22 @@ impl DelayedTracker {
         self.queue()?.copy_of(position)
     }
 
-    /// Returns the approximate memory of the delayed entries and of the log ranges (stretches) that
-    /// track the rest, in bytes.
+    /// Returns the approximate memory, in bytes, of the in-memory delayed entries and of the log
+    /// ranges (stretches) that track the other delayed entries.
     pub(crate) fn memory(&self) -> usize {
         self.queue()
             .map_or(0, |it| size_of::<ActiveDelayedState>() + it.memory())
     }
 
-    /// Returns the approximate memory in bytes, including the bookmark.
+    /// Returns the approximate memory of the delayed delivery state in bytes, including its resume
+    /// point (bookmark).
     pub(super) fn charged_bytes(&self) -> usize {
         self.memory() + self.bookmark.as_ref().map_or(0, |it| it.memory())
     }
 
-    /// Whether a new entry with the delivery time `at_ms` must wait. One that is due within a tick may be delivered
-    /// early, but must not overtake an entry that waits for the same or an earlier time.
+    /// Whether a new entry with the delivery time `at_ms` must wait. One that is due within
+    /// `delayedDeliveryTickTimeMillis` may be delivered early, but must not overtake an entry that
+    /// waits for the same or an earlier time.
     pub(super) fn holds_back(&self, rule: &DelayedDeliveryRule, at_ms: u64, now_ms: u64) -> bool {
         rule.delays(at_ms, now_ms)
             || (rule.enabled && self.next_time().is_some_and(|at| at <= at_ms))
@@ -213,14 +218,16 @@ impl DelayedTracker {
         self.timer.take_if(|set| *set == at).is_some()
     }
 
-    /// Clears everything but the bookmark and the timer, which then fires without effect.
+    /// Clears the delayed delivery state, except for the resume point (bookmark) and the timer,
+    /// which then fires without effect.
     pub(super) fn clear(&mut self, leftovers: &mut DeferredDrops) {
         if let Some(active) = self.active.take() {
             active.queue.discard(leftovers);
         }
     }
 
-    /// Checks that no delayed entry is also `held`: pending, or waiting elsewhere.
+    /// Checks that no delayed entry is also `held`: pending at a consumer, or in another delivery
+    /// queue.
     pub(super) fn audit(&self, held: impl Fn(Position) -> bool) -> Result<(), String> {
         match self
             .queue()

@@ -18,25 +18,28 @@ use crate::subscription::leftovers::DeferredDrops;
 /// How long before its earliest delivery time a log range of delayed entries (stretch) is read, in
 /// milliseconds.
 const LEAD_MS: u64 = 10_000;
-/// An entry counts as near if its delivery time is within this many milliseconds.
+/// A delayed entry whose delivery time is within this many milliseconds counts as near; of the more
+/// distant ones, only [`DISTANT_MAX`] are kept in memory.
 const NEAR_MS: u64 = 60_000;
 /// Number of entries kept in memory even if their delivery times are distant, so that a sparse
 /// backlog is rarely read.
 pub(super) const DISTANT_MAX: usize = 1024;
-/// Number of delayed entries from which a bookmark is kept. Fewer entries are cheap to find again
-/// in the log.
+/// Number of delayed entries from which a subscription keeps a bookmark (a resume point for delayed
+/// delivery). Fewer entries are cheap to find again in the log.
 const MANY: usize = 256;
-/// The largest entry of which a copy is kept, in bytes.
+/// The largest delayed entry whose data is copied into memory, in bytes.
 const COPY_MAX: usize = 2000;
-/// The byte budget of each queue stage, per entry allowed by [`DelayedDeliveryRule::limit`].
+/// The byte budget of each in-memory stage of the delayed queue, per entry allowed by
+/// [`DelayedDeliveryRule::limit`].
 const SOON_BYTES: usize = 128;
 const DUE_BYTES: usize = 32;
 const SENT_BYTES: usize = 96;
 pub(super) const LIMIT_BYTES: usize = SOON_BYTES + DUE_BYTES + SENT_BYTES;
-/// The minimum byte budget of each queue stage, regardless of the entry limit.
+/// The minimum byte budget of each in-memory stage of the delayed queue, regardless of the entry
+/// limit.
 const LEAST_BYTES: usize = 16 << 10;
-/// The next log range is read when the in-memory entries that are due before it fill less than
-/// `1 / REFILL_PARTS` of the capacity.
+/// The next log range of delayed entries is read when the in-memory entries that are due before it
+/// fill less than `1 / REFILL_PARTS` of the queue's capacity.
 const REFILL_PARTS: usize = 3;
 
 fn room(rule: &DelayedDeliveryRule, bytes_each: usize) -> DelayedMapCapacity {
@@ -51,8 +54,8 @@ pub(super) struct DelayedQueue {
     /// The log ranges that contain the delayed entries that are not in memory.
     pub(super) far: DelayedLogRanges,
     soon: DelayedEntryMap<DeliveryTimeKey>,
-    /// No further log range is read until this entry is due, because enough entries follow it in
-    /// `soon`.
+    /// No further log range of delayed entries is read until the entry with this key is due,
+    /// because enough entries follow it in `soon`.
     refill_after: Option<DeliveryTimeKey>,
     due: DelayedEntryMap<Position>,
     /// Whether `due` was full and accepts no entries until it is empty. Otherwise newly due entries
@@ -110,8 +113,8 @@ impl DelayedQueue {
         self.next_key().map(|(at_ms, _)| at_ms)
     }
 
-    /// Returns a lower bound on the (delivery time, position) keys of the unacknowledged entries in
-    /// all stages.
+    /// Returns a lower bound on the (delivery time, position) keys of the unacknowledged delayed
+    /// entries, whether they are waiting, due or recently sent.
     pub(super) fn least_key(&self, is_acked: impl Fn(Position) -> bool) -> Option<DeliveryTimeKey> {
         let entries = self.due.iter().chain(self.sent.entries().iter());
         let keys = entries.map(|(position, entry)| (entry.at_ms, *position));
@@ -130,7 +133,7 @@ impl DelayedQueue {
         rule: &DelayedDeliveryRule,
         now_ms: u64,
     ) {
-        // A slice would keep its whole block alive.
+        // Copy the data, because a slice would keep its whole log block in memory.
         let copy = || (data.len() <= COPY_MAX).then(|| Bytes::copy_from_slice(data));
         if !self.offer(key, copy, rule, now_ms) {
             self.far.add(key);
@@ -202,8 +205,8 @@ impl DelayedQueue {
         );
     }
 
-    /// Returns the entry that becomes due next, or `None` if `due` is draining or an earlier log
-    /// range must be read first.
+    /// Returns the entry that becomes due next, or `None` if `due` accepts no entries until it is
+    /// empty, or an earlier log range of delayed entries must be read first.
     fn next_soon(&self) -> Option<DeliveryTimeKey> {
         let first = *self.soon.keys().next().filter(|_| !self.is_draining)?;
         self.far
@@ -242,7 +245,7 @@ impl DelayedQueue {
     }
 
     /// Records an entry as sent. An entry that was never delayed and is long overdue is omitted,
-    /// because it would move the bookmark far back.
+    /// because it would move the subscription's resume point (bookmark) far back.
     pub(super) fn let_go(&mut self, key: DeliveryTimeKey, rule: &DelayedDeliveryRule, now_ms: u64) {
         let (at_ms, position) = key;
         let (due, oldest) = (self.due.get(&position), self.sent.oldest());
@@ -258,8 +261,8 @@ impl DelayedQueue {
         }
     }
 
-    /// Returns when to read the earliest log range, or `None` if there is none or enough entries
-    /// are in memory for now.
+    /// Returns when to read the log range with the earliest delayed entries, or `None` if there is
+    /// none or enough entries are in memory for now.
     fn refill_time(&self, rule: &DelayedDeliveryRule) -> Option<u64> {
         let far = self.far.earliest()?;
         let first = self.soon.keys().next().copied();
@@ -277,8 +280,8 @@ impl DelayedQueue {
             .is_some_and(|at| at <= rule.due(now_ms))
     }
 
-    /// Postpones the next refill if enough in-memory entries are due before the earliest log range.
-    /// Takes linear time in the number of those entries.
+    /// Postpones reading further delayed entries from the log if enough in-memory entries are due
+    /// before the earliest of them. Takes linear time in the number of those in-memory entries.
     pub(super) fn plan_refill(&mut self, rule: &DelayedDeliveryRule) {
         let room = room(rule, SOON_BYTES);
         let (mut entries, mut bytes) = (0, 0);

@@ -1,5 +1,5 @@
-//! Refills the delayed queue from its earliest log range (stretch), using the tables' delivery-time
-//! indexes (schedules) or else a scan of the log.
+//! Refills the delayed queue from the log range (stretch) with its earliest entries, using the
+//! delivery-time indexes (schedules) of the sorted tables or else a scan of the log.
 
 use vela_log::sorted::{DelayIndexLookup, DelayedEntryRows};
 use vela_log::{LogEntryRead, Position, SequentialReadHint, TopicState};
@@ -26,8 +26,8 @@ pub(super) struct RefillState {
     hint: SequentialReadHint,
     /// Whether the last dispatch pass started a read that is still pending.
     is_waiting: bool,
-    /// Whether rows of a delivery-time index were requested. Their log range must not change
-    /// meanwhile, or the response would not match it.
+    /// Whether rows of a delivery-time index were requested. The log range of delayed entries that
+    /// they cover must not change meanwhile, or the response would not match it.
     wants_rows: bool,
     retry_at: u64,
     request_at: u64,
@@ -169,7 +169,8 @@ impl DelayedRefill<'_, '_> {
                 return self.scan(stretch);
             }
         }
-        // The entries may have expired since their index rows were requested.
+        // The delayed entries may have expired since their rows of the delivery-time index were
+        // requested.
         let Some(DelayedLogRange { first, last, from }) = far.scheduled() else {
             return;
         };
@@ -231,7 +232,8 @@ impl DelayedRefill<'_, '_> {
             }
             next = following(self.sub, at);
         }
-        // Reinsert the unscanned remainder first, so that no new range overlaps it.
+        // Reinsert the unscanned remainder of the log range first, so that no new range overlaps
+        // it.
         if let Some(first) = next {
             self.queue.far.insert(DelayedLogRange { first, ..stretch });
         }

@@ -1,5 +1,5 @@
 //! The most recently dispatched delayed entries. Redeliveries reuse their cached data, and the
-//! bookmark uses their delivery times.
+//! subscription's resume point (bookmark) uses their delivery times.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,7 +11,7 @@ use super::kept::{DelayedEntry, DelayedEntryMap, DelayedMapCapacity, ENTRY_BYTES
 #[derive(Default)]
 pub(super) struct RecentlySentDelayed {
     entries: DelayedEntryMap<Position>,
-    /// The entries' keys in dispatch order, oldest first.
+    /// The entries' (delivery time, position) keys in dispatch order, oldest first.
     order: VecDeque<DeliveryTimeKey>,
     /// The number of oldest entries whose cached data has been dropped.
     bare: usize,

@@ -3,12 +3,13 @@
 use vela_log::Position;
 use vela_log::sorted::DeliveryTimeKey;
 
-/// Maximum number of log ranges not covered by a delivery-time index. Beyond this limit, adjacent
-/// ranges are merged.
+/// Maximum number of tracked log ranges of delayed entries that no delivery-time index covers.
+/// Beyond this limit, adjacent ranges are merged.
 pub(super) const MAX: usize = 512;
-/// Initial maximum length of a log range that must be scanned, in entries.
+/// Initial maximum length, in entries, of a log range that must be scanned for delayed entries.
 const SPAN: i64 = 1024;
-/// An entry counts as out of order if it is due this many milliseconds before the previous entry.
+/// A delayed entry counts as out of order if it is due this many milliseconds before the previous
+/// entry.
 const DISORDER_MS: u64 = 1000;
 
 /// The delayed entries in `first..=last` whose (delivery time, position) keys are `from` or later.
@@ -31,13 +32,13 @@ impl DelayedLogRange {
 
 #[derive(Default)]
 pub(super) struct DelayedLogRanges {
-    /// The range that is read through the tables' delivery-time indexes (schedules). It may overlap
-    /// the scanned ranges.
+    /// The log range whose delayed entries are found through the delivery-time indexes (schedules)
+    /// of the sorted tables. It may overlap the scanned ranges.
     scheduled: Option<DelayedLogRange>,
-    /// The ranges that must be scanned, sorted and non-overlapping.
+    /// The log ranges that must be scanned for delayed entries, sorted and non-overlapping.
     scanned: Vec<DelayedLogRange>,
     earliest: Option<DeliveryTimeKey>,
-    /// The number of times [`SPAN`] has been doubled.
+    /// The number of times the maximum length of a log range, initially [`SPAN`], has been doubled.
     doublings: u32,
     previous_ms: u64,
     /// The number of entries added out of delivery-time order. Scans would read such entries many
@@ -46,8 +47,8 @@ pub(super) struct DelayedLogRanges {
 }
 
 impl DelayedLogRanges {
-    /// Returns a lower bound on the keys of the entries in all ranges, or `None` if there is no
-    /// range.
+    /// Returns a lower bound on the (delivery time, position) keys of the delayed entries in all
+    /// log ranges, or `None` if there is no range.
     pub(super) fn earliest(&self) -> Option<DeliveryTimeKey> {
         self.earliest
     }
@@ -86,8 +87,8 @@ impl DelayedLogRanges {
                 self.earliest = self.earliest.min(Some(from));
             }
             None => {
-                // Evictions may move backwards through the log. Extend the range backwards so that
-                // they do not each create a range.
+                // Delayed entries may be evicted from memory in backward log order. Extend the
+                // range backwards so that they do not each create a range.
                 let start = Position::new(position.ledger, position.entry / SPAN * SPAN);
                 let first = free.map_or(start, |free| start.max(free));
                 self.insert(DelayedLogRange { first, ..new });
@@ -95,7 +96,8 @@ impl DelayedLogRanges {
         }
     }
 
-    /// Adds a range that must be scanned, merging it with overlapping ranges.
+    /// Adds a log range that must be scanned for delayed entries, merging it with overlapping
+    /// ranges.
     pub(super) fn insert(&mut self, new: DelayedLogRange) {
         let start = self.scanned.partition_point(|it| it.last < new.first);
         let end = self.scanned.partition_point(|it| it.first <= new.last);
@@ -163,7 +165,8 @@ impl DelayedLogRanges {
         }
     }
 
-    /// Removes and returns the earliest range, if it is one that must be scanned.
+    /// Removes and returns the log range with the earliest delivery time, if it is one that must be
+    /// scanned.
     pub(super) fn take_scanned(&mut self) -> Option<DelayedLogRange> {
         let at = self
             .scanned
@@ -174,7 +177,7 @@ impl DelayedLogRanges {
         Some(stretch)
     }
 
-    /// Removes the ranges that end at or before `to`.
+    /// Removes the log ranges of delayed entries that end at or before `to`.
     pub(super) fn remove_through(&mut self, to: Position) {
         self.scanned.retain(|it| it.last > to);
         self.scheduled.take_if(|it| it.last <= to);

@@ -13,15 +13,16 @@ use crate::time::Now;
 const RECHECK_MS: u64 = 60_000;
 /// Total number of in-memory delayed entries that the subscriptions of one core share.
 const CORE_ENTRIES: usize = 1 << 20;
-/// Minimum in-memory entry limit of each subscription while memory is available.
+/// Minimum limit on each subscription's in-memory delayed entries while memory is available.
 const LEAST: usize = 256;
-/// Lower and upper bounds on a subscription's entry limit once delivery state exceeds its share of
-/// memory.
+/// Lower and upper bounds on a subscription's limit of in-memory delayed entries once the state of
+/// message deliveries exceeds its share of memory.
 const SHARE_MIN: usize = 32;
 const SHARE_MAX: usize = 4096;
-/// Delivery state may use `1 / MEMORY_PARTS` of the broker's working memory.
+/// The state of message deliveries, which includes delayed entries, may use `1 / MEMORY_PARTS` of
+/// the broker's working memory.
 const MEMORY_PARTS: u64 = 8;
-/// Delivery state may use `1 / SHORT_PARTS` of the working memory while memory [is
+/// The state of message deliveries may use `1 / SHORT_PARTS` of the working memory while memory [is
 /// short](is_short).
 const SHORT_PARTS: u64 = 64;
 
@@ -62,8 +63,9 @@ impl DelayedTracker {
         }
     }
 
-    /// Lowers the entry limit while delivery state exceeds its share of memory. Queues halve with
-    /// each pass until they have equal shares.
+    /// Lowers the limit on in-memory delayed entries while the state of message deliveries exceeds
+    /// its share of memory. The subscriptions' queues halve with each dispatch pass until they have
+    /// equal shares.
     fn within_share(
         &self,
         rule: DelayedDeliveryRule,
@@ -90,8 +92,8 @@ impl DelayedTracker {
         }
     }
 
-    /// Returns whether, after a pass with `rule`, another pass could free memory if memory [becomes
-    /// short](is_short).
+    /// Returns whether, after a dispatch pass with `rule`, another pass could free memory of
+    /// delayed entries if memory [becomes short](is_short).
     #[inline]
     pub(crate) fn could_give_way(&self, rule: &DelayedDeliveryRule) -> bool {
         !self.is_empty() && !rule.is_short

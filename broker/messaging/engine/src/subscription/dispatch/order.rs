@@ -7,8 +7,9 @@ use crate::compaction::CompactedView;
 use crate::subscription::selection;
 
 impl DispatchPass<'_, '_> {
-    /// Returns the next entry to dispatch: first parked entries that can be delivered now; then
-    /// redelivered, due and selector-queued entries, in log order; then new entries.
+    /// Returns the next entry to dispatch: first entries that were waiting for a particular
+    /// consumer and can be delivered now; then redelivered entries, due delayed entries and entries
+    /// queued by message selectors, in log order; then new entries.
     #[inline(always)]
     pub(super) fn next<const SELECTS: bool>(&mut self) -> Option<(Position, DispatchSource)> {
         if let Some(position) = self.aside() {
@@ -76,7 +77,8 @@ impl DispatchPass<'_, '_> {
         Some(next)
     }
 
-    /// The next entry of the compacted view. After the last one, the horizon is passed as if it were acknowledged.
+    /// The next entry of the compacted view. After the last one, the compaction horizon is passed
+    /// as if it were acknowledged.
     #[cold]
     fn next_compacted(&mut self, view: &CompactedView) -> Option<(Position, DispatchSource)> {
         let position;
@@ -109,7 +111,8 @@ impl DispatchPass<'_, '_> {
         }
     }
 
-    /// Returns the first entry that the dispatcher has parked and that can be delivered now.
+    /// Returns the first entry that was waiting (parked) for a particular consumer and can be
+    /// delivered now.
     #[inline(always)]
     fn aside(&mut self) -> Option<Position> {
         loop {

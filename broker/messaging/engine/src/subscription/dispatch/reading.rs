@@ -48,8 +48,8 @@ impl DispatchPass<'_, '_> {
         }
     }
 
-    /// Waits for a storage read. Each topic keeps output memory only for its own entries in the
-    /// block, so that topics sharing the block can read it together.
+    /// Waits for a storage read. Each topic keeps reserved output memory only for its own entries
+    /// in the log block, so that topics sharing the block can read it together.
     #[cold]
     fn await_read<T>(&mut self, position: Position) -> Option<T> {
         let (nothing, ledgers) = (self.wait(CompactedReadError::Miss), &self.log.state.ledgers);

@@ -20,7 +20,8 @@ impl PendingAcks {
         self.holders(at).find(|held| held.owner == owner)
     }
 
-    /// Adds a holder of `open` messages to a pending entry, and returns the consumer's unacknowledged messages.
+    /// Records that a further consumer holds `open` messages of a pending batch, and returns that
+    /// consumer's number of unacknowledged messages.
     #[cold]
     pub(crate) fn add_holder(
         &mut self,
@@ -38,7 +39,8 @@ impl PendingAcks {
         Some(self.shares.add(owner, first, bit, open.into()))
     }
 
-    /// Like [`Self::shrink`], for one specific consumer among the entry's holders.
+    /// Reduces the unacknowledged messages of an entry, like [`Self::shrink`], for one of the
+    /// several consumers that hold parts of it.
     pub(crate) fn shrink_of(
         &mut self,
         at: Position,
@@ -50,7 +52,8 @@ impl PendingAcks {
         self.shrink(at, open)
     }
 
-    /// Makes `owner` the holder recorded in the entry's page, by swapping it with the current one.
+    /// Makes `owner` the consumer that the entry's primary record in `pages` names, by swapping it
+    /// with the current one.
     pub(super) fn move_to_page(&mut self, at: Position, owner: ConsumerKey) {
         let (first, bit) = locate(at);
         if let Some(further) = self
@@ -67,8 +70,8 @@ impl PendingAcks {
         }
     }
 
-    /// For each entry `removed` from a page, moves one of its additional holders, if any, into the
-    /// page.
+    /// For each entry `removed` from a page of pending acks, moves one of the other consumers that
+    /// hold part of it, if any, into the page.
     #[cold]
     pub(super) fn refill_page(&mut self, first: Position, removed: PendingPageMask) {
         for at in positions_of(first, removed) {

@@ -233,7 +233,7 @@ impl ReplicatorPass<'_> {
 
     fn send(&mut self, reader: ConsumerKey, position: Position, mut data: Bytes) {
         // The replication sender's permits are bytes and already bound its memory, so the entry
-        // skips the pool's admission check.
+        // skips the admission check of the output memory pool.
         let pump = &self.sub.consumers[reader];
         self.cx.output.add(pump.outlet, prepare(pump, &mut data));
         let (state, permits) = (&*self.log.state, Permits::of_bytes(&data));

@@ -28,7 +28,7 @@ pub(crate) struct ReplicationTarget {
     confirmed: Option<Position>,
     pub(crate) gap: Option<ReplicationGap>,
     /// The range (exclusive start, inclusive end) that the target has confirmed since it last lost
-    /// data. These entries are skipped when the gap is resent.
+    /// data. These entries are skipped when the lost entries (`gap`) are resent.
     pub(crate) intact: Option<(Position, Position)>,
     /// Set if the target may have lost messages that were published there: the position of their
     /// last local copy, and the time at which this was detected.

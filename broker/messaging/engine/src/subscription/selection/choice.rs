@@ -23,10 +23,12 @@ use crate::subscription::permits::Permits;
 pub(crate) struct BatchClaims {
     /// The consumers that hold part of the batch. This list and `groups` are sorted.
     holders: Vec<ConsumerKey>,
-    /// The selector groups of the holders. These groups get no second part of the batch.
+    /// The selector groups (consumers with the same filter) of `holders`. These groups get no
+    /// second part of the batch.
     groups: Vec<FilterKey>,
-    /// The messages that are already claimed. Later excerpts of the batch omit them, so that
-    /// acknowledging such an excerpt cannot acknowledge them.
+    /// The messages that a consumer or a transaction already holds. Later filtered copies
+    /// (excerpts) of the batch omit them, so that acknowledging such a copy cannot acknowledge
+    /// them.
     messages: MessageMask,
 }
 
@@ -76,7 +78,8 @@ impl BatchClaims {
     }
 }
 
-/// Calls [`SelectorState::choose`] for an entry of a persistent topic.
+/// Chooses the consumer for an entry of a persistent topic by message selectors, using
+/// [`SelectorState::choose`].
 #[inline(never)]
 pub(crate) fn choose(
     sub: &mut Subscription,
@@ -135,7 +138,8 @@ impl SelectorState {
                 cx.work += consumers.len() / 32;
                 DispatchChoice::Send(consumers.pick_among(selects)?)
             }
-            // Earlier chunks of the message may be queued, and a parked one would overtake them.
+            // Earlier chunks of the message may be queued for lack of a matching selector, and a
+            // chunk set aside for its consumer would overtake them.
             Dispatcher::Shared(_)
                 if judge.groups() > 1 && !consumers.ready().any(|it| selects(&consumers[it])) =>
             {
@@ -209,7 +213,7 @@ impl SelectorState {
         self.open.remove(&mask);
         let has_rest = divides && self.open.common(self.judge.kept().words()) > 0;
         // If a batch is split among consumers, its filtered-out messages are acknowledged only when
-        // the last holder is done.
+        // the last of those consumers is done.
         let rejection = rejection.filter(|_| !has_rest && !self.claims.is_held());
         self.keep_excerpt(id, key, consumer, mask, rejection);
         if has_rest {
@@ -257,9 +261,9 @@ impl SelectorState {
         (count > 0).then(|| (self.open.rejecting(self.judge.kept()), count))
     }
 
-    /// Handles an entry for which no consumer was chosen. Exclusive and Failover subscriptions find
-    /// its retained messages again when they rewind for the next consumer. An entry that is pending
-    /// at consumers is dispatched again whenever one of them is done.
+    /// Handles an entry for which the selectors chose no consumer. Exclusive and Failover
+    /// subscriptions find its unselected messages again when they rewind for the next consumer. An
+    /// entry that is pending at consumers is dispatched again whenever one of them is done.
     #[inline(never)]
     pub(crate) fn pass(
         &mut self,
@@ -294,15 +298,16 @@ impl SelectorState {
         }
     }
 
-    /// Like [`Self::sent`], for a non-persistent topic. Returns the ack set of the messages that
-    /// are left for other consumers.
+    /// Records that an entry of a non-persistent topic was sent, like [`Self::sent`]. Returns the
+    /// ack set of the messages that are left for other consumers.
     pub(crate) fn sent_once(&mut self, permits: Permits) -> Option<Vec<i64>> {
         self.count_sent(permits);
         Some(self.open.without(&self.cut.take()?))
     }
 
-    /// Like [`Self::pass`], for a non-persistent topic. Returns how many of the `open` messages
-    /// were dropped although a consumer wanted them.
+    /// Handles an entry of a non-persistent topic for which no consumer was chosen, like
+    /// [`Self::pass`]. Returns how many of the `open` messages were dropped although a consumer
+    /// wanted them.
     pub(crate) fn missed(&mut self, open: u32) -> u32 {
         let missed = if self.is_judged {
             self.judge.wanted(&self.open)

@@ -7,12 +7,13 @@ use vela_log::Position;
 
 use crate::subscription::leftovers::DeferredDrops;
 
-/// Approximate bytes for one page in a half-full B-tree.
+/// Approximate bytes for one page (a bit set of 64 consecutive positions) in a half-full B-tree.
 const PAGE_BYTES: usize = 56;
 
 #[derive(Default, Debug)]
 pub(super) struct PagedPositionSet {
-    /// One bit for each of 64 entries. No page is empty.
+    /// Pages of 64 consecutive positions, with one bit per entry, keyed by their first position. No
+    /// page is empty.
     pages: BTreeMap<Position, u64>,
     len: usize,
 }
@@ -60,8 +61,8 @@ impl PagedPositionSet {
         count
     }
 
-    /// Returns the pages that contain positions up to `last`, each with the bits of those
-    /// positions.
+    /// Returns the pages (of 64 consecutive positions) that contain positions up to `last`, each
+    /// with the bits of those positions.
     fn through(&self, last: Position) -> impl Iterator<Item = (Position, u64)> {
         let (end, bit) = locate(last);
         let pages = self.pages.range(..=end).map(move |(page, bits)| {

@@ -20,7 +20,8 @@ use crate::subscription::content::{DispatchHashKind, EntryContent, content};
 use crate::subscription::leftovers::DeferredDrops;
 use crate::subscription::{Subscription, TopicLogView};
 
-/// Approximate bytes for one batch excerpt and its pending ack, excluding their bit sets.
+/// Approximate bytes for one excerpt (a batch filtered by a selector) and its pending ack,
+/// excluding their bit sets.
 const EXCERPT_BYTES: usize = 320;
 /// Work budget that one ACK may spend on re-evaluating selectors on entries. Further ids that need
 /// re-evaluation are rejected.
@@ -36,7 +37,7 @@ pub(super) struct BatchExcerpt {
     /// The consumer's arrival number, which distinguishes it from a later consumer that reuses its
     /// handle.
     pub(super) arrival: u64,
-    /// The message id under which the excerpt was delivered.
+    /// The message id under which the filtered batch was delivered.
     pub(super) id: Position,
     pub(super) mask: MessageMask,
     /// Whether the entry has further messages that are retained for other consumers.
@@ -48,8 +49,8 @@ pub(super) struct BatchExcerpt {
     pub(super) rejection: Option<(Vec<i64>, u32)>,
 }
 
-/// The batch excerpts that are pending at consumers, or were requeued since their entry was last
-/// delivered.
+/// The excerpts (batches filtered by a selector) that are pending at consumers, or were requeued
+/// since their entry was last delivered.
 #[derive(Default)]
 pub(super) struct BatchExcerpts {
     all: BTreeMap<Position, Vec<BatchExcerpt>>,
@@ -83,7 +84,7 @@ impl BatchExcerpts {
         self.all.keys().copied()
     }
 
-    /// Removes the excerpts of an entry.
+    /// Removes and returns the excerpts (selector-filtered copies) of an entry.
     pub(super) fn remove(&mut self, at: Position) -> Vec<BatchExcerpt> {
         let gone = self.all.remove(&at).unwrap_or_default();
         self.bytes -= gone.iter().map(BatchExcerpt::bytes).sum::<usize>();
@@ -116,7 +117,8 @@ impl BatchExcerpts {
     }
 }
 
-/// Translates the message ids of one ACK from batch excerpts to the stored entries.
+/// Translates the message ids of one ACK from excerpts (batches filtered by a selector) to the
+/// stored entries.
 pub(crate) struct ExcerptAckMapper<'a, 'l> {
     sub: &'a mut Subscription,
     cx: &'a EngineContext,
@@ -141,7 +143,8 @@ impl<'a, 'l> ExcerptAckMapper<'a, 'l> {
         }
     }
 
-    /// Translates the ids of a non-transactional ACK, and removes those that cannot be translated.
+    /// Translates the ids of a non-transactional ACK from filtered batches to stored entries, and
+    /// removes those that cannot be translated.
     #[inline(never)]
     pub(crate) fn plain(mut self, ids: &mut Vec<AckedId>) -> Option<StaticServerError> {
         let count = ids.len();
@@ -149,8 +152,8 @@ impl<'a, 'l> ExcerptAckMapper<'a, 'l> {
         (ids.len() < count).then_some(UNKNOWN)
     }
 
-    /// Translates the ids of a transactional ACK. Each id comes with its batch size, or 0 if
-    /// unknown.
+    /// Translates the ids of a transactional ACK from filtered batches to stored entries. Each id
+    /// comes with its batch size, or 0 if unknown.
     pub(crate) fn transactional(
         mut self,
         ids: &mut [(AckedId, u32)],

@@ -28,7 +28,8 @@ struct FilterGroup {
 pub(super) struct FilterEvaluator {
     own: JmsMessageFilter,
     groups: SlotTable<FilterKey, FilterGroup>,
-    /// The messages that a consumer group matches, or that are retained for a future consumer.
+    /// The messages of the last evaluated entry that some consumer's filter matches, or that are
+    /// retained for a future consumer.
     kept: MessageMask,
 }
 
@@ -52,7 +53,7 @@ impl FilterEvaluator {
         self.groups.len()
     }
 
-    /// Adds a consumer, and returns its group.
+    /// Adds a consumer, and returns its group of consumers with the same filter.
     pub(super) fn join(&mut self, filter: JmsMessageFilter) -> FilterKey {
         let group = self.find(&filter).unwrap_or_else(|| {
             self.groups.insert(FilterGroup {
@@ -64,13 +65,15 @@ impl FilterEvaluator {
         group
     }
 
-    /// Removes a consumer. True if it was the last of its group.
+    /// Removes a consumer from its group of consumers with the same filter. Returns `true` if it
+    /// was the group's last.
     pub(super) fn leave(&mut self, group: FilterKey) -> bool {
         self.groups[group].consumers -= 1;
         self.groups[group].consumers == 0 && self.groups.remove(group).is_some()
     }
 
-    /// Returns whether a group receives batches reduced to its matching messages (excerpts).
+    /// Returns whether a group of consumers with the same filter receives batches reduced to its
+    /// matching messages (excerpts).
     pub(super) fn cuts(&self, group: FilterKey) -> bool {
         let filter = &self.groups[group].filter;
         !filter.is_jms() && (filter.selects() || self.own.selects())
@@ -97,7 +100,7 @@ impl FilterEvaluator {
         &self.kept
     }
 
-    /// The number of `open` messages that some group matches.
+    /// The number of unacknowledged (`open`) messages that some consumer's filter matches.
     pub(super) fn wanted(&self, open: &MessageMask) -> u32 {
         let of_word = |(index, open): (usize, &i64)| {
             let words = self
@@ -117,9 +120,9 @@ impl FilterEvaluator {
         self.own.bytes() + groups.sum::<usize>() + self.groups.len() * size_of::<FilterGroup>()
     }
 
-    /// Evaluates the filters of all groups, or of `only` one, on an entry, and adds the cost to
-    /// `work`. Returns the unpacked batch, which is empty for a non-batched message, or `None` if
-    /// the entry cannot be unpacked or evaluation takes too many steps.
+    /// Evaluates the filters of all consumer groups, or of `only` one, on an entry, and adds the
+    /// cost to `work`. Returns the unpacked batch, which is empty for a non-batched message, or
+    /// `None` if the entry cannot be unpacked or evaluation takes too many steps.
     pub(super) fn examine<'a>(
         &mut self,
         data: &'a [u8],

@@ -34,7 +34,8 @@ impl MessageMask {
             .for_each(|it| self.insert(it));
     }
 
-    /// Like [`Self::open`], but returns a new mask.
+    /// Returns a new mask of the messages that a delivery's `ack_set` leaves unacknowledged. See
+    /// [`Self::open`].
     pub(super) fn left_by(size: u32, ack_set: &[i64]) -> Self {
         let mut mask = MessageMask::default();
         mask.open(size, ack_set);

@@ -43,8 +43,8 @@ use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, FilterKey};
 use crate::message::AckedId;
 
-/// Number of unacknowledged messages from which the selector queue also stops while the
-/// subscription is paused for lack of memory.
+/// Number of unacknowledged messages from which entries that waited for a matching selector are not
+/// dispatched either while the subscription is paused for lack of memory.
 const PAUSED_PENDING: u64 = 1024;
 /// Bytes of [`MessageRetryCounts`] that a subscription may use even when it gets no more memory.
 const ASSURED_RETRY_BYTES: usize = 32 << 10;
@@ -209,14 +209,14 @@ impl SelectorState {
         self.rejected.ids.iter().map(|it| it.position)
     }
 
-    /// Returns how many of an entry's `open` messages are in the holder's excerpt (filtered batch),
-    /// or `None` if it has no excerpt.
+    /// Returns how many of an entry's unacknowledged (`open`) messages are in the excerpt (filtered
+    /// batch) that the consumer `holder` received, or `None` if it received no excerpt.
     pub(super) fn held(&self, at: Position, holder: ConsumerKey, open: &[i64]) -> Option<u32> {
         Some(self.excerpts.get(at, holder)?.mask.common(open))
     }
 
-    /// Returns whether the holder has an excerpt (filtered batch) that contains none of the
-    /// messages that `ack_set` acknowledges.
+    /// Returns whether the consumer `holder` has an excerpt (filtered batch) that contains none of
+    /// the messages that `ack_set` acknowledges.
     pub(super) fn is_unaffected(&self, at: Position, holder: ConsumerKey, ack_set: &[i64]) -> bool {
         self.excerpts
             .get(at, holder)
@@ -236,9 +236,9 @@ impl SelectorState {
         self.judge.divides()
     }
 
-    /// Counts a failed delivery for each message in the holder's excerpt. Returns `None` if the
-    /// failure counts for the whole entry instead, and `Some(false)` if there is no memory for the
-    /// counts.
+    /// Counts a failed delivery for each message in the excerpt (filtered batch) that a consumer
+    /// holds. Returns `None` if the failure counts for the whole entry instead, and `Some(false)`
+    /// if there is no memory for the counts.
     pub(super) fn count_failure(
         &mut self,
         at: Position,
@@ -300,7 +300,8 @@ impl SelectorState {
         std::iter::successors(next(&Position::EARLIEST), next)
     }
 
-    /// The number of queued entries after `passed`, and whether a connected consumer may want any.
+    /// The number of entries after `passed` that wait for a consumer with a matching selector, and
+    /// whether a connected consumer may want any.
     pub(super) fn backlog(&self, passed: Position) -> (usize, bool) {
         (
             self.queue.entries().len_after(passed),
@@ -325,7 +326,8 @@ impl SelectorState {
         self.counts
     }
 
-    /// Returns the bytes that grow with the number of entries read, and the remaining bytes.
+    /// Returns the memory of the selector state: the bytes that grow with the number of entries
+    /// read, and the remaining bytes.
     pub(super) fn bytes(&self) -> (usize, usize) {
         (
             self.queue.bytes() + self.excerpts.bytes() + self.passed.bytes(),
@@ -422,7 +424,8 @@ pub(crate) fn finished_consumer<'a>(
         .filter(|_| next(&sub.read).is_none() && backlog.all(is_passed))
 }
 
-/// The first queued entry that a ready consumer may want.
+/// Returns the first entry that was waiting for a matching selector and that a ready consumer may
+/// want.
 #[inline(never)]
 pub(super) fn next(sub: &Subscription, state: &TopicState) -> Option<Position> {
     let queue = &sub.selection.as_ref()?.queue;

@@ -12,8 +12,8 @@ use crate::client::SubType;
 use crate::keys::ConsumerKey;
 use crate::subscription::Subscription;
 
-/// The topic property that records such a seek by a Go consumer. It is persisted because the
-/// consumer may outlive the broker process.
+/// The topic property that records that a Go consumer has done a seek on a subscription with
+/// selectors. It is persisted because the consumer may outlive the broker process.
 pub(crate) const PROPERTY: &str = "ordered-ids";
 
 pub(crate) fn may_need(sub: &Subscription, consumer: ConsumerKey) -> bool {

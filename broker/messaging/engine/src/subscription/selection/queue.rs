@@ -14,8 +14,8 @@ use crate::subscription::leftovers::DeferredDrops;
 
 struct FilterGroupQueue {
     matches: PagedPositionSet,
-    /// The range of queued entries (exclusive start, inclusive end) on which the group's filter has
-    /// not been evaluated yet.
+    /// The range of queued entries (exclusive start, inclusive end) on which this consumer group's
+    /// filter has not been evaluated yet.
     unseen: (Position, Position),
 }
 
@@ -58,7 +58,7 @@ impl UnselectedQueue {
         self.lines.values_mut().for_each(|it| it.unseen = unseen);
     }
 
-    /// Adds an entry on which all groups' filters have been evaluated.
+    /// Queues an entry on which the filters of all consumer groups have been evaluated.
     pub(super) fn insert(&mut self, at: Position, matches: impl Fn(FilterKey) -> bool) {
         self.all.insert(at);
         self.last = self.last.max(Some(at));

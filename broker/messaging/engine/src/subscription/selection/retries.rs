@@ -8,7 +8,7 @@ use vela_log::Position;
 
 use super::mask::MessageMask;
 
-/// Memory overhead per entry in bytes, excluding its counts.
+/// Memory overhead per entry in bytes, excluding its per-message redelivery counts.
 const ENTRY_BYTES: usize = 96;
 
 #[derive(Default)]

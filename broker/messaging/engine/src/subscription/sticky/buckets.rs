@@ -9,8 +9,8 @@ use super::{
     ConsumerIndex, FixedRangeSelector, HashSlot, HashSlotRange, LAST_SLOT, SlotAssignError,
 };
 
-/// Assigns equally long ranges of consecutive buckets to the consumers, in the order of their
-/// names.
+/// Assigns equally long ranges of consecutive entry buckets (PIP-486) to the consumers, in the
+/// order of their names.
 #[derive(Default, Debug)]
 pub(crate) struct EntryBucketSelector {
     /// The first hash of each bucket, sorted. The first consumer defines the buckets.
@@ -35,7 +35,7 @@ impl EntryBucketSelector {
         after.saturating_sub(1)
     }
 
-    /// Returns the slot of the bucket that contains the low 16 bits of a hash.
+    /// Returns the hash slot of the entry bucket that contains the low 16 bits of a hash.
     pub(super) fn slot(&self, hash: u32) -> HashSlot {
         let start = self.starts.get(self.index(hash as HashSlot));
         start.copied().unwrap_or(LAST_SLOT)
@@ -54,7 +54,8 @@ impl EntryBucketSelector {
         }
     }
 
-    /// Adds a consumer. Returns all slots, because any bucket may have moved.
+    /// Adds a consumer. Returns all hash slots, because any entry bucket may have moved to another
+    /// consumer.
     pub(super) fn join(
         &mut self,
         member: ConsumerIndex,

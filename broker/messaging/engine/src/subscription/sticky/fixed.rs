@@ -18,7 +18,7 @@ pub(crate) struct FixedRangeSelector {
 }
 
 impl FixedRangeSelector {
-    /// The owner of a slot; `None` if no consumer asked for it.
+    /// The consumer that owns a hash slot; `None` if no consumer asked for it.
     pub(crate) fn owner(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         let slot = i32::from(slot);
         let (_, (last, member)) = self.ranges.range(..=slot).next_back()?;
@@ -86,7 +86,7 @@ impl FixedRangeSelector {
         ranges.iter().filter_map(|range| slots(*range)).collect()
     }
 
-    /// Removes a consumer. Returns the slots that it owned.
+    /// Removes a consumer. Returns the hash slots that it owned.
     pub(super) fn leave(&mut self, member: ConsumerIndex) -> Vec<HashSlotRange> {
         let mut moved = Vec::new();
         for first in self.of.remove(&member).unwrap_or_default() {
@@ -97,7 +97,8 @@ impl FixedRangeSelector {
         moved
     }
 
-    /// The slots that have an owner, in order. Ranges are reported as they were requested, cut to the range of hashes.
+    /// The hash slot ranges that have an owner, in order. Ranges are reported as they were
+    /// requested, cut to the valid hash values.
     pub(super) fn shares(&self) -> Vec<(HashSlotRange, ConsumerIndex)> {
         self.ranges
             .iter()
@@ -110,7 +111,8 @@ impl FixedRangeSelector {
     }
 }
 
-/// The slots of a range of hashes. Parts outside the range of hashes are accepted and ignored.
+/// The hash slots of a requested hash range. Parts outside the valid hash values are accepted and
+/// ignored.
 fn slots((first, last): (i32, i32)) -> Option<HashSlotRange> {
     let last = HashSlot::try_from(last.min(i32::from(LAST_SLOT))).ok()?;
     HashSlotRange::new(HashSlot::try_from(first.max(0)).ok()?, last)

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{ConsumerIndex, HashSlot, HashSlotRange, LAST_SLOT, SlotAssignError};
 
-/// The end of the last range: one more than the largest slot, so that halves come out even.
+/// The end of the last hash range: one more than the largest hash slot, so that halves come out
+/// even.
 const END: u32 = LAST_SLOT as u32 + 1;
 
 /// Assigns hash ranges by splitting the largest in half. A join or leave takes logarithmic time.
@@ -35,7 +36,7 @@ impl HalvingSelector {
             .map_or(0, |(before, _)| *before)
     }
 
-    /// Checks that a range can still be halved.
+    /// Checks that a hash range can still be halved for a new consumer.
     ///
     /// # Errors
     /// All ranges have one slot.
@@ -48,7 +49,8 @@ impl HalvingSelector {
         }
     }
 
-    /// Adds a consumer. Returns the slots that it now owns: none if there is nothing left to halve.
+    /// Adds a consumer. Returns the hash slots that it now owns: none if there is no range left to
+    /// halve.
     pub(super) fn join(&mut self, member: ConsumerIndex) -> Vec<HashSlotRange> {
         self.leave(member);
         let Some((Reverse(size), end)) = self.sizes.first().copied() else {
@@ -66,7 +68,7 @@ impl HalvingSelector {
         between(start, middle)
     }
 
-    /// Removes a consumer. Returns the slots that it owned.
+    /// Removes a consumer. Returns the hash slots that it owned.
     pub(super) fn leave(&mut self, member: ConsumerIndex) -> Vec<HashSlotRange> {
         let Some(end) = self.of.remove(&member) else {
             return Vec::new();
@@ -93,7 +95,7 @@ impl HalvingSelector {
         self.sizes.insert((Reverse(end - start), end));
     }
 
-    /// Every slot with its owner, in order.
+    /// All hash slot ranges with their consumers, in order.
     pub(super) fn shares(&self) -> Vec<(HashSlotRange, ConsumerIndex)> {
         let mut start = 0;
         let mut shares = Vec::new();
@@ -109,7 +111,7 @@ impl HalvingSelector {
     }
 }
 
-/// The slots after `start`, up to and including `end`.
+/// The hash slots after `start`, up to and including `end`.
 fn between(start: u32, end: u32) -> Vec<HashSlotRange> {
     let slot = |at: u32| HashSlot::try_from(at).unwrap_or(LAST_SLOT);
     if start >= u32::from(LAST_SLOT) {

@@ -22,11 +22,11 @@ use vela_base::invariant::subtract;
 use vela_log::Position;
 
 const FIRST: Position = Position::new(i64::MIN, i64::MIN);
-/// Number of per-slot queues that a consumer's join or leave updates immediately. The rest are
-/// updated [incrementally](KeyRouter::settle).
+/// Number of hash slots whose queues of waiting entries are updated immediately when a consumer joins or leaves. The
+/// rest are updated [incrementally](KeyRouter::settle).
 const SETTLED_AT_ONCE: usize = 256;
-/// Maximum number of reassigned slot ranges awaiting an incremental update. Beyond this, all
-/// per-slot queues are updated.
+/// Maximum number of reassigned hash slot ranges awaiting an incremental update. Beyond this, the queues of waiting
+/// entries of all slots are updated.
 const UNSETTLED_MAX: usize = 1024;
 
 /// A hash slot that has unacknowledged entries at a consumer.
@@ -36,13 +36,13 @@ struct PendingSlot {
     holder: ConsumerIndex,
     /// The number of pending entries, at least 1.
     count: u32,
-    /// The number of chunked messages whose last chunk is not delivered yet. Only the holder can
-    /// complete them, so it keeps the slot.
+    /// The number of chunked messages whose last chunk is not delivered yet. Only the consumer that has their earlier
+    /// chunks can complete them, so it keeps the hash slot.
     unfinished: UnfinishedChunkCount,
-    /// The number of entries that had to wait because the slot was draining.
+    /// The number of entries that had to wait because the hash slot was draining (PIP-379).
     blocked: u32,
-    /// The value of [`KeyRouter::changes`] when the holder acquired the slot, which it owned at that
-    /// time.
+    /// The number of consumer joins and leaves ([`KeyRouter::changes`]) when `holder` got its first pending entry of
+    /// the hash slot, which it owned at that time.
     held_since: u64,
 }
 
@@ -51,7 +51,7 @@ struct PendingSlot {
 struct SlotQueue {
     /// The number of waiting entries, at least 1.
     waiting: u32,
-    /// The slot's item in `KeyRouter::ready`, if its first entry may be delivered.
+    /// The hash slot's item in `KeyRouter::ready`, if its first waiting entry may be delivered.
     ready: Option<(ConsumerIndex, Position)>,
 }
 
@@ -70,7 +70,7 @@ pub(crate) enum KeyDestination {
 pub(crate) struct DrainingSlot {
     pub(crate) slot: HashSlot,
     pub(crate) holder: ConsumerIndex,
-    /// The number of the slot's entries that are pending at the holder.
+    /// The number of the hash slot's entries that are pending at its previous consumer.
     pub(crate) unacked: u32,
     /// Entries that had to wait for the slot to drain.
     pub(crate) blocked: u32,
@@ -83,7 +83,8 @@ pub(crate) struct DrainingSlot {
 #[derive(Debug)]
 pub(crate) struct KeyRouter {
     selector: StickyKeySelector,
-    /// Whether a reassigned slot must drain before its new owner receives entries.
+    /// Whether a reassigned hash slot's new owner must wait until the previous consumer has no entry of the slot
+    /// pending (draining).
     ordered: bool,
     pending: FxHashMap<HashSlot, PendingSlot>,
     /// With out-of-order delivery: the slots in which a consumer has an incomplete chunked message.
@@ -92,23 +93,22 @@ pub(crate) struct KeyRouter {
     lined: FxHashMap<HashSlot, SlotQueue>,
     waiting: BTreeMap<Position, HashSlot>,
     lines: BTreeSet<(HashSlot, Position)>,
-    /// The per-slot queues whose first entry may be delivered, ordered by consumer and then
-    /// position.
+    /// The hash slots whose first waiting entry may be delivered, ordered by consumer and then position.
     ready: BTreeSet<(ConsumerIndex, Position, HashSlot)>,
     /// A superset of the consumers that can take an entry from `ready`.
     woken: BTreeSet<ConsumerIndex>,
     /// The round robin continues at this consumer.
     turn: ConsumerIndex,
-    /// The number of drained slots, by their former holder.
+    /// The number of hash slots that have finished draining, by the consumer that gave them up.
     drained: BTreeMap<ConsumerIndex, u64>,
-    /// The number of joins and leaves so far. While it is unchanged, a slot's holder is still its
-    /// owner, which saves a lookup.
+    /// The number of consumer joins and leaves so far. While it is unchanged, a consumer with pending entries of a hash
+    /// slot still owns the slot, which saves a lookup.
     changes: u64,
-    /// The number of pending slots that were acquired before the last join or leave. Only these can
-    /// be draining.
+    /// The number of hash slots that have had pending entries since before the last consumer join or leave. Only these
+    /// can be draining.
     older: usize,
-    /// Reassigned slots whose queues are not updated yet. Nothing may be dispatched until this list
-    /// is empty.
+    /// Reassigned hash slots whose queues of waiting entries are not updated yet. Nothing may be dispatched until this
+    /// list is empty.
     unsettled: Vec<HashSlotRange>,
 }
 
@@ -153,7 +153,7 @@ impl KeyRouter {
         self.moved(&moved);
     }
 
-    /// Removes a consumer. Its slots drain until the caller has [released](KeyRouter::released) its entries.
+    /// Removes a consumer. Its hash slots drain until its pending entries have been [released](KeyRouter::released).
     pub(crate) fn leave(&mut self, member: ConsumerIndex) {
         let moved = self.selector.leave(member);
         self.note_change();
@@ -166,12 +166,12 @@ impl KeyRouter {
         self.forget_drained(member);
     }
 
-    /// Drops the count of drained slots of a consumer that has left.
+    /// Drops the count of drained hash slots of a consumer that has left.
     pub(crate) fn forget_drained(&mut self, member: ConsumerIndex) {
         self.drained.remove(&member);
     }
 
-    /// The memory of the tables of slots.
+    /// The memory of the hash maps that hold the state of the hash slots, in bytes.
     pub(crate) fn table_bytes(&self) -> usize {
         self.pending.capacity() * size_of::<(HashSlot, PendingSlot)>()
             + self.chunking.capacity()
@@ -179,14 +179,14 @@ impl KeyRouter {
             + self.lined.capacity() * size_of::<(HashSlot, SlotQueue)>()
     }
 
-    /// Shrinks the tables of slots if they are mostly empty.
+    /// Shrinks the hash maps that hold the state of the hash slots, if they are mostly empty.
     pub(crate) fn shrink_tables(&mut self) {
         self.pending.shrink_to(2 * self.pending.len());
         self.chunking.shrink_to(2 * self.chunking.len());
         self.lined.shrink_to(2 * self.lined.len());
     }
 
-    /// Decides where an entry of this slot goes when it is read for the first time.
+    /// Decides where an entry of this hash slot goes when it is read for the first time.
     pub(crate) fn route(&self, slot: HashSlot) -> KeyDestination {
         if self.lined.contains_key(&slot) {
             return KeyDestination::Wait;
@@ -195,7 +195,7 @@ impl KeyRouter {
             .map_or(KeyDestination::Wait, KeyDestination::To)
     }
 
-    /// The consumer that may receive the next entry of a slot, if any.
+    /// The consumer that may receive the next entry of a hash slot, if any.
     fn receiver(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         let owner = self.selector.owner(slot);
         match self.older {
@@ -204,7 +204,7 @@ impl KeyRouter {
         }
     }
 
-    /// The consumer that may receive the next entry of a slot with this owner, if any.
+    /// The consumer that may receive the next entry of a hash slot that is assigned to `owner`, if any.
     fn holder_or(&self, slot: HashSlot, owner: Option<ConsumerIndex>) -> Option<ConsumerIndex> {
         let Some(pending) = self.pending.get(&slot) else {
             return self.chunking.get(&slot).map(|it| it.0).or(owner);
@@ -242,8 +242,8 @@ impl KeyRouter {
         self.waiting.keys().copied()
     }
 
-    /// Searches the oldest waiting entries for one that permits would not unblock. Returns the holder of its draining
-    /// slot, or `Some(None)` if the slot has no owner.
+    /// Searches the oldest waiting entries for one that permits would not unblock. Returns the consumer that its
+    /// draining hash slot waits for, or `Some(None)` if the slot has no owner.
     pub(crate) fn blocker(&self) -> Option<Option<ConsumerIndex>> {
         const SCANNED: usize = 64;
         let mut slots = self.waiting.values().take(SCANNED);
@@ -317,7 +317,7 @@ impl KeyRouter {
         self.turn = self.turn.saturating_add(1);
     }
 
-    /// Returns the receiving consumer of each per-slot queue whose first entry may be delivered.
+    /// Returns the receiving consumer of each hash slot whose first waiting entry may be delivered.
     pub(crate) fn ready(&self) -> impl Iterator<Item = ConsumerIndex> + '_ {
         self.ready.iter().map(|(member, _, _)| *member)
     }
@@ -332,7 +332,8 @@ impl KeyRouter {
 
     /// Records that an entry is delivered to a consumer.
     ///
-    /// False if another consumer holds entries of the slot: the entry must not be delivered, and nothing changed.
+    /// Returns `false` if another consumer holds entries of the same hash slot: the entry must not be delivered, and
+    /// nothing changed.
     #[inline(always)]
     pub(crate) fn admit(
         &mut self,
@@ -413,7 +414,7 @@ impl KeyRouter {
         self.unsettled = Vec::new();
     }
 
-    /// The draining slots, in order. For statistics: it scans every slot with pending entries.
+    /// The draining hash slots (PIP-379), in order. For statistics: it scans every slot with pending entries.
     pub(crate) fn draining(&self) -> Vec<DrainingSlot> {
         let mut draining: Vec<DrainingSlot> = self
             .pending
@@ -430,7 +431,7 @@ impl KeyRouter {
         draining
     }
 
-    /// The number of slots that each consumer has drained.
+    /// The number of hash slots that each consumer has finished draining.
     pub(crate) fn drained(&self) -> impl Iterator<Item = (ConsumerIndex, u64)> + '_ {
         self.drained
             .iter()
@@ -506,14 +507,14 @@ impl KeyRouter {
         self.selector.shares()
     }
 
-    /// Records a consumer's join or leave, after which any slot's holder may no longer be its
-    /// owner.
+    /// Records a consumer's join or leave, after which a consumer with pending entries of a hash slot may no longer own
+    /// that slot.
     fn note_change(&mut self) {
         self.changes += 1;
         self.older = self.pending.len();
     }
 
-    /// Starts updating the queues of slots that have new owners.
+    /// Starts updating the queues of waiting entries of the hash slots that have new owners.
     fn moved(&mut self, moved: &[HashSlotRange]) {
         if self.waiting.is_empty() {
             return;
@@ -528,13 +529,13 @@ impl KeyRouter {
         self.settle(SETTLED_AT_ONCE);
     }
 
-    /// Returns whether all per-slot queues reflect the current slot owners.
+    /// Returns whether all queues of waiting entries reflect the current owners of their hash slots.
     #[inline]
     pub(crate) fn is_settled(&self) -> bool {
         self.unsettled.is_empty()
     }
 
-    /// Updates the queues of at most `lines` reassigned slots.
+    /// Updates the queues of waiting entries of at most `lines` reassigned hash slots.
     pub(crate) fn settle(&mut self, mut lines: usize) {
         while lines > 0
             && let Some(HashSlotRange { first, last }) = self.unsettled.pop()
@@ -553,7 +554,7 @@ impl KeyRouter {
         }
     }
 
-    /// Updates a slot's entry in `ready`. True if that unblocks an entry.
+    /// Updates a hash slot's item in `ready`. Returns `true` if that unblocks a waiting entry.
     fn refresh(&mut self, slot: HashSlot) -> bool {
         let first = self.lines.range((slot, FIRST)..).next();
         let ready = first
@@ -582,12 +583,12 @@ impl KeyRouter {
 
 #[cfg(test)]
 impl KeyRouter {
-    /// The owner of a slot, draining or not.
+    /// The consumer to which a hash slot is assigned, whether or not the slot is draining.
     pub(super) fn selector_owner(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         self.selector.owner(slot)
     }
 
-    /// The number of slots that have state.
+    /// The number of hash slots with pending entries plus the number with waiting entries.
     pub(super) fn slots_known(&self) -> usize {
         self.pending.len() + self.lined.len()
     }

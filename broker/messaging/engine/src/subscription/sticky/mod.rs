@@ -30,7 +30,7 @@ pub(crate) type HashSlot = u16;
 
 pub(crate) const LAST_SLOT: HashSlot = HashSlot::MAX;
 
-/// A range of slots, both ends included.
+/// A range of Key_Shared hash slots, both ends included.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) struct HashSlotRange {
     pub(crate) first: HashSlot,

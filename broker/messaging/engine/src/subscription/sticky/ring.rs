@@ -32,7 +32,7 @@ pub(crate) struct ConsistentHashRing {
 }
 
 impl ConsistentHashRing {
-    /// A ring with this many points per consumer, at least 1.
+    /// Creates a hash ring with `points_each` points per consumer, at least 1.
     pub(super) fn new(points_each: u32) -> Self {
         ConsistentHashRing {
             points_each: points_each.max(1),
@@ -43,7 +43,7 @@ impl ConsistentHashRing {
         }
     }
 
-    /// The owner of a slot; `None` only if the ring is empty.
+    /// The consumer that owns a hash slot; `None` only if the ring is empty.
     pub(super) fn owner(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         let next = self.points.range((slot, 0, 0)..).next();
         next.or_else(|| self.points.first())
@@ -56,11 +56,12 @@ impl ConsistentHashRing {
         (self.members.len() == 1).then_some(*member)
     }
 
-    /// Adds a consumer. Returns the slots that it now owns.
+    /// Adds a consumer. Returns the hash slots that it now owns.
     pub(super) fn join(&mut self, member: ConsumerIndex, name: &str) -> Vec<HashSlotRange> {
         self.leave(member);
         let used = self.indexes.entry(name.to_owned()).or_default();
-        // The set is ordered, so the first element that differs from its position marks the gap.
+        // Find the smallest index that no consumer of this name uses. The set is ordered, so the
+        // first element that differs from its position marks the gap.
         let index = used
             .iter()
             .zip(0..)
@@ -76,7 +77,8 @@ impl ConsistentHashRing {
         let mut moved = Vec::new();
         for slot in points(&identity, self.points_each) {
             if self.owner(slot) == Some(member) {
-                // The next point is the consumer's own, so it owns the slots up to here already.
+                // The next point on the hash ring is the consumer's own, so it owns the slots up to
+                // here already.
                 self.points.insert((slot, identity.arrival, member));
                 continue;
             }
@@ -90,7 +92,7 @@ impl ConsistentHashRing {
         moved
     }
 
-    /// Removes a consumer. Returns the slots that it owned.
+    /// Removes a consumer. Returns the hash slots that it owned.
     pub(super) fn leave(&mut self, member: ConsumerIndex) -> Vec<HashSlotRange> {
         let Some(identity) = self.members.remove(&member) else {
             return Vec::new();
@@ -112,7 +114,7 @@ impl ConsistentHashRing {
         moved
     }
 
-    /// The earliest consumer with a point at exactly this slot.
+    /// The earliest-joined consumer with a hash ring point at exactly this slot.
     fn holder(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         let (at, _, member) = self.points.range((slot, 0, 0)..).next()?;
         (*at == slot).then_some(*member)
@@ -159,8 +161,8 @@ impl ConsistentHashRing {
     }
 }
 
-/// The points of a consumer: the hashes of `name NUL index NUL number`, as in Pulsar, so that both give a key to the
-/// same consumer.
+/// A consumer's points on the hash ring: the hashes of `name NUL index NUL number`, as in Pulsar,
+/// so that both brokers give a key to the same consumer.
 fn points(identity: &RingMemberIdentity, count: u32) -> impl Iterator<Item = HashSlot> + use<> {
     let prefix = format!("{}\0{}\0", identity.name, identity.index);
     (0..count).map(move |number| ring_slot(murmur3(format!("{prefix}{number}").as_bytes())))

@@ -9,7 +9,7 @@ use super::hash::{range_slot, ring_slot};
 use super::ring::ConsistentHashRing;
 use super::{ConsumerIndex, HashSlot, HashSlotRange};
 
-/// How slots are assigned to consumers.
+/// How Key_Shared hash slots are assigned to consumers.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
 pub(crate) enum SlotAssignMode {
     /// The broker divides the hash slots among the consumers.
@@ -67,7 +67,8 @@ pub(crate) enum SlotAssignError {
     Backwards { first: i32, last: i32 },
     #[error("the hash ranges [{}, {}] and [{}, {}] of the consumer overlap", left.0, left.1, right.0, right.1)]
     Overlapping { left: (i32, i32), right: (i32, i32) },
-    /// Another consumer has the range. The caller finds out whether that consumer is alive.
+    /// Another consumer has the hash range. Before rejecting the new consumer, the broker checks
+    /// whether the other one's connection is alive.
     #[error("the hash range [{}, {}] overlaps [{}, {}] of another consumer", asked.0, asked.1, held.0, held.1)]
     Taken {
         asked: (i32, i32),
@@ -80,7 +81,7 @@ pub(crate) enum SlotAssignError {
     OtherBuckets,
 }
 
-/// Gives every slot to at most one consumer.
+/// Assigns every Key_Shared hash slot to at most one consumer.
 #[derive(Debug)]
 pub(crate) enum StickyKeySelector {
     /// AUTO_SPLIT with `subscriptionKeySharedUseConsistentHashing` enabled.
@@ -120,7 +121,7 @@ impl StickyKeySelector {
         }
     }
 
-    /// Returns the owner of a slot, in logarithmic time.
+    /// Returns the consumer that owns a hash slot, in logarithmic time.
     pub(crate) fn owner(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         match self {
             StickyKeySelector::Ring(ring) => ring.sole_member().or_else(|| ring.owner(slot)),
@@ -158,7 +159,7 @@ impl StickyKeySelector {
         }
     }
 
-    /// Takes a consumer out and returns the slots that moved away from it.
+    /// Removes a consumer, and returns the hash slots that moved away from it.
     pub(crate) fn leave(&mut self, member: ConsumerIndex) -> Vec<HashSlotRange> {
         match self {
             StickyKeySelector::Ring(ring) => ring.leave(member),
