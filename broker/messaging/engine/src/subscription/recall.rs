@@ -26,8 +26,8 @@ pub(super) fn begin(sub: &mut Subscription, consumer: ConsumerKey, why: RecallRe
     step(sub);
 }
 
-/// Whether dispatch has to wait for [`finish`], because requeuing pending entries or reassigning
-/// keys is not complete.
+/// Whether dispatch has to wait for [`finish`], because requeuing pending entries, counting
+/// redeliveries or reassigning Key_Shared keys is not complete.
 #[inline]
 pub(crate) fn is_in_progress(sub: &Subscription) -> bool {
     sub.pending_acks.has_recalls()

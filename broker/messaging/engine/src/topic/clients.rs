@@ -28,14 +28,14 @@ use crate::schema::request::{SchemaQuery, SchemaRequest, SchemaRequester};
 use crate::time::Now;
 use crate::timers::{ShardTimer, ShardTimers};
 
-/// Maximum number of commands, plus the message ids in them, queued behind a pending open request.
-/// A client that sends more is disconnected.
+/// Maximum number of commands, plus the message ids in them, queued behind a pending PRODUCER or
+/// SUBSCRIBE request. A client that sends more is disconnected.
 const MAX_WAITING: usize = 4096;
-/// Maximum number of open requests that wait for a liveness probe. Further requests are rejected as
-/// if the conflicting connection were alive.
+/// Maximum number of PRODUCER and SUBSCRIBE requests that wait for a liveness probe of a
+/// conflicting connection. Further requests are rejected as if that connection were alive.
 const MAX_PROBES: usize = 4096;
-/// How long an open request waits for its topic's metadata, and the granularity of that deadline,
-/// in milliseconds.
+/// How long a PRODUCER or SUBSCRIBE request waits for its topic's metadata, and the granularity of
+/// that deadline, in milliseconds.
 const METADATA_WAIT_MS: u64 = 2000;
 const METADATA_GRAIN_MS: u64 = 250;
 
@@ -96,7 +96,7 @@ impl OpenRequest {
     }
 }
 
-/// The event that a suspended open request is waiting for.
+/// The event that a suspended PRODUCER or SUBSCRIBE request is waiting for.
 pub(crate) enum OpenWaitReason {
     /// The result of the liveness probe with this id. If the probed connection is alive, the
     /// request is rejected with the error.
@@ -104,14 +104,14 @@ pub(crate) enum OpenWaitReason {
     /// The schema registry's response about a schema of this topic. The topic id identifies the
     /// topic even after an unload.
     Schema((TopicKey, TopicId)),
-    /// The load of the request's idle topic from storage.
+    /// The loading of the request's topic, which is not in memory.
     Topic,
     /// A change to the topic's keys in the metadata store. If none arrives in time, the request is
     /// rejected with the error.
     Metadata(ClientOpenError),
 }
 
-/// A client whose open request is still pending.
+/// A client whose open request (PRODUCER or SUBSCRIBE) is still pending.
 struct SuspendedClient {
     client: ClientRef,
     /// The request and what it waits for, or `None` while the subscription holds the request during
@@ -125,8 +125,8 @@ struct SuspendedClient {
     deadline: Option<u64>,
 }
 
-/// The open and suspended clients of a shard. The counts are maintained incrementally, because
-/// metrics read them many times a second.
+/// The producers and consumers of a shard, including those whose PRODUCER or SUBSCRIBE is still
+/// pending. The counts are maintained incrementally, because metrics read them many times a second.
 #[derive(Default)]
 pub(crate) struct ShardClients {
     open: FxHashMap<ClientKey, TopicClient>,
@@ -171,8 +171,8 @@ impl ShardClients {
         self.suspended.contains_key(&client.key())
     }
 
-    /// Suspends a client, so that its commands are queued. Commands that are already queued are
-    /// kept.
+    /// Suspends a client whose PRODUCER or SUBSCRIBE must wait, so that its further commands are
+    /// queued. Commands that are already queued are kept.
     pub(crate) fn suspend(
         &mut self,
         client: ClientRef,
@@ -191,7 +191,8 @@ impl ShardClients {
         suspended.opening = opening;
     }
 
-    /// Ends the wait of a client, and returns the commands that it has sent meanwhile.
+    /// Ends the suspension of a client's PRODUCER or SUBSCRIBE, and returns the commands that it
+    /// has sent meanwhile.
     pub(crate) fn resume(&mut self, client: ClientRef) -> VecDeque<TopicCommand> {
         let Some(suspended) = self.suspended.remove(&client.key()) else {
             return VecDeque::new();

@@ -18,7 +18,7 @@ use crate::message::{
 use crate::reply;
 use crate::subscription::losses;
 
-/// A consumer, and the id of its request.
+/// A consumer, and the request id of a command from it that awaits a response.
 #[derive(Copy, Clone, Debug)]
 pub(super) struct ConsumerRequest {
     pub(super) client: ClientRef,
@@ -78,8 +78,9 @@ impl Topic {
             (TopicClientRole::Producer(producer), TopicCommand::Publish { client, run }) => {
                 self.publish(cx, producer, client, &run);
                 for _ in run.iter().filter(|publish| publish.awaits) {
-                    // Release this pause only after the publish has added pauses for any rate
-                    // limits that it exceeded.
+                    // Resume the connection, which was paused until its SENDs were charged to the
+                    // publish rates, only after the publish has added pauses for any rate limits
+                    // that it exceeded.
                     cx.engine
                         .unthrottle_connection(client.session, Reason::PublishCharge);
                 }
@@ -247,8 +248,8 @@ impl Topic {
         }
     }
 
-    /// Responds once everything appended so far is committed, or with an error if it never will be. A non-persistent
-    /// topic responds at once.
+    /// Responds once all log records appended so far are committed, or with an error if they never
+    /// will be. A non-persistent topic responds at once.
     pub(super) fn respond_after_commit(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -270,7 +271,7 @@ impl Topic {
         }
     }
 
-    /// Responds to an admin API request once everything appended so far is committed.
+    /// Responds to an admin API request once all log records appended so far are committed.
     pub(crate) fn answer_after_commit(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -280,7 +281,7 @@ impl Topic {
         self.respond_after_commit(cx, AfterCommitResponse::Admin { responder, answer });
     }
 
-    /// Sends an event to a client once everything appended so far is committed.
+    /// Sends an event to a client once all log records appended so far are committed.
     pub(super) fn notify_after_commit(
         &mut self,
         cx: &mut TopicContext<'_>,

@@ -16,8 +16,8 @@ use crate::subscription::{self, Subscription, roles};
 /// The memory categories under which the parts of a [`FootprintSize`] are charged.
 const KINDS: [Kind; 3] = [Kind::Topics, Kind::Properties, Kind::ProducerNames];
 
-/// A memory size, in bytes for each of [`KINDS`]. One copy of each string is counted as stored
-/// state.
+/// A memory size, in bytes for each of the memory categories in [`KINDS`]. One copy of each
+/// client-supplied string is counted as stored state.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub(crate) struct FootprintSize([u64; 3]);
 
@@ -191,7 +191,7 @@ impl TopicFootprint {
     }
 }
 
-/// Checks that the charges have followed every change of the topic.
+/// Checks that the topic's memory charges match its current contents.
 pub(super) fn audit(topic: &Topic) -> Result<(), String> {
     let (charged, whole) = (
         FootprintSize(topic.footprint.charges.each_ref().map(Charge::bytes)),

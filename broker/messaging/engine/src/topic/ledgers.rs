@@ -12,7 +12,8 @@ use crate::message::StaticServerError;
 use crate::subscription::roles;
 use crate::time::Now;
 
-/// The error for a SEND whose entry could not be added to the topic's index because of a bug.
+/// The error for a SEND whose entry could not be added to the topic's in-memory entry index because
+/// of a bug.
 pub(super) const NOT_INDEXED: StaticServerError = (
     ServerError::PersistenceError,
     "the message cannot be stored; the broker's own log names the cause",
@@ -91,7 +92,8 @@ impl Topic {
         }
     }
 
-    /// Deletes the closed ledgers up to this one. Readers that have not read them continue after them.
+    /// Deletes the closed ledgers up to `through_ledger`. Readers that have not read them continue
+    /// after them.
     pub(super) fn delete_ledgers(&mut self, commits: &mut CommitLog, through_ledger: i64) {
         let topic = self.state.id;
         commits.append(&LogRecord::Trimmed {
@@ -139,7 +141,7 @@ impl Topic {
         None
     }
 
-    /// Reads an entry from memory. On a miss its block is requested from the disk.
+    /// Reads an entry from memory. On a cache miss its log block is requested from the disk.
     pub(super) fn read(&self, commits: &mut CommitLog, position: Position) -> LogEntryRead {
         let hint = &mut SequentialReadHint::default();
         commits.log.read_skipping_lost(&self.state, position, hint)

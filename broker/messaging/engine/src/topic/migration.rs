@@ -28,7 +28,7 @@ fn state<'a>(topic: &Topic, cx: &'a EngineContext) -> Option<&'a ClusterMigratio
     })
 }
 
-/// The cluster that has taken the topic over, if one has.
+/// The cluster to which the topic has migrated, if any.
 pub(super) fn new_cluster<'a>(
     topic: &Topic,
     cx: &'a EngineContext,
@@ -87,7 +87,8 @@ pub(super) fn turn_away(
         Some(opening.refused((ServerError::ServiceNotReady, text)))
     };
     match (state(topic, cx)?, opening) {
-        // The entries stay in the backlog of their source, which may be the new cluster itself.
+        // The replicator's entries stay in the backlog of their source cluster, which may be the
+        // new cluster itself.
         (ClusterMigrationState::Moved(_), OpenRequest::Producer(open))
             if open.replicator.is_some() =>
         {

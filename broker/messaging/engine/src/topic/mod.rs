@@ -105,7 +105,7 @@ pub(crate) struct Topic {
     /// Subscriptions whose consumers were sent REACHED_END_OF_TOPIC.
     end_announced: BTreeSet<SubscriptionKey>,
 
-    /// Requests and checks that wait for a block to be read from disk.
+    /// Requests and periodic checks that wait for a log block to be read from disk.
     reads: Vec<PendingRead>,
     markers: Option<Box<TrailingMarkers>>,
     compaction: Option<Box<TopicCompaction>>,

@@ -198,7 +198,7 @@ fn deliver(
     sub.selection.as_mut()?.sent_once(permits)
 }
 
-/// The dispatcher's choice, if that consumer can take the entry now.
+/// Returns the consumer that the dispatcher chooses, if it can take the entry now.
 fn choose(
     sub: &mut Subscription,
     cx: &mut EngineContext,

@@ -90,7 +90,7 @@ impl Topic {
             if sub.consumers.is_empty() {
                 sub.idle_since.get_or_insert(cx.now.ms);
             }
-            // The look-ahead of Key_Shared may have changed, too.
+            // The Key_Shared look-ahead limit may have changed, too.
             if sub.unblock(cx.engine, None) || sub.dispatcher.keys().is_some() {
                 self.mark_dirty(cx.dirty);
             }

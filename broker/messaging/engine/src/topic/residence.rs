@@ -23,7 +23,7 @@ pub(crate) struct TopicResidency {
     /// The time at which a client last left the topic or a request named it, in monotonic
     /// milliseconds. `None` if only a policy check has needed the topic.
     pub(crate) used_ms: Option<u64>,
-    /// The topic's position in its shard's queue of topics without clients.
+    /// The time under which the topic is listed in its shard's queue of topics to unload.
     pub(crate) queued_at: Option<u64>,
     /// The position and wall-clock timestamp of the backlog's first entry, as of the last search by
     /// age.
@@ -31,8 +31,8 @@ pub(crate) struct TopicResidency {
     pub(crate) checked: IdleCheckTimes,
 }
 
-/// The times at which an idle topic was last loaded for checks that its summary cannot decide, in
-/// monotonic seconds; 0 if not since its last use.
+/// The times at which an unloaded topic was last loaded for periodic checks that its in-memory
+/// summary cannot decide, in monotonic seconds; 0 if not since its last use.
 #[derive(Copy, Clone, Default, Eq, PartialEq)]
 pub(crate) struct IdleCheckTimes {
     quota: u32,
@@ -56,9 +56,9 @@ pub(crate) struct IdleTopicNotes {
     /// The time of the backlog's first entry on the wall clock, milliseconds; 0 = unknown.
     pub(crate) oldest_ms: u64,
     pub(crate) checked: IdleCheckTimes,
-    /// The time since which each subscription (by name) has had no consumer, followed by the
-    /// disconnect time of each deduplicated producer (by rank), in monotonic seconds. Empty if all
-    /// equal the idle record's timestamp.
+    /// The time since which each subscription (ordered by name) has had no consumer, followed by
+    /// the disconnect time of each deduplicated producer (in order of disconnection), in monotonic
+    /// seconds. Empty if all equal the timestamp in the unloaded topic's record.
     pub(crate) absences: Box<[u32]>,
 }
 
@@ -175,8 +175,8 @@ fn first_held(topic: &Topic) -> Option<Position> {
     (topic.state.ledgers).next(quota::slowest_subscription(topic)?.1)
 }
 
-/// Prepares a topic for unloading. Returns the timestamp for its idle record, in monotonic seconds,
-/// and the policy timestamps to keep.
+/// Prepares a topic for unloading. Returns the timestamp for its unloaded topic record, in
+/// monotonic seconds, and the policy timestamps to keep.
 pub(crate) fn take_notes(topic: &mut Topic, cx: &mut TopicContext<'_>) -> (u32, IdleTopicNotes) {
     topic.inactive_producers.store(cx.commits, &mut topic.state);
     let consumers = expiring(topic).map(|key| topic.subs[key].idle_since.unwrap_or(cx.now.ms));
@@ -205,8 +205,9 @@ pub(crate) fn resume(
     since: u32,
     notes: &IdleTopicNotes,
 ) {
-    // `notes.absences` has one idle time for each subscription that existed at the unload, in the order of their names.
-    // List those first: applying the policies may create further subscriptions on a segment.
+    // `notes.absences` has one idle time for each subscription that existed at the unload, in the
+    // order of their names. List those first: applying the policies may create further
+    // subscriptions on a scalable topic's segment.
     let noted = Vec::from_iter(expiring(topic));
     topic.apply_policies(cx);
     let mut absences = notes.absences.iter();

@@ -28,8 +28,8 @@ use crate::time::Now;
 use crate::timers::TopicTimer;
 use crate::{cost, key_writes};
 
-/// Delay before the "drained" mark of a sealed segment is checked and written again, in
-/// milliseconds.
+/// Delay before the metadata store's record that a subscription has drained a sealed segment of a
+/// scalable topic is checked and written again, in milliseconds.
 const RETRY_MS: u64 = 1000;
 
 /// How a topic name that a client opens relates to the known scalable topics.
@@ -41,9 +41,10 @@ pub(crate) enum SegmentListing {
     Listed,
     /// The topic is not created, because a scalable topic has the same name.
     Taken(ClientOpenError),
-    /// The name is a segment that this core does not know. The client may have a newer layout.
+    /// The name is a scalable topic segment that this core does not know. The client may have a
+    /// newer segment layout.
     Unknown(ClientOpenError),
-    /// The name is a segment that no longer exists, or never did.
+    /// The name is a scalable topic segment that no longer exists, or never did.
     Gone(ClientOpenError),
 }
 
@@ -73,7 +74,7 @@ pub(crate) fn listing(cx: &EngineContext, name: &TopicName) -> SegmentListing {
 }
 
 /// Returns the memory of a newly created topic, including the cursors that it gets if it is a
-/// segment.
+/// segment of a scalable topic.
 pub(crate) fn initial_size(cx: &EngineContext, name: &TopicName) -> FootprintSize {
     let subscriptions = cx.metadata.segment(name).map(|(it, _)| it.subscriptions());
     let cursors = subscriptions.into_iter().flatten();
@@ -82,8 +83,8 @@ pub(crate) fn initial_size(cx: &EngineContext, name: &TopicName) -> FootprintSiz
     })
 }
 
-/// Returns the most memory that an idle segment can gain on loading, when it gets cursors for newer
-/// subscriptions.
+/// Returns the most memory that an unloaded segment of a scalable topic can gain on loading, when
+/// it gets cursors for newer subscriptions.
 pub(crate) fn growth_at_load(
     cx: &EngineContext,
     name: &TopicName,
@@ -96,8 +97,8 @@ pub(crate) fn growth_at_load(
     }
 }
 
-/// Brings a segment in line with the metadata: creates missing cursors, and terminates the segment
-/// if it is sealed.
+/// Brings a scalable topic's segment in line with the metadata: creates missing cursors, and
+/// terminates the segment if it is sealed.
 #[inline(never)]
 pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let Some((scalable, segment)) = cx.engine.metadata.segment(&topic.name) else {
@@ -107,8 +108,8 @@ pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         return;
     }
     let (id, is_sealed) = (segment.id, !segment.is_active());
-    // This runs for every PRODUCER and SUBSCRIBE, so the two sorted lists are compared in a single
-    // pass.
+    // This runs for every PRODUCER and SUBSCRIBE, so the sorted lists of existing and of registered
+    // subscriptions are compared in a single pass.
     let mut present = topic.sub_names.keys().peekable();
     let missing = scalable.subscriptions().iter().filter(|(name, _)| {
         while present.next_if(|it| it < name).is_some() {}
@@ -121,8 +122,8 @@ pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         };
         topic.create_durable(cx, &name, start, &it.properties);
     }
-    // After a restore, the segment's log may be older than the scalable topic's metadata, and lack
-    // the termination.
+    // After a restore from backup, the segment's log may be older than the scalable topic's
+    // metadata, and lack the termination.
     if is_sealed && topic.state.terminated.is_none() {
         terminate::terminate(topic, cx, AdminResponder::new(drop));
     }
@@ -134,7 +135,7 @@ pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// A durable subscription that a client requests on a segment.
+/// A durable subscription that a client requests on a segment of a scalable topic.
 pub(super) struct RequestedSubscription<'a> {
     pub(super) name: &'a str,
     pub(super) earliest: bool,
@@ -207,8 +208,8 @@ pub(super) fn deletion_refusal(
     })
 }
 
-/// Returns an error text if this topic is a segment, on which a subscription may not be created
-/// alone.
+/// Returns an error text if this topic is a segment of a scalable topic, on which a subscription
+/// may not be created alone.
 pub(super) fn creation_refusal(
     topic: &Topic,
     cx: &EngineContext,
@@ -225,8 +226,8 @@ pub(super) fn creation_refusal(
     })
 }
 
-/// If the metadata store has a wrong "drained" mark for a subscription on a terminated segment,
-/// returns the mark's key and whether it should be set.
+/// Checks the metadata store's mark that a subscription has drained a terminated segment of a
+/// scalable topic. If the mark is wrong, returns its key and whether it should be set.
 ///
 /// Only consumers that preserve key order need the mark. A consumer group is assigned each sealed
 /// segment until that segment is marked.
@@ -246,8 +247,8 @@ fn wrong_mark(topic: &Topic, cx: &EngineContext, key: SubscriptionKey) -> Option
     })
 }
 
-/// Corrects a subscription's "drained" mark in the metadata store, once the acknowledgments so far
-/// are committed.
+/// Corrects the metadata store's mark that a subscription has drained this scalable topic segment,
+/// once the acknowledgments so far are committed.
 #[cold]
 pub(super) fn review_mark(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     if wrong_mark(topic, cx.engine, key).is_some()
@@ -258,8 +259,9 @@ pub(super) fn review_mark(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Sub
     }
 }
 
-/// Writes the "drained" mark after the state found by [`review_mark`] is committed. A timer then
-/// checks the write's outcome and any later changes.
+/// Writes the mark that a subscription has drained this scalable topic segment to the metadata
+/// store, after the state found by [`review_mark`] is committed. A timer then checks the write's
+/// outcome and any later changes.
 pub(super) fn write_mark(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -280,7 +282,8 @@ pub(super) fn write_mark(
     cx.timers.set(at, topic.timer(TopicTimer::Mark(key)));
 }
 
-/// Whether an earlier segment may still have values of the keys that this one deletes.
+/// Whether an earlier segment of the scalable topic may still have values for the message keys that
+/// this segment deletes with tombstones.
 pub(super) fn has_parents(cx: &EngineContext, name: &TopicName) -> bool {
     cx.metadata.segment(name).is_some_and(|(scalable, it)| {
         it.parents
@@ -289,13 +292,13 @@ pub(super) fn has_parents(cx: &EngineContext, name: &TopicName) -> bool {
     })
 }
 
-/// The milliseconds since a segment was sealed, if it was.
+/// The milliseconds since a scalable topic's segment was sealed, if it was.
 fn sealed_for(cx: &EngineContext, name: &TopicName, now: Now) -> Option<u64> {
     let (_, segment) = cx.metadata.segment(name)?;
     Some(now.wall_ms.saturating_sub(segment.sealed?.ms))
 }
 
-/// Whether time or a policy keeps the entries of a sealed segment.
+/// Whether time or a policy keeps the entries of a scalable topic's sealed segment.
 fn is_retained(cx: &EngineContext, name: &TopicName, is_subscribed: bool, now: Now) -> bool {
     sealed_for(cx, name, now).is_none_or(|age_ms| {
         retention::applied(cx, name).keeps(age_ms, 0)
@@ -343,7 +346,8 @@ pub(crate) fn usage(topic: &mut Topic, cx: &mut TopicContext<'_>) -> SegmentUsag
     }
 }
 
-/// Whether the metadata is ahead of an idle segment, as after a restore. No client would load it to correct that.
+/// Whether the metadata is ahead of an unloaded segment of a scalable topic, as after a restore
+/// from backup. No client would load the segment to correct that.
 fn is_behind_metadata(cx: &EngineContext, name: &TopicName, summary: &IdleTopicSummary) -> bool {
     cx.metadata
         .segment(name)
@@ -355,8 +359,8 @@ fn is_behind_metadata(cx: &EngineContext, name: &TopicName, summary: &IdleTopicS
         })
 }
 
-/// Returns the usage of an idle segment from its summary, or `None` if the segment must be loaded
-/// for that.
+/// Returns the usage of an unloaded segment of a scalable topic from its in-memory summary, or
+/// `None` if the segment must be loaded for that.
 pub(crate) fn idle_usage(
     cx: &EngineContext,
     name: &TopicName,

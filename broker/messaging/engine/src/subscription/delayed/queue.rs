@@ -18,8 +18,8 @@ use crate::subscription::leftovers::DeferredDrops;
 /// How long before its earliest delivery time a log range of delayed entries (stretch) is read, in
 /// milliseconds.
 const LEAD_MS: u64 = 10_000;
-/// A delayed entry whose delivery time is within this many milliseconds counts as near; of the more
-/// distant ones, only [`DISTANT_MAX`] are kept in memory.
+/// A delayed entry counts as near, not distant, if its delivery time is within this many
+/// milliseconds of now. Few distant entries are kept in memory.
 const NEAR_MS: u64 = 60_000;
 /// Number of entries kept in memory even if their delivery times are distant, so that a sparse
 /// backlog is rarely read.

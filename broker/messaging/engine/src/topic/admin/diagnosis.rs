@@ -171,7 +171,8 @@ impl<'a> DiagnosisPage<'a> {
         None
     }
 
-    /// Examines a topic that is not loaded. Its summary has no per-subscription data.
+    /// Examines a topic that is not loaded, using only its in-memory summary, which has no
+    /// per-subscription data.
     pub(crate) fn idle_topic(&mut self, topic: &IdleTopic, since_ms: u64) {
         let (filter, summary) = (&self.query.filter, topic.summary());
         self.examined += 1;
@@ -515,7 +516,8 @@ impl<'a> DiagnosisPage<'a> {
         });
         let is_reading = commits.readers.contains(&topic.key);
         let common = common.or_else(|| sub.read_wait(backlog, now).filter(|_| is_reading));
-        // Unless the filter names a subscription or a consumer, this is a finding about the topic.
+        // An open transaction that blocks consumers is reported for the topic, unless the filter
+        // names a subscription or a consumer.
         let open = report::topic_wait(topic, now).filter(|_| !backlog.deliverable);
         let is_topic_held = open.is_some();
         let open = open.filter(|_| filter.is_below_topic());

@@ -67,7 +67,7 @@ pub(super) fn of(
     (bytes + view >= WORTH_FREEING).then_some(WaitReason::Kept(keeper, bytes + view))
 }
 
-/// Returns what retains most of an unloaded topic's data, based on its summary.
+/// Returns what retains most of an unloaded topic's data, based on the topic's in-memory summary.
 pub(super) fn of_idle(name: &TopicName, it: &IdleTopicSummary, cx: &EngineContext) -> WaitReason {
     let is_most = |part: u64| part > it.bytes / 2;
     let keeper = match is_most(it.held_bytes) {
@@ -84,7 +84,7 @@ pub(super) fn of_idle(name: &TopicName, it: &IdleTopicSummary, cx: &EngineContex
     WaitReason::Kept(keeper, it.bytes)
 }
 
-/// Estimates the bytes that the ledgers still count although storage merges purge them as
+/// Estimates the bytes that the ledgers still count although background table merges purge them as
 /// acknowledged.
 fn purged_bytes(
     topic: &Topic,

@@ -20,9 +20,10 @@ use crate::topic::reads::publish_time;
 use crate::topic::transactions::report;
 use crate::topic::{Topic, TopicCounters, compaction, replication};
 
-/// Cost of locating an entry, in the units of a [`MetricsPageBudget`].
+/// Cost of locating and reading the first entry of a backlog, in the units of a
+/// [`MetricsPageBudget`].
 const FINDING: usize = 8;
-/// Number of a backlog's ledgers that cost one unit of the page budget.
+/// Number of a backlog's ledgers that cost one unit of the work budget for a page of metrics.
 const LEDGERS: usize = 8;
 
 /// The remaining work budget for one page of metrics. A topic, a subscription and a client each
@@ -74,7 +75,7 @@ pub(crate) fn reset(topic: &mut Topic, now: Now) {
         sub.sent_to_departed = (0, 0);
         (sub.flowed, sub.advanced, sub.expired) = Default::default();
     }
-    // The eviction count is not reset, so mark it as already reported.
+    // The count of backlog quota evictions is not reset, so mark it as already reported.
     take_traffic(topic, now);
 }
 
@@ -102,7 +103,8 @@ pub(crate) fn note_age(
     true
 }
 
-/// A topic's metrics, with the subscriptions from `from` on, and the first subscription that the budget left out.
+/// Returns a topic's metrics, with the subscriptions from `from` on, and the first subscription
+/// that did not fit into the page's work budget.
 pub(crate) fn of_topic(
     topic: &mut Topic,
     commits: &mut CommitLog,

@@ -94,7 +94,7 @@ pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<AdminResp
         .map(AdminResponse::Conflict)
 }
 
-/// Handles a request that has no [`refusal`].
+/// Handles an admin request that the topic has not [rejected](refusal).
 pub(crate) fn handle(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

@@ -16,7 +16,7 @@ const PROPERTY: &str = "property/";
 /// Maximum total bytes of a topic's property keys and values; equal to what one request can carry.
 const PROPERTIES_MAX: usize = 1 << 20;
 
-/// The properties of a topic.
+/// Returns the user-defined properties of a topic.
 pub(super) fn of(state: &TopicState) -> BTreeMap<String, String> {
     let own = state.properties.iter().filter_map(|(key, value)| {
         let (key, value) = (key.strip_prefix(PROPERTY)?, value.strip_prefix(b"=")?);
@@ -34,7 +34,8 @@ pub(crate) fn bytes(state: &TopicState) -> u64 {
     own.map(|(key, value)| cost::pair(key, value.len())).sum()
 }
 
-/// Sets and removes properties, unless they would exceed the limit.
+/// Sets and removes user-defined topic properties, unless their total size would exceed
+/// [`PROPERTIES_MAX`].
 pub(super) fn set(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

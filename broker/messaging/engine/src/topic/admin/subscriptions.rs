@@ -293,8 +293,8 @@ pub(super) fn clear_backlogs(
     topic.answer_after_commit(cx, responder, answer);
 }
 
-/// Returns whether a request applies to a subscription. Any consumer may send a request without a
-/// subscription name, so such a request skips replicators.
+/// Returns whether an admin request applies to a subscription. Any role that may consume can send a
+/// request without a subscription name, so such a request skips replicators.
 fn is_selected(sub: &Subscription, only: Option<&str>) -> bool {
     only.map_or(roles::of_applications(sub.role), |name| name == sub.name)
 }
@@ -317,7 +317,8 @@ pub(super) fn expire_before(
     read(topic, cx, responder, AdminRead::Expire(search, only));
 }
 
-/// Expires the entries up to `to`, which the search by age has found.
+/// Expires the backlog entries up to `to`, which a search for entries older than the requested age
+/// has found.
 pub(crate) fn expire(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

@@ -84,8 +84,8 @@ pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         Ok(target) => {
             cx.limits.compactor.remove(topic.key);
             match topic.has_uncompacted(target) {
-                // Go to the back of the queue, so that other topics are compacted between two
-                // passes.
+                // Go to the back of the core's compaction queue, so that other topics are compacted
+                // between two passes of this job.
                 true => cx.limits.compactor.enqueue(topic.key),
                 false => finish(topic, cx, CompactionStatus::Succeeded),
             }
@@ -145,7 +145,8 @@ fn run_pass(
             .lapses
             .report(DroppedGuarantee::CompactionBatches, subject, now);
     }
-    // A crash may cut the log after any record, so the new view is stored before the old one or any ledger is deleted.
+    // A crash may cut the log after any record, so the new compacted view is stored before the old
+    // one or any ledger is deleted.
     let state = topic.state.change(&mut commits.checkpoint);
     CompactedView::store(Some(&pass.new), commits, state);
     if let Some(old) = view.replace(pass.new) {

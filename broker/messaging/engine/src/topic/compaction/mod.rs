@@ -99,8 +99,8 @@ fn load_view<'a>(topic: &mut Topic, find: impl FnOnce(&str) -> Option<&'a TopicS
     }
 }
 
-/// When an idle topic is loaded, finds its compacted view among its hidden companion topics and
-/// deletes the other companions.
+/// When a topic is loaded, finds its compacted view among the hidden topics (companions) that store
+/// views for it, and deletes the other companions.
 pub(crate) fn claim_view(topic: &mut Topic, commits: &mut CommitLog, companions: &[TopicId]) {
     let mut states = companions
         .iter()
@@ -115,8 +115,8 @@ pub(crate) fn claim_view(topic: &mut Topic, commits: &mut CommitLog, companions:
 }
 
 /// Attaches the compacted views to the topics of a recovered shard, and deletes the leftovers of
-/// interrupted compactions. Returns (idle topic, companion topic) pairs, which are kept for
-/// [`claim_view`].
+/// interrupted compactions. Returns pairs of an unloaded topic and the hidden topic that stores its
+/// view, which are kept for [`claim_view`].
 pub(crate) fn load_views<'a>(
     topics: impl Iterator<Item = &'a mut Topic>,
     commits: &mut CommitLog,
@@ -132,7 +132,8 @@ pub(crate) fn load_views<'a>(
     for topic in topics {
         load_view(topic, |name| unclaimed.remove(name));
     }
-    // A topic with an invalid name is kept, and so are its views, which end in that name.
+    // A topic with an invalid name is kept, and so are its compacted views, whose hidden topics'
+    // names end in that name.
     let unserved: Vec<&str> = unclaimed
         .keys()
         .copied()
@@ -172,7 +173,7 @@ pub(super) fn check_threshold(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// Deletes the view of a topic, and abandons a running compaction.
+/// Deletes the compacted view of a topic, and abandons a running compaction.
 pub(crate) fn discard_view(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let Some(compaction) = topic.compaction.take() else {
         return;

@@ -72,8 +72,8 @@ pub(crate) fn seek(
     }
 }
 
-/// Handles a seek to an id whose batch index may refer to a differently filtered batch than this
-/// consumer receives. Seeks to the start of the entry.
+/// Handles a seek to a message id whose batch index may refer to a batch that a message selector
+/// filtered differently than this consumer's does. Seeks to the start of the entry.
 pub(crate) fn seek_unmapped(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

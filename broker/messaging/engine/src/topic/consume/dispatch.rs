@@ -211,8 +211,8 @@ impl Topic {
     }
 
     /// Resumes a subscription that a dispatch rate limiter has released from its queue. The
-    /// subscription is served immediately, because the remaining tokens decide whether the next one
-    /// is released.
+    /// subscription is served immediately, because the limiter's remaining tokens decide whether
+    /// the next subscription is released.
     pub(crate) fn resume_throttled(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         if let Some(throttle) = &mut self.subs[key].throttle {
             throttle.queued = None;
@@ -236,8 +236,8 @@ impl Topic {
         }
     }
 
-    /// Resumes dispatch to a consumer for which output pool memory has become available. The
-    /// consumer may have left meanwhile. Only its subscription is dispatched.
+    /// Resumes dispatch to a consumer for which memory has become available in the pool for
+    /// unwritten output. The consumer may have left meanwhile. Only its subscription is dispatched.
     pub(crate) fn resume_consumer(&mut self, cx: &mut TopicContext<'_>, who: OutputConsumerKey) {
         let (_, key, consumer) = who;
         if let Some(sub) = self.subs.find_mut(key)
@@ -417,7 +417,8 @@ impl Topic {
         }
     }
 
-    /// Removes a subscription from the limits of the core.
+    /// Removes a subscription from the core's accounting for limits, such as the count of
+    /// unacknowledged messages.
     pub(crate) fn release_limits(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         self.subs[key].pending_acks.clear();
         self.settle_unacked(cx, key);

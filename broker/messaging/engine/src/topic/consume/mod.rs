@@ -157,7 +157,8 @@ impl Topic {
     ) {
         let persistent = self.is_persistent();
         let sub = &mut self.subs[key];
-        // A cursor that other consumers use is not rolled back.
+        // A cursor that other consumers use is not moved back in time for this consumer's start
+        // rollback duration.
         let rolls_back = open.rollback_seconds > 0 && sub.consumers.is_empty() && persistent;
         let consumer = sub.join(client, open, dispatcher, cx.engine, cx.now);
         filters.apply(sub, consumer, &self.state, &cx.engine.settings);

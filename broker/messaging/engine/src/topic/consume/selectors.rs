@@ -129,9 +129,9 @@ pub(crate) fn acknowledge_rejected(
     }
 }
 
-/// Acknowledges the rest of a sealed segment for a stream consumer whose selector matches none of
-/// the remaining messages. Its next cumulative ack would cover them, but it is assigned the child
-/// segments only once this backlog is empty.
+/// Acknowledges the rest of a scalable topic's sealed segment for a stream consumer whose selector
+/// matches none of the remaining messages. Its next cumulative ack would cover them, but it is
+/// assigned the child segments only once this backlog is empty.
 #[cold]
 pub(crate) fn finish_segment(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     let is_stream = |it: &Consumer| {

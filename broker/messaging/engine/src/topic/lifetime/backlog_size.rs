@@ -1,36 +1,37 @@
 //! Computes the size of a backlog in bytes.
 //!
-//! The index stores only the total size of a topic's entries per log block, and per ledger for
-//! entries in sorted tables. That is precise enough for statistics. When a quota rejects producers
-//! or evicts, the block or table range in which the backlog begins or is cut is read to get the
-//! size of each entry.
+//! The in-memory entry index stores only the total size of a topic's entries per log block, and per
+//! ledger for entries in sorted tables. That is precise enough for statistics. When a quota rejects
+//! producers or evicts, the block or table range in which the backlog begins or is cut is read to
+//! get the size of each entry.
 
 use crate::commit::CommitLog;
 use crate::topic::Topic;
 pub(crate) use vela_log::summary::backlog_size;
 use vela_log::{LogEntryRead, Position, SequentialReadHint};
 
-/// The first entries of a backlog, whose size the index knows only as a total together with
-/// acknowledged entries.
+/// The first entries of a backlog, whose size the in-memory entry index knows only as a total
+/// together with acknowledged entries.
 #[derive(Copy, Clone)]
 pub(super) struct BacklogHead {
     /// The mark-delete position.
     from: Position,
-    /// The position of the last entry of the head.
+    /// The position of the last of these first backlog entries.
     last: Position,
-    /// The exact size of these entries, or `None` until their block has been read.
+    /// The exact size of the entries after `from` up to `last`, or `None` until their log block has
+    /// been read.
     bytes: Option<u64>,
 }
 
 impl BacklogHead {
-    /// Returns whether the block with these entries still has to be read.
+    /// Returns whether the log block with the backlog's first entries still has to be read.
     pub(super) fn is_unread(&self) -> bool {
         self.bytes.is_none()
     }
 }
 
 /// Returns the range (exclusive start, inclusive end) of the entries that share one size total with
-/// `at` in the index.
+/// `at` in the in-memory entry index.
 fn extent_around(topic: &Topic, at: Position) -> Option<(Position, Position)> {
     if let Some(ledger) = topic.state.ledgers.sorted_ledger(at) {
         let last = Position::new(at.ledger, ledger.sorted.entries - 1);
@@ -41,7 +42,8 @@ fn extent_around(topic: &Topic, at: Position) -> Option<(Position, Position)> {
     Some((Position::new(at.ledger, extent.first - 1), last))
 }
 
-/// The size of each entry after `from` up to and including `last`, in one block. `None`: it has to be read first.
+/// Returns the size of each entry after `from` up to and including `last`, all in one log block, or
+/// `None` if the block has to be read first.
 fn sizes(
     topic: &Topic,
     commits: &mut CommitLog,
@@ -69,8 +71,8 @@ pub(super) fn may_reach(topic: &Topic, from: Position, limit: u64) -> bool {
     topic.state.ledgers.bytes_between(from, Position::LATEST) >= limit
 }
 
-/// Returns the bytes of the entries after `from`. A backlog head that is not read yet counts as
-/// empty, so it causes no producer to be rejected.
+/// Returns the bytes of the entries after `from`. The first entries (`head`) count as empty until
+/// they are read, so they cause no producer to be rejected.
 pub(super) fn bytes_after(topic: &Topic, from: Position, head: Option<BacklogHead>) -> u64 {
     let ledgers = &topic.state.ledgers;
     match head.filter(|head| head.from == from) {
@@ -89,8 +91,8 @@ pub(super) fn measure_head(
     known: Option<BacklogHead>,
 ) -> Option<BacklogHead> {
     let ledgers = &topic.state.ledgers;
-    // Once the entries are sorted into a table, the index may total later entries together with
-    // those of the head.
+    // Once the entries are sorted into a table, the entry index may total later entries together
+    // with the measured first entries of the backlog.
     let is_valid = |head: &BacklogHead| {
         let ledger = ledgers.sorted_ledger(head.last);
         head.from == from && ledger.is_none_or(|it| it.sorted.entries == head.last.entry + 1)
@@ -118,7 +120,8 @@ pub(super) fn measure_head(
     })
 }
 
-/// The first position after which there are at most `keep` bytes. `None`: a block has to be read first.
+/// Returns the first position after which the topic has at most `keep` bytes, or `None` if a log
+/// block has to be read first.
 pub(super) fn keeping(topic: &Topic, commits: &mut CommitLog, keep: u64) -> Option<Position> {
     let after = |at| topic.state.ledgers.bytes_between(at, topic.confirmed);
     let (mut low, mut high) = (0, topic.visible_entries());

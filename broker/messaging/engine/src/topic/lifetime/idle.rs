@@ -26,7 +26,8 @@ use crate::topic::residence::IdleTopicNotes;
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum IdleCheckVerdict {
     No,
-    /// Only the topic's full state can tell. The summary may give the same answer after the check.
+    /// Only the topic's full state can tell. The unloaded topic's summary may give the same answer
+    /// after the check.
     Perhaps,
     Yes,
 }
@@ -44,7 +45,8 @@ impl From<bool> for IdleCheckVerdict {
 /// The information available about a topic that is not loaded.
 pub(crate) struct IdleTopicInfo<'a> {
     pub(crate) summary: IdleTopicSummary,
-    /// The timestamp of the topic's idle record, in monotonic seconds.
+    /// The time stored in the unloaded topic's record, since which the topic is known to have had
+    /// no client, in monotonic seconds.
     pub(crate) since: u32,
     pub(crate) notes: &'a IdleTopicNotes,
     /// Whether the topic has a non-empty compacted view.
@@ -89,7 +91,8 @@ pub(crate) struct IdleTopicRules {
     /// Whether new replicators start at the earliest entry, so that other clusters also get the
     /// existing entries.
     replicates_earliest: bool,
-    /// The result of [`inactive::rule`] for a topic that never had entries, and for one that had.
+    /// The rule for deleting inactive topics ([`inactive::rule`]), for a topic that never had
+    /// entries and for one that had.
     inactive: [Option<(u64, bool)>; 2],
 }
 
@@ -123,8 +126,8 @@ impl IdleTopicRules {
         (is_unused && !topic.has_view).then_some(after)
     }
 
-    /// Returns whether `check` has work for the topic. Ledgers that are due for offloading are
-    /// added to `offload` directly if the summary identifies them.
+    /// Returns whether `check` has work for the unloaded topic. Ledgers that are due for offloading
+    /// are added to `offload` directly if the topic's summary identifies them.
     pub(crate) fn due(
         &self,
         check: PeriodicCheck,
@@ -150,7 +153,7 @@ impl IdleTopicRules {
             PeriodicCheck::Retention if self.trims(it, commits, now) => true,
             PeriodicCheck::Retention => {
                 let offloads = self.offloads(it, offload, now);
-                // The summary does not say which replicators the topic has.
+                // The unloaded topic's summary does not say which replicators it has.
                 let may_lack = it.bytes > 0 && self.replicates_earliest;
                 return if may_lack {
                     IdleCheckVerdict::Perhaps
@@ -212,7 +215,8 @@ impl IdleTopicRules {
         it.newest_entries > 0 && !it.is_terminated && (is_due || frees_room)
     }
 
-    /// Whether [`retention::last_expendable`] would find the oldest ledger.
+    /// Whether the unloaded topic's oldest ledger can be deleted, as [`retention::last_expendable`]
+    /// would find after loading it.
     fn trims(&self, it: &IdleTopicSummary, commits: &CommitLog, now: Now) -> bool {
         let urgent = commits.disk.is_full() && it.bytes >= WORTH_FREEING;
         let newer =

@@ -116,8 +116,8 @@ pub(crate) fn has_expired(sub: &Subscription, minutes: u32, now: Now) -> bool {
     minutes > 0 && is_idle && idle_ms > u64::from(minutes) * 60_000
 }
 
-/// Deletes the durable subscriptions that have had no consumer for too long. Those of a scalable topic expire on all its
-/// segments together, so a segment only reports them.
+/// Deletes the durable subscriptions that have had no consumer for too long. Those of a scalable
+/// topic expire on all its segments together, so a single segment only reports them.
 pub(super) fn expire_subscriptions(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let minutes = expiration_minutes(cx.engine, &topic.name);
     if minutes == 0 || cx.engine.metadata.is_scalable(&topic.name) {

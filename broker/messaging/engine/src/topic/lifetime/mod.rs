@@ -29,7 +29,8 @@ pub(crate) enum TopicCheckOutcome {
     Close,
 }
 
-/// The milliseconds between two checks; `None` if no setting or policy needs it.
+/// Returns the milliseconds between two runs of a periodic check, or `None` if no setting or policy
+/// needs the check.
 pub(crate) fn interval(check: PeriodicCheck, cx: &EngineContext) -> Option<u64> {
     let (settings, metadata) = (&cx.settings, &cx.metadata);
     match check {
@@ -79,7 +80,7 @@ pub(crate) fn pause(check: PeriodicCheck, limits: &CoreLimits) -> Option<u64> {
     }
 }
 
-/// Applies a check to a topic.
+/// Applies a periodic check, such as retention or message expiry, to a topic.
 pub(crate) fn check(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

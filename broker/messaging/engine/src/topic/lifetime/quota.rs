@@ -30,13 +30,13 @@ use crate::topic::{Topic, TopicContext, replicated_subscriptions, replication};
 #[derive(Default)]
 pub(crate) struct TopicQuota {
     quotas: BacklogQuotaLimits,
-    /// The exact size of the backlog's first entries, if the index is too coarse for the size
-    /// quota.
+    /// The exact size of the backlog's first entries, if the in-memory entry index is too coarse
+    /// for the size quota.
     head: Option<BacklogHead>,
-    /// The last entry that the latest age search found too old. The quota is exceeded until this
-    /// entry is acknowledged.
+    /// The last entry that the latest search by age found older than the time quota allows. The
+    /// quota is exceeded until this entry is acknowledged.
     overdue: Option<Position>,
-    /// The position at which the latest age search began.
+    /// The position at which the latest search for entries older than the time quota began.
     searched_from: Option<Position>,
     /// The publish time of the oldest backlog entry as of the latest age search, in wall-clock
     /// milliseconds.
@@ -167,7 +167,8 @@ fn replicates_from(clusters: &[String], producer: &str) -> bool {
         .is_some_and(|source| clusters.iter().any(|it| it == source))
 }
 
-/// Finds the size of the backlog as exactly as the quota needs it. False if a block has to be read first.
+/// Finds the size of the backlog as exactly as the quota needs it. Returns `false` if a log block
+/// has to be read first.
 fn measure(topic: &mut Topic, commits: &mut CommitLog) -> bool {
     let head = topic.quota.as_ref().and_then(|quota| {
         let limit = quota.quotas.limit(QuotaKind::Size)?;
@@ -181,7 +182,7 @@ fn measure(topic: &mut Topic, commits: &mut CommitLog) -> bool {
 }
 
 /// Returns whether the quota rejects producers and the backlog starts in a sorted table, where the
-/// unmeasured head may be as large as a ledger.
+/// first entries, whose size is not measured yet, may be as large as a ledger.
 fn awaits_sorted_size(topic: &Topic) -> bool {
     let ledgers = &topic.state.ledgers;
     let first = slowest_subscription(topic).and_then(|(_, from)| ledgers.next(from));
@@ -207,7 +208,8 @@ fn age_search(topic: &Topic, cx: &mut TopicContext<'_>) -> Option<AgeSearch> {
     Some(search)
 }
 
-/// Stores the result of an age search; `None` means that there was nothing to search.
+/// Stores the result of a search for entries older than the time quota; `None` means that there was
+/// nothing to search.
 fn note_age(topic: &mut Topic, search: Option<&AgeSearch>) {
     if let Some(quota) = &mut topic.quota {
         quota.overdue = search.and_then(|search| search.old);
@@ -275,7 +277,7 @@ pub(crate) fn admit_producer(
         .map_or(Ok(()), Err)
 }
 
-/// Begins the periodic check, unless the last one is still running.
+/// Begins the periodic backlog quota check, unless the last one is still running.
 pub(super) fn begin_check(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let is_check = |read: &PendingRead| matches!(read, PendingRead::Quota(_));
     if topic.quota.is_none() || topic.reads.iter().any(is_check) {
@@ -317,7 +319,7 @@ pub(crate) fn poll(
     if let Some((error, text)) = quota_refusal(topic, cx.now) {
         access::refuse_queued(topic, cx, error, &text);
         let awaited = awaited_clusters(topic);
-        // The clients reconnect, and get the error then.
+        // The producers reconnect, and get the backlog quota error then.
         closing::close(topic, cx, ProducerCloseReason::Policy, |it| {
             !replicates_from(&awaited, &it.name)
         });

@@ -28,7 +28,8 @@ pub(crate) fn applied(cx: &EngineContext, name: &TopicName) -> Retention {
     cx.policies(name).retention
 }
 
-/// Applies the current retention policy. A change is an operator's decision, so it ends the topic's grace period.
+/// Applies the current retention policy. A change is an operator's decision, so it ends the grace
+/// period after an upgrade, in which time-based policies remove none of the topic's entries.
 pub(crate) fn configure(topic: &mut Topic, cx: &EngineContext) {
     let retention = applied(cx, &topic.name);
     if topic
@@ -111,7 +112,8 @@ pub(crate) fn consumed(topic: &Topic, cx: &EngineContext) -> Position {
     }
 }
 
-/// The position up to which a merge may remove the entries that all durable subscriptions have acknowledged.
+/// The position up to which a background table merge may remove the entries that all durable
+/// subscriptions have acknowledged.
 pub(crate) fn purgeable(
     topic: &Topic,
     commits: &CommitLog,
@@ -154,7 +156,8 @@ fn left_to_cursors(topic: &Topic, cx: &EngineContext) -> Position {
     topic.last_readable()
 }
 
-/// Deletes [`consumed`] entries before their ledger is closed, so that they need not be sorted.
+/// Deletes [`consumed`] entries before their ledger is closed, so that they need not be copied into
+/// a sorted table.
 pub(crate) fn trim_consumed(
     topic: &mut Topic,
     commits: &mut CommitLog,
@@ -175,7 +178,7 @@ fn must_free_room(topic: &Topic, commits: &CommitLog) -> bool {
     commits.disk.is_full() && topic.state.ledgers.bytes() >= WORTH_FREEING
 }
 
-/// Whether the newest ledger is due to be closed. That of a terminated topic never is.
+/// Whether the newest ledger is due to be closed. The ledger of a terminated topic never is.
 fn is_due_to_roll(topic: &Topic, cx: &EngineContext, wall_ms: u64) -> bool {
     let mut policy = roll_policy(cx);
     // Only whole ledgers are deleted: larger ones would keep a multiple of what the retention asks for.

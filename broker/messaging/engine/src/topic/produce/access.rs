@@ -16,11 +16,11 @@ use crate::topic::{Topic, TopicContext};
 
 /// The topic property that holds the epoch, in decimal, as Pulsar names it.
 const EPOCH: &str = "pulsar.topic.epoch";
-/// Producers that may wait for one topic; more are refused.
+/// Maximum number of producers that may wait for exclusive access to one topic; more are refused.
 pub(super) const MAX_QUEUED: usize = 1000;
 
-/// Maximum number of fenced connections that a scalable topic's segment remembers. The oldest is
-/// evicted first.
+/// Maximum number of connections with fenced producers that a scalable topic's segment remembers.
+/// The oldest is evicted first.
 const FENCED_MAX: usize = 16;
 
 /// A topic's producer access state: its epoch, exclusivity and queue of waiting producers.
@@ -33,8 +33,8 @@ pub(crate) struct ProducerAccess {
     /// On a segment of a scalable topic: the addresses of the latest connections whose producers
     /// were fenced.
     pub(super) fenced: Vec<String>,
-    /// The addresses in `fenced` that were fenced on an ancestor segment. Their clients would
-    /// otherwise claim this segment without an epoch.
+    /// The addresses in `fenced` whose producers were fenced on an ancestor segment of the scalable
+    /// topic. Their clients would otherwise claim this segment without a topic epoch.
     pub(super) barred: Vec<String>,
     /// Producers that wait for exclusive access, in order of arrival. Their `name` is set.
     pub(crate) queue: VecDeque<(ClientRef, Box<OpenProducer>)>,
@@ -168,7 +168,8 @@ fn store_epoch(topic: &mut Topic, commits: &mut CommitLog, epoch: u64) {
     }
 }
 
-/// Takes over the epoch and the fenced connections of a segment's parent.
+/// Takes over the topic epoch and the connections with fenced producers from the parent of a
+/// scalable topic's segment.
 pub(super) fn inherit(
     topic: &mut Topic,
     commits: &mut CommitLog,

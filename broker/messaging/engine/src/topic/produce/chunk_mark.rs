@@ -2,8 +2,8 @@
 //! chunk is repeated.
 //!
 //! A topic property records each producer's latest such chunk. The property is logged before the
-//! chunk's entry and contains its position, so after any crash the index shows whether the chunk
-//! was stored.
+//! chunk's entry and contains its position, so after any crash the topic's entry index shows
+//! whether the chunk was stored.
 
 use serde::{Deserialize, Serialize};
 use vela_codec::entry::Entry;

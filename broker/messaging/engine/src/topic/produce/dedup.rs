@@ -84,7 +84,8 @@ fn ids(send: &SendId, messages: u32, data: &[u8], limit: usize) -> RangeInclusiv
         .unwrap_or(named)
 }
 
-/// Compares the ids of a SEND with the highest that is `known`.
+/// Decides whether a SEND is new, a duplicate or partly stored, by comparing its sequence ids with
+/// the highest stored one, `known`.
 pub(super) fn judge(known: i64, ids: &RangeInclusive<i64>, id: DedupProducerId) -> DedupDecision {
     if *ids.start() > known {
         DedupDecision::New(id, *ids.end())
@@ -138,7 +139,7 @@ pub(super) fn judge_own(
     };
     if judgment == DedupDecision::Duplicate
         && topic.producers[key].open.delays_late
-        // Older formats do not store the last delayed id.
+        // Older storage formats do not record the sequence id of the last delayed message.
         && cx.commits.log.format().allows(vela_log::Feature::RegionState)
         && overtaking::is_late(&topic.state, id, known, publish)
     {

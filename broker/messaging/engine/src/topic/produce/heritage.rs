@@ -13,15 +13,16 @@ use crate::admin::{AdminResponder, AdminResponse, InheritedSegmentState};
 use crate::commit::CommitLog;
 use crate::topic::{Topic, TopicContext};
 
-/// Maximum bytes of producer names in one response. The remaining names follow on further pages.
+/// Maximum bytes of producer names in one response that passes producer state to a child segment.
+/// The remaining names follow on further pages.
 const PAGE_BYTES: usize = 32 << 10;
 
 fn ended_key(id: DedupProducerId) -> String {
     format!("ended/{id}")
 }
 
-/// Returns the application's name for a segment's producer, without the segment suffix that the
-/// client adds.
+/// Returns the application's name for a producer on a scalable topic's segment, without the segment
+/// suffix that the client adds.
 fn own_name<'a>(topic: &Topic, name: &'a str) -> Option<&'a str> {
     Some(without_segment(name, topic.name.segment()?.id)).filter(|it| *it != name)
 }
@@ -30,8 +31,8 @@ fn has_ended(topic: &Topic, id: DedupProducerId) -> bool {
     topic.state.properties.contains_key(&ended_key(id))
 }
 
-/// Records that a client has closed its producer. Ignored on a sealed segment, where clients close
-/// producers only to continue on the child segments.
+/// Records that a client has closed its producer. Ignored on a sealed segment of a scalable topic,
+/// where clients close producers only to continue on the child segments.
 pub(super) fn note_end(topic: &mut Topic, cx: &mut TopicContext<'_>, id: DedupProducerId) {
     let is_allowed = cx
         .engine
@@ -44,7 +45,8 @@ pub(super) fn note_end(topic: &mut Topic, cx: &mut TopicContext<'_>, id: DedupPr
     }
 }
 
-/// Clears the record that a producer has ended, because it has reconnected or its state is dropped.
+/// Clears the record that a producer was closed with CLOSE_PRODUCER, because it has reconnected or
+/// its state is dropped.
 pub(super) fn forget_end(topic: &mut Topic, commits: &mut CommitLog, id: DedupProducerId) {
     if topic.name.segment().is_some() && has_ended(topic, id) {
         let state = topic.state.change(&mut commits.checkpoint);
@@ -86,7 +88,8 @@ pub(crate) fn report(
     topic.answer_after_commit(cx, responder, AdminResponse::Heritage(Box::new(heritage)));
 }
 
-/// Applies the producer state inherited from a parent segment. Idempotent.
+/// Applies the producer state that a scalable topic's segment inherits from a parent segment.
+/// Idempotent.
 pub(crate) fn inherit(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -117,8 +120,8 @@ fn inherited_key(id: DedupProducerId) -> String {
     format!("inherited/{id}")
 }
 
-/// Returns a producer's highest sequence id in this segment, or else the one inherited from
-/// ancestor segments, or -1 if there is none.
+/// Returns a producer's highest sequence id in this topic, or else the one inherited from ancestor
+/// segments of a scalable topic, or -1 if there is none.
 #[inline]
 pub(super) fn highest(topic: &Topic, id: DedupProducerId) -> i64 {
     let own = topic.state.sequences.highest(id).filter(|it| *it >= 0);

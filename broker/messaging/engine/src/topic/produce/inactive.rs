@@ -53,16 +53,18 @@ pub(super) fn is_generated(state: &TopicState, id: DedupProducerId, cluster: &st
 
 #[derive(Default, Debug)]
 pub(crate) struct InactiveProducers {
-    /// The deadline of the periodic check, if it is set.
+    /// The deadline of the periodic check that forgets inactive producers, if it is set.
     pub(super) timer: Option<u64>,
     ranks: BTreeMap<DedupProducerId, u64>,
-    /// The disconnected producers by rank, each with the time since which it is known to be
-    /// inactive, in monotonic milliseconds.
+    /// The disconnected producers by rank (order of disconnection), each with the time since which
+    /// it is known to be inactive, in monotonic milliseconds.
     order: BTreeMap<u64, (u64, DedupProducerId)>,
-    /// The ranks of the producers whose names the broker has generated.
+    /// The ranks (places in the order of disconnection) of the producers whose names the broker has
+    /// generated.
     generated: BTreeSet<u64>,
     next_rank: u64,
-    /// The first rank that has not been written to the log yet.
+    /// The first rank (place in the order of disconnection) that has not been written to the log
+    /// yet.
     unstored: u64,
 }
 
@@ -86,8 +88,8 @@ impl InactiveProducers {
                 self.unstored = self.next_rank;
             }
         }
-        // Delete orphaned ranks: an older release that does not know about ranks leaves them behind
-        // when it evicts a producer.
+        // Delete the stored disconnection ranks of unknown producers: an older release that does
+        // not know about ranks leaves them behind when it evicts a producer.
         let ids = state
             .properties
             .keys()
@@ -126,7 +128,8 @@ impl InactiveProducers {
         }
     }
 
-    /// Appends the ranks of the producers that have left since the last call.
+    /// Appends to the log the rank (place in the order of disconnection) of each producer that has
+    /// left since the last call.
     pub(crate) fn store(&mut self, commits: &mut CommitLog, state: &mut CheckpointedTopicState) {
         for (rank, (_, id)) in self.order.range(self.unstored..) {
             set_property(commits, state, &property(*id), &rank.to_le_bytes());
@@ -134,7 +137,7 @@ impl InactiveProducers {
         self.unstored = self.next_rank;
     }
 
-    /// Returns the time since which each producer has been inactive, in rank order.
+    /// Returns the time since which each producer has been inactive, in the order of disconnection.
     pub(crate) fn times(&mut self) -> impl Iterator<Item = &mut u64> {
         self.order.values_mut().map(|(since, _)| since)
     }

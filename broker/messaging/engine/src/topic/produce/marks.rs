@@ -23,14 +23,17 @@ use crate::topic::clients::ClientOpenError;
 use crate::topic::footprint::FootprintSize;
 use crate::topic::{Topic, TopicContext};
 
-/// Maximum number of source entry ranges in a replication mark. Beyond this the oldest range is
-/// dropped, and entries before the remaining ranges are stored again if they are resent.
+/// Maximum number of entry ranges in a replication mark (the record of the entries stored from one
+/// source cluster). Beyond this the oldest range is dropped, and entries before the remaining
+/// ranges are stored again if they are resent.
 const RUNS_MAX: usize = 16;
 const RUN_BYTES: usize = 32;
-/// The memory charged for the topic property of one replication mark, in bytes.
+/// The memory charged for the topic property that records the entries stored from one source
+/// cluster, in bytes.
 pub(crate) const COST: u64 = cost::ITEM + (RUNS_MAX * RUN_BYTES) as u64;
 
-/// A range of one source ledger from which all entries that are to be replicated have been stored.
+/// A range of one ledger in the source cluster, from which all entries that are to be replicated
+/// have been stored here.
 #[derive(Copy, Clone)]
 struct SourceEntryRange {
     /// The source ledger's [stamp](vela_codec::replication) (topic creation and ledger opening
@@ -127,8 +130,8 @@ impl ReplicationMark {
     }
 }
 
-/// Returns the last stored entry from the current incarnation of the source topic, and its ledger's
-/// stamp.
+/// Returns the last entry stored from the source cluster's topic since that topic was last created,
+/// and its ledger's stamp (topic creation and ledger opening times).
 pub(super) fn end(state: &TopicState, id: DedupProducerId) -> Option<(Position, u64)> {
     let ReplicationMark(runs) = ReplicationMark::of(state, id);
     let topic = runs.last()?.stamp;
@@ -149,13 +152,14 @@ fn all(state: &TopicState) -> impl Iterator<Item = (&str, DedupProducerId)> {
     })
 }
 
-/// Returns the result of [`end`] for each source cluster that has a replication mark.
+/// Returns, for each Vela cluster that has replicated to the topic, its name, the last entry stored
+/// from it, and the identifying stamp of that entry's ledger. See [`end`].
 pub(crate) fn ends(state: &TopicState) -> impl Iterator<Item = (&str, Position, u64)> {
     all(state).filter_map(|(cluster, id)| end(state, id).map(|(at, stamp)| (cluster, at, stamp)))
 }
 
-/// Returns whether a cluster's entries have arrived in source order. Resending a gap breaks that
-/// order.
+/// Returns whether a cluster's replicated entries have arrived in source order. Resending entries
+/// that this cluster had lost breaks that order.
 pub(crate) fn is_in_order(state: &TopicState, cluster: &str) -> bool {
     !all(state).any(|(name, id)| name == cluster && state.properties.contains_key(&refilled(id)))
 }
@@ -164,8 +168,8 @@ fn refilled(id: DedupProducerId) -> String {
     format!("refilled/{id}")
 }
 
-/// Finds or creates the replication mark for a remote replicator. Returns `None` if the topic
-/// already tracks too many producers.
+/// Finds or creates the record of the entries stored from a remote replicator (its replication
+/// mark). Returns `None` if the topic already tracks too many producers.
 pub(super) fn register(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -191,8 +195,8 @@ pub(super) fn register(
     Ok(dedup::register(topic, cx, &name))
 }
 
-/// Decides whether a replicated entry is a duplicate. If it is new, prepares the mark's last range
-/// to include it.
+/// Decides whether a replicated entry is a duplicate. If it is new, prepares the last range of
+/// entries stored from its source cluster to include it.
 pub(super) fn judge(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -207,7 +211,7 @@ pub(super) fn judge(
         return Ok(DedupDecision::Duplicate);
     }
     // Replication may have been disabled between two producer sessions, so a new producer continues
-    // a range only without a gap.
+    // a range of stored source entries only without a gap.
     let continues = mark.0.last().is_some_and(|run| match producer.has_run {
         true => run.is_of(source, stamp) && run.last < source.entry,
         false => run.ends_just_before(source, stamp),
@@ -227,8 +231,8 @@ pub(super) fn judge(
             let state = topic.state.change(&mut cx.commits.checkpoint);
             cx.commits.set_property(state, &refilled(id), &[1]);
         }
-        // This order of writes ensures that a crash neither loses the end of the old range nor
-        // attributes it to the new range.
+        // This order of writes ensures that a crash neither loses the end of the old range of
+        // source entries nor attributes it to the new range.
         mark.save(topic, cx.commits, id);
         replicator::begin_source_ledger(topic, cx.commits, id, source.ledger)?;
         mark.turn_to(source, stamp);

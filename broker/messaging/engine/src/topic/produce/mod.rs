@@ -62,14 +62,14 @@ pub(super) struct Producer {
     /// Set while the broker is closing the producer. New SENDs are ignored, and the producer is
     /// closed once `pending` is 0.
     draining: Option<ProducerCloseReason>,
-    /// Whether this replicator's producer has started or extended the last range of its
-    /// [replication mark](marks).
+    /// Whether this replicator's producer has started or extended the last range of entries stored
+    /// from its cluster (see [replication marks](marks)).
     has_run: bool,
-    /// SENDs to a sealed segment whose error responses are withheld until the child segments are
-    /// available. Bounded by the session's limit on unanswered SENDs.
+    /// SENDs to a sealed segment of a scalable topic whose error responses are withheld until the
+    /// child segments are available. Bounded by the session's limit on unanswered SENDs.
     withheld: Vec<SendId>,
-    /// The producer's id in the topic's table of sequence ids, if it uses deduplication or a
-    /// replication mark.
+    /// The producer's id in the topic's table of sequence ids, if it uses deduplication or is the
+    /// replicator of another Vela cluster.
     sequence: Option<DedupProducerId>,
     /// A cached copy of the producer's [floor](overtaking), its highest non-delayed sequence id.
     floor: Option<i64>,
@@ -82,7 +82,8 @@ pub(super) struct Producer {
 /// Returns the schema registry query needed to admit a producer, if any.
 fn schema_query(cx: &EngineContext, open: &mut OpenProducer) -> Option<SchemaQuery> {
     match std::mem::replace(&mut open.schema, ClientSchemaState::Absent) {
-        // Vela's replicator sends the target's own schema, which only Pulsar needs. Storing it could undo a deletion.
+        // Vela's replicator sends the target topic's own schema, which only a Pulsar target needs.
+        // Storing it could undo a schema deletion.
         ClientSchemaState::Given(_) if open.has_stamps() => None,
         ClientSchemaState::Given(schema) if open.replicator.is_some() => {
             Some(SchemaQuery::Replicate(schema))
@@ -186,7 +187,8 @@ impl Topic {
         self.grant(cx, client, open, verdict);
     }
 
-    /// Gives a producer that has passed all checks its access, or its place in the queue.
+    /// Gives a producer that has passed all checks shared or exclusive access, or a place in the
+    /// queue for exclusive access.
     fn grant(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -277,8 +279,8 @@ impl Topic {
         Ok(())
     }
 
-    /// Clears a segment's list of fenced connections, after an operator has confirmed that those
-    /// producers are gone.
+    /// Clears the list of connections whose producers were fenced on a scalable topic's segment,
+    /// after an operator has confirmed that those producers are gone.
     pub(crate) fn forget_fenced(&mut self) {
         self.access.fenced.clear();
         self.access.barred.clear();

@@ -20,8 +20,8 @@ use vela_proto::{
 use crate::context::EngineContext;
 use crate::message::StaticServerError;
 
-/// Bytes of an unpacked batch that count as one unit of the per-iteration budget for expensive
-/// commands.
+/// Bytes of an unpacked batch that count as one unit of an event loop iteration's budget for
+/// expensive commands.
 const UNIT: usize = 64 << 10;
 /// A batch is unpacked to read its sequence ids only if it expands to at most `CHEAP` bytes (twice
 /// the clients' batch size) or to `TIMES` times its own size. This bounds the decompression work by
@@ -54,7 +54,7 @@ pub(super) fn take_new(
     known: i64,
 ) -> Result<BytesMut, StaticServerError> {
     if cx.turn_units == 0 {
-        // Clients open the producer again on this error, and send from there on.
+        // Clients open the producer again on this error, and resend from this batch on.
         let text = "too many batches were already stored in part: send this one again";
         return Err((ServerError::PersistenceError, text));
     }

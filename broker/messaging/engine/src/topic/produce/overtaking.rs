@@ -55,7 +55,8 @@ pub(super) fn forget(topic: &mut Topic, commits: &mut CommitLog, id: DedupProduc
     set(topic, commits, DELAYED, id, None);
 }
 
-/// Whether a message is delayed, or names its clusters, which the Go client treats alike. The C++ client batches the latter.
+/// Whether a message is delayed or names its replication clusters. The Go client sends both kinds
+/// outside its open batch; the C++ client batches the latter.
 fn bypasses_batch(publish: &PublishRequest) -> bool {
     let data = publish.frame.rest();
     let is_batch = |it: &Entry<'_>| {
@@ -108,7 +109,8 @@ pub(super) fn judge(
     renumbers: bool,
 ) -> (DedupDecision, Option<i64>) {
     let (named, is_delayed) = (publish.send.sequence_id as i64, bypasses_batch(publish));
-    // Python replaces an application's id 0 with the library's counter, and the application's other ids follow far below that.
+    // The Python client replaces an application's sequence id 0 with the library's counter, and the
+    // application's other ids follow far below that.
     let is_far_below = renumbers && known == PENDING_IDS && named < known;
     let is_delayed = is_delayed && !is_far_below;
     let compared = floor

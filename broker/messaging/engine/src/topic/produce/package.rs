@@ -9,7 +9,8 @@ use crate::admin::{AdminResponder, AdminResponse};
 use crate::message::StaticServerError;
 use crate::topic::{Topic, TopicContext};
 
-/// Handles [`TopicRequest::StorePart`](crate::admin::TopicRequest::StorePart).
+/// Handles [`TopicRequest::StorePart`](crate::admin::TopicRequest::StorePart): stores a part of a
+/// package's file in the topic.
 pub(crate) fn store_part(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

@@ -124,7 +124,8 @@ pub(super) enum StoreOutcome {
 }
 
 impl Topic {
-    /// Stores SENDs of one producer, queues their answers, and charges the rates.
+    /// Stores SENDs of one producer, queues their answers, and charges them to the publish rate
+    /// limits.
     #[inline]
     pub(crate) fn publish(
         &mut self,
@@ -194,8 +195,8 @@ impl Topic {
         }
     }
 
-    /// Handles the commit of the entries in `run`: advances the topic's last confirmed position,
-    /// which makes them visible to consumers.
+    /// Handles the commit of a producer's consecutive entries (`run`): advances the topic's last
+    /// confirmed position, which makes them visible to consumers.
     #[inline]
     pub(crate) fn confirm(
         &mut self,
@@ -410,8 +411,8 @@ impl Topic {
         self.append(cx.commits, data, sequence)
     }
 
-    /// Appends an entry to the log and to the topic's index. `sequence` is the producer and
-    /// sequence id to record for deduplication.
+    /// Appends an entry to the log and to the topic's in-memory entry index. `sequence` is the
+    /// producer and sequence id to record for deduplication.
     #[inline]
     pub(super) fn append(
         &mut self,
@@ -430,7 +431,8 @@ impl Topic {
         // it.
         let appended = commits.log.append_verified(id, position, sequence, data);
         let appended = appended.map_err(|_| TOO_LARGE)?;
-        // An entry that is missing in the index would never be delivered, so it gets no receipt.
+        // An entry that is missing in the in-memory entry index would never be delivered, so it
+        // gets no receipt.
         let pushed = ledgers.push(position, data.len() as u32, appended.seq, appended.offset);
         commits.index.added += usize::from(pushed == Ok(true));
         if let Err(damage) = pushed {

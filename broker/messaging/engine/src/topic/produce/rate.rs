@@ -73,7 +73,7 @@ pub(crate) fn remove(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     set(topic, cx, MessageAndByteRate::default());
 }
 
-/// Applies the topic's rate and resource group from policies and settings.
+/// Applies the topic's publish rate limit and resource group from policies and settings.
 pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let rate = cx.engine.policies(&topic.name).publish_rate;
     let namespace = cx.engine.metadata.namespace(topic.name.namespace());

@@ -126,13 +126,15 @@ pub(super) fn answer(
     };
     crate::topic::replicated_subscriptions::received(topic, cx, publish.frame.rest(), position);
     if let Err((_, text)) = stored {
-        // After NotAllowedError the source's client would give up this entry and send the next ones.
+        // After NotAllowedError the source cluster's replicator would give up this entry and send
+        // the next ones.
         return (send, Err((ServerError::PersistenceError, text)));
     }
     if replicator != ReplicatorDedupMode::BySequenceId
         && let Ok(entry) = Entry::parse(publish.frame.rest())
     {
-        // The source matches a receipt by the first of several positions, and closes the connection if it gets another.
+        // The source cluster matches a receipt by the first of the entry's source positions, and
+        // closes the connection if it gets another.
         let first = entry.property_values(SOURCE_POSITION).next();
         if is_marker(&send, &entry) {
             send.highest_sequence_id = Some(MARKER_RECEIPT);
@@ -160,8 +162,8 @@ pub(super) fn judge(
     // old one, and the replicator appends its own.
     let source = || parse_position(entry.property_values(SOURCE_POSITION).last()?);
     if producer.open.has_stamps() {
-        // Read the stamp from the raw command, because the session drops a `highest_sequence_id`
-        // that is below the sequence id.
+        // Read the source ledger's stamp (creation times that identify it) from the raw command: it
+        // travels as `highest_sequence_id`, which the session drops if it is below the sequence id.
         let stamp = stamp_of(publish.frame.command());
         return marks::judge(topic, cx, (key, id), source().zip(stamp).ok_or(NO_STAMP)?);
     }
@@ -186,7 +188,8 @@ pub(super) fn judge(
         admitted.map_err(|_| NO_MEMORY)?;
     }
     let id = dedup::register(topic, cx, &name).ok_or(TOO_MANY_ORIGINS)?;
-    // Original producers are forgotten like those that have disconnected.
+    // Deduplication forgets the original producers of replicated messages like producers that have
+    // disconnected.
     dedup::mark_inactive(topic, cx, id);
     let known = topic.state.sequences.highest(id).unwrap_or(-1);
     let limit = cx.engine.settings.max_message_size;

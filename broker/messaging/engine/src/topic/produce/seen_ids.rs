@@ -26,9 +26,11 @@ pub(super) struct SeenSequenceIds {
     highest: i64,
     /// The ranges of skipped sequence ids, in ascending order.
     gaps: Vec<Range<i64>>,
-    /// The producer has sent chunks, or had gaps stored when it last closed.
+    /// Whether the producer has sent chunks, or had skipped sequence ids stored when it last
+    /// closed.
     reorders: bool,
-    /// A single message has filled a gap, so the other gaps are likely to be filled too.
+    /// Whether a single message has arrived with a previously skipped sequence id, so that the
+    /// other skipped ids are likely to arrive too.
     sends_late: bool,
 }
 

@@ -66,8 +66,9 @@ pub(crate) fn committed(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     topic.mark_dirty(cx.dirty);
     let text = format!("Topic {} was terminated", topic.name);
     access::refuse_queued(topic, cx, ServerError::TopicTerminatedError, &text);
-    // A V5 producer closes itself when it gets the next layout. If it were reconnecting just then, the Java client would
-    // drop the whole connection, and all topics on it would get messages twice.
+    // A V5 producer closes itself when it gets the scalable topic's next segment layout. If it were
+    // reconnecting just then, the Java client would drop the whole connection, and all topics on it
+    // would get messages twice.
     if topic.name.segment().is_none() {
         closing::close(topic, cx, ProducerCloseReason::Terminated, |it| {
             it.open.metadata.iter().all(|(key, _)| key != MANAGED)
@@ -75,9 +76,10 @@ pub(crate) fn committed(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// Returns whether a segment is sealed but clients cannot discover that yet, because the layout
-/// does not show it or the broker that serves the layout is down. Clients give up 4 s after their
-/// first error and a takeover can last longer, so errors are withheld until then.
+/// Returns whether a scalable topic's segment is sealed but clients cannot discover that yet,
+/// because the layout does not show it or the broker that serves the layout is down. Clients give
+/// up 4 s after their first error and a takeover by another broker can last longer, so errors are
+/// withheld until then.
 pub(crate) fn awaits_children(topic: &Topic, cx: &crate::EngineContext) -> bool {
     let is_unserved = || {
         let shard = shard_of_stored(topic.name.base(), cx.routing.shards());
@@ -87,8 +89,8 @@ pub(crate) fn awaits_children(topic: &Topic, cx: &crate::EngineContext) -> bool 
         && (cx.metadata.segment(&topic.name)).is_some_and(|(_, it)| it.is_active() || is_unserved())
 }
 
-/// Sends the withheld SEND errors of a sealed segment if its children are now available, or else
-/// schedules another check.
+/// Sends the withheld SEND errors of a scalable topic's sealed segment if its child segments are
+/// now available, or else schedules another check.
 pub(crate) fn review_withheld(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if !awaits_children(topic, cx.engine) {
         (topic.producers.keys().into_iter()).for_each(|key| refuse_withheld(topic, cx, key));
@@ -103,8 +105,8 @@ pub(super) fn review_later(topic: &Topic, cx: &mut TopicContext<'_>) {
     cx.timers.set(at, topic.timer(TopicTimer::Withheld));
 }
 
-/// Returns the retriable error for a producer that has waited too long for a sealed segment's
-/// children.
+/// Returns the retriable error for a producer that has waited too long for the child segments of a
+/// scalable topic's sealed segment.
 pub(super) fn no_children(topic: &Topic) -> (ServerError, String) {
     (
         ServerError::MetadataError,

@@ -12,8 +12,8 @@ use crate::topic::{Topic, TopicContext};
 
 /// Number of entries that a backlog scan reads before yielding to other topics.
 const SCAN_PER_ROUND: usize = 256;
-/// Maximum duration of a backlog scan in milliseconds, half of the HTTP thread's timeout for a
-/// core. The scan then returns a partial count.
+/// Maximum duration of a backlog scan in milliseconds, half of the time that the admin HTTP thread
+/// waits for a core's answer. The scan then returns a partial count.
 const SCAN_MS: u64 = 5000;
 
 /// The state of a backlog scan in progress.

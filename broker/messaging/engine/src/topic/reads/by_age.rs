@@ -47,7 +47,7 @@ pub(crate) struct AgeSearch {
     before_ms: u64,
     /// The backlog begins after this position.
     pub(crate) from: Position,
-    /// Entries up to here need not be read to know that they are old.
+    /// Entries up to this position need not be read to know that they are older than the cutoff.
     known: Position,
     /// Entries up to here were found old by an earlier search, so they need not be read even with
     /// `ttlFromDeliveryTime`.
@@ -58,7 +58,7 @@ pub(crate) struct AgeSearch {
     /// The last entry that was checked.
     at: Position,
     hint: SequentialReadHint,
-    /// The backlog is old up to and including this entry.
+    /// The backlog is older than the cutoff up to and including this entry.
     pub(crate) old: Option<Position>,
     /// When the first entry of the backlog was published, once it was read.
     pub(crate) first_ms: Option<u64>,
@@ -112,7 +112,7 @@ impl AgeSearch {
         }
     }
 
-    /// Continues the search.
+    /// Continues the search for backlog entries older than the cutoff.
     pub(crate) fn poll(
         &mut self,
         topic: &mut Topic,

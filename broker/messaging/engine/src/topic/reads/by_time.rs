@@ -1,6 +1,6 @@
 //! Finds the first entry at or after a publish time, by a binary search of at most 64 steps over
-//! the topic's entries. The index of the sorted tables first narrows the search to one indexed
-//! range (piece).
+//! the topic's entries. The index of the sorted tables first narrows the search to one of its rows,
+//! a range of consecutive entries (piece).
 //!
 //! Publish times need not increase: clocks differ, and a region that reconnects sends old messages.
 //! So the entries before the binary search's result are then read in order, starting from the first
@@ -29,7 +29,7 @@ pub(crate) struct TimeSearch {
     /// The number of consecutive entries from the midpoint on that have no readable time. They
     /// count as old as the next readable entry.
     timeless: u64,
-    /// The number of those unreadable entries that a storage merge has purged.
+    /// How many of the entries counted in `timeless` were purged by a background table merge.
     removed: u64,
     /// Whether the index of the sorted tables has been consulted.
     is_narrowed: bool,
@@ -45,13 +45,13 @@ pub(crate) struct TimeSearch {
 /// Maximum number of consecutive entries without a readable time that are skipped. A longer
 /// sequence counts as not older than the target time.
 const TIMELESS_MAX: u64 = 64;
-/// Like `TIMELESS_MAX`, for purged entries: the most that one indexed table range (piece) may
-/// contain.
+/// Maximum number of consecutive purged entries that the search skips, like `TIMELESS_MAX`: the
+/// most that one row of a sorted table's index may cover.
 const REMOVED_MAX: u64 = 16_384;
 
 /// Maximum work, counted in entries and in 4 KiB units of data, for the scan before the binary
-/// search's result. A topic that needs more was filled by a copy with its old publish times, which
-/// are assumed to increase. Replicated topics have no such limit.
+/// search's result. A topic that needs more was filled by copying messages with their old publish
+/// times, which are assumed to increase. Replicated topics have no such limit.
 const SCAN_MAX: u64 = 1 << 18;
 
 /// Returns an entry's publish time, or its broker timestamp if it has one.
@@ -85,8 +85,8 @@ impl TimeSearch {
             .find_piece(ledgers, id, TableQueryTarget::Published(self.time))?;
         self.is_narrowed = true;
         let rank = |at: Position| ledgers.entries_between(Position::EARLIEST, at.before());
-        // The index lookup may predate newer tables, so probe the entry after the range to verify
-        // that it is not older than the target.
+        // The lookup in the sorted tables' index may predate newer tables, so probe the entry after
+        // the found range to verify that it is not older than the target time.
         let (low, end) = piece.map_or((0, 0), |piece| (rank(piece.start), rank(piece.end)));
         self.low = low.min(self.high);
         self.probe = ledgers
@@ -96,8 +96,8 @@ impl TimeSearch {
         Some(())
     }
 
-    /// Lowers the result to an earlier entry that is also at or after the target time. Returns
-    /// `None` while it waits for a read or has yielded.
+    /// Lowers the binary search's result to an earlier entry that is also at or after the target
+    /// time. Returns `None` while it waits for a read or has yielded.
     fn scan(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<()> {
         let (ledgers, mut hint) = (&topic.state.ledgers, SequentialReadHint::default());
         let (after, work) = match &mut self.scan {

@@ -1,6 +1,6 @@
-//! Acknowledges the chunks of messages whose last chunk arrived after their segment was sealed. No
-//! application receives such a message, so nobody would acknowledge its chunks, and ordered
-//! consumers would never continue to the child segments.
+//! Acknowledges the chunks of messages whose last chunk arrived after their segment of a scalable
+//! topic was sealed. No application receives such a message, so nobody would acknowledge its
+//! chunks, and ordered consumers would never continue to the child segments.
 
 use vela_log::{LogEntryRead, Position, SequentialReadHint};
 
@@ -20,8 +20,8 @@ pub(super) fn is_sealed(topic: &Topic, cx: &TopicContext<'_>) -> bool {
     topic.terminated && cx.engine.metadata.is_scalable(&topic.name)
 }
 
-/// Starts searching a subscription's backlog on a sealed segment for a complete message, unless the
-/// last one found is still unacknowledged.
+/// Starts searching a subscription's backlog on a scalable topic's sealed segment for a complete
+/// message, unless the last one found is still unacknowledged.
 #[cold]
 pub(crate) fn review(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     if is_sealed(topic, cx)
@@ -45,7 +45,7 @@ pub(super) fn poll(
     after: &mut Position,
 ) -> PendingReadProgress {
     let (subs, mut log) = topic.subscriptions(cx.commits);
-    // A deletion or a seek ends the search.
+    // Deleting the subscription, or a seek, ends the search.
     let Some(sub) = subs
         .find_mut(key)
         .filter(|it| it.whole_message == Position::LATEST)

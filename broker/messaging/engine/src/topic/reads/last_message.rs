@@ -14,7 +14,7 @@ use crate::topic::{Topic, TopicContext};
 /// The entries at the end of the log that were found to be markers, so that they are not read again.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct TrailingMarkers {
-    /// The entry before the first marker; [`Position::EARLIEST`] if there is none.
+    /// The entry before the first of the trailing markers; [`Position::EARLIEST`] if there is none.
     after: Position,
     /// The last marker.
     through: Position,
@@ -41,7 +41,8 @@ pub(super) fn entry_before(ledgers: &TopicLedgers, at: Position) -> Position {
         .map_or(Position::EARLIEST, |ledger| ledger.last())
 }
 
-/// Searches backwards from the last readable entry. After a wait, the next call continues where this one stopped.
+/// Searches backwards from the last readable entry for the topic's last message. After waiting for
+/// a disk read, the next call continues where this one stopped.
 fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessageResult {
     let known = topic.markers.as_deref().copied();
     let mut at = topic.last_readable();
@@ -117,8 +118,8 @@ pub(super) fn answer_client(
     request: ConsumerRequest,
     reads_compacted: bool,
 ) -> PendingReadProgress {
-    // A reader leaves a sealed segment once it has read this message, so wait until open
-    // transactions can no longer change the answer.
+    // A reader leaves a scalable topic's sealed segment once it has read the last message, so wait
+    // until open transactions can no longer change the answer.
     let is_reader = topic
         .subs
         .find(request.sub)
@@ -130,7 +131,7 @@ pub(super) fn answer_client(
         return PendingReadProgress::Waiting;
     }
     let view = topic.view().copied().filter(|_| reads_compacted);
-    // A view that covers the whole log answers without a read.
+    // A compacted view that covers the whole topic answers without a read.
     let found = match view.is_some() && !topic.has_uncompacted(topic.last_readable()) {
         true => LastMessageResult::None,
         false => find(topic, cx),
@@ -156,8 +157,9 @@ pub(super) fn answer_client(
     // The client compares this with the last message id to see whether there is more to read.
     let mark_delete = match (topic.subs.find(request.sub), view) {
         (None, _) => Position::EARLIEST,
-        // The end of the view may lie in a deleted ledger. A reader at the end of the topic stands at that entry, as on
-        // any topic: with an inclusive start the client then reads it.
+        // The end of the compacted view may lie in a deleted ledger. A reader at the end of the
+        // topic stands at that entry, as on any topic: with an inclusive start the client then
+        // reads it.
         (Some(sub), Some(_)) if last.entry >= 0 => sub.view_mark_delete(&topic.state).min(last),
         (Some(sub), Some(_)) => sub.view_mark_delete(&topic.state),
         // For clients, a cursor before everything stands just before the first existing entry.

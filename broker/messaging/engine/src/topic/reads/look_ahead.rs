@@ -1,8 +1,8 @@
 //! Counts the delayed entries of a backlog by delivery time. This needs no consumer and changes no
 //! state.
 //!
-//! The first rows of the tables' delivery-time indexes (schedules) are checked against the cursor,
-//! and the remaining rows are only counted. Entries that no such index covers are read.
+//! The first rows of the sorted tables' delivery-time indexes (schedules) are checked against the
+//! cursor, and the remaining rows are only counted. Entries that no such index covers are read.
 
 use vela_log::sorted::{DelayIndexLookup, DeliveryTimeKey};
 use vela_log::{AckState, LogEntryRead, Position, SequentialReadHint, ShardLog, TopicState};
@@ -13,11 +13,13 @@ use crate::keys::SubscriptionKey;
 use crate::subscription::content::delivery_time;
 use crate::topic::{Topic, TopicContext};
 
-/// Maximum number of time boundaries in one request, and of entries listed in its response.
+/// Maximum number of time boundaries in one request to count delayed entries, and of entries listed
+/// in its response.
 const LISTED_MAX: usize = 100;
-/// Maximum number of batches of index rows that are checked against the cursor.
+/// Maximum number of batches of delivery-time index rows that are checked against the cursor.
 const BATCHES_MAX: usize = 32;
-/// Maximum duration of a request in milliseconds. It then returns a partial count.
+/// Maximum duration of a request to count delayed entries, in milliseconds. It then returns a
+/// partial count.
 const READ_MS: u64 = 3000;
 
 /// The partial result of counting delayed entries.
@@ -58,10 +60,11 @@ impl DelayedEntryTally {
 
 #[derive(Copy, Clone)]
 enum LookAheadStage {
-    /// Reading index rows from this key on, in at most this many more batches.
+    /// Reading rows of the delivery-time indexes from this key on, in at most this many more
+    /// batches.
     Rows(DeliveryTimeKey, usize),
-    /// Counting index rows from this time on. Also holds the previous time boundary and its count,
-    /// if any.
+    /// Counting rows of the delivery-time indexes from this time on. Also holds the previous time
+    /// boundary and its count, if any.
     Counts(u64, Option<(u64, u64)>),
     Scan,
     Done,
@@ -72,10 +75,11 @@ pub(crate) struct DelayedLookAhead {
     subscription: SubscriptionKey,
     tally: DelayedEntryTally,
     stage: LookAheadStage,
-    /// The delivery time of the last index row read, and the number of rows read with that time.
+    /// The delivery time of the last row read from a delivery-time index, and the number of rows
+    /// read with that time.
     ties: (u64, u64),
     /// The entries after this position must still be scanned. Before the scan starts, this is the
-    /// last indexed position.
+    /// last position that a delivery-time index covers.
     after: Position,
     last: Position,
     deadline_ms: u64,
@@ -147,7 +151,8 @@ impl DelayedLookAhead {
                 self.tally.found.exact = false;
                 LookAheadStage::Done
             }
-            // Half of the time is kept for counting the other rows.
+            // Half of the request's time is kept for counting the remaining rows of the
+            // delivery-time indexes.
             LookAheadStage::Rows((from_ms, _), _)
                 if cx.now.ms + READ_MS / 2 >= self.deadline_ms =>
             {

@@ -38,7 +38,7 @@ use crate::keys::SubscriptionKey;
 use crate::limits::JobGuard;
 use crate::message::ClientEvent;
 
-/// Requests of clients that may wait for reads in one topic. More are refused.
+/// Maximum number of client requests that may wait for disk reads in one topic. More are refused.
 const MAX_CLIENT_READS: usize = 1000;
 /// Maximum number of admin API requests that may wait for reads in one topic.
 const MAX_ADMIN_READS: usize = 256;
@@ -61,11 +61,13 @@ pub(super) enum PendingRead {
         AgeSearch,
         #[expect(dead_code, reason = "held for its count")] JobGuard,
     ),
-    /// A check of the backlog quotas, with its search if one is by age.
+    /// A check of the backlog quotas, with its search for old entries if a quota limits the
+    /// backlog's age.
     Quota(Option<(AgeSearch, JobGuard)>),
     /// Updates of replicated subscriptions, from other clusters.
     Updates,
-    /// The search for a whole message in a subscription's backlog on a sealed segment.
+    /// The search for a complete message, rather than cut-off chunks, in a subscription's backlog
+    /// on a scalable topic's sealed segment.
     CutChunks(SubscriptionKey, Position),
 }
 
@@ -275,7 +277,7 @@ fn found(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Position, then: TimeS
     }
 }
 
-/// Fails a client's search, and ends the seek of its subscription.
+/// Fails a client's search by publish time, and ends the seek of its subscription.
 fn fail_search(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

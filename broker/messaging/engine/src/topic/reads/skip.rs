@@ -206,7 +206,8 @@ impl SkipReadBatch<'_> {
         Poll::Ready(Ok(()))
     }
 
-    /// Finds the chunks before the last one. Entries of other producers may lie between them.
+    /// Finds the chunks of a message that precede its last chunk. Entries of other producers may
+    /// lie between them.
     fn find_chunks(
         &mut self,
         first: Position,
@@ -231,7 +232,7 @@ impl SkipReadBatch<'_> {
         Poll::Ready(Ok(()))
     }
 
-    /// Finds the chunks before and after the one at `named`.
+    /// Finds the other chunks of the message, before and after the chunk at `named`.
     fn find_around(
         &mut self,
         named: Position,
@@ -287,7 +288,7 @@ impl SkipReadBatch<'_> {
         Poll::Ready(())
     }
 
-    /// `None` if the entry has no messages.
+    /// Reads the message metadata of an entry. The result is `None` if the entry has no messages.
     fn read(&mut self, at: Position) -> Poll<Result<Option<EntryMessageInfo>, String>> {
         if self.reads >= READS_PER_ROUND || self.misses >= MISSES_MAX {
             return Poll::Pending;

@@ -10,7 +10,7 @@ use super::{AdminRead, PendingRead, PendingReadProgress, READS_PER_ROUND};
 use crate::admin::{AdminResponder, AdminResponse, UnreadableSearch, UnreadableSearchResult};
 use crate::topic::{Topic, TopicContext, compaction};
 
-/// Maximum duration of one step of the search, in milliseconds.
+/// Maximum duration of one step of the search for unreadable entries, in milliseconds.
 const STEP_MS: u64 = 2000;
 /// Maximum number of ranges of unreadable entries that one step finds.
 const STEP_RUNS: usize = 1024;
@@ -130,7 +130,7 @@ impl UnreadableScanStep {
                 .and_then(|it| commits.companions.get_mut(&it.companion)),
             false => Some(&mut topic.state),
         };
-        // The view may have been deleted meanwhile.
+        // The compacted view may have been deleted meanwhile.
         let Some(state) = state else { return };
         let Some(value) = given_up::with(state, &self.found.runs) else {
             let text = format!(

@@ -1,5 +1,6 @@
-//! Schedules the sending and applying of acknowledgments between Vela clusters, which identify
-//! entries by their origin, and holds back dispatch until they are applied.
+//! Schedules the sending and applying of acknowledgments between Vela clusters, and holds back
+//! dispatch until they are applied. These acknowledgments identify entries by their origin: the
+//! cluster in which they were published, and their position there.
 
 use std::task::{Poll, ready};
 
@@ -178,7 +179,8 @@ pub(crate) fn has_unsent(topic: &Topic) -> bool {
         .is_some_and(|it| it.outbox.after().is_some() || it.stored.inbox.is_some())
 }
 
-/// The position up to which acknowledged entries need not be read any more.
+/// The position up to which acknowledged entries need not be read any more to replicate
+/// acknowledgments, and so may be purged.
 pub(crate) fn purgeable(topic: &Topic) -> Position {
     let needed = |it: &ReplicatedSubsController| {
         it.outbox

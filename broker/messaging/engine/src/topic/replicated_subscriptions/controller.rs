@@ -29,10 +29,11 @@ pub(super) struct ReplicatedSubsRecord {
     pub(super) message: Option<Position>,
     /// The last entry that is known to be a marker.
     marker: Option<Position>,
-    /// The topic's last message when the latest snapshot round began.
+    /// The topic's last message when the latest round of replicated subscription snapshot requests
+    /// (PIP-33) began.
     pub(super) covered: Option<Position>,
-    /// Whether another cluster has had new messages since the latest snapshot round, so that
-    /// another request is needed.
+    /// Whether another cluster has had new messages since the latest round of snapshot requests
+    /// (PIP-33), so that another request is needed.
     pub(super) owes_echo: bool,
     pub(super) request: SnapshotRequestId,
     pub(super) request_at: Option<Position>,
@@ -46,14 +47,14 @@ pub(super) struct ReplicatedSubsRecord {
     pub(super) lost_through: Option<Position>,
     /// The last entry that an operator made a replicator skip.
     pub(super) unsent_through: Option<Position>,
-    /// The range (exclusive start, inclusive end) that contains the received acknowledgment markers
-    /// that are not applied yet.
+    /// The range (exclusive start, inclusive end) that contains the markers with other clusters'
+    /// acknowledgments that are not applied yet.
     pub(super) inbox: Option<(Position, Position)>,
     /// A cluster whose markers were dropped because it was not among the topic's replication
     /// clusters.
     pub(super) ignored: Option<String>,
-    /// Whether tombstones were evicted, so that any new subscription may have had a deleted
-    /// predecessor of the same name.
+    /// Whether records of deleted replicated subscriptions (tombstones) were evicted, so that any
+    /// new subscription may have had a deleted predecessor of the same name.
     pub(super) lacks_tombstones: bool,
 }
 
@@ -68,8 +69,8 @@ pub(super) struct ReplicatedSubState {
     /// positions are sent, because a standby's TTL or quota must not acknowledge messages in other
     /// clusters.
     pub(super) leads: bool,
-    /// The time of the snapshot in the subscription's last update, or 0 if the other clusters only
-    /// know that it exists.
+    /// The time of the snapshot (PIP-33) in the last update sent for the subscription, or 0 if the
+    /// other clusters only know that it exists.
     pub(super) sent: Option<u64>,
     /// The last update from another cluster.
     pub(super) goal: Option<SnapshotUpdateGoal>,
@@ -86,8 +87,9 @@ pub(super) struct ReplicatedSubState {
     /// The cluster whose announcement created this subscription, until that cluster has sent the
     /// start of the backlog.
     pub(super) copied_from: Option<String>,
-    /// The highest [generation](super::generations) seen for the subscription, and
-    /// (`first_generation`) the lowest that does not belong to a deleted predecessor.
+    /// The highest [generation](super::generations) (a number that tells subscriptions of the same
+    /// name apart) seen for the subscription, and (`first_generation`) the lowest that does not
+    /// belong to a deleted predecessor.
     pub(super) generation: u64,
     pub(super) first_generation: u64,
 }
@@ -99,8 +101,8 @@ pub(crate) struct ReplicatedSubsController {
     pub(super) snapshots: ReplicatedSubSnapshots,
     /// The subscriptions with an update from another cluster still to apply, served round robin.
     pub(super) following: VecDeque<SubscriptionKey>,
-    /// The time since which the snapshot round has been waiting for responses, in monotonic
-    /// milliseconds. Cleared on timeout.
+    /// The time since which this cluster has been waiting for responses to its snapshot request, in
+    /// monotonic milliseconds. Cleared on timeout.
     pub(super) waiting: Option<(u64, JobGuard)>,
     /// The other clusters may not know all replicated subscriptions.
     pub(super) has_unannounced: bool,
@@ -117,11 +119,11 @@ pub(crate) struct ReplicatedSubsController {
     /// The subscriptions whose dispatch is held back until the markers up to the given position are
     /// applied.
     pub(super) awaiting: BTreeMap<SubscriptionKey, Position>,
-    /// Where another cluster's marker is about to be stored.
+    /// The position at which another cluster's marker is about to be stored.
     pub(super) arriving: Option<Position>,
 }
 
-/// Whether the topic has clusters to send markers to, and takes entries.
+/// Whether the topic has clusters to send markers to, and accepts new entries.
 pub(super) fn sends_markers(topic: &Topic) -> bool {
     replication::targets(topic).next().is_some()
         && topic.state.terminated.is_none()
@@ -129,7 +131,8 @@ pub(super) fn sends_markers(topic: &Topic) -> bool {
 }
 
 /// Returns the position that the next marker will get, or `None` if none can be written now. A
-/// marker that `releases` entries may use the last free disk space, like any acknowledgment.
+/// marker that lets entries be deleted (`releases`) may use the last free disk space, like any
+/// acknowledgment.
 pub(super) fn next_marker(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -280,9 +283,9 @@ impl ReplicatedSubsController {
         self.stored.message = self.last_message(topic);
     }
 
-    /// Appends a marker at the position from [`next_marker`]. The state is logged first, so a crash
-    /// may lose a marker that the state refers to, but never keeps a marker that the state does not
-    /// know.
+    /// Appends a marker at the position from [`next_marker`]. The replicated subscription state is
+    /// logged first, so a crash may lose a marker that the state refers to, but never keeps a
+    /// marker that the state does not know.
     pub(super) fn write(
         &mut self,
         topic: &mut Topic,

@@ -1,4 +1,5 @@
-//! Asking the other clusters for snapshots, and answering their requests.
+//! Asks the other clusters for replicated subscription snapshots (PIP-33), and answers their
+//! requests.
 
 use vela_log::Position;
 
@@ -10,8 +11,8 @@ use super::store;
 use crate::subscription::roles;
 use crate::topic::{Topic, TopicContext, replication};
 
-/// Starts a snapshot round if there are new messages, or continues the current round. Returns
-/// `true` if the timer is needed again.
+/// Starts a round of snapshot requests to the other clusters if there are new messages, or
+/// continues the current round. Returns `true` if the timer is needed again.
 pub(super) fn on_timer(
     this: &mut ReplicatedSubsController,
     topic: &mut Topic,
@@ -68,7 +69,8 @@ fn is_delivered(this: &ReplicatedSubsController, topic: &Topic) -> bool {
     replicators.all(|sub| Some(sub.mark_delete(&topic.state)) >= at)
 }
 
-/// Takes the next step of the current snapshot round. Returns `false` if there was nothing to do.
+/// Takes the next step in collecting the other clusters' responses for the current snapshot.
+/// Returns `false` if there was nothing to do.
 fn advance(
     this: &mut ReplicatedSubsController,
     topic: &mut Topic,
@@ -170,7 +172,8 @@ pub(super) fn on_request(
 ) {
     if let Some(id) = SnapshotRequestId::parse(&id) {
         note_request(this, topic, &source, id);
-        // A third cluster's messages may have reached the source only after its last answer.
+        // A third cluster's messages may have reached the requesting cluster only after its last
+        // snapshot response to this cluster.
         this.stored.owes_echo |= !id.is_echo && replication::targets(topic).count() > 1;
     }
     if let Some(position) = next_marker(topic, cx, false) {

@@ -20,8 +20,8 @@ use crate::keys::SubscriptionKey;
 use crate::topic::replication::target;
 use crate::topic::{Topic, TopicContext};
 
-/// Number of entries translated to their origin positions per step. A marker exceeds its limit on
-/// ranges by at most this number.
+/// Number of entries translated per step to their positions in the cluster where they were
+/// published. An acknowledgment marker exceeds its limit on ranges by at most this number.
 const STEP_RANGES: usize = 64;
 
 /// The acknowledgments of one subscription that still have to be sent to other clusters.
@@ -34,7 +34,8 @@ struct UnsentAcks {
     /// If set, all of the cursor's acknowledgments after this position must be resent too.
     repeat_after: Option<Position>,
     start: Option<BacklogStartSearch>,
-    /// The marker that is being filled, and the position before its entries.
+    /// The acknowledgment marker that is being filled, and the position before the entries that it
+    /// acknowledges.
     open: Option<(Position, ReplicatedAcks)>,
 }
 
@@ -134,8 +135,9 @@ impl ReplicatedAckOutbox {
     }
 }
 
-/// Returns whether acknowledgments are replicated by the entries' origin positions. A target of
-/// unknown type is assumed to be a Vela cluster that supports this.
+/// Returns whether acknowledgments are replicated by the entries' origins (their positions in the
+/// cluster where they were published). A target of unknown type is assumed to be a Vela cluster
+/// that supports this.
 pub(super) fn is_on(topic: &Topic, cx: &TopicContext<'_>) -> bool {
     target::is_allowed(cx.engine)
         && sends_markers(topic)
@@ -258,7 +260,7 @@ impl AckMarkerSender<'_, '_> {
         }
     }
 
-    /// Fills and writes one marker. Fresh acknowledgments go first.
+    /// Fills and writes one acknowledgment marker. New acknowledgments go before repeated ones.
     fn send_one(&mut self) -> Poll<Option<()>> {
         let is_fresh = !self.unsent.due.is_empty();
         let (after, mut acks) = match self.unsent.open.take() {

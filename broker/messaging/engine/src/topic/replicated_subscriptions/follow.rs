@@ -28,17 +28,18 @@ use crate::topic::{Topic, TopicContext, discards, replication};
 #[derive(Serialize, Deserialize)]
 pub(super) struct SnapshotUpdateGoal {
     source: String,
-    /// The other clusters that have responded to the source's snapshot request, and so replicate to
-    /// the source.
+    /// The other clusters that have responded to the snapshot request of the update's source
+    /// cluster, and so replicate to that cluster.
     others: Vec<String>,
     asked_ms: Option<u64>,
     to: Position,
-    /// The last entry that was read.
+    /// The last entry that was read to apply the update.
     read: Position,
     /// Whether `to` was verified to be the position of this cluster's snapshot response.
     is_checked: bool,
-    /// Whether the source also replicates acknowledgments by origin, so that this update applies
-    /// only to entries without an origin.
+    /// Whether the source cluster also replicates acknowledgments by origin (an entry's position in
+    /// the cluster where it was published), so that this update applies only to entries without an
+    /// origin.
     #[serde(default)]
     is_by_origin: bool,
 }
@@ -63,7 +64,7 @@ pub(super) fn on_update(
     };
     let sub = &mut topic.subs[key];
     let (cursor, has_consumers) = (sub.mark_delete(&topic.state), !sub.consumers.is_empty());
-    // A subscription that is in use elsewhere does not expire.
+    // A subscription that is in use in another cluster does not expire.
     sub.idle_since = sub.idle_since.map(|_| cx.now.ms);
     if !is_new && !this.members.get(&key).is_some_and(|it| it.replicated) {
         if !this.members.contains_key(&key) {
@@ -148,7 +149,7 @@ fn find_or_create(
     Ok(topic.create_durable(cx, name, Position::EARLIEST, &[]))
 }
 
-/// Has [`poll`] called if there is something to apply or to send.
+/// Schedules a call of [`poll`] if there are updates or acknowledgments to apply or to send.
 pub(super) fn resume(
     this: &ReplicatedSubsController,
     topic: &mut Topic,
@@ -201,11 +202,13 @@ pub(super) fn poll(
                     &mut reads,
                 );
                 if !discard(topic, cx, key, &found) {
-                    // The next update tries again.
+                    // There was no memory to record the acknowledgments. The next update from the
+                    // other cluster tries again.
                     (goal.read, goal.to) = (from, from);
                 } else if progress == PendingReadProgress::Waiting {
-                    // A subscription that has read nothing stays at the front of the queue, or its
-                    // block could be evicted before its next turn.
+                    // A subscription that has read nothing stays at the front of the queue, or the
+                    // log block that it waits for could be evicted from the cache before it is
+                    // served again.
                     let place = if goal.read == from {
                         0
                     } else {

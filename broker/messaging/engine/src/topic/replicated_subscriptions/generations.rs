@@ -13,8 +13,8 @@ use super::store::{self, TOMBSTONES};
 use crate::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext};
 
-/// Maximum number of subscription tombstones per topic. Beyond this the oldest is evicted, and a
-/// late update may recreate its subscription.
+/// Maximum number of tombstones (records of deleted replicated subscriptions) per topic. Beyond
+/// this the oldest is evicted, and a late update may recreate its subscription.
 const TOMBSTONES_MAX: usize = 64;
 /// A deleted subscription is recreated if another cluster still consumes it this many milliseconds
 /// after the deletion.
@@ -32,7 +32,7 @@ fn property(name: &str) -> String {
     format!("{TOMBSTONES}{name}")
 }
 
-/// Writes the tombstone for a subscription that is about to be deleted.
+/// Writes the tombstone (deletion record) of a replicated subscription that is about to be deleted.
 pub(super) fn bury(
     this: &mut ReplicatedSubsController,
     topic: &mut Topic,
@@ -64,8 +64,8 @@ pub(super) fn bury(
     }
 }
 
-/// Assigns a generation to a subscription that is about to become replicated, so that a deleted
-/// predecessor's acknowledgments from other clusters are not applied to it.
+/// Assigns a generation number to a subscription that is about to become replicated, so that other
+/// clusters' acknowledgments for a deleted subscription of the same name are not applied to it.
 pub(super) fn begin(
     this: &mut ReplicatedSubsController,
     topic: &mut Topic,
@@ -85,7 +85,9 @@ pub(super) fn begin(
     });
 }
 
-/// A subscription whose replication is turned off still adopts a newer generation. Otherwise the sender would ignore its later updates.
+/// Adopts a newer generation (the number that tells subscriptions of the same name apart) from
+/// another cluster's update, even while the subscription's replication is turned off. Otherwise the
+/// sender would ignore this subscription's later updates.
 pub(super) fn follow_while_paused(
     this: &mut ReplicatedSubsController,
     topic: &mut Topic,
@@ -99,7 +101,7 @@ pub(super) fn follow_while_paused(
     }
 }
 
-/// Whether an update is about a subscription that was deleted here.
+/// Whether another cluster's update is about a subscription that was deleted in this cluster.
 pub(super) fn is_buried(topic: &Topic, update: &SubscriptionUpdate) -> bool {
     let is_consumed = update
         .acks
@@ -116,12 +118,13 @@ pub(super) fn is_buried(topic: &Topic, update: &SubscriptionUpdate) -> bool {
     )
 }
 
-/// Returns whether an update refers to a deleted predecessor of the subscription.
+/// Returns whether another cluster's update refers to a deleted subscription of the same name.
 pub(super) fn is_outdated(member: &ReplicatedSubState, generation: Option<u64>) -> bool {
     generation.is_some_and(|it| it < member.first_generation)
 }
 
-/// Returns the generation to put in a subscription's updates.
+/// Returns the generation (the number that tells subscriptions of the same name apart) to put in a
+/// subscription's updates to other clusters.
 pub(super) fn of(
     this: &ReplicatedSubsController,
     cx: &TopicContext<'_>,

@@ -175,9 +175,9 @@ impl AckMarkerImport {
         Poll::Ready(self.relay(this, topic, cx))
     }
 
-    /// Acknowledges the entries that the marker names within the origin cache page of the
-    /// unacknowledged entry `first`, and the hidden entries (markers and aborted entries) among
-    /// them.
+    /// Acknowledges the entries that the marker names, and the hidden entries (markers and aborted
+    /// entries) among them, within one page of the cache of entries' source positions: the page
+    /// with the unacknowledged entry `first`.
     fn apply_page(
         &mut self,
         this: &mut ReplicatedSubsController,
@@ -209,14 +209,15 @@ impl AckMarkerImport {
         {
             unconsumed::starting(topic, cx, cursor, end);
         }
-        // Charge the work to this event loop iteration's catch-up budget, so the next page may have
-        // to wait.
+        // Charge the work to this event loop iteration's budget for catch-up reads, so the next
+        // page of entries may have to wait.
         _ = found
             .chunks(16 * STRIDE)
             .skip(1)
             .all(|_| cx.commits.catch_up.admits(topic.key));
         if !discard(topic, cx, self.key, &found) {
-            // Later markers may close holes and so free memory. They must not wait for this one.
+            // Later acknowledgment markers may close acknowledgment holes and so free memory. They
+            // must not wait for this marker.
             this.change(topic, cx, self.key, |member| member.lacks_acks = true);
         }
         (self.after, self.missing) = (last, self.missing.saturating_sub(named));

@@ -146,7 +146,7 @@ pub(super) fn arrived(
     this.interrupted.insert(id, message);
 }
 
-/// Forgets the messages whose chunks are trimmed.
+/// Forgets the interrupted chunked messages whose chunks are trimmed.
 pub(super) fn forget_trimmed(
     this: &mut ReplicatedSubsController,
     topic: &mut Topic,
@@ -160,8 +160,9 @@ pub(super) fn forget_trimmed(
     }
 }
 
-/// Splits a range of one ledger at the first boundary of an interrupted message. Returns the end of
-/// the first part, and whether the subscription's acknowledgments of that part are replicated.
+/// Splits a range of one ledger at the first boundary of a chunked message whose replication was
+/// interrupted. Returns the end of the first part, and whether the subscription's acknowledgments
+/// of that part are replicated.
 pub(super) fn split(
     all: &InterruptedMessages,
     sub: &Subscription,

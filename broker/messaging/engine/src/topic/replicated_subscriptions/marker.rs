@@ -47,9 +47,11 @@ pub(super) struct SubscriptionUpdate {
     /// The time of the latest snapshot request that the positions respond to, by the sender's
     /// clock. Only Vela sets this.
     pub(super) asked_ms: Option<u64>,
-    /// Set if the sender also sends acknowledgments by their origins.
+    /// Set if the sender also sends acknowledgments that name entries by their position in the
+    /// cluster where they were published.
     pub(super) acks: Option<ReplicatedAcks>,
-    /// The subscription's [generation](super::generations). Pulsar and Vela 0.3.0 send none.
+    /// The subscription's [generation](super::generations), which tells it from a deleted
+    /// subscription of the same name. Pulsar and Vela 0.3.0 send none.
     pub(super) generation: Option<u64>,
     /// The marker's publish time, by the sender's clock.
     pub(super) published_ms: u64,

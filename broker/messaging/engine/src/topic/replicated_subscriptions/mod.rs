@@ -44,7 +44,8 @@ use crate::keys::{ProducerKey, SubscriptionKey};
 use crate::message::ReplicatorDedupMode;
 use crate::subscription::{Subscription, roles};
 
-/// Runs `work` with the topic's controller, which is loaded or created if need be.
+/// Runs `work` with the topic's replicated subscriptions controller, which is loaded or created if
+/// need be.
 fn with<T>(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -104,7 +105,7 @@ pub(super) fn on_timer(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     });
 }
 
-/// Whether the topic must stay loaded for its timer.
+/// Whether the topic must stay loaded for the timer of its replicated subscriptions.
 pub(super) fn is_busy(topic: &Topic) -> bool {
     topic
         .replicated_subscriptions
@@ -112,7 +113,7 @@ pub(super) fn is_busy(topic: &Topic) -> bool {
         .is_some_and(|it| it.has_timer)
 }
 
-/// Continues to apply and to send updates.
+/// Continues to apply and to send the updates of replicated subscriptions.
 pub(super) fn read_on(topic: &mut Topic, cx: &mut TopicContext<'_>) -> PendingReadProgress {
     with(topic, cx, |this, topic, cx| {
         match (
@@ -219,7 +220,7 @@ pub(super) fn received(
     }
 }
 
-/// False if the topic has no entries, or only markers.
+/// Returns `false` if the topic has no entries, or only markers.
 pub(super) fn may_have_messages(topic: &Topic) -> bool {
     let (first, this) = (
         topic.state.ledgers.first(),
@@ -270,7 +271,7 @@ pub(super) fn set_replicated(
             let is_new = on && !this.members.get(&key).is_some_and(|it| it.replicated);
             if is_new {
                 generations::begin(this, topic, cx, key);
-                // Earlier snapshots may be gone.
+                // Earlier snapshots (PIP-33) may have been dropped, so request a new one.
                 this.stored.covered = None;
                 this.save(topic, cx);
                 this.has_unannounced = true;
@@ -326,7 +327,8 @@ pub(super) fn discarding(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Posit
     }
 }
 
-/// Called before a durable subscription is deleted, to leave a tombstone if it is replicated.
+/// Called before a durable subscription is deleted. If it is replicated, leaves a record of the
+/// deletion (a tombstone).
 pub(super) fn deleting(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     if is_member(topic, key) {
         with(topic, cx, |this, topic, cx| {

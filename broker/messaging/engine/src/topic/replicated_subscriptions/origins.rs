@@ -1,8 +1,8 @@
 //! Translates between the local positions of a topic's entries and their *origins*: their positions
 //! in the clusters where they were published.
 //!
-//! Each entry records its origin, so this is only a cache. A [`OriginPage`] is read from the log when it
-//! is first needed.
+//! Each entry records its origin, so this is only a cache. An [`OriginPage`] is read from the log
+//! when it is first needed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,19 +21,21 @@ use crate::topic::produce::parse_position;
 use crate::topic::{Topic, TopicContext};
 
 const PAGE_ENTRIES: i64 = 8192;
-/// Maximum bytes of a topic's origin cache pages, or a sixteenth of the working memory if that is
-/// less. Further pages keep only an outline (their sources and bounds), and are reread when an
-/// acknowledgment falls into them.
+/// Maximum bytes of a topic's cache of entry origins (source cluster positions), or a sixteenth of
+/// the working memory if that is less. Further cache pages keep only an outline (their source
+/// ledgers and bounds), and are reread when an acknowledgment falls into them.
 const PAGES_MAX: u64 = 64 << 20;
-/// A page is persisted once `STORE_AFTER` units of it were read, counting entries and 4 KiB of
-/// data. A page larger than `STORED_BYTES` is persisted only as an outline.
+/// A page of the entry origin cache is persisted once `STORE_AFTER` units of it were read, counting
+/// entries and 4 KiB of data. Of a page larger than `STORED_BYTES`, only the source ledgers and
+/// their bounds (the outline) are persisted.
 const STORE_AFTER: usize = 1024;
 const STORED_BYTES: usize = 1024;
-/// Number of a page's most recent source runs that a new entry may extend.
+/// Number of a cache page's most recent [`OriginRun`]s (its entries from one source ledger) that a
+/// new entry may extend.
 const OPEN_RUNS: usize = 8;
 
-/// Entries that are consecutive both locally and in their source ledger: the first index in the
-/// page, the count, and the first entry id in the source.
+/// Entries that are consecutive both locally and in their ledger in the source cluster: the first
+/// index in the cache page, the count, and the first entry id in the source.
 #[derive(Copy, Clone, Serialize, Deserialize)]
 struct OriginSpan(u16, u16, u32);
 
@@ -47,7 +49,8 @@ impl OriginSpan {
     }
 }
 
-/// A page's entries from one source ledger, in source order.
+/// The entries of one [`OriginPage`] that come from one ledger of a source cluster, in source
+/// order.
 #[derive(Clone, Serialize, Deserialize)]
 struct OriginRun {
     source: OriginLedger,
@@ -56,8 +59,8 @@ struct OriginRun {
 }
 
 impl OriginRun {
-    /// Translates the parts of `range` that this run covers from local to source entry ids or back,
-    /// as selected by `from` and `to`.
+    /// Translates the parts of `range` that belong to these entries of one source ledger, from
+    /// local to source entry ids or back, as selected by `from` and `to`.
     fn translate(
         &self,
         range: Range<u32>,
@@ -76,7 +79,8 @@ impl OriginRun {
             })
     }
 
-    /// Returns the ranges of source entries that a marker acknowledges within this run's bounds.
+    /// Returns the ranges of source entries that a marker acknowledges between the first and the
+    /// last of these entries from one source ledger.
     fn named_by(&self, acks: &ReplicatedAcks) -> impl Iterator<Item = Range<u32>> {
         acks.sources
             .iter()
@@ -84,16 +88,18 @@ impl OriginRun {
     }
 }
 
-/// The origins of [`PAGE_ENTRIES`] consecutive entries of a ledger.
+/// A cache page with the origins (source cluster and position there) of [`PAGE_ENTRIES`]
+/// consecutive entries of a local ledger.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct OriginPage {
     first: Position,
-    /// The number of entries that have been read into the page.
+    /// The number of entries whose origins have been read into this cache page.
     len: u16,
     runs: Vec<OriginRun>,
     /// Markers and aborted entries, which no consumer gets.
     hidden: Vec<Range<u16>>,
-    /// Whether the page is only an outline: its runs have bounds but no spans.
+    /// Whether this cache page is reduced to an outline: for each source ledger it has only the
+    /// bounds of its entries, not their local positions.
     is_outline: bool,
     #[serde(skip)]
     unstored: usize,
@@ -169,8 +175,8 @@ impl OriginPage {
         self.is_outline = true;
     }
 
-    /// Reads the page's entries up to `through`, within the event loop iteration's budget for
-    /// catch-up reads.
+    /// Reads the origins of this cache page's entries up to `through`, within the event loop
+    /// iteration's budget for catch-up reads.
     fn read(&mut self, topic: &Topic, cx: &mut TopicContext<'_>, through: Position) -> Poll<()> {
         let (own, mut hint) = (
             own_source(topic, cx, self.first.ledger),
@@ -207,8 +213,8 @@ impl OriginPage {
         }
     }
 
-    /// Adds an entry's origin to the page. Returns `None` if the entry has no origin that other
-    /// clusters would know.
+    /// Adds an entry's origin (source cluster and position there) to this cache page. Returns
+    /// `None` if the entry has no origin that other clusters would know.
     fn add(&mut self, data: &[u8], own: OriginLedger) -> Option<()> {
         self.unstored += 1 + (data.len() >> 12);
         let entry = Entry::parse(data).ok()?;
@@ -249,7 +255,8 @@ impl OriginPage {
         Some(())
     }
 
-    /// The origins of the entries from `first` to `last`, which are of this page.
+    /// Returns the origins (source cluster and position there) of the entries from `first` to
+    /// `last`, which must be in this cache page.
     pub(super) fn origins(
         &self,
         first: Position,
@@ -262,15 +269,16 @@ impl OriginPage {
         })
     }
 
-    /// Returns whether the page may contain entries that `acks` names. Also works on a page reduced
-    /// to its outline.
+    /// Returns whether this cache page may contain entries that `acks` names. Also works on a page
+    /// that is reduced to the bounds of its source ledgers (an outline).
     pub(super) fn may_have(&self, acks: &ReplicatedAcks) -> bool {
         self.runs
             .iter()
             .any(|run| run.named_by(acks).next().is_some())
     }
 
-    /// Returns the local positions of the page's entries that a marker acknowledges, in order.
+    /// Returns the local positions of this cache page's entries that another cluster's marker
+    /// acknowledges, in order.
     pub(super) fn find(&self, acks: &ReplicatedAcks) -> Vec<Position> {
         let of_run = |run| {
             OriginRun::named_by(run, acks).flat_map(move |it| {
@@ -289,7 +297,7 @@ impl OriginPage {
             .collect()
     }
 
-    /// Returns the page's markers and aborted entries at or after `from`.
+    /// Returns this cache page's markers and aborted entries at or after `from`.
     pub(super) fn hidden(&self, from: Position) -> impl Iterator<Item = Position> {
         let from = self.index(from) as u16;
         let rest = self
@@ -301,10 +309,12 @@ impl OriginPage {
     }
 }
 
-/// A topic's cache of entry origins: pages keyed by their first position.
+/// A topic's cache of entry origins (source cluster and position there), in pages of consecutive
+/// entries keyed by their first position.
 pub(super) struct OriginCache {
     pages: BTreeMap<Position, OriginPage>,
-    /// The page that was read last. It is never reduced to an outline.
+    /// The cache page that was read last. It is always kept complete, never reduced to its bounds
+    /// (an outline).
     current: Position,
     charge: Charge,
 }
@@ -323,7 +333,8 @@ impl OriginCache {
         }
     }
 
-    /// The first position from `at` on whose origin would have to be read, or else the first of the next page.
+    /// The first position from `at` on whose origin (source cluster and position) is not cached, or
+    /// else the first position of the next cache page.
     pub(super) fn known_until(&self, at: Position) -> Position {
         let page = self
             .pages
@@ -343,8 +354,8 @@ impl OriginCache {
         self.pages.entry(page.first).or_insert(page)
     }
 
-    /// Returns the page that contains the readable position `through`, after reading it up to that
-    /// position.
+    /// Returns the cache page that contains the readable position `through`, after reading its
+    /// entries' origins up to that position.
     pub(super) fn page(
         &mut self,
         (topic, store): (&mut Topic, &mut ReplicatedSubsStore),
@@ -383,7 +394,7 @@ impl OriginCache {
         progress.map(|()| page)
     }
 
-    /// Drops the pages before that of a position.
+    /// Drops the cache pages before the one that contains the given position.
     pub(super) fn forget_before(
         &mut self,
         (topic, store): (&mut Topic, &mut ReplicatedSubsStore),

@@ -25,7 +25,7 @@ pub(super) struct OriginLedger {
     /// 0 for entries replicated by Pulsar or an older Vela.
     #[prost(fixed64, tag = "3")]
     pub(super) stamp: u64,
-    /// Bounds on the entries' publish times. Without a stamp, these distinguish ledgers that had
+    /// Bounds on the entries' publish times. If `stamp` is 0, these distinguish ledgers that had
     /// the same id.
     #[prost(uint64, tag = "4")]
     pub(super) earliest_ms: u64,
@@ -130,7 +130,7 @@ impl OriginRanges {
             .filter(|it| !it.is_empty())
     }
 
-    /// The parts of the ranges that lie `within`.
+    /// Returns the parts of these entry ranges that lie in the range `within`.
     fn within(&self, within: Range<u32>) -> impl Iterator<Item = Range<u32>> {
         let all = self.bounds.as_chunks::<2>().0;
         let rest = all
@@ -150,8 +150,8 @@ pub(super) enum ReplicatedAckKind {
     Repeated = 0,
     /// The entries were just acknowledged.
     Fresh = 1,
-    /// The entries precede the sender's backlog. Only a subscription that was created as a copy of
-    /// the sender's starts there.
+    /// The entries precede the sending cluster's backlog. Only a subscription that was created as a
+    /// copy of the sender's subscription starts after them.
     Start = 2,
 }
 

@@ -63,11 +63,11 @@ pub(super) struct SnapshotRound {
     /// the time, so late responses still count.
     asked_ms: Option<u64>,
     answers: ClusterPositions,
-    /// The answers to the first request, once the second is due.
+    /// The clusters' responses to the first snapshot request, once the second request is due.
     first: Option<ClusterPositions>,
 }
 
-/// The next action of a snapshot round.
+/// The next action in collecting the other clusters' responses for one snapshot.
 pub(super) enum SnapshotRoundStep {
     Ask,
     Wait,

@@ -24,10 +24,11 @@ pub(super) struct BacklogStartSearch {
     passed: Position,
     after: Position,
     end: Position,
-    /// For each origin not yet found in the backlog: all of its entries that the topic had when the
-    /// search began.
+    /// For each origin cluster with no entry found in the backlog yet: all of its entries that the
+    /// topic had when the search began.
     missing: Vec<OriginRanges>,
-    /// For each origin that was found: all of its entries before the first one in the backlog.
+    /// For each origin cluster with an entry in the backlog: all of its entries before the first
+    /// such entry.
     found: Vec<OriginRanges>,
 }
 
@@ -90,7 +91,8 @@ impl BacklogStartSearch {
                 self.found.append(&mut self.missing);
                 break;
             };
-            // A commit polls the topic again. An open transaction may take long, and is not waited for.
+            // The next log commit polls the topic again. An open transaction may take long, and is
+            // not waited for.
             if first > topic.confirmed {
                 return Poll::Pending;
             }

@@ -92,7 +92,8 @@ fn start(topic: &Topic, key: SubscriptionKey) -> Option<Position> {
     position_property(&topic.state, &start_key(topic.subs[key].cursor?))
 }
 
-/// Whether a subscription may have lost messages since it began.
+/// Whether a TTL, a quota or a truncation may have discarded messages of a subscription since it
+/// began.
 pub(super) fn has_losses(topic: &Topic, key: SubscriptionKey) -> bool {
     discarded(&topic.state) > start(topic, key).or(Some(Position::EARLIEST))
 }

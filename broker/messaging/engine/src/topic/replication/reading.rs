@@ -20,10 +20,11 @@ use crate::topic::clients::ClientOpenError;
 use crate::topic::consume::cursor::DisconnectReason;
 use crate::topic::{Topic, TopicContext, discards};
 
-/// Interval at which a replicator repeats its request for a reader, in milliseconds.
+/// Interval at which a replicator repeats its request that the replication sender attach a consumer
+/// (reader) to it, in milliseconds.
 pub(crate) const REPEAT_MS: u64 = 5000;
-/// Retry interval in milliseconds if the core's queue of reader requests was full, or the topic is
-/// still being created.
+/// Retry interval in milliseconds if the core's queue of requests for the replication sender to
+/// attach a consumer was full, or the topic is still being created.
 const RETRY_MS: u64 = 250;
 
 /// Validates a SUBSCRIBE from the replication sender and points it at the replicator's
@@ -85,8 +86,8 @@ fn end_needless_wait(topic: &mut Topic, key: SubscriptionKey) -> bool {
         .is_some_and(|(it, cursor)| it.end_needless_wait(&cursor.acks))
 }
 
-/// Runs a dispatch pass on the replicators selected by `which`. Those that have work but no reader
-/// request one.
+/// Runs a dispatch pass on the replicators selected by `which`. Those that have work but no
+/// consumer (reader) request one from the replication sender.
 #[inline(never)]
 pub(crate) fn dispatch(
     topic: &mut Topic,
@@ -151,8 +152,8 @@ fn read_on(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     }
 }
 
-/// Requests a reader from the replication sender if the replicator has work. A non-persistent topic
-/// stores nothing for later, so its replicators always need a reader.
+/// Requests a consumer (reader) from the replication sender if the replicator has work. A
+/// non-persistent topic stores nothing for later, so its replicators always need a reader.
 fn ask_for_reader(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     let sub = &topic.subs[key];
     if let Some(replicator) = &sub.replicator

@@ -20,7 +20,8 @@ use crate::topic::{Topic, TopicContext};
 /// Maximum delay before the position confirmed by a busy target is persisted, in milliseconds.
 const STORE_MS: u64 = 1000;
 
-/// Whether the stored format lets regions compare their state.
+/// Whether the storage format version is new enough for geo-replicated clusters to compare their
+/// topics' state.
 pub(crate) fn is_allowed(cx: &EngineContext) -> bool {
     cx.format.unwrap_or_default().allows(Feature::RegionState)
 }
@@ -97,14 +98,15 @@ pub(super) fn store_when_due(topic: &mut Topic, cx: &mut TopicContext<'_>, key: 
     }
 }
 
-/// Returns for each target whether it accepts acknowledgments addressed by origin position, if
-/// known.
+/// Returns for each target cluster whether it accepts acknowledgments that name entries by their
+/// position in the cluster where they were published, if known.
 pub(crate) fn take_acks(topic: &Topic) -> impl Iterator<Item = Option<bool>> {
     listed(topic).map(|(_, it)| it.target.takes_acks)
 }
 
-/// Records that a cluster has sent acknowledgments addressed by origin position, and so accepts
-/// them too. It may have been upgraded since its handshake.
+/// Records that a cluster has sent acknowledgments that name entries by their position in the
+/// cluster where they were published, and so accepts them too. It may have been upgraded since its
+/// replication handshake.
 pub(crate) fn sends_acks(topic: &mut Topic, cx: &mut TopicContext<'_>, cluster: &str) {
     let key = find(topic, cluster);
     if key.and_then(|key| change(topic, cx, key, |it| it.takes_acks.replace(true))?) == Some(false)

@@ -34,13 +34,14 @@ pub(crate) struct LiveTransactionState {
     seen: Option<BTreeSet<TxnId>>,
     /// The counts of transactions that the topic has coordinated.
     pub(crate) coordinated: TransactionCounts,
-    /// The number of the next transaction, or 0 if a new block of numbers must be reserved.
+    /// The number of the next transaction, or 0 if a new range of transaction numbers must be
+    /// reserved.
     next: u64,
     running: BTreeMap<TxnId, coordinator::RunningTransaction>,
-    /// The resource usage of each role. Only a coordinator has this.
+    /// The coordinator's resource usage per authenticated role. Only a coordinator has this.
     roles: Option<Box<shares::CoordinatorRoleQuotas>>,
     /// Memory charge for stored transaction state. A coordinator's running transactions are charged
-    /// to their roles instead.
+    /// to the authenticated roles that opened them instead.
     charge: Option<Charge>,
     /// Measurements for metrics and diagnosis.
     measures: report::TransactionMeasures,

@@ -25,7 +25,7 @@ use crate::topic::produce::terminate;
 use crate::topic::replicated_subscriptions::ConsumptionRecorder;
 use crate::topic::{Topic, TopicContext};
 
-/// Transactions that may be open on a topic.
+/// Maximum number of transactions that may be open on a topic.
 const OPEN_MAX: usize = 10_000;
 /// Maximum number of entry ranges in open transactions per topic. Aborted ranges count too if the
 /// storage format makes checkpoints list them individually.
@@ -99,7 +99,8 @@ pub(super) fn join(
     role: String,
     deadline_ms: u64,
 ) -> AdminResponse {
-    // A non-persistent topic refuses the SENDs and ACKs themselves.
+    // Joining a non-persistent topic succeeds; the topic rejects the transactional SENDs and ACKs
+    // instead.
     if is_open(topic, txn) || !topic.is_persistent() {
         return AdminResponse::Done;
     }
@@ -147,7 +148,8 @@ pub(crate) struct ProducerLastTransaction {
 impl ProducerLastTransaction {
     fn end(&mut self, decision: TxnDecision, wall_ms: u64) {
         self.plain_from_ms = match decision {
-            // A client commits only when it has all receipts.
+            // A client commits a transaction only when it has all receipts, so no batch of a
+            // committed transaction arrives late.
             TxnDecision::Committed => 0,
             TxnDecision::Aborted | TxnDecision::Cancelled => wall_ms
                 .saturating_sub_signed(self.ahead_ms)
@@ -233,7 +235,8 @@ pub(crate) fn with_entry<T>(
     append(topic, cx).inspect_err(|_| change(topic, cx, &TxnStateChange::Unsent { txn }))
 }
 
-/// Handles a transactional ACK. Either all of its message ids are reserved, or none.
+/// Handles a transactional ACK. Either all of its message ids become pending acknowledgments of the
+/// transaction, or none.
 pub(crate) fn ack(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

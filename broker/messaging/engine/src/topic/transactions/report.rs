@@ -136,7 +136,8 @@ fn wait(
         deadline_ms: joined.deadline_ms,
         position: at,
     });
-    // A transaction that is older than the loading of the shard has no time, and counts as old.
+    // A transaction that joined before the shard was loaded has no recorded join time, and counts
+    // as old.
     let since = topic
         .transactions
         .as_ref()
@@ -165,7 +166,8 @@ pub(crate) fn ack_wait(topic: &Topic, sub: &Subscription, now: Now) -> Option<Di
     wait(topic, txn, WaitReason::TransactionAcks, first, now)
 }
 
-/// A transaction that has acknowledged an entry or a part of it; with an `index`, that message of the batch.
+/// Returns a transaction that has acknowledged an entry or a part of it. With an `index`, the
+/// transaction must have acknowledged that message of the batch.
 fn reserver(
     part: &TxnParticipantState,
     cursor: CursorId,

@@ -1,5 +1,5 @@
-//! Tracks each role's share of a transaction coordinator's resources. The shares are derived from
-//! the stored transactions, so they survive restarts and shard moves.
+//! Tracks each authenticated role's share of a transaction coordinator's resources. The shares are
+//! derived from the stored transactions, so they survive restarts and shard moves.
 
 use vela_limiter::{Account, Charge, Kind, Owner, Shares};
 
@@ -8,10 +8,11 @@ use crate::admin::AdminResponse;
 /// Limit on the total number of topics in a coordinator's unfinished transactions. Beyond it, only
 /// roles that use few topics may add more.
 const ALL_TOPICS_MAX: u64 = 262_144;
-/// A topic counts once for every this many bytes of its name. The unit is larger on brokers with
-/// more than the minimum memory.
+/// Toward the limit on topics in transactions, a topic counts once for every this many bytes of its
+/// name. The unit is larger on brokers with more than the minimum memory.
 const NAME_UNIT: u64 = 64;
-/// An extra `1 / RESERVE_DIVISOR` of each limit is reserved for roles that use little.
+/// An extra `1 / RESERVE_DIVISOR` of each transaction coordinator limit is reserved for
+/// authenticated roles that use little.
 const RESERVE_DIVISOR: u64 = 4;
 /// Approximate bytes per transaction: its stored state, its in-memory state and its timer.
 const TRANSACTION_BYTES: u64 = 640;
