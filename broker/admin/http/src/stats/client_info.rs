@@ -41,8 +41,8 @@ pub(super) async fn find_peers(
     Ok(peers)
 }
 
-/// Completes stats before they are sent to another broker, by adding the owner broker's name and
-/// the addresses and versions of local clients.
+/// Completes topic stats before they are sent to another broker, by adding the owner broker's name
+/// and the addresses and versions of local clients.
 pub(crate) async fn prepare_for_peer(
     cores: &CoreClient,
     stats: &mut TopicStats,

@@ -11,8 +11,8 @@ use crate::{BucketStatus, ObjectStoreError};
 /// A point-in-time snapshot of a data directory.
 #[derive(Debug)]
 pub struct DataDirSnapshot {
-    /// The files of each shard, or the error that made the shard unreadable. Only offloaded files have their `runs`
-    /// filled in.
+    /// The files of each shard, or the error that made the shard unreadable. Only offloaded files have their `runs` (the objects that store
+    /// them) filled in.
     pub shards: Vec<Result<BackupShard, ObjectStoreError>>,
     /// A counter that changes whenever the metadata changes.
     pub metadata_version: u64,

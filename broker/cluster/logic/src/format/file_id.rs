@@ -9,9 +9,9 @@ use super::{CheckpointRef, SegmentRef, shard_folder};
 pub enum BucketFileId {
     /// A log segment, identified by its first and last block.
     Segment(u64, u64),
-    /// A checkpoint, identified by its epoch and its number within the epoch.
+    /// A shard checkpoint, identified by its ownership epoch and its number within the epoch.
     Checkpoint(u64, u64),
-    /// A table index, a sorted data file or a catalog.
+    /// An index file or data file of a sorted table, or a catalog file of idle topics.
     Table(ShardFileId),
 }
 

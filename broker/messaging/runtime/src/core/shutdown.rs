@@ -68,7 +68,7 @@ fn is_late<E: CoreEngine, S: CoreStorageIo<E>>(
 fn leave<E: CoreEngine, S: CoreStorageIo<E>>(event_loop: &mut CoreEventLoop<E, S>, now: Now) {
     event_loop.storage.close();
     let until = now.ms + GOODBYE_MS;
-    // The shutdown deadline replaces the individual deadlines of the lingering connections.
+    // The shutdown deadline replaces the individual deadlines of closed connections that are waiting for their peers to close too.
     event_loop.queues.lingering.clear();
     let keys: Vec<usize> = event_loop.conns.iter().map(|(key, _)| key).collect();
     for key in keys {

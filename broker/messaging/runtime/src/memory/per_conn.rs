@@ -7,15 +7,15 @@ use super::{FramePoolClaim, RateLimitedFrames};
 /// The inbound memory state of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct ConnInboundMemory {
-    /// The pool reservation for the connection's incomplete frame.
+    /// The inbound memory reserved for the connection's incomplete frame.
     pub(super) claim: Option<FramePoolClaim>,
-    /// Whether the connection is listed in `CoreInboundMemory::waiting`.
+    /// Whether the connection is listed among those waiting for the memory limiter (`CoreInboundMemory::waiting`).
     pub(super) listed: bool,
     /// Whether the connection is counted among the connections that retain inbound bytes.
     pub(super) counts: bool,
     /// Whether the connection is counted as paused for lack of memory.
     pub(super) held: bool,
-    /// The bytes of the incomplete frame that had arrived at the last check.
+    /// The bytes of the incomplete frame that had arrived at the last check for stalled frames.
     pub(super) arrived: usize,
     /// The time in milliseconds at which a byte last arrived, or the broker was last unable to read the connection.
     pub(super) moved_ms: u64,
@@ -31,8 +31,8 @@ pub(crate) struct ConnInboundMemory {
 }
 
 impl ConnInboundMemory {
-    /// Returns whether the connection may move to another core: it holds no pool memory, waits for no memory, and is not about to be
-    /// dropped.
+    /// Returns whether the connection may move to another core: it has no inbound memory reserved, waits for no memory,
+    /// and is not about to be dropped.
     pub(crate) fn may_move(&self) -> bool {
         self.claim.is_none() && !self.listed && !self.held && !self.closing && self.paced.is_empty()
     }

@@ -7,12 +7,13 @@ use super::RETRY_MS;
 use crate::context::EngineContext;
 use crate::time::Now;
 
-/// The state of one background job. A shard has one slot for sorts, and one for all other jobs.
+/// The state of one background job. A shard has one slot for jobs that sort the log into tables, and one for all other
+/// jobs.
 #[derive(Debug, Default)]
 pub(super) struct BackgroundJobSlot {
     pub(super) limits: TableJobLimits,
     pub(super) is_running: bool,
-    /// The result of a finished job, kept until the running index scan (survey) ends.
+    /// The result of a finished job, kept until the running scan of the in-memory entry index (survey) ends.
     pub(super) outcome: Option<Result<TableJobReport, WalError>>,
     /// After a failure, the earliest time at which the next job may start.
     pub(super) retry_at: Option<u64>,

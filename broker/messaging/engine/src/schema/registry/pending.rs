@@ -11,25 +11,25 @@ use super::super::request::SchemaRequest;
 /// The metadata read that a schema's pending requests are waiting for.
 #[derive(Debug)]
 pub(super) enum SchemaReadState {
-    /// The record is being read.
+    /// The schema's main metadata key (its record) is being read.
     Reading {
-        /// Whether the record has changed since the read started.
+        /// Whether the schema's record has changed in the metadata store since the read started.
         stale: bool,
-        /// The version keys written by a change that then lost its compare-and-set.
+        /// The metadata keys of schema versions that were written by a change that then lost its compare-and-set.
         copied: Vec<String>,
     },
-    /// An earlier version is being read: its number and its key.
+    /// An earlier schema version is being read: its number and its metadata key.
     Fetching(u64, String),
 }
 
-/// A version that is being stored, one write after another.
+/// A new schema version that is being stored, one metadata write after another.
 #[derive(Debug)]
 pub(super) struct NewSchemaVersion {
     pub(super) version: u64,
     pub(super) change: SchemaChange,
-    /// Number of version copies that have been stored so far.
+    /// Number of earlier schema versions that have been copied to their own metadata keys so far.
     pub(super) copied: usize,
-    /// The old record's version in the store.
+    /// The metadata store version of the schema's old record, which the final compare-and-set expects.
     pub(super) expected: u64,
 }
 
@@ -54,8 +54,8 @@ pub(super) struct PendingSchemaWrite {
 }
 
 impl PendingSchemaWrite {
-    /// Returns whether a decision must wait for this write. No producer gets the new version before
-    /// all brokers have it, because a consumer may request it from any broker.
+    /// Returns whether the registry's decision about a schema request must wait for this write. No producer gets the new schema version
+    /// before all brokers have it, because a consumer may request it from any broker.
     pub(super) fn delays(&self, decision: &SchemaRequestAction) -> bool {
         match decision {
             SchemaRequestAction::Answer(Ok(Some(version))) => *version >= self.new.version,

@@ -69,7 +69,7 @@ fn check_member(
     Ok((member, charge))
 }
 
-/// A consumer leaves its group, if it is in one.
+/// Removes a consumer from its consumer group, if it is in one.
 pub(in crate::session) fn leave_group(session: &mut Session, cx: &mut EngineContext, id: u64) {
     let joined = session.layouts.change(|layouts| {
         layouts.shares.remove(&id);
