@@ -39,9 +39,6 @@ const SPREAD_MS: u64 = 15_000;
 /// for acquiring the cluster lock.
 const CATCH_UP_MS: u64 = 2000;
 const LOCK_MS: u64 = 20_000;
-/// How long the broker's report of its applied metadata revision waits to share a metadata store
-/// transaction with queued changes, in milliseconds.
-const SHARE_MS: u64 = 100;
 
 /// A request to read or change metadata. A key's version is the revision of its last change, or 0
 /// if the key does not exist.
@@ -202,44 +199,26 @@ pub(crate) async fn report_applied<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>)
             }
         }
     });
+    let me = node.me.get();
+    let is_behind = |replica: &MetadataReplica| {
+        let is_registered = replica
+            .brokers
+            .get(&me)
+            .is_some_and(|it| it.lease == node.lease.id.get());
+        is_registered
+            && replica.applied.get(&me).copied().unwrap_or(0) < node.metadata.applied.get()
+    };
     loop {
-        node.until(|replica| is_report_due(&node, replica)).await;
-        // PostgreSQL commits one metadata transaction at a time, so reporting the applied revision
-        // in separate transactions would take half of its capacity during a burst of changes.
-        let applied = node.metadata.applied.get();
-        let is_reported = |replica: &MetadataReplica| reported(&node, replica) >= applied;
-        if !node.metadata.queue.is_empty() && node.until_within(SHARE_MS, is_reported).await {
-            continue;
-        }
-        if let Some(report) = applied_report(&node) {
-            let seen = node.replica.borrow().revision;
-            node.wait_after_commit(seen, &node.etcd.commit(&[], &[report]).await)
-                .await;
-        }
-    }
-}
-
-/// Returns the metadata revision that this broker has reported to the other brokers as applied.
-fn reported<H: ClusterNodeHost>(node: &ClusterNode<H>, replica: &MetadataReplica) -> u64 {
-    replica.applied.get(&node.me.get()).copied().unwrap_or(0)
-}
-
-fn is_report_due<H: ClusterNodeHost>(node: &ClusterNode<H>, replica: &MetadataReplica) -> bool {
-    let record = replica.brokers.get(&node.me.get());
-    record.is_some_and(|it| it.lease == node.lease.id.get())
-        && reported(node, replica) < node.metadata.applied.get()
-}
-
-/// Returns the operation that reports this broker's applied metadata revision, or `None` if the
-/// metadata store already has that report.
-fn applied_report<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Option<MetadataTxnOp> {
-    is_report_due(node, &node.replica.borrow()).then(|| {
-        MetadataTxnOp::Put(
-            key(APPLIED, node.me.get()),
+        node.until(is_behind).await;
+        let seen = node.replica.borrow().revision;
+        let put = MetadataTxnOp::Put(
+            key(APPLIED, me),
             node.metadata.applied.get().to_string().into(),
             Some(node.lease.id.get()),
-        )
-    })
+        );
+        node.wait_after_commit(seen, &node.etcd.commit(&[], &[put]).await)
+            .await;
+    }
 }
 
 pub(crate) fn request<H: ClusterNodeHost>(

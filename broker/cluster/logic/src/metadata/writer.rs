@@ -9,7 +9,7 @@ use std::rc::Rc;
 use futures_channel::oneshot;
 use prost::Message;
 
-use super::{CATCH_UP_MS, ENTRY_BYTES_MAX, HeldClusterLock, MetadataError, applied_report};
+use super::{CATCH_UP_MS, ENTRY_BYTES_MAX, HeldClusterLock, MetadataError};
 use crate::BrokerId;
 use crate::format::{BROKERS, LOCK, META, key};
 use crate::host::ClusterNodeHost;
@@ -90,10 +90,6 @@ pub(super) struct MetadataWriteQueue {
 }
 
 impl MetadataWriteQueue {
-    pub(super) fn is_empty(&self) -> bool {
-        self.changes.borrow().is_empty()
-    }
-
     /// Takes the oldest changes that fit into a metadata store transaction of `ops_max` operations.
     fn take_batch(&self, ops_max: usize) -> Vec<QueuedMetadataChange> {
         // Maximum number of changes per metadata store transaction. Each change has up to two
@@ -137,7 +133,10 @@ pub(super) async fn commit<H: ClusterNodeHost>(
 pub(crate) async fn write_changes<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     let (queue, mut yielded_to) = (&node.metadata.queue, BTreeSet::new());
     loop {
-        queue.has_work.until(|| !queue.is_empty()).await;
+        queue
+            .has_work
+            .until(|| !queue.changes.borrow().is_empty())
+            .await;
         yield_to_takeovers(&node, &mut yielded_to).await;
         let batch = queue.take_batch(node.etcd.transaction_ops_max());
         if let Err(error) = write_batch(&node, batch).await {
@@ -296,14 +295,7 @@ async fn commit_as_member<H: ClusterNodeHost>(
                 Err(error) => return Err(unavailable(error)),
             }
         }
-        // Report the applied metadata revision only together with writes, because a full etcd would
-        // refuse deletions that are combined with the report.
-        let report = applied_report(node).filter(|_| matches!(ops, [MetadataTxnOp::Put(..), ..]));
-        let ops = [ops, report.as_slice()].concat();
-        let outcome = node
-            .etcd
-            .commit(&[&is_current, checks].concat(), &ops)
-            .await;
+        let outcome = node.etcd.commit(&[&is_current, checks].concat(), ops).await;
         let outcome = outcome.inspect_err(|_| doubted.update(|it| it.max(revision)));
         if let Some(changed) = outcome.map_err(unavailable)? {
             return Ok(Some(changed));
