@@ -32,7 +32,7 @@ pub(crate) const KEYS_MAX: usize = 1_000_000;
 /// Maximum total size of all metadata keys and values, in bytes.
 pub(crate) const BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of in-flight changes per broker. Further changes are rejected.
-const CHANGES_MAX: usize = 1024;
+const CHANGES_MAX: usize = 4096;
 /// Milliseconds that a change waits for live brokers to report that they have applied it.
 const SPREAD_MS: u64 = 15_000;
 /// Timeouts in milliseconds for the local copy of the metadata to catch up after a conflict, and
