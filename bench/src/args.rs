@@ -39,15 +39,15 @@ pub(crate) enum BenchCommand {
     /// Consume, transform and produce in transactions, on one broker or on several brokers in turn
     Transactions(crate::transactions::TransactionsArgs),
     /// Open many idle connections and report the broker's memory per connection
-    Idle(IdleArgs),
+    Idle(IdleBenchmarkArgs),
     /// Start a broker repeatedly and report its startup time
-    Start(StartArgs),
+    Start(StartupBenchmarkArgs),
     /// Run a server that confirms and discards every message, to find the load generator's own
     /// maximum throughput
-    Sink(SinkArgs),
+    Sink(SinkServerArgs),
     /// Run a minimal server that only receives and delivers messages, as a baseline for a broker's
     /// cost
-    Floor(FloorArgs),
+    Floor(BaselineBrokerArgs),
     /// Generate an HTML report from the result files of runs
     Report(crate::report_page::ReportArgs),
     /// Run a proxy between load generator and broker that injects faults, which a run must detect
@@ -115,7 +115,7 @@ pub(crate) struct TopicArgs {
 
 /// The durations of a run's warm-up and measurement.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct TimeArgs {
+pub(crate) struct RunDurationArgs {
     /// Duration of the measurement in seconds
     #[arg(long, default_value_t = 10.0, value_name = "SECONDS", value_parser = seconds)]
     pub(crate) duration: f64,
@@ -131,7 +131,7 @@ pub(crate) struct TimeArgs {
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum StandaloneScenario {
     #[command(about = crate::scheduled::ABOUT)]
-    Scheduled(crate::scheduled::ScheduledArgs),
+    Scheduled(crate::scheduled::DelayedDeliveryArgs),
 }
 
 #[derive(Debug, Clone, Args)]
@@ -187,7 +187,7 @@ pub(crate) struct PublishArgs {
     #[command(flatten)]
     pub(crate) topic: TopicArgs,
     #[command(flatten)]
-    pub(crate) time: TimeArgs,
+    pub(crate) time: RunDurationArgs,
     /// Number of connections. Each connection and each topic gets at least one producer
     #[arg(long, default_value_t = 10, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) connections: u32,
@@ -248,7 +248,7 @@ pub(crate) struct ConsumeArgs {
     #[command(flatten)]
     pub(crate) topic: TopicArgs,
     #[command(flatten)]
-    pub(crate) time: TimeArgs,
+    pub(crate) time: RunDurationArgs,
     #[command(flatten)]
     pub(crate) subscription: SubscriptionArgs,
     /// Start a new subscription at the earliest message instead of the latest
@@ -269,7 +269,7 @@ pub(crate) struct ConsumeArgs {
 }
 
 #[derive(Debug, Clone, Args)]
-pub(crate) struct IdleArgs {
+pub(crate) struct IdleBenchmarkArgs {
     #[command(flatten)]
     pub(crate) target: TargetArgs,
     /// Number of connections to open; beyond about 28000 the client side runs out of ports
@@ -281,7 +281,7 @@ pub(crate) struct IdleArgs {
 }
 
 #[derive(Debug, Clone, Args)]
-pub(crate) struct StartArgs {
+pub(crate) struct StartupBenchmarkArgs {
     /// Path of the broker executable. It is run with --bind 127.0.0.1, --port 0, --web-port 0 and
     /// an empty --data-dir, and must print "vela is ready: pulsar://HOST:PORT ..." once it accepts
     /// connections
@@ -308,7 +308,7 @@ pub(crate) struct StartArgs {
 }
 
 #[derive(Debug, Clone, Args)]
-pub(crate) struct SinkArgs {
+pub(crate) struct SinkServerArgs {
     /// Port on 127.0.0.1; 0 picks a free port
     #[arg(long, default_value_t = 0, value_name = "PORT")]
     pub(crate) port: u16,
@@ -318,7 +318,7 @@ pub(crate) struct SinkArgs {
 }
 
 #[derive(Debug, Clone, Args)]
-pub(crate) struct FloorArgs {
+pub(crate) struct BaselineBrokerArgs {
     /// Port on 127.0.0.1; 0 picks a free port
     #[arg(long, default_value_t = 0, value_name = "PORT")]
     pub(crate) port: u16,

@@ -17,7 +17,7 @@ use vela_proto::{
 
 use crate::credentials;
 use crate::error::{BenchError, BenchErrorContext as _, Result, fail};
-use crate::transport::OptionalTlsLayer;
+use crate::transport::OptionalTlsSession;
 use crate::wire::{FrameInputBuffer, RawFrame};
 
 const TLS_SCHEME: &str = "pulsar+ssl://";
@@ -77,7 +77,7 @@ pub(crate) fn host_of(url: &str) -> Option<&str> {
 #[derive(Debug)]
 pub(crate) struct BlockingConnection {
     pub(crate) stream: TcpStream,
-    pub(crate) transport: OptionalTlsLayer,
+    pub(crate) transport: OptionalTlsSession,
     pub(crate) input: FrameInputBuffer,
     next_request: u64,
 }
@@ -92,8 +92,8 @@ impl BlockingConnection {
             .and_then(|()| stream.set_read_timeout(Some(REQUEST_TIMEOUT)))
             .context(|| format!("cannot set up the socket to {}", address.socket))?;
         let transport = match &address.tls_host {
-            Some(host) => OptionalTlsLayer::tls(&mut stream, host)?,
-            None => OptionalTlsLayer::default(),
+            Some(host) => OptionalTlsSession::tls(&mut stream, host)?,
+            None => OptionalTlsSession::default(),
         };
         Ok(Self {
             stream,

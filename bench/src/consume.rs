@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::measure::{LatencySummary, RunResourceUsage};
 use crate::observer::BrokerStatsSources;
 use crate::progress::RunProgressDisplay;
-use crate::report::{CpuPerMillionMessages, MeasuredThroughput, PrintableReport, ReportTable};
+use crate::report::{CpuCostStats, MeasuredThroughput, PrintableReport, ReportTable};
 use crate::scenario::{Settings, SubscriptionType};
 use crate::setup::BenchRunTarget;
 use crate::verify::VerificationResults;
@@ -23,7 +23,7 @@ pub(crate) struct ConsumeReport {
     topics: u32,
     consumers: usize,
     work: MeasuredThroughput,
-    cpu_seconds_per_million: CpuPerMillionMessages,
+    cpu_seconds_per_million: CpuCostStats,
     cost: RunResourceUsage,
     /// Number of messages received during the whole run.
     received: u64,
@@ -115,7 +115,7 @@ fn measured(args: &ConsumeArgs) -> Result<ConsumeReport> {
             (to.payload_bytes - from.payload_bytes) as f64,
             &cost,
         ),
-        cpu_seconds_per_million: CpuPerMillionMessages::new(messages, &cost),
+        cpu_seconds_per_million: CpuCostStats::new(messages, &cost),
         cost,
         received: outcome.end.counts.received,
         verification: outcome.verification,

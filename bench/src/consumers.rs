@@ -17,7 +17,7 @@ use self::consumer::{LoadConsumer, end, flow, new_ack};
 use crate::connection::describe;
 use crate::credentials;
 use crate::error::{BenchErrorContext as _, Result, fail};
-use crate::links::LoadConnections;
+use crate::links::LoadConnectionSet;
 use crate::measure::RunLatencyRecorder;
 use crate::message::{BenchPayloadHeader, ParsedBenchPayload};
 use crate::scenario::Settings;
@@ -85,7 +85,7 @@ impl LoadConsumerSettings {
 }
 
 /// All consumers of an executor. A consumer's id is its index in `consumers`.
-pub(crate) struct LoadConsumers {
+pub(crate) struct LoadConsumerSet {
     consumers: Vec<LoadConsumer>,
     subscribed: Vec<VerifiedSubscription>,
     conduct: LoadConsumerSettings,
@@ -97,7 +97,7 @@ pub(crate) struct LoadConsumers {
     next_tick: u64,
 }
 
-impl LoadConsumers {
+impl LoadConsumerSet {
     pub(crate) fn new(parts: &[AssignedConsumer], conduct: LoadConsumerSettings) -> Result<Self> {
         let mut subscribed: Vec<VerifiedSubscription> = Vec::new();
         let mut known = rustc_hash::FxHashMap::default();
@@ -140,7 +140,7 @@ impl LoadConsumers {
     }
 
     /// Sends each consumer's initial FLOW permits.
-    pub(crate) fn begin(&mut self, links: &mut LoadConnections, now: u64) {
+    pub(crate) fn begin(&mut self, links: &mut LoadConnectionSet, now: u64) {
         self.began = now;
         for (id, consumer) in self.consumers.iter_mut().enumerate() {
             if let Some(out) = links.output(consumer.link) {
@@ -195,7 +195,7 @@ impl LoadConsumers {
 
     /// Sends the grouped acknowledgments that are due, and the permits that the rate of slow
     /// consumers now allows.
-    pub(crate) fn tick(&mut self, links: &mut LoadConnections, now: u64) {
+    pub(crate) fn tick(&mut self, links: &mut LoadConnectionSet, now: u64) {
         if now < self.next_tick {
             return;
         }
@@ -221,7 +221,7 @@ impl LoadConsumers {
     /// closes all but the last consumer of each subscription. Once these are closed, another call
     /// closes the last consumers, which also delete their subscriptions if `unsubscribe` is set.
     /// Returns `true` once both steps have been sent.
-    pub(crate) fn close(&mut self, links: &mut LoadConnections, unsubscribe: bool) -> bool {
+    pub(crate) fn close(&mut self, links: &mut LoadConnectionSet, unsubscribe: bool) -> bool {
         let mut last = vec![None; self.subscribed.len()];
         for (id, consumer) in self.consumers.iter().enumerate() {
             if let Some(last) = last.get_mut(consumer.book) {

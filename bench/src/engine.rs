@@ -27,8 +27,8 @@ use crate::scenario::Settings;
 use crate::setup::{self, BenchRunTarget, PreparedWorkload};
 use crate::verify::VerificationResults;
 use crate::worker::{
-    self, AssignmentHandoff, ExecutorChannels, ExecutorCounters, ExecutorResults, ExecutorSettings,
-    IntervalLatencies, SharedRunControl,
+    self, ExecutorChannels, ExecutorCounters, ExecutorResults, ExecutorSettings, IntervalLatencies,
+    PendingAssignmentCell, SharedRunState,
 };
 
 const SECOND: u64 = 1_000_000_000;
@@ -169,7 +169,7 @@ impl BenchRunSpec {
 struct LoadExecutorHandle {
     gauges: Arc<ExecutorCounters>,
     woken: Arc<ReadyConnectionQueue>,
-    parcel: AssignmentHandoff,
+    parcel: PendingAssignmentCell,
     order: ExecutorSettings,
     ties: ExecutorChannels,
     /// The executor's number of event loop iterations at the last check, and the time at which that
@@ -180,7 +180,7 @@ struct LoadExecutorHandle {
 struct BenchRunCoordinator<'a> {
     spec: &'a BenchRunSpec,
     signals: StopSignalFlags,
-    control: Arc<SharedRunControl>,
+    control: Arc<SharedRunState>,
     executors: Vec<LoadExecutorHandle>,
     done: Receiver<Result<ExecutorResults>>,
     results: Vec<ExecutorResults>,
@@ -219,7 +219,7 @@ pub(crate) fn run(
         spec.cpus.as_ref().map_or(1, Vec::len),
     )?;
     let order = spec.order(&plan);
-    let control = Arc::new(SharedRunControl::default());
+    let control = Arc::new(SharedRunState::default());
     let (intervals, intervals_from) = mpsc::channel();
     let (done_to, done) = mpsc::channel();
     let mut executors = Vec::new();

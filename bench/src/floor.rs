@@ -20,13 +20,13 @@ mod turns;
 use std::io::Write as _;
 use std::time::Duration;
 
-use crate::args::FloorArgs;
+use crate::args::BaselineBrokerArgs;
 use crate::error::{BenchErrorContext as _, Result};
 use crate::floor::log::BaselineLog;
 use crate::{measure, sink};
 
 /// Runs the baseline server until the process is terminated.
-pub(crate) fn run(args: &FloorArgs) -> Result<()> {
+pub(crate) fn run(args: &BaselineBrokerArgs) -> Result<()> {
     measure::pin_to(args.cpu.as_ref())?;
     // Best effort: most workloads use few connections.
     let _ = measure::raise_open_files(20_000);

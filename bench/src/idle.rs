@@ -4,7 +4,7 @@ use serde::Serialize;
 use vela_codec::{decode_command, encode};
 use vela_proto::base_command::Type;
 
-use crate::args::IdleArgs;
+use crate::args::IdleBenchmarkArgs;
 use crate::connection::{BlockingConnection, ResolvedBrokerAddress, connect};
 use crate::credentials;
 use crate::error::{BenchErrorContext as _, Result};
@@ -19,7 +19,7 @@ const INPUT: usize = 256;
 
 /// The result of the `idle` command.
 #[derive(Debug, Clone, Serialize)]
-struct IdleReport {
+struct IdleBenchmarkReport {
     kind: &'static str,
     valid: bool,
     fault: Option<String>,
@@ -31,12 +31,12 @@ struct IdleReport {
     pings: u64,
     /// The broker's CPU usage during the idle period, in percent of a core.
     core_percent: Option<f64>,
-    rss: Option<IdleRss>,
+    rss: Option<IdleMemoryUsage>,
 }
 
 /// Memory of the broker, in bytes.
 #[derive(Debug, Clone, Serialize)]
-struct IdleRss {
+struct IdleMemoryUsage {
     before: u64,
     connected: u64,
     held: u64,
@@ -44,7 +44,7 @@ struct IdleRss {
     per_connection: f64,
 }
 
-impl PrintableReport for IdleReport {
+impl PrintableReport for IdleBenchmarkReport {
     fn rows(&self, table: &mut ReportTable) {
         table.verdict(self.fault.as_deref());
         table.row("connections", grouped(self.connections as f64));
@@ -90,7 +90,7 @@ fn hold(net: &mut EpollConnectionSet, until: u64) -> Result<u64> {
 }
 
 /// Runs the `idle` command and returns whether all connections stayed open.
-pub(crate) fn run(args: &IdleArgs) -> Result<bool> {
+pub(crate) fn run(args: &IdleBenchmarkArgs) -> Result<bool> {
     measure::pin_to(args.target.cpu.as_ref())?;
     let wanted = args.connections as usize;
     measure::raise_open_files(wanted as u64 + 64)?;
@@ -133,7 +133,7 @@ pub(crate) fn run(args: &IdleArgs) -> Result<bool> {
         .closed
         .first()
         .map(|(index, reason)| format!("{closed} connections ended; connection {index}: {reason}"));
-    let report = IdleReport {
+    let report = IdleBenchmarkReport {
         kind: "idle",
         valid: fault.is_none(),
         fault,
@@ -144,7 +144,7 @@ pub(crate) fn run(args: &IdleArgs) -> Result<bool> {
         pings,
         core_percent: used.map(|((before, _), (after, _))| (after - before) / args.hold * 100.0),
         rss: match (before, connected, held) {
-            (Some(before), Some(connected), Some(held)) => Some(IdleRss {
+            (Some(before), Some(connected), Some(held)) => Some(IdleMemoryUsage {
                 before,
                 connected,
                 held,

@@ -6,7 +6,7 @@
 //! iteration (turn). A *cold* connection is armed: glommio polls its socket through io_uring and
 //! wakes the task with the connection's index. Under rate-limited load, connections stay hot and
 //! the loop iterates once per tick, so that many messages share the cost of an iteration (about 30
-//! us with glommio's timers). See [`LoadConnections::turn`] and [`LoadConnections::wait`].
+//! us with glommio's timers). See [`LoadConnectionSet::turn`] and [`LoadConnectionSet::wait`].
 
 use std::future::poll_fn;
 use std::net::TcpStream;
@@ -24,7 +24,7 @@ use rustix::net::{RecvFlags, SendFlags, recv, send};
 use crate::connection::BlockingConnection;
 use crate::error::{BenchErrorContext as _, Result};
 use crate::measure::monotonic_ns;
-use crate::transport::OptionalTlsLayer;
+use crate::transport::OptionalTlsSession;
 use crate::wire::{FrameInputBuffer, RawFrame};
 
 struct LoadConnection {
@@ -32,7 +32,7 @@ struct LoadConnection {
     socket: TcpStream,
     /// A duplicate of the socket, used to wait for readiness.
     stream: glommio::net::TcpStream,
-    transport: OptionalTlsLayer,
+    transport: OptionalTlsSession,
     input: FrameInputBuffer,
     output: BytesMut,
     /// Whether the connection is in the list of connections with pending output.
@@ -105,7 +105,7 @@ impl Wake for LoadConnectionWaker {
 
 /// The result of one pass over the connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReadPassResult {
+pub(crate) struct ConnectionPollResult {
     /// Bytes read.
     pub(crate) read: usize,
     /// Number of connections that are still read in every event loop iteration (hot). If nonzero,
@@ -115,7 +115,7 @@ pub(crate) struct ReadPassResult {
 }
 
 /// The connections of an executor, indexed in the order in which they were added.
-pub(crate) struct LoadConnections {
+pub(crate) struct LoadConnectionSet {
     links: Vec<Option<LoadConnection>>,
     hot: Vec<usize>,
     dirty: Vec<usize>,
@@ -126,7 +126,7 @@ pub(crate) struct LoadConnections {
     pub(crate) closed: Vec<(usize, String)>,
 }
 
-impl LoadConnections {
+impl LoadConnectionSet {
     pub(crate) fn new(woken: Arc<ReadyConnectionQueue>) -> Self {
         Self {
             links: Vec::new(),
@@ -165,7 +165,7 @@ impl LoadConnections {
         Ok(index)
     }
 
-    /// Returns a connection's output buffer for appending. The next [`LoadConnections::flush`] writes it.
+    /// Returns a connection's output buffer for appending. The next [`LoadConnectionSet::flush`] writes it.
     pub(crate) fn output(&mut self, index: usize) -> Option<&mut BytesMut> {
         let link = self.links.get_mut(index)?.as_mut()?;
         if !link.dirty {
@@ -205,7 +205,7 @@ impl LoadConnections {
         &mut self,
         patience: u32,
         mut handle: impl FnMut(usize, RawFrame<'_>, &mut BytesMut, u64) -> Result<()>,
-    ) -> Result<ReadPassResult> {
+    ) -> Result<ConnectionPollResult> {
         let mut turn = std::mem::take(&mut self.turn);
         self.woken.take(&mut turn);
         for index in turn.drain(..) {
@@ -238,7 +238,7 @@ impl LoadConnections {
         }
         turn.clear();
         self.turn = turn;
-        result.map(|()| ReadPassResult {
+        result.map(|()| ConnectionPollResult {
             read,
             hot: self.hot.len(),
         })

@@ -122,13 +122,13 @@ pub(crate) fn key(device: u32) -> [u8; KEY_LEN] {
 /// The constant bytes that follow the header in all payloads of one size, with their precomputed
 /// checksum.
 #[derive(Debug)]
-pub(crate) struct PayloadFiller {
+pub(crate) struct PayloadPaddingBytes {
     bytes: Vec<u8>,
     crc: u32,
     shift: CrcShiftTable,
 }
 
-impl PayloadFiller {
+impl PayloadPaddingBytes {
     /// Creates the filler bytes for payloads of `size` bytes. `size` must be at least
     /// [`HEADER_LEN`].
     pub(crate) fn new(size: usize) -> Self {
@@ -157,7 +157,7 @@ fn pattern(len: usize) -> Vec<u8> {
 
 /// Offsets of the fields of one message that are patched for each send.
 #[derive(Debug, Clone, Copy)]
-struct MessagePatchOffsets {
+struct MessageFieldOffsets {
     /// Offset of the sequence id in `SingleMessageMetadata`. Only set in a batch.
     single_sequence: Option<usize>,
     key: Option<usize>,
@@ -175,11 +175,11 @@ pub(crate) struct SendFrameTemplate {
     publish_time: usize,
     metadata_key: Option<usize>,
     checksum: usize,
-    slots: Vec<MessagePatchOffsets>,
+    slots: Vec<MessageFieldOffsets>,
     /// Offset in the frame of the filler bytes that follow the last message's payload header, if
     /// they are long enough to use their precomputed checksum.
     tail: Option<usize>,
-    body: Arc<PayloadFiller>,
+    body: Arc<PayloadPaddingBytes>,
     run: u32,
     producer: u32,
 }
@@ -193,7 +193,7 @@ impl SendFrameTemplate {
         producer_id: u64,
         producer_name: &str,
         (run, producer): (u32, u32),
-        body: &Arc<PayloadFiller>,
+        body: &Arc<PayloadPaddingBytes>,
         batch: usize,
         keyed: bool,
         now_ms: u64,
@@ -277,7 +277,7 @@ impl SendFrameTemplate {
             .map(|i| {
                 if batched {
                     let at = body_at + i * (4 + single_len + size);
-                    MessagePatchOffsets {
+                    MessageFieldOffsets {
                         // Field order in SingleMessageMetadata: 2 partition_key, 3 payload_size, 8
                         // sequence_id (last).
                         single_sequence: Some(at + 4 + single_len - 4),
@@ -285,7 +285,7 @@ impl SendFrameTemplate {
                         header: at + 4 + single_len,
                     }
                 } else {
-                    MessagePatchOffsets {
+                    MessageFieldOffsets {
                         single_sequence: None,
                         key: None,
                         header: body_at,
@@ -421,7 +421,7 @@ impl std::fmt::Debug for CrcShiftTable {
 
 impl CrcShiftTable {
     /// Builds the CRC lookup tables for `len` appended bytes. This takes tens of milliseconds, so
-    /// all producers share the tables of their [`PayloadFiller`].
+    /// all producers share the tables of their [`PayloadPaddingBytes`].
     fn new(len: usize) -> Self {
         let mut tables = [[0; 256]; 4];
         for (position, table) in tables.iter_mut().enumerate() {
@@ -471,7 +471,7 @@ mod tests {
         batch: usize,
         keyed: bool,
     ) -> SendFrameTemplate {
-        let body = Arc::new(PayloadFiller::new(size));
+        let body = Arc::new(PayloadPaddingBytes::new(size));
         SendFrameTemplate::new(
             producer_id,
             name,

@@ -13,7 +13,7 @@ use rustix::net::{RecvFlags, SendFlags, recv, send};
 use crate::connection::BlockingConnection;
 use crate::error::{BenchErrorContext as _, Result};
 use crate::measure::monotonic_ns;
-use crate::transport::OptionalTlsLayer;
+use crate::transport::OptionalTlsSession;
 use crate::wire::{FrameInputBuffer, RawFrame};
 
 /// Initial size of a socket read in bytes.
@@ -25,7 +25,7 @@ const LISTENER: u64 = u64::MAX;
 
 struct EpollConnection {
     stream: TcpStream,
-    transport: OptionalTlsLayer,
+    transport: OptionalTlsSession,
     input: FrameInputBuffer,
     output: BytesMut,
     /// Whether the connection is in the list of connections with pending output.
@@ -131,7 +131,7 @@ impl EpollConnectionSet {
     fn add_stream(
         &mut self,
         stream: TcpStream,
-        transport: OptionalTlsLayer,
+        transport: OptionalTlsSession,
         input: FrameInputBuffer,
     ) -> Result<usize> {
         let index = self.links.len();
@@ -168,7 +168,7 @@ impl EpollConnectionSet {
             // connection close.
             let _ = self.add_stream(
                 stream,
-                OptionalTlsLayer::default(),
+                OptionalTlsSession::default(),
                 FrameInputBuffer::new(READ_SIZE),
             );
         }

@@ -7,7 +7,7 @@ use vela_codec::hot::ReceiptView;
 
 /// An incorrect send receipt, which makes the run invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub(crate) enum ReceiptMismatch {
+pub(crate) enum ReceiptMismatchError {
     /// No send with this sequence id is outstanding: its receipt has already arrived, or it was
     /// never sent.
     #[error("a receipt for sequence id {got} came when {expected} was the oldest outstanding")]
@@ -41,12 +41,12 @@ pub(crate) struct OutstandingSend {
 
 /// The result of matching one receipt with the outstanding sends.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct ReceiptMatch {
+pub(crate) struct ReceiptMatchResult {
     /// Earlier sends that have no receipt. The broker responds in order, so their receipts count as
     /// missing.
     pub(crate) skipped: Vec<OutstandingSend>,
     pub(crate) settled: Option<OutstandingSend>,
-    pub(crate) mismatch: Option<ReceiptMismatch>,
+    pub(crate) mismatch: Option<ReceiptMismatchError>,
 }
 
 /// The outstanding sends of one producer. The caller bounds their number by its send window.
@@ -83,21 +83,21 @@ impl OutstandingSendQueue {
     }
 
     /// Matches a receipt with its send, which should be the oldest outstanding send.
-    pub(crate) fn settle(&mut self, receipt: &ReceiptView) -> ReceiptMatch {
+    pub(crate) fn settle(&mut self, receipt: &ReceiptView) -> ReceiptMatchResult {
         let (got, expected) = (receipt.sequence_id, self.oldest);
-        let mut settlement = ReceiptMatch::default();
+        let mut settlement = ReceiptMatchResult::default();
         if got != expected {
             let ahead = got.wrapping_sub(expected);
             let at = (ahead / self.step) as usize;
             if got < expected || ahead % self.step != 0 || at >= self.sends.len() {
-                settlement.mismatch = Some(ReceiptMismatch::Unexpected { expected, got });
+                settlement.mismatch = Some(ReceiptMismatchError::Unexpected { expected, got });
                 return settlement;
             }
             settlement.skipped = self.sends.drain(..at).collect();
         }
         settlement.settled = self.sends.pop_front();
         if settlement.settled.is_none() {
-            settlement.mismatch = Some(ReceiptMismatch::Unexpected { expected, got });
+            settlement.mismatch = Some(ReceiptMismatchError::Unexpected { expected, got });
             return settlement;
         }
         self.oldest = got + self.step;
@@ -105,9 +105,9 @@ impl OutstandingSendQueue {
             .message_id
             .filter(|position| *position != (u64::MAX, u64::MAX));
         settlement.mismatch = match position {
-            None => Some(ReceiptMismatch::NotStored { got }),
+            None => Some(ReceiptMismatchError::NotStored { got }),
             Some((ledger, entry)) if self.last_position >= position => {
-                Some(ReceiptMismatch::PositionWentBack {
+                Some(ReceiptMismatchError::PositionWentBack {
                     sequence_id: got,
                     ledger,
                     entry,
@@ -147,17 +147,17 @@ mod tests {
         pending
     }
 
-    fn right(time: u64) -> ReceiptMatch {
-        ReceiptMatch {
+    fn right(time: u64) -> ReceiptMatchResult {
+        ReceiptMatchResult {
             settled: Some(sent(time)),
-            ..ReceiptMatch::default()
+            ..ReceiptMatchResult::default()
         }
     }
 
-    fn unexpected(expected: u64, got: u64) -> ReceiptMatch {
-        ReceiptMatch {
-            mismatch: Some(ReceiptMismatch::Unexpected { expected, got }),
-            ..ReceiptMatch::default()
+    fn unexpected(expected: u64, got: u64) -> ReceiptMatchResult {
+        ReceiptMatchResult {
+            mismatch: Some(ReceiptMismatchError::Unexpected { expected, got }),
+            ..ReceiptMatchResult::default()
         }
     }
 
@@ -205,7 +205,7 @@ mod tests {
         let settlement = pending.settle(&receipt(0, u64::MAX, u64::MAX));
         assert_eq!(
             settlement.mismatch,
-            Some(ReceiptMismatch::NotStored { got: 0 })
+            Some(ReceiptMismatchError::NotStored { got: 0 })
         );
         let without = ReceiptView {
             producer_id: 0,
@@ -216,7 +216,7 @@ mod tests {
         let settlement = pending.settle(&without);
         assert_eq!(
             settlement.mismatch,
-            Some(ReceiptMismatch::NotStored { got: 1 })
+            Some(ReceiptMismatchError::NotStored { got: 1 })
         );
     }
 
@@ -226,7 +226,7 @@ mod tests {
         assert_eq!(pending.settle(&receipt(0, 1, 5)).mismatch, None);
         assert!(matches!(
             pending.settle(&receipt(1, 1, 5)).mismatch,
-            Some(ReceiptMismatch::PositionWentBack { .. })
+            Some(ReceiptMismatchError::PositionWentBack { .. })
         ));
         assert_eq!(pending.settle(&receipt(2, 2, 0)).mismatch, None);
     }

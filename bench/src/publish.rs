@@ -9,9 +9,7 @@ use crate::error::Result;
 use crate::measure::{LatencySummary, RunResourceUsage, monotonic_ns};
 use crate::observer::BrokerStatsSources;
 use crate::progress::RunProgressDisplay;
-use crate::report::{
-    CpuPerMillionMessages, MeasuredThroughput, PrintableReport, ReportTable, grouped,
-};
+use crate::report::{CpuCostStats, MeasuredThroughput, PrintableReport, ReportTable, grouped};
 use crate::scenario::Settings;
 use crate::setup::BenchRunTarget;
 use crate::verify::VerificationResults;
@@ -31,7 +29,7 @@ pub(crate) struct PublishReport {
     rate: Option<u64>,
     /// Throughput of the messages that got a receipt in the measurement window.
     pub(crate) work: MeasuredThroughput,
-    cpu_seconds_per_million: CpuPerMillionMessages,
+    cpu_seconds_per_million: CpuCostStats,
     cost: RunResourceUsage,
     /// Latency from send (with a rate, from the scheduled send time) to receipt, for the messages
     /// of the measurement window.
@@ -161,7 +159,7 @@ fn report(args: &PublishArgs, outcome: BenchRunOutcome) -> PublishReport {
         batch: args.batch,
         rate: args.rate,
         work: MeasuredThroughput::new(messages, messages as f64 * f64::from(args.size), &cost),
-        cpu_seconds_per_million: CpuPerMillionMessages::new(messages, &cost),
+        cpu_seconds_per_million: CpuCostStats::new(messages, &cost),
         receipt_us: outcome.publish.summary(),
         delivered: args.consume.then(|| DeliveryReport {
             consumers: outcome.consumers,

@@ -11,7 +11,7 @@ use vela_proto::base_command::Type;
 use crate::connection::describe;
 use crate::credentials;
 use crate::error::{BenchErrorContext as _, Result, fail};
-use crate::links::LoadConnections;
+use crate::links::LoadConnectionSet;
 use crate::measure::{RunLatencyRecorder, monotonic_ns, unix_ms};
 use crate::message::{FIRST_SEQUENCE, LAST_SEQUENCE, SendFrameTemplate};
 use crate::pending::{OutstandingSend, OutstandingSendQueue};
@@ -159,7 +159,7 @@ impl LoadPublisher {
     ///
     /// # Errors
     /// If a producer has used up its sequence ids, or a connection is closed.
-    pub(crate) fn fill(&mut self, links: &mut LoadConnections) -> Result<usize> {
+    pub(crate) fn fill(&mut self, links: &mut LoadConnectionSet) -> Result<usize> {
         let mut now = monotonic_ns();
         let mut now_ms = unix_ms();
         let mut looks = SENDS_PER_LOOK;

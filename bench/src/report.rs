@@ -46,7 +46,7 @@ impl ReportTable {
         self.row("payload MB/s", format!("{:.1}", work.megabytes_per_second));
     }
 
-    pub(crate) fn cost(&mut self, cost: &RunResourceUsage, per_million: CpuPerMillionMessages) {
+    pub(crate) fn cost(&mut self, cost: &RunResourceUsage, per_million: CpuCostStats) {
         self.row("measured seconds", format!("{:.3}", cost.seconds));
         let share = |seconds: f64| 100.0 * seconds / cost.seconds.max(1e-9);
         if let (Some(cpu), Some(million)) = (cost.broker_cpu_seconds, per_million.broker) {
@@ -121,12 +121,12 @@ impl MeasuredThroughput {
 
 /// CPU seconds per million messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
-pub(crate) struct CpuPerMillionMessages {
+pub(crate) struct CpuCostStats {
     pub(crate) broker: Option<f64>,
     pub(crate) own: f64,
 }
 
-impl CpuPerMillionMessages {
+impl CpuCostStats {
     pub(crate) fn new(messages: u64, cost: &RunResourceUsage) -> Self {
         let each = |seconds: f64| seconds * 1e6 / messages.max(1) as f64;
         Self {
@@ -186,7 +186,7 @@ mod tests {
             broker_cpu_seconds: Some(1.5),
             broker_rss: None,
         };
-        let per = CpuPerMillionMessages::new(500_000, &cost);
+        let per = CpuCostStats::new(500_000, &cost);
         assert_eq!((per.own, per.broker), (2.0, Some(3.0)));
         let work = MeasuredThroughput::new(500_000, 5e6, &cost);
         assert_eq!(

@@ -52,14 +52,14 @@ impl LatencyPercentiles {
 
 /// Throughput and latency of publishing or of delivery in the measurement window.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct ThroughputAndLatency {
+pub(crate) struct ThroughputLatencyStats {
     pub(crate) messages: u64,
     pub(crate) messages_per_second: f64,
     megabytes_per_second: f64,
     pub(crate) latency_us: Option<LatencyPercentiles>,
 }
 
-impl ThroughputAndLatency {
+impl ThroughputLatencyStats {
     fn new(messages: u64, bytes: f64, seconds: f64, latencies: &RunLatencyHistogram) -> Self {
         let seconds = seconds.max(1e-9);
         Self {
@@ -74,7 +74,7 @@ impl ThroughputAndLatency {
 #[derive(Debug, Clone, Serialize)]
 struct PublishResultStats {
     #[serde(flatten)]
-    side: ThroughputAndLatency,
+    side: ThroughputLatencyStats,
     sent: u64,
     acknowledged: u64,
     unsent: u64,
@@ -129,7 +129,7 @@ struct LoadGeneratorUsage {
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct SaturationVerdict {
+struct SaturationCheckResult {
     rate_reached: Option<f64>,
     saturated: Option<bool>,
 }
@@ -174,12 +174,12 @@ pub(crate) struct RunResult {
     pub(crate) faults: Vec<String>,
     seconds: f64,
     publish: PublishResultStats,
-    delivery: Option<ThroughputAndLatency>,
+    delivery: Option<ThroughputLatencyStats>,
     drain: Option<BacklogDrainStats>,
     verification: VerificationResults,
     broker: BrokerResourceUsage,
     own: LoadGeneratorUsage,
-    saturation: SaturationVerdict,
+    saturation: SaturationCheckResult,
     series: Vec<PerSecondResult>,
 }
 
@@ -201,11 +201,15 @@ impl RunResult {
         let published = to.settled - from.settled;
         let publish_bytes = published as f64 * f64::from(settings.size);
         let publish =
-            ThroughputAndLatency::new(published, publish_bytes, cost.seconds, &outcome.publish);
+            ThroughputLatencyStats::new(published, publish_bytes, cost.seconds, &outcome.publish);
         let delivered = to.counts.timely - from.counts.timely;
         let delivered_bytes = (to.counts.payload_bytes - from.counts.payload_bytes) as f64;
-        let delivery =
-            ThroughputAndLatency::new(delivered, delivered_bytes, cost.seconds, &outcome.delivery);
+        let delivery = ThroughputLatencyStats::new(
+            delivered,
+            delivered_bytes,
+            cost.seconds,
+            &outcome.delivery,
+        );
         // CPU cost is per published message, or per delivered message if nothing was published.
         let messages = if published > 0 { published } else { delivered };
         let million = |seconds: f64| (messages > 0).then(|| seconds * 1e6 / messages as f64);
@@ -243,7 +247,7 @@ impl RunResult {
                 cpu_seconds_per_million: million(cost.own_cpu_seconds),
                 rss_max: own_rss_max(),
             },
-            saturation: SaturationVerdict {
+            saturation: SaturationCheckResult {
                 rate_reached: reached,
                 saturated: reached.map(|reached| reached < REACHED || late),
             },
@@ -342,7 +346,7 @@ impl PrintableReport for RunResult {
             }
         }
         table.row("scenario", self.scenario.clone());
-        let side = |table: &mut ReportTable, name: &str, side: &ThroughputAndLatency| {
+        let side = |table: &mut ReportTable, name: &str, side: &ThroughputLatencyStats| {
             table.row(
                 format!("{name}/s"),
                 format!(

@@ -24,13 +24,13 @@ use crate::publish::run_id;
 use crate::report::{PrintableReport, ReportTable, grouped};
 use consumer::ScheduledRunConsumer;
 use tally::{ScheduledDeliveryCounts, ScheduledDeliveryVerifier};
-use timetable::DeliveryTimetable;
+use timetable::DeliveryTimeSchedule;
 
 pub(crate) const ABOUT: &str =
     "A job queue: how late scheduled messages come while many others wait";
 
 #[derive(Debug, Clone, Args)]
-pub(crate) struct ScheduledArgs {
+pub(crate) struct DelayedDeliveryArgs {
     #[command(flatten)]
     pub(crate) target: TargetArgs,
     /// Number of scheduled messages that stay pending during the run; they fall due a week later
@@ -69,7 +69,7 @@ struct ScheduledRunProgress {
 }
 
 #[derive(Serialize)]
-struct ScheduledReport {
+struct DelayedDeliveryReport {
     kind: &'static str,
     valid: bool,
     fault: Option<String>,
@@ -82,7 +82,7 @@ struct ScheduledReport {
     own_rss_max: Option<u64>,
 }
 
-impl PrintableReport for ScheduledReport {
+impl PrintableReport for DelayedDeliveryReport {
     fn rows(&self, table: &mut ReportTable) {
         let counts = &self.verification;
         table.verdict(self.fault.as_deref());
@@ -103,7 +103,7 @@ fn millis(seconds: f64) -> u64 {
 }
 
 /// Runs the `scheduled` scenario and returns whether the run is valid.
-pub(crate) fn run(args: &ScheduledArgs) -> Result<bool> {
+pub(crate) fn run(args: &DelayedDeliveryArgs) -> Result<bool> {
     measure::pin_to(args.target.cpu.as_ref())?;
     args.target
         .broker_pid
@@ -116,7 +116,7 @@ pub(crate) fn run(args: &ScheduledArgs) -> Result<bool> {
     let address = BlockingConnection::open(&service, 4096)?.lookup(&service, &topic)?;
     let mut consumer = ScheduledRunConsumer::open(&address, &topic)?;
     let began = unix_ms();
-    let timetable = DeliveryTimetable {
+    let timetable = DeliveryTimeSchedule {
         run,
         due: args.due,
         waiting: args.waiting,
@@ -153,7 +153,7 @@ pub(crate) fn run(args: &ScheduledArgs) -> Result<bool> {
             format!("publishing took {publish_seconds:.1} s: raise --lead above that and --tick")
         })
     });
-    let report = ScheduledReport {
+    let report = DelayedDeliveryReport {
         kind: "scheduled",
         valid: fault.is_none(),
         fault,

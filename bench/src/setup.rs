@@ -17,7 +17,7 @@ use vela_proto::{BaseCommand, CommandSend};
 use crate::connection::{BlockingConnection, ResolvedBrokerAddress};
 use crate::error::{BenchError, BenchErrorContext as _, Result};
 use crate::measure::{self, unix_ms};
-use crate::message::{PayloadFiller, SendFrameTemplate};
+use crate::message::{PayloadPaddingBytes, SendFrameTemplate};
 use crate::scenario::{Settings, SubscriptionType};
 
 /// Initial size of a socket read in bytes.
@@ -204,7 +204,7 @@ impl WorkloadBuilder<'_> {
     fn producers(&mut self, topics: &[(ResolvedBrokerAddress, String)]) -> Result<()> {
         let settings = self.settings;
         let run = self.place.run;
-        let body = Arc::new(PayloadFiller::new(settings.size as usize));
+        let body = Arc::new(PayloadPaddingBytes::new(settings.size as usize));
         let mut known: HashMap<(u32, u32), u32> = HashMap::new();
         for ((client, t), id) in devices(settings).into_iter().zip(0..) {
             let Some((address, topic)) = topics.get(t as usize) else {

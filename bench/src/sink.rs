@@ -10,7 +10,7 @@ use vela_codec::{decode_command, encode};
 use vela_proto::base_command::Type;
 
 use crate::answers;
-use crate::args::SinkArgs;
+use crate::args::SinkServerArgs;
 use crate::error::{BenchErrorContext as _, Result, fail};
 use crate::measure;
 use crate::net::EpollConnectionSet;
@@ -20,7 +20,7 @@ use crate::wire::RawFrame;
 const TURN: u64 = 1_000_000_000;
 
 /// Runs the sink server until the process is terminated.
-pub(crate) fn run(args: &SinkArgs) -> Result<()> {
+pub(crate) fn run(args: &SinkServerArgs) -> Result<()> {
     measure::pin_to(args.cpu.as_ref())?;
     let (listener, url) = bind(args.port)?;
     println!("sink is ready: {url}");

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 
-use crate::args::StartArgs;
+use crate::args::StartupBenchmarkArgs;
 use crate::connection::{BlockingConnection, ResolvedBrokerAddress};
 use crate::error::{BenchError, BenchErrorContext as _, Result, fail};
 use crate::measure::{self, median};
@@ -20,7 +20,7 @@ const READY: &str = "vela is ready: ";
 
 /// The result of the `start` command: medians over all starts.
 #[derive(Debug, Clone, Serialize)]
-struct StartReport {
+struct StartupTimeReport {
     kind: &'static str,
     runs: usize,
     ready_ms: f64,
@@ -44,7 +44,7 @@ struct StartupMeasurement {
     idle_rss: u64,
 }
 
-impl PrintableReport for StartReport {
+impl PrintableReport for StartupTimeReport {
     fn rows(&self, table: &mut ReportTable) {
         table.row("starts", format!("{} (medians)", self.runs));
         table.row("exec to ready line", format!("{:.1} ms", self.ready_ms));
@@ -55,14 +55,14 @@ impl PrintableReport for StartReport {
 }
 
 /// Starts, measures and stops the broker `--runs` times, and prints the report.
-pub(crate) fn run(args: &StartArgs) -> Result<bool> {
+pub(crate) fn run(args: &StartupBenchmarkArgs) -> Result<bool> {
     let each = (0..args.runs)
         .map(|_| one(args))
         .collect::<Result<Vec<_>>>()?;
     let of = |value: fn(&StartupMeasurement) -> f64| {
         median(&mut each.iter().map(value).collect::<Vec<_>>())
     };
-    let report = StartReport {
+    let report = StartupTimeReport {
         kind: "start",
         runs: each.len(),
         ready_ms: of(|run| run.ready_ms),
@@ -86,7 +86,7 @@ impl Drop for BrokerChildProcess {
     }
 }
 
-fn one(args: &StartArgs) -> Result<StartupMeasurement> {
+fn one(args: &StartupBenchmarkArgs) -> Result<StartupMeasurement> {
     let program = args.exec.display();
     let data = tempfile::Builder::new()
         .prefix("vela-bench-")

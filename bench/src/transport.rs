@@ -16,7 +16,7 @@ use crate::wire::{BUSY_MAX, FrameInputBuffer};
 const FIRST_READ: usize = 1024;
 
 #[derive(Debug, Default)]
-pub(crate) struct OptionalTlsLayer(Option<Box<BenchTlsSession>>);
+pub(crate) struct OptionalTlsSession(Option<Box<BenchTlsSession>>);
 
 #[derive(Debug)]
 struct BenchTlsSession {
@@ -25,7 +25,7 @@ struct BenchTlsSession {
     unsent: BytesMut,
 }
 
-impl OptionalTlsLayer {
+impl OptionalTlsSession {
     /// Performs the TLS handshake with `host` over a blocking socket.
     pub(crate) fn tls(stream: &mut TcpStream, host: &str) -> Result<Self> {
         let doing = || format!("no TLS session with {host}");

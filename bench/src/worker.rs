@@ -14,9 +14,9 @@ use std::time::Duration;
 use glommio::timer::Timer;
 use glommio::{LocalExecutorBuilder, Placement};
 
-use crate::consumers::{LoadConsumerSettings, LoadConsumers};
+use crate::consumers::{LoadConsumerSet, LoadConsumerSettings};
 use crate::error::{BenchError, BenchErrorContext as _, Result, fail};
-use crate::links::{LoadConnections, ReadyConnectionQueue};
+use crate::links::{LoadConnectionSet, ReadyConnectionQueue};
 use crate::measure::{self, RunLatencyHistogram, monotonic_ns};
 use crate::publisher::{LoadPacingMode, LoadPublisher};
 use crate::schedule::FixedRateSchedule;
@@ -47,7 +47,7 @@ const CLOSE_PATIENCE: u64 = 5_000_000_000;
 
 /// The run's schedule and abort flag, shared by all executors.
 #[derive(Debug, Default)]
-pub(crate) struct SharedRunControl {
+pub(crate) struct SharedRunState {
     /// Start time of the load in monotonic nanoseconds; 0 until the start is decided.
     pub(crate) start: AtomicU64,
     /// Start time of the measurement window in monotonic nanoseconds.
@@ -59,7 +59,7 @@ pub(crate) struct SharedRunControl {
     fault: Mutex<Option<String>>,
 }
 
-impl SharedRunControl {
+impl SharedRunState {
     /// Aborts the run. Only the first reason is kept.
     pub(crate) fn fail(&self, reason: String) {
         let mut fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
@@ -138,12 +138,12 @@ pub(crate) struct ExecutorResults {
 
 /// Holds an executor's connections and workload until its task takes them. If the executor parks
 /// before running its task, they remain available for a replacement executor.
-pub(crate) type AssignmentHandoff = Arc<Mutex<Option<ExecutorAssignment>>>;
+pub(crate) type PendingAssignmentCell = Arc<Mutex<Option<ExecutorAssignment>>>;
 
 /// The shared state and channels between an executor and the coordinating thread.
 #[derive(Debug, Clone)]
 pub(crate) struct ExecutorChannels {
-    pub(crate) control: Arc<SharedRunControl>,
+    pub(crate) control: Arc<SharedRunState>,
     pub(crate) gauges: Arc<ExecutorCounters>,
     pub(crate) woken: Arc<ReadyConnectionQueue>,
     pub(crate) intervals: mpsc::Sender<IntervalLatencies>,
@@ -152,7 +152,7 @@ pub(crate) struct ExecutorChannels {
 
 /// Starts an executor's thread. Its result or error is sent through `ties.done`.
 pub(crate) fn spawn(
-    parcel: AssignmentHandoff,
+    parcel: PendingAssignmentCell,
     order: ExecutorSettings,
     ties: ExecutorChannels,
 ) -> Result<JoinHandle<()>> {
@@ -213,9 +213,9 @@ enum ExecutorPhase {
 struct LoadWorker<'a> {
     order: &'a ExecutorSettings,
     ties: &'a ExecutorChannels,
-    links: LoadConnections,
+    links: LoadConnectionSet,
     publisher: LoadPublisher,
-    consumers: LoadConsumers,
+    consumers: LoadConsumerSet,
     /// For each connection, whether it carries consumers.
     consuming: Vec<bool>,
     share: (u64, u64),
@@ -235,7 +235,7 @@ async fn work(
     order: &ExecutorSettings,
     ties: &ExecutorChannels,
 ) -> Result<ExecutorResults> {
-    let mut links = LoadConnections::new(Arc::clone(&ties.woken));
+    let mut links = LoadConnectionSet::new(Arc::clone(&ties.woken));
     let consuming = consuming_links(&part);
     for connection in part.connections {
         links.add(connection)?;
@@ -257,7 +257,7 @@ async fn work(
         ties,
         links,
         publisher,
-        consumers: LoadConsumers::new(&part.consumers, order.conduct.clone())?,
+        consumers: LoadConsumerSet::new(&part.consumers, order.conduct.clone())?,
         consuming,
         share: part.share,
         window: part.window,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::client::{Client, nanos};
-use crate::consumer::{Consumer, ConsumerCore};
+use crate::consumer::{Consumer, UntypedConsumer};
 use crate::core::consumer::{
     ConsumerConfig, CryptoFailureAction, DeadLetterPolicy, KeySharedPolicy, RedeliveryBackoff,
     SubscriptionType,
@@ -489,7 +489,7 @@ impl<T: 'static> ConsumerBuilder<T> {
         if let Some(period) = settings.auto_update_partitions {
             tasks.push(watch_partitions(&parts, period));
         }
-        let core = ConsumerCore {
+        let core = UntypedConsumer {
             client: client.clone(),
             parts,
             settings: settings.clone(),

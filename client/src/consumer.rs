@@ -28,7 +28,7 @@ use crate::schema::Schema;
 const BATCH_RECEIVE_BYTES: usize = 10 << 20;
 
 /// The part of a consumer that does not depend on the schema's value type.
-pub(crate) struct ConsumerCore {
+pub(crate) struct UntypedConsumer {
     pub(crate) client: Client,
     pub(crate) parts: Arc<PartitionConsumerSet>,
     pub(crate) settings: ConsumerBuilderSettings,
@@ -36,7 +36,7 @@ pub(crate) struct ConsumerCore {
     pub(crate) tasks: Vec<AbortHandle>,
 }
 
-impl Drop for ConsumerCore {
+impl Drop for UntypedConsumer {
     fn drop(&mut self) {
         for task in &self.tasks {
             task.abort();
@@ -44,7 +44,7 @@ impl Drop for ConsumerCore {
     }
 }
 
-impl ConsumerCore {
+impl UntypedConsumer {
     fn poll_receive(&self, context: &mut Context<'_>) -> Poll<Result<ReceivedMessage>> {
         self.parts
             .inbox()
@@ -125,7 +125,7 @@ type NextMessageFuture<T> = Pin<Box<dyn Future<Output = Result<Message<T>>> + Se
 ///
 /// A consumer is also a [`Stream`], which ends when the consumer is closed.
 pub struct Consumer<T> {
-    pub(crate) core: Arc<ConsumerCore>,
+    pub(crate) core: Arc<UntypedConsumer>,
     pub(crate) schema: Arc<dyn Schema<Value = T>>,
     /// The pending future of the stream's next message, while that message's schema is being
     /// fetched.
@@ -133,7 +133,7 @@ pub struct Consumer<T> {
 }
 
 impl<T: 'static> Consumer<T> {
-    pub(crate) fn new(core: Arc<ConsumerCore>, schema: Arc<dyn Schema<Value = T>>) -> Self {
+    pub(crate) fn new(core: Arc<UntypedConsumer>, schema: Arc<dyn Schema<Value = T>>) -> Self {
         Self {
             core,
             schema,

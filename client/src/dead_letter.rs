@@ -16,7 +16,7 @@ use crate::core::consumer::{
 };
 use crate::error::{Error, Result};
 use crate::forward::{PreEncodedSchema, copy_of, version_of};
-use crate::message::{MessageWithRawStrings, millis_of};
+use crate::message::{RawOutgoingMessage, millis_of};
 use crate::part::{DeadLetterSink, PartitionConsumer};
 use crate::producer::Producer;
 use crate::topic::TopicName;
@@ -101,7 +101,7 @@ impl DeadLetterPublisher {
         &self,
         topic: String,
         message: &ReceivedMessage,
-        letter: MessageWithRawStrings,
+        letter: RawOutgoingMessage,
     ) -> Result<()> {
         let source = TopicName::of_source(&message.topic)?.base();
         let key = (topic, version_of(message).map(|version| (source, version)));
@@ -129,7 +129,7 @@ impl DeadLetterPublisher {
         message: &ReceivedMessage,
         reconsumed: Option<u32>,
         delay: Option<Duration>,
-    ) -> MessageWithRawStrings {
+    ) -> RawOutgoingMessage {
         let millis = delay.map(|d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX));
         let properties = origin_properties(message, &self.subscription, reconsumed, millis);
         let mut letter = copy_of(message, properties);

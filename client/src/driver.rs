@@ -27,7 +27,7 @@ use crate::error::{Error, Result};
 use crate::message::millis_of;
 use crate::net;
 use crate::producer::ProducerState;
-use crate::send::SendTicket;
+use crate::send::PendingSendContext;
 use crate::tls::Connector;
 use vela_limiter::MemoryLimit;
 
@@ -44,7 +44,7 @@ pub(crate) type TopicWatchUpdate = Result<TopicsChanged>;
 
 /// The client's state machine, and the recipients of its events.
 pub(crate) struct LockedClientState {
-    pub(crate) machine: Machine<SendTicket>,
+    pub(crate) machine: Machine<PendingSendContext>,
     pub(crate) calls: FxHashMap<CallKey, oneshot::Sender<Result<Answer>>>,
     pub(crate) producers: FxHashMap<ProducerKey, watch::Sender<ProducerState>>,
     pub(crate) flushes: FxHashMap<(ProducerKey, u64), oneshot::Sender<()>>,
@@ -58,7 +58,7 @@ pub(crate) struct LockedClientState {
 
 /// Completed sends, or a completed flush, whose callers must be notified.
 enum SendOrFlushCompletion {
-    Sends(SendsDone<SendTicket>),
+    Sends(SendsDone<PendingSendContext>),
     Flush(oneshot::Sender<()>),
 }
 
@@ -67,7 +67,7 @@ impl SendOrFlushCompletion {
     /// must follow earlier callbacks.
     fn is_ordered(&self) -> bool {
         match self {
-            Self::Sends(done) => done.sends.iter().any(SendTicket::has_callback),
+            Self::Sends(done) => done.sends.iter().any(PendingSendContext::has_callback),
             Self::Flush(_) => true,
         }
     }
@@ -88,7 +88,7 @@ enum ClientDriverAction {
     Finish(SendOrFlushCompletion),
     /// Drop completed sends because the callback task has exited. A callback may own a producer, so
     /// it must not be dropped under the lock.
-    Discard(SendsDone<SendTicket>),
+    Discard(SendsDone<PendingSendContext>),
     Transmit(Arc<net::ConnectionTaskSignals>),
     Connect(ConnKey, String, Arc<net::ConnectionTaskSignals>),
     Disconnect(Arc<net::ConnectionTaskSignals>, String),
@@ -123,7 +123,7 @@ pub(crate) struct ClientDriver {
 
 /// The arguments of [`ClientDriver::start`].
 pub(crate) struct ClientDriverParams {
-    pub(crate) machine: Machine<SendTicket>,
+    pub(crate) machine: Machine<PendingSendContext>,
     pub(crate) memory: MemoryLimit,
     pub(crate) auth: Option<Arc<dyn AuthProvider>>,
     pub(crate) tls: Option<Connector>,
@@ -202,7 +202,7 @@ impl ClientDriver {
     }
 
     /// Runs `run` with read-only access to the state machine.
-    pub(crate) fn look<R>(&self, run: impl FnOnce(&Machine<SendTicket>) -> R) -> R {
+    pub(crate) fn look<R>(&self, run: impl FnOnce(&Machine<PendingSendContext>) -> R) -> R {
         run(&self.lock().machine)
     }
 
@@ -213,7 +213,7 @@ impl ClientDriver {
     /// Starts a one-off request on the state machine and waits for its result.
     pub(crate) async fn call(
         self: &Arc<Self>,
-        ask: impl FnOnce(&mut Machine<SendTicket>, Nanos) -> CallKey,
+        ask: impl FnOnce(&mut Machine<PendingSendContext>, Nanos) -> CallKey,
     ) -> Result<Answer> {
         if self.is_closed() {
             return Err(Error::Closed("the client"));

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::message::{MessageWithRawStrings, key_of};
+use crate::message::{RawOutgoingMessage, key_of};
 use crate::{Client, OutgoingMessage, ReceivedMessage, Result, Schema, SchemaInfo};
 
 /// A pass-through schema for payloads that are already encoded.
@@ -46,7 +46,7 @@ pub(crate) fn version_of(message: &ReceivedMessage) -> Option<Bytes> {
 pub(crate) fn copy_of(
     message: &ReceivedMessage,
     properties: Vec<vela_proto::KeyValue>,
-) -> MessageWithRawStrings {
+) -> RawOutgoingMessage {
     let pairs = properties.into_iter().map(|pair| (pair.key, pair.value));
     let outgoing = OutgoingMessage {
         payload: message.payload.clone(),
@@ -58,7 +58,7 @@ pub(crate) fn copy_of(
         ..OutgoingMessage::default()
     };
     match message.strings() {
-        Some(strings) => MessageWithRawStrings::new(outgoing, strings),
+        Some(strings) => RawOutgoingMessage::new(outgoing, strings),
         None => outgoing.into(),
     }
 }

@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::part::PartitionConsumer;
 
 #[derive(Default)]
-struct ConsumerInboxState {
+struct ConsumerReceiveQueueState {
     /// The per-partition consumers that have messages, each listed once, in the order in which they
     /// are served.
     ready: VecDeque<Arc<PartitionConsumer>>,
@@ -27,16 +27,16 @@ struct ConsumerInboxState {
 }
 
 #[derive(Default)]
-pub(crate) struct ConsumerInbox {
-    state: Mutex<ConsumerInboxState>,
+pub(crate) struct ConsumerReceiveQueue {
+    state: Mutex<ConsumerReceiveQueueState>,
 }
 
-impl ConsumerInbox {
-    fn lock(&self) -> MutexGuard<'_, ConsumerInboxState> {
+impl ConsumerReceiveQueue {
+    fn lock(&self) -> MutexGuard<'_, ConsumerReceiveQueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn wake(mut state: MutexGuard<'_, ConsumerInboxState>) {
+    fn wake(mut state: MutexGuard<'_, ConsumerReceiveQueueState>) {
         let wakers = std::mem::take(&mut state.wakers);
         drop(state);
         for waker in wakers {

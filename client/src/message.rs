@@ -2,7 +2,7 @@
 
 mod outgoing;
 
-pub(crate) use self::outgoing::MessageWithRawStrings;
+pub(crate) use self::outgoing::RawOutgoingMessage;
 pub use self::outgoing::{Outgoing, OutgoingMessage};
 pub use crate::core::consumer::ReceivedMessage;
 use crate::schema::Schema;

@@ -10,7 +10,7 @@ use crate::core::consumer::{ConsumerConfig, ReceivedMessage};
 use crate::core::layout::{MANAGED, ScalableTopicSegment};
 use crate::error::{Error, Result};
 use crate::id::{MessageId, StartPosition};
-use crate::inbox::ConsumerInbox;
+use crate::inbox::ConsumerReceiveQueue;
 use crate::part::{DeadLetterSink, PartitionConsumer};
 use crate::topic::TopicName;
 
@@ -24,7 +24,7 @@ pub(crate) struct PartitionConsumerSet {
     config: ConsumerConfig,
     /// Maximum total number of messages in all receiver queues.
     max_total_queue: u32,
-    inbox: Arc<ConsumerInbox>,
+    inbox: Arc<ConsumerReceiveQueue>,
     dead_letters: Option<Arc<dyn DeadLetterSink>>,
     parts: RwLock<BTreeMap<Arc<str>, Arc<PartitionConsumer>>>,
     /// The subscribed topics by name, each with its number of partitions.
@@ -61,7 +61,7 @@ impl PartitionConsumerSet {
         }
     }
 
-    pub(crate) fn inbox(&self) -> &Arc<ConsumerInbox> {
+    pub(crate) fn inbox(&self) -> &Arc<ConsumerReceiveQueue> {
         &self.inbox
     }
 

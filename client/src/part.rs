@@ -14,7 +14,7 @@ use crate::core::{ConsumerKey, ConsumerWire, Nanos};
 use crate::driver::ConsumerSink;
 use crate::error::{Error, Result};
 use crate::id::MessageId;
-use crate::inbox::ConsumerInbox;
+use crate::inbox::ConsumerReceiveQueue;
 
 /// The lifecycle state of a single-partition consumer.
 #[derive(Debug, Clone)]
@@ -38,7 +38,7 @@ pub(crate) struct PartitionConsumer {
     pub(crate) topic: Arc<str>,
     /// Whether this consumer is in its inbox's list of consumers that have messages.
     pub(crate) listed: AtomicBool,
-    inbox: Arc<ConsumerInbox>,
+    inbox: Arc<ConsumerReceiveQueue>,
     /// Whether this consumer's failure ends the whole multi-topic consumer.
     essential: bool,
     state: watch::Sender<PartitionConsumerState>,
@@ -72,7 +72,7 @@ impl PartitionConsumer {
     pub(crate) fn open(
         client: &Client,
         config: ConsumerConfig,
-        inbox: &Arc<ConsumerInbox>,
+        inbox: &Arc<ConsumerReceiveQueue>,
         essential: bool,
         dead_letters: Option<Arc<dyn DeadLetterSink>>,
     ) -> Result<Arc<Self>> {

@@ -16,7 +16,7 @@ use crate::message::OutgoingMessage;
 use crate::producer::SingleProducerHandle;
 use crate::producer_builder::ProducerBuilderSettings;
 use crate::routing::Router;
-use crate::send::SendTicket;
+use crate::send::PendingSendContext;
 use crate::topic::TopicName;
 
 /// Maximum number of attempts to queue one message. Each retry opens a new producer for the
@@ -107,7 +107,7 @@ impl PartitionedProducer {
 
     /// Sends a message whose memory has already been reserved. On error `ticket`, which holds the
     /// reservation, is dropped, so the memory is released exactly once.
-    pub(crate) fn send(&self, message: OutgoingMessage, ticket: SendTicket) -> Result<()> {
+    pub(crate) fn send(&self, message: OutgoingMessage, ticket: PendingSendContext) -> Result<()> {
         let inner = &self.inner;
         let shared = inner.client.shared();
         let partition = self.route(&message)?;

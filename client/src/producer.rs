@@ -12,11 +12,11 @@ use crate::core::{ProducerConfig, ProducerKey};
 use crate::encryption::Encryption;
 use crate::error::{Error, Result};
 use crate::id::MessageId;
-use crate::message::{MessageWithRawStrings, Outgoing, OutgoingMessage};
+use crate::message::{Outgoing, OutgoingMessage, RawOutgoingMessage};
 use crate::partitioned::PartitionedProducer;
 use crate::schema::Schema;
 use crate::send::{
-    AdmittedSendResources, SendFuture, SendResultPromise, SendResultReceiver, SendTicket,
+    PendingSendContext, SendFuture, SendResourceReservation, SendResultPromise, SendResultReceiver,
 };
 use crate::sink::ProducerSink;
 use crate::topic::TopicName;
@@ -80,7 +80,7 @@ impl SingleProducerHandle {
         }
     }
 
-    pub(crate) fn send(&self, message: OutgoingMessage, ticket: SendTicket) -> Result<()> {
+    pub(crate) fn send(&self, message: OutgoingMessage, ticket: PendingSendContext) -> Result<()> {
         let shared = self.client.shared();
         let sent = shared.with(|inner, now| inner.machine.send(now, self.key, message, ticket));
         sent.map_err(|refused| match (self.ended(), refused.error) {
@@ -126,7 +126,7 @@ pub(crate) enum ProducerBackend {
 }
 
 /// The part of a producer that does not depend on the schema's value type.
-pub(crate) struct ProducerCore {
+pub(crate) struct UntypedProducer {
     pub(crate) client: Client,
     pub(crate) topic: TopicName,
     pub(crate) target: ProducerBackend,
@@ -136,14 +136,14 @@ pub(crate) struct ProducerCore {
     pub(crate) block: bool,
 }
 
-impl ProducerCore {
+impl UntypedProducer {
     /// Reserves memory and a pending-message slot for a send. This runs on the caller's task,
     /// before any lock or queue is involved.
     pub(crate) async fn admit(
         &self,
-        letter: &MessageWithRawStrings,
+        letter: &RawOutgoingMessage,
         may_wait: bool,
-    ) -> Result<AdmittedSendResources> {
+    ) -> Result<SendResourceReservation> {
         let bytes = charge(letter.message.payload.len());
         let reservation = admit(self.client.memory(), bytes, may_wait).await?;
         let place = match &self.places {
@@ -157,15 +157,15 @@ impl ProducerCore {
                 Err(_) => return Err(self.queue_is_full()),
             },
         };
-        Ok(AdmittedSendResources { reservation, place })
+        Ok(SendResourceReservation { reservation, place })
     }
 
     /// Like `admit`, but blocks the calling thread.
     fn admit_blocking(
         &self,
-        letter: &MessageWithRawStrings,
+        letter: &RawOutgoingMessage,
         may_wait: bool,
-    ) -> Result<AdmittedSendResources> {
+    ) -> Result<SendResourceReservation> {
         let bytes = charge(letter.message.payload.len());
         let reservation = admit_blocking(self.client.memory(), bytes, may_wait)?;
         let place = match &self.places {
@@ -180,7 +180,7 @@ impl ProducerCore {
                 Err(_) => return Err(self.queue_is_full()),
             },
         };
-        Ok(AdmittedSendResources { reservation, place })
+        Ok(SendResourceReservation { reservation, place })
     }
 
     fn queue_is_full(&self) -> Error {
@@ -189,7 +189,7 @@ impl ProducerCore {
         }
     }
 
-    fn queue(&self, message: OutgoingMessage, ticket: SendTicket) -> Result<()> {
+    fn queue(&self, message: OutgoingMessage, ticket: PendingSendContext) -> Result<()> {
         match &self.target {
             ProducerBackend::Single(opened) => opened.send(message, ticket),
             ProducerBackend::Partitioned(partitioned) => partitioned.send(message, ticket),
@@ -198,20 +198,20 @@ impl ProducerCore {
 
     fn promise(
         &self,
-        letter: MessageWithRawStrings,
-        admitted: AdmittedSendResources,
+        letter: RawOutgoingMessage,
+        admitted: SendResourceReservation,
     ) -> Result<SendFuture> {
         self.promise_encrypted(letter, admitted, None)
     }
 
     pub(crate) fn promise_encrypted(
         &self,
-        letter: MessageWithRawStrings,
-        admitted: AdmittedSendResources,
+        letter: RawOutgoingMessage,
+        admitted: SendResourceReservation,
         encryption: Option<Box<Encryption>>,
     ) -> Result<SendFuture> {
         let promise = Arc::new(SendResultPromise::default());
-        let mut ticket = SendTicket::new(
+        let mut ticket = PendingSendContext::new(
             admitted,
             SendResultReceiver::Future(Arc::clone(&promise)),
             letter.strings,
@@ -221,37 +221,37 @@ impl ProducerCore {
         Ok(SendFuture::new(promise, self.client.clone()))
     }
 
-    pub(crate) async fn send(&self, letter: MessageWithRawStrings) -> Result<SendFuture> {
+    pub(crate) async fn send(&self, letter: RawOutgoingMessage) -> Result<SendFuture> {
         let admitted = self.admit(&letter, self.block).await?;
         self.promise(letter, admitted)
     }
 
     /// Sends a message even if the memory limit is reached, while still charging it. For sends that
     /// release memory elsewhere.
-    fn send_accounted(&self, letter: MessageWithRawStrings) -> Result<SendFuture> {
+    fn send_accounted(&self, letter: RawOutgoingMessage) -> Result<SendFuture> {
         let bytes = charge(letter.message.payload.len());
         let reservation = self.client.memory().force_reserve(bytes);
         let place = None;
-        self.promise(letter, AdmittedSendResources { reservation, place })
+        self.promise(letter, SendResourceReservation { reservation, place })
     }
 
-    pub(crate) fn try_send(&self, letter: MessageWithRawStrings) -> Result<SendFuture> {
+    pub(crate) fn try_send(&self, letter: RawOutgoingMessage) -> Result<SendFuture> {
         let admitted = self.admit_blocking(&letter, false)?;
         self.promise(letter, admitted)
     }
 
-    pub(crate) fn send_blocking(&self, letter: MessageWithRawStrings) -> Result<SendFuture> {
+    pub(crate) fn send_blocking(&self, letter: RawOutgoingMessage) -> Result<SendFuture> {
         let admitted = self.admit_blocking(&letter, self.block)?;
         self.promise(letter, admitted)
     }
 
     fn send_with(
         &self,
-        letter: MessageWithRawStrings,
+        letter: RawOutgoingMessage,
         callback: Box<dyn FnOnce(Result<MessageId>) + Send>,
     ) -> Result<()> {
         let admitted = self.admit_blocking(&letter, self.block)?;
-        let ticket = SendTicket::new(
+        let ticket = PendingSendContext::new(
             admitted,
             SendResultReceiver::Callback(callback),
             letter.strings,
@@ -277,7 +277,7 @@ impl ProducerCore {
 /// Publishes messages to a topic, including all its partitions. Clones refer to the same producer.
 /// When the last clone is dropped, the producer is closed after its pending sends have completed.
 pub struct Producer<T> {
-    pub(crate) core: Arc<ProducerCore>,
+    pub(crate) core: Arc<UntypedProducer>,
     pub(crate) schema: Arc<dyn Schema<Value = T>>,
 }
 
@@ -326,7 +326,7 @@ impl<T: 'static> Producer<T> {
 
     /// Sends an already encoded dead letter. It is charged to the memory limit but never rejected
     /// by it.
-    pub(crate) fn send_accounted(&self, letter: MessageWithRawStrings) -> Result<SendFuture> {
+    pub(crate) fn send_accounted(&self, letter: RawOutgoingMessage) -> Result<SendFuture> {
         self.core.send_accounted(letter)
     }
 
@@ -487,7 +487,7 @@ impl<T: 'static> Producer<T> {
         &self.core.client
     }
 
-    pub(crate) fn encode(&self, message: impl Into<Outgoing<T>>) -> Result<MessageWithRawStrings> {
+    pub(crate) fn encode(&self, message: impl Into<Outgoing<T>>) -> Result<RawOutgoingMessage> {
         message.into().into_letter(&*self.schema)
     }
 }

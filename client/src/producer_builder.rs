@@ -12,7 +12,7 @@ use crate::client::{Client, nanos};
 use crate::core::{AccessMode, Batching, ProducerConfig};
 use crate::error::{Error, Result};
 use crate::partitioned::PartitionedProducer;
-use crate::producer::{Producer, ProducerBackend, ProducerCore, SingleProducerHandle};
+use crate::producer::{Producer, ProducerBackend, SingleProducerHandle, UntypedProducer};
 use crate::routing::{HashingScheme, RoutingMode};
 use crate::schema::Schema;
 use crate::topic::TopicName;
@@ -269,7 +269,7 @@ impl<T: 'static> ProducerBuilder<T> {
         };
         // If the wait below fails or is cancelled, dropping `core` closes the producers that were
         // opened.
-        let core = Arc::new(ProducerCore {
+        let core = Arc::new(UntypedProducer {
             client: self.client,
             topic,
             target,

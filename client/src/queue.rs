@@ -26,7 +26,7 @@ const RETRY_PERIOD: Duration = Duration::from_secs(1);
 const MAX_NOTICES: usize = 16;
 
 /// Keeps a consumer's internal consumers in sync with the segments of one scalable topic.
-struct SegmentLayoutFollower {
+struct SegmentLayoutWatcher {
     client: Client,
     session: WatchKey,
     notices: mpsc::Receiver<TopicWatchUpdate>,
@@ -50,7 +50,7 @@ pub(crate) async fn add_topic(
     if !parts.add_scalable(topic) {
         return Ok(None);
     }
-    let mut follower = SegmentLayoutFollower::start(client, topic)?;
+    let mut follower = SegmentLayoutWatcher::start(client, topic)?;
     follower.changed().await?;
     for part in follower.update(parts, false)? {
         match part.ready().await {
@@ -82,7 +82,7 @@ fn check(config: &ConsumerConfig, topic: &TopicName) -> Result<()> {
     })
 }
 
-impl SegmentLayoutFollower {
+impl SegmentLayoutWatcher {
     fn start(client: &Client, topic: &TopicName) -> Result<Self> {
         let (shared, (sender, notices)) = (client.shared(), mpsc::channel(MAX_NOTICES));
         let session = shared.with(|inner, now| {
@@ -177,7 +177,7 @@ impl SegmentLayoutFollower {
     }
 }
 
-impl Drop for SegmentLayoutFollower {
+impl Drop for SegmentLayoutWatcher {
     fn drop(&mut self) {
         self.client.shared().with(|inner, _| {
             inner.watches.remove(&self.session);

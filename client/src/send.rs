@@ -22,7 +22,7 @@ use crate::transaction::TransactionOpGuard;
 
 /// The resources that admission control reserved for a send: memory, and a `max_pending_messages`
 /// slot.
-pub(crate) struct AdmittedSendResources {
+pub(crate) struct SendResourceReservation {
     pub(crate) reservation: Reservation,
     pub(crate) place: Option<OwnedSemaphorePermit>,
 }
@@ -46,7 +46,7 @@ pub(crate) enum SendResultReceiver {
 }
 
 /// The state attached to a send: its reserved resources, and how to report its result.
-pub(crate) struct SendTicket {
+pub(crate) struct PendingSendContext {
     reservation: Option<Reservation>,
     place: Option<OwnedSemaphorePermit>,
     done: SendResultReceiver,
@@ -57,11 +57,11 @@ pub(crate) struct SendTicket {
     pub(crate) step: Option<Box<TransactionOpGuard>>,
 }
 
-impl SendTicket {
+impl PendingSendContext {
     /// Creates the state attached to a send whose memory has been reserved. The send's result is
     /// reported through `done`.
     pub(crate) fn new(
-        admitted: AdmittedSendResources,
+        admitted: SendResourceReservation,
         done: SendResultReceiver,
         strings: Option<Box<Strings>>,
     ) -> Self {
@@ -108,7 +108,7 @@ impl SendTicket {
     }
 }
 
-impl Ticket for SendTicket {
+impl Ticket for PendingSendContext {
     fn abandoned(&self) -> bool {
         match &self.done {
             SendResultReceiver::Future(promise) => {

@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::message::{AsMessageId, Outgoing};
 use crate::part::PartitionConsumer;
 use crate::producer::{Producer, ProducerBackend};
-use crate::send::{SendFuture, SendResultPromise, SendResultReceiver, SendTicket};
+use crate::send::{PendingSendContext, SendFuture, SendResultPromise, SendResultReceiver};
 
 /// Maximum number of messages in one transactional ACK.
 const MAX_IDS: usize = 1000;
@@ -134,7 +134,7 @@ type ClientTxnParticipant = (Arc<str>, Option<String>);
 
 /// The topics, subscriptions, producers and consumers involved in a transaction.
 #[derive(Default)]
-struct TransactionMembers {
+struct TransactionParticipantSet {
     /// The participants. Each cell is set once the coordinator has confirmed the participant.
     added: HashMap<ClientTxnParticipant, Arc<OnceCell<TransactionId>>>,
     /// The producers that may have an open batch with this transaction's messages.
@@ -170,7 +170,7 @@ pub struct Transaction {
     id: TransactionId,
     deadline: Option<Instant>,
     progress: watch::Sender<TransactionProgress>,
-    members: Arc<Mutex<TransactionMembers>>,
+    members: Arc<Mutex<TransactionParticipantSet>>,
 }
 
 impl Transaction {
@@ -227,7 +227,7 @@ impl Transaction {
         };
         self.add((topic, None)).await?;
         let promise = Arc::new(SendResultPromise::default());
-        let mut ticket = SendTicket::new(
+        let mut ticket = PendingSendContext::new(
             admitted,
             SendResultReceiver::Future(Arc::clone(&promise)),
             letter.strings,
@@ -450,7 +450,7 @@ impl Transaction {
         added.get_or_try_init(ask).await.map(drop)
     }
 
-    fn members(&self) -> MutexGuard<'_, TransactionMembers> {
+    fn members(&self) -> MutexGuard<'_, TransactionParticipantSet> {
         self.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

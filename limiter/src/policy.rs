@@ -224,14 +224,14 @@ pub struct Transitions {
 }
 
 #[derive(Debug)]
-struct TransitionCounters {
+struct LimiterTransitionCounters {
     throttled: AtomicU64,
     cleared: AtomicU64,
     activated: AtomicU64,
     stood_down: AtomicU64,
 }
 
-impl TransitionCounters {
+impl LimiterTransitionCounters {
     fn new() -> Self {
         Self {
             throttled: AtomicU64::new(0),
@@ -268,7 +268,7 @@ pub struct MemoryLimiter {
     memory: Arc<BufferMemory>,
     word: AtomicU64,
     listeners: LimiterListenerList,
-    counts: TransitionCounters,
+    counts: LimiterTransitionCounters,
 }
 
 impl MemoryLimiter {
@@ -289,7 +289,7 @@ impl MemoryLimiter {
             word: AtomicU64::new(state.pack()),
             memory,
             listeners: LimiterListenerList::new(),
-            counts: TransitionCounters::new(),
+            counts: LimiterTransitionCounters::new(),
         }
     }
 

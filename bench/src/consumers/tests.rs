@@ -6,7 +6,7 @@ use vela_codec::encode::{MessageHead, message_head};
 use vela_proto::BaseCommand;
 
 use super::*;
-use crate::message::{FIRST_SEQUENCE, PayloadFiller, SendFrameTemplate};
+use crate::message::{FIRST_SEQUENCE, PayloadPaddingBytes, SendFrameTemplate};
 use crate::wire::FrameInputBuffer;
 
 const SIZE: usize = 100;
@@ -36,15 +36,15 @@ fn consumer(topic: u32, subscription: u32) -> AssignedConsumer {
     }
 }
 
-fn consumers(ordered: bool, parts: &[AssignedConsumer]) -> LoadConsumers {
-    let mut all = LoadConsumers::new(parts, conduct(ordered)).unwrap();
+fn consumers(ordered: bool, parts: &[AssignedConsumer]) -> LoadConsumerSet {
+    let mut all = LoadConsumerSet::new(parts, conduct(ordered)).unwrap();
     all.latencies.measured = 1000..1001;
     all
 }
 
 /// Encodes an entry with one message of a device, or with a batch of `batch` messages.
 fn entry(run: u32, (device, sequence): (u32, u64), batch: usize) -> Vec<u8> {
-    let body = Arc::new(PayloadFiller::new(SIZE));
+    let body = Arc::new(PayloadPaddingBytes::new(SIZE));
     let mut out = BytesMut::new();
     SendFrameTemplate::new(0, "p", (run, 0), &body, batch, true, 1_700_000_000_000)
         .unwrap()
@@ -60,7 +60,7 @@ fn entry(run: u32, (device, sequence): (u32, u64), batch: usize) -> Vec<u8> {
 
 /// Delivers an entry to a consumer and returns the commands that the consumer sends in response.
 fn deliver(
-    all: &mut LoadConsumers,
+    all: &mut LoadConsumerSet,
     id: u64,
     position: u64,
     redelivered: u32,
@@ -106,7 +106,7 @@ fn frames(bytes: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 /// Delivers a device's messages in this order to the first consumer.
-fn sequences(all: &mut LoadConsumers, device: u32, sequences: &[u64]) {
+fn sequences(all: &mut LoadConsumerSet, device: u32, sequences: &[u64]) {
     for &sequence in sequences {
         deliver(all, 0, sequence, 0, &entry(RUN, (device, sequence), 1));
     }

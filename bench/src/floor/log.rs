@@ -22,7 +22,7 @@ const HEAD: usize = 16;
 
 /// The data needed to send an entry's receipt once the entry is on disk.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct BaselineReceipt {
+pub(super) struct BaselinePendingReceipt {
     pub(super) connection: usize,
     pub(super) producer_id: u64,
     pub(super) sequence_id: u64,
@@ -38,7 +38,7 @@ pub(super) struct BaselineLogBlock {
     bytes: Vec<u8>,
     start: usize,
     used: usize,
-    records: Vec<(BaselineReceipt, usize, usize)>,
+    records: Vec<(BaselinePendingReceipt, usize, usize)>,
     /// Offset of the block in the log file.
     pub(super) offset: u64,
     /// Sequence number of the block.
@@ -86,7 +86,7 @@ impl BaselineLogBlock {
     }
 
     /// Returns the block's entries in arrival order.
-    pub(super) fn entries(&self) -> impl Iterator<Item = (&BaselineReceipt, &[u8])> {
+    pub(super) fn entries(&self) -> impl Iterator<Item = (&BaselinePendingReceipt, &[u8])> {
         self.records
             .iter()
             .map(|(record, at, len)| (record, self.bytes.get(*at..at + len).unwrap_or_default()))
@@ -148,7 +148,7 @@ impl BaselineLog {
     }
 
     /// Appends an entry, whose receipt is sent once it is on disk.
-    pub(super) fn publish(&mut self, record: BaselineReceipt, entry: &[u8]) {
+    pub(super) fn publish(&mut self, record: BaselinePendingReceipt, entry: &[u8]) {
         let at = self.open.append(record.connection, 0, entry);
         self.open.records.push((record, at, entry.len()));
         self.seal_if_full();
@@ -229,8 +229,8 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
     use super::*;
 
-    fn record(sequence_id: u64) -> BaselineReceipt {
-        BaselineReceipt {
+    fn record(sequence_id: u64) -> BaselinePendingReceipt {
+        BaselinePendingReceipt {
             connection: 1,
             producer_id: 2,
             sequence_id,

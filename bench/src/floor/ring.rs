@@ -59,13 +59,13 @@ pub(super) struct UringCompletion {
     pub(super) accepted: Option<TcpStream>,
 }
 
-pub(super) struct BaselineUring {
+pub(super) struct BaselineIoUring {
     ring: IoUring,
     /// In-flight requests, keyed by their io_uring `user_data`.
     flying: Slab<(usize, UringRequest)>,
 }
 
-impl BaselineUring {
+impl BaselineIoUring {
     pub(super) fn new() -> io::Result<Self> {
         let mut builder = IoUring::builder();
         builder.setup_cqsize(16 * ENTRIES);
@@ -85,7 +85,7 @@ impl BaselineUring {
         })
     }
 
-    /// Queues a request for `id`. The next [`BaselineUring::enter`] submits it.
+    /// Queues a request for `id`. The next [`BaselineIoUring::enter`] submits it.
     pub(super) fn push(&mut self, id: usize, request: UringRequest) -> io::Result<()> {
         if self.ring.submission().is_full() {
             self.enter(0, Duration::ZERO)?;
@@ -191,7 +191,7 @@ impl BaselineUring {
     }
 }
 
-impl Drop for BaselineUring {
+impl Drop for BaselineIoUring {
     fn drop(&mut self) {
         // The kernel may write to these buffers after the ring's descriptor is closed.
         std::mem::forget(std::mem::take(&mut self.flying));

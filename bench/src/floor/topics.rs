@@ -12,7 +12,7 @@ use vela_proto::base_command::Type;
 
 use crate::answers;
 use crate::error::{BenchErrorContext as _, Result, fail};
-use crate::floor::log::BaselineReceipt;
+use crate::floor::log::BaselinePendingReceipt;
 use crate::wire::RawFrame;
 
 /// Maximum total bytes queued for consumers without permits. Exceeding it ends the run: the
@@ -82,12 +82,12 @@ struct BaselineTopic {
 /// The work that remains for the caller after a frame was handled.
 pub(super) enum BaselineFrameAction<'a> {
     Done,
-    /// An entry to pass to [`BaselineTopics::publish`] once it is durable.
-    Publish(BaselineReceipt, &'a [u8]),
+    /// An entry to pass to [`BaselineTopicRegistry::publish`] once it is durable.
+    Publish(BaselinePendingReceipt, &'a [u8]),
     Acknowledge(&'a [u8]),
 }
 
-pub(super) struct BaselineTopics {
+pub(super) struct BaselineTopicRegistry {
     url: String,
     names: FxHashMap<String, usize>,
     topics: Vec<BaselineTopic>,
@@ -99,7 +99,7 @@ pub(super) struct BaselineTopics {
     pub(super) outputs: ConnectionOutputBuffers,
 }
 
-impl BaselineTopics {
+impl BaselineTopicRegistry {
     pub(super) fn new(url: &str) -> Self {
         Self {
             url: url.to_owned(),
@@ -125,7 +125,7 @@ impl BaselineTopics {
         match hot::command_type(frame.command).context(damaged)? {
             Type::Send => {
                 let send = SendView::parse(frame.command).context(damaged)?;
-                let record = BaselineReceipt {
+                let record = BaselinePendingReceipt {
                     connection,
                     producer_id: send.producer_id,
                     sequence_id: send.sequence_id,
@@ -148,7 +148,7 @@ impl BaselineTopics {
     ///
     /// # Errors
     /// If too many bytes are queued for consumers.
-    pub(super) fn publish(&mut self, record: &BaselineReceipt, entry: &[u8]) -> Result<()> {
+    pub(super) fn publish(&mut self, record: &BaselinePendingReceipt, entry: &[u8]) -> Result<()> {
         let producer = (record.connection, record.producer_id);
         let Some(&number) = self.producers.get(&producer) else {
             return Ok(());

@@ -10,8 +10,8 @@ use rustix::io::Errno;
 
 use crate::error::{BenchError, BenchErrorContext as _, Result, fail};
 use crate::floor::log::BaselineLog;
-use crate::floor::ring::{BaselineUring, UringRequest};
-use crate::floor::topics::{BaselineFrameAction, BaselineTopics};
+use crate::floor::ring::{BaselineIoUring, UringRequest};
+use crate::floor::topics::{BaselineFrameAction, BaselineTopicRegistry};
 use crate::measure::monotonic_ns;
 use crate::wire::FrameInputBuffer;
 
@@ -37,8 +37,8 @@ struct BaselineConnection {
 }
 
 pub(super) struct BaselineEventLoop {
-    ring: BaselineUring,
-    topics: BaselineTopics,
+    ring: BaselineIoUring,
+    topics: BaselineTopicRegistry,
     log: Option<BaselineLog>,
     links: Vec<Option<BaselineConnection>>,
     /// Connections without an in-flight receive request, with their input buffers.
@@ -46,7 +46,7 @@ pub(super) struct BaselineEventLoop {
     /// The interval at which connections are polled; zero means that every event wakes the loop.
     tick: Duration,
     /// Number of queued socket send requests, which complete immediately. The next
-    /// [`BaselineUring::enter`] waits for one completion beyond them.
+    /// [`BaselineIoUring::enter`] waits for one completion beyond them.
     sends: usize,
     /// Bytes read in the current polling interval (tick).
     read: usize,
@@ -59,14 +59,14 @@ impl BaselineEventLoop {
         log: Option<BaselineLog>,
         tick: Duration,
     ) -> Result<Self> {
-        let mut ring = BaselineUring::new().context(|| {
+        let mut ring = BaselineIoUring::new().context(|| {
             "cannot make an io_uring (this machine or container may forbid it)".into()
         })?;
         ring.push(OURS, UringRequest::Accept(Rc::new(listener)))
             .context(|| "cannot accept connections".into())?;
         Ok(Self {
             ring,
-            topics: BaselineTopics::new(url),
+            topics: BaselineTopicRegistry::new(url),
             log,
             links: Vec::new(),
             resting: Vec::new(),

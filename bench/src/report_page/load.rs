@@ -206,13 +206,13 @@ struct ComparisonResults {
     complete: bool,
     planned_runs: usize,
     saturation_p99_ms: f64,
-    cells: Vec<ComparisonCell>,
+    cells: Vec<ComparisonTableCell>,
     runs: Vec<ComparisonRunEntry>,
     manifest: Value,
 }
 
 #[derive(Debug, Deserialize)]
-struct ComparisonCell {
+struct ComparisonTableCell {
     variant: String,
     rate: Option<f64>,
     valid: usize,
@@ -225,7 +225,7 @@ struct SaturatedRunSummary {
     sides: Vec<String>,
 }
 
-impl ComparisonCell {
+impl ComparisonTableCell {
     /// Returns which sides of the benchmark, such as the broker, were saturated, with the number of
     /// affected runs unless all were. Empty if neither side was saturated.
     fn saturation(&self) -> String {
@@ -369,7 +369,7 @@ fn comparison(directory: &Path) -> Result<HtmlReportData> {
             .cells
             .iter()
             .find(|cell| cell.variant == listed.variant && cell.rate == listed.rate)
-            .map(ComparisonCell::saturation)
+            .map(ComparisonTableCell::saturation)
             .unwrap_or_default();
         report.runs.push(run);
     }

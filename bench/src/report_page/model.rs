@@ -76,13 +76,13 @@ pub(crate) const FIGURES: [(&str, &str, &str, f64, usize); 10] = [
 
 /// The median, minimum and maximum of a set of values.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct MedianAndRange {
+pub(crate) struct MedianMinMaxStats {
     pub(crate) median: f64,
     pub(crate) low: f64,
     pub(crate) high: f64,
 }
 
-impl MedianAndRange {
+impl MedianMinMaxStats {
     /// Computes the median, minimum and maximum. Returns `None` if there are no values.
     pub(crate) fn of(values: impl Iterator<Item = f64>) -> Option<Self> {
         let mut sorted: Vec<_> = values.collect();
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn medians_of_odd_and_even_counts() {
-        let spread = |values: &[f64]| MedianAndRange::of(values.iter().copied());
+        let spread = |values: &[f64]| MedianMinMaxStats::of(values.iter().copied());
         assert_eq!(spread(&[3.0, 1.0, 2.0]).unwrap().median, 2.0);
         let even = spread(&[4.0, 1.0, 2.0, 3.0]).unwrap();
         assert_eq!((even.median, even.low, even.high), (2.5, 1.0, 4.0));

@@ -2,9 +2,9 @@
 
 use super::html::{escape, grouped, table};
 use super::model::{
-    FIGURES, HtmlReportData, MedianAndRange, ReportedRun, TimeSeriesSample, latency_at,
+    FIGURES, HtmlReportData, MedianMinMaxStats, ReportedRun, TimeSeriesSample, latency_at,
 };
-use super::svg::{AxisScale, PlotBand, PlotLine, SvgPlot, number};
+use super::svg::{AxisScale, PlotLine, PlotShadedArea, SvgPlot, number};
 
 /// Number of line styles (colour and dash pattern) in the style sheet. If more brokers or
 /// configurations are compared, the styles are reused.
@@ -135,7 +135,7 @@ fn figures(report: &HtmlReportData, rate: Option<f64>) -> String {
         let cells: Vec<_> = variants
             .iter()
             .map(|variant| {
-                MedianAndRange::of(report.of(variant, rate).filter_map(|run| run.figure(name)))
+                MedianMinMaxStats::of(report.of(variant, rate).filter_map(|run| run.figure(name)))
             })
             .collect();
         if cells.iter().all(Option::is_none) {
@@ -183,7 +183,7 @@ fn figures(report: &HtmlReportData, rate: Option<f64>) -> String {
     table(&at(rate), &rows)
 }
 
-fn value(spread: MedianAndRange, divisor: f64, digits: usize) -> String {
+fn value(spread: MedianMinMaxStats, divisor: f64, digits: usize) -> String {
     let [median, low, high] =
         [spread.median, spread.low, spread.high].map(|value| grouped(value / divisor, digits));
     if low == high {
@@ -279,7 +279,7 @@ fn latency_plot(
             .filter(|points| !points.is_empty())
             .collect();
         let at = |percentile: f64| {
-            MedianAndRange::of(
+            MedianMinMaxStats::of(
                 curves
                     .iter()
                     .filter_map(|points| latency_at(points, percentile)),
@@ -335,7 +335,7 @@ fn latency_plot(
                 .iter()
                 .map(|(percentile, spread)| (*percentile, spread.low, spread.high))
                 .collect();
-            bands.push(PlotBand {
+            bands.push(PlotShadedArea {
                 style: i % STYLES,
                 points,
             });
@@ -439,7 +439,8 @@ fn time_plot(
                 .collect()
         })
         .collect();
-    let Some(spread) = MedianAndRange::of(series.iter().flatten().map(|(_, value)| *value)) else {
+    let Some(spread) = MedianMinMaxStats::of(series.iter().flatten().map(|(_, value)| *value))
+    else {
         return format!(
             "<figure><figcaption>{}</figcaption><p class=\"soft\">Not measured.</p></figure>",
             escape(variant)

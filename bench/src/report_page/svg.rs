@@ -167,7 +167,7 @@ pub(crate) struct PlotLine {
 
 /// A shaded area between a lower and an upper line.
 #[derive(Debug, Clone)]
-pub(crate) struct PlotBand {
+pub(crate) struct PlotShadedArea {
     pub(crate) style: usize,
     /// The points as (x, minimum, maximum).
     pub(crate) points: Vec<(f64, f64, f64)>,
@@ -187,7 +187,7 @@ pub(crate) struct SvgPlot {
     pub(crate) y: AxisScale,
     pub(crate) x_name: String,
     pub(crate) y_name: String,
-    pub(crate) bands: Vec<PlotBand>,
+    pub(crate) bands: Vec<PlotShadedArea>,
     pub(crate) lines: Vec<PlotLine>,
     /// A labelled vertical line, such as the start of the measurement window.
     pub(crate) marker: Option<(f64, String)>,
@@ -298,7 +298,7 @@ impl SvgPlot {
         }
     }
 
-    fn band(&self, band: &PlotBand, out: &mut String) {
+    fn band(&self, band: &PlotShadedArea, out: &mut String) {
         let upper = band.points.iter().map(|&(x, _, high)| (x, high));
         let lower = band.points.iter().rev().map(|&(x, low, _)| (x, low));
         if let Some(path) = self.path(upper.chain(lower)) {

@@ -11,8 +11,8 @@ use vela_proto::{
 };
 
 use super::tally::ScheduledDeliveryVerifier;
-use super::timetable::DeliveryTimetable;
-use super::{ScheduledArgs, ScheduledRunProgress, millis};
+use super::timetable::DeliveryTimeSchedule;
+use super::{DelayedDeliveryArgs, ScheduledRunProgress, millis};
 use crate::connection::{BlockingConnection, REQUEST_TIMEOUT, ResolvedBrokerAddress, describe};
 use crate::error::{Result, fail};
 use crate::measure::{cpu_seconds, unix_ms};
@@ -51,8 +51,8 @@ impl ScheduledRunConsumer {
     /// CPU seconds, if measured, since one delayed-delivery tick before the first message fell due.
     pub(super) fn run(
         &mut self,
-        args: &ScheduledArgs,
-        timetable: DeliveryTimetable,
+        args: &DelayedDeliveryArgs,
+        timetable: DeliveryTimeSchedule,
         tally: &mut ScheduledDeliveryVerifier,
         shared: &ScheduledRunProgress,
     ) -> Result<Option<f64>> {

@@ -10,7 +10,7 @@ use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandSend, MessageMetadata};
 
 use super::ScheduledRunProgress;
-use super::timetable::DeliveryTimetable;
+use super::timetable::DeliveryTimeSchedule;
 use crate::connection::{BlockingConnection, ResolvedBrokerAddress};
 use crate::error::{Result, fail};
 use crate::measure::unix_ms;
@@ -29,7 +29,7 @@ const WRITE_BYTES: usize = 64 << 10;
 pub(super) fn publish(
     address: &ResolvedBrokerAddress,
     topic: &str,
-    timetable: DeliveryTimetable,
+    timetable: DeliveryTimeSchedule,
     shared: &ScheduledRunProgress,
     patience_ms: u64,
 ) -> Result<()> {
@@ -81,7 +81,7 @@ struct ScheduledSendEncoder {
 }
 
 impl ScheduledSendEncoder {
-    fn send(&mut self, timetable: &DeliveryTimetable, number: u64, out: &mut BytesMut) {
+    fn send(&mut self, timetable: &DeliveryTimeSchedule, number: u64, out: &mut BytesMut) {
         let due_ms = timetable.write(number, &mut self.payload);
         self.metadata.deliver_at_time = due_ms.map(u64::cast_signed);
         self.metadata.sequence_id = number;

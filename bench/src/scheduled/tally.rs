@@ -3,7 +3,7 @@
 
 use serde::Serialize;
 
-use super::timetable::{DeliveryTimetable, ScheduledPayloadHeader};
+use super::timetable::{DeliveryTimeSchedule, ScheduledPayloadHeader};
 use crate::error::Result;
 use crate::measure::{LatencySummary, RunLatencyHistogram};
 
@@ -22,7 +22,7 @@ pub(super) struct ScheduledDeliveryCounts {
 }
 
 pub(super) struct ScheduledDeliveryVerifier {
-    timetable: DeliveryTimetable,
+    timetable: DeliveryTimeSchedule,
     tick_ms: u64,
     /// A bitmap of the messages that have been delivered.
     seen: Vec<u64>,
@@ -32,7 +32,7 @@ pub(super) struct ScheduledDeliveryVerifier {
 }
 
 impl ScheduledDeliveryVerifier {
-    pub(super) fn new(timetable: DeliveryTimetable, tick_ms: u64) -> Result<Self> {
+    pub(super) fn new(timetable: DeliveryTimeSchedule, tick_ms: u64) -> Result<Self> {
         Ok(Self {
             timetable,
             tick_ms,

@@ -11,7 +11,7 @@ const WEEK_MS: u64 = 7 * 86_400_000;
 const MIXER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct DeliveryTimetable {
+pub(super) struct DeliveryTimeSchedule {
     pub(super) run: u32,
     pub(super) due: u64,
     pub(super) waiting: u64,
@@ -38,7 +38,7 @@ impl ScheduledPayloadHeader {
     }
 }
 
-impl DeliveryTimetable {
+impl DeliveryTimeSchedule {
     pub(super) fn scheduled(&self) -> u64 {
         self.due + self.waiting
     }
@@ -90,8 +90,8 @@ impl DeliveryTimetable {
 pub(super) mod tests {
     use super::*;
 
-    pub(crate) fn timetable(due: u64, waiting: u64) -> DeliveryTimetable {
-        DeliveryTimetable {
+    pub(crate) fn timetable(due: u64, waiting: u64) -> DeliveryTimeSchedule {
+        DeliveryTimeSchedule {
             run: 7,
             due,
             waiting,

@@ -2,10 +2,10 @@
 //! for hundreds of messages. A core or the HTTP thread gets the socket once the handshake is
 //! complete.
 //!
-//! [`UnauthenticatedRegistry`](crate::unauthenticated::UnauthenticatedRegistry) limits the number and duration of
+//! [`UnauthenticatedConnRegistry`](crate::unauthenticated::UnauthenticatedConnRegistry) limits the number and duration of
 //! handshakes.
 
-use super::unauthenticated::{UnauthenticatedSlot, source_of};
+use super::unauthenticated::{UnauthenticatedConnPermit, source_of};
 use crate::tls::{ServerTlsContext, TlsSession};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -98,7 +98,7 @@ impl TlsHandshaker {
         &self,
         socket: &Arc<TcpStream>,
         peer: SocketAddr,
-        pending: Option<&UnauthenticatedSlot>,
+        pending: Option<&UnauthenticatedConnPermit>,
     ) -> Option<Box<TlsSession>> {
         let outcome = self
             .handshake(HandshakeProtocol::Binary, socket, peer, pending)
@@ -136,7 +136,7 @@ impl TlsHandshaker {
         protocol: HandshakeProtocol,
         stream: &Arc<TcpStream>,
         peer: SocketAddr,
-        pending: Option<&UnauthenticatedSlot>,
+        pending: Option<&UnauthenticatedConnPermit>,
     ) -> io::Result<Box<TlsSession>> {
         // Include the protocol in the hash, so that HTTPS health probes are not delayed by a flood
         // of binary protocol clients from the same address.
@@ -161,7 +161,7 @@ impl TlsHandshaker {
             // missed.
             socket.ready(interest).await?.clear_ready();
             let _turn = queue.acquire().await;
-            if pending.is_some_and(UnauthenticatedSlot::is_evicted) {
+            if pending.is_some_and(UnauthenticatedConnPermit::is_evicted) {
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
             // Yields with the permit held, so that handshakes from this address queue up and other

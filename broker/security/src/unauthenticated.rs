@@ -31,17 +31,17 @@ pub struct UnauthenticatedCounts {
     pub timed_out: u64,
 }
 
-struct UnauthenticatedEntry {
+struct UnauthenticatedConnEntry {
     source: IpAddr,
     deadline: Instant,
     close: Box<dyn FnOnce() + Send>,
 }
 
 #[derive(Default)]
-struct UnauthenticatedState {
+struct UnauthenticatedConnState {
     last_id: u64,
     /// The connections by id. Ids increase in order of arrival.
-    entries: BTreeMap<u64, UnauthenticatedEntry>,
+    entries: BTreeMap<u64, UnauthenticatedConnEntry>,
     by_source: HashMap<IpAddr, BTreeSet<u64>>,
     /// For each source address, its number of connections and its oldest connection's id. The last
     /// entry is the next to be evicted.
@@ -53,20 +53,20 @@ struct UnauthenticatedState {
 
 /// The registry of unauthenticated connections. A connection accesses the registry only when it
 /// arrives and when it authenticates.
-pub struct UnauthenticatedRegistry {
+pub struct UnauthenticatedConnRegistry {
     max: usize,
     max_per_source: usize,
-    state: Mutex<UnauthenticatedState>,
+    state: Mutex<UnauthenticatedConnState>,
 }
 
 /// One unauthenticated connection's slot in the registry. Dropped when the connection authenticates
 /// or closes.
-pub struct UnauthenticatedSlot {
-    all: Arc<UnauthenticatedRegistry>,
+pub struct UnauthenticatedConnPermit {
+    all: Arc<UnauthenticatedConnRegistry>,
     id: u64,
 }
 
-impl UnauthenticatedRegistry {
+impl UnauthenticatedConnRegistry {
     /// Creates a registry with the limits from the settings, capped at `ceiling` connections.
     pub fn new(settings: &Settings, ceiling: usize) -> Arc<Self> {
         Arc::new(Self {
@@ -78,7 +78,7 @@ impl UnauthenticatedRegistry {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, UnauthenticatedState> {
+    fn state(&self) -> MutexGuard<'_, UnauthenticatedConnState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -88,7 +88,7 @@ impl UnauthenticatedRegistry {
         self: &Arc<Self>,
         address: IpAddr,
         close: impl FnOnce() + Send + 'static,
-    ) -> UnauthenticatedSlot {
+    ) -> UnauthenticatedConnPermit {
         let source = source_of(address);
         let mut state = self.state();
         let victim = match state.by_source.get(&source) {
@@ -102,7 +102,7 @@ impl UnauthenticatedRegistry {
         state.counts.evicted += u64::from(victim.is_some());
         state.last_id += 1;
         let id = state.last_id;
-        let entry = UnauthenticatedEntry {
+        let entry = UnauthenticatedConnEntry {
             source,
             deadline: Instant::now() + TIMEOUT,
             close: Box::new(close),
@@ -115,7 +115,7 @@ impl UnauthenticatedRegistry {
         if let Some(victim) = victim {
             (victim.close)();
         }
-        UnauthenticatedSlot {
+        UnauthenticatedConnPermit {
             all: Arc::clone(self),
             id,
         }
@@ -151,7 +151,7 @@ impl UnauthenticatedRegistry {
     }
 }
 
-impl UnauthenticatedState {
+impl UnauthenticatedConnState {
     fn change_source(&mut self, source: IpAddr, change: impl FnOnce(&mut BTreeSet<u64>) -> bool) {
         let rank = |ids: &BTreeSet<u64>| ids.first().map(|oldest| (ids.len(), Reverse(*oldest)));
         let mut ids = self.by_source.remove(&source).unwrap_or_default();
@@ -165,18 +165,18 @@ impl UnauthenticatedState {
         }
     }
 
-    fn remove(&mut self, id: u64) -> Option<UnauthenticatedEntry> {
+    fn remove(&mut self, id: u64) -> Option<UnauthenticatedConnEntry> {
         let entry = self.entries.remove(&id)?;
         self.change_source(entry.source, |ids| ids.remove(&id));
         Some(entry)
     }
 
-    fn evict(&mut self, id: u64) -> Option<UnauthenticatedEntry> {
+    fn evict(&mut self, id: u64) -> Option<UnauthenticatedConnEntry> {
         self.remove(id).inspect(|_| self.closing += 1)
     }
 }
 
-impl UnauthenticatedSlot {
+impl UnauthenticatedConnPermit {
     /// Returns whether the connection has been evicted, so that further work for it would be
     /// wasted.
     pub fn is_evicted(&self) -> bool {
@@ -184,7 +184,7 @@ impl UnauthenticatedSlot {
     }
 }
 
-impl Drop for UnauthenticatedSlot {
+impl Drop for UnauthenticatedConnPermit {
     fn drop(&mut self) {
         let mut state = self.all.state();
         if state.remove(self.id).is_none() {
@@ -193,7 +193,7 @@ impl Drop for UnauthenticatedSlot {
     }
 }
 
-impl fmt::Debug for UnauthenticatedSlot {
+impl fmt::Debug for UnauthenticatedConnPermit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Pending").field(&self.id).finish()
     }
@@ -220,15 +220,15 @@ mod tests {
     fn admit(
         addresses: &[&str],
     ) -> (
-        Arc<UnauthenticatedRegistry>,
-        Vec<UnauthenticatedSlot>,
+        Arc<UnauthenticatedConnRegistry>,
+        Vec<UnauthenticatedConnPermit>,
         Receiver<usize>,
     ) {
         let settings = Settings {
             max_unauthenticated_connections_per_ip: 3,
             ..Settings::default()
         };
-        let all = UnauthenticatedRegistry::new(&settings, 4);
+        let all = UnauthenticatedConnRegistry::new(&settings, 4);
         let (close, closed) = channel();
         let pending = addresses.iter().enumerate().map(|(position, address)| {
             let close = close.clone();
@@ -290,7 +290,7 @@ mod tests {
         let (all, mut pending, closed) = admit(&["127.0.0.1"; 3]);
         pending.remove(1);
         assert!(all.expire(before).unwrap() >= TIMEOUT);
-        assert!(!pending.iter().any(UnauthenticatedSlot::is_evicted));
+        assert!(!pending.iter().any(UnauthenticatedConnPermit::is_evicted));
         assert_eq!(all.expire(Instant::now() + TIMEOUT), None);
         assert_eq!(closed.try_iter().collect::<Vec<_>>(), [0, 2]);
         assert_eq!((all.counts().open, all.counts().timed_out), (0, 2));

@@ -10,37 +10,37 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
 
 use bytes::Bytes;
-use vela_engine::admin::calls::{PeerCall, PeerQuery, PeerQueryResult};
+use vela_engine::admin::calls::{PeerBrokerRequest, PeerQuery, PeerQueryResult};
 use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
-use vela_engine::cluster::{ClusterBroker, ClusterMap, ShardOwnerInfo};
+use vela_engine::cluster::{ClusterBroker, ClusterTopologySnapshot, ShardOwnerInfo};
 use vela_engine::name::TopicName;
 use vela_engine::watch::TopicSetDigest;
 use vela_engine::{CoreEngine as _, CoreId};
 use vela_test_support::memory::MemoryDisk;
 
 use crate::rng::Rng;
-use crate::{World, WorldConfig};
+use crate::{SimulatedBrokerConfig, World};
 
 /// The state of one core's communication with the rest of the cluster.
 struct CoreClusterLink {
     broker: usize,
     core: CoreId,
     /// The cluster maps (members and shard owners) that have not been delivered to the core yet.
-    maps: VecDeque<Arc<ClusterMap>>,
+    maps: VecDeque<Arc<ClusterTopologySnapshot>>,
     fetch: Receiver<AdminResponse>,
-    calls: Vec<PeerCall>,
+    calls: Vec<PeerBrokerRequest>,
     /// The calls that were forwarded to a topic, by call id.
     passed_on: Vec<(u64, Receiver<AdminResponse>)>,
 }
 
 /// A cluster of simulated brokers. A broker's id is its index, and its host name is `bINDEX`.
-pub struct MultiBrokerWorld {
+pub struct MultiBrokerSimulation {
     pub worlds: Vec<World>,
     /// Shards stay unloaded while this is set.
     pub loading_paused: bool,
     /// The number of topic lists that were collected from all brokers.
     pub lists: u64,
-    map: ClusterMap,
+    map: ClusterTopologySnapshot,
     dead: Vec<bool>,
     links: Vec<CoreClusterLink>,
     /// The broker that has each shard's disk.
@@ -51,14 +51,14 @@ pub struct MultiBrokerWorld {
     epoch: u64,
 }
 
-impl MultiBrokerWorld {
+impl MultiBrokerSimulation {
     /// Creates a cluster of `count` brokers, with the shards assigned round robin.
-    pub fn new(count: usize, config: &WorldConfig) -> MultiBrokerWorld {
-        let mut brokers = MultiBrokerWorld {
+    pub fn new(count: usize, config: &SimulatedBrokerConfig) -> MultiBrokerSimulation {
+        let mut brokers = MultiBrokerSimulation {
             worlds: Vec::new(),
             loading_paused: false,
             lists: 0,
-            map: ClusterMap::default(),
+            map: ClusterTopologySnapshot::default(),
             dead: Vec::new(),
             links: Vec::new(),
             holders: vec![None; config.shards as usize],
@@ -96,7 +96,7 @@ impl MultiBrokerWorld {
     }
 
     /// Starts a broker. Returns the empty shard disks that it was created with.
-    fn start(&mut self, mut config: WorldConfig) -> Vec<MemoryDisk> {
+    fn start(&mut self, mut config: SimulatedBrokerConfig) -> Vec<MemoryDisk> {
         let broker = self.worlds.len();
         config.service.advertised = Some(format!("b{broker}"));
         self.map.brokers.push(ClusterBroker {
@@ -139,9 +139,9 @@ impl MultiBrokerWorld {
         disks
     }
 
-    fn map_of(&self, broker: usize) -> ClusterMap {
+    fn map_of(&self, broker: usize) -> ClusterTopologySnapshot {
         let me = broker as u64;
-        ClusterMap {
+        ClusterTopologySnapshot {
             me,
             ..self.map.clone()
         }
@@ -349,7 +349,7 @@ impl MultiBrokerWorld {
             link.fetch = self.worlds[broker].request(core, AdminRequest::NextCalls);
             busy = true;
         }
-        for PeerCall { id, question } in std::mem::take(&mut link.calls) {
+        for PeerBrokerRequest { id, question } in std::mem::take(&mut link.calls) {
             let outcome = match &question {
                 PeerQuery::Exists(topic) => self.exists(topic),
                 PeerQuery::Topics(namespace) => self.topics(namespace),
@@ -368,7 +368,9 @@ impl MultiBrokerWorld {
                     self.worlds[broker].request(core, AdminRequest::CallDone { id, outcome });
                     busy = true;
                 }
-                None => self.links[index].calls.push(PeerCall { id, question }),
+                None => self.links[index]
+                    .calls
+                    .push(PeerBrokerRequest { id, question }),
             }
         }
         for (id, answer) in std::mem::take(&mut self.links[index].passed_on) {

@@ -189,7 +189,7 @@ impl SimulatedObjectStore {
 
 /// The simulated network conditions between one machine and the bucket.
 #[derive(Default)]
-pub struct BucketNetworkPath {
+pub struct BucketNetworkConditions {
     /// The extra latency of each request, in milliseconds.
     pub delay_ms: Cell<u64>,
     /// The bandwidth that all uploads share; 0 means unlimited.
@@ -204,7 +204,7 @@ pub struct BucketNetworkPath {
     free_ms: Cell<u64>,
 }
 
-impl BucketNetworkPath {
+impl BucketNetworkConditions {
     pub fn heal(&self) {
         self.delay_ms.set(0);
         self.bytes_per_second.set(0);

@@ -13,30 +13,30 @@ use futures_util::future::BoxFuture;
 use vela_config::Settings;
 use vela_control::forward::{ForwardedShardRequest, ListShardTopicsRequest};
 use vela_control::host::{
-    BrokerCallError, CallLimits, MemoryLease, MetadataStore, OpaqueLockGuard,
+    AdminMemoryReservation, BrokerCallError, BrokerCallLimits, MetadataStore, OpaqueLockGuard,
     ShardRequestTransport, VersionedBytes,
 };
 use vela_control::jobs::BackgroundJobReport;
-use vela_control::{ControlErrorKind, ControlPlane, ControlPlaneHost, Result};
-use vela_engine::admin::{AdminRequest, AdminResponse, ShardInventory};
-use vela_engine::cluster::{BrokerId, ClusterMap};
+use vela_control::{ControlErrorKind, ControlPlane, ControlPlaneEnvironment, Result};
+use vela_engine::admin::{AdminRequest, AdminResponse, ShardTopicList};
+use vela_engine::cluster::{BrokerId, ClusterTopologySnapshot};
 use vela_engine::{CoreId, Now};
 use vela_limiter::Owner;
 use vela_log::Format;
 
 use crate::World;
-use crate::isolated::{IsolatedHost, UnlimitedMemoryLease};
+use crate::isolated::{IsolatedControlPlaneEnv, UnlimitedMemoryReservation};
 
-type QueuedWorldStep = Box<dyn FnOnce(&mut World) + Send>;
+type QueuedSimulationStep = Box<dyn FnOnce(&mut World) + Send>;
 
-struct WorldHostQueues {
+struct SimControlPlaneQueues {
     now: Mutex<Now>,
     format: Format,
-    steps: Mutex<VecDeque<QueuedWorldStep>>,
+    steps: Mutex<VecDeque<QueuedSimulationStep>>,
     spawned: Mutex<Vec<BoxFuture<'static, ()>>>,
 }
 
-type WorldControlHost = IsolatedHost<WorldHostQueues>;
+type SimControlPlaneEnv = IsolatedControlPlaneEnv<SimControlPlaneQueues>;
 
 /// Runs an admin call. `goes_on` is called before each of its steps; if it returns `false`, the
 /// call is dropped as in a crash.
@@ -45,7 +45,7 @@ pub fn call<T>(
     work: impl AsyncFnOnce(&ControlPlane) -> T,
     mut goes_on: impl FnMut(&mut World) -> bool,
 ) -> Option<T> {
-    let host = Arc::new(IsolatedHost(WorldHostQueues {
+    let host = Arc::new(IsolatedControlPlaneEnv(SimControlPlaneQueues {
         now: Mutex::new(world.now),
         format: world.config.format.unwrap_or_default(),
         steps: Mutex::default(),
@@ -77,13 +77,13 @@ pub fn call<T>(
     panic!("an admin call does not end");
 }
 
-impl WorldControlHost {
+impl SimControlPlaneEnv {
     async fn step<T: Send + 'static>(
         &self,
         step: impl FnOnce(&mut World) -> T + Send + 'static,
     ) -> T {
         let (sender, outcome) = oneshot::channel();
-        let step: QueuedWorldStep = Box::new(|world| drop(sender.send(step(world))));
+        let step: QueuedSimulationStep = Box::new(|world| drop(sender.send(step(world))));
         self.0.steps.lock().unwrap().push_back(step);
         outcome.await.unwrap()
     }
@@ -95,7 +95,7 @@ fn stored(world: &World, key: &str) -> Option<VersionedBytes> {
 }
 
 #[async_trait]
-impl MetadataStore for WorldControlHost {
+impl MetadataStore for SimControlPlaneEnv {
     async fn get(&self, key: String) -> Result<Option<VersionedBytes>> {
         Ok(self.step(move |world| stored(world, &key)).await)
     }
@@ -139,12 +139,12 @@ impl MetadataStore for WorldControlHost {
 }
 
 #[async_trait]
-impl ShardRequestTransport for WorldControlHost {
-    fn map(&self) -> Option<Arc<ClusterMap>> {
+impl ShardRequestTransport for SimControlPlaneEnv {
+    fn map(&self) -> Option<Arc<ClusterTopologySnapshot>> {
         None
     }
 
-    async fn map_changed(&self, _: &Arc<ClusterMap>) {
+    async fn map_changed(&self, _: &Arc<ClusterTopologySnapshot>) {
         std::future::pending().await
     }
 
@@ -152,7 +152,7 @@ impl ShardRequestTransport for WorldControlHost {
         &self,
         core: CoreId,
         request: AdminRequest,
-        _: CallLimits,
+        _: BrokerCallLimits,
     ) -> Result<AdminResponse> {
         let answer = self.tell_core(core, request).await;
         answer.ok_or_else(|| ControlErrorKind::OutcomeUnknown.with("The core did not answer"))
@@ -169,7 +169,7 @@ impl ShardRequestTransport for WorldControlHost {
         &self,
         _: BrokerId,
         _: &ForwardedShardRequest,
-        _: CallLimits,
+        _: BrokerCallLimits,
     ) -> Result<AdminResponse, BrokerCallError> {
         panic!("a single broker calls another")
     }
@@ -178,8 +178,8 @@ impl ShardRequestTransport for WorldControlHost {
         &self,
         _: BrokerId,
         _: &ListShardTopicsRequest,
-        _: CallLimits,
-    ) -> Result<Vec<ShardInventory>, BrokerCallError> {
+        _: BrokerCallLimits,
+    ) -> Result<Vec<ShardTopicList>, BrokerCallError> {
         panic!("a single broker calls another")
     }
 
@@ -187,7 +187,7 @@ impl ShardRequestTransport for WorldControlHost {
         &self,
         _: BrokerId,
         _: &[String],
-        _: CallLimits,
+        _: BrokerCallLimits,
     ) -> Result<Vec<(u32, u32)>, BrokerCallError> {
         panic!("a single broker calls another")
     }
@@ -198,7 +198,7 @@ impl ShardRequestTransport for WorldControlHost {
 }
 
 #[async_trait]
-impl ControlPlaneHost for WorldControlHost {
+impl ControlPlaneEnvironment for SimControlPlaneEnv {
     fn now_ms(&self) -> u64 {
         self.0.now.lock().unwrap().ms
     }
@@ -233,8 +233,8 @@ impl ControlPlaneHost for WorldControlHost {
         self.0.format
     }
 
-    async fn lease(&self, _: Owner, _: u64) -> Box<dyn MemoryLease> {
-        Box::new(UnlimitedMemoryLease)
+    async fn lease(&self, _: Owner, _: u64) -> Box<dyn AdminMemoryReservation> {
+        Box::new(UnlimitedMemoryReservation)
     }
 
     async fn list_place(&self, _: Owner) -> OpaqueLockGuard {

@@ -11,7 +11,7 @@ use vela_engine::{ConnId, CoreId, SocketReadMode};
 
 use vela_test_support::memory::BackgroundWorkKind;
 
-use super::{ConnectionHandle, IncomingFrame, PlantedFault, SimulationStep, World};
+use super::{ConnectionHandle, IncomingFrame, InjectedEngineFault, SimulationStep, World};
 
 /// Number of bytes up to which a connection paused by a rate limit is still read ahead, as in the
 /// real runtime.
@@ -114,7 +114,7 @@ impl World {
         panic!("the world does not come to rest");
     }
 
-    /// Lets time pass if a block may be waiting for the interval of [`WorldConfig::write_pace`](crate::WorldConfig::write_pace).
+    /// Lets time pass if a block may be waiting for the interval of [`SimulatedBrokerConfig::write_pace`](crate::SimulatedBrokerConfig::write_pace).
     fn outwait_write_interval(&mut self) -> bool {
         let interval = self.config.write_pace.1;
         // Include the current time, because another timer that is due now hides the timer of the
@@ -186,7 +186,8 @@ impl World {
             && let Some(frame) = conn.frames.pop_front()
         {
             self.chances += 1;
-            if self.config.fault == PlantedFault::LeakRoot && self.chances.is_multiple_of(64) {
+            if self.config.fault == InjectedEngineFault::LeakRoot && self.chances.is_multiple_of(64)
+            {
                 self.struck += 1;
                 self.leaked.push(frame.clone());
             }
@@ -268,7 +269,7 @@ impl World {
 
     fn turn(&mut self, index: CoreId) {
         let mut now = self.now;
-        if self.config.fault == PlantedFault::EarlyDelayed {
+        if self.config.fault == InjectedEngineFault::EarlyDelayed {
             now.wall_ms += 2_000;
         }
         let core = &mut self.cores[usize::from(index)];

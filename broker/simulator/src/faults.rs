@@ -6,7 +6,7 @@ use super::World;
 
 /// A fault injected between the engine and its environment. The production code is unaware of it.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
-pub enum PlantedFault {
+pub enum InjectedEngineFault {
     #[default]
     None,
     /// Log blocks are reported as committed when they are submitted, not when they are written.
@@ -38,8 +38,8 @@ pub enum PlantedFault {
 impl World {
     pub(super) fn spoil_mail(&mut self, batch: &mut Vec<EngineMessage>) {
         match self.config.fault {
-            PlantedFault::DropRelease | PlantedFault::DropWritten => {
-                let releases = self.config.fault == PlantedFault::DropRelease;
+            InjectedEngineFault::DropRelease | InjectedEngineFault::DropWritten => {
+                let releases = self.config.fault == InjectedEngineFault::DropRelease;
                 batch.retain(|message| {
                     let hit = match message {
                         EngineMessage::Session(SessionMessage::Release { .. }) => releases,
@@ -52,9 +52,9 @@ impl World {
                     !drop
                 });
             }
-            PlantedFault::DoubleReceipt
-            | PlantedFault::DoubleWritten
-            | PlantedFault::DoubleRelease => {
+            InjectedEngineFault::DoubleReceipt
+            | InjectedEngineFault::DoubleWritten
+            | InjectedEngineFault::DoubleRelease => {
                 let fault = self.config.fault;
                 for at in (0..batch.len()).rev() {
                     let Some(again) = again(&batch[at], fault) else {
@@ -67,10 +67,12 @@ impl World {
                     }
                 }
             }
-            PlantedFault::DoubleFlow | PlantedFault::DropFlow | PlantedFault::StaleFlow => {
+            InjectedEngineFault::DoubleFlow
+            | InjectedEngineFault::DropFlow
+            | InjectedEngineFault::StaleFlow => {
                 self.spoil_flows(batch);
             }
-            PlantedFault::ReorderMail if batch.len() > 1 => {
+            InjectedEngineFault::ReorderMail if batch.len() > 1 => {
                 self.chances += 1;
                 if self.chances.is_multiple_of(3) {
                     let at = (self.chances as usize / 3) % (batch.len() - 1);
@@ -101,11 +103,11 @@ impl World {
             let hit = self.chances.is_multiple_of(3);
             self.struck += u64::from(hit);
             let copies = match self.config.fault {
-                PlantedFault::DoubleFlow if hit => 2,
-                PlantedFault::DropFlow if hit => 0,
+                InjectedEngineFault::DoubleFlow if hit => 2,
+                InjectedEngineFault::DropFlow if hit => 0,
                 _ => 1,
             };
-            if self.config.fault == PlantedFault::StaleFlow && hit {
+            if self.config.fault == InjectedEngineFault::StaleFlow && hit {
                 client.incarnation += 1;
             }
             let flows = (0..copies)
@@ -116,22 +118,22 @@ impl World {
 }
 
 /// Returns a copy of the message if it is of the kind that `fault` duplicates.
-fn again(message: &EngineMessage, fault: PlantedFault) -> Option<EngineMessage> {
+fn again(message: &EngineMessage, fault: InjectedEngineFault) -> Option<EngineMessage> {
     match message {
         EngineMessage::Session(SessionMessage::Receipts { client, run })
-            if fault == PlantedFault::DoubleReceipt =>
+            if fault == InjectedEngineFault::DoubleReceipt =>
         {
             let (client, run) = (*client, run.clone());
             Some(SessionMessage::Receipts { client, run }.into())
         }
         EngineMessage::Session(SessionMessage::Release { session, reason })
-            if fault == PlantedFault::DoubleRelease =>
+            if fault == InjectedEngineFault::DoubleRelease =>
         {
             let (session, reason) = (*session, *reason);
             Some(SessionMessage::Release { session, reason }.into())
         }
         EngineMessage::Topic(shard, TopicCommand::Written { client, bytes })
-            if fault == PlantedFault::DoubleWritten =>
+            if fault == InjectedEngineFault::DoubleWritten =>
         {
             let (client, bytes) = (*client, *bytes);
             Some(EngineMessage::Topic(

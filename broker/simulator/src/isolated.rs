@@ -1,19 +1,19 @@
 //! Code shared by the simulator's hosts for the control plane.
 
 use async_trait::async_trait;
-use vela_control::host::{MemoryLease, PolicyEventProducer, RemoteClusterAccess};
-use vela_control::migration::MigrationPlan;
+use vela_control::host::{AdminMemoryReservation, PolicyEventProducer, RemoteClusterGateway};
+use vela_control::migration::ClusterMigrationConfig;
 use vela_control::{ControlErrorKind, ControlPlane, Result};
 use vela_engine::name::TopicName;
 use vela_metadata::JsonDocument;
 
 /// A control plane host that cannot call the admin API of other clusters.
-pub(crate) struct IsolatedHost<T>(pub(crate) T);
+pub(crate) struct IsolatedControlPlaneEnv<T>(pub(crate) T);
 
 /// A memory lease that grants any amount.
-pub(crate) struct UnlimitedMemoryLease;
+pub(crate) struct UnlimitedMemoryReservation;
 
-impl MemoryLease for UnlimitedMemoryLease {
+impl AdminMemoryReservation for UnlimitedMemoryReservation {
     fn grow_to(&mut self, _: u64) -> Result<()> {
         Ok(())
     }
@@ -27,7 +27,7 @@ fn away<T>() -> Result<T> {
 }
 
 #[async_trait]
-impl<T: Sync> RemoteClusterAccess for IsolatedHost<T> {
+impl<T: Sync> RemoteClusterGateway for IsolatedControlPlaneEnv<T> {
     async fn partitions(&self, _: &ControlPlane, _: &str, _: &TopicName) -> Result<Option<u32>> {
         away()
     }
@@ -43,14 +43,19 @@ impl<T: Sync> RemoteClusterAccess for IsolatedHost<T> {
     async fn copy_namespace(
         &self,
         _: &ControlPlane,
-        _: &MigrationPlan,
+        _: &ClusterMigrationConfig,
         _: &str,
         _: &JsonDocument,
     ) -> Result<()> {
         away()
     }
 
-    async fn copy_topics(&self, _: &ControlPlane, _: &MigrationPlan, _: &str) -> Result<()> {
+    async fn copy_topics(
+        &self,
+        _: &ControlPlane,
+        _: &ClusterMigrationConfig,
+        _: &str,
+    ) -> Result<()> {
         away()
     }
 

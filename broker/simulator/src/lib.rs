@@ -47,12 +47,12 @@ use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse, TopicReque
 use vela_engine::{
     ConnId, CoreId, CoreMessage, Engine, EngineMessage, Now, ServiceAddress, Settings,
 };
-use vela_log::idle::TopicPackingLimits;
+use vela_log::idle::RecoveryTopicMemoryLimits;
 use vela_log::{Position, ShardConfig, ShardState};
 use vela_proto::BaseCommand;
 use vela_test_support::memory::{MemoryWal, MemoryWalOptions};
 
-pub use self::faults::PlantedFault;
+pub use self::faults::InjectedEngineFault;
 use self::storage::SimulatedShardLog;
 
 /// The root of the repository, for tests that read sources and documents.
@@ -94,7 +94,7 @@ impl Accounting for ReceiveMemoryCounter {
 
 /// The configuration of a simulated broker.
 #[derive(Clone, Debug)]
-pub struct WorldConfig {
+pub struct SimulatedBrokerConfig {
     pub cores: CoreId,
     pub shards: u32,
     pub settings: Settings,
@@ -107,10 +107,10 @@ pub struct WorldConfig {
     pub write_pace: (usize, u64),
     pub wal: MemoryWalOptions,
     /// Selects which topics are packed (kept in compact idle form) when the broker starts.
-    pub packing: TopicPackingLimits,
+    pub packing: RecoveryTopicMemoryLimits,
     pub sizes: Sizes,
     pub namespaces: Vec<String>,
-    pub fault: PlantedFault,
+    pub fault: InjectedEngineFault,
     /// The storage format that is passed to the engines at each start.
     pub format: Option<vela_log::Format>,
     /// Whether the engine's invariants are checked after every event loop iteration, which takes
@@ -123,9 +123,9 @@ pub struct WorldConfig {
     pub now: Now,
 }
 
-impl Default for WorldConfig {
+impl Default for SimulatedBrokerConfig {
     fn default() -> Self {
-        WorldConfig {
+        SimulatedBrokerConfig {
             cores: 2,
             shards: 2,
             write_pace: (0, 0),
@@ -140,10 +140,10 @@ impl Default for WorldConfig {
                 ..ShardConfig::default()
             },
             wal: MemoryWalOptions::default(),
-            packing: TopicPackingLimits::within(u64::MAX, 1),
+            packing: RecoveryTopicMemoryLimits::within(u64::MAX, 1),
             sizes: Sizes::default(),
             namespaces: vec!["public/default".into()],
-            fault: PlantedFault::None,
+            fault: InjectedEngineFault::None,
             format: None,
             audits: true,
             keeps: |_| true,
@@ -201,7 +201,7 @@ struct SimulatedCore {
     cumulation: Cumulation,
     /// Whether anything has happened since the core's last event loop iteration.
     awake: bool,
-    driver: vela_driver::StorageDriver<storage::SimulatedWal, metadata::WorldMetadataChannel>,
+    driver: vela_driver::StorageDriver<storage::SimulatedWal, metadata::SimulatedMetadataChannel>,
 }
 
 /// An event that can happen next in the simulation.
@@ -243,7 +243,7 @@ pub enum SimulationStep {
 
 /// A simulated broker together with its clients' connections, disks, metadata store and clock.
 pub struct World {
-    pub config: WorldConfig,
+    pub config: SimulatedBrokerConfig,
     pub retained: Arc<ReceiveMemoryCounter>,
     pub now: Now,
     pub conns: Vec<SimulatedConnection>,
@@ -287,7 +287,7 @@ pub struct World {
 
 impl World {
     /// A new broker with empty shards.
-    pub fn new(config: WorldConfig) -> World {
+    pub fn new(config: SimulatedBrokerConfig) -> World {
         let retained = Arc::new(ReceiveMemoryCounter::default());
         let mut metadata = metadata::SimulatedMetadataStore::default();
         for namespace in &config.namespaces {

@@ -7,7 +7,7 @@ use vela_codec::{Accounting, Cumulation, FrameDecoder};
 use vela_driver::StorageDriver;
 use vela_engine::{CoreEngine as _, Engine, EngineConfig};
 use vela_log::recover::recover_shard_packing;
-use vela_log::wal::{DiskSpaceState, Wal, WalError, WalRecovery};
+use vela_log::wal::{DiskSpaceState, Wal, WalError, WalRecoveryData};
 use vela_log::{LedgerIdAllocator, LogRecord, ShardLog, ShardState};
 use vela_metadata::Table;
 use vela_test_support::memory::TornWrite;
@@ -177,7 +177,7 @@ impl World {
 }
 
 /// Prints a log's records if `VELA_SIM_DUMP` is set, to debug a failed recovery.
-fn dump(recovery: &mut WalRecovery) {
+fn dump(recovery: &mut WalRecoveryData) {
     let Some(upto) = std::env::var_os("VELA_SIM_DUMP")
         .map(|_| recovery.checkpoint.as_ref().map_or(0, |c| c.upto))
     else {

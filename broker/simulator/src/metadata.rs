@@ -6,7 +6,7 @@ use bytes::Bytes;
 use vela_driver::metadata::{
     MetadataStoreChange, MetadataStoreReply, MetadataStoreRequest, MetadataTransport,
 };
-use vela_engine::{CoreId, CoreMetadataCache, MetadataToken, MetadataWriteError};
+use vela_engine::{CoreId, CoreMetadataCache, MetadataRequestToken, MetadataWriteError};
 use vela_metadata::Table;
 
 use super::World;
@@ -17,13 +17,13 @@ type MetadataNotification = (String, Option<Bytes>);
 /// One core's connection to the metadata store: its outgoing requests, and the replies and changes
 /// that have arrived.
 #[derive(Default)]
-pub(super) struct WorldMetadataChannel {
+pub(super) struct SimulatedMetadataChannel {
     pub(super) requests: Vec<MetadataStoreRequest>,
     replies: Vec<MetadataStoreReply>,
     changes: Vec<MetadataNotification>,
 }
 
-impl MetadataTransport for WorldMetadataChannel {
+impl MetadataTransport for SimulatedMetadataChannel {
     fn send(&mut self, request: MetadataStoreRequest) -> Result<(), String> {
         self.requests.push(request);
         Ok(())
@@ -165,7 +165,7 @@ impl World {
             let reply = self.metadata.run(request);
             if matches!(
                 reply,
-                MetadataStoreReply::Write(MetadataToken::Definition(..), Ok(true))
+                MetadataStoreReply::Write(MetadataRequestToken::Definition(..), Ok(true))
             ) {
                 (0..self.config.cores).for_each(|each| self.deliver_changes(each, usize::MAX));
             }

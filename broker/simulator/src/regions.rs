@@ -9,14 +9,14 @@ use vela_engine::CoreId;
 use vela_engine::admin::replication::LOCAL_ADDRESS;
 use vela_engine::admin::{AdminRequest, AdminResponse};
 use vela_replication::{
-    ReplicationConnId, ReplicationIoAction, ReplicationPump, ReplicationPumpConfig,
+    ReplicationConnId, ReplicationIoAction, ReplicationSenderConfig, ReplicationStateMachine,
     TargetClusterConfig,
 };
 use vela_test_support::memory::TornWrite;
 
 use crate::rng::Rng;
 use crate::scenario::NAMESPACE;
-use crate::{ConnectionHandle, World, WorldConfig};
+use crate::{ConnectionHandle, SimulatedBrokerConfig, World};
 
 /// The name of each region's cluster.
 pub const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -24,7 +24,7 @@ pub const NAMES: [&str; 3] = ["a", "b", "c"];
 const TRANSFER_MAX: usize = 256 << 10;
 
 /// A replication sender's connection, to its own broker or to another region's.
-struct PumpConnection {
+struct SimReplicationConnection {
     to: usize,
     peer: ConnectionHandle,
     unsent: BytesMut,
@@ -33,17 +33,17 @@ struct PumpConnection {
 }
 
 /// A region's in-memory replication state, which a crash discards along with the engines.
-struct RegionProcess {
-    pump: ReplicationPump,
-    links: BTreeMap<ReplicationConnId, PumpConnection>,
+struct RegionReplicationState {
+    pump: ReplicationStateMachine,
+    links: BTreeMap<ReplicationConnId, SimReplicationConnection>,
     /// The pending request for replication work on each core.
     feeds: Vec<Receiver<AdminResponse>>,
 }
 
-impl RegionProcess {
+impl RegionReplicationState {
     fn start(world: &mut World, regions: usize) -> Self {
         let own = world.config.settings.cluster_name.clone();
-        let mut pump = ReplicationPump::new(ReplicationPumpConfig {
+        let mut pump = ReplicationStateMachine::new(ReplicationSenderConfig {
             cluster: own.clone(),
             account: world.account(),
         });
@@ -67,11 +67,11 @@ impl RegionProcess {
 /// Regions among which `public/default` is replicated.
 pub struct SimulatedRegions {
     worlds: Vec<World>,
-    processes: Vec<RegionProcess>,
+    processes: Vec<RegionReplicationState>,
     unreachable: BTreeSet<(usize, usize)>,
 }
 
-fn empty_world(region: usize, regions: usize, mut config: WorldConfig) -> World {
+fn empty_world(region: usize, regions: usize, mut config: SimulatedBrokerConfig) -> World {
     config.settings.cluster_name = NAMES[region].into();
     config.service.advertised = Some(NAMES[region].into());
     let (mut world, all) = (World::new(config), &NAMES[..regions]);
@@ -81,10 +81,12 @@ fn empty_world(region: usize, regions: usize, mut config: WorldConfig) -> World 
 }
 
 impl SimulatedRegions {
-    pub fn new(count: usize, config: &WorldConfig) -> Self {
+    pub fn new(count: usize, config: &SimulatedBrokerConfig) -> Self {
         let mut worlds =
             Vec::from_iter((0..count).map(|it| empty_world(it, count, config.clone())));
-        let processes = worlds.iter_mut().map(|it| RegionProcess::start(it, count));
+        let processes = worlds
+            .iter_mut()
+            .map(|it| RegionReplicationState::start(it, count));
         Self {
             processes: processes.collect(),
             worlds,
@@ -134,19 +136,19 @@ impl SimulatedRegions {
     pub fn crash(&mut self, region: usize, keep: impl FnMut(u32, u64) -> TornWrite) {
         let count = self.worlds.len();
         self.worlds[region].crash(keep);
-        self.processes[region] = RegionProcess::start(&mut self.worlds[region], count);
+        self.processes[region] = RegionReplicationState::start(&mut self.worlds[region], count);
     }
 
     /// Replaces a region's broker with a new one that has no data.
     pub fn replace(&mut self, region: usize) {
         let (count, old) = (self.worlds.len(), &self.worlds[region]);
-        let config = WorldConfig {
+        let config = SimulatedBrokerConfig {
             now: old.now,
             ..old.config.clone()
         };
         (0..count).for_each(|from| self.cut(from, region));
         self.worlds[region] = empty_world(region, count, config);
-        self.processes[region] = RegionProcess::start(&mut self.worlds[region], count);
+        self.processes[region] = RegionReplicationState::start(&mut self.worlds[region], count);
     }
 
     pub fn advance(&mut self, ms: u64) {
@@ -243,7 +245,7 @@ impl SimulatedRegions {
         write: usize,
         read: usize,
     ) -> bool {
-        let (now, RegionProcess { pump, links, .. }) =
+        let (now, RegionReplicationState { pump, links, .. }) =
             (self.worlds[region].now, &mut self.processes[region]);
         let Some(link) = links.get_mut(&id).filter(|it| !it.is_silent) else {
             return false;
@@ -310,7 +312,7 @@ impl SimulatedRegions {
             false => world.open(core),
         };
         world.conns[peer.0].raw = Some(BytesMut::new());
-        let link = PumpConnection {
+        let link = SimReplicationConnection {
             to,
             peer,
             unsent: BytesMut::new(),

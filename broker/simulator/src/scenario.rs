@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use vela_engine::admin::{AdminResponse, InternalStats, TopicRequest, TopicStats};
-use vela_engine::lapses::DroppedGuarantee;
+use vela_engine::lapses::DegradationReason;
 use vela_engine::{CoreEngine as _, CoreId, Settings};
 use vela_log::TopicState;
 use vela_test_support::memory::TornWrite;
 
 use crate::client::ScriptedClient;
 use crate::rng::Rng;
-use crate::{SimulationStep, World, WorldConfig};
+use crate::{SimulatedBrokerConfig, SimulationStep, World};
 
 /// The metadata key of the policies of `public/default`.
 pub const NAMESPACE: &str = "namespace/public/default";
@@ -21,19 +21,19 @@ pub fn policies_key(topic: &str) -> String {
     format!("topic-policies/{}", topic.replacen("://", "/", 1))
 }
 
-impl WorldConfig {
+impl SimulatedBrokerConfig {
     /// Returns the default configuration with the given numbers of cores and shards.
     pub fn sized(cores: CoreId, shards: u32) -> Self {
-        WorldConfig {
+        SimulatedBrokerConfig {
             cores,
             shards,
-            ..WorldConfig::default()
+            ..SimulatedBrokerConfig::default()
         }
     }
 
     /// Small blocks and a small cache, so that old entries must be read from the log.
     pub fn small_cache() -> Self {
-        let mut config = WorldConfig::default();
+        let mut config = SimulatedBrokerConfig::default();
         config.shard.block_bytes = 4096;
         config.shard.cache_bytes = 8192;
         config
@@ -42,14 +42,14 @@ impl WorldConfig {
 
 impl Default for World {
     fn default() -> Self {
-        World::new(WorldConfig::default())
+        World::new(SimulatedBrokerConfig::default())
     }
 }
 
 impl World {
     /// Creates a simulated broker whose settings differ from the defaults by `change`.
     pub fn with_settings(change: impl FnOnce(&mut Settings)) -> World {
-        let mut config = WorldConfig::default();
+        let mut config = SimulatedBrokerConfig::default();
         change(&mut config.settings);
         World::new(config)
     }
@@ -134,7 +134,7 @@ impl World {
     }
 
     /// Returns a topic's state as replayed from the log, without asking the engine. Requires
-    /// [`WorldConfig::audits`].
+    /// [`SimulatedBrokerConfig::audits`].
     pub fn logged(&self, topic: &str) -> TopicState {
         self.logged_beside(topic)
             .find(|it| it.name == topic)
@@ -150,7 +150,7 @@ impl World {
 
     /// Returns how often, on all cores together, the guarantee `lapse` was given up at a resource
     /// limit.
-    pub fn lapses(&self, lapse: DroppedGuarantee) -> u64 {
+    pub fn lapses(&self, lapse: DegradationReason) -> u64 {
         let stats = self.cores.iter().map(|core| core.engine.stats());
         stats.map(|it| it.counters.lapses.count(lapse)).sum()
     }

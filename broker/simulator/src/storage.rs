@@ -8,15 +8,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use vela_driver::{CoreShardLogs, MovingShard, ShardIo, ShardSet};
+use vela_driver::{MeteredShardLog, ShardLogMap, ShardSet, ShardTransferState};
 use vela_engine::CoreId;
 use vela_log::block::Block;
-use vela_log::sorted::{BackgroundWork, ShardFileId};
+use vela_log::sorted::{BackgroundIoTask, ShardFileId};
 use vela_log::wal::{DiskSpaceState, OffloadCandidates, Wal, WalError, WalEvent, WalSegment};
 use vela_test_support::memory::{BackgroundWorkKind, MemoryWal, MemoryWalOptions};
 
 use super::replay::LogReplayChecker;
-use super::{PlantedFault, SimulationStep, World, WorldConfig};
+use super::{InjectedEngineFault, SimulatedBrokerConfig, SimulationStep, World};
 
 /// A shard's in-memory log as the simulator controls it.
 pub(super) struct SimulatedShardLog {
@@ -24,7 +24,7 @@ pub(super) struct SimulatedShardLog {
     state: Rc<ObservedWalState>,
     pub(super) replay: LogReplayChecker,
     /// The shard while it is between two cores, and the core that it goes to.
-    moving: Option<(CoreId, MovingShard<SimulatedWal>)>,
+    moving: Option<(CoreId, ShardTransferState<SimulatedWal>)>,
 }
 
 /// The state that the simulator observes from the storage driver's calls on a shard's log.
@@ -52,9 +52,9 @@ impl SimulatedShardLog {
 
 /// Returns the options for a simulated log. As in the real runtime, the log accepts all bytes that
 /// its shard may have in flight.
-pub(super) fn wal_options(config: &WorldConfig) -> MemoryWalOptions {
+pub(super) fn wal_options(config: &SimulatedBrokerConfig) -> MemoryWalOptions {
     let in_flight = match config.fault {
-        PlantedFault::ReceiptBeforeSync => usize::MAX / 2,
+        InjectedEngineFault::ReceiptBeforeSync => usize::MAX / 2,
         _ => config.shard.in_flight_bytes_max(),
     };
     MemoryWalOptions {
@@ -67,7 +67,7 @@ pub(super) fn wal_options(config: &WorldConfig) -> MemoryWalOptions {
 pub(super) struct SimulatedWal {
     wal: MemoryWal,
     state: Rc<ObservedWalState>,
-    /// With [`PlantedFault::ReceiptBeforeSync`]: the last block that was reported as committed.
+    /// With [`InjectedEngineFault::ReceiptBeforeSync`]: the last block that was reported as committed.
     reported_early: Option<u64>,
 }
 
@@ -114,7 +114,7 @@ impl Wal for SimulatedWal {
         Ok(())
     }
 
-    fn begin(&mut self, work: BackgroundWork) {
+    fn begin(&mut self, work: BackgroundIoTask) {
         self.wal.begin(work);
     }
     fn offloadable(&mut self, files: OffloadCandidates) {
@@ -169,13 +169,13 @@ impl World {
     }
 
     /// The logs that a core starts with.
-    pub(super) fn logs_of(&self, core: CoreId) -> CoreShardLogs<SimulatedWal> {
+    pub(super) fn logs_of(&self, core: CoreId) -> ShardLogMap<SimulatedWal> {
         let count = self.config.shards;
-        let mut logs = CoreShardLogs::new(count, Arc::new(ShardSet::new(count)));
-        let lies = self.config.fault == PlantedFault::ReceiptBeforeSync;
+        let mut logs = ShardLogMap::new(count, Arc::new(ShardSet::new(count)));
+        let lies = self.config.fault == InjectedEngineFault::ReceiptBeforeSync;
         let shards = self.shards.iter();
         for shard in shards.filter(|shard| self.routing.owner(shard.wal.shard()) == core) {
-            logs.insert(ShardIo::new(SimulatedWal {
+            logs.insert(MeteredShardLog::new(SimulatedWal {
                 wal: shard.wal.clone(),
                 state: Rc::clone(&shard.state),
                 reported_early: lies.then(|| shard.wal.committed()),
@@ -233,7 +233,7 @@ impl World {
                 self.shards[*shard as usize].replay.check(bytes);
             }
         }
-        if self.config.fault == PlantedFault::ReceiptBeforeSync {
+        if self.config.fault == InjectedEngineFault::ReceiptBeforeSync {
             self.struck += effects.writes.len() as u64;
         }
         let worked = core.driver.carry_out(&mut core.engine, self.now);

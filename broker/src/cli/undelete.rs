@@ -17,13 +17,13 @@ use vela_cluster_io::copy::RestoreTimeArg;
 use vela_config::Settings;
 use vela_engine::name::TopicName;
 
-use self::points::UndeletePointReader;
+use self::points::RestorePointTopicReader;
 use self::search::UndeleteRequest;
 use super::backup::{self, time};
 use super::manage::report;
 use super::repair::{progress, say};
 use super::web_client::BrokerHttpClient;
-use crate::offline::excerpt::{PrivateBroker, RestorePointExcerpt};
+use crate::offline::excerpt::{PartialRestoreDirectory, TemporaryBrokerHandle};
 
 type UndeleteResult<T> = Result<T, Box<dyn Error>>;
 
@@ -141,7 +141,7 @@ pub(super) fn run(settings: &Settings, flags: &ArgMatches) -> UndeleteResult<boo
     let mut worst = UndeleteCopyOutcome::Everything;
     for data in it.excerpts()? {
         let command = it.copy_command()?;
-        let broker = RestorePointExcerpt::new(settings, &data)?.serve()?;
+        let broker = PartialRestoreDirectory::new(settings, &data)?.serve()?;
         let copied = copy_from(&broker, command);
         broker.stop()?;
         let copied = copied?;
@@ -229,7 +229,7 @@ impl UndeleteArgs {
                     && at.is_some()
                     && self.to_namespace.as_ref().is_some_and(|it| it != name)),
         };
-        for selection in search.select(&mut UndeletePointReader::list(
+        for selection in search.select(&mut RestorePointTopicReader::list(
             settings,
             &self.connection,
             name,
@@ -239,7 +239,11 @@ impl UndeleteArgs {
                 time(selection.wall_ms),
             );
             DirBuilder::new().mode(0o700).create(&data)?;
-            RestorePointExcerpt::new(settings, &data)?.fetch(settings, selection, &progress())?;
+            PartialRestoreDirectory::new(settings, &data)?.fetch(
+                settings,
+                selection,
+                &progress(),
+            )?;
             match self.dry_run {
                 true => report(&format!("This would append {name} as of {as_of}.")),
                 false => say(&format!("Appending {name} as of {as_of}."))?,
@@ -287,7 +291,7 @@ impl UndeleteArgs {
 }
 
 fn copy_from(
-    broker: &PrivateBroker,
+    broker: &TemporaryBrokerHandle,
     mut command: process::Command,
 ) -> UndeleteResult<UndeleteCopyOutcome> {
     command.args(["--url", &broker.url, "--admin-url", &broker.admin_url]);

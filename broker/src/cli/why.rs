@@ -9,7 +9,7 @@ use vela_engine::name::TopicName;
 
 /// Ask a running broker or cluster why producers, consumers or subscriptions are waiting
 #[derive(Args)]
-struct WhyArgs {
+struct DiagnoseCommandArgs {
     /// Show only this tenant. Defaults to the tenant that your role administers
     #[arg(long, value_name = "NAME", conflicts_with = "memory")]
     tenant: Option<String>,
@@ -39,13 +39,13 @@ struct WhyArgs {
 }
 
 pub(super) fn command() -> Command {
-    WhyArgs::augment_args(Command::new("why"))
+    DiagnoseCommandArgs::augment_args(Command::new("why"))
 }
 
 /// Runs `vela why`. Succeeds whenever the broker returns a diagnosis, regardless of its findings.
 #[must_use]
 pub fn run(matches: &ArgMatches) -> ExitCode {
-    let why = WhyArgs::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
+    let why = DiagnoseCommandArgs::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
     let printed = why
         .ask()
         .and_then(|text| match writeln!(std::io::stdout(), "{text}") {
@@ -61,7 +61,7 @@ pub fn run(matches: &ArgMatches) -> ExitCode {
     }
 }
 
-impl WhyArgs {
+impl DiagnoseCommandArgs {
     /// Returns the tenant to query if the role is not allowed to diagnose the whole broker.
     fn administered_tenant(&self) -> Result<Option<String>, String> {
         let access = self

@@ -17,7 +17,7 @@ use vela_metadata::Table;
 use vela_runtime::StartError;
 use vela_security::authentication::bootstrap;
 
-type ExcerptResult<T> = Result<T, Box<dyn Error>>;
+type PartialRestoreResult<T> = Result<T, Box<dyn Error>>;
 
 /// The settings of the temporary in-process broker that serves the restored topics: only this
 /// process can authenticate, nothing is replicated, and no message expires.
@@ -57,17 +57,20 @@ pub(crate) struct RestorePointSelection {
 }
 
 /// Opens the restore point with this timestamp.
-pub(crate) fn open_point(settings: &Settings, wall_ms: u64) -> ExcerptResult<RestorePointSource> {
+pub(crate) fn open_point(
+    settings: &Settings,
+    wall_ms: u64,
+) -> PartialRestoreResult<RestorePointSource> {
     let text = wall_ms.to_string();
     RestorePointSource::open(settings, Some(&RestoreTimeArg { text, wall_ms }), &[])
 }
 
 /// A temporary data directory with selected topics from a restore point, represented by its broker
 /// settings.
-pub(crate) struct RestorePointExcerpt(Effective);
+pub(crate) struct PartialRestoreDirectory(Effective);
 
-impl RestorePointExcerpt {
-    pub(crate) fn new(operator: &Settings, dir: &Path) -> ExcerptResult<Self> {
+impl PartialRestoreDirectory {
+    pub(crate) fn new(operator: &Settings, dir: &Path) -> PartialRestoreResult<Self> {
         let value = |it: &'static Definition| match it.name {
             "dataDir" => Some(dir.display().to_string()),
             name if INHERITED.contains(&name) => Some(it.get(operator)),
@@ -88,7 +91,7 @@ impl RestorePointExcerpt {
         operator: &Settings,
         selection: RestorePointSelection,
         progress: CopyProgressCallback<'_>,
-    ) -> ExcerptResult<()> {
+    ) -> PartialRestoreResult<()> {
         let settings = &self.0.settings;
         let filling = CopyTargetDir::lock(Path::new(&settings.data_dir))?;
         let mut source = open_point(operator, selection.wall_ms)?;
@@ -122,7 +125,7 @@ impl RestorePointExcerpt {
     }
 
     /// Starts a private broker on the data directory, in this process.
-    pub(crate) fn serve(mut self) -> ExcerptResult<PrivateBroker> {
+    pub(crate) fn serve(mut self) -> PartialRestoreResult<TemporaryBrokerHandle> {
         let auth = std::path::absolute(&self.0.settings.data_dir)?.join(AUTH_FOLDER);
         // Create the `auth` folder: without it, bootstrap would leave authentication disabled for a
         // directory that has data.
@@ -143,7 +146,7 @@ impl RestorePointExcerpt {
             join(thread)?;
             return Err("it was interrupted".into());
         };
-        Ok(PrivateBroker {
+        Ok(TemporaryBrokerHandle {
             url: url.into(),
             admin_url: admin_url.into(),
             token: auth.join("admin.token"),
@@ -152,21 +155,21 @@ impl RestorePointExcerpt {
     }
 }
 
-pub(crate) struct PrivateBroker {
+pub(crate) struct TemporaryBrokerHandle {
     pub(crate) url: String,
     pub(crate) admin_url: String,
     pub(crate) token: PathBuf,
     thread: JoinHandle<Result<bool, StartError>>,
 }
 
-impl PrivateBroker {
+impl TemporaryBrokerHandle {
     /// Returns whether the private broker has stopped, which happens when the process receives a
     /// termination signal.
     pub(crate) fn has_stopped(&self) -> bool {
         self.thread.is_finished()
     }
 
-    pub(crate) fn stop(self) -> ExcerptResult<()> {
+    pub(crate) fn stop(self) -> PartialRestoreResult<()> {
         if !self.has_stopped() {
             signal_hook::low_level::raise(signal_hook::consts::SIGTERM)?;
         }
@@ -174,7 +177,7 @@ impl PrivateBroker {
     }
 }
 
-fn join(thread: JoinHandle<Result<bool, StartError>>) -> ExcerptResult<()> {
+fn join(thread: JoinHandle<Result<bool, StartError>>) -> PartialRestoreResult<()> {
     thread
         .join()
         .map_err(|_| "the temporary broker has panicked")??;

@@ -10,7 +10,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use self::metadata::MetadataStoreCheck;
+use self::metadata::MetadataStoreCheckResult;
 pub(crate) use self::metadata::namespace_keys;
 use vela_config::Settings;
 use vela_engine::name::{COMPANION_PREFIX, shard_of_stored};
@@ -37,7 +37,7 @@ pub struct Examined {
     data: DataDir,
     /// A description of the damage to the `format` file, if any.
     format: Option<String>,
-    metadata: MetadataStoreCheck,
+    metadata: MetadataStoreCheckResult,
     /// The shards that need repair. For undamaged shards, only the counts are kept.
     damaged: Vec<(u32, CheckedShardDir)>,
     notes: Vec<String>,
@@ -78,7 +78,7 @@ pub(crate) fn examine_with(
     let bucket = vela_backup_io::offloaded_or_lost(settings, &data, is_bucket_lost)?;
     let memory = vela_backup_io::command_memory(settings);
     let mut examined = Examined {
-        metadata: MetadataStoreCheck::inspect(path, &settings.cluster_name)?,
+        metadata: MetadataStoreCheckResult::inspect(path, &settings.cluster_name)?,
         format,
         damaged: Vec::new(),
         notes: Vec::new(),

@@ -11,7 +11,7 @@ use vela_cluster::store::{
     CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError,
     TRANSACTION_OPS_MAX,
 };
-use vela_cluster::{ENTRY_BYTES_MAX, LocalNotify};
+use vela_cluster::{ENTRY_BYTES_MAX, LocalTaskNotifier};
 
 type WatchedKeys = BTreeMap<String, KeyValueEntry>;
 
@@ -23,7 +23,7 @@ struct StoreConformanceTest<'a, E> {
     store: &'a E,
     /// The keys as reported by a watch.
     watched: RefCell<WatchedKeys>,
-    changed: LocalNotify,
+    changed: LocalTaskNotifier,
     broken: RefCell<Vec<&'static str>>,
 }
 
@@ -36,7 +36,7 @@ pub async fn violations(store: &impl CoordinationStore) -> Result<Vec<&'static s
     let trial = StoreConformanceTest {
         store,
         watched: RefCell::default(),
-        changed: LocalNotify::default(),
+        changed: LocalTaskNotifier::default(),
         broken: RefCell::default(),
     };
     let (_, mut revision) = store.read("").await?;

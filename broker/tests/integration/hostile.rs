@@ -5,16 +5,16 @@
 mod fuzz;
 
 use bytes::BytesMut;
-use vela_engine::admin::{AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, CursorResetTarget, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 use vela_proto::{self as proto, ServerError, base_command::Type};
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const TOPIC: &str = "persistent://public/default/t";
 
 fn world() -> World {
-    World::new(WorldConfig::default())
+    World::new(SimulatedBrokerConfig::default())
 }
 
 fn unlimited() -> World {
@@ -306,7 +306,7 @@ fn a_cursor_does_not_go_into_a_batch_that_claims_too_much() {
     let ids: Vec<_> = client.messages(&mut world).iter().map(|m| m.id()).collect();
     assert_eq!(ids.len(), 2);
     let mut reset = |id: &proto::MessageIdData| {
-        let target = CursorTarget {
+        let target = CursorResetTarget {
             position: Position::new(id.ledger_id as i64, id.entry_id as i64),
             batch_index: 5,
             excluded: false,

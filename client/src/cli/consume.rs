@@ -2,7 +2,7 @@
 
 use super::args::{Connection, Consume, Kind, Read, Receive};
 use super::output::show;
-use super::progress::{CliProgressReporter, MessageRatePacer};
+use super::progress::{CliProgressReporter, MessageRateLimiter};
 use super::value::CliBytesSchema;
 use super::{CliExitError, InterruptListener, connect};
 use crate::message::Message;
@@ -179,7 +179,7 @@ async fn receive(
             unflushed_bytes: 0,
         },
         progress: CliProgressReporter::new(verb, connection.quiet, connection.json),
-        pace: MessageRatePacer::new(arguments.rate),
+        pace: MessageRateLimiter::new(arguments.rate),
     };
     let ended = receiving.run(source).await;
     let flushed = receiving.out.flush().await;
@@ -224,7 +224,7 @@ struct CliReceiveLoop<'a> {
     interrupt: InterruptListener,
     out: AckingMessagePrinter<'a>,
     progress: CliProgressReporter,
-    pace: MessageRatePacer,
+    pace: MessageRateLimiter,
 }
 
 impl CliReceiveLoop<'_> {

@@ -2,7 +2,7 @@
 
 use super::args::{Compression, Connection, Produce};
 use super::lines::InputLineReader;
-use super::progress::{CliProgressReporter, MessageRatePacer};
+use super::progress::{CliProgressReporter, MessageRateLimiter};
 use super::value::CliBytesSchema;
 use super::{CliExitError, InterruptListener, connect};
 use crate::message::Outgoing;
@@ -151,23 +151,23 @@ struct CliMessageSender<'a> {
     arguments: &'a Produce,
     receipts: &'a mpsc::Sender<(SendFuture, usize)>,
     interrupt: &'a mut InterruptListener,
-    pace: MessageRatePacer,
+    pace: MessageRateLimiter,
     number: u64,
     quiet: bool,
 }
 
 /// Whether to continue sending.
-enum SendLoopControl {
+enum SendLoopAction {
     Go,
     Stop,
 }
 
 impl CliMessageSender<'_> {
-    async fn send(&mut self, payload: Bytes) -> Result<SendLoopControl, CliExitError> {
+    async fn send(&mut self, payload: Bytes) -> Result<SendLoopAction, CliExitError> {
         if let Some(at) = self.pace.next() {
             let sleep = tokio::time::sleep_until(at.into());
             if self.interrupt.unless(sleep).await.is_none() {
-                return Ok(SendLoopControl::Stop);
+                return Ok(SendLoopAction::Stop);
             }
         }
         let bytes = payload.len();
@@ -181,12 +181,12 @@ impl CliMessageSender<'_> {
         }
         self.number += 1;
         let Some(receipt) = self.interrupt.unless(self.producer.send(message)).await else {
-            return Ok(SendLoopControl::Stop);
+            return Ok(SendLoopAction::Stop);
         };
         let queued = self.receipts.send((receipt?, bytes));
         match self.interrupt.unless(queued).await {
-            Some(Ok(())) => Ok(SendLoopControl::Go),
-            _ => Ok(SendLoopControl::Stop),
+            Some(Ok(())) => Ok(SendLoopAction::Go),
+            _ => Ok(SendLoopAction::Stop),
         }
     }
 
@@ -195,11 +195,11 @@ impl CliMessageSender<'_> {
         &mut self,
         name: &str,
         input: impl AsyncBufRead + Unpin,
-    ) -> Result<SendLoopControl, CliExitError> {
+    ) -> Result<SendLoopAction, CliExitError> {
         let mut lines = InputLineReader::new(input);
         loop {
             let Some(read) = self.interrupt.unless(lines.next()).await else {
-                return Ok(SendLoopControl::Stop);
+                return Ok(SendLoopAction::Stop);
             };
             let read = read.map_err(|error| CliExitError::new(format!("{name}: {error}")))?;
             let Some(line) = read else {
@@ -215,8 +215,8 @@ impl CliMessageSender<'_> {
                     text: format!("{name}: line {}: {}", lines.number, failure.text),
                     ..failure
                 });
-            if matches!(sent?, SendLoopControl::Stop) {
-                return Ok(SendLoopControl::Stop);
+            if matches!(sent?, SendLoopAction::Stop) {
+                return Ok(SendLoopAction::Stop);
             }
         }
         if lines.empty > 0 && !self.arguments.skip_empty_lines && !self.quiet {
@@ -226,7 +226,7 @@ impl CliMessageSender<'_> {
                 lines.empty
             );
         }
-        Ok(SendLoopControl::Go)
+        Ok(SendLoopAction::Go)
     }
 }
 
@@ -266,7 +266,7 @@ async fn send_all(
         arguments,
         receipts,
         interrupt,
-        pace: MessageRatePacer::new(arguments.rate),
+        pace: MessageRateLimiter::new(arguments.rate),
         number: 0,
         quiet,
     };
@@ -277,7 +277,7 @@ async fn send_all(
                 .map_err(|error| of_file(path, &error))?;
             let name = path.display().to_string();
             let sent = sender.send_lines(&name, BufReader::new(file)).await?;
-            if matches!(sent, SendLoopControl::Stop) {
+            if matches!(sent, SendLoopAction::Stop) {
                 return Ok(());
             }
         }
@@ -285,7 +285,7 @@ async fn send_all(
             let input = BufReader::new(tokio::io::stdin());
             if matches!(
                 sender.send_lines("standard input", input).await?,
-                SendLoopControl::Stop
+                SendLoopAction::Stop
             ) {
                 return Ok(());
             }
@@ -295,7 +295,7 @@ async fn send_all(
     while !payloads.is_empty() && (arguments.num_produce == 0 || round < arguments.num_produce) {
         round += 1;
         for payload in &payloads {
-            if matches!(sender.send(payload.clone()).await?, SendLoopControl::Stop) {
+            if matches!(sender.send(payload.clone()).await?, SendLoopAction::Stop) {
                 return Ok(());
             }
         }

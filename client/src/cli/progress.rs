@@ -122,13 +122,13 @@ fn rates(messages: u64, bytes: u64, passed: Duration) -> String {
 }
 
 /// Paces messages at a fixed rate per second. A rate of 0 disables pacing.
-pub(super) struct MessageRatePacer {
+pub(super) struct MessageRateLimiter {
     interval: Option<Duration>,
     begun: Instant,
     count: u32,
 }
 
-impl MessageRatePacer {
+impl MessageRateLimiter {
     pub(super) fn new(rate: f64) -> Self {
         let interval =
             (rate > 0.0).then(|| Duration::try_from_secs_f64(1.0 / rate).unwrap_or(Duration::MAX));

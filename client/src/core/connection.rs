@@ -7,7 +7,7 @@ use vela_codec::{FrameDecoder, encode};
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandAuthResponse, CommandConnect, FeatureFlags};
 
-use super::lookup::ConnectionUser;
+use super::lookup::ConnectionRequester;
 use super::{AuthData, MachineConfig, Nanos, ProducerKey};
 
 /// The protocol version that the client speaks, which is that of Pulsar 3 and later.
@@ -132,7 +132,7 @@ pub(crate) struct PooledBrokerConnection {
     pub(crate) decoder: FrameDecoder,
     pub(crate) output: ClientOutputQueue,
     /// The producers, consumers and requests that wait for the connection to become ready.
-    pub(crate) waiters: Vec<ConnectionUser>,
+    pub(crate) waiters: Vec<ConnectionRequester>,
     /// Producers whose sends wait for space in the output buffer, in the order in which they are
     /// served.
     pub(crate) blocked: VecDeque<ProducerKey>,

@@ -9,7 +9,7 @@ use vela_proto::ServerError;
 /// A producer, consumer, topic list watcher, one-off request, or watcher of a scalable topic's
 /// segment layout, which needs a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum ConnectionUser {
+pub(crate) enum ConnectionRequester {
     Producer(ProducerKey),
     Consumer(ConsumerKey),
     Watch(WatchKey),
@@ -19,7 +19,7 @@ pub(crate) enum ConnectionUser {
 
 /// The command to send on a connection once it is ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StepAfterConnect {
+pub(crate) enum PostConnectAction {
     /// Send LOOKUP.
     Lookup { authoritative: bool, redirects: u32 },
     /// Send PRODUCER, SUBSCRIBE, or the request itself.
@@ -28,13 +28,13 @@ pub(crate) enum StepAfterConnect {
 
 /// The current stage of looking up a broker, connecting to it and opening there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum BrokerAttachStage {
+pub(crate) enum BrokerConnectStage {
     /// Not connected. A new attempt starts at time `at`.
     Retry { at: Nanos },
     /// Waiting for the connection to become ready.
     Connecting {
         conn: ConnKey,
-        step: StepAfterConnect,
+        step: PostConnectAction,
     },
     /// Waiting for the response to LOOKUP.
     LookingUp { conn: ConnKey, redirects: u32 },
@@ -48,8 +48,8 @@ pub(crate) enum BrokerAttachStage {
 
 /// The lookup, connection and retry state of one producer, consumer, watcher or request.
 #[derive(Debug)]
-pub(crate) struct BrokerAttachState {
-    pub(crate) place: BrokerAttachStage,
+pub(crate) struct BrokerConnectState {
+    pub(crate) place: BrokerConnectStage,
     pub(crate) backoff: Backoff,
     /// Whether the producer, consumer or watcher has been opened at a broker before. If so,
     /// reconnection is retried without a time limit.
@@ -70,10 +70,10 @@ pub(crate) struct BrokerAttachState {
     pub(crate) armed: Nanos,
 }
 
-impl BrokerAttachState {
+impl BrokerConnectState {
     pub(crate) fn new(backoff: BackoffConfig, now: Nanos, timeout: Nanos) -> Self {
         Self {
-            place: BrokerAttachStage::Retry { at: now },
+            place: BrokerConnectStage::Retry { at: now },
             backoff: Backoff::new(backoff),
             established: false,
             give_up_at: now.saturating_add(timeout),
@@ -88,18 +88,18 @@ impl BrokerAttachState {
     /// Returns the connection that is in use or being waited for.
     pub(crate) fn conn(&self) -> Option<ConnKey> {
         match self.place {
-            BrokerAttachStage::Retry { .. } => None,
-            BrokerAttachStage::Connecting { conn, .. }
-            | BrokerAttachStage::LookingUp { conn, .. }
-            | BrokerAttachStage::Opening { conn }
-            | BrokerAttachStage::Queued { conn }
-            | BrokerAttachStage::Attached { conn } => Some(conn),
+            BrokerConnectStage::Retry { .. } => None,
+            BrokerConnectStage::Connecting { conn, .. }
+            | BrokerConnectStage::LookingUp { conn, .. }
+            | BrokerConnectStage::Opening { conn }
+            | BrokerConnectStage::Queued { conn }
+            | BrokerConnectStage::Attached { conn } => Some(conn),
         }
     }
 
     pub(crate) fn attached(&self) -> Option<ConnKey> {
         match self.place {
-            BrokerAttachStage::Attached { conn } => Some(conn),
+            BrokerConnectStage::Attached { conn } => Some(conn),
             _ => None,
         }
     }
@@ -110,13 +110,13 @@ impl BrokerAttachState {
         !self.established
             && !matches!(
                 self.place,
-                BrokerAttachStage::Queued { .. } | BrokerAttachStage::Attached { .. }
+                BrokerConnectStage::Queued { .. } | BrokerConnectStage::Attached { .. }
             )
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Nanos> {
         let retry = match self.place {
-            BrokerAttachStage::Retry { at } => Some(at),
+            BrokerConnectStage::Retry { at } => Some(at),
             _ => None,
         };
         let limit = self.is_limited().then_some(self.give_up_at);
@@ -133,7 +133,7 @@ impl BrokerAttachState {
 
     /// Records a successful opening on `conn`, and resets the backoff.
     pub(crate) fn succeeded(&mut self, conn: ConnKey) {
-        self.place = BrokerAttachStage::Attached { conn };
+        self.place = BrokerConnectStage::Attached { conn };
         self.established = true;
         self.last_error = None;
         self.backoff.reset();

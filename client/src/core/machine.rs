@@ -26,7 +26,7 @@ use super::connection::{
     PooledBrokerConnection,
 };
 use super::event::Event;
-use super::lookup::{BrokerAttachState, ConnectionUser};
+use super::lookup::{BrokerConnectState, ConnectionRequester};
 use super::requests::{ClientRequestTracker, PendingRequestKind};
 use super::{
     AuthData, CallKey, ConnKey, ConsumerKey, MILLIS, MachineConfig, Nanos, ProducerKey, Ticket,
@@ -34,10 +34,10 @@ use super::{
 };
 use crate::error::{Error, Result};
 use calls::{ClientTopicListWatcher, PendingBrokerQuery};
-use consumers::ConsumerSlot;
 pub use consumers::ConsumerWire;
-use layouts::LayoutSession;
-use producer_slot::ProducerSlot;
+use consumers::RegisteredConsumer;
+use layouts::SegmentLayoutWatch;
+use producer_slot::RegisteredProducer;
 use scalable::ScalableProducer;
 pub(crate) use scalable::no_transactions;
 
@@ -45,7 +45,7 @@ pub(crate) use scalable::no_transactions;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ClientTimerTarget {
     Conn(ConnKey),
-    Way(ConnectionUser),
+    Way(ConnectionRequester),
     Producer(ProducerKey),
     Consumer(ConsumerKey),
     Scalable(ProducerKey),
@@ -68,11 +68,11 @@ pub struct Machine<S> {
     conns: FxHashMap<ConnKey, PooledBrokerConnection>,
     pool: FxHashMap<ConnectionPoolKey, ConnKey>,
     requests: ClientRequestTracker,
-    producers: FxHashMap<ProducerKey, ProducerSlot<S>>,
-    consumers: FxHashMap<ConsumerKey, ConsumerSlot>,
+    producers: FxHashMap<ProducerKey, RegisteredProducer<S>>,
+    consumers: FxHashMap<ConsumerKey, RegisteredConsumer>,
     calls: FxHashMap<CallKey, PendingBrokerQuery>,
     watches: FxHashMap<WatchKey, ClientTopicListWatcher>,
-    layouts: FxHashMap<WatchKey, LayoutSession>,
+    layouts: FxHashMap<WatchKey, SegmentLayoutWatch>,
     /// The producers of scalable topics. Their per-segment producers are in `producers`.
     scalable: FxHashMap<ProducerKey, Box<ScalableProducer<S>>>,
     /// The connection on which each transaction coordinator has responded, keyed by coordinator id.
@@ -434,7 +434,7 @@ impl<S: Ticket> Machine<S> {
         match request {
             PendingRequestKind::Lookup(owner) => self.attach_failed(now, owner, error),
             PendingRequestKind::Open(owner) => {
-                if let (ConnectionUser::Producer(producer), true) = (owner, timed_out) {
+                if let (ConnectionRequester::Producer(producer), true) = (owner, timed_out) {
                     // The broker may still create the producer after the timeout, so close it.
                     self.send_close_producer(now, conn, producer, PendingRequestKind::Ignored);
                 }
@@ -442,21 +442,27 @@ impl<S: Ticket> Machine<S> {
             }
             PendingRequestKind::CloseProducer(producer) => self.producer_closed(producer),
             PendingRequestKind::ReopenProducer(producer) => {
-                self.attach_failed(now, ConnectionUser::Producer(producer), error);
+                self.attach_failed(now, ConnectionRequester::Producer(producer), error);
             }
             PendingRequestKind::Consumer(_) | PendingRequestKind::Ignored => {}
         }
     }
 
-    fn way(&mut self, owner: ConnectionUser) -> Option<&mut BrokerAttachState> {
+    fn way(&mut self, owner: ConnectionRequester) -> Option<&mut BrokerConnectState> {
         match owner {
-            ConnectionUser::Producer(key) => self.producers.get_mut(&key).map(|slot| &mut slot.way),
-            ConnectionUser::Call(key) => self.calls.get_mut(&key).map(|call| &mut call.way),
-            ConnectionUser::Watch(key) => self.watches.get_mut(&key).map(|watch| &mut watch.way),
-            ConnectionUser::Layout(key) => {
+            ConnectionRequester::Producer(key) => {
+                self.producers.get_mut(&key).map(|slot| &mut slot.way)
+            }
+            ConnectionRequester::Call(key) => self.calls.get_mut(&key).map(|call| &mut call.way),
+            ConnectionRequester::Watch(key) => {
+                self.watches.get_mut(&key).map(|watch| &mut watch.way)
+            }
+            ConnectionRequester::Layout(key) => {
                 self.layouts.get_mut(&key).map(|session| &mut session.way)
             }
-            ConnectionUser::Consumer(key) => self.consumers.get_mut(&key).map(|slot| &mut slot.way),
+            ConnectionRequester::Consumer(key) => {
+                self.consumers.get_mut(&key).map(|slot| &mut slot.way)
+            }
         }
     }
 }

@@ -4,16 +4,16 @@ use std::collections::VecDeque;
 
 use rustc_hash::FxHashMap;
 
-use super::lookup::ConnectionUser;
+use super::lookup::ConnectionRequester;
 use super::{ConnKey, ConsumerKey, Nanos, ProducerKey};
 
 /// The purpose and the owner of a pending request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PendingRequestKind {
     /// A topic lookup.
-    Lookup(ConnectionUser),
+    Lookup(ConnectionRequester),
     /// A command that opens a producer or watcher, or a one-off request.
-    Open(ConnectionUser),
+    Open(ConnectionRequester),
     /// A CLOSE_PRODUCER that closes the producer permanently.
     CloseProducer(ProducerKey),
     /// A CLOSE_PRODUCER after which the producer is reopened.

@@ -65,19 +65,19 @@ pub struct Outgoing<T> {
 }
 
 /// An encoded outgoing message, plus its raw strings if any is not valid UTF-8.
-pub(crate) struct MessageWithRawStrings {
+pub(crate) struct RawOutgoingMessage {
     pub(crate) message: OutgoingMessage,
     pub(crate) strings: Option<Box<Strings>>,
 }
 
-impl From<OutgoingMessage> for MessageWithRawStrings {
+impl From<OutgoingMessage> for RawOutgoingMessage {
     fn from(message: OutgoingMessage) -> Self {
         let strings = None;
         Self { message, strings }
     }
 }
 
-impl MessageWithRawStrings {
+impl RawOutgoingMessage {
     /// Pairs a message with the raw bytes of its key and properties. Where the message's text no longer matches `strings`, the text takes
     /// precedence.
     pub(crate) fn new(message: OutgoingMessage, strings: &Strings) -> Self {
@@ -239,7 +239,7 @@ impl<T> Outgoing<T> {
         self.replicate_to(["__local__"])
     }
 
-    pub(crate) fn into_letter<S>(mut self, schema: &S) -> Result<MessageWithRawStrings>
+    pub(crate) fn into_letter<S>(mut self, schema: &S) -> Result<RawOutgoingMessage>
     where
         S: Schema<Value = T> + ?Sized,
     {
@@ -248,7 +248,7 @@ impl<T> Outgoing<T> {
         if strings == Strings::default() {
             return Ok(message.into());
         }
-        Ok(MessageWithRawStrings::new(message, &strings))
+        Ok(RawOutgoingMessage::new(message, &strings))
     }
 
     /// Encodes the value with `schema`. This runs on the sender's task, so the sender bears the cost and is charged the encoded size.

@@ -18,13 +18,13 @@ use std::collections::BTreeMap;
 
 use crate::{MessageId, Result, SendFuture};
 use backlog::DeadLetterBacklogReader;
-use outlets::ReplayProducers;
+use outlets::ReplayProducerPool;
 use plan::PartitionReplayRange;
 
 /// Executes a [`Plan`], one group (window) of dead letters at a time.
 pub struct Replay {
     plan: Plan,
-    outlets: ReplayProducers,
+    outlets: ReplayProducerPool,
     /// The partition that is being read.
     current: Option<(PartitionReplayRange, DeadLetterBacklogReader)>,
     replayed: u64,
@@ -36,7 +36,7 @@ impl Replay {
     #[must_use]
     pub fn new(plan: Plan) -> Self {
         Self {
-            outlets: ReplayProducers::new(plan.client.clone()),
+            outlets: ReplayProducerPool::new(plan.client.clone()),
             current: None,
             replayed: 0,
             has_more: plan.is_at_limit(),

@@ -10,7 +10,7 @@ use crate::core::consumer::{
     RECONSUMETIMES,
 };
 use crate::forward::{PreEncodedSchema, copy_of, version_of};
-use crate::message::MessageWithRawStrings;
+use crate::message::RawOutgoingMessage;
 use crate::{
     Client, Encryption, Error, Producer, ReceivedMessage, Result, SchemaInfo, SendFuture, TopicName,
 };
@@ -34,7 +34,7 @@ const SCHEMA_BYTES_MAX: usize = 1 << 20;
 
 /// One producer per target topic, which keeps that topic's messages in order. A message with
 /// another schema replaces the producer.
-pub(super) struct ReplayProducers {
+pub(super) struct ReplayProducerPool {
     client: Client,
     open: HashMap<TopicName, ReplayTargetProducer>,
     /// Total schema size of the producers opened since all producers were last closed.
@@ -49,7 +49,7 @@ struct ReplayTargetProducer {
     producer: Result<Producer<Bytes>>,
 }
 
-impl ReplayProducers {
+impl ReplayProducerPool {
     pub(super) fn new(client: Client) -> Self {
         let open = HashMap::new();
         Self {
@@ -144,7 +144,7 @@ fn bytes_of(schema: &SchemaInfo) -> usize {
     schema.name.len() + schema.data.len() + schema.properties.iter().map(property).sum::<usize>()
 }
 
-fn unmarked(letter: &ReceivedMessage) -> MessageWithRawStrings {
+fn unmarked(letter: &ReceivedMessage) -> RawOutgoingMessage {
     let is_own = |name: &[u8]| MARKS.iter().all(|mark| mark.as_bytes() != name);
     let mut copy = copy_of(letter, letter.properties().to_vec());
     let properties = &mut copy.message.properties;

@@ -28,12 +28,12 @@ pub struct Avro<T> {
 /// thousand versions.
 #[derive(Default)]
 struct WriterSchemaCache {
-    by_topic: HashMap<Box<str>, AvroSchemasByVersion>,
+    by_topic: HashMap<Box<str>, AvroSchemaVersionMap>,
     /// The parsed schemas keyed by their text, so that topics with the same definition share one.
     by_text: HashMap<Box<str>, Arc<Definition>>,
 }
 
-type AvroSchemasByVersion = HashMap<Box<[u8]>, Arc<Definition>>;
+type AvroSchemaVersionMap = HashMap<Box<[u8]>, Arc<Definition>>;
 
 /// The cache key for schema versions registered without a topic, which apply to all topics.
 const ANY_TOPIC: &str = "";

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use vela_broker::store::block::PAGE;
 use vela_broker::store::log::Position;
 use vela_broker::store::log::sorted::{
-    IndexPageCache, IndexRowReader, ShardFileAccess, ShardFileId, SortedTable, TableQuery,
+    IndexPageCache, IndexRowReader, ShardFileId, ShardFileSystem, SortedTable, TableQuery,
     TableQueryResult, TableQueryTarget, entries_of, run_to_completion,
 };
 use vela_broker::store::wal::WalError;
@@ -27,7 +27,7 @@ struct Files {
     index: Bytes,
 }
 
-impl ShardFileAccess for Files {
+impl ShardFileSystem for Files {
     fn shard(&self) -> u32 {
         0
     }

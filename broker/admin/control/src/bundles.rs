@@ -1,7 +1,7 @@
 //! Namespace bundles. In Vela, bundles only group topics in the admin API: no topic moves when
 //! bundle boundaries change.
 
-use crate::topic_list::{TopicList, WITH_SEGMENTS};
+use crate::topic_list::{PagedTopicIterator, WITH_SEGMENTS};
 use crate::{ControlPlane, Result, error};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -77,7 +77,7 @@ pub async fn topics_of_bundle(
     control: &ControlPlane,
     full: &str,
     bundle: &str,
-) -> Result<TopicList> {
+) -> Result<PagedTopicIterator> {
     let stored = control.store.namespace(full).await?;
     let stored = stored.ok_or_else(|| error::not_found("Namespace does not exist"))?;
     let bounds = boundaries(&stored);
@@ -98,7 +98,7 @@ pub async fn topics_of_bundle(
             )));
         }
     }
-    Ok(TopicList::new(control, full, &WITH_SEGMENTS).in_bundle(bounds, bundle))
+    Ok(PagedTopicIterator::new(control, full, &WITH_SEGMENTS).in_bundle(bounds, bundle))
 }
 
 /// Selects the hash values at which a bundle is split.
@@ -113,7 +113,12 @@ pub enum BundleSplitAlgorithm {
 
 impl BundleSplitAlgorithm {
     /// Returns the split points for the bundle from `low` to `high`, which contains `topics`.
-    async fn positions(self, low: i64, high: i64, mut topics: TopicList) -> Result<Vec<i64>> {
+    async fn positions(
+        self,
+        low: i64,
+        high: i64,
+        mut topics: PagedTopicIterator,
+    ) -> Result<Vec<i64>> {
         let middle = vec![i64::midpoint(low, high)];
         Ok(match self {
             Self::Middle => middle,

@@ -1,9 +1,9 @@
 //! Admin operations on cluster metadata and failure domains.
 
 use crate::geo::lists;
-use crate::intents::{AdminOperationIntent, AdminOperationScope, ScopedMetadataLock};
+use crate::intents::{AdminOperationScope, MultiStepAdminOperation, ScopedMetadataLock};
 use crate::store::document;
-use crate::{AdminRejection, ControlError, ControlPlane, Result, error};
+use crate::{AdminRejectionReason, ControlError, ControlPlane, Result, error};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 use vela_metadata::{JsonDocument, Table};
@@ -18,7 +18,11 @@ pub async fn load(control: &ControlPlane, name: &str) -> Result<Map<String, Valu
 }
 
 /// Fails with `refusal` if the cluster does not exist.
-pub async fn known(control: &ControlPlane, name: &str, refusal: AdminRejection) -> Result<()> {
+pub async fn known(
+    control: &ControlPlane,
+    name: &str,
+    refusal: AdminRejectionReason,
+) -> Result<()> {
     match control.store.get(Table::Cluster.key(name)).await? {
         Some(_) => Ok(()),
         None => Err(refusal.with(NO_CLUSTER)),
@@ -51,11 +55,11 @@ pub async fn update<E: From<ControlError>>(
 /// Deletes a cluster. Fails if any namespace or topic is replicated to that cluster.
 pub async fn delete(control: &ControlPlane, name: String) -> Result<()> {
     let turn = ScopedMetadataLock::take(control, AdminOperationScope::cluster(&name)).await?;
-    known(control, &name, AdminRejection::Missing).await?;
+    known(control, &name, AdminRejectionReason::Missing).await?;
     if let Some(text) = lists::find_use(control, "", |cluster| cluster == name).await? {
         return Err(error::precondition(&format!("Cluster not empty: {text}")));
     }
-    turn.run(AdminOperationIntent::DeleteCluster(name)).await
+    turn.run(MultiStepAdminOperation::DeleteCluster(name)).await
 }
 
 /// Sets or removes the list of a cluster's peers.
@@ -117,7 +121,7 @@ pub async fn set_domain(
     brokers: &[String],
 ) -> Result<()> {
     let _changing = control.lock().await?;
-    known(control, name, AdminRejection::Precondition).await?;
+    known(control, name, AdminRejectionReason::Precondition).await?;
     check_unassigned(control, name, domain, brokers).await?;
     let text = json!({ "brokers": brokers }).to_string();
     control

@@ -1,10 +1,10 @@
 //! [`ControlPlane`], the control plane handle that every admin call uses.
 
 use crate::cores::CoreClient;
-use crate::host::{MemoryLease, OpaqueLockGuard};
+use crate::host::{AdminMemoryReservation, OpaqueLockGuard};
 use crate::signal::JobWakeupSignal;
 use crate::store::MetadataStoreClient;
-use crate::{ControlPlaneHost, Result, error};
+use crate::{ControlPlaneEnvironment, Result, error};
 use futures_channel::oneshot;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use vela_base::format::Format;
 use vela_config::Settings;
 use vela_engine::RoutingTable;
-use vela_engine::cluster::ClusterMap;
+use vela_engine::cluster::ClusterTopologySnapshot;
 use vela_limiter::{Account, Owner};
 
 /// Handle to one broker's control plane. Clones share the same state.
@@ -26,7 +26,7 @@ pub struct ControlPlane {
     pub account: Account,
     /// The name of the cluster.
     pub cluster: Arc<str>,
-    pub(crate) host: Arc<dyn ControlPlaneHost>,
+    pub(crate) host: Arc<dyn ControlPlaneEnvironment>,
     /// Signaled when an admin call has failed and may have left an unfinished operation (intent) in
     /// the metadata store.
     pub(crate) interrupted: Arc<JobWakeupSignal>,
@@ -37,7 +37,7 @@ pub struct ControlPlane {
 impl ControlPlane {
     /// Creates the control plane handle. `timeout` limits each request to a shard.
     pub fn new(
-        host: Arc<dyn ControlPlaneHost>,
+        host: Arc<dyn ControlPlaneEnvironment>,
         routing: Arc<RoutingTable>,
         account: Account,
         timeout: Duration,
@@ -72,8 +72,9 @@ impl ControlPlane {
     /// Returns whether this broker is the leader, which runs the cluster's singleton jobs. Two
     /// brokers may briefly both return true.
     pub fn is_leader(&self) -> bool {
-        let is_oldest =
-            |map: Arc<ClusterMap>| map.brokers.first().is_some_and(|it| it.id == map.me);
+        let is_oldest = |map: Arc<ClusterTopologySnapshot>| {
+            map.brokers.first().is_some_and(|it| it.id == map.me)
+        };
         self.host.map().is_none_or(is_oldest)
     }
 
@@ -91,7 +92,7 @@ impl ControlPlane {
         self.host.lock().await
     }
 
-    pub(crate) async fn empty_lease(&self) -> Box<dyn MemoryLease> {
+    pub(crate) async fn empty_lease(&self) -> Box<dyn AdminMemoryReservation> {
         self.host.lease(self.owner(), 0).await
     }
 

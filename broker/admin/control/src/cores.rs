@@ -1,9 +1,9 @@
 //! Client for sending admin requests to the cores (engine threads). In a cluster, a request about a
 //! topic goes to the broker that owns the topic.
 
-use crate::forward::{self, IntentFence, ShardRequest};
-use crate::host::CallLimits;
-use crate::{ControlError, ControlErrorKind, ControlPlaneHost, Result, error};
+use crate::forward::{self, AdminOperationFencingToken, ShardRequest};
+use crate::host::BrokerCallLimits;
+use crate::{ControlError, ControlErrorKind, ControlPlaneEnvironment, Result, error};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use vela_engine::RoutingTable;
 use vela_engine::admin::{
-    AdminRequest, AdminResponse, ShardInventory, TopicNameRange, TopicRequest,
+    AdminRequest, AdminResponse, ShardTopicList, TopicNameRange, TopicRequest,
 };
 use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
@@ -35,7 +35,7 @@ fn failed(text: &str) -> ControlError {
 /// Sends requests to the cores (engine threads), limiting their concurrency and duration.
 #[derive(Clone)]
 pub struct CoreClient {
-    pub(crate) host: Arc<dyn ControlPlaneHost>,
+    pub(crate) host: Arc<dyn ControlPlaneEnvironment>,
     /// Maps each shard to a core of this broker.
     pub routing: Arc<RoutingTable>,
     /// The tenant or role whose share of the broker's resource pools is charged for the requests.
@@ -44,12 +44,12 @@ pub struct CoreClient {
     pub timeout: Duration,
     /// The stored multi-step operation (intent) that the requests belong to, if any. The requests
     /// are only executed while that intent exists.
-    pub(crate) fence: Option<IntentFence>,
+    pub(crate) fence: Option<AdminOperationFencingToken>,
 }
 
 impl CoreClient {
     pub(crate) fn new(
-        host: Arc<dyn ControlPlaneHost>,
+        host: Arc<dyn ControlPlaneEnvironment>,
         routing: Arc<RoutingTable>,
         timeout: Duration,
     ) -> Self {
@@ -64,9 +64,9 @@ impl CoreClient {
 
     /// Returns the deadline for a request that starts now, and the tenant or role that is charged
     /// for it.
-    pub(crate) fn limits(&self) -> CallLimits {
+    pub(crate) fn limits(&self) -> BrokerCallLimits {
         let deadline_ms = self.host.now_ms() + self.timeout.as_millis() as u64;
-        CallLimits {
+        BrokerCallLimits {
             owner: self.owner,
             deadline_ms,
         }
@@ -171,7 +171,7 @@ impl CoreClient {
     }
 
     /// Begins a paged scan of the topics on all cores (engine threads).
-    pub fn scan(&self) -> ShardScan {
+    pub fn scan(&self) -> ShardOwnershipSnapshot {
         let routing = Arc::clone(&self.routing);
         // Read the routing table's version before the shard owners, so that a shard move in between
         // is detected.
@@ -179,7 +179,7 @@ impl CoreClient {
         let owners = (0..routing.shards())
             .map(|shard| routing.owner(shard))
             .collect();
-        ShardScan {
+        ShardOwnershipSnapshot {
             routing,
             version,
             owners,
@@ -208,7 +208,7 @@ impl CoreClient {
         &self,
         namespace: &str,
         range: &TopicNameRange,
-    ) -> Result<Vec<ShardInventory>> {
+    ) -> Result<Vec<ShardTopicList>> {
         if self.host.map().is_some() {
             return forward::inventory(self, namespace, range).await;
         }
@@ -293,13 +293,13 @@ impl CoreClient {
 /// A shard's topics are accepted only from the core that owned the shard at the start. No topic is
 /// seen twice, but the topics of a shard that moves may be missed.
 #[derive(Clone)]
-pub struct ShardScan {
+pub struct ShardOwnershipSnapshot {
     routing: Arc<RoutingTable>,
     version: Option<u64>,
     owners: Arc<[CoreId]>,
 }
 
-impl ShardScan {
+impl ShardOwnershipSnapshot {
     /// Returns true if no shard has moved since the scan began, so that no topic has been missed so
     /// far.
     pub fn is_complete(&self) -> bool {
@@ -322,7 +322,7 @@ mod tests {
     fn a_scan_during_a_move_takes_each_topic_from_one_core() {
         let routing = Arc::new(RoutingTable::new(2, 2));
         // Both shards have moved to another core since this scan began.
-        let scan = ShardScan {
+        let scan = ShardOwnershipSnapshot {
             routing: Arc::clone(&routing),
             version: None,
             owners: [1, 0].into(),

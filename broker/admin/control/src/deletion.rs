@@ -1,10 +1,10 @@
 //! The steps that delete a topic, a namespace or a tenant. The operation is stored first (as an
 //! intent), so that it can be resumed after a crash.
 
-use crate::intents::{AdminOperationIntent, ScopedMetadataLock};
+use crate::intents::{MultiStepAdminOperation, ScopedMetadataLock};
 use crate::names::{self, TopicNameKind};
 use crate::partitioned::partition_names;
-use crate::topic_list::{TopicList, WITH_SEGMENTS, is_system, parsed};
+use crate::topic_list::{PagedTopicIterator, WITH_SEGMENTS, is_system, parsed};
 use crate::{ControlPlane, Result, error, scalable};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -46,7 +46,7 @@ impl TopicDeletion {
     pub(crate) async fn run(self, control: &ControlPlane, turn: ScopedMetadataLock) -> Result<()> {
         // Check first: a rejected deletion should not close the topic to clients, even briefly.
         check_clients(control, &self.names(), self.when).await?;
-        turn.run(AdminOperationIntent::DeleteTopic(self)).await
+        turn.run(MultiStepAdminOperation::DeleteTopic(self)).await
     }
 
     pub(crate) fn closed(&self) -> ClosedTopic {
@@ -173,7 +173,7 @@ async fn is_empty(control: &ControlPlane, name: &str) -> Result<bool> {
     {
         return Ok(false);
     }
-    let mut topics = TopicList::new(control, name, &DOMAINS);
+    let mut topics = PagedTopicIterator::new(control, name, &DOMAINS);
     while let Some(names) = topics.next().await? {
         if !names.iter().all(|topic| is_system(topic)) {
             return Ok(false);
@@ -207,7 +207,7 @@ pub(crate) async fn namespace(
             .delete_all(keys::in_namespace(table, name))
             .await?;
     }
-    let topics = TopicList::new(control, name, &WITH_SEGMENTS);
+    let topics = PagedTopicIterator::new(control, name, &WITH_SEGMENTS);
     topics
         .change(|| TopicRequest::Delete { force: true })
         .await?;

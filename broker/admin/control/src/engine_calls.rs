@@ -4,12 +4,12 @@
 //! One long-polling request is kept open to each core, which responds with its next queries. The
 //! results are sent back to the core as separate requests.
 
-use crate::host::CallLimits;
+use crate::host::BrokerCallLimits;
 use crate::signal::run_until;
-use crate::topic_list::TopicList;
-use crate::{ControlErrorKind, ControlPlane, ControlPlaneHost, Result, error, names};
+use crate::topic_list::PagedTopicIterator;
+use crate::{ControlErrorKind, ControlPlane, ControlPlaneEnvironment, Result, error, names};
 use futures_util::future::join_all;
-use vela_engine::admin::calls::{PeerCall, PeerQuery, PeerQueryResult, WAIT_MS};
+use vela_engine::admin::calls::{PeerBrokerRequest, PeerQuery, PeerQueryResult, WAIT_MS};
 use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
 use vela_engine::cost::owner_of;
 use vela_engine::message::CoreId;
@@ -45,7 +45,11 @@ async fn serve_core(control: ControlPlane, core: CoreId) {
     }
 }
 
-async fn carry_out(control: ControlPlane, core: CoreId, PeerCall { id, question }: PeerCall) {
+async fn carry_out(
+    control: ControlPlane,
+    core: CoreId,
+    PeerBrokerRequest { id, question }: PeerBrokerRequest,
+) {
     let mut last = "Other brokers have not answered in time; try again".to_owned();
     let attempts = async {
         loop {
@@ -80,7 +84,7 @@ async fn attempt(control: &ControlPlane, question: &PeerQuery) -> Result<PeerQue
         PeerQuery::Topics(namespace) => {
             let _place = control.host.list_place(owner_of(namespace)).await;
             PeerQueryResult::Topics(
-                TopicList::new(control, namespace, &DOMAINS)
+                PagedTopicIterator::new(control, namespace, &DOMAINS)
                     .collect()
                     .await?,
             )
@@ -95,12 +99,15 @@ async fn attempt(control: &ControlPlane, question: &PeerQuery) -> Result<PeerQue
     })
 }
 
-async fn tallies_of_peers(host: &dyn ControlPlaneHost, namespaces: &[String]) -> PeerQueryResult {
+async fn tallies_of_peers(
+    host: &dyn ControlPlaneEnvironment,
+    namespaces: &[String],
+) -> PeerQueryResult {
     let (map, mut all) = (
         host.map().unwrap_or_default(),
         vec![TopicSetDigest::default(); namespaces.len()],
     );
-    let limits = CallLimits {
+    let limits = BrokerCallLimits {
         owner: Owner::BROKER,
         deadline_ms: host.now_ms() + TALLIES_MS,
     };

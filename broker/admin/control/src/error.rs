@@ -9,7 +9,7 @@ pub type Result<T, E = ControlError> = std::result::Result<T, E>;
 
 /// The reason why an admin call is rejected. Retrying the same call would fail again.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum AdminRejection {
+pub enum AdminRejectionReason {
     /// The request is malformed.
     Invalid,
     /// The request names a resource, such as a cluster, that the tenant may not use.
@@ -33,7 +33,7 @@ pub enum AdminRejection {
 pub enum ControlErrorKind {
     /// The call was rejected, and retrying will not help. A stored multi-step operation (intent) is
     /// abandoned.
-    Refused(AdminRejection),
+    Refused(AdminRejectionReason),
     /// A temporary failure. The caller should retry.
     Unavailable,
     /// The request may have been executed, or may still be executed later.
@@ -68,7 +68,7 @@ impl ControlErrorKind {
     }
 }
 
-impl AdminRejection {
+impl AdminRejectionReason {
     /// Creates an error for this rejection reason with a human-readable message.
     pub fn with(self, text: &str) -> ControlError {
         ControlErrorKind::Refused(self).with(text)
@@ -106,23 +106,23 @@ pub(crate) fn ignore_rejection(outcome: Result<()>) -> Result<()> {
 }
 
 pub(crate) fn invalid(text: &str) -> ControlError {
-    AdminRejection::Invalid.with(text)
+    AdminRejectionReason::Invalid.with(text)
 }
 
 pub(crate) fn not_found(text: &str) -> ControlError {
-    AdminRejection::Missing.with(text)
+    AdminRejectionReason::Missing.with(text)
 }
 
 pub(crate) fn not_allowed(text: &str) -> ControlError {
-    AdminRejection::NotAllowed.with(text)
+    AdminRejectionReason::NotAllowed.with(text)
 }
 
 pub(crate) fn conflict(text: &str) -> ControlError {
-    AdminRejection::Conflict.with(text)
+    AdminRejectionReason::Conflict.with(text)
 }
 
 pub(crate) fn precondition(text: &str) -> ControlError {
-    AdminRejection::Precondition.with(text)
+    AdminRejectionReason::Precondition.with(text)
 }
 
 pub(crate) fn unavailable(text: &str) -> ControlError {
@@ -170,7 +170,7 @@ pub fn from_topic_answer(
         )),
         AdminResponse::Failed(text) => internal(&text),
         AdminResponse::NotAllowed(text) => not_allowed(&text),
-        AdminResponse::TooLarge(text) => AdminRejection::TooLarge.with(&text),
+        AdminResponse::TooLarge(text) => AdminRejectionReason::TooLarge.with(&text),
         AdminResponse::Crowded(text) => unavailable(&text),
         AdminResponse::Conflict(text) => conflict(&text),
         AdminResponse::Busy { subscription } => conflict(&format!(

@@ -2,7 +2,7 @@
 //! while the shard has no owner, and is retried if the shard moves.
 
 use crate::cores::CoreClient;
-use crate::host::{BrokerCallError, CallLimits};
+use crate::host::{BrokerCallError, BrokerCallLimits};
 use crate::signal::run_until;
 use crate::{ControlErrorKind, ControlPlane, Result, error};
 use futures_util::future::join_all;
@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use vela_engine::admin::{
-    AdminRequest, AdminResponse, ShardInventory, TopicNameRange, TopicRequest,
+    AdminRequest, AdminResponse, ShardTopicList, TopicNameRange, TopicRequest,
 };
-use vela_engine::cluster::{BrokerId, ClusterBroker, ClusterMap};
+use vela_engine::cluster::{BrokerId, ClusterBroker, ClusterTopologySnapshot};
 use vela_engine::message::CoreId;
 use vela_engine::metadata::intent_id;
 use vela_engine::name::TopicName;
@@ -69,12 +69,12 @@ impl ShardRequest {
 /// only while the intent is still stored. Otherwise a broker that has lost the metadata lock could
 /// delete a topic that was recreated after another broker completed the operation.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct IntentFence {
+pub struct AdminOperationFencingToken {
     pub(crate) key: String,
     pub(crate) version: u64,
 }
 
-impl IntentFence {
+impl AdminOperationFencingToken {
     /// Returns the id by which cores identify the stored multi-step operation (intent), or `None`
     /// if this broker's copy of the cluster metadata does not have the operation, or not yet.
     async fn current_id(&self, cores: &CoreClient) -> Result<Option<String>> {
@@ -93,18 +93,18 @@ pub struct ForwardedShardRequest {
     /// The request to execute on the shard.
     pub request: ShardRequest,
     /// The stored multi-step operation (intent) that this request is a step of, if any.
-    pub fence: Option<IntentFence>,
+    pub fence: Option<AdminOperationFencingToken>,
 }
 
 /// Retry state of a shard request. Retries continue until a deadline, each using the latest cluster
 /// map.
-struct ShardRequestRetries<'a> {
+struct ShardRequestRetryState<'a> {
     cores: &'a CoreClient,
-    map: Arc<ClusterMap>,
-    limits: CallLimits,
+    map: Arc<ClusterTopologySnapshot>,
+    limits: BrokerCallLimits,
 }
 
-impl<'a> ShardRequestRetries<'a> {
+impl<'a> ShardRequestRetryState<'a> {
     fn new(cores: &'a CoreClient) -> Self {
         Self {
             cores,
@@ -136,7 +136,7 @@ impl<'a> ShardRequestRetries<'a> {
 }
 
 /// Returns the live broker that owns a shard, if any.
-pub fn owner(map: &ClusterMap, shard: u32) -> Option<&ClusterBroker> {
+pub fn owner(map: &ClusterTopologySnapshot, shard: u32) -> Option<&ClusterBroker> {
     map.peer(map.placement(shard).owner?)
 }
 
@@ -153,7 +153,7 @@ pub async fn locate(control: &ControlPlane, topic: &TopicName) -> Result<Option<
         return Ok(None);
     }
     let shard = topic.shard(control.cores.routing.shards());
-    let mut attempts = ShardRequestRetries::new(&control.cores);
+    let mut attempts = ShardRequestRetryState::new(&control.cores);
     loop {
         attempts.refuse_stuck(shard)?;
         let map = Arc::clone(&attempts.map);
@@ -174,7 +174,7 @@ pub(crate) async fn ask(cores: &CoreClient, request: ShardRequest) -> Result<Adm
         request,
         fence: cores.fence.clone(),
     };
-    let mut attempts = ShardRequestRetries::new(cores);
+    let mut attempts = ShardRequestRetryState::new(cores);
     loop {
         let (map, limits) = (Arc::clone(&attempts.map), attempts.limits);
         let Some(owner) = owner(&map, shard) else {
@@ -216,7 +216,7 @@ pub(crate) async fn ask(cores: &CoreClient, request: ShardRequest) -> Result<Adm
 async fn ask_here(
     cores: &CoreClient,
     call: ForwardedShardRequest,
-    limits: CallLimits,
+    limits: BrokerCallLimits,
 ) -> Result<AdminResponse> {
     let shard = call.request.shard(cores.routing.shards());
     let mut request = call.request.into_request();
@@ -263,9 +263,9 @@ pub(crate) async fn inventory(
 
     namespace: &str,
     range: &TopicNameRange,
-) -> Result<Vec<ShardInventory>> {
+) -> Result<Vec<ShardTopicList>> {
     let mut missing: BTreeSet<u32> = (0..cores.routing.shards()).collect();
-    let (mut attempts, mut whole) = (ShardRequestRetries::new(cores), Vec::new());
+    let (mut attempts, mut whole) = (ShardRequestRetryState::new(cores), Vec::new());
     loop {
         let (map, limits) = (Arc::clone(&attempts.map), attempts.limits);
         let mut by_owner: BTreeMap<BrokerId, Vec<u32>> = BTreeMap::new();
@@ -321,7 +321,7 @@ pub async fn own_inventory(
         namespace,
         range,
     }: ListShardTopicsRequest,
-) -> Result<Vec<ShardInventory>> {
+) -> Result<Vec<ShardTopicList>> {
     let limits = cores.limits();
     let asked = cores.ids().map(|core| {
         let (shards, namespace) = (shards.clone(), namespace.clone());
@@ -348,7 +348,7 @@ pub async fn own_inventory(
         // Without a response, the unloadable shards stay missing from the result, which makes the
         // listing fail.
         for shard in empty.into_iter().flatten().flatten() {
-            all.push(ShardInventory {
+            all.push(ShardTopicList {
                 shard,
                 topics: Vec::new(),
                 damage: None,

@@ -3,7 +3,7 @@
 
 use crate::forward::{ForwardedShardRequest, ListShardTopicsRequest};
 use crate::jobs::BackgroundJobReport;
-use crate::migration::MigrationPlan;
+use crate::migration::ClusterMigrationConfig;
 use crate::{ControlError, ControlErrorKind, ControlPlane, Result};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -11,8 +11,8 @@ use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use vela_base::format::Format;
 use vela_config::Settings;
-use vela_engine::admin::{AdminRequest, AdminResponse, ShardInventory};
-use vela_engine::cluster::{BrokerId, ClusterMap};
+use vela_engine::admin::{AdminRequest, AdminResponse, ShardTopicList};
+use vela_engine::cluster::{BrokerId, ClusterTopologySnapshot};
 use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
 use vela_limiter::Owner;
@@ -22,7 +22,7 @@ use vela_metadata::JsonDocument;
 pub type OpaqueLockGuard = Box<dyn Send + Sync>;
 
 /// A memory reservation, charged to the broker's memory account until it is dropped.
-pub trait MemoryLease: Send + Sync {
+pub trait AdminMemoryReservation: Send + Sync {
     /// Grows the reservation to `bytes`. Fails if the broker does not have enough memory.
     fn grow_to(&mut self, bytes: u64) -> Result<()>;
     /// Sets the reservation to `bytes` without checking the memory limit.
@@ -90,10 +90,10 @@ impl From<BrokerCallError> for ControlError {
 /// The deadline of a request, and the owner whose share of the broker's resource pools the request
 /// uses.
 #[derive(Copy, Clone)]
-pub struct CallLimits {
+pub struct BrokerCallLimits {
     /// The owner that is charged for the request: a tenant, or the broker itself.
     pub owner: Owner,
-    /// The deadline, on the monotonic clock of [`ControlPlaneHost::now_ms`].
+    /// The deadline, on the monotonic clock of [`ControlPlaneEnvironment::now_ms`].
     pub deadline_ms: u64,
 }
 
@@ -102,15 +102,15 @@ pub struct CallLimits {
 #[async_trait]
 pub trait ShardRequestTransport {
     /// Returns the cluster map (the brokers and their shards), or `None` on a single broker.
-    fn map(&self) -> Option<Arc<ClusterMap>>;
+    fn map(&self) -> Option<Arc<ClusterTopologySnapshot>>;
     /// Waits until the cluster map differs from `from`.
-    async fn map_changed(&self, from: &Arc<ClusterMap>);
+    async fn map_changed(&self, from: &Arc<ClusterTopologySnapshot>);
     /// Sends a request to a core and returns the response.
     async fn ask_core(
         &self,
         core: CoreId,
         request: AdminRequest,
-        limits: CallLimits,
+        limits: BrokerCallLimits,
     ) -> Result<AdminResponse>;
     /// Sends a request to a core without a deadline or resource limits. Returns `None` if the core
     /// has stopped.
@@ -121,7 +121,7 @@ pub trait ShardRequestTransport {
         &self,
         to: BrokerId,
         call: &ForwardedShardRequest,
-        limits: CallLimits,
+        limits: BrokerCallLimits,
     ) -> Result<AdminResponse, BrokerCallError>;
     /// Asks broker `to` to list a namespace's topics in its shards, with
     /// [`own_inventory`](crate::forward::own_inventory).
@@ -129,15 +129,15 @@ pub trait ShardRequestTransport {
         &self,
         to: BrokerId,
         wanted: &ListShardTopicsRequest,
-        limits: CallLimits,
-    ) -> Result<Vec<ShardInventory>, BrokerCallError>;
+        limits: BrokerCallLimits,
+    ) -> Result<Vec<ShardTopicList>, BrokerCallError>;
     /// Asks broker `to` for the topic count and checksum of namespaces, with
     /// [`own_tallies`](crate::engine_calls::own_tallies).
     async fn call_tallies(
         &self,
         to: BrokerId,
         namespaces: &[String],
-        limits: CallLimits,
+        limits: BrokerCallLimits,
     ) -> Result<Vec<(u32, u32)>, BrokerCallError>;
     /// Returns the shards that this broker cannot load, but that are known to contain no topics of
     /// `namespace`.
@@ -147,7 +147,7 @@ pub trait ShardRequestTransport {
 /// Access to remote clusters, which may run Apache Pulsar, through their admin API or through
 /// replication.
 #[async_trait]
-pub trait RemoteClusterAccess {
+pub trait RemoteClusterGateway {
     /// Returns a topic's partition count on a remote cluster, or `None` if the topic does not exist
     /// there.
     async fn partitions(
@@ -180,7 +180,7 @@ pub trait RemoteClusterAccess {
     async fn copy_namespace(
         &self,
         control: &ControlPlane,
-        plan: &MigrationPlan,
+        plan: &ClusterMigrationConfig,
         name: &str,
         policies: &JsonDocument,
     ) -> Result<()>;
@@ -188,7 +188,7 @@ pub trait RemoteClusterAccess {
     async fn copy_topics(
         &self,
         control: &ControlPlane,
-        plan: &MigrationPlan,
+        plan: &ClusterMigrationConfig,
         name: &str,
     ) -> Result<()>;
     /// Opens a producer with an Avro schema on a topic of the local cluster.
@@ -208,8 +208,8 @@ pub trait PolicyEventProducer: Send + Sync {
 
 /// The environment in which the control plane runs: clocks, tasks, settings and memory.
 #[async_trait]
-pub trait ControlPlaneHost:
-    MetadataStore + ShardRequestTransport + RemoteClusterAccess + Send + Sync
+pub trait ControlPlaneEnvironment:
+    MetadataStore + ShardRequestTransport + RemoteClusterGateway + Send + Sync
 {
     /// Returns the monotonic time in milliseconds.
     fn now_ms(&self) -> u64;
@@ -227,7 +227,7 @@ pub trait ControlPlaneHost:
     fn format(&self) -> Format;
     /// Waits a bounded time for `bytes` of memory to become available, then returns an empty memory
     /// reservation.
-    async fn lease(&self, owner: Owner, bytes: u64) -> Box<dyn MemoryLease>;
+    async fn lease(&self, owner: Owner, bytes: u64) -> Box<dyn AdminMemoryReservation>;
     /// Waits for a permit to collect a topic list for a core. The number of concurrent collections
     /// is limited.
     async fn list_place(&self, owner: Owner) -> OpaqueLockGuard;

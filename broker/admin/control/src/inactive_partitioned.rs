@@ -5,7 +5,7 @@
 use crate::cores::CoreClient;
 use crate::deletion::{DeletionCondition, TopicDeletion};
 use crate::geo::lists;
-use crate::intents::{AdminOperationIntent, AdminOperationScope, ScopedMetadataLock};
+use crate::intents::{AdminOperationScope, MultiStepAdminOperation, ScopedMetadataLock};
 use crate::partitioned::partition_names;
 use crate::{ControlPlane, Result, error, scalable};
 use std::collections::BTreeMap;
@@ -82,7 +82,10 @@ async fn scan(control: &ControlPlane, idle: &mut EmptyPartitionedTopics) -> Resu
             partitions: Some(topic.count),
             when: DeletionCondition::NoPartitions,
         };
-        error::ignore_rejection(turn.run(AdminOperationIntent::DeleteTopic(deletion)).await)?;
+        error::ignore_rejection(
+            turn.run(MultiStepAdminOperation::DeleteTopic(deletion))
+                .await,
+        )?;
     }
     Ok(())
 }

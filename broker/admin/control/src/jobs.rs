@@ -1,6 +1,6 @@
 //! The control plane's background jobs.
 
-use crate::geo::{self, UnconfirmedClusterLists};
+use crate::geo::{self, InactiveClusterLists};
 use crate::{
     ControlPlane, engine_calls, inactive_partitioned, intents, migration, packages, scalable,
 };
@@ -12,16 +12,16 @@ pub enum BackgroundJobReport {
     /// The error of each scalable topic that could not be checked, by topic path.
     Unscaled(BTreeMap<String, String>),
     /// The replication cluster lists that are stored but inactive.
-    Unconfirmed(UnconfirmedClusterLists),
+    Unconfirmed(InactiveClusterLists),
     /// The namespaces that could not exchange their global policies.
-    Exchange(NamespaceFailures),
+    Exchange(NamespaceFailureSummary),
     /// The namespaces that could not be migrated to another cluster.
-    Migration(NamespaceFailures),
+    Migration(NamespaceFailureSummary),
 }
 
 /// Summary of the namespaces that failed in one run of a background job.
 #[derive(Clone, Default)]
-pub struct NamespaceFailures {
+pub struct NamespaceFailureSummary {
     /// Number of failed namespaces.
     pub count: usize,
     /// The alphabetically first failed namespace, with its error. The other failures are only
@@ -29,7 +29,7 @@ pub struct NamespaceFailures {
     pub first: Option<(String, String)>,
 }
 
-impl NamespaceFailures {
+impl NamespaceFailureSummary {
     pub(crate) fn add(&mut self, namespace: &str, error: String) {
         self.count += 1;
         let failure = (namespace.to_owned(), error);

@@ -1,6 +1,6 @@
 //! The control plane: admin operations that modify state, the leader's background jobs, and the
 //! forwarding of requests to shard owners. The crate does no IO and reads no clock itself. The HTTP
-//! thread and the simulator each run it by implementing [`ControlPlaneHost`].
+//! thread and the simulator each run it by implementing [`ControlPlaneEnvironment`].
 //!
 //! This crate is internal: any release may change its API.
 
@@ -38,5 +38,5 @@ pub mod topic_list;
 pub mod topics;
 
 pub use self::control::ControlPlane;
-pub use self::error::{AdminRejection, ControlError, ControlErrorKind, Result};
-pub use self::host::ControlPlaneHost;
+pub use self::error::{AdminRejectionReason, ControlError, ControlErrorKind, Result};
+pub use self::host::ControlPlaneEnvironment;

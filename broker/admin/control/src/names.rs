@@ -3,7 +3,7 @@
 
 use crate::partitioned::StoredPartitionedTopic;
 use crate::{ControlErrorKind, ControlPlane, Result, error, scalable};
-use vela_engine::admin::{AdminResponse, TopicDefinition, TopicRequest};
+use vela_engine::admin::{AdminResponse, TopicCreationSpec, TopicRequest};
 use vela_engine::name::TopicName;
 
 /// The kind of topic that a name refers to.
@@ -37,7 +37,7 @@ pub async fn resolve(control: &ControlPlane, name: &TopicName) -> Result<TopicNa
 pub(crate) async fn define(
     control: &ControlPlane,
     name: &TopicName,
-    definition: TopicDefinition,
+    definition: TopicCreationSpec,
 ) -> Result<bool> {
     let (key, value) = definition.entry(name);
     control.store.admit(&key, &value).await?;
@@ -52,7 +52,7 @@ pub(crate) async fn define(
 pub(crate) async fn ask_owner(
     control: &ControlPlane,
     name: &TopicName,
-    definition: &TopicDefinition,
+    definition: &TopicCreationSpec,
 ) -> Result<AdminResponse> {
     match control
         .cores

@@ -4,7 +4,7 @@ use crate::audit::AdminCaller;
 use crate::bundles::set_bundles;
 use crate::deletion::check_namespace;
 use crate::geo::{events, lists};
-use crate::intents::{AdminOperationIntent, AdminOperationScope, ScopedMetadataLock};
+use crate::intents::{AdminOperationScope, MultiStepAdminOperation, ScopedMetadataLock};
 use crate::permissions::{self, change_topic_permissions};
 use crate::{ControlPlane, Result, error, policies};
 use serde::{Deserialize, Serialize};
@@ -12,11 +12,14 @@ use serde_json::{Value, json};
 use vela_engine::authorization::permissions::AUTH_POLICIES;
 use vela_engine::metadata::cluster_list::OF_NAMESPACE;
 use vela_engine::name::TopicName;
-use vela_metadata::policy::{TopicAutoCreation, namespace};
+use vela_metadata::policy::{TopicAutoCreationPolicy, namespace};
 use vela_metadata::{JsonDocument, Table};
 
 /// Returns the auto-creation policy that applies to `topic` if it does not exist.
-pub async fn auto_creation(control: &ControlPlane, topic: &TopicName) -> Result<TopicAutoCreation> {
+pub async fn auto_creation(
+    control: &ControlPlane,
+    topic: &TopicName,
+) -> Result<TopicAutoCreationPolicy> {
     let stored = control.store.namespace_of(topic).await?;
     let settings = control.settings();
     let most = u32::try_from(settings.max_num_partitions_per_partitioned_topic).unwrap_or(0);
@@ -71,7 +74,9 @@ pub async fn create(
         actor,
     };
     if !call.of_topics.is_empty() {
-        return turn.run(AdminOperationIntent::CreateNamespace(call)).await;
+        return turn
+            .run(MultiStepAdminOperation::CreateNamespace(call))
+            .await;
     }
     call.carry_out(control).await
 }
@@ -142,6 +147,6 @@ pub async fn delete(control: &ControlPlane, full: String, force: bool) -> Result
         )));
     }
     check_namespace(control, &full, force).await?;
-    turn.run(AdminOperationIntent::DeleteNamespace { name: full, force })
+    turn.run(MultiStepAdminOperation::DeleteNamespace { name: full, force })
         .await
 }

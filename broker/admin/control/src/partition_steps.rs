@@ -2,13 +2,13 @@
 //! an intent), so that it can be resumed after a crash.
 
 use crate::cores::CoreClient;
-use crate::intents::{AdminOperationIntent, AdminOperationScope, ScopedMetadataLock};
+use crate::intents::{AdminOperationScope, MultiStepAdminOperation, ScopedMetadataLock};
 use crate::partitioned::partition_names;
 use crate::subscriptions::cursor_at;
 use crate::{ControlPlane, Result, error, names};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicDefinition, TopicRequest};
+use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicCreationSpec, TopicRequest};
 use vela_engine::cost;
 use vela_engine::metadata::{ClosedTopic, PartitionedTopic};
 use vela_engine::name::{TopicDomain, TopicName};
@@ -77,7 +77,7 @@ impl PartitionCountChange {
             }
         }
         self.admit(control).await?;
-        turn.run(AdminOperationIntent::Partition(self)).await
+        turn.run(MultiStepAdminOperation::Partition(self)).await
     }
 
     /// Fails unless there is enough memory for all new partitions and for the subscriptions that
@@ -143,7 +143,7 @@ impl PartitionCountChange {
         };
         let mut stored = control.store.partitions(&self.topic).await?;
         if stored.is_none() && self.before == 0 {
-            let definition = TopicDefinition::Partitioned(topic(self.properties.clone()).write());
+            let definition = TopicCreationSpec::Partitioned(topic(self.properties.clone()).write());
             if names::define(control, &self.topic, definition).await? {
                 return Ok(());
             }
@@ -245,7 +245,7 @@ pub(crate) async fn adopt(
         && stored.topic.unfinished
     {
         let call = PartitionCountChange::create(name, stored.topic);
-        error::ignore_rejection(turn.run(AdminOperationIntent::Partition(call)).await)?;
+        error::ignore_rejection(turn.run(MultiStepAdminOperation::Partition(call)).await)?;
     }
     Ok(())
 }

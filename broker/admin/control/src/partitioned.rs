@@ -8,9 +8,9 @@ use crate::names::{self, TopicNameKind};
 use crate::namespaces::auto_creation;
 use crate::partition_steps::{PartitionCountChange, adopt};
 use crate::topics::is_full;
-use crate::{AdminRejection, ControlPlane, Result, error, scalable};
+use crate::{AdminRejectionReason, ControlPlane, Result, error, scalable};
 use vela_engine::TOO_MANY;
-use vela_engine::admin::TopicDefinition;
+use vela_engine::admin::TopicCreationSpec;
 use vela_engine::metadata::{PartitionedTopic, may_be_partitioned};
 use vela_engine::name::TopicName;
 
@@ -72,7 +72,7 @@ pub fn check_name(name: &TopicName) -> Result<()> {
 pub async fn partitions_on_first_use(
     control: &ControlPlane,
     name: &TopicName,
-    when_full: AdminRejection,
+    when_full: AdminRejectionReason,
 ) -> Result<Option<StoredPartitionedTopic>> {
     let creation = auto_creation(control, name).await?;
     if !creation.allowed || creation.partitions == 0 || !may_be_partitioned(name) {
@@ -92,7 +92,7 @@ pub async fn partitions_on_first_use(
             ..PartitionedTopic::default()
         };
         // If a binary protocol client created the topic first, that topic is returned.
-        names::define(control, name, TopicDefinition::Partitioned(topic.write())).await?;
+        names::define(control, name, TopicCreationSpec::Partitioned(topic.write())).await?;
     }
     control.store.partitions(name).await
 }
@@ -147,7 +147,7 @@ pub async fn grow(
         return Err(error::conflict(&text));
     };
     let now = stored.topic.count;
-    let refuse = |text: String| AdminRejection::Unprocessable.with(&text);
+    let refuse = |text: String| AdminRejectionReason::Unprocessable.with(&text);
     if wanted < now {
         return Err(refuse(format!(
             "Desired partitions {wanted} can't be less than the current partitions {now}."

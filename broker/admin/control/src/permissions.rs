@@ -1,7 +1,7 @@
 //! Granting and revoking permissions of namespaces, subscriptions and topics.
 
 use crate::audit::AdminCaller;
-use crate::intents::{AdminOperationIntent, AdminOperationScope, ScopedMetadataLock};
+use crate::intents::{AdminOperationScope, MultiStepAdminOperation, ScopedMetadataLock};
 use crate::policies::topic_policies;
 use crate::store::{MetadataStoreClient, document};
 use crate::{ControlPlane, Result, error};
@@ -185,7 +185,7 @@ pub async fn set_on_topics(
         check_changeable(control, topic, grants).await?;
     }
     let by_topic = by_topic.into_iter().collect();
-    turn.run(AdminOperationIntent::Grant(TopicGrants {
+    turn.run(MultiStepAdminOperation::Grant(TopicGrants {
         by_topic,
         grants,
         actor,

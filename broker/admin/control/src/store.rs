@@ -2,7 +2,9 @@
 
 use crate::host::VersionedBytes;
 use crate::partitioned::StoredPartitionedTopic;
-use crate::{AdminRejection, ControlError, ControlErrorKind, ControlPlaneHost, Result, error};
+use crate::{
+    AdminRejectionReason, ControlError, ControlErrorKind, ControlPlaneEnvironment, Result, error,
+};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use serde_json::{Map, Value};
@@ -25,7 +27,7 @@ pub const NO_NAMESPACE: &str = "Namespace does not exist";
 /// admin resources share.
 #[derive(Clone)]
 pub struct MetadataStoreClient {
-    host: Arc<dyn ControlPlaneHost>,
+    host: Arc<dyn ControlPlaneEnvironment>,
     account: Account,
     /// True if writes skip the memory check, because the whole operation has already passed that
     /// check.
@@ -33,7 +35,7 @@ pub struct MetadataStoreClient {
 }
 
 impl MetadataStoreClient {
-    pub(crate) fn new(host: Arc<dyn ControlPlaneHost>, account: Account) -> Self {
+    pub(crate) fn new(host: Arc<dyn ControlPlaneEnvironment>, account: Account) -> Self {
         Self {
             host,
             account,
@@ -107,7 +109,9 @@ impl MetadataStoreClient {
         };
         match found {
             // The store rejects lookups of keys that are too long. No such key can exist.
-            Err(error) if error.kind() == ControlErrorKind::Refused(AdminRejection::TooLarge) => {
+            Err(error)
+                if error.kind() == ControlErrorKind::Refused(AdminRejectionReason::TooLarge) =>
+            {
                 Ok(Vec::new())
             }
             found => found,

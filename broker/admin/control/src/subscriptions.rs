@@ -1,12 +1,12 @@
 //! Creating subscriptions of ordinary topics.
 
 use crate::cores::CoreClient;
-use crate::intents::{AdminOperationIntent, AdminOperationResult, ScopedMetadataLock};
+use crate::intents::{AdminOperationResult, MultiStepAdminOperation, ScopedMetadataLock};
 use crate::namespaces::auto_creation;
 use crate::partitioned::partitions_on_first_use;
-use crate::{AdminRejection, ControlPlane, Result, error};
+use crate::{AdminRejectionReason, ControlPlane, Result, error};
 use serde::{Deserialize, Serialize};
-use vela_engine::admin::{AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, CursorResetTarget, SubscriptionRequest, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_log::Position;
 
@@ -14,8 +14,8 @@ use vela_log::Position;
 pub const CONNECTED: &str = "Subscription has active connected consumers";
 
 /// Returns a cursor target at the start of the entry at `position`.
-pub fn cursor_at(position: Position) -> CursorTarget {
-    CursorTarget {
+pub fn cursor_at(position: Position) -> CursorResetTarget {
+    CursorResetTarget {
         position,
         batch_index: -1,
         excluded: false,
@@ -30,7 +30,7 @@ pub struct NewSubscription {
     /// The subscription name.
     pub name: String,
     /// The initial cursor position.
-    pub at: CursorTarget,
+    pub at: CursorResetTarget,
     /// The subscription properties.
     pub properties: Vec<(String, String)>,
     /// Whether the subscription's state is replicated to other clusters.
@@ -43,12 +43,12 @@ impl NewSubscription {
     pub async fn create(self, control: &ControlPlane) -> Result<()> {
         let (store, topic) = (&control.store, &self.topic);
         if store.partitions(topic).await?.is_some()
-            || partitions_on_first_use(control, topic, AdminRejection::Precondition)
+            || partitions_on_first_use(control, topic, AdminRejectionReason::Precondition)
                 .await?
                 .is_some()
         {
             let turn = ScopedMetadataLock::of_topic(control, topic).await?;
-            return turn.run(AdminOperationIntent::Subscribe(self)).await;
+            return turn.run(MultiStepAdminOperation::Subscribe(self)).await;
         }
         let create_topic = store.parent(topic).await?.is_some()
             && !store.is_partition_out_of_range(topic).await?

@@ -3,7 +3,7 @@
 use crate::audit::AdminCaller;
 use crate::deletion::{check_namespace, namespaces_of};
 use crate::geo::lists;
-use crate::intents::{AdminOperationIntent, AdminOperationScope, ScopedMetadataLock};
+use crate::intents::{AdminOperationScope, MultiStepAdminOperation, ScopedMetadataLock};
 use crate::{ControlPlane, Result, error};
 use serde_json::{Map, Value};
 use vela_metadata::{JsonDocument, Table};
@@ -81,5 +81,5 @@ pub async fn delete(control: &ControlPlane, name: String, force: bool) -> Result
     for namespace in &namespaces {
         check_namespace(control, namespace, true).await?;
     }
-    turn.run(AdminOperationIntent::DeleteTenant(name)).await
+    turn.run(MultiStepAdminOperation::DeleteTenant(name)).await
 }

@@ -5,10 +5,10 @@
 //! therefore listed exactly once, regardless of concurrent creations, deletions and shard moves.
 
 use crate::bundles::bundle_of;
-use crate::host::MemoryLease;
+use crate::host::AdminMemoryReservation;
 use crate::{ControlPlane, Result};
 use vela_engine::admin::transactions::COORDINATOR_TOPIC;
-use vela_engine::admin::{ShardInventory, TopicNameRange, TopicRequest};
+use vela_engine::admin::{ShardTopicList, TopicNameRange, TopicRequest};
 use vela_engine::name::TopicName;
 
 /// The topic domain used in the names of scalable topic segments. Topic lists returned to clients
@@ -21,7 +21,7 @@ pub const WITH_SEGMENTS: [&str; 3] = ["persistent", "non-persistent", SEGMENTS];
 const PAGE_BYTES: usize = 512 << 10;
 
 /// A paged iterator over a namespace's topics. Names are sorted within each domain.
-pub struct TopicList {
+pub struct PagedTopicIterator {
     control: ControlPlane,
     namespace: String,
     /// The remaining name range of each unfinished domain, in reverse order.
@@ -29,10 +29,10 @@ pub struct TopicList {
     /// Optional filter: the namespace's bundle boundaries, and the one bundle to list.
     bundle: Option<(Vec<String>, String)>,
     /// The memory reservation for the page last returned to the caller.
-    lease: Option<Box<dyn MemoryLease>>,
+    lease: Option<Box<dyn AdminMemoryReservation>>,
 }
 
-impl TopicList {
+impl PagedTopicIterator {
     /// Lists the topics of `tenant/namespace` in the given domains.
     pub fn new(control: &ControlPlane, namespace: &str, domains: &[&str]) -> Self {
         let range = |domain| TopicNameRange {
@@ -150,7 +150,7 @@ fn size(names: &[String]) -> usize {
 
 /// Merges the shards' pages into a sorted list, cut off at the first name after which some shard
 /// may have more. Also returns that cutoff name, if there is one.
-fn merge(mut shards: Vec<ShardInventory>, range: &TopicNameRange) -> (Vec<String>, Option<String>) {
+fn merge(mut shards: Vec<ShardTopicList>, range: &TopicNameRange) -> (Vec<String>, Option<String>) {
     for shard in &mut shards {
         // A broker of an earlier release ignores the name range and sends all topics of the
         // namespace.
@@ -179,7 +179,7 @@ mod tests {
             after: "p1".into(),
             bytes: 2 * TopicNameRange::cost("p1"),
         };
-        let shard = |names: &str| ShardInventory {
+        let shard = |names: &str| ShardTopicList {
             shard: 0,
             topics: names.split(' ').map(str::to_owned).collect(),
             damage: None,

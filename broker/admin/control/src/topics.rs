@@ -2,8 +2,8 @@
 
 use crate::deletion::{DeletionCondition, TopicDeletion};
 use crate::geo::{events, lists, remote_topics};
-use crate::intents::{AdminOperationIntent, AdminOperationResult, ScopedMetadataLock};
-use crate::topic_list::TopicList;
+use crate::intents::{AdminOperationResult, MultiStepAdminOperation, ScopedMetadataLock};
+use crate::topic_list::PagedTopicIterator;
 use crate::{ControlPlane, Result, error, scalable};
 use std::collections::BTreeSet;
 use vela_engine::TOO_MANY;
@@ -27,7 +27,7 @@ pub async fn is_full(control: &ControlPlane, name: &TopicName, more: u32) -> Res
     {
         return Ok(false);
     }
-    let mut list = TopicList::new(control, name.namespace(), &DOMAINS);
+    let mut list = PagedTopicIterator::new(control, name.namespace(), &DOMAINS);
     let scalable = control
         .store
         .names(&Table::Scalable.below(name.namespace()))
@@ -153,7 +153,7 @@ pub async fn terminate_partitions(
     name: &TopicName,
 ) -> Result<Vec<Position>> {
     let turn = ScopedMetadataLock::of_topic(control, name).await?;
-    turn.run_for_answer(AdminOperationIntent::Terminate(name.clone()))
+    turn.run_for_answer(MultiStepAdminOperation::Terminate(name.clone()))
         .await
 }
 

@@ -4,7 +4,7 @@
 
 use crate::body::{PARSED_FACTOR, RequestBody};
 use crate::cluster::sync_metadata;
-use crate::pool::{HttpMemoryLease, MemoryPool};
+use crate::pool::{HttpMemoryReservation, MemoryPool};
 use crate::response::{self, ApiError};
 use crate::{ApiResult, ApiState};
 use axum::body::{Body, HttpBody};
@@ -227,7 +227,7 @@ async fn read(
     owner: Owner,
     body: &mut Body,
     factor: u64,
-) -> Result<(Vec<u8>, HttpMemoryLease), ApiError> {
+) -> Result<(Vec<u8>, HttpMemoryReservation), ApiError> {
     let settings = api.settings();
     let most = settings.http_max_request_size;
     let idle = Duration::from_millis(settings.http_server_idle_timeout);
@@ -323,19 +323,19 @@ pub(super) async fn charged<F: Future<Output = Response>>(
 }
 
 /// Wraps `bytes` so that the memory reservation is held until the bytes are written and dropped.
-pub(super) fn leased(bytes: Bytes, lease: Arc<HttpMemoryLease>) -> Bytes {
-    Bytes::from_owner(MemoryLeasedBytes {
+pub(super) fn leased(bytes: Bytes, lease: Arc<HttpMemoryReservation>) -> Bytes {
+    Bytes::from_owner(MemoryAccountedBytes {
         bytes,
         _lease: lease,
     })
 }
 
-struct MemoryLeasedBytes {
+struct MemoryAccountedBytes {
     bytes: Bytes,
-    _lease: Arc<HttpMemoryLease>,
+    _lease: Arc<HttpMemoryReservation>,
 }
 
-impl AsRef<[u8]> for MemoryLeasedBytes {
+impl AsRef<[u8]> for MemoryAccountedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

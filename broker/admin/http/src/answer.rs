@@ -25,16 +25,16 @@ const PART_CAPACITY: usize = PART_BYTES + PART_BYTES / 8;
 const PARTS: usize = 3;
 
 /// A lazy JSON value, whose array items and object members are generated during serialization.
-pub(super) enum LazyJson<'a> {
+pub(super) enum LazyJsonValue<'a> {
     Value(Value),
-    Array(Box<dyn Iterator<Item = LazyJson<'a>> + Send + 'a>),
-    Object(Box<dyn Iterator<Item = (String, LazyJson<'a>)> + Send + 'a>),
+    Array(Box<dyn Iterator<Item = LazyJsonValue<'a>> + Send + 'a>),
+    Object(Box<dyn Iterator<Item = (String, LazyJsonValue<'a>)> + Send + 'a>),
 }
 
 /// A JSON object with a fixed set of members, whose values may be large and lazily generated.
-pub(super) struct LazyJsonObject<'a>(BTreeMap<String, LazyJson<'a>>);
+pub(super) struct LazyJsonObject<'a>(BTreeMap<String, LazyJsonValue<'a>>);
 
-impl<'a> LazyJson<'a> {
+impl<'a> LazyJsonValue<'a> {
     pub(super) fn array<T: Into<Self> + 'a>(items: impl Iterator<Item = T> + Send + 'a) -> Self {
         Self::Array(Box::new(items.map(Into::into)))
     }
@@ -53,13 +53,13 @@ impl<'a> LazyJson<'a> {
     }
 }
 
-impl From<Value> for LazyJson<'_> {
+impl From<Value> for LazyJsonValue<'_> {
     fn from(value: Value) -> Self {
         Self::Value(value)
     }
 }
 
-impl<'a> From<LazyJsonObject<'a>> for LazyJson<'a> {
+impl<'a> From<LazyJsonObject<'a>> for LazyJsonValue<'a> {
     fn from(members: LazyJsonObject<'a>) -> Self {
         Self::Object(Box::new(members.0.into_iter()))
     }
@@ -80,7 +80,7 @@ impl<'a> LazyJsonObject<'a> {
         )
     }
 
-    pub(super) fn with(mut self, name: &str, value: impl Into<LazyJson<'a>>) -> Self {
+    pub(super) fn with(mut self, name: &str, value: impl Into<LazyJsonValue<'a>>) -> Self {
         self.0.insert(name.to_owned(), value.into());
         self
     }
@@ -143,25 +143,25 @@ impl JsonStreamWriter {
     /// Writes a JSON value, waiting whenever the client has not yet read earlier chunks.
     pub(super) fn write<'a, 'v: 'a>(
         &'a mut self,
-        value: impl Into<LazyJson<'v>>,
+        value: impl Into<LazyJsonValue<'v>>,
     ) -> BoxFuture<'a, ()> {
         Box::pin(self.write_json(value.into()))
     }
 
-    async fn write_json(&mut self, value: LazyJson<'_>) {
+    async fn write_json(&mut self, value: LazyJsonValue<'_>) {
         match value {
-            LazyJson::Value(value) => {
+            LazyJsonValue::Value(value) => {
                 self.put(&value);
                 self.needs_comma = true;
             }
-            LazyJson::Array(items) => {
+            LazyJsonValue::Array(items) => {
                 self.open_array();
                 for item in items {
                     self.write(item).await;
                 }
                 self.close();
             }
-            LazyJson::Object(members) => {
+            LazyJsonValue::Object(members) => {
                 self.open_object();
                 for (name, value) in members {
                     self.name(&name);
@@ -241,7 +241,7 @@ async fn last_part(mut task: JoinSet<Result<Vec<u8>, ApiError>>) -> Result<Vec<u
 pub(super) async fn of<T: Send + 'static>(
     api: &ApiState,
     data: T,
-    json: impl FnOnce(&T) -> LazyJson<'_> + Send + 'static,
+    json: impl FnOnce(&T) -> LazyJsonValue<'_> + Send + 'static,
 ) -> ApiResult {
     stream(api, |mut out| async move {
         let writing = out.write(json(&data));

@@ -5,7 +5,7 @@ use crate::ApiState;
 use crate::admission::{discard, role_of};
 use crate::params::QueryParams;
 use crate::response::{self, ApiError};
-use crate::server::{ConnectionPermit, PendingLogin};
+use crate::server::{ConnectionPermit, UnauthenticatedConnGuard};
 use axum::body::Body;
 use axum::extract::{ConnectInfo, Request};
 use axum::http::StatusCode;
@@ -29,7 +29,7 @@ const DRAIN_TIME: Duration = Duration::from_secs(2);
 /// Request extension with the expiry time of the request's credentials, in milliseconds since the
 /// Unix epoch.
 #[derive(Clone, Copy)]
-pub(super) struct CredentialExpiry(pub(super) u64);
+pub(super) struct CredentialExpiryTime(pub(super) u64);
 
 /// Authentication middleware for all routes. Runs before the request body is read.
 pub(super) async fn authenticate(api: ApiState, request: Request, next: Next) -> Response {
@@ -59,7 +59,7 @@ pub(super) async fn authenticate(api: ApiState, request: Request, next: Next) ->
             return refusal.into_response();
         }
     }
-    if let Some(pending) = parts.extensions.get::<PendingLogin>() {
+    if let Some(pending) = parts.extensions.get::<UnauthenticatedConnGuard>() {
         pending.complete();
     }
     next.run(Request::from_parts(parts, body)).await
@@ -79,7 +79,7 @@ async fn principal(
     authenticator: &Authenticator,
     settings: &Settings,
     request: &Parts,
-) -> Result<(Principal, Option<CredentialExpiry>), ApiError> {
+) -> Result<(Principal, Option<CredentialExpiryTime>), ApiError> {
     let unauthorized = |text| response::error_page(StatusCode::UNAUTHORIZED, text);
     let mut presented = credentials(request);
     let named = header(request, "x-pulsar-auth-method-name");
@@ -107,7 +107,7 @@ async fn principal(
         header(request, "x-original-principal").filter(|original| **original != *identity.role);
     let proxies = authenticator.proxy_roles();
     let principal = proxies.principal(identity.role, original.map(Into::into));
-    principal.map(|principal| (principal, identity.expires_ms.map(CredentialExpiry))).ok_or_else(|| {
+    principal.map(|principal| (principal, identity.expires_ms.map(CredentialExpiryTime))).ok_or_else(|| {
         let text = "Invalid roles: a proxy role must name its client in X-Original-Principal, and no other role may";
         response::reason(StatusCode::UNAUTHORIZED, text).into()
     })

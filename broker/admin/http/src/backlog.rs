@@ -6,7 +6,7 @@ use crate::response::{self, ApiError, no_content};
 use crate::routes::Operation::{ClearNamespace, ReadMessages, UseSubscription};
 use crate::routes::{AuthorizedRoutes, post, put};
 use crate::subscriptions::cursor_target;
-use crate::target::{self, TopicTarget, about};
+use crate::target::{self, TopicPathParams, about};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -16,7 +16,7 @@ use std::collections::HashMap;
 use vela_control::bundles::topics_of_bundle;
 use vela_control::scalable::subscriptions::unsubscribe_namespace;
 use vela_control::subscriptions::CONNECTED;
-use vela_control::topic_list::{TopicList, WITH_SEGMENTS};
+use vela_control::topic_list::{PagedTopicIterator, WITH_SEGMENTS};
 use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicRequest};
 use vela_engine::metadata::global::is_events_topic;
 use vela_log::Position;
@@ -55,7 +55,7 @@ fn position(body: &RequestBody) -> Result<Position, ApiError> {
     Ok(target.map_or(Position::EARLIEST, |(at, _)| at.position))
 }
 
-async fn size(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
+async fn size(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
     let request = TopicRequest::BacklogSize(position(&body)?);
     target.reject_partitioned("calculate backlog size is not allowed for partitioned-topic")?;
     match api.cores.ask(&target.name, request).await? {
@@ -64,7 +64,7 @@ async fn size(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResul
     }
 }
 
-async fn analyze(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
+async fn analyze(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
     let request = SubscriptionRequest::Analyze(position(&body)?);
     target.reject_partitioned(
         "Analyze backlog on a partitioned topic is not allowed: name one of its partitions",
@@ -124,7 +124,7 @@ async fn change_all(
     }
     let mut topics = match parts.get("bundle") {
         Some(bundle) => topics_of_bundle(api, &namespace, bundle).await?,
-        None => TopicList::new(api, &namespace, &WITH_SEGMENTS),
+        None => PagedTopicIterator::new(api, &namespace, &WITH_SEGMENTS),
     };
     let mut outcome = Ok(StatusCode::NO_CONTENT.into_response());
     if let TopicRequest::Subscription {

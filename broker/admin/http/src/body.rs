@@ -2,7 +2,7 @@
 
 use crate::ApiState;
 use crate::given::{RawJson, RawJsonObject};
-use crate::pool::HttpMemoryLease;
+use crate::pool::HttpMemoryReservation;
 use crate::response::{self, ApiError, malformed};
 use axum::body::Bytes;
 use axum::extract::FromRequestParts;
@@ -134,7 +134,7 @@ pub(super) fn documents(
     value: RawJson<'_>,
     names: &[&str],
     what: &str,
-) -> Result<(Map<String, Value>, HttpMemoryLease), ApiError> {
+) -> Result<(Map<String, Value>, HttpMemoryReservation), ApiError> {
     object(value, what)?;
     let members = value.members().into_iter().flatten();
     let (mut known, mut lease, mut excess) = (Map::new(), api.bodies.empty(api.owner()), 0);

@@ -3,7 +3,7 @@
 
 use crate::body::{self, RequestBody};
 use crate::given::RawJson;
-use crate::pool::HttpMemoryLease;
+use crate::pool::HttpMemoryReservation;
 use crate::response::{self, ApiError, invalid, no_content, not_found, ok};
 use crate::routes::Operation::ManageBroker;
 use crate::routes::{AuthorizedRoutes, get};
@@ -12,7 +12,7 @@ use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
 use serde_json::{Map, Value};
-use vela_control::AdminRejection;
+use vela_control::AdminRejectionReason;
 use vela_control::clusters::{self, known, load};
 use vela_control::store::document;
 use vela_metadata::Table;
@@ -142,7 +142,7 @@ async fn cluster(api: ApiState, Path(name): Path<String>, headers: HeaderMap) ->
 pub(super) fn checked(
     api: &ApiState,
     body: RawJson<'_>,
-) -> Result<(Map<String, Value>, HttpMemoryLease), ApiError> {
+) -> Result<(Map<String, Value>, HttpMemoryReservation), ApiError> {
     if body.is_null() {
         return Err(invalid("cluster data is required"));
     }
@@ -223,7 +223,7 @@ async fn set_peers(api: ApiState, Path(name): Path<String>, body: RequestBody) -
 }
 
 async fn domains(api: ApiState, Path(name): Path<String>) -> ApiResult {
-    known(&api, &name, AdminRejection::Missing).await?;
+    known(&api, &name, AdminRejectionReason::Missing).await?;
     let prefix = Table::FailureDomain.below(&name);
     let found = api.store.list(prefix.clone()).await?;
     let domains: Map<String, Value> = found
@@ -243,7 +243,7 @@ fn no_domain(cluster: &str, domain: &str) -> ApiError {
 }
 
 async fn domain(api: ApiState, Path((name, domain)): Path<(String, String)>) -> ApiResult {
-    known(&api, &name, AdminRejection::Precondition).await?;
+    known(&api, &name, AdminRejectionReason::Precondition).await?;
     let key = Table::FailureDomain.key(format!("{name}/{domain}"));
     let found = api.store.document(key).await?;
     let stored = found.ok_or_else(|| no_domain(&name, &domain))?;
@@ -261,7 +261,7 @@ async fn set_domain(
 }
 
 async fn remove_domain(api: ApiState, Path((name, domain)): Path<(String, String)>) -> ApiResult {
-    known(&api, &name, AdminRejection::Precondition).await?;
+    known(&api, &name, AdminRejectionReason::Precondition).await?;
     if !api
         .store
         .delete(Table::FailureDomain.key(format!("{name}/{domain}")))

@@ -2,7 +2,7 @@
 
 use crate::routes::Operation::MaintainTopic;
 use crate::routes::{AuthorizedRoutes, get};
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use crate::topics::change;
 use crate::{ApiResult, ApiState, response};
 use serde_json::{Value, json};
@@ -15,13 +15,13 @@ pub(super) fn routes(base: &str) -> AuthorizedRoutes {
     )
 }
 
-async fn start(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn start(api: ApiState, target: TopicPathParams) -> ApiResult {
     change(&api, &target, || TopicRequest::Compact).await
 }
 
 /// Returns a topic's compaction status. For a partitioned topic, returns the status of the
 /// partition furthest from success.
-async fn status(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn status(api: ApiState, target: TopicPathParams) -> ApiResult {
     let mut all = Vec::new();
     let (names, request) = (target.topics(), || TopicRequest::CompactionStatus);
     for (_, answer) in api.cores.ask_topics(&names, request).await? {

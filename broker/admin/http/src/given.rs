@@ -65,17 +65,17 @@ impl<'a> RawJson<'a> {
     }
 
     /// Returns an iterator over the items, or `None` if the value is not an array.
-    pub(super) fn items(self) -> Option<RawJsonItems<'a>> {
-        self.0.strip_prefix('[').map(RawJsonItems)
+    pub(super) fn items(self) -> Option<RawJsonItemIter<'a>> {
+        self.0.strip_prefix('[').map(RawJsonItemIter)
     }
 
     /// Returns an iterator over an object's members, in text order. If a name is repeated, its last
     /// value is the effective one.
-    pub(super) fn members(self) -> Option<RawJsonMembers<'a>> {
+    pub(super) fn members(self) -> Option<RawJsonMemberIter<'a>> {
         self.0
             .strip_prefix('{')
-            .map(RawJsonItems)
-            .map(RawJsonMembers)
+            .map(RawJsonItemIter)
+            .map(RawJsonMemberIter)
     }
 
     pub(super) fn object(self) -> Option<RawJsonObject<'a>> {
@@ -121,9 +121,9 @@ impl fmt::Display for RawJson<'_> {
 
 /// Iterator over the remaining items of an array, or over an object's alternating names and values.
 #[derive(Clone)]
-pub(super) struct RawJsonItems<'a>(&'a str);
+pub(super) struct RawJsonItemIter<'a>(&'a str);
 
-impl<'a> Iterator for RawJsonItems<'a> {
+impl<'a> Iterator for RawJsonItemIter<'a> {
     type Item = RawJson<'a>;
 
     fn next(&mut self) -> Option<RawJson<'a>> {
@@ -142,9 +142,9 @@ impl<'a> Iterator for RawJsonItems<'a> {
 
 /// Iterator over the remaining members of an object.
 #[derive(Clone)]
-pub(super) struct RawJsonMembers<'a>(RawJsonItems<'a>);
+pub(super) struct RawJsonMemberIter<'a>(RawJsonItemIter<'a>);
 
-impl<'a> Iterator for RawJsonMembers<'a> {
+impl<'a> Iterator for RawJsonMemberIter<'a> {
     type Item = (Cow<'a, str>, RawJson<'a>);
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -152,7 +152,7 @@ impl<'a> Iterator for RawJsonMembers<'a> {
     }
 }
 
-impl<'a> RawJsonMembers<'a> {
+impl<'a> RawJsonMemberIter<'a> {
     fn last_named(self, name: &str) -> Option<RawJson<'a>> {
         Some(self.filter(|(known, _)| known == name).last()?.1)
     }
@@ -161,7 +161,7 @@ impl<'a> RawJsonMembers<'a> {
 /// An unparsed JSON object, indexed for looking up several members.
 pub(super) struct RawJsonObject<'a> {
     first: Vec<(Cow<'a, str>, RawJson<'a>)>,
-    rest: RawJsonMembers<'a>,
+    rest: RawJsonMemberIter<'a>,
 }
 
 impl<'a> RawJsonObject<'a> {

@@ -5,14 +5,14 @@
 //! can serve its shards without it.
 
 use crate::params::QueryParams;
-use crate::{ApiState, BrokerStateSample, CoreSample, response};
+use crate::{ApiState, BrokerMetricsSnapshot, CoreSample, response};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use vela_cluster::ClusterNodeStatus;
 use vela_engine::{ShardHealth, ShardStats};
-use vela_log_io::meta::MetaError;
+use vela_log_io::meta::LocalMetadataError;
 
 /// Storage is considered hung if no write completes within this time.
 const HUNG: Duration = Duration::from_secs(30);
@@ -56,13 +56,15 @@ pub(super) fn shard_failure(core: &CoreSample, shard: &ShardStats) -> Option<&'s
 
 /// Returns the reason why the metadata store accepts no writes. A full disk is not reported as a
 /// failure.
-pub(super) fn metadata_failure(sample: &BrokerStateSample) -> Option<&'static str> {
+pub(super) fn metadata_failure(sample: &BrokerMetricsSnapshot) -> Option<&'static str> {
     match sample.metadata.failure {
-        None | Some(MetaError::Full(_)) => {
+        None | Some(LocalMetadataError::Full(_)) => {
             is_hung(sample.metadata.busy_since).then_some("an operation hangs")
         }
-        Some(MetaError::Damaged(_)) => Some("it is damaged; run `vela check` and `vela repair`"),
-        Some(MetaError::Closed) => Some("its thread has ended"),
+        Some(LocalMetadataError::Damaged(_)) => {
+            Some("it is damaged; run `vela check` and `vela repair`")
+        }
+        Some(LocalMetadataError::Closed) => Some("its thread has ended"),
         Some(_) => Some("its files cannot be written"),
     }
 }
@@ -71,7 +73,7 @@ pub(super) fn metadata_failure(sample: &BrokerStateSample) -> Option<&'static st
 /// `/status.html` is public.
 async fn storage_failure(
     api: &ApiState,
-    sample: &BrokerStateSample,
+    sample: &BrokerMetricsSnapshot,
     scope: HealthCheckScope,
 ) -> Option<String> {
     if scope == HealthCheckScope::None {
@@ -103,7 +105,10 @@ async fn storage_failure(
             Err(why) => Some(format!("The broker cannot store messages: {why}")),
         },
         None if scope != HealthCheckScope::All
-            && matches!(sample.metadata.failure, Some(MetaError::Damaged(_))) =>
+            && matches!(
+                sample.metadata.failure,
+                Some(LocalMetadataError::Damaged(_))
+            ) =>
         {
             None
         }
@@ -126,7 +131,7 @@ fn node_failure(status: &ClusterNodeStatus, scope: HealthCheckScope) -> Option<S
 }
 
 /// Returns the storage status as JSON, for the web UI's overview.
-pub(super) async fn storage(api: &ApiState, sample: &BrokerStateSample) -> serde_json::Value {
+pub(super) async fn storage(api: &ApiState, sample: &BrokerMetricsSnapshot) -> serde_json::Value {
     let failure = storage_failure(api, sample, HealthCheckScope::All).await;
     let bucket = sample.bucket.as_ref().filter(|it| !it.is_passive);
     let shards = sample.cores.iter().flat_map(|core| &core.engine.shards);
@@ -274,11 +279,14 @@ mod tests {
 
     #[test]
     fn a_stall_fails_health_and_only_that_of_a_thread_fails_liveness() {
-        use vela_system::stalls::{DetectedStall, StallSubject};
+        use vela_system::stalls::{DetectedStall, MonitoredTaskKind};
         let http = Http::new();
         for (subject, expected) in [
-            (StallSubject::Shard(3, "A read"), [500, 500, 200, 200, 200]),
-            (StallSubject::Thread("vela-disk".into()), FAILING),
+            (
+                MonitoredTaskKind::Shard(3, "A read"),
+                [500, 500, 200, 200, 200],
+            ),
+            (MonitoredTaskKind::Thread("vela-disk".into()), FAILING),
         ] {
             http.fake.change(|sample| {
                 sample.stalls = vec![DetectedStall {
@@ -325,15 +333,19 @@ mod tests {
         let http = Http::new();
         for (failure, busy_since, expected) in [
             (None, Some(Instant::now()), HEALTHY),
-            (Some(MetaError::Full(String::new())), None, HEALTHY),
+            (Some(LocalMetadataError::Full(String::new())), None, HEALTHY),
             (None, Instant::now().checked_sub(HUNG), FAILING),
-            (Some(MetaError::Unavailable(String::new())), None, FAILING),
             (
-                Some(MetaError::Damaged(String::new())),
+                Some(LocalMetadataError::Unavailable(String::new())),
+                None,
+                FAILING,
+            ),
+            (
+                Some(LocalMetadataError::Damaged(String::new())),
                 None,
                 [500, 500, 200, 200, 200],
             ),
-            (Some(MetaError::Closed), None, FAILING),
+            (Some(LocalMetadataError::Closed), None, FAILING),
         ] {
             http.fake.change(|sample| {
                 sample.metadata.failure = failure;

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use vela_control::geo::UnconfirmedClusterLists;
-use vela_control::jobs::{BackgroundJobReport, NamespaceFailures};
+use vela_control::geo::InactiveClusterLists;
+use vela_control::jobs::{BackgroundJobReport, NamespaceFailureSummary};
 
 /// The latest [`BackgroundJobReport`] of each kind. All fields except `unconfirmed` are populated only on the
 /// leader.
 #[derive(Default)]
 pub(super) struct LatestJobReports {
     pub(super) unscaled: BTreeMap<String, String>,
-    pub(super) unconfirmed: UnconfirmedClusterLists,
-    pub(super) exchange: NamespaceFailures,
-    pub(super) migration: NamespaceFailures,
+    pub(super) unconfirmed: InactiveClusterLists,
+    pub(super) exchange: NamespaceFailureSummary,
+    pub(super) migration: NamespaceFailureSummary,
 }
 
 #[derive(Clone, Default)]

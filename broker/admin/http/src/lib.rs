@@ -2,7 +2,7 @@
 //! checks, metrics and the web UI.
 //!
 //! The server runs on its own thread, so that requests take no time from the cores. It accesses the
-//! rest of the broker only through the [`HttpBrokerAccess`] trait.
+//! rest of the broker only through the [`HttpServerBackend`] trait.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -105,7 +105,7 @@ use vela_control::ControlPlane;
 use vela_engine::admin::{AdminRequest, AdminResponder};
 use vela_engine::message::CoreId;
 use vela_limiter::{Account, MemoryLimiter};
-use vela_log_io::meta::{MetaError, MetaRequest, MetaResult};
+use vela_log_io::meta::{LocalMetadataError, LocalMetadataRequest, LocalMetadataResult};
 use vela_security::authentication::Authenticator;
 use vela_security::handshakes::TlsHandshaker;
 use vela_system::sockets::SocketBufferBudget;
@@ -115,8 +115,8 @@ pub use self::cluster::ClusterContext;
 pub use self::gateway::GatewayCoreDialer;
 pub use self::health::DiskCapacitySample;
 pub use self::metrics::histograms::{EventLoopHistograms, LogWriteHistograms};
-pub use self::sample::{BrokerStateSample, CoreSample, MemorySample};
-pub use self::upgrade::DataDirectoryFormat;
+pub use self::sample::{BrokerMetricsSnapshot, CoreSample, MemoryMetricsSample};
+pub use self::upgrade::StorageFormatManager;
 
 /// A snapshot of the broker's settings.
 #[derive(Debug, Clone)]
@@ -141,9 +141,9 @@ pub struct BrokerStartupInfo {
 
 /// The HTTP server's interface to the rest of the broker. The methods are called on the HTTP
 /// thread, and must not block.
-pub trait HttpBrokerAccess: Send + Sync + 'static {
+pub trait HttpServerBackend: Send + Sync + 'static {
     /// Returns a snapshot of the broker's current state and metrics.
-    fn sample(&self) -> BrokerStateSample;
+    fn sample(&self) -> BrokerMetricsSnapshot;
     /// Returns the current settings.
     fn configuration(&self) -> SettingsSnapshot;
     /// Returns the build and settings information determined at startup.
@@ -154,17 +154,21 @@ pub trait HttpBrokerAccess: Send + Sync + 'static {
     fn authenticator(&self) -> Option<&Authenticator>;
     /// Reads or changes metadata. `done` is called once, on any thread: with the value read, with
     /// an error, or when every core has applied the change.
-    fn metadata(&self, request: MetaRequest, done: Box<dyn FnOnce(MetaResult) + Send>);
-    /// Like [`MetaRequest::List`], but the values may be empty.
+    fn metadata(
+        &self,
+        request: LocalMetadataRequest,
+        done: Box<dyn FnOnce(LocalMetadataResult) + Send>,
+    );
+    /// Like [`LocalMetadataRequest::List`], but the values may be empty.
     ///
     /// # Errors
     /// Fails if the store does not accept the request. `done` is then not called.
     fn metadata_keys(
         &self,
         prefix: String,
-        done: Box<dyn FnOnce(MetaResult) + Send>,
-    ) -> Result<(), MetaError> {
-        self.metadata(MetaRequest::List { prefix }, done);
+        done: Box<dyn FnOnce(LocalMetadataResult) + Send>,
+    ) -> Result<(), LocalMetadataError> {
+        self.metadata(LocalMetadataRequest::List { prefix }, done);
         Ok(())
     }
     /// Returns the routing table and the addresses advertised to clients.
@@ -196,7 +200,7 @@ pub trait HttpBrokerAccess: Send + Sync + 'static {
         None
     }
     /// Returns the data directory, or `None` in a cluster or after the broker has stopped.
-    fn directory(&self) -> Option<Arc<dyn DataDirectoryFormat>> {
+    fn directory(&self) -> Option<Arc<dyn StorageFormatManager>> {
         None
     }
 }
@@ -233,7 +237,7 @@ type ApiResult = Result<Response, response::ApiError>;
 /// The state that every handler and middleware receives.
 #[derive(Clone)]
 struct ApiState {
-    broker: Arc<dyn HttpBrokerAccess>,
+    broker: Arc<dyn HttpServerBackend>,
     control: ControlPlane,
     /// Client for calls to the other brokers. `None` on a single broker.
     peers: Option<Arc<PeerBrokerClient>>,
@@ -257,11 +261,8 @@ struct ApiState {
 }
 
 impl ApiState {
-    fn new(broker: Arc<dyn HttpBrokerAccess>, timeout: Duration, header_case: Extensions) -> Self {
-        let host = Arc::new(host::HttpControlPlaneHost::new(
-            Arc::clone(&broker),
-            timeout,
-        ));
+    fn new(broker: Arc<dyn HttpServerBackend>, timeout: Duration, header_case: Extensions) -> Self {
+        let host = Arc::new(host::HttpControlPlaneEnv::new(Arc::clone(&broker), timeout));
         let control = ControlPlane::new(
             host.clone(),
             broker.topology().routing,
@@ -329,14 +330,14 @@ pub struct WebPort {
 /// Fails if the thread or its event loop cannot be created.
 pub fn start(
     ports: Vec<WebPort>,
-    broker: Arc<dyn HttpBrokerAccess>,
+    broker: Arc<dyn HttpServerBackend>,
 ) -> io::Result<HttpServerHandle> {
     start_with(ports, broker, host::TIMEOUT)
 }
 
 fn start_with(
     ports: Vec<WebPort>,
-    broker: Arc<dyn HttpBrokerAccess>,
+    broker: Arc<dyn HttpServerBackend>,
     timeout: Duration,
 ) -> io::Result<HttpServerHandle> {
     let runtime = tokio::runtime::Builder::new_current_thread()

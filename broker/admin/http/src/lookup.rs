@@ -4,7 +4,7 @@ use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{ListTopics, Lookup};
 use crate::routes::{AuthorizedRoutes, get};
-use crate::target::{TopicTarget, is_coordinator};
+use crate::target::{TopicPathParams, is_coordinator};
 use crate::urls::BrokerUrls;
 use crate::{ApiResult, ApiState, LocalPort};
 use axum::Extension;
@@ -32,7 +32,7 @@ static MAPPED: Once = Once::new();
 async fn lookup(
     api: ApiState,
     Extension(LocalPort(port)): Extension<LocalPort>,
-    target: TopicTarget,
+    target: TopicPathParams,
     params: QueryParams,
     headers: HeaderMap,
 ) -> ApiResult {
@@ -107,7 +107,7 @@ fn lookup_json(broker_id: &str, others: [(&str, Option<String>); 5]) -> Value {
 }
 
 /// Fails with 404 if the topic does not exist and would not be auto-created by its first client.
-async fn check_exists(api: &ApiState, target: &TopicTarget) -> Result<(), ApiError> {
+async fn check_exists(api: &ApiState, target: &TopicPathParams) -> Result<(), ApiError> {
     let name = &target.name;
     if is_coordinator(api, name) {
         return Ok(());
@@ -136,7 +136,7 @@ fn warn_of_mapping(host: &str, advertised: &str) {
     );
 }
 
-async fn bundle(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn bundle(api: ApiState, target: TopicPathParams) -> ApiResult {
     let bounds = boundaries(&api.store.namespace_of(&target.name).await?);
     Ok(response::text(bundle_of(&bounds, target.name.as_str())))
 }

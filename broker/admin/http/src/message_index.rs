@@ -7,7 +7,7 @@ use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::Lookup;
 use crate::routes::{AuthorizedRoutes, get};
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState, topics};
 use axum::http::StatusCode;
 use std::ops::RangeInclusive;
@@ -26,7 +26,7 @@ pub(super) fn routes(base: &str) -> AuthorizedRoutes {
     AuthorizedRoutes::under(base).route("/{topic}/getMessageIdByIndex", get(Lookup, id_by_index))
 }
 
-struct IndexSearchProbe {
+struct MessageIndexSearchStep {
     /// The entry's 1-based number within the topic.
     number: u64,
     position: Position,
@@ -38,9 +38,9 @@ struct IndexSearchProbe {
 /// Returns the first entry at or after `number` that holds messages.
 async fn probe(
     api: &ApiState,
-    target: &TopicTarget,
+    target: &TopicPathParams,
     number: u64,
-) -> Result<Option<IndexSearchProbe>, ApiError> {
+) -> Result<Option<MessageIndexSearchStep>, ApiError> {
     for number in number..number + MARKERS_MAX {
         let request = TopicRequest::Examine {
             earliest: true,
@@ -72,7 +72,7 @@ async fn probe(
                 .decode_broker_metadata()
                 .and_then(|stored| stored.index);
             let indexes = last.map(|last| last.saturating_sub(others.into())..=last);
-            return Ok(Some(IndexSearchProbe {
+            return Ok(Some(MessageIndexSearchStep {
                 number,
                 position,
                 indexes,
@@ -85,7 +85,7 @@ async fn probe(
 /// Returns the position of the entry that contains the message with this index.
 async fn search(
     api: &ApiState,
-    target: &TopicTarget,
+    target: &TopicPathParams,
     index: u64,
 ) -> Result<Option<Position>, ApiError> {
     let entries = match api
@@ -100,12 +100,12 @@ async fn search(
     while low < high {
         let middle = u64::midpoint(low, high);
         match probe(api, target, middle).await? {
-            Some(IndexSearchProbe {
+            Some(MessageIndexSearchStep {
                 position,
                 indexes: Some(indexes),
                 ..
             }) if indexes.contains(&index) => return Ok(Some(position)),
-            Some(IndexSearchProbe {
+            Some(MessageIndexSearchStep {
                 number, indexes, ..
             }) if indexes.as_ref().is_none_or(|found| *found.end() < index) => {
                 low = number + 1;
@@ -116,7 +116,7 @@ async fn search(
     Ok(None)
 }
 
-async fn id_by_index(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn id_by_index(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     if !Interceptors::of(&api.settings()).index {
         return Err(response::precondition_failed(
             "GetMessageIDByIndex is not allowed when broker entry metadata is disabled",

@@ -2,11 +2,11 @@
 
 use crate::message_headers::{self, StoredMessage};
 use crate::params::QueryParams;
-use crate::pool::HttpMemoryLease;
+use crate::pool::HttpMemoryReservation;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::ReadMessages;
 use crate::routes::{AuthorizedRoutes, get};
-use crate::target::{TopicTarget, about};
+use crate::target::{TopicPathParams, about};
 use crate::{ApiResult, ApiState, transactions};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
@@ -33,7 +33,7 @@ pub(super) fn routes(base: &str) -> AuthorizedRoutes {
         .route("/ledger/{ledger}/entry/{entry}", get(ReadMessages, by_id))
 }
 
-async fn peek(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn peek(api: ApiState, target: TopicPathParams) -> ApiResult {
     let number: i32 = target.number("position")?;
     target.reject_partitioned("Peek messages on a partitioned topic is not allowed")?;
     if number < 1 {
@@ -45,7 +45,7 @@ async fn peek(api: ApiState, target: TopicTarget) -> ApiResult {
     fetch(&api, &target, about(&target, request), "Message not found").await
 }
 
-async fn examine(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn examine(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     target.reject_partitioned("Examine messages on a partitioned topic is not allowed, please try examine message on specific topic partition")?;
     let number = params.get("messagePosition").unwrap_or("1").parse::<i64>();
     let number = number.map_err(|_| response::bare(StatusCode::NOT_FOUND))?;
@@ -57,7 +57,7 @@ async fn examine(api: ApiState, target: TopicTarget, params: QueryParams) -> Api
     fetch(&api, &target, request, none).await
 }
 
-async fn by_id(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn by_id(api: ApiState, target: TopicPathParams) -> ApiResult {
     let position = Position::new(target.number("ledger")?, target.number("entry")?);
     target.reject_partitioned("GetMessageById is not allowed on partitioned-topic")?;
     let request = TopicRequest::Entry(position);
@@ -66,7 +66,7 @@ async fn by_id(api: ApiState, target: TopicTarget) -> ApiResult {
 
 async fn fetch(
     api: &ApiState,
-    target: &TopicTarget,
+    target: &TopicPathParams,
     request: TopicRequest,
     none: &str,
 ) -> ApiResult {
@@ -90,7 +90,7 @@ fn message(
     position: Position,
     data: &[u8],
     transaction: EntryTransactionState,
-    mut lease: HttpMemoryLease,
+    mut lease: HttpMemoryReservation,
 ) -> ApiResult {
     let broken = || -> ApiError {
         let text = format!("the metadata of message {position} cannot be read");

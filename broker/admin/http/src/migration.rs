@@ -10,7 +10,7 @@ use crate::{ApiResult, ApiState, clusters};
 use axum::extract::Path;
 use serde_json::{Map, Value, json};
 use vela_control::clusters::NO_CLUSTER;
-use vela_control::migration::{self, MigrationPlan};
+use vela_control::migration::{self, ClusterMigrationConfig};
 
 const URLS: [&str; 4] = [
     "serviceUrl",
@@ -34,7 +34,7 @@ pub(super) fn routes() -> AuthorizedRoutes {
 }
 
 async fn show_plan(api: ApiState, Path(cluster): Path<String>) -> ApiResult {
-    let plan = MigrationPlan::load(&api, &cluster).await?;
+    let plan = ClusterMigrationConfig::load(&api, &cluster).await?;
     let plan = plan.ok_or_else(|| not_found(NO_CLUSTER))?;
     let pending = match *cluster == *api.cluster {
         true => migration::pending(&api, &plan).await?,
@@ -64,7 +64,7 @@ async fn set_plan(
     }
     vela_replication_io::check_urls(&urls)
         .map_err(|why| invalid(&format!("Clients cannot go to the new cluster: {why}")))?;
-    let plan = MigrationPlan {
+    let plan = ClusterMigrationConfig {
         migrated: params.flag("migrated"),
         urls,
     };

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use vela_control::audit::AdminCaller;
 use vela_control::bundles::{boundaries, topics_of_bundle};
 use vela_control::namespaces;
-use vela_control::topic_list::{TopicList, WITH_SEGMENTS};
+use vela_control::topic_list::{PagedTopicIterator, WITH_SEGMENTS};
 use vela_engine::admin::TopicRequest;
 use vela_engine::metadata::cluster_list::OF_NAMESPACE;
 use vela_metadata::keys::DOMAINS;
@@ -134,7 +134,7 @@ async fn topics(
     api.store.policies(&tenant, &name).await?;
     let full = format!("{tenant}/{name}");
     let system = params.flag("includeSystemTopic");
-    topic_list::respond(&api, TopicList::new(&api, &full, domains), system).await
+    topic_list::respond(&api, PagedTopicIterator::new(&api, &full, domains), system).await
 }
 
 async fn bundles(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResult {
@@ -150,7 +150,7 @@ fn bundles_json(stored: &JsonDocument) -> Value {
 
 async fn unload(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResult {
     api.store.policies(&tenant, &name).await?;
-    let topics = TopicList::new(&api, &format!("{tenant}/{name}"), &WITH_SEGMENTS);
+    let topics = PagedTopicIterator::new(&api, &format!("{tenant}/{name}"), &WITH_SEGMENTS);
     no_content(topics.change(|| TopicRequest::Unload).await)
 }
 

@@ -7,7 +7,7 @@
 use crate::body::{self, RequestBody};
 use crate::routes::Operation::MaintainTopic;
 use crate::routes::{AuthorizedRoutes, get};
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState, response, topics};
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
@@ -22,7 +22,7 @@ pub(super) fn routes(base: &str) -> AuthorizedRoutes {
     )
 }
 
-fn check_persistent(target: &TopicTarget) -> Result<(), response::ApiError> {
+fn check_persistent(target: &TopicPathParams) -> Result<(), response::ApiError> {
     match target.is_persistent() {
         true => Ok(()),
         false => Err(response::not_allowed(
@@ -31,7 +31,7 @@ fn check_persistent(target: &TopicTarget) -> Result<(), response::ApiError> {
     }
 }
 
-async fn start(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
+async fn start(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
     if api.broker.configuration().settings.storage_url.is_none() {
         let text = "Offloading is not served without a bucket: start the broker with --storage-url";
         return Err(response::reason(StatusCode::NOT_IMPLEMENTED, text).into());
@@ -50,7 +50,7 @@ async fn start(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResu
 /// Returns the offload status of the topic, or of each of its partitions.
 async fn statuses(
     api: &ApiState,
-    target: &TopicTarget,
+    target: &TopicPathParams,
 ) -> Result<Vec<OffloadStatus>, response::ApiError> {
     let mut all = Vec::new();
     let (names, request) = (target.topics(), || TopicRequest::OffloadStatus);
@@ -70,7 +70,7 @@ async fn statuses(
 
 /// Returns a topic's offload status. For a partitioned topic, returns the status of the partition
 /// furthest from success.
-async fn status(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn status(api: ApiState, target: TopicPathParams) -> ApiResult {
     check_persistent(&target)?;
     let all = statuses(&api, &target).await?;
     let failure = api.broker.sample().bucket.and_then(|it| it.failure);

@@ -5,11 +5,11 @@ use crate::params::QueryParams;
 use crate::response::{self, ApiError, no_content};
 use crate::routes::Operation::{Lookup, ManageTopics};
 use crate::routes::{AuthorizedRoutes, get, post};
-use crate::target::{TopicTarget, UncheckedTopicTarget, is_coordinator};
+use crate::target::{TopicPathParams, UncheckedTopicPathParams, is_coordinator};
 use crate::{ApiResult, ApiState};
 use axum::http::StatusCode;
 use serde_json::{Map, Value};
-use vela_control::AdminRejection;
+use vela_control::AdminRejectionReason;
 use vela_control::namespaces::auto_creation;
 use vela_control::partitioned::{
     self, StoredPartitionedTopic, check_name, configured_max_partitions, max_partitions,
@@ -72,7 +72,7 @@ fn of_coordinators(api: &ApiState, name: &TopicName) -> Option<StoredPartitioned
     })
 }
 
-async fn partitions(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn partitions(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     let coordinators = of_coordinators(&api, &target.name);
     if let Some(partitions) = coordinators.as_ref().or(target.partitions.as_ref()) {
         return Ok(response::value(&metadata_json(partitions)));
@@ -93,7 +93,8 @@ async fn partitions(api: ApiState, target: TopicTarget, params: QueryParams) -> 
     if !(params.flag("checkAllowAutoCreation") && creation.allowed) {
         return Err(target.missing());
     }
-    let created = partitions_on_first_use(&api, &target.name, AdminRejection::Conflict).await?;
+    let created =
+        partitions_on_first_use(&api, &target.name, AdminRejectionReason::Conflict).await?;
     Ok(response::value(&metadata_json(&created.unwrap_or(plain))))
 }
 
@@ -141,7 +142,7 @@ fn check_count(count: u32, most: u32) -> Result<(), ApiError> {
 
 async fn create(
     api: ApiState,
-    target: TopicTarget,
+    target: TopicPathParams,
     params: QueryParams,
     body: RequestBody,
 ) -> ApiResult {
@@ -161,7 +162,7 @@ async fn create(
 
 async fn update(
     api: ApiState,
-    UncheckedTopicTarget(target): UncheckedTopicTarget,
+    UncheckedTopicPathParams(target): UncheckedTopicPathParams,
     params: QueryParams,
     body: RequestBody,
 ) -> ApiResult {
@@ -177,10 +178,10 @@ async fn update(
     )
 }
 
-async fn create_missed(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn create_missed(api: ApiState, target: TopicPathParams) -> ApiResult {
     no_content(partitioned::create_missed(&api, &target.name).await)
 }
 
-async fn remove(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn remove(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     no_content(partitioned::delete(&api, &target.name, params.flag("force")).await)
 }

@@ -1,13 +1,13 @@
 //! Granting, revoking and showing permissions of namespaces, subscriptions and topics.
 
-use crate::answer::{self, LazyJson, LazyJsonObject};
+use crate::answer::{self, LazyJsonObject, LazyJsonValue};
 use crate::authorization::authorize;
 use crate::body::{self, RequestBody};
 use crate::given::RawJson;
 use crate::params::QueryParams;
 use crate::response::{self, ApiError, no_content};
 use crate::routes::{AuthorizedRoutes, Operation, delete, get, post};
-use crate::target::{NamespacePath, TopicTarget};
+use crate::target::{NamespacePath, TopicPathParams};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -122,7 +122,7 @@ pub(super) async fn show_with_permissions(
         let by_name = of_topics
             .iter()
             .flat_map(|it| take(&mut document(it), DESTINATION_AUTH));
-        let auth = LazyJsonObject::of(auth).with(DESTINATION_AUTH, LazyJson::object(by_name));
+        let auth = LazyJsonObject::of(auth).with(DESTINATION_AUTH, LazyJsonValue::object(by_name));
         LazyJsonObject::of(policies)
             .with(AUTH_POLICIES, auth)
             .into()
@@ -192,7 +192,7 @@ async fn revoke_subscription(
 
 /// Returns all permissions that apply to a topic, including the namespace's. With `onlyOwn`, which
 /// the web UI uses, returns only the permissions granted on exactly this topic name.
-async fn show_topic(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn show_topic(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     let name = &target.name;
     let mut own = topic_document(&api, name).await?;
     if params.flag("onlyOwn") {
@@ -213,7 +213,7 @@ async fn show_topic(api: ApiState, target: TopicTarget, params: QueryParams) -> 
 async fn grant_topic(
     api: ApiState,
     actor: AdminCaller,
-    target: TopicTarget,
+    target: TopicPathParams,
     body: RequestBody,
 ) -> ApiResult {
     let actions = actions(body.json()?)?;
@@ -229,7 +229,7 @@ async fn grant_topic(
     )
 }
 
-async fn revoke_topic(api: ApiState, actor: AdminCaller, target: TopicTarget) -> ApiResult {
+async fn revoke_topic(api: ApiState, actor: AdminCaller, target: TopicPathParams) -> ApiResult {
     no_content(set_on_topic(&api, &actor, &target.name, target.path_param("role"), None).await)
 }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 use vela_control::ControlError;
-use vela_control::host::MemoryLease;
+use vela_control::host::AdminMemoryReservation;
 use vela_limiter::{Account, Charge, Kind, Owner, Shares};
 
 /// The size of an HTTP memory pool is the broker's working memory size divided by this number, plus
@@ -29,9 +29,9 @@ type OwnerWaitQueue = tokio::sync::Mutex<()>;
 
 /// A handle to a pool of permits that is shared fairly between owners (tenants or roles).
 #[derive(Clone)]
-pub(super) struct FairPermitPool(Arc<PermitPoolInner>);
+pub(super) struct FairPermitPool(Arc<SharedPermitPool>);
 
-struct PermitPoolInner {
+struct SharedPermitPool {
     common: u64,
     state: Mutex<PermitPoolState>,
     released: Notify,
@@ -64,7 +64,7 @@ impl FairPermitPool {
 
     fn of(common: u64, reserve: u64) -> Self {
         let (shares, queues) = (Shares::new(common, reserve), BTreeMap::new());
-        Self(Arc::new(PermitPoolInner {
+        Self(Arc::new(SharedPermitPool {
             common,
             state: Mutex::new(PermitPoolState { shares, queues }),
             released: Notify::new(),
@@ -176,7 +176,7 @@ pub(super) struct MemoryPool {
 
 /// A memory reservation, released when this value is dropped. Bytes beyond the memory pool's
 /// capacity are charged only to the broker's memory account.
-pub(super) struct HttpMemoryLease {
+pub(super) struct HttpMemoryReservation {
     // Declared first so that it is dropped first: a task woken by the released permit must also
     // find the memory free in the broker's memory account.
     charge: Charge,
@@ -198,8 +198,8 @@ impl MemoryPool {
     }
 
     /// Returns an empty reservation.
-    pub(super) fn empty(&self, owner: Owner) -> HttpMemoryLease {
-        HttpMemoryLease {
+    pub(super) fn empty(&self, owner: Owner) -> HttpMemoryReservation {
+        HttpMemoryReservation {
             charge: self.account.charge(Kind::Web, owner, 0),
             permit: self.pool.empty(owner),
             account: self.account.clone(),
@@ -214,7 +214,7 @@ impl MemoryPool {
         &self,
         owner: Owner,
         bytes: u64,
-    ) -> Result<HttpMemoryLease, ControlError> {
+    ) -> Result<HttpMemoryReservation, ControlError> {
         let mut lease = self.wait(owner, bytes).await;
         lease.grow_to(bytes)?;
         Ok(lease)
@@ -222,7 +222,7 @@ impl MemoryPool {
 
     /// Waits up to [`PATIENCE_SECONDS`] for pool capacity. Nothing is charged to the broker's
     /// memory account yet.
-    pub(super) async fn wait(&self, owner: Owner, bytes: u64) -> HttpMemoryLease {
+    pub(super) async fn wait(&self, owner: Owner, bytes: u64) -> HttpMemoryReservation {
         let mut lease = self.empty(owner);
         let patience = Duration::from_secs(PATIENCE_SECONDS);
         if bytes > SMALL_BYTES
@@ -235,7 +235,7 @@ impl MemoryPool {
     }
 }
 
-impl HttpMemoryLease {
+impl HttpMemoryReservation {
     /// Grows the reservation only if both the memory pool and the broker's memory account have
     /// capacity now.
     pub(super) fn try_grow_to(&mut self, bytes: u64) -> bool {
@@ -269,13 +269,13 @@ impl HttpMemoryLease {
     }
 }
 
-impl MemoryLease for HttpMemoryLease {
+impl AdminMemoryReservation for HttpMemoryReservation {
     fn grow_to(&mut self, bytes: u64) -> Result<(), ControlError> {
-        HttpMemoryLease::grow_to(self, bytes)
+        HttpMemoryReservation::grow_to(self, bytes)
     }
 
     fn set(&mut self, bytes: u64) {
-        HttpMemoryLease::set(self, bytes);
+        HttpMemoryReservation::set(self, bytes);
     }
 }
 

@@ -14,8 +14,8 @@ use vela_control::store::document;
 use vela_metadata::{Table, policy};
 
 /// An integer field of a request body: its name and its width in bits.
-type NumberField = (&'static str, u32);
-const RESOURCE_GROUP_RATES: [NumberField; 4] = [
+type IntegerFieldSpec = (&'static str, u32);
+const RESOURCE_GROUP_RATES: [IntegerFieldSpec; 4] = [
     ("publishRateInMsgs", 32),
     ("publishRateInBytes", 64),
     ("dispatchRateInMsgs", 32),
@@ -41,7 +41,7 @@ pub(super) fn routes() -> AuthorizedRoutes {
 }
 
 /// Parses an integer field of the given width. Returns `None` for `null`.
-fn number(value: RawJson<'_>, (name, bits): NumberField) -> Result<Option<i64>, ApiError> {
+fn number(value: RawJson<'_>, (name, bits): IntegerFieldSpec) -> Result<Option<i64>, ApiError> {
     let text = || format!("{name} must be a {bits}-bit integer, not {value}");
     let number = value
         .scalar()

@@ -2,7 +2,7 @@
 //! stats, and accounts for their memory.
 
 use crate::ApiState;
-use crate::pool::HttpMemoryLease;
+use crate::pool::HttpMemoryReservation;
 use crate::response::ApiError;
 use futures_util::{StreamExt, stream};
 use vela_control::ControlError;
@@ -23,7 +23,7 @@ pub(super) async fn ask(
     api: &ApiState,
     names: &[TopicName],
     requests: &[TopicRequest],
-) -> Result<(Vec<AdminResponse>, HttpMemoryLease), ApiError> {
+) -> Result<(Vec<AdminResponse>, HttpMemoryReservation), ApiError> {
     let (pool, count) = (&api.answers, names.len() * requests.len());
     let (mut lease, mut has_waited) = (pool.empty(api.owner()), false);
     'again: loop {
@@ -53,7 +53,7 @@ pub(super) async fn ask_one(
     api: &ApiState,
     name: &TopicName,
     request: TopicRequest,
-) -> Result<(AdminResponse, HttpMemoryLease), ApiError> {
+) -> Result<(AdminResponse, HttpMemoryReservation), ApiError> {
     let (mut answers, lease) = ask(api, std::slice::from_ref(name), &[request]).await?;
     let missing = || AdminResponse::Failed("the topic has not answered".into());
     Ok((answers.pop().unwrap_or_else(missing), lease))

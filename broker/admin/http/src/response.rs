@@ -6,7 +6,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use vela_control::host::BrokerCallError;
-use vela_control::{AdminRejection, ControlError, ControlErrorKind};
+use vela_control::{AdminRejectionReason, ControlError, ControlErrorKind};
 use vela_engine::admin::AdminResponse;
 
 /// The response to a request that failed.
@@ -161,35 +161,35 @@ pub(crate) async fn status_and_text(error: ApiError) -> (StatusCode, String) {
 /// decodes that status as the first kind.
 const STATUSES: [(ControlErrorKind, StatusCode); 14] = [
     (
-        ControlErrorKind::Refused(AdminRejection::Invalid),
+        ControlErrorKind::Refused(AdminRejectionReason::Invalid),
         StatusCode::BAD_REQUEST,
     ),
     (
-        ControlErrorKind::Refused(AdminRejection::Forbidden),
+        ControlErrorKind::Refused(AdminRejectionReason::Forbidden),
         StatusCode::FORBIDDEN,
     ),
     (
-        ControlErrorKind::Refused(AdminRejection::Missing),
+        ControlErrorKind::Refused(AdminRejectionReason::Missing),
         StatusCode::NOT_FOUND,
     ),
     (
-        ControlErrorKind::Refused(AdminRejection::NotAllowed),
+        ControlErrorKind::Refused(AdminRejectionReason::NotAllowed),
         StatusCode::METHOD_NOT_ALLOWED,
     ),
     (
-        ControlErrorKind::Refused(AdminRejection::Conflict),
+        ControlErrorKind::Refused(AdminRejectionReason::Conflict),
         StatusCode::CONFLICT,
     ),
     (
-        ControlErrorKind::Refused(AdminRejection::Precondition),
+        ControlErrorKind::Refused(AdminRejectionReason::Precondition),
         StatusCode::PRECONDITION_FAILED,
     ),
     (
-        ControlErrorKind::Refused(AdminRejection::TooLarge),
+        ControlErrorKind::Refused(AdminRejectionReason::TooLarge),
         StatusCode::PAYLOAD_TOO_LARGE,
     ),
     (
-        ControlErrorKind::Refused(AdminRejection::Unprocessable),
+        ControlErrorKind::Refused(AdminRejectionReason::Unprocessable),
         StatusCode::UNPROCESSABLE_ENTITY,
     ),
     (

@@ -2,8 +2,8 @@
 
 use crate::{DiskCapacitySample, EventLoopHistograms, LogWriteHistograms};
 use vela_engine::EngineStats;
-use vela_log_io::meta::MetaStatus;
-use vela_security::tls::TlsCounts;
+use vela_log_io::meta::LocalMetadataStatus;
+use vela_security::tls::TlsConnectionStats;
 use vela_security::unauthenticated::UnauthenticatedCounts;
 
 /// The metrics of one core.
@@ -29,7 +29,7 @@ pub struct CoreSample {
 
 /// The metrics of buffer memory and of the memory limiter.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct MemorySample {
+pub struct MemoryMetricsSample {
     /// Bytes of receive buffers that are kept alive by inbound frames.
     pub retained: u64,
     /// Whether reading from all connections is paused because too many bytes are retained.
@@ -71,19 +71,19 @@ pub struct MemorySample {
 
 /// A snapshot of the broker's state.
 #[derive(Debug, Clone, Default)]
-pub struct BrokerStateSample {
+pub struct BrokerMetricsSnapshot {
     /// Whether the broker accepts connections.
     pub ready: bool,
     /// The Git commit of the build; empty if unknown.
     pub commit: &'static str,
     /// Metrics of buffer memory and the memory limiter.
-    pub memory: MemorySample,
+    pub memory: MemoryMetricsSample,
     /// Counters of TLS handshakes and certificates.
-    pub tls: TlsCounts,
+    pub tls: TlsConnectionStats,
     /// Counters of binary protocol connections that have not authenticated.
     pub unauthenticated: UnauthenticatedCounts,
     /// The status of the metadata store.
-    pub metadata: MetaStatus,
+    pub metadata: LocalMetadataStatus,
     /// The capacity of the data directory's volume, if the volume reports it.
     pub disk: Option<DiskCapacitySample>,
     /// The status of backup and offloading, if the broker has an object store bucket.

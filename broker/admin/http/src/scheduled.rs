@@ -3,7 +3,7 @@
 
 use crate::params::QueryParams;
 use crate::response::{self, ApiError};
-use crate::target::{self, TopicTarget, about};
+use crate::target::{self, TopicPathParams, about};
 use crate::{ApiResult, ApiState, wall_ms};
 use serde_json::{Value, json};
 use vela_engine::admin::{AdminResponse, DelayedEntrySummary, SubscriptionRequest};
@@ -21,7 +21,7 @@ const ANSWER_BYTES: usize = 4 << 10;
 
 pub(super) async fn look_ahead(
     api: ApiState,
-    target: TopicTarget,
+    target: TopicPathParams,
     params: QueryParams,
 ) -> ApiResult {
     let (within, next) = read_query(&params)?;

@@ -6,9 +6,9 @@
 
 use crate::ApiState;
 use crate::pool::{FairPermitPool, FairPoolPermit};
-use crate::socket::BudgetedSocket;
-use crate::spare::{SILENT_SPARES, SPARE_CONNECTIONS, SpareConnection, WAITING_SPARES};
-use crate::write_timeout::WriteTimeout;
+use crate::socket::BufferLimitedSocket;
+use crate::spare::{SILENT_SPARES, SPARE_CONNECTIONS, SpareConnectionMarker, WAITING_SPARES};
+use crate::write_timeout::WriteTimeoutSocket;
 use axum::Router;
 use axum::extract::{ConnectInfo, Request};
 use axum::http::StatusCode;
@@ -32,7 +32,7 @@ use vela_limiter::{Account, Charge, Kind, Level, Owner};
 use vela_security::handshakes::TlsHandshaker;
 use vela_security::tls::TlsStream;
 use vela_security::unauthenticated::{
-    TIMEOUT as HANDSHAKE_TIMEOUT, UnauthenticatedRegistry, UnauthenticatedSlot,
+    TIMEOUT as HANDSHAKE_TIMEOUT, UnauthenticatedConnPermit, UnauthenticatedConnRegistry,
 };
 use vela_system::sockets::SocketBufferBudget;
 
@@ -66,9 +66,9 @@ pub(super) struct HttpLimits {
     permits: Arc<Semaphore>,
     spare: Arc<Semaphore>,
     waiting_spares: Arc<Semaphore>,
-    silent_spares: Arc<UnauthenticatedRegistry>,
+    silent_spares: Arc<UnauthenticatedConnRegistry>,
     borrowed: Arc<Semaphore>,
-    silent_borrowers: Arc<UnauthenticatedRegistry>,
+    silent_borrowers: Arc<UnauthenticatedConnRegistry>,
     /// A permit for each closed connection whose client is still reading the end of a response.
     lingering: Arc<Semaphore>,
     sockets: Arc<SocketBufferBudget>,
@@ -79,8 +79,8 @@ pub(super) struct HttpLimits {
     account: Account,
     /// Unauthenticated connections get at most half of the connection permits, so that a permit is
     /// left for the next client.
-    unauthenticated: Arc<UnauthenticatedRegistry>,
-    scarce_unauthenticated: Arc<UnauthenticatedRegistry>,
+    unauthenticated: Arc<UnauthenticatedConnRegistry>,
+    scarce_unauthenticated: Arc<UnauthenticatedConnRegistry>,
     authentication: bool,
     header: usize,
     idle: Duration,
@@ -104,16 +104,16 @@ impl HttpLimits {
             } else {
                 WAITING_SPARES
             })),
-            silent_spares: UnauthenticatedRegistry::new(settings, SILENT_SPARES),
+            silent_spares: UnauthenticatedConnRegistry::new(settings, SILENT_SPARES),
             borrowed: Arc::new(Semaphore::new(BORROWED_DESCRIPTORS)),
-            silent_borrowers: UnauthenticatedRegistry::new(settings, BORROWED_DESCRIPTORS - 1),
+            silent_borrowers: UnauthenticatedConnRegistry::new(settings, BORROWED_DESCRIPTORS - 1),
             lingering: Arc::new(Semaphore::new(connections)),
             sockets: api.broker.sockets(),
             scarce: Arc::new(Semaphore::new(SCARCE_CONNECTIONS)),
             roles: FairPermitPool::within(connections as u64),
             account: api.account.clone(),
-            unauthenticated: UnauthenticatedRegistry::new(settings, connections / 2),
-            scarce_unauthenticated: UnauthenticatedRegistry::new(
+            unauthenticated: UnauthenticatedConnRegistry::new(settings, connections / 2),
+            scarce_unauthenticated: UnauthenticatedConnRegistry::new(
                 settings,
                 SCARCE_UNAUTHENTICATED.min(connections / 4),
             ),
@@ -136,17 +136,17 @@ impl HttpLimits {
         None
     }
 
-    fn budgeted(&self, socket: TcpStream) -> BudgetedSocket {
-        BudgetedSocket::new(socket, &self.sockets).lingering(&self.lingering, self.idle)
+    fn budgeted(&self, socket: TcpStream) -> BufferLimitedSocket {
+        BufferLimitedSocket::new(socket, &self.sockets).lingering(&self.lingering, self.idle)
     }
 
     /// Returns the registry of waiting connections, if any, from which a new connection can be
     /// evicted until it sends its first request.
     fn silent(
         &self,
-        spare: Option<&SpareConnection>,
+        spare: Option<&SpareConnectionMarker>,
         is_scarce: bool,
-    ) -> Option<&Arc<UnauthenticatedRegistry>> {
+    ) -> Option<&Arc<UnauthenticatedConnRegistry>> {
         match spare {
             Some(spare) if spare.is_borrowed => Some(&self.silent_borrowers),
             Some(_) => Some(&self.silent_spares),
@@ -154,7 +154,7 @@ impl HttpLimits {
         }
     }
 
-    fn unauthenticated(&self, is_scarce: bool) -> &Arc<UnauthenticatedRegistry> {
+    fn unauthenticated(&self, is_scarce: bool) -> &Arc<UnauthenticatedConnRegistry> {
         match is_scarce {
             true => &self.scarce_unauthenticated,
             false => &self.unauthenticated,
@@ -170,7 +170,7 @@ impl HttpLimits {
         TcpStream,
         SocketAddr,
         OwnedSemaphorePermit,
-        Option<SpareConnection>,
+        Option<SpareConnectionMarker>,
     )> {
         let (permit, is_spare) = tokio::select! {
             biased;
@@ -188,7 +188,7 @@ impl HttpLimits {
             false if is_spare => take(&self.permits).map_or((permit, true), |it| (it, false)),
             false => (permit, false),
         };
-        let spare = is_spare.then(|| SpareConnection {
+        let spare = is_spare.then(|| SpareConnectionMarker {
             regular: Arc::clone(&self.permits),
             waiting: Arc::clone(&self.waiting_spares),
             is_borrowed,
@@ -219,7 +219,7 @@ pub(super) async fn serve(
             continue;
         };
         let evicted = Arc::new(Notify::new());
-        let register = |others: &Arc<UnauthenticatedRegistry>| {
+        let register = |others: &Arc<UnauthenticatedConnRegistry>| {
             let evicted = Arc::clone(&evicted);
             others.admit(peer.ip(), move || evicted.notify_one())
         };
@@ -236,7 +236,7 @@ pub(super) async fn serve(
             peer,
             permit: permit.clone(),
             spare,
-            pending: PendingLogin(Arc::new(Mutex::new(pending))),
+            pending: UnauthenticatedConnGuard(Arc::new(Mutex::new(pending))),
             app: app.clone(),
             limits: limits.clone(),
             ended: ended.clone(),
@@ -347,9 +347,9 @@ async fn keeps_others_out(permit: Option<&OwnedSemaphorePermit>) {
 
 /// Request extension that holds the connection's entry in the list of unauthenticated connections.
 #[derive(Clone)]
-pub(super) struct PendingLogin(Arc<Mutex<Option<UnauthenticatedSlot>>>);
+pub(super) struct UnauthenticatedConnGuard(Arc<Mutex<Option<UnauthenticatedConnPermit>>>);
 
-impl PendingLogin {
+impl UnauthenticatedConnGuard {
     /// Marks the connection as authenticated, so that it is no longer evicted to make room for new
     /// connections.
     pub(super) fn complete(&self) {
@@ -368,11 +368,11 @@ impl PendingLogin {
 struct HttpConnection {
     peer: SocketAddr,
     permit: ConnectionPermit,
-    spare: Option<SpareConnection>,
+    spare: Option<SpareConnectionMarker>,
     /// Whether the connection was accepted while memory was full, as one of the
     /// [`SCARCE_CONNECTIONS`].
     is_scarce: bool,
-    pending: PendingLogin,
+    pending: UnauthenticatedConnGuard,
     /// Notified on each request. If authentication is enabled, the first request must arrive in
     /// time, and the connection is closed after that request unless it authenticates.
     requested: Arc<Notify>,
@@ -393,7 +393,9 @@ impl HttpConnection {
         }
         let Some(tls) = tls else {
             let socket = self.limits.budgeted(socket);
-            return self.serve(WriteTimeout::new(socket, &idle), None).await;
+            return self
+                .serve(WriteTimeoutSocket::new(socket, &idle), None)
+                .await;
         };
         let handshake = async {
             let permit = self.permit.permit();
@@ -401,7 +403,7 @@ impl HttpConnection {
                 .https(socket.into_std().ok()?, self.peer, permit)
                 .await?;
             let socket = self.limits.budgeted(TcpStream::from_std(socket).ok()?);
-            let socket = WriteTimeout::new(socket, &idle);
+            let socket = WriteTimeoutSocket::new(socket, &idle);
             Some(TlsStream { socket, session })
         };
         if let Ok(Some(stream)) =

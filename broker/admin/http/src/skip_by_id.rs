@@ -4,7 +4,7 @@
 use crate::body::{self, RequestBody};
 use crate::given::RawJson;
 use crate::response::{self, ApiError};
-use crate::target::{self, TopicTarget, about};
+use crate::target::{self, TopicPathParams, about};
 use crate::{ApiResult, ApiState};
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
@@ -20,7 +20,7 @@ use vela_log::Position;
 /// Maximum number of message ids per request. Larger requests get 413.
 const IDS_MAX: usize = 1000;
 
-pub(super) async fn skip(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
+pub(super) async fn skip(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
     let mut by_partition = BTreeMap::<i32, Vec<SkippedMessageId>>::new();
     for id in read_ids(body.json()?)? {
         let ids = by_partition.entry(id.partition).or_default();
@@ -56,7 +56,7 @@ pub(super) async fn skip(api: ApiState, target: TopicTarget, body: RequestBody) 
 
 /// Returns the topic or partition to which message ids with partition `index` belong. Index 0 is
 /// accepted for a non-partitioned topic, because the Go client uses that index.
-fn topic_of(target: &TopicTarget, index: i32) -> Result<TopicName, ApiError> {
+fn topic_of(target: &TopicPathParams, index: i32) -> Result<TopicName, ApiError> {
     let name = &target.name;
     let found = match (&target.partitions, u32::try_from(index)) {
         (None, _) => (index <= 0 || index == name.partition()).then(|| name.clone()),

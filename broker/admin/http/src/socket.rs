@@ -11,15 +11,15 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use vela_system::sockets::{SocketBudgetShare, SocketBufferBudget};
+use vela_system::sockets::{SocketBufferBudget, SocketBufferQuota};
 
-pub(crate) struct BudgetedSocket {
+pub(crate) struct BufferLimitedSocket {
     stream: Arc<TcpStream>,
-    share: SocketBudgetShare,
+    share: SocketBufferQuota,
     lingering: Option<(Arc<Semaphore>, Duration)>,
 }
 
-impl BudgetedSocket {
+impl BufferLimitedSocket {
     pub(crate) fn new(stream: TcpStream, budget: &Arc<SocketBufferBudget>) -> Self {
         let stream = Arc::new(stream);
         let share = budget.register(stream.clone());
@@ -38,7 +38,7 @@ impl BudgetedSocket {
     }
 }
 
-impl AsyncRead for BudgetedSocket {
+impl AsyncRead for BufferLimitedSocket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -54,7 +54,7 @@ impl AsyncRead for BudgetedSocket {
     }
 }
 
-impl AsyncWrite for BudgetedSocket {
+impl AsyncWrite for BufferLimitedSocket {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -92,7 +92,7 @@ impl AsyncWrite for BudgetedSocket {
     }
 }
 
-impl Drop for BudgetedSocket {
+impl Drop for BufferLimitedSocket {
     fn drop(&mut self) {
         if let Some((permits, patience)) = self.lingering.take()
             && self.share.unsent() > 0

@@ -1,6 +1,6 @@
 //! The subscriptions of a topic: creating, listing, deleting, and moving their cursors.
 
-use crate::answer::{self, LazyJson};
+use crate::answer::{self, LazyJsonValue};
 use crate::body::{self, RequestBody};
 use crate::given::RawJson;
 use crate::params::QueryParams;
@@ -9,7 +9,7 @@ use crate::routes::Operation::{
     ListSubscriptions, ReadMessages, UseAllSubscriptions, UseSubscription,
 };
 use crate::routes::{AuthorizedRoutes, get, post, put};
-use crate::target::{self, TopicTarget, about};
+use crate::target::{self, TopicPathParams, about};
 use crate::topics::change;
 use crate::{ApiResult, ApiState, reports, scheduled, skip_by_id, wall_ms};
 use axum::http::StatusCode;
@@ -17,7 +17,7 @@ use axum::response::IntoResponse;
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 use vela_control::subscriptions::{CONNECTED, NewSubscription, cursor_at};
-use vela_engine::admin::{AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, CursorResetTarget, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 
 /// Maximum size of a subscription's properties in bytes, the same as in the binary protocol.
@@ -60,13 +60,13 @@ pub(super) fn routes(base: &str) -> AuthorizedRoutes {
 
 async fn change_subscription(
     api: &ApiState,
-    target: &TopicTarget,
+    target: &TopicPathParams,
     request: impl Fn() -> SubscriptionRequest,
 ) -> ApiResult {
     change(api, target, || about(target, request())).await
 }
 
-async fn list(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn list(api: ApiState, target: TopicPathParams) -> ApiResult {
     let names = target.topics();
     let (answers, lease) = reports::ask(&api, &names, &[TopicRequest::Subscriptions]).await?;
     let mut all = BTreeSet::new();
@@ -78,13 +78,13 @@ async fn list(api: ApiState, target: TopicTarget) -> ApiResult {
         }
     }
     answer::of(&api, (all, lease), |(all, _)| {
-        LazyJson::array(all.iter().map(|name| Value::from(name.as_str())))
+        LazyJsonValue::array(all.iter().map(|name| Value::from(name.as_str())))
     })
     .await
 }
 
 /// A cursor position and subscription properties, as given in a request body.
-type CursorRequestBody<'a> = (CursorTarget, RawJson<'a>);
+type CursorRequestBody<'a> = (CursorResetTarget, RawJson<'a>);
 
 /// Parses the cursor position and the subscription properties in a request body. Returns `None` for
 /// an empty body.
@@ -124,7 +124,7 @@ pub(super) fn cursor_target(body: RawJson<'_>) -> Result<Option<CursorRequestBod
 
 async fn create(
     api: ApiState,
-    target: TopicTarget,
+    target: TopicPathParams,
     params: QueryParams,
     body: RequestBody,
 ) -> ApiResult {
@@ -152,7 +152,7 @@ async fn create(
     no_content(call.create(&api).await)
 }
 
-async fn remove(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn remove(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     let force = params.flag("force");
     let names = target.topics();
     let request = || about(&target, SubscriptionRequest::Delete { force });
@@ -183,24 +183,24 @@ async fn remove(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiR
     }
 }
 
-async fn skip_all(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn skip_all(api: ApiState, target: TopicPathParams) -> ApiResult {
     change_subscription(&api, &target, || SubscriptionRequest::SkipAll).await
 }
 
-async fn skip(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn skip(api: ApiState, target: TopicPathParams) -> ApiResult {
     let count: i32 = target.number("count")?;
     target.reject_partitioned("Skip messages on a partitioned topic is not allowed")?;
     let count = u64::try_from(count).unwrap_or(0);
     change_subscription(&api, &target, || SubscriptionRequest::Skip(count)).await
 }
 
-async fn reset_to_time(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn reset_to_time(api: ApiState, target: TopicPathParams) -> ApiResult {
     let time: i64 = target.number("timestamp")?;
     let time = u64::try_from(time).unwrap_or(0);
     change_subscription(&api, &target, || SubscriptionRequest::ResetToTime(time)).await
 }
 
-async fn reset_to(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
+async fn reset_to(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
     let body = body.json()?;
     target.reject_partitioned("Reset-cursor at position is not allowed for partitioned-topic")?;
     let Some((at, _)) = cursor_target(body)? else {
@@ -218,17 +218,17 @@ fn before(seconds: i64) -> u64 {
     })
 }
 
-async fn expire(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn expire(api: ApiState, target: TopicPathParams) -> ApiResult {
     let before = before(target.number("seconds")?);
     change_subscription(&api, &target, || SubscriptionRequest::ExpireBefore(before)).await
 }
 
-async fn expire_all(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn expire_all(api: ApiState, target: TopicPathParams) -> ApiResult {
     let before_ms = before(target.number("seconds")?);
     change(&api, &target, || TopicRequest::ExpireAll { before_ms }).await
 }
 
-async fn expire_to(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
+async fn expire_to(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
     let body = body.json()?;
     target
         .reject_partitioned("Expire message at position is not supported for partitioned-topic")?;
@@ -238,7 +238,7 @@ async fn expire_to(api: ApiState, target: TopicTarget, body: RequestBody) -> Api
     change_subscription(&api, &target, || SubscriptionRequest::ExpireTo(at)).await
 }
 
-async fn properties(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn properties(api: ApiState, target: TopicPathParams) -> ApiResult {
     let names = target.topics();
     let request = || about(&target, SubscriptionRequest::Properties);
     let mut all = Map::new();
@@ -260,13 +260,13 @@ async fn properties(api: ApiState, target: TopicTarget) -> ApiResult {
     Ok(response::value(&Value::Object(all)))
 }
 
-async fn set_properties(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
+async fn set_properties(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
     let properties = checked_properties(&api, body.json()?)?;
     let request = || SubscriptionRequest::SetProperties(properties.clone());
     change_subscription(&api, &target, request).await
 }
 
-async fn replicated(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn replicated(api: ApiState, target: TopicPathParams) -> ApiResult {
     let names = target.topics();
     let request = || about(&target, SubscriptionRequest::IsReplicated);
     let mut all = Map::new();
@@ -285,7 +285,7 @@ async fn replicated(api: ApiState, target: TopicTarget) -> ApiResult {
     Ok(response::value(&Value::Object(all)))
 }
 
-async fn set_replicated(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
+async fn set_replicated(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
     let on = body::boolean(body.json()?, "the status")?;
     change_subscription(&api, &target, || SubscriptionRequest::SetReplicated(on)).await
 }

@@ -23,7 +23,7 @@ pub(super) type NamespacePath = Path<(String, String)>;
 
 /// The topic domain and namespace named in a request path.
 #[derive(Debug)]
-pub(super) struct NamespaceTarget {
+pub(super) struct NamespacePathParams {
     pub(super) domain: &'static str,
     /// The namespace as `tenant/namespace`. The extractor has checked that it exists.
     pub(super) namespace: String,
@@ -33,7 +33,7 @@ pub(super) struct NamespaceTarget {
 
 /// The topic named in a request path. The topic's namespace exists, but the topic itself may not.
 #[derive(Debug)]
-pub(super) struct TopicTarget {
+pub(super) struct TopicPathParams {
     pub(super) name: TopicName,
     /// The partition metadata, if the topic is partitioned.
     pub(super) partitions: Option<StoredPartitionedTopic>,
@@ -56,7 +56,7 @@ pub(super) fn domain(parts: &Parts, path: &HashMap<String, String>) -> Option<&'
         .find(|domain| *domain == named)
 }
 
-impl NamespaceTarget {
+impl NamespacePathParams {
     /// Reads the path, without checking that the namespace exists.
     async fn read(parts: &mut Parts, api: &ApiState) -> Result<Self, ApiError> {
         let Path(path) = Path::<HashMap<String, String>>::from_request_parts(parts, api)
@@ -80,11 +80,11 @@ impl NamespaceTarget {
     }
 }
 
-impl FromRequestParts<ApiState> for NamespaceTarget {
+impl FromRequestParts<ApiState> for NamespacePathParams {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &ApiState) -> Result<Self, ApiError> {
-        let target = NamespaceTarget::read(parts, api).await?;
+        let target = NamespacePathParams::read(parts, api).await?;
         if api.store.namespace(&target.namespace).await?.is_none() {
             return Err(response::not_found("Namespace not found"));
         }
@@ -92,31 +92,35 @@ impl FromRequestParts<ApiState> for NamespaceTarget {
     }
 }
 
-impl FromRequestParts<ApiState> for TopicTarget {
+impl FromRequestParts<ApiState> for TopicPathParams {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &ApiState) -> Result<Self, ApiError> {
-        TopicTarget::at(NamespaceTarget::from_request_parts(parts, api).await?, api).await
+        TopicPathParams::at(
+            NamespacePathParams::from_request_parts(parts, api).await?,
+            api,
+        )
+        .await
     }
 }
 
 /// Extractor for the topic in a request path that does not require the namespace to exist.
-pub(super) struct UncheckedTopicTarget(pub(super) TopicTarget);
+pub(super) struct UncheckedTopicPathParams(pub(super) TopicPathParams);
 
-impl FromRequestParts<ApiState> for UncheckedTopicTarget {
+impl FromRequestParts<ApiState> for UncheckedTopicPathParams {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &ApiState) -> Result<Self, ApiError> {
-        let namespace = NamespaceTarget::read(parts, api).await?;
-        TopicTarget::at(namespace, api)
+        let namespace = NamespacePathParams::read(parts, api).await?;
+        TopicPathParams::at(namespace, api)
             .await
-            .map(UncheckedTopicTarget)
+            .map(UncheckedTopicPathParams)
     }
 }
 
-impl TopicTarget {
-    async fn at(namespace: NamespaceTarget, api: &ApiState) -> Result<Self, ApiError> {
-        let NamespaceTarget {
+impl TopicPathParams {
+    async fn at(namespace: NamespacePathParams, api: &ApiState) -> Result<Self, ApiError> {
+        let NamespacePathParams {
             domain,
             namespace,
             path,
@@ -194,7 +198,7 @@ pub(super) fn error(name: &TopicName, subscription: &str, answer: AdminResponse)
 }
 
 /// Wraps `request` so that it addresses the subscription named in the path.
-pub(super) fn about(target: &TopicTarget, request: SubscriptionRequest) -> TopicRequest {
+pub(super) fn about(target: &TopicPathParams, request: SubscriptionRequest) -> TopicRequest {
     TopicRequest::Subscription {
         name: target.path_param("subscription").to_owned(),
         request,

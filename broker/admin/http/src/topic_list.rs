@@ -2,13 +2,13 @@
 
 use crate::{ApiResult, ApiState, answer};
 use serde_json::Value;
-use vela_control::topic_list::{TopicList, is_system};
+use vela_control::topic_list::{PagedTopicIterator, is_system};
 use vela_engine::name::is_package_topic;
 
 /// Returns 200 with the topic names as a JSON array.
 pub(super) async fn respond(
     api: &ApiState,
-    mut list: TopicList,
+    mut list: PagedTopicIterator,
     with_system_topics: bool,
 ) -> ApiResult {
     list.reserve().await?;

@@ -7,12 +7,12 @@ use crate::routes::Operation::{
     InspectTopic, ListTopics, MaintainTopic, ManageProperties, ManageTopics, ReadMessages,
 };
 use crate::routes::{AuthorizedRoutes, delete, get, post, put};
-use crate::target::{self, NamespaceTarget, TopicTarget};
+use crate::target::{self, NamespacePathParams, TopicPathParams};
 use crate::{ApiResult, ApiState, topic_list};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
-use vela_control::topic_list::TopicList;
+use vela_control::topic_list::PagedTopicIterator;
 use vela_control::{partitioned, topics};
 use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_log::Position;
@@ -46,23 +46,23 @@ pub(super) fn routes(base: &str) -> AuthorizedRoutes {
         )
 }
 
-async fn list(api: ApiState, target: NamespaceTarget, params: QueryParams) -> ApiResult {
-    let topics = TopicList::new(&api, &target.namespace, &[target.domain]);
+async fn list(api: ApiState, target: NamespacePathParams, params: QueryParams) -> ApiResult {
+    let topics = PagedTopicIterator::new(&api, &target.namespace, &[target.domain]);
     topic_list::respond(&api, topics, params.flag("includeSystemTopic")).await
 }
 
-async fn list_partitioned(api: ApiState, target: NamespaceTarget) -> ApiResult {
+async fn list_partitioned(api: ApiState, target: NamespacePathParams) -> ApiResult {
     let names = api.store.partitioned_of(target.domain, &target.namespace);
     response::json(&names.await?)
 }
 
-async fn create(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
+async fn create(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
     let body = body.json()?;
     let properties: Vec<_> = body::string_map(body)?.into_iter().collect();
     no_content(topics::create(&api, &target.name, &properties).await)
 }
 
-async fn remove(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn remove(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     no_content(topics::delete(&api, &target.name, params.flag("force")).await)
 }
 
@@ -71,7 +71,7 @@ async fn remove(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiR
 /// skip or repeat messages that the caller did not intend.
 pub(super) async fn change(
     api: &ApiState,
-    target: &TopicTarget,
+    target: &TopicPathParams,
     request: impl Fn() -> TopicRequest,
 ) -> Result<Response, ApiError> {
     topics::check_change(api, &target.name, &request()).await?;
@@ -93,11 +93,11 @@ pub(super) async fn change(
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-async fn unload(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn unload(api: ApiState, target: TopicPathParams) -> ApiResult {
     change(&api, &target, || TopicRequest::Unload).await
 }
 
-async fn truncate(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn truncate(api: ApiState, target: TopicPathParams) -> ApiResult {
     if !target.is_persistent() {
         return Err(response::precondition_failed(
             "A non-persistent topic cannot be truncated",
@@ -106,7 +106,7 @@ async fn truncate(api: ApiState, target: TopicTarget) -> ApiResult {
     change(&api, &target, || TopicRequest::Truncate).await
 }
 
-async fn trim(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn trim(api: ApiState, target: TopicPathParams) -> ApiResult {
     if !target.is_persistent() {
         let text = "Trim on a non-persistent topic is not allowed";
         return Err(response::not_allowed(text));
@@ -115,7 +115,7 @@ async fn trim(api: ApiState, target: TopicTarget) -> ApiResult {
     Ok(StatusCode::OK.into_response())
 }
 
-async fn terminate(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn terminate(api: ApiState, target: TopicPathParams) -> ApiResult {
     if !target.is_persistent() {
         let text = "Need to provide a persistent topic name";
         return Ok(response::reason(StatusCode::NOT_ACCEPTABLE, text));
@@ -130,7 +130,7 @@ async fn terminate(api: ApiState, target: TopicTarget) -> ApiResult {
     }
 }
 
-async fn terminate_partitions(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn terminate_partitions(api: ApiState, target: TopicPathParams) -> ApiResult {
     if target.partitions.is_none() {
         let text =
             "Termination of a non-partitioned topic using partitioned-terminate is not allowed";
@@ -164,7 +164,7 @@ pub(super) fn id(position: Position, partition: i32, batch: Option<i32>) -> Valu
 
 async fn answer_id(
     api: &ApiState,
-    target: &TopicTarget,
+    target: &TopicPathParams,
     request: TopicRequest,
     what: &str,
 ) -> ApiResult {
@@ -184,12 +184,12 @@ async fn answer_id(
     }
 }
 
-async fn last_message_id(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn last_message_id(api: ApiState, target: TopicPathParams) -> ApiResult {
     let request = TopicRequest::LastMessageId;
     answer_id(&api, &target, request, "GetLastMessageId").await
 }
 
-async fn message_id(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn message_id(api: ApiState, target: TopicPathParams) -> ApiResult {
     let time: i64 = target.number("timestamp")?;
     if time <= 0 && target.is_persistent() && target.partitions.is_none() {
         // A timestamp of 0 or less is before every message, so return the earliest position.
@@ -202,7 +202,7 @@ async fn message_id(api: ApiState, target: TopicTarget) -> ApiResult {
     answer_id(&api, &target, request, "GetMessageId").await
 }
 
-async fn properties(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn properties(api: ApiState, target: TopicPathParams) -> ApiResult {
     if let Some(partitions) = &target.partitions {
         let properties = Some(&partitions.topic.properties).filter(|all| !all.is_empty());
         return Ok(response::value(
@@ -216,21 +216,21 @@ async fn properties(api: ApiState, target: TopicTarget) -> ApiResult {
     }
 }
 
-async fn set_properties(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
+async fn set_properties(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
     let body = body.json()?;
     let changes = body::string_map(body)?;
     let changes = changes.into_iter().map(|(key, value)| (key, Some(value)));
     store_properties(&api, &target, changes.collect()).await
 }
 
-async fn remove_property(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn remove_property(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     let key = params.get("key").unwrap_or_default().to_owned();
     store_properties(&api, &target, vec![(key, None)]).await
 }
 
 async fn store_properties(
     api: &ApiState,
-    target: &TopicTarget,
+    target: &TopicPathParams,
     changes: Vec<(String, Option<String>)>,
 ) -> ApiResult {
     if target.partitions.is_none() {

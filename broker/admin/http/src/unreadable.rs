@@ -5,7 +5,7 @@ use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{MaintainTopic, ManageBroker};
 use crate::routes::{AuthorizedRoutes, post};
-use crate::target::{self, TopicTarget};
+use crate::target::{self, TopicPathParams};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -14,8 +14,10 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::Instant;
 use vela_control::ControlErrorKind;
-use vela_control::topic_list::{SEGMENTS, TopicList};
-use vela_engine::admin::{AdminResponse, TopicRequest, UnreadableSearch, UnreadableSearchResult};
+use vela_control::topic_list::{PagedTopicIterator, SEGMENTS};
+use vela_engine::admin::{
+    AdminResponse, TopicRequest, UnreadableScanRequest, UnreadableScanResult,
+};
 use vela_engine::name::{TopicDomain, TopicName};
 use vela_log::Position;
 use vela_log::given_up::{self, SkippedEntryRange};
@@ -44,8 +46,8 @@ pub(super) fn routes() -> AuthorizedRoutes {
         .route("/brokers/giveUpUnreadable", post(ManageBroker, of_all))
 }
 
-async fn of_topic(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
-    let mut call = GiveUpUnreadableCall::new(&params)?;
+async fn of_topic(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
+    let mut call = DiscardUnreadableJob::new(&params)?;
     if target.partitions.is_none()
         && matches!(
             api.cores.ask(&target.name, TopicRequest::Clients).await?,
@@ -77,11 +79,11 @@ async fn of_all(api: ApiState, params: QueryParams) -> ApiResult {
 }
 
 async fn of_namespaces(api: &ApiState, namespaces: Vec<String>, params: &QueryParams) -> ApiResult {
-    let mut call = GiveUpUnreadableCall::new(params)?;
+    let mut call = DiscardUnreadableJob::new(params)?;
     for namespace in namespaces {
         let visited = async {
             api.cores.check_shards(&namespace).await?;
-            let mut topics = TopicList::new(api, &namespace, &["persistent", SEGMENTS]);
+            let mut topics = PagedTopicIterator::new(api, &namespace, &["persistent", SEGMENTS]);
             while let Some(names) = topics.next_parsed().await? {
                 call.visit(api, names).await;
             }
@@ -95,14 +97,14 @@ async fn of_namespaces(api: &ApiState, namespaces: Vec<String>, params: &QueryPa
 
 /// The parameters and results of one `giveUpUnreadable` request. A failure on one topic does not
 /// stop the other topics.
-struct GiveUpUnreadableCall {
-    search: UnreadableSearch,
+struct DiscardUnreadableJob {
+    search: UnreadableScanRequest,
     entries: u64,
     ranges: Vec<Value>,
     failure: Option<ApiError>,
 }
 
-impl GiveUpUnreadableCall {
+impl DiscardUnreadableJob {
     fn new(params: &QueryParams) -> Result<Self, ApiError> {
         // Reject unknown parameters, so that a mistyped `dryRun` cannot cause entries to be given
         // up.
@@ -125,7 +127,7 @@ impl GiveUpUnreadableCall {
                 .map(|text| parse(text).ok_or_else(invalid))
                 .transpose()
         };
-        let search = UnreadableSearch {
+        let search = UnreadableScanRequest {
             after: position("from")?.map_or(Position::EARLIEST, |it| it.before()),
             through: position("to")?.unwrap_or(Position::LATEST),
             in_view: false,
@@ -156,7 +158,7 @@ impl GiveUpUnreadableCall {
                     .search(
                         api,
                         &name,
-                        UnreadableSearch {
+                        UnreadableScanRequest {
                             in_view: true,
                             ..search
                         },
@@ -208,11 +210,11 @@ impl FoundUnreadableEntries {
         &mut self,
         api: &ApiState,
         name: &TopicName,
-        mut search: UnreadableSearch,
+        mut search: UnreadableScanRequest,
     ) -> Result<(), ApiError> {
         let mut deadline = Instant::now() + PATIENCE;
         while Instant::now() < deadline {
-            let UnreadableSearchResult {
+            let UnreadableScanResult {
                 runs,
                 next,
                 obstacle,

@@ -11,7 +11,7 @@ use vela_base::format::Format;
 use vela_control::configuration::raise_format;
 
 /// Access to the storage format of a single broker's data directory.
-pub trait DataDirectoryFormat: Send + Sync {
+pub trait StorageFormatManager: Send + Sync {
     /// Returns the data directory's storage format version.
     fn format(&self) -> Format;
     /// Upgrades the data directory to the newest storage format. Blocks on disk IO.
@@ -69,7 +69,7 @@ pub(super) fn routes() -> AuthorizedRoutes {
         .route("/upgrade", post(ManageBroker, upgrade))
 }
 
-fn directory(api: &ApiState) -> Result<Arc<dyn DataDirectoryFormat>, ApiError> {
+fn directory(api: &ApiState) -> Result<Arc<dyn StorageFormatManager>, ApiError> {
     (api.broker.directory()).ok_or_else(|| response::unavailable("The broker is stopping"))
 }
 

@@ -10,14 +10,14 @@ use tokio::time::Sleep;
 
 /// A socket whose writes fail if the peer reads nothing for `idle`. The timeout is disabled once
 /// the code that created the socket drops its `Arc` of the duration.
-pub(super) struct WriteTimeout<S> {
+pub(super) struct WriteTimeoutSocket<S> {
     socket: S,
     idle: Weak<Duration>,
     /// The timeout's timer, set while a write is blocked.
     until: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S> WriteTimeout<S> {
+impl<S> WriteTimeoutSocket<S> {
     pub(super) fn new(socket: S, idle: &Arc<Duration>) -> Self {
         Self {
             socket,
@@ -41,7 +41,7 @@ impl<S> WriteTimeout<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeoutSocket<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -51,7 +51,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutSocket<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -9,7 +9,7 @@ pub const DOMAINS: [&str; 2] = ["persistent", "non-persistent"];
 /// The kind of resource that the metadata keys of one kind ([`Table`]) belong to, which determines
 /// how their names start.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum MetadataKeyOwner {
+pub enum MetadataKeyOwnerKind {
     /// The metadata keys belong to the installation as a whole.
     Broker,
     /// The metadata key belongs to an admin operation. Its name starts with the operation's tenant,
@@ -36,7 +36,7 @@ pub enum MetadataKeyOwner {
 /// Where the metadata keys of one kind ([`Table`]) are held in memory, which determines whether
 /// they are charged to the broker's memory account.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum KeyMemoryResidence {
+pub enum MetadataCacheLocation {
     /// The keys are loaded at startup into the copy of the metadata that each core (engine thread)
     /// keeps. They are charged to the broker's memory account.
     Cores,
@@ -50,7 +50,7 @@ pub enum KeyMemoryResidence {
 
 /// Whether `vela migrate` and `vela copy` copy the metadata keys of one kind ([`Table`]).
 #[derive(Eq, PartialEq)]
-enum KeyCopyBehavior {
+enum MetadataKeyCopyPolicy {
     Copied,
     /// The keys are not copied, because they are valid only for the source installation.
     LeftBehind,
@@ -77,22 +77,22 @@ macro_rules! tables {
             }
 
             /// Returns the kind of resource that the metadata keys of this kind belong to.
-            pub const fn owner(self) -> MetadataKeyOwner {
+            pub const fn owner(self) -> MetadataKeyOwnerKind {
                 match self {
-                    $(Self::$name => MetadataKeyOwner::$owner,)*
+                    $(Self::$name => MetadataKeyOwnerKind::$owner,)*
                 }
             }
 
             /// Returns where the metadata keys of this kind are held in memory.
-            pub const fn residence(self) -> KeyMemoryResidence {
+            pub const fn residence(self) -> MetadataCacheLocation {
                 match self {
-                    $(Self::$name => KeyMemoryResidence::$residence,)*
+                    $(Self::$name => MetadataCacheLocation::$residence,)*
                 }
             }
 
-            const fn on_copy(self) -> KeyCopyBehavior {
+            const fn on_copy(self) -> MetadataKeyCopyPolicy {
                 match self {
-                    $(Self::$name => KeyCopyBehavior::$copy,)*
+                    $(Self::$name => MetadataKeyCopyPolicy::$copy,)*
                 }
             }
         }
@@ -166,7 +166,7 @@ impl Table {
     /// the metadata at startup.
     pub fn loaded() -> impl Iterator<Item = Table> {
         let all = Self::ALL.iter().copied();
-        all.filter(|table| table.residence() == KeyMemoryResidence::Cores)
+        all.filter(|table| table.residence() == MetadataCacheLocation::Cores)
     }
 
     /// Returns the full metadata key of this kind for `name`.
@@ -175,7 +175,7 @@ impl Table {
     }
 
     /// Returns the metadata key for a full topic name. Only for kinds of keys whose owner is
-    /// [`MetadataKeyOwner::Topic`].
+    /// [`MetadataKeyOwnerKind::Topic`].
     pub fn topic_key(self, topic: &str) -> String {
         self.key(topic.replacen("://", "/", 1))
     }
@@ -208,7 +208,7 @@ pub const LEDGER_FLOOR: &str = "ledgers/floor";
 /// Returns whether `key` is included in a copy of the installation. Unknown keys from a later
 /// release are included.
 pub fn is_copied(key: &str) -> bool {
-    Table::of(key).is_none_or(|(table, _)| table.on_copy() == KeyCopyBehavior::Copied)
+    Table::of(key).is_none_or(|(table, _)| table.on_copy() == MetadataKeyCopyPolicy::Copied)
 }
 
 /// Returns the tenant that is charged for a key's memory, or `None` if only super users or the
@@ -217,16 +217,16 @@ pub fn charged_tenant(key: &str) -> Option<&str> {
     let (table, name) = Table::of(key)?;
     let mut parts = name.split('/');
     match table.owner() {
-        MetadataKeyOwner::Broker
-        | MetadataKeyOwner::Cluster
-        | MetadataKeyOwner::BelowCluster
-        | MetadataKeyOwner::Tenant => None,
-        MetadataKeyOwner::Call
-        | MetadataKeyOwner::Namespace
-        | MetadataKeyOwner::BelowNamespace
-        | MetadataKeyOwner::Path
-        | MetadataKeyOwner::BelowPath => parts.next(),
-        MetadataKeyOwner::Topic => parts.nth(1),
+        MetadataKeyOwnerKind::Broker
+        | MetadataKeyOwnerKind::Cluster
+        | MetadataKeyOwnerKind::BelowCluster
+        | MetadataKeyOwnerKind::Tenant => None,
+        MetadataKeyOwnerKind::Call
+        | MetadataKeyOwnerKind::Namespace
+        | MetadataKeyOwnerKind::BelowNamespace
+        | MetadataKeyOwnerKind::Path
+        | MetadataKeyOwnerKind::BelowPath => parts.next(),
+        MetadataKeyOwnerKind::Topic => parts.nth(1),
     }
 }
 
@@ -249,9 +249,9 @@ fn collect<S: IntoIterator<Item = MetadataKeySet>>(of: impl Fn(Table) -> S) -> V
 pub fn of_topic(topic: &str) -> Vec<MetadataKeySet> {
     let path = topic.strip_prefix("persistent://");
     collect(|table| match table.owner() {
-        MetadataKeyOwner::Topic => Some(MetadataKeySet::One(table.topic_key(topic))),
-        MetadataKeyOwner::Path => Some(MetadataKeySet::One(table.key(path?))),
-        MetadataKeyOwner::BelowPath => Some(MetadataKeySet::Below(table.below(path?))),
+        MetadataKeyOwnerKind::Topic => Some(MetadataKeySet::One(table.topic_key(topic))),
+        MetadataKeyOwnerKind::Path => Some(MetadataKeySet::One(table.key(path?))),
+        MetadataKeyOwnerKind::BelowPath => Some(MetadataKeySet::Below(table.below(path?))),
         _ => None,
     })
 }
@@ -262,8 +262,10 @@ pub fn in_namespace(table: Table, namespace: &str) -> Vec<MetadataKeySet> {
     let of_domain =
         |domain| MetadataKeySet::Below(table.below(format_args!("{domain}/{namespace}")));
     match table.owner() {
-        MetadataKeyOwner::Topic => DOMAINS.map(of_domain).into(),
-        MetadataKeyOwner::BelowNamespace | MetadataKeyOwner::Path | MetadataKeyOwner::BelowPath => {
+        MetadataKeyOwnerKind::Topic => DOMAINS.map(of_domain).into(),
+        MetadataKeyOwnerKind::BelowNamespace
+        | MetadataKeyOwnerKind::Path
+        | MetadataKeyOwnerKind::BelowPath => {
             vec![MetadataKeySet::Below(table.below(namespace))]
         }
         _ => Vec::new(),
@@ -280,8 +282,8 @@ pub fn of_namespace(namespace: &str) -> Vec<MetadataKeySet> {
 /// Returns the keys to delete with a cluster. The cluster's own key comes last.
 pub fn of_cluster(cluster: &str) -> Vec<MetadataKeySet> {
     collect(|table| match table.owner() {
-        MetadataKeyOwner::Cluster => Some(MetadataKeySet::One(table.key(cluster))),
-        MetadataKeyOwner::BelowCluster => Some(MetadataKeySet::Below(table.below(cluster))),
+        MetadataKeyOwnerKind::Cluster => Some(MetadataKeySet::One(table.key(cluster))),
+        MetadataKeyOwnerKind::BelowCluster => Some(MetadataKeySet::Below(table.below(cluster))),
         _ => None,
     })
 }

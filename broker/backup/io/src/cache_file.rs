@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use vela_object_store::ObjectStoreError;
-use vela_object_store::cache::{CacheFileSlots, ChunkCacheStorage};
+use vela_object_store::cache::{CacheFileSlotMap, ChunkCacheStorage};
 use vela_object_store::object::{CHUNK_BYTES, ObjectChunk, stored_len};
 use vela_object_store_io::{BucketStatusHandle, blocking};
 
@@ -25,7 +25,7 @@ pub(crate) struct OffloadCacheFile {
     /// full.
     headroom: u64,
     is_cramped: Cell<bool>,
-    slots: RefCell<CacheFileSlots>,
+    slots: RefCell<CacheFileSlotMap>,
     /// Whether a failed cache write has already been logged.
     cannot_cache: Cell<bool>,
     report: BucketStatusHandle,
@@ -37,7 +37,7 @@ impl OffloadCacheFile {
             file: Arc::new(file),
             headroom,
             is_cramped: Cell::new(false),
-            slots: RefCell::new(CacheFileSlots::new((bytes / SLOT_BYTES) as usize)),
+            slots: RefCell::new(CacheFileSlotMap::new((bytes / SLOT_BYTES) as usize)),
             cannot_cache: Cell::new(false),
             report,
         }

@@ -11,7 +11,7 @@ use crate::{OpenRestorePoint, ProgressCallback};
 
 /// The result of checking a restore point.
 #[derive(Debug, Default)]
-pub struct RestorePointCheck {
+pub struct RestorePointCheckResult {
     /// The time of the restore point in milliseconds since the Unix epoch, or 0 if the point cannot
     /// be read.
     pub wall_ms: u64,
@@ -31,7 +31,7 @@ pub fn check(
     settings: &Settings,
     at: Option<u64>,
     progress: ProgressCallback<'_>,
-) -> Result<RestorePointCheck, ObjectStoreError> {
+) -> Result<RestorePointCheckResult, ObjectStoreError> {
     check_with(settings, at, progress, &mut |_, _| {})
 }
 
@@ -45,8 +45,8 @@ pub fn check_with(
     at: Option<u64>,
     progress: ProgressCallback<'_>,
     damaged: &mut dyn FnMut(u32, ShardCheckReport),
-) -> Result<RestorePointCheck, ObjectStoreError> {
-    let mut checked = RestorePointCheck::default();
+) -> Result<RestorePointCheckResult, ObjectStoreError> {
+    let mut checked = RestorePointCheckResult::default();
     let Some(point) = checked.note(OpenRestorePoint::open(settings, at))? else {
         return Ok(checked);
     };
@@ -75,7 +75,7 @@ pub fn check_with(
     Ok(checked)
 }
 
-impl RestorePointCheck {
+impl RestorePointCheckResult {
     /// Records a missing or damaged object in `damage` and returns `None` for it. Other results
     /// pass through.
     fn note<T>(

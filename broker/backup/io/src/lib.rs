@@ -20,7 +20,7 @@ mod stored;
 pub use vela_backup::ObjectStoreError;
 pub use vela_object_store_io::{BucketStatusHandle, ObjectStoreBucket, connect, run};
 
-pub use self::check::{RestorePointCheck, check, check_with};
+pub use self::check::{RestorePointCheckResult, check, check_with};
 pub use self::relocate::{check_relocation, relocate};
 pub use self::restore::{RestoreMode, RestoreSummary, check_restore, list, restore};
 pub use self::service::{BackupLimits, BackupService};

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::task::spawn_local;
-use vela_backup::format::BackupFile;
+use vela_backup::format::BackupFileEntry;
 use vela_backup::{
-    BackupWriterFence, BucketClient, DiskPressure, ObjectStoreError, OffloadThresholds,
+    BackupFencingToken, BucketClient, DiskPressureLevel, ObjectStoreError, OffloadThresholds,
 };
 use vela_base::invariant::invariant;
 use vela_log_io::file::LogBackupTracker;
@@ -40,7 +40,7 @@ pub(crate) fn room(dir: &Path) -> Result<(u64, u64), ObjectStoreError> {
 pub(crate) async fn watch<T>(
     client: &Rc<BucketClient<ObjectStoreBucket>>,
     broker: &Rc<BrokerBackupSource>,
-    fence: &Cell<Option<BackupWriterFence>>,
+    fence: &Cell<Option<BackupFencingToken>>,
     volume: OffloadThresholds,
     cache_bytes: u64,
 ) -> T {
@@ -83,9 +83,9 @@ pub(crate) async fn watch<T>(
             if std::mem::replace(&mut status.offloaded_bytes, offloaded) < offloaded {
                 status.progress_ms = status.now_ms;
             }
-            status.holds_publishes = pressure == DiskPressure::Hold;
+            status.holds_publishes = pressure == DiskPressureLevel::Hold;
         });
-        let is_calm = pressure < DiskPressure::Hurry;
+        let is_calm = pressure < DiskPressureLevel::Hurry;
         tokio::time::sleep(if is_calm { CALM_STEP } else { BUSY_STEP }).await;
     }
 }
@@ -95,9 +95,9 @@ pub(crate) async fn watch<T>(
 async fn leave(
     client: &BucketClient<ObjectStoreBucket>,
     broker: &BrokerBackupSource,
-    fence: BackupWriterFence,
+    fence: BackupFencingToken,
     (shard, mirror): (u32, &LogBackupTracker),
-    file: BackupFile,
+    file: BackupFileEntry,
 ) {
     if !invariant!(
         file.bytes() > 0,

@@ -3,9 +3,10 @@
 use std::cell::RefCell;
 use std::path::Path;
 
-use vela_backup::format::{BackupFile, BucketBinding, ObjectRun};
+use vela_backup::format::{BackupFileEntry, BucketOwnershipRecord, ObjectIdRange};
 use vela_backup::{
-    BackupDataDir, BucketClaimRequest, ObjectStoreError, PrefixRelocation, RelocationSummary,
+    BackupDataDir, BucketMigrationSummary, BucketOwnershipRequest, BucketPrefixMigration,
+    ObjectStoreError,
 };
 use vela_base::format::Format;
 use vela_config::Settings;
@@ -16,22 +17,22 @@ use vela_object_store_io::{connect, local_error, prepare, run};
 use crate::ProgressCallback;
 use crate::source::writer;
 
-struct StoppedBrokerDir {
+struct OfflineDataDirectory {
     data: DataDir,
-    binding: RefCell<BucketBinding>,
-    offloaded: Vec<BackupFile>,
+    binding: RefCell<BucketOwnershipRecord>,
+    offloaded: Vec<BackupFileEntry>,
 }
 
-impl BackupDataDir for StoppedBrokerDir {
+impl BackupDataDir for OfflineDataDirectory {
     fn format(&self) -> Format {
         self.data.format()
     }
 
-    fn binding(&self) -> BucketBinding {
+    fn binding(&self) -> BucketOwnershipRecord {
         self.binding.borrow().clone()
     }
 
-    async fn bind(&self, binding: BucketBinding) -> Result<(), ObjectStoreError> {
+    async fn bind(&self, binding: BucketOwnershipRecord) -> Result<(), ObjectStoreError> {
         self.data.rebind(&binding).map_err(local_error)?;
         self.binding.replace(binding);
         Ok(())
@@ -41,7 +42,7 @@ impl BackupDataDir for StoppedBrokerDir {
         !self.offloaded.is_empty()
     }
 
-    fn offloaded(&self) -> Vec<ObjectRun> {
+    fn offloaded(&self) -> Vec<ObjectIdRange> {
         let runs = self.offloaded.iter().flat_map(|file| &file.runs);
         runs.copied().collect()
     }
@@ -58,13 +59,13 @@ impl BackupDataDir for StoppedBrokerDir {
 /// `salvages` is set, lost objects are skipped.
 ///
 /// # Errors
-/// Same as [`PrefixRelocation::run`]. Also fails if the directory is in use or damaged.
+/// Same as [`BucketPrefixMigration::run`]. Also fails if the directory is in use or damaged.
 pub fn relocate(
     settings: &Settings,
     from: Option<&str>,
     salvages: bool,
     progress: ProgressCallback<'_>,
-) -> Result<RelocationSummary, ObjectStoreError> {
+) -> Result<BucketMigrationSummary, ObjectStoreError> {
     move_directory(settings, from, salvages, false, progress)
 }
 
@@ -77,7 +78,7 @@ pub fn check_relocation(
     settings: &Settings,
     from: Option<&str>,
     salvages: bool,
-) -> Result<RelocationSummary, ObjectStoreError> {
+) -> Result<BucketMigrationSummary, ObjectStoreError> {
     move_directory(settings, from, salvages, true, &|_, _, _| {})
 }
 
@@ -87,7 +88,7 @@ fn move_directory(
     salvages: bool,
     is_dry_run: bool,
     progress: ProgressCallback<'_>,
-) -> Result<RelocationSummary, ObjectStoreError> {
+) -> Result<BucketMigrationSummary, ObjectStoreError> {
     let (to, dir) = (connect(settings)?, Path::new(&settings.data_dir));
     let (data, damage) = DataDir::inspect(dir, !is_dry_run).map_err(local_error)?;
     if let Some(damage) = damage {
@@ -110,15 +111,15 @@ fn move_directory(
         prepare(settings, dir).map_err(ObjectStoreError::Refused)?;
     }
     let binding = RefCell::new(binding);
-    let relocation = PrefixRelocation {
-        directory: &StoppedBrokerDir {
+    let relocation = BucketPrefixMigration {
+        directory: &OfflineDataDirectory {
             data,
             binding,
             offloaded,
         },
         from: (&from, &from.0.report().status().url),
         to: &to,
-        applicant: &BucketClaimRequest { url, writer },
+        applicant: &BucketOwnershipRequest { url, writer },
         salvages,
     };
     match is_dry_run {

@@ -6,29 +6,29 @@ use std::ops::Range;
 
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::mpsc;
-use vela_backup::format::{BackupFile, BackupMetadata, BucketBinding, ObjectRun};
-use vela_backup::{BucketClient, ObjectStoreError, ReachabilityProbe, own_catalog};
+use vela_backup::format::{BackupFileEntry, BackupMetadata, BucketOwnershipRecord, ObjectIdRange};
+use vela_backup::{BucketClient, BucketSentinelObject, ObjectStoreError, own_catalog};
 use vela_config::Settings;
 use vela_log::sorted::ShardFileId;
 use vela_log::stored::SalvagedBytes;
 use vela_log::wal::WalError;
 use vela_log_io::file::OffloadedFileReader;
-use vela_object_store::salvage::{FilePartObject, SalvagingObjectReader};
+use vela_object_store::salvage::{DamageTolerantObjectReader, FilePartObject};
 use vela_object_store_io::{ObjectStoreBucket, local_error, run};
 
 /// Maximum memory in bytes for caching data that a command has read from the bucket.
 const CACHE_BYTES: u64 = 64 << 20;
 
-type BucketThreadCall =
+type BucketThreadTask =
     Box<dyn for<'a> FnOnce(&'a mut BucketReaderState) -> LocalBoxFuture<'a, ()> + Send>;
 
 /// The condition under which a missing or damaged object is accepted as really lost.
 #[derive(Debug)]
-pub(crate) enum LossConfirmation {
+pub(crate) enum ObjectLossCriterion {
     /// A missing or damaged object is accepted as lost as long as the probe object, which proves
     /// that the bucket is reachable, exists. The string is the explanation to report if it does
     /// not.
-    While(ReachabilityProbe, String),
+    While(BucketSentinelObject, String),
     /// A missing or damaged object is never accepted as lost. The string gives the reason.
     Never(String),
 }
@@ -36,10 +36,10 @@ pub(crate) enum LossConfirmation {
 /// State of the thread that sends an offline command's bucket requests.
 pub(crate) struct BucketReaderState {
     pub(crate) client: BucketClient<ObjectStoreBucket>,
-    pub(crate) trust: LossConfirmation,
-    reader: SalvagingObjectReader,
+    pub(crate) trust: ObjectLossCriterion,
+    reader: DamageTolerantObjectReader,
     /// The most recently read file and the objects that store it.
-    open: (BackupFile, Vec<FilePartObject>),
+    open: (BackupFileEntry, Vec<FilePartObject>),
     /// Descriptions of the object losses that have been confirmed as real.
     confirmed: BTreeSet<String>,
 }
@@ -49,7 +49,7 @@ impl BucketReaderState {
     /// object is checked with [`Self::confirm`], like one of a log file.
     pub(crate) async fn metadata(
         &mut self,
-        run: ObjectRun,
+        run: ObjectIdRange,
     ) -> Result<BackupMetadata, ObjectStoreError> {
         let loaded = self.client.load(run).await;
         if loaded.is_err()
@@ -71,10 +71,10 @@ impl BucketReaderState {
         let loss = loss.to_string();
         match &self.trust {
             _ if self.confirmed.contains(&loss) => {}
-            LossConfirmation::While(witness, _) if witness.is_there(&self.client).await? => {
+            ObjectLossCriterion::While(witness, _) if witness.is_there(&self.client).await? => {
                 self.confirmed.insert(loss.clone());
             }
-            LossConfirmation::While(_, why) | LossConfirmation::Never(why) => {
+            ObjectLossCriterion::While(_, why) | ObjectLossCriterion::Never(why) => {
                 return Err(local_error(format!("{loss}, but {why}")));
             }
         }
@@ -88,26 +88,26 @@ impl BucketReaderState {
 pub(crate) struct BlockingBucketReader {
     /// Queue of calls to the thread. It is bounded in practice because each caller blocks until its
     /// call returns.
-    calls: mpsc::UnboundedSender<BucketThreadCall>,
+    calls: mpsc::UnboundedSender<BucketThreadTask>,
     /// The data directory's stored record of the bucket prefix that holds its offloaded files.
-    binding: BucketBinding,
+    binding: BucketOwnershipRecord,
 }
 
 impl BlockingBucketReader {
     pub(crate) fn start(
         client: BucketClient<ObjectStoreBucket>,
-        binding: BucketBinding,
+        binding: BucketOwnershipRecord,
         settings: &Settings,
     ) -> Result<Self, ObjectStoreError> {
         let cache = CACHE_BYTES.min(crate::command_memory(settings) / 8);
-        let (calls, mut queue) = mpsc::unbounded_channel::<BucketThreadCall>();
+        let (calls, mut queue) = mpsc::unbounded_channel::<BucketThreadTask>();
         let serve = async move || {
             let mut session = BucketReaderState {
                 client,
-                trust: LossConfirmation::Never(
+                trust: ObjectLossCriterion::Never(
                     "the bucket has not been verified as this broker's".into(),
                 ),
-                reader: SalvagingObjectReader::new(cache as usize),
+                reader: DamageTolerantObjectReader::new(cache as usize),
                 open: Default::default(),
                 confirmed: BTreeSet::new(),
             };
@@ -131,7 +131,7 @@ impl BlockingBucketReader {
         work: impl AsyncFnOnce(&mut BucketReaderState) -> Result<T, ObjectStoreError> + Send + 'static,
     ) -> Result<T, ObjectStoreError> {
         let (reply, outcome) = crossbeam_channel::bounded(1);
-        let call: BucketThreadCall =
+        let call: BucketThreadTask =
             Box::new(|session| Box::pin(async move { drop(reply.send(work(session).await)) }));
         let outcome = self
             .calls
@@ -142,7 +142,7 @@ impl BlockingBucketReader {
     }
 }
 
-fn parts(runs: &[ObjectRun]) -> Vec<FilePartObject> {
+fn parts(runs: &[ObjectIdRange]) -> Vec<FilePartObject> {
     let objects = runs.iter().flat_map(|run| run.objects());
     objects
         .map(|it| FilePartObject {
@@ -157,7 +157,7 @@ fn failed(error: ObjectStoreError) -> WalError {
 }
 
 impl OffloadedFileReader for BlockingBucketReader {
-    fn read(&self, file: &BackupFile, range: Range<u64>) -> Result<SalvagedBytes, WalError> {
+    fn read(&self, file: &BackupFileEntry, range: Range<u64>) -> Result<SalvagedBytes, WalError> {
         let file = file.clone();
         let read = self.call(async move |it| {
             if it.open.0 != file {
@@ -173,7 +173,7 @@ impl OffloadedFileReader for BlockingBucketReader {
         read.map_err(failed)
     }
 
-    fn verify(&self, file: &BackupFile) -> Result<Vec<String>, WalError> {
+    fn verify(&self, file: &BackupFileEntry) -> Result<Vec<String>, WalError> {
         let parts = parts(&file.runs);
         let verified = self.call(async move |it| {
             let mut found = Vec::new();
@@ -185,7 +185,7 @@ impl OffloadedFileReader for BlockingBucketReader {
         verified.map_err(failed)
     }
 
-    fn find(&self, shard: u32, file: ShardFileId) -> Result<Option<BackupFile>, WalError> {
+    fn find(&self, shard: u32, file: ShardFileId) -> Result<Option<BackupFileEntry>, WalError> {
         let binding = self.binding.clone();
         let catalog = self.call(async move |it| own_catalog(&it.client, &binding).await);
         let shard = catalog

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use vela_backup::format::{BackupFile, BackupMetadata, BucketBinding, CHECKPOINT};
+use vela_backup::format::{BackupFileEntry, BackupMetadata, BucketOwnershipRecord, CHECKPOINT};
 use vela_backup::{
     ChosenRestorePoint, ObjectStoreError, check_take_over, choose_restore_point, take_over,
 };
@@ -92,7 +92,7 @@ pub fn restore(
     );
     let vacancy = RestoreTargetDir::lock(dir).map_err(local_error)?;
     let writer = writer(dir)?;
-    let binding = matches!(mode, RestoreMode::TakeOver { .. }).then(|| BucketBinding {
+    let binding = matches!(mode, RestoreMode::TakeOver { .. }).then(|| BucketOwnershipRecord {
         url,
         tokens: vec![writer.token],
         earlier: Vec::new(),
@@ -201,7 +201,7 @@ async fn fetch(
 
 async fn download(
     stored: &impl StoredShard,
-    file: &BackupFile,
+    file: &BackupFileEntry,
     path: &Path,
     mode: RestoreMode,
     count: &dyn Fn(u64),
@@ -231,7 +231,7 @@ fn failed(error: WalError) -> ObjectStoreError {
 
 /// Converts the text `damage` back into the typed error for the missing or damaged object of `file`
 /// that it names.
-fn loss(file: &BackupFile, damage: &str) -> ObjectStoreError {
+fn loss(file: &BackupFileEntry, damage: &str) -> ObjectStoreError {
     let objects = file.runs.iter().flat_map(|run| run.objects());
     let names = objects.map(|it| it.object.to_string());
     let mut losses = names.flat_map(|it| {

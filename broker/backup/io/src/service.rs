@@ -11,15 +11,15 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
-use vela_backup::format::{BackupCatalog, BackupWriterRecord, BucketBinding};
+use vela_backup::format::{BackupCatalog, BackupWriterRecord, BucketOwnershipRecord};
 use vela_backup::object::{CHUNK_BYTES, OBJECT_BYTES};
 use vela_backup::{
-    BackupConfig, BackupEndReason, BackupRunner, BackupSource, BackupWriterFence,
-    BucketClaimRequest, BucketClient, ObjectStoreError, OffloadThresholds, claim,
+    BackupConfig, BackupEndReason, BackupFencingToken, BackupRunner, BackupSource, BucketClient,
+    BucketOwnershipRequest, ObjectStoreError, OffloadThresholds, claim,
 };
 use vela_config::Settings;
 use vela_log_io::file::{LogBackupTracker, OffloadedReadRequest, OffloadedReadSender};
-use vela_log_io::lock::{DataDir, FormatFile};
+use vela_log_io::lock::{DataDir, FormatVersionFile};
 use vela_metadata::Table;
 use vela_object_store_io::{BucketStatusHandle, ObjectStoreBucket, local_error};
 use vela_system::{ThreadNiceness, lower_thread_priority};
@@ -78,11 +78,11 @@ impl std::fmt::Debug for BackupService {
 }
 
 /// Initial state that is moved into the backup thread.
-struct BackupThread {
+struct BackupThreadParams {
     client: BucketClient<ObjectStoreBucket>,
     dir: PathBuf,
-    format: Arc<FormatFile>,
-    binding: BucketBinding,
+    format: Arc<FormatVersionFile>,
+    binding: BucketOwnershipRecord,
     mirrors: Vec<Arc<LogBackupTracker>>,
     signals: Arc<BackupSignals>,
     config: BackupConfig,
@@ -130,7 +130,7 @@ impl BackupService {
         let (size, _) = room(&dir)?;
         let cache = tempfile::tempfile_in(&dir)
             .map_err(|e| local_error(format!("{}: {e}", dir.display())))?;
-        let thread = BackupThread {
+        let thread = BackupThreadParams {
             client,
             binding,
             mirrors: service.mirrors.clone(),
@@ -251,7 +251,7 @@ impl BackupService {
     }
 }
 
-impl BackupThread {
+impl BackupThreadParams {
     async fn serve(mut self) -> Result<(), ObjectStoreError> {
         let (client, (cache, cache_bytes)) = (Rc::new(self.client), self.cache);
         let reads = OffloadReadService::new(
@@ -318,11 +318,11 @@ async fn become_writer(
     broker: &BrokerBackupSource,
     config: BackupConfig,
     mut first: Option<&Sender<Result<(), ObjectStoreError>>>,
-) -> Result<(BackupWriterFence, BackupCatalog), ObjectStoreError> {
+) -> Result<(BackupFencingToken, BackupCatalog), ObjectStoreError> {
     let (is_start, writer) = (first.is_some(), writer(&broker.dir)?);
     loop {
         let attempt = async {
-            let applicant = BucketClaimRequest {
+            let applicant = BucketOwnershipRequest {
                 url: broker.report.status().url,
                 writer: BackupWriterRecord {
                     interval_ms: config.interval_ms,

@@ -14,8 +14,8 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::sync::{Notify, oneshot};
 use vela_backup::format::{
-    BackupFile, BackupMetadata, BackupMetadataEntry, BackupShard, BackupWriterRecord,
-    BucketBinding, CHECKPOINT, ObjectRun,
+    BackupFileEntry, BackupMetadata, BackupMetadataEntry, BackupWriterRecord,
+    BucketOwnershipRecord, CHECKPOINT, ObjectIdRange, ShardBackupSnapshot,
 };
 use vela_backup::{BackupDataDir, BackupSource, BucketStatus, DataDirSnapshot, ObjectStoreError};
 use vela_base::format::Format;
@@ -23,8 +23,8 @@ use vela_log::sorted::ShardFileId;
 use vela_log::stored::StoredShard;
 use vela_log::wal::WalError;
 use vela_log_io::file::{LogBackupTracker, ShardSnapshotReader, random_nonce};
-use vela_log_io::lock::{self, FormatFile};
-use vela_log_io::meta::{MetaReply, MetaRequest, MetaService};
+use vela_log_io::lock::{self, FormatVersionFile};
+use vela_log_io::meta::{LocalMetadataRequest, LocalMetadataResponse, LocalMetadataService};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
 use vela_object_store_io::{BucketStatusHandle, blocking, local_error};
 
@@ -33,7 +33,7 @@ use vela_object_store_io::{BucketStatusHandle, blocking, local_error};
 const ROUND_GAP: Duration = Duration::from_millis(100);
 
 /// The metadata store of the broker.
-pub type MetadataStoreHandle = Arc<MetaService>;
+pub type MetadataStoreHandle = Arc<LocalMetadataService>;
 
 /// Signals from other threads and tasks to the backup loop.
 #[derive(Debug, Default)]
@@ -45,10 +45,10 @@ pub(crate) struct BackupSignals {
 /// The logs and metadata store of a running broker, as the source of its backup.
 pub(crate) struct BrokerBackupSource {
     pub(crate) dir: PathBuf,
-    pub(crate) format: Arc<FormatFile>,
+    pub(crate) format: Arc<FormatVersionFile>,
     pub(crate) mirrors: Vec<Arc<LogBackupTracker>>,
     pub(crate) meta: MetadataStoreHandle,
-    pub(crate) binding: RefCell<BucketBinding>,
+    pub(crate) binding: RefCell<BucketOwnershipRecord>,
     /// The log snapshots of the current backup round, by shard.
     pub(crate) snapshots: RefCell<BTreeMap<u32, Arc<ShardSnapshotReader>>>,
     /// Files (shard, file id) whose uploaded objects were found missing or damaged just before
@@ -102,13 +102,14 @@ impl BrokerBackupSource {
         prefix: &str,
     ) -> Result<(BackupMetadata, u64), ObjectStoreError> {
         let (done, outcome) = oneshot::channel();
-        let request = MetaRequest::List {
+        let request = LocalMetadataRequest::List {
             prefix: prefix.to_owned(),
         };
         // Ignore a send error: the backup round may have been cancelled in the meantime.
         let answer = move |result| drop(done.send(result));
         (self.meta.request(request, answer)).map_err(local_error)?;
-        let MetaReply::List(found) = outcome.await.map_err(local_error)?.map_err(local_error)?
+        let LocalMetadataResponse::List(found) =
+            outcome.await.map_err(local_error)?.map_err(local_error)?
         else {
             return Err(local_error("the metadata store did not answer with a list"));
         };
@@ -129,7 +130,7 @@ impl BrokerBackupSource {
         mirror.ok_or_else(|| local_error(format!("there is no shard {shard}")))
     }
 
-    async fn shard(&self, number: u32) -> Result<BackupShard, ObjectStoreError> {
+    async fn shard(&self, number: u32) -> Result<ShardBackupSnapshot, ObjectStoreError> {
         let mirror = self.mirror(number)?;
         let away = || local_error(format!("shard {number} is out of service"));
         let shard = mirror.snapshot().await.ok_or_else(away)?;
@@ -182,7 +183,7 @@ impl BackupSource for BrokerBackupSource {
         })
     }
 
-    async fn length(&self, shard: u32, file: &BackupFile) -> Result<u64, ObjectStoreError> {
+    async fn length(&self, shard: u32, file: &BackupFileEntry) -> Result<u64, ObjectStoreError> {
         let file = ShardFileId(file.id);
         self.stored(shard, async move |it| it.size(file).await)
             .await
@@ -202,7 +203,7 @@ impl BackupSource for BrokerBackupSource {
         read.await
     }
 
-    fn uploaded(&self, shard: u32, file: &BackupFile) {
+    fn uploaded(&self, shard: u32, file: &BackupFileEntry) {
         let mirror = self.mirrors.get(shard as usize);
         mirror.iter().for_each(|mirror| mirror.uploaded(file));
     }
@@ -280,11 +281,11 @@ impl BackupDataDir for BrokerBackupSource {
         self.format.get()
     }
 
-    fn binding(&self) -> BucketBinding {
+    fn binding(&self) -> BucketOwnershipRecord {
         self.binding.borrow().clone()
     }
 
-    async fn bind(&self, binding: BucketBinding) -> Result<(), ObjectStoreError> {
+    async fn bind(&self, binding: BucketOwnershipRecord) -> Result<(), ObjectStoreError> {
         let (dir, stored) = (self.dir.clone(), binding.clone());
         blocking(move || lock::bind(&dir, &stored)).await?;
         self.binding.replace(binding);
@@ -295,7 +296,7 @@ impl BackupDataDir for BrokerBackupSource {
         self.mirrors.iter().any(|it| it.offloaded_bytes() > 0)
     }
 
-    fn offloaded(&self) -> Vec<ObjectRun> {
+    fn offloaded(&self) -> Vec<ObjectIdRange> {
         self.mirrors
             .iter()
             .flat_map(|it| it.offloaded_runs())

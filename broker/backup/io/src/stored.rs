@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use url::Url;
-use vela_backup::format::{BackupFile, BackupMetadata, BucketBinding};
+use vela_backup::format::{BackupFileEntry, BackupMetadata, BucketOwnershipRecord};
 use vela_backup::{
-    BucketClient, ChosenRestorePoint, ObjectStoreError, ReachabilityProbe, check_origin,
+    BucketClient, BucketSentinelObject, ChosenRestorePoint, ObjectStoreError, check_origin,
     choose_restore_point,
 };
 use vela_config::Settings;
@@ -20,23 +20,23 @@ use vela_log_io::file::{OffloadedFileReader, StoredShardFiles, has_offloaded};
 use vela_log_io::lock::DataDir;
 use vela_object_store_io::{ObjectStoreBucket, connect, local_error};
 
-use crate::remote::{BlockingBucketReader, LossConfirmation};
+use crate::remote::{BlockingBucketReader, ObjectLossCriterion};
 
 const REMEDY: &str = "If the bucket is permanently lost, `vela repair --bucket-is-lost` gives up the data that it held";
 
 /// Placeholder for a permanently lost bucket. Every read reports the file as damaged.
 #[derive(Debug)]
-struct LostBucket;
+struct LostBucketPlaceholder;
 
-impl OffloadedFileReader for LostBucket {
-    fn read(&self, _: &BackupFile, _: Range<u64>) -> Result<SalvagedBytes, WalError> {
+impl OffloadedFileReader for LostBucketPlaceholder {
+    fn read(&self, _: &BackupFileEntry, _: Range<u64>) -> Result<SalvagedBytes, WalError> {
         Ok(SalvagedBytes {
             damage: Some("it was offloaded to a bucket that is lost".into()),
             ..SalvagedBytes::default()
         })
     }
 
-    fn verify(&self, _: &BackupFile) -> Result<Vec<String>, WalError> {
+    fn verify(&self, _: &BackupFileEntry) -> Result<Vec<String>, WalError> {
         Ok(Vec::new())
     }
 
@@ -88,7 +88,7 @@ pub fn offloaded_or_lost(
         ))),
         Err(error) if is_lost => {
             tracing::warn!("the bucket is treated as lost: {error}");
-            Ok(Some(Arc::new(LostBucket)))
+            Ok(Some(Arc::new(LostBucketPlaceholder)))
         }
         Err(error) => Err(ObjectStoreError::Refused(format!(
             "the offloaded files of {} cannot be read: {error}. {REMEDY}",
@@ -100,7 +100,7 @@ pub fn offloaded_or_lost(
 fn reach(
     settings: &Settings,
     data: &DataDir,
-    binding: BucketBinding,
+    binding: BucketOwnershipRecord,
     is_lost: bool,
 ) -> Result<Arc<dyn OffloadedFileReader>, ObjectStoreError> {
     let (own, mut settings) = (binding.url.clone(), settings.clone());
@@ -116,7 +116,7 @@ fn reach(
     let url = client.0.report().status().url;
     if url == own && folder.is_some_and(|it| is_deleted(&it, data.path())) {
         tracing::warn!("the bucket is treated as lost: {url} does not exist");
-        return Ok(Arc::new(LostBucket));
+        return Ok(Arc::new(LostBucketPlaceholder));
     }
     let remote = BlockingBucketReader::start(client, binding.clone(), &settings)?;
     remote.call(async move |session| {
@@ -125,13 +125,13 @@ fn reach(
                 "{url} is empty. Check the endpoint, or mount its file system"
             ))
         };
-        let witness = ReachabilityProbe::find(&session.client)
+        let witness = BucketSentinelObject::find(&session.client)
             .await?
             .ok_or_else(empty)?;
         check_origin(&session.client, &url, &binding).await?;
         session.trust = match url == own || is_lost {
-            true => LossConfirmation::While(witness, format!("{url} has become unreachable")),
-            false => LossConfirmation::Never(format!(
+            true => ObjectLossCriterion::While(witness, format!("{url} has become unreachable")),
+            false => ObjectLossCriterion::Never(format!(
                 "{url} may be an incomplete copy of {own}. {REMEDY}"
             )),
         };
@@ -194,14 +194,14 @@ impl OpenRestorePoint {
     ) -> Result<Self, ObjectStoreError> {
         let remote = Arc::new(BlockingBucketReader::start(
             connect(settings)?,
-            BucketBinding::default(),
+            BucketOwnershipRecord::default(),
             settings,
         )?);
         let restore = remote.call(async move |session| {
             let restore = find(&session.client).await?;
             let expired = "the restore point has expired meanwhile".into();
             session.trust =
-                LossConfirmation::While(ReachabilityProbe::of_point(restore.id), expired);
+                ObjectLossCriterion::While(BucketSentinelObject::of_point(restore.id), expired);
             Ok(restore)
         })?;
         Ok(Self { restore, remote })

@@ -19,13 +19,14 @@ pub use self::source::{BackupSource, DataDirSnapshot};
 use crate::buffers::UploadBufferPool;
 use crate::claim::IF_GONE;
 use crate::format::{
-    BackupCatalog, BackupFile, BackupShard, BackupWriterRecord, ObjectRun, RestorePointRecord,
+    BackupCatalog, BackupFileEntry, BackupWriterRecord, ObjectIdRange, RestorePointRecord,
+    ShardBackupSnapshot,
 };
 use crate::losses::{self, LostObjectTracker};
 use crate::object::{OBJECT_BYTES, ObjectId};
 use crate::object_set::ObjectIdSet;
 use crate::sweep::{SWEEP_MAX, sweep};
-use crate::{BackupWriterFence, Bucket, BucketClient, ObjectStoreError, RestorePointId};
+use crate::{BackupFencingToken, Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
 /// If a file's most recent upload (its last run of objects) is smaller than this many bytes, it is uploaded again
 /// together with the new data, so that a slowly growing log has few objects.
@@ -61,7 +62,7 @@ pub enum BackupEndReason {
 struct PlannedFileUpload {
     shard: u32,
     /// The file's entry in the backup's file list, as it will be after the upload.
-    file: BackupFile,
+    file: BackupFileEntry,
     /// The new or lost objects to upload, each with the byte range of the file that it stores.
     objects: Vec<(ObjectId, Range<u64>)>,
 }
@@ -72,7 +73,7 @@ struct UploadedMetadata {
     version: u64,
     /// Hash of the uploaded bytes, which may be newer than `version`.
     hash: u64,
-    run: ObjectRun,
+    run: ObjectIdRange,
     ledger_end: u64,
 }
 
@@ -82,7 +83,7 @@ pub struct BackupRunner<'a, B, S> {
     client: &'a BucketClient<B>,
     source: &'a S,
     config: BackupConfig,
-    fence: BackupWriterFence,
+    fence: BackupFencingToken,
     /// Current number of concurrent uploads. It is reduced after a failure, because on a slow link all uploads may have
     /// timed out.
     uploads: usize,
@@ -90,15 +91,15 @@ pub struct BackupRunner<'a, B, S> {
     next_serial: u64,
     next_point: u64,
     /// The files already uploaded, keyed by shard and file id.
-    files: BTreeMap<(u32, u64), BackupFile>,
+    files: BTreeMap<(u32, u64), BackupFileEntry>,
     /// Whether uploaded objects may be missing and must be checked. Set at startup, and after the bucket appeared to be
     /// a different bucket.
     is_in_doubt: bool,
     /// For each shard, the file range that last failed to read. That range is retried first, so that the rest is not
     /// uploaded again in vain.
-    unreadable: BTreeMap<u32, (BackupFile, Range<u64>)>,
+    unreadable: BTreeMap<u32, (BackupFileEntry, Range<u64>)>,
     /// The catalog (file list) of the last restore point, and the objects that store it if this writer uploaded it.
-    catalog: (BackupCatalog, Option<ObjectRun>),
+    catalog: (BackupCatalog, Option<ObjectIdRange>),
     metadata: Option<UploadedMetadata>,
     /// The record with which this broker claimed the bucket prefix, as last read from the bucket.
     writer: Option<BackupWriterRecord>,
@@ -113,7 +114,7 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
         client: &'a BucketClient<B>,
         source: &'a S,
         config: BackupConfig,
-        (fence, uploaded): (BackupWriterFence, BackupCatalog),
+        (fence, uploaded): (BackupFencingToken, BackupCatalog),
     ) -> Self {
         let files = (0..).zip(&uploaded.shards).flat_map(|(number, shard)| {
             (shard.files.iter()).map(move |file| ((number, file.id), file.clone()))
@@ -140,7 +141,7 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
     /// Continues the backup under a new claim of the bucket prefix after [`BackupEndReason::Upgraded`]. Files keep their existing objects,
     /// because the files may be in the middle of being offloaded.
     #[must_use]
-    pub fn continued_as(self, fence: BackupWriterFence) -> Self {
+    pub fn continued_as(self, fence: BackupFencingToken) -> Self {
         let new = Self::new(
             self.client,
             self.source,
@@ -336,8 +337,8 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
         Ok(())
     }
 
-    fn new_run(&mut self, bytes: u64) -> ObjectRun {
-        let run = ObjectRun {
+    fn new_run(&mut self, bytes: u64) -> ObjectIdRange {
+        let run = ObjectIdRange {
             generation: self.fence.generation,
             first: self.next_serial,
             bytes,
@@ -350,9 +351,9 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
     async fn store(
         &mut self,
         content: Bytes,
-        lost: Option<ObjectRun>,
+        lost: Option<ObjectIdRange>,
         losses: &LostObjectTracker,
-    ) -> Result<ObjectRun, ObjectStoreError> {
+    ) -> Result<ObjectIdRange, ObjectStoreError> {
         let run = lost.unwrap_or_else(|| self.new_run(content.len() as u64));
         self.client.put_run(run, content).await?;
         for chunk in run.objects() {
@@ -386,7 +387,7 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
     /// Returns the uploads needed for the new data in the snapshot, and stops tracking files that no longer exist.
     async fn plan(
         &mut self,
-        shards: &mut [Result<BackupShard, ObjectStoreError>],
+        shards: &mut [Result<ShardBackupSnapshot, ObjectStoreError>],
     ) -> Vec<PlannedFileUpload> {
         let mut uploads = Vec::new();
         self.files.split_off(&(shards.len() as u32, 0));
@@ -412,7 +413,7 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
     async fn plan_file(
         &mut self,
         shard: u32,
-        file: &BackupFile,
+        file: &BackupFileEntry,
     ) -> Result<Option<PlannedFileUpload>, ObjectStoreError> {
         if !file.runs.is_empty() {
             self.files.insert((shard, file.id), file.clone());
@@ -421,17 +422,18 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
         let known = self.files.get(&(shard, file.id));
         let known = known.filter(|it| it.identity == file.identity && it.version <= file.version);
         let has_grown = known.is_none_or(|it| it.version < file.version);
-        let is_whole = |it: &&BackupFile| !it.runs.iter().any(|run| self.lost.intersects(*run));
+        let is_whole =
+            |it: &&BackupFileEntry| !it.runs.iter().any(|run| self.lost.intersects(*run));
         if let Some(known) = known.filter(|_| !has_grown).filter(is_whole) {
             self.source.uploaded(shard, known);
             return Ok(None);
         }
-        let is_same = |it: &BackupFile| it.id == file.id && it.identity == file.identity;
+        let is_same = |it: &BackupFileEntry| it.id == file.id && it.identity == file.identity;
         if let Some((_, range)) = self.unreadable.get(&shard).filter(|(it, _)| is_same(it)) {
             self.source.read(shard, file.id, range.clone()).await?;
             self.unreadable.remove(&shard);
         }
-        let mut file = BackupFile {
+        let mut file = BackupFileEntry {
             runs: known.map(|it| it.runs.clone()).unwrap_or_default(),
             ..file.clone()
         };
@@ -458,8 +460,8 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
     async fn grow(
         &mut self,
         shard: u32,
-        file: &mut BackupFile,
-    ) -> Result<ObjectRun, ObjectStoreError> {
+        file: &mut BackupFileEntry,
+    ) -> Result<ObjectIdRange, ObjectStoreError> {
         (file.runs).pop_if(|last| last.bytes < SHORT_RUN && !self.lost.intersects(*last));
         let length = self.source.length(shard, file).await?;
         let Some(new @ 1..) = length.checked_sub(file.bytes()) else {
@@ -478,7 +480,7 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
     async fn upload(
         &mut self,
         uploads: &[PlannedFileUpload],
-        shards: &mut [Result<BackupShard, ObjectStoreError>],
+        shards: &mut [Result<ShardBackupSnapshot, ObjectStoreError>],
         losses: &LostObjectTracker,
     ) -> Result<(), ObjectStoreError> {
         let (client, source, buffers) = (self.client, self.source, &self.buffers);
@@ -525,7 +527,7 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
     /// restore point, and its error is returned alongside the catalog.
     fn catalog(
         &self,
-        shards: Vec<Result<BackupShard, ObjectStoreError>>,
+        shards: Vec<Result<ShardBackupSnapshot, ObjectStoreError>>,
     ) -> Result<(BackupCatalog, Option<ObjectStoreError>), ObjectStoreError> {
         let (mut catalog, mut unreadable) = (BackupCatalog::default(), None);
         let last = &self.catalog.0.shards;

@@ -7,8 +7,10 @@
 use futures_util::{StreamExt, stream};
 use vela_base::format::Format;
 
-use crate::fence::{BackupWriterFence, VERIFIED_MAX};
-use crate::format::{BackupCatalog, BackupWriterRecord, BucketBinding, CLUSTER, ObjectRun};
+use crate::fence::{BackupFencingToken, VERIFIED_MAX};
+use crate::format::{
+    BackupCatalog, BackupWriterRecord, BucketOwnershipRecord, CLUSTER, ObjectIdRange,
+};
 use crate::object_set::summarize_names;
 use crate::records::{BackupRecordReader, writer_name};
 use crate::{Bucket, BucketClient, ObjectStoreError};
@@ -31,7 +33,7 @@ pub(crate) const IF_GONE: &str = "If the backup is permanently lost, give the br
 
 /// A process that is trying to claim a bucket prefix as its writer.
 #[derive(Clone, Debug)]
-pub struct BucketClaimRequest {
+pub struct BucketOwnershipRequest {
     /// URL of the bucket and prefix to claim.
     pub url: String,
     /// The writer record that identifies the process. The claim fills in the format and start time.
@@ -45,16 +47,16 @@ pub trait BackupDataDir {
     fn format(&self) -> Format;
 
     /// Returns the data directory's stored record of its bucket (the binding).
-    fn binding(&self) -> BucketBinding;
+    fn binding(&self) -> BucketOwnershipRecord;
 
     /// Durably replaces the data directory's bucket binding.
-    async fn bind(&self, binding: BucketBinding) -> Result<(), ObjectStoreError>;
+    async fn bind(&self, binding: BucketOwnershipRecord) -> Result<(), ObjectStoreError>;
 
     /// Returns whether the data directory has offloaded files, which exist only in a bucket.
     fn has_offloaded(&self) -> bool;
 
     /// Returns the ranges of consecutive objects that store the offloaded files.
-    fn offloaded(&self) -> Vec<ObjectRun> {
+    fn offloaded(&self) -> Vec<ObjectIdRange> {
         Vec::new()
     }
 
@@ -72,8 +74,8 @@ pub trait BackupDataDir {
 pub async fn claim(
     client: &BucketClient<impl Bucket>,
     directory: &impl BackupDataDir,
-    applicant: &BucketClaimRequest,
-) -> Result<(BackupWriterFence, BackupCatalog), ObjectStoreError> {
+    applicant: &BucketOwnershipRequest,
+) -> Result<(BackupFencingToken, BackupCatalog), ObjectStoreError> {
     let (url, token) = (&applicant.url, applicant.writer.token);
     let (generation, format) = loop {
         let mut binding = directory.binding();
@@ -129,7 +131,7 @@ pub async fn claim(
         Some(newest) => client.catalog(*newest).await.map(|(_, catalog)| catalog),
         None => Ok(BackupCatalog::default()),
     };
-    let fence = BackupWriterFence {
+    let fence = BackupFencingToken {
         generation,
         token,
         format,
@@ -236,8 +238,8 @@ pub(crate) async fn damaged_generation(
 /// directory's last claim token, the damaged one must have held it.
 async fn own_damaged(
     client: &BucketClient<impl Bucket>,
-    binding: &BucketBinding,
-    applicant: &BucketClaimRequest,
+    binding: &BucketOwnershipRecord,
+    applicant: &BucketOwnershipRequest,
 ) -> Result<(u64, BackupWriterRecord), ObjectStoreError> {
     check_no_cluster(client, &applicant.url).await?;
     let generation = damaged_generation(client).await?;
@@ -279,7 +281,11 @@ async fn own_damaged(
 
 /// Returns the data directory's record of its bucket prefix, updated for a successful claim. The
 /// claim tokens of the previous prefix are kept, in case the new prefix was configured by mistake.
-pub(crate) fn confirmed(mut binding: BucketBinding, url: &str, token: u64) -> BucketBinding {
+pub(crate) fn confirmed(
+    mut binding: BucketOwnershipRecord,
+    url: &str,
+    token: u64,
+) -> BucketOwnershipRecord {
     let tokens = std::mem::replace(&mut binding.tokens, vec![token]);
     if std::mem::replace(&mut binding.url, url.to_owned()) != url {
         (binding.earlier).extend(tokens.into_iter().filter(|it| *it != token));

@@ -4,7 +4,7 @@
 use futures_util::{StreamExt, stream};
 use vela_base::format::Format;
 
-use crate::format::{BackupCatalog, BackupFile, BackupWriterRecord, ObjectRun};
+use crate::format::{BackupCatalog, BackupFileEntry, BackupWriterRecord, ObjectIdRange};
 use crate::object_set::ObjectIdSet;
 use crate::records::{BackupRecordReader, writer_name};
 use crate::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
@@ -14,7 +14,7 @@ pub(crate) const VERIFIED_MAX: usize = 16;
 
 /// Proof that this process has claimed the bucket prefix and may write to it.
 #[derive(Copy, Clone, Debug)]
-pub struct BackupWriterFence {
+pub struct BackupFencingToken {
     pub(crate) generation: u64,
     pub(crate) token: u64,
     /// The storage format that the backup writer declared when it claimed the bucket prefix. It
@@ -28,7 +28,7 @@ fn taken_over(by: &str) -> ObjectStoreError {
     ))
 }
 
-impl BackupWriterFence {
+impl BackupFencingToken {
     /// Verifies a file before offloading by reading the last checksummed frame of each of its
     /// objects. Returns false if an object is missing or damaged.
     ///
@@ -37,7 +37,7 @@ impl BackupWriterFence {
     pub async fn verify(
         self,
         client: &BucketClient<impl Bucket>,
-        file: &BackupFile,
+        file: &BackupFileEntry,
     ) -> Result<bool, ObjectStoreError> {
         Ok(self.unverified(client, file).await?.is_empty())
     }
@@ -46,7 +46,7 @@ impl BackupWriterFence {
     pub(crate) async fn unverified(
         self,
         client: &BucketClient<impl Bucket>,
-        file: &BackupFile,
+        file: &BackupFileEntry,
     ) -> Result<ObjectIdSet, ObjectStoreError> {
         let objects = stream::iter(file.runs.iter().flat_map(|run| run.objects()));
         let ends = objects.map(async |it| {
@@ -130,7 +130,7 @@ impl BackupWriterFence {
         self,
         client: &BucketClient<impl Bucket>,
         writer: &BackupWriterRecord,
-        (catalog, run): (&BackupCatalog, ObjectRun),
+        (catalog, run): (&BackupCatalog, ObjectIdRange),
         error: ObjectStoreError,
     ) -> Result<String, ObjectStoreError> {
         let name = writer_name(self.generation);

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use prost::Message;
 use vela_base::format::Format;
-pub use vela_object_store::format::{CLUSTER, ObjectRun, seal, unseal};
+pub use vela_object_store::format::{CLUSTER, ObjectIdRange, seal, unseal};
 
 use crate::object::{CHUNK_BYTES, OBJECT_BYTES, ObjectChunk, ObjectId};
 
@@ -15,7 +15,7 @@ pub const CHECKPOINT: u64 = 0;
 /// The entry for one file of a shard in a restore point's file list, covering the bytes written so
 /// far.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub struct BackupFile {
+pub struct BackupFileEntry {
     /// The file's id within its shard.
     #[prost(uint64, tag = "1")]
     pub id: u64,
@@ -29,10 +29,10 @@ pub struct BackupFile {
     /// The runs of consecutive objects that store the file's bytes, in order. Empty until the file
     /// is uploaded.
     #[prost(message, repeated, tag = "4")]
-    pub runs: Vec<ObjectRun>,
+    pub runs: Vec<ObjectIdRange>,
 }
 
-impl BackupFile {
+impl BackupFileEntry {
     /// Returns the number of bytes uploaded.
     pub fn bytes(&self) -> u64 {
         self.runs.iter().map(|run| run.bytes).sum()
@@ -63,7 +63,7 @@ impl BackupFile {
 /// A crash-consistent snapshot of a shard's files: a state that a power loss could have left on
 /// disk.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub struct BackupShard {
+pub struct ShardBackupSnapshot {
     /// The epoch of the shard's log, which increases each time the log is opened.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
@@ -75,7 +75,7 @@ pub struct BackupShard {
     pub manifest: Bytes,
     /// The shard's files, sorted by id.
     #[prost(message, repeated, tag = "4")]
-    pub files: Vec<BackupFile>,
+    pub files: Vec<BackupFileEntry>,
 }
 
 /// The list of all files of all shards in a restore point.
@@ -83,12 +83,12 @@ pub struct BackupShard {
 pub struct BackupCatalog {
     /// The shards, indexed by shard number.
     #[prost(message, repeated, tag = "1")]
-    pub shards: Vec<BackupShard>,
+    pub shards: Vec<ShardBackupSnapshot>,
 }
 
 impl BackupCatalog {
     /// Returns the ranges of consecutive objects that store all listed files.
-    pub fn runs(&self) -> impl Iterator<Item = ObjectRun> {
+    pub fn runs(&self) -> impl Iterator<Item = ObjectIdRange> {
         let files = self.shards.iter().flat_map(|shard| &shard.files);
         files.flat_map(|file| file.runs.iter().copied())
     }
@@ -121,10 +121,10 @@ pub struct BackupMetadataEntry {
 pub struct RestorePointRecord {
     /// The objects that store the [`BackupCatalog`] (the list of files).
     #[prost(message, required, tag = "1")]
-    pub catalog: ObjectRun,
+    pub catalog: ObjectIdRange,
     /// The objects that store the [`BackupMetadata`], which is at least as new as the files.
     #[prost(message, required, tag = "2")]
-    pub metadata: ObjectRun,
+    pub metadata: ObjectIdRange,
     /// The backup writer's next object serial number. Its later restore points need only this
     /// restore point's objects and objects with at least this serial.
     #[prost(uint64, tag = "3")]
@@ -191,7 +191,7 @@ impl BackupWriterRecord {
 
 /// A data directory's persistent record of the bucket prefix that it has claimed.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub struct BucketBinding {
+pub struct BucketOwnershipRecord {
     /// URL of the bucket and prefix that the directory last claimed.
     #[prost(string, tag = "1")]
     pub url: String,
@@ -211,14 +211,14 @@ mod tests {
 
     #[test]
     fn the_chunks_of_a_range_cover_it_across_objects_and_runs() {
-        let run = |first, bytes| ObjectRun {
+        let run = |first, bytes| ObjectIdRange {
             generation: 1,
             first,
             bytes,
         };
-        let file = BackupFile {
+        let file = BackupFileEntry {
             runs: vec![run(10, OBJECT_BYTES + 4096), run(20, 8192)],
-            ..BackupFile::default()
+            ..BackupFileEntry::default()
         };
         let found = |range| -> Vec<_> {
             let brief = |(at, it): (u64, ObjectChunk)| (at, it.object.serial, it.start, it.len);

@@ -30,16 +30,16 @@ mod witness;
 
 pub use vela_object_store::LEDGER_MARGIN;
 pub use vela_object_store::{
-    Bucket, BucketClient, BucketRequestCounts, BucketStatus, CacheFileSlots, Clock,
+    Bucket, BucketClient, BucketRequestCounts, BucketStatus, CacheFileSlotMap, Clock,
     ObjectStoreError, ReadAheadTracker, RestorePointId, WHOLE_MAX, object,
 };
 
 pub use self::backup::{
     BackupConfig, BackupEndReason, BackupRunner, BackupSource, DataDirSnapshot,
 };
-pub use self::claim::{BackupDataDir, BucketClaimRequest, claim};
-pub use self::fence::BackupWriterFence;
-pub use self::pressure::{DiskPressure, OffloadThresholds};
-pub use self::relocate::{PrefixRelocation, RelocationSummary, check_origin};
+pub use self::claim::{BackupDataDir, BucketOwnershipRequest, claim};
+pub use self::fence::BackupFencingToken;
+pub use self::pressure::{DiskPressureLevel, OffloadThresholds};
+pub use self::relocate::{BucketMigrationSummary, BucketPrefixMigration, check_origin};
 pub use self::restore::{ChosenRestorePoint, check_take_over, choose_restore_point, take_over};
-pub use self::witness::{ReachabilityProbe, own_catalog};
+pub use self::witness::{BucketSentinelObject, own_catalog};

@@ -7,7 +7,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use crate::format::{BackupCatalog, BackupShard, ObjectRun, RestorePointRecord};
+use crate::format::{BackupCatalog, ObjectIdRange, RestorePointRecord, ShardBackupSnapshot};
 use crate::object::ObjectId;
 use crate::object_set::{ObjectIdSet, summarize_names};
 use crate::{BucketStatus, ObjectStoreError, RestorePointId};
@@ -22,7 +22,7 @@ pub(crate) struct LostObjectTracker {
     points: RefCell<ObjectIdSet>,
     /// The objects that store the newest restore point's file list and its copy of the metadata
     /// store.
-    heads: Cell<[ObjectRun; 2]>,
+    heads: Cell<[ObjectIdRange; 2]>,
     lost: RefCell<ObjectIdSet>,
     /// The subset of `lost` that was detected by a failed read. These objects may exist but be
     /// damaged, so a listing does not prove that they are restored.
@@ -86,7 +86,7 @@ impl LostObjectTracker {
         (catalog.runs().chain(self.heads.get())).for_each(|run| named.add(run));
     }
 
-    pub(crate) fn heads(&self) -> [ObjectRun; 2] {
+    pub(crate) fn heads(&self) -> [ObjectIdRange; 2] {
         self.heads.get()
     }
 
@@ -186,7 +186,7 @@ impl LostObjectTracker {
 /// `shards`.
 pub(crate) fn describe(
     lost: &ObjectIdSet,
-    shards: &[Result<BackupShard, ObjectStoreError>],
+    shards: &[Result<ShardBackupSnapshot, ObjectStoreError>],
     status: &mut BucketStatus,
 ) {
     let files = shards.iter().flatten().flat_map(|it| &it.files);

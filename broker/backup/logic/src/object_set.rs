@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use crate::format::ObjectRun;
+use crate::format::ObjectIdRange;
 use crate::object::ObjectId;
 
 /// A set of object ids, stored as non-adjacent ranges of serial numbers. Maps each range's first id
@@ -32,7 +32,7 @@ impl ObjectIdSet {
         }
     }
 
-    pub(crate) fn add(&mut self, run: ObjectRun) {
+    pub(crate) fn add(&mut self, run: ObjectIdRange) {
         self.add_range(run.generation, run.serials());
     }
 
@@ -59,7 +59,7 @@ impl ObjectIdSet {
     }
 
     /// Returns whether the set contains any of the consecutively numbered objects in `run`.
-    pub(crate) fn intersects(&self, run: ObjectRun) -> bool {
+    pub(crate) fn intersects(&self, run: ObjectIdRange) -> bool {
         let generation = run.generation;
         let last = run.serials().next_back();
         let before = last.and_then(|serial| self.before(ObjectId { generation, serial }));
@@ -68,7 +68,7 @@ impl ObjectIdSet {
 
     /// Returns the ids in this set that belong to any of `runs`, each of which is a range of
     /// consecutively numbered objects.
-    pub(crate) fn within<'a>(&self, runs: impl IntoIterator<Item = &'a ObjectRun>) -> Self {
+    pub(crate) fn within<'a>(&self, runs: impl IntoIterator<Item = &'a ObjectIdRange>) -> Self {
         let runs = runs.into_iter().filter(|run| self.intersects(**run));
         let objects = runs.flat_map(|run| run.objects()).map(|it| it.object);
         objects.filter(|id| self.has(*id)).collect()
@@ -114,7 +114,7 @@ mod tests {
     fn the_set_agrees_with_a_plain_one_and_joins_its_ranges() {
         let (mut set, mut model) = (ObjectIdSet::default(), BTreeSet::new());
         for n in (0..2000_u64).map(|n| (n * n).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) {
-            let run = ObjectRun {
+            let run = ObjectIdRange {
                 generation: n % 2,
                 first: n % 31,
                 bytes: n % 5 * OBJECT_BYTES,

@@ -20,7 +20,7 @@ pub struct OffloadThresholds {
 
 /// The level of disk pressure. Each level includes the measures of the lower levels.
 #[derive(Copy, Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
-pub enum DiskPressure {
+pub enum DiskPressureLevel {
     /// No disk pressure: files are offloaded only by offload policies.
     #[default]
     None,
@@ -37,16 +37,16 @@ pub enum DiskPressure {
 impl OffloadThresholds {
     /// Returns the pressure level for `free` bytes of free space. `can_move` says whether any file
     /// can eventually be offloaded.
-    pub fn pressure(&self, free: u64, can_move: bool, status: &BucketStatus) -> DiskPressure {
+    pub fn pressure(&self, free: u64, can_move: bool, status: &BucketStatus) -> DiskPressureLevel {
         let is_working = status.failure.is_none()
             && status.now_ms.saturating_sub(status.progress_ms) < PROGRESS_MS;
         let used = self.size.saturating_sub(free);
         match () {
-            () if !can_move => DiskPressure::None,
-            () if free < self.margin && is_working => DiskPressure::Hold,
-            () if free < 2 * self.margin => DiskPressure::Hurry,
-            () if used >= self.size / 100 * self.percent => DiskPressure::Offload,
-            () => DiskPressure::None,
+            () if !can_move => DiskPressureLevel::None,
+            () if free < self.margin && is_working => DiskPressureLevel::Hold,
+            () if free < 2 * self.margin => DiskPressureLevel::Hurry,
+            () if used >= self.size / 100 * self.percent => DiskPressureLevel::Offload,
+            () => DiskPressureLevel::None,
         }
     }
 }
@@ -68,9 +68,12 @@ mod tests {
             ..BucketStatus::default()
         };
         let levels = [2501, 2500, 999, 499].map(|free| volume.pressure(free, true, &working));
-        use DiskPressure::{Hold, Hurry, Offload};
-        assert_eq!(levels, [DiskPressure::None, Offload, Hurry, Hold]);
-        assert_eq!(volume.pressure(499, false, &working), DiskPressure::None);
+        use DiskPressureLevel::{Hold, Hurry, Offload};
+        assert_eq!(levels, [DiskPressureLevel::None, Offload, Hurry, Hold]);
+        assert_eq!(
+            volume.pressure(499, false, &working),
+            DiskPressureLevel::None
+        );
         let failing = BucketStatus {
             failure: Some("away".into()),
             ..working.clone()

@@ -11,11 +11,11 @@ use futures_util::{StreamExt, stream};
 
 use crate::claim::{IF_GONE, TOKENS_MAX, check_no_cluster, confirmed, create};
 use crate::fence::VERIFIED_MAX;
-use crate::format::{BackupWriterRecord, BucketBinding, ObjectRun};
+use crate::format::{BackupWriterRecord, BucketOwnershipRecord, ObjectIdRange};
 use crate::object::{DATA, ObjectChunk, ObjectId};
 use crate::object_set::summarize_names;
 use crate::records::BackupRecordReader;
-use crate::{BackupDataDir, Bucket, BucketClaimRequest, BucketClient, ObjectStoreError};
+use crate::{BackupDataDir, Bucket, BucketClient, BucketOwnershipRequest, ObjectStoreError};
 
 /// Maximum number of objects copied concurrently.
 const COPIES_MAX: usize = 8;
@@ -29,7 +29,7 @@ const COPIES_MAX: usize = 8;
 pub async fn check_origin(
     client: &BucketClient<impl Bucket>,
     url: &str,
-    binding: &BucketBinding,
+    binding: &BucketOwnershipRecord,
 ) -> Result<(), ObjectStoreError> {
     let last = client.last_generation().await?.unwrap_or(0);
     let writers = stream::iter((1..=last).rev()).map(|it| client.writer(it));
@@ -54,9 +54,9 @@ pub async fn check_origin(
     }
 }
 
-/// The outcome of a [`PrefixRelocation`].
+/// The outcome of a [`BucketPrefixMigration`].
 #[derive(Debug, Default)]
-pub struct RelocationSummary {
+pub struct BucketMigrationSummary {
     /// Number of bytes copied by this invocation.
     pub copied: u64,
     /// Objects that were skipped because the old prefix has lost them.
@@ -65,7 +65,7 @@ pub struct RelocationSummary {
 
 /// A move of a data directory's offloaded files and bucket binding to another prefix.
 #[derive(Debug)]
-pub struct PrefixRelocation<'a, B, D> {
+pub struct BucketPrefixMigration<'a, B, D> {
     /// The data directory. No broker may use it during the move.
     pub directory: &'a D,
     /// Client and URL of the source: the directory's current prefix or a copy of it.
@@ -73,7 +73,7 @@ pub struct PrefixRelocation<'a, B, D> {
     /// Client of the destination: an empty prefix, or a copy of the directory's prefix.
     pub to: &'a BucketClient<B>,
     /// The identity with which this process claims the destination prefix.
-    pub applicant: &'a BucketClaimRequest,
+    pub applicant: &'a BucketOwnershipRequest,
     /// Whether to skip missing or damaged objects instead of failing.
     pub salvages: bool,
 }
@@ -87,7 +87,7 @@ enum TargetPrefixState {
     Copy,
 }
 
-impl<B: Bucket, D: BackupDataDir> PrefixRelocation<'_, B, D> {
+impl<B: Bucket, D: BackupDataDir> BucketPrefixMigration<'_, B, D> {
     /// Performs the move. `progress` receives the bytes copied so far and the total bytes to copy.
     ///
     /// # Errors
@@ -97,7 +97,7 @@ impl<B: Bucket, D: BackupDataDir> PrefixRelocation<'_, B, D> {
     pub async fn run(
         &self,
         progress: impl Fn(u64, u64),
-    ) -> Result<RelocationSummary, ObjectStoreError> {
+    ) -> Result<BucketMigrationSummary, ObjectStoreError> {
         let (runs, url) = (self.directory.offloaded(), &self.applicant.url);
         let (target, lacking) = self.check(&runs).await?;
         if let TargetPrefixState::New { writers, token } = target {
@@ -109,7 +109,7 @@ impl<B: Bucket, D: BackupDataDir> PrefixRelocation<'_, B, D> {
             all.filter(|it| lacking.contains(&it.object))
         };
         let (mut relocated, bytes) = (
-            RelocationSummary::default(),
+            BucketMigrationSummary::default(),
             objects().map(|it| it.len).sum(),
         );
         let copies = stream::iter(objects()).map(async |it| (it, self.copy(it).await));
@@ -142,25 +142,25 @@ impl<B: Bucket, D: BackupDataDir> PrefixRelocation<'_, B, D> {
     ///
     /// # Errors
     /// Same as `run`.
-    pub async fn dry_run(&self) -> Result<RelocationSummary, ObjectStoreError> {
+    pub async fn dry_run(&self) -> Result<BucketMigrationSummary, ObjectStoreError> {
         let runs = self.directory.offloaded();
         let (_, lacking) = self.check(&runs).await?;
         if lacking.is_empty() {
-            return Ok(RelocationSummary::default());
+            return Ok(BucketMigrationSummary::default());
         }
         let lost = &self.from.0.missing(runs.iter().copied()).await? & &lacking;
         let objects = runs.iter().flat_map(|run| run.objects());
         let copies =
             objects.filter(|it| lacking.contains(&it.object) && !lost.contains(&it.object));
         let copied = copies.map(|it| it.len).sum();
-        Ok(RelocationSummary { copied, lost })
+        Ok(BucketMigrationSummary { copied, lost })
     }
 
     /// Validates both prefixes. Returns the state of the destination and the objects that are
     /// missing there.
     async fn check(
         &self,
-        runs: &[ObjectRun],
+        runs: &[ObjectIdRange],
     ) -> Result<(TargetPrefixState, BTreeSet<ObjectId>), ObjectStoreError> {
         let target = self.target().await?;
         let lacking = self.to.missing(runs.iter().copied()).await?;
@@ -210,7 +210,7 @@ impl<B: Bucket, D: BackupDataDir> PrefixRelocation<'_, B, D> {
     async fn check_source(
         &self,
         target: &TargetPrefixState,
-        runs: &[ObjectRun],
+        runs: &[ObjectIdRange],
         lacking: &BTreeSet<ObjectId>,
     ) -> Result<(), ObjectStoreError> {
         let (from, url) = self.from;

@@ -11,12 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use vela_base::invariant::{broken, invariant};
 
-use crate::format::ObjectRun;
+use crate::format::ObjectIdRange;
 use crate::losses::{BucketListingAudit, LostObjectTracker};
 use crate::object::{DATA, ObjectId};
 use crate::object_set::ObjectIdSet;
 use crate::records::BackupRecordReader;
-use crate::{BackupWriterFence, Bucket, BucketClient, ObjectStoreError, RestorePointId};
+use crate::{BackupFencingToken, Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
 /// Maximum number of objects deleted by one garbage collection. If more remain, the next one starts
 /// immediately.
@@ -76,7 +76,7 @@ impl RetainedObjects {
 /// data objects deleted.
 pub(crate) async fn sweep(
     client: &BucketClient<impl Bucket>,
-    fence: BackupWriterFence,
+    fence: BackupFencingToken,
     retention_ms: u64,
     losses: &LostObjectTracker,
 ) -> Result<usize, ObjectStoreError> {
@@ -147,7 +147,7 @@ async fn check_spared(
     let (point, catalog) = client.catalog(newest).await?;
     let runs = catalog.runs().chain([point.catalog, point.metadata]);
     let needed = runs
-        .flat_map(ObjectRun::objects)
+        .flat_map(ObjectIdRange::objects)
         .find(|it| garbage.contains(&it.object));
     let holds = invariant!(
         needed.is_none(),

@@ -1,16 +1,16 @@
 //! Checks that an offline command makes on a bucket prefix before it treats missing objects as
 //! lost.
 
-use crate::format::{BackupCatalog, BucketBinding};
+use crate::format::{BackupCatalog, BucketOwnershipRecord};
 use crate::records::{BackupRecordReader, writer_name};
 use crate::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
 /// The name of an object whose presence proves that a prefix is reachable. With an unmounted file
 /// system or a wrong endpoint, every object appears to be missing.
 #[derive(Clone, Debug)]
-pub struct ReachabilityProbe(String);
+pub struct BucketSentinelObject(String);
 
-impl ReachabilityProbe {
+impl BucketSentinelObject {
     /// Uses a restore point's own object to prove that the prefix is reachable. That object is
     /// deleted before any object that the restore point needs.
     pub fn of_point(id: RestorePointId) -> Self {
@@ -61,7 +61,7 @@ fn unless_lost<T>(outcome: Result<T, ObjectStoreError>) -> Result<Option<T>, Obj
 /// Fails if a request fails.
 pub async fn own_catalog(
     client: &BucketClient<impl Bucket>,
-    binding: &BucketBinding,
+    binding: &BucketOwnershipRecord,
 ) -> Result<BackupCatalog, ObjectStoreError> {
     let mut points = client.points().await?;
     points.reverse();

@@ -13,7 +13,7 @@ use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 use vela_object_store_io::BucketStatusHandle;
 
 use crate::MetadataStore;
-use crate::store::{BucketOrDatabase, journal_bucket_url};
+use crate::store::{ClusterStoreClient, journal_bucket_url};
 
 /// Delay between attempts to reach the metadata store and the buckets at startup.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -22,9 +22,9 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// database is not included: the journals in the storage bucket refer to it.
 pub(crate) struct ClusterBuckets {
     /// The bucket that stores the shards' files.
-    pub(crate) storage: BucketClient<BucketOrDatabase>,
+    pub(crate) storage: BucketClient<ClusterStoreClient>,
     /// The bucket that stores the brokers' journals (write-ahead logs).
-    pub(crate) journal: BucketClient<BucketOrDatabase>,
+    pub(crate) journal: BucketClient<ClusterStoreClient>,
     /// The URL of the journal bucket, or empty if the journals are in the storage bucket.
     pub(crate) journal_url: String,
 }
@@ -33,7 +33,7 @@ impl ClusterBuckets {
     /// Creates the bucket clients for the current thread's runtime.
     pub(crate) fn open(settings: &Settings) -> Result<Self, ObjectStoreError> {
         let (storage, journal_url) = (
-            BucketOrDatabase::connect(settings)?,
+            ClusterStoreClient::connect(settings)?,
             journal_bucket_url(settings)?,
         );
         let journal = BucketClient(storage.0.open(&journal_url)?);

@@ -33,7 +33,7 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// The result of probing another broker's port with TCP connections.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum PeerReachability {
+pub enum PeerProbeResult {
     /// The port accepts connections, does not respond, or has never accepted a connection.
     Unsuspected,
     /// The port refused the last connection.
@@ -42,20 +42,20 @@ pub enum PeerReachability {
     Refusing,
 }
 
-type ReachabilityCallback = Arc<dyn Fn(BrokerId, PeerReachability) + Send + Sync>;
+type ReachabilityCallback = Arc<dyn Fn(BrokerId, PeerProbeResult) + Send + Sync>;
 
 /// Keeps one idle connection to the web port of each other broker, to detect when its process
 /// exits.
-pub struct PeerProbes {
+pub struct PeerLivenessMonitor {
     report: ReachabilityCallback,
     /// The probe task of each broker, and whether that broker has ever responded to a
     /// broker-to-broker call.
     tasks: RefCell<BTreeMap<BrokerId, (AbortHandle, bool)>>,
 }
 
-impl PeerProbes {
+impl PeerLivenessMonitor {
     /// Creates the prober. `report` is called whenever a broker's reachability changes.
-    pub fn new(report: impl Fn(BrokerId, PeerReachability) + Send + Sync + 'static) -> Self {
+    pub fn new(report: impl Fn(BrokerId, PeerProbeResult) + Send + Sync + 'static) -> Self {
         Self {
             report: Arc::new(report),
             tasks: RefCell::default(),
@@ -103,7 +103,7 @@ async fn probe(id: BrokerId, address: String, report: ReachabilityCallback) {
     else {
         return tracing::error!(peer = address, "the name of another broker has no port");
     };
-    let (mut reach, mut short) = (PeerReachability::Unsuspected, 0);
+    let (mut reach, mut short) = (PeerProbeResult::Unsuspected, 0);
     let mut was_open = false;
     let mut warn_at = Some(Instant::now() + WARN_AFTER);
     loop {
@@ -122,9 +122,9 @@ async fn probe(id: BrokerId, address: String, report: ReachabilityCallback) {
                 .as_ref()
                 .is_err_and(|it| it.kind() == ErrorKind::ConnectionRefused);
         let now = match (is_refused, reach) {
-            (false, _) => PeerReachability::Unsuspected,
-            (true, PeerReachability::Unsuspected) => PeerReachability::Suspect,
-            (true, _) => PeerReachability::Refusing,
+            (false, _) => PeerProbeResult::Unsuspected,
+            (true, PeerProbeResult::Unsuspected) => PeerProbeResult::Suspect,
+            (true, _) => PeerProbeResult::Refusing,
         };
         if std::mem::replace(&mut reach, now) != now {
             report(id, reach);
@@ -143,7 +143,7 @@ async fn probe(id: BrokerId, address: String, report: ReachabilityCallback) {
             0
         };
         let pause = match reach {
-            PeerReachability::Suspect => SECOND_TRY,
+            PeerProbeResult::Suspect => SECOND_TRY,
             _ if short > 2 => PAUSE,
             _ => RECONNECT,
         };

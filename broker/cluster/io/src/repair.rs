@@ -9,7 +9,7 @@ use vela_cluster::repair::{
 use vela_config::Settings;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
-use crate::{BucketOrDatabase, ClusterBuckets, MetadataStore};
+use crate::{ClusterBuckets, ClusterStoreClient, MetadataStore};
 
 /// Whether a command only checks the cluster's stores or also repairs them.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -29,7 +29,7 @@ pub enum StoreAccessMode {
 pub fn with_cluster_stores<T>(
     settings: &Settings,
     purpose: StoreAccessMode,
-    work: impl AsyncFnOnce(&ClusterStores<BucketOrDatabase, MetadataStore>) -> T,
+    work: impl AsyncFnOnce(&ClusterStores<ClusterStoreClient, MetadataStore>) -> T,
 ) -> Result<T, ObjectStoreError> {
     // No client connects to this command, so the advertised address is a placeholder.
     let settings = Settings {
@@ -76,6 +76,6 @@ pub fn check_restore_point(
     at: Option<u64>,
     command: &dyn RepairCommandHooks,
 ) -> Result<ClusterCheckResult, ObjectStoreError> {
-    let storage = Rc::new(BucketOrDatabase::connect(settings)?);
+    let storage = Rc::new(ClusterStoreClient::connect(settings)?);
     vela_object_store_io::run(check_point(&storage, at, command))
 }

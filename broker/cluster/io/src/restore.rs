@@ -1,6 +1,6 @@
 //! Runs an in-place restore against the configured metadata store and buckets.
 
-use vela_cluster::files::BucketShardFiles;
+use vela_cluster::files::BucketFileService;
 use vela_cluster::format::ClusterRecord;
 use vela_cluster::restore::{self, ClusterRestoreOutcome, ClusterRestoreRequest};
 use vela_cluster::test_store;
@@ -36,7 +36,7 @@ pub fn restore(
         let fresh = founding(settings, &buckets, Vec::new())?.record;
         test_store(&buckets.journal, fresh.id).await?;
         let request = completed(request, settings, fresh);
-        let files = BucketShardFiles::new(buckets.storage.0, 0);
+        let files = BucketFileService::new(buckets.storage.0, 0);
         restore::restore(&etcd, &files, &buckets.journal, &request).await
     })
 }
@@ -58,7 +58,7 @@ pub fn check_restore(
         );
         let fresh = founding(settings, &buckets, Vec::new())?.record;
         let request = completed(request, settings, fresh);
-        let files = BucketShardFiles::new(buckets.storage.0, 0);
+        let files = BucketFileService::new(buckets.storage.0, 0);
         // A restore initializes the metadata store before it writes to a bucket, so the read-only
         // snapshot of the metadata store stops the dry run before any write.
         snapshot.until_first_change(

@@ -14,7 +14,7 @@ use vela_object_store_io::{BucketStatusHandle, ObjectStoreBucket};
 use vela_postgres::{JournalDatabase, PostgresConnectOptions};
 
 /// A bucket or database of a cluster, bound to the runtime of one thread.
-pub struct BucketOrDatabase {
+pub struct ClusterStoreClient {
     kind: StoreBackend,
     shared: Rc<SharedStoreClients>,
 }
@@ -62,7 +62,7 @@ pub(crate) fn journal_bucket_url(settings: &Settings) -> Result<String, ObjectSt
     }
 }
 
-impl BucketOrDatabase {
+impl ClusterStoreClient {
     /// Opens the bucket of `storageUrl`.
     pub(crate) fn connect(settings: &Settings) -> Result<BucketClient<Self>, ObjectStoreError> {
         Self::new(settings, vela_object_store_io::connect(settings)?.0).map(BucketClient)
@@ -205,7 +205,7 @@ macro_rules! either {
     };
 }
 
-impl Clock for BucketOrDatabase {
+impl Clock for ClusterStoreClient {
     fn now_ms(&self) -> u64 {
         self.shared.report.now_ms()
     }
@@ -222,7 +222,7 @@ impl Clock for BucketOrDatabase {
 // A default method would silently override a store's better implementation. The futures are boxed
 // because they are nested in many other futures.
 #[deny(clippy::missing_trait_methods)]
-impl Bucket for BucketOrDatabase {
+impl Bucket for ClusterStoreClient {
     async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), ObjectStoreError> {
         either!(self, it => Box::pin(it.put(name, data, only_new)).await)
     }

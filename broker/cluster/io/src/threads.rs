@@ -2,19 +2,19 @@
 
 use std::sync::mpsc::sync_channel;
 
-use vela_cluster::files::{BucketShardFiles, FileWorkReceiver, FileWorkSender};
+use vela_cluster::files::{BucketFileService, FileWorkReceiver, FileWorkSender};
 use vela_cluster::format::ClusterRecord;
 use vela_cluster::points::RestorePointSchedule;
 use vela_cluster::{
-    ClusterNode, ClusterNodeConfig, ClusterNodeHandle, ClusterNodeHost, FastStoreConfig,
-    NodeExitReason, NodeStoreClients,
+    ClusterNode, ClusterNodeConfig, ClusterNodeEnvironment, ClusterNodeHandle,
+    LowLatencyStoreConfig, NodeExitReason, NodeStoreClients,
 };
 use vela_config::Settings;
 use vela_object_store::{Bucket, ObjectStoreError};
 use vela_object_store_io::BucketStatusHandle;
 use vela_system::ThreadNiceness;
 
-use crate::{BucketOrDatabase, MetadataStore};
+use crate::{ClusterStoreClient, MetadataStore};
 
 /// Write timeout in milliseconds after which the journal falls back from the `journalUrl` store to
 /// the bucket.
@@ -70,7 +70,7 @@ fn lane(
     report: &BucketStatusHandle,
     cache: usize,
     gives_way: bool,
-) -> Result<FileWorkSender<BucketOrDatabase>, String> {
+) -> Result<FileWorkSender<ClusterStoreClient>, String> {
     let (settings, report) = (settings.clone(), report.clone());
     spawn(name, move || {
         if gives_way {
@@ -79,14 +79,14 @@ fn lane(
         let (lane, end): (_, FileWorkReceiver<_>) = FileWorkSender::new();
         Ok((
             lane,
-            BucketShardFiles::new(BucketOrDatabase::counted_in(&settings, report)?, cache)
+            BucketFileService::new(ClusterStoreClient::counted_in(&settings, report)?, cache)
                 .serve(end),
         ))
     })
 }
 
-fn detour(settings: &Settings, url: String) -> FastStoreConfig {
-    FastStoreConfig {
+fn detour(settings: &Settings, url: String) -> LowLatencyStoreConfig {
+    LowLatencyStoreConfig {
         url,
         beat_ms: settings.journal_interval_millis,
         bytes_per_second_max: match settings.journal_is_database() {
@@ -102,9 +102,9 @@ fn detour(settings: &Settings, url: String) -> FastStoreConfig {
 /// PostgreSQL) that the journal prefers, if any.
 fn route(
     settings: &Settings,
-    storage: &BucketOrDatabase,
+    storage: &ClusterStoreClient,
     record: &ClusterRecord,
-) -> Result<(String, Option<FastStoreConfig>), ObjectStoreError> {
+) -> Result<(String, Option<LowLatencyStoreConfig>), ObjectStoreError> {
     match storage.journal_url(record.id)? {
         // Only the journal bucket that the cluster was created with stores complete journals. Any
         // other store is used as a fast store, with the storage bucket as the fallback.
@@ -129,7 +129,8 @@ pub fn start(
     (config, caches): (ClusterNodeConfig, ReadCacheSizes),
     (record, report): (&ClusterRecord, &BucketStatusHandle),
     host: Box<
-        dyn ClusterNodeHost<Bucket = BucketOrDatabase, CoordinationStore = MetadataStore> + Send,
+        dyn ClusterNodeEnvironment<Bucket = ClusterStoreClient, CoordinationStore = MetadataStore>
+            + Send,
     >,
     ended: Box<dyn FnOnce(NodeExitReason) + Send>,
 ) -> Result<RunningClusterNode, String> {
@@ -160,7 +161,7 @@ pub fn start(
         {
             tokio::spawn(checker.check_versions());
         }
-        let storage = BucketOrDatabase::counted_in(&settings, report)?;
+        let storage = ClusterStoreClient::counted_in(&settings, report)?;
         let (bucket_url, detour) = route(&settings, &storage, &record)?;
         let journal = storage.open(&bucket_url)?;
         let node = ClusterNode::new(

@@ -12,7 +12,7 @@ const TOLERANCE_PERCENT: u64 = 20;
 
 /// The placement and load of one shard, as input for load balancing.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ShardPlacement {
+pub(crate) struct ShardPlacementInfo {
     pub(crate) shard: u32,
     /// The broker that owns the shard or is about to receive it, or `None` if the shard is
     /// unassigned.
@@ -24,13 +24,16 @@ pub(crate) struct ShardPlacement {
 }
 
 /// The total load (weight) of each broker that accepts shards.
-pub(crate) struct BrokerWeights {
+pub(crate) struct BrokerLoadMap {
     weights: BTreeMap<BrokerId, u64>,
     idle: u64,
 }
 
-impl BrokerWeights {
-    pub(crate) fn new(brokers: impl Iterator<Item = BrokerId>, items: &[ShardPlacement]) -> Self {
+impl BrokerLoadMap {
+    pub(crate) fn new(
+        brokers: impl Iterator<Item = BrokerId>,
+        items: &[ShardPlacementInfo],
+    ) -> Self {
         let total: u64 = items.iter().map(|item| item.rate).sum();
         let mut scales = Self {
             weights: brokers.map(|id| (id, 0)).collect(),
@@ -42,11 +45,11 @@ impl BrokerWeights {
         scales
     }
 
-    fn weight(&self, item: &ShardPlacement) -> u64 {
+    fn weight(&self, item: &ShardPlacementInfo) -> u64 {
         self.idle + item.rate
     }
 
-    fn shift(&mut self, item: &ShardPlacement, from: Option<BrokerId>, to: Option<BrokerId>) {
+    fn shift(&mut self, item: &ShardPlacementInfo, from: Option<BrokerId>, to: Option<BrokerId>) {
         let weight = self.weight(item);
         from.and_then(|id| self.weights.get_mut(&id))
             .into_iter()
@@ -77,9 +80,9 @@ impl BrokerWeights {
 /// much. Returns each changed shard with its new broker.
 pub(crate) fn plan(
     brokers: impl Iterator<Item = BrokerId>,
-    mut items: Vec<ShardPlacement>,
+    mut items: Vec<ShardPlacementInfo>,
 ) -> Vec<(u32, BrokerId)> {
-    let (mut scales, mut plan) = (BrokerWeights::new(brokers, &items), Vec::new());
+    let (mut scales, mut plan) = (BrokerLoadMap::new(brokers, &items), Vec::new());
     items.sort_by_key(|item| std::cmp::Reverse(item.rate));
     for item in items.iter().filter(|item| item.at.is_none()) {
         if let Some((to, _)) = scales.lightest(None) {
@@ -97,7 +100,7 @@ pub(crate) fn plan(
     while let Some((from, to, gap)) = scales.gap() {
         // Moving a shard that weighs nearly as much as the load difference would only reverse the
         // imbalance.
-        let helps = |item: &&mut ShardPlacement| {
+        let helps = |item: &&mut ShardPlacementInfo| {
             item.is_movable && item.at == Some(from) && scales.weight(item) * 4 < gap * 3
         };
         let best = items
@@ -119,8 +122,8 @@ mod tests {
     fn items(
         at: impl Fn(u32) -> Option<BrokerId>,
         rate: impl Fn(u32) -> u64,
-    ) -> Vec<ShardPlacement> {
-        let item = |shard| ShardPlacement {
+    ) -> Vec<ShardPlacementInfo> {
+        let item = |shard| ShardPlacementInfo {
             shard,
             at: at(shard),
             rate: rate(shard),
@@ -130,7 +133,7 @@ mod tests {
     }
 
     /// Applies the plan, checks that the next one is empty, and returns the number of moves.
-    fn settle(brokers: &[BrokerId], items: &mut [ShardPlacement]) -> usize {
+    fn settle(brokers: &[BrokerId], items: &mut [ShardPlacementInfo]) -> usize {
         let moves = plan(brokers.iter().copied(), items.to_vec());
         moves
             .iter()
@@ -139,7 +142,10 @@ mod tests {
         moves.len()
     }
 
-    fn counts(items: &[ShardPlacement], counted: impl Fn(&ShardPlacement) -> bool) -> Vec<usize> {
+    fn counts(
+        items: &[ShardPlacementInfo],
+        counted: impl Fn(&ShardPlacementInfo) -> bool,
+    ) -> Vec<usize> {
         let of = |id| {
             items
                 .iter()

@@ -29,7 +29,7 @@
 //! Format 2 only adds fields and names. Brokers write the fields in a cluster of format 1 too, where earlier versions
 //! ignore them. The cluster's format decides who deletes objects, and whether there are restore points.
 //!
-//! Format 3 lets a journal take a [`FastStoreRange`], and be in another bucket than the cluster was made with. Earlier versions
+//! Format 3 lets a journal take a [`LowLatencyJournalRange`], and be in another bucket than the cluster was made with. Earlier versions
 //! would not find such a journal, so brokers do neither until the cluster has that format.
 //!
 //! [`Feature`] has what the later formats allow.
@@ -417,7 +417,7 @@ pub struct MetadataBatchPart {
 /// Describes the part of a journal that is in a faster store than the bucket, such as PostgreSQL. The journal objects
 /// in that store are called *rows*.
 #[derive(Clone, Eq, Message, PartialEq)]
-pub struct FastStoreRange {
+pub struct LowLatencyJournalRange {
     /// The URL of the fast journal store, such as PostgreSQL, without a password.
     #[prost(string, tag = 1)]
     pub url: String,
@@ -458,7 +458,7 @@ pub struct JournalObject {
     pub metadata: Vec<MetadataBatchPart>,
     /// The rows in the fast store (such as PostgreSQL) that belong to the journal, if this is the journal's last object in the bucket.
     #[prost(message, optional, tag = 7)]
-    pub detour: Option<FastStoreRange>,
+    pub detour: Option<LowLatencyJournalRange>,
     /// The object's [`JournalObjectKind`].
     #[prost(enumeration = "JournalObjectKind", tag = 15)]
     pub kind: i32,

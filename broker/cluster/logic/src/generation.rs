@@ -10,7 +10,7 @@ use std::rc::Rc;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError, object};
 
 use crate::format::key;
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, NodeExitReason, RETRY_MS, record_retry_outcome};
 
 const GENERATIONS: &str = "generations";
@@ -72,7 +72,7 @@ pub(crate) async fn check(
 
 /// Ensures that any later restore will fence this broker, and that no earlier restore has replaced
 /// its metadata store. Otherwise stops the node and returns false.
-pub(crate) async fn confirm<H: ClusterNodeHost>(node: &Rc<ClusterNode<H>>) -> bool {
+pub(crate) async fn confirm<H: ClusterNodeEnvironment>(node: &Rc<ClusterNode<H>>) -> bool {
     let (generation, mut failure) = (node.etcd.guard().generation.get(), None);
     node.journal.commit_manifests([]).await;
     loop {

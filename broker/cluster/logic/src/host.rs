@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use vela_object_store::Bucket;
 
-use crate::metadata::MetadataApplyToken;
+use crate::metadata::PendingMetadataChangeGuard;
 use crate::store::CoordinationStore;
 use crate::{BrokerId, ClusterMembershipView, LoadedClusterShard};
 
 /// The broker that runs a cluster node: its callbacks and its store types.
-pub trait ClusterNodeHost: 'static {
+pub trait ClusterNodeEnvironment: 'static {
     /// The bucket client, which also provides the clock.
     type Bucket: Bucket + 'static;
     /// The client of the metadata store (etcd or PostgreSQL).
@@ -47,7 +47,12 @@ pub trait ClusterNodeHost: 'static {
 
     /// Called when a metadata key has changed or is seen for the first time. The host must drop
     /// `applied` once all cores have applied the change.
-    fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: MetadataApplyToken);
+    fn metadata_changed(
+        &self,
+        key: &str,
+        value: Option<&Bytes>,
+        applied: PendingMetadataChangeGuard,
+    );
 
     /// Called once, when the broker knows the cluster's members, the shard owners and all metadata,
     /// and may start serving.
@@ -69,7 +74,7 @@ pub trait ClusterNodeHost: 'static {
 
 // A method that is missing here would silently use the trait's default.
 #[deny(clippy::missing_trait_methods)]
-impl<H: ClusterNodeHost + ?Sized> ClusterNodeHost for Box<H> {
+impl<H: ClusterNodeEnvironment + ?Sized> ClusterNodeEnvironment for Box<H> {
     type Bucket = H::Bucket;
     type CoordinationStore = H::CoordinationStore;
 
@@ -101,7 +106,12 @@ impl<H: ClusterNodeHost + ?Sized> ClusterNodeHost for Box<H> {
         (**self).stuck_changed(shards);
     }
 
-    fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: MetadataApplyToken) {
+    fn metadata_changed(
+        &self,
+        key: &str,
+        value: Option<&Bytes>,
+        applied: PendingMetadataChangeGuard,
+    ) {
         (**self).metadata_changed(key, value, applied);
     }
 

@@ -14,7 +14,7 @@ use crate::format::{
 };
 use crate::join::etcd_error;
 use crate::metadata::{BYTES_MAX, ENTRY_BYTES_MAX, KEYS_MAX};
-use crate::points::{ClusterRestorePoint, RestorePointCounter};
+use crate::points::{ClusterRestorePoint, RestorePointIdSequence};
 use crate::replica::record;
 use crate::store::{
     CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, TRANSACTION_OPS_MAX,
@@ -176,7 +176,7 @@ impl<'a, E: CoordinationStore> ClusterImport<'a, E> {
         }
         // A copy increments the restore point counter before it stores a restore point.
         let has_point =
-            RestorePointCounter::read(self.etcd).await? != RestorePointCounter::default();
+            RestorePointIdSequence::read(self.etcd).await? != RestorePointIdSequence::default();
         for folder in FOLDERS
             .into_iter()
             .filter(|it| has_point || *it == SHARD_FOLDERS)
@@ -285,7 +285,7 @@ impl<'a, E: CoordinationStore> ClusterImport<'a, E> {
         if record.allows(Feature::RestorePoints) {
             point.cluster.format = record.format;
             point.cluster.migrating = false;
-            let mut counter = RestorePointCounter::read(self.etcd).await?;
+            let mut counter = RestorePointIdSequence::read(self.etcd).await?;
             // Store two restore points, the minimum that a cluster keeps, so that losing one object
             // does not lose everything.
             for _ in 0..2 {

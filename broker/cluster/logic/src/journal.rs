@@ -30,21 +30,21 @@ use vela_base::invariant::{invariant, subtract};
 use vela_log::block::Block;
 use vela_object_store::ObjectStoreError;
 
-use self::backlog::{CommitTickets, JournalPayload, JournalWriteQueue};
-use self::changes::UnjournaledMetadata;
-pub use self::detour::FastStoreConfig;
-use self::pace::{JournalWriteDemand, JournalWritePacer};
+use self::backlog::{JournalCommitWaitList, JournalPayload, JournalWriteQueue};
+use self::changes::PendingMetadataChangeSet;
+pub use self::detour::LowLatencyStoreConfig;
+use self::pace::{JournalWriteQueueStats, JournalWriteRateLimiter};
 use self::rows::JournalRowTracker;
 use self::times::RecentWriteLatencies;
-use self::upload::JournalWriteAttempts;
+use self::upload::JournalWriteRetryState;
 use crate::files::packed;
-use crate::format::{FastStoreRange, JournalObject, JournalObjectKind, ShardManifest};
-use crate::host::ClusterNodeHost;
+use crate::format::{JournalObject, JournalObjectKind, LowLatencyJournalRange, ShardManifest};
+use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, ClusterNodeConfig, NodeExitReason};
 use crate::reader::create_fence;
-use crate::rounds::UploadRoundState;
+use crate::rounds::SegmentUploadState;
 use crate::shard::OwnedShard;
-use crate::tasks::{LocalNotify, LocalSemaphore};
+use crate::tasks::{LocalSemaphore, LocalTaskNotifier};
 
 /// Maximum number of in-flight journal objects beyond the committed ones. Fencing relies on this
 /// value, so it is part of the storage format.
@@ -68,13 +68,13 @@ const FOLLOW_MS: u64 = 1000;
 /// An in-flight journal object that is not committed yet.
 struct PendingJournalWrite {
     began_ms: u64,
-    attempts: JournalWriteAttempts,
+    attempts: JournalWriteRetryState,
     is_stored: bool,
     load: JournalPayload,
     /// The sequence number (ticket) of the last [`JournalWriter::flush`] call that this journal
     /// object completes.
     flush: u64,
-    detour: Option<FastStoreRange>,
+    detour: Option<LowLatencyJournalRange>,
     /// The send time of the oldest fast-store row with log blocks that this bucket object is the
     /// first to record as committed.
     counts_since_ms: Option<u64>,
@@ -87,7 +87,7 @@ struct PendingJournalWrite {
 struct JournalWriterState {
     backlog: JournalWriteQueue,
     rows: JournalRowTracker,
-    flushes: CommitTickets,
+    flushes: JournalCommitWaitList,
     /// Whether the next journal object must be written even if it is empty.
     is_wanted: bool,
     /// Whether the next journal object must be written without waiting for the write interval.
@@ -96,7 +96,7 @@ struct JournalWriterState {
     due_ms: Option<u64>,
     /// Whether the journal is closed, so that no further object is written.
     is_closed: bool,
-    metadata: UnjournaledMetadata,
+    metadata: PendingMetadataChangeSet,
     /// The metadata store revision up to which the committed journal objects contain all metadata
     /// changes.
     revision: u64,
@@ -169,7 +169,7 @@ impl JournalWriterState {
 
     /// Takes the payload of the next journal object or fast-store row from the write queue, with
     /// about `most` bytes of log blocks if the journal has capacity.
-    fn take_load<H: ClusterNodeHost>(
+    fn take_load<H: ClusterNodeEnvironment>(
         &mut self,
         node: &ClusterNode<H>,
         most: u64,
@@ -205,7 +205,7 @@ impl JournalWriterState {
 /// The committed position of the journal at the start of an upload round, which stores the
 /// journaled blocks as log segments.
 #[derive(Clone, Copy)]
-pub(crate) struct JournalCutPoint {
+pub(crate) struct JournalUploadPosition {
     pub(crate) number: u64,
     row: u64,
     bytes: u64,
@@ -215,16 +215,16 @@ pub(crate) struct JournalCutPoint {
 pub(crate) struct JournalWriter {
     state: RefCell<JournalWriterState>,
     /// Notified when there may be a journal object to write to the bucket.
-    work: LocalNotify,
+    work: LocalTaskNotifier,
     /// Notified when there may be a journal row to write to the fast store, such as PostgreSQL.
-    row_work: LocalNotify,
+    row_work: LocalTaskNotifier,
     /// Held by the task that switches the journal between the bucket and the fast store, for as
     /// long as the journal may have rows in the fast store.
     switch: LocalSemaphore,
     /// Notified when journal objects are committed or released, or when an upload of log segments
     /// is requested or its result is published in the metadata store.
-    pub(crate) progress: LocalNotify,
-    pub(crate) rounds: UploadRoundState,
+    pub(crate) progress: LocalTaskNotifier,
+    pub(crate) rounds: SegmentUploadState,
 }
 
 impl JournalWriter {
@@ -236,7 +236,7 @@ impl JournalWriter {
 
     /// Notifies the rest of the broker when the journal's memory becomes full, including queued log
     /// blocks, or has capacity again.
-    pub(crate) fn report_journal_full<H: ClusterNodeHost>(&self, node: &ClusterNode<H>) {
+    pub(crate) fn report_journal_full<H: ClusterNodeEnvironment>(&self, node: &ClusterNode<H>) {
         let mut state = self.state.borrow_mut();
         let is_full = state.held + state.backlog.bytes() >= node.config.held_bytes;
         if state.held >= node.config.held_bytes {
@@ -308,7 +308,7 @@ impl JournalWriter {
         now_ms: u64,
     ) {
         let mut state = self.state.borrow_mut();
-        let note = |changes: &mut UnjournaledMetadata| match is_whole {
+        let note = |changes: &mut PendingMetadataChangeSet| match is_whole {
             true => changes.note_all(),
             false => (keys.clone()).for_each(|(key, revision)| changes.note(key, revision)),
         };
@@ -351,7 +351,7 @@ impl JournalWriter {
 
     /// Returns the range of journal rows in the fast store, as recorded by the last committed
     /// journal object in the bucket.
-    pub(crate) fn stated_detour(&self) -> Option<FastStoreRange> {
+    pub(crate) fn stated_detour(&self) -> Option<LowLatencyJournalRange> {
         self.state.borrow().rows.stated()
     }
 
@@ -382,9 +382,9 @@ impl JournalWriter {
             .map_or(0, |since| now_ms - since.max(began_ms));
     }
 
-    pub(crate) fn cut(&self) -> JournalCutPoint {
+    pub(crate) fn cut(&self) -> JournalUploadPosition {
         let state = self.state.borrow();
-        JournalCutPoint {
+        JournalUploadPosition {
             number: state.committed,
             row: state.rows.committed(),
             bytes: state.held_committed,
@@ -400,7 +400,7 @@ impl JournalWriter {
     /// Releases the fast store's journal rows before `cut`, and waits until the bucket has the
     /// shard manifests and no longer refers to those rows. Requires that all blocks before `cut`
     /// are in log segments and the manifests are committed.
-    pub(crate) async fn release_rows(&self, cut: JournalCutPoint) {
+    pub(crate) async fn release_rows(&self, cut: JournalUploadPosition) {
         if self.state.borrow().rows.is_needed() {
             self.state.borrow_mut().rows.note_uploaded(cut.row);
             self.flush().await;
@@ -413,7 +413,7 @@ impl JournalWriter {
 
     /// Releases the journal's memory and objects before `cut`. Requires that all blocks before
     /// `cut` are in segments, and that all manifests were written again after `cut`.
-    pub(crate) fn release_before(&self, cut: JournalCutPoint, began_ms: u64) {
+    pub(crate) fn release_before(&self, cut: JournalUploadPosition, began_ms: u64) {
         let mut state = self.state.borrow_mut();
         let (number, held) = (cut.number, state.first..=state.committed);
         if !invariant!(
@@ -441,14 +441,17 @@ fn object_bytes(config: &ClusterNodeConfig) -> u64 {
 }
 
 /// Runs the task that writes the journal's objects to the bucket.
-pub(crate) async fn write<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn write<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (journal, config) = (&node.journal, &node.config);
-    let (most, mut pace) = (object_bytes(config), JournalWritePacer::new(config.beat_ms));
+    let (most, mut pace) = (
+        object_bytes(config),
+        JournalWriteRateLimiter::new(config.beat_ms),
+    );
     let demand = || {
         let state = journal.state.borrow();
         let (takes_load, bytes) = (!state.rows.is_open(), state.admitted_bytes(config));
         let has_load = bytes > 0 || state.backlog.tickets.wants_object();
-        JournalWriteDemand {
+        JournalWriteQueueStats {
             has_work: state.is_wanted || (takes_load && has_load),
             is_urgent: state.is_urgent || (takes_load && bytes >= most),
             under_way: state.writes.len(),
@@ -475,7 +478,7 @@ pub(crate) async fn write<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
 }
 
 /// Requests a follow-up journal object at `due_ms`, unless another object has been written by then.
-async fn follow_up<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+async fn follow_up<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let journal = &node.journal;
     let due = || journal.state.borrow().due_ms;
     loop {
@@ -492,7 +495,7 @@ async fn follow_up<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
 
 /// Closes the journal of a broker that has no shards left, after it has stopped using the fast
 /// store. Returns the number of the fence that ends the journal.
-pub(crate) async fn close<H: ClusterNodeHost>(
+pub(crate) async fn close<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
 ) -> Result<u64, ObjectStoreError> {
     let journal = &node.journal;
@@ -508,7 +511,7 @@ pub(crate) async fn close<H: ClusterNodeHost>(
 
 /// Builds the next journal object with about `most` bytes of metadata, and as many bytes of log
 /// blocks if the journal has capacity. Returns the object's number and content.
-fn build<H: ClusterNodeHost>(node: &ClusterNode<H>, most: u64) -> (u64, Bytes) {
+fn build<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, most: u64) -> (u64, Bytes) {
     let mut state = node.journal.state.borrow_mut();
     let (number, began_ms) = (state.next(), node.now());
     let metadata = state.metadata.take(&node.replica.borrow(), most);
@@ -532,7 +535,7 @@ fn build<H: ClusterNodeHost>(node: &ClusterNode<H>, most: u64) -> (u64, Bytes) {
     let counts_since_ms = state.rows.uncounted_since_ms.take();
     state.writes.push_back(PendingJournalWrite {
         began_ms,
-        attempts: JournalWriteAttempts::new(began_ms),
+        attempts: JournalWriteRetryState::new(began_ms),
         is_stored: false,
         load,
         flush,
@@ -546,7 +549,7 @@ fn build<H: ClusterNodeHost>(node: &ClusterNode<H>, most: u64) -> (u64, Bytes) {
 
 /// Stops the cluster node after a violated invariant, so that no further write is confirmed. The
 /// broker that takes over its shards then relies only on the bucket's content.
-pub(crate) fn give_up<H: ClusterNodeHost>(node: &ClusterNode<H>) {
+pub(crate) fn give_up<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     node.end(NodeExitReason::Fenced(
         "its journal has broken an invariant".into(),
     ));
@@ -554,7 +557,7 @@ pub(crate) fn give_up<H: ClusterNodeHost>(node: &ClusterNode<H>) {
 
 /// Marks object `number` as stored, and commits all objects that no longer have a gap before them.
 /// Returns whether any object was committed.
-fn commit<H: ClusterNodeHost>(node: &ClusterNode<H>, number: u64) -> bool {
+fn commit<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, number: u64) -> bool {
     let mut state = node.journal.state.borrow_mut();
     let before = state.committed;
     match state.write(number) {

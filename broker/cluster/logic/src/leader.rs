@@ -11,11 +11,11 @@ use std::rc::Rc;
 use prost::Message;
 use vela_object_store::Clock;
 
-use crate::balance::{ShardPlacement, plan};
+use crate::balance::{ShardPlacementInfo, plan};
 use crate::format::{JournalRecord, SHARDS, ShardRecord, key};
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, RETRY_MS};
-use crate::replica::{MetadataReplica, WithRevision};
+use crate::replica::{MetadataReplica, RevisionedRecord};
 use crate::store::{
     CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError, TRANSACTION_OPS_MAX,
 };
@@ -39,8 +39,8 @@ const RECORDS_MAX: usize = TRANSACTION_OPS_MAX / 2;
 pub(crate) fn items(
     replica: &MetadataReplica,
     is_movable: impl Fn(&ShardRecord) -> bool,
-) -> Vec<ShardPlacement> {
-    let item = |(record, _): &WithRevision<ShardRecord>| {
+) -> Vec<ShardPlacementInfo> {
+    let item = |(record, _): &RevisionedRecord<ShardRecord>| {
         let (shard, is_free) = (record.manifest.shard, record.owner == 0);
         let is_leaving = replica
             .brokers
@@ -55,7 +55,7 @@ pub(crate) fn items(
             None => return None,
         };
         let rate = replica.rates.get(shard as usize).copied().unwrap_or(0);
-        Some(ShardPlacement {
+        Some(ShardPlacementInfo {
             shard,
             at,
             rate,
@@ -69,11 +69,11 @@ pub(crate) fn items(
 /// outcome of the last transaction.
 pub(crate) async fn commit_records(
     etcd: &impl CoordinationStore,
-    records: &[WithRevision<ShardRecord>],
+    records: &[RevisionedRecord<ShardRecord>],
 ) -> Result<Option<u64>, StoreError> {
     let mut outcome = Some(0);
     for part in records.chunks(RECORDS_MAX) {
-        let change = |(record, revision): &WithRevision<ShardRecord>| {
+        let change = |(record, revision): &RevisionedRecord<ShardRecord>| {
             let key = key(SHARDS, record.manifest.shard);
             (
                 MetadataTxnCheck::Revision(key.clone(), *revision),
@@ -91,7 +91,7 @@ pub(crate) async fn commit_records(
 
 /// Returns the brokers that may receive shards: the brokers that clients can probably reach, or all
 /// brokers if none qualifies. After a restart, DNS may return a broker's old address for a while.
-pub(crate) fn candidates<H: ClusterNodeHost>(
+pub(crate) fn candidates<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     replica: &MetadataReplica,
 ) -> Vec<BrokerId> {
@@ -109,7 +109,7 @@ fn changes(
     takers: &[BrokerId],
     balances: bool,
     wall_ms: u64,
-) -> Vec<WithRevision<ShardRecord>> {
+) -> Vec<RevisionedRecord<ShardRecord>> {
     let items = items(replica, |record| {
         balances && record.pinned_until_ms <= wall_ms
     });
@@ -139,7 +139,7 @@ fn is_settled(replica: &MetadataReplica) -> bool {
 
 /// Runs the leader's assignment loop: assigns unowned shards immediately, and rebalances after a
 /// membership change or once a minute.
-pub(crate) async fn lead<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn lead<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (mut balanced_among, mut due) = (Vec::new(), 0);
     loop {
         let (seen, takers, balances, records) = {
@@ -199,14 +199,14 @@ fn turn(replica: &MetadataReplica, me: BrokerId, journal: &JournalRecord) -> Opt
 }
 
 /// Takes over the journal and shards of each broker whose lease has expired.
-pub(crate) async fn take_over_all<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn take_over_all<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (running, mut sweep_ms) = (
         Rc::new(RefCell::new(BTreeSet::new())),
         node.now() + SWEEP_MS,
     );
     let interrupted = Rc::new(RefCell::new(BTreeMap::<
         BrokerId,
-        take_over::TakeoverProgress,
+        take_over::BrokerTakeoverProgress,
     >::new()));
     let is_leader = |replica: &MetadataReplica| replica.leader() == Some(node.me.get());
     let dead = |replica: &MetadataReplica| {

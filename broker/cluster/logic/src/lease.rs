@@ -15,7 +15,7 @@ use crate::format::{
     APPLIED, BROKERS, BrokerRecord, CLUSTER, ClusterRecord, JOURNALS, JournalRecord, STARTS, key,
     parse_starts, starts_suffix, starts_value,
 };
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, ClusterNodeConfig, NodeExitReason, RETRY_MS, record_retry_outcome};
 use crate::replica::{MetadataReplica, record};
 use crate::store::{self, CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
@@ -70,7 +70,7 @@ impl BrokerLeaseState {
     }
 }
 
-async fn grant<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), StoreError> {
+async fn grant<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> Result<(), StoreError> {
     let asked = node.now();
     node.lease
         .id
@@ -79,7 +79,7 @@ async fn grant<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), StoreErr
     Ok(())
 }
 
-fn put_record<H: ClusterNodeHost>(node: &ClusterNode<H>, id: BrokerId) -> MetadataTxnOp {
+fn put_record<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, id: BrokerId) -> MetadataTxnOp {
     let record = node.lease.record(&node.config);
     MetadataTxnOp::Put(
         key(BROKERS, id),
@@ -90,7 +90,9 @@ fn put_record<H: ClusterNodeHost>(node: &ClusterNode<H>, id: BrokerId) -> Metada
 
 /// Returns whether the cluster has stopped using the bucket that this broker is about to write its
 /// journal to, so that no takeover would find the journal.
-async fn is_bucket_given_up<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, StoreError> {
+async fn is_bucket_given_up<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+) -> Result<bool, StoreError> {
     let Some(url) = node.journal_url.get().filter(|it| !it.is_empty()) else {
         return Ok(false);
     };
@@ -102,7 +104,7 @@ async fn is_bucket_given_up<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result
 /// Registers under the next broker id. Returns `None` if another broker took that id first. An
 /// attempt with an unknown outcome may leave a registration without a process, which is then
 /// treated as an earlier instance of this broker.
-async fn take_id<H: ClusterNodeHost>(
+async fn take_id<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     keeps_files: bool,
 ) -> Result<Option<BrokerId>, StoreError> {
@@ -137,7 +139,9 @@ async fn take_id<H: ClusterNodeHost>(
 }
 
 /// Registers the broker, retrying until it has an id.
-pub(crate) async fn register<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), String> {
+pub(crate) async fn register<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+) -> Result<(), String> {
     let attempt = async |was_away: bool| {
         let cluster = Box::pin(rollback::connect(node)).await?;
         node.etcd.guard().generation.set(cluster.generation);
@@ -183,7 +187,7 @@ pub(crate) async fn register<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Resul
 /// Revokes the leases of earlier processes with this broker's name, so that their takeover need not
 /// wait for the expiry. A process that is still running may register again before its takeover
 /// begins, so this task runs for the broker's whole lifetime.
-pub(crate) async fn end_predecessors<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn end_predecessors<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let leases = |replica: &MetadataReplica| {
         let earlier = replica.brokers.range(..node.me.get());
         let namesakes = earlier.filter(|(_, it)| it.name == node.config.name);
@@ -202,7 +206,9 @@ pub(crate) async fn end_predecessors<H: ClusterNodeHost>(node: Rc<ClusterNode<H>
 
 /// Updates this broker's record in the metadata store if the record is outdated. The update is
 /// rejected once a takeover has begun.
-pub(crate) async fn publish<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), StoreError> {
+pub(crate) async fn publish<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+) -> Result<(), StoreError> {
     let me = node.me.get();
     let journal = {
         let replica = node.replica.borrow();
@@ -239,7 +245,7 @@ pub(crate) async fn publish<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result
 /// Returns whether the metadata store still has this broker's journal record, and stops the node if
 /// not. A watch cannot detect that the store has lost its data: it would wait forever for
 /// revisions.
-async fn is_member<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, StoreError> {
+async fn is_member<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> Result<bool, StoreError> {
     let own = key(JOURNALS, node.me.get());
     let (found, _) = node.etcd.read(&own).await?;
     let is_known = found.iter().any(|entry| entry.key == own);
@@ -251,7 +257,7 @@ async fn is_member<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, St
     Ok(is_known)
 }
 
-async fn renew<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), StoreError> {
+async fn renew<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> Result<(), StoreError> {
     let (lease, asked, id) = (&node.lease, node.now(), node.lease.id.get());
     let was_running = node.etcd.renew(id).await?;
     match was_running {
@@ -283,7 +289,7 @@ async fn renew<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), StoreErr
 }
 
 /// Renews the lease, or only checks that the metadata store responds if `renews` is false.
-async fn ask<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>, renews: bool) {
+async fn ask<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>, renews: bool) {
     let (lease, asked) = (&node.lease, node.now());
     lease.unanswered_since_ms.update(|it| it.or(Some(asked)));
     let request = async {
@@ -311,7 +317,7 @@ async fn ask<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>, renews: bool) {
     }
 }
 
-fn report<H: ClusterNodeHost>(node: &ClusterNode<H>, error: Option<String>) {
+fn report<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, error: Option<String>) {
     let slot = &mut node.status.borrow_mut().etcd_error;
     if slot.is_some() && error.is_none() {
         node.etcd.end_outage();
@@ -321,7 +327,7 @@ fn report<H: ClusterNodeHost>(node: &ClusterNode<H>, error: Option<String>) {
 
 /// Renews the lease while the broker is healthy. A renewal does not wait for the previous one, so
 /// renewals arrive at a steady rate regardless of latency.
-pub(crate) async fn keep<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn keep<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (lease, lease_ms) = (&node.lease, node.config.lease_ms);
     let (stall_ms, mut obstacle, mut isolated_ms) = (STALL_MS.max(lease_ms), None, 0);
     while !lease.has_closed.get() {

@@ -3,7 +3,7 @@
 //!
 //! A [`ClusterNode`] is one broker's membership in the cluster. The crate performs no I/O and has no clock
 //! or threads. Its procedures are `async` functions over a [`Bucket`](vela_object_store::Bucket), a
-//! [`CoordinationStore`] and a [`ClusterNodeHost`], so the broker and the simulator run the same code.
+//! [`CoordinationStore`] and a [`ClusterNodeEnvironment`], so the broker and the simulator run the same code.
 //! [`format`] describes what is stored where.
 //!
 //! This crate is internal: any release may change its API.
@@ -46,19 +46,19 @@ mod upgrade;
 mod wal;
 
 pub use self::handle::{ClusterLockGuard, ClusterNodeHandle};
-pub use self::host::ClusterNodeHost;
+pub use self::host::ClusterNodeEnvironment;
 pub use self::join::{NewClusterParams, create_or_read_cluster, test_store};
-pub use self::journal::FastStoreConfig;
+pub use self::journal::LowLatencyStoreConfig;
 pub use self::metadata::{
-    ENTRY_BYTES_MAX, MetadataApplyToken, MetadataError, MetadataReply, MetadataRequest,
+    ENTRY_BYTES_MAX, MetadataError, MetadataReply, MetadataRequest, PendingMetadataChangeGuard,
 };
 pub use self::node::{
     ClusterNode, ClusterNodeConfig, LoadedClusterShard, NodeExitReason, NodeStoreClients,
 };
 pub use self::status::{
-    BrokerId, ClusterMember, ClusterMembershipView, ClusterNodeStatus, FastStoreStatus,
-    JournalFallbackReason, ShardOwnership,
+    BrokerId, ClusterMember, ClusterMembershipView, ClusterNodeStatus, JournalFallbackReason,
+    LowLatencyStoreStatus, ShardOwnershipState,
 };
 pub use self::store::CoordinationStore;
-pub use self::tasks::LocalNotify;
-pub use self::wal::{BlockOutbox, BucketWal};
+pub use self::tasks::LocalTaskNotifier;
+pub use self::wal::{BlockSubmitQueue, BucketWal};

@@ -19,11 +19,11 @@ use self::writer::lagging;
 pub(crate) use self::writer::write_changes;
 use crate::format::{APPLIED, LOCK, META, key};
 use crate::handle::{ClusterLockGuard, NodeReplySender};
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::ClusterNode;
 use crate::replica::MetadataReplica;
 use crate::store::{CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError};
-use crate::tasks::{LocalNotify, with_timeout_ms};
+use crate::tasks::{LocalTaskNotifier, with_timeout_ms};
 
 /// Maximum size of a key and its value in bytes. etcd accepts requests of up to 1.5 MiB.
 pub const ENTRY_BYTES_MAX: usize = 1 << 20;
@@ -117,13 +117,13 @@ impl Drop for MetadataCallback {
 /// A token for pending metadata changes. The changes count as applied on this broker once all
 /// clones of the token are dropped.
 #[derive(Clone, Debug)]
-pub struct MetadataApplyToken {
+pub struct PendingMetadataChangeGuard {
     _pending: Arc<oneshot::Sender<()>>,
 }
 
 /// The cluster-wide metadata lock while this broker holds it. The lock is released only after all
 /// changes that began under it have dropped their references.
-struct HeldClusterLock {
+struct AcquiredClusterLock {
     revision: u64,
     _in_use: oneshot::Sender<()>,
 }
@@ -133,7 +133,7 @@ pub(crate) struct NodeMetadataState {
     /// The metadata revisions that were announced to the core threads and are not applied yet,
     /// oldest first. The rest of the broker bounds how far the core threads may lag.
     announced: RefCell<VecDeque<(u64, oneshot::Receiver<()>)>>,
-    has_announced: LocalNotify,
+    has_announced: LocalTaskNotifier,
     last_announced: Cell<u64>,
     /// The cores have applied all metadata up to this revision.
     applied: Cell<u64>,
@@ -145,12 +145,12 @@ pub(crate) struct NodeMetadataState {
     doubted: Cell<u64>,
     /// Whether this broker is holding or acquiring the cluster lock.
     wants_lock: Cell<bool>,
-    held: RefCell<Option<Rc<HeldClusterLock>>>,
+    held: RefCell<Option<Rc<AcquiredClusterLock>>>,
 }
 
 /// Passes the metadata changes among `entries` to the journal and then to the rest of the broker.
 /// `is_whole` means that the entries result from a full read of the metadata store.
-pub(crate) fn announce<H: ClusterNodeHost>(
+pub(crate) fn announce<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     entries: &[KeyValueEntry],
     revision: u64,
@@ -165,7 +165,7 @@ pub(crate) fn announce<H: ClusterNodeHost>(
     let keys = changes.clone().map(|(key, it)| (key, it.revision));
     node.journal.note_metadata(keys, is_whole, node.now());
     let (sender, receiver) = oneshot::channel();
-    let applied = MetadataApplyToken {
+    let applied = PendingMetadataChangeGuard {
         _pending: Arc::new(sender),
     };
     changes.for_each(|(key, it)| {
@@ -181,7 +181,7 @@ pub(crate) fn announce<H: ClusterNodeHost>(
 }
 
 /// Publishes to the other brokers the revision up to which this broker has applied the metadata.
-pub(crate) async fn report_applied<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn report_applied<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     node.spawn(async |node| {
         let metadata = &node.metadata;
         loop {
@@ -191,7 +191,7 @@ pub(crate) async fn report_applied<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>)
                 .await;
             let next = metadata.announced.borrow_mut().pop_front();
             if let Some((revision, applied)) = next {
-                // No value is ever sent. The receiver completes when all `MetadataApplyToken` tokens are
+                // No value is ever sent. The receiver completes when all `PendingMetadataChangeGuard` tokens are
                 // dropped.
                 let _ = applied.await;
                 metadata.applied.set(revision);
@@ -221,7 +221,7 @@ pub(crate) async fn report_applied<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>)
     }
 }
 
-pub(crate) fn request<H: ClusterNodeHost>(
+pub(crate) fn request<H: ClusterNodeEnvironment>(
     node: &Rc<ClusterNode<H>>,
     request: MetadataRequest,
     mut done: MetadataCallback,
@@ -286,12 +286,12 @@ fn check_room(replica: &MetadataReplica, key: &str, value: &[u8]) -> Result<(), 
     }
 }
 
-async fn change<H: ClusterNodeHost>(
+async fn change<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     name: &str,
     value: Option<Bytes>,
     expected: Option<u64>,
-    held: Option<Rc<HeldClusterLock>>,
+    held: Option<Rc<AcquiredClusterLock>>,
 ) -> MetadataRequestResult {
     let (key, is_deletion) = (format!("{META}{name}"), value.is_none());
     let mut checks =
@@ -323,7 +323,10 @@ async fn change<H: ClusterNodeHost>(
 }
 
 /// Waits until the change at `revision` is in the journal and applied on all brokers.
-async fn spread<H: ClusterNodeHost>(node: &ClusterNode<H>, revision: u64) -> MetadataRequestResult {
+async fn spread<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+    revision: u64,
+) -> MetadataRequestResult {
     let me = node.me.get();
     let is_everywhere = |replica: &MetadataReplica| {
         let goes_by_it = |id: &u64| {
@@ -353,7 +356,7 @@ async fn spread<H: ClusterNodeHost>(node: &ClusterNode<H>, revision: u64) -> Met
 
 /// Acquires the cluster lock, and holds it until the requester drops the guard or the broker's
 /// lease expires.
-pub(crate) async fn lock<H: ClusterNodeHost>(
+pub(crate) async fn lock<H: ClusterNodeEnvironment>(
     node: Rc<ClusterNode<H>>,
     reply: NodeReplySender<ClusterLockGuard>,
 ) {
@@ -392,7 +395,7 @@ pub(crate) async fn lock<H: ClusterNodeHost>(
         .unwrap_or_else(busy);
     let ((_held, released), (_in_use, unused)) = (oneshot::channel(), oneshot::channel());
     let held =
-        (outcome.as_ref().ok()).map(|&revision| Rc::new(HeldClusterLock { revision, _in_use }));
+        (outcome.as_ref().ok()).map(|&revision| Rc::new(AcquiredClusterLock { revision, _in_use }));
     node.metadata.held.replace(held);
     // `_held` is dropped in either case: immediately if the reply cannot be sent, or later by the
     // lock holder.
@@ -410,7 +413,9 @@ pub(crate) async fn lock<H: ClusterNodeHost>(
 
 /// Releases the cluster lock if the metadata store lists this broker as its holder but no local
 /// task needs it.
-pub(crate) async fn unlock<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), StoreError> {
+pub(crate) async fn unlock<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+) -> Result<(), StoreError> {
     let held = node
         .replica
         .borrow()

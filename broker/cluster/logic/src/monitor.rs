@@ -4,7 +4,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use crate::rollback::StoreRollbackGuard;
+use crate::rollback::RollbackDetectingStore;
 use crate::store::{
     CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, StoreError,
 };
@@ -13,7 +13,7 @@ use crate::store::{
 /// is retried.
 const MEMORY_MS: u64 = 15_000;
 
-struct StoreRequestFailure {
+struct StoreRequestFailureInfo {
     error: StoreError,
     at_ms: u64,
     /// Whether the failure is reported. A single request without a response is normal and is not
@@ -24,21 +24,21 @@ struct StoreRequestFailure {
 /// A metadata store client that tracks the last failure of each kind of request. The kinds are
 /// independent: a full etcd still serves reads, deletions and lease renewals.
 pub(crate) struct MonitoredMetadataStore<E> {
-    etcd: StoreRollbackGuard<E>,
+    etcd: RollbackDetectingStore<E>,
     now_ms: Cell<u64>,
-    failures: RefCell<BTreeMap<String, StoreRequestFailure>>,
+    failures: RefCell<BTreeMap<String, StoreRequestFailureInfo>>,
 }
 
 impl<E: CoordinationStore> MonitoredMetadataStore<E> {
     pub(crate) fn new(etcd: E) -> Self {
         Self {
-            etcd: StoreRollbackGuard::new(etcd),
+            etcd: RollbackDetectingStore::new(etcd),
             now_ms: Cell::new(0),
             failures: RefCell::default(),
         }
     }
 
-    pub(crate) fn guard(&self) -> &StoreRollbackGuard<E> {
+    pub(crate) fn guard(&self) -> &RollbackDetectingStore<E> {
         &self.etcd
     }
 
@@ -80,7 +80,7 @@ impl<E: CoordinationStore> MonitoredMetadataStore<E> {
         let at_ms = self.now_ms.get();
         failures.insert(
             kind.to_owned(),
-            StoreRequestFailure {
+            StoreRequestFailureInfo {
                 error,
                 at_ms,
                 is_reported,

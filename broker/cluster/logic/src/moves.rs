@@ -2,9 +2,9 @@
 
 use vela_object_store::{Clock, ObjectStoreError};
 
-use crate::balance::BrokerWeights;
+use crate::balance::BrokerLoadMap;
 use crate::format::{JOURNALS, ShardRecord, key};
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::leader::{candidates, commit_records, items};
 use crate::node::{ClusterNode, RETRY_MS};
 use crate::replica::MetadataReplica;
@@ -20,7 +20,7 @@ const SLOW: &str = "the metadata store or the bucket is slow";
 
 /// Returns the target broker for a shard move: `to` if given, or else the least loaded other
 /// broker.
-fn choose<H: ClusterNodeHost>(
+fn choose<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     replica: &MetadataReplica,
     shard: u32,
@@ -29,7 +29,7 @@ fn choose<H: ClusterNodeHost>(
     let (record, _) = replica
         .shard(shard)
         .ok_or_else(|| format!("the cluster has no shard {shard}"))?;
-    let scales = BrokerWeights::new(
+    let scales = BrokerLoadMap::new(
         candidates(node, replica).into_iter(),
         &items(replica, |_| false),
     );
@@ -42,7 +42,7 @@ fn choose<H: ClusterNodeHost>(
     }
 }
 
-pub(crate) async fn on_request<H: ClusterNodeHost>(
+pub(crate) async fn on_request<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     shard: u32,
     to: Option<BrokerId>,
@@ -92,7 +92,7 @@ pub(crate) async fn on_request<H: ClusterNodeHost>(
 
 /// Asks the leader to move all shards off this broker, and then removes the broker's registration
 /// and journal.
-pub(crate) async fn leave<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), String> {
+pub(crate) async fn leave<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> Result<(), String> {
     let me = node.me.get();
     node.lease.leaving.set(true);
     node.changed.notify();
@@ -157,7 +157,9 @@ pub(crate) async fn leave<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(
 /// Deletes this broker's journal record. Returns false if another broker has taken over the
 /// journal. Retries on conflicts, because the last upload of log segments may still be updating the
 /// record.
-async fn delete_journal_record<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, String> {
+async fn delete_journal_record<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+) -> Result<bool, String> {
     let me = node.me.get();
     loop {
         let seen = node.replica.borrow().revision;

@@ -15,20 +15,21 @@ use vela_object_store::{Bucket, BucketClient, Clock, ObjectStoreError};
 use crate::files::FileWorkSender;
 use crate::format::JournalRecord;
 use crate::handle::ClusterNodeCommand;
-use crate::journal::{self, FastStoreConfig, JournalWriter};
+use crate::journal::{self, JournalWriter, LowLatencyStoreConfig};
 use crate::lease::{self, BrokerLeaseState};
 use crate::metadata::{self, NodeMetadataState};
 use crate::monitor::MonitoredMetadataStore;
 use crate::points::{self, RestorePointManager, RestorePointSchedule};
 use crate::replica::{self, MetadataReplica};
 use crate::shard::{self, OwnedShard};
-use crate::stuck::{self, StuckShardTracker};
-use crate::suspects::{self, SuspectedBrokers};
-use crate::tasks::{LocalNotify, LocalSemaphore, LocalTaskSpawner, with_timeout_ms};
+use crate::stuck::{self, DamagedShardTracker};
+use crate::suspects::{self, BrokerFailureDetector};
+use crate::tasks::{LocalSemaphore, LocalTaskNotifier, LocalTaskSpawner, with_timeout_ms};
 use crate::wal::BucketWalRequest;
 use crate::{
-    BrokerId, BucketWal, ClusterNodeHandle, ClusterNodeHost, ClusterNodeStatus, FastStoreStatus,
-    JournalFallbackReason, generation, leader, moves, owner, rollback, rounds, upgrade,
+    BrokerId, BucketWal, ClusterNodeEnvironment, ClusterNodeHandle, ClusterNodeStatus,
+    JournalFallbackReason, LowLatencyStoreStatus, generation, leader, moves, owner, rollback,
+    rounds, upgrade,
 };
 
 /// Delay before a failed operation is retried, in milliseconds.
@@ -78,7 +79,7 @@ pub struct LoadedClusterShard {
 }
 
 /// The store clients that a cluster node uses.
-pub struct NodeStoreClients<H: ClusterNodeHost> {
+pub struct NodeStoreClients<H: ClusterNodeEnvironment> {
     /// The metadata store (etcd or PostgreSQL).
     pub etcd: H::CoordinationStore,
     /// The bucket of the journals.
@@ -106,7 +107,7 @@ pub enum NodeExitReason {
 
 /// One broker's membership in a cluster: its lease, journal, local copy of the metadata and owned
 /// shards.
-pub struct ClusterNode<H: ClusterNodeHost> {
+pub struct ClusterNode<H: ClusterNodeEnvironment> {
     pub(crate) config: ClusterNodeConfig,
     pub(crate) host: H,
     pub(crate) etcd: MonitoredMetadataStore<H::CoordinationStore>,
@@ -114,7 +115,7 @@ pub struct ClusterNode<H: ClusterNodeHost> {
     /// The URL of the journal's bucket. If unset,
     /// [`ClusterRecord::journal_url`](crate::format::ClusterRecord::journal_url) applies.
     pub(crate) journal_url: OnceCell<String>,
-    pub(crate) detour: OnceCell<FastStoreConfig>,
+    pub(crate) detour: OnceCell<LowLatencyStoreConfig>,
     pub(crate) reads: FileWorkSender<H::Bucket>,
     pub(crate) writes: FileWorkSender<H::Bucket>,
     pub(crate) handle: ClusterNodeHandle,
@@ -126,23 +127,23 @@ pub struct ClusterNode<H: ClusterNodeHost> {
     pub(crate) replica: RefCell<MetadataReplica>,
     /// Notified when the local copy of the metadata changes, the node releases a shard, or the node
     /// begins to leave the cluster.
-    pub(crate) changed: LocalNotify,
+    pub(crate) changed: LocalTaskNotifier,
     pub(crate) metadata: NodeMetadataState,
     pub(crate) journal: JournalWriter,
     pub(crate) points: RestorePointManager,
     /// The shards of this broker, whose manifests the journal must keep.
     pub(crate) shards: RefCell<BTreeMap<u32, Rc<OwnedShard>>>,
-    pub(crate) stuck: StuckShardTracker,
-    pub(crate) suspects: SuspectedBrokers,
+    pub(crate) stuck: DamagedShardTracker,
+    pub(crate) suspects: BrokerFailureDetector,
     pub(crate) loads: LocalSemaphore,
     pub(crate) sorts: LocalSemaphore,
     pub(crate) merges: LocalSemaphore,
     pub(crate) status: RefCell<ClusterNodeStatus>,
     end: RefCell<Option<NodeExitReason>>,
-    ended: LocalNotify,
+    ended: LocalTaskNotifier,
 }
 
-impl<H: ClusterNodeHost> ClusterNode<H> {
+impl<H: ClusterNodeEnvironment> ClusterNode<H> {
     /// Creates a node that has not joined its cluster yet.
     pub fn new(config: ClusterNodeConfig, stores: NodeStoreClients<H>, host: H) -> Rc<Self> {
         let (sender, commands) = mpsc::unbounded();
@@ -161,19 +162,19 @@ impl<H: ClusterNodeHost> ClusterNode<H> {
             tasks: LocalTaskSpawner::default(),
             me: Cell::new(0),
             lease: BrokerLeaseState::default(),
-            changed: LocalNotify::default(),
+            changed: LocalTaskNotifier::default(),
             metadata: NodeMetadataState::default(),
             journal: JournalWriter::default(),
             points: RestorePointManager::default(),
             shards: RefCell::default(),
-            stuck: StuckShardTracker::default(),
-            suspects: SuspectedBrokers::default(),
+            stuck: DamagedShardTracker::default(),
+            suspects: BrokerFailureDetector::default(),
             loads: LocalSemaphore::default(),
             sorts: LocalSemaphore::default(),
             merges: LocalSemaphore::default(),
             status: RefCell::default(),
             end: RefCell::default(),
-            ended: LocalNotify::default(),
+            ended: LocalTaskNotifier::default(),
         })
     }
 
@@ -191,11 +192,11 @@ impl<H: ClusterNodeHost> ClusterNode<H> {
 
     /// Configures a faster store for the journal. [`NodeStoreClients::journal`] must be the storage bucket.
     /// Must be called at most once, before the node runs.
-    pub fn set_detour(&self, config: FastStoreConfig) {
-        self.status.borrow_mut().detour = Some(FastStoreStatus {
+    pub fn set_detour(&self, config: LowLatencyStoreConfig) {
+        self.status.borrow_mut().detour = Some(LowLatencyStoreStatus {
             url: self.detour.get_or_init(|| config).url.clone(),
             avoided: Some(JournalFallbackReason::Starting),
-            ..FastStoreStatus::default()
+            ..LowLatencyStoreStatus::default()
         });
     }
 

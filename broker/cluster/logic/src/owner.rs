@@ -9,15 +9,15 @@ use futures_channel::mpsc;
 use futures_util::future::join;
 use prost::Message;
 use vela_base::backoff::Backoff;
-use vela_log::idle::TopicPackingLimits;
+use vela_log::idle::RecoveryTopicMemoryLimits;
 use vela_log::wal::WalError;
 use vela_log::{CLUSTER_REMEDY, Feature, LedgerIdAllocator, REMEDY, RecoverError};
 
-use crate::files::{BucketShardFiles, NeededShardFiles, RecoveredBucketShard, load_bytes};
+use crate::files::{BucketFileService, LiveShardFileSet, RecoveredBucketShard, load_bytes};
 use crate::format::{
     BrokerLoadRecord, LOADS, NamespaceBloomFilter, SHARDS, ShardManifest, ShardRecord, key,
 };
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, LoadedClusterShard, RETRY_MS};
 use crate::replica::MetadataReplica;
 use crate::shard::{self, OwnedShard};
@@ -50,7 +50,7 @@ const RATE_SAMPLES: u64 = 6;
 const RATE_UNIT: u64 = 4096;
 
 /// Starts a task for each shard that the metadata store assigns to this broker.
-pub(crate) async fn own_all<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn own_all<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let owned = Rc::new(RefCell::new(BTreeSet::new()));
     loop {
         let mut new = Vec::new();
@@ -76,7 +76,7 @@ pub(crate) async fn own_all<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
 
 /// Returns `Some` if the shard must leave this broker. The inner value is the next owner, if there
 /// is one.
-fn destination<H: ClusterNodeHost>(
+fn destination<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     replica: &MetadataReplica,
     shard: u32,
@@ -91,7 +91,7 @@ fn destination<H: ClusterNodeHost>(
     (next.is_some() || is_last || replica.is_under_repair(shard)).then_some(next)
 }
 
-async fn own<H: ClusterNodeHost>(node: &Rc<ClusterNode<H>>, mut manifest: ShardManifest) {
+async fn own<H: ClusterNodeEnvironment>(node: &Rc<ClusterNode<H>>, mut manifest: ShardManifest) {
     let number = manifest.shard;
     let is_to_leave = |replica: &MetadataReplica| destination(node, replica, number).is_some();
     // A stopping broker must not load the shard, because it may be about to close its journal.
@@ -125,9 +125,9 @@ async fn own<H: ClusterNodeHost>(node: &Rc<ClusterNode<H>>, mut manifest: ShardM
     node.shards.borrow_mut().remove(&number);
 }
 
-/// Loads a shard from the bucket with [`BucketShardFiles::load`], retrying for as long as
+/// Loads a shard from the bucket with [`BucketFileService::load`], retrying for as long as
 /// `is_wanted` returns true.
-async fn load<H: ClusterNodeHost>(
+async fn load<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     manifest: &ShardManifest,
     is_wanted: impl Fn() -> bool,
@@ -139,7 +139,7 @@ async fn load<H: ClusterNodeHost>(
         errors.extract_if(.., |(shard, _)| *shard == number).count() > 0
     };
     let packing =
-        TopicPackingLimits::within(node.host.memory(), node.config.shards).beside_clients();
+        RecoveryTopicMemoryLimits::within(node.host.memory(), node.config.shards).beside_clients();
     let most = (node.host.memory() / MEMORY_PER_LOAD).clamp(LOADS_MIN, LOADS_MAX);
     let place = (node.host.memory() / 4 / most).max(1);
     let places = load_bytes(manifest).div_ceil(place) as usize;
@@ -147,7 +147,7 @@ async fn load<H: ClusterNodeHost>(
         let own = manifest.clone();
         let load = node
             .reads
-            .run_for(number, async move |files: Rc<BucketShardFiles<_>>| {
+            .run_for(number, async move |files: Rc<BucketFileService<_>>| {
                 files.load(&own, packing).await
             });
         let error = match node.loads.run_as(places, most as usize, load).await {
@@ -187,7 +187,7 @@ async fn load<H: ClusterNodeHost>(
 
 /// Assigns a shard to a core after committing its manifest to the journal. The commit proves that
 /// this broker has not been fenced.
-async fn attach<H: ClusterNodeHost>(
+async fn attach<H: ClusterNodeEnvironment>(
     node: &Rc<ClusterNode<H>>,
     mut manifest: ShardManifest,
     recovered: RecoveredBucketShard,
@@ -210,7 +210,7 @@ async fn attach<H: ClusterNodeHost>(
     );
     manifest.ledger_mark = mark;
     manifest.namespaces = Some(NamespaceBloomFilter::of(&state, last));
-    let needed = NeededShardFiles {
+    let needed = LiveShardFileSet {
         manifest,
         segments: Arc::new(recovered.segments),
         sizes: Arc::new(state.tables.sizes().collect()),
@@ -243,10 +243,10 @@ async fn attach<H: ClusterNodeHost>(
     shard
 }
 
-async fn sweep<H: ClusterNodeHost>(
+async fn sweep<H: ClusterNodeEnvironment>(
     node: Rc<ClusterNode<H>>,
     shard: Rc<OwnedShard>,
-    needed: NeededShardFiles,
+    needed: LiveShardFileSet,
 ) {
     let needed = Arc::new(needed);
     while !node
@@ -256,9 +256,10 @@ async fn sweep<H: ClusterNodeHost>(
         let needed = Arc::clone(&needed);
         match node
             .writes
-            .run_for(shard.number, async move |files: Rc<BucketShardFiles<_>>| {
-                files.sweep(&needed).await
-            })
+            .run_for(
+                shard.number,
+                async move |files: Rc<BucketFileService<_>>| files.sweep(&needed).await,
+            )
             .await
         {
             Ok(()) => return,
@@ -271,7 +272,7 @@ async fn sweep<H: ClusterNodeHost>(
 
 /// Transfers the shard to its next owner, or leaves it unassigned. Returns once the local copy of
 /// the metadata shows that this ownership epoch has ended.
-async fn hand_over<H: ClusterNodeHost>(node: &ClusterNode<H>, manifest: ShardManifest) {
+async fn hand_over<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, manifest: ShardManifest) {
     let (number, me) = (manifest.shard, node.me.get());
     loop {
         let (seen, check, record) = {
@@ -300,7 +301,7 @@ async fn hand_over<H: ClusterNodeHost>(node: &ClusterNode<H>, manifest: ShardMan
 }
 
 /// Periodically reports the write rate of each of this broker's shards to the leader.
-pub(crate) async fn report_load<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn report_load<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let mut averages = BTreeMap::<u32, u64>::new();
     loop {
         node.sleep(RATE_MS).await;

@@ -2,7 +2,7 @@
 //! use this module.
 //!
 //! A journal is a chain of numbered objects in a bucket. If its last object refers to a fast store
-//! ([`FastStoreRange`]), the journal also includes a chain of rows in that store.
+//! ([`LowLatencyJournalRange`]), the journal also includes a chain of rows in that store.
 
 mod buckets;
 mod chain;
@@ -14,15 +14,15 @@ use std::fmt;
 use std::ops::Range;
 
 use prost::Message;
-use vela_object_store::{Bucket, BucketClient, DatabaseReachability, ObjectStoreError};
+use vela_object_store::{Bucket, BucketClient, DatabaseFailureStage, ObjectStoreError};
 
 pub(crate) use self::buckets::JournalBuckets;
-use self::chain::JournalChainReader;
+use self::chain::JournalObjectReader;
 pub use self::found::JournaledShardData;
-pub use self::metadata::MetadataLog;
+pub use self::metadata::MetadataReplayState;
 use crate::BrokerId;
 use crate::format::{
-    FastStoreRange, JOURNAL, JournalObject, JournalRecord, journal_folder, journal_name,
+    JOURNAL, JournalObject, JournalRecord, LowLatencyJournalRange, journal_folder, journal_name,
     parse_journal_name,
 };
 use crate::journal::OBJECT_BYTES_MAX;
@@ -161,7 +161,7 @@ pub struct JournalContents {
     /// The journaled data of each shard's newest ownership epoch.
     pub shards: BTreeMap<u32, JournaledShardData>,
     /// The metadata changes. Empty unless [`JournalReader::with_metadata`] was used.
-    pub metadata: MetadataLog,
+    pub metadata: MetadataReplayState,
 }
 
 impl JournalContents {
@@ -195,10 +195,10 @@ impl JournalContents {
 /// Reads one broker's journal. However long the journal is, the reader keeps only the log blocks
 /// that are not yet in uploaded log segments, which that broker also held in memory.
 pub struct JournalReader {
-    objects: JournalChainReader,
+    objects: JournalObjectReader,
     /// The range of rows in the fast store (such as PostgreSQL) that the journal's last object in
     /// the bucket records, and the reader for those rows.
-    rows: Option<(FastStoreRange, JournalChainReader)>,
+    rows: Option<(LowLatencyJournalRange, JournalObjectReader)>,
     /// The new address of the fast store's database, if the journal's rows were found there instead
     /// of at the recorded address.
     relocated: Option<String>,
@@ -215,7 +215,7 @@ impl JournalReader {
     /// ahead about half of `memory_bytes`.
     pub fn new(broker: BrokerId, record: &JournalRecord, memory_bytes: u64) -> Self {
         Self {
-            objects: JournalChainReader::new(broker, record, memory_bytes),
+            objects: JournalObjectReader::new(broker, record, memory_bytes),
             rows: None,
             relocated: None,
             merged: None,
@@ -239,7 +239,7 @@ impl JournalReader {
         self
     }
 
-    fn chains(&self) -> impl Iterator<Item = &JournalChainReader> {
+    fn chains(&self) -> impl Iterator<Item = &JournalObjectReader> {
         std::iter::once(&self.objects).chain(self.rows.iter().map(|(_, rows)| rows))
     }
 
@@ -251,7 +251,7 @@ impl JournalReader {
 
     /// Returns whether the journal can no longer grow, either in the bucket or in the fast store.
     pub fn is_fenced(&self) -> bool {
-        self.chains().all(JournalChainReader::has_ended)
+        self.chains().all(JournalObjectReader::has_ended)
     }
 
     /// Returns all unreadable objects and rows before the end of the journal.
@@ -262,7 +262,7 @@ impl JournalReader {
     /// Returns the lost journal objects that no later upload of log segments has made irrelevant.
     /// Each may have contained log blocks or a manifest of any shard of the broker.
     pub fn gaps(&self) -> impl Iterator<Item = &LostJournalRange> {
-        self.chains().flat_map(JournalChainReader::gaps)
+        self.chains().flat_map(JournalObjectReader::gaps)
     }
 
     /// Returns the URL of the fast store if that store has none of the journal's rows, which
@@ -395,7 +395,7 @@ impl JournalReader {
         }
         self.losses = self
             .chains()
-            .flat_map(JournalChainReader::losses)
+            .flat_map(JournalObjectReader::losses)
             .cloned()
             .collect();
         Ok(())
@@ -408,11 +408,11 @@ impl JournalReader {
 /// declared the recorded address lost.
 async fn read_relocated<B: Bucket>(
     bucket: &BucketClient<B>,
-    objects: &JournalChainReader,
-    detour: &FastStoreRange,
-) -> Option<(String, BucketClient<B>, JournalChainReader)> {
+    objects: &JournalObjectReader,
+    detour: &LowLatencyJournalRange,
+) -> Option<(String, BucketClient<B>, JournalObjectReader)> {
     let address = bucket.0.relocated(&detour.url)?;
-    let mut rows = objects.of_rows(&FastStoreRange {
+    let mut rows = objects.of_rows(&LowLatencyJournalRange {
         url: address.clone(),
         ..detour.clone()
     });
@@ -429,8 +429,8 @@ async fn read_relocated<B: Bucket>(
 
 fn detour_error(url: &str, error: ObjectStoreError, flag: Option<&str>) -> ObjectStoreError {
     let remedy = flag.map(|it| match error {
-        ObjectStoreError::Database(DatabaseReachability::LoginRefused, _) => " (give the brokers' --journal-url and password; stop a server that has only taken its address)".into(),
-        ObjectStoreError::Database(DatabaseReachability::Answered, _) => " (let it commit again, or promote a standby; stop its servers only to give the rows up)".into(),
+        ObjectStoreError::Database(DatabaseFailureStage::LoginRefused, _) => " (give the brokers' --journal-url and password; stop a server that has only taken its address)".into(),
+        ObjectStoreError::Database(DatabaseFailureStage::Answered, _) => " (let it commit again, or promote a standby; stop its servers only to give the rows up)".into(),
         _ => format!(" (if that store is permanently lost, add {it})"),
     });
     let cause = match error {

@@ -11,41 +11,43 @@ use vela_base::format::Feature;
 use crate::format::{
     self, BrokerLoadRecord, BrokerRecord, ClusterRecord, JournalRecord, ShardRecord,
 };
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, NodeExitReason, RETRY_MS};
-use crate::points::{COUNTER, RestorePointCounter};
+use crate::points::{COUNTER, RestorePointIdSequence};
 use crate::store::{CoordinationStore, KeyValueEntry, StoreError};
-use crate::stuck::{STUCK, StuckShardsRecord};
-use crate::{BrokerId, ClusterMember, ClusterMembershipView, ShardOwnership, metadata, repair};
+use crate::stuck::{DamagedShardsRecord, STUCK};
+use crate::{
+    BrokerId, ClusterMember, ClusterMembershipView, ShardOwnershipState, metadata, repair,
+};
 
 /// A record, and the revision of its last change.
-pub(crate) type WithRevision<T> = (T, u64);
+pub(crate) type RevisionedRecord<T> = (T, u64);
 
 #[derive(Default)]
 pub(crate) struct MetadataReplica {
     /// The metadata store revision up to which this local copy has all changes, or 0 before the
     /// first read.
     pub(crate) revision: u64,
-    pub(crate) cluster: WithRevision<ClusterRecord>,
-    pub(crate) counter: WithRevision<RestorePointCounter>,
+    pub(crate) cluster: RevisionedRecord<ClusterRecord>,
+    pub(crate) counter: RevisionedRecord<RestorePointIdSequence>,
     /// The highest broker id that has been assigned.
     pub(crate) starts: BrokerId,
     pub(crate) brokers: BTreeMap<BrokerId, BrokerRecord>,
     /// The revision of each record in `brokers`.
     pub(crate) registrations: BTreeMap<BrokerId, u64>,
-    pub(crate) journals: BTreeMap<BrokerId, WithRevision<JournalRecord>>,
+    pub(crate) journals: BTreeMap<BrokerId, RevisionedRecord<JournalRecord>>,
     /// The shard records, indexed by shard number. An undecodable record is `None`, and no broker
     /// touches that shard.
-    pub(crate) shards: Vec<Option<WithRevision<ShardRecord>>>,
+    pub(crate) shards: Vec<Option<RevisionedRecord<ShardRecord>>>,
     /// The metadata revision that each live broker has applied.
     pub(crate) applied: BTreeMap<BrokerId, u64>,
     /// Each shard's write rate in bytes per second. A shard keeps its rate when it moves.
     pub(crate) rates: Vec<u64>,
     /// The current request of a running `vela repair`.
-    pub(crate) repair: Option<WithRevision<repair::BrokerRepairRequest>>,
-    pub(crate) stuck: BTreeMap<BrokerId, StuckShardsRecord>,
-    pub(crate) lock: Option<WithRevision<BrokerId>>,
-    pub(crate) metadata: BTreeMap<String, WithRevision<Bytes>>,
+    pub(crate) repair: Option<RevisionedRecord<repair::BrokerRepairRequest>>,
+    pub(crate) stuck: BTreeMap<BrokerId, DamagedShardsRecord>,
+    pub(crate) lock: Option<RevisionedRecord<BrokerId>>,
+    pub(crate) metadata: BTreeMap<String, RevisionedRecord<Bytes>>,
     pub(crate) metadata_bytes: u64,
     /// The URL of the journal store that the cluster has initialized.
     pub(crate) journal_store: Option<Bytes>,
@@ -137,8 +139,8 @@ impl MetadataReplica {
         }
     }
 
-    fn set_metadata(&mut self, key: &str, value: Option<WithRevision<Bytes>>) {
-        let size = |value: Option<&WithRevision<Bytes>>| {
+    fn set_metadata(&mut self, key: &str, value: Option<RevisionedRecord<Bytes>>) {
+        let size = |value: Option<&RevisionedRecord<Bytes>>| {
             value.map_or(0, |(value, _)| (key.len() + value.len()) as u64)
         };
         self.metadata_bytes =
@@ -188,12 +190,12 @@ impl MetadataReplica {
         self.cluster.0.allows(Feature::RestorePoints)
     }
 
-    pub(crate) fn shard(&self, number: u32) -> Option<&WithRevision<ShardRecord>> {
+    pub(crate) fn shard(&self, number: u32) -> Option<&RevisionedRecord<ShardRecord>> {
         self.shards.get(number as usize)?.as_ref()
     }
 
     /// The records of all shards.
-    pub(crate) fn records(&self) -> impl Iterator<Item = &WithRevision<ShardRecord>> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = &RevisionedRecord<ShardRecord>> {
         self.shards.iter().flatten()
     }
 
@@ -249,7 +251,7 @@ impl MetadataReplica {
             address: broker.address.clone(),
             leaving: broker.leaving,
         };
-        let placement = |(record, _): &WithRevision<ShardRecord>| ShardOwnership {
+        let placement = |(record, _): &RevisionedRecord<ShardRecord>| ShardOwnershipState {
             owner: Some(record.owner).filter(|owner| brokers.contains_key(owner)),
             next: self.move_target(record),
             epoch: record.manifest.epoch,
@@ -271,7 +273,7 @@ impl MetadataReplica {
 /// backup in the meantime, resuming would skip changes. Reading the rollback-detection key `stamp`
 /// fails in that case, unless a newly started broker has rewritten the key, which the check of the
 /// broker id counter `starts` detects.
-async fn can_resume<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, StoreError> {
+async fn can_resume<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> Result<bool, StoreError> {
     node.etcd.read(format::STAMP).await?;
     let (starts, _) = node.etcd.read(format::STARTS).await?;
     Ok(starts.first().map(starts_in) == Some(node.replica.borrow().starts))
@@ -279,7 +281,7 @@ async fn can_resume<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, S
 
 /// Keeps the local copy of the cluster metadata current, and notifies the rest of the broker of
 /// changes.
-pub(crate) async fn follow<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn follow<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (mut view, mut is_current) = (ClusterMembershipView::default(), false);
     let mut term = 0;
     loop {
@@ -307,7 +309,7 @@ pub(crate) async fn follow<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     }
 }
 
-fn apply<H: ClusterNodeHost>(
+fn apply<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     entries: &[KeyValueEntry],
     revision: u64,

@@ -20,14 +20,14 @@ use futures_util::future::join;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
-use self::failover::MetadataServerBinding;
+use self::failover::MetadataServerTracker;
 pub(crate) use self::failover::{anchor, connect};
 use crate::BrokerId;
 use crate::format::{
     ClusterRecord, JOURNALS, JournalObject, JournalObjectKind, JournalRecord, META, STAMP,
 };
 use crate::generation::ended_key;
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::join::{etcd_error, read_key, read_record, read_starts};
 use crate::journal::detour;
 use crate::node::{ClusterNode, NodeExitReason};
@@ -36,7 +36,7 @@ use crate::replica::record;
 use crate::store::{
     CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, StoreError,
 };
-use crate::tasks::{LocalNotify, with_timeout_ms};
+use crate::tasks::{LocalTaskNotifier, with_timeout_ms};
 
 /// Number of journals whose last objects a starting broker reads concurrently.
 const JOURNALS_AT_ONCE: usize = 4;
@@ -182,7 +182,7 @@ pub(crate) async fn check_start(
 
 /// Wraps the metadata store of a running broker. After a rollback is detected, all further reads
 /// and commits are rejected.
-pub(crate) struct StoreRollbackGuard<E> {
+pub(crate) struct RollbackDetectingStore<E> {
     etcd: E,
     /// The highest global revision, and the highest revision of the rollback-detection key `stamp`,
     /// that the metadata store has returned.
@@ -191,21 +191,21 @@ pub(crate) struct StoreRollbackGuard<E> {
     /// The cluster's restore generation (a counter of in-place restores) at the time when the
     /// broker registered.
     pub(crate) generation: Cell<u64>,
-    binding: MetadataServerBinding,
+    binding: MetadataServerTracker,
     refusal: OnceCell<String>,
-    has_refused: LocalNotify,
+    has_refused: LocalTaskNotifier,
 }
 
-impl<E: CoordinationStore> StoreRollbackGuard<E> {
+impl<E: CoordinationStore> RollbackDetectingStore<E> {
     pub(crate) fn new(etcd: E) -> Self {
         Self {
             etcd,
             revision: Cell::new(0),
             stamp: Cell::new(0),
             generation: Cell::new(0),
-            binding: MetadataServerBinding::default(),
+            binding: MetadataServerTracker::default(),
             refusal: OnceCell::new(),
-            has_refused: LocalNotify::default(),
+            has_refused: LocalTaskNotifier::default(),
         }
     }
 
@@ -262,7 +262,7 @@ fn is_lasting(op: &MetadataTxnOp) -> bool {
     }
 }
 
-impl<E: CoordinationStore> CoordinationStore for StoreRollbackGuard<E> {
+impl<E: CoordinationStore> CoordinationStore for RollbackDetectingStore<E> {
     fn transaction_ops_max(&self) -> usize {
         self.etcd.transaction_ops_max()
     }
@@ -340,7 +340,7 @@ impl<E: CoordinationStore> CoordinationStore for StoreRollbackGuard<E> {
 
 /// Stops the node when the metadata store has been rolled back. Also polls once per lease period,
 /// because a watch behind a proxy may not break.
-pub(crate) async fn watch<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn watch<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     node.spawn(async |node| {
         loop {
             node.sleep(node.config.lease_ms).await;

@@ -12,7 +12,7 @@ use vela_base::invariant::invariant;
 use vela_object_store::Bucket;
 
 use crate::format::{JOURNALS, JournalRecord, ShardManifest, journal_name, key};
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::journal::PROBE_MS;
 use crate::node::{ClusterNode, RETRY_MS, record_retry_outcome};
 use crate::replica::MetadataReplica;
@@ -39,7 +39,7 @@ const DELETIONS_MAX: u64 = 1000;
 
 /// The result of a successful upload round. See [`JournalRecord`] for the fields.
 #[derive(Clone, Default)]
-struct CompletedUploadRound {
+struct SegmentUploadResult {
     number: u64,
     first: u64,
     committed: u64,
@@ -48,14 +48,14 @@ struct CompletedUploadRound {
 }
 
 #[derive(Default)]
-pub(crate) struct UploadRoundState {
+pub(crate) struct SegmentUploadState {
     /// The number of the last started upload round (upload of journaled blocks as log segments).
     begun: Cell<u64>,
     /// The deadline by which the next upload round was requested to start.
     asked_ms: Cell<Option<u64>>,
     /// The number of the last upload round that some task is waiting for.
     awaited: Cell<u64>,
-    last: RefCell<CompletedUploadRound>,
+    last: RefCell<SegmentUploadResult>,
     /// The number of the last upload round whose result is visible in the local copy of the cluster
     /// metadata, and the revision of that result.
     published: Cell<(u64, u64)>,
@@ -63,7 +63,10 @@ pub(crate) struct UploadRoundState {
 
 /// Requests an upload round, which stores journaled blocks as log segments, within `within_ms`
 /// milliseconds, even if there is nothing to upload.
-pub(crate) fn request_upload_round<H: ClusterNodeHost>(node: &ClusterNode<H>, within_ms: u64) {
+pub(crate) fn request_upload_round<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+    within_ms: u64,
+) {
     let due = node.now().saturating_add(within_ms);
     (node.journal.rounds.asked_ms).update(|asked| Some(asked.map_or(due, |it| it.min(due))));
     node.journal.progress.notify();
@@ -72,7 +75,7 @@ pub(crate) fn request_upload_round<H: ClusterNodeHost>(node: &ClusterNode<H>, wi
 /// Requests an upload of the journaled blocks as log segments, waits until its result is visible in
 /// the local copy of the cluster metadata, and returns the revision of that result. Afterwards, no
 /// takeover needs any journal object that was committed before this call.
-pub(crate) async fn wait_for_published_round<H: ClusterNodeHost>(
+pub(crate) async fn wait_for_published_round<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     within_ms: u64,
 ) -> u64 {
@@ -85,7 +88,7 @@ pub(crate) async fn wait_for_published_round<H: ClusterNodeHost>(
 }
 
 /// Waits until the journal is large or old enough for an upload round, or a requested round is due.
-async fn until_due<H: ClusterNodeHost>(node: &ClusterNode<H>) {
+async fn until_due<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     let (journal, config) = (&node.journal, &node.config);
     let is_large = || {
         let counts = config.beat_ms > 0 || journal.held_since_ms().is_none();
@@ -112,7 +115,7 @@ async fn until_due<H: ClusterNodeHost>(node: &ClusterNode<H>) {
 
 /// Runs the upload round task, which uploads the committed blocks of all shards as segments
 /// whenever a round is due.
-pub(crate) async fn upload<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn upload<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (journal, rounds, config) = (&node.journal, &node.journal.rounds, &node.config);
     // Start with an immediate round. It records in the metadata store that the journal has objects,
     // so that losing all of them is detected.
@@ -155,7 +158,7 @@ pub(crate) async fn upload<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
         journal.release_rows(cut).await;
         let (committed, manifests) =
             journal.committed_manifests(|shard| node.shards.borrow().contains_key(&shard));
-        rounds.last.replace(CompletedUploadRound {
+        rounds.last.replace(SegmentUploadResult {
             number: rounds.begun.get(),
             first: cut.number,
             committed,
@@ -173,7 +176,7 @@ pub(crate) async fn upload<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
 /// store. The update is rejected once a takeover has begun, so the journal objects that the
 /// takeover reads are not deleted. While the metadata store is unavailable, the only effect is that
 /// the journal grows.
-pub(crate) async fn publish<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn publish<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (me, rounds, progress) = (node.me.get(), &node.journal.rounds, &node.journal.progress);
     let stored = || node.replica.borrow().journals.get(&me).cloned();
     loop {
@@ -205,7 +208,7 @@ pub(crate) async fn publish<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
 
 /// Rate-limits updates of the journal's record in the metadata store: sleeps in proportion to the
 /// `bytes` of the last record, unless a task is waiting for the next upload round.
-async fn pace<H: ClusterNodeHost>(node: &ClusterNode<H>, bytes: u64) {
+async fn pace<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, bytes: u64) {
     let (rounds, progress) = (&node.journal.rounds, &node.journal.progress);
     let pause_ms = (1000 * bytes / RECORD_RATE).min(node.config.round_ms / RECORDS_MIN);
     let is_awaited = || rounds.awaited.get() > rounds.published.get().0;
@@ -214,7 +217,7 @@ async fn pace<H: ClusterNodeHost>(node: &ClusterNode<H>, bytes: u64) {
 
 /// In storage format 1, deletes the journal objects that are obsolete according to the metadata
 /// store. From format 2 on, the leader deletes them.
-pub(crate) async fn trim<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn trim<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (me, mut deleted) = (node.me.get(), 0);
     let recorded =
         |replica: &MetadataReplica| replica.journals.get(&me).map_or(0, |(it, _)| it.first);

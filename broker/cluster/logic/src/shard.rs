@@ -13,14 +13,14 @@ use vela_base::invariant::{broken, invariant};
 use vela_log::ShardState;
 use vela_log::block::Block;
 use vela_log::sorted::{
-    BackgroundWork, BackgroundWorkResult, ShardFileId, TableJob, TableOutputParams,
+    BackgroundIoResult, BackgroundIoTask, ShardFileId, TableJob, TableOutputParams,
 };
 use vela_log::wal::{WalError, WalEvent, WalWaker};
 use vela_object_store::ObjectStoreError;
 
-use crate::files::{BucketShardDisk, BucketShardFiles, NeededShardFiles, may_delete, unpack};
+use crate::files::{BucketFileService, BucketShardStorage, LiveShardFileSet, may_delete, unpack};
 use crate::format::{BucketFileId, SegmentRef, ShardManifest, StoredCheckpoint};
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::journal;
 use crate::node::ClusterNode;
 use crate::tasks::LocalSemaphore;
@@ -99,7 +99,7 @@ pub(crate) struct OwnedShard {
 
 impl OwnedShard {
     pub(crate) fn new(
-        found: &NeededShardFiles,
+        found: &LiveShardFileSet,
         loaded: &ShardState,
         notices: mpsc::UnboundedSender<BucketWalNotification>,
     ) -> Self {
@@ -131,9 +131,9 @@ impl OwnedShard {
 
     /// Returns a snapshot of the files that the shard needs. Returns `None` once the shard is
     /// closed, because the manifest that is handed over may lack later changes.
-    pub(crate) fn needed(&self) -> Option<NeededShardFiles> {
+    pub(crate) fn needed(&self) -> Option<LiveShardFileSet> {
         let state = self.state.borrow();
-        (!self.is_closed()).then(|| NeededShardFiles {
+        (!self.is_closed()).then(|| LiveShardFileSet {
             manifest: state.manifest.clone(),
             segments: Arc::clone(&state.segments),
             sizes: Arc::clone(&state.sizes),
@@ -205,11 +205,11 @@ impl OwnedShard {
     /// Returns a closure that gives another thread read access to the shard's current files.
     fn disk<B: vela_object_store::Bucket + 'static>(
         &self,
-    ) -> impl FnOnce(Rc<BucketShardFiles<B>>) -> BucketShardDisk<B> + Send + use<B> {
+    ) -> impl FnOnce(Rc<BucketFileService<B>>) -> BucketShardStorage<B> + Send + use<B> {
         let (state, number, closed) = (self.state.borrow(), self.number, Arc::clone(&self.closed));
         let (segments, sizes) = (Arc::clone(&state.segments), Arc::clone(&state.sizes));
         move |files| {
-            let mut disk = BucketShardDisk::new(files, number, segments, sizes).salvaging();
+            let mut disk = BucketShardStorage::new(files, number, segments, sizes).salvaging();
             disk.abandoned = closed;
             disk
         }
@@ -226,7 +226,7 @@ fn is_checkpoint_due(manifest: &ShardManifest) -> bool {
 }
 
 /// Executes a request from the log of shard `number`.
-pub(crate) fn call<H: ClusterNodeHost>(
+pub(crate) fn call<H: ClusterNodeEnvironment>(
     node: &Rc<ClusterNode<H>>,
     number: u32,
     call: BucketWalRequest,
@@ -240,7 +240,9 @@ pub(crate) fn call<H: ClusterNodeHost>(
         BucketWalRequest::Write(block) => write(node, shard, block),
         BucketWalRequest::Read { token, seq } => node.spawn(|node| read(node, shard, token, seq)),
         BucketWalRequest::Work(
-            work @ (BackgroundWork::Read(_) | BackgroundWork::Ranges(_) | BackgroundWork::Load(_)),
+            work @ (BackgroundIoTask::Read(_)
+            | BackgroundIoTask::Ranges(_)
+            | BackgroundIoTask::Load(_)),
         ) => node.spawn(async move |node| {
             let disk = shard.disk();
             let done = node
@@ -253,7 +255,7 @@ pub(crate) fn call<H: ClusterNodeHost>(
         }),
         BucketWalRequest::Work(job) => node.spawn(async move |node| {
             let (limit, most) = match job {
-                BackgroundWork::Job(TableJob::Sort(_), _) => (&node.sorts, SORTS_MAX),
+                BackgroundIoTask::Job(TableJob::Sort(_), _) => (&node.sorts, SORTS_MAX),
                 _ => (&node.merges, MERGES_MAX),
             };
             let most = most.max(node.writes.threads());
@@ -283,7 +285,7 @@ pub(crate) fn call<H: ClusterNodeHost>(
 }
 
 /// Removes the log segment that begins with block `id` from a shard, and deletes its objects.
-fn drop_segment<H: ClusterNodeHost>(node: &Rc<ClusterNode<H>>, shard: &OwnedShard, id: u64) {
+fn drop_segment<H: ClusterNodeEnvironment>(node: &Rc<ClusterNode<H>>, shard: &OwnedShard, id: u64) {
     let mut state = shard.state.borrow_mut();
     if let Ok(index) = state
         .segments
@@ -295,7 +297,7 @@ fn drop_segment<H: ClusterNodeHost>(node: &Rc<ClusterNode<H>>, shard: &OwnedShar
 }
 
 /// Removes table files from a shard, and deletes their objects.
-fn drop_files<H: ClusterNodeHost>(
+fn drop_files<H: ClusterNodeEnvironment>(
     node: &Rc<ClusterNode<H>>,
     shard: &OwnedShard,
     files: Vec<ShardFileId>,
@@ -311,7 +313,7 @@ fn drop_files<H: ClusterNodeHost>(
 
 /// Appends a block to the journal. The block must be the shard's next block, because commits are
 /// reported by counting, and a takeover finds blocks by epoch and sequence number.
-fn write<H: ClusterNodeHost>(node: &ClusterNode<H>, shard: Rc<OwnedShard>, block: Block) {
+fn write<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, shard: Rc<OwnedShard>, block: Block) {
     let (mut state, header) = (shard.state.borrow_mut(), block.header());
     let found = (header.shard, header.epoch, header.seq);
     let next = (shard.number, state.manifest.epoch, state.submitted + 1);
@@ -334,7 +336,7 @@ fn bucket_error(error: ObjectStoreError) -> WalError {
 /// Deletes files that committed records and manifests have made obsolete, for all later owners too.
 /// In a cluster with restore points, the files are kept for those points, and the leader deletes
 /// them later.
-fn delete<H: ClusterNodeHost>(
+fn delete<H: ClusterNodeEnvironment>(
     node: &Rc<ClusterNode<H>>,
     state: &OwnedShardState,
     mut doomed: Vec<(BucketFileId, u64)>,
@@ -351,7 +353,7 @@ fn delete<H: ClusterNodeHost>(
     });
 }
 
-async fn read<H: ClusterNodeHost>(
+async fn read<H: ClusterNodeEnvironment>(
     node: Rc<ClusterNode<H>>,
     shard: Rc<OwnedShard>,
     token: u64,
@@ -378,7 +380,7 @@ async fn read<H: ClusterNodeHost>(
 
 /// Uploads the committed blocks that exist only in the journal as segments. The in-memory manifest
 /// then includes the segments, but is not committed yet.
-pub(crate) async fn upload<H: ClusterNodeHost>(
+pub(crate) async fn upload<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     shard: &OwnedShard,
 ) -> Result<(), ObjectStoreError> {
@@ -396,7 +398,7 @@ pub(crate) async fn upload<H: ClusterNodeHost>(
             return Ok(());
         }
         let namespaces = shard.state.borrow().manifest.namespaces.clone();
-        let put = async move |files: Rc<BucketShardFiles<_>>| {
+        let put = async move |files: Rc<BucketFileService<_>>| {
             let segments = files
                 .put_segments(number, first, &blocks, segment_bytes)
                 .await?;
@@ -421,7 +423,7 @@ pub(crate) async fn upload<H: ClusterNodeHost>(
 
 /// Uploads a checkpoint. Returns only after the manifest that references the checkpoint is
 /// committed, because the engine then deletes the data that the checkpoint covers.
-async fn put_checkpoint<H: ClusterNodeHost>(
+async fn put_checkpoint<H: ClusterNodeEnvironment>(
     node: &Rc<ClusterNode<H>>,
     shard: &OwnedShard,
     data: Bytes,
@@ -439,7 +441,7 @@ async fn put_checkpoint<H: ClusterNodeHost>(
         )
     };
     let checkpoint = StoredCheckpoint { segments, data };
-    let put = async move |files: Rc<BucketShardFiles<_>>| {
+    let put = async move |files: Rc<BucketFileService<_>>| {
         files.put_checkpoint(number, name, checkpoint).await
     };
     let stored = node.writes.run_for(number, put).await?;
@@ -473,12 +475,12 @@ async fn put_checkpoint<H: ClusterNodeHost>(
 /// Runs a background job that sorts entries into a table or merges sorted tables. The job starts
 /// only after the journal has committed its table id, so that no later owner reuses the id, and the
 /// log segments that its table may reference.
-async fn run_job<H: ClusterNodeHost>(
+async fn run_job<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     shard: &OwnedShard,
-    job: BackgroundWork,
+    job: BackgroundIoTask,
 ) {
-    if matches!(job, BackgroundWork::Job(TableJob::Sort(_), _))
+    if matches!(job, BackgroundIoTask::Job(TableJob::Sort(_), _))
         && let Err(error) = upload(node, shard).await
     {
         return shard.report(WalEvent::Done(Box::new(job.fail(bucket_error(error)))));
@@ -512,16 +514,14 @@ async fn run_job<H: ClusterNodeHost>(
         .run_for(shard.number, move |files| disk(files).run(job, output))
         .await;
     shard.state.borrow_mut().jobs.retain(|it| *it != table);
-    if let BackgroundWorkResult::Sorted(Ok(report)) | BackgroundWorkResult::Merged(Ok(report)) =
-        &done
-    {
+    if let BackgroundIoResult::Sorted(Ok(report)) | BackgroundIoResult::Merged(Ok(report)) = &done {
         let tables = report
             .changes
             .iter()
             .filter_map(|change| change.added.as_deref());
         Arc::make_mut(&mut shard.state.borrow_mut().sizes).extend(
             tables
-                .flat_map(BucketShardDisk::<H::Bucket>::sizes_of)
+                .flat_map(BucketShardStorage::<H::Bucket>::sizes_of)
                 .chain(report.catalog_file()),
         );
     }

@@ -24,7 +24,7 @@ pub struct ClusterMember {
 
 /// The ownership state of a shard.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct ShardOwnership {
+pub struct ShardOwnershipState {
     /// The shard's owner, or `None` if no live broker owns it.
     pub owner: Option<BrokerId>,
     /// The broker that the shard is moving to.
@@ -41,7 +41,7 @@ pub struct ClusterMembershipView {
     /// The live brokers, oldest first. This broker is always among them.
     pub members: Vec<ClusterMember>,
     /// The ownership of each shard, indexed by shard number.
-    pub shards: Vec<ShardOwnership>,
+    pub shards: Vec<ShardOwnershipState>,
     /// The storage format that brokers may write.
     pub format: Format,
 }
@@ -98,9 +98,9 @@ impl fmt::Display for JournalFallbackReason {
     }
 }
 
-/// The status of a broker's use of its journal's [fast store](crate::format::FastStoreRange).
+/// The status of a broker's use of its journal's [fast store](crate::format::LowLatencyJournalRange).
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct FastStoreStatus {
+pub struct LowLatencyStoreStatus {
     /// The URL of the journal's fast store (such as PostgreSQL), without a password.
     pub url: String,
     /// The reason why the journal is written to the bucket, or `None` while it is written to the
@@ -140,7 +140,7 @@ pub struct ClusterNodeStatus {
     /// How long the journal has made no progress, in milliseconds. A slow write counts as progress.
     pub journal_stalled_ms: u64,
     /// The status of the journal's fast store, or `None` if the journal only uses the bucket.
-    pub detour: Option<FastStoreStatus>,
+    pub detour: Option<LowLatencyStoreStatus>,
     /// The number of journal objects written to the bucket and the fast store.
     pub journal_objects: u64,
     /// The total size in bytes of the journal objects written.

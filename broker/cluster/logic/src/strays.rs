@@ -10,20 +10,22 @@ use prost::Message;
 use vela_object_store::ObjectStoreError;
 
 use crate::format::{JOURNALS, JournalRecord, SHARDS, ShardRecord, key};
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::join::etcd_error;
 use crate::leader::commit_records;
 use crate::node::{ClusterNode, record_retry_outcome};
 use crate::reader::JournalBuckets;
-use crate::replica::{MetadataReplica, WithRevision, record};
+use crate::replica::{MetadataReplica, RevisionedRecord, record};
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 
-pub(crate) fn all(replica: &MetadataReplica) -> impl Iterator<Item = &WithRevision<ShardRecord>> {
+pub(crate) fn all(
+    replica: &MetadataReplica,
+) -> impl Iterator<Item = &RevisionedRecord<ShardRecord>> {
     (replica.records()).filter(|(it, _)| it.owner != 0 && !replica.journals.contains_key(&it.owner))
 }
 
 /// While this broker is the leader, frees or recovers shards whose owner has no journal record.
-pub(crate) async fn collect<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn collect<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let mut failure = None;
     loop {
         node.until(|it| it.leader() == Some(node.me.get()) && all(it).next().is_some())
@@ -44,9 +46,9 @@ pub(crate) async fn collect<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     }
 }
 
-async fn collect_of_first_owner<H: ClusterNodeHost>(
+async fn collect_of_first_owner<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    strays: &[WithRevision<ShardRecord>],
+    strays: &[RevisionedRecord<ShardRecord>],
 ) -> Result<Option<u64>, ObjectStoreError> {
     let Some((first, revision)) = strays.first() else {
         return Ok(None);

@@ -13,7 +13,7 @@ use prost::Message;
 
 use crate::BrokerId;
 use crate::format::{ShardManifest, key};
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::ClusterNode;
 use crate::replica::MetadataReplica;
 use crate::store::{CoordinationStore, MetadataTxnOp};
@@ -24,21 +24,21 @@ pub(crate) const STUCK: &str = "stuck/";
 
 /// The shards that a broker cannot serve because of damage, each with the affected epoch.
 #[derive(Clone, Eq, Message, PartialEq)]
-pub(crate) struct StuckShardsRecord {
+pub(crate) struct DamagedShardsRecord {
     #[prost(btree_map = "uint32, uint64", tag = 1)]
     epochs: BTreeMap<u32, u64>,
 }
 
 /// The damaged shards and journals that this broker has found.
 #[derive(Default)]
-pub(crate) struct StuckShardTracker {
+pub(crate) struct DamagedShardTracker {
     /// This broker's own shards that cannot be loaded.
     loads: RefCell<BTreeMap<u32, ShardManifest>>,
     /// The dead brokers whose journals this broker cannot take over.
     journals: RefCell<BTreeSet<BrokerId>>,
 }
 
-impl StuckShardTracker {
+impl DamagedShardTracker {
     /// Returns this broker's unloadable shards that definitely have no topic in `namespace`. Shards
     /// whose journal has a gap are never included, because their topics are unknown.
     pub(crate) fn without(&self, namespace: &str) -> Vec<u32> {
@@ -55,13 +55,13 @@ impl StuckShardTracker {
             .collect()
     }
 
-    fn record(&self, replica: &MetadataReplica) -> StuckShardsRecord {
+    fn record(&self, replica: &MetadataReplica) -> DamagedShardsRecord {
         let (loads, journals) = (self.loads.borrow(), self.journals.borrow());
         let of_dead = replica
             .records()
             .filter(|(it, _)| journals.contains(&it.owner));
         let manifests = of_dead.map(|(it, _)| &it.manifest).chain(loads.values());
-        StuckShardsRecord {
+        DamagedShardsRecord {
             epochs: manifests.map(|it| (it.shard, it.epoch)).collect(),
         }
     }
@@ -69,7 +69,7 @@ impl StuckShardTracker {
 
 /// Records whether damage prevents a shard of this broker from loading. The flag must be cleared
 /// before the shard is served.
-pub(crate) fn note_load<H: ClusterNodeHost>(
+pub(crate) fn note_load<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     manifest: &ShardManifest,
     is_stuck: bool,
@@ -88,7 +88,7 @@ pub(crate) fn note_load<H: ClusterNodeHost>(
 }
 
 /// Records whether damage prevents the takeover of a dead broker's shards.
-pub(crate) fn note_take_over<H: ClusterNodeHost>(
+pub(crate) fn note_take_over<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     dead: BrokerId,
     is_stuck: bool,
@@ -103,8 +103,8 @@ pub(crate) fn note_take_over<H: ClusterNodeHost>(
 }
 
 /// Keeps this broker's list of damaged, unservable shards in the metadata store up to date.
-pub(crate) async fn report<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
-    let (me, none) = (node.me.get(), StuckShardsRecord::default());
+pub(crate) async fn report<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
+    let (me, none) = (node.me.get(), DamagedShardsRecord::default());
     loop {
         node.until(|replica| {
             *replica.stuck.get(&me).unwrap_or(&none) != node.stuck.record(replica)
@@ -126,7 +126,7 @@ pub(crate) async fn report<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
 
 /// Notifies the rest of the broker whenever the set of damaged, unservable shards reported by all
 /// brokers changes.
-pub(crate) async fn follow<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn follow<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let all = |replica: &MetadataReplica| {
         let named = replica.stuck.values().flat_map(|it| &it.epochs);
         let current = named.filter(|(shard, epoch)| {

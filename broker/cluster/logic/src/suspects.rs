@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use crate::BrokerId;
 use crate::format::BrokerRecord;
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::ClusterNode;
 use crate::replica::MetadataReplica;
 use crate::store::CoordinationStore;
@@ -21,9 +21,9 @@ const PAUSE_MS: u64 = 60_000;
 /// The brokers whose ports accepted a connection from this broker before, and now refuse
 /// connections.
 #[derive(Default)]
-pub(crate) struct SuspectedBrokers(RefCell<BTreeSet<BrokerId>>);
+pub(crate) struct BrokerFailureDetector(RefCell<BTreeSet<BrokerId>>);
 
-impl SuspectedBrokers {
+impl BrokerFailureDetector {
     pub(crate) fn has(&self, broker: BrokerId) -> bool {
         self.0.borrow().contains(&broker)
     }
@@ -41,14 +41,18 @@ impl SuspectedBrokers {
     }
 }
 
-pub(crate) fn note<H: ClusterNodeHost>(node: &ClusterNode<H>, broker: BrokerId, refuses: bool) {
+pub(crate) fn note<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+    broker: BrokerId,
+    refuses: bool,
+) {
     let mut suspects = node.suspects.0.borrow_mut();
     suspects.retain(|id| *id != broker && node.replica.borrow().journals.contains_key(id));
     suspects.extend(refuses.then_some(broker));
     node.changed.notify();
 }
 
-pub(crate) async fn end_leases<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn end_leases<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let mut spared_until = BTreeMap::new();
     loop {
         let mut found = Vec::new();

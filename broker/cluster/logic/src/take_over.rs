@@ -18,17 +18,17 @@ use vela_base::invariant;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 use crate::BrokerId;
-use crate::files::BucketShardFiles;
+use crate::files::BucketFileService;
 use crate::format::{
     BROKERS, JOURNAL, JOURNALS, JournalObject, JournalObjectKind, JournalRecord, SHARDS,
     ShardRecord, journal_name, key, parse_journal_name,
 };
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::leader::commit_records;
 use crate::lease::RECOVERY_MS;
 use crate::node::ClusterNode;
 use crate::reader::{JournalReader, JournaledShardData, LostJournalRange, get, list};
-use crate::replica::{MetadataReplica, WithRevision, record};
+use crate::replica::{MetadataReplica, RevisionedRecord, record};
 use crate::rollback::stale_store_message;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
 
@@ -41,7 +41,7 @@ const BLOCKED_MS: u64 = 30_000;
 const LOOK_MS: u64 = 1000;
 
 /// All shard records in the metadata store, keyed by shard number.
-type ShardRecordMap = BTreeMap<u32, WithRevision<ShardRecord>>;
+type ShardRecordMap = BTreeMap<u32, RevisionedRecord<ShardRecord>>;
 
 #[derive(Debug, thiserror::Error)]
 enum TakeoverError {
@@ -73,7 +73,7 @@ enum TakeoverError {
 ///
 /// A journal can have thousands of objects, so with a throttling bucket nearly every full read has
 /// a failed request. The next attempt therefore resumes where the failed attempt stopped.
-pub(crate) struct TakeoverProgress {
+pub(crate) struct BrokerTakeoverProgress {
     began_ms: u64,
     /// The partially advanced journal reader, and the revision of the journal's record when reading
     /// began.
@@ -82,13 +82,13 @@ pub(crate) struct TakeoverProgress {
 
 /// Makes one takeover attempt, and backs off after a failure. Returns the progress if the next
 /// attempt can resume from it.
-pub(crate) async fn attempt<H: ClusterNodeHost>(
+pub(crate) async fn attempt<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     dead: BrokerId,
     name: &str,
-    earlier: Option<TakeoverProgress>,
-) -> Option<TakeoverProgress> {
-    let mut progress = earlier.unwrap_or_else(|| TakeoverProgress {
+    earlier: Option<BrokerTakeoverProgress>,
+) -> Option<BrokerTakeoverProgress> {
+    let mut progress = earlier.unwrap_or_else(|| BrokerTakeoverProgress {
         began_ms: node.now(),
         read: None,
     });
@@ -131,7 +131,7 @@ pub(crate) async fn attempt<H: ClusterNodeHost>(
     progress
 }
 
-fn report<H: ClusterNodeHost>(
+fn report<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     name: &str,
     began: u64,
@@ -170,7 +170,7 @@ fn report<H: ClusterNodeHost>(
 }
 
 /// Reads the first object of a range of lost journal objects, to check whether it has reappeared.
-async fn get_lost<H: ClusterNodeHost>(
+async fn get_lost<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     loss: &LostJournalRange,
 ) -> Result<JournalObject, ObjectStoreError> {
@@ -188,7 +188,7 @@ async fn get_lost<H: ClusterNodeHost>(
 
 /// Waits until the damage may be fixed or `BLOCKED_MS` has passed, so that reading the whole
 /// journal again is worthwhile.
-async fn await_remedy<H: ClusterNodeHost>(
+async fn await_remedy<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     dead: BrokerId,
     loss: Option<&LostJournalRange>,
@@ -211,7 +211,7 @@ async fn await_remedy<H: ClusterNodeHost>(
 /// Writes to the bucket, and then gives broker `name` time to do the same. Returns false if that
 /// broker must not be taken over, because its lease may have expired only due to a bucket outage
 /// that affected all brokers.
-async fn is_gone<H: ClusterNodeHost>(node: &ClusterNode<H>, name: &str) -> bool {
+async fn is_gone<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, name: &str) -> bool {
     let (journal, began) = (&node.journal, node.now());
     let before = journal.cut().number;
     journal.want_object();
@@ -226,10 +226,10 @@ async fn is_gone<H: ClusterNodeHost>(node: &ClusterNode<H>, name: &str) -> bool 
 
 /// Marks a journal as taken over, which stops its broker from registering again. Returns the
 /// journal's record.
-async fn mark<H: ClusterNodeHost>(
+async fn mark<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     dead: BrokerId,
-) -> Result<WithRevision<JournalRecord>, TakeoverError> {
+) -> Result<RevisionedRecord<JournalRecord>, TakeoverError> {
     require(invariant!(
         dead != node.me.get(),
         "broker {dead} takes itself over"
@@ -271,7 +271,7 @@ fn require(holds: bool) -> Result<(), TakeoverError> {
 /// Reads the shard records, and checks that the journal read so far is complete and consistent with
 /// them. The records are read after the journal, so they include every epoch in which its broker
 /// committed data.
-async fn check<H: ClusterNodeHost>(
+async fn check<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     dead: BrokerId,
     reader: &JournalReader,
@@ -317,10 +317,10 @@ async fn check<H: ClusterNodeHost>(
 }
 
 /// Runs the takeover of broker `dead`, and returns the number of freed shards.
-async fn take_over<H: ClusterNodeHost>(
+async fn take_over<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     dead: BrokerId,
-    progress: &mut TakeoverProgress,
+    progress: &mut BrokerTakeoverProgress,
 ) -> Result<usize, TakeoverError> {
     let (journal, revision) = mark(node, dead).await?;
     progress.read.take_if(|(_, begun_at)| *begun_at != revision);
@@ -368,7 +368,7 @@ async fn take_over<H: ClusterNodeHost>(
 
 /// Frees the shards of a dead broker, and returns how many were freed. If an upload fails, the
 /// shards whose uploads had completed are still freed.
-async fn free_all<H: ClusterNodeHost>(
+async fn free_all<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     dead: BrokerId,
     records: ShardRecordMap,
@@ -396,14 +396,14 @@ async fn free_all<H: ClusterNodeHost>(
 
 /// Uploads a shard's blocks that exist only in the journal, and returns the updated record that
 /// marks the shard as unassigned.
-async fn free<H: ClusterNodeHost>(
+async fn free<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    (mut record, revision): WithRevision<ShardRecord>,
+    (mut record, revision): RevisionedRecord<ShardRecord>,
     found: JournaledShardData,
-) -> Result<WithRevision<ShardRecord>, TakeoverError> {
+) -> Result<RevisionedRecord<ShardRecord>, TakeoverError> {
     let (recorded, segment_bytes) = (record.manifest, node.config.segment_bytes);
     let committed = found.last().max(recorded.last);
-    let upload = async move |files: Rc<BucketShardFiles<_>>| {
+    let upload = async move |files: Rc<BucketFileService<_>>| {
         found.upload(&files, &recorded, segment_bytes).await
     };
     record.manifest = node.writes.run(upload).await?;
@@ -432,7 +432,7 @@ pub(crate) async fn delete_objects(
 
 /// Deletes the remaining objects, except fences, of journals that no longer have a record in the
 /// metadata store.
-pub(crate) async fn sweep_journals<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn sweep_journals<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let bucket = &node.bucket;
     // Remember the highest broker id, so that the journal of a broker that registers later is not
     // deleted.

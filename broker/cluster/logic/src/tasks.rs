@@ -41,16 +41,16 @@ impl LocalTaskSpawner {
 
 /// Wakes the tasks that wait for some state to change.
 #[derive(Default)]
-pub struct LocalNotify {
+pub struct LocalTaskNotifier {
     /// The waker of each waiting task, keyed by a unique number per waiter. Wakers cannot be
     /// compared instead, because in an optimized build a clone may differ from its original.
     wakers: RefCell<BTreeMap<u64, Waker>>,
     last_ticket: Cell<u64>,
 }
 
-/// A waiter's registration with a `LocalNotify`. Dropping it removes the waker.
+/// A waiter's registration with a `LocalTaskNotifier`. Dropping it removes the waker.
 struct WaiterRegistration<'a> {
-    signal: &'a LocalNotify,
+    signal: &'a LocalTaskNotifier,
     ticket: u64,
 }
 
@@ -72,7 +72,7 @@ impl Drop for WaiterRegistration<'_> {
     }
 }
 
-impl LocalNotify {
+impl LocalTaskNotifier {
     /// Wakes all waiting tasks.
     pub fn notify(&self) {
         self.wakers.take().into_values().for_each(Waker::wake);
@@ -100,7 +100,7 @@ impl LocalNotify {
 #[derive(Default)]
 pub(crate) struct LocalSemaphore {
     running: Cell<usize>,
-    ended: LocalNotify,
+    ended: LocalTaskNotifier,
 }
 
 impl LocalSemaphore {
@@ -170,7 +170,7 @@ mod tests {
     use std::sync::Arc;
     use std::task::{Context, Wake, Waker};
 
-    use super::LocalNotify;
+    use super::LocalTaskNotifier;
 
     struct Task;
 
@@ -180,7 +180,10 @@ mod tests {
 
     #[test]
     fn a_wait_keeps_only_its_last_waker_and_none_after_its_end() {
-        let (signal, tasks) = (LocalNotify::default(), [Task, Task, Task].map(Arc::new));
+        let (signal, tasks) = (
+            LocalTaskNotifier::default(),
+            [Task, Task, Task].map(Arc::new),
+        );
         let kept = || tasks.each_ref().map(|it| Arc::strong_count(it) - 1);
         let mut wait = Box::pin(signal.until(|| false));
         for task in &tasks {

@@ -20,9 +20,9 @@ use crate::format::{
     CLUSTER, ClusterRecord, JournalRecord, STARTS, parse_starts, starts_value, upgrade_suffix,
 };
 use crate::handle::NodeReplySender;
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, RETRY_MS, record_retry_outcome};
-use crate::points::{self, ClusterRestorePoint, RestorePointCounter, newest_after};
+use crate::points::{self, ClusterRestorePoint, RestorePointIdSequence, newest_after};
 use crate::replica::MetadataReplica;
 use crate::rounds;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
@@ -39,7 +39,7 @@ const HALF_DONE: &str = "earlier versions can no longer join, and the leader com
 ///
 /// The decision is based on journal records rather than leases, because a broker whose lease has
 /// expired may keep deleting files until it is taken over.
-fn due<H: ClusterNodeHost>(
+fn due<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     replica: &MetadataReplica,
 ) -> Option<ClusterRecord> {
@@ -63,7 +63,7 @@ fn due<H: ClusterNodeHost>(
 
 /// Stores the cluster record that `wanted` returns, provided that the local copy of the metadata
 /// knows all registered brokers. Then waits until that copy reflects the outcome.
-async fn change<H: ClusterNodeHost>(
+async fn change<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     wanted: impl Fn(&MetadataReplica) -> Option<ClusterRecord>,
 ) {
@@ -72,7 +72,7 @@ async fn change<H: ClusterNodeHost>(
         .await;
 }
 
-async fn store<H: ClusterNodeHost>(
+async fn store<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     wanted: impl Fn(&MetadataReplica) -> Option<ClusterRecord>,
 ) -> Result<Option<u64>, StoreError> {
@@ -102,7 +102,7 @@ async fn store<H: ClusterNodeHost>(
 }
 
 /// Runs the task that applies automatic changes to the cluster's record whenever they are due.
-pub(crate) async fn run<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn run<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let patience = PATIENCE_LEASES * node.config.lease_ms;
     loop {
         node.until(|it| due(&node, it).is_some()).await;
@@ -149,7 +149,7 @@ fn raised(replica: &MetadataReplica) -> Option<ClusterRecord> {
 
 /// Handles `vela upgrade`: performs the first step, which locks out earlier versions, and waits for
 /// the leader to complete the second.
-pub(crate) async fn on_request<H: ClusterNodeHost>(
+pub(crate) async fn on_request<H: ClusterNodeEnvironment>(
     node: Rc<ClusterNode<H>>,
     reply: NodeReplySender<()>,
 ) {
@@ -176,7 +176,7 @@ pub(crate) async fn on_request<H: ClusterNodeHost>(
 
 /// While this broker is the leader, performs the second step of an upgrade: stores restore points
 /// of the new format, and then allows brokers to write that format.
-pub(crate) async fn complete<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn complete<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let mut failure = None;
     loop {
         node.until(|it| it.cluster.0.earlier_format > 0 && it.leader() == Some(node.me.get()))
@@ -207,7 +207,7 @@ pub(crate) async fn complete<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
 
 /// Logs changes of the cluster's record. Once the storage format supports restore points, requests
 /// an upload round, so that the metadata store gets shard manifests whose files this broker keeps.
-pub(crate) async fn follow<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn follow<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let me = node.me.get();
     loop {
         let old = node.replica.borrow().cluster.0.clone();
@@ -235,7 +235,7 @@ pub(crate) async fn follow<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
 
 /// Waits until it is safe to use a fast store for the journal: earlier versions, which would ignore
 /// that store, can neither join the cluster nor restore its newest point.
-pub(crate) async fn until_detours<H: ClusterNodeHost>(node: &ClusterNode<H>) {
+pub(crate) async fn until_detours<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     node.until(|it| it.cluster.0.allows(Feature::Detours)).await;
     let has_point = async || {
         let (counter, _) = node.replica.borrow().counter;
@@ -243,7 +243,7 @@ pub(crate) async fn until_detours<H: ClusterNodeHost>(node: &ClusterNode<H>) {
         // latest may still be uploading. So start the search there.
         let number = counter.number.saturating_sub(2);
         if let Some(id) =
-            newest_after(&node.bucket, RestorePointCounter { number, ..counter }).await?
+            newest_after(&node.bucket, RestorePointIdSequence { number, ..counter }).await?
             && ClusterRestorePoint::load(&node.bucket, id)
                 .await
                 .is_ok_and(|it| it.cluster.allows(Feature::Detours))

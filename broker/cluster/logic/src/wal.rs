@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures_channel::mpsc;
 use vela_log::Format;
 use vela_log::block::{BLOCK_LEN_MAX, Block};
-use vela_log::sorted::{BackgroundWork, ShardFileId};
+use vela_log::sorted::{BackgroundIoTask, ShardFileId};
 use vela_log::wal::{DiskSpaceState, Wal, WalError, WalEvent, WalSegment, WalWaker};
 
 use crate::ClusterNodeHandle;
@@ -16,7 +16,7 @@ use crate::handle::ClusterNodeCommand;
 pub(crate) enum BucketWalRequest {
     Write(Block),
     Read { token: u64, seq: u64 },
-    Work(BackgroundWork),
+    Work(BackgroundIoTask),
     Checkpoint { token: u64, data: Bytes },
     DropSegment(u64),
     DropFiles(Vec<ShardFileId>),
@@ -36,7 +36,7 @@ pub(crate) enum BucketWalNotification {
 /// Batches the blocks that the logs of one core submit in one event loop iteration. If the blocks
 /// were sent individually, the first would wake the node, and a journal without a write interval
 /// would write it alone.
-pub struct BlockOutbox {
+pub struct BlockSubmitQueue {
     /// The handle of the cluster node, or `None` until the first shard log is passed to
     /// [`Self::adopt`].
     node: Option<ClusterNodeHandle>,
@@ -44,7 +44,7 @@ pub struct BlockOutbox {
     blocks: mpsc::UnboundedReceiver<Block>,
 }
 
-impl Default for BlockOutbox {
+impl Default for BlockSubmitQueue {
     fn default() -> Self {
         let (sender, blocks) = mpsc::unbounded();
         Self {
@@ -55,7 +55,7 @@ impl Default for BlockOutbox {
     }
 }
 
-impl BlockOutbox {
+impl BlockSubmitQueue {
     /// Routes all further blocks of `wal` through this outbox, where they wait for [`Self::send`].
     pub fn adopt(&mut self, wal: &mut BucketWal) {
         self.node = Some(wal.node.clone());
@@ -221,7 +221,7 @@ impl Wal for BucketWal {
         self.call(BucketWalRequest::DropSegment(id))
     }
 
-    fn begin(&mut self, work: BackgroundWork) {
+    fn begin(&mut self, work: BackgroundIoTask) {
         self.tell(BucketWalRequest::Work(work));
     }
 

@@ -5,7 +5,7 @@
 //! of the live rows.
 
 use crate::connection::{PostgresConnection, only};
-use crate::health::PostgresHealth;
+use crate::health::PostgresHealthState;
 use crate::session::PostgresError;
 use crate::table::{self, CHORE_SILENCE};
 
@@ -54,7 +54,7 @@ impl TableBloatState {
         }
         table::vacuum(connection, self.dead_rows.is_some()).await?;
         let (health, most) = (
-            PostgresHealth::read(connection).await?,
+            PostgresHealthState::read(connection).await?,
             self.dead_rows.unwrap_or(0),
         );
         // Judge by dead rows, not by size: an index never shrinks, and one live row keeps all

@@ -58,7 +58,7 @@ pub(crate) struct PostgresSchema {
 
 /// The capability that a connection requires of the server.
 #[derive(Clone, Copy, Eq, PartialEq)]
-pub(crate) enum RequiredServerAccess {
+pub(crate) enum RequiredServerCapability {
     /// The server must commit writes, as for `Commit`, and missing tables are created.
     Create,
     Commit,
@@ -82,7 +82,7 @@ impl PostgresConnection {
     pub(crate) async fn open(
         (client, session): (Client, PostgresSession),
         schema: &'static PostgresSchema,
-        access: RequiredServerAccess,
+        access: RequiredServerCapability,
     ) -> Result<Self, PostgresError> {
         let mut connection = Self {
             session,
@@ -92,7 +92,7 @@ impl PostgresConnection {
             schema,
             begin: BEGIN.into(),
         };
-        if access == RequiredServerAccess::Read {
+        if access == RequiredServerCapability::Read {
             return Ok(connection);
         }
         connection.begin = format!("{BEGIN}; {}", schema.probe);
@@ -113,7 +113,7 @@ impl PostgresConnection {
                 "its tables are incomplete or lack primary keys: is a restore of the database running? Vela needs {}",
                 schema.tables.join(", ")
             ))),
-            (_, None) if access == RequiredServerAccess::Create => {
+            (_, None) if access == RequiredServerCapability::Create => {
                 connection.create().await.map(|()| connection)
             }
             (_, None) => Err(PostgresError {

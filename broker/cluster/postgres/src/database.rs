@@ -11,12 +11,12 @@ use tokio::time::timeout;
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSql, Type};
-use vela_object_store::{Bucket, Clock, DatabaseReachability, DatabaseStatus, ObjectStoreError};
+use vela_object_store::{Bucket, Clock, DatabaseFailureStage, DatabaseStatus, ObjectStoreError};
 
 use crate::PostgresConnectOptions;
 use crate::bloat::TableBloatState;
-use crate::connection::{PostgresConnection, RequiredServerAccess, SILENCE, SqlParameter};
-use crate::health::PostgresHealth;
+use crate::connection::{PostgresConnection, RequiredServerCapability, SILENCE, SqlParameter};
+use crate::health::PostgresHealthState;
 use crate::pool::{PoolConnectTarget, PostgresPool};
 use crate::session::PostgresError;
 use crate::table::{self, CHORE_SILENCE, NewJournalRow, RedactedBytea, SCHEMA};
@@ -82,7 +82,11 @@ impl JournalDatabase {
     /// Creates the client without connecting.
     pub fn new(location: PostgresConnectOptions) -> Self {
         Self {
-            target: PoolConnectTarget::new(location.into(), &SCHEMA, RequiredServerAccess::Commit),
+            target: PoolConnectTarget::new(
+                location.into(),
+                &SCHEMA,
+                RequiredServerCapability::Commit,
+            ),
             writers: PostgresPool::new(WRITERS_MAX),
             readers: PostgresPool::new(READERS_MAX),
             chores: PostgresPool::new(1),
@@ -114,7 +118,7 @@ impl JournalDatabase {
         let target = PoolConnectTarget::new(
             Arc::clone(&self.target.location),
             &SCHEMA,
-            RequiredServerAccess::Read,
+            RequiredServerCapability::Read,
         );
         self.fallback = Some((target, PostgresPool::new(1)));
         self
@@ -131,15 +135,15 @@ impl JournalDatabase {
         PoolConnectTarget::new(
             Arc::clone(&self.target.location),
             &SCHEMA,
-            RequiredServerAccess::Create,
+            RequiredServerCapability::Create,
         )
     }
 
     async fn health(
         &self,
         connection: &mut PostgresConnection,
-    ) -> Result<PostgresHealth, PostgresError> {
-        let health = PostgresHealth::read(connection).await?;
+    ) -> Result<PostgresHealthState, PostgresError> {
+        let health = PostgresHealthState::read(connection).await?;
         self.needs_standby
             .update(|it| it || health.waits_for_standby());
         Ok(health)
@@ -178,8 +182,10 @@ impl JournalDatabase {
         DatabaseStatus {
             url: self.target.location.to_string(),
             table_bytes: health.map(|it| it.table_bytes),
-            has_synchronous_standby: health.map(PostgresHealth::has_synchronous_standby),
-            warnings: health.map(PostgresHealth::warnings).unwrap_or_default(),
+            has_synchronous_standby: health.map(PostgresHealthState::has_synchronous_standby),
+            warnings: health
+                .map(PostgresHealthState::warnings)
+                .unwrap_or_default(),
             error: outcome.err().map(|it| it.text),
         }
     }
@@ -229,7 +235,7 @@ impl JournalDatabase {
         outcome.map_err(|mut failure| {
             self.reconnect();
             if self.is_former && failure.code == Some(SqlState::UNDEFINED_TABLE) {
-                failure.contact = DatabaseReachability::Unreachable;
+                failure.contact = DatabaseFailureStage::Unreachable;
             }
             failed(failure)
         })

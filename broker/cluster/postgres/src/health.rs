@@ -13,7 +13,7 @@ const HEALTH: &str = "select coalesce(pg_total_relation_size(to_regclass('vela_j
     current_setting('fsync') = 'on', current_setting('server_version_num')::int";
 
 #[derive(Default)]
-pub(crate) struct PostgresHealth {
+pub(crate) struct PostgresHealthState {
     /// The size of the journal table in bytes, including its indexes.
     pub(crate) table_bytes: u64,
     /// The number of deleted rows that no vacuum has removed yet.
@@ -24,7 +24,7 @@ pub(crate) struct PostgresHealth {
     version: i32,
 }
 
-impl PostgresHealth {
+impl PostgresHealthState {
     pub(crate) async fn read(connection: &mut PostgresConnection) -> Result<Self, PostgresError> {
         let row = only(connection.ask(SILENCE, HEALTH, &[]).await?)?;
         Ok(Self {
@@ -98,10 +98,10 @@ mod tests {
             ("any 1 (*)", 180_000, 1),
             ("*", 170_004, 2),
         ] {
-            let health = PostgresHealth {
+            let health = PostgresHealthState {
                 standby_names: names.into(),
                 version,
-                ..PostgresHealth::default()
+                ..PostgresHealthState::default()
             };
             assert_eq!(health.warnings().len(), count, "{names} {version}");
         }

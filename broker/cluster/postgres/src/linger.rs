@@ -12,9 +12,9 @@ use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 
 /// Makes shutdown wait for the peer to close the connection. Wraps a socket, a TLS stream, or a TLS
 /// connector.
-pub(crate) struct WaitForPeerClose<T>(pub(crate) T);
+pub(crate) struct GracefulCloseStream<T>(pub(crate) T);
 
-impl<T: AsyncRead + Unpin> AsyncRead for WaitForPeerClose<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for GracefulCloseStream<T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -24,7 +24,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for WaitForPeerClose<T> {
     }
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for WaitForPeerClose<T> {
+impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GracefulCloseStream<T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -44,18 +44,18 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for WaitForPeerClose<T> {
     }
 }
 
-impl<T: TlsStream + Unpin> TlsStream for WaitForPeerClose<T> {
+impl<T: TlsStream + Unpin> TlsStream for GracefulCloseStream<T> {
     fn channel_binding(&self) -> ChannelBinding {
         self.0.channel_binding()
     }
 }
 
-impl<S, T: TlsConnect<S>> TlsConnect<S> for WaitForPeerClose<T> {
-    type Stream = WaitForPeerClose<T::Stream>;
+impl<S, T: TlsConnect<S>> TlsConnect<S> for GracefulCloseStream<T> {
+    type Stream = GracefulCloseStream<T::Stream>;
     type Error = T::Error;
     type Future = MapOk<T::Future, fn(T::Stream) -> Self::Stream>;
 
     fn connect(self, stream: S) -> Self::Future {
-        self.0.connect(stream).map_ok(WaitForPeerClose)
+        self.0.connect(stream).map_ok(GracefulCloseStream)
     }
 }

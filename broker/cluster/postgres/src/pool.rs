@@ -10,7 +10,7 @@ use tokio::sync::{Mutex, Notify, Semaphore};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::connection::{PostgresConnection, PostgresSchema, RequiredServerAccess};
+use crate::connection::{PostgresConnection, PostgresSchema, RequiredServerCapability};
 use crate::session::{PostgresError, PostgresSocketAddr};
 use crate::{PostgresConnectOptions, primary};
 
@@ -25,7 +25,7 @@ pub(crate) struct PoolConnectTarget {
     schema: &'static PostgresSchema,
     /// The capability that a connection requires of the server. Tables are created only before the
     /// first successful request. If they disappear later, the database is being restored.
-    access: Cell<RequiredServerAccess>,
+    access: Cell<RequiredServerCapability>,
     /// The address of the server on which the last request succeeded.
     primary: RefCell<Option<PostgresSocketAddr>>,
     /// Incremented on each reconnect. Connections from an earlier epoch are not reused.
@@ -36,7 +36,7 @@ impl PoolConnectTarget {
     pub(crate) fn new(
         location: Arc<PostgresConnectOptions>,
         schema: &'static PostgresSchema,
-        access: RequiredServerAccess,
+        access: RequiredServerCapability,
     ) -> Self {
         Self {
             location,
@@ -117,8 +117,8 @@ impl PostgresPool {
         target
             .primary
             .replace(Some(connection.session.route.address.clone()));
-        if target.access.get() == RequiredServerAccess::Create {
-            target.access.set(RequiredServerAccess::Commit);
+        if target.access.get() == RequiredServerCapability::Create {
+            target.access.set(RequiredServerCapability::Commit);
         }
         let mut idle = self.idle.borrow_mut();
         if epoch == target.epoch.get() && (!connection.has_large_buffers || idle.is_empty()) {

@@ -16,9 +16,9 @@ use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
-use vela_object_store::DatabaseReachability;
+use vela_object_store::DatabaseFailureStage;
 
-use crate::connection::{PostgresConnection, PostgresSchema, RequiredServerAccess};
+use crate::connection::{PostgresConnection, PostgresSchema, RequiredServerCapability};
 use crate::location::{PostgresConnectOptions, PostgresHost};
 use crate::session::{PostgresEndpoint, PostgresError, PostgresSession, PostgresSocketAddr};
 use crate::{password, tls};
@@ -30,10 +30,10 @@ const CONNECT_MAX: Duration = Duration::from_secs(3600);
 
 type PasswordLookupResult = Result<Option<String>, String>;
 
-struct PrimaryServerSearch {
+struct PrimaryServerFinder {
     location: Arc<PostgresConnectOptions>,
     schema: &'static PostgresSchema,
-    access: RequiredServerAccess,
+    access: RequiredServerCapability,
     likely: Option<PostgresSocketAddr>,
     tls: MakeRustlsConnect,
     deadline: Instant,
@@ -43,7 +43,7 @@ struct PrimaryServerSearch {
 pub(crate) async fn connect(
     location: Arc<PostgresConnectOptions>,
     schema: &'static PostgresSchema,
-    access: RequiredServerAccess,
+    access: RequiredServerCapability,
     likely: Option<PostgresSocketAddr>,
 ) -> Result<PostgresConnection, PostgresError> {
     let (deadline, files) = (
@@ -58,7 +58,7 @@ pub(crate) async fn connect(
         PostgresError::new("its certificates or its password file cannot be read in time")
     })?;
     let (tls, passwords) = read.map_err(PostgresError::new)?;
-    let search = PrimaryServerSearch {
+    let search = PrimaryServerFinder {
         location,
         schema,
         access,
@@ -92,7 +92,7 @@ async fn first(
     let texts = BTreeSet::from_iter(errors.into_iter().map(|it| it.text));
     Err(PostgresError {
         text: Vec::from_iter(texts).join("; "),
-        contact: contact.unwrap_or(DatabaseReachability::Unreachable),
+        contact: contact.unwrap_or(DatabaseFailureStage::Unreachable),
         code,
         is_warning: false,
     })
@@ -114,7 +114,7 @@ fn warn_of_plain_text(cause: &PostgresError) {
     }
 }
 
-impl PrimaryServerSearch {
+impl PrimaryServerFinder {
     async fn try_host(
         &self,
         server: &PostgresHost,

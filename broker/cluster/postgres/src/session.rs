@@ -21,10 +21,10 @@ use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{AsyncMessage, CancelToken, Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::either::Either;
-use vela_net::{ActivityTrackedStream, ConnectionActivity};
-use vela_object_store::DatabaseReachability;
+use vela_net::{ActivityTrackedStream, LastReceiveTime};
+use vela_object_store::DatabaseFailureStage;
 
-use crate::linger::WaitForPeerClose;
+use crate::linger::GracefulCloseStream;
 
 /// The TCP keepalive time, which keeps firewalls from dropping an idle connection.
 const KEEPALIVE: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ const AUTHORIZATION_CLASS: &str = "28";
 #[derive(Debug)]
 pub(crate) struct PostgresError {
     pub(crate) text: String,
-    pub(crate) contact: DatabaseReachability,
+    pub(crate) contact: DatabaseFailureStage,
     /// The SQLSTATE code, if the server responded with an error.
     pub(crate) code: Option<SqlState>,
     /// Whether the server executed the request but issued this warning.
@@ -49,7 +49,7 @@ impl PostgresError {
     /// Creates an error for a server that responded, and whose data may therefore still exist.
     pub(crate) fn answered(clause: impl std::fmt::Display) -> Self {
         Self {
-            contact: DatabaseReachability::Answered,
+            contact: DatabaseFailureStage::Answered,
             ..Self::new(format!("it answers, but {clause}"))
         }
     }
@@ -64,7 +64,7 @@ impl PostgresError {
         let line = text.to_string().replace(char::is_control, " ");
         Self {
             text: line.chars().take(ERROR_CHARS).collect(),
-            contact: DatabaseReachability::Unreachable,
+            contact: DatabaseFailureStage::Unreachable,
             code: None,
             is_warning: false,
         }
@@ -89,7 +89,7 @@ impl From<tokio_postgres::Error> for PostgresError {
         let code = error.code().cloned();
         let failure = match &code {
             _ if is_refusal => Self {
-                contact: DatabaseReachability::LoginRefused,
+                contact: DatabaseFailureStage::LoginRefused,
                 ..Self::new(format!("it refuses the login: {text}"))
             },
             Some(code) if *code != SqlState::INVALID_CATALOG_NAME => {
@@ -118,7 +118,7 @@ pub(crate) struct PostgresEndpoint {
 }
 
 impl PostgresEndpoint {
-    async fn dial(&self, progress: &ConnectionActivity) -> io::Result<PostgresSocket> {
+    async fn dial(&self, progress: &LastReceiveTime) -> io::Result<PostgresSocket> {
         let socket = match &self.address {
             PostgresSocketAddr::Unix(path) => Either::Right(UnixStream::connect(path).await?),
             PostgresSocketAddr::Tcp(address) => {
@@ -143,11 +143,14 @@ impl PostgresEndpoint {
     async fn cancel(mut self, token: CancelToken) {
         let cancel = async {
             let socket = self
-                .dial(&ConnectionActivity::default())
+                .dial(&LastReceiveTime::default())
                 .await
                 .map_err(PostgresError::new)?;
             Ok(token
-                .cancel_query_raw(WaitForPeerClose(socket), WaitForPeerClose(self.tls()?))
+                .cancel_query_raw(
+                    GracefulCloseStream(socket),
+                    GracefulCloseStream(self.tls()?),
+                )
                 .await?)
         };
         if let Err(failure) = timeout(CANCEL_LIMIT, cancel)
@@ -184,7 +187,7 @@ async fn on_own_thread<T: Send + 'static>(
 pub(crate) struct PostgresSession {
     pub(crate) route: PostgresEndpoint,
     messages: BoxStream<'static, Result<AsyncMessage, tokio_postgres::Error>>,
-    progress: ConnectionActivity,
+    progress: LastReceiveTime,
     token: CancelToken,
     /// Whether the server may still be executing a request.
     is_busy: bool,
@@ -196,7 +199,7 @@ impl PostgresSession {
         mut route: PostgresEndpoint,
         config: &Config,
     ) -> Result<(Client, Self), PostgresError> {
-        let progress = ConnectionActivity::default();
+        let progress = LastReceiveTime::default();
         let socket = route.dial(&progress).await.map_err(PostgresError::new)?;
         let (config, tls) = (config.clone(), route.tls()?);
         // Log in on a separate thread, because SCRAM hashes the password thousands of times and

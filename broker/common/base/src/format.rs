@@ -87,10 +87,10 @@ impl Format {
     ///
     /// # Errors
     /// Returns an error that tells the user how to upgrade the format.
-    pub const fn require(self, feature: Feature) -> Result<(), TooOld> {
+    pub const fn require(self, feature: Feature) -> Result<(), FormatTooOldError> {
         match self.allows(feature) {
             true => Ok(()),
-            false => Err(TooOld {
+            false => Err(FormatTooOldError {
                 found: self,
                 needed: feature.format(),
             }),
@@ -177,12 +177,12 @@ impl fmt::Display for Format {
 /// The error for a feature that needs a newer format than the stored data has. Its message is meant
 /// to follow the feature's name.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub struct TooOld {
+pub struct FormatTooOldError {
     found: Format,
     needed: Format,
 }
 
-impl fmt::Display for TooOld {
+impl fmt::Display for FormatTooOldError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { found, needed } = *self;
         let remedy = match needed > Format::AUTOMATIC {
@@ -198,7 +198,7 @@ impl fmt::Display for TooOld {
     }
 }
 
-impl std::error::Error for TooOld {}
+impl std::error::Error for FormatTooOldError {}
 
 #[cfg(test)]
 mod tests {

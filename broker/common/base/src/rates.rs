@@ -5,7 +5,7 @@ use std::sync::Arc;
 use vela_limiter::SharedRate;
 
 /// Provides the rate limiters that all cores of a broker share.
-pub trait SharedRates: Send + Sync {
+pub trait RateLimiterProvider: Send + Sync {
     /// Returns the broker-wide publish rate limiter.
     fn broker(&self) -> Arc<SharedRate>;
     /// Returns the publish rate limiter of a resource group. The same name always returns the same

@@ -1,4 +1,4 @@
-//! [`BoxedIfNonEmpty`]: a wrapper for collections that are almost always empty, such as rare state of a connection or topic.
+//! [`LazyBoxedCollection`]: a wrapper for collections that are almost always empty, such as rare state of a connection or topic.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Deref;
@@ -14,9 +14,9 @@ pub trait EmptyCollection: Default + 'static {
 
 /// A collection that takes one word while it is empty, and frees its memory whenever it becomes empty. Derefs to `T`.
 #[derive(Debug, Default)]
-pub struct BoxedIfNonEmpty<T>(Option<Box<T>>);
+pub struct LazyBoxedCollection<T>(Option<Box<T>>);
 
-impl<T: EmptyCollection> BoxedIfNonEmpty<T> {
+impl<T: EmptyCollection> LazyBoxedCollection<T> {
     /// Changes the collection, and frees it if it is empty afterwards.
     #[inline]
     pub fn change<R>(&mut self, change: impl FnOnce(&mut T) -> R) -> R {
@@ -43,7 +43,7 @@ impl<T: EmptyCollection> BoxedIfNonEmpty<T> {
     }
 }
 
-impl<K: Ord + 'static, V: 'static> BoxedIfNonEmpty<BTreeMap<K, V>> {
+impl<K: Ord + 'static, V: 'static> LazyBoxedCollection<BTreeMap<K, V>> {
     /// Returns a mutable reference to the value of `key`, like [`BTreeMap::get_mut`].
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         self.items_mut()?.get_mut(key)
@@ -60,7 +60,7 @@ impl<K: Ord + 'static, V: 'static> BoxedIfNonEmpty<BTreeMap<K, V>> {
     }
 }
 
-impl<T: EmptyCollection> Deref for BoxedIfNonEmpty<T> {
+impl<T: EmptyCollection> Deref for LazyBoxedCollection<T> {
     type Target = T;
 
     #[inline]
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn it_owns_memory_only_while_it_has_items() {
-        let mut items = BoxedIfNonEmpty::<Vec<u8>>::default();
+        let mut items = LazyBoxedCollection::<Vec<u8>>::default();
         assert_eq!(items.change(Vec::pop), None);
         assert!(items.items_mut().is_none());
         items.change(|items| items.push(1));

@@ -11,5 +11,5 @@ mod resolver;
 pub mod tls;
 
 pub use dialer::TcpDialer;
-pub use progress::{ActivityTrackedStream, ConnectionActivity};
+pub use progress::{ActivityTrackedStream, LastReceiveTime};
 pub use resolver::resolve;

@@ -12,15 +12,15 @@ use tokio::time::{Instant, timeout};
 /// The time at which bytes last arrived on a connection. Written bytes do not count, because the
 /// kernel accepts writes even if the peer is dead.
 #[derive(Clone, Debug)]
-pub struct ConnectionActivity(Arc<Mutex<Instant>>);
+pub struct LastReceiveTime(Arc<Mutex<Instant>>);
 
-impl Default for ConnectionActivity {
+impl Default for LastReceiveTime {
     fn default() -> Self {
         Self(Arc::new(Mutex::new(Instant::now())))
     }
 }
 
-impl ConnectionActivity {
+impl LastReceiveTime {
     /// Wraps `stream` so that its reads count as progress. This call also counts as progress.
     pub fn track<S>(&self, stream: S) -> ActivityTrackedStream<S> {
         self.note();
@@ -76,11 +76,11 @@ impl ConnectionActivity {
     }
 }
 
-/// A stream whose reads are recorded as progress. See [`ConnectionActivity::track`].
+/// A stream whose reads are recorded as progress. See [`LastReceiveTime::track`].
 #[derive(Debug)]
 pub struct ActivityTrackedStream<S> {
     stream: S,
-    progress: ConnectionActivity,
+    progress: LastReceiveTime,
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for ActivityTrackedStream<S> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
-use vela_base::rates::SharedRates;
+use vela_base::rates::RateLimiterProvider;
 use vela_limiter::SharedRate;
 
 /// The broker-wide rate limiters, and the limiters of each resource group that was ever requested.
@@ -27,7 +27,7 @@ fn unlimited() -> Arc<SharedRate> {
     Arc::new(SharedRate::new(0, 0, 0))
 }
 
-impl SharedRates for RateTable {
+impl RateLimiterProvider for RateTable {
     fn broker(&self) -> Arc<SharedRate> {
         Arc::clone(&self.broker)
     }

@@ -42,9 +42,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The total bytes that sockets use beyond their minimum buffer size, in one direction.
 #[derive(Debug, Default)]
-struct ChargedSocketBytes(AtomicUsize);
+struct SocketBufferUsage(AtomicUsize);
 
-impl ChargedSocketBytes {
+impl SocketBufferUsage {
     fn get(&self) -> usize {
         self.0.load(Relaxed)
     }
@@ -61,12 +61,12 @@ impl ChargedSocketBytes {
 #[derive(Debug)]
 pub struct SocketBufferBudget {
     account: Account,
-    sockets: Mutex<Slab<Weak<SharedSocketBuffers>>>,
+    sockets: Mutex<Slab<Weak<SharedSocketBufferState>>>,
     count: AtomicUsize,
     /// The number of sockets that receive enough data to need a larger buffer.
     busy: AtomicUsize,
-    receiving: ChargedSocketBytes,
-    sending: ChargedSocketBytes,
+    receiving: SocketBufferUsage,
+    sending: SocketBufferUsage,
     /// Whether a socket was granted a smaller buffer than it needed since the last
     /// [`Self::rebalance`].
     is_short: AtomicBool,
@@ -96,8 +96,8 @@ impl SocketBufferBudget {
             sockets: Mutex::default(),
             count: AtomicUsize::new(0),
             busy: AtomicUsize::new(0),
-            receiving: ChargedSocketBytes::default(),
-            sending: ChargedSocketBytes::default(),
+            receiving: SocketBufferUsage::default(),
+            sending: SocketBufferUsage::default(),
             is_short: AtomicBool::new(false),
             receive_min,
             receive_max: kernel::largest_receive_buffer().max(receive_min),
@@ -131,9 +131,9 @@ impl SocketBufferBudget {
 
     /// Registers a connected socket. All its reads and writes must be reported to the returned
     /// value.
-    pub fn register(self: &Arc<Self>, stream: Arc<dyn AsFd + Send + Sync>) -> SocketBudgetShare {
+    pub fn register(self: &Arc<Self>, stream: Arc<dyn AsFd + Send + Sync>) -> SocketBufferQuota {
         self.count.fetch_add(1, Relaxed);
-        let socket = Arc::new_cyclic(|socket| SharedSocketBuffers {
+        let socket = Arc::new_cyclic(|socket| SharedSocketBufferState {
             key: lock(&self.sockets).insert(socket.clone()),
             budget: Arc::clone(self),
             stream,
@@ -141,7 +141,7 @@ impl SocketBufferBudget {
             sending: Mutex::default(),
         });
         log_failure(lock(&socket.receiving).open(self, socket.fd()));
-        SocketBudgetShare {
+        SocketBufferQuota {
             socket,
             credit: self.send_min() as u32,
             received: 0,
@@ -171,7 +171,7 @@ impl SocketBufferBudget {
 
     /// Iterates over all registered sockets. The lock is taken per socket, because cores need the
     /// same lock to accept and close connections.
-    fn all(&self) -> impl Iterator<Item = Arc<SharedSocketBuffers>> {
+    fn all(&self) -> impl Iterator<Item = Arc<SharedSocketBufferState>> {
         let slots = lock(&self.sockets).capacity();
         (0..slots).filter_map(|key| lock(&self.sockets).get(key)?.upgrade())
     }
@@ -190,8 +190,9 @@ impl SocketBufferBudget {
     /// remaining buffers fit in the memory budget of one direction. This is the last resort when
     /// the minimum buffers alone exhaust memory. Returns the number of reset connections.
     pub fn reset_fullest(&self, bytes: usize) -> usize {
-        let measure =
-            |it: Arc<SharedSocketBuffers>| Some((log_failure(kernel::queued_memory(it.fd()))?, it));
+        let measure = |it: Arc<SharedSocketBufferState>| {
+            Some((log_failure(kernel::queued_memory(it.fd()))?, it))
+        };
         let mut sockets = Vec::from_iter(self.all().filter_map(measure));
         sockets.sort_unstable_by_key(|(queued, _)| *queued);
         let total: usize = sockets.iter().map(|(queued, _)| queued).sum();
@@ -216,7 +217,7 @@ fn log_failure<T>(result: io::Result<T>) -> Option<T> {
 
 /// The per-socket state that the thread serving the connection shares with the thread that
 /// rebalances buffer memory among sockets.
-struct SharedSocketBuffers {
+struct SharedSocketBufferState {
     budget: Arc<SocketBufferBudget>,
     key: usize,
     stream: Arc<dyn AsFd + Send + Sync>,
@@ -224,7 +225,7 @@ struct SharedSocketBuffers {
     sending: Mutex<SendQueue>,
 }
 
-impl SharedSocketBuffers {
+impl SharedSocketBufferState {
     fn fd(&self) -> BorrowedFd<'_> {
         self.stream.as_fd()
     }
@@ -238,7 +239,7 @@ impl SharedSocketBuffers {
     }
 }
 
-impl Drop for SharedSocketBuffers {
+impl Drop for SharedSocketBufferState {
     fn drop(&mut self) {
         // Reset the connection, because after a normal close the kernel would keep the unsent bytes
         // for minutes.
@@ -255,15 +256,15 @@ impl Drop for SharedSocketBuffers {
 
 /// One socket's share of the kernel buffer budget. If it is dropped while bytes are unsent, closing
 /// the socket resets the connection.
-pub struct SocketBudgetShare {
-    socket: Arc<SharedSocketBuffers>,
+pub struct SocketBufferQuota {
+    socket: Arc<SharedSocketBufferState>,
     /// Bytes that may be written without checking the length of the send queue.
     credit: u32,
     /// Bytes that were read but not yet reported to the receive buffer's sizing logic.
     received: u32,
 }
 
-impl SocketBudgetShare {
+impl SocketBufferQuota {
     /// Reports a read. The receive buffer grows if it limits the throughput.
     #[inline]
     pub fn received(&mut self, bytes: usize) {

@@ -19,7 +19,7 @@ pub static STALLS: StallDetector = StallDetector::new();
 
 /// The thread or operation that is monitored for stalls.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum StallSubject {
+pub enum MonitoredTaskKind {
     /// The thread with this name. Restarting the process fixes such a stall.
     Thread(Arc<str>),
     /// An operation for the shard with this number, with a description such as "A read". The
@@ -27,14 +27,14 @@ pub enum StallSubject {
     Shard(u32, &'static str),
 }
 
-impl StallSubject {
+impl MonitoredTaskKind {
     /// Returns the subject for the calling thread.
     pub fn this_thread() -> Self {
         Self::Thread(std::thread::current().name().unwrap_or("unnamed").into())
     }
 }
 
-impl std::fmt::Display for StallSubject {
+impl std::fmt::Display for MonitoredTaskKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Thread(name) => write!(f, "The thread {name}"),
@@ -47,7 +47,7 @@ impl std::fmt::Display for StallSubject {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DetectedStall {
     /// The stalled thread or operation.
-    pub subject: StallSubject,
+    pub subject: MonitoredTaskKind,
     /// The time since the last progress, in seconds.
     pub seconds: u64,
 }
@@ -55,7 +55,7 @@ pub struct DetectedStall {
 impl DetectedStall {
     /// Whether a whole thread is stalled.
     pub fn is_of_thread(&self) -> bool {
-        matches!(self.subject, StallSubject::Thread(_))
+        matches!(self.subject, MonitoredTaskKind::Thread(_))
     }
 }
 
@@ -70,7 +70,7 @@ impl std::fmt::Display for DetectedStall {
 }
 
 struct MonitoredActivity {
-    subject: StallSubject,
+    subject: MonitoredTaskKind,
     steps: Arc<AtomicU64>,
     /// The step counter at the last check, and how long it has been unchanged.
     seen: u64,
@@ -122,7 +122,7 @@ impl StallDetector {
     }
 
     /// Monitors `subject` for stalls until the returned value is dropped.
-    pub fn watch(&'static self, subject: StallSubject) -> ProgressReporter {
+    pub fn watch(&'static self, subject: MonitoredTaskKind) -> ProgressReporter {
         self.watch_counter(subject, Arc::new(AtomicU64::new(1)))
     }
 
@@ -130,7 +130,7 @@ impl StallDetector {
     /// no work is in progress.
     pub fn watch_counter(
         &'static self,
-        subject: StallSubject,
+        subject: MonitoredTaskKind,
         steps: Arc<AtomicU64>,
     ) -> ProgressReporter {
         let watched = MonitoredActivity {
@@ -212,7 +212,7 @@ impl Drop for ProgressReporter {
 
 /// Monitors the Tokio event loop that runs this future for stalls. Never returns.
 pub async fn heartbeat() {
-    let activity = STALLS.watch(StallSubject::this_thread());
+    let activity = STALLS.watch(MonitoredTaskKind::this_thread());
     loop {
         tokio::time::sleep(HEARTBEAT).await;
         activity.step();
@@ -226,7 +226,8 @@ mod tests {
     #[test]
     fn only_work_without_a_step_for_a_minute_is_stalled() {
         static ALL: StallDetector = StallDetector::new();
-        let [slow, stuck] = [1, 2].map(|shard| ALL.watch(StallSubject::Shard(shard, "A sort")));
+        let [slow, stuck] =
+            [1, 2].map(|shard| ALL.watch(MonitoredTaskKind::Shard(shard, "A sort")));
         let mut now = Instant::now();
         let mut after = |seconds| {
             now += Duration::from_secs(seconds);

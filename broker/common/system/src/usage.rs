@@ -40,12 +40,12 @@ impl MemoryUsageReader {
 
     /// Returns the kernel memory that the cgroup charges in addition to resident memory. All values
     /// are 0 without a cgroup.
-    pub fn kernel(&self) -> KernelMemory {
+    pub fn kernel(&self) -> KernelMemoryUsage {
         if let Some(file) = &self.sockets {
             let sockets = read(file, |text| text.trim().parse().ok()).unwrap_or(0);
-            return KernelMemory {
+            return KernelMemoryUsage {
                 sockets,
-                ..KernelMemory::default()
+                ..KernelMemoryUsage::default()
             };
         }
         let group = self.group.as_ref();
@@ -57,7 +57,7 @@ impl MemoryUsageReader {
 
 /// The memory in bytes that the kernel holds for the process and cannot free immediately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KernelMemory {
+pub struct KernelMemoryUsage {
     /// Bytes in socket buffers.
     pub sockets: u64,
     /// Bytes in file pages that are not yet written to disk.
@@ -72,7 +72,7 @@ fn read<T>(file: &File, find: impl Fn(&str) -> Option<T>) -> Option<T> {
     find(&String::from_utf8_lossy(text.get(..length)?))
 }
 
-fn kernel_memory(statistics: &str) -> Option<KernelMemory> {
+fn kernel_memory(statistics: &str) -> Option<KernelMemoryUsage> {
     let find = |name: &str| {
         let value = |line: &str| {
             line.strip_prefix(name)?
@@ -83,7 +83,7 @@ fn kernel_memory(statistics: &str) -> Option<KernelMemory> {
         statistics.lines().find_map(value)
     };
     let sum = |names: &[&str]| names.iter().copied().filter_map(find).sum();
-    Some(KernelMemory {
+    Some(KernelMemoryUsage {
         sockets: find("sock")?,
         dirty: sum(&["file_dirty", "file_writeback"]),
         objects: match find("kernel") {
@@ -116,7 +116,7 @@ file_writeback 2
 slab_reclaimable 10
 ";
         let expected = |objects| {
-            Some(KernelMemory {
+            Some(KernelMemoryUsage {
                 sockets: 4096,
                 dirty: 3,
                 objects,

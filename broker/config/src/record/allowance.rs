@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::guards::{GUARDS, GuardedSetting, items, list, text};
+use super::guards::{DataSafetySetting, GUARDS, items, list, text};
 use super::profile::BESIDE_PLAIN_PORT;
 use super::{Record, Values};
 use crate::{Settings, definition};
@@ -60,7 +60,7 @@ impl Allowance {
     }
 
     /// Returns whether this allowance permits the setting of `guard` to change from `old` to `new`.
-    pub(super) fn admits(&self, guard: &GuardedSetting, old: &Values, new: &Values) -> bool {
+    pub(super) fn admits(&self, guard: &DataSafetySetting, old: &Values, new: &Values) -> bool {
         self.values.get(guard.name).is_some_and(|allowed| {
             let weakest = guard.weakest(text(old, guard.name), allowed);
             !guard.is_weaker(&weakest, text(new, guard.name))
@@ -97,11 +97,11 @@ impl Allowance {
 
 /// Returns the `vela allow-settings` command that allows the `new` values of these settings.
 pub(super) fn command<'a>(
-    guards: impl Iterator<Item = &'a GuardedSetting>,
+    guards: impl Iterator<Item = &'a DataSafetySetting>,
     new: &Values,
 ) -> String {
     let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_.,:/".contains(it);
-    let argument = |GuardedSetting { name, .. }: &GuardedSetting| match text(new, name) {
+    let argument = |DataSafetySetting { name, .. }: &DataSafetySetting| match text(new, name) {
         value if value.chars().all(is_plain) => format!(" {name}={value}"),
         value => format!(" {name}='{}'", value.replace('\'', r"'\''")),
     };

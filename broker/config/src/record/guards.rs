@@ -4,11 +4,11 @@
 use super::Values;
 use std::collections::BTreeSet;
 
-use self::WeakeningChange::{Added, AddedOrEmpty, Lower, LowerAboveZero, Not, To, Without};
+use self::UnsafeConfigChangeKind::{Added, AddedOrEmpty, Lower, LowerAboveZero, Not, To, Without};
 
 /// The kind of change that weakens a setting, so that it protects or retains less data.
 #[derive(Clone, Copy)]
-enum WeakeningChange {
+enum UnsafeConfigChangeKind {
     /// A change from this value to any other value.
     Not(&'static str),
     /// A change from any other value to this value.
@@ -26,33 +26,33 @@ enum WeakeningChange {
 }
 
 /// Returns whether a setting affects stored data, given the recorded values and the new values.
-type GuardAppliesFn = fn(&Values, &Values) -> bool;
+type SettingAffectsDataFn = fn(&Values, &Values) -> bool;
 
-pub(super) struct GuardedSetting {
+pub(super) struct DataSafetySetting {
     pub(super) name: &'static str,
-    weaker: WeakeningChange,
-    matters: GuardAppliesFn,
+    weaker: UnsafeConfigChangeKind,
+    matters: SettingAffectsDataFn,
 }
 
 const fn guard(
     name: &'static str,
-    weaker: WeakeningChange,
-    matters: GuardAppliesFn,
-) -> GuardedSetting {
-    GuardedSetting {
+    weaker: UnsafeConfigChangeKind,
+    matters: SettingAffectsDataFn,
+) -> DataSafetySetting {
+    DataSafetySetting {
         name,
         weaker,
         matters,
     }
 }
 
-const OFF: WeakeningChange = Not("true");
-const ON: WeakeningChange = To("true");
+const OFF: UnsafeConfigChangeKind = Not("true");
+const ON: UnsafeConfigChangeKind = To("true");
 const EVICTION: &str = "consumer_backlog_eviction";
 const CHECK_SECONDS: &str = "brokerDeleteInactiveTopicsFrequencySeconds";
 const INACTIVE_SECONDS: &str = "brokerDeleteInactiveTopicsMaxInactiveDurationSeconds";
 
-pub(super) static GUARDS: &[GuardedSetting] = &[
+pub(super) static GUARDS: &[DataSafetySetting] = &[
     guard("tlsRequireTrustedClientCertOnConnect", OFF, always),
     guard("authenticationEnabled", OFF, always),
     guard("authenticationProviders", Added, authenticates),
@@ -107,7 +107,7 @@ pub(super) fn list(items: BTreeSet<&str>) -> String {
     Vec::from_iter(items).join(",")
 }
 
-impl GuardedSetting {
+impl DataSafetySetting {
     /// Returns whether changing this setting from `old` to `new` exposes or deletes data that was
     /// previously protected.
     pub(super) fn is_weakened(&self, old: &Values, new: &Values) -> bool {

@@ -63,9 +63,11 @@ use self::checkpoints::CheckpointFiles;
 use self::chores::HousekeepingScheduler;
 use self::housekeeper::{HousekeepingTask, LogFileHousekeeper, OpenSegmentRequest};
 pub(super) use self::inspect::in_file;
-use self::manifest::EpochEnd;
+use self::manifest::LogEpochEndRecord;
 pub use self::manifest::write_atomically;
-pub use self::mirror::{LogBackupTracker, OffloadStep, OffloadedReadRequest, OffloadedReadSender};
+pub use self::mirror::{
+    LogBackupTracker, OffloadWorkBatch, OffloadedReadRequest, OffloadedReadSender,
+};
 pub use self::neighbours::ShortWriteTracker;
 pub use self::options::{DiskFaultInjector, DiskOperation, FileWalOptions, SyncMode, random_nonce};
 use self::pending::{UncommittedBlocks, WriteExecutor};
@@ -73,21 +75,22 @@ pub use self::restore::{RestoredShardDir, has_offloaded};
 pub(super) use self::rewrite::ShardRepairWriter;
 pub use self::rewrite::preserve_in_folder;
 use self::segment::{SEGMENT_HEADER_LEN, SegmentFile, SegmentHeader};
-use self::shared::{BlockWriteJob, CoreAttachment, DiskCompletion, FileWalShared};
+use self::shared::{BlockWriteJob, DiskCompletion, FileWalSharedState, LogIoContext};
 use self::spares::{BUSY_AFTER, LogUsageLevel, SpareSegmentPool};
 pub use self::stored::{OffloadedFileReader, StoredShardFiles};
 pub use self::stored_snapshot::ShardSnapshotReader;
 pub use self::stub::offloaded_files;
 pub use self::table_files::{
-    BackgroundFileIo, BlockingFileIo, OPEN_FOR, TableFiles, TableIoWorker, enable_direct_io,
-    table_files,
+    BackgroundIoBackend, BlockingIoBackend, OPEN_FOR, TableFiles, TableWorkerCaches,
+    enable_direct_io, table_files,
 };
 use self::threads::DiskThreadJob;
 pub use self::threads::DiskThreads;
 use vela_base::invariant::{broken, invariant};
 use vela_log::block::PAGE;
 use vela_log::wal::{
-    BlockFileWrite, DiskSpaceState, WalError, WalEvent, WalRecovery, WalSegment, WalWaker,
+    BlockFileWriteRequest, DiskSpaceState, WalError, WalEvent, WalRecoveryData, WalSegment,
+    WalWaker,
 };
 
 /// Number of most recent blocks whose file offsets are remembered when they are written. Older
@@ -130,12 +133,12 @@ struct ActiveSegment {
 
 /// The file-based write-ahead log of one shard.
 pub struct FileWal {
-    shared: Arc<FileWalShared>,
+    shared: Arc<FileWalSharedState>,
     /// Scheduler of the log's file maintenance. `None` after the log has stopped.
     chores: Option<Arc<HousekeepingScheduler>>,
     done: Receiver<DiskCompletion>,
     /// The last block of each earlier epoch. A new epoch begins each time the log is opened.
-    seals: Vec<EpochEnd>,
+    seals: Vec<LogEpochEndRecord>,
 
     pending: UncommittedBlocks,
     /// The last block whose commit was reported as an event.
@@ -145,7 +148,7 @@ pub struct FileWal {
     caller_writes: bool,
     /// Block writes that the thread using the log is to perform through its io_uring, and has not
     /// fetched yet.
-    handed: Vec<BlockFileWrite>,
+    handed: Vec<BlockFileWriteRequest>,
     /// Blocks whose writes failed temporarily, to retry when disk space or other resources are
     /// available.
     refused: BTreeSet<u64>,
@@ -210,21 +213,21 @@ impl FileWal {
     /// Opens the log of `shard` in `epoch`, which must exceed all earlier epochs (otherwise the
     /// error is `Fenced`). Blocks on disk IO.
     ///
-    /// A torn tail is truncated permanently and reported in the [`WalRecovery`]. Damage at the end of
-    /// the log returns `Corrupt` here; earlier damage is detected when [`WalRecovery::blocks`] reaches
+    /// A torn tail is truncated permanently and reported in the [`WalRecoveryData`]. Damage at the end of
+    /// the log returns `Corrupt` here; earlier damage is detected when [`WalRecoveryData::blocks`] reaches
     /// it.
     pub fn open(
         data: &Path,
         shard: u32,
         epoch: u64,
         options: FileWalOptions,
-    ) -> Result<(Self, WalRecovery), WalError> {
+    ) -> Result<(Self, WalRecoveryData), WalError> {
         let dir = shard_dir(data, shard);
         let (segment_len, spares_max) = (options.segment_len(), options.spares_max());
         let (checkpoints, checkpoint) = CheckpointFiles::load(&dir, shard, options.mirror.clone())?;
         let covered = checkpoints
             .newest()
-            .map(|(by, upto)| recover::CheckpointCoverage { by, upto });
+            .map(|(by, upto)| recover::CheckpointedLogRange { by, upto });
         let mut opened = recover::open(&dir, shard, epoch, segment_len, spares_max, covered)?;
         if let Some(torn) = &opened.torn {
             tracing::warn!(
@@ -234,7 +237,7 @@ impl FileWal {
         }
         let source =
             source::FileBlockSource::new(&dir, opened.live.clone(), opened.manifest.seals.clone());
-        let recovery = WalRecovery {
+        let recovery = WalRecoveryData {
             first_seq: opened.manifest.start_seq,
             last_seq: opened.last_seq,
             checkpoint,
@@ -242,7 +245,7 @@ impl FileWal {
             source: Box::new(source),
         };
         let (reports, done) = unbounded();
-        let shared = FileWalShared::new(dir, shard, epoch, options, opened.last_seq, reports)?;
+        let shared = FileWalSharedState::new(dir, shard, epoch, options, opened.last_seq, reports)?;
         Ok((
             Self::start(Arc::new(shared), done, opened, checkpoints),
             recovery,
@@ -250,7 +253,7 @@ impl FileWal {
     }
 
     fn start(
-        shared: Arc<FileWalShared>,
+        shared: Arc<FileWalSharedState>,
         done: Receiver<DiskCompletion>,
         opened: recover::RecoveredLogDir,
         checkpoints: CheckpointFiles,
@@ -302,7 +305,7 @@ impl FileWal {
         self.shared
             .send(DiskThreadJob::Forget(self.shared.dir.clone()));
         let wake = Some(wake);
-        self.shared.attach(CoreAttachment { threads, wake });
+        self.shared.attach(LogIoContext { threads, wake });
         self.chores.iter().for_each(HousekeepingScheduler::restart);
     }
 
@@ -389,7 +392,7 @@ impl FileWal {
             return self.fail(WalError::Unavailable(format!("block {seq} was lost")));
         };
         match writer {
-            WriteExecutor::Caller => self.handed.push(BlockFileWrite {
+            WriteExecutor::Caller => self.handed.push(BlockFileWriteRequest {
                 seq,
                 file: job.file,
                 offset: job.offset,

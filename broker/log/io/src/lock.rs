@@ -16,7 +16,7 @@ use vela_base::format::Format;
 pub use self::bucket::{RestoreTargetDir, bind};
 pub use self::filling::CopyTargetDir;
 use self::format::FORMAT;
-pub use self::format::FormatFile;
+pub use self::format::FormatVersionFile;
 use super::{REMEDY, regular};
 
 /// The first format version in which a data directory may have offloaded files.
@@ -156,7 +156,7 @@ pub struct DataDir {
     shards: u32,
     /// The format version that the directory had when it was opened.
     version: u32,
-    format: Arc<FormatFile>,
+    format: Arc<FormatVersionFile>,
     // The lock is held as long as this file stays open.
     _lock: Option<File>,
 }
@@ -201,7 +201,7 @@ impl DataDir {
             path: path.to_path_buf(),
             shards,
             version,
-            format: FormatFile::new(path, format::of_directory(path)?, shards).into(),
+            format: FormatVersionFile::new(path, format::of_directory(path)?, shards).into(),
             _lock: Some(lock),
         })
     }
@@ -247,7 +247,7 @@ impl DataDir {
         };
         let data = Self {
             path: path.to_path_buf(),
-            format: FormatFile::new(path, format::of_directory(path)?, shards).into(),
+            format: FormatVersionFile::new(path, format::of_directory(path)?, shards).into(),
             shards,
             version,
             _lock,
@@ -278,7 +278,7 @@ impl DataDir {
 
     /// Returns a shared handle to the directory's format version, through which the broker's
     /// threads can read or raise it.
-    pub fn format_file(&self) -> Arc<FormatFile> {
+    pub fn format_file(&self) -> Arc<FormatVersionFile> {
         Arc::clone(&self.format)
     }
 

@@ -1,7 +1,7 @@
 //! The metadata store: a key-value store for small values, updated with versioned compare-and-set.
 //!
 //! It holds tenants, namespaces, policies, partitions, schemas and subscription properties. A
-//! [`LocalMetadataStore`] may block on disk IO, so the cores access it through a [`MetaService`].
+//! [`LocalMetadataStore`] may block on disk IO, so the cores access it through a [`LocalMetadataService`].
 
 use std::collections::BTreeMap;
 
@@ -18,10 +18,13 @@ mod service;
 mod tests;
 
 pub use self::offline::{
-    MetadataContents, MetadataFileDamage, MetadataInspection, inspect, rebuild,
+    DamagedMetadataFile, MetadataContents, MetadataInspectionResult, inspect, rebuild,
 };
 pub use self::redb::{RedbMetadataStore, files_of};
-pub use self::service::{MetaReply, MetaRequest, MetaResult, MetaService, MetaStatus};
+pub use self::service::{
+    LocalMetadataRequest, LocalMetadataResponse, LocalMetadataResult, LocalMetadataService,
+    LocalMetadataStatus,
+};
 
 /// Maximum length of a metadata key, in bytes.
 pub const KEY_LEN_MAX: usize = 4 << 10;
@@ -40,7 +43,7 @@ pub struct VersionedValue {
 
 /// Why a metadata operation failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum MetaError {
+pub enum LocalMetadataError {
     /// The key's version differs from the expected one because of a concurrent change. Read the key
     /// again and retry.
     #[error("metadata {key:?} has version {found}, not {expected} (0: it does not exist)")]
@@ -88,7 +91,7 @@ pub enum MetaError {
     Closed,
 }
 
-impl MetaError {
+impl LocalMetadataError {
     /// Returns whether the error is a storage failure, as opposed to a rejected request.
     pub fn is_storage_failure(&self) -> bool {
         matches!(
@@ -101,47 +104,52 @@ impl MetaError {
 /// A metadata store. Every change is synced when the call returns.
 pub trait LocalMetadataStore: Send {
     /// Returns the value and version of `key`, or `None` if the key does not exist.
-    fn get(&self, key: &str) -> Result<Option<VersionedValue>, MetaError>;
+    fn get(&self, key: &str) -> Result<Option<VersionedValue>, LocalMetadataError>;
 
     /// Returns all keys that start with `prefix`, in byte order, with their values.
-    fn list(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, MetaError>;
+    fn list(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, LocalMetadataError>;
 
     /// Like [`list`](Self::list), but the values may be empty.
-    fn list_keys(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, MetaError> {
+    fn list_keys(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, LocalMetadataError> {
         self.list(prefix)
     }
 
     /// Sets a key and returns its new version. If `expected` is given, the key must have that
     /// version (or not exist, for `Some(0)`); otherwise the error is `Conflict`. With `None` the
     /// write is unconditional.
-    fn put(&mut self, key: &str, value: Bytes, expected: Option<u64>) -> Result<u64, MetaError>;
+    fn put(
+        &mut self,
+        key: &str,
+        value: Bytes,
+        expected: Option<u64>,
+    ) -> Result<u64, LocalMetadataError>;
 
     /// Deletes a key. Returns `Conflict` if `expected` is given and differs from the key's version,
     /// and `Absent` if the key does not exist.
-    fn delete(&mut self, key: &str, expected: Option<u64>) -> Result<(), MetaError>;
+    fn delete(&mut self, key: &str, expected: Option<u64>) -> Result<(), LocalMetadataError>;
 
     /// Allocates a new epoch number for opening a shard's log, starting at 1 and higher than all
     /// earlier ones. The number is synced before it is returned.
-    fn new_epoch(&mut self) -> Result<u64, MetaError>;
+    fn new_epoch(&mut self) -> Result<u64, LocalMetadataError>;
 
     /// Makes the store usable again after a storage failure, and rolls back the failed change.
     /// Returns `Ok` if the store accepts writes.
-    fn recover(&mut self) -> Result<(), MetaError> {
+    fn recover(&mut self) -> Result<(), LocalMetadataError> {
         Ok(())
     }
 }
 
-fn check_size(key: &str, value: &[u8]) -> Result<(), MetaError> {
+fn check_size(key: &str, value: &[u8]) -> Result<(), LocalMetadataError> {
     let short = || key.chars().take(80).collect();
     if key.len() > KEY_LEN_MAX {
-        return Err(MetaError::TooLarge {
+        return Err(LocalMetadataError::TooLarge {
             key: short(),
             bytes: key.len(),
             max: KEY_LEN_MAX,
         });
     }
     if value.len() > VALUE_LEN_MAX {
-        return Err(MetaError::TooLarge {
+        return Err(LocalMetadataError::TooLarge {
             key: short(),
             bytes: value.len(),
             max: VALUE_LEN_MAX,
@@ -152,9 +160,9 @@ fn check_size(key: &str, value: &[u8]) -> Result<(), MetaError> {
 
 /// Returns `Conflict` if a version is expected and the key's actual version `found` differs from
 /// it.
-fn check_version(key: &str, found: u64, expected: Option<u64>) -> Result<(), MetaError> {
+fn check_version(key: &str, found: u64, expected: Option<u64>) -> Result<(), LocalMetadataError> {
     match expected {
-        Some(expected) if expected != found => Err(MetaError::Conflict {
+        Some(expected) if expected != found => Err(LocalMetadataError::Conflict {
             key: key.into(),
             expected,
             found,
@@ -178,11 +186,11 @@ impl MemoryMetadataStore {
 }
 
 impl LocalMetadataStore for MemoryMetadataStore {
-    fn get(&self, key: &str) -> Result<Option<VersionedValue>, MetaError> {
+    fn get(&self, key: &str) -> Result<Option<VersionedValue>, LocalMetadataError> {
         Ok(self.entries.get(key).cloned())
     }
 
-    fn list(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, MetaError> {
+    fn list(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, LocalMetadataError> {
         let from = self
             .entries
             .range(prefix.to_owned()..)
@@ -190,7 +198,12 @@ impl LocalMetadataStore for MemoryMetadataStore {
         Ok(from.map(|(k, v)| (k.clone(), v.clone())).collect())
     }
 
-    fn put(&mut self, key: &str, value: Bytes, expected: Option<u64>) -> Result<u64, MetaError> {
+    fn put(
+        &mut self,
+        key: &str,
+        value: Bytes,
+        expected: Option<u64>,
+    ) -> Result<u64, LocalMetadataError> {
         check_size(key, &value)?;
         check_version(key, self.version(key), expected)?;
         self.revision += 1;
@@ -200,15 +213,15 @@ impl LocalMetadataStore for MemoryMetadataStore {
         Ok(version)
     }
 
-    fn delete(&mut self, key: &str, expected: Option<u64>) -> Result<(), MetaError> {
+    fn delete(&mut self, key: &str, expected: Option<u64>) -> Result<(), LocalMetadataError> {
         check_version(key, self.version(key), expected)?;
         self.entries
             .remove(key)
             .map(drop)
-            .ok_or_else(|| MetaError::Absent(key.into()))
+            .ok_or_else(|| LocalMetadataError::Absent(key.into()))
     }
 
-    fn new_epoch(&mut self) -> Result<u64, MetaError> {
+    fn new_epoch(&mut self) -> Result<u64, LocalMetadataError> {
         self.epoch += 1;
         Ok(self.epoch)
     }

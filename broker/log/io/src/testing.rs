@@ -6,21 +6,21 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::file::{
-    BlockingFileIo, FileWal, FileWalOptions, SyncMode, TableIoWorker, random_nonce, shard_dir,
-    table_files,
+    BlockingIoBackend, FileWal, FileWalOptions, SyncMode, TableWorkerCaches, random_nonce,
+    shard_dir, table_files,
 };
 use vela_log::block::PAGE;
 use vela_log::catalog::{CatalogChange, store_all};
 use vela_log::idle::IdleTopic;
 use vela_log::sorted::{
-    BackgroundWork, BackgroundWorkResult, FirstRetainedEntries, LiveBytesCountJob, LogSortJob,
+    BackgroundIoResult, BackgroundIoTask, FirstRetainedPositionMap, LiveBytesCountJob, LogSortJob,
     ShardFileId, SortedTableList, TableJob, TableJobLimits, TableMergeJob, TableOutputParams,
     run_to_completion,
 };
 use vela_log::state::whole_ids;
 use vela_log::wal::{Wal, WalEvent};
 use vela_log::{
-    AckState, LogEntryRead, LogRecord, Position, SequentialReadHint, ShardConfig, ShardLog,
+    AckState, LogEntryReadResult, LogRecord, Position, SequentialReadHint, ShardConfig, ShardLog,
     ShardState, TopicId, checkpoint, recover_shard,
 };
 
@@ -158,7 +158,7 @@ impl Writer {
 
     fn read(
         &mut self,
-        worker: &TableIoWorker<BlockingFileIo>,
+        worker: &TableWorkerCaches<BlockingIoBackend>,
         topic: TopicId,
         at: Position,
         hint: &mut SequentialReadHint,
@@ -168,8 +168,8 @@ impl Writer {
                 .log
                 .read_entry(&self.state.topics[&topic].ledgers, topic, at, hint)
             {
-                LogEntryRead::Entry(data) => return data.to_vec(),
-                LogEntryRead::Miss => {}
+                LogEntryReadResult::Entry(data) => return data.to_vec(),
+                LogEntryReadResult::Miss => {}
                 other => panic!("entry {at} of topic {topic} is {other:?}"),
             }
             while let Some(query) = self.log.next_query() {
@@ -199,11 +199,11 @@ impl Writer {
     /// Runs a sort, merge or count job, and appends its changes to the log.
     fn run(&mut self, job: TableJob) {
         self.wal
-            .begin(BackgroundWork::Job(job, TableJobLimits::default()));
+            .begin(BackgroundIoTask::Job(job, TableJobLimits::default()));
         let WalEvent::Done(done) = self.wait(|event| matches!(event, WalEvent::Done(_))) else {
             unreachable!();
         };
-        let (BackgroundWorkResult::Sorted(Ok(report)) | BackgroundWorkResult::Merged(Ok(report))) =
+        let (BackgroundIoResult::Sorted(Ok(report)) | BackgroundIoResult::Merged(Ok(report))) =
             *done
         else {
             panic!("{done:?}");
@@ -234,10 +234,10 @@ impl Writer {
         }));
     }
 
-    fn floors(&self) -> FirstRetainedEntries {
+    fn floors(&self) -> FirstRetainedPositionMap {
         let topics = self.state.topics.values();
         let floors = topics.filter_map(|it| Some((it.id, it.ledgers.first()?)));
-        FirstRetainedEntries::new(self.state.idle.snapshot(), floors.collect())
+        FirstRetainedPositionMap::new(self.state.idle.snapshot(), floors.collect())
     }
 
     /// Merges the two newest tables.
@@ -260,7 +260,7 @@ impl Writer {
     pub(crate) fn store(&mut self) -> ShardFileId {
         let (mut new, worker) = (
             SortedTableList::default(),
-            TableIoWorker::new(BlockingFileIo),
+            TableWorkerCaches::new(BlockingIoBackend),
         );
         let (table, salt) = (self.state.tables.last_id() + 1, random_nonce() as u32);
         let output = TableOutputParams {
@@ -285,8 +285,10 @@ impl Writer {
     /// Loads a topic from its catalog and writes its state back into the log.
     pub(crate) fn load(&mut self, topic: TopicId) {
         let mut all = self.state.clone();
-        run_to_completion(all.load_all(&TableIoWorker::new(BlockingFileIo).offline(&self.dir, 0)))
-            .unwrap();
+        run_to_completion(
+            all.load_all(&TableWorkerCaches::new(BlockingIoBackend).offline(&self.dir, 0)),
+        )
+        .unwrap();
         let packed = IdleTopic::pack(&all.topics[&topic], 0).unwrap();
         let state = &packed.encoded_state().unwrap();
         self.append(LogRecord::TopicLoaded { topic, state });
@@ -408,7 +410,7 @@ pub(crate) fn served(data: &Path) -> Served {
 impl Writer {
     /// Reads all entries and cursors into `served`, and verifies the sizes recorded in the index.
     pub(crate) fn read_all(&mut self, served: &mut Served) {
-        let worker = TableIoWorker::new(BlockingFileIo);
+        let worker = TableWorkerCaches::new(BlockingIoBackend);
         let disk = worker.offline(&self.dir, 0);
         run_to_completion(self.state.read_directories(&disk)).unwrap();
         assert_eq!(run_to_completion(self.state.load_all(&disk)).unwrap(), []);

@@ -316,12 +316,12 @@ pub struct ParsedBlock {
     /// The block, cut to its longest prefix of intact records.
     pub block: Block,
     /// Where and why the intact part ends; `None` when the block is whole.
-    pub damage: Option<BlockDamage>,
+    pub damage: Option<BlockCorruptionInfo>,
 }
 
 /// The first damage inside a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BlockDamage {
+pub struct BlockCorruptionInfo {
     /// Offset in the block, in bytes.
     pub offset: u32,
     /// The kind of damage at that offset.
@@ -351,7 +351,7 @@ impl Block {
                     records += 1;
                 }
                 Err(what) => {
-                    damage = Some(BlockDamage {
+                    damage = Some(BlockCorruptionInfo {
                         offset: at as u32,
                         what,
                     });
@@ -369,7 +369,7 @@ impl Block {
             } else {
                 None
             };
-            damage = what.map(|what| BlockDamage {
+            damage = what.map(|what| BlockCorruptionInfo {
                 offset: at as u32,
                 what,
             });

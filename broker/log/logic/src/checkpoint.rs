@@ -7,7 +7,7 @@ pub use self::encoder::CheckpointEncoder;
 pub(crate) use self::encoder::encode_unnamed;
 use super::fields::FieldReader;
 use super::idle::TopicIds;
-use super::ledgers::TopicLedgers;
+use super::ledgers::TopicLedgerList;
 use super::record::{RecordDecodeError, TopicId};
 use super::sorted::SortedTableList;
 use super::transactions::TopicTxnState;
@@ -155,7 +155,7 @@ pub(crate) fn decode_unnamed(
             .properties
             .insert(r.text()?.to_owned(), r.blob()?.to_owned());
     }
-    topic.ledgers = TopicLedgers::decode(r, version)?;
+    topic.ledgers = TopicLedgerList::decode(r, version)?;
     topic.next_cursor = r.u32()?;
     for _ in 0..r.count(36)? {
         let id = r.u32()?;

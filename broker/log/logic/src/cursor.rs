@@ -2,7 +2,7 @@
 //!
 //! A cursor consists of a mark-delete position (everything up to it is acknowledged), the set of
 //! individually acknowledged entries after it, and the unacknowledged batch indexes of partly
-//! acknowledged entries. All methods take the topic's [`TopicLedgers`], which define the order of
+//! acknowledged entries. All methods take the topic's [`TopicLedgerList`], which define the order of
 //! entries. Calls must be made in the order of the log's records, so that replaying the records
 //! produces the same state.
 
@@ -15,7 +15,7 @@ use std::borrow::Cow;
 use self::partials::PartialAckMap;
 pub use self::redeliveries::RedeliveryCountMap;
 use super::positions::{KnownLengthIter, following};
-use super::{Position, PositionSet, TopicLedgers};
+use super::{Position, PositionSet, TopicLedgerList};
 use vela_base::invariant::invariant;
 
 /// With debug assertions, a cursor with at most this many ack sets is verified after each change.
@@ -41,7 +41,7 @@ pub struct CursorAckOutcome {
 #[error(
     "Mark deleting an already mark-deleted position. Current mark-delete: {mark_delete} -- attempted mark delete: {to}"
 )]
-pub struct AlreadyMarkDeleted {
+pub struct AlreadyMarkDeletedError {
     /// The cursor's mark-delete position.
     pub mark_delete: Position,
     /// The requested position.
@@ -93,7 +93,12 @@ impl AckState {
 
     /// Sets the redelivery count of an entry. Returns false and changes nothing if the count is 0,
     /// or if the entry is acknowledged or does not exist.
-    pub fn set_redeliveries(&mut self, ledgers: &TopicLedgers, at: Position, count: u32) -> bool {
+    pub fn set_redeliveries(
+        &mut self,
+        ledgers: &TopicLedgerList,
+        at: Position,
+        count: u32,
+    ) -> bool {
         let is_valid = count > 0 && !self.is_acked(at) && ledgers.contains(at);
         if is_valid {
             self.redeliveries.set(at, count);
@@ -108,7 +113,7 @@ impl AckState {
 
     /// Acknowledges one entry. The mark-delete position advances over all adjacent acknowledged
     /// entries, across ledger boundaries and trimmed gaps. A position without an entry is ignored.
-    pub fn ack(&mut self, ledgers: &TopicLedgers, at: Position) -> CursorAckOutcome {
+    pub fn ack(&mut self, ledgers: &TopicLedgerList, at: Position) -> CursorAckOutcome {
         if at <= self.mark_delete || !ledgers.contains(at) {
             return CursorAckOutcome::default();
         }
@@ -130,7 +135,12 @@ impl AckState {
     /// Acknowledges the entries from `first` to `last` of one ledger, like calling [`Self::ack`]
     /// for each. Returns false and changes nothing unless all of them exist and none is fully
     /// acknowledged.
-    pub fn ack_range(&mut self, ledgers: &TopicLedgers, first: Position, last: Position) -> bool {
+    pub fn ack_range(
+        &mut self,
+        ledgers: &TopicLedgerList,
+        first: Position,
+        last: Position,
+    ) -> bool {
         if first <= self.mark_delete
             || first.ledger != last.ledger
             || last < first
@@ -159,7 +169,7 @@ impl AckState {
     /// first set for an entry counts as cleared only the bits below its highest set bit.
     pub fn ack_partial(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         at: Position,
         ack_set: &[i64],
         batch_size: Option<u32>,
@@ -209,16 +219,16 @@ impl AckState {
     /// never acknowledged in advance.
     ///
     /// # Errors
-    /// Returns [`AlreadyMarkDeleted`] if `to` is before the mark-delete position. Acknowledging the
+    /// Returns [`AlreadyMarkDeletedError`] if `to` is before the mark-delete position. Acknowledging the
     /// mark-delete position again is a no-op.
     pub fn ack_cumulative(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         to: Position,
         ack_set: &[i64],
-    ) -> Result<CursorAckOutcome, AlreadyMarkDeleted> {
+    ) -> Result<CursorAckOutcome, AlreadyMarkDeletedError> {
         if to < self.mark_delete {
-            return Err(AlreadyMarkDeleted {
+            return Err(AlreadyMarkDeletedError {
                 mark_delete: self.mark_delete,
                 to,
             });
@@ -259,7 +269,7 @@ impl AckState {
     }
 
     /// Drops the state of deleted entries. Call this after ledgers were trimmed.
-    pub fn drop_trimmed_entries(&mut self, ledgers: &TopicLedgers) {
+    pub fn drop_trimmed_entries(&mut self, ledgers: &TopicLedgerList) {
         self.advance_mark_delete(ledgers);
     }
 
@@ -274,7 +284,7 @@ impl AckState {
     }
 
     /// Returns the first entry after `after` that is not fully acknowledged.
-    pub fn next_unacked(&self, ledgers: &TopicLedgers, after: Position) -> Option<Position> {
+    pub fn next_unacked(&self, ledgers: &TopicLedgerList, after: Position) -> Option<Position> {
         let mut at = ledgers.next(after.max(self.mark_delete))?;
         while self.acked.contains(at) {
             at = ledgers.next(self.acked.range_from(at)?.1)?;
@@ -302,7 +312,7 @@ impl AckState {
 
     /// Returns the number of entries up to and including `last_confirmed` that are not fully
     /// acknowledged.
-    pub fn backlog(&self, ledgers: &TopicLedgers, last_confirmed: Position) -> u64 {
+    pub fn backlog(&self, ledgers: &TopicLedgerList, last_confirmed: Position) -> u64 {
         let all = ledgers.entries_between(self.mark_delete, last_confirmed);
         let beyond = following(last_confirmed)..=Position::LATEST;
         let acked = self.acked.len() - self.acked.count(beyond);
@@ -358,13 +368,13 @@ impl AckState {
     /// Advances the mark-delete position over adjacent acknowledged ranges, and drops the state of
     /// entries that are now behind it or deleted.
     #[inline]
-    fn advance_mark_delete(&mut self, ledgers: &TopicLedgers) {
+    fn advance_mark_delete(&mut self, ledgers: &TopicLedgerList) {
         if !self.acked.is_empty() || !self.partial.is_empty() || !self.redeliveries.is_empty() {
             self.pass_acked(ledgers);
         }
     }
 
-    fn pass_acked(&mut self, ledgers: &TopicLedgers) {
+    fn pass_acked(&mut self, ledgers: &TopicLedgerList) {
         let after = |at| ledgers.next(at).unwrap_or(Position::LATEST);
         // The first entry that is not known to be acknowledged.
         let mut next = after(self.mark_delete);

@@ -35,7 +35,7 @@ pub fn floor_of_cluster(name: &str, wall_ms: u64) -> i64 {
 /// The error returned when a shard has no reserved ledger id left.
 #[derive(Copy, Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("no ledger id is reserved: the metadata store has not answered yet")]
-pub struct NoLedgerIdReserved;
+pub struct LedgerIdsExhaustedError;
 
 /// The ledger id allocator of one shard.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -93,9 +93,9 @@ impl LedgerIdAllocator {
     /// Assigns a new ledger id, higher than any that this shard has assigned before.
     ///
     /// # Errors
-    /// Returns [`NoLedgerIdReserved`] if the reserved ids are used up and the metadata store has not
+    /// Returns [`LedgerIdsExhaustedError`] if the reserved ids are used up and the metadata store has not
     /// confirmed more yet.
-    pub fn assign(&mut self) -> Result<i64, NoLedgerIdReserved> {
+    pub fn assign(&mut self) -> Result<i64, LedgerIdsExhaustedError> {
         invariant!(
             self.next <= self.end,
             "an id was given that is not reserved: {self:?}"
@@ -103,11 +103,11 @@ impl LedgerIdAllocator {
         let left = self.end.saturating_sub(self.next);
         self.short |= left <= self.more / 2;
         if left == 0 {
-            return Err(NoLedgerIdReserved);
+            return Err(LedgerIdsExhaustedError);
         }
         let id = self.next.checked_mul(self.shards);
         let id = id.and_then(|id| i64::try_from(id.checked_add(self.shard)?).ok());
-        let id = id.ok_or(NoLedgerIdReserved)?;
+        let id = id.ok_or(LedgerIdsExhaustedError)?;
         self.next += 1;
         Ok(id)
     }
@@ -197,7 +197,7 @@ mod tests {
             (Ok(207), None),
             "requested already"
         );
-        assert_eq!(ids.assign(), Err(NoLedgerIdReserved));
+        assert_eq!(ids.assign(), Err(LedgerIdsExhaustedError));
         ids.reserved(false);
         assert_eq!(ids.wanted().unwrap(), "112", "one was wanted meanwhile");
         ids.reserved(true);
@@ -210,6 +210,6 @@ mod tests {
     fn numbers_end_with_an_error() {
         let (mut ids, _) = LedgerIdAllocator::begin(0, 1, Some(b"9223372036854775807"), 0, 4);
         assert_eq!(ids.assign(), Ok(i64::MAX));
-        assert_eq!(ids.assign(), Err(NoLedgerIdReserved));
+        assert_eq!(ids.assign(), Err(LedgerIdsExhaustedError));
     }
 }

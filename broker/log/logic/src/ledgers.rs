@@ -9,11 +9,11 @@ mod stored;
 
 use std::collections::VecDeque;
 
-pub use self::extents::LedgerExtentList;
-pub use self::sorting::LedgerPrefix;
+pub use self::extents::BlockEntryRangeList;
+pub use self::sorting::LedgerPrefixSize;
 pub(crate) use self::stored::put_ledger;
 use super::record::ENTRY_HEAD;
-use super::{Position, state::LogInconsistency};
+use super::{Position, state::LogInconsistencyError};
 use crate::block::FRAME_LEN;
 use crate::sorted::LONG_BYTES;
 use vela_base::invariant::{broken, invariant, subtract};
@@ -33,7 +33,7 @@ pub const ENTRY_OVERHEAD: u32 = (FRAME_LEN + ENTRY_HEAD) as u32;
 // `repr(packed)` because these structs make up most of the in-memory entry index, and padding would
 // add 20%.
 #[repr(C, packed(4))]
-pub struct EntryExtent {
+pub struct BlockEntryRange {
     /// The block's number.
     pub seq: u64,
     /// The id of the extent's first entry.
@@ -60,16 +60,16 @@ pub struct LedgerInfo {
     /// newest ledger.
     pub closed_ms: u64,
     /// The leading entries that have been trimmed. Only a topic's oldest ledger can have any.
-    pub trimmed: LedgerPrefix,
+    pub trimmed: LedgerPrefixSize,
     /// The leading entries that the in-memory entry index (`extents`) no longer lists: the trimmed
     /// entries, followed by those that are read from sorted tables.
-    pub sorted: LedgerPrefix,
+    pub sorted: LedgerPrefixSize,
     /// The sequence numbers of the first and last background sort jobs that moved entries of this
     /// ledger from the in-memory index into sorted tables.
     pub sorts: (u64, u64),
     /// The log locations of the entries that are not yet in a sorted table, in entry order. This is
     /// also block order unless entries were copied to later blocks.
-    pub extents: LedgerExtentList,
+    pub extents: BlockEntryRangeList,
     /// Number of entries that the topic ever had in earlier ledgers. It allows counting the entries
     /// between any two positions by subtraction.
     base: u64,
@@ -101,7 +101,7 @@ pub struct LedgerRolloverPolicy {
 
 impl LedgerRolloverPolicy {
     /// Returns whether the newest ledger of a topic with `ledgers` ledgers has reached a rollover
-    /// limit; see [`TopicLedgers::should_roll`].
+    /// limit; see [`TopicLedgerList::should_roll`].
     #[inline(always)]
     pub fn is_reached(&self, ledgers: usize, entries: u64, bytes: u64, age_ms: u64) -> bool {
         let reaches = |value: u64, limit: u64, step: usize| {
@@ -139,7 +139,7 @@ pub struct EntryLogLocation {
 
 /// The amounts removed by trimming a topic.
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
-pub struct TrimmedAmounts {
+pub struct LedgerTrimStats {
     /// Number of ledgers removed.
     pub ledgers: u64,
     /// Number of entries removed.
@@ -151,13 +151,13 @@ pub struct TrimmedAmounts {
 /// The ledgers of one topic, oldest first. Only the last ledger may be empty, because an empty
 /// ledger is removed when the next one opens.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct TopicLedgers {
+pub struct TopicLedgerList {
     ledgers: VecDeque<LedgerInfo>,
     entries: u64,
     bytes: u64,
 }
 
-impl TopicLedgers {
+impl TopicLedgerList {
     /// Creates an empty list of ledgers.
     pub fn new() -> Self {
         Self::default()
@@ -166,13 +166,13 @@ impl TopicLedgers {
     /// Opens a new ledger. The previous ledger is closed, and removed if it is empty.
     ///
     /// # Errors
-    /// Returns [`LogInconsistency::LedgerOrder`] and changes nothing if `id` is not higher than all earlier
+    /// Returns [`LogInconsistencyError::LedgerOrder`] and changes nothing if `id` is not higher than all earlier
     /// ledger ids.
-    pub fn open(&mut self, id: i64, opened_ms: u64) -> Result<(), LogInconsistency> {
+    pub fn open(&mut self, id: i64, opened_ms: u64) -> Result<(), LogInconsistencyError> {
         let mut base = 0;
         if let Some(last) = self.ledgers.back_mut() {
             if id <= last.id {
-                return Err(LogInconsistency::LedgerOrder {
+                return Err(LogInconsistencyError::LedgerOrder {
                     ledger: id,
                     last: last.id,
                 });
@@ -183,7 +183,7 @@ impl TopicLedgers {
                 self.ledgers.pop_back();
             }
         } else if id < 0 {
-            return Err(LogInconsistency::LedgerOrder {
+            return Err(LogInconsistencyError::LedgerOrder {
                 ledger: id,
                 last: -1,
             });
@@ -199,10 +199,10 @@ impl TopicLedgers {
             bytes: 0,
             opened_ms,
             closed_ms: 0,
-            trimmed: LedgerPrefix::default(),
-            sorted: LedgerPrefix::default(),
+            trimmed: LedgerPrefixSize::default(),
+            sorted: LedgerPrefixSize::default(),
             sorts: (0, 0),
-            extents: LedgerExtentList::default(),
+            extents: BlockEntryRangeList::default(),
             base,
         });
         Ok(())
@@ -225,7 +225,7 @@ impl TopicLedgers {
     /// if the in-memory entry index needed a new item (extent) for it.
     ///
     /// # Errors
-    /// Returns [`LogInconsistency::EntryOrder`] and changes nothing if `at` is not the next entry
+    /// Returns [`LogInconsistencyError::EntryOrder`] and changes nothing if `at` is not the next entry
     /// of the newest ledger.
     #[inline(always)]
     pub fn push(
@@ -234,15 +234,15 @@ impl TopicLedgers {
         len: u32,
         seq: u64,
         offset: u32,
-    ) -> Result<bool, LogInconsistency> {
+    ) -> Result<bool, LogInconsistencyError> {
         let Some(ledger) = self.ledgers.back_mut() else {
-            return Err(LogInconsistency::EntryOrder {
+            return Err(LogInconsistencyError::EntryOrder {
                 entry: at,
                 expected: None,
             });
         };
         let expected = Position::new(ledger.id, ledger.entries);
-        let damage = || LogInconsistency::EntryOrder {
+        let damage = || LogInconsistencyError::EntryOrder {
             entry: at,
             expected: Some(expected),
         };
@@ -251,7 +251,7 @@ impl TopicLedgers {
         };
         let bytes = len.saturating_add(ENTRY_OVERHEAD);
         let last = ledger.extents.last();
-        let is_long = |last: &EntryExtent| last.bytes >= LONG_BYTES && last.first + 1 == first;
+        let is_long = |last: &BlockEntryRange| last.bytes >= LONG_BYTES && last.first + 1 == first;
         let joins =
             last.is_some_and(|last| last.seq == seq && bytes < LONG_BYTES && !is_long(last));
         let last = last.map(|extent| extent.seq);
@@ -266,7 +266,7 @@ impl TopicLedgers {
             ) {
                 return Err(damage());
             }
-            ledger.extents.push(EntryExtent {
+            ledger.extents.push(BlockEntryRange {
                 seq,
                 first,
                 offset,
@@ -435,8 +435,8 @@ impl TopicLedgers {
     }
 
     /// Removes the closed ledgers up to `through_ledger`. The newest ledger always stays.
-    pub fn trim(&mut self, through_ledger: i64) -> TrimmedAmounts {
-        let mut trimmed = TrimmedAmounts::default();
+    pub fn trim(&mut self, through_ledger: i64) -> LedgerTrimStats {
+        let mut trimmed = LedgerTrimStats::default();
         while self.ledgers.len() > 1 {
             let Some(gone) = self
                 .ledgers

@@ -58,11 +58,11 @@ pub mod wal;
 
 pub use cache::BlockCache;
 pub use checkpoint::RANGE_BYTES;
-pub use cursor::{AckSet, AckState, AlreadyMarkDeleted, CursorAckOutcome};
-pub use ids::{LedgerIdAllocator, NoLedgerIdReserved};
+pub use cursor::{AckSet, AckState, AlreadyMarkDeletedError, CursorAckOutcome};
+pub use ids::{LedgerIdAllocator, LedgerIdsExhaustedError};
 pub use ledgers::{
-    EntryExtent, EntryLogLocation, LedgerInfo, LedgerPrefix, LedgerRolloverPolicy, TopicLedgers,
-    TrimmedAmounts,
+    BlockEntryRange, EntryLogLocation, LedgerInfo, LedgerPrefixSize, LedgerRolloverPolicy,
+    LedgerTrimStats, TopicLedgerList,
 };
 pub use position::Position;
 pub use positions::PositionSet;
@@ -71,9 +71,10 @@ pub use recover::{RecoverError, recover, recover_shard};
 pub use role::CursorRole;
 pub use sequences::{DedupProducerId, MARK_PREFIX, ProducerDedupState, TopicDedupState};
 pub use shard::{
-    AppendLocation, LogEntryRead, RecordTooLarge, SequentialReadHint, ShardConfig, ShardLog,
+    AppendLocation, LogEntryReadResult, RecordTooLargeError, SequentialReadHint, ShardConfig,
+    ShardLog,
 };
-pub use state::{CursorState, LogInconsistency, ShardState, TopicState};
+pub use state::{CursorState, LogInconsistencyError, ShardState, TopicState};
 pub use vela_base::format::{Feature, Format};
 
 /// The advice at the end of every error about damaged data.

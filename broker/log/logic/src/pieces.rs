@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 /// A snapshot of some state that can be encoded incrementally.
-pub(crate) trait IncrementalEncode: Debug + Send + Sync {
+pub(crate) trait EncodableSnapshot: Debug + Send + Sync {
     /// Appends the next few KiB of the encoding to `out`. Returns false once everything has been
     /// written.
     fn write_next(&mut self, out: &mut Vec<u8>) -> bool;
@@ -11,20 +11,20 @@ pub(crate) trait IncrementalEncode: Debug + Send + Sync {
 
 /// The output of an encoder, which accepts both immediate bytes and snapshots to encode later.
 /// Their order is preserved.
-pub(crate) trait EncodeSink {
+pub(crate) trait EncoderOutput {
     /// Returns the buffer for fields that are encoded immediately.
     fn now(&mut self) -> &mut Vec<u8>;
 
     /// Adds a snapshot, which may be encoded in later event loop iterations.
-    fn later(&mut self, pieces: impl IncrementalEncode + 'static);
+    fn later(&mut self, pieces: impl EncodableSnapshot + 'static);
 }
 
-impl EncodeSink for Vec<u8> {
+impl EncoderOutput for Vec<u8> {
     fn now(&mut self) -> &mut Vec<u8> {
         self
     }
 
-    fn later(&mut self, mut pieces: impl IncrementalEncode + 'static) {
+    fn later(&mut self, mut pieces: impl EncodableSnapshot + 'static) {
         while pieces.write_next(self) {}
     }
 }

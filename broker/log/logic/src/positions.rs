@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use self::bitmaps::PositionBitmaps;
 use crate::fields::{FieldReader, put_len};
-use crate::pieces::EncodeSink;
+use crate::pieces::EncoderOutput;
 use crate::{Position, RecordDecodeError};
 
 /// A set switches from a list of ranges to bitmaps when it has more than this many ranges.
@@ -264,7 +264,7 @@ impl PositionSet {
     }
 
     /// Encodes the set as bitmaps.
-    pub(crate) fn encode(&self, out: &mut impl EncodeSink) {
+    pub(crate) fn encode(&self, out: &mut impl EncoderOutput) {
         match &self.bitmaps {
             Some(bitmaps) => Arc::clone(bitmaps).encode(out),
             None if self.is_empty() => put_len(out.now(), 0),

@@ -179,7 +179,7 @@ pub enum LogRecord<'a> {
         /// The id of the last ledger that was removed.
         through_ledger: i64,
     },
-    /// The first entries of the oldest ledger were removed, see [`TopicLedgers::trim_entries`](crate::TopicLedgers::trim_entries).
+    /// The first entries of the oldest ledger were removed, see [`TopicLedgerList::trim_entries`](crate::TopicLedgerList::trim_entries).
     EntriesTrimmed {
         /// The id of the trimmed topic.
         topic: TopicId,

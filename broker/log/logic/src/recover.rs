@@ -1,13 +1,13 @@
 //! Recovers a shard's state from its newest checkpoint and the records of the blocks after it.
 
 use super::record::{LogRecord, RecordDecodeError, TopicId, entry_of};
-use super::{LogInconsistency, Position, ShardState, checkpoint};
+use super::{LogInconsistencyError, Position, ShardState, checkpoint};
 use crate::REMEDY;
 use crate::block::Block;
-use crate::block::salvage::{RecordIntegrity, SalvagedRecord};
-use crate::idle::{IdleTopics, TopicPackingLimits};
+use crate::block::salvage::{RecordIntegrityStatus, SalvagedRecord};
+use crate::idle::{IdleTopics, RecoveryTopicMemoryLimits};
 use crate::stored::SegmentScanItem;
-use crate::wal::{WalError, WalRecovery};
+use crate::wal::{WalError, WalRecoveryData};
 
 /// An error that prevents recovering a shard's state. The broker must not open the shard.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
@@ -34,7 +34,7 @@ pub enum RecoverError {
         /// Byte offset of the record in the block.
         offset: u32,
         /// The way in which the record contradicts the state.
-        damage: LogInconsistency,
+        damage: LogInconsistencyError,
     },
 }
 
@@ -50,7 +50,7 @@ pub fn recover(
     checkpoint: Option<&[u8]>,
     blocks: impl IntoIterator<Item = Result<Block, WalError>>,
 ) -> Result<(ShardState, u64), RecoverError> {
-    recover_packing(checkpoint, blocks, TopicPackingLimits::NONE)
+    recover_packing(checkpoint, blocks, RecoveryTopicMemoryLimits::NONE)
 }
 
 /// Like [`recover`], but packs (compactly encodes) topics to stay within the memory limits in
@@ -62,7 +62,7 @@ pub fn recover(
 pub fn recover_packing(
     checkpoint: Option<&[u8]>,
     blocks: impl IntoIterator<Item = Result<Block, WalError>>,
-    packing: TopicPackingLimits,
+    packing: RecoveryTopicMemoryLimits,
 ) -> Result<(ShardState, u64), RecoverError> {
     let empty = ShardState {
         idle: IdleTopics::for_start(packing),
@@ -102,7 +102,7 @@ pub fn replay(
     for (offset, body) in block.records() {
         let body = block.bytes().get(body).unwrap_or_default();
         LogRecord::decode(body)
-            .map_err(LogInconsistency::Malformed)
+            .map_err(LogInconsistencyError::Malformed)
             .and_then(|record| state.apply(record, seq, offset))
             .map_err(|damage| RecoverError::Damage {
                 seq,
@@ -129,10 +129,10 @@ pub fn replay_damaged(
     }
     for piece in &block.pieces {
         match piece.condition {
-            RecordIntegrity::Intact => state
+            RecordIntegrityStatus::Intact => state
                 .apply(LogRecord::decode(&piece.body).ok()?, seq, piece.offset)
                 .ok()?,
-            RecordIntegrity::Corrected | RecordIntegrity::Damaged => {
+            RecordIntegrityStatus::Corrected | RecordIntegrityStatus::Damaged => {
                 damaged.push(keep_position(state, piece, seq)?)
             }
         }
@@ -156,7 +156,7 @@ fn keep_position(
     let record = LogRecord::decode(&piece.body).ok()?;
     let zeros = vec![0; record.payload().len()];
     let data = match (known.next_index, piece.condition) {
-        (_, RecordIntegrity::Corrected) => record.payload(),
+        (_, RecordIntegrityStatus::Corrected) => record.payload(),
         (0, _) => &zeros,
         // The damaged data holds the broker entry metadata index from which the next message
         // continues, so it cannot be replaced with zeros.
@@ -182,8 +182,8 @@ fn keep_position(
 ///
 /// # Errors
 /// Same as [`recover`].
-pub fn recover_shard(recovery: &mut WalRecovery) -> Result<(ShardState, u64), RecoverError> {
-    recover_shard_packing(recovery, TopicPackingLimits::NONE)
+pub fn recover_shard(recovery: &mut WalRecoveryData) -> Result<(ShardState, u64), RecoverError> {
+    recover_shard_packing(recovery, RecoveryTopicMemoryLimits::NONE)
 }
 
 /// Runs [`recover_packing`] on the checkpoint and blocks of a newly opened log. Blocks on disk
@@ -192,8 +192,8 @@ pub fn recover_shard(recovery: &mut WalRecovery) -> Result<(ShardState, u64), Re
 /// # Errors
 /// Same as [`recover`].
 pub fn recover_shard_packing(
-    recovery: &mut WalRecovery,
-    packing: TopicPackingLimits,
+    recovery: &mut WalRecoveryData,
+    packing: RecoveryTopicMemoryLimits,
 ) -> Result<(ShardState, u64), RecoverError> {
     let checkpoint = recovery.checkpoint.clone();
     let from = checkpoint

@@ -8,23 +8,23 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use super::catalog::{IdleTopicCatalog, StoredTopicOutlines};
+use super::catalog::{IdleTopicCatalog, StoredTopicLedgerIndex};
 use super::idle::TopicIds;
 use super::idle::parts::TopicStateAssembler;
 use super::record::{CursorId, LogRecord, TopicId};
-use super::sorted::{ShardFileAccess, SortedTableList, TableListChange};
+use super::sorted::{ShardFileSystem, SortedTableList, TableListChange};
 use super::wal::WalError;
-use super::{AckState, CursorState, LogInconsistency, Position, ShardState, TopicState};
+use super::{AckState, CursorState, LogInconsistencyError, Position, ShardState, TopicState};
 
 /// The name prefix of subscriptions that a repair creates.
 const RECOVERED: &str = "recovered";
 
 /// The highest entry id known to have existed in each ledger, keyed by topic and ledger id.
-pub type LastEntryByLedger = BTreeMap<(TopicId, i64), i64>;
+pub type LedgerLastEntryMap = BTreeMap<(TopicId, i64), i64>;
 
 /// An assumption that replay made in place of a lost record, other than for lost entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ReplayAssumption {
+pub enum LostRecordAssumption {
     /// The topic's creation record, or its state in a catalog file of idle topics, is lost. The
     /// topic's name is empty unless it was recovered from such a file.
     Topic(TopicId),
@@ -37,13 +37,13 @@ pub enum ReplayAssumption {
 
 /// A log replay that tolerates missing records by inferring the state that they created.
 #[derive(Debug, Default)]
-pub struct DamagedLogReplay {
+pub struct DamagedLogReplayer {
     /// The replayed shard state. It lists no catalogs (files of idle topic states); their topics
     /// are in `stored`.
     state: ShardState,
     /// The idle topics whose state is in catalog files. Each is [loaded](Self::load) before a
     /// record modifies it.
-    stored: StoredTopicOutlines,
+    stored: StoredTopicLedgerIndex,
     /// The time that replaces lost timestamps, in milliseconds since 1970.
     now_ms: u64,
     /// Topic and cursor ids that were assigned by lost records. Any other assigned id without a
@@ -51,9 +51,9 @@ pub struct DamagedLogReplay {
     unseen_topics: Vec<Range<TopicId>>,
     unseen_cursors: BTreeMap<TopicId, Vec<Range<CursorId>>>,
     /// Ledgers that are known from copies of their entries, in the log or in sorted files.
-    last_entries: LastEntryByLedger,
+    last_entries: LedgerLastEntryMap,
     /// The last entry of each ledger for which copies were found that the state does not contain.
-    orphans: LastEntryByLedger,
+    orphans: LedgerLastEntryMap,
     /// The topics that received entries after records of unknown content were lost. `None` as long
     /// as no such record is lost.
     written_since_loss: Option<TopicIds>,
@@ -62,12 +62,12 @@ pub struct DamagedLogReplay {
     /// The topics that were reconstructed from their records and entries, and whose names have not
     /// been [recovered](Self::recall).
     implied: BTreeSet<TopicId>,
-    assumed: Vec<ReplayAssumption>,
+    assumed: Vec<LostRecordAssumption>,
 }
 
-impl DamagedLogReplay {
+impl DamagedLogReplayer {
     /// Starts a replay from a checkpoint's state, or from an empty state.
-    pub fn new(mut state: ShardState, last_entries: LastEntryByLedger, now_ms: u64) -> Self {
+    pub fn new(mut state: ShardState, last_entries: LedgerLastEntryMap, now_ms: u64) -> Self {
         state.idle.verify_packing();
         Self {
             state,
@@ -99,7 +99,7 @@ impl DamagedLogReplay {
     pub(crate) async fn load(
         &mut self,
         ids: impl IntoIterator<Item = TopicId>,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<(), WalError> {
         let stored = ids.into_iter().filter(|id| self.stored.ids().contains(*id));
         let ids = TopicIds::from_iter(stored);
@@ -118,7 +118,7 @@ impl DamagedLogReplay {
     /// catalog files that store them.
     pub(crate) async fn load_for_end(
         &mut self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<(), WalError> {
         let mut ids = TopicIds::new();
         for (&(id, ledger), &entry) in &self.last_entries {
@@ -151,7 +151,7 @@ impl DamagedLogReplay {
         record: LogRecord<'_>,
         seq: u64,
         offset: u32,
-    ) -> Result<(), LogInconsistency> {
+    ) -> Result<(), LogInconsistencyError> {
         if let LogRecord::Tables { change } = record {
             return self.change_tables(TableListChange::decode(change)?, seq, offset);
         }
@@ -180,7 +180,7 @@ impl DamagedLogReplay {
         }
         match (self.state.apply(record.clone(), seq, offset), record) {
             (
-                Err(LogInconsistency::Sequence { .. }),
+                Err(LogInconsistencyError::Sequence { .. }),
                 LogRecord::Sequenced {
                     topic,
                     ledger,
@@ -198,10 +198,12 @@ impl DamagedLogReplay {
                 self.state.apply(entry, seq, offset)
             }
             // Ignore a producer whose name is lost. Deduplication no longer tracks it.
-            (Err(LogInconsistency::Sequence { .. }), _) if self.written_since_loss.is_some() => {
+            (Err(LogInconsistencyError::Sequence { .. }), _)
+                if self.written_since_loss.is_some() =>
+            {
                 Ok(())
             }
-            (Err(LogInconsistency::LedgerExtents { .. }), LogRecord::Moved { at, .. })
+            (Err(LogInconsistencyError::LedgerExtents { .. }), LogRecord::Moved { at, .. })
                 if !self.last_entries.contains_key(&(id, at.ledger)) =>
             {
                 let last = self.orphans.entry((id, at.ledger)).or_default();
@@ -224,7 +226,8 @@ impl DamagedLogReplay {
         self.unseen_cursors.remove(&id);
         self.lost_states.remove(&id);
         if self.implied.remove(&id) {
-            self.assumed.retain(|it| *it != ReplayAssumption::Topic(id));
+            self.assumed
+                .retain(|it| *it != LostRecordAssumption::Topic(id));
         }
     }
 
@@ -233,7 +236,7 @@ impl DamagedLogReplay {
     pub(crate) async fn add_catalog(
         &mut self,
         catalog: &IdleTopicCatalog,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<bool, WalError> {
         let (scan, intact) = self.stored.add(catalog, disk).await?;
         for id in intact {
@@ -305,7 +308,7 @@ impl DamagedLogReplay {
         mut change: TableListChange,
         seq: u64,
         offset: u32,
-    ) -> Result<(), LogInconsistency> {
+    ) -> Result<(), LogInconsistencyError> {
         for &(topic, through) in &change.sorted {
             self.imply_topic(topic, false);
             let next = Position::new(through.ledger, through.entry + 1);
@@ -341,7 +344,7 @@ impl DamagedLogReplay {
     ///
     /// # Errors
     /// Fails if those entries contradict the state.
-    pub fn imply_rest(&mut self, seq: u64) -> Result<(), LogInconsistency> {
+    pub fn imply_rest(&mut self, seq: u64) -> Result<(), LogInconsistencyError> {
         let mut topics: TopicIds = self.last_entries.keys().map(|(id, _)| *id).collect();
         topics
             .extend((self.lost_states.iter()).filter_map(|(id, name)| name.as_ref().and(Some(id))));
@@ -368,7 +371,7 @@ impl DamagedLogReplay {
             let name = lost.and_then(Option::as_deref).unwrap_or_default();
             self.state.add(TopicState::new(id, name, self.now_ms));
             self.implied.insert(id);
-            self.assumed.push(ReplayAssumption::Topic(id));
+            self.assumed.push(LostRecordAssumption::Topic(id));
         }
     }
 
@@ -394,7 +397,8 @@ impl DamagedLogReplay {
         let unseen = self.unseen_cursors.get_mut(&topic.id);
         if !created && unseen.is_some_and(|unseen| take(unseen, id)) {
             let name = add_cursor(topic, id);
-            self.assumed.push(ReplayAssumption::Cursor(topic.id, name));
+            self.assumed
+                .push(LostRecordAssumption::Cursor(topic.id, name));
         }
     }
 
@@ -406,7 +410,7 @@ impl DamagedLogReplay {
         ledger: i64,
         seq: u64,
         offset: u32,
-    ) -> Result<(), LogInconsistency> {
+    ) -> Result<(), LogInconsistencyError> {
         let Some(topic) = self.state.topic_mut(id) else {
             return Ok(());
         };
@@ -431,7 +435,7 @@ impl DamagedLogReplay {
         next: Position,
         seq: u64,
         offset: u32,
-    ) -> Result<(), LogInconsistency> {
+    ) -> Result<(), LogInconsistencyError> {
         self.fill_before(id, next.ledger, seq, offset)?;
         match self.state.topic_mut(id) {
             Some(topic) => fill(topic, next, self.now_ms, seq, offset),
@@ -441,22 +445,28 @@ impl DamagedLogReplay {
 
     /// Returns the ledgers that were found too late to be inserted in order. A second replay that
     /// starts with them preserves their entries.
-    pub fn take_orphans(&mut self) -> LastEntryByLedger {
+    pub fn take_orphans(&mut self) -> LedgerLastEntryMap {
         std::mem::take(&mut self.orphans)
     }
 
     /// Finishes the replay. Returns the state, the topics stored in catalogs, and the assumptions
-    /// made. Topics listed as [`ReplayAssumption::Topic`] may have no name yet.
-    pub(crate) fn finish(mut self) -> (ShardState, StoredTopicOutlines, Vec<ReplayAssumption>) {
+    /// made. Topics listed as [`LostRecordAssumption::Topic`] may have no name yet.
+    pub(crate) fn finish(
+        mut self,
+    ) -> (
+        ShardState,
+        StoredTopicLedgerIndex,
+        Vec<LostRecordAssumption>,
+    ) {
         if self.written_since_loss.is_none() && self.lost_states.is_empty() {
             return (self.state, self.stored, self.assumed);
         }
         let mut written = self.written_since_loss.take().unwrap_or_default();
         written.extend(self.assumed.iter().filter_map(|it| match it {
-            ReplayAssumption::Topic(id) => {
+            LostRecordAssumption::Topic(id) => {
                 (self.state.topic(*id)?.ledgers.entries() > 0).then_some(*id)
             }
-            ReplayAssumption::Cursor(..) | ReplayAssumption::Hold(..) => None,
+            LostRecordAssumption::Cursor(..) | LostRecordAssumption::Hold(..) => None,
         }));
         self.last_entries.clear();
         self.keep_newest_topics();
@@ -487,7 +497,7 @@ impl DamagedLogReplay {
                 let cursor = topic.next_cursor;
                 topic.next_cursor = cursor.saturating_add(1);
                 self.assumed
-                    .push(ReplayAssumption::Hold(id, add_cursor(topic, cursor)));
+                    .push(LostRecordAssumption::Hold(id, add_cursor(topic, cursor)));
             }
         }
         (self.state, self.stored, self.assumed)
@@ -527,7 +537,7 @@ fn fill(
     now_ms: u64,
     seq: u64,
     offset: u32,
-) -> Result<(), LogInconsistency> {
+) -> Result<(), LogInconsistencyError> {
     if topic.ledgers.end().ledger < next.ledger {
         topic.ledgers.open(next.ledger, now_ms)?;
     }

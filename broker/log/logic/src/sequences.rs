@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use super::Position;
 use super::record::TopicId;
-use super::state::LogInconsistency;
+use super::state::LogInconsistencyError;
 use vela_base::invariant::invariant;
 
 /// A producer's id in its topic's deduplication state (not a message sequence id). Ids increase and
@@ -57,15 +57,15 @@ impl TopicDedupState {
     /// with the same name is reset.
     ///
     /// # Errors
-    /// Returns [`LogInconsistency::Sequence`] and changes nothing if `id` was assigned before.
+    /// Returns [`LogInconsistencyError::Sequence`] and changes nothing if `id` was assigned before.
     pub fn open(
         &mut self,
         topic: TopicId,
         id: DedupProducerId,
         name: &str,
         highest: i64,
-    ) -> Result<(), LogInconsistency> {
-        let damage = LogInconsistency::Sequence {
+    ) -> Result<(), LogInconsistencyError> {
+        let damage = LogInconsistencyError::Sequence {
             topic,
             sequence: id,
             next: self.next,
@@ -109,13 +109,13 @@ impl TopicDedupState {
     /// removed meanwhile stays removed.
     ///
     /// # Errors
-    /// Returns [`LogInconsistency::Sequence`] if `id` was never assigned.
+    /// Returns [`LogInconsistencyError::Sequence`] if `id` was never assigned.
     pub fn store(
         &mut self,
         topic: TopicId,
         id: DedupProducerId,
         highest: i64,
-    ) -> Result<(), LogInconsistency> {
+    ) -> Result<(), LogInconsistencyError> {
         if let Some(sequence) = self.known.get_mut(&id) {
             sequence.highest = sequence.highest.max(highest);
             return Ok(());
@@ -127,13 +127,13 @@ impl TopicDedupState {
     /// entry is stored yet.
     ///
     /// # Errors
-    /// Returns [`LogInconsistency::Sequence`] if `id` was never assigned.
+    /// Returns [`LogInconsistencyError::Sequence`] if `id` was never assigned.
     pub fn begin_source_ledger(
         &mut self,
         topic: TopicId,
         id: DedupProducerId,
         ledger: i64,
-    ) -> Result<(), LogInconsistency> {
+    ) -> Result<(), LogInconsistencyError> {
         if let Some(sequence) = self.known.get_mut(&id) {
             (sequence.source_ledger, sequence.highest) = (ledger, -1);
         }
@@ -149,12 +149,12 @@ impl TopicDedupState {
     /// Checks that producer id `id` has been assigned. The producer may have been removed since.
     ///
     /// # Errors
-    /// Returns [`LogInconsistency::Sequence`] if `id` was never assigned.
-    pub fn given(&self, topic: TopicId, id: DedupProducerId) -> Result<(), LogInconsistency> {
+    /// Returns [`LogInconsistencyError::Sequence`] if `id` was never assigned.
+    pub fn given(&self, topic: TopicId, id: DedupProducerId) -> Result<(), LogInconsistencyError> {
         if id < self.next {
             return Ok(());
         }
-        Err(LogInconsistency::Sequence {
+        Err(LogInconsistencyError::Sequence {
             topic,
             sequence: id,
             next: self.next,

@@ -24,7 +24,7 @@ use super::ranges::RangeReadTracker;
 use super::record::{ENTRY_HEAD, LogRecord, SEQUENCED_HEAD, TopicId, entry_head, sequenced_head};
 use super::sequences::DedupProducerId;
 use super::sorted::{SortedTableList, TableReadCache};
-use super::{Position, TopicLedgers};
+use super::{Position, TopicLedgerList};
 use crate::Format;
 use crate::block::{
     BLOCK_LEN_MAX, Block, BlockBuilder, BufferPool, FRAME_LEN, HEADER_LEN, VerifiedSuffixCrc,
@@ -53,7 +53,7 @@ pub struct AppendLocation {
 #[error(
     "a log record of {bytes} bytes is larger than the limit of {max} bytes: raise maxMessageSize or send less at once"
 )]
-pub struct RecordTooLarge {
+pub struct RecordTooLargeError {
     /// The record's size, in bytes.
     pub bytes: usize,
     /// The maximum allowed size, in bytes.
@@ -62,7 +62,7 @@ pub struct RecordTooLarge {
 
 /// The outcome of reading an entry.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum LogEntryRead {
+pub enum LogEntryReadResult {
     /// The entry's published bytes, as a slice of the cached data.
     Entry(Bytes),
     /// The entry is not in memory and will be fetched. Retry when [`ShardLog::take_woken`] returns
@@ -183,9 +183,12 @@ impl ShardLog {
     /// free memory, always succeed. Publishes check [`Self::is_full`] first.
     ///
     /// # Errors
-    /// Returns [`RecordTooLarge`] if an entry exceeds `max_entry`, or another record exceeds both
+    /// Returns [`RecordTooLargeError`] if an entry exceeds `max_entry`, or another record exceeds both
     /// `max_entry` and 2 MiB.
-    pub fn append(&mut self, record: &LogRecord<'_>) -> Result<AppendLocation, RecordTooLarge> {
+    pub fn append(
+        &mut self,
+        record: &LogRecord<'_>,
+    ) -> Result<AppendLocation, RecordTooLargeError> {
         debug_assert!(
             record.feature().is_none_or(|it| self.format.allows(it)),
             "a shard of format {} writes {record:?}",
@@ -212,7 +215,7 @@ impl ShardLog {
     /// Like [`Self::append`], specialized for an entry. The entry's bytes are copied exactly once.
     ///
     /// # Errors
-    /// Returns [`RecordTooLarge`] if the entry exceeds `max_entry`.
+    /// Returns [`RecordTooLargeError`] if the entry exceeds `max_entry`.
     #[inline]
     pub fn append_entry(
         &mut self,
@@ -220,7 +223,7 @@ impl ShardLog {
         ledger: i64,
         entry: i64,
         data: &[u8],
-    ) -> Result<AppendLocation, RecordTooLarge> {
+    ) -> Result<AppendLocation, RecordTooLargeError> {
         let head = entry_head(topic, ledger, entry);
         self.append_framed(
             &head,
@@ -233,7 +236,7 @@ impl ShardLog {
     /// Like [`Self::append_entry`], but also stores the producer and sequence id for deduplication.
     ///
     /// # Errors
-    /// Returns [`RecordTooLarge`] if the entry exceeds `max_entry`.
+    /// Returns [`RecordTooLargeError`] if the entry exceeds `max_entry`.
     #[inline]
     pub fn append_sequenced(
         &mut self,
@@ -242,7 +245,7 @@ impl ShardLog {
         producer: DedupProducerId,
         highest: i64,
         data: &[u8],
-    ) -> Result<AppendLocation, RecordTooLarge> {
+    ) -> Result<AppendLocation, RecordTooLargeError> {
         let head = sequenced_head(topic, at, producer, highest);
         self.append_framed(
             &head,
@@ -257,7 +260,7 @@ impl ShardLog {
     /// from it.
     ///
     /// # Errors
-    /// Returns [`RecordTooLarge`] if the entry exceeds `max_entry`.
+    /// Returns [`RecordTooLargeError`] if the entry exceeds `max_entry`.
     #[inline]
     pub fn append_verified(
         &mut self,
@@ -265,7 +268,7 @@ impl ShardLog {
         at: Position,
         sequence: Option<(DedupProducerId, i64)>,
         data: &[u8],
-    ) -> Result<AppendLocation, RecordTooLarge> {
+    ) -> Result<AppendLocation, RecordTooLargeError> {
         let (mut tail, max) = (VerifiedSuffixCrc::default(), self.config.max_entry);
         if data.len() >= COMBINED_MIN
             && let Some(rest) = data.strip_prefix(&MAGIC_CHECKSUM.to_be_bytes())
@@ -290,7 +293,7 @@ impl ShardLog {
         payload: &[u8],
         tail: VerifiedSuffixCrc,
         max: usize,
-    ) -> Result<AppendLocation, RecordTooLarge> {
+    ) -> Result<AppendLocation, RecordTooLargeError> {
         if let Some(open) = &mut self.open
             && let Some(offset) = open.append_verified(&[head, payload], tail)
         {
@@ -309,14 +312,14 @@ impl ShardLog {
         payload: &[u8],
         tail: VerifiedSuffixCrc,
         max: usize,
-    ) -> Result<AppendLocation, RecordTooLarge> {
+    ) -> Result<AppendLocation, RecordTooLargeError> {
         let body = head.len().saturating_add(payload.len());
         let whole = padded(body.saturating_add(HEADER_LEN + FRAME_LEN));
         let max = max
             .saturating_add(head.len().clamp(ENTRY_HEAD, SEQUENCED_HEAD))
             .min(BLOCK_LEN_MAX - HEADER_LEN - FRAME_LEN);
         if body > max {
-            return Err(RecordTooLarge { bytes: body, max });
+            return Err(RecordTooLargeError { bytes: body, max });
         }
         self.seal();
         let mut open = BlockBuilder::new(&self.pool, self.config.block_bytes.max(whole));
@@ -332,7 +335,7 @@ impl ShardLog {
         }
         let Some(offset) = open.append_verified(&[head, payload], tail) else {
             broken!("a block made for a record of {body} bytes does not take it");
-            return Err(RecordTooLarge { bytes: body, max });
+            return Err(RecordTooLargeError { bytes: body, max });
         };
         self.open = Some(open);
         Ok(AppendLocation {
@@ -480,11 +483,11 @@ impl ShardLog {
     #[inline]
     pub fn read_entry(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         topic: TopicId,
         at: Position,
         hint: &mut SequentialReadHint,
-    ) -> LogEntryRead {
+    ) -> LogEntryReadResult {
         let ours = hint.topic == topic && hint.ledger == at.ledger && hint.entry <= at.entry;
         let (seq, offset, end) = if ours && at.entry < hint.end {
             (hint.seq, hint.offset, hint.end)
@@ -503,7 +506,7 @@ impl ShardLog {
             return self.missed(ledgers, topic, at, hint);
         };
         let Some(found) = found else {
-            return LogEntryRead::Corrupt;
+            return LogEntryReadResult::Corrupt;
         };
         *hint = SequentialReadHint {
             topic,
@@ -513,7 +516,7 @@ impl ShardLog {
             entry: at.entry + 1,
             end,
         };
-        LogEntryRead::Entry(block.bytes().slice(found.data))
+        LogEntryReadResult::Entry(block.bytes().slice(found.data))
     }
 
     /// Returns the total size in bytes of all blocks sealed since the log was opened.

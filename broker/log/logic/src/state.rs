@@ -18,8 +18,8 @@ use super::record::{
 use super::sorted::{SortedTableList, TableListChange};
 use super::transactions::{self, TopicTxnState};
 use super::{
-    AckState, AlreadyMarkDeleted, CursorAckOutcome, DedupProducerId, Position, TopicDedupState,
-    TopicLedgers, TrimmedAmounts,
+    AckState, AlreadyMarkDeletedError, CursorAckOutcome, DedupProducerId, LedgerTrimStats,
+    Position, TopicDedupState, TopicLedgerList,
 };
 use crate::replicators::{UNSETTLED_PROPERTY, position_property};
 use vela_base::invariant::invariant;
@@ -34,7 +34,7 @@ pub const BOOKMARKS: &str = "bookmark/";
 /// The error for a record that is inconsistent with the preceding state. The log is damaged, or was
 /// written by more than one owner.
 #[derive(Copy, Clone, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum LogInconsistency {
+pub enum LogInconsistencyError {
     /// The bytes cannot be decoded as a record.
     #[error(transparent)]
     Malformed(#[from] RecordDecodeError),
@@ -136,7 +136,7 @@ pub struct TopicState {
     /// Creation time, in milliseconds since the Unix epoch.
     pub created_ms: u64,
     /// The topic's ledgers and the index of their entries.
-    pub ledgers: TopicLedgers,
+    pub ledgers: TopicLedgerList,
     /// The topic's durable cursors.
     ///
     /// They are boxed because a `BTreeMap` node allocates eleven values, even for one cursor.
@@ -168,7 +168,7 @@ impl TopicState {
             id,
             name: name.to_owned(),
             created_ms,
-            ledgers: TopicLedgers::new(),
+            ledgers: TopicLedgerList::new(),
             cursors: BTreeMap::new(),
             next_cursor: 0,
             terminated: None,
@@ -207,7 +207,7 @@ impl TopicState {
         data: &[u8],
         seq: u64,
         offset: u32,
-    ) -> Result<(), LogInconsistency> {
+    ) -> Result<(), LogInconsistencyError> {
         let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
         self.ledgers.push(at, len, seq, offset)?;
         self.follow_index(data);
@@ -217,12 +217,12 @@ impl TopicState {
     /// Moves a replicator to the next ledger of its source cluster ([`LogRecord::SourceLedger`]).
     ///
     /// # Errors
-    /// Returns [`LogInconsistency::Sequence`] if the producer id was never assigned.
+    /// Returns [`LogInconsistencyError::Sequence`] if the producer id was never assigned.
     pub fn begin_source_ledger(
         &mut self,
         producer: DedupProducerId,
         ledger: i64,
-    ) -> Result<(), LogInconsistency> {
+    ) -> Result<(), LogInconsistencyError> {
         self.sequences
             .begin_source_ledger(self.id, producer, ledger)
     }
@@ -232,15 +232,15 @@ impl TopicState {
     /// that future entries are never acknowledged in advance.
     ///
     /// # Errors
-    /// Returns [`LogInconsistency::Cursor`] if the cursor id was assigned before.
+    /// Returns [`LogInconsistencyError::Cursor`] if the cursor id was assigned before.
     pub fn create_cursor(
         &mut self,
         cursor: CursorId,
         name: &str,
         mark_delete: Position,
         properties: &[(&str, &str)],
-    ) -> Result<(), LogInconsistency> {
-        let damage = LogInconsistency::Cursor {
+    ) -> Result<(), LogInconsistencyError> {
+        let damage = LogInconsistencyError::Cursor {
             topic: self.id,
             cursor,
             next: self.next_cursor,
@@ -298,7 +298,7 @@ impl TopicState {
         cursor: CursorId,
         to: Position,
         ack_set: &[i64],
-    ) -> Option<Result<CursorAckOutcome, AlreadyMarkDeleted>> {
+    ) -> Option<Result<CursorAckOutcome, AlreadyMarkDeletedError>> {
         Some(
             self.cursors
                 .get_mut(&cursor)?
@@ -326,7 +326,7 @@ impl TopicState {
     }
 
     /// Removes closed ledgers ([`LogRecord::Trimmed`]) and updates the cursors.
-    pub fn trim(&mut self, through_ledger: i64) -> TrimmedAmounts {
+    pub fn trim(&mut self, through_ledger: i64) -> LedgerTrimStats {
         let trimmed = self.ledgers.trim(through_ledger);
         if trimmed.ledgers > 0 {
             self.follow_trim();
@@ -389,13 +389,13 @@ impl TopicState {
     /// here.
     ///
     /// # Errors
-    /// Returns [`LogInconsistency`] and changes nothing if the record is inconsistent with the state.
+    /// Returns [`LogInconsistencyError`] and changes nothing if the record is inconsistent with the state.
     pub fn apply(
         &mut self,
         record: &LogRecord<'_>,
         seq: u64,
         offset: u32,
-    ) -> Result<(), LogInconsistency> {
+    ) -> Result<(), LogInconsistencyError> {
         let data = record.payload();
         let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
         match record {
@@ -452,7 +452,7 @@ impl TopicState {
         &mut self,
         cursor: CursorId,
         counts: &[(Position, u32)],
-    ) -> Result<(), LogInconsistency> {
+    ) -> Result<(), LogInconsistencyError> {
         if let Some(state) = self.cursors.get_mut(&cursor) {
             for (at, count) in counts {
                 state.acks.set_redeliveries(&self.ledgers, *at, *count);
@@ -463,11 +463,11 @@ impl TopicState {
 
     /// Checks that the cursor id has been assigned. The cursor may have been deleted since, but an
     /// id that was never assigned indicates damage.
-    fn known(&self, cursor: CursorId) -> Result<(), LogInconsistency> {
+    fn known(&self, cursor: CursorId) -> Result<(), LogInconsistencyError> {
         if cursor < self.next_cursor {
             return Ok(());
         }
-        Err(LogInconsistency::Cursor {
+        Err(LogInconsistencyError::Cursor {
             topic: self.id,
             cursor,
             next: self.next_cursor,
@@ -497,15 +497,15 @@ impl ShardState {
     /// deleted topic or cursor is ignored.
     ///
     /// # Errors
-    /// Returns [`LogInconsistency`] and changes nothing if the record is inconsistent with the state.
+    /// Returns [`LogInconsistencyError`] and changes nothing if the record is inconsistent with the state.
     pub fn apply(
         &mut self,
         record: LogRecord<'_>,
         seq: u64,
         offset: u32,
-    ) -> Result<(), LogInconsistency> {
+    ) -> Result<(), LogInconsistencyError> {
         let topic = record.topic();
-        let damage = LogInconsistency::Topic {
+        let damage = LogInconsistencyError::Topic {
             topic,
             next: self.next_topic,
         };
@@ -541,7 +541,7 @@ impl ShardState {
                 } else if let Some(state) = self.topic_mut(topic) {
                     state.apply(other, seq, offset)?;
                 } else if self.has_topic(topic) {
-                    return Err(LogInconsistency::Stored { topic });
+                    return Err(LogInconsistencyError::Stored { topic });
                 }
                 self.weigh_record(other);
             }

@@ -1,7 +1,7 @@
 //! The summary of an idle topic, which is available without loading its state. It is enough for
 //! metrics, and for deciding whether a policy needs to act on the topic.
 
-use crate::{AckState, CursorRole, CursorState, LedgerInfo, Position, TopicLedgers, TopicState};
+use crate::{AckState, CursorRole, CursorState, LedgerInfo, Position, TopicLedgerList, TopicState};
 
 /// The name of the cursor that retains a topic's entries until they are compacted.
 pub const COMPACTION_CURSOR: &str = "__compaction";
@@ -17,7 +17,7 @@ pub(crate) fn summed_ranges(acks: &AckState) -> usize {
 }
 
 /// Returns the size in bytes of the unacknowledged entries up to `confirmed`.
-pub fn backlog_size(acks: &AckState, ledgers: &TopicLedgers, confirmed: Position) -> u64 {
+pub fn backlog_size(acks: &AckState, ledgers: &TopicLedgerList, confirmed: Position) -> u64 {
     let from = acks.mark_delete();
     let total = ledgers.bytes_between(from, confirmed);
     if acks.ranges().len() <= RANGES_MAX {
@@ -78,7 +78,7 @@ pub struct IdleTopicSummary {
     pub is_compacted: bool,
     /// Whether deduplication tracks any producer that can expire.
     pub has_sequences: bool,
-    /// Whether the topic has ever had an entry; see [`TopicLedgers::ever_had_entries`].
+    /// Whether the topic has ever had an entry; see [`TopicLedgerList::ever_had_entries`].
     pub ever_had_entries: bool,
     /// Whether a replicator has a backlog, or acknowledgments are still being replicated between
     /// clusters.
@@ -168,7 +168,7 @@ impl IdleTopicSummary {
 
     /// Adds a cursor to the summary. Returns its mark-delete position if TTL and backlog quotas
     /// apply to its backlog.
-    fn add_cursor(&mut self, cursor: &CursorState, ledgers: &TopicLedgers) -> Option<Position> {
+    fn add_cursor(&mut self, cursor: &CursorState, ledgers: &TopicLedgerList) -> Option<Position> {
         let CursorState {
             acks,
             name: _,

@@ -15,7 +15,7 @@ pub(super) fn p(ledger: i64, entry: i64) -> Position {
 }
 
 /// The positions of all entries.
-pub(super) fn positions(ledgers: &TopicLedgers) -> Vec<Position> {
+pub(super) fn positions(ledgers: &TopicLedgerList) -> Vec<Position> {
     ledgers
         .ledgers()
         .flat_map(|l| (0..l.entries).map(|e| p(l.id, e)))

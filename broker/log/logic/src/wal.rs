@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::REMEDY;
 use super::block::Block;
-use super::sorted::{BackgroundWork, BackgroundWorkResult, ShardFileId, SortedTable};
+use super::sorted::{BackgroundIoResult, BackgroundIoTask, ShardFileId, SortedTable};
 
 /// Callback that wakes the log's core when [`Wal::poll`] has a new event or [`Wal::synced`] has
 /// advanced. It may be called from any thread, must be cheap and must not block.
@@ -157,7 +157,7 @@ pub enum WalEvent {
     /// The available disk space has changed; see [`Wal::space`].
     Space(DiskSpaceState),
     /// The result of background work started with [`Wal::begin`].
-    Done(Box<BackgroundWorkResult>),
+    Done(Box<BackgroundIoResult>),
     /// The offload state. Only a log that offloads files reports it: soon after opening, and then
     /// on every change.
     Offload(OffloadState),
@@ -179,14 +179,14 @@ pub struct OffloadState {
     pub makes_room: bool,
     /// The closed ledgers within this bound (sort job number and closing time) have been offloaded,
     /// except for their entries in the active segment.
-    pub gone_through: Option<LedgerOffloadMark>,
+    pub gone_through: Option<LedgerOffloadWatermark>,
 }
 
 /// Selects closed ledgers for offloading, by upper bounds on their last sort job and their closing
 /// time. The entries of such a ledger are in the sorted tables built up to that job, or in log
 /// segments opened by that time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LedgerOffloadMark {
+pub struct LedgerOffloadWatermark {
     /// The sequence number of the last background sort job that moved entries of the ledger into a
     /// sorted table.
     pub sort: u64,
@@ -204,7 +204,7 @@ pub struct OffloadCandidates {
     /// The shard's sorted tables, oldest first.
     pub tables: Vec<Arc<SortedTable>>,
     /// The closed ledgers within this bound (sort job number and closing time) should be offloaded.
-    pub wanted: Option<LedgerOffloadMark>,
+    pub wanted: Option<LedgerOffloadWatermark>,
 }
 
 /// A log segment: a range of blocks that is deleted as a whole.
@@ -275,7 +275,7 @@ pub trait Wal {
     /// Moves into `writes` the block writes that the thread using the log must perform itself. It
     /// must start each immediately, in any order, and pass its result to [`Wal::wrote`] or
     /// [`Wal::write_failed`].
-    fn take_writes(&mut self, _writes: &mut Vec<BlockFileWrite>) {}
+    fn take_writes(&mut self, _writes: &mut Vec<BlockFileWriteRequest>) {}
 
     /// Reports that a write from `take_writes` completed without an error. If it was not `whole`,
     /// the log writes the block again itself.
@@ -305,7 +305,7 @@ pub trait Wal {
 
     /// Starts background work, whose result arrives as [`WalEvent::Done`]. The caller limits how
     /// much work is in flight.
-    fn begin(&mut self, work: BackgroundWork);
+    fn begin(&mut self, work: BackgroundIoTask);
 
     /// Deletes files of sorted tables that are no longer needed according to a stored checkpoint. A
     /// crash soon afterwards may bring them back, in which case the next start deletes them.
@@ -327,7 +327,7 @@ pub trait Wal {
 
 /// A block write that the thread using the log performs itself, with a single system call.
 #[derive(Clone)]
-pub struct BlockFileWrite {
+pub struct BlockFileWriteRequest {
     /// The block's number.
     pub seq: u64,
     /// The file to write to. If commits must be synced, it is opened so that each write is synced
@@ -339,7 +339,7 @@ pub struct BlockFileWrite {
     pub bytes: Bytes,
 }
 
-impl std::fmt::Debug for BlockFileWrite {
+impl std::fmt::Debug for BlockFileWriteRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("FileWrite")
             .field("seq", &self.seq)
@@ -351,7 +351,7 @@ impl std::fmt::Debug for BlockFileWrite {
 
 /// Describes the incomplete data that was truncated from the end of a log when it was opened.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TornTail {
+pub struct TruncatedLogTailInfo {
     /// The truncated file, or the shard's name for a log without files.
     pub file: PathBuf,
     /// The byte offset in the file at which the log was truncated.
@@ -366,7 +366,7 @@ pub struct TornTail {
 }
 
 /// The data found when a log is opened: the newest checkpoint and all blocks.
-pub struct WalRecovery {
+pub struct WalRecoveryData {
     /// Number of the oldest block that was not deleted.
     pub first_seq: u64,
     /// The number of the last block, or `first_seq - 1` if there is none.
@@ -374,12 +374,12 @@ pub struct WalRecovery {
     /// The newest intact checkpoint that is not ahead of the log.
     pub checkpoint: Option<Checkpoint>,
     /// The torn tail that was truncated, if any.
-    pub torn: Option<TornTail>,
+    pub torn: Option<TruncatedLogTailInfo>,
     /// The reader that supplies the blocks.
     pub source: Box<dyn BlockSource>,
 }
 
-impl std::fmt::Debug for WalRecovery {
+impl std::fmt::Debug for WalRecoveryData {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Recovery")
             .field("first_seq", &self.first_seq)
@@ -395,7 +395,7 @@ pub trait BlockSource: Send {
     fn next(&mut self, seq: u64) -> Option<Result<Block, WalError>>;
 }
 
-impl WalRecovery {
+impl WalRecoveryData {
     /// Iterates in order over all blocks from number `from` on, skipping dropped segments. An error
     /// is the last item, and means that committed data is damaged and the broker must not open the
     /// shard. Blocks on disk reads. Finish iterating before dropping any segment.
@@ -408,7 +408,7 @@ impl WalRecovery {
     }
 }
 
-/// The iterator returned by [`WalRecovery::blocks`].
+/// The iterator returned by [`WalRecoveryData::blocks`].
 pub struct RecoveryBlockIter<'a> {
     source: &'a mut dyn BlockSource,
     next: u64,

@@ -17,25 +17,25 @@ mod write_window;
 use vela_engine::{CoreId, Engine, Now, ShardParts};
 use vela_log::wal::Wal;
 
-pub use self::logs::CoreShardLogs;
+pub use self::logs::ShardLogMap;
 use self::metadata::{CoreMetadataClient, MetadataTransport};
-pub use self::shard_io::{LogIoMeter, LogWriteStats, ShardIo};
+pub use self::shard_io::{LogIoMeter, LogWriteStats, MeteredShardLog};
 pub use self::shard_set::ShardSet;
-pub use self::write_budget::WriteBudget;
-pub use self::write_window::WriteWindow;
+pub use self::write_budget::WriteIntervalController;
+pub use self::write_window::InFlightWriteEstimator;
 
 /// A shard that is being moved from one core to another.
-pub struct MovingShard<W, M = ()> {
+pub struct ShardTransferState<W, M = ()> {
     /// The shard's engine state, such as its topics.
     pub parts: ShardParts,
     /// The shard's log; `None` if the log could not be opened at startup.
-    pub log: Option<ShardIo<W, M>>,
+    pub log: Option<MeteredShardLog<W, M>>,
 }
 
 /// One core's logs and its access to the metadata store.
 pub struct StorageDriver<W, T, M = ()> {
     /// The logs of the core's shards.
-    pub logs: CoreShardLogs<W, M>,
+    pub logs: ShardLogMap<W, M>,
     /// The core's client of the metadata store.
     pub metadata: CoreMetadataClient<T>,
     closed: bool,
@@ -43,7 +43,7 @@ pub struct StorageDriver<W, T, M = ()> {
 
 impl<W: Wal, T: MetadataTransport, M: LogIoMeter> StorageDriver<W, T, M> {
     /// Creates a driver for `logs` that reaches the metadata store through `transport`.
-    pub fn new(logs: CoreShardLogs<W, M>, transport: T) -> Self {
+    pub fn new(logs: ShardLogMap<W, M>, transport: T) -> Self {
         Self {
             logs,
             metadata: CoreMetadataClient::new(transport),
@@ -80,14 +80,20 @@ impl<W: Wal, T: MetadataTransport, M: LogIoMeter> StorageDriver<W, T, M> {
         // (effects) need the log. Closing the log lets the cluster hand the shard over to another
         // broker.
         while let Some(shard) = engine.effects().released.pop() {
-            self.logs.remove(shard).iter_mut().for_each(ShardIo::close);
+            self.logs
+                .remove(shard)
+                .iter_mut()
+                .for_each(MeteredShardLog::close);
         }
         worked
     }
 
     /// Removes a shard that the engine has detached, and returns it with its destination core. Call
     /// this after [`StorageDriver::carry_out`], because the shard's last effects need its log.
-    pub fn next_departure(&mut self, engine: &mut Engine) -> Option<(CoreId, MovingShard<W, M>)> {
+    pub fn next_departure(
+        &mut self,
+        engine: &mut Engine,
+    ) -> Option<(CoreId, ShardTransferState<W, M>)> {
         let detached = &mut engine.effects().detached;
         if self.closed {
             // The broker is stopping and the logs of the detached shards are closed, so the shards
@@ -96,12 +102,12 @@ impl<W: Wal, T: MetadataTransport, M: LogIoMeter> StorageDriver<W, T, M> {
         }
         let (to, parts) = detached.pop()?;
         let log = self.logs.remove(parts.number());
-        Some((to, MovingShard { parts, log }))
+        Some((to, ShardTransferState { parts, log }))
     }
 
     /// Attaches a shard that has arrived from another core. The waker of the shard's log must
     /// already point to this core's set of logs to poll.
-    pub fn attach(&mut self, shard: MovingShard<W, M>, engine: &mut Engine, now: Now) {
+    pub fn attach(&mut self, shard: ShardTransferState<W, M>, engine: &mut Engine, now: Now) {
         if let Some(log) = shard.log {
             self.logs.insert(log);
         }

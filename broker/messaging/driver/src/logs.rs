@@ -9,27 +9,27 @@ use std::sync::Arc;
 
 use vela_base::invariant::{broken, invariant};
 use vela_engine::{Engine, Now};
-use vela_log::wal::{BlockFileWrite, Wal, WalEvent};
+use vela_log::wal::{BlockFileWriteRequest, Wal, WalEvent};
 
-use crate::{LogIoMeter, ShardIo, ShardSet};
+use crate::{LogIoMeter, MeteredShardLog, ShardSet};
 
 /// One core's logs, by shard number.
-pub struct CoreShardLogs<W, M = ()> {
-    slots: Vec<Option<Box<ShardIo<W, M>>>>,
+pub struct ShardLogMap<W, M = ()> {
+    slots: Vec<Option<Box<MeteredShardLog<W, M>>>>,
     /// The shards whose logs need to be polled.
     ready: Arc<ShardSet>,
     /// The shards whose log IO meter may have changed since the last call of
-    /// [`CoreShardLogs::changed_meters`].
+    /// [`ShardLogMap::changed_meters`].
     measured: ShardSet,
-    /// File writes waiting for [`CoreShardLogs::take_writes`]. Bounded by the number of writes that the
+    /// File writes waiting for [`ShardLogMap::take_writes`]. Bounded by the number of writes that the
     /// shards have in flight.
-    writes: Vec<(u32, BlockFileWrite)>,
+    writes: Vec<(u32, BlockFileWriteRequest)>,
     /// Scratch buffers, reused between calls to avoid allocations.
-    log_writes: Vec<BlockFileWrite>,
+    log_writes: Vec<BlockFileWriteRequest>,
     events: Vec<WalEvent>,
 }
 
-impl<W: Wal, M: LogIoMeter> CoreShardLogs<W, M> {
+impl<W: Wal, M: LogIoMeter> ShardLogMap<W, M> {
     /// Creates an empty table of logs for a broker with `shards` shards. The waker of each log must
     /// add its shard to `ready`.
     pub fn new(shards: u32, ready: Arc<ShardSet>) -> Self {
@@ -44,7 +44,7 @@ impl<W: Wal, M: LogIoMeter> CoreShardLogs<W, M> {
     }
 
     /// Adds a log, which is polled in the next event loop iteration.
-    pub fn insert(&mut self, log: ShardIo<W, M>) {
+    pub fn insert(&mut self, log: MeteredShardLog<W, M>) {
         let shard = log.shard();
         let Some(slot) = self.slots.get_mut(shard as usize) else {
             return broken!("there is no shard {shard}");
@@ -54,7 +54,7 @@ impl<W: Wal, M: LogIoMeter> CoreShardLogs<W, M> {
         self.ready.insert(shard);
     }
 
-    pub(crate) fn remove(&mut self, shard: u32) -> Option<ShardIo<W, M>> {
+    pub(crate) fn remove(&mut self, shard: u32) -> Option<MeteredShardLog<W, M>> {
         let log = self.slots.get_mut(shard as usize)?.take()?;
         invariant!(
             log.is_idle(),
@@ -72,7 +72,7 @@ impl<W: Wal, M: LogIoMeter> CoreShardLogs<W, M> {
 
     /// Runs `work` on a shard's log and marks the log ready for polling, because the work may
     /// produce an event without calling the waker.
-    fn with_log(&mut self, shard: u32, work: impl FnOnce(&mut ShardIo<W, M>)) {
+    fn with_log(&mut self, shard: u32, work: impl FnOnce(&mut MeteredShardLog<W, M>)) {
         let Some(Some(log)) = self.slots.get_mut(shard as usize) else {
             return broken!("the engine names shard {shard}, whose log is not on its core");
         };
@@ -142,11 +142,11 @@ impl<W: Wal, M: LogIoMeter> CoreShardLogs<W, M> {
 
     /// Moves the log file writes that the core submits itself, without a disk thread, into
     /// `writes`, each with its shard.
-    pub fn take_writes(&mut self, writes: &mut Vec<(u32, BlockFileWrite)>) {
+    pub fn take_writes(&mut self, writes: &mut Vec<(u32, BlockFileWriteRequest)>) {
         writes.append(&mut self.writes);
     }
 
-    /// Reports the result of a write from [`CoreShardLogs::take_writes`]: whether the whole block is synced,
+    /// Reports the result of a write from [`ShardLogMap::take_writes`]: whether the whole block is synced,
     /// or the kernel's error.
     pub fn wrote(&mut self, shard: u32, seq: u64, result: std::io::Result<bool>) {
         self.with_log(shard, |log| match result {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use vela_base::invariant::subtract;
 use vela_engine::{
-    Engine, MetadataRequest, MetadataToken, MetadataWriteError, Now, Settings, ShardId,
+    Engine, MetadataRequest, MetadataRequestToken, MetadataWriteError, Now, Settings, ShardId,
 };
 
 /// Maximum number of metadata requests that one core may have in flight. Further requests fail
@@ -32,7 +32,7 @@ pub enum MetadataStoreRequest {
 pub enum MetadataStoreReply {
     /// The result of a write. `Ok(false)` means a version mismatch, or that there was nothing to
     /// delete.
-    Write(MetadataToken, Result<bool, MetadataWriteError>),
+    Write(MetadataRequestToken, Result<bool, MetadataWriteError>),
     /// The key's value and version, if the key exists.
     Read(u64, Result<Option<(Bytes, u64)>, String>),
     /// The keys that match the requested prefix.

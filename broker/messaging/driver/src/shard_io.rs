@@ -5,7 +5,7 @@ use bytes::Bytes;
 use vela_base::invariant::invariant;
 use vela_engine::{Engine, Now};
 use vela_log::block::Block;
-use vela_log::sorted::BackgroundWork;
+use vela_log::sorted::BackgroundIoTask;
 use vela_log::wal::{DiskSpaceState, Wal, WalError, WalEvent};
 
 /// Observes the requests to one log. An implementation may read a clock, which this crate must not.
@@ -18,7 +18,7 @@ pub trait LogIoMeter {
     fn checkpointing(&mut self) {}
     /// Called just before the log starts background work, such as a table read, a sort job or a
     /// table merge.
-    fn beginning(&mut self, _work: &mut BackgroundWork) {}
+    fn beginning(&mut self, _work: &mut BackgroundIoTask) {}
     /// Called for each event that the log reports.
     fn event(&mut self, _event: &WalEvent) {}
     /// Called just before a block is submitted to the log.
@@ -45,7 +45,7 @@ pub struct LogWriteStats {
 }
 
 /// One shard's log and its meter.
-pub struct ShardIo<W, M = ()> {
+pub struct MeteredShardLog<W, M = ()> {
     shard: u32,
     /// The shard's write-ahead log.
     pub wal: W,
@@ -58,7 +58,7 @@ pub struct ShardIo<W, M = ()> {
     failed: bool,
 }
 
-impl<W: Wal, M: LogIoMeter> ShardIo<W, M> {
+impl<W: Wal, M: LogIoMeter> MeteredShardLog<W, M> {
     /// Wraps a log that was just opened.
     pub fn new(wal: W) -> Self {
         Self {
@@ -140,7 +140,7 @@ impl<W: Wal, M: LogIoMeter> ShardIo<W, M> {
         }
     }
 
-    pub(crate) fn begin(&mut self, mut work: BackgroundWork) {
+    pub(crate) fn begin(&mut self, mut work: BackgroundIoTask) {
         self.meter.beginning(&mut work);
         self.wal.begin(work);
     }

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use vela_engine::{
-    CoreEngine, CoreMetadataCache, EngineConfig, MetadataRequest, MetadataToken, ServiceAddress,
-    Settings,
+    CoreEngine, CoreMetadataCache, EngineConfig, MetadataRequest, MetadataRequestToken,
+    ServiceAddress, Settings,
 };
 use vela_log::block::{Block, BlockBuilder, BufferPool};
 use vela_log::{
-    LogEntryRead, LogRecord, Position, SequentialReadHint, ShardConfig, ShardLog, ShardState,
-    TopicLedgers,
+    LogEntryReadResult, LogRecord, Position, SequentialReadHint, ShardConfig, ShardLog, ShardState,
+    TopicLedgerList,
 };
 use vela_test_support::memory::{MemoryWal, MemoryWalOptions};
 
@@ -83,10 +83,10 @@ fn block(seq: u64) -> Block {
 /// A driver with one log, and the handle that completes the log's work.
 fn driver() -> (StorageDriver<MemoryWal, Silent>, MemoryWal, Engine) {
     let ready = Arc::new(ShardSet::new(2));
-    let mut logs = CoreShardLogs::new(2, Arc::clone(&ready));
+    let mut logs = ShardLogMap::new(2, Arc::clone(&ready));
     let wake = Arc::new(move || ready.insert(SHARD));
     let wal = MemoryWal::new(SHARD, EPOCH, MemoryWalOptions::default(), Some(wake));
-    logs.insert(ShardIo::new(wal.clone()));
+    logs.insert(MeteredShardLog::new(wal.clone()));
     (StorageDriver::new(logs, Silent(0)), wal, engine())
 }
 
@@ -123,13 +123,13 @@ fn all_reads_are_answered() {
     wal.complete_all();
     wal.poll(&mut Vec::new());
     log.commit(4, 4);
-    let mut ledgers = TopicLedgers::new();
+    let mut ledgers = TopicLedgerList::new();
     ledgers.open(1, 0).unwrap();
     for (entry, seq) in (0..).zip(1..=3) {
         let at = Position::new(1, entry);
         ledgers.push(at, 0, seq, 64).unwrap();
         let read = log.read_entry(&ledgers, 0, at, &mut SequentialReadHint::default());
-        assert_eq!(read, LogEntryRead::Miss);
+        assert_eq!(read, LogEntryReadResult::Miss);
     }
     let mut engine = engine_of(log);
     engine.end_of_turn(NOW);
@@ -180,9 +180,9 @@ fn a_closed_driver_discards_effects() {
 
 #[test]
 fn a_log_is_polled_only_when_it_is_ready() {
-    let mut logs = CoreShardLogs::<_, ()>::new(1, Arc::new(ShardSet::new(1)));
+    let mut logs = ShardLogMap::<_, ()>::new(1, Arc::new(ShardSet::new(1)));
     let wal = MemoryWal::new(SHARD, EPOCH, MemoryWalOptions::default(), None);
-    logs.insert(ShardIo::new(wal.clone()));
+    logs.insert(MeteredShardLog::new(wal.clone()));
     let mut engine = engine();
     assert!(!logs.poll(&mut engine, NOW));
     wal.set_space(vela_log::wal::DiskSpaceState::Low);
@@ -206,7 +206,7 @@ fn a_set_gives_each_shard_once() {
 fn metadata_requests_beyond_the_bound_are_not_sent() {
     let (mut driver, _, mut engine) = driver();
     let request = MetadataRequest {
-        token: MetadataToken::Grace,
+        token: MetadataRequestToken::Grace,
         key: "k".to_owned(),
         value: None,
         expected: None,

@@ -29,7 +29,7 @@ const RETRY_MAX_MS: u64 = 60_000;
 /// The sealing interval (the minimum time between a shard's small log writes) that is currently
 /// applied, and the measurements taken since it was turned on.
 #[derive(Debug)]
-struct ActiveSealInterval {
+struct BlockFlushIntervalState {
     interval_ms: u64,
     /// The message rate per second just before small log writes began to be delayed by the sealing
     /// interval.
@@ -63,17 +63,17 @@ impl CoreMessageRate {
 /// Chooses the minimum interval between a shard's small writes, to keep the broker within its
 /// budget of writes per second.
 #[derive(Debug, Default)]
-pub struct WriteBudget {
+pub struct WriteIntervalController {
     since_ms: u64,
     /// Number of small writes in the current measurement period, by shard.
     writes: BTreeMap<u32, u64>,
     cores: BTreeMap<u16, CoreMessageRate>,
-    spaced: Option<ActiveSealInterval>,
+    spaced: Option<BlockFlushIntervalState>,
     retry_ms: u64,
     retry_at_ms: u64,
 }
 
-impl WriteBudget {
+impl WriteIntervalController {
     /// Records a core's small log writes (by shard) and messages since its last call. Returns the
     /// minimum time between a shard's small writes (the sealing interval) in milliseconds, or 0 for
     /// none.
@@ -100,7 +100,7 @@ impl WriteBudget {
         let Some(spaced) = &mut self.spaced else {
             let interval_ms = self.fitting_interval(took_ms);
             if interval_ms >= INTERVAL_MIN_MS && now_ms >= self.retry_at_ms && rate > 0 {
-                self.spaced = Some(ActiveSealInterval {
+                self.spaced = Some(BlockFlushIntervalState {
                     interval_ms,
                     free_rate: rate,
                     periods: 0,
@@ -141,7 +141,7 @@ mod tests {
     /// Simulates five minutes and returns the sealing interval chosen in each period. `rates` are
     /// each shard's writes per second without an interval.
     fn intervals(rates: &[u64], clients_wait: bool) -> Vec<u64> {
-        let (mut budget, mut interval_ms) = (WriteBudget::default(), 0);
+        let (mut budget, mut interval_ms) = (WriteIntervalController::default(), 0);
         let period = |number: u64| {
             let most = 1000_u64.checked_div(interval_ms).unwrap_or(u64::MAX);
             let writes = Vec::from_iter((0..).zip(rates.iter().map(|it| most.min(*it) / 10)));

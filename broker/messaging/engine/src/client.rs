@@ -86,7 +86,7 @@ pub enum AccessMode {
 
 /// A client's request whose answer depends on whether a topic exists.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
-pub enum PendingLookup {
+pub enum PendingTopicLookup {
     /// PARTITIONED_METADATA, by its request id.
     Partitions(u64),
     /// A SCALABLE_TOPIC_LOOKUP command, identified by its `session_id` field.

@@ -1,6 +1,6 @@
 //! A core's view of its broker's cluster: the live brokers, and the owner of each shard.
 //!
-//! The runtime passes each new [`ClusterMap`] to every core. A standalone (embedded) broker has no
+//! The runtime passes each new [`ClusterTopologySnapshot`] to every core. A standalone (embedded) broker has no
 //! cluster map.
 
 use crate::client::ShardId;
@@ -62,7 +62,7 @@ pub struct ShardOwnerInfo {
 /// The map may list this broker as the owner of a shard that is still being loaded, or that has
 /// just finished draining.
 #[derive(Clone, Debug, Default)]
-pub struct ClusterMap {
+pub struct ClusterTopologySnapshot {
     /// The id of this broker.
     pub me: BrokerId,
     /// The live brokers, oldest first. This broker is among them.
@@ -73,7 +73,7 @@ pub struct ClusterMap {
     pub format: vela_log::Format,
 }
 
-impl ClusterMap {
+impl ClusterTopologySnapshot {
     /// Returns the broker with this id, if it is live.
     pub fn peer(&self, id: BrokerId) -> Option<&ClusterBroker> {
         self.brokers.iter().find(|peer| peer.id == id)

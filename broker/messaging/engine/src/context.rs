@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use vela_codec::Accounting;
 use vela_limiter::{Account, Reason};
-use vela_metadata::policy::{AppliedPolicies, TopicAutoCreation};
+use vela_metadata::policy::{AppliedPolicies, TopicAutoCreationPolicy};
 use vela_proto::BaseCommand;
 
 use super::admin::transactions::COORDINATOR_TOPIC;
@@ -15,34 +15,34 @@ use super::admin::{
     AdminRequest, AdminRequester, AdminResponder, AdminResponse, InternalAdminCaller, TopicRequest,
 };
 use super::authentication::AuthRequest;
-use super::authorization::refusals::RecentDenials;
-use super::cluster::ClusterMap;
-use super::contract::PublishWindowState;
+use super::authorization::refusals::AuthorizationFailureLog;
+use super::cluster::ClusterTopologySnapshot;
+use super::contract::InFlightPublishStats;
 pub use super::counters::EngineCounters;
 use super::key_writes::BackgroundMetadataWrites;
 use super::keys::{SessionKey, SlotKey};
 use super::message::{
-    ClientEvent, ClientRef, ClusterTaskMessage, CoreId, CoreMessage, EngineMessage, EntryDelivery,
-    PublishRequest, SendId, SessionMessage, SessionMovePayload, SessionRef, ShardId, ShardMessage,
-    ShardRoute, StaticServerError, TopicCommand, TopicTransactionResponse,
+    ClientEvent, ClientRef, ClusterTaskMessage, CoreId, CoreMessage, DispatchedEntry,
+    EngineMessage, PublishRequest, SendId, SessionMessage, SessionMovePayload, SessionRef, ShardId,
+    ShardMessage, ShardRoute, StaticServerError, TopicCommand, TopicTransactionResponse,
 };
 use super::metadata::{CoreMetadataCache, MessageAndByteRate, may_be_partitioned};
-pub use super::metadata_requests::{MetadataRequest, MetadataToken, MetadataWriteError};
-use super::metadata_sync::MetadataSync;
+pub use super::metadata_requests::{MetadataRequest, MetadataRequestToken, MetadataWriteError};
+use super::metadata_sync::MetadataSyncTracker;
 use super::name::TopicName;
 use super::output_pool::OutputPool;
 use super::parts::ShardParts;
-use super::places::{SessionDestination, SessionLocations};
-use super::publish_window::PublishWindow;
+use super::places::{SessionDestination, SessionLocationMap};
+use super::publish_window::InFlightPublishLimiter;
 use super::routing::RoutingTable;
 use super::runs::BatchVecPools;
-use super::sealing::BlockSealScheduler;
+use super::sealing::BlockFlushScheduler;
 use super::settings::{ServiceAddress, Settings};
 use super::time::WallClockOffset;
-use super::watch::{TopicListWatcherIndex, WatchingSessions};
+use super::watch::{TopicListWatcherIndex, WatchSessionIndex};
 use vela_base::invariant::{broken, subtract};
 use vela_log::block::Block;
-use vela_log::sorted::{BackgroundWork, ShardFileId};
+use vela_log::sorted::{BackgroundIoTask, ShardFileId};
 use vela_log::wal::OffloadCandidates;
 
 /// The dispatch work after which a core polls no more topics in one event loop iteration. Each
@@ -78,7 +78,7 @@ impl From<SessionRef> for ConnId {
 /// The IO that the engine asks the runtime to perform. The runtime drains every list at the end of
 /// each event loop iteration, which bounds their size.
 #[derive(Default, Debug)]
-pub struct EngineEffects {
+pub struct EngineIoRequests {
     /// Connections that have output to send, without duplicates.
     pub dirty: Vec<ConnId>,
     /// Connections that accept frames again after being throttled.
@@ -111,7 +111,7 @@ pub struct EngineEffects {
     pub offloadable: Vec<(u32, OffloadCandidates)>,
     /// Background work, by shard: reads of older entries from sorted tables, sort jobs that create
     /// such tables, and table merges.
-    pub work: Vec<(u32, BackgroundWork)>,
+    pub work: Vec<(u32, BackgroundIoTask)>,
     /// Writes to the metadata store.
     pub metadata: Vec<MetadataRequest>,
     /// Answers to the admin API.
@@ -142,7 +142,7 @@ pub struct EngineContext {
     /// The routing table, which maps each shard to its core.
     pub routing: Arc<RoutingTable>,
     /// The cluster's brokers and shard owners; `None` in a standalone (embedded) broker.
-    pub(super) cluster: Option<Arc<ClusterMap>>,
+    pub(super) cluster: Option<Arc<ClusterTopologySnapshot>>,
     /// The storage format version; `None` until the runtime has reported it.
     pub(super) format: Option<vela_log::Format>,
     /// The next deadline of work that waits for other brokers, in monotonic milliseconds.
@@ -157,7 +157,7 @@ pub struct EngineContext {
     /// Whether all connections of the core are throttled because `pending_bytes` has reached its
     /// limit.
     pub bytes_held: bool,
-    pub(super) window: PublishWindow,
+    pub(super) window: InFlightPublishLimiter,
     /// Whether any publish rate limit is set. If so, each publish is charged before its
     /// connection's next frame is processed.
     pub rate_limited: bool,
@@ -167,7 +167,7 @@ pub struct EngineContext {
     pub metadata: CoreMetadataCache,
     /// The IO requests (effects) that the engine has produced for the runtime in the current event
     /// loop iteration.
-    pub effects: EngineEffects,
+    pub effects: EngineIoRequests,
     /// The accounting for receive buffers, to which copies of received data are also charged.
     pub accounting: Option<Arc<dyn Accounting>>,
     /// The broker-wide memory account, to which the engine charges its memory.
@@ -175,7 +175,7 @@ pub struct EngineContext {
     /// The engine's counters since startup, for metrics.
     pub counters: EngineCounters,
     /// Recent authorization failures, kept for diagnosis.
-    pub(super) refusals: RecentDenials,
+    pub(super) refusals: AuthorizationFailureLog,
     /// The remaining budget for expensive commands, such as SUBSCRIBE, in this event loop
     /// iteration.
     pub(super) turn_units: u32,
@@ -189,17 +189,17 @@ pub struct EngineContext {
     pub(super) wall_offset: WallClockOffset,
     last_id: u64,
     pub(super) key_writes: BackgroundMetadataWrites,
-    pub(super) metadata_sync: MetadataSync,
+    pub(super) metadata_sync: MetadataSyncTracker,
     /// The sessions that watch for created and deleted topics.
     pub(super) watch: TopicListWatcherIndex,
     /// The sessions that watch a topic's segment layout, or the scalable topics of a namespace.
-    pub(super) followers: WatchingSessions,
+    pub(super) followers: WatchSessionIndex,
     /// The current cores of sessions that have moved between cores.
-    pub(super) places: SessionLocations,
+    pub(super) places: SessionLocationMap,
     pub(super) local: VecDeque<EngineMessage>,
     pub(super) runs: BatchVecPools,
     pub(super) output: OutputPool,
-    pub(super) sealing: BlockSealScheduler,
+    pub(super) sealing: BlockFlushScheduler,
 }
 
 impl EngineContext {
@@ -219,34 +219,34 @@ impl EngineContext {
             cluster: None,
             format: None,
             peers_wakeup: None,
-            sealing: BlockSealScheduler::default(),
+            sealing: BlockFlushScheduler::default(),
             settings: Arc::clone(&settings),
             pending_bytes_limit: 0,
             pending_bytes: 0,
             bytes_held: false,
-            window: PublishWindow::default(),
+            window: InFlightPublishLimiter::default(),
             rate_limited: false,
             service,
             metadata,
-            effects: EngineEffects {
+            effects: EngineIoRequests {
                 mail,
-                ..EngineEffects::default()
+                ..EngineIoRequests::default()
             },
             accounting: None,
             output: OutputPool::new(account.clone()),
             account,
             counters: EngineCounters::default(),
-            refusals: RecentDenials::default(),
+            refusals: AuthorizationFailureLog::default(),
             turn_units: 0,
             work: 0,
             size_work: 0,
             wall_offset: WallClockOffset::default(),
             last_id: 0,
             key_writes: BackgroundMetadataWrites::default(),
-            metadata_sync: MetadataSync::default(),
+            metadata_sync: MetadataSyncTracker::default(),
             watch: TopicListWatcherIndex::default(),
-            followers: WatchingSessions::default(),
-            places: SessionLocations::default(),
+            followers: WatchSessionIndex::default(),
+            places: SessionLocationMap::default(),
             local: VecDeque::new(),
             runs: BatchVecPools::default(),
         };
@@ -402,8 +402,8 @@ impl EngineContext {
     /// Returns the state of the publish window, the adaptive limit on this core's unanswered SEND
     /// bytes. It exists only in a cluster with `memoryFairness` enabled.
     #[inline]
-    pub(super) fn publish_window(&self) -> Option<PublishWindowState> {
-        (self.cluster.is_some() && self.settings.memory_fairness).then(|| PublishWindowState {
+    pub(super) fn publish_window(&self) -> Option<InFlightPublishStats> {
+        (self.cluster.is_some() && self.settings.memory_fairness).then(|| InFlightPublishStats {
             is_full: self.pending_bytes >= self.window.size(),
             burst: self.window.burst() as usize,
         })
@@ -459,7 +459,7 @@ impl EngineContext {
     }
 
     /// Returns the auto-creation policy that applies if this topic is missing on first use.
-    pub(super) fn auto_creation(&self, topic: &TopicName) -> TopicAutoCreation {
+    pub(super) fn auto_creation(&self, topic: &TopicName) -> TopicAutoCreationPolicy {
         let own = self
             .metadata
             .namespace(topic.namespace())
@@ -517,7 +517,7 @@ impl EngineContext {
 
     /// Sends an entry to a consumer, batching it with the previous internal message if that is a
     /// delivery to the same consumer.
-    pub(super) fn deliver(&mut self, client: ClientRef, delivery: EntryDelivery) {
+    pub(super) fn deliver(&mut self, client: ClientRef, delivery: DispatchedEntry) {
         let last = match self.places.destination(client.session) {
             SessionDestination::Core(core) => self.last_to(core),
             SessionDestination::Kept(kept) => kept.last_mut(),

@@ -33,7 +33,7 @@ pub trait ConnectionOutput {
 /// The IO that an engine asks the runtime to perform on sockets and on the mailboxes of other
 /// cores.
 #[derive(Debug)]
-pub struct NetworkEffects<M> {
+pub struct NetworkIoRequests<M> {
     /// Connections that have output, each at most once.
     pub dirty: Vec<ConnId>,
     /// Connections that accept frames again after being throttled.
@@ -50,7 +50,7 @@ pub struct NetworkEffects<M> {
     pub mail: Vec<Vec<M>>,
 }
 
-impl<M> Default for NetworkEffects<M> {
+impl<M> Default for NetworkIoRequests<M> {
     fn default() -> Self {
         Self {
             dirty: Vec::new(),
@@ -63,7 +63,7 @@ impl<M> Default for NetworkEffects<M> {
     }
 }
 
-impl<M> NetworkEffects<M> {
+impl<M> NetworkIoRequests<M> {
     /// Returns whether the engine has requested no socket or mailbox IO.
     pub fn is_empty(&self) -> bool {
         self.dirty.is_empty()
@@ -77,7 +77,7 @@ impl<M> NetworkEffects<M> {
 
 /// Memory of buffers that an engine keeps, bytes.
 #[derive(Default, Copy, Clone, Eq, PartialEq, Debug)]
-pub struct EngineBufferMemory {
+pub struct EngineBufferUsage {
     /// Log blocks that are not committed yet, including those still being filled.
     pub log: usize,
     /// Memory that can be freed at the cost of speed: committed log blocks cached for reads, and
@@ -129,7 +129,7 @@ pub struct EngineStats {
 /// The state of the publish window: the capacity for unanswered SENDs that a core's high-volume
 /// connections share.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub struct PublishWindowState {
+pub struct InFlightPublishStats {
     /// Whether the limit on unanswered SEND bytes is reached, so that no high-volume connection
     /// should be read.
     pub is_full: bool,
@@ -186,7 +186,7 @@ pub trait CoreEngine: 'static {
     }
     /// Returns the state of the publish window, the limit on unanswered SEND bytes that high-volume
     /// connections share, if there is one.
-    fn window(&self) -> Option<PublishWindowState> {
+    fn window(&self) -> Option<InFlightPublishStats> {
         None
     }
     /// Starts or ends a connection's wait for the publish window (the core's limit on unanswered
@@ -229,7 +229,7 @@ pub trait CoreEngine: 'static {
         false
     }
     /// Starts moving a connection to core `to`, if [`Self::may_move`] allows it. The connection's
-    /// id becomes invalid. The `socket` reappears in [`NetworkEffects::arrived`] of the destination
+    /// id becomes invalid. The `socket` reappears in [`NetworkIoRequests::arrived`] of the destination
     /// core.
     fn depart(&mut self, _conn: ConnId, _to: CoreId, _socket: SessionMovePayload) {}
     /// The pending output; `None` for a closed connection.
@@ -264,11 +264,11 @@ pub trait CoreEngine: 'static {
 
     /// Moves the engine's pending socket and mailbox IO requests into `into`, whose lists are
     /// empty.
-    fn take_network(&mut self, into: &mut NetworkEffects<Self::Message>);
+    fn take_network(&mut self, into: &mut NetworkIoRequests<Self::Message>);
     /// Returns the memory of the engine's buffers, excluding connection output, which the runtime
     /// counts itself. Called at the end of each event loop iteration.
-    fn buffer_memory(&self) -> EngineBufferMemory {
-        EngineBufferMemory::default()
+    fn buffer_memory(&self) -> EngineBufferUsage {
+        EngineBufferUsage::default()
     }
     /// Frees this many bytes of the log block cache, or all of it, because memory is short.
     fn shrink_cache(&mut self, _bytes: u64) {}

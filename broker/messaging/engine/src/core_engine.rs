@@ -10,12 +10,15 @@ use vela_limiter::Owner;
 
 use crate::context::POLL_WORK;
 use crate::contract::{
-    CoreEngine, EngineBufferMemory, EngineStats, NetworkEffects, PublishWindowState, SocketReadMode,
+    CoreEngine, EngineBufferUsage, EngineStats, InFlightPublishStats, NetworkIoRequests,
+    SocketReadMode,
 };
 use crate::principal::PeerCertificate;
 use crate::session::{self, moves};
 use crate::shard::{self, Shard};
-use crate::{ConnId, CoreId, Engine, EngineMessage, Now, OutBuf, SessionMovePayload, admin};
+use crate::{
+    ConnId, CoreId, Engine, EngineMessage, Now, OutboundFrameQueue, SessionMovePayload, admin,
+};
 
 /// Maximum rounds of dispatch and message handling per event loop iteration. Remaining work waits
 /// for the next iteration.
@@ -23,7 +26,7 @@ const ROUNDS: usize = 16;
 
 impl CoreEngine for Engine {
     type Message = EngineMessage;
-    type Out = OutBuf;
+    type Out = OutboundFrameQueue;
 
     fn count_in(&mut self, accounting: Option<&Arc<dyn Accounting>>) {
         self.cx.accounting = accounting.cloned();
@@ -75,7 +78,7 @@ impl CoreEngine for Engine {
     }
 
     #[inline]
-    fn window(&self) -> Option<PublishWindowState> {
+    fn window(&self) -> Option<InFlightPublishStats> {
         self.cx.publish_window()
     }
 
@@ -130,7 +133,7 @@ impl CoreEngine for Engine {
         moves::begin(&mut self.sessions, &mut self.cx, conn, to, socket);
     }
 
-    fn output(&mut self, conn: ConnId) -> Option<&mut OutBuf> {
+    fn output(&mut self, conn: ConnId) -> Option<&mut OutboundFrameQueue> {
         self.sessions.output(conn)
     }
 
@@ -212,7 +215,7 @@ impl CoreEngine for Engine {
             .notify_all(&mut self.cx, None, Shard::checkpoint_now);
     }
 
-    fn take_network(&mut self, into: &mut NetworkEffects<EngineMessage>) {
+    fn take_network(&mut self, into: &mut NetworkIoRequests<EngineMessage>) {
         let effects = &mut self.cx.effects;
         into.dirty.append(&mut effects.dirty);
         into.resumed.append(&mut effects.resumed);
@@ -225,10 +228,10 @@ impl CoreEngine for Engine {
         }
     }
 
-    fn buffer_memory(&self) -> EngineBufferMemory {
+    fn buffer_memory(&self) -> EngineBufferUsage {
         let shard::ShardResourceUsage { log, cache, .. } = self.host.load();
         let cache = cache + self.host.idle_bytes();
-        EngineBufferMemory { log, cache }
+        EngineBufferUsage { log, cache }
     }
 
     fn shrink_cache(&mut self, bytes: u64) {

@@ -2,8 +2,8 @@
 
 use vela_limiter::HoldCounts;
 
-use crate::discards::DiscardCounts;
-use crate::lapses::DroppedGuaranteeCounts;
+use crate::discards::DiscardedMessageCounts;
+use crate::lapses::DegradationStats;
 
 /// Counters since the start; the runtime turns them into metrics.
 #[derive(Default, Clone, Debug)]
@@ -69,9 +69,9 @@ pub struct EngineCounters {
     /// Commands refused and clients closed for lack of a permission.
     pub unauthorized: u64,
     /// Counts of messages that were discarded although their producer got a receipt, by reason.
-    pub discards: DiscardCounts,
+    pub discards: DiscardedMessageCounts,
     /// Counts of guarantees that were dropped because a resource limit was reached, by cause.
-    pub lapses: DroppedGuaranteeCounts,
+    pub lapses: DegradationStats,
     /// Counts of how often throttling of this core's connections started and ended.
     pub holds: HoldCounts,
 }

@@ -47,9 +47,9 @@ reasons! {
 
 /// Counts of the messages that a topic or a core has discarded, by reason.
 #[derive(Clone, Default, Debug)]
-pub struct DiscardCounts([u64; Discard::ALL.len()]);
+pub struct DiscardedMessageCounts([u64; Discard::ALL.len()]);
 
-impl DiscardCounts {
+impl DiscardedMessageCounts {
     /// Returns the number of messages discarded for `reason`.
     pub fn count(&self, reason: Discard) -> u64 {
         self.0.get(reason as usize).copied().unwrap_or(0)

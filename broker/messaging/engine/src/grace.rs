@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use vela_metadata::Table;
 
-use crate::context::{EngineContext, MetadataRequest, MetadataToken};
+use crate::context::{EngineContext, MetadataRequest, MetadataRequestToken};
 use crate::metadata::grace::GRACE_OVER;
 use crate::time::Now;
 
@@ -40,7 +40,7 @@ impl PolicyGraceTimer {
         if self.ends_ms.is_some_and(|at| at <= now.ms) {
             self.ends_ms = Some(now.ms + RETRY_MS);
             cx.effects.metadata.push(MetadataRequest {
-                token: MetadataToken::Grace,
+                token: MetadataRequestToken::Grace,
                 key: Table::Grace.all().to_owned(),
                 value: Some(Bytes::from_static(GRACE_OVER)),
                 expected: None,

@@ -10,7 +10,7 @@ use vela_limiter::{Account, Charge, Kind, Owner};
 use vela_log::TopicId;
 use vela_log::idle::{IdleTopic, IdleTopics, TopicIds};
 
-use self::scrapes::{PausedScrapes, ScrapeCorrections};
+use self::scrapes::{IdleTopicMetricDeltas, PausedMetricsScrapes};
 use crate::admin::MetricValues;
 use crate::name::split_stored;
 use crate::watch::{TopicSetDigest, is_system_topic};
@@ -18,20 +18,20 @@ use crate::watch::{TopicSetDigest, is_system_topic};
 /// Minimum backlog, in entries, at which an unloaded topic is ranked by backlog size.
 pub(crate) const NOTABLE_BACKLOG: u64 = 1000;
 
-type IdleTopicSums<T = u64> = [T; 8];
+type IdleTopicCounters<T = u64> = [T; 8];
 
 #[derive(Debug, Default)]
-struct NamespaceIdleTotals {
+struct NamespaceIdleTopicStats {
     /// Totals in this order: topics, subscriptions, stored bytes, backlog entries, backlog bytes,
     /// topics with a replication backlog, memory of the topics' names and summaries, memory of
     /// their serialized states.
-    sums: IdleTopicSums,
+    sums: IdleTopicCounters,
     /// The namespace's topic count, excluding system topics.
     tally: TopicSetDigest,
     charges: [Charge; 2],
 }
 
-impl NamespaceIdleTotals {
+impl NamespaceIdleTopicStats {
     fn settle(&mut self) {
         let ([.., records, states], [for_records, for_states]) = (self.sums, &mut self.charges);
         for_records.set_roughly(records);
@@ -41,14 +41,14 @@ impl NamespaceIdleTotals {
 
 /// Per-namespace totals of a shard's unloaded (idle) topics. Moves between cores with the shard.
 #[derive(Debug, Default)]
-pub(crate) struct ShardIdleTotals {
-    namespaces: BTreeMap<String, NamespaceIdleTotals>,
+pub(crate) struct ShardIdleTopicStats {
+    namespaces: BTreeMap<String, NamespaceIdleTopicStats>,
     notable: BTreeSet<(u64, TopicId)>,
     /// The unloaded topics with a backlog smaller than `NOTABLE_BACKLOG`.
     small: TopicIds,
     /// The unloaded topics with a replication backlog.
     behind: TopicIds,
-    pub(crate) scrapes: PausedScrapes,
+    pub(crate) scrapes: PausedMetricsScrapes,
     account: Option<Account>,
 }
 
@@ -60,7 +60,7 @@ fn charges(account: &Account, namespace: &str) -> [Charge; 2] {
 
 /// Returns a topic's namespace, and the topic's contribution to that namespace's totals and topic
 /// count.
-fn share_of(topic: &IdleTopic) -> (&str, IdleTopicSums, TopicSetDigest) {
+fn share_of(topic: &IdleTopic) -> (&str, IdleTopicCounters, TopicSetDigest) {
     let (name, it) = (topic.name(), topic.summary());
     let (namespace, local) = split_stored(name);
     let sums = [
@@ -79,7 +79,7 @@ fn share_of(topic: &IdleTopic) -> (&str, IdleTopicSums, TopicSetDigest) {
     }
 }
 
-impl ShardIdleTotals {
+impl ShardIdleTopicStats {
     pub(crate) fn of(topics: &IdleTopics) -> Self {
         let mut this = Self::default();
         topics.ids_from(0).for_each(|topic| this.add(topic));
@@ -103,10 +103,10 @@ impl ShardIdleTotals {
             None => self
                 .namespaces
                 .entry(name.to_owned())
-                .or_insert(NamespaceIdleTotals {
+                .or_insert(NamespaceIdleTopicStats {
                     charges: (self.account.as_ref())
                         .map_or_else(Default::default, |it| charges(it, name)),
-                    ..NamespaceIdleTotals::default()
+                    ..NamespaceIdleTopicStats::default()
                 }),
         };
         for (sum, own) in namespace.sums.iter_mut().zip(share) {
@@ -159,7 +159,7 @@ impl ShardIdleTotals {
     /// corrected for topics that were loaded or unloaded during the scrape.
     pub(crate) fn metrics(
         &self,
-        mut all: ScrapeCorrections,
+        mut all: IdleTopicMetricDeltas,
     ) -> impl ExactSizeIterator<Item = (String, MetricValues)> {
         for (name, namespace) in &self.namespaces {
             for (sum, own) in all
@@ -204,7 +204,7 @@ impl ShardIdleTotals {
     /// tests.
     pub(crate) fn agrees_with(&self, topics: &IdleTopics) -> bool {
         let other = Self::of(topics);
-        let sums = |it: &NamespaceIdleTotals| it.sums;
+        let sums = |it: &NamespaceIdleTopicStats| it.sums;
         (self.namespaces.values().map(sums)).eq(other.namespaces.values().map(sums))
             && self.tallies().eq(other.tallies())
             && self.notable == other.notable

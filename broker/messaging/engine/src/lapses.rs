@@ -14,7 +14,7 @@ const QUIET_MS: u64 = 60_000;
 /// The reason why the broker dropped a guarantee at a resource limit.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 #[non_exhaustive]
-pub enum DroppedGuarantee {
+pub enum DegradationReason {
     /// Deduplication evicted a producer's state before its inactivity timeout.
     DeduplicationProducers,
     /// A replicated message names a producer that deduplication cannot remember.
@@ -43,21 +43,21 @@ pub enum DroppedGuarantee {
     ReplicatedChunks,
 }
 
-impl DroppedGuarantee {
+impl DegradationReason {
     /// All causes of dropped guarantees.
-    pub const ALL: &[DroppedGuarantee] = &[
-        DroppedGuarantee::DeduplicationProducers,
-        DroppedGuarantee::DeduplicationOrigin,
-        DroppedGuarantee::TransactionOutcomes,
-        DroppedGuarantee::ChunkedMessages,
-        DroppedGuarantee::ClosedProducers,
-        DroppedGuarantee::SubscribeRates,
-        DroppedGuarantee::CompactionBatches,
-        DroppedGuarantee::DiscardedMessages,
-        DroppedGuarantee::ForeignIds,
-        DroppedGuarantee::RedeliveryCounts,
-        DroppedGuarantee::ReplicationHistory,
-        DroppedGuarantee::ReplicatedChunks,
+    pub const ALL: &[DegradationReason] = &[
+        DegradationReason::DeduplicationProducers,
+        DegradationReason::DeduplicationOrigin,
+        DegradationReason::TransactionOutcomes,
+        DegradationReason::ChunkedMessages,
+        DegradationReason::ClosedProducers,
+        DegradationReason::SubscribeRates,
+        DegradationReason::CompactionBatches,
+        DegradationReason::DiscardedMessages,
+        DegradationReason::ForeignIds,
+        DegradationReason::RedeliveryCounts,
+        DegradationReason::ReplicationHistory,
+        DegradationReason::ReplicatedChunks,
     ];
 
     /// The cause's name in metrics and in the log.
@@ -67,51 +67,51 @@ impl DroppedGuarantee {
 
     fn texts(self) -> (&'static str, &'static str) {
         match self {
-            DroppedGuarantee::DeduplicationProducers => (
+            DegradationReason::DeduplicationProducers => (
                 "deduplication_producers",
                 "deduplication has forgotten a producer, and would store its duplicates: raise brokerDeduplicationMaxNumberOfProducers",
             ),
-            DroppedGuarantee::DeduplicationOrigin => (
+            DegradationReason::DeduplicationOrigin => (
                 "deduplication_origin",
                 "a replicated message is not deduplicated: the name of its producer is too long, or not UTF-8",
             ),
-            DroppedGuarantee::TransactionOutcomes => (
+            DegradationReason::TransactionOutcomes => (
                 "transaction_outcomes",
                 "a client has named a transaction whose outcome is forgotten: it may have been committed",
             ),
-            DroppedGuarantee::ChunkedMessages => (
+            DegradationReason::ChunkedMessages => (
                 "chunked_messages",
                 "too many chunked messages are incomplete: the further chunks of the oldest may go to another consumer",
             ),
-            DroppedGuarantee::ClosedProducers => (
+            DegradationReason::ClosedProducers => (
                 "closed_producers",
                 "too many producers of a connection were closed: a late SEND from one of the oldest closes the connection",
             ),
-            DroppedGuarantee::SubscribeRates => (
+            DegradationReason::SubscribeRates => (
                 "subscribe_rates",
                 "too many consumers have subscribed: one of them may exceed its subscribeRate",
             ),
-            DroppedGuarantee::CompactionBatches => (
+            DegradationReason::CompactionBatches => (
                 "compaction_batches",
                 "compaction keeps all messages of batches that are encrypted, malformed or too large",
             ),
-            DroppedGuarantee::ForeignIds => (
+            DegradationReason::ForeignIds => (
                 "foreign_ids",
                 "a reader or consumer has a position from another region, and its client may ignore all messages: recreate it",
             ),
-            DroppedGuarantee::DiscardedMessages => (
+            DegradationReason::DiscardedMessages => (
                 "discarded_messages",
                 "a consumer has discarded a message that is too large for it, damaged, or cannot be decrypted",
             ),
-            DroppedGuarantee::RedeliveryCounts => (
+            DegradationReason::RedeliveryCounts => (
                 "redelivery_counts",
                 "a redelivery is not counted, so its message becomes a dead letter later: memory or the disk is full",
             ),
-            DroppedGuarantee::ReplicatedChunks => (
+            DegradationReason::ReplicatedChunks => (
                 "replicated_chunks",
                 "an incomplete replicated message is not tracked: if a consumer discards it, it leaves the backlog of its source too",
             ),
-            DroppedGuarantee::ReplicationHistory => (
+            DegradationReason::ReplicationHistory => (
                 "replication_history",
                 "a replicated message is stored, but is too old to tell whether it is a duplicate: its source fills a gap, sends from the earliest again, or is a restored copy",
             ),
@@ -120,12 +120,12 @@ impl DroppedGuarantee {
 }
 
 #[derive(Copy, Clone, Default, Debug)]
-struct DroppedGuaranteeCounter {
+struct DegradationCounter {
     count: u64,
     quiet_until_ms: u64,
 }
 
-impl DroppedGuaranteeCounter {
+impl DegradationCounter {
     /// Counts one occurrence. Returns `true` if it should be logged, which is rate-limited.
     fn add(&mut self, now_ms: u64) -> bool {
         self.count += 1;
@@ -139,18 +139,18 @@ impl DroppedGuaranteeCounter {
 
 /// Counts, by cause, how often one core has dropped a guarantee at a resource limit since startup.
 #[derive(Clone, Default, Debug)]
-pub struct DroppedGuaranteeCounts([DroppedGuaranteeCounter; DroppedGuarantee::ALL.len()]);
+pub struct DegradationStats([DegradationCounter; DegradationReason::ALL.len()]);
 
-impl DroppedGuaranteeCounts {
+impl DegradationStats {
     /// Returns the number of occurrences of this cause.
-    pub fn count(&self, lapse: DroppedGuarantee) -> u64 {
+    pub fn count(&self, lapse: DegradationReason) -> u64 {
         self.0.get(lapse as usize).map_or(0, |tally| tally.count)
     }
 
     /// Counts a dropped guarantee, and logs the affected `subject` unless the same cause was logged
     /// recently.
     #[cold]
-    pub(crate) fn report(&mut self, lapse: DroppedGuarantee, subject: Arguments<'_>, now: Now) {
+    pub(crate) fn report(&mut self, lapse: DegradationReason, subject: Arguments<'_>, now: Now) {
         let Some(tally) = self.0.get_mut(lapse as usize) else {
             return vela_base::broken!("{lapse:?} is not among all causes");
         };
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn each_lapse_is_counted_and_one_a_minute_is_logged() {
-        let mut tally = DroppedGuaranteeCounter::default();
+        let mut tally = DegradationCounter::default();
         let logged = [0, 0, 59_999, 60_000, 60_001].map(|ms| tally.add(ms));
         assert_eq!(
             (logged, tally.count),

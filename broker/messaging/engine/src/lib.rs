@@ -65,14 +65,14 @@ use bytes::Bytes;
 pub use self::commit::{ShardHealth, ShardStats, TableStats};
 pub use self::compaction::unclaimed_views;
 pub use self::context::{
-    ConnId, EngineContext, EngineCounters, EngineEffects, MetadataRequest, MetadataToken,
+    ConnId, EngineContext, EngineCounters, EngineIoRequests, MetadataRequest, MetadataRequestToken,
     MetadataWriteError,
 };
 pub use self::contract::{
-    ConnectionOutput, CoreEngine, EngineBufferMemory, EngineStats, NetworkEffects, SocketReadMode,
+    ConnectionOutput, CoreEngine, EngineBufferUsage, EngineStats, NetworkIoRequests, SocketReadMode,
 };
-use self::host::ShardHost;
-use self::layout::groups::ConsumerGroups;
+use self::host::AttachedShardRegistry;
+use self::layout::groups::ConsumerGroupRegistry;
 pub use self::layout::scalable;
 pub use self::message::{
     CoreId, CoreMessage, EngineMessage, SessionMessage, SessionMovePayload, ShardId, ShardMessage,
@@ -80,20 +80,20 @@ pub use self::message::{
 };
 pub use self::metadata::CoreMetadataCache;
 pub use self::namespaces::TOO_MANY;
-pub use self::output::OutBuf;
+pub use self::output::OutboundFrameQueue;
 pub use self::parts::ShardParts;
 use self::peers::CoreClusterState;
 pub use self::routing::RoutingTable;
 use self::schema::registry::CoreSchemaRegistry;
 use self::session::{SessionTable, moves};
-pub use self::settings::{PublishPacing, ServiceAddress, Settings};
+pub use self::settings::{PublishThrottleMode, ServiceAddress, Settings};
 pub use self::setup::EngineConfig;
 use self::shard::PolicyChangeScope;
 pub use self::subscription::consumers::ConsumerPermitStats;
 pub use self::time::Now;
-pub use vela_base::rates::SharedRates;
+pub use vela_base::rates::RateLimiterProvider;
 use vela_log::block::Block;
-use vela_log::sorted::BackgroundWorkResult;
+use vela_log::sorted::BackgroundIoResult;
 use vela_log::wal::{DiskSpaceState, OffloadState, WalError, WalSegment};
 use vela_metadata::Table;
 pub use vela_topic_name as name;
@@ -102,9 +102,9 @@ pub use vela_topic_name as name;
 pub struct Engine {
     cx: EngineContext,
     sessions: SessionTable,
-    host: ShardHost,
+    host: AttachedShardRegistry,
     schemas: CoreSchemaRegistry,
-    groups: ConsumerGroups,
+    groups: ConsumerGroupRegistry,
     peers: Box<CoreClusterState>,
     /// Time of the next check of the memory account, in monotonic milliseconds.
     memory_check: u64,
@@ -117,7 +117,7 @@ pub struct Engine {
 const MEMORY_CHECK_MS: u64 = 10;
 
 impl Engine {
-    /// Begins to move a shard to core `to`. When it has drained, it is handed out in [`EngineEffects::detached`].
+    /// Begins to move a shard to core `to`. When it has drained, it is handed out in [`EngineIoRequests::detached`].
     ///
     /// # Errors
     /// This core does not have the shard, core `to` does not exist, the shard is moving already, or its log is stuck.
@@ -224,7 +224,7 @@ impl Engine {
 
     /// Handles the result of a shard's background storage work, such as a table read, a sort job or
     /// a table merge.
-    pub fn work_done(&mut self, shard: ShardId, done: BackgroundWorkResult, now: Now) {
+    pub fn work_done(&mut self, shard: ShardId, done: BackgroundIoResult, now: Now) {
         self.host.notify(&mut self.cx, shard, now, |shard, cx| {
             shard.work_done(cx, done)
         });
@@ -242,31 +242,35 @@ impl Engine {
     /// expected version.
     pub fn metadata_done(
         &mut self,
-        token: MetadataToken,
+        token: MetadataRequestToken,
         result: Result<bool, MetadataWriteError>,
         now: Now,
     ) {
         let error = result.as_ref().err().map(MetadataWriteError::to_string);
         let cx = &mut self.cx;
         match token {
-            MetadataToken::Definition(shard, id) => {
+            MetadataRequestToken::Definition(shard, id) => {
                 self.host.notify(cx, shard, now, |shard, cx| {
                     shard::definitions::written(shard, cx, id, result)
                 })
             }
-            MetadataToken::Schema(id) => self.schemas.store_done(cx, id, result, now),
-            MetadataToken::Deletion(shard, id) => self.host.notify(cx, shard, now, |shard, cx| {
-                shard.metadata_deleted(cx, id, error)
-            }),
-            MetadataToken::LedgerIds(shard) => self.host.notify(cx, shard, now, |shard, _| {
-                shard.ids_reserved(result == Ok(true))
-            }),
-            MetadataToken::Member(id) => {
+            MetadataRequestToken::Schema(id) => self.schemas.store_done(cx, id, result, now),
+            MetadataRequestToken::Deletion(shard, id) => {
+                self.host.notify(cx, shard, now, |shard, cx| {
+                    shard.metadata_deleted(cx, id, error)
+                })
+            }
+            MetadataRequestToken::LedgerIds(shard) => {
+                self.host.notify(cx, shard, now, |shard, _| {
+                    shard.ids_reserved(result == Ok(true))
+                })
+            }
+            MetadataRequestToken::Member(id) => {
                 let members = &mut self.peers.members;
                 members.written(cx, &mut self.groups, id, error, now);
             }
-            MetadataToken::Key(id) => key_writes::done(cx, id, error),
-            MetadataToken::Grace | MetadataToken::Leftover => {}
+            MetadataRequestToken::Key(id) => key_writes::done(cx, id, error),
+            MetadataRequestToken::Grace | MetadataRequestToken::Leftover => {}
         }
     }
 
@@ -295,7 +299,7 @@ impl Engine {
         });
     }
 
-    /// Handles the result of [`EngineEffects::metadata_sync`]. `is_current` means that all cores have
+    /// Handles the result of [`EngineIoRequests::metadata_sync`]. `is_current` means that all cores have
     /// every change the store had at the time of the request.
     pub fn metadata_synced(&mut self, is_current: bool) {
         self.cx.metadata_sync.end(is_current);
@@ -458,7 +462,7 @@ impl Engine {
 
     /// Returns the IO requests (effects) that the engine has produced for the runtime in the
     /// current event loop iteration.
-    pub fn effects(&mut self) -> &mut EngineEffects {
+    pub fn effects(&mut self) -> &mut EngineIoRequests {
         &mut self.cx.effects
     }
 }

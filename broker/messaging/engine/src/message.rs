@@ -21,16 +21,16 @@ use vela_proto::{BaseCommand, ServerError};
 pub use self::client_event::ClientEvent;
 pub use self::moves::{SessionMovePayload, SessionMoveStep};
 pub use self::open::{
-    ClientSchemaState, KeySharedMeta, OpenConsumer, OpenProducer, ReplicatorDedupMode,
+    ClientSchemaCheckState, KeySharedMeta, OpenConsumer, OpenProducer, ReplicatorDedupMode,
 };
 pub(crate) use self::open::{MAX_NAME, is_reserved_subscription};
-pub use self::peers::{ClusterTaskMessage, OwnerLookup};
+pub use self::peers::{ClusterTaskMessage, PendingOwnerLookup};
 pub use self::prober::{ConnectionOutputRef, LivenessProbeRequester};
-pub use self::transactions::{SendTransaction, TopicTransactionResponse, TransactionalAck};
+pub use self::transactions::{SendTransactionInfo, TopicTransactionResponse, TransactionalAck};
 use super::admin::{AdminRequest, AdminResponder, AdminResponse, AutoCreatingLookup};
 use super::authentication::{AuthError, VerifiedIdentity};
 pub use super::client::{
-    AccessMode, ClientKey, ClientRef, CoreId, PendingLookup, SessionRef, ShardId, ShardRoute,
+    AccessMode, ClientKey, ClientRef, CoreId, PendingTopicLookup, SessionRef, ShardId, ShardRoute,
     SubType,
 };
 use super::layout::{ConsumerGroupMember, MemberAssignment};
@@ -107,7 +107,7 @@ pub enum SeekTarget {
 
 /// One entry on its way to a consumer.
 #[derive(Debug)]
-pub struct EntryDelivery {
+pub struct DispatchedEntry {
     /// The position of the delivered entry.
     pub position: Position,
     /// Index of the topic in its partitioned topic, or -1.
@@ -139,7 +139,7 @@ pub struct PublishRequest {
     /// The error, if the session has rejected the SEND. The error is sent in order with the producer's receipts.
     pub refused: Option<StaticServerError>,
     /// The transaction that the SEND names.
-    pub txn: Option<Box<SendTransaction>>,
+    pub txn: Option<Box<SendTransactionInfo>>,
     /// The received frame.
     pub frame: Frame,
 }
@@ -324,7 +324,7 @@ pub struct FindTopicResponse {
     /// The session that asked.
     pub session: SessionRef,
     /// The request that needs the answer.
-    pub lookup: PendingLookup,
+    pub lookup: PendingTopicLookup,
     /// The topic that was looked up.
     pub topic: TopicName,
     /// Whether the topic exists.
@@ -356,7 +356,7 @@ pub enum SessionMessage {
     /// MESSAGEs for one consumer, in order.
     Deliver {
         client: ClientRef,
-        run: Vec<EntryDelivery>,
+        run: Vec<DispatchedEntry>,
     },
     /// The result of an ACK, to be sent as ACK_RESPONSE.
     Acked {
@@ -433,7 +433,7 @@ pub enum ShardMessage {
     /// Is the topic there? Answered by [`SessionMessage::TopicExists`].
     FindTopic {
         session: SessionRef,
-        lookup: PendingLookup,
+        lookup: PendingTopicLookup,
         topic: TopicName,
     },
     /// A GET_OR_CREATE_SCHEMA request, routed through the topic's shard to check that the topic exists.

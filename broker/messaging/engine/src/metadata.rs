@@ -22,8 +22,8 @@ use vela_metadata::Table;
 use self::closed::RunningAdminOperation;
 pub use self::closed::{ClosedTopic, intent_id};
 pub use self::partitions::may_be_partitioned;
-pub use self::partitions::{PartitionCheck, PartitionedTopic};
-pub use self::policies::{MaxUnacked, NamespacePolicy, TopicPolicy};
+pub use self::partitions::{PartitionNameCheckResult, PartitionedTopic};
+pub use self::policies::{NamespacePolicy, TopicPolicy, UnackedMessageLimits};
 pub use self::quota::{BacklogQuotaLimit, BacklogQuotaLimits};
 pub use vela_metadata::cluster_list;
 pub use vela_metadata::policy::{DispatchRate, MessageAndByteRate, Retention, SubscribeRate};
@@ -38,17 +38,17 @@ pub fn topic_policies_key(name: &TopicName) -> String {
 
 /// The rates that the namespaces of a resource group share, per second.
 #[derive(Copy, Clone, Debug, Default)]
-pub struct ResourceGroupRates {
+pub struct ResourceGroupRateLimits {
     /// The publish rate.
     pub publish: MessageAndByteRate,
     /// The dispatch rate.
     pub dispatch: MessageAndByteRate,
 }
 
-impl ResourceGroupRates {
-    fn read(value: &Bytes) -> ResourceGroupRates {
+impl ResourceGroupRateLimits {
+    fn read(value: &Bytes) -> ResourceGroupRateLimits {
         let group = document(value);
-        ResourceGroupRates {
+        ResourceGroupRateLimits {
             publish: MessageAndByteRate::of_members(
                 &group,
                 ["publishRateInMsgs", "publishRateInBytes"],
@@ -65,10 +65,10 @@ impl ResourceGroupRates {
 /// notifications.
 #[derive(Default, Clone, Debug)]
 pub struct CoreMetadataCache {
-    pub(crate) schema_erasures: erasures::SchemaErasures,
+    pub(crate) schema_erasures: erasures::SchemaDeletionCounters,
     namespaces: BTreeMap<String, NamespacePolicy>,
     /// The rate limits of resource groups, by resource group name.
-    groups: BTreeMap<String, ResourceGroupRates>,
+    groups: BTreeMap<String, ResourceGroupRateLimits>,
     /// The partition counts of partitioned topics, keyed by their names in [`Table::Partitioned`].
     partitioned: BTreeMap<String, u32>,
     /// Topic-level policies, keyed by the topic's name in [`Table::TopicPolicies`].
@@ -104,7 +104,11 @@ impl CoreMetadataCache {
             let policy = value.and_then(|it| NamespacePolicy::read(namespace, it, cluster));
             set(&mut self.namespaces, namespace, policy);
         } else if let Some(group) = Table::ResourceGroup.name(key) {
-            set(&mut self.groups, group, value.map(ResourceGroupRates::read));
+            set(
+                &mut self.groups,
+                group,
+                value.map(ResourceGroupRateLimits::read),
+            );
         } else if let Some(topic) = Table::TopicPolicies.name(key) {
             set(&mut self.topics, topic, value.map(TopicPolicy::read));
         } else if key == Table::Grace.all() {
@@ -174,7 +178,7 @@ impl CoreMetadataCache {
     }
 
     /// The rates of a resource group.
-    pub fn resource_group(&self, name: &str) -> Option<ResourceGroupRates> {
+    pub fn resource_group(&self, name: &str) -> Option<ResourceGroupRateLimits> {
         self.groups.get(name).copied()
     }
 

@@ -6,7 +6,7 @@ use crate::client::ShardId;
 
 /// The requester that waits for the answer to a change of metadata. The runtime only hands it back.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum MetadataToken {
+pub enum MetadataRequestToken {
     /// A shard that is creating a partitioned or scalable topic. The response arrives once all
     /// cores have applied the change.
     Definition(ShardId, u64),
@@ -32,7 +32,7 @@ pub enum MetadataToken {
 #[derive(Clone, Debug)]
 pub struct MetadataRequest {
     /// Identifies the requester, and is returned with the result.
-    pub token: MetadataToken,
+    pub token: MetadataRequestToken,
     /// The metadata key to write or delete.
     pub key: String,
     /// The new value; `None` deletes.
@@ -43,7 +43,7 @@ pub struct MetadataRequest {
 }
 
 impl MetadataRequest {
-    pub(crate) fn deletion(token: MetadataToken, key: String) -> Self {
+    pub(crate) fn deletion(token: MetadataRequestToken, key: String) -> Self {
         Self {
             token,
             key,

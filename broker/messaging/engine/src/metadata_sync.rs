@@ -9,7 +9,7 @@ use crate::message::SessionRef;
 /// Tracks the sessions that wait for the broker's metadata cache to catch up with the store.
 /// Synchronization rounds are numbered from 1.
 #[derive(Default)]
-pub(crate) struct MetadataSync {
+pub(crate) struct MetadataSyncTracker {
     started: u64,
     ended: u64,
     succeeded: u64,
@@ -21,7 +21,7 @@ pub(crate) struct MetadataSync {
     queued: BTreeSet<SessionRef>,
 }
 
-impl MetadataSync {
+impl MetadataSyncTracker {
     /// Makes a session wait for the next round of synchronizing the metadata cache with the store,
     /// and returns that round's number. A round that is already running may have read the store too
     /// early.

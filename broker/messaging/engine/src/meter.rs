@@ -50,18 +50,18 @@ pub(crate) struct EventRateMeter {
     last: u64,
     /// Total number of events since the meter was created.
     total: u64,
-    times: FirstAndLastTime,
+    times: FirstLastTimestamps,
 }
 
 /// When something happened for the first and for the last time.
 #[derive(Default, Debug, Clone, Copy)]
-pub(crate) struct FirstAndLastTime {
+pub(crate) struct FirstLastTimestamps {
     /// Time of the first occurrence, in monotonic milliseconds; 0 if never.
     first_ms: u64,
     last_ms: u64,
 }
 
-impl FirstAndLastTime {
+impl FirstLastTimestamps {
     pub(crate) fn note(&mut self, now_ms: u64) {
         self.last_ms = now_ms.max(1);
         if self.first_ms == 0 {
@@ -129,7 +129,7 @@ impl EventRateMeter {
 
 /// Measures the byte rate and the entry rate of a stream of entries.
 #[derive(Default, Debug, Clone)]
-pub(crate) struct EntryMeter {
+pub(crate) struct EntryRateMeter {
     window: MeasurementWindow,
     /// `counts` has the bytes and entries of the current window; `rates` has their per-second rates
     /// in the last complete window.
@@ -139,7 +139,7 @@ pub(crate) struct EntryMeter {
     before: u64,
 }
 
-impl EntryMeter {
+impl EntryRateMeter {
     /// Records one entry of the given size.
     #[inline]
     pub(crate) fn add(&mut self, bytes: u64, now_ms: u64) {

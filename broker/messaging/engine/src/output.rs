@@ -3,7 +3,7 @@
 use super::contract::ConnectionOutput;
 use std::collections::{BTreeSet, VecDeque};
 use std::io::IoSlice;
-use vela_base::sparse::{BoxedIfNonEmpty, EmptyCollection};
+use vela_base::sparse::{EmptyCollection, LazyBoxedCollection};
 
 use bytes::{Buf, Bytes, BytesMut};
 use vela_codec::encode::SHORT_ROOM;
@@ -27,8 +27,8 @@ const FIRST_CAPACITY: usize = 1024;
 ///
 /// The callers bound it: sessions stop reading and dispatchers stop sending while it is long.
 #[derive(Default, Debug)]
-pub struct OutBuf {
-    queue: BoxedIfNonEmpty<LargePayloadQueue>,
+pub struct OutboundFrameQueue {
+    queue: LazyBoxedCollection<LargePayloadQueue>,
     tail: BytesMut,
     len: usize,
 }
@@ -36,7 +36,7 @@ pub struct OutBuf {
 /// Large payloads, each preceded by the frames that were gathered before it.
 #[derive(Default, Debug)]
 struct LargePayloadQueue {
-    parts: VecDeque<OutputPart>,
+    parts: VecDeque<OutboundBufferSlice>,
     lent: BorrowedPayloadStats,
 }
 
@@ -60,7 +60,7 @@ impl LargePayloadQueue {
     /// Removes up to `n` bytes from the front of the queue. Returns the remainder of `n` that
     /// exceeded the queue.
     fn consume(&mut self, mut n: usize) -> usize {
-        while let Some(OutputPart { bytes: front, .. }) = self.parts.front_mut() {
+        while let Some(OutboundBufferSlice { bytes: front, .. }) = self.parts.front_mut() {
             if front.len() > n {
                 front.advance(n);
                 return 0;
@@ -73,9 +73,9 @@ impl LargePayloadQueue {
 
     fn push(&mut self, gathered: Option<Bytes>, payload: Bytes, lent: bool) {
         self.parts
-            .extend(gathered.map(|bytes| OutputPart { bytes, lent: false }));
+            .extend(gathered.map(|bytes| OutboundBufferSlice { bytes, lent: false }));
         if !lent {
-            return self.parts.push_back(OutputPart {
+            return self.parts.push_back(OutboundBufferSlice {
                 bytes: payload,
                 lent,
             });
@@ -85,7 +85,7 @@ impl LargePayloadQueue {
         self.lent.last = block;
         self.lent.parts += 1;
         self.lent.bytes += payload.len();
-        self.parts.push_back(OutputPart {
+        self.parts.push_back(OutboundBufferSlice {
             bytes: payload,
             lent: true,
         });
@@ -122,13 +122,13 @@ struct BorrowedPayloadStats {
 }
 
 #[derive(Debug)]
-struct OutputPart {
+struct OutboundBufferSlice {
     bytes: Bytes,
     /// Whether these bytes are a slice that keeps a larger buffer alive, such as a log block.
     lent: bool,
 }
 
-impl ConnectionOutput for OutBuf {
+impl ConnectionOutput for OutboundFrameQueue {
     fn io_slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let parts = self
             .queue
@@ -173,7 +173,7 @@ impl ConnectionOutput for OutBuf {
     }
 }
 
-impl OutBuf {
+impl OutboundFrameQueue {
     /// Returns the number of bytes waiting to be sent.
     pub fn len(&self) -> usize {
         self.len
@@ -228,7 +228,7 @@ impl OutBuf {
     /// Frees the buffers of a queue that is empty, so that an idle connection holds none.
     pub fn release_idle(&mut self) {
         if self.len == 0 {
-            *self = OutBuf::default();
+            *self = OutboundFrameQueue::default();
         }
     }
 }
@@ -242,7 +242,7 @@ mod tests {
     fn a_broadcast_payload_counts_once() {
         let (shared, mut counted) = (Bytes::from(vec![1; 100_000]), BTreeSet::new());
         let outputs = [0, 10, 20].map(|written| {
-            let mut out = OutBuf::default();
+            let mut out = OutboundFrameQueue::default();
             out.push_entry(shared.clone(), false);
             out.push_entry(vec![2; 5000].into(), false);
             out.consume(written);
@@ -252,7 +252,7 @@ mod tests {
         assert_eq!(memory, [105_000, 5000, 5000]);
     }
 
-    fn drain(out: &mut OutBuf, step: usize) -> Vec<u8> {
+    fn drain(out: &mut OutboundFrameQueue, step: usize) -> Vec<u8> {
         let mut all = Vec::new();
         while !out.is_empty() {
             let mut slices = [IoSlice::new(&[]), IoSlice::new(&[]), IoSlice::new(&[])];
@@ -271,7 +271,7 @@ mod tests {
     #[test]
     fn order_is_kept_across_copies_and_slices() {
         for step in [1, 7, 4096, 1 << 20] {
-            let mut out = OutBuf::default();
+            let mut out = OutboundFrameQueue::default();
             let mut expected = Vec::new();
             for i in 0..20_u8 {
                 let size = if i % 3 == 0 { 5000 } else { 10 };
@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     fn consuming_too_much_empties_it() {
-        let mut out = OutBuf::default();
+        let mut out = OutboundFrameQueue::default();
         out.push(Bytes::from_static(b"abc"));
         out.consume(100);
         assert!(out.is_empty());
@@ -298,7 +298,7 @@ mod tests {
     #[test]
     fn what_waits_keeps_no_blocks_alive_that_are_far_larger() {
         let blocks: Vec<Bytes> = (0..20).map(|n| Bytes::from(vec![n; 1 << 20])).collect();
-        let mut out = OutBuf::default();
+        let mut out = OutboundFrameQueue::default();
         let mut expected = Vec::new();
         for block in &blocks {
             out.encode(|buf| buf.extend_from_slice(b"head"));

@@ -42,13 +42,13 @@ pub(crate) type OutputConsumerKey = (TopicKey, SubscriptionKey, ConsumerKey);
 
 /// A waiting consumer's position in the queue for output memory.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-struct OutputWaitTicket {
+struct OutputQueuePosition {
     outlet: OutletKey,
     class: u8,
     number: u64,
 }
 
-impl OutputWaitTicket {
+impl OutputQueuePosition {
     /// Returns the key range of a connection's waiting consumers whose next entry is in size class
     /// `class` or a larger one.
     fn from_class(outlet: OutletKey, class: u8) -> RangeInclusive<Self> {
@@ -69,7 +69,7 @@ fn size_class(bytes: usize) -> u8 {
 
 /// A consumer's place in the queue for output memory, as a key that sorts by tenant, entry size
 /// class and arrival order.
-type EligibleOutputWaiter = (TenantKey, u8, u64, OutletKey);
+type OutputWaiterSortKey = (TenantKey, u8, u64, OutletKey);
 
 /// The output memory state of one connection's consumers within one tenant and topic domain.
 #[derive(Debug)]
@@ -97,7 +97,7 @@ struct TenantOutputUsage {
 }
 
 #[derive(Debug)]
-struct OutputReservation {
+struct OutputMemoryReservation {
     outlet: OutletKey,
     bytes: usize,
     /// The consumer's position in the queue for output memory, until the reservation is used. The
@@ -127,17 +127,17 @@ pub(crate) struct OutputPool {
     tenants: SlotTable<TenantKey, TenantOutputUsage>,
     by_owner: FxHashMap<Owner, TenantKey>,
     /// The consumers that wait for output memory, each with the size of its next entry.
-    waiting: BTreeMap<OutputWaitTicket, (OutputConsumerKey, usize)>,
-    tickets: BTreeMap<OutputConsumerKey, OutputWaitTicket>,
+    waiting: BTreeMap<OutputQueuePosition, (OutputConsumerKey, usize)>,
+    tickets: BTreeMap<OutputConsumerKey, OutputQueuePosition>,
     /// The first waiting consumer of each entry size class, for each connection that was below its
     /// output limit (window). The connection may have reached the limit since.
-    candidates: BTreeSet<EligibleOutputWaiter>,
+    candidates: BTreeSet<OutputWaiterSortKey>,
     /// Whether the last search found no waiting consumer whose entry fits into the free output
     /// memory, and nothing has changed since.
     is_settled: bool,
     /// A counter that orders both waiting consumers and the round-robin turns of tenants.
     serial: u64,
-    grants: BTreeMap<OutputConsumerKey, OutputReservation>,
+    grants: BTreeMap<OutputConsumerKey, OutputMemoryReservation>,
     review_at: u64,
     /// The values of the ordering counter `serial` at the last two periodic reviews of the pool,
     /// which show how long a consumer has waited.
@@ -358,7 +358,7 @@ impl OutputPool {
             self.report();
             return true;
         }
-        let ticket = OutputWaitTicket {
+        let ticket = OutputQueuePosition {
             outlet,
             class,
             number,
@@ -370,19 +370,21 @@ impl OutputPool {
         false
     }
 
-    fn first_waiting(&self, key: OutletKey, class: u8) -> Option<OutputWaitTicket> {
-        let mut queue = self.waiting.range(OutputWaitTicket::from_class(key, class));
+    fn first_waiting(&self, key: OutletKey, class: u8) -> Option<OutputQueuePosition> {
+        let mut queue = self
+            .waiting
+            .range(OutputQueuePosition::from_class(key, class));
         queue.next().map(|(ticket, _)| *ticket)
     }
 
     /// Returns the first eligible waiting consumer of this tenant and entry size class, or else the
     /// first of a later class or tenant.
-    fn first_candidate(&self, tenant: TenantKey, class: u8) -> Option<EligibleOutputWaiter> {
+    fn first_candidate(&self, tenant: TenantKey, class: u8) -> Option<OutputWaiterSortKey> {
         let from = (tenant, class, 0, OutletKey::new(0));
         self.candidates.range(from..).next().copied()
     }
 
-    fn candidate(&self, it: OutputWaitTicket) -> EligibleOutputWaiter {
+    fn candidate(&self, it: OutputQueuePosition) -> OutputWaiterSortKey {
         (
             self.outlets[it.outlet].tenant,
             it.class,
@@ -401,7 +403,7 @@ impl OutputPool {
         }
     }
 
-    fn end_wait(&mut self, ticket: OutputWaitTicket) -> Option<(OutputConsumerKey, usize)> {
+    fn end_wait(&mut self, ticket: OutputQueuePosition) -> Option<(OutputConsumerKey, usize)> {
         let (who, bytes) = self.waiting.remove(&ticket)?;
         self.tickets.remove(&who);
         self.candidates.remove(&self.candidate(ticket));
@@ -415,7 +417,7 @@ impl OutputPool {
         let (number, is_old) = (Some(number), false);
         self.grants.insert(
             who,
-            OutputReservation {
+            OutputMemoryReservation {
                 outlet,
                 bytes,
                 number,
@@ -425,7 +427,7 @@ impl OutputPool {
         self.outlets[outlet].queued += 1;
     }
 
-    fn end_grant(&mut self, who: OutputConsumerKey) -> Option<OutputReservation> {
+    fn end_grant(&mut self, who: OutputConsumerKey) -> Option<OutputMemoryReservation> {
         let grant = self.grants.remove(&who)?;
         self.outlets[grant.outlet].queued -= 1;
         self.release(grant.outlet, grant.bytes);
@@ -529,7 +531,7 @@ impl OutputPool {
 
     /// Chooses the next consumer to get output memory, and returns whether its entry must exceed
     /// the free memory of the pool (overdraw it).
-    fn choose(&mut self, free: usize) -> Option<(OutputWaitTicket, bool)> {
+    fn choose(&mut self, free: usize) -> Option<(OutputQueuePosition, bool)> {
         let (mut next, mut best) = (self.candidates.first().copied(), None);
         while let Some(candidate @ (tenant, class, number, outlet)) = next {
             if !self.is_open(outlet) {
@@ -537,7 +539,7 @@ impl OutputPool {
                 next = self.first_candidate(tenant, class);
                 continue;
             }
-            let ticket = OutputWaitTicket {
+            let ticket = OutputQueuePosition {
                 outlet,
                 class,
                 number,

@@ -5,7 +5,7 @@ use vela_log::{ShardLog, ShardState};
 
 use crate::client::ShardId;
 use crate::commit::{ShardOffloadState, SortMergeScheduler};
-use crate::idle_totals::ShardIdleTotals;
+use crate::idle_totals::ShardIdleTopicStats;
 
 /// The durable part of a shard: what recovery finds, or what is left of a shard that was detached from a core. It can
 /// be sent to another thread.
@@ -14,7 +14,7 @@ pub struct ShardParts {
     /// The shard's log. All records appended to it are committed.
     pub(crate) log: ShardLog,
     pub(crate) state: ShardState,
-    pub(crate) idle_totals: ShardIdleTotals,
+    pub(crate) idle_totals: ShardIdleTopicStats,
     pub(crate) space: DiskSpaceState,
     pub(crate) offload: ShardOffloadState,
     /// For a shard detached from another core: the state of its background sort jobs and table
@@ -34,7 +34,7 @@ impl ShardParts {
         ShardParts {
             number,
             log,
-            idle_totals: ShardIdleTotals::of(&state.idle),
+            idle_totals: ShardIdleTopicStats::of(&state.idle),
             state,
             space: DiskSpaceState::Ok,
             offload: ShardOffloadState::default(),

@@ -23,9 +23,9 @@ pub(crate) enum SessionDestination<'a> {
 /// The locations of moved sessions. A session has an entry from its first move until it has ended
 /// and all its SENDs are answered.
 #[derive(Default)]
-pub(crate) struct SessionLocations(FxHashMap<SessionRef, SessionLocation>);
+pub(crate) struct SessionLocationMap(FxHashMap<SessionRef, SessionLocation>);
 
-impl SessionLocations {
+impl SessionLocationMap {
     #[inline]
     pub(crate) fn destination(&mut self, session: SessionRef) -> SessionDestination<'_> {
         match self.0.get_mut(&session) {

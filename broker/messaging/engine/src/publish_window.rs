@@ -70,7 +70,7 @@ struct ReceiptLatencySample {
 /// An adaptive limit on a core's unanswered SEND bytes, which keeps high-volume producers from
 /// delaying others.
 #[derive(Debug)]
-pub(crate) struct PublishWindow {
+pub(crate) struct InFlightPublishLimiter {
     publishers: ActivePublisherCount,
     size: u64,
     most: u64,
@@ -86,7 +86,7 @@ pub(crate) struct PublishWindow {
     disk_window: u64,
 }
 
-impl Default for PublishWindow {
+impl Default for InFlightPublishLimiter {
     fn default() -> Self {
         Self {
             publishers: ActivePublisherCount::default(),
@@ -101,7 +101,7 @@ impl Default for PublishWindow {
     }
 }
 
-impl PublishWindow {
+impl InFlightPublishLimiter {
     /// Counts a connection as publishing. `last` holds the second in which it last published, or 0
     /// if it never has.
     #[inline]
@@ -209,7 +209,7 @@ mod tests {
     /// order.
     #[derive(Default)]
     struct Flood {
-        window: PublishWindow,
+        window: InFlightPublishLimiter,
         limit: u64,
         now_ms: u64,
         busy_until_us: u64,
@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn a_full_journal_closes_the_window_but_allows_small_bursts() {
-        let mut window = PublishWindow::default();
+        let mut window = InFlightPublishLimiter::default();
         window.set_journal_full(true);
         assert_eq!((window.size(), window.burst()), (0, BURST_MAX));
         window.set_journal_full(false);

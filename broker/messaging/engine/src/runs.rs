@@ -1,7 +1,7 @@
 //! Pools that recycle the vectors used to batch publishes, receipts, deliveries and acks (runs), to
 //! avoid allocations.
 
-use super::message::{AckedId, EntryDelivery, PublishReceipt, PublishRequest};
+use super::message::{AckedId, DispatchedEntry, PublishReceipt, PublishRequest};
 
 /// Maximum bytes of idle vectors that a core keeps in each pool.
 const POOL_BYTES: usize = 256 * 1024;
@@ -12,7 +12,7 @@ const POOL_BYTES: usize = 256 * 1024;
 pub(super) struct BatchVecPools {
     pub(super) publishes: BatchVecPool<PublishRequest>,
     pub(super) receipts: BatchVecPool<PublishReceipt>,
-    pub(super) deliveries: BatchVecPool<EntryDelivery>,
+    pub(super) deliveries: BatchVecPool<DispatchedEntry>,
     pub(super) acks: BatchVecPool<AckedId>,
 }
 

@@ -17,7 +17,7 @@ use crate::time::Now;
 
 /// Decides when the shards of a core seal their partly filled log blocks.
 #[derive(Debug, Default)]
-pub(crate) struct BlockSealScheduler {
+pub(crate) struct BlockFlushScheduler {
     /// The write interval of the cluster journal (the write-ahead log that a broker's shards
     /// share), in milliseconds; with `None`, each log uses its own configured interval.
     beat_ms: Option<u64>,
@@ -30,7 +30,7 @@ pub(crate) struct BlockSealScheduler {
     interval_ms: u64,
 }
 
-impl BlockSealScheduler {
+impl BlockFlushScheduler {
     pub(crate) fn set_beat(&mut self, beat_ms: u64) {
         self.beat_ms = Some(beat_ms);
     }
@@ -101,7 +101,7 @@ mod tests {
     /// Runs one event loop iteration at a fixed time. Returns the number of records in the written
     /// block, and the next wakeup time.
     fn turn(
-        sealing: &mut BlockSealScheduler,
+        sealing: &mut BlockFlushScheduler,
         shard: ShardId,
         log: &mut ShardLog,
     ) -> (u32, Option<u64>) {
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn an_interval_holds_back_further_short_blocks_of_each_shard() {
         let [a, b] = &mut [0, 1].map(|shard| ShardLog::new(shard, 1, 1, ShardConfig::default()));
-        let sealing = &mut BlockSealScheduler::default();
+        let sealing = &mut BlockFlushScheduler::default();
         sealing.set_pace(0, 8);
         assert_eq!([turn(sealing, 0, a), turn(sealing, 1, b)], [(1, None); 2]);
         assert_eq!(
@@ -135,7 +135,7 @@ mod tests {
             ..ShardConfig::default()
         };
         let [a, b] = &mut [0, 1].map(|shard| ShardLog::new(shard, 1, 1, config));
-        let sealing = &mut BlockSealScheduler::default();
+        let sealing = &mut BlockFlushScheduler::default();
         sealing.set_beat(0);
         assert_eq!(turn(sealing, 0, a), (1, None));
         assert_eq!(turn(sealing, 1, b), (0, None));

@@ -15,7 +15,7 @@ const ACTIVE_TRANSACTIONS_MAX: u64 = 10_000;
 
 /// How throttling treats frames that have already been read from the socket.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum PublishPacing {
+pub enum PublishThrottleMode {
     /// The frames wait in order; the throttle is checked again after each.
     Frame,
     /// All frames already read reach their topics, and throttling acts on the next socket read. One
@@ -100,7 +100,7 @@ settings! {
     /// its own SENDs are answered.
     memory_fairness: bool = settings.memory_fairness == Switch::On,
     /// How throttling treats frames that have already been read from the socket.
-    publish_pacing: PublishPacing = PublishPacing::Frame,
+    publish_pacing: PublishThrottleMode = PublishThrottleMode::Frame,
     /// Maximum size of a core's part of the output memory pool, in bytes. Only simulations lower
     /// it.
     output_pool_max_bytes: u64 = 1 << 40,

@@ -6,9 +6,9 @@ use vela_limiter::Account;
 use vela_log::{ShardLog, ShardState};
 
 use super::{
-    ConsumerGroups, CoreId, CoreMetadataCache, CoreSchemaRegistry, Engine, EngineContext, Now,
-    RoutingTable, ServiceAddress, SessionTable, Settings, ShardHost, ShardId, ShardParts,
-    SharedRates, session,
+    AttachedShardRegistry, ConsumerGroupRegistry, CoreId, CoreMetadataCache, CoreSchemaRegistry,
+    Engine, EngineContext, Now, RateLimiterProvider, RoutingTable, ServiceAddress, SessionTable,
+    Settings, ShardId, ShardParts, session,
 };
 
 /// How one core's engine is set up.
@@ -25,7 +25,7 @@ pub struct EngineConfig {
     /// Uncommitted log bytes of a shard at which publishing sessions wait.
     pub log_budget: usize,
     /// The broker's and resource groups' rate limits, which all cores share.
-    pub rates: Arc<dyn SharedRates>,
+    pub rates: Arc<dyn RateLimiterProvider>,
 }
 
 impl Engine {
@@ -45,7 +45,8 @@ impl Engine {
         metadata: CoreMetadataCache,
         account: Account,
     ) -> Engine {
-        let mut host = ShardHost::new(config.routing.shards(), config.log_budget, config.rates);
+        let mut host =
+            AttachedShardRegistry::new(config.routing.shards(), config.log_budget, config.rates);
         let mut cx = EngineContext::new(
             config.core,
             config.routing,
@@ -63,7 +64,7 @@ impl Engine {
             host,
             sessions: SessionTable::default(),
             schemas: CoreSchemaRegistry::default(),
-            groups: ConsumerGroups::default(),
+            groups: ConsumerGroupRegistry::default(),
             peers: Box::default(),
             memory_check: 0,
             work: 0,

@@ -10,9 +10,9 @@ use crate::keys::{SubscriptionKey, TopicKey};
 /// A deferred action of a shard. A timer may outlive its topic or subscription, in which case its
 /// keys match nothing.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
-pub(crate) enum ShardTimer {
+pub(crate) enum ShardTimerAction {
     /// A timer of one topic.
-    Topic(TopicKey, TopicTimer),
+    Topic(TopicKey, TopicTimerAction),
     /// Retry reading the log blocks that could not be read.
     Reread,
     /// Reject the producers and consumers that have waited too long for metadata.
@@ -23,18 +23,18 @@ pub(crate) enum ShardTimer {
     /// Retry reading data that was found damaged.
     Recheck,
     /// Begin or continue a periodic check of the loaded topics, such as retention or expiry.
-    Sweep(PeriodicCheck),
+    Sweep(PeriodicCheckKind),
     /// Begin or continue a periodic check of the unloaded (idle) topics.
-    IdleSweep(PeriodicCheck),
+    IdleSweep(PeriodicCheckKind),
     /// Restart a periodic check of the topics from the first topic.
-    RestartSweep(PeriodicCheck),
+    RestartSweep(PeriodicCheckKind),
     /// Load the unloaded topics that have a replication backlog, starting at this topic id.
     LoadBehind(TopicId),
 }
 
 /// A deferred action of a topic.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
-pub(crate) enum TopicTimer {
+pub(crate) enum TopicTimerAction {
     /// Resume the connections throttled by the topic's publish rate, which has tokens again.
     PublishRate,
     /// Deduplication forgets producers that have been inactive for too long.
@@ -69,7 +69,7 @@ pub(crate) enum TopicTimer {
 
 /// A check that a shard applies to each of its topics at an interval, so that topics need no timers for it.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
-pub(crate) enum PeriodicCheck {
+pub(crate) enum PeriodicCheckKind {
     CompactionThreshold,
     InactiveTopics,
     Retention,
@@ -78,27 +78,27 @@ pub(crate) enum PeriodicCheck {
     SubscriptionExpiry,
 }
 
-impl PeriodicCheck {
-    pub(crate) const ALL: [PeriodicCheck; 6] = [
-        PeriodicCheck::CompactionThreshold,
-        PeriodicCheck::InactiveTopics,
-        PeriodicCheck::Retention,
-        PeriodicCheck::MessageExpiry,
-        PeriodicCheck::BacklogQuota,
-        PeriodicCheck::SubscriptionExpiry,
+impl PeriodicCheckKind {
+    pub(crate) const ALL: [PeriodicCheckKind; 6] = [
+        PeriodicCheckKind::CompactionThreshold,
+        PeriodicCheckKind::InactiveTopics,
+        PeriodicCheckKind::Retention,
+        PeriodicCheckKind::MessageExpiry,
+        PeriodicCheckKind::BacklogQuota,
+        PeriodicCheckKind::SubscriptionExpiry,
     ];
 }
 
 /// Timers by their deadlines, in monotonic milliseconds.
 #[derive(Default, Debug)]
-pub(crate) struct ShardTimers(BTreeSet<(u64, ShardTimer)>);
+pub(crate) struct ShardTimerQueue(BTreeSet<(u64, ShardTimerAction)>);
 
-impl ShardTimers {
-    pub(crate) fn set(&mut self, at: u64, timer: ShardTimer) {
+impl ShardTimerQueue {
+    pub(crate) fn set(&mut self, at: u64, timer: ShardTimerAction) {
         self.0.insert((at, timer));
     }
 
-    pub(crate) fn cancel(&mut self, at: u64, timer: ShardTimer) {
+    pub(crate) fn cancel(&mut self, at: u64, timer: ShardTimerAction) {
         self.0.remove(&(at, timer));
     }
 
@@ -107,7 +107,7 @@ impl ShardTimers {
     }
 
     /// Removes the earliest timer if it is due, and returns it with its deadline.
-    pub(crate) fn pop_due(&mut self, now_ms: u64) -> Option<(u64, ShardTimer)> {
+    pub(crate) fn pop_due(&mut self, now_ms: u64) -> Option<(u64, ShardTimerAction)> {
         self.next_deadline().filter(|at| *at <= now_ms)?;
         self.0.pop_first()
     }

@@ -12,55 +12,55 @@ use vela_engine::{CoreMetadataCache, EngineMessage, RoutingTable};
 use vela_limiter::{BufferMemory, MemoryLimiter};
 use vela_log_io::lock::DataDir;
 
-use super::cluster::{ClusterMembership, DiscoveredCluster};
+use super::cluster::{DiscoveredCluster, LocalClusterNodeHandle};
 use super::dynamic::{
     DynamicSettingsStore, RuntimeSettingsListener, buffer_budget, publish_buffer,
 };
 use super::error::StartError;
-use super::gauge::{BufferLimits, MemoryMonitorThread};
-use super::hosts::CoreLogHost;
-use super::memory::SharedInboundMemory;
+use super::gauge::{BufferLimitController, MemoryMonitorThread};
+use super::hosts::ShardLogResources;
+use super::memory::SharedInboundMemoryState;
 use super::meta_store::MetadataBackend;
-use super::metadata::{CoreMetadataChannel, MetaChangeSubscribers, SharedMetadataStore};
+use super::metadata::{CoreMetadataChannel, MetadataChangeSubscribers, SharedMetadataStore};
 use super::ports::BoundPorts;
 use super::post::CoreMailboxes;
 use super::reactor::ReactorKind;
-use super::shards::OpenShard;
+use super::shards::RecoveredShardState;
 use super::start::to_usize;
-use super::upgrade::DirectoryFormat;
+use super::upgrade::DataDirFormatState;
 use super::{allocator, bootstrap, bucket};
 
 /// The storage and metadata services that the cores use, for a standalone broker or a cluster
 /// member.
 pub(super) struct BrokerStorageBackend {
     pub(super) dynamic: Arc<DynamicSettingsStore>,
-    pub(super) intake: Arc<SharedInboundMemory>,
+    pub(super) intake: Arc<SharedInboundMemoryState>,
     pub(super) gauge: MemoryMonitorThread,
     pub(super) routing: Arc<RoutingTable>,
     /// The resources that each core provides to its shards' logs. Like `channels`, this is indexed
     /// by core.
-    pub(super) hosts: Vec<Arc<CoreLogHost>>,
+    pub(super) hosts: Vec<Arc<ShardLogResources>>,
     pub(super) channels: Vec<CoreMetadataChannel>,
     pub(super) store: Arc<SharedMetadataStore>,
     /// The shards that the cores start with. Empty in a cluster, where shards are assigned later.
-    pub(super) shards: Vec<OpenShard>,
+    pub(super) shards: Vec<RecoveredShardState>,
     pub(super) metadata: CoreMetadataCache,
     /// The first log epoch (a number that increases each time a shard's log is opened) that this
     /// startup has allocated in the data directory.
     pub(super) epoch: Option<u64>,
-    pub(super) format: Option<Arc<DirectoryFormat>>,
+    pub(super) format: Option<Arc<DataDirFormatState>>,
     /// The service that backs up the data directory to object storage.
     pub(super) bucket: Option<BackupService>,
     pub(super) report: Option<BucketStatusHandle>,
-    pub(super) member: Option<ClusterMembership>,
+    pub(super) member: Option<LocalClusterNodeHandle>,
 }
 
 fn start_hosts(
     post: &Arc<CoreMailboxes<EngineMessage>>,
     routing: &RoutingTable,
     disks: Option<ReactorKind>,
-) -> Result<Vec<Arc<CoreLogHost>>, StartError> {
-    CoreLogHost::start_all(post, routing, disks).map_err(|cause| StartError::System {
+) -> Result<Vec<Arc<ShardLogResources>>, StartError> {
+    ShardLogResources::start_all(post, routing, disks).map_err(|cause| StartError::System {
         what: "cannot start the disk threads",
         cause: std::io::Error::other(cause),
     })
@@ -80,7 +80,7 @@ impl BrokerStorageBackend {
         let epoch = opened.epochs.first().copied();
         let dynamic = Arc::new(DynamicSettingsStore::new(settings.clone(), overrides));
         allocator::tune(dynamic.account.working_size());
-        let subscribers = MetaChangeSubscribers::new(Arc::clone(&dynamic), &post.wakers());
+        let subscribers = MetadataChangeSubscribers::new(Arc::clone(&dynamic), &post.wakers());
         let charged = subscribers.0.charges.load(&opened.meta);
         charged.map_err(|cause| StartError::metadata(data.path(), &cause))?;
         let routing = Arc::new(RoutingTable::new(data.shards(), post.cores()));
@@ -99,7 +99,7 @@ impl BrokerStorageBackend {
             SharedMetadataStore::share(MetadataBackend::Local(service), subscribers);
         let (report, member) = (bucket.as_ref().map(BackupService::report), None);
         Ok(Self {
-            format: Some(DirectoryFormat::share(data, &hosts)),
+            format: Some(DataDirFormatState::share(data, &hosts)),
             dynamic,
             intake,
             gauge,
@@ -130,9 +130,9 @@ impl BrokerStorageBackend {
         let hosts = start_hosts(post, &routing, None)?;
         let (intake, gauge) = intake(&dynamic, post.cores())?;
         let (subscribers, changes) =
-            MetaChangeSubscribers::new(Arc::clone(&dynamic), &post.wakers());
+            MetadataChangeSubscribers::new(Arc::clone(&dynamic), &post.wakers());
         let ((_, topology), limiter) = (ports.lookups(&routing), Arc::clone(&intake.limiter));
-        let member = ClusterMembership::start(
+        let member = LocalClusterNodeHandle::start(
             settings,
             found,
             &topology,
@@ -169,7 +169,7 @@ impl BrokerStorageBackend {
 fn intake(
     dynamic: &DynamicSettingsStore,
     cores: u16,
-) -> Result<(Arc<SharedInboundMemory>, MemoryMonitorThread), StartError> {
+) -> Result<(Arc<SharedInboundMemoryState>, MemoryMonitorThread), StartError> {
     let settings = &*dynamic.settings();
     let memory = Arc::new(BufferMemory::new(buffer_budget(settings)));
     let limiter = MemoryLimiter::new(
@@ -178,7 +178,7 @@ fn intake(
         memory,
     );
     let limiter = Arc::new(limiter);
-    let limits = Arc::new(BufferLimits::new(
+    let limits = Arc::new(BufferLimitController::new(
         Arc::clone(&limiter),
         dynamic.account.clone(),
         settings,
@@ -188,7 +188,7 @@ fn intake(
         cores,
         settings,
     )));
-    let intake = SharedInboundMemory::new(
+    let intake = SharedInboundMemoryState::new(
         limiter,
         dynamic.account.clone(),
         Sizes {

@@ -22,15 +22,15 @@ use glommio::{
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use vela_log::block::{PAGE, padded};
 use vela_log_io::file::{
-    BackgroundFileIo, LogBackgroundTask, LogTaskDispatcher, LogTaskKind, OPEN_FOR, TableIoWorker,
-    enable_direct_io, plain_threads,
+    BackgroundIoBackend, LogBackgroundTask, LogTaskDispatcher, LogTaskKind, OPEN_FOR,
+    TableWorkerCaches, enable_direct_io, plain_threads,
 };
-use vela_system::stalls::{STALLS, StallSubject};
+use vela_system::stalls::{MonitoredTaskKind, STALLS};
 use vela_system::{ThreadNiceness, lower_thread_priority};
 
 use super::raw;
 use super::reactor::ReactorKind;
-use super::read_window::{DiskReadWindow, PIECE, PublishCount};
+use super::read_window::{DiskReadLimiter, PIECE, PublishCount};
 
 /// Maximum number of concurrent reads of older, uncached entries per core, separately for reads
 /// from sorted tables and reads of log ranges. Further reads wait.
@@ -63,9 +63,12 @@ pub(super) fn start(
             .then(|| executor(core))
             .flatten()
         {
-            Some(executor) => {
-                serve_on(&executor, DiskReadWindow::new(published), first, &mut tasks)
-            }
+            Some(executor) => serve_on(
+                &executor,
+                DiskReadLimiter::new(published),
+                first,
+                &mut tasks,
+            ),
             None => {
                 let rest = std::iter::from_fn(|| tasks.blocking_recv());
                 [first]
@@ -144,7 +147,7 @@ fn start_heartbeats() {
 
 fn serve_on(
     executor: &LocalExecutor,
-    window: DiskReadWindow,
+    window: DiskReadLimiter,
     first: LogBackgroundTask,
     tasks: &mut UnboundedReceiver<LogBackgroundTask>,
 ) {
@@ -159,7 +162,7 @@ fn serve_on(
             BackgroundTaskQueue::new("merges", 500, 1),
         ]
     });
-    let worker = Rc::new(TableIoWorker::new(DirectIo {
+    let worker = Rc::new(TableWorkerCaches::new(DirectIoBackend {
         window,
         of_consumers: vec![reads.queue, ranges.queue],
     }));
@@ -189,7 +192,7 @@ fn serve_on(
     while let Some(task) = next.take().or_else(|| tasks.blocking_recv()) {
         executor.run(async {
             spawn(task);
-            let (mut is_open, activity) = (true, STALLS.watch(StallSubject::this_thread()));
+            let (mut is_open, activity) = (true, STALLS.watch(MonitoredTaskKind::this_thread()));
             loop {
                 activity.step();
                 tokio::select! {
@@ -212,8 +215,8 @@ fn serve_on(
 
 /// Direct IO on the background thread's glommio executor.
 #[derive(Default)]
-struct DirectIo {
-    window: DiskReadWindow,
+struct DirectIoBackend {
+    window: DiskReadLimiter,
     /// The executor's task queues that read for consumers, rather than for background jobs.
     of_consumers: Vec<glommio::TaskQueueHandle>,
 }
@@ -228,7 +231,7 @@ fn io_error(error: GlommioError<()>) -> io::Error {
 /// Uses `BufferedFile` instead of `DmaFile`. `DmaFile` prefers a polled ring, on which Linux 5.15
 /// and 6.1 retry a request forever if it must be split (DataDog/glommio#635). `BufferedFile` uses
 /// the normal ring, and reads into the same aligned buffers.
-impl BackgroundFileIo for DirectIo {
+impl BackgroundIoBackend for DirectIoBackend {
     type Direct = BufferedFile;
 
     const WRITES_DIRECTLY: bool = true;
@@ -288,7 +291,10 @@ mod tests {
     #[test]
     fn a_long_read_is_joined_from_its_pieces_and_ends_with_the_file() {
         let Some(executor) = executor(0) else { return };
-        let (file, io) = (tempfile::NamedTempFile::new().unwrap(), DirectIo::default());
+        let (file, io) = (
+            tempfile::NamedTempFile::new().unwrap(),
+            DirectIoBackend::default(),
+        );
         let bytes = Vec::from_iter((0..6 * PIECE).map(|n| (n % 251) as u8));
         file.as_file().write_all_at(&bytes, 0).unwrap();
         executor.run(async {

@@ -3,9 +3,9 @@
 use super::dynamic::DynamicSettingsStore;
 use super::error::StartError;
 use super::grace;
-use super::hosts::CoreLogHost;
+use super::hosts::ShardLogResources;
 use super::reactor::ReactorKind;
-use super::shards::{OpenShard, check_epoch, open_shards, reserve_ids};
+use super::shards::{RecoveredShardState, check_epoch, open_shards, reserve_ids};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,7 +15,9 @@ use vela_config::record::{Profile, Record};
 use vela_engine::{CoreMetadataCache, RoutingTable};
 use vela_log_io::file::LogBackupTracker;
 use vela_log_io::lock::DataDir;
-use vela_log_io::meta::{LocalMetadataStore, MetaError, MetaService, RedbMetadataStore};
+use vela_log_io::meta::{
+    LocalMetadataError, LocalMetadataService, LocalMetadataStore, RedbMetadataStore,
+};
 use vela_metadata::Table;
 
 /// The namespaces of a new data directory, as in a Pulsar standalone.
@@ -44,11 +46,18 @@ impl OpenedMetadataStore {
         dynamic: &DynamicSettingsStore,
         data: &DataDir,
         reactor: ReactorKind,
-        hosts: &[Arc<CoreLogHost>],
+        hosts: &[Arc<ShardLogResources>],
         routing: &RoutingTable,
         mirrors: &[Arc<LogBackupTracker>],
-    ) -> Result<(Vec<OpenShard>, CoreMetadataCache, MetaService), StartError> {
-        let fail = |cause: MetaError| StartError::metadata(data.path(), &cause);
+    ) -> Result<
+        (
+            Vec<RecoveredShardState>,
+            CoreMetadataCache,
+            LocalMetadataService,
+        ),
+        StartError,
+    > {
+        let fail = |cause: LocalMetadataError| StartError::metadata(data.path(), &cause);
         let mut shards = open_shards(
             dynamic,
             data,
@@ -65,7 +74,8 @@ impl OpenedMetadataStore {
         )
         .map_err(fail)?;
         let metadata = load_metadata(&mut self.meta, data.path(), &dynamic.settings(), &shards)?;
-        let service = MetaService::spawn(Box::new(self.meta), META_REQUESTS).map_err(fail)?;
+        let service =
+            LocalMetadataService::spawn(Box::new(self.meta), META_REQUESTS).map_err(fail)?;
         Ok((shards, metadata, service))
     }
 }
@@ -78,7 +88,7 @@ pub(super) fn open_metadata(
     profile: &Profile,
 ) -> Result<(OpenedMetadataStore, StoredSettingOverrides), StartError> {
     let dir = data.path();
-    let fail = |cause: MetaError| StartError::metadata(dir, &cause);
+    let fail = |cause: LocalMetadataError| StartError::metadata(dir, &cause);
     let mut meta = RedbMetadataStore::open(&dir.join("meta.redb")).map_err(fail)?;
     check_epoch(&meta, data).map_err(|cause| StartError::DataDir {
         path: dir.to_path_buf(),
@@ -107,7 +117,7 @@ pub(super) fn open_metadata(
     if let Some(record) = record {
         match meta.put(Table::Settings.all(), record.into(), None) {
             // Continue despite a full disk, because only a running broker can free space.
-            Err(error @ MetaError::Full(_)) => {
+            Err(error @ LocalMetadataError::Full(_)) => {
                 tracing::warn!("the settings are not recorded until the next start: {error}");
                 meta.recover().map_err(fail)?;
             }
@@ -143,9 +153,9 @@ fn load_metadata(
     meta: &mut RedbMetadataStore,
     dir: &Path,
     settings: &Settings,
-    shards: &[OpenShard],
+    shards: &[RecoveredShardState],
 ) -> Result<CoreMetadataCache, StartError> {
-    let fail = |cause: MetaError| StartError::metadata(dir, &cause);
+    let fail = |cause: LocalMetadataError| StartError::metadata(dir, &cause);
     bootstrap(meta, &settings.cluster_name).map_err(fail)?;
     let topics = || {
         shards
@@ -171,13 +181,13 @@ fn load_metadata(
 
 /// Gives a new data directory the cluster, tenants and namespaces of a Pulsar standalone. They are not recreated if
 /// they are deleted later.
-fn bootstrap(meta: &mut RedbMetadataStore, cluster: &str) -> Result<(), MetaError> {
+fn bootstrap(meta: &mut RedbMetadataStore, cluster: &str) -> Result<(), LocalMetadataError> {
     if meta.get(Table::Bootstrapped.all())?.is_some() {
         return Ok(());
     }
     for (key, value) in first_keys(cluster) {
         match meta.put(&key, value, Some(0)) {
-            Ok(_) | Err(MetaError::Conflict { .. }) => {}
+            Ok(_) | Err(LocalMetadataError::Conflict { .. }) => {}
             Err(error) => return Err(error),
         }
     }

@@ -2,13 +2,13 @@
 
 use super::connection_limits::ConnectionLimitPermit;
 use super::contract::{ConnId, CoreEngine, Now};
-use super::memory::{ConnInboundMemory, ReadDestination};
+use super::memory::{ConnInboundMemoryState, ReadDestination};
 use super::pace::ConnSendPattern;
 use super::portion::{ConnReadQuota, READ_BUDGET};
 use super::post::AcceptedSocket;
 use super::raw;
 use super::reactor::SocketToken;
-use super::trickle::TrickleState;
+use super::trickle::SlowFrameState;
 use rustix::net::{RecvFlags, Shutdown};
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -16,11 +16,11 @@ use std::net::TcpStream;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use vela_base::invariant::{broken, subtract};
-use vela_base::sparse::BoxedIfNonEmpty;
+use vela_base::sparse::LazyBoxedCollection;
 use vela_codec::{Accounting, Cumulation, Frame, FrameDecoder};
 use vela_security::tls::{TlsScratchBuffer, TlsSession};
-use vela_security::unauthenticated::UnauthenticatedSlot;
-use vela_system::sockets::SocketBudgetShare;
+use vela_security::unauthenticated::UnauthenticatedConnPermit;
+use vela_system::sockets::SocketBufferQuota;
 
 /// Maximum bytes that a connection may send, or announce in a frame header, before authenticating.
 /// Beyond that it is closed. Including one more read and one TLS record, such a connection holds
@@ -61,11 +61,11 @@ pub(super) struct Conn {
     pub(super) token: SocketToken,
     pub(super) stream: Arc<TcpStream>,
     /// The socket's share of the budget for kernel buffers.
-    pub(super) share: SocketBudgetShare,
+    pub(super) share: SocketBufferQuota,
     pub(super) tls: Option<Box<TlsSession>>,
     /// Set until the peer has authenticated: the connection's slot in the limit on unauthenticated
     /// connections, and the number of bytes received.
-    pub(super) unauthenticated: Option<Box<(UnauthenticatedSlot, usize)>>,
+    pub(super) unauthenticated: Option<Box<(UnauthenticatedConnPermit, usize)>>,
     pub(super) state: ConnectionPhase,
     pub(super) reading: NextReadTrigger,
     pub(super) cadence: ConnSendPattern,
@@ -78,13 +78,13 @@ pub(super) struct Conn {
     /// Limits how much is read from this connection before other connections are served.
     pub(super) portion: ConnReadQuota,
     /// Decoded frames that the engine has not accepted yet. Holds at most the frames of one read.
-    pub(super) queue: BoxedIfNonEmpty<VecDeque<Frame>>,
+    pub(super) queue: LazyBoxedCollection<VecDeque<Frame>>,
     /// The receive buffer memory that the queued frames keep alive, in bytes.
     pub(super) queued_roots: usize,
     /// The connection's state in the accounting of inbound memory.
-    pub(super) inbound: ConnInboundMemory,
+    pub(super) inbound: ConnInboundMemoryState,
     /// Detects whether the incomplete frame is arriving a few bytes at a time.
-    pub(super) trickle: TrickleState,
+    pub(super) trickle: SlowFrameState,
     /// Whether the kernel's send buffer is full. The reactor reports when the socket is writable
     /// again.
     pub(super) write_blocked: bool,
@@ -140,7 +140,7 @@ impl SocketReadResult {
 
 /// The result of passing a connection's frames to the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FrameFeedResult {
+pub(super) enum FrameProcessingResult {
     /// The engine accepted all frames.
     All,
     /// The engine accepts no more frames for now.
@@ -154,7 +154,7 @@ impl Conn {
         id: ConnId,
         token: SocketToken,
         accepted: AcceptedSocket,
-        share: SocketBudgetShare,
+        share: SocketBufferQuota,
         max_frame: usize,
     ) -> Self {
         Self {
@@ -170,10 +170,10 @@ impl Conn {
             peeked: 0,
             decoder: FrameDecoder::new(max_frame),
             portion: ConnReadQuota::default(),
-            queue: BoxedIfNonEmpty::default(),
+            queue: LazyBoxedCollection::default(),
             queued_roots: 0,
-            inbound: ConnInboundMemory::default(),
-            trickle: TrickleState::default(),
+            inbound: ConnInboundMemoryState::default(),
+            trickle: SlowFrameState::default(),
             write_blocked: false,
             receiving: false,
             sending: false,
@@ -199,7 +199,7 @@ impl Conn {
         // Discard the peeked bytes, because closing a socket with unread bytes would reset the
         // connection. A failure can be ignored, since the socket is then already broken.
         let _ = self.discard_peeked();
-        self.queue = BoxedIfNonEmpty::default();
+        self.queue = LazyBoxedCollection::default();
         self.queued_roots = 0;
         self.decoder = FrameDecoder::new(0);
     }
@@ -262,7 +262,7 @@ impl Conn {
         accounting: Option<&Arc<dyn Accounting>>,
         frames: &mut usize,
         now: Now,
-    ) -> FrameFeedResult {
+    ) -> FrameProcessingResult {
         let mut fed = self.hand_over(engine, accounting, frames, now);
         if self.unauthenticated.is_some() {
             fed = self.check_unauthenticated(engine, fed);
@@ -277,8 +277,8 @@ impl Conn {
     fn check_unauthenticated<E: CoreEngine>(
         &mut self,
         engine: &mut E,
-        fed: FrameFeedResult,
-    ) -> FrameFeedResult {
+        fed: FrameProcessingResult,
+    ) -> FrameProcessingResult {
         if self.id.is_some_and(|id| engine.is_authenticated(id)) {
             self.unauthenticated = None;
         }
@@ -289,7 +289,7 @@ impl Conn {
         // Skip the pre-authentication size limit for a paused connection. While its credentials are
         // being verified it is not read, and a large frame may already have begun after the
         // credentials.
-        if fed == FrameFeedResult::All
+        if fed == FrameProcessingResult::All
             && *received + self.decoder.missing().unwrap_or(0) > MAX_UNAUTHENTICATED
         {
             let peer = self.stream.peer_addr().ok();
@@ -297,7 +297,7 @@ impl Conn {
                 ?peer,
                 "connection closed: more than {MAX_UNAUTHENTICATED} bytes before authentication"
             );
-            return FrameFeedResult::Broken;
+            return FrameProcessingResult::Broken;
         }
         fed
     }
@@ -308,9 +308,9 @@ impl Conn {
         accounting: Option<&Arc<dyn Accounting>>,
         frames: &mut usize,
         now: Now,
-    ) -> FrameFeedResult {
+    ) -> FrameProcessingResult {
         let Some(id) = self.id else {
-            return FrameFeedResult::Broken;
+            return FrameProcessingResult::Broken;
         };
         loop {
             if !engine.wants_frames(id) {
@@ -330,11 +330,11 @@ impl Conn {
                 }
                 Ok(None) => {
                     self.decoder.settle(accounting);
-                    return FrameFeedResult::All;
+                    return FrameProcessingResult::All;
                 }
                 Err(error) => {
                     self.refuse(&error);
-                    return FrameFeedResult::Broken;
+                    return FrameProcessingResult::Broken;
                 }
             }
         }
@@ -343,7 +343,7 @@ impl Conn {
     fn queue_remaining_frames(
         &mut self,
         accounting: Option<&Arc<dyn Accounting>>,
-    ) -> FrameFeedResult {
+    ) -> FrameProcessingResult {
         loop {
             match self.decoder.next_frame() {
                 Ok(Some(frame)) => {
@@ -359,11 +359,11 @@ impl Conn {
                 }
                 Ok(None) => {
                     self.decoder.settle(accounting);
-                    return FrameFeedResult::Held;
+                    return FrameProcessingResult::Held;
                 }
                 // The decoder returns the error again after the earlier frames have been passed to
                 // the engine.
-                Err(_) => return FrameFeedResult::Held,
+                Err(_) => return FrameProcessingResult::Held,
             }
         }
     }

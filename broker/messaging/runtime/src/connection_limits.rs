@@ -25,18 +25,18 @@ struct ConnectionCounts {
 
 /// Counts the broker's connections. It is locked only when a connection is accepted or closed.
 #[derive(Debug, Default)]
-pub(super) struct ConnectionLimits {
+pub(super) struct ConnectionLimiter {
     counts: Mutex<ConnectionCounts>,
 }
 
 /// Counts one connection against the broker's connection limits until it is dropped.
 #[derive(Debug)]
 pub(super) struct ConnectionLimitPermit {
-    connection_limits: Arc<ConnectionLimits>,
+    connection_limits: Arc<ConnectionLimiter>,
     address: IpAddr,
 }
 
-impl ConnectionLimits {
+impl ConnectionLimiter {
     /// Acquires a slot for a connection from `address`.
     ///
     /// # Errors
@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn limits_hold_until_a_connection_is_closed() {
-        let connection_limits = Arc::new(ConnectionLimits::default());
+        let connection_limits = Arc::new(ConnectionLimiter::default());
         let limits = ConnectionLimitConfig {
             connections: 3,
             per_address: 2,

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 pub(super) use vela_engine::contract::{
-    ConnectionOutput, CoreEngine, EngineBufferMemory, NetworkEffects,
+    ConnectionOutput, CoreEngine, EngineBufferUsage, NetworkIoRequests,
 };
 pub(super) use vela_engine::{
     ConnId, CoreId, EngineStats, Now, SessionMovePayload, SocketReadMode,
 };
 use vela_http::{EventLoopHistograms, LogWriteHistograms};
-pub(super) use vela_log::wal::BlockFileWrite;
+pub(super) use vela_log::wal::BlockFileWriteRequest;
 
 /// The metrics of one core's engine, as exposed at `/metrics`.
 #[derive(Debug, Clone, Default)]
@@ -30,7 +30,7 @@ pub(super) trait CoreStorageIo<E>: 'static {
     fn poll(&mut self, engine: &mut E, now: Now) -> bool;
     /// Moves the writes that the core submits to its own io_uring into `writes`, each with its
     /// shard number.
-    fn take_writes(&mut self, _writes: &mut Vec<(u32, BlockFileWrite)>) {}
+    fn take_writes(&mut self, _writes: &mut Vec<(u32, BlockFileWriteRequest)>) {}
     /// Reports the result of a write from `take_writes`: whether the whole block was written, or
     /// the kernel's error.
     fn wrote(&mut self, _shard: u32, _seq: u64, _result: std::io::Result<bool>) {}

@@ -11,18 +11,19 @@ use self::shutdown::advance_stage;
 use super::clock::MonotonicClock;
 use super::conn::{Conn, NextReadTrigger};
 use super::contract::{
-    BlockFileWrite, ConnId, CoreEngine, CoreId, CoreMetrics, CoreStorageIo, NetworkEffects, Now,
+    BlockFileWriteRequest, ConnId, CoreEngine, CoreId, CoreMetrics, CoreStorageIo,
+    NetworkIoRequests, Now,
 };
-use super::longest_turn::{LongestTurnTracker, thread_cpu_us};
-use super::memory::{CoreInboundMemory, SharedInboundMemory};
-use super::pace::ReadTickController;
+use super::longest_turn::{LongestIterationTracker, thread_cpu_us};
+use super::memory::{CoreInboundMemory, SharedInboundMemoryState};
+use super::pace::ReadBatchingController;
 use super::placement::ConnectionBalancer;
 use super::post::{AcceptedSocket, CoreMailboxes};
 use super::queues::{ConnWorkQueues, STRETCH_US};
 use super::reactor::{Reactor, ReactorEvent, SocketCallBatch, SocketToken};
-use super::reading::ReadCounts;
-use super::spacing::TickStretchController;
-use super::trickle::TrickleChecks;
+use super::reading::SocketReadCounts;
+use super::spacing::ReadIntervalController;
+use super::trickle::SlowFrameCheckQueue;
 use rustix::net::Shutdown;
 use slab::Slab;
 use std::mem;
@@ -76,8 +77,8 @@ pub(super) struct CoreStartParams {
     pub(super) id: CoreId,
     pub(super) clock: MonotonicClock,
     pub(super) tick_us: u64,
-    pub(super) spacing: Option<Arc<Mutex<TickStretchController>>>,
-    pub(super) intake: Arc<SharedInboundMemory>,
+    pub(super) spacing: Option<Arc<Mutex<ReadIntervalController>>>,
+    pub(super) intake: Arc<SharedInboundMemoryState>,
     pub(super) metrics: Arc<Mutex<CoreMetrics>>,
 }
 
@@ -88,7 +89,7 @@ pub(super) struct CoreEventLoop<E: CoreEngine, S> {
     pub(super) engine: E,
     pub(super) storage: S,
     /// A buffer for the log writes that are being passed from the core's storage to its io_uring reactor.
-    writes: Vec<(u32, BlockFileWrite)>,
+    writes: Vec<(u32, BlockFileWriteRequest)>,
     pub(super) memory: CoreInboundMemory,
     pub(super) cumulation: Cumulation,
     pub(super) tls_scratch: TlsScratchBuffer,
@@ -98,7 +99,7 @@ pub(super) struct CoreEventLoop<E: CoreEngine, S> {
     incarnations: u32,
     /// Maps the slot number in the engine's connection id to the connection's key in `conns`.
     by_slot: Vec<Option<u32>>,
-    network: NetworkEffects<E::Message>,
+    network: NetworkIoRequests<E::Message>,
     /// Messages for other cores whose mailbox was full, indexed by target core.
     outbox: Vec<Vec<E::Message>>,
     /// Whether `outbox` is non-empty. No sockets are read while it is.
@@ -108,18 +109,18 @@ pub(super) struct CoreEventLoop<E: CoreEngine, S> {
     /// The reactor's events for the next loop iteration.
     pub(super) ready: Vec<ReactorEvent>,
     pub(super) queues: ConnWorkQueues,
-    pub(super) pace: ReadTickController,
-    pub(super) spacing: Option<Arc<Mutex<TickStretchController>>>,
+    pub(super) pace: ReadBatchingController,
+    pub(super) spacing: Option<Arc<Mutex<ReadIntervalController>>>,
     pub(super) placement: ConnectionBalancer,
-    pub(super) read_counts: ReadCounts,
-    pub(super) trickle_checks: TrickleChecks,
+    pub(super) read_counts: SocketReadCounts,
+    pub(super) trickle_checks: SlowFrameCheckQueue,
     trickles_checked_us: u64,
     /// Whether work remains for which no event will wake the core.
     more: bool,
     stage: CoreLifecycleStage,
     metrics: Arc<Mutex<CoreMetrics>>,
     turns: EventLoopHistograms,
-    longest_turn: LongestTurnTracker,
+    longest_turn: LongestIterationTracker,
     /// When housekeeping is due after an iteration that did work, and the earliest time at which it may run, in microseconds.
     housekeeping_us: Option<u64>,
     housekeeping_from_us: u64,
@@ -134,7 +135,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         storage: S,
     ) -> Self {
         let cores = usize::from(post.cores());
-        let trickle_checks = TrickleChecks::new(setup.intake.frame_timeout_ms);
+        let trickle_checks = SlowFrameCheckQueue::new(setup.intake.frame_timeout_ms);
         let memory = CoreInboundMemory::new(setup.intake, setup.id, &post);
         engine.count_in(memory.accounting());
         post.set_waker(setup.id, &Waker::from(reactor.bell()));
@@ -152,23 +153,23 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             conns: Slab::new(),
             incarnations: 0,
             by_slot: Vec::new(),
-            network: NetworkEffects::default(),
+            network: NetworkIoRequests::default(),
             outbox: (0..cores).map(|_| Vec::new()).collect(),
             held: false,
             reactor,
             calls: SocketCallBatch::default(),
             ready: Vec::new(),
             queues: ConnWorkQueues::default(),
-            pace: ReadTickController::new(setup.tick_us),
+            pace: ReadBatchingController::new(setup.tick_us),
             spacing: setup.spacing,
-            read_counts: ReadCounts::default(),
+            read_counts: SocketReadCounts::default(),
             trickle_checks,
             trickles_checked_us: 0,
             more: true,
             stage: CoreLifecycleStage::Running,
             metrics: setup.metrics,
             turns: EventLoopHistograms::default(),
-            longest_turn: LongestTurnTracker::new(thread_cpu_us()),
+            longest_turn: LongestIterationTracker::new(thread_cpu_us()),
             // Run housekeeping immediately, because health checks must see a shard that failed before the first loop iteration.
             housekeeping_us: Some(0),
             housekeeping_from_us: 0,
@@ -233,7 +234,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         worked |= self.run_rounds(now, began_us);
         self.settle_memory();
         let us = self.clock.us();
-        let ReadCounts { frames, bytes } = mem::take(&mut self.read_counts);
+        let SocketReadCounts { frames, bytes } = mem::take(&mut self.read_counts);
         let work = self.engine.take_work() + frames + (bytes >> 10);
         self.turns.largest_work = self.turns.largest_work.max(work as u64);
         self.turns.micros.record(us - began_us);

@@ -4,10 +4,10 @@ use super::clock::MonotonicClock;
 use super::contract::{CoreEngine, CoreId, CoreMetrics, CoreStorageIo};
 use super::core::CoreStartParams;
 use super::error::StartError;
-use super::memory::SharedInboundMemory;
+use super::memory::SharedInboundMemoryState;
 use super::post::CoreMailboxes;
 use super::reactor::ReactorKind;
-use super::spacing::TickStretchController;
+use super::spacing::ReadIntervalController;
 use super::threads;
 use super::watchdog;
 use std::sync::mpsc::{Sender, channel};
@@ -25,7 +25,7 @@ pub(super) struct CoresConfig {
     pub(super) reactor: ReactorKind,
     pub(super) tick_us: u64,
     pub(super) clock: MonotonicClock,
-    pub(super) intake: Arc<SharedInboundMemory>,
+    pub(super) intake: Arc<SharedInboundMemoryState>,
 }
 
 impl CoresConfig {
@@ -34,7 +34,7 @@ impl CoresConfig {
         cpus: Vec<Option<usize>>,
         reactor: ReactorKind,
         tick_us: u64,
-        intake: &Arc<SharedInboundMemory>,
+        intake: &Arc<SharedInboundMemoryState>,
     ) -> Self {
         Self {
             cpus,
@@ -79,7 +79,8 @@ impl<M: Send + 'static> CoreThreads<M> {
             _watched: watched,
         };
         let (ready, outcomes) = channel();
-        let spacing = TickStretchController::new(config.tick_us).map(|it| Arc::new(Mutex::new(it)));
+        let spacing =
+            ReadIntervalController::new(config.tick_us).map(|it| Arc::new(Mutex::new(it)));
         for ((id, cpu), parts) in (0..).zip(&config.cpus).zip(parts) {
             let metrics = Arc::new(Mutex::new(CoreMetrics::default()));
             cores.metrics.push(Arc::clone(&metrics));

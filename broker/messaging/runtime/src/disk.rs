@@ -1,19 +1,21 @@
 //! The production [`CoreStorageIo`] of one core, which connects the engine to its logs and the metadata
 //! thread.
 
-use super::contract::{BlockFileWrite, CoreMetrics, CoreStorageIo, Now};
-use super::hosts::CoreLogHost;
+use super::contract::{BlockFileWriteRequest, CoreMetrics, CoreStorageIo, Now};
+use super::hosts::ShardLogResources;
 use super::metadata::CoreMetadataChannel;
-use super::shards::OpenShard;
+use super::shards::RecoveredShardState;
 use super::spacing::STRETCHED_MAX_US;
 use super::verifier::CredentialVerifier;
-use super::wal::AnyWal;
+use super::wal::WalBackend;
 use super::write_meter::WriteMeter;
 use std::sync::{Arc, Mutex};
 use vela_base::invariant::broken;
-use vela_cluster::BlockOutbox;
+use vela_cluster::BlockSubmitQueue;
 use vela_config::{Settings, Sync};
-use vela_driver::{ShardIo, StorageDriver, WriteBudget, WriteWindow};
+use vela_driver::{
+    InFlightWriteEstimator, MeteredShardLog, StorageDriver, WriteIntervalController,
+};
 use vela_engine::{CoreEngine, CoreMetadataCache, Engine, EngineConfig};
 
 /// The inputs for building a core's engine and storage.
@@ -21,21 +23,21 @@ pub(super) struct CoreBuildInputs {
     pub(super) config: EngineConfig,
     pub(super) account: vela_limiter::Account,
     pub(super) metadata: CoreMetadataCache,
-    pub(super) shards: Vec<OpenShard>,
+    pub(super) shards: Vec<RecoveredShardState>,
     pub(super) channel: CoreMetadataChannel,
     pub(super) verifier: Option<CredentialVerifier>,
-    pub(super) host: Arc<CoreLogHost>,
+    pub(super) host: Arc<ShardLogResources>,
     /// The resources that each core provides to its shards' logs, indexed by core.
-    pub(super) hosts: Vec<Arc<CoreLogHost>>,
+    pub(super) hosts: Vec<Arc<ShardLogResources>>,
     /// In a cluster, the maximum bytes that the core's shards keep cached for reads.
     pub(super) cache_max: Option<u64>,
-    pub(super) budget: Option<Arc<Mutex<WriteBudget>>>,
+    pub(super) budget: Option<Arc<Mutex<WriteIntervalController>>>,
 }
 
 /// Returns the limit on disk writes per second that all cores share. There is none without synced
 /// writes, or with a short interval of batched socket reads (`--tick-us`), which trades more writes
 /// for lower latency.
-pub(super) fn write_budget(settings: &Settings) -> Option<Arc<Mutex<WriteBudget>>> {
+pub(super) fn write_budget(settings: &Settings) -> Option<Arc<Mutex<WriteIntervalController>>> {
     (settings.sync == Sync::Always && settings.tick_us >= STRETCHED_MAX_US).then(Arc::default)
 }
 
@@ -46,7 +48,7 @@ impl CoreBuildInputs {
         for shard in self.shards {
             shards.push((shard.number, shard.log, shard.state));
             match shard.wal {
-                Ok(wal) => logs.insert(ShardIo::new(AnyWal::File(wal))),
+                Ok(wal) => logs.insert(MeteredShardLog::new(WalBackend::File(wal))),
                 Err(error) => damaged.push((shard.number, error)),
             }
         }
@@ -56,12 +58,12 @@ impl CoreBuildInputs {
         }
         let disk = BrokerCoreStorage {
             driver: StorageDriver::new(logs, self.channel),
-            outbox: BlockOutbox::default(),
+            outbox: BlockSubmitQueue::default(),
             verifier: self.verifier,
             host: self.host,
             hosts: self.hosts,
             cache_max: self.cache_max,
-            window: WriteWindow::default(),
+            window: InFlightWriteEstimator::default(),
             budget: self.budget,
             messages: 0,
         };
@@ -72,14 +74,14 @@ impl CoreBuildInputs {
 /// The production [`CoreStorageIo`] of one core, which connects the engine to its logs and the metadata
 /// thread.
 pub(super) struct BrokerCoreStorage {
-    driver: StorageDriver<AnyWal, CoreMetadataChannel, WriteMeter>,
-    outbox: BlockOutbox,
+    driver: StorageDriver<WalBackend, CoreMetadataChannel, WriteMeter>,
+    outbox: BlockSubmitQueue,
     verifier: Option<CredentialVerifier>,
-    host: Arc<CoreLogHost>,
-    hosts: Vec<Arc<CoreLogHost>>,
+    host: Arc<ShardLogResources>,
+    hosts: Vec<Arc<ShardLogResources>>,
     cache_max: Option<u64>,
-    window: WriteWindow,
-    budget: Option<Arc<Mutex<WriteBudget>>>,
+    window: InFlightWriteEstimator,
+    budget: Option<Arc<Mutex<WriteIntervalController>>>,
     /// The count of published messages that was last reported to the broker-wide limiter of disk
     /// writes per second.
     messages: u64,
@@ -156,7 +158,7 @@ impl CoreStorageIo<Engine> for BrokerCoreStorage {
         ordered || polled || arrived
     }
 
-    fn take_writes(&mut self, writes: &mut Vec<(u32, BlockFileWrite)>) {
+    fn take_writes(&mut self, writes: &mut Vec<(u32, BlockFileWriteRequest)>) {
         self.driver.logs.take_writes(writes);
     }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use vela_log_io::meta::MetaError;
+use vela_log_io::meta::LocalMetadataError;
 
 /// The reason why the broker failed to start. No thread is left running after such an error.
 #[derive(Debug, thiserror::Error)]
@@ -160,7 +160,7 @@ pub enum StartError {
 
 impl StartError {
     /// Creates the error for a failure of the metadata store in the data directory at `path`.
-    pub(super) fn metadata(path: &Path, cause: &MetaError) -> Self {
+    pub(super) fn metadata(path: &Path, cause: &LocalMetadataError) -> Self {
         Self::DataDir {
             path: path.to_path_buf(),
             cause: cause.to_string(),

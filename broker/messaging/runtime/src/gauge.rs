@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use vela_config::Settings;
 use vela_limiter::{Account, Charge, Kind, Level, MemoryLimiter, Owner};
 use vela_system::sockets::SocketBufferBudget;
-use vela_system::stalls::{STALLS, StallSubject};
+use vela_system::stalls::{MonitoredTaskKind, STALLS};
 use vela_system::usage::MemoryUsageReader;
 
 use super::allocator;
@@ -40,14 +40,14 @@ const WARNING_PAUSE: Duration = Duration::from_secs(60);
 
 /// Keeps the total buffer budget and the inbound memory limit within what the settings and the
 /// broker's memory account allow.
-pub(super) struct BufferLimits {
+pub(super) struct BufferLimitController {
     limiter: Arc<MemoryLimiter>,
     account: Account,
     /// The configured buffer budget and inbound memory limit, in bytes.
     configured: Mutex<(u64, i64)>,
 }
 
-impl BufferLimits {
+impl BufferLimitController {
     pub(super) fn new(limiter: Arc<MemoryLimiter>, account: Account, settings: &Settings) -> Self {
         let configured = Mutex::new((buffer_budget(settings), publish_buffer(settings)));
         Self {
@@ -103,7 +103,7 @@ pub(super) struct MemoryMonitorThread {
 
 impl MemoryMonitorThread {
     pub(super) fn start(
-        limits: Arc<BufferLimits>,
+        limits: Arc<BufferLimitController>,
         sockets: Arc<SocketBufferBudget>,
     ) -> std::io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
@@ -111,7 +111,7 @@ impl MemoryMonitorThread {
         thread.spawn(move || {
             let (mut meter, activity) = (
                 MemoryMonitor::new(limits, sockets),
-                STALLS.watch(StallSubject::this_thread()),
+                STALLS.watch(MonitoredTaskKind::this_thread()),
             );
             while stopped.recv_timeout(meter.measure()) == Err(RecvTimeoutError::Timeout) {
                 activity.step();
@@ -122,13 +122,13 @@ impl MemoryMonitorThread {
 }
 
 struct MemoryMonitor {
-    limits: Arc<BufferLimits>,
+    limits: Arc<BufferLimitController>,
     usage: MemoryUsageReader,
     buffers: Charge,
     kernel: Charge,
     sockets: Arc<SocketBufferBudget>,
     next_rebalance: Instant,
-    remainder: UnaccountedMemory,
+    remainder: UntrackedMemoryEstimator,
     trims: HeapTrimSchedule,
     /// Whether the allocator returns freed buffers immediately, because memory was full and is
     /// still near the limit.
@@ -139,7 +139,7 @@ struct MemoryMonitor {
 }
 
 impl MemoryMonitor {
-    fn new(limits: Arc<BufferLimits>, sockets: Arc<SocketBufferBudget>) -> Self {
+    fn new(limits: Arc<BufferLimitController>, sockets: Arc<SocketBufferBudget>) -> Self {
         let account = &limits.account;
         Self {
             usage: MemoryUsageReader::open(account.limit()),
@@ -147,7 +147,7 @@ impl MemoryMonitor {
             sockets,
             next_rebalance: Instant::now(),
             kernel: account.charge(Kind::Kernel, Owner::BROKER, 0),
-            remainder: UnaccountedMemory::default(),
+            remainder: UntrackedMemoryEstimator::default(),
             trims: HeapTrimSchedule::after(Instant::now(), Duration::ZERO, 0),
             returns_buffers: false,
             next_warning: Instant::now(),
@@ -300,13 +300,13 @@ impl HeapTrimSchedule {
 /// reuse. Near the limit, part of the freed memory therefore counts as free although the process
 /// has not shrunk. Otherwise a broker could stay full forever.
 #[derive(Default)]
-struct UnaccountedMemory {
+struct UntrackedMemoryEstimator {
     /// The peak bytes charged for long-lived state since the broker's memory account came near its
     /// limit.
     peak: u64,
 }
 
-impl UnaccountedMemory {
+impl UntrackedMemoryEstimator {
     /// Updates the broker's memory account for a process with `resident` bytes. Returns the bytes
     /// that no charge explains, including reusable gaps in the heaps.
     fn settle(&mut self, account: &Account, resident: u64) -> u64 {
@@ -359,7 +359,8 @@ mod tests {
 
     #[test]
     fn a_full_account_has_room_again_although_the_process_has_not_shrunk() {
-        let (account, mut remainder) = (Account::new(128 * MIB), UnaccountedMemory::default());
+        let (account, mut remainder) =
+            (Account::new(128 * MIB), UntrackedMemoryEstimator::default());
         let mut topics = account.charge(Kind::Topics, Owner::tenant("a"), 0);
         for (charged, resident, used) in [(80, 96, 96), (40, 96, 92), (80, 96, 96), (40, 50, 50)] {
             topics.set(charged * MIB);

@@ -10,7 +10,7 @@ use vela_engine::CoreMetadataCache;
 use vela_engine::metadata::grace::{self, GRACE_OVER, GRACE_RUNNING};
 use vela_engine::name::TopicName;
 use vela_log::ShardState;
-use vela_log_io::meta::{LocalMetadataStore, MetaError};
+use vela_log_io::meta::{LocalMetadataError, LocalMetadataStore};
 use vela_metadata::Table;
 
 const RETENTION: &str = "retention_policies";
@@ -58,7 +58,7 @@ pub(super) fn holdings(shard: &ShardState) -> impl Iterator<Item = TopicStorageU
 pub(super) fn begin(
     meta: &mut impl LocalMetadataStore,
     has_messages: bool,
-) -> Result<BTreeSet<String>, MetaError> {
+) -> Result<BTreeSet<String>, LocalMetadataError> {
     let mut retaining = BTreeSet::new();
     if meta.get(Table::Grace.all())?.is_some() {
         return Ok(retaining);

@@ -3,7 +3,7 @@
 use super::post::CoreMailboxes;
 use super::reactor::ReactorKind;
 use super::read_window::PublishCount;
-use super::wal::AnyWal;
+use super::wal::WalBackend;
 use super::write_meter::WriteMeter;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use std::collections::BTreeMap;
@@ -11,14 +11,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use vela_base::format::Format;
 use vela_base::invariant::broken;
-use vela_cluster::BlockOutbox;
-use vela_driver::{CoreShardLogs, MovingShard, ShardSet};
-use vela_engine::cluster::{BrokerId, ClusterMap};
+use vela_cluster::BlockSubmitQueue;
+use vela_driver::{ShardLogMap, ShardSet, ShardTransferState};
+use vela_engine::cluster::{BrokerId, ClusterTopologySnapshot};
 use vela_engine::{CoreId, EngineMessage, RoutingTable};
 use vela_log::wal::{WalError, WalWaker};
 use vela_log_io::file::DiskThreads;
 
-type MovingBrokerShard = MovingShard<AnyWal, WriteMeter>;
+type MovingBrokerShard = ShardTransferState<WalBackend, WriteMeter>;
 
 /// The pending commands for a core from the broker's cluster component or from `vela upgrade`.
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(super) struct PendingCoreCommands {
     /// The new storage format of the data directory.
     pub(super) format: Option<Format>,
     /// The newest view of the cluster's brokers and shard owners.
-    pub(super) map: Option<Arc<ClusterMap>>,
+    pub(super) map: Option<Arc<ClusterTopologySnapshot>>,
     /// The new write interval of the broker's journal (the write-ahead log that its shards share in
     /// a cluster), in milliseconds.
     pub(super) beat_ms: Option<u64>,
@@ -38,7 +38,7 @@ pub(super) struct PendingCoreCommands {
 
 /// The resources that one core provides to its shards' logs: disk threads, wakers, and an inbox for
 /// moved shards.
-pub(super) struct CoreLogHost {
+pub(super) struct ShardLogResources {
     pub(super) core: CoreId,
     shards: u32,
     post: Arc<CoreMailboxes<EngineMessage>>,
@@ -55,7 +55,7 @@ pub(super) struct CoreLogHost {
     arrivals: Receiver<Box<MovingBrokerShard>>,
 }
 
-impl CoreLogHost {
+impl ShardLogResources {
     /// Creates the log resources of every core, and returns them indexed by core. Also starts disk
     /// threads if `disks` specifies their I/O backend.
     pub(super) fn start_all(
@@ -104,8 +104,8 @@ impl CoreLogHost {
     }
 
     /// Creates the core's empty table of logs.
-    pub(super) fn logs(&self) -> CoreShardLogs<AnyWal, WriteMeter> {
-        CoreShardLogs::new(self.shards, Arc::clone(&self.ready))
+    pub(super) fn logs(&self) -> ShardLogMap<WalBackend, WriteMeter> {
+        ShardLogMap::new(self.shards, Arc::clone(&self.ready))
     }
 
     /// Hands a shard to this core. Called by the core that the shard has left, or by the cluster
@@ -147,14 +147,14 @@ impl CoreLogHost {
 
     /// Takes the next shard that has moved to this core, and connects its log to this core's disk
     /// threads, waker and queue of block writes (`outbox`).
-    pub(super) fn receive(&self, outbox: &mut BlockOutbox) -> Option<MovingBrokerShard> {
+    pub(super) fn receive(&self, outbox: &mut BlockSubmitQueue) -> Option<MovingBrokerShard> {
         let mut shard = self.arrivals.try_recv().ok()?;
         if let Some(log) = &mut shard.log {
             let waker = self.waker(shard.parts.number());
             match (&mut log.wal, &self.threads) {
-                (AnyWal::File(wal), Some(threads)) => wal.move_to(Arc::clone(threads), waker),
-                (AnyWal::File(_), None) => broken!("core {} has no disk threads", self.core),
-                (AnyWal::Bucket(wal), _) => {
+                (WalBackend::File(wal), Some(threads)) => wal.move_to(Arc::clone(threads), waker),
+                (WalBackend::File(_), None) => broken!("core {} has no disk threads", self.core),
+                (WalBackend::Bucket(wal), _) => {
                     wal.set_waker(waker);
                     outbox.adopt(wal);
                 }
@@ -165,9 +165,9 @@ impl CoreLogHost {
 }
 
 /// Closes the logs of shards that arrived after their new core had stopped. Every core holds
-/// references to the `CoreLogHost` of all cores, so this runs only when no core can send a shard
+/// references to the `ShardLogResources` of all cores, so this runs only when no core can send a shard
 /// any more.
-impl Drop for CoreLogHost {
+impl Drop for ShardLogResources {
     fn drop(&mut self) {
         for mut log in self.arrivals.try_iter().filter_map(|shard| shard.log) {
             log.close();

@@ -5,7 +5,7 @@
 //! that core. SO_REUSEPORT is not used, because a second broker could silently share the port, and
 //! a small number of connections would be spread unevenly.
 
-use super::connection_limits::{ConnectionLimitConfig, ConnectionLimitPermit, ConnectionLimits};
+use super::connection_limits::{ConnectionLimitConfig, ConnectionLimitPermit, ConnectionLimiter};
 use super::contract::CoreId;
 use super::error::StartError;
 use super::post::{AcceptedSocket, CoreMailboxes};
@@ -23,7 +23,7 @@ use vela_codec::encode;
 use vela_config::Settings;
 use vela_proto::ServerError;
 use vela_security::handshakes::TlsHandshakeThreads;
-use vela_security::unauthenticated::{UnauthenticatedRegistry, UnauthenticatedSlot};
+use vela_security::unauthenticated::{UnauthenticatedConnPermit, UnauthenticatedConnRegistry};
 use vela_system::RateLimitedWarning;
 use vela_system::sockets::SocketBufferBudget;
 
@@ -166,7 +166,7 @@ pub(super) fn listen(ip: IpAddr, port: u16) -> Result<TcpListener, StartError> {
 /// A listening socket for the binary protocol, and the core that gets its connections. `None`
 /// selects the least loaded core.
 #[derive(Debug)]
-pub(super) struct BinaryListener {
+pub(super) struct BinaryProtocolListener {
     pub(super) socket: TcpListener,
     pub(super) core: Option<CoreId>,
     pub(super) tls: bool,
@@ -175,8 +175,8 @@ pub(super) struct BinaryListener {
 /// Accepts connections, enforces the connection limits, and passes the connections to cores.
 pub(super) struct ConnectionAcceptor<M> {
     post: Arc<CoreMailboxes<M>>,
-    pub(super) connection_limits: Arc<ConnectionLimits>,
-    pub(super) unauthenticated: Arc<UnauthenticatedRegistry>,
+    pub(super) connection_limits: Arc<ConnectionLimiter>,
+    pub(super) unauthenticated: Arc<UnauthenticatedConnRegistry>,
     authentication: bool,
     pub(super) handshakes: Option<TlsHandshakeThreads>,
     complaint: RateLimitedWarning,
@@ -197,7 +197,7 @@ impl<M: Send + 'static> ConnectionAcceptor<M> {
         Self {
             post,
             connection_limits: Arc::default(),
-            unauthenticated: UnauthenticatedRegistry::new(settings, ceiling),
+            unauthenticated: UnauthenticatedConnRegistry::new(settings, ceiling),
             authentication: settings.authentication_enabled,
             handshakes,
             complaint: RateLimitedWarning::default(),
@@ -210,7 +210,7 @@ impl<M: Send + 'static> ConnectionAcceptor<M> {
     /// If `poll` itself fails.
     pub(super) fn run(
         mut self,
-        listeners: &[BinaryListener],
+        listeners: &[BinaryProtocolListener],
         limits: &dyn Fn() -> ConnectionLimitConfig,
         stop: &UnixStream,
     ) -> io::Result<()> {
@@ -243,7 +243,7 @@ impl<M: Send + 'static> ConnectionAcceptor<M> {
     /// Accepts a batch of connections from one listener. Returns false if the broker is stopping.
     fn accept_some(
         &mut self,
-        listener: &BinaryListener,
+        listener: &BinaryProtocolListener,
         limits: &dyn Fn() -> ConnectionLimitConfig,
         stop: &UnixStream,
     ) -> io::Result<bool> {
@@ -325,7 +325,7 @@ impl<M: Send + 'static> ConnectionAcceptor<M> {
 
     /// Acquires a slot among the unauthenticated connections. If the connection is later evicted,
     /// the thread that owns the socket sees an end of stream.
-    fn register(&self, socket: &Arc<TcpStream>, peer: SocketAddr) -> UnauthenticatedSlot {
+    fn register(&self, socket: &Arc<TcpStream>, peer: SocketAddr) -> UnauthenticatedConnPermit {
         let socket = Arc::downgrade(socket);
         self.unauthenticated.admit(peer.ip(), move || {
             if let Some(socket) = socket.upgrade() {
@@ -339,7 +339,7 @@ impl<M: Send + 'static> ConnectionAcceptor<M> {
     /// the broker is stopping.
     fn pass_to_core(
         &mut self,
-        listener: &BinaryListener,
+        listener: &BinaryProtocolListener,
         mut accepted: AcceptedSocket,
         stop: &UnixStream,
     ) -> io::Result<bool> {

@@ -20,14 +20,14 @@ mod small_limit;
 mod tests;
 mod watch;
 
-pub(super) use self::intake::SharedInboundMemory;
-use self::paced::RateLimitedFrames;
-pub(super) use self::per_conn::ConnInboundMemory;
+pub(super) use self::intake::SharedInboundMemoryState;
+use self::paced::ThrottledFrameMemoryUsage;
+pub(super) use self::per_conn::ConnInboundMemoryState;
 pub(super) use self::small_limit::small_limit;
-use self::watch::StalledFrameScan;
+use self::watch::StalledConnectionScanner;
 use super::conn::Conn;
 use super::contract::{
-    ConnId, CoreEngine, CoreId, CoreStorageIo, EngineBufferMemory, Now, SocketReadMode,
+    ConnId, CoreEngine, CoreId, CoreStorageIo, EngineBufferUsage, Now, SocketReadMode,
 };
 use super::core::CoreEventLoop;
 use super::post::CoreMailboxes;
@@ -57,9 +57,9 @@ const UNAUTHENTICATED_POOL: usize = CLASSES.len() + 1;
 const UNBOUNDED: u64 = u64::MAX;
 
 /// Reports the allocation and release of receive buffers (roots) to the memory limiter.
-struct ReceiveBufferAccounting(Arc<MemoryLimiter>);
+struct ReceiveBufferTracker(Arc<MemoryLimiter>);
 
-impl Accounting for ReceiveBufferAccounting {
+impl Accounting for ReceiveBufferTracker {
     fn allocated(&self, bytes: usize) {
         self.0.allocated(bytes);
     }
@@ -90,7 +90,7 @@ impl ReadDestination {
 
 /// A request for memory from an inbound memory pool, for one incomplete frame.
 #[derive(Debug, Clone, Copy)]
-struct FramePoolClaim {
+struct FrameMemoryRequest {
     pool: u8,
     /// The announced size of the frame.
     total: u32,
@@ -100,7 +100,7 @@ struct FramePoolClaim {
 
 /// The inbound memory state of one core.
 pub(super) struct CoreInboundMemory {
-    pub(super) intake: Arc<SharedInboundMemory>,
+    pub(super) intake: Arc<SharedInboundMemoryState>,
     cores: u16,
     listener: Listener,
     /// The accounting hook for new receive buffers (roots), or `None` if the limiter's mode is `disabled`.
@@ -118,22 +118,22 @@ pub(super) struct CoreInboundMemory {
     /// The total bytes of frames that are waiting for publish rate limits.
     paced: u64,
     /// The engine's buffer usage as last reported to the memory limiter.
-    reported: EngineBufferMemory,
+    reported: EngineBufferUsage,
     /// The bytes of queued output as last reported to the memory limiter.
     outbound: usize,
-    watch: StalledFrameScan,
+    watch: StalledConnectionScanner,
 }
 
 impl CoreInboundMemory {
     pub(super) fn new<M: Send + 'static>(
-        intake: Arc<SharedInboundMemory>,
+        intake: Arc<SharedInboundMemoryState>,
         id: CoreId,
         post: &Arc<CoreMailboxes<M>>,
     ) -> Self {
         let waker = Arc::clone(post);
         let listener = intake.limiter.register(move || waker.wake(id));
         let counted: Arc<dyn Accounting> =
-            Arc::new(ReceiveBufferAccounting(Arc::clone(&intake.limiter)));
+            Arc::new(ReceiveBufferTracker(Arc::clone(&intake.limiter)));
         let accounting = intake.limiter.counts().then(|| Arc::clone(&counted));
         let mut memory = Self {
             cores: post.cores(),
@@ -145,9 +145,9 @@ impl CoreInboundMemory {
             has_new_request: false,
             share: UNBOUNDED,
             paced: 0,
-            reported: EngineBufferMemory::default(),
+            reported: EngineBufferUsage::default(),
             outbound: 0,
-            watch: StalledFrameScan::default(),
+            watch: StalledConnectionScanner::default(),
             intake,
         };
         memory.size_pools(memory.intake.limiter.state());
@@ -249,7 +249,7 @@ impl CoreInboundMemory {
             first if first <= FIRST_PART => FIRST_PART.min(total),
             _ => total,
         };
-        let mut claim = conn.inbound.claim.unwrap_or_else(|| FramePoolClaim {
+        let mut claim = conn.inbound.claim.unwrap_or_else(|| FrameMemoryRequest {
             pool: match conn.unauthenticated {
                 Some(_) => UNAUTHENTICATED_POOL,
                 None => CLASSES.partition_point(|(largest, _)| *largest < total),
@@ -282,13 +282,13 @@ impl CoreInboundMemory {
 
 impl Drop for CoreInboundMemory {
     fn drop(&mut self) {
-        self.report(EngineBufferMemory::default(), 0);
+        self.report(EngineBufferUsage::default(), 0);
     }
 }
 
 impl CoreInboundMemory {
     /// Updates the shared memory counters with this core's current buffer usage.
-    fn report(&mut self, held: EngineBufferMemory, outbound: usize) {
+    fn report(&mut self, held: EngineBufferUsage, outbound: usize) {
         let memory = self.intake.limiter.memory();
         let before = std::mem::replace(&mut self.reported, held);
         let sent_before = std::mem::replace(&mut self.outbound, outbound);

@@ -7,8 +7,8 @@ use std::sync::{Mutex, PoisonError};
 use vela_config::Settings;
 use vela_engine::metadata::footprint;
 use vela_limiter::{Account, Charge, Kind};
-use vela_log_io::meta::{LocalMetadataStore, MetaError};
-use vela_metadata::keys::{KeyMemoryResidence, Table};
+use vela_log_io::meta::{LocalMetadataError, LocalMetadataStore};
+use vela_metadata::keys::{MetadataCacheLocation, Table};
 
 /// Holds a charge in the broker's memory account for each metadata key that uses memory.
 pub(super) struct MetadataMemoryCharges {
@@ -33,14 +33,14 @@ impl MetadataMemoryCharges {
 
     fn is_charged(&self, table: Table) -> bool {
         match table.residence() {
-            KeyMemoryResidence::Cores | KeyMemoryResidence::Listed => true,
-            KeyMemoryResidence::Disk => self.has_all_keys,
+            MetadataCacheLocation::Cores | MetadataCacheLocation::Listed => true,
+            MetadataCacheLocation::Disk => self.has_all_keys,
         }
     }
 
     /// Charges the existing keys of a data directory. A cluster does not need this, because it
     /// announces all its keys as changes.
-    pub(super) fn load(&self, meta: &impl LocalMetadataStore) -> Result<(), MetaError> {
+    pub(super) fn load(&self, meta: &impl LocalMetadataStore) -> Result<(), LocalMetadataError> {
         for table in Table::ALL.iter().filter(|table| self.is_charged(**table)) {
             for (key, found) in meta.list(table.all())? {
                 self.changed(&key, Some(found.value.len()));

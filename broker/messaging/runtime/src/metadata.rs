@@ -12,19 +12,21 @@ use vela_base::invariant::broken;
 use vela_driver::metadata::{
     IN_FLIGHT_MAX, MetadataStoreChange, MetadataStoreReply, MetadataStoreRequest, MetadataTransport,
 };
-use vela_engine::{MetadataRequest, MetadataToken, MetadataWriteError, ShardId};
+use vela_engine::{MetadataRequest, MetadataRequestToken, MetadataWriteError, ShardId};
 use vela_log::wal::WalWaker;
-use vela_log_io::meta::{MetaError, MetaReply, MetaRequest, MetaResult};
+use vela_log_io::meta::{
+    LocalMetadataError, LocalMetadataRequest, LocalMetadataResponse, LocalMetadataResult,
+};
 use vela_metadata::Table;
 
 /// Maximum number of metadata changes queued for a core. If a core lags further, the metadata
 /// thread blocks.
 const CHANGES: usize = 4096;
 
-type MetaResultCallback = Box<dyn FnOnce(MetaResult) + Send>;
+type MetadataResultCallback = Box<dyn FnOnce(LocalMetadataResult) + Send>;
 
 /// A metadata change that is queued for one core.
-struct MetaChangeNotification {
+struct MetadataChangeNotification {
     key: String,
     value: Option<Bytes>,
     /// Dropped when the core has applied the change, or has stopped.
@@ -33,7 +35,7 @@ struct MetaChangeNotification {
 
 /// Calls the callback of a metadata write when the last core has dropped its notification of the
 /// change.
-struct CompletionGuard(Mutex<Option<(MetaResultCallback, MetaResult)>>);
+struct CompletionGuard(Mutex<Option<(MetadataResultCallback, LocalMetadataResult)>>);
 
 impl Drop for CompletionGuard {
     fn drop(&mut self) {
@@ -45,24 +47,24 @@ impl Drop for CompletionGuard {
 }
 
 /// The receiving ends of the metadata change queues, one per core.
-pub(super) struct MetaChangeReceivers(Vec<Receiver<MetaChangeNotification>>);
+pub(super) struct MetadataChangeReceivers(Vec<Receiver<MetadataChangeNotification>>);
 
 /// The subscribers to metadata changes. The dynamic settings are notified first, and then every
 /// core.
-pub(super) struct MetaChangeSubscribers {
+pub(super) struct MetadataChangeSubscribers {
     dynamic: Arc<DynamicSettingsStore>,
     pub(super) charges: MetadataMemoryCharges,
     clusters_changed: Arc<Notify>,
-    cores: Vec<(Sender<MetaChangeNotification>, WalWaker)>,
+    cores: Vec<(Sender<MetadataChangeNotification>, WalWaker)>,
 }
 
-impl MetaChangeSubscribers {
+impl MetadataChangeSubscribers {
     /// Creates one subscriber per entry of `wakes`, which wakes that core. Also returns the cores'
     /// receiving ends.
     pub(super) fn new(
         dynamic: Arc<DynamicSettingsStore>,
         wakes: &[WalWaker],
-    ) -> (Arc<Self>, MetaChangeReceivers) {
+    ) -> (Arc<Self>, MetadataChangeReceivers) {
         let channel = |wake| {
             let (sender, receiver) = bounded(CHANGES);
             ((sender, Arc::clone(wake)), receiver)
@@ -76,7 +78,7 @@ impl MetaChangeSubscribers {
                 clusters_changed: Arc::default(),
                 cores,
             }),
-            MetaChangeReceivers(receivers),
+            MetadataChangeReceivers(receivers),
         )
     }
 
@@ -94,7 +96,7 @@ impl MetaChangeSubscribers {
             self.clusters_changed.notify_one();
         }
         for (sender, wake) in &self.cores {
-            let notification = MetaChangeNotification {
+            let notification = MetadataChangeNotification {
                 key: key.to_owned(),
                 value: value.cloned(),
                 _completion: completion.clone(),
@@ -110,16 +112,16 @@ impl MetaChangeSubscribers {
 /// The metadata store, which notifies all cores of each change in the same order.
 pub(super) struct SharedMetadataStore {
     pub(super) service: MetadataBackend,
-    subscribers: Arc<MetaChangeSubscribers>,
+    subscribers: Arc<MetadataChangeSubscribers>,
 }
 
 impl SharedMetadataStore {
     /// Shares `service` between the subscribing cores.
     pub(super) fn share(
         service: MetadataBackend,
-        (subscribers, MetaChangeReceivers(receivers)): (
-            Arc<MetaChangeSubscribers>,
-            MetaChangeReceivers,
+        (subscribers, MetadataChangeReceivers(receivers)): (
+            Arc<MetadataChangeSubscribers>,
+            MetadataChangeReceivers,
         ),
     ) -> (Arc<Self>, Vec<CoreMetadataChannel>) {
         let shared = Arc::new(Self {
@@ -149,16 +151,20 @@ impl SharedMetadataStore {
 
     /// Submits a metadata request. `done` gets a read's result or an error immediately, and a
     /// change's result once every core has applied the change.
-    pub(super) fn request(&self, request: MetaRequest, done: MetaResultCallback) {
+    pub(super) fn request(&self, request: LocalMetadataRequest, done: MetadataResultCallback) {
         let change = match &request {
-            MetaRequest::Put { key, value, .. } => Some((key.clone(), Some(value.clone()))),
-            MetaRequest::Delete { key, .. } => Some((key.clone(), None)),
-            MetaRequest::Get { .. } | MetaRequest::List { .. } | MetaRequest::NewEpoch => None,
+            LocalMetadataRequest::Put { key, value, .. } => {
+                Some((key.clone(), Some(value.clone())))
+            }
+            LocalMetadataRequest::Delete { key, .. } => Some((key.clone(), None)),
+            LocalMetadataRequest::Get { .. }
+            | LocalMetadataRequest::List { .. }
+            | LocalMetadataRequest::NewEpoch => None,
         };
         // Share the callback instead of moving it into the closure, because the service drops the
         // closure if it rejects the request.
         let done = Arc::new(Mutex::new(Some(done)));
-        let take = |done: &Mutex<Option<MetaResultCallback>>| {
+        let take = |done: &Mutex<Option<MetadataResultCallback>>| {
             done.lock().unwrap_or_else(PoisonError::into_inner).take()
         };
         let (later, subscribers) = (Arc::clone(&done), Arc::clone(&self.subscribers));
@@ -184,7 +190,7 @@ impl SharedMetadataStore {
 /// One core's connection to [`SharedMetadataStore`].
 pub(super) struct CoreMetadataChannel {
     shared: Arc<SharedMetadataStore>,
-    changes: Receiver<MetaChangeNotification>,
+    changes: Receiver<MetadataChangeNotification>,
     reply_sender: Sender<MetadataStoreReply>,
     replies: Receiver<MetadataStoreReply>,
     wake: WalWaker,
@@ -195,8 +201,8 @@ impl CoreMetadataChannel {
     /// metadata thread.
     fn callback(
         &self,
-        reply: impl FnOnce(MetaResult) -> MetadataStoreReply + Send + 'static,
-    ) -> MetaResultCallback {
+        reply: impl FnOnce(LocalMetadataResult) -> MetadataStoreReply + Send + 'static,
+    ) -> MetadataResultCallback {
         let (core, wake) = (self.reply_sender.clone(), Arc::clone(&self.wake));
         Box::new(move |result| {
             // The channel is disconnected if the core has stopped, and then the reply is not needed.
@@ -209,17 +215,21 @@ impl CoreMetadataChannel {
 
     fn submit(
         &self,
-        request: MetaRequest,
-        reply: impl FnOnce(MetaResult) -> MetadataStoreReply + Send + 'static,
-    ) -> Result<(), MetaError> {
+        request: LocalMetadataRequest,
+        reply: impl FnOnce(LocalMetadataResult) -> MetadataStoreReply + Send + 'static,
+    ) -> Result<(), LocalMetadataError> {
         self.shared.service.request(request, self.callback(reply))
     }
 
-    fn write(&self, request: MetadataRequest) -> Result<(), MetaError> {
+    fn write(&self, request: MetadataRequest) -> Result<(), LocalMetadataError> {
         let announces = match (&self.shared.service, request.token, &request.value) {
             // A cluster stores ledger id reservations in the shard's manifest in the object store,
             // so that publishing does not depend on the metadata store.
-            (MetadataBackend::Cluster(node), MetadataToken::LedgerIds(shard), Some(mark)) => {
+            (
+                MetadataBackend::Cluster(node),
+                MetadataRequestToken::LedgerIds(shard),
+                Some(mark),
+            ) => {
                 let reply = MetadataStoreReply::Write(
                     request.token,
                     Ok(node.reserve_ledgers(shard, mark.clone())),
@@ -228,20 +238,20 @@ impl CoreMetadataChannel {
                 return self
                     .reply_sender
                     .try_send(reply)
-                    .map_err(|_| MetaError::Backpressure);
+                    .map_err(|_| LocalMetadataError::Backpressure);
             }
             (store, ..) => matches!(store, MetadataBackend::Local(_)),
         };
         let (key, expected) = (request.key.clone(), request.expected);
         let change = match request.value.clone() {
-            Some(value) => MetaRequest::Put {
+            Some(value) => LocalMetadataRequest::Put {
                 key,
                 value,
                 expected,
             },
-            None => MetaRequest::Delete { key, expected },
+            None => LocalMetadataRequest::Delete { key, expected },
         };
-        if let token @ MetadataToken::Definition(..) = request.token {
+        if let token @ MetadataRequestToken::Definition(..) = request.token {
             let reply = move |result| MetadataStoreReply::Write(token, written(result));
             self.shared.request(change, self.callback(reply));
             return Ok(());
@@ -255,10 +265,12 @@ impl CoreMetadataChannel {
         })
     }
 
-    fn read(&self, token: u64, key: String) -> Result<(), MetaError> {
-        self.submit(MetaRequest::Get { key }, move |result| {
+    fn read(&self, token: u64, key: String) -> Result<(), LocalMetadataError> {
+        self.submit(LocalMetadataRequest::Get { key }, move |result| {
             let result = match result {
-                Ok(MetaReply::Value(found)) => Ok(found.map(|found| (found.value, found.version))),
+                Ok(LocalMetadataResponse::Value(found)) => {
+                    Ok(found.map(|found| (found.value, found.version)))
+                }
                 other => Err(error_text(other)),
             };
             MetadataStoreReply::Read(token, result)
@@ -270,10 +282,12 @@ impl CoreMetadataChannel {
         self.shared.service.sync(done);
     }
 
-    fn list(&self, shard: ShardId, token: u64, prefix: String) -> Result<(), MetaError> {
+    fn list(&self, shard: ShardId, token: u64, prefix: String) -> Result<(), LocalMetadataError> {
         let done = self.callback(move |result| {
             let keys = match result {
-                Ok(MetaReply::List(found)) => Ok(found.into_iter().map(|(key, _)| key).collect()),
+                Ok(LocalMetadataResponse::List(found)) => {
+                    Ok(found.into_iter().map(|(key, _)| key).collect())
+                }
                 other => Err(error_text(other)),
             };
             MetadataStoreReply::List(shard, token, keys)
@@ -282,14 +296,14 @@ impl CoreMetadataChannel {
     }
 }
 
-fn written(result: MetaResult) -> Result<bool, MetadataWriteError> {
+fn written(result: LocalMetadataResult) -> Result<bool, MetadataWriteError> {
     match result {
-        Ok(MetaReply::Version(_) | MetaReply::Deleted) => Ok(true),
-        Err(MetaError::Conflict { .. } | MetaError::Absent(_)) => Ok(false),
-        Err(error @ (MetaError::TooLarge { .. } | MetaError::Exhausted(_))) => {
+        Ok(LocalMetadataResponse::Version(_) | LocalMetadataResponse::Deleted) => Ok(true),
+        Err(LocalMetadataError::Conflict { .. } | LocalMetadataError::Absent(_)) => Ok(false),
+        Err(error @ (LocalMetadataError::TooLarge { .. } | LocalMetadataError::Exhausted(_))) => {
             Err(MetadataWriteError::Refused(error.to_string()))
         }
-        Err(error @ (MetaError::Full(_) | MetaError::Backpressure)) => {
+        Err(error @ (LocalMetadataError::Full(_) | LocalMetadataError::Backpressure)) => {
             Err(MetadataWriteError::NotMade(error.to_string()))
         }
         other => Err(MetadataWriteError::Failed(error_text(other))),
@@ -297,7 +311,7 @@ fn written(result: MetaResult) -> Result<bool, MetadataWriteError> {
 }
 
 /// Returns the error message for a failed request, or for a reply of the wrong kind.
-pub(super) fn error_text(result: MetaResult) -> String {
+pub(super) fn error_text(result: LocalMetadataResult) -> String {
     match result {
         Err(error) => error.to_string(),
         Ok(reply) => {
@@ -356,8 +370,8 @@ mod tests {
     use super::*;
     use std::collections::BTreeMap;
     use std::time::Duration;
-    use vela_engine::MetadataToken::Key;
-    use vela_log_io::meta::{MemoryMetadataStore, MetaService};
+    use vela_engine::MetadataRequestToken::Key;
+    use vela_log_io::meta::{LocalMetadataService, MemoryMetadataStore};
 
     const LIMIT: Duration = Duration::from_secs(60);
     const KEY: &str = "config/maxConsumerMetadataSize";
@@ -369,7 +383,8 @@ mod tests {
         Vec<CoreMetadataChannel>,
         impl Fn() -> u8,
     ) {
-        let service = MetaService::spawn(Box::new(MemoryMetadataStore::default()), 16).unwrap();
+        let service =
+            LocalMetadataService::spawn(Box::new(MemoryMetadataStore::default()), 16).unwrap();
         let dynamic = Arc::new(DynamicSettingsStore::new(
             vela_config::Settings::default(),
             BTreeMap::new(),
@@ -381,7 +396,7 @@ mod tests {
         });
         let (shared, channels) = SharedMetadataStore::share(
             MetadataBackend::Local(Arc::new(service)),
-            MetaChangeSubscribers::new(dynamic, &wakes),
+            MetadataChangeSubscribers::new(dynamic, &wakes),
         );
         (shared, channels, move || woken.recv_timeout(LIMIT).unwrap())
     }
@@ -429,7 +444,7 @@ mod tests {
             );
         };
         let put = |value: &'static str, expected| {
-            request(MetaRequest::Put {
+            request(LocalMetadataRequest::Put {
                 key: KEY.to_owned(),
                 value: value.into(),
                 expected,
@@ -441,7 +456,7 @@ mod tests {
         cores[0].take_changes(|change| assert!(matches!(change, MetadataStoreChange::Settings(_))));
         assert!(results.is_empty());
         cores[1].take_changes(|_| assert!(results.is_empty()));
-        assert!(matches!(result(), Ok(MetaReply::Version(_))));
+        assert!(matches!(result(), Ok(LocalMetadataResponse::Version(_))));
 
         // The requester does not wait for a core that has stopped.
         put("8", None);
@@ -452,9 +467,11 @@ mod tests {
 
         // No core is notified of a failed change, or of a read.
         put("9", Some(0));
-        assert!(matches!(result(), Err(MetaError::Conflict { .. })));
-        request(MetaRequest::Get { key: KEY.into() });
-        assert!(matches!(result(), Ok(MetaReply::Value(Some(found))) if found.value == "8"));
+        assert!(matches!(result(), Err(LocalMetadataError::Conflict { .. })));
+        request(LocalMetadataRequest::Get { key: KEY.into() });
+        assert!(
+            matches!(result(), Ok(LocalMetadataResponse::Value(Some(found))) if found.value == "8")
+        );
         assert_eq!(size(), 8);
         assert!(cores[0].changes.is_empty());
     }

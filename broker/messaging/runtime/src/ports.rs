@@ -3,7 +3,7 @@
 
 use super::contract::CoreId;
 use super::error::StartError;
-use super::listen::{self, BinaryListener, PortSettingName};
+use super::listen::{self, BinaryProtocolListener, PortSettingName};
 use socket2::Socket;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -186,7 +186,7 @@ impl BoundPorts {
         self,
         handshakes: Option<&TlsHandshakeThreads>,
         budget: &vela_system::sockets::SocketBufferBudget,
-    ) -> Result<(Vec<BinaryListener>, Vec<WebPort>), StartError> {
+    ) -> Result<(Vec<BinaryProtocolListener>, Vec<WebPort>), StartError> {
         let (mut listeners, mut web) = (Vec::new(), Vec::new());
         for port in self.ports {
             let listener = listen::open(port.socket, port.ip, port.number, port.setting, budget)?;
@@ -201,7 +201,7 @@ impl BoundPorts {
                     PortPurpose::Shared | PortPurpose::Listener => None,
                 };
                 let tls = port.scheme == PULSAR_TLS;
-                listeners.push(BinaryListener {
+                listeners.push(BinaryProtocolListener {
                     socket: listener,
                     core,
                     tls,

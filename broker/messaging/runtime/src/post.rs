@@ -35,7 +35,7 @@ pub(super) struct AcceptedSocket {
     pub(super) ticket: ConnectionLimitPermit,
     /// The socket's slot among the unauthenticated connections. Set only if TLS or authentication
     /// is enabled.
-    pub(super) pending: Option<unauthenticated::UnauthenticatedSlot>,
+    pub(super) pending: Option<unauthenticated::UnauthenticatedConnPermit>,
     /// The TLS session, which is set once the handshake has completed.
     pub(super) tls: Option<Box<TlsSession>>,
 }

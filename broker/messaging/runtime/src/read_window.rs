@@ -40,7 +40,7 @@ impl PublishCount {
 
 /// Limits the bytes of disk reads that a background thread has in flight, to protect the latency of
 /// log writes.
-pub(super) struct DiskReadWindow {
+pub(super) struct DiskReadLimiter {
     /// Limits the disk reads in flight; [`WINDOW_MAX`] permits represent the whole current limit.
     /// glommio's semaphore is not used because short reads could starve a long read.
     permits: Semaphore,
@@ -50,13 +50,13 @@ pub(super) struct DiskReadWindow {
     seen: Cell<Option<(u64, Instant)>>,
 }
 
-impl Default for DiskReadWindow {
+impl Default for DiskReadLimiter {
     fn default() -> Self {
         Self::new(PublishCount::default())
     }
 }
 
-impl DiskReadWindow {
+impl DiskReadLimiter {
     pub(super) fn new(published: PublishCount) -> Self {
         Self {
             permits: Semaphore::new(WINDOW_MAX),
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn only_long_reads_beside_publishes_rest() {
-        let (window, now) = (DiskReadWindow::default(), Instant::now());
+        let (window, now) = (DiskReadLimiter::default(), Instant::now());
         assert_eq!(window.rest(PIECE, QUIET, now), None);
         window.published.add(1);
         assert_eq!(
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn the_window_is_wide_while_nobody_publishes() {
-        let (window, now) = (DiskReadWindow::default(), Instant::now());
+        let (window, now) = (DiskReadLimiter::default(), Instant::now());
         assert_eq!(window.bytes(now), WINDOW_MAX);
         window.published.add(1);
         let later = [now, now + QUIET / 2, now + QUIET].map(|at| window.bytes(at));
@@ -143,7 +143,7 @@ mod tests {
             (2000, PIECE, 7),
             (50_000, PIECE, 16),
         ] {
-            let (window, begun) = (DiskReadWindow::default(), Cell::new(0));
+            let (window, begun) = (DiskReadLimiter::default(), Cell::new(0));
             window.quickest.set(Some(Duration::from_micros(latency_us)));
             window.published.add(1);
             let read = async || {

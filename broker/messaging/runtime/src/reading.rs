@@ -1,7 +1,7 @@
 //! Socket reads: decides which connections are read in each event loop iteration (turn), and what
 //! triggers each connection's next read.
 
-use super::conn::{ConnectionPhase, FrameFeedResult, NextReadTrigger, SocketReadResult};
+use super::conn::{ConnectionPhase, FrameProcessingResult, NextReadTrigger, SocketReadResult};
 use super::contract::{ConnId, CoreEngine, CoreStorageIo, Now};
 use super::core::CoreEventLoop;
 use super::memory::ReadDestination;
@@ -26,7 +26,7 @@ const BULK_PER_TURN_US: u64 = 100;
 
 /// The frames and bytes read in one event loop iteration.
 #[derive(Debug, Default)]
-pub(super) struct ReadCounts {
+pub(super) struct SocketReadCounts {
     pub(super) frames: usize,
     pub(super) bytes: usize,
 }
@@ -497,7 +497,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         };
         let accounting = self.memory.accounting();
         let frames = &mut self.read_counts.frames;
-        if conn.feed(&mut self.engine, accounting, frames, now) == FrameFeedResult::Broken {
+        if conn.feed(&mut self.engine, accounting, frames, now) == FrameProcessingResult::Broken {
             self.drop_conn(key, now);
         } else {
             self.memory.settle_paced(conn, &mut self.engine, now);

@@ -13,18 +13,18 @@ use vela_config::Settings;
 use vela_engine::admin::{AdminRequest, AdminResponder};
 use vela_engine::message::CoreId;
 use vela_engine::{Now, RoutingTable};
-use vela_http::HttpBrokerAccess;
+use vela_http::HttpServerBackend;
 use vela_limiter::Account;
-use vela_log_io::meta::{MetaReply, MetaRequest};
+use vela_log_io::meta::{LocalMetadataRequest, LocalMetadataResponse};
 use vela_metadata::Table;
-use vela_replication_io::{GeoReplicationHost, GeoReplicationService, MetadataReadCallback};
+use vela_replication_io::{GeoReplicationEnvironment, GeoReplicationService, MetadataReadCallback};
 
 /// Starts geo-replication, which accesses the cores in the same way as the HTTP server.
 pub(super) fn start(
     broker: Arc<HttpBrokerHandle>,
     clusters_changed: Arc<Notify>,
 ) -> GeoReplicationService {
-    GeoReplicationService::start(ReplicationHost {
+    GeoReplicationService::start(BrokerReplicationContext {
         broker,
         clusters_changed,
         clock: MonotonicClock::start(),
@@ -32,7 +32,7 @@ pub(super) fn start(
     })
 }
 
-struct ReplicationHost {
+struct BrokerReplicationContext {
     broker: Arc<HttpBrokerHandle>,
     clusters_changed: Arc<Notify>,
     clock: MonotonicClock,
@@ -40,7 +40,7 @@ struct ReplicationHost {
     cpus: rustix::io::Result<CpuSet>,
 }
 
-impl GeoReplicationHost for ReplicationHost {
+impl GeoReplicationEnvironment for BrokerReplicationContext {
     fn settings(&self) -> Arc<Settings> {
         self.broker.dynamic.settings()
     }
@@ -84,16 +84,16 @@ impl GeoReplicationHost for ReplicationHost {
 
     fn metadata(&self, key: String, done: MetadataReadCallback<Option<Bytes>>) {
         let done = |result| match result {
-            Ok(MetaReply::Value(found)) => done(Ok(found.map(|it| it.value))),
+            Ok(LocalMetadataResponse::Value(found)) => done(Ok(found.map(|it| it.value))),
             other => done(Err(error_text(other))),
         };
         self.broker
-            .metadata(MetaRequest::Get { key }, Box::new(done));
+            .metadata(LocalMetadataRequest::Get { key }, Box::new(done));
     }
 
     fn clusters(&self, done: MetadataReadCallback<Vec<(String, Bytes)>>) {
         let done = |result| match result {
-            Ok(MetaReply::List(rows)) => {
+            Ok(LocalMetadataResponse::List(rows)) => {
                 let named = rows.into_iter().filter_map(|(key, it)| {
                     Some((Table::Cluster.name(&key)?.to_owned(), it.value))
                 });
@@ -103,7 +103,7 @@ impl GeoReplicationHost for ReplicationHost {
         };
         let prefix = Table::Cluster.all().to_owned();
         self.broker
-            .metadata(MetaRequest::List { prefix }, Box::new(done));
+            .metadata(LocalMetadataRequest::List { prefix }, Box::new(done));
     }
 
     fn clusters_changed(&self) -> &Notify {

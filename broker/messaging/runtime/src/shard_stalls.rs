@@ -1,10 +1,10 @@
 //! Reports one shard's in-flight reads, writes and jobs to the stall watchdog.
 
 use std::sync::Arc;
-use vela_log::sorted::{BackgroundWork, BackgroundWorkResult, TableJob, TableQueryTarget};
+use vela_log::sorted::{BackgroundIoResult, BackgroundIoTask, TableJob, TableQueryTarget};
 use vela_log::wal::{DiskSpaceState, WalEvent};
 use vela_log::{Position, TopicId};
-use vela_system::stalls::{ProgressReporter, STALLS, StallSubject};
+use vela_system::stalls::{MonitoredTaskKind, ProgressReporter, STALLS};
 
 /// The key that matches a log request with its completion.
 #[derive(Clone, Copy, PartialEq)]
@@ -33,7 +33,8 @@ impl ShardStallTracker {
         Self {
             shard,
             requests: Vec::new(),
-            writing: STALLS.watch_counter(StallSubject::Shard(shard, "A write"), Arc::default()),
+            writing: STALLS
+                .watch_counter(MonitoredTaskKind::Shard(shard, "A write"), Arc::default()),
             is_excused: false,
         }
     }
@@ -44,7 +45,7 @@ impl ShardStallTracker {
         self.writing.set(oldest.map_or(0, |seq| seq + 1));
     }
 
-    fn subject(&self, request: LogRequestKey) -> StallSubject {
+    fn subject(&self, request: LogRequestKey) -> MonitoredTaskKind {
         let work = match request {
             LogRequestKey::Block(_)
             | LogRequestKey::Sorted(..)
@@ -54,7 +55,7 @@ impl ShardStallTracker {
             LogRequestKey::Sort => "A sort",
             LogRequestKey::Merge => "A merge",
         };
-        StallSubject::Shard(self.shard, work)
+        MonitoredTaskKind::Shard(self.shard, work)
     }
 
     pub(super) fn requested(&mut self, request: LogRequestKey) {
@@ -62,14 +63,14 @@ impl ShardStallTracker {
             .push((request, STALLS.watch(self.subject(request))));
     }
 
-    pub(super) fn began(&mut self, work: &mut BackgroundWork) {
+    pub(super) fn began(&mut self, work: &mut BackgroundIoTask) {
         match work {
-            BackgroundWork::Read(query) => {
+            BackgroundIoTask::Read(query) => {
                 self.requested(LogRequestKey::Sorted(query.topic, query.target))
             }
-            BackgroundWork::Ranges(read) => self.requested(LogRequestKey::Unsorted(read.from())),
-            BackgroundWork::Load(load) => self.requested(LogRequestKey::Load(load.topic.id())),
-            BackgroundWork::Job(job, limits) => {
+            BackgroundIoTask::Ranges(read) => self.requested(LogRequestKey::Unsorted(read.from())),
+            BackgroundIoTask::Load(load) => self.requested(LogRequestKey::Load(load.topic.id())),
+            BackgroundIoTask::Job(job, limits) => {
                 let request = match job {
                     TableJob::Sort(_) => LogRequestKey::Sort,
                     TableJob::Merge(_) | TableJob::Count(_) | TableJob::Catalog(_) => {
@@ -91,15 +92,13 @@ impl ShardStallTracker {
             WalEvent::Read { seq, .. } => LogRequestKey::Block(*seq),
             WalEvent::Checkpoint { .. } => LogRequestKey::Checkpoint,
             WalEvent::Done(done) => match **done {
-                BackgroundWorkResult::Read { topic, target, .. } => {
+                BackgroundIoResult::Read { topic, target, .. } => {
                     LogRequestKey::Sorted(topic, target)
                 }
-                BackgroundWorkResult::Ranges { from, .. } => LogRequestKey::Unsorted(from),
-                BackgroundWorkResult::Loaded { ref load, .. } => {
-                    LogRequestKey::Load(load.topic.id())
-                }
-                BackgroundWorkResult::Sorted(_) => LogRequestKey::Sort,
-                BackgroundWorkResult::Merged(_) => LogRequestKey::Merge,
+                BackgroundIoResult::Ranges { from, .. } => LogRequestKey::Unsorted(from),
+                BackgroundIoResult::Loaded { ref load, .. } => LogRequestKey::Load(load.topic.id()),
+                BackgroundIoResult::Sorted(_) => LogRequestKey::Sort,
+                BackgroundIoResult::Merged(_) => LogRequestKey::Merge,
             },
             WalEvent::Failed { .. } | WalEvent::Space(DiskSpaceState::Full) => {
                 return self.is_excused = true;

@@ -2,7 +2,7 @@
 
 use super::dynamic::{DynamicSettingsStore, buffer_budget, read_cache, read_cache_max};
 use super::error::StartError;
-use super::hosts::CoreLogHost;
+use super::hosts::ShardLogResources;
 use super::reactor::ReactorKind;
 use super::start::{mebibytes, to_usize};
 use super::volume::DataVolume;
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use vela_codec::FRAME_PADDING;
 use vela_config::{Settings, Sync};
 use vela_log::REMEDY;
-use vela_log::idle::TopicPackingLimits;
+use vela_log::idle::RecoveryTopicMemoryLimits;
 use vela_log::ids::{LedgerIdAllocator, RESERVED_MIN};
 use vela_log::sorted::run_to_completion;
 use vela_log::wal::{Wal, WalError};
@@ -22,11 +22,11 @@ use vela_log::{
     shard::READS_MAX,
 };
 use vela_log_io::file::{
-    BlockingFileIo, DiskFaultInjector, DiskOperation, FileWal, FileWalOptions, LogBackupTracker,
-    ShortWriteTracker, SyncMode, TableIoWorker, random_nonce, shard_dir,
+    BlockingIoBackend, DiskFaultInjector, DiskOperation, FileWal, FileWalOptions, LogBackupTracker,
+    ShortWriteTracker, SyncMode, TableWorkerCaches, random_nonce, shard_dir,
 };
 use vela_log_io::lock::DataDir;
-use vela_log_io::meta::{LocalMetadataStore, MetaError, RedbMetadataStore};
+use vela_log_io::meta::{LocalMetadataError, LocalMetadataStore, RedbMetadataStore};
 use vela_log_io::reshard::ledger_floor;
 use vela_metadata::Table;
 
@@ -43,7 +43,7 @@ const SORT_MAX: u64 = 16 << 20;
 const OPENERS_MIN: usize = 4;
 
 /// A shard after recovery.
-pub(super) struct OpenShard {
+pub(super) struct RecoveredShardState {
     pub(super) number: u32,
     /// The shard's log, or the damage that keeps it out of service.
     pub(super) wal: Result<FileWal, WalError>,
@@ -73,11 +73,11 @@ pub(super) fn open_shards(
     epochs: &[u64],
     used: bool,
     reactor: ReactorKind,
-    hosts: &[Arc<CoreLogHost>],
+    hosts: &[Arc<ShardLogResources>],
     (routing, mirrors): (&vela_engine::RoutingTable, &[Arc<LogBackupTracker>]),
-) -> Result<Vec<OpenShard>, StartError> {
+) -> Result<Vec<RecoveredShardState>, StartError> {
     let settings = &dynamic.settings();
-    let packing = TopicPackingLimits::within(dynamic.account.working_size(), data.shards());
+    let packing = RecoveryTopicMemoryLimits::within(dynamic.account.working_size(), data.shards());
     let (path, config) = (data.path(), shard_config(settings, data.shards()));
     let segment_bytes = segment_bytes(settings, path, data.shards(), &config);
     if (segment_bytes as u64) < settings.segment_size_mb << 20 {
@@ -167,8 +167,8 @@ fn open_shard(
     used: bool,
     options: FileWalOptions,
     config: ShardConfig,
-    packing: TopicPackingLimits,
-) -> Result<OpenShard, RecoverError> {
+    packing: RecoveryTopicMemoryLimits,
+) -> Result<RecoveredShardState, RecoverError> {
     // A shard that has ever been opened always has a manifest (the list of its files), so a missing
     // log means damage.
     if used && !FileWal::exists(data, number) {
@@ -181,12 +181,12 @@ fn open_shard(
     drop(recovery);
     // Read the catalogs (files with the state of unloaded topics) before removing any file. If a
     // catalog is damaged, a repair can then use the older catalogs that it replaced.
-    let worker = TableIoWorker::new(BlockingFileIo);
+    let worker = TableWorkerCaches::new(BlockingIoBackend);
     run_to_completion(state.read_directories(&worker.offline(&shard_dir(data, number), number)))?;
     wal.keep_only(&state.tables)?;
     let topics = state.topic_count();
     tracing::info!(shard = number, topics, blocks, "log recovered");
-    Ok(OpenShard {
+    Ok(RecoveredShardState {
         number,
         log: ShardLog::new(number, epoch, wal.next_seq(), config).with_nonce(wal.nonce()),
         wal: Ok(wal),
@@ -215,12 +215,12 @@ fn out_of_service(
     number: u32,
     error: &RecoverError,
     config: ShardConfig,
-) -> OpenShard {
+) -> RecoveredShardState {
     tracing::error!(
         shard = number,
         "the topics of this shard are not served: {error}"
     );
-    OpenShard {
+    RecoveredShardState {
         number,
         wal: Err(damaged(
             data,
@@ -255,7 +255,7 @@ fn with_caches(
         cache_bytes,
         cache_growth: each(read_cache_max(settings)) - cache_bytes,
         cold_bytes: cache_bytes / 2,
-        outline_bytes: config.extents * size_of::<vela_log::EntryExtent>() / 2,
+        outline_bytes: config.extents * size_of::<vela_log::BlockEntryRange>() / 2,
         ..config
     }
 }
@@ -290,7 +290,7 @@ pub fn wal_options(settings: &Settings, config: &ShardConfig) -> FileWalOptions 
         // still have to be flushed.
         close_wait: Duration::from_secs(if settings.sync == Sync::Always { 1 } else { 5 }),
         nonce: random_nonce(),
-        faults: SlowWrites::of(settings),
+        faults: WriteDelayInjector::of(settings),
         ..FileWalOptions::default()
     }
 }
@@ -320,12 +320,12 @@ pub(crate) fn first_ledger(cluster: &str) -> i64 {
 /// assigned before this returns.
 pub(super) fn reserve_ids(
     meta: &mut RedbMetadataStore,
-    shards: &mut [OpenShard],
+    shards: &mut [RecoveredShardState],
     cluster: &str,
-) -> Result<(), MetaError> {
+) -> Result<(), LocalMetadataError> {
     let count = u32::try_from(shards.len()).unwrap_or(u32::MAX);
     let mut marks = Vec::new();
-    for OpenShard {
+    for RecoveredShardState {
         number,
         log: shard,
         state,
@@ -350,14 +350,14 @@ pub(super) fn reserve_ids(
 }
 
 /// Fault injection that delays log writes, for testing the broker on slow storage.
-struct SlowWrites {
+struct WriteDelayInjector {
     delay: Duration,
     until: Option<Instant>,
     /// Writes wait while this file exists.
     hold: Option<PathBuf>,
 }
 
-impl SlowWrites {
+impl WriteDelayInjector {
     fn of(settings: &Settings) -> Option<Arc<dyn DiskFaultInjector>> {
         let hold = &settings.fault_sync_hold_file;
         if settings.fault_sync_delay_millis == 0 && hold.is_none() {
@@ -375,7 +375,7 @@ impl SlowWrites {
     }
 }
 
-impl DiskFaultInjector for SlowWrites {
+impl DiskFaultInjector for WriteDelayInjector {
     fn before(&self, operation: DiskOperation) -> std::io::Result<()> {
         if !matches!(operation, DiskOperation::Write { .. }) {
             return Ok(());
@@ -402,7 +402,7 @@ pub(super) fn share(settings: &Settings, part: u64, among: u32, least: u64, most
 /// Returns the maximum number of extents (a topic's consecutive entries in one log block) in a
 /// shard's in-memory entry index. All shards together use a sixteenth of the buffer budget.
 fn index_extents(settings: &Settings, shards: u32) -> usize {
-    share(settings, 16, shards, 256 << 10, INDEX_MAX) / size_of::<vela_log::EntryExtent>()
+    share(settings, 16, shards, 256 << 10, INDEX_MAX) / size_of::<vela_log::BlockEntryRange>()
 }
 
 /// Returns the bytes of entries that a core's background sort job may buffer. All cores together

@@ -1,20 +1,20 @@
 //! Starts a broker from its settings, and stops it.
 
 use super::backend::BrokerStorageBackend;
-use super::cluster::{self, ClusterMembership};
+use super::cluster::{self, LocalClusterNodeHandle};
 use super::connection_limits::ConnectionLimitConfig;
 use super::cores::{CoreThreads, CoresConfig};
 use super::disk::CoreBuildInputs;
 use super::dynamic::DynamicSettingsStore;
 use super::error::StartError;
-use super::listen::{self, BinaryListener, ConnectionAcceptor};
-use super::memory::SharedInboundMemory;
+use super::listen::{self, BinaryProtocolListener, ConnectionAcceptor};
+use super::memory::SharedInboundMemoryState;
 use super::ports::BoundPorts;
 use super::post::CoreMailboxes;
 use super::preflight;
 use super::reactor::ReactorKind;
 use super::replication;
-use super::shards::OpenShard;
+use super::shards::RecoveredShardState;
 use super::verifier::CredentialVerifier;
 use super::volume::DataVolume;
 use super::web::HttpBrokerHandle;
@@ -28,7 +28,7 @@ use std::time::Instant;
 use vela_backup_io::BackupService;
 use vela_config::Settings;
 use vela_config::record::Profile;
-use vela_engine::{EngineConfig, EngineMessage, ServiceAddress, SharedRates};
+use vela_engine::{EngineConfig, EngineMessage, RateLimiterProvider, ServiceAddress};
 use vela_http as admin;
 use vela_log_io::lock::DataDir;
 use vela_log_io::reshard::staging;
@@ -98,7 +98,8 @@ pub fn serve(
     tracing::info!("stopping");
     ready.store(false, Ordering::Release);
     drop(listeners);
-    let clean = replication.stop() & member.iter().all(ClusterMembership::leave) & threads.stop();
+    let clean =
+        replication.stop() & member.iter().all(LocalClusterNodeHandle::leave) & threads.stop();
     drop(web);
     bucket.into_iter().for_each(BackupService::stop);
     if clean {
@@ -110,7 +111,7 @@ pub fn serve(
 /// Accepts connections until a stop signal arrives. Returns false if accepting failed.
 fn accept(
     acceptor: ConnectionAcceptor<EngineMessage>,
-    listeners: &[BinaryListener],
+    listeners: &[BinaryProtocolListener],
     dynamic: &DynamicSettingsStore,
     shards: u32,
     stop: &UnixStream,
@@ -237,14 +238,15 @@ fn core_inputs(
 ) -> Vec<CoreBuildInputs> {
     let (dynamic, hosts, routing) = (&backend.dynamic, &backend.hosts, &backend.routing);
     let (cores, is_cluster) = (routing.cores(), backend.member.is_some());
-    let rates: Arc<dyn SharedRates> = Arc::new(RateTable::default());
+    let rates: Arc<dyn RateLimiterProvider> = Arc::new(RateTable::default());
     let metadata = std::mem::take(&mut backend.metadata);
     let budget = super::disk::write_budget(settings);
     hosts
         .iter()
         .zip(backend.channels.drain(..))
         .map(|(host, channel)| {
-            let is_hosted = |shard: &mut OpenShard| routing.owner(shard.number) == host.core;
+            let is_hosted =
+                |shard: &mut RecoveredShardState| routing.owner(shard.number) == host.core;
             CoreBuildInputs {
                 config: EngineConfig {
                     core: host.core,
@@ -292,7 +294,7 @@ fn open_backend(
 /// Starts the threads for TLS handshakes, if any port uses TLS.
 fn handshakes(
     ports: &BoundPorts,
-    intake: &SharedInboundMemory,
+    intake: &SharedInboundMemoryState,
     cores: u16,
 ) -> Result<Option<TlsHandshakeThreads>, StartError> {
     let start = |tls| TlsHandshakeThreads::start(tls, Arc::clone(&intake.limiter), cores);
@@ -312,7 +314,7 @@ fn open_listeners(
     ports: BoundPorts,
     handshakes: Option<&TlsHandshakeThreads>,
     web: &Arc<HttpBrokerHandle>,
-) -> Result<(admin::HttpServerHandle, Vec<BinaryListener>, String), StartError> {
+) -> Result<(admin::HttpServerHandle, Vec<BinaryProtocolListener>, String), StartError> {
     let addresses = ports.addresses();
     let (listeners, web_ports) = ports.open(handshakes, &web.intake.sockets)?;
     let web = admin::start(web_ports, web.clone()).map_err(|cause| StartError::System {

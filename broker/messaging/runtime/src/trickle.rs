@@ -27,7 +27,7 @@ const CHECKS_PER_TURN: usize = 64;
 
 /// Tracks whether a connection's incomplete frame is arriving only a few bytes at a time.
 #[derive(Debug)]
-pub(super) struct TrickleState {
+pub(super) struct SlowFrameState {
     /// The number of consecutive tiny reads.
     tiny: u8,
     /// The socket's current low-water mark (`SO_RCVLOWAT`), in bytes.
@@ -36,7 +36,7 @@ pub(super) struct TrickleState {
     pub(super) listed: bool,
 }
 
-impl Default for TrickleState {
+impl Default for SlowFrameState {
     fn default() -> Self {
         Self {
             tiny: 0,
@@ -49,12 +49,12 @@ impl Default for TrickleState {
 /// The connections whose frames arrive a few bytes at a time, ordered by the time of their next
 /// check.
 #[derive(Debug)]
-pub(super) struct TrickleChecks {
+pub(super) struct SlowFrameCheckQueue {
     every_ms: u64,
     due: VecDeque<(u64, usize, ConnId)>,
 }
 
-impl TrickleChecks {
+impl SlowFrameCheckQueue {
     pub(super) fn new(frame_timeout_ms: u64) -> Self {
         Self {
             every_ms: CHECK_MS.min(frame_timeout_ms / 4).max(1),

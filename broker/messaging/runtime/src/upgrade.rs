@@ -4,18 +4,18 @@
 use std::sync::Arc;
 
 use vela_base::format::Format;
-use vela_log_io::lock::{DataDir, DataDirError, FormatFile};
+use vela_log_io::lock::{DataDir, DataDirError, FormatVersionFile};
 
-use super::hosts::CoreLogHost;
+use super::hosts::ShardLogResources;
 
 /// The storage format of the data directory, and the cores to notify when it changes.
-pub(super) struct DirectoryFormat {
-    file: Arc<FormatFile>,
-    hosts: Vec<Arc<CoreLogHost>>,
+pub(super) struct DataDirFormatState {
+    file: Arc<FormatVersionFile>,
+    hosts: Vec<Arc<ShardLogResources>>,
 }
 
-impl DirectoryFormat {
-    pub(super) fn share(data: &DataDir, hosts: &[Arc<CoreLogHost>]) -> Arc<Self> {
+impl DataDirFormatState {
+    pub(super) fn share(data: &DataDir, hosts: &[Arc<ShardLogResources>]) -> Arc<Self> {
         let shared = Self {
             file: data.format_file(),
             hosts: hosts.to_vec(),
@@ -31,7 +31,7 @@ impl DirectoryFormat {
     }
 }
 
-impl vela_http::DataDirectoryFormat for DirectoryFormat {
+impl vela_http::StorageFormatManager for DataDirFormatState {
     fn format(&self) -> Format {
         self.file.get()
     }

@@ -7,20 +7,20 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use vela_system::stalls::{STALLS, StallSubject};
+use vela_system::stalls::{MonitoredTaskKind, STALLS};
 
 /// How often the watchdog checks.
 const CHECK: Duration = Duration::from_millis(250);
 /// A core counts as stalled if it is awake but starts no event loop iteration for this long.
 const STALL: Duration = Duration::from_secs(1);
 
-struct CoreHeartbeat {
+struct EventLoopHeartbeat {
     turns: u64,
     since: Instant,
     reported: bool,
 }
 
-impl CoreHeartbeat {
+impl EventLoopHeartbeat {
     fn new(turns: u64) -> Self {
         Self {
             turns,
@@ -40,9 +40,10 @@ pub(super) fn spawn<M: Send + 'static>(
         .spawn(move || {
             let mut heartbeat: Vec<_> = (0..post.cores())
                 .map(|core| {
-                    let activity =
-                        STALLS.watch(StallSubject::Thread(format!("vela-core-{core}").into()));
-                    (core, CoreHeartbeat::new(post.turns(core)), activity)
+                    let activity = STALLS.watch(MonitoredTaskKind::Thread(
+                        format!("vela-core-{core}").into(),
+                    ));
+                    (core, EventLoopHeartbeat::new(post.turns(core)), activity)
                 })
                 .collect();
             while over.recv_timeout(CHECK) == Err(RecvTimeoutError::Timeout) {
@@ -55,7 +56,11 @@ pub(super) fn spawn<M: Send + 'static>(
         })
 }
 
-fn check<M: Send + 'static>(post: &CoreMailboxes<M>, core: CoreId, heartbeat: &mut CoreHeartbeat) {
+fn check<M: Send + 'static>(
+    post: &CoreMailboxes<M>,
+    core: CoreId,
+    heartbeat: &mut EventLoopHeartbeat,
+) {
     let turns = post.turns(core);
     if turns != heartbeat.turns || post.is_resting(core) {
         if heartbeat.reported {
@@ -66,7 +71,7 @@ fn check<M: Send + 'static>(post: &CoreMailboxes<M>, core: CoreId, heartbeat: &m
                 "core is no longer stalled"
             );
         }
-        *heartbeat = CoreHeartbeat::new(turns);
+        *heartbeat = EventLoopHeartbeat::new(turns);
         return;
     }
     if !heartbeat.reported && heartbeat.since.elapsed() >= STALL {

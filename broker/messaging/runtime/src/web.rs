@@ -1,12 +1,12 @@
 //! Implements the broker interface that the HTTP server uses.
 
-use super::connection_limits::{ConnectionLimitConfig, ConnectionLimits};
+use super::connection_limits::{ConnectionLimitConfig, ConnectionLimiter};
 use super::contract::CoreMetrics;
 use super::dynamic::DynamicSettingsStore;
-use super::memory::SharedInboundMemory;
+use super::memory::SharedInboundMemoryState;
 use super::metadata::SharedMetadataStore;
 use super::post::{AcceptedSocket, CoreMailboxes};
-use super::upgrade::DirectoryFormat;
+use super::upgrade::DataDirFormatState;
 use super::volume::disk_sample;
 use socket2::{Domain, Socket, Type};
 use std::io;
@@ -20,14 +20,14 @@ use vela_engine::admin::{AdminRequest, AdminResponder, replication, web_login};
 use vela_engine::message::CoreId;
 use vela_engine::{CoreMessage, EngineMessage};
 use vela_http::{
-    BrokerStateSample, BrokerTopology, CoreSample, GatewayCoreDialer, HttpBrokerAccess,
-    MemorySample, SettingsSnapshot,
+    BrokerMetricsSnapshot, BrokerTopology, CoreSample, GatewayCoreDialer, HttpServerBackend,
+    MemoryMetricsSample, SettingsSnapshot,
 };
 use vela_limiter::{Holder, MemoryLimiter};
-use vela_log_io::meta::{MetaError, MetaRequest, MetaResult};
+use vela_log_io::meta::{LocalMetadataError, LocalMetadataRequest, LocalMetadataResult};
 use vela_security::authentication::Authenticator;
 use vela_security::tls::ServerTlsContext;
-use vela_security::unauthenticated::UnauthenticatedRegistry;
+use vela_security::unauthenticated::UnauthenticatedConnRegistry;
 use vela_system::sockets::SocketBufferBudget;
 use vela_system::stalls::STALLS;
 
@@ -35,13 +35,13 @@ use vela_system::stalls::STALLS;
 /// within the call.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Implements [`HttpBrokerAccess`] for the HTTP server.
+/// Implements [`HttpServerBackend`] for the HTTP server.
 pub(super) struct HttpBrokerHandle {
     pub(super) ready: Arc<AtomicBool>,
     pub(super) post: Arc<CoreMailboxes<EngineMessage>>,
     pub(super) metrics: Vec<Arc<Mutex<CoreMetrics>>>,
     pub(super) authenticator: Option<Arc<Authenticator>>,
-    pub(super) intake: Arc<SharedInboundMemory>,
+    pub(super) intake: Arc<SharedInboundMemoryState>,
     pub(super) dynamic: Arc<DynamicSettingsStore>,
     pub(super) startup: Arc<vela_http::BrokerStartupInfo>,
     /// A weak reference, so that the metadata store closes with the last core and not with the last
@@ -49,13 +49,13 @@ pub(super) struct HttpBrokerHandle {
     pub(super) meta: Weak<SharedMetadataStore>,
     pub(super) bucket: Option<vela_object_store_io::BucketStatusHandle>,
     /// A weak reference to the data directory's format, because a strong one would keep the cores'
-    /// log resources (`CoreLogHost`) alive, which close logs when dropped.
-    pub(super) format: Option<Weak<DirectoryFormat>>,
+    /// log resources (`ShardLogResources`) alive, which close logs when dropped.
+    pub(super) format: Option<Weak<DataDirFormatState>>,
     pub(super) cluster: Option<vela_http::ClusterContext>,
     pub(super) topology: BrokerTopology,
     pub(super) tls: Option<Arc<ServerTlsContext>>,
-    pub(super) unauthenticated: Arc<UnauthenticatedRegistry>,
-    pub(super) connection_limits: Arc<ConnectionLimits>,
+    pub(super) unauthenticated: Arc<UnauthenticatedConnRegistry>,
+    pub(super) connection_limits: Arc<ConnectionLimiter>,
 }
 
 impl HttpBrokerHandle {
@@ -92,15 +92,15 @@ impl HttpBrokerHandle {
     }
 }
 
-impl HttpBrokerAccess for HttpBrokerHandle {
-    fn sample(&self) -> BrokerStateSample {
+impl HttpServerBackend for HttpBrokerHandle {
+    fn sample(&self) -> BrokerMetricsSnapshot {
         let cores: Vec<_> = (0..)
             .zip(&self.metrics)
             .map(|(core, metrics)| self.core_sample(core, metrics))
             .collect();
         let shards = cores.iter().flat_map(|core| &core.engine.shards);
         let shards: Vec<_> = shards.copied().collect();
-        BrokerStateSample {
+        BrokerMetricsSnapshot {
             commit: self.startup.commit,
             ready: self.ready.load(Ordering::Acquire),
             memory: memory_sample(&self.intake),
@@ -139,21 +139,25 @@ impl HttpBrokerAccess for HttpBrokerHandle {
         self.authenticator.as_deref()
     }
 
-    fn metadata(&self, request: MetaRequest, done: Box<dyn FnOnce(MetaResult) + Send>) {
+    fn metadata(
+        &self,
+        request: LocalMetadataRequest,
+        done: Box<dyn FnOnce(LocalMetadataResult) + Send>,
+    ) {
         match self.meta.upgrade() {
             Some(meta) => meta.request(request, done),
-            None => done(Err(MetaError::Closed)),
+            None => done(Err(LocalMetadataError::Closed)),
         }
     }
 
     fn metadata_keys(
         &self,
         prefix: String,
-        done: Box<dyn FnOnce(MetaResult) + Send>,
-    ) -> Result<(), MetaError> {
+        done: Box<dyn FnOnce(LocalMetadataResult) + Send>,
+    ) -> Result<(), LocalMetadataError> {
         self.meta
             .upgrade()
-            .ok_or(MetaError::Closed)?
+            .ok_or(LocalMetadataError::Closed)?
             .service
             .list_keys(prefix, done)
     }
@@ -166,7 +170,7 @@ impl HttpBrokerAccess for HttpBrokerHandle {
         self.cluster.clone()
     }
 
-    fn directory(&self) -> Option<Arc<dyn vela_http::DataDirectoryFormat>> {
+    fn directory(&self) -> Option<Arc<dyn vela_http::StorageFormatManager>> {
         Some(self.format.as_ref()?.upgrade()?)
     }
 
@@ -217,7 +221,7 @@ pub(super) struct CoreDialer {
     sockets: Arc<SocketBufferBudget>,
     /// The connection counts, shared with the binary port. A connection opened here counts under
     /// the address of its HTTP client.
-    connections: Arc<ConnectionLimits>,
+    connections: Arc<ConnectionLimiter>,
 }
 
 impl GatewayCoreDialer for CoreDialer {
@@ -313,12 +317,12 @@ fn loopback_pair(budget: &SocketBufferBudget) -> io::Result<(TcpStream, TcpStrea
     Ok((near.into(), far.into()))
 }
 
-fn memory_sample(intake: &SharedInboundMemory) -> MemorySample {
+fn memory_sample(intake: &SharedInboundMemoryState) -> MemoryMetricsSample {
     let limiter = &intake.limiter;
     let (transitions, state) = (limiter.transitions(), limiter.state());
     let (stood, evicted) = intake.closed();
     let (holds, releases) = intake.holds();
-    MemorySample {
+    MemoryMetricsSample {
         retained: limiter.retained(),
         throttled: state.throttled,
         crowded: state.crowded,

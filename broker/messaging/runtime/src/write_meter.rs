@@ -9,7 +9,7 @@ use vela_driver::{LogIoMeter, LogWriteStats};
 use vela_http::LogWriteHistograms;
 use vela_log::block::Block;
 use vela_log::shard::WORTH_A_WRITE;
-use vela_log::sorted::BackgroundWork;
+use vela_log::sorted::BackgroundIoTask;
 use vela_log::wal::WalEvent;
 
 pub(super) struct WriteMeter {
@@ -71,7 +71,7 @@ impl LogIoMeter for WriteMeter {
         self.stalls.requested(LogRequestKey::Checkpoint);
     }
 
-    fn beginning(&mut self, work: &mut BackgroundWork) {
+    fn beginning(&mut self, work: &mut BackgroundIoTask) {
         self.stalls.began(work);
     }
 

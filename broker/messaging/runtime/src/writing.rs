@@ -11,7 +11,7 @@ use rustix::net::{SendAncillaryBuffer, SendFlags};
 use std::io::{self, IoSlice, Write};
 use std::net::TcpStream;
 use vela_security::tls::{MAX_WRITE, TlsScratchBuffer, TlsSession};
-use vela_system::sockets::{SocketBudgetShare, first_bytes};
+use vela_system::sockets::{SocketBufferQuota, first_bytes};
 
 /// Maximum bytes sent to one connection before other connections are served.
 const SEND_BUDGET: usize = 1024 * 1024;
@@ -32,12 +32,12 @@ enum SocketSendResult {
 }
 
 /// A socket writer that writes no more than the socket's share of the kernel buffer budget allows.
-struct BudgetedSocketWriter<'a> {
+struct BufferLimitedSocketWriter<'a> {
     stream: &'a TcpStream,
-    share: &'a mut SocketBudgetShare,
+    share: &'a mut SocketBufferQuota,
 }
 
-impl Write for BudgetedSocketWriter<'_> {
+impl Write for BufferLimitedSocketWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.write_vectored(&[IoSlice::new(bytes)])
     }
@@ -86,7 +86,7 @@ fn send<E: CoreEngine>(
     };
     let (mut total, socket) = (
         0,
-        &mut BudgetedSocketWriter {
+        &mut BufferLimitedSocketWriter {
             stream: &conn.stream,
             share: &mut conn.share,
         },
@@ -107,7 +107,7 @@ fn send<E: CoreEngine>(
 /// Sends output without TLS, in as few system calls as possible, and adds the sent bytes to
 /// `total`.
 fn send_plain(
-    socket: &mut BudgetedSocketWriter<'_>,
+    socket: &mut BufferLimitedSocketWriter<'_>,
     output: &mut impl ConnectionOutput,
     total: &mut usize,
 ) -> io::Result<SocketSendResult> {
@@ -134,7 +134,7 @@ fn send_plain(
 /// Sends output through TLS. Output counts as sent once it is encrypted.
 fn send_tls(
     tls: &mut TlsSession,
-    socket: &mut BudgetedSocketWriter<'_>,
+    socket: &mut BufferLimitedSocketWriter<'_>,
     scratch: &mut TlsScratchBuffer,
     output: &mut impl ConnectionOutput,
     total: &mut usize,

@@ -100,7 +100,7 @@ impl TopicSegment {
 
 /// When each kind of [`LayoutChange`] was last made, in milliseconds since the Unix epoch; 0 if never.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default, Serialize, Deserialize)]
-struct LastLayoutChanges {
+struct LayoutChangeTimestamps {
     split: u64,
     merge: u64,
     rebucket: u64,
@@ -118,7 +118,7 @@ pub struct ScalableTopic {
     #[serde(default)]
     partitioned: bool,
     #[serde(default)]
-    changed: LastLayoutChanges,
+    changed: LayoutChangeTimestamps,
     /// The properties set at creation. Namespace-wide consumers select topics by these properties.
     #[serde(default)]
     pub properties: BTreeMap<String, String>,
@@ -145,16 +145,16 @@ pub fn name_refusal(name: &TopicName) -> Option<String> {
 
 /// A condition that prevents any scalable topic from being created.
 #[derive(Copy, Clone, Debug)]
-pub enum ScalableCreationBlocker {
+pub enum ScalableTopicBlockReason {
     /// The cluster is not upgraded yet, and may have brokers that do not know scalable topics.
-    Upgrade(vela_base::format::TooOld),
+    Upgrade(vela_base::format::FormatTooOldError),
     /// The new topic would be replicated to other clusters, which scalable topics do not support.
     Replication,
     /// The clients of the namespace are being migrated to another cluster.
     Migration,
 }
 
-impl ScalableCreationBlocker {
+impl ScalableTopicBlockReason {
     /// Returns the error message for the failed creation of the scalable topic `name`.
     pub fn text(self, name: &TopicName) -> String {
         let reason = match self {

@@ -34,9 +34,9 @@ impl FoundSegmentLog {
 }
 
 /// The whole hash space as ordered, disjoint ranges, each with the segments that owned it last.
-struct HashRangeOwners(Vec<(Range<u32>, Vec<u64>)>);
+struct HashRangeOwnerMap(Vec<(Range<u32>, Vec<u64>)>);
 
-impl HashRangeOwners {
+impl HashRangeOwnerMap {
     /// Assigns a hash range to segment `id`, and returns the previous owners of that range.
     fn hand_over(&mut self, (first, last): (u16, u16), id: u64) -> Vec<u64> {
         let (start, end) = (u32::from(first), u32::from(last) + 1);
@@ -114,7 +114,7 @@ impl ScalableTopic {
             ms: now_ms,
         };
         let legacy = logs.iter().filter(|(_, it)| it.name.segment().is_none());
-        let mut owners = HashRangeOwners(vec![(0..HASHES, legacy.map(|(id, _)| *id).collect())]);
+        let mut owners = HashRangeOwnerMap(vec![(0..HASHES, legacy.map(|(id, _)| *id).collect())]);
         for log in logs.into_values() {
             let ((id, hashes), legacy) = (log.place(), log.name.segment().is_none());
             let parents = match legacy {

@@ -135,7 +135,7 @@ pub struct ConsumerGroupSizes {
 
 /// The sampled traffic of an active segment.
 #[derive(Copy, Clone, Debug)]
-struct SegmentLoad {
+struct SegmentLoadStats {
     counts: TrafficCounts<u64>,
     at_ms: u64,
     /// The traffic per second between the last two samples.
@@ -147,7 +147,7 @@ struct SegmentLoad {
 /// the Unix epoch.
 #[derive(Debug, Default)]
 pub struct TopicAutoScaler {
-    loads: BTreeMap<u64, SegmentLoad>,
+    loads: BTreeMap<u64, SegmentLoadStats>,
 }
 
 /// Returns whether `seconds` have passed since `since_ms`. A backward clock jump also counts, or
@@ -181,7 +181,7 @@ impl TopicAutoScaler {
                 })
             });
             let cold = before.filter(|_| rates.is_some_and(|rates| policy.is_cold(rates)));
-            let load = SegmentLoad {
+            let load = SegmentLoadStats {
                 counts,
                 at_ms: now_ms,
                 rates,
@@ -193,7 +193,7 @@ impl TopicAutoScaler {
 
     /// Registers new segments with zero counters, so that their first sample already yields a rate.
     pub fn begin(&mut self, ids: impl Iterator<Item = u64>, now_ms: u64) {
-        let load = SegmentLoad {
+        let load = SegmentLoadStats {
             counts: [0; 4],
             at_ms: now_ms,
             rates: None,

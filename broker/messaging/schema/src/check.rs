@@ -93,7 +93,7 @@ fn is_old_json(data: &[u8]) -> bool {
 }
 
 /// A schema that is compared with many others, and parsed only once.
-pub(super) struct SchemaUnderComparison<'a> {
+pub(super) struct LazilyParsedSchema<'a> {
     schema: &'a Schema,
     avro: OnceCell<Result<ParsedAvroSchema, AvroError>>,
     canonical: OnceCell<String>,
@@ -101,9 +101,9 @@ pub(super) struct SchemaUnderComparison<'a> {
     comparison: Cell<SchemaComparisonBudget>,
 }
 
-impl<'a> SchemaUnderComparison<'a> {
+impl<'a> LazilyParsedSchema<'a> {
     pub(super) fn new(schema: &'a Schema) -> Self {
-        SchemaUnderComparison {
+        LazilyParsedSchema {
             schema,
             avro: OnceCell::new(),
             canonical: OnceCell::new(),
@@ -296,7 +296,7 @@ fn beginning(data: &[u8]) -> String {
 
 #[cfg(test)]
 fn same(old: &Schema, new: &Schema) -> bool {
-    SchemaUnderComparison::new(new).same(old)
+    LazilyParsedSchema::new(new).same(old)
 }
 
 #[cfg(test)]

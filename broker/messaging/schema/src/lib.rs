@@ -274,7 +274,7 @@ impl Schema {
     /// # Errors
     /// [`SchemaError::Incompatible`] with the reason.
     pub fn check(&self, old: &Schema, strategy: Strategy) -> Result<(), SchemaError> {
-        check::SchemaUnderComparison::new(self).follows(old, strategy)
+        check::LazilyParsedSchema::new(self).follows(old, strategy)
     }
 }
 

@@ -181,14 +181,14 @@ impl SchemaVersions {
 
     /// Returns the version number of `schema`, if an equal schema is stored.
     pub fn find(&self, schema: &Schema) -> Option<u64> {
-        self.find_compared(&check::SchemaUnderComparison::new(schema), schema)
+        self.find_compared(&check::LazilyParsedSchema::new(schema), schema)
     }
 
     /// Finds the version number of an equal schema. Searches by bytes first, which usually
     /// suffices; then by Avro canonical form, where the fingerprint allows a match.
     fn find_compared(
         &self,
-        compared: &check::SchemaUnderComparison<'_>,
+        compared: &check::LazilyParsedSchema<'_>,
         schema: &Schema,
     ) -> Option<u64> {
         let all = || self.all.iter().rev();
@@ -231,7 +231,7 @@ impl SchemaVersions {
     /// [`SchemaError::Incompatible`] with the reason.
     pub fn check(&self, schema: &Schema, strategy: Strategy) -> Result<(), SchemaError> {
         if strategy.is_transitive() {
-            let schema = check::SchemaUnderComparison::new(schema);
+            let schema = check::LazilyParsedSchema::new(schema);
             let mut all = self.all.iter();
             all.try_for_each(|old| schema.follows(&old.schema, strategy))
         } else {
@@ -251,7 +251,7 @@ impl SchemaVersions {
         now_ms: u64,
     ) -> Result<SchemaPutOutcome, SchemaError> {
         self.validate(&schema)?;
-        let compared = check::SchemaUnderComparison::new(&schema);
+        let compared = check::LazilyParsedSchema::new(&schema);
         if let Some(version) = self.find_compared(&compared, &schema) {
             return Ok(SchemaPutOutcome::Exists(version));
         }
@@ -313,7 +313,7 @@ impl SchemaVersions {
                 schema.kind.name()
             )));
         }
-        let compared = check::SchemaUnderComparison::new(schema);
+        let compared = check::LazilyParsedSchema::new(schema);
         if self.find_compared(&compared, schema).is_some() {
             compared.allow_any_defaults();
         }

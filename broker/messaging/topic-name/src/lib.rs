@@ -84,7 +84,7 @@ impl fmt::Display for SegmentName {
 /// Why a text is not a topic name.
 #[derive(Debug, Clone, Eq, PartialEq, thiserror::Error)]
 #[error("Invalid topic name: '{name}': {reason}")]
-pub struct InvalidName {
+pub struct InvalidTopicNameError {
     name: String,
     reason: &'static str,
 }
@@ -102,8 +102,8 @@ impl TopicName {
     /// # Errors
     /// Fails for a wrong number of parts, an unknown domain, an empty part, or an invalid character
     /// in the tenant or namespace.
-    pub fn parse(text: &str) -> Result<TopicName, InvalidName> {
-        let bad = |reason| InvalidName {
+    pub fn parse(text: &str) -> Result<TopicName, InvalidTopicNameError> {
+        let bad = |reason| InvalidTopicNameError {
             name: text.chars().take(256).collect(),
             reason,
         };
@@ -160,10 +160,10 @@ impl TopicName {
     ///
     /// # Errors
     /// Fails like [`Self::parse`], and also for the reserved names of topics that store packages.
-    pub fn parse_public(text: &str) -> Result<TopicName, InvalidName> {
+    pub fn parse_public(text: &str) -> Result<TopicName, InvalidTopicNameError> {
         let name = Self::parse(text)?;
         match name.is_package() {
-            true => Err(InvalidName {
+            true => Err(InvalidTopicNameError {
                 name: name.local().to_owned(),
                 reason: "it is reserved for the file of a package",
             }),
@@ -175,7 +175,7 @@ impl TopicName {
     ///
     /// # Errors
     /// The namespace's name is invalid.
-    pub fn of_package(namespace: &str, id: u128) -> Result<TopicName, InvalidName> {
+    pub fn of_package(namespace: &str, id: u128) -> Result<TopicName, InvalidTopicNameError> {
         Self::parse(&format!("persistent://{namespace}/{PACKAGE}{id:032x}"))
     }
 

@@ -34,7 +34,7 @@ impl<T: Send + Sync> CachedCredentials<T> {
         &'static self,
         source: &CloudCredentialProvider<T>,
     ) -> CloudCredentialProvider<T> {
-        Arc::new(LastGoodCredentials {
+        Arc::new(FallbackCredentialProvider {
             keys: self,
             source: Arc::clone(source),
             renewing: Mutex::default(),
@@ -74,20 +74,20 @@ impl<T: Send + Sync> CachedCredentials<T> {
     }
 }
 
-struct LastGoodCredentials<T: 'static> {
+struct FallbackCredentialProvider<T: 'static> {
     keys: &'static CachedCredentials<T>,
     source: CloudCredentialProvider<T>,
     renewing: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl<T> fmt::Debug for LastGoodCredentials<T> {
+impl<T> fmt::Debug for FallbackCredentialProvider<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LastGood").finish_non_exhaustive()
     }
 }
 
 #[async_trait]
-impl<T: Send + Sync> CredentialProvider for LastGoodCredentials<T> {
+impl<T: Send + Sync> CredentialProvider for FallbackCredentialProvider<T> {
     type Credential = T;
 
     async fn get_credential(&self) -> object_store::Result<Arc<T>> {

@@ -98,14 +98,14 @@ pub struct ObjectStoreBucket {
     uploads: Arc<()>,
     has_slow_lists: AtomicBool,
     is_versioned: AtomicBool,
-    others: Option<OtherBucketSettings>,
+    others: Option<SecondaryBucketSettings>,
 }
 
 /// The settings used to open a cluster's other buckets. They contain secrets, so `Debug` omits
 /// them.
-struct OtherBucketSettings(Box<Settings>);
+struct SecondaryBucketSettings(Box<Settings>);
 
-impl std::fmt::Debug for OtherBucketSettings {
+impl std::fmt::Debug for SecondaryBucketSettings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Others").finish_non_exhaustive()
     }
@@ -185,7 +185,7 @@ impl ObjectStoreBucket {
 
     /// Stores `settings`, so that [`Bucket::open`] can open the cluster's other buckets.
     pub(crate) fn opening_by(self, settings: &Settings) -> Self {
-        let others = Some(OtherBucketSettings(settings.clone().into()));
+        let others = Some(SecondaryBucketSettings(settings.clone().into()));
         Self { others, ..self }
     }
 
@@ -522,7 +522,7 @@ impl Bucket for ObjectStoreBucket {
 
     fn open(&self, url: &str) -> Result<Self, ObjectStoreError> {
         let refused = || ObjectStoreError::Refused(format!("cannot open the store {url:?}"));
-        let OtherBucketSettings(settings) = self.others.as_ref().ok_or_else(refused)?;
+        let SecondaryBucketSettings(settings) = self.others.as_ref().ok_or_else(refused)?;
         Ok(crate::connect_journal(settings, url)?
             .0
             .counted_in(self.report()))

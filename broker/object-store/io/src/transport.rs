@@ -13,7 +13,7 @@ use object_store::client::{
     HttpRequestBody, HttpResponse, HttpResponseBody, HttpService, ReqwestConnector,
 };
 use object_store::{Certificate, ClientConfigKey, ClientOptions, PutPayload};
-use vela_net::ConnectionActivity;
+use vela_net::LastReceiveTime;
 
 use crate::carriers::carry;
 
@@ -69,7 +69,7 @@ impl StoreHttpConnector {
 
 impl HttpConnector for StoreHttpConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let names = Arc::new(SpreadingDnsResolver::of(options));
+        let names = Arc::new(LoadBalancingDnsResolver::of(options));
         let options = options.clone().with_timeout_disabled();
         let mut transport = StoreHttpTransport {
             options: options.with_dns_resolver(names),
@@ -87,11 +87,11 @@ impl HttpConnector for StoreHttpConnector {
 
 /// A DNS resolver that spreads connections over the last successfully resolved addresses of a host.
 #[derive(Debug)]
-struct SpreadingDnsResolver {
+struct LoadBalancingDnsResolver {
     keeps_order: bool,
 }
 
-impl SpreadingDnsResolver {
+impl LoadBalancingDnsResolver {
     /// Reads the `AWS_RANDOMIZE_ADDRESSES` option or its equivalent, which the library ignores once
     /// it is given a custom resolver.
     fn of(options: &ClientOptions) -> Self {
@@ -103,7 +103,7 @@ impl SpreadingDnsResolver {
     }
 }
 
-impl DnsResolver for SpreadingDnsResolver {
+impl DnsResolver for LoadBalancingDnsResolver {
     fn resolve(&self, host: &str) -> DnsFuture {
         static TURN: AtomicUsize = AtomicUsize::new(0);
         let (host, keeps_order) = (host.to_owned(), self.keeps_order);
@@ -173,14 +173,14 @@ impl HttpService for StoreHttpTransport {
 tokio::task_local! {
     /// The current request's progress tracker. A task-local is the only way to pass it through
     /// `object_store`, because lists and deletions take no options.
-    static PROGRESS: ConnectionActivity;
+    static PROGRESS: LastReceiveTime;
 }
 
 /// Returns the progress tracker of the request being polled, or a new one outside of
 /// [`unless_silent`].
-pub(crate) fn progress() -> ConnectionActivity {
+pub(crate) fn progress() -> LastReceiveTime {
     PROGRESS
-        .try_with(ConnectionActivity::clone)
+        .try_with(LastReceiveTime::clone)
         .unwrap_or_default()
 }
 
@@ -190,7 +190,7 @@ pub(crate) fn unless_silent<T>(
     limit: impl Fn() -> Duration,
     request: impl Future<Output = T>,
 ) -> impl Future<Output = Result<T, Duration>> {
-    let progress = ConnectionActivity::default();
+    let progress = LastReceiveTime::default();
     // Box the future. Each `async fn` that forwards a future reserves space for it twice, which
     // would add up to more than a thread's stack.
     let request = Box::pin(PROGRESS.scope(progress.clone(), request));
@@ -198,7 +198,7 @@ pub(crate) fn unless_silent<T>(
 }
 
 /// A chunk of an upload body that reports progress when the connection drops it after writing it.
-struct UploadProgressChunk(Bytes, ConnectionActivity);
+struct UploadProgressChunk(Bytes, LastReceiveTime);
 
 impl AsRef<[u8]> for UploadProgressChunk {
     fn as_ref(&self) -> &[u8] {
@@ -234,7 +234,7 @@ mod tests {
     #[test]
     fn addresses_keep_their_order_only_if_the_option_says_so() {
         let off = ClientOptions::new().with_config(ClientConfigKey::RandomizeAddresses, "False");
-        assert!(SpreadingDnsResolver::of(&off).keeps_order);
-        assert!(!SpreadingDnsResolver::of(&ClientOptions::new()).keeps_order);
+        assert!(LoadBalancingDnsResolver::of(&off).keeps_order);
+        assert!(!LoadBalancingDnsResolver::of(&ClientOptions::new()).keeps_order);
     }
 }

@@ -19,7 +19,7 @@ use rustc_hash::FxHashMap;
 
 pub use self::ahead::ReadAheadTracker;
 pub use self::memory::MemoryChunkCache;
-pub use self::slots::CacheFileSlots;
+pub use self::slots::CacheFileSlotMap;
 use crate::ObjectStoreError;
 
 /// To save requests, up to this many bytes may be fetched for each byte that readers need.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 
-use crate::format::{self, ObjectRun};
+use crate::format::{self, ObjectIdRange};
 use crate::object::{self, DATA, FRAME_BYTES, OBJECT_BYTES, ObjectChunk, ObjectId, stored_len};
 use crate::{Bucket, ObjectStoreError};
 
@@ -153,7 +153,7 @@ impl<B: Bucket> BucketClient<B> {
     /// Fails if a request or `take` fails.
     pub async fn download(
         &self,
-        runs: &[ObjectRun],
+        runs: &[ObjectIdRange],
         mut take: impl FnMut(Bytes) -> Result<(), ObjectStoreError>,
     ) -> Result<(), ObjectStoreError> {
         let objects = stream::iter(runs.iter().flat_map(|run| run.objects()));
@@ -169,7 +169,10 @@ impl<B: Bucket> BucketClient<B> {
     ///
     /// # Errors
     /// Fails if a request fails or the content is damaged.
-    pub async fn load<M: Message + Default>(&self, run: ObjectRun) -> Result<M, ObjectStoreError> {
+    pub async fn load<M: Message + Default>(
+        &self,
+        run: ObjectIdRange,
+    ) -> Result<M, ObjectStoreError> {
         let mut content = Vec::new();
         let append = |part: Bytes| {
             content.extend_from_slice(&part);
@@ -206,7 +209,7 @@ impl<B: Bucket> BucketClient<B> {
     /// Fails if a request fails.
     pub async fn put_run(
         &self,
-        run: ObjectRun,
+        run: ObjectIdRange,
         mut content: Bytes,
     ) -> Result<(), ObjectStoreError> {
         for chunk in run.objects() {
@@ -293,9 +296,9 @@ impl<B: Bucket> BucketClient<B> {
     /// Fails if a request fails.
     pub async fn missing(
         &self,
-        runs: impl Iterator<Item = ObjectRun>,
+        runs: impl Iterator<Item = ObjectIdRange>,
     ) -> Result<BTreeSet<ObjectId>, ObjectStoreError> {
-        let objects = runs.flat_map(ObjectRun::objects);
+        let objects = runs.flat_map(ObjectIdRange::objects);
         let mut missing: BTreeSet<_> = objects.map(|chunk| chunk.object).collect();
         let mut found = |name: &str| {
             if let Some(id) = ObjectId::parse(name) {

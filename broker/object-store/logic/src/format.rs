@@ -13,7 +13,7 @@ pub const CLUSTER: &str = "cluster";
 
 /// A run of data objects with consecutive serial numbers, which together store one byte sequence.
 #[derive(Copy, Clone, Eq, PartialEq, Message)]
-pub struct ObjectRun {
+pub struct ObjectIdRange {
     /// The generation of the writer that stored the objects: a number that increases whenever a
     /// process claims the bucket prefix.
     #[prost(uint64, tag = "1")]
@@ -26,7 +26,7 @@ pub struct ObjectRun {
     pub bytes: u64,
 }
 
-impl ObjectRun {
+impl ObjectIdRange {
     /// The serial numbers of the objects.
     pub fn serials(&self) -> Range<u64> {
         self.first..self.first + self.bytes.div_ceil(OBJECT_BYTES)

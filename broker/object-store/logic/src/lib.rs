@@ -18,7 +18,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-pub use self::cache::{CacheFileSlots, ReadAheadTracker};
+pub use self::cache::{CacheFileSlotMap, ReadAheadTracker};
 pub use self::client::{BucketClient, RestorePointId};
 pub use self::status::{BucketRequestCounts, BucketStatus, DatabaseStatus};
 
@@ -41,10 +41,10 @@ pub enum ObjectStoreError {
     /// A request has failed. It may have taken effect, or may still do so.
     #[error("a request to the bucket failed: {0}")]
     Failed(String),
-    /// A request to a database has failed, and may or may not take effect. `DatabaseReachability` says whether
+    /// A request to a database has failed, and may or may not take effect. `DatabaseFailureStage` says whether
     /// any server responded.
     #[error("a request to the database failed: {1}")]
-    Database(DatabaseReachability, String),
+    Database(DatabaseFailureStage, String),
     /// The object's bytes do not match its checksums.
     #[error("object {0} of the bucket does not match its checksum")]
     Damaged(String),
@@ -58,7 +58,7 @@ pub enum ObjectStoreError {
 
 /// How far a failed database request got. With several servers, the greatest value applies.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub enum DatabaseReachability {
+pub enum DatabaseFailureStage {
     /// No server that hosts the database responded.
     Unreachable,
     /// A server responded, but could not execute the request.
@@ -80,7 +80,7 @@ impl ObjectStoreError {
         matches!(
             self,
             Self::Database(
-                DatabaseReachability::Answered | DatabaseReachability::LoginRefused,
+                DatabaseFailureStage::Answered | DatabaseFailureStage::LoginRefused,
                 _
             )
         )

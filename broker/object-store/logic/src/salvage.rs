@@ -36,14 +36,14 @@ pub struct FilePartObject {
 
 /// The known integrity of an object's frame.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-enum FrameIntegrity {
+enum FrameIntegrityStatus {
     Unread,
     Intact,
     Damaged,
     Absent,
 }
 
-impl FrameIntegrity {
+impl FrameIntegrityStatus {
     fn loss(self, part: &FilePartObject) -> Option<ObjectStoreError> {
         match self {
             Self::Unread | Self::Intact => None,
@@ -73,12 +73,12 @@ impl ObjectFrame<'_> {
     }
 
     /// Verifies the frame's `stored` bytes, and returns its integrity and whatever content remains.
-    fn salvage(&self, stored: &[u8]) -> (FrameIntegrity, Bytes) {
+    fn salvage(&self, stored: &[u8]) -> (FrameIntegrityStatus, Bytes) {
         let len = (self.content().end - self.content().start) as usize;
         match object::decode(&self.part.name, self.number, stored) {
-            Ok(content) if content.len() == len => (FrameIntegrity::Intact, content),
+            Ok(content) if content.len() == len => (FrameIntegrityStatus::Intact, content),
             _ => (
-                FrameIntegrity::Damaged,
+                FrameIntegrityStatus::Damaged,
                 Bytes::copy_from_slice(stored.get(..len).unwrap_or(stored)),
             ),
         }
@@ -107,13 +107,13 @@ fn frames<'a>(
 /// A damage-tolerant reader of files stored as objects. Besides its cache, it keeps one byte of
 /// state per frame of each object read.
 #[derive(Debug)]
-pub struct SalvagingObjectReader {
+pub struct DamageTolerantObjectReader {
     cache: MemoryChunkCache<(String, u64)>,
     ahead: RefCell<ReadAheadTracker>,
-    states: RefCell<FxHashMap<String, Vec<FrameIntegrity>>>,
+    states: RefCell<FxHashMap<String, Vec<FrameIntegrityStatus>>>,
 }
 
-impl SalvagingObjectReader {
+impl DamageTolerantObjectReader {
     /// Creates a reader with a cache of `cache_bytes` bytes.
     pub fn new(cache_bytes: usize) -> Self {
         Self {
@@ -183,28 +183,28 @@ impl SalvagingObjectReader {
         parts: &[FilePartObject],
     ) -> Result<Vec<ObjectStoreError>, ObjectStoreError> {
         let mut unread = frames(parts, 0..u64::MAX);
-        unread.retain(|it| self.state(it) == FrameIntegrity::Unread);
+        unread.retain(|it| self.state(it) == FrameIntegrityStatus::Unread);
         self.load(client, unread, |_, _| {}).await?;
         let states = self.states.borrow();
         let loss = |part: &FilePartObject| states.get(&part.name)?.iter().max()?.loss(part);
         Ok(parts.iter().filter_map(loss).collect())
     }
 
-    fn state(&self, frame: &ObjectFrame<'_>) -> FrameIntegrity {
+    fn state(&self, frame: &ObjectFrame<'_>) -> FrameIntegrityStatus {
         let states = self.states.borrow();
         let known = states
             .get(&frame.part.name)
             .and_then(|it| it.get(frame.number as usize));
-        known.copied().unwrap_or(FrameIntegrity::Unread)
+        known.copied().unwrap_or(FrameIntegrityStatus::Unread)
     }
 
-    fn note(&self, frame: &ObjectFrame<'_>, state: FrameIntegrity) {
+    fn note(&self, frame: &ObjectFrame<'_>, state: FrameIntegrityStatus) {
         let mut states = self.states.borrow_mut();
         let states = states.entry(frame.part.name.clone()).or_default();
         let count = frame.part.len.div_ceil(FRAME_BYTES) as usize;
-        states.resize(count.max(states.len()), FrameIntegrity::Unread);
+        states.resize(count.max(states.len()), FrameIntegrityStatus::Unread);
         match states.get_mut(frame.number as usize) {
-            Some(known) if state != FrameIntegrity::Absent => *known = state,
+            Some(known) if state != FrameIntegrityStatus::Absent => *known = state,
             _ => states.fill(state),
         }
     }
@@ -216,7 +216,7 @@ impl SalvagingObjectReader {
         mut frames: Vec<ObjectFrame<'_>>,
         mut take: impl FnMut(&ObjectFrame<'_>, &[u8]),
     ) -> Result<(), ObjectStoreError> {
-        frames.retain(|it| self.state(it) != FrameIntegrity::Absent);
+        frames.retain(|it| self.state(it) != FrameIntegrityStatus::Absent);
         let runs = frames.chunk_by(|a, b| a.part == b.part && a.number + 1 == b.number);
         let runs = runs.flat_map(|run| run.chunks((CHUNK_BYTES / FRAME_BYTES) as usize));
         let mut answers = stream::iter(runs)
@@ -239,7 +239,7 @@ impl SalvagingObjectReader {
 async fn fetch(
     client: &BucketClient<impl Bucket>,
     run: &[ObjectFrame<'_>],
-) -> Result<Vec<(FrameIntegrity, Bytes)>, ObjectStoreError> {
+) -> Result<Vec<(FrameIntegrityStatus, Bytes)>, ObjectStoreError> {
     let Some((first, last)) = run.first().zip(run.last()) else {
         return Ok(Vec::new());
     };
@@ -269,11 +269,11 @@ async fn fetch(
                 "repeated reads of {name} returned different results"
             )));
         }
-        Err(ObjectStoreError::Absent(_)) => FrameIntegrity::Absent,
+        Err(ObjectStoreError::Absent(_)) => FrameIntegrityStatus::Absent,
         // Stores reject a range that starts beyond the end of the object, so check whether the
         // object is truncated.
         Err(error) => match size(client, name, range.end).await {
-            Ok(size) if size <= range.start => FrameIntegrity::Damaged,
+            Ok(size) if size <= range.start => FrameIntegrityStatus::Damaged,
             _ => return Err(error),
         },
     };

@@ -12,7 +12,7 @@ use vela_config::Settings;
 
 /// The client for a remote cluster. It keeps idle connections to the admin API open for a few
 /// seconds.
-pub struct RemoteCluster {
+pub struct RemoteClusterClient {
     pub(crate) name: String,
     pub(crate) login: Option<RemoteAuthMethod>,
     pub(crate) tls: RemoteTlsConfig,
@@ -20,7 +20,7 @@ pub struct RemoteCluster {
     pub(crate) connections: AdminConnectionPool,
 }
 
-impl RemoteCluster {
+impl RemoteClusterClient {
     /// Creates the client without reading any file or opening any connection. `record` has the
     /// fields of Pulsar's `ClusterData`. Credentials and TLS files that the record omits are taken
     /// from the `brokerClient*` settings.

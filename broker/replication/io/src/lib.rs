@@ -16,9 +16,9 @@ mod service;
 mod thread;
 mod topics;
 
-pub use cluster::RemoteCluster;
+pub use cluster::RemoteClusterClient;
 pub use reqwest::{Method, StatusCode};
 pub use rest::RemoteAdminResponse;
 pub use service::check_urls;
-pub use thread::{GeoReplicationHost, GeoReplicationService, MetadataReadCallback};
+pub use thread::{GeoReplicationEnvironment, GeoReplicationService, MetadataReadCallback};
 pub use topics::{encode, topic_path};

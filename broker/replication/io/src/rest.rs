@@ -1,6 +1,6 @@
 //! HTTP calls to a remote cluster's admin API.
 
-use crate::RemoteCluster;
+use crate::RemoteClusterClient;
 use crate::service::{WEB, is_address};
 use bytes::Bytes;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
@@ -86,7 +86,7 @@ impl AdminConnectionPool {
     }
 }
 
-impl RemoteCluster {
+impl RemoteClusterClient {
     /// Makes one admin API call, following redirects. `path` must be URL-encoded and start with a
     /// slash, and may have a query. If one of the cluster's addresses fails, the call is retried at
     /// the next address, so it must be idempotent.

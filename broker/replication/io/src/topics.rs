@@ -1,6 +1,6 @@
 //! Queries and creates topics on a remote cluster through its admin API.
 
-use crate::{RemoteAdminResponse, RemoteCluster};
+use crate::{RemoteAdminResponse, RemoteClusterClient};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
@@ -25,7 +25,7 @@ pub fn topic_path(topic: &str) -> String {
     format!("/admin/v2/{}", segments.join("/"))
 }
 
-impl RemoteCluster {
+impl RemoteClusterClient {
     /// Returns the number of partitions of a topic, given its full name: 0 if the topic is not
     /// partitioned, or `None` if it does not exist.
     ///

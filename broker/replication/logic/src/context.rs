@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use vela_base::backoff::Backoff;
-use vela_engine::admin::replication::ReplicationFailureStep;
+use vela_engine::admin::replication::ReplicationFailureStage;
 use vela_engine::name::{TopicDomain, TopicName};
 use vela_log::Position;
 use vela_proto::{BaseCommand, CommandCloseProducer, ServerError};
@@ -67,14 +67,14 @@ pub(crate) struct RequestHandle {
 
 /// A failure that makes a replicator restart.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct ReplicatorFault {
-    pub(crate) cause: ReplicationFailureStep,
+pub(crate) struct ReplicatorFailure {
+    pub(crate) cause: ReplicationFailureStage,
     pub(crate) text: String,
     pub(crate) entry: Option<Position>,
 }
 
-impl ReplicatorFault {
-    pub(crate) fn new(cause: ReplicationFailureStep, text: impl AsRef<str>) -> Self {
+impl ReplicatorFailure {
+    pub(crate) fn new(cause: ReplicationFailureStage, text: impl AsRef<str>) -> Self {
         Self {
             cause,
             text: text.as_ref().chars().take(TEXT_MAX).collect(),
@@ -82,13 +82,17 @@ impl ReplicatorFault {
         }
     }
 
-    pub(crate) fn refused(cause: ReplicationFailureStep, code: ServerError, message: &str) -> Self {
+    pub(crate) fn refused(
+        cause: ReplicationFailureStage,
+        code: ServerError,
+        message: &str,
+    ) -> Self {
         Self::new(cause, format!("{}: {message}", code.as_str_name()))
     }
 
     /// Creates the fault for an error or other unexpected command that arrived instead of the
     /// expected response.
-    pub(crate) fn answered(cause: ReplicationFailureStep, command: &BaseCommand) -> Self {
+    pub(crate) fn answered(cause: ReplicationFailureStage, command: &BaseCommand) -> Self {
         match &command.error {
             Some(error) => Self::refused(cause, error.error(), &error.message),
             None => {
@@ -98,7 +102,7 @@ impl ReplicatorFault {
         }
     }
 
-    pub(crate) fn overdue(cause: ReplicationFailureStep, request: &str, ms: u64) -> Self {
+    pub(crate) fn overdue(cause: ReplicationFailureStage, request: &str, ms: u64) -> Self {
         let seconds = ms / 1000;
         Self::new(cause, format!("no answer to {request} in {seconds} s"))
     }

@@ -1,7 +1,7 @@
 //! The geo-replication *pump*, a state machine that reads replicator cursors as a consumer of the
 //! local broker, and publishes their entries to other Vela or Apache Pulsar clusters.
 //!
-//! [`ReplicationPump`] performs no I/O. It receives bytes, results and the current time, and [`ReplicationPump::poll`]
+//! [`ReplicationStateMachine`] performs no I/O. It receives bytes, results and the current time, and [`ReplicationStateMachine::poll`]
 //! returns the actions that its driver must perform.
 //!
 //! This crate is internal: any release may change its API.
@@ -27,11 +27,11 @@ use vela_engine::admin::replication::ReplicatorReport;
 use vela_engine::name::TopicName;
 use vela_limiter::Account;
 
-pub use self::pump::ReplicationPump;
+pub use self::pump::ReplicationStateMachine;
 
 /// The configuration of the state machine (pump) that runs all replicators.
 #[derive(Clone)]
-pub struct ReplicationPumpConfig {
+pub struct ReplicationSenderConfig {
     /// The name of the local cluster.
     pub cluster: String,
     /// The memory account to which geo-replication charges its buffers.
@@ -71,13 +71,13 @@ pub struct TopicCheckId(pub u64);
 /// applies its own timeout to every action that needs a response.
 pub enum ReplicationIoAction {
     /// Open the privileged connection to the local broker, on which replicators read their cursors.
-    /// Respond with [`ReplicationPump::opened`] or [`ReplicationPump::closed`].
+    /// Respond with [`ReplicationStateMachine::opened`] or [`ReplicationStateMachine::closed`].
     OpenLocal {
         /// The id of the new connection.
         link: ReplicationConnId,
     },
     /// Connect to a broker of a remote cluster, and fetch the credentials for it. Respond with
-    /// [`ReplicationPump::opened`] or [`ReplicationPump::closed`].
+    /// [`ReplicationStateMachine::opened`] or [`ReplicationStateMachine::closed`].
     Dial {
         /// The id of the new connection.
         link: ReplicationConnId,
@@ -86,8 +86,8 @@ pub enum ReplicationIoAction {
         /// The broker's URL, whose scheme determines whether TLS is used.
         url: String,
     },
-    /// Fetch credentials for an AUTH_CHALLENGE. Respond with [`ReplicationPump::authenticated`] or
-    /// [`ReplicationPump::closed`].
+    /// Fetch credentials for an AUTH_CHALLENGE. Respond with [`ReplicationStateMachine::authenticated`] or
+    /// [`ReplicationStateMachine::closed`].
     Authenticate {
         /// The connection on which the challenge arrived.
         link: ReplicationConnId,
@@ -101,8 +101,8 @@ pub enum ReplicationIoAction {
         /// The cluster that rejected the credentials.
         cluster: Arc<str>,
     },
-    /// Queue bytes for writing, and call [`ReplicationPump::written`] as the socket accepts them.
-    /// The [`ReplicationPump`] limits the size of that queue.
+    /// Queue bytes for writing, and call [`ReplicationStateMachine::written`] as the socket accepts them.
+    /// The [`ReplicationStateMachine`] limits the size of that queue.
     Write {
         /// The connection to write to.
         link: ReplicationConnId,
@@ -115,9 +115,9 @@ pub enum ReplicationIoAction {
         link: ReplicationConnId,
     },
     /// Ensure that the remote cluster has the topic with as many partitions as the local topic.
-    /// Respond with [`ReplicationPump::checked`].
+    /// Respond with [`ReplicationStateMachine::checked`].
     CheckTopic {
-        /// The id to pass to [`ReplicationPump::checked`].
+        /// The id to pass to [`ReplicationStateMachine::checked`].
         check: TopicCheckId,
         /// The remote cluster.
         cluster: Arc<str>,

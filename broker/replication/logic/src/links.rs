@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use vela_codec::encode;
-use vela_engine::admin::replication::ReplicationFailureStep;
+use vela_engine::admin::replication::ReplicationFailureStage;
 use vela_proto::BaseCommand;
 
-use crate::context::ReplicatorFault;
+use crate::context::ReplicatorFailure;
 use crate::link::{RemoteBrokerAddress, ReplicationConnState};
 use crate::{ReplicationConnId, ReplicationIoAction};
 
@@ -22,7 +22,7 @@ pub(crate) struct ReplicationConnPool {
     links: BTreeMap<ReplicationConnId, ReplicationConnState>,
     by_address: BTreeMap<Option<RemoteBrokerAddress>, ReplicationConnId>,
     /// For each unreachable address, the time until which it is not dialed, and the last error.
-    unreachable: BTreeMap<Option<RemoteBrokerAddress>, (u64, ReplicatorFault)>,
+    unreachable: BTreeMap<Option<RemoteBrokerAddress>, (u64, ReplicatorFailure)>,
     actions: Vec<ReplicationIoAction>,
     last_id: u64,
 }
@@ -53,7 +53,7 @@ impl ReplicationConnPool {
         &mut self,
         address: Option<RemoteBrokerAddress>,
         now: u64,
-    ) -> Result<ReplicationConnId, ReplicatorFault> {
+    ) -> Result<ReplicationConnId, ReplicatorFailure> {
         if let Some(&id) = self.by_address.get(&address) {
             self.links.entry(id).and_modify(|link| link.used_at = now);
             return Ok(id);
@@ -70,8 +70,8 @@ impl ReplicationConnPool {
                 if self.of_cluster(&cluster).count() >= LINKS_MAX {
                     let text =
                         format!("{url}: the limit of {LINKS_MAX} connected brokers is reached");
-                    return Err(ReplicatorFault::new(
-                        ReplicationFailureStep::Connection,
+                    return Err(ReplicatorFailure::new(
+                        ReplicationFailureStage::Connection,
                         text,
                     ));
                 }
@@ -100,14 +100,14 @@ impl ReplicationConnPool {
         id: ReplicationConnId,
         why: &str,
         now: u64,
-    ) -> Option<ReplicatorFault> {
+    ) -> Option<ReplicatorFailure> {
         let link = self.links.remove(&id)?;
         self.by_address.remove(&link.address);
         let cause = match link.address {
-            Some(_) => ReplicationFailureStep::Connection,
-            None => ReplicationFailureStep::Source,
+            Some(_) => ReplicationFailureStage::Connection,
+            None => ReplicationFailureStage::Source,
         };
-        let fault = ReplicatorFault::new(cause, format!("{}: {why}", link.name()));
+        let fault = ReplicatorFailure::new(cause, format!("{}: {why}", link.name()));
         if link.peer().is_none() {
             let rest = (now + REST_MS, fault.clone());
             self.unreachable.insert(link.address, rest);

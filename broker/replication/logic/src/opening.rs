@@ -3,7 +3,7 @@
 
 use vela_codec::replication::{STAMPS_ACCEPTED, STAMPS_OFFERED};
 use vela_engine::admin::replication::{
-    GREETING_WANTED, ReplicationFailureStep, SHARES_LINK, TargetTopicState,
+    GREETING_WANTED, ReplicationFailureStage, SHARES_LINK, TargetTopicState,
 };
 use vela_proto::command_lookup_topic_response::LookupType;
 use vela_proto::{
@@ -12,13 +12,13 @@ use vela_proto::{
 };
 
 use crate::context::{
-    REQUEST_MS, ReplicatorContext, ReplicatorFault, ReplicatorIdentity, RequestHandle,
+    REQUEST_MS, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity, RequestHandle,
 };
 use crate::link::RemoteBrokerAddress;
 use crate::schemas::{SchemaFingerprint, SchemaVersionMap, fingerprint};
 use crate::sender::ReplicatorProducer;
 use crate::target::LookupServiceUrl;
-use crate::trust::{DeduplicationMethod, DuplicateReceiptTrust};
+use crate::trust::{DeduplicationMethod, ReplicatorDedupState};
 use crate::wire::command;
 use crate::{ReplicationConnId, ReplicationIoAction, TopicCheckId};
 
@@ -33,7 +33,7 @@ pub(crate) fn matching_url<'a>(
     service: &str,
     plain: &'a str,
     tls: &'a str,
-) -> Result<&'a str, ReplicatorFault> {
+) -> Result<&'a str, ReplicatorFailure> {
     let (url, scheme) = match service.starts_with("pulsar+ssl://") {
         true => (tls, "pulsar+ssl://"),
         false => (plain, "pulsar://"),
@@ -42,8 +42,8 @@ pub(crate) fn matching_url<'a>(
         return Ok(url);
     }
     let text = format!("the topic's broker advertises no {scheme} address");
-    Err(ReplicatorFault::new(
-        ReplicationFailureStep::Connection,
+    Err(ReplicatorFailure::new(
+        ReplicationFailureStage::Connection,
         text,
     ))
 }
@@ -102,17 +102,17 @@ impl ProducerOpenAttempt {
         self.deadline
     }
 
-    pub(crate) fn overdue(&self) -> ReplicatorFault {
+    pub(crate) fn overdue(&self) -> ReplicatorFailure {
         let (cause, request) = match self.step {
             ProducerOpenStep::Check(_) => (
-                ReplicationFailureStep::Topic,
+                ReplicationFailureStage::Topic,
                 "the check of the topic's partitions",
             ),
-            ProducerOpenStep::Lookup(_) => (ReplicationFailureStep::Connection, "LOOKUP"),
-            ProducerOpenStep::Schema(_) => (ReplicationFailureStep::Connection, "GET_SCHEMA"),
-            ProducerOpenStep::Producer(_) => (ReplicationFailureStep::Connection, "PRODUCER"),
+            ProducerOpenStep::Lookup(_) => (ReplicationFailureStage::Connection, "LOOKUP"),
+            ProducerOpenStep::Schema(_) => (ReplicationFailureStage::Connection, "GET_SCHEMA"),
+            ProducerOpenStep::Producer(_) => (ReplicationFailureStage::Connection, "PRODUCER"),
         };
-        ReplicatorFault::overdue(cause, request, REQUEST_MS)
+        ReplicatorFailure::overdue(cause, request, REQUEST_MS)
     }
 
     /// Abandons the attempt. Closes a pending producer, because it could still be created and would
@@ -129,11 +129,11 @@ impl ProducerOpenAttempt {
         pair: &ReplicatorIdentity,
         check: TopicCheckId,
         result: Result<(), String>,
-    ) -> Result<(), ReplicatorFault> {
+    ) -> Result<(), ReplicatorFailure> {
         if self.step != ProducerOpenStep::Check(check) {
             return Ok(());
         }
-        result.map_err(|text| ReplicatorFault::new(ReplicationFailureStep::Topic, text))?;
+        result.map_err(|text| ReplicatorFailure::new(ReplicationFailureStage::Topic, text))?;
         self.deadline = cx.now + REQUEST_MS;
         let link = reach(cx, pair, &self.service.url, None)?;
         self.look_up(cx, pair, link, false);
@@ -145,9 +145,9 @@ impl ProducerOpenAttempt {
         &mut self,
         cx: &mut ReplicatorContext,
         pair: &ReplicatorIdentity,
-        trust: &DuplicateReceiptTrust,
+        trust: &ReplicatorDedupState,
         mut answer: BaseCommand,
-    ) -> Result<Option<(ReplicatorProducer, TargetTopicState)>, ReplicatorFault> {
+    ) -> Result<Option<(ReplicatorProducer, TargetTopicState)>, ReplicatorFailure> {
         let link = self.request().and_then(|it| cx.links.get(it.link));
         let peer = link.and_then(|link| link.peer());
         match (self.step, peer, &answer.lookup_topic_response) {
@@ -162,8 +162,8 @@ impl ProducerOpenAttempt {
             }
             (ProducerOpenStep::Producer(producer), Some(peer), _) => {
                 let Some(success) = &answer.producer_success else {
-                    return Err(ReplicatorFault::answered(
-                        ReplicationFailureStep::Producer,
+                    return Err(ReplicatorFailure::answered(
+                        ReplicationFailureStage::Producer,
                         &answer,
                     ));
                 };
@@ -188,8 +188,8 @@ impl ProducerOpenAttempt {
                 )));
             }
             _ => {
-                return Err(ReplicatorFault::answered(
-                    ReplicationFailureStep::Connection,
+                return Err(ReplicatorFailure::answered(
+                    ReplicationFailureStage::Connection,
                     &answer,
                 ));
             }
@@ -221,10 +221,10 @@ impl ProducerOpenAttempt {
         cx: &mut ReplicatorContext,
         pair: &ReplicatorIdentity,
         found: &CommandLookupTopicResponse,
-    ) -> Result<(), ReplicatorFault> {
-        let cause = ReplicationFailureStep::Connection;
+    ) -> Result<(), ReplicatorFailure> {
+        let cause = ReplicationFailureStage::Connection;
         if found.response() == LookupType::Failed {
-            return Err(ReplicatorFault::refused(
+            return Err(ReplicatorFailure::refused(
                 cause,
                 found.error(),
                 found.message(),
@@ -242,7 +242,7 @@ impl ProducerOpenAttempt {
             self.redirects += 1;
             if self.redirects > REDIRECTS_MAX {
                 let text = format!("the lookup was redirected more than {REDIRECTS_MAX} times");
-                return Err(ReplicatorFault::new(cause, text));
+                return Err(ReplicatorFailure::new(cause, text));
             }
             self.look_up(cx, pair, link, found.authoritative());
             return Ok(());
@@ -267,11 +267,11 @@ impl ProducerOpenAttempt {
         link: ReplicationConnId,
         name: String,
         schema: Option<Schema>,
-    ) -> Result<(), ReplicatorFault> {
+    ) -> Result<(), ReplicatorFailure> {
         if schema.is_some() && cx.links.get(link).is_some_and(|link| link.is_congested()) {
             let text = "the connection's send queue is too full for the topic's schema";
-            return Err(ReplicatorFault::new(
-                ReplicationFailureStep::Connection,
+            return Err(ReplicatorFailure::new(
+                ReplicationFailureStage::Connection,
                 text,
             ));
         }
@@ -307,7 +307,7 @@ fn reach(
     pair: &ReplicatorIdentity,
     url: &str,
     proxy_to: Option<String>,
-) -> Result<ReplicationConnId, ReplicatorFault> {
+) -> Result<ReplicationConnId, ReplicatorFailure> {
     let address = RemoteBrokerAddress {
         cluster: pair.cluster.clone(),
         url: url.to_owned(),

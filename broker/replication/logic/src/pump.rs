@@ -11,19 +11,19 @@ use slab::Slab;
 use vela_codec::hot::{self, MessageView, ReceiptView};
 use vela_codec::{Frame, decode_command};
 use vela_engine::Now;
-use vela_engine::admin::replication::ReplicationFailureStep;
+use vela_engine::admin::replication::ReplicationFailureStage;
 use vela_engine::name::TopicName;
 use vela_limiter::{Account, Charge, Kind, Owner};
 use vela_proto::base_command::Type;
 
 use crate::context::{
-    ReplicatorContext, ReplicatorFault, ReplicatorIdentity, RequestHandle, SLOT_BITS, slot_of,
+    ReplicatorContext, ReplicatorFailure, ReplicatorIdentity, RequestHandle, SLOT_BITS, slot_of,
 };
 use crate::replicator::Replicator;
-use crate::target::{AdmissionTicket, TargetAdmissionQueue};
+use crate::target::{AdmissionQueuePosition, TargetAdmissionQueue};
 use crate::wire::addressee;
 use crate::{
-    ConnectCredentials, ReplicationConnId, ReplicationIoAction, ReplicationPumpConfig,
+    ConnectCredentials, ReplicationConnId, ReplicationIoAction, ReplicationSenderConfig,
     TargetClusterConfig, TopicCheckId,
 };
 
@@ -44,23 +44,23 @@ const UNUSED_MS: u64 = 60_000;
 
 /// A replicator, with its registrations in the queue of replicators to run, the timers, and its
 /// target cluster's queue for opening producers.
-struct ReplicatorSlot {
+struct RegisteredReplicator {
     replicator: Replicator,
     is_woken: bool,
     timer: Option<u64>,
-    ticket: Option<AdmissionTicket>,
+    ticket: Option<AdmissionQueuePosition>,
     _charge: Charge,
 }
 
 /// All active replicators, and the queue of those that have received an event since they last
 /// advanced.
 #[derive(Default)]
-struct ActiveReplicators {
-    slots: Slab<Box<ReplicatorSlot>>,
+struct ActiveReplicatorTable {
+    slots: Slab<Box<RegisteredReplicator>>,
     woken: VecDeque<usize>,
 }
 
-impl ActiveReplicators {
+impl ActiveReplicatorTable {
     /// Queues the replicator in slot `index` to advance, and returns it. A late response may reach
     /// a new replicator in a reused slot, which ignores it because the id is unknown.
     fn wake(&mut self, index: usize) -> Option<&mut Replicator> {
@@ -87,11 +87,11 @@ impl ActiveReplicators {
     }
 }
 
-/// The I/O-free state machine that runs all active replicators of a broker. Call [`ReplicationPump::poll`]
+/// The I/O-free state machine that runs all active replicators of a broker. Call [`ReplicationStateMachine::poll`]
 /// after each batch of other calls.
-pub struct ReplicationPump {
+pub struct ReplicationStateMachine {
     cx: ReplicatorContext,
-    replicators: ActiveReplicators,
+    replicators: ActiveReplicatorTable,
     pairs: BTreeSet<(TopicName, Arc<str>)>,
     targets: BTreeMap<Arc<str>, TargetAdmissionQueue>,
     timers: BTreeSet<(u64, usize)>,
@@ -101,14 +101,14 @@ pub struct ReplicationPump {
     buffers: Charge,
 }
 
-impl ReplicationPump {
+impl ReplicationStateMachine {
     /// Creates the replication state machine without target clusters. It opens no connection until
     /// a topic has entries to replicate.
     #[must_use]
-    pub fn new(ReplicationPumpConfig { cluster, account }: ReplicationPumpConfig) -> Self {
+    pub fn new(ReplicationSenderConfig { cluster, account }: ReplicationSenderConfig) -> Self {
         Self {
             cx: ReplicatorContext::new(cluster),
-            replicators: ActiveReplicators::default(),
+            replicators: ActiveReplicatorTable::default(),
             pairs: BTreeSet::new(),
             targets: BTreeMap::new(),
             timers: BTreeSet::new(),
@@ -183,17 +183,19 @@ impl ReplicationPump {
         match charge {
             Err(text) => replicator.wait(
                 &mut self.cx,
-                ReplicatorFault::new(ReplicationFailureStep::Source, text),
+                ReplicatorFailure::new(ReplicationFailureStage::Source, text),
             ),
             Ok(charge) => {
                 self.pairs.insert(key);
-                self.replicators.slots.insert(Box::new(ReplicatorSlot {
-                    replicator,
-                    is_woken: false,
-                    timer: None,
-                    ticket: None,
-                    _charge: charge,
-                }));
+                self.replicators
+                    .slots
+                    .insert(Box::new(RegisteredReplicator {
+                        replicator,
+                        is_woken: false,
+                        timer: None,
+                        ticket: None,
+                        _charge: charge,
+                    }));
                 self.replicators.wake(slot);
             }
         }
@@ -475,7 +477,7 @@ impl ReplicationPump {
                 .actions
                 .extend(cluster.map(|cluster| ReplicationIoAction::Refused { cluster }));
             return Err(
-                ReplicatorFault::answered(ReplicationFailureStep::Connection, &command)
+                ReplicatorFailure::answered(ReplicationFailureStage::Connection, &command)
                     .text
                     .into(),
             );

@@ -16,7 +16,7 @@ use vela_proto::command_subscribe::SubType;
 use vela_proto::{CommandAck, CommandCloseConsumer, CommandFlow, CommandSubscribe, MessageIdData};
 
 use crate::context::{
-    REQUEST_MS, ReplicatorContext, ReplicatorFault, ReplicatorIdentity, RequestHandle,
+    REQUEST_MS, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity, RequestHandle,
 };
 use crate::trust::SourceEntryId;
 use crate::wire::command;
@@ -66,7 +66,7 @@ impl ReplicatorCursorReader {
     pub(crate) fn subscribe(
         cx: &mut ReplicatorContext,
         pair: &ReplicatorIdentity,
-    ) -> Result<Self, ReplicatorFault> {
+    ) -> Result<Self, ReplicatorFailure> {
         let local = cx.links.reach(None, cx.now)?;
         let consumer = cx.request(pair, local, |id| {
             let subscribe = CommandSubscribe {

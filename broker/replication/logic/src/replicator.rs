@@ -5,20 +5,20 @@ use std::mem;
 
 use vela_codec::hot::{MessageView, ReceiptView};
 use vela_engine::admin::replication::{
-    ReplicationFailureStep, ReplicatorReport, ReplicatorState, TargetTopicState,
+    ReplicationFailureStage, ReplicatorReport, ReplicatorState, TargetTopicState,
 };
 use vela_log::Position;
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandTopicMigrated, ServerError};
 
 use crate::context::{
-    REQUEST_MS, ReplicatorContext, ReplicatorFault, ReplicatorIdentity, RequestHandle, pause_ms,
+    REQUEST_MS, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity, RequestHandle, pause_ms,
 };
 use crate::opening::{ProducerOpenAttempt, matching_url};
 use crate::reader::ReplicatorCursorReader;
 use crate::sender::ReplicatorProducer;
-use crate::target::{AdmissionTicket, LookupServiceUrl};
-use crate::trust::{DuplicateReceiptTrust, SourceEntryId};
+use crate::target::{AdmissionQueuePosition, LookupServiceUrl};
+use crate::trust::{ReplicatorDedupState, SourceEntryId};
 use crate::{ReplicationConnId, ReplicationIoAction, TopicCheckId};
 
 /// How long a persistent topic may be idle before its replicator is closed, in milliseconds.
@@ -38,8 +38,8 @@ enum ReplicatorStage {
     /// The replicator is backing off until this time.
     Pausing(u64),
     Subscribing,
-    Queued(AdmissionTicket),
-    Opening(AdmissionTicket, ProducerOpenAttempt),
+    Queued(AdmissionQueuePosition),
+    Opening(AdmissionQueuePosition, ProducerOpenAttempt),
     Sending(Box<ReplicatorProducer>),
     Ended,
 }
@@ -48,7 +48,7 @@ pub(crate) struct Replicator {
     pair: ReplicatorIdentity,
     stage: ReplicatorStage,
     reader: Option<ReplicatorCursorReader>,
-    trust: DuplicateReceiptTrust,
+    trust: ReplicatorDedupState,
     /// The last entry that the target cluster has confirmed. It is kept because its ACK is lost if
     /// the local broker closes the replicator's consumer.
     confirmed: Option<SourceEntryId>,
@@ -69,7 +69,7 @@ impl Replicator {
             pair,
             stage: ReplicatorStage::Subscribing,
             reader: None,
-            trust: DuplicateReceiptTrust::default(),
+            trust: ReplicatorDedupState::default(),
             confirmed: None,
             migrated_to: None,
             failures: 0,
@@ -89,7 +89,7 @@ impl Replicator {
 
     /// Returns the replicator's position in its target cluster's queue for opening producers, while
     /// it waits there or is opening its producer.
-    pub(crate) fn ticket(&self) -> Option<AdmissionTicket> {
+    pub(crate) fn ticket(&self) -> Option<AdmissionQueuePosition> {
         match self.stage {
             ReplicatorStage::Queued(ticket) | ReplicatorStage::Opening(ticket, _) => Some(ticket),
             _ => None,
@@ -159,7 +159,7 @@ impl Replicator {
         }
     }
 
-    fn send(&mut self, cx: &mut ReplicatorContext) -> Result<(), ReplicatorFault> {
+    fn send(&mut self, cx: &mut ReplicatorContext) -> Result<(), ReplicatorFailure> {
         match &mut self.stage {
             ReplicatorStage::Pausing(until) if *until <= cx.now => {
                 self.stage = ReplicatorStage::Subscribing
@@ -188,7 +188,7 @@ impl Replicator {
         Ok(())
     }
 
-    fn read(&mut self, cx: &mut ReplicatorContext) -> Result<(), ReplicatorFault> {
+    fn read(&mut self, cx: &mut ReplicatorContext) -> Result<(), ReplicatorFailure> {
         let (may_subscribe, may_read) = match &self.stage {
             ReplicatorStage::Pausing(_) | ReplicatorStage::Ended => (false, false),
             ReplicatorStage::Sending(sender) => {
@@ -215,8 +215,8 @@ impl Replicator {
         };
         if reader.is_overdue(now) {
             self.close_reader(cx);
-            return Err(ReplicatorFault::overdue(
-                ReplicationFailureStep::Source,
+            return Err(ReplicatorFailure::overdue(
+                ReplicationFailureStage::Source,
                 "SUBSCRIBE",
                 REQUEST_MS,
             ));
@@ -226,7 +226,7 @@ impl Replicator {
             reader.grant(cx, &self.pair);
         }
         if reader.is_open() && matches!(self.stage, ReplicatorStage::Subscribing) {
-            self.stage = ReplicatorStage::Queued(AdmissionTicket {
+            self.stage = ReplicatorStage::Queued(AdmissionQueuePosition {
                 keeps_failing: self.failures > 1,
                 since: now,
                 slot: self.pair.slot,
@@ -353,7 +353,7 @@ impl Replicator {
         &mut self,
         cx: &mut ReplicatorContext,
         command: &BaseCommand,
-    ) -> Result<(), ReplicatorFault> {
+    ) -> Result<(), ReplicatorFailure> {
         use ServerError::{ServiceNotReady, SubscriptionNotFound, TopicNotFound};
         if let (Type::Success, Some(reader)) = (command.r#type(), &mut self.reader) {
             reader.opened();
@@ -373,8 +373,8 @@ impl Replicator {
             // cursor.
             Some(TopicNotFound | SubscriptionNotFound | ServiceNotReady) => self.end(cx),
             _ => {
-                return Err(ReplicatorFault::answered(
-                    ReplicationFailureStep::Source,
+                return Err(ReplicatorFailure::answered(
+                    ReplicationFailureStage::Source,
                     command,
                 ));
             }
@@ -387,7 +387,7 @@ impl Replicator {
         cx: &mut ReplicatorContext,
         link: ReplicationConnId,
         command: BaseCommand,
-    ) -> Result<(), ReplicatorFault> {
+    ) -> Result<(), ReplicatorFailure> {
         if let Some(migrated) = &command.topic_migrated {
             return self.migrate(cx, link, migrated);
         }
@@ -417,8 +417,8 @@ impl Replicator {
                 self.restart(cx, None)
             }
             _ => {
-                return Err(ReplicatorFault::answered(
-                    ReplicationFailureStep::Producer,
+                return Err(ReplicatorFailure::answered(
+                    ReplicationFailureStage::Producer,
                     &command,
                 ));
             }
@@ -431,7 +431,7 @@ impl Replicator {
         cx: &mut ReplicatorContext,
         link: ReplicationConnId,
         to: &CommandTopicMigrated,
-    ) -> Result<(), ReplicatorFault> {
+    ) -> Result<(), ReplicatorFailure> {
         let old = cx.links.get(link).map_or("", |link| link.name());
         let url = matching_url(old, to.broker_service_url(), to.broker_service_url_tls())?;
         // A service URL may list several hosts, which are tried in rotation.
@@ -440,8 +440,8 @@ impl Replicator {
         let host = hosts.split(',').nth(turn).unwrap_or(hosts);
         self.migrated_to = Some(format!("{scheme}://{host}"));
         let text = format!("the topic has migrated to {url}");
-        Err(ReplicatorFault::new(
-            ReplicationFailureStep::Connection,
+        Err(ReplicatorFailure::new(
+            ReplicationFailureStage::Connection,
             text,
         ))
     }
@@ -451,7 +451,7 @@ impl Replicator {
         &mut self,
         cx: &mut ReplicatorContext,
         link: ReplicationConnId,
-        fault: &ReplicatorFault,
+        fault: &ReplicatorFailure,
     ) {
         if self.consumer().is_some_and(|it| it.link == link) {
             let was_open = self
@@ -487,7 +487,7 @@ impl Replicator {
         &mut self,
         cx: &mut ReplicatorContext,
         next: ReplicatorStage,
-    ) -> Option<ReplicatorFault> {
+    ) -> Option<ReplicatorFailure> {
         match mem::replace(&mut self.stage, next) {
             ReplicatorStage::Opening(_, opening) => opening.abandon(cx, &self.pair),
             ReplicatorStage::Sending(sender) => {
@@ -503,7 +503,7 @@ impl Replicator {
         None
     }
 
-    fn restart(&mut self, cx: &mut ReplicatorContext, fault: Option<ReplicatorFault>) {
+    fn restart(&mut self, cx: &mut ReplicatorContext, fault: Option<ReplicatorFailure>) {
         self.failures = self.failures.saturating_add(1);
         let pausing = ReplicatorStage::Pausing(cx.now + pause_ms(self.failures));
         let fault = self.leave_stage(cx, pausing).or(fault);
@@ -535,7 +535,7 @@ impl Replicator {
     pub(crate) fn wait(
         &mut self,
         cx: &mut ReplicatorContext,
-        ReplicatorFault { cause, text, entry }: ReplicatorFault,
+        ReplicatorFailure { cause, text, entry }: ReplicatorFailure,
     ) {
         if self
             .reader
@@ -548,7 +548,7 @@ impl Replicator {
     }
 
     /// Logs a failure. A transient failure, such as a topic move, is logged only at `debug` level.
-    fn log(&self, cx: &mut ReplicatorContext, fault: &ReplicatorFault) {
+    fn log(&self, cx: &mut ReplicatorContext, fault: &ReplicatorFailure) {
         let (topic, cluster) = (self.pair.topic.as_str(), &*self.pair.cluster);
         let (entry, reason) = (fault.entry.map(tracing::field::display), &fault.text);
         let is_first_refusal = self.failures == 1 && entry.is_some();

@@ -7,7 +7,7 @@
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
-use vela_engine::admin::replication::{ReplicationFailureStep, UNLESS_DELETED};
+use vela_engine::admin::replication::{ReplicationFailureStage, UNLESS_DELETED};
 use vela_log::Position;
 use vela_proto::{
     BaseCommand, CommandGetOrCreateSchema, CommandGetSchema, Schema, ServerError, schema,
@@ -15,7 +15,7 @@ use vela_proto::{
 
 use crate::ReplicationConnId;
 use crate::context::{
-    REQUEST_MS, ReplicatorContext, ReplicatorFault, ReplicatorIdentity, RequestHandle,
+    REQUEST_MS, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity, RequestHandle,
 };
 use crate::wire::command;
 
@@ -111,11 +111,11 @@ impl SchemaVersionMap {
         self.question.as_ref().map(|question| question.deadline)
     }
 
-    pub(crate) fn check_time(&mut self, now: u64) -> Result<(), ReplicatorFault> {
+    pub(crate) fn check_time(&mut self, now: u64) -> Result<(), ReplicatorFailure> {
         let overdue = self.question.take_if(|question| question.deadline <= now);
         overdue.map_or(Ok(()), |question| {
-            let fault = ReplicatorFault::overdue(
-                ReplicationFailureStep::Schema,
+            let fault = ReplicatorFailure::overdue(
+                ReplicationFailureStage::Schema,
                 "the entry's schema",
                 REQUEST_MS,
             );
@@ -129,7 +129,7 @@ impl SchemaVersionMap {
         pair: &ReplicatorIdentity,
         version: SchemaVersionBytes,
         entry: Position,
-    ) -> Result<(), ReplicatorFault> {
+    ) -> Result<(), ReplicatorFailure> {
         self.fetch(cx, pair, (version, entry), None)
     }
 
@@ -140,7 +140,7 @@ impl SchemaVersionMap {
         cx: &mut ReplicatorContext,
         pair: &ReplicatorIdentity,
         question: &PendingSchemaLookup,
-    ) -> Result<(), ReplicatorFault> {
+    ) -> Result<(), ReplicatorFailure> {
         let wanted = u64::from_be_bytes(question.version);
         let next = self
             .offered
@@ -159,7 +159,7 @@ impl SchemaVersionMap {
         pair: &ReplicatorIdentity,
         (version, entry): (SchemaVersionBytes, Position),
         earlier: Option<u64>,
-    ) -> Result<(), ReplicatorFault> {
+    ) -> Result<(), ReplicatorFailure> {
         let asked = earlier.map_or(version.to_vec(), |it| {
             [&it.to_be_bytes(), UNLESS_DELETED].concat()
         });
@@ -190,7 +190,7 @@ impl SchemaVersionMap {
         pair: &ReplicatorIdentity,
         target: ReplicationConnId,
         answer: BaseCommand,
-    ) -> Result<(), ReplicatorFault> {
+    ) -> Result<(), ReplicatorFailure> {
         let Some(mut question) = self.question.take() else {
             return Ok(());
         };
@@ -254,13 +254,13 @@ fn remember<T>(list: &mut Vec<T>, item: T) {
     list.push(item);
 }
 
-fn fetched(answer: BaseCommand) -> Result<Option<Schema>, ReplicatorFault> {
-    let cause = ReplicationFailureStep::Source;
+fn fetched(answer: BaseCommand) -> Result<Option<Schema>, ReplicatorFailure> {
+    let cause = ReplicationFailureStage::Source;
     let Some(got) = answer.get_schema_response else {
-        return Err(ReplicatorFault::answered(cause, &answer));
+        return Err(ReplicatorFailure::answered(cause, &answer));
     };
     if got.error_code.is_some() && got.error_code() != ServerError::TopicNotFound {
-        return Err(ReplicatorFault::refused(
+        return Err(ReplicatorFailure::refused(
             cause,
             got.error_code(),
             got.error_message(),
@@ -269,13 +269,13 @@ fn fetched(answer: BaseCommand) -> Result<Option<Schema>, ReplicatorFault> {
     Ok(got.schema.filter(|it| it.r#type() != schema::Type::None))
 }
 
-fn registered(answer: &BaseCommand) -> Result<Option<SchemaVersionBytes>, ReplicatorFault> {
-    let cause = ReplicationFailureStep::Schema;
+fn registered(answer: &BaseCommand) -> Result<Option<SchemaVersionBytes>, ReplicatorFailure> {
+    let cause = ReplicationFailureStage::Schema;
     let Some(got) = &answer.get_or_create_schema_response else {
-        return Err(ReplicatorFault::answered(cause, answer));
+        return Err(ReplicatorFailure::answered(cause, answer));
     };
     if got.error_code.is_some() {
-        return Err(ReplicatorFault::refused(
+        return Err(ReplicatorFailure::refused(
             cause,
             got.error_code(),
             got.error_message(),

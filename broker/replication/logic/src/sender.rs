@@ -5,15 +5,15 @@ use bytes::BytesMut;
 use vela_codec::encode::{self, SendHead};
 use vela_codec::entry::{self, Entry, Replica};
 use vela_codec::hot::{MetadataView, ReceiptView};
-use vela_engine::admin::replication::{ReplicationFailureStep, SLOWED};
+use vela_engine::admin::replication::{ReplicationFailureStage, SLOWED};
 use vela_log::Position;
 use vela_proto::{BaseCommand, CommandSendError, ServerError};
 
-use crate::context::{ReplicatorContext, ReplicatorFault, ReplicatorIdentity, RequestHandle};
+use crate::context::{ReplicatorContext, ReplicatorFailure, ReplicatorIdentity, RequestHandle};
 use crate::flight::{InFlightEntries, InFlightEntry, ReplicatedEntryKind, is_duplicate};
 use crate::link::BrokerCapabilities;
 use crate::schemas::SchemaVersionMap;
-use crate::trust::{DeduplicationMethod, DuplicateReceiptTrust, SourceEntryId};
+use crate::trust::{DeduplicationMethod, ReplicatorDedupState, SourceEntryId};
 
 /// How long the oldest in-flight entry may wait for a receipt before the replicator restarts, in
 /// milliseconds.
@@ -25,8 +25,8 @@ const BEING_WRITTEN: &str = "Cannot determine whether the message is a duplicate
 /// The reason why a producer has stopped sending. The producer is closed only after all its SENDs
 /// have responses, so that no entry is sent twice.
 enum ProducerStopReason {
-    Fault(ReplicatorFault),
-    Refusal(ServerError, ReplicatorFault),
+    Fault(ReplicatorFailure),
+    Refusal(ServerError, ReplicatorFailure),
     /// The producer must be reopened under another name, to bypass the target's deduplication
     /// state: a name derived from this entry, or the normal name for `None`.
     Rename(Option<SourceEntryId>),
@@ -37,7 +37,7 @@ enum ProducerStopReason {
 /// The result of closing a replicator's producer.
 pub(crate) struct ProducerCloseResult {
     /// The fault that stopped the producer, if any.
-    pub(crate) fault: Option<ReplicatorFault>,
+    pub(crate) fault: Option<ReplicatorFailure>,
     /// The entries beyond the cursor that must be acknowledged individually, so that they are not
     /// sent again.
     pub(crate) done: Vec<Position>,
@@ -113,13 +113,13 @@ impl ReplicatorProducer {
         receipt.into_iter().chain(self.schemas.deadline()).min()
     }
 
-    pub(crate) fn check_time(&mut self, now: u64) -> Result<(), ReplicatorFault> {
+    pub(crate) fn check_time(&mut self, now: u64) -> Result<(), ReplicatorFailure> {
         if let Err(fault) = self.schemas.check_time(now) {
             self.stop.get_or_insert(ProducerStopReason::Fault(fault));
         }
         if !self.flight.is_empty() && now >= self.moved_at + RECEIPT_MS {
-            return Err(ReplicatorFault::overdue(
-                ReplicationFailureStep::Connection,
+            return Err(ReplicatorFailure::overdue(
+                ReplicationFailureStage::Connection,
                 "SEND",
                 RECEIPT_MS,
             ));
@@ -151,7 +151,7 @@ impl ReplicatorProducer {
         &mut self,
         cx: &mut ReplicatorContext,
         pair: &ReplicatorIdentity,
-        trust: &DuplicateReceiptTrust,
+        trust: &ReplicatorDedupState,
         origin: SourceEntryId,
         data: &[u8],
     ) -> bool {
@@ -173,10 +173,10 @@ impl ReplicatorProducer {
         &mut self,
         cx: &mut ReplicatorContext,
         pair: &ReplicatorIdentity,
-        trust: &DuplicateReceiptTrust,
+        trust: &ReplicatorDedupState,
         origin: SourceEntryId,
         data: &[u8],
-    ) -> Result<bool, ReplicatorFault> {
+    ) -> Result<bool, ReplicatorFailure> {
         let entry = Entry::parse(data).map_err(unreadable)?;
         let metadata = entry.metadata.unwrap_or_default();
         let view = MetadataView::parse_inline(metadata).map_err(unreadable)?;
@@ -232,7 +232,7 @@ impl ReplicatorProducer {
     /// entries overtake an entry that exceeds the topic's size limit, and does not reveal that
     /// limit. So an entry of an untried size is followed only by entries that would be rejected
     /// too. Chunks are exempt from the limit.
-    fn may_follow(&self, trust: &DuplicateReceiptTrust, next: &InFlightEntry) -> bool {
+    fn may_follow(&self, trust: &ReplicatorDedupState, next: &InFlightEntry) -> bool {
         let Some(last) = self.flight.last() else {
             return true;
         };
@@ -250,7 +250,7 @@ impl ReplicatorProducer {
         out: &mut BytesMut,
         sent: &InFlightEntry,
         num_messages: i32,
-    ) -> Result<(), ReplicatorFault> {
+    ) -> Result<(), ReplicatorFailure> {
         let head = SendHead {
             producer_id: self.producer.id,
             sequence_id: sent.sequence_id,
@@ -270,21 +270,21 @@ impl ReplicatorProducer {
         let text = format!(
             "the entry has {size} bytes and the target accepts at most {limit}: raise its maxMessageSize"
         );
-        Err(ReplicatorFault::new(ReplicationFailureStep::Entry, text))
+        Err(ReplicatorFailure::new(ReplicationFailureStage::Entry, text))
     }
 
     /// Handles a receipt. Returns the entry up to which the cursor may advance, if any.
     pub(crate) fn receipt(
         &mut self,
         cx: &mut ReplicatorContext,
-        trust: &mut DuplicateReceiptTrust,
+        trust: &mut ReplicatorDedupState,
         receipt: &ReceiptView,
     ) -> Option<SourceEntryId> {
         let Some(sent) = self.flight.receipt(self.dialect, receipt) else {
             let text = "the target sent a receipt that matches no entry";
             let stop = || {
-                ProducerStopReason::Fault(ReplicatorFault::new(
-                    ReplicationFailureStep::Connection,
+                ProducerStopReason::Fault(ReplicatorFailure::new(
+                    ReplicationFailureStage::Connection,
                     text,
                 ))
             };
@@ -315,8 +315,11 @@ impl ReplicatorProducer {
             self.stop = Some(ProducerStopReason::Slowed);
             return;
         }
-        let fault =
-            ReplicatorFault::refused(ReplicationFailureStep::Entry, error.error(), &error.message);
+        let fault = ReplicatorFailure::refused(
+            ReplicationFailureStage::Entry,
+            error.error(),
+            &error.message,
+        );
         if error.message.contains(BEING_WRITTEN) {
             self.stop.get_or_insert(ProducerStopReason::Fault(fault));
         } else if !matches!(self.stop, Some(ProducerStopReason::Refusal(..))) {
@@ -343,7 +346,7 @@ impl ReplicatorProducer {
         self,
         cx: &mut ReplicatorContext,
         pair: &ReplicatorIdentity,
-        trust: &mut DuplicateReceiptTrust,
+        trust: &mut ReplicatorDedupState,
     ) -> ProducerCloseResult {
         cx.close_producer(pair, self.producer);
         cx.pools.records -= self.flight.footprint();
@@ -380,7 +383,7 @@ impl ReplicatorProducer {
     }
 }
 
-fn unreadable(error: impl std::fmt::Display) -> ReplicatorFault {
+fn unreadable(error: impl std::fmt::Display) -> ReplicatorFailure {
     let text = format!("the entry's metadata cannot be read: {error}");
-    ReplicatorFault::new(ReplicationFailureStep::Entry, text)
+    ReplicatorFailure::new(ReplicationFailureStage::Entry, text)
 }

@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use vela_engine::admin::replication::ReplicationFailureStep;
+use vela_engine::admin::replication::ReplicationFailureStage;
 
-use crate::context::{ReplicatorContext, ReplicatorFault, pause_ms};
+use crate::context::{ReplicatorContext, ReplicatorFailure, pause_ms};
 use crate::link::RemoteBrokerAddress;
 use crate::{ReplicationConnId, TargetClusterConfig};
 
@@ -20,7 +20,7 @@ pub(crate) const OPENINGS_MAX: usize = 256;
 /// A replicator's position in the queue of replicators that wait to open a producer on its target
 /// cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct AdmissionTicket {
+pub(crate) struct AdmissionQueuePosition {
     pub(crate) keeps_failing: bool,
     pub(crate) since: u64,
     pub(crate) slot: usize,
@@ -36,7 +36,7 @@ pub(crate) struct LookupServiceUrl {
 pub(crate) struct TargetAdmissionQueue {
     target: TargetClusterConfig,
     /// The reason why the cluster's record is invalid, if it is.
-    rejection: Option<ReplicatorFault>,
+    rejection: Option<ReplicatorFailure>,
     /// The index of the service URL in use, and the connection to that URL.
     turn: usize,
     link: Option<ReplicationConnId>,
@@ -44,9 +44,9 @@ pub(crate) struct TargetAdmissionQueue {
     dial_at: Option<u64>,
     /// The reason why no replicator may open a producer on this cluster, and whether the queued
     /// replicators still have to be notified of it.
-    fault: Option<ReplicatorFault>,
+    fault: Option<ReplicatorFailure>,
     is_news: bool,
-    queue: BTreeSet<AdmissionTicket>,
+    queue: BTreeSet<AdmissionQueuePosition>,
     opening: BTreeSet<usize>,
 }
 
@@ -58,20 +58,23 @@ impl TargetAdmissionQueue {
     }
 
     pub(crate) fn reject(&mut self, why: &str) {
-        self.rejection = Some(ReplicatorFault::new(ReplicationFailureStep::Cluster, why));
+        self.rejection = Some(ReplicatorFailure::new(
+            ReplicationFailureStage::Cluster,
+            why,
+        ));
     }
 
-    pub(crate) fn enqueue(&mut self, ticket: AdmissionTicket) {
+    pub(crate) fn enqueue(&mut self, ticket: AdmissionQueuePosition) {
         self.queue.insert(ticket);
     }
 
     /// Removes a replicator that is no longer queued or opening its producer.
-    pub(crate) fn leave(&mut self, ticket: AdmissionTicket) {
+    pub(crate) fn leave(&mut self, ticket: AdmissionQueuePosition) {
         self.queue.remove(&ticket);
         self.opening.remove(&ticket.slot);
     }
 
-    pub(crate) fn fault(&self) -> Option<&ReplicatorFault> {
+    pub(crate) fn fault(&self) -> Option<&ReplicatorFailure> {
         self.fault.as_ref()
     }
 
@@ -87,7 +90,7 @@ impl TargetAdmissionQueue {
     pub(crate) fn link_ended(
         &mut self,
         link: ReplicationConnId,
-        fault: &ReplicatorFault,
+        fault: &ReplicatorFailure,
         now: u64,
     ) {
         if self.link.take_if(|own| *own == link).is_some() && !self.queue.is_empty() {
@@ -95,7 +98,7 @@ impl TargetAdmissionQueue {
         }
     }
 
-    fn fail(&mut self, fault: ReplicatorFault, now: u64) {
+    fn fail(&mut self, fault: ReplicatorFailure, now: u64) {
         self.turn = (self.turn + 1) % self.target.urls.len().max(1);
         self.failures = self.failures.saturating_add(1);
         self.dial_at = Some(now + pause_ms(self.failures));
@@ -109,7 +112,9 @@ impl TargetAdmissionQueue {
 
     /// Returns the reason why no replicator may open a producer on this cluster, and the indexes of
     /// the queued replicators, if the reason has changed since the last call.
-    pub(crate) fn take_news(&mut self) -> Option<(&ReplicatorFault, impl Iterator<Item = usize>)> {
+    pub(crate) fn take_news(
+        &mut self,
+    ) -> Option<(&ReplicatorFailure, impl Iterator<Item = usize>)> {
         let is_news = std::mem::take(&mut self.is_news);
         let fault = self.fault.as_ref().filter(|_| is_news)?;
         Some((fault, self.queue.iter().map(|ticket| ticket.slot)))
@@ -147,10 +152,10 @@ impl TargetAdmissionQueue {
         &mut self,
         cx: &mut ReplicatorContext,
         name: &Arc<str>,
-    ) -> Result<String, ReplicatorFault> {
+    ) -> Result<String, ReplicatorFailure> {
         let Some(url) = self.target.urls.get(self.turn) else {
             let text = format!("cluster {name} has no brokerServiceUrl configured");
-            let missing = || ReplicatorFault::new(ReplicationFailureStep::Cluster, text);
+            let missing = || ReplicatorFailure::new(ReplicationFailureStage::Cluster, text);
             return Err(self.rejection.clone().unwrap_or_else(missing));
         };
         let address = RemoteBrokerAddress {

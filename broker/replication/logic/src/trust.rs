@@ -39,7 +39,7 @@ impl SourceEntryId {
 /// The deduplication state that a replicator keeps across its producers, to judge the target's
 /// duplicate receipts.
 #[derive(Default)]
-pub(crate) struct DuplicateReceiptTrust {
+pub(crate) struct ReplicatorDedupState {
     /// The last entry that the target stored under the current producer name. If the target's
     /// deduplication high-water mark is beyond this entry, this replicator has set it.
     stored: Option<SourceEntryId>,
@@ -52,7 +52,7 @@ pub(crate) struct DuplicateReceiptTrust {
     refused: Option<Position>,
 }
 
-impl DuplicateReceiptTrust {
+impl ReplicatorDedupState {
     pub(crate) fn name(&self, usual: String, by_position: bool) -> String {
         let Some(SourceEntryId { position, stamp }) = self.renamed_for else {
             return usual;

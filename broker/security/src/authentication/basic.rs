@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use vela_config::Settings;
-use vela_system::stalls::{STALLS, StallSubject};
+use vela_system::stalls::{MonitoredTaskKind, STALLS};
 
 /// Maximum number of queued password checks, in total and per address. Further clients are told to
 /// retry.
@@ -33,7 +33,7 @@ const REMEMBERED: usize = 4096;
 const REST: u32 = 3;
 
 pub(super) struct BasicAuthProvider {
-    queue: Sender<PasswordCheck>,
+    queue: Sender<PasswordCheckRequest>,
     state: Arc<Mutex<BasicAuthState>>,
     /// A random key, so that login fingerprints are meaningless outside this process.
     fingerprint_key: hmac::Key,
@@ -46,7 +46,7 @@ struct BasicAuthState {
     verified: HashSet<Vec<u8>>,
 }
 
-struct PasswordCheck {
+struct PasswordCheckRequest {
     user: Arc<str>,
     password: String,
     /// The address whose queue limit the check counts toward. All addresses in an IPv6 /64 share
@@ -106,7 +106,7 @@ impl BasicAuthProvider {
             return Ok(identity);
         }
         let (verdict, answer) = oneshot::channel();
-        self.enqueue(PasswordCheck {
+        self.enqueue(PasswordCheckRequest {
             user: Arc::clone(&identity.role),
             password: password.to_owned(),
             peer: source_of(peer),
@@ -119,7 +119,7 @@ impl BasicAuthProvider {
         }
     }
 
-    fn enqueue(&self, check: PasswordCheck) -> Result<(), AuthFailureReason> {
+    fn enqueue(&self, check: PasswordCheckRequest) -> Result<(), AuthFailureReason> {
         let (peer, mut state) = (check.peer, lock(&self.state));
         let waiting = state.waiting.get(&peer).copied().unwrap_or(0);
         if waiting >= QUEUE_PER_ADDRESS || self.queue.try_send(check).is_err() {
@@ -131,13 +131,13 @@ impl BasicAuthProvider {
 }
 
 fn check_all(
-    checks: &Receiver<PasswordCheck>,
+    checks: &Receiver<PasswordCheckRequest>,
     state: &Mutex<BasicAuthState>,
     is_right: impl Fn(&str, &str) -> bool,
 ) {
     let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     for check in checks {
-        let _activity = STALLS.watch(StallSubject::this_thread());
+        let _activity = STALLS.watch(MonitoredTaskKind::this_thread());
         let began = cpu_time();
         // While the check was queued, the same login may have been verified, or the client may have
         // disconnected.

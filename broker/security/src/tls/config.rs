@@ -1,6 +1,6 @@
 //! Builds the rustls server configurations from the settings and PEM files.
 
-use super::validity::CertificateValidity;
+use super::validity::CertificateValidityPeriod;
 use super::verifier::TrustFileClientVerifier;
 use super::{pem, signatures};
 use std::fmt::Display;
@@ -126,7 +126,7 @@ pub(super) struct TlsServerConfigs {
     pub(super) web: Arc<ServerConfig>,
     /// The validity period of each certificate in the broker's chain, or `None` where it cannot be
     /// parsed.
-    pub(super) validity: Vec<Option<CertificateValidity>>,
+    pub(super) validity: Vec<Option<CertificateValidityPeriod>>,
 }
 
 /// The name and value of a setting that lists TLS versions or cipher suites, or `None` if the
@@ -139,7 +139,7 @@ impl TlsServerConfigs {
         let validity = identity
             .cert
             .iter()
-            .map(|der| CertificateValidity::of(der))
+            .map(|der| CertificateValidityPeriod::of(der))
             .collect();
         let identity = Arc::new(SingleCertAndKey::from(identity));
         let verifier = files.verifier(settings.tls_require_trusted_client_cert_on_connect)?;

@@ -29,7 +29,7 @@ use vela_system::RateLimitedWarning;
 
 /// TLS counters since startup, over all ports.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct TlsCounts {
+pub struct TlsConnectionStats {
     /// Number of successful handshakes.
     pub handshakes: u64,
     /// Number of handshakes that either side rejected. A peer that just disconnects, as a health
@@ -53,7 +53,7 @@ pub struct ServerTlsContext {
 struct TlsState {
     files: Arc<TlsPemFiles>,
     configs: TlsServerConfigs,
-    counts: TlsCounts,
+    counts: TlsConnectionStats,
     complaint: RateLimitedWarning,
 }
 
@@ -67,7 +67,7 @@ impl ServerTlsContext {
         let state = TlsState {
             configs: TlsServerConfigs::build(settings, &files)?,
             files: Arc::new(files),
-            counts: TlsCounts::default(),
+            counts: TlsConnectionStats::default(),
             complaint: RateLimitedWarning::default(),
         };
         let tls = Self {
@@ -115,7 +115,7 @@ impl ServerTlsContext {
     }
 
     /// Returns the handshake and certificate counters, for metrics.
-    pub fn counts(&self) -> TlsCounts {
+    pub fn counts(&self) -> TlsConnectionStats {
         self.state().counts
     }
 

@@ -11,12 +11,12 @@ const NOTICE: u64 = 14 * 24 * 3600;
 
 /// A certificate's validity period: the first and last valid second, since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct CertificateValidity {
+pub(super) struct CertificateValidityPeriod {
     pub(super) not_before: u64,
     pub(super) not_after: u64,
 }
 
-impl CertificateValidity {
+impl CertificateValidityPeriod {
     /// Extracts the validity period. Returns `None` if the bytes are not an X.509 certificate.
     pub(super) fn of(certificate: &[u8]) -> Option<Self> {
         let mut signed = members(members(certificate)?.first()?)?.into_iter();
@@ -113,13 +113,16 @@ mod tests {
             params.not_before = date_time_ymd(from, 1, 1);
             params.not_after = date_time_ymd(until, 1, 1);
             let certificate = params.self_signed(&key).unwrap();
-            let expected = CertificateValidity {
+            let expected = CertificateValidityPeriod {
                 not_before,
                 not_after,
             };
-            assert_eq!(CertificateValidity::of(certificate.der()), Some(expected));
             assert_eq!(
-                CertificateValidity::of(certificate.der().split_at(100).0),
+                CertificateValidityPeriod::of(certificate.der()),
+                Some(expected)
+            );
+            assert_eq!(
+                CertificateValidityPeriod::of(certificate.der().split_at(100).0),
                 None
             );
         }
@@ -141,7 +144,7 @@ mod tests {
             (4, 4 * DAY - 1, None),
             (4, 4 * DAY, Some("expires at 1970-01-06T00:00:00Z")),
         ] {
-            let validity = CertificateValidity {
+            let validity = CertificateValidityPeriod {
                 not_before: DAY,
                 not_after: (1 + days) * DAY,
             };

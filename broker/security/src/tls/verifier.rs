@@ -1,6 +1,6 @@
 //! Verifies client certificates against the trust file.
 
-use super::validity::CertificateValidity;
+use super::validity::CertificateValidityPeriod;
 use std::sync::Arc;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
@@ -27,7 +27,7 @@ impl ClientCertVerifier for TrustFileClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let is_valid = || {
-            CertificateValidity::of(certificate)
+            CertificateValidityPeriod::of(certificate)
                 .is_some_and(|period| period.contains(now.as_secs()))
         };
         if self.trusted.contains(certificate) && is_valid() {

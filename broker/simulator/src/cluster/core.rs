@@ -9,12 +9,12 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use vela_backup::Clock;
-use vela_cluster::{BlockOutbox, BrokerId, LoadedClusterShard, MetadataApplyToken};
-use vela_driver::{CoreShardLogs, MovingShard, ShardIo, ShardSet, StorageDriver};
-use vela_engine::cluster::ClusterMap;
+use vela_cluster::{BlockSubmitQueue, BrokerId, LoadedClusterShard, PendingMetadataChangeGuard};
+use vela_driver::{MeteredShardLog, ShardLogMap, ShardSet, ShardTransferState, StorageDriver};
+use vela_engine::cluster::ClusterTopologySnapshot;
 use vela_engine::{
     ConnId, CoreEngine as _, CoreId, CoreMetadataCache, Engine, EngineConfig, EngineMessage,
-    NetworkEffects, Now, ShardParts,
+    NetworkIoRequests, Now, ShardParts,
 };
 use vela_log::ShardLog;
 use vela_log::wal::Wal;
@@ -25,9 +25,9 @@ use super::storage::{InvariantCheckedWal, NodeMetadataChannel};
 
 /// A command from another thread to a simulated core.
 pub(super) enum CoreCommand {
-    Map(Arc<ClusterMap>),
+    Map(Arc<ClusterTopologySnapshot>),
     Beat(u64),
-    Metadata(String, Option<Bytes>, MetadataApplyToken),
+    Metadata(String, Option<Bytes>, PendingMetadataChangeGuard),
     Attach(Box<LoadedClusterShard>),
     Release(u32, Option<BrokerId>),
     Mail(CoreId, Vec<EngineMessage>),
@@ -39,7 +39,7 @@ pub(super) struct ClusterCore {
     process: Rc<SimulatedProcess>,
     engine: Engine,
     driver: StorageDriver<InvariantCheckedWal, NodeMetadataChannel>,
-    outbox: BlockOutbox,
+    outbox: BlockSubmitQueue,
     ready: Arc<ShardSet>,
     connections: Vec<(ConnId, BrokerSocketEnd)>,
     /// The times for which a wake-up of this core is scheduled.
@@ -63,12 +63,12 @@ impl ClusterCore {
         Self {
             engine: Engine::new(engine, Vec::new(), CoreMetadataCache::default()),
             driver: StorageDriver::new(
-                CoreShardLogs::new(config.node.shards, Arc::clone(&ready)),
+                ShardLogMap::new(config.node.shards, Arc::clone(&ready)),
                 channel,
             ),
             number,
             ready,
-            outbox: BlockOutbox::default(),
+            outbox: BlockSubmitQueue::default(),
             connections: Vec::new(),
             alarms: BTreeSet::new(),
             process,
@@ -123,7 +123,7 @@ impl ClusterCore {
     }
 
     fn send(&mut self, now: Now) -> bool {
-        let (engine, mut effects) = (&mut self.engine, NetworkEffects::default());
+        let (engine, mut effects) = (&mut self.engine, NetworkIoRequests::default());
         engine.take_network(&mut effects);
         let has_any = !effects.is_empty();
         for (id, socket) in &self.connections {
@@ -197,8 +197,11 @@ impl ClusterCore {
             servers: Rc::clone(&process.link.servers),
             submitted: VecDeque::new(),
         };
-        let (parts, log) = (ShardParts::new(shard, log, state), Some(ShardIo::new(wal)));
+        let (parts, log) = (
+            ShardParts::new(shard, log, state),
+            Some(MeteredShardLog::new(wal)),
+        );
         self.driver
-            .attach(MovingShard { parts, log }, &mut self.engine, now);
+            .attach(ShardTransferState { parts, log }, &mut self.engine, now);
     }
 }

@@ -9,16 +9,16 @@ use prost::Message;
 use vela_backup::{ObjectStoreError, object};
 use vela_cluster::format::{JournalObject, parse_journal_name};
 
-use super::{PlantedClusterFault, ServerLink, SimulatedServers};
+use super::{InjectedClusterFault, SimulatedServerConnection, SimulatedServers};
 use crate::bucket::SimulatedObjectStore;
 
 /// The URL prefix of a simulated database. Any other URL names a bucket.
 pub const DATABASE: &str = "database";
 
 /// Sends a simulated broker's requests to a separate journal store instead of the main bucket.
-pub(super) struct JournalStoreLink<'a>(pub(super) &'a ServerLink);
+pub(super) struct JournalStoreConnection<'a>(pub(super) &'a SimulatedServerConnection);
 
-impl JournalStoreLink<'_> {
+impl JournalStoreConnection<'_> {
     async fn ask<T: 'static>(
         &self,
         effect: impl FnOnce(&SimulatedServers, &SimulatedObjectStore) -> Result<T, ObjectStoreError>
@@ -111,19 +111,19 @@ impl JournalStoreLink<'_> {
 /// Injects the test's deliberate bug into a bucket write that switches the journal between the
 /// bucket and the database. Returns `true` if the write must be reported as successful immediately.
 pub(super) fn plant(servers: &Rc<SimulatedServers>, name: &str, data: &mut Bytes) -> bool {
-    if servers.planted == PlantedClusterFault::None || parse_journal_name(name).is_none() {
+    if servers.planted == InjectedClusterFault::None || parse_journal_name(name).is_none() {
         return false;
     }
     let mut written = JournalObject::read(name, data).unwrap();
     match (servers.planted, written.detour.take()) {
-        (PlantedClusterFault::UnguardedSwitch, Some(detour)) if !detour.is_open => {
+        (InjectedClusterFault::UnguardedSwitch, Some(detour)) if !detour.is_open => {
             servers.store.objects.borrow().contains_key(name)
         }
-        (PlantedClusterFault::SwitchWithoutUpload, Some(detour)) if !detour.is_open => {
+        (InjectedClusterFault::SwitchWithoutUpload, Some(detour)) if !detour.is_open => {
             *data = object::encode(name, &written.encode_to_vec());
             false
         }
-        (PlantedClusterFault::ReceiptBeforeSwitch, Some(detour))
+        (InjectedClusterFault::ReceiptBeforeSwitch, Some(detour))
             if detour.is_open && !servers.has_detour(name) =>
         {
             let (there, name, data) = (Rc::downgrade(servers), name.to_owned(), data.clone());

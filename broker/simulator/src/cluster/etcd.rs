@@ -13,8 +13,8 @@ use vela_cluster::store::{
     StoreError, TRANSACTION_OPS_MAX,
 };
 
-use super::postgres::PostgresBehavior;
-use super::{PlantedClusterFault, ServerLink, SimulatedServers};
+use super::postgres::SimulatedPostgresState;
+use super::{InjectedClusterFault, SimulatedServerConnection, SimulatedServers};
 
 /// A key's value and its etcd metadata.
 #[derive(Clone, Debug)]
@@ -47,7 +47,7 @@ pub struct EtcdState {
     /// Whether watches report only the last state of each changed key, as with PostgreSQL.
     pub(super) merges: bool,
     /// Set if the store behaves as PostgreSQL does.
-    pub postgres: Option<PostgresBehavior>,
+    pub postgres: Option<SimulatedPostgresState>,
     watchers: Vec<Waker>,
     /// The number of times this etcd was replaced by another. A replacement breaks all watches.
     pub(super) replacements: u64,
@@ -126,7 +126,7 @@ impl EtcdState {
         *self = Self {
             granted: self.granted,
             merges: self.merges,
-            postgres: self.postgres.take().map(PostgresBehavior::successor),
+            postgres: self.postgres.take().map(SimulatedPostgresState::successor),
             replacements: self.replacements + 1,
             ..other
         };
@@ -167,7 +167,7 @@ impl SimulatedServers {
         let is_ignored = |check: &MetadataTxnCheck| {
             let is_of_shard =
                 matches!(check, MetadataTxnCheck::Revision(key, _) if key.starts_with("shards/"));
-            is_of_shard && self.planted == PlantedClusterFault::UnguardedRecord
+            is_of_shard && self.planted == InjectedClusterFault::UnguardedRecord
         };
         if !checks.iter().all(|it| etcd.holds(it) || is_ignored(it)) {
             return Ok(None);
@@ -251,7 +251,7 @@ pub(super) fn no_answer() -> StoreError {
     StoreError::Unavailable("no answer".into())
 }
 
-impl ServerLink {
+impl SimulatedServerConnection {
     fn etcd_cut_until(&self) -> u64 {
         (self.cuts.etcd_until.get()).max(self.servers.etcd.borrow().away_until)
     }
@@ -286,7 +286,7 @@ impl ServerLink {
     }
 }
 
-impl CoordinationStore for ServerLink {
+impl CoordinationStore for SimulatedServerConnection {
     fn transaction_ops_max(&self) -> usize {
         match self.servers.etcd.borrow().postgres {
             Some(_) => SERIAL_TRANSACTION_OPS_MAX,

@@ -15,38 +15,39 @@ use vela_cluster::{MetadataError, MetadataReply, MetadataRequest};
 use vela_config::Settings;
 use vela_control::forward::{self, ForwardedShardRequest, ListShardTopicsRequest};
 use vela_control::host::{
-    BrokerCallError, CallLimits, MemoryLease, MetadataStore, OpaqueLockGuard,
+    AdminMemoryReservation, BrokerCallError, BrokerCallLimits, MetadataStore, OpaqueLockGuard,
     ShardRequestTransport, VersionedBytes,
 };
 use vela_control::jobs::BackgroundJobReport;
 use vela_control::{
-    AdminRejection, ControlErrorKind, ControlPlane, ControlPlaneHost, Result, engine_calls,
+    AdminRejectionReason, ControlErrorKind, ControlPlane, ControlPlaneEnvironment, Result,
+    engine_calls,
 };
 use vela_engine::CoreId;
-use vela_engine::admin::{AdminRequest, AdminResponse, ShardInventory, TopicRequest};
-use vela_engine::cluster::{BrokerId, ClusterMap};
+use vela_engine::admin::{AdminRequest, AdminResponse, ShardTopicList, TopicRequest};
+use vela_engine::cluster::{BrokerId, ClusterTopologySnapshot};
 use vela_limiter::Owner;
 use vela_log::{Format, Position};
 use vela_metadata::Table;
 
 use super::web::TIMEOUT_MS;
-use super::{PlantedClusterFault, SimulatedProcess};
-use crate::isolated::{IsolatedHost, UnlimitedMemoryLease};
+use super::{InjectedClusterFault, SimulatedProcess};
+use crate::isolated::{IsolatedControlPlaneEnv, UnlimitedMemoryReservation};
 
-pub(super) type SimulatedHost = IsolatedHost<ControlHostParts>;
+pub(super) type SimulatedHost = IsolatedControlPlaneEnv<SimControlPlaneResources>;
 
 /// The parts of a simulated process that its control plane uses. The control plane needs `Send`
 /// futures, so the single-threaded process is held in a `SendWrapper`.
-pub(super) struct ControlHostParts {
+pub(super) struct SimControlPlaneResources {
     process: SendWrapper<Weak<SimulatedProcess>>,
     settings: Arc<Settings>,
-    planted: PlantedClusterFault,
+    planted: InjectedClusterFault,
     lock: Arc<Mutex<()>>,
 }
 
 impl SimulatedHost {
     pub(super) fn new(process: &Rc<SimulatedProcess>) -> Self {
-        Self(ControlHostParts {
+        Self(SimControlPlaneResources {
             process: SendWrapper::new(Rc::downgrade(process)),
             settings: process.config.jobs.clone().unwrap_or_default(),
             planted: process.config.planted,
@@ -78,7 +79,7 @@ impl SimulatedHost {
             Some(Ok(reply)) => Ok(Some(reply)),
             Some(Err(MetadataError::Conflict(_))) => Ok(None),
             Some(Err(MetadataError::TooLarge(_))) => {
-                Err(AdminRejection::TooLarge.with("too large"))
+                Err(AdminRejectionReason::TooLarge.with("too large"))
             }
             other => Err(ControlErrorKind::OutcomeUnknown.with(&format!("{other:?}"))),
         }
@@ -133,13 +134,13 @@ impl MetadataStore for SimulatedHost {
     }
 
     async fn delete(&self, key: String) -> Result<bool> {
-        let is_left = self.0.planted == PlantedClusterFault::KeyLeftByDeletion
+        let is_left = self.0.planted == InjectedClusterFault::KeyLeftByDeletion
             && Table::ScalableSubscription.has(&key);
         Ok(is_left || self.change(key, None, None).await?.is_some())
     }
 
     async fn lock(&self) -> Result<OpaqueLockGuard> {
-        if self.0.planted == PlantedClusterFault::NoLock {
+        if self.0.planted == InjectedClusterFault::NoLock {
             return Ok(Box::new(()));
         }
         let local = Arc::clone(&self.0.lock).lock_owned().await;
@@ -158,11 +159,11 @@ impl MetadataStore for SimulatedHost {
 
 #[async_trait]
 impl ShardRequestTransport for SimulatedHost {
-    fn map(&self) -> Option<Arc<ClusterMap>> {
+    fn map(&self) -> Option<Arc<ClusterTopologySnapshot>> {
         Some(self.process().web.map())
     }
 
-    async fn map_changed(&self, from: &Arc<ClusterMap>) {
+    async fn map_changed(&self, from: &Arc<ClusterTopologySnapshot>) {
         self.on(|it| async move { it.web.map_changed(from).await })
             .await;
     }
@@ -171,9 +172,9 @@ impl ShardRequestTransport for SimulatedHost {
         &self,
         core: CoreId,
         request: AdminRequest,
-        limits: CallLimits,
+        limits: BrokerCallLimits,
     ) -> Result<AdminResponse> {
-        if self.0.planted == PlantedClusterFault::RecordBeforeSeal
+        if self.0.planted == InjectedClusterFault::RecordBeforeSeal
             && let AdminRequest::Fenced { request, .. } = &request
             && let AdminRequest::Topic {
                 request: TopicRequest::Terminate,
@@ -202,11 +203,11 @@ impl ShardRequestTransport for SimulatedHost {
         &self,
         to: BrokerId,
         call: &ForwardedShardRequest,
-        limits: CallLimits,
+        limits: BrokerCallLimits,
     ) -> Result<AdminResponse, BrokerCallError> {
         let mut call = call.clone();
         call.fence
-            .take_if(|_| self.0.planted == PlantedClusterFault::UnfencedStep);
+            .take_if(|_| self.0.planted == InjectedClusterFault::UnfencedStep);
         let answer = async |peer: &ControlPlane| forward::answer(&peer.cores, call).await;
         self.on(|it| async move { it.call(to, limits.deadline_ms, answer).await })
             .await
@@ -216,8 +217,8 @@ impl ShardRequestTransport for SimulatedHost {
         &self,
         to: BrokerId,
         wanted: &ListShardTopicsRequest,
-        limits: CallLimits,
-    ) -> Result<Vec<ShardInventory>, BrokerCallError> {
+        limits: BrokerCallLimits,
+    ) -> Result<Vec<ShardTopicList>, BrokerCallError> {
         let wanted = wanted.clone();
         let answer = async |peer: &ControlPlane| forward::own_inventory(&peer.cores, wanted).await;
         self.on(|it| async move { it.call(to, limits.deadline_ms, answer).await })
@@ -228,7 +229,7 @@ impl ShardRequestTransport for SimulatedHost {
         &self,
         to: BrokerId,
         namespaces: &[String],
-        limits: CallLimits,
+        limits: BrokerCallLimits,
     ) -> Result<Vec<(u32, u32)>, BrokerCallError> {
         let namespaces = namespaces.to_vec();
         let answer = async |peer: &ControlPlane| engine_calls::own_tallies(peer, namespaces).await;
@@ -243,7 +244,7 @@ impl ShardRequestTransport for SimulatedHost {
 }
 
 #[async_trait]
-impl ControlPlaneHost for SimulatedHost {
+impl ControlPlaneEnvironment for SimulatedHost {
     fn now_ms(&self) -> u64 {
         self.process().link.servers.now()
     }
@@ -270,8 +271,8 @@ impl ControlPlaneHost for SimulatedHost {
         self.process().web.map().format
     }
 
-    async fn lease(&self, _: Owner, _: u64) -> Box<dyn MemoryLease> {
-        Box::new(UnlimitedMemoryLease)
+    async fn lease(&self, _: Owner, _: u64) -> Box<dyn AdminMemoryReservation> {
+        Box::new(UnlimitedMemoryReservation)
     }
 
     async fn list_place(&self, _: Owner) -> OpaqueLockGuard {

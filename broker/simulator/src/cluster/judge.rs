@@ -9,10 +9,11 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use vela_cluster::BrokerId;
-use vela_cluster::files::BucketShardFiles;
+use vela_cluster::files::BucketFileService;
 use vela_cluster::format::{
-    BucketFileId, FastStoreRange, JOURNALS, JournalObject, JournalObjectKind, JournalRecord,
-    SHARDS, SegmentRef, ShardManifest, ShardRecord, journal_name, key, parse_journal_name,
+    BucketFileId, JOURNALS, JournalObject, JournalObjectKind, JournalRecord,
+    LowLatencyJournalRange, SHARDS, SegmentRef, ShardManifest, ShardRecord, journal_name, key,
+    parse_journal_name,
 };
 use vela_cluster::store::{KeyValueEntry, MetadataTxnOp};
 use vela_log::block::{Block, BlockHeader, HEADER_LEN, padded};
@@ -27,7 +28,7 @@ struct CheckedJournalObject {
     is_fence: bool,
     manifests: Vec<ShardManifest>,
     blocks: Vec<(BlockHeader, Bytes)>,
-    detour: Option<FastStoreRange>,
+    detour: Option<LowLatencyJournalRange>,
 }
 
 impl CheckedJournalObject {
@@ -59,7 +60,7 @@ fn chain(
 }
 
 /// A journal object or database row that a takeover would read now.
-struct JournalChainItem<'a> {
+struct ReadableJournalObject<'a> {
     object: &'a CheckedJournalObject,
     /// Whether the journal object's shard manifests are valid for recovery.
     is_newest: bool,
@@ -98,8 +99,8 @@ pub struct InvariantCheckState {
 }
 
 impl InvariantCheckState {
-    fn journal(&self, broker: BrokerId, first: u64) -> Vec<JournalChainItem<'_>> {
-        let part = |object, is_newest, is_final| JournalChainItem {
+    fn journal(&self, broker: BrokerId, first: u64) -> Vec<ReadableJournalObject<'_>> {
+        let part = |object, is_newest, is_final| ReadableJournalObject {
             object,
             is_newest,
             is_final,
@@ -125,7 +126,7 @@ impl InvariantCheckState {
 
     /// Returns the detour (the journal's use of a database) recorded in the broker's last journal
     /// object before `number`.
-    fn detour_before(&self, (broker, number): (BrokerId, u64)) -> Option<FastStoreRange> {
+    fn detour_before(&self, (broker, number): (BrokerId, u64)) -> Option<LowLatencyJournalRange> {
         let (_, object) = self
             .journals
             .range((broker, 0)..(broker, number))
@@ -192,7 +193,7 @@ impl SimulatedServers {
         let (mut manifest, mut found) = (&record.manifest, BTreeMap::new());
         let (own, books) = ((shard, manifest.epoch), self.books.borrow());
         let parts = first.map(|first| books.journal(record.owner, first));
-        for JournalChainItem {
+        for ReadableJournalObject {
             object,
             is_newest,
             is_final,
@@ -249,7 +250,7 @@ impl SimulatedServers {
     ) -> Result<(BTreeSet<BucketFileId>, Vec<SegmentRef>), String> {
         let shard = manifest.shard;
         let (store, is_direct) = (Rc::clone(&self.store), true);
-        let files = BucketShardFiles::new(bucket::SimulatedBucketClient { store, is_direct }, 0);
+        let files = BucketFileService::new(bucket::SimulatedBucketClient { store, is_direct }, 0);
         let recovered = run_to_completion(files.recover(manifest));
         let mut recovered = recovered.map_err(|it| format!("shard {shard} is lost: {it}"))?;
         let mut last = manifest.last;

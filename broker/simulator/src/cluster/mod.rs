@@ -26,16 +26,16 @@ use vela_engine::{CoreId, Settings};
 use vela_log::ShardConfig;
 
 pub use self::database::DATABASE;
-pub use self::network::{NetworkFaults, ServerLink, SimulatedServers};
+pub use self::network::{NetworkFaults, SimulatedServerConnection, SimulatedServers};
 pub use self::process::SimulatedProcess;
-pub use self::restore::{BucketOnlyCopy, SpareEtcd};
-pub use self::sockets::{ClientSocketEnd, NoFrameReason};
+pub use self::restore::{StandbyEtcdServer, SurvivingBucketSnapshot};
+pub use self::sockets::{ClientSocketEnd, FrameReceiveFailure};
 use self::threads::ThreadScheduler;
 
 /// An injected fault that the checks must detect. Each is implemented in the simulated servers, and
 /// has the same effect as the corresponding bug in a broker.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub enum PlantedClusterFault {
+pub enum InjectedClusterFault {
     #[default]
     None,
     /// A checkpoint is deleted as soon as the next one is uploaded, before a manifest refers to the
@@ -83,7 +83,7 @@ pub struct SimClusterConfig {
     pub node: vela_cluster::ClusterNodeConfig,
     /// The configuration of the separate journal store. Its URL is the initial `journalUrl` of all
     /// machines.
-    pub detour: Option<vela_cluster::FastStoreConfig>,
+    pub detour: Option<vela_cluster::LowLatencyStoreConfig>,
     pub points: vela_cluster::points::RestorePointSchedule,
     pub shard: ShardConfig,
     pub settings: Settings,
@@ -91,7 +91,7 @@ pub struct SimClusterConfig {
     pub jobs: Option<Arc<vela_config::Settings>>,
     /// The maximum one-way latency of a request, in milliseconds.
     pub latency_ms: u64,
-    pub planted: PlantedClusterFault,
+    pub planted: InjectedClusterFault,
 }
 
 /// A simulated machine, which restarts its broker process whenever that exits.
@@ -171,10 +171,10 @@ impl SimulatedCluster {
                 None => {}
             }
             if process.is_none() && self.servers.now() >= machine.down_until.get() {
-                let link = ServerLink {
+                let link = SimulatedServerConnection {
                     cuts: Rc::clone(&machine.cuts),
                     skew_ms: self.servers.below(3000),
-                    ..ServerLink::new(&self.servers)
+                    ..SimulatedServerConnection::new(&self.servers)
                 };
                 *process = Some(SimulatedProcess::start(
                     machine,
@@ -184,7 +184,7 @@ impl SimulatedCluster {
                 ));
             }
             if let Some(process) = process.as_ref().filter(|it| it.has_joined.get()) {
-                web::WebThread::start(self, process);
+                web::SimulatedHttpThread::start(self, process);
             }
         }
     }

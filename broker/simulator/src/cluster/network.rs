@@ -10,9 +10,9 @@ use bytes::Bytes;
 use vela_backup::{Bucket, BucketStatus, Clock, ObjectStoreError};
 use vela_cluster::format::{BucketFileId, journal_name, parse_journal_name};
 
-use super::database::{self, JournalStoreLink};
-use super::{PlantedClusterFault, SimulatedProcess, etcd, judge};
-use crate::bucket::{self, BucketNetworkPath, EPOCH_MS, SimulatedObjectStore};
+use super::database::{self, JournalStoreConnection};
+use super::{InjectedClusterFault, SimulatedProcess, etcd, judge};
+use crate::bucket::{self, BucketNetworkConditions, EPOCH_MS, SimulatedObjectStore};
 
 /// Maximum time until a request without a response fails, in milliseconds.
 const TIMEOUT_MS: u64 = 2000;
@@ -29,7 +29,7 @@ pub struct SimulatedServers {
     pub books: RefCell<judge::InvariantCheckState>,
     /// The maximum one-way latency of a request, in milliseconds.
     pub latency_ms: u64,
-    pub planted: PlantedClusterFault,
+    pub planted: InjectedClusterFault,
     /// When the last of the requests that were sent so far takes effect.
     pub last_effect: Cell<u64>,
     /// The brokers that accept calls from other brokers, by id.
@@ -37,7 +37,7 @@ pub struct SimulatedServers {
 }
 
 impl SimulatedServers {
-    pub(super) fn new(seed: u64, latency_ms: u64, planted: PlantedClusterFault) -> Rc<Self> {
+    pub(super) fn new(seed: u64, latency_ms: u64, planted: InjectedClusterFault) -> Rc<Self> {
         Rc::new(Self {
             store: SimulatedObjectStore::new(seed),
             etcd: RefCell::default(),
@@ -113,7 +113,7 @@ impl SimulatedServers {
         only_new: bool,
     ) -> Result<(), ObjectStoreError> {
         match self.store.objects.borrow().get(&name) {
-            Some(_) if only_new && self.planted == PlantedClusterFault::UnguardedObject => {}
+            Some(_) if only_new && self.planted == InjectedClusterFault::UnguardedObject => {}
             Some(_) if only_new => return Err(ObjectStoreError::Exists(name)),
             // A repair replaces damaged cluster marker objects, journal fences and copies of
             // restore point metadata.
@@ -128,7 +128,7 @@ impl SimulatedServers {
             .insert(name.clone(), data.clone());
         self.note_stored(&name, &data);
         if let Some((shard, new @ BucketFileId::Checkpoint(..))) = judge::parse_file(&name)
-            && self.planted == PlantedClusterFault::DeletionBeforeCommit
+            && self.planted == InjectedClusterFault::DeletionBeforeCommit
         {
             let names = self.names(&format!("shards/{shard:04}")).into_iter();
             let is_older = |file| matches!(file, BucketFileId::Checkpoint(..)) && file < new;
@@ -141,7 +141,7 @@ impl SimulatedServers {
     pub(super) fn delete(&self, names: &[String]) {
         names.iter().for_each(|name| self.check_deletion(name));
         self.remove(names);
-        if self.planted == PlantedClusterFault::SweptFence {
+        if self.planted == InjectedClusterFault::SweptFence {
             let ends = self.books.borrow().ends.clone().into_iter();
             self.remove(&Vec::from_iter(ends.map(|(id, n)| journal_name(id, n))));
         }
@@ -159,7 +159,7 @@ impl SimulatedServers {
 /// bucket is.
 #[derive(Default)]
 pub struct NetworkFaults {
-    pub route: BucketNetworkPath,
+    pub route: BucketNetworkConditions,
     /// The bucket status that the machine's brokers have reported.
     pub status: RefCell<BucketStatus>,
     pub bucket_until: Cell<u64>,
@@ -178,7 +178,7 @@ pub struct NetworkFaults {
 
 /// A broker process's connection to the simulated servers.
 #[derive(Clone)]
-pub struct ServerLink {
+pub struct SimulatedServerConnection {
     pub servers: Rc<SimulatedServers>,
     pub cuts: Rc<NetworkFaults>,
     /// How far the process's wall clock is ahead, in milliseconds.
@@ -189,7 +189,7 @@ pub struct ServerLink {
     pub server: Cell<Option<u64>>,
 }
 
-impl ServerLink {
+impl SimulatedServerConnection {
     pub fn new(servers: &Rc<SimulatedServers>) -> Self {
         Self {
             servers: Rc::clone(servers),
@@ -200,8 +200,8 @@ impl ServerLink {
         }
     }
 
-    fn other(&self) -> Option<JournalStoreLink<'_>> {
-        (!self.url.is_empty()).then_some(JournalStoreLink(self))
+    fn other(&self) -> Option<JournalStoreConnection<'_>> {
+        (!self.url.is_empty()).then_some(JournalStoreConnection(self))
     }
 
     /// Performs a request with simulated latency and faults. Returns `None` if no response arrived.
@@ -261,7 +261,7 @@ impl ServerLink {
     }
 }
 
-impl Clock for ServerLink {
+impl Clock for SimulatedServerConnection {
     fn now_ms(&self) -> u64 {
         self.servers.now()
     }
@@ -275,7 +275,7 @@ impl Clock for ServerLink {
     }
 }
 
-impl Bucket for ServerLink {
+impl Bucket for SimulatedServerConnection {
     fn open(&self, url: &str) -> Result<Self, ObjectStoreError> {
         let url = url.to_owned();
         Ok(Self {
@@ -303,7 +303,7 @@ impl Bucket for ServerLink {
             let objects = self.servers.store.objects.borrow();
             objects.contains_key(&journal_name(id, number + 1))
         };
-        let skips = self.servers.planted == PlantedClusterFault::ReceiptBeyondGap
+        let skips = self.servers.planted == InjectedClusterFault::ReceiptBeyondGap
             && matches!(outcome, Err(ObjectStoreError::Failed(_)))
             && parse_journal_name(name).is_some_and(has_next);
         if skips { Ok(()) } else { outcome }

@@ -12,7 +12,7 @@ use vela_cluster::points::ClusterRestorePoint;
 use vela_log::sorted::run_to_completion;
 
 use super::judge::parse_file;
-use super::{PlantedClusterFault, SimulatedServers};
+use super::{InjectedClusterFault, SimulatedServers};
 use crate::bucket;
 
 /// A restore point, and the objects that each of its shards needs.
@@ -87,7 +87,7 @@ impl SimulatedServers {
             }
         });
         let needs: Vec<_> = needs.collect();
-        let earlier = before.filter(|_| self.planted == PlantedClusterFault::DeletionBeforeExpiry);
+        let earlier = before.filter(|_| self.planted == InjectedClusterFault::DeletionBeforeExpiry);
         let earlier = earlier
             .into_iter()
             .flat_map(|(_, it)| it.needs.iter().zip(&needs));
@@ -122,7 +122,7 @@ impl SimulatedServers {
                     (_, Some(_)) if age >= 2 => break,
                     // Skip this check when the test deliberately deletes journal fences, because
                     // that bug must be detected by the data loss that it causes.
-                    (_, Some(_)) if self.planted == PlantedClusterFault::SweptFence => break,
+                    (_, Some(_)) if self.planted == InjectedClusterFault::SweptFence => break,
                     (_, Some((broker, number))) => (point.journals.get(&broker))
                         .map_or(broker > point.starts, |it| number >= it.first),
                     _ => point.parts.iter().any(|it| it.names().contains(name)),

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use vela_cluster::store::StoreError;
 
 use super::etcd::{EtcdValue, no_answer};
-use super::{PlantedClusterFault, SimulatedServers};
+use super::{InjectedClusterFault, SimulatedServers};
 
 /// The maximum number of revisions by which a simulated PostgreSQL standby lags.
 pub const LAG: u64 = 3;
@@ -17,18 +17,18 @@ const QUEUE_MS: u64 = 10_000;
 
 /// The keys that one revision changed, with their earlier values, so that a failover can undo the
 /// revision.
-type RevisionUndo = Vec<(String, Option<EtcdValue>)>;
+type RevisionUndoRecord = Vec<(String, Option<EtcdValue>)>;
 
 #[derive(Default)]
-pub struct PostgresBehavior {
+pub struct SimulatedPostgresState {
     server: u64,
     commit_ms: u64,
     busy_until: u64,
-    recent: VecDeque<RevisionUndo>,
+    recent: VecDeque<RevisionUndoRecord>,
 }
 
-impl PostgresBehavior {
-    pub(super) fn note_change(&mut self, undo: RevisionUndo) {
+impl SimulatedPostgresState {
+    pub(super) fn note_change(&mut self, undo: RevisionUndoRecord) {
         self.recent.push_front(undo);
         self.recent.truncate(LAG as usize);
     }
@@ -46,16 +46,16 @@ impl SimulatedServers {
     /// Makes the metadata store behave like PostgreSQL. Must be called before the brokers start.
     pub fn use_postgres(&self, commit_ms: u64) {
         let mut store = self.etcd.borrow_mut();
-        store.postgres = Some(PostgresBehavior {
+        store.postgres = Some(SimulatedPostgresState {
             commit_ms,
-            ..PostgresBehavior::default()
+            ..SimulatedPostgresState::default()
         });
         store.merges = true;
     }
 
     pub(super) fn server_id(&self) -> Option<u64> {
         let id = self.etcd.borrow().postgres.as_ref()?.server;
-        (self.planted != PlantedClusterFault::UnverifiedServer).then_some(id)
+        (self.planted != InjectedClusterFault::UnverifiedServer).then_some(id)
     }
 
     pub(super) async fn await_commit(&self) -> Result<(), StoreError> {

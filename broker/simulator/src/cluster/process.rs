@@ -7,22 +7,24 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use vela_backup::{Bucket, BucketClient, Clock, ObjectStoreError};
-use vela_cluster::files::{BucketShardFiles, FileWorkSender};
+use vela_cluster::files::{BucketFileService, FileWorkSender};
 use vela_cluster::format::{CLUSTER, ClusterRecord};
 use vela_cluster::{
-    BrokerId, ClusterMember, ClusterMembershipView, ClusterNode, ClusterNodeHandle,
-    ClusterNodeHost, FastStoreConfig, LoadedClusterShard, MetadataApplyToken, NewClusterParams,
-    NodeExitReason, NodeStoreClients, create_or_read_cluster,
+    BrokerId, ClusterMember, ClusterMembershipView, ClusterNode, ClusterNodeEnvironment,
+    ClusterNodeHandle, LoadedClusterShard, LowLatencyStoreConfig, NewClusterParams, NodeExitReason,
+    NodeStoreClients, PendingMetadataChangeGuard, create_or_read_cluster,
 };
-use vela_engine::cluster::{ClusterBroker, ClusterMap, ShardOwnerInfo};
+use vela_engine::cluster::{ClusterBroker, ClusterTopologySnapshot, ShardOwnerInfo};
 use vela_engine::{CoreId, RoutingTable, ServiceAddress};
 use vela_log::wal::Wal;
 use vela_system::RateTable;
 
 use super::core::{ClusterCore, CoreCommand};
 use super::threads::{SimulatedThread, ThreadScheduler};
-use super::web::WebThread;
-use super::{ClientSocketEnd, DATABASE, ServerLink, SimClusterConfig, SimulatedMachine};
+use super::web::SimulatedHttpThread;
+use super::{
+    ClientSocketEnd, DATABASE, SimClusterConfig, SimulatedMachine, SimulatedServerConnection,
+};
 
 pub(super) const PORT: u16 = 6650;
 /// The possible sizes of each thread's file cache, in bytes.
@@ -49,7 +51,7 @@ pub struct CoreHandleState {
 
 pub struct SimulatedProcess {
     pub name: String,
-    pub link: ServerLink,
+    pub link: SimulatedServerConnection,
     /// The broker's id; 0 until it has received a view of the cluster.
     pub id: Cell<BrokerId>,
     pub has_joined: Cell<bool>,
@@ -60,22 +62,22 @@ pub struct SimulatedProcess {
     pub end: RefCell<Option<NodeExitReason>>,
     pub(super) config: Rc<SimClusterConfig>,
     pub(super) rates: Arc<RateTable>,
-    pub(super) web: WebThread,
+    pub(super) web: SimulatedHttpThread,
     handle: OnceCell<ClusterNodeHandle>,
 }
 
 /// Creates a file I/O queue (lane) with one endpoint per core, all served by `thread`.
 fn lane(
-    link: &ServerLink,
+    link: &SimulatedServerConnection,
     cores: u16,
     all: &ThreadScheduler,
     thread: &Arc<SimulatedThread>,
-) -> FileWorkSender<ServerLink> {
+) -> FileWorkSender<SimulatedServerConnection> {
     let mut ends = Vec::new();
     let mut narrow = || {
         let (lane, end) = FileWorkSender::new();
         let files =
-            BucketShardFiles::new(link.clone(), CACHE_BYTES[link.servers.below(2) as usize]);
+            BucketFileService::new(link.clone(), CACHE_BYTES[link.servers.below(2) as usize]);
         ends.push(files.serve(end));
         lane
     };
@@ -90,14 +92,14 @@ fn lane(
 impl SimulatedProcess {
     pub(super) fn start(
         machine: &SimulatedMachine,
-        link: ServerLink,
+        link: SimulatedServerConnection,
         config: &Rc<SimClusterConfig>,
         all: &ThreadScheduler,
     ) -> Rc<Self> {
         let (name, url) = (machine.name.clone(), machine.journal_url.borrow().clone());
         let cores = Vec::from_iter((0..config.cores).map(|_| CoreHandleState::default()));
         let own: [Arc<SimulatedThread>; 3] = Default::default();
-        let web = WebThread::default();
+        let web = SimulatedHttpThread::default();
         let threads = own.iter().chain(cores.iter().map(|it| &it.thread));
         let process = Rc::new(Self {
             name: name.clone(),
@@ -131,11 +133,11 @@ impl SimulatedProcess {
             name,
             ..config.node.clone()
         };
-        let node = ClusterNode::new(node, stores, SimulatedNodeHost(Rc::clone(&process)));
+        let node = ClusterNode::new(node, stores, SimulatedNodeEnvironment(Rc::clone(&process)));
         node.set_schedule(config.points);
         node.set_journal_url(journal_url);
         if let Some(detour) = config.detour.clone().filter(|_| url != journal_url) {
-            node.set_detour(FastStoreConfig { url, ..detour });
+            node.set_detour(LowLatencyStoreConfig { url, ..detour });
         }
         process.handle.get_or_init(|| node.handle());
         for (number, post) in (0..).zip(&process.cores) {
@@ -216,11 +218,11 @@ impl SimulatedProcess {
 }
 
 /// Implements the cluster node's host interface for a simulated process.
-struct SimulatedNodeHost(Rc<SimulatedProcess>);
+struct SimulatedNodeEnvironment(Rc<SimulatedProcess>);
 
-impl ClusterNodeHost for SimulatedNodeHost {
-    type Bucket = ServerLink;
-    type CoordinationStore = ServerLink;
+impl ClusterNodeEnvironment for SimulatedNodeEnvironment {
+    type Bucket = SimulatedServerConnection;
+    type CoordinationStore = SimulatedServerConnection;
 
     fn memory(&self) -> u64 {
         // Report so little memory that every topic is packed (stored in compact idle form) when its
@@ -240,7 +242,7 @@ impl ClusterNodeHost for SimulatedNodeHost {
     }
 
     fn has_reached(&self, broker: BrokerId) -> bool {
-        let ServerLink { servers, cuts, .. } = &self.0.link;
+        let SimulatedServerConnection { servers, cuts, .. } = &self.0.link;
         let journal = servers.journal_record(broker);
         journal.is_none_or(|it| !cuts.unreachable.borrow().contains(&it.name))
     }
@@ -254,12 +256,12 @@ impl ClusterNodeHost for SimulatedNodeHost {
             leaving: member.leaving,
             ..ClusterBroker::default()
         };
-        let placement = |vela_cluster::ShardOwnership { owner, next, epoch }| ShardOwnerInfo {
+        let placement = |vela_cluster::ShardOwnershipState { owner, next, epoch }| ShardOwnerInfo {
             owner,
             next,
             epoch,
         };
-        let map = Arc::new(ClusterMap {
+        let map = Arc::new(ClusterTopologySnapshot {
             me: view.me,
             format: view.format,
             brokers: view.members.into_iter().map(peer).collect(),
@@ -273,7 +275,12 @@ impl ClusterNodeHost for SimulatedNodeHost {
         self.0.routing.set_stuck(shards);
     }
 
-    fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: MetadataApplyToken) {
+    fn metadata_changed(
+        &self,
+        key: &str,
+        value: Option<&Bytes>,
+        applied: PendingMetadataChangeGuard,
+    ) {
         self.0
             .order_all(|| CoreCommand::Metadata(key.into(), value.cloned(), applied.clone()));
     }

@@ -8,26 +8,26 @@ use std::task::{Context, Poll, Waker};
 
 use vela_backup::{Bucket, BucketClient, ObjectStoreError};
 use vela_cluster::CoordinationStore;
-use vela_cluster::files::BucketShardFiles;
+use vela_cluster::files::BucketFileService;
 use vela_cluster::restore::{ClusterRestoreOutcome, ClusterRestoreRequest, restore};
 use vela_cluster::store::{KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, StoreError};
 
 use super::etcd::{EtcdState, check_transaction, no_answer};
-use super::{PlantedClusterFault, ServerLink, SimulatedServers};
+use super::{InjectedClusterFault, SimulatedServerConnection, SimulatedServers};
 use crate::bucket;
 
 /// An etcd that no broker uses yet. Its requests are delayed or lost like all others.
 #[derive(Clone)]
-pub struct SpareEtcd {
-    link: ServerLink,
+pub struct StandbyEtcdServer {
+    link: SimulatedServerConnection,
     pub salvages: bool,
     pub state: Rc<RefCell<EtcdState>>,
 }
 
-impl SpareEtcd {
+impl StandbyEtcdServer {
     pub fn new(servers: &Rc<SimulatedServers>) -> Self {
         Self {
-            link: ServerLink::new(servers),
+            link: SimulatedServerConnection::new(servers),
             salvages: false,
             state: Rc::default(),
         }
@@ -59,7 +59,7 @@ impl SpareEtcd {
         };
         restore(
             self,
-            &BucketShardFiles::new(bucket.clone(), 0),
+            &BucketFileService::new(bucket.clone(), 0),
             &BucketClient(bucket),
             &request,
         )
@@ -81,7 +81,7 @@ impl SpareEtcd {
     }
 }
 
-impl CoordinationStore for SpareEtcd {
+impl CoordinationStore for StandbyEtcdServer {
     async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
         let prefix = prefix.to_owned();
         self.ask(move |it| it.read(&prefix)).await
@@ -120,11 +120,11 @@ impl CoordinationStore for SpareEtcd {
 
 /// The data that would survive if etcd and all brokers were lost now: a copy of the bucket, with
 /// its own clock.
-pub struct BucketOnlyCopy(pub Rc<SimulatedServers>);
+pub struct SurvivingBucketSnapshot(pub Rc<SimulatedServers>);
 
-impl BucketOnlyCopy {
+impl SurvivingBucketSnapshot {
     pub fn of(servers: &SimulatedServers) -> Self {
-        let copy = SimulatedServers::new(servers.now(), 1, PlantedClusterFault::None);
+        let copy = SimulatedServers::new(servers.now(), 1, InjectedClusterFault::None);
         copy.store
             .objects
             .replace(servers.store.objects.borrow().clone());
@@ -140,7 +140,11 @@ impl BucketOnlyCopy {
 
     /// Restores the cluster, and checks it against all blocks that were committed.
     pub fn restore(&self) -> Result<ClusterRestoreOutcome, ObjectStoreError> {
-        let (spare, store, is_direct) = (SpareEtcd::new(&self.0), Rc::clone(&self.0.store), true);
+        let (spare, store, is_direct) = (
+            StandbyEtcdServer::new(&self.0),
+            Rc::clone(&self.0.store),
+            true,
+        );
         let mut work = pin!(spare.fill(bucket::SimulatedBucketClient { store, is_direct }, false));
         loop {
             if let Poll::Ready(outcome) =

@@ -41,7 +41,7 @@ fn frames(bytes: BytesMut) -> impl Iterator<Item = Frame> {
 
 /// The reason why a client received no frame.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum NoFrameReason {
+pub enum FrameReceiveFailure {
     Silent,
     Closed,
 }
@@ -91,12 +91,12 @@ impl ClientSocketEnd {
     }
 
     /// Returns the next frame, or an error if none arrives by the time `until`.
-    pub async fn next(&self, until: u64) -> Result<IncomingFrame, NoFrameReason> {
+    pub async fn next(&self, until: u64) -> Result<IncomingFrame, FrameReceiveFailure> {
         let (socket, mut is_set) = (&self.socket, false);
         let next = poll_fn(|cx| match socket.to_client.borrow_mut().pop_front() {
             Some(incoming) => Poll::Ready(Ok(incoming)),
-            None if socket.is_closed.get() => Poll::Ready(Err(NoFrameReason::Closed)),
-            None if self.servers.now() >= until => Poll::Ready(Err(NoFrameReason::Silent)),
+            None if socket.is_closed.get() => Poll::Ready(Err(FrameReceiveFailure::Closed)),
+            None if self.servers.now() >= until => Poll::Ready(Err(FrameReceiveFailure::Silent)),
             None => {
                 if !std::mem::replace(&mut is_set, true) {
                     self.servers.store.wake_at(until, cx.waker());

@@ -12,9 +12,9 @@ use vela_cluster::{BucketWal, ClusterNodeHandle, MetadataError, MetadataReply, M
 use vela_driver::metadata::{
     MetadataStoreChange, MetadataStoreReply, MetadataStoreRequest, MetadataTransport,
 };
-use vela_engine::{MetadataToken, MetadataWriteError};
+use vela_engine::{MetadataRequestToken, MetadataWriteError};
 use vela_log::block::Block;
-use vela_log::sorted::{BackgroundWork, BackgroundWorkResult, ShardFileId};
+use vela_log::sorted::{BackgroundIoResult, BackgroundIoTask, ShardFileId};
 use vela_log::wal::{DiskSpaceState, Wal, WalError, WalEvent, WalSegment};
 
 use super::SimulatedServers;
@@ -37,16 +37,16 @@ impl InvariantCheckedWal {
                 ..
             } => Some(error.to_string()),
             WalEvent::Done(done) => match &**done {
-                BackgroundWorkResult::Sorted(outcome) | BackgroundWorkResult::Merged(outcome) => {
+                BackgroundIoResult::Sorted(outcome) | BackgroundIoResult::Merged(outcome) => {
                     match outcome {
                         Err(error @ WalError::Corrupt { .. }) => Some(error.to_string()),
                         Ok(report) => report.damaged.first().map(ShardFileId::to_string),
                         Err(_) => None,
                     }
                 }
-                BackgroundWorkResult::Read { .. }
-                | BackgroundWorkResult::Ranges { .. }
-                | BackgroundWorkResult::Loaded { .. } => None,
+                BackgroundIoResult::Read { .. }
+                | BackgroundIoResult::Ranges { .. }
+                | BackgroundIoResult::Loaded { .. } => None,
             },
             _ => None,
         };
@@ -72,17 +72,15 @@ impl InvariantCheckedWal {
             WalEvent::Read { result: Ok(_), .. } => servers.count("reads of blocks"),
             WalEvent::Checkpoint { result: Ok(()), .. } => servers.count("checkpoints"),
             WalEvent::Done(done) => match &**done {
-                BackgroundWorkResult::Read { result: Ok(_), .. } => {
-                    servers.count("reads of tables")
-                }
-                BackgroundWorkResult::Loaded { result: Ok(_), .. } => {
+                BackgroundIoResult::Read { result: Ok(_), .. } => servers.count("reads of tables"),
+                BackgroundIoResult::Loaded { result: Ok(_), .. } => {
                     servers.count("reads of catalogs")
                 }
-                BackgroundWorkResult::Merged(Ok(it)) if it.catalog.is_some() => {
+                BackgroundIoResult::Merged(Ok(it)) if it.catalog.is_some() => {
                     servers.count("catalogs")
                 }
-                BackgroundWorkResult::Sorted(Ok(_)) => servers.count("sorts"),
-                BackgroundWorkResult::Merged(Ok(_)) => servers.count("merges"),
+                BackgroundIoResult::Sorted(Ok(_)) => servers.count("sorts"),
+                BackgroundIoResult::Merged(Ok(_)) => servers.count("merges"),
                 _ => servers.count("failed background work"),
             },
             _ => {}
@@ -147,7 +145,7 @@ impl Wal for InvariantCheckedWal {
         self.wal.drop_segment(id)
     }
 
-    fn begin(&mut self, work: BackgroundWork) {
+    fn begin(&mut self, work: BackgroundIoTask) {
         self.wal.begin(work);
     }
 
@@ -209,7 +207,7 @@ impl MetadataTransport for NodeMetadataChannel {
         };
         match request {
             MetadataStoreRequest::Write(write) => match (write.token, write.value) {
-                (token @ MetadataToken::LedgerIds(shard), Some(mark)) => {
+                (token @ MetadataRequestToken::LedgerIds(shard), Some(mark)) => {
                     self.servers.count("reservations of ledger ids");
                     answer(MetadataStoreReply::Write(
                         token,

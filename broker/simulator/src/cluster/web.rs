@@ -15,7 +15,7 @@ use futures_util::stream::FuturesUnordered;
 use vela_control::host::BrokerCallError;
 use vela_control::{ControlErrorKind, ControlPlane, Result};
 use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse, TopicRequest};
-use vela_engine::cluster::{BrokerId, ClusterMap};
+use vela_engine::cluster::{BrokerId, ClusterTopologySnapshot};
 use vela_engine::name::TopicName;
 use vela_engine::{CoreId, CoreMessage};
 
@@ -27,18 +27,18 @@ use super::{SimulatedCluster, SimulatedProcess};
 /// Timeout of a request to a shard or to the metadata store, in milliseconds.
 pub(super) const TIMEOUT_MS: u64 = 10_000;
 
-type WebTask = LocalBoxFuture<'static, ()>;
+type SimulatedHttpTask = LocalBoxFuture<'static, ()>;
 
 #[derive(Default)]
-pub(super) struct WebThread {
+pub(super) struct SimulatedHttpThread {
     pub(super) thread: Arc<SimulatedThread>,
-    map: RefCell<Arc<ClusterMap>>,
+    map: RefCell<Arc<ClusterTopologySnapshot>>,
     map_watchers: RefCell<Vec<Waker>>,
     /// The control plane and its task queue, set once the broker has joined the cluster.
-    started: OnceCell<(ControlPlane, mpsc::UnboundedSender<WebTask>)>,
+    started: OnceCell<(ControlPlane, mpsc::UnboundedSender<SimulatedHttpTask>)>,
 }
 
-impl WebThread {
+impl SimulatedHttpThread {
     /// Starts the control plane of a process that has joined, unless it runs already.
     pub(super) fn start(cluster: &SimulatedCluster, process: &Rc<SimulatedProcess>) {
         let web = &process.web;
@@ -71,7 +71,7 @@ impl WebThread {
 
     /// Spawns a task on the HTTP thread. The task is dropped if the process has exited or has not
     /// joined the cluster yet.
-    pub(super) fn spawn(&self, task: WebTask) {
+    pub(super) fn spawn(&self, task: SimulatedHttpTask) {
         drop(
             self.started
                 .get()
@@ -79,16 +79,16 @@ impl WebThread {
         );
     }
 
-    pub(super) fn map(&self) -> Arc<ClusterMap> {
+    pub(super) fn map(&self) -> Arc<ClusterTopologySnapshot> {
         Arc::clone(&self.map.borrow())
     }
 
-    pub(super) fn set_map(&self, map: &Arc<ClusterMap>) {
+    pub(super) fn set_map(&self, map: &Arc<ClusterTopologySnapshot>) {
         self.map.replace(Arc::clone(map));
         self.map_watchers.take().into_iter().for_each(Waker::wake);
     }
 
-    pub(super) async fn map_changed(&self, from: &Arc<ClusterMap>) {
+    pub(super) async fn map_changed(&self, from: &Arc<ClusterTopologySnapshot>) {
         let changed = poll_fn(|cx| {
             if !Arc::ptr_eq(from, &self.map()) {
                 return Poll::Ready(());

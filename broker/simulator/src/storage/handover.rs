@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use vela_driver::{MovingShard, ShardIo};
+use vela_driver::{MeteredShardLog, ShardTransferState};
 use vela_engine::{CoreId, ShardParts};
 use vela_log::recover::recover_shard_packing;
 use vela_log::wal::Wal as _;
@@ -48,9 +48,9 @@ impl World {
             state: Rc::clone(&shard.state),
             reported_early: None,
         };
-        let moving = MovingShard {
+        let moving = ShardTransferState {
             parts: ShardParts::new(number, log, state),
-            log: Some(ShardIo::new(wal)),
+            log: Some(MeteredShardLog::new(wal)),
         };
         shard.moving = Some((core, moving));
         self.shards[number as usize] = shard;

@@ -7,12 +7,12 @@ use vela_proto::{self as proto, BaseCommand, base_command::Type};
 
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const TOPIC: &str = "persistent://public/default/t";
 
 fn world(verifies_original: bool) -> World {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.authentication_enabled = true;
     config.settings.authenticate_original_auth_data = verifies_original;
     config.settings.keep_alive_interval_seconds = 0;

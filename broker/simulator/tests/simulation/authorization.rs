@@ -11,7 +11,7 @@ use vela_proto::{ProducerAccessMode, ServerError, base_command::Type};
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::Rng;
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 
 fn authorizer(wildcards: bool) -> Option<Authorizer> {
     Authorizer::of(&config::Settings {
@@ -108,7 +108,7 @@ fn grant(world: &mut World, actions: &[&str]) {
 }
 
 fn world() -> World {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.authentication_enabled = true;
     config.settings.authorizer = authorizer(false);
     let mut world = World::new(config);

@@ -1,7 +1,7 @@
 //! Backlogs of messages of very different sizes.
 
 use vela_engine::CoreEngine as _;
-use vela_engine::admin::QuotaKind;
+use vela_engine::admin::BacklogQuotaKind;
 use vela_proto::base_command::Type;
 use vela_test_support::memory::TornWrite;
 
@@ -84,7 +84,7 @@ impl Backlog {
     /// memory.
     fn limit(&mut self, policy: &str) {
         self.world
-            .apply_metadata(NAMESPACE, quota(QuotaKind::Size, LIMIT, policy));
+            .apply_metadata(NAMESPACE, quota(BacklogQuotaKind::Size, LIMIT, policy));
         self.world.restart();
         self.world.crash(|_, _| TornWrite::Nothing);
         self.world.pass(2000, 1000);

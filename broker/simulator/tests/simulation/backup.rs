@@ -15,12 +15,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use vela_backup::format::{
-    BackupCatalog, BackupFile, BackupMetadata, BackupWriterRecord, BucketBinding, ObjectRun,
-    RestorePointRecord, unseal,
+    BackupCatalog, BackupFileEntry, BackupMetadata, BackupWriterRecord, BucketOwnershipRecord,
+    ObjectIdRange, RestorePointRecord, unseal,
 };
 use vela_backup::object::OBJECT_BYTES;
 use vela_backup::{
-    BackupConfig, BackupEndReason, BackupRunner, BucketClaimRequest, BucketClient,
+    BackupConfig, BackupEndReason, BackupRunner, BucketClient, BucketOwnershipRequest,
     ChosenRestorePoint, Clock, ObjectStoreError, choose_restore_point, claim, take_over,
 };
 use vela_log::Format;
@@ -122,11 +122,11 @@ impl World {
         let (dir, link, mut applicant) = (
             Rc::clone(dir),
             client.0.clone(),
-            BucketClaimRequest { url, writer },
+            BucketOwnershipRequest { url, writer },
         );
         self.spawn(async move {
             let broker = Broker { dir, link };
-            let claim = async |applicant: &BucketClaimRequest| loop {
+            let claim = async |applicant: &BucketOwnershipRequest| loop {
                 match claim(&client, &broker, applicant).await {
                     outcome @ (Ok(_) | Err(ObjectStoreError::Refused(_))) => return outcome,
                     Err(_) => client.0.sleep(500).await,
@@ -218,7 +218,7 @@ impl World {
         let restore = self.await_end(&outcome)?;
         let dir = Rc::new(Dir::restored(
             &restore,
-            BucketBinding {
+            BucketOwnershipRecord {
                 url,
                 tokens,
                 earlier: Vec::new(),
@@ -246,18 +246,18 @@ impl World {
         unseal(name, stored).unwrap()
     }
 
-    fn check_runs(&self, what: &str, runs: impl IntoIterator<Item = ObjectRun>) {
+    fn check_runs(&self, what: &str, runs: impl IntoIterator<Item = ObjectIdRange>) {
         let objects = self.store.objects.borrow();
         for name in runs
             .into_iter()
-            .flat_map(ObjectRun::objects)
+            .flat_map(ObjectIdRange::objects)
             .map(|it| it.object.to_string())
         {
             assert!(objects.contains_key(&name), "{name} of {what} is gone");
         }
     }
 
-    fn check_file(&mut self, what: &str, file: &BackupFile) {
+    fn check_file(&mut self, what: &str, file: &BackupFileEntry) {
         self.check_runs(what, file.runs.clone());
         if self.checked.1.insert(format!("{file:?}")) {
             let mut found = Vec::new();
@@ -323,7 +323,7 @@ impl World {
             .runs()
             .chain([newest.point.catalog, newest.point.metadata]);
         let needed: BTreeSet<_> = runs
-            .flat_map(ObjectRun::objects)
+            .flat_map(ObjectIdRange::objects)
             .map(|it| it.object.to_string())
             .collect();
         let objects = self.store.objects.borrow();
@@ -531,7 +531,7 @@ fn a_bucket_that_has_lost_its_objects_is_distrusted_and_never_shared() {
 #[test]
 fn a_file_that_cannot_be_read_is_not_uploaded_again_and_again() {
     let (mut world, dir, _) = running(5);
-    let file = BackupFile {
+    let file = BackupFileEntry {
         id: 1000,
         identity: vec![1],
         version: 2 * OBJECT_BYTES + 8,

@@ -10,18 +10,18 @@ use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::listeners::{Endpoint, Listeners};
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
-use vela_simulator::WorldConfig;
-use vela_simulator::brokers::MultiBrokerWorld;
+use vela_simulator::SimulatedBrokerConfig;
+use vela_simulator::brokers::MultiBrokerSimulation;
 use vela_simulator::client::{ScriptedClient, say};
 
-fn config() -> WorldConfig {
-    let mut config = WorldConfig::sized(2, 6);
+fn config() -> SimulatedBrokerConfig {
+    let mut config = SimulatedBrokerConfig::sized(2, 6);
     config.settings.keep_alive_interval_seconds = 0;
     config
 }
 
-fn cluster() -> MultiBrokerWorld {
-    MultiBrokerWorld::new(3, &config())
+fn cluster() -> MultiBrokerSimulation {
+    MultiBrokerSimulation::new(3, &config())
 }
 
 /// A client, and the broker that it is connected to.
@@ -31,34 +31,34 @@ struct Visitor {
 }
 
 impl Visitor {
-    fn new(cluster: &mut MultiBrokerWorld, at: usize) -> Visitor {
+    fn new(cluster: &mut MultiBrokerSimulation, at: usize) -> Visitor {
         let client = ScriptedClient::connect(&mut cluster.worlds[at], (at % 2) as u16);
         Visitor { at, client }
     }
 
-    fn say(&self, cluster: &mut MultiBrokerWorld, command: &BaseCommand) {
+    fn say(&self, cluster: &mut MultiBrokerSimulation, command: &BaseCommand) {
         self.client.say(&mut cluster.worlds[self.at], command);
     }
 
-    fn expect(&mut self, cluster: &mut MultiBrokerWorld, kind: Type) -> BaseCommand {
+    fn expect(&mut self, cluster: &mut MultiBrokerSimulation, kind: Type) -> BaseCommand {
         cluster.settle();
         self.client
             .expect(&mut cluster.worlds[self.at], kind)
             .command
     }
 
-    fn expect_silence(&mut self, cluster: &mut MultiBrokerWorld) {
+    fn expect_silence(&mut self, cluster: &mut MultiBrokerSimulation) {
         cluster.settle();
         self.client.expect_silence(&mut cluster.worlds[self.at]);
     }
 
-    fn error(&mut self, cluster: &mut MultiBrokerWorld) -> ServerError {
+    fn error(&mut self, cluster: &mut MultiBrokerSimulation) -> ServerError {
         let error = self.expect(cluster, Type::Error).error.unwrap();
         ServerError::try_from(error.error).unwrap()
     }
 
     /// The address in the next answer to a lookup.
-    fn owner(&mut self, cluster: &mut MultiBrokerWorld) -> Result<String, ServerError> {
+    fn owner(&mut self, cluster: &mut MultiBrokerSimulation) -> Result<String, ServerError> {
         let answer = self.expect(cluster, Type::LookupResponse);
         let answer = answer.lookup_topic_response.unwrap();
         assert!(!answer.proxy_through_service_url());
@@ -67,7 +67,7 @@ impl Visitor {
     }
 
     /// The next answer to PARTITIONED_METADATA.
-    fn partitions(&mut self, cluster: &mut MultiBrokerWorld) -> Result<u32, ServerError> {
+    fn partitions(&mut self, cluster: &mut MultiBrokerSimulation) -> Result<u32, ServerError> {
         let answer = self.expect(cluster, Type::PartitionedMetadataResponse);
         let answer = answer.partition_metadata_response.unwrap();
         match answer.error {
@@ -78,7 +78,7 @@ impl Visitor {
 }
 
 /// Creates a topic at its owner. Producer 1 of the client that is returned is open on it.
-fn producing(cluster: &mut MultiBrokerWorld, topic: &str) -> Visitor {
+fn producing(cluster: &mut MultiBrokerSimulation, topic: &str) -> Visitor {
     let shard = cluster.worlds[0].home(topic).1;
     let mut visitor = Visitor::new(cluster, cluster.placement(shard).owner.unwrap() as usize);
     visitor.say(cluster, &say::producer(topic, 1, 1, None));
@@ -252,7 +252,7 @@ fn a_client_that_may_use_a_listener_gets_its_addresses_and_no_others() {
         internal: "internal".into(),
         ports: Vec::new(),
     });
-    let mut cluster = MultiBrokerWorld::new(2, &config);
+    let mut cluster = MultiBrokerSimulation::new(2, &config);
     let (topic, shard) = cluster.topic_on(1, "t");
     let mut visitor = Visitor::new(&mut cluster, 0);
     visitor.say(&mut cluster, &lookup(&topic, Some("out")));
@@ -341,7 +341,7 @@ fn generated_producer_names_differ_when_a_shard_leaves_and_comes_back() {
 fn the_next_owner_keeps_for_a_while_what_a_reader_has_not_read() {
     let mut config = config();
     config.settings.managed_ledger_max_entries_per_ledger = 1;
-    let mut cluster = MultiBrokerWorld::new(2, &config);
+    let mut cluster = MultiBrokerSimulation::new(2, &config);
     let (topic, shard) = cluster.topic_on(0, "t");
     let mut producer = producing(&mut cluster, &topic).client;
     crate::retention::reader(&mut cluster.worlds[0], &topic);

@@ -3,22 +3,22 @@
 
 use vela_engine::CoreEngine as _;
 use vela_limiter::Kind;
-use vela_log::idle::TopicPackingLimits;
+use vela_log::idle::RecoveryTopicMemoryLimits;
 use vela_log::sorted::ShardFileId;
 use vela_log::wal::{DiskSpaceState, Wal, WalError};
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 use vela_test_support::memory::{BackgroundWorkKind, TornWrite};
 
 use super::merging::{next_timer, step, topic, wait};
 use super::retention::MINUTE;
 
-fn config() -> WorldConfig {
+fn config() -> SimulatedBrokerConfig {
     let mut config = super::merging::config();
     config.settings.unload_at_once(true);
     config.settings.policies.inactive.delete = false;
-    config.packing = TopicPackingLimits {
+    config.packing = RecoveryTopicMemoryLimits {
         keep: 0,
         most: 10_000,
     };
@@ -49,7 +49,7 @@ fn device(world: &mut World, number: u64, count: u64) -> ScriptedClient {
     client
 }
 
-fn with_devices(config: WorldConfig, count: u64) -> World {
+fn with_devices(config: SimulatedBrokerConfig, count: u64) -> World {
     let mut world = World::new(config);
     for number in 0..count {
         let client = device(&mut world, number, 3);

@@ -6,13 +6,13 @@ use vela_test_support::memory::TornWrite;
 
 use crate::merging::topic;
 use vela_simulator::client::ScriptedClient;
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const TOPICS: u64 = 40;
 
 /// Topics with a subscription and a message each, and a checkpoint that has reached the first topic.
 fn under_way() -> (World, ScriptedClient) {
-    let mut config = WorldConfig::sized(1, 1);
+    let mut config = SimulatedBrokerConfig::sized(1, 1);
     config.settings.checkpoint_bytes_per_ms = 100;
     let mut world = World::new(config);
     let mut client = connect(&mut world);

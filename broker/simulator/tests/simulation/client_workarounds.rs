@@ -4,7 +4,7 @@
 use vela_proto::{ServerError, base_command::Type};
 
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 /// The version strings of the official clients that close their whole connection on a SEND error.
 const BRITTLE: [&str; 5] = [
@@ -46,7 +46,7 @@ fn the_end_of_a_topic_is_no_news_for_clients_that_do_not_know_the_command() {
 #[test]
 fn a_refused_message_closes_its_producer_and_not_the_connection() {
     for version in BRITTLE {
-        let mut config = WorldConfig::default();
+        let mut config = SimulatedBrokerConfig::default();
         config.settings.policies.delayed.max_ms = Some(1000);
         let mut world = World::new(config);
         let (topic, other) = (world.topic_on(1, "t"), world.topic_on(0, "other"));

@@ -1,6 +1,6 @@
 //! Tests every policy that removes messages by age against producers with wrong clocks.
 
-use vela_engine::admin::{AdminResponse, QuotaKind, TopicRequest};
+use vela_engine::admin::{AdminResponse, BacklogQuotaKind, TopicRequest};
 use vela_test_support::memory::TornWrite;
 
 use super::policies::world_with;
@@ -17,7 +17,11 @@ const HOUR: i64 = 3_600_000;
 fn policies() -> [Option<String>; 3] {
     [
         Some(r#"{"message_ttl_in_seconds":60}"#.into()),
-        Some(quota(QuotaKind::Age, 60, "consumer_backlog_eviction")),
+        Some(quota(
+            BacklogQuotaKind::Age,
+            60,
+            "consumer_backlog_eviction",
+        )),
         None,
     ]
 }

@@ -34,7 +34,7 @@ use vela_cluster::{MetadataError, MetadataRequest};
 use vela_engine::Settings;
 use vela_log::{Format, ShardConfig};
 use vela_simulator::cluster::{
-    DATABASE, PlantedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedMachine,
+    DATABASE, InjectedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedMachine,
 };
 use vela_simulator::rng::{Rng, seeds, seeds_with_fresh};
 
@@ -49,7 +49,7 @@ type Counts = BTreeMap<&'static str, u64>;
 
 /// Returns a random configuration with small sizes, so that upload rounds, checkpoints, sorts,
 /// merges and deletions happen constantly.
-fn config(seed: u64, planted: PlantedClusterFault) -> SimClusterConfig {
+fn config(seed: u64, planted: InjectedClusterFault) -> SimClusterConfig {
     let mut rng = Rng::new(!seed);
     let (beat_ms, segment_bytes) = (rng.range(5, 100), 2048 << rng.below(6));
     let node = vela_cluster::ClusterNodeConfig {
@@ -300,8 +300,8 @@ impl Run {
     }
 }
 
-fn run(seed: u64, is_calm: bool, planted: PlantedClusterFault) -> Counts {
-    let unloads = seed % 3 == 2 && matches!(planted, PlantedClusterFault::None);
+fn run(seed: u64, is_calm: bool, planted: InjectedClusterFault) -> Counts {
+    let unloads = seed % 3 == 2 && matches!(planted, InjectedClusterFault::None);
     let mut config = config(seed, planted);
     config.settings.unload_at_once(unloads);
     run_with(seed, is_calm, config)
@@ -321,7 +321,7 @@ fn run_with(seed: u64, is_calm: bool, config: SimClusterConfig) -> Counts {
     let admins = Admins::start(cluster);
     for step in 0..STEPS {
         cluster.pass(servers.below([200, 2000, 8000][servers.below(3) as usize]));
-        if planted == PlantedClusterFault::None {
+        if planted == InjectedClusterFault::None {
             restores::check_remains(cluster, &admins);
             upgrades::step(cluster, step >= seed * 7 % STEPS);
         }
@@ -392,7 +392,7 @@ fn no_order_of_faults_loses_a_message_or_an_ack_or_leaves_a_shard_without_an_own
     ];
     run_all(
         24,
-        |seed| run(seed, false, PlantedClusterFault::None),
+        |seed| run(seed, false, InjectedClusterFault::None),
         &expected,
     );
 }
@@ -401,7 +401,7 @@ fn no_order_of_faults_loses_a_message_or_an_ack_or_leaves_a_shard_without_an_own
 fn planned_moves_and_stops_fail_no_send_and_double_no_message() {
     run_all(
         10,
-        |seed| run(seed, true, PlantedClusterFault::None),
+        |seed| run(seed, true, InjectedClusterFault::None),
         &["assigned addresses", "moves on request", "stops"],
     );
 }
@@ -411,7 +411,7 @@ fn planned_moves_and_stops_fail_no_send_and_double_no_message() {
 #[test]
 fn an_idle_broker_that_cannot_reach_the_bucket_makes_way() {
     for seed in seeds(6) {
-        let mut config = config(seed, PlantedClusterFault::None);
+        let mut config = config(seed, InjectedClusterFault::None);
         (config.brokers, config.node.shards, config.node.balances) = (3, 6, true);
         let (cluster, is_calm) = (SimulatedCluster::new(seed, config), false);
         let run = Run { cluster, is_calm };
@@ -436,7 +436,7 @@ fn an_idle_broker_that_cannot_reach_the_bucket_makes_way() {
 #[test]
 fn of_two_brokers_with_one_name_the_earlier_ends() {
     for seed in seeds(6) {
-        let mut config = config(seed, PlantedClusterFault::None);
+        let mut config = config(seed, InjectedClusterFault::None);
         (config.brokers, config.latency_ms) = (2, 20);
         let mut cluster = SimulatedCluster::new(seed, config);
         let machines = &mut Rc::get_mut(&mut cluster).unwrap().machines;
@@ -470,7 +470,7 @@ fn of_two_brokers_with_one_name_the_earlier_ends() {
 #[test]
 fn a_broker_whose_lock_has_ended_with_its_lease_changes_nothing() {
     let (cluster, is_calm) = (
-        SimulatedCluster::new(0, config(0, PlantedClusterFault::None)),
+        SimulatedCluster::new(0, config(0, InjectedClusterFault::None)),
         false,
     );
     let run = Run { cluster, is_calm };
@@ -511,31 +511,31 @@ fn a_broker_whose_lock_has_ended_with_its_lease_changes_nothing() {
 fn the_planted_faults_are_found() {
     for (planted, signs) in [
         (
-            PlantedClusterFault::DeletionBeforeCommit,
+            InjectedClusterFault::DeletionBeforeCommit,
             &["is lost", "needs it"][..],
         ),
-        (PlantedClusterFault::DeletionBeforeExpiry, &["needs it"]),
+        (InjectedClusterFault::DeletionBeforeExpiry, &["needs it"]),
         (
-            PlantedClusterFault::SweptFence,
+            InjectedClusterFault::SweptFence,
             &["is lost", "two contents"],
         ),
         (
-            PlantedClusterFault::UnguardedObject,
+            InjectedClusterFault::UnguardedObject,
             &["is lost", "two contents", "without a fence"],
         ),
         (
-            PlantedClusterFault::UnguardedRecord,
+            InjectedClusterFault::UnguardedRecord,
             &["is lost", "two contents"],
         ),
-        (PlantedClusterFault::ReceiptBeyondGap, &["is lost"]),
+        (InjectedClusterFault::ReceiptBeyondGap, &["is lost"]),
     ] {
         assert_is_found(planted, |seed, it| drop(run(seed, false, it)), signs);
     }
 }
 
 fn assert_is_found(
-    planted: PlantedClusterFault,
-    run: fn(u64, PlantedClusterFault),
+    planted: InjectedClusterFault,
+    run: fn(u64, InjectedClusterFault),
     signs: &[&str],
 ) {
     let finds = |seed: &u64| {

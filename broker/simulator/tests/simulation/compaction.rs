@@ -19,7 +19,7 @@ use super::restart::small;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const CONSUMER: u64 = 7;
 
@@ -91,7 +91,7 @@ struct Table {
 }
 
 impl Table {
-    fn new(config: WorldConfig) -> Table {
+    fn new(config: SimulatedBrokerConfig) -> Table {
         let home = config.cores - 1;
         let (world, topic, client) = World::new(config).with_producer(home);
         Table {

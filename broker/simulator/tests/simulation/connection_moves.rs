@@ -6,7 +6,7 @@ use vela_limiter::Reason;
 use vela_proto::base_command::Type;
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 
 use super::rates::held;
 
@@ -36,7 +36,7 @@ fn on_the_core_of_its_topic_a_connection_needs_no_mail() {
 fn receipts_and_messages_keep_their_order_through_any_moves() {
     for seed in seeds(20) {
         let mut rng = Rng::new(seed);
-        let mut world = World::new(WorldConfig::sized(3, 3));
+        let mut world = World::new(SimulatedBrokerConfig::sized(3, 3));
         let topic = world.topic_on(1, "t");
         let mut producer = ScriptedClient::producing(&mut world, 0, &topic);
         let mut consumer = ScriptedClient::connect(&mut world, 2);
@@ -139,7 +139,8 @@ fn the_next_connection_in_its_slot_gets_none_of_its_messages() {
 
 #[test]
 fn statistics_name_the_peer_of_a_connection_that_has_moved() {
-    let (mut world, topic, client) = World::new(WorldConfig::sized(3, 3)).with_producer(1);
+    let (mut world, topic, client) =
+        World::new(SimulatedBrokerConfig::sized(3, 3)).with_producer(1);
     let session = world.stats(&topic).publishers[0].session;
     let address = |world: &mut World| {
         let answer = world.request(session.core, AdminRequest::Sessions(vec![session]));

@@ -3,7 +3,7 @@
 use vela_proto::{MessageMetadata, ServerError, base_command::Type};
 
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 /// A world with a topic on core 1 and a client on core 0 that has published `texts`.
 pub fn filled(texts: &[&str]) -> (World, String, ScriptedClient) {
@@ -288,7 +288,7 @@ fn a_client_that_does_not_read_is_sent_a_window_only() {
 /// Permits granted while it was blocked then take effect.
 #[test]
 fn unacknowledged_messages_stop_a_shared_consumer() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.policies.max_unacked_per_consumer = 10;
     let (mut world, topic, mut client) = World::new(config).with_producer(1);
     for i in 0..30 {
@@ -337,7 +337,7 @@ fn questions_behind_a_refused_subscribe_are_answered() {
 /// Ten chunks in a minute show in the rates of the consumer and of the subscription.
 #[test]
 fn the_parts_of_large_messages_are_counted_where_they_go() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.keep_alive_interval_seconds = 0;
     let (mut world, topic, mut client) = World::new(config).with_producer(1);
     client.consume(&mut world, &topic, "s", true, 7, 100);

@@ -3,8 +3,8 @@
 use serde_json::json;
 use vela_engine::CoreEngine as _;
 use vela_engine::admin::{
-    AdminRequest, AdminResponse, CursorTarget, MetricValues, SubscriptionRequest, TopicRequest,
-    TopicStats, TrafficTotals,
+    AdminRequest, AdminResponse, CursorResetTarget, MetricValues, SubscriptionRequest,
+    TopicRequest, TopicStats, TrafficTotals,
 };
 use vela_log::Position;
 use vela_proto::KeyValue;
@@ -12,7 +12,7 @@ use vela_proto::KeyValue;
 use super::metrics::page;
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const MESSAGES: u64 = 10;
 const CONSUMER: u64 = 7;
@@ -26,7 +26,7 @@ struct Scene {
 
 impl Scene {
     fn new(durable: bool, domain: &str) -> Scene {
-        let mut config = WorldConfig::default();
+        let mut config = SimulatedBrokerConfig::default();
         config.settings.keep_alive_interval_seconds = 0;
         let mut world = World::new(config);
         let topic = format!("{domain}://public/default/t");
@@ -210,7 +210,7 @@ fn a_topic_that_is_deleted_between_two_pages_is_counted_once() {
 
 #[test]
 fn gauges_follow_messages_that_go_away_and_counters_do_not() {
-    const END: CursorTarget = CursorTarget {
+    const END: CursorResetTarget = CursorResetTarget {
         position: Position::LATEST,
         batch_index: -1,
         excluded: false,

@@ -7,14 +7,14 @@ use vela_test_support::memory::TornWrite;
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const NONE: u64 = u64::MAX;
 
-pub fn config() -> WorldConfig {
-    let mut config = WorldConfig {
+pub fn config() -> SimulatedBrokerConfig {
+    let mut config = SimulatedBrokerConfig {
         format: Some(vela_log::Format::NEWEST),
-        ..WorldConfig::default()
+        ..SimulatedBrokerConfig::default()
     };
     config.settings.policies.deduplication = true;
     config.settings.checkpoint_interval_bytes = 64 << 10;

@@ -7,7 +7,7 @@ use vela_log::sorted::ShardFileId;
 use vela_log::wal::{Wal, WalError};
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::scenario::policies_key;
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 use vela_test_support::memory::{BackgroundWorkKind, TornWrite};
 
 use super::merging::{self, acknowledge_all, connect, moved, topic, wait};
@@ -18,7 +18,7 @@ const EXTENTS: usize = 60;
 /// Time between two rounds of messages, milliseconds.
 const STEP_MS: u64 = 10;
 
-fn config() -> WorldConfig {
+fn config() -> SimulatedBrokerConfig {
     let mut config = merging::config();
     config.settings.managed_ledger_max_entries_per_ledger = 300;
     (config.shard.extents, config.shard.cold_bytes) = (EXTENTS, 16 << 10);
@@ -39,7 +39,7 @@ struct Backlog {
 }
 
 impl Backlog {
-    fn new(config: WorldConfig, topics: u64) -> Self {
+    fn new(config: SimulatedBrokerConfig, topics: u64) -> Self {
         let mut world = World::new(config);
         let mut client = ScriptedClient::connect(&mut world, 0);
         for number in 0..topics {

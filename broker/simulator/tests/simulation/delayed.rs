@@ -13,14 +13,14 @@ use vela_test_support::memory::TornWrite;
 
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const BOTH: [SubType; 2] = [SubType::Shared, SubType::KeyShared];
 /// Number of upcoming delayed entries that a look-ahead request lists.
 const LISTED: usize = 3;
 
 fn world(change: impl Fn(&mut Settings)) -> (World, String, ScriptedClient) {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     // These tests advance the clock without answering PINGs.
     config.settings.keep_alive_interval_seconds = 1_000_000;
     change(&mut config.settings);

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use vela_engine::CoreEngine as _;
 use vela_engine::admin::diagnosis::{
-    DiagnosedWait, DiagnosisFilter, DiagnosisFinding, DiagnosisQuery, LimitSource, LimitUnit,
+    DiagnosisFilter, DiagnosisFinding, DiagnosisQuery, LimitSource, LimitUnit, WaitDiagnosis,
     WaitReason, WaitSeverity,
 };
-use vela_engine::admin::{AdminRequest, AdminResponse, DispatchRateScope, QuotaKind};
+use vela_engine::admin::{AdminRequest, AdminResponse, BacklogQuotaKind, DispatchRateScope};
 use vela_engine::name::TopicName;
 use vela_log::Position;
 use vela_proto::command_subscribe::SubType;
@@ -17,11 +17,11 @@ use super::key_shared::{HIGH, wanting};
 use super::quotas::quota;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 /// A connection to core 0 with producer 1 on a topic of core 1.
-fn setup(configure: impl FnOnce(&mut WorldConfig)) -> (World, String, ScriptedClient) {
-    let mut config = WorldConfig::default();
+fn setup(configure: impl FnOnce(&mut SimulatedBrokerConfig)) -> (World, String, ScriptedClient) {
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.keep_alive_interval_seconds = 0;
     configure(&mut config);
     World::new(config).with_producer(1)
@@ -74,7 +74,7 @@ fn causes(world: &mut World) -> Vec<WaitReason> {
 
 /// Checks that there is exactly one finding, with this cause.
 #[track_caller]
-fn only(world: &mut World, cause: &WaitReason) -> DiagnosedWait {
+fn only(world: &mut World, cause: &WaitReason) -> WaitDiagnosis {
     let mut findings = pages(world, DiagnosisFilter::default()).concat();
     assert!(
         findings.len() == 1 && findings[0].wait.cause == *cause,
@@ -83,7 +83,7 @@ fn only(world: &mut World, cause: &WaitReason) -> DiagnosedWait {
     findings.remove(0).wait
 }
 
-type Configure = fn(&mut WorldConfig);
+type Configure = fn(&mut SimulatedBrokerConfig);
 
 #[test]
 fn a_rate_is_one_episode_however_often_it_releases() {
@@ -378,7 +378,7 @@ fn a_backlog_quota_explains_the_producer_that_it_has_closed() {
     client.subscribe(&mut world, &topic, "slow", true, 7);
     world.apply_metadata(
         NAMESPACE,
-        quota(QuotaKind::Size, 5000, "producer_request_hold"),
+        quota(BacklogQuotaKind::Size, 5000, "producer_request_hold"),
     );
     publish(&mut world, &client, 10, 1000);
     world.pass(3000, 500);

@@ -1,10 +1,10 @@
 //! Each confirmed message is acknowledged by its consumer, in the backlog, or counted as discarded.
 
-use vela_engine::admin::{CursorTarget, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{CursorResetTarget, SubscriptionRequest, TopicRequest};
 use vela_engine::discards::Discard;
 use vela_log::Position;
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 fn admin(request: SubscriptionRequest) -> TopicRequest {
     TopicRequest::Subscription {
@@ -15,13 +15,13 @@ fn admin(request: SubscriptionRequest) -> TopicRequest {
 
 #[test]
 fn the_counts_of_discards_balance_the_receipts() {
-    let latest = CursorTarget {
+    let latest = CursorResetTarget {
         position: Position::LATEST,
         batch_index: -1,
         excluded: false,
     };
     for seed in seeds(30) {
-        let (mut rng, mut config) = (Rng::new(seed), WorldConfig::sized(1, 1));
+        let (mut rng, mut config) = (Rng::new(seed), SimulatedBrokerConfig::sized(1, 1));
         let settings = &mut config.settings;
         (
             settings.policies.deduplication,

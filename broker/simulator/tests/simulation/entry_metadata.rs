@@ -13,9 +13,9 @@ use crate::merging;
 use crate::retention::HOUR;
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
-fn config() -> WorldConfig {
+fn config() -> SimulatedBrokerConfig {
     let mut config = merging::config();
     config.settings.broker_entry_metadata = Interceptors {
         timestamp: true,

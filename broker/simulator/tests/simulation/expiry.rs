@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use vela_engine::admin::{QuotaKind, SubscriptionStats};
+use vela_engine::admin::{BacklogQuotaKind, SubscriptionStats};
 use vela_engine::metadata::grace;
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{MessageIdData, base_command::Type};
@@ -12,14 +12,14 @@ use super::restart::small;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_simulator::{ConnectionHandle, World, WorldConfig};
+use vela_simulator::{ConnectionHandle, SimulatedBrokerConfig, World};
 
 /// The interval between two expiry checks, and the TTL.
 const EVERY: u64 = 1000;
 const TTL: u64 = 10_000;
 
-fn config() -> WorldConfig {
-    let mut config = WorldConfig::default();
+fn config() -> SimulatedBrokerConfig {
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.message_expiry_check_interval_ms = EVERY;
     config
 }
@@ -358,7 +358,7 @@ fn nothing_young_goes_and_nothing_old_stays() {
         // An age-based backlog quota with eviction must behave like a TTL.
         if seed % 3 == 2 {
             let quota = super::quotas::quota(
-                QuotaKind::Age,
+                BacklogQuotaKind::Age,
                 TTL as i64 / 1000,
                 "consumer_backlog_eviction",
             );

@@ -6,11 +6,11 @@ use vela_proto::command_subscribe::SubType;
 use vela_proto::{ServerError, base_command::Type};
 
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 
 /// Creates a world with one core, so that its event loop iterations can be counted.
 fn world() -> World {
-    World::new(WorldConfig::sized(1, 1))
+    World::new(SimulatedBrokerConfig::sized(1, 1))
 }
 
 /// Finishes one event loop iteration and completes its output and writes, without starting another.
@@ -147,7 +147,7 @@ fn a_pattern_over_many_names_is_applied_in_parts() {
 /// `TooManyRequests`.
 #[test]
 fn questions_about_topics_wait_for_slow_answers_and_none_is_refused() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.policies.auto_creation.partitions = 3;
     let mut world = World::new(config);
     let mut client = ScriptedClient::connect(&mut world, 0);
@@ -259,7 +259,7 @@ fn the_receipts_of_one_commit_are_spread_over_turns() {
     use vela_engine::CoreEngine;
 
     const SENDS: u64 = 10_000;
-    let mut config = WorldConfig::sized(1, 1);
+    let mut config = SimulatedBrokerConfig::sized(1, 1);
     config.settings.max_pending_publish_requests_per_connection = 0;
     config.audits = false;
     let (mut world, topic, mut client) = World::new(config).with_producer(0);

@@ -10,13 +10,13 @@ use vela_test_support::memory::TornWrite;
 use super::merging::wait;
 use super::retention::{MINUTE, read_all, reader, retain};
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const TOPIC: &str = "persistent://public/default/t";
 
 /// One shard, and a producer with id 1.
 fn start() -> (World, ScriptedClient) {
-    let mut config = WorldConfig::sized(1, 1);
+    let mut config = SimulatedBrokerConfig::sized(1, 1);
     config.settings.keep_alive_interval_seconds = 0;
     config.settings.policy_grace_ms = 0;
     config.settings.retention_check_interval_ms = MINUTE;

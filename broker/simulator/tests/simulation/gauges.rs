@@ -7,9 +7,9 @@ mod check;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::BytesMut;
-use vela_engine::admin::{CursorTarget, QuotaKind, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{BacklogQuotaKind, CursorResetTarget, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
-use vela_log::wal::{LedgerOffloadMark, OffloadState, Wal as _};
+use vela_log::wal::{LedgerOffloadWatermark, OffloadState, Wal as _};
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{
     CommandSend, CommandSubscribe, MessageIdData, MessageMetadata, ProducerAccessMode,
@@ -91,7 +91,7 @@ struct Run {
     has_rate: bool,
     /// The ledgers that were closed by this time may have been offloaded.
     offloaded_ms: u64,
-    quota: Option<QuotaKind>,
+    quota: Option<BacklogQuotaKind>,
 }
 
 fn id(at: Position) -> MessageIdData {
@@ -159,7 +159,7 @@ impl Run {
         let ((core, shard), now) = (self.world.home(&self.topic), self.world.now);
         let state = OffloadState {
             sort_through: self.world.wal(shard).committed(),
-            gone_through: Some(LedgerOffloadMark {
+            gone_through: Some(LedgerOffloadWatermark {
                 sort: u64::MAX,
                 closed_ms: now.wall_ms,
             }),
@@ -373,7 +373,7 @@ impl Run {
             request,
         };
         let position = self.recent_entry().unwrap_or(Position::EARLIEST);
-        let target = CursorTarget {
+        let target = CursorResetTarget {
             position,
             batch_index: -1,
             excluded: false,
@@ -410,8 +410,8 @@ impl Run {
         (self.quota, document) = match number {
             0 => (None, "{}".into()),
             1 => (None, r#"{"message_ttl_in_seconds": 8}"#.into()),
-            2 => evict(QuotaKind::Size, QUOTA_BYTES),
-            3 => evict(QuotaKind::Age, QUOTA_SECONDS),
+            2 => evict(BacklogQuotaKind::Size, QUOTA_BYTES),
+            3 => evict(BacklogQuotaKind::Age, QUOTA_SECONDS),
             _ => {
                 let rate = super::dispatch_rates::rate(DISPATCH_RATE as i64, -1, 1);
                 (

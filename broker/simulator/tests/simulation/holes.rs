@@ -13,7 +13,7 @@ use vela_limiter::{Charge, Kind, Owner};
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{MessageIdData, MessageMetadata, ServerError};
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 
 use super::diagnosis::causes_of;
 
@@ -22,7 +22,7 @@ fn backlog(
     count: u64,
     metadata: impl Fn(u64) -> MessageMetadata,
 ) -> (World, String, ScriptedClient, Vec<MessageIdData>) {
-    let mut config = WorldConfig::sized(1, 1);
+    let mut config = SimulatedBrokerConfig::sized(1, 1);
     config.settings.keep_alive_interval_seconds = 0;
     let (mut world, topic, mut client) = World::new(config).with_producer(0);
     for n in 0..count {
@@ -173,7 +173,8 @@ fn a_chunked_message_is_completed_while_deliveries_crowd_the_headroom() {
 #[test]
 fn the_memory_of_a_first_use_is_promised_until_it_is_taken() {
     let promised = |world: &World| world.account().committed() - world.account().used();
-    let (mut world, topic, mut client) = World::new(WorldConfig::sized(1, 1)).with_producer(0);
+    let (mut world, topic, mut client) =
+        World::new(SimulatedBrokerConfig::sized(1, 1)).with_producer(0);
     assert_eq!(promised(&world), 768);
     client.join(&mut world, &topic, SubType::Shared, 7, "a");
     assert_eq!(promised(&world), 768 + 2048);

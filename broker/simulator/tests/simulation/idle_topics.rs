@@ -13,12 +13,12 @@ use vela_log::idle::weight::loaded_bytes;
 use vela_proto::{ServerError, base_command::Type};
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 
 use super::retention::{HOUR, MINUTE};
 
-fn config(unloads: bool) -> WorldConfig {
-    let mut config = WorldConfig::sized(2, 1);
+fn config(unloads: bool) -> SimulatedBrokerConfig {
+    let mut config = SimulatedBrokerConfig::sized(2, 1);
     config.settings.keep_alive_interval_seconds = 0;
     config.settings.policies.inactive.delete = false;
     config.settings.unload_at_once(unloads);
@@ -204,7 +204,7 @@ fn a_damaged_topic_is_refused_and_only_force_deletes_it() {
 
 #[test]
 fn lists_and_limits_count_idle_topics_without_loading_them() {
-    let mut world = World::new(WorldConfig {
+    let mut world = World::new(SimulatedBrokerConfig {
         audits: false,
         ..config(true)
     });

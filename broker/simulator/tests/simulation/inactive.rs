@@ -9,14 +9,14 @@ use vela_test_support::memory::TornWrite;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_simulator::{ConnectionHandle, SimulationStep, World, WorldConfig};
+use vela_simulator::{ConnectionHandle, SimulatedBrokerConfig, SimulationStep, World};
 
 /// The interval between two checks, and how long a topic must have been inactive.
 const EVERY: u64 = 200;
 const AFTER: u64 = 300;
 
-fn config() -> WorldConfig {
-    let mut config = WorldConfig::default();
+fn config() -> SimulatedBrokerConfig {
+    let mut config = SimulatedBrokerConfig::default();
     let settings = &mut config.settings;
     settings.broker_delete_inactive_topics_frequency_ms = EVERY;
     settings.policies.inactive.after_ms = AFTER;

@@ -5,10 +5,10 @@ use vela_proto::{ServerError, base_command::Type};
 
 use super::rates::held;
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{ConnectionHandle, World, WorldConfig};
+use vela_simulator::{ConnectionHandle, SimulatedBrokerConfig, World};
 
 /// A topic, a client with the producer `me` on it, and a second client that competes for the name.
-fn held_name(config: WorldConfig) -> (World, String, ScriptedClient, ScriptedClient) {
+fn held_name(config: SimulatedBrokerConfig) -> (World, String, ScriptedClient, ScriptedClient) {
     let (mut world, topic, mut holder) = World::new(config).with_client(1);
     let newcomer = ScriptedClient::connect(&mut world, 1);
     holder.say(&mut world, &say::producer(&topic, 1, 10, Some("me")));
@@ -28,7 +28,7 @@ fn pass_unread(world: &mut World, peer: ConnectionHandle, seconds: u32) {
 /// arrive, so that producer counts as alive.
 #[test]
 fn a_holder_that_is_not_read_is_not_taken_for_dead() {
-    let (mut world, topic, mut holder, mut newcomer) = held_name(WorldConfig::default());
+    let (mut world, topic, mut holder, mut newcomer) = held_name(SimulatedBrokerConfig::default());
     for request in 11..14 {
         newcomer.say(&mut world, &say::producer(&topic, 1, request, Some("me")));
         holder.expect(&mut world, Type::Ping);
@@ -60,7 +60,7 @@ fn a_holder_that_is_not_read_is_not_taken_for_dead() {
 /// A producer that disconnects frees its name immediately, whether or not its socket is being read.
 #[test]
 fn a_holder_that_leaves_while_it_is_not_read_makes_room() {
-    let (mut world, topic, mut holder, mut newcomer) = held_name(WorldConfig::default());
+    let (mut world, topic, mut holder, mut newcomer) = held_name(SimulatedBrokerConfig::default());
     newcomer.say(&mut world, &say::producer(&topic, 1, 11, Some("me")));
     holder.expect(&mut world, Type::Ping);
     pass_unread(&mut world, holder.peer, 2);
@@ -74,7 +74,7 @@ fn a_holder_that_leaves_while_it_is_not_read_makes_room() {
 #[test]
 fn a_holder_whose_publishes_wait_is_asked_and_heard_later() {
     for alive in [true, false] {
-        let mut config = WorldConfig::default();
+        let mut config = SimulatedBrokerConfig::default();
         config.settings.max_pending_publish_requests_per_connection = 1;
         let (mut world, topic, mut holder, mut newcomer) = held_name(config);
         world.disk_paused = true;
@@ -135,14 +135,14 @@ fn whoever_is_heard_while_a_rate_holds_it_stays() {
 #[test]
 fn a_peer_that_does_not_read_its_output_is_silent() {
     for reads in [true, false] {
-        let mut world = World::new(WorldConfig {
+        let mut world = World::new(SimulatedBrokerConfig {
             settings: vela_engine::Settings {
                 pause_receiving_if_unwritable: true,
                 write_buffer_high_water_mark: 4 << 10,
                 write_buffer_low_water_mark: 1 << 10,
                 ..Default::default()
             },
-            ..WorldConfig::default()
+            ..SimulatedBrokerConfig::default()
         });
         let mut feeder = ScriptedClient::connect(&mut world, 0);
         let mut client = ScriptedClient::connect(&mut world, 0);
@@ -170,7 +170,7 @@ fn a_peer_that_does_not_read_its_output_is_silent() {
 /// late. The first result applies to both.
 #[test]
 fn a_holder_found_dead_is_dead_for_all_who_ask() {
-    let (mut world, topic, mut holder, mut newcomer) = held_name(WorldConfig::default());
+    let (mut world, topic, mut holder, mut newcomer) = held_name(SimulatedBrokerConfig::default());
     let other = world.topic_on(1, "u");
     holder.say(&mut world, &say::producer(&other, 2, 20, Some("me")));
     holder.expect(&mut world, Type::ProducerSuccess);

@@ -3,13 +3,13 @@
 
 use serde_json::json;
 use vela_engine::admin::diagnosis::{DiagnosisFilter, RetentionReason, WaitReason};
-use vela_engine::admin::{QuotaKind, TopicRequest};
+use vela_engine::admin::{BacklogQuotaKind, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_log::wal::{DiskSpaceState, Wal};
 use vela_proto::MessageMetadata;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, transactions as txn};
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 use vela_test_support::memory::TornWrite;
 
 use super::diagnosis::causes_of;
@@ -27,7 +27,7 @@ const IN_A_MEBIBYTE: u64 = 105;
 const TTL: &str = r#"{"message_ttl_in_seconds": 60}"#;
 const EVICT: &str = "consumer_backlog_eviction";
 
-fn config() -> WorldConfig {
+fn config() -> SimulatedBrokerConfig {
     let mut config = merging::config();
     config.shards = 2;
     config.settings.cluster_name = "a".into();
@@ -122,9 +122,12 @@ fn a_reader_is_overtaken_by_each_policy_and_gets_the_rest_for_its_permits() {
         (retention(5, -1), OPEN),
         (retention(600, 100), MESSAGES),
         (TTL.to_owned(), OPEN),
-        (quota(QuotaKind::Size, 1 << 20, EVICT), IN_A_MEBIBYTE),
-        (quota(QuotaKind::Age, 60, EVICT), OPEN),
-        (quota(QuotaKind::Size, 1, "producer_exception"), MESSAGES),
+        (quota(BacklogQuotaKind::Size, 1 << 20, EVICT), IN_A_MEBIBYTE),
+        (quota(BacklogQuotaKind::Age, 60, EVICT), OPEN),
+        (
+            quota(BacklogQuotaKind::Size, 1, "producer_exception"),
+            MESSAGES,
+        ),
     ] {
         let (mut world, mut client) = start();
         let mut reader = reader(&mut world, TOPIC);

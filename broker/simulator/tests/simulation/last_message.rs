@@ -1,6 +1,6 @@
 //! Everything reported about the end of a topic is the same before and after a restart.
 
-use vela_engine::admin::{AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, CursorResetTarget, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 
 use super::restart::small;
@@ -61,7 +61,7 @@ fn latest(world: &mut World, topic: &str) -> Position {
         name: "latest".into(),
         request,
     };
-    let at = CursorTarget {
+    let at = CursorResetTarget {
         position: Position::LATEST,
         batch_index: -1,
         excluded: false,

@@ -6,12 +6,12 @@ use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
 pub use vela_simulator::client::say::layout as look_up;
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const T: &str = "persistent://public/default/t";
 
 fn world() -> World {
-    World::new(WorldConfig::sized(2, 4))
+    World::new(SimulatedBrokerConfig::sized(2, 4))
 }
 
 fn partition(world: &mut World, topic: &str, count: u32) {
@@ -167,7 +167,7 @@ fn a_peer_that_does_not_read_is_told_the_newest_state_once() {
 
 #[test]
 fn a_missing_topic_that_is_to_have_partitions_is_made_when_it_is_looked_up() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.policies.auto_creation.partitions = 3;
     let mut world = World::new(config);
     for core in 0..2 {
@@ -349,7 +349,7 @@ fn every_command_of_the_new_api_has_an_answer_or_ends_the_connection() {
 
 #[test]
 fn a_connection_follows_no_more_than_it_may_have_clients() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.max_clients_per_connection = 3;
     let mut world = World::new(config);
     let mut client = ScriptedClient::connect(&mut world, 0);

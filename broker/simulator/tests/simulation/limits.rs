@@ -7,7 +7,7 @@ use vela_proto::{self as proto, ServerError, base_command::Type};
 
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 fn refused(
     world: &mut World,
@@ -36,7 +36,7 @@ fn refused_consumer(
 /// The namespace's policy overrides the setting, and the topic's overrides both; the error names the limit.
 #[test]
 fn producers_and_consumers_of_a_topic_are_limited() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.policies.max_producers = 2;
     config.settings.policies.max_consumers = 3;
     config.settings.policies.max_consumers_per_subscription = 2;
@@ -76,7 +76,7 @@ fn producers_and_consumers_of_a_topic_are_limited() {
 #[test]
 fn a_namespace_has_no_more_topics_than_it_may() {
     const TOO_MANY: &str = "Exceed maximum number of topics in namespace.";
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.policies.max_topics = 2;
     let mut world = World::new(config);
     let topics = [world.topic_on(0, "a"), world.topic_on(1, "b")];
@@ -115,7 +115,7 @@ fn a_namespace_has_no_more_topics_than_it_may() {
 
 #[test]
 fn one_address_has_its_share_of_a_topic() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.max_same_address_producers_per_topic = 1;
     config.settings.max_same_address_consumers_per_topic = 1;
     let (mut world, topic, mut client) = World::new(config).with_client(1);
@@ -136,7 +136,7 @@ fn one_address_has_its_share_of_a_topic() {
 
 #[test]
 fn a_connection_cannot_open_without_end() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.max_clients_per_connection = 4;
     let (mut world, topic, mut client) = World::new(config).with_producer(1);
     client.producer(&mut world, &topic, 2);
@@ -228,7 +228,7 @@ fn encryption_is_demanded_of_producers_and_of_each_message() {
 
 #[test]
 fn a_topic_limits_the_size_and_the_delay_of_a_message() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.policies.delayed.max_ms = Some(500);
     let (mut world, topic, mut client) = World::new(config).with_producer(1);
     for (sequence, at) in [(0, 1_500), (1, 1_501), (2, 10)] {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde_json::json;
 use vela_codec::replication::{STAMPS_ACCEPTED, STAMPS_OFFERED, stamp};
 use vela_engine::admin::TopicRequest;
-use vela_engine::cluster::{ClusterBroker, ClusterMap, ShardOwnerInfo};
-use vela_engine::lapses::DroppedGuarantee;
+use vela_engine::cluster::{ClusterBroker, ClusterTopologySnapshot, ShardOwnerInfo};
+use vela_engine::lapses::DegradationReason;
 use vela_log::summary::IdleTopicSummary;
 use vela_proto::{self as proto, ServerError, base_command::Type};
 use vela_test_support::memory::TornWrite;
@@ -15,7 +15,7 @@ use vela_test_support::memory::TornWrite;
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 use super::dedup;
 use super::replicators::{NAME, message};
@@ -24,7 +24,7 @@ use super::retention::{HOUR, MINUTE};
 const TOPIC: &str = "persistent://public/default/t";
 
 fn target() -> World {
-    let mut config = WorldConfig::sized(1, 1);
+    let mut config = SimulatedBrokerConfig::sized(1, 1);
     config.settings.keep_alive_interval_seconds = 0;
     config.settings.broker_deduplication_max_number_of_producers = 2;
     config.settings.unload_at_once(true);
@@ -194,7 +194,7 @@ fn a_cluster_keeps_no_mark_until_all_its_brokers_are_upgraded() {
             owner: Some(0),
             ..ShardOwnerInfo::default()
         };
-        let map = ClusterMap {
+        let map = ClusterTopologySnapshot {
             me: 0,
             brokers: vec![ClusterBroker::default()],
             shards: vec![placement],
@@ -273,7 +273,7 @@ fn an_entry_before_all_remembered_runs_is_stored_with_a_lapse() {
             let (position, is_new) = (format!("{ledger}:0"), ledger < first_known);
             assert_eq!(is_stored(&mut world, &position, stamp(1, ledger)), is_new);
         }
-        assert_eq!(world.lapses(DroppedGuarantee::ReplicationHistory), lapses);
+        assert_eq!(world.lapses(DegradationReason::ReplicationHistory), lapses);
     }
     assert!(is_stored(&mut world, "2:0", stamp(1, 99)), "a copy");
     assert!(is_stored(&mut world, "1:0", stamp(2, 1)), "a new topic");

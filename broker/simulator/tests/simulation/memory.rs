@@ -2,14 +2,14 @@
 //! still served, and charges are released.
 
 use vela_engine::admin::{
-    AdminRequest, AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest,
+    AdminRequest, AdminResponse, CursorResetTarget, SubscriptionRequest, TopicRequest,
 };
 use vela_engine::name::TopicName;
 use vela_limiter::{Charge, Kind, Level, Owner};
 use vela_log::Position;
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 use super::layouts;
 
@@ -18,10 +18,10 @@ const GREEDY: &str = "persistent://greedy/n/t";
 const QUIET: &str = "persistent://quiet/n/t";
 const REASON: &str = "The broker is short of memory";
 
-fn config() -> WorldConfig {
-    let mut config = WorldConfig {
+fn config() -> SimulatedBrokerConfig {
+    let mut config = SimulatedBrokerConfig {
         namespaces: vec!["greedy/n".into(), "quiet/n".into()],
-        ..WorldConfig::default()
+        ..SimulatedBrokerConfig::default()
     };
     config.settings.policies.deduplication = true;
     config
@@ -101,7 +101,7 @@ fn subscription(name: &str, request: SubscriptionRequest) -> TopicRequest {
 }
 
 fn create(properties: Vec<(String, String)>) -> SubscriptionRequest {
-    let at = CursorTarget {
+    let at = CursorResetTarget {
         position: Position::EARLIEST,
         batch_index: -1,
         excluded: false,
@@ -290,7 +290,7 @@ fn connections_and_lists_are_refused_last_and_served_when_memory_is_back() {
 
 #[test]
 fn a_tenant_with_all_waiting_schema_requests_leaves_room_for_another() {
-    let mut world = World::new(WorldConfig {
+    let mut world = World::new(SimulatedBrokerConfig {
         cores: 1,
         shards: 1,
         audits: false,
@@ -324,7 +324,7 @@ fn a_tenant_with_all_waiting_schema_requests_leaves_room_for_another() {
 
 #[test]
 fn peers_that_do_not_read_are_closed_only_when_their_output_fills_the_memory() {
-    let mut world = World::new(WorldConfig {
+    let mut world = World::new(SimulatedBrokerConfig {
         cores: 1,
         ..config()
     });
@@ -374,7 +374,7 @@ fn a_command_whose_ids_would_not_fit_ends_its_connection() {
 
 #[test]
 fn a_list_of_long_names_is_whole_and_a_watcher_is_charged_its_copy() {
-    let mut world = World::new(WorldConfig {
+    let mut world = World::new(SimulatedBrokerConfig {
         cores: 1,
         shards: 1,
         ..config()

@@ -9,12 +9,12 @@ use vela_test_support::memory::{BackgroundWorkKind, TornWrite};
 
 use super::retention::{HOUR, MINUTE, read_all, reader};
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const SEGMENT: u64 = 64 << 10;
 
 /// One shard with small segments and a small cache.
-pub(crate) fn config() -> WorldConfig {
+pub(crate) fn config() -> SimulatedBrokerConfig {
     let mut config = super::restart::small();
     (config.cores, config.shards) = (1, 1);
     config.shard.block_bytes = 16 << 10;
@@ -100,7 +100,7 @@ pub(crate) fn acknowledge_all(world: &mut World, client: &mut ScriptedClient) {
 }
 
 /// A log in which every segment has a few of the 120 messages of topic 0, two in a block.
-pub(crate) fn thin_log(config: WorldConfig) -> World {
+pub(crate) fn thin_log(config: SimulatedBrokerConfig) -> World {
     let mut world = World::new(config);
     let mut client = connect(&mut world, 2);
     for number in 0..120 {
@@ -337,11 +337,11 @@ fn the_disk_stays_within_its_bound_for_two_days() {
     let (mut topics, mut each) = (30, 3);
     if std::env::var_os("VELA_SIM_LARGE").is_some() {
         (topics, each) = (10_000, 5000_u64.div_ceil(ROUNDS));
-        config = WorldConfig {
+        config = SimulatedBrokerConfig {
             cores: 1,
             shards: 1,
             audits: false,
-            ..WorldConfig::default()
+            ..SimulatedBrokerConfig::default()
         };
         config.settings.keep_alive_interval_seconds = 0;
         config.settings.max_clients_per_connection = 0;

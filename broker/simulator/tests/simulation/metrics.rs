@@ -3,7 +3,7 @@
 use vela_engine::admin::{AdminRequest, AdminResponse, TopicMetricsPage, TopicRequest};
 
 use vela_simulator::client::ScriptedClient;
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 pub(crate) fn page(world: &mut World, core: u16) -> TopicMetricsPage {
     let request = AdminRequest::Metrics {
@@ -21,7 +21,7 @@ pub(crate) fn page(world: &mut World, core: u16) -> TopicMetricsPage {
 
 #[test]
 fn figures_are_those_of_the_statistics() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.keep_alive_interval_seconds = 0;
     let (mut world, topic, mut client) = World::new(config).with_producer(1);
     client.subscribe(&mut world, &topic, "s", true, 7);
@@ -76,7 +76,7 @@ fn figures_are_those_of_the_statistics() {
 
 #[test]
 fn ages_of_backlogs_become_known_while_the_cache_keeps_nothing() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.shard.cache_bytes = 8192;
     let mut world = World::new(config);
     let mut client = ScriptedClient::connect(&mut world, 0);

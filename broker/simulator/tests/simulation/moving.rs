@@ -16,7 +16,7 @@ use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandGetTopicsOfNamespace, ServerError};
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{IncomingFrame, PlantedFault, World};
+use vela_simulator::{IncomingFrame, InjectedEngineFault, World};
 use vela_test_support::memory::TornWrite;
 
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
@@ -170,7 +170,7 @@ struct Run {
 impl Run {
     fn new(seed: u64) -> Run {
         let mut rng = Rng::new(seed);
-        let mut config = super::sim::config(&mut rng, PlantedFault::None);
+        let mut config = super::sim::config(&mut rng, InjectedEngineFault::None);
         (config.cores, config.shards) = (rng.range(2, 3) as CoreId, rng.range(1, 6) as u32);
         let settings = &mut config.settings;
         settings.keep_alive_interval_seconds = 0;

@@ -5,7 +5,8 @@ use std::sync::mpsc::Receiver;
 
 use vela_engine::MetadataWriteError;
 use vela_engine::admin::{
-    AdminRequest, AdminResponse, CursorTarget, SubscriptionRequest, TopicDefinition, TopicRequest,
+    AdminRequest, AdminResponse, CursorResetTarget, SubscriptionRequest, TopicCreationSpec,
+    TopicRequest,
 };
 use vela_engine::name::TopicName;
 use vela_engine::scalable::ScalableTopic;
@@ -14,7 +15,7 @@ use vela_metadata::Table;
 use vela_proto::{ServerError, base_command::Type};
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 
 const T: &str = "persistent://public/default/t";
 const DELETE: TopicRequest = TopicRequest::Delete { force: true };
@@ -34,7 +35,7 @@ fn about(topic: &str, request: TopicRequest) -> AdminRequest {
 fn partitioned(topic: &str) -> AdminRequest {
     about(
         topic,
-        TopicRequest::Define(TopicDefinition::Partitioned("3".into())),
+        TopicRequest::Define(TopicCreationSpec::Partitioned("3".into())),
     )
 }
 
@@ -42,7 +43,7 @@ fn scalable(topic: &str) -> AdminRequest {
     let record = ScalableTopic::new(1, 4, 0).write();
     about(
         topic,
-        TopicRequest::Define(TopicDefinition::Scalable(record)),
+        TopicRequest::Define(TopicCreationSpec::Scalable(record)),
     )
 }
 
@@ -52,7 +53,7 @@ fn plain(topic: &str) -> AdminRequest {
 }
 
 fn subscription(topic: &str) -> AdminRequest {
-    let at = CursorTarget {
+    let at = CursorResetTarget {
         position: Position::EARLIEST,
         batch_index: -1,
         excluded: false,
@@ -103,7 +104,7 @@ fn kinds(world: &mut World) -> Vec<&'static str> {
 
 /// Creates a world in which a lookup auto-creates a topic with three partitions.
 fn partitioning_world() -> World {
-    let mut world = World::new(WorldConfig::sized(3, 4));
+    let mut world = World::new(SimulatedBrokerConfig::sized(3, 4));
     for core in 0..3 {
         let now = world.now;
         world
@@ -290,7 +291,7 @@ fn a_doubt_ends_when_the_store_has_refused_for_half_a_minute() {
 
 #[test]
 fn the_deletion_of_a_missing_topic_waits_for_the_definitions_of_its_namespace() {
-    let mut world = World::new(WorldConfig::sized(1, 1));
+    let mut world = World::new(SimulatedBrokerConfig::sized(1, 1));
     stalled(&mut world, partitioned(T));
     let barrier = stalled(&mut world, about("public/default/none", DELETE));
     assert_answer!(
@@ -304,7 +305,7 @@ fn the_deletion_of_a_missing_topic_waits_for_the_definitions_of_its_namespace() 
 
 #[test]
 fn definitions_beyond_the_bound_are_told_to_try_again() {
-    let mut world = World::new(WorldConfig::sized(1, 1));
+    let mut world = World::new(SimulatedBrokerConfig::sized(1, 1));
     for _ in 0..4096 {
         world.request(0, partitioned(T));
     }

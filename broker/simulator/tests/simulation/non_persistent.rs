@@ -8,7 +8,7 @@ use vela_proto::command_get_topics_of_namespace::Mode;
 use vela_proto::command_subscribe::SubType;
 
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const TYPES: [SubType; 4] = [
     SubType::Exclusive,
@@ -501,7 +501,7 @@ fn a_first_use_may_make_a_partitioned_topic() {
 #[test]
 fn either_domain_can_be_switched_off() {
     for non_persistent in [true, false] {
-        let mut config = WorldConfig::default();
+        let mut config = SimulatedBrokerConfig::default();
         config.settings.enable_non_persistent_topics = !non_persistent;
         config.settings.enable_persistent_topics = non_persistent;
         let mut world = World::new(config);

@@ -10,7 +10,7 @@ use vela_proto::command_subscribe::SubType;
 
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const KINDS: [SubType; 4] = [
     SubType::Exclusive,
@@ -64,9 +64,9 @@ struct Run {
 impl Run {
     fn new(seed: u64) -> Run {
         let mut rng = Rng::new(seed);
-        let mut config = WorldConfig {
+        let mut config = SimulatedBrokerConfig {
             cores: rng.range(1, 3) as u16,
-            ..WorldConfig::default()
+            ..SimulatedBrokerConfig::default()
         };
         config.shards = u32::from(config.cores);
         config.settings.precise_dispatcher_flow_control = rng.one_in(2);

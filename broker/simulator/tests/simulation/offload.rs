@@ -4,7 +4,7 @@
 use vela_engine::CoreEngine as _;
 use vela_engine::admin::{AdminResponse, OffloadStatus, TopicRequest};
 use vela_log::Position;
-use vela_log::wal::{DiskSpaceState, LedgerOffloadMark, OffloadState, Wal};
+use vela_log::wal::{DiskSpaceState, LedgerOffloadWatermark, OffloadState, Wal};
 use vela_simulator::World;
 use vela_simulator::client::ScriptedClient;
 use vela_simulator::scenario::{NAMESPACE, policies_key};
@@ -112,7 +112,7 @@ fn a_request_runs_until_the_log_reports_its_ledgers_gone() {
         (2, OffloadStatus::Succeeded(third)),
     ] {
         let closed_ms = u64::MAX;
-        let gone_through = Some(LedgerOffloadMark { sort, closed_ms });
+        let gone_through = Some(LedgerOffloadWatermark { sort, closed_ms });
         report(
             &mut world,
             OffloadState {

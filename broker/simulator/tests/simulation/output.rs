@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use vela_engine::CoreEngine;
 use vela_engine::admin::diagnosis::{DiagnosisFilter, WaitReason};
 use vela_simulator::client::ScriptedClient;
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 
 /// The broker's memory limit, which gives an output pool of 4 MiB and a read pool of 512 KiB.
 const LIMIT: u64 = 16 << 20;
@@ -17,7 +17,7 @@ fn topic(number: u64) -> String {
 
 /// A broker whose topics each have a backlog of one entry, which is in no cache.
 fn backlog(topics: u64, size: usize) -> World {
-    let mut config = WorldConfig::sized(1, 4);
+    let mut config = SimulatedBrokerConfig::sized(1, 4);
     config.settings.keep_alive_interval_seconds = 0;
     let mut world = World::new(config);
     world.account().set_limit(LIMIT);

@@ -5,7 +5,7 @@ use vela_test_support::memory::TornWrite;
 
 use super::consume::filled;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 /// Available permits and unacknowledged messages of a consumer.
 fn stats(client: &mut ScriptedClient, world: &mut World, consumer: u64) -> (i64, u64, bool) {
@@ -94,7 +94,7 @@ fn after_partial_batches_the_balance_equals_the_receiver_queue() {
 /// A negative acknowledgment unblocks a consumer at once; acknowledgments unblock it at half the limit.
 #[test]
 fn a_nack_unblocks() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.policies.max_unacked_per_consumer = 10;
     let (mut world, topic, mut client) = World::new(config).with_producer(1);
     for i in 0..12 {
@@ -130,7 +130,7 @@ fn a_nack_unblocks() {
 /// At the broker's limit only subscriptions above their share are blocked; below half of the limit all resume.
 #[test]
 fn the_brokers_limit_stops_those_that_hold_much() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     // With two cores, each gets a limit of 50.
     config.settings.max_unacked_messages_per_broker = 100;
     config
@@ -174,7 +174,7 @@ fn the_brokers_limit_stops_those_that_hold_much() {
 #[test]
 fn without_batch_index_acks_a_batch_is_whole() {
     for shared in [false, true] {
-        let mut config = WorldConfig::default();
+        let mut config = SimulatedBrokerConfig::default();
         config.settings.acknowledgment_at_batch_index_level_enabled = false;
         let (mut world, topic, mut client) = World::new(config).with_producer(1);
         client.send(&mut world, 1, 0, "a");
@@ -199,7 +199,7 @@ fn without_batch_index_acks_a_batch_is_whole() {
 #[test]
 fn holes_survive_a_restart() {
     const MESSAGES: u64 = 120_000;
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.policies.max_unacked_per_consumer = 0;
     config.settings.policies.max_unacked_per_subscription = 0;
     config.wal.uncommitted_bytes_max = 64 << 20;

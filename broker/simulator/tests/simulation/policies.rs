@@ -4,7 +4,7 @@ use vela_proto::{ServerError, base_command::Type};
 
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 /// An engine that has these settings, by Pulsar's names.
 pub fn world_with(settings: &[(&str, &str)]) -> World {
@@ -14,9 +14,9 @@ pub fn world_with(settings: &[(&str, &str)]) -> World {
         assert!(definition.set(&mut all, value), "{name}={value}");
     }
     all.keep_alive_interval_seconds = 0;
-    World::new(WorldConfig {
+    World::new(SimulatedBrokerConfig {
         settings: (&all).into(),
-        ..WorldConfig::default()
+        ..SimulatedBrokerConfig::default()
     })
 }
 

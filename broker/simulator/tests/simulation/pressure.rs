@@ -5,14 +5,14 @@ use vela_engine::Settings;
 use vela_limiter::Reason;
 use vela_proto::base_command::Type;
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const TOPIC: &str = "persistent://public/default/t";
 
 fn world(settings: Settings) -> World {
-    World::new(WorldConfig {
+    World::new(SimulatedBrokerConfig {
         settings,
-        ..WorldConfig::default()
+        ..SimulatedBrokerConfig::default()
     })
 }
 

@@ -14,7 +14,7 @@ use super::access::{EXCLUSIVE, FENCING, WAIT};
 use super::dedup_batches::Packed;
 use vela_simulator::client::{DeliveredTestMessage, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{ConnectionHandle, IncomingFrame, World, WorldConfig};
+use vela_simulator::{ConnectionHandle, IncomingFrame, SimulatedBrokerConfig, World};
 
 /// Whether a client assigns sequence ids to messages or to SENDs, and which ids it puts in a SEND.
 #[derive(Copy, Clone, Eq, PartialEq)]
@@ -124,8 +124,8 @@ struct Done {
     ends: u64,
 }
 
-fn config(rng: &mut Rng) -> WorldConfig {
-    let mut config = WorldConfig::default();
+fn config(rng: &mut Rng) -> SimulatedBrokerConfig {
+    let mut config = SimulatedBrokerConfig::default();
     config.cores = rng.range(1, 3) as u16;
     config.shards = u32::from(config.cores);
     config.settings.policies.deduplication = true;

@@ -6,7 +6,7 @@ use vela_proto::{ServerError, base_command::Type};
 
 use super::rates::held;
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 
 #[test]
 fn receipts_come_in_order_and_messages_arrive() {
@@ -118,7 +118,7 @@ fn a_wrong_checksum_is_refused_among_the_receipts() {
 /// Frames wait at the limit of unanswered requests, and resume at half of it.
 #[test]
 fn pending_requests_hold_frames_at_the_limit_and_let_go_at_half() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.shard.block_bytes = 4096;
     let (mut world, topic, client) = World::new(config).with_producer(1);
     world.disk_paused = true;
@@ -163,7 +163,7 @@ fn pending_requests_hold_frames_at_the_limit_and_let_go_at_half() {
 
 #[test]
 fn a_full_shard_holds_the_sessions_that_fill_it_and_lets_them_go() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.shard.block_bytes = 64 << 10;
     config.shard.budget_bytes = 512 << 10;
     let mut world = World::new(config);
@@ -416,7 +416,7 @@ fn a_broken_disk_refuses_the_sends_of_a_producer_before_the_producer() {
 /// they fall to half the limit.
 #[test]
 fn publish_bytes_hold_a_core_and_release_it() {
-    let mut config = WorldConfig::sized(1, 1);
+    let mut config = SimulatedBrokerConfig::sized(1, 1);
     config.settings.max_message_publish_buffer_bytes = 8192;
     let mut world = World::new(config);
     let mut first = ScriptedClient::producing(&mut world, 0, "t");

@@ -6,7 +6,7 @@ use vela_proto::{CommandSubscribe, MessageMetadata};
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say, transactions as txn};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::policies_key;
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 use vela_test_support::memory::TornWrite;
 
 use super::merging::{self, moved, step, topic, wait};
@@ -34,7 +34,7 @@ fn sorted_bytes(world: &World) -> u64 {
     world.wal(0).files().iter().map(|(_, len)| len).sum()
 }
 
-pub(crate) fn config() -> WorldConfig {
+pub(crate) fn config() -> SimulatedBrokerConfig {
     let mut config = merging::config();
     config.settings.managed_ledger_max_entries_per_ledger = 150;
     config

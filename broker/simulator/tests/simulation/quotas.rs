@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use vela_engine::admin::{AdminRequest, QuotaKind};
+use vela_engine::admin::{AdminRequest, BacklogQuotaKind};
 use vela_engine::metadata::grace;
 use vela_proto::{ProducerAccessMode, ServerError, base_command::Type};
 use vela_test_support::memory::TornWrite;
@@ -21,7 +21,7 @@ const HELD: Option<ServerError> = Some(ServerError::ProducerBlockedQuotaExceeded
 const FAILED: Option<ServerError> = Some(ServerError::ProducerBlockedQuotaExceededException);
 
 /// Builds a namespace policy document with one backlog quota.
-pub fn quota(kind: QuotaKind, limit: i64, policy: &str) -> String {
+pub fn quota(kind: BacklogQuotaKind, limit: i64, policy: &str) -> String {
     let quota = format!(r#"{{"limitSize":{limit},"limitTime":{limit},"policy":"{policy}"}}"#);
     format!(r#"{{"backlog_quota_map":{{"{}":{quota}}}}}"#, kind.name())
 }
@@ -130,7 +130,7 @@ fn statistics_say_who_holds_producers_back_and_the_topic_has_the_last_word() {
     second.expect(&mut scene.world, Type::ProducerSuccess);
     scene
         .world
-        .apply_metadata(NAMESPACE, quota(QuotaKind::Size, 5000, HOLD));
+        .apply_metadata(NAMESPACE, quota(BacklogQuotaKind::Size, 5000, HOLD));
     let _answer = scene.world.request(1, AdminRequest::CheckQuotas);
     scene.world.pass(1, 1);
     scene.client.expect(&mut scene.world, Type::CloseProducer);
@@ -147,9 +147,9 @@ fn statistics_say_who_holds_producers_back_and_the_topic_has_the_last_word() {
     let own =
         |kind, limit| quota(kind, limit, EXCEPTION).replace("backlog_quota_map", "backLogQuotaMap");
     for (policy, expected) in [
-        (own(QuotaKind::Age, 1000), HELD),
-        (own(QuotaKind::Size, 6000), FAILED),
-        (own(QuotaKind::Size, -1), None),
+        (own(BacklogQuotaKind::Age, 1000), HELD),
+        (own(BacklogQuotaKind::Size, 6000), FAILED),
+        (own(BacklogQuotaKind::Size, -1), None),
     ] {
         scene
             .world
@@ -163,7 +163,7 @@ fn a_suspended_quota_waits_for_one_whole_grace_period_and_never_again() {
     let mut scene = Scene::new();
     scene.open();
     scene.publish(8);
-    let stored = grace::suspend(&quota(QuotaKind::Size, 5000, HOLD).into()).unwrap();
+    let stored = grace::suspend(&quota(BacklogQuotaKind::Size, 5000, HOLD).into()).unwrap();
     scene
         .world
         .put_metadata(vela_metadata::Table::Grace.all(), grace::GRACE_RUNNING);
@@ -181,7 +181,7 @@ fn a_suspended_quota_waits_for_one_whole_grace_period_and_never_again() {
 /// A test scenario together with a model of its expected state.
 struct Model {
     scene: Scene,
-    kind: QuotaKind,
+    kind: BacklogQuotaKind,
     limit: u64,
     policy: &'static str,
     entry_bytes: u64,
@@ -197,9 +197,10 @@ impl Model {
         let first = *self.unacked.iter().filter_map(|left| left.first()).min()?;
         let (sent, now) = (&self.scene.sent, self.scene.world.now.wall_ms);
         match self.kind {
-            QuotaKind::Size => ((sent.len() - first) as u64 * self.entry_bytes >= self.limit)
+            BacklogQuotaKind::Size => ((sent.len() - first) as u64 * self.entry_bytes
+                >= self.limit)
                 .then(|| sent.len() - (self.limit * 9 / 10 / self.entry_bytes) as usize),
-            QuotaKind::Age => {
+            BacklogQuotaKind::Age => {
                 let old = sent.partition_point(|(.., at)| at + self.limit * 1000 < now);
                 (old > first).then_some(old)
             }
@@ -279,10 +280,10 @@ fn quotas_do_exactly_what_a_model_says() {
         let mut rng = Rng::new(seed);
         let mut scene = Scene::new();
         let (kind, limit) = match rng.one_in(2) {
-            true => (QuotaKind::Size, rng.range(1, 20_000)),
-            false => (QuotaKind::Age, rng.range(1, 4)),
+            true => (BacklogQuotaKind::Size, rng.range(1, 20_000)),
+            false => (BacklogQuotaKind::Age, rng.range(1, 4)),
         };
-        if kind == QuotaKind::Size && seed % 2 == 1 {
+        if kind == BacklogQuotaKind::Size && seed % 2 == 1 {
             // Use a tiny in-memory index, so that nearly all entries are moved to sorted tables.
             scene.world.config.shard.extents = 4;
             scene.crash();

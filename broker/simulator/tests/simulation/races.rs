@@ -7,7 +7,7 @@ use vela_test_support::memory::TornWrite;
 use super::consume::filled;
 use super::restart::small;
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 
 /// The connection closes while CLOSE_PRODUCER waits for an uncommitted message: the name is free for the next producer.
 #[test]
@@ -106,7 +106,8 @@ fn what_is_held_of_a_ledger_that_is_gone_can_be_acknowledged() {
 
 /// A topic of 50 messages, one a second, of which few are in memory; `name` is subscribed to it.
 fn old_messages(name: &str) -> (World, String, ScriptedClient) {
-    let (mut world, topic, mut client) = World::new(WorldConfig::small_cache()).with_producer(0);
+    let (mut world, topic, mut client) =
+        World::new(SimulatedBrokerConfig::small_cache()).with_producer(0);
     client.subscribe(&mut world, &topic, name, false, 7);
     let text = "o".repeat(1000);
     for i in 0..50 {
@@ -212,7 +213,7 @@ fn a_cumulative_ack_within_a_large_batch_counts() {
 /// The broker's limit has blocked a subscription, which resumes when the reader that held the other messages closes.
 #[test]
 fn a_reader_that_goes_frees_those_that_the_limit_of_the_broker_has_stopped() {
-    let mut config = WorldConfig::sized(1, 1);
+    let mut config = SimulatedBrokerConfig::sized(1, 1);
     config.settings.max_unacked_messages_per_broker = 100;
     config
         .settings
@@ -236,7 +237,7 @@ fn a_reader_that_goes_frees_those_that_the_limit_of_the_broker_has_stopped() {
 /// With a small `maxMessageSize` the log still takes everything that one frame can bring.
 #[test]
 fn acknowledgments_are_stored_where_messages_are_small() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.max_message_size = 1024;
     config.shard.max_entry = 1024 + 10_240;
     let (mut world, topic, mut client) = World::new(config).with_producer(1);
@@ -257,7 +258,7 @@ fn acknowledgments_are_stored_where_messages_are_small() {
 #[test]
 fn sends_that_meet_no_producer_any_more_wait_for_nothing() {
     for core in [0, 1] {
-        let mut config = WorldConfig::default();
+        let mut config = SimulatedBrokerConfig::default();
         config.settings.max_pending_publish_requests_per_connection = 10;
         config.settings.max_message_publish_buffer_bytes = 200_000;
         let mut world = World::new(config);
@@ -317,7 +318,7 @@ fn unload_before(
 #[test]
 fn sends_behind_a_producer_that_is_refused_hold_nobody() {
     for core in [0, 1] {
-        let mut config = WorldConfig::default();
+        let mut config = SimulatedBrokerConfig::default();
         config.settings.policies.max_producers = 1;
         config.settings.max_message_publish_buffer_bytes = 200_000;
         let mut world = World::new(config);
@@ -339,7 +340,7 @@ fn sends_behind_a_producer_that_is_refused_hold_nobody() {
 /// pausing their connection.
 #[test]
 fn acknowledgments_for_a_log_that_failed_hold_nobody() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.shard.block_bytes = 4096;
     config.shard.budget_bytes = 64 << 10;
     let mut world = World::new(config);
@@ -395,7 +396,8 @@ fn sends_of_a_closed_producer_do_not_end_the_connection_of_its_successor() {
 /// A reader waits for another consumer's seek, and the subscription is deleted meanwhile: the reader creates a new one.
 #[test]
 fn who_waits_for_a_reset_survives_the_deletion_of_the_subscription() {
-    let (mut world, topic, mut client) = World::new(WorldConfig::small_cache()).with_producer(0);
+    let (mut world, topic, mut client) =
+        World::new(SimulatedBrokerConfig::small_cache()).with_producer(0);
     client.subscribe(&mut world, &topic, "keeps", false, 5);
     let text = "o".repeat(1000);
     client.publish_many(&mut world, 0..50, &text);
@@ -458,7 +460,8 @@ fn a_producer_that_is_closed_while_it_is_opened_is_refused() {
 /// not mean that the disk has free space.
 #[test]
 fn a_full_disk_refuses_until_what_it_refused_is_written() {
-    let (mut world, _, mut client) = World::new(WorldConfig::sized(1, 1)).with_producer(0);
+    let (mut world, _, mut client) =
+        World::new(SimulatedBrokerConfig::sized(1, 1)).with_producer(0);
     world.disk_paused = true;
     for sequence in 0..2 {
         client.send(&mut world, 1, sequence, "a");
@@ -484,7 +487,7 @@ fn a_full_disk_refuses_until_what_it_refused_is_written() {
 /// The oldest ledger of a topic without subscriptions may be deleted once it is full, but not before its last receipt.
 #[test]
 fn a_ledger_goes_when_all_of_it_is_confirmed() {
-    let mut config = WorldConfig::sized(1, 1);
+    let mut config = SimulatedBrokerConfig::sized(1, 1);
     config.settings.managed_ledger_max_entries_per_ledger = 2;
     let (mut world, _, mut client) = World::new(config).with_producer(0);
     client.publish(&mut world, 1, 0, "a");

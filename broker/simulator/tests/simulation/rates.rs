@@ -7,10 +7,10 @@ use vela_proto::base_command::Type;
 
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
-fn world(configure: impl FnOnce(&mut WorldConfig)) -> World {
-    let mut config = WorldConfig::default();
+fn world(configure: impl FnOnce(&mut SimulatedBrokerConfig)) -> World {
+    let mut config = SimulatedBrokerConfig::default();
     configure(&mut config);
     World::new(config)
 }
@@ -204,7 +204,7 @@ fn several_publishes_over_the_rate_are_all_charged_and_leave_one_release() {
     // All frames of a completed read are processed; the debt is paid before the next read.
     let mut world = world(|config| {
         config.settings.policies.publish_rate.messages = 10;
-        config.settings.publish_pacing = vela_engine::PublishPacing::Read;
+        config.settings.publish_pacing = vela_engine::PublishThrottleMode::Read;
     });
     let mut client = ScriptedClient::producing(&mut world, 0, "t");
     let time = world.now.wall_ms;

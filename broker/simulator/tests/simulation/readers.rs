@@ -5,7 +5,7 @@ use vela_proto::{self as proto, base_command::Type};
 use super::consume::filled;
 use super::restart::small;
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 /// Seeks, and subscribes again as clients do after the seek has closed their consumer.
 fn seek_and_come_back(
@@ -128,7 +128,8 @@ fn the_last_message_id() {
 
 /// A small cache and small blocks, so that what is old must be read back; a topic with 200 messages a second apart.
 fn old_messages() -> (World, String, ScriptedClient) {
-    let (mut world, topic, mut client) = World::new(WorldConfig::small_cache()).with_producer(1);
+    let (mut world, topic, mut client) =
+        World::new(SimulatedBrokerConfig::small_cache()).with_producer(1);
     client.subscribe(&mut world, &topic, "keeps", false, 5);
     let text = "o".repeat(1000);
     for i in 0..200 {

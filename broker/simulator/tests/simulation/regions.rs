@@ -9,10 +9,10 @@ use serde_json::json;
 use vela_config::ReplicationStart;
 use vela_engine::admin::TopicRequest;
 use vela_engine::admin::replication::{
-    OutboundReplicationStats, ReplicationFailureStep, ReplicatorState,
+    OutboundReplicationStats, ReplicationFailureStage, ReplicatorState,
 };
 use vela_log::wal::Wal as _;
-use vela_simulator::WorldConfig;
+use vela_simulator::SimulatedBrokerConfig;
 use vela_simulator::client::ScriptedClient;
 use vela_simulator::regions::SimulatedRegions;
 use vela_simulator::scenario::{NAMESPACE, policies_key};
@@ -26,7 +26,7 @@ const TOPIC: &str = TOPICS[0];
 const PATIENCE: u64 = 180_000;
 
 /// Each topic has a subscription in each region, which keeps all messages.
-fn subscribed(count: usize, config: &WorldConfig) -> SimulatedRegions {
+fn subscribed(count: usize, config: &SimulatedBrokerConfig) -> SimulatedRegions {
     let mut regions = SimulatedRegions::new(count, config);
     for region in 0..count {
         for topic in TOPICS {
@@ -69,7 +69,7 @@ fn outbound(
 
 #[test]
 fn a_region_that_is_away_holds_up_no_other_and_gets_nothing_by_relay() {
-    let regions = &mut subscribed(3, &WorldConfig::default());
+    let regions = &mut subscribed(3, &SimulatedBrokerConfig::default());
     regions.set_reachable(0, 2, false);
     regions.set_reachable(1, 0, false);
     publish(regions, TOPIC, &["1", "2"]);
@@ -84,7 +84,7 @@ fn a_region_that_is_away_holds_up_no_other_and_gets_nothing_by_relay() {
 
 #[test]
 fn a_refused_entry_is_named_and_stops_only_its_topic() {
-    let regions = &mut subscribed(2, &WorldConfig::default());
+    let regions = &mut subscribed(2, &SimulatedBrokerConfig::default());
     let key = policies_key(TOPIC);
     regions
         .world(1)
@@ -99,7 +99,7 @@ fn a_refused_entry_is_named_and_stops_only_its_topic() {
     };
     assert_eq!(
         (cause, entry.unwrap().entry),
-        (ReplicationFailureStep::Entry, 1)
+        (ReplicationFailureStage::Entry, 1)
     );
     regions.world(1).apply_metadata(&key, "{}");
     regions.pass(PATIENCE, 1000);
@@ -108,7 +108,7 @@ fn a_refused_entry_is_named_and_stops_only_its_topic() {
 
 #[test]
 fn a_new_topic_or_a_new_broker_is_not_taken_for_a_duplicate() {
-    let regions = &mut subscribed(2, &WorldConfig::default());
+    let regions = &mut subscribed(2, &SimulatedBrokerConfig::default());
     publish(regions, TOPIC, &["1", "2"]);
     let delete = TopicRequest::Delete { force: true };
     regions.world(0).expect_done(TOPIC, delete);
@@ -120,7 +120,7 @@ fn a_new_topic_or_a_new_broker_is_not_taken_for_a_duplicate() {
 
 #[test]
 fn many_topics_share_a_connection_and_write_nothing_while_idle() {
-    let mut config = WorldConfig::sized(1, 1);
+    let mut config = SimulatedBrokerConfig::sized(1, 1);
     config.audits = false;
     let regions = &mut SimulatedRegions::new(2, &config);
     let mut client = ScriptedClient::connect(regions.world(0), 0);
@@ -152,7 +152,7 @@ fn list(regions: &mut SimulatedRegions, clusters: &[&str]) {
 #[test]
 fn a_replicator_that_begins_again_at_the_earliest_adds_exactly_what_is_missing() {
     for entries_per_ledger in [1, 100] {
-        let mut config = WorldConfig::sized(1, 1);
+        let mut config = SimulatedBrokerConfig::sized(1, 1);
         config.settings.managed_ledger_max_entries_per_ledger = entries_per_ledger;
         let regions = &mut subscribed(2, &config);
         for (missed, sent) in [("1", "2"), ("3", "4")] {
@@ -174,7 +174,7 @@ fn a_replicator_that_begins_again_at_the_earliest_adds_exactly_what_is_missing()
 
 #[test]
 fn a_topic_is_replicated_as_soon_as_an_admin_call_has_opened_it() {
-    let regions = &mut SimulatedRegions::new(2, &WorldConfig::default());
+    let regions = &mut SimulatedRegions::new(2, &SimulatedBrokerConfig::default());
     list(regions, &["a"]);
     let mut client = ScriptedClient::producing(regions.world(0), 0, TOPIC);
     let intent = json!({ "closed": { "topic": TOPIC, "from": -1 } });
@@ -192,7 +192,7 @@ fn a_topic_is_replicated_as_soon_as_an_admin_call_has_opened_it() {
 #[test]
 fn a_non_persistent_message_that_the_pump_gives_up_counts_as_dropped() {
     let topic = "non-persistent://public/default/n";
-    let regions = &mut SimulatedRegions::new(2, &WorldConfig::default());
+    let regions = &mut SimulatedRegions::new(2, &SimulatedBrokerConfig::default());
     regions.world(1).configure(|it| it.max_message_size = 1000);
     let mut client = ScriptedClient::producing(regions.world(0), 0, topic);
     regions.pass(1000, 500);

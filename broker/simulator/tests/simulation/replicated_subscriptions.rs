@@ -12,7 +12,7 @@ use vela_proto::{self as proto, MessageMetadata};
 
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const REQUEST: i32 = 10;
 const RESPONSE: i32 = 11;
@@ -21,8 +21,8 @@ const UPDATE: i32 = 13;
 /// A ledger and an entry.
 type Id = (u64, u64);
 
-fn config() -> WorldConfig {
-    let mut config = WorldConfig::small_cache();
+fn config() -> SimulatedBrokerConfig {
+    let mut config = SimulatedBrokerConfig::small_cache();
     config.settings.cluster_name = "a".into();
     config.settings.keep_alive_interval_seconds = 0;
     config.settings.message_expiry_check_interval_ms = 1000;

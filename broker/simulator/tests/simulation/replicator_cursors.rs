@@ -15,7 +15,7 @@ use vela_engine::name::TopicName;
 use vela_proto::{MessageMetadata, base_command::Type};
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const TOPIC: &str = "persistent://public/default/t";
 /// More permits than any test uses.
@@ -24,10 +24,10 @@ const PLENTY: u32 = 1 << 30;
 const REPEAT_MS: u64 = 5000;
 
 /// Cluster `a`, with one shard on the first of two cores.
-fn config() -> WorldConfig {
-    let mut config = WorldConfig {
+fn config() -> SimulatedBrokerConfig {
+    let mut config = SimulatedBrokerConfig {
         shards: 1,
-        ..WorldConfig::small_cache()
+        ..SimulatedBrokerConfig::small_cache()
     };
     config.settings.cluster_name = "a".into();
     config.settings.keep_alive_interval_seconds = 0;
@@ -48,7 +48,7 @@ fn list(world: &mut World, clusters: &[&str]) {
 }
 
 /// A world that replicates to `b` with these policies, and a producer of the topic.
-fn replicating(config: WorldConfig, policies: Value) -> (World, ScriptedClient) {
+fn replicating(config: SimulatedBrokerConfig, policies: Value) -> (World, ScriptedClient) {
     let mut world = World::new(config);
     world.apply_metadata(NAMESPACE, listing(&["a", "b"], policies));
     let producer = ScriptedClient::producing(&mut world, 0, TOPIC);

@@ -4,7 +4,7 @@ use serde_json::json;
 use vela_config::{self as config, CommaList};
 use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::authorization::Authorizer;
-use vela_engine::lapses::DroppedGuarantee;
+use vela_engine::lapses::DegradationReason;
 use vela_log::Position;
 use vela_proto::{self as proto, MessageMetadata, ServerError, base_command::Type};
 use vela_test_support::memory::TornWrite;
@@ -12,7 +12,7 @@ use vela_test_support::memory::TornWrite;
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 pub const NAME: &str = "pulsar.repl.a-->b";
 const NONE: u64 = u64::MAX;
@@ -47,7 +47,7 @@ struct Source {
 }
 
 impl Source {
-    fn new(config: WorldConfig, by_position: bool) -> Source {
+    fn new(config: SimulatedBrokerConfig, by_position: bool) -> Source {
         let home = config.cores - 1;
         let (mut world, topic, mut client) = World::new(config).with_client(home);
         client.subscribe(&mut world, &topic, "keep", false, 1);
@@ -131,7 +131,7 @@ impl Source {
 #[test]
 fn receipts_name_the_source_position_and_only_deduplication_drops_repeats() {
     for dedup in [false, true] {
-        let mut config = WorldConfig::default();
+        let mut config = SimulatedBrokerConfig::default();
         config.settings.policies.deduplication = dedup;
         let mut source = Source::new(config, true);
         assert_eq!(source.at("9:5"), (9, 5, true));
@@ -220,7 +220,7 @@ fn an_original_producer_whose_name_is_too_long_is_reported() {
         let stored = [0, 0].map(|id| source.publish(message(&name, id, &[]), "p").2);
         assert_eq!(stored, [true, lapses > 0]);
         assert_eq!(
-            source.world.lapses(DroppedGuarantee::DeduplicationOrigin),
+            source.world.lapses(DegradationReason::DeduplicationOrigin),
             lapses
         );
     }
@@ -333,7 +333,7 @@ fn the_last_message_is_found_before_more_markers_than_one_turn_reads() {
 
 #[test]
 fn a_replicator_is_no_publisher() {
-    let mut source = Source::new(WorldConfig::default(), true);
+    let mut source = Source::new(SimulatedBrokerConfig::default(), true);
     source.policy(NAMESPACE, &json!({ "max_producers_per_topic": 1 }));
     let mut local = ScriptedClient::connect(&mut source.world, 0);
     let name = local.producer(&mut source.world, &source.topic, 1);
@@ -347,7 +347,7 @@ fn a_replicator_is_no_publisher() {
 
 #[test]
 fn required_encryption_admits_a_replicator_and_checks_its_messages() {
-    let mut source = Source::new(WorldConfig::default(), true);
+    let mut source = Source::new(SimulatedBrokerConfig::default(), true);
     source.policy(NAMESPACE, &json!({ "encryption_required": true }));
     source.reconnect();
     assert!(source.publish(marker(), "").2);
@@ -380,7 +380,7 @@ fn add_schema(
 #[test]
 fn a_ban_on_schema_updates_stops_a_replicator_only_if_the_namespace_says_so() {
     use proto::schema::Type::{Int32, String};
-    let mut source = Source::new(WorldConfig::default(), true);
+    let mut source = Source::new(SimulatedBrokerConfig::default(), true);
     let refused = Some(ServerError::IncompatibleSchema);
     for (with_replicator, producer, kind, expected) in [
         (true, "p", String, refused),
@@ -404,7 +404,7 @@ fn a_ban_on_schema_updates_stops_a_replicator_only_if_the_namespace_says_so() {
 
 #[test]
 fn with_authorization_only_a_tenant_admin_is_a_replicator() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.authentication_enabled = true;
     config.settings.authorizer = Authorizer::of(&config::Settings {
         authorization_enabled: true,

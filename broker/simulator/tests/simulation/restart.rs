@@ -4,10 +4,10 @@ use vela_log::wal::Wal;
 use vela_test_support::memory::TornWrite;
 
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
-pub(crate) fn small() -> WorldConfig {
-    let mut config = WorldConfig::default();
+pub(crate) fn small() -> SimulatedBrokerConfig {
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.managed_ledger_max_entries_per_ledger = 10;
     config.settings.checkpoint_interval_bytes = 64 << 10;
     config.shard.block_bytes = 4096;
@@ -155,7 +155,7 @@ fn what_was_not_synced_was_not_acknowledged() {
 
 #[test]
 fn sixty_thousand_holes_survive() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.policies.max_unacked_per_consumer = 0;
     config.settings.policies.max_unacked_per_subscription = 0;
     config.settings.max_pending_publish_requests_per_connection = 0;

@@ -6,14 +6,14 @@ use vela_test_support::memory::TornWrite;
 
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 pub(crate) const MINUTE: u64 = 60_000;
 pub(crate) const HOUR: u64 = 60 * MINUTE;
 const TOPIC: &str = "persistent://public/default/t";
 
-fn config() -> WorldConfig {
-    let mut config = WorldConfig::default();
+fn config() -> SimulatedBrokerConfig {
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.keep_alive_interval_seconds = 0;
     config.settings.managed_ledger_max_entries_per_ledger = 10;
     config.settings.retention_check_interval_ms = MINUTE;

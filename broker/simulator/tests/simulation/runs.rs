@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use super::sim::{Outcome, run};
-use vela_simulator::PlantedFault;
+use vela_simulator::InjectedEngineFault;
 use vela_simulator::rng::seeds_with_fresh;
 
 /// Seeds that once found a bug.
@@ -33,7 +33,7 @@ fn random_runs_keep_every_promise() {
     let mut total = Outcome::default();
     let mut failed = Vec::new();
     for seed in &seeds {
-        match catch_unwind(AssertUnwindSafe(|| run(*seed, PlantedFault::None))) {
+        match catch_unwind(AssertUnwindSafe(|| run(*seed, InjectedEngineFault::None))) {
             Ok(outcome) => total.add(&outcome),
             Err(_) => {
                 println!("seed {seed} failed: VELA_SIM_SEED={seed} repeats it");
@@ -70,7 +70,7 @@ fn random_runs_keep_every_promise() {
 /// Runs up to 200 seeds, starting at 0, until an injected fault has been detected three times.
 /// Returns the number of runs that detected it, the number of runs, and how often it triggered
 /// unnoticed.
-fn hunt(fault: PlantedFault) -> (u64, u64, u64) {
+fn hunt(fault: InjectedEngineFault) -> (u64, u64, u64) {
     let wanted = if std::env::var_os("VELA_SIM_COUNT").is_some() {
         u64::MAX
     } else {
@@ -92,17 +92,17 @@ fn hunt(fault: PlantedFault) -> (u64, u64, u64) {
 #[test]
 fn planted_faults_are_found() {
     let faults = [
-        PlantedFault::ReceiptBeforeSync,
-        PlantedFault::DropRelease,
-        PlantedFault::DropWritten,
-        PlantedFault::DoubleFlow,
-        PlantedFault::DropFlow,
-        PlantedFault::StaleFlow,
-        PlantedFault::LeakRoot,
-        PlantedFault::ReorderMail,
-        PlantedFault::EarlyDelayed,
+        InjectedEngineFault::ReceiptBeforeSync,
+        InjectedEngineFault::DropRelease,
+        InjectedEngineFault::DropWritten,
+        InjectedEngineFault::DoubleFlow,
+        InjectedEngineFault::DropFlow,
+        InjectedEngineFault::StaleFlow,
+        InjectedEngineFault::LeakRoot,
+        InjectedEngineFault::ReorderMail,
+        InjectedEngineFault::EarlyDelayed,
     ];
-    let missed: Vec<PlantedFault> = faults
+    let missed: Vec<InjectedEngineFault> = faults
         .into_iter()
         .filter(|fault| hunt(*fault).0 == 0)
         .collect();
@@ -113,9 +113,9 @@ fn planted_faults_are_found() {
 #[test]
 fn what_comes_twice_is_said() {
     for (fault, said) in [
-        (PlantedFault::DoubleReceipt, "is taken off"),
-        (PlantedFault::DoubleWritten, "is taken off"),
-        (PlantedFault::DoubleRelease, "which is not held"),
+        (InjectedEngineFault::DoubleReceipt, "is taken off"),
+        (InjectedEngineFault::DoubleWritten, "is taken off"),
+        (InjectedEngineFault::DoubleRelease, "which is not held"),
     ] {
         let mut caught =
             (0..200).filter_map(|seed| catch_unwind(AssertUnwindSafe(|| run(seed, fault))).err());

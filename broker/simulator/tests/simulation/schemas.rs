@@ -12,10 +12,10 @@ use vela_test_support::memory::TornWrite;
 
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 
 fn world() -> World {
-    World::new(WorldConfig::sized(2, 4))
+    World::new(SimulatedBrokerConfig::sized(2, 4))
 }
 
 fn avro(fields: &[&str]) -> proto::Schema {

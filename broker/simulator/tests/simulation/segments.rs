@@ -9,7 +9,7 @@ use vela_proto::command_watch_scalable_topics_update::Event;
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
 use vela_simulator::client::{ScriptedClient, say, transactions as txn};
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 
 use super::retention::MINUTE;
 use super::topic_model::coordinate;
@@ -21,7 +21,7 @@ const PARENT: &str = "segment://public/default/t/0000-ffff-0";
 const LOW: &str = "segment://public/default/t/0000-7fff-1";
 
 fn world() -> World {
-    let mut world = World::new(WorldConfig::sized(2, 4));
+    let mut world = World::new(SimulatedBrokerConfig::sized(2, 4));
     world.apply_metadata(RECORD, ScalableTopic::new(1, 4, 0).write());
     world
 }
@@ -74,7 +74,7 @@ fn assigned(world: &mut World, member: &mut ScriptedClient) -> Vec<u64> {
 
 #[test]
 fn a_lookup_creates_a_topic_unless_an_ordinary_one_has_its_name() {
-    let mut world = World::new(WorldConfig::sized(2, 4));
+    let mut world = World::new(SimulatedBrokerConfig::sized(2, 4));
     let mut clients = [0, 1].map(|core| ScriptedClient::connect(&mut world, core));
     clients
         .iter()
@@ -251,7 +251,7 @@ fn a_reader_keeps_a_sealed_segment_no_longer_than_the_retention() {
 
 /// A world whose topics leave memory with their last client.
 fn unloading_world() -> World {
-    let mut config = WorldConfig::sized(2, 1);
+    let mut config = SimulatedBrokerConfig::sized(2, 1);
     config.settings.keep_alive_interval_seconds = 0;
     config.settings.unload_at_once(true);
     let mut world = World::new(config);
@@ -502,9 +502,9 @@ fn neither_a_delay_nor_a_cut_message_keeps_a_stream_on_a_sealed_segment() {
 #[test]
 fn a_split_by_hand_keeps_a_fence_and_the_deletion_of_a_key() {
     let format = Some(vela_log::Format::NEWEST);
-    let world = &mut World::new(WorldConfig {
+    let world = &mut World::new(SimulatedBrokerConfig {
         format,
-        ..WorldConfig::default()
+        ..SimulatedBrokerConfig::default()
     });
     world.apply_metadata(RECORD, ScalableTopic::new(1, 4, 0).write());
     let claim = |client: &mut ScriptedClient, world: &mut World, topic: &str, id: u64| {

@@ -7,7 +7,7 @@ use vela_engine::{CoreEngine as _, ShardParts};
 use vela_proto::ServerError;
 use vela_proto::base_command::Type;
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 
 #[test]
 fn the_parts_of_a_shard_can_be_sent_to_another_thread() {
@@ -17,10 +17,10 @@ fn the_parts_of_a_shard_can_be_sent_to_another_thread() {
 
 #[test]
 fn idle_shards_have_no_timers() {
-    let mut world = World::new(WorldConfig {
+    let mut world = World::new(SimulatedBrokerConfig {
         cores: 1,
         shards: 256,
-        ..WorldConfig::default()
+        ..SimulatedBrokerConfig::default()
     });
     world.pass(1000, 1000);
     assert_eq!(world.engine(0).next_wakeup(), None);
@@ -28,7 +28,7 @@ fn idle_shards_have_no_timers() {
 
 #[test]
 fn a_producer_gets_its_receipts_before_a_move_closes_it() {
-    let mut world = World::new(WorldConfig::default());
+    let mut world = World::new(SimulatedBrokerConfig::default());
     let topic = world.topic_on(0, "t");
     let mut client = ScriptedClient::connect(&mut world, 0);
     client.producer(&mut world, &topic, 1);
@@ -64,7 +64,7 @@ fn a_producer_gets_its_receipts_before_a_move_closes_it() {
 
 #[test]
 fn a_shard_whose_write_fails_stays_where_it_is() {
-    let mut world = World::new(WorldConfig::default());
+    let mut world = World::new(SimulatedBrokerConfig::default());
     let topic = world.topic_on(0, "t");
     let mut client = ScriptedClient::connect(&mut world, 0);
     client.producer(&mut world, &topic, 1);
@@ -88,7 +88,7 @@ fn a_shard_whose_write_fails_stays_where_it_is() {
 
 #[test]
 fn a_move_that_a_full_disk_cancels_closes_no_producer_before_its_receipt() {
-    let mut world = World::new(WorldConfig::default());
+    let mut world = World::new(SimulatedBrokerConfig::default());
     let topic = world.topic_on(0, "t");
     let mut client = ScriptedClient::connect(&mut world, 0);
     client.producer(&mut world, &topic, 1);
@@ -113,7 +113,7 @@ fn a_move_that_a_full_disk_cancels_closes_no_producer_before_its_receipt() {
 
 #[test]
 fn a_move_keeps_what_a_reader_has_not_read_until_it_is_back() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.managed_ledger_max_entries_per_ledger = 1;
     config.settings.keep_alive_interval_seconds = 0;
     let mut world = World::new(config);
@@ -170,7 +170,7 @@ fn a_cpp_client_whose_subscribe_meets_a_move_is_told_to_subscribe_again() {
 fn a_move_waits_some_seconds_for_the_reads_of_a_last_message_id() {
     for (read_ms, is_answered) in [(1000, true), (6000, false)] {
         let (mut world, topic, mut client) =
-            World::new(WorldConfig::small_cache()).with_producer(0);
+            World::new(SimulatedBrokerConfig::small_cache()).with_producer(0);
         client.subscribe(&mut world, &topic, "s", false, 1);
         client.publish_many(&mut world, 0..3, "m");
         // Publish markers, which the search for the last message must skip with one read each.
@@ -203,7 +203,7 @@ fn a_move_waits_some_seconds_for_the_reads_of_a_last_message_id() {
 
 #[test]
 fn a_move_to_nowhere_is_refused() {
-    let mut world = World::new(WorldConfig::default());
+    let mut world = World::new(SimulatedBrokerConfig::default());
     for (shard, to, text) in [(2, 0, "there is no shard 2"), (1, 2, "there is no core 2")] {
         let answer = world.request(0, AdminRequest::MoveShard { shard, to });
         world.run_until_idle();
@@ -215,7 +215,7 @@ fn a_move_to_nowhere_is_refused() {
 
 #[test]
 fn the_limit_of_topics_counts_a_shard_once_wherever_it_is() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.policies.max_topics = 2;
     let mut world = World::new(config);
     let mut client = ScriptedClient::connect(&mut world, 0);
@@ -244,12 +244,12 @@ fn turns_after(world: &mut World, key: &str, value: &str) -> usize {
 #[test]
 fn a_policy_change_reaches_only_its_topics_a_part_in_each_turn() {
     let namespaces = vec!["public/large".into(), "public/large2".into()];
-    let mut world = World::new(WorldConfig {
+    let mut world = World::new(SimulatedBrokerConfig {
         cores: 1,
         shards: 1,
         namespaces,
         audits: false,
-        ..WorldConfig::default()
+        ..SimulatedBrokerConfig::default()
     });
     let name = |index| format!("persistent://public/large/t{index}");
     let names = (0..5000)

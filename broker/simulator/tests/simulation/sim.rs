@@ -11,7 +11,7 @@ use super::actor::{Actor, Consumer, MAX_DELAY_MS, Shared};
 use super::last_message::admin_view;
 use super::model::{Keys, Published, Sub};
 use vela_simulator::rng::Rng;
-use vela_simulator::{PlantedFault, SimulationStep, World, WorldConfig};
+use vela_simulator::{InjectedEngineFault, SimulatedBrokerConfig, SimulationStep, World};
 
 /// Counts of what a run did, to check that runs exercise the broker.
 #[derive(Default, Debug, Clone, Copy)]
@@ -48,10 +48,10 @@ impl Outcome {
     }
 }
 
-pub fn config(rng: &mut Rng, fault: PlantedFault) -> WorldConfig {
-    let mut config = WorldConfig {
+pub fn config(rng: &mut Rng, fault: InjectedEngineFault) -> SimulatedBrokerConfig {
+    let mut config = SimulatedBrokerConfig {
         fault,
-        ..WorldConfig::default()
+        ..SimulatedBrokerConfig::default()
     };
     config.cores = rng.range(1, 3) as u16;
     config.shards = u32::from(config.cores) * rng.range(1, 2) as u32;
@@ -129,7 +129,7 @@ struct Run {
 }
 
 impl Run {
-    fn new(seed: u64, fault: PlantedFault) -> Run {
+    fn new(seed: u64, fault: InjectedEngineFault) -> Run {
         let mut rng = Rng::new(seed);
         let mut config = config(&mut rng, fault);
         let throttled = seed % 5 == 4;
@@ -537,7 +537,7 @@ impl Run {
 }
 
 /// Performs one randomized run with the given seed and injected fault.
-pub fn run(seed: u64, fault: PlantedFault) -> Outcome {
+pub fn run(seed: u64, fault: InjectedEngineFault) -> Outcome {
     let mut run = Run::new(seed, fault);
     let steps = run.rng.range(200, 1500);
     for step in 0..steps {

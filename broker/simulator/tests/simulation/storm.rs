@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::mpsc::Receiver;
 
 use vela_engine::admin::{
-    AdminResponse, CursorTarget, SkippedMessageId, SubscriptionRequest, TopicRequest,
+    AdminResponse, CursorResetTarget, SkippedMessageId, SubscriptionRequest, TopicRequest,
 };
 use vela_log::Position;
 use vela_proto::command_subscribe::SubType;
@@ -15,7 +15,7 @@ use vela_test_support::memory::TornWrite;
 use super::sim::config;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{PlantedFault, World};
+use vela_simulator::{InjectedEngineFault, World};
 
 const TOPICS: [&str; 3] = [
     "persistent://public/default/a",
@@ -49,7 +49,7 @@ struct Storm {
 impl Storm {
     fn new(seed: u64) -> Storm {
         let mut rng = Rng::new(seed);
-        let mut config = config(&mut rng, PlantedFault::None);
+        let mut config = config(&mut rng, InjectedEngineFault::None);
         config.settings.policies.inactive.delete = rng.one_in(2);
         Storm {
             world: World::new(config),
@@ -88,8 +88,8 @@ impl Storm {
         }
     }
 
-    fn target(&mut self) -> CursorTarget {
-        CursorTarget {
+    fn target(&mut self) -> CursorResetTarget {
+        CursorResetTarget {
             position: self.position(),
             batch_index: self.rng.below(4) as i32 - 1,
             excluded: self.rng.one_in(2),

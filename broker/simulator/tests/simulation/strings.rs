@@ -8,7 +8,7 @@ use vela_proto::{self as proto, BaseCommand, CompressionType, Exact, Strings, ba
 
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 /// Random bytes: valid, nearly valid and invalid UTF-8.
 fn string(rng: &mut Rng) -> Vec<u8> {
@@ -187,7 +187,7 @@ fn any_bytes_come_back_as_they_were_sent_after_a_restart_too() {
 /// producer's messages as duplicates.
 #[test]
 fn deduplication_tells_names_apart_that_are_no_text() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.policies.deduplication = true;
     let (mut world, topic, mut client) = World::new(config).with_client(1);
     for (id, name) in [(1, b"p\xff"), (2, b"p\xfe")] {

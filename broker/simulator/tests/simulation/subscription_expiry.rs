@@ -1,19 +1,19 @@
 //! Subscriptions without consumers are deleted after their expiration time, and not before.
 
-use vela_engine::admin::{AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, CursorResetTarget, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 use vela_test_support::memory::TornWrite;
 
 use vela_simulator::client::ScriptedClient;
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 /// The interval between two checks.
 const EVERY: u64 = 1000;
 const MINUTE: u64 = 60_000;
 
-fn config() -> WorldConfig {
-    let mut config = WorldConfig::default();
+fn config() -> SimulatedBrokerConfig {
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.subscription_expiry_check_interval_ms = EVERY;
     config
 }
@@ -91,7 +91,7 @@ fn the_time_counts_from_the_creation_or_the_start_and_not_from_the_first_check()
         let topic = world.topic_on(1, "t");
         world.pass(10 * MINUTE + EVERY, EVERY);
         let request = SubscriptionRequest::Create {
-            at: CursorTarget {
+            at: CursorResetTarget {
                 position: Position::LATEST,
                 batch_index: -1,
                 excluded: false,

@@ -15,12 +15,12 @@ use vela_simulator::client::transactions::{self as txn, ClientTxnId};
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::Rng;
 use vela_simulator::scenario::NAMESPACE;
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const TIMEOUT_MS: u64 = 60_000;
 
-fn config() -> WorldConfig {
-    let mut config = WorldConfig {
+fn config() -> SimulatedBrokerConfig {
+    let mut config = SimulatedBrokerConfig {
         shards: 4,
         ..small()
     };

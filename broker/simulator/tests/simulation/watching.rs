@@ -3,13 +3,13 @@
 use vela_proto::{self as proto, ServerError, base_command::Type};
 
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const NAMESPACE: &str = "public/default";
 const A: &str = "persistent://public/default/a.*";
 
 fn world() -> World {
-    let mut config = WorldConfig::sized(2, 4);
+    let mut config = SimulatedBrokerConfig::sized(2, 4);
     config.namespaces.push("public/other".into());
     World::new(config)
 }
@@ -246,7 +246,7 @@ fn nothing_falls_between_the_list_and_the_updates() {
 
 #[test]
 fn without_the_setting_watchers_are_neither_offered_nor_taken() {
-    let mut config = WorldConfig::default();
+    let mut config = SimulatedBrokerConfig::default();
     config.settings.enable_broker_topic_list_watcher = false;
     let mut world = World::new(config);
     let peer = world.open(0);

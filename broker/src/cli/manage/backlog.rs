@@ -11,7 +11,7 @@ use super::change::{PlannedAdminChange, report};
 use super::names::TopicArg;
 use super::subscriptions::{SubscriptionNameArgs, backlog_state, unacknowledged, unknown_loss};
 use super::topics::{number, of_each_partition, partitions};
-use super::{CliAdminClient, CliOutput, ManageResult};
+use super::{AdminCommandResult, CliAdminClient, CliOutput};
 use crate::cli::why::printable;
 
 /// Maximum number of entries that are skipped one at a time on a partitioned topic. Each entry
@@ -64,7 +64,7 @@ pub(super) fn time(text: &str) -> Result<Timestamp, String> {
 fn oldest(
     admin: &CliAdminClient,
     it: &SubscriptionNameArgs,
-) -> ManageResult<Option<SubscriptionNameArgs>> {
+) -> AdminCommandResult<Option<SubscriptionNameArgs>> {
     let route = "stats?getEarliestTimeInBacklog=true&excludePublishers=true&excludeConsumers=true";
     let waiting = |(topic, stats): (TopicArg, Value)| {
         let own = stats.get("subscriptions")?.get(it.name())?;
@@ -76,7 +76,7 @@ fn oldest(
     Ok(oldest.map(|(_, topic)| it.on(topic)))
 }
 
-pub(super) fn peek(admin: &CliAdminClient, it: &SubscriptionNameArgs) -> ManageResult {
+pub(super) fn peek(admin: &CliAdminClient, it: &SubscriptionNameArgs) -> AdminCommandResult {
     // Check that the subscription exists, because the peek route would create a missing
     // subscription.
     if it.backlog(admin)?.is_none() {
@@ -99,7 +99,11 @@ pub(super) fn peek(admin: &CliAdminClient, it: &SubscriptionNameArgs) -> ManageR
 
 /// Skips the `count` oldest entries of a partitioned topic one at a time, because the admin API can
 /// skip by count only on a single partition.
-fn skip_oldest(admin: &CliAdminClient, it: &SubscriptionNameArgs, count: u32) -> ManageResult<()> {
+fn skip_oldest(
+    admin: &CliAdminClient,
+    it: &SubscriptionNameArgs,
+    count: u32,
+) -> AdminCommandResult<()> {
     for skipped in 0..count {
         let failed = |error| format!("{error}; {skipped} of {count} entries were skipped");
         let Some(partition) = oldest(admin, it).map_err(failed)? else {
@@ -116,7 +120,7 @@ pub(super) fn skip(
     admin: &CliAdminClient,
     it: &SubscriptionNameArgs,
     count: SkipCount,
-) -> ManageResult {
+) -> AdminCommandResult {
     let before = it.backlog(admin);
     let single_skips = match count {
         SkipCount::Oldest(count) if partitions(admin, &it.topic)? > Some(0) => Some(count),
@@ -199,7 +203,7 @@ fn forecast(
     admin: &CliAdminClient,
     it: &SubscriptionNameArgs,
     millis: i64,
-) -> ManageResult<CursorResetPreview> {
+) -> AdminCommandResult<CursorResetPreview> {
     let mut sum = CursorResetPreview::default();
     for (topic, stats) in of_each_partition(admin, &it.topic, "internalStats")? {
         // Skip a partition without the subscription. The broker would reject the reset there.
@@ -227,7 +231,7 @@ pub(super) fn reset(
     admin: &CliAdminClient,
     it: &SubscriptionNameArgs,
     time: Timestamp,
-) -> ManageResult {
+) -> AdminCommandResult {
     let millis = time.as_millisecond().max(0);
     let before = it.backlog(admin).map(|it| it.map(backlog_state));
     let (planned, loss) = match forecast(admin, it, millis) {

@@ -5,12 +5,12 @@ use std::io::{self, IsTerminal, Write};
 
 use clap::Args;
 
-use super::{CliAdminClient, CliOutput, ManageResult};
+use super::{AdminCommandResult, CliAdminClient, CliOutput};
 use crate::cli::repair::ask;
 use crate::cli::why::printable;
 
 #[derive(Args)]
-pub(super) struct ChangeSafeguardArgs {
+pub(super) struct ChangeConfirmationArgs {
     /// Report what would change, and change nothing
     #[arg(long)]
     pub(super) dry_run: bool,
@@ -26,13 +26,13 @@ pub(super) struct ChangeSafeguardArgs {
 pub(super) type ResourceDescription = Option<String>;
 
 /// The state that is read back from the broker after a change.
-pub(super) struct StateAfterChange {
+pub(super) struct UpdatedResourceState {
     pub(super) state: ResourceDescription,
     /// The reason why the change did not achieve its purpose, if it failed.
     pub(super) failure: Option<String>,
 }
 
-impl From<ResourceDescription> for StateAfterChange {
+impl From<ResourceDescription> for UpdatedResourceState {
     fn from(state: ResourceDescription) -> Self {
         Self {
             state,
@@ -46,7 +46,7 @@ pub(super) struct PlannedAdminChange {
     subject: String,
     /// The resource's current state. A read error does not prevent the change, which may be the fix
     /// for an unreadable topic.
-    before: ManageResult<ResourceDescription>,
+    before: AdminCommandResult<ResourceDescription>,
     planned: ResourceDescription,
     /// A description of the messages that the change would discard, if any.
     loss: Option<String>,
@@ -70,7 +70,7 @@ impl PlannedAdminChange {
     /// Plans a change to a resource that may or may not exist.
     pub(super) fn new(
         subject: String,
-        before: ManageResult<ResourceDescription>,
+        before: AdminCommandResult<ResourceDescription>,
         planned: ResourceDescription,
     ) -> Self {
         Self {
@@ -85,7 +85,7 @@ impl PlannedAdminChange {
     /// Plans the creation of a resource that must not exist yet.
     pub(super) fn creation(
         subject: String,
-        before: ManageResult<ResourceDescription>,
+        before: AdminCommandResult<ResourceDescription>,
         planned: String,
     ) -> Self {
         let exists = matches!(before, Ok(Some(_)));
@@ -95,7 +95,7 @@ impl PlannedAdminChange {
     /// Plans a change to a resource that must exist.
     pub(super) fn of_existing(
         subject: String,
-        before: ManageResult<ResourceDescription>,
+        before: AdminCommandResult<ResourceDescription>,
         planned: ResourceDescription,
     ) -> Self {
         let is_absent = matches!(before, Ok(None));
@@ -129,7 +129,7 @@ impl PlannedAdminChange {
         }
     }
 
-    fn dry_run(&self) -> ManageResult<()> {
+    fn dry_run(&self) -> AdminCommandResult<()> {
         if let Some(error) = self.before.as_ref().err().or(self.obstacle.as_ref()) {
             return Err(error.clone());
         }
@@ -138,7 +138,7 @@ impl PlannedAdminChange {
         Ok(())
     }
 
-    fn confirm(&self) -> ManageResult<()> {
+    fn confirm(&self) -> AdminCommandResult<()> {
         // Ask only on a terminal. A prompt on a redirected standard error would look like a hung
         // command.
         if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
@@ -157,9 +157,9 @@ impl PlannedAdminChange {
     pub(super) fn make(
         &self,
         admin: &CliAdminClient,
-        send: impl FnOnce() -> ManageResult<()>,
-        read_back: impl FnOnce() -> ManageResult<StateAfterChange>,
-    ) -> ManageResult {
+        send: impl FnOnce() -> AdminCommandResult<()>,
+        read_back: impl FnOnce() -> AdminCommandResult<UpdatedResourceState>,
+    ) -> AdminCommandResult {
         let safeguards = &admin.safeguards;
         if let Some(loss) = self.loss.as_ref().filter(|_| safeguards.no_discard) {
             return Err(format!(
@@ -190,16 +190,16 @@ impl PlannedAdminChange {
     pub(super) fn make_exactly(
         &self,
         admin: &CliAdminClient,
-        send: impl FnOnce() -> ManageResult<()>,
-        read: impl FnOnce() -> ManageResult<ResourceDescription>,
-    ) -> ManageResult {
+        send: impl FnOnce() -> AdminCommandResult<()>,
+        read: impl FnOnce() -> AdminCommandResult<ResourceDescription>,
+    ) -> AdminCommandResult {
         self.make(admin, send, || {
             let state = read()?;
             let failure = (state != self.planned).then(|| {
                 let (found, planned) = (describe(&state), describe(&self.planned));
                 format!("the broker accepted the change, but shows `{found}` in place of `{planned}`; another client may have changed it too")
             });
-            Ok(StateAfterChange { state, failure })
+            Ok(UpdatedResourceState { state, failure })
         })
     }
 }

@@ -7,7 +7,7 @@ use vela_metadata::policy::PolicyLevel;
 use super::change::{PlannedAdminChange, report};
 use super::names::{NamespaceOrTopicArg, PathSegmentName, check_new};
 use super::output::sorted;
-use super::{CliAdminClient, CliOutput, ManageResult};
+use super::{AdminCommandResult, CliAdminClient, CliOutput};
 
 #[derive(Subcommand)]
 pub(super) enum GrantsCommand {
@@ -35,8 +35,8 @@ fn replace(
     target: &NamespaceOrTopicArg,
     role: &PathSegmentName,
     actions: Option<Value>,
-) -> ManageResult {
-    let read = |query: &str| -> ManageResult<Option<String>> {
+) -> AdminCommandResult {
+    let read = |query: &str| -> AdminCommandResult<Option<String>> {
         let all = admin.get(&format!("{target}/permissions{query}"))?;
         Ok(all.get(&role.0).map(|it| sorted(Some(it))))
     };
@@ -68,7 +68,7 @@ fn replace(
 }
 
 impl GrantsCommand {
-    pub(super) fn run(self, admin: &CliAdminClient) -> ManageResult {
+    pub(super) fn run(self, admin: &CliAdminClient) -> AdminCommandResult {
         match self {
             Self::List { target } => Ok(CliOutput::members(
                 admin.get(&format!("{target}/permissions"))?,

@@ -19,17 +19,17 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use serde_json::Value;
 use vela_config::DEFINITIONS;
 
-use self::change::ChangeSafeguardArgs;
+use self::change::ChangeConfirmationArgs;
 pub(super) use self::change::report;
 use self::output::CliOutput;
 use super::web_client::BrokerHttpClient;
 
-type ManageResult<T = CliOutput> = Result<T, String>;
+type AdminCommandResult<T = CliOutput> = Result<T, String>;
 
 const SAFEGUARDS: &str = "Changes";
 
 #[derive(Subcommand)]
-enum ManageCommand {
+enum AdminSubcommand {
     /// Show the state of a running broker or cluster
     Status,
     /// Manage tenants
@@ -70,23 +70,23 @@ struct CliAdminClient {
     #[arg(long)]
     json: bool,
     #[command(flatten, next_help_heading = SAFEGUARDS)]
-    safeguards: ChangeSafeguardArgs,
+    safeguards: ChangeConfirmationArgs,
     #[command(flatten, next_help_heading = "Connection")]
     connection: BrokerHttpClient,
 }
 
 impl CliAdminClient {
-    fn get(&self, path: &str) -> ManageResult<Value> {
+    fn get(&self, path: &str) -> AdminCommandResult<Value> {
         self.connection
             .json("GET", &format!("/admin/v2/{path}"), "")
     }
 
     /// Sends a GET request. Returns `None` if the resource does not exist.
-    fn find(&self, path: &str) -> ManageResult<Option<Value>> {
+    fn find(&self, path: &str) -> AdminCommandResult<Option<Value>> {
         self.connection.find(&format!("/admin/v2/{path}"))
     }
 
-    fn names(&self, path: &str) -> ManageResult<Vec<String>> {
+    fn names(&self, path: &str) -> AdminCommandResult<Vec<String>> {
         serde_json::from_value(self.get(path)?).map_err(|error| {
             format!(
                 "{} has not answered with a list: {error}",
@@ -97,7 +97,7 @@ impl CliAdminClient {
 
     /// Sends a modifying request. Must only be called through [`change::PlannedAdminChange::make`], which
     /// applies the safeguards.
-    fn send(&self, method: &str, path: &str, body: Option<Value>) -> ManageResult<()> {
+    fn send(&self, method: &str, path: &str, body: Option<Value>) -> AdminCommandResult<()> {
         let body = body.map(|it| it.to_string()).unwrap_or_default();
         self.connection
             .send(method, &format!("/admin/v2/{path}"), &body)
@@ -106,7 +106,7 @@ impl CliAdminClient {
 
     /// Runs `vela api`. The command does not know what a route does, so it can neither read the
     /// result back nor predict discarded messages.
-    fn call(&self, method: &str, path: &str, body: &str) -> ManageResult {
+    fn call(&self, method: &str, path: &str, body: &str) -> AdminCommandResult {
         let prefix = if path.starts_with('/') {
             ""
         } else {
@@ -139,7 +139,7 @@ fn explained(argument: Arg) -> Arg {
 /// action.
 pub(super) fn commands() -> Vec<Command> {
     let common = CliAdminClient::augment_args(Command::new("")).mut_args(|it| it.global(true));
-    let all = ManageCommand::augment_subcommands(Command::new(""));
+    let all = AdminSubcommand::augment_subcommands(Command::new(""));
     all.get_subcommands()
         .map(|it| {
             let flags = common.get_arguments().map(|flag| {
@@ -160,22 +160,22 @@ pub(super) fn commands() -> Vec<Command> {
 pub fn run(matches: &ArgMatches) -> Option<ExitCode> {
     let (name, inner) = matches
         .subcommand()
-        .filter(|it| ManageCommand::has_subcommand(it.0))?;
+        .filter(|it| AdminSubcommand::has_subcommand(it.0))?;
     if matches.contains_id("conf") || DEFINITIONS.iter().any(|it| matches.contains_id(it.name)) {
         eprintln!("vela {name}: it takes no settings; name the broker with --admin-url");
         return Some(ExitCode::from(2));
     }
     let admin = &CliAdminClient::from_arg_matches(inner).unwrap_or_else(|error| error.exit());
     let outcome =
-        match ManageCommand::from_arg_matches(matches).unwrap_or_else(|error| error.exit()) {
-            ManageCommand::Status => status::run(admin),
-            ManageCommand::Tenants(it) => it.run(admin),
-            ManageCommand::Namespaces(it) => it.run(admin),
-            ManageCommand::Topics(it) => it.run(admin),
-            ManageCommand::Subscriptions(it) => it.run(admin),
-            ManageCommand::Grants(it) => it.run(admin),
-            ManageCommand::Policies(it) => it.run(admin),
-            ManageCommand::Api { method, path, data } => {
+        match AdminSubcommand::from_arg_matches(matches).unwrap_or_else(|error| error.exit()) {
+            AdminSubcommand::Status => status::run(admin),
+            AdminSubcommand::Tenants(it) => it.run(admin),
+            AdminSubcommand::Namespaces(it) => it.run(admin),
+            AdminSubcommand::Topics(it) => it.run(admin),
+            AdminSubcommand::Subscriptions(it) => it.run(admin),
+            AdminSubcommand::Grants(it) => it.run(admin),
+            AdminSubcommand::Policies(it) => it.run(admin),
+            AdminSubcommand::Api { method, path, data } => {
                 admin.call(&method.to_uppercase(), &path, &data.unwrap_or_default())
             }
         };

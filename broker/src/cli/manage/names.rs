@@ -8,7 +8,7 @@ use std::str::FromStr;
 use vela_engine::name::TopicName;
 use vela_metadata::policy::PolicyLevel;
 
-use super::ManageResult;
+use super::AdminCommandResult;
 use crate::cli::web_client::encoded;
 
 /// The name of a tenant, a subscription or a role.
@@ -146,7 +146,7 @@ pub(super) fn pair(text: &str) -> Result<(String, String), String> {
 }
 
 /// Fails if a name is given twice with different values.
-pub(super) fn distinct<T: PartialEq>(pairs: &[(String, T)]) -> ManageResult<()> {
+pub(super) fn distinct<T: PartialEq>(pairs: &[(String, T)]) -> AdminCommandResult<()> {
     let is_contradicted =
         |(name, value): &&(String, T)| pairs.iter().any(|it| it.0 == *name && it.1 != *value);
     match pairs.iter().find(is_contradicted) {
@@ -157,7 +157,7 @@ pub(super) fn distinct<T: PartialEq>(pairs: &[(String, T)]) -> ManageResult<()> 
 
 /// Rejects a new name with leading or trailing whitespace, such as the CR from a file with CR LF
 /// line endings. Existing resources with such names can still be addressed.
-pub(super) fn check_new(name: &str) -> ManageResult<()> {
+pub(super) fn check_new(name: &str) -> AdminCommandResult<()> {
     match name.trim() == name {
         true => Ok(()),
         false => Err(format!(

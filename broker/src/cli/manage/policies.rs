@@ -10,16 +10,16 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use vela_metadata::policy::{
     AUTO_CREATION, EXPIRATION, MAX_TOPICS, OFFLOAD, OFFLOAD_BYTES, OFFLOAD_LAG, OFFLOAD_SECONDS,
-    PolicyDefinition, PolicyError, PolicyLevel, PolicyRouteAndField, QUOTAS, SIZE_QUOTA, TTL,
+    PolicyDefinition, PolicyEndpointSpec, PolicyError, PolicyLevel, QUOTAS, SIZE_QUOTA, TTL,
 };
 
 pub(super) use self::levels::replication_loss;
 use self::levels::{PolicyValuesByLevel, loss};
 use self::typed::PolicyValueInput;
-use super::change::{PlannedAdminChange, StateAfterChange};
+use super::change::{PlannedAdminChange, UpdatedResourceState};
 use super::names::NamespaceOrTopicArg;
 use super::output::cell;
-use super::{CliAdminClient, CliOutput, ManageResult, units};
+use super::{AdminCommandResult, CliAdminClient, CliOutput, units};
 
 const PARTITIONS: &str = "defaultNumPartitions";
 
@@ -54,7 +54,7 @@ pub(super) enum PoliciesCommand {
 struct TargetPolicy<'a> {
     target: &'a NamespaceOrTopicArg,
     policy: &'static PolicyDefinition,
-    place: &'static PolicyRouteAndField,
+    place: &'static PolicyEndpointSpec,
 }
 
 /// Returns the policies of a namespace or topic that have an admin route and an effect in Vela.
@@ -68,7 +68,7 @@ fn rows(target: &NamespaceOrTopicArg) -> impl Iterator<Item = TargetPolicy<'_>> 
 }
 
 impl PolicyNameArgs {
-    fn row(&self) -> ManageResult<TargetPolicy<'_>> {
+    fn row(&self) -> AdminCommandResult<TargetPolicy<'_>> {
         let is_typed = |name: &str| !name.is_empty() && name.eq_ignore_ascii_case(&self.policy);
         // Also accept a policy's name at the other level, such as `deduplicationEnabled`, the
         // topic-level name of `deduplication`.
@@ -150,7 +150,7 @@ impl TargetPolicy<'_> {
 
     /// Fetches the policy value that is set on the namespace or topic itself, not an inherited
     /// value.
-    fn get(&self, admin: &CliAdminClient, query: &str) -> ManageResult<Value> {
+    fn get(&self, admin: &CliAdminClient, query: &str) -> AdminCommandResult<Value> {
         if !self.is_quota() {
             return admin.get(&format!("{}{query}", self.path()));
         }
@@ -161,7 +161,7 @@ impl TargetPolicy<'_> {
             .into())
     }
 
-    fn levels(&self, admin: &CliAdminClient) -> ManageResult<PolicyValuesByLevel> {
+    fn levels(&self, admin: &CliAdminClient) -> AdminCommandResult<PolicyValuesByLevel> {
         let all = admin.get(&format!("{}/policyLevels", self.target))?;
         // The `policyLevels` route uses a policy's topic-level name where one exists.
         let names = [self.policy.name(PolicyLevel::Topic), self.place.name];
@@ -213,7 +213,7 @@ impl TargetPolicy<'_> {
         admin: &CliAdminClient,
         levels: &PolicyValuesByLevel,
         changes: Map<String, Value>,
-    ) -> ManageResult<Value> {
+    ) -> AdminCommandResult<Value> {
         // The broker inherits each absent member of `offloadPolicies` separately, so start from the
         // target's own value.
         let base = match self.policy.is(&OFFLOAD) {
@@ -241,7 +241,7 @@ impl TargetPolicy<'_> {
         admin: &CliAdminClient,
         levels: &PolicyValuesByLevel,
         words: &[String],
-    ) -> ManageResult<Value> {
+    ) -> AdminCommandResult<Value> {
         let (given, value) = match typed::read(self, words)? {
             PolicyValueInput::Whole(value) => (value.clone(), value),
             PolicyValueInput::Members(changes) => {
@@ -277,7 +277,7 @@ impl TargetPolicy<'_> {
         Ok(value)
     }
 
-    fn send(&self, admin: &CliAdminClient, value: &Value) -> ManageResult<()> {
+    fn send(&self, admin: &CliAdminClient, value: &Value) -> AdminCommandResult<()> {
         if self.target.level == PolicyLevel::Topic
             && (self.policy.is(&TTL) || self.policy.is(&EXPIRATION))
         {
@@ -288,7 +288,7 @@ impl TargetPolicy<'_> {
         admin.send(method, &self.path(), Some(value.clone()))
     }
 
-    fn set(&self, admin: &CliAdminClient, words: &[String]) -> ManageResult {
+    fn set(&self, admin: &CliAdminClient, words: &[String]) -> AdminCommandResult {
         let before = self.levels(admin)?;
         let value = self.value(admin, &before, words)?;
         let read_back = || {
@@ -303,7 +303,7 @@ impl TargetPolicy<'_> {
                 None
             };
             let state = Some(self.describe(&after));
-            Ok(StateAfterChange { state, failure })
+            Ok(UpdatedResourceState { state, failure })
         };
         self.change(before, &value)
             .make(admin, || self.send(admin, &value), read_back)
@@ -311,7 +311,7 @@ impl TargetPolicy<'_> {
 
     /// Removes a namespace's offload policies, including the separate threshold policies, which
     /// would otherwise stay in effect.
-    fn remove_offload_policies(&self, admin: &CliAdminClient) -> ManageResult<()> {
+    fn remove_offload_policies(&self, admin: &CliAdminClient) -> AdminCommandResult<()> {
         let path = |name: &str| format!("{}/{name}", self.target);
         admin.send("DELETE", &path("removeOffloadPolicies"), None)?;
         for threshold in [&OFFLOAD_BYTES, &OFFLOAD_SECONDS] {
@@ -324,7 +324,7 @@ impl TargetPolicy<'_> {
         admin.send("DELETE", &path(OFFLOAD_LAG.name(self.target.level)), None)
     }
 
-    fn delete(&self, admin: &CliAdminClient) -> ManageResult {
+    fn delete(&self, admin: &CliAdminClient) -> AdminCommandResult {
         if !self.place.is_removable && !self.policy.is(&OFFLOAD) {
             return Err(format!(
                 "{} cannot be deleted: set another value",
@@ -347,9 +347,9 @@ impl TargetPolicy<'_> {
     }
 }
 
-fn list(admin: &CliAdminClient, target: &NamespaceOrTopicArg) -> ManageResult {
+fn list(admin: &CliAdminClient, target: &NamespaceOrTopicArg) -> AdminCommandResult {
     let all = rows(target).map(|it| Ok((it.name(), it.get(admin, "")?)));
-    let all = all.collect::<ManageResult<Map<String, Value>>>()?;
+    let all = all.collect::<AdminCommandResult<Map<String, Value>>>()?;
     let head = vec!["POLICY".into(), "VALUE".into()];
     let lines = all
         .iter()
@@ -359,7 +359,7 @@ fn list(admin: &CliAdminClient, target: &NamespaceOrTopicArg) -> ManageResult {
 }
 
 impl PoliciesCommand {
-    pub(super) fn run(self, admin: &CliAdminClient) -> ManageResult {
+    pub(super) fn run(self, admin: &CliAdminClient) -> AdminCommandResult {
         match self {
             Self::List { target } => list(admin, &target),
             Self::Show(it) => {

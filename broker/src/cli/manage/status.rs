@@ -3,9 +3,9 @@
 use serde_json::Value;
 
 use super::output::cell;
-use super::{CliAdminClient, CliOutput, ManageResult};
+use super::{AdminCommandResult, CliAdminClient, CliOutput};
 
-pub(super) fn run(admin: &CliAdminClient) -> ManageResult {
+pub(super) fn run(admin: &CliAdminClient) -> AdminCommandResult {
     let all = admin.get("broker-stats/overview?sort=backlogMessages")?;
     all.get("broker")
         .ok_or("the response is not an overview: the server is not Vela, or is an older version")?;

@@ -5,12 +5,12 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::backlog::{self, SkipCount};
-use super::change::{PlannedAdminChange, StateAfterChange, report};
+use super::change::{PlannedAdminChange, UpdatedResourceState, report};
 use super::names::{PathSegmentName, TopicArg, check_new, distinct, pair};
 use super::output::DisplayedFields;
 use super::topics::{find_stats, number, stats};
 use super::units::counted;
-use super::{CliAdminClient, CliOutput, ManageResult};
+use super::{AdminCommandResult, CliAdminClient, CliOutput};
 use crate::cli::web_client::encoded;
 
 const FIELDS: DisplayedFields = &[
@@ -87,7 +87,7 @@ impl SubscriptionNameArgs {
     }
 
     /// Returns the subscription's backlog in entries, or `None` if the subscription does not exist.
-    pub(super) fn backlog(&self, admin: &CliAdminClient) -> ManageResult<Option<u64>> {
+    pub(super) fn backlog(&self, admin: &CliAdminClient) -> AdminCommandResult<Option<u64>> {
         let stats = find_stats(admin, &self.topic)?.unwrap_or_default();
         if let Some(own) = stats
             .get("subscriptions")
@@ -102,11 +102,14 @@ impl SubscriptionNameArgs {
         Ok(own.map(|(_, it)| number(it, "replicationBacklog")))
     }
 
-    pub(super) fn read_back(&self, admin: &CliAdminClient) -> ManageResult<StateAfterChange> {
+    pub(super) fn read_back(
+        &self,
+        admin: &CliAdminClient,
+    ) -> AdminCommandResult<UpdatedResourceState> {
         Ok(self.backlog(admin)?.map(backlog_state).into())
     }
 
-    fn create(&self, admin: &CliAdminClient, earliest: bool) -> ManageResult {
+    fn create(&self, admin: &CliAdminClient, earliest: bool) -> AdminCommandResult {
         check_new(self.name())?;
         let before = self.backlog(admin).map(|it| it.map(backlog_state));
         let planned = match earliest {
@@ -125,7 +128,11 @@ impl SubscriptionNameArgs {
         })
     }
 
-    fn change(&self, admin: &CliAdminClient, properties: &[(String, String)]) -> ManageResult {
+    fn change(
+        &self,
+        admin: &CliAdminClient,
+        properties: &[(String, String)],
+    ) -> AdminCommandResult {
         distinct(properties)?;
         let path = self.path("/properties");
         let read = || {
@@ -152,7 +159,7 @@ impl SubscriptionNameArgs {
         change.make_exactly(admin, send, || Ok(describe(&read()?)))
     }
 
-    fn delete(&self, admin: &CliAdminClient, force: bool) -> ManageResult {
+    fn delete(&self, admin: &CliAdminClient, force: bool) -> AdminCommandResult {
         let before = self.backlog(admin);
         let loss = match before {
             Ok(backlog) => backlog.and_then(unacknowledged),
@@ -228,7 +235,7 @@ pub(super) enum SubscriptionsCommand {
 }
 
 impl SubscriptionsCommand {
-    pub(super) fn run(self, admin: &CliAdminClient) -> ManageResult {
+    pub(super) fn run(self, admin: &CliAdminClient) -> AdminCommandResult {
         let all = |topic| {
             stats(admin, topic).map(|mut it| {
                 it.get_mut("subscriptions")

@@ -7,7 +7,7 @@ use super::change::{PlannedAdminChange, ResourceDescription};
 use super::names::{NamespaceArg, PathSegmentName, items};
 use super::output::sorted;
 use super::policies::replication_loss;
-use super::{CliAdminClient, CliOutput, ManageResult};
+use super::{AdminCommandResult, CliAdminClient, CliOutput};
 
 #[derive(Args)]
 pub(super) struct TenantArgs {
@@ -32,7 +32,7 @@ fn describe_tenant(tenant: &Value) -> String {
 fn read_tenant(
     admin: &CliAdminClient,
     tenant: &PathSegmentName,
-) -> ManageResult<ResourceDescription> {
+) -> AdminCommandResult<ResourceDescription> {
     let found = admin.find(&format!("tenants/{tenant}"))?;
     Ok(found.as_ref().map(describe_tenant))
 }
@@ -46,9 +46,9 @@ fn tenant_subject(tenant: &PathSegmentName) -> String {
 fn deletion(
     admin: &CliAdminClient,
     subject: String,
-    before: ManageResult<ResourceDescription>,
-    contents: impl FnOnce() -> ManageResult<Vec<String>>,
-) -> ManageResult<PlannedAdminChange> {
+    before: AdminCommandResult<ResourceDescription>,
+    contents: impl FnOnce() -> AdminCommandResult<Vec<String>>,
+) -> AdminCommandResult<PlannedAdminChange> {
     let contents = match before {
         Ok(Some(_)) if admin.safeguards.dry_run => contents()?,
         _ => Vec::new(),
@@ -74,7 +74,7 @@ impl TenantArgs {
         Value::from_iter(members.map(member))
     }
 
-    fn create(&self, admin: &CliAdminClient) -> ManageResult {
+    fn create(&self, admin: &CliAdminClient) -> AdminCommandResult {
         let (tenant, clusters) = (&self.tenant, admin.names("clusters")?);
         let document = self.document(&json!({ "adminRoles": [], "allowedClusters": clusters }));
         let read = || read_tenant(admin, tenant);
@@ -87,7 +87,7 @@ impl TenantArgs {
         change.make_exactly(admin, send, read)
     }
 
-    fn change(&self, admin: &CliAdminClient) -> ManageResult {
+    fn change(&self, admin: &CliAdminClient) -> AdminCommandResult {
         let (tenant, path) = (&self.tenant, format!("tenants/{}", self.tenant));
         let before = admin.get(&path)?;
         let document = self.document(&before);
@@ -113,7 +113,7 @@ pub(super) enum TenantsCommand {
 }
 
 impl TenantsCommand {
-    pub(super) fn run(self, admin: &CliAdminClient) -> ManageResult {
+    pub(super) fn run(self, admin: &CliAdminClient) -> AdminCommandResult {
         match self {
             Self::List => admin.names("tenants").map(CliOutput::names),
             Self::Create(it) => it.create(admin),
@@ -168,12 +168,16 @@ fn namespace_subject(namespace: &NamespaceArg) -> String {
 fn read_namespace(
     admin: &CliAdminClient,
     namespace: &NamespaceArg,
-) -> ManageResult<ResourceDescription> {
+) -> AdminCommandResult<ResourceDescription> {
     let found = admin.find(&format!("namespaces/{namespace}/replication"))?;
     Ok(found.map(|_| PRESENT.into()))
 }
 
-fn set_clusters(admin: &CliAdminClient, namespace: &NamespaceArg, clusters: Value) -> ManageResult {
+fn set_clusters(
+    admin: &CliAdminClient,
+    namespace: &NamespaceArg,
+    clusters: Value,
+) -> AdminCommandResult {
     let path = format!("namespaces/{namespace}/replication");
     let describe = |clusters: &Value| Some(format!("clusters {}", sorted(Some(clusters))));
     let before = admin.get(&path)?;
@@ -188,7 +192,7 @@ fn set_clusters(admin: &CliAdminClient, namespace: &NamespaceArg, clusters: Valu
 }
 
 impl NamespacesCommand {
-    pub(super) fn run(self, admin: &CliAdminClient) -> ManageResult {
+    pub(super) fn run(self, admin: &CliAdminClient) -> AdminCommandResult {
         match self {
             Self::List { tenant } => admin
                 .names(&format!("namespaces/{tenant}"))

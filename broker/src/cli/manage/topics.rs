@@ -10,7 +10,7 @@ use super::names::{NamespaceArg, TopicArg, check_new};
 use super::output::DisplayedFields;
 use super::subscriptions::{unacknowledged, unknown_loss};
 use super::units::{counted, size};
-use super::{CliAdminClient, CliOutput, ManageResult};
+use super::{AdminCommandResult, CliAdminClient, CliOutput};
 
 const FIELDS: DisplayedFields = &[
     ("partitions", "/metadata/partitions"),
@@ -72,12 +72,15 @@ fn members<'a>(stats: &'a Value, name: &str) -> Vec<&'a Value> {
 
 /// Returns a topic's partition count: 0 for a non-partitioned topic, and `None` for a missing
 /// topic.
-pub(super) fn partitions(admin: &CliAdminClient, topic: &TopicArg) -> ManageResult<Option<u64>> {
+pub(super) fn partitions(
+    admin: &CliAdminClient,
+    topic: &TopicArg,
+) -> AdminCommandResult<Option<u64>> {
     let found = admin.find(&format!("{topic}/partitions"))?;
     Ok(found.map(|it| number(&it, "partitions")))
 }
 
-fn is_partitioned(admin: &CliAdminClient, topic: &TopicArg) -> ManageResult<bool> {
+fn is_partitioned(admin: &CliAdminClient, topic: &TopicArg) -> AdminCommandResult<bool> {
     Ok(number(&admin.get(&format!("{topic}/partitions"))?, "partitions") > 0)
 }
 
@@ -88,12 +91,15 @@ fn stats_path(topic: &TopicArg, is_partitioned: bool) -> String {
     }
 }
 
-pub(super) fn stats(admin: &CliAdminClient, topic: &TopicArg) -> ManageResult<Value> {
+pub(super) fn stats(admin: &CliAdminClient, topic: &TopicArg) -> AdminCommandResult<Value> {
     admin.get(&stats_path(topic, is_partitioned(admin, topic)?))
 }
 
 /// Returns a topic's stats, or `None` if the topic does not exist.
-pub(super) fn find_stats(admin: &CliAdminClient, topic: &TopicArg) -> ManageResult<Option<Value>> {
+pub(super) fn find_stats(
+    admin: &CliAdminClient,
+    topic: &TopicArg,
+) -> AdminCommandResult<Option<Value>> {
     match partitions(admin, topic)? {
         Some(count) => admin.find(&stats_path(topic, count > 0)),
         None => Ok(None),
@@ -106,7 +112,7 @@ pub(super) fn of_each_partition(
     admin: &CliAdminClient,
     topic: &TopicArg,
     route: &str,
-) -> ManageResult<Vec<(TopicArg, Value)>> {
+) -> AdminCommandResult<Vec<(TopicArg, Value)>> {
     match partitions(admin, topic)? {
         None => Ok(Vec::new()),
         Some(0) => Ok(vec![(
@@ -125,12 +131,15 @@ pub(super) fn of_each_partition(
     }
 }
 
-fn list(admin: &CliAdminClient, namespace: &NamespaceArg) -> ManageResult {
+fn list(admin: &CliAdminClient, namespace: &NamespaceArg) -> AdminCommandResult {
     names(admin, namespace).map(CliOutput::names)
 }
 
 /// Returns a namespace's topics of all kinds, excluding individual partitions and system topics.
-pub(super) fn names(admin: &CliAdminClient, namespace: &NamespaceArg) -> ManageResult<Vec<String>> {
+pub(super) fn names(
+    admin: &CliAdminClient,
+    namespace: &NamespaceArg,
+) -> AdminCommandResult<Vec<String>> {
     let mut all = admin.names(&format!("scalable/{namespace}"))?;
     for domain in ["persistent", "non-persistent"] {
         let partitioned =
@@ -161,11 +170,14 @@ fn describe_partitions(count: u64) -> String {
     }
 }
 
-fn read_partitions(admin: &CliAdminClient, topic: &TopicArg) -> ManageResult<ResourceDescription> {
+fn read_partitions(
+    admin: &CliAdminClient,
+    topic: &TopicArg,
+) -> AdminCommandResult<ResourceDescription> {
     Ok(partitions(admin, topic)?.map(describe_partitions))
 }
 
-fn create(admin: &CliAdminClient, topic: &TopicArg, count: Option<u32>) -> ManageResult {
+fn create(admin: &CliAdminClient, topic: &TopicArg, count: Option<u32>) -> AdminCommandResult {
     check_new(&topic.name)?;
     let read = || read_partitions(admin, topic);
     let send = || match count {
@@ -178,7 +190,7 @@ fn create(admin: &CliAdminClient, topic: &TopicArg, count: Option<u32>) -> Manag
         .make_exactly(admin, send, read)
 }
 
-fn grow(admin: &CliAdminClient, topic: &TopicArg, count: u32) -> ManageResult {
+fn grow(admin: &CliAdminClient, topic: &TopicArg, count: u32) -> AdminCommandResult {
     let before = partitions(admin, topic);
     let cannot_grow = matches!(before, Ok(Some(now)) if now == 0 || now > u64::from(count));
     let before = before.map(|it| it.map(describe_partitions));
@@ -206,7 +218,7 @@ fn describe_clients(stats: &Value) -> String {
     )
 }
 
-fn unload(admin: &CliAdminClient, topic: &TopicArg) -> ManageResult {
+fn unload(admin: &CliAdminClient, topic: &TopicArg) -> AdminCommandResult {
     let read = || find_stats(admin, topic).map(|it| it.as_ref().map(describe_clients));
     let send = || admin.send("PUT", &format!("{topic}/unload"), None);
     PlannedAdminChange::of_existing(subject(topic), read(), Some("its clients reconnect".into()))
@@ -242,7 +254,7 @@ fn content_loss(stats: &Value) -> Option<String> {
     }
 }
 
-fn delete(admin: &CliAdminClient, topic: &TopicArg, force: bool) -> ManageResult {
+fn delete(admin: &CliAdminClient, topic: &TopicArg, force: bool) -> AdminCommandResult {
     let route = if is_partitioned(admin, topic)? {
         "/partitions"
     } else {
@@ -271,7 +283,7 @@ fn delete(admin: &CliAdminClient, topic: &TopicArg, force: bool) -> ManageResult
 }
 
 impl TopicsCommand {
-    pub(super) fn run(self, admin: &CliAdminClient) -> ManageResult {
+    pub(super) fn run(self, admin: &CliAdminClient) -> AdminCommandResult {
         match self {
             Self::List { namespace } => list(admin, &namespace),
             Self::Create { topic, partitions } => create(admin, &topic, partitions),

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use vela_input::Unit;
 
-use super::ManageResult;
+use super::AdminCommandResult;
 
 /// The only rate field that is always per second, regardless of any configured period.
 const PUBLISHED_BYTES: &str = "publishThrottlingRateInByte";
@@ -45,7 +45,7 @@ pub(super) fn has_ambiguous_separator(text: &str) -> bool {
 }
 
 /// Converts the text typed for a field to JSON, resolving any unit.
-pub(super) fn read(field: &str, text: &str) -> ManageResult<Value> {
+pub(super) fn read(field: &str, text: &str) -> AdminCommandResult<Value> {
     let text = text.trim();
     let refusal = |reason: &str| format!("`{text}` is not a valid value for {field}: {reason}");
     if text.is_empty() {

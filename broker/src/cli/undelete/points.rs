@@ -211,7 +211,7 @@ fn only_grants(policies: &[u8]) -> Option<Value> {
 type RestorePointTopics = BTreeMap<String, RestorePointTopic>;
 
 /// The restore points in a bucket, indexed from the oldest.
-pub(super) struct UndeletePointReader<'a> {
+pub(super) struct RestorePointTopicReader<'a> {
     settings: &'a Settings,
     broker: &'a BrokerHttpClient,
     /// The name of the topic or namespace to restore.
@@ -222,7 +222,7 @@ pub(super) struct UndeletePointReader<'a> {
     live: BTreeMap<String, Option<u64>>,
 }
 
-impl<'a> UndeletePointReader<'a> {
+impl<'a> RestorePointTopicReader<'a> {
     pub(super) fn list(
         settings: &'a Settings,
         broker: &'a BrokerHttpClient,

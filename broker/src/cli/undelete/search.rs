@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use vela_engine::authorization::permissions::AUTH_POLICIES;
 use vela_metadata::Table;
 
-use super::points::{RestorePointTopic, UndeletePointReader};
+use super::points::{RestorePointTopic, RestorePointTopicReader};
 use super::{UndeleteResult, report};
 use crate::cli::backup::time;
 use crate::offline::excerpt::RestorePointSelection;
@@ -32,7 +32,7 @@ pub(super) struct UndeleteRequest<'a> {
 }
 
 /// The topics to restore, each with the index of its restore point.
-type TopicsToRestore = BTreeMap<String, (usize, RestorePointTopic)>;
+type TopicRestoreList = BTreeMap<String, (usize, RestorePointTopic)>;
 
 /// Returns the order in which to probe restore points, as distances from the newest: growing steps
 /// first, then the midpoints of the gaps.
@@ -80,7 +80,7 @@ impl UndeleteRequest<'_> {
     /// Returns the topics to fetch from each restore point, oldest first.
     pub(super) fn select(
         &self,
-        points: &mut UndeletePointReader<'_>,
+        points: &mut RestorePointTopicReader<'_>,
     ) -> UndeleteResult<Vec<RestorePointSelection>> {
         let mut selections = BTreeMap::<usize, RestorePointSelection>::new();
         for (index, topic) in self.choose(points)?.into_values() {
@@ -106,7 +106,7 @@ impl UndeleteRequest<'_> {
         Ok(selections.into_values().collect())
     }
 
-    fn choose(&self, points: &mut UndeletePointReader<'_>) -> UndeleteResult<TopicsToRestore> {
+    fn choose(&self, points: &mut RestorePointTopicReader<'_>) -> UndeleteResult<TopicRestoreList> {
         let start = points.last_until(self.at_ms)?;
         let all = points.topics(start)?;
         let from_start = |(name, topic)| (name, (start, topic));
@@ -160,7 +160,7 @@ impl UndeleteRequest<'_> {
     /// broker then deletes it again.
     fn find_deletion(
         &self,
-        points: &mut UndeletePointReader<'_>,
+        points: &mut RestorePointTopicReader<'_>,
         start: usize,
     ) -> UndeleteResult<Option<usize>> {
         let mut count = start + 1;
@@ -182,12 +182,13 @@ impl UndeleteRequest<'_> {
 /// because a deletion takes time. `is_exact` means that the operator named the restore point, and
 /// so does not want topics that were deleted earlier.
 fn collect(
-    points: &mut UndeletePointReader<'_>,
+    points: &mut RestorePointTopicReader<'_>,
     last: usize,
     is_exact: bool,
-) -> UndeleteResult<TopicsToRestore> {
+) -> UndeleteResult<TopicRestoreList> {
     let deleted = points.deleted(last)?.into_iter();
-    let mut chosen = TopicsToRestore::from_iter(deleted.map(|(name, topic)| (name, (last, topic))));
+    let mut chosen =
+        TopicRestoreList::from_iter(deleted.map(|(name, topic)| (name, (last, topic))));
     let (mut deletion_ms, mut left_out) = (points.time(last + 1), BTreeSet::new());
     for index in (0..last).rev() {
         if points.time(index + 1) + SERIES_MS < deletion_ms {
@@ -235,8 +236,8 @@ fn collect(
 /// time, so the last deletion in a namespace may not be the operator's mistake. The broker never
 /// deletes a topic with a backlog automatically.
 fn find_earlier_deletions(
-    points: &mut UndeletePointReader<'_>,
-    chosen: &mut TopicsToRestore,
+    points: &mut RestorePointTopicReader<'_>,
+    chosen: &mut TopicRestoreList,
     count: usize,
 ) -> UndeleteResult<()> {
     let is_candidate = |(name, topic): (&String, &RestorePointTopic)| {
@@ -275,8 +276,8 @@ fn find_earlier_deletions(
 /// As long as all chosen topics are empty, searches older restore points for earlier topics with
 /// the same names.
 fn find_predecessors(
-    points: &mut UndeletePointReader<'_>,
-    chosen: &mut TopicsToRestore,
+    points: &mut RestorePointTopicReader<'_>,
+    chosen: &mut TopicRestoreList,
     mut count: usize,
 ) -> UndeleteResult<()> {
     while !chosen.values().any(|it| it.1.has_entries()) {
@@ -313,7 +314,7 @@ fn find_predecessors(
 /// that has the document. Namespaces and tenants outlive their topics, so a permission may have
 /// been revoked after the restore point `first`.
 fn with_last_permissions(
-    points: &UndeletePointReader<'_>,
+    points: &RestorePointTopicReader<'_>,
     first: usize,
     key: &str,
     document: &Bytes,
@@ -349,7 +350,7 @@ fn with_last_permissions(
 /// point is skipped, because the operator may have named a specific point precisely because others
 /// are damaged.
 fn read_deleted(
-    points: &mut UndeletePointReader<'_>,
+    points: &mut RestorePointTopicReader<'_>,
     index: usize,
     is_optional: bool,
 ) -> UndeleteResult<BTreeMap<String, RestorePointTopic>> {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use serde_json::json;
 
-use super::scalable::ScalableLogs;
+use super::scalable::ScalableTopicLogMap;
 use vela_config::record::Record;
 use vela_engine::metadata::PartitionedTopic;
 use vela_engine::metadata::grace::GRACE_OVER;
@@ -18,7 +18,9 @@ use vela_engine::name::TopicName;
 use vela_log::TopicState;
 use vela_log_io::file::preserve_in_folder;
 use vela_log_io::lock::AUTH_FOLDER;
-use vela_log_io::meta::{self, MetaError, MetadataContents, MetadataInspection, VersionedValue};
+use vela_log_io::meta::{
+    self, LocalMetadataError, MetadataContents, MetadataInspectionResult, VersionedValue,
+};
 use vela_log_io::repair::{CheckedShardDir, LOST_AND_FOUND};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
 use vela_runtime::RECORD_COPY;
@@ -29,9 +31,9 @@ const LEDGERS_SKIPPED: i64 = 1 << 24;
 
 /// The metadata store as found on disk, and the metadata that the shards' logs imply.
 #[derive(Debug)]
-pub(super) struct MetadataStoreCheck {
+pub(super) struct MetadataStoreCheckResult {
     file: PathBuf,
-    found: MetadataInspection,
+    found: MetadataInspectionResult,
     cluster: String,
     /// The highest writer epoch, and (next field) the highest ledger id, found in any shard's log.
     epoch: u64,
@@ -39,11 +41,11 @@ pub(super) struct MetadataStoreCheck {
     namespaces: BTreeSet<String>,
     /// The partition count of each partitioned topic, by its metadata key.
     partitions: BTreeMap<String, u32>,
-    scalable: ScalableLogs,
+    scalable: ScalableTopicLogMap,
 }
 
-impl MetadataStoreCheck {
-    pub(super) fn inspect(data: &Path, cluster: &str) -> Result<Self, MetaError> {
+impl MetadataStoreCheckResult {
+    pub(super) fn inspect(data: &Path, cluster: &str) -> Result<Self, LocalMetadataError> {
         let file = data.join("meta.redb");
         Ok(Self {
             found: meta::inspect(&file)?,
@@ -53,7 +55,7 @@ impl MetadataStoreCheck {
             ledger: 0,
             namespaces: BTreeSet::new(),
             partitions: BTreeMap::new(),
-            scalable: ScalableLogs::default(),
+            scalable: ScalableTopicLogMap::default(),
         })
     }
 

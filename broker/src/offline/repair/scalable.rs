@@ -16,7 +16,7 @@ use super::metadata::add;
 /// The stored ordinary topics and scalable topic segments that share one `tenant/namespace/topic`
 /// path.
 #[derive(Debug)]
-struct TopicPathLogs {
+struct TopicLogGroup {
     /// The name of an arbitrary stored topic or segment with this `tenant/namespace/topic` path.
     name: TopicName,
     found: Vec<FoundSegmentLog>,
@@ -37,7 +37,7 @@ enum LayoutRepairAction {
     Delete,
 }
 
-impl TopicPathLogs {
+impl TopicLogGroup {
     fn verdict(&self, contents: Option<&MetadataContents>, now_ms: u64) -> LayoutRepairAction {
         let stored = contents.and_then(|it| it.entries.get(&record_key(&self.name)));
         let record = stored.and_then(|it| ScalableTopic::read(&it.value).ok());
@@ -78,9 +78,9 @@ impl TopicPathLogs {
 /// The stored topics and segments that may belong to scalable topics, by `tenant/namespace/topic`
 /// path.
 #[derive(Debug, Default)]
-pub(super) struct ScalableLogs(BTreeMap<String, TopicPathLogs>);
+pub(super) struct ScalableTopicLogMap(BTreeMap<String, TopicLogGroup>);
 
-impl ScalableLogs {
+impl ScalableTopicLogMap {
     /// Records a topic's log. Migration to a scalable topic terminates an ordinary topic, so an
     /// unterminated ordinary topic matters only if its path `has_record`.
     pub(super) fn learn(&mut self, name: &TopicName, topic: &TopicState, has_record: bool) {
@@ -91,7 +91,7 @@ impl ScalableLogs {
         let logs = self
             .0
             .entry(name.path().to_owned())
-            .or_insert(TopicPathLogs {
+            .or_insert(TopicLogGroup {
                 name: name.clone(),
                 found: Vec::new(),
                 cursors: BTreeMap::new(),

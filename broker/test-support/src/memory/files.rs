@@ -14,8 +14,8 @@ use vela_log::ShardState;
 use vela_log::block::{BlockHeader, PAGE, padded};
 use vela_log::catalog::LostCatalogTopic;
 use vela_log::sorted::{
-    BackgroundWork, BackgroundWorkResult, IndexPageCache, SegmentBlockMap, ShardFileAccess,
-    ShardFileId, TableJob, TableOutputParams, run_to_completion,
+    BackgroundIoResult, BackgroundIoTask, IndexPageCache, SegmentBlockMap, ShardFileId,
+    ShardFileSystem, TableJob, TableOutputParams, run_to_completion,
 };
 use vela_log::wal::{WalError, WalEvent};
 
@@ -31,13 +31,13 @@ pub(super) struct MemoryTableFile {
 /// A background job of the in-memory log that has been submitted and has not finished.
 #[derive(Debug)]
 pub(super) enum MemoryWalTask {
-    Waiting(BackgroundWork),
+    Waiting(BackgroundIoTask),
     /// The job has run, and its writes remain to be applied. Each call is data to append to a file,
     /// or `None` to sync it.
     Writing {
         calls: VecDeque<(ShardFileId, Option<Vec<u8>>)>,
         inputs: BTreeSet<ShardFileId>,
-        done: BackgroundWorkResult,
+        done: BackgroundIoResult,
     },
 }
 
@@ -54,13 +54,13 @@ pub enum BackgroundWorkKind {
 }
 
 impl BackgroundWorkKind {
-    pub(super) fn of(work: &BackgroundWork) -> Self {
+    pub(super) fn of(work: &BackgroundIoTask) -> Self {
         match work {
-            BackgroundWork::Read(_) | BackgroundWork::Ranges(_) | BackgroundWork::Load(_) => {
+            BackgroundIoTask::Read(_) | BackgroundIoTask::Ranges(_) | BackgroundIoTask::Load(_) => {
                 Self::Read
             }
-            BackgroundWork::Job(TableJob::Sort(_), _) => Self::Sort,
-            BackgroundWork::Job(..) => Self::Merge,
+            BackgroundIoTask::Job(TableJob::Sort(_), _) => Self::Sort,
+            BackgroundIoTask::Job(..) => Self::Merge,
         }
     }
 }
@@ -132,7 +132,7 @@ impl MemoryDisk {
     }
 }
 
-impl ShardFileAccess for RecordingDisk<'_> {
+impl ShardFileSystem for RecordingDisk<'_> {
     fn shard(&self) -> u32 {
         self.disk.shard
     }
@@ -172,8 +172,8 @@ impl ShardFileAccess for RecordingDisk<'_> {
 }
 
 impl MemoryWalState {
-    fn run(&mut self, work: &BackgroundWork) -> MemoryWalTask {
-        self.disk.last_table += u64::from(matches!(work, BackgroundWork::Job(..)));
+    fn run(&mut self, work: &BackgroundIoTask) -> MemoryWalTask {
+        self.disk.last_table += u64::from(matches!(work, BackgroundIoTask::Job(..)));
         let recorder = RecordingDisk::new(&self.disk);
         let output = TableOutputParams {
             table: self.disk.last_table,
@@ -195,7 +195,7 @@ impl MemoryWalState {
         };
         if matches!(
             done,
-            BackgroundWorkResult::Sorted(Err(_)) | BackgroundWorkResult::Merged(Err(_))
+            BackgroundIoResult::Sorted(Err(_)) | BackgroundIoResult::Merged(Err(_))
         ) {
             calls.clear();
         }

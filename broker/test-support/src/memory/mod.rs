@@ -13,8 +13,8 @@ use vela_log::sorted::ShardFileId;
 use vela_log::stored::header_in;
 use vela_log::tail::{self, LogEndState, TailBlockHeader};
 use vela_log::wal::{
-    BlockSource, Checkpoint, DiskSpaceState, TornTail, WalError, WalEvent, WalRecovery, WalSegment,
-    WalWaker,
+    BlockSource, Checkpoint, DiskSpaceState, TruncatedLogTailInfo, WalError, WalEvent,
+    WalRecoveryData, WalSegment, WalWaker,
 };
 
 mod files;
@@ -142,7 +142,7 @@ impl MemoryDisk {
         mut self,
         epoch: u64,
         wake: Option<WalWaker>,
-    ) -> Result<(MemoryWal, WalRecovery), WalError> {
+    ) -> Result<(MemoryWal, WalRecoveryData), WalError> {
         if epoch <= self.epoch {
             return Err(WalError::Fenced);
         }
@@ -162,7 +162,7 @@ impl MemoryDisk {
             shard: self.shard,
             blocks: self.blocks.clone(),
         });
-        let recovery = WalRecovery {
+        let recovery = WalRecoveryData {
             first_seq,
             last_seq,
             checkpoint: self.checkpoint.clone(),
@@ -180,7 +180,7 @@ impl MemoryDisk {
 
     /// Finds the end of the blocks written since the last recovery or clean close, and truncates a
     /// torn tail.
-    fn cut(&mut self) -> Result<Option<TornTail>, WalError> {
+    fn cut(&mut self) -> Result<Option<TruncatedLogTailInfo>, WalError> {
         let mut seen = Vec::new();
         for (seq, bytes) in self.blocks.range(self.sealed + 1..) {
             if let Ok(parsed) = Block::parse(bytes.clone()) {
@@ -219,7 +219,7 @@ impl MemoryDisk {
             self.blocks.insert(last, kept);
         }
         self.sealed = last.max(self.sealed);
-        Ok(bad.map(|seq| TornTail {
+        Ok(bad.map(|seq| TruncatedLogTailInfo {
             file: PathBuf::from(format!("lane-{}", self.shard)),
             offset: u64::from(payload_len.unwrap_or(0)),
             seq,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use vela_log::block::Block;
-use vela_log::sorted::{BackgroundWork, ShardFileId};
+use vela_log::sorted::{BackgroundIoTask, ShardFileId};
 use vela_log::wal::{Checkpoint, DiskSpaceState, Wal, WalError, WalEvent, WalSegment};
 
 use super::{BackgroundWorkKind, MemoryWal, MemoryWalTask};
@@ -106,7 +106,7 @@ impl Wal for MemoryWal {
         self.lock().drop_segment(id)
     }
 
-    fn begin(&mut self, work: BackgroundWork) {
+    fn begin(&mut self, work: BackgroundIoTask) {
         let task = (BackgroundWorkKind::of(&work), MemoryWalTask::Waiting(work));
         self.lock().tasks.push_back(task);
     }

@@ -8,7 +8,7 @@ use vela_codec::encode;
 use vela_test_support::memory::TornWrite;
 
 use vela_simulator::rng::Rng;
-use vela_simulator::{ConnectionHandle, World, WorldConfig};
+use vela_simulator::{ConnectionHandle, SimulatedBrokerConfig, World};
 
 /// A simulated connection, with the bytes in flight in each direction.
 struct Link {
@@ -52,7 +52,12 @@ pub struct Network<S> {
 }
 
 impl<S: Ticket> Network<S> {
-    pub fn new(world: WorldConfig, client: MachineConfig, rng: Rng, weather: Weather) -> Self {
+    pub fn new(
+        world: SimulatedBrokerConfig,
+        client: MachineConfig,
+        rng: Rng,
+        weather: Weather,
+    ) -> Self {
         let world = World::new(world);
         let config = MachineConfig {
             service_urls: vec!["pulsar://127.0.0.1:6650".into()],

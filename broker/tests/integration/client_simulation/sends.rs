@@ -14,7 +14,7 @@ use vela_client::{Error, OutgoingMessage, StartPosition};
 use vela_proto::CompressionType;
 
 use super::network::{Network, Weather};
-use vela_simulator::WorldConfig;
+use vela_simulator::SimulatedBrokerConfig;
 use vela_simulator::rng::{Rng, seeds};
 
 /// The ticket attached to a send. Dropping it records that the client has released the send.
@@ -86,7 +86,7 @@ fn compression(rng: &mut Rng) -> CompressionType {
 impl Run {
     fn new(seed: u64, weather: Weather, send_timeout: u64) -> Run {
         let mut rng = Rng::new(seed ^ 0xc11e);
-        let mut world = WorldConfig::default();
+        let mut world = SimulatedBrokerConfig::default();
         world.cores = rng.range(1, 3) as u16;
         world.shards = u32::from(world.cores) * rng.range(1, 2) as u32;
         world.settings.policies.deduplication = true;

@@ -1,7 +1,7 @@
 //! Compares the policies that limit how long messages, subscriptions and topics live.
 
 use super::TopicCopyJob;
-use super::plan::SourceTargetTopics;
+use super::plan::TopicCopyPair;
 use super::positions::LedgerEntryPosition;
 use super::quotas::{self, BY_AGE, BY_SIZE};
 use super::stats::TopicStatsSnapshot;
@@ -101,7 +101,7 @@ pub(super) fn is_stricter(name: &str, value: &Value, other: &Value) -> bool {
 /// keeps.
 pub(super) async fn drops_history(
     job: &TopicCopyJob,
-    pair: &SourceTargetTopics,
+    pair: &TopicCopyPair,
     source: &TopicStatsSnapshot,
 ) -> Result<bool> {
     if source.slowest(|_| true).is_some_and(|it| !it.is_entry()) {

@@ -28,7 +28,7 @@ use super::fault::ClusterOperationError;
 use super::progress::CliProgressReporter;
 use super::{CliExitError, InterruptListener};
 use args::CopyTopics;
-use plan::SourceTargetTopics;
+use plan::TopicCopyPair;
 use policies::PolicyCopier;
 use reader::StoredEntry;
 use serde_json::Value;
@@ -40,7 +40,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::task::JoinSet;
-use topic::TopicTransfer;
+use topic::TopicCopyTask;
 
 /// The name of the copy's producer and consumers in the brokers' statistics.
 const NAME: &str = "vela-copy";
@@ -145,7 +145,7 @@ fn lock(dir: &Path) -> std::io::Result<File> {
 async fn choose(
     job: &TopicCopyJob,
     arguments: &CopyTopics,
-) -> Result<(Vec<SourceTargetTopics>, Vec<SourceTargetTopics>), CliExitError> {
+) -> Result<(Vec<TopicCopyPair>, Vec<TopicCopyPair>), CliExitError> {
     let (mut topics, mut survivors) = (Vec::new(), Vec::new());
     for pair in plan::topics(&job.source, arguments).await? {
         if !job.appends || !plan::has_survived(&job.source, &job.target, &pair).await? {
@@ -157,7 +157,7 @@ async fn choose(
         {
             job.warn(&pair.from, "was not deleted, and is left out");
         } else {
-            survivors.push(SourceTargetTopics {
+            survivors.push(TopicCopyPair {
                 has_survived: true,
                 ..pair
             });
@@ -219,8 +219,8 @@ async fn copy_all(job: &Arc<TopicCopyJob>, arguments: &CopyTopics) -> Result<(),
 }
 
 impl TopicCopyJob {
-    async fn copy(self: Arc<Self>, pair: SourceTargetTopics) {
-        let mut transfer = match TopicTransfer::open(&self, &pair) {
+    async fn copy(self: Arc<Self>, pair: TopicCopyPair) {
+        let mut transfer = match TopicCopyTask::open(&self, &pair) {
             Ok(transfer) => transfer,
             Err(fault) => return self.fail(&pair, &fault),
         };
@@ -240,7 +240,7 @@ impl TopicCopyJob {
     /// or the backoff exceeds the operation timeout.
     async fn retry(
         &self,
-        pair: &SourceTargetTopics,
+        pair: &TopicCopyPair,
         fault: &ClusterOperationError,
         pause: &mut Duration,
     ) -> bool {
@@ -273,7 +273,7 @@ impl TopicCopyJob {
         Ok(is_recorded || self.has_omissions.load(Ordering::Relaxed))
     }
 
-    fn fail(&self, pair: &SourceTargetTopics, fault: &ClusterOperationError) {
+    fn fail(&self, pair: &TopicCopyPair, fault: &ClusterOperationError) {
         self.progress().failed += 1;
         self.warn(&pair.from, &format!("failed: {}", fault.text));
     }

@@ -16,7 +16,7 @@ const SYSTEM_TOPICS: [&str; 2] = ["__change_events", "__transaction_"];
 
 /// A source topic and the corresponding target topic.
 #[derive(Clone)]
-pub(super) struct SourceTargetTopics {
+pub(super) struct TopicCopyPair {
     pub(super) from: TopicName,
     pub(super) to: TopicName,
     /// Whether the source is a backup of the very topic that still exists in the target. Only
@@ -28,7 +28,7 @@ pub(super) struct SourceTargetTopics {
 pub(super) async fn topics(
     source: &CliClusterClient,
     arguments: &CopyTopics,
-) -> std::result::Result<Vec<SourceTargetTopics>, CliExitError> {
+) -> std::result::Result<Vec<TopicCopyPair>, CliExitError> {
     let mut named = Vec::new();
     for topic in &arguments.topics {
         let topic = TopicName::parse(topic)?;
@@ -63,7 +63,7 @@ pub(super) async fn topics(
             .as_deref()
             .unwrap_or(from.namespace());
         let to = TopicName::parse(&format!("persistent://{namespace}/{}", from.local()))?;
-        let pair = pairs.entry(to.to_string()).or_insert(SourceTargetTopics {
+        let pair = pairs.entry(to.to_string()).or_insert(TopicCopyPair {
             from: from.clone(),
             to,
             has_survived: false,
@@ -110,7 +110,7 @@ pub(super) async fn partitions(cluster: &CliClusterClient, topic: &TopicName) ->
 pub(super) async fn has_survived(
     source: &CliClusterClient,
     target: &CliClusterClient,
-    pair: &SourceTargetTopics,
+    pair: &TopicCopyPair,
 ) -> Result<bool> {
     let is_partitioned = partitions(source, &pair.from).await? > 0;
     let created = async |cluster: &CliClusterClient, topic: &TopicName| {
@@ -130,10 +130,7 @@ pub(super) async fn has_survived(
 
 /// Creates the target topic with the source's partition count and properties. Returns its
 /// partitions, or the topic itself if it is not partitioned.
-pub(super) async fn create(
-    job: &TopicCopyJob,
-    pair: &SourceTargetTopics,
-) -> Result<Vec<SourceTargetTopics>> {
+pub(super) async fn create(job: &TopicCopyJob, pair: &TopicCopyPair) -> Result<Vec<TopicCopyPair>> {
     let TopicCopyJob { source, target, .. } = job;
     let (from, to) = (pair.from.rest_path(), pair.to.rest_path());
     let wanted = partitions(source, &pair.from).await?;
@@ -182,7 +179,7 @@ pub(super) async fn create(
             .create(&format!("{to}/properties"), &properties.into())
             .await?;
     }
-    let partition = |index| SourceTargetTopics {
+    let partition = |index| TopicCopyPair {
         from: pair.from.partition(index),
         to: pair.to.partition(index),
         has_survived: pair.has_survived,

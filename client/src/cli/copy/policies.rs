@@ -7,7 +7,7 @@
 use super::TopicCopyJob;
 use super::args::CopyTopics;
 use super::lifetimes::{self, effective, is_stricter};
-use super::plan::{self, SourceTargetTopics};
+use super::plan::{self, TopicCopyPair};
 use super::quotas::{self, BY_AGE, BY_SIZE};
 use super::stats::{InternalStats, TopicStatsSnapshot};
 use crate::TopicName;
@@ -73,7 +73,7 @@ impl<'a> PolicyCopyScope<'a> {
         }
     }
 
-    fn topic(job: &'a TopicCopyJob, pair: &SourceTargetTopics) -> Self {
+    fn topic(job: &'a TopicCopyJob, pair: &TopicCopyPair) -> Self {
         Self {
             job,
             from: pair.from.rest_path(),
@@ -233,7 +233,7 @@ impl<'a> PolicyCopyScope<'a> {
 
     /// Preserves a topic-level list of replication clusters that excludes some of the target's
     /// clusters.
-    async fn confine(&self, pair: &SourceTargetTopics) -> Result<()> {
+    async fn confine(&self, pair: &TopicCopyPair) -> Result<()> {
         let own = self
             .job
             .source
@@ -368,7 +368,7 @@ impl<'a> PolicyCopier<'a> {
     pub(super) async fn prepare(
         job: &'a TopicCopyJob,
         arguments: &CopyTopics,
-        topics: &[SourceTargetTopics],
+        topics: &[TopicCopyPair],
     ) -> Result<Self> {
         let mut this = Self {
             job,
@@ -426,7 +426,7 @@ impl<'a> PolicyCopier<'a> {
         Ok(this)
     }
 
-    pub(super) async fn before_messages(&mut self, pair: &SourceTargetTopics) -> Result<()> {
+    pub(super) async fn before_messages(&mut self, pair: &TopicCopyPair) -> Result<()> {
         if !self.is_wanted {
             return Ok(());
         }
@@ -450,7 +450,7 @@ impl<'a> PolicyCopier<'a> {
 
     /// Sets the remaining policies and permissions, if all messages were copied. Policies that
     /// restrict roles are set before the grants.
-    pub(super) async fn finish(self, topics: &[SourceTargetTopics]) -> Result<()> {
+    pub(super) async fn finish(self, topics: &[TopicCopyPair]) -> Result<()> {
         if !self.is_wanted || self.job.progress().failed > 0 {
             return Ok(());
         }

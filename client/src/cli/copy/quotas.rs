@@ -6,7 +6,7 @@
 //! unacknowledged target message precedes it.
 
 use super::lifetimes::effective;
-use super::plan::SourceTargetTopics;
+use super::plan::TopicCopyPair;
 use super::positions::LedgerEntryPosition;
 use super::reader::{EntryReader, StoredEntry};
 use super::stats::TopicStatsSnapshot;
@@ -203,7 +203,7 @@ impl TargetBacklogQuotas {
     pub(super) async fn admit(
         &mut self,
         job: &TopicCopyJob,
-        pair: &SourceTargetTopics,
+        pair: &TopicCopyPair,
         (source, target): (&TopicStatsSnapshot, &TopicStatsSnapshot),
         copied: LedgerEntryPosition,
     ) -> Result<bool> {
@@ -263,7 +263,7 @@ impl TargetBacklogQuotas {
     async fn check_age(
         &self,
         job: &TopicCopyJob,
-        pair: &SourceTargetTopics,
+        pair: &TopicCopyPair,
         backlog: LedgerEntryPosition,
     ) -> Result<()> {
         if self.blocking_age.is_none() && self.expiring_age.is_none() {
@@ -302,7 +302,7 @@ impl TargetBacklogQuotas {
     pub(super) async fn check_window(
         &mut self,
         job: &TopicCopyJob,
-        pair: &SourceTargetTopics,
+        pair: &TopicCopyPair,
         bytes: u64,
         last: LedgerEntryPosition,
     ) -> Result<()> {
@@ -335,7 +335,7 @@ impl TargetBacklogQuotas {
     async fn room(
         &mut self,
         job: &TopicCopyJob,
-        pair: &SourceTargetTopics,
+        pair: &TopicCopyPair,
         (target, start): (&TopicStatsSnapshot, LedgerEntryPosition),
         wanted: u64,
     ) -> Result<u64> {

@@ -2,7 +2,7 @@
 //! that `copy --append` adds.
 
 use super::TopicCopyJob;
-use super::plan::SourceTargetTopics;
+use super::plan::TopicCopyPair;
 use super::positions::LedgerEntryPosition;
 use super::reader::StoredEntry;
 use super::stats::{TopicStatsSnapshot, is_replicated};
@@ -27,7 +27,7 @@ pub(super) enum CopyReplicationScope {
 impl CopyReplicationScope {
     pub(super) async fn of(
         job: &TopicCopyJob,
-        pair: &SourceTargetTopics,
+        pair: &TopicCopyPair,
         source: &TopicStatsSnapshot,
     ) -> Result<Self> {
         let replicators = source.internal.replicators();

@@ -2,7 +2,7 @@
 
 use super::TopicCopyJob;
 use super::link::RawTopicConnection;
-use super::plan::SourceTargetTopics;
+use super::plan::TopicCopyPair;
 use super::positions::{CopiedPositionMap, LedgerEntryPosition};
 use super::stats::{TopicStatsSnapshot, is_replicated};
 use crate::TopicName;
@@ -74,7 +74,7 @@ fn path(topic: &TopicName, name: &str) -> String {
 /// Creates the source's subscriptions at the start of the target topic, unless they exist there.
 pub(super) async fn create(
     job: &TopicCopyJob,
-    pair: &SourceTargetTopics,
+    pair: &TopicCopyPair,
     source: &TopicStatsSnapshot,
     target: &TopicStatsSnapshot,
 ) -> Result<()> {

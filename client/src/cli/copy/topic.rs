@@ -5,7 +5,7 @@ use super::TopicCopyJob;
 use super::journal::{CopyProgressJournal, UnconfirmedCopiedEntry};
 use super::lifetimes;
 use super::link::RawTopicConnection;
-use super::plan::SourceTargetTopics;
+use super::plan::TopicCopyPair;
 use super::positions::{CopiedEntryRange, CopiedPositionMap, LedgerEntryPosition};
 use super::quotas::{TargetBacklogQuotas, show_size};
 use super::reader::{EntryReader, StoredEntry};
@@ -30,9 +30,9 @@ const WINDOW_BYTES: usize = 8 << 20;
 /// pings are answered even if the source is slow.
 const WINDOW_TIME: Duration = Duration::from_secs(1);
 
-pub(super) struct TopicTransfer<'a> {
+pub(super) struct TopicCopyTask<'a> {
     job: &'a TopicCopyJob,
-    pair: &'a SourceTargetTopics,
+    pair: &'a TopicCopyPair,
     pub(super) journal: CopyProgressJournal,
     /// Number of messages copied by all attempts of this run.
     messages: u64,
@@ -40,8 +40,8 @@ pub(super) struct TopicTransfer<'a> {
     warnings: BTreeSet<String>,
 }
 
-impl<'a> TopicTransfer<'a> {
-    pub(super) fn open(job: &'a TopicCopyJob, pair: &'a SourceTargetTopics) -> Result<Self> {
+impl<'a> TopicCopyTask<'a> {
+    pub(super) fn open(job: &'a TopicCopyJob, pair: &'a TopicCopyPair) -> Result<Self> {
         let mut journal = CopyProgressJournal::open(&job.state_dir, &pair.from, &pair.to)?;
         journal.is_dry_run = job.target.is_dry_run;
         Ok(Self {
@@ -286,7 +286,7 @@ impl<'a> TopicTransfer<'a> {
         is_backlog_only: bool,
         quotas: &mut TargetBacklogQuotas,
     ) -> Result<()> {
-        let (TopicCopyJob { source, target, .. }, SourceTargetTopics { from, to, .. }) =
+        let (TopicCopyJob { source, target, .. }, TopicCopyPair { from, to, .. }) =
             (self.job, self.pair);
         self.reconcile().await?;
         let regions = CopyReplicationScope::of(self.job, self.pair, snapshot).await?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::acks::{PendingCumulativeAck, position};
-use super::batches::BatchAckRemainder;
+use super::batches::UnackedBatchIndexes;
 use super::message::index_of;
 use super::{Call, Consumer, ConsumerAnswer, ConsumerSubscribeState, EntryId, Nanos, Wire};
 use crate::{Error, MessageId};
@@ -67,8 +67,8 @@ impl Consumer {
         let cumulative = match self.known_index(id) {
             None => Some(whole),
             Some((index, size)) => match self.batches.done_through(entry, index, size) {
-                BatchAckRemainder::Nothing => Some(whole),
-                BatchAckRemainder::Some(left) if self.config.batch_index_ack => {
+                UnackedBatchIndexes::Nothing => Some(whole),
+                UnackedBatchIndexes::Some(left) if self.config.batch_index_ack => {
                     Some(PendingCumulativeAck {
                         entry,
                         left: Some(left),
@@ -76,7 +76,7 @@ impl Consumer {
                 }
                 // The batch still has unacknowledged messages, so acknowledge only up to the
                 // previous entry.
-                BatchAckRemainder::Some(_) => {
+                UnackedBatchIndexes::Some(_) => {
                     entry
                         .entry
                         .checked_sub(1)
@@ -174,8 +174,8 @@ impl Consumer {
         self.dead_letters.forget(id);
         if let Some((index, size)) = self.known_index(id) {
             match self.batches.done(entry, index, size) {
-                BatchAckRemainder::Nothing => {}
-                BatchAckRemainder::Some(left) => {
+                UnackedBatchIndexes::Nothing => {}
+                UnackedBatchIndexes::Some(left) => {
                     if self.config.batch_index_ack {
                         self.acks.add(entry, Some(left));
                     }

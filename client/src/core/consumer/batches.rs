@@ -19,7 +19,7 @@ pub(super) struct BatchAckTracker {
 
 /// The messages of a batch that remain unacknowledged after an acknowledgment.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum BatchAckRemainder {
+pub(super) enum UnackedBatchIndexes {
     /// No messages remain, so the whole entry is acknowledged.
     Nothing,
     /// The messages in the set remain unacknowledged.
@@ -62,7 +62,7 @@ impl BatchAckTracker {
 
     /// Marks one message as acknowledged and returns the remainder of its batch. A completed batch
     /// is no longer tracked.
-    pub(super) fn done(&mut self, entry: EntryId, index: u32, size: u32) -> BatchAckRemainder {
+    pub(super) fn done(&mut self, entry: EntryId, index: u32, size: u32) -> UnackedBatchIndexes {
         let set = self
             .remaining
             .entry(entry)
@@ -86,7 +86,7 @@ impl BatchAckTracker {
         entry: EntryId,
         index: u32,
         size: u32,
-    ) -> BatchAckRemainder {
+    ) -> UnackedBatchIndexes {
         let set = self
             .remaining
             .entry(entry)
@@ -97,12 +97,12 @@ impl BatchAckTracker {
 
     /// Returns the unacknowledged remainder of a delivered batch, and stops tracking the batch if
     /// it is empty.
-    pub(super) fn left(&mut self, entry: EntryId) -> BatchAckRemainder {
+    pub(super) fn left(&mut self, entry: EntryId) -> UnackedBatchIndexes {
         match self.remaining.get(&entry) {
-            Some(set) if !set.is_empty() => BatchAckRemainder::Some(set.clone()),
+            Some(set) if !set.is_empty() => UnackedBatchIndexes::Some(set.clone()),
             _ => {
                 self.remaining.remove(&entry);
-                BatchAckRemainder::Nothing
+                UnackedBatchIndexes::Nothing
             }
         }
     }

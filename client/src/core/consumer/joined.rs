@@ -18,7 +18,7 @@ const MAX_ENDED_CHUNKS: usize = 65_536;
 const MAX_ENDED_UNKNOWN: usize = 1000;
 
 #[derive(Debug)]
-struct SettledChunkedMessage {
+struct FinishedChunkedMessage {
     chunks: Vec<EntryId>,
     age: u64,
     /// Whether the message was acknowledged. `false` if a seek has occurred since its delivery.
@@ -34,7 +34,7 @@ pub(super) struct ChunkedMessageTracker {
     /// Chunked messages that were acknowledged, or that a seek has superseded. They are remembered
     /// because the application may acknowledge a redelivered copy, after the first acknowledgment
     /// was lost with its connection.
-    ended: BTreeMap<EntryId, SettledChunkedMessage>,
+    ended: BTreeMap<EntryId, FinishedChunkedMessage>,
     by_age: BTreeMap<u64, EntryId>,
     next_age: u64,
     ended_chunks: usize,
@@ -174,7 +174,7 @@ impl ChunkedMessageTracker {
         self.next_age += 1;
         self.ended_chunks += chunks.len();
         self.by_age.insert(age, last);
-        let ended = SettledChunkedMessage {
+        let ended = FinishedChunkedMessage {
             chunks,
             age,
             acknowledged,

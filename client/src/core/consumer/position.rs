@@ -10,7 +10,7 @@ use crate::{MessageId, StartPosition};
 /// A lower bound on delivery. Messages before `id` are skipped, and so is `id` itself unless
 /// `inclusive` is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct DeliveryLowerBound {
+struct DeliveryStartPosition {
     id: MessageId,
     inclusive: bool,
     /// Whether earlier entries are also skipped by the client. For a durable subscription, the
@@ -24,7 +24,7 @@ pub(super) struct ConsumerReadPosition {
     durable: bool,
     persistent: bool,
     start: StartPosition,
-    floor: Option<DeliveryLowerBound>,
+    floor: Option<DeliveryStartPosition>,
     taken: Option<MessageId>,
 }
 
@@ -45,7 +45,7 @@ impl ConsumerReadPosition {
 
     fn set_floor(&mut self) {
         self.floor = match self.start {
-            StartPosition::Message { id, inclusive } => Some(DeliveryLowerBound {
+            StartPosition::Message { id, inclusive } => Some(DeliveryStartPosition {
                 // A chunked message begins with its first chunk.
                 id: if inclusive { id.first_chunk_id() } else { id },
                 inclusive,
@@ -108,7 +108,7 @@ impl ConsumerReadPosition {
             return None;
         }
         if let Some(taken) = self.taken {
-            self.floor = Some(DeliveryLowerBound {
+            self.floor = Some(DeliveryStartPosition {
                 id: taken,
                 inclusive: false,
                 whole: true,

@@ -20,19 +20,19 @@ pub(super) struct ReceiverQueueItem {
     pub(super) permits: Permits,
     /// Whether the application may already hold these messages from an earlier delivery.
     pub(super) copy: bool,
-    rest: Option<Box<EncodedBatchTail>>,
+    rest: Option<Box<UndecodedBatchMessages>>,
 }
 
 /// The remaining messages of a batch. They were validated on arrival, and each is decoded again
 /// when it reaches the front of the queue.
 #[derive(Debug)]
-struct EncodedBatchTail {
+struct UndecodedBatchMessages {
     batch: Bytes,
     /// The batch index and the byte offset of each remaining message.
     places: VecDeque<(i32, u32)>,
 }
 
-impl EncodedBatchTail {
+impl UndecodedBatchMessages {
     fn reader(&self, offset: u32) -> BatchReader<'_> {
         BatchReader::new(self.batch.get(offset as usize..).unwrap_or_default(), 1)
     }
@@ -69,7 +69,7 @@ impl ReceiverQueueItem {
     pub(super) fn append(&mut self, batch: &Bytes, id: MessageId, offset: u32, permit: Permits) {
         let rest = self.rest.get_or_insert_with(|| {
             let places = VecDeque::with_capacity(id.batch_size.abs_diff(id.batch_index) as usize);
-            Box::new(EncodedBatchTail {
+            Box::new(UndecodedBatchMessages {
                 batch: batch.clone(),
                 places,
             })
@@ -79,7 +79,7 @@ impl ReceiverQueueItem {
     }
 
     pub(super) fn payload_bytes(&self) -> usize {
-        let of_rest = |rest: &EncodedBatchTail| {
+        let of_rest = |rest: &UndecodedBatchMessages| {
             let read = rest.places.iter().flat_map(|(_, at)| rest.reader(*at));
             read.flatten().map(|it| it.payload.len()).sum()
         };

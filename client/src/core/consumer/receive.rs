@@ -11,7 +11,7 @@ use vela_proto::command_ack::ValidationError;
 use vela_proto::{CommandMessage, CompressionType, MessageMetadata};
 
 use super::ackset::AckSet;
-use super::batches::BatchAckRemainder;
+use super::batches::UnackedBatchIndexes;
 use super::chunks::ChunkAssemblyResult;
 use super::config::{CryptoFailureAction, SECOND};
 use super::message::stream_of;
@@ -438,13 +438,13 @@ impl Consumer {
         wire: &mut impl Wire,
     ) {
         match self.batches.left(entry) {
-            BatchAckRemainder::Nothing if found.broken => {
+            UnackedBatchIndexes::Nothing if found.broken => {
                 self.damaged(entry, ValidationError::BatchDeSerializeError, wire);
             }
             // No message is left for the application: all were already acknowledged, compacted out,
             // or before the start position.
-            BatchAckRemainder::Nothing if !found.accepted => self.acks.add(entry, None),
-            BatchAckRemainder::Some(left) if found.broken => {
+            UnackedBatchIndexes::Nothing if !found.accepted => self.acks.add(entry, None),
+            UnackedBatchIndexes::Some(left) if found.broken => {
                 self.stats.damaged += 1;
                 if self.config.batch_index_ack {
                     let error = ValidationError::BatchDeSerializeError;
@@ -453,7 +453,9 @@ impl Consumer {
             }
             // The broker redelivered a message that this client had acknowledged, so the
             // acknowledgment was lost. Send it again.
-            BatchAckRemainder::Some(left) if found.acknowledged && self.config.batch_index_ack => {
+            UnackedBatchIndexes::Some(left)
+                if found.acknowledged && self.config.batch_index_ack =>
+            {
                 self.acks.add(entry, Some(left));
             }
             _ => {}

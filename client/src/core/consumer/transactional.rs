@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use vela_proto::command_ack::AckType;
 use vela_proto::{BaseCommand, MessageIdData};
 
-use super::batches::{BatchAckRemainder, BatchAckTracker};
+use super::batches::{BatchAckTracker, UnackedBatchIndexes};
 use super::calls::ClientConsumerRequest;
 use super::{AckSet, Call, Consumer, EntryId, Nanos, Wire, acks};
 use crate::core::TransactionId;
@@ -145,7 +145,7 @@ impl Consumer {
                     } else {
                         BatchAckTracker::done
                     };
-                    done(reserved, entry, index, size) == BatchAckRemainder::Nothing
+                    done(reserved, entry, index, size) == UnackedBatchIndexes::Nothing
                 }
                 _ => true,
             };

@@ -10,7 +10,7 @@ use vela_proto::{BaseCommand, ServerError};
 
 use super::super::connection::base;
 use super::super::event::{Answer, Event, TopicsChanged};
-use super::super::lookup::{BrokerAttachStage, BrokerAttachState, ConnectionUser};
+use super::super::lookup::{BrokerConnectStage, BrokerConnectState, ConnectionRequester};
 use super::super::requests::PendingRequestKind;
 use super::super::{CallKey, ConnKey, Nanos, Ticket, TransactionRequest, WatchKey};
 use super::Machine;
@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 
 /// A one-off request that has not completed.
 pub(super) struct PendingBrokerQuery {
-    pub(super) way: BrokerAttachState,
+    pub(super) way: BrokerConnectState,
     question: BrokerQuery,
 }
 
@@ -63,7 +63,7 @@ pub(super) enum BrokerQuery {
 
 /// A watcher of the topics in a namespace that match a pattern.
 pub(super) struct ClientTopicListWatcher {
-    pub(super) way: BrokerAttachState,
+    pub(super) way: BrokerConnectState,
     namespace: String,
     pattern: String,
     hash: Option<String>,
@@ -139,20 +139,20 @@ impl<S: Ticket> Machine<S> {
     ) -> WatchKey {
         let key = WatchKey(self.next_key());
         let watch = ClientTopicListWatcher {
-            way: BrokerAttachState::new(self.config.backoff, now, self.config.operation_timeout),
+            way: BrokerConnectState::new(self.config.backoff, now, self.config.operation_timeout),
             namespace: namespace.into(),
             pattern: pattern.into(),
             hash,
         };
         self.watches.insert(key, watch);
-        self.start_attach(now, ConnectionUser::Watch(key));
-        self.arm_way(ConnectionUser::Watch(key));
+        self.start_attach(now, ConnectionRequester::Watch(key));
+        self.arm_way(ConnectionRequester::Watch(key));
         key
     }
 
     /// Closes a topic list watcher.
     pub fn close_watch(&mut self, now: Nanos, key: WatchKey) {
-        let owner = ConnectionUser::Watch(key);
+        let owner = ConnectionRequester::Watch(key);
         let Some(watch) = self.watches.remove(&key) else {
             return;
         };
@@ -176,10 +176,10 @@ impl<S: Ticket> Machine<S> {
 
     pub(super) fn call(&mut self, now: Nanos, question: BrokerQuery) -> CallKey {
         let key = CallKey(self.next_key());
-        let way = BrokerAttachState::new(self.config.backoff, now, self.config.operation_timeout);
+        let way = BrokerConnectState::new(self.config.backoff, now, self.config.operation_timeout);
         self.calls.insert(key, PendingBrokerQuery { way, question });
-        self.start_attach(now, ConnectionUser::Call(key));
-        self.arm_way(ConnectionUser::Call(key));
+        self.start_attach(now, ConnectionRequester::Call(key));
+        self.arm_way(ConnectionRequester::Call(key));
         key
     }
 
@@ -188,7 +188,7 @@ impl<S: Ticket> Machine<S> {
         let Some(call) = self.calls.get(&key) else {
             return;
         };
-        let owner = ConnectionUser::Call(key);
+        let owner = ConnectionRequester::Call(key);
         let request_id = self
             .requests
             .add(now, conn, PendingRequestKind::Open(owner));
@@ -232,13 +232,13 @@ impl<S: Ticket> Machine<S> {
             BrokerQuery::Broker { .. } => return,
         };
         self.send_command(conn, &command);
-        self.place(owner, BrokerAttachStage::Opening { conn });
+        self.place(owner, BrokerConnectStage::Opening { conn });
     }
 
     /// Completes a request and emits its result as an event.
     pub(super) fn answer(&mut self, key: CallKey, result: Result<Answer>) {
         if self.calls.remove(&key).is_some() {
-            let owner = ConnectionUser::Call(key);
+            let owner = ConnectionRequester::Call(key);
             self.requests.forget(|r| {
                 r == PendingRequestKind::Open(owner) || r == PendingRequestKind::Lookup(owner)
             });
@@ -261,7 +261,7 @@ impl<S: Ticket> Machine<S> {
             .conns
             .get(&conn)
             .is_some_and(|c| c.features.supports_topic_watchers());
-        let owner = ConnectionUser::Watch(key);
+        let owner = ConnectionRequester::Watch(key);
         if !offered {
             let error = Error::Broker {
                 code: ServerError::NotAllowedError,
@@ -285,7 +285,7 @@ impl<S: Ticket> Machine<S> {
                 ..base(Type::WatchTopicList)
             },
         );
-        self.place(owner, BrokerAttachStage::Opening { conn });
+        self.place(owner, BrokerConnectStage::Opening { conn });
     }
 
     /// Handles the broker's responses to one-off requests and its topic list watcher updates.
@@ -355,7 +355,7 @@ impl<S: Ticket> Machine<S> {
             }
             Type::WatchTopicListSuccess => {
                 if let Some(answer) = command.watch_topic_list_success
-                    && let Some(PendingRequestKind::Open(ConnectionUser::Watch(key))) =
+                    && let Some(PendingRequestKind::Open(ConnectionRequester::Watch(key))) =
                         self.requests.take(conn, answer.request_id)
                     && let Some(watch) = self.watches.get_mut(&key)
                 {
@@ -398,7 +398,7 @@ impl<S: Ticket> Machine<S> {
         request_id: u64,
         result: Result<Answer, (ServerError, String)>,
     ) {
-        let Some(PendingRequestKind::Open(ConnectionUser::Call(key))) =
+        let Some(PendingRequestKind::Open(ConnectionRequester::Call(key))) =
             self.requests.take(conn, request_id)
         else {
             return;
@@ -407,7 +407,7 @@ impl<S: Ticket> Machine<S> {
             Ok(answer) => self.answer(key, Ok(answer)),
             Err((code, message)) => {
                 let error = Error::Broker { code, message };
-                self.attach_failed(now, ConnectionUser::Call(key), error);
+                self.attach_failed(now, ConnectionRequester::Call(key), error);
             }
         }
     }

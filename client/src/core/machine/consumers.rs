@@ -7,14 +7,14 @@ use vela_proto::{BaseCommand, CommandCloseConsumer, CommandMessage};
 use super::super::connection::{ClientOutputQueue, base};
 use super::super::consumer::{Consumer, ConsumerConfig, ConsumerEvent, Detached, Wire};
 use super::super::event::Event;
-use super::super::lookup::{BrokerAttachStage, BrokerAttachState, ConnectionUser};
+use super::super::lookup::{BrokerConnectStage, BrokerConnectState, ConnectionRequester};
 use super::super::requests::{ClientRequestTracker, PendingRequestKind};
 use super::super::{ConnKey, ConsumerKey, Nanos, Ticket};
 use super::{ClientTimerTarget, Machine, arm};
 use crate::error::{Error, Result};
 
-pub(super) struct ConsumerSlot {
-    pub(super) way: BrokerAttachState,
+pub(super) struct RegisteredConsumer {
+    pub(super) way: BrokerConnectState,
     pub(super) consumer: Consumer,
     /// The deadline of the earliest timer set for this consumer.
     armed: Nanos,
@@ -47,15 +47,15 @@ impl<S: Ticket> Machine<S> {
     /// Opens a consumer: [`Event::Consumer`] with [`ConsumerEvent::Subscribed`], or [`Event::ConsumerFailed`] follows.
     pub fn open_consumer(&mut self, now: Nanos, config: ConsumerConfig) -> ConsumerKey {
         let key = ConsumerKey(self.next_key());
-        let mut slot = ConsumerSlot {
-            way: BrokerAttachState::new(self.config.backoff, now, self.config.operation_timeout),
+        let mut slot = RegisteredConsumer {
+            way: BrokerConnectState::new(self.config.backoff, now, self.config.operation_timeout),
             consumer: Consumer::new(key.0, config).call_timeout(self.config.operation_timeout),
             armed: Nanos::MAX,
         };
         slot.consumer.unpacks_lazily = self.unpacks_lazily;
         self.consumers.insert(key, slot);
-        self.start_attach(now, ConnectionUser::Consumer(key));
-        self.arm_way(ConnectionUser::Consumer(key));
+        self.start_attach(now, ConnectionRequester::Consumer(key));
+        self.arm_way(ConnectionRequester::Consumer(key));
         key
     }
 
@@ -69,7 +69,7 @@ impl<S: Ticket> Machine<S> {
     ) -> Option<R> {
         let slot = self.consumers.get_mut(&key)?;
         let on = match slot.way.place {
-            BrokerAttachStage::Attached { conn } | BrokerAttachStage::Opening { conn } => {
+            BrokerConnectStage::Attached { conn } | BrokerConnectStage::Opening { conn } => {
                 Some(conn)
             }
             _ => None,
@@ -104,7 +104,7 @@ impl<S: Ticket> Machine<S> {
     pub(super) fn fail_consumer(&mut self, key: ConsumerKey, error: Error) {
         if self.consumers.remove(&key).is_some() {
             let (owner, request) = (
-                ConnectionUser::Consumer(key),
+                ConnectionRequester::Consumer(key),
                 PendingRequestKind::Consumer(key),
             );
             self.requests
@@ -118,8 +118,8 @@ impl<S: Ticket> Machine<S> {
 
     pub(super) fn send_subscribe_command(&mut self, now: Nanos, conn: ConnKey, key: ConsumerKey) {
         self.place(
-            ConnectionUser::Consumer(key),
-            BrokerAttachStage::Opening { conn },
+            ConnectionRequester::Consumer(key),
+            BrokerConnectStage::Opening { conn },
         );
         self.with_consumer(now, key, |consumer, wire| consumer.subscribe(now, wire));
     }
@@ -174,7 +174,7 @@ impl<S: Ticket> Machine<S> {
         if timed_out
             && let Some(slot) = self.consumers.get(&key)
             && slot.consumer.is_subscribing(request_id)
-            && let BrokerAttachStage::Opening { conn } = slot.way.place
+            && let BrokerConnectStage::Opening { conn } = slot.way.place
         {
             // The broker may still complete the SUBSCRIBE after the timeout, so close the consumer.
             let close = CommandCloseConsumer {
@@ -226,7 +226,7 @@ impl<S: Ticket> Machine<S> {
         {
             match event {
                 ConsumerEvent::SubscribeFailed(error) => {
-                    self.attach_failed(now, ConnectionUser::Consumer(key), error);
+                    self.attach_failed(now, ConnectionRequester::Consumer(key), error);
                     continue;
                 }
                 ConsumerEvent::Subscribed { .. } => {
@@ -236,7 +236,7 @@ impl<S: Ticket> Machine<S> {
                 }
                 ConsumerEvent::Closed => {
                     self.consumers.remove(&key);
-                    let owner = ConnectionUser::Consumer(key);
+                    let owner = ConnectionRequester::Consumer(key);
                     self.requests
                         .forget(|r| r == PendingRequestKind::Lookup(owner));
                 }

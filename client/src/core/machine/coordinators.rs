@@ -9,7 +9,7 @@ use vela_proto::{BaseCommand, CommandTcClientConnectRequest, ServerError};
 
 use super::super::connection::base;
 use super::super::event::Answer;
-use super::super::lookup::ConnectionUser;
+use super::super::lookup::ConnectionRequester;
 use super::super::requests::PendingRequestKind;
 use super::super::transaction::{COORDINATOR_TOPIC, TransactionId, TransactionRequest};
 use super::super::{CallKey, ConnKey, Nanos, Ticket};
@@ -75,9 +75,9 @@ impl<S: Ticket> Machine<S> {
     }
 
     /// Returns the coordinator id, if `owner` is a request to a transaction coordinator.
-    pub(super) fn coordinator_of(&self, owner: ConnectionUser) -> Option<u64> {
+    pub(super) fn coordinator_of(&self, owner: ConnectionRequester) -> Option<u64> {
         match owner {
-            ConnectionUser::Call(key) => self.calls.get(&key)?.coordinator(),
+            ConnectionRequester::Call(key) => self.calls.get(&key)?.coordinator(),
             _ => None,
         }
     }
@@ -110,7 +110,7 @@ impl<S: Ticket> Machine<S> {
         conn: ConnKey,
         response: TxnCoordinatorResponse,
     ) {
-        let Some(PendingRequestKind::Open(owner @ ConnectionUser::Call(key))) =
+        let Some(PendingRequestKind::Open(owner @ ConnectionRequester::Call(key))) =
             self.requests.take(conn, response.request_id)
         else {
             return;

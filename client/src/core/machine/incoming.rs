@@ -7,7 +7,7 @@ use vela_proto::{BaseCommand, CommandConnected, CommandError, CommandSendReceipt
 
 use super::super::connection::ClientConnectionState;
 use super::super::event::Event;
-use super::super::lookup::ConnectionUser;
+use super::super::lookup::ConnectionRequester;
 use super::super::requests::PendingRequestKind;
 use super::super::{ConnKey, ConsumerKey, Nanos, ProducerKey, Ticket};
 use super::Machine;
@@ -112,7 +112,7 @@ impl<S: Ticket> Machine<S> {
             }
             Type::ProducerSuccess => {
                 if let Some(success) = command.producer_success
-                    && let Some(PendingRequestKind::Open(ConnectionUser::Producer(key))) =
+                    && let Some(PendingRequestKind::Open(ConnectionRequester::Producer(key))) =
                         self.requests.take(conn, success.request_id)
                 {
                     self.producer_success(now, conn, key, success);
@@ -174,7 +174,7 @@ impl<S: Ticket> Machine<S> {
                         close.assigned_broker_service_url,
                         close.assigned_broker_service_url_tls,
                     );
-                    let owner = ConnectionUser::Consumer(ConsumerKey(close.consumer_id));
+                    let owner = ConnectionRequester::Consumer(ConsumerKey(close.consumer_id));
                     self.handle_close_by_broker(now, conn, owner, url);
                 }
             }
@@ -198,7 +198,7 @@ impl<S: Ticket> Machine<S> {
                         close.assigned_broker_service_url,
                         close.assigned_broker_service_url_tls,
                     );
-                    let owner = ConnectionUser::Producer(ProducerKey(close.producer_id));
+                    let owner = ConnectionRequester::Producer(ProducerKey(close.producer_id));
                     self.handle_close_by_broker(now, conn, owner, url);
                 }
             }
@@ -212,9 +212,9 @@ impl<S: Ticket> Machine<S> {
                         moved.broker_service_url_tls,
                     );
                     let owner = if producer {
-                        ConnectionUser::Producer(ProducerKey(id))
+                        ConnectionRequester::Producer(ProducerKey(id))
                     } else {
-                        ConnectionUser::Consumer(ConsumerKey(id))
+                        ConnectionRequester::Consumer(ConsumerKey(id))
                     };
                     self.migrated(now, conn, owner, url);
                 }
@@ -234,7 +234,7 @@ impl<S: Ticket> Machine<S> {
         let failure = Error::Broker { code, message };
         let state = self.conns.get(&conn).map(|c| c.state);
         match self.requests.take(conn, error.request_id) {
-            Some(PendingRequestKind::Open(ConnectionUser::Producer(key))) => {
+            Some(PendingRequestKind::Open(ConnectionRequester::Producer(key))) => {
                 self.producer_refused(now, key, failure);
             }
             Some(PendingRequestKind::Consumer(key)) => {

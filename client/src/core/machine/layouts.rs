@@ -14,15 +14,15 @@ use super::super::config::refuse;
 use super::super::connection::base;
 use super::super::event::{Event, TopicsChanged};
 use super::super::layout::ClientSegmentLayout;
-use super::super::lookup::{BrokerAttachStage, BrokerAttachState, ConnectionUser};
+use super::super::lookup::{BrokerConnectStage, BrokerConnectState, ConnectionRequester};
 use super::super::requests::PendingRequestKind;
 use super::super::{ConnKey, Nanos, ProducerKey, Ticket, WatchKey};
 use super::scalable::ScalableProducer;
 use super::{ClientTimerTarget, Machine};
 use crate::error::{Error, Result};
 
-pub(super) struct LayoutSession {
-    pub(super) way: BrokerAttachState,
+pub(super) struct SegmentLayoutWatch {
+    pub(super) way: BrokerConnectState,
     pub(super) topic: String,
     /// The producer that uses this layout. Without a producer, layout changes are reported as
     /// events.
@@ -30,12 +30,12 @@ pub(super) struct LayoutSession {
     layout: Option<Arc<ClientSegmentLayout>>,
 }
 
-impl LayoutSession {
+impl SegmentLayoutWatch {
     /// Returns the connection on which this watch of a scalable topic's segment layout is
     /// registered with a broker.
     fn conn(&self) -> Option<ConnKey> {
         match self.way.place {
-            BrokerAttachStage::Opening { conn } | BrokerAttachStage::Attached { conn } => {
+            BrokerConnectStage::Opening { conn } | BrokerConnectStage::Attached { conn } => {
                 Some(conn)
             }
             _ => None,
@@ -58,14 +58,14 @@ impl<S: Ticket> Machine<S> {
             return Err(refuse("topic", topic, reason));
         }
         let key = WatchKey(self.next_key());
-        let session = LayoutSession {
-            way: BrokerAttachState::new(self.config.backoff, now, self.config.operation_timeout),
+        let session = SegmentLayoutWatch {
+            way: BrokerConnectState::new(self.config.backoff, now, self.config.operation_timeout),
             topic: topic.to_owned(),
             producer,
             layout: None,
         };
         self.layouts.insert(key, session);
-        self.start_attach(now, ConnectionUser::Layout(key));
+        self.start_attach(now, ConnectionRequester::Layout(key));
         Ok(key)
     }
 
@@ -84,7 +84,7 @@ impl<S: Ticket> Machine<S> {
     }
 
     pub(crate) fn close_layout(&mut self, key: WatchKey) {
-        let owner = ConnectionUser::Layout(key);
+        let owner = ConnectionRequester::Layout(key);
         self.requests.forget(|it| {
             it == PendingRequestKind::Open(owner) || it == PendingRequestKind::Lookup(owner)
         });
@@ -107,7 +107,7 @@ impl<S: Ticket> Machine<S> {
         else {
             return;
         };
-        let owner = ConnectionUser::Layout(key);
+        let owner = ConnectionRequester::Layout(key);
         if !connection.features.supports_scalable_topics() {
             let error = Error::Broker {
                 code: ServerError::NotAllowedError,
@@ -128,7 +128,7 @@ impl<S: Ticket> Machine<S> {
         self.requests
             .add(now, conn, PendingRequestKind::Open(owner));
         self.send_command(conn, &command);
-        self.place(owner, BrokerAttachStage::Opening { conn });
+        self.place(owner, BrokerConnectStage::Opening { conn });
     }
 
     /// Handles SCALABLE_TOPIC_UPDATE. A layout with a lower epoch is accepted too, because the
@@ -140,7 +140,7 @@ impl<S: Ticket> Machine<S> {
         update: CommandScalableTopicUpdate,
     ) {
         let (key, code) = (WatchKey(update.session_id), update.error());
-        let owner = ConnectionUser::Layout(key);
+        let owner = ConnectionRequester::Layout(key);
         let Some(session) = self
             .layouts
             .get_mut(&key)
@@ -246,7 +246,7 @@ impl<S: Ticket> Machine<S> {
         slot.outcome = Some(error.clone());
         slot.producer.detached();
         (slot.way.place, slot.way.established) =
-            (BrokerAttachStage::Retry { at: Nanos::MAX }, true);
+            (BrokerConnectStage::Retry { at: Nanos::MAX }, true);
         self.wake_scalable(whole);
         true
     }

@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 
 use super::super::event::{Event, SendsDone};
-use super::super::lookup::BrokerAttachState;
+use super::super::lookup::BrokerConnectState;
 use super::super::producer::ProducerStateMachine;
 use super::super::{Nanos, ProducerKey, Ticket};
 use crate::error::Error;
 
-pub(super) struct ProducerSlot<S> {
-    pub(super) way: BrokerAttachState,
+pub(super) struct RegisteredProducer<S> {
+    pub(super) way: BrokerConnectState,
     pub(super) producer: ProducerStateMachine<S>,
     /// Whether the producer is in its connection's queue of producers waiting for output space.
     pub(super) blocked: bool,
@@ -29,8 +29,8 @@ pub(super) struct ProducerSlot<S> {
     pub(super) outcome: Option<Error>,
 }
 
-impl<S: Ticket> ProducerSlot<S> {
-    pub(super) fn new(way: BrokerAttachState, producer: ProducerStateMachine<S>) -> Self {
+impl<S: Ticket> RegisteredProducer<S> {
+    pub(super) fn new(way: BrokerConnectState, producer: ProducerStateMachine<S>) -> Self {
         Self {
             way,
             producer,

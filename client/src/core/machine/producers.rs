@@ -3,12 +3,12 @@
 use vela_proto::CommandProducerSuccess;
 
 use super::super::event::Event;
-use super::super::lookup::{BrokerAttachStage, BrokerAttachState, ConnectionUser};
+use super::super::lookup::{BrokerConnectStage, BrokerConnectState, ConnectionRequester};
 use super::super::producer::{ProducerStateMachine, Refused, SendResponseAction};
 use super::super::requests::PendingRequestKind;
 use super::super::{AccessMode, ConnKey, MILLIS, Nanos, ProducerConfig, ProducerKey, Ticket};
 use super::layouts::sorted;
-use super::producer_slot::ProducerSlot;
+use super::producer_slot::RegisteredProducer;
 use super::scalable::ScalableProducer;
 use super::{ClientTimerTarget, Machine, arm, producer_commands};
 use crate::error::{Error, Result};
@@ -38,15 +38,15 @@ impl<S: Ticket> Machine<S> {
         &mut self,
         now: Nanos,
         config: ProducerConfig,
-        prepare: impl FnOnce(&mut ProducerSlot<S>),
+        prepare: impl FnOnce(&mut RegisteredProducer<S>),
     ) -> ProducerKey {
         let key = ProducerKey(self.next_key());
-        let way = BrokerAttachState::new(self.config.backoff, now, self.config.operation_timeout);
-        let mut slot = ProducerSlot::new(way, ProducerStateMachine::new(key, config));
+        let way = BrokerConnectState::new(self.config.backoff, now, self.config.operation_timeout);
+        let mut slot = RegisteredProducer::new(way, ProducerStateMachine::new(key, config));
         prepare(&mut slot);
         self.producers.insert(key, slot);
-        self.start_attach(now, ConnectionUser::Producer(key));
-        self.arm_way(ConnectionUser::Producer(key));
+        self.start_attach(now, ConnectionRequester::Producer(key));
+        self.arm_way(ConnectionRequester::Producer(key));
         key
     }
 
@@ -110,16 +110,16 @@ impl<S: Ticket> Machine<S> {
         }
         slot.producer.fail_all(&Error::Closed("the producer"));
         let conn = match slot.way.place {
-            BrokerAttachStage::Attached { conn }
-            | BrokerAttachStage::Opening { conn }
-            | BrokerAttachStage::Queued { conn } => Some(conn),
+            BrokerConnectStage::Attached { conn }
+            | BrokerConnectStage::Opening { conn }
+            | BrokerConnectStage::Queued { conn } => Some(conn),
             _ => None,
         };
         slot.producer.ready = false;
         self.collect(producer);
         match conn {
             Some(conn) => {
-                let owner = ConnectionUser::Producer(producer);
+                let owner = ConnectionRequester::Producer(producer);
                 self.requests.forget(|r| {
                     r == PendingRequestKind::Open(owner)
                         || r == PendingRequestKind::ReopenProducer(producer)
@@ -130,7 +130,7 @@ impl<S: Ticket> Machine<S> {
                     producer,
                     PendingRequestKind::CloseProducer(producer),
                 );
-                self.place(owner, BrokerAttachStage::Attached { conn });
+                self.place(owner, BrokerConnectStage::Attached { conn });
             }
             None => self.producer_closed(producer),
         }
@@ -326,13 +326,13 @@ impl<S: Ticket> Machine<S> {
         let Some(slot) = self.producers.get(&key) else {
             return;
         };
-        let owner = ConnectionUser::Producer(key);
+        let owner = ConnectionRequester::Producer(key);
         let request_id = self
             .requests
             .add(now, conn, PendingRequestKind::Open(owner));
         let command = producer_commands::open(&slot.producer, key, request_id);
         self.send_command(conn, &command);
-        self.place(owner, BrokerAttachStage::Opening { conn });
+        self.place(owner, BrokerConnectStage::Opening { conn });
     }
 
     /// Handles PRODUCER_SUCCESS.
@@ -343,7 +343,7 @@ impl<S: Ticket> Machine<S> {
         key: ProducerKey,
         success: CommandProducerSuccess,
     ) {
-        let owner = ConnectionUser::Producer(key);
+        let owner = ConnectionRequester::Producer(key);
         let max = self.conns.get(&conn).map_or(0, |c| c.max_message_size);
         let waits = self.waits(key);
         let Some(slot) = self.producers.get_mut(&key) else {
@@ -370,7 +370,7 @@ impl<S: Ticket> Machine<S> {
             let request_id = success.request_id;
             self.requests
                 .keep(conn, request_id, PendingRequestKind::Open(owner));
-            return self.place(owner, BrokerAttachStage::Queued { conn });
+            return self.place(owner, BrokerConnectStage::Queued { conn });
         }
         // The broker may accept the producer and then reject its sends again, so only a receipt
         // resets the backoff.
@@ -452,10 +452,10 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    fn last_words(&mut self, key: ProducerKey, slot: &mut ProducerSlot<S>, end: Event<S>) {
+    fn last_words(&mut self, key: ProducerKey, slot: &mut RegisteredProducer<S>, end: Event<S>) {
         self.requests.forget(|request| {
-            request == PendingRequestKind::Open(ConnectionUser::Producer(key))
-                || request == PendingRequestKind::Lookup(ConnectionUser::Producer(key))
+            request == PendingRequestKind::Open(ConnectionRequester::Producer(key))
+                || request == PendingRequestKind::Lookup(ConnectionRequester::Producer(key))
         });
         slot.report(key, &mut self.events);
         match slot.whole {
@@ -508,8 +508,8 @@ impl<S: Ticket> Machine<S> {
             let request = PendingRequestKind::ReopenProducer(key);
             self.send_close_producer(now, conn, key, request);
             self.place(
-                ConnectionUser::Producer(key),
-                BrokerAttachStage::Opening { conn },
+                ConnectionRequester::Producer(key),
+                BrokerConnectStage::Opening { conn },
             );
         }
     }
@@ -517,7 +517,7 @@ impl<S: Ticket> Machine<S> {
     /// Schedules the reopening of a producer after the broker has confirmed its close.
     pub(super) fn reopen_closed(&mut self, now: Nanos, key: ProducerKey) {
         let error = Error::Connection("a send failed at the broker".into());
-        self.attach_failed(now, ConnectionUser::Producer(key), error);
+        self.attach_failed(now, ConnectionRequester::Producer(key), error);
     }
 
     /// Handles the broker's rejection of PRODUCER.
@@ -534,7 +534,7 @@ impl<S: Ticket> Machine<S> {
                     slot.producer.fail_all(&error);
                 }
                 self.collect(key);
-                self.attach_failed(now, ConnectionUser::Producer(key), error);
+                self.attach_failed(now, ConnectionRequester::Producer(key), error);
             }
             ServerError::TopicTerminatedError => self.fail_producer(key, Error::TopicTerminated),
             ServerError::ProducerFenced => {
@@ -542,9 +542,9 @@ impl<S: Ticket> Machine<S> {
             }
             ServerError::ProducerBusy if self.waits(key) => {
                 let error = Error::Connection(error.to_string());
-                self.attach_failed(now, ConnectionUser::Producer(key), error);
+                self.attach_failed(now, ConnectionRequester::Producer(key), error);
             }
-            _ => self.attach_failed(now, ConnectionUser::Producer(key), error),
+            _ => self.attach_failed(now, ConnectionRequester::Producer(key), error),
         }
     }
 

@@ -16,7 +16,7 @@ use super::super::event::{Event, SendsDone};
 use super::super::layout::{ClientSegmentLayout, MANAGED, ScalableTopicSegment, bucket_hash};
 use super::super::producer::{Refused, SegmentRoute, SegmentState, UnencodedMessage, abandoned};
 use super::super::{AccessMode, MILLIS, Nanos, ProducerConfig, ProducerKey, Ticket, WatchKey};
-use super::producer_slot::ProducerSlot;
+use super::producer_slot::RegisteredProducer;
 use super::{ClientTimerTarget, Machine, arm};
 use crate::error::{Error, Result};
 use crate::message::OutgoingMessage;
@@ -109,7 +109,10 @@ impl<S: Ticket> ScalableProducer<S> {
         self.active.iter().flatten().chain(&self.draining).copied()
     }
 
-    fn slots<'a>(&self, machine: &'a Machine<S>) -> impl Iterator<Item = &'a ProducerSlot<S>> {
+    fn slots<'a>(
+        &self,
+        machine: &'a Machine<S>,
+    ) -> impl Iterator<Item = &'a RegisteredProducer<S>> {
         self.keys().filter_map(|key| machine.producers.get(&key))
     }
 

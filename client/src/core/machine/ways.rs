@@ -11,7 +11,7 @@ use super::super::connection::{
 use super::super::consumer::Detached;
 use super::super::event::{Answer, Event};
 use super::super::lookup::{
-    BrokerAttachStage, BrokerAttachState, ConnectionUser, StepAfterConnect, is_retriable,
+    BrokerConnectStage, BrokerConnectState, ConnectionRequester, PostConnectAction, is_retriable,
 };
 use super::super::requests::PendingRequestKind;
 use super::super::{ConnKey, MILLIS, Nanos, Ticket};
@@ -22,21 +22,21 @@ use crate::error::{Error, Result};
 impl<S: Ticket> Machine<S> {
     /// Starts a new attempt to find the broker for `owner` (a producer, consumer, watcher or
     /// request) and to open it there.
-    pub(super) fn start_attach(&mut self, now: Nanos, owner: ConnectionUser) {
+    pub(super) fn start_attach(&mut self, now: Nanos, owner: ConnectionRequester) {
         let coordinator = self.coordinator_of(owner);
         if let Some(&conn) = coordinator.and_then(|number| self.coordinators.get(&number)) {
-            return self.arrive(now, owner, conn, StepAfterConnect::Open);
+            return self.arrive(now, owner, conn, PostConnectAction::Open);
         }
         let is_of_topic = coordinator.is_some()
             || matches!(
                 owner,
-                ConnectionUser::Producer(_) | ConnectionUser::Consumer(_)
+                ConnectionRequester::Producer(_) | ConnectionRequester::Consumer(_)
             );
         if self.single_connection && is_of_topic {
             let other = self.broker_of.as_ref().zip(self.topic_of(owner));
             let other = other.and_then(|(broker_of, topic)| broker_of(topic));
             let url = other.unwrap_or_else(|| self.service_url());
-            return self.go(now, owner, url, None, StepAfterConnect::Open);
+            return self.go(now, owner, url, None, PostConnectAction::Open);
         }
         let needs_lookup = self.topic_of(owner).is_some();
         let Some(way) = self.way(owner) else { return };
@@ -44,15 +44,15 @@ impl<S: Ticket> Machine<S> {
         let service = way.service.as_deref().map(service_urls);
         let service = service.map(|urls| self.current_of(&urls));
         let (url, step) = match (assigned, needs_lookup) {
-            (Some(url), true) => (url, StepAfterConnect::Open),
+            (Some(url), true) => (url, PostConnectAction::Open),
             (_, true) => {
-                let step = StepAfterConnect::Lookup {
+                let step = PostConnectAction::Lookup {
                     authoritative: false,
                     redirects: 0,
                 };
                 (service.unwrap_or_else(|| self.service_url()), step)
             }
-            (_, false) => (self.service_url(), StepAfterConnect::Open),
+            (_, false) => (self.service_url(), PostConnectAction::Open),
         };
         self.go(now, owner, url, None, step);
     }
@@ -69,18 +69,20 @@ impl<S: Ticket> Machine<S> {
 
     /// Returns the topic that must be looked up before `owner` (a producer, consumer, watcher or
     /// request) can be opened, if any.
-    fn topic_of(&self, owner: ConnectionUser) -> Option<&str> {
+    fn topic_of(&self, owner: ConnectionRequester) -> Option<&str> {
         match owner {
-            ConnectionUser::Producer(key) => self
+            ConnectionRequester::Producer(key) => self
                 .producers
                 .get(&key)
                 .map(|slot| slot.producer.config.topic.as_str()),
-            ConnectionUser::Call(key) => self.calls.get(&key).and_then(|call| call.lookup_topic()),
-            ConnectionUser::Consumer(key) => {
+            ConnectionRequester::Call(key) => {
+                self.calls.get(&key).and_then(|call| call.lookup_topic())
+            }
+            ConnectionRequester::Consumer(key) => {
                 self.consumers.get(&key).map(|slot| slot.consumer.topic())
             }
-            ConnectionUser::Layout(key) => self.layouts.get(&key).map(|it| it.topic.as_str()),
-            ConnectionUser::Watch(_) => None,
+            ConnectionRequester::Layout(key) => self.layouts.get(&key).map(|it| it.topic.as_str()),
+            ConnectionRequester::Watch(_) => None,
         }
     }
 
@@ -89,17 +91,17 @@ impl<S: Ticket> Machine<S> {
     fn go(
         &mut self,
         now: Nanos,
-        owner: ConnectionUser,
+        owner: ConnectionRequester,
         url: String,
         proxy_to: Option<String>,
-        step: StepAfterConnect,
+        step: PostConnectAction,
     ) {
         let slot = match (owner, step) {
             _ if self.single_connection => 0,
-            (ConnectionUser::Producer(key), StepAfterConnect::Open) => {
+            (ConnectionRequester::Producer(key), PostConnectAction::Open) => {
                 key.0 % self.config.connections_per_broker
             }
-            (ConnectionUser::Consumer(key), StepAfterConnect::Open) => {
+            (ConnectionRequester::Consumer(key), PostConnectAction::Open) => {
                 key.0 % self.config.connections_per_broker
             }
             _ => 0,
@@ -118,7 +120,7 @@ impl<S: Ticket> Machine<S> {
             self.arrive(now, owner, conn, step);
         } else {
             connection.waiters.push(owner);
-            self.place(owner, BrokerAttachStage::Connecting { conn, step });
+            self.place(owner, BrokerConnectStage::Connecting { conn, step });
         }
     }
 
@@ -133,7 +135,7 @@ impl<S: Ticket> Machine<S> {
         conn
     }
 
-    pub(super) fn place(&mut self, owner: ConnectionUser, place: BrokerAttachStage) {
+    pub(super) fn place(&mut self, owner: ConnectionRequester, place: BrokerConnectStage) {
         if let Some(way) = self.way(owner) {
             way.place = place;
         }
@@ -141,13 +143,19 @@ impl<S: Ticket> Machine<S> {
     }
 
     /// Performs the lookup or open step on a connection that is ready.
-    fn arrive(&mut self, now: Nanos, owner: ConnectionUser, conn: ConnKey, step: StepAfterConnect) {
+    fn arrive(
+        &mut self,
+        now: Nanos,
+        owner: ConnectionRequester,
+        conn: ConnKey,
+        step: PostConnectAction,
+    ) {
         match step {
-            StepAfterConnect::Lookup {
+            PostConnectAction::Lookup {
                 authoritative,
                 redirects,
             } => self.ask_lookup(now, owner, conn, authoritative, redirects),
-            StepAfterConnect::Open => self.open(now, owner, conn),
+            PostConnectAction::Open => self.open(now, owner, conn),
         }
         self.notify_output(conn);
     }
@@ -155,7 +163,7 @@ impl<S: Ticket> Machine<S> {
     fn ask_lookup(
         &mut self,
         now: Nanos,
-        owner: ConnectionUser,
+        owner: ConnectionRequester,
         conn: ConnKey,
         authoritative: bool,
         redirects: u32,
@@ -180,7 +188,7 @@ impl<S: Ticket> Machine<S> {
                 ..base(Type::Lookup)
             },
         );
-        self.place(owner, BrokerAttachStage::LookingUp { conn, redirects });
+        self.place(owner, BrokerConnectStage::LookingUp { conn, redirects });
     }
 
     /// Handles LOOKUP_RESPONSE.
@@ -188,7 +196,7 @@ impl<S: Ticket> Machine<S> {
         &mut self,
         now: Nanos,
         conn: ConnKey,
-        owner: ConnectionUser,
+        owner: ConnectionRequester,
         answer: CommandLookupTopicResponse,
     ) {
         let Some(connection) = self.conns.get(&conn) else {
@@ -196,7 +204,7 @@ impl<S: Ticket> Machine<S> {
         };
         let (through, secure) = (connection.address.url.clone(), connection.is_secure());
         let redirects = match self.way(owner).map(|way| way.place) {
-            Some(BrokerAttachStage::LookingUp {
+            Some(BrokerConnectStage::LookingUp {
                 conn: on,
                 redirects,
             }) if on == conn => redirects,
@@ -232,27 +240,27 @@ impl<S: Ticket> Machine<S> {
                     Error::Connection(format!("the lookup was redirected more than {limit} times"));
                 return self.attach_failed(now, owner, error);
             }
-            let step = StepAfterConnect::Lookup {
+            let step = PostConnectAction::Lookup {
                 authoritative,
                 redirects: redirects + 1,
             };
             return self.go(now, owner, url, None, step);
         }
-        if let (ConnectionUser::Call(call), None) = (owner, self.coordinator_of(owner)) {
+        if let (ConnectionRequester::Call(call), None) = (owner, self.coordinator_of(owner)) {
             return self.answer(call, Ok(Answer::Broker(url)));
         }
         if proxied {
             let (_, broker) = url.split_once("://").unwrap_or(("", &url));
             let broker = broker.trim_end_matches('/').to_owned();
-            self.go(now, owner, through, Some(broker), StepAfterConnect::Open);
+            self.go(now, owner, through, Some(broker), PostConnectAction::Open);
         } else {
-            self.go(now, owner, url, None, StepAfterConnect::Open);
+            self.go(now, owner, url, None, PostConnectAction::Open);
         }
     }
 
     /// Handles a failed lookup, connection or open attempt of a producer, consumer, watcher or
     /// request (`owner`): schedules a retry, or fails it permanently.
-    pub(super) fn attach_failed(&mut self, now: Nanos, owner: ConnectionUser, error: Error) {
+    pub(super) fn attach_failed(&mut self, now: Nanos, owner: ConnectionRequester, error: Error) {
         let mut rng = self.rng.clone();
         // In single-connection mode the authenticated role never changes, so an authorization error
         // is permanent.
@@ -270,24 +278,24 @@ impl<S: Ticket> Machine<S> {
         }
         let at = now.saturating_add(way.backoff.next(&mut rng));
         way.last_error = Some(error);
-        way.place = BrokerAttachStage::Retry { at };
+        way.place = BrokerConnectStage::Retry { at };
         self.rng = rng;
         self.detached(owner);
         self.arm_way(owner);
     }
 
     /// Fails a producer, consumer, watcher, layout session or request permanently.
-    pub(super) fn give_up(&mut self, owner: ConnectionUser, error: Error) {
+    pub(super) fn give_up(&mut self, owner: ConnectionRequester, error: Error) {
         match owner {
-            ConnectionUser::Producer(producer) => self.fail_producer(producer, error),
-            ConnectionUser::Call(call) => self.answer(call, Err(error)),
-            ConnectionUser::Watch(watch) => self.fail_watch(watch, error),
-            ConnectionUser::Layout(session) => self.fail_layout(session, error),
-            ConnectionUser::Consumer(consumer) => self.fail_consumer(consumer, error),
+            ConnectionRequester::Producer(producer) => self.fail_producer(producer, error),
+            ConnectionRequester::Call(call) => self.answer(call, Err(error)),
+            ConnectionRequester::Watch(watch) => self.fail_watch(watch, error),
+            ConnectionRequester::Layout(session) => self.fail_layout(session, error),
+            ConnectionRequester::Consumer(consumer) => self.fail_consumer(consumer, error),
         }
     }
 
-    pub(super) fn way_timeout(&mut self, now: Nanos, at: Nanos, owner: ConnectionUser) {
+    pub(super) fn way_timeout(&mut self, now: Nanos, at: Nanos, owner: ConnectionRequester) {
         let millis = self.config.operation_timeout / MILLIS;
         let Some(way) = self.way(owner) else { return };
         if way.armed == at {
@@ -301,7 +309,7 @@ impl<S: Ticket> Machine<S> {
             });
             return self.give_up(owner, error);
         }
-        if let BrokerAttachStage::Retry { at } = way.place
+        if let BrokerConnectStage::Retry { at } = way.place
             && at <= now
         {
             self.start_attach(now, owner);
@@ -309,7 +317,7 @@ impl<S: Ticket> Machine<S> {
         self.arm_way(owner);
     }
 
-    pub(super) fn arm_way(&mut self, owner: ConnectionUser) {
+    pub(super) fn arm_way(&mut self, owner: ConnectionRequester) {
         let mut timers = std::mem::take(&mut self.timers);
         if let Some(way) = self.way(owner) {
             let due = way.poll_timeout();
@@ -332,7 +340,7 @@ impl<S: Ticket> Machine<S> {
         let waiters = std::mem::take(&mut connection.waiters);
         self.arm_conn(conn);
         for owner in waiters {
-            if let Some(BrokerAttachStage::Connecting { conn: on, step }) =
+            if let Some(BrokerConnectStage::Connecting { conn: on, step }) =
                 self.way(owner).map(|w| w.place)
                 && on == conn
             {
@@ -355,41 +363,41 @@ impl<S: Ticket> Machine<S> {
         for (_, request) in self.requests.lost(conn) {
             self.request_failed(now, conn, request, error.clone(), false);
         }
-        let mut owners: Vec<ConnectionUser> = Vec::new();
-        let on = |way: &BrokerAttachState| way.conn() == Some(conn);
+        let mut owners: Vec<ConnectionRequester> = Vec::new();
+        let on = |way: &BrokerConnectState| way.conn() == Some(conn);
         owners.extend(
             self.producers
                 .iter()
                 .filter(|(_, slot)| on(&slot.way))
-                .map(|(&key, _)| ConnectionUser::Producer(key)),
+                .map(|(&key, _)| ConnectionRequester::Producer(key)),
         );
         owners.extend(
             self.consumers
                 .iter()
                 .filter(|(_, slot)| on(&slot.way))
-                .map(|(&key, _)| ConnectionUser::Consumer(key)),
+                .map(|(&key, _)| ConnectionRequester::Consumer(key)),
         );
         owners.extend(
             self.calls
                 .iter()
                 .filter(|(_, call)| on(&call.way))
-                .map(|(&key, _)| ConnectionUser::Call(key)),
+                .map(|(&key, _)| ConnectionRequester::Call(key)),
         );
         owners.extend(
             self.watches
                 .iter()
                 .filter(|(_, watch)| on(&watch.way))
-                .map(|(&key, _)| ConnectionUser::Watch(key)),
+                .map(|(&key, _)| ConnectionRequester::Watch(key)),
         );
         owners.extend(
             self.layouts
                 .iter()
                 .filter(|(_, session)| on(&session.way))
-                .map(|(&key, _)| ConnectionUser::Layout(key)),
+                .map(|(&key, _)| ConnectionRequester::Layout(key)),
         );
         owners.sort_unstable();
         for owner in owners {
-            if let ConnectionUser::Consumer(consumer) = owner {
+            if let ConnectionRequester::Consumer(consumer) = owner {
                 self.consumer_detached(now, consumer, Detached::ConnectionLost);
             }
             self.attach_failed(now, owner, error.clone());
@@ -403,26 +411,30 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    fn open(&mut self, now: Nanos, owner: ConnectionUser, conn: ConnKey) {
+    fn open(&mut self, now: Nanos, owner: ConnectionRequester, conn: ConnKey) {
         match owner {
-            ConnectionUser::Producer(producer) => self.send_producer_command(now, conn, producer),
-            ConnectionUser::Call(call) => self.ask(now, conn, call),
-            ConnectionUser::Watch(watch) => self.say_watch(now, conn, watch),
-            ConnectionUser::Layout(session) => self.ask_layout(now, conn, session),
-            ConnectionUser::Consumer(consumer) => self.send_subscribe_command(now, conn, consumer),
+            ConnectionRequester::Producer(producer) => {
+                self.send_producer_command(now, conn, producer)
+            }
+            ConnectionRequester::Call(call) => self.ask(now, conn, call),
+            ConnectionRequester::Watch(watch) => self.say_watch(now, conn, watch),
+            ConnectionRequester::Layout(session) => self.ask_layout(now, conn, session),
+            ConnectionRequester::Consumer(consumer) => {
+                self.send_subscribe_command(now, conn, consumer)
+            }
         }
     }
 
     /// Notifies a producer or other user of a connection (`owner`) that it has lost that
     /// connection.
-    fn detached(&mut self, owner: ConnectionUser) {
+    fn detached(&mut self, owner: ConnectionRequester) {
         match owner {
-            ConnectionUser::Producer(producer) => self.producer_detached(producer),
+            ConnectionRequester::Producer(producer) => self.producer_detached(producer),
             // Consumers are notified by the caller, which knows the reason.
-            ConnectionUser::Consumer(_)
-            | ConnectionUser::Call(_)
-            | ConnectionUser::Watch(_)
-            | ConnectionUser::Layout(_) => {}
+            ConnectionRequester::Consumer(_)
+            | ConnectionRequester::Call(_)
+            | ConnectionRequester::Watch(_)
+            | ConnectionRequester::Layout(_) => {}
         }
     }
 
@@ -432,7 +444,7 @@ impl<S: Ticket> Machine<S> {
         &mut self,
         now: Nanos,
         conn: ConnKey,
-        owner: ConnectionUser,
+        owner: ConnectionRequester,
         url: Option<String>,
     ) {
         let pause = self.config.backoff.initial;
@@ -446,19 +458,19 @@ impl<S: Ticket> Machine<S> {
             .moved_at
             .is_none_or(|at| now.saturating_sub(at) >= pause);
         way.moved_at = Some(now);
-        if !matches!(way.place, BrokerAttachStage::Attached { .. }) {
+        if !matches!(way.place, BrokerConnectStage::Attached { .. }) {
             // Forget the pending lookup and open requests, whose responses could be mistaken for
             // those of the new attempt.
             self.requests.forget(|r| {
                 r == PendingRequestKind::Open(owner) || r == PendingRequestKind::Lookup(owner)
             });
         }
-        if let ConnectionUser::Consumer(consumer) = owner {
+        if let ConnectionRequester::Consumer(consumer) = owner {
             self.consumer_detached(now, consumer, Detached::ClosedByBroker);
         }
         let Some(way) = self.way(owner) else { return };
         if way.assigned.is_some() && settled {
-            way.place = BrokerAttachStage::Retry { at: now };
+            way.place = BrokerConnectStage::Retry { at: now };
             self.detached(owner);
             self.start_attach(now, owner);
         } else {
@@ -473,7 +485,7 @@ impl<S: Ticket> Machine<S> {
         &mut self,
         now: Nanos,
         conn: ConnKey,
-        owner: ConnectionUser,
+        owner: ConnectionRequester,
         url: Option<String>,
     ) {
         let Some(way) = self.way(owner).filter(|way| way.conn() == Some(conn)) else {
@@ -486,7 +498,7 @@ impl<S: Ticket> Machine<S> {
             return self.give_up(owner, Error::Broker { code, message });
         }
         way.service = url;
-        if let ConnectionUser::Consumer(key) = owner {
+        if let ConnectionRequester::Consumer(key) = owner {
             self.with_consumer(now, key, |consumer, _| consumer.migrated());
         }
     }

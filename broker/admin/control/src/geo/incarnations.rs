@@ -13,7 +13,7 @@ use vela_metadata::{JsonDocument, Table, set_member};
 
 use super::{events, lists};
 use crate::store::document;
-use crate::topic_list::{TopicList, parsed};
+use crate::topic_list::{PagedTopicIterator, parsed};
 use crate::{ControlPlane, Result};
 
 /// Namespace field that records, for each target cluster, the incarnation id of the remote
@@ -156,7 +156,7 @@ async fn tell(
             cluster,
             "the namespace was restored or recreated in the other cluster: all its topics are compared"
         );
-        TopicList::new(control, namespace, &["persistent"])
+        PagedTopicIterator::new(control, namespace, &["persistent"])
             .change(|| TopicRequest::CompareTargets)
             .await?;
     }

@@ -4,7 +4,7 @@
 //! itself.
 
 use crate::geo::survey::walk;
-use crate::{AdminRejection, ControlError, ControlPlane, Result, error};
+use crate::{AdminRejectionReason, ControlError, ControlPlane, Result, error};
 use serde_json::Value;
 use vela_base::format::Feature;
 use vela_engine::metadata::cluster_list::{CONFIRMED, ReplicationClusterList};
@@ -26,7 +26,7 @@ pub fn names(list: Option<&Value>) -> Vec<String> {
 }
 
 fn forbidden(text: &str) -> ControlError {
-    AdminRejection::Forbidden.with(text)
+    AdminRejectionReason::Forbidden.with(text)
 }
 
 /// Returns the first of `clusters` that is neither the local cluster nor in `allowed`.
@@ -244,5 +244,5 @@ pub(crate) async fn check_deletion(control: &ControlPlane, topic: &TopicName) ->
         targets.join(", "),
         control.cluster
     );
-    Err(AdminRejection::Unprocessable.with(&text))
+    Err(AdminRejectionReason::Unprocessable.with(&text))
 }

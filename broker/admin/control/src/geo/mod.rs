@@ -8,7 +8,7 @@ pub mod lists;
 pub(crate) mod remote_topics;
 mod survey;
 
-pub use self::survey::UnconfirmedClusterLists;
+pub use self::survey::InactiveClusterLists;
 
 use crate::ControlPlane;
 use crate::jobs::BackgroundJobReport;
@@ -17,10 +17,10 @@ use crate::jobs::BackgroundJobReport;
 /// applies global topic policies.
 pub(crate) async fn watch(control: ControlPlane) {
     let (mut exchange, mut is_failing) = (events::GlobalPolicyReplicator::default(), false);
-    let mut known = UnconfirmedClusterLists::default();
+    let mut known = InactiveClusterLists::default();
     loop {
         let mut pause = survey::PAUSE;
-        match survey::ReplicationPolicyScan::take(&control).await {
+        match survey::ReplicationPolicyScanResult::take(&control).await {
             Ok(survey) => {
                 (pause, is_failing) = (survey.pause(), false);
                 if survey.unconfirmed.count > 0 && survey.unconfirmed != known {

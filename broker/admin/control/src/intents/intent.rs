@@ -17,7 +17,7 @@ use vela_metadata::keys;
 /// A validated multi-step admin operation, with all the data that its steps need. Variant and field
 /// names are part of the storage format.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum AdminOperationIntent {
+pub(crate) enum MultiStepAdminOperation {
     Partition(PartitionCountChange),
     Subscribe(NewSubscription),
     Terminate(TopicName),
@@ -34,7 +34,7 @@ pub(crate) enum AdminOperationIntent {
 /// of each partition.
 pub(crate) type AdminOperationResult = Result<Vec<Position>>;
 
-impl AdminOperationIntent {
+impl MultiStepAdminOperation {
     /// Executes all steps of the operation. Any error other than a rejection means that the
     /// operation must be retried.
     pub(crate) async fn carry_out(

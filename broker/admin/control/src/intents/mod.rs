@@ -5,19 +5,19 @@
 mod intent;
 mod scope;
 
-pub(crate) use self::intent::{AdminOperationIntent, AdminOperationResult};
+pub(crate) use self::intent::{AdminOperationResult, MultiStepAdminOperation};
 pub use self::scope::AdminOperationScope;
 
-use crate::forward::IntentFence;
+use crate::forward::AdminOperationFencingToken;
 use crate::host::OpaqueLockGuard;
 use crate::signal::run_until;
-use crate::{ControlPlane, ControlPlaneHost, Result, error};
+use crate::{ControlPlane, ControlPlaneEnvironment, Result, error};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use vela_base::backoff::Backoff;
-use vela_engine::cluster::ClusterMap;
+use vela_engine::cluster::ClusterTopologySnapshot;
 use vela_engine::metadata::ClosedTopic;
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
@@ -34,11 +34,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(16);
 /// [`Table::Intent`].
 #[derive(Serialize, Deserialize)]
 struct StoredIntent {
-    call: AdminOperationIntent,
+    call: MultiStepAdminOperation,
     closed: Option<ClosedTopic>,
 }
 
-fn read(key: &str, value: &[u8]) -> Result<AdminOperationIntent> {
+fn read(key: &str, value: &[u8]) -> Result<MultiStepAdminOperation> {
     let stored = serde_json::from_slice::<StoredIntent>(value).map_err(|error| {
         error::unavailable(&format!(
             "This version of Vela cannot complete the admin call {key:?}: {error}"
@@ -93,7 +93,7 @@ impl ScopedMetadataLock {
         for (key, stored) in self.control.store.list(Table::Intent.all().into()).await? {
             if is_wanted(&key) {
                 let intent = read(&key, &stored.value)?;
-                let fence = IntentFence {
+                let fence = AdminOperationFencingToken {
                     key: key.clone(),
                     version: stored.version,
                 };
@@ -110,11 +110,14 @@ impl ScopedMetadataLock {
 
     /// Stores an operation (as an intent) and executes it to completion, even if the client
     /// disconnects.
-    pub(crate) async fn run(self, call: AdminOperationIntent) -> Result<()> {
+    pub(crate) async fn run(self, call: MultiStepAdminOperation) -> Result<()> {
         self.run_for_answer(call).await.map(drop)
     }
 
-    pub(crate) async fn run_for_answer(self, call: AdminOperationIntent) -> AdminOperationResult {
+    pub(crate) async fn run_for_answer(
+        self,
+        call: MultiStepAdminOperation,
+    ) -> AdminOperationResult {
         let control = self.control.clone();
         let work = async move {
             let outcome = self.store_and_finish(call).await;
@@ -123,7 +126,10 @@ impl ScopedMetadataLock {
         control.detach(Box::pin(work)).await
     }
 
-    async fn store_and_finish(&self, call: AdminOperationIntent) -> Result<AdminOperationResult> {
+    async fn store_and_finish(
+        &self,
+        call: MultiStepAdminOperation,
+    ) -> Result<AdminOperationResult> {
         let (store, key) = (&self.control.store, self.scope.key());
         if store.list(Table::Intent.all().into()).await?.len() >= INTENTS_MAX {
             return Err(error::unavailable(&format!(
@@ -149,8 +155,12 @@ impl ScopedMetadataLock {
             key.to_owned(),
             version.ok_or_else(error::concurrent_modification)?,
         );
-        self.finish(IntentFence { key, version }, &stored.call, false)
-            .await
+        self.finish(
+            AdminOperationFencingToken { key, version },
+            &stored.call,
+            false,
+        )
+        .await
     }
 
     /// Executes the operation's steps and then deletes its stored record (intent). After an error,
@@ -158,8 +168,8 @@ impl ScopedMetadataLock {
     /// `ScopedMetadataLock` may need it.
     fn finish<'a>(
         &self,
-        fence: IntentFence,
-        intent: &'a AdminOperationIntent,
+        fence: AdminOperationFencingToken,
+        intent: &'a MultiStepAdminOperation,
         is_resumed: bool,
     ) -> BoxFuture<'a, Result<AdminOperationResult>> {
         let (mut control, key) = (self.control.clone(), fence.key.clone());
@@ -225,11 +235,15 @@ pub(crate) async fn watch(control: ControlPlane) {
 }
 
 /// Waits until the set of brokers differs from the set in `map`.
-async fn members_changed(host: &dyn ControlPlaneHost, map: Option<Arc<ClusterMap>>) {
+async fn members_changed(
+    host: &dyn ControlPlaneEnvironment,
+    map: Option<Arc<ClusterTopologySnapshot>>,
+) {
     let Some(mut map) = map else {
         return std::future::pending().await;
     };
-    let ids = |map: &ClusterMap| Vec::from_iter(map.brokers.iter().map(|each| each.id));
+    let ids =
+        |map: &ClusterTopologySnapshot| Vec::from_iter(map.brokers.iter().map(|each| each.id));
     let members = ids(&map);
     while ids(&map) == members {
         host.map_changed(&map).await;

@@ -4,7 +4,7 @@
 pub(crate) mod task;
 
 use crate::store::document;
-use crate::{AdminRejection, ControlPlane, Result, clusters, error};
+use crate::{AdminRejectionReason, ControlPlane, Result, clusters, error};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use vela_base::format::Feature;
@@ -23,7 +23,7 @@ const CANNOT: &str = "migrate to another cluster";
 
 /// A cluster's migration settings (Pulsar's `ClusterPolicies`).
 #[derive(PartialEq, Serialize, Deserialize)]
-pub struct MigrationPlan {
+pub struct ClusterMigrationConfig {
     /// True if all namespaces are to be migrated.
     pub migrated: bool,
     /// The URLs of the new cluster.
@@ -31,7 +31,7 @@ pub struct MigrationPlan {
     pub urls: Map<String, Value>,
 }
 
-impl MigrationPlan {
+impl ClusterMigrationConfig {
     /// Loads a cluster's migration plan. A plan stored under an earlier `clusterName` has no
     /// effect.
     pub async fn load(control: &ControlPlane, cluster: &str) -> Result<Option<Self>> {
@@ -60,7 +60,10 @@ impl MigrationPlan {
 }
 
 /// Returns the namespaces that are still waiting to be migrated, each with the reason.
-pub async fn pending(control: &ControlPlane, plan: &MigrationPlan) -> Result<Map<String, Value>> {
+pub async fn pending(
+    control: &ControlPlane,
+    plan: &ClusterMigrationConfig,
+) -> Result<Map<String, Value>> {
     let all = control.store.list(Table::Namespace.all().into()).await?;
     let pending = all.iter().filter_map(|(key, stored)| {
         let (name, policies) = (Table::Namespace.name(key)?, document(stored));
@@ -84,18 +87,22 @@ pub(crate) async fn is_wanted(
     name: &str,
     policies: &JsonDocument,
 ) -> Result<bool> {
-    let plan = MigrationPlan::load(control, &control.cluster).await?;
+    let plan = ClusterMigrationConfig::load(control, &control.cluster).await?;
     Ok(plan.is_some_and(|plan| plan.includes(name, policies)))
 }
 
 /// Stores the local cluster's migration plan.
-pub async fn set_plan(control: &ControlPlane, cluster: &str, plan: MigrationPlan) -> Result<()> {
+pub async fn set_plan(
+    control: &ControlPlane,
+    cluster: &str,
+    plan: ClusterMigrationConfig,
+) -> Result<()> {
     if let Err(too_old) = control.format().require(Feature::Replication) {
         return Err(error::precondition(&format!("A migration {too_old}")));
     }
     let _changing = control.lock().await?;
     if *cluster != *control.cluster {
-        clusters::known(control, cluster, AdminRejection::Missing).await?;
+        clusters::known(control, cluster, AdminRejectionReason::Missing).await?;
         return Err(error::precondition(&format!(
             "The path must name the cluster that the clients leave, which is [{}]",
             control.cluster
@@ -118,7 +125,7 @@ pub async fn set_namespace(control: &ControlPlane, name: &str, migrated: bool) -
     let _changing = control.lock().await?;
     control.store.policies_of(name).await?;
     if migrated
-        && MigrationPlan::load(control, &control.cluster)
+        && ClusterMigrationConfig::load(control, &control.cluster)
             .await?
             .is_none()
     {

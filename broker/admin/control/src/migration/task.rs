@@ -1,8 +1,8 @@
-//! Reconciles each namespace's stored [`ClusterMigrationState`] state with the [`MigrationPlan`]. Every step is
+//! Reconciles each namespace's stored [`ClusterMigrationState`] state with the [`ClusterMigrationConfig`]. Every step is
 //! idempotent, so the work simply restarts after a crash or on a new leader.
 
-use crate::jobs::{BackgroundJobReport, NamespaceFailures};
-use crate::migration::MigrationPlan;
+use crate::jobs::{BackgroundJobReport, NamespaceFailureSummary};
+use crate::migration::ClusterMigrationConfig;
 use crate::signal::run_until;
 use crate::store::document;
 use crate::{ControlPlane, Result, error};
@@ -30,7 +30,7 @@ pub(crate) async fn watch(control: ControlPlane) {
             ));
         }
         match outcome {
-            Ok(None | Some(NamespaceFailures { count: 0, .. })) => backoff.reset(),
+            Ok(None | Some(NamespaceFailureSummary { count: 0, .. })) => backoff.reset(),
             _ => backoff.increase(),
         }
         if let Err(error) = outcome {
@@ -52,14 +52,14 @@ pub(crate) async fn watch(control: ControlPlane) {
 
 /// Advances the migration of every namespace once. Returns the namespaces that failed, or `None` if
 /// this broker is not the leader or there is no plan.
-async fn pass(control: &ControlPlane) -> Result<Option<NamespaceFailures>> {
+async fn pass(control: &ControlPlane) -> Result<Option<NamespaceFailureSummary>> {
     if !control.is_leader() {
         return Ok(None);
     }
-    let Some(plan) = MigrationPlan::load(control, &control.cluster).await? else {
+    let Some(plan) = ClusterMigrationConfig::load(control, &control.cluster).await? else {
         return Ok(None);
     };
-    let mut failures = NamespaceFailures::default();
+    let mut failures = NamespaceFailureSummary::default();
     for (key, stored) in control.store.list(Table::Namespace.all().into()).await? {
         let (name, policies) = (
             Table::Namespace.name(&key).unwrap_or_default(),
@@ -87,7 +87,7 @@ async fn pass(control: &ControlPlane) -> Result<Option<NamespaceFailures>> {
 
 struct MigratingNamespace<'a> {
     control: &'a ControlPlane,
-    plan: &'a MigrationPlan,
+    plan: &'a ClusterMigrationConfig,
     name: &'a str,
     /// The namespace's migration state, as this task last read or stored it.
     state: Option<ClusterMigrationState>,
@@ -132,7 +132,7 @@ impl MigratingNamespace<'_> {
     /// Fails if the migration was changed or canceled in the meantime. Copying takes a long time,
     /// and redirected clients cannot be called back.
     async fn check_wanted(&self) -> Result<()> {
-        let plan = MigrationPlan::load(self.control, &self.control.cluster).await?;
+        let plan = ClusterMigrationConfig::load(self.control, &self.control.cluster).await?;
         let policies = self.control.store.namespace(self.name).await?;
         let is_wanted = policies.is_some_and(|it| self.plan.includes(self.name, &it));
         match is_wanted && plan.as_ref() == Some(self.plan) {

@@ -3,7 +3,7 @@
 use super::pending::{settle, topic_in};
 use super::{PackageFile, PackageMetadata, PackageName, StoredPackage};
 use super::{ask_patiently, decode, get, put, turn};
-use crate::{AdminRejection, ControlError, ControlPlane, Result, error};
+use crate::{AdminRejectionReason, ControlError, ControlPlane, Result, error};
 use vela_base::format::Feature;
 use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
@@ -82,7 +82,7 @@ impl PackageUpload {
         let most = self.control.settings().packages_max_size_mb;
         if bytes > most << 20 {
             let text = format!("A package may have at most {most} MiB (packagesMaxSizeMB)");
-            return Err(AdminRejection::TooLarge.with(&text));
+            return Err(AdminRejectionReason::TooLarge.with(&text));
         }
         match bytes > self.file.bytes {
             true => Err(beyond_quota(&self.control, self.file.topic.tenant())),
@@ -159,7 +159,7 @@ async fn room_of(control: &ControlPlane, tenant: &str) -> Result<u64> {
 
 fn beyond_quota(control: &ControlPlane, tenant: &str) -> ControlError {
     let quota = control.settings().packages_quota_per_tenant_mb;
-    AdminRejection::TooLarge.with(&format!(
+    AdminRejectionReason::TooLarge.with(&format!(
         "The packages of tenant {tenant} may have at most {quota} MiB: delete old versions, or raise packagesQuotaPerTenantMB"
     ))
 }

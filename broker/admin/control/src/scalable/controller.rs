@@ -3,10 +3,10 @@
 //! traffic samples, so a new leader simply starts over.
 
 use super::change;
-use crate::intents::{AdminOperationIntent, ScopedMetadataLock};
+use crate::intents::{MultiStepAdminOperation, ScopedMetadataLock};
 use crate::jobs::BackgroundJobReport;
 use crate::scalable::{ScalableTopicOperation, StoredScalableTopic, policy};
-use crate::{AdminRejection, ControlErrorKind, ControlPlane, Result, error};
+use crate::{AdminRejectionReason, ControlErrorKind, ControlPlane, Result, error};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use vela_engine::admin::{AdminRequest, AdminResponse, SegmentUsage, TopicRequest};
@@ -24,7 +24,7 @@ struct TopicScalingState {
 }
 
 /// The usage of each existing segment, by segment id.
-type UsageBySegment = BTreeMap<u64, SegmentUsage>;
+type SegmentUsageMap = BTreeMap<u64, SegmentUsage>;
 
 /// Runs the scaling controller until the broker stops.
 pub(crate) async fn watch(control: ControlPlane) {
@@ -90,8 +90,8 @@ pub async fn check(control: &ControlPlane, path: &str, scaler: &mut TopicAutoSca
     scaled
 }
 
-async fn usages(control: &ControlPlane, stored: &StoredScalableTopic) -> Result<UsageBySegment> {
-    let (topics, mut usages) = (stored.topics(), UsageBySegment::new());
+async fn usages(control: &ControlPlane, stored: &StoredScalableTopic) -> Result<SegmentUsageMap> {
+    let (topics, mut usages) = (stored.topics(), SegmentUsageMap::new());
     let answers = control
         .cores
         .ask_topics(&topics, || TopicRequest::Usage)
@@ -122,7 +122,7 @@ async fn group_sizes(control: &ControlPlane, name: &TopicName) -> Result<Consume
 async fn scale(
     control: &ControlPlane,
     stored: &StoredScalableTopic,
-    usages: &UsageBySegment,
+    usages: &SegmentUsageMap,
     scaler: &mut TopicAutoScaler,
 ) -> Result<()> {
     let (name, record, now_ms) = (&stored.name, &stored.record, control.wall_ms());
@@ -156,7 +156,8 @@ async fn scale(
     match change(control, name, Some(record.epoch()), wanted).await {
         // An operator changed the layout first, or a change in progress has already sealed the
         // segment.
-        Err(error) if error.kind() == ControlErrorKind::Refused(AdminRejection::Conflict) => {}
+        Err(error) if error.kind() == ControlErrorKind::Refused(AdminRejectionReason::Conflict) => {
+        }
         outcome => {
             outcome?;
             scaler.begin(
@@ -176,7 +177,7 @@ async fn scale(
 async fn expire(
     control: &ControlPlane,
     stored: &StoredScalableTopic,
-    usages: &UsageBySegment,
+    usages: &SegmentUsageMap,
 ) -> Result<()> {
     let each = usages.values().map(|it| BTreeSet::from_iter(&it.expired));
     for name in each.reduce(|all, more| &all & &more).unwrap_or_default() {
@@ -197,7 +198,7 @@ async fn expire(
 fn expendable(
     control: &ControlPlane,
     stored: &StoredScalableTopic,
-    usages: &UsageBySegment,
+    usages: &SegmentUsageMap,
 ) -> Vec<u64> {
     let interval_ms = control
         .settings()
@@ -220,7 +221,7 @@ async fn retire(control: &ControlPlane, name: &TopicName) -> Result<()> {
     let segments = Vec::from_iter(segments.map(|it| (it.id, stored.record.topic_of(name, it))));
     if !segments.is_empty() {
         let topic = name.clone();
-        turn.run(AdminOperationIntent::Scalable(
+        turn.run(MultiStepAdminOperation::Scalable(
             ScalableTopicOperation::Retire { topic, segments },
         ))
         .await?;

@@ -2,7 +2,7 @@
 //! become the first sealed segments.
 
 use super::{admit, bucket_budget, check_new};
-use crate::intents::{AdminOperationIntent, ScopedMetadataLock};
+use crate::intents::{MultiStepAdminOperation, ScopedMetadataLock};
 use crate::names::{self, TopicNameKind};
 use crate::partitioned::partition_names;
 use crate::scalable::ScalableTopicOperation;
@@ -115,7 +115,7 @@ pub async fn migrate(control: &ControlPlane, name: &TopicName, force: bool) -> R
     let record = ScalableTopic::migrated(partitions, bucket_budget(control), control.wall_ms());
     admit(control, name, &record, record.segments().len()).await?;
     let topic = name.clone();
-    turn.run(AdminOperationIntent::Scalable(
+    turn.run(MultiStepAdminOperation::Scalable(
         ScalableTopicOperation::Migrate { topic, partitions },
     ))
     .await

@@ -14,16 +14,17 @@ pub(crate) use self::steps::ScalableTopicOperation;
 use crate::deletion::{DeletionCondition, check_clients};
 use crate::geo::lists;
 use crate::host::VersionedBytes;
-use crate::intents::{AdminOperationIntent, ScopedMetadataLock};
+use crate::intents::{MultiStepAdminOperation, ScopedMetadataLock};
 use crate::names::{self, TopicNameKind};
 use crate::topics::is_full;
 use crate::{ControlError, ControlPlane, Result, error};
 use vela_base::format::Feature;
-use vela_engine::admin::TopicDefinition;
+use vela_engine::admin::TopicCreationSpec;
 use vela_engine::metadata::scalable::{record_key, subscription_key};
 use vela_engine::name::{TopicDomain, TopicName};
 use vela_engine::scalable::{
-    LayoutChange, LayoutChangeError, MAX_PATH, ScalableCreationBlocker, ScalableTopic, name_refusal,
+    LayoutChange, LayoutChangeError, MAX_PATH, ScalableTopic, ScalableTopicBlockReason,
+    name_refusal,
 };
 use vela_engine::{TOO_MANY, cost};
 use vela_limiter::{Kind, Owner};
@@ -142,11 +143,11 @@ async fn check_new(control: &ControlPlane, name: &TopicName) -> Result<()> {
     let is_replicated = !lists::targets_of_namespace(control, &namespace).is_empty()
         || !lists::targets_of_topic(control, name).await?.is_empty();
     let obstacle = if let Err(too_old) = control.format().require(Feature::ScalableTopics) {
-        ScalableCreationBlocker::Upgrade(too_old)
+        ScalableTopicBlockReason::Upgrade(too_old)
     } else if is_replicated {
-        ScalableCreationBlocker::Replication
+        ScalableTopicBlockReason::Replication
     } else if crate::migration::is_wanted(control, name.namespace(), &namespace).await? {
-        ScalableCreationBlocker::Migration
+        ScalableTopicBlockReason::Migration
     } else {
         return Ok(());
     };
@@ -220,7 +221,7 @@ pub async fn create(
     admit(control, name, &record, record.segments().len()).await?;
     // Each segment is created by its first client, so storing the definition is the only step.
     let is_created =
-        names::define(control, name, TopicDefinition::Scalable(record.write())).await?;
+        names::define(control, name, TopicCreationSpec::Scalable(record.write())).await?;
     is_created.then_some(()).ok_or_else(error::exists)
 }
 
@@ -242,7 +243,7 @@ pub async fn delete(control: &ControlPlane, name: &TopicName, force: bool) -> Re
         )
         .await?;
     }
-    turn.run(AdminOperationIntent::Scalable(
+    turn.run(MultiStepAdminOperation::Scalable(
         ScalableTopicOperation::Delete { topic, when },
     ))
     .await
@@ -289,7 +290,7 @@ pub async fn change(
     let parents = Vec::from_iter(parents.map(|it| record.topic_of(name, it)));
     heritage::check(control, &parents, epoch.is_some()).await?;
     let (topic, epoch) = (name.clone(), record.epoch());
-    turn.run(AdminOperationIntent::Scalable(
+    turn.run(MultiStepAdminOperation::Scalable(
         ScalableTopicOperation::Change {
             topic,
             epoch,

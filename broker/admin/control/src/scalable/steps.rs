@@ -5,7 +5,7 @@ use super::{migration, refusal, subscriptions};
 use crate::deletion::{DeletionCondition, check_clients, delete_topics};
 use crate::partitioned::partition_names;
 use crate::scalable::StoredScalableTopic;
-use crate::topic_list::TopicList;
+use crate::topic_list::PagedTopicIterator;
 use crate::{ControlPlane, Result, error};
 use serde::{Deserialize, Serialize};
 use vela_engine::admin::{AdminResponse, TopicRequest};
@@ -190,7 +190,7 @@ async fn delete(control: &ControlPlane, name: &TopicName, when: DeletionConditio
     // Delete the listed segments explicitly. A shard responds to the deletion of a missing topic
     // only once the earlier deletion is committed, whereas listing topics does not wait for that.
     delete_topics(control, &listed).await?;
-    let segments = TopicList::segments_of(control, name);
+    let segments = PagedTopicIterator::segments_of(control, name);
     segments
         .change(|| TopicRequest::Delete { force: true })
         .await?;

@@ -1,7 +1,7 @@
 //! Subscriptions of scalable topics. Each subscription is a key in the metadata store, plus a
 //! cursor on every segment.
 
-use crate::intents::{AdminOperationIntent, ScopedMetadataLock};
+use crate::intents::{MultiStepAdminOperation, ScopedMetadataLock};
 use crate::scalable::{ScalableTopicOperation, StoredScalableTopic};
 use crate::subscriptions::CONNECTED;
 use crate::{ControlPlane, Result, error, policies};
@@ -78,7 +78,7 @@ pub async fn unsubscribe(control: &ControlPlane, topic: &TopicName, name: &str) 
         return Ok(());
     }
     let (topic, subscription) = (topic.clone(), name.to_owned());
-    turn.run(AdminOperationIntent::Scalable(
+    turn.run(MultiStepAdminOperation::Scalable(
         ScalableTopicOperation::Unsubscribe {
             topic,
             subscription,

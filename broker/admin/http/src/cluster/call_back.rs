@@ -35,9 +35,9 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// Records whether another broker has successfully called this broker.
 #[derive(Default)]
-pub(crate) struct ReachabilityCheck(OnceCell<()>);
+pub(crate) struct BrokerReachabilityState(OnceCell<()>);
 
-impl ReachabilityCheck {
+impl BrokerReachabilityState {
     /// Returns whether a peer has called this broker, and requests such a call if none has.
     /// Concurrent probes wait for each other.
     pub(crate) async fn has_come(&self, peers: &PeerBrokerClient) -> bool {

@@ -15,7 +15,7 @@ use vela_engine::admin::{
 };
 use vela_engine::cluster::BrokerId;
 
-/// Name of the inter-broker call that returns a peer's resource group [`UsageByResourceGroup`].
+/// Name of the inter-broker call that returns a peer's resource group [`ResourceGroupUsageMap`].
 pub(super) const GROUP_USAGE: &str = "group-usage";
 /// Interval at which brokers exchange their resource group usage, and the timeout for a peer
 /// broker's response. The usage of a peer that times out is not charged.
@@ -23,11 +23,11 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// Polling interval while this broker has not used any rate-limited resource group.
 const IDLE: Duration = Duration::from_secs(1);
 
-type UsageByResourceGroup = BTreeMap<String, ResourceGroupUsage>;
+type ResourceGroupUsageMap = BTreeMap<String, ResourceGroupUsage>;
 
-pub(super) async fn own_usage(api: &ApiState) -> Result<UsageByResourceGroup, ApiError> {
+pub(super) async fn own_usage(api: &ApiState) -> Result<ResourceGroupUsageMap, ApiError> {
     let requests = api.cores.ids().map(|core| (core, AdminRequest::GroupUsage));
-    let mut all = UsageByResourceGroup::new();
+    let mut all = ResourceGroupUsageMap::new();
     for answer in api.cores.ask_all(requests.collect()).await? {
         let AdminResponse::GroupUsage(groups) = answer else {
             return Err(unexpected(&answer));
@@ -64,7 +64,7 @@ pub(crate) async fn share(api: ApiState) {
     }
 }
 
-async fn usage_of(peers: &PeerBrokerClient) -> BTreeMap<BrokerId, UsageByResourceGroup> {
+async fn usage_of(peers: &PeerBrokerClient) -> BTreeMap<BrokerId, ResourceGroupUsageMap> {
     let answers = peers
         .call_all(GROUP_USAGE, &(), Instant::now() + INTERVAL)
         .await;
@@ -77,8 +77,8 @@ async fn usage_of(peers: &PeerBrokerClient) -> BTreeMap<BrokerId, UsageByResourc
 /// Returns the increase of each resource group's usage counters between two queries, summed over
 /// the brokers that responded to both.
 fn charges(
-    before: &BTreeMap<BrokerId, UsageByResourceGroup>,
-    now: &BTreeMap<BrokerId, UsageByResourceGroup>,
+    before: &BTreeMap<BrokerId, ResourceGroupUsageMap>,
+    now: &BTreeMap<BrokerId, ResourceGroupUsageMap>,
     span: Duration,
 ) -> Vec<RemoteResourceGroupUsage> {
     let mut charges: BTreeMap<&str, RemoteResourceGroupUsage> = BTreeMap::new();

@@ -11,7 +11,7 @@
 
 use super::ClusterContext;
 use super::peers::PeerBrokerClient;
-use crate::server::{ConnectionPermit, PendingLogin};
+use crate::server::{ConnectionPermit, UnauthenticatedConnGuard};
 use crate::{ApiState, response};
 use axum::body::Body;
 use axum::extract::Request;
@@ -29,7 +29,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use vela_client::TlsOptions;
 use vela_config::Settings;
 use vela_engine::cluster::{BrokerId, ClusterBroker};
-use vela_net::{ConnectionActivity, TcpDialer};
+use vela_net::{LastReceiveTime, TcpDialer};
 use vela_security::unauthenticated::TIMEOUT;
 
 const PATH: &str = "/vela/peer";
@@ -105,7 +105,7 @@ pub(super) async fn connect(
     cluster: &ClusterContext,
     peer: &ClusterBroker,
     settings: &Settings,
-    progress: &ConnectionActivity,
+    progress: &LastReceiveTime,
 ) -> Result<Upgraded, BoxedError> {
     let host = peer.service.advertised.as_deref().unwrap_or_default();
     let port = match peer.web_port_tls {
@@ -220,7 +220,10 @@ fn admit(
         Ok(proof) => proof,
         Err(error) => return Some(response::internal(&error.to_string())),
     };
-    request.extensions().get::<PendingLogin>()?.complete();
+    request
+        .extensions()
+        .get::<UnauthenticatedConnGuard>()?
+        .complete();
     let permit = request.extensions().get::<ConnectionPermit>().cloned();
     let upgraded = hyper::upgrade::on(&mut request);
     let confirmed = async move {

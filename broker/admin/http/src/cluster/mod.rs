@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use vela_cluster::ClusterNodeStatus;
-use vela_engine::cluster::{BrokerId, ClusterMap};
+use vela_engine::cluster::{BrokerId, ClusterTopologySnapshot};
 
 /// Time that a health check, metrics scrape or diagnosis waits for the status of this broker's
 /// cluster node (the component that manages its membership and shards).
@@ -28,7 +28,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub struct ClusterContext {
     /// The live brokers and the owner of each shard.
-    pub map: watch::Receiver<Arc<ClusterMap>>,
+    pub map: watch::Receiver<Arc<ClusterTopologySnapshot>>,
     /// Handle to this broker's cluster node, which manages the broker's etcd lease, its journal
     /// (write-ahead log in the object store) and its shards.
     pub node: vela_cluster::ClusterNodeHandle,
@@ -38,7 +38,7 @@ pub struct ClusterContext {
 
 impl ClusterContext {
     /// Returns the current cluster map.
-    pub(crate) fn current_map(&self) -> Arc<ClusterMap> {
+    pub(crate) fn current_map(&self) -> Arc<ClusterTopologySnapshot> {
         Arc::clone(&self.map.borrow())
     }
 
@@ -58,7 +58,8 @@ impl ClusterContext {
     /// Returns a future that completes when the set of brokers differs from the set at the time of
     /// this call.
     pub(crate) fn members_changed(&self) -> impl Future<Output = ()> {
-        let ids = |map: &ClusterMap| Vec::from_iter(map.brokers.iter().map(|each| each.id));
+        let ids =
+            |map: &ClusterTopologySnapshot| Vec::from_iter(map.brokers.iter().map(|each| each.id));
         let before = ids(&self.current_map());
         self.until(move |map| ids(map) != before)
     }
@@ -68,7 +69,7 @@ impl ClusterContext {
         self.until(|map| map.peer(broker).is_none()).await;
     }
 
-    pub(crate) async fn until(&self, holds: impl Fn(&ClusterMap) -> bool) {
+    pub(crate) async fn until(&self, holds: impl Fn(&ClusterTopologySnapshot) -> bool) {
         let mut map = self.map.clone();
         if map.wait_for(|map| holds(map)).await.is_err() {
             // The cluster node has stopped, and the process is about to exit.
@@ -90,6 +91,6 @@ pub(crate) async fn sync_metadata(api: &ApiState) -> bool {
 }
 
 /// Returns the local broker's name from the cluster map.
-pub(crate) fn own_name(map: &ClusterMap) -> &str {
+pub(crate) fn own_name(map: &ClusterTopologySnapshot) -> &str {
     map.peer(map.me).map_or("", |me| &me.name)
 }

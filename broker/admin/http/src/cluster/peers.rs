@@ -8,7 +8,7 @@
 
 use super::ClusterContext;
 use super::handshake::{self, BoxedError};
-use crate::HttpBrokerAccess;
+use crate::HttpServerBackend;
 use crate::pool::{FairPermitPool, MemoryPool};
 use crate::response::{self};
 use axum::body::{Body, HttpBody};
@@ -30,7 +30,7 @@ use vela_control::ControlErrorKind;
 use vela_control::host::BrokerCallError;
 use vela_engine::cluster::{BrokerId, ClusterBroker};
 use vela_limiter::Owner;
-use vela_net::ConnectionActivity;
+use vela_net::LastReceiveTime;
 
 /// Names of the inter-broker calls that forward a shard request: without, and with, the fencing
 /// token of a multi-step operation.
@@ -70,14 +70,14 @@ const CONNECT_PAUSE: Duration = Duration::from_millis(100);
 
 /// An HTTP/2 CONNECT stream to a peer, with its permit from the [`TUNNELS`] limit. The permit must
 /// be held as long as the stream.
-pub(crate) type PeerStream = (TokioIo<Upgraded>, OwnedSemaphorePermit);
+pub(crate) type PeerTunnelStream = (TokioIo<Upgraded>, OwnedSemaphorePermit);
 
 /// Client for calls to the other brokers of the cluster.
 pub(crate) struct PeerBrokerClient {
     pub(crate) cluster: ClusterContext,
-    pub(crate) call_back: super::call_back::ReachabilityCheck,
-    broker: Arc<dyn HttpBrokerAccess>,
-    links: Mutex<BTreeMap<BrokerId, Arc<PeerBrokerLink>>>,
+    pub(crate) call_back: super::call_back::BrokerReachabilityState,
+    broker: Arc<dyn HttpServerBackend>,
+    links: Mutex<BTreeMap<BrokerId, Arc<PeerBrokerConnection>>>,
     /// Memory pools for responses sent to peers and received from peers. With a single pool, two
     /// brokers could deadlock, each waiting for the other to read.
     pub(super) outgoing: MemoryPool,
@@ -85,7 +85,7 @@ pub(crate) struct PeerBrokerClient {
 }
 
 /// The connection to one peer broker, with its concurrency limits.
-pub(super) struct PeerBrokerLink {
+pub(super) struct PeerBrokerConnection {
     pub(super) peer: ClusterBroker,
     connection: tokio::sync::Mutex<PeerConnectionState>,
     calls: FairPermitPool,
@@ -94,12 +94,12 @@ pub(super) struct PeerBrokerLink {
 
 enum PeerConnectionState {
     None,
-    Open(SendRequest<Body>, ConnectionActivity),
+    Open(SendRequest<Body>, LastReceiveTime),
     /// The time and the error of the last failed connection attempt.
     Failed(Instant, String),
 }
 
-impl PeerBrokerLink {
+impl PeerBrokerConnection {
     pub(super) fn not_sent(&self, why: impl fmt::Display) -> BrokerCallError {
         BrokerCallError::NotSent(format!(
             "Broker {} cannot be reached: {why}",
@@ -133,7 +133,7 @@ impl PeerBrokerLink {
 }
 
 impl PeerBrokerClient {
-    pub(crate) fn new(cluster: ClusterContext, broker: Arc<dyn HttpBrokerAccess>) -> Self {
+    pub(crate) fn new(cluster: ClusterContext, broker: Arc<dyn HttpServerBackend>) -> Self {
         Self {
             cluster,
             outgoing: MemoryPool::new(&broker.account()),
@@ -217,7 +217,7 @@ impl PeerBrokerClient {
         to: BrokerId,
         (header, value): (&str, &str),
         deadline: Instant,
-    ) -> Result<PeerStream, BrokerCallError> {
+    ) -> Result<PeerTunnelStream, BrokerCallError> {
         let link = self.link(to)?;
         let permit = link.tunnels.clone().try_acquire_owned();
         let permit = permit
@@ -238,7 +238,7 @@ impl PeerBrokerClient {
         ))
     }
 
-    pub(super) fn link(&self, to: BrokerId) -> Result<Arc<PeerBrokerLink>, BrokerCallError> {
+    pub(super) fn link(&self, to: BrokerId) -> Result<Arc<PeerBrokerConnection>, BrokerCallError> {
         let map = self.cluster.current_map();
         let gone =
             || BrokerCallError::NotSent("The broker that was asked has left the cluster".into());
@@ -248,7 +248,7 @@ impl PeerBrokerClient {
             return Ok(Arc::clone(link));
         }
         links.retain(|id, _| map.peer(*id).is_some());
-        let link = Arc::new(PeerBrokerLink {
+        let link = Arc::new(PeerBrokerConnection {
             peer: peer.clone(),
             connection: PeerConnectionState::None.into(),
             calls: FairPermitPool::within(CALLS.into()),
@@ -261,7 +261,7 @@ impl PeerBrokerClient {
     /// Sends a request to a peer and waits for the response headers.
     pub(super) async fn send(
         &self,
-        link: &PeerBrokerLink,
+        link: &PeerBrokerConnection,
         request: Request<Body>,
         deadline: Instant,
     ) -> Result<Response<Incoming>, BrokerCallError> {
@@ -278,7 +278,10 @@ impl PeerBrokerClient {
         }
     }
 
-    async fn sender(&self, link: &PeerBrokerLink) -> Result<SendRequest<Body>, BrokerCallError> {
+    async fn sender(
+        &self,
+        link: &PeerBrokerConnection,
+    ) -> Result<SendRequest<Body>, BrokerCallError> {
         let mut connection = link.connection.lock().await;
         match &*connection {
             PeerConnectionState::Open(sender, progress)
@@ -291,7 +294,7 @@ impl PeerBrokerClient {
             }
             _ => {}
         }
-        let progress = ConnectionActivity::default();
+        let progress = LastReceiveTime::default();
         let opening = Box::pin(self.connect(&link.peer, &progress));
         let opened = progress.with_idle_timeout(CONNECT_TIMEOUT, opening).await;
         match opened.unwrap_or_else(|| Err("the connection attempt timed out".into())) {
@@ -312,7 +315,7 @@ impl PeerBrokerClient {
     async fn connect(
         &self,
         peer: &ClusterBroker,
-        progress: &ConnectionActivity,
+        progress: &LastReceiveTime,
     ) -> Result<SendRequest<Body>, BoxedError> {
         let settings = self.broker.configuration().settings;
         let stream = handshake::connect(&self.cluster, peer, &settings, progress).await?;

@@ -10,7 +10,7 @@ use crate::params::QueryParams;
 use crate::response::{self, ApiError, not_found};
 use crate::routes::Operation::{Lookup, ManageBroker};
 use crate::routes::{AuthorizedRoutes, get, post};
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState, shards};
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -21,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 use tokio::time::Instant;
 use vela_control::forward::owner;
-use vela_control::topic_list::TopicList;
-use vela_engine::cluster::{BrokerId, ClusterMap};
+use vela_control::topic_list::PagedTopicIterator;
+use vela_engine::cluster::{BrokerId, ClusterTopologySnapshot};
 use vela_engine::message::CoreId;
 use vela_metadata::Table;
 
@@ -72,7 +72,7 @@ fn peers(api: &ApiState) -> Result<&PeerBrokerClient, ApiError> {
 
 /// Returns the id of the live broker with this name. Ignores a URL scheme, which Pulsar's tools may
 /// prepend.
-fn broker_named(map: &ClusterMap, name: &str) -> Result<BrokerId, ApiError> {
+fn broker_named(map: &ClusterTopologySnapshot, name: &str) -> Result<BrokerId, ApiError> {
     let name = name.split_once("://").map_or(name, |(_, rest)| rest);
     let found = map.brokers.iter().rfind(|each| each.name == name);
     found.map(|broker| broker.id).ok_or_else(|| {
@@ -87,7 +87,7 @@ fn part<'a>(Path(names): &'a PlacementPathParams, name: &str) -> &'a str {
 }
 
 /// Returns the brokers as JSON, oldest first, each with its number of shards.
-pub(crate) fn brokers_json(map: &ClusterMap) -> Vec<Value> {
+pub(crate) fn brokers_json(map: &ClusterTopologySnapshot) -> Vec<Value> {
     let rows = map.brokers.iter().enumerate().map(|(index, broker)| {
         let owned = map.shards.iter().filter(|it| it.owner == Some(broker.id));
         json!({
@@ -100,7 +100,7 @@ pub(crate) fn brokers_json(map: &ClusterMap) -> Vec<Value> {
 
 /// Returns each shard's owner and pending move as JSON. `rates` holds each shard's write rate in
 /// bytes per second, where known.
-pub(crate) fn shards_json(map: &ClusterMap, rates: &[u64]) -> Vec<Value> {
+pub(crate) fn shards_json(map: &ClusterTopologySnapshot, rates: &[u64]) -> Vec<Value> {
     let rows = (0..).zip(&map.shards).map(|(shard, placement)| {
         let next = placement.next.and_then(|next| map.peer(next));
         json!({
@@ -149,7 +149,7 @@ pub(crate) async fn list(api: &ApiState, peers: &PeerBrokerClient) -> Value {
 }
 
 /// Returns the number of a topic's shard, whether or not the topic exists.
-async fn shard_of_topic(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn shard_of_topic(api: ApiState, target: TopicPathParams) -> ApiResult {
     Ok(response::value(
         &target.name.shard(api.cores.routing.shards()).into(),
     ))
@@ -194,7 +194,7 @@ async fn move_shards(
 pub(crate) async fn move_to_destination(
     api: &ApiState,
     params: &QueryParams,
-    mut topics: TopicList,
+    mut topics: PagedTopicIterator,
 ) -> Result<(), ApiError> {
     let name = params
         .get("destinationBroker")

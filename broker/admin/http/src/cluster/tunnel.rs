@@ -5,8 +5,8 @@
 //! session.
 
 use super::handshake::BoxedError;
-use super::peers::{PeerBrokerClient, PeerStream};
-use crate::socket::BudgetedSocket;
+use super::peers::{PeerBrokerClient, PeerTunnelStream};
+use crate::socket::BufferLimitedSocket;
 use crate::{ApiResult, ApiState, response};
 use axum::http::{Request, StatusCode};
 use axum::response::IntoResponse;
@@ -27,7 +27,7 @@ impl PeerBrokerClient {
         to: BrokerId,
         client: SocketAddr,
         deadline: Instant,
-    ) -> Result<PeerStream, BrokerCallError> {
+    ) -> Result<PeerTunnelStream, BrokerCallError> {
         self.stream(to, (CLIENT, &client.to_string()), deadline)
             .await
     }
@@ -51,7 +51,7 @@ pub(super) fn accept(api: &ApiState, request: Request<Incoming>) -> ApiResult {
 
 /// Copies bytes in both directions until one side closes. As for every connection to a core, the
 /// socket is reset rather than shut down.
-async fn pass(core: BudgetedSocket, request: Request<Incoming>) -> Result<u64, BoxedError> {
+async fn pass(core: BufferLimitedSocket, request: Request<Incoming>) -> Result<u64, BoxedError> {
     let stream = TokioIo::new(hyper::upgrade::on(request).await?);
     let ((mut from_peer, mut to_peer), (mut from_core, mut to_core)) =
         (tokio::io::split(stream), tokio::io::split(core));

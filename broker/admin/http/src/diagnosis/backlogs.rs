@@ -49,7 +49,7 @@ struct BacklogCounters {
 
 /// The result of sampling a backlog: the number of entries read, and of messages in those entries.
 #[derive(Debug, Clone, Copy)]
-struct BacklogSample {
+struct BacklogSampleResult {
     of: BacklogCounters,
     taken: Instant,
     entries: u64,
@@ -57,7 +57,7 @@ struct BacklogSample {
 }
 
 impl BacklogCounters {
-    fn count(self, sample: Option<BacklogSample>) -> BacklogMessageCount {
+    fn count(self, sample: Option<BacklogSampleResult>) -> BacklogMessageCount {
         let scaled = |messages: u64, entries: u64| {
             BacklogMessageCount::Estimated(
                 (self.entries as f64 * messages as f64 / entries as f64).round() as u64,
@@ -86,7 +86,7 @@ impl BacklogCounters {
         }
     }
 
-    fn has_outgrown(self, sample: BacklogSample) -> bool {
+    fn has_outgrown(self, sample: BacklogSampleResult) -> bool {
         let (now, then) = (self.entries, sample.of.entries);
         let may_improve = sample.of != self || sample.entries == 0;
         now.max(then) / 2 >= now.min(then) || may_improve && sample.taken.elapsed() >= SAMPLE_LIFE
@@ -104,8 +104,8 @@ impl BacklogCounters {
         })
     }
 
-    async fn read(self, cores: &CoreClient, topic: &TopicName) -> BacklogSample {
-        let mut sample = BacklogSample {
+    async fn read(self, cores: &CoreClient, topic: &TopicName) -> BacklogSampleResult {
+        let mut sample = BacklogSampleResult {
             of: self,
             taken: Instant::now(),
             entries: 0,
@@ -134,12 +134,12 @@ impl BacklogCounters {
 /// sample per backlog in the web UI's last overview snapshot.
 #[derive(Default)]
 pub(super) struct BacklogSampleCache {
-    known: Mutex<HashMap<BacklogSampleKey, BacklogSample>>,
+    known: Mutex<HashMap<BacklogSampleKey, BacklogSampleResult>>,
     reading: tokio::sync::Mutex<()>,
 }
 
 impl BacklogSampleCache {
-    fn known(&self) -> MutexGuard<'_, HashMap<BacklogSampleKey, BacklogSample>> {
+    fn known(&self) -> MutexGuard<'_, HashMap<BacklogSampleKey, BacklogSampleResult>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -150,7 +150,7 @@ pub(super) struct BacklogEstimator {
     api: ApiState,
     /// Cached backlog samples whose backlogs have not been seen in the current overview snapshot
     /// yet.
-    unused: HashMap<BacklogSampleKey, BacklogSample>,
+    unused: HashMap<BacklogSampleKey, BacklogSampleResult>,
     wanted: Vec<(BacklogSampleKey, BacklogCounters)>,
     /// Small backlogs that have changed. They are sampled again with any remaining read budget.
     changed: Vec<(BacklogSampleKey, BacklogCounters)>,
@@ -236,7 +236,7 @@ mod tests {
         assert_eq!(backlog(5, 5, 9, 90).count(None), Estimated(50));
         assert_eq!(backlog(5, 10, 9, 9).count(None), Unknown);
         let read = |of, entries| {
-            Some(BacklogSample {
+            Some(BacklogSampleResult {
                 of,
                 taken: Instant::now(),
                 entries,

@@ -3,12 +3,12 @@
 
 use super::sentences::amount;
 use crate::wall_ms;
-use vela_engine::admin::diagnosis::ObjectStoreProblem::{
+use vela_engine::admin::diagnosis::ObjectStoreProblemKind::{
     self, BackupBehind, BackupEnded, BackupFails, JournalBehind, ObjectsLost, Offloading,
     ReadFails, SweepFails,
 };
 use vela_engine::admin::diagnosis::{
-    DiagnosedWait, DiagnosisFinding, DiagnosisSubject, LimitUnit, WaitReason, WaitSeverity,
+    DiagnosisFinding, DiagnosisSubject, LimitUnit, WaitDiagnosis, WaitReason, WaitSeverity,
 };
 use vela_object_store::BucketStatus;
 
@@ -45,7 +45,7 @@ pub(super) fn findings(status: &BucketStatus) -> impl Iterator<Item = DiagnosisF
         .flatten()
         .map(|(cause, severity, since_ms)| DiagnosisFinding {
             subject: DiagnosisSubject::default(),
-            wait: DiagnosedWait {
+            wait: WaitDiagnosis {
                 cause: WaitReason::Bucket(cause),
                 severity,
                 since_ms,
@@ -54,7 +54,7 @@ pub(super) fn findings(status: &BucketStatus) -> impl Iterator<Item = DiagnosisF
         })
 }
 
-pub(super) fn reason(cause: &ObjectStoreProblem) -> &'static str {
+pub(super) fn reason(cause: &ObjectStoreProblemKind) -> &'static str {
     match cause {
         Offloading => "offloading",
         JournalBehind => "journal-slow",
@@ -67,7 +67,7 @@ pub(super) fn reason(cause: &ObjectStoreProblem) -> &'static str {
     }
 }
 
-pub(super) fn subject(cause: &ObjectStoreProblem) -> &'static str {
+pub(super) fn subject(cause: &ObjectStoreProblemKind) -> &'static str {
     match cause {
         Offloading | JournalBehind => "Publishing",
         BackupFails(_) | BackupEnded(_) | BackupBehind(_) => "The backup to the bucket",
@@ -77,7 +77,7 @@ pub(super) fn subject(cause: &ObjectStoreProblem) -> &'static str {
     }
 }
 
-pub(super) fn cause(cause: &ObjectStoreProblem) -> String {
+pub(super) fn cause(cause: &ObjectStoreProblemKind) -> String {
     match cause {
         Offloading => {
             "the disk is nearly full, and old messages are not offloaded fast enough".into()
@@ -92,7 +92,7 @@ pub(super) fn cause(cause: &ObjectStoreProblem) -> String {
     }
 }
 
-pub(super) fn remedy(cause: &ObjectStoreProblem) -> &'static str {
+pub(super) fn remedy(cause: &ObjectStoreProblemKind) -> &'static str {
     match cause {
         JournalBehind => {
             "check the database or bucket that stores the journal, and the network connection to it, or publish less"

@@ -7,7 +7,7 @@ use super::{
 use crate::cluster::peers::PeerBrokerClient;
 use crate::cluster::{ClusterContext, own_name, placement};
 use crate::response::ApiError;
-use crate::{ApiState, BrokerStateSample, wall_ms};
+use crate::{ApiState, BrokerMetricsSnapshot, wall_ms};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,9 +15,9 @@ use tokio::time::Instant;
 use vela_cluster::ClusterNodeStatus;
 use vela_engine::admin::diagnosis::WaitSeverity::{self, Slowed, Stopped, Waiting};
 use vela_engine::admin::diagnosis::{
-    DiagnosedWait, DiagnosisFinding, DiagnosisSubject, LimitUnit, WaitReason,
+    DiagnosisFinding, DiagnosisSubject, LimitUnit, WaitDiagnosis, WaitReason,
 };
-use vela_engine::cluster::{ClusterMap, ShardOwnerInfo};
+use vela_engine::cluster::{ClusterTopologySnapshot, ShardOwnerInfo};
 
 /// Time that a diagnosis or overview waits for a peer. After the timeout, the response omits that
 /// peer's data.
@@ -34,40 +34,40 @@ const MEND_BUCKET: &str = "it is retried automatically: check the bucket and the
     is lost or damaged, put it back or run `vela repair --storage-url URL --metadata-store-url ETCD`";
 
 /// A type of diagnostic finding: its reason code, severity and suggested remedy.
-type FindingTemplate = (&'static str, WaitSeverity, &'static str);
+type DiagnosticFindingSpec = (&'static str, WaitSeverity, &'static str);
 
-const NODE_SILENT: FindingTemplate = ("node-silent", Stopped, "restart that broker");
-const JOURNAL_FAILS: FindingTemplate = ("journal-fails", Stopped, CHECK_BUCKET);
-const JOURNAL_SLOW: FindingTemplate = (
+const NODE_SILENT: DiagnosticFindingSpec = ("node-silent", Stopped, "restart that broker");
+const JOURNAL_FAILS: DiagnosticFindingSpec = ("journal-fails", Stopped, CHECK_BUCKET);
+const JOURNAL_SLOW: DiagnosticFindingSpec = (
     "journal-slow",
     Slowed,
     "check the bucket and the network connection to it",
 );
-const UPLOAD_FAILS: FindingTemplate = ("upload-fails", Slowed, CHECK_BUCKET);
-const UPLOAD_BEHIND: FindingTemplate = (
+const UPLOAD_FAILS: DiagnosticFindingSpec = ("upload-fails", Slowed, CHECK_BUCKET);
+const UPLOAD_BEHIND: DiagnosticFindingSpec = (
     "upload-behind",
     Slowed,
     "check the bucket and the network connection to it, or publish less",
 );
-const ETCD_FAILS: FindingTemplate = (
+const ETCD_FAILS: DiagnosticFindingSpec = (
     "etcd-fails",
     Stopped,
     "publishing and consuming continue: check the metadata store and the network connection to it",
 );
-const LOAD_FAILS: FindingTemplate = ("load-fails", Stopped, MEND_BUCKET);
-const TAKE_OVER_FAILS: FindingTemplate = (
+const LOAD_FAILS: DiagnosticFindingSpec = ("load-fails", Stopped, MEND_BUCKET);
+const TAKE_OVER_FAILS: DiagnosticFindingSpec = (
     "take-over-fails",
     Stopped,
     "it is retried automatically: check the bucket, the metadata store and the store of \
      `journalUrl`, if any. Run `vela repair` for lost objects, and `vela restore` for lost metadata",
 );
-const NO_OWNER: FindingTemplate = (
+const NO_OWNER: DiagnosticFindingSpec = (
     "no-owner",
     Stopped,
     "the leader assigns shards to live brokers automatically, which needs the metadata store, the bucket and the store of `journalUrl`, if any",
 );
-const MOVING: FindingTemplate = ("shard-moving", Waiting, "it continues automatically");
-const UNREACHABLE: FindingTemplate = (
+const MOVING: DiagnosticFindingSpec = ("shard-moving", Waiting, "it continues automatically");
+const UNREACHABLE: DiagnosticFindingSpec = (
     "broker-unreachable",
     Stopped,
     "if it is dead, its shards move when its lease ends; otherwise check its web port",
@@ -76,11 +76,11 @@ const UNREACHABLE: FindingTemplate = (
 /// Builds a finding that concerns no particular topic or client. The JSON has the usual fields of a
 /// finding, plus `subject`.
 pub(super) fn finding(
-    (reason, severity, remedy): FindingTemplate,
+    (reason, severity, remedy): DiagnosticFindingSpec,
     subject: &str,
     cause: &str,
 ) -> Value {
-    let wait = DiagnosedWait {
+    let wait = WaitDiagnosis {
         cause: WaitReason::None,
         severity,
         since_ms: 0,
@@ -179,7 +179,10 @@ fn of_status(broker: &str, status: &ClusterNodeStatus) -> Vec<Value> {
 
 /// Returns a phrase such as "Every topic of shards 1, 2" for the shards that match `is_meant`, or
 /// `None` if no shard matches.
-fn topics_of(map: &ClusterMap, is_meant: impl Fn(&ShardOwnerInfo) -> bool) -> Option<String> {
+fn topics_of(
+    map: &ClusterTopologySnapshot,
+    is_meant: impl Fn(&ShardOwnerInfo) -> bool,
+) -> Option<String> {
     let shards = map.shards.iter().enumerate().filter(|(_, it)| is_meant(it));
     let shards: Vec<String> = shards.map(|(shard, _)| shard.to_string()).collect();
     let named = shards.get(..SHARDS_NAMED).unwrap_or(&shards).join(", ");
@@ -195,7 +198,7 @@ fn topics_of(map: &ClusterMap, is_meant: impl Fn(&ShardOwnerInfo) -> bool) -> Op
 }
 
 /// Returns the findings about shards that have no owner or are moving.
-pub(super) fn of_map(map: &ClusterMap) -> Vec<Value> {
+pub(super) fn of_map(map: &ClusterTopologySnapshot) -> Vec<Value> {
     let orphans = topics_of(map, |it| it.owner.is_none());
     let orphans =
         orphans.map(|subject| finding(NO_OWNER, &subject, "no live broker owns its shard"));
@@ -224,7 +227,7 @@ pub(super) fn unreachable(broker: &str, why: &str) -> Value {
 pub(super) async fn of_member(
     cluster: &ClusterContext,
     own: Value,
-    sample: Option<&BrokerStateSample>,
+    sample: Option<&BrokerMetricsSnapshot>,
     most: usize,
 ) -> Value {
     let map = cluster.current_map();
@@ -368,7 +371,7 @@ mod tests {
             next,
             epoch: 1,
         };
-        let map = ClusterMap {
+        let map = ClusterTopologySnapshot {
             me: 1,
             format: Default::default(),
             brokers: vec![ClusterBroker {

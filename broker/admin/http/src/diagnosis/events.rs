@@ -10,7 +10,7 @@ use crate::{ApiState, wall_ms};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
-use vela_engine::cluster::{BrokerId, ClusterBroker, ClusterMap};
+use vela_engine::cluster::{BrokerId, ClusterBroker, ClusterTopologySnapshot};
 
 /// Maximum number of events that a broker keeps and the web UI shows. Older events are dropped.
 const EVENTS: usize = 50;
@@ -73,7 +73,7 @@ impl BrokerEventHistory {
         self.events.truncate(EVENTS);
     }
 
-    fn note_map(&mut self, before: &ClusterMap, now: &ClusterMap) {
+    fn note_map(&mut self, before: &ClusterTopologySnapshot, now: &ClusterTopologySnapshot) {
         let owners = || {
             before
                 .shards
@@ -200,7 +200,7 @@ mod tests {
     /// Returns the events that broker 1 records when broker 2 leaves, and broker 2's shard then has
     /// this `owner`.
     fn departure(leaving: bool, owner: Option<BrokerId>) -> Vec<BrokerHistoryEvent> {
-        let map = |last, owner| ClusterMap {
+        let map = |last, owner| ClusterTopologySnapshot {
             me: 1,
             format: Default::default(),
             brokers: Vec::from_iter((1..=last).map(|id| ClusterBroker {

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
-use vela_control::topic_list::{TopicList, is_system};
+use vela_control::topic_list::{PagedTopicIterator, is_system};
 use vela_engine::name::TopicName;
 
-use super::rows::OverviewRow;
+use super::rows::DashboardStatsRow;
 use crate::ApiState;
 use crate::response::ApiError;
 
@@ -17,8 +17,8 @@ const FOUND_MAX: usize = 100;
 /// `group=idle`.
 pub(super) async fn page(
     api: &ApiState,
-    idle: &[&OverviewRow],
-    listed: &[OverviewRow],
+    idle: &[&DashboardStatsRow],
+    listed: &[DashboardStatsRow],
     lowercase: &str,
 ) -> Result<Map<String, Value>, ApiError> {
     let names = search(api, idle, listed, lowercase).await?;
@@ -32,15 +32,15 @@ pub(super) async fn page(
 /// `listed`, which must be sorted, are excluded.
 async fn search(
     api: &ApiState,
-    idle: &[&OverviewRow],
-    listed: &[OverviewRow],
+    idle: &[&DashboardStatsRow],
+    listed: &[DashboardStatsRow],
     lowercase: &str,
 ) -> Result<BTreeSet<String>, ApiError> {
     let is_listed = |name: &str| listed.binary_search_by(|it| (*it.name).cmp(name)).is_ok();
     let namespaces = BTreeSet::from_iter(idle.iter().map(|it| it.namespace()));
     let mut found = BTreeSet::new();
     for namespace in namespaces {
-        let mut list = TopicList::new(api, namespace, &["persistent"]);
+        let mut list = PagedTopicIterator::new(api, namespace, &["persistent"]);
         while let Some(mut names) = list.next().await? {
             names.retain(|it| {
                 it.to_lowercase().contains(lowercase) && !is_system(it) && !is_listed(it)

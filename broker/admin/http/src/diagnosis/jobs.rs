@@ -1,77 +1,77 @@
 //! Texts of the diagnostic findings about subscriptions that are used as job queues.
 
-use vela_engine::admin::diagnosis::WorkQueueProblem;
+use vela_engine::admin::diagnosis::WorkQueueProblemKind;
 
-pub(super) fn reason(cause: WorkQueueProblem) -> &'static str {
+pub(super) fn reason(cause: WorkQueueProblemKind) -> &'static str {
     match cause {
-        WorkQueueProblem::LostDeliveries(..) => "lost-deliveries",
-        WorkQueueProblem::ExpiredEarly => "expired-early",
-        WorkQueueProblem::SelectorIgnored => "selector-ignored",
-        WorkQueueProblem::Unfiltered(_) => "unfiltered",
-        WorkQueueProblem::Unselected(_) => "unselected",
-        WorkQueueProblem::Trial => "suspect-job",
-        WorkQueueProblem::Oversized(_) => "oversized",
-        WorkQueueProblem::RepeatedIds(_) => "repeated-ids",
-        WorkQueueProblem::Discarded(..) => "discarded",
+        WorkQueueProblemKind::LostDeliveries(..) => "lost-deliveries",
+        WorkQueueProblemKind::ExpiredEarly => "expired-early",
+        WorkQueueProblemKind::SelectorIgnored => "selector-ignored",
+        WorkQueueProblemKind::Unfiltered(_) => "unfiltered",
+        WorkQueueProblemKind::Unselected(_) => "unselected",
+        WorkQueueProblemKind::Trial => "suspect-job",
+        WorkQueueProblemKind::Oversized(_) => "oversized",
+        WorkQueueProblemKind::RepeatedIds(_) => "repeated-ids",
+        WorkQueueProblemKind::Discarded(..) => "discarded",
     }
 }
 
-pub(super) fn cause(cause: WorkQueueProblem) -> String {
+pub(super) fn cause(cause: WorkQueueProblemKind) -> String {
     match cause {
-        WorkQueueProblem::LostDeliveries(at, times) => format!(
+        WorkQueueProblemKind::LostDeliveries(at, times) => format!(
             "{times} consumers in a row have lost their connections while entry {at} was their oldest"
         ),
-        WorkQueueProblem::ExpiredEarly => {
+        WorkQueueProblemKind::ExpiredEarly => {
             "delayed messages were discarded because their delay counts toward their TTL".into()
         }
-        WorkQueueProblem::SelectorIgnored => {
+        WorkQueueProblemKind::SelectorIgnored => {
             "a selector is ignored, so consumers get any message".into()
         }
-        WorkQueueProblem::Unfiltered(count) => format!(
+        WorkQueueProblemKind::Unfiltered(count) => format!(
             "selectors could not be applied to {count} of its entries, which were delivered whole"
         ),
-        WorkQueueProblem::Discarded(reason, count) => {
+        WorkQueueProblemKind::Discarded(reason, count) => {
             format!("{count} of its messages because {}", reason.text())
         }
-        WorkQueueProblem::RepeatedIds(count) => {
+        WorkQueueProblemKind::RepeatedIds(count) => {
             format!("deduplication has dropped {count} of its messages without a reconnect")
         }
-        WorkQueueProblem::Oversized(at) => {
+        WorkQueueProblemKind::Oversized(at) => {
             format!("entry {at} exceeds `maxMessageSize`, so consumers may refuse it")
         }
-        WorkQueueProblem::Trial => {
+        WorkQueueProblemKind::Trial => {
             "it is processing a message from a consumer whose connection was lost".into()
         }
-        WorkQueueProblem::Unselected(count) => {
+        WorkQueueProblemKind::Unselected(count) => {
             format!("no connected consumer has a selector that matches {count} of its entries")
         }
     }
 }
 
-pub(super) fn remedy(cause: WorkQueueProblem) -> &'static str {
+pub(super) fn remedy(cause: WorkQueueProblemKind) -> &'static str {
     match cause {
-        WorkQueueProblem::LostDeliveries(..) => {
+        WorkQueueProblemKind::LostDeliveries(..) => {
             "if a message crashes its consumer, `--count-lost-deliveries` lets a dead letter policy set it aside"
         }
-        WorkQueueProblem::ExpiredEarly => {
+        WorkQueueProblemKind::ExpiredEarly => {
             "with `--ttl-from-delivery-time` their age counts from their delivery time"
         }
-        WorkQueueProblem::SelectorIgnored => {
+        WorkQueueProblemKind::SelectorIgnored => {
             "it needs the setting `entryFilterNames=jms`, and the property `jms.filtering=true`"
         }
-        WorkQueueProblem::Unfiltered(_) => {
+        WorkQueueProblemKind::Unfiltered(_) => {
             "send encrypted messages without batching, and others in smaller batches"
         }
-        WorkQueueProblem::Discarded(..) => "see `discardedMessages` in its statistics",
-        WorkQueueProblem::RepeatedIds(_) => {
+        WorkQueueProblemKind::Discarded(..) => "see `discardedMessages` in its statistics",
+        WorkQueueProblemKind::RepeatedIds(_) => {
             "unless the application repeats them, its sequence ids are out of order and messages are lost"
         }
-        WorkQueueProblem::Oversized(_) => {
+        WorkQueueProblemKind::Oversized(_) => {
             "start the broker with the limit under which it was stored, or skip it"
         }
-        WorkQueueProblem::Trial => {
+        WorkQueueProblemKind::Trial => {
             "with `countLostDeliveries` it receives more when it has finished that message, or after 30 s"
         }
-        WorkQueueProblem::Unselected(_) => "start a consumer that selects them, or skip them",
+        WorkQueueProblemKind::Unselected(_) => "start a consumer that selects them, or skip them",
     }
 }

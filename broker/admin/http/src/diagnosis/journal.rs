@@ -2,14 +2,14 @@
 //! that faster store or to the object store bucket, and why.
 
 use super::cluster::finding;
-use crate::BrokerStateSample;
+use crate::BrokerMetricsSnapshot;
 use serde_json::{Value, json};
-use vela_cluster::{FastStoreStatus, JournalFallbackReason};
+use vela_cluster::{JournalFallbackReason, LowLatencyStoreStatus};
 use vela_engine::admin::diagnosis::WaitSeverity::Slowed;
 
 /// Returns the journal's status as JSON, for the web UI and `vela why`. The database fields are
 /// null until the database has responded.
-pub(super) fn json(detour: &FastStoreStatus, sample: &BrokerStateSample) -> Value {
+pub(super) fn json(detour: &LowLatencyStoreStatus, sample: &BrokerMetricsSnapshot) -> Value {
     let database = sample.bucket.as_ref().and_then(|it| it.database.as_ref());
     json!({
         "url": detour.url,
@@ -25,7 +25,7 @@ pub(super) fn json(detour: &FastStoreStatus, sample: &BrokerStateSample) -> Valu
 
 /// Returns the reason why journal writes have fallen back from the `journalUrl` store to the object
 /// store bucket, with a remedy. Returns `None` during startup and shutdown, which need no remedy.
-fn trouble(detour: &FastStoreStatus) -> Option<(&JournalFallbackReason, &'static str)> {
+fn trouble(detour: &LowLatencyStoreStatus) -> Option<(&JournalFallbackReason, &'static str)> {
     let reason = detour.avoided.as_ref()?;
     let remedy = match reason {
         JournalFallbackReason::Starting | JournalFallbackReason::Stopping => return None,
@@ -48,11 +48,11 @@ fn trouble(detour: &FastStoreStatus) -> Option<(&JournalFallbackReason, &'static
 
 /// Returns the web UI's event text if journal writes have fallen back from the `journalUrl` store
 /// to the object store bucket, and `None` otherwise.
-pub(super) fn condition(detour: &FastStoreStatus) -> Option<String> {
+pub(super) fn condition(detour: &LowLatencyStoreStatus) -> Option<String> {
     trouble(detour).map(|(reason, _)| reason.to_string())
 }
 
-pub(super) fn in_bucket(subject: &str, detour: &FastStoreStatus) -> Option<Value> {
+pub(super) fn in_bucket(subject: &str, detour: &LowLatencyStoreStatus) -> Option<Value> {
     let (reason, remedy) = trouble(detour)?;
     let cause = format!("its journal is in the bucket ({reason})");
     Some(finding(("store-avoided", Slowed, remedy), subject, &cause))

@@ -4,7 +4,7 @@
 use super::sentences::{amount, quoted, subject_text, topic_name};
 use super::{DiagnosisRequest, scan_findings, transactions};
 use crate::response::ApiError;
-use crate::{ApiState, BrokerStateSample};
+use crate::{ApiState, BrokerMetricsSnapshot};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub(super) const FIELD: &str = "keepers";
 /// Maximum number of topics listed in one response.
 const LISTED: usize = 10;
 
-pub(super) fn is_disk_full(sample: &BrokerStateSample) -> bool {
+pub(super) fn is_disk_full(sample: &BrokerMetricsSnapshot) -> bool {
     let mut shards = sample.cores.iter().flat_map(|core| &core.engine.shards);
     shards.any(|shard| shard.state.lacks_room())
 }

@@ -25,7 +25,7 @@ mod vitals;
 
 pub(crate) use self::overview::{OVERVIEW, forget_old, own_part};
 
-use self::overview::OverviewSnapshot;
+use self::overview::DashboardSnapshot;
 use crate::params::QueryParams;
 use crate::pool::FairPermitPool;
 use crate::publish_time::{OPTIONAL_READ, publish_time};
@@ -33,7 +33,7 @@ use crate::response::{self, ApiError, unexpected};
 use crate::routes::Operation::{InspectTopic, ManageBroker, ReadTenant};
 use crate::routes::{AuthorizedRoutes, get};
 use crate::upgrade::StorageFormatStatus;
-use crate::{ApiResult, ApiState, BrokerStateSample, wall_ms};
+use crate::{ApiResult, ApiState, BrokerMetricsSnapshot, wall_ms};
 use axum::extract::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -46,7 +46,7 @@ use vela_control::cores::CoreClient;
 use vela_control::error::shards_moving;
 use vela_engine::admin::diagnosis::{
     DiagnosisFilter, DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, LimitUsage,
-    ObjectStoreProblem, WaitReason, WaitSeverity,
+    ObjectStoreProblemKind, WaitReason, WaitSeverity,
 };
 use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
@@ -64,12 +64,12 @@ const DIAGNOSES: u64 = 2;
 /// The state shared by all diagnosis requests and by the web UI's overview requests.
 pub(super) struct DiagnosticsState {
     running: FairPermitPool,
-    snapshot: Mutex<Option<Arc<OverviewSnapshot>>>,
+    snapshot: Mutex<Option<Arc<DashboardSnapshot>>>,
     /// The web UI's overview snapshot, merged from all brokers. Requests from peer brokers wait
     /// only for the `snapshot` lock, never for this lock.
-    joined: Mutex<Option<Arc<OverviewSnapshot>>>,
+    joined: Mutex<Option<Arc<DashboardSnapshot>>>,
     samples: backlogs::BacklogSampleCache,
-    pub(crate) tally: tally::FindingsMetric,
+    pub(crate) tally: tally::DiagnosticFindingsMetric,
     history: Mutex<events::BrokerEventHistory>,
     /// The settings on which the brokers disagree. Populated only on the leader.
     pub(crate) differences: Mutex<Vec<Difference>>,
@@ -83,7 +83,7 @@ impl Default for DiagnosticsState {
             joined: Mutex::default(),
             samples: backlogs::BacklogSampleCache::default(),
             history: Mutex::default(),
-            tally: tally::FindingsMetric::default(),
+            tally: tally::DiagnosticFindingsMetric::default(),
             differences: Mutex::default(),
         }
     }
@@ -287,13 +287,13 @@ fn by_magnitude(entries: Option<u64>) -> Reverse<u32> {
 
 /// Collects the most severe findings of a diagnosis.
 #[derive(Debug, Default)]
-struct FindingsCollector {
+struct DiagnosticFindingCollector {
     findings: Vec<DiagnosisFinding>,
     /// The number of findings per severity, including findings that were dropped.
     counts: BTreeMap<WaitSeverity, usize>,
 }
 
-impl FindingsCollector {
+impl DiagnosticFindingCollector {
     fn add(&mut self, finding: DiagnosisFinding) {
         *self.counts.entry(finding.wait.severity).or_default() += 1;
         self.findings.push(finding);
@@ -308,7 +308,7 @@ impl FindingsCollector {
     async fn finish(
         mut self,
         api: &ApiState,
-        sample: Option<&BrokerStateSample>,
+        sample: Option<&BrokerMetricsSnapshot>,
         only_waiting: bool,
         most: usize,
     ) -> Value {
@@ -336,7 +336,7 @@ impl FindingsCollector {
         };
         for DiagnosisFinding { wait, .. } in &mut self.findings {
             if matches!(wait.cause, WaitReason::LogBuffer | WaitReason::SlowDisk) {
-                wait.cause = WaitReason::Bucket(ObjectStoreProblem::JournalBehind);
+                wait.cause = WaitReason::Bucket(ObjectStoreProblemKind::JournalBehind);
             }
         }
         let own = cluster::join(mistakes, vec![self.json(shown)], most);
@@ -418,7 +418,7 @@ async fn collect_held(
     }
     // The cores' engines know neither inbound memory usage nor free disk space, so add those
     // details to the findings here.
-    let BrokerStateSample { memory, bucket, .. } = api.broker.sample();
+    let BrokerMetricsSnapshot { memory, bucket, .. } = api.broker.sample();
     let is_offloading = bucket.is_some_and(|bucket| bucket.holds_publishes);
     let waits = held
         .values_mut()
@@ -430,7 +430,7 @@ async fn collect_held(
             }
             WaitReason::LogBuffer if is_offloading => {
                 (wait.cause, wait.usage) =
-                    (WaitReason::Bucket(ObjectStoreProblem::Offloading), None)
+                    (WaitReason::Bucket(ObjectStoreProblemKind::Offloading), None)
             }
             _ => {}
         }
@@ -475,12 +475,12 @@ async fn diagnose(
     api: &ApiState,
     query: &Arc<DiagnosisQuery>,
     tenant: Option<&str>,
-) -> Result<FindingsCollector, ApiError> {
+) -> Result<DiagnosticFindingCollector, ApiError> {
     let cores = &api.cores;
     let is_hidden = |topic: &Option<TopicName>| {
         tenant.is_some() && topic.as_ref().map(TopicName::tenant) != tenant
     };
-    let mut report = FindingsCollector::default();
+    let mut report = DiagnosticFindingCollector::default();
     let mut unexplained: BTreeSet<_> = query.held.keys().collect();
     let mut refusals = Vec::new();
     scan_findings(cores, query, |finding| {
@@ -519,7 +519,7 @@ async fn diagnose(
 }
 
 /// Reads the publish times of entries that are redelivered repeatedly.
-async fn date_poison_messages(cores: &CoreClient, report: &mut FindingsCollector) {
+async fn date_poison_messages(cores: &CoreClient, report: &mut DiagnosticFindingCollector) {
     let deadline = tokio::time::Instant::now() + OPTIONAL_READ;
     for DiagnosisFinding { subject, wait } in &mut report.findings {
         if let WaitReason::Redelivered {
@@ -540,7 +540,7 @@ async fn date_poison_messages(cores: &CoreClient, report: &mut FindingsCollector
 async fn name_limited_topics(
     cores: &CoreClient,
     query: &DiagnosisQuery,
-    report: &mut FindingsCollector,
+    report: &mut DiagnosticFindingCollector,
 ) -> Result<(), ApiError> {
     let session = |finding: &DiagnosisFinding| Some(finding.subject.connection.as_ref()?.0);
     let is_open =

@@ -10,15 +10,15 @@ use self::broker_state::{cores, held, memory};
 use super::cluster::{self, PEER_TIMEOUT, set};
 use super::events::{self, BrokerHistoryEvent};
 use super::idle_names;
-use super::rows::{self, COLUMNS, CompositeTopics, OverviewColumn, OverviewRow};
+use super::rows::{self, COLUMNS, DashboardColumnSpec, DashboardStatsRow, MultiPartTopicMap};
 use super::scalable::SCHEME;
-use super::survey::OverviewRowSet;
+use super::survey::DashboardRowSet;
 use super::{busy, collect_held, diagnose, vitals};
 use crate::cluster::peers::PeerBrokerClient;
 use crate::cluster::{own_name, placement};
 use crate::params::QueryParams;
 use crate::response::{self, ApiError};
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState, wall_ms};
 use axum::extract::Path;
 use serde::{Deserialize, Serialize};
@@ -34,7 +34,7 @@ use vela_limiter::{Charge, Kind, Owner};
 use vela_metadata::Table;
 
 /// Name of the inter-broker call that returns a peer broker's part of the web UI's overview
-/// ([`BrokerOverview`]).
+/// ([`BrokerDashboardSummary`]).
 pub(crate) const OVERVIEW: &str = "overview";
 /// Maximum number of topics, of findings and of throttled connections in one response.
 const ROWS: usize = 50;
@@ -54,14 +54,14 @@ const REUSE_MOST: Duration = Duration::from_secs(10);
 const RATE_SPAN: Duration = Duration::from_secs(30);
 
 /// A snapshot of the broker's topics and status, shared by all web UI viewers.
-pub(super) struct OverviewSnapshot {
+pub(super) struct DashboardSnapshot {
     taken: Instant,
     expires: Instant,
     /// The snapshot's time, in milliseconds since the Unix epoch.
     time_ms: u64,
-    survey: OverviewRowSet,
+    survey: DashboardRowSet,
     /// One row for each topic, partitioned or not. Sorted by name.
-    topics: Vec<OverviewRow>,
+    topics: Vec<DashboardStatsRow>,
     /// False if a shard moved during the scan. A missed topic would then look like a new topic when
     /// rates are computed.
     complete: bool,
@@ -72,15 +72,15 @@ pub(super) struct OverviewSnapshot {
 }
 
 /// The sorting, paging and search parameters of a list request.
-struct OverviewListQuery {
+struct DashboardListQuery {
     /// The column to sort by. `None` keeps the list's default order.
-    sort: Option<&'static OverviewColumn>,
+    sort: Option<&'static DashboardColumnSpec>,
     offset: usize,
     /// The search text, in lowercase.
     search: String,
 }
 
-impl OverviewListQuery {
+impl DashboardListQuery {
     fn read(params: &QueryParams) -> Result<Self, ApiError> {
         let name = params.get("sort").unwrap_or("name");
         let sort = COLUMNS.iter().find(|(column, _)| *column == name);
@@ -100,8 +100,8 @@ impl OverviewListQuery {
     }
 
     /// Returns one page of `rows`, with totals over all rows.
-    fn page(&self, mut rows: Vec<&OverviewRow>, time_ms: u64) -> Map<String, Value> {
-        let mut totals = OverviewRow::default();
+    fn page(&self, mut rows: Vec<&DashboardStatsRow>, time_ms: u64) -> Map<String, Value> {
+        let mut totals = DashboardStatsRow::default();
         rows.iter().for_each(|row| totals.add(row));
         if !self.search.is_empty() {
             let matches = |name: &str| name.to_lowercase().contains(&self.search);
@@ -125,7 +125,7 @@ impl OverviewListQuery {
 }
 
 pub(super) async fn of_broker(api: ApiState, params: QueryParams) -> ApiResult {
-    let selection = OverviewListQuery::read(&params)?;
+    let selection = DashboardListQuery::read(&params)?;
     let snapshot = shared_snapshot(&api).await?;
     let mut page = list(&api, &snapshot, "", &params, &selection).await?;
     page.insert("broker".to_owned(), snapshot.broker.clone());
@@ -139,7 +139,7 @@ pub(super) async fn of_tenant(
     Path(tenant): Path<String>,
     params: QueryParams,
 ) -> ApiResult {
-    let selection = OverviewListQuery::read(&params)?;
+    let selection = DashboardListQuery::read(&params)?;
     if api.store.tenant(&tenant).await?.is_none() {
         return Err(response::not_found("Tenant does not exist"));
     }
@@ -151,10 +151,10 @@ pub(super) async fn of_tenant(
 /// Lists a topic's partitions, ordered by index.
 pub(super) async fn of_partitions(
     api: ApiState,
-    target: TopicTarget,
+    target: TopicPathParams,
     params: QueryParams,
 ) -> ApiResult {
-    let selection = OverviewListQuery::read(&params)?;
+    let selection = DashboardListQuery::read(&params)?;
     let Some(partitions) = &target.partitions else {
         let text = format!("Partitioned Topic {} not found", target.name);
         return Err(response::not_found(&text));
@@ -162,7 +162,7 @@ pub(super) async fn of_partitions(
     let snapshot = shared_snapshot(&api).await?;
     let belongs = |(base, index)| base == target.name.as_str() && index < partitions.topic.count;
     let rows = snapshot.survey.partitions.iter();
-    let mut rows: Vec<&OverviewRow> = rows
+    let mut rows: Vec<&DashboardStatsRow> = rows
         .filter(|row| row.partition().is_some_and(belongs))
         .collect();
     rows.sort_by_key(|row| row.partition().map(|(_, index)| index));
@@ -182,7 +182,7 @@ pub(super) async fn of_partitions(
 
 /// Lists the subscriptions of a topic or partition, largest backlog first, along with the topic's
 /// shard and broker.
-pub(super) async fn of_topic(api: ApiState, target: TopicTarget) -> ApiResult {
+pub(super) async fn of_topic(api: ApiState, target: TopicPathParams) -> ApiResult {
     let snapshot = shared_snapshot(&api).await?;
     let name = target.name.as_str();
     let similar = beginning_with(&snapshot.survey.subscriptions, name);
@@ -198,13 +198,13 @@ pub(super) async fn of_topic(api: ApiState, target: TopicTarget) -> ApiResult {
     set(
         &mut answer,
         "rows",
-        Value::from_iter(largest_backlogs(&rows, BACKLOGS).map(OverviewRow::json)),
+        Value::from_iter(largest_backlogs(&rows, BACKLOGS).map(DashboardStatsRow::json)),
     );
     Ok(response::value(&answer))
 }
 
 /// Lists a scalable topic's subscriptions, largest backlog first.
-pub(super) async fn of_scalable(api: ApiState, target: TopicTarget) -> ApiResult {
+pub(super) async fn of_scalable(api: ApiState, target: TopicPathParams) -> ApiResult {
     let (snapshot, name) = (shared_snapshot(&api).await?, target.name.scalable());
     // Segments that came from migrating an ordinary topic keep their ordinary topic names.
     let prefixes = [
@@ -214,17 +214,20 @@ pub(super) async fn of_scalable(api: ApiState, target: TopicTarget) -> ApiResult
     let similar = prefixes.map(|it| beginning_with(&snapshot.survey.subscriptions, &it));
     let mut rows = rows::by_subscription(&similar.concat(), &snapshot.topics);
     rows.retain(|row| *row.name == *name);
-    let rows = Value::from_iter(largest_backlogs(&rows, BACKLOGS).map(OverviewRow::json));
+    let rows = Value::from_iter(largest_backlogs(&rows, BACKLOGS).map(DashboardStatsRow::json));
     Ok(response::value(&json!({ "rows": rows })))
 }
 
-fn beginning_with<'a>(sorted: &'a [OverviewRow], prefix: &str) -> &'a [OverviewRow] {
+fn beginning_with<'a>(sorted: &'a [DashboardStatsRow], prefix: &str) -> &'a [DashboardStatsRow] {
     let (_, rest) = sorted.split_at(sorted.partition_point(|row| *row.name < *prefix));
     rest.split_at(rest.partition_point(|row| row.name.starts_with(prefix)))
         .0
 }
 
-fn largest_backlogs(rows: &[OverviewRow], most: usize) -> impl Iterator<Item = &OverviewRow> {
+fn largest_backlogs(
+    rows: &[DashboardStatsRow],
+    most: usize,
+) -> impl Iterator<Item = &DashboardStatsRow> {
     let mut rows = Vec::from_iter(rows);
     rows.sort_by_key(|row| std::cmp::Reverse(row.backlog));
     rows.into_iter().take(most)
@@ -247,21 +250,21 @@ fn locate(api: &ApiState, name: &TopicName, object: &mut Value) {
 /// their tenants, namespaces or subscriptions instead.
 async fn list(
     api: &ApiState,
-    snapshot: &OverviewSnapshot,
+    snapshot: &DashboardSnapshot,
     prefix: &str,
     params: &QueryParams,
-    selection: &OverviewListQuery,
+    selection: &DashboardListQuery,
 ) -> Result<Map<String, Value>, ApiError> {
     let only = params.get("namespace").filter(|name| !name.is_empty());
     let is_wanted = |name: &str| name.starts_with(prefix) && only.is_none_or(|only| only == name);
     let topics = snapshot.topics.iter();
-    let topics: Vec<&OverviewRow> = topics.filter(|row| is_wanted(row.namespace())).collect();
+    let topics: Vec<&DashboardStatsRow> = topics.filter(|row| is_wanted(row.namespace())).collect();
     let idle = snapshot.survey.idle.iter();
-    let idle: Vec<&OverviewRow> = idle.filter(|row| is_wanted(row.namespace())).collect();
+    let idle: Vec<&DashboardStatsRow> = idle.filter(|row| is_wanted(row.namespace())).collect();
     let all = [topics.as_slice(), &idle].concat();
     match params.get("group") {
         None => {
-            let mut totals = OverviewRow::default();
+            let mut totals = DashboardStatsRow::default();
             all.iter().for_each(|row| totals.add(row));
             let mut page = selection.page(topics, snapshot.time_ms);
             page.insert("totals".to_owned(), totals.json());
@@ -278,26 +281,30 @@ async fn list(
                 .iter()
                 .map(|rest| Arc::from(format!("{prefix}{rest}")));
             let names = names.filter(|name: &Arc<str>| is_wanted(name));
-            let sums = rows::by_group(&all, names.collect(), OverviewRow::namespace);
+            let sums = rows::by_group(&all, names.collect(), DashboardStatsRow::namespace);
             Ok(selection.page(sums.iter().collect(), snapshot.time_ms))
         }
         Some("tenant") => {
             let names = api.store.names(Table::Tenant.all()).await?.into_iter();
             let names = names.filter(|name| format!("{name}/").starts_with(prefix));
-            let sums = rows::by_group(&all, names.map(Arc::from).collect(), OverviewRow::tenant);
+            let sums = rows::by_group(
+                &all,
+                names.map(Arc::from).collect(),
+                DashboardStatsRow::tenant,
+            );
             Ok(selection.page(sums.iter().collect(), snapshot.time_ms))
         }
         Some("subscription") => {
-            let OverviewRowSet {
+            let DashboardRowSet {
                 partitions,
                 subscriptions,
                 idle,
             } = &snapshot.survey;
-            let is_wanted = |row: &&OverviewRow| is_wanted(row.namespace());
+            let is_wanted = |row: &&DashboardStatsRow| is_wanted(row.namespace());
             let sums = rows::by_subscription(subscriptions, &snapshot.topics);
             let mut page =
                 selection.page(sums.iter().filter(is_wanted).collect(), snapshot.time_ms);
-            let count = |rows: &[OverviewRow]| {
+            let count = |rows: &[DashboardStatsRow]| {
                 rows.iter()
                     .filter(is_wanted)
                     .map(|it| it.subscriptions)
@@ -316,7 +323,7 @@ async fn list(
 
 /// Returns the shared snapshot, rebuilding it if necessary. The work runs in a separate task, so
 /// that a canceled request does not discard what the cores have already collected.
-async fn shared_snapshot(api: &ApiState) -> Result<Arc<OverviewSnapshot>, ApiError> {
+async fn shared_snapshot(api: &ApiState) -> Result<Arc<DashboardSnapshot>, ApiError> {
     let api = api.clone();
     let snapshot = tokio::spawn(async move {
         match &api.peers {
@@ -331,22 +338,22 @@ async fn shared_snapshot(api: &ApiState) -> Result<Arc<OverviewSnapshot>, ApiErr
 
 /// One broker's contribution to the cluster overview.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct BrokerOverview {
+pub(crate) struct BrokerDashboardSummary {
     time_ms: u64,
-    rows: Vec<OverviewRow>,
+    rows: Vec<DashboardStatsRow>,
     /// The subscription rows. `None` if the sending broker runs an earlier version.
-    subscriptions: Option<Vec<OverviewRow>>,
+    subscriptions: Option<Vec<DashboardStatsRow>>,
     #[serde(default)]
-    idle: Vec<OverviewRow>,
+    idle: Vec<DashboardStatsRow>,
     #[serde(default)]
     events: Vec<BrokerHistoryEvent>,
     broker: Value,
 }
 
-pub(crate) async fn own_part(api: &ApiState) -> Result<BrokerOverview, ApiError> {
+pub(crate) async fn own_part(api: &ApiState) -> Result<BrokerDashboardSummary, ApiError> {
     let snapshot = current_snapshot(api).await?;
     let subscriptions = largest_backlogs(&snapshot.survey.subscriptions, PEER_SUBSCRIPTIONS);
-    Ok(BrokerOverview {
+    Ok(BrokerDashboardSummary {
         time_ms: snapshot.time_ms,
         rows: snapshot.survey.partitions.clone(),
         idle: snapshot.survey.idle.clone(),
@@ -356,8 +363,8 @@ pub(crate) async fn own_part(api: &ApiState) -> Result<BrokerOverview, ApiError>
     })
 }
 
-impl BrokerOverview {
-    fn add_rows_to(mut self, survey: &mut OverviewRowSet) {
+impl BrokerDashboardSummary {
+    fn add_rows_to(mut self, survey: &mut DashboardRowSet) {
         match self.subscriptions {
             Some(rows) => survey.subscriptions.extend(rows),
             // Earlier versions send no subscription rows, and merge the subscriptions' states into
@@ -375,7 +382,7 @@ impl BrokerOverview {
     /// Adds the broker's metrics to its row in the broker list.
     fn describe(&self, row: &mut Value) {
         set(row, "vitals", self.broker.get("vitals").cloned());
-        let mut totals = OverviewRow::default();
+        let mut totals = DashboardStatsRow::default();
         self.rows
             .iter()
             .chain(&self.idle)
@@ -397,19 +404,20 @@ impl BrokerOverview {
 async fn joined_snapshot(
     api: &ApiState,
     peers: &PeerBrokerClient,
-) -> Result<Arc<OverviewSnapshot>, ApiError> {
+) -> Result<Arc<DashboardSnapshot>, ApiError> {
     let last = tokio::time::timeout(api.cores.timeout, api.diagnostics.joined.lock()).await;
     let mut last = last.map_err(|_| busy())?;
     let taken = Instant::now();
     if let Some(fresh) = last.as_ref().filter(|last| taken < last.expires) {
         return Ok(Arc::clone(fresh));
     }
-    let others = peers.call_all::<BrokerOverview>(OVERVIEW, &(), (taken + PEER_TIMEOUT).into());
+    let others =
+        peers.call_all::<BrokerDashboardSummary>(OVERVIEW, &(), (taken + PEER_TIMEOUT).into());
     let (own, others, status) = tokio::join!(own_part(api), others, peers.cluster.status());
     let (own, map) = (own?, peers.cluster.current_map());
     let time_ms = own.time_ms;
     let (mut broker, mut brokers) = (own.broker.clone(), placement::brokers_json(&map));
-    let (mut survey, mut seen) = (OverviewRowSet::default(), Vec::new());
+    let (mut survey, mut seen) = (DashboardRowSet::default(), Vec::new());
     let (mut found, mut diagnoses) = (cluster::of_map(&map), Vec::new());
     let others = others.into_iter().map(|(peer, part)| (peer.id, part));
     for (id, part) in others.chain([(map.me, Ok(own))]) {
@@ -441,7 +449,7 @@ async fn joined_snapshot(
         "cluster",
         json!({ "broker": own_name(&map), "brokers": brokers, "shards": shards }),
     );
-    let snapshot = OverviewSnapshot {
+    let snapshot = DashboardSnapshot {
         taken,
         expires: expiry(taken),
         _charge: charge(api, &survey),
@@ -456,14 +464,18 @@ async fn joined_snapshot(
 
 /// Charges an overview snapshot to the broker's memory account. Partition rows count twice, because
 /// most of them also appear as topic rows.
-fn charge(api: &ApiState, survey: &OverviewRowSet) -> Charge {
+fn charge(api: &ApiState, survey: &DashboardRowSet) -> Charge {
     let lists = [
         &survey.partitions,
         &survey.partitions,
         &survey.subscriptions,
         &survey.idle,
     ];
-    let bytes: usize = lists.into_iter().flatten().map(OverviewRow::bytes).sum();
+    let bytes: usize = lists
+        .into_iter()
+        .flatten()
+        .map(DashboardStatsRow::bytes)
+        .sum();
     api.account.charge(Kind::Web, Owner::BROKER, bytes as u64)
 }
 
@@ -484,7 +496,7 @@ fn expiry(taken: Instant) -> Instant {
     Instant::now() + (taken.elapsed() * REUSE_FACTOR).clamp(REUSE_LEAST, REUSE_MOST)
 }
 
-async fn current_snapshot(api: &ApiState) -> Result<Arc<OverviewSnapshot>, ApiError> {
+async fn current_snapshot(api: &ApiState) -> Result<Arc<DashboardSnapshot>, ApiError> {
     let last = tokio::time::timeout(api.cores.timeout, api.diagnostics.snapshot.lock()).await;
     let mut last = last.map_err(|_| busy())?;
     let taken = Instant::now();
@@ -493,7 +505,7 @@ async fn current_snapshot(api: &ApiState) -> Result<Arc<OverviewSnapshot>, ApiEr
     }
     let (sample, time_ms) = (api.broker.sample(), wall_ms());
     let scan = api.cores.scan();
-    let mut survey = OverviewRowSet::take(api, &scan).await?;
+    let mut survey = DashboardRowSet::take(api, &scan).await?;
     let complete = scan.is_complete();
     if let Some(last) = last
         .as_ref()
@@ -520,7 +532,7 @@ async fn current_snapshot(api: &ApiState) -> Result<Arc<OverviewSnapshot>, ApiEr
         "vitals": vitals,
         "events": events,
     });
-    let snapshot = OverviewSnapshot {
+    let snapshot = DashboardSnapshot {
         taken,
         expires: expiry(taken),
         _charge: charge(api, &survey),
@@ -533,7 +545,7 @@ async fn current_snapshot(api: &ApiState) -> Result<Arc<OverviewSnapshot>, ApiEr
     Ok(Arc::clone(last.insert(Arc::new(snapshot))))
 }
 
-async fn composites(api: &ApiState) -> Result<CompositeTopics, ApiError> {
+async fn composites(api: &ApiState) -> Result<MultiPartTopicMap, ApiError> {
     let stored = api.store.list(Table::Partitioned.all().into()).await?;
     let topics = stored.iter().filter_map(|(key, stored)| {
         let name = Table::Partitioned.topic(key)?;
@@ -553,7 +565,7 @@ async fn composites(api: &ApiState) -> Result<CompositeTopics, ApiError> {
             record.segments().len() as u32,
         )
     });
-    Ok(CompositeTopics {
+    Ok(MultiPartTopicMap {
         partitioned: topics.collect(),
         scalable: scalable.collect(),
     })

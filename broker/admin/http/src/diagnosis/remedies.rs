@@ -2,7 +2,7 @@
 
 use super::{bucket, keepers, replication, transactions};
 use vela_engine::admin::DispatchRateScope;
-use vela_engine::admin::diagnosis::{DiagnosedWait, LimitSource, LimitUnit, WaitReason};
+use vela_engine::admin::diagnosis::{LimitSource, LimitUnit, WaitDiagnosis, WaitReason};
 
 // The remedies for a backlog, named after the cause of the wait.
 const BACKLOG_QUOTA: &str =
@@ -16,7 +16,7 @@ const SUBSCRIPTION_MEMORY: &str = "acknowledge or skip them, or give the broker 
 const AWAITING_ACKS: &str = "acknowledge or skip it, or unload the topic to redeliver it";
 const REDELIVERED: &str = "give the consumers a dead letter policy, or skip the entry";
 
-pub(super) fn remedy(wait: &DiagnosedWait) -> &'static str {
+pub(super) fn remedy(wait: &WaitDiagnosis) -> &'static str {
     let bytes = wait
         .usage
         .is_some_and(|usage| usage.unit == LimitUnit::Bytes);

@@ -6,25 +6,25 @@ use super::sentences::{entries, periodic_rate, printable, quoted, topic_path};
 use crate::ApiState;
 use crate::params::encode;
 use serde_json::Value;
-use vela_control::geo::UnconfirmedClusterLists;
-use vela_control::jobs::NamespaceFailures;
+use vela_control::geo::InactiveClusterLists;
+use vela_control::jobs::NamespaceFailureSummary;
 use vela_engine::admin::diagnosis::{
     DiagnosisFinding, LimitUsage, ReplicatorWaitReason, WaitReason, WaitSeverity,
 };
-use vela_engine::admin::replication::ReplicationFailureStep;
+use vela_engine::admin::replication::ReplicationFailureStage;
 use vela_engine::name::TopicDomain;
 use vela_log::Position;
 
 pub(super) fn reason(cause: &ReplicatorWaitReason) -> &'static str {
     match cause {
         ReplicatorWaitReason::Failed { step, .. } => match step {
-            ReplicationFailureStep::Cluster => "replication-cluster",
-            ReplicationFailureStep::Connection => "replication-connection",
-            ReplicationFailureStep::Topic => "replication-topic",
-            ReplicationFailureStep::Producer => "replication-producer",
-            ReplicationFailureStep::Schema => "replication-schema",
-            ReplicationFailureStep::Entry => "replication-entry",
-            ReplicationFailureStep::Source => "replication-source",
+            ReplicationFailureStage::Cluster => "replication-cluster",
+            ReplicationFailureStage::Connection => "replication-connection",
+            ReplicationFailureStage::Topic => "replication-topic",
+            ReplicationFailureStage::Producer => "replication-producer",
+            ReplicationFailureStage::Schema => "replication-schema",
+            ReplicationFailureStage::Entry => "replication-entry",
+            ReplicationFailureStage::Source => "replication-source",
         },
         ReplicatorWaitReason::Rate(_) => "replication-rate",
         ReplicatorWaitReason::Behind(_) => "replication-behind",
@@ -59,39 +59,41 @@ pub(super) fn cause(cause: &ReplicatorWaitReason, usage: Option<LimitUsage>) -> 
     }
 }
 
-fn failure(step: ReplicationFailureStep, entry: Option<Position>) -> String {
+fn failure(step: ReplicationFailureStage, entry: Option<Position>) -> String {
     let entry = entry.map_or_else(|| "an entry".to_owned(), |at| format!("entry {at}"));
     match step {
-        ReplicationFailureStep::Cluster => "the configuration of that cluster is not usable".into(),
-        ReplicationFailureStep::Connection => "it has no connection to the target".into(),
-        ReplicationFailureStep::Topic => "the check of the topic on the target has failed".into(),
-        ReplicationFailureStep::Producer => "the target refuses its producer".into(),
-        ReplicationFailureStep::Schema => format!("the target refuses the schema of {entry}"),
-        ReplicationFailureStep::Entry => format!("the target refuses {entry}"),
-        ReplicationFailureStep::Source => "this broker does not allow it to read the topic".into(),
+        ReplicationFailureStage::Cluster => {
+            "the configuration of that cluster is not usable".into()
+        }
+        ReplicationFailureStage::Connection => "it has no connection to the target".into(),
+        ReplicationFailureStage::Topic => "the check of the topic on the target has failed".into(),
+        ReplicationFailureStage::Producer => "the target refuses its producer".into(),
+        ReplicationFailureStage::Schema => format!("the target refuses the schema of {entry}"),
+        ReplicationFailureStage::Entry => format!("the target refuses {entry}"),
+        ReplicationFailureStage::Source => "this broker does not allow it to read the topic".into(),
     }
 }
 
 pub(super) fn remedy(cause: &ReplicatorWaitReason) -> &'static str {
     match cause {
         ReplicatorWaitReason::Failed { step, .. } => match step {
-            ReplicationFailureStep::Cluster => {
+            ReplicationFailureStage::Cluster => {
                 "correct it with `vela api POST clusters/CLUSTER -d RECORD`"
             }
-            ReplicationFailureStep::Connection => {
+            ReplicationFailureStage::Connection => {
                 "check the target, the network, and the URLs and credentials in the cluster's configuration"
             }
-            ReplicationFailureStep::Topic => {
+            ReplicationFailureStage::Topic => {
                 "check that the target's web port answers, that it has the namespace, and that the partitions agree"
             }
-            ReplicationFailureStep::Producer => {
+            ReplicationFailureStage::Producer => {
                 "remove the cause on the target, such as a backlog quota, or a role that is not an admin of the tenant"
             }
-            ReplicationFailureStep::Schema => {
+            ReplicationFailureStage::Schema => {
                 "change the schema or the compatibility strategy on the target"
             }
-            ReplicationFailureStep::Entry => "remove the cause on the target",
-            ReplicationFailureStep::Source => "see this broker's other findings and its log",
+            ReplicationFailureStage::Entry => "remove the cause on the target",
+            ReplicationFailureStage::Source => "see this broker's other findings and its log",
         },
         ReplicatorWaitReason::Unreturned(_) => {
             "they are not replicated back, so consume them on this cluster before consumers move to the target"
@@ -160,8 +162,8 @@ pub(super) fn of_leader(api: &ApiState) -> impl Iterator<Item = Value> {
     findings.into_iter().flatten()
 }
 
-fn failed(round: &NamespaceFailures, reason: &'static str, task: &str) -> Option<Value> {
-    let NamespaceFailures { count, first } = round.clone();
+fn failed(round: &NamespaceFailureSummary, reason: &'static str, task: &str) -> Option<Value> {
+    let NamespaceFailureSummary { count, first } = round.clone();
     let (namespace, error) = first?;
     let mut subject = format!("{task} of {}", quoted(&namespace));
     if count > 1 {
@@ -176,7 +178,7 @@ fn failed(round: &NamespaceFailures, reason: &'static str, task: &str) -> Option
     ))
 }
 
-fn unconfirmed_lists(lists: &UnconfirmedClusterLists) -> Option<Value> {
+fn unconfirmed_lists(lists: &InactiveClusterLists) -> Option<Value> {
     if lists.count == 0 {
         return None;
     }

@@ -16,7 +16,7 @@ use vela_engine::name::TopicName;
 /// of several topics.
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct OverviewRow {
+pub(super) struct DashboardStatsRow {
     #[serde(serialize_with = "write_name", deserialize_with = "read_name")]
     pub(super) name: Arc<str>,
     /// For a partition: the length of the partitioned topic's name, and the partition index.
@@ -78,9 +78,9 @@ fn read_name<'de, D: Deserializer<'de>>(input: D) -> Result<Arc<str>, D::Error> 
 }
 
 /// A numeric column: its name, and the function that reads its value from a row.
-pub(super) type OverviewColumn = (&'static str, fn(&OverviewRow) -> f64);
+pub(super) type DashboardColumnSpec = (&'static str, fn(&DashboardStatsRow) -> f64);
 
-pub(super) const COLUMNS: [OverviewColumn; 18] = [
+pub(super) const COLUMNS: [DashboardColumnSpec; 18] = [
     ("topics", |row| row.topics as f64),
     ("partitions", |row| row.partitions as f64),
     ("segments", |row| row.segments as f64),
@@ -103,7 +103,7 @@ pub(super) const COLUMNS: [OverviewColumn; 18] = [
     ("replicationDelayMs", |row| row.replication_delay_ms as f64),
 ];
 
-impl OverviewRow {
+impl DashboardStatsRow {
     pub(super) fn named(name: Arc<str>) -> Self {
         Self {
             name,
@@ -312,7 +312,7 @@ impl OverviewRow {
 
 /// The partitioned and scalable topics, by full name.
 #[derive(Default)]
-pub(super) struct CompositeTopics {
+pub(super) struct MultiPartTopicMap {
     /// Partitioned topics, each with its number of partitions.
     pub(super) partitioned: Vec<(Arc<str>, u32)>,
     /// Scalable topics, each with its number of active segments and its total number of segments.
@@ -323,13 +323,13 @@ pub(super) struct CompositeTopics {
 /// merely named like a partition keeps its own row. `idle` holds the totals of idle (unloaded)
 /// topics.
 pub(super) fn by_topic(
-    rows: &[OverviewRow],
-    idle: &[OverviewRow],
-    composites: CompositeTopics,
-) -> Vec<OverviewRow> {
+    rows: &[DashboardStatsRow],
+    idle: &[DashboardStatsRow],
+    composites: MultiPartTopicMap,
+) -> Vec<DashboardStatsRow> {
     let mut sums = BTreeMap::new();
     for (name, count) in composites.partitioned {
-        let mut sum = OverviewRow::named(Arc::clone(&name));
+        let mut sum = DashboardStatsRow::named(Arc::clone(&name));
         (sum.topics, sum.partitions) = (1, count.into());
         sums.insert(name, (sum, count));
     }
@@ -337,7 +337,7 @@ pub(super) fn by_topic(
         // A topic migrated to a scalable topic keeps its partitioned metadata while the partitions
         // serve as segments. List it only as a scalable topic.
         sums.remove(&*name.replacen(SCHEME, "persistent://", 1));
-        let mut sum = OverviewRow::named(Arc::clone(&name));
+        let mut sum = DashboardStatsRow::named(Arc::clone(&name));
         (sum.topics, sum.segments) = (1, active.into());
         sums.insert(name, (sum, all));
     }
@@ -366,9 +366,9 @@ pub(super) fn by_topic(
     let behind = BTreeSet::from_iter(
         idle.iter()
             .filter(|it| it.backlog > 0)
-            .map(OverviewRow::namespace),
+            .map(DashboardStatsRow::namespace),
     );
-    topics.extend(sums.into_values().map(|(sum, absent)| OverviewRow {
+    topics.extend(sums.into_values().map(|(sum, absent)| DashboardStatsRow {
         is_partial: absent > 0 && behind.contains(sum.namespace()),
         ..sum
     }));
@@ -377,8 +377,11 @@ pub(super) fn by_topic(
 }
 
 /// Aggregates the subscription rows of partitions or segments into one row per subscription of each
-/// topic. `topics` must be sorted. The result is sorted by [`OverviewRow::key`].
-pub(super) fn by_subscription(rows: &[OverviewRow], topics: &[OverviewRow]) -> Vec<OverviewRow> {
+/// topic. `topics` must be sorted. The result is sorted by [`DashboardStatsRow::key`].
+pub(super) fn by_subscription(
+    rows: &[DashboardStatsRow],
+    topics: &[DashboardStatsRow],
+) -> Vec<DashboardStatsRow> {
     let find = |name: &str| topics.get(topics.binary_search_by(|it| (*it.name).cmp(name)).ok()?);
     let mut sums = BTreeMap::new();
     for row in rows {
@@ -388,7 +391,7 @@ pub(super) fn by_subscription(rows: &[OverviewRow], topics: &[OverviewRow]) -> V
                 .and_then(|(base, index)| find(base).filter(|it| u64::from(index) < it.partitions))
                 .or(Some(row)),
         };
-        let Some(OverviewRow {
+        let Some(DashboardStatsRow {
             name,
             partitions,
             segments,
@@ -400,12 +403,12 @@ pub(super) fn by_subscription(rows: &[OverviewRow], topics: &[OverviewRow]) -> V
         };
         let sum = sums
             .entry((name, &row.subscription))
-            .or_insert_with(|| OverviewRow {
+            .or_insert_with(|| DashboardStatsRow {
                 subscription: row.subscription.clone(),
                 partitions: *partitions,
                 segments: *segments,
                 is_partial: *is_partial,
-                ..OverviewRow::named(Arc::clone(name))
+                ..DashboardStatsRow::named(Arc::clone(name))
             });
         sum.add_partition(row);
     }
@@ -414,11 +417,11 @@ pub(super) fn by_subscription(rows: &[OverviewRow], topics: &[OverviewRow]) -> V
 
 /// Aggregates topic rows into one row per group (namespace or tenant), sorted by name.
 pub(super) fn by_group(
-    topics: &[&OverviewRow],
+    topics: &[&DashboardStatsRow],
     groups: Vec<Arc<str>>,
-    group_of: fn(&OverviewRow) -> &str,
-) -> Vec<OverviewRow> {
-    let row = |name: Arc<str>| (Arc::clone(&name), OverviewRow::named(name));
+    group_of: fn(&DashboardStatsRow) -> &str,
+) -> Vec<DashboardStatsRow> {
+    let row = |name: Arc<str>| (Arc::clone(&name), DashboardStatsRow::named(name));
     let mut sums: BTreeMap<_, _> = groups.into_iter().map(row).collect();
     for topic in topics {
         // The namespace or tenant may have been deleted since the topics were collected.
@@ -440,24 +443,24 @@ mod tests {
         let rows = locals
             .into_iter()
             .chain(["b-partition-0"])
-            .map(|local| OverviewRow {
+            .map(|local| DashboardStatsRow {
                 backlog: 5,
                 subscriptions: 1,
-                ..OverviewRow::of_topic(&TopicName::parse(local).unwrap(), false)
+                ..DashboardStatsRow::of_topic(&TopicName::parse(local).unwrap(), false)
             });
         let full = |local| Arc::from(format!("persistent://public/default/{local}"));
         let topics = by_topic(
             &rows.collect::<Vec<_>>(),
-            &[OverviewRow {
+            &[DashboardStatsRow {
                 backlog: 1,
-                ..OverviewRow::named(full(""))
+                ..DashboardStatsRow::named(full(""))
             }],
-            CompositeTopics {
+            MultiPartTopicMap {
                 partitioned: vec![(full("a"), 2), (full("c"), 3)],
-                ..CompositeTopics::default()
+                ..MultiPartTopicMap::default()
             },
         );
-        let figures = |row: &OverviewRow| (row.name.clone(), row.backlog, row.subscriptions);
+        let figures = |row: &DashboardStatsRow| (row.name.clone(), row.backlog, row.subscriptions);
         assert_eq!(
             topics.iter().map(figures).collect::<Vec<_>>(),
             [

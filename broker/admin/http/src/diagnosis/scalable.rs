@@ -1,7 +1,7 @@
 //! Diagnostic findings about scalable topics. A core sees only individual segments, so findings
 //! that involve several segments are added here.
 
-use super::FindingsCollector;
+use super::DiagnosticFindingCollector;
 use super::sentences::{entries, printable, quoted};
 use crate::params::encode;
 use crate::publish_time::OPTIONAL_READ;
@@ -13,8 +13,8 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use vela_control::scalable::StoredScalableTopic;
 use vela_engine::admin::diagnosis::{
-    DiagnosedWait, DiagnosisFilter, DiagnosisFinding, DiagnosisSubject, LimitSource,
-    ScalableTopicWaitReason, WaitReason, WaitSeverity,
+    DiagnosisFilter, DiagnosisFinding, DiagnosisSubject, LimitSource, ScalableTopicWaitReason,
+    WaitDiagnosis, WaitReason, WaitSeverity,
 };
 use vela_engine::admin::{AdminResponse, DispatchRateScope, TopicRequest, TopicStats};
 use vela_engine::name::TopicName;
@@ -149,13 +149,13 @@ async fn streams_on(api: &ApiState, segment: &TopicName) -> BTreeSet<String> {
 }
 
 /// A scalable topic's layout, with cached subscription state of its sealed segments.
-struct SegmentAncestry {
+struct SegmentLayoutCache {
     stored: StoredScalableTopic,
     progress: ScalableSubscriptionProgress,
     streams: BTreeMap<u64, BTreeSet<String>>,
 }
 
-impl SegmentAncestry {
+impl SegmentLayoutCache {
     async fn load(api: &ApiState, segment: &TopicName) -> Option<Self> {
         let stored = StoredScalableTopic::find(api, segment).await.ok()??;
         Some(Self {
@@ -203,7 +203,7 @@ impl SegmentAncestry {
 /// consumers are still reading an ancestor segment.
 async fn name_ancestors(api: &ApiState, findings: &mut [DiagnosisFinding]) {
     // Cache only the last topic, because findings of the same severity are sorted by topic.
-    let mut last: Option<SegmentAncestry> = None;
+    let mut last: Option<SegmentLayoutCache> = None;
     for DiagnosisFinding { subject, wait } in findings {
         let (WaitReason::NoConsumer(backlog), Some(topic), Some(id)) =
             (&wait.cause, &subject.topic, subject.segment)
@@ -214,7 +214,7 @@ async fn name_ancestors(api: &ApiState, findings: &mut [DiagnosisFinding]) {
             .as_ref()
             .is_none_or(|it| it.stored.name.path() != topic.path())
         {
-            last = SegmentAncestry::load(api, topic).await;
+            last = SegmentLayoutCache::load(api, topic).await;
         }
         if let Some(lineage) = &mut last
             && let Some(ancestor) = lineage
@@ -233,7 +233,7 @@ async fn crowding(
     api: &ApiState,
     name: &TopicName,
     record: &ScalableTopic,
-) -> Option<DiagnosedWait> {
+) -> Option<WaitDiagnosis> {
     let segments = record.segments().len();
     let oldest = record.segments().iter().find(|it| !it.is_active());
     let oldest = oldest.filter(|_| segments >= CROWDED)?;
@@ -253,7 +253,7 @@ async fn crowding(
         true => WaitSeverity::Stopped,
         false => WaitSeverity::Waiting,
     };
-    Some(DiagnosedWait::new(WaitReason::Scalable(cause), severity, 0))
+    Some(WaitDiagnosis::new(WaitReason::Scalable(cause), severity, 0))
 }
 
 /// Adds the findings about whole scalable topics. Only the leader does this, because the leader
@@ -262,7 +262,7 @@ async fn add_layouts(
     api: &ApiState,
     filter: &DiagnosisFilter,
     tenant: Option<&str>,
-    report: &mut FindingsCollector,
+    report: &mut DiagnosticFindingCollector,
 ) -> Result<(), ApiError> {
     let within = (filter.topic.as_ref().map(|it| it.path().to_owned()))
         .or_else(|| tenant.map(|it| format!("{it}/")));
@@ -291,10 +291,10 @@ async fn add_layouts(
             .cloned()
             .map(ScalableTopicWaitReason::Unscaled);
         let failure =
-            failure.map(|it| DiagnosedWait::new(WaitReason::Scalable(it), WaitSeverity::Slowed, 0));
+            failure.map(|it| WaitDiagnosis::new(WaitReason::Scalable(it), WaitSeverity::Slowed, 0));
         // Report a topic as existing even if no client has opened any of its segments.
         let is_named = filter.topic.is_some() && report.findings.is_empty();
-        let unused = is_named.then(|| DiagnosedWait::new(WaitReason::None, WaitSeverity::Ok, 0));
+        let unused = is_named.then(|| WaitDiagnosis::new(WaitReason::None, WaitSeverity::Ok, 0));
         for wait in [crowding, failure, unused].into_iter().flatten() {
             let subject = DiagnosisSubject {
                 topic: Some(name.clone()),
@@ -314,7 +314,7 @@ pub(super) async fn complete(
     api: &ApiState,
     filter: &DiagnosisFilter,
     tenant: Option<&str>,
-    report: &mut FindingsCollector,
+    report: &mut DiagnosticFindingCollector,
 ) {
     let naming = tokio::time::timeout(OPTIONAL_READ, name_ancestors(api, &mut report.findings));
     if naming.await.is_err() {

@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use std::net::SocketAddr;
 use vela_engine::admin::DispatchRateScope;
 use vela_engine::admin::diagnosis::{
-    DiagnosedWait, DiagnosisFilter, DiagnosisFinding, DiagnosisSubject, LimitUnit, LimitUsage,
-    WaitReason, WaitSeverity, WorkQueueProblem,
+    DiagnosisFilter, DiagnosisFinding, DiagnosisSubject, LimitUnit, LimitUsage, WaitDiagnosis,
+    WaitReason, WaitSeverity, WorkQueueProblemKind,
 };
 use vela_engine::name::TopicName;
 use vela_log::Position;
@@ -42,7 +42,11 @@ pub(super) fn json(finding: &DiagnosisFinding, now_ms: u64) -> Value {
         state(wait.severity),
     );
     let sentence = match (wait.severity, now_ms.saturating_sub(wait.since_ms)) {
-        _ if matches!(wait.cause, WaitReason::Job(WorkQueueProblem::Discarded(..))) => {
+        _ if matches!(
+            wait.cause,
+            WaitReason::Job(WorkQueueProblemKind::Discarded(..))
+        ) =>
+        {
             format!("{subject_text} has discarded {cause}.")
         }
         (WaitSeverity::Ok, _) => format!("{subject_text} is not blocked by the broker."),
@@ -197,7 +201,7 @@ pub(super) fn subject_text(
 }
 
 /// Returns the clause that follows "because" in a finding's sentence.
-pub(super) fn cause(wait: &DiagnosedWait) -> String {
+pub(super) fn cause(wait: &WaitDiagnosis) -> String {
     let used = wait.usage.map_or_else(String::new, used);
     let rate = wait.usage.map_or_else(String::new, rate);
     let sub = |name| format!("subscription {}", quoted(name));

@@ -1,18 +1,18 @@
 //! The findings about reads, writes, jobs and threads that make no progress.
 
 use super::cluster;
-use crate::BrokerStateSample;
+use crate::BrokerMetricsSnapshot;
 use serde_json::Value;
 use vela_engine::admin::diagnosis::WaitSeverity::Stopped;
-use vela_system::stalls::{DetectedStall, StallSubject};
+use vela_system::stalls::{DetectedStall, MonitoredTaskKind};
 
-pub(super) fn findings(sample: &BrokerStateSample) -> Vec<Value> {
+pub(super) fn findings(sample: &BrokerMetricsSnapshot) -> Vec<Value> {
     let finding = |DetectedStall { subject, seconds }: &DetectedStall| {
         let remedy = match subject {
-            StallSubject::Thread(_) => {
+            MonitoredTaskKind::Thread(_) => {
                 "check the disk and the kernel's log, then restart the broker"
             }
-            StallSubject::Shard(..) => {
+            MonitoredTaskKind::Shard(..) => {
                 "check the disk or the bucket, and restart the broker if they work"
             }
         };

@@ -2,29 +2,32 @@
 //! rates and states.
 
 use super::backlogs::BacklogEstimator;
-use super::rows::OverviewRow;
+use super::rows::DashboardStatsRow;
 use crate::response::{ApiError, unexpected};
 use crate::{ApiState, wall_ms};
 use std::collections::BTreeMap;
-use vela_control::cores::ShardScan;
+use vela_control::cores::ShardOwnershipSnapshot;
 use vela_engine::admin::diagnosis::{DiagnosisFinding, WaitReason, WaitSeverity};
 use vela_engine::admin::{AdminRequest, AdminResponse, MetricValues, TopicMetrics};
 
 /// The overview rows collected from the cores. `partitions` and `subscriptions` are sorted by
-/// [`OverviewRow::key`].
+/// [`DashboardStatsRow::key`].
 #[derive(Default)]
-pub(super) struct OverviewRowSet {
+pub(super) struct DashboardRowSet {
     /// One row per partition or non-partitioned topic.
-    pub(super) partitions: Vec<OverviewRow>,
+    pub(super) partitions: Vec<DashboardStatsRow>,
     /// One row per subscription of each partition or non-partitioned topic.
-    pub(super) subscriptions: Vec<OverviewRow>,
+    pub(super) subscriptions: Vec<DashboardStatsRow>,
     /// Totals of the idle (unloaded) topics, per namespace and broker. Idle topics have no other
     /// rows.
-    pub(super) idle: Vec<OverviewRow>,
+    pub(super) idle: Vec<DashboardStatsRow>,
 }
 
-impl OverviewRowSet {
-    pub(super) async fn take(api: &ApiState, scan: &ShardScan) -> Result<Self, ApiError> {
+impl DashboardRowSet {
+    pub(super) async fn take(
+        api: &ApiState,
+        scan: &ShardOwnershipSnapshot,
+    ) -> Result<Self, ApiError> {
         let (mut survey, mut census) = (Self::default(), BacklogEstimator::new(api));
         let mut idle = BTreeMap::<String, MetricValues>::new();
         for core in api.cores.ids() {
@@ -55,7 +58,7 @@ impl OverviewRowSet {
         }
         let idle = idle
             .iter()
-            .map(|(name, sum)| OverviewRow::of_idle(name, sum, wall_ms()));
+            .map(|(name, sum)| DashboardStatsRow::of_idle(name, sum, wall_ms()));
         survey.idle = idle.collect();
         tokio::spawn(census.finish());
         survey.sort();
@@ -67,8 +70,8 @@ impl OverviewRowSet {
         let begun = self
             .partitions
             .pop_if(|last| *last.name == *topic.name.as_str());
-        let mut row =
-            begun.unwrap_or_else(|| OverviewRow::of_topic(&topic.name, topic.segment.is_some()));
+        let mut row = begun
+            .unwrap_or_else(|| DashboardStatsRow::of_topic(&topic.name, topic.segment.is_some()));
         if let Some(own) = &topic.own {
             row.add_own(own, now_ms);
         }
@@ -123,12 +126,15 @@ impl OverviewRowSet {
     }
 }
 
-fn find<'a>(rows: &'a mut [OverviewRow], key: (&str, Option<&str>)) -> Option<&'a mut OverviewRow> {
+fn find<'a>(
+    rows: &'a mut [DashboardStatsRow],
+    key: (&str, Option<&str>),
+) -> Option<&'a mut DashboardStatsRow> {
     let index = rows.binary_search_by(|row| row.key().cmp(&key)).ok()?;
     rows.get_mut(index)
 }
 
-fn measure(rows: &mut [OverviewRow], earlier: &[OverviewRow], seconds: f64) {
+fn measure(rows: &mut [DashboardStatsRow], earlier: &[DashboardStatsRow], seconds: f64) {
     let mut earlier = earlier.iter().peekable();
     for row in rows {
         while earlier.next_if(|old| old.key() < row.key()).is_some() {}

@@ -17,15 +17,15 @@ use crate::response::ApiError;
 const INTERVAL: Duration = Duration::from_secs(30);
 
 /// Number of findings by reason and severity.
-type FindingCounts = BTreeMap<(&'static str, WaitSeverity), u32>;
+type DiagnosticFindingCounts = BTreeMap<(&'static str, WaitSeverity), u32>;
 
 #[derive(Default)]
-pub(crate) struct FindingsMetric {
-    counts: watch::Sender<FindingCounts>,
+pub(crate) struct DiagnosticFindingsMetric {
+    counts: watch::Sender<DiagnosticFindingCounts>,
     was_scraped: AtomicBool,
 }
 
-impl FindingsMetric {
+impl DiagnosticFindingsMetric {
     pub(crate) fn record(&self) {
         self.was_scraped.store(true, Ordering::Relaxed);
         describe_gauge!(
@@ -47,10 +47,10 @@ impl FindingsMetric {
     }
 }
 
-async fn count(api: &ApiState) -> Result<FindingCounts, ApiError> {
+async fn count(api: &ApiState) -> Result<DiagnosticFindingCounts, ApiError> {
     let (query, mut counts) = (
         collect_held(api, DiagnosisFilter::default()).await?,
-        FindingCounts::new(),
+        DiagnosticFindingCounts::new(),
     );
     scan_findings(&api.cores, &query, |it| {
         *counts

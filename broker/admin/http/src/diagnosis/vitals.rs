@@ -2,10 +2,10 @@
 //! object store.
 
 use super::journal;
-use crate::{ApiState, BrokerStateSample};
+use crate::{ApiState, BrokerMetricsSnapshot};
 use serde_json::{Value, json};
 
-pub(super) async fn of_broker(api: &ApiState, sample: &BrokerStateSample) -> Value {
+pub(super) async fn of_broker(api: &ApiState, sample: &BrokerMetricsSnapshot) -> Value {
     const MIB: f64 = 1_048_576.0;
     let process = &api.metrics.process;
     let [(_, cpu, cpu_limit), (_, memory, memory_limit), ..] =

@@ -2,7 +2,7 @@
 //! that client.
 
 use crate::body::texts_by_name;
-use crate::given::{RawJson, RawJsonItems, RawJsonObject};
+use crate::given::{RawJson, RawJsonItemIter, RawJsonObject};
 use base64::Engine as _;
 use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
@@ -79,7 +79,7 @@ impl<'a> ClientJsonFields<'a> {
         })
     }
 
-    pub(super) fn list(&mut self, name: &str) -> Result<Option<RawJsonItems<'a>>, String> {
+    pub(super) fn list(&mut self, name: &str) -> Result<Option<RawJsonItemIter<'a>>, String> {
         self.take(name, "a list", RawJson::items)
     }
 

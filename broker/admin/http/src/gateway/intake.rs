@@ -5,7 +5,7 @@
 //! entry at a time, and gets the next entry once the WebSocket has taken the previous entry's
 //! messages. Further entries stay in the core, within the consumer's delivery window.
 
-use super::memory::{GatewayMemoryCharge, SocketMemoryAccount};
+use super::memory::{GatewayMemoryReservation, SocketMemoryAccount};
 use super::unpacking::{EntryMemoryEstimator, JOINED_MAX};
 use bytes::{Buf, Bytes};
 use std::io;
@@ -29,12 +29,12 @@ const STALL_SIGNAL: Duration = Duration::from_secs(1);
 
 /// Flow control gate that passes entries one at a time to the internal Pulsar client of a WebSocket
 /// or REST request.
-pub(super) struct EntryFlowGate {
+pub(super) struct EntryFlowController {
     pub(super) account: Arc<SocketMemoryAccount>,
     /// The WebSocket's share of the memory pool for chunked messages that are being reassembled.
     pub(super) incomplete: Arc<SocketMemoryAccount>,
     turn: Arc<Semaphore>,
-    passed: Mutex<Option<AdmittedEntryGuard>>,
+    passed: Mutex<Option<InFlightEntryGuard>>,
     has_passed: Notify,
     discarding: watch::Sender<bool>,
     shortage: watch::Sender<Option<OutOfMemory>>,
@@ -47,17 +47,17 @@ pub(super) struct EntryFlowGate {
 
 /// Guard for the entry that the gateway client is currently processing. The next entry is blocked
 /// until this guard is dropped.
-pub(super) struct AdmittedEntryGuard {
-    pub(super) charge: Option<GatewayMemoryCharge>,
+pub(super) struct InFlightEntryGuard {
+    pub(super) charge: Option<GatewayMemoryReservation>,
     /// For the first chunk of a message: the memory charge for the whole message, which the client
     /// keeps after this entry.
-    pub(super) begun: Option<GatewayMemoryCharge>,
+    pub(super) begun: Option<GatewayMemoryReservation>,
     /// For any chunk: the length in bytes of its message's UUID.
     pub(super) uuid_bytes: Option<usize>,
     _turn: OwnedSemaphorePermit,
 }
 
-impl EntryFlowGate {
+impl EntryFlowController {
     pub(super) fn new(
         account: Arc<SocketMemoryAccount>,
         incomplete: Arc<SocketMemoryAccount>,
@@ -77,7 +77,7 @@ impl EntryFlowGate {
 
     /// Waits until the client has processed another entry. The entry may not have produced a
     /// message.
-    pub(super) async fn next(&self) -> AdmittedEntryGuard {
+    pub(super) async fn next(&self) -> InFlightEntryGuard {
         loop {
             if let Some(passed) = self
                 .passed
@@ -112,7 +112,7 @@ impl EntryFlowGate {
             .ok()?
     }
 
-    fn pass(&self, passed: AdmittedEntryGuard) {
+    fn pass(&self, passed: InFlightEntryGuard) {
         *self.passed.lock().unwrap_or_else(PoisonError::into_inner) = Some(passed);
         self.has_passed.notify_one();
     }
@@ -131,13 +131,13 @@ impl EntryFlowGate {
         }
     }
 
-    async fn admit(&self, bytes: usize) -> Option<AdmittedEntryGuard> {
+    async fn admit(&self, bytes: usize) -> Option<InFlightEntryGuard> {
         let turn = self
             .wait(Arc::clone(&self.turn).acquire_owned())
             .await?
             .ok()?;
         let charge = self.wait(self.account.admit(bytes)).await;
-        Some(AdmittedEntryGuard {
+        Some(InFlightEntryGuard {
             charge: Some(charge?),
             begun: None,
             uuid_bytes: None,
@@ -150,10 +150,10 @@ impl EntryFlowGate {
     /// further entries.
     async fn admit_content(
         &self,
-        mut passed: AdmittedEntryGuard,
+        mut passed: InFlightEntryGuard,
         bytes: usize,
         entry: &EntryMemoryEstimator<'_>,
-    ) -> Option<AdmittedEntryGuard> {
+    ) -> Option<InFlightEntryGuard> {
         passed.uuid_bytes = entry.uuid_bytes();
         let (begun, completed, expanded) = (entry.begun(), entry.completed(), entry.expanded());
         if begun + completed + expanded > 0 {
@@ -195,30 +195,30 @@ impl EntryFlowGate {
 }
 
 type CoreStreamReader = BufReader<Box<dyn AsyncRead + Send + Unpin>>;
-type AdmittedFrame = (Bytes, Option<AdmittedEntryGuard>);
+type FlowControlledFrame = (Bytes, Option<InFlightEntryGuard>);
 type FrameReadFuture =
-    Pin<Box<dyn Future<Output = (CoreStreamReader, io::Result<AdmittedFrame>)> + Send>>;
+    Pin<Box<dyn Future<Output = (CoreStreamReader, io::Result<FlowControlledFrame>)> + Send>>;
 
-/// The byte stream from a core to a gateway client, with flow control by a [`EntryFlowGate`].
-pub(super) struct GatedCoreStream {
-    gate: Arc<EntryFlowGate>,
+/// The byte stream from a core to a gateway client, with flow control by a [`EntryFlowController`].
+pub(super) struct FlowControlledStream {
+    gate: Arc<EntryFlowController>,
     /// The future that reads the next frame. It is not polled until the client has consumed the
     /// current frame.
     reading: FrameReadFuture,
-    current: AdmittedFrame,
+    current: FlowControlledFrame,
     /// For a connection tunneled to another broker, its permit from the limit on tunnels. Held here
     /// because the WebSocket outlives the tunnel's HTTP/2 stream.
     tunnel: Option<OwnedSemaphorePermit>,
 }
 
-impl GatedCoreStream {
+impl FlowControlledStream {
     pub(super) fn new(
         socket: impl AsyncRead + Send + Unpin + 'static,
-        gate: Arc<EntryFlowGate>,
+        gate: Arc<EntryFlowController>,
     ) -> Self {
         Self {
             reading: reading(BufReader::new(Box::new(socket)), Arc::clone(&gate)),
-            current: AdmittedFrame::default(),
+            current: FlowControlledFrame::default(),
             gate,
             tunnel: None,
         }
@@ -226,7 +226,7 @@ impl GatedCoreStream {
 
     pub(super) fn of_tunnel(
         stream: impl AsyncRead + Send + Unpin + 'static,
-        gate: Arc<EntryFlowGate>,
+        gate: Arc<EntryFlowController>,
         permit: OwnedSemaphorePermit,
     ) -> Self {
         let mut intake = Self::new(stream, gate);
@@ -235,7 +235,7 @@ impl GatedCoreStream {
     }
 }
 
-impl AsyncRead for GatedCoreStream {
+impl AsyncRead for FlowControlledStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -258,7 +258,7 @@ impl AsyncRead for GatedCoreStream {
     }
 }
 
-impl Drop for GatedCoreStream {
+impl Drop for FlowControlledStream {
     fn drop(&mut self) {
         if self.tunnel.is_none() {
             self.gate.lost.notify_one();
@@ -266,7 +266,7 @@ impl Drop for GatedCoreStream {
     }
 }
 
-fn reading(mut source: CoreStreamReader, gate: Arc<EntryFlowGate>) -> FrameReadFuture {
+fn reading(mut source: CoreStreamReader, gate: Arc<EntryFlowController>) -> FrameReadFuture {
     Box::pin(async move {
         let frame = next_frame(&mut source, &gate).await;
         (source, frame)
@@ -275,8 +275,8 @@ fn reading(mut source: CoreStreamReader, gate: Arc<EntryFlowGate>) -> FrameReadF
 
 async fn next_frame(
     source: &mut CoreStreamReader,
-    gate: &EntryFlowGate,
-) -> io::Result<AdmittedFrame> {
+    gate: &EntryFlowController,
+) -> io::Result<FlowControlledFrame> {
     loop {
         let head = source.read_u64().await?;
         let (rest, command) = (

@@ -94,14 +94,14 @@ pub(super) struct SocketMemoryAccount {
     pool: GatewayMemoryPool,
     owner: Owner,
     own: MemoryLimit,
-    pooled: Mutex<PooledCharges>,
+    pooled: Mutex<GatewayReservationTracker>,
     first_pooled: Notify,
 }
 
 /// Tracks when each outstanding memory charge of one WebSocket or REST request was taken from the
 /// shared pool, in order.
 #[derive(Default)]
-struct PooledCharges {
+struct GatewayReservationTracker {
     since: BTreeMap<u64, Instant>,
     next: u64,
     /// Total size of the tracked charges, in bytes.
@@ -112,11 +112,11 @@ struct PooledCharges {
 }
 
 /// A charge of gateway memory, which is released when this value is dropped.
-pub(super) struct GatewayMemoryCharge {
+pub(super) struct GatewayMemoryReservation {
     account: Arc<SocketMemoryAccount>,
     bytes: usize,
     _reservation: Option<Reservation>,
-    /// The key in [`PooledCharges::since`], if the bytes are from the shared memory pool.
+    /// The key in [`GatewayReservationTracker::since`], if the bytes are from the shared memory pool.
     pooled: Option<u64>,
 }
 
@@ -132,7 +132,7 @@ impl SocketMemoryAccount {
     }
 
     /// Waits until `bytes` can be charged to the socket's own allowance, the pool or the reserve.
-    pub(super) async fn admit(self: &Arc<Self>, bytes: usize) -> GatewayMemoryCharge {
+    pub(super) async fn admit(self: &Arc<Self>, bytes: usize) -> GatewayMemoryReservation {
         tokio::select! {
             biased;
             own = self.own.reserve(bytes as u64), if bytes <= OWN_BYTES => self.charge(bytes, Some(own), None),
@@ -182,7 +182,7 @@ impl SocketMemoryAccount {
         self: &Arc<Self>,
         bytes: usize,
         most: usize,
-    ) -> GatewayMemoryCharge {
+    ) -> GatewayMemoryReservation {
         let (held, has_overdraft) = {
             let pooled = self.pooled();
             (pooled.bytes, pooled.overdraft.is_some())
@@ -205,7 +205,7 @@ impl SocketMemoryAccount {
     }
 
     /// Charges bytes that are already allocated, even if that exceeds the memory pool's capacity.
-    pub(super) fn force(self: &Arc<Self>, bytes: usize) -> GatewayMemoryCharge {
+    pub(super) fn force(self: &Arc<Self>, bytes: usize) -> GatewayMemoryReservation {
         match (bytes <= OWN_BYTES).then(|| self.own.try_reserve(bytes as u64)) {
             Some(Ok(own)) => self.charge(bytes, Some(own), None),
             _ => self.charge_pooled(bytes, self.pool.limit.force_reserve(bytes as u64)),
@@ -213,7 +213,7 @@ impl SocketMemoryAccount {
     }
 
     /// Counts `bytes` as broker buffer memory, without taking them from the pool.
-    pub(super) fn count(self: &Arc<Self>, bytes: usize) -> GatewayMemoryCharge {
+    pub(super) fn count(self: &Arc<Self>, bytes: usize) -> GatewayMemoryReservation {
         self.charge(bytes, None, None)
     }
 
@@ -236,7 +236,7 @@ impl SocketMemoryAccount {
         }
     }
 
-    fn pooled(&self) -> MutexGuard<'_, PooledCharges> {
+    fn pooled(&self) -> MutexGuard<'_, GatewayReservationTracker> {
         self.pooled.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -244,7 +244,7 @@ impl SocketMemoryAccount {
         self: &Arc<Self>,
         bytes: usize,
         reservation: Reservation,
-    ) -> GatewayMemoryCharge {
+    ) -> GatewayMemoryReservation {
         let mut pooled = self.pooled();
         if pooled.since.is_empty() {
             self.first_pooled.notify_one();
@@ -266,13 +266,13 @@ impl SocketMemoryAccount {
         bytes: usize,
         reservation: Option<Reservation>,
         pooled: Option<u64>,
-    ) -> GatewayMemoryCharge {
+    ) -> GatewayMemoryReservation {
         self.pool
             .limiter
             .memory()
             .allocated(Holder::Outbound, bytes);
         self.pool.limiter.reconsider();
-        GatewayMemoryCharge {
+        GatewayMemoryReservation {
             account: Arc::clone(self),
             bytes,
             _reservation: reservation,
@@ -281,13 +281,13 @@ impl SocketMemoryAccount {
     }
 }
 
-impl GatewayMemoryCharge {
+impl GatewayMemoryReservation {
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 }
 
-impl Drop for GatewayMemoryCharge {
+impl Drop for GatewayMemoryReservation {
     fn drop(&mut self) {
         if let Some(key) = self.pooled {
             let mut pooled = self.account.pooled();

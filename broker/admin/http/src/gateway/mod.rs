@@ -16,14 +16,14 @@ mod rest;
 mod unpacking;
 mod websocket;
 
-use self::intake::{EntryFlowGate, GatedCoreStream};
+use self::intake::{EntryFlowController, FlowControlledStream};
 use self::memory::{GatewayMemoryPool, SocketMemoryAccount};
-use crate::HttpBrokerAccess;
-use crate::authentication::CredentialExpiry;
+use crate::HttpServerBackend;
+use crate::authentication::CredentialExpiryTime;
 use crate::cluster::peers::PeerBrokerClient;
 use crate::response::{self, ApiError};
 use crate::routes::AuthorizedRoutes;
-use crate::socket::BudgetedSocket;
+use crate::socket::BufferLimitedSocket;
 use axum::extract::{ConnectInfo, FromRequestParts, RawPathParams};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
@@ -85,7 +85,7 @@ pub(crate) struct MessagingGateway {
     /// the admin API stays reachable.
     sockets: crate::pool::FairPermitPool,
     replays: crate::pool::FairPermitPool,
-    pub(crate) producer_names: rest::ProducerNameLocker,
+    pub(crate) producer_names: rest::ProducerNameLockManager,
 }
 
 pub(crate) fn routes() -> AuthorizedRoutes {
@@ -95,7 +95,10 @@ pub(crate) fn routes() -> AuthorizedRoutes {
 }
 
 impl MessagingGateway {
-    pub(crate) fn new(broker: &dyn HttpBrokerAccess, peers: Option<Arc<PeerBrokerClient>>) -> Self {
+    pub(crate) fn new(
+        broker: &dyn HttpServerBackend,
+        peers: Option<Arc<PeerBrokerClient>>,
+    ) -> Self {
         let connections = broker.configuration().settings.max_http_server_connections;
         Self {
             dialer: broker.dialer(),
@@ -105,15 +108,15 @@ impl MessagingGateway {
             incomplete: GatewayMemoryPool::new(broker.limiter(), broker.account()),
             sockets: crate::pool::FairPermitPool::new(connections.div_ceil(2)),
             replays: crate::pool::FairPermitPool::new(replay::REPLAYS),
-            producer_names: rest::ProducerNameLocker::new(peers.clone()),
+            producer_names: rest::ProducerNameLockManager::new(peers.clone()),
             peers,
         }
     }
 
     /// Opens a connection to a local core, which sees it as coming from `peer`.
-    pub(crate) fn dial(&self, peer: SocketAddr) -> io::Result<BudgetedSocket> {
+    pub(crate) fn dial(&self, peer: SocketAddr) -> io::Result<BufferLimitedSocket> {
         let stream = tokio::net::TcpStream::from_std(self.dialer.dial(peer)?)?;
-        Ok(BudgetedSocket::new(stream, &self.socket_budget))
+        Ok(BufferLimitedSocket::new(stream, &self.socket_budget))
     }
 
     /// Connects a client to a core on behalf of `caller`. `kind` becomes part of the client version
@@ -131,11 +134,11 @@ impl MessagingGateway {
             SocketMemoryAccount::new(&self.outbound, caller.payer),
             SocketMemoryAccount::new(&self.incomplete, caller.payer),
         );
-        let gate = Arc::new(EntryFlowGate::new(outbound, incomplete));
+        let gate = Arc::new(EntryFlowController::new(outbound, incomplete));
         let mut builder = Client::builder("pulsar://vela:0")
             .connection(
-                GatedCoreStream::new(reader, Arc::clone(&gate)),
-                ResetOnDrop(writer),
+                FlowControlledStream::new(reader, Arc::clone(&gate)),
+                ResetOnDropWriter(writer),
             )
             .client_version(format!("Vela-{kind}-v{}", env!("CARGO_PKG_VERSION")))
             .operation_timeout(OPEN_TIMEOUT)
@@ -159,7 +162,7 @@ impl MessagingGateway {
 /// An internal client with its connection to a core. Dropping this value closes the connection.
 struct GatewayClient {
     client: Client,
-    gate: Arc<EntryFlowGate>,
+    gate: Arc<EntryFlowController>,
 }
 
 impl Drop for GatewayClient {
@@ -170,9 +173,9 @@ impl Drop for GatewayClient {
 
 /// The write half of a connection to a core, which ignores shutdown. Sending a FIN before the reset
 /// would leave the port in TIME_WAIT.
-struct ResetOnDrop(WriteHalf<BudgetedSocket>);
+struct ResetOnDropWriter(WriteHalf<BufferLimitedSocket>);
 
-impl AsyncWrite for ResetOnDrop {
+impl AsyncWrite for ResetOnDropWriter {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -216,7 +219,7 @@ struct GatewayCaller {
     peer: SocketAddr,
     /// The authenticated identity, or `None` if authentication is disabled.
     principal: Option<Principal>,
-    expiry: Option<CredentialExpiry>,
+    expiry: Option<CredentialExpiryTime>,
     /// Whose share of the gateway's memory and connection pools is used: the tenant in the request
     /// path, or else the client's role.
     owner: Owner,

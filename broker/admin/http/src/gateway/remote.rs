@@ -1,7 +1,7 @@
 //! Connects a gateway client to the other brokers of a cluster.
 
 use super::OPEN_TIMEOUT;
-use super::intake::{EntryFlowGate, GatedCoreStream};
+use super::intake::{EntryFlowController, FlowControlledStream};
 use crate::cluster::peers::PeerBrokerClient;
 use std::io;
 use std::net::SocketAddr;
@@ -16,14 +16,14 @@ pub(super) struct TopicOwnerConnector {
     peers: Arc<PeerBrokerClient>,
     client: SocketAddr,
     /// The flow control gate, which entries from all brokers share.
-    gate: Arc<EntryFlowGate>,
+    gate: Arc<EntryFlowController>,
 }
 
 impl TopicOwnerConnector {
     pub(super) fn new(
         peers: Arc<PeerBrokerClient>,
         client: SocketAddr,
-        gate: Arc<EntryFlowGate>,
+        gate: Arc<EntryFlowController>,
     ) -> Self {
         Self {
             peers,
@@ -56,7 +56,7 @@ impl OtherBrokers for TopicOwnerConnector {
                 .await;
             let (stream, permit) = opened.map_err(|error| io::Error::other(error.to_string()))?;
             let (reader, writer) = tokio::io::split(stream);
-            let intake = GatedCoreStream::of_tunnel(reader, Arc::clone(&self.gate), permit);
+            let intake = FlowControlledStream::of_tunnel(reader, Arc::clone(&self.gate), permit);
             Ok((Box::new(intake) as _, Box::new(writer) as _))
         })
     }

@@ -6,9 +6,9 @@ use axum::http::{Method, StatusCode};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use vela_control::migration::MigrationPlan;
+use vela_control::migration::ClusterMigrationConfig;
 use vela_control::store::document;
-use vela_control::topic_list::{TopicList, parsed};
+use vela_control::topic_list::{PagedTopicIterator, parsed};
 use vela_control::{ControlPlane, Result};
 use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::authorization::permissions::{AUTH_POLICIES, DESTINATION_AUTH};
@@ -18,7 +18,7 @@ use vela_log::summary::COMPACTION_CURSOR;
 use vela_metadata::keys::DOMAINS;
 use vela_metadata::policy::namespace;
 use vela_metadata::{JsonDocument, Table};
-use vela_replication_io::{RemoteCluster, encode, topic_path};
+use vela_replication_io::{RemoteClusterClient, encode, topic_path};
 
 /// Number of topics that are created concurrently on the target cluster.
 const AT_ONCE: usize = 8;
@@ -33,15 +33,20 @@ const NOT_COPIED: [&str; 4] = [
 
 pub(super) struct NamespaceMigrationCopier<'a> {
     api: &'a ControlPlane,
-    remote: RemoteCluster,
+    remote: RemoteClusterClient,
     /// The namespace being migrated, as `tenant/namespace`.
     name: &'a str,
 }
 
 impl<'a> NamespaceMigrationCopier<'a> {
-    pub(super) fn new(api: &'a ControlPlane, plan: &MigrationPlan, name: &'a str) -> Result<Self> {
-        let remote = RemoteCluster::new(plan.new_cluster().url(), &plan.urls, &api.settings())
-            .map_err(unreached)?;
+    pub(super) fn new(
+        api: &'a ControlPlane,
+        plan: &ClusterMigrationConfig,
+        name: &'a str,
+    ) -> Result<Self> {
+        let remote =
+            RemoteClusterClient::new(plan.new_cluster().url(), &plan.urls, &api.settings())
+                .map_err(unreached)?;
         Ok(Self { api, remote, name })
     }
 
@@ -146,7 +151,7 @@ impl<'a> NamespaceMigrationCopier<'a> {
                 }
             }
         }
-        let mut list = TopicList::new(self.api, self.name, &["persistent"]);
+        let mut list = PagedTopicIterator::new(self.api, self.name, &["persistent"]);
         loop {
             let Some(mut names) = list.next_parsed().await? else {
                 return Ok(());

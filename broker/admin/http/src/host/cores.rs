@@ -1,6 +1,6 @@
 //! Sends requests from the HTTP thread to this broker's cores, through their mailboxes.
 
-use crate::HttpBrokerAccess;
+use crate::HttpServerBackend;
 use crate::pool::FairPermitPool;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ const RETRY: Duration = Duration::from_millis(5);
 
 /// Sends requests to the local cores, and limits the number in flight.
 pub(super) struct CoreRequestSender {
-    broker: Arc<dyn HttpBrokerAccess>,
+    broker: Arc<dyn HttpServerBackend>,
     in_flight: FairPermitPool,
     /// Per-core limits on concurrent stats requests.
     reports: Vec<FairPermitPool>,
@@ -30,7 +30,7 @@ pub(super) struct CoreRequestSender {
 }
 
 impl CoreRequestSender {
-    pub(super) fn new(broker: Arc<dyn HttpBrokerAccess>, timeout: Duration) -> Self {
+    pub(super) fn new(broker: Arc<dyn HttpServerBackend>, timeout: Duration) -> Self {
         let reports = broker.account().part(MEMORY_PER_REPORT, IN_FLIGHT).max(1);
         Self {
             reports: (0..broker.topology().routing.cores())

@@ -1,4 +1,4 @@
-//! Implements the control plane's `ControlPlaneHost` traits on the HTTP thread.
+//! Implements the control plane's `ControlPlaneEnvironment` traits on the HTTP thread.
 
 mod copy;
 mod cores;
@@ -8,7 +8,7 @@ mod store;
 
 use self::cores::CoreRequestSender;
 use self::lock::MetadataChangeLock;
-use crate::HttpBrokerAccess;
+use crate::HttpServerBackend;
 use crate::cluster::peers::{FENCED_SHARD, INVENTORY, PeerBrokerClient, SHARD, TALLIES};
 use crate::gateway::MessagingGateway;
 use crate::job_status::BackgroundJobStatus;
@@ -24,12 +24,13 @@ use vela_base::format::Format;
 use vela_config::Settings;
 use vela_control::forward::{ForwardedShardRequest, ListShardTopicsRequest};
 use vela_control::host::{
-    BrokerCallError, CallLimits, MemoryLease, OpaqueLockGuard, ShardRequestTransport,
+    AdminMemoryReservation, BrokerCallError, BrokerCallLimits, OpaqueLockGuard,
+    ShardRequestTransport,
 };
 use vela_control::jobs::BackgroundJobReport;
-use vela_control::{ControlError, ControlErrorKind, ControlPlaneHost, Result};
-use vela_engine::admin::{AdminRequest, AdminResponse, ShardInventory};
-use vela_engine::cluster::{BrokerId, ClusterMap};
+use vela_control::{ControlError, ControlErrorKind, ControlPlaneEnvironment, Result};
+use vela_engine::admin::{AdminRequest, AdminResponse, ShardTopicList};
+use vela_engine::cluster::{BrokerId, ClusterTopologySnapshot};
 use vela_engine::message::CoreId;
 use vela_limiter::Owner;
 
@@ -42,8 +43,8 @@ const LISTS: u64 = 16;
 /// for their replicators to create.
 const CALLS: u64 = 32;
 
-pub(super) struct HttpControlPlaneHost {
-    broker: Arc<dyn HttpBrokerAccess>,
+pub(super) struct HttpControlPlaneEnv {
+    broker: Arc<dyn HttpServerBackend>,
     pub(super) peers: Option<Arc<PeerBrokerClient>>,
     pub(super) gateway: Arc<MessagingGateway>,
     pub(super) answers: MemoryPool,
@@ -60,8 +61,8 @@ fn unreached(text: String) -> ControlError {
     ControlErrorKind::Unavailable.with(&text)
 }
 
-impl HttpControlPlaneHost {
-    pub(super) fn new(broker: Arc<dyn HttpBrokerAccess>, timeout: Duration) -> Self {
+impl HttpControlPlaneEnv {
+    pub(super) fn new(broker: Arc<dyn HttpServerBackend>, timeout: Duration) -> Self {
         let peers = broker
             .cluster()
             .map(|cluster| Arc::new(PeerBrokerClient::new(cluster, Arc::clone(&broker))));
@@ -79,7 +80,7 @@ impl HttpControlPlaneHost {
         }
     }
 
-    fn deadline(&self, limits: CallLimits) -> Instant {
+    fn deadline(&self, limits: BrokerCallLimits) -> Instant {
         self.start + Duration::from_millis(limits.deadline_ms)
     }
 
@@ -88,7 +89,7 @@ impl HttpControlPlaneHost {
         to: BrokerId,
         name: &str,
         request: &impl Serialize,
-        limits: CallLimits,
+        limits: BrokerCallLimits,
     ) -> Result<A, BrokerCallError> {
         let alone = || BrokerCallError::NotSent("The broker is not part of a cluster".into());
         let peers = self.peers.as_ref().ok_or_else(alone)?;
@@ -99,12 +100,12 @@ impl HttpControlPlaneHost {
 }
 
 #[async_trait]
-impl ShardRequestTransport for HttpControlPlaneHost {
-    fn map(&self) -> Option<Arc<ClusterMap>> {
+impl ShardRequestTransport for HttpControlPlaneEnv {
+    fn map(&self) -> Option<Arc<ClusterTopologySnapshot>> {
         self.peers.as_ref().map(|it| it.cluster.current_map())
     }
 
-    async fn map_changed(&self, from: &Arc<ClusterMap>) {
+    async fn map_changed(&self, from: &Arc<ClusterTopologySnapshot>) {
         match &self.peers {
             Some(peers) => peers.cluster.until(|map| !std::ptr::eq(map, &**from)).await,
             None => std::future::pending().await,
@@ -115,7 +116,7 @@ impl ShardRequestTransport for HttpControlPlaneHost {
         &self,
         core: CoreId,
         request: AdminRequest,
-        limits: CallLimits,
+        limits: BrokerCallLimits,
     ) -> Result<AdminResponse> {
         self.cores
             .ask(core, request, limits.owner, self.deadline(limits))
@@ -130,7 +131,7 @@ impl ShardRequestTransport for HttpControlPlaneHost {
         &self,
         to: BrokerId,
         call: &ForwardedShardRequest,
-        limits: CallLimits,
+        limits: BrokerCallLimits,
     ) -> Result<AdminResponse, BrokerCallError> {
         if call.fence.is_some() {
             match self.call(to, FENCED_SHARD, call, limits).await {
@@ -148,8 +149,8 @@ impl ShardRequestTransport for HttpControlPlaneHost {
         &self,
         to: BrokerId,
         wanted: &ListShardTopicsRequest,
-        limits: CallLimits,
-    ) -> Result<Vec<ShardInventory>, BrokerCallError> {
+        limits: BrokerCallLimits,
+    ) -> Result<Vec<ShardTopicList>, BrokerCallError> {
         self.call(to, INVENTORY, wanted, limits).await
     }
 
@@ -157,7 +158,7 @@ impl ShardRequestTransport for HttpControlPlaneHost {
         &self,
         to: BrokerId,
         namespaces: &[String],
-        limits: CallLimits,
+        limits: BrokerCallLimits,
     ) -> Result<Vec<(u32, u32)>, BrokerCallError> {
         self.call(to, TALLIES, &namespaces, limits).await
     }
@@ -177,7 +178,7 @@ impl ShardRequestTransport for HttpControlPlaneHost {
 }
 
 #[async_trait]
-impl ControlPlaneHost for HttpControlPlaneHost {
+impl ControlPlaneEnvironment for HttpControlPlaneEnv {
     fn now_ms(&self) -> u64 {
         self.start.elapsed().as_millis() as u64
     }
@@ -209,7 +210,7 @@ impl ControlPlaneHost for HttpControlPlaneHost {
         }
     }
 
-    async fn lease(&self, owner: Owner, bytes: u64) -> Box<dyn MemoryLease> {
+    async fn lease(&self, owner: Owner, bytes: u64) -> Box<dyn AdminMemoryReservation> {
         Box::new(self.answers.wait(owner, bytes).await)
     }
 

@@ -1,26 +1,27 @@
 //! Gives the control plane access to remote clusters, through their admin API.
 
 use super::copy::NamespaceMigrationCopier;
-use super::{HttpControlPlaneHost, unreached};
+use super::{HttpControlPlaneEnv, unreached};
 use crate::gateway::InternalProducer;
 use async_trait::async_trait;
 use bytes::Bytes;
 use vela_client::SchemaInfo;
 use vela_client::schema::SchemaType;
-use vela_control::host::{PolicyEventProducer, RemoteClusterAccess};
-use vela_control::migration::MigrationPlan;
+use vela_control::host::{PolicyEventProducer, RemoteClusterGateway};
+use vela_control::migration::ClusterMigrationConfig;
 use vela_control::{ControlErrorKind, ControlPlane, Result};
 use vela_engine::name::TopicName;
 use vela_metadata::{JsonDocument, Table};
-use vela_replication_io::RemoteCluster;
+use vela_replication_io::RemoteClusterClient;
 
-async fn remote(control: &ControlPlane, cluster: &str) -> Result<RemoteCluster> {
+async fn remote(control: &ControlPlane, cluster: &str) -> Result<RemoteClusterClient> {
     let record = control.store.document(Table::Cluster.key(cluster)).await?;
-    RemoteCluster::new(cluster, &record.unwrap_or_default(), &control.settings()).map_err(unreached)
+    RemoteClusterClient::new(cluster, &record.unwrap_or_default(), &control.settings())
+        .map_err(unreached)
 }
 
 #[async_trait]
-impl RemoteClusterAccess for HttpControlPlaneHost {
+impl RemoteClusterGateway for HttpControlPlaneEnv {
     async fn partitions(
         &self,
         control: &ControlPlane,
@@ -72,7 +73,7 @@ impl RemoteClusterAccess for HttpControlPlaneHost {
     async fn copy_namespace(
         &self,
         control: &ControlPlane,
-        plan: &MigrationPlan,
+        plan: &ClusterMigrationConfig,
         name: &str,
         policies: &JsonDocument,
     ) -> Result<()> {
@@ -84,7 +85,7 @@ impl RemoteClusterAccess for HttpControlPlaneHost {
     async fn copy_topics(
         &self,
         control: &ControlPlane,
-        plan: &MigrationPlan,
+        plan: &ClusterMigrationConfig,
         name: &str,
     ) -> Result<()> {
         NamespaceMigrationCopier::new(control, plan, name)?

@@ -1,32 +1,34 @@
 //! Gives the control plane access to the metadata store, through the store's thread.
 
-use super::HttpControlPlaneHost;
+use super::HttpControlPlaneEnv;
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use vela_control::host::{MetadataStore, OpaqueLockGuard, VersionedBytes};
-use vela_control::{AdminRejection, ControlError, ControlErrorKind, Result};
-use vela_log_io::meta::{MetaError, MetaReply, MetaRequest, MetaResult};
+use vela_control::{AdminRejectionReason, ControlError, ControlErrorKind, Result};
+use vela_log_io::meta::{
+    LocalMetadataError, LocalMetadataRequest, LocalMetadataResponse, LocalMetadataResult,
+};
 
 /// Timeout for a change to be stored and applied by every core.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn callback() -> (
-    Box<dyn FnOnce(MetaResult) + Send>,
-    oneshot::Receiver<MetaResult>,
+    Box<dyn FnOnce(LocalMetadataResult) + Send>,
+    oneshot::Receiver<LocalMetadataResult>,
 ) {
     let (sender, receiver) = oneshot::channel();
-    let done = move |result: MetaResult| {
+    let done = move |result: LocalMetadataResult| {
         // Ignore a send failure: the HTTP client may have disconnected.
         let _ = sender.send(result);
     };
     (Box::new(done), receiver)
 }
 
-async fn reply(receiver: oneshot::Receiver<MetaResult>) -> Result<MetaResult> {
+async fn reply(receiver: oneshot::Receiver<LocalMetadataResult>) -> Result<LocalMetadataResult> {
     match tokio::time::timeout(TIMEOUT, receiver).await {
-        Ok(result) => Ok(result.unwrap_or(Err(MetaError::Closed))),
+        Ok(result) => Ok(result.unwrap_or(Err(LocalMetadataError::Closed))),
         Err(_) => Err(ControlErrorKind::OutcomeUnknown.with(&format!(
             "the change was not stored and applied by every core within {} s; see GET /admin/v2/brokers/health",
             TIMEOUT.as_secs()
@@ -35,15 +37,21 @@ async fn reply(receiver: oneshot::Receiver<MetaResult>) -> Result<MetaResult> {
 }
 
 /// Converts a metadata store error, or a reply of an unexpected type, to a control plane error.
-fn failure(result: MetaResult) -> ControlError {
+fn failure(result: LocalMetadataResult) -> ControlError {
     let error = result.map_or_else(
         |error| error,
-        |reply| MetaError::Unavailable(format!("unexpected answer {reply:?}")),
+        |reply| LocalMetadataError::Unavailable(format!("unexpected answer {reply:?}")),
     );
     let kind = match error {
-        MetaError::Backpressure | MetaError::Closed => ControlErrorKind::Unavailable,
-        MetaError::TooLarge { .. } => ControlErrorKind::Refused(AdminRejection::TooLarge),
-        MetaError::Conflict { .. } => ControlErrorKind::Refused(AdminRejection::Conflict),
+        LocalMetadataError::Backpressure | LocalMetadataError::Closed => {
+            ControlErrorKind::Unavailable
+        }
+        LocalMetadataError::TooLarge { .. } => {
+            ControlErrorKind::Refused(AdminRejectionReason::TooLarge)
+        }
+        LocalMetadataError::Conflict { .. } => {
+            ControlErrorKind::Refused(AdminRejectionReason::Conflict)
+        }
         _ => ControlErrorKind::Internal,
     };
     kind.with(&error.to_string())
@@ -55,8 +63,8 @@ fn versioned(
     VersionedBytes { value, version }
 }
 
-impl HttpControlPlaneHost {
-    async fn send(&self, request: MetaRequest) -> Result<MetaResult> {
+impl HttpControlPlaneEnv {
+    async fn send(&self, request: LocalMetadataRequest) -> Result<LocalMetadataResult> {
         let (done, receiver) = callback();
         self.broker.metadata(request, done);
         reply(receiver).await
@@ -64,10 +72,10 @@ impl HttpControlPlaneHost {
 }
 
 #[async_trait]
-impl MetadataStore for HttpControlPlaneHost {
+impl MetadataStore for HttpControlPlaneEnv {
     async fn get(&self, key: String) -> Result<Option<VersionedBytes>> {
-        match self.send(MetaRequest::Get { key }).await? {
-            Ok(MetaReply::Value(value)) => Ok(value.map(versioned)),
+        match self.send(LocalMetadataRequest::Get { key }).await? {
+            Ok(LocalMetadataResponse::Value(value)) => Ok(value.map(versioned)),
             other => Err(failure(other)),
         }
     }
@@ -79,14 +87,16 @@ impl MetadataStore for HttpControlPlaneHost {
     ) -> Result<Vec<(String, VersionedBytes)>> {
         let (done, receiver) = callback();
         match with_values {
-            true => self.broker.metadata(MetaRequest::List { prefix }, done),
+            true => self
+                .broker
+                .metadata(LocalMetadataRequest::List { prefix }, done),
             false => self
                 .broker
                 .metadata_keys(prefix, done)
                 .map_err(|it| failure(Err(it)))?,
         }
         match reply(receiver).await? {
-            Ok(MetaReply::List(all)) => Ok(all
+            Ok(LocalMetadataResponse::List(all)) => Ok(all
                 .into_iter()
                 .map(|(key, it)| (key, versioned(it)))
                 .collect()),
@@ -96,24 +106,27 @@ impl MetadataStore for HttpControlPlaneHost {
 
     async fn put(&self, key: String, value: Bytes, expected: Option<u64>) -> Result<Option<u64>> {
         match self
-            .send(MetaRequest::Put {
+            .send(LocalMetadataRequest::Put {
                 key,
                 value,
                 expected,
             })
             .await?
         {
-            Ok(MetaReply::Version(version)) => Ok(Some(version)),
-            Err(MetaError::Conflict { .. }) => Ok(None),
+            Ok(LocalMetadataResponse::Version(version)) => Ok(Some(version)),
+            Err(LocalMetadataError::Conflict { .. }) => Ok(None),
             other => Err(failure(other)),
         }
     }
 
     async fn delete(&self, key: String) -> Result<bool> {
         let expected = None;
-        match self.send(MetaRequest::Delete { key, expected }).await? {
+        match self
+            .send(LocalMetadataRequest::Delete { key, expected })
+            .await?
+        {
             Ok(_) => Ok(true),
-            Err(MetaError::Absent(_)) => Ok(false),
+            Err(LocalMetadataError::Absent(_)) => Ok(false),
             other => Err(failure(other)),
         }
     }

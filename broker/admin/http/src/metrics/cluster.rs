@@ -3,14 +3,14 @@
 use super::{float, journal};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use vela_cluster::ClusterNodeStatus;
-use vela_engine::cluster::{ClusterMap, ShardOwnerInfo};
+use vela_engine::cluster::{ClusterTopologySnapshot, ShardOwnerInfo};
 
 const WAIT: &str = "vela_cluster_journal_wait_seconds";
 
 /// A metric's name, its help text, and the function that reads its value.
 type ClusterMetricSpec<Of, T> = (&'static str, &'static str, fn(&Of) -> T);
 
-const PLACEMENT: [ClusterMetricSpec<ClusterMap, usize>; 4] = [
+const PLACEMENT: [ClusterMetricSpec<ClusterTopologySnapshot, usize>; 4] = [
     (
         "vela_cluster_brokers",
         "Live brokers, as this broker sees them",
@@ -119,13 +119,13 @@ const COUNTERS: [ClusterMetricSpec<ClusterNodeStatus, u64>; 6] = [
     ),
 ];
 
-fn shards(map: &ClusterMap, counts: impl Fn(&ShardOwnerInfo) -> bool) -> usize {
+fn shards(map: &ClusterTopologySnapshot, counts: impl Fn(&ShardOwnerInfo) -> bool) -> usize {
     map.shards.iter().filter(|each| counts(each)).count()
 }
 
 /// Records the cluster metrics in the local recorder. `status` is `None` if the cluster node did
 /// not respond.
-pub(super) fn record(map: &ClusterMap, status: Option<&ClusterNodeStatus>) {
+pub(super) fn record(map: &ClusterTopologySnapshot, status: Option<&ClusterNodeStatus>) {
     for (name, help, value) in PLACEMENT {
         describe_gauge!(name, help);
         gauge!(name).set(float(value(map) as u64));

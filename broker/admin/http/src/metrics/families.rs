@@ -3,7 +3,7 @@
 
 use vela_engine::admin::transactions::{CoordinatorMetrics, TopicTransactionCounts};
 use vela_engine::admin::{
-    CompactionStats, EntryWriteStats, MetricValues, QuotaStats, ThrottleStats,
+    BacklogQuotaStats, CompactionStats, EntryWriteStats, MetricValues, ThrottleStats,
 };
 
 /// The kind of entity that a metric series describes.
@@ -128,7 +128,7 @@ macro_rules! families {
     }};
     // Omit the quota and dispatch rate series for a topic that never had such limits.
     (quota $value:expr) => {{
-        const VALUE: fn(&QuotaStats) -> Option<u64> = $value;
+        const VALUE: fn(&BacklogQuotaStats) -> Option<u64> = $value;
         |of, _| of.quota.as_deref().map_or(MetricNumber::None, |of| VALUE(of).map_or(MetricNumber::Signed(-1), MetricNumber::Count))
     }};
     (throttle $value:expr) => {{

@@ -1,11 +1,11 @@
 //! Metrics of TLS handshakes, and of connections that have not authenticated.
 
-use super::{BrokerStateSample, float};
+use super::{BrokerMetricsSnapshot, float};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 
 /// Records the TLS and unauthenticated connection metrics in the current recorder.
-pub(super) fn record(sample: &BrokerStateSample) {
-    let BrokerStateSample {
+pub(super) fn record(sample: &BrokerMetricsSnapshot) {
+    let BrokerMetricsSnapshot {
         tls,
         unauthenticated,
         ..

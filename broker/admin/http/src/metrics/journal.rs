@@ -3,7 +3,7 @@
 
 use super::float;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
-use vela_cluster::FastStoreStatus;
+use vela_cluster::LowLatencyStoreStatus;
 use vela_object_store::DatabaseStatus;
 
 const AVOIDED: &str = "vela_journal_store_avoided";
@@ -16,7 +16,7 @@ fn set(name: &'static str, help: &'static str, value: Option<u64>) {
     }
 }
 
-pub(super) fn record_store(detour: &FastStoreStatus) {
+pub(super) fn record_store(detour: &LowLatencyStoreStatus) {
     set(
         "vela_journal_store_in_use",
         "1 while the journal is written to the store of journalUrl, 0 while it is written to the bucket",

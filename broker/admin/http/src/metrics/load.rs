@@ -1,8 +1,8 @@
 //! `/admin/v2/broker-stats/metrics` and `load-report`: the traffic of namespaces and bundles as
 //! JSON, for admin consoles.
 
-use super::ScrapePermit;
-use crate::answer::{self, LazyJson, LazyJsonObject};
+use super::MetricsScrapePermit;
+use crate::answer::{self, LazyJsonObject, LazyJsonValue};
 use crate::response::{ApiError, unexpected};
 use crate::routes::Operation::ManageBroker;
 use crate::routes::{AuthorizedRoutes, get};
@@ -56,16 +56,16 @@ pub(crate) async fn visit(
     Ok(scan.is_complete())
 }
 
-type MetricTotalsByGroup = BTreeMap<String, MetricValues>;
+type GroupedMetricTotals = BTreeMap<String, MetricValues>;
 
 /// Aggregates all pages of metrics with `add`. Also returns the scrape permit, which bounds the
 /// number of such aggregates in memory.
 async fn sums(
     api: &ApiState,
-    add: impl Fn(&mut MetricTotalsByGroup, TopicMetricsPage),
-) -> Result<(MetricTotalsByGroup, ScrapePermit), ApiError> {
+    add: impl Fn(&mut GroupedMetricTotals, TopicMetricsPage),
+) -> Result<(GroupedMetricTotals, MetricsScrapePermit), ApiError> {
     let mut scrape = api.metrics.admit(api).await?;
-    let mut sums = MetricTotalsByGroup::new();
+    let mut sums = GroupedMetricTotals::new();
     if !visit(api, |page| add(&mut sums, page)).await? {
         return Err(shards_moving().into());
     }
@@ -73,7 +73,7 @@ async fn sums(
     Ok((sums, scrape))
 }
 
-fn add_topic(sums: &mut MetricTotalsByGroup, group: String, topic: &TopicMetrics) {
+fn add_topic(sums: &mut GroupedMetricTotals, group: String, topic: &TopicMetrics) {
     let sum = sums.entry(group).or_default();
     let subscriptions = topic.subscriptions.iter().map(|each| &each.values);
     topic
@@ -95,7 +95,7 @@ async fn namespaces(api: ApiState) -> ApiResult {
     answer::of(&api, sums.await?, |(sums, _)| namespaces_json(sums)).await
 }
 
-fn namespaces_json(sums: &MetricTotalsByGroup) -> LazyJson<'_> {
+fn namespaces_json(sums: &GroupedMetricTotals) -> LazyJsonValue<'_> {
     let rows = sums.iter().map(|(namespace, sum)| {
         json!({
             "dimensions": { "namespace": namespace },
@@ -108,7 +108,7 @@ fn namespaces_json(sums: &MetricTotalsByGroup) -> LazyJson<'_> {
             },
         })
     });
-    LazyJson::array(rows)
+    LazyJsonValue::array(rows)
 }
 
 fn rates(sum: &MetricValues) -> Map<String, Value> {
@@ -147,7 +147,7 @@ pub(crate) async fn all_boundaries(
 /// Returns the metric totals of this broker's loaded topics, keyed by `tenant/namespace/bundle`.
 pub(crate) async fn bundles(
     api: &ApiState,
-) -> Result<(MetricTotalsByGroup, ScrapePermit), ApiError> {
+) -> Result<(GroupedMetricTotals, MetricsScrapePermit), ApiError> {
     let bounds = all_boundaries(api).await?;
     sums(api, |sums, page| {
         for topic in &page.topics {
@@ -197,9 +197,9 @@ async fn load_report(api: ApiState, headers: HeaderMap) -> ApiResult {
         LazyJsonObject::of(report)
             .with(
                 "bundles",
-                LazyJson::array(bundles.keys().map(|it| json!(it))),
+                LazyJsonValue::array(bundles.keys().map(|it| json!(it))),
             )
-            .with("lastStats", LazyJson::object(each))
+            .with("lastStats", LazyJsonValue::object(each))
             .into()
     })
     .await

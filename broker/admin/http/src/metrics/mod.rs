@@ -20,10 +20,10 @@ mod text;
 use self::process::ProcessMetrics;
 use self::rows::{EnabledMetricLevels, collect_columns};
 use self::sampled::{COUNTERS, GAUGES, MEMORY_COUNTERS, MEMORY_GAUGES};
-use self::text::ScrapeBody;
+use self::text::MetricsResponseBody;
 use crate::pool::{FairPermitPool, FairPoolPermit};
 use crate::response::{self, ApiError};
-use crate::{ApiResult, ApiState, BrokerStateSample, CoreSample};
+use crate::{ApiResult, ApiState, BrokerMetricsSnapshot, CoreSample};
 use axum::body::Body;
 use axum::http::header;
 use axum::response::IntoResponse;
@@ -33,19 +33,19 @@ use std::sync::OnceLock;
 use tokio::sync::Mutex;
 use vela_base::invariant;
 use vela_engine::discards::Discard;
-use vela_engine::lapses::DroppedGuarantee;
+use vela_engine::lapses::DegradationReason;
 use vela_limiter::{Charge, HoldCounts, Kind, Reason};
 
 /// Maximum number of concurrent scrapes, each of which holds the metrics of all topics. Further scrapes wait, and get 503 on timeout.
 const SCRAPES: u64 = 4;
 
 /// One of the [`SCRAPES`] permits, with the memory charge for the collected metrics.
-pub(crate) struct ScrapePermit {
+pub(crate) struct MetricsScrapePermit {
     _permit: FairPoolPermit,
     charge: Charge,
 }
 
-impl ScrapePermit {
+impl MetricsScrapePermit {
     pub(crate) fn charge(&mut self, bytes: usize) {
         self.charge.set(bytes as u64);
     }
@@ -71,13 +71,13 @@ pub(super) async fn scrape(api: ApiState) -> ApiResult {
     // Writing to a String does not fail.
     let _ = histograms::write(&mut head, &sample.cores);
     let _ = api.metrics.process.write(&mut head, &sample, &settings);
-    let text = ScrapeBody::new(head, columns, permit);
+    let text = MetricsResponseBody::new(head, columns, permit);
     let kind = "text/plain; version=0.0.4; charset=utf-8";
     Ok(([(header::CONTENT_TYPE, kind)], Body::new(text)).into_response())
 }
 
 /// Renders the storage and cluster metrics. Each scrape uses a new exporter, so shards that have moved away leave no stale series.
-async fn render_storage(api: &ApiState, sample: &BrokerStateSample) -> String {
+async fn render_storage(api: &ApiState, sample: &BrokerMetricsSnapshot) -> String {
     let cluster = match &api.peers {
         Some(peers) => Some((peers.cluster.status().await, peers.cluster.current_map())),
         None => None,
@@ -149,13 +149,13 @@ const MISSING: &str = "vela_metrics_missing_cores";
 const VERSION: &str = "pulsar_version_info";
 
 /// Returns the throttling counters of each core.
-fn counts(sample: &BrokerStateSample) -> impl Iterator<Item = &HoldCounts> {
+fn counts(sample: &BrokerMetricsSnapshot) -> impl Iterator<Item = &HoldCounts> {
     sample.cores.iter().map(|core| &core.engine.counters.holds)
 }
 
 /// Returns the number of connections currently throttled for `reason`, over all cores. Throttling for memory is counted by the runtime, not
 /// by the engines.
-fn held(sample: &BrokerStateSample, reason: Reason) -> u64 {
+fn held(sample: &BrokerMetricsSnapshot, reason: Reason) -> u64 {
     if reason == Reason::Memory {
         return sample.memory.held_connections;
     }
@@ -163,7 +163,7 @@ fn held(sample: &BrokerStateSample, reason: Reason) -> u64 {
 }
 
 /// Returns how often connections were throttled for `reason` and how often they were released, over all cores.
-fn holds(sample: &BrokerStateSample, reason: Reason) -> (u64, u64) {
+fn holds(sample: &BrokerMetricsSnapshot, reason: Reason) -> (u64, u64) {
     if reason == Reason::Memory {
         return (sample.memory.holds, sample.memory.releases);
     }
@@ -174,7 +174,7 @@ fn holds(sample: &BrokerStateSample, reason: Reason) -> (u64, u64) {
 }
 
 /// Returns each value of Pulsar's operation label, with its count.
-fn operations(sample: &BrokerStateSample) -> [(&'static str, u64); 4] {
+fn operations(sample: &BrokerMetricsSnapshot) -> [(&'static str, u64); 4] {
     let memory = &sample.memory;
     // Pulsar counts a connection as throttled only if it has too many pending publish requests.
     let (throttled, unthrottled) = holds(sample, Reason::PendingRequests);
@@ -194,7 +194,7 @@ fn operations(sample: &BrokerStateSample) -> [(&'static str, u64); 4] {
 
 impl MetricsExporter {
     /// Waits for one of the [`SCRAPES`] permits, for at most half of the request timeout.
-    pub(super) async fn admit(&self, api: &ApiState) -> Result<ScrapePermit, ApiError> {
+    pub(super) async fn admit(&self, api: &ApiState) -> Result<MetricsScrapePermit, ApiError> {
         let permit = self.scrapes.take(api.owner());
         let Ok(_permit) = tokio::time::timeout(api.cores.timeout / 2, permit).await else {
             let text = format!(
@@ -203,7 +203,7 @@ impl MetricsExporter {
             return Err(response::unavailable(&text));
         };
         let charge = api.account.charge(Kind::Web, api.owner(), 0);
-        Ok(ScrapePermit { _permit, charge })
+        Ok(MetricsScrapePermit { _permit, charge })
     }
 
     pub(super) fn new(cluster: &str) -> Self {
@@ -266,7 +266,7 @@ impl MetricsExporter {
     }
 
     /// Renders the core and memory metrics. `missing` is the number of cores that did not report their topics.
-    fn render(&self, sample: &BrokerStateSample, missing: u64) -> String {
+    fn render(&self, sample: &BrokerMetricsSnapshot, missing: u64) -> String {
         with_local_recorder(&self.recorder, || {
             gauge!(MISSING).set(float(missing));
             let version = env!("CARGO_PKG_VERSION");
@@ -294,7 +294,7 @@ impl MetricsExporter {
             }
             handshakes::record(sample);
             counter!(BROKEN).absolute(invariant::broken_total());
-            for &lapse in DroppedGuarantee::ALL {
+            for &lapse in DegradationReason::ALL {
                 let count = |core: &CoreSample| core.engine.counters.lapses.count(lapse);
                 counter!(LAPSES, "cause" => lapse.name())
                     .absolute(sample.cores.iter().map(count).sum());

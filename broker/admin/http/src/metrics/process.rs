@@ -2,7 +2,7 @@
 //! of Pulsar's load report. A value that the system does not report is omitted.
 
 use super::rows::with;
-use crate::{BrokerStateSample, CoreSample};
+use crate::{BrokerMetricsSnapshot, CoreSample};
 use rustix::time::{ClockId, clock_gettime};
 use std::fmt::{self, Write};
 use std::fs;
@@ -157,7 +157,7 @@ impl ProcessMetrics {
     /// that the system does not report are 0.
     pub(crate) fn usage(
         &self,
-        sample: &BrokerStateSample,
+        sample: &BrokerMetricsSnapshot,
         settings: &Settings,
     ) -> [(&'static str, f64, f64); 5] {
         const MIB: f64 = 1_048_576.0;
@@ -196,7 +196,7 @@ impl ProcessMetrics {
     pub(super) fn write(
         &self,
         out: &mut String,
-        sample: &BrokerStateSample,
+        sample: &BrokerMetricsSnapshot,
         settings: &Settings,
     ) -> fmt::Result {
         let now = ProcessUsageSample::now();
@@ -249,7 +249,11 @@ impl ProcessMetrics {
 }
 
 /// Writes Pulsar's metrics about binary protocol connections.
-fn write_connections(out: &mut String, labels: &str, sample: &BrokerStateSample) -> fmt::Result {
+fn write_connections(
+    out: &mut String,
+    labels: &str,
+    sample: &BrokerMetricsSnapshot,
+) -> fmt::Result {
     type Value = fn(&CoreSample) -> u64;
     let families: [(&str, &str, Value); 5] = [
         (

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
-use vela_control::cores::ShardScan;
+use vela_control::cores::ShardOwnershipSnapshot;
 use vela_engine::admin::{
     AdminRequest, AdminResponse, ClientMetrics, CoreTrafficTotals, MetricValues, TopicMetrics,
     TrafficTotals,
@@ -364,7 +364,7 @@ pub(super) async fn collect_columns(
 
 async fn rows_of(
     api: &ApiState,
-    scan: &ShardScan,
+    scan: &ShardOwnershipSnapshot,
     core: CoreId,
     exposed: EnabledMetricLevels,
     now_ms: u64,

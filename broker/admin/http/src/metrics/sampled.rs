@@ -1,6 +1,6 @@
 //! The gauges and counters that are read from a snapshot of the cores and of their memory.
 
-use crate::{CoreSample, MemorySample};
+use crate::{CoreSample, MemoryMetricsSample};
 
 /// The definition of a metric that is read from a state snapshot. The help text includes the unit.
 pub(super) struct SampledMetricSpec<T> {
@@ -181,7 +181,7 @@ pub(super) const COUNTERS: &[SampledMetricSpec<CoreSample>] = &[
 ];
 
 /// Memory gauges. The gauges with Pulsar's names also get the `cluster` label.
-pub(super) const MEMORY_GAUGES: &[SampledMetricSpec<MemorySample>] = &[
+pub(super) const MEMORY_GAUGES: &[SampledMetricSpec<MemoryMetricsSample>] = &[
     SampledMetricSpec {
         name: "vela_retained_bytes",
         help: "Receive buffer capacity that inbound frames keep allocated, bytes",
@@ -224,7 +224,7 @@ pub(super) const MEMORY_GAUGES: &[SampledMetricSpec<MemorySample>] = &[
     },
 ];
 
-pub(super) const MEMORY_COUNTERS: &[SampledMetricSpec<MemorySample>] = &[
+pub(super) const MEMORY_COUNTERS: &[SampledMetricSpec<MemoryMetricsSample>] = &[
     SampledMetricSpec {
         name: "vela_memory_throttles_total",
         help: "Times reading was stopped because of inbound memory",

@@ -1,7 +1,7 @@
 //! Metrics of the disk, the shards and the metadata store.
 
 use super::float;
-use crate::{BrokerStateSample, health};
+use crate::{BrokerMetricsSnapshot, health};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use vela_base::format::Format;
 use vela_engine::TableStats;
@@ -15,9 +15,9 @@ const METADATA_ERRORS: &str = "vela_metadata_errors_total";
 
 /// A gauge's name, its help text, and the function that reads its value from the statistics of a
 /// shard's sorted tables (the files that hold older entries).
-type TableGauge = (&'static str, &'static str, fn(&TableStats) -> u64);
+type SortedTableGaugeSpec = (&'static str, &'static str, fn(&TableStats) -> u64);
 
-const TABLES: [TableGauge; 4] = [
+const TABLES: [SortedTableGaugeSpec; 4] = [
     (
         "vela_merge_pending_bytes",
         "Bytes of the log that will be sorted unless they are consumed first, and bytes that the running merge writes",
@@ -39,7 +39,7 @@ const TABLES: [TableGauge; 4] = [
 ];
 
 /// Records the storage metrics in the local recorder.
-pub(super) fn record(sample: &BrokerStateSample) {
+pub(super) fn record(sample: &BrokerMetricsSnapshot) {
     describe_gauge!(
         ROOM,
         "About how many more bytes can be published before the disk counts as full; 0 while publishes are refused"

@@ -1,6 +1,6 @@
 //! Formats metric series as Prometheus text, chunk by chunk as the client reads the response.
 
-use super::ScrapePermit;
+use super::MetricsScrapePermit;
 use super::columns::MetricFamilyColumn;
 use super::families::MetricFamily;
 use axum::body::HttpBody;
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 const CHUNK: usize = 64 << 10;
 
 /// The body of a scrape's response.
-pub(super) struct ScrapeBody {
+pub(super) struct MetricsResponseBody {
     /// The preformatted text that is sent before the topic metrics.
     head: Option<String>,
     columns: VecDeque<MetricFamilyColumn>,
@@ -25,14 +25,14 @@ pub(super) struct ScrapeBody {
     since: Instant,
     /// The total time since `since` that this thread has yielded to other threads.
     yielded: Duration,
-    _scrape: ScrapePermit,
+    _scrape: MetricsScrapePermit,
 }
 
-impl ScrapeBody {
+impl MetricsResponseBody {
     pub(super) fn new(
         head: String,
         mut columns: Vec<MetricFamilyColumn>,
-        mut scrape: ScrapePermit,
+        mut scrape: MetricsScrapePermit,
     ) -> Self {
         scrape.charge(
             head.len() + 2 * CHUNK + columns.iter().map(MetricFamilyColumn::bytes).sum::<usize>(),
@@ -80,7 +80,7 @@ impl ScrapeBody {
     }
 }
 
-impl HttpBody for ScrapeBody {
+impl HttpBody for MetricsResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 

@@ -1,7 +1,7 @@
 //! Applies changes to namespace and topic policies, and builds the HTTP responses.
 
 use crate::response::{ApiError, no_content};
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState};
 use vela_control::policies;
 use vela_metadata::JsonDocument;
@@ -24,7 +24,7 @@ pub(super) async fn change_namespace(
 
 pub(super) async fn change_topic(
     api: &ApiState,
-    target: &TopicTarget,
+    target: &TopicPathParams,
     scope: PolicyScope,
     change: impl Fn(&mut JsonDocument, &PolicySources<'_>) -> Result<(), PolicyError>,
 ) -> ApiResult {
@@ -34,6 +34,6 @@ pub(super) async fn change_topic(
     no_content(changed.await)
 }
 
-pub(super) async fn remove_all(api: ApiState, target: TopicTarget) -> ApiResult {
+pub(super) async fn remove_all(api: ApiState, target: TopicPathParams) -> ApiResult {
     no_content(policies::remove_all(&api, &target.name).await)
 }

@@ -2,7 +2,7 @@
 //! `vela policies`.
 
 use super::with_sources;
-use crate::target::{NamespacePath, TopicTarget};
+use crate::target::{NamespacePath, TopicPathParams};
 use crate::{ApiResult, ApiState, response};
 use axum::extract::Path;
 use axum::response::Response;
@@ -20,7 +20,7 @@ pub(crate) async fn of_namespace(api: ApiState, Path((tenant, name)): NamespaceP
     }))
 }
 
-pub(crate) async fn of_topic(api: ApiState, target: TopicTarget) -> ApiResult {
+pub(crate) async fn of_topic(api: ApiState, target: TopicPathParams) -> ApiResult {
     let own = PolicyScope::Local.applied(topic_policies(&api, &target.name).await?.0);
     with_sources(&api, &target.name, &own, levels).await
 }

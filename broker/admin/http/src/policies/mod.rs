@@ -26,7 +26,7 @@ use vela_engine::name::TopicName;
 use vela_metadata::JsonDocument;
 use vela_metadata::policy::topic::PolicyScope;
 use vela_metadata::policy::{
-    OFFLOAD, PolicyDefinition, PolicyLevel, PolicyRouteAndField, PolicySources, UnsetPolicyResponse,
+    OFFLOAD, PolicyDefinition, PolicyEndpointSpec, PolicyLevel, PolicySources, UnsetPolicyResponse,
 };
 
 const BASE: &str = "/admin/v2/namespaces/{tenant}/{namespace}";
@@ -84,7 +84,7 @@ pub(super) fn routes() -> AuthorizedRoutes {
 fn answer(
     api: &ApiState,
     policy: &PolicyDefinition,
-    place: &PolicyRouteAndField,
+    place: &PolicyEndpointSpec,
     value: Option<&Value>,
 ) -> Response {
     match (value, place.unset) {

@@ -18,11 +18,11 @@ use vela_control::policies::warn_if_inert;
 use vela_control::store::NO_NAMESPACE;
 use vela_metadata::JsonDocument;
 use vela_metadata::policy::PolicyLevel::Namespace;
-use vela_metadata::policy::{self, PolicyDefinition, PolicyRouteAndField, namespace};
+use vela_metadata::policy::{self, PolicyDefinition, PolicyEndpointSpec, namespace};
 
 pub(super) fn methods(
     policy: &'static PolicyDefinition,
-    place: &'static PolicyRouteAndField,
+    place: &'static PolicyEndpointSpec,
 ) -> MethodHandlers {
     let (read, change) = match () {
         () if policy.is(&policy::DELAYED) => (ManagePolicies, SetDelayedDelivery),
@@ -45,7 +45,7 @@ pub(super) fn methods(
 
 async fn show(
     policy: &PolicyDefinition,
-    place: &PolicyRouteAndField,
+    place: &PolicyEndpointSpec,
     api: ApiState,
     Path((tenant, name)): NamespacePath,
     params: QueryParams,

@@ -5,7 +5,7 @@ use super::{namespace, scope_of, topic, with_sources};
 use crate::body::{self, RequestBody};
 use crate::params::QueryParams;
 use crate::response::{self, ApiError};
-use crate::target::{NamespacePath, TopicTarget};
+use crate::target::{NamespacePath, TopicPathParams};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -59,7 +59,7 @@ pub(super) async fn remove_quota(
 
 pub(super) async fn topic_quotas(
     api: ApiState,
-    target: TopicTarget,
+    target: TopicPathParams,
     params: QueryParams,
 ) -> ApiResult {
     let scope = scope_of(&SIZE_QUOTA, &params);
@@ -79,7 +79,7 @@ pub(super) async fn topic_quotas(
 
 pub(super) async fn set_topic_quota(
     api: ApiState,
-    target: TopicTarget,
+    target: TopicPathParams,
     params: QueryParams,
     body: RequestBody,
 ) -> ApiResult {
@@ -92,7 +92,7 @@ pub(super) async fn set_topic_quota(
 
 pub(super) async fn remove_topic_quota(
     api: ApiState,
-    target: TopicTarget,
+    target: TopicPathParams,
     params: QueryParams,
 ) -> ApiResult {
     let quota = quota_of(&params)?;

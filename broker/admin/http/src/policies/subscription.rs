@@ -6,7 +6,7 @@ use super::{scope_of, with_sources};
 use crate::body::{self, RequestBody};
 use crate::params::QueryParams;
 use crate::routes::{MethodHandlers, Operation, get};
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState, response};
 use serde_json::{Value, json};
 use vela_control::policies::topic_policies;
@@ -24,7 +24,7 @@ pub(super) fn methods() -> MethodHandlers {
         })
 }
 
-async fn show(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn show(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     let (scope, applied) = (scope_of(&RATE, &params), params.flag("applied"));
     let (document, _) = topic_policies(&api, &target.name).await?;
     let own = match applied {
@@ -46,7 +46,7 @@ async fn show(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiRes
 
 async fn set(
     api: ApiState,
-    target: TopicTarget,
+    target: TopicPathParams,
     params: QueryParams,
     body: RequestBody,
 ) -> ApiResult {
@@ -56,7 +56,7 @@ async fn set(
 
 async fn store(
     api: ApiState,
-    target: TopicTarget,
+    target: TopicPathParams,
     params: QueryParams,
     rate: Option<Value>,
 ) -> ApiResult {

@@ -7,7 +7,7 @@ use crate::body::{self, RequestBody};
 use crate::params::QueryParams;
 use crate::response::no_content;
 use crate::routes::{AuthorizedRoutes, MethodHandlers, Operation, delete, get, post};
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState};
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
@@ -16,7 +16,7 @@ use vela_control::geo::list_changes;
 use vela_control::policies::{topic_policies, warn_if_inert};
 use vela_metadata::policy::PolicyLevel::Topic;
 use vela_metadata::policy::topic::{self, GLOBAL, PolicyScope};
-use vela_metadata::policy::{self, PolicyDefinition, PolicyRouteAndField};
+use vela_metadata::policy::{self, PolicyDefinition, PolicyEndpointSpec};
 
 pub(crate) fn routes(base: &str) -> AuthorizedRoutes {
     let operation = Operation::ManagePolicies;
@@ -36,10 +36,13 @@ pub(crate) fn routes(base: &str) -> AuthorizedRoutes {
 
 fn methods(
     policy: &'static PolicyDefinition,
-    place: &'static PolicyRouteAndField,
+    place: &'static PolicyEndpointSpec,
 ) -> MethodHandlers {
     let show = move |api, target, params| show(policy, place, api, target, params);
-    let set = move |api: ApiState, target: TopicTarget, params: QueryParams, body: RequestBody| async move {
+    let set = move |api: ApiState,
+                    target: TopicPathParams,
+                    params: QueryParams,
+                    body: RequestBody| async move {
         let topic = target.name.as_str();
         let value = if policy.is(&policy::TTL) || policy.is(&policy::EXPIRATION) {
             policy.parse(Topic, topic, params.get(place.name).into())?
@@ -68,9 +71,9 @@ fn methods(
 
 async fn show(
     policy: &PolicyDefinition,
-    place: &PolicyRouteAndField,
+    place: &PolicyEndpointSpec,
     api: ApiState,
-    target: TopicTarget,
+    target: TopicPathParams,
     params: QueryParams,
 ) -> ApiResult {
     let scope = scope_of(policy, &params);
@@ -97,7 +100,7 @@ async fn show(
 pub(super) async fn store(
     policy: &PolicyDefinition,
     api: ApiState,
-    target: TopicTarget,
+    target: TopicPathParams,
     params: QueryParams,
     value: Option<Value>,
 ) -> ApiResult {

@@ -13,7 +13,7 @@ use crate::params::{QueryParams, decode};
 use crate::response::{self, ApiError, no_content};
 use crate::routes::Operation::{ListTopics, Lookup, MaintainTopic, ManageTopics};
 use crate::routes::{AuthorizedRoutes, get, post};
-use crate::target::{NamespaceTarget, TopicTarget};
+use crate::target::{NamespacePathParams, TopicPathParams};
 use crate::{ApiResult, ApiState, answer, permissions};
 use axum::http::Uri;
 use serde_json::{Map, Value, json};
@@ -55,7 +55,7 @@ fn count(params: &QueryParams, name: &str, default: Option<u32>) -> Result<u32, 
     })
 }
 
-async fn list(api: ApiState, target: NamespaceTarget, uri: Uri) -> ApiResult {
+async fn list(api: ApiState, target: NamespacePathParams, uri: Uri) -> ApiResult {
     let pairs = uri.query().unwrap_or_default().split('&');
     let mut filters = Vec::new();
     for filter in pairs
@@ -80,7 +80,7 @@ async fn list(api: ApiState, target: NamespaceTarget, uri: Uri) -> ApiResult {
         filters.is_empty() || ScalableTopic::read(&it.value).is_ok_and(is_selected)
     });
     answer::of(&api, found, |found| {
-        answer::LazyJson::array(
+        answer::LazyJsonValue::array(
             found
                 .iter()
                 .filter_map(|(key, _)| Table::Scalable.name(key))
@@ -92,7 +92,7 @@ async fn list(api: ApiState, target: NamespaceTarget, uri: Uri) -> ApiResult {
 
 async fn create(
     api: ApiState,
-    target: TopicTarget,
+    target: TopicPathParams,
     params: QueryParams,
     body: RequestBody,
 ) -> ApiResult {
@@ -136,7 +136,7 @@ fn segment_json(stored: &StoredScalableTopic, segment: &TopicSegment, children: 
     shown
 }
 
-async fn show(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn show(api: ApiState, target: TopicPathParams) -> ApiResult {
     let stored = StoredScalableTopic::load(&api, &target.name).await?;
     let (record, children) = (&stored.record, stored.record.children());
     // The response's JSON tree needs about as much memory as a parsed request body of the layout's
@@ -164,25 +164,25 @@ async fn show(api: ApiState, target: TopicTarget) -> ApiResult {
     })))
 }
 
-async fn remove(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn remove(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     no_content(scalable::delete(&api, &target.name, params.flag("force")).await)
 }
 
-async fn migrate(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn migrate(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     no_content(scalable::migrate(&api, &target.name, params.flag("force")).await)
 }
 
-async fn split(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn split(api: ApiState, target: TopicPathParams) -> ApiResult {
     let wanted = LayoutChange::Split(target.number("id")?);
     no_content(scalable::change(&api, &target.name, None, wanted).await)
 }
 
-async fn merge(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn merge(api: ApiState, target: TopicPathParams) -> ApiResult {
     let wanted = LayoutChange::Merge(target.number("id")?, target.number("other")?);
     no_content(scalable::change(&api, &target.name, None, wanted).await)
 }
 
-async fn rebucket(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn rebucket(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     let wanted = LayoutChange::Rebucket(target.number("id")?, count(&params, "bucketCount", None)?);
     no_content(scalable::change(&api, &target.name, None, wanted).await)
 }

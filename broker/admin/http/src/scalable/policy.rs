@@ -6,7 +6,7 @@ use crate::body::{self, RequestBody};
 use crate::response::{self, ApiError, no_content};
 use crate::routes::Operation::ManagePolicies;
 use crate::routes::{AuthorizedRoutes, get};
-use crate::target::{NamespacePath, TopicTarget};
+use crate::target::{NamespacePath, TopicPathParams};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -62,7 +62,7 @@ fn shown(policy: Option<Value>) -> ApiResult {
     Ok(policy.map_or_else(|| StatusCode::OK.into_response(), |it| response::value(&it)))
 }
 
-async fn show(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn show(api: ApiState, target: TopicPathParams) -> ApiResult {
     shown(Some(json!(
         StoredScalableTopic::load(&api, &target.name)
             .await?
@@ -71,7 +71,7 @@ async fn show(api: ApiState, target: TopicTarget) -> ApiResult {
     )))
 }
 
-async fn set(api: ApiState, target: TopicTarget, body: Option<RequestBody>) -> ApiResult {
+async fn set(api: ApiState, target: TopicPathParams, body: Option<RequestBody>) -> ApiResult {
     no_content(
         policy::set(&api, &target.name, |inherited| {
             checked(body.as_ref(), inherited)

@@ -2,14 +2,14 @@
 
 use super::BASE;
 use super::progress::ScalableSubscriptionProgress;
-use crate::answer::{self, LazyJson, LazyJsonObject};
+use crate::answer::{self, LazyJsonObject, LazyJsonValue};
 use crate::clock::time;
-use crate::pool::HttpMemoryLease;
+use crate::pool::HttpMemoryReservation;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::InspectTopic;
 use crate::routes::{AuthorizedRoutes, get};
 use crate::stats::{age, average, name_peers};
-use crate::target::{self, TopicTarget};
+use crate::target::{self, TopicPathParams};
 use crate::{ApiResult, ApiState, reports};
 use axum::http::HeaderMap;
 use serde_json::{Value, json};
@@ -211,14 +211,14 @@ impl ScalableSubscriptionStats {
             .with("msgRateRedeliver", json!(self.redeliver_rate))
             .with("messageAckRate", json!(self.ack_rate))
             .with("uncoveredSegmentIds", json!([]))
-            .with("segments", LazyJson::object(segments))
-            .with("consumers", LazyJson::array(consumers))
+            .with("segments", LazyJsonValue::object(segments))
+            .with("consumers", LazyJsonValue::array(consumers))
     }
 }
 
 /// The stats of a scalable topic, aggregated over all segments.
 #[derive(Default)]
-struct ScalableTopicTotals {
+struct ScalableTopicStatsTotals {
     total: SegmentTrafficStats,
     loads: BTreeMap<u64, SegmentTrafficStats>,
     /// The producers. The key is the name and 0 for a user-named producer, or else the connection's
@@ -229,7 +229,7 @@ struct ScalableTopicTotals {
     bytes: usize,
 }
 
-impl ScalableTopicTotals {
+impl ScalableTopicStatsTotals {
     fn subscription(&mut self, name: String) -> &mut ScalableSubscriptionStats {
         self.subscriptions.entry(name).or_insert_with_key(|name| {
             self.bytes += name.len() + 2 * size_of::<(String, ScalableSubscriptionStats)>();
@@ -272,7 +272,7 @@ impl ScalableTopicTotals {
     async fn collect(
         api: &ApiState,
         stored: &StoredScalableTopic,
-        lease: &mut HttpMemoryLease,
+        lease: &mut HttpMemoryReservation,
     ) -> Result<Self, ApiError> {
         let mut sum = Self {
             bytes: stored.record.frame_bytes(&stored.name),
@@ -296,7 +296,7 @@ async fn ask(
     stored: &StoredScalableTopic,
     segments: &[TopicSegment],
     oldest: bool,
-) -> Result<(Vec<TopicStats>, HttpMemoryLease), ApiError> {
+) -> Result<(Vec<TopicStats>, HttpMemoryReservation), ApiError> {
     let names = Vec::from_iter(
         segments
             .iter()
@@ -366,7 +366,7 @@ fn consumer<'a>(name: &str, stats: &ConsumerStats) -> LazyJsonObject<'a> {
 fn layout<'a>(
     api: &'a ApiState,
     stored: &'a StoredScalableTopic,
-    sum: &'a ScalableTopicTotals,
+    sum: &'a ScalableTopicStatsTotals,
     own: &'a str,
 ) -> LazyJsonObject<'a> {
     let (record, mut children) = (&stored.record, stored.record.children());
@@ -388,7 +388,7 @@ fn layout<'a>(
         (segment.id.to_string(), shown.with("load", load.json()))
     });
     LazyJsonObject::of(json!({ "epoch": record.epoch() }))
-        .with("segments", LazyJson::object(segments))
+        .with("segments", LazyJsonValue::object(segments))
 }
 
 async fn scaling(api: &ApiState, stored: &StoredScalableTopic) -> Result<Value, ApiError> {
@@ -406,10 +406,10 @@ async fn scaling(api: &ApiState, stored: &StoredScalableTopic) -> Result<Value, 
     Ok(shown.into_iter().collect())
 }
 
-async fn of_topic(api: ApiState, target: TopicTarget, headers: HeaderMap) -> ApiResult {
+async fn of_topic(api: ApiState, target: TopicPathParams, headers: HeaderMap) -> ApiResult {
     let stored = StoredScalableTopic::load(&api, &target.name).await?;
     let mut lease = api.answers.empty(api.owner());
-    let mut sum = ScalableTopicTotals::collect(&api, &stored, &mut lease).await?;
+    let mut sum = ScalableTopicStatsTotals::collect(&api, &stored, &mut lease).await?;
     let progress = ScalableSubscriptionProgress::load(&api, &stored.name).await?;
     for name in progress.subscriptions() {
         sum.subscription(name.to_owned());
@@ -427,8 +427,8 @@ async fn of_topic(api: ApiState, target: TopicTarget, headers: HeaderMap) -> Api
             .with("controllerBroker", json!(leader.as_ref().unwrap_or(own)))
             .with("autoScale", scaling)
             .with("layout", layout(api, stored, sum, own))
-            .with("producers", LazyJson::array(producers))
-            .with("subscriptions", LazyJson::object(subscriptions))
+            .with("producers", LazyJsonValue::array(producers))
+            .with("subscriptions", LazyJsonValue::object(subscriptions))
             .into()
     })
     .await
@@ -459,10 +459,10 @@ fn on_segment(stats: &SubscriptionStats) -> LazyJsonObject<'_> {
     .with("messageAckRate", json!(stats.ack_rate))
     .with(OLDEST, json!(age(stats.oldest_ms).unwrap_or(-1)))
     .with("blockedSubscriptionOnUnackedMsgs", json!(stats.blocked))
-    .with("consumers", LazyJson::array(consumers))
+    .with("consumers", LazyJsonValue::array(consumers))
 }
 
-async fn of_segment(api: ApiState, target: TopicTarget, headers: HeaderMap) -> ApiResult {
+async fn of_segment(api: ApiState, target: TopicPathParams, headers: HeaderMap) -> ApiResult {
     let (stored, id) = (
         StoredScalableTopic::load(&api, &target.name).await?,
         target.number("id")?,
@@ -507,8 +507,8 @@ async fn of_segment(api: ApiState, target: TopicTarget, headers: HeaderMap) -> A
             .fold(load.json(), |all, (name, value)| {
                 all.with(name, value.clone())
             })
-            .with("producers", LazyJson::array(producers))
-            .with("subscriptions", LazyJson::object(subscriptions))
+            .with("producers", LazyJsonValue::array(producers))
+            .with("subscriptions", LazyJsonValue::object(subscriptions))
             .into()
     })
     .await

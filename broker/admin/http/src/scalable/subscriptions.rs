@@ -5,7 +5,7 @@ use crate::params::QueryParams;
 use crate::response::{self, no_content};
 use crate::routes::Operation::UseSubscription;
 use crate::routes::{AuthorizedRoutes, post, put};
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState};
 use vela_control::scalable::subscriptions;
 use vela_engine::admin::SubscriptionRequest;
@@ -21,7 +21,7 @@ pub(super) fn routes() -> AuthorizedRoutes {
 }
 
 /// Creates a subscription at the earliest message, unless the subscription exists.
-async fn create(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn create(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     let (topic, name) = (&target.name, target.path_param("subscription"));
     let queue = match params.get("type").unwrap_or("STREAM") {
         "STREAM" => false,
@@ -37,7 +37,7 @@ async fn create(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiR
 
 /// Deletes a subscription. As in Pulsar, a missing subscription is not an error, and connected
 /// consumers are closed.
-async fn remove(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn remove(api: ApiState, target: TopicPathParams) -> ApiResult {
     no_content(
         subscriptions::unsubscribe(&api, &target.name, target.path_param("subscription")).await,
     )
@@ -45,7 +45,7 @@ async fn remove(api: ApiState, target: TopicTarget) -> ApiResult {
 
 async fn move_cursors(
     api: &ApiState,
-    target: &TopicTarget,
+    target: &TopicPathParams,
     request: SubscriptionRequest,
 ) -> ApiResult {
     no_content(
@@ -59,7 +59,7 @@ async fn move_cursors(
     )
 }
 
-async fn seek(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn seek(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     let time = params
         .get("timestamp")
         .and_then(|text| text.parse::<i64>().ok());
@@ -74,6 +74,6 @@ async fn seek(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiRes
     .await
 }
 
-async fn skip_all(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn skip_all(api: ApiState, target: TopicPathParams) -> ApiResult {
     move_cursors(&api, &target, SubscriptionRequest::SkipAll).await
 }

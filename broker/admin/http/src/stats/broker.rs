@@ -2,7 +2,7 @@
 //! and domain, in Pulsar's legacy format.
 
 use super::{TopicStatsRenderer, find_peers};
-use crate::answer::{self, JsonStreamWriter, LazyJson, LazyJsonObject};
+use crate::answer::{self, JsonStreamWriter, LazyJsonObject, LazyJsonValue};
 use crate::metrics::load;
 use crate::response::ApiError;
 use crate::{ApiResult, ApiState, reports};
@@ -166,5 +166,5 @@ fn short<'a>(
         .with("producerCount", json!(stats.publishers.len()))
         .with("pendingAddEntriesCount", json!(internal.pending))
         .with("filteredEntriesCount", json!(0))
-        .with("subscriptions", LazyJson::object(subscriptions))
+        .with("subscriptions", LazyJsonValue::object(subscriptions))
 }

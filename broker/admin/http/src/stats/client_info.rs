@@ -6,14 +6,14 @@ use vela_control::cores::CoreClient;
 use vela_engine::admin::{AdminRequest, AdminResponse, TopicStats};
 use vela_engine::message::{CoreId, SessionRef};
 
-use super::ClientInfoBySession;
+use super::SessionClientInfoMap;
 use crate::response::ApiError;
 
 /// Returns the address and client version of each connection that appears in the stats.
 pub(super) async fn find_peers(
     cores: &CoreClient,
     stats: &[&TopicStats],
-) -> Result<ClientInfoBySession, ApiError> {
+) -> Result<SessionClientInfoMap, ApiError> {
     let mut sessions: BTreeMap<CoreId, BTreeSet<SessionRef>> = BTreeMap::new();
     for stats in stats.iter().filter(|stats| stats.owner.is_none()) {
         let producers = stats.publishers.iter().map(|each| each.session);
@@ -31,7 +31,7 @@ pub(super) async fn find_peers(
         .iter()
         .map(|(core, sessions)| (*core, AdminRequest::Sessions(sessions.clone())));
     let answers = cores.ask_all(requests.collect()).await?;
-    let mut peers = ClientInfoBySession::new();
+    let mut peers = SessionClientInfoMap::new();
     for ((_, sessions), answer) in lists.into_iter().zip(answers) {
         if let AdminResponse::Sessions(infos) = answer {
             let known = sessions.into_iter().zip(infos);

@@ -1,19 +1,19 @@
 //! `internalStats`: the ledgers and cursors of a topic as JSON.
 
 use super::{absent, not_partitioned};
-use crate::answer::{self, LazyJson, LazyJsonObject};
+use crate::answer::{self, LazyJsonObject, LazyJsonValue};
 use crate::clock::time;
 use crate::partitioned::metadata_json;
-use crate::pool::HttpMemoryLease;
+use crate::pool::HttpMemoryReservation;
 use crate::response::ApiError;
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState, params, reports};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use vela_engine::admin::{AdminResponse, CursorStats, InternalStats, TopicRequest};
 use vela_log::Position;
 
-pub(super) async fn internal_stats(api: ApiState, target: TopicTarget) -> ApiResult {
+pub(super) async fn internal_stats(api: ApiState, target: TopicPathParams) -> ApiResult {
     if target.partitions.is_some() {
         return Err(target.missing());
     }
@@ -26,8 +26,8 @@ pub(super) async fn internal_stats(api: ApiState, target: TopicTarget) -> ApiRes
 
 pub(super) async fn of_topic(
     api: &ApiState,
-    target: &TopicTarget,
-) -> Result<(Box<InternalStats>, HttpMemoryLease), ApiError> {
+    target: &TopicPathParams,
+) -> Result<(Box<InternalStats>, HttpMemoryReservation), ApiError> {
     match reports::ask_one(api, &target.name, TopicRequest::InternalStats).await? {
         (AdminResponse::Internal(stats), lease) => Ok((stats, lease)),
         (AdminResponse::NoTopic, _) => Err(absent(api, target).await?),
@@ -38,8 +38,8 @@ pub(super) async fn of_topic(
 /// Returns the internal stats of each existing partition, by partition name.
 pub(super) async fn of_partitions(
     api: &ApiState,
-    target: &TopicTarget,
-) -> Result<(BTreeMap<String, Box<InternalStats>>, HttpMemoryLease), ApiError> {
+    target: &TopicPathParams,
+) -> Result<(BTreeMap<String, Box<InternalStats>>, HttpMemoryReservation), ApiError> {
     let (names, mut each) = (target.topics(), BTreeMap::new());
     let (answers, lease) = reports::ask(api, &names, &[TopicRequest::InternalStats]).await?;
     for (name, answer) in names.iter().zip(answers) {
@@ -52,7 +52,10 @@ pub(super) async fn of_partitions(
     Ok((each, lease))
 }
 
-pub(super) async fn partitioned_internal_stats(api: ApiState, target: TopicTarget) -> ApiResult {
+pub(super) async fn partitioned_internal_stats(
+    api: ApiState,
+    target: TopicPathParams,
+) -> ApiResult {
     let Some(partitions) = &target.partitions else {
         return Err(not_partitioned(&target));
     };
@@ -66,7 +69,7 @@ pub(super) async fn partitioned_internal_stats(api: ApiState, target: TopicTarge
             .iter()
             .map(move |(name, stats)| (name, internal(stats, persistent)));
         LazyJsonObject::of(own)
-            .with("partitions", LazyJson::object(each))
+            .with("partitions", LazyJsonValue::object(each))
             .into()
     })
     .await
@@ -120,16 +123,16 @@ pub(crate) fn internal(stats: &InternalStats, persistent: bool) -> LazyJsonObjec
         .cursors
         .iter()
         .map(move |(name, stats)| (params::encode(name), cursor(stats, persistent)));
-    let all = LazyJsonObject::of(all).with("cursors", LazyJson::object(cursors));
+    let all = LazyJsonObject::of(all).with("cursors", LazyJsonValue::object(cursors));
     match persistent {
         true => all.with("ledgers", ledgers(stats)),
         false => all,
     }
 }
 
-fn ledgers(stats: &InternalStats) -> LazyJson<'_> {
+fn ledgers(stats: &InternalStats) -> LazyJsonValue<'_> {
     let last = stats.ledgers.len().saturating_sub(1);
-    LazyJson::array(stats.ledgers.iter().enumerate().map(move |(index, ledger)| {
+    LazyJsonValue::array(stats.ledgers.iter().enumerate().map(move |(index, ledger)| {
         // As in Pulsar, the open ledger's size is reported as 0.
         let (entries, size) = if index == last { (0, 0) } else { (ledger.entries, ledger.bytes) };
         json!({

@@ -2,10 +2,10 @@
 //! its metadata store.
 
 use super::internal::{of_partitions, of_topic};
-use crate::answer::{self, LazyJson, LazyJsonObject};
+use crate::answer::{self, LazyJsonObject, LazyJsonValue};
 use crate::clock::time;
 use crate::response::{self, ApiError};
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState, params, reports, wall_ms};
 use axum::http::HeaderMap;
 use serde_json::{Map, Value, json};
@@ -16,7 +16,7 @@ use vela_log::Position;
 /// ledger of their own.
 const NO_LEDGER: i64 = -1;
 
-fn check_persistent(target: &TopicTarget) -> Result<(), ApiError> {
+fn check_persistent(target: &TopicPathParams) -> Result<(), ApiError> {
     match target.is_persistent() {
         true => Ok(()),
         false => Err(response::not_allowed(
@@ -25,7 +25,7 @@ fn check_persistent(target: &TopicTarget) -> Result<(), ApiError> {
     }
 }
 
-pub(super) async fn internal_info(api: ApiState, target: TopicTarget) -> ApiResult {
+pub(super) async fn internal_info(api: ApiState, target: TopicPathParams) -> ApiResult {
     check_persistent(&target)?;
     if target.partitions.is_none() {
         let found = of_topic(&api, &target).await?;
@@ -33,7 +33,7 @@ pub(super) async fn internal_info(api: ApiState, target: TopicTarget) -> ApiResu
     }
     answer::of(&api, of_partitions(&api, &target).await?, |(each, _)| {
         let each = each.iter().map(|(name, stats)| (name, info(stats)));
-        LazyJson::member("partitions", LazyJson::object(each))
+        LazyJsonValue::member("partitions", LazyJsonValue::object(each))
     })
     .await
 }
@@ -62,8 +62,8 @@ fn info(stats: &InternalStats) -> LazyJsonObject<'_> {
         );
     }
     LazyJsonObject::of(info)
-        .with("ledgers", LazyJson::array(ledgers))
-        .with("cursors", LazyJson::object(cursors))
+        .with("ledgers", LazyJsonValue::array(ledgers))
+        .with("cursors", LazyJsonValue::object(cursors))
 }
 
 fn cursor_info(cursor: &CursorStats) -> LazyJsonObject<'_> {
@@ -74,7 +74,7 @@ fn cursor_info(cursor: &CursorStats) -> LazyJsonObject<'_> {
     )
     .with(
         "individualDeletedMessages",
-        LazyJson::array(cursor.ranges.iter().map(range)),
+        LazyJsonValue::array(cursor.ranges.iter().map(range)),
     )
 }
 
@@ -84,7 +84,11 @@ fn position(at: Position) -> Value {
 
 /// Returns a topic's offline backlog report. Pulsar estimates these figures without loading the
 /// topic. Vela's figures are exact, and count entries as Pulsar does.
-pub(super) async fn backlog(api: ApiState, target: TopicTarget, headers: HeaderMap) -> ApiResult {
+pub(super) async fn backlog(
+    api: ApiState,
+    target: TopicPathParams,
+    headers: HeaderMap,
+) -> ApiResult {
     check_persistent(&target)?;
     target.reject_partitioned(
         "The backlog of a partitioned topic is not available here: name one of its partitions",
@@ -130,6 +134,6 @@ fn backlog_json<'a>(
         "messageBacklog": durable().map(|(_, each)| each.backlog).sum::<u64>(),
         "statGeneratedAt": time(wall_ms()),
     }))
-    .with("dataLedgerDetails", LazyJson::array(ledgers))
-    .with("cursorDetails", LazyJson::object(cursors))
+    .with("dataLedgerDetails", LazyJsonValue::array(ledgers))
+    .with("cursorDetails", LazyJsonValue::object(cursors))
 }

@@ -14,7 +14,7 @@ pub(super) use self::client_info::{name_peers, prepare_for_peer};
 
 use self::internal::{internal_stats, partitioned_internal_stats};
 use self::sum::sum;
-use crate::answer::{self, LazyJson, LazyJsonObject};
+use crate::answer::{self, LazyJsonObject, LazyJsonValue};
 use crate::clock::time;
 use crate::params::QueryParams;
 use crate::partitioned::metadata_json;
@@ -22,7 +22,7 @@ use crate::publish_time::{OPTIONAL_READ, publish_time};
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{InspectTopic, ReadMessages};
 use crate::routes::{AuthorizedRoutes, get};
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState, compaction, reports, wall_ms};
 use axum::http::HeaderMap;
 use serde_json::{Map, Value, json};
@@ -57,7 +57,7 @@ pub(super) fn routes(base: &str) -> AuthorizedRoutes {
 /// The query parameter that requests the age of backlogs.
 const OLDEST: &str = "getEarliestTimeInBacklog";
 
-type ClientInfoBySession = BTreeMap<SessionRef, SessionInfo>;
+type SessionClientInfoMap = BTreeMap<SessionRef, SessionInfo>;
 
 /// Renders statistics with the options of one request.
 #[derive(Clone)]
@@ -68,7 +68,7 @@ struct TopicStatsRenderer {
     backlog_sizes: bool,
     persistent: bool,
     owner: String,
-    peers: Arc<ClientInfoBySession>,
+    peers: Arc<SessionClientInfoMap>,
     /// True for stats aggregated over partitions, where publishers and consumers keep only the
     /// fields that can be summed.
     is_anonymous: bool,
@@ -96,7 +96,7 @@ async fn find_last_publish(
 
 async fn stats(
     api: ApiState,
-    target: TopicTarget,
+    target: TopicPathParams,
     params: QueryParams,
     headers: HeaderMap,
 ) -> ApiResult {
@@ -124,21 +124,21 @@ async fn stats(
 
 /// Returns the 404 error for a missing topic. A partition that has not been created yet gets a
 /// different message.
-async fn absent(api: &ApiState, target: &TopicTarget) -> Result<ApiError, ApiError> {
+async fn absent(api: &ApiState, target: &TopicPathParams) -> Result<ApiError, ApiError> {
     Ok(match api.store.parent(&target.name).await? {
         Some(_) => response::not_found("Topic partitions were not yet created"),
         None => target.missing(),
     })
 }
 
-fn not_partitioned(target: &TopicTarget) -> ApiError {
+fn not_partitioned(target: &TopicPathParams) -> ApiError {
     let text = format!("Partitioned Topic {} not found", target.name);
     response::not_found(&text)
 }
 
 async fn partitioned_stats(
     api: ApiState,
-    target: TopicTarget,
+    target: TopicPathParams,
     params: QueryParams,
     headers: HeaderMap,
 ) -> ApiResult {
@@ -187,7 +187,7 @@ async fn partitioned_stats(
         of_sum
             .topic(sum, false)
             .with("metadata", metadata)
-            .with("partitions", LazyJson::object(each))
+            .with("partitions", LazyJsonValue::object(each))
             .into()
     })
     .await
@@ -222,10 +222,10 @@ pub(super) fn age(at_ms: i64) -> Option<i64> {
 
 impl TopicStatsRenderer {
     fn new(
-        target: &TopicTarget,
+        target: &TopicPathParams,
         params: &QueryParams,
         owner: String,
-        peers: ClientInfoBySession,
+        peers: SessionClientInfoMap,
     ) -> Self {
         TopicStatsRenderer {
             publishers: !params.flag("excludePublishers"),
@@ -332,9 +332,9 @@ impl TopicStatsRenderer {
         LazyJsonObject::of(all)
             .with(
                 "publishers",
-                LazyJson::array(shown.map(|it| self.publisher(it))),
+                LazyJsonValue::array(shown.map(|it| self.publisher(it))),
             )
-            .with("subscriptions", LazyJson::object(subscriptions))
+            .with("subscriptions", LazyJsonValue::object(subscriptions))
             .with("replication", self.replication(stats))
     }
 
@@ -350,7 +350,7 @@ impl TopicStatsRenderer {
         }
     }
 
-    fn replication<'s>(&self, stats: &'s TopicStats) -> LazyJson<'s> {
+    fn replication<'s>(&self, stats: &'s TopicStats) -> LazyJsonValue<'s> {
         replication::json(&stats.replicators, self.persistent)
     }
 
@@ -473,7 +473,7 @@ impl TopicStatsRenderer {
         let shown = stats.consumers.iter().filter(|_| self.consumers);
         self.shown(all).with(
             "consumers",
-            LazyJson::array(shown.map(|it| self.consumer(it))),
+            LazyJsonValue::array(shown.map(|it| self.consumer(it))),
         )
     }
 
@@ -519,11 +519,11 @@ impl TopicStatsRenderer {
             let each = stats.draining.iter().map(|(hash, unacked, blocked)| {
                 json!({ "hash": hash, "unackMsgs": unacked, "blockedAttempts": blocked })
             });
-            all = all.with("drainingHashes", LazyJson::array(each));
+            all = all.with("drainingHashes", LazyJsonValue::array(each));
         }
         if let Some(ranges) = &stats.key_ranges {
             let ranges = ranges.iter().map(|(from, to)| json!([from, to]));
-            all = all.with("keyHashRangeArrays", LazyJson::array(ranges));
+            all = all.with("keyHashRangeArrays", LazyJsonValue::array(ranges));
         }
         all
     }

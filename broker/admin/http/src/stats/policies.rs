@@ -4,10 +4,10 @@
 
 use serde_json::{Value, json};
 use vela_config::Value as _;
-use vela_engine::admin::{QuotaStats, ThrottleStats};
+use vela_engine::admin::{BacklogQuotaStats, ThrottleStats};
 
 /// Writes a topic's backlog quota fields. `none` is the value reported for an unset limit.
-pub(super) fn quota(stats: &QuotaStats, none: i64, put: &mut impl FnMut(&str, Value)) {
+pub(super) fn quota(stats: &BacklogQuotaStats, none: i64, put: &mut impl FnMut(&str, Value)) {
     let limit = |limit: Option<u64>| limit.map_or(Value::from(none), Value::from);
     put("backlogQuotaLimitSize", limit(stats.limit_bytes));
     put("backlogQuotaLimitTime", limit(stats.limit_seconds));

@@ -1,7 +1,7 @@
 //! The `replication` member of a topic's stats: inbound and outbound replication per remote
 //! cluster.
 
-use crate::answer::LazyJson;
+use crate::answer::LazyJsonValue;
 use crate::clock::time;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -11,8 +11,8 @@ use vela_engine::admin::replication::{OutboundReplicationStats, ReplicatorState}
 /// Replicator stats by remote cluster name.
 type ReplicatorStatsByCluster = BTreeMap<String, ReplicatorStats>;
 
-pub(super) fn json(all: &ReplicatorStatsByCluster, persistent: bool) -> LazyJson<'_> {
-    LazyJson::object(
+pub(super) fn json(all: &ReplicatorStatsByCluster, persistent: bool) -> LazyJsonValue<'_> {
+    LazyJsonValue::object(
         all.iter()
             .map(move |(cluster, stats)| (cluster.clone(), of_cluster(stats, persistent))),
     )

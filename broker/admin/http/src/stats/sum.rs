@@ -1,7 +1,7 @@
 //! Aggregates the stats of partitions into the stats of their partitioned topic.
 
 use super::replication;
-use vela_engine::admin::{ProducerStats, QuotaStats, SubscriptionStats, TopicStats};
+use vela_engine::admin::{BacklogQuotaStats, ProducerStats, SubscriptionStats, TopicStats};
 
 pub(super) fn sum(all: &[&TopicStats]) -> TopicStats {
     let mut sum = TopicStats {
@@ -62,7 +62,7 @@ pub(super) fn sum(all: &[&TopicStats]) -> TopicStats {
 
 /// Adds a partition's quota stats to the total. The limits are not summed, because the whole quota
 /// applies to each partition separately.
-fn add_quota(sum: &mut QuotaStats, each: &QuotaStats) {
+fn add_quota(sum: &mut BacklogQuotaStats, each: &BacklogQuotaStats) {
     sum.add(each);
     (sum.limit_bytes, sum.limit_seconds) = (each.limit_bytes, each.limit_seconds);
     sum.exceeded = sum.exceeded.take().or_else(|| each.exceeded.clone());

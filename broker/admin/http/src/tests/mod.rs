@@ -24,12 +24,12 @@ use vela_engine::{
 };
 use vela_limiter::{Reason, Throttle};
 use vela_log::{ShardConfig, ShardLog, ShardState};
-use vela_log_io::meta::{LocalMetadataStore, MemoryMetadataStore, MetaReply};
+use vela_log_io::meta::{LocalMetadataResponse, LocalMetadataStore, MemoryMetadataStore};
 
 /// A fake broker without threads, with in-memory metadata, instant writes and editable state.
 pub(super) struct Fake {
     settings: Arc<Settings>,
-    sample: Mutex<BrokerStateSample>,
+    sample: Mutex<BrokerMetricsSnapshot>,
     meta: Mutex<MemoryMetadataStore>,
     pub(super) engine: Mutex<Engine>,
     /// How the fake core handles requests.
@@ -76,7 +76,7 @@ fn engine() -> Engine {
 
 impl Fake {
     /// Modifies the state snapshot that the fake broker reports.
-    pub(super) fn change(&self, change: impl FnOnce(&mut BrokerStateSample)) {
+    pub(super) fn change(&self, change: impl FnOnce(&mut BrokerMetricsSnapshot)) {
         change(&mut self.sample.lock().unwrap());
     }
 
@@ -127,7 +127,7 @@ impl GatewayCoreDialer for NoDialer {
     }
 }
 
-impl HttpBrokerAccess for Fake {
+impl HttpServerBackend for Fake {
     fn account(&self) -> Account {
         self.account.clone()
     }
@@ -141,7 +141,7 @@ impl HttpBrokerAccess for Fake {
         Box::new(NoDialer)
     }
 
-    fn sample(&self) -> BrokerStateSample {
+    fn sample(&self) -> BrokerMetricsSnapshot {
         self.sample.lock().unwrap().clone()
     }
 
@@ -161,25 +161,35 @@ impl HttpBrokerAccess for Fake {
         None
     }
 
-    fn metadata(&self, request: MetaRequest, done: Box<dyn FnOnce(MetaResult) + Send>) {
+    fn metadata(
+        &self,
+        request: LocalMetadataRequest,
+        done: Box<dyn FnOnce(LocalMetadataResult) + Send>,
+    ) {
         let changed = match &request {
-            MetaRequest::Put { key, value, .. } => Some((key.clone(), Some(value.clone()))),
-            MetaRequest::Delete { key, .. } => Some((key.clone(), None)),
+            LocalMetadataRequest::Put { key, value, .. } => {
+                Some((key.clone(), Some(value.clone())))
+            }
+            LocalMetadataRequest::Delete { key, .. } => Some((key.clone(), None)),
             _ => None,
         };
         let mut meta = self.meta.lock().unwrap();
         let reply = match request {
-            MetaRequest::Get { key } => meta.get(&key).map(MetaReply::Value),
-            MetaRequest::List { prefix } => meta.list(&prefix).map(MetaReply::List),
-            MetaRequest::Put {
+            LocalMetadataRequest::Get { key } => meta.get(&key).map(LocalMetadataResponse::Value),
+            LocalMetadataRequest::List { prefix } => {
+                meta.list(&prefix).map(LocalMetadataResponse::List)
+            }
+            LocalMetadataRequest::Put {
                 key,
                 value,
                 expected,
-            } => meta.put(&key, value, expected).map(MetaReply::Version),
-            MetaRequest::Delete { key, expected } => {
-                meta.delete(&key, expected).map(|()| MetaReply::Deleted)
-            }
-            MetaRequest::NewEpoch => meta.new_epoch().map(MetaReply::Epoch),
+            } => meta
+                .put(&key, value, expected)
+                .map(LocalMetadataResponse::Version),
+            LocalMetadataRequest::Delete { key, expected } => meta
+                .delete(&key, expected)
+                .map(|()| LocalMetadataResponse::Deleted),
+            LocalMetadataRequest::NewEpoch => meta.new_epoch().map(LocalMetadataResponse::Epoch),
         };
         if let Some((key, value)) = changed
             && reply.is_ok()
@@ -257,7 +267,7 @@ impl Got {
 impl Http {
     /// Writes a metadata key directly, bypassing the HTTP API.
     pub(super) fn put_metadata(&self, key: &str, value: &str) {
-        let request = MetaRequest::Put {
+        let request = LocalMetadataRequest::Put {
             key: key.to_owned(),
             value: Bytes::copy_from_slice(value.as_bytes()),
             expected: None,
@@ -281,7 +291,7 @@ impl Http {
         }];
         let _server = start_with(
             ports,
-            Arc::clone(&fake) as Arc<dyn HttpBrokerAccess>,
+            Arc::clone(&fake) as Arc<dyn HttpServerBackend>,
             timeout,
         )
         .unwrap();
@@ -329,10 +339,10 @@ impl Http {
         meta.put("namespace/t/n", Bytes::from_static(b"{\"x\":1}"), None)
             .unwrap();
         let fake = Arc::new(Fake {
-            sample: Mutex::new(BrokerStateSample {
+            sample: Mutex::new(BrokerMetricsSnapshot {
                 ready: true,
                 cores: vec![CoreSample::default(), CoreSample::default()],
-                ..BrokerStateSample::default()
+                ..BrokerMetricsSnapshot::default()
             }),
             meta: Mutex::new(meta),
             account: Account::default(),
@@ -437,7 +447,7 @@ fn metrics_of_cores_memory_and_throttles() {
             ..EngineStats::default()
         };
         let mut sample = http.fake.sample.lock().unwrap();
-        sample.memory = MemorySample {
+        sample.memory = MemoryMetricsSample {
             budget: 1000,
             holders: [
                 ("inbound", 77),
@@ -454,7 +464,7 @@ fn metrics_of_cores_memory_and_throttles() {
             held_connections: 11,
             holds: 30,
             releases: 19,
-            ..MemorySample::default()
+            ..MemoryMetricsSample::default()
         };
         sample.cores[0] = CoreSample {
             turns: 5,

@@ -2,7 +2,7 @@
 //! not exist has not opened any transaction yet.
 
 use super::{PathParams, number, path_number, topics, transaction_of};
-use crate::answer::{self, LazyJson};
+use crate::answer::{self, LazyJsonValue};
 use crate::body::{self, RequestBody};
 use crate::params::QueryParams;
 use crate::response::{self, ApiError};
@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use vela_control::audit::AdminCaller;
 use vela_control::forward;
 use vela_engine::admin::transactions::{
-    ActiveTransaction, COORDINATORS, CoordinatorStats, JoinedTransaction, TransactionRequest,
+    ActiveTransaction, COORDINATORS, CoordinatorStats, ParticipantTxnInfo, TransactionRequest,
     TransactionResponse, TxnDecision, TxnId, coordinator_topic,
 };
 use vela_engine::admin::{AdminResponse, InternalStats, TopicRequest};
@@ -175,20 +175,20 @@ async fn internal_stats(api: ApiState, Path(path): Path<PathParams>) -> ApiResul
         other => return Err(target::error(&name, "", other)),
     };
     answer::of(&api, log, move |log| {
-        LazyJson::member("transactionLogStats", topics::log_json(&name, log))
+        LazyJsonValue::member("transactionLogStats", topics::log_json(&name, log))
     })
     .await
 }
 
 /// The topic-side state of open transactions, by topic and transaction id.
-type TransactionsByTopic = BTreeMap<String, BTreeMap<TxnId, JoinedTransaction>>;
+type TopicTransactionMap = BTreeMap<String, BTreeMap<TxnId, ParticipantTxnInfo>>;
 
 /// Fetches the state of the given transactions from the topics that they involve. Each topic is
 /// queried once.
 async fn parts_of(
     api: &ApiState,
     all: &[ActiveTransaction],
-) -> Result<TransactionsByTopic, ApiError> {
+) -> Result<TopicTransactionMap, ApiError> {
     let wanted: BTreeSet<TxnId> = all.iter().map(|it| it.txn).collect();
     let names: BTreeSet<&String> = all.iter().flat_map(|it| &it.topics).collect();
     let names: Vec<_> = names
@@ -196,7 +196,7 @@ async fn parts_of(
         .filter_map(|name| TopicName::parse(name).ok())
         .collect();
     let request = || TopicRequest::Transaction(TransactionRequest::DescribeTopic);
-    let mut parts = TransactionsByTopic::new();
+    let mut parts = TopicTransactionMap::new();
     for (name, answer) in api.cores.ask_topics(&names, request).await? {
         match answer {
             AdminResponse::Transaction(TransactionResponse::Topic(topic)) => {
@@ -212,7 +212,7 @@ async fn parts_of(
     Ok(parts)
 }
 
-fn metadata_json(transaction: &ActiveTransaction, parts: &TransactionsByTopic) -> Value {
+fn metadata_json(transaction: &ActiveTransaction, parts: &TopicTransactionMap) -> Value {
     let (mut produced, mut acked) = (Map::new(), Map::new());
     for name in &transaction.topics {
         let part = parts.get(name).and_then(|it| it.get(&transaction.txn));
@@ -297,7 +297,7 @@ async fn slow(api: ApiState, Path(path): Path<PathParams>, params: QueryParams) 
     }
     let parts = parts_of(&api, &slow).await?;
     answer::of(&api, (slow, parts), |(slow, parts)| {
-        LazyJson::object(
+        LazyJsonValue::object(
             slow.iter()
                 .map(|it| (it.txn.to_string(), metadata_json(it, parts))),
         )

@@ -2,18 +2,18 @@
 //! acknowledgments.
 
 use super::{coordinators, number, path_number, transaction_of};
-use crate::answer::{self, LazyJson, LazyJsonObject};
+use crate::answer::{self, LazyJsonObject, LazyJsonValue};
 use crate::params::{self, QueryParams};
-use crate::pool::HttpMemoryLease;
+use crate::pool::HttpMemoryReservation;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::InspectTopic;
 use crate::routes::{AuthorizedRoutes, get};
 use crate::stats::internal::internal;
-use crate::target::{TRANSACTIONS, TopicTarget};
+use crate::target::{TRANSACTIONS, TopicPathParams};
 use crate::{ApiResult, ApiState, reports};
 use serde_json::{Value, json};
 use vela_engine::admin::transactions::{
-    EntryTransactionState, TopicTransactionCounts, TopicTransactions, TransactionRequest,
+    EntryTransactionState, TopicTransactionCounts, TopicTransactionStats, TransactionRequest,
     TransactionResponse,
 };
 use vela_engine::admin::{AdminResponse, InternalStats, TopicRequest};
@@ -78,7 +78,7 @@ pub(crate) fn put_counts(tally: &TopicTransactionCounts, put: &mut impl FnMut(&s
 
 async fn ask(
     api: &ApiState,
-    target: &TopicTarget,
+    target: &TopicPathParams,
     request: TopicRequest,
 ) -> Result<AdminResponse, ApiError> {
     target.reject_partitioned(PARTITIONED)?;
@@ -89,7 +89,7 @@ async fn ask(
 /// one is given.
 pub(crate) async fn entry_state(
     api: &ApiState,
-    target: &TopicTarget,
+    target: &TopicPathParams,
     position: Position,
     subscription: Option<&str>,
     batch_index: Option<u32>,
@@ -107,14 +107,17 @@ pub(crate) async fn entry_state(
 }
 
 /// Fails with 404 if the path names a subscription that the topic does not have.
-async fn check_subscription(api: &ApiState, target: &TopicTarget) -> Result<(), ApiError> {
+async fn check_subscription(api: &ApiState, target: &TopicPathParams) -> Result<(), ApiError> {
     if let Some(name) = target.path.get("subscription") {
         entry_state(api, target, Position::EARLIEST, Some(name), None).await?;
     }
     Ok(())
 }
 
-async fn describe(api: &ApiState, target: &TopicTarget) -> Result<TopicTransactions, ApiError> {
+async fn describe(
+    api: &ApiState,
+    target: &TopicPathParams,
+) -> Result<TopicTransactionStats, ApiError> {
     check_subscription(api, target).await?;
     match ask(
         api,
@@ -140,7 +143,7 @@ fn with_marks(mut stats: Value, params: &QueryParams) -> ApiResult {
     Ok(response::value(&stats))
 }
 
-async fn buffer(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn buffer(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     let topic = describe(&api, &target).await?;
     let stats = json!({
         "state": "Ready",
@@ -165,7 +168,7 @@ pub(super) fn in_buffer_json(first: Option<Position>, is_aborted: bool) -> Value
 
 /// Returns a transaction's state in a topic's buffer. A topic forgets a transaction when it ends,
 /// so the coordinator is asked whether it was aborted.
-async fn in_buffer(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn in_buffer(api: ApiState, target: TopicPathParams) -> ApiResult {
     let (id, topic) = (
         transaction_of(&target.path)?,
         describe(&api, &target).await?,
@@ -183,7 +186,7 @@ async fn in_buffer(api: ApiState, target: TopicTarget) -> ApiResult {
     )))
 }
 
-async fn pending_acks(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn pending_acks(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     let (topic, name) = (
         describe(&api, &target).await?,
         target.path_param("subscription"),
@@ -203,7 +206,7 @@ pub(super) fn in_pending_ack_json(cumulative: Option<Position>) -> Value {
         .collect()
 }
 
-async fn in_pending_acks(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn in_pending_acks(api: ApiState, target: TopicPathParams) -> ApiResult {
     let txn = transaction_of(&target.path)?.map(|(txn, _)| txn);
     let topic = describe(&api, &target).await?;
     let open = topic.open.iter().find(|it| Some(it.txn) == txn);
@@ -211,7 +214,7 @@ async fn in_pending_acks(api: ApiState, target: TopicTarget) -> ApiResult {
     Ok(response::value(&in_pending_ack_json(cumulative)))
 }
 
-async fn position(api: ApiState, target: TopicTarget, params: QueryParams) -> ApiResult {
+async fn position(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
     let at = Position::new(
         path_number(&target.path, "ledgerId")?,
         path_number(&target.path, "entryId")?,
@@ -253,8 +256,8 @@ pub(super) fn log_json<'a>(name: &TopicName, stats: &'a InternalStats) -> LazyJs
 
 async fn log(
     api: &ApiState,
-    target: &TopicTarget,
-) -> Result<(Box<InternalStats>, HttpMemoryLease), ApiError> {
+    target: &TopicPathParams,
+) -> Result<(Box<InternalStats>, HttpMemoryReservation), ApiError> {
     check_subscription(api, target).await?;
     target.reject_partitioned(PARTITIONED)?;
     match reports::ask_one(api, &target.name, TopicRequest::InternalStats).await? {
@@ -263,7 +266,7 @@ async fn log(
     }
 }
 
-async fn buffer_log(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn buffer_log(api: ApiState, target: TopicPathParams) -> ApiResult {
     answer::of(&api, log(&api, &target).await?, move |(stats, _)| {
         let log = log_json(&target.name, stats);
         LazyJsonObject::of(json!({ "snapshotType": SNAPSHOT_TYPE }))
@@ -273,9 +276,9 @@ async fn buffer_log(api: ApiState, target: TopicTarget) -> ApiResult {
     .await
 }
 
-async fn pending_acks_log(api: ApiState, target: TopicTarget) -> ApiResult {
+async fn pending_acks_log(api: ApiState, target: TopicPathParams) -> ApiResult {
     answer::of(&api, log(&api, &target).await?, move |(stats, _)| {
-        LazyJson::member("pendingAckLogStats", log_json(&target.name, stats))
+        LazyJsonValue::member("pendingAckLogStats", log_json(&target.name, stats))
     })
     .await
 }

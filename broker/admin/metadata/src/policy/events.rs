@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::PolicyLevel::Topic;
 use super::topic::{SUBSCRIPTION_RATES, TOPIC_QUOTAS};
-use super::{DELAYED, PolicyDefinition, PolicyRouteAndField, SUBSCRIPTION_RATE};
+use super::{DELAYED, PolicyDefinition, PolicyEndpointSpec, SUBSCRIPTION_RATE};
 use crate::cluster_list::{CONFIRMED, OF_TOPIC};
 use crate::{JsonDocument, members, set_field, set_member};
 
@@ -25,14 +25,14 @@ const OF_SUBSCRIPTIONS: &str = "subscriptionPolicies";
 fn travelling() -> impl Iterator<
     Item = (
         &'static PolicyDefinition,
-        &'static PolicyRouteAndField,
-        PolicyRouteAndField,
+        &'static PolicyEndpointSpec,
+        PolicyEndpointSpec,
     ),
 > {
     let global = PolicyDefinition::all(Topic).filter(|(policy, _)| policy.has_global_form);
     global.map(|(policy, place)| {
         let field = policy.event.unwrap_or(place.field);
-        (policy, place, PolicyRouteAndField { field, ..*place })
+        (policy, place, PolicyEndpointSpec { field, ..*place })
     })
 }
 

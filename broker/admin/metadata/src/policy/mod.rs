@@ -17,12 +17,12 @@ use std::borrow::Cow;
 use serde_json::Value;
 use vela_config::Settings;
 
-pub use self::row::{PolicyDefinition, PolicyLevel, PolicyRouteAndField, UnsetPolicyResponse};
+pub use self::row::{PolicyDefinition, PolicyEndpointSpec, PolicyLevel, UnsetPolicyResponse};
 pub use self::shape::{boolean, integer, sized_integer};
 pub use self::table::*;
 pub use self::values::{
-    BacklogQuota, DelayedDelivery, DispatchRate, InactiveTopicPolicy, MessageAndByteRate,
-    Retention, SubscribeRate, TopicAutoCreation,
+    BacklogQuota, DelayedDeliveryOverrides, DispatchRate, InactiveTopicPolicy, MessageAndByteRate,
+    Retention, SubscribeRate, TopicAutoCreationPolicy,
 };
 use crate::JsonDocument;
 

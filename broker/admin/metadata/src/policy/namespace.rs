@@ -9,7 +9,7 @@ use super::PolicyLevel::Namespace;
 use super::row::PolicyFieldLayout;
 use super::values::{BYTES_MEMBER, LAG_MEMBER, SECONDS_MEMBER};
 use super::{
-    AppliedPolicies, PolicyDefinition, PolicyError, PolicyRouteAndField, PolicySet, rules, shape,
+    AppliedPolicies, PolicyDefinition, PolicyEndpointSpec, PolicyError, PolicySet, rules, shape,
 };
 use super::{OFFLOAD, OFFLOAD_BYTES, OFFLOAD_LAG, OFFLOAD_SECONDS, OLD_STRATEGY};
 use crate::JsonDocument;
@@ -121,7 +121,7 @@ pub fn moved(document: JsonDocument, from: &str, to: &str) -> JsonDocument {
 pub fn dormant<'a>(
     document: &'a JsonDocument,
     cluster: &'a str,
-) -> impl Iterator<Item = (&'static PolicyRouteAndField, &'a Value)> {
+) -> impl Iterator<Item = (&'static PolicyEndpointSpec, &'a Value)> {
     PolicyDefinition::all(Namespace).filter_map(move |(policy, place)| {
         let value = place.get(document, cluster)?;
         policy.shape.is_dormant(value).then_some((place, value))

@@ -60,7 +60,7 @@ pub(super) enum PolicyFieldLayout {
 
 /// A policy's REST route and document field at one level (namespace or topic).
 #[derive(Copy, Clone)]
-pub struct PolicyRouteAndField {
+pub struct PolicyEndpointSpec {
     /// The policy's user-facing name, which is also the last part of the route's path.
     pub name: &'static str,
     /// The field of the policy document that stores the value.
@@ -79,8 +79,8 @@ pub struct PolicyRouteAndField {
     pub shows_to: PolicyLevel,
 }
 
-pub(super) const fn at(name: &'static str, field: &'static str) -> PolicyRouteAndField {
-    PolicyRouteAndField {
+pub(super) const fn at(name: &'static str, field: &'static str) -> PolicyEndpointSpec {
+    PolicyEndpointSpec {
         name,
         field,
         part: PolicyFieldLayout::All,
@@ -92,7 +92,7 @@ pub(super) const fn at(name: &'static str, field: &'static str) -> PolicyRouteAn
     }
 }
 
-pub(super) const fn named(name: &'static str) -> PolicyRouteAndField {
+pub(super) const fn named(name: &'static str) -> PolicyEndpointSpec {
     at(name, name)
 }
 
@@ -106,7 +106,7 @@ macro_rules! setters {
     };
 }
 
-impl PolicyRouteAndField {
+impl PolicyEndpointSpec {
     setters! {
         by_cluster() => part = PolicyFieldLayout::Cluster;
         by_name() => part = PolicyFieldLayout::Named;
@@ -147,15 +147,15 @@ impl PolicyRouteAndField {
 }
 
 /// Fills in a namespace's policy value from Pulsar's legacy policies for the same setting.
-type LegacyPolicyFallback =
+type LegacyPolicyFallbackFn =
     for<'a> fn(Option<Cow<'a, Value>>, &JsonDocument) -> Option<Cow<'a, Value>>;
 
 /// The definition of one namespace or topic policy: a row of the policy table.
 pub struct PolicyDefinition {
     pub(super) shape: PolicyJsonType,
     rule: PolicyRule,
-    namespace: Option<PolicyRouteAndField>,
-    topic: Option<PolicyRouteAndField>,
+    namespace: Option<PolicyEndpointSpec>,
+    topic: Option<PolicyEndpointSpec>,
     /// The field name in Pulsar's policy events, if it differs from the topic document's field.
     pub(super) event: Option<&'static str>,
     /// Whether a topic can also have this policy as a global policy.
@@ -164,7 +164,7 @@ pub struct PolicyDefinition {
     pub(super) is_hidden: bool,
     /// The reason why the policy never has an effect in Vela, if that is the case.
     pub inert: Option<&'static str>,
-    older: LegacyPolicyFallback,
+    older: LegacyPolicyFallbackFn,
     /// Returns the broker-level value from the settings, in normalized form.
     setting: fn(&Settings) -> Value,
     /// Whether an enabled broker setting overrides the namespace and topic values.
@@ -193,13 +193,13 @@ pub(super) const fn policy(shape: PolicyJsonType) -> PolicyDefinition {
 impl PolicyDefinition {
     setters! {
         rule(rule: PolicyRule) => rule = rule;
-        namespace(place: PolicyRouteAndField) => namespace = Some(place);
-        topic(place: PolicyRouteAndField) => topic = Some(place);
+        namespace(place: PolicyEndpointSpec) => namespace = Some(place);
+        topic(place: PolicyEndpointSpec) => topic = Some(place);
         event(name: &'static str) => event = Some(name);
         local_only() => has_global_form = false;
         hidden() => is_hidden = true;
         inert(reason: &'static str) => inert = Some(reason);
-        older(complete: LegacyPolicyFallback) => older = complete;
+        older(complete: LegacyPolicyFallbackFn) => older = complete;
         setting(value: fn(&Settings) -> Value) => setting = value;
         setting_wins() => setting_wins = true;
         acts(test: fn(&Value) -> bool) => acts = test;
@@ -208,7 +208,7 @@ impl PolicyDefinition {
     /// Returns the policies that can be set at `level`.
     pub fn all(
         level: PolicyLevel,
-    ) -> impl Iterator<Item = (&'static Self, &'static PolicyRouteAndField)> {
+    ) -> impl Iterator<Item = (&'static Self, &'static PolicyEndpointSpec)> {
         let all = super::table::ALL.iter();
         all.filter_map(move |policy| Some((*policy, policy.place(level)?)))
     }
@@ -218,7 +218,7 @@ impl PolicyDefinition {
         std::ptr::eq(self, other)
     }
 
-    pub(super) fn place(&self, level: PolicyLevel) -> Option<&PolicyRouteAndField> {
+    pub(super) fn place(&self, level: PolicyLevel) -> Option<&PolicyEndpointSpec> {
         match level {
             PolicyLevel::Topic => self.topic.as_ref(),
             PolicyLevel::Namespace => self.namespace.as_ref(),

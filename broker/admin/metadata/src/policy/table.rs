@@ -226,7 +226,7 @@ policies! {
         .topic(named("deduplicationEnabled"))
         .setting(|it| it.broker_deduplication_enabled.into());
     /// The delayed delivery policy.
-    DELAYED, delayed: DelayedDelivery = policy(DelayedDelivery::SHAPE)
+    DELAYED, delayed: DelayedDeliveryOverrides = policy(DelayedDeliveryOverrides::SHAPE)
         .namespace(at("delayedDelivery", "delayed_delivery_policies"))
         .topic(named("delayedDelivery"))
         .setting(|it| json!({
@@ -235,7 +235,7 @@ policies! {
             "maxDeliveryDelayInMillis": it.delayed_delivery_max_delay_in_millis,
         }));
     /// Whether missing topics are created automatically, and with how many partitions.
-    AUTO_CREATION, auto_creation: TopicAutoCreation = policy(TopicAutoCreation::SHAPE)
+    AUTO_CREATION, auto_creation: TopicAutoCreationPolicy = policy(TopicAutoCreationPolicy::SHAPE)
         .rule(rules::auto_creation)
         .namespace(at("autoTopicCreation", "autoTopicCreationOverride"))
         .setting(|it| json!({

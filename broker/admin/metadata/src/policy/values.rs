@@ -301,14 +301,14 @@ impl PolicyValue for InactiveTopicPolicy {
 
 /// The policy for automatically creating missing topics.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
-pub struct TopicAutoCreation {
+pub struct TopicAutoCreationPolicy {
     /// Whether topics are created on first use.
     pub allowed: bool,
     /// The number of partitions of auto-created topics. 0 means non-partitioned.
     pub partitions: u32,
 }
 
-impl TopicAutoCreation {
+impl TopicAutoCreationPolicy {
     pub(super) const SHAPE: PolicyJsonType = Record(&[
         ("allowAutoTopicCreation", Flag, Some(0)),
         ("topicType", Text, None),
@@ -324,7 +324,7 @@ impl TopicAutoCreation {
     }
 }
 
-impl PolicyValue for TopicAutoCreation {
+impl PolicyValue for TopicAutoCreationPolicy {
     fn from_json(value: &Value) -> Option<Self> {
         let count = u32::from_json(&value["defaultNumPartitions"]).unwrap_or(1);
         Some(Self {
@@ -339,7 +339,7 @@ impl PolicyValue for TopicAutoCreation {
 
 /// The delayed delivery policy. Each field is inherited independently.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
-pub struct DelayedDelivery {
+pub struct DelayedDeliveryOverrides {
     /// Whether messages are held back until their delivery time.
     pub active: Option<bool>,
     /// The precision of delays, in milliseconds. 0 means inherited.
@@ -348,7 +348,7 @@ pub struct DelayedDelivery {
     pub max_ms: Option<u64>,
 }
 
-impl DelayedDelivery {
+impl DelayedDeliveryOverrides {
     pub(super) const SHAPE: PolicyJsonType = Record(&[
         ("tickTime", Whole, Some(0)),
         ("active", Flag, Some(0)),
@@ -356,7 +356,7 @@ impl DelayedDelivery {
     ]);
 }
 
-impl PolicyValue for DelayedDelivery {
+impl PolicyValue for DelayedDeliveryOverrides {
     fn from_json(value: &Value) -> Option<Self> {
         Some(Self {
             active: value["active"].as_bool(),

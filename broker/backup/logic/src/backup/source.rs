@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use vela_base::format::Format;
 
-use crate::format::{BackupFile, BackupMetadata, BackupShard};
+use crate::format::{BackupFileEntry, BackupMetadata, ShardBackupSnapshot};
 use crate::{BucketStatus, ObjectStoreError};
 
 /// A point-in-time snapshot of a data directory.
@@ -13,7 +13,7 @@ use crate::{BucketStatus, ObjectStoreError};
 pub struct DataDirSnapshot {
     /// The files of each shard, or the error that made the shard unreadable. Only offloaded files have their `runs` (the objects that store
     /// them) filled in.
-    pub shards: Vec<Result<BackupShard, ObjectStoreError>>,
+    pub shards: Vec<Result<ShardBackupSnapshot, ObjectStoreError>>,
     /// A counter that changes whenever the metadata changes.
     pub metadata_version: u64,
     /// The metadata, read after the shards, and the upper bound of its reserved ledger ids. `None` if the caller
@@ -34,7 +34,7 @@ pub trait BackupSource {
     ) -> Result<DataDirSnapshot, ObjectStoreError>;
 
     /// Returns the size in bytes of a file in the snapshot.
-    async fn length(&self, shard: u32, file: &BackupFile) -> Result<u64, ObjectStoreError>;
+    async fn length(&self, shard: u32, file: &BackupFileEntry) -> Result<u64, ObjectStoreError>;
 
     /// Reads exactly the bytes in `range` from a file in the snapshot.
     async fn read(
@@ -46,11 +46,11 @@ pub trait BackupSource {
 
     /// Notifies the broker that a file has been uploaded. The file's objects stay in the bucket as long as every new
     /// snapshot includes the file.
-    fn uploaded(&self, shard: u32, file: &BackupFile);
+    fn uploaded(&self, shard: u32, file: &BackupFileEntry);
 
-    /// Returns the files (shard, file id) that have failed [`BackupWriterFence::verify`] since the last call.
+    /// Returns the files (shard, file id) that have failed [`BackupFencingToken::verify`] since the last call.
     ///
-    /// [`BackupWriterFence::verify`]: crate::BackupWriterFence::verify
+    /// [`BackupFencingToken::verify`]: crate::BackupFencingToken::verify
     fn take_unverified(&self) -> Vec<(u32, u64)>;
 
     /// Notifies the broker that the bucket has lost part of a file. The file is uploaded again if it is still on disk.

@@ -9,9 +9,9 @@ use futures_util::future::{Either, select};
 use vela_backup::LEDGER_MARGIN;
 use vela_backup_io::OpenRestorePoint;
 use vela_base::format::Format;
-use vela_cluster::files::BucketShardFiles;
+use vela_cluster::files::BucketFileService;
 use vela_cluster::format::ShardManifest;
-use vela_cluster::points::{ClusterRestorePoint, RestorePointHold};
+use vela_cluster::points::{ClusterRestorePoint, RestorePointDeletionLock};
 use vela_cluster::reader::brokers_after;
 use vela_cluster::repair::StoredClusterShard;
 use vela_config::Settings;
@@ -20,7 +20,7 @@ use vela_log::wal::WalError;
 use vela_log::{RecoverError, TopicState};
 use vela_log_io::file::{FileWalOptions, random_nonce};
 use vela_log_io::reshard::{
-    CopyIdFloors, CopyProgressCallback, ReshardError, ReshardPlan, write_shards,
+    CopyIdLowerBounds, CopyProgressCallback, ReshardError, ReshardPlan, write_shards,
 };
 use vela_object_store::{BucketClient, ObjectStoreError, RestorePointId};
 use vela_object_store_io::{ObjectStoreBucket, connect, connect_journal, run};
@@ -81,7 +81,7 @@ pub struct RestorePointSource {
     pub metadata: Vec<(String, Bytes)>,
     /// Lower bounds for new epochs and ledger ids. They exceed all values that the source may have
     /// assigned, even after the restore point.
-    pub floors: CopyIdFloors,
+    pub floors: CopyIdLowerBounds,
     /// The settings for accessing the source, with the source's own `journalUrl`.
     settings: Settings,
     kind: CopySourceKind,
@@ -293,7 +293,7 @@ impl RestorePointSource {
                     }
                 }
                 CopySourceKind::Cluster(point) => {
-                    let files = BucketShardFiles::new(connect(&self.settings)?.0, CACHE_BYTES);
+                    let files = BucketFileService::new(connect(&self.settings)?.0, CACHE_BYTES);
                     let manifests = point.shards.iter().map(|it| &it.manifest);
                     for manifest in
                         manifests.filter(|it| needs_shard(it.shard, point.cluster.shards))
@@ -362,7 +362,7 @@ impl RestorePointSource {
         };
         let manifests = point.shards.iter().map(|it| &it.manifest);
         let (mut done, total) = (0, manifests.clone().map(bytes).sum());
-        let files = BucketShardFiles::new(connect(&self.settings)?.0, CACHE_BYTES);
+        let files = BucketFileService::new(connect(&self.settings)?.0, CACHE_BYTES);
         let mut plan = ReshardPlan::new(shards);
         for manifest in manifests {
             progress("loading the shards", done, total);
@@ -398,7 +398,8 @@ impl RestorePointSource {
         work: impl Future<Output = Result<T, CopyError>>,
     ) -> Result<T, CopyError> {
         let bucket = connect(&self.settings)?;
-        let (mut hold, _) = RestorePointHold::take(&bucket, self.id, random_nonce()).await?;
+        let (mut hold, _) =
+            RestorePointDeletionLock::take(&bucket, self.id, random_nonce()).await?;
         let outcome = match select(pin!(work), pin!(hold.keep(&bucket))).await {
             Either::Left((outcome, _)) => outcome,
             Either::Right((never, _)) => match never {},
@@ -427,8 +428,8 @@ async fn visit_shard(
     Ok(())
 }
 
-fn floors(epochs: impl Iterator<Item = u64>, first_ledger: u64) -> CopyIdFloors {
-    CopyIdFloors {
+fn floors(epochs: impl Iterator<Item = u64>, first_ledger: u64) -> CopyIdLowerBounds {
+    CopyIdLowerBounds {
         epoch: epochs.max().unwrap_or(0) + EPOCH_MARGIN,
         ledger: i64::try_from(first_ledger).unwrap_or(i64::MAX),
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::{Either, select};
 use prost::Message;
 use vela_base::format::Format;
-use vela_cluster::files::{BucketShardFiles, FileWorkSender};
+use vela_cluster::files::{BucketFileService, FileWorkSender};
 use vela_cluster::format::{CLUSTER, ClusterRecord};
 use vela_cluster::import::{self, ClusterImport};
 use vela_cluster::store::CoordinationStore;
@@ -14,7 +14,7 @@ use vela_cluster::{create_or_read_cluster, test_store};
 use vela_config::Settings;
 use vela_log::stored::StoredShard;
 use vela_log_io::reshard::{
-    CopyIdFloors, CopyProgressCallback, ReshardPlan, ReshardSummary, StagedShards,
+    CopyIdLowerBounds, CopyProgressCallback, ReshardPlan, ReshardSummary, StagedShards,
 };
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 use vela_object_store_io::{connect, run};
@@ -181,7 +181,7 @@ pub struct TargetCluster<'a> {
     /// the same token resumes after the last complete shard. With another token it starts over.
     pub token: Bytes,
     /// The initial values of the cluster's shard ownership epochs and ledger ids.
-    pub floors: CopyIdFloors,
+    pub floors: CopyIdLowerBounds,
     /// The metadata to store, sorted by key.
     pub metadata: &'a [(String, Bytes)],
 }
@@ -213,7 +213,7 @@ impl TargetCluster<'_> {
         let (etcd, storage) = (MetadataStore::new(self.settings)?, connect(self.settings)?);
         let import = ClusterImport::begin(&etcd, &storage, self.token.clone()).await?;
         let (files, (_lane, end)) = (
-            BucketShardFiles::new(connect(self.settings)?.0, CACHE_BYTES),
+            BucketFileService::new(connect(self.settings)?.0, CACHE_BYTES),
             FileWorkSender::new(),
         );
         let lacking = |shard| import.as_ref().filter(|it| !it.done.contains(&shard));
@@ -258,7 +258,7 @@ pub fn migrate(
             settings,
             record,
             token,
-            floors: CopyIdFloors { epoch, ledger },
+            floors: CopyIdLowerBounds { epoch, ledger },
             metadata,
         };
         Ok(cluster.fill(plan, &|_, _, _| {}).await?.shards)

@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use ring::hmac;
-use vela_cluster::files::{BucketShardDisk, BucketShardFiles, PART_BYTES, packed};
+use vela_cluster::files::{BucketFileService, BucketShardStorage, PART_BYTES, packed};
 use vela_cluster::format::{SegmentRef, ShardManifest, StoredCheckpoint};
 use vela_cluster::import::ClusterImport;
 use vela_log::block::{BLOCK_LEN_MAX, Block};
-use vela_log::sorted::{ShardFileAccess, ShardFileId, SortedTableList, TableOutputParams};
+use vela_log::sorted::{ShardFileId, ShardFileSystem, SortedTableList, TableOutputParams};
 use vela_log::wal::{Checkpoint, WalError};
 use vela_log::{Format, checkpoint};
 use vela_log_io::reshard::{CopyTargetShard, NewShardParams, ReshardError};
@@ -33,7 +33,7 @@ const FIRST: u64 = 1;
 pub(super) struct NewShardUploader<'a> {
     cluster: &'a TargetCluster<'a>,
     import: &'a ClusterImport<'a, MetadataStore>,
-    files: &'a Rc<BucketShardFiles<ObjectStoreBucket>>,
+    files: &'a Rc<BucketFileService<ObjectStoreBucket>>,
     shard: u32,
     segments: Vec<SegmentRef>,
     /// The log blocks buffered for the next log segment, and their total size in bytes.
@@ -44,7 +44,7 @@ impl<'a> NewShardUploader<'a> {
     pub(super) fn new(
         cluster: &'a TargetCluster<'a>,
         import: &'a ClusterImport<'a, MetadataStore>,
-        files: &'a Rc<BucketShardFiles<ObjectStoreBucket>>,
+        files: &'a Rc<BucketFileService<ObjectStoreBucket>>,
         shard: u32,
     ) -> Self {
         Self {
@@ -73,10 +73,10 @@ impl<'a> NewShardUploader<'a> {
         Ok(())
     }
 
-    fn stored(&self, tables: &SortedTableList) -> BucketShardDisk<ObjectStoreBucket> {
+    fn stored(&self, tables: &SortedTableList) -> BucketShardStorage<ObjectStoreBucket> {
         let sizes = tables.sizes();
         let segments = Arc::new(self.segments.clone());
-        BucketShardDisk::new(
+        BucketShardStorage::new(
             Rc::clone(self.files),
             self.shard,
             segments,
@@ -135,8 +135,8 @@ impl CopyTargetShard for NewShardUploader<'_> {
         Ok(None)
     }
 
-    fn disk(&self, tables: &SortedTableList) -> impl ShardFileAccess {
-        ImportGuardedDisk(self.stored(tables), self.import)
+    fn disk(&self, tables: &SortedTableList) -> impl ShardFileSystem {
+        ImportedShardStorage(self.stored(tables), self.import)
     }
 
     async fn commit(self, Checkpoint { upto, data }: Checkpoint) -> Result<(), ReshardError> {
@@ -196,19 +196,19 @@ fn of_target(error: WalError) -> WalError {
 
 /// The files of a new shard, with a check before uploads that no other copy has taken over the
 /// target cluster.
-struct ImportGuardedDisk<'a>(
-    BucketShardDisk<ObjectStoreBucket>,
+struct ImportedShardStorage<'a>(
+    BucketShardStorage<ObjectStoreBucket>,
     &'a ClusterImport<'a, MetadataStore>,
 );
 
-impl ImportGuardedDisk<'_> {
+impl ImportedShardStorage<'_> {
     async fn check(&self) -> Result<(), WalError> {
         let outcome = self.1.check().await;
         outcome.map_err(|error| WalError::Unavailable(error.to_string()))
     }
 }
 
-impl ShardFileAccess for ImportGuardedDisk<'_> {
+impl ShardFileSystem for ImportedShardStorage<'_> {
     fn shard(&self) -> u32 {
         self.0.shard()
     }

@@ -20,7 +20,7 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 use vela_cluster::store::StoreError;
-use vela_net::{ConnectionActivity, TcpDialer};
+use vela_net::{LastReceiveTime, TcpDialer};
 
 /// Maximum response size in bytes, equal to the largest response that etcd sends.
 const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
@@ -56,7 +56,7 @@ impl EtcdTimeouts {
 
     async fn apply<T>(
         self,
-        progress: &ConnectionActivity,
+        progress: &LastReceiveTime,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let limit = match timeout(
@@ -102,7 +102,7 @@ pub(super) struct EtcdConnection {
     origin: http::Uri,
     credentials: Arc<EtcdCredentials>,
     token: Mutex<Option<AsciiMetadataValue>>,
-    progress: ConnectionActivity,
+    progress: LastReceiveTime,
     has_failed: AtomicBool,
 }
 
@@ -113,7 +113,7 @@ impl EtcdConnection {
         origin: &http::Uri,
         credentials: &Arc<EtcdCredentials>,
     ) -> Result<Self, StoreError> {
-        let progress = ConnectionActivity::default();
+        let progress = LastReceiveTime::default();
         let steps = async {
             let socket = dialer.connect().await;
             let socket = progress.track(socket.map_err(|error| unavailable(&error))?);
@@ -146,7 +146,7 @@ impl EtcdConnection {
         &self.origin
     }
 
-    pub(super) fn progress(&self) -> &ConnectionActivity {
+    pub(super) fn progress(&self) -> &LastReceiveTime {
         &self.progress
     }
 

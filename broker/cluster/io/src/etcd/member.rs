@@ -31,13 +31,13 @@ type EtcdCallResult<C> = Result<(<C as EtcdRequest>::Response, Arc<EtcdConnectio
 
 /// All etcd members. Each member has at most one connection that accepts new requests.
 #[derive(Debug)]
-pub(super) struct EtcdMembers {
+pub(super) struct EtcdMemberPool {
     all: Vec<EtcdMember>,
     /// The index of the member to try first, which is the last member that responded.
     preferred: AtomicUsize,
 }
 
-impl EtcdMembers {
+impl EtcdMemberPool {
     pub(super) fn new(origins: &[Uri], credentials: &Arc<EtcdCredentials>) -> Self {
         let member = |origin: &Uri| {
             let (host, port) = (origin.host(), origin.port_u16());

@@ -13,7 +13,7 @@ use credentials::EtcdCredentials;
 use futures_util::future::{self, Either};
 use futures_util::stream::StreamExt;
 use link::{EtcdConnection, EtcdTimeouts};
-use member::EtcdMembers;
+use member::EtcdMemberPool;
 use messages::{
     DeleteRangeRequest, KeyValue, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
     PutRequest, RangeRequest, RequestOp, StatusRequest, TxnCompare, TxnRequest, WatchCreateRequest,
@@ -52,10 +52,10 @@ const PAGE_BYTES: u64 = 4 << 20;
 /// runtime.
 #[derive(Debug)]
 pub struct EtcdClient {
-    members: EtcdMembers,
+    members: EtcdMemberPool,
     /// Separate connections to the etcd members for lease requests, so that a lease renewal never
     /// waits behind a large request or response.
-    for_leases: EtcdMembers,
+    for_leases: EtcdMemberPool,
     prefix: String,
 }
 
@@ -83,8 +83,8 @@ impl EtcdClient {
             credentials.tls()?;
         }
         Ok(Self {
-            members: EtcdMembers::new(&origins, &credentials),
-            for_leases: EtcdMembers::new(&origins, &credentials),
+            members: EtcdMemberPool::new(&origins, &credentials),
+            for_leases: EtcdMemberPool::new(&origins, &credentials),
             prefix: cluster.prefix,
         })
     }

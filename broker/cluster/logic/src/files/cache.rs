@@ -12,7 +12,7 @@ use vela_object_store::cache::{ChunkReadCache, ChunkSource, MemoryChunkCache, Re
 use vela_object_store::object::FRAME_BYTES;
 use vela_object_store::{Bucket, ObjectStoreError};
 
-use super::{BucketShardFiles, PART_BYTES, log_error};
+use super::{BucketFileService, PART_BYTES, log_error};
 use crate::format::{BucketFileId, SegmentRef};
 use crate::tasks::LocalSemaphore;
 
@@ -140,7 +140,7 @@ impl ShardFileCache {
     }
 }
 
-impl<B: Bucket + 'static> ChunkSource<ShardFileChunk> for BucketShardFiles<B> {
+impl<B: Bucket + 'static> ChunkSource<ShardFileChunk> for BucketFileService<B> {
     async fn fetch_chunk(&self, chunk: ShardFileChunk) -> Result<Bytes, ObjectStoreError> {
         let name = chunk.file.name(chunk.shard, chunk.start / PART_BYTES);
         let start = chunk.start % PART_BYTES;
@@ -153,7 +153,7 @@ impl<B: Bucket + 'static> ChunkSource<ShardFileChunk> for BucketShardFiles<B> {
     }
 }
 
-impl<B: Bucket + 'static> BucketShardFiles<B> {
+impl<B: Bucket + 'static> BucketFileService<B> {
     async fn chunk(self: &Rc<Self>, chunk: ShardFileChunk) -> Result<Bytes, WalError> {
         match self.cache.chunks.medium().get(&chunk) {
             Some(bytes) => Ok(bytes),

@@ -1,4 +1,4 @@
-//! The `ShardFileAccess` implementation through which background sort jobs, table merges, index
+//! The `ShardFileSystem` implementation through which background sort jobs, table merges, index
 //! queries and log block reads access one shard's files in the bucket.
 
 use std::cell::{Cell, RefCell};
@@ -12,17 +12,17 @@ use futures_util::future::try_join_all;
 use vela_base::invariant::invariant;
 use vela_log::block::{Block, BlockHeader, HEADER_LEN};
 use vela_log::sorted::{
-    BackgroundWork, BackgroundWorkResult, SegmentBlockMap, ShardFileAccess, ShardFileId,
+    BackgroundIoResult, BackgroundIoTask, SegmentBlockMap, ShardFileId, ShardFileSystem,
     SortedTable, TableJob, TableJobLimits, TableOutputParams,
 };
-use vela_log::stored::{RunningShardSegment, SegmentSpan};
+use vela_log::stored::{RunningShardSegment, SegmentBlockRange};
 use vela_log::wal::WalError;
 use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::cache::FileReadScope;
 use super::offsets::STRIDE;
 use super::remains::{DamagedObjectReader, is_known};
-use super::{BucketShardFiles, PART_BYTES, damage, log_error, packed_len, unpack};
+use super::{BucketFileService, PART_BYTES, damage, log_error, packed_len, unpack};
 use crate::format::{BucketFileId, SegmentRef};
 
 /// Maximum number of bytes read at a time while searching for a block header.
@@ -30,8 +30,8 @@ const SEARCH_BYTES: usize = 64 << 10;
 
 /// Gives background sort jobs, table merges, index queries and log block reads access to one
 /// shard's files in the bucket.
-pub struct BucketShardDisk<B> {
-    files: Rc<BucketShardFiles<B>>,
+pub struct BucketShardStorage<B> {
+    files: Rc<BucketFileService<B>>,
     shard: u32,
     /// The shard's log segments, oldest first.
     segments: Arc<Vec<SegmentRef>>,
@@ -50,11 +50,11 @@ pub struct BucketShardDisk<B> {
     remains: Option<DamagedObjectReader>,
 }
 
-impl<B: Bucket + 'static> BucketShardDisk<B> {
+impl<B: Bucket + 'static> BucketShardStorage<B> {
     /// Creates the file accessor for a shard, given its log segments and the file sizes of its
     /// sorted tables.
     pub fn new(
-        files: Rc<BucketShardFiles<B>>,
+        files: Rc<BucketFileService<B>>,
         shard: u32,
         segments: Arc<Vec<SegmentRef>>,
         sizes: Arc<BTreeMap<ShardFileId, u64>>,
@@ -82,7 +82,7 @@ impl<B: Bucket + 'static> BucketShardDisk<B> {
 
     /// Returns a scanner that searches one of the shard's segments for intact records.
     pub(super) fn segment(&self, segment: &SegmentRef) -> RunningShardSegment<'_, Self> {
-        let span = |it: &SegmentRef| SegmentSpan::packed(it.first, it.last, it.bytes);
+        let span = |it: &SegmentRef| SegmentBlockRange::packed(it.first, it.last, it.bytes);
         let index = self.segments.partition_point(|it| it.first < segment.first);
         let around = self.segments.iter().skip(index.saturating_sub(1)).take(3);
         RunningShardSegment::new(self, span(segment), around.map(span))
@@ -147,29 +147,29 @@ impl<B: Bucket + 'static> BucketShardDisk<B> {
     /// Runs a background job or read. A failed job deletes the files that it has written.
     pub(crate) async fn run(
         mut self,
-        work: BackgroundWork,
+        work: BackgroundIoTask,
         output: TableOutputParams,
-    ) -> BackgroundWorkResult {
+    ) -> BackgroundIoResult {
         match &work {
-            BackgroundWork::Job(_, limits) => self.limits = limits.clone(),
-            BackgroundWork::Read(_) | BackgroundWork::Ranges(_) => {
+            BackgroundIoTask::Job(_, limits) => self.limits = limits.clone(),
+            BackgroundIoTask::Read(_) | BackgroundIoTask::Ranges(_) => {
                 self.interest = FileReadScope::OneTopic
             }
-            BackgroundWork::Load(_) => {}
+            BackgroundIoTask::Load(_) => {}
         }
         let maps: Vec<_> = match work {
-            BackgroundWork::Job(TableJob::Sort(_), _) => (self.segments.iter())
+            BackgroundIoTask::Job(TableJob::Sort(_), _) => (self.segments.iter())
                 .map(|it| SegmentBlockMap::packed(it.segment()))
                 .collect(),
-            BackgroundWork::Job(..)
-            | BackgroundWork::Read(_)
-            | BackgroundWork::Ranges(_)
-            | BackgroundWork::Load(_) => Vec::new(),
+            BackgroundIoTask::Job(..)
+            | BackgroundIoTask::Read(_)
+            | BackgroundIoTask::Ranges(_)
+            | BackgroundIoTask::Load(_) => Vec::new(),
         };
         let done = work.run(&self, &self.files.pages, output, &maps).await;
         if matches!(
             done,
-            BackgroundWorkResult::Sorted(Err(_)) | BackgroundWorkResult::Merged(Err(_))
+            BackgroundIoResult::Sorted(Err(_)) | BackgroundIoResult::Merged(Err(_))
         ) {
             let begun = self.writing.take().into_iter();
             let begun: Vec<_> = begun
@@ -219,7 +219,7 @@ impl<B: Bucket + 'static> BucketShardDisk<B> {
     }
 }
 
-impl<B: Bucket + 'static> ShardFileAccess for BucketShardDisk<B> {
+impl<B: Bucket + 'static> ShardFileSystem for BucketShardStorage<B> {
     fn shard(&self) -> u32 {
         self.shard
     }

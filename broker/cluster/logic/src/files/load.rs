@@ -7,13 +7,13 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use prost::Message;
 use vela_log::block::{Block, BlockError, BlockHeader, padded};
-use vela_log::idle::TopicPackingLimits;
+use vela_log::idle::RecoveryTopicMemoryLimits;
 use vela_log::recover::{recover_packing, replay, replay_damaged};
 use vela_log::wal::WalError;
 use vela_log::{RecoverError, ShardState};
 use vela_object_store::Bucket;
 
-use super::{BucketShardDisk, BucketShardFiles, damage, packed_len};
+use super::{BucketFileService, BucketShardStorage, damage, packed_len};
 use crate::format::{BucketFileId, SegmentRef, ShardManifest, StoredCheckpoint};
 
 /// Number of segments that one shard recovery downloads concurrently.
@@ -54,7 +54,7 @@ pub(crate) fn unpack(packed: &[u8]) -> Result<Block, BlockError> {
         .map_or(Ok(parsed.block), |damage| Err(damage.what))
 }
 
-impl<B: Bucket + 'static> BucketShardFiles<B> {
+impl<B: Bucket + 'static> BucketFileService<B> {
     /// Recovers a shard: reads the checkpoint that its manifest names, and replays the log blocks
     /// after it. Does not read any catalog file (stored idle topics).
     ///
@@ -66,7 +66,7 @@ impl<B: Bucket + 'static> BucketShardFiles<B> {
     ) -> Result<RecoveredBucketShard, RecoverError> {
         self.replay_all(
             manifest,
-            TopicPackingLimits::NONE,
+            RecoveryTopicMemoryLimits::NONE,
             async |_, _, _, error| Err(error.into()),
         )
         .await
@@ -78,14 +78,14 @@ impl<B: Bucket + 'static> BucketShardFiles<B> {
     pub(crate) async fn load(
         self: &Rc<Self>,
         manifest: &ShardManifest,
-        packing: TopicPackingLimits,
+        packing: RecoveryTopicMemoryLimits,
     ) -> Result<RecoveredBucketShard, RecoverError> {
         let shard = manifest.shard;
         let salvage = async |state: &mut ShardState,
                              last: &mut u64,
                              segment: SegmentRef,
                              error: WalError| {
-            let disk = BucketShardDisk::new(
+            let disk = BucketShardStorage::new(
                 Rc::clone(self),
                 shard,
                 Arc::new(vec![segment]),
@@ -108,7 +108,8 @@ impl<B: Bucket + 'static> BucketShardFiles<B> {
         };
         let mut found = self.replay_all(manifest, packing, salvage).await?;
         let sizes = Arc::new(found.state.tables.catalogs().collect());
-        let disk = BucketShardDisk::new(Rc::clone(self), shard, Arc::default(), sizes).salvaging();
+        let disk =
+            BucketShardStorage::new(Rc::clone(self), shard, Arc::default(), sizes).salvaging();
         Box::pin(found.state.read_directories(&disk)).await?;
         Ok(found)
     }
@@ -118,7 +119,7 @@ impl<B: Bucket + 'static> BucketShardFiles<B> {
     async fn replay_all(
         &self,
         manifest: &ShardManifest,
-        packing: TopicPackingLimits,
+        packing: RecoveryTopicMemoryLimits,
         mut salvage: impl AsyncFnMut(
             &mut ShardState,
             &mut u64,

@@ -1,7 +1,7 @@
 //! The shards' files in the bucket: writing, reading through a cache, and deleting.
 //!
 //! This work is CPU-heavy and would delay journal writes and lease renewals. The cluster node
-//! therefore sends it through a channel ([`FileWorkSender`]) to the [`BucketShardFiles`] of another thread.
+//! therefore sends it through a channel ([`FileWorkSender`]) to the [`BucketFileService`] of another thread.
 
 mod cache;
 mod disk;
@@ -28,11 +28,11 @@ use vela_object_store::salvage::DamagedObjectTracker;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError, object};
 
 use self::cache::ShardFileCache;
-pub use self::disk::BucketShardDisk;
+pub use self::disk::BucketShardStorage;
 pub use self::load::{RecoveredBucketShard, packed};
 pub(crate) use self::load::{load_bytes, unpack};
 use self::offsets::BlockOffsetCache;
-pub(crate) use self::sweep::{NeededShardFiles, may_delete};
+pub(crate) use self::sweep::{LiveShardFileSet, may_delete};
 use self::uploads::UploadLimiter;
 use crate::format::{BucketFileId, CheckpointRef, SegmentRef, StoredCheckpoint};
 use crate::node::record_retry_outcome;
@@ -44,13 +44,13 @@ pub const PART_BYTES: u64 = 8 << 20;
 const DOWNLOADS_MAX: usize = 4;
 
 type FileWorkerTask<B> =
-    Box<dyn FnOnce(Rc<BucketShardFiles<B>>) -> LocalBoxFuture<'static, ()> + Send>;
+    Box<dyn FnOnce(Rc<BucketFileService<B>>) -> LocalBoxFuture<'static, ()> + Send>;
 
-/// A channel that sends work to the [`BucketShardFiles`] of one or more other threads. The channel is
+/// A channel that sends work to the [`BucketFileService`] of one or more other threads. The channel is
 /// unbounded, so senders must limit their in-flight work.
 pub struct FileWorkSender<B>(Vec<mpsc::UnboundedSender<FileWorkerTask<B>>>);
 
-/// The receiving end of a [`FileWorkSender`], to be passed to [`BucketShardFiles::serve`].
+/// The receiving end of a [`FileWorkSender`], to be passed to [`BucketFileService::serve`].
 pub struct FileWorkReceiver<B>(mpsc::UnboundedReceiver<FileWorkerTask<B>>);
 
 impl<B: 'static> FileWorkSender<B> {
@@ -73,7 +73,7 @@ impl<B: 'static> FileWorkSender<B> {
     /// dropped.
     pub(crate) fn run<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
-        work: impl FnOnce(Rc<BucketShardFiles<B>>) -> F + Send + 'static,
+        work: impl FnOnce(Rc<BucketFileService<B>>) -> F + Send + 'static,
     ) -> impl Future<Output = T> {
         self.run_for(0, work)
     }
@@ -83,7 +83,7 @@ impl<B: 'static> FileWorkSender<B> {
     pub(crate) async fn run_for<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
         shard: u32,
-        work: impl FnOnce(Rc<BucketShardFiles<B>>) -> F + Send + 'static,
+        work: impl FnOnce(Rc<BucketFileService<B>>) -> F + Send + 'static,
     ) -> T {
         let (reply, outcome) = oneshot::channel();
         let task: FileWorkerTask<B> =
@@ -101,10 +101,10 @@ impl<B: 'static> FileWorkSender<B> {
 }
 
 /// One thread's access to the files of all shards.
-pub struct BucketShardFiles<B> {
+pub struct BucketFileService<B> {
     pub(crate) bucket: BucketClient<B>,
     /// The reader that CLI commands use instead of the cache to salvage damaged objects.
-    pub(crate) salvage: vela_object_store::salvage::SalvagingObjectReader,
+    pub(crate) salvage: vela_object_store::salvage::DamageTolerantObjectReader,
     cache: ShardFileCache,
     pages: IndexPageCache,
     offsets: BlockOffsetCache,
@@ -115,12 +115,12 @@ pub struct BucketShardFiles<B> {
     read_error: RefCell<Option<String>>,
 }
 
-impl<B: Bucket + 'static> BucketShardFiles<B> {
+impl<B: Bucket + 'static> BucketFileService<B> {
     /// Creates the file accessor with a read cache of `cache_bytes` bytes.
     pub fn new(bucket: B, cache_bytes: usize) -> Rc<Self> {
         Rc::new(Self {
             bucket: BucketClient(bucket),
-            salvage: vela_object_store::salvage::SalvagingObjectReader::new(cache_bytes),
+            salvage: vela_object_store::salvage::DamageTolerantObjectReader::new(cache_bytes),
             cache: ShardFileCache::new(cache_bytes),
             pages: IndexPageCache::new(cache_bytes / 8),
             offsets: BlockOffsetCache::default(),

@@ -12,11 +12,11 @@ use vela_log::wal::WalError;
 use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::cache::CHUNK_BYTES;
-use super::{BucketShardFiles, PART_BYTES, log_error};
+use super::{BucketFileService, PART_BYTES, log_error};
 use crate::format::BucketFileId;
 
 /// A byte range of a bucket object, and the damage found while reading it, if any.
-struct SalvagedChunk {
+struct SalvagedObjectChunk {
     name: String,
     start: u64,
     content: Bytes,
@@ -26,18 +26,18 @@ struct SalvagedChunk {
 /// A reader that salvages data from damaged objects. It keeps the last chunk, because the read
 /// cache does not store damaged chunks.
 #[derive(Default)]
-pub(super) struct DamagedObjectReader(RefCell<Option<SalvagedChunk>>);
+pub(super) struct DamagedObjectReader(RefCell<Option<SalvagedObjectChunk>>);
 
 impl DamagedObjectReader {
     /// Returns whether the last read found the object `name` missing.
     pub(super) fn is_absent(&self, name: &str) -> bool {
-        matches!(&*self.0.borrow(), Some(SalvagedChunk { loss: Some(ObjectStoreError::Absent(it)), .. }) if it == name)
+        matches!(&*self.0.borrow(), Some(SalvagedObjectChunk { loss: Some(ObjectStoreError::Absent(it)), .. }) if it == name)
     }
 
     /// Reads a range of a file of `size` bytes, salvaging damaged data.
     pub(super) async fn read<B: Bucket + 'static>(
         &self,
-        files: &BucketShardFiles<B>,
+        files: &BucketFileService<B>,
         (shard, file, size): (u32, BucketFileId, u64),
         range: Range<u64>,
     ) -> Result<Bytes, WalError> {
@@ -70,7 +70,7 @@ impl DamagedObjectReader {
 
 /// Returns whether `range` overlaps an object that was damaged or missing when last read.
 pub(super) fn is_known<B>(
-    files: &BucketShardFiles<B>,
+    files: &BucketFileService<B>,
     shard: u32,
     file: BucketFileId,
     range: &Range<u64>,
@@ -80,10 +80,10 @@ pub(super) fn is_known<B>(
 }
 
 async fn fetch<B: Bucket + 'static>(
-    files: &BucketShardFiles<B>,
+    files: &BucketFileService<B>,
     name: String,
     range: Range<u64>,
-) -> Result<SalvagedChunk, WalError> {
+) -> Result<SalvagedObjectChunk, WalError> {
     let (start, is_new) = (range.start, !files.losses.has(&name));
     let (content, loss) = files
         .losses
@@ -93,7 +93,7 @@ async fn fetch<B: Bucket + 'static>(
     if let Some(loss) = loss.as_ref().filter(|_| is_new) {
         tracing::warn!("only the intact records of a file are read: {loss}");
     }
-    Ok(SalvagedChunk {
+    Ok(SalvagedObjectChunk {
         name,
         start,
         content,

@@ -8,12 +8,12 @@ use vela_base::invariant::invariant;
 use vela_log::sorted::ShardFileId;
 use vela_object_store::{Bucket, ObjectStoreError};
 
-use super::{BucketShardFiles, PART_BYTES};
+use super::{BucketFileService, PART_BYTES};
 use crate::format::{BucketFileId, SegmentRef, ShardManifest, shard_folder};
 
 /// A snapshot of the files that a shard's owner needs at one point in time.
 #[derive(Clone, PartialEq)]
-pub(crate) struct NeededShardFiles {
+pub(crate) struct LiveShardFileSet {
     pub(crate) manifest: ShardManifest,
     pub(crate) segments: Arc<Vec<SegmentRef>>,
     pub(crate) sizes: Arc<BTreeMap<ShardFileId, u64>>,
@@ -44,7 +44,7 @@ impl ShardFolderDiff {
     }
 }
 
-impl NeededShardFiles {
+impl LiveShardFileSet {
     /// Returns each needed file with its size in bytes.
     pub(crate) fn files(&self) -> impl Iterator<Item = (BucketFileId, u64)> {
         let segments = self
@@ -108,7 +108,7 @@ pub(crate) fn may_delete(manifest: &ShardManifest, file: BucketFileId) -> bool {
     )
 }
 
-impl<B: Bucket + 'static> BucketShardFiles<B> {
+impl<B: Bucket + 'static> BucketFileService<B> {
     /// Lists a shard's folder and returns the missing and orphaned objects. `expected` yields the
     /// needed files with their sizes.
     pub(crate) async fn compare(
@@ -134,7 +134,7 @@ impl<B: Bucket + 'static> BucketShardFiles<B> {
 
     /// Deletes the orphaned files of a shard's previous owners. Used only in a cluster without
     /// restore points.
-    pub(crate) async fn sweep(&self, needed: &NeededShardFiles) -> Result<(), ObjectStoreError> {
+    pub(crate) async fn sweep(&self, needed: &LiveShardFileSet) -> Result<(), ObjectStoreError> {
         let shard = needed.manifest.shard;
         let is_orphan = |file| needed.is_orphan(file) && may_delete(&needed.manifest, file);
         let listing = self.compare(shard, std::iter::empty(), is_orphan).await?;

@@ -26,13 +26,13 @@ const QUICK_MS: u64 = 200;
 /// The adaptive limit on concurrent large uploads: the number that the object store handles without
 /// slowing down.
 #[derive(Copy, Clone, Debug)]
-struct UploadConcurrency {
+struct UploadConcurrencyLimit {
     uploads: usize,
     /// The highest upload speed observed since the concurrency limit was last 1.
     bytes_per_ms: u64,
 }
 
-impl Default for UploadConcurrency {
+impl Default for UploadConcurrencyLimit {
     fn default() -> Self {
         Self {
             uploads: 1,
@@ -41,7 +41,7 @@ impl Default for UploadConcurrency {
     }
 }
 
-impl UploadConcurrency {
+impl UploadConcurrencyLimit {
     fn after(self, bytes: u64, took_ms: u64) -> Self {
         let speed = bytes / took_ms.max(1);
         let bytes_per_ms = match self.uploads {
@@ -64,7 +64,7 @@ impl UploadConcurrency {
 pub(super) struct UploadLimiter {
     all: LocalSemaphore,
     large: LocalSemaphore,
-    width: Cell<UploadConcurrency>,
+    width: Cell<UploadConcurrencyLimit>,
 }
 
 impl UploadLimiter {
@@ -94,13 +94,16 @@ impl UploadLimiter {
 mod tests {
     use super::*;
 
-    fn settled(from: UploadConcurrency, took_ms: impl Fn(u64) -> u64) -> UploadConcurrency {
+    fn settled(
+        from: UploadConcurrencyLimit,
+        took_ms: impl Fn(u64) -> u64,
+    ) -> UploadConcurrencyLimit {
         (0..50).fold(from, |it, _| it.after(4 << 20, took_ms(it.uploads as u64)))
     }
 
     #[test]
     fn uploads_are_few_only_where_they_slow_each_other_down() {
-        let quick = settled(UploadConcurrency::default(), |uploads| 20 * uploads);
+        let quick = settled(UploadConcurrencyLimit::default(), |uploads| 20 * uploads);
         let narrow = settled(quick, |uploads| 150 * uploads);
         let distant = settled(narrow, |_| 900);
         assert_eq!((quick.uploads, distant.uploads), (UPLOADS_MAX, UPLOADS_MAX));

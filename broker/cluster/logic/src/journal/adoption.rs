@@ -8,21 +8,21 @@ use std::cell::Cell;
 use vela_object_store::{Bucket, ObjectStoreError};
 
 use crate::format::JOURNAL_STORE;
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::ClusterNode;
 use crate::store::{CoordinationStore, MetadataTxnOp};
-use crate::tasks::LocalNotify;
+use crate::tasks::LocalTaskNotifier;
 
 /// Whether this broker knows that its journal store has been initialized.
 #[derive(Default)]
 pub(super) struct Adoption {
     is_initialized: Cell<bool>,
-    initialized: LocalNotify,
+    initialized: LocalTaskNotifier,
 }
 
 impl Adoption {
     /// Initializes the store at `url`, unless any broker of the cluster has done that.
-    pub(super) async fn initialize<H: ClusterNodeHost>(
+    pub(super) async fn initialize<H: ClusterNodeEnvironment>(
         &self,
         node: &ClusterNode<H>,
         store: &H::Bucket,
@@ -38,7 +38,7 @@ impl Adoption {
 
     /// Records the journal store's URL in the metadata store once the journal store is initialized.
     /// Journal writes do not wait for this, so they do not depend on the metadata store.
-    pub(super) async fn record<H: ClusterNodeHost>(&self, node: &ClusterNode<H>, url: &str) {
+    pub(super) async fn record<H: ClusterNodeEnvironment>(&self, node: &ClusterNode<H>, url: &str) {
         self.initialized.until(|| self.is_initialized.get()).await;
         set_record(node, Some(url)).await;
     }
@@ -46,17 +46,17 @@ impl Adoption {
 
 /// Deletes the recorded URL of the initialized journal store if this broker has no `journalUrl`,
 /// because the operator may then drop the journal's SQL table.
-pub(super) async fn forget<H: ClusterNodeHost>(node: &ClusterNode<H>) {
+pub(super) async fn forget<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     set_record(node, None).await;
 }
 
-fn is_recorded<H: ClusterNodeHost>(node: &ClusterNode<H>, url: Option<&str>) -> bool {
+fn is_recorded<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, url: Option<&str>) -> bool {
     node.replica.borrow().journal_store.as_deref() == url.map(str::as_bytes)
 }
 
 /// Sets or deletes the recorded URL of the initialized journal store. Commits at most once, since
 /// brokers have different URLs during a rolling restart.
-async fn set_record<H: ClusterNodeHost>(node: &ClusterNode<H>, url: Option<&str>) {
+async fn set_record<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, url: Option<&str>) {
     while !is_recorded(node, url) {
         let op = match url {
             Some(url) => MetadataTxnOp::Put(JOURNAL_STORE.into(), url.to_owned().into(), None),

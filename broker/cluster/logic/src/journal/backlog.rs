@@ -13,7 +13,7 @@ use crate::shard::OwnedShard;
 /// Issues increasing numbers (tickets) to tasks that wait for the commit of a future journal
 /// object. The object's number cannot serve as the ticket, because the object may be abandoned.
 #[derive(Default)]
-pub(super) struct CommitTickets {
+pub(super) struct JournalCommitWaitList {
     issued: u64,
     /// The highest ticket (number of a wait for a commit) that an in-flight journal object will
     /// satisfy.
@@ -21,7 +21,7 @@ pub(super) struct CommitTickets {
     served: u64,
 }
 
-impl CommitTickets {
+impl JournalCommitWaitList {
     pub(super) fn issue(&mut self) -> u64 {
         self.issued += 1;
         self.issued
@@ -87,7 +87,7 @@ pub(super) struct JournalWriteQueue {
     total: u64,
     /// The shards whose manifests go into the next journal object.
     changed: BTreeSet<u32>,
-    pub(super) tickets: CommitTickets,
+    pub(super) tickets: JournalCommitWaitList,
 }
 
 impl JournalWriteQueue {

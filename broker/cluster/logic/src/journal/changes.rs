@@ -7,12 +7,12 @@ use prost::Message;
 
 use crate::format::{MetadataBatchPart, MetadataChange};
 use crate::metadata::KEYS_MAX;
-use crate::replica::{MetadataReplica, WithRevision};
+use crate::replica::{MetadataReplica, RevisionedRecord};
 
 /// The metadata changes that are not yet in the journal. Each key appears once, and the values are
 /// shared with the broker's local copy of the cluster metadata.
 #[derive(Default)]
-pub(super) struct UnjournaledMetadata {
+pub(super) struct PendingMetadataChangeSet {
     /// The metadata keys that have changed since the last batch of changes began, each with the
     /// revision of its change.
     changed: BTreeMap<String, u64>,
@@ -26,7 +26,7 @@ pub(super) struct UnjournaledMetadata {
     rest: VecDeque<MetadataChange>,
 }
 
-impl UnjournaledMetadata {
+impl PendingMetadataChangeSet {
     pub(super) fn is_empty(&self) -> bool {
         !self.wants_all && self.changed.is_empty() && self.rest.is_empty()
     }
@@ -57,7 +57,7 @@ impl UnjournaledMetadata {
             key,
             revision,
         };
-        let existing = |(key, it): (&String, &WithRevision<Bytes>)| change((key.clone(), it.1));
+        let existing = |(key, it): (&String, &RevisionedRecord<Bytes>)| change((key.clone(), it.1));
         let changed = std::mem::take(&mut self.changed).into_iter();
         (self.batch.after, self.rest) = match std::mem::take(&mut self.wants_all) {
             true => (0, replica.metadata.iter().map(existing).collect()),

@@ -2,7 +2,7 @@
 //! objects are called *rows*. A period in the faster store is a *detour*.
 //!
 //! The bucket is authoritative. Rows are part of the journal only after a committed bucket object
-//! has opened the [`FastStoreRange`](crate::format::FastStoreRange), and the object that closes the
+//! has opened the [`LowLatencyJournalRange`](crate::format::LowLatencyJournalRange), and the object that closes the
 //! detour records how many rows are valid. Readers fence the bucket first, so a broker that is
 //! being taken over can neither open nor close a detour. A failed row write is never retried:
 //! whatever its outcome, its payload is written to the bucket.
@@ -19,14 +19,14 @@ use futures_util::stream::FuturesOrdered;
 use prost::Message;
 use vela_base::format::Feature;
 use vela_base::invariant::{broken, subtract};
-use vela_object_store::{Bucket, DatabaseReachability, ObjectStoreError, object};
+use vela_object_store::{Bucket, DatabaseFailureStage, ObjectStoreError, object};
 
 use super::adoption::{self, Adoption};
 use super::fitness::{JournalRateMeter, next_wait_ms};
-use super::pace::{JournalWriteDemand, JournalWritePacer};
+use super::pace::{JournalWriteQueueStats, JournalWriteRateLimiter};
 use super::{FOLLOW_MS, give_up, object_bytes};
 use crate::format::{JournalObject, JournalObjectKind, journal_folder, journal_name};
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, record_retry_outcome};
 use crate::tasks::with_timeout_ms;
 use crate::{JournalFallbackReason, rounds, upgrade};
@@ -62,7 +62,7 @@ const LAST_TRIM_MS: u64 = 2000;
 /// Configures a faster store for a node's journal, and when to use that store. All times are in
 /// milliseconds.
 #[derive(Clone, Debug)]
-pub struct FastStoreConfig {
+pub struct LowLatencyStoreConfig {
     /// The store's URL for [`Bucket::open`]. It contains no password, because it is stored and
     /// displayed.
     pub url: String,
@@ -78,9 +78,9 @@ pub struct FastStoreConfig {
     pub return_ms: u64,
 }
 
-struct JournalStoreSwitcher<'a, H: ClusterNodeHost> {
+struct JournalStoreSwitcher<'a, H: ClusterNodeEnvironment> {
     node: &'a ClusterNode<H>,
-    config: &'a FastStoreConfig,
+    config: &'a LowLatencyStoreConfig,
     store: H::Bucket,
     meter: RefCell<JournalRateMeter>,
     adoption: Adoption,
@@ -88,7 +88,7 @@ struct JournalStoreSwitcher<'a, H: ClusterNodeHost> {
 
 /// Runs the task that keeps the journal in the fast store whenever that store is healthy, until the
 /// broker stops.
-pub(crate) async fn run<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn run<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (node, journal) = (&*node, &node.journal);
     let Some(config) = node.detour.get() else {
         return adoption::forget(node).await;
@@ -125,14 +125,14 @@ pub(crate) async fn run<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
 }
 
 /// Waits until the journal has permanently left the fast store and no longer needs any row there.
-pub(crate) async fn until_ended<H: ClusterNodeHost>(node: &ClusterNode<H>) {
+pub(crate) async fn until_ended<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     node.changed.notify();
     node.journal.switch.run(1, async {}).await;
 }
 
 fn failed(error: ObjectStoreError) -> JournalFallbackReason {
     JournalFallbackReason::Failed(match error {
-        ObjectStoreError::Database(DatabaseReachability::LoginRefused, text) => {
+        ObjectStoreError::Database(DatabaseFailureStage::LoginRefused, text) => {
             return JournalFallbackReason::LoginRefused(text);
         }
         ObjectStoreError::Failed(text) | ObjectStoreError::Database(_, text) => text,
@@ -144,7 +144,10 @@ fn failed(error: ObjectStoreError) -> JournalFallbackReason {
 
 /// Records why the journal is written to the bucket, or `None` if it uses the fast store. Logs each
 /// change in the kind of reason.
-fn report<H: ClusterNodeHost>(node: &ClusterNode<H>, avoided: Option<JournalFallbackReason>) {
+fn report<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+    avoided: Option<JournalFallbackReason>,
+) {
     let mut status = node.status.borrow_mut();
     let Some(status) = &mut status.detour else {
         return;
@@ -164,7 +167,7 @@ fn report<H: ClusterNodeHost>(node: &ClusterNode<H>, avoided: Option<JournalFall
     status.avoided = avoided;
 }
 
-impl<H: ClusterNodeHost> JournalStoreSwitcher<'_, H> {
+impl<H: ClusterNodeEnvironment> JournalStoreSwitcher<'_, H> {
     async fn alternate(&self) {
         let (node, config, journal) = (self.node, self.config, &self.node.journal);
         if !node.replica.borrow().cluster.0.allows(Feature::Detours) {
@@ -275,14 +278,14 @@ impl<H: ClusterNodeHost> JournalStoreSwitcher<'_, H> {
             let is_counted = state
                 .uncounted_since_ms()
                 .is_none_or(|it| node.now() < it + UNCOUNTED_MS);
-            JournalWriteDemand {
+            JournalWriteQueueStats {
                 has_work: is_counted && (bytes > 0 || state.backlog.tickets.wants_object()),
                 is_urgent: bytes >= most,
                 under_way: state.rows.under_way(),
             }
         };
         let (mut pace, mut puts) = (
-            JournalWritePacer::new(self.config.beat_ms),
+            JournalWriteRateLimiter::new(self.config.beat_ms),
             FuturesOrdered::new(),
         );
         loop {

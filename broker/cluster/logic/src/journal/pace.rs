@@ -4,28 +4,28 @@
 use vela_object_store::Clock;
 
 use super::WINDOW;
-use crate::tasks::{LocalNotify, with_timeout_ms};
+use crate::tasks::{LocalTaskNotifier, with_timeout_ms};
 
 /// How long to wait for the core threads' log blocks after each journal write interval elapses, in
 /// milliseconds.
 const GATHER_MS: u64 = 2;
 
 /// The pending and in-flight journal writes for either the bucket or the fast store.
-pub(super) struct JournalWriteDemand {
+pub(super) struct JournalWriteQueueStats {
     pub(super) has_work: bool,
     /// Whether the pending work fills a whole journal object or must not wait for another reason.
     pub(super) is_urgent: bool,
     pub(super) under_way: usize,
 }
 
-pub(super) struct JournalWritePacer {
+pub(super) struct JournalWriteRateLimiter {
     /// The write interval in milliseconds. With 0 there is no timer: one small object is in flight
     /// while the next object accumulates.
     beat_ms: u64,
     due_ms: u64,
 }
 
-impl JournalWritePacer {
+impl JournalWriteRateLimiter {
     pub(super) fn new(beat_ms: u64) -> Self {
         Self { beat_ms, due_ms: 0 }
     }
@@ -34,11 +34,11 @@ impl JournalWritePacer {
     pub(super) async fn next(
         &mut self,
         clock: &impl Clock,
-        work: &LocalNotify,
-        demand: impl Fn() -> JournalWriteDemand,
+        work: &LocalTaskNotifier,
+        demand: impl Fn() -> JournalWriteQueueStats,
     ) {
         let beat = self.beat_ms;
-        let is_ready = |it: JournalWriteDemand| {
+        let is_ready = |it: JournalWriteQueueStats| {
             let has_turn = beat > 0 || it.is_urgent || it.under_way == 0;
             it.has_work && has_turn && (it.under_way as u64) < WINDOW
         };

@@ -1,12 +1,12 @@
-//! Tracks the journal's rows in the fast store ([`FastStoreRange`]): their numbering, and the state that
+//! Tracks the journal's rows in the fast store ([`LowLatencyJournalRange`]): their numbering, and the state that
 //! bucket objects record about them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use super::backlog::JournalPayload;
-use super::changes::UnjournaledMetadata;
-use crate::format::{FastStoreRange, ShardManifest};
+use super::changes::PendingMetadataChangeSet;
+use crate::format::{LowLatencyJournalRange, ShardManifest};
 
 /// A journal write (row) that was sent to the fast store and is not committed yet.
 struct InFlightJournalRow {
@@ -20,10 +20,10 @@ struct InFlightJournalRow {
 pub(super) struct JournalRowTracker {
     /// The range of journal rows in the fast store that the next journal object in the bucket will
     /// record.
-    detour: Option<FastStoreRange>,
+    detour: Option<LowLatencyJournalRange>,
     /// The range of journal rows in the fast store that the last committed journal object in the
     /// bucket records.
-    stated: Option<FastStoreRange>,
+    stated: Option<LowLatencyJournalRange>,
     /// The number of the next journal row in the fast store. Numbers are never reused, because an
     /// abandoned write may still be stored at any time.
     next: u64,
@@ -45,7 +45,7 @@ pub(super) struct JournalRowTracker {
     needless: u64,
     /// The metadata changes to write to the fast store. The bucket receives the same changes, but
     /// log blocks do not wait for the bucket.
-    pub(super) metadata: UnjournaledMetadata,
+    pub(super) metadata: PendingMetadataChangeSet,
 }
 
 impl JournalRowTracker {
@@ -103,7 +103,7 @@ impl JournalRowTracker {
     /// Starts using the fast store. The first valid row is the last one written, which is a
     /// successful test write.
     pub(super) fn open(&mut self, url: String) {
-        self.detour = Some(FastStoreRange {
+        self.detour = Some(LowLatencyJournalRange {
             url,
             first: self.next - 1,
             committed: self.next,
@@ -144,7 +144,7 @@ impl JournalRowTracker {
         if let Some(detour) = &mut self.detour {
             detour.is_open = false;
         }
-        self.metadata = UnjournaledMetadata::default();
+        self.metadata = PendingMetadataChangeSet::default();
         self.under_way.drain(..).rev().map(|it| it.load).collect()
     }
 
@@ -161,7 +161,7 @@ impl JournalRowTracker {
         &mut self,
         load: &mut JournalPayload,
         has_metadata: bool,
-    ) -> Option<FastStoreRange> {
+    ) -> Option<LowLatencyJournalRange> {
         for (shard, manifest) in std::mem::take(&mut self.manifests) {
             load.manifests.entry(shard).or_insert(manifest);
         }
@@ -174,12 +174,12 @@ impl JournalRowTracker {
 
     /// Records that the bucket has committed a journal object that names `detour` as the range of
     /// rows in the fast store.
-    pub(super) fn note_stated(&mut self, detour: Option<FastStoreRange>) {
+    pub(super) fn note_stated(&mut self, detour: Option<LowLatencyJournalRange>) {
         self.needless = self.needless.max(detour.as_ref().map_or(0, |it| it.first));
         self.stated = detour;
     }
 
-    pub(super) fn stated(&self) -> Option<FastStoreRange> {
+    pub(super) fn stated(&self) -> Option<LowLatencyJournalRange> {
         self.stated.clone()
     }
 }

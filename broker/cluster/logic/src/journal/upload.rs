@@ -23,7 +23,7 @@ use vela_object_store::{Bucket, ObjectStoreError, object};
 use super::times::WriteLatencySample;
 use super::{OBJECT_BYTES_MAX, commit};
 use crate::format::{CLUSTER, JournalObject, journal_name};
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, NodeExitReason, record_retry_outcome};
 
 /// Milliseconds after which a journal write attempt is overdue. Also the interval between the small
@@ -41,7 +41,7 @@ const PAUSE_MS: u64 = 20;
 const PAUSE_DOUBLINGS: u32 = 4;
 
 /// The retry state of one journal object's write.
-pub(super) struct JournalWriteAttempts {
+pub(super) struct JournalWriteRetryState {
     /// The start time of the current attempt, or of the next attempt during a backoff.
     began_ms: u64,
     /// Whether the bucket has already answered a test read (ping) that was sent after this write
@@ -52,7 +52,7 @@ pub(super) struct JournalWriteAttempts {
     vain: u32,
 }
 
-impl JournalWriteAttempts {
+impl JournalWriteRetryState {
     pub(super) fn new(began_ms: u64) -> Self {
         Self {
             began_ms,
@@ -64,7 +64,7 @@ impl JournalWriteAttempts {
 
 /// Tests the bucket's reachability with small reads for as long as the oldest journal write is
 /// overdue.
-pub(super) async fn watch<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(super) async fn watch<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (node, journal) = (&*node, &node.journal);
     let oldest = || Some(journal.state.borrow().writes.front()?.attempts.began_ms);
     let times = stream::unfold(0, |last_ms: u64| async move {
@@ -79,7 +79,7 @@ pub(super) async fn watch<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     times.for_each_concurrent(PINGS_MAX, |()| ping(node)).await;
 }
 
-async fn ping<H: ClusterNodeHost>(node: &ClusterNode<H>) {
+async fn ping<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     let asked_ms = node.now();
     node.bucket.0.reconnect();
     if let Err(error) = node.bucket.0.get(CLUSTER, None).await {
@@ -140,7 +140,7 @@ fn len(pieces: &[Bytes]) -> u64 {
 /// connection if a later test read (ping) of the bucket completes first. To spare a slow link, only
 /// the oldest write is duplicated, and after a ping only once it takes twice as long as the
 /// previous write.
-async fn attempt<H: ClusterNodeHost>(
+async fn attempt<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     number: u64,
     name: &str,
@@ -185,7 +185,11 @@ async fn attempt<H: ClusterNodeHost>(
 
 /// Stores a journal object, retrying indefinitely, and then commits all journal objects that have
 /// no gap before them.
-pub(super) async fn put<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>, number: u64, content: Bytes) {
+pub(super) async fn put<H: ClusterNodeEnvironment>(
+    node: Rc<ClusterNode<H>>,
+    number: u64,
+    content: Bytes,
+) {
     let name = journal_name(node.me.get(), number);
     let stored = object::encode_pieces(&name, [content]);
     for failures in 0.. {
@@ -208,9 +212,9 @@ pub(super) async fn put<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>, number: u6
         }
         let pause_ms = Backoff::new(PAUSE_MS, PAUSE_MS << PAUSE_DOUBLINGS).delay_after(failures);
         if let Some(write) = node.journal.state.borrow_mut().write(number) {
-            write.attempts = JournalWriteAttempts {
+            write.attempts = JournalWriteRetryState {
                 vain: write.attempts.vain + u32::from(write.attempts.is_overtaken),
-                ..JournalWriteAttempts::new(node.now() + pause_ms)
+                ..JournalWriteRetryState::new(node.now() + pause_ms)
             };
         }
         node.sleep(pause_ms).await;

@@ -11,11 +11,11 @@ use futures_util::future::join;
 
 use super::{CATCH_UP_MS, MetadataCallback, MetadataError, MetadataReply};
 use crate::format::STAMP;
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::ClusterNode;
 use crate::rollback::stamp_in;
 use crate::store::CoordinationStore;
-use crate::tasks::{LocalNotify, with_timeout_ms};
+use crate::tasks::{LocalTaskNotifier, with_timeout_ms};
 
 /// Minimum interval between reads of the metadata store, in milliseconds.
 const INTERVAL_MS: u64 = 10;
@@ -25,7 +25,7 @@ const INTERVAL_MS: u64 = 10;
 #[derive(Default)]
 pub(super) struct MetadataSyncQueue {
     waiting: RefCell<Vec<MetadataCallback>>,
-    has_work: LocalNotify,
+    has_work: LocalTaskNotifier,
 }
 
 impl MetadataSyncQueue {
@@ -35,7 +35,7 @@ impl MetadataSyncQueue {
     }
 }
 
-pub(crate) async fn synchronize<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn synchronize<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let queue = &node.metadata.syncs;
     loop {
         (queue.has_work)
@@ -59,7 +59,7 @@ pub(crate) async fn synchronize<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     }
 }
 
-async fn catch_up<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), String> {
+async fn catch_up<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> Result<(), String> {
     // Fail fast while the lease cannot be renewed, because waiting for the metadata store would
     // only delay each rejection of a client's request.
     let outage = node.status.borrow().etcd_error.clone();

@@ -9,14 +9,14 @@ use std::rc::Rc;
 use futures_channel::oneshot;
 use prost::Message;
 
-use super::{CATCH_UP_MS, ENTRY_BYTES_MAX, HeldClusterLock, MetadataError};
+use super::{AcquiredClusterLock, CATCH_UP_MS, ENTRY_BYTES_MAX, MetadataError};
 use crate::BrokerId;
 use crate::format::{BROKERS, LOCK, META, key};
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::ClusterNode;
 use crate::replica::MetadataReplica;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
-use crate::tasks::LocalNotify;
+use crate::tasks::LocalTaskNotifier;
 
 /// When a metadata store transaction fails, the changes that have been queued for this many
 /// milliseconds also fail, without being sent.
@@ -31,7 +31,7 @@ type MetadataCommitResult = Result<Option<u64>, MetadataError>;
 struct QueuedMetadataChange {
     checks: Vec<MetadataTxnCheck>,
     op: MetadataTxnOp,
-    held: Option<Rc<HeldClusterLock>>,
+    held: Option<Rc<AcquiredClusterLock>>,
     queued_ms: u64,
     reply: oneshot::Sender<MetadataCommitResult>,
 }
@@ -86,7 +86,7 @@ impl QueuedMetadataChange {
 #[derive(Default)]
 pub(super) struct MetadataWriteQueue {
     changes: RefCell<VecDeque<QueuedMetadataChange>>,
-    has_work: LocalNotify,
+    has_work: LocalTaskNotifier,
 }
 
 impl MetadataWriteQueue {
@@ -111,11 +111,11 @@ impl MetadataWriteQueue {
     }
 }
 
-pub(super) async fn commit<H: ClusterNodeHost>(
+pub(super) async fn commit<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     checks: Vec<MetadataTxnCheck>,
     op: MetadataTxnOp,
-    held: Option<Rc<HeldClusterLock>>,
+    held: Option<Rc<AcquiredClusterLock>>,
 ) -> MetadataCommitResult {
     let (reply, outcome) = oneshot::channel();
     let queue = &node.metadata.queue;
@@ -130,7 +130,7 @@ pub(super) async fn commit<H: ClusterNodeHost>(
     outcome.await.unwrap_or(Err(MetadataError::Closed))
 }
 
-pub(crate) async fn write_changes<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn write_changes<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (queue, mut yielded_to) = (&node.metadata.queue, BTreeSet::new());
     loop {
         queue
@@ -153,7 +153,7 @@ pub(crate) async fn write_changes<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) 
 /// Waits until the shards of dead brokers have new owners, so that the takeover's commits do not
 /// queue behind the metadata changes of all brokers. A takeover can get stuck, so changes wait only
 /// once per dead broker, which `yielded_to` records.
-async fn yield_to_takeovers<H: ClusterNodeHost>(
+async fn yield_to_takeovers<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     yielded_to: &mut BTreeSet<BrokerId>,
 ) {
@@ -179,7 +179,7 @@ async fn yield_to_takeovers<H: ClusterNodeHost>(
 
 /// Commits a batch of changes. On a conflict, the batch is split in half until the conflicting
 /// changes are isolated.
-async fn write_batch<H: ClusterNodeHost>(
+async fn write_batch<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     batch: Vec<QueuedMetadataChange>,
 ) -> Result<(), MetadataError> {
@@ -234,7 +234,7 @@ pub(super) fn lagging() -> MetadataError {
 
 /// Returns the revision of this broker's registration, waiting until the local copy of the metadata
 /// has a revision of it later than `outdated`.
-async fn registration<H: ClusterNodeHost>(
+async fn registration<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     outdated: u64,
 ) -> Result<u64, MetadataError> {
@@ -254,11 +254,11 @@ async fn registration<H: ClusterNodeHost>(
 /// A change without a response may reach etcd much later and recreate a key that was deleted in the
 /// meantime. Each change is therefore conditional on the revision of the broker's record, which is
 /// increased before the next change after such a failure.
-async fn commit_as_member<H: ClusterNodeHost>(
+async fn commit_as_member<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     checks: &[MetadataTxnCheck],
     ops: &[MetadataTxnOp],
-    held: Option<&HeldClusterLock>,
+    held: Option<&AcquiredClusterLock>,
 ) -> Result<Option<u64>, MetadataError> {
     let (own_key, doubted) = (key(BROKERS, node.me.get()), &node.metadata.doubted);
     // A broker that was taken over must not delete the schema of a topic that another broker now

@@ -7,12 +7,12 @@ use std::rc::Rc;
 
 use vela_object_store::ObjectStoreError;
 
-use super::inventory::{FileInventoryId, INVENTORIES, NeededFilesInventory};
+use super::inventory::{INVENTORIES, LiveFileList, LiveFileListId};
 use super::keeper::{failure, report, report_failures};
 use super::{has, list, losses};
-use crate::files::NeededShardFiles;
+use crate::files::LiveShardFileSet;
 use crate::format::{BucketFileId, journal_name};
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, record_retry_outcome};
 use crate::replica::MetadataReplica;
 use crate::shard::OwnedShard;
@@ -24,7 +24,7 @@ struct ShardAuditState {
     due_ms: u64,
     lost: BTreeMap<String, BucketFileId>,
     /// The last inventory (list of needed files) that was stored for the shard.
-    stored: Option<(FileInventoryId, NeededShardFiles)>,
+    stored: Option<(LiveFileListId, LiveShardFileSet)>,
 }
 
 #[derive(Default)]
@@ -36,7 +36,7 @@ struct BucketAuditor {
 
 /// Checks each shard for lost and orphaned bucket objects soon after this broker acquires it, and
 /// then once per cleanup interval.
-pub(crate) async fn audit<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn audit<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     node.until(MetadataReplica::has_points).await;
     node.spawn(audit_rows);
     let mut audit = BucketAuditor::default();
@@ -54,7 +54,7 @@ pub(crate) async fn audit<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
 
 /// Triggers an upload of the journaled blocks as log segments if the journal's fast store has lost
 /// rows. A busy broker uploads regularly anyway, but an idle broker would keep the gap.
-async fn audit_rows<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+async fn audit_rows<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let mut error = None;
     loop {
         node.sleep(node.points.schedule.get().pause_ms(false)).await;
@@ -73,7 +73,7 @@ async fn audit_rows<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
 
 /// Returns the name of a needed journal row that the fast store has lost. Checking two rows
 /// suffices: an emptied SQL table lacks the first row, and a rolled-back one lacks the last.
-async fn lost_row<H: ClusterNodeHost>(
+async fn lost_row<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
 ) -> Result<Option<String>, ObjectStoreError> {
     let Some(detour) = node.journal.stated_detour().filter(|it| it.is_open) else {
@@ -94,12 +94,12 @@ async fn lost_row<H: ClusterNodeHost>(
     Ok(None)
 }
 
-fn key(needed: &NeededShardFiles) -> (u32, u64) {
+fn key(needed: &LiveShardFileSet) -> (u32, u64) {
     (needed.manifest.shard, needed.manifest.epoch)
 }
 
 impl BucketAuditor {
-    async fn journal<H: ClusterNodeHost>(
+    async fn journal<H: ClusterNodeEnvironment>(
         &mut self,
         node: &ClusterNode<H>,
     ) -> Result<(), ObjectStoreError> {
@@ -120,7 +120,7 @@ impl BucketAuditor {
         Ok(())
     }
 
-    async fn shards<H: ClusterNodeHost>(
+    async fn shards<H: ClusterNodeEnvironment>(
         &mut self,
         node: &ClusterNode<H>,
     ) -> Result<(), ObjectStoreError> {
@@ -155,13 +155,13 @@ impl BucketAuditor {
 
     /// Stores an inventory of the files that `shards` need. Omits shards that are unchanged since
     /// an inventory that is still in the bucket.
-    async fn store_inventory<H: ClusterNodeHost>(
+    async fn store_inventory<H: ClusterNodeEnvironment>(
         &mut self,
         node: &ClusterNode<H>,
-        mut shards: Vec<NeededShardFiles>,
+        mut shards: Vec<LiveShardFileSet>,
     ) -> Result<(), ObjectStoreError> {
         let listed = (node.writes)
-            .run(async |files| list(files.bucket(), INVENTORIES, FileInventoryId::parse).await);
+            .run(async |files| list(files.bucket(), INVENTORIES, LiveFileListId::parse).await);
         let listed = listed.await?;
         shards.retain(|needed| {
             let stored = self
@@ -174,14 +174,14 @@ impl BucketAuditor {
             return Ok(());
         }
         let revision = rounds::wait_for_published_round(node, node.config.round_ms).await;
-        let id = FileInventoryId {
+        let id = LiveFileListId {
             generation: node.replica.borrow().counter.0.generation,
             revision,
             broker: node.me.get(),
         };
         let content = shards.clone();
         let put = node.writes.run(async move |files| {
-            let (name, inventory) = (id.to_string(), NeededFilesInventory::of(content));
+            let (name, inventory) = (id.to_string(), LiveFileList::of(content));
             files.bucket().put_sealed(&name, &inventory, false).await
         });
         put.await?;
@@ -196,11 +196,11 @@ impl BucketAuditor {
 impl ShardAuditState {
     /// Compares a shard's needed files with the bucket listing and handles lost objects. Returns
     /// whether the shard has orphaned objects.
-    async fn compare<H: ClusterNodeHost>(
+    async fn compare<H: ClusterNodeEnvironment>(
         &mut self,
         node: &ClusterNode<H>,
         shard: &OwnedShard,
-        needed: NeededShardFiles,
+        needed: LiveShardFileSet,
     ) -> Result<bool, ObjectStoreError> {
         let listing = node.writes.run(async move |files| {
             let is_orphan = |file| needed.is_orphan(file);

@@ -13,7 +13,7 @@ use std::pin::pin;
 use futures_util::future::{Either, select};
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
-use super::{ClusterRestorePoint, RestorePointCounter, delete, has, list, numbers};
+use super::{ClusterRestorePoint, RestorePointIdSequence, delete, has, list, numbers};
 
 const HOLDS: &str = "holds";
 /// How long a hold, which protects a restore point from deletion, lasts without renewal, in
@@ -24,24 +24,24 @@ const HOLD_MS: u64 = 900_000;
 const RENEW_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-struct HoldObjectName {
-    from: RestorePointCounter,
+struct RestorePointLockName {
+    from: RestorePointIdSequence,
     until_ms: u64,
     nonce: u64,
 }
 
-impl fmt::Display for HoldObjectName {
+impl fmt::Display for RestorePointLockName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let RestorePointCounter { generation, number } = self.from;
+        let RestorePointIdSequence { generation, number } = self.from;
         let (until_ms, nonce) = (self.until_ms, self.nonce);
         write!(f, "{HOLDS}/{generation:08}-{number:010}-{until_ms}-{nonce}")
     }
 }
 
-impl HoldObjectName {
+impl RestorePointLockName {
     fn parse(text: &str) -> Option<Self> {
         let [generation, number, until_ms, nonce] = numbers(text)?;
-        let from = RestorePointCounter { generation, number };
+        let from = RestorePointIdSequence { generation, number };
         let name = Self {
             from,
             until_ms,
@@ -55,9 +55,9 @@ impl HoldObjectName {
 /// holds are deleted, but still count until they disappear from a bucket listing.
 pub(super) async fn oldest(
     bucket: &BucketClient<impl Bucket>,
-) -> Result<Option<RestorePointCounter>, ObjectStoreError> {
+) -> Result<Option<RestorePointIdSequence>, ObjectStoreError> {
     let (holds, now) = (
-        list(bucket, HOLDS, HoldObjectName::parse).await?,
+        list(bucket, HOLDS, RestorePointLockName::parse).await?,
         bucket.0.wall_ms(),
     );
     delete(bucket, holds.iter().filter(|it| it.until_ms < now)).await?;
@@ -67,19 +67,19 @@ pub(super) async fn oldest(
 /// Protects a restore point from deletion while a command reads it. A hold that is dropped without
 /// being released expires after 15 minutes.
 #[derive(Debug)]
-pub struct RestorePointHold {
+pub struct RestorePointDeletionLock {
     /// The oldest protected restore point, or `None` if the hold protects all points and files.
     point: Option<RestorePointId>,
     nonce: u64,
     /// The names of the bucket objects written by the latest renewals of this protection, oldest
     /// first. Two are kept, because a listing may miss both an object being created and an object
     /// being deleted.
-    stored: Vec<HoldObjectName>,
+    stored: Vec<RestorePointLockName>,
     tried_ms: u64,
     has_lapsed: bool,
 }
 
-impl RestorePointHold {
+impl RestorePointDeletionLock {
     fn new(point: Option<RestorePointId>, nonce: u64) -> Self {
         Self {
             point,
@@ -129,10 +129,10 @@ impl RestorePointHold {
 
     async fn extend(&mut self, bucket: &BucketClient<impl Bucket>) -> Result<(), ObjectStoreError> {
         self.tried_ms = bucket.0.now_ms();
-        let name = HoldObjectName {
+        let name = RestorePointLockName {
             from: self
                 .point
-                .map(RestorePointCounter::from)
+                .map(RestorePointIdSequence::from)
                 .unwrap_or_default(),
             until_ms: bucket.0.wall_ms() + HOLD_MS,
             nonce: self.nonce,
@@ -169,7 +169,7 @@ impl RestorePointHold {
     pub async fn release(self, bucket: &BucketClient<impl Bucket>) -> Result<(), ObjectStoreError> {
         let own = self.stored.last().filter(|_| !self.has_lapsed);
         let witnesses = [
-            own.map(HoldObjectName::to_string),
+            own.map(RestorePointLockName::to_string),
             self.point.map(|it| it.to_string()),
         ];
         let mut was_kept = false;

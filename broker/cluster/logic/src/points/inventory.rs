@@ -11,14 +11,14 @@ use vela_log::sorted::ShardFileId;
 
 use super::numbers;
 use crate::BrokerId;
-use crate::files::NeededShardFiles;
+use crate::files::LiveShardFileSet;
 use crate::format::{SegmentRef, ShardManifest};
 
 /// The bucket folder that contains all inventories of needed files.
 pub(super) const INVENTORIES: &str = "inventories";
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) struct FileInventoryId {
+pub(super) struct LiveFileListId {
     pub(super) generation: u64,
     /// The metadata store revision at which the broker published the shard manifests that this list
     /// of needed files belongs to.
@@ -26,7 +26,7 @@ pub(super) struct FileInventoryId {
     pub(super) broker: BrokerId,
 }
 
-impl FileInventoryId {
+impl LiveFileListId {
     pub(super) fn parse(name: &str) -> Option<Self> {
         let [generation, revision, broker] = numbers(name)?;
         let id = Self {
@@ -38,7 +38,7 @@ impl FileInventoryId {
     }
 }
 
-impl fmt::Display for FileInventoryId {
+impl fmt::Display for LiveFileListId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (generation, revision, broker) = (self.generation, self.revision, self.broker);
         write!(f, "{INVENTORIES}/{generation:08}-{revision:012}-{broker}")
@@ -46,14 +46,14 @@ impl fmt::Display for FileInventoryId {
 }
 
 #[derive(Message)]
-pub(super) struct NeededFilesInventory {
+pub(super) struct LiveFileList {
     #[prost(message, repeated, tag = 1)]
-    shards: Vec<ShardInventoryRecord>,
+    shards: Vec<ShardLiveFilesRecord>,
 }
 
-/// The serialized form of one shard's needed files ([`NeededShardFiles`]).
+/// The serialized form of one shard's needed files ([`LiveShardFileSet`]).
 #[derive(Message)]
-struct ShardInventoryRecord {
+struct ShardLiveFilesRecord {
     #[prost(message, required, tag = 1)]
     manifest: ShardManifest,
     #[prost(message, repeated, tag = 2)]
@@ -64,9 +64,9 @@ struct ShardInventoryRecord {
     jobs: Vec<u64>,
 }
 
-impl NeededFilesInventory {
-    pub(super) fn of(shards: Vec<NeededShardFiles>) -> Self {
-        let stock = |it: NeededShardFiles| ShardInventoryRecord {
+impl LiveFileList {
+    pub(super) fn of(shards: Vec<LiveShardFileSet>) -> Self {
+        let stock = |it: LiveShardFileSet| ShardLiveFilesRecord {
             manifest: it.manifest,
             segments: it.segments.to_vec(),
             sizes: it
@@ -80,9 +80,9 @@ impl NeededFilesInventory {
         Self { shards }
     }
 
-    pub(super) fn into_shards(self) -> impl Iterator<Item = NeededShardFiles> {
+    pub(super) fn into_shards(self) -> impl Iterator<Item = LiveShardFileSet> {
         let sized = |(file, bytes)| (ShardFileId(file), bytes);
-        self.shards.into_iter().map(move |it| NeededShardFiles {
+        self.shards.into_iter().map(move |it| LiveShardFileSet {
             manifest: it.manifest,
             segments: Arc::new(it.segments),
             sizes: Arc::new(it.sizes.into_iter().map(sized).collect()),

@@ -12,7 +12,7 @@ use super::{ClusterRestorePoint, delete, intact, list, losses};
 use crate::format::{
     JOURNAL, JournalObject, JournalObjectKind, JournalRecord, journal_name, parse_journal_name,
 };
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::ClusterNode;
 use crate::{BrokerId, reader};
 
@@ -51,7 +51,7 @@ impl<B: Bucket> JournalTrimmer<B> {
     /// Deletes the journal objects that `point` does not need. A store is listed only if `lists` is
     /// set or a journal has been opened or closed. A store that is no longer in use is trimmed one
     /// last time.
-    pub(super) async fn trim<H: ClusterNodeHost<Bucket = B>>(
+    pub(super) async fn trim<H: ClusterNodeEnvironment<Bucket = B>>(
         &mut self,
         node: &ClusterNode<H>,
         point: &ClusterRestorePoint,
@@ -100,7 +100,7 @@ struct JournalTrimProgress {
 }
 
 impl JournalTrimProgress {
-    async fn trim<H: ClusterNodeHost>(
+    async fn trim<H: ClusterNodeEnvironment>(
         &mut self,
         node: &ClusterNode<H>,
         store: &BucketClient<H::Bucket>,
@@ -167,7 +167,7 @@ impl JournalTrimProgress {
         Ok(())
     }
 
-    async fn restore_fences<H: ClusterNodeHost>(
+    async fn restore_fences<H: ClusterNodeEnvironment>(
         &self,
         node: &ClusterNode<H>,
         store: &BucketClient<H::Bucket>,

@@ -12,7 +12,7 @@ use super::journals::{JournalStoreKind, JournalTrimmer};
 use super::losses::LostObjectStatus;
 use super::sweep::sweep;
 use super::writer::{self, RestorePointWriter};
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, record_retry_outcome};
 use crate::replica::MetadataReplica;
 
@@ -68,14 +68,14 @@ pub(super) struct CleanupTaskErrors {
     pub(super) audit: Option<String>,
 }
 
-pub(super) fn report<H: ClusterNodeHost>(
+pub(super) fn report<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     change: impl FnOnce(&mut BucketStatus),
 ) {
     node.bucket.0.change_status(change);
 }
 
-pub(super) fn report_failures<H: ClusterNodeHost>(
+pub(super) fn report_failures<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     change: impl FnOnce(&mut CleanupTaskErrors),
 ) {
@@ -93,7 +93,7 @@ pub(super) fn failure<T>(outcome: &Result<T, ObjectStoreError>) -> Option<String
 }
 
 /// Stores restore points and deletes expired data whenever this broker is the leader.
-pub(crate) async fn keep<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn keep<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let leads = |it: &MetadataReplica| it.has_points() && it.leader() == Some(node.me.get());
     loop {
         report(&node, |it| (it.is_passive, it.failure) = (true, None));
@@ -113,7 +113,7 @@ pub(crate) async fn keep<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     }
 }
 
-async fn store_points<H: ClusterNodeHost>(node: &ClusterNode<H>) {
+async fn store_points<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     let (interval_ms, mut error) = (node.points.schedule.get().interval_ms, None);
     loop {
         let began = node.now();
@@ -137,7 +137,7 @@ async fn store_points<H: ClusterNodeHost>(node: &ClusterNode<H>) {
 }
 
 /// Repeatedly deletes the journal objects that the second-newest restore point does not need.
-async fn trim_journals<H: ClusterNodeHost>(node: &ClusterNode<H>, stores: JournalStoreKind) {
+async fn trim_journals<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, stores: JournalStoreKind) {
     let (schedule, mut journals, mut due) =
         (node.points.schedule.get(), JournalTrimmer::new(stores), 0);
     let mut error = None;
@@ -169,7 +169,7 @@ async fn trim_journals<H: ClusterNodeHost>(node: &ClusterNode<H>, stores: Journa
     }
 }
 
-async fn sweeps<H: ClusterNodeHost>(node: &ClusterNode<H>) {
+async fn sweeps<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     let (schedule, mut is_well) = (node.points.schedule.get(), false);
     loop {
         node.sleep(schedule.pause_ms(is_well)).await;

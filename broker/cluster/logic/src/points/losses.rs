@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use vela_object_store::RestorePointId;
 
 use super::keeper::report;
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::ClusterNode;
 
 /// The lost bucket objects that cannot be recreated from a copy.
@@ -18,7 +18,7 @@ pub(super) struct LostObjectStatus {
 }
 
 /// Counts and logs objects that were just found to be lost.
-pub(super) fn found<H: ClusterNodeHost>(
+pub(super) fn found<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     names: &[String],
     consequence: &str,
@@ -31,7 +31,7 @@ pub(super) fn found<H: ClusterNodeHost>(
 }
 
 impl LostObjectStatus {
-    pub(super) fn set_of_shards<H: ClusterNodeHost>(
+    pub(super) fn set_of_shards<H: ClusterNodeEnvironment>(
         &self,
         node: &ClusterNode<H>,
         missing: &[&String],
@@ -41,7 +41,7 @@ impl LostObjectStatus {
         self.publish(node);
     }
 
-    pub(super) fn set_of_points<H: ClusterNodeHost>(
+    pub(super) fn set_of_points<H: ClusterNodeEnvironment>(
         &self,
         node: &ClusterNode<H>,
         lack: Option<(RestorePointId, String)>,
@@ -53,7 +53,7 @@ impl LostObjectStatus {
         self.publish(node);
     }
 
-    fn publish<H: ClusterNodeHost>(&self, node: &ClusterNode<H>) {
+    fn publish<H: ClusterNodeEnvironment>(&self, node: &ClusterNode<H>) {
         let loss = match (&*self.of_shards.borrow(), &*self.of_points.borrow()) {
             (Some(name), _) => Some(format!(
                 "the bucket has lost {name}. `vela check` shows what is affected, and `vela repair` gives up the lost data"

@@ -5,7 +5,7 @@
 //!         metadata/G-N-I.COPY   a range of metadata keys, in two copies. Later points share it while it is unchanged
 //!         inventories/G-R-B     the files that the shards of broker B still needed at revision R
 //!         holds/G-N-UNTIL-NONCE protects point N from deletion while a command reads it
-//! etcd    points                a RestorePointCounter
+//! etcd    points                a RestorePointIdSequence
 //! ```
 //!
 //! G is the restore generation (a counter of in-place restores), and N is the restore point's
@@ -27,13 +27,13 @@ use std::collections::BTreeSet;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 pub(crate) use self::audit::audit;
-pub use self::hold::RestorePointHold;
+pub use self::hold::RestorePointDeletionLock;
 pub use self::keeper::RestorePointSchedule;
 pub(crate) use self::keeper::{RestorePointManager, keep};
 pub(crate) use self::parts::PARTS;
 pub use self::parts::{MetadataRangeId, VersionedMetadataEntry};
 pub(crate) use self::point::refuse_older_etcd;
-pub use self::point::{COUNTER, ClusterRestorePoint, RestorePointCounter, choose, newest_after};
+pub use self::point::{COUNTER, ClusterRestorePoint, RestorePointIdSequence, choose, newest_after};
 pub(crate) use self::writer::{store, store_first, store_last};
 
 /// Maximum number of objects per delete request.

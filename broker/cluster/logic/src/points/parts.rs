@@ -8,8 +8,8 @@ use futures_util::future::try_join_all;
 use prost::Message;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
-use super::{RestorePointCounter, intact, numbers};
-use crate::replica::{MetadataReplica, WithRevision};
+use super::{RestorePointIdSequence, intact, numbers};
+use crate::replica::{MetadataReplica, RevisionedRecord};
 
 /// The bucket folder that contains the metadata parts of all restore points.
 pub(crate) const PARTS: &str = "metadata";
@@ -33,7 +33,7 @@ pub struct VersionedMetadataEntry {
 }
 
 impl VersionedMetadataEntry {
-    pub(super) fn of((key, (value, version)): (&String, &WithRevision<Bytes>)) -> Self {
+    pub(super) fn of((key, (value, version)): (&String, &RevisionedRecord<Bytes>)) -> Self {
         Self {
             key: key.clone(),
             value: value.clone(),
@@ -53,7 +53,7 @@ struct MetadataRangeContent {
 pub struct MetadataRangeId {
     /// The first restore point that contained this range of metadata keys.
     #[prost(message, required, tag = 1)]
-    pub(super) point: RestorePointCounter,
+    pub(super) point: RestorePointIdSequence,
     #[prost(uint64, tag = 2)]
     index: u64,
 }
@@ -61,13 +61,13 @@ pub struct MetadataRangeId {
 impl MetadataRangeId {
     /// Returns the object names of the two copies of this range of metadata keys.
     pub fn names(&self) -> [String; 2] {
-        let (RestorePointCounter { generation, number }, index) = (self.point, self.index);
+        let (RestorePointIdSequence { generation, number }, index) = (self.point, self.index);
         [0, 1].map(|copy| format!("{PARTS}/{generation:08}-{number:010}-{index}.{copy}"))
     }
 
     pub(super) fn parse(name: &str) -> Option<Self> {
         let [generation, number, index, _] = numbers(name)?;
-        let point = RestorePointCounter { generation, number };
+        let point = RestorePointIdSequence { generation, number };
         Some(Self { point, index }).filter(|part| part.names().iter().any(|it| it == name))
     }
 
@@ -100,7 +100,7 @@ impl MetadataRangeId {
 
 /// Splits metadata keys into new key ranges (parts) of about equal size, numbered from `first`.
 pub(super) fn divide(
-    point: RestorePointCounter,
+    point: RestorePointIdSequence,
     first: u64,
     keys: Vec<VersionedMetadataEntry>,
 ) -> Vec<(MetadataRangeId, Vec<VersionedMetadataEntry>)> {
@@ -142,7 +142,7 @@ impl MetadataKeyRanges {
     /// metadata. Also returns the ranges that must be stored because they changed since `known`.
     pub(super) fn of(
         replica: &MetadataReplica,
-        point: RestorePointCounter,
+        point: RestorePointIdSequence,
         known: Option<&Self>,
     ) -> (Self, Vec<(MetadataRangeId, Vec<VersionedMetadataEntry>)>) {
         let (revision, old) = known.map_or((0, &[][..]), |it| (it.revision, &it.all));

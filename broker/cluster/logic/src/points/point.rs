@@ -15,14 +15,14 @@ use crate::replica::{MetadataReplica, record};
 use crate::rollback::stale_store_message;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 
-/// The metadata store key of the restore point [`RestorePointCounter`].
+/// The metadata store key of the restore point [`RestorePointIdSequence`].
 pub const COUNTER: &str = "points";
 
 /// The last number assigned to a restore point. A writer copies the keys, increments the counter by
 /// compare-and-set, and then stores the point. Each point therefore includes all changes of earlier
 /// points, and so does any metadata store whose counter has reached that number.
 #[derive(Clone, Copy, Eq, Message, Ord, PartialEq, PartialOrd)]
-pub struct RestorePointCounter {
+pub struct RestorePointIdSequence {
     /// The restore generation: a counter that increases with each in-place `vela restore`.
     #[prost(uint64, tag = 1)]
     pub generation: u64,
@@ -31,14 +31,14 @@ pub struct RestorePointCounter {
     pub number: u64,
 }
 
-impl From<RestorePointId> for RestorePointCounter {
+impl From<RestorePointId> for RestorePointIdSequence {
     fn from(id: RestorePointId) -> Self {
         let (generation, number) = (id.generation, id.number);
         Self { generation, number }
     }
 }
 
-impl RestorePointCounter {
+impl RestorePointIdSequence {
     /// Reads the restore point counter from the metadata store. Returns zero if the key does not
     /// exist.
     ///
@@ -292,10 +292,10 @@ pub async fn choose(
 /// Returns the error of a failed bucket request.
 pub async fn newest_after(
     bucket: &BucketClient<impl Bucket>,
-    counter: RestorePointCounter,
+    counter: RestorePointIdSequence,
 ) -> Result<Option<RestorePointId>, ObjectStoreError> {
     let points = bucket.points_after(counter.at(0)).await?;
-    Ok((points.last().copied()).filter(|id| RestorePointCounter::from(*id) > counter))
+    Ok((points.last().copied()).filter(|id| RestorePointIdSequence::from(*id) > counter))
 }
 
 /// Fails with `Refused` if the bucket has a restore point beyond the metadata store's counter,
@@ -304,8 +304,8 @@ pub(crate) async fn refuse_older_etcd(
     etcd: &impl CoordinationStore,
     bucket: &BucketClient<impl Bucket>,
 ) -> Result<(), ObjectStoreError> {
-    match newest_after(bucket, RestorePointCounter::read(etcd).await?).await? {
-        Some(id) if RestorePointCounter::read(etcd).await? < id.into() => {
+    match newest_after(bucket, RestorePointIdSequence::read(etcd).await?).await? {
+        Some(id) if RestorePointIdSequence::read(etcd).await? < id.into() => {
             Err(ObjectStoreError::Refused(unknown_point(id)))
         }
         _ => Ok(()),

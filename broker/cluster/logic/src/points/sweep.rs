@@ -10,16 +10,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
-use super::inventory::{FileInventoryId, INVENTORIES, NeededFilesInventory};
+use super::inventory::{INVENTORIES, LiveFileList, LiveFileListId};
 use super::keeper::report;
 use super::parts::PARTS;
 use super::{
-    ClusterRestorePoint, MetadataRangeId, RestorePointCounter, delete, has, hold, intact, list,
+    ClusterRestorePoint, MetadataRangeId, RestorePointIdSequence, delete, has, hold, intact, list,
     losses,
 };
-use crate::files::{BucketShardFiles, NeededShardFiles, may_delete};
+use crate::files::{BucketFileService, LiveShardFileSet, may_delete};
 use crate::format::{BucketFileId, CLUSTER, SHARDS, ShardRecord};
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::join::{etcd_error, restore_cluster_marker};
 use crate::node::ClusterNode;
 use crate::replica::record;
@@ -34,19 +34,19 @@ const AHEAD_MS: u64 = 86_400_000;
 
 /// Runs one cleanup of expired restore points and their objects as the leader, whose last two
 /// restore points are `own`. Returns false if the cleanup was postponed.
-pub(super) async fn sweep<H: ClusterNodeHost>(
+pub(super) async fn sweep<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     own: [RestorePointId; 2],
 ) -> Result<bool, ObjectStoreError> {
     // Postpone the cleanup, and retry soon, while a CLI command protects all restore points from
     // deletion. Such a command may run on the same schedule as the cleanups.
     let held = (node.writes).run(async |files| hold::oldest(files.bucket()).await);
-    if held.await? == Some(RestorePointCounter::default()) {
+    if held.await? == Some(RestorePointIdSequence::default()) {
         return Ok(false);
     }
     let retention_ms = node.points.schedule.get().retention_ms;
     let begin = (node.writes).run(async move |files| {
-        RestorePointCleanup::begin(files.bucket(), own, retention_ms).await
+        RestorePointCleanupState::begin(files.bucket(), own, retention_ms).await
     });
     let mut sweep = match begin.await? {
         Ok(sweep) => sweep,
@@ -101,7 +101,7 @@ fn expired(
 }
 
 #[derive(Default)]
-struct RestorePointCleanup {
+struct RestorePointCleanupState {
     generation: u64,
     /// The oldest restore point, if the objects that it does not need may be deleted.
     floor: Option<(RestorePointId, ClusterRestorePoint)>,
@@ -116,7 +116,7 @@ struct RestorePointCleanup {
     lacks_metadata: bool,
 }
 
-impl RestorePointCleanup {
+impl RestorePointCleanupState {
     /// Starts a bucket cleanup by deleting the expired restore points. If one of the two newest
     /// points is lost or damaged, returns `Err` with its id instead.
     async fn begin(
@@ -149,7 +149,7 @@ impl RestorePointCleanup {
         }
         let held = hold::oldest(bucket).await?;
         let is_floor = |id: &&RestorePointId| {
-            id.wall_ms <= since_ms && held.is_none_or(|it| it >= RestorePointCounter::from(**id))
+            id.wall_ms <= since_ms && held.is_none_or(|it| it >= RestorePointIdSequence::from(**id))
         };
         let mut sweep = Self {
             generation,
@@ -207,7 +207,7 @@ impl RestorePointCleanup {
     /// each shard with a readable record to the ownership epoch of its last repair.
     async fn shards<B: Bucket + 'static>(
         &mut self,
-        files: &BucketShardFiles<B>,
+        files: &BucketFileService<B>,
         repaired: &BTreeMap<u32, u64>,
     ) -> Result<(), ObjectStoreError> {
         let (bucket, generation) = (files.bucket(), self.generation);
@@ -216,15 +216,12 @@ impl RestorePointCleanup {
             .take()
             .filter(|(id, _)| id.generation == generation);
         let floor = floor.map(|(_, point)| point).unwrap_or_default();
-        let mut due = list(bucket, INVENTORIES, FileInventoryId::parse).await?;
+        let mut due = list(bucket, INVENTORIES, LiveFileListId::parse).await?;
         due.retain(|it| (it.generation, it.revision) <= (generation, floor.revision));
-        let mut newest = BTreeMap::<u32, NeededShardFiles>::new();
+        let mut newest = BTreeMap::<u32, LiveShardFileSet>::new();
         for id in due.iter().filter(|it| it.generation == generation) {
             let inventory = intact(bucket.get_sealed(&id.to_string()).await)?;
-            for needed in inventory
-                .into_iter()
-                .flat_map(NeededFilesInventory::into_shards)
-            {
+            for needed in inventory.into_iter().flat_map(LiveFileList::into_shards) {
                 let (shard, epoch) = (needed.manifest.shard, needed.manifest.epoch);
                 if newest
                     .get(&shard)

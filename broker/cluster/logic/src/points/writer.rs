@@ -7,8 +7,8 @@ use vela_object_store::{Clock, ObjectStoreError, RestorePointId};
 
 use super::parts::MetadataKeyRanges;
 use super::point::{is_possible, unknown_point};
-use super::{COUNTER, ClusterRestorePoint, RestorePointCounter, newest_after};
-use crate::host::ClusterNodeHost;
+use super::{COUNTER, ClusterRestorePoint, RestorePointIdSequence, newest_after};
+use crate::host::ClusterNodeEnvironment;
 use crate::join::etcd_error;
 use crate::node::{ClusterNode, NodeExitReason, RETRY_MS, record_retry_outcome};
 use crate::store::{CoordinationStore, MetadataTxnCheck};
@@ -51,7 +51,7 @@ impl RestorePointWriter {
 
 /// Stores a restore point, unless the last two points already have the current state. Two points
 /// are stored so that either may be lost.
-pub(crate) async fn store<H: ClusterNodeHost>(
+pub(crate) async fn store<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
 ) -> Result<(), ObjectStoreError> {
     while !node.points.writer.turn.run(1, attempt(node)).await? {
@@ -62,7 +62,9 @@ pub(crate) async fn store<H: ClusterNodeHost>(
 
 /// Makes one attempt to store a restore point. Returns false if no restore point can be stored yet,
 /// for example because the broker's local copy of the cluster metadata is outdated.
-async fn attempt<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, ObjectStoreError> {
+async fn attempt<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+) -> Result<bool, ObjectStoreError> {
     let (writer, (counter, revision)) = (&node.points.writer, node.replica.borrow().counter);
     if !is_possible(&node.replica.borrow()) {
         return Ok(false);
@@ -84,7 +86,7 @@ async fn attempt<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, Obje
     // Check for a newer restore point before incrementing the restore point counter. Otherwise the
     // counter of a rolled-back metadata store would catch up and hide the rollback.
     if let Some(newer) = newer_point(node, counter).await? {
-        if RestorePointCounter::read(&node.etcd).await? < newer.into() {
+        if RestorePointIdSequence::read(&node.etcd).await? < newer.into() {
             node.end(NodeExitReason::Fenced(unknown_point(newer)));
         }
         return Ok(false);
@@ -111,9 +113,9 @@ async fn attempt<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<bool, Obje
     Ok(true)
 }
 
-async fn newer_point<H: ClusterNodeHost>(
+async fn newer_point<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    than: RestorePointCounter,
+    than: RestorePointIdSequence,
 ) -> Result<Option<RestorePointId>, ObjectStoreError> {
     let list = (node.writes).run(async move |files| newest_after(files.bucket(), than).await);
     list.await
@@ -122,11 +124,11 @@ async fn newer_point<H: ClusterNodeHost>(
 /// Waits until the bucket has a restore point onto which this broker's journal can be replayed, and
 /// stores one if needed. A cluster that is being upgraded gets its first restore point from the
 /// leader.
-pub(crate) async fn store_first<H: ClusterNodeHost>(node: &ClusterNode<H>) {
+pub(crate) async fn store_first<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     let ensure = async || {
         let (counter, _) = node.replica.borrow().counter;
         for number in [counter.number.saturating_sub(RECENT), 0] {
-            let since = RestorePointCounter { number, ..counter };
+            let since = RestorePointIdSequence { number, ..counter };
             if since < counter && newer_point(node, since).await?.is_some() {
                 return Ok(true);
             }
@@ -157,7 +159,7 @@ pub(crate) async fn store_first<H: ClusterNodeHost>(node: &ClusterNode<H>) {
 
 /// Stores a final restore point that does not need this broker's journal, unless another broker
 /// remains to store that point.
-pub(crate) async fn store_last<H: ClusterNodeHost>(
+pub(crate) async fn store_last<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
 ) -> Result<(), ObjectStoreError> {
     let me = node.me.get();

@@ -1,7 +1,7 @@
 //! Reads and fences the chain of numbered objects that a journal has in one store.
 //!
 //! A number without an object is either the end of the chain or a loss. It is a loss if any source
-//! records that more objects were committed: the journal's record, its [`FastStoreRange`], a later object,
+//! records that more objects were committed: the journal's record, its [`LowLatencyJournalRange`], a later object,
 //! or a fence.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 use super::{JournalContents, LostJournalRange, create_fence, get, list};
 use crate::BrokerId;
 use crate::format::{
-    FastStoreRange, JournalObject, JournalObjectKind, JournalRecord, journal_name,
+    JournalObject, JournalObjectKind, JournalRecord, LowLatencyJournalRange, journal_name,
 };
 use crate::journal::WINDOW;
 
@@ -29,14 +29,14 @@ const RANGE_ROWS: usize = 1024;
 const RANGE_BYTES: u64 = 8 << 20;
 
 /// The content that the bucket or database has under one journal object number.
-enum JournalSlotContent {
+enum JournalObjectReadResult {
     Data(JournalObject, Vec<BlockHeader>),
     Fence,
     Damaged,
 }
 
 /// A reader for the chain of journal objects in one store.
-pub(super) struct JournalChainReader {
+pub(super) struct JournalObjectReader {
     broker: BrokerId,
     /// The URL of the journal's fast store, or `None` if this reader reads the journal's bucket.
     url: Option<String>,
@@ -49,7 +49,7 @@ pub(super) struct JournalChainReader {
     /// confirmed it as durable by a conflicting write before reading it.
     confirmed: Option<u64>,
     /// The range of fast-store rows that the last journal object in `contents` records.
-    pub(super) detour: Option<FastStoreRange>,
+    pub(super) detour: Option<LowLatencyJournalRange>,
     memory_bytes: u64,
     /// The size in bytes of the largest journal object read so far.
     largest: u64,
@@ -57,7 +57,7 @@ pub(super) struct JournalChainReader {
     end: u64,
     /// The journal objects that were read from number `end` on. These are fewer than `WINDOW` data
     /// objects, because a later object would prove that `end` was committed.
-    ahead: BTreeMap<u64, JournalSlotContent>,
+    ahead: BTreeMap<u64, JournalObjectReadResult>,
     /// The highest values of the `JournalObject` fields `committed`, `first` and `stamp` that were
     /// found in the journal's record or in any of its objects.
     committed: u64,
@@ -71,7 +71,7 @@ pub(super) struct JournalChainReader {
     losses: Vec<LostJournalRange>,
 }
 
-impl JournalChainReader {
+impl JournalObjectReader {
     /// Creates a reader that starts at the first journal object that `record` needs, and reads
     /// ahead about half of `memory_bytes`.
     pub(super) fn new(broker: BrokerId, record: &JournalRecord, memory_bytes: u64) -> Self {
@@ -106,7 +106,7 @@ impl JournalChainReader {
     }
 
     /// Creates a reader for this journal's rows in the fast store.
-    pub(super) fn of_rows(&self, detour: &FastStoreRange) -> Self {
+    pub(super) fn of_rows(&self, detour: &LowLatencyJournalRange) -> Self {
         let record = JournalRecord {
             first: detour.first,
             committed: detour.committed,
@@ -137,7 +137,10 @@ impl JournalChainReader {
     }
 
     fn is_fenced(&self) -> bool {
-        matches!(self.ahead.get(&self.end), Some(JournalSlotContent::Fence))
+        matches!(
+            self.ahead.get(&self.end),
+            Some(JournalObjectReadResult::Fence)
+        )
     }
 
     /// Returns all unreadable objects before the end of the journal in this store.
@@ -247,7 +250,7 @@ impl JournalChainReader {
             while let Some((number, outcome)) = objects.next().await {
                 let slot = match outcome {
                     Ok(object) => self.inspect(number, object),
-                    Err(ObjectStoreError::Damaged(_)) => JournalSlotContent::Damaged,
+                    Err(ObjectStoreError::Damaged(_)) => JournalObjectReadResult::Damaged,
                     Err(ObjectStoreError::Absent(_)) => continue,
                     Err(error) => return Err(error),
                 };
@@ -264,19 +267,19 @@ impl JournalChainReader {
 
     /// Records the counters that an object carries about its journal. They are valid whether or not
     /// the object itself was committed.
-    fn inspect(&mut self, number: u64, object: JournalObject) -> JournalSlotContent {
+    fn inspect(&mut self, number: u64, object: JournalObject) -> JournalObjectReadResult {
         self.committed = self.committed.max(object.committed);
         self.first = self.first.max(object.first);
         self.stamp = self.stamp.max(object.stamp);
         if object.kind() == JournalObjectKind::Fence {
-            return JournalSlotContent::Fence;
+            return JournalObjectReadResult::Fence;
         }
         self.committed = self.committed.max((number + 1).saturating_sub(WINDOW));
         self.largest = self.largest.max(object.encoded_len() as u64);
         let headers = object.blocks.iter().map(|it| BlockHeader::decode(it));
         match headers.collect() {
-            Ok(headers) => JournalSlotContent::Data(object, headers),
-            Err(_) => JournalSlotContent::Damaged,
+            Ok(headers) => JournalObjectReadResult::Data(object, headers),
+            Err(_) => JournalObjectReadResult::Damaged,
         }
     }
 
@@ -285,11 +288,11 @@ impl JournalChainReader {
     fn advance(&mut self, certain: u64) {
         while !self.is_fenced() || self.end < self.committed {
             match self.ahead.remove(&self.end) {
-                Some(JournalSlotContent::Data(object, headers)) => self.take(object, headers),
-                Some(JournalSlotContent::Damaged) => self.lose(self.end + 1, true),
+                Some(JournalObjectReadResult::Data(object, headers)) => self.take(object, headers),
+                Some(JournalObjectReadResult::Damaged) => self.lose(self.end + 1, true),
                 // A takeover in storage format 1 has put this fence in the place of a lost journal
                 // object.
-                Some(JournalSlotContent::Fence) => self.lose(self.end + 1, false),
+                Some(JournalObjectReadResult::Fence) => self.lose(self.end + 1, false),
                 None if self.end < certain => {
                     let next = self.ahead.keys().next();
                     self.lose(next.map_or(certain, |next| certain.min(*next)), false);
@@ -368,7 +371,7 @@ impl JournalChainReader {
             let created = try_join_all(free.iter().map(create)).await?;
             let own = free.into_iter().zip(created).filter(|(_, is_new)| *is_new);
             self.ahead
-                .extend(own.map(|(it, _)| (it, JournalSlotContent::Fence)));
+                .extend(own.map(|(it, _)| (it, JournalObjectReadResult::Fence)));
             self.read(bucket).await?;
             reach = reach.saturating_mul(2).min(1 << 20);
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use vela_base::invariant;
 use vela_object_store::{Bucket, ObjectStoreError};
 
-use crate::files::BucketShardFiles;
+use crate::files::BucketFileService;
 use crate::format::ShardManifest;
 
 /// The data of one ownership epoch of a shard that was found in a journal. Methods that take a
@@ -76,7 +76,7 @@ impl JournaledShardData {
     /// Returns the error of a failed bucket request.
     pub async fn upload<B: Bucket + 'static>(
         &self,
-        files: &BucketShardFiles<B>,
+        files: &BucketFileService<B>,
         recorded: &ShardManifest,
         segment_bytes: u64,
     ) -> Result<ShardManifest, ObjectStoreError> {

@@ -10,7 +10,7 @@ use crate::format::MetadataBatchPart;
 /// A metadata snapshot at one revision, plus later changes. For each key, the highest revision
 /// wins.
 #[derive(Clone, Debug, Default)]
-pub struct MetadataLog {
+pub struct MetadataReplayState {
     /// The revision of the snapshot. A key that is not in `keys` did not exist at this revision.
     base: u64,
     /// Each key with its value, or `None` if it was deleted, and a revision at which the key had
@@ -23,7 +23,7 @@ pub struct MetadataLog {
     open: Option<MetadataBatchPart>,
 }
 
-impl MetadataLog {
+impl MetadataReplayState {
     /// Creates a log from a snapshot of all keys at `revision`.
     pub fn at(revision: u64, keys: impl IntoIterator<Item = (String, Bytes)>) -> Self {
         let row = |(key, value)| (key, (Some(value), revision));

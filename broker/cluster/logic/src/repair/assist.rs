@@ -7,7 +7,7 @@ use futures_util::future::{join_all, select};
 
 use super::claim::{ASSISTED, BrokerRepairRequest, REPAIR};
 use crate::format::key;
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, RETRY_MS};
 use crate::replica::MetadataReplica;
 use crate::rounds;
@@ -15,7 +15,7 @@ use crate::shard::OwnedShard;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 
 /// Executes each request of a repair command, and acknowledges it in the metadata store.
-pub(crate) async fn assist<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(crate) async fn assist<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     loop {
         node.until(|replica| replica.repair.is_some()).await;
         let (asked, lease) = (node.replica.borrow().repair.clone(), node.lease.id.get());
@@ -42,7 +42,10 @@ pub(crate) async fn assist<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
     }
 }
 
-async fn carry_out<H: ClusterNodeHost>(node: &ClusterNode<H>, request: &BrokerRepairRequest) {
+async fn carry_out<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+    request: &BrokerRepairRequest,
+) {
     let is_own = |replica: &MetadataReplica, shard| {
         let is_owner = replica
             .shard(shard)
@@ -67,7 +70,7 @@ async fn carry_out<H: ClusterNodeHost>(node: &ClusterNode<H>, request: &BrokerRe
 }
 
 /// Requests checkpoints until the shard has stored a new checkpoint or is closed.
-async fn save<H: ClusterNodeHost>(node: &ClusterNode<H>, shard: Rc<OwnedShard>) {
+async fn save<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, shard: Rc<OwnedShard>) {
     let before = shard.manifest().checkpoint;
     while shard.manifest().checkpoint == before && !shard.is_closed() {
         shard.ask_for_checkpoint();

@@ -13,14 +13,16 @@ use crate::format::{
     BucketFileId, CLUSTER, JOURNAL, JournalObject, ShardManifest, journal_name, parse_journal_name,
 };
 use crate::join::{read_id, read_record, restore_cluster_marker};
-use crate::points::{ClusterRestorePoint, MetadataRangeId, RestorePointCounter, refuse_older_etcd};
+use crate::points::{
+    ClusterRestorePoint, MetadataRangeId, RestorePointIdSequence, refuse_older_etcd,
+};
 use crate::replica::MetadataReplica;
 use crate::store::CoordinationStore;
 use crate::{BrokerId, generation, reader, rollback};
 
 /// A lost or damaged object that belongs to no shard.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(super) enum ClusterObjectDamage {
+pub(super) enum DamagedClusterObject {
     StorageMark,
     JournalMark,
     /// These restore points cannot be restored. An empty list means that the cluster has no restore
@@ -35,7 +37,7 @@ pub(super) enum ClusterObjectDamage {
     },
 }
 
-type ClusterDamageList = Vec<(ClusterObjectDamage, String)>;
+type ClusterDamageList = Vec<(DamagedClusterObject, String)>;
 
 /// Returns the newest readable restore point.
 pub(super) async fn newest_point(
@@ -117,7 +119,7 @@ pub(super) async fn is_behind(
         .points()
         .await?
         .pop()
-        .map(RestorePointCounter::from)
+        .map(RestorePointIdSequence::from)
         .unwrap_or_default();
     next.number += 1;
     Ok(next < replica.counter.0)
@@ -172,10 +174,10 @@ pub(super) async fn check_stores(
         );
     }
     let mark = check_storage(storage, replica).await?;
-    let mut flaws = Vec::from_iter(mark.map(|it| (ClusterObjectDamage::StorageMark, it)));
+    let mut flaws = Vec::from_iter(mark.map(|it| (DamagedClusterObject::StorageMark, it)));
     if !cluster.journal_url.is_empty() {
         let mark = check_mark(&access.journal, "journalUrl", cluster.id).await?;
-        flaws.extend(mark.map(|it| (ClusterObjectDamage::JournalMark, it)));
+        flaws.extend(mark.map(|it| (DamagedClusterObject::JournalMark, it)));
     }
     generation::check(storage, cluster.generation).await?;
     rollback::check_journals(&access.etcd, &access.journal).await?;
@@ -198,7 +200,7 @@ pub(super) async fn check_points(
     while let Some((id, outcome)) = loads.next().await {
         match or_loss(outcome)? {
             Ok(point) => (point.parts.iter()).for_each(|it| parts.entry(*it).or_default().push(id)),
-            Err(loss) => found.push((Some(id), ClusterObjectDamage::Points(vec![id]), loss)),
+            Err(loss) => found.push((Some(id), DamagedClusterObject::Points(vec![id]), loss)),
         }
     }
     for (part, users) in parts {
@@ -209,14 +211,14 @@ pub(super) async fn check_points(
         let last = users.last().copied();
         match losses.as_slice() {
             [] => {}
-            [one] => found.push((last, ClusterObjectDamage::Copy(part), one.clone())),
+            [one] => found.push((last, DamagedClusterObject::Copy(part), one.clone())),
             both => {
                 let what = format!(
                     "{} restore points lack their metadata: {}",
                     users.len(),
                     both.join(", and ")
                 );
-                found.push((last, ClusterObjectDamage::Points(users), what));
+                found.push((last, DamagedClusterObject::Points(users), what));
             }
         }
     }
@@ -239,7 +241,7 @@ pub(super) async fn check_history(
     // The first restore point may still be uploading.
     if points.is_empty() && replica.counter.0.number > 1 {
         flaws.push((
-            ClusterObjectDamage::Points(points),
+            DamagedClusterObject::Points(points),
             "the bucket has no restore point".into(),
         ));
     }
@@ -271,7 +273,7 @@ async fn check_ended_in(
     (bucket.retry(async || bucket.0.list(JOURNAL, &mut found).await)).await?;
     let read = async |place @ (id, number)| {
         (
-            ClusterObjectDamage::Ended { in_storage, place },
+            DamagedClusterObject::Ended { in_storage, place },
             reader::get(bucket, id, number).await,
         )
     };
@@ -289,7 +291,7 @@ async fn check_ended_in(
 /// would use must be newer than the check that found the damage.
 pub(super) async fn fix_damaged_object(
     access: &ClusterStores<impl Bucket, impl CoordinationStore>,
-    flaw: &ClusterObjectDamage,
+    flaw: &DamagedClusterObject,
 ) -> Result<(), ObjectStoreError> {
     let (storage, journal) = (&*access.storage, &access.journal);
     let mark = async |bucket| {
@@ -297,11 +299,11 @@ pub(super) async fn fix_damaged_object(
         restore_cluster_marker(bucket, &record).await.map(drop)
     };
     match flaw {
-        ClusterObjectDamage::StorageMark => mark(storage).await,
-        ClusterObjectDamage::JournalMark => mark(journal).await,
-        ClusterObjectDamage::Points(ids) => crate::points::delete(storage, ids).await.map(drop),
-        ClusterObjectDamage::Copy(part) => part.put(storage, part.load(storage).await?).await,
-        ClusterObjectDamage::Ended {
+        DamagedClusterObject::StorageMark => mark(storage).await,
+        DamagedClusterObject::JournalMark => mark(journal).await,
+        DamagedClusterObject::Points(ids) => crate::points::delete(storage, ids).await.map(drop),
+        DamagedClusterObject::Copy(part) => part.put(storage, part.load(storage).await?).await,
+        DamagedClusterObject::Ended {
             in_storage,
             place: (id, number),
         } => {

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use vela_object_store::{Bucket, BucketClient, Clock, ObjectStoreError};
 
-use crate::files::BucketShardFiles;
+use crate::files::BucketFileService;
 
 /// Maximum size in bytes of the cache through which a shard is read.
 const CACHE_BYTES: u64 = 64 << 20;
@@ -20,8 +20,8 @@ pub(super) struct CreateOnlyBucket<B>(Rc<BucketClient<B>>);
 pub(super) fn files<B: Bucket + 'static>(
     storage: &Rc<BucketClient<B>>,
     memory: u64,
-) -> Rc<BucketShardFiles<CreateOnlyBucket<B>>> {
-    BucketShardFiles::new(
+) -> Rc<BucketFileService<CreateOnlyBucket<B>>> {
+    BucketFileService::new(
         CreateOnlyBucket(Rc::clone(storage)),
         CACHE_BYTES.min(memory / 8) as usize,
     )

@@ -6,14 +6,14 @@ use std::rc::Rc;
 use vela_log::repair::{self, CheckedShard, RepairContext};
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
-use super::catalog::{self, ClusterObjectDamage};
+use super::catalog::{self, DamagedClusterObject};
 use super::create_only::{CreateOnlyBucket, files};
 use super::logs::{CurrentShardState, ShardStateReader};
 use super::{
     ClusterCheckResult, ClusterStores, RepairCommandHooks, ShardCheckResult, StoredClusterShard,
     local, or_loss,
 };
-use crate::points::{self, RestorePointHold};
+use crate::points::{self, RestorePointDeletionLock};
 use crate::store::CoordinationStore;
 
 /// Maximum number of times that a shard is checked while brokers are running, if each check finds
@@ -119,7 +119,7 @@ impl<'a, B: Bucket + 'static> ClusterShardChecker<'a, B> {
 
 /// Checks `shards` and replaces their entries in `findings`.
 ///
-/// A `RestorePointHold` protects neither journals nor the files of a cluster in storage format 1
+/// A `RestorePointDeletionLock` protects neither journals nor the files of a cluster in storage format 1
 /// from deletion. While brokers are running, damage therefore counts only if a later state of the
 /// shard has the same damage.
 pub(super) async fn check_shards<B: Bucket + 'static>(
@@ -173,7 +173,7 @@ pub async fn check<B: Bucket + 'static>(
         .extend(catalog::check_history(access, &replica).await?);
     let all = (0..replica.cluster.0.shards).collect();
     let work = Box::pin(check_shards(access, command, all, &mut findings));
-    match RestorePointHold::all(&access.storage, command.random()).await {
+    match RestorePointDeletionLock::all(&access.storage, command.random()).await {
         Ok(hold) => hold.during(&access.storage, work).await??,
         Err(error) => {
             tracing::warn!(%error, "files may be deleted during the check, which then reads their shards again");
@@ -199,7 +199,7 @@ pub async fn check_point<B: Bucket + 'static>(
         point_ms: Some(id.wall_ms),
         ..ClusterCheckResult::default()
     };
-    let (hold, point) = match RestorePointHold::take(storage, id, command.random()).await {
+    let (hold, point) = match RestorePointDeletionLock::take(storage, id, command.random()).await {
         Err(ObjectStoreError::Absent(_)) => {
             return Err(ObjectStoreError::Refused(format!(
                 "{id} has expired just now"
@@ -210,7 +210,7 @@ pub async fn check_point<B: Bucket + 'static>(
             Err(loss) => {
                 findings
                     .flaws
-                    .push((ClusterObjectDamage::Points(vec![id]), loss));
+                    .push((DamagedClusterObject::Points(vec![id]), loss));
                 return Ok(findings);
             }
         },
@@ -219,7 +219,7 @@ pub async fn check_point<B: Bucket + 'static>(
         let mark = catalog::check_mark(storage, "storageUrl", point.cluster.id).await?;
         findings
             .flaws
-            .extend(mark.map(|it| (ClusterObjectDamage::StorageMark, it)));
+            .extend(mark.map(|it| (DamagedClusterObject::StorageMark, it)));
         findings
             .flaws
             .extend(catalog::check_points(storage, &[id]).await?);

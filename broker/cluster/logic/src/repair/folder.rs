@@ -12,7 +12,7 @@ use vela_object_store::salvage::{FilePartObject, content_len};
 use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::frames;
-use crate::files::{BucketShardFiles, PART_BYTES};
+use crate::files::{BucketFileService, PART_BYTES};
 use crate::format::{BucketFileId, SegmentRef, StoredCheckpoint, shard_folder};
 
 /// Number of log block sequence numbers that a repair skips, so that no earlier owner of the shard
@@ -27,7 +27,7 @@ pub(super) type CheckpointWithSegments = (Checkpoint, Vec<SegmentRef>);
 
 /// A listing of a shard's folder in the bucket.
 pub(super) struct ShardFolderListing<B> {
-    pub(super) files: Rc<BucketShardFiles<B>>,
+    pub(super) files: Rc<BucketFileService<B>>,
     pub(super) shard: u32,
     /// Each listed file, with the number of the last object (part) in which it is stored.
     listed: BTreeMap<BucketFileId, u64>,
@@ -35,7 +35,7 @@ pub(super) struct ShardFolderListing<B> {
 
 impl<B: Bucket + 'static> ShardFolderListing<B> {
     pub(super) async fn list(
-        files: Rc<BucketShardFiles<B>>,
+        files: Rc<BucketFileService<B>>,
         shard: u32,
     ) -> Result<Self, ObjectStoreError> {
         let (bucket, folder) = (&files.bucket, shard_folder(shard));

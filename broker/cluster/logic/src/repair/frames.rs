@@ -7,7 +7,7 @@ use vela_object_store::salvage::content_len;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 /// The salvaged content of a damaged object.
-pub(super) struct CorrectedObject {
+pub(super) struct RepairedBucketObject {
     pub(super) content: Bytes,
     /// Whether every damaged checksummed frame of the object was fixed by correcting one byte.
     /// Other damage is mistaken for a single-byte error in at most 1 of 1,000 cases.
@@ -20,7 +20,7 @@ pub(super) async fn read(
     bucket: &BucketClient<impl Bucket>,
     name: &str,
     most: u64,
-) -> Result<CorrectedObject, ObjectStoreError> {
+) -> Result<RepairedBucketObject, ObjectStoreError> {
     let get = async || bucket.get(name, Some(0..stored_len(most))).await;
     let stored = match content_len(bucket, name, most).await? {
         Some(1..) => bucket.retry(get).await?,
@@ -36,7 +36,7 @@ fn frames(stored: &[u8]) -> impl Iterator<Item = (&[u8], u32)> {
     frames.map(|(content, sum)| (content, u32::from_le_bytes(*sum)))
 }
 
-fn corrected(name: &str, stored: &[u8]) -> CorrectedObject {
+fn corrected(name: &str, stored: &[u8]) -> RepairedBucketObject {
     let mut content = Vec::from_iter(frames(stored).map(|(content, _)| content)).concat();
     let (encoded, mut is_whole) = (object::encode(name, &content), !content.is_empty());
     let sums = frames(&encoded).zip(frames(stored));
@@ -44,5 +44,5 @@ fn corrected(name: &str, stored: &[u8]) -> CorrectedObject {
         is_whole &= correct(frame, computed.1, stored.1).is_some();
     }
     let content = content.into();
-    CorrectedObject { content, is_whole }
+    RepairedBucketObject { content, is_whole }
 }

@@ -8,7 +8,7 @@ use vela_log::stored::header_in;
 use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::claim::ClusterRepairLock;
-use super::{ClusterStores, KnownShardLog, RepairCommandHooks, catalog, frames};
+use super::{ClusterStores, RecordedShardLog, RepairCommandHooks, catalog, frames};
 use crate::format::{
     BROKERS, CLUSTER, JOURNALS, JournalObject, JournalRecord, SHARDS, ShardManifest, ShardRecord,
     journal_folder, journal_name, key, shard_folder,
@@ -26,7 +26,7 @@ const JOURNAL_BYTES: u64 = 64 << 20;
 /// The current state of a shard, according to the metadata store and its owner's journal.
 #[derive(Default)]
 pub(super) struct CurrentShardState {
-    pub(super) log: KnownShardLog,
+    pub(super) log: RecordedShardLog,
     /// One message for each problem with the shard's record.
     pub(super) damage: Vec<String>,
     /// One message for each gap in the journal of the shard's owner.
@@ -53,7 +53,7 @@ struct SalvagedJournal {
 
 impl SalvagedJournal {
     /// Adds this journal's blocks and manifest for the log's shard and epoch to `log`.
-    fn continue_log(&self, log: &mut KnownShardLog) {
+    fn continue_log(&self, log: &mut RecordedShardLog) {
         let (shard, epoch) = (log.manifest.shard, log.manifest.epoch);
         let salvaged = self
             .salvaged

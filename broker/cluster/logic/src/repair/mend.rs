@@ -10,7 +10,7 @@ use super::logs::ShardStateReader;
 use super::rewrite::rewrite;
 use super::{ClusterCheckResult, ClusterStores, RepairCommandHooks, catalog, local};
 use crate::format::{META, SHARDS, ShardRecord, key};
-use crate::points::{ClusterRestorePoint, RestorePointHold};
+use crate::points::{ClusterRestorePoint, RestorePointDeletionLock};
 use crate::replica::MetadataReplica;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 
@@ -95,7 +95,7 @@ pub async fn repair<B: Bucket + 'static>(
         let examiner =
             ClusterShardChecker::new(&access.storage, command, logs.replica.cluster.0.shards);
         let shards = Box::pin(repair_shards(&examiner, &mut logs, claim, findings));
-        RestorePointHold::all(storage, command.random())
+        RestorePointDeletionLock::all(storage, command.random())
             .await?
             .during(storage, shards)
             .await??;

@@ -32,7 +32,7 @@ pub(crate) use self::assist::assist;
 pub(crate) use self::claim::{BrokerRepairRequest, REPAIR};
 pub use self::examine::{check, check_point};
 pub use self::mend::{repair, save};
-use self::stored::KnownShardLog;
+use self::stored::RecordedShardLog;
 pub use self::stored::StoredClusterShard;
 use crate::format::ClusterRecord;
 pub use crate::join::read_record;
@@ -114,7 +114,7 @@ pub struct ClusterCheckResult {
     pub shards: BTreeMap<u32, ShardCheckResult>,
     /// One message for each piece of damage that running brokers have fixed from memory.
     pub saved: Vec<String>,
-    flaws: Vec<(catalog::ClusterObjectDamage, String)>,
+    flaws: Vec<(catalog::DamagedClusterObject, String)>,
     /// Whether the bucket lacks the newest restore points that the metadata store has counted.
     is_behind: bool,
 }
@@ -142,7 +142,7 @@ impl ClusterCheckResult {
     /// store, such as a bare mount point.
     pub fn may_lack_the_journals(&self) -> bool {
         let mut flaws = self.flaws.iter().map(|(flaw, _)| flaw);
-        flaws.any(|it| *it == catalog::ClusterObjectDamage::JournalMark)
+        flaws.any(|it| *it == catalog::DamagedClusterObject::JournalMark)
             && self.damaged().next().is_some()
     }
 

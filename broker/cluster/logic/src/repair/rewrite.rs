@@ -8,15 +8,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use vela_log::LedgerIdAllocator;
 use vela_log::block::Block;
-use vela_log::idle::TopicPackingLimits;
+use vela_log::idle::RecoveryTopicMemoryLimits;
 use vela_log::repair::RepairTarget;
 use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::create_only::files;
 use super::examine::{CheckedClusterShard, ClusterShardChecker};
 use super::folder::BLOCKS_SKIPPED;
-use super::{KnownShardLog, local};
-use crate::files::{BucketShardDisk, BucketShardFiles, packed};
+use super::{RecordedShardLog, local};
+use crate::files::{BucketFileService, BucketShardStorage, packed};
 use crate::format::{BucketFileId, SegmentRef, ShardManifest, StoredCheckpoint};
 
 /// Number of sorted table ids that a repair skips, because a sort or merge job of the shard's
@@ -34,7 +34,7 @@ const SEGMENT_BYTES: u64 = 4 << 20;
 /// Returns the initial manifest of the repaired shard, before any file is written.
 fn beginning<B: Bucket + 'static>(
     examined: &CheckedClusterShard<B>,
-    log: &KnownShardLog,
+    log: &RecordedShardLog,
     shards: u32,
 ) -> ShardManifest {
     let (old, checked) = (&log.manifest, &examined.checked);
@@ -81,7 +81,7 @@ fn beginning<B: Bucket + 'static>(
 
 /// Uploads blocks as segments, and adds the segments to a manifest.
 struct RepairSegmentUploader<'a, B> {
-    files: &'a BucketShardFiles<B>,
+    files: &'a BucketFileService<B>,
     manifest: &'a mut ShardManifest,
     waiting: Vec<Bytes>,
     /// The memory used by the buffered blocks, in bytes.
@@ -115,7 +115,7 @@ impl<B: Bucket + 'static> RepairSegmentUploader<'_, B> {
 pub(super) async fn rewrite<B: Bucket + 'static>(
     examiner: &ClusterShardChecker<'_, B>,
     examined: CheckedClusterShard<B>,
-    log: &KnownShardLog,
+    log: &RecordedShardLog,
 ) -> Result<ShardManifest, ObjectStoreError> {
     let (files, mut manifest) = (
         files(examiner.storage, examiner.command.memory()),
@@ -123,7 +123,7 @@ pub(super) async fn rewrite<B: Bucket + 'static>(
     );
     let (shard, epoch, first_seq) = (manifest.shard, manifest.epoch, manifest.last + 1);
     let to = RepairTarget {
-        tables: &BucketShardDisk::new(Rc::clone(&files), shard, Arc::default(), Arc::default()),
+        tables: &BucketShardStorage::new(Rc::clone(&files), shard, Arc::default(), Arc::default()),
         epoch,
         nonce: examiner.command.random(),
         first_seq,
@@ -162,7 +162,7 @@ pub(super) async fn rewrite<B: Bucket + 'static>(
             .await?,
     );
     files
-        .load(&manifest, TopicPackingLimits::ALL)
+        .load(&manifest, RecoveryTopicMemoryLimits::ALL)
         .await
         .map_err(local)?;
     Ok(manifest)

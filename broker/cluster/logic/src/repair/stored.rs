@@ -8,17 +8,17 @@ use std::rc::Rc;
 use bytes::Bytes;
 use vela_log::TopicState;
 use vela_log::sorted::{ShardFileId, SortedTableList};
-use vela_log::stored::{SalvagedBytes, SegmentSpan, StoredLogInventory, StoredShard};
+use vela_log::stored::{SalvagedBytes, SegmentBlockRange, StoredLogSegmentList, StoredShard};
 use vela_log::wal::{Checkpoint, WalError};
 use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::folder::{BLOCKS_SKIPPED, CheckpointWithSegments, READS_AT_ONCE, ShardFolderListing};
-use crate::files::{BucketShardFiles, PART_BYTES};
+use crate::files::{BucketFileService, PART_BYTES};
 use crate::format::{BucketFileId, SegmentRef, ShardManifest};
 
 /// A shard's log as recorded in the metadata store and the journals.
 #[derive(Clone, Debug, Default)]
-pub(super) struct KnownShardLog {
+pub(super) struct RecordedShardLog {
     /// The shard's newest known manifest.
     pub(super) manifest: ShardManifest,
     /// The blocks from a journal without padding, keyed by sequence number. Some may be damaged or
@@ -30,10 +30,10 @@ pub(super) struct KnownShardLog {
 }
 
 /// Reads a cluster's shard from the bucket as a [`StoredShard`]. While brokers are running, the
-/// caller must protect the shard's files from deletion with a `RestorePointHold`.
+/// caller must protect the shard's files from deletion with a `RestorePointDeletionLock`.
 pub struct StoredClusterShard<B> {
     folder: ShardFolderListing<B>,
-    inventory: StoredLogInventory,
+    inventory: StoredLogSegmentList,
     checkpoint: Option<Checkpoint>,
     /// All known log segments of the shard, keyed by id.
     segments: BTreeMap<u64, SegmentRef>,
@@ -46,8 +46,8 @@ pub struct StoredClusterShard<B> {
     last_table: u64,
 }
 
-fn span(segment: &SegmentRef) -> SegmentSpan {
-    SegmentSpan::packed(segment.first, segment.last, segment.bytes)
+fn span(segment: &SegmentRef) -> SegmentBlockRange {
+    SegmentBlockRange::packed(segment.first, segment.last, segment.bytes)
 }
 
 fn failed(error: ObjectStoreError) -> WalError {
@@ -55,20 +55,20 @@ fn failed(error: ObjectStoreError) -> WalError {
 }
 
 impl<B: Bucket + 'static> StoredClusterShard<B> {
-    /// Opens the shard as of `manifest`. `BucketShardFiles::serve` does not need to be running.
+    /// Opens the shard as of `manifest`. `BucketFileService::serve` does not need to be running.
     ///
     /// # Errors
     /// Returns the error of a failed bucket request.
     pub async fn open(
-        files: Rc<BucketShardFiles<B>>,
+        files: Rc<BucketFileService<B>>,
         manifest: &ShardManifest,
     ) -> Result<Self, ObjectStoreError> {
         let manifest = manifest.clone();
         Self::of_log(
             files,
-            &KnownShardLog {
+            &RecordedShardLog {
                 manifest,
-                ..KnownShardLog::default()
+                ..RecordedShardLog::default()
             },
         )
         .await
@@ -79,20 +79,20 @@ impl<B: Bucket + 'static> StoredClusterShard<B> {
     /// # Errors
     /// Returns the error of a failed bucket request.
     pub(super) async fn of_log(
-        files: Rc<BucketShardFiles<B>>,
-        log: &KnownShardLog,
+        files: Rc<BucketFileService<B>>,
+        log: &RecordedShardLog,
     ) -> Result<Self, ObjectStoreError> {
         let manifest = &log.manifest;
         let or_all = |known| if log.is_open_ended { u64::MAX } else { known };
         let mut shard = Self {
             folder: ShardFolderListing::list(files, manifest.shard).await?,
-            inventory: StoredLogInventory {
+            inventory: StoredLogSegmentList {
                 shard: manifest.shard,
                 name: format!("shard {}", manifest.shard),
                 // Use at least epoch 1, so that a shard that never had an owner is not reported as
                 // having lost its log.
                 epoch: manifest.epoch.max(1),
-                ..StoredLogInventory::default()
+                ..StoredLogSegmentList::default()
             },
             checkpoint: None,
             segments: BTreeMap::new(),
@@ -129,7 +129,7 @@ impl<B: Bucket + 'static> StoredClusterShard<B> {
     /// checkpoint that an owner stored is a valid state of the shard.
     async fn choose_checkpoint(
         &mut self,
-        log: &KnownShardLog,
+        log: &RecordedShardLog,
     ) -> Result<Option<CheckpointWithSegments>, ObjectStoreError> {
         let (folder, manifest, mut named) = (&self.folder, &log.manifest, None);
         if let Some(it) = manifest.checkpoint {
@@ -191,8 +191,11 @@ impl<B: Bucket + 'static> StoredClusterShard<B> {
         for run in new.chunk_by(|a, b| a.0 + 1 == b.0) {
             let content = Vec::from_iter(run.iter().map(|it| it.1)).concat();
             let first = run.first().map_or(0, |it| it.0);
-            let span =
-                SegmentSpan::packed(first, first + run.len() as u64 - 1, content.len() as u64);
+            let span = SegmentBlockRange::packed(
+                first,
+                first + run.len() as u64 - 1,
+                content.len() as u64,
+            );
             self.inventory.spans.push(span);
             self.inventory.bad_segments.push(first);
             self.in_journal.insert(first, content.into());
@@ -283,7 +286,7 @@ impl<B: Bucket + 'static> StoredClusterShard<B> {
 }
 
 impl<B: Bucket + 'static> StoredShard for StoredClusterShard<B> {
-    fn inventory(&self) -> &StoredLogInventory {
+    fn inventory(&self) -> &StoredLogSegmentList {
         &self.inventory
     }
 

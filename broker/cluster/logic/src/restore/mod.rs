@@ -14,15 +14,15 @@ use std::ops::Range;
 use bytes::Bytes;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
-use self::replay::{ReplayedCluster, replay};
+use self::replay::{ReplayedClusterState, replay};
 use self::source::BaseRestorePoint;
 pub use self::source::is_cluster;
 use self::target::{PreRestoreStoreState, RestoreTargetStore};
-use crate::files::BucketShardFiles;
+use crate::files::BucketFileService;
 use crate::format::ClusterRecord;
 use crate::generation;
 use crate::join::{etcd_error, restore_cluster_marker};
-use crate::points::RestorePointCounter;
+use crate::points::RestorePointIdSequence;
 use crate::reader::JournalBuckets;
 use crate::store::CoordinationStore;
 
@@ -110,7 +110,7 @@ fn overtaken<T>() -> Result<T, ObjectStoreError> {
 /// may be repeated.
 pub async fn restore<B: Bucket + 'static>(
     etcd: &impl CoordinationStore,
-    files: &BucketShardFiles<B>,
+    files: &BucketFileService<B>,
     journal: &BucketClient<B>,
     request: &ClusterRestoreRequest,
 ) -> Result<ClusterRestoreOutcome, ObjectStoreError> {
@@ -135,7 +135,7 @@ pub async fn restore<B: Bucket + 'static>(
     };
     let generation = claim(etcd, storage, planned, &sources.buckets, &request).await?;
 
-    let ReplayedCluster {
+    let ReplayedClusterState {
         mut point,
         metadata,
         report,
@@ -151,7 +151,7 @@ pub async fn restore<B: Bucket + 'static>(
         ..point.cluster
     };
     tracing::info!(generation, "storing the result as a restore point");
-    let counter = |number| RestorePointCounter { generation, number };
+    let counter = |number| RestorePointIdSequence { generation, number };
     for number in 1..=FIRST_POINTS {
         let id = counter(number).at(storage.0.wall_ms());
         point.clone().store(storage, id, metadata.clone()).await?;
@@ -213,9 +213,9 @@ async fn claim<B: Bucket>(
 }
 
 async fn replay_newest<B: Bucket + 'static>(
-    files: &BucketShardFiles<B>,
+    files: &BucketFileService<B>,
     sources: &RestoreJournalSources<'_, B>,
-) -> Result<ReplayedCluster, ObjectStoreError> {
+) -> Result<ReplayedClusterState, ObjectStoreError> {
     // The loop repeats only if a leader that is still running has stored a restore point, and so
     // may have trimmed the journals.
     loop {

@@ -13,10 +13,10 @@ use super::{
     STARTS_MARGIN,
 };
 use crate::BrokerId;
-use crate::files::BucketShardFiles;
+use crate::files::BucketFileService;
 use crate::format::{BucketFileId, JournalRecord, ShardManifest, ShardRecord, shard_folder};
 use crate::points::{ClusterRestorePoint, VersionedMetadataEntry};
-use crate::reader::{JournalReader, JournaledShardData, MetadataLog};
+use crate::reader::{JournalReader, JournaledShardData, MetadataReplayState};
 use crate::replica::number;
 
 /// Target size in bytes of the log segments that a restore uploads.
@@ -26,14 +26,14 @@ const NUMBER_MARGIN: u64 = 1024;
 
 /// The cluster's state after replaying all confirmed writes. Only shards that need a repair have an
 /// owner.
-pub(super) struct ReplayedCluster {
+pub(super) struct ReplayedClusterState {
     pub(super) point: ClusterRestorePoint,
     pub(super) metadata: Vec<VersionedMetadataEntry>,
     pub(super) report: ClusterRestoreOutcome,
 }
 
 /// The final state of one ownership epoch of a shard, according to the owner's journal.
-struct ReplayedShardEpoch {
+struct ReplayedShardEpochState {
     shard: u32,
     epoch: u64,
     owner: BrokerId,
@@ -48,19 +48,19 @@ struct ReplayedJournal {
     broker: BrokerId,
     /// The journal's record, if the journal has a gap.
     broken: Option<JournalRecord>,
-    tenures: Vec<ReplayedShardEpoch>,
-    metadata: MetadataLog,
+    tenures: Vec<ReplayedShardEpochState>,
+    metadata: MetadataReplayState,
     losses: Vec<String>,
 }
 
 /// Uploads the blocks of a shard that exist only in the journal. Returns `None` if the restore
 /// point already has all data of that epoch.
 async fn conclude<B: Bucket + 'static>(
-    files: &BucketShardFiles<B>,
+    files: &BucketFileService<B>,
     record: &ShardRecord,
     owner: BrokerId,
     found: Option<JournaledShardData>,
-) -> Result<Option<ReplayedShardEpoch>, ObjectStoreError> {
+) -> Result<Option<ReplayedShardEpochState>, ObjectStoreError> {
     let recorded = &record.manifest;
     let found = found.filter(|it| it.epoch >= recorded.epoch);
     let epoch = found.as_ref().map_or(recorded.epoch, |it| it.epoch);
@@ -76,7 +76,7 @@ async fn conclude<B: Bucket + 'static>(
             )
         }
     };
-    Ok(Some(ReplayedShardEpoch {
+    Ok(Some(ReplayedShardEpochState {
         shard: recorded.shard,
         epoch,
         owner,
@@ -87,7 +87,7 @@ async fn conclude<B: Bucket + 'static>(
 
 async fn end_journal<B: Bucket + 'static>(
     point: &ClusterRestorePoint,
-    files: &BucketShardFiles<B>,
+    files: &BucketFileService<B>,
     sources: &RestoreJournalSources<'_, B>,
     (broker, mut record): (BrokerId, JournalRecord),
 ) -> Result<ReplayedJournal, ObjectStoreError> {
@@ -158,7 +158,7 @@ fn skip_ids(manifest: &mut ShardManifest, shards: u32) {
 /// Gives each shard its last manifest. A shard that may lack log blocks keeps its owner, as after a
 /// failed takeover, if the restore point has that broker's journal. Otherwise its owner becomes the
 /// restore point's `starts`, a broker id that no broker has had.
-fn settle(point: &mut ClusterRestorePoint, mut tenures: Vec<ReplayedShardEpoch>) {
+fn settle(point: &mut ClusterRestorePoint, mut tenures: Vec<ReplayedShardEpochState>) {
     for record in &mut point.shards {
         (record.owner, record.next) = (0, 0);
     }
@@ -221,9 +221,9 @@ async fn hold_back(
 /// those journals.
 pub(super) async fn replay<B: Bucket + 'static>(
     base: BaseRestorePoint,
-    files: &BucketShardFiles<B>,
+    files: &BucketFileService<B>,
     sources: &RestoreJournalSources<'_, B>,
-) -> Result<ReplayedCluster, ObjectStoreError> {
+) -> Result<ReplayedClusterState, ObjectStoreError> {
     let (records, mut point) = (base.journals(&sources.buckets).await?, base.point);
     let (journals, starts) = (
         records.len(),
@@ -231,7 +231,7 @@ pub(super) async fn replay<B: Bucket + 'static>(
     );
     tracing::info!(point = %base.id, journals, "replaying the journals after a restore point");
     let keys = base.metadata.into_iter().map(|it| (it.key, it.value));
-    let mut metadata = MetadataLog::at(point.revision, keys);
+    let mut metadata = MetadataReplayState::at(point.revision, keys);
     let (mut tenures, mut broken, mut losses) = (Vec::new(), BTreeMap::new(), Vec::new());
     let ends = stream::iter(records).map(|it| end_journal(&point, files, sources, it));
     let mut ends = ends.buffered(JOURNALS_AT_ONCE);
@@ -264,7 +264,7 @@ pub(super) async fn replay<B: Bucket + 'static>(
         lost_revisions,
         waiting: waiting.map(|it| it.manifest.shard).collect(),
     };
-    Ok(ReplayedCluster {
+    Ok(ReplayedClusterState {
         point,
         metadata,
         report,

@@ -9,7 +9,7 @@ use crate::format::{CLUSTER, ClusterRecord, JOURNALS, META, SHARDS, STARTS, key}
 use crate::generation::ended_key;
 use crate::import::transactions;
 use crate::join::etcd_error;
-use crate::points::{ClusterRestorePoint, RestorePointCounter, VersionedMetadataEntry};
+use crate::points::{ClusterRestorePoint, RestorePointIdSequence, VersionedMetadataEntry};
 use crate::replica::record;
 use crate::store::{CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError};
 
@@ -142,7 +142,7 @@ impl<'a, E: CoordinationStore> RestoreTargetStore<'a, E> {
     pub(super) async fn fill(
         &self,
         point: &ClusterRestorePoint,
-        counter: RestorePointCounter,
+        counter: RestorePointIdSequence,
         metadata: Vec<VersionedMetadataEntry>,
     ) -> Result<(), ObjectStoreError> {
         tracing::info!(keys = metadata.len(), "filling the metadata store");

@@ -21,12 +21,12 @@ use vela_object_store::ObjectStoreError;
 use super::{check_start, stale_store_message, stamp_in};
 use crate::format::{ClusterRecord, STAMP, key};
 use crate::generation::ended_key;
-use crate::host::ClusterNodeHost;
+use crate::host::ClusterNodeEnvironment;
 use crate::join::{etcd_error, read_record};
 use crate::node::{ClusterNode, RETRY_MS, record_retry_outcome};
 use crate::points::refuse_older_etcd;
 use crate::store::{CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError};
-use crate::tasks::{LocalNotify, LocalSemaphore};
+use crate::tasks::{LocalSemaphore, LocalTaskNotifier};
 
 const SERVERS: &str = "servers/";
 /// Maximum number of records of PostgreSQL server starts and failovers in the metadata store.
@@ -36,7 +36,7 @@ const SERVERS_MAX: usize = 64;
 /// Tracks which PostgreSQL server of the metadata store a broker has checked for lost changes and
 /// is using.
 #[derive(Default)]
-pub(super) struct MetadataServerBinding {
+pub(super) struct MetadataServerTracker {
     /// The record of the last PostgreSQL server that was verified to have lost no changes; `None`
     /// for etcd.
     record: RefCell<Option<KeyValueEntry>>,
@@ -49,14 +49,14 @@ pub(super) struct MetadataServerBinding {
     has_tried: Cell<bool>,
     /// A counter that increases whenever the metadata store's PostgreSQL server changes.
     term: Cell<u64>,
-    changed: LocalNotify,
+    changed: LocalTaskNotifier,
     /// The highest revision of the rollback-detection key `stamp` whose loss in any later
     /// PostgreSQL failover is certain to be detected.
     anchored: Cell<u64>,
     anchoring: LocalSemaphore,
 }
 
-impl MetadataServerBinding {
+impl MetadataServerTracker {
     pub(super) fn has_server(&self) -> bool {
         self.record.borrow().is_some()
     }
@@ -109,7 +109,7 @@ fn unavailable(error: StoreError) -> ObjectStoreError {
 /// Fails with `Refused` if the metadata store is behind the global revision and the `stamp` key's
 /// revision that this broker has seen, either `now` or when any later PostgreSQL server in
 /// `servers` became active.
-fn compare<H: ClusterNodeHost>(
+fn compare<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     servers: &[KeyValueEntry],
     now: (u64, u64),
@@ -138,7 +138,7 @@ fn compare<H: ClusterNodeHost>(
 ///
 /// # Errors
 /// Returns `Refused` if the server has lost changes, or the error of a failed request.
-async fn verify<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), ObjectStoreError> {
+async fn verify<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> Result<(), ObjectStoreError> {
     let guard = node.etcd.guard();
     let (store, binding) = (&guard.etcd, &guard.binding);
     while !binding.is_verified.get() {
@@ -183,7 +183,7 @@ async fn verify<H: ClusterNodeHost>(node: &ClusterNode<H>) -> Result<(), ObjectS
 
 /// Reads the cluster's record at startup, and checks the metadata store's PostgreSQL server for
 /// lost changes. Storage formats before 11 have no records of such servers.
-pub(crate) async fn connect<H: ClusterNodeHost>(
+pub(crate) async fn connect<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
 ) -> Result<ClusterRecord, ObjectStoreError> {
     let guard = node.etcd.guard();
@@ -200,7 +200,7 @@ pub(crate) async fn connect<H: ClusterNodeHost>(
     verify(node).await.map(|()| cluster)
 }
 
-async fn compare_with_bucket<H: ClusterNodeHost>(
+async fn compare_with_bucket<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
 ) -> Result<(), ObjectStoreError> {
     let store = &node.etcd.guard().etcd;
@@ -226,7 +226,7 @@ async fn compare_with_bucket<H: ClusterNodeHost>(
 
 /// Runs the task that checks the metadata store's PostgreSQL server for lost changes after each
 /// restart or failover.
-pub(super) async fn follow<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
+pub(super) async fn follow<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (guard, mut failure) = (node.etcd.guard(), None);
     loop {
         guard
@@ -252,7 +252,7 @@ pub(super) async fn follow<H: ClusterNodeHost>(node: Rc<ClusterNode<H>>) {
 
 /// Waits until a database failover can no longer silently lose any metadata change that the broker
 /// has seen so far.
-pub(crate) async fn anchor<H: ClusterNodeHost>(node: &ClusterNode<H>) {
+pub(crate) async fn anchor<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     let guard = node.etcd.guard();
     let (binding, wanted) = (&guard.binding, guard.stamp());
     let anchor = async {
@@ -272,7 +272,7 @@ pub(crate) async fn anchor<H: ClusterNodeHost>(node: &ClusterNode<H>) {
 /// Writes a key that marks the metadata store as having lost changes. That key fails all metadata
 /// store transactions, stops the other brokers, and blocks startups until a restore. The bucket is
 /// not modified, so an operator can still switch back to a PostgreSQL server that has all changes.
-pub(super) async fn stop_all<H: ClusterNodeHost>(node: &ClusterNode<H>) {
+pub(super) async fn stop_all<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     let (guard, mut failure) = (node.etcd.guard(), None);
     let (store, own) = (&guard.etcd, node.replica.borrow().cluster.0.id);
     let stale = guard.binding.examined.get();

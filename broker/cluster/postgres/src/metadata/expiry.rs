@@ -12,11 +12,11 @@ pub(super) const SWEEP: Duration = Duration::from_millis(700);
 const GAP: Duration = Duration::from_secs(3);
 
 /// A lease, and the server's time of its last renewal.
-type LeaseRenewal = (LeaseId, SystemTime);
+type LeaseRenewalRecord = (LeaseId, SystemTime);
 
 pub(super) struct LeaseExpiryTracker {
     /// The time at which this client first saw each lease renewal.
-    renewals: BTreeMap<LeaseRenewal, Instant>,
+    renewals: BTreeMap<LeaseRenewalRecord, Instant>,
     /// The extra time that other clients may need to reconnect after an outage.
     grace: Duration,
     had_outage: bool,
@@ -45,13 +45,17 @@ impl LeaseExpiryTracker {
         self.asked = Some(now);
     }
 
-    pub(super) fn note_renewals(&mut self, now: Instant, all: impl Iterator<Item = LeaseRenewal>) {
+    pub(super) fn note_renewals(
+        &mut self,
+        now: Instant,
+        all: impl Iterator<Item = LeaseRenewalRecord>,
+    ) {
         self.renewals = all
             .map(|it| (it, *self.renewals.get(&it).unwrap_or(&now)))
             .collect();
     }
 
-    pub(super) fn unchanged_for(&self, now: Instant, renewal: LeaseRenewal) -> Duration {
+    pub(super) fn unchanged_for(&self, now: Instant, renewal: LeaseRenewalRecord) -> Duration {
         now.saturating_duration_since(*self.renewals.get(&renewal).unwrap_or(&now))
     }
 

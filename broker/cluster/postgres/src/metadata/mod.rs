@@ -23,15 +23,15 @@ use vela_cluster::store::{
     CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp,
     SERIAL_TRANSACTION_OPS_MAX, StoreError,
 };
-use vela_object_store::DatabaseReachability;
+use vela_object_store::DatabaseFailureStage;
 
 use self::expiry::{LeaseExpiryTracker, SWEEP};
 use self::renewals::LeaseRenewalCoalescer;
 use crate::PostgresConnectOptions;
 use crate::connection::{
-    PostgresConnection, PostgresSchema, RequiredServerAccess, SqlParameter, only,
+    PostgresConnection, PostgresSchema, RequiredServerCapability, SqlParameter, only,
 };
-use crate::health::PostgresHealth;
+use crate::health::PostgresHealthState;
 use crate::pool::{PoolConnectTarget, PostgresPool};
 use crate::session::PostgresError;
 use crate::table::RedactedBytea;
@@ -76,14 +76,14 @@ fn check_server(bound: Option<u64>, server: u64) -> Result<(), StoreError> {
 
 /// A consistent set of keys as of one revision.
 #[derive(Default)]
-struct KeysSnapshot {
+struct MetadataKeySnapshot {
     entries: Vec<KeyValueEntry>,
     revision: u64,
     compacted: u64,
 }
 
 /// A result row of a snapshot query.
-enum KeysSnapshotRow {
+enum MetadataSnapshotRow {
     /// The header row: the current revision, the compacted revision and the server id.
     Head(u64, u64, u64),
     Key(KeyValueEntry),
@@ -93,11 +93,11 @@ fn number(row: &Row, index: usize) -> Result<u64, Error> {
     row.try_get(index).map(i64::unsigned_abs)
 }
 
-fn part(row: Row) -> Result<KeysSnapshotRow, Error> {
+fn part(row: Row) -> Result<MetadataSnapshotRow, Error> {
     let (value, revision): (Option<&[u8]>, _) = (row.try_get(1)?, number(&row, 2)?);
     Ok(match row.try_get(0)? {
-        None => KeysSnapshotRow::Head(revision, number(&row, 3)?, number(&row, 4)?),
-        Some(key) => KeysSnapshotRow::Key(KeyValueEntry {
+        None => MetadataSnapshotRow::Head(revision, number(&row, 3)?, number(&row, 4)?),
+        Some(key) => MetadataSnapshotRow::Key(KeyValueEntry {
             key: String::from_utf8_lossy(key).into_owned(),
             value: value.map(Bytes::copy_from_slice),
             revision,
@@ -121,7 +121,7 @@ fn id(key: &str) -> Vec<u8> {
 fn error(failure: PostgresError) -> StoreError {
     let text = failure.message();
     match failure.code == Some(SqlState::INSUFFICIENT_PRIVILEGE)
-        || failure.contact == DatabaseReachability::LoginRefused
+        || failure.contact == DatabaseFailureStage::LoginRefused
     {
         true => StoreError::Refused(text),
         false if failure.code == Some(SqlState::UNDEFINED_TABLE) => StoreError::Uninitialized(text),
@@ -164,7 +164,11 @@ impl PostgresMetadataStore {
     pub fn new(location: PostgresConnectOptions, cluster: &str) -> Self {
         Self {
             witness: RefCell::new(LeaseExpiryTracker::new(location.connect_timeout)),
-            target: PoolConnectTarget::new(location.into(), &SCHEMA, RequiredServerAccess::Commit),
+            target: PoolConnectTarget::new(
+                location.into(),
+                &SCHEMA,
+                RequiredServerCapability::Commit,
+            ),
             cluster: cluster.to_owned(),
             server: Cell::new(None),
             keys: PostgresPool::new(3),
@@ -224,23 +228,23 @@ impl PostgresMetadataStore {
         pool: &PostgresPool,
         condition: &str,
         parameters: &[SqlParameter<'_>],
-    ) -> Result<KeysSnapshot, StoreError> {
+    ) -> Result<MetadataKeySnapshot, StoreError> {
         let text = format!(
             "{} union all select key, value, revision, 0, 0 from vela_keys where cluster = $1 and {condition}",
             head()
         );
-        let mut snapshot = KeysSnapshot::default();
+        let mut snapshot = MetadataKeySnapshot::default();
         let bound = self.server.get();
         for part in self
             .transact((pool, SILENCE), &text, parameters, part)
             .await?
         {
             match part {
-                KeysSnapshotRow::Head(revision, compacted, server) => {
+                MetadataSnapshotRow::Head(revision, compacted, server) => {
                     check_server(bound, server)?;
                     (snapshot.revision, snapshot.compacted) = (revision, compacted)
                 }
-                KeysSnapshotRow::Key(entry) => snapshot.entries.push(entry),
+                MetadataSnapshotRow::Key(entry) => snapshot.entries.push(entry),
             }
         }
         Ok(snapshot)
@@ -310,7 +314,7 @@ impl PostgresMetadataStore {
     /// alternative store and can be restored from the bucket.
     async fn check_durability(&self) -> Result<(), StoreError> {
         let is_durable = self
-            .run(&self.keys, PostgresHealth::read)
+            .run(&self.keys, PostgresHealthState::read)
             .await?
             .is_durable();
         if self.is_durable.replace(is_durable) && !is_durable {
@@ -418,7 +422,7 @@ impl CoordinationStore for PostgresMetadataStore {
         let target = PoolConnectTarget::new(
             self.target.location.clone(),
             &SCHEMA,
-            RequiredServerAccess::Create,
+            RequiredServerCapability::Create,
         );
         let create = async |it: &mut PostgresConnection| {
             it.transact(SILENCE, text, &[(&self.cluster, Type::TEXT)], Ok)

@@ -14,7 +14,7 @@ use super::{SocketBufferBudget, kernel};
 
 /// The condition on which the socket's current options make it poll as writable.
 #[derive(Clone, Copy, Default)]
-enum SendWakeupEvent {
+enum SocketWakeupCondition {
     #[default]
     Nothing,
     Transmission,
@@ -29,7 +29,7 @@ pub(super) struct SendQueue {
     /// The length of the kernel's send queue when the last write was rejected, or 0 if the last
     /// write was admitted.
     refused_at: usize,
-    awaited: SendWakeupEvent,
+    awaited: SocketWakeupCondition,
 }
 
 impl SendQueue {
@@ -100,11 +100,11 @@ impl SendQueue {
     fn await_shorter_queue(&mut self, socket: BorrowedFd<'_>, queued: usize) -> io::Result<()> {
         match kernel::unsent(socket)? {
             0 => {
-                self.awaited = SendWakeupEvent::Acknowledgment;
+                self.awaited = SocketWakeupCondition::Acknowledgment;
                 kernel::set_send_buffer(socket, queued)
             }
             unsent => {
-                self.awaited = SendWakeupEvent::Transmission;
+                self.awaited = SocketWakeupCondition::Transmission;
                 kernel::set_unsent_mark(socket, unsent)
             }
         }
@@ -116,9 +116,9 @@ impl SendQueue {
         socket: BorrowedFd<'_>,
     ) -> io::Result<()> {
         match std::mem::take(&mut self.awaited) {
-            SendWakeupEvent::Nothing => Ok(()),
-            SendWakeupEvent::Transmission => kernel::set_unsent_mark(socket, 0),
-            SendWakeupEvent::Acknowledgment => {
+            SocketWakeupCondition::Nothing => Ok(()),
+            SocketWakeupCondition::Transmission => kernel::set_unsent_mark(socket, 0),
+            SocketWakeupCondition::Acknowledgment => {
                 kernel::set_send_buffer(socket, budget.pool())?;
                 match budget.can_unlock {
                     true => kernel::lock_only_receiving(socket),

@@ -10,7 +10,7 @@ use super::*;
 static CHUNK: [u8; 256 << 10] = [7; 256 << 10];
 
 struct Connection {
-    share: SocketBudgetShare,
+    share: SocketBufferQuota,
     near: Arc<TcpStream>,
     peer: TcpStream,
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use vela_log::sorted::{
-    BackgroundWork, BackgroundWorkResult, SegmentBlockMap, ShardFileId, SortedTableList, TableJob,
+    BackgroundIoResult, BackgroundIoTask, SegmentBlockMap, ShardFileId, SortedTableList, TableJob,
     TableJobLimits, TableOutputParams, run_to_completion,
 };
 use vela_log::wal::{WalError, WalEvent};
@@ -13,8 +13,10 @@ use vela_log::wal::{WalError, WalEvent};
 use super::errors::wal_error;
 use super::housekeeper::HousekeepingTask;
 use super::segment::segment_path;
-use super::shared::{DiskCompletion, FileWalShared};
-use super::table_files::{BackgroundFileIo, BlockingFileIo, OPEN_FOR, TableIoWorker, table_files};
+use super::shared::{DiskCompletion, FileWalSharedState};
+use super::table_files::{
+    BackgroundIoBackend, BlockingIoBackend, OPEN_FOR, TableWorkerCaches, table_files,
+};
 use super::{FileWal, RetainedSegment, random_nonce, stub};
 
 /// The kinds of background task. A task never waits for a task of another kind.
@@ -37,8 +39,8 @@ pub enum LogTaskKind {
 /// the log from closing.
 #[derive(Debug)]
 pub struct LogBackgroundTask {
-    log: Weak<FileWalShared>,
-    work: BackgroundWork,
+    log: Weak<FileWalSharedState>,
+    work: BackgroundIoTask,
     output: TableOutputParams,
     segments: Vec<SegmentBlockMap>,
 }
@@ -51,10 +53,10 @@ impl LogBackgroundTask {
     /// Returns the kind of the task.
     pub fn kind(&self) -> LogTaskKind {
         match self.work {
-            BackgroundWork::Read(_) | BackgroundWork::Load(_) => LogTaskKind::Read,
-            BackgroundWork::Ranges(_) => LogTaskKind::Ranges,
-            BackgroundWork::Job(TableJob::Sort(_), _) => LogTaskKind::Sort,
-            BackgroundWork::Job(
+            BackgroundIoTask::Read(_) | BackgroundIoTask::Load(_) => LogTaskKind::Read,
+            BackgroundIoTask::Ranges(_) => LogTaskKind::Ranges,
+            BackgroundIoTask::Job(TableJob::Sort(_), _) => LogTaskKind::Sort,
+            BackgroundIoTask::Job(
                 TableJob::Merge(_) | TableJob::Count(_) | TableJob::Catalog(_),
                 _,
             ) => LogTaskKind::Merge,
@@ -62,15 +64,15 @@ impl LogBackgroundTask {
     }
 
     /// Runs the task and reports the result to its log.
-    pub async fn run<F: BackgroundFileIo>(self, worker: &TableIoWorker<F>) {
+    pub async fn run<F: BackgroundIoBackend>(self, worker: &TableWorkerCaches<F>) {
         let Some(log) = self.log.upgrade() else {
             return;
         };
         let limits = match &self.work {
-            BackgroundWork::Read(_) | BackgroundWork::Ranges(_) | BackgroundWork::Load(_) => {
+            BackgroundIoTask::Read(_) | BackgroundIoTask::Ranges(_) | BackgroundIoTask::Load(_) => {
                 TableJobLimits::default()
             }
-            BackgroundWork::Job(_, limits) => limits.clone(),
+            BackgroundIoTask::Job(_, limits) => limits.clone(),
         };
         let files = worker.online(Arc::clone(&log), limits);
         let done = (self.work)
@@ -78,7 +80,7 @@ impl LogBackgroundTask {
             .await;
         if matches!(
             done,
-            BackgroundWorkResult::Sorted(Err(_)) | BackgroundWorkResult::Merged(Err(_))
+            BackgroundIoResult::Sorted(Err(_)) | BackgroundIoResult::Merged(Err(_))
         ) {
             files.remove_new();
         }
@@ -128,7 +130,7 @@ pub fn plain_threads(core: u16) -> LogTaskDispatcher {
 }
 
 fn serve(tasks: &Receiver<LogBackgroundTask>) {
-    let worker = TableIoWorker::new(BlockingFileIo);
+    let worker = TableWorkerCaches::new(BlockingIoBackend);
     while let Ok(mut task) = tasks.recv() {
         loop {
             run_to_completion(task.run(&worker));
@@ -229,13 +231,13 @@ impl FileWal {
         Ok(())
     }
 
-    pub(super) fn begin_work(&mut self, work: BackgroundWork) {
+    pub(super) fn begin_work(&mut self, work: BackgroundIoTask) {
         if self.closed {
             let done = work.fail(WalError::Closed);
             return self.events.push(WalEvent::Done(Box::new(done)));
         }
         let (mut output, mut segments) = (TableOutputParams::default(), Vec::new());
-        if let BackgroundWork::Job(..) = &work {
+        if let BackgroundIoTask::Job(..) = &work {
             self.last_table += 1;
             output = TableOutputParams {
                 table: self.last_table,

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use super::housekeeper::{HousekeepingTask, LogFileHousekeeper, OpenSegmentRequest};
-use super::shared::FileWalShared;
+use super::shared::FileWalSharedState;
 use super::threads::DiskThreadJob;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,13 +55,13 @@ impl HousekeepingQueue {
 
 /// Scheduler that owns a log's housekeeper and its queue of file maintenance requests.
 pub(super) struct HousekeepingScheduler {
-    shared: Arc<FileWalShared>,
+    shared: Arc<FileWalSharedState>,
     schedule: Mutex<HousekeepingQueue>,
 }
 
 impl HousekeepingScheduler {
     /// Creates the scheduler and queues the housekeeper's first step.
-    pub(super) fn start(shared: Arc<FileWalShared>, keeper: LogFileHousekeeper) -> Arc<Self> {
+    pub(super) fn start(shared: Arc<FileWalSharedState>, keeper: LogFileHousekeeper) -> Arc<Self> {
         let schedule = Mutex::new(HousekeepingQueue {
             keeper: Some(keeper),
             ..HousekeepingQueue::default()

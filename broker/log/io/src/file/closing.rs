@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use super::super::regular;
 use super::errors::wal_error;
 use super::manifest::LogManifest;
-use super::recover::{CheckpointCoverage, LiveSegment, corrupt};
+use super::recover::{CheckpointedLogRange, LiveSegment, corrupt};
 use super::segment::{SEGMENT_HEADER_LEN, find_block, read_at, segment_path};
 use vela_log::block::{Block, BlockHeader};
-use vela_log::wal::{TornTail, WalError};
+use vela_log::wal::{TruncatedLogTailInfo, WalError};
 
 /// The expected location of a block, and its header if the block is there.
 struct BlockLocation {
@@ -30,8 +30,8 @@ pub(super) fn check(
     dir: &Path,
     live: &[LiveSegment],
     manifest: &LogManifest,
-    covered: Option<CheckpointCoverage<'_>>,
-) -> Result<Option<TornTail>, WalError> {
+    covered: Option<CheckpointedLogRange<'_>>,
+) -> Result<Option<TruncatedLogTailInfo>, WalError> {
     let last = manifest.sealed_upto();
     let dropped = |seq: u64| {
         let mut holes = manifest.holes.iter();
@@ -63,7 +63,7 @@ pub(super) fn check(
     let rest = dropped(before)
         || find(dir, live, before)?.is_some_and(|location| location.header.is_some());
     if empty && rest {
-        return Ok(Some(TornTail {
+        return Ok(Some(TruncatedLogTailInfo {
             file: location.file,
             offset: location.offset,
             seq: last,

@@ -9,11 +9,11 @@ use rustix::fs::{Advice, fadvise};
 use super::super::regular;
 use super::errors::wal_error;
 use super::manifest::LogManifest;
-use super::recover::{CheckpointCoverage, LiveSegment, corrupt, ends_early};
+use super::recover::{CheckpointedLogRange, LiveSegment, corrupt, ends_early};
 use super::segment::{SEGMENT_HEADER_LEN, read_at, read_header, segment_path};
 use vela_log::block::{Block, BlockError, PAGE};
 use vela_log::tail::{self, LogEndState, TailBlockHeader};
-use vela_log::wal::{TornTail, WalError};
+use vela_log::wal::{TruncatedLogTailInfo, WalError};
 
 /// A readable block header met while scanning a segment.
 #[derive(Debug, Clone, Copy)]
@@ -28,7 +28,7 @@ struct ScannedBlock {
 pub(super) struct RecoveredLogEnd {
     pub(super) last_seq: u64,
     pub(super) cut: Option<u32>,
-    pub(super) torn: Option<TornTail>,
+    pub(super) torn: Option<TruncatedLogTailInfo>,
 }
 
 /// Finds the end of the log's last epoch (the period since it was last opened), which was not
@@ -42,7 +42,7 @@ pub(super) fn find_end(
     segments: &[LiveSegment],
     manifest: &LogManifest,
     full_len: u64,
-    covered: Option<CheckpointCoverage<'_>>,
+    covered: Option<CheckpointedLogRange<'_>>,
 ) -> Result<RecoveredLogEnd, WalError> {
     let proven = manifest
         .sealed_upto()
@@ -231,7 +231,7 @@ impl ScannedLogTail<'_> {
     }
 
     /// Describes the torn tail for a log that is truncated after or within block `last`.
-    fn describe(&self, last: u64, payload_len: Option<u32>, bad: u64) -> TornTail {
+    fn describe(&self, last: u64, payload_len: Option<u32>, bad: u64) -> TruncatedLogTailInfo {
         let (file, offset, what) = self.locate(bad);
         let given_up: u64 = self
             .blocks
@@ -244,7 +244,7 @@ impl ScannedLogTail<'_> {
             let len = self.segments.get(s.segment).map_or(s.end, |g| g.len);
             s.end.min(len).saturating_sub(offset)
         });
-        TornTail {
+        TruncatedLogTailInfo {
             file,
             offset,
             seq: bad,
@@ -255,7 +255,11 @@ impl ScannedLogTail<'_> {
 
     /// Reports a torn tail (an incomplete final write) if the block after `last` was partly written
     /// and not even its header is readable.
-    fn unreadable_end(&self, last: u64, full_len: u64) -> Result<Option<TornTail>, WalError> {
+    fn unreadable_end(
+        &self,
+        last: u64,
+        full_len: u64,
+    ) -> Result<Option<TruncatedLogTailInfo>, WalError> {
         let (segment, offset) = self.expected_location(last + 1);
         let here = self.segments.get(segment).filter(|s| !s.is_offloaded);
         let Some(len) = here.map(|s| s.len) else {
@@ -273,7 +277,7 @@ impl ScannedLogTail<'_> {
             _ => return Ok(None),
         };
         let bytes = len.saturating_sub(offset).min(PAGE as u64);
-        Ok(Some(TornTail {
+        Ok(Some(TruncatedLogTailInfo {
             file,
             offset,
             seq: last + 1,

@@ -8,9 +8,9 @@ use std::time::Instant;
 
 use super::checkpoints::CheckpointFiles;
 use super::errors::{is_disk_failure, is_full, wal_error};
-use super::manifest::{DroppedSegmentRange, EpochEnd, LogManifest};
+use super::manifest::{DroppedSegmentRange, LogEpochEndRecord, LogManifest};
 use super::segment::put_in_service;
-use super::shared::{DiskCompletion, FileWalShared};
+use super::shared::{DiskCompletion, FileWalSharedState};
 use super::spares::{LogUsageLevel, RETRY, SpareSegmentPool};
 use super::threads::DiskThreadJob;
 use super::{DiskOperation, SyncMode, stub};
@@ -38,7 +38,7 @@ pub(super) enum HousekeepingTask {
         token: u64,
         checkpoint: Checkpoint,
     },
-    Seal(EpochEnd),
+    Seal(LogEpochEndRecord),
     /// Sync the committed blocks.
     Sync,
     /// The log has become busy: keep a spare segment file ready from now on.
@@ -49,7 +49,7 @@ pub(super) enum HousekeepingTask {
 }
 
 pub(super) struct LogFileHousekeeper {
-    shared: Arc<FileWalShared>,
+    shared: Arc<FileWalSharedState>,
     manifest: LogManifest,
     spares: SpareSegmentPool,
     checkpoints: CheckpointFiles,
@@ -74,7 +74,7 @@ pub(super) struct LogFileHousekeeper {
 
 impl LogFileHousekeeper {
     pub(super) fn new(
-        shared: Arc<FileWalShared>,
+        shared: Arc<FileWalSharedState>,
         manifest: LogManifest,
         spares: SpareSegmentPool,
         checkpoints: CheckpointFiles,

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use super::super::regular;
 use super::end::find_end;
 use super::errors::is_disk_failure;
-use super::manifest::{EpochEnd, LogManifest};
-use super::recover::{CheckpointCoverage, LiveSegment, corrupt};
+use super::manifest::{LogEpochEndRecord, LogManifest};
+use super::recover::{CheckpointedLogRange, LiveSegment, corrupt};
 use super::segment::{SegmentHeader, numbered, segment_path};
 use super::stored::{
     CheckpointLocation, OffloadedFileReader, StoredShardFiles, read_around_errors,
@@ -17,7 +17,7 @@ use super::stored::{
 use super::{checkpoints, shard_dir, stub};
 use vela_log::block::{BlockHeader, HEADER_LEN, PAGE};
 use vela_log::sorted::{ShardFileId, run_to_completion};
-use vela_log::stored::{SegmentBlockLayout, SegmentScanner, SegmentSpan, header_in};
+use vela_log::stored::{SegmentBlockLayout, SegmentBlockRange, SegmentScanner, header_in};
 use vela_log::wal::WalError;
 
 /// Adds the file's name to an IO error.
@@ -78,7 +78,7 @@ impl StoredShardFiles {
             files.check_last_segment(&live, manifest);
             let covered = covered
                 .as_ref()
-                .map(|(by, upto)| CheckpointCoverage { by, upto: *upto });
+                .map(|(by, upto)| CheckpointedLogRange { by, upto: *upto });
             files.end_last_epoch(&live, manifest, covered)?;
             live.retain(|s| {
                 manifest
@@ -332,7 +332,7 @@ impl StoredShardFiles {
         &mut self,
         live: &[LiveSegment],
         manifest: &mut LogManifest,
-        covered: Option<CheckpointCoverage<'_>>,
+        covered: Option<CheckpointedLogRange<'_>>,
     ) -> io::Result<()> {
         let epoch = manifest.epoch;
         if manifest.seal_of(epoch).is_some() {
@@ -353,7 +353,7 @@ impl StoredShardFiles {
         let first_bad = end.last_seq + u64::from(end.cut.is_none());
         let spans = spans(last, None);
         if let Some(span) = spans.iter().rfind(|span| span.first_seq <= first_bad) {
-            let span = SegmentSpan {
+            let span = SegmentBlockRange {
                 complete: false,
                 ..*span
             };
@@ -365,7 +365,7 @@ impl StoredShardFiles {
         }
         self.inventory.torn = end.torn;
         let (last_seq, cut) = (end.last_seq, end.cut);
-        manifest.seal(EpochEnd {
+        manifest.seal(LogEpochEndRecord {
             epoch,
             last_seq,
             cut,
@@ -389,7 +389,10 @@ fn segment_ids(dir: &Path) -> io::Result<Vec<u64>> {
 
 /// Returns the block range of each non-empty segment. A range ends where the next live or dropped
 /// segment begins, or where its epoch ends.
-pub(super) fn spans(live: &[LiveSegment], manifest: Option<&LogManifest>) -> Vec<SegmentSpan> {
+pub(super) fn spans(
+    live: &[LiveSegment],
+    manifest: Option<&LogManifest>,
+) -> Vec<SegmentBlockRange> {
     let mut spans = Vec::new();
     let mut next: Option<(u64, u64)> = None;
     for segment in live.iter().rev() {
@@ -404,7 +407,7 @@ pub(super) fn spans(live: &[LiveSegment], manifest: Option<&LogManifest>) -> Vec
         let last_seq = end.unwrap_or(u64::MAX - 1);
         let adjacent = next.is_some_and(|(id, _)| id == segment.id + 1);
         if segment.first_seq <= last_seq {
-            spans.push(SegmentSpan {
+            spans.push(SegmentBlockRange {
                 last_seq,
                 complete: end.is_some() && (manifest.is_some() || adjacent),
                 cut: seal
@@ -423,9 +426,9 @@ pub(super) fn spans(live: &[LiveSegment], manifest: Option<&LogManifest>) -> Vec
 impl SegmentHeader {
     /// Returns the description of a segment file of `bytes` bytes, with a block range that covers
     /// only its first block.
-    pub(super) fn span(&self, bytes: u64, is_offloaded: bool) -> SegmentSpan {
+    pub(super) fn span(&self, bytes: u64, is_offloaded: bool) -> SegmentBlockRange {
         let (epoch, nonce) = (self.epoch, self.nonce);
-        SegmentSpan {
+        SegmentBlockRange {
             id: self.id,
             first_seq: self.first_seq,
             last_seq: self.first_seq,

@@ -23,7 +23,7 @@ const UNCUT: u64 = u64::MAX;
 
 /// The permanent end of a log epoch, which is the period from one opening of the log to the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct EpochEnd {
+pub(super) struct LogEpochEndRecord {
     pub(super) epoch: u64,
     pub(super) last_seq: u64,
     /// The number of valid payload bytes in the last block, if that block was truncated.
@@ -52,7 +52,7 @@ pub(super) struct LogManifest {
     pub(super) start_seq: u64,
     /// The ends of the log's epochs (one begins each time the log is opened) in ascending order:
     /// one for each epoch that still has blocks, and always one for the newest.
-    pub(super) seals: Vec<EpochEnd>,
+    pub(super) seals: Vec<LogEpochEndRecord>,
     /// Ranges of dropped segments, in ascending order and never adjacent.
     pub(super) holes: Vec<DroppedSegmentRange>,
     /// Id and size of a segment opened in `epoch`, usually the newest. This is the only way to
@@ -110,7 +110,7 @@ impl LogManifest {
         write_atomically_with(dir, MANIFEST, &[&self.encode()], flush)
     }
 
-    pub(super) fn seal_of(&self, epoch: u64) -> Option<&EpochEnd> {
+    pub(super) fn seal_of(&self, epoch: u64) -> Option<&LogEpochEndRecord> {
         self.seals.iter().find(|s| s.epoch == epoch)
     }
 
@@ -144,7 +144,7 @@ impl LogManifest {
     }
 
     /// Records the last block of a log epoch (the period from one opening of the log to the next).
-    pub(super) fn seal(&mut self, seal: EpochEnd) {
+    pub(super) fn seal(&mut self, seal: LogEpochEndRecord) {
         if self.seal_of(seal.epoch).is_none() {
             self.seals.push(seal);
         }
@@ -234,7 +234,7 @@ impl LogManifest {
         let mut seals = Vec::new();
         for _ in 0..words.next()? {
             let (epoch, last_seq, cut) = (words.next()?, words.next()?, words.next()?);
-            seals.push(EpochEnd {
+            seals.push(LogEpochEndRecord {
                 epoch,
                 last_seq,
                 cut: u32::try_from(cut).ok(),

@@ -13,16 +13,18 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use vela_backup::DiskPressure;
-use vela_backup::format::{BackupFile, BackupShard, ObjectRun};
+use vela_backup::DiskPressureLevel;
+use vela_backup::format::{BackupFileEntry, ObjectIdRange, ShardBackupSnapshot};
 use vela_log::sorted::{ShardFileId, SortedTable};
-use vela_log::wal::{LedgerOffloadMark, OffloadCandidates, OffloadState, WalError, WalSegment};
+use vela_log::wal::{
+    LedgerOffloadWatermark, OffloadCandidates, OffloadState, WalError, WalSegment,
+};
 
 use super::chores::HousekeepingScheduler;
 use super::housekeeper::HousekeepingTask;
-use super::manifest::EpochEnd;
-use super::shared::{DiskCompletion, FileWalShared};
-use super::snapshot::{OpenCheckpoint, SnapshotPins};
+use super::manifest::LogEpochEndRecord;
+use super::shared::{DiskCompletion, FileWalSharedState};
+use super::snapshot::{OpenCheckpoint, SnapshotFileGuard};
 
 /// Maximum bytes offloaded in one step under disk pressure. A single larger file may exceed it.
 const STEP_BYTES: u64 = 64 << 20;
@@ -35,9 +37,9 @@ pub struct OffloadedReadRequest {
     /// The number of the shard that owns the file.
     pub shard: u32,
     /// The offloaded file to read.
-    pub file: Arc<BackupFile>,
+    pub file: Arc<BackupFileEntry>,
     /// The file that a sequential reader will probably read next, for read-ahead.
-    pub next: Option<Arc<BackupFile>>,
+    pub next: Option<Arc<BackupFileEntry>>,
     /// The byte range to read, which may extend past the end of the file.
     pub range: Range<u64>,
     /// Channel that receives the bytes or an error message.
@@ -51,10 +53,10 @@ pub type OffloadedReadSender = Arc<dyn Fn(OffloadedReadRequest) + Send + Sync>;
 /// The files to offload next, and whether to start a backup now: the result of one
 /// [`LogBackupTracker::offload`] call.
 #[derive(Debug, Default)]
-pub struct OffloadStep {
+pub struct OffloadWorkBatch {
     /// Files to verify and then remove from the disk. No further files are chosen until each of
     /// these is removed, kept or reported lost.
-    pub leaving: Vec<BackupFile>,
+    pub leaving: Vec<BackupFileEntry>,
     /// Whether a backup round should start now, because disk space is low and a file still awaits
     /// upload.
     pub wants_round: bool,
@@ -63,7 +65,7 @@ pub struct OffloadStep {
 /// A file that is completely uploaded and still on the local disk.
 #[derive(Debug)]
 struct UploadedFile {
-    file: BackupFile,
+    file: BackupFileEntry,
     /// The file's sequence number in upload order.
     serial: u64,
     /// Whether the file is being offloaded: its objects are being verified, or its local copy is
@@ -73,23 +75,23 @@ struct UploadedFile {
 
 #[derive(Default)]
 pub(super) struct BackupTrackerState {
-    log: Weak<FileWalShared>,
+    log: Weak<FileWalSharedState>,
     chores: Weak<HousekeepingScheduler>,
     /// The last block of each earlier epoch of the log. A new epoch begins each time the log is
     /// opened.
-    seals: Vec<EpochEnd>,
+    seals: Vec<LogEpochEndRecord>,
     /// The completed local files of sorted tables and of catalogs (stored idle topics), each with
     /// the values that identify its content to the backup.
     pub(super) tables: BTreeMap<ShardFileId, Vec<u64>>,
     pub(super) checkpoint: Option<OpenCheckpoint>,
     uploaded: BTreeMap<ShardFileId, UploadedFile>,
     uploads: u64,
-    pub(super) offloaded: BTreeMap<ShardFileId, Arc<BackupFile>>,
+    pub(super) offloaded: BTreeMap<ShardFileId, Arc<BackupFileEntry>>,
     offloaded_bytes: u64,
     /// The files pinned by the current backup snapshot.
-    pub(super) pins: SnapshotPins,
+    pub(super) pins: SnapshotFileGuard,
     /// The final snapshot, taken when the log was closed.
-    pub(super) last: Option<(BackupShard, SnapshotPins)>,
+    pub(super) last: Option<(ShardBackupSnapshot, SnapshotFileGuard)>,
     /// The closed segments on the local disk, each with the time at which the previous segment was
     /// closed.
     closed: BTreeMap<ShardFileId, u64>,
@@ -139,14 +141,14 @@ impl BackupTrackerState {
             .collect()
     }
 
-    fn gone_through(&self) -> Option<LedgerOffloadMark> {
+    fn gone_through(&self) -> Option<LedgerOffloadWatermark> {
         let tables = self.offloadable.tables.iter();
         let segments = tables.clone().flat_map(|table| &table.sources);
         let opened_ms = segments.filter_map(|it| self.closed.get(&it.file)).min();
         let is_here = |table: &SortedTable| {
             (table.sources.iter()).any(|it| self.tables.contains_key(&it.file))
         };
-        Some(LedgerOffloadMark {
+        Some(LedgerOffloadWatermark {
             sort: tables.take_while(|it| !is_here(it)).last()?.sorts.1,
             closed_ms: opened_ms.map_or(Some(u64::MAX), |it| it.checked_sub(1))?,
         })
@@ -154,15 +156,19 @@ impl BackupTrackerState {
 
     /// Chooses the next files to offload: those selected by policies and, under disk pressure, the
     /// oldest ones.
-    fn choose(&self, pressure: DiskPressure, wanted: &BTreeSet<ShardFileId>) -> Vec<ShardFileId> {
+    fn choose(
+        &self,
+        pressure: DiskPressureLevel,
+        wanted: &BTreeSet<ShardFileId>,
+    ) -> Vec<ShardFileId> {
         if self.uploaded.values().any(|it| it.is_leaving) {
             return Vec::new();
         }
         let is_index = |file: ShardFileId| file.as_part().is_some_and(|(_, part)| part == 0);
         let is_due = |file: ShardFileId| match pressure {
-            DiskPressure::None => wanted.contains(&file),
-            DiskPressure::Offload => !is_index(file),
-            DiskPressure::Hurry | DiskPressure::Hold => true,
+            DiskPressureLevel::None => wanted.contains(&file),
+            DiskPressureLevel::Offload => !is_index(file),
+            DiskPressureLevel::Hurry | DiskPressureLevel::Hold => true,
         };
         let mut files: Vec<_> = (self.uploaded.iter())
             .filter(|(file, _)| self.can_leave(**file) && is_due(**file))
@@ -211,16 +217,16 @@ impl LogBackupTracker {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn log(&self) -> Option<Arc<FileWalShared>> {
+    pub(super) fn log(&self) -> Option<Arc<FileWalSharedState>> {
         self.lock().log.upgrade()
     }
 
     /// Attaches the log once it is fully recovered, which enables backup snapshots.
     pub(super) fn attach(
         &self,
-        log: &Arc<FileWalShared>,
+        log: &Arc<FileWalSharedState>,
         chores: &Arc<HousekeepingScheduler>,
-        seals: Vec<EpochEnd>,
+        seals: Vec<LogEpochEndRecord>,
     ) {
         let mut state = self.lock();
         (state.log, state.chores) = (Arc::downgrade(log), Arc::downgrade(chores));
@@ -240,14 +246,14 @@ impl LogBackupTracker {
     }
 
     /// Returns the ranges of consecutive bucket objects that store the offloaded files.
-    pub fn offloaded_runs(&self) -> Vec<ObjectRun> {
+    pub fn offloaded_runs(&self) -> Vec<ObjectIdRange> {
         let state = self.lock();
         let runs = state.offloaded.values().flat_map(|file| &file.runs);
         runs.copied().collect()
     }
 
     /// Records that a file of the current snapshot has been uploaded, and unpins it.
-    pub fn uploaded(&self, file: &BackupFile) {
+    pub fn uploaded(&self, file: &BackupFileEntry) {
         let mut state = self.lock();
         if state.pins.files.remove(&ShardFileId(file.id)) == Some(true) {
             state.uploads += 1;
@@ -262,7 +268,7 @@ impl LogBackupTracker {
 
     /// Releases the current snapshot, which unpins its files.
     pub fn release(&self) {
-        self.lock().pins = SnapshotPins::default();
+        self.lock().pins = SnapshotFileGuard::default();
     }
 
     /// Returns whether any local file could be offloaded once a sorted table indexes its entries
@@ -282,20 +288,20 @@ impl LogBackupTracker {
     /// backup `is_working`.
     pub fn offload(
         &self,
-        pressure: DiskPressure,
+        pressure: DiskPressureLevel,
         is_trusted: bool,
         is_working: bool,
-    ) -> OffloadStep {
+    ) -> OffloadWorkBatch {
         let mut state = self.lock();
         let Some(log) = state.log.upgrade() else {
-            return OffloadStep::default();
+            return OffloadWorkBatch::default();
         };
         let wanted = if is_trusted {
             state.wanted()
         } else {
             BTreeSet::new()
         };
-        let leaving = match pressure == DiskPressure::None && wanted.is_empty() {
+        let leaving = match pressure == DiskPressureLevel::None && wanted.is_empty() {
             true => Vec::new(),
             false => state.choose(pressure, &wanted),
         };
@@ -305,7 +311,7 @@ impl LogBackupTracker {
             Some(uploaded.file.clone())
         };
         let leaving = leaving.into_iter().filter_map(mark).collect();
-        let is_hurried = pressure >= DiskPressure::Hurry;
+        let is_hurried = pressure >= DiskPressureLevel::Hurry;
         let has_unsorted =
             (state.closed.keys().next_back()).is_some_and(|it| !state.can_leave(*it));
         let wants_round = is_hurried
@@ -318,7 +324,7 @@ impl LogBackupTracker {
         let sorts = (is_hurried && has_unsorted) || wanted.iter().any(|it| !state.can_leave(*it));
         let now = OffloadState {
             sort_through: if sorts { state.closed_block } else { 0 },
-            holds: pressure == DiskPressure::Hold,
+            holds: pressure == DiskPressureLevel::Hold,
             makes_room: is_hurried && is_working,
             gone_through,
         };
@@ -329,22 +335,22 @@ impl LogBackupTracker {
         if is_news {
             log.report(DiskCompletion::Offload);
         }
-        OffloadStep {
+        OffloadWorkBatch {
             leaving,
             wants_round,
         }
     }
 
-    /// Schedules the local removal of a file from an [`OffloadStep`], after the file was verified
+    /// Schedules the local removal of a file from an [`OffloadWorkBatch`], after the file was verified
     /// in the bucket.
-    pub fn remove(&self, file: &BackupFile) {
+    pub fn remove(&self, file: &BackupFileEntry) {
         let chores = self.lock().chores.upgrade();
         (chores.iter()).for_each(|it| it.push(HousekeepingTask::Offload(ShardFileId(file.id))));
     }
 
-    /// Cancels the offloading of a file from an [`OffloadStep`], so that the file stays on disk for
+    /// Cancels the offloading of a file from an [`OffloadWorkBatch`], so that the file stays on disk for
     /// now.
-    pub fn keep(&self, file: &BackupFile) {
+    pub fn keep(&self, file: &BackupFileEntry) {
         (self.lock().uploaded.entry(ShardFileId(file.id))).and_modify(|it| it.is_leaving = false);
     }
 
@@ -414,13 +420,13 @@ impl LogBackupTracker {
 
     /// Returns the contents for the stub (local placeholder) that replaces an offloaded file, or
     /// `None` if the file was dropped in the meantime.
-    pub(super) fn stub_of(&self, file: ShardFileId) -> Option<BackupFile> {
+    pub(super) fn stub_of(&self, file: ShardFileId) -> Option<BackupFileEntry> {
         Some(self.lock().uploaded.get(&file)?.file.clone())
     }
 
     /// Records that the stub (local placeholder) of an offloaded file is written, so that reads of
     /// the file go to the bucket. A file dropped in the meantime is ignored.
-    pub(super) fn has_stub(&self, file: BackupFile) {
+    pub(super) fn has_stub(&self, file: BackupFileEntry) {
         let (mut state, id) = (self.lock(), ShardFileId(file.id));
         state.uploaded.remove(&id);
         if state.closed.contains_key(&id) || state.tables.contains_key(&id) {
@@ -429,7 +435,7 @@ impl LogBackupTracker {
     }
 
     /// Registers an offloaded file whose local placeholder (stub) was found at startup.
-    pub(super) fn found_offloaded(&self, file: BackupFile) {
+    pub(super) fn found_offloaded(&self, file: BackupFileEntry) {
         add_offloaded(&mut self.lock(), file);
     }
 
@@ -463,7 +469,7 @@ impl LogBackupTracker {
     }
 }
 
-fn add_offloaded(state: &mut BackupTrackerState, file: BackupFile) {
+fn add_offloaded(state: &mut BackupTrackerState, file: BackupFileEntry) {
     state.tables.remove(&ShardFileId(file.id));
     state.closed.remove(&ShardFileId(file.id));
     state.offloaded_bytes += file.bytes();

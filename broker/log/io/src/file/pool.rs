@@ -12,7 +12,7 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use vela_system::stalls::{STALLS, StallSubject};
+use vela_system::stalls::{MonitoredTaskKind, STALLS};
 
 /// Number of idle threads that are kept indefinitely.
 const IDLE_MAX: usize = 2;
@@ -63,14 +63,14 @@ impl ThreadPoolState {
     }
 }
 
-struct ThreadPoolShared {
+struct ThreadPoolSharedState {
     state: Mutex<ThreadPoolState>,
     changed: Condvar,
     name: &'static str,
     prepare: fn(),
 }
 
-impl ThreadPoolShared {
+impl ThreadPoolSharedState {
     fn lock(&self) -> MutexGuard<'_, ThreadPoolState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -96,7 +96,7 @@ impl ThreadPoolShared {
     fn serve(self: Arc<Self>) {
         (self.prepare)();
         let (activity, mut calls) = (
-            STALLS.watch_counter(StallSubject::this_thread(), Arc::default()),
+            STALLS.watch_counter(MonitoredTaskKind::this_thread(), Arc::default()),
             0,
         );
         let mut state = self.lock();
@@ -158,13 +158,13 @@ impl ThreadPoolShared {
 
 /// An on-demand thread pool for blocking calls. When the pool is dropped, its threads finish the
 /// calls that are due and exit.
-pub(super) struct BlockingThreadPool(Arc<ThreadPoolShared>);
+pub(super) struct BlockingThreadPool(Arc<ThreadPoolSharedState>);
 
 impl BlockingThreadPool {
     /// Starts the pool. Each thread calls `prepare` first, and inherits the CPU affinity of this
     /// function's caller.
     pub(super) fn start(name: &'static str, prepare: fn()) -> io::Result<Arc<Self>> {
-        let threads = Arc::new(ThreadPoolShared {
+        let threads = Arc::new(ThreadPoolSharedState {
             state: Mutex::default(),
             changed: Condvar::new(),
             name,

@@ -12,7 +12,7 @@ use super::recover::corrupt;
 use super::segment::{
     ExpectedBlock, SEGMENT_HEADER_LEN, read_at, read_block, read_header, segment_path,
 };
-use super::shared::{DiskCompletion, FileWalShared};
+use super::shared::{DiskCompletion, FileWalSharedState};
 use vela_log::block::salvage::salvage_records;
 use vela_log::block::{Block, HEADER_LEN, PAGE, salt_of};
 use vela_log::stored::header_in;
@@ -56,7 +56,7 @@ pub(super) struct BlockReader {
 
 impl BlockReader {
     /// Reads a block and reports the result to its log.
-    pub(super) fn read(&mut self, log: &FileWalShared, job: &BlockReadJob) {
+    pub(super) fn read(&mut self, log: &FileWalSharedState, job: &BlockReadJob) {
         let result = match log.stopping() {
             true => Err(WalError::Closed),
             false => self.try_read(log, job),
@@ -75,7 +75,11 @@ impl BlockReader {
         self.tables.retain(|table| !table.path.starts_with(path));
     }
 
-    fn try_read(&mut self, log: &FileWalShared, job: &BlockReadJob) -> Result<Block, WalError> {
+    fn try_read(
+        &mut self,
+        log: &FileWalSharedState,
+        job: &BlockReadJob,
+    ) -> Result<Block, WalError> {
         let path = segment_path(&log.dir, job.block.segment.id);
         log.inject_fault(DiskOperation::Read { seq: job.block.seq })
             .map_err(|e| wal_error("reading", &path, &e))?;

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use super::super::regular;
 use super::end::find_end;
 use super::errors::{is_full, wal_error};
-use super::manifest::{EpochEnd, LogManifest};
+use super::manifest::{LogEpochEndRecord, LogManifest};
 use super::removal::REMOVING_SUFFIX;
 use super::segment::{SegmentHeader, numbered, segment_path, sync_dir};
 use super::{closing, stub};
 use vela_log::sorted::ShardFileId;
-use vela_log::wal::{TornTail, WalError};
+use vela_log::wal::{TruncatedLogTailInfo, WalError};
 
 /// A live (not dropped) segment found when the log was opened.
 #[derive(Debug, Clone)]
@@ -45,12 +45,12 @@ pub(super) struct RecoveredLogDir {
     pub(super) spares: Vec<PathBuf>,
     pub(super) next_id: u64,
     pub(super) last_seq: u64,
-    pub(super) torn: Option<TornTail>,
+    pub(super) torn: Option<TruncatedLogTailInfo>,
 }
 
 /// The part of the log that the newest checkpoint covers. A checkpoint covers only synced blocks.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct CheckpointCoverage<'a> {
+pub(super) struct CheckpointedLogRange<'a> {
     /// Path of the checkpoint file.
     pub(super) by: &'a Path,
     /// The last block that the checkpoint covers.
@@ -76,7 +76,7 @@ pub(super) fn open(
     epoch: u64,
     spare_len: u64,
     spares_max: usize,
-    covered: Option<CheckpointCoverage<'_>>,
+    covered: Option<CheckpointedLogRange<'_>>,
 ) -> Result<RecoveredLogDir, WalError> {
     let fail = |e: io::Error| wal_error("opening", dir, &e);
     fs::create_dir_all(dir).map_err(fail)?;
@@ -128,7 +128,7 @@ pub(super) fn open(
             .filter(|s| !s.is_offloaded)
             .try_for_each(|s| sync_file(&segment_path(dir, s.id)))
             .map_err(fail)?;
-        manifest.seal(EpochEnd {
+        manifest.seal(LogEpochEndRecord {
             epoch: tail_epoch,
             last_seq: end.last_seq,
             cut: end.cut,
@@ -206,7 +206,7 @@ pub(super) fn ends_early(
     file: &Path,
     offset: u64,
     seq: u64,
-    covered: CheckpointCoverage<'_>,
+    covered: CheckpointedLogRange<'_>,
 ) -> WalError {
     let what = format!(
         "the log ends before it, but {} was made when there were blocks up to {}: the end of the log was lost, or comes from \

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use super::DiskOperation;
-use super::shared::FileWalShared;
+use super::shared::FileWalSharedState;
 
 /// The suffix of a file that is being removed.
 pub(super) const REMOVING_SUFFIX: &str = ".removing";
@@ -60,7 +60,7 @@ impl FileRemovalQueue {
     }
 
     /// Returns when the next removal step is due, or `None` if no files are queued.
-    pub(super) fn due(&self, shared: &FileWalShared) -> Option<Instant> {
+    pub(super) fn due(&self, shared: &FileWalSharedState) -> Option<Instant> {
         if self.shrinking.is_none() && self.waiting.is_empty() {
             return None;
         }
@@ -69,7 +69,7 @@ impl FileRemovalQueue {
     }
 
     /// Performs one removal step, which frees at most `remove_step` bytes.
-    pub(super) fn step(&mut self, shared: &FileWalShared) {
+    pub(super) fn step(&mut self, shared: &FileWalSharedState) {
         if let Err(e) = self.shorten(shared) {
             let error = shared.classify("shortening a file in", &e);
             tracing::warn!(shard = shared.shard, %error, "a log segment is removed at once, it could not be shortened");
@@ -80,7 +80,7 @@ impl FileRemovalQueue {
         self.stepped = Some(Instant::now());
     }
 
-    fn shorten(&mut self, shared: &FileWalShared) -> io::Result<()> {
+    fn shorten(&mut self, shared: &FileWalSharedState) -> io::Result<()> {
         let Some(shrinking) = &mut self.shrinking else {
             let Some(path) = self.waiting.pop_front() else {
                 return Ok(());
@@ -116,7 +116,7 @@ impl FileRemovalQueue {
     }
 }
 
-fn begin(shared: &FileWalShared, path: &Path, number: u64) -> io::Result<TruncatingFile> {
+fn begin(shared: &FileWalSharedState, path: &Path, number: u64) -> io::Result<TruncatingFile> {
     shared.inject_fault(DiskOperation::Remove)?;
     let name = shared.dir.join(format!("{number:08}{REMOVING_SUFFIX}"));
     fs::rename(path, &name)?;

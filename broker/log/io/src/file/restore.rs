@@ -5,8 +5,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use vela_backup::format::{BackupFile, BackupShard, CHECKPOINT};
-use vela_log::idle::TopicPackingLimits;
+use vela_backup::format::{BackupFileEntry, CHECKPOINT, ShardBackupSnapshot};
+use vela_log::idle::RecoveryTopicMemoryLimits;
 use vela_log::recover::recover_packing;
 use vela_log::sorted::ShardFileId;
 
@@ -20,7 +20,7 @@ use super::{shard_dir, stub};
 pub struct RestoredShardDir<'a> {
     dir: PathBuf,
     number: u32,
-    shard: &'a BackupShard,
+    shard: &'a ShardBackupSnapshot,
 }
 
 impl<'a> RestoredShardDir<'a> {
@@ -28,7 +28,7 @@ impl<'a> RestoredShardDir<'a> {
     ///
     /// # Errors
     /// Returns any file system error.
-    pub fn create(data: &Path, number: u32, shard: &'a BackupShard) -> io::Result<Self> {
+    pub fn create(data: &Path, number: u32, shard: &'a ShardBackupSnapshot) -> io::Result<Self> {
         let dir = shard_dir(data, number);
         fs::create_dir(&dir)?;
         fs::write(LogManifest::path(&dir), &shard.manifest)?;
@@ -36,12 +36,12 @@ impl<'a> RestoredShardDir<'a> {
     }
 
     /// Returns the shard's checkpoint file in the restore point, if there is one.
-    pub fn checkpoint(&self) -> Option<&'a BackupFile> {
+    pub fn checkpoint(&self) -> Option<&'a BackupFileEntry> {
         self.shard.files.first().filter(|it| it.id == CHECKPOINT)
     }
 
     /// Returns the local path to which `file` must be downloaded.
-    pub fn path(&self, file: &BackupFile) -> PathBuf {
+    pub fn path(&self, file: &BackupFileEntry) -> PathBuf {
         match file.id {
             CHECKPOINT => self.dir.join(checkpoints::name(1)),
             id => self.dir.join(ShardFileId(id).to_string()),
@@ -60,11 +60,12 @@ impl<'a> RestoredShardDir<'a> {
             let damaged = || io::Error::other("the checkpoint is damaged");
             let raw = fs::read(self.path(file))?.into();
             let checkpoint = checkpoints::decode(raw, self.number).ok_or_else(damaged)?;
-            let packed = recover_packing(Some(&checkpoint.data), [], TopicPackingLimits::ALL);
+            let packed =
+                recover_packing(Some(&checkpoint.data), [], RecoveryTopicMemoryLimits::ALL);
             blocks.extend(packed.map_err(|_| damaged())?.0.unsorted_blocks());
             upto = checkpoint.upto;
         }
-        let is_needed = |file: &&BackupFile| {
+        let is_needed = |file: &&BackupFileEntry| {
             SegmentHeader::of_file(self.number, file).is_some_and(|header| {
                 let first = blocks.range(header.first_seq..).next();
                 file.version > upto || first.is_some_and(|seq| *seq <= file.version)
@@ -78,7 +79,7 @@ impl<'a> RestoredShardDir<'a> {
     ///
     /// # Errors
     /// Returns any file system error.
-    pub fn leave_offloaded(&self, file: &BackupFile) -> io::Result<()> {
+    pub fn leave_offloaded(&self, file: &BackupFileEntry) -> io::Result<()> {
         stub::write(&self.dir, file, &|_| Ok(()))
     }
 }

@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 
 use super::checkpoints::{self, CheckpointFiles};
 use super::inspect::in_file;
-use super::manifest::{DroppedSegmentRange, EpochEnd, LogManifest};
+use super::manifest::{DroppedSegmentRange, LogEpochEndRecord, LogManifest};
 use super::segment::{SEGMENT_HEADER_LEN, SegmentHeader, sync_dir};
 use super::{StoredShardFiles, random_nonce, stub};
 use vela_base::invariant::broken;
 use vela_log::block::{Block, BlockBuilder, BufferPool, PAGE};
 use vela_log::repair::RepairOutput;
-use vela_log::stored::{SegmentBlockLayout, SegmentSpan};
+use vela_log::stored::{SegmentBlockLayout, SegmentBlockRange};
 
 /// A new segment is closed at this size, in bytes.
 const SEGMENT_LEN: u64 = 64 << 20;
@@ -31,7 +31,7 @@ pub(crate) struct ShardRepairWriter<'a> {
     /// append.
     next: SegmentHeader,
     /// The new segments. They have temporary names, so a broker start deletes them.
-    written: Vec<SegmentSpan>,
+    written: Vec<SegmentBlockRange>,
     open: Option<File>,
 }
 
@@ -185,9 +185,9 @@ pub fn preserve_in_folder(file: &Path, aside: &Path) -> io::Result<()> {
 }
 
 /// Builds the manifest of a cleanly closed log that consists of the given segments.
-fn manifest_of<'a>(shard: u32, spans: impl Iterator<Item = &'a SegmentSpan>) -> LogManifest {
+fn manifest_of<'a>(shard: u32, spans: impl Iterator<Item = &'a SegmentBlockRange>) -> LogManifest {
     let mut manifest = LogManifest::new(shard);
-    let mut before: Option<&SegmentSpan> = None;
+    let mut before: Option<&SegmentBlockRange> = None;
     for span in spans {
         let (id, first_seq) = (span.id, span.first_seq);
         match before.replace(span) {
@@ -212,7 +212,7 @@ fn manifest_of<'a>(shard: u32, spans: impl Iterator<Item = &'a SegmentSpan>) -> 
         manifest.epoch = epoch;
         manifest.seals.pop_if(|seal| seal.epoch == epoch);
         let (last_seq, cut) = (span.last_seq, span.cut);
-        manifest.seals.push(EpochEnd {
+        manifest.seals.push(LogEpochEndRecord {
             epoch,
             last_seq,
             cut,

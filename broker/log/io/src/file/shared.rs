@@ -20,7 +20,7 @@ use super::segment::{STEP, SegmentFile, SegmentHeader};
 use super::threads::{DiskThreadJob, DiskThreads};
 use super::{DiskOperation, FileWalOptions, SyncMode};
 use vela_log::block::Block;
-use vela_log::sorted::BackgroundWorkResult;
+use vela_log::sorted::BackgroundIoResult;
 use vela_log::wal::{DiskSpaceState, WalError, WalWaker};
 
 /// A result or notification that another thread sends to the log. The queue is bounded by the
@@ -50,9 +50,9 @@ pub(super) enum DiskCompletion {
     },
     Space(DiskSpaceState),
     /// A background task (reading old entries, or building or merging sorted tables) has finished.
-    Done(Box<BackgroundWorkResult>),
+    Done(Box<BackgroundIoResult>),
     /// The backup thread requests a snapshot of the log's files.
-    Snapshot(oneshot::Sender<vela_backup::format::BackupShard>),
+    Snapshot(oneshot::Sender<vela_backup::format::ShardBackupSnapshot>),
     /// The offload state has changed, and the engine must be notified.
     Offload,
     /// The retry delay has passed, so writes that failed temporarily should be retried.
@@ -83,12 +83,12 @@ pub(super) struct BlockWriteJob {
 }
 
 /// The disk threads and waker of the core that currently owns a log.
-pub(super) struct CoreAttachment {
+pub(super) struct LogIoContext {
     pub(super) threads: Arc<DiskThreads>,
     pub(super) wake: Option<WalWaker>,
 }
 
-pub(super) struct FileWalShared {
+pub(super) struct FileWalSharedState {
     pub(super) dir: PathBuf,
     pub(super) shard: u32,
     pub(super) epoch: u64,
@@ -96,7 +96,7 @@ pub(super) struct FileWalShared {
     pub(super) options: FileWalOptions,
     /// Size of a full-size segment file, in bytes.
     pub(super) segment_len: u64,
-    attachment: RwLock<CoreAttachment>,
+    attachment: RwLock<LogIoContext>,
     done: Sender<DiskCompletion>,
     pub(super) stop: AtomicBool,
     pub(super) flushes: FlushCounter,
@@ -116,7 +116,7 @@ pub(super) struct FileWalShared {
     sync_due: AtomicBool,
 }
 
-impl FileWalShared {
+impl FileWalSharedState {
     /// Creates the shared state of a log whose blocks up to `upto` are on disk. Starts disk threads
     /// if `options` provides none.
     pub(super) fn new(
@@ -138,7 +138,7 @@ impl FileWalShared {
             epoch,
             segment_len: options.segment_len(),
             options,
-            attachment: RwLock::new(CoreAttachment { threads, wake }),
+            attachment: RwLock::new(LogIoContext { threads, wake }),
             done,
             stop: AtomicBool::new(false),
             flushes: FlushCounter::default(),
@@ -163,14 +163,14 @@ impl FileWalShared {
         }
     }
 
-    fn attachment(&self) -> RwLockReadGuard<'_, CoreAttachment> {
+    fn attachment(&self) -> RwLockReadGuard<'_, LogIoContext> {
         self.attachment
             .read()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Redirects all future jobs and wake-ups to another core.
-    pub(super) fn attach(self: &Arc<Self>, attachment: CoreAttachment) {
+    pub(super) fn attach(self: &Arc<Self>, attachment: LogIoContext) {
         *self
             .attachment
             .write()

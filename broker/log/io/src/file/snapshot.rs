@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use vela_backup::format::{BackupFile, BackupShard, CHECKPOINT};
+use vela_backup::format::{BackupFileEntry, CHECKPOINT, ShardBackupSnapshot};
 use vela_log::block::PAGE;
 use vela_log::sorted::ShardFileId;
 use vela_log::wal::WalError;
@@ -22,7 +22,7 @@ use vela_log::wal::WalError;
 use super::super::regular;
 use super::FileWal;
 use super::errors::wal_error;
-use super::manifest::{DroppedSegmentRange, EpochEnd, LogManifest};
+use super::manifest::{DroppedSegmentRange, LogEpochEndRecord, LogManifest};
 use super::mirror::{BackupTrackerState, LogBackupTracker};
 use super::recover::corrupt;
 use super::segment::{SEGMENT_HEADER_LEN, STEP, SegmentHeader, find_block};
@@ -39,7 +39,7 @@ pub(super) struct OpenCheckpoint {
 
 /// The state that keeps a snapshot's files readable until they are uploaded.
 #[derive(Clone, Debug, Default)]
-pub(super) struct SnapshotPins {
+pub(super) struct SnapshotFileGuard {
     /// The files that are not uploaded yet. The value is true if the upload will cover the whole
     /// file and the log still needs the file.
     pub(super) files: BTreeMap<ShardFileId, bool>,
@@ -78,7 +78,7 @@ impl LogBackupTracker {
 
     /// Takes a snapshot of the committed data. The caller must then call [`Self::sync`]. Returns
     /// `None` if the log is out of service.
-    pub async fn snapshot(&self) -> Option<BackupShard> {
+    pub async fn snapshot(&self) -> Option<ShardBackupSnapshot> {
         let (reply, snapshot) = oneshot::channel();
         if let Some(log) = self.log() {
             log.report(DiskCompletion::Snapshot(reply));
@@ -112,7 +112,7 @@ impl LogBackupTracker {
     ///
     /// # Errors
     /// Fails if the file cannot be read or does not contain that block.
-    pub fn length(&self, file: &BackupFile) -> Result<u64, WalError> {
+    pub fn length(&self, file: &BackupFileEntry) -> Result<u64, WalError> {
         let Some(header) = SegmentHeader::of_file(self.shard, file) else {
             return Ok(file.identity.first().copied().unwrap_or(0));
         };
@@ -180,7 +180,7 @@ fn read_pages(path: &Path, flags: i32, offset: u64, len: usize) -> io::Result<By
 impl FileWal {
     /// Lists the log's files as of the last committed block, and pins the files that are not
     /// uploaded yet.
-    pub(super) fn snapshot(&self, mirror: &LogBackupTracker) -> BackupShard {
+    pub(super) fn snapshot(&self, mirror: &LogBackupTracker) -> ShardBackupSnapshot {
         let mut state = mirror.lock();
         let (snapshot, pins) = self.list(&state);
         state.pins = pins;
@@ -194,16 +194,16 @@ impl FileWal {
         state.last = Some(self.list(&state));
     }
 
-    fn list(&self, state: &BackupTrackerState) -> (BackupShard, SnapshotPins) {
+    fn list(&self, state: &BackupTrackerState) -> (ShardBackupSnapshot, SnapshotFileGuard) {
         let last_block = self.pending.committed();
-        let mut pins = SnapshotPins {
+        let mut pins = SnapshotFileGuard {
             checkpoint: state.checkpoint.clone(),
-            ..SnapshotPins::default()
+            ..SnapshotFileGuard::default()
         };
-        let mut files = Vec::from_iter(state.checkpoint.as_ref().map(|open| BackupFile {
+        let mut files = Vec::from_iter(state.checkpoint.as_ref().map(|open| BackupFileEntry {
             id: CHECKPOINT,
             identity: open.identity.clone(),
-            ..BackupFile::default()
+            ..BackupFileEntry::default()
         }));
         let begun = self.segments.iter();
         for known in begun.take_while(|it| it.segment.first_seq <= last_block) {
@@ -228,18 +228,23 @@ impl FileWal {
             pins.ends.extend(end.map(|end| (id, end)));
         }
         for (id, identity) in &state.tables {
-            files.push(BackupFile {
+            files.push(BackupFileEntry {
                 id: id.0,
                 identity: identity.clone(),
-                ..BackupFile::default()
+                ..BackupFileEntry::default()
             });
             if !state.is_uploaded(*id) {
                 pins.files.insert(*id, true);
             }
         }
-        files.extend(state.offloaded.values().map(|file| BackupFile::clone(file)));
+        files.extend(
+            state
+                .offloaded
+                .values()
+                .map(|file| BackupFileEntry::clone(file)),
+        );
         files.sort_by_key(|file| file.id);
-        let snapshot = BackupShard {
+        let snapshot = ShardBackupSnapshot {
             epoch: self.shared.epoch,
             last_block,
             manifest: self.manifest_through(last_block).encode().into(),
@@ -271,7 +276,7 @@ impl FileWal {
             }
             (next_id, next_seq) = (id + 1, last + 1);
         }
-        manifest.seal(EpochEnd {
+        manifest.seal(LogEpochEndRecord {
             epoch: self.shared.epoch,
             last_seq,
             cut: None,

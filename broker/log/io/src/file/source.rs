@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::super::regular;
 use super::errors::wal_error;
-use super::manifest::EpochEnd;
+use super::manifest::LogEpochEndRecord;
 use super::recover::LiveSegment;
 use super::segment::{ExpectedBlock, SEGMENT_HEADER_LEN, find_block, read_block, segment_path};
 use vela_log::block::Block;
@@ -15,7 +15,7 @@ use vela_log::wal::{BlockSource, WalError};
 pub(super) struct FileBlockSource {
     dir: PathBuf,
     segments: Vec<LiveSegment>,
-    seals: Vec<EpochEnd>,
+    seals: Vec<LogEpochEndRecord>,
     /// The segment being read, and the offset of its next block.
     at: Option<SegmentReadPosition>,
 }
@@ -29,7 +29,11 @@ struct SegmentReadPosition {
 }
 
 impl FileBlockSource {
-    pub(super) fn new(dir: &Path, segments: Vec<LiveSegment>, seals: Vec<EpochEnd>) -> Self {
+    pub(super) fn new(
+        dir: &Path,
+        segments: Vec<LiveSegment>,
+        seals: Vec<LogEpochEndRecord>,
+    ) -> Self {
         Self {
             dir: dir.to_path_buf(),
             segments,
@@ -90,7 +94,7 @@ impl FileBlockSource {
 
 /// Returns the number of valid payload bytes of block `seq`, if recovery truncated that block as
 /// the last one written before a crash.
-pub(super) fn cut_of(seals: &[EpochEnd], epoch: u64, seq: u64) -> Option<u32> {
+pub(super) fn cut_of(seals: &[LogEpochEndRecord], epoch: u64, seq: u64) -> Option<u32> {
     seals
         .iter()
         .find(|s| s.epoch == epoch && s.last_seq == seq)

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::errors::is_full;
-use super::need::{SPARES_MIN, SpareSegmentDemand};
+use super::need::{SPARES_MIN, SegmentUsageEstimator};
 use super::recover::{reserve_path, spare_path};
 use super::removal::FileRemovalQueue;
 use super::segment::{SEGMENT_HEADER_LEN, allocate, segment_path, write_zeros};
-use super::shared::{DiskCompletion, FileWalShared};
+use super::shared::{DiskCompletion, FileWalSharedState};
 use super::streaming::LargeBlockDetector;
-use super::zeroing::SegmentZeroingPacer;
+use super::zeroing::SegmentZeroFillThrottle;
 use super::{DiskOperation, SyncMode};
 use vela_log::sorted::ShardFileId;
 use vela_log::wal::DiskSpaceState;
@@ -55,15 +55,15 @@ pub(super) enum LogUsageLevel {
 }
 
 pub(super) struct SpareSegmentPool {
-    shared: Arc<FileWalShared>,
+    shared: Arc<FileWalSharedState>,
     demand: LogUsageLevel,
     /// Spare segment files that are ready for use, newest last.
     ready: Vec<PathBuf>,
     /// The spare that is allocated and not yet zeroed, and the offset at which zeroing continues.
     unzeroed: Option<(PathBuf, u64)>,
-    zeroing: SegmentZeroingPacer,
+    zeroing: SegmentZeroFillThrottle,
     streaming: LargeBlockDetector,
-    need: SpareSegmentDemand,
+    need: SegmentUsageEstimator,
     removals: FileRemovalQueue,
     /// The number used in the most recent spare file name.
     last_name: u64,
@@ -76,7 +76,7 @@ pub(super) struct SpareSegmentPool {
 
 impl SpareSegmentPool {
     pub(super) fn new(
-        shared: Arc<FileWalShared>,
+        shared: Arc<FileWalSharedState>,
         ready: Vec<PathBuf>,
         demand: LogUsageLevel,
     ) -> Self {
@@ -84,14 +84,14 @@ impl SpareSegmentPool {
             demand,
             // Initialize the estimated demand for spare segments from the existing ones, which the
             // log chose to keep when it was last open.
-            need: SpareSegmentDemand::new(
+            need: SegmentUsageEstimator::new(
                 ready.len(),
                 Instant::now(),
                 shared.options.spares_half_life,
             ),
             ready,
             unzeroed: None,
-            zeroing: SegmentZeroingPacer::default(),
+            zeroing: SegmentZeroFillThrottle::default(),
             streaming: LargeBlockDetector::new(shared.options.streaming_within),
             removals: FileRemovalQueue::default(),
             last_name: 0,
@@ -443,7 +443,12 @@ impl SpareSegmentPool {
 }
 
 /// Allocates a file of `len` bytes at `unfinished`, syncs it and renames it to `path`.
-fn make_file(shared: &FileWalShared, unfinished: &Path, path: &Path, len: u64) -> io::Result<()> {
+fn make_file(
+    shared: &FileWalSharedState,
+    unfinished: &Path,
+    path: &Path,
+    len: u64,
+) -> io::Result<()> {
     allocate(unfinished, len, &shared.stop)
         .and_then(|file| shared.flush(&file))
         .and_then(|()| fs::rename(unfinished, path))

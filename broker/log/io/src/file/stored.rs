@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use vela_backup::format::{BackupFile, BackupShard, CHECKPOINT};
+use vela_backup::format::{BackupFileEntry, CHECKPOINT, ShardBackupSnapshot};
 use vela_log::block::PAGE;
 use vela_log::sorted::ShardFileId;
-use vela_log::stored::{SalvagedBytes, StoredLogInventory, StoredShard};
+use vela_log::stored::{SalvagedBytes, StoredLogSegmentList, StoredShard};
 use vela_log::wal::{Checkpoint, WalError};
 
 use super::errors::{is_disk_failure, wal_error};
@@ -30,13 +30,13 @@ const BAD_STUB: &str = "its stub does not match its checksum";
 /// file's state is unknown; only a confirmed loss counts as damage.
 pub trait OffloadedFileReader: Debug + Send + Sync {
     /// Reads a byte range of a file. Returns fewer bytes at the end of the file.
-    fn read(&self, file: &BackupFile, range: Range<u64>) -> Result<SalvagedBytes, WalError>;
+    fn read(&self, file: &BackupFileEntry, range: Range<u64>) -> Result<SalvagedBytes, WalError>;
 
     /// Returns a description of each missing or damaged object of a file.
-    fn verify(&self, file: &BackupFile) -> Result<Vec<String>, WalError>;
+    fn verify(&self, file: &BackupFileEntry) -> Result<Vec<String>, WalError>;
 
     /// Looks up a file in the data directory's newest restore point.
-    fn find(&self, _shard: u32, _file: ShardFileId) -> Result<Option<BackupFile>, WalError> {
+    fn find(&self, _shard: u32, _file: ShardFileId) -> Result<Option<BackupFileEntry>, WalError> {
         Ok(None)
     }
 
@@ -51,7 +51,7 @@ pub trait OffloadedFileReader: Debug + Send + Sync {
 #[derive(Debug)]
 pub(super) enum CheckpointLocation {
     Disk(PathBuf),
-    Bucket(BackupFile),
+    Bucket(BackupFileEntry),
 }
 
 /// Read-only access to a shard in a data directory or in a single broker's restore point. Its async
@@ -60,12 +60,12 @@ pub(super) enum CheckpointLocation {
 pub struct StoredShardFiles {
     /// The shard's directory, or an empty path for a restore point.
     pub(crate) dir: PathBuf,
-    pub(super) inventory: StoredLogInventory,
+    pub(super) inventory: StoredLogSegmentList,
     /// The newest checkpoint that is intact and could be decoded.
     pub(super) checkpoint: Option<CheckpointLocation>,
     /// The files that are only in the bucket. The value is `None` if the file's objects are
     /// unknown.
-    pub(super) offloaded: BTreeMap<ShardFileId, Option<BackupFile>>,
+    pub(super) offloaded: BTreeMap<ShardFileId, Option<BackupFileEntry>>,
     /// The offloaded files whose local placeholders (stubs) are damaged.
     pub(super) bad_stubs: BTreeSet<ShardFileId>,
     /// The first damage found that would prevent a broker from opening the shard.
@@ -108,13 +108,13 @@ pub(super) fn read_around_errors(
 /// bound for each segment's size.
 pub(super) fn inventory_of(
     number: u32,
-    shard: &BackupShard,
-    size: impl Fn(&BackupFile) -> u64,
-) -> Result<StoredLogInventory, WalError> {
+    shard: &ShardBackupSnapshot,
+    size: impl Fn(&BackupFileEntry) -> u64,
+) -> Result<StoredLogSegmentList, WalError> {
     let name = format!("shard {number}");
     let manifest = LogManifest::decode(&shard.manifest)
         .ok_or_else(|| corrupt(name.as_ref(), 0, 0, "its manifest cannot be read".into()))?;
-    let segment = |file: &BackupFile| {
+    let segment = |file: &BackupFileEntry| {
         Some(LiveSegment {
             header: SegmentHeader::of_file(number, file)?,
             last_seq: file.version,
@@ -124,14 +124,14 @@ pub(super) fn inventory_of(
     };
     let mut live: Vec<_> = shard.files.iter().filter_map(segment).collect();
     live.retain(|it| !manifest.dropped(it.id));
-    Ok(StoredLogInventory {
+    Ok(StoredLogSegmentList {
         shard: number,
         name,
         spans: spans(&live, Some(&manifest)),
         epoch: manifest.epoch,
         proven: manifest.sealed_upto().max(manifest.dropped_upto()),
         dropped_upto: manifest.dropped_upto(),
-        ..StoredLogInventory::default()
+        ..StoredLogSegmentList::default()
     })
 }
 
@@ -149,10 +149,10 @@ impl StoredShardFiles {
         bucket: Option<Arc<dyn OffloadedFileReader>>,
     ) -> Self {
         Self {
-            inventory: StoredLogInventory {
+            inventory: StoredLogSegmentList {
                 shard,
                 name: dir.display().to_string(),
-                ..StoredLogInventory::default()
+                ..StoredLogSegmentList::default()
             },
             dir,
             checkpoint: None,
@@ -188,11 +188,11 @@ impl StoredShardFiles {
     /// Fails if the bucket cannot be read, or the restore point has no manifest for the shard.
     pub fn of_point(
         number: u32,
-        shard: &BackupShard,
+        shard: &ShardBackupSnapshot,
         bucket: Arc<dyn OffloadedFileReader>,
     ) -> Result<Self, WalError> {
         let mut files = Self::new(PathBuf::new(), number, Some(Arc::clone(&bucket)));
-        files.inventory = inventory_of(number, shard, BackupFile::bytes)?;
+        files.inventory = inventory_of(number, shard, BackupFileEntry::bytes)?;
         for file in &shard.files {
             files
                 .offloaded
@@ -250,7 +250,7 @@ impl StoredShardFiles {
 }
 
 impl StoredShard for StoredShardFiles {
-    fn inventory(&self) -> &StoredLogInventory {
+    fn inventory(&self) -> &StoredLogSegmentList {
         &self.inventory
     }
 
@@ -273,7 +273,7 @@ impl StoredShard for StoredShardFiles {
                     .bytes
             }
         };
-        let StoredLogInventory { shard, name, .. } = &self.inventory;
+        let StoredLogSegmentList { shard, name, .. } = &self.inventory;
         let changed = || {
             WalError::Unavailable(format!(
                 "the checkpoint of {name} was readable once, but a second read failed"
@@ -299,7 +299,7 @@ impl StoredShard for StoredShardFiles {
     async fn size(&self, file: ShardFileId) -> Result<Option<u64>, WalError> {
         match self.offloaded.get(&file) {
             Some(_) if self.is_bucket_lost() => Ok(None),
-            Some(stored) => Ok(stored.as_ref().map(BackupFile::bytes)),
+            Some(stored) => Ok(stored.as_ref().map(BackupFileEntry::bytes)),
             None => self.with_file(file, |open| Ok(open.metadata()?.len())),
         }
     }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use vela_backup::format::{BackupFile, BackupShard, CHECKPOINT};
+use vela_backup::format::{BackupFileEntry, CHECKPOINT, ShardBackupSnapshot};
 use vela_log::sorted::ShardFileId;
-use vela_log::stored::{SalvagedBytes, StoredLogInventory, StoredShard};
+use vela_log::stored::{SalvagedBytes, StoredLogSegmentList, StoredShard};
 use vela_log::wal::{Checkpoint, WalError};
 
 use super::checkpoints;
@@ -22,16 +22,16 @@ use super::stored::{inventory_of, nothing};
 #[derive(Debug)]
 pub struct ShardSnapshotReader {
     mirror: Arc<LogBackupTracker>,
-    shard: BackupShard,
+    shard: ShardBackupSnapshot,
     /// File sizes, computed lazily because finding the end of a segment written before the log was
     /// last opened requires a scan.
     sizes: BTreeMap<ShardFileId, OnceLock<Result<u64, WalError>>>,
-    inventory: OnceLock<StoredLogInventory>,
+    inventory: OnceLock<StoredLogSegmentList>,
 }
 
 impl ShardSnapshotReader {
     /// Wraps the snapshot that [`LogBackupTracker::snapshot`] has just returned.
-    pub fn new(mirror: Arc<LogBackupTracker>, shard: BackupShard) -> Self {
+    pub fn new(mirror: Arc<LogBackupTracker>, shard: ShardBackupSnapshot) -> Self {
         let sizes = shard
             .files
             .iter()
@@ -56,18 +56,18 @@ impl ShardSnapshotReader {
 }
 
 impl StoredShard for ShardSnapshotReader {
-    fn inventory(&self) -> &StoredLogInventory {
+    fn inventory(&self) -> &StoredLogSegmentList {
         // Use 0 if a segment's size cannot be determined. Reading that segment returns the error.
-        let size = |it: &BackupFile| {
+        let size = |it: &BackupFileEntry| {
             self.length(ShardFileId(it.id))
                 .and_then(Result::ok)
                 .unwrap_or(0)
         };
         self.inventory.get_or_init(|| {
             inventory_of(self.mirror.shard, &self.shard, size).unwrap_or_else(|error| {
-                StoredLogInventory {
+                StoredLogSegmentList {
                     damage: vec![error.to_string()],
-                    ..StoredLogInventory::default()
+                    ..StoredLogSegmentList::default()
                 }
             })
         })

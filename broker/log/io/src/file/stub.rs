@@ -8,7 +8,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use vela_backup::format::{self, BackupFile};
+use vela_backup::format::{self, BackupFileEntry};
 use vela_log::sorted::ShardFileId;
 use vela_log::wal::WalError;
 
@@ -49,7 +49,7 @@ pub(super) fn is_unfinished(name: &str) -> bool {
     name.strip_suffix(".tmp").and_then(parse).is_some()
 }
 
-pub(super) fn write(dir: &Path, file: &BackupFile, flush: SyncFileFn<'_>) -> io::Result<()> {
+pub(super) fn write(dir: &Path, file: &BackupFileEntry, flush: SyncFileFn<'_>) -> io::Result<()> {
     let id = ShardFileId(file.id);
     write_atomically_with(
         dir,
@@ -82,7 +82,7 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<ShardFileId>> {
     Ok(files)
 }
 
-pub(super) fn load(dir: &Path, file: ShardFileId) -> Result<BackupFile, WalError> {
+pub(super) fn load(dir: &Path, file: ShardFileId) -> Result<BackupFileEntry, WalError> {
     let path = path(dir, file);
     let raw = regular::read(&path).map_err(|e| wal_error("reading", &path, &e))?;
     format::unseal(&place(dir, file), &raw)
@@ -93,7 +93,7 @@ pub(super) fn load(dir: &Path, file: ShardFileId) -> Result<BackupFile, WalError
 ///
 /// # Errors
 /// Fails if a stub is damaged or cannot be read.
-pub fn offloaded_files(data: &Path, shards: u32) -> Result<Vec<BackupFile>, WalError> {
+pub fn offloaded_files(data: &Path, shards: u32) -> Result<Vec<BackupFileEntry>, WalError> {
     let mut files = Vec::new();
     for dir in (0..shards).map(|shard| super::shard_dir(data, shard)) {
         for file in list(&dir).map_err(|e| wal_error("listing", &dir, &e))? {
@@ -105,8 +105,8 @@ pub fn offloaded_files(data: &Path, shards: u32) -> Result<Vec<BackupFile>, WalE
 
 impl SegmentHeader {
     /// Describes the segment, up to block `last_seq`, as a file in a backup snapshot.
-    pub(super) fn as_file(&self, last_seq: u64) -> BackupFile {
-        BackupFile {
+    pub(super) fn as_file(&self, last_seq: u64) -> BackupFileEntry {
+        BackupFileEntry {
             id: self.id,
             identity: vec![self.epoch, self.nonce, self.first_seq],
             version: last_seq,
@@ -116,7 +116,7 @@ impl SegmentHeader {
 
     /// Reconstructs the segment header from a file in a backup snapshot. Returns `None` if the file
     /// is not a segment.
-    pub(super) fn of_file(shard: u32, file: &BackupFile) -> Option<Self> {
+    pub(super) fn of_file(shard: u32, file: &BackupFileEntry) -> Option<Self> {
         let id = ShardFileId(file.id).as_segment();
         let id = id.filter(|id| *id != format::CHECKPOINT)?;
         let &[epoch, nonce, first_seq] = &file.identity[..] else {

@@ -1,4 +1,4 @@
-//! Implements the [`ShardFileAccess`] trait over a shard's files, for building and merging sorted
+//! Implements the [`ShardFileSystem`] trait over a shard's files, for building and merging sorted
 //! tables and for reading old entries.
 
 use std::cell::{Cell, RefCell};
@@ -18,14 +18,14 @@ use futures_channel::oneshot;
 use futures_util::future::join_all;
 use rustix::fs::{AtFlags, OFlags, StatxFlags, fcntl_setfl, statx};
 use vela_log::block::{AlignedBuf, PAGE};
-use vela_log::sorted::{IndexPageCache, ShardFileAccess, ShardFileId, TableJobLimits};
+use vela_log::sorted::{IndexPageCache, ShardFileId, ShardFileSystem, TableJobLimits};
 use vela_log::wal::WalError;
 
 use super::super::regular;
 use super::errors::wal_error;
 use super::recover::reserve_path;
 use super::segment::read_at;
-use super::shared::FileWalShared;
+use super::shared::FileWalSharedState;
 use super::threads::DiskThreadJob;
 use super::{DiskOperation, LogBackupTracker};
 
@@ -57,7 +57,7 @@ const HURRIED_RATE: u64 = 128 << 20;
 
 /// The IO strategy of a background thread: blocking calls, or an async executor with direct IO.
 #[allow(async_fn_in_trait)] // The futures stay on their thread.
-pub trait BackgroundFileIo {
+pub trait BackgroundIoBackend {
     /// A file that is open for direct reads.
     type Direct;
 
@@ -86,9 +86,9 @@ pub trait BackgroundFileIo {
 
 /// Blocking file IO through the page cache. Its futures never return `Poll::Pending`.
 #[derive(Copy, Clone, Debug, Default)]
-pub struct BlockingFileIo;
+pub struct BlockingIoBackend;
 
-impl BackgroundFileIo for BlockingFileIo {
+impl BackgroundIoBackend for BlockingIoBackend {
     type Direct = Infallible;
 
     const WRITES_DIRECTLY: bool = false;
@@ -137,7 +137,7 @@ type TableWriteHandle = (Arc<File>, bool);
 type CreatedTableFile = (ShardFileId, Option<TableWriteHandle>);
 
 /// The caches that one background thread keeps between tasks.
-pub struct TableIoWorker<F: BackgroundFileIo> {
+pub struct TableWorkerCaches<F: BackgroundIoBackend> {
     io: F,
     /// Cache of recently read pages from the index files of sorted tables.
     pub pages: IndexPageCache,
@@ -145,13 +145,13 @@ pub struct TableIoWorker<F: BackgroundFileIo> {
     open: RefCell<VecDeque<CachedOpenFile<F::Direct>>>,
 }
 
-impl<F: BackgroundFileIo> std::fmt::Debug for TableIoWorker<F> {
+impl<F: BackgroundIoBackend> std::fmt::Debug for TableWorkerCaches<F> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Worker").finish_non_exhaustive()
     }
 }
 
-impl<F: BackgroundFileIo> TableIoWorker<F> {
+impl<F: BackgroundIoBackend> TableWorkerCaches<F> {
     /// Creates a worker with empty caches.
     pub fn new(io: F) -> Self {
         Self {
@@ -184,7 +184,7 @@ impl<F: BackgroundFileIo> TableIoWorker<F> {
     /// Returns access to the files of an open log, for one background task.
     pub(super) fn online(
         &self,
-        log: Arc<FileWalShared>,
+        log: Arc<FileWalSharedState>,
         limits: TableJobLimits,
     ) -> TableFiles<'_, F> {
         let mut files = self.offline(&log.dir, log.shard);
@@ -224,12 +224,12 @@ impl<F: BackgroundFileIo> TableIoWorker<F> {
 }
 
 /// Gives one background task (building, merging or reading sorted tables) access to a shard's
-/// files, as a [`ShardFileAccess`].
-pub struct TableFiles<'a, F: BackgroundFileIo> {
-    worker: &'a TableIoWorker<F>,
+/// files, as a [`ShardFileSystem`].
+pub struct TableFiles<'a, F: BackgroundIoBackend> {
+    worker: &'a TableWorkerCaches<F>,
     dir: PathBuf,
     shard: u32,
-    log: Option<Arc<FileWalShared>>,
+    log: Option<Arc<FileWalSharedState>>,
     limits: TableJobLimits,
     /// Whether the job builds a sorted table that was sized to fit the free disk space, and that
     /// will soon be offloaded.
@@ -239,13 +239,13 @@ pub struct TableFiles<'a, F: BackgroundFileIo> {
     new: RefCell<Vec<CreatedTableFile>>,
 }
 
-impl<F: BackgroundFileIo> std::fmt::Debug for TableFiles<'_, F> {
+impl<F: BackgroundIoBackend> std::fmt::Debug for TableFiles<'_, F> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "TableFiles({})", self.dir.display())
     }
 }
 
-impl<F: BackgroundFileIo> TableFiles<'_, F> {
+impl<F: BackgroundIoBackend> TableFiles<'_, F> {
     fn path(&self, file: ShardFileId) -> PathBuf {
         self.dir.join(file.to_string())
     }
@@ -342,7 +342,7 @@ impl<F: BackgroundFileIo> TableFiles<'_, F> {
     }
 
     /// Syncs a file or a directory. The sync goes through the log, which must track every flush;
-    /// see [`FileWalShared::flushing`].
+    /// see [`FileWalSharedState::flushing`].
     async fn sync(&self, file: Arc<File>) -> io::Result<()> {
         let Some(log) = &self.log else {
             return file.sync_all();
@@ -419,7 +419,7 @@ impl<F: BackgroundFileIo> TableFiles<'_, F> {
     }
 }
 
-impl<F: BackgroundFileIo> ShardFileAccess for TableFiles<'_, F> {
+impl<F: BackgroundIoBackend> ShardFileSystem for TableFiles<'_, F> {
     fn shard(&self) -> u32 {
         self.shard
     }

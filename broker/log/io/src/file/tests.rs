@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::*;
 use vela_log::block::{Block, BlockBuilder, BlockHeader, BufferPool, HEADER_LEN};
-use vela_log::wal::{TornTail, Wal, WalWaker};
+use vela_log::wal::{TruncatedLogTailInfo, Wal, WalWaker};
 
 mod crash;
 mod damage;
@@ -44,7 +44,7 @@ fn small() -> FileWalOptions {
     }
 }
 
-fn open(data: &Path, epoch: u64, options: FileWalOptions) -> (FileWal, WalRecovery) {
+fn open(data: &Path, epoch: u64, options: FileWalOptions) -> (FileWal, WalRecoveryData) {
     FileWal::open(data, 0, epoch, options).unwrap()
 }
 
@@ -152,14 +152,17 @@ fn drop_below(wal: &mut FileWal, seq: u64) {
     }
 }
 
-fn contents(recovery: &mut WalRecovery) -> Result<Contents, WalError> {
+fn contents(recovery: &mut WalRecoveryData) -> Result<Contents, WalError> {
     let all = recovery.blocks(0).collect::<Result<Vec<_>, _>>()?;
     let bodies = |b: &Block| b.records().map(|(_, r)| b.bytes()[r].to_vec()).collect();
     Ok(all.iter().map(|b| (b.seq(), bodies(b))).collect())
 }
 
 /// Opens the log and reads all of it.
-fn recover(data: &Path, epoch: u64) -> Result<(Contents, Option<TornTail>, FileWal), WalError> {
+fn recover(
+    data: &Path,
+    epoch: u64,
+) -> Result<(Contents, Option<TruncatedLogTailInfo>, FileWal), WalError> {
     let (wal, mut recovery) = FileWal::open(data, 0, epoch, small())?;
     Ok((contents(&mut recovery)?, recovery.torn, wal))
 }

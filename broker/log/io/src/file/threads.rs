@@ -17,7 +17,7 @@ use super::background::LogTaskDispatcher;
 use super::chores::{HousekeepingPriority, HousekeepingScheduler};
 use super::pool::{BlockingCallQueue, BlockingThreadPool};
 use super::reader::{BlockReadJob, BlockReader};
-use super::shared::{BlockWriteJob, FileWalShared};
+use super::shared::{BlockWriteJob, FileWalSharedState};
 use vela_log::block::AlignedBuf;
 use vela_log::wal::WalError;
 
@@ -30,18 +30,18 @@ const APPENDERS: usize = 2;
 /// A blocking job for the disk threads. Timer jobs hold only a weak reference, so that closing the
 /// log does not wait for them.
 pub(super) enum DiskThreadJob {
-    Write(Arc<FileWalShared>, BlockWriteJob),
-    Read(Arc<FileWalShared>, BlockReadJob),
+    Write(Arc<FileWalSharedState>, BlockWriteJob),
+    Read(Arc<FileWalSharedState>, BlockReadJob),
     /// Evicts the block reader's cached state for this segment, or for all segments in this
     /// directory.
     Forget(PathBuf),
     /// The periodic sync of `--sync interval`.
-    Sync(Weak<FileWalShared>),
+    Sync(Weak<FileWalSharedState>),
     /// Writes pages at this offset to an output file of a job that builds or merges sorted tables.
     Append(Arc<File>, u64, AlignedBuf, oneshot::Sender<io::Result<()>>),
     /// Syncs an output file of a job that builds or merges sorted tables.
     Flush(
-        Arc<FileWalShared>,
+        Arc<FileWalSharedState>,
         Arc<File>,
         oneshot::Sender<io::Result<()>>,
     ),

@@ -9,16 +9,16 @@ use bytes::Bytes;
 
 use super::errors::{wal_error, was_not_tried};
 use super::housekeeper::HousekeepingTask;
-use super::manifest::{DroppedSegmentRange, EpochEnd};
+use super::manifest::{DroppedSegmentRange, LogEpochEndRecord};
 use super::reader::BlockReadJob;
 use super::segment::{ExpectedBlock, SEGMENT_HEADER_LEN, STEP, segment_path};
 use super::source::cut_of;
 use super::threads::DiskThreadJob;
 use super::{FileWal, RetainedSegment, SyncMode};
 use vela_log::block::{BLOCK_LEN_MAX, Block, BlockBuilder, BufferPool, PAGE};
-use vela_log::sorted::{BackgroundWork, ShardFileId};
+use vela_log::sorted::{BackgroundIoTask, ShardFileId};
 use vela_log::wal::{
-    BlockFileWrite, Checkpoint, DiskSpaceState, OffloadCandidates, Wal, WalError, WalEvent,
+    BlockFileWriteRequest, Checkpoint, DiskSpaceState, OffloadCandidates, Wal, WalError, WalEvent,
     WalSegment,
 };
 
@@ -100,7 +100,7 @@ impl Wal for FileWal {
         events.append(&mut self.events);
     }
 
-    fn take_writes(&mut self, writes: &mut Vec<BlockFileWrite>) {
+    fn take_writes(&mut self, writes: &mut Vec<BlockFileWriteRequest>) {
         writes.append(&mut self.handed);
     }
 
@@ -185,7 +185,7 @@ impl Wal for FileWal {
         Ok(())
     }
 
-    fn begin(&mut self, work: BackgroundWork) {
+    fn begin(&mut self, work: BackgroundIoTask) {
         self.begin_work(work);
     }
 
@@ -237,7 +237,7 @@ impl Wal for FileWal {
             self.wait(deadline, |w| w.pending.is_empty());
         }
         if self.failed.is_none() && self.pending.is_empty() && !self.sealed {
-            self.chore(HousekeepingTask::Seal(EpochEnd {
+            self.chore(HousekeepingTask::Seal(LogEpochEndRecord {
                 epoch: self.shared.epoch,
                 last_seq: self.pending.committed(),
                 cut: None,

@@ -28,7 +28,7 @@ const SPARSE_INTERVAL: Duration = Duration::from_millis(250);
 /// Chooses the pace for zeroing a spare segment, based on how fast the log filled its previous
 /// segment and on its recent writes.
 #[derive(Debug, Default)]
-pub(super) struct SegmentZeroingPacer {
+pub(super) struct SegmentZeroFillThrottle {
     /// The newest segment's first block number, its size in bytes, and the time at which it was
     /// opened.
     newest: Option<(u64, u64, Instant)>,
@@ -42,7 +42,7 @@ pub(super) struct SegmentZeroingPacer {
     stepped: Option<Instant>,
 }
 
-impl SegmentZeroingPacer {
+impl SegmentZeroFillThrottle {
     /// Records that a segment of `len` bytes was opened with block `first_seq`, and updates the
     /// pace for frequent writes.
     pub(super) fn opened(&mut self, first_seq: u64, len: u64, now: Instant) {
@@ -106,7 +106,7 @@ mod tests {
             (LEN, 0, None, "idle"),
             (LEN / 16, 125, None, "a starter"),
         ] {
-            let (mut zeroing, start) = (SegmentZeroingPacer::default(), Instant::now());
+            let (mut zeroing, start) = (SegmentZeroFillThrottle::default(), Instant::now());
             zeroing.opened(1, len, start);
             zeroing.observe([0, 0], LEN, start);
             zeroing.observe([blocks, 4096 * blocks], LEN, start + Duration::from_secs(1));
@@ -127,7 +127,7 @@ mod tests {
             (2000, 500, 0, "a flood"),
             (0, 0, 0, "an empty segment"),
         ] {
-            let (mut zeroing, start) = (SegmentZeroingPacer::default(), Instant::now());
+            let (mut zeroing, start) = (SegmentZeroFillThrottle::default(), Instant::now());
             zeroing.opened(1, LEN, start);
             assert_eq!(zeroing.step(start), SLICE, "nothing is known");
             let opened = start + Duration::from_millis(filled_ms);

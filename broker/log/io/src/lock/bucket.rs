@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use vela_backup::format::{self, BucketBinding};
+use vela_backup::format::{self, BucketOwnershipRecord};
 use vela_base::format::Format;
 
 use super::{
@@ -24,7 +24,7 @@ pub(super) const STAGING: &str = "restoring";
 ///
 /// # Errors
 /// Returns any file system error.
-pub fn bind(dir: &Path, binding: &BucketBinding) -> Result<(), DataDirError> {
+pub fn bind(dir: &Path, binding: &BucketOwnershipRecord) -> Result<(), DataDirError> {
     let stored = write_atomically(dir, BUCKET, &[&format::seal(BUCKET, binding)]);
     stored.map_err(io_at(&dir.join(BUCKET)))
 }
@@ -35,13 +35,13 @@ impl DataDir {
     ///
     /// # Errors
     /// Fails if the `bucket` file is damaged or cannot be read.
-    pub fn binding(&self) -> Result<BucketBinding, DataDirError> {
+    pub fn binding(&self) -> Result<BucketOwnershipRecord, DataDirError> {
         let path = self.path.join(BUCKET);
         match regular::read(&path) {
             Ok(raw) => {
                 format::unseal(BUCKET, &raw).map_err(|_| DataDirError::Binding { file: path })
             }
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(BucketBinding::default()),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(BucketOwnershipRecord::default()),
             Err(error) => Err(DataDirError::Io { path, error }),
         }
     }
@@ -50,7 +50,7 @@ impl DataDir {
     ///
     /// # Errors
     /// Returns any file system error.
-    pub fn rebind(&self, binding: &BucketBinding) -> Result<(), DataDirError> {
+    pub fn rebind(&self, binding: &BucketOwnershipRecord) -> Result<(), DataDirError> {
         bind(&self.path, binding)
     }
 
@@ -148,7 +148,7 @@ impl RestoreTargetDir {
         &self,
         format: Format,
         shards: u32,
-        binding: Option<&BucketBinding>,
+        binding: Option<&BucketOwnershipRecord>,
     ) -> Result<(), DataDirError> {
         let (io, staging) = (io_at(&self.path), self.staging());
         let move_up = || {

@@ -19,14 +19,14 @@ const CHECKSUM_SINCE: u32 = 3;
 
 /// The format version of a locked data directory, shared by the broker's threads.
 #[derive(Debug)]
-pub struct FormatFile {
+pub struct FormatVersionFile {
     dir: PathBuf,
     shards: u32,
     number: AtomicU32,
     writing: Mutex<()>,
 }
 
-impl FormatFile {
+impl FormatVersionFile {
     pub(super) fn new(dir: &Path, format: Format, shards: u32) -> Self {
         Self {
             dir: dir.to_path_buf(),

@@ -64,15 +64,15 @@ fn assert_sound(path: &Path, contents: &MetadataContents, case: &str) {
     assert_eq!(found.contents.as_ref(), Some(contents), "{case}");
 }
 
-fn request(service: &MetaService, request: MetaRequest) -> MetaResult {
+fn request(service: &LocalMetadataService, request: LocalMetadataRequest) -> LocalMetadataResult {
     let (sender, receiver) = crossbeam_channel::bounded(1);
     let done = move |result| sender.send(result).unwrap();
     service.request(request, done).unwrap();
     receiver.recv().unwrap()
 }
 
-fn put(key: &str) -> MetaRequest {
-    MetaRequest::Put {
+fn put(key: &str) -> LocalMetadataRequest {
+    LocalMetadataRequest::Put {
         key: key.into(),
         value: "v".into(),
         expected: Some(0),
@@ -162,7 +162,7 @@ fn a_missing_store_is_never_replaced_by_an_empty_one() {
     fs::remove_file(&path).unwrap();
     assert!(matches!(
         RedbMetadataStore::open(&path),
-        Err(MetaError::Damaged(_))
+        Err(LocalMetadataError::Damaged(_))
     ));
     let found = inspect(&path).unwrap();
     assert_eq!((found.contents, found.damage.len()), (Some(contents), 1));
@@ -170,7 +170,7 @@ fn a_missing_store_is_never_replaced_by_an_empty_one() {
     fs::create_dir(dir.path().join("lane-0")).unwrap();
     assert!(matches!(
         RedbMetadataStore::open(&path),
-        Err(MetaError::Damaged(_))
+        Err(LocalMetadataError::Damaged(_))
     ));
     assert!(!path.exists());
 }
@@ -198,9 +198,12 @@ fn a_page_that_changes_under_a_running_broker_is_not_used() {
     for at in (4096..file.metadata().unwrap().len()).step_by(4096) {
         file.write_all_at(&[0x54], at + 3).unwrap();
     }
-    let service = MetaService::spawn(Box::new(meta), 4).unwrap();
+    let service = LocalMetadataService::spawn(Box::new(meta), 4).unwrap();
     let prefix = String::new();
-    assert!(request(&service, MetaRequest::List { prefix }) == Ok(MetaReply::List(before)));
+    assert!(
+        request(&service, LocalMetadataRequest::List { prefix })
+            == Ok(LocalMetadataResponse::List(before))
+    );
     let status = service.status();
     assert_eq!((status.failure, status.io_errors), (None, 1));
     drop(service);
@@ -225,7 +228,10 @@ fn a_change_that_fails_at_any_call_does_not_happen() {
                 assert!(first > 4);
                 break;
             };
-            assert_eq!(matches!(error, MetaError::Full(_)), errno == libc::ENOSPC);
+            assert_eq!(
+                matches!(error, LocalMetadataError::Full(_)),
+                errno == libc::ENOSPC
+            );
             assert_eq!(meta.list("").unwrap(), before);
             assert_eq!(meta.get("k").unwrap().as_ref(), Some(&before[0].1));
             assert!((0..=calls).any(|_| meta.recover().is_ok()));
@@ -282,7 +288,7 @@ fn a_full_disk_refuses_new_keys_while_deletions_and_updates_go_on() {
     let mut add = |n: &u64| meta.put(&format!("k{n}"), value.clone(), None);
     let refused = (0..100).find(|n| add(n).is_err()).unwrap();
     assert!((4..RESERVE / 30_000).contains(&refused), "{refused}");
-    assert!(matches!(add(&refused), Err(MetaError::Full(_))));
+    assert!(matches!(add(&refused), Err(LocalMetadataError::Full(_))));
     meta.put("ledger-ids", "2".into(), None).unwrap();
     meta.new_epoch().unwrap();
     meta.delete("k0", None).unwrap();
@@ -301,7 +307,7 @@ fn the_service_reports_a_failed_disk_serves_reads_and_recovers_by_itself() {
     inject(&meta.control, move |_| {
         flag.load(Ordering::Relaxed).then_some(libc::EIO)
     });
-    let service = MetaService::spawn(Box::new(meta), 4).unwrap();
+    let service = LocalMetadataService::spawn(Box::new(meta), 4).unwrap();
     request(&service, put("a")).unwrap();
     failing.store(true, Ordering::Relaxed);
     request(&service, put("b")).unwrap_err();
@@ -310,8 +316,11 @@ fn the_service_reports_a_failed_disk_serves_reads_and_recovers_by_itself() {
         status.failure.is_some() && status.io_errors == 1,
         "{status:?}"
     );
-    let found = request(&service, MetaRequest::Get { key: "a".into() });
-    assert!(matches!(found, Ok(MetaReply::Value(Some(_)))), "{found:?}");
+    let found = request(&service, LocalMetadataRequest::Get { key: "a".into() });
+    assert!(
+        matches!(found, Ok(LocalMetadataResponse::Value(Some(_)))),
+        "{found:?}"
+    );
     failing.store(false, Ordering::Relaxed);
     let deadline = Instant::now() + Duration::from_secs(60);
     while service.status().failure.is_some() {

@@ -11,7 +11,7 @@ use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend, Table, Tab
 
 use super::super::regular;
 use super::backend::{RedbBackendFlags, RedbFileBackend};
-use super::{MetaError, VersionedValue};
+use super::{LocalMetadataError, VersionedValue};
 
 type RedbStoredValue = (u64, &'static [u8]);
 /// The redb table of metadata keys and values, open for writing.
@@ -40,39 +40,39 @@ pub(super) struct MetadataCounters {
 /// An open redb file whose checksums have been verified. It must be dropped after any error,
 /// because redb accepts no further calls.
 #[derive(Debug)]
-pub(super) struct MetaFile {
+pub(super) struct MetadataDbFile {
     path: PathBuf,
     database: Database,
     counters: MetadataCounters,
 }
 
-/// Converts a redb error into a `MetaError`, distinguishing a full disk and a damaged file from
+/// Converts a redb error into a `LocalMetadataError`, distinguishing a full disk and a damaged file from
 /// other failures.
-pub(super) fn classify(path: &Path, error: impl Into<redb::Error>) -> MetaError {
+pub(super) fn classify(path: &Path, error: impl Into<redb::Error>) -> LocalMetadataError {
     let error = error.into();
     let text = format!("{}: {error}", path.display());
     match error {
         redb::Error::Io(error) => match error.kind() {
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => MetaError::Full(text),
-            ErrorKind::InvalidData | ErrorKind::UnexpectedEof => MetaError::Damaged(text),
-            _ => MetaError::Unavailable(text),
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => LocalMetadataError::Full(text),
+            ErrorKind::InvalidData | ErrorKind::UnexpectedEof => LocalMetadataError::Damaged(text),
+            _ => LocalMetadataError::Unavailable(text),
         },
         redb::Error::Corrupted(_)
         | redb::Error::UpgradeRequired(_)
-        | redb::Error::TableDoesNotExist(_) => MetaError::Damaged(text),
-        _ => MetaError::Unavailable(text),
+        | redb::Error::TableDoesNotExist(_) => LocalMetadataError::Damaged(text),
+        _ => LocalMetadataError::Unavailable(text),
     }
 }
 
 /// Like [`classify`], for errors while verifying a file. An unreadable sector or a reference to a
 /// page beyond the end of the file also counts as damage.
-fn unverified(path: &Path, error: redb::Error) -> MetaError {
+fn unverified(path: &Path, error: redb::Error) -> LocalMetadataError {
     match &error {
         redb::Error::Io(cause)
             if cause.raw_os_error() == Some(libc::EIO)
                 || cause.kind() == ErrorKind::InvalidInput =>
         {
-            MetaError::Damaged(format!("{}: {error}", path.display()))
+            LocalMetadataError::Damaged(format!("{}: {error}", path.display()))
         }
         _ => classify(path, error),
     }
@@ -94,18 +94,18 @@ fn versioned((version, value): (u64, &[u8])) -> VersionedValue {
     }
 }
 
-impl MetaFile {
+impl MetadataDbFile {
     /// Verifies the file and opens it for writing. Returns `None` if the file does not exist.
     pub(super) fn open(
         path: &Path,
         control: &Arc<RedbBackendFlags>,
-    ) -> Result<Option<Self>, MetaError> {
+    ) -> Result<Option<Self>, LocalMetadataError> {
         Self::verify(path, || RedbFileBackend::open(path, control))
     }
 
     /// Loads and verifies an in-memory copy of the file, leaving the file unchanged. Returns `None`
     /// if the file does not exist.
-    pub(super) fn load(path: &Path) -> Result<Option<Self>, MetaError> {
+    pub(super) fn load(path: &Path) -> Result<Option<Self>, LocalMetadataError> {
         Self::verify(path, || {
             let (bytes, image) = (fs::read(path)?, InMemoryBackend::new());
             image.set_len(bytes.len() as u64)?;
@@ -117,7 +117,7 @@ impl MetaFile {
     fn verify<B: StorageBackend>(
         path: &Path,
         backend: impl FnOnce() -> io::Result<B>,
-    ) -> Result<Option<Self>, MetaError> {
+    ) -> Result<Option<Self>, LocalMetadataError> {
         let open = || {
             regular::check(path)?;
             match fs::metadata(path) {
@@ -147,7 +147,7 @@ impl MetaFile {
         control: &Arc<RedbBackendFlags>,
         counters: MetadataCounters,
         fill: impl FnOnce(&mut RedbEntriesTable<'_>) -> Result<(), redb::Error>,
-    ) -> Result<Self, MetaError> {
+    ) -> Result<Self, LocalMetadataError> {
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(".tmp");
         let temporary = PathBuf::from(temporary);
@@ -178,7 +178,7 @@ impl MetaFile {
         self.counters
     }
 
-    pub(super) fn get(&self, key: &str) -> Result<Option<VersionedValue>, MetaError> {
+    pub(super) fn get(&self, key: &str) -> Result<Option<VersionedValue>, LocalMetadataError> {
         let get = || -> Result<_, redb::Error> {
             let entries = self.database.begin_read()?.open_table(ENTRIES)?;
             Ok(entries.get(key)?.map(|entry| versioned(entry.value())))
@@ -186,7 +186,10 @@ impl MetaFile {
         get().map_err(|error| classify(&self.path, error))
     }
 
-    pub(super) fn list(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, MetaError> {
+    pub(super) fn list(
+        &self,
+        prefix: &str,
+    ) -> Result<Vec<(String, VersionedValue)>, LocalMetadataError> {
         self.list_up_to(prefix, usize::MAX)
     }
 
@@ -195,7 +198,7 @@ impl MetaFile {
         &self,
         prefix: &str,
         length: usize,
-    ) -> Result<Vec<(String, VersionedValue)>, MetaError> {
+    ) -> Result<Vec<(String, VersionedValue)>, LocalMetadataError> {
         let list = || -> Result<_, redb::Error> {
             let entries = self.database.begin_read()?.open_table(ENTRIES)?;
             let mut found = Vec::new();
@@ -218,7 +221,7 @@ impl MetaFile {
         &mut self,
         counters: MetadataCounters,
         change: impl FnOnce(&mut RedbEntriesTable<'_>) -> Result<(), redb::Error>,
-    ) -> Result<(), MetaError> {
+    ) -> Result<(), LocalMetadataError> {
         let commit = || -> Result<(), redb::Error> {
             let transaction = self.database.begin_write()?;
             change(&mut transaction.open_table(ENTRIES)?)?;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::file::{MetaFile, MetadataCounters, RedbEntriesTable};
+use super::file::{MetadataCounters, MetadataDbFile, RedbEntriesTable};
 use super::redb::{copy_is_newer, files_of};
-use super::{MetaError, VersionedValue};
+use super::{LocalMetadataError, VersionedValue};
 
 /// The complete contents of a metadata store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct MetadataContents {
 
 /// A file of the metadata store that is missing or damaged.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MetadataFileDamage {
+pub struct DamagedMetadataFile {
     /// The path of the affected file.
     pub file: PathBuf,
     /// A description of the problem, including the file name.
@@ -30,13 +30,13 @@ pub struct MetadataFileDamage {
 
 /// The outcome of [`inspect`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MetadataInspection {
+pub struct MetadataInspectionResult {
     /// The metadata store's complete, verified contents, or `None` if neither its file nor the
     /// redundant copy is intact and no value can be trusted.
     pub contents: Option<MetadataContents>,
     /// The damaged files, if any. A missing copy does not count as damage, because the next start
     /// recreates it.
-    pub damage: Vec<MetadataFileDamage>,
+    pub damage: Vec<DamagedMetadataFile>,
 }
 
 /// Verifies the store at `path` and its copy without changing them. Both files are read into
@@ -45,7 +45,7 @@ pub struct MetadataInspection {
 /// # Errors
 /// Returns `Unavailable` if a file cannot be read for a reason other than damage, such as its
 /// permissions.
-pub fn inspect(path: &Path) -> Result<MetadataInspection, MetaError> {
+pub fn inspect(path: &Path) -> Result<MetadataInspectionResult, LocalMetadataError> {
     let (files, damage) = load(path)?;
     let contents = match newest(&files) {
         Some(file) => Some(MetadataContents {
@@ -55,7 +55,7 @@ pub fn inspect(path: &Path) -> Result<MetadataInspection, MetaError> {
         }),
         None => None,
     };
-    Ok(MetadataInspection { contents, damage })
+    Ok(MetadataInspectionResult { contents, damage })
 }
 
 /// Replaces the store at `path` and its copy. A crash leaves either the old store or the new one.
@@ -64,7 +64,7 @@ pub fn inspect(path: &Path) -> Result<MetadataInspection, MetaError> {
 ///
 /// # Errors
 /// `Full` or `Unavailable` if a file cannot be read or written.
-pub fn rebuild(path: &Path, contents: &MetadataContents) -> Result<(), MetaError> {
+pub fn rebuild(path: &Path, contents: &MetadataContents) -> Result<(), LocalMetadataError> {
     let (old, _) = load(path)?;
     let versions = contents.entries.values().map(|entry| entry.version.max(1));
     let counters = MetadataCounters {
@@ -79,36 +79,38 @@ pub fn rebuild(path: &Path, contents: &MetadataContents) -> Result<(), MetaError
         Ok(())
     };
     for file in files_of(path) {
-        MetaFile::create(&file, &Arc::default(), counters, fill)?;
+        MetadataDbFile::create(&file, &Arc::default(), counters, fill)?;
     }
     Ok(())
 }
 
-fn newest(files: &[Option<MetaFile>; 2]) -> Option<&MetaFile> {
+fn newest(files: &[Option<MetadataDbFile>; 2]) -> Option<&MetadataDbFile> {
     let [first, copy] = files;
     if copy_is_newer(files) { copy } else { first }.as_ref()
 }
 
 /// Loads the store's two files. Returns the intact files, and a description of the damage to the
 /// others.
-fn load(path: &Path) -> Result<([Option<MetaFile>; 2], Vec<MetadataFileDamage>), MetaError> {
+fn load(
+    path: &Path,
+) -> Result<([Option<MetadataDbFile>; 2], Vec<DamagedMetadataFile>), LocalMetadataError> {
     let (mut files, mut damage) = ([None, None], Vec::new());
     for (file, slot) in files_of(path).into_iter().zip(&mut files) {
-        let what = match MetaFile::load(&file) {
+        let what = match MetadataDbFile::load(&file) {
             Ok(None) if file == path => format!("{} is missing", file.display()),
             Ok(loaded) => {
                 *slot = loaded;
                 continue;
             }
-            Err(MetaError::Damaged(what)) => what,
+            Err(LocalMetadataError::Damaged(what)) => what,
             Err(error) => return Err(error),
         };
-        damage.push(MetadataFileDamage { file, what });
+        damage.push(DamagedMetadataFile { file, what });
     }
     // The metadata store's redundant copy is always written second, so a newer copy indicates
     // damage rather than a crash.
     if files[0].is_some() && copy_is_newer(&files) {
-        damage.push(MetadataFileDamage {
+        damage.push(DamagedMetadataFile {
             file: path.to_path_buf(),
             what: format!("{} lacks changes that its copy has", path.display()),
         });

@@ -17,8 +17,8 @@ use bytes::Bytes;
 
 use super::super::file::shard_dir;
 use super::backend::RedbBackendFlags;
-use super::file::{MetaFile, MetadataCounters, RedbEntriesTable, classify, sync_parent};
-use super::{LocalMetadataStore, MetaError, VersionedValue, check_size, check_version};
+use super::file::{MetadataCounters, MetadataDbFile, RedbEntriesTable, classify, sync_parent};
+use super::{LocalMetadataError, LocalMetadataStore, VersionedValue, check_size, check_version};
 
 /// Returns the paths of the store at `path` and of its copy, in the order in which they are
 /// written.
@@ -35,7 +35,7 @@ pub struct RedbMetadataStore {
     paths: [PathBuf; 2],
     /// The open metadata file and its redundant copy. A file is closed at its first error, until
     /// [`LocalMetadataStore::recover`] reopens it.
-    files: RefCell<[Option<MetaFile>; 2]>,
+    files: RefCell<[Option<MetadataDbFile>; 2]>,
     /// Whether the metadata store runs without its redundant copy because the disk was full. The
     /// next start tries again to create the copy.
     without_copy: bool,
@@ -61,7 +61,7 @@ struct RedbTransactionChange {
 }
 
 impl RedbTransactionChange {
-    fn commit(&self, file: &mut MetaFile) -> Result<(), MetaError> {
+    fn commit(&self, file: &mut MetadataDbFile) -> Result<(), LocalMetadataError> {
         file.commit(self.counters, |entries| {
             for (key, value) in &self.values {
                 match value {
@@ -81,7 +81,7 @@ impl RedbMetadataStore {
     /// # Errors
     /// Returns `Damaged` if the file is missing, or if neither it nor its copy is intact. Returns
     /// `Full` or `Unavailable` if the files cannot be written.
-    pub fn open(path: &Path) -> Result<Self, MetaError> {
+    pub fn open(path: &Path) -> Result<Self, LocalMetadataError> {
         let mut meta = Self {
             paths: files_of(path),
             files: RefCell::default(),
@@ -94,12 +94,12 @@ impl RedbMetadataStore {
         if !exists(path)? {
             let first_log = shard_dir(path.parent().unwrap_or(path), 0);
             if exists(&meta.paths[1])? || exists(&first_log)? {
-                return Err(MetaError::Damaged(format!(
+                return Err(LocalMetadataError::Damaged(format!(
                     "{} is missing, and a new one would be older than the log",
                     path.display()
                 )));
             }
-            let file = MetaFile::create(path, &meta.control, meta.counters, |_| Ok(()))?;
+            let file = MetadataDbFile::create(path, &meta.control, meta.counters, |_| Ok(()))?;
             meta.files.get_mut()[0] = Some(file);
         }
         meta.recover()?;
@@ -116,7 +116,7 @@ impl RedbMetadataStore {
     ///
     /// # Errors
     /// Fails on a storage error.
-    pub fn new_epochs(&mut self, count: u32) -> Result<Range<u64>, MetaError> {
+    pub fn new_epochs(&mut self, count: u32) -> Result<Range<u64>, LocalMetadataError> {
         self.recover()?;
         let mut counters = self.counters;
         let first = counters.epoch + 1;
@@ -133,7 +133,7 @@ impl RedbMetadataStore {
     ///
     /// # Errors
     /// Fails if a key or value is too large, or on a storage error. No key is changed in that case.
-    pub fn put_all(&mut self, entries: Vec<(String, Bytes)>) -> Result<(), MetaError> {
+    pub fn put_all(&mut self, entries: Vec<(String, Bytes)>) -> Result<(), LocalMetadataError> {
         self.recover()?;
         let (mut new, mut old, mut counters) = (
             MetadataValueUpdates::new(),
@@ -151,14 +151,17 @@ impl RedbMetadataStore {
     }
 
     /// Runs `read` on the first open file, and closes that file if the read fails.
-    fn read<R>(&self, read: impl Fn(&MetaFile) -> Result<R, MetaError>) -> Result<R, MetaError> {
+    fn read<R>(
+        &self,
+        read: impl Fn(&MetadataDbFile) -> Result<R, LocalMetadataError>,
+    ) -> Result<R, LocalMetadataError> {
         for slot in self.files.borrow_mut().iter_mut() {
             if let Some(file) = slot {
                 return read(file).inspect_err(|_| *slot = None);
             }
         }
         let path = self.paths[0].display();
-        Err(MetaError::Unavailable(format!(
+        Err(LocalMetadataError::Unavailable(format!(
             "{path} could not be opened again after an error"
         )))
     }
@@ -175,7 +178,7 @@ impl RedbMetadataStore {
         values: MetadataValueUpdates,
         old: MetadataValueUpdates,
         mut counters: MetadataCounters,
-    ) -> Result<(), MetaError> {
+    ) -> Result<(), LocalMetadataError> {
         counters.commits += 1;
         let change = RedbTransactionChange { values, counters };
         let adds_key = old.values().any(Option::is_none);
@@ -203,14 +206,14 @@ impl RedbMetadataStore {
 
     /// Reopens and verifies the closed files. Returns the opened files, and descriptions of any
     /// damage.
-    fn reopen(&mut self) -> Result<([Option<MetaFile>; 2], Vec<String>), MetaError> {
+    fn reopen(&mut self) -> Result<([Option<MetadataDbFile>; 2], Vec<String>), LocalMetadataError> {
         let (mut opened, mut damage) = ([None, None], Vec::new());
         let files = self.paths.iter().zip(self.files.get_mut());
         for ((path, open), opened) in files.zip(&mut opened) {
             if open.is_none() {
-                match MetaFile::open(path, &self.control) {
+                match MetadataDbFile::open(path, &self.control) {
                     Ok(file) => *opened = file,
-                    Err(MetaError::Damaged(what)) => damage.push(what),
+                    Err(LocalMetadataError::Damaged(what)) => damage.push(what),
                     Err(error) => return Err(error),
                 }
             }
@@ -223,16 +226,16 @@ impl RedbMetadataStore {
     fn restore(
         &self,
         path: &Path,
-        intact: Option<MetaFile>,
-        source: &MetaFile,
-    ) -> Result<Option<MetaFile>, MetaError> {
+        intact: Option<MetadataDbFile>,
+        source: &MetadataDbFile,
+    ) -> Result<Option<MetadataDbFile>, LocalMetadataError> {
         let fill = |entries: &mut RedbEntriesTable<'_>| source.copy_to(entries);
         if let Some(mut file) = intact {
             file.commit(source.counters(), fill)?;
             return Ok(Some(file));
         }
-        match MetaFile::create(path, &self.control, source.counters(), fill) {
-            Err(MetaError::Full(what)) if path == self.paths[1] => {
+        match MetadataDbFile::create(path, &self.control, source.counters(), fill) {
+            Err(LocalMetadataError::Full(what)) if path == self.paths[1] => {
                 tracing::warn!("the metadata has no copy until the next start: {what}");
                 // Delete the outdated copy, which must never be used once it misses changes.
                 if path.exists() {
@@ -248,20 +251,20 @@ impl RedbMetadataStore {
 
 /// Returns whether the copy has more commits than `meta.redb`. The file with more commits is
 /// authoritative, and `meta.redb` wins a tie.
-pub(super) fn copy_is_newer(files: &[Option<MetaFile>; 2]) -> bool {
-    let commits = |file: &Option<MetaFile>| file.as_ref().map(|file| file.counters().commits);
+pub(super) fn copy_is_newer(files: &[Option<MetadataDbFile>; 2]) -> bool {
+    let commits = |file: &Option<MetadataDbFile>| file.as_ref().map(|file| file.counters().commits);
     commits(&files[1]) > commits(&files[0])
 }
 
 impl LocalMetadataStore for RedbMetadataStore {
-    fn get(&self, key: &str) -> Result<Option<VersionedValue>, MetaError> {
+    fn get(&self, key: &str) -> Result<Option<VersionedValue>, LocalMetadataError> {
         match self.reverted().find(|(reverted, _)| *reverted == key) {
             Some((_, old)) => Ok(old.clone()),
             None => self.read(|file| file.get(key)),
         }
     }
 
-    fn list(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, MetaError> {
+    fn list(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, LocalMetadataError> {
         let mut found = self.read(|file| file.list(prefix))?;
         for (key, old) in self.reverted().filter(|(key, _)| key.starts_with(prefix)) {
             found.retain(|(other, _)| other != key);
@@ -271,14 +274,19 @@ impl LocalMetadataStore for RedbMetadataStore {
         Ok(found)
     }
 
-    fn list_keys(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, MetaError> {
+    fn list_keys(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, LocalMetadataError> {
         match self.reverted().any(|(key, _)| key.starts_with(prefix)) {
             true => self.list(prefix),
             false => self.read(|file| file.list_up_to(prefix, 0)),
         }
     }
 
-    fn put(&mut self, key: &str, value: Bytes, expected: Option<u64>) -> Result<u64, MetaError> {
+    fn put(
+        &mut self,
+        key: &str,
+        value: Bytes,
+        expected: Option<u64>,
+    ) -> Result<u64, LocalMetadataError> {
         check_size(key, &value)?;
         self.recover()?;
         let old = self.get(key)?;
@@ -290,21 +298,21 @@ impl LocalMetadataStore for RedbMetadataStore {
         self.write(new, one(key, old), counters).map(|()| version)
     }
 
-    fn delete(&mut self, key: &str, expected: Option<u64>) -> Result<(), MetaError> {
+    fn delete(&mut self, key: &str, expected: Option<u64>) -> Result<(), LocalMetadataError> {
         self.recover()?;
         let old = self.get(key)?;
         check_version(key, old.as_ref().map_or(0, |old| old.version), expected)?;
         if old.is_none() {
-            return Err(MetaError::Absent(key.into()));
+            return Err(LocalMetadataError::Absent(key.into()));
         }
         self.write(one(key, None), one(key, old), self.counters)
     }
 
-    fn new_epoch(&mut self) -> Result<u64, MetaError> {
+    fn new_epoch(&mut self) -> Result<u64, LocalMetadataError> {
         self.new_epochs(1).map(|epochs| epochs.start)
     }
 
-    fn recover(&mut self) -> Result<(), MetaError> {
+    fn recover(&mut self) -> Result<(), LocalMetadataError> {
         let [first, copy] = self.files.get_mut();
         if first.is_some() && (copy.is_some() || self.without_copy) && self.undo.is_none() {
             return Ok(());
@@ -326,7 +334,7 @@ impl LocalMetadataStore for RedbMetadataStore {
         let Some(mut source) = source.filter(|f| f.counters().commits >= self.counters.commits)
         else {
             damage.push(format!("{} has no intact copy", self.paths[0].display()));
-            return Err(MetaError::Damaged(damage.join("; ")));
+            return Err(LocalMetadataError::Damaged(damage.join("; ")));
         };
         if let Some(undo) = &self.undo
             && source.counters() != self.counters

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TrySendError, bounded};
-use vela_system::stalls::{STALLS, StallSubject};
+use vela_system::stalls::{MonitoredTaskKind, STALLS};
 
-use super::{LocalMetadataStore, MetaError, VersionedValue};
+use super::{LocalMetadataError, LocalMetadataStore, VersionedValue};
 use vela_system::RateLimitedWarning;
 
 /// Time between two attempts to recover a store that has failed.
@@ -16,18 +16,18 @@ const RECOVERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request for one [`LocalMetadataStore`] operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MetaRequest {
-    /// [`LocalMetadataStore::get`], answered by [`MetaReply::Value`].
+pub enum LocalMetadataRequest {
+    /// [`LocalMetadataStore::get`], answered by [`LocalMetadataResponse::Value`].
     Get {
         /// The key to read.
         key: String,
     },
-    /// [`LocalMetadataStore::list`], answered by [`MetaReply::List`].
+    /// [`LocalMetadataStore::list`], answered by [`LocalMetadataResponse::List`].
     List {
         /// The prefix of the keys to list.
         prefix: String,
     },
-    /// [`LocalMetadataStore::put`], answered by [`MetaReply::Version`].
+    /// [`LocalMetadataStore::put`], answered by [`LocalMetadataResponse::Version`].
     Put {
         /// The key to write.
         key: String,
@@ -36,20 +36,20 @@ pub enum MetaRequest {
         /// The version that the key must have, or `None` for an unconditional write.
         expected: Option<u64>,
     },
-    /// [`LocalMetadataStore::delete`], answered by [`MetaReply::Deleted`].
+    /// [`LocalMetadataStore::delete`], answered by [`LocalMetadataResponse::Deleted`].
     Delete {
         /// The key to delete.
         key: String,
         /// The version that the key must have, or `None` for an unconditional delete.
         expected: Option<u64>,
     },
-    /// [`LocalMetadataStore::new_epoch`], answered by [`MetaReply::Epoch`].
+    /// [`LocalMetadataStore::new_epoch`], answered by [`LocalMetadataResponse::Epoch`].
     NewEpoch,
 }
 
-/// The response to a [`MetaRequest`].
+/// The response to a [`LocalMetadataRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MetaReply {
+pub enum LocalMetadataResponse {
     /// The key's value, or `None` if the key does not exist.
     Value(Option<VersionedValue>),
     /// The matching keys and their values.
@@ -63,21 +63,21 @@ pub enum MetaReply {
 }
 
 /// The response to a metadata request, or its error.
-pub type MetaResult = Result<MetaReply, MetaError>;
+pub type LocalMetadataResult = Result<LocalMetadataResponse, LocalMetadataError>;
 
-type MetaReplyCallback = Box<dyn FnOnce(MetaResult) + Send>;
+type LocalMetadataCallback = Box<dyn FnOnce(LocalMetadataResult) + Send>;
 
-enum MetaServiceJob {
-    Run(MetaRequest, MetaReplyCallback),
-    Keys(String, MetaReplyCallback),
+enum LocalMetadataJob {
+    Run(LocalMetadataRequest, LocalMetadataCallback),
+    Keys(String, LocalMetadataCallback),
     Stop,
 }
 
 /// The status of a metadata store, for health checks and metrics.
 #[derive(Debug, Clone, Default)]
-pub struct MetaStatus {
+pub struct LocalMetadataStatus {
     /// The error that currently prevents writes, if any.
-    pub failure: Option<MetaError>,
+    pub failure: Option<LocalMetadataError>,
     /// The start time of the operation in progress, if any.
     pub busy_since: Option<Instant>,
     /// Number of operations that failed because the disk was full.
@@ -88,29 +88,29 @@ pub struct MetaStatus {
     pub changes: u64,
 }
 
-fn lock(status: &Mutex<MetaStatus>) -> MutexGuard<'_, MetaStatus> {
+fn lock(status: &Mutex<LocalMetadataStatus>) -> MutexGuard<'_, LocalMetadataStatus> {
     status.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Handle to the metadata store's thread. When the handle is dropped, queued requests are still
 /// executed.
 #[derive(Debug)]
-pub struct MetaService {
-    jobs: Sender<MetaServiceJob>,
+pub struct LocalMetadataService {
+    jobs: Sender<LocalMetadataJob>,
     thread: Option<JoinHandle<()>>,
-    status: Arc<Mutex<MetaStatus>>,
+    status: Arc<Mutex<LocalMetadataStatus>>,
 }
 
-impl MetaService {
+impl LocalMetadataService {
     /// Starts the metadata thread. At most `requests_max` requests are queued; further requests are
     /// rejected with `Backpressure`.
     pub fn spawn(
         meta: Box<dyn LocalMetadataStore>,
         requests_max: usize,
-    ) -> Result<Self, MetaError> {
+    ) -> Result<Self, LocalMetadataError> {
         let (jobs, receiver) = bounded(requests_max.max(1));
         let status = Arc::default();
-        let worker = MetaServiceWorker {
+        let worker = LocalMetadataWorker {
             meta,
             status: Arc::clone(&status),
             complaint: RateLimitedWarning::default(),
@@ -118,7 +118,9 @@ impl MetaService {
         let thread = std::thread::Builder::new()
             .name("meta".into())
             .spawn(move || worker.serve(&receiver))
-            .map_err(|e| MetaError::Unavailable(format!("starting the metadata thread: {e}")))?;
+            .map_err(|e| {
+                LocalMetadataError::Unavailable(format!("starting the metadata thread: {e}"))
+            })?;
         Ok(Self {
             jobs,
             thread: Some(thread),
@@ -127,10 +129,10 @@ impl MetaService {
     }
 
     /// Returns the status of the store. Never blocks on disk IO.
-    pub fn status(&self) -> MetaStatus {
+    pub fn status(&self) -> LocalMetadataStatus {
         let mut status = lock(&self.status).clone();
         if self.thread.as_ref().is_none_or(JoinHandle::is_finished) {
-            status.failure = Some(MetaError::Closed);
+            status.failure = Some(LocalMetadataError::Closed);
         }
         status
     }
@@ -138,35 +140,35 @@ impl MetaService {
     /// Submits a request; `done` is called with the outcome on the service's thread and must not block.
     pub fn request(
         &self,
-        request: MetaRequest,
-        done: impl FnOnce(MetaResult) + Send + 'static,
-    ) -> Result<(), MetaError> {
-        self.submit(MetaServiceJob::Run(request, Box::new(done)))
+        request: LocalMetadataRequest,
+        done: impl FnOnce(LocalMetadataResult) + Send + 'static,
+    ) -> Result<(), LocalMetadataError> {
+        self.submit(LocalMetadataJob::Run(request, Box::new(done)))
     }
 
-    /// Submits a [`LocalMetadataStore::list_keys`] request. `done` receives a [`MetaReply::List`] on the
+    /// Submits a [`LocalMetadataStore::list_keys`] request. `done` receives a [`LocalMetadataResponse::List`] on the
     /// service's thread and must not block.
     pub fn list_keys(
         &self,
         prefix: String,
-        done: impl FnOnce(MetaResult) + Send + 'static,
-    ) -> Result<(), MetaError> {
-        self.submit(MetaServiceJob::Keys(prefix, Box::new(done)))
+        done: impl FnOnce(LocalMetadataResult) + Send + 'static,
+    ) -> Result<(), LocalMetadataError> {
+        self.submit(LocalMetadataJob::Keys(prefix, Box::new(done)))
     }
 
-    fn submit(&self, job: MetaServiceJob) -> Result<(), MetaError> {
+    fn submit(&self, job: LocalMetadataJob) -> Result<(), LocalMetadataError> {
         self.jobs.try_send(job).map_err(|e| match e {
-            TrySendError::Full(_) => MetaError::Backpressure,
-            TrySendError::Disconnected(_) => MetaError::Closed,
+            TrySendError::Full(_) => LocalMetadataError::Backpressure,
+            TrySendError::Disconnected(_) => LocalMetadataError::Closed,
         })
     }
 }
 
-impl Drop for MetaService {
+impl Drop for LocalMetadataService {
     fn drop(&mut self) {
         let stopped = self
             .jobs
-            .send_timeout(MetaServiceJob::Stop, Duration::from_secs(1));
+            .send_timeout(LocalMetadataJob::Stop, Duration::from_secs(1));
         if let Some(thread) = self.thread.take().filter(|_| stopped.is_ok())
             && thread.join().is_err()
         {
@@ -176,40 +178,40 @@ impl Drop for MetaService {
 }
 
 /// State of the thread that executes metadata requests.
-struct MetaServiceWorker {
+struct LocalMetadataWorker {
     meta: Box<dyn LocalMetadataStore>,
-    status: Arc<Mutex<MetaStatus>>,
+    status: Arc<Mutex<LocalMetadataStatus>>,
     complaint: RateLimitedWarning,
 }
 
-impl MetaServiceWorker {
-    fn serve(mut self, jobs: &Receiver<MetaServiceJob>) {
+impl LocalMetadataWorker {
+    fn serve(mut self, jobs: &Receiver<LocalMetadataJob>) {
         let mut recovery_due = None;
         loop {
             let job = match recovery_due {
                 Some(due) => jobs.recv_deadline(due),
                 None => jobs.recv().map_err(RecvTimeoutError::from),
             };
-            let _activity = STALLS.watch(StallSubject::this_thread());
+            let _activity = STALLS.watch(MonitoredTaskKind::this_thread());
             lock(&self.status).busy_since = Some(Instant::now());
             if recovery_due.take_if(|due| *due <= Instant::now()).is_some() {
                 self.recover();
             }
             match job {
-                Ok(MetaServiceJob::Run(request, done)) => {
+                Ok(LocalMetadataJob::Run(request, done)) => {
                     let changes = matches!(
                         request,
-                        MetaRequest::Put { .. } | MetaRequest::Delete { .. }
+                        LocalMetadataRequest::Put { .. } | LocalMetadataRequest::Delete { .. }
                     );
                     let result = self.run(|meta| run(meta, request.clone()));
                     lock(&self.status).changes += u64::from(changes);
                     done(result);
                 }
-                Ok(MetaServiceJob::Keys(prefix, done)) => {
-                    done(self.run(|meta| meta.list_keys(&prefix).map(MetaReply::List)))
+                Ok(LocalMetadataJob::Keys(prefix, done)) => {
+                    done(self.run(|meta| meta.list_keys(&prefix).map(LocalMetadataResponse::List)))
                 }
                 Err(RecvTimeoutError::Timeout) => {}
-                Ok(MetaServiceJob::Stop) | Err(RecvTimeoutError::Disconnected) => break,
+                Ok(LocalMetadataJob::Stop) | Err(RecvTimeoutError::Disconnected) => break,
             }
             let mut status = lock(&self.status);
             status.busy_since = None;
@@ -220,13 +222,16 @@ impl MetaServiceWorker {
     }
 
     /// Executes a request. After an IO error, retries it once if the store recovers.
-    fn run(&mut self, request: impl Fn(&mut dyn LocalMetadataStore) -> MetaResult) -> MetaResult {
+    fn run(
+        &mut self,
+        request: impl Fn(&mut dyn LocalMetadataStore) -> LocalMetadataResult,
+    ) -> LocalMetadataResult {
         let error = match request(self.meta.as_mut()) {
             Err(error) if error.is_storage_failure() => error,
             result => return result,
         };
         self.count(&error);
-        if !self.recover() || matches!(error, MetaError::Full(_)) {
+        if !self.recover() || matches!(error, LocalMetadataError::Full(_)) {
             return Err(error);
         }
         request(self.meta.as_mut()).inspect_err(|error| {
@@ -237,12 +242,12 @@ impl MetaServiceWorker {
         })
     }
 
-    fn count(&mut self, error: &MetaError) {
+    fn count(&mut self, error: &LocalMetadataError) {
         self.complaint
             .say(|| format!("a metadata operation failed: {error}"));
         let mut status = lock(&self.status);
         match error {
-            MetaError::Full(_) => status.disk_full_errors += 1,
+            LocalMetadataError::Full(_) => status.disk_full_errors += 1,
             _ => status.io_errors += 1,
         }
     }
@@ -263,19 +268,19 @@ impl MetaServiceWorker {
     }
 }
 
-fn run(meta: &mut dyn LocalMetadataStore, request: MetaRequest) -> MetaResult {
+fn run(meta: &mut dyn LocalMetadataStore, request: LocalMetadataRequest) -> LocalMetadataResult {
     Ok(match request {
-        MetaRequest::Get { key } => MetaReply::Value(meta.get(&key)?),
-        MetaRequest::List { prefix } => MetaReply::List(meta.list(&prefix)?),
-        MetaRequest::Put {
+        LocalMetadataRequest::Get { key } => LocalMetadataResponse::Value(meta.get(&key)?),
+        LocalMetadataRequest::List { prefix } => LocalMetadataResponse::List(meta.list(&prefix)?),
+        LocalMetadataRequest::Put {
             key,
             value,
             expected,
-        } => MetaReply::Version(meta.put(&key, value, expected)?),
-        MetaRequest::Delete { key, expected } => {
+        } => LocalMetadataResponse::Version(meta.put(&key, value, expected)?),
+        LocalMetadataRequest::Delete { key, expected } => {
             meta.delete(&key, expected)?;
-            MetaReply::Deleted
+            LocalMetadataResponse::Deleted
         }
-        MetaRequest::NewEpoch => MetaReply::Epoch(meta.new_epoch()?),
+        LocalMetadataRequest::NewEpoch => LocalMetadataResponse::Epoch(meta.new_epoch()?),
     })
 }

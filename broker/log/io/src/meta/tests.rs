@@ -26,7 +26,7 @@ fn compare_and_set(meta: &mut dyn LocalMetadataStore) {
     let again = meta.put("a/x", "2".into(), Some(0));
     assert_eq!(
         again,
-        Err(MetaError::Conflict {
+        Err(LocalMetadataError::Conflict {
             key: "a/x".into(),
             expected: 0,
             found: one
@@ -36,7 +36,7 @@ fn compare_and_set(meta: &mut dyn LocalMetadataStore) {
     assert!(two > one);
     assert!(matches!(
         meta.put("a/x", "3".into(), Some(one)),
-        Err(MetaError::Conflict { .. })
+        Err(LocalMetadataError::Conflict { .. })
     ));
     assert_eq!(
         meta.get("a/x").unwrap(),
@@ -47,12 +47,12 @@ fn compare_and_set(meta: &mut dyn LocalMetadataStore) {
     );
     assert!(matches!(
         meta.delete("a/x", Some(one)),
-        Err(MetaError::Conflict { .. })
+        Err(LocalMetadataError::Conflict { .. })
     ));
     meta.delete("a/x", Some(two)).unwrap();
     assert_eq!(
         meta.delete("a/x", None),
-        Err(MetaError::Absent("a/x".into()))
+        Err(LocalMetadataError::Absent("a/x".into()))
     );
     assert_eq!(meta.get("a/x").unwrap(), None);
     assert!(
@@ -69,12 +69,12 @@ fn compare_and_set(meta: &mut dyn LocalMetadataStore) {
     let long = "k".repeat(KEY_LEN_MAX + 1);
     assert!(matches!(
         meta.put(&long, Bytes::new(), None),
-        Err(MetaError::TooLarge { .. })
+        Err(LocalMetadataError::TooLarge { .. })
     ));
     let large = Bytes::from(vec![0; VALUE_LEN_MAX + 1]);
     assert!(matches!(
         meta.put("k", large, None),
-        Err(MetaError::TooLarge { .. })
+        Err(LocalMetadataError::TooLarge { .. })
     ));
 }
 
@@ -139,20 +139,25 @@ struct Slow {
 }
 
 impl LocalMetadataStore for Slow {
-    fn get(&self, key: &str) -> Result<Option<VersionedValue>, MetaError> {
+    fn get(&self, key: &str) -> Result<Option<VersionedValue>, LocalMetadataError> {
         self.permits.recv().unwrap();
         self.inner.get(key)
     }
-    fn list(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, MetaError> {
+    fn list(&self, prefix: &str) -> Result<Vec<(String, VersionedValue)>, LocalMetadataError> {
         self.inner.list(prefix)
     }
-    fn put(&mut self, key: &str, value: Bytes, expected: Option<u64>) -> Result<u64, MetaError> {
+    fn put(
+        &mut self,
+        key: &str,
+        value: Bytes,
+        expected: Option<u64>,
+    ) -> Result<u64, LocalMetadataError> {
         self.inner.put(key, value, expected)
     }
-    fn delete(&mut self, key: &str, expected: Option<u64>) -> Result<(), MetaError> {
+    fn delete(&mut self, key: &str, expected: Option<u64>) -> Result<(), LocalMetadataError> {
         self.inner.delete(key, expected)
     }
-    fn new_epoch(&mut self) -> Result<u64, MetaError> {
+    fn new_epoch(&mut self) -> Result<u64, LocalMetadataError> {
         self.inner.new_epoch()
     }
 }
@@ -161,22 +166,22 @@ impl LocalMetadataStore for Slow {
 fn the_service_bounds_its_queue_and_answers_in_order() {
     let (permit, permits) = crossbeam_channel::unbounded();
     let inner = MemoryMetadataStore::default();
-    let service = MetaService::spawn(Box::new(Slow { inner, permits }), 2).unwrap();
+    let service = LocalMetadataService::spawn(Box::new(Slow { inner, permits }), 2).unwrap();
     let (reply, replies) = crossbeam_channel::unbounded();
     let request = |token: u64, request| {
         let reply = reply.clone();
         service.request(request, move |result| reply.send((token, result)).unwrap())
     };
-    request(1, MetaRequest::Get { key: "a".into() }).unwrap();
+    request(1, LocalMetadataRequest::Get { key: "a".into() }).unwrap();
     // The thread takes the first request, two more are queued, and the next is rejected.
     let mut accepted = 1;
     let mut refused = false;
     let deadline = std::time::Instant::now() + Duration::from_secs(60);
     while std::time::Instant::now() < deadline {
-        match request(2, MetaRequest::NewEpoch) {
+        match request(2, LocalMetadataRequest::NewEpoch) {
             Ok(()) => accepted += 1,
             Err(error) => {
-                assert_eq!(error, MetaError::Backpressure);
+                assert_eq!(error, LocalMetadataError::Backpressure);
                 refused = true;
                 if accepted == 3 {
                     break;
@@ -188,9 +193,12 @@ fn the_service_bounds_its_queue_and_answers_in_order() {
     assert_eq!((accepted, refused), (3, true));
     permit.send(()).unwrap();
     let replies = [(); 3].map(|()| replies.recv_timeout(Duration::from_secs(60)).unwrap());
-    assert_eq!(replies[0], (1, Ok(MetaReply::Value(None))));
+    assert_eq!(replies[0], (1, Ok(LocalMetadataResponse::Value(None))));
     assert_eq!(
         replies[1..],
-        [(2, Ok(MetaReply::Epoch(1))), (2, Ok(MetaReply::Epoch(2)))]
+        [
+            (2, Ok(LocalMetadataResponse::Epoch(1))),
+            (2, Ok(LocalMetadataResponse::Epoch(2)))
+        ]
     );
 }

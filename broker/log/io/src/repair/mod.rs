@@ -15,7 +15,7 @@ use vela_log::stored::StoredShard;
 use vela_log::{Format, TopicState};
 
 use crate::file::{
-    BlockingFileIo, OffloadedFileReader, ShardRepairWriter, StoredShardFiles, TableIoWorker,
+    BlockingIoBackend, OffloadedFileReader, ShardRepairWriter, StoredShardFiles, TableWorkerCaches,
 };
 
 /// A shard of a data directory that has been checked and can now be repaired.
@@ -88,7 +88,7 @@ impl CheckedShardDir {
         let (files, first_seq, worker) = (
             &self.files,
             self.checked.next_seq(),
-            TableIoWorker::new(BlockingFileIo),
+            TableWorkerCaches::new(BlockingIoBackend),
         );
         let tables = &worker.offline(&files.dir, files.inventory().shard);
         let mut rewrite = ShardRepairWriter::new(files, epoch, first_seq);

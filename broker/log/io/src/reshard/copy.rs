@@ -2,12 +2,12 @@
 //! each old log.
 
 use super::ReshardError;
-use super::plan::{CopyProgressMeter, CopyTargetShard, ReshardedTopic, SourceShard};
+use super::plan::{CopyProgressTracker, CopyTargetShard, ReshardedTopic, SourceShard};
 use vela_log::block::Block;
 use vela_log::record::{entry_data, entry_head, entry_of};
 use vela_log::stored::{StoredShard, VerifiedBlockReader};
 use vela_log::wal::WalError;
-use vela_log::{LogRecord, Position, RecordTooLarge, ShardConfig, ShardLog, TopicId};
+use vela_log::{LogRecord, Position, RecordTooLargeError, ShardConfig, ShardLog, TopicId};
 
 /// The source of an entry: the index of the old shard and a block number in its log. Sorts in copy
 /// order.
@@ -18,7 +18,7 @@ type SourceBlockRef = (usize, u64);
 pub(super) async fn copy_unsorted(
     sources: &[SourceShard<impl StoredShard>],
     writers: &mut [ReshardLogWriter<impl CopyTargetShard>],
-    meter: &CopyProgressMeter<'_>,
+    meter: &CopyProgressTracker<'_>,
 ) -> Result<(), ReshardError> {
     for (number, source) in sources.iter().enumerate() {
         let mut wanted = Vec::from_iter(writers.iter().flat_map(|writer| writer.wanted(number)));
@@ -185,7 +185,7 @@ fn origin(topics: &[ReshardedTopic], topic: TopicId, at: Position) -> Option<Sou
     Some((topic.source, topic.state.ledgers.locate(at)?.seq))
 }
 
-fn too_large(RecordTooLarge { bytes, max }: RecordTooLarge) -> WalError {
+fn too_large(RecordTooLargeError { bytes, max }: RecordTooLargeError) -> WalError {
     WalError::TooLarge { bytes, max }
 }
 

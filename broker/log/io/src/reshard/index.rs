@@ -4,28 +4,28 @@ use rustc_hash::FxHashMap;
 
 use super::ReshardError;
 use super::copy::entries;
-use super::plan::{CopyProgressMeter, CopyTargetShard, ReshardedTopic, SourceShard};
+use super::plan::{CopyProgressTracker, CopyTargetShard, ReshardedTopic, SourceShard};
 use super::table::{SortedLedgerSizes, copy_sorted, read_back, written};
 use vela_log::block::Block;
 use vela_log::ledgers::ENTRY_OVERHEAD;
 use vela_log::sorted::SortedTableList;
 use vela_log::stored::StoredShard;
 use vela_log::wal::Checkpoint;
-use vela_log::{EntryExtent, Feature, LedgerInfo, TopicId, TopicState, catalog, checkpoint};
+use vela_log::{BlockEntryRange, Feature, LedgerInfo, TopicId, TopicState, catalog, checkpoint};
 
 /// The entries of one ledger in the new log.
 #[derive(Default)]
 struct CopiedLedger {
     /// The ledger's extents (runs of consecutive entries in one block), each with the id of the
     /// entry that follows it.
-    extents: Vec<(EntryExtent, i64)>,
+    extents: Vec<(BlockEntryRange, i64)>,
     bytes: u64,
 }
 
 impl CopiedLedger {
     /// Returns the extents (consecutive entries in one log block) in entry order, or `None` unless
     /// they cover exactly the ledger's entries that are not in a sorted table.
-    fn extents(&mut self, ledger: &LedgerInfo) -> Option<Vec<EntryExtent>> {
+    fn extents(&mut self, ledger: &LedgerInfo) -> Option<Vec<BlockEntryRange>> {
         let mut extents = std::mem::take(&mut self.extents);
         extents.sort_unstable_by_key(|(extent, _)| extent.first);
         let end = (extents.iter()).try_fold(ledger.sorted.entries, |next, (extent, end)| {
@@ -35,7 +35,7 @@ impl CopiedLedger {
     }
 }
 
-type CopiedLedgers = FxHashMap<(TopicId, i64), CopiedLedger>;
+type CopiedLedgerMap = FxHashMap<(TopicId, i64), CopiedLedger>;
 
 /// Completes a new shard whose log is written, by writing its sorted table, the catalog files that
 /// store its idle topics, and its checkpoint.
@@ -43,9 +43,9 @@ pub(super) async fn complete_shard(
     mut new: impl CopyTargetShard,
     mut topics: Vec<ReshardedTopic>,
     sources: &[SourceShard<impl StoredShard>],
-    meter: &CopyProgressMeter<'_>,
+    meter: &CopyProgressTracker<'_>,
 ) -> Result<(), ReshardError> {
-    let (mut ledgers, mut upto) = (CopiedLedgers::default(), 0);
+    let (mut ledgers, mut upto) = (CopiedLedgerMap::default(), 0);
     let take = |block: &Block| {
         index_block(&mut ledgers, block);
         upto = block.seq();
@@ -94,7 +94,7 @@ pub(super) async fn complete_shard(
 fn relocate(
     state: &mut TopicState,
     sorted: &SortedLedgerSizes,
-    log: &mut CopiedLedgers,
+    log: &mut CopiedLedgerMap,
 ) -> Option<()> {
     let (id, ledgers) = (state.id, &mut state.ledgers);
     ledgers.replace_extents(|ledger| log.entry((id, ledger.id)).or_default().extents(ledger))?;
@@ -118,7 +118,7 @@ fn relocate(
     })
 }
 
-fn index_block(ledgers: &mut CopiedLedgers, block: &Block) {
+fn index_block(ledgers: &mut CopiedLedgerMap, block: &Block) {
     let seq = block.seq();
     for entry in entries(block) {
         let found = ledgers.entry((entry.topic, entry.at.ledger)).or_default();
@@ -130,7 +130,7 @@ fn index_block(ledgers: &mut CopiedLedgers, block: &Block) {
                 *end += 1;
             }
             _ => found.extents.push((
-                EntryExtent {
+                BlockEntryRange {
                     seq,
                     first: number as u32,
                     offset: entry.offset,

@@ -9,13 +9,13 @@ use super::copy::entries;
 use super::plan::{CopyProgressCallback, CopyTargetShard, NewShardParams, ReshardPlan};
 use super::{ReshardError, ReshardSummary};
 use crate::file::{
-    BlockingFileIo, FileWal, FileWalOptions, SyncMode, TableIoWorker, in_file, random_nonce,
+    BlockingIoBackend, FileWal, FileWalOptions, SyncMode, TableWorkerCaches, in_file, random_nonce,
     shard_dir, table_files,
 };
 use vela_log::block::Block;
-use vela_log::sorted::{ShardFileAccess, SortedTableList, TableOutputParams};
+use vela_log::sorted::{ShardFileSystem, SortedTableList, TableOutputParams};
 use vela_log::stored::StoredShard;
-use vela_log::wal::{Checkpoint, Wal, WalError, WalEvent, WalRecovery};
+use vela_log::wal::{Checkpoint, Wal, WalError, WalEvent, WalRecoveryData};
 use vela_log::{Format, Position, TopicId, checkpoint};
 
 /// Writes the new shards of `plan` into `dir`, or resumes doing so. The two `epochs` must be
@@ -53,13 +53,13 @@ pub async fn write_shards(
             log: Some(log),
             checking: &checking,
             earlier: None,
-            worker: TableIoWorker::new(BlockingFileIo),
+            worker: TableWorkerCaches::new(BlockingIoBackend),
         }))
     };
     plan.copy(open, progress).await
 }
 
-fn last_entry(log: &mut WalRecovery) -> Result<Option<(TopicId, Position)>, WalError> {
+fn last_entry(log: &mut WalRecoveryData) -> Result<Option<(TopicId, Position)>, WalError> {
     for seq in (log.first_seq..=log.last_seq).rev() {
         let block = log.blocks(seq).next().ok_or(WalError::Absent)??;
         if let Some(entry) = entries(&block).last() {
@@ -79,7 +79,7 @@ struct NewShardFolder<'a> {
     checking: &'a ReshardLogOpener<'a>,
     /// The checkpoint written by an earlier, interrupted attempt.
     earlier: Option<Checkpoint>,
-    worker: TableIoWorker<BlockingFileIo>,
+    worker: TableWorkerCaches<BlockingIoBackend>,
 }
 
 impl CopyTargetShard for NewShardFolder<'_> {
@@ -122,7 +122,7 @@ impl CopyTargetShard for NewShardFolder<'_> {
         Ok(None)
     }
 
-    fn disk(&self, _: &SortedTableList) -> impl ShardFileAccess {
+    fn disk(&self, _: &SortedTableList) -> impl ShardFileSystem {
         self.worker
             .offline(&shard_dir(self.checking.dir, self.shard), self.shard)
     }
@@ -173,7 +173,7 @@ impl<'a> ReshardLogOpener<'a> {
         }
     }
 
-    pub(super) fn open(&self, shard: u32) -> Result<(BlockingFileWal, WalRecovery), WalError> {
+    pub(super) fn open(&self, shard: u32) -> Result<(BlockingFileWal, WalRecoveryData), WalError> {
         let (wal, recovery) = FileWal::open(self.dir, shard, self.epoch, self.options.clone())?;
         Ok((BlockingFileWal(wal), recovery))
     }

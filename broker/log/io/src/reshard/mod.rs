@@ -28,10 +28,10 @@ pub use self::plan::{CopyProgressCallback, CopyTargetShard, NewShardParams, Resh
 use super::REMEDY;
 use super::file::{FileWal, FileWalOptions, OffloadedFileReader, StoredShardFiles, shard_dir};
 use super::lock::DataDir;
-use super::meta::{LocalMetadataStore, MetaError};
+use super::meta::{LocalMetadataError, LocalMetadataStore};
 use bytes::Bytes;
 use vela_log::sorted::run_to_completion;
-use vela_log::wal::{WalError, WalRecovery};
+use vela_log::wal::{WalError, WalRecoveryData};
 use vela_log::{Position, RecoverError};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
 
@@ -46,7 +46,7 @@ pub enum ReshardError {
     Recover(#[from] RecoverError),
     /// The metadata store failed.
     #[error(transparent)]
-    Meta(#[from] MetaError),
+    Meta(#[from] LocalMetadataError),
     /// A file system operation failed.
     #[error(transparent)]
     Io(#[from] std::io::Error),
@@ -110,7 +110,7 @@ impl StagedShards {
     ///
     /// # Errors
     /// Fails if the log cannot be read.
-    pub fn open(&self, shard: u32) -> Result<(PathBuf, WalRecovery), WalError> {
+    pub fn open(&self, shard: u32) -> Result<(PathBuf, WalRecoveryData), WalError> {
         let (_, log) = ReshardLogOpener::new(&self.dir, self.epoch, &self.options).open(shard)?;
         Ok((shard_dir(&self.dir, shard), log))
     }
@@ -126,7 +126,7 @@ impl StagedShards {
 
 /// The lowest epoch and ledger id that a copy may use without reusing any from its source.
 #[derive(Clone, Copy, Debug)]
-pub struct CopyIdFloors {
+pub struct CopyIdLowerBounds {
     /// A log epoch number higher than any that the source shards have used. Generated producer
     /// names contain the epoch.
     pub epoch: u64,
@@ -167,12 +167,12 @@ impl ReshardPlan<StoredShardFiles> {
         &self,
         data: &DataDir,
         meta: &mut dyn LocalMetadataStore,
-    ) -> Result<(Bytes, CopyIdFloors), ReshardError> {
+    ) -> Result<(Bytes, CopyIdLowerBounds), ReshardError> {
         let epoch = meta.new_epoch()?;
         retire_ledger_ids(meta, data.shards(), self.newest_ledger(), epoch)?;
         let token = staging::token(&staging::begin(data, self.shards())?)?;
         let ledger = ledger_floor(meta, epoch)?;
-        Ok((token, CopyIdFloors { epoch, ledger }))
+        Ok((token, CopyIdLowerBounds { epoch, ledger }))
     }
 
     /// Replaces the directory's shards with the new shards, or resumes doing so.
@@ -261,7 +261,7 @@ fn retire_ledger_ids(
     shards: u32,
     newest: i64,
     epoch: u64,
-) -> Result<(), MetaError> {
+) -> Result<(), LocalMetadataError> {
     let unreserved = ledger_floor(meta, epoch)?;
     let (mut floor, mut keys) = (newest.saturating_add(1), Vec::new());
     for key in (0..shards).map(|shard| Table::Ledgers.key(shard)) {
@@ -277,13 +277,13 @@ fn retire_ledger_ids(
 ///
 /// # Errors
 /// Fails if the metadata store cannot be read.
-pub fn ledger_floor(meta: &dyn LocalMetadataStore, epoch: u64) -> Result<i64, MetaError> {
+pub fn ledger_floor(meta: &dyn LocalMetadataStore, epoch: u64) -> Result<i64, LocalMetadataError> {
     // Older builds did not reserve ledger ids, and assigned them from `epoch << 24` upwards.
     let by_epoch = i64::try_from(epoch << 24).unwrap_or(i64::MAX);
     Ok(number(meta, LEDGER_FLOOR)?.unwrap_or(by_epoch))
 }
 
-fn number(meta: &dyn LocalMetadataStore, key: &str) -> Result<Option<i64>, MetaError> {
+fn number(meta: &dyn LocalMetadataStore, key: &str) -> Result<Option<i64>, LocalMetadataError> {
     Ok(meta
         .get(key)?
         .and_then(|found| std::str::from_utf8(&found.value).ok()?.parse().ok()))

@@ -7,7 +7,7 @@ use std::cell::Cell;
 
 use rustc_hash::FxHashMap;
 use vela_log::block::Block;
-use vela_log::sorted::{ShardFileAccess, SortedTableList, TableOutputParams};
+use vela_log::sorted::{ShardFileSystem, SortedTableList, TableOutputParams};
 use vela_log::stored::{self, StoredShard};
 use vela_log::wal::Checkpoint;
 use vela_log::{Format, Position, TopicId, TopicState};
@@ -61,9 +61,9 @@ pub trait CopyTargetShard {
     /// new sorted table can be written.
     fn earlier_tables(&mut self) -> Result<Option<SortedTableList>, ReshardError>;
 
-    /// Returns a `ShardFileAccess` that writes the files of a new sorted table and reads the files
+    /// Returns a `ShardFileSystem` that writes the files of a new sorted table and reads the files
     /// of `tables`.
-    fn disk(&self, tables: &SortedTableList) -> impl ShardFileAccess;
+    fn disk(&self, tables: &SortedTableList) -> impl ShardFileSystem;
 
     /// Stores `checkpoint`, which completes the shard.
     async fn commit(self, checkpoint: Checkpoint) -> Result<(), ReshardError>;
@@ -199,7 +199,7 @@ impl<S: StoredShard> ReshardPlan<S> {
         };
         let topics = self.targets.iter().flatten();
         let entries = topics.map(|it| it.state.ledgers.entries()).sum();
-        let meter = CopyProgressMeter {
+        let meter = CopyProgressTracker {
             entries: Cell::new(0),
             bytes: Cell::new(0),
             total: self.targets.iter().map(|it| bytes(it)).sum(),
@@ -231,7 +231,7 @@ impl<S: StoredShard> ReshardPlan<S> {
 }
 
 /// Tracks and reports the progress of a copy.
-pub(super) struct CopyProgressMeter<'a> {
+pub(super) struct CopyProgressTracker<'a> {
     /// Number of entries copied by this attempt.
     entries: Cell<u64>,
     bytes: Cell<u64>,
@@ -239,7 +239,7 @@ pub(super) struct CopyProgressMeter<'a> {
     progress: CopyProgressCallback<'a>,
 }
 
-impl CopyProgressMeter<'_> {
+impl CopyProgressTracker<'_> {
     pub(super) fn count(&self, entry: &[u8]) {
         self.entries.update(|entries| entries + 1);
         self.bytes.update(|bytes| bytes + entry.len() as u64);

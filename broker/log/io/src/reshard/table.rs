@@ -9,13 +9,13 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 
 use super::ReshardError;
-use super::plan::{CopyProgressMeter, ReshardedTopic, SourceShard};
+use super::plan::{CopyProgressTracker, ReshardedTopic, SourceShard};
 use vela_log::sorted::{
-    ShardFileAccess, SortedTableList, StoredEntry, TableIndexRow, TableListChange,
+    ShardFileSystem, SortedTableList, StoredEntry, TableIndexRow, TableListChange,
     TableOutputParams, TableWriter,
 };
 use vela_log::stored::rows::{MergedIndexRows, sorted_part, whole_piece};
-use vela_log::stored::{StoredShard, StrictReadOnlyDisk};
+use vela_log::stored::{StoredShard, StrictReadOnlyFileSystem};
 use vela_log::wal::WalError;
 use vela_log::{Position, TopicId};
 
@@ -35,17 +35,23 @@ pub(super) type SortedLedgerSizes = FxHashMap<(TopicId, i64), SortedLedgerSize>;
 pub(super) async fn copy_sorted(
     sources: &[SourceShard<impl StoredShard>],
     topics: &[ReshardedTopic],
-    disk: &impl ShardFileAccess,
+    disk: &impl ShardFileSystem,
     output: TableOutputParams,
-    meter: &CopyProgressMeter<'_>,
+    meter: &CopyProgressTracker<'_>,
 ) -> Result<SortedTableList, ReshardError> {
     let (mut writer, mut level) = (TableWriter::new(disk, output), 0);
     for topics in topics.chunk_by(|a, b| a.source == b.source) {
         let source = topics.first().and_then(|topic| sources.get(topic.source));
         let source = source.ok_or(WalError::Absent)?;
-        let (tables, old) = (source.tables.all(), StrictReadOnlyDisk(&source.stored));
+        let (tables, old) = (
+            source.tables.all(),
+            StrictReadOnlyFileSystem(&source.stored),
+        );
         level = tables.iter().map(|it| it.level).fold(level, u8::max);
-        let (mut rows, mut before) = (MergedIndexRows::new(tables), LedgerBytesSoFar::default());
+        let (mut rows, mut before) = (
+            MergedIndexRows::new(tables),
+            CumulativeLedgerSize::default(),
+        );
         while let Some(row) = rows.next(&old).await? {
             let index = topics.binary_search_by_key(&row.topic, |topic| topic.old_id);
             if let Some(topic) = index.ok().and_then(|index| topics.get(index)) {
@@ -65,7 +71,7 @@ pub(super) async fn copy_sorted(
 
 /// The topic and ledger of the last copied entry, and the ledger's cumulative size in bytes up to
 /// and including that entry.
-type LedgerBytesSoFar = Option<((TopicId, i64), u64)>;
+type CumulativeLedgerSize = Option<((TopicId, i64), u64)>;
 
 pub(super) fn written(error: WalError) -> ReshardError {
     match error {
@@ -77,12 +83,12 @@ pub(super) fn written(error: WalError) -> ReshardError {
 /// Copies the untrimmed entries of one index row of an old sorted table (consecutive entries of one
 /// ledger) into the new table.
 async fn copy_piece(
-    old: &impl ShardFileAccess,
+    old: &impl ShardFileSystem,
     row: &TableIndexRow,
     ReshardedTopic { state, .. }: &ReshardedTopic,
-    before: &mut LedgerBytesSoFar,
-    writer: &mut TableWriter<'_, impl ShardFileAccess>,
-    meter: &CopyProgressMeter<'_>,
+    before: &mut CumulativeLedgerSize,
+    writer: &mut TableWriter<'_, impl ShardFileSystem>,
+    meter: &CopyProgressTracker<'_>,
 ) -> Result<(), ReshardError> {
     let wanted = sorted_part(row, &state.ledgers);
     let ledger = state.ledgers.ledger(row.ledger);
@@ -121,10 +127,10 @@ async fn copy_piece(
 /// Reads a new shard's entire sorted table back, and verifies that it contains exactly the entries
 /// that its topics expect there.
 pub(super) async fn read_back(
-    disk: &impl ShardFileAccess,
+    disk: &impl ShardFileSystem,
     tables: &SortedTableList,
     topics: &[ReshardedTopic],
-    meter: &CopyProgressMeter<'_>,
+    meter: &CopyProgressTracker<'_>,
 ) -> Result<SortedLedgerSizes, ReshardError> {
     let (mut rows, mut sorted) = (
         MergedIndexRows::new(tables.all()),

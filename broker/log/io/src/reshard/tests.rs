@@ -13,7 +13,7 @@ use crate::meta::MemoryMetadataStore;
 use vela_log::state::whole_ids;
 use vela_log::wal::Wal;
 use vela_log::{
-    LogEntryRead, LogRecord, Position, SequentialReadHint, ShardConfig, ShardLog, TopicState,
+    LogEntryReadResult, LogRecord, Position, SequentialReadHint, ShardConfig, ShardLog, TopicState,
     recover_shard,
 };
 
@@ -161,7 +161,7 @@ impl Directory {
     }
 }
 
-fn read(recovery: &mut WalRecovery, topic: &TopicState) -> Vec<Bytes> {
+fn read(recovery: &mut WalRecoveryData, topic: &TopicState) -> Vec<Bytes> {
     let mut log = ShardLog::new(0, 1, recovery.last_seq + 1, ShardConfig::default());
     let (mut next, mut hint, mut entries) = (
         topic.ledgers.first(),
@@ -170,11 +170,11 @@ fn read(recovery: &mut WalRecovery, topic: &TopicState) -> Vec<Bytes> {
     );
     while let Some(at) = next {
         match log.read_entry(&topic.ledgers, topic.id, at, &mut hint) {
-            LogEntryRead::Entry(data) => {
+            LogEntryReadResult::Entry(data) => {
                 entries.push(data);
                 next = topic.ledgers.next(at);
             }
-            LogEntryRead::Miss => {
+            LogEntryReadResult::Miss => {
                 for seq in log.take_reads() {
                     log.on_block_read(seq, recovery.blocks(seq).next().unwrap())
                         .unwrap();

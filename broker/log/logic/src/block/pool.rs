@@ -77,18 +77,18 @@ pub fn salt_of(epoch: u64, nonce: u64, seq: u64) -> u32 {
 /// sizes ([`size_class`]).
 #[derive(Clone)]
 pub struct BufferPool {
-    inner: Arc<BufferPoolInner>,
+    inner: Arc<BlockBufferPoolState>,
 }
 
-struct BufferPoolInner {
+struct BlockBufferPoolState {
     epoch: u64,
     nonce: u64,
     salts: AtomicU64,
-    idle: Arc<IdleBuffers>,
+    idle: Arc<BlockBufferFreeList>,
 }
 
 /// The free list of block buffers, shared by all pools of a core.
-struct IdleBuffers {
+struct BlockBufferFreeList {
     /// Maximum total size of the idle buffers, in bytes. Any excess is freed.
     bytes_max: usize,
     /// Total size of the idle buffers, in bytes. Modified only while `buffers` is locked.
@@ -115,7 +115,7 @@ impl BufferPool {
     /// block's salt can then be derived from its number, so `vela repair` can verify the records of
     /// a block whose header is lost.
     pub fn with_nonce(epoch: u64, nonce: u64, first_seq: u64, idle_bytes_max: usize) -> Self {
-        let idle = Arc::new(IdleBuffers {
+        let idle = Arc::new(BlockBufferFreeList {
             bytes_max: idle_bytes_max,
             bytes: AtomicUsize::new(0),
             buffers: Mutex::default(),
@@ -123,9 +123,9 @@ impl BufferPool {
         Self::with_idle(epoch, nonce, first_seq, idle)
     }
 
-    fn with_idle(epoch: u64, nonce: u64, first_seq: u64, idle: Arc<IdleBuffers>) -> Self {
+    fn with_idle(epoch: u64, nonce: u64, first_seq: u64, idle: Arc<BlockBufferFreeList>) -> Self {
         let salts = AtomicU64::new(first_seq);
-        let inner = Arc::new(BufferPoolInner {
+        let inner = Arc::new(BlockBufferPoolState {
             epoch,
             nonce,
             salts,
@@ -137,7 +137,7 @@ impl BufferPool {
     /// Makes this pool share the idle buffers and the size limit of `other` instead of keeping its
     /// own.
     pub fn share_with(&mut self, other: &Self) {
-        let BufferPoolInner {
+        let BlockBufferPoolState {
             epoch,
             nonce,
             salts,

@@ -26,7 +26,7 @@ const SEARCH_MAX: usize = 1 << 30;
 
 /// The integrity of a record recovered from a damaged block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RecordIntegrity {
+pub enum RecordIntegrityStatus {
     /// The body matches its checksum.
     Intact,
     /// The body matches its checksum after one byte was corrected.
@@ -43,7 +43,7 @@ pub struct SalvagedRecord {
     /// The body of the record.
     pub body: Bytes,
     /// Whether the record is intact, corrected or damaged.
-    pub condition: RecordIntegrity,
+    pub condition: RecordIntegrityStatus,
 }
 
 impl Block {
@@ -52,7 +52,7 @@ impl Block {
     pub fn salvaged(shard: u32, seq: u64, pieces: &[SalvagedRecord]) -> Option<Self> {
         let mut builder = BlockBuilder::new(&BufferPool::new(0, 0), BLOCK_LEN_MAX);
         for piece in pieces {
-            if piece.condition == RecordIntegrity::Intact && entry_of(&piece.body).is_some() {
+            if piece.condition == RecordIntegrityStatus::Intact && entry_of(&piece.body).is_some() {
                 builder.append(&[&piece.body])?;
             }
         }
@@ -120,14 +120,17 @@ pub fn salvage_records(block: &Bytes, end: usize, salt: u32) -> Vec<SalvagedReco
     while at < end {
         let stated = at + FRAME_LEN + u32_at(block, at) as usize;
         let (piece, next) = if check_record(block, at, end, salt).is_ok() {
-            (piece(block, at, stated, RecordIntegrity::Intact), stated)
+            (
+                piece(block, at, stated, RecordIntegrityStatus::Intact),
+                stated,
+            )
         } else {
             let stated = Some(stated).filter(|stated| *stated <= end && begins_record(*stated));
             let mended = stated.and_then(|next| Some((mend(block, at, next, salt)?, next)));
             mended.unwrap_or_else(|| {
                 let next = search(block, at, end, salt, &mut budget);
                 let next = next.or(stated).unwrap_or(end);
-                let damaged = || piece(block, at, next, RecordIntegrity::Damaged);
+                let damaged = || piece(block, at, next, RecordIntegrityStatus::Damaged);
                 (mend(block, at, next, salt).unwrap_or_else(damaged), next)
             })
         };
@@ -137,7 +140,12 @@ pub fn salvage_records(block: &Bytes, end: usize, salt: u32) -> Vec<SalvagedReco
     pieces
 }
 
-fn piece(block: &Bytes, at: usize, next: usize, condition: RecordIntegrity) -> SalvagedRecord {
+fn piece(
+    block: &Bytes,
+    at: usize,
+    next: usize,
+    condition: RecordIntegrityStatus,
+) -> SalvagedRecord {
     SalvagedRecord {
         offset: at as u32,
         body: block.slice((at + FRAME_LEN).min(next)..next),
@@ -155,8 +163,8 @@ fn mend(block: &Bytes, at: usize, next: usize, salt: u32) -> Option<SalvagedReco
         // Reject a correction if the length is wrong too: several wiped records could pass for one
         // record with one wrong byte, hiding their loss.
         true if u32_at(block, at) as usize != body.len() => return None,
-        true => RecordIntegrity::Corrected,
-        false => RecordIntegrity::Intact,
+        true => RecordIntegrityStatus::Corrected,
+        false => RecordIntegrityStatus::Intact,
     };
     Some(SalvagedRecord {
         offset: at as u32,
@@ -214,7 +222,7 @@ mod tests {
                 let in_body = at >= HEADER_LEN && at % 32 >= FRAME_LEN;
                 let corrected = pieces
                     .iter()
-                    .any(|p| p.condition == RecordIntegrity::Corrected);
+                    .any(|p| p.condition == RecordIntegrityStatus::Corrected);
                 assert_eq!(corrected, in_body, "{at} {error}");
             }
         }
@@ -231,7 +239,10 @@ mod tests {
         let crc = crc32c::crc32c_append(crc, &raw[at + FRAME_LEN..at + 96]);
         put_at(&mut raw, at + 4, &crc.to_le_bytes());
         raw[at + 50] ^= 0x5a;
-        assert_eq!(salvaged(&block, raw)[1].condition, RecordIntegrity::Damaged);
+        assert_eq!(
+            salvaged(&block, raw)[1].condition,
+            RecordIntegrityStatus::Damaged
+        );
     }
 
     #[test]
@@ -242,9 +253,9 @@ mod tests {
         let pieces = salvaged(&block, raw);
         let intact = pieces
             .iter()
-            .filter(|p| p.condition == RecordIntegrity::Intact);
+            .filter(|p| p.condition == RecordIntegrityStatus::Intact);
         assert!(intact.map(|p| &p.body).eq([0, 4, 5].map(|n| &bodies[n])));
-        assert_eq!(pieces[1].condition, RecordIntegrity::Damaged);
+        assert_eq!(pieces[1].condition, RecordIntegrityStatus::Damaged);
         assert_eq!(pieces.len(), 4);
     }
 }

@@ -11,7 +11,7 @@ use crate::block::padded;
 use crate::fields::put_blob;
 use crate::idle::{CatalogLocation, IdleTopic, IdleTopicsSnapshot, TopicIds, decode_state};
 use crate::sorted::{
-    ShardFileAccess, ShardFileId, SortedTableList, TableJobReport, TableOutputParams,
+    ShardFileId, ShardFileSystem, SortedTableList, TableJobReport, TableOutputParams,
 };
 use crate::wal::WalError;
 
@@ -91,7 +91,7 @@ impl CatalogWriteJob {
 
     pub(crate) async fn run(
         &self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         output: TableOutputParams,
     ) -> Result<TableJobReport, WalError> {
         let (mut report, mut gathered) = (TableJobReport::default(), CatalogTopicBuffer::default());
@@ -145,7 +145,7 @@ impl CatalogWriteJob {
     async fn gather(
         &self,
         catalog: &IdleTopicCatalog,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         gathered: &mut CatalogTopicBuffer,
     ) -> Result<(), WalError> {
         let (mut states, mut found) = (CatalogStateReader::new(catalog, disk), Vec::new());
@@ -173,7 +173,7 @@ impl CatalogWriteJob {
 pub async fn store_all<'a>(
     topics: impl Iterator<Item = &'a TopicState>,
     tables: &mut SortedTableList,
-    disk: &impl ShardFileAccess,
+    disk: &impl ShardFileSystem,
     output: TableOutputParams,
 ) -> Result<(), WalError> {
     let mut storer = CatalogWriter::new(tables, disk, output);
@@ -192,7 +192,7 @@ pub(crate) struct CatalogWriter<'a, D> {
     gathered: CatalogTopicBuffer,
 }
 
-impl<'a, D: ShardFileAccess> CatalogWriter<'a, D> {
+impl<'a, D: ShardFileSystem> CatalogWriter<'a, D> {
     pub(crate) fn new(
         tables: &'a mut SortedTableList,
         disk: &'a D,
@@ -234,7 +234,7 @@ impl<'a, D: ShardFileAccess> CatalogWriter<'a, D> {
 
 async fn write(
     mut gathered: CatalogTopicBuffer,
-    disk: &impl ShardFileAccess,
+    disk: &impl ShardFileSystem,
     output: TableOutputParams,
 ) -> Result<CatalogJobResult, WalError> {
     if gathered.topics.is_empty() {

@@ -21,7 +21,7 @@ mod tests;
 
 pub(crate) use self::job::CatalogWriter;
 pub use self::job::{CatalogJobResult, CatalogWriteJob, TOPICS_MAX, store_all};
-pub(crate) use self::outlines::StoredTopicOutlines;
+pub(crate) use self::outlines::StoredTopicLedgerIndex;
 pub(crate) use self::read::states_in;
 pub use self::read::{CatalogScanResult, LoadedTopicState, LostCatalogTopic, TopicLoadRequest};
 use crate::RecordDecodeError;

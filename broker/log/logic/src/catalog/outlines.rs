@@ -8,36 +8,36 @@ use vela_base::invariant::broken;
 use super::read::CatalogStateReader;
 use super::{CatalogScanResult, IdleTopicCatalog};
 use crate::idle::{TopicIds, decode_state, encode_state};
-use crate::sorted::ShardFileAccess;
+use crate::sorted::ShardFileSystem;
 use crate::summary::COMPACTION_CURSOR;
 use crate::wal::WalError;
 use crate::{TopicId, TopicState};
 
 #[derive(Debug)]
-struct OutlineLocation {
+struct TopicLedgerInfoLocation {
     id: TopicId,
     /// Offset of the topic's full state in the states section of its catalog file.
     frame: u32,
     /// Byte range (`start..end`) of the topic's encoded outline (its name, ledgers and compaction
-    /// state) in [`CatalogOutlines::encoded`].
+    /// state) in [`CatalogLedgerInfoList::encoded`].
     start: u32,
     end: u32,
 }
 
 /// The topic outlines (name and ledgers) read from one catalog.
 #[derive(Debug)]
-struct CatalogOutlines {
+struct CatalogLedgerInfoList {
     /// The descriptor of the catalog file. Only the summaries of topics whose current state is
     /// still in that file are valid.
     catalog: IdleTopicCatalog,
     /// The location of each topic's outline (its name, ledgers and compaction state), sorted by
     /// topic id.
-    slots: Vec<OutlineLocation>,
+    slots: Vec<TopicLedgerInfoLocation>,
     encoded: Vec<u8>,
 }
 
-impl CatalogOutlines {
-    fn slot(&self, id: TopicId) -> Option<&OutlineLocation> {
+impl CatalogLedgerInfoList {
+    fn slot(&self, id: TopicId) -> Option<&TopicLedgerInfoLocation> {
         self.slots
             .get(self.slots.binary_search_by_key(&id, |it| it.id).ok()?)
     }
@@ -46,8 +46,8 @@ impl CatalogOutlines {
 /// The names and ledgers (outlines) of all idle topics stored in catalog files, kept in memory
 /// during `vela check`.
 #[derive(Debug, Default)]
-pub(crate) struct StoredTopicOutlines {
-    parts: Vec<CatalogOutlines>,
+pub(crate) struct StoredTopicLedgerIndex {
+    parts: Vec<CatalogLedgerInfoList>,
     ids: TopicIds,
 }
 
@@ -62,14 +62,14 @@ fn outline_of(mut state: TopicState) -> TopicState {
     outline
 }
 
-impl StoredTopicOutlines {
+impl StoredTopicLedgerIndex {
     /// Scans a catalog file and records the name and ledgers of each topic whose current state is
     /// intact there, replacing any from earlier catalogs. Returns the damage found and the ids of
     /// those topics.
     pub(crate) async fn add(
         &mut self,
         catalog: &IdleTopicCatalog,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<(CatalogScanResult, TopicIds), WalError> {
         let (mut slots, mut encoded) =
             (Vec::with_capacity(catalog.live.len() as usize), Vec::new());
@@ -77,7 +77,7 @@ impl StoredTopicOutlines {
             let (id, start) = (state.id, encoded.len() as u32);
             encode_state(&mut encoded, &outline_of(state));
             let end = encoded.len() as u32;
-            slots.push(OutlineLocation {
+            slots.push(TopicLedgerInfoLocation {
                 id,
                 frame,
                 start,
@@ -94,7 +94,7 @@ impl StoredTopicOutlines {
             live: intact.clone(),
             ..*catalog
         };
-        self.parts.push(CatalogOutlines {
+        self.parts.push(CatalogLedgerInfoList {
             catalog,
             slots,
             encoded,
@@ -132,7 +132,7 @@ impl StoredTopicOutlines {
     pub(crate) async fn read(
         &self,
         ids: &TopicIds,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         mut visit: impl AsyncFnMut(TopicState) -> Result<(), WalError>,
     ) -> Result<(), WalError> {
         for part in &self.parts {

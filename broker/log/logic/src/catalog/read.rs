@@ -9,7 +9,7 @@ use super::{FRAME_LEN, IdleTopicCatalog, SEED_LEN, frame_at, salt_of};
 use crate::block::u32_at;
 use crate::fields::FieldReader;
 use crate::idle::{CatalogLocation, IdleTopic, decode_state};
-use crate::sorted::{ShardFileAccess, ShardFileId, SortedTableList};
+use crate::sorted::{ShardFileId, ShardFileSystem, SortedTableList};
 use crate::wal::WalError;
 use crate::{TopicId, TopicState};
 
@@ -57,7 +57,7 @@ impl TopicLoadRequest {
     /// first of the file's two copies is damaged.
     pub(crate) async fn run(
         &self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<LoadedTopicState, WalError> {
         let (file, offset) = (
             ShardFileId::catalog(self.place.catalog),
@@ -108,7 +108,7 @@ pub(super) struct CatalogStateReader<'a, D> {
     failure: Option<WalError>,
 }
 
-impl<'a, D: ShardFileAccess> CatalogStateReader<'a, D> {
+impl<'a, D: ShardFileSystem> CatalogStateReader<'a, D> {
     pub(super) fn new(catalog: &'a IdleTopicCatalog, disk: &'a D) -> Self {
         Self {
             catalog,
@@ -236,7 +236,7 @@ impl IdleTopicCatalog {
     /// current state is in the file, sorted by name. Returns `None` if that section is damaged.
     pub(crate) async fn directory(
         &self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<Option<Vec<IdleTopic>>, WalError> {
         let read = disk.read(
             self.file(),
@@ -257,7 +257,7 @@ impl IdleTopicCatalog {
     /// is damaged.
     pub(crate) async fn rebuild_directory(
         &self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<Vec<IdleTopic>, WalError> {
         let (mut states, mut topics) = (CatalogStateReader::new(self, disk), Vec::new());
         let found = |state, place| topics.push(IdleTopic::of(&state, 0).stored_at(place, 0));
@@ -272,7 +272,7 @@ impl IdleTopicCatalog {
     ///
     /// # Errors
     /// Returns disk errors that do not indicate damage.
-    pub async fn scan(&self, disk: &impl ShardFileAccess) -> Result<CatalogScanResult, WalError> {
+    pub async fn scan(&self, disk: &impl ShardFileSystem) -> Result<CatalogScanResult, WalError> {
         self.scan_with(disk, |_, _| {}).await
     }
 
@@ -280,7 +280,7 @@ impl IdleTopicCatalog {
     /// the file, and the offset of that state.
     pub(crate) async fn scan_with(
         &self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         mut visit: impl FnMut(TopicState, u32),
     ) -> Result<CatalogScanResult, WalError> {
         let (mut states, mut scan, mut missing) = (

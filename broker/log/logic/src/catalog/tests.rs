@@ -8,10 +8,12 @@ use super::*;
 use crate::idle::IdleTopic;
 use crate::sorted::tests::Files;
 use crate::sorted::{
-    FirstRetainedEntries, TableIndexRow, TableJobReport, TableOutputParams, run_to_completion,
+    FirstRetainedPositionMap, TableIndexRow, TableJobReport, TableOutputParams, run_to_completion,
 };
 use crate::wal::WalError;
-use crate::{LogInconsistency, LogRecord, Position, ShardState, TopicId, TopicState, checkpoint};
+use crate::{
+    LogInconsistencyError, LogRecord, Position, ShardState, TopicId, TopicState, checkpoint,
+};
 
 /// A topic with a name of 50 bytes, a subscription and a sorted entry.
 fn device(id: TopicId) -> TopicState {
@@ -139,7 +141,7 @@ impl Shard {
         let mut started = self.start().unwrap();
         assert_eq!(started.names().count(), self.model.len());
         for of in [&self.live, &started] {
-            let floors = FirstRetainedEntries::new(of.idle.snapshot(), Vec::new());
+            let floors = FirstRetainedPositionMap::new(of.idle.snapshot(), Vec::new());
             for (&topic, state) in self
                 .model
                 .iter()
@@ -299,7 +301,7 @@ fn records_that_would_lose_a_stored_topic_are_damage() {
     .encode();
     assert_eq!(
         state.apply(LogRecord::Catalogs { change }, 1, 0),
-        Err(LogInconsistency::Tables)
+        Err(LogInconsistencyError::Tables)
     );
     let deleted = LogRecord::CursorDeleted {
         topic: 0,
@@ -307,6 +309,6 @@ fn records_that_would_lose_a_stored_topic_are_damage() {
     };
     assert_eq!(
         state.apply(deleted, 1, 0),
-        Err(LogInconsistency::Stored { topic: 0 })
+        Err(LogInconsistencyError::Stored { topic: 0 })
     );
 }

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::super::fields::{put_blob, put_i64, put_len, put_position, put_text, put_u32, put_u64};
-use super::super::ledgers::{EntryExtent, put_ledger};
-use super::super::pieces::{EncodeSink, IncrementalEncode};
+use super::super::ledgers::{BlockEntryRange, put_ledger};
+use super::super::pieces::{EncodableSnapshot, EncoderOutput};
 use super::super::record::TopicId;
 use super::super::sorted::SortedTableList;
 use super::super::transactions::TopicTxnState;
@@ -30,8 +30,8 @@ enum PendingCheckpointData {
     Bytes(Vec<u8>),
     /// A snapshot of a ledger's extents (the locations of its entries in log blocks), and the index
     /// of the next one to encode.
-    Extents(Arc<VecDeque<EntryExtent>>, usize),
-    Pieces(Box<dyn IncrementalEncode>),
+    Extents(Arc<VecDeque<BlockEntryRange>>, usize),
+    Pieces(Box<dyn EncodableSnapshot>),
 }
 
 /// A checkpoint that is being encoded. Topics may be added in any order, each once.
@@ -193,12 +193,12 @@ impl CheckpointEncoder {
     }
 }
 
-impl EncodeSink for CheckpointEncoder {
+impl EncoderOutput for CheckpointEncoder {
     fn now(&mut self) -> &mut Vec<u8> {
         &mut self.tail
     }
 
-    fn later(&mut self, pieces: impl IncrementalEncode + 'static) {
+    fn later(&mut self, pieces: impl EncodableSnapshot + 'static) {
         let before = PendingCheckpointData::Bytes(std::mem::take(&mut self.tail));
         self.parts
             .extend([before, PendingCheckpointData::Pieces(Box::new(pieces))]);
@@ -254,7 +254,7 @@ fn put_ledgers(out: &mut Vec<u8>, topic: &TopicState) {
     }
 }
 
-fn put_runs<'a>(out: &mut Vec<u8>, extents: impl Iterator<Item = &'a EntryExtent>) {
+fn put_runs<'a>(out: &mut Vec<u8>, extents: impl Iterator<Item = &'a BlockEntryRange>) {
     for extent in extents {
         put_u64(out, extent.seq);
         put_u32(out, extent.first);
@@ -264,7 +264,7 @@ fn put_runs<'a>(out: &mut Vec<u8>, extents: impl Iterator<Item = &'a EntryExtent
 }
 
 /// Encodes the fields after a topic's ledgers.
-fn end_topic(sink: &mut impl EncodeSink, topic: &TopicState, version: u32) {
+fn end_topic(sink: &mut impl EncoderOutput, topic: &TopicState, version: u32) {
     put_u32(sink.now(), topic.next_cursor);
     put_len(sink.now(), topic.cursors.len());
     for (id, cursor) in &topic.cursors {
@@ -284,7 +284,7 @@ fn end_topic(sink: &mut impl EncodeSink, topic: &TopicState, version: u32) {
     TopicTxnState::encode(topic.transactions.as_deref(), version, sink);
 }
 
-fn put_cursor(sink: &mut impl EncodeSink, cursor: &CursorState, version: u32) {
+fn put_cursor(sink: &mut impl EncoderOutput, cursor: &CursorState, version: u32) {
     let CursorState {
         name,
         properties,

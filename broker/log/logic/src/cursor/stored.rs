@@ -3,9 +3,9 @@
 use super::AckState;
 use super::partials::PartialAckMap;
 use crate::fields::{FieldReader, put_i64, put_len, put_position, put_words};
-use crate::pieces::{EncodeSink, IncrementalEncode};
+use crate::pieces::{EncodableSnapshot, EncoderOutput};
 use crate::positions::following;
-use crate::{Position, PositionSet, RANGE_BYTES, RecordDecodeError, TopicLedgers};
+use crate::{Position, PositionSet, RANGE_BYTES, RecordDecodeError, TopicLedgerList};
 
 /// The first checkpoint version that stores acknowledgments as bitmaps and uses the short ack set
 /// encoding.
@@ -19,7 +19,7 @@ const INCONSISTENT: RecordDecodeError = RecordDecodeError::Inconsistent("acknowl
 impl AckState {
     /// Encodes the cursor for checkpoint version `version`. Large parts are passed to `out` as
     /// snapshots to be encoded later.
-    pub(crate) fn encode(&self, out: &mut impl EncodeSink, version: u32) {
+    pub(crate) fn encode(&self, out: &mut impl EncoderOutput, version: u32) {
         let compact = version >= COMPACT_VERSION;
         put_position(out.now(), self.mark_delete);
         if compact {
@@ -43,7 +43,7 @@ impl AckState {
     pub(crate) fn decode(
         r: &mut FieldReader<'_>,
         version: u32,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
     ) -> Result<Self, RecordDecodeError> {
         let compact = version >= COMPACT_VERSION;
         // Clamp to the last entry: as when replaying records, future entries must never be
@@ -86,7 +86,7 @@ impl AckState {
     fn decode_counts(
         &mut self,
         r: &mut FieldReader<'_>,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
     ) -> Result<(), RecordDecodeError> {
         let mut last = Position::EARLIEST;
         for _ in 0..r.count(3)? {
@@ -104,7 +104,7 @@ impl AckState {
     }
 }
 
-fn put_sets(out: &mut impl EncodeSink, sets: &PartialAckMap, compact: bool) {
+fn put_sets(out: &mut impl EncoderOutput, sets: &PartialAckMap, compact: bool) {
     put_len(out.now(), sets.len());
     let pieces = AckSetsEncoder {
         sets: sets.clone(),
@@ -114,7 +114,11 @@ fn put_sets(out: &mut impl EncodeSink, sets: &PartialAckMap, compact: bool) {
     put_pieces(out, sets.bytes(), pieces);
 }
 
-fn put_pieces(out: &mut impl EncodeSink, bytes: usize, pieces: impl IncrementalEncode + 'static) {
+fn put_pieces(
+    out: &mut impl EncoderOutput,
+    bytes: usize,
+    pieces: impl EncodableSnapshot + 'static,
+) {
     match bytes < PIECE_BYTES {
         true => out.now().later(pieces),
         false => out.later(pieces),
@@ -126,7 +130,7 @@ fn put_pieces(out: &mut impl EncodeSink, bytes: usize, pieces: impl IncrementalE
 #[derive(Debug)]
 struct AckedRangesEncoder(PositionSet, Position);
 
-impl IncrementalEncode for AckedRangesEncoder {
+impl EncodableSnapshot for AckedRangesEncoder {
     fn write_next(&mut self, out: &mut Vec<u8>) -> bool {
         for _ in 0..PIECE_BYTES / RANGE_BYTES as usize {
             let Some((first, last)) = self.0.range_from(self.1) else {
@@ -142,7 +146,7 @@ impl IncrementalEncode for AckedRangesEncoder {
 
 fn ranges(
     r: &mut FieldReader<'_>,
-    ledgers: &TopicLedgers,
+    ledgers: &TopicLedgerList,
 ) -> Result<PositionSet, RecordDecodeError> {
     let (mut set, mut hole) = (PositionSet::new(), Position::EARLIEST);
     for _ in 0..r.count(RANGE_BYTES as usize)? {
@@ -164,7 +168,7 @@ struct AckSetsEncoder {
     compact: bool,
 }
 
-impl IncrementalEncode for AckSetsEncoder {
+impl EncodableSnapshot for AckSetsEncoder {
     fn write_next(&mut self, out: &mut Vec<u8>) -> bool {
         let end = out.len() + PIECE_BYTES;
         for (at, open) in self.sets.starting_at(following(self.last)) {

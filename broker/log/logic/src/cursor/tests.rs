@@ -9,8 +9,8 @@ use crate::RecordDecodeError;
 use crate::fields::FieldReader;
 use crate::testing::{p, pick, positions};
 
-fn topic(shape: &[(i64, i64)]) -> TopicLedgers {
-    let mut ledgers = TopicLedgers::new();
+fn topic(shape: &[(i64, i64)]) -> TopicLedgerList {
+    let mut ledgers = TopicLedgerList::new();
     for &(id, entries) in shape {
         ledgers.open(id, 0).unwrap();
         for entry in 0..entries {
@@ -98,7 +98,7 @@ fn cumulative() {
     );
     assert_eq!(
         c.ack_cumulative(&t, p(0, 7), &[]),
-        Err(AlreadyMarkDeleted {
+        Err(AlreadyMarkDeletedError {
             mark_delete: p(1, 0),
             to: p(0, 7)
         })
@@ -159,7 +159,7 @@ fn many_holes() {
 fn reloaded(
     c: &AckState,
     version: u32,
-    t: &TopicLedgers,
+    t: &TopicLedgerList,
 ) -> Result<(AckState, usize), RecordDecodeError> {
     let mut bytes = Vec::new();
     c.encode(&mut bytes, version);

@@ -11,13 +11,13 @@ use crate::TopicId;
 const LEAF_BITS: u32 = 5;
 const BRANCH_BITS: u32 = 12;
 
-type IdleTopicLeaf = Arc<Vec<IdleTopic>>;
-type IdleTopicBranch = Arc<BTreeMap<u32, IdleTopicLeaf>>;
+type IdleTopicLeafNode = Arc<Vec<IdleTopic>>;
+type IdleTopicBranchNode = Arc<BTreeMap<u32, IdleTopicLeafNode>>;
 
 /// A copy-on-write snapshot of the idle topic records. Checkpoints and background jobs read it
 /// while the shard keeps changing.
 #[derive(Clone, Debug, Default)]
-pub struct IdleTopicsSnapshot(BTreeMap<u32, IdleTopicBranch>);
+pub struct IdleTopicsSnapshot(BTreeMap<u32, IdleTopicBranchNode>);
 
 impl IdleTopicsSnapshot {
     /// The topic with this id.

@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use roaring::RoaringBitmap;
 
 pub use self::by_id::IdleTopicsSnapshot;
-pub use self::start::TopicPackingLimits;
+pub use self::start::RecoveryTopicMemoryLimits;
 pub use self::topic::IdleTopic;
 pub(crate) use self::topic::{CatalogLocation, decode_state, encode_state};
 use crate::catalog::{
@@ -91,7 +91,7 @@ pub struct IdleTopics {
     flawed: BTreeSet<u64>,
     /// Tracks which topics log replay encodes compactly (packs) to save memory. `None` once
     /// recovery has ended.
-    start: Option<start::ReplayPackingState>,
+    start: Option<start::ReplayTopicEvictionState>,
 }
 
 impl PartialEq for IdleTopics {
@@ -192,7 +192,7 @@ impl IdleTopics {
         self.sums.extents
     }
 
-    /// Returns the sum of [`TopicLedgers::sorted_bytes`](crate::TopicLedgers::sorted_bytes) over all idle
+    /// Returns the sum of [`TopicLedgerList::sorted_bytes`](crate::TopicLedgerList::sorted_bytes) over all idle
     /// topics.
     pub fn sorted_bytes(&self) -> u64 {
         self.sums.sorted_bytes as u64
@@ -267,7 +267,7 @@ impl IdleTopics {
         }
     }
 
-    /// Applies [`TopicLedgers::sort_through`](crate::TopicLedgers::sort_through) to topic `id` if it is idle.
+    /// Applies [`TopicLedgerList::sort_through`](crate::TopicLedgerList::sort_through) to topic `id` if it is idle.
     /// Returns the number of extents removed from memory.
     pub fn sort_through(&mut self, id: TopicId, through: Position, sort: u64) -> usize {
         let topic = self.get(id).filter(|_| self.unsorted.contains(id));

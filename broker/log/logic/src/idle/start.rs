@@ -11,9 +11,9 @@ use super::parts::TopicStateAssembler;
 use super::weight::{growth, loaded_bytes, unpacked_bytes};
 use super::{IdleTopic, IdleTopics, TopicIds, decode_state, encode_state};
 use crate::catalog::{CatalogChange, LostCatalogTopic};
-use crate::sorted::ShardFileAccess;
+use crate::sorted::ShardFileSystem;
 use crate::wal::WalError;
-use crate::{LogInconsistency, LogRecord, RecordDecodeError, ShardState, TopicId, TopicState};
+use crate::{LogInconsistencyError, LogRecord, RecordDecodeError, ShardState, TopicId, TopicState};
 
 /// Maximum memory in bytes of the topics that recovery leaves in decoded (unpacked) form, across
 /// all shards. A core loads those topics of a shard in one event loop iteration.
@@ -28,7 +28,7 @@ const REPLAYS: usize = 8;
 /// [estimated size](super::weight) in bytes. Topics beyond the limits are packed: encoded
 /// compactly, as idle topics.
 #[derive(Copy, Clone, Debug)]
-pub struct TopicPackingLimits {
+pub struct RecoveryTopicMemoryLimits {
     /// The memory limit in bytes for decoded topics at the end of recovery. The topics within it
     /// become loaded topics.
     pub keep: usize,
@@ -37,7 +37,7 @@ pub struct TopicPackingLimits {
     pub most: usize,
 }
 
-impl TopicPackingLimits {
+impl RecoveryTopicMemoryLimits {
     /// No limit: recovery keeps all topics in decoded form.
     pub const NONE: Self = Self {
         keep: usize::MAX,
@@ -68,8 +68,8 @@ impl TopicPackingLimits {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct ReplayPackingState {
-    packing: TopicPackingLimits,
+pub(super) struct ReplayTopicEvictionState {
+    packing: RecoveryTopicMemoryLimits,
     /// The estimated memory in bytes of each topic that is in decoded form. Topics that could not
     /// be packed (encoded as idle topics) are omitted.
     weights: BTreeMap<TopicId, usize>,
@@ -84,7 +84,7 @@ pub(super) struct ReplayPackingState {
     verifies: bool,
 }
 
-impl ReplayPackingState {
+impl ReplayTopicEvictionState {
     fn remove(&mut self, id: TopicId) {
         self.bytes -= self.weights.remove(&id).unwrap_or(0);
     }
@@ -104,8 +104,8 @@ impl ReplayPackingState {
 }
 
 impl IdleTopics {
-    pub(crate) fn for_start(packing: TopicPackingLimits) -> Self {
-        let start = (packing.keep < usize::MAX).then(|| ReplayPackingState {
+    pub(crate) fn for_start(packing: RecoveryTopicMemoryLimits) -> Self {
+        let start = (packing.keep < usize::MAX).then(|| ReplayTopicEvictionState {
             packing,
             weights: BTreeMap::new(),
             bytes: 0,
@@ -187,7 +187,7 @@ impl ShardState {
     /// # Errors
     /// Returns any disk error. Returns `Corrupt` if a catalog has lost even a topic's name, because
     /// a client could then recreate that topic.
-    pub async fn read_directories(&mut self, disk: &impl ShardFileAccess) -> Result<(), WalError> {
+    pub async fn read_directories(&mut self, disk: &impl ShardFileSystem) -> Result<(), WalError> {
         self.end_replay();
         let mut stored = Vec::new();
         for catalog in self
@@ -222,7 +222,7 @@ impl ShardState {
     /// Returns disk errors that do not indicate damage.
     pub async fn load_all(
         &mut self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<Vec<LostCatalogTopic>, WalError> {
         let mut lost = Vec::new();
         for catalog in self.tables.catalog_list() {
@@ -237,7 +237,7 @@ impl ShardState {
     }
 
     /// Encodes all topics compactly, as idle topics, except the newest ones that fit within
-    /// [`TopicPackingLimits::keep`].
+    /// [`RecoveryTopicMemoryLimits::keep`].
     pub(crate) fn end_replay(&mut self) {
         if let Some(mut room) = self.idle.start.as_ref().map(|it| it.packing.keep) {
             let weights = self.topics.values().map(|it| (it.id, loaded_bytes(it)));
@@ -363,11 +363,11 @@ impl ShardState {
 
     /// Applies a [`LogRecord::Catalogs`](crate::LogRecord::Catalogs), which adds or removes files
     /// of idle topic states.
-    pub(crate) fn change_catalogs(&mut self, change: &[u8]) -> Result<(), LogInconsistency> {
+    pub(crate) fn change_catalogs(&mut self, change: &[u8]) -> Result<(), LogInconsistencyError> {
         let (change, next) = (CatalogChange::decode(change)?, self.next_topic);
         let live = change.added.as_ref().map(|it| &it.live);
         if let Some(topic) = live.and_then(TopicIds::max).filter(|id| *id >= next) {
-            return Err(LogInconsistency::Topic { topic, next });
+            return Err(LogInconsistencyError::Topic { topic, next });
         }
         self.tables.change_catalogs(&change)?;
         for id in live.into_iter().flatten() {
@@ -377,7 +377,11 @@ impl ShardState {
     }
 
     /// Applies a [`LogRecord::TopicLoaded`](crate::LogRecord::TopicLoaded).
-    pub(crate) fn put_back(&mut self, id: TopicId, state: &[u8]) -> Result<(), LogInconsistency> {
+    pub(crate) fn put_back(
+        &mut self,
+        id: TopicId,
+        state: &[u8],
+    ) -> Result<(), LogInconsistencyError> {
         let Some(state) = self.idle.parts.add(state)? else {
             return Ok(());
         };

@@ -4,20 +4,20 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::EntryExtent;
+use super::BlockEntryRange;
 
 /// The extents (consecutive entries in one log block) of one ledger in entry order, of which a
 /// prefix may be shared with a checkpoint. New extents are appended after the shared prefix; any
 /// other change copies that prefix first.
 #[derive(Clone, Debug, Default)]
-pub struct LedgerExtentList {
-    shared: Option<Arc<VecDeque<EntryExtent>>>,
+pub struct BlockEntryRangeList {
+    shared: Option<Arc<VecDeque<BlockEntryRange>>>,
     /// The extents (consecutive entries in one log block) that follow the prefix shared with a
     /// checkpoint.
-    own: VecDeque<EntryExtent>,
+    own: VecDeque<BlockEntryRange>,
 }
 
-impl LedgerExtentList {
+impl BlockEntryRangeList {
     #[inline]
     /// The number of extents (consecutive entries in one log block) in the list.
     pub fn len(&self) -> usize {
@@ -31,7 +31,7 @@ impl LedgerExtentList {
     }
 
     /// The extents (consecutive entries in one log block), in entry order.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &EntryExtent> {
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &BlockEntryRange> {
         self.shared
             .as_deref()
             .into_iter()
@@ -40,12 +40,12 @@ impl LedgerExtentList {
     }
 
     #[inline]
-    pub(super) fn last(&self) -> Option<&EntryExtent> {
+    pub(super) fn last(&self) -> Option<&BlockEntryRange> {
         self.own.back().or_else(|| self.shared.as_ref()?.back())
     }
 
     #[inline]
-    pub(crate) fn get(&self, index: usize) -> Option<&EntryExtent> {
+    pub(crate) fn get(&self, index: usize) -> Option<&BlockEntryRange> {
         match &self.shared {
             Some(shared) => shared
                 .get(index)
@@ -57,7 +57,7 @@ impl LedgerExtentList {
     /// Returns the number of extents (consecutive entries in one log block) that start at or before
     /// entry id `entry`.
     pub(crate) fn up_to(&self, entry: i64) -> usize {
-        let begun = |extents: &VecDeque<EntryExtent>| {
+        let begun = |extents: &VecDeque<BlockEntryRange>| {
             extents.partition_point(|extent| i64::from(extent.first) <= entry)
         };
         self.shared.as_deref().map_or(0, begun) + begun(&self.own)
@@ -78,7 +78,7 @@ impl LedgerExtentList {
     }
 
     #[inline]
-    pub(super) fn last_mut(&mut self) -> Option<&mut EntryExtent> {
+    pub(super) fn last_mut(&mut self) -> Option<&mut BlockEntryRange> {
         match self.own.is_empty() {
             true => self.to_mut().back_mut(),
             false => self.own.back_mut(),
@@ -86,7 +86,7 @@ impl LedgerExtentList {
     }
 
     #[inline]
-    pub(super) fn push(&mut self, extent: EntryExtent) {
+    pub(super) fn push(&mut self, extent: BlockEntryRange) {
         // If the checkpoint has released the shared prefix of the list, join both parts now, while
         // little has been appended, rather than at the next checkpoint.
         if self.shared.as_ref().map(Arc::strong_count) == Some(1) {
@@ -96,7 +96,7 @@ impl LedgerExtentList {
     }
 
     /// Returns the whole list for modification, copying its prefix if a checkpoint still shares it.
-    pub(super) fn to_mut(&mut self) -> &mut VecDeque<EntryExtent> {
+    pub(super) fn to_mut(&mut self) -> &mut VecDeque<BlockEntryRange> {
         if let Some(shared) = self.shared.take() {
             let appended = std::mem::replace(&mut self.own, Arc::unwrap_or_clone(shared));
             self.own.extend(appended);
@@ -105,7 +105,7 @@ impl LedgerExtentList {
     }
 
     /// A snapshot of the list for a checkpoint, which later changes of the ledger do not affect.
-    pub(crate) fn share(&mut self) -> Arc<VecDeque<EntryExtent>> {
+    pub(crate) fn share(&mut self) -> Arc<VecDeque<BlockEntryRange>> {
         if self.own.is_empty()
             && let Some(shared) = &self.shared
         {
@@ -116,8 +116,8 @@ impl LedgerExtentList {
     }
 }
 
-impl From<Vec<EntryExtent>> for LedgerExtentList {
-    fn from(extents: Vec<EntryExtent>) -> Self {
+impl From<Vec<BlockEntryRange>> for BlockEntryRangeList {
+    fn from(extents: Vec<BlockEntryRange>) -> Self {
         Self {
             shared: None,
             own: extents.into(),
@@ -125,20 +125,20 @@ impl From<Vec<EntryExtent>> for LedgerExtentList {
     }
 }
 
-impl PartialEq for LedgerExtentList {
+impl PartialEq for BlockEntryRangeList {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
 }
 
-impl Eq for LedgerExtentList {}
+impl Eq for BlockEntryRangeList {}
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn extent(number: u32) -> EntryExtent {
-        EntryExtent {
+    fn extent(number: u32) -> BlockEntryRange {
+        BlockEntryRange {
             seq: number.into(),
             first: 10 * number,
             offset: 64,
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn extents_are_added_after_shared_ones_without_a_copy() {
-        let mut extents = LedgerExtentList::from(vec![extent(0), extent(1)]);
+        let mut extents = BlockEntryRangeList::from(vec![extent(0), extent(1)]);
         let first = extents.share();
         assert_eq!(extents.last(), Some(&extent(1)));
         extents.push(extent(2));
@@ -156,7 +156,7 @@ mod tests {
         assert_eq!(Arc::strong_count(&first), 2);
         assert_eq!(
             extents,
-            LedgerExtentList::from(vec![extent(0), extent(1), extent(2)])
+            BlockEntryRangeList::from(vec![extent(0), extent(1), extent(2)])
         );
         assert_eq!(
             [9, 10, 19, 20, 99].map(|n| extents.up_to(n)),

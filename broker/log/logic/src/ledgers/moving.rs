@@ -1,23 +1,23 @@
 //! Updates of a topic's in-memory entry index that move entries to other log locations. Only
 //! recovery and the offline tools use them.
 
-use super::{ENTRY_OVERHEAD, EntryExtent, LedgerInfo, TopicLedgers};
-use crate::{LogInconsistency, Position};
+use super::{BlockEntryRange, ENTRY_OVERHEAD, LedgerInfo, TopicLedgerList};
+use crate::{LogInconsistencyError, Position};
 
-impl TopicLedgers {
+impl TopicLedgerList {
     /// Records that the entry at `at`, of `len` bytes, was copied to `offset` in block `seq` and
     /// must be read from there.
     ///
     /// # Errors
-    /// Returns [`LogInconsistency::LedgerExtents`] and changes nothing if there is no such entry.
+    /// Returns [`LogInconsistencyError::LedgerExtents`] and changes nothing if there is no such entry.
     pub fn relocate(
         &mut self,
         at: Position,
         len: u32,
         seq: u64,
         offset: u32,
-    ) -> Result<(), LogInconsistency> {
-        let damage = LogInconsistency::LedgerExtents { ledger: at.ledger };
+    ) -> Result<(), LogInconsistencyError> {
+        let damage = LogInconsistencyError::LedgerExtents { ledger: at.ledger };
         let end = self.locate(at).ok_or(damage)?.end;
         let first = u32::try_from(at.entry).map_err(|_| damage)?;
         let ledger = self.ledgers.partition_point(|ledger| ledger.id < at.ledger);
@@ -31,7 +31,7 @@ impl TopicLedgers {
         if old.first < first {
             // Split the extent (consecutive entries in one log block), leaving the earlier entries
             // in place. Both halves are in the same block, so either may carry the byte count.
-            let rest = EntryExtent {
+            let rest = BlockEntryRange {
                 first,
                 bytes: 0,
                 ..*old
@@ -47,7 +47,7 @@ impl TopicLedgers {
                 extent.bytes = extent.bytes.saturating_add(bytes);
                 None
             }
-            None => Some(EntryExtent {
+            None => Some(BlockEntryRange {
                 seq,
                 first,
                 offset,
@@ -72,7 +72,7 @@ impl TopicLedgers {
     /// `None` if `extents` returns `None` for any ledger.
     pub fn replace_extents(
         &mut self,
-        mut extents: impl FnMut(&LedgerInfo) -> Option<Vec<EntryExtent>>,
+        mut extents: impl FnMut(&LedgerInfo) -> Option<Vec<BlockEntryRange>>,
     ) -> Option<()> {
         for ledger in &mut self.ledgers {
             ledger.extents = extents(ledger)?.into();

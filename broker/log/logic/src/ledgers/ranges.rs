@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use super::{LedgerInfo, Position, TopicLedgers};
+use super::{LedgerInfo, Position, TopicLedgerList};
 
 impl LedgerInfo {
     /// Returns the id of the entry that follows the ledger's extent (consecutive entries in one log
@@ -65,7 +65,7 @@ impl LedgerInfo {
     }
 }
 
-impl TopicLedgers {
+impl TopicLedgerList {
     /// Returns the published size in bytes of the entries after `from` up to and including `to`.
     /// The result is exact, except that average sizes are used for entries in the same block as
     /// either end of the range, and for the sorted entries of that end's ledger.

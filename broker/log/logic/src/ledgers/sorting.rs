@@ -3,13 +3,13 @@
 //!
 //! Both sets are prefixes of the topic, and both end at a former extent boundary.
 
-use super::{ENTRY_OVERHEAD, LedgerInfo, Position, TopicLedgers};
-use crate::sorted::{ExtentToSort, TableQueryTarget};
-use crate::{TopicId, TrimmedAmounts};
+use super::{ENTRY_OVERHEAD, LedgerInfo, Position, TopicLedgerList};
+use crate::sorted::{TableQueryTarget, UnsortedEntryRange};
+use crate::{LedgerTrimStats, TopicId};
 
 /// The size of a ledger's prefix, meaning its first entries.
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
-pub struct LedgerPrefix {
+pub struct LedgerPrefixSize {
     /// Number of entries in the prefix.
     pub entries: i64,
     /// Total size of the prefix's entries as published, in bytes.
@@ -54,7 +54,7 @@ impl LedgerInfo {
     fn drop_extents(&mut self, count: usize) {
         let bytes: u64 = (0..count).map(|index| self.extent_bytes(index)).sum();
         let rest = self.extents.get(count);
-        self.sorted = LedgerPrefix {
+        self.sorted = LedgerPrefixSize {
             entries: rest.map_or(self.entries, |extent| extent.first.into()),
             // Cap at the ledger's size, because the sizes in an entry index from storage format 1
             // are estimates.
@@ -68,7 +68,7 @@ impl LedgerInfo {
     }
 }
 
-impl TopicLedgers {
+impl TopicLedgerList {
     /// Returns the index of the first ledger with entries that are not yet in a sorted table, or of
     /// the newest ledger if there is none.
     fn first_unsorted(&self) -> usize {
@@ -176,7 +176,7 @@ impl TopicLedgers {
         topic: TopicId,
         upto: u64,
         most: usize,
-        plan: &mut Vec<ExtentToSort>,
+        plan: &mut Vec<UnsortedEntryRange>,
     ) -> Option<u64> {
         let backwards = || self.unsorted().rev().flat_map(|it| it.extents.iter().rev());
         let all = self.extents();
@@ -186,7 +186,7 @@ impl TopicLedgers {
         for ledger in self.unsorted() {
             let (mut before, left) = (ledger.sorted.bytes, start + count - plan.len());
             for (index, extent) in ledger.extents.iter().enumerate().take(left) {
-                plan.push(ExtentToSort {
+                plan.push(UnsortedEntryRange {
                     topic,
                     ledger: ledger.id,
                     extent: *extent,
@@ -242,15 +242,15 @@ impl TopicLedgers {
     /// Trims the oldest ledger partially: removes its entries in sorted tables and the extents
     /// (consecutive entries in one log block) that end at or before `through`, but never its last
     /// extent.
-    pub fn trim_entries(&mut self, through: Position) -> TrimmedAmounts {
+    pub fn trim_entries(&mut self, through: Position) -> LedgerTrimStats {
         let count = self.trimmable_extents(through);
         let Some(ledger) = self.ledgers.front_mut().filter(|_| count > 0) else {
-            return TrimmedAmounts::default();
+            return LedgerTrimStats::default();
         };
         ledger.drop_extents(count);
         let before = std::mem::replace(&mut ledger.trimmed, ledger.sorted);
         ledger.sorts = (0, 0);
-        let trimmed = TrimmedAmounts {
+        let trimmed = LedgerTrimStats {
             ledgers: 0,
             entries: ledger.trimmed.entries.abs_diff(before.entries),
             bytes: ledger.trimmed.bytes - before.bytes,

@@ -1,6 +1,6 @@
 //! Encodes and decodes the ledgers of a topic in a checkpoint.
 
-use super::{ENTRY_OVERHEAD, EntryExtent, LedgerInfo, LedgerPrefix, TopicLedgers};
+use super::{BlockEntryRange, ENTRY_OVERHEAD, LedgerInfo, LedgerPrefixSize, TopicLedgerList};
 use crate::RecordDecodeError;
 use crate::checkpoint::{VERSION_2, VERSION_4};
 use crate::fields::{FieldReader, put_i64, put_len, put_u32, put_u64};
@@ -33,7 +33,7 @@ fn ledger(
 ) -> Result<LedgerInfo, RecordDecodeError> {
     let (id, opened_ms, entries, bytes) = (r.i64()?, r.u64()?, r.i64()?, r.u64()?);
     let closed_ms = if version > VERSION_2 { r.u64()? } else { 0 };
-    let (mut prefixes, mut sorts) = ([LedgerPrefix::default(); 2], (0, 0));
+    let (mut prefixes, mut sorts) = ([LedgerPrefixSize::default(); 2], (0, 0));
     if version > VERSION_4 {
         for prefix in &mut prefixes {
             (prefix.entries, prefix.bytes) = (r.u32()?.into(), r.u64()?);
@@ -44,7 +44,7 @@ fn ledger(
     let count = r.count(16)?;
     let mut extents = Vec::with_capacity(count);
     for _ in 0..count {
-        extents.push(EntryExtent {
+        extents.push(BlockEntryRange {
             seq: r.u64()?,
             first: r.u32()?,
             offset: r.u32()?,
@@ -85,7 +85,7 @@ fn ledger(
 
 /// Estimates the size of each extent (consecutive entries in one log block) from the ledger's
 /// average entry size, for old checkpoints that do not store those sizes.
-fn estimate_sizes(extents: &mut [EntryExtent], entries: u64, bytes: u64) {
+fn estimate_sizes(extents: &mut [BlockEntryRange], entries: u64, bytes: u64) {
     let each = (bytes / entries.max(1)).saturating_add(u64::from(ENTRY_OVERHEAD));
     let mut end = entries;
     for extent in extents.iter_mut().rev() {
@@ -95,7 +95,7 @@ fn estimate_sizes(extents: &mut [EntryExtent], entries: u64, bytes: u64) {
     }
 }
 
-impl TopicLedgers {
+impl TopicLedgerList {
     /// Reads the ledgers of a topic from a checkpoint of this version.
     pub(crate) fn decode(r: &mut FieldReader<'_>, version: u32) -> Result<Self, RecordDecodeError> {
         let (mut all, mut base) = (Self::new(), r.u64()?);
@@ -107,7 +107,7 @@ impl TopicLedgers {
                 let is_in_order = last.extents.is_empty() || ledger.sorted.entries == 0;
                 last.id < ledger.id
                     && last.entries > 0
-                    && ledger.trimmed == LedgerPrefix::default()
+                    && ledger.trimmed == LedgerPrefixSize::default()
                     && is_in_order
             });
             let sum = all.bytes.checked_add(ledger.kept_bytes());

@@ -5,8 +5,8 @@ use super::*;
 use crate::testing::p;
 
 /// Ledgers with the given ids and entry counts; each block takes three entries of 10 bytes.
-fn topic(shape: &[(i64, i64)]) -> TopicLedgers {
-    let (mut ledgers, mut n) = (TopicLedgers::new(), 0u32);
+fn topic(shape: &[(i64, i64)]) -> TopicLedgerList {
+    let (mut ledgers, mut n) = (TopicLedgerList::new(), 0u32);
     for &(id, entries) in shape {
         ledgers.open(id, 1000).unwrap();
         for entry in 0..entries {
@@ -19,7 +19,7 @@ fn topic(shape: &[(i64, i64)]) -> TopicLedgers {
     ledgers
 }
 
-fn uses_blocks(ledgers: &TopicLedgers, first: u64, last: u64) -> bool {
+fn uses_blocks(ledgers: &TopicLedgerList, first: u64, last: u64) -> bool {
     let extents = ledgers.ledgers().flat_map(|ledger| ledger.extents.iter());
     extents
         .map(|extent| extent.seq)
@@ -35,7 +35,7 @@ fn entries_that_move_together_share_an_extent() {
     let bytes = 30 * (10 + ENTRY_OVERHEAD);
     assert_eq!(
         Vec::from_iter(t.current().unwrap().extents.iter().copied()),
-        [EntryExtent {
+        [BlockEntryRange {
             seq: 50,
             first: 0,
             offset: 64,
@@ -51,7 +51,7 @@ fn entries_that_move_together_share_an_extent() {
 
 #[test]
 fn empty() {
-    let mut t = TopicLedgers::new();
+    let mut t = TopicLedgerList::new();
     assert_eq!((t.first(), t.last(), t.next_position()), (None, None, None));
     assert_eq!(t.next(Position::EARLIEST), None);
     assert_eq!(t.entries_after(Position::EARLIEST), 0);
@@ -67,12 +67,12 @@ fn order_is_checked() {
     let before = t.clone();
     assert_eq!(
         t.open(5, 0),
-        Err(LogInconsistency::LedgerOrder { ledger: 5, last: 5 })
+        Err(LogInconsistencyError::LedgerOrder { ledger: 5, last: 5 })
     );
     for wrong in [p(5, 1), p(5, 3), p(4, 2), p(6, 0), p(5, -1)] {
         assert_eq!(
             t.push(wrong, 1, 9, 0),
-            Err(LogInconsistency::EntryOrder {
+            Err(LogInconsistencyError::EntryOrder {
                 entry: wrong,
                 expected: Some(p(5, 2))
             })
@@ -102,7 +102,11 @@ fn hops() {
     assert_eq!((t.first(), t.last()), (Some(p(2, 0)), Some(p(7, 1))));
     assert_eq!(t.prev(p(7, 0)), p(7, -1));
     assert_eq!(
-        (t.end(), topic(&[(2, 3)]).end(), TopicLedgers::new().end()),
+        (
+            t.end(),
+            topic(&[(2, 3)]).end(),
+            TopicLedgerList::new().end()
+        ),
         (p(9, -1), p(2, 2), Position::EARLIEST)
     );
 }
@@ -154,7 +158,7 @@ fn rolling() {
 #[test]
 fn entries_written_through_a_block_are_never_newer() {
     let mut t = topic(&[(1, 9), (2, 9), (3, 0)]);
-    let found = |t: &TopicLedgers| [0, 1, 3, 4, 99].map(|seq| t.written_through(seq));
+    let found = |t: &TopicLedgerList| [0, 1, 3, 4, 99].map(|seq| t.written_through(seq));
     let last = [p(1, 2), p(1, 8), p(2, 2), p(2, 8)].map(Some);
     assert_eq!(found(&t), [None, last[0], last[1], last[2], last[3]]);
     for entry in 0..3 {
@@ -171,7 +175,7 @@ proptest! {
         blocks in vec((1u32..100_000, 1usize..4, any::<bool>()), 1..20),
         moved in 0usize..30,
     ) {
-        let (mut t, mut list) = (TopicLedgers::new(), Vec::new());
+        let (mut t, mut list) = (TopicLedgerList::new(), Vec::new());
         for (seq, (len, count, rolls)) in (1..).zip(blocks) {
             if rolls || seq == 1 {
                 t.open(seq as i64, 0).unwrap();

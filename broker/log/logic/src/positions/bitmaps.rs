@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::chunk::{BitmapChunk, END};
 use super::{LAST_ENTRY, following};
 use crate::fields::{FieldReader, put_len, put_position};
-use crate::pieces::{EncodeSink, IncrementalEncode};
+use crate::pieces::{EncodableSnapshot, EncoderOutput};
 use crate::{Position, RecordDecodeError};
 
 /// Splits a position into the first position of its bitmap chunk (65,536 entries of a ledger) and
@@ -171,7 +171,7 @@ impl PositionBitmaps {
     }
 
     /// Encodes the number of chunks, and then the first position and the bitmap of each.
-    pub(super) fn encode(self: Arc<Self>, out: &mut impl EncodeSink) {
+    pub(super) fn encode(self: Arc<Self>, out: &mut impl EncoderOutput) {
         put_len(out.now(), self.chunks.len());
         out.later(BitmapsEncoder {
             bitmaps: self,
@@ -206,7 +206,7 @@ struct BitmapsEncoder {
     from: Position,
 }
 
-impl IncrementalEncode for BitmapsEncoder {
+impl EncodableSnapshot for BitmapsEncoder {
     fn write_next(&mut self, out: &mut Vec<u8>) -> bool {
         let Some((base, chunk)) = self.bitmaps.chunks.range(self.from..).next() else {
             return false;

@@ -17,10 +17,10 @@ use vela_base::invariant::{broken, subtract};
 
 use self::outlines::BlockLayoutCache;
 use self::read::BlockByteRange;
-pub use self::read::BlockRangeRead;
+pub use self::read::BlockRangeReadRequest;
 use crate::ledgers::ENTRY_OVERHEAD;
-use crate::sorted::{EntryCache, ReadEntryBatch, TableIndexRow};
-use crate::{Position, TopicId, TopicLedgers};
+use crate::sorted::{EntryCache, TableIndexRow, VerifiedEntryBatch};
+use crate::{Position, TopicId, TopicLedgerList};
 
 /// A queued or in-flight read of one topic's byte ranges from log blocks.
 #[derive(Debug)]
@@ -37,10 +37,10 @@ struct PendingRangeRead {
 pub(crate) struct RangeReadTracker {
     pub(crate) outlines: BlockLayoutCache,
     pub(crate) entries: EntryCache,
-    /// The queued and in-flight reads, keyed by [`BlockRangeRead::from`].
+    /// The queued and in-flight reads, keyed by [`BlockRangeReadRequest::from`].
     asked: BTreeMap<(TopicId, Position), PendingRangeRead>,
     /// The reads that have been granted memory and are ready for the runtime to execute.
-    admitted: VecDeque<BlockRangeRead>,
+    admitted: VecDeque<BlockRangeReadRequest>,
     under_way: usize,
     asked_bytes: usize,
 }
@@ -78,7 +78,7 @@ impl RangeReadTracker {
             .next_back()
             .map(|(_, it)| it.end)
             .filter(|end| at < *end);
-        asked.or_else(|| self.entries.around(topic, at).map(ReadEntryBatch::end))
+        asked.or_else(|| self.entries.around(topic, at).map(VerifiedEntryBatch::end))
     }
 
     /// Plans a read of the extent (consecutive entries in one log block) that contains `at`, and of
@@ -86,11 +86,11 @@ impl RangeReadTracker {
     /// `is_for_ranges` is false. The caller must then [admit](Self::admit) it.
     pub(crate) fn plan(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         (topic, at): (TopicId, Position),
         ahead: usize,
         is_for_ranges: impl Fn(u64) -> bool,
-    ) -> Option<BlockRangeRead> {
+    ) -> Option<BlockRangeReadRequest> {
         let (place, ledger) = (ledgers.locate(at)?, ledgers.starting_at(at.ledger).next()?);
         let entries = TableIndexRow {
             topic,
@@ -98,7 +98,7 @@ impl RangeReadTracker {
             first: place.first as u32,
             ..TableIndexRow::default()
         };
-        let mut read = BlockRangeRead {
+        let mut read = BlockRangeReadRequest {
             entries,
             parts: Vec::new(),
         };
@@ -130,23 +130,23 @@ impl RangeReadTracker {
         Some(read)
     }
 
-    pub(crate) fn admit(&mut self, read: BlockRangeRead) {
+    pub(crate) fn admit(&mut self, read: BlockRangeReadRequest) {
         self.under_way += 1;
         self.admitted.push_back(read);
     }
 
     #[inline]
-    pub(crate) fn next_admitted(&mut self) -> Option<BlockRangeRead> {
+    pub(crate) fn next_admitted(&mut self) -> Option<BlockRangeReadRequest> {
         self.admitted.pop_front()
     }
 
     /// Caches the entries of a completed read, and returns the read's
-    /// [size](BlockRangeRead::bytes). If not even the entries in its first log block were read, the
+    /// [size](BlockRangeReadRequest::bytes). If not even the entries in its first log block were read, the
     /// next request reads that whole block.
     pub(crate) fn ended(
         &mut self,
         from: (TopicId, Position),
-        entries: Option<ReadEntryBatch>,
+        entries: Option<VerifiedEntryBatch>,
     ) -> usize {
         let Some(PendingRangeRead {
             first: (seq, end),

@@ -7,7 +7,7 @@ use std::ops::Range;
 use crate::block::{Block, HEADER_LEN};
 use crate::record::{ENTRY_HEAD, SEQUENCED_HEAD, entry_of};
 use crate::sorted::LONG_BYTES;
-use crate::{EntryExtent, TopicId};
+use crate::{BlockEntryRange, TopicId};
 
 /// A block is indexed by topic only if its records average at least this many bytes.
 const RECORD_MIN: u32 = 512;
@@ -124,8 +124,8 @@ impl BlockLayoutCache {
     pub(super) fn take_ranges(
         &mut self,
         topic: TopicId,
-        (extent, count): (&EntryExtent, u32),
-        next: Option<&EntryExtent>,
+        (extent, count): (&BlockEntryRange, u32),
+        next: Option<&BlockEntryRange>,
     ) -> Option<(u32, Vec<Range<u32>>)> {
         let index = self
             .index(extent.seq)

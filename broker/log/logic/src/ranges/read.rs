@@ -4,7 +4,7 @@ use std::ops::{Range, RangeInclusive};
 
 use crate::block::PAGE;
 use crate::sorted::{
-    RANGES_MAX, ReadEntryBatch, SegmentBlockMap, ShardFileAccess, ShardFileId, TableIndexRow,
+    RANGES_MAX, SegmentBlockMap, ShardFileId, ShardFileSystem, TableIndexRow, VerifiedEntryBatch,
     entries_of, segment_of,
 };
 use crate::wal::WalError;
@@ -24,14 +24,14 @@ pub(super) struct BlockByteRange {
 
 /// Reads consecutive entries of one ledger from committed blocks.
 #[derive(Clone, Debug)]
-pub struct BlockRangeRead {
+pub struct BlockRangeReadRequest {
     /// Describes the entries to read and their size. It reuses the type of a sorted table's index
     /// row, whose file location is unused here.
     pub(super) entries: TableIndexRow,
     pub(super) parts: Vec<BlockByteRange>,
 }
 
-impl BlockRangeRead {
+impl BlockRangeReadRequest {
     /// Returns the topic id and the position of the first requested entry.
     pub fn from(&self) -> (TopicId, Position) {
         (self.entries.topic, self.entries.start())
@@ -50,9 +50,9 @@ impl BlockRangeRead {
     /// Performs the read, and returns the entries up to the first one that is damaged or missing.
     pub(crate) async fn run(
         &self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         segments: &[SegmentBlockMap],
-    ) -> Result<ReadEntryBatch, WalError> {
+    ) -> Result<VerifiedEntryBatch, WalError> {
         let place = |part: &BlockByteRange| {
             let map = segment_of(segments, part.seq)?;
             let offset = map.offset_of(part.seq)? + u64::from(part.range.start);
@@ -67,7 +67,7 @@ impl BlockRangeRead {
         let rows: Vec<TableIndexRow> = self.parts.iter().map_while(place).collect();
         let (mut runs, start) = (rows.chunk_by(are_near), self.entries.start());
         let ranges: Vec<_> = runs.clone().filter_map(range_of).collect();
-        let mut entries = ReadEntryBatch::new(&self.entries, start, 0);
+        let mut entries = VerifiedEntryBatch::new(&self.entries, start, 0);
         for ranges in ranges.chunks(RANGES_MAX) {
             for (buffer, (_, offset, _)) in disk.read_all(ranges).await?.iter().zip(ranges) {
                 let of_row = |row: &TableIndexRow| {

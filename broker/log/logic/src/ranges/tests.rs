@@ -3,11 +3,12 @@ use std::cell::Cell;
 use bytes::Bytes;
 
 use crate::block::{Block, PAGE};
-use crate::sorted::{SegmentBlockMap, ShardFileAccess, ShardFileId, run_to_completion};
+use crate::sorted::{SegmentBlockMap, ShardFileId, ShardFileSystem, run_to_completion};
 use crate::testing::p;
 use crate::wal::{WalError, WalSegment};
 use crate::{
-    LogEntryRead, LogRecord, SequentialReadHint, ShardConfig, ShardLog, TopicId, TopicLedgers,
+    LogEntryReadResult, LogRecord, SequentialReadHint, ShardConfig, ShardLog, TopicId,
+    TopicLedgerList,
 };
 
 const CONFIG: ShardConfig = ShardConfig {
@@ -22,7 +23,7 @@ const CONFIG: ShardConfig = ShardConfig {
 /// A test shard with lagging readers, whose blocks are all in one segment.
 struct Lagging {
     log: ShardLog,
-    topics: Vec<(TopicLedgers, Vec<Vec<u8>>)>,
+    topics: Vec<(TopicLedgerList, Vec<Vec<u8>>)>,
     blocks: Vec<Block>,
     file: Vec<u8>,
     map: SegmentBlockMap,
@@ -32,7 +33,7 @@ struct Lagging {
     at_once: usize,
 }
 
-impl ShardFileAccess for Lagging {
+impl ShardFileSystem for Lagging {
     fn shard(&self) -> u32 {
         0
     }
@@ -59,7 +60,7 @@ impl Lagging {
     /// Builds a shard whose entries cycle through `sizes`, each assigned to a random topic. Every
     /// second topic uses deduplication.
     fn new(config: ShardConfig, topics: usize, entries: usize, sizes: &[usize]) -> Self {
-        let (mut log, mut ledgers) = (ShardLog::new(0, 1, 1, config), TopicLedgers::new());
+        let (mut log, mut ledgers) = (ShardLog::new(0, 1, 1, config), TopicLedgerList::new());
         ledgers.open(1, 0).unwrap();
         let mut topics = vec![(ledgers, Vec::new()); topics];
         for (number, size) in (0..entries).zip(sizes.iter().cycle()) {
@@ -132,7 +133,7 @@ impl Lagging {
         for (entry, data) in (0..).zip(&sent) {
             let read = (0..5).find_map(|_| {
                 let read = self.log.read_entry(&ledgers, topic, p(1, entry), &mut hint);
-                if read != LogEntryRead::Miss {
+                if read != LogEntryReadResult::Miss {
                     return Some(read);
                 }
                 self.serve();
@@ -140,7 +141,7 @@ impl Lagging {
                 None
             });
             assert!(
-                read == Some(LogEntryRead::Entry(data.clone().into())),
+                read == Some(LogEntryReadResult::Entry(data.clone().into())),
                 "entry {entry} of {topic}"
             );
             self.log.end_turn();
@@ -203,7 +204,7 @@ fn readers_that_have_left_do_not_end_reading_ahead() {
         let hint = &mut SequentialReadHint::default();
         assert_eq!(
             shard.log.read_entry(&ledgers, 0, p(1, entry), hint),
-            LogEntryRead::Miss
+            LogEntryReadResult::Miss
         );
         shard.serve();
     }

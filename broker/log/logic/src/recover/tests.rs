@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::super::testing::{Run, ShardOp, run, shard_ops};
-use super::super::{LogEntryRead, Position, SequentialReadHint, TopicState};
+use super::super::{LogEntryReadResult, Position, SequentialReadHint, TopicState};
 use super::*;
 use crate::block::{BlockBuilder, BufferPool, PAGE};
 use crate::memory::{MemoryWal, MemoryWalOptions, TornWrite};
@@ -132,7 +132,7 @@ fn failures_are_named() {
     };
     assert_eq!(
         damage,
-        LogInconsistency::EntryOrder {
+        LogInconsistencyError::EntryOrder {
             entry: Position::new(5, 0),
             expected: None
         }
@@ -202,11 +202,11 @@ impl Life {
                     .shard
                     .read_entry(&topic.ledgers, topic.id, next, &mut hint)
                 {
-                    LogEntryRead::Entry(data) => {
+                    LogEntryReadResult::Entry(data) => {
                         assert_eq!(&data[..], &run.entries[&(topic.id, next)][..], "{next}");
                         at = next;
                     }
-                    LogEntryRead::Miss => {
+                    LogEntryReadResult::Miss => {
                         for seq in run.shard.take_reads() {
                             wal.read(0, seq).unwrap();
                         }

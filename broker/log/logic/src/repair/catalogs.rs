@@ -7,7 +7,7 @@ use std::io;
 
 use super::reader::DamageTolerantReader;
 use crate::catalog::{CatalogChange, IdleTopicCatalog, states_in};
-use crate::salvage::{DamagedLogReplay, LastEntryByLedger};
+use crate::salvage::{DamagedLogReplayer, LedgerLastEntryMap};
 use crate::sorted::{IndexRowReader, SortedTableList};
 use crate::stored::StoredShard;
 use crate::wal::WalError;
@@ -31,7 +31,7 @@ impl CatalogDamageMap {
         &mut self,
         reader: &DamageTolerantReader<'_, impl StoredShard>,
         change: CatalogChange,
-        salvage: &mut DamagedLogReplay,
+        salvage: &mut DamagedLogReplayer,
     ) -> io::Result<()> {
         self.0.retain(|id, _| !change.removed.contains(id));
         match change.added {
@@ -46,7 +46,7 @@ impl CatalogDamageMap {
         &mut self,
         reader: &DamageTolerantReader<'_, impl StoredShard>,
         catalog: &IdleTopicCatalog,
-        salvage: &mut DamagedLogReplay,
+        salvage: &mut DamagedLogReplayer,
     ) -> io::Result<()> {
         let (mut alone, removed, added) = (
             SortedTableList::default(),
@@ -79,8 +79,8 @@ impl CatalogDamageMap {
 /// are read for this, because only they list the old entries that were left in their log segments.
 pub(super) async fn find_ledgers(
     reader: &DamageTolerantReader<'_, impl StoredShard>,
-    salvage: &DamagedLogReplay,
-    found: &mut LastEntryByLedger,
+    salvage: &DamagedLogReplayer,
+    found: &mut LedgerLastEntryMap,
 ) -> io::Result<()> {
     reader.stored.learn_sizes(salvage.tables());
     for table in salvage.tables().all() {
@@ -106,7 +106,7 @@ pub(super) async fn find_ledgers(
 /// This includes catalogs that the log no longer references.
 pub(super) async fn find_names(
     reader: &DamageTolerantReader<'_, impl StoredShard>,
-    salvage: &mut DamagedLogReplay,
+    salvage: &mut DamagedLogReplayer,
 ) -> io::Result<()> {
     let files = reader.list().await?;
     for file in files.into_iter().rev().filter(|it| it.is_catalog()) {

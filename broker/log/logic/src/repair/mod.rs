@@ -32,15 +32,15 @@ use std::io;
 
 use self::reader::{DamageTolerantReader, TableChecksumSalts};
 pub use self::rescue::{RepairOutput, RepairTarget};
-use self::search::{MissingEntrySearch, TopicEntryRange};
-use self::tables::TableDamageFindings;
+use self::search::{MissingEntryFinder, TopicEntryRange};
+use self::tables::TableDamageReport;
 use self::topics::ReplayedTopics;
 use self::verify::BlockCheckResult;
-use crate::catalog::StoredTopicOutlines;
-use crate::salvage::ReplayAssumption;
+use crate::catalog::StoredTopicLedgerIndex;
+use crate::salvage::LostRecordAssumption;
 use crate::sorted::ShardFileId;
 use crate::stored::StoredShard;
-use crate::wal::TornTail;
+use crate::wal::TruncatedLogTailInfo;
 use crate::{Format, Position, ShardState, TopicId, TopicState};
 
 /// The namespace of topics whose names are lost.
@@ -72,7 +72,7 @@ pub struct ShardCheckReport {
     pub changes: Vec<String>,
     /// An incomplete write at the end of the log. This is not damage, because recovery truncates
     /// it.
-    pub torn: Option<TornTail>,
+    pub torn: Option<TruncatedLogTailInfo>,
     /// Number of intact entries.
     pub entries: u64,
 }
@@ -116,7 +116,7 @@ pub struct CheckedShard {
     next_seq: u64,
     topics: ReplayedTopics,
     verified: BlockCheckResult,
-    findings: TableDamageFindings,
+    findings: TableDamageReport,
     salts: TableChecksumSalts,
     /// The entries that are not intact at their indexed location. Some may have intact copies
     /// elsewhere.
@@ -162,7 +162,7 @@ pub async fn check(stored: &impl StoredShard, cx: &RepairContext<'_>) -> io::Res
             "{name} does not have all entries where its log says"
         ));
     }
-    let search = MissingEntrySearch {
+    let search = MissingEntryFinder {
         reader,
         missing: &missing,
     };
@@ -216,8 +216,8 @@ impl CheckedShard {
 /// descriptions.
 fn adopt_all(
     state: &mut ShardState,
-    stored: &StoredTopicOutlines,
-    assumed: Vec<ReplayAssumption>,
+    stored: &StoredTopicLedgerIndex,
+    assumed: Vec<LostRecordAssumption>,
     shard: u32,
     cx: &RepairContext<'_>,
 ) -> Vec<String> {
@@ -243,28 +243,28 @@ fn adopt_all(
 /// lost. Returns `None` if the topic was later deleted.
 fn adopt(
     state: &mut ShardState,
-    assumed: ReplayAssumption,
+    assumed: LostRecordAssumption,
     free_name: impl Fn(TopicId) -> Option<String>,
 ) -> Option<String> {
     let (id, subscription, why) = match assumed {
-        ReplayAssumption::Topic(id) if !state.topic(id)?.name.is_empty() => {
+        LostRecordAssumption::Topic(id) if !state.topic(id)?.name.is_empty() => {
             return Some(format!(
                 "{}: it is rebuilt from its entries. Acknowledged and aborted messages may be delivered, and \
                  subscriptions, properties and the state of deduplication may be lost",
                 state.topic(id)?.name.escape_debug()
             ));
         }
-        ReplayAssumption::Topic(id) => {
+        LostRecordAssumption::Topic(id) => {
             let name = free_name(id)?;
             state.topic_mut(id)?.name.clone_from(&name);
             return Some(format!(
                 "the name of a topic is lost: its entries go to {name}"
             ));
         }
-        ReplayAssumption::Cursor(id, name) => {
+        LostRecordAssumption::Cursor(id, name) => {
             (id, name, "stands for a subscription whose name is lost")
         }
-        ReplayAssumption::Hold(id, name) => (
+        LostRecordAssumption::Hold(id, name) => (
             id,
             name,
             "keeps the entries, in case a subscription was lost",

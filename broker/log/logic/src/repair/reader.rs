@@ -12,10 +12,10 @@ use crate::Position;
 use crate::block::salvage::{SalvagedRecord, salvage_records};
 use crate::block::{FRAME_LEN, HEADER_LEN, PAGE, u32_at};
 use crate::sorted::{
-    DATA_HEADER_LEN, DataFileHeader, REMOVED, ShardFileAccess, ShardFileId, TableIndexRow,
+    DATA_HEADER_LEN, DataFileHeader, REMOVED, ShardFileId, ShardFileSystem, TableIndexRow,
 };
 use crate::stored::rows::whole_piece;
-use crate::stored::{StoredShard, StrictReadOnlyDisk};
+use crate::stored::{StoredShard, StrictReadOnlyFileSystem};
 use crate::wal::WalError;
 
 /// A search of a data file for intact entries reads `1 / WINDOW_PARTS` of the command's memory
@@ -237,9 +237,9 @@ fn whole_frames(bytes: &[u8]) -> usize {
     std::iter::successors(Some(0), next).last().unwrap_or(0)
 }
 
-impl<S: StoredShard> ShardFileAccess for DamageTolerantReader<'_, S> {
+impl<S: StoredShard> ShardFileSystem for DamageTolerantReader<'_, S> {
     fn shard(&self) -> u32 {
-        StrictReadOnlyDisk(self.stored).shard()
+        StrictReadOnlyFileSystem(self.stored).shard()
     }
 
     async fn read(&self, file: ShardFileId, offset: u64, len: usize) -> Result<Bytes, WalError> {
@@ -247,16 +247,16 @@ impl<S: StoredShard> ShardFileAccess for DamageTolerantReader<'_, S> {
     }
 
     async fn append(&self, file: ShardFileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
-        StrictReadOnlyDisk(self.stored)
+        StrictReadOnlyFileSystem(self.stored)
             .append(file, offset, data)
             .await
     }
 
     async fn finish(&self, file: ShardFileId) -> Result<(), WalError> {
-        StrictReadOnlyDisk(self.stored).finish(file).await
+        StrictReadOnlyFileSystem(self.stored).finish(file).await
     }
 
     fn damage(&self, file: ShardFileId, offset: u64, what: &str) -> WalError {
-        StrictReadOnlyDisk(self.stored).damage(file, offset, what)
+        StrictReadOnlyFileSystem(self.stored).damage(file, offset, what)
     }
 }

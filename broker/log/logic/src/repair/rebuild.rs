@@ -10,15 +10,15 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::reader::DamageTolerantReader;
-use super::search::FoundEntryCopies;
-use super::tables::{TableDamageFindings, is_dead};
+use super::search::EntryCopyLocations;
+use super::tables::{TableDamageReport, is_dead};
 use super::topics::ReplayedTopics;
 use super::verify::BlockCheckResult;
 use super::{RepairContext, RepairTarget};
 use crate::Position;
 use crate::block::salt_of;
 use crate::sorted::{
-    ShardFileAccess, ShardFileId, SortedTable, SortedTableList, StoredEntry, TableIndexRow,
+    ShardFileId, ShardFileSystem, SortedTable, SortedTableList, StoredEntry, TableIndexRow,
     TableListChange, TableOutputParams, TableWriter,
 };
 use crate::stored::StoredShard;
@@ -30,7 +30,7 @@ const FILE_BYTES: u64 = 64 << 20;
 
 /// The size in bytes of each ledger's untrimmed entries in sorted tables, indexed by the ledger's
 /// [position among the shard's ledgers](super::found::IntactEntryBitmap::rank).
-pub(super) type SortedBytesPerLedger = Vec<u64>;
+pub(super) type LedgerSortedBytesList = Vec<u64>;
 
 fn bytes_of<'a>(
     bytes: &'a mut [u64],
@@ -48,19 +48,19 @@ pub(super) struct TableRebuilder<'a, S, D> {
     pub(super) to: &'a RepairTarget<'a, D>,
     pub(super) topics: &'a ReplayedTopics,
     pub(super) verified: &'a BlockCheckResult,
-    pub(super) findings: &'a TableDamageFindings,
-    pub(super) copies: &'a mut FoundEntryCopies,
+    pub(super) findings: &'a TableDamageReport,
+    pub(super) copies: &'a mut EntryCopyLocations,
     /// The size in bytes of each ledger's entries in the sorted tables processed so far.
-    pub(super) bytes: SortedBytesPerLedger,
+    pub(super) bytes: LedgerSortedBytesList,
 }
 
-impl<S: StoredShard, D: ShardFileAccess> TableRebuilder<'_, S, D> {
+impl<S: StoredShard, D: ShardFileSystem> TableRebuilder<'_, S, D> {
     /// Writes the replacements for damaged sorted tables. Returns the resulting list of tables and
     /// the size of each ledger's entries in them.
     pub(super) async fn run(
         mut self,
         cx: &RepairContext<'_>,
-    ) -> io::Result<(SortedTableList, SortedBytesPerLedger)> {
+    ) -> io::Result<(SortedTableList, LedgerSortedBytesList)> {
         let (old, mut new) = (self.topics.tables().all(), self.topics.tables().clone());
         let ids = self.reader.list().await?.into_iter().chain(new.files());
         let last_id = ids.filter_map(|file| Some(file.as_part()?.0)).max();

@@ -5,18 +5,18 @@ use std::io;
 
 use super::catalogs::{self, CatalogDamageMap};
 use super::reader::DamageTolerantReader;
-use super::walk::SegmentBlockWalker;
+use super::walk::SegmentBlockIterator;
 use super::{RepairContext, ShardCheckReport};
-use crate::block::salvage::{RecordIntegrity, SalvagedRecord};
+use crate::block::salvage::{RecordIntegrityStatus, SalvagedRecord};
 use crate::catalog::CatalogChange;
-use crate::idle::TopicPackingLimits;
+use crate::idle::RecoveryTopicMemoryLimits;
 use crate::record::entry_of;
 use crate::recover::recover_packing;
-use crate::salvage::{DamagedLogReplay, LastEntryByLedger};
-use crate::sorted::{ShardFileAccess, TableListChange};
+use crate::salvage::{DamagedLogReplayer, LedgerLastEntryMap};
+use crate::sorted::{ShardFileSystem, TableListChange};
 use crate::stored::StoredShard;
 use crate::wal::WalError;
-use crate::{LogInconsistency, LogRecord};
+use crate::{LogInconsistencyError, LogRecord};
 
 /// Replays the shard's log, tolerating damage. Returns the recovered state, and whether the shard
 /// has catalogs (files of idle topic states).
@@ -24,8 +24,8 @@ pub(super) async fn replay(
     reader: &DamageTolerantReader<'_, impl StoredShard>,
     cx: &RepairContext<'_>,
     report: &mut ShardCheckReport,
-) -> io::Result<(DamagedLogReplay, bool)> {
-    let mut replay = once(reader, LastEntryByLedger::new(), cx).await?;
+) -> io::Result<(DamagedLogReplayer, bool)> {
+    let mut replay = once(reader, LedgerLastEntryMap::new(), cx).await?;
     let mut orphans = replay.salvage.take_orphans();
     if replay.salvage.has_lost() {
         // The data files of sorted tables may hold ledgers, or even whole topics, for which no log
@@ -60,12 +60,12 @@ pub(super) async fn replay(
 
 async fn once(
     reader: &DamageTolerantReader<'_, impl StoredShard>,
-    last_entries: LastEntryByLedger,
+    last_entries: LedgerLastEntryMap,
     cx: &RepairContext<'_>,
-) -> io::Result<CheckReplayPass> {
+) -> io::Result<ShardCheckReplayer> {
     let (stored, inventory) = (reader.stored, reader.stored.inventory());
     let checkpoint = stored.checkpoint().await.map_err(io::Error::other)?;
-    let packing = TopicPackingLimits {
+    let packing = RecoveryTopicMemoryLimits {
         keep: 0,
         most: usize::try_from(cx.memory / 8).unwrap_or(usize::MAX),
     };
@@ -73,9 +73,9 @@ async fn once(
     let (mut state, mut last) = recovered.map_err(io::Error::other)?;
     let named = state.tables.catalog_list().to_vec();
     state.tables.drop_catalogs();
-    let mut replay = CheckReplayPass {
+    let mut replay = ShardCheckReplayer {
         catalogs: CatalogDamageMap::default(),
-        salvage: DamagedLogReplay::new(state, last_entries, cx.now_ms),
+        salvage: DamagedLogReplayer::new(state, last_entries, cx.now_ms),
         notes: Vec::new(),
         unknown: None,
     };
@@ -85,7 +85,7 @@ async fn once(
             .add(reader, catalog, &mut replay.salvage)
             .await?;
     }
-    let mut walk = SegmentBlockWalker::new(stored, &inventory.spans, "replaying", last + 1);
+    let mut walk = SegmentBlockIterator::new(stored, &inventory.spans, "replaying", last + 1);
     while let Some((_, block)) = walk.next(cx).await? {
         let seq = *block.seqs.end();
         if block.has_gap || seq > last + 1 {
@@ -121,26 +121,26 @@ async fn once(
     Ok(replay)
 }
 
-struct CheckReplayPass {
+struct ShardCheckReplayer {
     catalogs: CatalogDamageMap,
-    salvage: DamagedLogReplay,
+    salvage: DamagedLogReplayer,
     notes: Vec<String>,
     /// A range of blocks with unreadable records that has not been added to `notes` yet.
     unknown: Option<(u64, u64)>,
 }
 
-impl CheckReplayPass {
+impl ShardCheckReplayer {
     async fn take(
         &mut self,
         reader: &DamageTolerantReader<'_, impl StoredShard>,
         piece: &SalvagedRecord,
         seq: u64,
     ) -> io::Result<()> {
-        let record = LogRecord::decode(&piece.body).map_err(LogInconsistency::Malformed);
+        let record = LogRecord::decode(&piece.body).map_err(LogInconsistencyError::Malformed);
         let trusted = record
             .as_ref()
             .ok()
-            .filter(|_| piece.condition != RecordIntegrity::Damaged);
+            .filter(|_| piece.condition != RecordIntegrityStatus::Damaged);
         if let Some(LogRecord::Catalogs { change }) = trusted
             && let Ok(change) = CatalogChange::decode(change)
         {
@@ -162,7 +162,7 @@ impl CheckReplayPass {
         &mut self,
         piece: &SalvagedRecord,
         record: Option<&LogRecord<'_>>,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<(), WalError> {
         let topic = match record {
             Some(LogRecord::Tables { change }) => {
@@ -181,16 +181,16 @@ impl CheckReplayPass {
     fn apply(
         &mut self,
         piece: &SalvagedRecord,
-        record: Result<LogRecord<'_>, LogInconsistency>,
+        record: Result<LogRecord<'_>, LogInconsistencyError>,
         seq: u64,
     ) {
         let record = match (piece.condition, entry_of(&piece.body)) {
-            (RecordIntegrity::Intact, _) => record,
+            (RecordIntegrityStatus::Intact, _) => record,
             // A single-byte correction can be wrong, so never apply it to message data. The entry
             // only keeps its position.
-            (RecordIntegrity::Corrected, Some(_)) => return self.keep_position(piece, seq),
-            (RecordIntegrity::Corrected, None) => record,
-            (RecordIntegrity::Damaged, _) => {
+            (RecordIntegrityStatus::Corrected, Some(_)) => return self.keep_position(piece, seq),
+            (RecordIntegrityStatus::Corrected, None) => record,
+            (RecordIntegrityStatus::Damaged, _) => {
                 self.lose(seq, seq);
                 return self.keep_position(piece, seq);
             }

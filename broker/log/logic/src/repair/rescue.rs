@@ -7,20 +7,20 @@ use vela_base::invariant::invariant;
 
 use super::found::IntactEntryBitmap;
 use super::reader::DamageTolerantReader;
-use super::rebuild::{SortedBytesPerLedger, TableRebuilder};
-use super::search::{FoundEntryCopies, MissingEntrySearch, TopicEntryRange};
+use super::rebuild::{LedgerSortedBytesList, TableRebuilder};
+use super::search::{EntryCopyLocations, MissingEntryFinder, TopicEntryRange};
 use super::topics::ReplayedTopics;
 use super::verify::{BlockCheckResult, intact_entry, is_live};
-use super::walk::SegmentBlockWalker;
+use super::walk::SegmentBlockIterator;
 use super::{CheckedShard, RepairContext};
 use crate::block::{BLOCK_LEN_MAX, Block};
 use crate::catalog::CatalogWriter;
 use crate::checkpoint::CheckpointEncoder;
 use crate::idle::TopicIds;
-use crate::sorted::{ShardFileAccess, ShardFileId, SortedTableList, TableOutputParams};
+use crate::sorted::{ShardFileId, ShardFileSystem, SortedTableList, TableOutputParams};
 use crate::state::{BOOKMARKS, REPAIRED};
 use crate::stored::rows::entry_id_range;
-use crate::stored::{SegmentSpan, StoredShard};
+use crate::stored::{SegmentBlockRange, StoredShard};
 use crate::wal::Checkpoint;
 use crate::{Feature, Format, LogRecord, Position, ShardConfig, ShardLog, TopicId, TopicState};
 
@@ -49,7 +49,7 @@ pub struct RepairOutput {
     /// [`RepairTarget::first_seq`].
     pub checkpoint: Checkpoint,
     /// The old segments that are kept, each with its block range.
-    pub kept: Vec<SegmentSpan>,
+    pub kept: Vec<SegmentBlockRange>,
     /// The damaged log segments, and the index and data files that no sorted table needs.
     pub replaced: Vec<ShardFileId>,
 }
@@ -63,7 +63,7 @@ impl CheckedShard {
     pub async fn repair(
         mut self,
         stored: &impl StoredShard,
-        to: RepairTarget<'_, impl ShardFileAccess>,
+        to: RepairTarget<'_, impl ShardFileSystem>,
         append: impl AsyncFnMut(Block) -> io::Result<()>,
         cx: &RepairContext<'_>,
     ) -> io::Result<RepairOutput> {
@@ -80,12 +80,12 @@ impl CheckedShard {
             &DamageTolerantReader::new(stored, self.salts),
             &self.missing,
         );
-        let mut copies = MissingEntrySearch { reader, missing }
+        let mut copies = MissingEntryFinder { reader, missing }
             .copies(&self.topics, cx)
             .await?;
         replace_guessed(&mut self.verified, &self.topics, &copies);
         let (verified, found) = (&self.verified, &self.verified.found);
-        let is_damaged = |span: &SegmentSpan| verified.damaged.contains(&span.id);
+        let is_damaged = |span: &SegmentBlockRange| verified.damaged.contains(&span.id);
         let (damaged, kept): (Vec<_>, _) = verified.segments.iter().copied().partition(is_damaged);
         let mut copier = RepairEntryCopier::new(append, self.topics, stored.inventory().shard, &to);
         copier.copy_live(stored, &damaged, cx).await?;
@@ -136,7 +136,7 @@ struct RepairedTopicWriter<'a, S> {
     reader: &'a DamageTolerantReader<'a, S>,
     topics: &'a ReplayedTopics,
     found: &'a IntactEntryBitmap,
-    sorted: SortedBytesPerLedger,
+    sorted: LedgerSortedBytesList,
     /// The topics that have lost at least one entry.
     with_losses: TopicIds,
 }
@@ -166,7 +166,7 @@ impl<S: StoredShard> RepairedTopicWriter<'_, S> {
         &self,
         tables: &mut SortedTableList,
         listed: &[ShardFileId],
-        to: &RepairTarget<'_, impl ShardFileAccess>,
+        to: &RepairTarget<'_, impl ShardFileSystem>,
     ) -> io::Result<()> {
         let files = listed.iter().copied().chain(tables.files());
         let free = files.filter_map(|file| Some(file.as_part()?.0 + 1));
@@ -211,7 +211,7 @@ impl<S: StoredShard> RepairedTopicWriter<'_, S> {
 fn replace_guessed(
     verified: &mut BlockCheckResult,
     topics: &ReplayedTopics,
-    copies: &FoundEntryCopies,
+    copies: &EntryCopyLocations,
 ) {
     for row in &copies.rows {
         let ledgers = topics.unsorted(row.topic);
@@ -223,14 +223,18 @@ fn replace_guessed(
     }
 }
 
-fn span_of(segments: &[SegmentSpan], seq: u64) -> Option<&SegmentSpan> {
+fn span_of(segments: &[SegmentBlockRange], seq: u64) -> Option<&SegmentBlockRange> {
     let span = segments.get(segments.partition_point(|it| it.last_seq < seq))?;
     span.seqs().contains(&seq).then_some(span)
 }
 
 /// Checks that no topic's entry index points into a segment that the repair removes, which a new
 /// disk failure during the repair could cause.
-fn check_extents(topics: &ReplayedTopics, kept: &[SegmentSpan], first_seq: u64) -> io::Result<()> {
+fn check_extents(
+    topics: &ReplayedTopics,
+    kept: &[SegmentBlockRange],
+    first_seq: u64,
+) -> io::Result<()> {
     for topic in topics.outlines() {
         let mut extents = topic.ledgers.ledgers().flat_map(|it| it.extents.iter());
         if !extents.all(|extent| extent.seq >= first_seq || span_of(kept, extent.seq).is_some()) {
@@ -258,7 +262,7 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> RepairEntryCopier<A> {
         append: A,
         topics: ReplayedTopics,
         shard: u32,
-        to: &RepairTarget<'_, impl ShardFileAccess>,
+        to: &RepairTarget<'_, impl ShardFileSystem>,
     ) -> Self {
         let config = ShardConfig {
             max_entry: BLOCK_LEN_MAX,
@@ -301,10 +305,10 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> RepairEntryCopier<A> {
     async fn copy_live(
         &mut self,
         stored: &impl StoredShard,
-        spans: &[SegmentSpan],
+        spans: &[SegmentBlockRange],
         cx: &RepairContext<'_>,
     ) -> io::Result<()> {
-        let mut walk = SegmentBlockWalker::new(stored, spans, "copying", 0);
+        let mut walk = SegmentBlockIterator::new(stored, spans, "copying", 0);
         while let Some((_, block)) = walk.next(cx).await? {
             for (topic, at, data) in block.pieces.iter().filter_map(intact_entry) {
                 if is_live(&self.topics, topic, at, *block.seqs.end()) {
@@ -321,7 +325,7 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> RepairEntryCopier<A> {
         &mut self,
         missing: &[TopicEntryRange],
         found: &IntactEntryBitmap,
-        copies: &mut FoundEntryCopies,
+        copies: &mut EntryCopyLocations,
         reader: &DamageTolerantReader<'_, impl StoredShard>,
     ) -> io::Result<TopicIds> {
         let mut with_losses = TopicIds::new();

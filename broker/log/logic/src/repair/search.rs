@@ -9,7 +9,7 @@ use super::RepairContext;
 use super::found::IntactEntryBitmap;
 use super::reader::{DamageTolerantReader, SalvagedEntries, row_of};
 use super::topics::ReplayedTopics;
-use super::walk::SegmentBlockWalker;
+use super::walk::SegmentBlockIterator;
 use crate::sorted::TableIndexRow;
 use crate::stored::StoredShard;
 use crate::{Position, TopicId};
@@ -21,13 +21,13 @@ const RUN_BYTES: u32 = 128 << 10;
 pub(super) type TopicEntryRange = (TopicId, Position, Position);
 
 /// A search of a shard's files for intact copies of missing entries.
-pub(super) struct MissingEntrySearch<'a, S> {
+pub(super) struct MissingEntryFinder<'a, S> {
     pub(super) reader: &'a DamageTolerantReader<'a, S>,
     /// The ranges of entries to search for, in sorted order.
     pub(super) missing: &'a [TopicEntryRange],
 }
 
-impl<S: StoredShard> MissingEntrySearch<'_, S> {
+impl<S: StoredShard> MissingEntryFinder<'_, S> {
     /// Adds each missing entry that has an intact copy to `found`, and calls `visit` with an index
     /// row for that copy.
     pub(super) async fn run(
@@ -54,7 +54,7 @@ impl<S: StoredShard> MissingEntrySearch<'_, S> {
         self.reader.each_entry(cx, &mut offer).await?;
         let stored = self.reader.stored;
         for spans in [&stored.inventory().spans, &stored.inventory().retired] {
-            let mut walk = SegmentBlockWalker::new(stored, spans, "searching", 0);
+            let mut walk = SegmentBlockIterator::new(stored, spans, "searching", 0);
             while let Some((span, block)) = walk.next(cx).await? {
                 let base = (span.file(), block.offset.cast_signed());
                 let rows = block.pieces.iter().map(|it| row_of(it, base, block.salt));
@@ -69,7 +69,7 @@ impl<S: StoredShard> MissingEntrySearch<'_, S> {
         &self,
         topics: &ReplayedTopics,
         cx: &RepairContext<'_>,
-    ) -> io::Result<FoundEntryCopies> {
+    ) -> io::Result<EntryCopyLocations> {
         let mut rows: Vec<TableIndexRow> = Vec::new();
         self.run(&mut IntactEntryBitmap::new(topics), cx, |row| {
             let adjoins = |run: &&mut TableIndexRow| {
@@ -85,12 +85,12 @@ impl<S: StoredShard> MissingEntrySearch<'_, S> {
         })
         .await?;
         rows.sort_unstable_by_key(|row| (row.topic, row.start()));
-        Ok(FoundEntryCopies { rows, last: None })
+        Ok(EntryCopyLocations { rows, last: None })
     }
 }
 
 /// The locations of the intact copies that a search has found.
-pub(super) struct FoundEntryCopies {
+pub(super) struct EntryCopyLocations {
     /// The locations of the entry copies, in the form of sorted table index rows, ordered by topic
     /// and position.
     pub(super) rows: Vec<TableIndexRow>,
@@ -98,7 +98,7 @@ pub(super) struct FoundEntryCopies {
     last: Option<(usize, SalvagedEntries)>,
 }
 
-impl FoundEntryCopies {
+impl EntryCopyLocations {
     /// Reads a missing entry from its copy. Returns empty bytes if the entry is lost.
     pub(super) async fn get(
         &mut self,

@@ -14,11 +14,11 @@ use crate::sorted::{IndexRowReader, ShardFileId, SortedTable, TableIndexRow, ver
 use crate::stored::StoredShard;
 use crate::stored::rows::{entry_id_range, sorted_part};
 use crate::wal::WalError;
-use crate::{Position, TopicId, TopicLedgers};
+use crate::{Position, TopicId, TopicLedgerList};
 
 /// The damage found in a shard's sorted tables.
 #[derive(Debug, Default)]
-pub(super) struct TableDamageFindings {
+pub(super) struct TableDamageReport {
     /// The damaged or missing files, each with the number of problems found in it.
     pub(super) bad: BTreeMap<ShardFileId, usize>,
     /// The damaged index pages, as file name and offset.
@@ -47,14 +47,14 @@ pub(super) async fn check(
     verified: &mut BlockCheckResult,
     cx: &RepairContext<'_>,
     report: &mut ShardCheckReport,
-) -> io::Result<TableDamageFindings> {
+) -> io::Result<TableDamageReport> {
     let (tables, ids) = (topics.tables().all(), topics.ids());
-    let mut pass = TableCheckPass {
+    let mut pass = SortedTableChecker {
         reader,
         topics,
         verified,
         report,
-        findings: TableDamageFindings::default(),
+        findings: TableDamageReport::default(),
         ends: vec![(Position::EARLIEST, 0); ids.len() as usize],
         ids,
     };
@@ -106,19 +106,19 @@ pub(super) async fn check(
     Ok(findings)
 }
 
-struct TableCheckPass<'a, S> {
+struct SortedTableChecker<'a, S> {
     reader: &'a DamageTolerantReader<'a, S>,
     topics: &'a ReplayedTopics,
     verified: &'a mut BlockCheckResult,
     report: &'a mut ShardCheckReport,
-    findings: TableDamageFindings,
+    findings: TableDamageReport,
     ids: TopicIds,
     /// For each topic in `ids`, the end position and storage time of its last index row seen so
     /// far.
     ends: Vec<(Position, u64)>,
 }
 
-impl<S: StoredShard> TableCheckPass<'_, S> {
+impl<S: StoredShard> SortedTableChecker<'_, S> {
     fn end_of(&mut self, topic: TopicId) -> Option<&mut (Position, u64)> {
         self.ends
             .get_mut(self.ids.rank(topic).checked_sub(1)? as usize)
@@ -217,7 +217,13 @@ impl<S: StoredShard> TableCheckPass<'_, S> {
 
     /// Records the entries between the topic's last index row and `next` as missing from the
     /// indexes of the sorted tables. Those entries were stored no later than `stored_ms`.
-    fn skip_to(&mut self, topic: TopicId, ledgers: &TopicLedgers, next: Position, stored_ms: u64) {
+    fn skip_to(
+        &mut self,
+        topic: TopicId,
+        ledgers: &TopicLedgerList,
+        next: Position,
+        stored_ms: u64,
+    ) {
         let last = self.end_of(topic).copied();
         let (end, last_ms) = last.unwrap_or((Position::EARLIEST, 0));
         if end == next {

@@ -5,25 +5,25 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io;
 
-use crate::catalog::StoredTopicOutlines;
+use crate::catalog::StoredTopicLedgerIndex;
 use crate::idle::TopicIds;
-use crate::sorted::{ShardFileAccess, SortedTableList};
+use crate::sorted::{ShardFileSystem, SortedTableList};
 use crate::wal::WalError;
-use crate::{ShardState, TopicId, TopicLedgers, TopicState};
+use crate::{ShardState, TopicId, TopicLedgerList, TopicState};
 
 /// The topics of a checked shard, kept in compact form and decoded on demand.
 #[derive(Debug)]
 pub(super) struct ReplayedTopics {
     state: ShardState,
-    stored: StoredTopicOutlines,
+    stored: StoredTopicLedgerIndex,
     /// Decoded ledgers of the compactly encoded topics that have entries outside the sorted tables,
     /// because every log record is looked up in them. A repair updates these copies, not the
     /// encoded states.
-    unsorted: BTreeMap<TopicId, TopicLedgers>,
+    unsorted: BTreeMap<TopicId, TopicLedgerList>,
 }
 
 impl ReplayedTopics {
-    pub(super) fn new(mut state: ShardState, stored: StoredTopicOutlines) -> Self {
+    pub(super) fn new(mut state: ShardState, stored: StoredTopicLedgerIndex) -> Self {
         state.end_replay();
         let ledgers = |id| Some((id, state.topic(id)?.into_owned().ledgers));
         let unsorted = state.idle.unsorted().iter().filter_map(ledgers).collect();
@@ -50,23 +50,23 @@ impl ReplayedTopics {
 
     /// Returns a topic's ledgers without decoding its state. May return `None` if all of the
     /// topic's entries are in sorted tables.
-    pub(super) fn unsorted(&self, id: TopicId) -> Option<&TopicLedgers> {
+    pub(super) fn unsorted(&self, id: TopicId) -> Option<&TopicLedgerList> {
         self.unsorted
             .get(&id)
             .or_else(|| Some(&self.state.topics.get(&id)?.ledgers))
     }
 
-    pub(super) fn unsorted_mut(&mut self, id: TopicId) -> Option<&mut TopicLedgers> {
+    pub(super) fn unsorted_mut(&mut self, id: TopicId) -> Option<&mut TopicLedgerList> {
         let unpacked = self.state.topics.get_mut(&id).map(|it| &mut it.ledgers);
         unpacked.or_else(|| self.unsorted.get_mut(&id))
     }
 
-    pub(super) fn ledgers(&self, id: TopicId) -> Option<Cow<'_, TopicLedgers>> {
+    pub(super) fn ledgers(&self, id: TopicId) -> Option<Cow<'_, TopicLedgerList>> {
         let decoded = || Some(Cow::Owned(self.outline(id)?.into_owned().ledgers));
         self.unsorted(id).map(Cow::Borrowed).or_else(decoded)
     }
 
-    /// Returns a topic's state, or only its [outline](StoredTopicOutlines) (name and ledgers) if the topic is
+    /// Returns a topic's state, or only its [outline](StoredTopicLedgerIndex) (name and ledgers) if the topic is
     /// stored in a catalog.
     fn outline(&self, id: TopicId) -> Option<Cow<'_, TopicState>> {
         let Some(mut topic) = self.state.topic(id) else {
@@ -88,7 +88,7 @@ impl ReplayedTopics {
     pub(super) async fn read(
         &self,
         ids: &TopicIds,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         mut visit: impl AsyncFnMut(TopicState) -> Result<(), WalError>,
     ) -> io::Result<()> {
         for id in ids - self.stored.ids() {

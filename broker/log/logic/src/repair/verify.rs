@@ -7,11 +7,11 @@ use std::io;
 use super::found::IntactEntryBitmap;
 use super::reader::DamageTolerantReader;
 use super::topics::ReplayedTopics;
-use super::walk::SegmentBlockWalker;
+use super::walk::SegmentBlockIterator;
 use super::{RepairContext, ShardCheckReport};
-use crate::block::salvage::{RecordIntegrity, SalvagedRecord};
+use crate::block::salvage::{RecordIntegrityStatus, SalvagedRecord};
 use crate::record::{entry_data, entry_head, entry_of};
-use crate::stored::{SegmentBlockLayout, SegmentSpan, StoredShard};
+use crate::stored::{SegmentBlockLayout, SegmentBlockRange, StoredShard};
 use crate::{Position, TopicId};
 
 /// Maximum number of damaged locations reported for one file.
@@ -23,7 +23,7 @@ pub(super) struct BlockCheckResult {
     /// The entries found intact so far. Later passes add more.
     pub(super) found: IntactEntryBitmap,
     /// The non-empty segments, each with its block range.
-    pub(super) segments: Vec<SegmentSpan>,
+    pub(super) segments: Vec<SegmentBlockRange>,
     /// The ids of the segments with any damage.
     pub(super) damaged: BTreeSet<u64>,
 }
@@ -31,7 +31,7 @@ pub(super) struct BlockCheckResult {
 /// Returns the topic, position and data of a record if it is an intact entry.
 pub(super) fn intact_entry(piece: &SalvagedRecord) -> Option<(TopicId, Position, &[u8])> {
     let (topic, at) =
-        entry_of(&piece.body).filter(|_| piece.condition == RecordIntegrity::Intact)?;
+        entry_of(&piece.body).filter(|_| piece.condition == RecordIntegrityStatus::Intact)?;
     let begin = entry_data(&piece.body, &entry_head(topic, at.ledger, at.entry))?;
     Some((topic, at, piece.body.get(begin..)?))
 }
@@ -55,7 +55,7 @@ pub(super) async fn verify(
         segments: Vec::new(),
     };
     let mut named = 0;
-    let mut walk = SegmentBlockWalker::new(reader.stored, &inventory.spans, "reading", 0);
+    let mut walk = SegmentBlockIterator::new(reader.stored, &inventory.spans, "reading", 0);
     while let Some((span, block)) = walk.next(cx).await? {
         let (first, seq) = (*block.seqs.start(), *block.seqs.end());
         if verified
@@ -65,7 +65,7 @@ pub(super) async fn verify(
         {
             named = 0;
         }
-        verified.segments.push(SegmentSpan {
+        verified.segments.push(SegmentBlockRange {
             last_seq: seq,
             ..span
         });

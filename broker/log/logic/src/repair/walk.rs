@@ -3,13 +3,13 @@
 use std::io;
 
 use super::RepairContext;
-use crate::stored::{SegmentScanItem, SegmentScanner, SegmentSpan, StoredShard};
+use crate::stored::{SegmentBlockRange, SegmentScanItem, SegmentScanner, StoredShard};
 
 /// Iterates in order over the blocks of a list of segments, and reports its progress.
-pub(super) struct SegmentBlockWalker<'a, S> {
+pub(super) struct SegmentBlockIterator<'a, S> {
     stored: &'a S,
     /// The remaining segments. The first one is being scanned.
-    spans: &'a [SegmentSpan],
+    spans: &'a [SegmentBlockRange],
     scan: Option<SegmentScanner<'a, S>>,
     work: &'a str,
     /// Blocks below this number are skipped.
@@ -19,8 +19,13 @@ pub(super) struct SegmentBlockWalker<'a, S> {
     all: u64,
 }
 
-impl<'a, S: StoredShard> SegmentBlockWalker<'a, S> {
-    pub(super) fn new(stored: &'a S, spans: &'a [SegmentSpan], work: &'a str, from: u64) -> Self {
+impl<'a, S: StoredShard> SegmentBlockIterator<'a, S> {
+    pub(super) fn new(
+        stored: &'a S,
+        spans: &'a [SegmentBlockRange],
+        work: &'a str,
+        from: u64,
+    ) -> Self {
         let (_, spans) = spans.split_at(spans.partition_point(|it| it.last_seq < from));
         Self {
             stored,
@@ -36,7 +41,7 @@ impl<'a, S: StoredShard> SegmentBlockWalker<'a, S> {
     pub(super) async fn next(
         &mut self,
         cx: &RepairContext<'_>,
-    ) -> io::Result<Option<(SegmentSpan, SegmentScanItem)>> {
+    ) -> io::Result<Option<(SegmentBlockRange, SegmentScanItem)>> {
         while let Some((&span, rest)) = self.spans.split_first() {
             let scan = (self.scan)
                 .get_or_insert_with(|| SegmentScanner::new(self.stored, span, self.from));

@@ -2,10 +2,10 @@
 //! topic's [byte ranges](crate::ranges), and how far to read ahead.
 
 use super::loading::NEW_BLOCKS;
-use super::{LogEntryRead, SequentialReadHint, ShardLog};
-use crate::ranges::BlockRangeRead;
-use crate::sorted::ReadEntryBatch;
-use crate::{Position, TopicId, TopicLedgers};
+use super::{LogEntryReadResult, SequentialReadHint, ShardLog};
+use crate::ranges::BlockRangeReadRequest;
+use crate::sorted::VerifiedEntryBatch;
+use crate::{Position, TopicId, TopicLedgerList};
 
 /// Maximum size in bytes of one read of a topic's byte ranges for a sequential reader. The topic's
 /// entries in a single log block may exceed it.
@@ -21,16 +21,16 @@ impl ShardLog {
     /// only its topic's byte ranges. Returns `None` if the whole block must be read instead.
     pub(super) fn read_in_ranges(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         topic: TopicId,
         at: Position,
         hint: &mut SequentialReadHint,
-    ) -> Option<LogEntryRead> {
+    ) -> Option<LogEntryReadResult> {
         let in_order = hint.leads_to(topic, at, SKIPPED_MAX);
         let Some((data, mut end)) = self.ranges.entries.read(topic, at, in_order) else {
             return self
                 .want_ranges(ledgers, topic, at, in_order)
-                .map(|_| LogEntryRead::Miss);
+                .map(|_| LogEntryReadResult::Miss);
         };
         *hint = SequentialReadHint::after(topic, at);
         for _ in 0..READS_AHEAD {
@@ -46,14 +46,14 @@ impl ShardLog {
             };
             end = self.want_ranges(ledgers, topic, next, true);
         }
-        Some(LogEntryRead::Entry(data))
+        Some(LogEntryReadResult::Entry(data))
     }
 
     /// Requests a read of the topic's byte ranges around an entry, unless the entry is already
     /// cached or requested. Returns the end of the consecutive entries that the read covers.
     fn want_ranges(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         topic: TopicId,
         at: Position,
         in_order: bool,
@@ -79,13 +79,13 @@ impl ShardLog {
     /// Returns the next read of one topic's byte ranges in log blocks that [`Self::take_reads`] has
     /// admitted. Pass its result to [`Self::ranges_read`].
     #[inline]
-    pub fn next_range_read(&mut self) -> Option<BlockRangeRead> {
+    pub fn next_range_read(&mut self) -> Option<BlockRangeReadRequest> {
         self.ranges.next_admitted()
     }
 
     /// Handles the result of reading one topic's byte ranges from log blocks. `entries` is `None`
     /// if the read failed.
-    pub fn ranges_read(&mut self, from: (TopicId, Position), entries: Option<ReadEntryBatch>) {
+    pub fn ranges_read(&mut self, from: (TopicId, Position), entries: Option<VerifiedEntryBatch>) {
         let bytes = self.ranges.ended(from, entries);
         self.ranges.entries.abandon_after(self.config.cold_bytes);
         self.loading.ranges_read(from.0, bytes);

@@ -7,16 +7,16 @@ use std::ops::Range;
 use bytes::Bytes;
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::{LogEntryRead, ReadMemoryBudget, SequentialReadHint, ShardLog, probable_len};
+use super::{LogEntryReadResult, ReadMemoryBudget, SequentialReadHint, ShardLog, probable_len};
 use crate::block::Block;
 use crate::cache::BlockCache;
 use crate::catalog::{CatalogChange, IdleTopicCatalog};
-use crate::ranges::BlockRangeRead;
+use crate::ranges::BlockRangeReadRequest;
 use crate::sorted::{
     SortedTable, SortedTableList, TableListChange, TableQuery, TableQueryResult, TableQueryTarget,
 };
 use crate::wal::WalError;
-use crate::{LogInconsistency, Position, TopicId, TopicLedgers, TopicState, given_up};
+use crate::{LogInconsistencyError, Position, TopicId, TopicLedgerList, TopicState, given_up};
 use vela_base::invariant::invariant;
 
 /// Maximum number of block reads and range reads in flight.
@@ -35,7 +35,7 @@ const BAD_MAX: usize = 1024;
 const RANGE_COPIES: usize = 2;
 
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-enum UnreadableBlock {
+enum BlockReadFailureKind {
     Gone,
     Corrupt,
 }
@@ -45,7 +45,7 @@ enum UnreadableBlock {
 enum QueuedBlockRead {
     /// A read of the whole block, with a lower estimate of its size in bytes.
     Block(usize),
-    Ranges(Box<BlockRangeRead>),
+    Ranges(Box<BlockRangeReadRequest>),
 }
 
 /// A shard's queued and in-flight block reads, and the topics waiting for any read. A topic appears
@@ -60,7 +60,7 @@ pub(super) struct BlockReadQueue {
     room: ReadMemoryBudget,
     wanted_set: FxHashSet<u64>,
     requested: FxHashSet<u64>,
-    bad: FxHashMap<u64, UnreadableBlock>,
+    bad: FxHashMap<u64, BlockReadFailureKind>,
     /// Whether the block cache may contain blocks salvaged from damage.
     has_salvaged: bool,
     /// Pairs of a block number and a topic that is waiting for that block.
@@ -106,7 +106,7 @@ impl BlockReadQueue {
             && !self.bad.contains_key(&seq)
     }
 
-    pub(super) fn want_ranges(&mut self, read: BlockRangeRead) {
+    pub(super) fn want_ranges(&mut self, read: BlockRangeReadRequest) {
         let seq = *read.blocks().start();
         self.wanted
             .push_back((seq, QueuedBlockRead::Ranges(Box::new(read))));
@@ -133,16 +133,16 @@ impl ShardLog {
         topic: &TopicState,
         at: Position,
         hint: &mut SequentialReadHint,
-    ) -> LogEntryRead {
+    ) -> LogEntryReadResult {
         match self.read_entry(&topic.ledgers, topic.id, at, hint) {
-            LogEntryRead::Corrupt if given_up::contains(topic, at) => {
-                LogEntryRead::Entry(Bytes::new())
+            LogEntryReadResult::Corrupt if given_up::contains(topic, at) => {
+                LogEntryReadResult::Entry(Bytes::new())
             }
             read => read,
         }
     }
 
-    /// For an entry that reads as [`LogEntryRead::Corrupt`], returns whether the entry's own bytes
+    /// For an entry that reads as [`LogEntryReadResult::Corrupt`], returns whether the entry's own bytes
     /// are damaged or missing, rather than only the sorted table index that leads to it.
     pub fn is_lost(&self, topic: &TopicState, at: Position) -> bool {
         topic.ledgers.sorted_ledger(at).is_none() || self.cold.is_lost(topic.id, at)
@@ -153,7 +153,7 @@ impl ShardLog {
     pub fn forget_damage(&mut self) {
         self.loading
             .bad
-            .retain(|_, bad| *bad == UnreadableBlock::Gone);
+            .retain(|_, bad| *bad == BlockReadFailureKind::Gone);
         self.cold.forget_damage();
         if std::mem::take(&mut self.loading.has_salvaged) {
             self.cache.evict_salvaged();
@@ -165,16 +165,16 @@ impl ShardLog {
     #[inline(never)]
     pub(super) fn missed(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         topic: TopicId,
         at: Position,
         hint: &mut SequentialReadHint,
-    ) -> LogEntryRead {
+    ) -> LogEntryReadResult {
         if ledgers.sorted_ledger(at).is_none() {
             // Look the entry up in the topic's in-memory entry index. The reader's hint is of no
             // use here, because it can only name the same block.
             let Some(place) = ledgers.locate(at) else {
-                return LogEntryRead::Gone;
+                return LogEntryReadResult::Gone;
             };
             let read = self.read_in_ranges(ledgers, topic, at, hint);
             return read.unwrap_or_else(|| {
@@ -193,18 +193,18 @@ impl ShardLog {
     #[cold]
     pub(super) fn want_sorted(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         topic: TopicId,
         target: TableQueryTarget,
         in_order: bool,
-    ) -> LogEntryRead {
+    ) -> LogEntryReadResult {
         if self.cold.is_damaged(topic, target) {
-            return LogEntryRead::Corrupt;
+            return LogEntryReadResult::Corrupt;
         }
         if !self.cold.want(ledgers, topic, target, in_order) {
             self.loading.refuse(topic);
         }
-        LogEntryRead::Miss
+        LogEntryReadResult::Miss
     }
 
     /// Returns the in-memory block cache.
@@ -242,7 +242,7 @@ impl ShardLog {
     }
 
     /// Returns whether [`Self::read_entry`] can serve the entry without reading from disk.
-    pub fn has_cached(&self, ledgers: &TopicLedgers, topic: TopicId, at: Position) -> bool {
+    pub fn has_cached(&self, ledgers: &TopicLedgerList, topic: TopicId, at: Position) -> bool {
         match ledgers.locate(at) {
             Some(place) => {
                 self.cache.contains(place.seq) || self.ranges.entries.around(topic, at).is_some()
@@ -263,7 +263,7 @@ impl ShardLog {
     /// from disk first.
     pub fn find_piece(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         topic: TopicId,
         target: TableQueryTarget,
     ) -> Option<Option<Range<Position>>> {
@@ -282,14 +282,15 @@ impl ShardLog {
     /// first.
     pub fn bytes_before(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         topic: TopicId,
         at: Position,
     ) -> Option<Option<u64>> {
         if let Some(entries) = self.cold.entries.around(topic, at) {
             return Some(entries.bytes_before(at));
         }
-        (self.want_sorted(ledgers, topic, TableQueryTarget::Entry(at), false) != LogEntryRead::Miss)
+        (self.want_sorted(ledgers, topic, TableQueryTarget::Entry(at), false)
+            != LogEntryReadResult::Miss)
             .then_some(None)
     }
 
@@ -298,7 +299,7 @@ impl ShardLog {
     /// that it must be read from disk first.
     pub fn entry_with_byte(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         topic: TopicId,
         (ledger, byte): (i64, u64),
     ) -> Option<Option<Position>> {
@@ -306,22 +307,23 @@ impl ShardLog {
             return Some(Some(at));
         }
         let target = TableQueryTarget::Byte(ledger, byte);
-        (self.want_sorted(ledgers, topic, target, false) != LogEntryRead::Miss).then_some(None)
+        (self.want_sorted(ledgers, topic, target, false) != LogEntryReadResult::Miss)
+            .then_some(None)
     }
 
     #[cold]
-    fn want(&mut self, seq: u64, bytes: usize, topic: TopicId) -> LogEntryRead {
+    fn want(&mut self, seq: u64, bytes: usize, topic: TopicId) -> LogEntryReadResult {
         let loading = &mut self.loading;
         match loading.bad.get(&seq) {
-            Some(UnreadableBlock::Gone) => return LogEntryRead::Gone,
-            Some(UnreadableBlock::Corrupt) => return LogEntryRead::Corrupt,
-            None if seq > self.committed => return LogEntryRead::Miss,
+            Some(BlockReadFailureKind::Gone) => return LogEntryReadResult::Gone,
+            Some(BlockReadFailureKind::Corrupt) => return LogEntryReadResult::Corrupt,
+            None if seq > self.committed => return LogEntryReadResult::Miss,
             None => {}
         }
         if !loading.requested.contains(&seq) && !loading.wanted_set.contains(&seq) {
             if loading.wanted.len() >= WANTED_MAX {
                 loading.refuse(topic);
-                return LogEntryRead::Miss;
+                return LogEntryReadResult::Miss;
             }
             loading
                 .wanted
@@ -329,7 +331,7 @@ impl ShardLog {
             loading.wanted_set.insert(seq);
         }
         loading.waiting.insert((seq, topic));
-        LogEntryRead::Miss
+        LogEntryReadResult::Miss
     }
 
     /// Returns the numbers of the blocks to read from the log now. The caller passes each result to
@@ -389,10 +391,10 @@ impl ShardLog {
                 self.cache.insert_read(block, self.config.cache_growth);
             }
             Ok(_) | Err(WalError::Corrupt { .. }) => {
-                drop(loading.bad.insert(seq, UnreadableBlock::Corrupt))
+                drop(loading.bad.insert(seq, BlockReadFailureKind::Corrupt))
             }
             Err(WalError::Trimmed | WalError::Absent) => {
-                drop(loading.bad.insert(seq, UnreadableBlock::Gone))
+                drop(loading.bad.insert(seq, BlockReadFailureKind::Gone))
             }
             Err(error) => return Err(error),
         }
@@ -468,7 +470,7 @@ impl ShardLog {
     pub fn change_catalogs(
         &mut self,
         change: &CatalogChange,
-    ) -> Result<Vec<IdleTopicCatalog>, LogInconsistency> {
+    ) -> Result<Vec<IdleTopicCatalog>, LogInconsistencyError> {
         self.tables.change_catalogs(change)
     }
 
@@ -480,7 +482,7 @@ impl ShardLog {
     pub fn change_tables(
         &mut self,
         change: &TableListChange,
-    ) -> Result<Vec<std::sync::Arc<SortedTable>>, LogInconsistency> {
+    ) -> Result<Vec<std::sync::Arc<SortedTable>>, LogInconsistencyError> {
         if !change.removed.is_empty() {
             self.cold.tables_changed();
         }

@@ -2,13 +2,13 @@
 
 use std::collections::VecDeque;
 
-use crate::{Position, TopicLedgers};
+use crate::{Position, TopicLedgerList};
 
 /// The assumed size of a read's result until the first read has completed, in bytes.
 const FIRST_GUESS: usize = 1 << 20;
 
 /// Estimates the size of an entry in bytes, from the average of the entries stored next to it.
-pub fn probable_len(ledgers: &TopicLedgers, at: Position) -> usize {
+pub fn probable_len(ledgers: &TopicLedgerList, at: Position) -> usize {
     let Some(ledger) = ledgers.starting_at(at.ledger).next() else {
         return 0;
     };

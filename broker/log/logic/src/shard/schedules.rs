@@ -3,10 +3,10 @@
 use super::ShardLog;
 use crate::idle::TopicIds;
 use crate::sorted::{
-    DelayIndexLookup, DelayIndexQuery, DelayIndexReply, DelayedEntryRows, DeliveryTimeKey,
+    DelayIndexLookupResult, DelayIndexQuery, DelayIndexReply, DelayedEntryRows, DeliveryTimeKey,
     SCHEDULED_MAX, SortedTable, TableQueryTarget,
 };
-use crate::{Feature, Position, TopicId, TopicLedgers};
+use crate::{Feature, Position, TopicId, TopicLedgerList};
 
 impl ShardLog {
     /// Returns the topics whose delayed entries new sorted tables index by delivery time, or `None`
@@ -31,7 +31,7 @@ impl ShardLog {
 
     /// Returns the position up to which the sorted tables index all of the topic's delayed entries
     /// by delivery time.
-    pub fn indexed_through(&self, ledgers: &TopicLedgers, topic: TopicId) -> Option<Position> {
+    pub fn indexed_through(&self, ledgers: &TopicLedgerList, topic: TopicId) -> Option<Position> {
         let tables = self.tables.of_sorts(ledgers.sorts()?);
         match tables.iter().find(|it| !self.has_schedule(it, topic)) {
             Some(table) => ledgers.last_sorted_before(table.sorts.0),
@@ -43,16 +43,16 @@ impl ShardLog {
     /// positions from `first` to `last`.
     pub fn due_rows(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         topic: TopicId,
         from: DeliveryTimeKey,
         first: Position,
         last: Position,
-    ) -> DelayIndexLookup<DelayedEntryRows> {
+    ) -> DelayIndexLookupResult<DelayedEntryRows> {
         match self.ask(ledgers, topic, DelayIndexQuery::Rows(from), (first, last)) {
-            None => DelayIndexLookup::Miss,
-            Some(DelayIndexReply::Rows(rows)) => DelayIndexLookup::Ready(rows),
-            Some(_) => DelayIndexLookup::Unindexed,
+            None => DelayIndexLookupResult::Miss,
+            Some(DelayIndexReply::Rows(rows)) => DelayIndexLookupResult::Ready(rows),
+            Some(_) => DelayIndexLookupResult::Unindexed,
         }
     }
 
@@ -61,20 +61,20 @@ impl ShardLog {
     /// `last`.
     pub fn due_from(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         topic: TopicId,
         ms: u64,
         last: Position,
-    ) -> DelayIndexLookup<u64> {
+    ) -> DelayIndexLookupResult<u64> {
         match self.ask(
             ledgers,
             topic,
             DelayIndexQuery::Count(ms),
             (Position::EARLIEST, last),
         ) {
-            None => DelayIndexLookup::Miss,
-            Some(DelayIndexReply::Count(count)) => DelayIndexLookup::Ready(count),
-            Some(_) => DelayIndexLookup::Unindexed,
+            None => DelayIndexLookupResult::Miss,
+            Some(DelayIndexReply::Count(count)) => DelayIndexLookupResult::Ready(count),
+            Some(_) => DelayIndexLookupResult::Unindexed,
         }
     }
 
@@ -82,7 +82,7 @@ impl ShardLog {
     /// must be read from disk first.
     fn ask(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         topic: TopicId,
         question: DelayIndexQuery,
         (first, last): (Position, Position),

@@ -21,12 +21,12 @@ const BLOCK: usize = 2 * PAGE;
 /// A test shard with a single topic (id 0) that has a single ledger (id 1).
 struct One {
     shard: ShardLog,
-    ledgers: TopicLedgers,
+    ledgers: TopicLedgerList,
 }
 
 impl One {
     fn new(config: ShardConfig) -> Self {
-        let mut ledgers = TopicLedgers::new();
+        let mut ledgers = TopicLedgerList::new();
         ledgers.open(1, 0).unwrap();
         Self {
             shard: ShardLog::new(0, 1, 1, config),
@@ -51,7 +51,7 @@ impl One {
         self.shard.commit_all();
     }
 
-    fn read(&mut self, entry: i64) -> LogEntryRead {
+    fn read(&mut self, entry: i64) -> LogEntryReadResult {
         self.shard.read_entry(
             &self.ledgers,
             0,
@@ -134,8 +134,11 @@ fn large_entries_stand_alone_and_too_large_ones_are_refused() {
     assert_eq!((error.bytes, error.max), (10_022, 10_021));
     assert_eq!(one.shard.append_entry(0, 1, 4, b"c").unwrap().seq, 3);
     one.shard.seal_open_block();
-    assert_eq!(one.read(1), LogEntryRead::Entry(big.into()));
-    assert_eq!(one.read(2), LogEntryRead::Entry(Bytes::from_static(b"b")));
+    assert_eq!(one.read(1), LogEntryReadResult::Entry(big.into()));
+    assert_eq!(
+        one.read(2),
+        LogEntryReadResult::Entry(Bytes::from_static(b"b"))
+    );
 }
 
 #[test]
@@ -166,7 +169,7 @@ fn new_blocks_take_turns_with_old_ones_that_were_wanted_before() {
         one.commit_block();
     }
     for entry in [0, 1, 2, 3, 35, 36] {
-        assert_eq!(one.read(entry), LogEntryRead::Miss);
+        assert_eq!(one.read(entry), LogEntryReadResult::Miss);
     }
     assert_eq!(one.shard.take_reads(), [1, 37, 2, 36, 3, 4]);
 }
@@ -182,7 +185,7 @@ fn reads_are_bounded_and_failures_told_apart() {
         one.publish(&[n]);
         assert_eq!(
             one.read(i64::from(n)),
-            LogEntryRead::Miss,
+            LogEntryReadResult::Miss,
             "an open block cannot be read"
         );
         one.shard.end_turn();
@@ -198,8 +201,8 @@ fn reads_are_bounded_and_failures_told_apart() {
     }
     assert!(one.shard.take_reads().is_empty());
     for entry in 0..39 {
-        assert_eq!(one.read(entry), LogEntryRead::Miss);
-        assert_eq!(one.read(entry), LogEntryRead::Miss);
+        assert_eq!(one.read(entry), LogEntryReadResult::Miss);
+        assert_eq!(one.read(entry), LogEntryReadResult::Miss);
     }
     assert!(one.shard.has_reads());
     let reads = one.shard.take_reads();
@@ -221,16 +224,16 @@ fn reads_are_bounded_and_failures_told_apart() {
     assert_eq!(
         (one.read(0), one.read(1), one.read(2)),
         (
-            LogEntryRead::Corrupt,
-            LogEntryRead::Gone,
-            LogEntryRead::Miss
+            LogEntryReadResult::Corrupt,
+            LogEntryReadResult::Gone,
+            LogEntryReadResult::Miss
         )
     );
     assert_eq!(
         (one.read(3), one.read(4)),
         (
-            LogEntryRead::Corrupt,
-            LogEntryRead::Entry(Bytes::from_static(&[4]))
+            LogEntryReadResult::Corrupt,
+            LogEntryReadResult::Entry(Bytes::from_static(&[4]))
         )
     );
     assert_eq!(one.shard.take_reads(), [33, 34, 35, 36, 37]);
@@ -241,24 +244,24 @@ fn reads_are_bounded_and_failures_told_apart() {
         // requested.
         assert_eq!(
             one.read(seq as i64 - 1),
-            LogEntryRead::Entry(Bytes::copy_from_slice(&[seq as u8 - 1]))
+            LogEntryReadResult::Entry(Bytes::copy_from_slice(&[seq as u8 - 1]))
         );
         assert!(one.shard.cache().len() <= 2);
     }
-    assert_eq!(one.read(40), LogEntryRead::Gone);
+    assert_eq!(one.read(40), LogEntryReadResult::Gone);
     // Point the index at blocks that do not contain the expected entries.
-    one.ledgers = TopicLedgers::new();
+    one.ledgers = TopicLedgerList::new();
     one.ledgers.open(1, 0).unwrap();
     one.ledgers.push(p(1, 0), 1, 38, 64).unwrap();
     one.ledgers.push(p(1, 1), 1, 39, u32::MAX).unwrap();
     assert_eq!(
         (one.read(0), one.read(1)),
-        (LogEntryRead::Miss, LogEntryRead::Miss)
+        (LogEntryReadResult::Miss, LogEntryReadResult::Miss)
     );
     assert_eq!(one.shard.take_reads(), [38, 39, 3]);
     for (entry, seq) in [(0, 38), (1, 39)] {
         one.shard.on_block_read(seq, load(seq)).unwrap();
-        assert_eq!(one.read(entry), LogEntryRead::Corrupt);
+        assert_eq!(one.read(entry), LogEntryReadResult::Corrupt);
     }
 }
 
@@ -276,7 +279,7 @@ fn uncommitted_blocks_are_pinned_and_the_rest_is_bounded() {
     for n in 0..50u8 {
         assert_eq!(
             one.read(n.into()),
-            LogEntryRead::Entry(vec![n; 2000].into())
+            LogEntryReadResult::Entry(vec![n; 2000].into())
         );
     }
     assert!(one.shard.cache().len() >= 25 && one.shard.cache().bytes() >= 50 * 2000);
@@ -286,8 +289,11 @@ fn uncommitted_blocks_are_pinned_and_the_rest_is_bounded() {
         (one.shard.cache().len(), one.shard.cache().bytes()),
         (3, 3 * committed(2000))
     );
-    assert_eq!(one.read(49), LogEntryRead::Entry(vec![49; 2000].into()));
-    assert_eq!(one.read(0), LogEntryRead::Miss);
+    assert_eq!(
+        one.read(49),
+        LogEntryReadResult::Entry(vec![49; 2000].into())
+    );
+    assert_eq!(one.read(0), LogEntryReadResult::Miss);
 }
 
 #[test]
@@ -307,7 +313,7 @@ fn a_cache_gives_way_and_what_it_gave_up_is_read_again() {
     assert_eq!(one.shard.shrink(usize::MAX), 0);
     for n in 0..10 {
         assert!(
-            matches!(one.read(n), LogEntryRead::Entry(_)),
+            matches!(one.read(n), LogEntryReadResult::Entry(_)),
             "and so it stays"
         );
     }
@@ -315,26 +321,29 @@ fn a_cache_gives_way_and_what_it_gave_up_is_read_again() {
     assert_eq!(spare_bytes(&one.shard), 8 * committed(3500));
     one.shard.shrink(1);
     assert!(
-        matches!(one.read(0), LogEntryRead::Miss),
+        matches!(one.read(0), LogEntryReadResult::Miss),
         "the oldest goes first"
     );
     assert_eq!(spare_bytes(&one.shard), 7 * committed(3500));
-    assert!(matches!(one.read(1), LogEntryRead::Entry(_)));
+    assert!(matches!(one.read(1), LogEntryReadResult::Entry(_)));
     one.shard.shrink(2 * committed(3500));
     assert!(
-        matches!(one.read(1), LogEntryRead::Entry(_)),
+        matches!(one.read(1), LogEntryReadResult::Entry(_)),
         "what was read goes last"
     );
-    assert!(matches!(one.read(2), LogEntryRead::Miss) && matches!(one.read(3), LogEntryRead::Miss));
+    assert!(
+        matches!(one.read(2), LogEntryReadResult::Miss)
+            && matches!(one.read(3), LogEntryReadResult::Miss)
+    );
     assert_eq!(one.shard.shrink(usize::MAX), 5 * committed(3500));
     assert_eq!((spare_bytes(&one.shard), one.shard.cache().len()), (0, 2));
     assert!(
-        matches!(one.read(9), LogEntryRead::Entry(_)),
+        matches!(one.read(9), LogEntryReadResult::Entry(_)),
         "not committed yet"
     );
     assert_eq!(one.shard.take_reads(), [1, 3, 4]);
     one.shard.on_block_read(1, Ok(blocks[0].clone())).unwrap();
-    assert_eq!(one.read(0), LogEntryRead::Entry(vec![0; 3500].into()));
+    assert_eq!(one.read(0), LogEntryReadResult::Entry(vec![0; 3500].into()));
 }
 
 #[test]
@@ -354,7 +363,10 @@ fn small_committed_blocks_take_what_they_hold_and_idle_memory_counts() {
     let cached = one.shard.cache().committed_bytes();
     assert!(cached < 100 * (200 + SLOT_COST), "{cached}");
     for n in 0..100u8 {
-        assert_eq!(one.read(n.into()), LogEntryRead::Entry(vec![n; 50].into()));
+        assert_eq!(
+            one.read(n.into()),
+            LogEntryReadResult::Entry(vec![n; 50].into())
+        );
     }
     let idle = spare_bytes(&one.shard) - cached;
     assert!((BLOCK..=3 * BLOCK).contains(&idle), "{idle}");
@@ -397,7 +409,7 @@ fn the_slots_of_small_blocks_count() {
 fn shared_blocks() {
     const TOPICS: u32 = 300;
     let mut shard = ShardLog::new(0, 1, 1, ShardConfig::default());
-    let mut topics: Vec<TopicLedgers> = (0..TOPICS).map(|_| TopicLedgers::new()).collect();
+    let mut topics: Vec<TopicLedgerList> = (0..TOPICS).map(|_| TopicLedgerList::new()).collect();
     topics.iter_mut().for_each(|t| t.open(7, 0).unwrap());
     for entry in 0..20 {
         for topic in 0..TOPICS {
@@ -420,7 +432,7 @@ fn shared_blocks() {
             let read = shard.read_entry(&topics[topic as usize], topic, p(7, entry), &mut hint);
             assert_eq!(
                 read,
-                LogEntryRead::Entry(topic.to_le_bytes().to_vec().into())
+                LogEntryReadResult::Entry(topic.to_le_bytes().to_vec().into())
             );
         }
     }
@@ -435,18 +447,18 @@ proptest! {
         let mut run = run(&ops);
         let mut loads = 0;
         let shard = &mut run.shard;
-        let mut read = |ledgers: &TopicLedgers, topic, at, hint: &mut SequentialReadHint| loop {
+        let mut read = |ledgers: &TopicLedgerList, topic, at, hint: &mut SequentialReadHint| loop {
             match shard.read_entry(ledgers, topic, at, hint) {
-                LogEntryRead::Miss => {
+                LogEntryReadResult::Miss => {
                     let reads = shard.take_reads();
                     assert_eq!(reads.len(), 1, "one miss wants one block");
                     loads += 1;
                     let parsed = Block::parse(run.blocks[&reads[0]].bytes().clone()).unwrap();
                     shard.on_block_read(reads[0], Ok(parsed.block)).unwrap();
                 }
-                LogEntryRead::Entry(data) => return Some(data),
-                LogEntryRead::Gone => return None,
-                LogEntryRead::Corrupt => panic!("{topic} {at}"),
+                LogEntryReadResult::Entry(data) => return Some(data),
+                LogEntryReadResult::Gone => return None,
+                LogEntryReadResult::Corrupt => panic!("{topic} {at}"),
             }
         };
         let mut existing = Vec::new();

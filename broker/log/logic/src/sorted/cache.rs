@@ -17,7 +17,7 @@ use super::{
 };
 use crate::shard::{ReadMemoryBudget, probable_len};
 use crate::wal::WalError;
-use crate::{LogEntryRead, Position, TopicId, TopicLedgers};
+use crate::{LogEntryReadResult, Position, TopicId, TopicLedgerList};
 
 /// Maximum number of in-flight queries of sorted tables per shard.
 pub const COLD_READS_MAX: usize = 8;
@@ -121,11 +121,11 @@ impl TableReadCache {
     #[inline]
     pub(crate) fn read(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         topic: TopicId,
         at: Position,
         in_order: bool,
-    ) -> Option<LogEntryRead> {
+    ) -> Option<LogEntryReadResult> {
         let goes_on = in_order && self.wanted.is_empty();
         let (data, end) = self.entries.read(topic, at, goes_on)?;
         if let Some(end) = end {
@@ -134,7 +134,7 @@ impl TableReadCache {
                 self.want(ledgers, topic, TableQueryTarget::Entry(next), true);
             }
         }
-        Some(LogEntryRead::Entry(data))
+        Some(LogEntryReadResult::Entry(data))
     }
 
     /// Returns the cached result of searching the sorted tables by time, if there is one. A damaged
@@ -183,7 +183,7 @@ impl TableReadCache {
     /// Queues a query of the sorted tables. Returns false if the queue is full.
     pub(crate) fn want(
         &mut self,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         topic: TopicId,
         target: TableQueryTarget,
         in_order: bool,

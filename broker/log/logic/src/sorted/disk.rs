@@ -110,7 +110,7 @@ impl fmt::Display for ShardFileId {
 
 /// Access to a shard's files: range reads of existing files, and sequential writes of new files.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
-pub trait ShardFileAccess {
+pub trait ShardFileSystem {
     /// Returns the number of the shard that owns the files.
     fn shard(&self) -> u32;
 
@@ -151,17 +151,17 @@ pub trait ShardFileAccess {
     fn damage(&self, file: ShardFileId, offset: u64, what: &str) -> WalError;
 }
 
-/// A `ShardFileAccess` wrapper that counts the reads and writes started, for stall detection.
-pub(super) struct CallCountingDisk<'a, D>(pub(super) &'a D, pub(super) &'a AtomicU64);
+/// A `ShardFileSystem` wrapper that counts the reads and writes started, for stall detection.
+pub(super) struct IoCountingFileSystem<'a, D>(pub(super) &'a D, pub(super) &'a AtomicU64);
 
-impl<D> CallCountingDisk<'_, D> {
+impl<D> IoCountingFileSystem<'_, D> {
     fn step(&self) -> &D {
         self.1.fetch_add(1, Ordering::Relaxed);
         self.0
     }
 }
 
-impl<D: ShardFileAccess> ShardFileAccess for CallCountingDisk<'_, D> {
+impl<D: ShardFileSystem> ShardFileSystem for IoCountingFileSystem<'_, D> {
     fn shard(&self) -> u32 {
         self.0.shard()
     }
@@ -195,7 +195,7 @@ impl<D: ShardFileAccess> ShardFileAccess for CallCountingDisk<'_, D> {
     }
 }
 
-/// Runs a future to completion without an executor. Use it only over a [`ShardFileAccess`] whose calls block,
+/// Runs a future to completion without an executor. Use it only over a [`ShardFileSystem`] whose calls block,
 /// so that the future never returns `Pending`.
 pub fn run_to_completion<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
@@ -224,7 +224,7 @@ impl ReadAheadBuffer {
     /// least `ahead` bytes from disk.
     pub(super) async fn get(
         &mut self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         (file, offset): (ShardFileId, u64),
         len: usize,
         ahead: usize,

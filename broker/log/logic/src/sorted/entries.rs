@@ -13,7 +13,7 @@ const SHARED_MIN: usize = 4 << 10;
 
 /// Consecutive, verified entries of one ledger.
 #[derive(Clone, Debug)]
-pub struct ReadEntryBatch {
+pub struct VerifiedEntryBatch {
     /// The position of the first entry.
     pub start: Position,
     /// Total size in bytes of all earlier entries in the ledger. This field and `stored_ms` are
@@ -33,7 +33,7 @@ pub struct ReadEntryBatch {
     missing: u64,
 }
 
-impl ReadEntryBatch {
+impl VerifiedEntryBatch {
     /// Creates an empty batch for the entries of `row` from `start` on. `skipped` is the size in
     /// bytes of the row's entries before `start`.
     pub(crate) fn new(row: &TableIndexRow, start: Position, skipped: usize) -> Self {

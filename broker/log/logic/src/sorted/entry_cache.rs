@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use vela_base::invariant::subtract;
 
-use super::ReadEntryBatch;
+use super::VerifiedEntryBatch;
 use crate::{Position, TopicId};
 
 /// Memory overhead in bytes of each cached batch of entries.
@@ -16,7 +16,7 @@ const UNREAD: u64 = 1 << 63;
 
 #[derive(Debug)]
 struct CachedEntryBatch {
-    entries: ReadEntryBatch,
+    entries: VerifiedEntryBatch,
     /// The batch's key in the eviction queue.
     serial: u64,
     /// Whether read-ahead has been requested for the entries after this batch.
@@ -49,7 +49,7 @@ impl EntryCache {
     }
 
     /// Returns the cached batch that contains the entry at `at`.
-    pub(crate) fn around(&self, topic: TopicId, at: Position) -> Option<&ReadEntryBatch> {
+    pub(crate) fn around(&self, topic: TopicId, at: Position) -> Option<&VerifiedEntryBatch> {
         let after = Position::new(at.ledger, at.entry + 1);
         let (_, slot) = self
             .slots
@@ -101,7 +101,7 @@ impl EntryCache {
         }
     }
 
-    pub(crate) fn insert(&mut self, topic: TopicId, entries: ReadEntryBatch) {
+    pub(crate) fn insert(&mut self, topic: TopicId, entries: VerifiedEntryBatch) {
         let (start, end) = ((topic, entries.start), (topic, entries.end()));
         // Remove batches that end inside the new batch, because `around` would find them instead of
         // it.
@@ -128,7 +128,7 @@ impl EntryCache {
 
     /// Evicts the cached batch that contains the entry at `at`.
     pub(crate) fn forget(&mut self, topic: TopicId, at: Position) {
-        if let Some(end) = self.around(topic, at).map(ReadEntryBatch::end) {
+        if let Some(end) = self.around(topic, at).map(VerifiedEntryBatch::end) {
             self.remove((topic, end));
         }
     }

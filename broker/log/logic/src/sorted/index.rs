@@ -20,7 +20,7 @@ use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
 use super::disk::ReadAheadBuffer;
-use super::{ShardFileAccess, ShardFileId, SortedTable};
+use super::{ShardFileId, ShardFileSystem, SortedTable};
 use crate::block::{PAGE, put_at, u32_at, u64_at};
 use crate::fields::{put_i64, put_u32, put_u64};
 use crate::ledgers::ENTRY_OVERHEAD;
@@ -145,7 +145,7 @@ pub(super) struct TableIndexPage(Bytes);
 
 impl TableIndexPage {
     pub(super) fn verify(
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         table: u64,
         number: u32,
         raw: Bytes,
@@ -292,7 +292,7 @@ impl IndexRowReader {
     /// Fails if a page is unreadable or damaged. The next call continues after that page.
     pub async fn next(
         &mut self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<Option<TableIndexRow>, WalError> {
         loop {
             if let Some((page, index)) = &mut self.leaf
@@ -341,7 +341,7 @@ impl IndexPageCache {
 
     pub(super) async fn get(
         &self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         table: u64,
         number: u32,
     ) -> Result<TableIndexPage, WalError> {

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use super::index::TableIndexPage;
 use super::records::entries_of;
 use super::{
-    DelayIndexQuery, DelayIndexReply, IndexPageCache, REMOVED, ReadEntryBatch, ShardFileAccess,
-    ShardFileId, SortedTable, TableIndexRow, salvage,
+    DelayIndexQuery, DelayIndexReply, IndexPageCache, REMOVED, ShardFileId, ShardFileSystem,
+    SortedTable, TableIndexRow, VerifiedEntryBatch, salvage,
 };
 use crate::wal::WalError;
 use crate::{Position, TopicId};
@@ -76,18 +76,18 @@ pub struct TableQuery {
 #[derive(Clone, Debug)]
 pub enum TableQueryResult {
     /// The entries read for [`TableQueryTarget::Entry`] or [`TableQueryTarget::Byte`].
-    Entries(ReadEntryBatch),
+    Entries(VerifiedEntryBatch),
     /// The result of a search by time: the positions of the matching entry range, if any.
     Piece(Option<Range<Position>>),
     /// The reply to a [`TableQueryTarget::Schedule`] query.
     Schedule(DelayIndexReply),
     /// This range of entries around a [`TableQueryTarget::Entry`] is damaged or missing. Only
-    /// [`BackgroundWork`](super::BackgroundWork) produces this result.
+    /// [`BackgroundIoTask`](super::BackgroundIoTask) produces this result.
     Lost(Range<Position>, WalError),
 }
 
 /// The result of searching one sorted table's index for a query's target.
-struct TableProbeResult {
+struct TableIndexLookupResult {
     /// The topic's last untrimmed index row that is not after the query's target, with its leaf
     /// page and its position in that page.
     last: Option<(TableIndexPage, usize, TableIndexRow)>,
@@ -102,7 +102,7 @@ impl TableQuery {
     /// Returns any disk error, or `Corrupt` if the entry or an index page leading to it is damaged.
     pub async fn run(
         &self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         pages: &IndexPageCache,
     ) -> Result<TableQueryResult, WalError> {
         if let TableQueryTarget::Schedule(question, first, last) = self.target {
@@ -146,7 +146,7 @@ impl TableQuery {
     /// target, `Corrupt` therefore means that the index does not lead to the entry.
     pub(super) async fn run_salvaging(
         &self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         pages: &IndexPageCache,
     ) -> Result<TableQueryResult, WalError> {
         let found = self.run(disk, pages).await;
@@ -161,7 +161,7 @@ impl TableQuery {
 
     async fn search(
         &self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         pages: &IndexPageCache,
     ) -> Result<Option<(TableIndexPage, usize, TableIndexRow)>, WalError> {
         let mut tables: Vec<&SortedTable> = self.tables.iter().map(Arc::as_ref).collect();
@@ -225,9 +225,9 @@ impl TableQuery {
     async fn probe(
         &self,
         table: &SortedTable,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         pages: &IndexPageCache,
-    ) -> Result<TableProbeResult, WalError> {
+    ) -> Result<TableIndexLookupResult, WalError> {
         let is_live = |row: &TableIndexRow| row.topic == self.topic && self.floor < row.end();
         let is_passed = |row: &TableIndexRow| match is_live(row) {
             true => self.target.is_at_or_after(row),
@@ -245,7 +245,7 @@ impl TableQuery {
                 Some((_, row)) if page.level() > 0 && row.offset < number => number = row.offset,
                 last => {
                     let last = last.filter(|(_, row)| page.level() == 0 && is_live(row));
-                    return Ok(TableProbeResult {
+                    return Ok(TableIndexLookupResult {
                         last: last.map(|(index, row)| (page, index, row)),
                         has_later: later.is_some_and(|row| row.topic == self.topic),
                     });
@@ -278,12 +278,12 @@ fn memory(row: &TableIndexRow) -> usize {
 /// Reads the entries of consecutive index rows, and returns the consecutive intact entries around
 /// `wanted`, which must be in the first row.
 async fn read(
-    disk: &impl ShardFileAccess,
+    disk: &impl ShardFileSystem,
     rows: &[TableIndexRow],
     wanted: Position,
-) -> Result<ReadEntryBatch, WalError> {
+) -> Result<VerifiedEntryBatch, WalError> {
     let first = rows.first().copied().unwrap_or_default();
-    let mut entries = ReadEntryBatch::new(&first, first.start(), 0);
+    let mut entries = VerifiedEntryBatch::new(&first, first.start(), 0);
     let (ranges, mut fetched) = (ranges_of(rows), Vec::new());
     for ranges in ranges.chunks(RANGES_MAX) {
         fetched.extend(disk.read_all(ranges).await?);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::disk::ReadAheadBuffer;
 use super::records::entries_of;
 use super::{
-    IndexRowReader, PurgeableEntries, REMOVED, ShardFileAccess, ShardFileId, SortedTable,
+    FullyAckedEntrySet, IndexRowReader, REMOVED, ShardFileId, ShardFileSystem, SortedTable,
     StoredEntry, TableDataFile, TableIndexRow, TableJobReport, TableListChange, TableOutputParams,
     TableWriter,
 };
@@ -24,16 +24,16 @@ const WINDOWS_MAX: usize = 64;
 /// The first untrimmed entry of each non-empty topic. All earlier entries are obsolete, as are all
 /// entries of topics that are not listed.
 #[derive(Clone, Debug)]
-pub struct FirstRetainedEntries {
+pub struct FirstRetainedPositionMap {
     idle: IdleTopicsSnapshot,
     /// The first entry of each non-idle topic, sorted by topic id.
     others: Vec<(TopicId, Position)>,
     /// For each topic, the later entries that may also be removed because all cursors have
     /// acknowledged them.
-    acknowledged: BTreeMap<TopicId, PurgeableEntries>,
+    acknowledged: BTreeMap<TopicId, FullyAckedEntrySet>,
 }
 
-impl FirstRetainedEntries {
+impl FirstRetainedPositionMap {
     /// Builds the first-entry map from the `idle` topics and from `others`, which must be sorted by
     /// topic id.
     pub fn new(idle: IdleTopicsSnapshot, others: Vec<(TopicId, Position)>) -> Self {
@@ -51,7 +51,7 @@ impl FirstRetainedEntries {
 
     /// Allows a table merge to remove the given acknowledged entries of a topic from the data that
     /// it copies.
-    pub fn allow_purge(&mut self, topic: TopicId, entries: PurgeableEntries) {
+    pub fn allow_purge(&mut self, topic: TopicId, entries: FullyAckedEntrySet) {
         self.acknowledged.insert(topic, entries);
     }
 
@@ -79,7 +79,7 @@ impl FirstRetainedEntries {
     async fn next_live(
         &self,
         rows: &mut IndexRowReader,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<Option<TableIndexRow>, WalError> {
         loop {
             match rows.next(disk).await? {
@@ -102,7 +102,7 @@ pub struct TableMergeJob {
     /// entries were merged.
     pub level: u8,
     /// The first retained entry of each topic, captured at a moment when all input tables existed.
-    pub floors: FirstRetainedEntries,
+    pub floors: FirstRetainedPositionMap,
     /// Additional topics whose delayed entries the new sorted table must index, besides those
     /// already indexed in any input table.
     pub scheduled: TopicIds,
@@ -117,7 +117,7 @@ pub struct TableMergeJob {
 impl TableMergeJob {
     pub(super) async fn run(
         &self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         output: TableOutputParams,
     ) -> Result<TableJobReport, WalError> {
         let mut report = TableJobReport::default();
@@ -177,7 +177,7 @@ impl TableMergeJob {
 
     /// Merges the input tables' indexes of delayed entries, adds missing topics by reading their
     /// entries, and completes the new sorted table.
-    async fn finish<D: ShardFileAccess>(
+    async fn finish<D: ShardFileSystem>(
         &self,
         writer: TableWriter<'_, D>,
         purged: &PurgedEntryTracker<'_>,
@@ -212,14 +212,14 @@ impl TableMergeJob {
 
 /// Tracks the acknowledged entries that a table merge has removed so far.
 struct PurgedEntryTracker<'a> {
-    acknowledged: &'a BTreeMap<TopicId, PurgeableEntries>,
+    acknowledged: &'a BTreeMap<TopicId, FullyAckedEntrySet>,
     /// For each topic, the positions covered by the index rows from which acknowledged entries were
     /// removed.
     pieces: BTreeMap<TopicId, PositionSet>,
 }
 
 impl<'a> PurgedEntryTracker<'a> {
-    fn new(floors: &'a FirstRetainedEntries) -> Self {
+    fn new(floors: &'a FirstRetainedPositionMap) -> Self {
         Self {
             acknowledged: &floors.acknowledged,
             pieces: BTreeMap::new(),
@@ -239,7 +239,7 @@ impl<'a> PurgedEntryTracker<'a> {
         &mut self,
         row: &TableIndexRow,
         entries: &[StoredEntry<'_>],
-        writer: &mut TableWriter<'_, impl ShardFileAccess>,
+        writer: &mut TableWriter<'_, impl ShardFileSystem>,
     ) -> Result<(), WalError> {
         let acknowledged = self.acknowledged.get(&row.topic);
         // The sizes of entries that an earlier merge removed are unknown, so divide the index row's
@@ -293,10 +293,10 @@ struct ReadAheadBuffers {
 /// is damaged or unreadable.
 async fn copy(
     row: &TableIndexRow,
-    disk: &impl ShardFileAccess,
+    disk: &impl ShardFileSystem,
     all: &mut ReadAheadBuffers,
     purged: &mut PurgedEntryTracker<'_>,
-    writer: &mut TableWriter<'_, impl ShardFileAccess>,
+    writer: &mut TableWriter<'_, impl ShardFileSystem>,
 ) -> Result<bool, WalError> {
     if row.len == 0 {
         return Ok(false);
@@ -332,13 +332,13 @@ pub struct LiveBytesCountJob {
     /// The sorted tables whose live (still retained) bytes are counted.
     pub tables: Vec<Arc<SortedTable>>,
     /// The first retained entry of each topic, captured at a moment when all of the tables existed.
-    pub floors: FirstRetainedEntries,
+    pub floors: FirstRetainedPositionMap,
 }
 
 impl LiveBytesCountJob {
     pub(super) async fn run(
         &self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<TableJobReport, WalError> {
         let mut report = TableJobReport::default();
         for table in &self.tables {
@@ -370,7 +370,7 @@ impl LiveBytesCountJob {
         &self,
         table: &SortedTable,
         rows: &mut IndexRowReader,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<Vec<TableDataFile>, WalError> {
         let mut live = BTreeMap::<ShardFileId, u64>::new();
         while let Some(row) = self.floors.next_live(rows, disk).await? {

@@ -7,11 +7,11 @@
 //!
 //! - A [`LogSortJob`] builds a table from the oldest extents of the in-memory index.
 //! - A [`TableMergeJob`] merges adjacent tables into one. It copies the pieces out of the files to be
-//!   deleted, joins consecutive pieces, and drops entries that are trimmed or [`PurgeableEntries`].
+//!   deleted, joins consecutive pieces, and drops entries that are trimmed or [`FullyAckedEntrySet`].
 //! - A [`TableQuery`] finds a piece by position, size or time, and reads it. It can also query the
 //!   tables' [`DelayedEntryIndex`]s of delayed entries.
 //!
-//! Each is an `async` function over a [`ShardFileAccess`], so the runtime, the offline tools and the simulator
+//! Each is an `async` function over a [`ShardFileSystem`], so the runtime, the offline tools and the simulator
 //! run the same code. A job never modifies existing files, and its table takes effect only with the
 //! [`TableListChange`] record that lists it.
 
@@ -34,23 +34,23 @@ pub(crate) mod tests;
 mod writer;
 
 pub use self::cache::{COLD_READS_MAX, TableReadCache};
-use self::disk::CallCountingDisk;
-pub use self::disk::{ShardFileAccess, ShardFileId, run_to_completion};
-pub use self::entries::ReadEntryBatch;
+use self::disk::IoCountingFileSystem;
+pub use self::disk::{ShardFileId, ShardFileSystem, run_to_completion};
+pub use self::entries::VerifiedEntryBatch;
 pub(crate) use self::entry_cache::EntryCache;
 pub use self::index::{IndexPageCache, IndexRowReader, TableIndexRow};
 pub(crate) use self::lookup::RANGES_MAX;
 pub use self::lookup::{TableQuery, TableQueryResult, TableQueryTarget};
-pub use self::merge::{FirstRetainedEntries, LiveBytesCountJob, TableMergeJob};
-pub use self::purge::{PurgeableEntries, REMOVED};
+pub use self::merge::{FirstRetainedPositionMap, LiveBytesCountJob, TableMergeJob};
+pub use self::purge::{FullyAckedEntrySet, REMOVED};
 pub use self::records::{DATA_HEADER_LEN, DataFileHeader, StoredEntry, entries_of, entry_at};
 pub use self::schedule::{
-    DelayIndexLookup, DelayIndexQuery, DelayIndexReply, DelayedEntryIndex, DelayedEntryRow,
+    DelayIndexLookupResult, DelayIndexQuery, DelayIndexReply, DelayedEntryIndex, DelayedEntryRow,
     DelayedEntryRows, DeliveryTimeKey,
 };
 pub(crate) use self::schedule::{SCHEDULED_MAX, verify_schedule};
 pub(crate) use self::sort::segment_of;
-pub use self::sort::{BlockFilePosition, ExtentToSort, LogSortJob, SegmentBlockMap};
+pub use self::sort::{BlockFilePosition, LogSortJob, SegmentBlockMap, UnsortedEntryRange};
 pub(crate) use self::tables::SORTS_MAX;
 pub use self::tables::{SortedTable, SortedTableList, TableDataFile, TableListChange};
 pub use self::writer::{TableOutputParams, TableWriter};
@@ -60,7 +60,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use crate::catalog::{CatalogJobResult, CatalogWriteJob, LoadedTopicState, TopicLoadRequest};
-use crate::ranges::BlockRangeRead;
+use crate::ranges::BlockRangeReadRequest;
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
@@ -84,11 +84,11 @@ pub enum TableJob {
 
 /// A read or job that a shard submits to a background thread.
 #[derive(Debug)]
-pub enum BackgroundWork {
+pub enum BackgroundIoTask {
     /// A read of old entries from the sorted tables.
     Read(TableQuery),
     /// A read of one topic's byte ranges from blocks that are still in the log.
-    Ranges(BlockRangeRead),
+    Ranges(BlockRangeReadRequest),
     /// A read of an idle topic's state from its catalog.
     Load(TopicLoadRequest),
     /// A job that builds, merges or counts sorted tables or writes idle topic states to a file,
@@ -148,9 +148,9 @@ impl TableJobReport {
     }
 }
 
-/// The outcome of [`BackgroundWork`].
+/// The outcome of [`BackgroundIoTask`].
 #[derive(Clone, Debug)]
-pub enum BackgroundWorkResult {
+pub enum BackgroundIoResult {
     /// The result of a [`TableQuery`].
     Read {
         /// The topic of the query.
@@ -160,12 +160,12 @@ pub enum BackgroundWorkResult {
         /// The query's result or error.
         result: Result<TableQueryResult, WalError>,
     },
-    /// The result of a [`BlockRangeRead`].
+    /// The result of a [`BlockRangeReadRequest`].
     Ranges {
         /// The topic and the first requested entry.
         from: (TopicId, Position),
         /// The intact entries, starting with the first requested one.
-        result: Result<ReadEntryBatch, WalError>,
+        result: Result<VerifiedEntryBatch, WalError>,
     },
     /// The result of a [`TopicLoadRequest`] of an idle topic's state.
     Loaded {
@@ -181,7 +181,7 @@ pub enum BackgroundWorkResult {
     Merged(Result<TableJobReport, WalError>),
 }
 
-impl BackgroundWork {
+impl BackgroundIoTask {
     /// Returns the range of log blocks that this work must locate in the segments, if any.
     pub fn blocks(&self) -> Option<RangeInclusive<u64>> {
         match self {
@@ -195,62 +195,62 @@ impl BackgroundWork {
     /// work's [blocks](Self::blocks).
     pub async fn run(
         &self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         pages: &IndexPageCache,
         output: TableOutputParams,
         segments: &[SegmentBlockMap],
-    ) -> BackgroundWorkResult {
+    ) -> BackgroundIoResult {
         match self {
-            Self::Read(query) => BackgroundWorkResult::Read {
+            Self::Read(query) => BackgroundIoResult::Read {
                 topic: query.topic,
                 target: query.target,
                 result: query.run_salvaging(disk, pages).await,
             },
-            Self::Ranges(read) => BackgroundWorkResult::Ranges {
+            Self::Ranges(read) => BackgroundIoResult::Ranges {
                 from: read.from(),
                 result: read.run(disk, segments).await,
             },
-            Self::Load(load) => BackgroundWorkResult::Loaded {
+            Self::Load(load) => BackgroundIoResult::Loaded {
                 load: load.clone(),
                 result: load.run(disk).await,
             },
-            Self::Job(TableJob::Catalog(job), limits) => BackgroundWorkResult::Merged(
-                job.run(&CallCountingDisk(disk, &limits.steps), output)
+            Self::Job(TableJob::Catalog(job), limits) => BackgroundIoResult::Merged(
+                job.run(&IoCountingFileSystem(disk, &limits.steps), output)
                     .await,
             ),
-            Self::Job(TableJob::Sort(job), limits) => BackgroundWorkResult::Sorted(
-                job.run(&CallCountingDisk(disk, &limits.steps), output, segments)
+            Self::Job(TableJob::Sort(job), limits) => BackgroundIoResult::Sorted(
+                job.run(&IoCountingFileSystem(disk, &limits.steps), output, segments)
                     .await,
             ),
-            Self::Job(TableJob::Merge(job), limits) => BackgroundWorkResult::Merged(
-                job.run(&CallCountingDisk(disk, &limits.steps), output)
+            Self::Job(TableJob::Merge(job), limits) => BackgroundIoResult::Merged(
+                job.run(&IoCountingFileSystem(disk, &limits.steps), output)
                     .await,
             ),
-            Self::Job(TableJob::Count(job), limits) => {
-                BackgroundWorkResult::Merged(job.run(&CallCountingDisk(disk, &limits.steps)).await)
-            }
+            Self::Job(TableJob::Count(job), limits) => BackgroundIoResult::Merged(
+                job.run(&IoCountingFileSystem(disk, &limits.steps)).await,
+            ),
         }
     }
 
     /// Returns the result that reports `error` for work that could not be executed.
-    pub fn fail(&self, error: WalError) -> BackgroundWorkResult {
+    pub fn fail(&self, error: WalError) -> BackgroundIoResult {
         match self {
-            Self::Read(query) => BackgroundWorkResult::Read {
+            Self::Read(query) => BackgroundIoResult::Read {
                 topic: query.topic,
                 target: query.target,
                 result: Err(error),
             },
-            Self::Load(load) => BackgroundWorkResult::Loaded {
+            Self::Load(load) => BackgroundIoResult::Loaded {
                 load: load.clone(),
                 result: Err(error),
             },
-            Self::Ranges(read) => BackgroundWorkResult::Ranges {
+            Self::Ranges(read) => BackgroundIoResult::Ranges {
                 from: read.from(),
                 result: Err(error),
             },
-            Self::Job(TableJob::Sort(_), _) => BackgroundWorkResult::Sorted(Err(error)),
+            Self::Job(TableJob::Sort(_), _) => BackgroundIoResult::Sorted(Err(error)),
             Self::Job(TableJob::Merge(_) | TableJob::Count(_) | TableJob::Catalog(_), _) => {
-                BackgroundWorkResult::Merged(Err(error))
+                BackgroundIoResult::Merged(Err(error))
             }
         }
     }

@@ -32,7 +32,7 @@ const SCHEDULE_FACTOR: u64 = 3;
 
 /// A merge of sorted tables, as chosen by the merge policy.
 #[derive(Debug, Eq, PartialEq)]
-pub struct MergeChoice {
+pub struct TableMergePlan {
     /// The adjacent sorted tables to merge, oldest first.
     pub tables: Vec<Arc<SortedTable>>,
     /// The files whose live entries the merge copies out, so that the files can be deleted.
@@ -42,7 +42,7 @@ pub struct MergeChoice {
     pub level: u8,
 }
 
-impl MergeChoice {
+impl TableMergePlan {
     /// Returns a merge that only rewrites the index of `table`.
     pub fn index_of(table: &Arc<SortedTable>) -> Self {
         Self {
@@ -71,7 +71,7 @@ pub fn by_number(
     tables: &[Arc<SortedTable>],
     segment_bytes: u64,
     is_stuck: impl Fn(ShardFileId) -> bool,
-) -> Option<MergeChoice> {
+) -> Option<TableMergePlan> {
     let can_merge = |table: &SortedTable| {
         !is_stuck(ShardFileId::index(table.id)) && table.sources.len() <= SOURCES_MAX / INDEX_FAN_IN
     };
@@ -87,7 +87,7 @@ pub fn by_number(
             let is_small = (1..segment_bytes / SMALL_SHARE).contains(&source.bytes);
             (source.file.has_short_pieces() || is_small) && !is_stuck(source.file)
         });
-        let choice = MergeChoice {
+        let choice = TableMergePlan {
             tables: tables.to_vec(),
             empty: empty.map(|source| source.file).collect(),
             level: tables.first()?.level.saturating_add(1),
@@ -112,14 +112,14 @@ pub struct SpaceReclaimParams {
 
 /// The total and still retained (live) bytes of a file, summed over all sorted tables that
 /// reference it.
-struct FileLiveness {
+struct FileLiveBytesStats {
     bytes: u64,
     live: u64,
     /// The list positions of the first and last sorted table that reference the file.
     tables: (usize, usize),
 }
 
-impl FileLiveness {
+impl FileLiveBytesStats {
     fn waste(&self) -> u64 {
         self.bytes.saturating_sub(self.live)
     }
@@ -143,8 +143,8 @@ pub fn by_waste(
     reclaim: SpaceReclaimParams,
     segment: impl Fn(u64) -> Option<u64>,
     is_stuck: impl Fn(ShardFileId) -> bool,
-) -> Option<MergeChoice> {
-    let mut files = BTreeMap::<ShardFileId, FileLiveness>::new();
+) -> Option<TableMergePlan> {
+    let mut files = BTreeMap::<ShardFileId, FileLiveBytesStats>::new();
     for (index, table) in tables.iter().enumerate() {
         for source in &table.sources {
             // Do not count the header and padding as waste, because a rewritten file would have
@@ -153,7 +153,7 @@ pub fn by_waste(
             let bytes = source.file.as_segment().map_or(Some(sorted), &segment);
             if let Some(bytes) = bytes.filter(|_| !is_stuck(source.file)) {
                 let (live, tables) = (0, (index, index));
-                let used = files.entry(source.file).or_insert(FileLiveness {
+                let used = files.entry(source.file).or_insert(FileLiveBytesStats {
                     bytes,
                     live,
                     tables,
@@ -163,13 +163,13 @@ pub fn by_waste(
         }
     }
     let live: u64 = tables.iter().map(|table| table.live()).sum();
-    let mut wasted: u64 = files.values().map(FileLiveness::waste).sum();
-    let span = |used: &FileLiveness| {
+    let mut wasted: u64 = files.values().map(FileLiveBytesStats::waste).sum();
+    let span = |used: &FileLiveBytesStats| {
         tables
             .get(used.tables.0..=used.tables.1)
             .unwrap_or_default()
     };
-    let can_merge = |used: &FileLiveness| {
+    let can_merge = |used: &FileLiveBytesStats| {
         let is_damaged = |table: &Arc<SortedTable>| is_stuck(ShardFileId::index(table.id));
         sources(span(used)) <= SOURCES_MAX && !span(used).iter().any(is_damaged)
     };
@@ -202,7 +202,7 @@ pub fn by_waste(
             room = room.saturating_sub(used.live);
         }
     }
-    (!empty.is_empty()).then(|| MergeChoice {
+    (!empty.is_empty()).then(|| TableMergePlan {
         tables: tables.to_vec(),
         empty,
         level: tables.iter().map(|table| table.level).max().unwrap_or(0),
@@ -215,7 +215,7 @@ fn schedule_bytes(tables: &[Arc<SortedTable>]) -> u64 {
 
 /// Keeps only the files with little retained data whose sorted tables waste enough space to justify
 /// rewriting their delayed-entry indexes.
-fn keep_worthwhile(thin: &mut Vec<(ShardFileId, FileLiveness)>, tables: &[Arc<SortedTable>]) {
+fn keep_worthwhile(thin: &mut Vec<(ShardFileId, FileLiveBytesStats)>, tables: &[Arc<SortedTable>]) {
     let mut wasted = BTreeMap::<(usize, usize), u64>::new();
     for (_, used) in thin.iter() {
         *wasted.entry(used.tables).or_default() += used.waste();
@@ -232,11 +232,11 @@ pub fn by_schedule(
     tables: &[Arc<SortedTable>],
     segment_bytes: u64,
     is_stuck: impl Fn(ShardFileId) -> bool,
-) -> Option<MergeChoice> {
+) -> Option<TableMergePlan> {
     let is_due = |table: &&Arc<SortedTable>| {
         table.schedule.bytes() > segment_bytes / 2
             && table.schedule.is_outdated(table.live())
             && !is_stuck(ShardFileId::index(table.id))
     };
-    tables.iter().find(is_due).map(MergeChoice::index_of)
+    tables.iter().find(is_due).map(TableMergePlan::index_of)
 }

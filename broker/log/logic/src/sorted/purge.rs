@@ -19,14 +19,14 @@ pub const REMOVED: &[u8] = b"\xffremoved";
 /// A snapshot of the entries of a topic that all cursors have acknowledged and that a table merge
 /// may remove. It shares its bitmaps with the cursors.
 #[derive(Clone, Debug)]
-pub struct PurgeableEntries {
+pub struct FullyAckedEntrySet {
     through: Position,
     /// Each cursor's mark-delete position and its individually acknowledged entries. There is at
     /// least one cursor.
     cursors: Vec<(Position, PositionSet)>,
 }
 
-impl PurgeableEntries {
+impl FullyAckedEntrySet {
     /// Captures the entries up to `through` that all `cursors` have acknowledged. Returns `None` if
     /// there is no cursor.
     pub fn new<'a>(through: Position, cursors: impl Iterator<Item = &'a AckState>) -> Option<Self> {

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::disk::ReadAheadBuffer;
-use super::{ReadEntryBatch, ShardFileAccess, TableIndexRow, TableQueryResult};
+use super::{ShardFileSystem, TableIndexRow, TableQueryResult, VerifiedEntryBatch};
 use crate::Position;
-use crate::block::salvage::{RecordIntegrity, SalvagedRecord, salvage_records};
+use crate::block::salvage::{RecordIntegrityStatus, SalvagedRecord, salvage_records};
 use crate::block::{BlockHeader, HEADER_LEN};
 use crate::record::{entry_data, entry_head, entry_of};
 use crate::wal::WalError;
@@ -19,7 +19,7 @@ const AHEAD_BYTES: usize = 256 << 10;
 /// Returns the consecutive intact entries that start at `wanted` or, if that entry is lost, the
 /// range of lost entries around it.
 pub(super) async fn read(
-    disk: &impl ShardFileAccess,
+    disk: &impl ShardFileSystem,
     row: &TableIndexRow,
     wanted: Position,
 ) -> Result<TableQueryResult, WalError> {
@@ -37,7 +37,7 @@ pub(super) async fn read(
     };
     let intact = records
         .iter()
-        .filter(|it| it.condition == RecordIntegrity::Intact);
+        .filter(|it| it.condition == RecordIntegrityStatus::Intact);
     let intact = BTreeMap::from_iter(intact.filter_map(|SalvagedRecord { body, .. }| {
         let (topic, at) = entry_of(body).filter(|(topic, at)| row.holds(*topic, *at))?;
         let begin = entry_data(body, &entry_head(topic, at.ledger, at.entry))?;
@@ -49,7 +49,7 @@ pub(super) async fn read(
             .zip(wanted.entry..)
             .map_while(|((at, data), entry)| (at.entry == entry).then_some(*data));
         let skipped = before.map(|(_, data)| data.len()).sum();
-        let mut entries = ReadEntryBatch::new(row, wanted, skipped);
+        let mut entries = VerifiedEntryBatch::new(row, wanted, skipped);
         entries.extend(&Vec::from_iter(run), None);
         return Ok(TableQueryResult::Entries(entries));
     }
@@ -62,7 +62,7 @@ pub(super) async fn read(
 }
 
 async fn of_piece(
-    disk: &impl ShardFileAccess,
+    disk: &impl ShardFileSystem,
     row: &TableIndexRow,
 ) -> Result<Vec<SalvagedRecord>, WalError> {
     let records = disk
@@ -75,7 +75,7 @@ async fn of_piece(
 /// Returns the records of a log block that was missing when its sorted table was built, if its
 /// segment has since been restored.
 async fn of_block(
-    disk: &impl ShardFileAccess,
+    disk: &impl ShardFileSystem,
     row: &TableIndexRow,
 ) -> Result<Vec<SalvagedRecord>, WalError> {
     let mut window = ReadAheadBuffer::default();

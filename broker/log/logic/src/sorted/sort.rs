@@ -17,15 +17,15 @@ use super::index::ROW_LEN;
 use super::records::{StoredEntry, claim, entry_at, frames};
 use super::schedule::{SCHEDULED_MAX, UnsortedDelayedRows, due_time};
 use super::{
-    ShardFileAccess, ShardFileId, SortedTable, TableIndexRow, TableJobReport, TableListChange,
+    ShardFileId, ShardFileSystem, SortedTable, TableIndexRow, TableJobReport, TableListChange,
     TableOutputParams, TableWriter,
 };
 use crate::block::PAGE;
 use crate::idle::TopicIds;
 use crate::ledgers::ENTRY_OVERHEAD;
-use crate::stored::{SegmentBlockLayout, SegmentSpan};
+use crate::stored::{SegmentBlockLayout, SegmentBlockRange};
 use crate::wal::{WalError, WalSegment};
-use crate::{EntryExtent, Position, TopicId};
+use crate::{BlockEntryRange, Position, TopicId};
 
 /// A job that builds a sorted table stops after reading this multiple of its buffer size from the
 /// log.
@@ -68,7 +68,7 @@ impl SegmentBlockMap {
         Some(u64::from(*page) * PAGE as u64)
     }
 
-    fn span(&self) -> SegmentSpan {
+    fn span(&self) -> SegmentBlockRange {
         let WalSegment {
             id,
             first_seq,
@@ -76,9 +76,9 @@ impl SegmentBlockMap {
             bytes,
             ..
         } = self.segment;
-        let packed = SegmentSpan {
+        let packed = SegmentBlockRange {
             id,
-            ..SegmentSpan::packed(first_seq, last_seq, bytes)
+            ..SegmentBlockRange::packed(first_seq, last_seq, bytes)
         };
         let framing = SegmentBlockLayout::Padded {
             epoch: self.epoch,
@@ -87,7 +87,7 @@ impl SegmentBlockMap {
         };
         match self.is_packed {
             true => packed,
-            false => SegmentSpan {
+            false => SegmentBlockRange {
                 bytes: bytes + PAGE as u64,
                 framing,
                 ..packed
@@ -108,13 +108,13 @@ pub struct BlockFilePosition {
 /// An extent (a topic's consecutive entries in one log block) that a sort job will move from the
 /// in-memory entry index into a sorted table.
 #[derive(Copy, Clone, Debug)]
-pub struct ExtentToSort {
+pub struct UnsortedEntryRange {
     /// The id of the topic whose entries are to be sorted.
     pub topic: TopicId,
     /// The id of the ledger whose entries are to be sorted.
     pub ledger: i64,
     /// The location and size in the log of the consecutive entries to sort.
-    pub extent: EntryExtent,
+    pub extent: BlockEntryRange,
     /// Number of consecutive entries to sort.
     pub count: u32,
     /// Total size of all earlier entries in the ledger, in bytes.
@@ -124,7 +124,7 @@ pub struct ExtentToSort {
     pub turn: u64,
 }
 
-impl ExtentToSort {
+impl UnsortedEntryRange {
     /// Returns a sorted table index row that covers all of these consecutive entries, without a
     /// file location.
     fn row(&self) -> TableIndexRow {
@@ -149,7 +149,7 @@ pub struct LogSortJob {
     pub sort: u64,
     /// For some topics, the oldest extents (consecutive entries in one log block) that are not yet
     /// in a sorted table, ordered by topic and position. All are in committed blocks.
-    pub extents: Vec<ExtentToSort>,
+    pub extents: Vec<UnsortedEntryRange>,
     /// The range of log blocks that contain the entries to sort.
     pub blocks: RangeInclusive<u64>,
     /// Ascending pairs of block number and wall-clock time: all blocks up to that number were
@@ -239,7 +239,7 @@ impl SortBuffer {
 
     /// Copies the intact entries of the given extents (a topic's consecutive entries in one log
     /// block) from the `records` of their block.
-    fn copy(&mut self, to_copy: &[(u32, &ExtentToSort)], records: &[u8], salt: u32) {
+    fn copy(&mut self, to_copy: &[(u32, &UnsortedEntryRange)], records: &[u8], salt: u32) {
         // For each topic, the index in `to_copy` of the item in which its next entry is expected.
         let mut next = FxHashMap::with_capacity_and_hasher(to_copy.len(), FxBuildHasher);
         next.extend(
@@ -262,8 +262,9 @@ impl SortBuffer {
                     .is_some_and(|(_, it)| it.row().holds(topic, at))
             };
             let search = || {
-                let begun =
-                    |(_, it): &(u32, &ExtentToSort)| (it.topic, it.row().start()) <= (topic, at);
+                let begun = |(_, it): &(u32, &UnsortedEntryRange)| {
+                    (it.topic, it.row().start()) <= (topic, at)
+                };
                 to_copy.partition_point(begun).checked_sub(1).filter(holds)
             };
             if let Some(index) = Some(*expected).filter(holds).or_else(search)
@@ -287,18 +288,18 @@ impl SortBuffer {
 }
 
 impl LogSortJob {
-    /// Returns the request size in bytes to use when the job is [urgent](ShardFileAccess::is_hurried).
+    /// Returns the request size in bytes to use when the job is [urgent](ShardFileSystem::is_hurried).
     fn long_request(&self) -> usize {
         self.gather_bytes / 8
     }
 
     pub(super) async fn run(
         &self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         output: TableOutputParams,
         segments: &[SegmentBlockMap],
     ) -> Result<TableJobReport, WalError> {
-        let mut order: Vec<(u32, &ExtentToSort)> = (0..).zip(&self.extents).collect();
+        let mut order: Vec<(u32, &UnsortedEntryRange)> = (0..).zip(&self.extents).collect();
         order.sort_unstable_by_key(|(index, planned)| (planned.turn, *index));
         let mut blocks = SortBlockReader::new(disk, segments, self);
         let (mut gathered, mut taken) = (SortBuffer::default(), 0);
@@ -359,7 +360,7 @@ impl LogSortJob {
     /// Writes the index of delayed entries, and completes the sorted table.
     async fn finish(
         &self,
-        writer: TableWriter<'_, impl ShardFileAccess>,
+        writer: TableWriter<'_, impl ShardFileSystem>,
         gathered: SortBuffer,
         report: &mut TableJobReport,
     ) -> Result<Option<SortedTable>, WalError> {
@@ -385,10 +386,10 @@ impl LogSortJob {
 
     async fn write(
         &self,
-        extents: &[(u32, &ExtentToSort)],
+        extents: &[(u32, &UnsortedEntryRange)],
         gathered: &mut SortBuffer,
         segments: &[SegmentBlockMap],
-        writer: &mut TableWriter<'_, impl ShardFileAccess>,
+        writer: &mut TableWriter<'_, impl ShardFileSystem>,
         report: &mut TableJobReport,
     ) -> Result<(), WalError> {
         gathered.copied.sort_unstable();

@@ -8,7 +8,7 @@ use crate::block::PAGE;
 use crate::catalog::{CatalogChange, IdleTopicCatalog};
 use crate::fields::{FieldReader, put_i64, put_len, put_u32, put_u64};
 use crate::idle::TopicIds;
-use crate::{LogInconsistency, Position, RecordDecodeError, TopicId};
+use crate::{LogInconsistencyError, Position, RecordDecodeError, TopicId};
 
 /// Upper bound on the sequence numbers of a shard's sort jobs. A higher number indicates damage;
 /// the bound keeps multiplications from overflowing.
@@ -301,12 +301,12 @@ impl SortedTableList {
     /// removed catalogs.
     ///
     /// # Errors
-    /// Returns [`LogInconsistency::Tables`] and changes nothing if a catalog to remove is unknown,
+    /// Returns [`LogInconsistencyError::Tables`] and changes nothing if a catalog to remove is unknown,
     /// or if a stored topic would end up in no catalog or in two.
     pub fn change_catalogs(
         &mut self,
         change: &CatalogChange,
-    ) -> Result<Vec<IdleTopicCatalog>, LogInconsistency> {
+    ) -> Result<Vec<IdleTopicCatalog>, LogInconsistencyError> {
         let goes = |catalog: &IdleTopicCatalog| change.removed.contains(&catalog.id);
         let fits = |old: &IdleTopicCatalog| match (&change.added, goes(old)) {
             (Some(new), true) => old.live.is_subset(&new.live),
@@ -315,7 +315,7 @@ impl SortedTableList {
         };
         let known = self.catalogs.iter().filter(|it| goes(it)).count();
         if known != change.removed.len() || !self.catalogs.iter().all(fits) {
-            return Err(LogInconsistency::Tables);
+            return Err(LogInconsistencyError::Tables);
         }
         let removed = self.catalogs.extract_if(.., |it| goes(it)).collect();
         self.catalogs.extend(change.added.clone());
@@ -348,18 +348,18 @@ impl SortedTableList {
     /// Applies a change to the list of sorted tables, and returns the removed tables.
     ///
     /// # Errors
-    /// Returns [`LogInconsistency::Tables`] and changes nothing if a table to remove is unknown, or
+    /// Returns [`LogInconsistencyError::Tables`] and changes nothing if a table to remove is unknown, or
     /// if the new table overlaps a remaining one.
     pub fn apply(
         &mut self,
         change: &TableListChange,
-    ) -> Result<Vec<Arc<SortedTable>>, LogInconsistency> {
+    ) -> Result<Vec<Arc<SortedTable>>, LogInconsistencyError> {
         let (removed, mut tables): (Vec<_>, Vec<_>) =
             (self.tables.iter().cloned()).partition(|table| change.removed.contains(&table.id));
         tables.extend(change.added.clone());
         tables.sort_by_key(|table| table.sorts);
         if removed.len() != change.removed.len() || !are_apart(&tables) {
-            return Err(LogInconsistency::Tables);
+            return Err(LogInconsistencyError::Tables);
         }
         (self.tables, self.sorts) = (tables, self.sorts.max(change.sort()));
         Ok(removed)

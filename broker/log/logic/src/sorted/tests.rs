@@ -19,7 +19,7 @@ pub(crate) struct Files {
     last_table: Cell<u64>,
 }
 
-impl ShardFileAccess for Files {
+impl ShardFileSystem for Files {
     fn shard(&self) -> u32 {
         0
     }
@@ -127,9 +127,9 @@ impl Model {
         files.retain(|file, _| needed.contains(file));
     }
 
-    fn floors(&self) -> FirstRetainedEntries {
+    fn floors(&self) -> FirstRetainedPositionMap {
         let topics = self.topics.iter().filter(|(_, it)| !it.is_empty());
-        FirstRetainedEntries::new(
+        FirstRetainedPositionMap::new(
             Default::default(),
             topics.map(|(id, it)| (*id, position(it.start))).collect(),
         )
@@ -186,7 +186,7 @@ impl Model {
         topic: TopicId,
         target: TableQueryTarget,
         guess: usize,
-    ) -> Result<ReadEntryBatch, WalError> {
+    ) -> Result<VerifiedEntryBatch, WalError> {
         self.find(topic, target, guess).map(|found| match found {
             TableQueryResult::Entries(entries) => entries,
             other => panic!("{other:?}"),

@@ -9,7 +9,7 @@ use super::index::IndexBuilder;
 use super::records::{DataFileHeader, StoredEntry, put_entry};
 use super::schedule::{DelayIndexWriter, INLINE_MAX, due_time};
 use super::{
-    DelayedEntryIndex, LONG_BYTES, REMOVED, ShardFileAccess, ShardFileId, SortedTable,
+    DelayedEntryIndex, LONG_BYTES, REMOVED, ShardFileId, ShardFileSystem, SortedTable,
     TableDataFile, TableIndexRow,
 };
 use crate::block::{PAGE, padded};
@@ -64,7 +64,7 @@ impl BufferedFileAppender {
     /// Writes the whole pages of the buffer, if it has at least `least` bytes.
     pub(super) async fn write(
         &mut self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         least: usize,
     ) -> Result<(), WalError> {
         if self.buffer.len() >= least {
@@ -77,7 +77,7 @@ impl BufferedFileAppender {
         Ok(())
     }
 
-    pub(super) async fn finish(&mut self, disk: &impl ShardFileAccess) -> Result<u64, WalError> {
+    pub(super) async fn finish(&mut self, disk: &impl ShardFileSystem) -> Result<u64, WalError> {
         self.buffer.resize(padded(self.buffer.len()), 0);
         self.write(disk, PAGE).await?;
         disk.finish(self.file).await.map(|()| self.written)
@@ -121,7 +121,7 @@ pub struct TableWriter<'a, D> {
     sources: BTreeMap<ShardFileId, TableDataFile>,
 }
 
-impl<'a, D: ShardFileAccess> TableWriter<'a, D> {
+impl<'a, D: ShardFileSystem> TableWriter<'a, D> {
     /// Starts a new table. No file is created until the table has a row.
     pub fn new(disk: &'a D, output: TableOutputParams) -> Self {
         Self {

@@ -1,6 +1,6 @@
 //! Applies the log records that create, move or delete a cursor.
 
-use super::{LogInconsistency, TopicState};
+use super::{LogInconsistencyError, TopicState};
 use crate::LogRecord;
 
 /// Applies a cursor's record to its topic, for [`TopicState::apply`]. Ignores all other records.
@@ -8,7 +8,7 @@ use crate::LogRecord;
 pub(super) fn apply(
     topic: &mut TopicState,
     record: &LogRecord<'_>,
-) -> Result<(), LogInconsistency> {
+) -> Result<(), LogInconsistencyError> {
     match record {
         LogRecord::CursorCreated {
             cursor,

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{SegmentScanner, StoredShard};
 use crate::block::Block;
 use crate::recover::replay;
-use crate::sorted::{ShardFileAccess, ShardFileId};
+use crate::sorted::{ShardFileId, ShardFileSystem};
 use crate::wal::WalError;
 use crate::{RecoverError, ShardState};
 
@@ -49,7 +49,11 @@ pub async fn recover_counting(
     }
     stored.learn_sizes(&state.tables);
     let count = state.tables.stored();
-    if let Some(lost) = state.load_all(&StrictReadOnlyDisk(stored)).await?.first() {
+    if let Some(lost) = state
+        .load_all(&StrictReadOnlyFileSystem(stored))
+        .await?
+        .first()
+    {
         let what = "the states of idle topics are damaged or missing";
         return Err(corrupt(stored.name(lost.file), 0, 0, what).into());
     }
@@ -105,10 +109,10 @@ impl<'a, S: StoredShard> VerifiedBlockReader<'a, S> {
     }
 }
 
-/// Adapts a stored shard into a read-only [`ShardFileAccess`] that reports any damage as an error.
-pub struct StrictReadOnlyDisk<'a, S>(pub &'a S);
+/// Adapts a stored shard into a read-only [`ShardFileSystem`] that reports any damage as an error.
+pub struct StrictReadOnlyFileSystem<'a, S>(pub &'a S);
 
-impl<S: StoredShard> ShardFileAccess for StrictReadOnlyDisk<'_, S> {
+impl<S: StoredShard> ShardFileSystem for StrictReadOnlyFileSystem<'_, S> {
     fn shard(&self) -> u32 {
         self.0.inventory().shard
     }

@@ -1,30 +1,30 @@
 //! Exposes one segment of a running shard as a stored shard, so that a broker can salvage a damaged
 //! segment in the same way as a repair.
 
-use super::{SalvagedBytes, SegmentScanner, SegmentSpan, StoredLogInventory, StoredShard};
-use crate::sorted::{ShardFileAccess, ShardFileId};
+use super::{SalvagedBytes, SegmentBlockRange, SegmentScanner, StoredLogSegmentList, StoredShard};
+use crate::sorted::{ShardFileId, ShardFileSystem};
 use crate::wal::{Checkpoint, WalError};
 
-/// One segment of a running shard, read through a `ShardFileAccess` that returns damaged bytes unchanged.
+/// One segment of a running shard, read through a `ShardFileSystem` that returns damaged bytes unchanged.
 pub struct RunningShardSegment<'a, D> {
     disk: &'a D,
-    span: SegmentSpan,
-    inventory: StoredLogInventory,
+    span: SegmentBlockRange,
+    inventory: StoredLogSegmentList,
 }
 
-impl<'a, D: ShardFileAccess> RunningShardSegment<'a, D> {
+impl<'a, D: ShardFileSystem> RunningShardSegment<'a, D> {
     /// Wraps the segment `span` of the disk's shard. An unpadded segment has no header, so the
     /// random number (nonce) that identifies its blocks is taken from the `others` if necessary.
     pub fn new(
         disk: &'a D,
-        span: SegmentSpan,
-        others: impl IntoIterator<Item = SegmentSpan>,
+        span: SegmentBlockRange,
+        others: impl IntoIterator<Item = SegmentBlockRange>,
     ) -> Self {
-        let inventory = StoredLogInventory {
+        let inventory = StoredLogSegmentList {
             shard: disk.shard(),
             spans: others.into_iter().collect(),
             epoch: u64::MAX,
-            ..StoredLogInventory::default()
+            ..StoredLogSegmentList::default()
         };
         Self {
             disk,
@@ -39,8 +39,8 @@ impl<'a, D: ShardFileAccess> RunningShardSegment<'a, D> {
     }
 }
 
-impl<D: ShardFileAccess> StoredShard for RunningShardSegment<'_, D> {
-    fn inventory(&self) -> &StoredLogInventory {
+impl<D: ShardFileSystem> StoredShard for RunningShardSegment<'_, D> {
+    fn inventory(&self) -> &StoredLogSegmentList {
         &self.inventory
     }
 

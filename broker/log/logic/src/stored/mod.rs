@@ -2,7 +2,7 @@
 //!
 //! A data directory, a restore point and a cluster store the same blocks and tables in different
 //! layouts. Each implements [`StoredShard`], which returns whatever bytes survive. [`SegmentScanner`] finds
-//! the records in those bytes despite damage, whereas [`recover`], [`VerifiedBlockReader`] and [`StrictReadOnlyDisk`] fail
+//! the records in those bytes despite damage, whereas [`recover`], [`VerifiedBlockReader`] and [`StrictReadOnlyFileSystem`] fail
 //! at the first damage.
 
 mod intact;
@@ -17,11 +17,11 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-pub use self::intact::{StrictReadOnlyDisk, VerifiedBlockReader, recover, recover_counting};
+pub use self::intact::{StrictReadOnlyFileSystem, VerifiedBlockReader, recover, recover_counting};
 pub use self::live::RunningShardSegment;
 pub use self::scan::{SegmentScanItem, SegmentScanner, header_in};
 use crate::sorted::{ShardFileId, SortedTableList};
-use crate::wal::{Checkpoint, TornTail, WalError};
+use crate::wal::{Checkpoint, TruncatedLogTailInfo, WalError};
 
 /// Read-only access to the checkpoint, segments and table files of a shard, as of one block.
 ///
@@ -31,7 +31,7 @@ use crate::wal::{Checkpoint, TornTail, WalError};
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait StoredShard {
     /// Returns the list of segments and the damage found when the shard was opened.
-    fn inventory(&self) -> &StoredLogInventory;
+    fn inventory(&self) -> &StoredLogSegmentList;
 
     /// Returns a human-readable name for a file.
     fn name(&self, file: ShardFileId) -> String;
@@ -80,15 +80,15 @@ pub struct SalvagedBytes {
 
 /// The segments that make up a stored shard's log, and the damage found when opening it.
 #[derive(Clone, Debug, Default)]
-pub struct StoredLogInventory {
+pub struct StoredLogSegmentList {
     /// The shard's number.
     pub shard: u32,
     /// A human-readable name or location of the shard.
     pub name: String,
     /// The non-empty segments, in order.
-    pub spans: Vec<SegmentSpan>,
+    pub spans: Vec<SegmentBlockRange>,
     /// Dropped segments that still exist. They are only searched for copies of lost entries.
-    pub retired: Vec<SegmentSpan>,
+    pub retired: Vec<SegmentBlockRange>,
     /// The highest log epoch that any of the shard's files mentions, or 0 if no log is left.
     pub epoch: u64,
     /// The highest block number that is known to have been written.
@@ -102,7 +102,7 @@ pub struct StoredLogInventory {
     /// Descriptions of problems that affect whole files, one sentence each.
     pub damage: Vec<String>,
     /// The incomplete write at the end of the log, which the next start truncates.
-    pub torn: Option<TornTail>,
+    pub torn: Option<TruncatedLogTailInfo>,
 }
 
 /// How the blocks of a segment are laid out.
@@ -124,7 +124,7 @@ pub enum SegmentBlockLayout {
 
 /// A log segment and the range of blocks expected in it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct SegmentSpan {
+pub struct SegmentBlockRange {
     /// The id of the segment.
     pub id: u64,
     /// The number of the segment's first block.
@@ -142,7 +142,7 @@ pub struct SegmentSpan {
     pub framing: SegmentBlockLayout,
 }
 
-impl SegmentSpan {
+impl SegmentBlockRange {
     /// Creates the span of a cluster's unpadded segment, whose id is the number of its first block.
     pub fn packed(first_seq: u64, last_seq: u64, bytes: u64) -> Self {
         Self {

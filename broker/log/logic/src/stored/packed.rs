@@ -4,7 +4,7 @@
 //! them, because it is never revealed to clients. A packed segment has no header that holds the
 //! nonce, so it is taken from the blocks around the damage.
 
-use super::{SegmentSpan, StoredShard, header_in};
+use super::{SegmentBlockRange, StoredShard, header_in};
 use crate::block::{BlockHeader, HEADER_LEN};
 use crate::wal::WalError;
 
@@ -20,7 +20,7 @@ pub(super) fn len(header: &BlockHeader) -> usize {
 /// corrected.
 pub(super) async fn header_at(
     stored: &impl StoredShard,
-    span: &SegmentSpan,
+    span: &SegmentBlockRange,
     (seq, offset): (u64, u64),
 ) -> Result<Option<(BlockHeader, bool)>, WalError> {
     let found = header_in(&stored.read(span.file(), offset, HEADER_LEN).await?.bytes);
@@ -31,7 +31,7 @@ pub(super) async fn header_at(
 /// segments before and after `span`.
 pub(super) async fn neighbours(
     stored: &impl StoredShard,
-    span: &SegmentSpan,
+    span: &SegmentBlockRange,
 ) -> Result<Vec<(u64, u64)>, WalError> {
     let (spans, mut nonces) = (&stored.inventory().spans, Vec::new());
     let before = spans.iter().rfind(|it| it.id < span.id);
@@ -50,7 +50,7 @@ pub(super) async fn neighbours(
 /// the rest of the segment exactly.
 pub(super) async fn search(
     stored: &impl StoredShard,
-    span: &SegmentSpan,
+    span: &SegmentBlockRange,
     (seq, offset): (u64, u64),
     known: &[(u64, u64)],
 ) -> Result<Option<(u64, BlockHeader)>, WalError> {
@@ -83,7 +83,7 @@ pub(super) async fn search(
 
 async fn fills(
     stored: &impl StoredShard,
-    span: &SegmentSpan,
+    span: &SegmentBlockRange,
     mut next: (u64, u64),
 ) -> Result<bool, WalError> {
     while let Some((header, _)) = header_at(stored, span, next).await? {

@@ -6,10 +6,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::sorted::{
-    IndexRowReader, ShardFileAccess, SortedTable, StoredEntry, TableIndexRow, entries_of,
+    IndexRowReader, ShardFileSystem, SortedTable, StoredEntry, TableIndexRow, entries_of,
 };
 use crate::wal::WalError;
-use crate::{Position, TopicId, TopicLedgers};
+use crate::{Position, TopicId, TopicLedgerList};
 
 /// Merges the index rows of several sorted tables in topic and position order.
 pub struct MergedIndexRows {
@@ -36,7 +36,7 @@ impl MergedIndexRows {
     /// Returns the next row. After an error, the next call continues after the page that caused it.
     pub async fn next(
         &mut self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<Option<TableIndexRow>, WalError> {
         while let Some(&index) = self.due.last() {
             if let Some((rows, head)) = self.inputs.get_mut(index)
@@ -60,7 +60,7 @@ pub fn entry_id_range(row: &TableIndexRow) -> Range<i64> {
 
 /// Returns the entry ids in an index `row` that its topic still reads from sorted tables: those
 /// that are neither trimmed nor in the in-memory entry index.
-pub fn sorted_part(row: &TableIndexRow, ledgers: &TopicLedgers) -> Range<i64> {
+pub fn sorted_part(row: &TableIndexRow, ledgers: &TopicLedgerList) -> Range<i64> {
     ledgers.ledger(row.ledger).map_or(0..0, |ledger| {
         row.start().entry.max(ledger.trimmed.entries)..row.end().entry.min(ledger.sorted.entries)
     })

@@ -2,8 +2,10 @@
 
 use std::ops::RangeInclusive;
 
-use super::{SalvagedBytes, SegmentBlockLayout, SegmentSpan, StoredShard, packed};
-use crate::block::salvage::{RecordIntegrity, SalvagedRecord, corrected_header, salvage_records};
+use super::{SalvagedBytes, SegmentBlockLayout, SegmentBlockRange, StoredShard, packed};
+use crate::block::salvage::{
+    RecordIntegrityStatus, SalvagedRecord, corrected_header, salvage_records,
+};
 use crate::block::{BLOCK_LEN_MAX, Block, BlockHeader, HEADER_LEN, PAGE, salt_of};
 use crate::wal::WalError;
 
@@ -48,7 +50,7 @@ type FoundBlockHeader = Option<(u64, BlockHeader, bool)>;
 /// A damage-tolerant scan over the blocks of one segment, in order.
 pub struct SegmentScanner<'a, S> {
     stored: &'a S,
-    span: SegmentSpan,
+    span: SegmentBlockRange,
     /// Blocks below this number are skipped.
     from: u64,
     /// The number of the next block, and (`offset`) the file offset at which it should begin.
@@ -60,7 +62,7 @@ pub struct SegmentScanner<'a, S> {
 
 impl<'a, S: StoredShard> SegmentScanner<'a, S> {
     /// A scan that skips the blocks below number `from`.
-    pub fn new(stored: &'a S, span: SegmentSpan, from: u64) -> Self {
+    pub fn new(stored: &'a S, span: SegmentBlockRange, from: u64) -> Self {
         let (offset, nonces) = match span.framing {
             SegmentBlockLayout::Padded { epoch, nonce, .. } => (PAGE as u64, vec![(epoch, nonce)]),
             SegmentBlockLayout::Packed => (0, Vec::new()),
@@ -77,7 +79,7 @@ impl<'a, S: StoredShard> SegmentScanner<'a, S> {
 
     /// Makes the scan skip the blocks below `seq`. Returns false if the scan has already passed
     /// that block, or is of a different segment.
-    pub(super) fn skip_to(&mut self, span: &SegmentSpan, seq: u64) -> bool {
+    pub(super) fn skip_to(&mut self, span: &SegmentBlockRange, seq: u64) -> bool {
         self.from = seq;
         self.span.id == span.id && self.seq <= seq
     }
@@ -189,7 +191,7 @@ impl<'a, S: StoredShard> SegmentScanner<'a, S> {
                 let intact = parsed.block.records().map(|(offset, body)| SalvagedRecord {
                     offset,
                     body: raw.slice(body),
-                    condition: RecordIntegrity::Intact,
+                    condition: RecordIntegrityStatus::Intact,
                 });
                 (intact.collect(), Ok(parsed.block))
             }
@@ -204,7 +206,7 @@ impl<'a, S: StoredShard> SegmentScanner<'a, S> {
             && raw.len() == header.padded_len()
             && pieces
                 .iter()
-                .all(|p| p.condition != RecordIntegrity::Damaged)
+                .all(|p| p.condition != RecordIntegrityStatus::Damaged)
             && padding.iter().filter(|byte| **byte != 0).count() <= 1;
         let block = match damage {
             Some(what) => Err(what),
@@ -238,7 +240,7 @@ impl<'a, S: StoredShard> SegmentScanner<'a, S> {
             let salt = salt_of(epoch, nonce, *seqs.end());
             let mut pieces = salvage_records(&raw, raw.len(), salt);
             // Padding and other bytes between records are discarded.
-            pieces.retain(|piece| piece.condition == RecordIntegrity::Intact);
+            pieces.retain(|piece| piece.condition == RecordIntegrityStatus::Intact);
             (!pieces.is_empty()).then_some((pieces, salt))
         };
         let has_bytes = raw.iter().any(|byte| *byte != 0);

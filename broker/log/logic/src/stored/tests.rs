@@ -3,15 +3,15 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::block::salvage::RecordIntegrity;
+use crate::block::salvage::RecordIntegrityStatus;
 use crate::block::{BlockBuilder, BufferPool, HEADER_LEN, PAGE};
 use crate::sorted::run_to_completion;
 
 /// An in-memory shard with a single packed segment.
-struct Packed(StoredLogInventory, Vec<u8>);
+struct Packed(StoredLogSegmentList, Vec<u8>);
 
 impl StoredShard for Packed {
-    fn inventory(&self) -> &StoredLogInventory {
+    fn inventory(&self) -> &StoredLogSegmentList {
         &self.0
     }
 
@@ -68,10 +68,10 @@ fn sample() -> (Packed, usize) {
     let raw: Vec<_> = (1..=6)
         .flat_map(|seq| block(77, seq, &message(seq)))
         .collect();
-    let inventory = StoredLogInventory {
-        spans: vec![SegmentSpan::packed(1, 6, raw.len() as u64)],
+    let inventory = StoredLogSegmentList {
+        spans: vec![SegmentBlockRange::packed(1, 6, raw.len() as u64)],
         epoch: 1,
-        ..StoredLogInventory::default()
+        ..StoredLogSegmentList::default()
     };
     let len = raw.len() / 6;
     (Packed(inventory, raw), len)
@@ -87,7 +87,7 @@ fn salvaged(stored: &Packed) -> Vec<u64> {
         for piece in block
             .pieces
             .iter()
-            .filter(|it| it.condition == RecordIntegrity::Intact)
+            .filter(|it| it.condition == RecordIntegrityStatus::Intact)
         {
             assert_eq!(piece.body, message(*block.seqs.end()));
             found.push(*block.seqs.end());

@@ -10,15 +10,15 @@ use std::collections::VecDeque;
 use crate::RecordDecodeError;
 use crate::fields::{FieldReader, put_blob, put_varint, take_varint};
 
-/// Maximum number of ranges of committed transaction numbers per [`TxnRangeBlock`]. An update
+/// Maximum number of ranges of committed transaction numbers per [`TxnRangeChunk`]. An update
 /// rewrites one such block.
 const BLOCK_RANGES: usize = 128;
 
 /// An inclusive range of transaction numbers.
-type TxnNumberRange = (u64, u64);
+type TxnSequenceRange = (u64, u64);
 
 #[derive(Clone, Debug, Default)]
-struct TxnRangeBlock {
+struct TxnRangeChunk {
     /// Two varints per range: its zigzag-encoded distance from the previous range, and its length
     /// minus one.
     bytes: Vec<u8>,
@@ -26,18 +26,18 @@ struct TxnRangeBlock {
     /// The last transaction number of the block's newest range.
     newest: u64,
     /// The lowest and highest transaction number in the block.
-    span: Option<TxnNumberRange>,
+    span: Option<TxnSequenceRange>,
 }
 
-fn unpack(bytes: &mut &[u8], before: &mut u64) -> Option<TxnNumberRange> {
+fn unpack(bytes: &mut &[u8], before: &mut u64) -> Option<TxnSequenceRange> {
     let zigzag = take_varint(bytes)?;
     let first = before.wrapping_add((zigzag >> 1) ^ (zigzag & 1).wrapping_neg());
     *before = first.wrapping_add(take_varint(bytes)?);
     Some((first, *before))
 }
 
-impl TxnRangeBlock {
-    fn push(&mut self, (first, last): TxnNumberRange) {
+impl TxnRangeChunk {
+    fn push(&mut self, (first, last): TxnSequenceRange) {
         let distance = first.wrapping_sub(self.newest).cast_signed();
         put_varint(
             &mut self.bytes,
@@ -49,13 +49,13 @@ impl TxnRangeBlock {
         (self.newest, self.ranges) = (last, self.ranges + 1);
     }
 
-    fn iter(&self) -> impl Iterator<Item = TxnNumberRange> {
+    fn iter(&self) -> impl Iterator<Item = TxnSequenceRange> {
         let (mut bytes, mut before) = (&*self.bytes, 0);
         std::iter::from_fn(move || unpack(&mut bytes, &mut before))
     }
 
-    fn find(&self, number: u64) -> Option<TxnNumberRange> {
-        let has = |&(first, last): &TxnNumberRange| first <= number && number <= last;
+    fn find(&self, number: u64) -> Option<TxnSequenceRange> {
+        let has = |&(first, last): &TxnSequenceRange| first <= number && number <= last;
         self.span.filter(has).and_then(|_| self.iter().find(has))
     }
 }
@@ -63,7 +63,7 @@ impl TxnRangeBlock {
 #[derive(Clone, Debug, Default)]
 pub(super) struct CommittedTxnRanges {
     /// The non-empty blocks of encoded ranges, oldest first.
-    blocks: VecDeque<TxnRangeBlock>,
+    blocks: VecDeque<TxnRangeChunk>,
     ranges: usize,
     /// Total capacity of the blocks' buffers, in bytes.
     bytes: usize,
@@ -86,14 +86,14 @@ impl CommittedTxnRanges {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.bytes + self.blocks.capacity() * size_of::<TxnRangeBlock>()
+        self.bytes + self.blocks.capacity() * size_of::<TxnRangeChunk>()
     }
 
     pub(super) fn contains(&self, number: u64) -> bool {
         self.find(number).is_some()
     }
 
-    fn find(&self, number: u64) -> Option<(usize, TxnNumberRange)> {
+    fn find(&self, number: u64) -> Option<(usize, TxnSequenceRange)> {
         if number > self.highest {
             return None;
         }
@@ -115,7 +115,7 @@ impl CommittedTxnRanges {
     }
 
     /// Appends `range` as the newest range. It must not be adjacent to any other.
-    pub(super) fn push(&mut self, range: TxnNumberRange) {
+    pub(super) fn push(&mut self, range: TxnSequenceRange) {
         let open = self.blocks.pop_back_if(|it| it.ranges < BLOCK_RANGES);
         let mut block = open.unwrap_or_default();
         self.bytes -= block.bytes.capacity();
@@ -135,7 +135,7 @@ impl CommittedTxnRanges {
         Some(oldest.1)
     }
 
-    fn remove(&mut self, index: usize, range: TxnNumberRange) {
+    fn remove(&mut self, index: usize, range: TxnSequenceRange) {
         let Some(block) = self.blocks.get_mut(index) else {
             return;
         };
@@ -153,11 +153,11 @@ impl CommittedTxnRanges {
     }
 
     /// Iterates over the ranges of committed transaction numbers, oldest first.
-    pub(super) fn iter(&self) -> impl Iterator<Item = TxnNumberRange> {
-        self.blocks.iter().flat_map(TxnRangeBlock::iter)
+    pub(super) fn iter(&self) -> impl Iterator<Item = TxnSequenceRange> {
+        self.blocks.iter().flat_map(TxnRangeChunk::iter)
     }
 
-    /// Encodes each [`TxnRangeBlock`] of committed transaction numbers into `out`, prefixed with
+    /// Encodes each [`TxnRangeChunk`] of committed transaction numbers into `out`, prefixed with
     /// the byte `kind`.
     pub(super) fn encode(&self, kind: u8, out: &mut Vec<u8>) {
         for block in &self.blocks {
@@ -166,7 +166,7 @@ impl CommittedTxnRanges {
         }
     }
 
-    /// Adds the ranges of committed transaction numbers from one encoded [`TxnRangeBlock`].
+    /// Adds the ranges of committed transaction numbers from one encoded [`TxnRangeChunk`].
     pub(super) fn decode_block(
         &mut self,
         r: &mut FieldReader<'_>,

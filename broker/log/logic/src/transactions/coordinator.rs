@@ -12,7 +12,7 @@ pub const OUTCOMES_MAX: usize = 65_536;
 
 /// A transaction that is open, or whose topics have not all stored its outcome.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct CoordinatedTxn {
+pub struct CoordinatorTxnRecord {
     /// The role that opened the transaction, or an empty string without authentication.
     pub role: String,
     /// The time at which the transaction was opened, in milliseconds since the Unix epoch.
@@ -30,7 +30,7 @@ pub struct CoordinatedTxn {
 /// ones.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct TxnCoordinatorState {
-    active: BTreeMap<TxnId, CoordinatedTxn>,
+    active: BTreeMap<TxnId, CoordinatorTxnRecord>,
     pub(super) committed: CommittedTxnRanges,
     forgotten: u64,
     last: u64,
@@ -39,7 +39,7 @@ pub struct TxnCoordinatorState {
 impl TxnCoordinatorState {
     /// Returns the transactions that are open, or whose outcome is not yet stored by all their
     /// topics.
-    pub fn active(&self) -> &BTreeMap<TxnId, CoordinatedTxn> {
+    pub fn active(&self) -> &BTreeMap<TxnId, CoordinatorTxnRecord> {
         &self.active
     }
 
@@ -80,7 +80,7 @@ impl TxnCoordinatorState {
                 deadline_ms,
             } => {
                 let (role, opened_ms, deadline_ms) = (role.clone(), *opened_ms, *deadline_ms);
-                let opened = CoordinatedTxn {
+                let opened = CoordinatorTxnRecord {
                     role,
                     opened_ms,
                     deadline_ms,

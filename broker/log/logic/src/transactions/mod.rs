@@ -17,10 +17,10 @@ use std::num::NonZeroU64;
 
 pub use self::change::TxnStateChange;
 use self::change::{ABORTED_SET, COMMITTED_BLOCK};
-pub use self::coordinator::{CoordinatedTxn, OUTCOMES_MAX, TxnCoordinatorState};
+pub use self::coordinator::{CoordinatorTxnRecord, OUTCOMES_MAX, TxnCoordinatorState};
 pub use self::participant::{FIRST_TRANSIENT, OpenTopicTxn, PendingTxnAck, TxnParticipantState};
 use crate::fields::FieldReader;
-use crate::pieces::EncodeSink;
+use crate::pieces::EncoderOutput;
 use crate::{PositionSet, RecordDecodeError};
 
 /// Number of low bits in a transaction id that hold its sequence number within the coordinator.
@@ -106,7 +106,7 @@ impl TopicTxnState {
 
     /// Encodes the state for a checkpoint, as the list of changes that rebuilds it followed by a
     /// zero byte.
-    pub(crate) fn encode(this: Option<&Self>, version: u32, out: &mut impl EncodeSink) {
+    pub(crate) fn encode(this: Option<&Self>, version: u32, out: &mut impl EncoderOutput) {
         out.now().push(this.is_some().into());
         let Some(Self {
             participant,

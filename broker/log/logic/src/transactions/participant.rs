@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
 use super::{TxnDecision, TxnId, TxnStateChange};
-use crate::{CursorId, Position, PositionSet, TopicLedgers};
+use crate::{CursorId, Position, PositionSet, TopicLedgerList};
 
 /// Number of recent transactions that a topic remembers as ended by their clients.
 const ENDED_MAX: usize = 64;
@@ -359,7 +359,7 @@ impl TxnParticipantState {
     }
 
     /// Drops the aborted ranges before the topic's first remaining entry. Call this after a trim.
-    pub(crate) fn trimmed(&mut self, ledgers: &TopicLedgers) {
+    pub(crate) fn trimmed(&mut self, ledgers: &TopicLedgerList) {
         let kept = ledgers.first().unwrap_or(Position::LATEST);
         self.aborted.remove_before(kept);
     }

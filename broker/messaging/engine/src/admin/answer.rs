@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use super::compaction::{CompactionStats, CompactionStatus};
 use super::diagnosis::{DiagnosisFindingsPage, ThrottledConnectionPage};
 use super::metrics::TopicMetricsPage;
-use super::policies::{QuotaStats, ThrottleStats};
+use super::policies::{BacklogQuotaStats, ThrottleStats};
 use super::transactions::TopicTransactionCounts;
 use super::wire::{self, PulsarEnumName};
 use crate::client::SessionRef;
@@ -68,11 +68,11 @@ pub enum AdminResponse {
     /// The response to a transaction request.
     Transaction(super::transactions::TransactionResponse),
     /// The analysis of a backlog.
-    Backlog(BacklogAnalysis),
+    Backlog(BacklogAnalysisResult),
     /// The delayed entries that are not due yet.
     Scheduled(super::DelayedEntrySummary),
     /// Entries that are damaged or missing.
-    Unreadable(Box<super::UnreadableSearchResult>),
+    Unreadable(Box<super::UnreadableScanResult>),
     /// The traffic and state of a segment of a scalable topic.
     Usage(super::SegmentUsage),
     /// The state that a segment of a scalable topic passes on to its child segments.
@@ -84,7 +84,7 @@ pub enum AdminResponse {
     /// Counters by resource group.
     GroupUsage(Vec<(String, super::ResourceGroupUsage)>),
     /// Shards and their topics.
-    Inventory(Vec<ShardInventory>),
+    Inventory(Vec<ShardTopicList>),
     /// The properties of a topic or subscription.
     Properties(BTreeMap<String, String>),
     /// A message id.
@@ -104,7 +104,7 @@ pub enum AdminResponse {
     },
     /// Calls that the HTTP thread must make to other brokers on behalf of the core.
     #[serde(skip)]
-    Calls(Vec<super::calls::PeerCall>),
+    Calls(Vec<super::calls::PeerBrokerRequest>),
     /// Geo-replicators that have entries to send, but whose cursor the replication sender is not
     /// reading yet.
     #[serde(skip)]
@@ -137,7 +137,7 @@ pub enum AdminResponse {
 /// The topic list of one shard, as reported by the core that owned the shard when the request
 /// arrived.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ShardInventory {
+pub struct ShardTopicList {
     /// The shard's number.
     pub shard: u32,
     /// The full names of the shard's topics in the requested namespace.
@@ -149,7 +149,7 @@ pub struct ShardInventory {
 /// Counts of messages or entries by the result of selector filtering.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct FilterCounts {
+pub struct FilterResultCounts {
     /// Number accepted by a consumer's selector.
     pub accepted: u64,
     /// Number rejected by a selector, and acknowledged without being delivered.
@@ -158,7 +158,7 @@ pub struct FilterCounts {
     pub rescheduled: u64,
 }
 
-impl std::ops::AddAssign for FilterCounts {
+impl std::ops::AddAssign for FilterResultCounts {
     fn add_assign(&mut self, other: Self) {
         self.accepted += other.accepted;
         self.rejected += other.rejected;
@@ -169,7 +169,7 @@ impl std::ops::AddAssign for FilterCounts {
 /// The result of a backlog scan.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct BacklogAnalysis {
+pub struct BacklogAnalysisResult {
     /// Number of entries that are not fully acknowledged.
     pub entries: u64,
     /// Number of messages in the unacknowledged entries.
@@ -177,10 +177,10 @@ pub struct BacklogAnalysis {
     /// Number of scanned entries that are marker messages.
     pub markers: u64,
     /// The results of selector filtering, counted by message.
-    pub filtered_messages: FilterCounts,
+    pub filtered_messages: FilterResultCounts,
     /// The results of selector filtering, counted by entry. An entry counts as the most favorable
     /// result among its messages.
-    pub filtered_entries: FilterCounts,
+    pub filtered_entries: FilterResultCounts,
     /// The positions of the first and the last scanned entry.
     pub range: Option<(Position, Position)>,
     /// The scan reached a limit before the end of the backlog.
@@ -229,7 +229,7 @@ pub struct TopicStats {
     /// Counts of [discarded messages](crate::discards) since the topic was loaded, keyed by reason.
     pub discarded: BTreeMap<String, u64>,
     /// The topic's backlog quotas.
-    pub quota: QuotaStats,
+    pub quota: BacklogQuotaStats,
     /// The topic's creation time, in milliseconds since the Unix epoch.
     pub created_ms: u64,
     /// Time of the last publish, in milliseconds since the Unix epoch; 0 if there was none since
@@ -354,7 +354,7 @@ pub struct SubscriptionStats {
     /// Memory used to track delayed messages, in bytes.
     pub delayed_memory: u64,
     /// Message counts by the result of selector filtering.
-    pub filtered: FilterCounts,
+    pub filtered: FilterResultCounts,
     /// Entries that wait to be delivered again.
     pub in_replay: u64,
     /// Messages delivered and not acknowledged.

@@ -10,7 +10,7 @@ pub const WAIT_MS: u64 = 20_000;
 
 /// A query to other brokers, with an id that correlates its result with it.
 #[derive(Debug)]
-pub struct PeerCall {
+pub struct PeerBrokerRequest {
     /// The correlation id, which is returned in [`AdminRequest::CallDone`](super::AdminRequest::CallDone).
     pub id: u64,
     /// The query to send to the other brokers.

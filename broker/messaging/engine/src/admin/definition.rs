@@ -4,19 +4,19 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use vela_metadata::Table;
 
-use crate::client::{PendingLookup, SessionRef};
+use crate::client::{PendingTopicLookup, SessionRef};
 use crate::name::TopicName;
 
 /// The kind of topic to create under an unused name, with the metadata value to store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum TopicDefinition {
+pub enum TopicCreationSpec {
     /// A partitioned topic, with its value for the metadata table [`Table::Partitioned`].
     Partitioned(String),
     /// A scalable topic, with its value for the metadata table [`Table::Scalable`].
     Scalable(String),
 }
 
-impl TopicDefinition {
+impl TopicCreationSpec {
     /// Returns the metadata key and value that define `name` as this kind of topic.
     pub fn entry(&self, name: &TopicName) -> (String, Bytes) {
         let (key, value) = match self {
@@ -27,11 +27,11 @@ impl TopicDefinition {
     }
 }
 
-/// A pending client lookup that is auto-creating its missing topic by sending a [`TopicDefinition`].
+/// A pending client lookup that is auto-creating its missing topic by sending a [`TopicCreationSpec`].
 #[derive(Debug)]
 pub struct AutoCreatingLookup {
     pub(crate) session: SessionRef,
-    pub(crate) lookup: PendingLookup,
+    pub(crate) lookup: PendingTopicLookup,
     pub(crate) topic: TopicName,
     /// The number of partitions; `None` for a scalable topic.
     pub(crate) partitions: Option<u32>,

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::metrics::TopicPageStart;
+use super::metrics::TopicPaginationCursor;
 use super::policies::DispatchRateScope;
-use super::replication::ReplicationFailureStep;
+use super::replication::ReplicationFailureStage;
 use crate::client::SessionRef;
 use crate::name::TopicName;
 use crate::time::Now;
@@ -66,7 +66,7 @@ pub struct ThrottledConnection {
     /// The client's version string.
     pub client_version: String,
     /// The reasons why the connection is throttled; never empty.
-    pub waits: Vec<DiagnosedWait>,
+    pub waits: Vec<WaitDiagnosis>,
 }
 
 /// One page of a core's throttled connections.
@@ -85,7 +85,7 @@ pub struct DiagnosisFindingsPage {
     /// The findings, sorted by topic name.
     pub findings: Vec<DiagnosisFinding>,
     /// The start of the next page; `None` on the last page.
-    pub next: Option<TopicPageStart>,
+    pub next: Option<TopicPaginationCursor>,
 }
 
 /// One diagnosis result: a client, subscription or topic, and a reason why it waits. Each cause
@@ -95,7 +95,7 @@ pub struct DiagnosisFinding {
     /// The client, subscription or topic that is waiting.
     pub subject: DiagnosisSubject,
     /// The reason for the wait.
-    pub wait: DiagnosedWait,
+    pub wait: WaitDiagnosis,
 }
 
 /// The entity that a finding is about. The first field that is set decides whether that is a
@@ -145,7 +145,7 @@ pub enum WaitSeverity {
 
 /// A reason why a client, subscription or topic is waiting, with its severity and start time.
 #[derive(Debug, Clone, PartialEq)]
-pub struct DiagnosedWait {
+pub struct WaitDiagnosis {
     /// The cause of the wait.
     pub cause: WaitReason,
     /// The severity of the wait.
@@ -156,10 +156,10 @@ pub struct DiagnosedWait {
     pub usage: Option<LimitUsage>,
 }
 
-impl DiagnosedWait {
+impl WaitDiagnosis {
     /// Creates a diagnosed wait that is not caused by a known limit.
     pub fn new(cause: WaitReason, severity: WaitSeverity, since_ms: u64) -> Self {
-        DiagnosedWait {
+        WaitDiagnosis {
             cause,
             severity,
             since_ms,
@@ -168,7 +168,7 @@ impl DiagnosedWait {
     }
 
     pub(crate) fn none() -> Self {
-        DiagnosedWait::new(WaitReason::None, WaitSeverity::Ok, 0)
+        WaitDiagnosis::new(WaitReason::None, WaitSeverity::Ok, 0)
     }
 
     /// Creates a diagnosed wait whose severity depends on the time elapsed since the last progress
@@ -178,7 +178,7 @@ impl DiagnosedWait {
             ..STOPPED_MS => WaitSeverity::Slowed,
             _ => WaitSeverity::Stopped,
         };
-        DiagnosedWait::new(cause, severity, since_ms)
+        WaitDiagnosis::new(cause, severity, since_ms)
     }
 
     pub(crate) fn with(mut self, usage: LimitUsage) -> Self {
@@ -294,7 +294,7 @@ pub enum WaitReason {
     /// The topic is terminated.
     Terminated,
     /// A work queue problem: messages are lost, are stuck, or reach the wrong consumer.
-    Job(WorkQueueProblem),
+    Job(WorkQueueProblemKind),
     /// The topic is migrating: it rejects messages, and redirects its producers to another cluster
     /// once its replicators have caught up.
     Migrating,
@@ -368,7 +368,7 @@ pub enum WaitReason {
     /// The log of this shard could not be read at startup.
     DamagedShard(u32),
     /// An object storage problem. Only the HTTP server detects these.
-    Bucket(ObjectStoreProblem),
+    Bucket(ObjectStoreProblemKind),
     /// A cause that applies only to replicators.
     Replicator(ReplicatorWaitReason),
     /// A cause that applies only to scalable topics.
@@ -445,7 +445,7 @@ pub enum ReplicatorWaitReason {
     /// An attempt to send has failed.
     Failed {
         /// The step of replication that has failed.
-        step: ReplicationFailureStep,
+        step: ReplicationFailureStage,
         /// The error message, which may come from the target cluster.
         text: String,
         /// The entry that cannot be replicated, if a single entry causes the failure.
@@ -468,7 +468,7 @@ pub enum ReplicatorWaitReason {
 
 /// A problem with the messages (jobs) of a topic that is used as a work queue.
 #[derive(Debug, Copy, Clone, PartialEq, Eq)]
-pub enum WorkQueueProblem {
+pub enum WorkQueueProblemKind {
     /// Several consumers in a row lost their connection while this was their oldest unacknowledged
     /// entry. Holds the entry and the number of consumers.
     LostDeliveries(Position, u32),
@@ -510,7 +510,7 @@ pub struct BlockingTransaction {
 
 /// A problem with object storage (the bucket).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ObjectStoreProblem {
+pub enum ObjectStoreProblemKind {
     /// The disk is nearly full, and files are being offloaded to object storage.
     Offloading,
     /// In a cluster: messages arrive faster than the broker can write its journal, the write-ahead

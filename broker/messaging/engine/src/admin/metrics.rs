@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use super::compaction::CompactionStats;
-use super::policies::{QuotaStats, ThrottleStats};
+use super::policies::{BacklogQuotaStats, ThrottleStats};
 use super::transactions::{CoordinatorMetrics, TopicTransactionCounts};
 use crate::meter::EntryWriteStats;
 use crate::name::TopicName;
 
 /// The topic and subscription at which a page of metrics or diagnosis results begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TopicPageStart {
+pub struct TopicPaginationCursor {
     /// The page's first topic. If that topic was deleted, the page begins with the next topic.
     pub topic: String,
     /// The page's first subscription, if earlier ones were on the previous page.
@@ -26,7 +26,7 @@ pub struct TopicMetricsPage {
     /// `tenant/namespace`. These topics are not listed in `topics`.
     pub idle: Vec<(String, MetricValues)>,
     /// The start of the next page; `None` on the last page.
-    pub next: Option<TopicPageStart>,
+    pub next: Option<TopicPaginationCursor>,
     /// The core's counters since the broker started. Set only on the last page.
     pub totals: Option<Box<CoreTrafficTotals>>,
 }
@@ -188,7 +188,7 @@ pub struct MetricValues {
     pub rate_limited: u64,
     /// Backlog quota statistics, if the topic has or had a quota. Aggregated metrics include only
     /// the evictions.
-    pub quota: Option<Box<QuotaStats>>,
+    pub quota: Option<Box<BacklogQuotaStats>>,
     /// Throttling statistics, if the subscription has or had a dispatch rate limit.
     pub throttle: Option<Box<ThrottleStats>>,
     /// Time of the last expiry, in milliseconds since the Unix epoch; 0 if never.

@@ -19,23 +19,23 @@ pub mod web_login;
 mod wire;
 
 pub use self::answer::{
-    AdminResponse, BacklogAnalysis, ConsumerStats, CursorStats, FilterCounts, InternalStats,
-    LedgerStats, OffloadStatus, ProducerStats, ReplicatorStats, SessionInfo, ShardInventory,
-    SubscriptionStats, TopicStats,
+    AdminResponse, BacklogAnalysisResult, ConsumerStats, CursorStats, FilterResultCounts,
+    InternalStats, LedgerStats, OffloadStatus, ProducerStats, ReplicatorStats, SessionInfo,
+    ShardTopicList, SubscriptionStats, TopicStats,
 };
 pub use self::compaction::{CompactionStats, CompactionStatus};
-pub use self::definition::{AutoCreatingLookup, TopicDefinition};
+pub use self::definition::{AutoCreatingLookup, TopicCreationSpec};
 pub use self::metrics::{
     ClientMetrics, CoreTrafficTotals, MetricValues, SubscriptionMetrics, TopicMetrics,
-    TopicMetricsPage, TopicPageStart, TrafficTotals,
+    TopicMetricsPage, TopicPaginationCursor, TrafficTotals,
 };
 pub use self::policies::{
-    DispatchRateScope, ExceededDispatchRate, QuotaExceeded, QuotaKind, QuotaStats,
+    BacklogQuotaKind, BacklogQuotaStats, DispatchRateScope, ExceededDispatchRate, QuotaExceeded,
     RemoteResourceGroupUsage, ResourceGroupUsage, ThrottleStats,
 };
 pub use self::scheduled::{DelayedEntrySummary, ScheduledEntry};
 pub use self::segment::{InheritedSegmentState, SegmentUsage};
-pub use self::unreadable::{UnreadableSearch, UnreadableSearchResult};
+pub use self::unreadable::{UnreadableScanRequest, UnreadableScanResult};
 
 pub use super::meter::EntryWriteStats;
 
@@ -158,7 +158,7 @@ pub enum AdminRequest {
     /// One page of the metrics of this core's topics. Answered by [`AdminResponse::Metrics`], which names the next page.
     Metrics {
         /// The start of the page; `None` begins with the first topic.
-        from: Option<TopicPageStart>,
+        from: Option<TopicPaginationCursor>,
         /// Whether to include the metrics of individual producers and consumers.
         clients: bool,
         /// Approximate number of topics, subscriptions and clients to visit. The core also applies
@@ -176,7 +176,7 @@ pub enum AdminRequest {
         /// The clients and topics to diagnose, and the throttled connections of all cores.
         query: Arc<diagnosis::DiagnosisQuery>,
         /// The start of the page; `None` begins with the first topic.
-        from: Option<TopicPageStart>,
+        from: Option<TopicPaginationCursor>,
     },
     /// Requests the address and client version of these sessions. Answered by [`AdminResponse::Sessions`],
     /// in the same order.
@@ -284,7 +284,7 @@ pub enum TopicRequest {
     /// Answered by [`AdminResponse::Exists`] if any kind of topic has the name, [`AdminResponse::NoTopic`] if the
     /// namespace is missing, and [`AdminResponse::TooLarge`] if the metadata store rejects the write
     /// permanently. After [`AdminResponse::Failed`] the definition may still take effect.
-    Define(TopicDefinition),
+    Define(TopicCreationSpec),
     /// Deletes the topic. Refused with [`AdminResponse::Clients`] while clients are connected, unless `force` closes them.
     Delete {
         /// Close producers and consumers.
@@ -346,7 +346,7 @@ pub enum TopicRequest {
     },
     /// Finds damaged or missing entries, and optionally marks them as lost. Answered by
     /// [`AdminResponse::Unreadable`].
-    Unreadable(UnreadableSearch),
+    Unreadable(UnreadableScanRequest),
     /// Requests the data that decides whether a scalable topic's segment is split, merged or
     /// deleted: [`AdminResponse::Usage`]. Loads an unloaded segment only if necessary.
     Usage,
@@ -428,7 +428,7 @@ impl TopicRequest {
 
 /// The message to which a subscription's cursor is moved.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CursorTarget {
+pub struct CursorResetTarget {
     /// The next entry to deliver, which may be [`Position::EARLIEST`] or [`Position::LATEST`].
     pub position: Position,
     /// The batch index of the next message to deliver; a negative index means the entry's first
@@ -457,7 +457,7 @@ pub enum SubscriptionRequest {
     /// Creates the subscription: [`AdminResponse::Exists`] if it exists.
     Create {
         /// The initial position.
-        at: CursorTarget,
+        at: CursorResetTarget,
         /// The subscription's properties.
         properties: Vec<(String, String)>,
         /// A missing topic may be created.
@@ -479,12 +479,12 @@ pub enum SubscriptionRequest {
     /// since the Unix epoch.
     ResetToTime(u64),
     /// Resets the cursor backward or forward to a message.
-    ResetTo(CursorTarget),
+    ResetTo(CursorResetTarget),
     /// Acknowledges the messages published before this time, in milliseconds since the Unix epoch.
     /// Answered by [`AdminResponse::NothingToExpire`] if there are none.
     ExpireBefore(u64),
     /// Acknowledges everything up to a message, that one included if it is not `excluded`.
-    ExpireTo(CursorTarget),
+    ExpireTo(CursorResetTarget),
     /// The n-th unacknowledged entry, from 1: [`AdminResponse::Entry`].
     Peek(u64),
     /// Analyzes the subscription's backlog, starting at this entry. Answered by

@@ -7,30 +7,30 @@ use vela_config::{QuotaPolicy, Value};
 
 /// The quantity that a backlog quota limits.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Serialize, Deserialize)]
-pub enum QuotaKind {
+pub enum BacklogQuotaKind {
     /// Bytes after the mark-delete position of the slowest subscription.
     Size,
     /// Seconds since the oldest entry in the slowest subscription's backlog was published.
     Age,
 }
 
-impl QuotaKind {
+impl BacklogQuotaKind {
     /// All quota kinds, in the order in which they are checked.
-    pub const ALL: [QuotaKind; 2] = [QuotaKind::Size, QuotaKind::Age];
+    pub const ALL: [BacklogQuotaKind; 2] = [BacklogQuotaKind::Size, BacklogQuotaKind::Age];
 
     /// The quota kind's name in the admin API.
     pub fn name(self) -> &'static str {
         match self {
-            QuotaKind::Size => "destination_storage",
-            QuotaKind::Age => "message_age",
+            BacklogQuotaKind::Size => "destination_storage",
+            BacklogQuotaKind::Age => "message_age",
         }
     }
 
     /// Returns the unit of the quota's limit, for use in messages.
     pub fn unit(self) -> &'static str {
         match self {
-            QuotaKind::Size => "bytes",
-            QuotaKind::Age => "seconds of age",
+            BacklogQuotaKind::Size => "bytes",
+            BacklogQuotaKind::Age => "seconds of age",
         }
     }
 }
@@ -39,7 +39,7 @@ impl QuotaKind {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct QuotaExceeded {
     /// The kind of quota that was exceeded.
-    pub kind: QuotaKind,
+    pub kind: BacklogQuotaKind,
     /// The action to take when the backlog reaches the quota.
     #[serde(with = "super::wire::setting")]
     pub policy: QuotaPolicy,
@@ -68,7 +68,7 @@ impl fmt::Display for QuotaExceeded {
 /// The backlog quotas of a topic.
 #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(default)]
-pub struct QuotaStats {
+pub struct BacklogQuotaStats {
     /// The quota by size.
     pub limit_bytes: Option<u64>,
     /// The quota by age.
@@ -85,9 +85,9 @@ pub struct QuotaStats {
     pub exceeded: Option<QuotaExceeded>,
 }
 
-impl QuotaStats {
+impl BacklogQuotaStats {
     /// Adds the evictions of another topic.
-    pub fn add(&mut self, other: &QuotaStats) {
+    pub fn add(&mut self, other: &BacklogQuotaStats) {
         self.evictions[0] += other.evictions[0];
         self.evictions[1] += other.evictions[1];
         self.evicted_entries += other.evicted_entries;

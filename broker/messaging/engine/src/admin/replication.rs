@@ -102,7 +102,7 @@ pub enum ReplicatorState {
     /// The replicator cannot send, and will retry.
     Waiting {
         /// The step of replication that has failed.
-        cause: ReplicationFailureStep,
+        cause: ReplicationFailureStage,
         /// The error message, which may come from the target cluster. The engine truncates it to
         /// 512 bytes.
         text: String,
@@ -113,7 +113,7 @@ pub enum ReplicatorState {
 
 /// The step of replication that has failed.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ReplicationFailureStep {
+pub enum ReplicationFailureStage {
     /// The target cluster has no usable configuration in the metadata.
     Cluster,
     /// Connecting, logging in or looking the topic up has failed, or the target does not answer.

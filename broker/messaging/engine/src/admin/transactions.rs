@@ -112,7 +112,7 @@ pub enum TransactionResponse {
         active: Option<Box<ActiveTransaction>>,
         is_committed: Option<bool>,
     },
-    Topic(Box<TopicTransactions>),
+    Topic(Box<TopicTransactionStats>),
     Entry(EntryTransactionState),
 }
 
@@ -205,11 +205,11 @@ pub struct ActiveTransaction {
 
 /// The transaction state of one topic.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct TopicTransactions {
+pub struct TopicTransactionStats {
     /// The last entry that consumers may receive (Pulsar's max read position).
     pub readable: Position,
     /// The open transactions.
-    pub open: Vec<JoinedTransaction>,
+    pub open: Vec<ParticipantTxnInfo>,
     /// Number of entry ranges that belong to open or aborted transactions.
     pub ranges: u64,
     /// The topic's transaction counters.
@@ -218,7 +218,7 @@ pub struct TopicTransactions {
 
 /// A participating topic's view of an open transaction.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct JoinedTransaction {
+pub struct ParticipantTxnInfo {
     /// The transaction's id.
     #[serde(with = "id")]
     pub txn: TxnId,

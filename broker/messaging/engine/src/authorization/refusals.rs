@@ -47,9 +47,9 @@ impl DeniedRequest {
 
 /// A core's recent authorization failures, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct RecentDenials(VecDeque<DeniedRequest>);
+pub(crate) struct AuthorizationFailureLog(VecDeque<DeniedRequest>);
 
-impl RecentDenials {
+impl AuthorizationFailureLog {
     /// Records an authorization failure that concerns a topic.
     pub(crate) fn record(
         &mut self,

@@ -89,7 +89,7 @@ impl Deref for CheckpointedTopicState {
 }
 
 #[derive(Debug)]
-struct CheckpointEncoding {
+struct CheckpointEncodingState {
     encoder: CheckpointEncoder,
     /// Topics with this id or a higher id were created after the checkpoint began.
     next_topic: TopicId,
@@ -108,7 +108,7 @@ struct CheckpointEncoding {
     due_ms: u64,
 }
 
-impl CheckpointEncoding {
+impl CheckpointEncodingState {
     /// Encodes unloaded topics whose state is packed in memory, within `budget` bytes. Returns
     /// `true` if none is left.
     fn add_packed(&mut self, budget: &mut usize) -> bool {
@@ -135,7 +135,7 @@ impl CheckpointEncoding {
 enum CheckpointStage {
     #[default]
     Idle,
-    Encoding(Box<CheckpointEncoding>),
+    Encoding(Box<CheckpointEncodingState>),
     /// The checkpoint is encoded, and waits for the commit of the log block with this sequence
     /// number.
     Encoded(u64, Bytes),
@@ -226,7 +226,7 @@ impl Checkpoint {
         self.charge.set(expected);
         self.cuts += 1;
         (self.requested, self.stored_since) = (false, 0);
-        self.stage = CheckpointStage::Encoding(Box::new(CheckpointEncoding {
+        self.stage = CheckpointStage::Encoding(Box::new(CheckpointEncodingState {
             encoder: CheckpointEncoder::with_format(
                 log.format(),
                 seq,
@@ -300,7 +300,7 @@ impl Checkpoint {
         None
     }
 
-    fn complete(&mut self, encoding: CheckpointEncoding) {
+    fn complete(&mut self, encoding: CheckpointEncodingState) {
         let (seq, missing) = (encoding.encoder.seq(), encoding.missing);
         if invariant!(
             missing == 0,

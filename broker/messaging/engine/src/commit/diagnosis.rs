@@ -1,7 +1,7 @@
 //! Diagnoses why a shard's producers are waiting for its log.
 
 use super::{AfterCommitAction, CommitLog, MAX_PENDING};
-use crate::admin::diagnosis::{DiagnosedWait, LimitUsage, WaitReason, WaitSeverity};
+use crate::admin::diagnosis::{LimitUsage, WaitDiagnosis, WaitReason, WaitSeverity};
 use crate::time::Now;
 
 /// Time that a publish waits for the log before the disk counts as slow, milliseconds.
@@ -11,10 +11,10 @@ const LOOKS: usize = 64;
 
 impl CommitLog {
     /// Returns the diagnosis for a log that cannot be written, or `None` if the log is writable.
-    pub(crate) fn failure_wait(&self, now: Now) -> Option<DiagnosedWait> {
+    pub(crate) fn failure_wait(&self, now: Now) -> Option<WaitDiagnosis> {
         let (_, text) = self.refusal()?;
         let since = self.oldest_publish_ms().map_or(0, |ms| now.wall_ms_of(ms));
-        Some(DiagnosedWait::new(
+        Some(WaitDiagnosis::new(
             WaitReason::LogFailed(text),
             WaitSeverity::Stopped,
             since,
@@ -23,11 +23,11 @@ impl CommitLog {
 
     /// Returns a slow disk diagnosis if the oldest pending publish has waited at least `SLOW_MS`
     /// for the log.
-    pub(crate) fn slow_disk_wait(&self, now: Now) -> Option<DiagnosedWait> {
+    pub(crate) fn slow_disk_wait(&self, now: Now) -> Option<WaitDiagnosis> {
         let came = self
             .oldest_publish_ms()
             .filter(|came| came + SLOW_MS <= now.ms)?;
-        Some(DiagnosedWait::since(
+        Some(WaitDiagnosis::since(
             WaitReason::SlowDisk,
             now.wall_ms_of(came),
             now,

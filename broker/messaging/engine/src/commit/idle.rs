@@ -40,7 +40,7 @@ pub(super) struct IdleTopicLoader {
 }
 
 /// The next action for a topic whose load was requested.
-pub(crate) enum NextTopicLoad {
+pub(crate) enum TopicLoadAction {
     Read(TopicLoadRequest),
     /// The topic was deleted while its load was queued.
     Gone(TopicId),
@@ -152,15 +152,15 @@ impl CommitLog {
         std::mem::take(&mut self.idle.newly_packed)
     }
 
-    pub(crate) fn next_load(&mut self) -> Option<NextTopicLoad> {
+    pub(crate) fn next_load(&mut self) -> Option<TopicLoadAction> {
         let idle = &mut self.idle;
         let id = idle.waiting.pop_front_if(|_| idle.loads < LOADS_MAX)?;
         let Some(load) = idle.topics.load(id, self.log.tables()) else {
             idle.requested.remove(id);
-            return Some(NextTopicLoad::Gone(id));
+            return Some(TopicLoadAction::Gone(id));
         };
         idle.loads += 1;
-        Some(NextTopicLoad::Read(load))
+        Some(TopicLoadAction::Read(load))
     }
 
     /// Handles the result of reading an unloaded topic's state from its catalog file. Returns

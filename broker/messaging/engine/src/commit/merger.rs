@@ -1,6 +1,6 @@
 //! Decides when a shard sorts its log into on-disk tables, merges those tables, and deletes unneeded files.
 //!
-//! Every decision is based on an [`IndexSurvey`], a scan of the shard's in-memory entry index. Job results are applied
+//! Every decision is based on an [`MemoryIndexScanState`], a scan of the shard's in-memory entry index. Job results are applied
 //! only between two surveys, so each survey sees a consistent set of tables. The actions that follow a survey are in
 //! [`decisions`].
 
@@ -18,16 +18,16 @@ use vela_base::invariant::{broken, invariant};
 use vela_log::block::PAGE;
 use vela_log::sorted::policy::FAN_IN;
 use vela_log::sorted::{
-    BlockFilePosition, FirstRetainedEntries, ShardFileId, TableJobReport, TableListChange,
+    BlockFilePosition, FirstRetainedPositionMap, ShardFileId, TableJobReport, TableListChange,
 };
 use vela_log::wal::{WalError, WalSegment};
 use vela_log::{LogRecord, Position, TopicId};
 
-use self::job_slot::BackgroundJobSlot;
+use self::job_slot::BackgroundJobState;
 use super::CommitLog;
 use super::health::TableStats;
-use super::retired::RetiredFiles;
-use super::survey::{ExtentTotals, IndexSurvey, SortPlan};
+use super::retired::PendingFileDeletions;
+use super::survey::{MemoryIndexScanState, MemoryIndexStats, SortPlan};
 use crate::context::EngineContext;
 use crate::settings::Settings;
 use crate::time::Now;
@@ -55,9 +55,9 @@ pub(crate) struct SortMergeScheduler {
     uncovered: u64,
     /// The last log block covered by the last checkpoint.
     checkpointed: u64,
-    retired: RetiredFiles,
+    retired: PendingFileDeletions,
     /// The running scan of the shard's in-memory entry index.
-    pub(crate) survey: Option<IndexSurvey>,
+    pub(crate) survey: Option<MemoryIndexScanState>,
     wants_survey: bool,
     /// Whether the next scan of the in-memory entry index (survey) also looks for reclaimable space in the sorted
     /// tables.
@@ -70,8 +70,8 @@ pub(crate) struct SortMergeScheduler {
     checks: [u64; 3],
 
     intake: intake::LogGrowthRate,
-    sort: BackgroundJobSlot,
-    small_sorts: small_sorts::SmallSortDelay,
+    sort: BackgroundJobState,
+    small_sorts: small_sorts::SmallSortDeadline,
     /// The log blocks that the running sort job reads, and the oldest block with entries in the in-memory entry index
     /// that the job does not include.
     sorting: Option<(RangeInclusive<u64>, u64)>,
@@ -96,7 +96,7 @@ pub(crate) struct SortMergeScheduler {
     /// topic's consecutive entries in one log block).
     floor: usize,
 
-    merge: BackgroundJobSlot,
+    merge: BackgroundJobState,
     /// Set after a table merge failed, possibly for lack of disk space. Merges that free space then take priority until
     /// none is left.
     frees_first: bool,
@@ -446,24 +446,24 @@ impl SortMergeScheduler {
         if !self.merge.is_running {
             commits.purge.clear();
         }
-        let unused = |segment: &WalSegment| (segment.clone(), ExtentTotals::default());
+        let unused = |segment: &WalSegment| (segment.clone(), MemoryIndexStats::default());
         commits.idle.to_survey = commits.idle().unsorted().clone();
         let idle = commits.idle();
-        self.survey = Some(IndexSurvey {
+        self.survey = Some(MemoryIndexScanState {
             idle: idle.snapshot(),
             newest_packed: 0,
             topics: 0..commits.next_topic,
             segments: self.segments.iter().map(unused).collect(),
             aged: self.checks[0],
             oldest: committed + 1,
-            needed: ExtentTotals::default(),
-            needed_aged: ExtentTotals::default(),
-            consumed_aged: ExtentTotals::default(),
+            needed: MemoryIndexStats::default(),
+            needed_aged: MemoryIndexStats::default(),
+            consumed_aged: MemoryIndexStats::default(),
             extents: 0,
             added: commits.index.added,
             sorted_bytes: idle.sorted_bytes(),
             purgeable_bytes: 0,
-            floors: merges.then(|| FirstRetainedEntries::new(idle.snapshot(), Vec::new())),
+            floors: merges.then(|| FirstRetainedPositionMap::new(idle.snapshot(), Vec::new())),
             plan,
         });
         true

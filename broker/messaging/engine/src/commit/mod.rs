@@ -26,13 +26,13 @@ use self::catch_up::CatchUpReadBudget;
 pub(crate) use self::checkpoint::{Checkpoint, CheckpointedTopicState};
 pub use self::health::{ShardHealth, ShardStats, TableStats};
 use self::idle::IdleTopicLoader;
-pub(crate) use self::idle::NextTopicLoad;
+pub(crate) use self::idle::TopicLoadAction;
 pub(crate) use self::merger::SortMergeScheduler;
 pub(crate) use self::offload::ShardOffloadState;
-pub(crate) use self::survey::IndexSurvey;
-use self::write_times::BlockWriteTimes;
+pub(crate) use self::survey::MemoryIndexScanState;
+use self::write_times::BlockWriteHistory;
 use super::admin;
-use super::idle_totals::ShardIdleTotals;
+use super::idle_totals::ShardIdleTopicStats;
 use super::keys::{ProducerKey, TopicKey};
 use super::message::{
     ClientEvent, ClientRef, PublishReceipt, SendId, SessionRef, StaticServerError,
@@ -42,7 +42,7 @@ use vela_base::invariant::{broken, invariant, subtract};
 use vela_log::transactions::{TxnId, TxnStateChange};
 use vela_log::wal::{DiskSpaceState, OffloadCandidates, WalError};
 use vela_log::{
-    AckedId, CursorId, EntryExtent, LogRecord, Position, ShardLog, TopicId, TopicState,
+    AckedId, BlockEntryRange, CursorId, LogRecord, Position, ShardLog, TopicId, TopicState,
 };
 
 /// Approximate maximum number of message ids and ack set words in one `Acked` log record. This is far below the record size limit.
@@ -191,7 +191,7 @@ impl MemoryIndexSize {
 
     /// Returns the memory use of the in-memory entry index in bytes, including the spare capacity of its queues.
     fn bytes(&self) -> u64 {
-        (self.extents() * size_of::<EntryExtent>() * 3 / 2) as u64
+        (self.extents() * size_of::<BlockEntryRange>() * 3 / 2) as u64
     }
 
     /// Removes the size limit of the in-memory entry index, because no further background sort job will run to shrink
@@ -231,7 +231,7 @@ pub(crate) struct CommitLog {
     /// Topics in the log that clients cannot address: the storage of compacted views, and topics whose stored name is invalid.
     pub(crate) companions: BTreeMap<TopicId, CheckpointedTopicState>,
     idle: IdleTopicLoader,
-    pub(crate) idle_totals: ShardIdleTotals,
+    pub(crate) idle_totals: ShardIdleTopicStats,
     pub(crate) checkpoint: Checkpoint,
     /// How much free space the disk has.
     pub(crate) space: DiskSpaceState,
@@ -239,8 +239,8 @@ pub(crate) struct CommitLog {
     pub(crate) index: MemoryIndexSize,
     pub(crate) offload: ShardOffloadState,
     schedules: schedules::DelayIndexRequests,
-    pub(crate) purge: purge::PurgeCandidates,
-    pub(crate) write_times: BlockWriteTimes,
+    pub(crate) purge: purge::PurgeCandidateTopics,
+    pub(crate) write_times: BlockWriteHistory,
     pub(crate) catch_up: CatchUpReadBudget,
     /// Topics that wait for a log block to be read from the disk.
     pub(crate) readers: BTreeSet<TopicKey>,
@@ -250,7 +250,7 @@ pub(crate) struct CommitLog {
 }
 
 /// The responses and throttled sessions left over when a log fails permanently.
-pub(crate) struct FailedLogBacklog {
+pub(crate) struct FailedLogWaiters {
     /// The responses that were waiting for a commit, in order.
     pub(crate) pending: Vec<AfterCommitAction>,
     /// The sessions that were throttled because the log was full.
@@ -276,7 +276,7 @@ impl CommitLog {
             next_topic,
             companions: BTreeMap::new(),
             idle: IdleTopicLoader::default(),
-            idle_totals: ShardIdleTotals::default(),
+            idle_totals: ShardIdleTopicStats::default(),
             checkpoint,
             catch_up: CatchUpReadBudget::default(),
             readers: BTreeSet::new(),
@@ -286,8 +286,8 @@ impl CommitLog {
             index: MemoryIndexSize::new(0),
             offload: ShardOffloadState::default(),
             schedules: schedules::DelayIndexRequests::default(),
-            purge: purge::PurgeCandidates::default(),
-            write_times: BlockWriteTimes::default(),
+            purge: purge::PurgeCandidateTopics::default(),
+            write_times: BlockWriteHistory::default(),
         }
     }
 
@@ -484,14 +484,14 @@ impl CommitLog {
 
     /// Handles a failed log write. If the failure is permanent, drains and returns the queue of responses that wait for
     /// a commit.
-    pub(crate) fn fail(&mut self, error: WalError) -> Option<FailedLogBacklog> {
+    pub(crate) fn fail(&mut self, error: WalError) -> Option<FailedLogWaiters> {
         let lasts = !error.is_transient();
         self.failure = Some(error);
         self.failed_at = self.log.submitted();
         lasts.then(|| {
             self.answers = 0;
             let pending = std::mem::take(&mut self.pending).into_iter();
-            FailedLogBacklog {
+            FailedLogWaiters {
                 pending: pending.map(|(_, pending)| pending).collect(),
                 held: std::mem::take(&mut self.held),
             }

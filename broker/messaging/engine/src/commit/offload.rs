@@ -2,7 +2,7 @@
 //! which data is due.
 
 use vela_log::LedgerInfo;
-use vela_log::wal::{LedgerOffloadMark, OffloadState};
+use vela_log::wal::{LedgerOffloadWatermark, OffloadState};
 
 /// The offload progress and offload requests of one shard. Moves between cores with the shard.
 #[derive(Copy, Clone, Debug, Default)]
@@ -11,7 +11,7 @@ pub(crate) struct ShardOffloadState {
     pub(crate) state: Option<OffloadState>,
     /// The closed ledgers within this bound (by sort job number and closing time) should be
     /// offloaded.
-    pub(crate) wanted: Option<LedgerOffloadMark>,
+    pub(crate) wanted: Option<LedgerOffloadWatermark>,
     /// Log blocks up to this sequence number are sorted into on-disk tables immediately, regardless
     /// of age.
     pub(crate) hurried: u64,
@@ -35,12 +35,12 @@ impl ShardOffloadState {
     pub(crate) fn want(&mut self, ledger: &LedgerInfo) {
         let (sort, closed_ms) = (ledger.sorts.1, ledger.closed_ms);
         let unsorted = ledger.extents.iter().next_back().map(|last| last.seq);
-        self.want_through(LedgerOffloadMark { sort, closed_ms }, unsorted);
+        self.want_through(LedgerOffloadWatermark { sort, closed_ms }, unsorted);
     }
 
     /// Requests offloading up to `ledger`. If the ledger still has entries outside the sorted
     /// tables, first requests a sort job up to the log block `unsorted`.
-    pub(crate) fn want_through(&mut self, ledger: LedgerOffloadMark, unsorted: Option<u64>) {
+    pub(crate) fn want_through(&mut self, ledger: LedgerOffloadWatermark, unsorted: Option<u64>) {
         let before = (self.wanted, self.hurried);
         match unsorted {
             Some(seq) => self.hurried = self.hurried.max(seq),

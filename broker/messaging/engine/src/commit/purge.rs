@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use vela_log::sorted::{FirstRetainedEntries, PurgeableEntries};
+use vela_log::sorted::{FirstRetainedPositionMap, FullyAckedEntrySet};
 use vela_log::{Position, ShardLog, TopicId, TopicState};
 
 use super::CommitLog;
@@ -24,7 +24,7 @@ const PAUSE_MS: u64 = 600_000;
 /// The topics whose acknowledged entries a merge of sorted tables may remove. Moves between cores
 /// with the shard.
 #[derive(Debug, Default)]
-pub(crate) struct PurgeCandidates {
+pub(crate) struct PurgeCandidateTopics {
     /// For each topic, the last entry that the table merge may remove.
     topics: BTreeMap<TopicId, Position>,
     cursors: usize,
@@ -56,7 +56,7 @@ impl CommitLog {
     }
 }
 
-impl PurgeCandidates {
+impl PurgeCandidateTopics {
     /// Forgets all topics whose acknowledged entries a table merge was allowed to remove.
     pub(super) fn clear(&mut self) {
         self.topics.clear();
@@ -71,7 +71,7 @@ impl PurgeCandidates {
         state: &TopicState,
         through: Position,
         log: &ShardLog,
-        floors: &mut FirstRetainedEntries,
+        floors: &mut FirstRetainedPositionMap,
     ) -> Option<u64> {
         let (ledgers, cursors) = (&state.ledgers, || state.cursors.values().map(|it| &it.acks));
         if through == Position::EARLIEST || self.cursors + state.cursors.len() > CURSORS_MAX {
@@ -88,7 +88,7 @@ impl PurgeCandidates {
         if waiting == 0 || bytes < log.segment_bytes() / WORTH_SHARE {
             return None;
         }
-        floors.allow_purge(state.id, PurgeableEntries::new(through, cursors())?);
+        floors.allow_purge(state.id, FullyAckedEntrySet::new(through, cursors())?);
         self.topics.insert(state.id, through);
         self.cursors += state.cursors.len();
         self.memory += cursors().map(|it| it.acked().bytes() as u64).sum::<u64>();

@@ -12,7 +12,7 @@ use vela_log::wal::WalSegment;
 /// Files and ranges of log blocks that wait for a checkpoint before deletion, each with the block
 /// of the log record that made it obsolete. A checkpoint is requested before much accumulates.
 #[derive(Debug, Default)]
-pub(super) struct RetiredFiles {
+pub(super) struct PendingFileDeletions {
     /// The obsolete files, each with its size in bytes unless it is a log segment.
     files: Vec<(u64, ShardFileId, u64)>,
     /// The ranges of log blocks that finished sort jobs have read, each with the block of the log
@@ -20,7 +20,7 @@ pub(super) struct RetiredFiles {
     blocks: Vec<(u64, RangeInclusive<u64>)>,
 }
 
-impl RetiredFiles {
+impl PendingFileDeletions {
     pub(super) fn add_file(&mut self, record: u64, file: ShardFileId, bytes: u64) {
         self.files.push((record, file, bytes));
     }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use vela_log::sorted::{FirstRetainedEntries, ShardFileId, SortedTable};
+use vela_log::sorted::{FirstRetainedPositionMap, ShardFileId, SortedTable};
 use vela_log::{TopicId, TopicState};
 
 use super::CommitLog;
@@ -60,7 +60,7 @@ impl CommitLog {
     /// a damaged file (`is_stuck`), which would only fail again.
     pub(super) fn next_to_schedule(
         &mut self,
-        floors: &FirstRetainedEntries,
+        floors: &FirstRetainedPositionMap,
         is_stuck: impl Fn(ShardFileId) -> bool,
     ) -> Option<Arc<SortedTable>> {
         let (log, mut next) = (&mut self.log, None);

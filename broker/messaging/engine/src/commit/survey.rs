@@ -10,9 +10,9 @@
 use std::ops::Range;
 
 use vela_log::idle::IdleTopicsSnapshot;
-use vela_log::sorted::{ExtentToSort, FirstRetainedEntries};
+use vela_log::sorted::{FirstRetainedPositionMap, UnsortedEntryRange};
 use vela_log::wal::WalSegment;
-use vela_log::{Position, TopicId, TopicLedgers, TopicState};
+use vela_log::{Position, TopicId, TopicLedgerList, TopicState};
 
 use super::CommitLog;
 
@@ -23,12 +23,12 @@ const SORT_TOPICS_MAX: usize = 65_536;
 /// A count of extents (a topic's consecutive entries in one log block), and the bytes of their
 /// entries.
 #[derive(Copy, Clone, Debug, Default)]
-pub(super) struct ExtentTotals {
+pub(super) struct MemoryIndexStats {
     pub(super) extents: usize,
     pub(super) bytes: u64,
 }
 
-impl ExtentTotals {
+impl MemoryIndexStats {
     fn add(&mut self, bytes: u32) {
         self.extents += 1;
         self.bytes += u64::from(bytes);
@@ -50,7 +50,7 @@ pub(super) struct SortPlan {
     /// Whether consumed entries that retention does not keep are trimmed instead of being sorted
     /// into the table.
     pub(super) trims: bool,
-    pub(super) extents: Vec<ExtentToSort>,
+    pub(super) extents: Vec<UnsortedEntryRange>,
     pub(super) topics: usize,
     /// The oldest log block with unsorted entries that the sort job does not include.
     pub(super) rest: u64,
@@ -59,7 +59,7 @@ pub(super) struct SortPlan {
 /// The state of an incremental scan of a shard's in-memory entry index, which drives background
 /// sort jobs, table merges and file deletion.
 #[derive(Debug)]
-pub(crate) struct IndexSurvey {
+pub(crate) struct MemoryIndexScanState {
     /// The ids of the topics that the scan has yet to visit. Newer topics have no entries in the
     /// log blocks that were committed when the scan began.
     pub(crate) topics: Range<TopicId>,
@@ -69,7 +69,7 @@ pub(crate) struct IndexSurvey {
     pub(super) newest_packed: u64,
     /// The closed log segments, oldest first, each with the amount of its live data that is not in
     /// a sorted table yet.
-    pub(super) segments: Vec<(WalSegment, ExtentTotals)>,
+    pub(super) segments: Vec<(WalSegment, MemoryIndexStats)>,
     /// Log blocks up to this one are old enough to be sorted into on-disk tables.
     pub(super) aged: u64,
     /// The oldest log block with entries that are not in a sorted table yet, or the first block
@@ -77,11 +77,11 @@ pub(crate) struct IndexSurvey {
     pub(super) oldest: u64,
     /// The entries in the in-memory index that a subscription or a retention policy needs: in
     /// total, and those old enough to sort into tables.
-    pub(super) needed: ExtentTotals,
-    pub(super) needed_aged: ExtentTotals,
+    pub(super) needed: MemoryIndexStats,
+    pub(super) needed_aged: MemoryIndexStats,
     /// The entries in the in-memory index that are old enough to sort into tables, but that no
     /// subscription or retention policy needs.
-    pub(super) consumed_aged: ExtentTotals,
+    pub(super) consumed_aged: MemoryIndexStats,
     /// Total number of extents (a topic's consecutive entries in one log block), summed over the
     /// topics at the time each was visited.
     pub(super) extents: usize,
@@ -95,11 +95,11 @@ pub(crate) struct IndexSurvey {
     pub(super) purgeable_bytes: u64,
     /// The first retained position of each topic, collected for the next table merge; `None` while
     /// a merge is running.
-    pub(super) floors: Option<FirstRetainedEntries>,
+    pub(super) floors: Option<FirstRetainedPositionMap>,
     pub(super) plan: Option<SortPlan>,
 }
 
-impl IndexSurvey {
+impl MemoryIndexScanState {
     /// Whether a topic's consumed entries are to be trimmed before this scan visits the topic.
     pub(crate) fn trims(&self) -> bool {
         self.plan.as_ref().is_some_and(|plan| plan.trims)
@@ -124,7 +124,7 @@ impl IndexSurvey {
     pub(crate) fn visit_packed(
         &mut self,
         id: TopicId,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         consumed: Position,
     ) -> usize {
         let extents = ledgers.unsorted().flat_map(|it| it.extents.iter());
@@ -137,7 +137,7 @@ impl IndexSurvey {
     pub(crate) fn visit(
         &mut self,
         id: TopicId,
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         consumed: Position,
     ) -> usize {
         let Some(first) = ledgers.first() else {

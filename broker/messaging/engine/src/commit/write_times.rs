@@ -18,9 +18,9 @@ const PRECISION: u64 = 256;
 /// Samples of log progress: a monotonic time in milliseconds, and the last block written by then.
 /// Both values increase.
 #[derive(Default, Debug)]
-pub(crate) struct BlockWriteTimes(Vec<(u64, u64)>);
+pub(crate) struct BlockWriteHistory(Vec<(u64, u64)>);
 
-impl BlockWriteTimes {
+impl BlockWriteHistory {
     /// Records that the log blocks up to `seq` have been written by `now_ms`.
     pub(crate) fn note(&mut self, seq: u64, now_ms: u64) {
         match self.0.as_mut_slice() {
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn samples_are_bounded_never_too_new_and_close_for_their_age() {
-        let mut times = BlockWriteTimes::default();
+        let mut times = BlockWriteHistory::default();
         // Block n is written at 300 * n milliseconds, for about three days.
         let last = 900_000;
         for seq in 1..=last {

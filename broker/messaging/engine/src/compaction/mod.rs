@@ -11,8 +11,10 @@ mod reader;
 mod view;
 
 pub(crate) use self::entry::{CompactedEntry, intersect};
-pub(crate) use self::pass::{CompactionContext, CompactionMeters, CompactionPass, CompactionPause};
-pub(crate) use self::reader::{CompactedReadError, CompactedViewReader, CompactedViewSearch};
+pub(crate) use self::pass::{
+    CompactionContext, CompactionMeters, CompactionPauseReason, CompactionRunState,
+};
+pub(crate) use self::reader::{CompactedReadError, CompactedViewReader, CompactedViewSearchState};
 pub use self::view::unclaimed_views;
 pub(crate) use self::view::{CompactedView, delete_companion, is_companion};
 

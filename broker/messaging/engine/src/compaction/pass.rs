@@ -32,7 +32,7 @@ pub(crate) struct CompactionMeters {
 }
 
 /// The reason why a compaction pass cannot continue now.
-pub(crate) enum CompactionPause {
+pub(crate) enum CompactionPauseReason {
     /// The compaction's work budget is used up for now.
     Budget,
     /// A log block is being read from disk.
@@ -43,12 +43,12 @@ pub(crate) enum CompactionPause {
     Failed(String),
 }
 
-impl From<CompactedReadError> for CompactionPause {
+impl From<CompactedReadError> for CompactionPauseReason {
     fn from(unread: CompactedReadError) -> Self {
         match unread {
-            CompactedReadError::Miss => CompactionPause::Read,
+            CompactedReadError::Miss => CompactionPauseReason::Read,
             CompactedReadError::Damaged(at) => {
-                CompactionPause::Failed(format!("entry {at} cannot be read"))
+                CompactionPauseReason::Failed(format!("entry {at} cannot be read"))
             }
         }
     }
@@ -81,7 +81,7 @@ struct CompactionWriteWindow {
 }
 
 /// A compaction pass in progress.
-pub(crate) struct CompactionPass {
+pub(crate) struct CompactionRunState {
     old: Option<CompactedView>,
     /// The compacted view being built. A caller that abandons the pass must delete the view's
     /// hidden storage topic (companion).
@@ -103,7 +103,7 @@ pub(crate) struct CompactionPass {
     buffer: Vec<u8>,
 }
 
-impl CompactionPass {
+impl CompactionRunState {
     /// Begins a compaction pass that ends at `target` or before.
     ///
     /// # Errors
@@ -114,10 +114,10 @@ impl CompactionPass {
         target: Position,
         keeps_deletions: bool,
         cx: &EngineContext,
-    ) -> Result<CompactionPass, String> {
+    ) -> Result<CompactionRunState, String> {
         let mut new = CompactedView::create(step.commits, step.topic, step.now.wall_ms)?;
         new.horizon = target;
-        Ok(CompactionPass {
+        Ok(CompactionRunState {
             old,
             new,
             phase: CompactionPhase::Learn,
@@ -151,23 +151,23 @@ impl CompactionPass {
         &mut self,
         step: &mut CompactionContext<'_>,
         budget: &mut i64,
-    ) -> Result<(), CompactionPause> {
+    ) -> Result<(), CompactionPauseReason> {
         while *budget > 0 {
             let written = self.is_written(step);
             match self.phase {
                 CompactionPhase::Learn => self.learn(step)?,
                 CompactionPhase::Copy if self.window.bytes >= WRITE_WINDOW => {
-                    return Err(CompactionPause::Write);
+                    return Err(CompactionPauseReason::Write);
                 }
                 CompactionPhase::Copy => self.copy(step)?,
                 CompactionPhase::Free if self.filter.free_one() => {}
                 CompactionPhase::Free => {
-                    return written.then_some(()).ok_or(CompactionPause::Write);
+                    return written.then_some(()).ok_or(CompactionPauseReason::Write);
                 }
             }
             *budget -= std::mem::take(&mut self.filter.cost) as i64;
         }
-        Err(CompactionPause::Budget)
+        Err(CompactionPauseReason::Budget)
     }
 
     /// Returns whether all entries that the compaction pass has appended are committed, and if so
@@ -181,7 +181,7 @@ impl CompactionPass {
         self.window.entries == 0
     }
 
-    fn learn(&mut self, step: &mut CompactionContext<'_>) -> Result<(), CompactionPause> {
+    fn learn(&mut self, step: &mut CompactionContext<'_>) -> Result<(), CompactionPauseReason> {
         let before = self.done;
         if let Some(entry) = self.next(step)? {
             if self.search_view(&entry, before) {
@@ -232,7 +232,7 @@ impl CompactionPass {
                 .saturating_add(self.account.held(Kind::Buffers))
     }
 
-    fn copy(&mut self, step: &mut CompactionContext<'_>) -> Result<(), CompactionPause> {
+    fn copy(&mut self, step: &mut CompactionContext<'_>) -> Result<(), CompactionPauseReason> {
         let Some(mut entry) = self.next(step)? else {
             self.phase = CompactionPhase::Free;
             return Ok(());
@@ -241,7 +241,7 @@ impl CompactionPass {
             return Ok(());
         };
         let appended = self.new.append(step.commits, &entry, &mut self.buffer);
-        self.window.seq = appended.map_err(CompactionPause::Failed)?;
+        self.window.seq = appended.map_err(CompactionPauseReason::Failed)?;
         self.new.last_index = last_index;
         if self.window.entries == 0 {
             self.window.since_ms = step.now.ms;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::{CompactedEntry, CompactedView};
 use crate::commit::CommitLog;
 use vela_base::invariant::broken;
-use vela_log::{LogEntryRead, Position, SequentialReadHint};
+use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 
 /// Why an entry of a compacted view cannot be read now.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
@@ -19,11 +19,16 @@ pub(crate) enum CompactedReadError {
 
 impl CompactedReadError {
     /// Converts the result of reading an entry that must exist. A missing entry counts as damage.
-    pub(super) fn check(read: LogEntryRead, at: Position) -> Result<Bytes, CompactedReadError> {
+    pub(super) fn check(
+        read: LogEntryReadResult,
+        at: Position,
+    ) -> Result<Bytes, CompactedReadError> {
         match read {
-            LogEntryRead::Entry(data) => Ok(data),
-            LogEntryRead::Miss => Err(CompactedReadError::Miss),
-            LogEntryRead::Gone | LogEntryRead::Corrupt => Err(CompactedReadError::Damaged(at)),
+            LogEntryReadResult::Entry(data) => Ok(data),
+            LogEntryReadResult::Miss => Err(CompactedReadError::Miss),
+            LogEntryReadResult::Gone | LogEntryReadResult::Corrupt => {
+                Err(CompactedReadError::Damaged(at))
+            }
         }
     }
 }
@@ -31,14 +36,14 @@ impl CompactedReadError {
 /// A binary search over a compacted view. The search resumes after a [`CompactedReadError::Miss`],
 /// and restarts if the view was replaced.
 #[derive(Debug, Default)]
-pub(crate) struct CompactedViewSearch {
+pub(crate) struct CompactedViewSearchState {
     ledger: Option<i64>,
     low: u64,
     high: u64,
     hint: SequentialReadHint,
 }
 
-impl CompactedViewSearch {
+impl CompactedViewSearchState {
     /// Returns the first entry for which `wanted` is true. The predicate must also be true for all
     /// later entries.
     pub(crate) fn first(
@@ -111,7 +116,7 @@ impl CompactedViewSearch {
 /// Reads a compacted view by topic position. Sequential reads need no search.
 #[derive(Debug, Default)]
 pub(crate) struct CompactedViewReader {
-    search: CompactedViewSearch,
+    search: CompactedViewSearchState,
     /// The position that the current search starts after, and the position that it found.
     after: Option<Position>,
     found: Option<Position>,
@@ -133,7 +138,7 @@ impl CompactedViewReader {
             self.search.low += 1;
             self.search.high = self.search.low;
         } else if before != self.after && !(before..found).contains(&self.after) {
-            self.search = CompactedViewSearch::default();
+            self.search = CompactedViewSearchState::default();
         }
         let entry = self
             .search

@@ -15,11 +15,11 @@ use std::sync::Arc;
 
 use vela_base::histogram::Histogram;
 use vela_base::invariant::{broken, invariant};
-use vela_base::rates::SharedRates;
+use vela_base::rates::RateLimiterProvider;
 use vela_log::block::BufferPool;
 
 use self::reads::ReadMemoryPools;
-use self::waiting::ClientsAwaitingShards;
+use self::waiting::PendingClientOpenQueue;
 use crate::cluster::BrokerId;
 use crate::context::{EngineContext, POLL_WORK};
 use crate::contract::EngineStats;
@@ -48,16 +48,16 @@ const UNLOADS_PER_TURN: usize = 64;
 const RELEASES_PER_TURN: usize = 256;
 
 /// A shard that is attached to this core, with its scheduling state.
-struct HostedShard {
+struct AttachedShard {
     shard: Shard,
     /// `None` while the shard has work in this event loop iteration (is active). Otherwise its next
     /// timer deadline in the wakeup queue, and its resource usage as counted in `resting_load`.
     resting: Option<(Option<u64>, ShardResourceUsage)>,
 }
 
-pub(crate) struct ShardHost {
+pub(crate) struct AttachedShardRegistry {
     /// The attached shards, indexed by shard number.
-    shards: Vec<Option<Box<HostedShard>>>,
+    shards: Vec<Option<Box<AttachedShard>>>,
     active: Vec<ShardId>,
     /// The next timer deadline of each inactive (resting) shard, in monotonic milliseconds.
     wakeups: BTreeSet<(u64, ShardId)>,
@@ -74,7 +74,7 @@ pub(crate) struct ShardHost {
     /// way to this core.
     parked: VecDeque<(ShardId, ShardMessage)>,
     /// Clients whose shards have not arrived at this broker of a cluster.
-    pub(crate) waiting: ClientsAwaitingShards,
+    pub(crate) waiting: PendingClientOpenQueue,
     /// Whether settings or policies have changed since the core's limits and the intervals of
     /// periodic topic checks were set.
     stale: bool,
@@ -86,9 +86,9 @@ pub(crate) struct ShardHost {
     clock: Now,
 }
 
-impl ShardHost {
-    pub(crate) fn new(shards: u32, log_budget: usize, rates: Arc<dyn SharedRates>) -> Self {
-        ShardHost {
+impl AttachedShardRegistry {
+    pub(crate) fn new(shards: u32, log_budget: usize, rates: Arc<dyn RateLimiterProvider>) -> Self {
+        AttachedShardRegistry {
             shards: (0..shards).map(|_| None).collect(),
             active: Vec::new(),
             wakeups: BTreeSet::new(),
@@ -106,7 +106,7 @@ impl ShardHost {
                 quota_checks: Histogram::default(),
             },
             parked: VecDeque::new(),
-            waiting: ClientsAwaitingShards::default(),
+            waiting: PendingClientOpenQueue::default(),
             stale: true,
             grace: PolicyGraceTimer::default(),
             age_reads: 0,
@@ -213,7 +213,7 @@ impl ShardHost {
         }
         parts.log.share_buffers(&mut self.buffers);
         let shard = Shard::new(parts, self.log_budget);
-        *slot = Some(Box::new(HostedShard {
+        *slot = Some(Box::new(AttachedShard {
             shard,
             resting: None,
         }));

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use super::ShardHost;
+use super::AttachedShardRegistry;
 use crate::admin::diagnosis::{DiagnosisFindingsPage, DiagnosisQuery};
 use crate::admin::{
-    AdminRequest, AdminResponder, AdminResponse, ShardInventory, TopicMetricsPage, TopicNameRange,
-    TopicPageStart,
+    AdminRequest, AdminResponder, AdminResponse, ShardTopicList, TopicMetricsPage, TopicNameRange,
+    TopicPaginationCursor,
 };
 use crate::context::EngineContext;
 use crate::message::{
@@ -17,7 +17,7 @@ use crate::message::{
 use crate::name::{TopicDomain, shard_of_stored};
 use crate::shard::replication;
 use crate::time::Now;
-use crate::timers::PeriodicCheck;
+use crate::timers::PeriodicCheckKind;
 use crate::topic::admin::diagnosis::DiagnosisPage;
 use crate::topic::admin::metrics::MetricsPageBudget;
 use crate::watch::{is_full_page, is_system_topic};
@@ -39,8 +39,8 @@ const PAGE_READS: usize = 8;
 /// Pages are ordered by shard number, then by topic name.
 fn remaining<'a>(
     engine: &EngineContext,
-    from: Option<&'a TopicPageStart>,
-) -> impl Iterator<Item = (ShardId, Option<&'a TopicPageStart>)> + use<'a> {
+    from: Option<&'a TopicPaginationCursor>,
+) -> impl Iterator<Item = (ShardId, Option<&'a TopicPaginationCursor>)> + use<'a> {
     let shards = engine.routing.shards();
     let first = from.map_or(0, |from| shard_of_stored(&from.topic, shards));
     (first..shards).map(move |number| (number, from.filter(|_| number == first)))
@@ -60,7 +60,7 @@ fn shard_of(request: &AdminRequest, shards: u32) -> Option<ShardId> {
     }
 }
 
-impl ShardHost {
+impl AttachedShardRegistry {
     /// Delivers a message to its shard. If the shard is moving or has moved, a request is queued or
     /// forwarded, and other messages are dropped.
     pub(crate) fn deliver(
@@ -206,7 +206,7 @@ impl ShardHost {
             AdminRequest::CheckShards => self.check_shards(),
             AdminRequest::CheckQuotas => {
                 self.notify_all(engine, Some(now), |shard, cx| {
-                    shard.check_now(cx, PeriodicCheck::BacklogQuota)
+                    shard.check_now(cx, PeriodicCheckKind::BacklogQuota)
                 });
                 AdminResponse::Done
             }
@@ -263,7 +263,7 @@ impl ShardHost {
         let found = shards.iter().filter_map(|number| {
             let shard = self.get(*number)?;
             let names = prefixes.iter().flatten().flat_map(|it| shard.names(it));
-            Some(ShardInventory {
+            Some(ShardTopicList {
                 shard: *number,
                 topics: names.map(|name| name.to_string()).collect(),
                 damage: shard.out_of_service(),
@@ -315,7 +315,7 @@ impl ShardHost {
     fn metrics(
         &mut self,
         engine: &mut EngineContext,
-        from: Option<&TopicPageStart>,
+        from: Option<&TopicPaginationCursor>,
         clients: bool,
         units: usize,
         now: Now,
@@ -354,7 +354,7 @@ impl ShardHost {
         &self,
         cx: &EngineContext,
         query: &DiagnosisQuery,
-        from: Option<&TopicPageStart>,
+        from: Option<&TopicPaginationCursor>,
         now: Now,
     ) -> DiagnosisFindingsPage {
         let limits = &self.common.limits;

@@ -13,22 +13,22 @@ use crate::admin::calls::WAIT_MS;
 use crate::context::EngineContext;
 use crate::message::{ClientKey, ClientRef, EngineMessage, ShardId, ShardRoute, TopicCommand};
 use crate::time::Now;
-use crate::topic::clients::{OpenRequest, ShardClients};
+use crate::topic::clients::{ClientOpenRequest, ShardClientRegistry};
 
 /// Maximum number of producer and consumer open requests that may wait on a core. Further requests
 /// are rejected, and their clients repeat the topic lookup.
 const MAX_OPENINGS: usize = 50_000;
 
-struct ClientAwaitingShard {
+struct PendingClientOpen {
     client: ClientRef,
     shard: ShardId,
-    opening: OpenRequest,
+    opening: ClientOpenRequest,
     /// The deadline at which the waiting PRODUCER or SUBSCRIBE request is rejected, in monotonic
     /// milliseconds.
     until: u64,
 }
 
-impl ClientAwaitingShard {
+impl PendingClientOpen {
     fn owner(&self) -> Owner {
         Owner::tenant(self.opening.topic().tenant())
     }
@@ -37,23 +37,23 @@ impl ClientAwaitingShard {
 /// The producers and consumers of one core that are waiting for their shard to arrive at this
 /// broker.
 #[derive(Default)]
-pub(crate) struct ClientsAwaitingShards {
+pub(crate) struct PendingClientOpenQueue {
     /// The pending PRODUCER and SUBSCRIBE requests. Within a session, the keys sort in the order of
     /// the requests.
-    openings: BTreeMap<ClientKey, ClientAwaitingShard>,
+    openings: BTreeMap<ClientKey, PendingClientOpen>,
     shares: FixedShares<MAX_OPENINGS>,
     /// The commands that the waiting clients sent after their PRODUCER or SUBSCRIBE.
-    commands: ShardClients,
+    commands: ShardClientRegistry,
 }
 
-impl ClientsAwaitingShards {
+impl PendingClientOpenQueue {
     /// Queues a command of a producer or consumer that waits for its shard to arrive at this
     /// broker, and so has the route [`ShardRoute::waiting`].
     pub(super) fn add(&mut self, cx: &mut EngineContext, command: TopicCommand, now: Now) {
         let client = command.client();
         let opening = match command {
-            TopicCommand::OpenProducer { open, .. } => OpenRequest::Producer(open),
-            TopicCommand::OpenConsumer { open, .. } => OpenRequest::Consumer(open),
+            TopicCommand::OpenProducer { open, .. } => ClientOpenRequest::Producer(open),
+            TopicCommand::OpenConsumer { open, .. } => ClientOpenRequest::Consumer(open),
             command => {
                 self.commands.queue(cx, command);
                 // A close command has cancelled the pending PRODUCER or SUBSCRIBE.
@@ -65,7 +65,7 @@ impl ClientsAwaitingShards {
                 return;
             }
         };
-        let waiter = ClientAwaitingShard {
+        let waiter = PendingClientOpen {
             client,
             shard: opening.topic().shard(cx.routing.shards()),
             opening,
@@ -108,8 +108,12 @@ impl ClientsAwaitingShards {
                 let route = cx.routing.route(waiter.opening.topic());
                 reroute(client, route);
                 let opening = match waiter.opening {
-                    OpenRequest::Producer(open) => TopicCommand::OpenProducer { client, open },
-                    OpenRequest::Consumer(open) => TopicCommand::OpenConsumer { client, open },
+                    ClientOpenRequest::Producer(open) => {
+                        TopicCommand::OpenProducer { client, open }
+                    }
+                    ClientOpenRequest::Consumer(open) => {
+                        TopicCommand::OpenConsumer { client, open }
+                    }
                 };
                 for command in [opening].into_iter().chain(self.commands.resume(client)) {
                     cx.post_to_topic(route, command);
@@ -124,7 +128,7 @@ impl ClientsAwaitingShards {
         }
     }
 
-    fn refuse(&mut self, cx: &mut EngineContext, waiter: &ClientAwaitingShard) {
+    fn refuse(&mut self, cx: &mut EngineContext, waiter: &PendingClientOpen) {
         let text = format!(
             "Topic {} is not served by this broker at present: look it up again",
             waiter.opening.topic()

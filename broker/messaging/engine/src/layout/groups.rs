@@ -38,7 +38,7 @@ pub(crate) fn too_many(group: &ConsumerGroupName) -> (ServerError, String) {
 }
 
 #[derive(Debug)]
-struct GroupMembership {
+struct GroupMembershipState {
     client: ClientRef,
     /// Whether the consumer group member addressed the topic as a scalable topic.
     is_scalable: bool,
@@ -48,7 +48,7 @@ struct GroupMembership {
     assigned: Option<MemberAssignment>,
 }
 
-impl GroupMembership {
+impl GroupMembershipState {
     /// Sends the member its segment assignment, which also answers a pending join request.
     fn assign(
         &mut self,
@@ -98,8 +98,8 @@ impl GroupMembership {
 
 /// The consumer groups of the topics on one core.
 #[derive(Debug, Default)]
-pub(crate) struct ConsumerGroups {
-    groups: BTreeMap<ConsumerGroupName, BTreeMap<String, GroupMembership>>,
+pub(crate) struct ConsumerGroupRegistry {
+    groups: BTreeMap<ConsumerGroupName, BTreeMap<String, GroupMembershipState>>,
     /// The sorted names of each consumer group's members that are connected to other brokers.
     others: BTreeMap<ConsumerGroupName, Vec<String>>,
     /// The consumer groups to rebalance at the end of the event loop iteration.
@@ -107,7 +107,7 @@ pub(crate) struct ConsumerGroups {
     renewals: ResubscribeTimers,
 }
 
-impl ConsumerGroups {
+impl ConsumerGroupRegistry {
     /// Adds a member to its consumer group. Answered by [`SessionMessage::Assigned`] no later than
     /// the end of the event loop iteration.
     pub(crate) fn join(
@@ -117,7 +117,7 @@ impl ConsumerGroups {
         request_id: u64,
         member: &Arc<ConsumerGroupMember>,
     ) {
-        let mut membership = GroupMembership {
+        let mut membership = GroupMembershipState {
             client,
             is_scalable: member.is_scalable,
             request_id: Some(request_id),

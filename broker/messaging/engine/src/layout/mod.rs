@@ -41,15 +41,15 @@ pub(super) fn means_scalable(text: &str) -> bool {
 /// The segment layout that V5 clients see for an ordinary (non-scalable) topic: one segment per
 /// partition.
 #[derive(Clone, Debug)]
-pub(super) struct OrdinaryTopicLayout {
+pub(super) struct NonScalableTopicLayout {
     topic: TopicName,
     /// The number of partitions; `None` if the topic is not partitioned.
     partitions: Option<u32>,
 }
 
-impl OrdinaryTopicLayout {
-    pub(super) fn new(topic: TopicName, partitions: Option<u32>) -> OrdinaryTopicLayout {
-        OrdinaryTopicLayout {
+impl NonScalableTopicLayout {
+    pub(super) fn new(topic: TopicName, partitions: Option<u32>) -> NonScalableTopicLayout {
+        NonScalableTopicLayout {
             topic,
             partitions: partitions.filter(|count| *count > 0),
         }
@@ -251,7 +251,7 @@ impl PartitionAssignment {
     }
 
     fn assignment(self, topic: &TopicName) -> proto::ScalableConsumerAssignment {
-        let layout = OrdinaryTopicLayout::new(topic.clone(), self.partitions);
+        let layout = NonScalableTopicLayout::new(topic.clone(), self.partitions);
         let segment = |id: u32| {
             let (hash_start, hash_end) = equal_range(id, layout.len());
             proto::ScalableAssignedSegment {

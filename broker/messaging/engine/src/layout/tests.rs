@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn layout(partitions: Option<u32>) -> OrdinaryTopicLayout {
-    OrdinaryTopicLayout::new(TopicName::parse("t").unwrap(), partitions)
+fn layout(partitions: Option<u32>) -> NonScalableTopicLayout {
+    NonScalableTopicLayout::new(TopicName::parse("t").unwrap(), partitions)
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn a_scalable_name_has_an_ordinary_one_and_dead_letters_mean_either() {
 fn a_layout_that_no_frame_holds_is_refused() {
     assert!(layout(Some(10_000)).fits(5 << 20).is_ok());
     let long = TopicName::parse(&"x".repeat(4000)).unwrap();
-    let (error, text) = OrdinaryTopicLayout::new(long, Some(10_000))
+    let (error, text) = NonScalableTopicLayout::new(long, Some(10_000))
         .fits(5 << 20)
         .unwrap_err();
     assert_eq!(error, ServerError::NotAllowedError);

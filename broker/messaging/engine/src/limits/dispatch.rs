@@ -18,7 +18,7 @@ use crate::admin::{DispatchRateScope, ExceededDispatchRate};
 use crate::context::EngineContext;
 use crate::keys::{GroupKey, SubscriptionKey, TopicKey};
 use crate::metadata::{DispatchRate, MessageAndByteRate};
-use crate::subscription::throttle::{DispatchBudget, DispatchLimiterKey, DispatchThrottle};
+use crate::subscription::throttle::{DispatchBudget, DispatchLimiterKey, DispatchThrottleState};
 use crate::subscription::{Subscription, TopicLogView};
 use crate::time::Now;
 
@@ -136,9 +136,9 @@ impl DispatchRateLimiters {
         }
         let throttle = sub.throttle.get_or_insert_with(|| {
             let ticket = self.next_ticket();
-            Box::new(DispatchThrottle {
+            Box::new(DispatchThrottleState {
                 ticket,
-                ..DispatchThrottle::default()
+                ..DispatchThrottleState::default()
             })
         });
         throttle.limiters = limiters;
@@ -227,7 +227,7 @@ impl DispatchRateLimiters {
     /// more to deliver. Returns `true` if the subscription may continue immediately.
     pub(crate) fn end_pass(
         &mut self,
-        throttle: &mut DispatchThrottle,
+        throttle: &mut DispatchThrottleState,
         whose: (TopicKey, SubscriptionKey),
         now: Now,
     ) -> bool {
@@ -256,7 +256,7 @@ impl DispatchRateLimiters {
     /// because another core has raised a shared rate since the dispatch pass began.
     fn enqueue(
         &mut self,
-        throttle: &mut DispatchThrottle,
+        throttle: &mut DispatchThrottleState,
         whose: (TopicKey, SubscriptionKey),
         now: Now,
     ) -> bool {
@@ -281,7 +281,7 @@ impl DispatchRateLimiters {
         false
     }
 
-    fn dequeue(&mut self, throttle: &mut DispatchThrottle) {
+    fn dequeue(&mut self, throttle: &mut DispatchThrottleState) {
         if let Some(key) = throttle.queued.take()
             && let Some(limiter) = self.limiters.get_mut(&key)
         {

@@ -22,7 +22,7 @@ const RELATIVE_WAIT_MS: u64 = 100;
 const PORTIONS_PER_SECOND: u64 = 50;
 const _: () = assert!(PORTIONS_PER_SECOND * STEP < SECOND);
 
-enum DispatchTokens {
+enum DispatchTokenBuckets {
     /// Token buckets owned by one topic or subscription.
     Own {
         /// The token buckets for messages and for bytes.
@@ -42,7 +42,7 @@ enum DispatchTokens {
 
 pub(super) struct DispatchLimiter {
     pub(super) rate: DispatchRate,
-    tokens: DispatchTokens,
+    tokens: DispatchTokenBuckets,
     /// The waiting subscriptions, ordered by ticket, a sequence number that puts the least recently
     /// served first. A subscription is in at most one limiter's queue.
     pub(super) queue: BTreeMap<u64, (TopicKey, SubscriptionKey)>,
@@ -66,11 +66,11 @@ impl DispatchLimiter {
         let bucket =
             |limit| (limit > 0).then(|| PeriodBucket::new(limit, rate.period_seconds, now.ms));
         let tokens = match shared {
-            Some(rate) => DispatchTokens::Shared {
+            Some(rate) => DispatchTokenBuckets::Shared {
                 rate,
                 reserved: MessageAndByteRate::default(),
             },
-            None => DispatchTokens::Own {
+            None => DispatchTokenBuckets::Own {
                 buckets: [messages, bytes].map(bucket),
                 published: None,
             },
@@ -89,7 +89,7 @@ impl DispatchLimiter {
     /// credited with their increase.
     pub(super) fn follow(&mut self, totals: MessageAndByteRate, now: Now) {
         if self.rate.relative
-            && let DispatchTokens::Own { buckets, published } = &mut self.tokens
+            && let DispatchTokenBuckets::Own { buckets, published } = &mut self.tokens
             && let Some(before) = published.replace(totals)
         {
             let new = totals.less(before);
@@ -109,10 +109,10 @@ impl DispatchLimiter {
             return MessageAndByteRate::default();
         }
         let [messages, bytes] = match &mut self.tokens {
-            DispatchTokens::Own { buckets, .. } => buckets
+            DispatchTokenBuckets::Own { buckets, .. } => buckets
                 .each_mut()
                 .map(|bucket| Some(bucket.as_mut()?.available(now.ms))),
-            DispatchTokens::Shared { rate, reserved } => {
+            DispatchTokenBuckets::Shared { rate, reserved } => {
                 let of = |bucket: &SharedBucket, paid: u64| {
                     let balance = bucket.balance(nanos(now))?;
                     Some(u64::try_from(balance).unwrap_or(0).saturating_add(paid))
@@ -141,14 +141,14 @@ impl DispatchLimiter {
 
     pub(super) fn consume(&mut self, used: MessageAndByteRate, now: Now) {
         match &mut self.tokens {
-            DispatchTokens::Own { buckets, .. } => {
+            DispatchTokenBuckets::Own { buckets, .. } => {
                 for (bucket, tokens) in buckets.iter_mut().zip([used.messages, used.bytes]) {
                     bucket
                         .iter_mut()
                         .for_each(|bucket| bucket.consume(now.ms, tokens));
                 }
             }
-            DispatchTokens::Shared { rate, reserved } => {
+            DispatchTokenBuckets::Shared { rate, reserved } => {
                 let unpaid = used.less(*reserved);
                 rate.consume(nanos(now), unpaid.messages, unpaid.bytes);
                 *reserved = reserved.less(used);
@@ -170,7 +170,7 @@ impl DispatchLimiter {
     /// prepaid.
     pub(super) fn end_wait(&mut self) {
         let portion = self.portion();
-        if let DispatchTokens::Shared { reserved, .. } = &mut self.tokens {
+        if let DispatchTokenBuckets::Shared { reserved, .. } = &mut self.tokens {
             *reserved = portion;
         }
     }
@@ -181,14 +181,14 @@ impl DispatchLimiter {
     pub(super) fn begin_wait(&mut self, now: Now) -> u64 {
         let portion = self.portion();
         let wait = match &mut self.tokens {
-            DispatchTokens::Own { buckets, .. } => {
+            DispatchTokenBuckets::Own { buckets, .. } => {
                 let waits = buckets
                     .iter_mut()
                     .flatten()
                     .map(|bucket| bucket.wait_ms(now.ms));
                 waits.max().unwrap_or(0)
             }
-            DispatchTokens::Shared { rate, reserved } => {
+            DispatchTokenBuckets::Shared { rate, reserved } => {
                 let wait = rate.wait(nanos(now));
                 let unpaid = portion.less(std::mem::take(reserved));
                 rate.consume(nanos(now), unpaid.messages, unpaid.bytes);

@@ -11,7 +11,7 @@ mod wanted;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use vela_base::rates::SharedRates;
+use vela_base::rates::RateLimiterProvider;
 
 pub(crate) use self::compactor::CompactionScheduler;
 pub(crate) use self::dispatch::DispatchRateLimiters;
@@ -55,7 +55,7 @@ impl RunningJobCounter {
 }
 
 pub(crate) struct CoreLimits {
-    rates: Arc<dyn SharedRates>,
+    rates: Arc<dyn RateLimiterProvider>,
     pub(crate) publish: PublishRateLimiters,
     pub(crate) dispatch: DispatchRateLimiters,
     pub(crate) subscribes: SubscribeRateLimiter,
@@ -81,7 +81,7 @@ pub(crate) struct CoreLimits {
 }
 
 impl CoreLimits {
-    pub(crate) fn new(rates: Arc<dyn SharedRates>) -> Self {
+    pub(crate) fn new(rates: Arc<dyn RateLimiterProvider>) -> Self {
         CoreLimits {
             publish: PublishRateLimiters::new(rates.broker()),
             rates,

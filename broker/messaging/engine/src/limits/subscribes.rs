@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use crate::lapses::{DroppedGuarantee, DroppedGuaranteeCounts};
+use crate::lapses::{DegradationReason, DegradationStats};
 use crate::metadata::SubscribeRate;
 use crate::time::Now;
 
@@ -29,7 +29,7 @@ impl SubscribeRateLimiter {
         &mut self,
         consumer: impl Hash,
         rate: SubscribeRate,
-        lapses: &mut DroppedGuaranteeCounts,
+        lapses: &mut DegradationStats,
         now: Now,
     ) -> bool {
         while let Some(&(end, first)) = self.ends.first()
@@ -47,7 +47,7 @@ impl SubscribeRateLimiter {
         {
             self.counts.remove(&first);
             let subject = format_args!("{MAX_COUNTED} consumers of a core");
-            lapses.report(DroppedGuarantee::SubscribeRates, subject, now);
+            lapses.report(DegradationReason::SubscribeRates, subject, now);
         }
         let count = self.counts.entry(consumer).or_default();
         if *count == 0 {
@@ -65,10 +65,8 @@ mod tests {
 
     #[test]
     fn only_a_new_consumer_replaces_the_one_whose_period_ends_first() {
-        let (mut rates, mut lapses) = (
-            SubscribeRateLimiter::default(),
-            DroppedGuaranteeCounts::default(),
-        );
+        let (mut rates, mut lapses) =
+            (SubscribeRateLimiter::default(), DegradationStats::default());
         let rate = SubscribeRate {
             attempts: 1,
             period_seconds: 60,
@@ -78,6 +76,6 @@ mod tests {
         assert!(admit(0, 0) && (1..MAX_COUNTED).all(|consumer| admit(consumer, 1)));
         let admitted = [0, MAX_COUNTED, 1, 0].map(|consumer| admit(consumer, 2));
         assert_eq!(admitted, [false, true, false, true]);
-        assert_eq!(lapses.count(DroppedGuarantee::SubscribeRates), 2);
+        assert_eq!(lapses.count(DegradationReason::SubscribeRates), 2);
     }
 }

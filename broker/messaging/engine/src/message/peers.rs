@@ -5,7 +5,7 @@ use crate::admin::calls::PeerQueryResult;
 
 /// A LOOKUP request that must wait because its shard is moving or has no reachable owner.
 #[derive(Debug)]
-pub struct OwnerLookup {
+pub struct PendingOwnerLookup {
     /// The session that asked.
     pub session: SessionRef,
     /// The request to answer.
@@ -21,7 +21,7 @@ pub struct OwnerLookup {
 #[allow(missing_docs)] // Each variant says what it is.
 pub enum ClusterTaskMessage {
     /// A lookup that must wait for its shard to have an owner.
-    Lookup(OwnerLookup),
+    Lookup(PendingOwnerLookup),
     /// A request about a topic whose shard this broker does not have.
     Shard(ShardMessage),
     /// The topics of a namespace in the whole cluster. Answered by [`SessionMessage::Topics`](super::SessionMessage::Topics) or

@@ -7,7 +7,7 @@ use crate::name::TopicName;
 
 /// The transaction that a SEND names.
 #[derive(Debug)]
-pub struct SendTransaction {
+pub struct SendTransactionInfo {
     /// The id of the transaction that the SEND belongs to.
     pub txn: TxnId,
     /// The role that must own the transaction; `None` allows any role.

@@ -10,13 +10,13 @@ use crate::murmur::murmur3;
 const SLOTS: u32 = 1024;
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SchemaErasures(BTreeMap<u32, u32>);
+pub(crate) struct SchemaDeletionCounters(BTreeMap<u32, u32>);
 
 fn slot(path: &str) -> u32 {
     murmur3(path.as_bytes()) % SLOTS
 }
 
-impl SchemaErasures {
+impl SchemaDeletionCounters {
     pub(crate) fn note(&mut self, path: &str) {
         let count = self.0.entry(slot(path)).or_default();
         *count = count.wrapping_add(1);

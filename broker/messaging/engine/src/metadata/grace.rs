@@ -16,7 +16,7 @@ use vela_metadata::policy::{
 };
 
 use super::{BacklogQuotaLimits, CoreMetadataCache, NamespacePolicy};
-use crate::admin::QuotaKind;
+use crate::admin::BacklogQuotaKind;
 use crate::name::TopicName;
 
 /// The value of the grace period's metadata key while policies are suspended.
@@ -58,7 +58,10 @@ fn effects(namespace: &PolicySet, own: &PolicySet) -> Vec<(&'static PolicyDefini
         );
         effects.push((&EXPIRATION, text));
     }
-    for (policy, kind) in [(&SIZE_QUOTA, QuotaKind::Size), (&AGE_QUOTA, QuotaKind::Age)] {
+    for (policy, kind) in [
+        (&SIZE_QUOTA, BacklogQuotaKind::Size),
+        (&AGE_QUOTA, BacklogQuotaKind::Age),
+    ] {
         if let [Some(quota), None] =
             [namespace, own].map(|it| BacklogQuotaLimits::set_by(it).get(kind))
             && let Some(limit) = quota.limit

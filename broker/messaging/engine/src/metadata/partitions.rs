@@ -61,7 +61,7 @@ impl PartitionedTopic {
 
 /// How a name in PRODUCER or SUBSCRIBE relates to the partitioned topics.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum PartitionCheck {
+pub enum PartitionNameCheckResult {
     /// A non-partitioned topic.
     Plain,
     /// A partition whose index is below the topic's partition count. It may be created even if
@@ -75,7 +75,7 @@ pub enum PartitionCheck {
     Beyond,
 }
 
-impl PartitionCheck {
+impl PartitionNameCheckResult {
     /// Whether the name is that of a partition which the metadata does not list.
     pub(crate) fn is_unlisted(&self) -> bool {
         matches!(self, Self::NotPartitioned | Self::Beyond)
@@ -119,14 +119,14 @@ impl PartitionCheck {
 impl CoreMetadataCache {
     /// Classifies a topic name against the known partitioned topics, following the same rules as
     /// Apache Pulsar (apache/pulsar #24118).
-    pub fn check_partition(&self, name: &TopicName) -> PartitionCheck {
+    pub fn check_partition(&self, name: &TopicName) -> PartitionNameCheckResult {
         match (self.partitions(name.base()), name.partition()) {
-            _ if name.segment().is_some() => PartitionCheck::Plain,
-            (None, -1) => PartitionCheck::Plain,
-            (None, _) => PartitionCheck::NotPartitioned,
-            (Some(_), -1) => PartitionCheck::IsPartitioned,
-            (Some(count), index) if (index as u32) < count => PartitionCheck::Partition,
-            (Some(_), _) => PartitionCheck::Beyond,
+            _ if name.segment().is_some() => PartitionNameCheckResult::Plain,
+            (None, -1) => PartitionNameCheckResult::Plain,
+            (None, _) => PartitionNameCheckResult::NotPartitioned,
+            (Some(_), -1) => PartitionNameCheckResult::IsPartitioned,
+            (Some(count), index) if (index as u32) < count => PartitionNameCheckResult::Partition,
+            (Some(_), _) => PartitionNameCheckResult::Beyond,
         }
     }
 }
@@ -168,13 +168,19 @@ mod tests {
         assert_eq!(key, "partitioned/persistent/public/default/t");
         metadata.apply(&key, Some(&value), "c");
         let check = |text: &str| metadata.check_partition(&name(text));
-        assert_eq!(check("u"), PartitionCheck::Plain);
-        assert_eq!(check("t"), PartitionCheck::IsPartitioned);
-        assert_eq!(check("t-partition-2"), PartitionCheck::Partition);
-        assert_eq!(check("t-partition-3"), PartitionCheck::Beyond);
-        assert_eq!(check("u-partition-0"), PartitionCheck::NotPartitioned);
+        assert_eq!(check("u"), PartitionNameCheckResult::Plain);
+        assert_eq!(check("t"), PartitionNameCheckResult::IsPartitioned);
+        assert_eq!(check("t-partition-2"), PartitionNameCheckResult::Partition);
+        assert_eq!(check("t-partition-3"), PartitionNameCheckResult::Beyond);
+        assert_eq!(
+            check("u-partition-0"),
+            PartitionNameCheckResult::NotPartitioned
+        );
         let mut gone = metadata.clone();
         gone.apply(&key, None, "c");
-        assert_eq!(gone.check_partition(&name("t")), PartitionCheck::Plain);
+        assert_eq!(
+            gone.check_partition(&name("t")),
+            PartitionNameCheckResult::Plain
+        );
     }
 }

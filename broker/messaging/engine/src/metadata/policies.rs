@@ -46,7 +46,7 @@ pub struct TopicPolicy {
 
 /// A subscription's limits of unacknowledged messages; 0 = none, `None` = the broker's.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
-pub struct MaxUnacked {
+pub struct UnackedMessageLimits {
     /// The limit for each consumer.
     pub consumer: Option<u32>,
     /// The limit for the whole subscription.

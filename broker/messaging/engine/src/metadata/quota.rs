@@ -3,7 +3,7 @@
 use vela_config::QuotaPolicy;
 use vela_metadata::policy::{AppliedPolicies, BacklogQuota, PolicySet};
 
-use crate::admin::QuotaKind;
+use crate::admin::BacklogQuotaKind;
 
 /// One backlog quota.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
@@ -42,21 +42,21 @@ impl BacklogQuotaLimits {
     }
 
     /// Returns the size quota or the age quota; `None` if it is inherited.
-    pub fn get(&self, kind: QuotaKind) -> Option<BacklogQuotaLimit> {
+    pub fn get(&self, kind: BacklogQuotaKind) -> Option<BacklogQuotaLimit> {
         match kind {
-            QuotaKind::Size => self.size,
-            QuotaKind::Age => self.age,
+            BacklogQuotaKind::Size => self.size,
+            BacklogQuotaKind::Age => self.age,
         }
     }
 
     /// Returns the limit of the size quota in bytes, or of the age quota in seconds.
-    pub fn limit(&self, kind: QuotaKind) -> Option<u64> {
+    pub fn limit(&self, kind: BacklogQuotaKind) -> Option<u64> {
         self.get(kind)?.limit
     }
 
     /// Whether either quota has a limit.
     pub fn is_limited(&self) -> bool {
-        QuotaKind::ALL
+        BacklogQuotaKind::ALL
             .iter()
             .any(|kind| self.limit(*kind).is_some())
     }

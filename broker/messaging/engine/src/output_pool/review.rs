@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ConnectionOutputUsage, OutputPool, OutputWaitTicket};
+use super::{ConnectionOutputUsage, OutputPool, OutputQueuePosition};
 use crate::client::SessionRef;
 use crate::keys::OutletKey;
 use crate::name::TopicDomain;
@@ -15,7 +15,7 @@ const REVIEW_MS: u64 = 1000;
 /// The result of a periodic review of the output memory pool. Both lists are empty while memory is
 /// available.
 #[derive(Default)]
-pub(crate) struct OutputMemoryShortage {
+pub(crate) struct OutputMemoryCheckResult {
     /// The sessions whose unsent output causes the memory shortage. They are closed if their
     /// clients have stopped reading.
     pub(crate) holders: Vec<SessionRef>,
@@ -32,21 +32,21 @@ impl OutputPool {
         (!self.grants.is_empty() || !self.waiting.is_empty()).then_some(self.review_at)
     }
 
-    pub(crate) fn review(&mut self, now_ms: u64) -> OutputMemoryShortage {
+    pub(crate) fn review(&mut self, now_ms: u64) -> OutputMemoryCheckResult {
         (self.review_at, self.is_settled) = (now_ms + REVIEW_MS, false);
         self.end_old_grants();
         let [before_last, last] = self.reviewed_serials;
         self.reviewed_serials = [last, self.serial];
         let free = self.report();
-        let tickets = self
-            .candidates
-            .iter()
-            .map(|&(_, class, number, outlet)| OutputWaitTicket {
-                outlet,
-                class,
-                number,
-            });
-        let lacks_room = |it: &OutputWaitTicket| {
+        let tickets =
+            self.candidates
+                .iter()
+                .map(|&(_, class, number, outlet)| OutputQueuePosition {
+                    outlet,
+                    class,
+                    number,
+                });
+        let lacks_room = |it: &OutputQueuePosition| {
             self.is_open(it.outlet)
                 && self
                     .waiting
@@ -60,7 +60,7 @@ impl OutputPool {
             .map(|it| of_tenant(&self.outlets[it.outlet]))
             .min()
         else {
-            return OutputMemoryShortage::default();
+            return OutputMemoryCheckResult::default();
         };
         let causes = |(key, it): &(OutletKey, &ConnectionOutputUsage)| {
             self.overdrafts.contains(key)
@@ -77,7 +77,7 @@ impl OutputPool {
                 (self.outlets[key].session, key)
             });
         let to_probe = to_probe.collect();
-        OutputMemoryShortage { holders, to_probe }
+        OutputMemoryCheckResult { holders, to_probe }
     }
 
     /// Handles a client's response to a liveness probe. The connection's consumers may have closed
@@ -100,7 +100,10 @@ impl OutputPool {
         for key in BTreeSet::from_iter(ended.filter(|it| it.bytes > 0).map(|it| it.outlet)) {
             // The next storage reads for this connection may hang too, so reserve no output memory
             // for them. Consumers whose entries are already cached queue again.
-            for (_, (_, bytes)) in self.waiting.range_mut(OutputWaitTicket::from_class(key, 0)) {
+            for (_, (_, bytes)) in self
+                .waiting
+                .range_mut(OutputQueuePosition::from_class(key, 0))
+            {
                 *bytes = 0;
             }
         }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use vela_limiter::{FixedShares, Owner};
 
-use crate::admin::calls::{PeerCall, PeerQuery, PeerQueryResult, WAIT_MS};
+use crate::admin::calls::{PeerBrokerRequest, PeerQuery, PeerQueryResult, WAIT_MS};
 use crate::admin::{AdminResponder, AdminResponse};
 use crate::context::EngineContext;
 use crate::cost;
@@ -20,7 +20,7 @@ const MAX_CALLS: usize = 8192;
 
 /// The operation that is waiting for the result of a call to other brokers.
 #[derive(Debug)]
-pub(super) enum PeerCallPurpose {
+pub(super) enum PeerRequestPurpose {
     /// A transaction request, or the creation of a partitioned or scalable topic.
     Answer(AdminResponder),
     /// A request for a shard that this broker does not have.
@@ -35,12 +35,12 @@ pub(super) enum PeerCallPurpose {
 
 /// One core's pending calls to other brokers, which the HTTP thread executes.
 #[derive(Default)]
-pub(super) struct PendingPeerCalls {
+pub(super) struct PendingPeerRequests {
     /// The pending calls by id, each with its deadline. Deadlines increase with ids.
-    open: BTreeMap<u64, (u64, Owner, PeerCallPurpose)>,
+    open: BTreeMap<u64, (u64, Owner, PeerRequestPurpose)>,
     shares: FixedShares<MAX_CALLS>,
     /// The calls to other brokers that the HTTP thread has not fetched yet, oldest first.
-    unfetched: VecDeque<PeerCall>,
+    unfetched: VecDeque<PeerBrokerRequest>,
     /// The HTTP thread's pending long-poll request for calls.
     fetcher: Option<AdminResponder>,
 }
@@ -50,12 +50,12 @@ fn fail(cx: &mut EngineContext, id: u64, text: String) {
     cx.post_for_peers(ClusterTaskMessage::CallDone { id, outcome });
 }
 
-impl PendingPeerCalls {
+impl PendingPeerRequests {
     pub(super) fn make(
         &mut self,
         cx: &mut EngineContext,
         question: PeerQuery,
-        purpose: PeerCallPurpose,
+        purpose: PeerRequestPurpose,
         now: Now,
     ) {
         let (id, until) = (cx.next_id(), now.ms + WAIT_MS);
@@ -72,7 +72,7 @@ impl PendingPeerCalls {
             return fail(cx, id, text);
         }
         cx.wake_for_peers(until);
-        self.unfetched.push_back(PeerCall { id, question });
+        self.unfetched.push_back(PeerBrokerRequest { id, question });
         if let Some(fetcher) = self.fetcher.take() {
             self.fetch(cx, fetcher);
         }
@@ -90,7 +90,7 @@ impl PendingPeerCalls {
     }
 
     /// Removes a pending call and returns its purpose, or `None` if the call has already ended.
-    pub(super) fn finish(&mut self, id: u64) -> Option<PeerCallPurpose> {
+    pub(super) fn finish(&mut self, id: u64) -> Option<PeerRequestPurpose> {
         let (_, owner, purpose) = self.open.remove(&id)?;
         self.shares.give_back(owner, 1);
         Some(purpose)

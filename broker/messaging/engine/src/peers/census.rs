@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::calls::{PeerCallPurpose, PendingPeerCalls};
+use super::calls::{PeerRequestPurpose, PendingPeerRequests};
 use crate::admin::calls::PeerQuery;
 use crate::context::EngineContext;
 use crate::message::{CoreMessage, SessionMessage, SessionRef, TopicListScope};
@@ -51,7 +51,7 @@ impl PolledNamespace {
     fn list(
         &mut self,
         cx: &mut EngineContext,
-        calls: &mut PendingPeerCalls,
+        calls: &mut PendingPeerRequests,
         namespace: &str,
         now: Now,
     ) {
@@ -61,7 +61,7 @@ impl PolledNamespace {
             calls.make(
                 cx,
                 question,
-                PeerCallPurpose::Watched(namespace.to_owned()),
+                PeerRequestPurpose::Watched(namespace.to_owned()),
                 now,
             );
         }
@@ -108,7 +108,7 @@ impl ClusterTopicPoller {
     pub(super) fn watch(
         &mut self,
         cx: &mut EngineContext,
-        calls: &mut PendingPeerCalls,
+        calls: &mut PendingPeerRequests,
         session: SessionRef,
         namespace: String,
         now: Now,
@@ -128,7 +128,7 @@ impl ClusterTopicPoller {
     pub(super) fn run_if_due(
         &mut self,
         cx: &mut EngineContext,
-        calls: &mut PendingPeerCalls,
+        calls: &mut PendingPeerRequests,
         now: Now,
     ) {
         match self.schedule {
@@ -148,7 +148,7 @@ impl ClusterTopicPoller {
         if !names.is_empty() {
             self.schedule = TopicPollSchedule::Running;
             let question = PeerQuery::Tallies(names.clone());
-            calls.make(cx, question, PeerCallPurpose::Census(names), now);
+            calls.make(cx, question, PeerRequestPurpose::Census(names), now);
         }
     }
 
@@ -157,7 +157,7 @@ impl ClusterTopicPoller {
     pub(super) fn counted(
         &mut self,
         cx: &mut EngineContext,
-        calls: &mut PendingPeerCalls,
+        calls: &mut PendingPeerRequests,
         own: &NamespaceTracker,
         names: &[String],
         others: Result<Vec<TopicSetDigest>, String>,
@@ -193,7 +193,7 @@ impl ClusterTopicPoller {
     pub(super) fn listed(
         &mut self,
         cx: &mut EngineContext,
-        calls: &mut PendingPeerCalls,
+        calls: &mut PendingPeerRequests,
         sessions: &mut SessionTable,
         namespace: &str,
         names: Result<Vec<String>, String>,

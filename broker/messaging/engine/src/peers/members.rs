@@ -17,10 +17,10 @@ use vela_limiter::FixedShares;
 use vela_metadata::Table;
 use vela_proto::ServerError;
 
-use crate::cluster::{BrokerId, ClusterMap};
-use crate::context::{EngineContext, MetadataRequest, MetadataToken};
+use crate::cluster::{BrokerId, ClusterTopologySnapshot};
+use crate::context::{EngineContext, MetadataRequest, MetadataRequestToken};
 use crate::cost::owner_of;
-use crate::layout::groups::{ConsumerGroups, MAX_MEMBERS, too_many};
+use crate::layout::groups::{ConsumerGroupRegistry, MAX_MEMBERS, too_many};
 use crate::layout::{ConsumerGroupMember, ConsumerGroupName, MemberAssignment};
 use crate::message::{ClientRef, SessionMessage};
 use crate::name::shard_of_stored;
@@ -104,7 +104,7 @@ impl LocalGroupMember {
     }
 
     /// Ends a consumer group membership after the member left or was replaced.
-    fn end(&self, cx: &mut EngineContext, groups: &mut ConsumerGroups) {
+    fn end(&self, cx: &mut EngineContext, groups: &mut ConsumerGroupRegistry) {
         match self.request_id {
             Some(request_id) => answer(cx, self.client, request_id, Ok(MemberAssignment::NOTHING)),
             None => groups.leave(cx, self.client, &self.member),
@@ -137,7 +137,7 @@ struct ClusterConsumerGroup {
 impl ClusterConsumerGroup {
     /// Returns the consumer group's members on other live brokers by name, each with the generation
     /// (which orders members of the same name) and broker of its newest record.
-    fn others(&self, map: &ClusterMap) -> BTreeMap<String, (u64, BrokerId)> {
+    fn others(&self, map: &ClusterTopologySnapshot) -> BTreeMap<String, (u64, BrokerId)> {
         let mut others = BTreeMap::<String, (u64, BrokerId)>::new();
         for record in self.stored.values() {
             if record.broker != map.me && map.peer(record.broker).is_some() {
@@ -150,7 +150,7 @@ impl ClusterConsumerGroup {
 
     /// Returns the writes that bring the consumer group's member records in the metadata store up
     /// to date: each key with its new record, or `None` to delete it.
-    fn repairs(&self, map: &ClusterMap) -> Vec<(&String, Option<GroupMemberRecord>)> {
+    fn repairs(&self, map: &ClusterTopologySnapshot) -> Vec<(&String, Option<GroupMemberRecord>)> {
         let is_oldest = map.brokers.first().is_some_and(|peer| peer.id == map.me);
         let missing = self.local.values().filter_map(|local| {
             let record = Some(local.record(map.me));
@@ -190,7 +190,7 @@ impl ClusterGroupMembers {
     pub(crate) fn join(
         &mut self,
         cx: &mut EngineContext,
-        groups: &mut ConsumerGroups,
+        groups: &mut ConsumerGroupRegistry,
         client: ClientRef,
         request_id: u64,
         member: Arc<ConsumerGroupMember>,
@@ -244,7 +244,7 @@ impl ClusterGroupMembers {
     pub(crate) fn leave(
         &mut self,
         cx: &mut EngineContext,
-        groups: &mut ConsumerGroups,
+        groups: &mut ConsumerGroupRegistry,
         client: ClientRef,
         member: &ConsumerGroupMember,
     ) {
@@ -294,7 +294,7 @@ impl ClusterGroupMembers {
     pub(super) fn settle(
         &mut self,
         cx: &mut EngineContext,
-        groups: &mut ConsumerGroups,
+        groups: &mut ConsumerGroupRegistry,
         name: &ConsumerGroupName,
     ) {
         let (Some(map), Some(group)) = (cx.cluster.clone(), self.groups.get_mut(name)) else {
@@ -328,7 +328,7 @@ impl ClusterGroupMembers {
                 let token = cx.next_id();
                 self.writes.insert(token, (key.clone(), name.clone()));
                 cx.effects.metadata.push(MetadataRequest {
-                    token: MetadataToken::Member(token),
+                    token: MetadataRequestToken::Member(token),
                     key: key.clone(),
                     value: record.map(|record| record.write(name)),
                     expected: None,
@@ -342,7 +342,11 @@ impl ClusterGroupMembers {
 
     /// Reconciles the segment assignments and member records of all consumer groups after brokers
     /// have joined or left the cluster.
-    pub(super) fn settle_all(&mut self, cx: &mut EngineContext, groups: &mut ConsumerGroups) {
+    pub(super) fn settle_all(
+        &mut self,
+        cx: &mut EngineContext,
+        groups: &mut ConsumerGroupRegistry,
+    ) {
         for name in Vec::from_iter(self.groups.keys().cloned()) {
             self.settle(cx, groups, &name);
         }
@@ -352,7 +356,7 @@ impl ClusterGroupMembers {
     pub(crate) fn written(
         &mut self,
         cx: &mut EngineContext,
-        groups: &mut ConsumerGroups,
+        groups: &mut ConsumerGroupRegistry,
         token: u64,
         error: Option<String>,
         now: Now,
@@ -379,7 +383,7 @@ impl ClusterGroupMembers {
     pub(super) fn retry_if_due(
         &mut self,
         cx: &mut EngineContext,
-        groups: &mut ConsumerGroups,
+        groups: &mut ConsumerGroupRegistry,
         now: Now,
     ) {
         self.paused_until.take_if(|until| *until <= now.ms);

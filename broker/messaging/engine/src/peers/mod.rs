@@ -15,17 +15,17 @@ use vela_base::invariant::broken;
 use vela_metadata::Table;
 use vela_proto::ServerError;
 
-use self::calls::{PeerCallPurpose, PendingPeerCalls};
+use self::calls::{PeerRequestPurpose, PendingPeerRequests};
 use self::census::ClusterTopicPoller;
 use self::members::ClusterGroupMembers;
 use crate::Engine;
 use crate::admin::calls::{PeerQuery, PeerQueryResult, WAIT_MS};
 use crate::admin::{AdminRequest, AdminResponder, AdminResponse};
-use crate::cluster::{BrokerId, ClusterMap};
+use crate::cluster::{BrokerId, ClusterTopologySnapshot};
 use crate::context::EngineContext;
 use crate::message::{
-    ClientRef, ClusterTaskMessage, FindTopicResponse, OwnerLookup, SessionMessage, SessionRef,
-    ShardId, ShardMessage, TopicListScope,
+    ClientRef, ClusterTaskMessage, FindTopicResponse, PendingOwnerLookup, SessionMessage,
+    SessionRef, ShardId, ShardMessage, TopicListScope,
 };
 use crate::name::TopicName;
 use crate::schema::registry::{post_request, refuse_request};
@@ -40,8 +40,8 @@ const MAX_LOOKUPS: usize = 50_000;
 pub(crate) struct CoreClusterState {
     /// Topic lookups that wait for their shard to have an owner, each with the time at which it
     /// fails. The oldest is first.
-    lookups: VecDeque<(u64, OwnerLookup)>,
-    calls: PendingPeerCalls,
+    lookups: VecDeque<(u64, PendingOwnerLookup)>,
+    calls: PendingPeerRequests,
     census: ClusterTopicPoller,
     pub(crate) members: ClusterGroupMembers,
 }
@@ -59,7 +59,7 @@ impl CoreClusterState {
 impl Engine {
     /// Starts draining a shard for handover to another broker, and redirects its clients to `to`.
     /// Once drained, the shard is dropped and listed in
-    /// [`EngineEffects::released`](crate::EngineEffects::released).
+    /// [`EngineIoRequests::released`](crate::EngineIoRequests::released).
     ///
     /// # Errors
     /// This core does not have the shard, the shard is already moving, or its log cannot commit.
@@ -88,8 +88,10 @@ impl Engine {
 
     /// Applies a change of the cluster's brokers or shard owners. The first call precedes all
     /// connections.
-    pub fn cluster_changed(&mut self, map: Arc<ClusterMap>, now: Now) {
-        let ids = |map: &ClusterMap| (map.me, Vec::from_iter(map.brokers.iter().map(|it| it.id)));
+    pub fn cluster_changed(&mut self, map: Arc<ClusterTopologySnapshot>, now: Now) {
+        let ids = |map: &ClusterTopologySnapshot| {
+            (map.me, Vec::from_iter(map.brokers.iter().map(|it| it.id)))
+        };
         let brokers = ids(&map);
         self.format_raised(map.format, now);
         let before = self.cx.cluster.replace(map);
@@ -161,7 +163,7 @@ impl Engine {
                 AdminRequest::Topic { name, request } => peers.calls.make(
                     cx,
                     PeerQuery::Topic(name, request),
-                    PeerCallPurpose::Answer(responder),
+                    PeerRequestPurpose::Answer(responder),
                     now,
                 ),
                 request => broken!("{request:?} is not for another broker"),
@@ -172,7 +174,7 @@ impl Engine {
                     let question = PeerQuery::Exists(topic.clone());
                     peers
                         .calls
-                        .make(cx, question, PeerCallPurpose::Shard(request), now);
+                        .make(cx, question, PeerRequestPurpose::Shard(request), now);
                 }
                 ShardMessage::Admin { .. }
                 | ShardMessage::Probed { .. }
@@ -185,7 +187,7 @@ impl Engine {
                 let question = PeerQuery::Topics(scope.namespace.clone());
                 peers
                     .calls
-                    .make(cx, question, PeerCallPurpose::List(session, scope), now);
+                    .make(cx, question, PeerRequestPurpose::List(session, scope), now);
             }
             ClusterTaskMessage::Watch { session, namespace } => {
                 let calls = &mut peers.calls;
@@ -228,21 +230,21 @@ impl Engine {
         };
         let namespaces = &mut self.host.common.namespaces;
         match purpose {
-            PeerCallPurpose::Shard(request) => {
+            PeerRequestPurpose::Shard(request) => {
                 let is_full = |cx: &EngineContext, topic: &TopicName| {
                     namespaces.is_full(cx, topic, cx.auto_creation(topic).partitions.max(1))
                 };
                 answer_for_shard(cx, request, outcome.exists(), is_full);
             }
-            PeerCallPurpose::Answer(responder) => cx.answer(responder, outcome.answer()),
-            PeerCallPurpose::List(session, scope) => {
+            PeerRequestPurpose::Answer(responder) => cx.answer(responder, outcome.answer()),
+            PeerRequestPurpose::List(session, scope) => {
                 send_list(cx, session, &scope, outcome.topics())
             }
-            PeerCallPurpose::Watched(namespace) => {
+            PeerRequestPurpose::Watched(namespace) => {
                 let sessions = &mut self.sessions;
                 census.listed(cx, calls, sessions, &namespace, outcome.topics(), now);
             }
-            PeerCallPurpose::Census(names) => {
+            PeerRequestPurpose::Census(names) => {
                 census.counted(cx, calls, namespaces, &names, outcome.tallies(), now)
             }
         }

@@ -21,7 +21,7 @@ use super::cache::SchemaCache;
 use super::decision::{SchemaRequestAction, check_deleted, decide};
 use super::request::{SchemaCheckResult, SchemaQuery, SchemaRequest, SchemaRequester};
 use super::{SchemaId, SchemaPolicy, SchemaRecord, StoredSchema};
-use crate::context::{EngineContext, MetadataRequest, MetadataToken, MetadataWriteError};
+use crate::context::{EngineContext, MetadataRequest, MetadataRequestToken, MetadataWriteError};
 use crate::cost;
 use crate::message::{SessionMessage, ShardMessage};
 use crate::time::Now;
@@ -236,7 +236,7 @@ impl CoreSchemaRegistry {
             },
         );
         cx.effects.metadata.push(MetadataRequest {
-            token: MetadataToken::Schema(token),
+            token: MetadataRequestToken::Schema(token),
             key,
             value: Some(value),
             expected,
@@ -319,7 +319,8 @@ impl CoreSchemaRegistry {
                     let leftovers = copied
                         .into_iter()
                         .filter(|it| record.is_leftover(it, stored));
-                    let delete = |key| MetadataRequest::deletion(MetadataToken::Leftover, key);
+                    let delete =
+                        |key| MetadataRequest::deletion(MetadataRequestToken::Leftover, key);
                     cx.effects.metadata.extend(leftovers.map(delete));
                     self.cache.keep(record, Some(stored));
                 })

@@ -67,7 +67,7 @@ enum ProxiedClient {
 }
 
 /// The authentication state of a session, which exists only if authentication is enabled.
-pub(super) struct SessionAuthentication {
+pub(super) struct SessionAuthState {
     state: SessionAuthStage,
     /// The deadline of the current authentication stage, or the time of the next check for
     /// credential expiry, in monotonic milliseconds.
@@ -82,7 +82,7 @@ pub(super) struct SessionAuthentication {
     proxy_expires_ms: Option<u64>,
 }
 
-impl SessionAuthentication {
+impl SessionAuthState {
     /// Returns the time at which the client must be challenged for fresh credentials, in Unix
     /// milliseconds.
     fn challenge_ms(&self) -> Option<u64> {
@@ -354,7 +354,7 @@ impl SessionTable {
             return broken!("{conn_id:?} was just accepted and has no session");
         };
         let deadline = now.ms + HANDSHAKE_MS;
-        session.authentication = Some(Box::new(SessionAuthentication {
+        session.authentication = Some(Box::new(SessionAuthState {
             state: SessionAuthStage::Accepted {
                 certificate: None,
                 pings: 0,

@@ -7,11 +7,11 @@ use vela_proto::{BaseCommand, ServerError};
 
 use super::rechecks::{self, ClientChosenId};
 use super::{
-    BrokerClosedProducer, ClientLifecycle, OpenedProducerInfo, ProducerOrConsumer, RequestError,
-    Session, SessionClients, addresses, migration,
+    BrokerClosedProducer, ClientLifecycleState, OpenedProducerInfo, RequestError, Session,
+    SessionClientEntry, SessionClientMap, addresses, migration,
 };
 use crate::context::EngineContext;
-use crate::lapses::DroppedGuarantee;
+use crate::lapses::DegradationReason;
 use crate::message::{ClientEvent, ClientRef, SendId, TopicCommand};
 use crate::reply;
 use crate::time::Now;
@@ -144,7 +144,7 @@ impl Session {
         // CLOSE_CONSUMER would seem to be about another consumer.
         if let Some(removed) = remove(&mut self.consumers, client)
             && by_broker
-            && !matches!(removed.state, ClientLifecycle::Opening)
+            && !matches!(removed.state, ClientLifecycleState::Opening)
         {
             let assigned = addresses::assigned(&self.conn, cx, removed.route.shard);
             self.notify_closed(cx, &reply::close_consumer(client.id, assigned));
@@ -205,7 +205,7 @@ impl Session {
             let subject = format_args!("{}", self.conn.peer.address);
             cx.counters
                 .lapses
-                .report(DroppedGuarantee::ClosedProducers, subject, now);
+                .report(DegradationReason::ClosedProducers, subject, now);
         }
         // Remember the closed producer for one keep-alive interval, as Pulsar does, or for the
         // default interval if keep-alive is off.
@@ -222,7 +222,7 @@ impl Session {
         // While PRODUCER is unanswered, its response reports the close. To the client, an earlier
         // CLOSE_PRODUCER would seem to be about another producer.
         let assigned = match removed {
-            Some(removed) if matches!(removed.state, ClientLifecycle::Opening) => return,
+            Some(removed) if matches!(removed.state, ClientLifecycleState::Opening) => return,
             Some(removed) => addresses::assigned(&self.conn, cx, removed.route.shard),
             None => reply::BrokerServiceUrls::default(),
         };
@@ -254,7 +254,7 @@ impl Session {
         }
         let open = self.producers.get(&client.id).filter(|producer| {
             producer.incarnation == client.incarnation
-                && matches!(producer.state, ClientLifecycle::Open(_))
+                && matches!(producer.state, ClientLifecycleState::Open(_))
         });
         let Some(route) = open.map(|producer| producer.route) else {
             return;
@@ -303,26 +303,26 @@ fn forget_oldest(closed: &mut BTreeMap<u64, BrokerClosedProducer>) -> u64 {
 }
 
 /// Marks a producer or consumer as open, if it is still being opened.
-fn opened(clients: &mut SessionClients, client: ClientRef, open: OpenedProducerInfo) {
+fn opened(clients: &mut SessionClientMap, client: ClientRef, open: OpenedProducerInfo) {
     if let Some(entry) = clients.get_mut(&client.id)
         && entry.incarnation == client.incarnation
-        && matches!(entry.state, ClientLifecycle::Opening)
+        && matches!(entry.state, ClientLifecycleState::Opening)
     {
-        entry.state = ClientLifecycle::Open(open);
+        entry.state = ClientLifecycleState::Open(open);
     }
 }
 
 /// Returns whether the session still has this very producer or consumer, rather than none or a
 /// later one with the same id.
-pub(super) fn is_current(clients: &SessionClients, client: ClientRef) -> bool {
+pub(super) fn is_current(clients: &SessionClientMap, client: ClientRef) -> bool {
     let known = clients.get(&client.id);
     known.is_some_and(|known| known.incarnation == client.incarnation)
 }
 
 pub(super) fn remove(
-    clients: &mut SessionClients,
+    clients: &mut SessionClientMap,
     client: ClientRef,
-) -> Option<Box<ProducerOrConsumer>> {
+) -> Option<Box<SessionClientEntry>> {
     match is_current(clients, client) {
         true => clients.remove(&client.id),
         false => None,

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use super::revocation::ClientAuthorization;
-use super::{ClientLifecycle, ProducerOrConsumer, RequestError, Session, memory};
+use super::revocation::ClientAuthorizationInfo;
+use super::{ClientLifecycleState, RequestError, Session, SessionClientEntry, memory};
 use crate::authorization::Operation;
 use crate::context::EngineContext;
 use crate::message::{
-    AccessMode, ClientSchemaState, KeySharedMeta, MAX_NAME, OpenConsumer, OpenProducer, SubType,
-    TopicCommand, is_reserved_subscription,
+    AccessMode, ClientSchemaCheckState, KeySharedMeta, MAX_NAME, OpenConsumer, OpenProducer,
+    SubType, TopicCommand, is_reserved_subscription,
 };
-use crate::metadata::PartitionCheck;
+use crate::metadata::PartitionNameCheckResult;
 use crate::name::{TopicDomain, TopicName};
 use crate::reply;
 use crate::schema::Schema;
@@ -59,8 +59,8 @@ impl Session {
         }
         let auto = cx.auto_creation(&name).allowed && !text.ends_with(char::is_whitespace);
         match cx.metadata.check_partition(&name) {
-            PartitionCheck::Plain => Ok((name, auto)),
-            PartitionCheck::Partition => Ok((name, true)),
+            PartitionNameCheckResult::Plain => Ok((name, auto)),
+            PartitionNameCheckResult::Partition => Ok((name, true)),
             // The partition is still being added. Accept the request, because the shard holds it
             // until the partition exists.
             check
@@ -91,7 +91,7 @@ impl Session {
     fn drop_failed_producer(&mut self, cx: &mut EngineContext, id: u64) {
         if let Some(old) = self.producers.get(&id)
             && old.failed
-            && matches!(old.state, ClientLifecycle::Open(_))
+            && matches!(old.state, ClientLifecycleState::Open(_))
         {
             let (client, request_id) = (self.client_ref(old, id), None);
             cx.post_to_topic(
@@ -113,17 +113,17 @@ impl Session {
         let (id, request_id) = (producer.producer_id, producer.request_id);
         self.drop_failed_producer(cx, id);
         match self.producers.get(&id).map(|client| &client.state) {
-            Some(ClientLifecycle::Closing) => {
+            Some(ClientLifecycleState::Closing) => {
                 self.conn.held_frame = Some(Box::new(frame));
                 return;
             }
-            Some(ClientLifecycle::Opening) => {
+            Some(ClientLifecycleState::Opening) => {
                 let text = format!("Producer {id} is still being created on this connection");
                 return self
                     .conn
                     .send_error(cx, request_id, ServerError::ServiceNotReady, text);
             }
-            Some(ClientLifecycle::Open(open)) => {
+            Some(ClientLifecycleState::Open(open)) => {
                 let answer = open.producer_success(request_id);
                 return self.answer_producer(cx, id, answer);
             }
@@ -144,10 +144,10 @@ impl Session {
             Some(_) => Operation::Replicate,
             None => Operation::Produce,
         };
-        let known = ProducerOrConsumer {
+        let known = SessionClientEntry {
             sent_name,
-            authorized: ClientAuthorization::keep(cx, operation, &open.topic, None, request_id),
-            ..ProducerOrConsumer::opening(cx, client, &open.topic, charge)
+            authorized: ClientAuthorizationInfo::keep(cx, operation, &open.topic, None, request_id),
+            ..SessionClientEntry::opening(cx, client, &open.topic, charge)
         };
         let route = known.route;
         self.producers.insert(id, Box::new(known));
@@ -227,17 +227,17 @@ impl Session {
     ) {
         let (id, request_id) = (subscribe.consumer_id, subscribe.request_id);
         match self.consumers.get(&id).map(|client| &client.state) {
-            Some(ClientLifecycle::Closing) => {
+            Some(ClientLifecycleState::Closing) => {
                 self.conn.held_frame = Some(Box::new(frame));
                 return;
             }
-            Some(ClientLifecycle::Opening) => {
+            Some(ClientLifecycleState::Opening) => {
                 let text = format!("Consumer {id} is still being created on this connection");
                 return self
                     .conn
                     .send_error(cx, request_id, ServerError::ServiceNotReady, text);
             }
-            Some(ClientLifecycle::Open(_)) => {
+            Some(ClientLifecycleState::Open(_)) => {
                 return self.conn.send(cx, &reply::success(request_id));
             }
             None => {}
@@ -252,15 +252,15 @@ impl Session {
         };
         let client = self.next_client(id);
         let (operation, subscription) = (Operation::UseSubscription, Some(&*open.subscription));
-        let known = ProducerOrConsumer {
-            authorized: ClientAuthorization::keep(
+        let known = SessionClientEntry {
+            authorized: ClientAuthorizationInfo::keep(
                 cx,
                 operation,
                 &open.topic,
                 subscription,
                 request_id,
             ),
-            ..ProducerOrConsumer::opening(cx, client, &open.topic, charge)
+            ..SessionClientEntry::opening(cx, client, &open.topic, charge)
         };
         let route = known.route;
         self.consumers.insert(id, Box::new(known));
@@ -436,10 +436,10 @@ fn check_subscribe(
 }
 
 /// Converts and checks the schema that a PRODUCER or SUBSCRIBE command carries.
-fn open_schema(schema: Option<&proto::Schema>) -> Result<ClientSchemaState, RequestError> {
+fn open_schema(schema: Option<&proto::Schema>) -> Result<ClientSchemaCheckState, RequestError> {
     match schema.map(Schema::from_wire) {
-        None => Ok(ClientSchemaState::Absent),
-        Some(Ok(schema)) => Ok(ClientSchemaState::Given(schema)),
+        None => Ok(ClientSchemaCheckState::Absent),
+        Some(Ok(schema)) => Ok(ClientSchemaCheckState::Given(schema)),
         Some(Err(error)) => Err((ServerError::IncompatibleSchema, error.to_string())),
     }
 }

@@ -5,9 +5,9 @@ use vela_codec::{Frame, decode_command};
 use vela_limiter::Kind;
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
-use super::memory::{self, ConnectionCharge};
+use super::memory::{self, ConnectionMemoryCharge};
 use super::{
-    ClientLifecycle, ConnectionStage, Session, authorization, layouts, lookup, rechecks,
+    ClientLifecycleState, ConnectionStage, Session, authorization, layouts, lookup, rechecks,
     scalable_lists, schemas, transactions, unsupported,
 };
 use crate::context::EngineContext;
@@ -120,7 +120,7 @@ impl Session {
 
     /// Completes the handshake: charges the connection's memory to its owner, and sends CONNECTED.
     pub(super) fn connected(&mut self, cx: &mut EngineContext) {
-        match ConnectionCharge::reserve(cx, memory::owner(self, Kind::Connections)) {
+        match ConnectionMemoryCharge::reserve(cx, memory::owner(self, Kind::Connections)) {
             Ok(charge) => self.charge = charge,
             Err(cause) => {
                 return self.refuse_connection(
@@ -160,7 +160,7 @@ impl Session {
     /// A consumer and the route to its topic, unless it is unknown or closing.
     fn consumer(&self, id: u64) -> Option<(ShardRoute, ClientRef)> {
         let client = self.consumers.get(&id)?;
-        (!matches!(client.state, ClientLifecycle::Closing))
+        (!matches!(client.state, ClientLifecycleState::Closing))
             .then(|| (client.route, self.client_ref(client, id)))
     }
 

@@ -2,16 +2,16 @@
 
 use std::net::SocketAddr;
 
-use vela_base::sparse::{BoxedIfNonEmpty, EmptyCollection};
+use vela_base::sparse::{EmptyCollection, LazyBoxedCollection};
 use vela_codec::{Frame, encode};
 use vela_proto::{BaseCommand, ServerError};
 
 use super::peer::RemoteClient;
-use super::rechecks::{self, RequestRechecks};
+use super::rechecks::{self, RequestRecheckTracker};
 use crate::admin::replication;
 use crate::context::{ConnId, EngineContext};
 use crate::message::SessionRef;
-use crate::output::OutBuf;
+use crate::output::OutboundFrameQueue;
 use crate::reply;
 
 /// The stage of a connection's lifecycle, from the handshake to closing.
@@ -51,11 +51,11 @@ pub(super) struct SessionConnection {
     pub(super) long_ack: Option<Box<super::long_ack::LargeAckProgress>>,
     /// LOOKUPs that wait on this core until their shard has an owner.
     pub(super) owner_lookups: u32,
-    pub(super) rechecks: BoxedIfNonEmpty<RequestRechecks>,
+    pub(super) rechecks: LazyBoxedCollection<RequestRecheckTracker>,
     /// Whether the current command is being handled a second time, with fresher metadata, after a
     /// rejection that has already been counted in metrics.
     pub(super) is_repeating: bool,
-    pub(super) out: OutBuf,
+    pub(super) out: OutboundFrameQueue,
     /// Whether the runtime has already been notified that the connection has output to send.
     pub(super) dirty: bool,
 }
@@ -71,9 +71,9 @@ impl SessionConnection {
             held_frame: None,
             long_ack: None,
             owner_lookups: 0,
-            rechecks: BoxedIfNonEmpty::default(),
+            rechecks: LazyBoxedCollection::default(),
             is_repeating: false,
-            out: OutBuf::default(),
+            out: OutboundFrameQueue::default(),
             dirty: false,
         }
     }

@@ -8,11 +8,11 @@ use vela_proto::{ServerError, command_ack::AckType};
 
 use super::long_ack::{LargeAckProgress, SHORT_BYTES};
 use super::rechecks::{self, ClientChosenId};
-use super::{ClientLifecycle, ConnectionStage, ProducerOrConsumer, Session, transactions};
+use super::{ClientLifecycleState, ConnectionStage, Session, SessionClientEntry, transactions};
 use crate::context::EngineContext;
-use crate::lapses::DroppedGuarantee;
+use crate::lapses::DegradationReason;
 use crate::message::{
-    AckedId, ClientRef, EntryDelivery, PublishReceipt, PublishRequest, SendId, SendKind,
+    AckedId, ClientRef, DispatchedEntry, PublishReceipt, PublishRequest, SendId, SendKind,
     ShardRoute, StaticServerError, TopicCommand,
 };
 use crate::subscription::ENTRY_COST;
@@ -41,7 +41,7 @@ impl Session {
             }
             return self.conn.protocol_error(cx);
         };
-        if matches!(client.state, ClientLifecycle::Closing) {
+        if matches!(client.state, ClientLifecycleState::Closing) {
             return self.conn.protocol_error(cx);
         }
         let Ok(entry) = Entry::parse(frame.rest()) else {
@@ -104,7 +104,7 @@ impl Session {
             rechecks::cancel(self, cx, ClientChosenId::Consumer(flow.consumer_id));
         }
         if let Some(client) = self.consumers.get(&flow.consumer_id)
-            && !matches!(client.state, ClientLifecycle::Closing)
+            && !matches!(client.state, ClientLifecycleState::Closing)
         {
             let client_ref = self.client_ref(client, flow.consumer_id);
             cx.post_to_topic(
@@ -128,7 +128,7 @@ impl Session {
         let Some(client) = self.consumers.get(&ack.consumer_id) else {
             return;
         };
-        if matches!(client.state, ClientLifecycle::Closing) {
+        if matches!(client.state, ClientLifecycleState::Closing) {
             return;
         }
         let (client_ref, route) = (self.client_ref(client, ack.consumer_id), client.route);
@@ -194,7 +194,7 @@ impl Session {
         now: Now,
     ) {
         let subject = format_args!("message {at} at {}", self.conn.peer.address);
-        (cx.counters.lapses).report(DroppedGuarantee::DiscardedMessages, subject, now);
+        (cx.counters.lapses).report(DegradationReason::DiscardedMessages, subject, now);
         if !self.conn.peer.returns_permits_after(error) {
             cx.post_to_topic(route, TopicCommand::Discarded { client, at });
         }
@@ -248,7 +248,7 @@ impl Session {
         &mut self,
         cx: &mut EngineContext,
         client: ClientRef,
-        mut run: Vec<EntryDelivery>,
+        mut run: Vec<DispatchedEntry>,
         now: Now,
     ) {
         let Some(consumer) = self.consumers.get_mut(&client.id) else {
@@ -362,7 +362,7 @@ impl Session {
 fn validate_send(
     send: &hot::SendView,
     entry: &Entry<'_>,
-    client: &ProducerOrConsumer,
+    client: &SessionClientEntry,
 ) -> Option<StaticServerError> {
     if send.has_message_id {
         let text = "a SEND may name its message id on a shadow topic only";

@@ -6,8 +6,8 @@
 
 use vela_limiter::Reason;
 
-use super::SessionThrottling;
-use crate::admin::diagnosis::{DiagnosedWait, LimitUsage, WaitReason};
+use super::SessionThrottleState;
+use crate::admin::diagnosis::{LimitUsage, WaitDiagnosis, WaitReason};
 use crate::context::EngineContext;
 use crate::time::Now;
 
@@ -16,7 +16,7 @@ use crate::time::Now;
 const GAP_MS: u64 = 1000;
 
 /// A predicate that tells whether a session is throttled for a particular cause.
-type ThrottlePredicate = fn(&SessionThrottling) -> bool;
+type ThrottlePredicate = fn(&SessionThrottleState) -> bool;
 
 /// The causes of throttling, each with its predicate. [`Reason::PendingBytes`] is split into three
 /// causes, because each has a different remedy.
@@ -27,7 +27,10 @@ static KINDS: [(WaitReason, ThrottlePredicate); 10] = [
     }),
     (WaitReason::FairShare, |h| h.over_share.is_on() || h.window),
     (WaitReason::PublishBuffer, |h| h.pending_bytes.is_on()),
-    (WaitReason::LogBuffer, SessionThrottling::is_held_by_shard),
+    (
+        WaitReason::LogBuffer,
+        SessionThrottleState::is_held_by_shard,
+    ),
     (WaitReason::TopicRate(None), |h| {
         h.is_held(Reason::TopicRate)
     }),
@@ -46,7 +49,7 @@ static KINDS: [(WaitReason, ThrottlePredicate); 10] = [
 /// A period in which a connection was throttled for one cause with only short gaps. Times are
 /// monotonic milliseconds.
 #[derive(Debug, Clone, Copy)]
-struct ThrottleEpisode {
+struct ThrottlePeriod {
     began_ms: u64,
     /// When throttling for this cause last started or stopped (`held` changed), in monotonic
     /// milliseconds.
@@ -54,7 +57,7 @@ struct ThrottleEpisode {
     held: bool,
 }
 
-impl ThrottleEpisode {
+impl ThrottlePeriod {
     fn lasts(&self, now: Now) -> bool {
         self.held || now.ms < self.changed_ms + GAP_MS
     }
@@ -63,12 +66,12 @@ impl ThrottleEpisode {
 /// A connection's most recent period of throttling (episode) for each cause.
 #[derive(Debug, Default)]
 pub(super) struct ThrottleHistory {
-    episodes: [Option<ThrottleEpisode>; KINDS.len()],
+    episodes: [Option<ThrottlePeriod>; KINDS.len()],
     /// Whether the connection is currently throttled for any cause.
     held: bool,
 }
 
-impl SessionThrottling {
+impl SessionThrottleState {
     fn is_held(&self, reason: Reason) -> bool {
         self.throttle.is_held(reason)
     }
@@ -88,7 +91,7 @@ impl SessionThrottling {
             history.held |= held;
             if held != last.is_some_and(|last| last.held) {
                 let running = last.filter(|last| last.lasts(now));
-                *last = Some(ThrottleEpisode {
+                *last = Some(ThrottlePeriod {
                     began_ms: running.map_or(now.ms, |last| last.began_ms),
                     changed_ms: now.ms,
                     held,
@@ -113,7 +116,7 @@ impl SessionThrottling {
         cx: &EngineContext,
         output: usize,
         now: Now,
-    ) -> Vec<DiagnosedWait> {
+    ) -> Vec<WaitDiagnosis> {
         // Throttling that the session inherited from its core at the handshake has not been
         // recorded yet.
         if !self.throttle.may_read() {
@@ -123,10 +126,10 @@ impl SessionThrottling {
         let episodes = self.history.iter().flat_map(|history| &history.episodes);
         let waits = episodes.zip(&KINDS).filter_map(|(episode, (cause, _))| {
             let episode = episode.filter(|episode| episode.lasts(now))?;
-            Some(DiagnosedWait {
+            Some(WaitDiagnosis {
                 since_ms: now.wall_ms_of(episode.began_ms),
                 usage: self.usage(cx, cause, output),
-                ..DiagnosedWait::since(cause.clone(), now.wall_ms_of(episode.changed_ms), now)
+                ..WaitDiagnosis::since(cause.clone(), now.wall_ms_of(episode.changed_ms), now)
             })
         });
         waits.collect()

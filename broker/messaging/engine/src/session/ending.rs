@@ -12,9 +12,9 @@ const CLOSES_PER_TURN: usize = 32;
 
 /// The sessions whose socket is closed, but whose producers and consumers are still being closed.
 #[derive(Default)]
-pub(super) struct EndingSessions(VecDeque<Box<Session>>);
+pub(super) struct ClosingSessionSet(VecDeque<Box<Session>>);
 
-impl EndingSessions {
+impl ClosingSessionSet {
     /// Starts releasing a session's producers, consumers and watches after its socket has closed.
     pub(super) fn begin(&mut self, cx: &mut EngineContext, mut session: Box<Session>) {
         session.conn.begin_closing(cx);

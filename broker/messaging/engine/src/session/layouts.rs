@@ -18,15 +18,15 @@ use super::{
     ConnectionStage, RequestError, Session, SessionConnection, SessionTable, WRITTEN_BELOW, lookup,
     memory,
 };
-use crate::admin::TopicDefinition;
+use crate::admin::TopicCreationSpec;
 use crate::authorization::{Operation, ProtectedResource};
 use crate::context::EngineContext;
 use crate::cost;
-use crate::layout::scalable::{ScalableCreationBlocker, ScalableTopic, name_refusal};
+use crate::layout::scalable::{ScalableTopic, ScalableTopicBlockReason, name_refusal};
 use crate::layout::{
-    ConsumerGroupMember, MemberAssignment, OrdinaryTopicLayout, means_scalable, ordinary,
+    ConsumerGroupMember, MemberAssignment, NonScalableTopicLayout, means_scalable, ordinary,
 };
-use crate::message::{ClientRef, PendingLookup, SessionRef};
+use crate::message::{ClientRef, PendingTopicLookup, SessionRef};
 use crate::metadata::replication;
 use crate::name::TopicName;
 use crate::reply;
@@ -42,7 +42,7 @@ pub(super) const SEGMENTS_PER_UNIT: u32 = 256;
 
 /// A topic whose segment layout a V5 client watches for changes.
 #[derive(Debug)]
-struct FollowedLayout {
+struct WatchedTopicLayout {
     topic: TopicName,
     /// Whether the client addressed the topic as a scalable topic.
     is_scalable: bool,
@@ -52,7 +52,7 @@ struct FollowedLayout {
 /// The segment layouts, consumer groups and lists of scalable topics that a connection watches, by the ids that its client chose.
 #[derive(Debug, Default)]
 pub(super) struct SessionLayoutWatches {
-    followed: BTreeMap<u64, FollowedLayout>,
+    followed: BTreeMap<u64, WatchedTopicLayout>,
     pub(super) watches: BTreeMap<u64, ScalableTopicsWatch>,
     /// The ids of the watches on a namespace's scalable topics that have unsent changes.
     pub(super) changed_lists: BTreeSet<u64>,
@@ -131,7 +131,7 @@ fn follow(
     create: bool,
 ) -> Result<(), RequestError> {
     let topic = ordinary(text)?;
-    OrdinaryTopicLayout::check(&topic)?;
+    NonScalableTopicLayout::check(&topic)?;
     let _charge = admit(session, cx, 2 * topic.as_str().len() as u64)?;
     let (is_scalable, is_partitioned) = (
         means_scalable(text),
@@ -145,13 +145,19 @@ fn follow(
         lookup::find_topic(
             session,
             cx,
-            PendingLookup::Layout(id),
+            PendingTopicLookup::Layout(id),
             topic.clone(),
             create,
         );
     } else if create && !is_partitioned && cx.auto_creates_partitioned(&topic) {
         // The client cannot handle a topic that becomes partitioned only when it is opened.
-        lookup::find_topic(session, cx, PendingLookup::Layout(id), topic.clone(), true);
+        lookup::find_topic(
+            session,
+            cx,
+            PendingTopicLookup::Layout(id),
+            topic.clone(),
+            true,
+        );
     } else {
         let dag = layout_of(
             cx,
@@ -162,7 +168,7 @@ fn follow(
         send_layout(session, cx, id, (&topic, dag));
     }
     cx.followers.add(topic.as_str(), session.conn.me, id);
-    let followed = FollowedLayout {
+    let followed = WatchedTopicLayout {
         topic,
         is_scalable,
         _charge,
@@ -183,7 +189,7 @@ fn layout_of(
     if let Some(scalable) = cx.metadata.scalable(topic) {
         return Ok(scalable.record.dag(topic));
     }
-    let layout = OrdinaryTopicLayout::new(topic.clone(), partitions?);
+    let layout = NonScalableTopicLayout::new(topic.clone(), partitions?);
     if is_scalable {
         let (name, path) = (topic.scalable(), topic.path());
         let text = format!(
@@ -201,7 +207,7 @@ pub(super) fn creation(
     cx: &EngineContext,
     id: u64,
     now: Now,
-) -> Option<Result<TopicDefinition, RequestError>> {
+) -> Option<Result<TopicCreationSpec, RequestError>> {
     let topic = &session
         .layouts
         .followed
@@ -216,7 +222,7 @@ pub(super) fn creation(
         cx.settings.scalable_topic_entry_bucket_budget,
         now.wall_ms,
     );
-    Some(Ok(TopicDefinition::Scalable(record.write())))
+    Some(Ok(TopicCreationSpec::Scalable(record.write())))
 }
 
 fn creation_refusal(cx: &EngineContext, topic: &TopicName) -> Option<String> {
@@ -224,11 +230,11 @@ fn creation_refusal(cx: &EngineContext, topic: &TopicName) -> Option<String> {
     let namespace = cx.metadata.namespace(topic.namespace());
     let format = cx.format.unwrap_or_default();
     let obstacle = if let Err(too_old) = format.require(Feature::ScalableTopics) {
-        ScalableCreationBlocker::Upgrade(too_old)
+        ScalableTopicBlockReason::Upgrade(too_old)
     } else if targets.next().is_some() {
-        ScalableCreationBlocker::Replication
+        ScalableTopicBlockReason::Replication
     } else if namespace.is_some_and(|it| it.migration.is_some()) {
-        ScalableCreationBlocker::Migration
+        ScalableTopicBlockReason::Migration
     } else {
         return None;
     };
@@ -273,7 +279,7 @@ pub(super) fn found(
     id: u64,
     partitions: Result<Option<u32>, RequestError>,
 ) {
-    let Some(FollowedLayout {
+    let Some(WatchedTopicLayout {
         topic, is_scalable, ..
     }) = session.layouts.followed.get(&id)
     else {
@@ -319,15 +325,15 @@ pub(super) fn unfollow(session: &mut Session, cx: &mut EngineContext, id: u64) {
         layouts.changed.remove(&id);
         layouts.followed.remove(&id)
     });
-    if let Some(FollowedLayout { topic, .. }) = followed {
+    if let Some(WatchedTopicLayout { topic, .. }) = followed {
         cx.followers.remove(topic.as_str(), session.conn.me, id);
-        session.lookups.remove(&PendingLookup::Layout(id));
+        session.lookups.remove(&PendingTopicLookup::Layout(id));
     }
 }
 
 /// Stops watching all segment layouts and leaves all consumer groups, when the session ends.
 pub(super) fn close_all(session: &mut Session, cx: &mut EngineContext) {
-    while let Some((id, FollowedLayout { topic, .. })) = session
+    while let Some((id, WatchedTopicLayout { topic, .. })) = session
         .layouts
         .change(|layouts| layouts.followed.pop_first())
     {
@@ -360,7 +366,7 @@ pub(super) fn send_updates(
             .layouts
             .change(|layouts| layouts.changed.pop_first())
         {
-            let Some(FollowedLayout {
+            let Some(WatchedTopicLayout {
                 topic, is_scalable, ..
             }) = session.layouts.followed.get(&id)
             else {

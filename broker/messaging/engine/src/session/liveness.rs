@@ -23,7 +23,7 @@ use crate::context::EngineContext;
 use crate::contract::SocketReadMode;
 use crate::message::{CoreMessage, LivenessProbeRequester, ShardMessage};
 use crate::time::Now;
-use vela_base::sparse::BoxedIfNonEmpty;
+use vela_base::sparse::LazyBoxedCollection;
 
 /// Number of keep-alive intervals without a frame after which a rate-limited connection is subject
 /// to the keep-alive timeout again. By default that is five minutes, ten times the clients' default
@@ -39,11 +39,11 @@ const EXCUSES_MS: u64 = 500;
 
 /// The keep-alive and liveness probe state of one connection. Times are monotonic milliseconds.
 #[derive(Debug)]
-pub(super) struct ConnectionLiveness {
+pub(super) struct ConnectionKeepAliveState {
     next_keep_alive: u64,
     /// Whether a keep-alive PING is unanswered although the broker was reading the socket.
     pinged: bool,
-    probes: BoxedIfNonEmpty<Vec<LivenessProbe>>,
+    probes: LazyBoxedCollection<Vec<LivenessProbe>>,
     /// The last time that the client showed a sign of life, such as a frame.
     last_alive: u64,
     /// The last time that the keep-alive timeout was waived because the broker was not reading the
@@ -113,13 +113,13 @@ pub(super) fn probe(
     Some(deadline)
 }
 
-impl ConnectionLiveness {
+impl ConnectionKeepAliveState {
     /// Creates the liveness state of a newly accepted connection.
     pub(super) fn new(cx: &EngineContext, now: Now) -> Self {
         Self {
             next_keep_alive: now.ms + interval_ms(cx).unwrap_or(0),
             pinged: false,
-            probes: BoxedIfNonEmpty::default(),
+            probes: LazyBoxedCollection::default(),
             last_alive: now.ms,
             excused: None,
         }

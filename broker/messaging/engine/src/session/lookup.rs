@@ -6,15 +6,16 @@ use super::{RequestError, Session, SessionConnection, SessionTable, addresses, l
 use crate::TOO_MANY;
 use crate::admin::transactions::COORDINATORS;
 use crate::admin::{
-    AdminResponse, AutoCreatingLookup, InternalAdminCaller, TopicDefinition, TopicRequest,
+    AdminResponse, AutoCreatingLookup, InternalAdminCaller, TopicCreationSpec, TopicRequest,
 };
 use crate::context::EngineContext;
 use crate::cost;
 use crate::layout::ordinary;
 use crate::message::{
-    ClusterTaskMessage, FindTopicResponse, OwnerLookup, PendingLookup, ShardId, ShardMessage,
+    ClusterTaskMessage, FindTopicResponse, PendingOwnerLookup, PendingTopicLookup, ShardId,
+    ShardMessage,
 };
-use crate::metadata::{PartitionCheck, footprint, may_be_partitioned};
+use crate::metadata::{PartitionNameCheckResult, footprint, may_be_partitioned};
 use crate::name::TopicName;
 use crate::reply;
 use crate::time::Now;
@@ -38,7 +39,7 @@ pub(super) fn partitioned_metadata(
     cx: &mut EngineContext,
     request: &proto::CommandPartitionedTopicMetadata,
 ) {
-    let lookup = PendingLookup::Partitions(request.request_id);
+    let lookup = PendingTopicLookup::Partitions(request.request_id);
     let name = TopicName::parse_public(&request.topic)
         .map_err(|e| (ServerError::InvalidTopicName, e.to_string()));
     let name = match name.and_then(|name| check_namespace(cx, &name).map(|()| name)) {
@@ -51,19 +52,21 @@ pub(super) fn partitioned_metadata(
         } else {
             0
         }),
-        PartitionCheck::IsPartitioned => Ok(cx.metadata.partitions(name.base()).unwrap_or(0)),
-        PartitionCheck::Partition => Ok(0),
+        PartitionNameCheckResult::IsPartitioned => {
+            Ok(cx.metadata.partitions(name.base()).unwrap_or(0))
+        }
+        PartitionNameCheckResult::Partition => Ok(0),
         // The partition is being added. Another broker may already have the new partition count,
         // and have told the client.
-        PartitionCheck::Beyond if let Some(text) = cx.metadata.closed(&name) => {
+        PartitionNameCheckResult::Beyond if let Some(text) = cx.metadata.closed(&name) => {
             Err((ServerError::MetadataError, text))
         }
-        PartitionCheck::Beyond => {
+        PartitionNameCheckResult::Beyond => {
             let text = format!("{name} is beyond the last partition of {}", name.base());
             Err((ServerError::TopicNotFound, text))
         }
-        PartitionCheck::Plain if cx.metadata.is_scalable(&name) => Ok(0),
-        PartitionCheck::Plain | PartitionCheck::NotPartitioned => {
+        PartitionNameCheckResult::Plain if cx.metadata.is_scalable(&name) => Ok(0),
+        PartitionNameCheckResult::Plain | PartitionNameCheckResult::NotPartitioned => {
             let creation = cx.auto_creation(&name);
             let auto = request.metadata_auto_creation_enabled.unwrap_or(true) && creation.allowed;
             if !auto || (creation.partitions > 0 && may_be_partitioned(&name)) {
@@ -80,7 +83,7 @@ pub(super) fn partitioned_metadata(
 pub(super) fn find_topic(
     session: &mut Session,
     cx: &mut EngineContext,
-    lookup: PendingLookup,
+    lookup: PendingTopicLookup,
     topic: TopicName,
     create: bool,
 ) {
@@ -99,18 +102,18 @@ pub(super) fn find_topic(
 fn answer_partitions(
     session: &mut Session,
     cx: &mut EngineContext,
-    lookup: PendingLookup,
+    lookup: PendingTopicLookup,
     answer: Result<u32, RequestError>,
 ) {
     match lookup {
-        PendingLookup::Partitions(request_id) => {
+        PendingTopicLookup::Partitions(request_id) => {
             let answer = match answer {
                 Ok(count) => reply::partitions(request_id, count),
                 Err((error, text)) => reply::partitions_failed(request_id, error, text),
             };
             session.conn.send(cx, &answer);
         }
-        PendingLookup::Layout(id) => layouts::found(session, cx, id, answer.map(Some)),
+        PendingTopicLookup::Layout(id) => layouts::found(session, cx, id, answer.map(Some)),
     }
 }
 
@@ -121,14 +124,14 @@ fn definition(
     cx: &EngineContext,
     found: &FindTopicResponse,
     now: Now,
-) -> Result<(TopicDefinition, Option<u32>), RequestError> {
+) -> Result<(TopicCreationSpec, Option<u32>), RequestError> {
     let scalable = match found.lookup {
-        PendingLookup::Layout(id) => layouts::creation(session, cx, id, now).transpose()?,
-        PendingLookup::Partitions(_) => None,
+        PendingTopicLookup::Layout(id) => layouts::creation(session, cx, id, now).transpose()?,
+        PendingTopicLookup::Partitions(_) => None,
     };
     let count = cx.auto_creation(&found.topic).partitions.max(1);
     let partitions = scalable.is_none().then_some(count);
-    let definition = scalable.unwrap_or_else(|| TopicDefinition::Partitioned(count.to_string()));
+    let definition = scalable.unwrap_or_else(|| TopicCreationSpec::Partitioned(count.to_string()));
     let (key, value) = definition.entry(&found.topic);
     footprint::admit(&cx.account, &key, None, &value).map_err(cost::refusal)?;
     Ok((definition, partitions))
@@ -136,10 +139,10 @@ fn definition(
 
 /// Returns whether a lookup is still wanted. The client may have closed the id of a
 /// SCALABLE_TOPIC_LOOKUP, and reused it for another topic, while the lookup was in progress.
-fn is_current(session: &Session, lookup: PendingLookup, topic: &str) -> bool {
+fn is_current(session: &Session, lookup: PendingTopicLookup, topic: &str) -> bool {
     match lookup {
-        PendingLookup::Partitions(_) => true,
-        PendingLookup::Layout(id) => layouts::follows(session, id, topic),
+        PendingTopicLookup::Partitions(_) => true,
+        PendingTopicLookup::Layout(id) => layouts::follows(session, id, topic),
     }
 }
 
@@ -153,7 +156,7 @@ pub(super) fn find_broker(
         Ok(checked) => checked,
         Err((error, text)) => return conn.send(cx, &reply::lookup_failed(request_id, error, text)),
     };
-    let lookup = OwnerLookup {
+    let lookup = PendingOwnerLookup {
         session: conn.me,
         request_id,
         shard,
@@ -184,7 +187,7 @@ fn check_lookup(
 fn owner_of(
     conn: &SessionConnection,
     cx: &EngineContext,
-    lookup: &OwnerLookup,
+    lookup: &PendingOwnerLookup,
 ) -> Option<BaseCommand> {
     if let Some(text) = cx.routing.stuck_refusal(lookup.shard) {
         return Some(reply::lookup_failed(
@@ -218,7 +221,7 @@ impl SessionTable {
     pub(crate) fn name_owner(
         &mut self,
         cx: &mut EngineContext,
-        lookup: &OwnerLookup,
+        lookup: &PendingOwnerLookup,
         give_up: bool,
     ) -> bool {
         let Some(Session { conn, .. }) = self.find(lookup.session) else {

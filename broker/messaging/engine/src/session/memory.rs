@@ -45,9 +45,9 @@ fn may_decode_long(conn: &mut SessionConnection, cx: &mut EngineContext, length:
 /// The memory charges for a connection's session and socket. This takes a third of the space of two
 /// [`Charge`]s.
 #[derive(Default)]
-pub(super) struct ConnectionCharge(Option<(Account, Owner)>);
+pub(super) struct ConnectionMemoryCharge(Option<(Account, Owner)>);
 
-impl ConnectionCharge {
+impl ConnectionMemoryCharge {
     /// Reserves the memory of a connection, charged to `owner`. Until the handshake ends, the
     /// broker itself is charged.
     pub(super) fn reserve(cx: &EngineContext, owner: Owner) -> Result<Self, OutOfMemory> {
@@ -59,7 +59,7 @@ impl ConnectionCharge {
     }
 }
 
-impl Drop for ConnectionCharge {
+impl Drop for ConnectionMemoryCharge {
     fn drop(&mut self) {
         if let Some((account, owner)) = &self.0 {
             account.remove(Kind::Connections, *owner, cost::CONNECTION);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use vela_proto::BaseCommand;
 
 use super::memory::evict;
-use super::throttling::AnsweredSends;
+use super::throttling::CompletedSendTotals;
 use super::{Session, SessionTable, liveness, transactions};
 use crate::admin::AdminResponse;
 use crate::context::EngineContext;
@@ -136,7 +136,7 @@ impl SessionTable {
         run: &[PublishReceipt],
         now: Now,
     ) {
-        let answered = AnsweredSends::all(run.iter().map(|receipt| &receipt.send));
+        let answered = CompletedSendTotals::all(run.iter().map(|receipt| &receipt.send));
         cx.release_pending_bytes(answered.bytes);
         self.check_pending_bytes(cx, now);
         let Some(session) = self.find(client.session) else {
@@ -169,7 +169,7 @@ impl SessionTable {
         };
         respond(session, cx);
         session.conn.mark_output_pending(cx);
-        session.sends_answered(cx, AnsweredSends::all([&send]), now);
+        session.sends_answered(cx, CompletedSendTotals::all([&send]), now);
     }
 
     fn reply(

@@ -45,20 +45,20 @@ use vela_codec::{Frame, encode};
 use vela_limiter::Charge;
 use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
-use self::authentication::SessionAuthentication;
+use self::authentication::SessionAuthState;
 use self::connection::{ConnectionStage, SessionConnection};
 use self::layouts::SessionLayoutWatches;
-use self::liveness::ConnectionLiveness;
+use self::liveness::ConnectionKeepAliveState;
 pub(super) use self::sessions::SessionTable;
-use self::throttling::SessionThrottling;
-use self::topic_lists::SessionTopicLists;
-use self::traffic::DominantCoreTracker;
+use self::throttling::SessionThrottleState;
+use self::topic_lists::SessionTopicListState;
+use self::traffic::SessionAffinityTracker;
 use super::context::EngineContext;
-use super::message::{ClientRef, PendingLookup, SessionRef, ShardRoute};
+use super::message::{ClientRef, PendingTopicLookup, SessionRef, ShardRoute};
 use super::name::{TopicDomain, TopicName};
 use super::reply;
 use super::time::Now;
-use vela_base::sparse::BoxedIfNonEmpty;
+use vela_base::sparse::LazyBoxedCollection;
 
 /// Pending output, in bytes, below which deliveries still in the buffer count as written to the
 /// socket, so that their consumers may be sent more.
@@ -68,7 +68,7 @@ const WRITTEN_BELOW: usize = 128 << 10;
 type RequestError = (ServerError, String);
 
 #[derive(Debug)]
-enum ClientLifecycle {
+enum ClientLifecycleState {
     /// The topic has not yet answered PRODUCER or SUBSCRIBE. Later commands are forwarded to the
     /// topic in order.
     Opening,
@@ -101,7 +101,7 @@ impl OpenedProducerInfo {
 
 /// A producer or consumer of a session.
 #[derive(Debug)]
-struct ProducerOrConsumer {
+struct SessionClientEntry {
     incarnation: u32,
     route: ShardRoute,
     /// The client's topic is non-persistent.
@@ -112,14 +112,14 @@ struct ProducerOrConsumer {
     unwritten: u32,
     /// A producer's name as it was sent, if that is not valid UTF-8. Responses repeat it.
     sent_name: Option<Bytes>,
-    authorized: Option<Box<revocation::ClientAuthorization>>,
-    state: ClientLifecycle,
+    authorized: Option<Box<revocation::ClientAuthorizationInfo>>,
+    state: ClientLifecycleState,
     charge: Charge,
 }
 
 /// A session's producers or consumers by id. Values are boxed because a B-tree node has space for
 /// eleven, and most connections have only one.
-type SessionClients = BTreeMap<u64, Box<ProducerOrConsumer>>;
+type SessionClientMap = BTreeMap<u64, Box<SessionClientEntry>>;
 
 /// A producer that the broker closed.
 #[derive(Copy, Clone, Debug)]
@@ -131,10 +131,10 @@ struct BrokerClosedProducer {
     open_again: bool,
 }
 
-impl ProducerOrConsumer {
+impl SessionClientEntry {
     /// Creates the state of a producer or consumer whose open request is being sent to its topic.
     fn opening(cx: &EngineContext, client: ClientRef, topic: &TopicName, charge: Charge) -> Self {
-        ProducerOrConsumer {
+        SessionClientEntry {
             incarnation: client.incarnation,
             route: cx.route_for_new_client(topic),
             non_persistent: topic.domain() == TopicDomain::NonPersistent,
@@ -142,7 +142,7 @@ impl ProducerOrConsumer {
             unwritten: 0,
             sent_name: None,
             authorized: None,
-            state: ClientLifecycle::Opening,
+            state: ClientLifecycleState::Opening,
             charge,
         }
     }
@@ -150,13 +150,13 @@ impl ProducerOrConsumer {
     /// Marks the producer or consumer as closing, and returns the route to its shard and its
     /// reference. `None` if it was closing already.
     fn begin_close(&mut self, session: SessionRef, id: u64) -> Option<(ShardRoute, ClientRef)> {
-        let before = std::mem::replace(&mut self.state, ClientLifecycle::Closing);
+        let before = std::mem::replace(&mut self.state, ClientLifecycleState::Closing);
         let client = ClientRef {
             session,
             incarnation: self.incarnation,
             id,
         };
-        (!matches!(before, ClientLifecycle::Closing)).then_some((self.route, client))
+        (!matches!(before, ClientLifecycleState::Closing)).then_some((self.route, client))
     }
 }
 
@@ -164,48 +164,48 @@ impl ProducerOrConsumer {
 struct Session {
     conn: SessionConnection,
     /// The authentication state; `None` if authentication is disabled.
-    authentication: Option<Box<SessionAuthentication>>,
-    producers: SessionClients,
-    consumers: SessionClients,
+    authentication: Option<Box<SessionAuthState>>,
+    producers: SessionClientMap,
+    consumers: SessionClientMap,
     /// Producers that the broker has closed. SENDs that race with the CLOSE_PRODUCER are dropped
     /// for a while.
-    closed_by_broker: BoxedIfNonEmpty<BTreeMap<u64, BrokerClosedProducer>>,
+    closed_by_broker: LazyBoxedCollection<BTreeMap<u64, BrokerClosedProducer>>,
     next_incarnation: u32,
     /// Consumers with delivered bytes that are not yet written to the socket. Some may have been closed since.
     unwritten: Vec<u64>,
-    holds: SessionThrottling,
-    liveness: ConnectionLiveness,
+    holds: SessionThrottleState,
+    liveness: ConnectionKeepAliveState,
     /// Lookups that wait for a topic's shard, and whether each may create a missing topic.
-    lookups: BoxedIfNonEmpty<BTreeMap<PendingLookup, bool>>,
+    lookups: LazyBoxedCollection<BTreeMap<PendingTopicLookup, bool>>,
     /// Whether a schema request is pending. Further frames wait for its response, because that
     /// response may be large.
     awaits_schema: bool,
-    layouts: BoxedIfNonEmpty<SessionLayoutWatches>,
-    topic_lists: SessionTopicLists,
+    layouts: LazyBoxedCollection<SessionLayoutWatches>,
+    topic_lists: SessionTopicListState,
     transactions: Option<Box<transactions::PendingTxnCommands>>,
-    traffic: DominantCoreTracker,
-    charge: memory::ConnectionCharge,
+    traffic: SessionAffinityTracker,
+    charge: memory::ConnectionMemoryCharge,
 }
 
 impl Session {
-    fn new(conn: SessionConnection, liveness: ConnectionLiveness) -> Self {
+    fn new(conn: SessionConnection, liveness: ConnectionKeepAliveState) -> Self {
         Session {
             conn,
             authentication: None,
             producers: BTreeMap::new(),
             consumers: BTreeMap::new(),
-            closed_by_broker: BoxedIfNonEmpty::default(),
+            closed_by_broker: LazyBoxedCollection::default(),
             next_incarnation: 0,
             unwritten: Vec::new(),
-            holds: SessionThrottling::new(),
+            holds: SessionThrottleState::new(),
             liveness,
-            lookups: BoxedIfNonEmpty::default(),
+            lookups: LazyBoxedCollection::default(),
             awaits_schema: false,
-            layouts: BoxedIfNonEmpty::default(),
-            topic_lists: SessionTopicLists::default(),
+            layouts: LazyBoxedCollection::default(),
+            topic_lists: SessionTopicListState::default(),
             transactions: None,
-            traffic: DominantCoreTracker::default(),
-            charge: memory::ConnectionCharge::default(),
+            traffic: SessionAffinityTracker::default(),
+            charge: memory::ConnectionMemoryCharge::default(),
         }
     }
 
@@ -218,7 +218,7 @@ impl Session {
         }
     }
 
-    fn client_ref(&self, client: &ProducerOrConsumer, id: u64) -> ClientRef {
+    fn client_ref(&self, client: &SessionClientEntry, id: u64) -> ClientRef {
         ClientRef {
             session: self.conn.me,
             incarnation: client.incarnation,

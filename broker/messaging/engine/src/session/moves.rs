@@ -22,7 +22,7 @@ use crate::message::{
 use crate::time::Now;
 
 /// A session in transit between two cores.
-struct MovingSession {
+struct SessionTransferState {
     session: Box<Session>,
     socket: SessionMovePayload,
     to: CoreId,
@@ -39,8 +39,8 @@ struct MovingSession {
 /// A core's state about sessions that are moving or have moved. Each map has at most one entry per
 /// session.
 #[derive(Default)]
-pub(super) struct SessionMoves {
-    leaving: BTreeMap<SessionRef, MovingSession>,
+pub(super) struct SessionMoveTracker {
+    leaving: BTreeMap<SessionRef, SessionTransferState>,
     /// The sessions that have moved here, and their connections on this core.
     arrived: FxHashMap<SessionRef, ConnId>,
     /// Sessions that moved here and have ended, with the bytes of their unanswered SENDs. The
@@ -51,7 +51,7 @@ pub(super) struct SessionMoves {
     emigrants: BTreeMap<SessionRef, SessionInfo>,
 }
 
-impl SessionMoves {
+impl SessionMoveTracker {
     /// The connection of a session that has moved here.
     pub(super) fn conn_of(&self, session: SessionRef) -> Option<ConnId> {
         self.arrived.get(&session).copied()
@@ -137,7 +137,7 @@ pub(crate) fn begin(
     }
     cx.release_pending_bytes(session.holds.unanswered);
     session.holds.throttle.count_out(&mut cx.counters.holds);
-    let traveller = MovingSession {
+    let traveller = SessionTransferState {
         session,
         socket,
         to,
@@ -187,7 +187,7 @@ pub(crate) fn step(
 
 /// Counts one core's confirmation that it has paused its messages to a moving session, and sends
 /// the session to its new core after the last confirmation.
-fn paused(moves: &mut SessionMoves, cx: &mut EngineContext, session: SessionRef) {
+fn paused(moves: &mut SessionMoveTracker, cx: &mut EngineContext, session: SessionRef) {
     let Some(traveller) = moves.leaving.get_mut(&session) else {
         return broken!("a core has paused for {session:?}, which is not leaving");
     };
@@ -210,7 +210,12 @@ fn resume(cx: &mut EngineContext, session: SessionRef, on: CoreId) {
     }
 }
 
-fn arrive(sessions: &mut SessionTable, cx: &mut EngineContext, traveller: MovingSession, now: Now) {
+fn arrive(
+    sessions: &mut SessionTable,
+    cx: &mut EngineContext,
+    traveller: SessionTransferState,
+    now: Now,
+) {
     let me = traveller.session.conn.me;
     let conn = sessions.insert(|conn| {
         let mut session = traveller.session;

@@ -8,7 +8,7 @@
 use vela_limiter::{Latch, Reason};
 use vela_proto::base_command::Type;
 
-use super::throttling::SessionThrottling;
+use super::throttling::SessionThrottleState;
 use crate::context::EngineContext;
 use crate::time::Now;
 
@@ -28,16 +28,16 @@ pub(super) fn limit(cx: &EngineContext) -> usize {
 }
 
 #[derive(Default, Debug)]
-pub(super) struct OutboundBackpressure {
+pub(super) struct OutboundBackpressureState {
     full: Latch,
     /// Whether the socket was unwritable at the last write attempt.
     pub(super) blocked: bool,
     /// When the socket became unwritable, in wrapping monotonic milliseconds.
     blocked_at: u32,
-    cooldown: Option<Box<RequestCooldown>>,
+    cooldown: Option<Box<RequestCooldownState>>,
 }
 
-impl OutboundBackpressure {
+impl OutboundBackpressureState {
     pub(super) fn block(&mut self, now: Now) {
         if !std::mem::replace(&mut self.blocked, true) {
             self.blocked_at = now.ms as u32;
@@ -60,7 +60,7 @@ impl OutboundBackpressure {
 /// The PIP-434 cooldown, which rate-limits a client's requests after it resumes reading. Times are
 /// monotonic milliseconds.
 #[derive(Debug, Default)]
-struct RequestCooldown {
+struct RequestCooldownState {
     until: u64,
     /// The end of the cooldown's current rate limit period.
     period_end: u64,
@@ -69,7 +69,7 @@ struct RequestCooldown {
     pause: Latch,
 }
 
-impl SessionThrottling {
+impl SessionThrottleState {
     /// Returns whether the session is throttled because its client does not read the output.
     pub(super) fn is_choked(&self) -> bool {
         self.throttle.is_held(Reason::OutboundFull)

@@ -56,7 +56,7 @@ struct RecheckableRequest {
     frame: Option<(Frame, Charge)>,
 }
 
-struct WithheldRejection {
+struct DeferredRequestRejection {
     request: RecheckableRequest,
     refusal: RequestError,
     /// The number of the metadata cache synchronization that must finish before the rejected
@@ -66,17 +66,17 @@ struct WithheldRejection {
 
 /// The requests of one connection that are handled again with fresh metadata if they are rejected.
 #[derive(Default)]
-pub(super) struct RequestRechecks {
+pub(super) struct RequestRecheckTracker {
     /// The pending requests, keyed by the id of their response.
     unanswered: BTreeMap<ClientChosenId, RecheckableRequest>,
     /// Maps each producer, consumer or watcher being opened to its request's key in `unanswered`.
     by_subject: BTreeMap<ClientChosenId, ClientChosenId>,
     /// The rejected requests that wait for this broker's metadata cache to catch up with the store,
     /// oldest first.
-    withheld: VecDeque<WithheldRejection>,
+    withheld: VecDeque<DeferredRequestRejection>,
 }
 
-impl EmptyCollection for RequestRechecks {
+impl EmptyCollection for RequestRecheckTracker {
     const EMPTY: &'static Self = &Self {
         unanswered: BTreeMap::new(),
         by_subject: BTreeMap::new(),
@@ -88,7 +88,7 @@ impl EmptyCollection for RequestRechecks {
     }
 }
 
-impl RequestRechecks {
+impl RequestRecheckTracker {
     #[inline]
     pub(super) fn has_withheld(&self) -> bool {
         !self.withheld.is_empty()
@@ -347,7 +347,7 @@ pub(super) fn withholds(
             refuse_unconfirmed(conn, cx, &request, (error, text.into()), "is overloaded");
             return true;
         }
-        let withheld = WithheldRejection {
+        let withheld = DeferredRequestRejection {
             request,
             // Truncate the error message, which can quote a name of any length.
             refusal: (error, text.chars().take(400).collect()),
@@ -394,7 +394,12 @@ pub(super) fn answer_due(session: &mut Session, cx: &mut EngineContext, now: Now
     }
 }
 
-fn answer(session: &mut Session, cx: &mut EngineContext, withheld: WithheldRejection, now: Now) {
+fn answer(
+    session: &mut Session,
+    cx: &mut EngineContext,
+    withheld: DeferredRequestRejection,
+    now: Now,
+) {
     let mut request = withheld.request;
     match request.frame.take() {
         Some((frame, _)) if cx.metadata_sync.has_succeeded(withheld.round) => {

@@ -4,7 +4,7 @@
 use vela_proto::ServerError;
 
 use super::authorization::{check_and_record, permits};
-use super::{ClientLifecycle, ProducerOrConsumer, Session, SessionClients};
+use super::{ClientLifecycleState, Session, SessionClientEntry, SessionClientMap};
 use crate::authorization::{Operation, ProtectedResource};
 use crate::context::EngineContext;
 use crate::keys::{SessionKey, SlotKey, SlotTable};
@@ -19,7 +19,7 @@ const CHECKS_PER_TURN: usize = 1024;
 /// The operation and resource that a producer or consumer was authorized for, kept so they can be
 /// checked again.
 #[derive(Debug)]
-pub(super) struct ClientAuthorization {
+pub(super) struct ClientAuthorizationInfo {
     operation: Operation,
     topic: TopicName,
     subscription: Option<Box<str>>,
@@ -27,7 +27,7 @@ pub(super) struct ClientAuthorization {
     request_id: u64,
 }
 
-impl ClientAuthorization {
+impl ClientAuthorizationInfo {
     /// Whether the client was admitted as the replicator of another cluster.
     pub(super) fn replicates(&self) -> bool {
         matches!(self.operation, Operation::Replicate)
@@ -152,15 +152,15 @@ fn watched(session: &Session) -> impl Iterator<Item = (Operation, ProtectedResou
 fn revoked(
     session: &Session,
     cx: &mut EngineContext,
-    clients: &SessionClients,
+    clients: &SessionClientMap,
     now: Now,
 ) -> Vec<RevokedClient> {
-    let mut check = |id: u64, client: &ProducerOrConsumer| {
+    let mut check = |id: u64, client: &SessionClientEntry| {
         let authorized = client.authorized.as_ref()?;
         let unanswered = match client.state {
-            ClientLifecycle::Opening => Some(authorized.request_id),
-            ClientLifecycle::Open(_) => None,
-            ClientLifecycle::Closing => return None,
+            ClientLifecycleState::Opening => Some(authorized.request_id),
+            ClientLifecycleState::Open(_) => None,
+            ClientLifecycleState::Closing => return None,
         };
         let resource =
             ProtectedResource::topic(&authorized.topic, authorized.subscription.as_deref());

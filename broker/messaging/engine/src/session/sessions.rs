@@ -6,9 +6,9 @@ use vela_codec::{Frame, hot};
 use vela_limiter::Owner;
 use vela_proto::ServerError;
 
-use super::liveness::{self, ConnectionLiveness};
-use super::memory::ConnectionCharge;
-use super::moves::SessionMoves;
+use super::liveness::{self, ConnectionKeepAliveState};
+use super::memory::ConnectionMemoryCharge;
+use super::moves::SessionMoveTracker;
 use super::timers::SessionTimers;
 use super::turns::{self, SessionWorkQueues};
 use super::{ConnectionStage, Session, SessionConnection};
@@ -18,7 +18,7 @@ use crate::context::{ConnId, EngineContext};
 use crate::contract::SocketReadMode;
 use crate::keys::{SessionKey, SlotKey, SlotTable};
 use crate::message::{ClientRef, SessionRef, ShardRoute};
-use crate::output::OutBuf;
+use crate::output::OutboundFrameQueue;
 use crate::time::Now;
 use vela_base::invariant::broken;
 
@@ -36,7 +36,7 @@ pub(crate) struct SessionTable {
     /// and authentication. An obsolete timer fires without effect.
     pub(super) timers: SessionTimers,
     pub(super) turns: SessionWorkQueues,
-    pub(super) moves: SessionMoves,
+    pub(super) moves: SessionMoveTracker,
 }
 
 impl SessionTable {
@@ -118,10 +118,10 @@ impl SessionTable {
                 generation,
             };
             let conn = SessionConnection::new(me, peer, local);
-            Box::new(Session::new(conn, ConnectionLiveness::new(cx, now)))
+            Box::new(Session::new(conn, ConnectionKeepAliveState::new(cx, now)))
         });
         let session = &mut self.sessions[conn_id.key()];
-        match ConnectionCharge::reserve(cx, Owner::BROKER) {
+        match ConnectionMemoryCharge::reserve(cx, Owner::BROKER) {
             Ok(charge) => session.charge = charge,
             Err(cause) => {
                 session.refuse_connection(cx, ServerError::ServiceNotReady, &cause.to_string())
@@ -134,7 +134,7 @@ impl SessionTable {
     }
 
     #[inline]
-    pub(crate) fn output(&mut self, conn_id: ConnId) -> Option<&mut OutBuf> {
+    pub(crate) fn output(&mut self, conn_id: ConnId) -> Option<&mut OutboundFrameQueue> {
         self.get(conn_id).map(|session| &mut session.conn.out)
     }
 

@@ -12,18 +12,18 @@ use vela_proto::base_command::Type;
 
 use super::diagnosis::ThrottleHistory;
 use super::lookup::MAX_LOOKUPS;
-use super::outbound::OutboundBackpressure;
+use super::outbound::OutboundBackpressureState;
 use super::{ConnectionStage, Session, SessionTable};
 use crate::context::{ConnId, EngineContext};
 use crate::contract::SocketReadMode;
 use crate::message::{SendId, SessionRef};
-use crate::settings::PublishPacing;
+use crate::settings::PublishThrottleMode;
 use crate::time::Now;
 use vela_base::invariant::subtract;
 
 /// The throttling state of one session, and the counters that drive it.
 #[derive(Default, Debug)]
-pub(super) struct SessionThrottling {
+pub(super) struct SessionThrottleState {
     pub(super) throttle: Throttle,
     pending_requests: Latch,
     pub(super) pending_bytes: Latch,
@@ -36,7 +36,7 @@ pub(super) struct SessionThrottling {
     pub(super) unanswered: u64,
     /// The second in which the session last published.
     published: u32,
-    pub(super) outbound: OutboundBackpressure,
+    pub(super) outbound: OutboundBackpressureState,
     /// The runtime does not read the socket for lack of memory.
     pub(super) memory: bool,
     /// Whether the runtime has paused reading because the core's limit on unanswered SEND bytes
@@ -53,11 +53,11 @@ pub(super) struct SessionThrottling {
     pub(super) reading: bool,
 }
 
-impl SessionThrottling {
+impl SessionThrottleState {
     pub(super) fn new() -> Self {
-        SessionThrottling {
+        SessionThrottleState {
             reading: true,
-            ..SessionThrottling::default()
+            ..SessionThrottleState::default()
         }
     }
 
@@ -103,9 +103,9 @@ impl SessionThrottling {
     pub(super) fn sends_answered(
         &mut self,
         cx: &mut EngineContext,
-        answered: AnsweredSends,
+        answered: CompletedSendTotals,
     ) -> bool {
-        let AnsweredSends {
+        let CompletedSendTotals {
             sends,
             non_persistent,
             bytes,
@@ -166,14 +166,14 @@ impl SessionThrottling {
 
 /// The totals of a batch of answered SENDs.
 #[derive(Copy, Clone, Default, Debug)]
-pub(super) struct AnsweredSends {
+pub(super) struct CompletedSendTotals {
     sends: u32,
     /// The answered SENDs that went to non-persistent topics.
     non_persistent: u32,
     pub(super) bytes: u64,
 }
 
-impl AnsweredSends {
+impl CompletedSendTotals {
     #[inline]
     pub(super) fn all<'a>(sends: impl IntoIterator<Item = &'a SendId>) -> Self {
         let mut sum = Self::default();
@@ -203,11 +203,11 @@ impl Session {
 
     /// Does the session take the next frame?
     #[inline]
-    pub(super) fn wants_frames(&self, pacing: PublishPacing) -> bool {
+    pub(super) fn wants_frames(&self, pacing: PublishThrottleMode) -> bool {
         self.conn.stage.takes_frames()
             && self.conn.held_frame.is_none()
             && !self.awaits_answer()
-            && (pacing == PublishPacing::Read || self.holds.throttle.may_deliver())
+            && (pacing == PublishThrottleMode::Read || self.holds.throttle.may_deliver())
     }
 
     /// Returns the index of a queued frame that may be handled although the session is throttled.
@@ -286,7 +286,7 @@ impl Session {
     pub(super) fn sends_answered(
         &mut self,
         cx: &mut EngineContext,
-        answered: AnsweredSends,
+        answered: CompletedSendTotals,
         now: Now,
     ) {
         if self.holds.sends_answered(cx, answered) {

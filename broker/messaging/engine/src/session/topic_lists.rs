@@ -19,7 +19,7 @@ use crate::watch::{
     topics_hash,
 };
 use vela_base::invariant::{broken, subtract};
-use vela_base::sparse::BoxedIfNonEmpty;
+use vela_base::sparse::LazyBoxedCollection;
 
 /// The highest value of `subscriptionPatternMaxLength`. A longer pattern is always left to the client.
 const LONGEST_PATTERN: usize = 1000;
@@ -35,17 +35,17 @@ fn is_namespace(text: &str) -> bool {
 
 /// The list requests and watchers of one session.
 #[derive(Default)]
-pub(super) struct SessionTopicLists {
+pub(super) struct SessionTopicListState {
     /// The topic listing in progress. Only one runs at a time, because a short request may have a
     /// large response. Further frames wait for it.
     listing: Option<Box<PendingTopicListing>>,
-    watchers: BoxedIfNonEmpty<SessionWatchers>,
+    watchers: LazyBoxedCollection<SessionWatchers>,
     /// Whether a topic list watcher has changes to send, and the session is in the core's list of
     /// such sessions.
     dirty: bool,
 }
 
-impl SessionTopicLists {
+impl SessionTopicListState {
     pub(super) fn is_listing(&self) -> bool {
         self.listing.is_some()
     }

@@ -15,7 +15,7 @@ use crate::admin::{AdminResponse, InternalAdminCaller};
 use crate::authorization::{Operation, ProtectedResource};
 use crate::context::EngineContext;
 use crate::layout::ordinary;
-use crate::message::{AckedId, SendTransaction, StaticServerError, TransactionalAck};
+use crate::message::{AckedId, SendTransactionInfo, StaticServerError, TransactionalAck};
 use crate::name::TopicName;
 use crate::reply;
 use crate::time::Now;
@@ -93,14 +93,14 @@ pub(super) fn of_send(
     cx: &EngineContext,
     non_persistent: bool,
     frame: &Frame,
-) -> Result<Box<SendTransaction>, StaticServerError> {
+) -> Result<Box<SendTransactionInfo>, StaticServerError> {
     let send = decode_command(frame.command())
         .ok()
         .and_then(|command| command.send)
         .ok_or(UNKNOWN)?;
     let bits = (send.txnid_most_bits(), send.txnid_least_bits());
     let (txn, role) = (named(cx, non_persistent, bits)?, owner(session, cx));
-    Ok(Box::new(SendTransaction { txn, role }))
+    Ok(Box::new(SendTransactionInfo { txn, role }))
 }
 
 /// Decodes an ACK that is part of a transaction.

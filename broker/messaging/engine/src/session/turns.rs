@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use vela_codec::hot;
 use vela_proto::base_command::Type;
 
-use super::ending::EndingSessions;
+use super::ending::ClosingSessionSet;
 use super::{Session, SessionTable, rechecks};
 use crate::context::EngineContext;
 use crate::message::SessionRef;
@@ -88,7 +88,7 @@ pub(super) struct SessionWorkQueues {
     pub(super) layouts: VecDeque<SessionRef>,
     /// The scan that re-authorizes all sessions after a permission change.
     recheck: super::revocation::ReauthorizationScan,
-    pub(super) ending: EndingSessions,
+    pub(super) ending: ClosingSessionSet,
 }
 
 impl SessionTable {

@@ -2,16 +2,16 @@
 
 use vela_log::TopicId;
 
-use super::definitions::{self, TopicCreationBlocker, TopicCreationWaiter};
+use super::definitions::{self, TopicCreationBlockReason, TopicCreationWaiter};
 use super::loading::{self, TopicLoadWaiter};
 use super::{Shard, ShardContext, unloading};
 use crate::admin::diagnosis::{
-    DiagnosedWait, DiagnosisFinding, DiagnosisSubject, WaitReason, WaitSeverity,
+    DiagnosisFinding, DiagnosisSubject, WaitDiagnosis, WaitReason, WaitSeverity,
 };
 use crate::admin::transactions::TransactionRequest;
 use crate::admin::{
     AdminRequest, AdminResponder, AdminResponse, SubscriptionRequest, TopicMetricsPage,
-    TopicPageStart, TopicRequest,
+    TopicPaginationCursor, TopicRequest,
 };
 use crate::commit::{AfterCommitAction, BROKEN};
 use crate::cost;
@@ -22,7 +22,7 @@ use crate::namespaces::TOO_MANY;
 use crate::topic::admin::diagnosis::DiagnosisPage;
 use crate::topic::admin::metrics::{self, MetricsPageBudget};
 use crate::topic::admin::{self, properties};
-use crate::topic::footprint::FootprintSize;
+use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::segment;
 use crate::topic::transactions;
 
@@ -71,21 +71,22 @@ fn memory_refusal(
     name: &TopicName,
     properties: &[(String, String)],
 ) -> Option<AdminResponse> {
-    let size = FootprintSize::topic(name) + FootprintSize::properties(cost::pairs(properties));
+    let size =
+        MemoryUsageByKind::topic(name) + MemoryUsageByKind::properties(cost::pairs(properties));
     let cause = size.admit(&cx.engine.account, name).err()?;
     Some(AdminResponse::Crowded(cause.to_string()))
 }
 
 /// Returns the subscription at which a page of metrics or findings resumes `topic`, if the previous
 /// page ended within that topic.
-fn resumed<'a>(from: Option<&'a TopicPageStart>, topic: &str) -> Option<&'a str> {
+fn resumed<'a>(from: Option<&'a TopicPaginationCursor>, topic: &str) -> Option<&'a str> {
     from.filter(|from| from.topic == topic)?
         .subscription
         .as_deref()
 }
 
-fn page_start(topic: &str, subscription: Option<String>) -> Option<TopicPageStart> {
-    Some(TopicPageStart {
+fn page_start(topic: &str, subscription: Option<String>) -> Option<TopicPaginationCursor> {
+    Some(TopicPaginationCursor {
         topic: topic.to_owned(),
         subscription,
     })
@@ -108,11 +109,14 @@ impl Shard {
         }
         for name in names.iter().filter(|name| !self.has_topic(name)) {
             match self.definitions.obstacle(cx.engine, name) {
-                None | Some(TopicCreationBlocker::OtherKind(_)) => {}
-                Some(TopicCreationBlocker::Unlisted(text) | TopicCreationBlocker::Closed(text)) => {
+                None | Some(TopicCreationBlockReason::OtherKind(_)) => {}
+                Some(
+                    TopicCreationBlockReason::Unlisted(text)
+                    | TopicCreationBlockReason::Closed(text),
+                ) => {
                     return cx.engine.answer(responder, AdminResponse::Crowded(text));
                 }
-                Some(TopicCreationBlocker::Held(id)) => {
+                Some(TopicCreationBlockReason::Held(id)) => {
                     let (names, properties) = (names.to_vec(), properties.to_vec());
                     let waiter = TopicCreationWaiter::Request(Box::new(AdminRequest::Create {
                         names,
@@ -223,11 +227,11 @@ impl Shard {
     ) {
         let refusal = match self.definitions.obstacle(cx.engine, name) {
             None => creation_refusal(cx, name),
-            Some(TopicCreationBlocker::OtherKind(text)) => Some(AdminResponse::Conflict(text)),
-            Some(TopicCreationBlocker::Unlisted(text) | TopicCreationBlocker::Closed(text)) => {
-                Some(AdminResponse::Crowded(text))
-            }
-            Some(TopicCreationBlocker::Held(id)) => {
+            Some(TopicCreationBlockReason::OtherKind(text)) => Some(AdminResponse::Conflict(text)),
+            Some(
+                TopicCreationBlockReason::Unlisted(text) | TopicCreationBlockReason::Closed(text),
+            ) => Some(AdminResponse::Crowded(text)),
+            Some(TopicCreationBlockReason::Held(id)) => {
                 let name = name.clone();
                 let waiter =
                     TopicCreationWaiter::Request(Box::new(AdminRequest::Topic { name, request }));
@@ -347,10 +351,10 @@ impl Shard {
     pub(crate) fn metrics(
         &mut self,
         cx: &mut ShardContext<'_>,
-        from: Option<&TopicPageStart>,
+        from: Option<&TopicPaginationCursor>,
         budget: &mut MetricsPageBudget,
         page: &mut TopicMetricsPage,
-    ) -> Option<TopicPageStart> {
+    ) -> Option<TopicPaginationCursor> {
         if from.is_none() {
             self.age_reads.clear();
         }
@@ -395,7 +399,7 @@ impl Shard {
                 topic: topic.cloned(),
                 ..DiagnosisSubject::default()
             },
-            wait: DiagnosedWait::new(cause, WaitSeverity::Stopped, 0),
+            wait: WaitDiagnosis::new(cause, WaitSeverity::Stopped, 0),
         })
     }
 
@@ -429,7 +433,7 @@ impl Shard {
         &self,
         from: &str,
         diagnosis: &mut DiagnosisPage<'_>,
-    ) -> Option<TopicPageStart> {
+    ) -> Option<TopicPaginationCursor> {
         let mut loaded = self.topics.names_from(from).peekable();
         let mut idle = self.commits.idle().names_from(from).peekable();
         loop {
@@ -449,9 +453,9 @@ impl Shard {
     /// the start of the next page if the page is full.
     pub(crate) fn diagnose(
         &self,
-        from: Option<&TopicPageStart>,
+        from: Option<&TopicPaginationCursor>,
         diagnosis: &mut DiagnosisPage<'_>,
-    ) -> Option<TopicPageStart> {
+    ) -> Option<TopicPaginationCursor> {
         if diagnosis.query.filter.keepers {
             return self.find_keepers(from.map_or("", |it| &it.topic), diagnosis);
         }

@@ -7,7 +7,7 @@ use vela_log::{REMEDY, TopicId};
 
 use super::ShardContext;
 use crate::commit::CommitLog;
-use crate::timers::{ShardTimer, ShardTimers};
+use crate::timers::{ShardTimerAction, ShardTimerQueue};
 
 /// Delay before damaged data is read again, in milliseconds.
 const RECHECK_MS: u64 = 10_000;
@@ -17,30 +17,30 @@ const REPORTED_MAX: usize = 4096;
 
 /// The location of a damaged read: a log block, or a topic's entries in the sorted tables.
 #[derive(Copy, Clone, Eq, Hash, PartialEq)]
-pub(super) enum DamagedLocation {
+pub(super) enum DamagedDataLocation {
     Block(u64),
     Sorted(TopicId, TableQueryTarget),
 }
 
 /// The damaged locations that a shard has already reported, and whether a retry is scheduled.
 #[derive(Default)]
-pub(super) struct DamageTracker {
-    reported: FxHashSet<DamagedLocation>,
+pub(super) struct DamagedDataTracker {
+    reported: FxHashSet<DamagedDataLocation>,
     has_timer: bool,
 }
 
-impl DamageTracker {
+impl DamagedDataTracker {
     pub(super) fn note(
         &mut self,
         cx: &mut ShardContext<'_>,
         commits: &mut CommitLog,
-        timers: &mut ShardTimers,
-        place: DamagedLocation,
+        timers: &mut ShardTimerQueue,
+        place: DamagedDataLocation,
         error: &str,
     ) {
         let is_first = !std::mem::replace(&mut self.has_timer, true);
         if is_first {
-            timers.set(cx.now.ms + RECHECK_MS, ShardTimer::Recheck);
+            timers.set(cx.now.ms + RECHECK_MS, ShardTimerAction::Recheck);
         }
         if self.reported.len() >= REPORTED_MAX {
             self.reported.clear();
@@ -52,7 +52,7 @@ impl DamageTracker {
         if is_new && is_first {
             let error = error.replace(REMEDY, cx.engine.remedy());
             tracing::error!(shard = commits.number, %error, "stored entries cannot be read");
-            if cx.engine.cluster.is_some() && matches!(place, DamagedLocation::Block(_)) {
+            if cx.engine.cluster.is_some() && matches!(place, DamagedDataLocation::Block(_)) {
                 // Checkpoint past the damaged block, or the shard's next owner would have to replay
                 // it.
                 commits.checkpoint.request();

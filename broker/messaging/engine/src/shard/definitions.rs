@@ -13,14 +13,14 @@ use vela_base::invariant::broken;
 use vela_limiter::{Charge, FixedShares, Kind, Owner};
 
 use super::{Shard, ShardContext, ShardDestination};
-use crate::admin::{AdminRequest, AdminResponder, AdminResponse, TopicDefinition, TopicRequest};
+use crate::admin::{AdminRequest, AdminResponder, AdminResponse, TopicCreationSpec, TopicRequest};
 use crate::commit::AfterCommitAction;
-use crate::context::{EngineContext, MetadataRequest, MetadataToken, MetadataWriteError};
+use crate::context::{EngineContext, MetadataRequest, MetadataRequestToken, MetadataWriteError};
 use crate::message::ShardMessage;
-use crate::metadata::PartitionCheck;
+use crate::metadata::PartitionNameCheckResult;
 use crate::name::{TopicDomain, TopicName};
-use crate::timers::ShardTimer;
-use crate::topic::segment::{self, SegmentListing};
+use crate::timers::ShardTimerAction;
+use crate::topic::segment::{self, SegmentLookupResult};
 
 /// Maximum number of a shard's reserved topic names plus the requests waiting for them. Further
 /// requests get a retryable error.
@@ -39,7 +39,7 @@ const DOUBT_MS: u64 = 30_000;
 const HOLD_BYTES: usize = 512;
 
 /// The reason why a shard cannot create a missing topic.
-pub(super) enum TopicCreationBlocker {
+pub(super) enum TopicCreationBlockReason {
     /// The name is reserved by the pending partitioned or scalable topic creation with this id.
     Held(u64),
     /// The name is that of a partitioned or scalable topic.
@@ -106,37 +106,43 @@ impl TopicNameReservations {
         &self,
         cx: &EngineContext,
         name: &TopicName,
-    ) -> Option<TopicCreationBlocker> {
+    ) -> Option<TopicCreationBlockReason> {
         if !cx.metadata.has_namespace(name.namespace()) {
             let text = format!("Namespace {} does not exist", name.namespace());
-            return Some(TopicCreationBlocker::Closed(text));
+            return Some(TopicCreationBlockReason::Closed(text));
         }
         if let Some(id) = self.ids.get(name) {
-            return Some(TopicCreationBlocker::Held(*id));
+            return Some(TopicCreationBlockReason::Held(*id));
         }
         let closed = || {
             cx.metadata
                 .being_deleted(name)
-                .map(TopicCreationBlocker::Closed)
+                .map(TopicCreationBlockReason::Closed)
         };
         match segment::listing(cx, name) {
-            SegmentListing::Ordinary => {}
-            SegmentListing::Listed => return closed(),
+            SegmentLookupResult::Ordinary => {}
+            SegmentLookupResult::Listed => return closed(),
             // The child segments of a scalable topic's split or merge are created before the stored
             // layout lists them.
-            SegmentListing::Unknown(_) if cx.metadata.scalable(name).is_some() => return closed(),
-            SegmentListing::Taken((_, text)) => return Some(TopicCreationBlocker::OtherKind(text)),
-            SegmentListing::Unknown((_, text)) | SegmentListing::Gone((_, text)) => {
-                return Some(TopicCreationBlocker::Unlisted(text));
+            SegmentLookupResult::Unknown(_) if cx.metadata.scalable(name).is_some() => {
+                return closed();
+            }
+            SegmentLookupResult::Taken((_, text)) => {
+                return Some(TopicCreationBlockReason::OtherKind(text));
+            }
+            SegmentLookupResult::Unknown((_, text)) | SegmentLookupResult::Gone((_, text)) => {
+                return Some(TopicCreationBlockReason::Unlisted(text));
             }
         }
         match cx.metadata.check_partition(name) {
-            PartitionCheck::Plain | PartitionCheck::Partition => closed(),
-            PartitionCheck::IsPartitioned => Some(TopicCreationBlocker::OtherKind(format!(
-                "{name} is a partitioned topic; use one of its partitions, {name}-partition-0 and so on"
-            ))),
-            PartitionCheck::NotPartitioned | PartitionCheck::Beyond => {
-                Some(TopicCreationBlocker::Unlisted(format!(
+            PartitionNameCheckResult::Plain | PartitionNameCheckResult::Partition => closed(),
+            PartitionNameCheckResult::IsPartitioned => {
+                Some(TopicCreationBlockReason::OtherKind(format!(
+                    "{name} is a partitioned topic; use one of its partitions, {name}-partition-0 and so on"
+                )))
+            }
+            PartitionNameCheckResult::NotPartitioned | PartitionNameCheckResult::Beyond => {
+                Some(TopicCreationBlockReason::Unlisted(format!(
                     "{} has no partition {}",
                     name.base(),
                     name.partition()
@@ -198,11 +204,11 @@ pub(super) fn define(
     cx: &mut ShardContext<'_>,
     responder: AdminResponder,
     name: &TopicName,
-    definition: TopicDefinition,
+    definition: TopicCreationSpec,
 ) {
     let is_logged = name.domain() == TopicDomain::Persistent;
     if name.as_str() != name.base()
-        || (!is_logged && matches!(definition, TopicDefinition::Scalable(_)))
+        || (!is_logged && matches!(definition, TopicCreationSpec::Scalable(_)))
     {
         let text = format!("{name} cannot be the name of such a topic");
         return cx.engine.answer(responder, AdminResponse::NotAllowed(text));
@@ -276,7 +282,7 @@ pub(super) fn write(shard: &mut Shard, cx: &mut ShardContext<'_>, id: u64) {
     hold.is_paused = false;
     let (key, value) = hold.entry.clone();
     cx.engine.effects.metadata.push(MetadataRequest {
-        token: MetadataToken::Definition(shard.commits.number, id),
+        token: MetadataRequestToken::Definition(shard.commits.number, id),
         key,
         value: Some(value),
         expected: Some(0),
@@ -340,7 +346,7 @@ fn plan_retry(shard: &mut Shard, cx: &ShardContext<'_>) {
         .definitions
         .retry_at
         .get_or_insert(cx.now.ms + RETRY_MS);
-    shard.timers.set(*at, ShardTimer::Definitions);
+    shard.timers.set(*at, ShardTimerAction::Definitions);
 }
 
 /// Repeats the metadata store writes of topic definitions that had an unknown outcome, if that is
@@ -350,7 +356,7 @@ pub(super) fn retry(shard: &mut Shard, cx: &mut ShardContext<'_>) {
     let Some(at) = shard.definitions.retry_at.take_if(|at| *at <= cx.now.ms) else {
         return;
     };
-    shard.timers.cancel(at, ShardTimer::Definitions);
+    shard.timers.cancel(at, ShardTimerAction::Definitions);
     let paused = shard
         .definitions
         .holds

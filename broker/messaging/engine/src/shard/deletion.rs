@@ -12,7 +12,7 @@ use vela_metadata::keys::{self, MetadataKeySet, Table};
 
 use super::{Shard, ShardContext};
 use crate::admin::{AdminResponder, AdminResponse};
-use crate::context::{EngineContext, MetadataRequest, MetadataToken};
+use crate::context::{EngineContext, MetadataRequest, MetadataRequestToken};
 use crate::keys::TopicKey;
 use crate::limits::JobGuard;
 use crate::name::TopicName;
@@ -121,7 +121,7 @@ impl Shard {
         let later = deletion.keys.len().saturating_sub(KEYS_AT_ONCE);
         for key in deletion.keys.drain(later..) {
             deletion.requests += 1;
-            let token = MetadataToken::Deletion(shard, id);
+            let token = MetadataRequestToken::Deletion(shard, id);
             effects.metadata.push(MetadataRequest::deletion(token, key));
         }
         self.deletions.insert(id, deletion);

@@ -12,7 +12,7 @@ use crate::keys::{SlotTable, TopicKey, TopicSlot};
 use crate::name::TopicName;
 use crate::topic::Topic;
 
-pub(super) struct LoadedTopics {
+pub(super) struct LoadedTopicTable {
     shard: ShardId,
     /// The loaded topics. They are boxed, or growing the table would copy megabytes in one event
     /// loop iteration, and never free that memory.
@@ -22,9 +22,9 @@ pub(super) struct LoadedTopics {
     by_id: BTreeMap<TopicId, TopicKey>,
 }
 
-impl LoadedTopics {
+impl LoadedTopicTable {
     pub(super) fn new(shard: ShardId) -> Self {
-        LoadedTopics {
+        LoadedTopicTable {
             shard,
             topics: SlotTable::default(),
             by_name: BTreeMap::new(),
@@ -104,7 +104,7 @@ impl LoadedTopics {
     }
 }
 
-impl Index<TopicKey> for LoadedTopics {
+impl Index<TopicKey> for LoadedTopicTable {
     type Output = Topic;
 
     #[inline]
@@ -113,7 +113,7 @@ impl Index<TopicKey> for LoadedTopics {
     }
 }
 
-impl IndexMut<TopicKey> for LoadedTopics {
+impl IndexMut<TopicKey> for LoadedTopicTable {
     #[inline]
     fn index_mut(&mut self, key: TopicKey) -> &mut Topic {
         &mut self.topics[key.slot]

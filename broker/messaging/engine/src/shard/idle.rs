@@ -16,10 +16,10 @@ use super::unloading::UNIT_BYTES;
 use super::{Shard, ShardContext};
 use crate::context::EngineContext;
 use crate::name::{TopicName, is_package_topic, split_stored};
-use crate::timers::{PeriodicCheck, ShardTimer};
+use crate::timers::{PeriodicCheckKind, ShardTimerAction};
 use crate::topic::lifetime;
-use crate::topic::lifetime::idle::{IdleCheckVerdict, IdleTopicInfo, IdleTopicRules};
-use crate::topic::residence::{IdleTopicNotes, seconds};
+use crate::topic::lifetime::idle::{IdleTopicCheckResult, IdleTopicInfo, IdleTopicPolicies};
+use crate::topic::residence::{IdleTopicTimestamps, seconds};
 
 /// Maximum number of topics that a core's periodic checks load per second.
 const LOADS_PER_SECOND: u64 = 1000;
@@ -36,7 +36,7 @@ const RECHECK_SECONDS: u32 = 3600;
 pub(super) const PAUSE_MS: u64 = 100;
 
 /// A running or scheduled pass of a periodic check over the unloaded topics.
-struct IdleTopicCheckPass {
+struct IdleTopicCheckTask {
     /// The deadline of the pass's timer, in monotonic milliseconds.
     at: u64,
     /// The topic name at which the pass continues.
@@ -47,7 +47,7 @@ struct IdleTopicCheckPass {
 /// over them.
 #[derive(Default)]
 pub(super) struct ShardIdleTopicState {
-    notes: BTreeMap<TopicId, IdleTopicNotes>,
+    notes: BTreeMap<TopicId, IdleTopicTimestamps>,
     notes_bytes: usize,
     /// Pairs of an unloaded topic and the hidden topic (companion) that stores its compacted view.
     pub(super) views: BTreeSet<(TopicId, TopicId)>,
@@ -56,15 +56,15 @@ pub(super) struct ShardIdleTopicState {
     pub(super) attached: Option<u32>,
     /// The time the policies of unloaded topics last changed, in monotonic seconds.
     changed: u32,
-    passes: BTreeMap<PeriodicCheck, IdleTopicCheckPass>,
+    passes: BTreeMap<PeriodicCheckKind, IdleTopicCheckTask>,
     /// Whether the timer for loading topics with a replication backlog is set.
     pub(super) loads_behind: bool,
     /// The memory charge for `notes`, the policy timestamps kept for unloaded topics.
     charge: Charge,
 }
 
-fn size(notes: &IdleTopicNotes) -> usize {
-    2 * size_of::<IdleTopicNotes>() + size_of_val(&*notes.absences)
+fn size(notes: &IdleTopicTimestamps) -> usize {
+    2 * size_of::<IdleTopicTimestamps>() + size_of_val(&*notes.absences)
 }
 
 impl ShardIdleTopicState {
@@ -72,15 +72,15 @@ impl ShardIdleTopicState {
         self.charge = account.charge(Kind::IdleTopics, Owner::BROKER, 0);
     }
 
-    pub(super) fn put_notes(&mut self, id: TopicId, notes: IdleTopicNotes) {
-        if notes != IdleTopicNotes::default() {
+    pub(super) fn put_notes(&mut self, id: TopicId, notes: IdleTopicTimestamps) {
+        if notes != IdleTopicTimestamps::default() {
             self.notes_bytes += size(&notes);
             self.charge.set_roughly(self.notes_bytes as u64);
             self.notes.insert(id, notes);
         }
     }
 
-    pub(super) fn take_notes(&mut self, id: TopicId) -> IdleTopicNotes {
+    pub(super) fn take_notes(&mut self, id: TopicId) -> IdleTopicTimestamps {
         let notes = self.notes.remove(&id);
         subtract!(
             self.notes_bytes,
@@ -109,23 +109,25 @@ impl ShardIdleTopicState {
     }
 }
 
-fn take_pass(shard: &mut Shard, check: PeriodicCheck) -> Option<IdleTopicCheckPass> {
+fn take_pass(shard: &mut Shard, check: PeriodicCheckKind) -> Option<IdleTopicCheckTask> {
     let pass = shard.idle.passes.remove(&check)?;
-    shard.timers.cancel(pass.at, ShardTimer::IdleSweep(check));
+    shard
+        .timers
+        .cancel(pass.at, ShardTimerAction::IdleSweep(check));
     Some(pass)
 }
 
-fn plan_pass(shard: &mut Shard, check: PeriodicCheck, at: u64, next: String) {
-    shard.timers.set(at, ShardTimer::IdleSweep(check));
+fn plan_pass(shard: &mut Shard, check: PeriodicCheckKind, at: u64, next: String) {
+    shard.timers.set(at, ShardTimerAction::IdleSweep(check));
     shard
         .idle
         .passes
-        .insert(check, IdleTopicCheckPass { at, next });
+        .insert(check, IdleTopicCheckTask { at, next });
 }
 
 /// Schedules a periodic check's pass over the unloaded topics to begin by `at`, unless it is
 /// already running. `None` cancels the pass.
-pub(super) fn plan(shard: &mut Shard, check: PeriodicCheck, at: Option<u64>) {
+pub(super) fn plan(shard: &mut Shard, check: PeriodicCheckKind, at: Option<u64>) {
     let at = at.filter(|_| !shard.commits.idle().is_empty());
     match (take_pass(shard, check), at) {
         (Some(pass), Some(_)) if !pass.next.is_empty() => {
@@ -143,7 +145,11 @@ pub(super) fn plan(shard: &mut Shard, check: PeriodicCheck, at: Option<u64>) {
 pub(super) fn policies_changed(shard: &mut Shard, now_ms: u64) {
     shard.idle.changed = seconds(now_ms);
     let wait_ms = shard.commits.idle().len() as u64 / 50;
-    plan(shard, PeriodicCheck::MessageExpiry, Some(now_ms + wait_ms));
+    plan(
+        shard,
+        PeriodicCheckKind::MessageExpiry,
+        Some(now_ms + wait_ms),
+    );
 }
 
 /// Whether background work that loads topics has to pause, because many loads are pending or the
@@ -167,7 +173,7 @@ pub(super) fn pay_for_loads(cx: &mut ShardContext<'_>, loads: usize) -> u64 {
 pub(super) fn sweep(
     shard: &mut Shard,
     cx: &mut ShardContext<'_>,
-    check: PeriodicCheck,
+    check: PeriodicCheckKind,
     budget: &mut usize,
 ) {
     let from = take_pass(shard, check)
@@ -178,7 +184,7 @@ pub(super) fn sweep(
     };
     if lifetime::pause(check, &cx.common.limits).is_some()
         || is_too_busy(shard)
-        || (check == PeriodicCheck::CompactionThreshold && shard.unused.is_crowded(cx.engine))
+        || (check == PeriodicCheckKind::CompactionThreshold && shard.unused.is_crowded(cx.engine))
     {
         return plan_pass(shard, check, now + PAUSE_MS, from);
     }
@@ -196,9 +202,9 @@ pub(super) fn sweep(
 /// Caches the retention, expiry and inactivity rules of the last visited unloaded topic, with its
 /// namespace if the rules apply to the whole namespace.
 #[derive(Default)]
-struct LifetimeRulesCache<'a>(Option<&'a str>, Option<IdleTopicRules>);
+struct TopicLifecyclePolicyCache<'a>(Option<&'a str>, Option<IdleTopicPolicies>);
 
-impl<'a> LifetimeRulesCache<'a> {
+impl<'a> TopicLifecyclePolicyCache<'a> {
     /// Returns the lifetime rules for a topic, or `None` if its name is invalid. Such a topic is
     /// left untouched.
     fn of(
@@ -206,15 +212,15 @@ impl<'a> LifetimeRulesCache<'a> {
         cx: &EngineContext,
         name: &'a str,
         work: &mut usize,
-    ) -> Option<&IdleTopicRules> {
+    ) -> Option<&IdleTopicPolicies> {
         let (namespace, local) = split_stored(name);
         let has_own = cx.metadata.has_policy_of(name) || is_package_topic(local);
         let shared = (!has_own).then_some(namespace);
         if shared.is_none() || shared != self.0 {
             *work += 2 * RECORDS_PER_UNIT;
-            *self = LifetimeRulesCache(
+            *self = TopicLifecyclePolicyCache(
                 shared,
-                Some(IdleTopicRules::of(cx, &TopicName::parse(name).ok()?)),
+                Some(IdleTopicPolicies::of(cx, &TopicName::parse(name).ok()?)),
             );
         }
         self.1.as_ref()
@@ -226,16 +232,16 @@ impl<'a> LifetimeRulesCache<'a> {
 fn find_due(
     shard: &mut Shard,
     cx: &ShardContext<'_>,
-    check: PeriodicCheck,
+    check: PeriodicCheckKind,
     from: &str,
     budget: &mut usize,
-) -> (Vec<(TopicId, IdleCheckVerdict)>, Option<String>) {
+) -> (Vec<(TopicId, IdleTopicCheckResult)>, Option<String>) {
     let (state, commits, now) = (&mut shard.idle, &shard.commits, cx.now);
     let (mut found, mut next, mut work) = (Vec::new(), None, 0);
     let (mut last, mut offload, none) = (
-        LifetimeRulesCache::default(),
+        TopicLifecyclePolicyCache::default(),
         commits.offload,
-        IdleTopicNotes::default(),
+        IdleTopicTimestamps::default(),
     );
     let outdated = state
         .changed
@@ -264,8 +270,8 @@ fn find_due(
             has_view: summary.is_compacted && state.companions(id).any(has_entries),
         };
         match rules.due(check, &topic, (cx.engine, commits), &mut offload, now) {
-            IdleCheckVerdict::No => {}
-            IdleCheckVerdict::Perhaps if *{ topic.notes.checked }.of(check) > outdated => {}
+            IdleTopicCheckResult::No => {}
+            IdleTopicCheckResult::Perhaps if *{ topic.notes.checked }.of(check) > outdated => {}
             due => {
                 work += RECORDS_PER_UNIT
                     * (8 + summary.cursors as usize + record.weight() / UNIT_BYTES);
@@ -273,7 +279,7 @@ fn find_due(
             }
         }
         let was_unused = topic.notes.unused_since.is_some();
-        if check == PeriodicCheck::InactiveTopics
+        if check == PeriodicCheckKind::InactiveTopics
             && rules.unused_for_at_most(&topic).is_some() != was_unused
         {
             let mut notes = state.take_notes(id);

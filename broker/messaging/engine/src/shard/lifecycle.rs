@@ -14,11 +14,11 @@ use std::collections::BTreeMap;
 use vela_log::ShardState;
 
 use super::definitions::TopicNameReservations;
-use super::directory::LoadedTopics;
+use super::directory::LoadedTopicTable;
 use super::idle::ShardIdleTopicState;
 use super::loading::{self, PendingTopicLoads};
-use super::overdue::OverduePollQueue;
-use super::sweep::{PolicyChangeScope, TopicSweeps};
+use super::overdue::OverdueTopicPollQueue;
+use super::sweep::{PeriodicCheckScheduler, PolicyChangeScope};
 use super::unloading::UnusedTopicQueue;
 use super::{Shard, ShardContext};
 use crate::cluster::BrokerId;
@@ -28,9 +28,9 @@ use crate::message::CoreId;
 use crate::name::TopicName;
 use crate::parts::ShardParts;
 use crate::subscription::ORPHAN_MS;
-use crate::timers::ShardTimers;
+use crate::timers::ShardTimerQueue;
 use crate::topic::admin::metrics::take_traffic;
-use crate::topic::clients::{ShardClients, moving_error};
+use crate::topic::clients::{ShardClientRegistry, moving_error};
 use crate::topic::{Topic, compaction};
 
 /// How long a shard that is about to move (draining) keeps starting reads for GET_LAST_MESSAGE_ID,
@@ -72,7 +72,7 @@ impl Shard {
             .merger
             .unwrap_or_else(|| Box::new(SortMergeScheduler::new(extents)));
         commits.readers_expected_until = parts.readers_expected_until;
-        let mut topics = LoadedTopics::new(number);
+        let mut topics = LoadedTopicTable::new(number);
         for topic in state.topics.into_values() {
             if !is_companion(&topic.name) {
                 match TopicName::parse(&topic.name) {
@@ -93,7 +93,7 @@ impl Shard {
         idle.views = compaction::load_views(topics.iter_mut(), &mut commits);
         topics.iter_mut().for_each(|it| unused.place(it, Some(0)));
         commits.idle_totals = parts.idle_totals;
-        let mut clients = ShardClients::default();
+        let mut clients = ShardClientRegistry::default();
         clients.subscriptions = topics.iter().map(Topic::subscription_count).sum();
         clients.names_generated = parts.names_generated;
         Shard {
@@ -104,16 +104,16 @@ impl Shard {
             idle,
             loading: PendingTopicLoads::default(),
             clients,
-            timers: ShardTimers::default(),
+            timers: ShardTimerQueue::default(),
             dirty: Vec::new(),
-            overdue: OverduePollQueue::new(),
-            sweep: TopicSweeps::default(),
+            overdue: OverdueTopicPollQueue::new(),
+            sweep: PeriodicCheckScheduler::default(),
             deletions: BTreeMap::new(),
             definitions: TopicNameReservations::default(),
             age_reads: Vec::new(),
             requests: 0,
             rereading: false,
-            damage: super::DamageTracker::default(),
+            damage: super::DamagedDataTracker::default(),
             beat_at: None,
             leaving_for: None,
             reads_until: 0,

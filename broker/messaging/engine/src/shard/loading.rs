@@ -23,8 +23,8 @@ use crate::cost;
 use crate::keys::TopicKey;
 use crate::message::{ClientRef, ShardMessage};
 use crate::name::TopicName;
-use crate::timers::PeriodicCheck;
-use crate::topic::lifetime::idle::IdleCheckVerdict;
+use crate::timers::PeriodicCheckKind;
+use crate::topic::lifetime::idle::IdleTopicCheckResult;
 use crate::topic::{compaction, residence, segment};
 
 /// Maximum number of clients and requests that may wait for topics to load in one shard. Further
@@ -46,7 +46,7 @@ pub(super) enum TopicLoadWaiter {
         consumes: bool,
     },
     Request(Box<(AdminResponder, TopicName, TopicRequest)>),
-    Check(PeriodicCheck, IdleCheckVerdict),
+    Check(PeriodicCheckKind, IdleTopicCheckResult),
     /// The topic's replicators, which start working once it is loaded.
     Replicators,
     /// Listings and metrics, which show the subscriptions of topics with a large backlog.
@@ -327,7 +327,7 @@ fn resume(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId, waiter: Top
         TopicLoadWaiter::Replicators | TopicLoadWaiter::Featured => {}
         TopicLoadWaiter::Check(check, due) => {
             if let Some(key) = shard.topics.logged().get(&id).copied() {
-                if due == IdleCheckVerdict::Perhaps {
+                if due == IdleTopicCheckResult::Perhaps {
                     *shard.topics[key].residence.checked.of(check) = residence::seconds(cx.now.ms);
                 }
                 shard.check_topic(cx, key, check);

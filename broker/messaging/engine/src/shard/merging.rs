@@ -3,14 +3,14 @@
 
 use vela_base::invariant::subtract;
 use vela_limiter::Reason;
-use vela_log::sorted::BackgroundWorkResult;
+use vela_log::sorted::BackgroundIoResult;
 use vela_log::wal::{OffloadState, WalError};
 use vela_log::{Feature, Position, TopicId};
 
-use super::damage::DamagedLocation;
+use super::damage::DamagedDataLocation;
 use super::storage::first_id;
 use super::{Shard, ShardContext, loading};
-use crate::commit::IndexSurvey;
+use crate::commit::MemoryIndexScanState;
 use crate::topic::lifetime::{offload, retention};
 
 /// Approximate number of extents (a topic's consecutive entries in one log block) that a core's
@@ -43,9 +43,9 @@ const SURVEY_EXTENTS: usize = 1024;
 impl Shard {
     /// Handles the result of background work, such as a disk read, a sort of the log into a table,
     /// or a table merge.
-    pub(crate) fn work_done(&mut self, cx: &mut ShardContext<'_>, done: BackgroundWorkResult) {
+    pub(crate) fn work_done(&mut self, cx: &mut ShardContext<'_>, done: BackgroundIoResult) {
         match done {
-            BackgroundWorkResult::Read {
+            BackgroundIoResult::Read {
                 topic,
                 target,
                 result,
@@ -57,7 +57,7 @@ impl Shard {
                     Err(error @ WalError::Corrupt { .. }) => {
                         self.note_damage(
                             cx,
-                            DamagedLocation::Sorted(topic, target),
+                            DamagedDataLocation::Sorted(topic, target),
                             &error.to_string(),
                         );
                     }
@@ -65,7 +65,7 @@ impl Shard {
                 }
                 self.wake_completed_reads();
             }
-            BackgroundWorkResult::Ranges { from, result } => {
+            BackgroundIoResult::Ranges { from, result } => {
                 subtract!(self.requests, 1, "requests of a shard");
                 // Fall back to reading the whole log block. That read reports the error if it
                 // persists.
@@ -75,18 +75,18 @@ impl Shard {
                 self.commits.log.ranges_read(from, result.ok());
                 self.wake_completed_reads();
             }
-            BackgroundWorkResult::Loaded { load, result } => {
+            BackgroundIoResult::Loaded { load, result } => {
                 subtract!(self.requests, 1, "requests of a shard");
                 cx.engine.counters.cold_reads += 1;
                 if let Some(outcome) = self.commits.loaded(&load, result) {
                     loading::topic_read(self, cx, load.topic.id(), outcome);
                 }
             }
-            BackgroundWorkResult::Sorted(outcome) => {
+            BackgroundIoResult::Sorted(outcome) => {
                 self.merger.job_ended(true, outcome);
                 self.merge(cx);
             }
-            BackgroundWorkResult::Merged(outcome) => {
+            BackgroundIoResult::Merged(outcome) => {
                 self.merger.job_ended(false, outcome);
                 self.merge(cx);
             }
@@ -270,7 +270,7 @@ impl Shard {
     fn survey_topic(
         &mut self,
         cx: &ShardContext<'_>,
-        survey: &mut IndexSurvey,
+        survey: &mut MemoryIndexScanState,
         id: TopicId,
     ) -> usize {
         if let Some(idle) = self.commits.idle().get(id) {

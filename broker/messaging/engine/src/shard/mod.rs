@@ -25,12 +25,12 @@ use std::collections::BTreeMap;
 
 use vela_base::histogram::Histogram;
 
-use self::damage::DamageTracker;
+use self::damage::DamagedDataTracker;
 use self::deletion::PendingTopicDeletion;
-use self::directory::LoadedTopics;
+use self::directory::LoadedTopicTable;
 pub(crate) use self::lifecycle::ShardDestination;
 pub(crate) use self::storage::ShardResourceUsage;
-use self::sweep::TopicSweeps;
+use self::sweep::PeriodicCheckScheduler;
 pub(crate) use self::sweep::{PeriodicCheckIntervals, PolicyChangeScope};
 pub(crate) use self::unloading::unload_unused;
 use crate::commit::{CommitLog, ShardStats, SortMergeScheduler};
@@ -41,8 +41,8 @@ use crate::message::TopicCommand;
 use crate::namespaces::NamespaceTracker;
 use crate::subscription::consumers::ConsumerPermitStats;
 use crate::time::Now;
-use crate::timers::{ShardTimer, ShardTimers};
-use crate::topic::clients::{ShardClients, TopicClientRole};
+use crate::timers::{ShardTimerAction, ShardTimerQueue};
+use crate::topic::clients::{ShardClientRegistry, TopicClientRole};
 use crate::topic::replication::cursors;
 use crate::topic::{Topic, TopicContext};
 
@@ -88,16 +88,16 @@ pub(crate) struct Shard {
     commits: CommitLog,
     merger: Box<SortMergeScheduler>,
     /// The loaded topics. The records of unloaded topics are kept in `commits`.
-    topics: LoadedTopics,
+    topics: LoadedTopicTable,
     unused: unloading::UnusedTopicQueue,
     idle: idle::ShardIdleTopicState,
     loading: loading::PendingTopicLoads,
-    clients: ShardClients,
-    timers: ShardTimers,
+    clients: ShardClientRegistry,
+    timers: ShardTimerQueue,
     /// The topics to poll before the event loop iteration ends.
     dirty: Vec<TopicKey>,
-    overdue: overdue::OverduePollQueue<TopicKey>,
-    sweep: TopicSweeps,
+    overdue: overdue::OverdueTopicPollQueue<TopicKey>,
+    sweep: PeriodicCheckScheduler,
     /// The topic deletions that wait for the metadata store, by the id in their request tokens.
     deletions: BTreeMap<u64, PendingTopicDeletion>,
     definitions: definitions::TopicNameReservations,
@@ -107,7 +107,7 @@ pub(crate) struct Shard {
     requests: usize,
     /// A disk read has failed, and the timer for the next attempt is set.
     rereading: bool,
-    damage: DamageTracker,
+    damage: DamagedDataTracker,
     /// The time at which the log's open block is sealed for writing, if it is waiting for the log's
     /// write interval.
     beat_at: Option<u64>,
@@ -124,7 +124,7 @@ impl Shard {
     fn split<'a>(
         &'a mut self,
         cx: &'a mut ShardContext<'_>,
-    ) -> (&'a mut LoadedTopics, TopicContext<'a>) {
+    ) -> (&'a mut LoadedTopicTable, TopicContext<'a>) {
         let context = TopicContext {
             engine: cx.engine,
             limits: &mut cx.common.limits,
@@ -257,20 +257,22 @@ impl Shard {
         {
             *budget -= 1;
             match timer {
-                ShardTimer::Topic(key, timer) => {
+                ShardTimerAction::Topic(key, timer) => {
                     self.with_topic(cx, key, |topic, cx| topic.on_timer(cx, timer, at))
                 }
-                ShardTimer::Sweep(check) => self.sweep(cx, check, budget),
-                ShardTimer::IdleSweep(check) => idle::sweep(self, cx, check, budget),
-                ShardTimer::RestartSweep(check) => self.restart_pass(cx, check, budget),
-                ShardTimer::LoadBehind(from) => replication::load_behind(self, cx, from, budget),
-                ShardTimer::Openings => self.clients.refuse_overdue(cx.engine, cx.now),
-                ShardTimer::Definitions => definitions::retry(self, cx),
-                ShardTimer::Recheck => {
+                ShardTimerAction::Sweep(check) => self.sweep(cx, check, budget),
+                ShardTimerAction::IdleSweep(check) => idle::sweep(self, cx, check, budget),
+                ShardTimerAction::RestartSweep(check) => self.restart_pass(cx, check, budget),
+                ShardTimerAction::LoadBehind(from) => {
+                    replication::load_behind(self, cx, from, budget)
+                }
+                ShardTimerAction::Openings => self.clients.refuse_overdue(cx.engine, cx.now),
+                ShardTimerAction::Definitions => definitions::retry(self, cx),
+                ShardTimerAction::Recheck => {
                     self.damage.recheck(&mut self.commits);
                     self.wake_readers();
                 }
-                ShardTimer::Reread => {
+                ShardTimerAction::Reread => {
                     self.rereading = false;
                     self.wake_readers();
                 }
@@ -280,7 +282,7 @@ impl Shard {
 
     /// Returns the numbers of topics, subscriptions, producers and consumers in the shard.
     pub(crate) fn object_counts(&self) -> [usize; 4] {
-        let ShardClients {
+        let ShardClientRegistry {
             subscriptions,
             producers,
             consumers,

@@ -4,23 +4,25 @@
 use vela_log::{LogRecord, TopicId, TopicState};
 use vela_proto::ServerError;
 
-use super::definitions::{TopicCreationBlocker, being_created};
+use super::definitions::{TopicCreationBlockReason, being_created};
 use super::loading::{self, TopicLoadWaiter};
 use super::{Shard, ShardContext, unloading};
-use crate::admin::{ShardInventory, TopicNameRange};
+use crate::admin::{ShardTopicList, TopicNameRange};
 use crate::cost;
 use crate::keys::TopicKey;
 use crate::message::{
-    ClientRef, ClientSchemaState, FindTopicResponse, OpenConsumer, PendingLookup, SessionMessage,
-    SessionRef, TopicCommand,
+    ClientRef, ClientSchemaCheckState, FindTopicResponse, OpenConsumer, PendingTopicLookup,
+    SessionMessage, SessionRef, TopicCommand,
 };
 use crate::name::{TopicDomain, TopicName};
 use crate::namespaces::TOO_MANY;
 use crate::schema::registry::{post_request, refuse_request};
 use crate::schema::request::{SchemaCheckResult, SchemaRequest};
-use crate::topic::clients::{ClientOpenError, OpenRequest, OpenWaitReason, host, moving_error};
+use crate::topic::clients::{
+    ClientOpenError, ClientOpenRequest, ClientOpenWaitReason, host, moving_error,
+};
 use crate::topic::new_dispatcher;
-use crate::topic::segment::{self, SegmentListing};
+use crate::topic::segment::{self, SegmentLookupResult};
 
 /// Runs the SUBSCRIBE checks that do not need the topic. A SUBSCRIBE counts against the subscribe
 /// rate only once, however often it is suspended.
@@ -62,15 +64,17 @@ impl Shard {
     pub(super) fn command_of_unopened(&mut self, cx: &mut ShardContext<'_>, command: TopicCommand) {
         match command {
             TopicCommand::OpenProducer { client, open } => {
-                self.open(cx, client, OpenRequest::Producer(open))
+                self.open(cx, client, ClientOpenRequest::Producer(open))
             }
             TopicCommand::OpenConsumer { client, open } => match check_subscribe(cx, client, &open)
             {
-                Ok(()) => self.open(cx, client, OpenRequest::Consumer(open)),
-                Err(error) => {
-                    self.clients
-                        .refuse(cx.engine, client, &OpenRequest::Consumer(open), error)
-                }
+                Ok(()) => self.open(cx, client, ClientOpenRequest::Consumer(open)),
+                Err(error) => self.clients.refuse(
+                    cx.engine,
+                    client,
+                    &ClientOpenRequest::Consumer(open),
+                    error,
+                ),
             },
             command => self.clients.queue(cx.engine, command),
         }
@@ -80,7 +84,7 @@ impl Shard {
         &mut self,
         cx: &mut ShardContext<'_>,
         client: ClientRef,
-        opening: OpenRequest,
+        opening: ClientOpenRequest,
     ) {
         let name = opening.topic();
         let check = cx.engine.metadata.check_partition(name);
@@ -105,19 +109,24 @@ impl Shard {
         self.open_listed(cx, client, opening);
     }
 
-    fn open_listed(&mut self, cx: &mut ShardContext<'_>, client: ClientRef, opening: OpenRequest) {
+    fn open_listed(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        client: ClientRef,
+        opening: ClientOpenRequest,
+    ) {
         let (name, create) = match &opening {
-            OpenRequest::Producer(open) => (&open.topic, open.create),
-            OpenRequest::Consumer(open) => (&open.topic, open.create_topic),
+            ClientOpenRequest::Producer(open) => (&open.topic, open.create),
+            ClientOpenRequest::Consumer(open) => (&open.topic, open.create_topic),
         };
         let refusal = self
             .damage(name)
             .or_else(|| cx.engine.metadata.closed(name));
         let (create, missing) = match segment::listing(cx.engine, name) {
-            SegmentListing::Ordinary => (create, None),
-            SegmentListing::Listed => (true, None),
-            SegmentListing::Taken(error) => (false, Some(error)),
-            SegmentListing::Unknown(error) if !self.is_draining() => {
+            SegmentLookupResult::Ordinary => (create, None),
+            SegmentLookupResult::Listed => (true, None),
+            SegmentLookupResult::Taken(error) => (false, Some(error)),
+            SegmentLookupResult::Unknown(error) if !self.is_draining() => {
                 return self.clients.await_metadata(
                     &mut self.timers,
                     cx.now,
@@ -126,8 +135,8 @@ impl Shard {
                     error,
                 );
             }
-            SegmentListing::Unknown(_) => (false, None),
-            SegmentListing::Gone(error) => {
+            SegmentLookupResult::Unknown(_) => (false, None),
+            SegmentLookupResult::Gone(error) => {
                 return self.clients.refuse(cx.engine, client, &opening, error);
             }
         };
@@ -136,9 +145,9 @@ impl Shard {
             (Some(text), _) => Err((ServerError::ServiceNotReady, text)),
             (None, Some(key)) => Ok(key),
             (None, None) if let Some(id) = self.idle_id(name) => {
-                let consumes = matches!(opening, OpenRequest::Consumer(_));
+                let consumes = matches!(opening, ClientOpenRequest::Consumer(_));
                 self.clients
-                    .suspend(client, Some((opening, OpenWaitReason::Topic)));
+                    .suspend(client, Some((opening, ClientOpenWaitReason::Topic)));
                 return loading::load_for(
                     self,
                     cx,
@@ -184,7 +193,7 @@ impl Shard {
         cx: &mut ShardContext<'_>,
         key: TopicKey,
         client: ClientRef,
-        opening: OpenRequest,
+        opening: ClientOpenRequest,
     ) {
         self.with_topic(cx, key, |topic, cx| {
             topic.unused_since = None;
@@ -200,17 +209,17 @@ impl Shard {
         &mut self,
         cx: &mut ShardContext<'_>,
         client: ClientRef,
-        opening: OpenRequest,
-        obstacle: TopicCreationBlocker,
+        opening: ClientOpenRequest,
+        obstacle: TopicCreationBlockReason,
     ) {
         use ServerError::{MetadataError, NotAllowedError, ServiceNotReady};
         let (waits, error) = match obstacle {
-            TopicCreationBlocker::Held(_) => {
+            TopicCreationBlockReason::Held(_) => {
                 (true, (MetadataError, being_created(opening.topic())))
             }
-            TopicCreationBlocker::Unlisted(text) => (true, (MetadataError, text)),
-            TopicCreationBlocker::OtherKind(text) => (false, (NotAllowedError, text)),
-            TopicCreationBlocker::Closed(text) => (false, (ServiceNotReady, text)),
+            TopicCreationBlockReason::Unlisted(text) => (true, (MetadataError, text)),
+            TopicCreationBlockReason::OtherKind(text) => (false, (NotAllowedError, text)),
+            TopicCreationBlockReason::Closed(text) => (false, (ServiceNotReady, text)),
         };
         let clients = &mut self.clients;
         match waits {
@@ -271,7 +280,7 @@ impl Shard {
             return;
         };
         match self.clients.take_opening(client) {
-            Some((opening, OpenWaitReason::Probe(_, error))) if alive => {
+            Some((opening, ClientOpenWaitReason::Probe(_, error))) if alive => {
                 self.clients.refuse(cx.engine, client, &opening, error)
             }
             Some((opening, _)) => self.open(cx, client, opening),
@@ -287,7 +296,7 @@ impl Shard {
         client: ClientRef,
         mut decided: SchemaCheckResult,
     ) {
-        let Some((mut opening, OpenWaitReason::Schema((key, id)))) =
+        let Some((mut opening, ClientOpenWaitReason::Schema((key, id)))) =
             self.clients.take_opening(client)
         else {
             return;
@@ -300,11 +309,11 @@ impl Shard {
             decided = Err((ServerError::ServiceNotReady, text));
         }
         match (decided, &mut opening) {
-            (Ok(version), OpenRequest::Producer(open)) => {
-                open.schema = ClientSchemaState::Decided(version)
+            (Ok(version), ClientOpenRequest::Producer(open)) => {
+                open.schema = ClientSchemaCheckState::Decided(version)
             }
-            (Ok(version), OpenRequest::Consumer(open)) => {
-                open.schema = ClientSchemaState::Decided(version)
+            (Ok(version), ClientOpenRequest::Consumer(open)) => {
+                open.schema = ClientSchemaCheckState::Decided(version)
             }
             (Err(error), _) => return self.clients.refuse(cx.engine, client, &opening, error),
         }
@@ -336,7 +345,7 @@ impl Shard {
         &self,
         cx: &mut ShardContext<'_>,
         session: SessionRef,
-        lookup: PendingLookup,
+        lookup: PendingTopicLookup,
         topic: TopicName,
     ) {
         let known = self.has_topic(&topic);
@@ -383,7 +392,7 @@ impl Shard {
     }
 
     /// Returns one page of the shard's topic names, for the given name `range`.
-    pub(crate) fn inventory(&self, range: &TopicNameRange) -> ShardInventory {
+    pub(crate) fn inventory(&self, range: &TopicNameRange) -> ShardTopicList {
         let (mut topics, mut bytes) = (Vec::new(), 0);
         for name in self.names_from(range.after.as_str().max(&range.prefix)) {
             if bytes >= range.bytes || !name.starts_with(&range.prefix) {
@@ -394,7 +403,7 @@ impl Shard {
                 topics.push(name.to_string());
             }
         }
-        ShardInventory {
+        ShardTopicList {
             shard: self.commits.number,
             topics,
             damage: self.out_of_service(),

@@ -8,7 +8,7 @@ use super::idle::{self, PAUSE_MS, STEP_LOADS};
 use super::loading::{self, TopicLoadWaiter};
 use super::{Shard, ShardContext};
 use crate::admin::replication::ReplicatorReport;
-use crate::timers::ShardTimer;
+use crate::timers::ShardTimerAction;
 use crate::topic::replication::reading::{self, REPEAT_MS};
 
 /// Schedules a pass at time `at` that loads the topics with a replication backlog, unless there are
@@ -16,7 +16,7 @@ use crate::topic::replication::reading::{self, REPEAT_MS};
 pub(super) fn plan(shard: &mut Shard, at: u64) {
     let behind = shard.commits.idle_totals.behind();
     if !behind.is_empty() && !std::mem::replace(&mut shard.idle.loads_behind, true) {
-        shard.timers.set(at, ShardTimer::LoadBehind(0));
+        shard.timers.set(at, ShardTimerAction::LoadBehind(0));
     }
 }
 
@@ -35,7 +35,7 @@ pub(super) fn load_behind(
     {
         return shard
             .timers
-            .set(now + PAUSE_MS, ShardTimer::LoadBehind(from));
+            .set(now + PAUSE_MS, ShardTimerAction::LoadBehind(from));
     }
     let mut behind = shard.commits.idle_totals.behind().range(from..);
     let (due, next) = (
@@ -50,7 +50,9 @@ pub(super) fn load_behind(
         loading::load_for(shard, cx, id, TopicLoadWaiter::Replicators);
     }
     match next {
-        Some(next) => shard.timers.set(resumes, ShardTimer::LoadBehind(next)),
+        Some(next) => shard
+            .timers
+            .set(resumes, ShardTimerAction::LoadBehind(next)),
         None => {
             shard.idle.loads_behind = false;
             plan(shard, resumes + REPEAT_MS);

@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 use vela_base::invariant::{broken, invariant, subtract};
 use vela_limiter::Reason;
 use vela_log::block::Block;
-use vela_log::sorted::BackgroundWork;
+use vela_log::sorted::BackgroundIoTask;
 use vela_log::wal::{DiskSpaceState, WalError, WalSegment};
 use vela_log::{REMEDY, TopicId};
 use vela_metadata::Table;
 use vela_proto::ServerError;
 
-use super::damage::DamagedLocation;
-use super::directory::LoadedTopics;
+use super::damage::DamagedDataLocation;
+use super::directory::LoadedTopicTable;
 use super::{Shard, ShardContext, definitions, loading};
 use crate::admin::AdminResponse;
-use crate::commit::{AfterCommitAction, BROKEN, CheckpointedTopicState, NextTopicLoad};
-use crate::context::{MetadataRequest, MetadataToken};
+use crate::commit::{AfterCommitAction, BROKEN, CheckpointedTopicState, TopicLoadAction};
+use crate::context::{MetadataRequest, MetadataRequestToken};
 use crate::message::SessionMessage;
-use crate::timers::ShardTimer;
+use crate::timers::ShardTimerAction;
 use crate::topic::admin::metrics::note_age;
 use crate::topic::commands::{respond, respond_failed};
 
@@ -65,7 +65,7 @@ impl ShardResourceUsage {
 /// Returns the lowest id at or above `from` among the loaded topics and the hidden topics of
 /// compacted views.
 pub(super) fn first_id(
-    topics: &LoadedTopics,
+    topics: &LoadedTopicTable,
     companions: &BTreeMap<TopicId, CheckpointedTopicState>,
     from: TopicId,
 ) -> Option<TopicId> {
@@ -137,20 +137,23 @@ impl Shard {
         }
         while let Some(read) = log.next_range_read() {
             self.requests += 1;
-            effects.work.push((number, BackgroundWork::Ranges(read)));
+            effects.work.push((number, BackgroundIoTask::Ranges(read)));
         }
         while (is_draining || self.commits.catch_up.wants_reads())
             && let Some(query) = log.next_query()
         {
             self.requests += 1;
-            effects.work.push((number, BackgroundWork::Read(query)));
+            effects.work.push((number, BackgroundIoTask::Read(query)));
         }
         if is_draining {
             return;
         }
         if let Some(mark) = log.ids.wanted() {
             self.requests += 1;
-            let (token, key) = (MetadataToken::LedgerIds(number), Table::Ledgers.key(number));
+            let (token, key) = (
+                MetadataRequestToken::LedgerIds(number),
+                Table::Ledgers.key(number),
+            );
             effects.metadata.push(MetadataRequest {
                 token,
                 key,
@@ -177,14 +180,14 @@ impl Shard {
     fn flush_idle(&mut self, cx: &mut ShardContext<'_>) {
         while let Some(next) = self.commits.next_load() {
             match next {
-                NextTopicLoad::Read(load) => {
+                TopicLoadAction::Read(load) => {
                     self.requests += 1;
                     cx.engine
                         .effects
                         .work
-                        .push((self.commits.number, BackgroundWork::Load(load)));
+                        .push((self.commits.number, BackgroundIoTask::Load(load)));
                 }
-                NextTopicLoad::Gone(id) => loading::topic_read(self, cx, id, Ok(())),
+                TopicLoadAction::Gone(id) => loading::topic_read(self, cx, id, Ok(())),
             }
         }
         let packed = self.commits.take_newly_packed();
@@ -369,13 +372,13 @@ impl Shard {
         subtract!(self.requests, 1, "requests of a shard");
         match &block {
             Err(error @ WalError::Corrupt { .. }) => {
-                self.note_damage(cx, DamagedLocation::Block(seq), &error.to_string())
+                self.note_damage(cx, DamagedDataLocation::Block(seq), &error.to_string())
             }
             Ok(block) if block.is_salvaged() => {
                 let error = format!(
                     "block {seq} is damaged, and only its intact entries are served. {REMEDY}"
                 );
-                self.note_damage(cx, DamagedLocation::Block(seq), &error);
+                self.note_damage(cx, DamagedDataLocation::Block(seq), &error);
             }
             _ => {}
         }
@@ -388,7 +391,7 @@ impl Shard {
     pub(super) fn note_damage(
         &mut self,
         cx: &mut ShardContext<'_>,
-        place: DamagedLocation,
+        place: DamagedDataLocation,
         error: &str,
     ) {
         self.damage
@@ -406,7 +409,8 @@ impl Shard {
             if is_disk {
                 tracing::warn!(shard = self.commits.number, %error, "a block of the log cannot be read; it is retried every second");
             }
-            self.timers.set(cx.now.ms + REREAD_MS, ShardTimer::Reread);
+            self.timers
+                .set(cx.now.ms + REREAD_MS, ShardTimerAction::Reread);
         }
     }
 

@@ -9,7 +9,7 @@ use crate::context::EngineContext;
 use crate::keys::{SlotKey, TopicKey};
 use crate::metadata::BacklogQuotaLimits;
 use crate::name::{SEGMENT_SCHEME, TopicDomain};
-use crate::timers::{PeriodicCheck, ShardTimer};
+use crate::timers::{PeriodicCheckKind, ShardTimerAction};
 use crate::topic::lifetime::{self, TopicCheckOutcome};
 
 /// Maximum number of topic name ranges with pending policy changes per shard. Beyond that, policies
@@ -22,19 +22,19 @@ const SUBSCRIPTIONS_PER_UNIT: usize = 8;
 /// policy needs.
 #[derive(Clone, Default, Eq, PartialEq, Debug)]
 pub(crate) struct PeriodicCheckIntervals {
-    by_check: BTreeMap<PeriodicCheck, u64>,
+    by_check: BTreeMap<PeriodicCheckKind, u64>,
     /// Whether any backlog quota is configured. If not, the quota check visits no topic.
     has_quotas: bool,
 }
 
 impl PeriodicCheckIntervals {
-    pub(super) fn of_idle_topics(&self, check: PeriodicCheck) -> Option<u64> {
+    pub(super) fn of_idle_topics(&self, check: PeriodicCheckKind) -> Option<u64> {
         let interval = self.by_check.get(&check).copied();
-        interval.filter(|_| check != PeriodicCheck::BacklogQuota || self.has_quotas)
+        interval.filter(|_| check != PeriodicCheckKind::BacklogQuota || self.has_quotas)
     }
 
     pub(crate) fn new(cx: &EngineContext) -> Self {
-        let wanted = PeriodicCheck::ALL
+        let wanted = PeriodicCheckKind::ALL
             .into_iter()
             .filter_map(|check| Some((check, lifetime::interval(check, cx)?)));
         PeriodicCheckIntervals {
@@ -89,7 +89,7 @@ impl PolicyChangeScope {
 
 /// A running or scheduled pass of a periodic check over the shard's loaded topics.
 #[derive(Default, Debug)]
-struct PeriodicCheckPass {
+struct PeriodicCheckTask {
     /// The deadline of the pass's timer, in monotonic milliseconds.
     at: u64,
     /// The index, in the shard's table of loaded topics, of the next topic to check.
@@ -98,15 +98,15 @@ struct PeriodicCheckPass {
 }
 
 #[derive(Default, Debug)]
-pub(super) struct TopicSweeps {
-    passes: BTreeMap<PeriodicCheck, PeriodicCheckPass>,
+pub(super) struct PeriodicCheckScheduler {
+    passes: BTreeMap<PeriodicCheckKind, PeriodicCheckTask>,
     /// The topic name ranges whose policies have changed, keyed by the end of each range.
-    stale: BTreeMap<String, StalePolicyRange>,
+    stale: BTreeMap<String, PolicyUpdateTopicRange>,
 }
 
 /// A range of topic names to which changed policies are being applied.
 #[derive(Debug)]
-struct StalePolicyRange {
+struct PolicyUpdateTopicRange {
     /// The topic name at which applying the policies continues.
     next: String,
     /// The name at which to start over after finishing, because the policies changed again
@@ -114,7 +114,7 @@ struct StalePolicyRange {
     again: Option<String>,
 }
 
-impl TopicSweeps {
+impl PeriodicCheckScheduler {
     pub(super) fn has_stale_topics(&self) -> bool {
         !self.stale.is_empty()
     }
@@ -125,7 +125,7 @@ impl Shard {
     /// or policies have changed. An empty shard has no timers.
     pub(crate) fn schedule(&mut self, cx: &mut ShardContext<'_>) {
         self.note_full_disk(cx);
-        for check in PeriodicCheck::ALL {
+        for check in PeriodicCheckKind::ALL {
             let pass = self.take_pass(check);
             let at = self.next_pass_at(cx, check);
             let at = at.map(|at| pass.as_ref().map_or(at, |pass| pass.at.min(at)));
@@ -139,9 +139,9 @@ impl Shard {
         }
     }
 
-    fn next_pass_at(&self, cx: &ShardContext<'_>, check: PeriodicCheck) -> Option<u64> {
+    fn next_pass_at(&self, cx: &ShardContext<'_>, check: PeriodicCheckKind) -> Option<u64> {
         let mut interval = *cx.common.intervals.by_check.get(&check)?;
-        if check == PeriodicCheck::Retention && self.commits.disk.is_full() {
+        if check == PeriodicCheckKind::Retention && self.commits.disk.is_full() {
             interval = interval.min(PATIENCE_MS);
         }
         let has_topics = !self.topics.is_empty() || !self.commits.idle().is_empty();
@@ -151,29 +151,29 @@ impl Shard {
     pub(super) fn restart_pass(
         &mut self,
         cx: &mut ShardContext<'_>,
-        check: PeriodicCheck,
+        check: PeriodicCheckKind,
         budget: &mut usize,
     ) {
         self.take_pass(check);
         self.sweep(cx, check, budget);
     }
 
-    fn take_pass(&mut self, check: PeriodicCheck) -> Option<PeriodicCheckPass> {
+    fn take_pass(&mut self, check: PeriodicCheckKind) -> Option<PeriodicCheckTask> {
         let pass = self.sweep.passes.remove(&check)?;
-        self.timers.cancel(pass.at, ShardTimer::Sweep(check));
+        self.timers.cancel(pass.at, ShardTimerAction::Sweep(check));
         Some(pass)
     }
 
-    fn plan_pass(&mut self, check: PeriodicCheck, at: u64, pass: PeriodicCheckPass) {
-        self.timers.set(at, ShardTimer::Sweep(check));
+    fn plan_pass(&mut self, check: PeriodicCheckKind, at: u64, pass: PeriodicCheckTask) {
+        self.timers.set(at, ShardTimerAction::Sweep(check));
         self.sweep
             .passes
-            .insert(check, PeriodicCheckPass { at, ..pass });
+            .insert(check, PeriodicCheckTask { at, ..pass });
     }
 
     /// Starts a periodic check now, ahead of its schedule.
-    pub(crate) fn check_now(&mut self, cx: &ShardContext<'_>, check: PeriodicCheck) {
-        self.timers.set(cx.now.ms, ShardTimer::Sweep(check));
+    pub(crate) fn check_now(&mut self, cx: &ShardContext<'_>, check: PeriodicCheckKind) {
+        self.timers.set(cx.now.ms, ShardTimerAction::Sweep(check));
         idle::plan(self, check, Some(cx.now.ms));
     }
 
@@ -182,7 +182,7 @@ impl Shard {
         &mut self,
         cx: &mut ShardContext<'_>,
         key: TopicKey,
-        check: PeriodicCheck,
+        check: PeriodicCheckKind,
     ) {
         let (topics, mut context) = self.split(cx);
         match lifetime::check(&mut topics[key], &mut context, check) {
@@ -197,15 +197,15 @@ impl Shard {
     pub(super) fn sweep(
         &mut self,
         cx: &mut ShardContext<'_>,
-        check: PeriodicCheck,
+        check: PeriodicCheckKind,
         budget: &mut usize,
     ) {
         let mut pass = self.take_pass(check).unwrap_or_default();
-        if check == PeriodicCheck::Retention && self.note_full_disk(cx) {
+        if check == PeriodicCheckKind::Retention && self.note_full_disk(cx) {
             idle::plan(self, check, Some(cx.now.ms));
         }
         let began_ms = *pass.began_ms.get_or_insert(cx.now.ms);
-        let visits = check != PeriodicCheck::BacklogQuota || cx.common.intervals.has_quotas;
+        let visits = check != PeriodicCheckKind::BacklogQuota || cx.common.intervals.has_quotas;
         while visits && let Some(key) = self.topics.next_from_slot(pass.slot) {
             if let Some(pause) =
                 lifetime::pause(check, &cx.common.limits).or((*budget == 0).then_some(0))
@@ -216,18 +216,18 @@ impl Shard {
             (pass.slot, *budget) = (key.slot.slot() + 1, budget.saturating_sub(units));
             self.check_topic(cx, key, check);
         }
-        if check == PeriodicCheck::BacklogQuota {
+        if check == PeriodicCheckKind::BacklogQuota {
             cx.common
                 .quota_checks
                 .record(cx.now.ms.saturating_sub(began_ms));
         }
-        if check == PeriodicCheck::Retention && self.commits.disk.is_full() {
+        if check == PeriodicCheckKind::Retention && self.commits.disk.is_full() {
             // Schedule a check for table merges, because a shard without writes would otherwise
             // never look for acknowledged entries to purge.
             self.merger.plan_check(&cx.engine.settings, cx.now);
         }
         if let Some(at) = self.next_pass_at(cx, check) {
-            self.plan_pass(check, at.max(cx.now.ms + 1), PeriodicCheckPass::default());
+            self.plan_pass(check, at.max(cx.now.ms + 1), PeriodicCheckTask::default());
         }
     }
 
@@ -266,7 +266,7 @@ impl Shard {
             stale.retain(|end, _| ranges.iter().any(|(_, all)| all == end));
         }
         for (from, end) in ranges {
-            let range = stale.entry(end).or_insert_with(|| StalePolicyRange {
+            let range = stale.entry(end).or_insert_with(|| PolicyUpdateTopicRange {
                 next: from.clone(),
                 again: None,
             });
@@ -297,7 +297,7 @@ impl Shard {
             if let Some(next) = next.or_else(|| again.take()) {
                 self.sweep
                     .stale
-                    .insert(end, StalePolicyRange { next, again });
+                    .insert(end, PolicyUpdateTopicRange { next, again });
             }
             for key in keys {
                 self.with_topic(cx, key, |topic, cx| topic.apply_policies(cx));

@@ -3,8 +3,8 @@
 use vela_proto::ServerError;
 
 use super::content::stored_batch_size;
-use super::pending_acks::RecallReason;
-use super::selection::excerpts::ExcerptAckMapper;
+use super::pending_acks::PendingAckRequeueReason;
+use super::selection::excerpts::FilteredBatchAckMapper;
 use super::{Subscription, TopicLogView, memory, recall, selection};
 use crate::context::EngineContext;
 use crate::keys::ConsumerKey;
@@ -88,7 +88,7 @@ impl Subscription {
         let mut done = AckResult::default();
         let mut unmapped = None;
         if self.selection.is_some() {
-            unmapped = ExcerptAckMapper::new(self, cx, log, consumer).plain(ids);
+            unmapped = FilteredBatchAckMapper::new(self, cx, log, consumer).plain(ids);
             done.unblocks = self.memory.holds_due();
         }
         let deferring = log
@@ -244,7 +244,7 @@ impl Subscription {
         done: &mut AckResult,
     ) -> u64 {
         let before = self.mark_delete(log.state);
-        let (mut released, mut changed) = (ReleasedPendingAcks::default(), Vec::new());
+        let (mut released, mut changed) = (PendingAckRemovalResult::default(), Vec::new());
         for run in ids.chunk_by(is_next_whole_entry) {
             if let [first, .., last] = run
                 && self.ack_run(log, first.position, last.position, &mut released)
@@ -280,7 +280,7 @@ impl Subscription {
         log: &mut TopicLogView<'_>,
         first: Position,
         last: Position,
-        released: &mut ReleasedPendingAcks,
+        released: &mut PendingAckRemovalResult,
     ) -> bool {
         let acked = last <= log.confirmed
             && !self.selection.as_ref().is_some_and(|it| it.has_excerpts())
@@ -300,7 +300,7 @@ impl Subscription {
         cx: &EngineContext,
         log: &mut TopicLogView<'_>,
         id: &'a AckedId,
-        released: &mut ReleasedPendingAcks,
+        released: &mut PendingAckRemovalResult,
     ) -> Result<Option<log::AckedId<'a>>, StaticServerError> {
         if id.position > log.confirmed || id.position.is_excerpt() {
             return Err(BEYOND);
@@ -393,7 +393,7 @@ impl Subscription {
         log: &TopicLogView<'_>,
         position: Position,
         outcome: CursorAckOutcome,
-        released: &mut ReleasedPendingAcks,
+        released: &mut PendingAckRemovalResult,
     ) {
         let open = self.acks(log.state).ack_set(position);
         let open = open.map(|open| {
@@ -453,7 +453,7 @@ impl Subscription {
 
 /// The effect of acknowledgments on the pending acks.
 #[derive(Default)]
-pub(super) struct ReleasedPendingAcks {
+pub(super) struct PendingAckRemovalResult {
     /// The consumers at which the acknowledged entries were pending.
     holders: Vec<ConsumerKey>,
     /// The number of newly acknowledged messages.
@@ -474,7 +474,7 @@ pub(super) fn messages_left(whole: bool, open: Option<&[i64]>) -> u32 {
     }
 }
 
-impl ReleasedPendingAcks {
+impl PendingAckRemovalResult {
     pub(super) fn add(&mut self, holder: ConsumerKey, messages: u32) {
         self.messages += u64::from(messages);
         if self.holders.last() != Some(&holder) {
@@ -490,7 +490,7 @@ impl Subscription {
         position: Position,
         whole: bool,
         open: Option<&[i64]>,
-        released: &mut ReleasedPendingAcks,
+        released: &mut PendingAckRemovalResult,
     ) {
         if self.selection.is_some() && selection::release(self, position, whole, open, released) {
             return;
@@ -515,7 +515,12 @@ impl Subscription {
 
     /// Removes the acknowledged whole entries `first..=last` of one ledger from the consumers that
     /// hold them, like [`Self::release`].
-    fn release_run(&mut self, first: Position, last: Position, released: &mut ReleasedPendingAcks) {
+    fn release_run(
+        &mut self,
+        first: Position,
+        last: Position,
+        released: &mut PendingAckRemovalResult,
+    ) {
         if !self.dispatcher.tracks_pending() {
             released.messages += last.entry.abs_diff(first.entry) + 1;
             return;
@@ -536,7 +541,7 @@ impl Subscription {
 
     /// Removes an acknowledged entry that is not pending at any consumer from all queues in which
     /// it may be waiting for delivery.
-    fn release_unheld(&mut self, position: Position, released: &mut ReleasedPendingAcks) {
+    fn release_unheld(&mut self, position: Position, released: &mut PendingAckRemovalResult) {
         self.replay.remove(&position);
         self.selection
             .iter_mut()
@@ -549,7 +554,7 @@ impl Subscription {
     /// Moves a consumer's pending entries to the replay set; `None` means all of them.
     fn requeue_pending(&mut self, consumer: ConsumerKey, ids: Option<Vec<Position>>) {
         let Some(ids) = ids else {
-            return recall::begin(self, consumer, RecallReason::Requested);
+            return recall::begin(self, consumer, PendingAckRequeueReason::Requested);
         };
         for id in ids.into_iter().map(Position::stored) {
             let earlier = self
@@ -558,7 +563,7 @@ impl Subscription {
                 .map(|it| it.take_earlier(id, consumer, &self.pending_acks));
             for at in earlier.into_iter().flatten().chain([id]) {
                 if let Some(held) = self.pending_acks.take(at, consumer) {
-                    recall::requeue(self, at, held, RecallReason::Requested);
+                    recall::requeue(self, at, held, PendingAckRequeueReason::Requested);
                 }
             }
         }

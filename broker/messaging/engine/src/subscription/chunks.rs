@@ -99,7 +99,7 @@ impl UnfinishedChunkCount {
 
 /// Binds an incomplete chunked message to the consumer that receives its chunks.
 #[derive(Debug)]
-struct ChunkBinding {
+struct ChunkConsumerAssignment {
     message: u64,
     /// The position of the message's first dispatched chunk. The uuid alone does not identify a
     /// message, because a named producer repeats its uuids when it is reopened.
@@ -113,7 +113,7 @@ struct ChunkBinding {
 pub(crate) struct ChunkRouter {
     /// The bindings of incomplete chunked messages to consumers, ordered by their most recently
     /// dispatched chunk; at most [`MAX_BOUND`].
-    bound: VecDeque<ChunkBinding>,
+    bound: VecDeque<ChunkConsumerAssignment>,
     /// The chunks that wait for their consumer; at most [`MAX_PARKED`].
     parked: BTreeMap<Position, ConsumerKey>,
 }
@@ -149,7 +149,7 @@ impl ChunkRouter {
         if is_full {
             self.bound.pop_front();
         }
-        self.bound.push_back(ChunkBinding {
+        self.bound.push_back(ChunkConsumerAssignment {
             message: chunk.message,
             since: earlier.map_or(at, |it| it.since),
             consumer,
@@ -179,7 +179,7 @@ impl ChunkRouter {
     }
 
     pub(crate) fn bound_bytes(&self) -> usize {
-        self.bound.capacity() * size_of::<ChunkBinding>()
+        self.bound.capacity() * size_of::<ChunkConsumerAssignment>()
     }
 
     pub(crate) fn is_parked(&self, position: Position) -> bool {

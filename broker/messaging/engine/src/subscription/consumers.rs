@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
 use super::chunks::{Chunk, UnfinishedChunkCount};
-use super::permits::{PermitAccount, Permits};
+use super::permits::{ConsumerPermitBalance, Permits};
 use crate::keys::{ConsumerKey, FilterKey, OutletKey, SlotTable};
 use crate::message::{ClientRef, OpenConsumer, StaticServerError};
-use crate::meter::{EntryMeter, EventRateMeter, FirstAndLastTime};
+use crate::meter::{EntryRateMeter, EventRateMeter, FirstLastTimestamps};
 use vela_base::invariant::subtract;
 
 /// Maximum number of bytes dispatched to a consumer but not yet written to its socket. Dispatch to
@@ -47,7 +47,7 @@ pub(crate) struct Consumer {
     /// Orders consumers by when dispatch with message selectors last chose them: the value of an
     /// increasing counter at that time.
     picked: u64,
-    account: PermitAccount,
+    account: ConsumerPermitBalance,
     expires_chunks: bool,
     /// The number of partly delivered chunked messages. Their remaining chunks are sent even
     /// without permits, because the next FLOW could arrive after the client's chunk timeout.
@@ -76,13 +76,13 @@ pub(crate) struct Consumer {
     /// The total permits consumed by the MESSAGE commands sent to the consumer's session.
     delivered: u64,
     pub(crate) sent: EventRateMeter,
-    pub(crate) sent_bytes: EntryMeter,
+    pub(crate) sent_bytes: EntryRateMeter,
     /// The number of chunks of chunked messages sent to the consumer.
     pub(crate) sent_chunks: EventRateMeter,
     pub(crate) redelivered: EventRateMeter,
     pub(crate) acked: EventRateMeter,
     /// The times at which the consumer sent FLOW commands.
-    pub(crate) flowed: FirstAndLastTime,
+    pub(crate) flowed: FirstLastTimestamps,
     /// The error from an earlier part of a large ACK that is processed in several parts.
     pub(crate) refused_part: Option<StaticServerError>,
 }
@@ -109,7 +109,7 @@ impl Consumer {
             connected_ms: wall_ms,
             group: FilterKey::default(),
             picked: 0,
-            account: PermitAccount::new(open.returns_whole_batches),
+            account: ConsumerPermitBalance::new(open.returns_whole_batches),
             expires_chunks: open.expires_chunks,
             unfinished: UnfinishedChunkCount::default(),
             opened: false,
@@ -124,17 +124,17 @@ impl Consumer {
             window: (WINDOW / (open.siblings as usize).saturating_add(1)).max(WINDOW_MIN),
             delivered: 0,
             sent: EventRateMeter::default(),
-            sent_bytes: EntryMeter::default(),
+            sent_bytes: EntryRateMeter::default(),
             sent_chunks: EventRateMeter::default(),
             redelivered: EventRateMeter::default(),
             acked: EventRateMeter::default(),
-            flowed: FirstAndLastTime::default(),
+            flowed: FirstLastTimestamps::default(),
             refused_part: None,
         }
     }
 
     /// The consumer's permits.
-    pub(crate) fn account(&self) -> &PermitAccount {
+    pub(crate) fn account(&self) -> &ConsumerPermitBalance {
         &self.account
     }
 
@@ -185,7 +185,7 @@ impl Consumer {
         self.unfinished.any() && self.account.balance() <= 0
     }
 
-    fn key(&self, index: ConsumerKey) -> ReadyConsumerOrder {
+    fn key(&self, index: ConsumerKey) -> ReadyConsumerSortKey {
         (self.priority, self.arrival, index)
     }
 }
@@ -212,7 +212,7 @@ pub struct ConsumerPermitStats {
 
 /// The sort key of the consumers that can receive an entry: priority level, arrival order, consumer
 /// handle.
-type ReadyConsumerOrder = (i32, u64, ConsumerKey);
+type ReadyConsumerSortKey = (i32, u64, ConsumerKey);
 
 #[derive(Default, Debug)]
 pub(crate) struct ConsumerSet {
@@ -221,7 +221,7 @@ pub(crate) struct ConsumerSet {
     /// The sum of all consumers' available permits.
     total: i64,
     /// The consumers that can be sent another entry, in the order of service.
-    ready: BTreeSet<ReadyConsumerOrder>,
+    ready: BTreeSet<ReadyConsumerSortKey>,
     blocked: BTreeSet<ConsumerKey>,
     /// The round-robin state: the priority and arrival order of the current consumer, and
     /// (`turn_left`) how many more entries it gets.
@@ -391,7 +391,7 @@ impl ConsumerSet {
     }
 
     /// Refunds the permits of a batch that the consumer has discarded. See
-    /// [`PermitAccount::refund`].
+    /// [`ConsumerPermitBalance::refund`].
     pub(crate) fn refund(&mut self, index: ConsumerKey, permits: Option<u32>) {
         self.change(index, |consumer| consumer.account.refund(permits));
     }

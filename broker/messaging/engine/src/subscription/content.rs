@@ -8,14 +8,14 @@ use super::sticky::key_hash;
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
 use vela_log::sorted::REMOVED;
-use vela_log::{LogEntryRead, Position, SequentialReadHint, TopicState};
+use vela_log::{LogEntryReadResult, Position, SequentialReadHint, TopicState};
 
 /// The classification of a stored entry for dispatch, based on its metadata.
-pub(crate) enum EntryContent {
+pub(crate) enum EntryContentKind {
     /// The entry holds messages, or a chunk of one.
     Messages(EntryMessageInfo),
     /// Not a message. Dispatch acknowledges, logs and counts it.
-    Hidden(HiddenEntryKind),
+    Hidden(NonMessageEntryKind),
 }
 
 /// The metadata of the messages in an entry.
@@ -35,7 +35,7 @@ pub(crate) struct EntryMessageInfo {
 
 /// Why an entry is not a message.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum HiddenEntryKind {
+pub(crate) enum NonMessageEntryKind {
     /// A marker entry, which the Pulsar protocol reserves for brokers.
     Marker,
     /// The metadata is malformed. Such a SEND is refused, so the entry is from an older log, or damaged.
@@ -47,10 +47,13 @@ pub(crate) enum HiddenEntryKind {
     Removed,
 }
 
-impl HiddenEntryKind {
+impl NonMessageEntryKind {
     /// Returns whether skipping the entry loses a message that consumers should have received.
     pub(crate) fn is_loss(self) -> bool {
-        matches!(self, HiddenEntryKind::Unreadable | HiddenEntryKind::GivenUp)
+        matches!(
+            self,
+            NonMessageEntryKind::Unreadable | NonMessageEntryKind::GivenUp
+        )
     }
 
     /// Logs and counts a skipped entry. An entry emptied by a repair is not logged if it `follows`
@@ -63,17 +66,17 @@ impl HiddenEntryKind {
         position: Position,
         follows: bool,
     ) {
-        cx.counters.entries_hidden += u64::from(self != HiddenEntryKind::Removed);
+        cx.counters.entries_hidden += u64::from(self != NonMessageEntryKind::Removed);
         match self {
-            HiddenEntryKind::Marker => {
+            NonMessageEntryKind::Marker => {
                 tracing::debug!(topic, subscription = sub, %position, "a marker is not delivered");
             }
-            HiddenEntryKind::Removed => {}
-            HiddenEntryKind::GivenUp if follows => {}
-            HiddenEntryKind::GivenUp => {
+            NonMessageEntryKind::Removed => {}
+            NonMessageEntryKind::GivenUp if follows => {}
+            NonMessageEntryKind::GivenUp => {
                 tracing::warn!(topic, subscription = sub, %position, "an entry is not delivered: `vela repair` or an admin call has given it up");
             }
-            HiddenEntryKind::Unreadable => {
+            NonMessageEntryKind::Unreadable => {
                 tracing::warn!(topic, subscription = sub, %position, "an entry is not delivered: its metadata cannot be read");
             }
         }
@@ -96,22 +99,22 @@ fn bucket_hash(encoded: &[u8], metadata: &MetadataView<'_>) -> u32 {
 }
 
 /// Parses the metadata that dispatch needs from a stored entry.
-pub(crate) fn content(data: &[u8], hashed: DispatchHashKind) -> EntryContent {
+pub(crate) fn content(data: &[u8], hashed: DispatchHashKind) -> EntryContentKind {
     let Some(encoded) = Entry::parse(data).ok().and_then(|entry| entry.metadata) else {
-        return EntryContent::Hidden(match data {
-            [] => HiddenEntryKind::GivenUp,
-            REMOVED => HiddenEntryKind::Removed,
-            _ => HiddenEntryKind::Unreadable,
+        return EntryContentKind::Hidden(match data {
+            [] => NonMessageEntryKind::GivenUp,
+            REMOVED => NonMessageEntryKind::Removed,
+            _ => NonMessageEntryKind::Unreadable,
         });
     };
     let Ok(metadata) = MetadataView::parse_inline(encoded) else {
-        return EntryContent::Hidden(HiddenEntryKind::Unreadable);
+        return EntryContentKind::Hidden(NonMessageEntryKind::Unreadable);
     };
     if metadata.marker_type.is_some() {
-        return EntryContent::Hidden(HiddenEntryKind::Marker);
+        return EntryContentKind::Hidden(NonMessageEntryKind::Marker);
     }
     let count = metadata.num_messages_in_batch;
-    EntryContent::Messages(EntryMessageInfo {
+    EntryContentKind::Messages(EntryMessageInfo {
         count: count.unwrap_or(1).max(1) as u32,
         batch: count.is_some(),
         chunk: Chunk::of(&metadata),
@@ -129,16 +132,16 @@ pub(crate) fn content(data: &[u8], hashed: DispatchHashKind) -> EntryContent {
 /// The delivery time of a stored entry, if it has one.
 pub(crate) fn delivery_time(data: &[u8]) -> Option<u64> {
     match content(data, DispatchHashKind::Nothing) {
-        EntryContent::Messages(content) => content.deliver_at.filter(|at| *at > 0),
-        EntryContent::Hidden(_) => None,
+        EntryContentKind::Messages(content) => content.deliver_at.filter(|at| *at > 0),
+        EntryContentKind::Hidden(_) => None,
     }
 }
 
 /// Returns the number of messages in a stored entry, at least one.
 pub(crate) fn stored_messages(data: &[u8]) -> u32 {
     match content(data, DispatchHashKind::Nothing) {
-        EntryContent::Messages(content) => content.count,
-        EntryContent::Hidden(_) => 1,
+        EntryContentKind::Messages(content) => content.count,
+        EntryContentKind::Hidden(_) => 1,
     }
 }
 
@@ -153,9 +156,9 @@ pub(crate) fn stored_batch_size(
         .log
         .read_entry(&state.ledgers, state.id, position, hint)
     {
-        LogEntryRead::Entry(data) => match content(&data, DispatchHashKind::Nothing) {
-            EntryContent::Messages(content) => Some(content.count),
-            EntryContent::Hidden(_) => None,
+        LogEntryReadResult::Entry(data) => match content(&data, DispatchHashKind::Nothing) {
+            EntryContentKind::Messages(content) => Some(content.count),
+            EntryContentKind::Hidden(_) => None,
         },
         _ => None,
     }

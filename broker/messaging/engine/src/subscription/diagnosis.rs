@@ -9,10 +9,10 @@ use std::cmp::Reverse;
 use super::Subscription;
 use super::consumers::Consumer;
 use super::unacked::CoreUnackedCounter;
-use super::waiting::UndeliveredCounts;
+use super::waiting::UndeliveredEntryCounts;
 use crate::admin::diagnosis::{
-    DiagnosedWait, LimitUsage, ReplicatorWaitReason, STOPPED_MS, WaitReason, WaitSeverity,
-    WorkQueueProblem,
+    LimitUsage, ReplicatorWaitReason, STOPPED_MS, WaitDiagnosis, WaitReason, WaitSeverity,
+    WorkQueueProblemKind,
 };
 use crate::admin::replication::ReplicatorState;
 use crate::admin::{DispatchRateScope, ExceededDispatchRate};
@@ -61,14 +61,14 @@ fn last_delivery_ms(consumer: &Consumer, now: Now) -> u64 {
     consumer.sent.last_wall_ms(now).max(consumer.connected_ms)
 }
 
-fn rate_wait(held: ExceededDispatchRate) -> DiagnosedWait {
+fn rate_wait(held: ExceededDispatchRate) -> WaitDiagnosis {
     let usage = if held.bytes {
         LimitUsage::bytes
     } else {
         LimitUsage::messages
     };
     let cause = WaitReason::DispatchRate(held.level, held.period_seconds);
-    DiagnosedWait::new(cause, WaitSeverity::Slowed, held.since_ms).with(usage(0, held.limit))
+    WaitDiagnosis::new(cause, WaitSeverity::Slowed, held.since_ms).with(usage(0, held.limit))
 }
 
 impl Subscription {
@@ -81,11 +81,11 @@ impl Subscription {
     ) -> BacklogSummary {
         let acks = self.acks(state);
         let next = acks.next_unacked(&state.ledgers, self.read);
-        let UndeliveredCounts {
+        let UndeliveredEntryCounts {
             delayed,
             queued,
             unselected,
-        } = UndeliveredCounts::of(self, state);
+        } = UndeliveredEntryCounts::of(self, state);
         let entries = acks.backlog(&state.ledgers, confirmed);
         let drops = self.dropped.last_wall_ms(now) + DROPPED_MS > now.wall_ms;
         BacklogSummary {
@@ -107,9 +107,9 @@ impl Subscription {
         core: &CoreUnackedCounter,
         backlog: BacklogSummary,
         now: Now,
-    ) -> Option<DiagnosedWait> {
+    ) -> Option<WaitDiagnosis> {
         if self.resetting {
-            return Some(DiagnosedWait::new(
+            return Some(WaitDiagnosis::new(
                 WaitReason::Seeking,
                 WaitSeverity::Waiting,
                 0,
@@ -122,21 +122,21 @@ impl Subscription {
         }
         let Some(since) = self.last_delivery_ms(now) else {
             let since = self.idle_since.map_or(0, |ms| now.wall_ms_of(ms));
-            return Some(DiagnosedWait::new(
+            return Some(WaitDiagnosis::new(
                 WaitReason::NoConsumer(backlog.entries),
                 WaitSeverity::Waiting,
                 since,
             ));
         };
         if let Some(position) = backlog.unreadable {
-            return Some(DiagnosedWait::new(
+            return Some(WaitDiagnosis::new(
                 WaitReason::Unreadable(position),
                 WaitSeverity::Stopped,
                 since,
             ));
         }
         if let Some((cause, usage)) = self.reached_limit(cx, core, backlog) {
-            return Some(DiagnosedWait::since(cause, since, now).with(usage));
+            return Some(WaitDiagnosis::since(cause, since, now).with(usage));
         }
         if let Some(held) = self.throttle_stats().held.filter(|_| backlog.deliverable) {
             return Some(rate_wait(held));
@@ -152,18 +152,18 @@ impl Subscription {
                 Some(holder) => WaitReason::KeysDraining(self.consumers[holder].name.clone()),
                 None => WaitReason::KeysUnassigned,
             };
-            return Some(DiagnosedWait::since(cause, since, now));
+            return Some(WaitDiagnosis::since(cause, since, now));
         }
         (!backlog.deliverable).then(|| self.idle_wait(backlog, since, now))?
     }
 
     /// For a topic that is waiting for a storage read: reports the read if it alone has delayed
     /// delivery for a long time.
-    pub(crate) fn read_wait(&self, backlog: BacklogSummary, now: Now) -> Option<DiagnosedWait> {
+    pub(crate) fn read_wait(&self, backlog: BacklogSummary, now: Now) -> Option<WaitDiagnosis> {
         let since = self.last_delivery_ms(now)?;
         let is_due = backlog.deliverable && self.dispatcher.is_ready(&self.consumers);
         (is_due && since + STOPPED_MS <= now.wall_ms)
-            .then(|| DiagnosedWait::since(WaitReason::Reading, since, now))
+            .then(|| WaitDiagnosis::since(WaitReason::Reading, since, now))
     }
 
     /// The time of the latest delivery to any consumer; `None` without consumers.
@@ -173,26 +173,26 @@ impl Subscription {
     }
 
     /// Returns the reason why a non-empty backlog has nothing to deliver.
-    fn idle_wait(&self, backlog: BacklogSummary, since: u64, now: Now) -> Option<DiagnosedWait> {
+    fn idle_wait(&self, backlog: BacklogSummary, since: u64, now: Now) -> Option<WaitDiagnosis> {
         if backlog.unselected > 0 {
-            return Some(DiagnosedWait::new(
-                WaitReason::Job(WorkQueueProblem::Unselected(backlog.unselected)),
+            return Some(WaitDiagnosis::new(
+                WaitReason::Job(WorkQueueProblemKind::Unselected(backlog.unselected)),
                 WaitSeverity::Waiting,
                 0,
             ));
         }
         if let Some(until_ms) = self.delayed.next_time().filter(|_| backlog.delayed > 0) {
             let entries = backlog.delayed;
-            return Some(DiagnosedWait::new(
+            return Some(WaitDiagnosis::new(
                 WaitReason::Delayed { entries, until_ms },
                 WaitSeverity::Waiting,
                 0,
             ));
         }
         // Messages that were delivered a moment ago are simply being processed.
-        let wait = DiagnosedWait::since(WaitReason::AwaitingAcks(backlog.entries), since, now);
+        let wait = WaitDiagnosis::since(WaitReason::AwaitingAcks(backlog.entries), since, now);
         (wait.severity == WaitSeverity::Stopped)
-            .then(|| DiagnosedWait::new(wait.cause, WaitSeverity::Waiting, since))
+            .then(|| WaitDiagnosis::new(wait.cause, WaitSeverity::Waiting, since))
     }
 
     /// Returns the reason why a replicator's subscription is not making progress, if any.
@@ -200,10 +200,10 @@ impl Subscription {
         &self,
         backlog: BacklogSummary,
         now: Now,
-    ) -> Option<DiagnosedWait> {
+    ) -> Option<WaitDiagnosis> {
         let replicator = self.replicator.as_ref()?;
         if let Some(position) = backlog.unreadable {
-            return Some(DiagnosedWait::new(
+            return Some(WaitDiagnosis::new(
                 WaitReason::Unreadable(position),
                 WaitSeverity::Stopped,
                 0,
@@ -214,7 +214,7 @@ impl Subscription {
         {
             let (step, text, entry) = (*cause, text.clone(), *entry);
             let cause = WaitReason::Replicator(ReplicatorWaitReason::Failed { step, text, entry });
-            return Some(DiagnosedWait::since(cause, *since_ms, now));
+            return Some(WaitDiagnosis::since(cause, *since_ms, now));
         }
         if let Some(held) = self.throttle_stats().held.filter(|_| backlog.deliverable) {
             let mut wait = rate_wait(held);
@@ -227,7 +227,7 @@ impl Subscription {
         let oldest_ms = replicator.oldest_ms().filter(|_| backlog.entries > 0)?;
         let cause = WaitReason::Replicator(ReplicatorWaitReason::Behind(backlog.entries));
         (now.wall_ms.saturating_sub(oldest_ms) >= STOPPED_MS)
-            .then(|| DiagnosedWait::new(cause, WaitSeverity::Slowed, oldest_ms))
+            .then(|| WaitDiagnosis::new(cause, WaitSeverity::Slowed, oldest_ms))
     }
 
     /// The limit that keeps the subscription from reading new entries.
@@ -257,14 +257,14 @@ impl Subscription {
         &self,
         cx: &EngineContext,
         state: &TopicState,
-    ) -> impl Iterator<Item = DiagnosedWait> + use<> {
+    ) -> impl Iterator<Item = WaitDiagnosis> + use<> {
         self.poison_wait(state)
             .into_iter()
             .chain(super::selection::wait(self, cx, state))
     }
 
     /// Reports the entry that consumers reject most often, if it looks like a poison message.
-    fn poison_wait(&self, state: &TopicState) -> Option<DiagnosedWait> {
+    fn poison_wait(&self, state: &TopicState) -> Option<WaitDiagnosis> {
         if let lost @ Some(_) = super::losses::wait(self, state) {
             return lost;
         }
@@ -278,7 +278,7 @@ impl Subscription {
             times,
             published_ms: 0,
         };
-        (times >= POISON_REDELIVERIES).then(|| DiagnosedWait::new(cause, WaitSeverity::Slowed, 0))
+        (times >= POISON_REDELIVERIES).then(|| WaitDiagnosis::new(cause, WaitSeverity::Slowed, 0))
     }
 
     /// Returns the reason why a consumer could not receive the next message, whether or not such a
@@ -289,17 +289,17 @@ impl Subscription {
         key: ConsumerKey,
         backlog: BacklogSummary,
         now: Now,
-    ) -> Option<DiagnosedWait> {
+    ) -> Option<WaitDiagnosis> {
         let consumer = &self.consumers[key];
         if !self.dispatcher.is_active(key) {
-            return Some(DiagnosedWait::new(
+            return Some(WaitDiagnosis::new(
                 WaitReason::Standby,
                 WaitSeverity::Waiting,
                 0,
             ));
         }
         if !self.dispatcher.is_served(key) {
-            return Some(DiagnosedWait::new(
+            return Some(WaitDiagnosis::new(
                 WaitReason::FailoverDelay,
                 WaitSeverity::Waiting,
                 0,
@@ -307,8 +307,8 @@ impl Subscription {
         }
         let since = last_delivery_ms(consumer, now);
         if super::losses::holds_suspect(self, key) {
-            return Some(DiagnosedWait::new(
-                WaitReason::Job(WorkQueueProblem::Trial),
+            return Some(WaitDiagnosis::new(
+                WaitReason::Job(WorkQueueProblemKind::Trial),
                 WaitSeverity::Slowed,
                 since,
             ));
@@ -316,13 +316,13 @@ impl Subscription {
         if consumer.is_blocked() {
             let limit = self.max_unacked_per_consumer(cx);
             let usage = LimitUsage::messages(self.pending_acks.unacked_of(key), limit);
-            return Some(DiagnosedWait::since(WaitReason::ConsumerUnacked, since, now).with(usage));
+            return Some(WaitDiagnosis::since(WaitReason::ConsumerUnacked, since, now).with(usage));
         }
         let (unwritten, window) = consumer.window();
         let mut wait = match consumer.account().balance() {
             _ if unwritten >= window => {
                 let usage = LimitUsage::bytes(unwritten as u64, window as u64);
-                DiagnosedWait::since(WaitReason::DeliveryWindow, since, now).with(usage)
+                WaitDiagnosis::since(WaitReason::DeliveryWindow, since, now).with(usage)
             }
             _ if consumer.awaits_pool() => {
                 let (cause, (used, limit)) = match cx.output.full_window(consumer.outlet) {
@@ -331,9 +331,9 @@ impl Subscription {
                         (WaitReason::DeliveryWindow, (held as u64, share as u64))
                     }
                 };
-                DiagnosedWait::since(cause, since, now).with(LimitUsage::bytes(used, limit))
+                WaitDiagnosis::since(cause, since, now).with(LimitUsage::bytes(used, limit))
             }
-            balance @ ..=0 => DiagnosedWait::since(WaitReason::NoPermits(balance), since, now),
+            balance @ ..=0 => WaitDiagnosis::since(WaitReason::NoPermits(balance), since, now),
             _ => return None,
         };
         if !backlog.deliverable {

@@ -12,11 +12,11 @@ mod skipping;
 
 use bytes::Bytes;
 
-pub(crate) use self::outgoing::{DeliveryLabel, OutgoingEntry, prepare};
+pub(crate) use self::outgoing::{DeliveredMessageIdentity, OutgoingEntry, prepare};
 use super::chunks::Chunk;
-use super::content::{EntryContent, content};
+use super::content::{EntryContentKind, content};
 use super::delayed::{self, DelayedDeliveryRule};
-use super::dispatcher::{DispatchCandidate, DispatchChoice};
+use super::dispatcher::{DispatchDecision, EntryRoutingInfo};
 use super::permits::Permits;
 use super::selection::{choice, ordered_ids};
 use super::unacked::CoreUnackedCounter;
@@ -25,8 +25,8 @@ use crate::commit::catch_up::{RECENT_BLOCKS, STRIDE};
 use crate::compaction::CompactedEntry;
 use crate::context::{EngineContext, POLL_WORK, VISIT_WORK};
 use crate::keys::{ConsumerKey, SubscriptionKey, TopicKey};
-use crate::lapses::DroppedGuarantee;
-use crate::message::{EntryDelivery, SessionMessage};
+use crate::lapses::DegradationReason;
+use crate::message::{DispatchedEntry, SessionMessage};
 use crate::time::Now;
 use vela_log::shard::probable_len;
 use vela_log::{AckedId, Position};
@@ -70,9 +70,9 @@ fn acknowledge_hidden(log: &mut TopicLogView<'_>, sub: &mut Subscription, hidden
 }
 
 /// The result of inspecting an entry.
-enum InspectOutcome {
+enum EntryInspectionResult {
     /// The entry is to be delivered, if a consumer can take it.
-    Open(DispatchCandidate, OutgoingEntry),
+    Open(EntryRoutingInfo, OutgoingEntry),
     /// The entry is skipped.
     Passed,
     /// The entry cannot be read now, so the subscription waits.
@@ -90,7 +90,7 @@ impl Subscription {
         rule: DelayedDeliveryRule,
         now: Now,
     ) -> DispatchOutcome {
-        let mut pass = DispatchPass {
+        let mut pass = DispatchContext {
             has_redeliveries: self.dispatcher.tracks_pending()
                 && !self.acks(log.state).redeliveries().is_empty(),
             unacked,
@@ -138,7 +138,7 @@ pub(crate) struct DispatchOutcome {
 }
 
 /// One dispatch pass of one subscription.
-struct DispatchPass<'a, 'l> {
+struct DispatchContext<'a, 'l> {
     log: &'a mut TopicLogView<'l>,
     sub: &'a mut Subscription,
     unacked: &'a mut CoreUnackedCounter,
@@ -157,7 +157,7 @@ struct DispatchPass<'a, 'l> {
     rule: DelayedDeliveryRule,
 }
 
-impl DispatchPass<'_, '_> {
+impl DispatchContext<'_, '_> {
     /// Runs the pass. Returns `true` if it yielded with work remaining.
     fn dispatch(&mut self, cx: &mut EngineContext, now: Now) -> bool {
         if !self.sub.delayed.is_empty() {
@@ -213,9 +213,9 @@ impl DispatchPass<'_, '_> {
                 return false;
             }
             let (candidate, mut chosen) = match self.inspect(cx, position, source, now) {
-                InspectOutcome::Open(candidate, chosen) => (candidate, chosen),
-                InspectOutcome::Passed => continue,
-                InspectOutcome::Waits => return false,
+                EntryInspectionResult::Open(candidate, chosen) => (candidate, chosen),
+                EntryInspectionResult::Passed => continue,
+                EntryInspectionResult::Waits => return false,
             };
             let sub = &mut *self.sub;
             let choice = if SELECTS {
@@ -231,10 +231,11 @@ impl DispatchPass<'_, '_> {
                 continue;
             };
             match choice {
-                DispatchChoice::Send(to) if !self.admit(cx, to, &candidate, &mut chosen.data) => {}
-                DispatchChoice::Send(consumer) => {
+                DispatchDecision::Send(to) if !self.admit(cx, to, &candidate, &mut chosen.data) => {
+                }
+                DispatchDecision::Send(consumer) => {
                     self.taken(position, source);
-                    let mut label = DeliveryLabel::whole(position);
+                    let mut label = DeliveredMessageIdentity::whole(position);
                     if SELECTS && let Some(selection) = &mut self.sub.selection {
                         let (dispatcher, who) =
                             (&self.sub.dispatcher, &self.sub.consumers[consumer]);
@@ -246,7 +247,7 @@ impl DispatchPass<'_, '_> {
                         let who = format_args!("{} of {}", self.sub.name, self.log.state.name);
                         cx.counters
                             .lapses
-                            .report(DroppedGuarantee::ChunkedMessages, who, now);
+                            .report(DegradationReason::ChunkedMessages, who, now);
                     }
                     let bytes = chosen.data.len() + ENTRY_COST;
                     if !self.send(cx, consumer, &candidate, (chosen, label), now) {
@@ -254,9 +255,9 @@ impl DispatchPass<'_, '_> {
                             .release(self.sub.consumers[consumer].outlet, bytes);
                     }
                 }
-                DispatchChoice::Aside if source == DispatchSource::Aside => {}
-                DispatchChoice::Aside => self.taken(position, source),
-                DispatchChoice::Nobody => return false,
+                DispatchDecision::Aside if source == DispatchSource::Aside => {}
+                DispatchDecision::Aside => self.taken(position, source),
+                DispatchDecision::Nobody => return false,
             }
         }
         true
@@ -299,7 +300,7 @@ impl DispatchPass<'_, '_> {
         &mut self,
         cx: &mut EngineContext,
         index: ConsumerKey,
-        candidate: &DispatchCandidate,
+        candidate: &EntryRoutingInfo,
         data: &mut Bytes,
     ) -> bool {
         let (consumer, who) = (&self.sub.consumers[index], (self.key.0, self.key.1, index));
@@ -339,7 +340,7 @@ impl DispatchPass<'_, '_> {
         position: Position,
         source: DispatchSource,
         now: Now,
-    ) -> InspectOutcome {
+    ) -> EntryInspectionResult {
         let mut unreserved = None;
         if self.log.state.transactions.is_some()
             && let Some(passed) = self.inspect_transactions(position, source, &mut unreserved)
@@ -347,7 +348,7 @@ impl DispatchPass<'_, '_> {
             return passed;
         }
         let Some(data) = self.read(position, source) else {
-            return InspectOutcome::Waits;
+            return EntryInspectionResult::Waits;
         };
         let Some(data) = data else {
             return self.skip_entry(position, source);
@@ -357,8 +358,8 @@ impl DispatchPass<'_, '_> {
             self.note_size(cx, position, data.len());
         }
         let content = match content(&data, self.sub.dispatcher.hash_kind()) {
-            EntryContent::Messages(content) => content,
-            EntryContent::Hidden(why) => {
+            EntryContentKind::Messages(content) => content,
+            EntryContentKind::Hidden(why) => {
                 let follows = self.hidden.last() == Some(&position.before());
                 why.report(cx, &self.log.state.name, &self.sub.name, position, follows);
                 self.unreadable += u32::from(why.is_loss());
@@ -368,7 +369,7 @@ impl DispatchPass<'_, '_> {
         if !self.sub.dispatcher.wants(content.key_hash) {
             // No consumer wants this key hash. Skip the entry without acknowledging it, because a later consumer may want it.
             self.taken(position, source);
-            return InspectOutcome::Passed;
+            return EntryInspectionResult::Passed;
         }
         if let Some(at) = content.deliver_at
             && self.delay((at, position), source, &data, now.wall_ms)
@@ -388,7 +389,7 @@ impl DispatchPass<'_, '_> {
             // The entry's consumers have acknowledged each of its messages.
             return self.ack_hidden_entry(position, source);
         };
-        let candidate = DispatchCandidate {
+        let candidate = EntryRoutingInfo {
             position,
             chunk: content.chunk,
             key_hash: content.key_hash,
@@ -401,7 +402,7 @@ impl DispatchPass<'_, '_> {
             permits,
             ack_set,
         };
-        InspectOutcome::Open(candidate, chosen)
+        EntryInspectionResult::Open(candidate, chosen)
     }
 
     #[inline]
@@ -430,8 +431,11 @@ impl DispatchPass<'_, '_> {
         &mut self,
         cx: &mut EngineContext,
         index: ConsumerKey,
-        candidate: &DispatchCandidate,
-        (chosen, DeliveryLabel { id, retries }): (OutgoingEntry, DeliveryLabel),
+        candidate: &EntryRoutingInfo,
+        (chosen, DeliveredMessageIdentity { id, retries }): (
+            OutgoingEntry,
+            DeliveredMessageIdentity,
+        ),
         now: Now,
     ) -> bool {
         let (position, count, permits) = (candidate.position, chosen.count, chosen.permits);
@@ -463,7 +467,7 @@ impl DispatchPass<'_, '_> {
             return false;
         }
         let consumer = &sub.consumers[index];
-        let delivery = EntryDelivery {
+        let delivery = DispatchedEntry {
             position: id,
             partition: self.log.partition,
             redelivery_count: match tracks && self.has_redeliveries {
@@ -519,7 +523,7 @@ impl Subscription {
         index: ConsumerKey,
         permits: Permits,
         count: u32,
-        delivery: EntryDelivery,
+        delivery: DispatchedEntry,
         now: Now,
     ) {
         let consumer = &mut self.consumers[index];

@@ -7,9 +7,9 @@ use super::chunks::{Chunk, ChunkRouter};
 use super::consumers::{Consumer, ConsumerSet};
 use super::content::DispatchHashKind;
 use super::key_shared::KeySharedDispatcher;
-use super::leftovers::DeferredDrops;
-use super::single::SingleActiveConsumer;
-use super::sticky::{HashSlot, SlotAssignError, SlotAssignMode};
+use super::leftovers::DeferredDropQueue;
+use super::single::SingleActiveDispatcher;
+use super::sticky::{HashSlot, HashSlotAssignmentError, HashSlotAssignmentMode};
 use crate::keys::ConsumerKey;
 use crate::message::{OpenConsumer, SubType};
 use crate::settings::Settings;
@@ -17,7 +17,7 @@ use vela_log::Position;
 
 /// The properties of an entry that a dispatcher uses to choose a consumer.
 #[derive(Copy, Clone, Debug)]
-pub(crate) struct DispatchCandidate {
+pub(crate) struct EntryRoutingInfo {
     pub(crate) position: Position,
     /// Set if the entry is a chunk.
     pub(crate) chunk: Option<Chunk>,
@@ -27,7 +27,7 @@ pub(crate) struct DispatchCandidate {
 
 /// The dispatcher's decision for an entry.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum DispatchChoice {
+pub(crate) enum DispatchDecision {
     /// The entry goes to this consumer.
     Send(ConsumerKey),
     /// The entry waits for a consumer that cannot take it now. The dispatcher keeps it and offers it again, and
@@ -43,7 +43,7 @@ pub(crate) enum Dispatcher {
     /// Exclusive and Failover.
     Single {
         failover: bool,
-        single: SingleActiveConsumer,
+        single: SingleActiveDispatcher,
     },
     Shared(ChunkRouter),
     KeyShared(Box<KeySharedDispatcher>),
@@ -53,7 +53,7 @@ impl Default for Dispatcher {
     fn default() -> Self {
         Dispatcher::Single {
             failover: false,
-            single: SingleActiveConsumer::default(),
+            single: SingleActiveDispatcher::default(),
         }
     }
 }
@@ -63,13 +63,16 @@ impl Dispatcher {
     ///
     /// # Errors
     /// The consumer's hash ranges are invalid.
-    pub(crate) fn new(open: &OpenConsumer, settings: &Settings) -> Result<Self, SlotAssignError> {
+    pub(crate) fn new(
+        open: &OpenConsumer,
+        settings: &Settings,
+    ) -> Result<Self, HashSlotAssignmentError> {
         Ok(match open.sub_type {
             SubType::Exclusive | SubType::Failover => {
-                SingleActiveConsumer::check(open)?;
+                SingleActiveDispatcher::check(open)?;
                 Dispatcher::Single {
                     failover: open.sub_type == SubType::Failover,
-                    single: SingleActiveConsumer::default(),
+                    single: SingleActiveDispatcher::default(),
                 }
             }
             SubType::Shared => Dispatcher::Shared(ChunkRouter::default()),
@@ -97,7 +100,7 @@ impl Dispatcher {
     ///
     /// # Errors
     /// The consumer cannot have the hash ranges that it asks for.
-    pub(crate) fn check(&self, open: &OpenConsumer) -> Result<(), SlotAssignError> {
+    pub(crate) fn check(&self, open: &OpenConsumer) -> Result<(), HashSlotAssignmentError> {
         match self {
             Dispatcher::KeyShared(keys) => keys.check(open.key_shared.as_ref()),
             _ => Ok(()),
@@ -117,7 +120,9 @@ impl Dispatcher {
         match self {
             Dispatcher::Single { single, .. } if single.filters() => DispatchHashKind::Key,
             Dispatcher::Single { .. } | Dispatcher::Shared(_) => DispatchHashKind::Nothing,
-            Dispatcher::KeyShared(keys) if keys.policy().mode == SlotAssignMode::Buckets => {
+            Dispatcher::KeyShared(keys)
+                if keys.policy().mode == HashSlotAssignmentMode::Buckets =>
+            {
                 DispatchHashKind::Bucket
             }
             Dispatcher::KeyShared(_) => DispatchHashKind::Key,
@@ -165,7 +170,7 @@ impl Dispatcher {
     }
 
     /// The Failover state, if the subscription has that type.
-    pub(crate) fn failover(&mut self) -> Option<&mut SingleActiveConsumer> {
+    pub(crate) fn failover(&mut self) -> Option<&mut SingleActiveDispatcher> {
         match self {
             Dispatcher::Single {
                 failover: true,
@@ -255,15 +260,15 @@ impl Dispatcher {
         }
     }
 
-    /// Chooses the consumer for an entry. If the result is [`DispatchChoice::Aside`], the
+    /// Chooses the consumer for an entry. If the result is [`DispatchDecision::Aside`], the
     /// dispatcher keeps the entry until its consumer can receive it.
     #[inline(always)]
     pub(crate) fn choose(
         &mut self,
         consumers: &mut ConsumerSet,
-        candidate: &DispatchCandidate,
+        candidate: &EntryRoutingInfo,
         settings: &Settings,
-    ) -> DispatchChoice {
+    ) -> DispatchDecision {
         let to = match self {
             Dispatcher::Single { single, .. } => single.choose(consumers, settings),
             Dispatcher::Shared(chunks) => {
@@ -275,8 +280,8 @@ impl Dispatcher {
                     Some((owner, consumer)) if consumer.available() => Some(owner),
                     Some((owner, _)) => {
                         return match chunks.park(candidate.position, owner) {
-                            true => DispatchChoice::Aside,
-                            false => DispatchChoice::Nobody,
+                            true => DispatchDecision::Aside,
+                            false => DispatchDecision::Nobody,
                         };
                     }
                     None => consumers.pick(settings.dispatcher_max_round_robin_batch_size),
@@ -284,13 +289,13 @@ impl Dispatcher {
             }
             Dispatcher::KeyShared(keys) => return keys.choose(consumers, candidate),
         };
-        to.map_or(DispatchChoice::Nobody, DispatchChoice::Send)
+        to.map_or(DispatchDecision::Nobody, DispatchDecision::Send)
     }
 
     /// Records that an entry was sent to the chosen consumer. Returns `true` if another chunked
     /// message's consumer binding was evicted as a result.
     #[inline(always)]
-    pub(crate) fn sent(&mut self, candidate: &DispatchCandidate, index: ConsumerKey) -> bool {
+    pub(crate) fn sent(&mut self, candidate: &EntryRoutingInfo, index: ConsumerKey) -> bool {
         match (self, candidate.chunk) {
             (Dispatcher::Shared(chunks), Some(chunk)) => {
                 chunks.sent(chunk, candidate.position, index)
@@ -300,14 +305,14 @@ impl Dispatcher {
     }
 
     /// Returns the Key_Shared hash slot of an entry's key, or 0 for other subscription types.
-    pub(crate) fn slot(&self, candidate: &DispatchCandidate) -> HashSlot {
+    pub(crate) fn slot(&self, candidate: &EntryRoutingInfo) -> HashSlot {
         self.keys().map_or(0, |keys| keys.slot(candidate))
     }
 
     /// Records that an entry is pending at a consumer. Returns `false` if that would break per-key
     /// ordering.
     #[inline(always)]
-    pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &DispatchCandidate) -> bool {
+    pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &EntryRoutingInfo) -> bool {
         match self {
             Dispatcher::KeyShared(keys) => keys.admit(index, candidate),
             _ => true,
@@ -409,7 +414,7 @@ impl Dispatcher {
         }
     }
 
-    pub(crate) fn rewind(&mut self, leftovers: &mut DeferredDrops) {
+    pub(crate) fn rewind(&mut self, leftovers: &mut DeferredDropQueue) {
         match self {
             Dispatcher::Single { single, .. } => single.end_pass(),
             Dispatcher::Shared(chunks) => chunks.clear(),

@@ -5,7 +5,7 @@ use vela_proto::ServerError;
 use super::Subscription;
 use super::consumers::Consumer;
 use super::dispatcher::Dispatcher;
-use super::sticky::SlotAssignError;
+use super::sticky::HashSlotAssignmentError;
 use crate::client::{ClientRef, SessionRef, SubType};
 use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, SlotKey};
@@ -16,7 +16,7 @@ use crate::time::Now;
 const MAX_WAITING: usize = 4096;
 
 /// The decision on a consumer's request to join a subscription.
-pub(crate) enum ConsumerAdmission {
+pub(crate) enum ConsumerAdmissionResult {
     Granted,
     /// A seek is in progress. The admission is repeated when it has finished.
     Later,
@@ -34,7 +34,7 @@ impl Subscription {
         open: &OpenConsumer,
         dispatcher: &Dispatcher,
         non_persistent: bool,
-    ) -> ConsumerAdmission {
+    ) -> ConsumerAdmissionResult {
         let named = format_args!("Subscription '{}' of {}", self.name, open.topic).to_string();
         if self.cursor.is_some() != open.durable && !non_persistent {
             let (is, asked) = match open.durable {
@@ -42,19 +42,19 @@ impl Subscription {
                 false => ("durable", "non-durable"),
             };
             let text = format!("{named} is {is}, not {asked}");
-            return ConsumerAdmission::Refused(ServerError::NotAllowedError, text);
+            return ConsumerAdmissionResult::Refused(ServerError::NotAllowedError, text);
         }
         if self.resetting && self.waiting.len() >= MAX_WAITING {
             let text = format!(
                 "{named} is being reset and {MAX_WAITING} consumers wait for it; try again"
             );
-            return ConsumerAdmission::Refused(ServerError::ServiceNotReady, text);
+            return ConsumerAdmissionResult::Refused(ServerError::ServiceNotReady, text);
         }
         if self.resetting {
-            return ConsumerAdmission::Later;
+            return ConsumerAdmissionResult::Later;
         }
         match self.consumers.is_empty() {
-            true => ConsumerAdmission::Granted,
+            true => ConsumerAdmissionResult::Granted,
             false => self.admission_beside(client, open, dispatcher, &named),
         }
     }
@@ -66,23 +66,23 @@ impl Subscription {
         open: &OpenConsumer,
         dispatcher: &Dispatcher,
         named: &str,
-    ) -> ConsumerAdmission {
+    ) -> ConsumerAdmissionResult {
         if self.sub_type() != open.sub_type {
             let text = format!(
                 "{named} is {} while consumers are connected, not {}",
                 self.sub_type().name(),
                 open.sub_type.name()
             );
-            return ConsumerAdmission::Refused(ServerError::ConsumerBusy, text);
+            return ConsumerAdmissionResult::Refused(ServerError::ConsumerBusy, text);
         }
         if let Some((is, asked)) = self.dispatcher.policy_mismatch(dispatcher) {
             let text =
                 format!("{named} is Key_Shared {is} while consumers are connected, not {asked}");
-            return ConsumerAdmission::Refused(ServerError::ConsumerBusy, text);
+            return ConsumerAdmissionResult::Refused(ServerError::ConsumerBusy, text);
         }
         if let Err(refused) = self.dispatcher.check(open) {
             let holder = match refused {
-                SlotAssignError::Taken { holder, .. } => {
+                HashSlotAssignmentError::Taken { holder, .. } => {
                     Some(&self.consumers[ConsumerKey::new(holder)])
                 }
                 _ => None,
@@ -98,7 +98,7 @@ impl Subscription {
             let holder = self.consumers.first();
             return taken_by(holder, client, ServerError::ConsumerBusy, text);
         }
-        ConsumerAdmission::Granted
+        ConsumerAdmissionResult::Granted
     }
 
     /// Adds a consumer that was [admitted](Self::admission).
@@ -136,9 +136,11 @@ fn taken_by(
     client: ClientRef,
     error: ServerError,
     text: String,
-) -> ConsumerAdmission {
+) -> ConsumerAdmissionResult {
     match holder.map(|holder| holder.client.session) {
-        Some(holder) if holder != client.session => ConsumerAdmission::Unless(holder, error, text),
-        _ => ConsumerAdmission::Refused(error, text),
+        Some(holder) if holder != client.session => {
+            ConsumerAdmissionResult::Unless(holder, error, text)
+        }
+        _ => ConsumerAdmissionResult::Refused(error, text),
     }
 }

@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 
 use super::consumers::{Consumer, ConsumerSet};
-use super::dispatcher::{DispatchCandidate, DispatchChoice};
-use super::leftovers::DeferredDrops;
+use super::dispatcher::{DispatchDecision, EntryRoutingInfo};
+use super::leftovers::DeferredDropQueue;
 use super::memory::POSITION_BYTES;
 use super::pending_acks::PendingEntry;
 use super::sticky::{
-    ConsumerIndex, DrainingSlot, HashSlot, KeyDestination, KeyRouter, SlotAssignError,
-    SlotAssignMode, SlotAssignPolicy, StickyKeySelector,
+    ConsumerIndex, DrainingHashStats, HashSlot, HashSlotAssignmentError, HashSlotAssignmentMode,
+    HashSlotAssignmentPolicy, KeyRouter, KeyRoutingDecision, StickyKeySelector,
 };
 use crate::keys::{ConsumerKey, SlotKey};
 use crate::message::KeySharedMeta;
@@ -27,7 +27,7 @@ const MAX_WAITING: usize = 1 << 20;
 /// The state of a Key_Shared subscription, apart from its consumers and pending acks.
 #[derive(Debug)]
 pub(crate) struct KeySharedDispatcher {
-    policy: SlotAssignPolicy,
+    policy: HashSlotAssignmentPolicy,
     keys: KeyRouter,
     /// The maximum number of waiting entries, as computed in the last dispatch pass.
     look_ahead: usize,
@@ -51,7 +51,7 @@ pub(crate) struct ConsumerKeyStatistics {
     pub(crate) ranges: Vec<(u32, u32)>,
     /// Hash slots that move to another consumer as soon as this consumer has none of their entries
     /// pending, reported as `drainingHashes`.
-    pub(crate) draining: Vec<DrainingSlot>,
+    pub(crate) draining: Vec<DrainingHashStats>,
     /// The number of hash slots that have finished draining, reported as
     /// `drainingHashesClearedTotal`.
     pub(crate) drained: u64,
@@ -68,14 +68,14 @@ fn consumer(member: ConsumerIndex) -> ConsumerKey {
 }
 
 /// The Key_Shared policy that a consumer asks for.
-fn policy(meta: Option<&KeySharedMeta>) -> SlotAssignPolicy {
+fn policy(meta: Option<&KeySharedMeta>) -> HashSlotAssignmentPolicy {
     match meta {
-        None => SlotAssignPolicy::default(),
-        Some(meta) => SlotAssignPolicy {
+        None => HashSlotAssignmentPolicy::default(),
+        Some(meta) => HashSlotAssignmentPolicy {
             mode: match meta.sticky {
-                true if meta.buckets => SlotAssignMode::Buckets,
-                true => SlotAssignMode::Sticky,
-                false => SlotAssignMode::AutoSplit,
+                true if meta.buckets => HashSlotAssignmentMode::Buckets,
+                true => HashSlotAssignmentMode::Sticky,
+                false => HashSlotAssignmentMode::AutoSplit,
             },
             allow_out_of_order: meta.allow_out_of_order,
         },
@@ -104,7 +104,7 @@ impl KeySharedDispatcher {
     }
 
     /// The Key_Shared policy that all consumers of the subscription share.
-    pub(crate) fn policy(&self) -> SlotAssignPolicy {
+    pub(crate) fn policy(&self) -> HashSlotAssignmentPolicy {
         self.policy
     }
 
@@ -134,7 +134,10 @@ impl KeySharedDispatcher {
     ///
     /// # Errors
     /// No hash slots can be assigned to the consumer.
-    pub(crate) fn check(&self, meta: Option<&KeySharedMeta>) -> Result<(), SlotAssignError> {
+    pub(crate) fn check(
+        &self,
+        meta: Option<&KeySharedMeta>,
+    ) -> Result<(), HashSlotAssignmentError> {
         self.keys.check(ranges(meta))
     }
 
@@ -197,7 +200,7 @@ impl KeySharedDispatcher {
         self.look_ahead = look_ahead(consumers.len(), settings);
     }
 
-    pub(crate) fn slot(&self, candidate: &DispatchCandidate) -> HashSlot {
+    pub(crate) fn slot(&self, candidate: &EntryRoutingInfo) -> HashSlot {
         self.keys.slot(candidate.key_hash)
     }
 
@@ -206,8 +209,8 @@ impl KeySharedDispatcher {
     pub(crate) fn choose(
         &mut self,
         consumers: &ConsumerSet,
-        candidate: &DispatchCandidate,
-    ) -> DispatchChoice {
+        candidate: &EntryRoutingInfo,
+    ) -> DispatchDecision {
         let available = |index: ConsumerIndex| {
             consumers
                 .find(consumer(index))
@@ -216,23 +219,25 @@ impl KeySharedDispatcher {
         if self.keys.waits(candidate.position) {
             let to = self.keys.first_of_line(candidate.position);
             return match to.filter(|index| available(*index)) {
-                Some(index) => DispatchChoice::Send(consumer(index)),
-                None => DispatchChoice::Aside,
+                Some(index) => DispatchDecision::Send(consumer(index)),
+                None => DispatchDecision::Aside,
             };
         }
         let slot = self.slot(candidate);
         match self.keys.route(slot) {
-            KeyDestination::To(index) if available(index) => DispatchChoice::Send(consumer(index)),
+            KeyRoutingDecision::To(index) if available(index) => {
+                DispatchDecision::Send(consumer(index))
+            }
             _ => {
                 self.keys.wait(candidate.position, slot);
-                DispatchChoice::Aside
+                DispatchDecision::Aside
             }
         }
     }
 
     /// Records that a consumer holds an entry. False if another consumer holds entries of the key.
     #[inline(always)]
-    pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &DispatchCandidate) -> bool {
+    pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &EntryRoutingInfo) -> bool {
         let slot = self.slot(candidate);
         let admitted = self.keys.admit(member(index), slot, candidate.chunk);
         self.keys.pass_turn();
@@ -284,7 +289,7 @@ impl KeySharedDispatcher {
         self.keys.take(position)
     }
 
-    pub(crate) fn rewind(&mut self, leftovers: &mut DeferredDrops) {
+    pub(crate) fn rewind(&mut self, leftovers: &mut DeferredDropQueue) {
         self.keys.clear(leftovers);
     }
 
@@ -363,8 +368,8 @@ mod tests {
         assert_eq!(look_ahead(1, &settings), MAX_WAITING);
     }
 
-    fn candidate(entry: i64, key_hash: u32) -> DispatchCandidate {
-        DispatchCandidate {
+    fn candidate(entry: i64, key_hash: u32) -> EntryRoutingInfo {
+        EntryRoutingInfo {
             position: Position::new(1, entry),
             chunk: None,
             key_hash,

@@ -6,9 +6,9 @@ const STEP_ITEMS: usize = 4096;
 
 /// Collections that are waiting to be freed incrementally.
 #[derive(Default)]
-pub(crate) struct DeferredDrops(Vec<Box<dyn ExactSizeIterator<Item = ()> + Send>>);
+pub(crate) struct DeferredDropQueue(Vec<Box<dyn ExactSizeIterator<Item = ()> + Send>>);
 
-impl DeferredDrops {
+impl DeferredDropQueue {
     /// Takes the contents of a collection to free them later. A small collection is freed
     /// immediately.
     pub(crate) fn take<C>(&mut self, collection: &mut C)
@@ -40,7 +40,7 @@ mod tests {
 
     #[test]
     fn only_a_large_collection_is_freed_in_steps() {
-        let mut leftovers = DeferredDrops::default();
+        let mut leftovers = DeferredDropQueue::default();
         leftovers.take(&mut vec![0; STEP_ITEMS]);
         assert!(leftovers.is_empty());
         leftovers.take(&mut vec![0; STEP_ITEMS + 5]);

@@ -13,10 +13,10 @@ use vela_log::{Position, TopicState};
 
 use super::Subscription;
 use super::chunks::Chunk;
-use super::dispatcher::DispatchCandidate;
+use super::dispatcher::EntryRoutingInfo;
 use super::memory::POSITION_BYTES;
 use super::redeliveries::RedeliveryCause;
-use crate::admin::diagnosis::{DiagnosedWait, WaitReason, WaitSeverity, WorkQueueProblem};
+use crate::admin::diagnosis::{WaitDiagnosis, WaitReason, WaitSeverity, WorkQueueProblemKind};
 use crate::keys::ConsumerKey;
 
 /// Number of a lost consumer's oldest pending entries that become suspected of having crashed it.
@@ -33,14 +33,14 @@ const NAMED_FROM: u32 = 3;
 const TRIAL_MS: u64 = 15_000;
 
 #[derive(Copy, Clone)]
-struct SuspectTrial {
+struct PoisonEntryProbeState {
     entry: Position,
     /// The number of [`TRIAL_MS`] timer periods that have ended since the suspected entry was
     /// delivered.
     age: u8,
 }
 
-impl SuspectTrial {
+impl PoisonEntryProbeState {
     fn is_over(self) -> bool {
         self.age >= 2
     }
@@ -48,27 +48,27 @@ impl SuspectTrial {
 
 /// The latest delivery of an entry that is suspected of crashing consumers.
 #[derive(Copy, Clone, Default)]
-struct SuspectDelivery {
+struct PoisonEntryDeliveryRecord {
     serial: u64,
     chunk: Option<Chunk>,
 }
 
 #[derive(Default)]
-pub(crate) struct LostDeliveryTracker {
+pub(crate) struct PoisonEntryDetector {
     /// The oldest pending entry of the last lost consumer, and how many consecutive lost consumers
     /// had that same oldest entry.
     oldest: Option<(Position, u32)>,
     /// The last entry that was sent although it exceeds `maxMessageSize`. The Java client drops its connection then.
     oversized: Option<Position>,
-    suspects: BTreeMap<Position, SuspectDelivery>,
+    suspects: BTreeMap<Position, PoisonEntryDeliveryRecord>,
     /// The total number of deliveries of entries that are suspected of crashing consumers.
     deliveries: u64,
     /// The last entry suspected of crashing consumers that each consumer has received.
-    trials: BTreeMap<ConsumerKey, SuspectTrial>,
+    trials: BTreeMap<ConsumerKey, PoisonEntryProbeState>,
     has_timer: bool,
 }
 
-impl LostDeliveryTracker {
+impl PoisonEntryDetector {
     /// Returns the deadline for a new timer, if a consumer is blocked on an entry that is suspected
     /// of crashing consumers and no timer is set.
     #[cold]
@@ -105,7 +105,7 @@ impl LostDeliveryTracker {
         let Some((_, first)) = suspects.clone().min_by_key(|it| it.1.serial) else {
             return Vec::new();
         };
-        let belongs = |it: &SuspectDelivery| {
+        let belongs = |it: &PoisonEntryDeliveryRecord| {
             it.serial == first.serial
                 || it
                     .chunk
@@ -165,7 +165,7 @@ pub(crate) fn note(
     losses.suspects.extend(
         held.into_iter()
             .take(SUSPECTS_EACH)
-            .map(|at| (at, SuspectDelivery::default())),
+            .map(|at| (at, PoisonEntryDeliveryRecord::default())),
     );
 }
 
@@ -175,7 +175,7 @@ pub(crate) fn note(
 pub(super) fn tries_suspect(
     sub: &mut Subscription,
     consumer: ConsumerKey,
-    entry: &DispatchCandidate,
+    entry: &EntryRoutingInfo,
 ) -> bool {
     let Some(losses) = &mut sub.losses else {
         return false;
@@ -188,7 +188,7 @@ pub(super) fn tries_suspect(
     let is_trial = entry.chunk.is_none_or(|it| it.is_last());
     losses.trials.extend(is_trial.then_some((
         consumer,
-        SuspectTrial {
+        PoisonEntryProbeState {
             entry: entry.position,
             age: 0,
         },
@@ -216,15 +216,15 @@ pub(super) fn note_oversized(sub: &mut Subscription, at: Position) {
 
 /// Returns a diagnosis for an entry that exceeds `maxMessageSize`, or for an entry that is
 /// repeatedly pending when a connection is lost, without that raising its redelivery count.
-pub(super) fn wait(sub: &Subscription, state: &TopicState) -> Option<DiagnosedWait> {
+pub(super) fn wait(sub: &Subscription, state: &TopicState) -> Option<WaitDiagnosis> {
     if let Some(at) = sub
         .losses
         .as_ref()?
         .oversized
         .filter(|at| !sub.acks(state).is_acked(*at))
     {
-        return Some(DiagnosedWait::new(
-            WaitReason::Job(WorkQueueProblem::Oversized(at)),
+        return Some(WaitDiagnosis::new(
+            WaitReason::Job(WorkQueueProblemKind::Oversized(at)),
             WaitSeverity::Slowed,
             0,
         ));
@@ -232,8 +232,8 @@ pub(super) fn wait(sub: &Subscription, state: &TopicState) -> Option<DiagnosedWa
     let (position, times) = sub.losses.as_ref()?.oldest?;
     let is_named = times >= NAMED_FROM && !sub.acks(state).is_acked(position);
     is_named.then(|| {
-        DiagnosedWait::new(
-            WaitReason::Job(WorkQueueProblem::LostDeliveries(position, times)),
+        WaitDiagnosis::new(
+            WaitReason::Job(WorkQueueProblemKind::LostDeliveries(position, times)),
             WaitSeverity::Slowed,
             0,
         )

@@ -13,7 +13,7 @@ use super::Subscription;
 use super::ack::is_next_whole_entry;
 use super::dispatch::TURN_ENTRIES;
 use super::dispatcher::Dispatcher;
-use super::leftovers::DeferredDrops;
+use super::leftovers::DeferredDropQueue;
 use crate::message::{AckedId, StaticServerError};
 use crate::name::{TopicDomain, TopicName};
 
@@ -61,14 +61,14 @@ pub(super) const NO_ROOM: StaticServerError = (
     "the broker is short of memory for acknowledgments out of order (memoryLimit): acknowledge older messages first",
 );
 
-struct SubscriptionCharges {
+struct SubscriptionMemoryCharges {
     acknowledgments: Charge,
     deliveries: Charge,
 }
 
 /// A subscription's charges in the broker's memory account, and its pause state.
 pub(crate) struct SubscriptionMemoryState {
-    charges: Option<Box<SubscriptionCharges>>,
+    charges: Option<Box<SubscriptionMemoryCharges>>,
     promise: Promise,
     pass_entries: usize,
     /// The last entry that may be read: [`Position::LATEST`] if not paused, the end of the
@@ -81,7 +81,7 @@ pub(crate) struct SubscriptionMemoryState {
     has_timer: bool,
     has_sent_chunks: bool,
     /// Collections waiting to be freed; each memory measurement frees a part.
-    pub(super) leftovers: DeferredDrops,
+    pub(super) leftovers: DeferredDropQueue,
 }
 
 impl Default for SubscriptionMemoryState {
@@ -94,7 +94,7 @@ impl Default for SubscriptionMemoryState {
             credit: 0,
             has_timer: false,
             has_sent_chunks: false,
-            leftovers: DeferredDrops::default(),
+            leftovers: DeferredDropQueue::default(),
         }
     }
 }
@@ -318,7 +318,7 @@ pub(crate) fn measure(
     if sub.memory.charges.is_some() || cursor + in_flight + waiting >= CHARGED_BYTES {
         let charges = sub.memory.charges.get_or_insert_with(|| {
             let owner = Owner::tenant(topic.tenant());
-            Box::new(SubscriptionCharges {
+            Box::new(SubscriptionMemoryCharges {
                 acknowledgments: account.charge(Kind::Acknowledgments, owner, cursor as u64),
                 deliveries: account.charge(Kind::Deliveries, owner, (in_flight + waiting) as u64),
             })
@@ -356,14 +356,14 @@ pub(crate) fn measure(
 }
 
 /// Decides which acknowledgments a large cursor accepts while memory is full.
-pub(super) struct AckShortageFilter<'a> {
+pub(super) struct LowMemoryAckFilter<'a> {
     sub: &'a Subscription,
     state: &'a TopicState,
     /// Whether the memory reserve is used up too, so that no entry may get a new ack set.
     is_severe: bool,
 }
 
-impl<'a> AckShortageFilter<'a> {
+impl<'a> LowMemoryAckFilter<'a> {
     /// Returns a filter for the message ids of an ACK, or `None` if there is enough memory to
     /// record all of them.
     pub(super) fn of<'i>(
@@ -379,7 +379,7 @@ impl<'a> AckShortageFilter<'a> {
         if cursor + more <= LEAST_BYTES || account.has_room(kind, owner, more as u64) {
             return None;
         }
-        (cursor + more > allowance(account, kind)).then(|| AckShortageFilter {
+        (cursor + more > allowance(account, kind)).then(|| LowMemoryAckFilter {
             sub,
             state,
             is_severe: cursor + more > MUCH_BYTES && is_exhausted(account, kind),
@@ -411,7 +411,7 @@ pub(super) fn screen(
     account: &Account,
     ids: &mut Vec<AckedId>,
 ) -> Option<StaticServerError> {
-    let shortage = AckShortageFilter::of(sub, state, account, ids.iter())?;
+    let shortage = LowMemoryAckFilter::of(sub, state, account, ids.iter())?;
     ids.sort_unstable_by_key(|id| id.position);
     let mut taken = Vec::with_capacity(ids.len());
     for run in ids.chunk_by(is_next_whole_entry) {

@@ -43,18 +43,18 @@ use self::consumers::{Consumer, ConsumerSet};
 use self::delayed::DelayedTracker;
 use self::dispatcher::Dispatcher;
 use self::memory::SubscriptionMemoryState;
-use self::pending_acks::{PendingAcks, RecallReason};
-use self::redeliveries::UncountedRedeliveries;
+use self::pending_acks::{PendingAckRequeueReason, PendingAcks};
+use self::redeliveries::PendingRedeliveryCounts;
 use self::replicator::Replicator;
 use self::sticky::HashSlot;
-use self::throttle::DispatchThrottle;
+use self::throttle::DispatchThrottleState;
 use crate::commit::CommitLog;
 use crate::compaction::CompactedView;
 use crate::context::EngineContext;
 use crate::keys::ConsumerKey;
 use crate::message::{ClientKey, ClientRef, OpenConsumer, SubType};
-use crate::metadata::MaxUnacked;
-use crate::meter::{EventRateMeter, FirstAndLastTime};
+use crate::metadata::UnackedMessageLimits;
+use crate::meter::{EventRateMeter, FirstLastTimestamps};
 use vela_log::{AckState, CursorId, CursorRole, Position, SequentialReadHint, TopicState};
 
 /// How long a non-durable subscription waits for its consumer to reconnect after a seek, in milliseconds.
@@ -99,7 +99,7 @@ pub(crate) struct Subscription {
     pub(crate) replay: BTreeSet<Position>,
     /// Entries that wait for their delivery time.
     pub(crate) delayed: DelayedTracker,
-    pub(crate) uncounted: UncountedRedeliveries,
+    pub(crate) uncounted: PendingRedeliveryCounts,
     pub(crate) memory: SubscriptionMemoryState,
     hint: SequentialReadHint,
     replay_hint: SequentialReadHint,
@@ -111,9 +111,9 @@ pub(crate) struct Subscription {
     /// The damaged entry that stops dispatch. It has been logged.
     unreadable: Option<Position>,
     /// The subscription's dispatch rate limiting state.
-    pub(crate) throttle: Option<Box<DispatchThrottle>>,
+    pub(crate) throttle: Option<Box<DispatchThrottleState>>,
     /// The limits on unacknowledged messages that policies set.
-    pub(crate) max_unacked: MaxUnacked,
+    pub(crate) max_unacked: UnackedMessageLimits,
     /// Whether the subscription has reached its limit of unacknowledged messages, so that no new
     /// entries are read.
     pub(crate) blocked: bool,
@@ -135,9 +135,9 @@ pub(crate) struct Subscription {
     /// Messages of a non-persistent topic that no consumer could take.
     pub(crate) dropped: EventRateMeter,
     /// The times at which consumers sent FLOW, including consumers that have since left.
-    pub(crate) flowed: FirstAndLastTime,
+    pub(crate) flowed: FirstLastTimestamps,
     /// The times at which the mark-delete position advanced.
-    pub(crate) advanced: FirstAndLastTime,
+    pub(crate) advanced: FirstLastTimestamps,
     /// Entries that were acknowledged because of their age.
     pub(crate) expired: EventRateMeter,
     /// The first entry of the backlog at the last metrics scrape, and its publish time.
@@ -155,7 +155,7 @@ pub(crate) struct Subscription {
     /// cut off by the seal. Set to [`Position::LATEST`] once a search for such an entry starts.
     pub(crate) whole_message: Position,
     /// The entries that were pending at consumers whose connections were lost.
-    pub(crate) losses: Option<Box<losses::LostDeliveryTracker>>,
+    pub(crate) losses: Option<Box<losses::PoisonEntryDetector>>,
     /// The message selector state, created when the first selector appears.
     pub(crate) selection: Option<Box<selection::SelectorState>>,
     /// Whether a warning about an ignored selector has been logged.
@@ -184,12 +184,12 @@ impl Subscription {
             read: mark_delete,
             replay: BTreeSet::new(),
             delayed: DelayedTracker::default(),
-            uncounted: UncountedRedeliveries::default(),
+            uncounted: PendingRedeliveryCounts::default(),
             memory: SubscriptionMemoryState::default(),
             hint: SequentialReadHint::default(),
             replay_hint: SequentialReadHint::default(),
             throttle: None,
-            max_unacked: MaxUnacked::default(),
+            max_unacked: UnackedMessageLimits::default(),
             compacted: None,
             view_position: None,
             blocked: false,
@@ -207,8 +207,8 @@ impl Subscription {
             reset_for: None,
             waiting: Vec::new(),
             dropped: EventRateMeter::default(),
-            flowed: FirstAndLastTime::default(),
-            advanced: FirstAndLastTime::default(),
+            flowed: FirstLastTimestamps::default(),
+            advanced: FirstLastTimestamps::default(),
             expired: EventRateMeter::default(),
             oldest: (Position::EARLIEST, 0),
             orphaned_until: None,
@@ -298,7 +298,7 @@ impl Subscription {
         self.selection
             .iter_mut()
             .for_each(|it| it.rewind(leftovers));
-        self.uncounted = UncountedRedeliveries::default();
+        self.uncounted = PendingRedeliveryCounts::default();
         self.pending_acks.clear();
         self.whole_message = Position::EARLIEST;
         self.blocked = false;
@@ -371,7 +371,7 @@ impl Subscription {
         if let Some(selection) = &mut self.selection {
             selection.leave(&gone, &mut self.memory.leftovers);
         }
-        recall::begin(self, index, RecallReason::Left);
+        recall::begin(self, index, PendingAckRequeueReason::Left);
         Some(gone)
     }
 

@@ -19,7 +19,7 @@ use vela_base::invariant::{broken, subtract};
 use vela_log::Position;
 
 /// Number of consecutive positions in a page of pending acks, equal to the number of bits in a
-/// [`PendingPageMask`].
+/// [`PendingAckBitmask`].
 const PAGE: i64 = 64;
 
 /// Memory overhead of a page of pending acks in bytes, excluding its entries.
@@ -27,19 +27,19 @@ const PAGE_BYTES: usize = 128;
 
 /// A bit set of the entries in a page of 64 consecutive positions; the lowest bit is the first
 /// entry.
-type PendingPageMask = u64;
+type PendingAckBitmask = u64;
 
 /// Returns the first position of the page that contains `position`, and the entry's bit within that
 /// page.
-fn locate(position: Position) -> (Position, PendingPageMask) {
+fn locate(position: Position) -> (Position, PendingAckBitmask) {
     let first = Position::new(position.ledger, position.entry & !(PAGE - 1));
     (first, 1 << (position.entry & (PAGE - 1)))
 }
 
 /// Returns the positions of the bits in `mask` for the page that starts at `first`. The mask must
 /// not be zero.
-fn positions_of(first: Position, mask: PendingPageMask) -> impl Iterator<Item = Position> {
-    let rest = |mask: &PendingPageMask| Some(mask & (mask - 1)).filter(|rest| *rest != 0);
+fn positions_of(first: Position, mask: PendingAckBitmask) -> impl Iterator<Item = Position> {
+    let rest = |mask: &PendingAckBitmask| Some(mask & (mask - 1)).filter(|rest| *rest != 0);
     std::iter::successors(Some(mask), rest).map(move |mask| {
         Position::new(first.ledger, first.entry + i64::from(mask.trailing_zeros()))
     })
@@ -59,7 +59,7 @@ pub(crate) struct PendingEntry {
 
 /// The reason why all of a consumer's pending entries are [requeued](super::recall).
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(super) enum RecallReason {
+pub(super) enum PendingAckRequeueReason {
     /// The consumer has left.
     Left,
     /// The consumer has requested redelivery, which raises the entries' redelivery counts.
@@ -68,18 +68,18 @@ pub(super) enum RecallReason {
 
 #[derive(Default, Debug)]
 struct PendingAckPage {
-    mask: PendingPageMask,
+    mask: PendingAckBitmask,
     /// One pending entry for each set bit of `mask`, in order.
     held: Vec<PendingEntry>,
 }
 
 impl PendingAckPage {
     /// The index in `held` of the pending entry that `bit` stands for.
-    fn index(&self, bit: PendingPageMask) -> usize {
+    fn index(&self, bit: PendingAckBitmask) -> usize {
         (self.mask & (bit - 1)).count_ones() as usize
     }
 
-    fn get(&self, bit: PendingPageMask) -> Option<&PendingEntry> {
+    fn get(&self, bit: PendingAckBitmask) -> Option<&PendingEntry> {
         self.held
             .get(self.index(bit))
             .filter(|_| self.mask & bit != 0)
@@ -89,8 +89,8 @@ impl PendingAckPage {
     /// bit, in order.
     fn take(
         &mut self,
-        wanted: PendingPageMask,
-        mut each: impl FnMut(PendingPageMask, PendingEntry),
+        wanted: PendingAckBitmask,
+        mut each: impl FnMut(PendingAckBitmask, PendingEntry),
     ) {
         let mut left = self.mask;
         self.held.retain(|held| {
@@ -111,19 +111,19 @@ impl PendingAckPage {
 /// The pending entries of one consumer.
 #[derive(Default, PartialEq, Debug)]
 struct ConsumerPendingAcks {
-    pages: BTreeMap<Position, PendingPageMask>,
+    pages: BTreeMap<Position, PendingAckBitmask>,
     /// The number of unacknowledged messages. A single entry may claim `i32::MAX` messages, so 32
     /// bits are not enough.
     unacked: u64,
 }
 
 #[derive(Default, Debug)]
-struct PendingAcksByConsumer {
+struct ConsumerPendingAckMap {
     by_owner: FxHashMap<ConsumerKey, ConsumerPendingAcks>,
     unacked: u64,
 }
 
-impl PendingAcksByConsumer {
+impl ConsumerPendingAckMap {
     /// Adds an entry to a consumer's pending entries. Returns the consumer's new number of
     /// unacknowledged messages.
     #[inline(always)]
@@ -131,7 +131,7 @@ impl PendingAcksByConsumer {
         &mut self,
         owner: ConsumerKey,
         page: Position,
-        bit: PendingPageMask,
+        bit: PendingAckBitmask,
         messages: u64,
     ) -> u64 {
         let share = self.by_owner.entry(owner).or_default();
@@ -146,7 +146,13 @@ impl PendingAcksByConsumer {
 
     /// Subtracts `messages` from a consumer's unacknowledged count, and removes the entries in
     /// `mask` from its pending entries.
-    fn remove(&mut self, owner: ConsumerKey, page: Position, mask: PendingPageMask, messages: u64) {
+    fn remove(
+        &mut self,
+        owner: ConsumerKey,
+        page: Position,
+        mask: PendingAckBitmask,
+        messages: u64,
+    ) {
         let Some(share) = self.by_owner.get_mut(&owner) else {
             return broken!("{owner:?} holds entries after {page} and has no share");
         };
@@ -176,9 +182,9 @@ pub(crate) struct PendingAcks {
     /// Additional consumers that hold part of a batch, besides the one recorded in `pages`. No list
     /// is empty.
     further: BTreeMap<Position, Vec<PendingEntry>>,
-    shares: PendingAcksByConsumer,
+    shares: ConsumerPendingAckMap,
     /// The consumers whose pending entries are being requeued, with the reason.
-    recalls: BTreeMap<ConsumerKey, RecallReason>,
+    recalls: BTreeMap<ConsumerKey, PendingAckRequeueReason>,
 }
 
 impl PendingAcks {
@@ -199,7 +205,7 @@ impl PendingAcks {
             last => {
                 // A full previous page suggests a long sequence of consecutive entries, so
                 // preallocate the next page.
-                let full = last.is_some_and(|last| last.get().mask == PendingPageMask::MAX);
+                let full = last.is_some_and(|last| last.get().mask == PendingAckBitmask::MAX);
                 self.pages.entry(first).or_insert_with(|| PendingAckPage {
                     mask: 0,
                     held: Vec::with_capacity(if full { PAGE as usize } else { 0 }),
@@ -285,7 +291,7 @@ impl PendingAcks {
     ) {
         let ((from, from_bit), (to, to_bit)) = (locate(first), locate(last));
         for entry in (from.entry..=to.entry).step_by(PAGE as usize) {
-            let mut wanted = PendingPageMask::MAX;
+            let mut wanted = PendingAckBitmask::MAX;
             if entry == from.entry {
                 wanted &= !(from_bit - 1);
             }
@@ -297,7 +303,7 @@ impl PendingAcks {
     }
 
     /// Marks all of a consumer's pending entries to be requeued.
-    pub(super) fn recall(&mut self, owner: ConsumerKey, why: RecallReason) {
+    pub(super) fn recall(&mut self, owner: ConsumerKey, why: PendingAckRequeueReason) {
         if self.unacked_of(owner) > 0 {
             self.recalls.entry(owner).or_insert(why);
         }
@@ -308,7 +314,7 @@ impl PendingAcks {
         !self.recalls.is_empty()
     }
 
-    pub(super) fn first_recall(&self) -> Option<(ConsumerKey, RecallReason)> {
+    pub(super) fn first_recall(&self) -> Option<(ConsumerKey, PendingAckRequeueReason)> {
         self.recalls
             .iter()
             .next()
@@ -344,7 +350,7 @@ impl PendingAcks {
         let (last, bit) = locate(to);
         let mut taken = self.take_further_through(to);
         while let Some((&first, _)) = self.pages.range(..last).next() {
-            self.take_of_page(first, PendingPageMask::MAX, |_, held| taken.push(held));
+            self.take_of_page(first, PendingAckBitmask::MAX, |_, held| taken.push(held));
         }
         self.take_of_page(last, bit | (bit - 1), |_, held| taken.push(held));
         taken
@@ -355,14 +361,14 @@ impl PendingAcks {
     fn take_of_page(
         &mut self,
         first: Position,
-        wanted: PendingPageMask,
+        wanted: PendingAckBitmask,
         mut each: impl FnMut(Position, PendingEntry),
     ) {
         let Entry::Occupied(mut page) = self.pages.entry(first) else {
             return;
         };
         // Update the per-consumer counts once for each sequence of entries with the same consumer.
-        let mut run: Option<(ConsumerKey, PendingPageMask, u64)> = None;
+        let mut run: Option<(ConsumerKey, PendingAckBitmask, u64)> = None;
         page.get_mut().take(wanted, |bit, held| {
             if let Some((owner, mask, messages)) = run.take_if(|run| run.0 != held.owner) {
                 self.shares.remove(owner, first, mask, messages);
@@ -428,7 +434,7 @@ impl PendingAcks {
 
     /// Checks that the pending entries and the per-consumer counts are consistent.
     pub(crate) fn audit(&self) -> Result<(), String> {
-        let mut shares = PendingAcksByConsumer::default();
+        let mut shares = ConsumerPendingAckMap::default();
         for (first, page) in &self.pages {
             if page.mask == 0 || page.mask.count_ones() as usize != page.held.len() {
                 return Err(format!("the page at {first} is {page:?}"));

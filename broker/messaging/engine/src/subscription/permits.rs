@@ -4,7 +4,7 @@
 //! leaves the consumer's balance and the dispatcher's total, counts as unacknowledged, feeds the average, and is
 //! written into the MESSAGE. Nothing computes it again.
 //!
-//! Permits belong to one incarnation of a consumer. Its [`PermitAccount`] is dropped with it, so a later incarnation inherits
+//! Permits belong to one incarnation of a consumer. Its [`ConsumerPermitBalance`] is dropped with it, so a later incarnation inherits
 //! neither credit nor debt.
 
 /// The cost of one delivery, in messages; never 0.
@@ -64,7 +64,7 @@ fn open_messages(ack_set: &[i64], count: u32) -> u32 {
 /// **Permits of discarded batches.** Most clients return one permit for a batch that they cannot read, and would run
 /// out. The broker refunds the others. If the client returns them after all, they are taken back by the same rule.
 #[derive(Debug, Default)]
-pub(crate) struct PermitAccount {
+pub(crate) struct ConsumerPermitBalance {
     returns_whole_batches: bool,
     balance: i64,
     /// Permits that arrived while the consumer was blocked.
@@ -90,12 +90,12 @@ pub(crate) struct PermitAccount {
     recent: (u32, u64),
 }
 
-impl PermitAccount {
+impl ConsumerPermitBalance {
     /// An account without permits.
     pub(crate) fn new(returns_whole_batches: bool) -> Self {
-        PermitAccount {
+        ConsumerPermitBalance {
             returns_whole_batches,
-            ..PermitAccount::default()
+            ..ConsumerPermitBalance::default()
         }
     }
 
@@ -162,7 +162,7 @@ impl PermitAccount {
         -cost
     }
 
-    /// Returns whether nothing was sent since [`PermitAccount::update_average`] last updated the
+    /// Returns whether nothing was sent since [`ConsumerPermitBalance::update_average`] last updated the
     /// average number of messages per entry.
     pub(crate) fn is_average_current(&self) -> bool {
         self.recent.0 == 0
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn balances_go_below_zero_and_come_back_exactly() {
-        let mut account = PermitAccount::default();
+        let mut account = ConsumerPermitBalance::default();
         assert_eq!(account.flow(1, false), 1);
         assert_eq!(account.debit(whole(1000), 1000), -1000);
         assert_eq!(account.balance(), -999);
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn credit_for_a_blocked_consumer_waits() {
-        let mut account = PermitAccount::default();
+        let mut account = ConsumerPermitBalance::default();
         assert_eq!(account.flow(7, true), 0);
         assert_eq!(account.balance(), 0);
         account.audit().unwrap();
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn the_average_follows_what_was_sent() {
-        let mut account = PermitAccount::default();
+        let mut account = ConsumerPermitBalance::default();
         account.update_average();
         assert_eq!(account.average(), 1.0);
         account.debit(whole(10), 10);
@@ -270,7 +270,7 @@ mod tests {
     /// permits for each whole batch.
     #[test]
     fn whole_returns_of_half_batches_do_not_inflate() {
-        let mut account = PermitAccount::new(true);
+        let mut account = ConsumerPermitBalance::new(true);
         account.flow(1000, false);
         account.debit(whole(100), 100);
         account.flow(100, false);
@@ -286,7 +286,7 @@ mod tests {
 
     #[test]
     fn exact_returns_lose_nothing() {
-        let mut account = PermitAccount::new(true);
+        let mut account = ConsumerPermitBalance::new(true);
         account.flow(1000, false);
         let half = Permits::finalize(100, &[-1 << 50, (1 << 36) - 1]).unwrap();
         for _ in 0..10 {
@@ -296,7 +296,7 @@ mod tests {
         }
         assert_eq!(account.totals(), (1500, 500, 0));
         // Without partial batches, no credit is taken back.
-        let mut account = PermitAccount::new(true);
+        let mut account = ConsumerPermitBalance::new(true);
         for _ in 0..10 {
             account.flow(1000, false);
         }

@@ -11,7 +11,7 @@
 use vela_log::Position;
 
 use super::dispatcher::Dispatcher;
-use super::pending_acks::{PendingEntry, RecallReason};
+use super::pending_acks::{PendingAckRequeueReason, PendingEntry};
 use super::redeliveries::RedeliveryCause;
 use super::{Subscription, TopicLogView, redeliveries};
 use crate::commit::catch_up::STRIDE;
@@ -21,7 +21,7 @@ use crate::time::Now;
 
 /// Starts requeuing all pending entries of a consumer. Completes immediately if there are only a
 /// few.
-pub(super) fn begin(sub: &mut Subscription, consumer: ConsumerKey, why: RecallReason) {
+pub(super) fn begin(sub: &mut Subscription, consumer: ConsumerKey, why: PendingAckRequeueReason) {
     sub.pending_acks.recall(consumer, why);
     step(sub);
 }
@@ -66,7 +66,7 @@ fn step(sub: &mut Subscription) {
     for (position, held) in sub.pending_acks.take_oldest(consumer, STRIDE) {
         requeue(sub, position, held, why);
     }
-    if why == RecallReason::Left {
+    if why == PendingAckRequeueReason::Left {
         sub.dispatcher.forget_drained(consumer);
     }
     sub.memory.note(STRIDE);
@@ -77,11 +77,11 @@ pub(super) fn requeue(
     sub: &mut Subscription,
     position: Position,
     held: PendingEntry,
-    why: RecallReason,
+    why: PendingAckRequeueReason,
 ) {
     sub.dispatcher.released(held.owner, held.slot);
     sub.put_back(position, held.slot);
-    if why == RecallReason::Requested {
+    if why == PendingAckRequeueReason::Requested {
         sub.uncounted
             .push(position, RedeliveryCause::Of(held.owner));
         let is_part =

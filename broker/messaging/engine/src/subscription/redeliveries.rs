@@ -8,7 +8,7 @@ use vela_log::{Feature, LogRecord, Position};
 use super::{Subscription, TopicLogView};
 use crate::context::EngineContext;
 use crate::keys::ConsumerKey;
-use crate::lapses::DroppedGuarantee;
+use crate::lapses::DegradationReason;
 use crate::time::Now;
 
 /// Number of redelivery counts updated per step. Dispatch waits for the remaining steps, as it does
@@ -32,9 +32,9 @@ pub(super) enum RedeliveryCause {
 /// Requeued entries whose redelivery counts have not been incremented yet. Bounded, because all of
 /// them were pending acks.
 #[derive(Default)]
-pub(crate) struct UncountedRedeliveries(VecDeque<(Position, RedeliveryCause)>);
+pub(crate) struct PendingRedeliveryCounts(VecDeque<(Position, RedeliveryCause)>);
 
-impl UncountedRedeliveries {
+impl PendingRedeliveryCounts {
     pub(super) fn push(&mut self, position: Position, failure: RedeliveryCause) {
         self.0.push_back((position, failure));
     }
@@ -56,7 +56,7 @@ impl UncountedRedeliveries {
     }
 }
 
-/// Increments the redelivery counts of the next batch of [`UncountedRedeliveries`] entries.
+/// Increments the redelivery counts of the next batch of [`PendingRedeliveryCounts`] entries.
 #[cold]
 pub(crate) fn count(
     sub: &mut Subscription,
@@ -97,7 +97,7 @@ pub(crate) fn count(
             let who = format_args!("{} of {}", sub.name, state.name);
             cx.counters
                 .lapses
-                .report(DroppedGuarantee::RedeliveryCounts, who, now);
+                .report(DegradationReason::RedeliveryCounts, who, now);
         } else if acks.set_redeliveries(&state.ledgers, at, count) {
             counts.push((at, count));
         }

@@ -14,8 +14,8 @@ use vela_log::transactions::{
 use vela_log::{self as log, CursorId, Position, TopicState};
 use vela_proto::ServerError;
 
-use super::ack::{MAX_WORDS, ReleasedPendingAcks, WIDE_SET};
-use super::memory::{AckShortageFilter, NO_ROOM};
+use super::ack::{MAX_WORDS, PendingAckRemovalResult, WIDE_SET};
+use super::memory::{LowMemoryAckFilter, NO_ROOM};
 use super::redeliveries::RedeliveryCause;
 use super::{Subscription, TopicLogView};
 use crate::context::EngineContext;
@@ -182,7 +182,7 @@ pub(crate) fn reserve(
             at,
             left.is_empty(),
             Some(&left),
-            &mut ReleasedPendingAcks::default(),
+            &mut PendingAckRemovalResult::default(),
         );
         if was_held
             && sub.pending_acks.get(at).is_none()
@@ -215,7 +215,7 @@ fn check_room(
         return Err(TOO_MANY);
     }
     let mut ids = ack.ids.iter().map(|(id, _)| id);
-    let shortage = AckShortageFilter::of(sub, log.state, &cx.account, ids.clone());
+    let shortage = LowMemoryAckFilter::of(sub, log.state, &cx.account, ids.clone());
     if shortage.is_some_and(|it| !ids.all(|id| it.takes(id))) {
         return Err(NO_ROOM);
     }
@@ -382,7 +382,12 @@ pub(crate) fn commit(
             batch_size,
         };
         let outcome = sub.apply(log, &id);
-        sub.release_acked(log, *position, outcome, &mut ReleasedPendingAcks::default());
+        sub.release_acked(
+            log,
+            *position,
+            outcome,
+            &mut PendingAckRemovalResult::default(),
+        );
         ids.push(id);
     }
     if let Some(cursor) = sub.cursor {

@@ -9,7 +9,7 @@
 //! others are skipped at no cost in permits and stay unacknowledged, for a later consumer with other ranges or none.
 
 use super::consumers::{Consumer, ConsumerSet};
-use super::sticky::{FixedRangeSelector, SlotAssignError, range_slot};
+use super::sticky::{FixedRangeSelector, HashSlotAssignmentError, range_slot};
 use crate::keys::{ConsumerKey, SlotKey};
 use crate::message::{OpenConsumer, SubType};
 use crate::murmur::murmur3;
@@ -36,7 +36,7 @@ struct FailoverCandidate {
 /// The dispatcher state of an Exclusive or Failover subscription: the active consumer, and when
 /// delivery to it starts.
 #[derive(Default, Debug)]
-pub(crate) struct SingleActiveConsumer {
+pub(crate) struct SingleActiveDispatcher {
     /// All consumers, in the order of priority, name, arrival.
     candidates: Vec<FailoverCandidate>,
     active: Option<ConsumerKey>,
@@ -59,13 +59,13 @@ fn ranges(open: &OpenConsumer) -> Option<&[(i32, i32)]> {
 
 /// The outcome of electing a Failover subscription's active consumer.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum ElectionOutcome {
+pub(crate) enum ConsumerElectionResult {
     Same,
     /// Another consumer is active.
     Changed,
 }
 
-impl SingleActiveConsumer {
+impl SingleActiveDispatcher {
     /// Returns the active consumer.
     pub(crate) fn active(&self) -> Option<ConsumerKey> {
         self.active
@@ -85,11 +85,11 @@ impl SingleActiveConsumer {
     ///
     /// # Errors
     /// Too many ranges, one that is backwards, or two that overlap.
-    pub(crate) fn check(open: &OpenConsumer) -> Result<(), SlotAssignError> {
+    pub(crate) fn check(open: &OpenConsumer) -> Result<(), HashSlotAssignmentError> {
         ranges(open).map_or(Ok(()), |ranges| FixedRangeSelector::default().check(ranges))
     }
 
-    /// Records the hash ranges of an Exclusive consumer that was [checked](SingleActiveConsumer::check). A
+    /// Records the hash ranges of an Exclusive consumer that was [checked](SingleActiveDispatcher::check). A
     /// consumer without ranges receives all keys.
     pub(crate) fn want(&mut self, index: ConsumerKey, open: &OpenConsumer) {
         self.wanted = ranges(open).map(|ranges| {
@@ -144,10 +144,10 @@ impl SingleActiveConsumer {
 
     /// Elects the active consumer. `partition` is the topic's partition index, or negative if it is
     /// not a partition.
-    pub(crate) fn elect(&mut self, partition: i32, settings: &Settings) -> ElectionOutcome {
+    pub(crate) fn elect(&mut self, partition: i32, settings: &Settings) -> ConsumerElectionResult {
         let Some(best) = self.candidates.first().map(|c| c.priority) else {
             self.active = None;
-            return ElectionOutcome::Same;
+            return ConsumerElectionResult::Same;
         };
         let level = self.candidates.partition_point(|c| c.priority == best);
         let candidates = self.candidates.get(..level).unwrap_or_default();
@@ -160,11 +160,11 @@ impl SingleActiveConsumer {
         };
         let elected = elected.map(|c| c.index);
         if elected == self.active {
-            return ElectionOutcome::Same;
+            return ConsumerElectionResult::Same;
         }
         self.active = elected;
         self.run_left = 0;
-        ElectionOutcome::Changed
+        ConsumerElectionResult::Changed
     }
 
     /// Whether the active consumer can receive an entry.

@@ -1,6 +1,6 @@
 //! Acknowledgments by id that come from the admin API. No consumer is needed, and those that are connected stay.
 
-use super::ack::ReleasedPendingAcks;
+use super::ack::PendingAckRemovalResult;
 use super::{Subscription, TopicLogView, memory};
 use crate::context::EngineContext;
 use crate::message::{AckedId, StaticServerError};
@@ -33,7 +33,7 @@ pub(crate) fn acknowledge(
             log,
             id.position,
             outcome,
-            &mut ReleasedPendingAcks::default(),
+            &mut PendingAckRemovalResult::default(),
         );
         applied.push(id);
     }

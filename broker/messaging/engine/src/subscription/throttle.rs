@@ -17,7 +17,7 @@ pub(crate) enum DispatchLimiterKey {
 
 /// The state of a subscription to which a dispatch rate applies, or did.
 #[derive(Default, Debug)]
-pub(crate) struct DispatchThrottle {
+pub(crate) struct DispatchThrottleState {
     /// The dispatch rate limiters that apply, starting with the one of the narrowest scope.
     pub(crate) limiters: Vec<DispatchLimiterKey>,
     /// The subscription's place in a limiter's wait queue. It increases whenever the subscription

@@ -11,7 +11,7 @@ use super::Subscription;
 
 /// Counts of the entries that a subscription has read but that are not pending at any consumer.
 #[derive(Copy, Clone, Default, Debug)]
-pub(crate) struct UndeliveredCounts {
+pub(crate) struct UndeliveredEntryCounts {
     /// Entries that wait for their delivery time.
     pub(crate) delayed: u64,
     /// Entries that wait for a consumer: redeliveries, due delayed entries, and entries that the
@@ -21,12 +21,12 @@ pub(crate) struct UndeliveredCounts {
     pub(crate) unselected: u64,
 }
 
-impl UndeliveredCounts {
+impl UndeliveredEntryCounts {
     pub(crate) fn of(sub: &Subscription, state: &TopicState) -> Self {
         let acks = sub.acks(state);
         // The queues keep entries that have expired or were trimmed until dispatch reaches them.
         let Some(first) = acks.next_unacked(&state.ledgers, acks.mark_delete()) else {
-            return UndeliveredCounts::default();
+            return UndeliveredEntryCounts::default();
         };
         let replay = sub.replay.len() - sub.replay.range(..first).count();
         let (selected, is_wanted) = sub
@@ -42,7 +42,7 @@ impl UndeliveredCounts {
             let read = acks.backlog(&state.ledgers, sub.read);
             delayed = read.saturating_sub(others as u64);
         }
-        UndeliveredCounts {
+        UndeliveredEntryCounts {
             delayed,
             queued: queued as u64,
             unselected: if is_wanted { 0 } else { selected as u64 },

@@ -26,7 +26,7 @@ use crate::schema::SchemaId;
 use crate::schema::registry::post_request;
 use crate::schema::request::{SchemaQuery, SchemaRequest, SchemaRequester};
 use crate::time::Now;
-use crate::timers::{ShardTimer, ShardTimers};
+use crate::timers::{ShardTimerAction, ShardTimerQueue};
 
 /// Maximum number of commands, plus the message ids in them, queued behind a pending PRODUCER or
 /// SUBSCRIBE request. A client that sends more is disconnected.
@@ -59,35 +59,35 @@ pub(crate) enum TopicClientRole {
 }
 
 /// A request to open a producer (PRODUCER) or a consumer (SUBSCRIBE).
-pub(crate) enum OpenRequest {
+pub(crate) enum ClientOpenRequest {
     Producer(Box<OpenProducer>),
     Consumer(Box<OpenConsumer>),
 }
 
-impl OpenRequest {
+impl ClientOpenRequest {
     pub(crate) fn topic(&self) -> &TopicName {
         match self {
-            OpenRequest::Producer(open) => &open.topic,
-            OpenRequest::Consumer(open) => &open.topic,
+            ClientOpenRequest::Producer(open) => &open.topic,
+            ClientOpenRequest::Consumer(open) => &open.topic,
         }
     }
 
     /// Returns the subscription that the request creates if it does not exist.
     pub(crate) fn subscription(&self) -> Option<&str> {
         match self {
-            OpenRequest::Producer(open) => open.initial_subscription.as_deref(),
-            OpenRequest::Consumer(open) => Some(&open.subscription),
+            ClientOpenRequest::Producer(open) => open.initial_subscription.as_deref(),
+            ClientOpenRequest::Consumer(open) => Some(&open.subscription),
         }
     }
 
     pub(super) fn refused(&self, (error, message): ClientOpenError) -> ClientEvent {
         match self {
-            OpenRequest::Producer(open) => ClientEvent::ProducerRefused {
+            ClientOpenRequest::Producer(open) => ClientEvent::ProducerRefused {
                 request_id: open.request_id,
                 error,
                 message,
             },
-            OpenRequest::Consumer(open) => ClientEvent::ConsumerRefused {
+            ClientOpenRequest::Consumer(open) => ClientEvent::ConsumerRefused {
                 request_id: open.request_id,
                 error,
                 message,
@@ -97,7 +97,7 @@ impl OpenRequest {
 }
 
 /// The event that a suspended PRODUCER or SUBSCRIBE request is waiting for.
-pub(crate) enum OpenWaitReason {
+pub(crate) enum ClientOpenWaitReason {
     /// The result of the liveness probe with this id. If the probed connection is alive, the
     /// request is rejected with the error.
     Probe(u64, ClientOpenError),
@@ -116,7 +116,7 @@ struct SuspendedClient {
     client: ClientRef,
     /// The request and what it waits for, or `None` while the subscription holds the request during
     /// a seek.
-    opening: Option<(OpenRequest, OpenWaitReason)>,
+    opening: Option<(ClientOpenRequest, ClientOpenWaitReason)>,
     commands: VecDeque<TopicCommand>,
     /// The number of queued commands, plus the message ids and ack set words in them.
     weight: usize,
@@ -128,7 +128,7 @@ struct SuspendedClient {
 /// The producers and consumers of a shard, including those whose PRODUCER or SUBSCRIBE is still
 /// pending. The counts are maintained incrementally, because metrics read them many times a second.
 #[derive(Default)]
-pub(crate) struct ShardClients {
+pub(crate) struct ShardClientRegistry {
     open: FxHashMap<ClientKey, TopicClient>,
     suspended: BTreeMap<ClientKey, SuspendedClient>,
     probes: BTreeMap<u64, ClientKey>,
@@ -144,7 +144,7 @@ pub(crate) struct ShardClients {
     pub(crate) names_generated: u64,
 }
 
-impl ShardClients {
+impl ShardClientRegistry {
     #[inline]
     pub(crate) fn get(&self, client: ClientRef) -> Option<TopicClient> {
         self.open.get(&client.key()).copied()
@@ -176,7 +176,7 @@ impl ShardClients {
     pub(crate) fn suspend(
         &mut self,
         client: ClientRef,
-        opening: Option<(OpenRequest, OpenWaitReason)>,
+        opening: Option<(ClientOpenRequest, ClientOpenWaitReason)>,
     ) {
         let suspended = self
             .suspended
@@ -197,7 +197,7 @@ impl ShardClients {
         let Some(suspended) = self.suspended.remove(&client.key()) else {
             return VecDeque::new();
         };
-        if let Some((_, OpenWaitReason::Probe(probe, _))) = suspended.opening {
+        if let Some((_, ClientOpenWaitReason::Probe(probe, _))) = suspended.opening {
             self.probes.remove(&probe);
         }
         suspended.commands
@@ -209,7 +209,7 @@ impl ShardClients {
         &mut self,
         cx: &mut EngineContext,
         client: ClientRef,
-        opening: OpenRequest,
+        opening: ClientOpenRequest,
         holder: SessionRef,
         error: ClientOpenError,
     ) {
@@ -225,7 +225,10 @@ impl ShardClients {
             false => cx.post_to_shard(from, ShardMessage::Probed { probe, alive: true }),
         }
         self.probes.insert(probe, client.key());
-        self.suspend(client, Some((opening, OpenWaitReason::Probe(probe, error))));
+        self.suspend(
+            client,
+            Some((opening, ClientOpenWaitReason::Probe(probe, error))),
+        );
     }
 
     /// Suspends an open request until the schema registry has responded.
@@ -233,7 +236,7 @@ impl ShardClients {
         &mut self,
         cx: &mut EngineContext,
         client: ClientRef,
-        opening: OpenRequest,
+        opening: ClientOpenRequest,
         topic: (TopicKey, TopicId),
         query: SchemaQuery,
     ) {
@@ -244,22 +247,28 @@ impl ShardClients {
             query,
         };
         post_request(cx, Box::new(request));
-        self.suspend(client, Some((opening, OpenWaitReason::Schema(topic))));
+        self.suspend(client, Some((opening, ClientOpenWaitReason::Schema(topic))));
     }
 
     /// Suspends an open request until its topic's metadata changes.
     pub(crate) fn await_metadata(
         &mut self,
-        timers: &mut ShardTimers,
+        timers: &mut ShardTimerQueue,
         now: Now,
         client: ClientRef,
-        opening: OpenRequest,
+        opening: ClientOpenRequest,
         error: ClientOpenError,
     ) {
-        self.suspend(client, Some((opening, OpenWaitReason::Metadata(error))));
+        self.suspend(
+            client,
+            Some((opening, ClientOpenWaitReason::Metadata(error))),
+        );
         if let Some(suspended) = self.suspended.get_mut(&client.key()) {
             let at = (now.ms + METADATA_WAIT_MS).next_multiple_of(METADATA_GRAIN_MS);
-            timers.set(*suspended.deadline.get_or_insert(at), ShardTimer::Openings);
+            timers.set(
+                *suspended.deadline.get_or_insert(at),
+                ShardTimerAction::Openings,
+            );
         }
     }
 
@@ -267,10 +276,12 @@ impl ShardClients {
     /// satisfy `is_wanted`.
     pub(crate) fn awaiting_metadata(
         &self,
-        is_wanted: impl Fn(&OpenRequest, u64) -> bool,
+        is_wanted: impl Fn(&ClientOpenRequest, u64) -> bool,
     ) -> Vec<ClientRef> {
         let waits = |each: &&SuspendedClient| match (&each.opening, each.deadline) {
-            (Some((opening, OpenWaitReason::Metadata(_))), Some(at)) => is_wanted(opening, at),
+            (Some((opening, ClientOpenWaitReason::Metadata(_))), Some(at)) => {
+                is_wanted(opening, at)
+            }
             _ => false,
         };
         self.suspended
@@ -283,7 +294,9 @@ impl ShardClients {
     /// Rejects the open requests whose metadata has not arrived in time.
     pub(crate) fn refuse_overdue(&mut self, cx: &mut EngineContext, now: Now) {
         for client in self.awaiting_metadata(|_, deadline| deadline <= now.ms) {
-            if let Some((opening, OpenWaitReason::Metadata(error))) = self.take_opening(client) {
+            if let Some((opening, ClientOpenWaitReason::Metadata(error))) =
+                self.take_opening(client)
+            {
                 self.refuse(cx, client, &opening, error);
             }
         }
@@ -300,7 +313,7 @@ impl ShardClients {
     pub(crate) fn take_opening(
         &mut self,
         client: ClientRef,
-    ) -> Option<(OpenRequest, OpenWaitReason)> {
+    ) -> Option<(ClientOpenRequest, ClientOpenWaitReason)> {
         self.suspended.get_mut(&client.key())?.opening.take()
     }
 
@@ -309,7 +322,7 @@ impl ShardClients {
         &mut self,
         cx: &mut EngineContext,
         client: ClientRef,
-        opening: &OpenRequest,
+        opening: &ClientOpenRequest,
         error: ClientOpenError,
     ) {
         self.refuse_with(cx, client, opening.refused(error));
@@ -402,11 +415,11 @@ pub(crate) fn answer_sends(
 /// Answers a command whose client is not open here: it was closed or refused, or its shard has moved.
 pub(crate) fn answer_unknown(cx: &mut EngineContext, command: TopicCommand) {
     let client = command.client();
-    let moving = |opening: OpenRequest| opening.refused(moving_error(opening.topic()));
+    let moving = |opening: ClientOpenRequest| opening.refused(moving_error(opening.topic()));
     let by_broker = false;
     let event = match command {
-        TopicCommand::OpenProducer { open, .. } => moving(OpenRequest::Producer(open)),
-        TopicCommand::OpenConsumer { open, .. } => moving(OpenRequest::Consumer(open)),
+        TopicCommand::OpenProducer { open, .. } => moving(ClientOpenRequest::Producer(open)),
+        TopicCommand::OpenConsumer { open, .. } => moving(ClientOpenRequest::Consumer(open)),
         TopicCommand::CloseProducer {
             request_id: request_id @ Some(_),
             ..

@@ -4,7 +4,7 @@
 use vela_limiter::Reason;
 use vela_proto::ServerError;
 
-use super::clients::{OpenRequest, TopicClientRole, answer_unknown};
+use super::clients::{ClientOpenRequest, TopicClientRole, answer_unknown};
 use super::consume::{cursor, selectors, stats};
 use super::produce::{access, terminate};
 use super::{Topic, TopicContext, reads, replicated_subscriptions, transactions};
@@ -45,14 +45,14 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         client: ClientRef,
-        opening: OpenRequest,
+        opening: ClientOpenRequest,
     ) {
         if let Some(answer) = super::migration::turn_away(self, cx.engine, &opening) {
             return cx.clients.refuse_with(cx.engine, client, answer);
         }
         match opening {
-            OpenRequest::Producer(open) => self.open_producer(cx, client, open),
-            OpenRequest::Consumer(open) => self.open_consumer(cx, client, open),
+            ClientOpenRequest::Producer(open) => self.open_producer(cx, client, open),
+            ClientOpenRequest::Consumer(open) => self.open_consumer(cx, client, open),
         }
     }
 

@@ -13,15 +13,15 @@ use crate::cost;
 use crate::name::TopicName;
 use crate::subscription::{self, Subscription, roles};
 
-/// The memory categories under which the parts of a [`FootprintSize`] are charged.
+/// The memory categories under which the parts of a [`MemoryUsageByKind`] are charged.
 const KINDS: [Kind; 3] = [Kind::Topics, Kind::Properties, Kind::ProducerNames];
 
 /// A memory size, in bytes for each of the memory categories in [`KINDS`]. One copy of each
 /// client-supplied string is counted as stored state.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
-pub(crate) struct FootprintSize([u64; 3]);
+pub(crate) struct MemoryUsageByKind([u64; 3]);
 
-impl Add for FootprintSize {
+impl Add for MemoryUsageByKind {
     type Output = Self;
 
     fn add(self, Self([a, b, c]): Self) -> Self {
@@ -30,7 +30,7 @@ impl Add for FootprintSize {
     }
 }
 
-impl FootprintSize {
+impl MemoryUsageByKind {
     pub(crate) fn topic(name: &TopicName) -> Self {
         let name = name.as_str().len() as u64;
         Self([cost::TOPIC + name, name, 0])
@@ -151,12 +151,12 @@ impl FootprintSize {
 
 /// The memory charges of a topic. Charging starts when the topic's policies are first applied.
 #[derive(Default)]
-pub(super) struct TopicFootprint {
+pub(super) struct TopicMemoryUsage {
     charges: [Charge; 3],
     first_entry: Promise,
 }
 
-impl TopicFootprint {
+impl TopicMemoryUsage {
     pub(super) fn of(topic: &Topic, account: &Account) -> Self {
         let owner = Owner::tenant(topic.name.tenant());
         let mut footprint = Self {
@@ -166,7 +166,7 @@ impl TopicFootprint {
         if topic.is_persistent() && topic.state.ledgers.current().is_none() {
             footprint.first_entry.set(account, cost::FIRST_ENTRY);
         }
-        footprint.add(FootprintSize::whole(topic));
+        footprint.add(MemoryUsageByKind::whole(topic));
         footprint
     }
 
@@ -176,15 +176,15 @@ impl TopicFootprint {
         self.first_entry = Promise::default();
     }
 
-    pub(super) fn add(&mut self, size: FootprintSize) {
-        self.replace(FootprintSize::default(), size);
+    pub(super) fn add(&mut self, size: MemoryUsageByKind) {
+        self.replace(MemoryUsageByKind::default(), size);
     }
 
-    pub(super) fn remove(&mut self, size: FootprintSize) {
-        self.replace(size, FootprintSize::default());
+    pub(super) fn remove(&mut self, size: MemoryUsageByKind) {
+        self.replace(size, MemoryUsageByKind::default());
     }
 
-    pub(super) fn replace(&mut self, before: FootprintSize, after: FootprintSize) {
+    pub(super) fn replace(&mut self, before: MemoryUsageByKind, after: MemoryUsageByKind) {
         for ((charge, before), after) in self.charges.iter_mut().zip(before.0).zip(after.0) {
             charge.set((charge.bytes() + after).saturating_sub(before));
         }
@@ -194,8 +194,8 @@ impl TopicFootprint {
 /// Checks that the topic's memory charges match its current contents.
 pub(super) fn audit(topic: &Topic) -> Result<(), String> {
     let (charged, whole) = (
-        FootprintSize(topic.footprint.charges.each_ref().map(Charge::bytes)),
-        FootprintSize::whole(topic),
+        MemoryUsageByKind(topic.footprint.charges.each_ref().map(Charge::bytes)),
+        MemoryUsageByKind::whole(topic),
     );
     match topic.limits.is_none() || charged == whole {
         true => Ok(()),

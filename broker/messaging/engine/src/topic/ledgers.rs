@@ -1,7 +1,7 @@
 //! A topic's ledgers: opening and deleting them, and finding and reading entries.
 
 use vela_base::invariant::broken;
-use vela_log::{LedgerRolloverPolicy, LogEntryRead, LogRecord, Position, SequentialReadHint};
+use vela_log::{LedgerRolloverPolicy, LogEntryReadResult, LogRecord, Position, SequentialReadHint};
 use vela_proto::ServerError;
 
 use super::Topic;
@@ -142,7 +142,7 @@ impl Topic {
     }
 
     /// Reads an entry from memory. On a cache miss its log block is requested from the disk.
-    pub(super) fn read(&self, commits: &mut CommitLog, position: Position) -> LogEntryRead {
+    pub(super) fn read(&self, commits: &mut CommitLog, position: Position) -> LogEntryReadResult {
         let hint = &mut SequentialReadHint::default();
         commits.log.read_skipping_lost(&self.state, position, hint)
     }

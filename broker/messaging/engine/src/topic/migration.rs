@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use vela_proto::ServerError;
 
-use super::clients::OpenRequest;
+use super::clients::ClientOpenRequest;
 use super::produce::access;
 use super::produce::closing::{self, ProducerCloseReason};
 use super::{Topic, TopicContext, replication};
@@ -68,10 +68,10 @@ pub(super) fn holds_producers(topic: &Topic, cx: &EngineContext) -> bool {
     new_cluster(topic, cx).is_some() && is_replicating(topic)
 }
 
-fn adds_subscription(topic: &Topic, opening: &OpenRequest) -> bool {
+fn adds_subscription(topic: &Topic, opening: &ClientOpenRequest) -> bool {
     let name = match opening {
-        OpenRequest::Producer(open) => open.initial_subscription.as_ref(),
-        OpenRequest::Consumer(open) => open.durable.then_some(&open.subscription),
+        ClientOpenRequest::Producer(open) => open.initial_subscription.as_ref(),
+        ClientOpenRequest::Consumer(open) => open.durable.then_some(&open.subscription),
     };
     name.is_some_and(|name| !topic.sub_names.contains_key(name))
 }
@@ -80,7 +80,7 @@ fn adds_subscription(topic: &Topic, opening: &OpenRequest) -> bool {
 pub(super) fn turn_away(
     topic: &Topic,
     cx: &EngineContext,
-    opening: &OpenRequest,
+    opening: &ClientOpenRequest,
 ) -> Option<ClientEvent> {
     let later = |why: &str| {
         let text = format!("Topic {} {why}", topic.name);
@@ -89,15 +89,17 @@ pub(super) fn turn_away(
     match (state(topic, cx)?, opening) {
         // The replicator's entries stay in the backlog of their source cluster, which may be the
         // new cluster itself.
-        (ClusterMigrationState::Moved(_), OpenRequest::Producer(open))
+        (ClusterMigrationState::Moved(_), ClientOpenRequest::Producer(open))
             if open.replicator.is_some() =>
         {
             later("has migrated: remove this cluster from the source's replication clusters")
         }
-        (ClusterMigrationState::Moved(_), OpenRequest::Producer(_)) if is_replicating(topic) => {
+        (ClusterMigrationState::Moved(_), ClientOpenRequest::Producer(_))
+            if is_replicating(topic) =>
+        {
             later("migrates when its replicators have sent their backlog; try again")
         }
-        (ClusterMigrationState::Moved(to), OpenRequest::Producer(open)) => {
+        (ClusterMigrationState::Moved(to), ClientOpenRequest::Producer(open)) => {
             Some(ClientEvent::ProducerMigrated {
                 request_id: open.request_id,
                 to: Arc::clone(to),
@@ -110,7 +112,7 @@ pub(super) fn turn_away(
         (ClusterMigrationState::Copying, _) => {
             later("accepts no new subscription while it migrates; try again")
         }
-        (ClusterMigrationState::Moved(to), OpenRequest::Consumer(open)) => {
+        (ClusterMigrationState::Moved(to), ClientOpenRequest::Consumer(open)) => {
             Some(ClientEvent::ConsumerMigrated {
                 request_id: Some(open.request_id),
                 to: Arc::clone(to),

@@ -30,23 +30,23 @@ use vela_log::replicators::target_of;
 use vela_log::{Position, TopicState};
 use vela_proto::ServerError;
 
-use self::clients::ShardClients;
-use self::compaction::{TopicCompaction, view_of};
+use self::clients::ShardClientRegistry;
+use self::compaction::{TopicCompactionState, view_of};
 use self::consume::cursor::DisconnectReason;
 pub(crate) use self::consume::new_dispatcher;
-use self::lifetime::quota::TopicQuota;
+use self::lifetime::quota::TopicBacklogQuotaState;
 use self::policies::TopicLimits;
-use self::produce::access::{self, ProducerAccess};
+use self::produce::access::{self, ProducerAccessState};
 use self::produce::closing::{self, ProducerCloseReason};
 use self::produce::inactive::InactiveProducers;
 use self::produce::rate::{self, TopicRate};
 use self::produce::{Producer, dedup, terminate};
-use self::reads::{PendingRead, TrailingMarkers};
+use self::reads::{PendingReadRequest, TrailingMarkerCache};
 use crate::admin::TrafficTotals;
 use crate::commit::{CheckpointedTopicState, CommitLog};
 use crate::compaction::CompactedView;
 use crate::context::EngineContext;
-use crate::discards::{Discard, DiscardCounts};
+use crate::discards::{Discard, DiscardedMessageCounts};
 use crate::keys::{GroupKey, ProducerKey, SlotTable, SubscriptionKey, TopicKey};
 use crate::limits::CoreLimits;
 use crate::metadata::Retention;
@@ -58,7 +58,7 @@ use crate::subscription::replicator::Replicator;
 use crate::subscription::roles::{self, SubscriptionTable};
 use crate::subscription::{Subscription, TopicLogView};
 use crate::time::Now;
-use crate::timers::{ShardTimer, ShardTimers, TopicTimer};
+use crate::timers::{ShardTimerAction, ShardTimerQueue, TopicTimerAction};
 
 /// The shard and core state that a topic uses while it handles an event.
 pub(crate) struct TopicContext<'a> {
@@ -66,8 +66,8 @@ pub(crate) struct TopicContext<'a> {
     pub(crate) engine: &'a mut EngineContext,
     pub(crate) limits: &'a mut CoreLimits,
     pub(crate) commits: &'a mut CommitLog,
-    pub(crate) clients: &'a mut ShardClients,
-    pub(crate) timers: &'a mut ShardTimers,
+    pub(crate) clients: &'a mut ShardClientRegistry,
+    pub(crate) timers: &'a mut ShardTimerQueue,
     /// The shard's topics that must be polled before the current event loop iteration ends.
     pub(crate) dirty: &'a mut Vec<TopicKey>,
     pub(crate) now: Now,
@@ -91,7 +91,7 @@ pub(crate) struct Topic {
 
     producers: SlotTable<ProducerKey, Producer>,
     producer_names: FxHashMap<String, ProducerKey>,
-    access: ProducerAccess,
+    access: ProducerAccessState,
     inactive_producers: InactiveProducers,
     /// Whether the topic's termination is committed.
     terminated: bool,
@@ -106,16 +106,16 @@ pub(crate) struct Topic {
     end_announced: BTreeSet<SubscriptionKey>,
 
     /// Requests and periodic checks that wait for a log block to be read from disk.
-    reads: Vec<PendingRead>,
-    markers: Option<Box<TrailingMarkers>>,
-    compaction: Option<Box<TopicCompaction>>,
+    reads: Vec<PendingReadRequest>,
+    markers: Option<Box<TrailingMarkerCache>>,
+    compaction: Option<Box<TopicCompactionState>>,
     transactions: Option<Box<transactions::LiveTransactionState>>,
     replicated_subscriptions: Option<Box<replicated_subscriptions::ReplicatedSubsController>>,
 
     /// `None` until settings and policies were first applied.
     limits: Option<TopicLimits>,
     retention: Option<Retention>,
-    quota: Option<Box<TopicQuota>>,
+    quota: Option<Box<TopicBacklogQuotaState>>,
     /// The topic's publish rate limiter, if it has or had a limit.
     rate: Option<Box<TopicRate>>,
     group: Option<GroupKey>,
@@ -129,9 +129,9 @@ pub(crate) struct Topic {
     pub(crate) unused_since: Option<u64>,
     /// The ledger id from the last offload request; all earlier ledgers are to be offloaded.
     offload_before: Option<i64>,
-    pub(crate) residence: residence::TopicResidency,
+    pub(crate) residence: residence::TopicUnloadState,
 
-    footprint: footprint::TopicFootprint,
+    footprint: footprint::TopicMemoryUsage,
     counters: TopicCounters,
     /// Size and latency statistics of recently stored entries.
     writes: Option<Box<WriteMeter>>,
@@ -148,7 +148,7 @@ struct TopicCounters {
     rate_limited: u64,
     /// The wall-clock time at which delayed messages last expired before their delivery time.
     expired_early_ms: Option<u64>,
-    discards: Option<Box<DiscardCounts>>,
+    discards: Option<Box<DiscardedMessageCounts>>,
     /// The part of these counters that is already included in the namespace's totals.
     reported: TrafficTotals,
 }
@@ -177,7 +177,7 @@ impl Topic {
             deleted: false,
             producers: SlotTable::default(),
             producer_names: FxHashMap::default(),
-            access: ProducerAccess::new(&state),
+            access: ProducerAccessState::new(&state),
             inactive_producers: InactiveProducers::default(),
             terminated: state.terminated.is_some(),
             has_ended: state.terminated.is_some(),
@@ -199,8 +199,8 @@ impl Topic {
             in_grace: state.ledgers.entries() > 0,
             unused_since: None,
             offload_before: None,
-            residence: residence::TopicResidency::default(),
-            footprint: footprint::TopicFootprint::default(),
+            residence: residence::TopicUnloadState::default(),
+            footprint: footprint::TopicMemoryUsage::default(),
             counters: TopicCounters::default(),
             writes: None,
             state: match name.domain() {
@@ -280,8 +280,8 @@ impl Topic {
         }
     }
 
-    fn timer(&self, timer: TopicTimer) -> ShardTimer {
-        ShardTimer::Topic(self.key, timer)
+    fn timer(&self, timer: TopicTimerAction) -> ShardTimerAction {
+        ShardTimerAction::Topic(self.key, timer)
     }
 
     /// Advances the topic's pending work: compaction, pending reads and dispatch.
@@ -303,21 +303,25 @@ impl Topic {
     }
 
     /// Handles a timer that was set for the time `at`.
-    pub(crate) fn on_timer(&mut self, cx: &mut TopicContext<'_>, timer: TopicTimer, at: u64) {
+    pub(crate) fn on_timer(&mut self, cx: &mut TopicContext<'_>, timer: TopicTimerAction, at: u64) {
         match timer {
-            TopicTimer::PublishRate => rate::release_due(self, cx),
-            TopicTimer::InactiveProducers => dedup::forget_inactive(self, cx),
-            TopicTimer::Failover(sub) => consume::failover::activate(self, cx, sub, at),
-            TopicTimer::Delayed(sub) => self.on_delay_timer(cx, sub, at),
-            TopicTimer::SubscriptionMemory(sub) => self.on_memory_timer(cx, sub),
-            TopicTimer::Transaction(txn) => transactions::coordinator::on_timer(self, cx, txn),
-            TopicTimer::OpenTransactions => transactions::participant::check(self, cx),
-            TopicTimer::Replicator(sub) => replication::reading::on_timer(self, cx, sub),
-            TopicTimer::ReplicatedSubscriptions => replicated_subscriptions::on_timer(self, cx),
-            TopicTimer::Mark(sub) => segment::review_mark(self, cx, sub),
-            TopicTimer::Withheld => produce::terminate::review_withheld(self, cx),
-            TopicTimer::Trials(sub) => self.on_trial_timer(cx, sub),
-            TopicTimer::Orphan(sub) => self.on_orphan_timer(cx, sub),
+            TopicTimerAction::PublishRate => rate::release_due(self, cx),
+            TopicTimerAction::InactiveProducers => dedup::forget_inactive(self, cx),
+            TopicTimerAction::Failover(sub) => consume::failover::activate(self, cx, sub, at),
+            TopicTimerAction::Delayed(sub) => self.on_delay_timer(cx, sub, at),
+            TopicTimerAction::SubscriptionMemory(sub) => self.on_memory_timer(cx, sub),
+            TopicTimerAction::Transaction(txn) => {
+                transactions::coordinator::on_timer(self, cx, txn)
+            }
+            TopicTimerAction::OpenTransactions => transactions::participant::check(self, cx),
+            TopicTimerAction::Replicator(sub) => replication::reading::on_timer(self, cx, sub),
+            TopicTimerAction::ReplicatedSubscriptions => {
+                replicated_subscriptions::on_timer(self, cx)
+            }
+            TopicTimerAction::Mark(sub) => segment::review_mark(self, cx, sub),
+            TopicTimerAction::Withheld => produce::terminate::review_withheld(self, cx),
+            TopicTimerAction::Trials(sub) => self.on_trial_timer(cx, sub),
+            TopicTimerAction::Orphan(sub) => self.on_orphan_timer(cx, sub),
         }
     }
 
@@ -365,7 +369,7 @@ impl Topic {
                 cx.clients.refuse(
                     cx.engine,
                     client,
-                    &clients::OpenRequest::Consumer(open),
+                    &clients::ClientOpenRequest::Consumer(open),
                     error,
                 );
             }

@@ -18,14 +18,14 @@ use super::{Topic, TopicContext, discards};
 use crate::context::EngineContext;
 use crate::discards::Discard;
 use crate::keys::{ConsumerKey, ProducerKey};
-use crate::message::{EntryDelivery, PublishReceipt, PublishRequest, SessionMessage};
+use crate::message::{DispatchedEntry, PublishReceipt, PublishRequest, SessionMessage};
 use crate::metadata::MessageAndByteRate;
 use crate::output::COPY_LIMIT;
-use crate::subscription::content::{DispatchHashKind, EntryContent, content};
+use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::subscription::dispatch::OutgoingEntry;
-use crate::subscription::dispatcher::{DispatchCandidate, DispatchChoice};
+use crate::subscription::dispatcher::{DispatchDecision, EntryRoutingInfo};
 use crate::subscription::permits::Permits;
-use crate::subscription::replicator::dispatch::{ReplicationVerdict, judge};
+use crate::subscription::replicator::dispatch::{ReplicationDecision, judge};
 use crate::subscription::{Subscription, prepare, roles};
 use crate::time::Now;
 
@@ -107,11 +107,11 @@ fn dispatch(topic: &mut Topic, cx: &mut EngineContext, frame: &Frame, now: Now) 
         false => DispatchHashKind::Key,
     };
     let messages = match content(frame.rest(), hashed) {
-        EntryContent::Messages(messages) => messages,
-        EntryContent::Hidden(why) => return why.report(cx, topic.name.as_str(), "", ID, false),
+        EntryContentKind::Messages(messages) => messages,
+        EntryContentKind::Hidden(why) => return why.report(cx, topic.name.as_str(), "", ID, false),
     };
     let key_hash = messages.key_hash;
-    let candidate = DispatchCandidate {
+    let candidate = EntryRoutingInfo {
         position: ID,
         chunk: messages.chunk,
         key_hash,
@@ -121,7 +121,7 @@ fn dispatch(topic: &mut Topic, cx: &mut EngineContext, frame: &Frame, now: Now) 
         let stays = |cluster| {
             !matches!(
                 judge(frame.rest(), cluster),
-                ReplicationVerdict::Travels { .. }
+                ReplicationDecision::Travels { .. }
             )
         };
         if !sub.dispatcher.wants(key_hash) || sub.replicates_to().is_some_and(stays) {
@@ -156,7 +156,7 @@ fn dispatch(topic: &mut Topic, cx: &mut EngineContext, frame: &Frame, now: Now) 
 fn deliver(
     sub: &mut Subscription,
     cx: &mut EngineContext,
-    candidate: &DispatchCandidate,
+    candidate: &EntryRoutingInfo,
     mut chosen: OutgoingEntry,
     partition: i32,
     now: Now,
@@ -184,7 +184,7 @@ fn deliver(
         permits = Permits::of_bytes(&chosen.data);
         count = permits.get();
     }
-    let delivery = EntryDelivery {
+    let delivery = DispatchedEntry {
         position: ID,
         partition,
         redelivery_count: 0,
@@ -202,7 +202,7 @@ fn deliver(
 fn choose(
     sub: &mut Subscription,
     cx: &mut EngineContext,
-    candidate: &DispatchCandidate,
+    candidate: &EntryRoutingInfo,
     chosen: &mut OutgoingEntry,
 ) -> Option<ConsumerKey> {
     let (dispatcher, consumers) = (&mut sub.dispatcher, &mut sub.consumers);
@@ -221,12 +221,12 @@ fn choose(
         None => return None,
     };
     match choice {
-        DispatchChoice::Send(consumer) => Some(consumer),
-        DispatchChoice::Aside => {
+        DispatchDecision::Send(consumer) => Some(consumer),
+        DispatchDecision::Aside => {
             sub.dispatcher.remove_parked(candidate.position);
             None
         }
-        DispatchChoice::Nobody => None,
+        DispatchDecision::Nobody => None,
     }
 }
 

@@ -6,7 +6,7 @@ use super::produce::{dedup, rate};
 use super::{Topic, TopicContext, compaction};
 use crate::context::EngineContext;
 use crate::keys::SubscriptionKey;
-use crate::metadata::MaxUnacked;
+use crate::metadata::UnackedMessageLimits;
 use crate::metadata::global::is_events_topic;
 use crate::name::{TopicDomain, TopicName};
 use crate::subscription::roles;
@@ -117,7 +117,7 @@ impl Topic {
             return;
         }
         if before.is_none() {
-            self.footprint = super::footprint::TopicFootprint::of(self, &cx.engine.account);
+            self.footprint = super::footprint::TopicMemoryUsage::of(self, &cx.engine.account);
         }
         // Delayed messages may be due now.
         self.mark_dirty(cx.dirty);
@@ -153,7 +153,7 @@ impl Topic {
         self.charge_subscription(cx, key);
         let (sub, metadata) = (&mut self.subs[key], &cx.engine.metadata);
         let policies = cx.engine.policies(&self.name);
-        sub.max_unacked = MaxUnacked {
+        sub.max_unacked = UnackedMessageLimits {
             consumer: Some(policies.max_unacked_per_consumer),
             subscription: Some(policies.max_unacked_per_subscription),
         };

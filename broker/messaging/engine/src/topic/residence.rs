@@ -11,7 +11,7 @@ use crate::admin::{CompactionStatus, OffloadStatus};
 use crate::keys::SubscriptionKey;
 use crate::limits::nanos;
 use crate::subscription::roles;
-use crate::timers::PeriodicCheck;
+use crate::timers::PeriodicCheckKind;
 
 /// How long a topic with a pollable status, such as that of a compaction, stays loaded after its
 /// last use, in milliseconds.
@@ -19,7 +19,7 @@ const STATUS_MS: u64 = 60_000;
 
 /// The state that a loaded topic keeps to decide on its unloading.
 #[derive(Default)]
-pub(crate) struct TopicResidency {
+pub(crate) struct TopicUnloadState {
     /// The time at which a client last left the topic or a request named it, in monotonic
     /// milliseconds. `None` if only a policy check has needed the topic.
     pub(crate) used_ms: Option<u64>,
@@ -40,9 +40,9 @@ pub(crate) struct IdleCheckTimes {
 }
 
 impl IdleCheckTimes {
-    pub(crate) fn of(&mut self, check: PeriodicCheck) -> &mut u32 {
+    pub(crate) fn of(&mut self, check: PeriodicCheckKind) -> &mut u32 {
         match check {
-            PeriodicCheck::BacklogQuota => &mut self.quota,
+            PeriodicCheckKind::BacklogQuota => &mut self.quota,
             _ => &mut self.offload,
         }
     }
@@ -50,7 +50,7 @@ impl IdleCheckTimes {
 
 /// The policy timestamps that are kept in memory for an unloaded topic. Most topics need none.
 #[derive(Default, Eq, PartialEq)]
-pub(crate) struct IdleTopicNotes {
+pub(crate) struct IdleTopicTimestamps {
     /// The saved value of [`Topic::unused_since`].
     pub(crate) unused_since: Option<u64>,
     /// The time of the backlog's first entry on the wall clock, milliseconds; 0 = unknown.
@@ -177,7 +177,10 @@ fn first_held(topic: &Topic) -> Option<Position> {
 
 /// Prepares a topic for unloading. Returns the timestamp for its unloaded topic record, in
 /// monotonic seconds, and the policy timestamps to keep.
-pub(crate) fn take_notes(topic: &mut Topic, cx: &mut TopicContext<'_>) -> (u32, IdleTopicNotes) {
+pub(crate) fn take_notes(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+) -> (u32, IdleTopicTimestamps) {
     topic.inactive_producers.store(cx.commits, &mut topic.state);
     let consumers = expiring(topic).map(|key| topic.subs[key].idle_since.unwrap_or(cx.now.ms));
     let mut absences: Vec<u32> = consumers.map(seconds).collect();
@@ -188,7 +191,7 @@ pub(crate) fn take_notes(topic: &mut Topic, cx: &mut TopicContext<'_>) -> (u32, 
     }
     let oldest = topic.residence.oldest;
     let oldest = oldest.filter(|(at, _)| Some(*at) == first_held(topic));
-    let notes = IdleTopicNotes {
+    let notes = IdleTopicTimestamps {
         unused_since: topic.unused_since,
         oldest_ms: oldest.map_or(0, |(_, ms)| ms.max(1)),
         checked: topic.residence.checked,
@@ -203,7 +206,7 @@ pub(crate) fn resume(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     since: u32,
-    notes: &IdleTopicNotes,
+    notes: &IdleTopicTimestamps,
 ) {
     // `notes.absences` has one idle time for each subscription that existed at the unload, in the
     // order of their names. List those first: applying the policies may create further

@@ -11,7 +11,7 @@ use vela_log::summary::IdleTopicSummary;
 use vela_proto::ServerError;
 
 use super::clients::ClientOpenError;
-use super::footprint::FootprintSize;
+use super::footprint::MemoryUsageByKind;
 use super::lifetime::{inactive, readers, retention};
 use super::produce::terminate;
 use super::{Topic, TopicContext, transactions};
@@ -25,7 +25,7 @@ use crate::metadata::scalable::{self, ScalableSubscriptionRecord};
 use crate::name::TopicName;
 use crate::subscription::roles;
 use crate::time::Now;
-use crate::timers::TopicTimer;
+use crate::timers::TopicTimerAction;
 use crate::{cost, key_writes};
 
 /// Delay before the metadata store's record that a subscription has drained a sealed segment of a
@@ -33,7 +33,7 @@ use crate::{cost, key_writes};
 const RETRY_MS: u64 = 1000;
 
 /// How a topic name that a client opens relates to the known scalable topics.
-pub(crate) enum SegmentListing {
+pub(crate) enum SegmentLookupResult {
     /// The name belongs to no scalable topic.
     Ordinary,
     /// The name is a segment in a scalable topic's layout, and the segment is created if it is
@@ -48,22 +48,22 @@ pub(crate) enum SegmentListing {
     Gone(ClientOpenError),
 }
 
-pub(crate) fn listing(cx: &EngineContext, name: &TopicName) -> SegmentListing {
+pub(crate) fn listing(cx: &EngineContext, name: &TopicName) -> SegmentLookupResult {
     let record = cx.metadata.scalable(name).map(|it| it.record);
     let missing = || format!("Topic {name} does not exist");
     // In a cluster, a broker's metadata may lag for long. Clients retry after MetadataError, but
     // skip a segment that is not found.
     let unknown = || match cx.cluster {
-        Some(_) => SegmentListing::Unknown((ServerError::MetadataError, missing())),
-        None => SegmentListing::Unknown((ServerError::TopicNotFound, missing())),
+        Some(_) => SegmentLookupResult::Unknown((ServerError::MetadataError, missing())),
+        None => SegmentLookupResult::Unknown((ServerError::TopicNotFound, missing())),
     };
     match (record, name.segment()) {
-        (None, None) => SegmentListing::Ordinary,
+        (None, None) => SegmentLookupResult::Ordinary,
         (None, Some(_)) => unknown(),
-        (Some(record), _) if record.segment_of(name).is_some() => SegmentListing::Listed,
+        (Some(record), _) if record.segment_of(name).is_some() => SegmentLookupResult::Listed,
         (Some(record), Some(segment)) if segment.id >= record.next_id() => unknown(),
-        (Some(_), Some(_)) => SegmentListing::Gone((ServerError::TopicNotFound, missing())),
-        (Some(_), None) => SegmentListing::Taken((
+        (Some(_), Some(_)) => SegmentLookupResult::Gone((ServerError::TopicNotFound, missing())),
+        (Some(_), None) => SegmentLookupResult::Taken((
             ServerError::NotAllowedError,
             format!(
                 "{} is a scalable topic, which needs a client of the V5 API",
@@ -75,11 +75,11 @@ pub(crate) fn listing(cx: &EngineContext, name: &TopicName) -> SegmentListing {
 
 /// Returns the memory of a newly created topic, including the cursors that it gets if it is a
 /// segment of a scalable topic.
-pub(crate) fn initial_size(cx: &EngineContext, name: &TopicName) -> FootprintSize {
+pub(crate) fn initial_size(cx: &EngineContext, name: &TopicName) -> MemoryUsageByKind {
     let subscriptions = cx.metadata.segment(name).map(|(it, _)| it.subscriptions());
     let cursors = subscriptions.into_iter().flatten();
-    cursors.fold(FootprintSize::topic(name), |sum, (name, it)| {
-        sum + FootprintSize::subscription(name, &it.properties)
+    cursors.fold(MemoryUsageByKind::topic(name), |sum, (name, it)| {
+        sum + MemoryUsageByKind::subscription(name, &it.properties)
     })
 }
 
@@ -178,7 +178,7 @@ pub(super) fn register(
     );
     // Registrations in progress have been admitted but not charged yet, so count their memory too.
     let count = scalable.record.segments().len() * (1 + cx.engine.key_writes.beside(&key));
-    let cursors = FootprintSize::subscription(name, wanted.properties).times(count);
+    let cursors = MemoryUsageByKind::subscription(name, wanted.properties).times(count);
     cursors
         .admit(&cx.engine.account, &topic.name)
         .map_err(cost::refusal)?;
@@ -279,7 +279,7 @@ pub(super) fn write_mark(
     }
     // Round the deadline so that repeated calls share one timer.
     let at = (cx.now.ms + RETRY_MS).next_multiple_of(RETRY_MS);
-    cx.timers.set(at, topic.timer(TopicTimer::Mark(key)));
+    cx.timers.set(at, topic.timer(TopicTimerAction::Mark(key)));
 }
 
 /// Whether an earlier segment of the scalable topic may still have values for the message keys that

@@ -5,7 +5,8 @@ use vela_limiter::{Account, FixedShares, Kind};
 use vela_proto::ServerError;
 
 use super::{
-    MAX_ALL_PATTERNS, MAX_ALL_WATCHERS, MAX_NAMES, TopicListWatcher, TopicPattern, WatchingSessions,
+    MAX_ALL_PATTERNS, MAX_ALL_WATCHERS, MAX_NAMES, TopicListWatcher, TopicPattern,
+    WatchSessionIndex,
 };
 use crate::client::SessionRef;
 use crate::cost;
@@ -13,7 +14,7 @@ use crate::cost;
 /// The topic list watchers of this core.
 #[derive(Debug, Default)]
 pub(crate) struct TopicListWatcherIndex {
-    pub(crate) by_namespace: WatchingSessions,
+    pub(crate) by_namespace: WatchSessionIndex,
     count: FixedShares<MAX_ALL_WATCHERS>,
     /// Number of topic names that the watchers track, plus their unsent changes.
     names: FixedShares<MAX_NAMES>,

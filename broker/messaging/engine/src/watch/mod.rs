@@ -36,9 +36,9 @@ pub(crate) const MAX_ALL_PATTERNS: usize = 64 << 20;
 /// The sessions on this core that watch each topic or namespace name, with the watch ids that their
 /// clients chose.
 #[derive(Debug, Default)]
-pub(crate) struct WatchingSessions(BTreeMap<String, BTreeSet<(SessionRef, u64)>>);
+pub(crate) struct WatchSessionIndex(BTreeMap<String, BTreeSet<(SessionRef, u64)>>);
 
-impl WatchingSessions {
+impl WatchSessionIndex {
     /// Registers a session's watch of `name`. Returns `true` if the watch is new.
     pub(crate) fn add(&mut self, name: &str, session: SessionRef, id: u64) -> bool {
         let followers = self.0.entry(name.to_owned()).or_default();

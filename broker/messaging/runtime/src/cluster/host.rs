@@ -8,11 +8,12 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use tokio::sync::watch;
 use vela_cluster::{
-    BrokerId, ClusterMembershipView, ClusterNodeHandle, LoadedClusterShard, MetadataApplyToken,
+    BrokerId, ClusterMembershipView, ClusterNodeHandle, LoadedClusterShard,
+    PendingMetadataChangeGuard,
 };
-use vela_cluster_io::{MetadataStore, PeerProbes, PeerReachability};
-use vela_driver::{MovingShard, ShardIo};
-use vela_engine::cluster::{ClusterMap, ShardOwnerInfo};
+use vela_cluster_io::{MetadataStore, PeerLivenessMonitor, PeerProbeResult};
+use vela_driver::{MeteredShardLog, ShardTransferState};
+use vela_engine::cluster::{ClusterTopologySnapshot, ShardOwnerInfo};
 use vela_engine::{RoutingTable, ShardParts};
 use vela_limiter::{Account, Holder, MemoryLimiter};
 use vela_log::wal::Wal;
@@ -20,14 +21,14 @@ use vela_log::{ShardConfig, ShardLog};
 use vela_log_io::file::random_nonce;
 
 use super::address;
-use crate::hosts::CoreLogHost;
-use crate::metadata::MetaChangeSubscribers;
-use crate::wal::AnyWal;
+use crate::hosts::ShardLogResources;
+use crate::metadata::MetadataChangeSubscribers;
+use crate::wal::WalBackend;
 
 /// Publishes the cluster map (members and shard owners) to the cores and the HTTP thread.
 pub(super) struct ClusterMapPublisher {
-    current: watch::Sender<Arc<ClusterMap>>,
-    hosts: Vec<Arc<CoreLogHost>>,
+    current: watch::Sender<Arc<ClusterTopologySnapshot>>,
+    hosts: Vec<Arc<ShardLogResources>>,
     /// This broker's cluster membership component (node), which is notified of other brokers that
     /// refuse connections.
     pub(super) node: OnceLock<ClusterNodeHandle>,
@@ -35,8 +36,8 @@ pub(super) struct ClusterMapPublisher {
 
 impl ClusterMapPublisher {
     pub(super) fn new(
-        hosts: Vec<Arc<CoreLogHost>>,
-    ) -> (Arc<Self>, watch::Receiver<Arc<ClusterMap>>) {
+        hosts: Vec<Arc<ShardLogResources>>,
+    ) -> (Arc<Self>, watch::Receiver<Arc<ClusterTopologySnapshot>>) {
         let (current, receiver) = watch::channel(Arc::default());
         (
             Arc::new(Self {
@@ -48,11 +49,11 @@ impl ClusterMapPublisher {
         )
     }
 
-    fn now(&self) -> Arc<ClusterMap> {
+    fn now(&self) -> Arc<ClusterTopologySnapshot> {
         Arc::clone(&self.current.borrow())
     }
 
-    fn publish(&self, map: ClusterMap) {
+    fn publish(&self, map: ClusterTopologySnapshot) {
         let map = Arc::new(map);
         self.hosts
             .iter()
@@ -66,25 +67,25 @@ impl ClusterMapPublisher {
         }
     }
 
-    fn suspect(&self, id: BrokerId, reach: PeerReachability) {
+    fn suspect(&self, id: BrokerId, reach: PeerProbeResult) {
         if let Some(node) = self.node.get() {
-            node.note_refusal(id, reach == PeerReachability::Refusing);
+            node.note_refusal(id, reach == PeerProbeResult::Refusing);
         }
-        let mut map = ClusterMap::clone(&self.now());
+        let mut map = ClusterTopologySnapshot::clone(&self.now());
         map.brokers
             .iter_mut()
             .filter(|peer| peer.id == id)
-            .for_each(|peer| peer.suspect = reach != PeerReachability::Unsuspected);
+            .for_each(|peer| peer.suspect = reach != PeerProbeResult::Unsuspected);
         self.publish(map);
     }
 }
 
-pub(super) struct BrokerNodeHost {
+pub(super) struct BrokerNodeEnvironment {
     maps: Arc<ClusterMapPublisher>,
-    probes: PeerProbes,
+    probes: PeerLivenessMonitor,
     routing: Arc<RoutingTable>,
     sizes: ShardConfig,
-    subscribers: Arc<MetaChangeSubscribers>,
+    subscribers: Arc<MetadataChangeSubscribers>,
     limiter: Arc<MemoryLimiter>,
     account: Account,
     /// The bytes held by the broker's write-ahead journal, as last reported to the memory limiter.
@@ -92,19 +93,19 @@ pub(super) struct BrokerNodeHost {
     joined: SyncSender<Result<(), String>>,
 }
 
-impl BrokerNodeHost {
+impl BrokerNodeEnvironment {
     pub(super) fn new(
         maps: Arc<ClusterMapPublisher>,
         routing: Arc<RoutingTable>,
         sizes: ShardConfig,
-        subscribers: Arc<MetaChangeSubscribers>,
+        subscribers: Arc<MetadataChangeSubscribers>,
         limiter: Arc<MemoryLimiter>,
         account: Account,
         joined: SyncSender<Result<(), String>>,
     ) -> Self {
         maps.set_beat(sizes.beat_ms);
         let of_probes = Arc::clone(&maps);
-        let probes = PeerProbes::new(move |id, reach| of_probes.suspect(id, reach));
+        let probes = PeerLivenessMonitor::new(move |id, reach| of_probes.suspect(id, reach));
         Self {
             maps,
             probes,
@@ -119,10 +120,11 @@ impl BrokerNodeHost {
     }
 
     /// Returns the log resources of the core with the fewest shards.
-    fn emptiest(&self) -> Option<&Arc<CoreLogHost>> {
+    fn emptiest(&self) -> Option<&Arc<ShardLogResources>> {
         let routing = &self.routing;
-        let is_on =
-            |host: &CoreLogHost, shard| routing.is_here(shard) && routing.owner(shard) == host.core;
+        let is_on = |host: &ShardLogResources, shard| {
+            routing.is_here(shard) && routing.owner(shard) == host.core
+        };
         (self.maps.hosts.iter()).min_by_key(|host| {
             (0..routing.shards())
                 .filter(|shard| is_on(host, *shard))
@@ -131,8 +133,8 @@ impl BrokerNodeHost {
     }
 }
 
-impl vela_cluster::ClusterNodeHost for BrokerNodeHost {
-    type Bucket = vela_cluster_io::BucketOrDatabase;
+impl vela_cluster::ClusterNodeEnvironment for BrokerNodeEnvironment {
+    type Bucket = vela_cluster_io::ClusterStoreClient;
     type CoordinationStore = MetadataStore;
 
     fn is_healthy(&self) -> bool {
@@ -156,13 +158,13 @@ impl vela_cluster::ClusterNodeHost for BrokerNodeHost {
         let others = brokers.iter().filter(|peer| peer.id != me);
         self.probes
             .watch(others.map(|peer| (peer.id, peer.call_address())).collect());
-        let placement = |it: vela_cluster::ShardOwnership| ShardOwnerInfo {
+        let placement = |it: vela_cluster::ShardOwnershipState| ShardOwnerInfo {
             owner: it.owner,
             next: it.next,
             epoch: it.epoch,
         };
         let shards = view.shards.into_iter().map(placement).collect();
-        self.maps.publish(ClusterMap {
+        self.maps.publish(ClusterTopologySnapshot {
             me,
             brokers,
             shards,
@@ -174,10 +176,16 @@ impl vela_cluster::ClusterNodeHost for BrokerNodeHost {
         self.routing.set_stuck(shards);
         // Republish the unchanged cluster map (brokers and shard owners) to wake all requests that
         // are waiting for a shard.
-        self.maps.publish(ClusterMap::clone(&self.maps.now()));
+        self.maps
+            .publish(ClusterTopologySnapshot::clone(&self.maps.now()));
     }
 
-    fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: MetadataApplyToken) {
+    fn metadata_changed(
+        &self,
+        key: &str,
+        value: Option<&Bytes>,
+        applied: PendingMetadataChangeGuard,
+    ) {
         self.subscribers.notify(key, value, Some(Arc::new(applied)));
     }
 
@@ -195,9 +203,9 @@ impl vela_cluster::ClusterNodeHost for BrokerNodeHost {
         let parts = ShardParts::new(number, log, shard.state);
         if let Some(host) = self.emptiest() {
             self.routing.admit(number, host.core);
-            host.send(MovingShard {
+            host.send(ShardTransferState {
                 parts,
-                log: Some(ShardIo::new(AnyWal::Bucket(wal))),
+                log: Some(MeteredShardLog::new(WalBackend::Bucket(wal))),
             });
         }
     }

@@ -28,12 +28,12 @@ use vela_log_io::lock::DataDir;
 use vela_metadata::Table;
 use vela_object_store_io::BucketStatusHandle;
 
-use self::host::{BrokerNodeHost, ClusterMapPublisher};
+use self::host::{BrokerNodeEnvironment, ClusterMapPublisher};
 use super::bootstrap::first_keys;
 use super::dynamic::read_cache;
 use super::error::StartError;
-use super::hosts::CoreLogHost;
-use super::metadata::MetaChangeSubscribers;
+use super::hosts::ShardLogResources;
+use super::metadata::MetadataChangeSubscribers;
 use super::shards::{idle_blocks, shard_config, share};
 use super::start::to_usize;
 
@@ -70,7 +70,7 @@ pub(super) struct DiscoveredCluster {
 }
 
 /// This broker's running cluster node, which manages its lease, journal and shard ownership.
-pub(super) struct ClusterMembership {
+pub(super) struct LocalClusterNodeHandle {
     pub(super) http: vela_http::ClusterContext,
     joined: Receiver<Result<(), String>>,
 }
@@ -136,7 +136,7 @@ fn sizes(settings: &Settings, found: &DiscoveredCluster, cores: u16) -> ShardCon
         cold_bytes: cache / 2,
         extents: alone
             .extents
-            .min(INDEX_MAX / size_of::<vela_log::EntryExtent>()),
+            .min(INDEX_MAX / size_of::<vela_log::BlockEntryRange>()),
         sort_bytes: share(settings, 64, 1, 1 << 20, 16 << 20),
         pool_bytes: idle_blocks(settings, cores),
         in_flight: IN_FLIGHT,
@@ -191,15 +191,15 @@ fn node_config(
     }
 }
 
-impl ClusterMembership {
+impl LocalClusterNodeHandle {
     /// Starts this broker's cluster node (its lease, journal and shard ownership), which finishes
     /// joining the cluster once the cores are running.
     pub(super) fn start(
         settings: &Settings,
         found: &DiscoveredCluster,
         topology: &BrokerTopology,
-        hosts: &[Arc<CoreLogHost>],
-        subscribers: Arc<MetaChangeSubscribers>,
+        hosts: &[Arc<ShardLogResources>],
+        subscribers: Arc<MetadataChangeSubscribers>,
         limiter: Arc<MemoryLimiter>,
         account: Account,
     ) -> Result<Self, StartError> {
@@ -208,7 +208,7 @@ impl ClusterMembership {
         let caches = caches(settings, topology.routing.cores());
         let (sender, joined) = sync_channel(2);
         let (maps, map) = ClusterMapPublisher::new(hosts.to_vec());
-        let host = BrokerNodeHost::new(
+        let host = BrokerNodeEnvironment::new(
             Arc::clone(&maps),
             Arc::clone(&topology.routing),
             shard,

@@ -9,7 +9,7 @@ use vela_system::sockets::SocketBufferBudget;
 
 /// The limiter, settings and counters for inbound memory, which all cores share.
 #[derive(Debug)]
-pub(crate) struct SharedInboundMemory {
+pub(crate) struct SharedInboundMemoryState {
     pub(crate) limiter: Arc<MemoryLimiter>,
     pub(crate) sockets: Arc<SocketBufferBudget>,
     /// The size parameters of each core's receive buffer.
@@ -38,7 +38,7 @@ pub(crate) struct SharedInboundMemory {
     pub(super) releases: AtomicU64,
 }
 
-impl SharedInboundMemory {
+impl SharedInboundMemoryState {
     pub(crate) fn new(
         limiter: Arc<MemoryLimiter>,
         account: Account,
@@ -131,7 +131,7 @@ mod tests {
             initial: 64,
             max: 64,
         };
-        let intake = SharedInboundMemory::new(limiter, Account::default(), sizes, true, 1);
+        let intake = SharedInboundMemoryState::new(limiter, Account::default(), sizes, true, 1);
         intake.hold();
         intake.release();
         intake.release();

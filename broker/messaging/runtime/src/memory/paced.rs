@@ -6,7 +6,7 @@
 use vela_base::invariant::subtract;
 use vela_codec::Frame;
 
-use super::{ConnInboundMemory, CoreInboundMemory};
+use super::{ConnInboundMemoryState, CoreInboundMemory};
 use crate::conn::Conn;
 use crate::contract::{CoreEngine, Now, SocketReadMode};
 
@@ -22,7 +22,7 @@ const FRAME_COST: usize = 2 * size_of::<Frame>() + 64;
 
 /// The memory accounting of one connection's rate-limited frames.
 #[derive(Debug, Default)]
-pub(super) struct RateLimitedFrames {
+pub(super) struct ThrottledFrameMemoryUsage {
     bytes: u32,
     /// Whether frames were passed to the engine despite the publish rate limit, leaving its token
     /// balance negative. Reading ahead must then stop, or more frames would follow and the limit
@@ -30,7 +30,7 @@ pub(super) struct RateLimitedFrames {
     in_debt: bool,
 }
 
-impl RateLimitedFrames {
+impl ThrottledFrameMemoryUsage {
     pub(super) fn is_empty(&self) -> bool {
         self.bytes == 0
     }
@@ -42,7 +42,7 @@ impl RateLimitedFrames {
     }
 }
 
-impl ConnInboundMemory {
+impl ConnInboundMemoryState {
     /// Returns the memory in bytes of the connection's frames that are waiting for a rate limit.
     pub(crate) fn paced_bytes(&self) -> usize {
         self.paced.bytes as usize

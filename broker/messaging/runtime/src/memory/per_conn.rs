@@ -2,13 +2,13 @@
 
 use super::super::conn::Conn;
 use super::super::contract::Now;
-use super::{FramePoolClaim, RateLimitedFrames};
+use super::{FrameMemoryRequest, ThrottledFrameMemoryUsage};
 
 /// The inbound memory state of one connection.
 #[derive(Debug, Default)]
-pub(crate) struct ConnInboundMemory {
+pub(crate) struct ConnInboundMemoryState {
     /// The inbound memory reserved for the connection's incomplete frame.
-    pub(super) claim: Option<FramePoolClaim>,
+    pub(super) claim: Option<FrameMemoryRequest>,
     /// Whether the connection is listed among those waiting for the memory limiter (`CoreInboundMemory::waiting`).
     pub(super) listed: bool,
     /// Whether the connection is counted among the connections that retain inbound bytes.
@@ -27,10 +27,10 @@ pub(crate) struct ConnInboundMemory {
     pub(super) pace: Option<Box<(u64, usize)>>,
     /// Whether the connection is listed in the periodic scan for stalled frames.
     pub(crate) watched: bool,
-    pub(super) paced: RateLimitedFrames,
+    pub(super) paced: ThrottledFrameMemoryUsage,
 }
 
-impl ConnInboundMemory {
+impl ConnInboundMemoryState {
     /// Returns whether the connection may move to another core: it has no inbound memory reserved, waits for no memory,
     /// and is not about to be dropped.
     pub(crate) fn may_move(&self) -> bool {

@@ -25,7 +25,7 @@ const WATCH_LEAST: usize = 64;
 /// The periodic scan of connections that have an incomplete frame, unsent output, or paused reads.
 /// Other connections are not scanned.
 #[derive(Debug, Default)]
-pub(super) struct StalledFrameScan {
+pub(super) struct StalledConnectionScanner {
     /// The connections to check. A connection that no longer needs checking is removed when the
     /// scan reaches it.
     list: VecDeque<SocketToken>,
@@ -47,7 +47,7 @@ pub(super) struct StalledFrameScan {
     evictions: [u8; UNAUTHENTICATED_POOL],
 }
 
-impl StalledFrameScan {
+impl StalledConnectionScanner {
     /// Records that a frame in memory pool `pool` has arrived completely, which resets the pool's
     /// count of connections closed for slow frames.
     pub(super) fn note_completed(&mut self, pool: u8) {

@@ -1,7 +1,7 @@
 //! The fallback reactor for systems without io_uring: epoll for readiness, and plain system calls
 //! for all I/O.
 
-use super::{BlockFileWrite, ReactorEvent, SocketToken, WakeupEventFd};
+use super::{BlockFileWriteRequest, ReactorEvent, SocketToken, WakeupEventFd};
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -69,7 +69,7 @@ impl EpollReactor {
         }
     }
 
-    pub(super) fn refuse(&mut self, shard: u32, write: &BlockFileWrite) {
+    pub(super) fn refuse(&mut self, shard: u32, write: &BlockFileWriteRequest) {
         self.failed.push(ReactorEvent::Wrote {
             shard,
             seq: write.seq,

@@ -14,7 +14,7 @@ pub(super) use self::bell::WakeupEventFd;
 pub(super) use self::calls::{SLOT, SocketCallBatch, SocketCallResult, SocketOperation};
 use self::epoll::EpollReactor;
 use self::ring::IoUringReactor;
-use super::contract::BlockFileWrite;
+use super::contract::BlockFileWriteRequest;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
@@ -130,7 +130,7 @@ impl Reactor {
     }
 
     /// Queues the write of a log block of `shard`. Completion is reported as [`ReactorEvent::Wrote`].
-    pub(super) fn write(&mut self, shard: u32, write: BlockFileWrite) {
+    pub(super) fn write(&mut self, shard: u32, write: BlockFileWriteRequest) {
         match self {
             Self::Ring(ring) => ring.write(shard, write),
             // Logs never pass writes to a core without io_uring. If that happens anyway, the write

@@ -6,7 +6,7 @@
 #![allow(unsafe_code)]
 
 use super::calls::{BatchedSocketCall, SLOT, SocketCallBatch, SocketOperation};
-use super::{BlockFileWrite, ReactorEvent, SocketToken, WakeupEventFd};
+use super::{BlockFileWriteRequest, ReactorEvent, SocketToken, WakeupEventFd};
 use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue};
 use slab::Slab;
@@ -38,7 +38,7 @@ pub(crate) struct IoUringReactor {
     flags: EnterFlags,
     /// The log blocks being written, each with its shard. They are kept alive here while the kernel
     /// reads their memory.
-    writes: Slab<(u32, BlockFileWrite)>,
+    writes: Slab<(u32, BlockFileWriteRequest)>,
     /// Events that arrived while a batch of socket calls was executing.
     early: Vec<ReactorEvent>,
     /// Completions that were drained early to make space for new submissions. There is at most one
@@ -100,7 +100,7 @@ impl IoUringReactor {
         unsafe { self.push(&poll.build().user_data(data)) };
     }
 
-    pub(super) fn write(&mut self, shard: u32, write: BlockFileWrite) {
+    pub(super) fn write(&mut self, shard: u32, write: BlockFileWriteRequest) {
         let file = Fd(write.file.as_fd().as_raw_fd());
         let (bytes, offset) = (write.bytes.clone(), write.offset);
         let index = self.writes.insert((shard, write));

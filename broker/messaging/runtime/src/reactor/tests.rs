@@ -26,7 +26,7 @@ fn a_write_that_is_submitted_needs_no_wait() {
     let mut reactor = Reactor::new(ReactorKind::Uring).unwrap();
     let (ours, mut theirs) = UnixStream::pair().unwrap();
     theirs.set_read_timeout(SOON).unwrap();
-    let write = BlockFileWrite {
+    let write = BlockFileWriteRequest {
         seq: 5,
         file: std::sync::Arc::new(ours),
         offset: 0,
@@ -47,7 +47,7 @@ fn a_write_that_is_submitted_needs_no_wait() {
 fn a_write_that_fails_has_the_error_of_the_kernel() {
     let mut reactor = Reactor::new(ReactorKind::Uring).unwrap();
     let full = std::fs::File::options().write(true).open("/dev/full");
-    let write = BlockFileWrite {
+    let write = BlockFileWriteRequest {
         seq: 5,
         file: std::sync::Arc::new(full.unwrap()),
         offset: 0,

@@ -4,8 +4,8 @@
 use crate::connection_limits::ConnectionLimitConfig;
 use crate::contract::*;
 use crate::cores::{CoreThreads, CoresConfig};
-use crate::listen::{self, BinaryListener, ConnectionAcceptor};
-use crate::memory::SharedInboundMemory;
+use crate::listen::{self, BinaryProtocolListener, ConnectionAcceptor};
+use crate::memory::SharedInboundMemoryState;
 use crate::post::CoreMailboxes;
 use crate::preflight;
 use crate::reactor::ReactorKind;
@@ -94,7 +94,7 @@ pub(super) struct Echo {
     core: CoreId,
     cores: u16,
     peers: Vec<Peer>,
-    network: NetworkEffects<Traveller>,
+    network: NetworkIoRequests<Traveller>,
     holds: BTreeMap<u64, Vec<ConnId>>,
     pub(super) frames: u64,
     /// For each send of output, the number of frames received up to then.
@@ -103,9 +103,9 @@ pub(super) struct Echo {
 
 impl Echo {
     pub(super) fn new(core: CoreId, cores: u16) -> Self {
-        let network = NetworkEffects {
+        let network = NetworkIoRequests {
             mail: (0..cores).map(|_| Vec::new()).collect(),
-            ..NetworkEffects::default()
+            ..NetworkIoRequests::default()
         };
         Self {
             core,
@@ -274,7 +274,7 @@ impl CoreEngine for Echo {
         true
     }
 
-    fn take_network(&mut self, into: &mut NetworkEffects<Traveller>) {
+    fn take_network(&mut self, into: &mut NetworkIoRequests<Traveller>) {
         into.dirty.append(&mut self.network.dirty);
         into.resumed.append(&mut self.network.resumed);
         into.close.append(&mut self.network.close);
@@ -326,7 +326,7 @@ pub(super) type Server = Running<Traveller>;
 pub(super) struct Running<M> {
     pub(super) addr: SocketAddr,
     pub(super) core_addrs: Vec<SocketAddr>,
-    pub(super) intake: Arc<SharedInboundMemory>,
+    pub(super) intake: Arc<SharedInboundMemoryState>,
     pub(super) threads: CoreThreads<M>,
     stop: UnixStream,
     acceptor: JoinHandle<()>,
@@ -345,11 +345,11 @@ impl Server {
         mode: Mode,
         limit: i64,
         frame_timeout_ms: u64,
-    ) -> Arc<SharedInboundMemory> {
+    ) -> Arc<SharedInboundMemoryState> {
         let memory = Arc::new(BufferMemory::new(0));
         let limiter = Arc::new(MemoryLimiter::new(mode, limit, memory));
         let sizes = Sizes::default();
-        Arc::new(SharedInboundMemory::new(
+        Arc::new(SharedInboundMemoryState::new(
             limiter,
             Default::default(),
             sizes,
@@ -358,7 +358,7 @@ impl Server {
         ))
     }
 
-    pub(super) fn with(cores: u16, tick_us: u64, intake: Arc<SharedInboundMemory>) -> Self {
+    pub(super) fn with(cores: u16, tick_us: u64, intake: Arc<SharedInboundMemoryState>) -> Self {
         Self::of(cores, tick_us, intake, move |core| {
             (Echo::new(core, cores), NoStorage)
         })
@@ -370,7 +370,7 @@ impl<M: Send + 'static> Running<M> {
     pub(super) fn of<E, S, F>(
         cores: u16,
         tick_us: u64,
-        intake: Arc<SharedInboundMemory>,
+        intake: Arc<SharedInboundMemoryState>,
         parts: F,
     ) -> Self
     where
@@ -393,13 +393,13 @@ impl<M: Send + 'static> Running<M> {
             .collect();
         let threads = CoreThreads::start(&common, post, parts).unwrap();
         let local = "127.0.0.1".parse().unwrap();
-        let mut listeners = vec![BinaryListener {
+        let mut listeners = vec![BinaryProtocolListener {
             socket: listen::listen(local, 0).unwrap(),
             core: None,
             tls: false,
         }];
         for core in 0..cores {
-            listeners.push(BinaryListener {
+            listeners.push(BinaryProtocolListener {
                 socket: listen::listen(local, 0).unwrap(),
                 core: Some(core),
                 tls: false,

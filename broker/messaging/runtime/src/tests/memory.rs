@@ -6,7 +6,7 @@
 use super::echo::*;
 use super::network::eventually;
 use crate::contract::*;
-use crate::memory::SharedInboundMemory;
+use crate::memory::SharedInboundMemoryState;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -51,7 +51,7 @@ struct Told {
     script: Arc<Mutex<Script>>,
     peers: Vec<Option<Throttle>>,
     counts: HoldCounts,
-    network: NetworkEffects<()>,
+    network: NetworkIoRequests<()>,
     out: Out,
 }
 
@@ -177,7 +177,7 @@ impl CoreEngine for Told {
         true
     }
 
-    fn take_network(&mut self, into: &mut NetworkEffects<()>) {
+    fn take_network(&mut self, into: &mut NetworkIoRequests<()>) {
         into.resumed.append(&mut self.network.resumed);
         into.close.append(&mut self.network.close);
         into.mail.resize_with(1, Vec::new);
@@ -194,7 +194,7 @@ struct Stage {
 }
 
 impl Stage {
-    fn with(intake: Arc<SharedInboundMemory>) -> Self {
+    fn with(intake: Arc<SharedInboundMemoryState>) -> Self {
         let script = Arc::new(Mutex::new(Script::default()));
         let shared = Arc::clone(&script);
         let server = Running::of(1, 0, intake, move |_| {
@@ -202,7 +202,7 @@ impl Stage {
                 script: Arc::clone(&shared),
                 peers: Vec::new(),
                 counts: HoldCounts::default(),
-                network: NetworkEffects::default(),
+                network: NetworkIoRequests::default(),
                 out: Out::default(),
             };
             (engine, NoStorage)
@@ -467,7 +467,7 @@ fn silence_is_excused_where_a_sign_of_life_may_wait_unseen() {
 
 #[test]
 fn a_change_of_mode_or_limit_is_felt_at_once() {
-    type Change = fn(&SharedInboundMemory);
+    type Change = fn(&SharedInboundMemoryState);
     let changes: [Change; 4] = [
         |intake| intake.limiter.set_mode(Mode::Tracking),
         |intake| intake.limiter.set_mode(Mode::Disabled),

@@ -4,7 +4,7 @@
 use super::echo::*;
 use super::network::eventually;
 use crate::contract::*;
-use crate::memory::SharedInboundMemory;
+use crate::memory::SharedInboundMemoryState;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -60,14 +60,14 @@ impl CoreEngine for Hoarder {
         true
     }
 
-    fn take_network(&mut self, into: &mut NetworkEffects<()>) {
+    fn take_network(&mut self, into: &mut NetworkIoRequests<()>) {
         into.mail.resize_with(2, Vec::new);
     }
 
-    fn buffer_memory(&self) -> EngineBufferMemory {
-        EngineBufferMemory {
+    fn buffer_memory(&self) -> EngineBufferUsage {
+        EngineBufferUsage {
             cache: self.caches[self.core].load(Ordering::SeqCst) as usize,
-            ..EngineBufferMemory::default()
+            ..EngineBufferUsage::default()
         }
     }
 
@@ -86,7 +86,7 @@ impl CoreEngine for Hoarder {
 fn caches_give_way_and_never_keep_auto_active() {
     let memory = Arc::new(BufferMemory::new(1000));
     let limiter = MemoryLimiter::new(Mode::Auto, 100, Arc::clone(&memory));
-    let intake = Arc::new(SharedInboundMemory::new(
+    let intake = Arc::new(SharedInboundMemoryState::new(
         Arc::new(limiter),
         Default::default(),
         Sizes::default(),

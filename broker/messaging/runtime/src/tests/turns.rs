@@ -4,7 +4,7 @@ use super::echo::*;
 use super::network::eventually;
 use crate::clock::MonotonicClock;
 use crate::conn::NextReadTrigger;
-use crate::connection_limits::{ConnectionLimitConfig, ConnectionLimits};
+use crate::connection_limits::{ConnectionLimitConfig, ConnectionLimiter};
 use crate::contract::{ConnectionOutput, CoreEngine};
 use crate::core::{CoreEventLoop, CoreStartParams};
 use crate::post::{AcceptedSocket, CoreMailboxes};
@@ -51,7 +51,7 @@ fn connect(core: &mut CoreEventLoop<Echo, NoStorage>, post: &EchoPost) -> Client
     let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     client.set_read_timeout(Some(LIMIT)).unwrap();
     let (socket, peer) = listener.accept().unwrap();
-    let connection_limits = Arc::new(ConnectionLimits::default());
+    let connection_limits = Arc::new(ConnectionLimiter::default());
     let ticket = connection_limits
         .admit(peer.ip(), ConnectionLimitConfig::default())
         .unwrap();

@@ -2,7 +2,7 @@
 
 use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind};
 
-use super::{InlineFlags, Invalid, PatternParseResult, PatternParser, Unsupported, number};
+use super::{Invalid, PatternParseResult, PatternParser, RegexInlineFlags, Unsupported, number};
 
 /// Maximum number of characters in a range under the flags `iu`, because each is case-folded
 /// individually. Wider ranges are unsupported.
@@ -15,7 +15,7 @@ pub(super) enum CharacterClassItem {
 }
 
 impl CharacterClassItem {
-    pub(super) fn into_class(self, flags: InlineFlags) -> PatternParseResult<ClassUnicode> {
+    pub(super) fn into_class(self, flags: RegexInlineFlags) -> PatternParseResult<ClassUnicode> {
         match self {
             Self::Character(c) => range(c, c, flags),
             Self::Set(class) => Ok(class),
@@ -27,7 +27,7 @@ fn class_of(ranges: &[(char, char)]) -> ClassUnicode {
     ClassUnicode::new(ranges.iter().map(|it| ClassUnicodeRange::new(it.0, it.1)))
 }
 
-pub(super) fn dot(flags: InlineFlags) -> ClassUnicode {
+pub(super) fn dot(flags: RegexInlineFlags) -> ClassUnicode {
     let terminators = [
         ('\n', '\n'),
         ('\r', '\r'),
@@ -44,7 +44,7 @@ pub(super) fn dot(flags: InlineFlags) -> ClassUnicode {
 pub(super) fn range(
     first: char,
     last: char,
-    flags: InlineFlags,
+    flags: RegexInlineFlags,
 ) -> PatternParseResult<ClassUnicode> {
     let mut class = class_of(&[(first, last)]);
     if flags.ignores_case && flags.unicode_case {
@@ -75,7 +75,7 @@ fn look_up(class: &str) -> PatternParseResult<ClassUnicode> {
 }
 
 /// The class `\p{name}`.
-fn property(name: &str, flags: InlineFlags) -> PatternParseResult<ClassUnicode> {
+fn property(name: &str, flags: RegexInlineFlags) -> PatternParseResult<ClassUnicode> {
     let prefixes = ["Is", "gc=", "general_category=", "sc=", "script="];
     let value = prefixes.iter().find_map(|it| name.strip_prefix(it));
     look_up(&match (name, value.unwrap_or(name)) {

@@ -72,7 +72,7 @@ fn escaped(c: char) -> String {
 
 /// The flags `i`, `u`, `s` and `m`.
 #[derive(Copy, Clone, Default)]
-struct InlineFlags {
+struct RegexInlineFlags {
     ignores_case: bool,
     unicode_case: bool,
     dot_is_all: bool,
@@ -93,7 +93,7 @@ struct CaptureGroup<'a> {
 struct PatternParser<'a> {
     rest: &'a str,
     out: String,
-    flags: InlineFlags,
+    flags: RegexInlineFlags,
     depth: usize,
     groups: Vec<CaptureGroup<'a>>,
     has_atomic: bool,

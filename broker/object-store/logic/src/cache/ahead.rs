@@ -29,13 +29,13 @@ struct SequentialReader {
     passed: u64,
     /// The sequence number of the reader's last read.
     last_read: u64,
-    credit: ReadAheadCredit,
+    credit: ReadAheadBudget,
 }
 
 /// A sequential reader's read-ahead allowance in bytes, which it earns by using the data fetched
 /// for it.
 #[derive(Copy, Clone, Debug, Default)]
-struct ReadAheadCredit {
+struct ReadAheadBudget {
     bytes: u64,
     /// The file offset up to which fetching has been charged to the allowance, and (`rest`) the
     /// bytes of the file after that offset.
@@ -43,7 +43,7 @@ struct ReadAheadCredit {
     rest: u64,
 }
 
-impl ReadAheadCredit {
+impl ReadAheadBudget {
     fn at(paid: u64) -> Self {
         Self {
             paid,
@@ -117,7 +117,7 @@ impl ReadAheadTracker {
                 (it.passed + range.end.saturating_sub(it.end), it.credit)
             }
             Some(it) => (it.passed, it.credit.in_next_file()),
-            None => (0, ReadAheadCredit::at(range.start)),
+            None => (0, ReadAheadBudget::at(range.start)),
         };
         if self.streams.len() >= STREAMS_MAX {
             self.streams.pop_front();

@@ -6,14 +6,14 @@ use crate::object::ObjectChunk;
 
 /// Maps chunks to the equal-sized slots of a cache file. Slots are reused in FIFO order.
 #[derive(Debug)]
-pub struct CacheFileSlots {
+pub struct CacheFileSlotMap {
     chunks: Vec<Option<ObjectChunk>>,
     slots: FxHashMap<ObjectChunk, usize>,
     capacity: usize,
     next: usize,
 }
 
-impl CacheFileSlots {
+impl CacheFileSlotMap {
     /// Creates an empty map for a file with `capacity` slots (at least one).
     pub fn new(capacity: usize) -> Self {
         Self {
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn a_cache_that_must_not_grow_reuses_its_slots() {
-        let mut slots = CacheFileSlots::new(4);
+        let mut slots = CacheFileSlotMap::new(4);
         assert_eq!(slots.take_used(), None);
         assert_eq!([slots.take(), slots.take()], [0, 1]);
         assert_eq!([(); 3].map(|()| slots.take_used()), [0, 1, 0].map(Some));
@@ -92,7 +92,7 @@ mod tests {
             start: 0,
             len: 1,
         };
-        let mut slots = CacheFileSlots::new(2);
+        let mut slots = CacheFileSlotMap::new(2);
         for serial in 0..3 {
             let slot = slots.take();
             slots.set(slot, Some(chunk(serial)));

@@ -12,7 +12,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use rustc_hash::FxBuildHasher;
 
-use super::{FilePartObject, FrameIntegrity, ObjectFrame, fetch, frames};
+use super::{FilePartObject, FrameIntegrityStatus, ObjectFrame, fetch, frames};
 use crate::object::{FRAME_BYTES, stored_len};
 use crate::{Bucket, BucketClient, ObjectStoreError};
 
@@ -86,11 +86,14 @@ async fn ask_once(
     name: &str,
     frames: &[ObjectFrame<'_>],
     chunk: Range<u64>,
-) -> Result<Vec<(FrameIntegrity, Bytes)>, ObjectStoreError> {
+) -> Result<Vec<(FrameIntegrityStatus, Bytes)>, ObjectStoreError> {
     let range = stored_len(chunk.start)..stored_len(chunk.end);
     let stored = match client.get(name, Some(range)).await {
         Err(ObjectStoreError::Absent(_)) => {
-            return Ok(vec![(FrameIntegrity::Absent, Bytes::new()); frames.len()]);
+            return Ok(vec![
+                (FrameIntegrityStatus::Absent, Bytes::new());
+                frames.len()
+            ]);
         }
         Err(ObjectStoreError::Damaged(_)) => Bytes::new(),
         stored => stored?,
@@ -104,7 +107,7 @@ async fn ask_once(
 
 fn join(
     frames: &[ObjectFrame<'_>],
-    found: Vec<(FrameIntegrity, Bytes)>,
+    found: Vec<(FrameIntegrityStatus, Bytes)>,
 ) -> (Bytes, Option<ObjectStoreError>) {
     let (mut content, mut loss) = (Vec::new(), None);
     for (frame, (state, bytes)) in frames.iter().zip(found) {

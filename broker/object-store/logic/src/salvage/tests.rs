@@ -94,7 +94,7 @@ fn read_all(
     cache_bytes: usize,
 ) -> Result<(Vec<u8>, Vec<ObjectStoreError>), ObjectStoreError> {
     let (reader, mut content, mut losses) = (
-        SalvagingObjectReader::new(cache_bytes),
+        DamageTolerantObjectReader::new(cache_bytes),
         Vec::new(),
         Vec::new(),
     );
@@ -142,7 +142,7 @@ fn a_lost_or_cut_object_is_named_and_costs_only_its_lost_bytes() {
 fn a_wrong_checksum_is_found_without_a_read_and_costs_no_byte() {
     let (mut client, parts, content) = sample();
     client.0.objects.get_mut("c").unwrap()[FRAME] ^= 1;
-    let losses = now(SalvagingObjectReader::new(0).verify(&client, &parts)).unwrap();
+    let losses = now(DamageTolerantObjectReader::new(0).verify(&client, &parts)).unwrap();
     assert_eq!(losses, [ObjectStoreError::Damaged("c".into())]);
     assert!(read_all(&client, &parts, 0) == Ok((content, losses)));
 }

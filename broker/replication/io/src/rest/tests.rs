@@ -35,9 +35,9 @@ async fn server(answers: &[(&str, &str)]) -> (String, JoinHandle<Vec<String>>) {
     (url, tokio::spawn(serving))
 }
 
-fn cluster(url: &str) -> RemoteCluster {
+fn cluster(url: &str) -> RemoteClusterClient {
     let record = json!({"serviceUrl": url, "authenticationPlugin": "token", "authenticationParameters": "abc"});
-    RemoteCluster::new("b", record.as_object().unwrap(), &Settings::default()).unwrap()
+    RemoteClusterClient::new("b", record.as_object().unwrap(), &Settings::default()).unwrap()
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 //! reporting each replicator's state.
 
 use super::driver::ReplicationDriver;
-use super::{GeoReplicationHost, MAILBOX_PAUSE};
+use super::{GeoReplicationEnvironment, MAILBOX_PAUSE};
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ const REPORTS: usize = 16;
 /// Sends a request to a core, waiting while its mailbox is full. The returned receiver fails if the
 /// core stops.
 async fn send(
-    host: &dyn GeoReplicationHost,
+    host: &dyn GeoReplicationEnvironment,
     core: CoreId,
     request: AdminRequest,
 ) -> oneshot::Receiver<AdminResponse> {
@@ -69,7 +69,7 @@ impl PendingStateReports {
 
     /// Delivers the state reports to the cores, forever. Each batch completes before the next
     /// starts, so no report overtakes an older one.
-    pub(super) async fn deliver(&self, host: &dyn GeoReplicationHost) {
+    pub(super) async fn deliver(&self, host: &dyn GeoReplicationEnvironment) {
         loop {
             self.added.notified().await;
             let mut round = self.latest.take().into_values();

@@ -5,7 +5,7 @@
 use super::cores::{self, PendingStateReports};
 use super::link::{self, ReplicationConnection};
 use super::metadata::{self, ClusterRecordCache};
-use super::{FAILURE_PAUSE, GeoReplicationHost, ReplicationShared};
+use super::{FAILURE_PAUSE, GeoReplicationEnvironment, ReplicationSharedState};
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ use vela_engine::Now;
 use vela_engine::admin::replication::PendingReplicator;
 use vela_engine::name::TopicName;
 use vela_replication::{
-    ReplicationConnId, ReplicationIoAction, ReplicationPump, ReplicationPumpConfig,
+    ReplicationConnId, ReplicationIoAction, ReplicationSenderConfig, ReplicationStateMachine,
 };
 
 /// How long a shutdown waits for outstanding receipts. Entries without a receipt by then are sent
@@ -45,8 +45,8 @@ struct OpenConnectionHandle {
 }
 
 pub(super) struct ReplicationDriver {
-    shared: Arc<ReplicationShared>,
-    pump: RefCell<ReplicationPump>,
+    shared: Arc<ReplicationSharedState>,
+    pump: RefCell<ReplicationStateMachine>,
     /// Notified when the replication state machine (pump) has received an event.
     told: Notify,
     links: RefCell<BTreeMap<ReplicationConnId, OpenConnectionHandle>>,
@@ -56,14 +56,14 @@ pub(super) struct ReplicationDriver {
 
 impl ReplicationDriver {
     /// Runs the replication event loop until the broker stops.
-    pub(super) async fn run(shared: Arc<ReplicationShared>) {
-        let config = ReplicationPumpConfig {
+    pub(super) async fn run(shared: Arc<ReplicationSharedState>) {
+        let config = ReplicationSenderConfig {
             cluster: shared.host.settings().cluster_name.clone(),
             account: shared.host.account(),
         };
         let driver = Rc::new(Self {
             shared,
-            pump: RefCell::new(ReplicationPump::new(config)),
+            pump: RefCell::new(ReplicationStateMachine::new(config)),
             told: Notify::new(),
             links: RefCell::default(),
             records: ClusterRecordCache::default(),
@@ -84,9 +84,12 @@ impl ReplicationDriver {
         }
         drop(turns);
         driver.tell(|pump, _| pump.drain());
-        if timeout(DRAIN, driver.turn_until(ReplicationPump::is_drained))
-            .await
-            .is_err()
+        if timeout(
+            DRAIN,
+            driver.turn_until(ReplicationStateMachine::is_drained),
+        )
+        .await
+        .is_err()
         {
             tracing::info!(
                 "geo-replication stops without some receipts; those entries will be sent again"
@@ -94,13 +97,13 @@ impl ReplicationDriver {
         }
     }
 
-    pub(super) fn host(&self) -> &dyn GeoReplicationHost {
+    pub(super) fn host(&self) -> &dyn GeoReplicationEnvironment {
         &*self.shared.host
     }
 
     /// Passes an event to the replication state machine (pump). The resulting actions are executed
     /// after the other ready tasks have run.
-    pub(super) fn tell(&self, event: impl FnOnce(&mut ReplicationPump, Now)) {
+    pub(super) fn tell(&self, event: impl FnOnce(&mut ReplicationStateMachine, Now)) {
         event(&mut self.pump.borrow_mut(), self.host().now());
         self.told.notify_one();
     }
@@ -118,7 +121,7 @@ impl ReplicationDriver {
         spawn_local(async move { task(driver).await })
     }
 
-    async fn turn_until(self: &Rc<Self>, is_done: fn(&ReplicationPump) -> bool) {
+    async fn turn_until(self: &Rc<Self>, is_done: fn(&ReplicationStateMachine) -> bool) {
         loop {
             let now = self.host().now();
             let actions = self.pump.borrow_mut().poll(now);

@@ -2,7 +2,7 @@
 
 use super::driver::ReplicationDriver;
 use super::metadata::ReplicationDestination;
-use crate::RemoteCluster;
+use crate::RemoteClusterClient;
 use crate::service::{BINARY, is_address};
 use bytes::{Buf, Bytes, BytesMut};
 use reqwest::Url;
@@ -105,7 +105,7 @@ fn address(url: &str, requires_tls: bool) -> Result<(String, u16, bool), &'stati
 
 /// Returns the credentials for a CONNECT, or for the response to `challenge`.
 pub(super) async fn credentials(
-    cluster: &RemoteCluster,
+    cluster: &RemoteClusterClient,
     challenge: Option<Bytes>,
 ) -> Result<Option<ConnectCredentials>, String> {
     let Some(login) = &cluster.login else {

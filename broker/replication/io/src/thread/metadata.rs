@@ -1,8 +1,8 @@
 //! The metadata that the replication thread reads: cluster records and the partition counts of
 //! topics.
 
-use super::{GeoReplicationHost, MetadataReadCallback};
-use crate::RemoteCluster;
+use super::{GeoReplicationEnvironment, MetadataReadCallback};
+use crate::RemoteClusterClient;
 use crate::fields::{JsonFields, text};
 use crate::service::{BINARY, RemoteServiceUrls};
 use bytes::Bytes;
@@ -27,8 +27,8 @@ async fn read<T: Send + 'static>(
 
 /// Ensures that `cluster` has the topic, partitioned or non-partitioned like the local topic.
 pub(super) async fn check_topic(
-    host: &dyn GeoReplicationHost,
-    cluster: &RemoteCluster,
+    host: &dyn GeoReplicationEnvironment,
+    cluster: &RemoteClusterClient,
     topic: &TopicName,
 ) -> Result<(), String> {
     let may_create = host
@@ -57,7 +57,7 @@ pub(super) async fn check_topic(
 
 /// A target cluster whose record is valid for replication.
 pub(super) struct ReplicationDestination {
-    pub(super) cluster: RemoteCluster,
+    pub(super) cluster: RemoteClusterClient,
     pub(super) binary: RemoteServiceUrls,
     listener: Option<String>,
 }
@@ -67,7 +67,7 @@ impl ReplicationDestination {
         let named = |why: &str| format!("cluster {name}: {why}");
         let record: JsonFields = serde_json::from_slice(stored)
             .map_err(|_| named("the cluster's configuration is not valid JSON"))?;
-        let cluster = RemoteCluster::new(name, &record, settings)?;
+        let cluster = RemoteClusterClient::new(name, &record, settings)?;
         Ok(Self {
             binary: RemoteServiceUrls::of(&record, &BINARY, cluster.tls.is_required)
                 .map_err(|why| named(&why))?,
@@ -114,7 +114,7 @@ impl ClusterRecordCache {
     /// deleted.
     pub(super) async fn refresh(
         &self,
-        host: &dyn GeoReplicationHost,
+        host: &dyn GeoReplicationEnvironment,
         changed: impl Fn(&str, Result<Option<TargetClusterConfig>, &str>),
     ) -> Result<(), String> {
         let current = read(|done| host.clusters(done)).await?;

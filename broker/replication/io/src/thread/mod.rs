@@ -31,7 +31,7 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 pub type MetadataReadCallback<T> = Box<dyn FnOnce(Result<T, String>) + Send>;
 
 /// The broker services that geo-replication needs. No method may block.
-pub trait GeoReplicationHost: Send + Sync + 'static {
+pub trait GeoReplicationEnvironment: Send + Sync + 'static {
     /// Returns the current settings.
     fn settings(&self) -> Arc<Settings>;
     /// Returns the broker's memory account.
@@ -68,11 +68,11 @@ pub trait GeoReplicationHost: Send + Sync + 'static {
 }
 
 /// The handle to a broker's geo-replication, which starts its thread on demand.
-pub struct GeoReplicationService(Arc<ReplicationShared>);
+pub struct GeoReplicationService(Arc<ReplicationSharedState>);
 
 /// State shared by the replication thread, the core threads and [`GeoReplicationService::stop`].
-struct ReplicationShared {
-    host: Box<dyn GeoReplicationHost>,
+struct ReplicationSharedState {
+    host: Box<dyn GeoReplicationEnvironment>,
     state: Mutex<ReplicationThreadState>,
     /// Notified when the state has changed.
     changed: Notify,
@@ -91,8 +91,8 @@ impl GeoReplicationService {
     /// Sends each core a standing request for replication work. No thread is started until a core
     /// responds.
     #[must_use]
-    pub fn start(host: impl GeoReplicationHost) -> Self {
-        let shared = Arc::new(ReplicationShared {
+    pub fn start(host: impl GeoReplicationEnvironment) -> Self {
+        let shared = Arc::new(ReplicationSharedState {
             host: Box::new(host),
             state: Mutex::default(),
             changed: Notify::new(),
@@ -119,7 +119,7 @@ impl GeoReplicationService {
     }
 }
 
-impl ReplicationShared {
+impl ReplicationSharedState {
     fn state(&self) -> MutexGuard<'_, ReplicationThreadState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

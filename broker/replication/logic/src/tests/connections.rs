@@ -1,6 +1,6 @@
 //! Tests connecting to the target cluster, losing the connection, and closing unused connections.
 
-use vela_engine::admin::replication::ReplicationFailureStep;
+use vela_engine::admin::replication::ReplicationFailureStage;
 use vela_proto::command_lookup_topic_response::LookupType::{Connect, Redirect};
 use vela_proto::{CommandCloseProducer, CommandTopicMigrated};
 
@@ -45,7 +45,10 @@ fn a_lookup_over_tls_is_not_followed_to_a_plain_port() {
     rig.set_urls(&["pulsar+ssl://service:6651"]);
     rig.publish(&[5], 1_000);
     assert_eq!(rig.dialed.len(), 1);
-    assert_eq!(rig.wait(), Some((ReplicationFailureStep::Connection, None)));
+    assert_eq!(
+        rig.wait(),
+        Some((ReplicationFailureStage::Connection, None))
+    );
 }
 
 #[test]
@@ -53,12 +56,12 @@ fn no_producer_is_opened_without_a_record_and_a_matching_topic() {
     let mut rig = Rig::new();
     rig.pump.set_target("b", None, rig.now);
     rig.publish(&[5], 5_000);
-    assert_eq!(rig.wait(), Some((ReplicationFailureStep::Cluster, None)));
+    assert_eq!(rig.wait(), Some((ReplicationFailureStage::Cluster, None)));
     rig.set_urls(&[SERVICE]);
     for check in [None, Some(Err("other partitions".to_owned()))] {
         rig.check = check;
         rig.run(40_000);
-        assert_eq!(rig.wait(), Some((ReplicationFailureStep::Topic, None)));
+        assert_eq!(rig.wait(), Some((ReplicationFailureStage::Topic, None)));
         assert!(rig.pulsar.producers.is_empty());
     }
     rig.check = Some(Ok(()));
@@ -99,7 +102,10 @@ fn a_silent_connection_is_replaced() {
     rig.publish(&[5], 100);
     rig.stuck.insert(SERVICE);
     rig.publish(&[5], 32_000);
-    assert_eq!(rig.wait(), Some((ReplicationFailureStep::Connection, None)));
+    assert_eq!(
+        rig.wait(),
+        Some((ReplicationFailureStage::Connection, None))
+    );
     rig.stuck.clear();
     rig.run(15_000);
     assert_eq!((rig.arrived(TOPIC), rig.wait()), (vec![0, 1], None));

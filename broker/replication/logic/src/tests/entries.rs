@@ -1,7 +1,7 @@
 //! Tests which entries arrive at the target, and how many times.
 
 use vela_codec::entry::SOURCE_POSITION;
-use vela_engine::admin::replication::ReplicationFailureStep;
+use vela_engine::admin::replication::ReplicationFailureStage;
 use vela_proto::{KeyValue, MessageMetadata};
 
 use super::pulsar::{MAX_MESSAGE_SIZE, version};
@@ -73,7 +73,7 @@ fn a_refused_schema_stops_the_topic_at_its_entry() {
     rig.publish_to(TOPIC, 5, |it| it.schema_version = Some(version(0)));
     rig.publish(&[5], 10_000);
     assert_eq!(rig.arrived(TOPIC), [0]);
-    assert_eq!(rig.wait(), Some((ReplicationFailureStep::Schema, Some(1))));
+    assert_eq!(rig.wait(), Some((ReplicationFailureStage::Schema, Some(1))));
     rig.pulsar.refuses_schemas = false;
     rig.run(4_000);
     assert_eq!((rig.arrived(TOPIC), rig.wait()), (vec![0, 1, 2], None));
@@ -86,7 +86,7 @@ fn an_entry_of_an_untried_size_is_not_passed_and_is_sent_again_after_pauses() {
         rig.pulsar.size_limit = Some(1000);
         rig.publish(&[2000, 3000, 5], 10_000);
         assert_eq!((rig.arrived(TOPIC), rig.backlog()), (vec![0], 3));
-        assert_eq!(rig.wait(), Some((ReplicationFailureStep::Entry, Some(1))));
+        assert_eq!(rig.wait(), Some((ReplicationFailureStage::Entry, Some(1))));
         assert!(rig.pulsar.sends.len() < 12, "{:?}", rig.pulsar.sends);
         rig.pulsar.size_limit = None;
         rig.run(4_000);
@@ -142,7 +142,7 @@ fn the_largest_message_fits_and_a_larger_one_stops_only_its_topic_until_it_is_sk
     rig.publish_to("persistent://t/n/other", 5, |_| ());
     rig.run(500);
     assert_eq!((rig.backlog(), rig.dialed.len()), (1, 1));
-    assert_eq!(rig.wait(), Some((ReplicationFailureStep::Entry, Some(1))));
+    assert_eq!(rig.wait(), Some((ReplicationFailureStage::Entry, Some(1))));
     rig.source
         .logs
         .get_mut(TOPIC)

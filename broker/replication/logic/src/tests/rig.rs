@@ -6,7 +6,7 @@ use std::mem;
 use bytes::{Bytes, BytesMut};
 use vela_codec::{FRAME_PADDING, FrameDecoder, decode_command, encode, entry};
 use vela_engine::Now;
-use vela_engine::admin::replication::{ReplicationFailureStep, ReplicatorState};
+use vela_engine::admin::replication::{ReplicationFailureStage, ReplicatorState};
 use vela_engine::name::TopicName;
 use vela_limiter::Account;
 use vela_proto::{BaseCommand, MessageMetadata};
@@ -14,15 +14,15 @@ use vela_proto::{BaseCommand, MessageMetadata};
 use super::pulsar::{MAX_MESSAGE_SIZE, Pulsar};
 use super::source::Source;
 use crate::{
-    ConnectCredentials, ReplicationConnId, ReplicationIoAction, ReplicationPump,
-    ReplicationPumpConfig, TargetClusterConfig,
+    ConnectCredentials, ReplicationConnId, ReplicationIoAction, ReplicationSenderConfig,
+    ReplicationStateMachine, TargetClusterConfig,
 };
 
 pub(super) const SERVICE: &str = "pulsar://service:6650";
 pub(super) const TOPIC: &str = "persistent://t/n/topic";
 
 pub(super) struct Rig {
-    pub(super) pump: ReplicationPump,
+    pub(super) pump: ReplicationStateMachine,
     pub(super) source: Source,
     pub(super) pulsar: Pulsar,
     pub(super) account: Account,
@@ -53,12 +53,12 @@ fn credentials(data: &'static str) -> Option<ConnectCredentials> {
 impl Rig {
     pub(super) fn new() -> Self {
         let account = Account::default();
-        let config = ReplicationPumpConfig {
+        let config = ReplicationSenderConfig {
             cluster: "a".to_owned(),
             account: account.clone(),
         };
         let mut rig = Self {
-            pump: ReplicationPump::new(config),
+            pump: ReplicationStateMachine::new(config),
             source: Source::default(),
             pulsar: Pulsar::default(),
             account,
@@ -139,7 +139,7 @@ impl Rig {
 
     /// Returns why the replicator of [`TOPIC`] is waiting, and at which entry. Returns `None` if it
     /// is connected.
-    pub(super) fn wait(&self) -> Option<(ReplicationFailureStep, Option<i64>)> {
+    pub(super) fn wait(&self) -> Option<(ReplicationFailureStage, Option<i64>)> {
         match &self.states[TOPIC] {
             ReplicatorState::Connected { .. } => None,
             ReplicatorState::Waiting { cause, entry, .. } => {

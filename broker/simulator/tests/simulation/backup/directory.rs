@@ -7,7 +7,8 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use vela_backup::format::{
-    BackupFile, BackupMetadata, BackupMetadataEntry, BackupShard, BucketBinding, ObjectRun,
+    BackupFileEntry, BackupMetadata, BackupMetadataEntry, BucketOwnershipRecord, ObjectIdRange,
+    ShardBackupSnapshot,
 };
 use vela_backup::{
     BackupDataDir, BackupSource, BucketStatus, ChosenRestorePoint, Clock, DataDirSnapshot,
@@ -20,7 +21,7 @@ pub(super) const SHARDS: u32 = 2;
 
 /// Returns a range of a file's bytes, derived from its identity. The identity is a random number
 /// and the file's kind; its version is its size.
-pub(super) fn content(file: &BackupFile, range: Range<u64>) -> Bytes {
+pub(super) fn content(file: &BackupFileEntry, range: Range<u64>) -> Bytes {
     let word = |at: u64| (file.identity[0] ^ at).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let words = range.step_by(8).map(|at| word(at).to_le_bytes());
     words.collect::<Vec<_>>().into_flattened().into()
@@ -28,15 +29,15 @@ pub(super) fn content(file: &BackupFile, range: Range<u64>) -> Bytes {
 
 #[derive(Clone, Default)]
 pub(super) struct Dir {
-    binding: RefCell<BucketBinding>,
+    binding: RefCell<BucketOwnershipRecord>,
     pub(super) format: Cell<Format>,
     /// The files by shard and id. A file with `runs` (ranges of bucket objects) is offloaded.
-    pub(super) files: RefCell<BTreeMap<(u32, u64), BackupFile>>,
+    pub(super) files: RefCell<BTreeMap<(u32, u64), BackupFileEntry>>,
     /// The file that grows in each shard.
     open: RefCell<BTreeMap<u32, u64>>,
     /// Whole files that the running broker has uploaded.
-    pub(super) uploaded: RefCell<BTreeMap<(u32, u64), BackupFile>>,
-    snapshot: RefCell<BTreeMap<(u32, u64), BackupFile>>,
+    pub(super) uploaded: RefCell<BTreeMap<(u32, u64), BackupFileEntry>>,
+    snapshot: RefCell<BTreeMap<(u32, u64), BackupFileEntry>>,
     /// The files whose uploaded copy failed verification when they were to be removed from disk.
     pub(super) unverified: RefCell<Vec<(u32, u64)>>,
     pub(super) epoch: Cell<u64>,
@@ -53,7 +54,7 @@ pub(super) struct Dir {
 
 impl Dir {
     /// Builds the directory that a restore creates, in which all files remain in the bucket.
-    pub(super) fn restored(restore: &ChosenRestorePoint, binding: BucketBinding) -> Self {
+    pub(super) fn restored(restore: &ChosenRestorePoint, binding: BucketOwnershipRecord) -> Self {
         let shards = (0..).zip(&restore.catalog.shards);
         let files = shards.flat_map(|(number, it)| {
             it.files
@@ -86,7 +87,7 @@ impl Dir {
         dir
     }
 
-    pub(super) fn offloaded(&self) -> Vec<ObjectRun> {
+    pub(super) fn offloaded(&self) -> Vec<ObjectIdRange> {
         let files = self.files.borrow();
         files.values().flat_map(|it| it.runs.clone()).collect()
     }
@@ -115,7 +116,7 @@ impl Dir {
             .keys()
             .rfind(|it| it.0 == shard)
             .map_or(1, |it| it.1 + 1);
-        let new = BackupFile {
+        let new = BackupFileEntry {
             id,
             identity: vec![store.rng.borrow_mut().next_u64()],
             version: bytes,
@@ -149,7 +150,7 @@ pub(super) struct Broker {
 
 /// Lists the ids, identities and sizes of files. A snapshot uses this as its manifest, so that
 /// checks need no history.
-pub(super) fn summary<'a>(files: impl Iterator<Item = &'a BackupFile>) -> Bytes {
+pub(super) fn summary<'a>(files: impl Iterator<Item = &'a BackupFileEntry>) -> Bytes {
     let each = files.map(|it| format!("{} {:?} {};", it.id, it.identity, it.version));
     each.collect::<String>().into()
 }
@@ -164,7 +165,7 @@ impl BackupSource for Broker {
         let shard = |number| {
             let files = dir.files.borrow();
             let files = files.range((number, 0)..(number + 1, 0)).map(|it| it.1);
-            Ok(BackupShard {
+            Ok(ShardBackupSnapshot {
                 epoch: dir.epoch.get(),
                 last_block: dir.blocks.get(),
                 manifest: summary(files.clone()),
@@ -185,7 +186,7 @@ impl BackupSource for Broker {
         })
     }
 
-    async fn length(&self, _: u32, file: &BackupFile) -> Result<u64, ObjectStoreError> {
+    async fn length(&self, _: u32, file: &BackupFileEntry) -> Result<u64, ObjectStoreError> {
         Ok(file.version)
     }
 
@@ -204,10 +205,10 @@ impl BackupSource for Broker {
         Ok(content(file, range))
     }
 
-    fn uploaded(&self, shard: u32, file: &BackupFile) {
+    fn uploaded(&self, shard: u32, file: &BackupFileEntry) {
         let (dir, key) = (&self.dir, (shard, file.id));
         let is_whole =
-            |it: &BackupFile| (&it.identity, it.version) == (&file.identity, file.version);
+            |it: &BackupFileEntry| (&it.identity, it.version) == (&file.identity, file.version);
         if dir.files.borrow().get(&key).is_some_and(is_whole)
             && dir.open.borrow().get(&shard) != Some(&file.id)
         {
@@ -245,11 +246,11 @@ impl BackupDataDir for Broker {
         self.dir.format.get()
     }
 
-    fn binding(&self) -> BucketBinding {
+    fn binding(&self) -> BucketOwnershipRecord {
         self.dir.binding.borrow().clone()
     }
 
-    async fn bind(&self, binding: BucketBinding) -> Result<(), ObjectStoreError> {
+    async fn bind(&self, binding: BucketOwnershipRecord) -> Result<(), ObjectStoreError> {
         self.link.sleep(3).await;
         self.dir.binding.replace(binding);
         Ok(())
@@ -263,7 +264,7 @@ impl BackupDataDir for Broker {
             .any(|it| !it.runs.is_empty())
     }
 
-    fn offloaded(&self) -> Vec<ObjectRun> {
+    fn offloaded(&self) -> Vec<ObjectIdRange> {
         self.dir.offloaded()
     }
 

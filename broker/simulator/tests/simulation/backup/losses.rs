@@ -5,8 +5,8 @@ use vela_simulator::rng::seeds_with_fresh;
 
 use super::*;
 
-pub(super) fn names(runs: impl IntoIterator<Item = ObjectRun>) -> Vec<String> {
-    let objects = runs.into_iter().flat_map(ObjectRun::objects);
+pub(super) fn names(runs: impl IntoIterator<Item = ObjectIdRange>) -> Vec<String> {
+    let objects = runs.into_iter().flat_map(ObjectIdRange::objects);
     objects.map(|it| it.object.to_string()).collect()
 }
 

@@ -1,6 +1,6 @@
 //! A directory with offloaded files moves to another prefix.
 
-use vela_backup::{PrefixRelocation, RelocationSummary};
+use vela_backup::{BucketMigrationSummary, BucketPrefixMigration};
 
 use super::losses::names;
 use super::*;
@@ -31,15 +31,15 @@ impl World {
         dir: &Rc<Dir>,
         from: &Self,
         salvages: bool,
-    ) -> (u64, Outcome<RelocationSummary>) {
+    ) -> (u64, Outcome<BucketMigrationSummary>) {
         let (to, url, writer) = (self.client(false), self.url.into(), self.writer(dir));
         let (dir, link, from) = (Rc::clone(dir), to.0.clone(), (from.client(true), from.url));
         self.spawn(async move {
-            let relocation = PrefixRelocation {
+            let relocation = BucketPrefixMigration {
                 directory: &Broker { dir, link },
                 from: (&from.0, from.1),
                 to: &to,
-                applicant: &BucketClaimRequest { url, writer },
+                applicant: &BucketOwnershipRequest { url, writer },
                 salvages,
             };
             relocation.run(|_, _| {}).await
@@ -51,7 +51,7 @@ impl World {
         dir: &Rc<Dir>,
         from: &Self,
         salvages: bool,
-    ) -> Result<RelocationSummary, ObjectStoreError> {
+    ) -> Result<BucketMigrationSummary, ObjectStoreError> {
         let (_, outcome) = self.begin_move(dir, from, salvages);
         self.await_end(&outcome)
     }

@@ -5,14 +5,14 @@ use vela_engine::name::TopicName;
 use vela_metadata::Table;
 use vela_proto::{self as proto, base_command::Type};
 
-use vela_simulator::brokers::MultiBrokerWorld;
+use vela_simulator::brokers::MultiBrokerSimulation;
 
 use super::Visitor;
 use crate::layouts::{join, leave};
 
 const T: &str = "persistent://public/default/t";
 
-fn cluster() -> MultiBrokerWorld {
+fn cluster() -> MultiBrokerSimulation {
     let mut cluster = super::cluster();
     let (key, value) = CoreMetadataCache::partitioned_entry(&TopicName::parse(T).unwrap(), 6);
     cluster.worlds[0].put_metadata(&key, &value);
@@ -24,7 +24,7 @@ fn segments(assignment: proto::ScalableConsumerAssignment) -> Vec<u64> {
     assignment.segments.iter().map(|it| it.segment_id).collect()
 }
 
-fn joined(cluster: &mut MultiBrokerWorld, member: &mut Visitor) -> Vec<u64> {
+fn joined(cluster: &mut MultiBrokerSimulation, member: &mut Visitor) -> Vec<u64> {
     let answer = member.expect(cluster, Type::ScalableTopicSubscribeResponse);
     segments(
         answer
@@ -35,7 +35,7 @@ fn joined(cluster: &mut MultiBrokerWorld, member: &mut Visitor) -> Vec<u64> {
     )
 }
 
-fn member(cluster: &mut MultiBrokerWorld, at: usize, name: &str, share: &[u64]) -> Visitor {
+fn member(cluster: &mut MultiBrokerSimulation, at: usize, name: &str, share: &[u64]) -> Visitor {
     let mut member = Visitor::new(cluster, at);
     member.say(cluster, &join(1, 1, T, name));
     assert_eq!(joined(cluster, &mut member), share);
@@ -43,7 +43,7 @@ fn member(cluster: &mut MultiBrokerWorld, at: usize, name: &str, share: &[u64]) 
 }
 
 /// Expects exactly one assignment update for a group member, and returns its segments.
-fn update(cluster: &mut MultiBrokerWorld, member: &mut Visitor) -> Vec<u64> {
+fn update(cluster: &mut MultiBrokerSimulation, member: &mut Visitor) -> Vec<u64> {
     let update = member.expect(cluster, Type::ScalableTopicAssignmentUpdate);
     member.expect_silence(cluster);
     segments(update.scalable_topic_assignment_update.unwrap().assignment)

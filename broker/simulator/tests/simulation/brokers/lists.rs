@@ -4,7 +4,7 @@ use vela_engine::admin::TopicRequest;
 use vela_engine::admin::calls::WAIT_MS;
 use vela_proto::{ServerError, base_command::Type};
 
-use vela_simulator::brokers::MultiBrokerWorld;
+use vela_simulator::brokers::MultiBrokerSimulation;
 use vela_simulator::client::say;
 use vela_simulator::scenario::NAMESPACE;
 
@@ -19,7 +19,7 @@ pub(super) fn watch(id: u64) -> vela_proto::BaseCommand {
 }
 
 /// Creates one topic on each broker, and returns their names in order.
-fn spread(cluster: &mut MultiBrokerWorld, base: &str) -> Vec<String> {
+fn spread(cluster: &mut MultiBrokerSimulation, base: &str) -> Vec<String> {
     let names = (0..3).map(|at| cluster.topic_on(at, &format!("{base}{at}")).0);
     let names: Vec<String> = names.collect();
     for name in &names {
@@ -28,18 +28,18 @@ fn spread(cluster: &mut MultiBrokerWorld, base: &str) -> Vec<String> {
     names
 }
 
-fn listed(cluster: &mut MultiBrokerWorld, visitor: &mut Visitor) -> Vec<String> {
+fn listed(cluster: &mut MultiBrokerSimulation, visitor: &mut Visitor) -> Vec<String> {
     let answer = visitor.expect(cluster, Type::GetTopicsOfNamespaceResponse);
     answer.get_topics_of_namespace_response.unwrap().topics
 }
 
-fn begun(cluster: &mut MultiBrokerWorld, visitor: &mut Visitor) -> Vec<String> {
+fn begun(cluster: &mut MultiBrokerSimulation, visitor: &mut Visitor) -> Vec<String> {
     let answer = visitor.expect(cluster, Type::WatchTopicListSuccess);
     answer.watch_topic_list_success.unwrap().topic
 }
 
 /// The created and the deleted topics of the next update.
-fn told(cluster: &mut MultiBrokerWorld, visitor: &mut Visitor) -> (Vec<String>, Vec<String>) {
+fn told(cluster: &mut MultiBrokerSimulation, visitor: &mut Visitor) -> (Vec<String>, Vec<String>) {
     cluster.pass(CENSUS_MS);
     let update = visitor.expect(cluster, Type::WatchTopicUpdate);
     let update = update.watch_topic_update.unwrap();

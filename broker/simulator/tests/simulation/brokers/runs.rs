@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
-use vela_simulator::brokers::MultiBrokerWorld;
+use vela_simulator::brokers::MultiBrokerSimulation;
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 
@@ -28,7 +28,7 @@ struct Producer {
 }
 
 impl Producer {
-    fn new(cluster: &mut MultiBrokerWorld, topic: String, core: u16) -> Producer {
+    fn new(cluster: &mut MultiBrokerSimulation, topic: String, core: u16) -> Producer {
         let worlds = cluster.worlds.iter_mut();
         let links: Vec<ScriptedClient> = worlds
             .map(|world| ScriptedClient::connect(world, core))
@@ -44,11 +44,11 @@ impl Producer {
         }
     }
 
-    fn send(&self, cluster: &mut MultiBrokerWorld, at: usize, number: u64) {
+    fn send(&self, cluster: &mut MultiBrokerSimulation, at: usize, number: u64) {
         self.links[at].send(&mut cluster.worlds[at], 1, number, &number.to_string());
     }
 
-    fn open(&self, cluster: &mut MultiBrokerWorld, url: &str) {
+    fn open(&self, cluster: &mut MultiBrokerSimulation, url: &str) {
         let at = (0..3).find(|at| super::url(*at) == url).unwrap();
         self.links[at].say(
             &mut cluster.worlds[at],
@@ -57,7 +57,7 @@ impl Producer {
     }
 
     /// Processes the frames received from all brokers. Returns `true` if there were any.
-    fn listen(&mut self, cluster: &mut MultiBrokerWorld, rng: &mut Rng) -> bool {
+    fn listen(&mut self, cluster: &mut MultiBrokerSimulation, rng: &mut Rng) -> bool {
         let mut any = false;
         for at in 0..3 {
             assert!(cluster.worlds[at].is_open(self.links[at].peer));
@@ -71,7 +71,7 @@ impl Producer {
 
     fn handle(
         &mut self,
-        cluster: &mut MultiBrokerWorld,
+        cluster: &mut MultiBrokerSimulation,
         at: usize,
         command: BaseCommand,
         rng: &mut Rng,
@@ -111,7 +111,7 @@ impl Producer {
         }
     }
 
-    fn check_stored(&self, cluster: &mut MultiBrokerWorld) {
+    fn check_stored(&self, cluster: &mut MultiBrokerSimulation) {
         assert_eq!(self.receipts, self.sent);
         let at = self.open_at.unwrap();
         let mut reader = Visitor::new(cluster, at).client;
@@ -124,7 +124,7 @@ impl Producer {
 
 /// Returns the topics reported to a watcher, each of which must be reported once. No topic is ever
 /// deleted.
-fn watched(cluster: &mut MultiBrokerWorld, watcher: &Visitor) -> BTreeSet<String> {
+fn watched(cluster: &mut MultiBrokerSimulation, watcher: &Visitor) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for incoming in cluster.worlds[watcher.at].take(watcher.client.peer) {
         let new = match (

@@ -20,7 +20,7 @@ use super::compare::{Names, set_fields};
 use super::party::{Class, Party, named, request_id};
 use super::recording::{self, Content, Line, Side, What, Wire, position};
 use vela_simulator::client::ScriptedClient;
-use vela_simulator::{ConnectionHandle, SimulationStep, World, WorldConfig};
+use vela_simulator::{ConnectionHandle, SimulatedBrokerConfig, SimulationStep, World};
 
 /// The preconditions of a recording.
 #[derive(Clone, Default)]
@@ -96,7 +96,7 @@ pub struct Replay {
 pub fn replay(name: &str, needs: &Needs, setting: Setting) -> BTreeSet<&'static str> {
     let lines = recording::read(name);
     let mut replay = Replay {
-        world: World::new(WorldConfig {
+        world: World::new(SimulatedBrokerConfig {
             cores: setting.cores.iter().max().map_or(1, |core| core + 1),
             namespaces: vec!["public/default".into(), "public/cap".into()],
             service: ServiceAddress {
@@ -104,7 +104,7 @@ pub fn replay(name: &str, needs: &Needs, setting: Setting) -> BTreeSet<&'static 
                 port: 6650,
                 ..ServiceAddress::default()
             },
-            ..WorldConfig::default()
+            ..SimulatedBrokerConfig::default()
         }),
         elapsed: 0,
         setting,

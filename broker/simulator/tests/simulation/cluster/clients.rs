@@ -7,7 +7,9 @@ use std::rc::Rc;
 
 use vela_backup::Clock;
 use vela_simulator::client::{DeliveredTestMessage, say};
-use vela_simulator::cluster::{ClientSocketEnd, NoFrameReason, SimulatedCluster, SimulatedServers};
+use vela_simulator::cluster::{
+    ClientSocketEnd, FrameReceiveFailure, SimulatedCluster, SimulatedServers,
+};
 
 use super::opening::open;
 
@@ -164,8 +166,10 @@ impl Topic {
                 .await
             {
                 Ok(incoming) => incoming.command,
-                Err(NoFrameReason::Silent) if has_room => continue,
-                Err(NoFrameReason::Silent) if self.is_calm && servers.now() < heard + 10_000 => {
+                Err(FrameReceiveFailure::Silent) if has_room => continue,
+                Err(FrameReceiveFailure::Silent)
+                    if self.is_calm && servers.now() < heard + 10_000 =>
+                {
                     servers.sleep(10).await;
                     continue;
                 }

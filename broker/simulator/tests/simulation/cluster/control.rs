@@ -22,7 +22,7 @@ use vela_engine::scalable::ScalableTopic;
 use vela_log::Format;
 use vela_metadata::Table;
 use vela_simulator::cluster::{
-    PlantedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedServers,
+    InjectedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedServers,
 };
 
 use super::features::finish;
@@ -154,7 +154,7 @@ impl Scene {
 
 /// Returns the configuration for a seed. For half of the seeds the autoscaler changes the topic
 /// layouts; for the others the admins do.
-fn config(seed: u64, planted: PlantedClusterFault) -> SimClusterConfig {
+fn config(seed: u64, planted: InjectedClusterFault) -> SimClusterConfig {
     let jobs = vela_config::Settings {
         force_delete_namespace_allowed: true,
         force_delete_tenant_allowed: true,
@@ -183,7 +183,7 @@ fn config(seed: u64, planted: PlantedClusterFault) -> SimClusterConfig {
     config
 }
 
-fn run(seed: u64, planted: PlantedClusterFault) -> Counts {
+fn run(seed: u64, planted: InjectedClusterFault) -> Counts {
     let (cluster, is_calm) = (SimulatedCluster::new(seed, config(seed, planted)), false);
     let run = Run { cluster, is_calm };
     let (cluster, servers) = (&run.cluster, &run.cluster.servers);
@@ -245,25 +245,25 @@ fn admin_calls_among_faults_lose_no_receipt_and_leave_nothing_half_done() {
     ];
     run_all(
         12,
-        |seed| run(seed, PlantedClusterFault::None),
+        |seed| run(seed, InjectedClusterFault::None),
         &[&INTENTS[..], &besides].concat(),
     );
 }
 
 #[test]
 fn a_migration_that_loses_its_topic_to_a_deletion_leaves_no_subscription() {
-    run(920_000_045, PlantedClusterFault::None);
+    run(920_000_045, InjectedClusterFault::None);
 }
 
 #[test]
 fn the_planted_faults_of_the_control_plane_are_found() {
     for (planted, signs) in [
         (
-            PlantedClusterFault::NoLock,
+            InjectedClusterFault::NoLock,
             &["is lost", "has no owner", "two kinds"][..],
         ),
-        (PlantedClusterFault::RecordBeforeSeal, &["after its seal"]),
-        (PlantedClusterFault::KeyLeftByDeletion, &["has no owner"]),
+        (InjectedClusterFault::RecordBeforeSeal, &["after its seal"]),
+        (InjectedClusterFault::KeyLeftByDeletion, &["has no owner"]),
     ] {
         assert_is_found(planted, |seed, it| drop(run(seed, it)), signs);
     }

@@ -7,9 +7,9 @@ use std::rc::Rc;
 
 use prost::Message;
 use vela_cluster::ClusterNodeStatus;
-use vela_simulator::bucket::BucketNetworkPath;
+use vela_simulator::bucket::BucketNetworkConditions;
 use vela_simulator::client::say;
-use vela_simulator::cluster::{PlantedClusterFault, SimClusterConfig, SimulatedCluster};
+use vela_simulator::cluster::{InjectedClusterFault, SimClusterConfig, SimulatedCluster};
 
 use super::membership::status;
 use super::opening::open;
@@ -35,7 +35,7 @@ impl Steady {
             points: Default::default(),
             shard: Default::default(),
             settings: Default::default(),
-            ..config(0, PlantedClusterFault::None)
+            ..config(0, InjectedClusterFault::None)
         };
         config.settings.keep_alive_interval_seconds = 0;
         (config.shard.beat_ms, config.shard.in_flight) = (BEAT_MS, 32);
@@ -51,7 +51,7 @@ impl Steady {
         Self { run, waits }
     }
 
-    fn route(&self) -> &BucketNetworkPath {
+    fn route(&self) -> &BucketNetworkConditions {
         &self.run.cluster.machines[0].cuts.route
     }
 

@@ -3,10 +3,10 @@
 use std::rc::Rc;
 
 use vela_cluster::format::{CLUSTER, ClusterRecord, journal_name, parse_journal_name};
-use vela_cluster::{BrokerId, FastStoreConfig, JournalFallbackReason};
+use vela_cluster::{BrokerId, JournalFallbackReason, LowLatencyStoreConfig};
 use vela_simulator::client::say;
 use vela_simulator::cluster::{
-    DATABASE, PlantedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedMachine,
+    DATABASE, InjectedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedMachine,
     SimulatedProcess,
 };
 use vela_simulator::rng::{Rng, seeds};
@@ -18,8 +18,8 @@ use super::{MINUTE, Run, assert_is_found, run_all, run_with};
 
 const RETURN_MS: u64 = 3000;
 
-pub fn database() -> FastStoreConfig {
-    FastStoreConfig {
+pub fn database() -> LowLatencyStoreConfig {
+    LowLatencyStoreConfig {
         url: DATABASE.into(),
         beat_ms: 0,
         bytes_per_second_max: 0,
@@ -30,9 +30,9 @@ pub fn database() -> FastStoreConfig {
 
 /// Returns the configuration of a cluster whose journals constantly switch between the database and
 /// the bucket.
-pub fn config(seed: u64, planted: PlantedClusterFault) -> SimClusterConfig {
+pub fn config(seed: u64, planted: InjectedClusterFault) -> SimClusterConfig {
     let (mut config, mut rng) = (super::config(seed, planted), Rng::new(seed));
-    config.detour = Some(FastStoreConfig {
+    config.detour = Some(LowLatencyStoreConfig {
         beat_ms: [0, 0, 0, 10][rng.below(4) as usize],
         bytes_per_second_max: [0, 0, 20_000][rng.below(3) as usize],
         return_ms: 1000 * rng.below(3),
@@ -43,7 +43,7 @@ pub fn config(seed: u64, planted: PlantedClusterFault) -> SimClusterConfig {
 }
 
 pub fn steady(seed: u64) -> SimClusterConfig {
-    let mut config = super::config(seed, PlantedClusterFault::None);
+    let mut config = super::config(seed, InjectedClusterFault::None);
     (config.detour, config.shard.beat_ms) = (Some(database()), 0);
     (
         config.latency_ms,
@@ -143,7 +143,7 @@ fn no_order_of_faults_and_switches_loses_a_message_or_leaves_a_row() {
     ];
     run_all(
         12,
-        |seed| run_with(seed, false, config(seed, PlantedClusterFault::None)),
+        |seed| run_with(seed, false, config(seed, InjectedClusterFault::None)),
         &expected,
     );
 }
@@ -152,14 +152,14 @@ fn no_order_of_faults_and_switches_loses_a_message_or_leaves_a_row() {
 fn planned_moves_and_stops_fail_no_send_during_detours() {
     run_all(
         3,
-        |seed| run_with(seed, true, config(seed, PlantedClusterFault::None)),
+        |seed| run_with(seed, true, config(seed, InjectedClusterFault::None)),
         &["stops", "deleted rows"],
     );
 }
 
 /// While a producer is sending, its broker's journal leaves the database and returns, and the
 /// broker is then taken over without noticing.
-fn switch_and_fence(seed: u64, planted: PlantedClusterFault) {
+fn switch_and_fence(seed: u64, planted: InjectedClusterFault) {
     let (run, _) = start_with(
         seed,
         SimClusterConfig {
@@ -180,11 +180,11 @@ fn switch_and_fence(seed: u64, planted: PlantedClusterFault) {
 
 #[test]
 fn the_planted_faults_of_the_switch_are_found() {
-    switch_and_fence(0, PlantedClusterFault::None);
+    switch_and_fence(0, InjectedClusterFault::None);
     for planted in [
-        PlantedClusterFault::UnguardedSwitch,
-        PlantedClusterFault::SwitchWithoutUpload,
-        PlantedClusterFault::ReceiptBeforeSwitch,
+        InjectedClusterFault::UnguardedSwitch,
+        InjectedClusterFault::SwitchWithoutUpload,
+        InjectedClusterFault::ReceiptBeforeSwitch,
     ] {
         assert_is_found(planted, switch_and_fence, &["is lost", "two contents"]);
     }

@@ -20,7 +20,7 @@ use vela_engine::name::TopicName;
 use vela_proto::command_subscribe::SubType;
 use vela_simulator::client::transactions::ClientTxnId;
 use vela_simulator::client::{DeliveredTestMessage, say};
-use vela_simulator::cluster::{PlantedClusterFault, SimulatedCluster, SimulatedProcess};
+use vela_simulator::cluster::{InjectedClusterFault, SimulatedCluster, SimulatedProcess};
 
 use super::opening::open;
 use super::{Counts, MINUTE, Run, STEPS, config, run_all};
@@ -212,7 +212,7 @@ impl Pipeline {
 }
 
 fn run(seed: u64, is_calm: bool, step: fn(&Run)) -> Counts {
-    let mut config = config(seed, PlantedClusterFault::None);
+    let mut config = config(seed, InjectedClusterFault::None);
     config.settings.policies.deduplication = true;
     config.settings.is_delayed_delivery_deliver_at_time_strict = true;
     config.settings.delayed_delivery_max_entries_in_memory = [4, 16, 65_536][seed as usize % 3];
@@ -286,7 +286,7 @@ fn each_input_gives_one_compacted_and_one_delayed_output_through_restores() {
 #[test]
 fn a_coordinator_that_was_taken_over_denies_no_later_transaction() {
     for (is_used, is_topic) in [(true, true), (true, false), (false, true), (false, false)] {
-        let mut config = config(0, PlantedClusterFault::None);
+        let mut config = config(0, InjectedClusterFault::None);
         (config.brokers, config.node.shards) = (2, 1);
         let (cluster, is_calm) = (SimulatedCluster::new(0, config), false);
         let run = Run { cluster, is_calm };

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use vela_backup::BucketClient;
 use vela_cluster::format::{JournalObject, JournalRecord, META, journal_name, parse_journal_name};
-use vela_cluster::reader::{JournalReader, MetadataLog};
+use vela_cluster::reader::{JournalReader, MetadataReplayState};
 use vela_cluster::{BrokerId, MetadataRequest};
 use vela_simulator::bucket::{SimulatedBucketClient, SimulatedObjectStore};
 use vela_simulator::cluster::{SimulatedCluster, SimulatedProcess};
@@ -242,7 +242,7 @@ pub fn metadata_in_etcd(cluster: &SimulatedCluster) -> Vec<(String, Bytes)> {
 
 /// The metadata at one time, as in a restore point, and a copy of every object that the journals have from then on.
 struct Archive {
-    base: MetadataLog,
+    base: MetadataReplayState,
     objects: Objects,
 }
 
@@ -250,7 +250,7 @@ impl Archive {
     fn new(cluster: &SimulatedCluster) -> Self {
         let revision = cluster.servers.etcd.borrow().revision;
         Self {
-            base: MetadataLog::at(revision, metadata_in_etcd(cluster)),
+            base: MetadataReplayState::at(revision, metadata_in_etcd(cluster)),
             objects: Objects::new(),
         }
     }
@@ -281,7 +281,7 @@ impl Archive {
             .extend(ids.flat_map(|id| journal(cluster, id, 0)));
     }
 
-    fn metadata(&mut self, broker: BrokerId) -> MetadataLog {
+    fn metadata(&mut self, broker: BrokerId) -> MetadataReplayState {
         let reader = read(&mut self.objects, broker, &JournalRecord::default(), false);
         let mut log = self.base.clone();
         log.merge(reader.finish().metadata);

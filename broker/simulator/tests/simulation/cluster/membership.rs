@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use vela_cluster::ClusterNodeStatus;
 use vela_simulator::cluster::{
-    PlantedClusterFault, ServerLink, SimClusterConfig, SimulatedCluster, SimulatedMachine,
-    SimulatedProcess,
+    InjectedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedMachine, SimulatedProcess,
+    SimulatedServerConnection,
 };
 use vela_simulator::rng::seeds;
 use vela_test_support::coordination_contract::violations;
@@ -17,7 +17,7 @@ use super::{MINUTE, Run, config};
 
 /// Starts three brokers with one shard each, and returns their processes, oldest first.
 pub fn start(seed: u64) -> (Run, Vec<Rc<SimulatedProcess>>) {
-    start_with(seed, config(seed, PlantedClusterFault::None))
+    start_with(seed, config(seed, InjectedClusterFault::None))
 }
 
 pub fn start_with(seed: u64, mut config: SimClusterConfig) -> (Run, Vec<Rc<SimulatedProcess>>) {
@@ -168,7 +168,7 @@ fn a_broker_whose_port_refuses_is_taken_over_at_once_but_not_twice_in_a_minute()
             seed,
             SimClusterConfig {
                 latency_ms: 25,
-                ..config(seed, PlantedClusterFault::None)
+                ..config(seed, InjectedClusterFault::None)
             },
         );
         let (cluster, machine) = (
@@ -207,10 +207,10 @@ fn the_simulated_stores_keep_the_contract_of_a_metadata_store() {
             seed,
             SimClusterConfig {
                 brokers: 0,
-                ..config(seed, PlantedClusterFault::None)
+                ..config(seed, InjectedClusterFault::None)
             },
         );
-        let link = ServerLink::new(&cluster.servers);
+        let link = SimulatedServerConnection::new(&cluster.servers);
         assert_eq!(
             outcome(&cluster, async move { violations(&link).await }),
             Ok(vec![])

@@ -9,12 +9,12 @@ use vela_backup::{BucketStatus, ObjectStoreError, RestorePointId};
 use vela_cluster::MetadataRequest;
 use vela_cluster::format::{BucketFileId, journal_name};
 use vela_cluster::points::{
-    ClusterRestorePoint, RestorePointCounter, RestorePointHold, RestorePointSchedule,
+    ClusterRestorePoint, RestorePointDeletionLock, RestorePointIdSequence, RestorePointSchedule,
     VersionedMetadataEntry, choose,
 };
 use vela_cluster::store::{CoordinationStore, MetadataTxnOp};
 use vela_log::sorted::run_to_completion;
-use vela_simulator::cluster::{PlantedClusterFault, SimulatedCluster};
+use vela_simulator::cluster::{InjectedClusterFault, SimulatedCluster};
 use vela_simulator::rng::{seeds, seeds_with_fresh};
 
 use super::clients::Topic;
@@ -25,7 +25,7 @@ const RETENTION_MS: u64 = 12_000;
 /// Two brokers with a shard each.
 fn start(seed: u64) -> Run {
     println!("VELA_SIM_SEED={seed}");
-    let mut config = config(seed, PlantedClusterFault::None);
+    let mut config = config(seed, InjectedClusterFault::None);
     (config.brokers, config.node.shards, config.node.balances) = (2, 2, true);
     (config.node.round_ms, config.latency_ms) = (1000, 10);
     config.settings.managed_ledger_max_entries_per_ledger = 4;
@@ -155,7 +155,7 @@ fn an_idle_cluster_keeps_two_points_and_writes_nothing() {
 fn a_point_precedes_the_first_client_and_follows_the_last_broker() {
     for seed in seeds_with_fresh(3, &[11_278_001_485_920], 0) {
         let (cluster, is_calm) = (
-            SimulatedCluster::new(seed, config(seed, PlantedClusterFault::None)),
+            SimulatedCluster::new(seed, config(seed, InjectedClusterFault::None)),
             true,
         );
         let run = Run { cluster, is_calm };
@@ -216,7 +216,7 @@ fn a_hold_keeps_its_point_until_it_is_released_or_lapses() {
         let (id, _) = newest(cluster);
         (
             id.to_string(),
-            run_to_completion(RestorePointHold::take(&bucket, id, number))
+            run_to_completion(RestorePointDeletionLock::take(&bucket, id, number))
                 .unwrap()
                 .0,
         )
@@ -245,7 +245,7 @@ fn a_hold_keeps_its_point_until_it_is_released_or_lapses() {
 fn no_file_is_deleted_during_a_repair_or_by_an_inventory_from_before_it() {
     let run = start(3);
     let (cluster, bucket) = (&run.cluster, run.cluster.servers.direct());
-    let hold = run_to_completion(RestorePointHold::all(&bucket, 1)).unwrap();
+    let hold = run_to_completion(RestorePointDeletionLock::all(&bucket, 1)).unwrap();
     load(cluster, 0, || cluster.pass(2 * RETENTION_MS));
     assert!(!names(cluster, "inventories/").is_empty());
     let marks = [0, 1].map(|shard| {
@@ -344,7 +344,7 @@ fn a_leader_that_finds_a_later_generation_deletes_no_file_and_ends() {
     let ((id, point), (generation, number)) = (newest(cluster), (1, 1));
     run_to_completion(point.store(
         &bucket,
-        RestorePointCounter { generation, number }.at(id.wall_ms),
+        RestorePointIdSequence { generation, number }.at(id.wall_ms),
         Vec::new(),
     ))
     .unwrap();

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use vela_cluster::{MetadataError, MetadataReply, MetadataRequest, NodeExitReason};
 use vela_simulator::client::say;
 use vela_simulator::cluster::postgres::LAG;
-use vela_simulator::cluster::{PlantedClusterFault, SimulatedCluster, SimulatedProcess};
+use vela_simulator::cluster::{InjectedClusterFault, SimulatedCluster, SimulatedProcess};
 use vela_simulator::rng::seeds;
 
 use super::admins::ask;
@@ -20,7 +20,7 @@ use super::{MINUTE, Run};
 
 const LEASE_MS: u64 = 5000;
 
-pub(super) fn start(seed: u64, planted: PlantedClusterFault, latency_ms: u64) -> Run {
+pub(super) fn start(seed: u64, planted: InjectedClusterFault, latency_ms: u64) -> Run {
     println!("VELA_SIM_SEED={seed}");
     let mut config = steady(seed);
     (config.brokers, config.planted, config.latency_ms) = (3, planted, latency_ms);
@@ -110,7 +110,7 @@ fn assert_brokers_agree(cluster: &SimulatedCluster) {
     }
 }
 
-fn run_with_failover(seed: u64, planted: PlantedClusterFault) {
+fn run_with_failover(seed: u64, planted: InjectedClusterFault) {
     let run = start(seed, planted, [3, 20][seed as usize % 2]);
     let (cluster, topics) = (&run.cluster, load(&run.cluster));
     let lost = cluster.servers.below(LAG + 1);
@@ -139,14 +139,14 @@ fn run_with_failover(seed: u64, planted: PlantedClusterFault) {
 
 #[test]
 fn a_failover_loses_no_message_and_stops_all_brokers_or_none() {
-    seeds(24).for_each(|seed| run_with_failover(seed, PlantedClusterFault::None));
+    seeds(24).for_each(|seed| run_with_failover(seed, InjectedClusterFault::None));
 }
 
 #[test]
 fn revision_numbers_alone_do_not_show_every_fork() {
     assert!((0..100).any(|seed| {
         catch_unwind(AssertUnwindSafe(|| {
-            run_with_failover(seed, PlantedClusterFault::UnverifiedServer)
+            run_with_failover(seed, InjectedClusterFault::UnverifiedServer)
         }))
         .is_err()
     }));
@@ -156,7 +156,7 @@ fn revision_numbers_alone_do_not_show_every_fork() {
 fn a_wave_of_changes_does_not_delay_a_takeover() {
     for seed in seeds(2) {
         let [at_rest, in_wave] = [0, 1000].map(|clients| {
-            let run = start(seed, PlantedClusterFault::None, 3);
+            let run = start(seed, InjectedClusterFault::None, 3);
             let (cluster, mut brokers) = (&run.cluster, Vec::from_iter(run.cluster.processes()));
             let dead = brokers.pop().unwrap();
             keep_down(cluster);
@@ -187,7 +187,7 @@ fn a_wave_of_changes_does_not_delay_a_takeover() {
 #[test]
 fn of_changes_that_share_a_transaction_only_the_conflicting_ones_fail() {
     for seed in seeds(4) {
-        let run = start(seed, PlantedClusterFault::None, 3);
+        let run = start(seed, InjectedClusterFault::None, 3);
         let cluster = &run.cluster;
         let keys = Vec::from_iter((0..300).map(|_| cluster.servers.below(400)));
         let requests = keys.iter().map(|key| {
@@ -217,7 +217,7 @@ fn of_changes_that_share_a_transaction_only_the_conflicting_ones_fail() {
 
 #[test]
 fn no_broker_denies_a_partition_that_another_has_named() {
-    let run = start(0, PlantedClusterFault::None, 3);
+    let run = start(0, InjectedClusterFault::None, 3);
     let clients = (0..120).map(|number| {
         let cluster = Rc::clone(&run.cluster);
         async move {

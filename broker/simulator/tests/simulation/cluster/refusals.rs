@@ -7,7 +7,7 @@ use bytes::Bytes;
 use vela_cluster::MetadataRequest;
 use vela_proto::{BaseCommand, ServerError};
 use vela_simulator::client::say;
-use vela_simulator::cluster::{ClientSocketEnd, PlantedClusterFault, SimulatedCluster};
+use vela_simulator::cluster::{ClientSocketEnd, InjectedClusterFault, SimulatedCluster};
 use vela_simulator::rng::seeds;
 
 use super::admins::ask;
@@ -152,7 +152,7 @@ async fn check(cluster: Rc<SimulatedCluster>, case: Case, is_cut: bool) {
 #[test]
 fn no_broker_denies_what_the_store_allows() {
     for seed in seeds(8) {
-        let run = start(seed, PlantedClusterFault::None, 3);
+        let run = start(seed, InjectedClusterFault::None, 3);
         let cluster = &run.cluster;
         for number in 0..=20 {
             let (case, broker) = (
@@ -174,7 +174,7 @@ fn no_broker_denies_what_the_store_allows() {
 
 #[test]
 fn a_flood_of_refusals_is_answered_completely() {
-    let run = start(0, PlantedClusterFault::None, 3);
+    let run = start(0, InjectedClusterFault::None, 3);
     let cluster = Rc::clone(&run.cluster);
     outcome(&run.cluster, async move {
         let (connection, began) = (connect_any(&cluster).await.unwrap(), cluster.servers.now());
@@ -197,7 +197,7 @@ fn a_flood_of_refusals_is_answered_completely() {
 
 #[test]
 fn without_the_store_a_refusal_is_retriable_and_delays_no_other_command() {
-    let run = start(0, PlantedClusterFault::None, 3);
+    let run = start(0, InjectedClusterFault::None, 3);
     let cluster = Rc::clone(&run.cluster);
     outcome(&run.cluster, async move {
         let connection = connect_any(&cluster).await.unwrap();
@@ -231,7 +231,7 @@ fn without_the_store_a_refusal_is_retriable_and_delays_no_other_command() {
 
 #[test]
 fn a_producer_that_is_closed_during_the_recheck_is_not_opened() {
-    let run = start(0, PlantedClusterFault::None, 3);
+    let run = start(0, InjectedClusterFault::None, 3);
     let cluster = Rc::clone(&run.cluster);
     outcome(&run.cluster, async move {
         for number in 0..10 {

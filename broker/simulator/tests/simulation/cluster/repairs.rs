@@ -11,14 +11,14 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use vela_backup::ObjectStoreError;
-use vela_cluster::files::BucketShardFiles;
+use vela_cluster::files::BucketFileService;
 use vela_cluster::format::{journal_name, parse_journal_name};
 use vela_cluster::repair::{ClusterCheckResult, ShardCheckResult, StoredClusterShard};
 use vela_cluster::store::MetadataTxnOp;
-use vela_cluster::{CoordinationStore, FastStoreConfig};
+use vela_cluster::{CoordinationStore, LowLatencyStoreConfig};
 use vela_log::Position;
 use vela_simulator::client::{DeliveredTestMessage, say};
-use vela_simulator::cluster::{DATABASE, PlantedClusterFault, SimulatedCluster};
+use vela_simulator::cluster::{DATABASE, InjectedClusterFault, SimulatedCluster};
 use vela_simulator::rng::seeds;
 use vela_test_support::stored_shard_contract::violations;
 
@@ -113,8 +113,8 @@ async fn consume(cluster: Rc<SimulatedCluster>, shard: u32) -> Messages {
     messages
 }
 
-fn stopped(seed: u64, detour: Option<FastStoreConfig>, unloads: bool) -> Run {
-    let mut config = config(seed, PlantedClusterFault::None);
+fn stopped(seed: u64, detour: Option<LowLatencyStoreConfig>, unloads: bool) -> Run {
+    let mut config = config(seed, InjectedClusterFault::None);
     config.settings.unload_at_once(unloads);
     (config.brokers, config.cores, config.latency_ms) = (2, 1, 3);
     let node = &mut config.node;
@@ -158,7 +158,7 @@ impl Original {
         Self::with(seed, None)
     }
 
-    fn with(seed: u64, detour: Option<FastStoreConfig>) -> Self {
+    fn with(seed: u64, detour: Option<LowLatencyStoreConfig>) -> Self {
         Self::on(seed, stopped(seed, detour, false))
     }
 
@@ -376,7 +376,7 @@ fn each_lost_or_damaged_object_is_harmless_or_is_named_and_costs_only_its_messag
 #[test]
 fn a_shard_of_a_cluster_keeps_the_contract_of_stored_shards() {
     let run = &Original::new(0).run;
-    let files = BucketShardFiles::new(Operator::new(run).link, 1 << 20);
+    let files = BucketFileService::new(Operator::new(run).link, 1 << 20);
     let record = run.cluster.servers.shard_record(0);
     let broken = finish(run, async move {
         violations(
@@ -393,7 +393,7 @@ fn a_shard_of_a_cluster_keeps_the_contract_of_stored_shards() {
 fn a_check_beside_busy_and_dying_brokers_finds_nothing() {
     for (seed, config) in seeds(3).flat_map(|seed| [config, detours::config].map(|it| (seed, it))) {
         let (cluster, is_calm) = (
-            SimulatedCluster::new(seed, config(seed, PlantedClusterFault::None)),
+            SimulatedCluster::new(seed, config(seed, InjectedClusterFault::None)),
             false,
         );
         let run = &Run { cluster, is_calm };

@@ -11,8 +11,8 @@ use vela_backup::ObjectStoreError;
 use vela_cluster::format::{ClusterRecord, JournalObject, parse_journal_name};
 use vela_cluster::restore::ClusterRestoreOutcome;
 use vela_simulator::cluster::{
-    BucketOnlyCopy, DATABASE, PlantedClusterFault, SimClusterConfig, SimulatedCluster,
-    SimulatedServers, SpareEtcd,
+    DATABASE, InjectedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedServers,
+    StandbyEtcdServer, SurvivingBucketSnapshot,
 };
 use vela_simulator::rng::seeds;
 
@@ -44,7 +44,10 @@ fn assert_whole(restored: &ClusterRestoreOutcome) {
 
 /// Checks that a restore from the bucket's current contents recovers everything that was confirmed.
 pub(super) fn check_remains(cluster: &SimulatedCluster, admins: &Admins) {
-    let (servers, remains) = (&cluster.servers, BucketOnlyCopy::of(&cluster.servers));
+    let (servers, remains) = (
+        &cluster.servers,
+        SurvivingBucketSnapshot::of(&cluster.servers),
+    );
     if names(servers, "points/").is_empty() {
         assert!(matches!(
             remains.restore(),
@@ -62,7 +65,7 @@ pub(super) fn check_remains(cluster: &SimulatedCluster, admins: &Admins) {
 /// then has no outcome.
 fn command(
     cluster: &SimulatedCluster,
-    spares: &[SpareEtcd],
+    spares: &[StandbyEtcdServer],
     force: bool,
     waits: u64,
 ) -> Vec<Option<Outcome>> {
@@ -88,8 +91,8 @@ fn command(
 }
 
 /// An empty etcd, or one with the keys that the cluster has now.
-fn spare(servers: &Rc<SimulatedServers>, is_stale: bool) -> SpareEtcd {
-    let spare = SpareEtcd::new(servers);
+fn spare(servers: &Rc<SimulatedServers>, is_stale: bool) -> StandbyEtcdServer {
+    let spare = StandbyEtcdServer::new(servers);
     if is_stale {
         let (mut state, etcd) = (spare.state.borrow_mut(), servers.etcd.borrow());
         (state.keys, state.revision) = (etcd.keys.clone(), etcd.revision);
@@ -98,7 +101,7 @@ fn spare(servers: &Rc<SimulatedServers>, is_stale: bool) -> SpareEtcd {
 }
 
 /// Whether brokers can start on an etcd.
-fn is_current(servers: &SimulatedServers, spare: &SpareEtcd) -> bool {
+fn is_current(servers: &SimulatedServers, spare: &StandbyEtcdServer) -> bool {
     let record = spare.state.borrow().record::<ClusterRecord>("cluster");
     record.is_some_and(|it| it.generation == names(servers, "generations/").len() as u64)
 }
@@ -156,7 +159,7 @@ pub(super) fn lose_etcd(run: &Run) {
 }
 
 fn start(seed: u64) -> (Run, Vec<Rc<Topic>>, Rc<Admins>) {
-    start_with(seed, config(seed, PlantedClusterFault::None))
+    start_with(seed, config(seed, InjectedClusterFault::None))
 }
 
 fn start_with(seed: u64, config: SimClusterConfig) -> (Run, Vec<Rc<Topic>>, Rc<Admins>) {
@@ -210,7 +213,7 @@ fn a_cluster_goes_on_after_restores_whatever_its_former_brokers_do() {
     ];
     run_all(
         8,
-        |seed| run(seed, config(seed, PlantedClusterFault::None)),
+        |seed| run(seed, config(seed, InjectedClusterFault::None)),
         &expected,
     );
 }
@@ -220,7 +223,7 @@ fn no_former_broker_escapes_a_restore_by_a_switch() {
     let expected = ["brokers that run during a restore", "ranges of rows"];
     run_all(
         4,
-        |seed| run(seed, detours::config(seed, PlantedClusterFault::None)),
+        |seed| run(seed, detours::config(seed, InjectedClusterFault::None)),
         &expected,
     );
 }
@@ -229,7 +232,7 @@ fn no_former_broker_escapes_a_restore_by_a_switch() {
 fn the_stores_have_everything_at_each_moment_of_a_switch_and_back() {
     for seed in seeds(1) {
         let (run, _topics, admins) =
-            start_with(seed, detours::config(seed, PlantedClusterFault::None));
+            start_with(seed, detours::config(seed, InjectedClusterFault::None));
         let (cluster, servers) = (&run.cluster, &run.cluster.servers);
         run.await_owners();
         cluster.pass(2000);
@@ -247,7 +250,7 @@ fn the_stores_have_everything_at_each_moment_of_a_switch_and_back() {
 
 #[test]
 fn a_restore_finds_the_journals_at_each_step_from_a_journal_bucket_to_a_database() {
-    let mut config = detours::config(0, PlantedClusterFault::None);
+    let mut config = detours::config(0, InjectedClusterFault::None);
     config.detour.as_mut().unwrap().url = "express".into();
     let (run, topics, admins) = start_with(0, config);
     let cluster = &run.cluster;
@@ -318,7 +321,7 @@ fn one_bad_object_costs_nothing_or_is_named_and_its_shards_wait() {
         let others =
             ["cluster", "points/", "metadata/"].map(|it| names(servers, it).pop().unwrap());
         for name in some.chain(others) {
-            let remains = BucketOnlyCopy::of(servers);
+            let remains = SurvivingBucketSnapshot::of(servers);
             let stored = remains.0.store.objects.borrow_mut().remove(&name).unwrap();
             if servers.below(2) == 0 {
                 remains
@@ -381,7 +384,7 @@ fn a_refused_restore_fences_no_broker() {
 #[test]
 fn a_broker_that_starts_on_the_old_etcd_during_a_restore_confirms_nothing() {
     for moment in 0..20 {
-        let mut config = config(moment, PlantedClusterFault::None);
+        let mut config = config(moment, InjectedClusterFault::None);
         (config.brokers, config.latency_ms) = (1, 3);
         let (cluster, is_calm) = (SimulatedCluster::new(moment, config), false);
         let run = Run { cluster, is_calm };
@@ -416,7 +419,10 @@ fn errors_after_pauses(meanwhile: fn(&Run)) -> Vec<(u64, String)> {
         run.await_owners();
         detours::await_database(&run.cluster);
         run.cluster.pass(2000);
-        let (servers, spare) = (&run.cluster.servers, SpareEtcd::new(&run.cluster.servers));
+        let (servers, spare) = (
+            &run.cluster.servers,
+            StandbyEtcdServer::new(&run.cluster.servers),
+        );
         let restore = spare.clone().restore(true);
         match with_pause(&run.cluster, restore, waits, || meanwhile(&run)).map(|(it, ())| it) {
             None => break,
@@ -444,7 +450,7 @@ fn a_slow_restore_reports_no_loss_when_a_leader_deletes_old_points_and_journals(
 #[test]
 fn a_slow_restore_reports_no_loss_when_another_has_brought_the_cluster_back() {
     let mut errors = errors_after_pauses(|run| {
-        let spares = [SpareEtcd::new(&run.cluster.servers)];
+        let spares = [StandbyEtcdServer::new(&run.cluster.servers)];
         let outcome = command(&run.cluster, &spares, true, u64::MAX).remove(0);
         spares[0].install(&outcome.unwrap().unwrap());
         run.cluster.processes().for_each(|it| it.kill());

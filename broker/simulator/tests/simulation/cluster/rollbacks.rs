@@ -7,7 +7,7 @@ use vela_backup::{BucketClient, ObjectStoreError};
 use vela_cluster::format::{CLUSTER, ClusterRecord};
 use vela_cluster::{NewClusterParams, create_or_read_cluster};
 use vela_simulator::cluster::etcd::EtcdValue;
-use vela_simulator::cluster::{PlantedClusterFault, SimulatedCluster, SimulatedProcess};
+use vela_simulator::cluster::{InjectedClusterFault, SimulatedCluster, SimulatedProcess};
 use vela_simulator::rng::seeds;
 
 use super::journals::{assert_all_delivered, change, load, metadata_in_etcd, outcome};
@@ -115,7 +115,7 @@ fn a_start_refuses_each_earlier_revision_of_etcd_that_would_lose_anything() {
 fn running_brokers_end_before_they_change_an_etcd_that_has_gone_back() {
     for seed in seeds(8) {
         // Ensure that no restore point is written after the snapshot, and that none expires.
-        let mut config = config(seed, PlantedClusterFault::None);
+        let mut config = config(seed, InjectedClusterFault::None);
         (config.points.interval_ms, config.points.retention_ms) = (60 * MINUTE, 600 * MINUTE);
         let (run, brokers) = start_with(seed, config);
         let (cluster, servers, topics) = (&run.cluster, &run.cluster.servers, load(&run.cluster));

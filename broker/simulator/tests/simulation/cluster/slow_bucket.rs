@@ -4,9 +4,9 @@
 use std::rc::Rc;
 
 use vela_cluster::format::journal_name;
-use vela_simulator::bucket::BucketNetworkPath;
+use vela_simulator::bucket::BucketNetworkConditions;
 use vela_simulator::cluster::{
-    NetworkFaults, PlantedClusterFault, SimulatedCluster, SimulatedServers,
+    InjectedClusterFault, NetworkFaults, SimulatedCluster, SimulatedServers,
 };
 use vela_simulator::rng::seeds;
 
@@ -32,10 +32,10 @@ pub(super) fn strike(servers: &SimulatedServers, cuts: &NetworkFaults, until: u6
 
 /// Applies `trouble` to the owner of a busy shard, and checks that every message is delivered
 /// afterwards.
-fn with_traffic(trouble: impl Fn(&SimulatedCluster, &BucketNetworkPath)) {
+fn with_traffic(trouble: impl Fn(&SimulatedCluster, &BucketNetworkConditions)) {
     for seed in seeds(3) {
         println!("VELA_SIM_SEED={seed}");
-        let mut config = config(seed, PlantedClusterFault::None);
+        let mut config = config(seed, InjectedClusterFault::None);
         (config.brokers, config.node.shards, config.node.balances) = (2, 1, false);
         let (cluster, is_calm) = (SimulatedCluster::new(seed, config), false);
         let run = Run { cluster, is_calm };
@@ -132,7 +132,7 @@ fn passing_404s_damage_nothing_in_reads_jobs_and_a_take_over() {
 fn a_takeover_of_a_long_journal_ends_while_the_bucket_throttles() {
     for seed in seeds(3) {
         println!("VELA_SIM_SEED={seed}");
-        let mut config = config(seed, PlantedClusterFault::None);
+        let mut config = config(seed, InjectedClusterFault::None);
         (config.brokers, config.latency_ms) = (2, 3);
         (config.node.shards, config.node.balances) = (4, true);
         (config.node.beat_ms, config.shard.beat_ms) = (25, 25);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_simulator::client::{DeliveredTestMessage, say};
-use vela_simulator::cluster::{PlantedClusterFault, SimulatedCluster};
+use vela_simulator::cluster::{InjectedClusterFault, SimulatedCluster};
 use vela_simulator::rng::seeds;
 
 use super::opening::{ask, connect_any, lookup, open};
@@ -23,7 +23,7 @@ struct Site(Run);
 impl Site {
     fn new(seed: u64) -> Self {
         println!("VELA_SIM_SEED={seed}");
-        let mut config = config(seed, PlantedClusterFault::None);
+        let mut config = config(seed, InjectedClusterFault::None);
         (config.brokers, config.node.shards, config.node.balances) = (2, 1, false);
         (
             config.node.round_ms,

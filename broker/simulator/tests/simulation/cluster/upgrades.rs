@@ -14,7 +14,9 @@ use vela_log::sorted::SortedTableList;
 use vela_log::{Format, checkpoint};
 use vela_simulator::client::say;
 use vela_simulator::cluster::etcd::EtcdValue;
-use vela_simulator::cluster::{DATABASE, PlantedClusterFault, ServerLink, SimulatedCluster};
+use vela_simulator::cluster::{
+    DATABASE, InjectedClusterFault, SimulatedCluster, SimulatedServerConnection,
+};
 use vela_simulator::rng::seeds;
 
 use super::journals::{
@@ -25,7 +27,7 @@ use super::{MINUTE, Run, config, detours};
 
 fn start(seed: u64, format: u32) -> Run {
     println!("VELA_SIM_SEED={seed}");
-    let mut config = config(seed, PlantedClusterFault::None);
+    let mut config = config(seed, InjectedClusterFault::None);
     (config.brokers, config.node.shards, config.node.balances) = (3, 3, true);
     (config.node.lease_ms, config.node.round_ms) = (5000, 2000);
     config.settings.unload_at_once(format >= 3);
@@ -169,7 +171,7 @@ fn outdate_record(cluster: &SimulatedCluster, broker: BrokerId) {
     };
     let check = MetadataTxnCheck::Revision(key.clone(), servers.etcd.borrow().keys[&key].changed);
     let put = MetadataTxnOp::Put(key, record.encode_to_vec().into(), None);
-    let link = ServerLink::new(&servers);
+    let link = SimulatedServerConnection::new(&servers);
     let commit = async move { link.commit(&[check], &[put]).await };
     assert!(outcome(cluster, commit).unwrap().is_some());
 }

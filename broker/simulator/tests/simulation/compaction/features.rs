@@ -2,7 +2,7 @@
 //! loses access to the compacted view only through its consumer's acknowledgments, a seek, or
 //! clearing the backlog.
 
-use vela_engine::admin::{CursorTarget, QuotaKind};
+use vela_engine::admin::{BacklogQuotaKind, CursorResetTarget};
 use vela_log::Position;
 
 use super::*;
@@ -65,8 +65,8 @@ impl Table {
         const EVICT: &str = "consumer_backlog_eviction";
         let policy = match how {
             Drain::Ttl => r#"{"message_ttl_in_seconds":1}"#.into(),
-            Drain::EvictionByAge => quota(QuotaKind::Age, 1, EVICT),
-            Drain::EvictionBySize => quota(QuotaKind::Size, 1, EVICT),
+            Drain::EvictionByAge => quota(BacklogQuotaKind::Age, 1, EVICT),
+            Drain::EvictionBySize => quota(BacklogQuotaKind::Size, 1, EVICT),
             Drain::ExpireMessages => "{}".into(),
         };
         self.world.apply_metadata(NAMESPACE, &policy);
@@ -240,7 +240,7 @@ fn ids_and_times_find_entries_that_only_the_view_holds() {
     let answer = table.ask(TopicRequest::MessageIdByTime(1));
     assert!(matches!(answer, AdminResponse::Id { position, .. } if position == first));
     for (excluded, first) in [(false, "c=1"), (true, "d=1")] {
-        table.ask_subscription(SubscriptionRequest::ResetTo(CursorTarget {
+        table.ask_subscription(SubscriptionRequest::ResetTo(CursorResetTarget {
             position: table.position_of("c=1"),
             batch_index: -1,
             excluded,

@@ -1,9 +1,9 @@
 //! Computes the expected value of each gauge, and compares it with the reported one.
 
 use vela_engine::admin::{
-    AdminResponse, CompactionStats, ConsumerStats, CursorStats, DispatchRateScope,
-    ExceededDispatchRate, InternalStats, LedgerStats, MetricValues, ProducerStats, QuotaStats,
-    ReplicatorStats, SubscriptionStats, ThrottleStats, TopicMetrics, TopicStats,
+    AdminResponse, BacklogQuotaStats, CompactionStats, ConsumerStats, CursorStats,
+    DispatchRateScope, ExceededDispatchRate, InternalStats, LedgerStats, MetricValues,
+    ProducerStats, ReplicatorStats, SubscriptionStats, ThrottleStats, TopicMetrics, TopicStats,
 };
 use vela_log::TopicState;
 
@@ -258,11 +258,11 @@ impl Check<'_> {
         }
     }
 
-    fn quota(&self, quota: &QuotaStats) {
+    fn quota(&self, quota: &BacklogQuotaStats) {
         let (run, when) = (self.run, self.when);
-        fields! { self, QuotaStats = quota;
-            gauges: limit_bytes = (run.quota == Some(QuotaKind::Size)).then_some(QUOTA_BYTES),
-                limit_seconds = (run.quota == Some(QuotaKind::Age)).then_some(QUOTA_SECONDS);
+        fields! { self, BacklogQuotaStats = quota;
+            gauges: limit_bytes = (run.quota == Some(BacklogQuotaKind::Size)).then_some(QUOTA_BYTES),
+                limit_seconds = (run.quota == Some(BacklogQuotaKind::Age)).then_some(QUOTA_SECONDS);
             rates: ; below: exceeded oldest; others: evictions evicted_entries
         }
         let slowest = self
@@ -278,7 +278,7 @@ impl Check<'_> {
             exceeded.as_ref().map(|it| it.actual),
             ENTRY_BYTES * kept.len() as u64,
         );
-        if let (Some(QuotaKind::Age), Some(first)) = (run.quota, kept.first()) {
+        if let (Some(BacklogQuotaKind::Age), Some(first)) = (run.quota, kept.first()) {
             // The age is that of the last check, but no quota stays exceeded by entries that are gone.
             let age_ms = run.world.now.wall_ms - run.sent[first].published_ms;
             assert!(actual.is_none() || age_ms >= 1000 * QUOTA_SECONDS, "{when}");

@@ -1,6 +1,6 @@
 //! Each policy has the same outcome with and without unloading, and loads no topic again and again.
 
-use vela_engine::admin::QuotaKind;
+use vela_engine::admin::BacklogQuotaKind;
 use vela_proto::ServerError;
 use vela_simulator::World;
 use vela_simulator::client::{ScriptedClient, say};
@@ -47,7 +47,7 @@ fn history(unloads: bool, key: &str, policy: &str) -> Vec<[u64; 4]> {
     world.pass(HOUR, STEP);
     // A quota by size may be measured once an hour.
     assert!(
-        loads(&world) <= before + 2 * u64::from(policy.contains(QuotaKind::Size.name())),
+        loads(&world) <= before + 2 * u64::from(policy.contains(BacklogQuotaKind::Size.name())),
         "{policy}"
     );
     assert!(
@@ -75,8 +75,8 @@ fn policies_do_to_idle_topics_what_they_do_to_loaded_ones() {
         r#"{"compaction_threshold": 10}"#,
         &inactive("no_subscriptions"),
         &inactive("subscriptions_caught_up"),
-        &quota(QuotaKind::Size, 150, "consumer_backlog_eviction"),
-        &quota(QuotaKind::Age, 9000, "consumer_backlog_eviction"),
+        &quota(BacklogQuotaKind::Size, 150, "consumer_backlog_eviction"),
+        &quota(BacklogQuotaKind::Age, 9000, "consumer_backlog_eviction"),
     ];
     let own = (
         &*policies_key(&name("half")),
@@ -101,7 +101,10 @@ fn a_default_broker_never_loads_a_topic_that_only_has_a_backlog() {
 #[test]
 fn a_quota_by_age_refuses_the_first_producer_of_an_idle_topic() {
     let (mut world, topic) = stored();
-    world.apply_metadata(NAMESPACE, quota(QuotaKind::Age, 60, "producer_exception"));
+    world.apply_metadata(
+        NAMESPACE,
+        quota(BacklogQuotaKind::Age, 60, "producer_exception"),
+    );
     let before = loads(&world);
     world.pass(HOUR, STEP);
     world.pass(2000, 1000);

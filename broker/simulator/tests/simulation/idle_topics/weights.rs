@@ -2,7 +2,7 @@
 //! weight.
 
 use vela_limiter::{Kind, Level};
-use vela_log::idle::TopicPackingLimits;
+use vela_log::idle::RecoveryTopicMemoryLimits;
 
 use super::*;
 
@@ -12,9 +12,9 @@ const EACH: u64 = 120;
 
 /// Creates a world whose topics would take twice the memory limit if all were loaded.
 fn world() -> World {
-    let mut world = World::new(WorldConfig {
+    let mut world = World::new(SimulatedBrokerConfig {
         audits: false,
-        packing: TopicPackingLimits::within(LIMIT, 1),
+        packing: RecoveryTopicMemoryLimits::within(LIMIT, 1),
         ..config(false)
     });
     world.account().set_limit(LIMIT);

@@ -1,9 +1,9 @@
 //! Replication of subscription state between two Vela clusters, for cases that the randomized topic
 //! model does not cover.
 
-use vela_engine::admin::{CursorTarget, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{CursorResetTarget, SubscriptionRequest, TopicRequest};
 use vela_log::{Format, Position};
-use vela_simulator::WorldConfig;
+use vela_simulator::SimulatedBrokerConfig;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say, transactions as txn};
 use vela_simulator::regions::SimulatedRegions;
 use vela_simulator::scenario::policies_key;
@@ -12,14 +12,14 @@ use vela_test_support::memory::TornWrite;
 use super::{PATIENCE, TOPIC, TOPICS, publish, stored, subscribed};
 use crate::topic_model::coordinate;
 
-const FIRST: CursorTarget = CursorTarget {
+const FIRST: CursorResetTarget = CursorResetTarget {
     position: Position::EARLIEST,
     batch_index: -1,
     excluded: false,
 };
 
 fn two_regions() -> SimulatedRegions {
-    let mut config = WorldConfig::sized(1, 1);
+    let mut config = SimulatedBrokerConfig::sized(1, 1);
     (config.format, config.audits) = (Some(Format::NEWEST), false);
     config.settings.keep_alive_interval_seconds = 0;
     config.settings.selectors_enabled = true;
@@ -38,7 +38,7 @@ fn admin(regions: &mut SimulatedRegions, region: usize, name: &str, request: Sub
 }
 
 fn create(regions: &mut SimulatedRegions, region: usize, position: Position) {
-    let at = CursorTarget { position, ..FIRST };
+    let at = CursorResetTarget { position, ..FIRST };
     admin(
         regions,
         region,
@@ -140,7 +140,7 @@ fn nothing_is_inferred_of_entries_that_the_sender_has_trimmed() {
 
 #[test]
 fn an_upgrade_passes_on_what_was_consumed_before_it_and_not_what_has_expired() {
-    let regions = &mut subscribed(2, &WorldConfig::sized(1, 1));
+    let regions = &mut subscribed(2, &SimulatedBrokerConfig::sized(1, 1));
     for region in 0..2 {
         create(regions, region, Position::EARLIEST);
         replicate(regions, region);

@@ -2,7 +2,7 @@
 
 use vela_engine::admin::TopicRequest;
 use vela_limiter::{Kind, Owner};
-use vela_simulator::WorldConfig;
+use vela_simulator::SimulatedBrokerConfig;
 use vela_simulator::client::ScriptedClient;
 use vela_simulator::regions::SimulatedRegions;
 use vela_test_support::memory::TornWrite;
@@ -60,7 +60,7 @@ fn a_damaged_entry_stops_a_replicator_until_it_is_given_up() {
 #[test]
 fn a_source_whose_memory_is_full_sends_its_backlog() {
     for is_idle in [false, true] {
-        let mut config = WorldConfig::small_cache();
+        let mut config = SimulatedBrokerConfig::small_cache();
         config.settings.unload_at_once(is_idle);
         let regions = &mut subscribed(2, &config);
         // The replication sender has not run yet, so it still needs memory for its session, its

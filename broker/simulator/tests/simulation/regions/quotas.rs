@@ -1,7 +1,7 @@
 //! Backlog quotas that refuse producers must not make regions wait for each other.
 
 use serde_json::json;
-use vela_simulator::WorldConfig;
+use vela_simulator::SimulatedBrokerConfig;
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::regions::SimulatedRegions;
 use vela_simulator::scenario::policies_key;
@@ -9,7 +9,7 @@ use vela_simulator::scenario::policies_key;
 use super::{PATIENCE, TOPIC, outbound};
 
 fn two_regions() -> SimulatedRegions {
-    let mut config = WorldConfig::sized(1, 1);
+    let mut config = SimulatedBrokerConfig::sized(1, 1);
     config.settings.keep_alive_interval_seconds = 0;
     SimulatedRegions::new(2, &config)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use vela_engine::admin::TopicRequest;
 use vela_proto::MessageMetadata;
-use vela_simulator::WorldConfig;
+use vela_simulator::SimulatedBrokerConfig;
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::regions::{NAMES, SimulatedRegions};
 use vela_simulator::rng::{Rng, seeds};
@@ -38,8 +38,8 @@ impl Run {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let mut config = match rng.below(3) {
-            0 => WorldConfig::default(),
-            1 => WorldConfig::small_cache(),
+            0 => SimulatedBrokerConfig::default(),
+            1 => SimulatedBrokerConfig::small_cache(),
             _ => crate::merging::config(),
         };
         (config.cores, config.shards) = (2, 2);

@@ -4,7 +4,7 @@ use serde_json::json;
 use vela_config::ReplicationStart;
 use vela_engine::CoreEngine as _;
 use vela_engine::admin::{
-    AdminRequest, AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest,
+    AdminRequest, AdminResponse, CursorResetTarget, SubscriptionRequest, TopicRequest,
 };
 use vela_engine::name::TopicName;
 use vela_log::Position;
@@ -12,7 +12,7 @@ use vela_log::replicators::TARGET_PROPERTY;
 use vela_proto::{ServerError, base_command::Type};
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 
 use super::{
     Feed, PLENTY, REPEAT_MS, TOPIC, about, attach, config, confirm, cursors, foreign, list,
@@ -22,7 +22,7 @@ use crate::retention::{HOUR, MINUTE};
 
 const CURSOR: &str = "pulsar.repl.b";
 
-fn unloading() -> WorldConfig {
+fn unloading() -> SimulatedBrokerConfig {
     let mut config = config();
     config.settings.unload_at_once(true);
     config
@@ -59,7 +59,7 @@ fn a_replicator_starts_at_the_end_and_goes_with_its_cluster() {
 
 #[test]
 fn a_list_applies_to_the_next_entry_before_the_shard_has_come_to_its_topic() {
-    let mut world = World::new(WorldConfig {
+    let mut world = World::new(SimulatedBrokerConfig {
         audits: false,
         ..config()
     });
@@ -157,7 +157,7 @@ fn a_subscription_with_the_name_of_a_replicator_is_left_alone() {
     let mut world = World::new(config());
     let mut producer = ScriptedClient::producing(&mut world, 0, TOPIC);
     let create = |properties| {
-        let at = CursorTarget {
+        let at = CursorResetTarget {
             position: Position::EARLIEST,
             batch_index: -1,
             excluded: false,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 use vela_codec::replication::stamp;
-use vela_engine::admin::replication::{ReplicationFailureStep, ReplicatorState};
+use vela_engine::admin::replication::{ReplicationFailureStage, ReplicatorState};
 use vela_engine::admin::{SkippedMessageId, SubscriptionRequest};
 use vela_engine::authorization::Authorizer;
 use vela_engine::metadata::{DispatchRate, MessageAndByteRate};
@@ -146,7 +146,7 @@ fn a_refused_entry_is_named_until_it_is_skipped() {
     let got = pump.receive(&mut world, 1, PLENTY);
     let position = Position::new(got[0].ledger.cast_signed(), 0);
     let waiting = |length| ReplicatorState::Waiting {
-        cause: ReplicationFailureStep::Entry,
+        cause: ReplicationFailureStage::Entry,
         text: "€".repeat(length),
         entry: Some(position),
     };

@@ -158,7 +158,7 @@ fn questions_about_schemas_are_answered_in_order_and_one_at_a_time() {
 #[test]
 fn questions_that_wait_for_the_store_are_bounded_in_number_and_in_bytes() {
     for (count, size, waiting) in [(4200, 10, 4096), (70, 1_000_000, 67)] {
-        let mut scene = Scene::new(World::new(WorldConfig::sized(1, 1)), 0);
+        let mut scene = Scene::new(World::new(SimulatedBrokerConfig::sized(1, 1)), 0);
         for n in 0..count {
             let schema = proto::Schema {
                 schema_data: vec![b'x'; size].into(),

@@ -4,7 +4,7 @@
 use serde_json::json;
 use vela_control::{intents, scalable};
 use vela_engine::admin::{
-    AdminResponse, CursorTarget, SubscriptionRequest, TopicRequest, TopicStats,
+    AdminResponse, CursorResetTarget, SubscriptionRequest, TopicRequest, TopicStats,
 };
 use vela_engine::metadata::scalable::record_key;
 use vela_engine::name::TopicName;
@@ -260,7 +260,7 @@ impl Site {
     }
 
     pub(super) fn rewind(&mut self, region: usize, log: &str, subscription: &str) {
-        let request = SubscriptionRequest::ResetTo(CursorTarget {
+        let request = SubscriptionRequest::ResetTo(CursorResetTarget {
             position: Position::EARLIEST,
             batch_index: -1,
             excluded: false,

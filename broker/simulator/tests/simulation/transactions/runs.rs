@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use super::site::{Site, describe};
 use super::worker::{INPUT, OUTPUTS, TIMEOUT_MS, Worker};
-use vela_simulator::brokers::MultiBrokerWorld;
+use vela_simulator::brokers::MultiBrokerSimulation;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const INPUTS: u64 = 16;
 
@@ -167,7 +167,7 @@ impl Run {
     }
 }
 
-fn runs(usual: u64, site: impl Fn(WorldConfig) -> Site) {
+fn runs(usual: u64, site: impl Fn(SimulatedBrokerConfig) -> Site) {
     let (mut crashes, mut moves, mut committed, mut observed) = (0, 0, 0, 0);
     for seed in seeds(usual) {
         println!("seed {seed}: VELA_SIM_SEED={seed} repeats it");
@@ -199,6 +199,9 @@ fn each_input_gives_one_output_through_crashes_and_moves_between_cores() {
 #[test]
 fn each_input_gives_one_output_through_deaths_and_moves_between_brokers() {
     runs(12, |config| {
-        Site::Many(Box::new(MultiBrokerWorld::new(3, &config)), vec![0, 1, 2])
+        Site::Many(
+            Box::new(MultiBrokerSimulation::new(3, &config)),
+            vec![0, 1, 2],
+        )
     });
 }

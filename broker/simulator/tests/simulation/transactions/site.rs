@@ -1,13 +1,13 @@
 //! One broker or several behind one interface, and what goes wrong with them.
 
 use vela_engine::admin::transactions::{
-    TopicTransactions, TransactionRequest, TransactionResponse,
+    TopicTransactionStats, TransactionRequest, TransactionResponse,
 };
 use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_test_support::memory::TornWrite;
 
 use vela_simulator::World;
-use vela_simulator::brokers::MultiBrokerWorld;
+use vela_simulator::brokers::MultiBrokerSimulation;
 use vela_simulator::rng::Rng;
 
 /// Maximum number of brokers started in one run.
@@ -16,10 +16,10 @@ const BROKERS_MAX: usize = 7;
 pub(super) enum Site {
     One(Box<World>),
     /// A cluster, with the indexes of the brokers that are alive.
-    Many(Box<MultiBrokerWorld>, Vec<usize>),
+    Many(Box<MultiBrokerSimulation>, Vec<usize>),
 }
 
-pub(super) fn describe(world: &mut World, topic: &str) -> TopicTransactions {
+pub(super) fn describe(world: &mut World, topic: &str) -> TopicTransactionStats {
     let request = TopicRequest::Transaction(TransactionRequest::DescribeTopic);
     match world.ask(topic, request) {
         Some(AdminResponse::Transaction(TransactionResponse::Topic(found))) => *found,

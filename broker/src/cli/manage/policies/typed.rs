@@ -8,7 +8,7 @@ use vela_metadata::policy::{OFFLOAD, REPLICATION, SIZE_QUOTA, SUBSCRIPTION_TYPES
 use super::TargetPolicy;
 use crate::cli::manage::change::report;
 use crate::cli::manage::names::{distinct, pair};
-use crate::cli::manage::{ManageResult, units};
+use crate::cli::manage::{AdminCommandResult, units};
 
 /// The members of `offloadPolicies` that have an effect.
 const OFFLOAD_MEMBERS: [&str; 3] = [
@@ -24,7 +24,10 @@ pub(super) enum PolicyValueInput {
     Members(Map<String, Value>),
 }
 
-pub(super) fn read(row: &TargetPolicy<'_>, words: &[String]) -> ManageResult<PolicyValueInput> {
+pub(super) fn read(
+    row: &TargetPolicy<'_>,
+    words: &[String],
+) -> AdminCommandResult<PolicyValueInput> {
     let known = match row.policy.is(&OFFLOAD) {
         true => Some(OFFLOAD_MEMBERS.to_vec()),
         false => row.policy.members().map(Vec::from_iter),
@@ -51,7 +54,7 @@ pub(super) fn read(row: &TargetPolicy<'_>, words: &[String]) -> ManageResult<Pol
     }
 }
 
-fn list(row: &TargetPolicy<'_>, words: &[String]) -> ManageResult<Value> {
+fn list(row: &TargetPolicy<'_>, words: &[String]) -> AdminCommandResult<Value> {
     let items = words.iter().flat_map(|it| it.split(',')).map(str::trim);
     let items = Vec::from_iter(items.filter(|it| !it.is_empty()));
     match items.is_empty() {
@@ -69,7 +72,7 @@ fn object(
     row: &TargetPolicy<'_>,
     known: &[&str],
     mut members: Map<String, Value>,
-) -> ManageResult<Value> {
+) -> AdminCommandResult<Value> {
     members.retain(|_, value| !value.is_null());
     for (name, value) in &mut members {
         if !known.contains(&name.as_str()) {
@@ -97,7 +100,7 @@ fn changes(
     row: &TargetPolicy<'_>,
     known: &[&str],
     words: &[String],
-) -> ManageResult<Map<String, Value>> {
+) -> AdminCommandResult<Map<String, Value>> {
     let member = |word: &String| {
         let (name, text) = pair(word).map_err(|_| {
             let (policy, known) = (row.name(), known.join(", "));
@@ -119,7 +122,10 @@ fn changes(
             _ => (name, value),
         })
     };
-    let members: Vec<_> = words.iter().map(member).collect::<ManageResult<_>>()?;
+    let members: Vec<_> = words
+        .iter()
+        .map(member)
+        .collect::<AdminCommandResult<_>>()?;
     distinct(&members)?;
     Ok(Map::from_iter(members))
 }
@@ -154,7 +160,7 @@ fn refusal(field: &str, value: &Value, reason: &str) -> String {
 }
 
 /// Fails if `typed` contains a word that the field does not accept.
-pub(super) fn check_words(field: &str, typed: &Value) -> ManageResult<()> {
+pub(super) fn check_words(field: &str, typed: &Value) -> AdminCommandResult<()> {
     match (typed, choices(field)) {
         (Value::Object(members), _) => members
             .iter()
@@ -169,7 +175,11 @@ pub(super) fn check_words(field: &str, typed: &Value) -> ManageResult<()> {
 }
 
 /// Fails if the admin API's parser would silently change the value that the user typed.
-pub(super) fn check_kept(field: &str, typed: &Value, parsed: Option<&Value>) -> ManageResult<()> {
+pub(super) fn check_kept(
+    field: &str,
+    typed: &Value,
+    parsed: Option<&Value>,
+) -> AdminCommandResult<()> {
     let reason = match (typed, parsed) {
         // The parser removes credentials from `offloadPolicies`, where they have no effect.
         _ if field.contains("Credential") => return Ok(()),

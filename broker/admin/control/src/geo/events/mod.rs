@@ -15,7 +15,7 @@ pub(crate) use self::channel::is_followed;
 pub(crate) use self::channel::{expect_first, follow_created, follow_listed};
 pub(crate) use self::send::{mark_unsent, send_again};
 
-use crate::jobs::{BackgroundJobReport, NamespaceFailures};
+use crate::jobs::{BackgroundJobReport, NamespaceFailureSummary};
 use crate::{ControlPlane, Result};
 use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
@@ -84,7 +84,7 @@ impl GlobalPolicyReplicator {
         namespaces: BTreeMap<String, Vec<TopicName>>,
     ) {
         let told = std::mem::take(&mut self.failing);
-        let mut failures = NamespaceFailures::default();
+        let mut failures = NamespaceFailureSummary::default();
         let mut outcomes = stream::iter(namespaces)
             .map(|(namespace, unsent)| serve(control.clone(), namespace, unsent))
             .buffer_unordered(AT_ONCE);

@@ -5,9 +5,9 @@ use vela_engine::admin::diagnosis::DiagnosisQuery;
 
 use super::super::sentences;
 use super::ROWS;
-use crate::BrokerStateSample;
+use crate::BrokerMetricsSnapshot;
 
-pub(super) fn memory(BrokerStateSample { memory, .. }: &BrokerStateSample) -> Value {
+pub(super) fn memory(BrokerMetricsSnapshot { memory, .. }: &BrokerMetricsSnapshot) -> Value {
     json!({
         "budget": memory.budget,
         "holders": Value::from_iter(memory.holders),
@@ -16,7 +16,7 @@ pub(super) fn memory(BrokerStateSample { memory, .. }: &BrokerStateSample) -> Va
     })
 }
 
-pub(super) fn cores(sample: &BrokerStateSample) -> Value {
+pub(super) fn cores(sample: &BrokerMetricsSnapshot) -> Value {
     let cores = sample.cores.iter().map(|core| {
         json!({
             "connections": core.connections,

@@ -5,7 +5,7 @@
 //! from the gateway's pools immediately, and charged to the broker's memory account instead.
 
 use crate::gateway::GatewayClient;
-use crate::gateway::memory::{GatewayMemoryCharge, SEND_OVERHEAD};
+use crate::gateway::memory::{GatewayMemoryReservation, SEND_OVERHEAD};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use vela_limiter::OutOfMemory;
@@ -24,7 +24,11 @@ pub(super) async fn admit(link: &GatewayClient, window: usize) -> OutOfMemory {
     let (mut entries, mut letters, mut bookkeeping) = (0_usize, 0, 0);
     loop {
         let passed = link.gate.next().await;
-        let bytes = passed.charge.as_ref().map_or(0, GatewayMemoryCharge::bytes) + SEND_OVERHEAD;
+        let bytes = passed
+            .charge
+            .as_ref()
+            .map_or(0, GatewayMemoryReservation::bytes)
+            + SEND_OVERHEAD;
         largest.push(Reverse(bytes));
         letters += bytes;
         if largest.len() > 2 * window + 1 {

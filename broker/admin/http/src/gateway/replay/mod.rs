@@ -12,11 +12,11 @@ use self::recipients::{ReplayTargetTopic, subscriptions_of};
 use super::{GatewayCaller, GatewayClient, reason_of, refusal, status_of};
 use crate::body::{self, RequestBody};
 use crate::given::RawJsonObject;
-use crate::pool::{FairPoolPermit, HttpMemoryLease};
+use crate::pool::{FairPoolPermit, HttpMemoryReservation};
 use crate::response::{self, ApiError};
 use crate::routes::Operation::UseSubscription;
 use crate::routes::{AuthorizedRoutes, post};
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState};
 use serde_json::json;
 use std::time::Duration;
@@ -57,7 +57,7 @@ pub(super) fn routes() -> AuthorizedRoutes {
 async fn show_plan(
     api: ApiState,
     caller: GatewayCaller,
-    target: TopicTarget,
+    target: TopicPathParams,
     body: RequestBody,
 ) -> ApiResult {
     let job = DeadLetterReplayJob::open(api, caller, &target, &body).await?;
@@ -74,7 +74,7 @@ async fn show_plan(
 async fn replay(
     api: ApiState,
     caller: GatewayCaller,
-    target: TopicTarget,
+    target: TopicPathParams,
     body: RequestBody,
 ) -> ApiResult {
     let mut confirmed = body::strings(body.json()?.field("topics"), "topics")?;
@@ -128,7 +128,7 @@ struct PreparedReplayPlan {
     /// The `limit` that makes a replay stop where this plan stops. Includes the dead letters for
     /// excluded topics.
     limit: u64,
-    _lease: HttpMemoryLease,
+    _lease: HttpMemoryReservation,
 }
 
 /// The state of one replay request: its internal client and the selected dead letters.
@@ -145,7 +145,7 @@ impl DeadLetterReplayJob {
     async fn open(
         api: ApiState,
         caller: GatewayCaller,
-        target: &TopicTarget,
+        target: &TopicPathParams,
         body: &RequestBody,
     ) -> Result<Self, ApiError> {
         let fields = body::object(body.json()?, "the body")?;

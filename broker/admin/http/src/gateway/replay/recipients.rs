@@ -1,7 +1,7 @@
 //! Finds the subscriptions that would receive the dead letters of a replay plan.
 
 use crate::authorization::authorize;
-use crate::pool::HttpMemoryLease;
+use crate::pool::HttpMemoryReservation;
 use crate::response::ApiError;
 use crate::routes::Operation::Produce;
 use crate::{ApiState, reports, target};
@@ -39,7 +39,7 @@ pub(super) async fn find(
     api: &ApiState,
     principal: Option<&Principal>,
     plan: &mut Plan,
-) -> Result<(Vec<ReplayTargetTopic>, HttpMemoryLease), ApiError> {
+) -> Result<(Vec<ReplayTargetTopic>, HttpMemoryReservation), ApiError> {
     let (mut all, mut lease, mut bytes) = (Vec::new(), api.answers.empty(api.owner()), 0);
     for (target, letters) in plan.targets().clone() {
         match examine(api, principal, target.as_str(), letters).await? {
@@ -100,7 +100,7 @@ async fn examine(
 pub(super) async fn subscriptions_of(
     api: &ApiState,
     topics: &[TopicName],
-) -> Result<(Vec<Vec<String>>, HttpMemoryLease), ApiError> {
+) -> Result<(Vec<Vec<String>>, HttpMemoryReservation), ApiError> {
     let (answers, lease) = reports::ask(api, topics, &[TopicRequest::Subscriptions]).await?;
     let lists = topics
         .iter()

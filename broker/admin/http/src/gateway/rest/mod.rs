@@ -5,9 +5,9 @@ mod names;
 mod request;
 mod schema;
 
-pub(crate) use self::names::{NAME_LOCK, ProducerNameLocker};
+pub(crate) use self::names::{NAME_LOCK, ProducerNameLockManager};
 
-use self::names::ProducerNameClaim;
+use self::names::ProducerNameLockGuard;
 use self::request::{RestProduceMessage, RestProduceRequest, failed};
 pub(super) use self::schema::PassThroughSchema;
 use self::schema::RestPayloadEncoder;
@@ -19,7 +19,7 @@ use crate::body::RequestBody;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::Produce;
 use crate::routes::{AuthorizedRoutes, post};
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState};
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -81,7 +81,7 @@ struct RestPartitionProducer {
 async fn produce(
     api: ApiState,
     caller: GatewayCaller,
-    mut target: TopicTarget,
+    mut target: TopicPathParams,
     body: RequestBody,
 ) -> ApiResult {
     let gateway = &api.gateway;
@@ -103,7 +103,7 @@ async fn produce(
         &link.client,
         topics,
         Some(&schema).filter(|_| !request.schemaless),
-        name.as_ref().map(ProducerNameClaim::name),
+        name.as_ref().map(ProducerNameLockGuard::name),
     )
     .await;
     let results = match check_opened(&destinations) {
@@ -152,7 +152,7 @@ fn crowded(account: &SocketMemoryAccount) -> ApiError {
 /// topic or partition.
 async fn confirmed_topics(
     api: &ApiState,
-    target: &mut TopicTarget,
+    target: &mut TopicPathParams,
     messages: usize,
 ) -> Result<Vec<(i64, Option<TopicName>)>, ApiError> {
     let topics = topics_of(api, target, messages).await;
@@ -174,7 +174,7 @@ async fn confirmed_topics(
 /// indexes. The name is `None` for a partition that does not exist.
 async fn topics_of(
     api: &ApiState,
-    target: &TopicTarget,
+    target: &TopicPathParams,
     messages: usize,
 ) -> Result<Vec<(i64, Option<TopicName>)>, ApiError> {
     let (name, chosen) = (&target.name, target.path.contains_key("partition"));
@@ -219,10 +219,10 @@ async fn topics_of(
 /// name: when a request has sequence ids but no producer name, its ids must not collide with those
 /// of other requests, or deduplication would drop its messages.
 async fn claim_name(
-    names: &ProducerNameLocker,
+    names: &ProducerNameLockManager,
     topic: &str,
     request: &RestProduceRequest,
-) -> Result<Option<ProducerNameClaim>, ApiError> {
+) -> Result<Option<ProducerNameLockGuard>, ApiError> {
     Ok(match &request.producer_name {
         Some(name) => Some(names.claim(topic, name).await?),
         None if request
@@ -288,7 +288,7 @@ async fn open(
 }
 
 /// Opens a producer, and retries for up to [`NAME_GRACE`] while its name is in use. An abandoned
-/// request releases its [`ProducerNameClaim`] immediately, but the topic releases the name only when that
+/// request releases its [`ProducerNameLockGuard`] immediately, but the topic releases the name only when that
 /// request's connection closes.
 async fn open_one(
     client: &Client,

@@ -5,7 +5,7 @@
 //! this broker and on the oldest brokers, in order of broker id. Locking on the topic's owner would
 //! not be enough, because a request can outlive a move of the topic's shard.
 
-use crate::cluster::peers::{PeerBrokerClient, PeerStream};
+use crate::cluster::peers::{PeerBrokerClient, PeerTunnelStream};
 use crate::gateway::OPEN_TIMEOUT;
 use crate::gateway::fields::BASE64;
 use crate::response::{self, ApiError};
@@ -29,28 +29,28 @@ const DEFAULT_NAME: &str = "RestProducer";
 /// the loss of either broker.
 const ARBITERS: usize = 2;
 
-pub(crate) struct ProducerNameLocker {
-    locks: Arc<LocalNameLocks>,
+pub(crate) struct ProducerNameLockManager {
+    locks: Arc<LocalProducerNameLocks>,
     peers: Option<Arc<PeerBrokerClient>>,
 }
 
 /// A lock on a producer name, released when this value is dropped.
-pub(super) struct ProducerNameClaim {
+pub(super) struct ProducerNameLockGuard {
     name: String,
     _own: LocalNameLockGuard,
-    _at_peers: Vec<PeerStream>,
+    _at_peers: Vec<PeerTunnelStream>,
 }
 
 /// The producer name keys that are locked on this broker: at most one per HTTP connection and one
 /// per peer stream.
 #[derive(Default)]
-struct LocalNameLocks {
+struct LocalProducerNameLocks {
     taken: Mutex<BTreeSet<String>>,
     freed: Notify,
 }
 
 struct LocalNameLockGuard {
-    locks: Arc<LocalNameLocks>,
+    locks: Arc<LocalProducerNameLocks>,
     key: String,
 }
 
@@ -68,7 +68,7 @@ fn busy() -> ApiError {
     response::unavailable("Other requests hold this producerName; try again")
 }
 
-impl ProducerNameLocker {
+impl ProducerNameLockManager {
     pub(in crate::gateway) fn new(peers: Option<Arc<PeerBrokerClient>>) -> Self {
         Self {
             locks: Arc::default(),
@@ -82,7 +82,7 @@ impl ProducerNameLocker {
         &self,
         topic: &str,
         name: &str,
-    ) -> Result<ProducerNameClaim, ApiError> {
+    ) -> Result<ProducerNameLockGuard, ApiError> {
         let (key, deadline) = (key_of(topic, name), Instant::now() + OPEN_TIMEOUT);
         let (mut older, mut younger) = (Vec::new(), Vec::new());
         if let Some(peers) = &self.peers {
@@ -100,7 +100,7 @@ impl ProducerNameLocker {
         for (id, peers) in younger {
             at_peers.extend(lock_at(peers, id, &key, deadline).await?);
         }
-        Ok(ProducerNameClaim {
+        Ok(ProducerNameLockGuard {
             name: name.to_owned(),
             _own: own,
             _at_peers: at_peers,
@@ -109,7 +109,7 @@ impl ProducerNameLocker {
 
     /// Locks a default producer name with the lowest free number. Names are reused, because
     /// deduplication keeps state for every name.
-    pub(super) fn claim_default(&self, topic: &str) -> ProducerNameClaim {
+    pub(super) fn claim_default(&self, topic: &str) -> ProducerNameLockGuard {
         let broker = self
             .peers
             .as_ref()
@@ -122,7 +122,7 @@ impl ProducerNameLocker {
                 (Some(id), _) => format!("{DEFAULT_NAME}-{id}-{number}"),
             };
             if let Some(own) = self.locks.try_lock(&key_of(topic, &name)) {
-                return ProducerNameClaim {
+                return ProducerNameLockGuard {
                     name,
                     _own: own,
                     _at_peers: Vec::new(),
@@ -158,7 +158,7 @@ async fn lock_at(
     peer: BrokerId,
     key: &str,
     deadline: Instant,
-) -> Result<Option<PeerStream>, ApiError> {
+) -> Result<Option<PeerTunnelStream>, ApiError> {
     match peers.stream(peer, (NAME_LOCK, key), deadline).await {
         Ok(stream) => Ok(Some(stream)),
         Err(_) if Instant::now() >= deadline => Err(busy()),
@@ -169,13 +169,13 @@ async fn lock_at(
     }
 }
 
-impl ProducerNameClaim {
+impl ProducerNameLockGuard {
     pub(super) fn name(&self) -> &str {
         &self.name
     }
 }
 
-impl LocalNameLocks {
+impl LocalProducerNameLocks {
     fn taken(&self) -> MutexGuard<'_, BTreeSet<String>> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -2,14 +2,14 @@
 //! the client's commands.
 
 use super::WebSocketCloseReason;
-use super::credit::DeliveryCredit;
+use super::credit::ConsumerFlowControlMode;
 use super::dead_letters::DeadLetterForwarder;
 use super::socket::{WebSocketConnection, WebSocketEndpoint};
 use super::wire::{self, DELIVERY_END, WebSocketMessageId};
 use crate::gateway::GatewayClient;
 use crate::gateway::fields::ClientJsonFields;
-use crate::gateway::intake::{AdmittedEntryGuard, EntryFlowGate};
-use crate::gateway::memory::GatewayMemoryCharge;
+use crate::gateway::intake::{EntryFlowController, InFlightEntryGuard};
+use crate::gateway::memory::GatewayMemoryReservation;
 use bytes::Bytes;
 use serde_json::json;
 use std::convert::Infallible;
@@ -37,9 +37,9 @@ const INCOMPLETE_CHECK: Duration = Duration::from_secs(1);
 
 pub(super) struct WebSocketConsumer {
     consumer: Consumer<Bytes>,
-    gate: Arc<EntryFlowGate>,
+    gate: Arc<EntryFlowController>,
     is_reader: bool,
-    credit: Mutex<DeliveryCredit>,
+    credit: Mutex<ConsumerFlowControlMode>,
     /// Notified after each command from the WebSocket client, because the command may allow further
     /// deliveries.
     commanded: Notify,
@@ -111,12 +111,12 @@ impl WebSocketConsumer {
     pub(super) fn new(
         consumer: Consumer<Bytes>,
         link: &GatewayClient,
-        credit: DeliveryCredit,
+        credit: ConsumerFlowControlMode,
     ) -> Self {
         Self {
             consumer,
             gate: Arc::clone(&link.gate),
-            is_reader: matches!(credit, DeliveryCredit::Reader { .. }),
+            is_reader: matches!(credit, ConsumerFlowControlMode::Reader { .. }),
             credit: Mutex::new(credit),
             commanded: Notify::new(),
             bookkeeping: Mutex::default(),
@@ -125,7 +125,7 @@ impl WebSocketConsumer {
         }
     }
 
-    fn credit(&self) -> MutexGuard<'_, DeliveryCredit> {
+    fn credit(&self) -> MutexGuard<'_, ConsumerFlowControlMode> {
         self.credit.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -180,8 +180,8 @@ impl WebSocketConsumer {
     /// `incomplete` holds the memory charges for chunked messages being reassembled.
     async fn next(
         &self,
-        entry: &mut Option<AdmittedEntryGuard>,
-        incomplete: &mut Vec<GatewayMemoryCharge>,
+        entry: &mut Option<InFlightEntryGuard>,
+        incomplete: &mut Vec<GatewayMemoryReservation>,
     ) -> Result<Message<Bytes>, WebSocketCloseReason> {
         loop {
             if let Some(message) = self.consumer.try_receive()? {
@@ -206,12 +206,12 @@ impl WebSocketConsumer {
     }
 
     /// Releases the memory of chunked messages that the client has completed or discarded.
-    fn release_incomplete(&self, charges: &mut Vec<GatewayMemoryCharge>) {
+    fn release_incomplete(&self, charges: &mut Vec<GatewayMemoryReservation>) {
         if charges.is_empty() {
             return;
         }
         let needed = self.consumer.client().incomplete_message_bytes();
-        if needed < charges.iter().map(GatewayMemoryCharge::bytes).sum() {
+        if needed < charges.iter().map(GatewayMemoryReservation::bytes).sum() {
             let rest = (needed > 0).then(|| self.gate.incomplete.force(needed));
             *charges = rest.into_iter().collect();
         }

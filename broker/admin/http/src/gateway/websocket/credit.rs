@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use vela_client::MessageId;
 
-pub(super) enum DeliveryCredit {
+pub(super) enum ConsumerFlowControlMode {
     /// Push mode: each message occupies a slot in the window until it is acknowledged, negatively
     /// acknowledged or timed out.
     Push(UnackedMessageWindow),
@@ -54,7 +54,7 @@ impl UnackedMessageWindow {
     }
 }
 
-impl DeliveryCredit {
+impl ConsumerFlowControlMode {
     /// Returns whether another message may be delivered. First removes the deliveries that have
     /// timed out.
     pub(super) fn is_left(&mut self, now: Instant) -> bool {

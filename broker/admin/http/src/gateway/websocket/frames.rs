@@ -6,7 +6,7 @@
 
 use super::WebSocketCloseReason;
 use crate::gateway::fields::BASE64;
-use crate::gateway::memory::{GatewayMemoryCharge, SEND_OVERHEAD, SocketMemoryAccount};
+use crate::gateway::memory::{GatewayMemoryReservation, SEND_OVERHEAD, SocketMemoryAccount};
 use base64::Engine as _;
 use std::io::{self, Cursor, Read};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ const BASE64_PIECE: usize = 24 << 10;
 pub(super) const NOTHING: (&[u8], usize) = (&[], 0);
 
 pub(super) enum IncomingWebSocketFrame {
-    Text(String, GatewayMemoryCharge),
+    Text(String, GatewayMemoryReservation),
     Ping(Vec<u8>),
     /// A pong, a binary message, or a fragment that is not the last.
     Other,
@@ -37,7 +37,7 @@ pub(super) enum IncomingWebSocketFrame {
 struct FragmentedMessage {
     is_text: bool,
     bytes: Vec<u8>,
-    charge: GatewayMemoryCharge,
+    charge: GatewayMemoryReservation,
 }
 
 pub(super) struct WebSocketFrameReader<R> {

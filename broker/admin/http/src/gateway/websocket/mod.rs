@@ -19,7 +19,7 @@ use crate::ApiState;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::{OpenConsumerSocket, OpenMultiTopicSocket, OpenProducerSocket};
 use crate::routes::{AuthorizedRoutes, get};
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use axum::extract::{FromRequestParts, Path};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
@@ -65,7 +65,7 @@ pub(crate) fn misspelled_path(api: &ApiState, path: &str) -> Option<Response> {
 }
 
 /// The topic named in a WebSocket request's path.
-struct WebSocketTopic(TopicTarget);
+struct WebSocketTopic(TopicPathParams);
 
 impl FromRequestParts<ApiState> for WebSocketTopic {
     type Rejection = ApiError;
@@ -77,7 +77,9 @@ impl FromRequestParts<ApiState> for WebSocketTopic {
                 "The topic's domain must be persistent or non-persistent",
             ));
         }
-        TopicTarget::from_request_parts(parts, api).await.map(Self)
+        TopicPathParams::from_request_parts(parts, api)
+            .await
+            .map(Self)
     }
 }
 

@@ -4,7 +4,7 @@ use super::socket::{WebSocketConnection, WebSocketEndpoint, WebSocketUpgradeRequ
 use super::wire::{self, COMPRESSIONS};
 use super::{WebSocketCloseReason, WebSocketTopic, options};
 use crate::gateway::fields::{ClientJsonFields, ProduceMessageFields, time_at};
-use crate::gateway::memory::GatewayMemoryCharge;
+use crate::gateway::memory::GatewayMemoryReservation;
 use crate::gateway::{reason_of, refusal, status_of};
 use crate::params::QueryParams;
 use crate::response::{self, ApiError};
@@ -105,10 +105,10 @@ struct WebSocketProducer {
 /// A published message whose response has not been sent yet.
 struct PendingWebSocketSend {
     context: Option<String>,
-    outcome: Result<DetachOnDropSend, WebSocketSendError>,
+    outcome: Result<DetachableSendFuture, WebSocketSendError>,
     _memory: (
-        GatewayMemoryCharge,
-        Option<GatewayMemoryCharge>,
+        GatewayMemoryReservation,
+        Option<GatewayMemoryReservation>,
         Reservation,
     ),
 }
@@ -120,9 +120,9 @@ enum WebSocketSendError {
 
 /// A pending send, which continues in the background if the socket closes before the receipt
 /// arrives.
-struct DetachOnDropSend(Option<SendFuture>);
+struct DetachableSendFuture(Option<SendFuture>);
 
-impl Drop for DetachOnDropSend {
+impl Drop for DetachableSendFuture {
     fn drop(&mut self) {
         if let Some(send) = self.0.take() {
             send.detach();
@@ -130,7 +130,7 @@ impl Drop for DetachOnDropSend {
     }
 }
 
-impl DetachOnDropSend {
+impl DetachableSendFuture {
     async fn stored(mut self) -> Result<MessageId, Error> {
         self.0.as_mut().ok_or(Error::Closed("the send"))?.await
     }
@@ -188,7 +188,7 @@ impl WebSocketProducer {
         }
     }
 
-    async fn send(&self, parsed: ParsedProducerMessage) -> Result<DetachOnDropSend, Error> {
+    async fn send(&self, parsed: ParsedProducerMessage) -> Result<DetachableSendFuture, Error> {
         let send = match parsed.encryption {
             Some(encryption) => {
                 self.producer
@@ -197,7 +197,7 @@ impl WebSocketProducer {
             }
             None => self.producer.send(parsed.message).await?,
         };
-        Ok(DetachOnDropSend(Some(send)))
+        Ok(DetachableSendFuture(Some(send)))
     }
 
     /// Parses a client message, and returns its `context` field along with the result.

@@ -3,8 +3,8 @@
 
 use super::WebSocketCloseReason;
 use super::frames::{IncomingWebSocketFrame, NOTHING, WebSocketFrameReader, WebSocketFrameWriter};
-use crate::authentication::CredentialExpiry;
-use crate::gateway::memory::{GatewayMemoryCharge, SocketMemoryAccount};
+use crate::authentication::CredentialExpiryTime;
+use crate::gateway::memory::{GatewayMemoryReservation, SocketMemoryAccount};
 use crate::gateway::{CLOSE_TIMEOUT, GatewayCaller, GatewayClient};
 use crate::pool::FairPoolPermit;
 use crate::response::{self, ApiError};
@@ -202,7 +202,7 @@ impl WebSocketConnection {
     /// Returns the next text message, responding to pings in the meantime.
     pub(super) async fn receive(
         &self,
-    ) -> Result<(String, GatewayMemoryCharge), WebSocketCloseReason> {
+    ) -> Result<(String, GatewayMemoryReservation), WebSocketCloseReason> {
         let mut reader = self.reader.lock().await;
         loop {
             let incoming = reader.next().await?;
@@ -382,9 +382,9 @@ impl WebSocketConnection {
 
 /// Waits until the client's credentials have expired. A WebSocket has no way to present new
 /// credentials.
-async fn expired(expiry: Option<CredentialExpiry>, settings: &Settings) {
+async fn expired(expiry: Option<CredentialExpiryTime>, settings: &Settings) {
     let interval = settings.authentication_refresh_check_seconds * 1000;
-    let Some(CredentialExpiry(at)) = expiry.filter(|_| interval > 0) else {
+    let Some(CredentialExpiryTime(at)) = expiry.filter(|_| interval > 0) else {
         return pending().await;
     };
     // Sleep in steps, because the wall clock may jump.

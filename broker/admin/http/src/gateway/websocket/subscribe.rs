@@ -1,7 +1,7 @@
 //! Opens the consumer or reader described by a WebSocket request's path and query parameters.
 
 use super::consumer::WebSocketConsumer;
-use super::credit::{DeliveryCredit, UnackedMessageWindow};
+use super::credit::{ConsumerFlowControlMode, UnackedMessageWindow};
 use super::dead_letters::DeadLetterForwarder;
 use super::socket::WebSocketUpgradeRequest;
 use super::wire::WebSocketMessageId;
@@ -29,7 +29,7 @@ const PERMITS_WAIT: Duration = Duration::from_millis(500);
 const ACK_TIMEOUT: &str = "ackTimeoutMillis";
 
 /// The topics that a WebSocket consumes: one topic, a list or a pattern.
-enum ConsumedTopics<'a> {
+enum ConsumerTopicSelection<'a> {
     Topic(&'a str),
     Topics(Vec<&'a str>),
     Pattern(&'a str),
@@ -44,7 +44,7 @@ pub(super) async fn consumer(
     subscribe(
         &api,
         upgrade,
-        ConsumedTopics::Topic(target.name.as_str()),
+        ConsumerTopicSelection::Topic(target.name.as_str()),
         target.path_param("subscription"),
         &params,
     )
@@ -59,8 +59,10 @@ pub(super) async fn several_topics(
 ) -> ApiResult {
     let given = |name| params.get(name).filter(|text| !text.is_empty());
     let source = match (given("topics"), given("topicsPattern")) {
-        (Some(topics), None) => ConsumedTopics::Topics(topics.split(',').map(str::trim).collect()),
-        (None, Some(pattern)) => ConsumedTopics::Pattern(pattern),
+        (Some(topics), None) => {
+            ConsumerTopicSelection::Topics(topics.split(',').map(str::trim).collect())
+        }
+        (None, Some(pattern)) => ConsumerTopicSelection::Pattern(pattern),
         _ => {
             return Err(response::invalid(
                 "Exactly one of topics and topicsPattern must be given",
@@ -99,7 +101,7 @@ pub(super) async fn reader(
         .subscription(subscription)
         .non_durable(start);
     let consumer = open(builder).await?;
-    let credit = DeliveryCredit::Reader {
+    let credit = ConsumerFlowControlMode::Reader {
         unanswered: 0,
         most: window.into(),
     };
@@ -165,7 +167,7 @@ async fn open(builder: ConsumerBuilder<Bytes>) -> Result<Consumer<Bytes>, ApiErr
 async fn subscribe(
     api: &ApiState,
     upgrade: WebSocketUpgradeRequest,
-    source: ConsumedTopics<'_>,
+    source: ConsumerTopicSelection<'_>,
     subscription: &str,
     params: &QueryParams,
 ) -> ApiResult {
@@ -177,9 +179,9 @@ async fn subscribe(
     ];
     let kind = options::choice(params, "subscriptionType", &kinds)?;
     let named = match &source {
-        ConsumedTopics::Topic(topic) => std::slice::from_ref(topic),
-        ConsumedTopics::Topics(topics) => topics,
-        ConsumedTopics::Pattern(_) => &[],
+        ConsumerTopicSelection::Topic(topic) => std::slice::from_ref(topic),
+        ConsumerTopicSelection::Topics(topics) => topics,
+        ConsumerTopicSelection::Pattern(_) => &[],
     };
     // Only Shared and Key_Shared subscriptions count redeliveries.
     let dead_letters = match kind.is_shared() {
@@ -192,24 +194,26 @@ async fn subscribe(
         params,
     )?;
     let builder = match &source {
-        ConsumedTopics::Pattern(pattern) if pattern.starts_with("non-persistent://") => builder
-            .pattern(*pattern)
-            .regex_subscription_mode(RegexSubscriptionMode::NonPersistentOnly),
-        ConsumedTopics::Pattern(pattern) => builder.pattern(*pattern),
-        ConsumedTopics::Topic(_) | ConsumedTopics::Topics(_) => {
+        ConsumerTopicSelection::Pattern(pattern) if pattern.starts_with("non-persistent://") => {
+            builder
+                .pattern(*pattern)
+                .regex_subscription_mode(RegexSubscriptionMode::NonPersistentOnly)
+        }
+        ConsumerTopicSelection::Pattern(pattern) => builder.pattern(*pattern),
+        ConsumerTopicSelection::Topic(_) | ConsumerTopicSelection::Topics(_) => {
             builder.topics(named.iter().copied())
         }
     };
     let consumer = open(builder).await?;
     let credit = match params.flag("pullMode") {
-        true => DeliveryCredit::Pull { permits: 0 },
-        false => DeliveryCredit::Push(UnackedMessageWindow::new(
+        true => ConsumerFlowControlMode::Pull { permits: 0 },
+        false => ConsumerFlowControlMode::Push(UnackedMessageWindow::new(
             window,
             options::millis(params, ACK_TIMEOUT)?,
         )),
     };
     let mut endpoint = WebSocketConsumer::new(consumer, &link, credit);
-    endpoint.several_topics = !matches!(source, ConsumedTopics::Topic(_));
+    endpoint.several_topics = !matches!(source, ConsumerTopicSelection::Topic(_));
     endpoint.dead_letters = dead_letters;
     Ok(upgrade.accept(api, link, endpoint))
 }

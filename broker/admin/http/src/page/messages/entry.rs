@@ -3,7 +3,7 @@
 //! the problem.
 
 use super::query::MessageSearchQuery;
-use crate::pool::HttpMemoryLease;
+use crate::pool::HttpMemoryReservation;
 use crate::response::ApiError;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -41,7 +41,7 @@ pub(super) struct UnpackedSearchEntry<'a> {
     /// The reason why the payload cannot be split into whole messages, if any.
     problem: Option<String>,
     is_abridged: bool,
-    _lease: Option<HttpMemoryLease>,
+    _lease: Option<HttpMemoryReservation>,
 }
 
 /// One message of an entry.
@@ -55,7 +55,7 @@ pub(super) struct UnpackedMessage<'a> {
 impl<'a> UnpackedSearchEntry<'a> {
     pub(super) fn of(
         stored: &'a SearchedEntryBytes,
-        mut lease: HttpMemoryLease,
+        mut lease: HttpMemoryReservation,
     ) -> Result<Self, ApiError> {
         let parsed = stored.as_ref().map_err(String::clone).and_then(|data| {
             let entry = Entry::parse(data).map_err(|error| error.to_string())?;

@@ -16,10 +16,10 @@ mod text;
 
 use self::entry::UnpackedSearchEntry;
 use self::query::{MessageSearchQuery, SearchResumePosition};
-use self::scan::{ExaminedEntry, PartitionSearchScan};
+use self::scan::{EntrySearchResult, PartitionSearchState};
 use crate::body::RequestBody;
 use crate::response::{self, ApiError};
-use crate::target::TopicTarget;
+use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState};
 use axum::http::header;
 use axum::response::IntoResponse;
@@ -43,7 +43,7 @@ const RESPONSE_BYTES: usize = 1 << 20;
 /// far.
 const SEARCH_MS: u64 = 500;
 
-pub(super) async fn search(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
+pub(super) async fn search(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
     let query = MessageSearchQuery::read(body.json()?)?;
     let names = target.topics();
     if !target.is_persistent() {
@@ -61,7 +61,7 @@ pub(super) async fn search(api: ApiState, target: TopicTarget, body: RequestBody
         response::unavailable("Other searches for messages are still running; try again")
     })?;
     let mut scans = scan::open(&api, &target, &names, &query).await?;
-    let entries: u64 = scans.iter().map(PartitionSearchScan::entries_left).sum();
+    let entries: u64 = scans.iter().map(PartitionSearchState::entries_left).sum();
     let messages = merge(&mut scans, &query).await?;
     let places: Vec<Value> = scans
         .iter()
@@ -72,13 +72,13 @@ pub(super) async fn search(api: ApiState, target: TopicTarget, body: RequestBody
             .iter()
             .map(|scan| SearchResumePosition::json(Some(scan.end()))),
     );
-    let left: u64 = scans.iter().map(PartitionSearchScan::entries_left).sum();
+    let left: u64 = scans.iter().map(PartitionSearchState::entries_left).sum();
     let body = json!({
         "entriesSearched": entries.saturating_sub(left),
         "entriesLeft": left,
         "next": (left > 0).then_some(places),
         "end": ends,
-        "mayBeAcknowledged": scans.iter().any(PartitionSearchScan::misses_acks),
+        "mayBeAcknowledged": scans.iter().any(PartitionSearchState::misses_acks),
     });
     let mut body = body.to_string();
     body.pop();
@@ -89,10 +89,10 @@ pub(super) async fn search(api: ApiState, target: TopicTarget, body: RequestBody
 /// Merges the entries of the partition scans by time, until the response is full or the time limit
 /// is reached.
 async fn merge(
-    scans: &mut [PartitionSearchScan<'_>],
+    scans: &mut [PartitionSearchState<'_>],
     query: &MessageSearchQuery,
 ) -> Result<Vec<String>, ApiError> {
-    let rank = |candidate: &ExaminedEntry| match query.oldest_first {
+    let rank = |candidate: &EntrySearchResult| match query.oldest_first {
         true => u64::MAX - candidate.time_ms,
         false => candidate.time_ms,
     };
@@ -141,8 +141,8 @@ impl SearchResultPage {
     /// for the next request.
     async fn take(
         &mut self,
-        scan: &mut PartitionSearchScan<'_>,
-        head: ExaminedEntry,
+        scan: &mut PartitionSearchState<'_>,
+        head: EntrySearchResult,
         query: &MessageSearchQuery,
     ) -> Result<bool, ApiError> {
         // Retention may have removed the entry since it was examined.

@@ -3,9 +3,9 @@
 use super::entry::{SearchedEntryBytes, UnpackedSearchEntry};
 use super::query::{MessageSearchQuery, SearchResumePosition};
 use crate::ApiState;
-use crate::pool::HttpMemoryLease;
+use crate::pool::HttpMemoryReservation;
 use crate::response::{self, ApiError};
-use crate::target::{self, TopicTarget};
+use crate::target::{self, TopicPathParams};
 use std::collections::VecDeque;
 use std::ops::Range;
 use vela_engine::admin::{AdminRequest, AdminResponse, InternalStats, TopicRequest};
@@ -20,7 +20,7 @@ const READ_AHEAD: usize = 16;
 /// The result of examining an entry. The entry's bytes are not kept, so searching many partitions
 /// needs little memory.
 #[derive(Clone, Copy)]
-pub(super) struct ExaminedEntry {
+pub(super) struct EntrySearchResult {
     pub(super) position: Position,
     /// The entry's timestamp, in milliseconds since the Unix epoch.
     pub(super) time_ms: u64,
@@ -107,12 +107,12 @@ fn after(position: Position) -> Position {
 }
 
 /// The state of a message search in one partition.
-pub(super) struct PartitionSearchScan<'a> {
+pub(super) struct PartitionSearchState<'a> {
     api: &'a ApiState,
     query: &'a MessageSearchQuery,
     pub(super) name: &'a TopicName,
     unread: UnreadEntryRanges,
-    examined: VecDeque<ExaminedEntry>,
+    examined: VecDeque<EntrySearchResult>,
     /// Number of entries in the next read. Starts small and doubles, because most searches need
     /// only a few entries per partition.
     window: usize,
@@ -129,10 +129,10 @@ pub(super) struct PartitionSearchScan<'a> {
 /// Starts or resumes the search in each partition of `names`.
 pub(super) async fn open<'a>(
     api: &'a ApiState,
-    target: &TopicTarget,
+    target: &TopicPathParams,
     names: &'a [TopicName],
     query: &'a MessageSearchQuery,
-) -> Result<Vec<PartitionSearchScan<'a>>, ApiError> {
+) -> Result<Vec<PartitionSearchState<'a>>, ApiError> {
     if (query.next.as_ref()).is_some_and(|next| next.len() != names.len()) {
         let text = "The number of partitions has changed; begin the search again";
         return Err(response::conflict(text));
@@ -141,7 +141,7 @@ pub(super) async fn open<'a>(
     let mut is_subscribed = false;
     let mut scans = Vec::new();
     for (index, name) in names.iter().enumerate() {
-        let mut scan = PartitionSearchScan::new(api, query, name);
+        let mut scan = PartitionSearchState::new(api, query, name);
         match api.cores.ask(name, TopicRequest::InternalStats).await? {
             AdminResponse::Internal(stats) => is_subscribed |= scan.cover(&stats, subscription),
             AdminResponse::NoTopic if target.partitions.is_some() => {}
@@ -159,7 +159,7 @@ pub(super) async fn open<'a>(
     }
 }
 
-impl<'a> PartitionSearchScan<'a> {
+impl<'a> PartitionSearchState<'a> {
     fn new(api: &'a ApiState, query: &'a MessageSearchQuery, name: &'a TopicName) -> Self {
         let fitting = api.account.working_size() as usize
             / 8
@@ -238,7 +238,7 @@ impl<'a> PartitionSearchScan<'a> {
     }
 
     /// Returns the next entry without advancing, or `None` at the end.
-    pub(super) async fn peek(&mut self) -> Result<Option<ExaminedEntry>, ApiError> {
+    pub(super) async fn peek(&mut self) -> Result<Option<EntrySearchResult>, ApiError> {
         if self.examined.is_empty() {
             self.examine().await?;
         }
@@ -265,7 +265,7 @@ impl<'a> PartitionSearchScan<'a> {
             let entry = entry.transpose()?;
             let time_ms = entry.as_ref().and_then(|entry| entry.time_ms);
             self.time_ms = time_ms.unwrap_or(self.time_ms);
-            self.examined.push_back(ExaminedEntry {
+            self.examined.push_back(EntrySearchResult {
                 position,
                 time_ms: self.time_ms,
                 matches: entry.is_some_and(|entry| entry.matching(self.query).next().is_some()),
@@ -277,7 +277,7 @@ impl<'a> PartitionSearchScan<'a> {
     }
 
     /// Returns an empty memory reservation, to be grown when an entry is unpacked.
-    pub(super) fn lease(&self) -> HttpMemoryLease {
+    pub(super) fn lease(&self) -> HttpMemoryReservation {
         self.api.answers.empty(self.api.owner())
     }
 

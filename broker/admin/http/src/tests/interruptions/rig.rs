@@ -2,7 +2,7 @@
 
 use super::super::NoDialer;
 use crate::{
-    ApiState, BrokerStateSample, BrokerTopology, GatewayCoreDialer, HttpBrokerAccess,
+    ApiState, BrokerMetricsSnapshot, BrokerTopology, GatewayCoreDialer, HttpServerBackend,
     SettingsSnapshot, router,
 };
 use axum::Router;
@@ -19,9 +19,12 @@ use vela_config::Settings;
 use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse};
 use vela_engine::{CoreId, RoutingTable};
 use vela_limiter::{BufferMemory, MemoryLimiter, Mode};
-use vela_log_io::meta::{MetaError, MetaReply, MetaRequest, MetaResult, VersionedValue};
+use vela_log_io::meta::{
+    LocalMetadataError, LocalMetadataRequest, LocalMetadataResponse, LocalMetadataResult,
+    VersionedValue,
+};
 use vela_simulator::rng::Rng;
-use vela_simulator::{SimulationStep, World, WorldConfig};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 use vela_test_support::memory::TornWrite;
 
 const CORES: CoreId = 2;
@@ -31,7 +34,10 @@ const SHARDS: u32 = 4;
 pub(super) type Call<'a> = (&'a str, &'a str, &'a str);
 
 enum Sent {
-    Store(MetaRequest, Box<dyn FnOnce(MetaResult) + Send>),
+    Store(
+        LocalMetadataRequest,
+        Box<dyn FnOnce(LocalMetadataResult) + Send>,
+    ),
     Core(CoreId, AdminResponder, Box<AdminRequest>),
 }
 
@@ -41,9 +47,9 @@ struct Mailbox {
     sent: Mutex<VecDeque<Sent>>,
 }
 
-impl HttpBrokerAccess for Mailbox {
-    fn sample(&self) -> BrokerStateSample {
-        BrokerStateSample::default()
+impl HttpServerBackend for Mailbox {
+    fn sample(&self) -> BrokerMetricsSnapshot {
+        BrokerMetricsSnapshot::default()
     }
 
     fn configuration(&self) -> SettingsSnapshot {
@@ -57,7 +63,11 @@ impl HttpBrokerAccess for Mailbox {
         None
     }
 
-    fn metadata(&self, request: MetaRequest, done: Box<dyn FnOnce(MetaResult) + Send>) {
+    fn metadata(
+        &self,
+        request: LocalMetadataRequest,
+        done: Box<dyn FnOnce(LocalMetadataResult) + Send>,
+    ) {
         self.sent
             .lock()
             .unwrap()
@@ -115,7 +125,7 @@ fn runtime() -> Runtime {
 }
 
 fn world() -> World {
-    World::new(WorldConfig::sized(CORES, SHARDS))
+    World::new(SimulatedBrokerConfig::sized(CORES, SHARDS))
 }
 
 impl Rig {
@@ -293,7 +303,7 @@ impl Rig {
         });
     }
 
-    fn store(&mut self, request: MetaRequest) -> MetaResult {
+    fn store(&mut self, request: LocalMetadataRequest) -> LocalMetadataResult {
         let all = self.world.versioned_metadata();
         let get = |key: &String| {
             all.get(key)
@@ -301,31 +311,33 @@ impl Rig {
                 .map(|(value, version)| VersionedValue { value, version })
         };
         let (key, value, expected) = match request {
-            MetaRequest::Get { key } => return Ok(MetaReply::Value(get(&key))),
-            MetaRequest::List { prefix } => {
+            LocalMetadataRequest::Get { key } => {
+                return Ok(LocalMetadataResponse::Value(get(&key)));
+            }
+            LocalMetadataRequest::List { prefix } => {
                 let keys = all.keys().filter(|key| key.starts_with(&prefix));
-                return Ok(MetaReply::List(
+                return Ok(LocalMetadataResponse::List(
                     keys.map(|key| (key.clone(), get(key).unwrap())).collect(),
                 ));
             }
-            MetaRequest::Put {
+            LocalMetadataRequest::Put {
                 key,
                 value,
                 expected,
             } => (key, Some(value), expected),
-            MetaRequest::Delete { key, expected } => (key, None, expected),
-            MetaRequest::NewEpoch => unreachable!("the HTTP server needs no epoch"),
+            LocalMetadataRequest::Delete { key, expected } => (key, None, expected),
+            LocalMetadataRequest::NewEpoch => unreachable!("the HTTP server needs no epoch"),
         };
         let found = get(&key).map_or(0, |stored| stored.version);
         match (value, expected) {
             (_, Some(expected)) if expected != found => {
-                return Err(MetaError::Conflict {
+                return Err(LocalMetadataError::Conflict {
                     key,
                     expected,
                     found,
                 });
             }
-            (None, _) if found == 0 => return Err(MetaError::Absent(key)),
+            (None, _) if found == 0 => return Err(LocalMetadataError::Absent(key)),
             (None, _) => self.world.delete_metadata(&key),
             (Some(value), _) => self.world.put_metadata(&key, &value),
         }
@@ -333,8 +345,10 @@ impl Rig {
         self.world
             .run_except(|step| !matches!(step, SimulationStep::Notice(_)));
         let stored = self.world.versioned_metadata().get(&key);
-        Ok(stored.map_or(MetaReply::Deleted, |(_, version)| {
-            MetaReply::Version(*version)
-        }))
+        Ok(
+            stored.map_or(LocalMetadataResponse::Deleted, |(_, version)| {
+                LocalMetadataResponse::Version(*version)
+            }),
+        )
     }
 }

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use vela_backup::DiskPressure;
-use vela_backup::format::{BackupFile, BackupShard, ObjectRun};
+use vela_backup::DiskPressureLevel;
+use vela_backup::format::{BackupFileEntry, ObjectIdRange, ShardBackupSnapshot};
 use vela_log::sorted::{
-    ShardFileAccess, ShardFileId, SortedTableList, TableJobLimits, run_to_completion,
+    ShardFileId, ShardFileSystem, SortedTableList, TableJobLimits, run_to_completion,
 };
 use vela_log::stored::{StoredShard, VerifiedBlockReader};
 use vela_log::wal::OffloadCandidates;
@@ -97,7 +97,7 @@ impl Backed {
         (self.wal, self.mirror) = attach(self.data.path(), self.wal.epoch() + 1, &self.objects);
     }
 
-    fn upload(&self, snapshot: &mut BackupShard) {
+    fn upload(&self, snapshot: &mut ShardBackupSnapshot) {
         let stored = ShardSnapshotReader::new(Arc::clone(&self.mirror), snapshot.clone());
         for file in snapshot.files.iter_mut().filter(|it| it.runs.is_empty()) {
             let (bytes, mut objects) = (
@@ -106,7 +106,7 @@ impl Backed {
                     .unwrap(),
                 self.objects.lock().unwrap(),
             );
-            file.runs = vec![ObjectRun {
+            file.runs = vec![ObjectIdRange {
                 generation: 1,
                 first: objects.len() as u64,
                 bytes,
@@ -127,7 +127,7 @@ impl Backed {
             sorted_through: self.closed().last().map_or(0, |it| it.id),
             ..OffloadCandidates::default()
         });
-        let step = self.mirror.offload(DiskPressure::Offload, true, true);
+        let step = self.mirror.offload(DiskPressureLevel::Offload, true, true);
         step.leaving
             .iter()
             .for_each(|file| self.mirror.remove(file));
@@ -135,11 +135,12 @@ impl Backed {
     }
 
     /// Restores `snapshot` into a new directory and returns the blocks recovered from it.
-    fn restore(&self, snapshot: &BackupShard) -> BTreeMap<u64, Vec<u8>> {
+    fn restore(&self, snapshot: &ShardBackupSnapshot) -> BTreeMap<u64, Vec<u8>> {
         let data = tempfile::tempdir().unwrap();
         let restored = RestoredShardDir::create(data.path(), 0, snapshot).unwrap();
-        let bytes =
-            |file: &BackupFile| self.objects.lock().unwrap()[file.runs[0].first as usize].clone();
+        let bytes = |file: &BackupFileEntry| {
+            self.objects.lock().unwrap()[file.runs[0].first as usize].clone()
+        };
         (snapshot.files.iter())
             .for_each(|file| fs::write(restored.path(file), bytes(file)).unwrap());
         let (wal, mut recovery) = open(data.path(), snapshot.epoch + 1, small());
@@ -229,7 +230,7 @@ fn an_offloaded_segment_is_read_from_the_bucket_also_after_a_crash_and_goes_when
     // A crash may leave the offloaded file on disk, overwritten by its reuse as another segment.
     fs::write(dir.join("00000001.seg"), b"recycled").unwrap();
     log.reopen(false);
-    let worker = TableIoWorker::new(BlockingFileIo);
+    let worker = TableWorkerCaches::new(BlockingIoBackend);
     let files = worker.online(Arc::clone(&log.wal.shared), TableJobLimits::default());
     assert_eq!(
         run_to_completion(files.read(file, 5000, 30_000)).unwrap(),
@@ -267,7 +268,7 @@ fn a_log_whose_closed_segments_are_dropped_has_nothing_to_offload() {
         log.mirror.has_movable()
             && log
                 .mirror
-                .offload(DiskPressure::Hurry, true, true)
+                .offload(DiskPressureLevel::Hurry, true, true)
                 .wants_round
     );
     (0..log.closed().len()).for_each(|_| log.drop_segment(0));
@@ -275,7 +276,7 @@ fn a_log_whose_closed_segments_are_dropped_has_nothing_to_offload() {
         !log.mirror.has_movable()
             && !log
                 .mirror
-                .offload(DiskPressure::Hurry, true, true)
+                .offload(DiskPressureLevel::Hurry, true, true)
                 .wants_round
     );
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicU64;
 
 use vela_log::sorted::{
-    ShardFileAccess, ShardFileId, SortedTable, SortedTableList, TableDataFile, TableJobLimits,
+    ShardFileId, ShardFileSystem, SortedTable, SortedTableList, TableDataFile, TableJobLimits,
     TableListChange, run_to_completion,
 };
 
@@ -17,7 +17,7 @@ fn a_job_reads_no_faster_than_its_rate() {
         rate: Arc::new(AtomicU64::new(20 * PAGE as u64)),
         ..TableJobLimits::default()
     };
-    let (worker, began) = (TableIoWorker::new(BlockingFileIo), Instant::now());
+    let (worker, began) = (TableWorkerCaches::new(BlockingIoBackend), Instant::now());
     let files = worker.online(Arc::clone(&wal.shared), limits);
     for _ in 0..5 {
         run_to_completion(files.read(ShardFileId::segment(1), 0, PAGE)).unwrap();
@@ -41,7 +41,7 @@ fn only_a_job_that_frees_room_takes_the_headroom() {
         faults: Some(Arc::new(Free)),
         ..small()
     });
-    let worker = TableIoWorker::new(BlockingFileIo);
+    let worker = TableWorkerCaches::new(BlockingIoBackend);
     for (frees_room, pages, fits) in [(false, 1, false), (true, 14, true), (true, 15, false)] {
         let limits = TableJobLimits {
             frees_room,

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use vela_backup::format::{BackupFile, BackupShard, CHECKPOINT, ObjectRun};
+use vela_backup::format::{BackupFileEntry, CHECKPOINT, ObjectIdRange, ShardBackupSnapshot};
 use vela_log::sorted::ShardFileId;
 use vela_log::stored::{SalvagedBytes, SegmentBlockLayout};
 use vela_log::wal::WalError;
@@ -17,7 +17,7 @@ use crate::file::{RestoredShardDir, has_offloaded};
 /// A mock bucket that holds one restore point of the sample shard.
 #[derive(Debug, Default)]
 struct Backup {
-    shard: BackupShard,
+    shard: ShardBackupSnapshot,
     contents: BTreeMap<u64, Vec<u8>>,
     /// The id of a file, and the byte range of it that fails the bucket's checksums.
     damage: (u64, Range<usize>),
@@ -28,7 +28,7 @@ struct Backup {
 }
 
 impl OffloadedFileReader for Backup {
-    fn read(&self, file: &BackupFile, range: Range<u64>) -> Result<SalvagedBytes, WalError> {
+    fn read(&self, file: &BackupFileEntry, range: Range<u64>) -> Result<SalvagedBytes, WalError> {
         if Some(self.reads.fetch_add(1, Ordering::Relaxed)) == self.fails_at {
             return Err(WalError::Bucket("an answer".into()));
         }
@@ -42,11 +42,11 @@ impl OffloadedFileReader for Backup {
         })
     }
 
-    fn verify(&self, file: &BackupFile) -> Result<Vec<String>, WalError> {
+    fn verify(&self, file: &BackupFileEntry) -> Result<Vec<String>, WalError> {
         Ok(Vec::from_iter(self.read(file, 0..file.bytes())?.damage))
     }
 
-    fn find(&self, _: u32, id: ShardFileId) -> Result<Option<BackupFile>, WalError> {
+    fn find(&self, _: u32, id: ShardFileId) -> Result<Option<BackupFileEntry>, WalError> {
         Ok(self.shard.files.iter().find(|it| it.id == id.0).cloned())
     }
 
@@ -61,12 +61,12 @@ fn restored() -> (Backup, TempDir, Vec<ShardFileId>) {
     let (whole, files, mut backup) = (sample().damaged(|_| {}), &sample().files, Backup::default());
     let stored = StoredShardFiles::open(whole.path(), 0, None).unwrap();
     let mut add = |id, name: &Path, identity, version| {
-        let runs = vec![ObjectRun {
+        let runs = vec![ObjectIdRange {
             bytes: files[name].len() as u64,
-            ..ObjectRun::default()
+            ..ObjectIdRange::default()
         }];
         backup.contents.insert(id, files[name].clone());
-        backup.shard.files.push(BackupFile {
+        backup.shard.files.push(BackupFileEntry {
             id,
             identity,
             version,

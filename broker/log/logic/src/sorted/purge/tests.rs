@@ -19,9 +19,9 @@ fn cursor(mark: u64, is_acked: impl Fn(&u64) -> bool) -> (Position, PositionSet)
     (position(mark).before(), acked)
 }
 
-fn all_but_every(step: u64) -> PurgeableEntries {
+fn all_but_every(step: u64) -> FullyAckedEntrySet {
     let cursors = vec![cursor(0, |it| !it.is_multiple_of(step))];
-    PurgeableEntries {
+    FullyAckedEntrySet {
         through: Position::LATEST,
         cursors,
     }
@@ -63,7 +63,7 @@ proptest! {
         (0..2).for_each(|_| model.add(ENTRIES / 2));
         for (through, cursors, copies_all) in rounds {
             let is_needed = |it: u64| it > through || cursors.iter().any(|(mark, step)| it >= *mark && it.is_multiple_of(*step));
-            let acknowledged = PurgeableEntries {
+            let acknowledged = FullyAckedEntrySet {
                 through: position(through),
                 cursors: cursors.iter().map(|&(mark, step)| cursor(mark, |it| !it.is_multiple_of(step))).collect(),
             };
@@ -118,7 +118,7 @@ fn a_count_finds_a_few_large_entries_among_many_small_ones() {
     model.add(ENTRIES);
     model.merge(empty_all);
     let is_large = |it: &u64| data(0, *it).len() > 2500;
-    let acknowledged = PurgeableEntries {
+    let acknowledged = FullyAckedEntrySet {
         through: Position::LATEST,
         cursors: vec![cursor(0, is_large)],
     };

@@ -19,7 +19,7 @@ use vela_codec::entry::Entry;
 pub(super) use self::answers::DelayIndexReplies;
 pub use self::query::{DelayIndexQuery, DelayIndexReply};
 pub(super) use self::writer::{DelayIndexWriter, UnsortedDelayedRows};
-use super::{ShardFileAccess, SortedTable};
+use super::{ShardFileSystem, SortedTable};
 use crate::block::PAGE;
 use crate::fields::{FieldReader, put_len, put_u32, put_u64};
 use crate::idle::TopicIds;
@@ -63,7 +63,7 @@ pub struct DelayedEntryRows {
 
 /// The result of querying the sorted tables' indexes of delayed entries.
 #[derive(Clone, Debug)]
-pub enum DelayIndexLookup<T> {
+pub enum DelayIndexLookupResult<T> {
     /// The query's result, which is returned only once.
     Ready(T),
     /// The result is being read from disk. The topic is woken when it is ready, and must repeat the
@@ -173,7 +173,7 @@ impl DelayedEntryIndex {
 /// damaged page.
 pub(crate) async fn verify_schedule(
     table: &SortedTable,
-    disk: &impl ShardFileAccess,
+    disk: &impl ShardFileSystem,
 ) -> Result<(), WalError> {
     for tree in &table.schedule.trees {
         let mut items = tree::DelayIndexCursor::new(table.id, tree);

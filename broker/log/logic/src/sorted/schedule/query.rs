@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::tree::{DelayIndexCursor, DelayIndexKey, MergedDelayIndexRows};
 use super::{DelayedEntryRow, DelayedEntryRows, DeliveryTimeKey};
 use crate::Position;
-use crate::sorted::{IndexPageCache, ShardFileAccess, TableQuery};
+use crate::sorted::{IndexPageCache, ShardFileSystem, TableQuery};
 use crate::wal::WalError;
 
 /// Maximum number of delayed entries in one reply. The next query continues after them.
@@ -61,7 +61,7 @@ impl DelayIndexQuery {
         self,
         query: &TableQuery,
         (first, last): (Position, Position),
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         cache: &IndexPageCache,
     ) -> Result<DelayIndexReply, WalError> {
         if !query
@@ -103,7 +103,7 @@ struct DelayIndexSearch<'a, D> {
     items: MergedDelayIndexRows,
 }
 
-impl<D: ShardFileAccess> DelayIndexSearch<'_, D> {
+impl<D: ShardFileSystem> DelayIndexSearch<'_, D> {
     /// Seeks to a delivery time and position in all B-trees of the tables' delayed-entry indexes.
     /// Returns the total number of rows before that key.
     async fn seek(&mut self, (at_ms, position): DeliveryTimeKey) -> Result<u64, WalError> {

@@ -10,7 +10,7 @@ use super::*;
 use crate::fields::put_varint;
 use crate::sorted::tests::Files;
 use crate::sorted::{
-    FirstRetainedEntries, IndexPageCache, ShardFileId, SortedTableList, StoredEntry,
+    FirstRetainedPositionMap, IndexPageCache, ShardFileId, SortedTableList, StoredEntry,
     TableJobReport, TableListChange, TableMergeJob, TableOutputParams, TableQuery,
     TableQueryResult, TableQueryTarget, TableWriter, run_to_completion,
 };
@@ -112,9 +112,9 @@ impl Model {
         }
     }
 
-    pub(crate) fn floors(&self) -> FirstRetainedEntries {
+    pub(crate) fn floors(&self) -> FirstRetainedPositionMap {
         let firsts = (0..TOPICS).map(|topic| (topic, position(self.numbers.start)));
-        FirstRetainedEntries::new(Default::default(), firsts.collect())
+        FirstRetainedPositionMap::new(Default::default(), firsts.collect())
     }
 
     /// Merges all tables. By default the merge builds a schedule for all topics and copies no data;

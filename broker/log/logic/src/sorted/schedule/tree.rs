@@ -20,7 +20,7 @@ use crate::block::{PAGE, u32_at, u64_at};
 use crate::fields::{put_i64, put_u32, put_u64};
 use crate::sorted::disk::ReadAheadBuffer;
 use crate::sorted::index::{BODY_LEN, SCAN_BYTES, TableIndexPage, put_page};
-use crate::sorted::{IndexPageCache, ShardFileAccess, ShardFileId};
+use crate::sorted::{IndexPageCache, ShardFileId, ShardFileSystem};
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
@@ -105,7 +105,7 @@ impl DelayIndexCursor {
     pub(super) async fn seek(
         &mut self,
         key: DelayIndexKey,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
         cache: &IndexPageCache,
     ) -> Result<u64, WalError> {
         let (mut number, mut before) = (self.pages.end - 1, 0_u64);
@@ -132,7 +132,7 @@ impl DelayIndexCursor {
 
     pub(super) async fn next(
         &mut self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<Option<DelayIndexRow>, WalError> {
         loop {
             if let Some(item) = self.leaf.next_if(|_| true) {
@@ -182,7 +182,7 @@ impl MergedDelayIndexRows {
     /// Returns the next row in key order, and the index of the tree that it came from.
     pub(super) async fn next(
         &mut self,
-        disk: &impl ShardFileAccess,
+        disk: &impl ShardFileSystem,
     ) -> Result<Option<(DelayIndexRow, usize)>, WalError> {
         while let Some(index) = self.due.pop()
             && let Some((items, data)) = self.inputs.get_mut(index)

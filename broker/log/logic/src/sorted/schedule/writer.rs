@@ -11,7 +11,7 @@ use super::{INLINE_MAX, due_time};
 use crate::idle::TopicIds;
 use crate::sorted::disk::ReadAheadBuffer;
 use crate::sorted::writer::{BufferedFileAppender, WRITE_BYTES};
-use crate::sorted::{ShardFileAccess, SortedTable, TableIndexRow, TableJobReport};
+use crate::sorted::{ShardFileSystem, SortedTable, TableIndexRow, TableJobReport};
 use crate::stored::rows::whole_piece;
 use crate::wal::WalError;
 use crate::{Position, TopicId};
@@ -79,7 +79,7 @@ pub(in crate::sorted) struct DelayIndexWriter<'a, D> {
     pub(in crate::sorted) gives_up: bool,
 }
 
-impl<'a, D: ShardFileAccess> DelayIndexWriter<'a, D> {
+impl<'a, D: ShardFileSystem> DelayIndexWriter<'a, D> {
     /// Starts a delayed-entry index at the end of a sorted table's index `file`. The caller must
     /// add all delayed entries of `topics`.
     pub(in crate::sorted) fn new(

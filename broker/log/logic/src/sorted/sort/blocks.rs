@@ -3,13 +3,15 @@
 
 use bytes::Bytes;
 
-use super::{BlockFilePosition, ExtentToSort, LogSortJob, SegmentBlockMap, SortBuffer, segment_of};
-use crate::EntryExtent;
+use super::{
+    BlockFilePosition, LogSortJob, SegmentBlockMap, SortBuffer, UnsortedEntryRange, segment_of,
+};
+use crate::BlockEntryRange;
 use crate::block::{BlockHeader, FRAME_LEN, HEADER_LEN, PAGE, u32_at};
 use crate::record::{entry_data, entry_head};
 use crate::sorted::disk::ReadAheadBuffer;
 use crate::sorted::writer::publish_time;
-use crate::sorted::{LONG_BYTES, ShardFileAccess, ShardFileId, TableIndexRow, entries_of};
+use crate::sorted::{LONG_BYTES, ShardFileId, ShardFileSystem, TableIndexRow, entries_of};
 use crate::stored::{RunningShardSegment, SegmentScanItem};
 use crate::wal::WalError;
 
@@ -40,7 +42,7 @@ pub(super) struct SortBlockReader<'a, D> {
     gives_up: bool,
 }
 
-impl<'a, D: ShardFileAccess> SortBlockReader<'a, D> {
+impl<'a, D: ShardFileSystem> SortBlockReader<'a, D> {
     pub(super) fn new(disk: &'a D, segments: &'a [SegmentBlockMap], job: &'a LogSortJob) -> Self {
         Self {
             disk,
@@ -184,7 +186,7 @@ impl<'a, D: ShardFileAccess> SortBlockReader<'a, D> {
     /// and ordered by topic and position. Damaged entries are skipped.
     pub(super) async fn gather(
         &mut self,
-        group: &[(u32, &ExtentToSort)],
+        group: &[(u32, &UnsortedEntryRange)],
         gathered: &mut SortBuffer,
     ) -> Result<(), WalError> {
         let seq = group.first().map_or(0, |(_, planned)| planned.extent.seq);
@@ -242,13 +244,13 @@ impl<'a, D: ShardFileAccess> SortBlockReader<'a, D> {
     /// read anyway, so that they are copied.
     async fn in_place(
         &mut self,
-        planned: &ExtentToSort,
+        planned: &UnsortedEntryRange,
         (file, block): (ShardFileId, u64),
         header: &BlockHeader,
         is_dense: bool,
         gathered: &mut SortBuffer,
     ) -> Result<Option<TableIndexRow>, WalError> {
-        let EntryExtent { offset, bytes, .. } = planned.extent;
+        let BlockEntryRange { offset, bytes, .. } = planned.extent;
         let rest = (HEADER_LEN as u32 + header.payload_len).saturating_sub(offset);
         if !is_dense && (bytes < LONG_BYTES || (planned.count > 1 && bytes < rest / 2)) {
             return Ok(None);

@@ -12,7 +12,7 @@ use vela_log::{Feature, LogRecord};
 
 use super::SortMergeScheduler;
 use super::decisions::begin;
-use crate::commit::{CommitLog, IndexSurvey};
+use crate::commit::{CommitLog, MemoryIndexScanState};
 use crate::context::EngineContext;
 use crate::settings::Settings;
 use crate::time::Now;
@@ -85,7 +85,7 @@ impl SortMergeScheduler {
     /// topics have unsorted entries, and drops catalog files that hold no topic's current state.
     pub(super) fn tend_catalogs(
         &mut self,
-        survey: &IndexSurvey,
+        survey: &MemoryIndexScanState,
         commits: &mut CommitLog,
         settings: &Settings,
     ) {

@@ -6,16 +6,16 @@ use rustc_hash::FxHashMap;
 use vela_limiter::Kind;
 use vela_log::block::PAGE;
 use vela_log::idle::TopicIds;
-use vela_log::sorted::policy::{self, DENSE_PERCENT, MergeChoice, SpaceReclaimParams};
+use vela_log::sorted::policy::{self, DENSE_PERCENT, SpaceReclaimParams, TableMergePlan};
 use vela_log::sorted::{
-    BackgroundWork, FirstRetainedEntries, LiveBytesCountJob, LogSortJob, ShardFileId, TableJob,
-    TableMergeJob,
+    BackgroundIoTask, FirstRetainedPositionMap, LiveBytesCountJob, LogSortJob, ShardFileId,
+    TableJob, TableMergeJob,
 };
 use vela_log::wal::{DiskSpaceState, OffloadCandidates, WalSegment};
 
-use super::{BackgroundJobSlot, ERRORS_MAX, SortMergeScheduler, claimed, is_pressed};
+use super::{BackgroundJobState, ERRORS_MAX, SortMergeScheduler, claimed, is_pressed};
 use crate::commit::retired::overlaps;
-use crate::commit::survey::{ExtentTotals, IndexSurvey, SortPlan};
+use crate::commit::survey::{MemoryIndexScanState, MemoryIndexStats, SortPlan};
 use crate::commit::{AfterCommitAction, CommitLog};
 use crate::context::EngineContext;
 use crate::time::Now;
@@ -25,7 +25,7 @@ use crate::time::Now;
 const SCARCE_PERCENT: u64 = 5;
 /// Old entries that are still needed are sorted into an on-disk table once they reach this number
 /// of bytes, or of extents (a topic's consecutive entries in one log block).
-const WORTH_SORTING: ExtentTotals = ExtentTotals {
+const WORTH_SORTING: MemoryIndexStats = MemoryIndexStats {
     extents: 64,
     bytes: 1 << 20,
 };
@@ -43,7 +43,7 @@ const HEADROOM_DIVISOR: u64 = 16;
 /// Minimum size of a background sort job's entry buffer, in bytes, even when memory is short.
 const GATHER_MIN: u64 = 64 << 10;
 
-fn is_worth_sorting(amount: ExtentTotals) -> bool {
+fn is_worth_sorting(amount: MemoryIndexStats) -> bool {
     amount.extents >= WORTH_SORTING.extents || amount.bytes >= WORTH_SORTING.bytes
 }
 
@@ -77,14 +77,14 @@ fn gather_bytes(commits: &CommitLog, cx: &EngineContext) -> usize {
 }
 
 pub(super) fn begin(
-    slot: &mut BackgroundJobSlot,
+    slot: &mut BackgroundJobState,
     job: TableJob,
     frees_room: bool,
     commits: &CommitLog,
     cx: &mut EngineContext,
 ) {
     (slot.is_running, slot.limits.frees_room) = (true, frees_room);
-    let work = BackgroundWork::Job(job, slot.limits.clone());
+    let work = BackgroundIoTask::Job(job, slot.limits.clone());
     cx.effects.work.push((commits.number, work));
 }
 
@@ -173,7 +173,7 @@ impl SortMergeScheduler {
     /// tables the offload policies select.
     fn report_offloadable(
         &self,
-        survey: &IndexSurvey,
+        survey: &MemoryIndexScanState,
         commits: &mut CommitLog,
         cx: &mut EngineContext,
     ) {
@@ -196,7 +196,7 @@ impl SortMergeScheduler {
     /// deletion or offloading waits only for a checkpoint.
     fn drop_segments(
         &mut self,
-        survey: &IndexSurvey,
+        survey: &MemoryIndexScanState,
         in_tables: &FxHashMap<u64, u64>,
         commits: &mut CommitLog,
         cx: &mut EngineContext,
@@ -235,7 +235,7 @@ impl SortMergeScheduler {
     /// to sort.
     fn set_goal(
         &mut self,
-        survey: &IndexSurvey,
+        survey: &MemoryIndexScanState,
         in_tables: &FxHashMap<u64, u64>,
         commits: &CommitLog,
     ) -> bool {
@@ -283,7 +283,7 @@ impl SortMergeScheduler {
     /// Extends the part of the log that is to be sorted into tables to the blocks that offloading
     /// waits for. On a full disk there is no space for copies, so the entries stay in their log
     /// segments.
-    fn raise_goal(&mut self, survey: &IndexSurvey, commits: &CommitLog) {
+    fn raise_goal(&mut self, survey: &MemoryIndexScanState, commits: &CommitLog) {
         let hurried = commits.offload.hurried;
         if !commits.is_disk_space_low() {
             self.goal = (self.goal.0.max(hurried), true);
@@ -355,8 +355,8 @@ impl SortMergeScheduler {
     /// deleted since the last recount. Otherwise starts the table merge that is due.
     fn begin_merge(
         &mut self,
-        survey: &IndexSurvey,
-        floors: FirstRetainedEntries,
+        survey: &MemoryIndexScanState,
+        floors: FirstRetainedPositionMap,
         commits: &mut CommitLog,
         cx: &mut EngineContext,
     ) {
@@ -396,7 +396,7 @@ impl SortMergeScheduler {
         let lacking = commits
             .next_to_schedule(&floors, is_stuck)
             .filter(|_| !is_short);
-        let lacking = lacking.map(|table| (MergeChoice::index_of(&table), false));
+        let lacking = lacking.map(|table| (TableMergePlan::index_of(&table), false));
         let Some((choice, frees_room)) = self.choose(survey, seeks_waste, commits).or(lacking)
         else {
             return;
@@ -425,10 +425,10 @@ impl SortMergeScheduler {
     /// flag is set if the merge's purpose is to free disk space.
     fn choose(
         &self,
-        survey: &IndexSurvey,
+        survey: &MemoryIndexScanState,
         seeks_waste: bool,
         commits: &CommitLog,
-    ) -> Option<(MergeChoice, bool)> {
+    ) -> Option<(TableMergePlan, bool)> {
         let (tables, is_short) = (commits.log.tables().all(), commits.is_disk_space_low());
         let is_stuck = |file: ShardFileId| self.stuck.contains_key(&file);
         let segment_bytes = commits.log.segment_bytes();

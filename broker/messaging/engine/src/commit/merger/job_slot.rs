@@ -10,7 +10,7 @@ use crate::time::Now;
 /// The state of one background job. A shard has one slot for jobs that sort the log into tables, and one for all other
 /// jobs.
 #[derive(Debug, Default)]
-pub(super) struct BackgroundJobSlot {
+pub(super) struct BackgroundJobState {
     pub(super) limits: TableJobLimits,
     pub(super) is_running: bool,
     /// The result of a finished job, kept until the running scan of the in-memory entry index (survey) ends.
@@ -23,7 +23,7 @@ pub(super) struct BackgroundJobSlot {
     pub(super) errors: u32,
 }
 
-impl BackgroundJobSlot {
+impl BackgroundJobState {
     pub(super) fn is_free(&self) -> bool {
         !self.is_running && self.retry_at.is_none()
     }

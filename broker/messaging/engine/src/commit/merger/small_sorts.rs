@@ -14,11 +14,11 @@ const AGE_MS_MIN: u64 = 30_000;
 
 /// The deadline until which a small background sort job is postponed to save object store requests.
 #[derive(Debug, Default)]
-pub(super) struct SmallSortDelay {
+pub(super) struct SmallSortDeadline {
     due_ms: Option<u64>,
 }
 
-impl SmallSortDelay {
+impl SmallSortDeadline {
     /// Updates the deadline of the postponed sort job, given the bytes of old entries that a scan
     /// of the in-memory entry index found worth sorting into a table.
     pub(super) fn note(

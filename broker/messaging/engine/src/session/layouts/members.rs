@@ -10,7 +10,7 @@ use super::super::{RequestError, Session, lookup};
 use super::{admit, answer_member};
 use crate::context::EngineContext;
 use crate::layout::{
-    ConsumerGroupMember, ConsumerGroupName, OrdinaryTopicLayout, means_scalable, ordinary,
+    ConsumerGroupMember, ConsumerGroupName, NonScalableTopicLayout, means_scalable, ordinary,
 };
 use crate::message::CoreMessage;
 
@@ -48,13 +48,13 @@ fn check_member(
     join: proto::CommandScalableTopicSubscribe,
 ) -> Result<(ConsumerGroupMember, Charge), RequestError> {
     let topic = ordinary(&join.topic)?;
-    OrdinaryTopicLayout::check(&topic)?;
+    NonScalableTopicLayout::check(&topic)?;
     lookup::check_namespace(cx, &topic)?;
     check_name("Subscription", Some(&join.subscription))?;
     check_name("Consumer", Some(&join.consumer_name))?;
     let names = join.topic.len() + join.subscription.len() + join.consumer_name.len();
     let charge = admit(session, cx, 2 * names as u64)?;
-    OrdinaryTopicLayout::new(topic.clone(), cx.metadata.partitions(topic.base()))
+    NonScalableTopicLayout::new(topic.clone(), cx.metadata.partitions(topic.base()))
         .fits(cx.settings.max_message_size)?;
     let member = ConsumerGroupMember {
         group: ConsumerGroupName {

@@ -13,7 +13,7 @@ use vela_log::{CursorId, Feature, Position, TopicState};
 use super::super::Subscription;
 use super::DelayedDeliveryRule;
 use super::queue::DelayedQueue;
-use super::stretches::DelayedLogRange;
+use super::stretches::DelayedEntryRange;
 use crate::commit::CommitLog;
 
 /// Maximum number of unacknowledged entries listed in a bookmark (the resume point for delayed
@@ -29,13 +29,13 @@ const RENEW_ENTRIES: usize = 16_384;
 /// A resume point for delayed delivery. Every unacknowledged entry up to `read` is either listed in
 /// `open`, or is delayed with a (delivery time, position) key of `from` or later.
 #[derive(Eq, PartialEq, Debug)]
-pub(super) struct DelayedBookmark {
+pub(super) struct DelayedDeliveryCheckpoint {
     read: Position,
     from: DeliveryTimeKey,
     open: Box<[Position]>,
 }
 
-impl DelayedBookmark {
+impl DelayedDeliveryCheckpoint {
     /// Builds a resume point for delayed delivery from the subscription's current state. Returns
     /// `None` while an entry whose delivery time was lost to damage is due.
     fn of(sub: &Subscription, queue: &DelayedQueue, state: &TopicState) -> Option<Self> {
@@ -63,7 +63,7 @@ impl DelayedBookmark {
         open.dedup();
         let read = open.get(OPEN_MAX).map_or(sub.read, |at| at.before());
         open.truncate(OPEN_MAX);
-        Some(DelayedBookmark {
+        Some(DelayedDeliveryCheckpoint {
             read,
             from,
             open: open.into(),
@@ -88,7 +88,7 @@ impl DelayedBookmark {
         let at_ms = value.try_get_u64_le().ok()?;
         let mut number = || value.try_get_i64_le().ok();
         let mut positions = std::iter::from_fn(|| Some(Position::new(number()?, number()?)));
-        Some(DelayedBookmark {
+        Some(DelayedDeliveryCheckpoint {
             from: (at_ms, positions.next()?),
             read: positions.next()?,
             open: positions.collect(),
@@ -99,13 +99,13 @@ impl DelayedBookmark {
 /// Counts the entries delayed or dispatched since the bookmark (the resume point for delayed
 /// delivery) was last updated. After a crash, about that many entries are read again.
 #[derive(Default)]
-pub(super) struct BookmarkRenewal {
+pub(super) struct DelayedCheckpointTracker {
     entries: usize,
     /// The time of the bookmark's last update, in monotonic milliseconds.
     at_ms: u64,
 }
 
-impl BookmarkRenewal {
+impl DelayedCheckpointTracker {
     /// Counts an entry that was delayed or dispatched.
     pub(super) fn note(&mut self) {
         self.entries += 1;
@@ -132,7 +132,7 @@ pub(crate) fn load(sub: &mut Subscription, state: &TopicState) {
     let cursor = sub.cursor.filter(|_| !state.properties.is_empty());
     let value = cursor.and_then(|cursor| state.properties.get(&property(cursor)));
     sub.delayed.bookmark = value
-        .and_then(|it| DelayedBookmark::decode(it))
+        .and_then(|it| DelayedDeliveryCheckpoint::decode(it))
         .map(Box::new);
 }
 
@@ -144,8 +144,8 @@ pub(crate) fn renew(sub: &mut Subscription, commits: &mut CommitLog, state: &mut
     };
     let old = sub.delayed.bookmark.as_deref();
     let is_better =
-        |new: &DelayedBookmark| old.is_none_or(|old| old.read <= new.read && old != new);
-    let Some(new) = DelayedBookmark::of(sub, queue, state).filter(is_better) else {
+        |new: &DelayedDeliveryCheckpoint| old.is_none_or(|old| old.read <= new.read && old != new);
+    let Some(new) = DelayedDeliveryCheckpoint::of(sub, queue, state).filter(is_better) else {
         return;
     };
     // A broker that supports only older storage formats would not delete the bookmark's topic
@@ -186,6 +186,6 @@ pub(crate) fn resume(sub: &mut Subscription, state: &TopicState) {
         sub.read = last;
         sub.replay.extend(open);
         let queue = &mut sub.delayed.active.get_or_insert_default().queue;
-        queue.far.insert(DelayedLogRange { first, last, from });
+        queue.far.insert(DelayedEntryRange { first, last, from });
     }
 }

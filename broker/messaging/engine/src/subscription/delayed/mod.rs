@@ -19,11 +19,11 @@ use bytes::Bytes;
 use vela_log::Position;
 use vela_log::sorted::DeliveryTimeKey;
 
-use self::bookmark::DelayedBookmark;
+use self::bookmark::DelayedDeliveryCheckpoint;
 use self::queue::DelayedQueue;
 pub(super) use self::reading::{end_pass, read_ahead, read_on};
 pub(crate) use self::timing::{is_short, limit};
-use super::leftovers::DeferredDrops;
+use super::leftovers::DeferredDropQueue;
 
 /// The policy for delayed delivery.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
@@ -71,10 +71,10 @@ impl DelayedDeliveryRule {
 
 /// The state of a subscription that currently has delayed entries.
 #[derive(Default)]
-struct ActiveDelayedState {
+struct DelayedDeliveryState {
     queue: DelayedQueue,
-    reader: reading::RefillState,
-    renewal: bookmark::BookmarkRenewal,
+    reader: reading::DelayedQueueRefillState,
+    renewal: bookmark::DelayedCheckpointTracker,
     /// Whether new entries must wait because some overdue delayed entries are not yet loaded or
     /// marked as due. New entries with the same message keys must not overtake the overdue ones.
     holds_new: bool,
@@ -83,8 +83,8 @@ struct ActiveDelayedState {
 /// The delayed entries of one subscription. All times are milliseconds since the Unix epoch.
 #[derive(Default)]
 pub(crate) struct DelayedTracker {
-    active: Option<Box<ActiveDelayedState>>,
-    bookmark: Option<Box<DelayedBookmark>>,
+    active: Option<Box<DelayedDeliveryState>>,
+    bookmark: Option<Box<DelayedDeliveryCheckpoint>>,
     /// When the subscription's timer fires, in monotonic milliseconds.
     timer: Option<u64>,
 }
@@ -158,7 +158,7 @@ impl DelayedTracker {
     /// ranges (stretches) that track the other delayed entries.
     pub(crate) fn memory(&self) -> usize {
         self.queue()
-            .map_or(0, |it| size_of::<ActiveDelayedState>() + it.memory())
+            .map_or(0, |it| size_of::<DelayedDeliveryState>() + it.memory())
     }
 
     /// Returns the approximate memory of the delayed delivery state in bytes, including its resume
@@ -220,7 +220,7 @@ impl DelayedTracker {
 
     /// Clears the delayed delivery state, except for the resume point (bookmark) and the timer,
     /// which then fires without effect.
-    pub(super) fn clear(&mut self, leftovers: &mut DeferredDrops) {
+    pub(super) fn clear(&mut self, leftovers: &mut DeferredDropQueue) {
         if let Some(active) = self.active.take() {
             active.queue.discard(leftovers);
         }

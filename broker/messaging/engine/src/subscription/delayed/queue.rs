@@ -11,9 +11,9 @@ use vela_log::sorted::DeliveryTimeKey;
 
 use super::DelayedDeliveryRule;
 use super::kept::{DelayedEntry, DelayedEntryMap, DelayedMapCapacity, ENTRY_BYTES};
-use super::sent::RecentlySentDelayed;
-use super::stretches::DelayedLogRanges;
-use crate::subscription::leftovers::DeferredDrops;
+use super::sent::SentDelayedEntryCache;
+use super::stretches::DelayedEntryRangeSet;
+use crate::subscription::leftovers::DeferredDropQueue;
 
 /// How long before its earliest delivery time a log range of delayed entries (stretch) is read, in
 /// milliseconds.
@@ -52,7 +52,7 @@ fn room(rule: &DelayedDeliveryRule, bytes_each: usize) -> DelayedMapCapacity {
 #[derive(Default)]
 pub(super) struct DelayedQueue {
     /// The log ranges that contain the delayed entries that are not in memory.
-    pub(super) far: DelayedLogRanges,
+    pub(super) far: DelayedEntryRangeSet,
     soon: DelayedEntryMap<DeliveryTimeKey>,
     /// No further log range of delayed entries is read until the entry with this key is due,
     /// because enough entries follow it in `soon`.
@@ -61,7 +61,7 @@ pub(super) struct DelayedQueue {
     /// Whether `due` was full and accepts no entries until it is empty. Otherwise newly due entries
     /// at earlier positions would starve its last entries.
     is_draining: bool,
-    pub(super) sent: RecentlySentDelayed,
+    pub(super) sent: SentDelayedEntryCache,
 }
 
 impl DelayedQueue {
@@ -315,7 +315,7 @@ impl DelayedQueue {
     }
 
     /// Hands the entries to `leftovers`, which frees them over several event loop iterations.
-    pub(super) fn discard(self, leftovers: &mut DeferredDrops) {
+    pub(super) fn discard(self, leftovers: &mut DeferredDropQueue) {
         leftovers.take(&mut self.soon.into_entries());
         leftovers.take(&mut self.due.into_entries());
         leftovers.take(&mut self.sent.into_entries());

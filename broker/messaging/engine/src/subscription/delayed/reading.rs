@@ -1,14 +1,14 @@
 //! Refills the delayed queue from the log range (stretch) with its earliest entries, using the
 //! delivery-time indexes (schedules) of the sorted tables or else a scan of the log.
 
-use vela_log::sorted::{DelayIndexLookup, DelayedEntryRows};
-use vela_log::{LogEntryRead, Position, SequentialReadHint, TopicState};
+use vela_log::sorted::{DelayIndexLookupResult, DelayedEntryRows};
+use vela_log::{LogEntryReadResult, Position, SequentialReadHint, TopicState};
 
 use super::super::content::delivery_time;
 use super::super::{Subscription, TopicLogView};
 use super::queue::DelayedQueue;
-use super::stretches::DelayedLogRange;
-use super::{ActiveDelayedState, DelayedDeliveryRule, bookmark};
+use super::stretches::DelayedEntryRange;
+use super::{DelayedDeliveryRule, DelayedDeliveryState, bookmark};
 use crate::keys::TopicKey;
 use crate::time::Now;
 
@@ -22,7 +22,7 @@ const REQUEST_MS: u64 = 1000;
 
 /// The state for refilling the delayed queue from the log. Times are monotonic milliseconds.
 #[derive(Default)]
-pub(super) struct RefillState {
+pub(super) struct DelayedQueueRefillState {
     hint: SequentialReadHint,
     /// Whether the last dispatch pass started a read that is still pending.
     is_waiting: bool,
@@ -33,7 +33,7 @@ pub(super) struct RefillState {
     request_at: u64,
 }
 
-impl ActiveDelayedState {
+impl DelayedDeliveryState {
     /// Returns when the next dispatch pass has work to do, in milliseconds since the Unix epoch.
     pub(super) fn next_work(&self, rule: &DelayedDeliveryRule) -> Option<u64> {
         self.queue.next_work(rule, self.reader.is_waiting)
@@ -58,7 +58,7 @@ pub(crate) fn read_on(
     let Some(mut active) = sub.delayed.active.take() else {
         return 0;
     };
-    let ActiveDelayedState { queue, reader, .. } = &mut *active;
+    let DelayedDeliveryState { queue, reader, .. } = &mut *active;
     queue
         .sent
         .forget_acked(|at| sub.acks(log.state).is_acked(at));
@@ -69,7 +69,7 @@ pub(crate) fn read_on(
     }
     let (refills, due) = (queue.wants_refill(rule, now.wall_ms), queue.due().len());
     if refills {
-        DelayedRefill {
+        DelayedQueueRefillTask {
             log,
             sub,
             queue,
@@ -147,16 +147,16 @@ pub(crate) fn read_ahead(log: &mut TopicLogView<'_>, sub: &Subscription) {
 }
 
 /// One event loop iteration's work on the earliest log range of delayed entries.
-struct DelayedRefill<'a, 'l> {
+struct DelayedQueueRefillTask<'a, 'l> {
     log: &'a mut TopicLogView<'l>,
     sub: &'a mut Subscription,
     queue: &'a mut DelayedQueue,
-    reader: &'a mut RefillState,
+    reader: &'a mut DelayedQueueRefillState,
     rule: &'a DelayedDeliveryRule,
     now: Now,
 }
 
-impl DelayedRefill<'_, '_> {
+impl DelayedQueueRefillTask<'_, '_> {
     fn step(&mut self) {
         let (state, log) = (&*self.log.state, &mut self.log.commits.log);
         let through = log.indexed_through(&state.ledgers, state.id);
@@ -171,18 +171,18 @@ impl DelayedRefill<'_, '_> {
         }
         // The delayed entries may have expired since their rows of the delivery-time index were
         // requested.
-        let Some(DelayedLogRange { first, last, from }) = far.scheduled() else {
+        let Some(DelayedEntryRange { first, last, from }) = far.scheduled() else {
             return;
         };
         if Some(last) > through {
             return far.unschedule();
         }
         match log.due_rows(&state.ledgers, state.id, from, first, last) {
-            DelayIndexLookup::Ready(rows) => self.take_rows(rows),
-            DelayIndexLookup::Miss => {
+            DelayIndexLookupResult::Ready(rows) => self.take_rows(rows),
+            DelayIndexLookupResult::Miss => {
                 (self.reader.is_waiting, self.reader.wants_rows) = (true, true)
             }
-            DelayIndexLookup::Unindexed => {
+            DelayIndexLookupResult::Unindexed => {
                 self.reader.retry_at = self.now.ms + RETRY_MS;
                 far.unschedule();
             }
@@ -203,7 +203,7 @@ impl DelayedRefill<'_, '_> {
 
     /// Scans the start of a log range (stretch). Entries that do not fit in memory form new ranges,
     /// keyed by their actual delivery times.
-    fn scan(&mut self, stretch: DelayedLogRange) {
+    fn scan(&mut self, stretch: DelayedEntryRange) {
         let state = &*self.log.state;
         let following = |sub: &Subscription, after: Position| {
             let next = sub.acks(state).next_unacked(&state.ledgers, after);
@@ -219,10 +219,10 @@ impl DelayedRefill<'_, '_> {
                     .log
                     .read_skipping_lost(state, at, &mut self.reader.hint)
                 {
-                    LogEntryRead::Entry(data) => found.push((at, data)),
-                    LogEntryRead::Gone => {}
-                    unread @ (LogEntryRead::Miss | LogEntryRead::Corrupt) => {
-                        if unread == LogEntryRead::Corrupt {
+                    LogEntryReadResult::Entry(data) => found.push((at, data)),
+                    LogEntryReadResult::Gone => {}
+                    unread @ (LogEntryReadResult::Miss | LogEntryReadResult::Corrupt) => {
+                        if unread == LogEntryReadResult::Corrupt {
                             self.sub.stop_at(state, at);
                         }
                         self.reader.is_waiting = true;
@@ -235,7 +235,9 @@ impl DelayedRefill<'_, '_> {
         // Reinsert the unscanned remainder of the log range first, so that no new range overlaps
         // it.
         if let Some(first) = next {
-            self.queue.far.insert(DelayedLogRange { first, ..stretch });
+            self.queue
+                .far
+                .insert(DelayedEntryRange { first, ..stretch });
         }
         for (at, data) in found {
             match delivery_time(&data) {

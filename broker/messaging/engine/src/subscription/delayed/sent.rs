@@ -9,7 +9,7 @@ use vela_log::sorted::DeliveryTimeKey;
 use super::kept::{DelayedEntry, DelayedEntryMap, DelayedMapCapacity, ENTRY_BYTES};
 
 #[derive(Default)]
-pub(super) struct RecentlySentDelayed {
+pub(super) struct SentDelayedEntryCache {
     entries: DelayedEntryMap<Position>,
     /// The entries' (delivery time, position) keys in dispatch order, oldest first.
     order: VecDeque<DeliveryTimeKey>,
@@ -17,7 +17,7 @@ pub(super) struct RecentlySentDelayed {
     bare: usize,
 }
 
-impl RecentlySentDelayed {
+impl SentDelayedEntryCache {
     pub(super) fn entries(&self) -> &DelayedEntryMap<Position> {
         &self.entries
     }

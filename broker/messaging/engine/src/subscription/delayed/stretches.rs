@@ -14,15 +14,15 @@ const DISORDER_MS: u64 = 1000;
 
 /// The delayed entries in `first..=last` whose (delivery time, position) keys are `from` or later.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(super) struct DelayedLogRange {
+pub(super) struct DelayedEntryRange {
     pub(super) first: Position,
     pub(super) last: Position,
     pub(super) from: DeliveryTimeKey,
 }
 
-impl DelayedLogRange {
-    fn join(self, other: DelayedLogRange) -> DelayedLogRange {
-        DelayedLogRange {
+impl DelayedEntryRange {
+    fn join(self, other: DelayedEntryRange) -> DelayedEntryRange {
+        DelayedEntryRange {
             first: self.first.min(other.first),
             last: self.last.max(other.last),
             from: self.from.min(other.from),
@@ -31,12 +31,12 @@ impl DelayedLogRange {
 }
 
 #[derive(Default)]
-pub(super) struct DelayedLogRanges {
+pub(super) struct DelayedEntryRangeSet {
     /// The log range whose delayed entries are found through the delivery-time indexes (schedules)
     /// of the sorted tables. It may overlap the scanned ranges.
-    scheduled: Option<DelayedLogRange>,
+    scheduled: Option<DelayedEntryRange>,
     /// The log ranges that must be scanned for delayed entries, sorted and non-overlapping.
-    scanned: Vec<DelayedLogRange>,
+    scanned: Vec<DelayedEntryRange>,
     earliest: Option<DeliveryTimeKey>,
     /// The number of times the maximum length of a log range, initially [`SPAN`], has been doubled.
     doublings: u32,
@@ -46,7 +46,7 @@ pub(super) struct DelayedLogRanges {
     pub(super) disorder: usize,
 }
 
-impl DelayedLogRanges {
+impl DelayedEntryRangeSet {
     /// Returns a lower bound on the (delivery time, position) keys of the delayed entries in all
     /// log ranges, or `None` if there is no range.
     pub(super) fn earliest(&self) -> Option<DeliveryTimeKey> {
@@ -54,7 +54,7 @@ impl DelayedLogRanges {
     }
 
     pub(super) fn memory(&self) -> usize {
-        self.scanned.capacity() * size_of::<DelayedLogRange>()
+        self.scanned.capacity() * size_of::<DelayedEntryRange>()
     }
 
     fn changed(&mut self) {
@@ -66,13 +66,13 @@ impl DelayedLogRanges {
         let (at_ms, position) = from;
         let previous_ms = std::mem::replace(&mut self.previous_ms, at_ms);
         self.disorder += usize::from(at_ms.saturating_add(DISORDER_MS) < previous_ms);
-        let new = DelayedLogRange {
+        let new = DelayedEntryRange {
             first: position,
             last: position,
             from,
         };
         let after = self.scanned.partition_point(|it| it.first <= position);
-        let is_close = |it: &&mut DelayedLogRange| {
+        let is_close = |it: &&mut DelayedEntryRange| {
             position <= it.last
                 || (it.first.ledger == position.ledger
                     && position.entry - it.first.entry < SPAN << self.doublings)
@@ -91,20 +91,20 @@ impl DelayedLogRanges {
                 // range backwards so that they do not each create a range.
                 let start = Position::new(position.ledger, position.entry / SPAN * SPAN);
                 let first = free.map_or(start, |free| start.max(free));
-                self.insert(DelayedLogRange { first, ..new });
+                self.insert(DelayedEntryRange { first, ..new });
             }
         }
     }
 
     /// Adds a log range that must be scanned for delayed entries, merging it with overlapping
     /// ranges.
-    pub(super) fn insert(&mut self, new: DelayedLogRange) {
+    pub(super) fn insert(&mut self, new: DelayedEntryRange) {
         let start = self.scanned.partition_point(|it| it.last < new.first);
         let end = self.scanned.partition_point(|it| it.first <= new.last);
         let joined = self
             .scanned
             .drain(start..end)
-            .fold(new, DelayedLogRange::join);
+            .fold(new, DelayedEntryRange::join);
         self.scanned.insert(start, joined);
         self.earliest = Some(self.earliest.map_or(new.from, |it| it.min(new.from)));
         if self.scanned.len() > MAX {
@@ -133,7 +133,7 @@ impl DelayedLogRanges {
         self.scanned.retain_mut(|stretch| {
             if stretch.first <= through {
                 let last = stretch.last.min(through);
-                let part = DelayedLogRange { last, ..*stretch };
+                let part = DelayedEntryRange { last, ..*stretch };
                 self.scheduled = Some(self.scheduled.map_or(part, |it| it.join(part)));
                 stretch.first = Position::new(last.ledger, last.entry + 1);
             }
@@ -144,7 +144,7 @@ impl DelayedLogRanges {
         }
     }
 
-    pub(super) fn scheduled(&self) -> Option<DelayedLogRange> {
+    pub(super) fn scheduled(&self) -> Option<DelayedEntryRange> {
         self.scheduled
     }
 
@@ -154,7 +154,7 @@ impl DelayedLogRanges {
         self.scheduled = self
             .scheduled
             .zip(next)
-            .map(|(it, from)| DelayedLogRange { from, ..it });
+            .map(|(it, from)| DelayedEntryRange { from, ..it });
         self.changed();
     }
 
@@ -167,7 +167,7 @@ impl DelayedLogRanges {
 
     /// Removes and returns the log range with the earliest delivery time, if it is one that must be
     /// scanned.
-    pub(super) fn take_scanned(&mut self) -> Option<DelayedLogRange> {
+    pub(super) fn take_scanned(&mut self) -> Option<DelayedEntryRange> {
         let at = self
             .scanned
             .iter()

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::queue::DISTANT_MAX;
-use super::stretches::{DelayedLogRange, DelayedLogRanges, MAX};
+use super::stretches::{DelayedEntryRange, DelayedEntryRangeSet, MAX};
 use super::*;
 
 const RULE: DelayedDeliveryRule = DelayedDeliveryRule {
@@ -20,7 +20,7 @@ fn at(entry: u64) -> Position {
     Position::new(1 + (entry / 50_000) as i64, (entry % 50_000) as i64)
 }
 
-fn covers(stretch: &DelayedLogRange, key: DeliveryTimeKey) -> bool {
+fn covers(stretch: &DelayedEntryRange, key: DeliveryTimeKey) -> bool {
     (stretch.first..=stretch.last).contains(&key.1) && stretch.from <= key
 }
 
@@ -40,7 +40,7 @@ fn memory_has_few_distant_entries_and_a_bounded_size_of_near_ones() {
 
 #[test]
 fn joined_stretches_still_cover_every_entry() {
-    let mut stretches = DelayedLogRanges::default();
+    let mut stretches = DelayedEntryRangeSet::default();
     let keys = (0..5000).map(|n| (1 + n * 31 % 977, at(n * 7919 % 5000 * 13_000)));
     keys.clone().for_each(|key| stretches.add(key));
     let all: Vec<_> = std::iter::from_fn(|| stretches.take_scanned()).collect();

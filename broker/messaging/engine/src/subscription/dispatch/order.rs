@@ -2,11 +2,11 @@
 
 use vela_log::Position;
 
-use super::{DispatchPass, DispatchSource};
+use super::{DispatchContext, DispatchSource};
 use crate::compaction::CompactedView;
 use crate::subscription::selection;
 
-impl DispatchPass<'_, '_> {
+impl DispatchContext<'_, '_> {
     /// Returns the next entry to dispatch: first entries that were waiting for a particular
     /// consumer and can be delivered now; then redelivered entries, due delayed entries and entries
     /// queued by message selectors, in log order; then new entries.

@@ -25,16 +25,16 @@ pub(crate) struct OutgoingEntry {
 
 /// The message id and extra redelivery count of a MESSAGE. They distinguish an excerpt (a batch
 /// filtered by a selector) from other parts of the same entry.
-pub(crate) struct DeliveryLabel {
+pub(crate) struct DeliveredMessageIdentity {
     pub(crate) id: Position,
     /// Added to the redelivery count of the entry.
     pub(crate) retries: u32,
 }
 
-impl DeliveryLabel {
+impl DeliveredMessageIdentity {
     #[inline]
     pub(crate) fn whole(id: Position) -> Self {
-        DeliveryLabel { id, retries: 0 }
+        DeliveredMessageIdentity { id, retries: 0 }
     }
 }
 

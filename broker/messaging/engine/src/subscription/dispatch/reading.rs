@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use vela_log::shard::probable_len;
-use vela_log::{LogEntryRead, Position, given_up};
+use vela_log::{LogEntryReadResult, Position, given_up};
 
-use super::{DispatchPass, DispatchSource, ENTRY_COST};
+use super::{DispatchContext, DispatchSource, ENTRY_COST};
 use crate::compaction::CompactedReadError;
 use crate::subscription::delayed;
 
-impl DispatchPass<'_, '_> {
+impl DispatchContext<'_, '_> {
     /// Reads an entry. `None`: it must be read from disk first, or is damaged. `Some(None)`: it has been trimmed.
     #[inline(always)]
     pub(super) fn read(
@@ -38,13 +38,13 @@ impl DispatchPass<'_, '_> {
             .log
             .read_entry(&state.ledgers, state.id, position, hint)
         {
-            LogEntryRead::Entry(data) => Some(Some(data)),
-            LogEntryRead::Gone => Some(None),
-            LogEntryRead::Miss => self.await_read(position),
-            LogEntryRead::Corrupt if given_up::contains(state, position) => {
+            LogEntryReadResult::Entry(data) => Some(Some(data)),
+            LogEntryReadResult::Gone => Some(None),
+            LogEntryReadResult::Miss => self.await_read(position),
+            LogEntryReadResult::Corrupt if given_up::contains(state, position) => {
                 Some(Some(Bytes::new()))
             }
-            LogEntryRead::Corrupt => self.wait(CompactedReadError::Damaged(position)),
+            LogEntryReadResult::Corrupt => self.wait(CompactedReadError::Damaged(position)),
         }
     }
 

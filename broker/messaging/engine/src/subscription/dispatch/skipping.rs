@@ -3,9 +3,9 @@
 use vela_log::Position;
 
 use super::super::content::DispatchHashKind;
-use super::{DispatchPass, DispatchSource, InspectOutcome};
+use super::{DispatchContext, DispatchSource, EntryInspectionResult};
 
-impl DispatchPass<'_, '_> {
+impl DispatchContext<'_, '_> {
     /// Holds an entry back if its delivery time has not been reached. Returns `true` if the entry was delayed.
     #[inline(never)]
     pub(super) fn delay(
@@ -46,7 +46,7 @@ impl DispatchPass<'_, '_> {
         position: Position,
         source: DispatchSource,
         unreserved: &mut Option<Vec<i64>>,
-    ) -> Option<InspectOutcome> {
+    ) -> Option<EntryInspectionResult> {
         if source == DispatchSource::Compacted {
             return None;
         }
@@ -64,9 +64,9 @@ impl DispatchPass<'_, '_> {
         &mut self,
         position: Position,
         source: DispatchSource,
-    ) -> InspectOutcome {
+    ) -> EntryInspectionResult {
         self.taken(position, source);
-        InspectOutcome::Passed
+        EntryInspectionResult::Passed
     }
 
     pub(super) fn pass_unselected(&mut self, position: Position, source: DispatchSource) {
@@ -83,7 +83,7 @@ impl DispatchPass<'_, '_> {
         &mut self,
         position: Position,
         source: DispatchSource,
-    ) -> InspectOutcome {
+    ) -> EntryInspectionResult {
         self.hidden.push(position);
         self.skip_entry(position, source)
     }

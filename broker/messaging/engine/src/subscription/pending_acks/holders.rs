@@ -6,7 +6,7 @@ use std::collections::btree_map::Entry;
 
 use vela_log::Position;
 
-use super::{PendingAcks, PendingEntry, PendingPageMask, locate, positions_of};
+use super::{PendingAckBitmask, PendingAcks, PendingEntry, locate, positions_of};
 use crate::keys::ConsumerKey;
 
 impl PendingAcks {
@@ -73,7 +73,7 @@ impl PendingAcks {
     /// For each entry `removed` from a page of pending acks, moves one of the other consumers that
     /// hold part of it, if any, into the page.
     #[cold]
-    pub(super) fn refill_page(&mut self, first: Position, removed: PendingPageMask) {
+    pub(super) fn refill_page(&mut self, first: Position, removed: PendingAckBitmask) {
         for at in positions_of(first, removed) {
             if let Entry::Occupied(mut further) = self.further.entry(at)
                 && let Some(held) = further.get_mut().pop()

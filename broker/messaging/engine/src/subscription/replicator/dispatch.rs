@@ -11,14 +11,14 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use vela_codec::entry::Entry;
 use vela_codec::replication::stamp;
-use vela_log::{LogEntryRead, Position, given_up};
+use vela_log::{LogEntryReadResult, Position, given_up};
 
-use super::{NextToReplicate, Replicator};
+use super::{Replicator, ReplicatorReadAheadState};
 use crate::commit::catch_up::{RECENT_BLOCKS, STRIDE};
 use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, TopicKey};
-use crate::message::EntryDelivery;
-use crate::subscription::content::{DispatchHashKind, EntryContent, content};
+use crate::message::DispatchedEntry;
+use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::subscription::dispatch::{DispatchOutcome, TURN_ENTRIES, prepare};
 use crate::subscription::permits::Permits;
 use crate::subscription::{Subscription, TopicLogView};
@@ -28,7 +28,7 @@ use crate::time::Now;
 const SUBSCRIPTION_MARKERS: RangeInclusive<i32> = 10..=13;
 
 /// Whether an entry is replicated to a given cluster, according to its metadata.
-pub(crate) enum ReplicationVerdict {
+pub(crate) enum ReplicationDecision {
     Travels {
         messages: u32,
         published_ms: u64,
@@ -41,28 +41,28 @@ pub(crate) enum ReplicationVerdict {
 
 /// Decides whether an entry is replicated to `cluster`. An entry that came from another cluster is
 /// never forwarded; this rule alone prevents replication loops.
-pub(crate) fn judge(data: &[u8], cluster: &str) -> ReplicationVerdict {
+pub(crate) fn judge(data: &[u8], cluster: &str) -> ReplicationDecision {
     let parsed = Entry::parse(data).ok();
     let Some((metadata, entry)) = parsed.and_then(|it| Some((it.metadata_view()?, it))) else {
-        return ReplicationVerdict::Unreadable;
+        return ReplicationDecision::Unreadable;
     };
     let travels = metadata.replicated_from.is_none()
         && (metadata.marker_type).is_none_or(|kind| SUBSCRIPTION_MARKERS.contains(&kind))
         && entry.is_for_cluster(cluster);
     let count = metadata.num_messages_in_batch.unwrap_or(1).max(1);
     match travels {
-        true => ReplicationVerdict::Travels {
+        true => ReplicationDecision::Travels {
             messages: count.unsigned_abs(),
             published_ms: metadata.publish_time,
             due_ms: metadata.deliver_at_time.unwrap_or(0).max(0).cast_unsigned(),
             is_marker: metadata.marker_type.is_some(),
         },
-        false => ReplicationVerdict::Stays,
+        false => ReplicationDecision::Stays,
     }
 }
 
 /// One dispatch pass of a replicator of a persistent topic.
-pub(crate) struct ReplicatorPass<'a> {
+pub(crate) struct ReplicatorDispatchContext<'a> {
     pub(crate) cx: &'a mut EngineContext,
     pub(crate) log: TopicLogView<'a>,
     pub(crate) sub: &'a mut Subscription,
@@ -74,7 +74,7 @@ pub(crate) struct ReplicatorPass<'a> {
     pub(crate) unreadable: u32,
 }
 
-impl ReplicatorPass<'_> {
+impl ReplicatorDispatchContext<'_> {
     /// Delivers the entries that the replication sender has permits for, and reads ahead to the
     /// next entry to replicate.
     pub(crate) fn run(mut self) -> Option<DispatchOutcome> {
@@ -102,7 +102,7 @@ impl ReplicatorPass<'_> {
         let reader = self.sub.consumers.iter().next().map(|(key, _)| key);
         for done in 1..=TURN_ENTRIES {
             let Some(position) = self.next() else {
-                replicator.ahead = NextToReplicate::Nothing;
+                replicator.ahead = ReplicatorReadAheadState::Nothing;
                 return false;
             };
             if let Some((after, through)) = replicator.target.intact
@@ -114,13 +114,12 @@ impl ReplicatorPass<'_> {
             }
             // Without this check, every publish would reread the same old entry while the target
             // cluster is unavailable.
-            let is_known =
-                matches!(replicator.ahead, NextToReplicate::Entry(at, _) if at == position);
+            let is_known = matches!(replicator.ahead, ReplicatorReadAheadState::Entry(at, _) if at == position);
             if is_known && self.taker(reader).is_none() {
                 return false;
             }
             if !is_known {
-                replicator.ahead = NextToReplicate::Unknown;
+                replicator.ahead = ReplicatorReadAheadState::Unknown;
             }
             if done % STRIDE == 0 && !self.may_catch_up() {
                 return false;
@@ -133,7 +132,7 @@ impl ReplicatorPass<'_> {
                     self.select(position, &data, &replicator.cluster)
             {
                 let Some(reader) = self.taker(reader) else {
-                    replicator.ahead = NextToReplicate::Entry(position, published_ms);
+                    replicator.ahead = ReplicatorReadAheadState::Entry(position, published_ms);
                     return false;
                 };
                 self.follow(replicator);
@@ -184,13 +183,13 @@ impl ReplicatorPass<'_> {
             return Some(None);
         }
         match (commits.log).read_entry(&state.ledgers, state.id, position, &mut self.sub.hint) {
-            LogEntryRead::Entry(data) => return Some(Some(data)),
-            LogEntryRead::Gone => return Some(None),
-            LogEntryRead::Corrupt if given_up::contains(state, position) => {
+            LogEntryReadResult::Entry(data) => return Some(Some(data)),
+            LogEntryReadResult::Gone => return Some(None),
+            LogEntryReadResult::Corrupt if given_up::contains(state, position) => {
                 return Some(Some(Bytes::new()));
             }
-            LogEntryRead::Corrupt => self.sub.stop_at(state, position),
-            LogEntryRead::Miss => {}
+            LogEntryReadResult::Corrupt => self.sub.stop_at(state, position),
+            LogEntryReadResult::Miss => {}
         }
         commits.readers.insert(self.topic);
         None
@@ -200,7 +199,7 @@ impl ReplicatorPass<'_> {
     /// the entry is not to be replicated.
     fn select(&mut self, at: Position, data: &[u8], cluster: &str) -> Option<(u32, u64, bool)> {
         match judge(data, cluster) {
-            ReplicationVerdict::Travels {
+            ReplicationDecision::Travels {
                 published_ms,
                 due_ms,
                 is_marker,
@@ -212,15 +211,15 @@ impl ReplicatorPass<'_> {
             {
                 self.sub.expired.add(1, self.now.ms);
             }
-            ReplicationVerdict::Travels {
+            ReplicationDecision::Travels {
                 messages,
                 published_ms,
                 is_marker,
                 ..
             } => return Some((messages, published_ms, is_marker)),
-            ReplicationVerdict::Stays => {}
-            ReplicationVerdict::Unreadable => {
-                if let EntryContent::Hidden(why) = content(data, DispatchHashKind::Nothing) {
+            ReplicationDecision::Stays => {}
+            ReplicationDecision::Unreadable => {
+                if let EntryContentKind::Hidden(why) = content(data, DispatchHashKind::Nothing) {
                     // Do not warn about an entry that `vela repair` or an admin call has discarded:
                     // both already report it.
                     why.report(self.cx, &self.log.state.name, &self.sub.name, at, true);
@@ -238,7 +237,7 @@ impl ReplicatorPass<'_> {
         self.cx.output.add(pump.outlet, prepare(pump, &mut data));
         let (state, permits) = (&*self.log.state, Permits::of_bytes(&data));
         let ledger = state.ledgers.starting_at(position.ledger).next();
-        let delivery = EntryDelivery {
+        let delivery = DispatchedEntry {
             position,
             partition: self.log.partition,
             redelivery_count: 0,

@@ -23,7 +23,7 @@ const SPANS_MAX: usize = 16;
 const SPAN_MS: u64 = 500;
 
 /// Consecutive entries that were handed to the replication sender and are not confirmed yet.
-struct InFlightSpan {
+struct InFlightEntryRange {
     /// The publish time of the first entry.
     published_ms: u64,
     last: Position,
@@ -31,7 +31,7 @@ struct InFlightSpan {
 
 /// The replicator's knowledge of the entries after its read position.
 #[derive(Copy, Clone, PartialEq, Eq)]
-enum NextToReplicate {
+enum ReplicatorReadAheadState {
     /// There may be further entries, but they have not been read yet.
     Unknown,
     Nothing,
@@ -45,15 +45,15 @@ pub(crate) struct Replicator {
     /// and the replicator is about to be deleted.
     pub(crate) is_listed: bool,
     pub(crate) has_timer: bool,
-    pub(crate) target: target::ReplicationTarget,
+    pub(crate) target: target::ReplicationTargetState,
     /// Whether the replicator was just created and the replication sender has not reported its
     /// status yet.
     is_new: bool,
     /// The last status reported by the replication sender, and the wall-clock time since which it
     /// has been connected or waiting.
     state: Option<(ReplicatorState, u64)>,
-    ahead: NextToReplicate,
-    in_flight: VecDeque<InFlightSpan>,
+    ahead: ReplicatorReadAheadState,
+    in_flight: VecDeque<InFlightEntryRange>,
     messages: EventRateMeter,
     bytes: EventRateMeter,
 }
@@ -65,10 +65,10 @@ impl Replicator {
             cluster: cluster.into(),
             is_listed: false,
             has_timer: false,
-            target: target::ReplicationTarget::default(),
+            target: target::ReplicationTargetState::default(),
             is_new: false,
             state: None,
-            ahead: NextToReplicate::Unknown,
+            ahead: ReplicatorReadAheadState::Unknown,
             in_flight: VecDeque::new(),
             messages: EventRateMeter::default(),
             bytes: EventRateMeter::default(),
@@ -141,14 +141,14 @@ impl Replicator {
     /// immediately. A waiting replicator keeps retrying, or its error status would never clear.
     pub(crate) fn has_work(&self) -> bool {
         self.is_new
-            || matches!(self.ahead, NextToReplicate::Entry(..))
+            || matches!(self.ahead, ReplicatorReadAheadState::Entry(..))
             || matches!(self.state, Some((ReplicatorState::Waiting { .. }, _)))
     }
 
     /// Returns whether the replicator must still read the log to find out if it has entries to
     /// send.
     pub(crate) fn is_searching(&self) -> bool {
-        self.is_listed && self.ahead == NextToReplicate::Unknown
+        self.is_listed && self.ahead == ReplicatorReadAheadState::Unknown
     }
 
     /// Counts messages and bytes handed to the replication sender.
@@ -159,7 +159,7 @@ impl Replicator {
 
     /// Resets the state so that reading restarts at the cursor.
     pub(super) fn rewind(&mut self) {
-        (self.ahead, self.in_flight) = (NextToReplicate::Unknown, VecDeque::new());
+        (self.ahead, self.in_flight) = (ReplicatorReadAheadState::Unknown, VecDeque::new());
     }
 
     fn note_in_flight(&mut self, last: Position, published_ms: u64) {
@@ -170,7 +170,7 @@ impl Replicator {
             }
             _ => self
                 .in_flight
-                .push_back(InFlightSpan { published_ms, last }),
+                .push_back(InFlightEntryRange { published_ms, last }),
         }
     }
 
@@ -178,8 +178,8 @@ impl Replicator {
     pub(super) fn oldest_ms(&self) -> Option<u64> {
         match (self.in_flight.front(), self.ahead) {
             (Some(span), _) => Some(span.published_ms),
-            (None, NextToReplicate::Entry(_, published_ms)) => Some(published_ms),
-            (None, NextToReplicate::Unknown | NextToReplicate::Nothing) => None,
+            (None, ReplicatorReadAheadState::Entry(_, published_ms)) => Some(published_ms),
+            (None, ReplicatorReadAheadState::Unknown | ReplicatorReadAheadState::Nothing) => None,
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::admin::replication::TargetTopicState;
 
 /// A range of entries that the target cluster had confirmed but has since lost.
 #[derive(Copy, Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct ReplicationGap {
+pub(crate) struct RemoteLostEntryRange {
     pub(crate) after: Position,
     pub(crate) through: Position,
     /// The wall-clock time at which the gap was detected.
@@ -18,7 +18,7 @@ pub(crate) struct ReplicationGap {
 /// format.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ReplicationTarget {
+pub(crate) struct ReplicationTargetState {
     /// Whether the target accepts acknowledgments addressed by the entries' origin cluster and
     /// position; `None` until the target has reported that.
     pub(crate) takes_acks: Option<bool>,
@@ -26,7 +26,7 @@ pub(crate) struct ReplicationTarget {
     /// The latest message known to be confirmed by the target, which may have confirmed later ones
     /// too.
     confirmed: Option<Position>,
-    pub(crate) gap: Option<ReplicationGap>,
+    pub(crate) gap: Option<RemoteLostEntryRange>,
     /// The range (exclusive start, inclusive end) that the target has confirmed since it last lost
     /// data. These entries are skipped when the lost entries (`gap`) are resent.
     pub(crate) intact: Option<(Position, Position)>,
@@ -46,7 +46,7 @@ pub(crate) struct ReplicationTarget {
     pub(crate) unstored_since: Option<u64>,
 }
 
-impl ReplicationTarget {
+impl ReplicationTargetState {
     pub(crate) fn reader_begins(&mut self) {
         (self.confirmed_before, self.in_flight) = (self.confirmed, [None; 2]);
     }
@@ -92,7 +92,7 @@ impl ReplicationTarget {
                 (it.after.min(after), it.through.max(through))
             });
             (self.gap, self.confirmed) = (
-                Some(ReplicationGap {
+                Some(RemoteLostEntryRange {
                     after,
                     through,
                     since_ms: wall_ms,

@@ -4,8 +4,8 @@
 use vela_codec::headers::excerpt;
 use vela_log::{Position, TopicState};
 
-use super::excerpts::BatchExcerpt;
-use super::mask::MessageMask;
+use super::excerpts::FilteredBatch;
+use super::mask::BatchIndexBitSet;
 use super::{SelectorState, active, sole};
 use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, FilterKey};
@@ -13,14 +13,14 @@ use crate::subscription::Subscription;
 use crate::subscription::ack::MAX_WORDS;
 use crate::subscription::chunks::ChunkRouter;
 use crate::subscription::consumers::{Consumer, ConsumerSet};
-use crate::subscription::dispatch::{DeliveryLabel, OutgoingEntry};
-use crate::subscription::dispatcher::{DispatchCandidate, DispatchChoice, Dispatcher};
+use crate::subscription::dispatch::{DeliveredMessageIdentity, OutgoingEntry};
+use crate::subscription::dispatcher::{DispatchDecision, Dispatcher, EntryRoutingInfo};
 use crate::subscription::permits::Permits;
 
 /// The consumers and transactions that already hold part of a batch. Always empty except on Shared
 /// subscriptions.
 #[derive(Default)]
-pub(crate) struct BatchClaims {
+pub(crate) struct BatchOwnershipInfo {
     /// The consumers that hold part of the batch. This list and `groups` are sorted.
     holders: Vec<ConsumerKey>,
     /// The selector groups (consumers with the same filter) of `holders`. These groups get no
@@ -29,12 +29,12 @@ pub(crate) struct BatchClaims {
     /// The messages that a consumer or a transaction already holds. Later filtered copies
     /// (excerpts) of the batch omit them, so that acknowledging such a copy cannot acknowledge
     /// them.
-    messages: MessageMask,
+    messages: BatchIndexBitSet,
 }
 
-impl BatchClaims {
+impl BatchOwnershipInfo {
     fn of(sub: &Subscription, state: &TopicState, at: Position, entry: &OutgoingEntry) -> Self {
-        let mut claims = BatchClaims::default();
+        let mut claims = BatchOwnershipInfo::default();
         let (Some(selection), Dispatcher::Shared(_)) = (&sub.selection, &sub.dispatcher) else {
             return claims;
         };
@@ -54,11 +54,13 @@ impl BatchClaims {
         claims.groups.sort_unstable();
         claims.messages.clear(entry.count);
         if let Some(unreserved) = unreserved {
-            claims.messages =
-                MessageMask::left_by(entry.count, sub.acks(state).ack_set(at).unwrap_or_default());
+            claims.messages = BatchIndexBitSet::left_by(
+                entry.count,
+                sub.acks(state).ack_set(at).unwrap_or_default(),
+            );
             claims
                 .messages
-                .remove(&MessageMask::left_by(entry.count, &unreserved));
+                .remove(&BatchIndexBitSet::left_by(entry.count, &unreserved));
         }
         for holder in &claims.holders {
             match selection.excerpts.get(at, *holder) {
@@ -85,10 +87,10 @@ pub(crate) fn choose(
     sub: &mut Subscription,
     cx: &mut EngineContext,
     state: &TopicState,
-    candidate: &DispatchCandidate,
+    candidate: &EntryRoutingInfo,
     chosen: &mut OutgoingEntry,
-) -> Option<DispatchChoice> {
-    let claims = BatchClaims::of(sub, state, candidate.position, chosen);
+) -> Option<DispatchDecision> {
+    let claims = BatchOwnershipInfo::of(sub, state, candidate.position, chosen);
     sub.selection.as_mut()?.choose(
         cx,
         &mut sub.dispatcher,
@@ -108,10 +110,10 @@ impl SelectorState {
         cx: &mut EngineContext,
         dispatcher: &mut Dispatcher,
         consumers: &mut ConsumerSet,
-        candidate: &DispatchCandidate,
+        candidate: &EntryRoutingInfo,
         chosen: &mut OutgoingEntry,
-        claims: BatchClaims,
-    ) -> Option<DispatchChoice> {
+        claims: BatchOwnershipInfo,
+    ) -> Option<DispatchDecision> {
         self.claims = claims;
         self.cut = None;
         let (judge, claims, settings) = (&mut self.judge, &self.claims, &cx.settings);
@@ -136,7 +138,7 @@ impl SelectorState {
                 if claims.is_held() || (judge.groups() > 1 && owner(chunks).is_none()) =>
             {
                 cx.work += consumers.len() / 32;
-                DispatchChoice::Send(consumers.pick_among(selects)?)
+                DispatchDecision::Send(consumers.pick_among(selects)?)
             }
             // Earlier chunks of the message may be queued for lack of a matching selector, and a
             // chunk set aside for its consumer would overtake them.
@@ -147,7 +149,7 @@ impl SelectorState {
             }
             _ => dispatcher.choose(consumers, candidate, settings),
         };
-        if let DispatchChoice::Send(key) = choice
+        if let DispatchDecision::Send(key) = choice
             && chosen.batch
             && let Some(mask) = self.excerpt_for(&consumers[key])
         {
@@ -177,7 +179,7 @@ impl SelectorState {
 
     /// Returns the messages of the last evaluated entry that this consumer gets, or `None` if it
     /// gets all or none of them.
-    fn excerpt_for(&self, consumer: &Consumer) -> Option<MessageMask> {
+    fn excerpt_for(&self, consumer: &Consumer) -> Option<BatchIndexBitSet> {
         let mut mask = self.judge.matches(consumer.group).clone();
         if !self.cuts_for(consumer) {
             mask.open(mask.size(), &[]);
@@ -196,12 +198,12 @@ impl SelectorState {
         key: ConsumerKey,
         consumer: &Consumer,
         permits: Permits,
-    ) -> DeliveryLabel {
+    ) -> DeliveredMessageIdentity {
         self.count_sent(permits);
         self.excerpts
             .retain(at, |it| self.claims.holders.binary_search(&it).is_ok());
         let Some(mask) = self.cut.take() else {
-            return DeliveryLabel::whole(at);
+            return DeliveredMessageIdentity::whole(at);
         };
         let divides = matches!(dispatcher, Dispatcher::Shared(_))
             && (self.judge.has_selector(consumer.group) || self.claims.messages.len() > 0);
@@ -219,7 +221,7 @@ impl SelectorState {
         if has_rest {
             self.enqueue(at);
         }
-        DeliveryLabel { id, retries }
+        DeliveredMessageIdentity { id, retries }
     }
 
     fn keep_excerpt(
@@ -227,12 +229,12 @@ impl SelectorState {
         id: Position,
         key: ConsumerKey,
         consumer: &Consumer,
-        mask: MessageMask,
+        mask: BatchIndexBitSet,
         rejection: Option<(Vec<i64>, u32)>,
     ) {
         let kept = self.judge.kept();
         let is_shared = kept.len() > kept.common(mask.words());
-        let excerpt = BatchExcerpt {
+        let excerpt = FilteredBatch {
             consumer: key,
             arrival: consumer.arrival(),
             id,

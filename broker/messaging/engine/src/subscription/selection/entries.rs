@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use vela_log::Position;
 
-use crate::subscription::leftovers::DeferredDrops;
+use crate::subscription::leftovers::DeferredDropQueue;
 
 /// Approximate bytes for one page (a bit set of 64 consecutive positions) in a half-full B-tree.
 const PAGE_BYTES: usize = 56;
@@ -108,7 +108,7 @@ impl PagedPositionSet {
         })
     }
 
-    pub(super) fn clear(&mut self, leftovers: &mut DeferredDrops) {
+    pub(super) fn clear(&mut self, leftovers: &mut DeferredDropQueue) {
         leftovers.take(&mut self.pages);
         self.len = 0;
     }

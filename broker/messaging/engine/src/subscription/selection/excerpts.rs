@@ -9,15 +9,15 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use vela_log::{LogEntryRead, Position, SequentialReadHint};
+use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 use vela_proto::ServerError;
 
-use super::mask::MessageMask;
+use super::mask::BatchIndexBitSet;
 use crate::context::{EngineContext, POLL_WORK};
 use crate::keys::ConsumerKey;
 use crate::message::{AckedId, StaticServerError};
-use crate::subscription::content::{DispatchHashKind, EntryContent, content};
-use crate::subscription::leftovers::DeferredDrops;
+use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
+use crate::subscription::leftovers::DeferredDropQueue;
 use crate::subscription::{Subscription, TopicLogView};
 
 /// Approximate bytes for one excerpt (a batch filtered by a selector) and its pending ack,
@@ -32,14 +32,14 @@ const UNKNOWN: StaticServerError = (
     "a consumer with a selector has acknowledged a message that it does not hold: the message is delivered again",
 );
 
-pub(super) struct BatchExcerpt {
+pub(super) struct FilteredBatch {
     pub(super) consumer: ConsumerKey,
     /// The consumer's arrival number, which distinguishes it from a later consumer that reuses its
     /// handle.
     pub(super) arrival: u64,
     /// The message id under which the filtered batch was delivered.
     pub(super) id: Position,
-    pub(super) mask: MessageMask,
+    pub(super) mask: BatchIndexBitSet,
     /// Whether the entry has further messages that are retained for other consumers.
     pub(super) is_shared: bool,
     /// The ack set that acknowledges the entry's filtered-out messages, and their number. It is
@@ -52,19 +52,19 @@ pub(super) struct BatchExcerpt {
 /// The excerpts (batches filtered by a selector) that are pending at consumers, or were requeued
 /// since their entry was last delivered.
 #[derive(Default)]
-pub(super) struct BatchExcerpts {
-    all: BTreeMap<Position, Vec<BatchExcerpt>>,
+pub(super) struct FilteredBatchTracker {
+    all: BTreeMap<Position, Vec<FilteredBatch>>,
     bytes: usize,
 }
 
-impl BatchExcerpt {
+impl FilteredBatch {
     fn bytes(&self) -> usize {
         EXCERPT_BYTES + 16 * self.mask.words().len()
     }
 }
 
-impl BatchExcerpts {
-    pub(super) fn insert(&mut self, at: Position, excerpt: BatchExcerpt) {
+impl FilteredBatchTracker {
+    pub(super) fn insert(&mut self, at: Position, excerpt: FilteredBatch) {
         self.bytes += excerpt.bytes();
         self.all
             .entry(at)
@@ -72,11 +72,11 @@ impl BatchExcerpts {
             .push(excerpt);
     }
 
-    pub(super) fn of_entry(&self, at: Position) -> &[BatchExcerpt] {
+    pub(super) fn of_entry(&self, at: Position) -> &[FilteredBatch] {
         self.all.get(&at).map_or(&[], Vec::as_slice)
     }
 
-    pub(super) fn get(&self, at: Position, consumer: ConsumerKey) -> Option<&BatchExcerpt> {
+    pub(super) fn get(&self, at: Position, consumer: ConsumerKey) -> Option<&FilteredBatch> {
         self.of_entry(at).iter().find(|it| it.consumer == consumer)
     }
 
@@ -85,9 +85,9 @@ impl BatchExcerpts {
     }
 
     /// Removes and returns the excerpts (selector-filtered copies) of an entry.
-    pub(super) fn remove(&mut self, at: Position) -> Vec<BatchExcerpt> {
+    pub(super) fn remove(&mut self, at: Position) -> Vec<FilteredBatch> {
         let gone = self.all.remove(&at).unwrap_or_default();
-        self.bytes -= gone.iter().map(BatchExcerpt::bytes).sum::<usize>();
+        self.bytes -= gone.iter().map(FilteredBatch::bytes).sum::<usize>();
         gone
     }
 
@@ -96,7 +96,7 @@ impl BatchExcerpts {
         kept.retain(|it| keeps(it.consumer));
         if !kept.is_empty() {
             kept.shrink_to(2 * kept.len());
-            self.bytes += kept.iter().map(BatchExcerpt::bytes).sum::<usize>();
+            self.bytes += kept.iter().map(FilteredBatch::bytes).sum::<usize>();
             self.all.insert(at, kept);
         }
     }
@@ -107,7 +107,7 @@ impl BatchExcerpts {
         }
     }
 
-    pub(super) fn clear(&mut self, leftovers: &mut DeferredDrops) {
+    pub(super) fn clear(&mut self, leftovers: &mut DeferredDropQueue) {
         leftovers.take(&mut self.all);
         self.bytes = 0;
     }
@@ -119,7 +119,7 @@ impl BatchExcerpts {
 
 /// Translates the message ids of one ACK from excerpts (batches filtered by a selector) to the
 /// stored entries.
-pub(crate) struct ExcerptAckMapper<'a, 'l> {
+pub(crate) struct FilteredBatchAckMapper<'a, 'l> {
     sub: &'a mut Subscription,
     cx: &'a EngineContext,
     log: &'a mut TopicLogView<'l>,
@@ -127,14 +127,14 @@ pub(crate) struct ExcerptAckMapper<'a, 'l> {
     work: usize,
 }
 
-impl<'a, 'l> ExcerptAckMapper<'a, 'l> {
+impl<'a, 'l> FilteredBatchAckMapper<'a, 'l> {
     pub(crate) fn new(
         sub: &'a mut Subscription,
         cx: &'a EngineContext,
         log: &'a mut TopicLogView<'l>,
         consumer: ConsumerKey,
     ) -> Self {
-        ExcerptAckMapper {
+        FilteredBatchAckMapper {
             sub,
             cx,
             log,
@@ -202,7 +202,7 @@ impl<'a, 'l> ExcerptAckMapper<'a, 'l> {
                 let data = read_cached(self.log, at)?;
                 self.work += 1 + (data.len() >> 10);
                 let judge = &mut selection.judge;
-                let is_cut = matches!(content(&data, DispatchHashKind::Nothing), EntryContent::Messages(it) if it.batch
+                let is_cut = matches!(content(&data, DispatchHashKind::Nothing), EntryContentKind::Messages(it) if it.batch
                     && judge.examine(&data, Some(it.count), Some(consumer.group), &self.cx.settings, &mut self.work).is_some());
                 if !is_cut {
                     return (named == at).then_some(());
@@ -231,7 +231,7 @@ fn read_cached(log: &mut TopicLogView<'_>, at: Position) -> Option<Bytes> {
         at,
         &mut SequentialReadHint::default(),
     ) {
-        LogEntryRead::Entry(data) => Some(data),
+        LogEntryReadResult::Entry(data) => Some(data),
         _ => None,
     }
 }

@@ -6,7 +6,7 @@ use vela_codec::entry::Entry;
 use vela_codec::headers::Headers;
 use vela_selector::{EvaluationBudget, JmsMessageFilter};
 
-use super::mask::MessageMask;
+use super::mask::BatchIndexBitSet;
 use crate::keys::{FilterKey, SlotTable};
 use crate::settings::Settings;
 use crate::subscription::ack::MAX_WORDS;
@@ -16,10 +16,10 @@ const STEPS_OF_AN_ENTRY: usize = 32;
 
 /// A group of consumers that have the same filter.
 #[derive(Default)]
-struct FilterGroup {
+struct ConsumerFilterGroup {
     filter: JmsMessageFilter,
     consumers: usize,
-    matches: MessageMask,
+    matches: BatchIndexBitSet,
 }
 
 /// The message filters of a subscription and its consumers, and their results for the last
@@ -27,10 +27,10 @@ struct FilterGroup {
 #[derive(Default)]
 pub(super) struct FilterEvaluator {
     own: JmsMessageFilter,
-    groups: SlotTable<FilterKey, FilterGroup>,
+    groups: SlotTable<FilterKey, ConsumerFilterGroup>,
     /// The messages of the last evaluated entry that some consumer's filter matches, or that are
     /// retained for a future consumer.
-    kept: MessageMask,
+    kept: BatchIndexBitSet,
 }
 
 impl FilterEvaluator {
@@ -56,9 +56,9 @@ impl FilterEvaluator {
     /// Adds a consumer, and returns its group of consumers with the same filter.
     pub(super) fn join(&mut self, filter: JmsMessageFilter) -> FilterKey {
         let group = self.find(&filter).unwrap_or_else(|| {
-            self.groups.insert(FilterGroup {
+            self.groups.insert(ConsumerFilterGroup {
                 filter,
-                ..FilterGroup::default()
+                ..ConsumerFilterGroup::default()
             })
         });
         self.groups[group].consumers += 1;
@@ -92,16 +92,16 @@ impl FilterEvaluator {
         self.own.selects() || self.divides()
     }
 
-    pub(super) fn matches(&self, group: FilterKey) -> &MessageMask {
+    pub(super) fn matches(&self, group: FilterKey) -> &BatchIndexBitSet {
         &self.groups[group].matches
     }
 
-    pub(super) fn kept(&self) -> &MessageMask {
+    pub(super) fn kept(&self) -> &BatchIndexBitSet {
         &self.kept
     }
 
     /// The number of unacknowledged (`open`) messages that some consumer's filter matches.
-    pub(super) fn wanted(&self, open: &MessageMask) -> u32 {
+    pub(super) fn wanted(&self, open: &BatchIndexBitSet) -> u32 {
         let of_word = |(index, open): (usize, &i64)| {
             let words = self
                 .groups
@@ -117,7 +117,9 @@ impl FilterEvaluator {
             .groups
             .iter()
             .map(|it| it.1.filter.bytes() + 8 * MAX_WORDS);
-        self.own.bytes() + groups.sum::<usize>() + self.groups.len() * size_of::<FilterGroup>()
+        self.own.bytes()
+            + groups.sum::<usize>()
+            + self.groups.len() * size_of::<ConsumerFilterGroup>()
     }
 
     /// Evaluates the filters of all consumer groups, or of `only` one, on an entry, and adds the

@@ -5,7 +5,7 @@ use vela_log::Position;
 use crate::murmur::murmur3;
 
 #[derive(Clone, Default, Debug)]
-pub(super) struct MessageMask {
+pub(super) struct BatchIndexBitSet {
     words: Vec<i64>,
     /// The number of messages in the entry. No bit at or above this index is set.
     size: u32,
@@ -17,7 +17,7 @@ fn has(words: &[i64], index: u32) -> bool {
         .is_some_and(|word| word >> (index % 64) & 1 == 1)
 }
 
-impl MessageMask {
+impl BatchIndexBitSet {
     /// Resets the mask to the empty set for an entry of `size` messages.
     pub(super) fn clear(&mut self, size: u32) {
         self.words.clear();
@@ -37,14 +37,14 @@ impl MessageMask {
     /// Returns a new mask of the messages that a delivery's `ack_set` leaves unacknowledged. See
     /// [`Self::open`].
     pub(super) fn left_by(size: u32, ack_set: &[i64]) -> Self {
-        let mut mask = MessageMask::default();
+        let mut mask = BatchIndexBitSet::default();
         mask.open(size, ack_set);
         mask
     }
 
     /// Returns the messages that an ACK with this ack set acknowledges.
     pub(super) fn taken_by(size: u32, ack_set: &[i64]) -> Self {
-        MessageMask::of(size, (0..size).map(|it| !has(ack_set, it)))
+        BatchIndexBitSet::of(size, (0..size).map(|it| !has(ack_set, it)))
     }
 
     pub(super) fn insert(&mut self, index: u32) {
@@ -78,7 +78,7 @@ impl MessageMask {
             .sum()
     }
 
-    pub(super) fn without(&self, other: &MessageMask) -> Vec<i64> {
+    pub(super) fn without(&self, other: &BatchIndexBitSet) -> Vec<i64> {
         self.words
             .iter()
             .zip(&other.words)
@@ -86,14 +86,14 @@ impl MessageMask {
             .collect()
     }
 
-    pub(super) fn remove(&mut self, other: &MessageMask) {
+    pub(super) fn remove(&mut self, other: &BatchIndexBitSet) {
         self.words
             .iter_mut()
             .zip(&other.words)
             .for_each(|(a, b)| *a &= !b);
     }
 
-    pub(super) fn add(&mut self, other: &MessageMask) {
+    pub(super) fn add(&mut self, other: &BatchIndexBitSet) {
         self.words
             .iter_mut()
             .zip(&other.words)
@@ -116,7 +116,7 @@ impl MessageMask {
     }
 
     fn of(size: u32, bits: impl Iterator<Item = bool>) -> Self {
-        let mut mask = MessageMask::default();
+        let mut mask = BatchIndexBitSet::default();
         mask.clear(size);
         (0..)
             .zip(bits)
@@ -127,8 +127,8 @@ impl MessageMask {
 
     /// Converts the entry's unacknowledged messages, `open`, into the ack set of a batch that
     /// contains only this mask's messages.
-    pub(super) fn narrow(&self, open: &MessageMask) -> Vec<i64> {
-        let set = MessageMask::of(
+    pub(super) fn narrow(&self, open: &BatchIndexBitSet) -> Vec<i64> {
+        let set = BatchIndexBitSet::of(
             self.len(),
             self.bits()
                 .zip(open.bits())
@@ -142,7 +142,7 @@ impl MessageMask {
     /// stored entry.
     pub(super) fn widen(&self, ack_set: &[i64]) -> Vec<i64> {
         let mut left = (0..).map(|it| has(ack_set, it));
-        MessageMask::of(
+        BatchIndexBitSet::of(
             self.size,
             self.bits()
                 .map(|is_own| !is_own || left.next() == Some(true)),
@@ -151,11 +151,11 @@ impl MessageMask {
     }
 
     /// Returns the ack set that acknowledges this mask's messages that are not in `kept`.
-    pub(super) fn rejecting(&self, kept: &MessageMask) -> Vec<i64> {
+    pub(super) fn rejecting(&self, kept: &BatchIndexBitSet) -> Vec<i64> {
         if self.is_all() && kept.len() == 0 {
             return Vec::new();
         }
-        MessageMask::of(
+        BatchIndexBitSet::of(
             self.size,
             self.bits()
                 .zip(kept.bits())

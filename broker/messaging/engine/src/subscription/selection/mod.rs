@@ -23,22 +23,22 @@ use vela_log::transactions::PendingTxnAck;
 use vela_log::{Position, TopicState};
 use vela_selector::JmsMessageFilter;
 
-use self::choice::BatchClaims;
+use self::choice::BatchOwnershipInfo;
 use self::entries::PagedPositionSet;
-use self::excerpts::BatchExcerpts;
+use self::excerpts::FilteredBatchTracker;
 use self::judge::FilterEvaluator;
-use self::mask::MessageMask;
-use self::queue::UnselectedQueue;
+use self::mask::BatchIndexBitSet;
+use self::queue::UnmatchedEntryQueue;
 use self::retries::MessageRetryCounts;
 use super::Subscription;
-use super::ack::{ReleasedPendingAcks, messages_left};
+use super::ack::{PendingAckRemovalResult, messages_left};
 use super::consumers::{Consumer, ConsumerSet};
 use super::content::EntryMessageInfo;
-use super::content::{DispatchHashKind, EntryContent, content};
+use super::content::{DispatchHashKind, EntryContentKind, content};
 use super::dispatcher::Dispatcher;
-use super::leftovers::DeferredDrops;
-use crate::admin::FilterCounts;
-use crate::admin::diagnosis::{DiagnosedWait, WaitReason, WaitSeverity, WorkQueueProblem};
+use super::leftovers::DeferredDropQueue;
+use crate::admin::FilterResultCounts;
+use crate::admin::diagnosis::{WaitDiagnosis, WaitReason, WaitSeverity, WorkQueueProblemKind};
 use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, FilterKey};
 use crate::message::AckedId;
@@ -71,22 +71,22 @@ pub(crate) struct SelectorState {
     judge: FilterEvaluator,
     /// The messages of the entry being dispatched that are neither acknowledged nor pending at a
     /// consumer.
-    open: MessageMask,
+    open: BatchIndexBitSet,
     /// The messages of the current entry that the chosen consumer gets, if it gets only part of the
     /// batch.
-    cut: Option<MessageMask>,
-    claims: BatchClaims,
+    cut: Option<BatchIndexBitSet>,
+    claims: BatchOwnershipInfo,
     /// Whether the filter results in `judge` refer to the entry being dispatched.
     is_judged: bool,
-    queue: UnselectedQueue,
-    excerpts: BatchExcerpts,
+    queue: UnmatchedEntryQueue,
+    excerpts: FilteredBatchTracker,
     /// On Exclusive and Failover subscriptions: the entries that have no more messages for the
     /// active consumer.
     passed: PagedPositionSet,
     retries: MessageRetryCounts,
     /// Filtered-out messages, which the topic acknowledges after the current dispatch pass or ACK.
     rejected: FilteredOutAcks,
-    counts: FilterCounts,
+    counts: FilterResultCounts,
     /// The number of entries delivered unfiltered because the filters could not be evaluated on
     /// them.
     unopened: u64,
@@ -117,7 +117,7 @@ impl SelectorState {
         group
     }
 
-    pub(super) fn leave(&mut self, consumer: &Consumer, leftovers: &mut DeferredDrops) {
+    pub(super) fn leave(&mut self, consumer: &Consumer, leftovers: &mut DeferredDropQueue) {
         if self.judge.leave(consumer.group) {
             self.queue.remove_group(consumer.group, leftovers);
         }
@@ -139,7 +139,7 @@ impl SelectorState {
         (id, ack_set): (Position, &[i64]),
         is_shared: bool,
     ) -> Option<Vec<i64>> {
-        let EntryContent::Messages(it) = content(data, DispatchHashKind::Nothing) else {
+        let EntryContentKind::Messages(it) = content(data, DispatchHashKind::Nothing) else {
             return None;
         };
         let is_cut = it.batch
@@ -177,7 +177,7 @@ impl SelectorState {
         cx: &mut EngineContext,
         data: &[u8],
         messages: &EntryMessageInfo,
-    ) -> FilterCounts {
+    ) -> FilterResultCounts {
         let (all, size) = (messages.count, messages.batch.then_some(messages.count));
         let (mut accepted, mut kept) = (all, all);
         if self.judge.selects()
@@ -193,7 +193,7 @@ impl SelectorState {
                 kept
             };
         }
-        FilterCounts {
+        FilterResultCounts {
             accepted: accepted.into(),
             rejected: (all - kept).into(),
             rescheduled: (kept - accepted).into(),
@@ -266,14 +266,14 @@ impl SelectorState {
         if is_part && taken.batch_size > 0 {
             self.raise_retries(
                 at,
-                &MessageMask::taken_by(taken.batch_size, &taken.ack_set),
+                &BatchIndexBitSet::taken_by(taken.batch_size, &taken.ack_set),
                 may_grow,
             );
         }
         is_part
     }
 
-    fn raise_retries(&mut self, at: Position, messages: &MessageMask, may_grow: bool) -> bool {
+    fn raise_retries(&mut self, at: Position, messages: &BatchIndexBitSet, may_grow: bool) -> bool {
         let fits =
             may_grow || self.retries.contains(at) || self.retries.bytes() < ASSURED_RETRY_BYTES;
         if fits {
@@ -316,13 +316,13 @@ impl SelectorState {
         self.retries.remove_through(last);
     }
 
-    pub(super) fn rewind(&mut self, leftovers: &mut DeferredDrops) {
+    pub(super) fn rewind(&mut self, leftovers: &mut DeferredDropQueue) {
         self.queue.clear(leftovers);
         self.excerpts.clear(leftovers);
         self.passed.clear(leftovers);
     }
 
-    pub(crate) fn counts(&self) -> FilterCounts {
+    pub(crate) fn counts(&self) -> FilterResultCounts {
         self.counts
     }
 
@@ -345,7 +345,7 @@ pub(super) fn release(
     at: Position,
     whole: bool,
     open: Option<&[i64]>,
-    released: &mut ReleasedPendingAcks,
+    released: &mut PendingAckRemovalResult,
 ) -> bool {
     let Some(selection) = &mut sub.selection else {
         return false;
@@ -442,18 +442,18 @@ pub(super) fn wait(
     sub: &Subscription,
     cx: &EngineContext,
     state: &TopicState,
-) -> Option<DiagnosedWait> {
+) -> Option<WaitDiagnosis> {
     let is_ignored = |it: &[_]| JmsMessageFilter::is_ignored(it, cx.settings.selectors_enabled);
     let mut metadata = sub.consumers.iter().map(|it| &*it.1.metadata);
     let cause = match sub.has_ignored_selector
         && (metadata.any(is_ignored) || is_ignored(&sub.properties(state)))
     {
-        true => WorkQueueProblem::SelectorIgnored,
-        false => WorkQueueProblem::Unfiltered(
+        true => WorkQueueProblemKind::SelectorIgnored,
+        false => WorkQueueProblemKind::Unfiltered(
             Some(sub.selection.as_ref()?.unopened).filter(|it| *it > 0)?,
         ),
     };
-    Some(DiagnosedWait::new(
+    Some(WaitDiagnosis::new(
         WaitReason::Job(cause),
         WaitSeverity::Slowed,
         0,

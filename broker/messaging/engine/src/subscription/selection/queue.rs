@@ -10,7 +10,7 @@ use vela_log::Position;
 
 use super::entries::PagedPositionSet;
 use crate::keys::FilterKey;
-use crate::subscription::leftovers::DeferredDrops;
+use crate::subscription::leftovers::DeferredDropQueue;
 
 struct FilterGroupQueue {
     matches: PagedPositionSet,
@@ -20,13 +20,13 @@ struct FilterGroupQueue {
 }
 
 #[derive(Default)]
-pub(super) struct UnselectedQueue {
+pub(super) struct UnmatchedEntryQueue {
     all: PagedPositionSet,
     last: Option<Position>,
     lines: BTreeMap<FilterKey, FilterGroupQueue>,
 }
 
-impl UnselectedQueue {
+impl UnmatchedEntryQueue {
     pub(super) fn entries(&self) -> &PagedPositionSet {
         &self.all
     }
@@ -46,7 +46,7 @@ impl UnselectedQueue {
             .or_insert(FilterGroupQueue { matches, unseen });
     }
 
-    pub(super) fn remove_group(&mut self, group: FilterKey, leftovers: &mut DeferredDrops) {
+    pub(super) fn remove_group(&mut self, group: FilterKey, leftovers: &mut DeferredDropQueue) {
         if let Some(mut line) = self.lines.remove(&group) {
             line.matches.clear(leftovers);
         }
@@ -108,7 +108,7 @@ impl UnselectedQueue {
         self.lines.iter().filter_map(of_line).min()
     }
 
-    pub(super) fn clear(&mut self, leftovers: &mut DeferredDrops) {
+    pub(super) fn clear(&mut self, leftovers: &mut DeferredDropQueue) {
         self.all.clear(leftovers);
         self.lines
             .values_mut()

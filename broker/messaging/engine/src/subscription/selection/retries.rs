@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use vela_log::Position;
 
-use super::mask::MessageMask;
+use super::mask::BatchIndexBitSet;
 
 /// Memory overhead per entry in bytes, excluding its per-message redelivery counts.
 const ENTRY_BYTES: usize = 96;
@@ -22,7 +22,7 @@ impl MessageRetryCounts {
         self.counts.contains_key(&at)
     }
 
-    pub(super) fn raise(&mut self, at: Position, messages: &MessageMask) {
+    pub(super) fn raise(&mut self, at: Position, messages: &BatchIndexBitSet) {
         let counts = self.counts.entry(at).or_insert_with(|| {
             self.messages += messages.size() as usize;
             vec![0; messages.size() as usize]

@@ -6,7 +6,7 @@
 //! of its entries.
 
 use super::{
-    ConsumerIndex, FixedRangeSelector, HashSlot, HashSlotRange, LAST_SLOT, SlotAssignError,
+    ConsumerIndex, FixedRangeSelector, HashSlot, HashSlotAssignmentError, HashSlotRange, LAST_SLOT,
 };
 
 /// Assigns equally long ranges of consecutive entry buckets (PIP-486) to the consumers, in the
@@ -46,11 +46,11 @@ impl EntryBucketSelector {
         self.members.get(rank).map(|(_, member)| *member)
     }
 
-    pub(super) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), SlotAssignError> {
+    pub(super) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), HashSlotAssignmentError> {
         FixedRangeSelector::default().check(ranges)?;
         match self.members.is_empty() || self.starts == starts(ranges) {
             true => Ok(()),
-            false => Err(SlotAssignError::OtherBuckets),
+            false => Err(HashSlotAssignmentError::OtherBuckets),
         }
     }
 

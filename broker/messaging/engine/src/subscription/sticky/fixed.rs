@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{ConsumerIndex, HashSlot, HashSlotRange, LAST_SLOT, SlotAssignError};
+use super::{ConsumerIndex, HashSlot, HashSlotAssignmentError, HashSlotRange, LAST_SLOT};
 
 /// Maximum number of hash ranges per consumer: far more than anyone configures by hand, yet cheap
 /// to store.
@@ -29,12 +29,12 @@ impl FixedRangeSelector {
     ///
     /// # Errors
     /// There are no ranges or too many, a range ends before it begins, or a range overlaps another.
-    pub(crate) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), SlotAssignError> {
+    pub(crate) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), HashSlotAssignmentError> {
         if ranges.is_empty() {
-            return Err(SlotAssignError::NoRanges);
+            return Err(HashSlotAssignmentError::NoRanges);
         }
         if ranges.len() > MAX_RANGES {
-            return Err(SlotAssignError::TooMany {
+            return Err(HashSlotAssignmentError::TooMany {
                 ranges: ranges.len(),
             });
         }
@@ -42,7 +42,7 @@ impl FixedRangeSelector {
         own.sort_unstable();
         for (first, last) in &own {
             if first > last {
-                return Err(SlotAssignError::Backwards {
+                return Err(HashSlotAssignmentError::Backwards {
                     first: *first,
                     last: *last,
                 });
@@ -50,7 +50,7 @@ impl FixedRangeSelector {
         }
         for (left, right) in own.iter().zip(own.iter().skip(1)) {
             if right.0 <= left.1 {
-                return Err(SlotAssignError::Overlapping {
+                return Err(HashSlotAssignmentError::Overlapping {
                     left: *left,
                     right: *right,
                 });
@@ -61,7 +61,7 @@ impl FixedRangeSelector {
             if let Some((start, (end, holder))) = self.ranges.range(..=last).next_back()
                 && *end >= first
             {
-                return Err(SlotAssignError::Taken {
+                return Err(HashSlotAssignmentError::Taken {
                     asked: (first, last),
                     held: (*start, *end),
                     holder: *holder,

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{ConsumerIndex, HashSlot, HashSlotRange, LAST_SLOT, SlotAssignError};
+use super::{ConsumerIndex, HashSlot, HashSlotAssignmentError, HashSlotRange, LAST_SLOT};
 
 /// The end of the last hash range: one more than the largest hash slot, so that halves come out
 /// even.
@@ -11,7 +11,7 @@ const END: u32 = LAST_SLOT as u32 + 1;
 
 /// Assigns hash ranges by splitting the largest in half. A join or leave takes logarithmic time.
 #[derive(Default, Debug)]
-pub(crate) struct HalvingSelector {
+pub(crate) struct AutoSplitRangeSelector {
     /// The consumer of each range, keyed by the range's end. Each range begins after the previous
     /// one.
     ends: BTreeMap<u32, ConsumerIndex>,
@@ -20,7 +20,7 @@ pub(crate) struct HalvingSelector {
     sizes: BTreeSet<(Reverse<u32>, u32)>,
 }
 
-impl HalvingSelector {
+impl AutoSplitRangeSelector {
     pub(super) fn owner(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         self.ends
             .range(u32::from(slot)..)
@@ -40,9 +40,9 @@ impl HalvingSelector {
     ///
     /// # Errors
     /// All ranges have one slot.
-    pub(super) fn check(&self) -> Result<(), SlotAssignError> {
+    pub(super) fn check(&self) -> Result<(), HashSlotAssignmentError> {
         match self.sizes.first() {
-            Some((Reverse(0..=1), _)) => Err(SlotAssignError::Full {
+            Some((Reverse(0..=1), _)) => Err(HashSlotAssignmentError::Full {
                 consumers: self.of.len(),
             }),
             _ => Ok(()),

@@ -17,9 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rustc_hash::FxHashMap;
 
-use super::{ConsumerIndex, HashSlot, HashSlotRange, SlotAssignError, StickyKeySelector};
+use super::{ConsumerIndex, HashSlot, HashSlotAssignmentError, HashSlotRange, StickyKeySelector};
 use crate::subscription::chunks::{Chunk, UnfinishedChunkCount};
-use crate::subscription::leftovers::DeferredDrops;
+use crate::subscription::leftovers::DeferredDropQueue;
 use vela_base::invariant::subtract;
 use vela_log::Position;
 
@@ -33,7 +33,7 @@ const UNSETTLED_MAX: usize = 1024;
 
 /// A hash slot that has unacknowledged entries at a consumer.
 #[derive(Debug)]
-struct PendingSlot {
+struct PendingHashSlotState {
     /// The consumer at which the slot's entries are pending.
     holder: ConsumerIndex,
     /// The number of pending entries, at least 1.
@@ -50,7 +50,7 @@ struct PendingSlot {
 
 /// The queue state of a hash slot that has undelivered entries.
 #[derive(Default, Debug)]
-struct SlotQueue {
+struct HashSlotQueueState {
     /// The number of waiting entries, at least 1.
     waiting: u32,
     /// The hash slot's item in `KeyRouter::ready`, if its first waiting entry may be delivered.
@@ -59,7 +59,7 @@ struct SlotQueue {
 
 /// The routing decision for an entry that was just read.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum KeyDestination {
+pub(crate) enum KeyRoutingDecision {
     /// The entry may go to this consumer.
     To(ConsumerIndex),
     /// The entry must wait in its hash slot's queue.
@@ -69,7 +69,7 @@ pub(crate) enum KeyDestination {
 /// Statistics on a hash slot that is draining: its new owner waits for the previous consumer's
 /// acknowledgments.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) struct DrainingSlot {
+pub(crate) struct DrainingHashStats {
     pub(crate) slot: HashSlot,
     pub(crate) holder: ConsumerIndex,
     /// The number of the hash slot's entries that are pending at its previous consumer.
@@ -88,11 +88,11 @@ pub(crate) struct KeyRouter {
     /// Whether a reassigned hash slot's new owner must wait until the previous consumer has no entry of the slot
     /// pending (draining).
     ordered: bool,
-    pending: FxHashMap<HashSlot, PendingSlot>,
+    pending: FxHashMap<HashSlot, PendingHashSlotState>,
     /// With out-of-order delivery: the slots in which a consumer has an incomplete chunked message.
     /// The consumer keeps the slot until the last chunk.
     chunking: FxHashMap<HashSlot, (ConsumerIndex, UnfinishedChunkCount)>,
-    lined: FxHashMap<HashSlot, SlotQueue>,
+    lined: FxHashMap<HashSlot, HashSlotQueueState>,
     waiting: BTreeMap<Position, HashSlot>,
     lines: BTreeSet<(HashSlot, Position)>,
     /// The hash slots whose first waiting entry may be delivered, ordered by consumer and then position.
@@ -144,7 +144,7 @@ impl KeyRouter {
     ///
     /// # Errors
     /// The selector cannot assign any slots to the consumer.
-    pub(crate) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), SlotAssignError> {
+    pub(crate) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), HashSlotAssignmentError> {
         self.selector.check(ranges)
     }
 
@@ -175,10 +175,10 @@ impl KeyRouter {
 
     /// The memory of the hash maps that hold the state of the hash slots, in bytes.
     pub(crate) fn table_bytes(&self) -> usize {
-        self.pending.capacity() * size_of::<(HashSlot, PendingSlot)>()
+        self.pending.capacity() * size_of::<(HashSlot, PendingHashSlotState)>()
             + self.chunking.capacity()
                 * size_of::<(HashSlot, (ConsumerIndex, UnfinishedChunkCount))>()
-            + self.lined.capacity() * size_of::<(HashSlot, SlotQueue)>()
+            + self.lined.capacity() * size_of::<(HashSlot, HashSlotQueueState)>()
     }
 
     /// Shrinks the hash maps that hold the state of the hash slots, if they are mostly empty.
@@ -189,12 +189,12 @@ impl KeyRouter {
     }
 
     /// Decides where an entry of this hash slot goes when it is read for the first time.
-    pub(crate) fn route(&self, slot: HashSlot) -> KeyDestination {
+    pub(crate) fn route(&self, slot: HashSlot) -> KeyRoutingDecision {
         if self.lined.contains_key(&slot) {
-            return KeyDestination::Wait;
+            return KeyRoutingDecision::Wait;
         }
         self.receiver(slot)
-            .map_or(KeyDestination::Wait, KeyDestination::To)
+            .map_or(KeyRoutingDecision::Wait, KeyRoutingDecision::To)
     }
 
     /// The consumer that may receive the next entry of a hash slot, if any.
@@ -344,7 +344,7 @@ impl KeyRouter {
         chunk: Option<Chunk>,
     ) -> bool {
         if self.ordered {
-            let pending = self.pending.entry(slot).or_insert(PendingSlot {
+            let pending = self.pending.entry(slot).or_insert(PendingHashSlotState {
                 holder: member,
                 count: 0,
                 unfinished: UnfinishedChunkCount::default(),
@@ -404,7 +404,7 @@ impl KeyRouter {
     }
 
     /// Drops all pending and waiting entries; consumers stay.
-    pub(crate) fn clear(&mut self, leftovers: &mut DeferredDrops) {
+    pub(crate) fn clear(&mut self, leftovers: &mut DeferredDropQueue) {
         self.pending = FxHashMap::default();
         self.chunking = FxHashMap::default();
         self.older = 0;
@@ -417,12 +417,12 @@ impl KeyRouter {
     }
 
     /// The draining hash slots (PIP-379), in order. For statistics: it scans every slot with pending entries.
-    pub(crate) fn draining(&self) -> Vec<DrainingSlot> {
-        let mut draining: Vec<DrainingSlot> = self
+    pub(crate) fn draining(&self) -> Vec<DrainingHashStats> {
+        let mut draining: Vec<DrainingHashStats> = self
             .pending
             .iter()
             .filter(|(slot, pending)| self.selector.owner(**slot) != Some(pending.holder))
-            .map(|(slot, pending)| DrainingSlot {
+            .map(|(slot, pending)| DrainingHashStats {
                 slot: *slot,
                 holder: pending.holder,
                 unacked: pending.count,

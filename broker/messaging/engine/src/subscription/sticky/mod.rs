@@ -16,9 +16,9 @@ mod selector;
 pub(crate) use self::fixed::FixedRangeSelector;
 pub(crate) use self::hash::range_slot;
 pub(crate) use self::key::key_hash;
-pub(crate) use self::keys::{DrainingSlot, KeyDestination, KeyRouter};
+pub(crate) use self::keys::{DrainingHashStats, KeyRouter, KeyRoutingDecision};
 pub(crate) use self::selector::{
-    SlotAssignError, SlotAssignMode, SlotAssignPolicy, StickyKeySelector,
+    HashSlotAssignmentError, HashSlotAssignmentMode, HashSlotAssignmentPolicy, StickyKeySelector,
 };
 
 /// A consumer, by its index in the subscription.

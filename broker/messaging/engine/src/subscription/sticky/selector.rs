@@ -4,14 +4,14 @@ use std::fmt;
 
 use super::buckets::EntryBucketSelector;
 use super::fixed::{FixedRangeSelector, MAX_RANGES};
-use super::halves::HalvingSelector;
+use super::halves::AutoSplitRangeSelector;
 use super::hash::{range_slot, ring_slot};
 use super::ring::ConsistentHashRing;
 use super::{ConsumerIndex, HashSlot, HashSlotRange};
 
 /// How Key_Shared hash slots are assigned to consumers.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
-pub(crate) enum SlotAssignMode {
+pub(crate) enum HashSlotAssignmentMode {
     /// The broker divides the hash slots among the consumers.
     #[default]
     AutoSplit,
@@ -22,29 +22,29 @@ pub(crate) enum SlotAssignMode {
     Buckets,
 }
 
-impl SlotAssignMode {
+impl HashSlotAssignmentMode {
     /// Returns the mode's name in the Pulsar protocol.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            SlotAssignMode::AutoSplit => "AUTO_SPLIT",
-            SlotAssignMode::Sticky | SlotAssignMode::Buckets => "STICKY",
+            HashSlotAssignmentMode::AutoSplit => "AUTO_SPLIT",
+            HashSlotAssignmentMode::Sticky | HashSlotAssignmentMode::Buckets => "STICKY",
         }
     }
 }
 
 /// The settings on which all consumers of a Key_Shared subscription must agree.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
-pub(crate) struct SlotAssignPolicy {
-    pub(crate) mode: SlotAssignMode,
+pub(crate) struct HashSlotAssignmentPolicy {
+    pub(crate) mode: HashSlotAssignmentMode,
     /// Whether a reassigned key is delivered to its new consumer before the previous consumer has
     /// acknowledged its pending messages.
     pub(crate) allow_out_of_order: bool,
 }
 
-impl fmt::Display for SlotAssignPolicy {
+impl fmt::Display for HashSlotAssignmentPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.mode.name())?;
-        if self.mode == SlotAssignMode::Buckets {
+        if self.mode == HashSlotAssignmentMode::Buckets {
             f.write_str(" by entry bucket")?;
         }
         f.write_str(if self.allow_out_of_order {
@@ -58,7 +58,7 @@ impl fmt::Display for SlotAssignPolicy {
 /// The reason why a consumer cannot be assigned hash slots. Every variant is reported as Pulsar's
 /// `ConsumerAssignError`.
 #[derive(Clone, Eq, PartialEq, Debug, thiserror::Error)]
-pub(crate) enum SlotAssignError {
+pub(crate) enum HashSlotAssignmentError {
     #[error("a STICKY consumer must name its hash ranges; it named none")]
     NoRanges,
     #[error("a consumer may name at most {MAX_RANGES} hash ranges; it named {ranges}")]
@@ -87,7 +87,7 @@ pub(crate) enum StickyKeySelector {
     /// AUTO_SPLIT with `subscriptionKeySharedUseConsistentHashing` enabled.
     Ring(ConsistentHashRing),
     /// AUTO_SPLIT with `subscriptionKeySharedUseConsistentHashing` disabled.
-    Halves(HalvingSelector),
+    Halves(AutoSplitRangeSelector),
     /// STICKY: consumers specify their own hash ranges.
     Fixed(FixedRangeSelector),
     /// STICKY with `entryBucketDispatch`.
@@ -97,17 +97,19 @@ pub(crate) enum StickyKeySelector {
 impl StickyKeySelector {
     /// Creates a selector without consumers. For AUTO_SPLIT, `ring_points` is the number of hash
     /// ring points per consumer, or `None` to split ranges in half instead.
-    pub(crate) fn new(mode: SlotAssignMode, ring_points: Option<u32>) -> Self {
+    pub(crate) fn new(mode: HashSlotAssignmentMode, ring_points: Option<u32>) -> Self {
         match (mode, ring_points) {
-            (SlotAssignMode::Sticky, _) => StickyKeySelector::Fixed(FixedRangeSelector::default()),
-            (SlotAssignMode::Buckets, _) => {
+            (HashSlotAssignmentMode::Sticky, _) => {
+                StickyKeySelector::Fixed(FixedRangeSelector::default())
+            }
+            (HashSlotAssignmentMode::Buckets, _) => {
                 StickyKeySelector::Buckets(EntryBucketSelector::default())
             }
-            (SlotAssignMode::AutoSplit, Some(points)) => {
+            (HashSlotAssignmentMode::AutoSplit, Some(points)) => {
                 StickyKeySelector::Ring(ConsistentHashRing::new(points))
             }
-            (SlotAssignMode::AutoSplit, None) => {
-                StickyKeySelector::Halves(HalvingSelector::default())
+            (HashSlotAssignmentMode::AutoSplit, None) => {
+                StickyKeySelector::Halves(AutoSplitRangeSelector::default())
             }
         }
     }
@@ -135,7 +137,7 @@ impl StickyKeySelector {
     ///
     /// # Errors
     /// No hash slots can be assigned to the consumer.
-    pub(crate) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), SlotAssignError> {
+    pub(crate) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), HashSlotAssignmentError> {
         match self {
             StickyKeySelector::Ring(_) => Ok(()),
             StickyKeySelector::Halves(halves) => halves.check(),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
-use super::keys::DrainingSlot;
+use super::keys::DrainingHashStats;
 use super::*;
 use crate::murmur::murmur3;
 use crate::subscription::chunks::Chunk;
@@ -13,9 +13,9 @@ use vela_log::Position;
 
 fn selector(kind: u8) -> StickyKeySelector {
     match kind {
-        0 => StickyKeySelector::new(SlotAssignMode::AutoSplit, Some(100)),
-        1 => StickyKeySelector::new(SlotAssignMode::AutoSplit, None),
-        _ => StickyKeySelector::new(SlotAssignMode::Sticky, None),
+        0 => StickyKeySelector::new(HashSlotAssignmentMode::AutoSplit, Some(100)),
+        1 => StickyKeySelector::new(HashSlotAssignmentMode::AutoSplit, None),
+        _ => StickyKeySelector::new(HashSlotAssignmentMode::Sticky, None),
     }
 }
 
@@ -46,7 +46,7 @@ fn join(
     member: ConsumerIndex,
     name: &str,
     ranges: &[(i32, i32)],
-) -> Result<Vec<HashSlotRange>, SlotAssignError> {
+) -> Result<Vec<HashSlotRange>, HashSlotAssignmentError> {
     selector.check(ranges)?;
     Ok(selector.join(member, name, ranges))
 }
@@ -139,7 +139,10 @@ fn halves_are_balanced_and_run_out() {
         join(&mut selector, member, "", &[]).unwrap();
     }
     let refused = join(&mut selector, 65_536, "", &[]);
-    assert_eq!(refused, Err(SlotAssignError::Full { consumers: 65_536 }));
+    assert_eq!(
+        refused,
+        Err(HashSlotAssignmentError::Full { consumers: 65_536 })
+    );
     selector.leave(7);
     join(&mut selector, 65_536, "", &[]).unwrap();
 }
@@ -210,15 +213,15 @@ fn ranges_that_cannot_be_had_are_refused_and_change_nothing() {
     let mut selector = selector(2);
     assert_eq!(
         join(&mut selector, 1, "", &[]),
-        Err(SlotAssignError::NoRanges)
+        Err(HashSlotAssignmentError::NoRanges)
     );
     assert_eq!(
         join(&mut selector, 1, "", &[(5, 4)]),
-        Err(SlotAssignError::Backwards { first: 5, last: 4 })
+        Err(HashSlotAssignmentError::Backwards { first: 5, last: 4 })
     );
     assert_eq!(
         join(&mut selector, 1, "", &[(0, 9), (20, 30), (9, 12)]),
-        Err(SlotAssignError::Overlapping {
+        Err(HashSlotAssignmentError::Overlapping {
             left: (0, 9),
             right: (9, 12)
         })
@@ -226,13 +229,16 @@ fn ranges_that_cannot_be_had_are_refused_and_change_nothing() {
     let many: Vec<_> = (0..5000).map(|at| (at * 2, at * 2)).collect();
     assert_eq!(
         join(&mut selector, 1, "", &many),
-        Err(SlotAssignError::TooMany { ranges: 5000 })
+        Err(HashSlotAssignmentError::TooMany { ranges: 5000 })
     );
     join(&mut selector, 1, "", &[(0, 99), (70_000, 80_000)]).unwrap();
     for asked in [(50, 150), (0, 0), (99, 99), (-5, 20_000), (75_000, 75_001)] {
         let refused = join(&mut selector, 2, "", &[(30_000, 30_001), asked]);
         assert!(
-            matches!(refused, Err(SlotAssignError::Taken { holder: 1, .. })),
+            matches!(
+                refused,
+                Err(HashSlotAssignmentError::Taken { holder: 1, .. })
+            ),
             "{asked:?}: {refused:?}"
         );
         assert_eq!(selector.owner(30_000), None);
@@ -320,7 +326,9 @@ impl World {
             };
             self.model.read = entry;
             match self.keys.route(slot) {
-                KeyDestination::To(member) if available(member) => self.send(entry, slot, member),
+                KeyRoutingDecision::To(member) if available(member) => {
+                    self.send(entry, slot, member)
+                }
                 _ => self.keys.wait(World::position(entry), slot),
             }
         }
@@ -494,8 +502,8 @@ fn a_slot_that_moves_drains_first_and_is_told_in_statistics() {
     let at = World::position;
     assert!(keys.admit(0, moves, None) && keys.admit(0, moves, None) && keys.admit(0, stays, None));
     keys.join(1, "second", &[]);
-    assert_eq!(keys.route(moves), KeyDestination::Wait);
-    assert_eq!(keys.route(stays), KeyDestination::To(0));
+    assert_eq!(keys.route(moves), KeyRoutingDecision::Wait);
+    assert_eq!(keys.route(stays), KeyRoutingDecision::To(0));
     assert!(
         !keys.admit(1, moves, None),
         "refused at the last moment too"
@@ -503,7 +511,7 @@ fn a_slot_that_moves_drains_first_and_is_told_in_statistics() {
     keys.wait(at(3), moves);
     keys.wait(at(4), moves);
     assert_eq!(keys.next(|_| true), None);
-    let draining = DrainingSlot {
+    let draining = DrainingHashStats {
         slot: moves,
         holder: 0,
         unacked: 2,
@@ -538,7 +546,7 @@ fn out_of_order_delivery_waits_for_nobody() {
     let (moves, _) = two_keys(&mut keys);
     assert!(keys.admit(0, moves, None));
     keys.join(1, "second", &[]);
-    assert_eq!(keys.route(moves), KeyDestination::To(1));
+    assert_eq!(keys.route(moves), KeyRoutingDecision::To(1));
     assert!(keys.admit(1, moves, None));
     assert_eq!(keys.draining(), vec![]);
 }
@@ -551,17 +559,17 @@ fn a_chunked_message_keeps_its_slot_until_its_last_chunk_is_out() {
     keys.join(1, "second", &[]);
     assert_eq!(
         keys.route(moves),
-        KeyDestination::To(0),
+        KeyRoutingDecision::To(0),
         "only 0 can put it together"
     );
     keys.wait(World::position(2), moves);
     assert_eq!(keys.next(|_| true), Some((World::position(2), moves, 0)));
     keys.take(World::position(2));
     assert!(keys.admit(0, moves, Some(Chunk::half(false))));
-    assert_eq!(keys.route(moves), KeyDestination::Wait);
+    assert_eq!(keys.route(moves), KeyRoutingDecision::Wait);
     keys.released(0, moves);
     keys.released(0, moves);
-    assert_eq!(keys.route(moves), KeyDestination::To(1));
+    assert_eq!(keys.route(moves), KeyRoutingDecision::To(1));
 }
 
 #[test]

@@ -7,11 +7,11 @@ use vela_limiter::TokenBucket;
 use vela_log::idle::IdleTopic;
 
 use super::keepers;
-use crate::admin::QuotaKind;
+use crate::admin::BacklogQuotaKind;
 use crate::admin::diagnosis::{
-    DiagnosedWait, DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, LimitSource, LimitUnit,
-    LimitUsage, ReplicatorWaitReason, STOPPED_MS, ScalableTopicWaitReason, WaitReason,
-    WaitSeverity, WorkQueueProblem, without_segment,
+    DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, LimitSource, LimitUnit, LimitUsage,
+    ReplicatorWaitReason, STOPPED_MS, ScalableTopicWaitReason, WaitDiagnosis, WaitReason,
+    WaitSeverity, WorkQueueProblemKind, without_segment,
 };
 use crate::authorization::Operation;
 use crate::commit::CommitLog;
@@ -63,18 +63,18 @@ fn subject(topic: &Topic) -> DiagnosisSubject {
 
 /// Returns a finding if an exceeded backlog quota rejects producers. A quota with the eviction
 /// policy blocks no client.
-fn quota_wait(topic: &Topic, now: Now) -> Option<DiagnosedWait> {
+fn quota_wait(topic: &Topic, now: Now) -> Option<WaitDiagnosis> {
     let quota = quota::stats(topic, now)
         .exceeded
         .filter(|quota| quota.policy != QuotaPolicy::Evict)?;
     let unit = match quota.kind {
-        QuotaKind::Size => LimitUnit::Bytes,
-        QuotaKind::Age => LimitUnit::Seconds,
+        BacklogQuotaKind::Size => LimitUnit::Bytes,
+        BacklogQuotaKind::Age => LimitUnit::Seconds,
     };
     let (value, limit) = (quota.actual, quota.limit);
     let cause = WaitReason::BacklogQuota(quota.subscription);
     Some(
-        DiagnosedWait::new(cause, WaitSeverity::Stopped, quota.since_ms).with(LimitUsage {
+        WaitDiagnosis::new(cause, WaitSeverity::Stopped, quota.since_ms).with(LimitUsage {
             value,
             limit,
             unit,
@@ -82,11 +82,11 @@ fn quota_wait(topic: &Topic, now: Now) -> Option<DiagnosedWait> {
     )
 }
 
-fn discards(topic: &Topic) -> impl Iterator<Item = DiagnosedWait> {
+fn discards(topic: &Topic) -> impl Iterator<Item = WaitDiagnosis> {
     let counts = topic.counters.discards.iter().flat_map(|it| it.iter());
     counts.map(|(reason, count)| {
-        DiagnosedWait::new(
-            WaitReason::Job(WorkQueueProblem::Discarded(reason, count)),
+        WaitDiagnosis::new(
+            WaitReason::Job(WorkQueueProblemKind::Discarded(reason, count)),
             WaitSeverity::Ok,
             0,
         )
@@ -95,7 +95,7 @@ fn discards(topic: &Topic) -> impl Iterator<Item = DiagnosedWait> {
 
 /// Restates the reason why a connection is paused from a consumer's point of view: a publish rate
 /// limit is always caused by another client on the connection.
-fn for_consumer(hold: &DiagnosedWait) -> DiagnosedWait {
+fn for_consumer(hold: &WaitDiagnosis) -> WaitDiagnosis {
     let mut wait = hold.clone();
     if let WaitReason::TopicRate(_) | WaitReason::GroupRate(_) = wait.cause {
         wait.cause = WaitReason::SharedConnection(None);
@@ -133,7 +133,7 @@ impl<'a> DiagnosisPage<'a> {
         if from.is_none() && !filter.is_below_topic() {
             // Most transactions end within moments, so young ones are reported only if the query
             // has a filter.
-            let is_old = |wait: &DiagnosedWait| wait.since_ms + STOPPED_MS <= self.now.wall_ms;
+            let is_old = |wait: &WaitDiagnosis| wait.since_ms + STOPPED_MS <= self.now.wall_ms;
             let held = report::topic_wait(topic, self.now);
             let held = held.filter(|wait| !filter.is_empty() || is_old(wait));
             let expired = topic
@@ -144,8 +144,8 @@ impl<'a> DiagnosisPage<'a> {
                         && !self.cx.settings.ttl_from_delivery_time
                 })
                 .map(|ms| {
-                    DiagnosedWait::new(
-                        WaitReason::Job(WorkQueueProblem::ExpiredEarly),
+                    WaitDiagnosis::new(
+                        WaitReason::Job(WorkQueueProblemKind::ExpiredEarly),
                         WaitSeverity::Slowed,
                         ms,
                     )
@@ -198,7 +198,7 @@ impl<'a> DiagnosisPage<'a> {
                 false => WaitReason::NoConsumer(summary.backlog),
             };
             let since = self.now.wall_ms_of(since_ms);
-            waits.push(DiagnosedWait::new(cause, WaitSeverity::Waiting, since));
+            waits.push(WaitDiagnosis::new(cause, WaitSeverity::Waiting, since));
         }
         self.report(
             waits,
@@ -237,7 +237,7 @@ impl<'a> DiagnosisPage<'a> {
                 topic: Some(name),
                 ..DiagnosisSubject::default()
             };
-            self.add(subject, DiagnosedWait::new(cause, WaitSeverity::Waiting, 0));
+            self.add(subject, WaitDiagnosis::new(cause, WaitSeverity::Waiting, 0));
         }
     }
 
@@ -278,7 +278,7 @@ impl<'a> DiagnosisPage<'a> {
                     subscription: each.subscription.as_deref().map(str::to_owned),
                     ..DiagnosisSubject::default()
                 };
-                let wait = DiagnosedWait::new(cause, WaitSeverity::Stopped, each.since_ms);
+                let wait = WaitDiagnosis::new(cause, WaitSeverity::Stopped, each.since_ms);
                 self.add(subject, wait);
             }
         }
@@ -303,7 +303,7 @@ impl<'a> DiagnosisPage<'a> {
         }
     }
 
-    fn add(&mut self, mut subject: DiagnosisSubject, wait: DiagnosedWait) {
+    fn add(&mut self, mut subject: DiagnosisSubject, wait: WaitDiagnosis) {
         if let Some(topic) = &subject.topic {
             subject.is_scalable = self.cx.metadata.is_scalable(topic);
             subject.segment = self.cx.metadata.segment_id(topic);
@@ -321,33 +321,33 @@ impl<'a> DiagnosisPage<'a> {
 
     /// Returns the finding for a terminated topic. A sealed segment of a scalable topic has none,
     /// because its producers move to its child segments.
-    fn termination(&self, name: &TopicName) -> Option<DiagnosedWait> {
+    fn termination(&self, name: &TopicName) -> Option<WaitDiagnosis> {
         let cause = match self.cx.metadata.segment(name) {
             None => name.segment().is_none().then_some(WaitReason::Terminated),
             Some((_, it)) => it
                 .is_active()
                 .then_some(WaitReason::Scalable(ScalableTopicWaitReason::Sealing)),
         };
-        Some(DiagnosedWait::new(cause?, WaitSeverity::Waiting, 0))
+        Some(WaitDiagnosis::new(cause?, WaitSeverity::Waiting, 0))
     }
 
     /// Adds a finding for each reason in `waits`. If `waits` is empty and `always` is set, adds a
     /// finding that the subject is not blocked.
     fn report(
         &mut self,
-        mut waits: Vec<DiagnosedWait>,
+        mut waits: Vec<WaitDiagnosis>,
         always: bool,
         subject: impl Fn() -> DiagnosisSubject,
     ) {
         if waits.is_empty() && always {
-            waits.push(DiagnosedWait::none());
+            waits.push(WaitDiagnosis::none());
         }
         for wait in waits {
             self.add(subject(), wait);
         }
     }
 
-    fn holds(&self, client: ClientRef) -> &'a [DiagnosedWait] {
+    fn holds(&self, client: ClientRef) -> &'a [WaitDiagnosis] {
         self.query
             .held
             .get(&client.session)
@@ -386,8 +386,9 @@ impl<'a> DiagnosisPage<'a> {
                     None => self.producer_waits(topic, commits, each),
                 };
                 if each.repeated_ids > 0 {
-                    let cause = WaitReason::Job(WorkQueueProblem::RepeatedIds(each.repeated_ids));
-                    waits.push(DiagnosedWait::new(cause, WaitSeverity::Waiting, 0));
+                    let cause =
+                        WaitReason::Job(WorkQueueProblemKind::RepeatedIds(each.repeated_ids));
+                    waits.push(WaitDiagnosis::new(cause, WaitSeverity::Waiting, 0));
                 }
                 self.report(waits, !filter.is_empty(), || {
                     named(&each.name, each.client, &each.open.address)
@@ -399,14 +400,14 @@ impl<'a> DiagnosisPage<'a> {
             if selects_client(&filter.producer, name, segment) {
                 let holder = topic.producers.values().next();
                 let cause = WaitReason::ExclusiveAccess(holder.map(|each| each.name.clone()));
-                let wait = DiagnosedWait::new(cause, WaitSeverity::Waiting, open.asked_ms);
+                let wait = WaitDiagnosis::new(cause, WaitSeverity::Waiting, open.asked_ms);
                 self.report(vec![wait], true, || named(name, *client, &open.address));
             }
         }
     }
 
     /// Returns the reason why the topic rejects all producers, if any.
-    fn refusal(&self, topic: &Topic, commits: &CommitLog) -> Option<DiagnosedWait> {
+    fn refusal(&self, topic: &Topic, commits: &CommitLog) -> Option<WaitDiagnosis> {
         if !topic.is_persistent() {
             return None;
         }
@@ -414,7 +415,7 @@ impl<'a> DiagnosisPage<'a> {
             return self.termination(&topic.name);
         }
         if migration::holds_producers(topic, self.cx) {
-            return Some(DiagnosedWait::new(
+            return Some(WaitDiagnosis::new(
                 WaitReason::Migrating,
                 WaitSeverity::Stopped,
                 0,
@@ -429,7 +430,7 @@ impl<'a> DiagnosisPage<'a> {
         topic: &Topic,
         commits: &CommitLog,
         producer: &Producer,
-    ) -> Vec<DiagnosedWait> {
+    ) -> Vec<WaitDiagnosis> {
         let mut waits = self.holds(producer.client).to_vec();
         for wait in &mut waits {
             self.explain_rate(topic, wait);
@@ -446,7 +447,7 @@ impl<'a> DiagnosisPage<'a> {
 
     /// Adds the exhausted publish rate limit to the finding for a paused connection. If none of
     /// this topic's limits is exhausted, another topic on the connection caused the pause.
-    fn explain_rate(&self, topic: &Topic, wait: &mut DiagnosedWait) {
+    fn explain_rate(&self, topic: &Topic, wait: &mut WaitDiagnosis) {
         let shared = &self.limits.publish;
         let exhausted = match wait.cause {
             WaitReason::TopicRate(_) => topic.rate.as_ref().and_then(|rate| {
@@ -531,7 +532,7 @@ impl<'a> DiagnosisPage<'a> {
                 continue;
             }
             let mut waits = Vec::from_iter(sub.consumer_wait(self.cx, key, backlog, now));
-            let is_held = |waits: &[DiagnosedWait]| {
+            let is_held = |waits: &[WaitDiagnosis]| {
                 waits
                     .iter()
                     .any(|wait| wait.severity < WaitSeverity::Waiting)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use vela_log::{LogEntryRead, Position, SequentialReadHint, TopicState};
+use vela_log::{LogEntryReadResult, Position, SequentialReadHint, TopicState};
 
 use crate::admin::{
     ClientMetrics, MetricValues, ReplicatorStats, SubscriptionMetrics, TopicMetrics, TrafficTotals,
@@ -11,7 +11,7 @@ use crate::admin::{
 use crate::commit::CommitLog;
 use crate::keys::{SubscriptionKey, TopicKey};
 use crate::subscription::consumers::Consumer;
-use crate::subscription::waiting::UndeliveredCounts;
+use crate::subscription::waiting::UndeliveredEntryCounts;
 use crate::subscription::{Subscription, roles};
 use crate::time::Now;
 use crate::topic::lifetime::backlog_size::backlog_size;
@@ -243,7 +243,7 @@ fn of_subscription(
     let backlog_size = sub
         .cursor
         .map_or(0, |_| backlog_size(acks, ledgers, confirmed));
-    let waiting = UndeliveredCounts::of(sub, state);
+    let waiting = UndeliveredEntryCounts::of(sub, state);
     let mut metrics = MetricValues {
         subscriptions: 1,
         consumers: sub.consumers.len() as u64,
@@ -336,9 +336,9 @@ fn read_oldest(
         .log
         .read_entry(&state.ledgers, state.id, first, hint)
     {
-        LogEntryRead::Entry(data) => publish_time(&data).unwrap_or(0),
-        LogEntryRead::Miss => return 0,
-        LogEntryRead::Gone | LogEntryRead::Corrupt => 0,
+        LogEntryReadResult::Entry(data) => publish_time(&data).unwrap_or(0),
+        LogEntryReadResult::Miss => return 0,
+        LogEntryReadResult::Gone | LogEntryReadResult::Corrupt => 0,
     };
     sub.oldest = (first, published);
     published

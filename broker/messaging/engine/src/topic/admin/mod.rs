@@ -14,7 +14,7 @@ use super::consume::cursor;
 use super::ledgers::roll_policy;
 use super::lifetime::{offload, retention};
 use super::produce::{heritage, package, terminate};
-use super::reads::{self, AdminRead, PendingRead, TimeSearchPurpose, unreadable};
+use super::reads::{self, AdminReadRequest, PendingReadRequest, TimeSearchPurpose, unreadable};
 use super::replication::target;
 use super::{Topic, TopicContext, compaction, segment, transactions};
 use crate::admin::{
@@ -146,7 +146,9 @@ pub(crate) fn handle(
         TopicRequest::Subscription { name, request } => {
             return subscriptions::handle(topic, cx, responder, name, request);
         }
-        TopicRequest::LastMessageId => return read(topic, cx, responder, AdminRead::LastMessageId),
+        TopicRequest::LastMessageId => {
+            return read(topic, cx, responder, AdminReadRequest::LastMessageId);
+        }
         TopicRequest::MessageIdByTime(time) => {
             return reads::find_time(topic, cx, time, TimeSearchPurpose::MessageId(responder));
         }
@@ -177,8 +179,13 @@ fn misrouted(topic: &Topic, request: &TopicRequest) -> AdminResponse {
     AdminResponse::Failed(why.into())
 }
 
-fn read(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminResponder, what: AdminRead) {
-    reads::push(topic, cx, PendingRead::Admin(responder, what));
+fn read(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    responder: AdminResponder,
+    what: AdminReadRequest,
+) {
+    reads::push(topic, cx, PendingReadRequest::Admin(responder, what));
 }
 
 fn read_entry(
@@ -188,7 +195,7 @@ fn read_entry(
     position: Option<Position>,
 ) {
     match position {
-        Some(position) => read(topic, cx, responder, AdminRead::Entry(position)),
+        Some(position) => read(topic, cx, responder, AdminReadRequest::Entry(position)),
         None => cx.engine.answer(responder, AdminResponse::NoMessage),
     }
 }
@@ -285,7 +292,7 @@ fn truncate(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminRespon
         let text = format!("topic {} was not truncated: {why}", topic.name);
         return cx.engine.answer(responder, AdminResponse::Crowded(text));
     }
-    read(topic, cx, responder, AdminRead::Truncate(last));
+    read(topic, cx, responder, AdminReadRequest::Truncate(last));
 }
 
 /// Completes a truncation once the entries up to `last` are committed and their ledgers are closed.

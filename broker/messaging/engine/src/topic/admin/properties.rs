@@ -7,7 +7,7 @@ use vela_log::TopicState;
 use crate::admin::{AdminResponder, AdminResponse};
 use crate::commit::CommitLog;
 use crate::cost;
-use crate::topic::footprint::FootprintSize;
+use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::{Topic, TopicContext};
 
 /// Key prefix of user-defined topic properties in the log, which separates them from the broker's
@@ -68,7 +68,8 @@ pub(super) fn set(
         return cx.engine.answer(responder, AdminResponse::TooLarge(text));
     }
     if growth > 0
-        && let Err(cause) = FootprintSize::properties(growth).admit(&cx.engine.account, &topic.name)
+        && let Err(cause) =
+            MemoryUsageByKind::properties(growth).admit(&cx.engine.account, &topic.name)
     {
         return cx
             .engine
@@ -89,7 +90,7 @@ pub(crate) fn store(topic: &mut Topic, commits: &mut CommitLog, key: &str, value
     );
     let size = |state: &TopicState| {
         let value = state.properties.get(&key);
-        FootprintSize::properties(value.map_or(0, |value| cost::pair(&key, value.len())))
+        MemoryUsageByKind::properties(value.map_or(0, |value| cost::pair(&key, value.len())))
     };
     let before = size(&topic.state);
     let is_persistent = topic.is_persistent();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use vela_log::{LogEntryRead, Position};
+use vela_log::{LogEntryReadResult, Position};
 
 use crate::admin::{
     AdminResponse, ConsumerStats, CursorStats, InternalStats, LedgerStats, ProducerStats,
@@ -10,14 +10,14 @@ use crate::admin::{
 };
 use crate::message::AccessMode;
 use crate::subscription::consumers::Consumer;
-use crate::subscription::sticky::SlotAssignMode;
-use crate::subscription::waiting::UndeliveredCounts;
+use crate::subscription::sticky::HashSlotAssignmentMode;
+use crate::subscription::waiting::UndeliveredEntryCounts;
 use crate::subscription::{Subscription, roles};
 use crate::time::Now;
 use crate::topic::lifetime::backlog_size::backlog_size;
 use crate::topic::lifetime::offload;
 use crate::topic::lifetime::quota;
-use crate::topic::reads::{AdminRead, publish_time};
+use crate::topic::reads::{AdminReadRequest, publish_time};
 use crate::topic::{
     Topic, TopicContext, compaction, discards, replicated_subscriptions, replication, transactions,
 };
@@ -60,7 +60,7 @@ pub(super) fn of_topic(topic: &mut Topic, cx: &mut TopicContext<'_>) -> TopicSta
     for sub in topic.subs.values_mut(roles::visible) {
         let acks = sub.acks(&topic.state);
         let ledgers = &topic.state.ledgers;
-        let waiting = UndeliveredCounts::of(sub, &topic.state);
+        let waiting = UndeliveredEntryCounts::of(sub, &topic.state);
         let mut stats = SubscriptionStats {
             backlog: acks.backlog(ledgers, topic.confirmed),
             backlog_size: backlog_size(acks, ledgers, topic.confirmed),
@@ -136,7 +136,7 @@ pub(super) fn internal(topic: &Topic, cx: &TopicContext<'_>) -> InternalStats {
             read: ledgers.next(at).unwrap_or(after),
             active: !sub.consumers.is_empty(),
             waiting: sub.waits_for_entries(&topic.state, topic.last_readable()),
-            replay: UndeliveredCounts::of(sub, &topic.state).queued > 0,
+            replay: UndeliveredEntryCounts::of(sub, &topic.state).queued > 0,
             consumed: topic
                 .visible_entries()
                 .saturating_sub(acks.backlog(ledgers, topic.confirmed)),
@@ -210,7 +210,8 @@ fn of_subscription(
             let own = keys.consumers.remove(&index).unwrap_or_default();
             each.key_ranges = Some(own.ranges);
             // Hashes never drain with STICKY ranges or with out-of-order delivery.
-            each.drains = keys.mode == SlotAssignMode::AutoSplit.name() && !keys.allow_out_of_order;
+            each.drains =
+                keys.mode == HashSlotAssignmentMode::AutoSplit.name() && !keys.allow_out_of_order;
             let drains = own.draining.iter();
             each.draining = drains
                 .map(|each| (u32::from(each.slot), each.unacked, each.blocked))
@@ -269,12 +270,12 @@ fn of_consumer(consumer: &mut Consumer, unacked: u64, now: Now) -> ConsumerStats
 
 /// Returns the read request for each backlog's oldest entry, whose publish time the statistics
 /// need.
-pub(super) fn oldest_entries(topic: &Topic) -> AdminRead {
+pub(super) fn oldest_entries(topic: &Topic) -> AdminReadRequest {
     let first = topic.subs.values(roles::any).filter_map(|sub| {
         let position = super::metrics::first_of_backlog(sub, &topic.state)?;
         (position <= topic.confirmed).then(|| (sub.name.clone(), (position, None)))
     });
-    AdminRead::Stats(first.collect())
+    AdminReadRequest::Stats(first.collect())
 }
 
 /// Reads the publish times of the backlogs' oldest entries and returns the statistics, or `None`
@@ -289,9 +290,9 @@ pub(crate) fn with_oldest(
         .filter(|(_, published)| published.is_none())
     {
         *published = Some(match topic.read(cx.commits, *position) {
-            LogEntryRead::Entry(data) => publish_time(&data).unwrap_or(0),
-            LogEntryRead::Miss => return None,
-            LogEntryRead::Gone | LogEntryRead::Corrupt => 0,
+            LogEntryReadResult::Entry(data) => publish_time(&data).unwrap_or(0),
+            LogEntryReadResult::Miss => return None,
+            LogEntryReadResult::Gone | LogEntryReadResult::Corrupt => 0,
         });
     }
     let mut stats = of_topic(topic, cx);

@@ -1,18 +1,19 @@
 //! Requests of the admin API about subscriptions: create, delete, skip, reset, expire, peek.
 
-use vela_log::{LogEntryRead, Position};
+use vela_log::{LogEntryReadResult, Position};
 
 use super::{read, read_entry};
-use crate::admin::{AdminResponder, AdminResponse, CursorTarget, SubscriptionRequest};
+use crate::admin::{AdminResponder, AdminResponse, CursorResetTarget, SubscriptionRequest};
 use crate::cost;
 use crate::keys::SubscriptionKey;
 use crate::subscription::content::stored_messages;
 use crate::subscription::{Subscription, roles};
 use crate::topic::consume::cursor::{self, DisconnectReason};
 use crate::topic::consume::selectors;
-use crate::topic::footprint::FootprintSize;
+use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::reads::{
-    self, AdminRead, AgeSearch, BacklogScan, DelayedLookAhead, SkipByIdRequest, TimeSearchPurpose,
+    self, AdminReadRequest, BacklogAgeSearchState, BacklogScanState, DelayedEntryCountTask,
+    SkipByIdRequest, TimeSearchPurpose,
 };
 use crate::topic::replication::{FOREIGN_ID, cursors, is_foreign};
 use crate::topic::{Topic, TopicContext, replicated_subscriptions, segment};
@@ -108,7 +109,7 @@ fn handle_existing(
             return read_entry(topic, cx, responder, nth_unacked(topic, key, number));
         }
         SubscriptionRequest::Analyze(from) => {
-            let scan = AdminRead::Backlog(BacklogScan::new(cx, key, from));
+            let scan = AdminReadRequest::Backlog(BacklogScanState::new(cx, key, from));
             return read(topic, cx, responder, scan);
         }
         SubscriptionRequest::Scheduled { bounds_ms, next } => {
@@ -118,7 +119,7 @@ fn handle_existing(
             return reads::find_time(topic, cx, time, TimeSearchPurpose::Reset(responder, name));
         }
         SubscriptionRequest::ResetTo(target) => {
-            return read(topic, cx, responder, AdminRead::Reset(name, target));
+            return read(topic, cx, responder, AdminReadRequest::Reset(name, target));
         }
         SubscriptionRequest::ExpireBefore(time) => {
             return expire_before(topic, cx, responder, Some(name), time);
@@ -130,7 +131,7 @@ fn handle_existing(
         _ if topic.subs[key].resetting => return cx.engine.answer(responder, busy(&name)),
         SubscriptionRequest::SkipIds(ids) => {
             return match SkipByIdRequest::new(topic, cx, key, ids) {
-                Ok(skip) => read(topic, cx, responder, AdminRead::Skip(skip)),
+                Ok(skip) => read(topic, cx, responder, AdminReadRequest::Skip(skip)),
                 Err(text) => cx.engine.answer(responder, AdminResponse::Conflict(text)),
             };
         }
@@ -155,18 +156,20 @@ fn skip_all(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) 
 
 /// Returns the memory that the request would add to the topic, or `None` if the request needs no
 /// admission check.
-fn growth(topic: &Topic, name: &str, request: &SubscriptionRequest) -> Option<FootprintSize> {
+fn growth(topic: &Topic, name: &str, request: &SubscriptionRequest) -> Option<MemoryUsageByKind> {
     use SubscriptionRequest::{Create, Peek, SetProperties};
     match (topic.sub_names.get(name), request) {
         // This request is one step of adding partitions, which was admitted as a whole and must not
         // stop halfway.
         (None, Create { create_topic, .. }) if !create_topic && topic.name.partition() >= 0 => None,
-        (None, Create { properties, .. }) => Some(FootprintSize::subscription(name, properties)),
-        (None, Peek(_)) => Some(FootprintSize::subscription(name, &[])),
+        (None, Create { properties, .. }) => {
+            Some(MemoryUsageByKind::subscription(name, properties))
+        }
+        (None, Peek(_)) => Some(MemoryUsageByKind::subscription(name, &[])),
         (Some(_), SetProperties(new)) => {
             let before = crate::subscription::properties::replaced_bytes(&topic.state, name);
             let growth = cost::pairs(new).saturating_sub(before);
-            (growth > 0).then(|| FootprintSize::properties(growth))
+            (growth > 0).then(|| MemoryUsageByKind::properties(growth))
         }
         _ => None,
     }
@@ -180,8 +183,8 @@ fn look_ahead(
     bounds_ms: Vec<u64>,
     next: u32,
 ) {
-    match DelayedLookAhead::new(topic, cx, key, bounds_ms, next as usize) {
-        Ok(count) => read(topic, cx, responder, AdminRead::LookAhead(count)),
+    match DelayedEntryCountTask::new(topic, cx, key, bounds_ms, next as usize) {
+        Ok(count) => read(topic, cx, responder, AdminReadRequest::LookAhead(count)),
         Err(text) => cx.engine.answer(responder, AdminResponse::TooLarge(text)),
     }
 }
@@ -239,7 +242,7 @@ fn expire_to(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
-    target: CursorTarget,
+    target: CursorResetTarget,
 ) {
     let (start, at) = (cursor::start_of(topic, target), target.position);
     let to = match target.excluded {
@@ -257,7 +260,7 @@ fn create(
     cx: &mut TopicContext<'_>,
     responder: AdminResponder,
     name: String,
-    at: CursorTarget,
+    at: CursorResetTarget,
     properties: &[(String, String)],
 ) {
     topic.apply_limits(cx);
@@ -270,7 +273,7 @@ fn create(
     }
     topic.create_durable(cx, &name, cursor::start_of(topic, at), properties);
     match at.batch_index >= 0 {
-        true => read(topic, cx, responder, AdminRead::Reset(name, at)),
+        true => read(topic, cx, responder, AdminReadRequest::Reset(name, at)),
         false => topic.answer_after_commit(cx, responder, AdminResponse::Done),
     }
 }
@@ -313,8 +316,8 @@ pub(super) fn expire_before(
         .values(roles::any)
         .filter(|sub| is_selected(sub, only.as_deref()));
     let from = subs.map(|sub| sub.mark_delete(&topic.state)).min();
-    let search = AgeSearch::new(topic, cx, from.unwrap_or(topic.confirmed), before_ms);
-    read(topic, cx, responder, AdminRead::Expire(search, only));
+    let search = BacklogAgeSearchState::new(topic, cx, from.unwrap_or(topic.confirmed), before_ms);
+    read(topic, cx, responder, AdminReadRequest::Expire(search, only));
 }
 
 /// Expires the backlog entries up to `to`, which a search for entries older than the requested age
@@ -372,16 +375,16 @@ pub(crate) fn reset(
 pub(crate) fn locate(
     topic: &Topic,
     cx: &mut TopicContext<'_>,
-    target: CursorTarget,
+    target: CursorResetTarget,
 ) -> Option<Result<(Position, Vec<i64>), String>> {
     let (at, ledgers) = (target.position, &topic.state.ledgers);
     if target.batch_index < 0 || !ledgers.contains(at) || at > topic.confirmed {
         return Some(Ok((cursor::start_of(topic, target), Vec::new())));
     }
     let count = match topic.read(cx.commits, at) {
-        LogEntryRead::Entry(data) => stored_messages(&data),
-        LogEntryRead::Miss => return None,
-        LogEntryRead::Gone | LogEntryRead::Corrupt => 1,
+        LogEntryReadResult::Entry(data) => stored_messages(&data),
+        LogEntryReadResult::Miss => return None,
+        LogEntryReadResult::Gone | LogEntryReadResult::Corrupt => 1,
     };
     let next = i64::from(target.batch_index) + i64::from(target.excluded);
     Some(if next >= i64::from(count) {

@@ -4,15 +4,15 @@
 use vela_base::invariant::broken;
 use vela_log::Position;
 
-use super::TopicCompaction;
+use super::TopicCompactionState;
 use crate::admin::{AdminResponse, CompactionStatus};
 use crate::commit::CommitLog;
 use crate::compaction::{
-    CompactedView, CompactionContext, CompactionPass, CompactionPause, SUBSCRIPTION,
+    CompactedView, CompactionContext, CompactionPauseReason, CompactionRunState, SUBSCRIPTION,
     delete_companion,
 };
 use crate::context::EngineContext;
-use crate::lapses::DroppedGuarantee;
+use crate::lapses::DegradationReason;
 use crate::time::Now;
 use crate::topic::consume::cursor;
 use crate::topic::{Topic, TopicContext};
@@ -22,7 +22,7 @@ pub(super) struct CompactionJob {
     target: Position,
     started_ms: Option<u64>,
     removed: u64,
-    pass: Option<Box<CompactionPass>>,
+    pass: Option<Box<CompactionRunState>>,
 }
 
 impl CompactionJob {
@@ -77,10 +77,10 @@ pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         return;
     };
     match run_pass(topic, cx.engine, cx.commits, budget, cx.now) {
-        Err(CompactionPause::Budget) => cx.limits.compactor.pause(),
-        Err(CompactionPause::Write) => cx.limits.compactor.await_write(),
-        Err(CompactionPause::Read) => _ = cx.commits.readers.insert(topic.key),
-        Err(CompactionPause::Failed(error)) => cancel(topic, cx, &error),
+        Err(CompactionPauseReason::Budget) => cx.limits.compactor.pause(),
+        Err(CompactionPauseReason::Write) => cx.limits.compactor.await_write(),
+        Err(CompactionPauseReason::Read) => _ = cx.commits.readers.insert(topic.key),
+        Err(CompactionPauseReason::Failed(error)) => cancel(topic, cx, &error),
         Ok(target) => {
             cx.limits.compactor.remove(topic.key);
             match topic.has_uncompacted(target) {
@@ -105,10 +105,10 @@ fn run_pass(
     commits: &mut CommitLog,
     budget: &mut i64,
     now: Now,
-) -> Result<Position, CompactionPause> {
+) -> Result<Position, CompactionPauseReason> {
     let repaired = topic.view().is_some_and(|view| view.is_repaired(commits));
     let has_news = repaired || topic.has_uncompacted(topic.last_readable());
-    let Some(TopicCompaction {
+    let Some(TopicCompactionState {
         view,
         job: Some(job),
         meters,
@@ -116,11 +116,11 @@ fn run_pass(
     }) = topic.compaction.as_deref_mut()
     else {
         broken!("{} is queued for compaction without a job", topic.name);
-        return Err(CompactionPause::Budget);
+        return Err(CompactionPauseReason::Budget);
     };
     job.started_ms.get_or_insert(now.ms);
     if let Some((_, text)) = commits.compaction_refusal() {
-        return Err(CompactionPause::Failed(text.into()));
+        return Err(CompactionPauseReason::Failed(text.into()));
     }
     let mut step = CompactionContext {
         commits,
@@ -133,8 +133,8 @@ fn run_pass(
         None if !has_news => return Ok(job.target),
         none => {
             let keeps_deletions = crate::topic::segment::has_parents(cx, &topic.name);
-            let pass = CompactionPass::begin(&mut step, *view, job.target, keeps_deletions, cx);
-            none.insert(Box::new(pass.map_err(CompactionPause::Failed)?))
+            let pass = CompactionRunState::begin(&mut step, *view, job.target, keeps_deletions, cx);
+            none.insert(Box::new(pass.map_err(CompactionPauseReason::Failed)?))
         }
     };
     pass.advance(&mut step, budget)?;
@@ -143,7 +143,7 @@ fn run_pass(
         let subject = format_args!("{batches} batches of {}", topic.name);
         cx.counters
             .lapses
-            .report(DroppedGuarantee::CompactionBatches, subject, now);
+            .report(DegradationReason::CompactionBatches, subject, now);
     }
     // A crash may cut the log after any record, so the new compacted view is stored before the old
     // one or any ledger is deleted.

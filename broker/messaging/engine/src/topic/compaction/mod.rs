@@ -22,7 +22,7 @@ use crate::time::Now;
 
 /// The compaction state of a topic that has a compacted view or was asked to build one.
 #[derive(Default)]
-pub(super) struct TopicCompaction {
+pub(super) struct TopicCompactionState {
     view: Option<CompactedView>,
     /// The compaction that is running or queued.
     job: Option<CompactionJob>,
@@ -34,7 +34,7 @@ pub(super) struct TopicCompaction {
 /// Returns the topic's compacted view. Takes only the field, for callers that also borrow other
 /// fields of the topic.
 #[inline]
-pub(super) fn view_of(compaction: &Option<Box<TopicCompaction>>) -> Option<&CompactedView> {
+pub(super) fn view_of(compaction: &Option<Box<TopicCompactionState>>) -> Option<&CompactedView> {
     compaction.as_ref()?.view.as_ref()
 }
 
@@ -65,7 +65,7 @@ pub(super) fn status(topic: &Topic) -> CompactionStatus {
 }
 
 pub(super) fn stats(topic: &mut Topic, now: Now) -> Option<Box<CompactionStats>> {
-    let TopicCompaction {
+    let TopicCompactionState {
         view,
         stats,
         meters,

@@ -3,7 +3,7 @@
 use vela_log::Position;
 use vela_proto::ServerError;
 
-use crate::admin::CursorTarget;
+use crate::admin::CursorResetTarget;
 use crate::discards::Discard;
 use crate::keys::{ConsumerKey, SubscriptionKey};
 use crate::message::SeekTarget;
@@ -62,7 +62,7 @@ pub(crate) fn seek(
             reads::push(
                 topic,
                 cx,
-                reads::PendingRead::SeekInExcerpt(request, at, ack_set),
+                reads::PendingReadRequest::SeekInExcerpt(request, at, ack_set),
             );
         }
         SeekTarget::Position(at, _) if at.is_excerpt() => {
@@ -148,7 +148,7 @@ pub(crate) fn finish_seek(
     replicated_subscriptions::cursor_reset(topic, cx, key);
     topic
         .reads
-        .retain(|it| !matches!(it, reads::PendingRead::CutChunks(of, _) if *of == key));
+        .retain(|it| !matches!(it, reads::PendingReadRequest::CutChunks(of, _) if *of == key));
     consuming(topic, cx, key, |topic, cx| {
         discards::from_backlog(topic, cx, key, Discard::Seek, |topic, cx| {
             let (subs, mut log) = topic.subscriptions(cx.commits);
@@ -167,7 +167,7 @@ pub(crate) fn consuming(
     key: SubscriptionKey,
     change: impl FnOnce(&mut Topic, &mut TopicContext<'_>),
 ) {
-    let consumption = replicated_subscriptions::ConsumptionRecorder::begin(topic, cx, key, true);
+    let consumption = replicated_subscriptions::CursorAckSnapshot::begin(topic, cx, key, true);
     change(topic, cx);
     if let Some(it) = consumption {
         it.end(topic, cx, []);
@@ -201,7 +201,7 @@ fn before(topic: &Topic, target: Position) -> Position {
 }
 
 /// The mark-delete position of a cursor that the admin API starts at `target`.
-pub(crate) fn start_of(topic: &Topic, target: CursorTarget) -> Position {
+pub(crate) fn start_of(topic: &Topic, target: CursorResetTarget) -> Position {
     match target.position {
         Position::LATEST => topic.last_readable(),
         at if at < Position::new(0, 0) => before(topic, at),

@@ -15,10 +15,10 @@ use crate::subscription::content::stored_batch_size;
 use crate::subscription::delayed::{self, DelayedDeliveryRule};
 use crate::subscription::{Subscription, TopicLogView, memory, recall, redeliveries, roles};
 use crate::time::Now;
-use crate::timers::{ShardTimer, ShardTimers, TopicTimer};
+use crate::timers::{ShardTimerAction, ShardTimerQueue, TopicTimerAction};
 use crate::topic::compaction::view_of;
 use crate::topic::produce::terminate;
-use crate::topic::replicated_subscriptions::ConsumptionRecorder;
+use crate::topic::replicated_subscriptions::CursorAckSnapshot;
 use crate::topic::replication::{FOREIGN_ID, is_foreign, reading};
 use crate::topic::{Topic, TopicContext, discards, non_persistent};
 
@@ -28,14 +28,14 @@ fn set_delay_timer(
     sub: &mut Subscription,
     (topic, key): (TopicKey, SubscriptionKey),
     at: Option<u64>,
-    timers: &mut ShardTimers,
+    timers: &mut ShardTimerQueue,
     limits: &mut CoreLimits,
 ) {
     let before = sub.delayed.replace_timer(at);
     if before == at {
         return;
     }
-    let timer = ShardTimer::Topic(topic, TopicTimer::Delayed(key));
+    let timer = ShardTimerAction::Topic(topic, TopicTimerAction::Delayed(key));
     if let Some(before) = before {
         timers.cancel(before, timer);
         subtract!(
@@ -58,7 +58,7 @@ fn plan_delayed(
     key: (TopicKey, SubscriptionKey),
     rule: &DelayedDeliveryRule,
     now: Now,
-    timers: &mut ShardTimers,
+    timers: &mut ShardTimerQueue,
     limits: &mut CoreLimits,
 ) {
     let deadline = sub.delayed.deadline(rule, now);
@@ -73,16 +73,19 @@ fn plan_delayed(
 fn set_memory_timer(
     sub: &mut Subscription,
     (topic, key): (TopicKey, SubscriptionKey),
-    timers: &mut ShardTimers,
+    timers: &mut ShardTimerQueue,
     now_ms: u64,
 ) {
     if let Some(at) = sub.losses.as_mut().and_then(|it| it.start_timer(now_ms)) {
-        timers.set(at, ShardTimer::Topic(topic, TopicTimer::Trials(key)));
+        timers.set(
+            at,
+            ShardTimerAction::Topic(topic, TopicTimerAction::Trials(key)),
+        );
     }
     if let Some(at) = sub.memory.start_timer(!sub.consumers.is_empty(), now_ms) {
         timers.set(
             at,
-            ShardTimer::Topic(topic, TopicTimer::SubscriptionMemory(key)),
+            ShardTimerAction::Topic(topic, TopicTimerAction::SubscriptionMemory(key)),
         );
     }
 }
@@ -314,7 +317,7 @@ impl Topic {
             return Some((ServerError::UnknownError, FOREIGN_ID));
         }
         let consumption = match self.replicated_subscriptions {
-            Some(_) => ConsumptionRecorder::begin(self, cx, key, cumulative).map(Box::new),
+            Some(_) => CursorAckSnapshot::begin(self, cx, key, cumulative).map(Box::new),
             None => None,
         };
         let (subs, mut log) = self.subscriptions(cx.commits);

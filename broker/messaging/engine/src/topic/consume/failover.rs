@@ -6,8 +6,8 @@
 
 use crate::keys::SubscriptionKey;
 use crate::message::{ClientEvent, ClientRef};
-use crate::subscription::single::ElectionOutcome;
-use crate::timers::TopicTimer;
+use crate::subscription::single::ConsumerElectionResult;
+use crate::timers::TopicTimerAction;
 use crate::topic::{Topic, TopicContext};
 
 /// Elects the active consumer, after one has joined (`newcomer`) or left.
@@ -28,16 +28,18 @@ pub(super) fn elect(
     };
     let pending = single.takeover_at();
     match (single.elect(topic.name.partition(), settings), newcomer) {
-        (ElectionOutcome::Same, Some(client)) => cx
+        (ConsumerElectionResult::Same, Some(client)) => cx
             .engine
             .notify_client(client, ClientEvent::ActiveConsumerChange { active: false }),
-        (ElectionOutcome::Same, None) => {}
-        (ElectionOutcome::Changed, _) => {
+        (ConsumerElectionResult::Same, None) => {}
+        (ConsumerElectionResult::Changed, _) => {
             let at = pending.unwrap_or_else(|| cx.now.ms.saturating_add(delay));
             single.set_takeover(Some(at));
             match delay == 0 && at <= cx.now.ms {
                 true => activate(topic, cx, key, at),
-                false => cx.timers.set(at, topic.timer(TopicTimer::Failover(key))),
+                false => cx
+                    .timers
+                    .set(at, topic.timer(TopicTimerAction::Failover(key))),
             }
         }
     }

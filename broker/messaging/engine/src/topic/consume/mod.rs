@@ -13,23 +13,23 @@ use vela_proto::ServerError;
 
 use self::cursor::DisconnectReason;
 use self::policies::check_consumer_policies;
-use super::clients::{ClientOpenError, OpenRequest, TopicClientRole};
+use super::clients::{ClientOpenError, ClientOpenRequest, TopicClientRole};
 use super::commands::ConsumerRequest;
-use super::footprint::FootprintSize;
+use super::footprint::MemoryUsageByKind;
 use super::produce::terminate;
 use super::replication::{is_foreign, reading};
 use super::{Topic, TopicContext, compaction, discards, reads, replicated_subscriptions, segment};
 use crate::context::EngineContext;
 use crate::discards::Discard;
 use crate::keys::{ConsumerKey, SubscriptionKey};
-use crate::message::{ClientEvent, ClientRef, ClientSchemaState, OpenConsumer, SubType};
+use crate::message::{ClientEvent, ClientRef, ClientSchemaCheckState, OpenConsumer, SubType};
 use crate::schema::request::SchemaQuery;
 use crate::subscription::delayed::bookmark;
 use crate::subscription::dispatcher::Dispatcher;
-use crate::subscription::joining::ConsumerAdmission;
+use crate::subscription::joining::ConsumerAdmissionResult;
 use crate::subscription::selection::admission::SubscribeFilters;
 use crate::subscription::{ORPHAN_MS, Subscription, properties, reservations, roles};
-use crate::timers::TopicTimer;
+use crate::timers::TopicTimerAction;
 
 /// The dispatcher that a subscription gets if this is its first consumer.
 pub(crate) fn new_dispatcher(
@@ -83,7 +83,7 @@ impl Topic {
         mut open: Box<OpenConsumer>,
     ) {
         let refuse = |cx: &mut TopicContext<'_>, open, error| {
-            let opening = OpenRequest::Consumer(open);
+            let opening = ClientOpenRequest::Consumer(open);
             cx.clients.refuse(cx.engine, client, &opening, error);
         };
         let checked = match open.is_pump {
@@ -95,7 +95,7 @@ impl Topic {
             Err(error) => return refuse(cx, open, error),
         };
         if let Some(query) = self.schema_query(&mut open) {
-            let opening = OpenRequest::Consumer(open);
+            let opening = ClientOpenRequest::Consumer(open);
             return cx.clients.await_schema(
                 cx.engine,
                 client,
@@ -117,7 +117,7 @@ impl Topic {
                     cx.timers,
                     cx.now,
                     client,
-                    OpenRequest::Consumer(open),
+                    ClientOpenRequest::Consumer(open),
                     error,
                 );
             }
@@ -130,17 +130,19 @@ impl Topic {
         let persistent = self.is_persistent();
         let sub = &mut self.subs[key];
         match sub.admission(client, &open, &parts.0, !persistent) {
-            ConsumerAdmission::Granted => match selectors::adopt(self, cx, key, &open, parts.1) {
-                Ok(filters) => self.join(cx, client, key, &open, (parts.0, filters)),
-                Err(error) => refuse(cx, open, error),
-            },
-            ConsumerAdmission::Refused(error, text) => refuse(cx, open, (error, text)),
-            ConsumerAdmission::Unless(holder, error, text) => {
-                let (opening, error) = (OpenRequest::Consumer(open), (error, text));
+            ConsumerAdmissionResult::Granted => {
+                match selectors::adopt(self, cx, key, &open, parts.1) {
+                    Ok(filters) => self.join(cx, client, key, &open, (parts.0, filters)),
+                    Err(error) => refuse(cx, open, error),
+                }
+            }
+            ConsumerAdmissionResult::Refused(error, text) => refuse(cx, open, (error, text)),
+            ConsumerAdmissionResult::Unless(holder, error, text) => {
+                let (opening, error) = (ClientOpenRequest::Consumer(open), (error, text));
                 cx.clients
                     .await_probe(cx.engine, client, opening, holder, error);
             }
-            ConsumerAdmission::Later => {
+            ConsumerAdmissionResult::Later => {
                 sub.waiting.push((client, open));
                 cx.clients.suspend(client, None);
             }
@@ -214,8 +216,8 @@ impl Topic {
 
     /// Returns the schema registry query needed to admit a consumer, if any.
     fn schema_query(&self, open: &mut OpenConsumer) -> Option<SchemaQuery> {
-        let schema = match std::mem::replace(&mut open.schema, ClientSchemaState::Absent) {
-            ClientSchemaState::Given(schema) => schema,
+        let schema = match std::mem::replace(&mut open.schema, ClientSchemaCheckState::Absent) {
+            ClientSchemaCheckState::Given(schema) => schema,
             decided => {
                 open.schema = decided;
                 return None;
@@ -334,7 +336,7 @@ impl Topic {
         mut sub: Subscription,
     ) -> SubscriptionKey {
         sub.idle_since = Some(cx.now.ms);
-        self.footprint.add(FootprintSize::of(self, &sub));
+        self.footprint.add(MemoryUsageByKind::of(self, &sub));
         let name = sub.name.clone();
         let key = self.subs.insert(sub);
         self.sub_names.insert(name, key);
@@ -390,7 +392,8 @@ impl Topic {
 
     fn await_reconnect(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey, until: u64) {
         self.subs[key].orphaned_until = Some(until);
-        cx.timers.set(until, self.timer(TopicTimer::Orphan(key)));
+        cx.timers
+            .set(until, self.timer(TopicTimerAction::Orphan(key)));
     }
 
     /// Deletes a non-durable subscription whose consumer has not reconnected in time.
@@ -468,7 +471,7 @@ impl Topic {
                 discards::owed(self, key),
             );
             replicated_subscriptions::deleting(self, cx, key);
-            let before = FootprintSize::of(self, &self.subs[key]);
+            let before = MemoryUsageByKind::of(self, &self.subs[key]);
             let state = self.state.change(&mut cx.commits.checkpoint);
             bookmark::forget(&mut self.subs[key], cx.commits, state);
             cx.commits.append(&LogRecord::CursorDeleted {
@@ -478,7 +481,7 @@ impl Topic {
             state.delete_cursor(cursor);
             replicated_subscriptions::unconsumed::forget(self, cx, cursor);
             self.footprint
-                .replace(before, FootprintSize::of(self, &self.subs[key]));
+                .replace(before, MemoryUsageByKind::of(self, &self.subs[key]));
         }
         self.remove_subscription(cx, key);
     }
@@ -492,7 +495,7 @@ impl Topic {
         let Some(mut sub) = self.subs.remove(key) else {
             return;
         };
-        self.footprint.remove(FootprintSize::of(self, &sub));
+        self.footprint.remove(MemoryUsageByKind::of(self, &sub));
         let (messages, bytes) = sub.delivered();
         self.counters.delivered_to_deleted.0 += messages;
         self.counters.delivered_to_deleted.1 += bytes;

@@ -3,7 +3,7 @@
 use vela_proto::ServerError;
 
 use super::super::clients::{ClientOpenError, host};
-use super::super::footprint::FootprintSize;
+use super::super::footprint::MemoryUsageByKind;
 use super::super::{Topic, TopicContext, segment};
 use super::is_reached;
 use crate::cost;
@@ -71,7 +71,7 @@ pub(super) fn check_consumer_policies(
         return Err((ServerError::SubscriptionNotFound, text));
     }
     if sub.is_none() {
-        let size = FootprintSize::subscription(subscription, &open.properties);
+        let size = MemoryUsageByKind::subscription(subscription, &open.properties);
         size.admit(&cx.engine.account, name)
             .map_err(cost::refusal)?;
     }

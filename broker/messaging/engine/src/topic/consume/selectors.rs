@@ -15,8 +15,8 @@ use crate::subscription::selection::admission::{self, SubscribeFilters};
 use crate::subscription::selection::{FilteredOutAcks, finished_consumer};
 use crate::subscription::{properties, roles};
 use crate::topic::clients::ClientOpenError;
-use crate::topic::footprint::FootprintSize;
-use crate::topic::replicated_subscriptions::{ConsumptionRecorder, is_replicated};
+use crate::topic::footprint::MemoryUsageByKind;
+use crate::topic::replicated_subscriptions::{CursorAckSnapshot, is_replicated};
 use crate::topic::{Topic, TopicContext, discards};
 
 pub(super) fn admit(
@@ -39,7 +39,7 @@ pub(super) fn admit(
             )
         })?;
     if filters.bytes() > 0 {
-        FootprintSize::properties(filters.bytes() as u64)
+        MemoryUsageByKind::properties(filters.bytes() as u64)
             .admit(&cx.engine.account, &topic.name)
             .map_err(cost::refusal)?;
     }
@@ -64,7 +64,7 @@ pub(super) fn adopt(
         && topic.subs[key].properties(&topic.state).is_empty()
         && properties::replaced_bytes(&topic.state, &open.subscription) == 0
     {
-        FootprintSize::properties(cost::pairs(&open.properties))
+        MemoryUsageByKind::properties(cost::pairs(&open.properties))
             .admit(&cx.engine.account, &topic.name)
             .map_err(cost::refusal)?;
         set_properties(topic, cx, key, &open.properties)
@@ -81,13 +81,13 @@ pub(crate) fn set_properties(
     key: SubscriptionKey,
     new: &[(String, String)],
 ) -> Result<(), String> {
-    let before = FootprintSize::of(topic, &topic.subs[key]);
+    let before = MemoryUsageByKind::of(topic, &topic.subs[key]);
     let (subs, log) = topic.subscriptions(cx.commits);
     admission::change(&mut subs[key], log.state, new, &cx.engine.settings)?;
     properties::replace(log.commits, log.state, &subs[key].name, new);
     topic
         .footprint
-        .replace(before, FootprintSize::of(topic, &topic.subs[key]));
+        .replace(before, MemoryUsageByKind::of(topic, &topic.subs[key]));
     topic.charge_subscription(cx, key);
     topic.mark_dirty(cx.dirty);
     Ok(())
@@ -109,7 +109,7 @@ pub(crate) fn acknowledge_rejected(
         return;
     };
     discards::count(topic, cx.engine, Discard::Selector, count);
-    let consumption = ConsumptionRecorder::begin(topic, cx, key, false);
+    let consumption = CursorAckSnapshot::begin(topic, cx, key, false);
     let (subs, mut log) = topic.subscriptions(cx.commits);
     let done = subs[key].ack_rejected(cx.engine, &mut log, &ids, cx.now);
     invariant!(

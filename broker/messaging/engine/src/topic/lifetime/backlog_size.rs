@@ -8,12 +8,12 @@
 use crate::commit::CommitLog;
 use crate::topic::Topic;
 pub(crate) use vela_log::summary::backlog_size;
-use vela_log::{LogEntryRead, Position, SequentialReadHint};
+use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 
 /// The first entries of a backlog, whose size the in-memory entry index knows only as a total
 /// together with acknowledged entries.
 #[derive(Copy, Clone)]
-pub(super) struct BacklogHead {
+pub(super) struct BacklogPrefixInfo {
     /// The mark-delete position.
     from: Position,
     /// The position of the last of these first backlog entries.
@@ -23,7 +23,7 @@ pub(super) struct BacklogHead {
     bytes: Option<u64>,
 }
 
-impl BacklogHead {
+impl BacklogPrefixInfo {
     /// Returns whether the log block with the backlog's first entries still has to be read.
     pub(super) fn is_unread(&self) -> bool {
         self.bytes.is_none()
@@ -54,11 +54,11 @@ fn sizes(
     let size = |entry| {
         let at = Position::new(last.ledger, entry);
         match commits.log.read_entry(ledgers, topic.state.id, at, hint) {
-            LogEntryRead::Entry(data) => Some(data.len() as u64),
-            LogEntryRead::Gone | LogEntryRead::Corrupt => {
+            LogEntryReadResult::Entry(data) => Some(data.len() as u64),
+            LogEntryReadResult::Gone | LogEntryReadResult::Corrupt => {
                 Some(ledgers.bytes_between(at.before(), at))
             }
-            LogEntryRead::Miss => None,
+            LogEntryReadResult::Miss => None,
         }
     };
     (from.entry + 1..=last.entry).map(size).collect()
@@ -73,7 +73,7 @@ pub(super) fn may_reach(topic: &Topic, from: Position, limit: u64) -> bool {
 
 /// Returns the bytes of the entries after `from`. The first entries (`head`) count as empty until
 /// they are read, so they cause no producer to be rejected.
-pub(super) fn bytes_after(topic: &Topic, from: Position, head: Option<BacklogHead>) -> u64 {
+pub(super) fn bytes_after(topic: &Topic, from: Position, head: Option<BacklogPrefixInfo>) -> u64 {
     let ledgers = &topic.state.ledgers;
     match head.filter(|head| head.from == from) {
         Some(head) => head.bytes.unwrap_or(0) + ledgers.bytes_between(head.last, topic.confirmed),
@@ -88,12 +88,12 @@ pub(super) fn measure_head(
     commits: &mut CommitLog,
     from: Position,
     limit: u64,
-    known: Option<BacklogHead>,
-) -> Option<BacklogHead> {
+    known: Option<BacklogPrefixInfo>,
+) -> Option<BacklogPrefixInfo> {
     let ledgers = &topic.state.ledgers;
     // Once the entries are sorted into a table, the entry index may total later entries together
     // with the measured first entries of the backlog.
-    let is_valid = |head: &BacklogHead| {
+    let is_valid = |head: &BacklogPrefixInfo| {
         let ledger = ledgers.sorted_ledger(head.last);
         head.from == from && ledger.is_none_or(|it| it.sorted.entries == head.last.entry + 1)
     };
@@ -116,7 +116,7 @@ pub(super) fn measure_head(
             }
             None => sizes(topic, commits, first.before(), last).map(|sizes| sizes.iter().sum()),
         };
-        BacklogHead { from, last, bytes }
+        BacklogPrefixInfo { from, last, bytes }
     })
 }
 

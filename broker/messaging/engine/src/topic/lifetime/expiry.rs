@@ -3,23 +3,23 @@
 
 use super::quota::slowest_subscription;
 use crate::discards::Discard;
-use crate::timers::{PeriodicCheck, ShardTimer};
+use crate::timers::{PeriodicCheckKind, ShardTimerAction};
 use crate::topic::consume::cursor;
-use crate::topic::reads::{self, AgeSearch, PendingRead, PendingReadProgress};
+use crate::topic::reads::{self, BacklogAgeSearchState, PendingReadRequest, PendingReadStatus};
 use crate::topic::{Topic, TopicContext};
 
-fn is_search(read: &PendingRead) -> bool {
-    matches!(read, PendingRead::Ttl(..))
+fn is_search(read: &PendingReadRequest) -> bool {
+    matches!(read, PendingReadRequest::Ttl(..))
 }
 
 /// Restarts the expiry check immediately after the TTL has changed, as Pulsar does.
 pub(crate) fn restart(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     topic.reads.retain(|read| !is_search(read));
-    match super::pause(PeriodicCheck::MessageExpiry, cx.limits) {
+    match super::pause(PeriodicCheckKind::MessageExpiry, cx.limits) {
         None => begin(topic, cx),
         Some(_) => cx.timers.set(
             cx.now.ms,
-            ShardTimer::RestartSweep(PeriodicCheck::MessageExpiry),
+            ShardTimerAction::RestartSweep(PeriodicCheckKind::MessageExpiry),
         ),
     }
 }
@@ -31,9 +31,10 @@ pub(super) fn begin(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         && !topic.reads.iter().any(is_search)
         && let Some((_, from)) = slowest_subscription(topic)
     {
-        let search = AgeSearch::new(topic, cx, from, cx.now.wall_ms.saturating_sub(ttl_ms));
+        let search =
+            BacklogAgeSearchState::new(topic, cx, from, cx.now.wall_ms.saturating_sub(ttl_ms));
         let job = cx.limits.expiry_searches.begin();
-        reads::push(topic, cx, PendingRead::Ttl(search, job));
+        reads::push(topic, cx, PendingReadRequest::Ttl(search, job));
     }
 }
 
@@ -41,15 +42,15 @@ pub(super) fn begin(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 pub(crate) fn poll(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    search: &mut AgeSearch,
-) -> PendingReadProgress {
+    search: &mut BacklogAgeSearchState,
+) -> PendingReadStatus {
     // Abandon the search if a cursor was moved back meanwhile: its backlog now has entries that the
     // search has not seen.
     if topic.deleting || slowest_subscription(topic).is_none_or(|(_, from)| from < search.from) {
-        return PendingReadProgress::Done;
+        return PendingReadStatus::Done;
     }
     let progress = search.poll(topic, cx);
-    if let (PendingReadProgress::Done, Some(to)) = (progress, search.old) {
+    if let (PendingReadStatus::Done, Some(to)) = (progress, search.old) {
         search.note_early_expiry(topic, cx);
         let now_ms = cx.now.ms;
         cursor::discard_backlogs(topic, cx, to, Discard::Ttl, |sub, entries| {

@@ -6,25 +6,25 @@
 
 use vela_config::{OffloadPolicy, QuotaPolicy, ReplicationStart};
 use vela_log::summary::IdleTopicSummary;
-use vela_log::wal::LedgerOffloadMark;
+use vela_log::wal::LedgerOffloadWatermark;
 
 use super::retention::{self, WORTH_FREEING};
 use super::{inactive, offload};
-use crate::admin::QuotaKind;
+use crate::admin::BacklogQuotaKind;
 use crate::commit::{CommitLog, ShardOffloadState};
 use crate::context::EngineContext;
 use crate::metadata::{BacklogQuotaLimits, Retention};
 use crate::name::TopicName;
 use crate::time::Now;
-use crate::timers::PeriodicCheck;
+use crate::timers::PeriodicCheckKind;
 use crate::topic::ledgers::roll_policy;
 use crate::topic::policies::TopicLimits;
 use crate::topic::replication::cursors;
-use crate::topic::residence::IdleTopicNotes;
+use crate::topic::residence::IdleTopicTimestamps;
 
 /// Whether a periodic check has work for an idle topic.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum IdleCheckVerdict {
+pub(crate) enum IdleTopicCheckResult {
     No,
     /// Only the topic's full state can tell. The unloaded topic's summary may give the same answer
     /// after the check.
@@ -32,12 +32,12 @@ pub(crate) enum IdleCheckVerdict {
     Yes,
 }
 
-impl From<bool> for IdleCheckVerdict {
+impl From<bool> for IdleTopicCheckResult {
     fn from(is_due: bool) -> Self {
         if is_due {
-            IdleCheckVerdict::Yes
+            IdleTopicCheckResult::Yes
         } else {
-            IdleCheckVerdict::No
+            IdleTopicCheckResult::No
         }
     }
 }
@@ -48,7 +48,7 @@ pub(crate) struct IdleTopicInfo<'a> {
     /// The time stored in the unloaded topic's record, since which the topic is known to have had
     /// no client, in monotonic seconds.
     pub(crate) since: u32,
-    pub(crate) notes: &'a IdleTopicNotes,
+    pub(crate) notes: &'a IdleTopicTimestamps,
     /// Whether the topic has a non-empty compacted view.
     pub(crate) has_view: bool,
 }
@@ -82,7 +82,7 @@ impl IdleTopicInfo<'_> {
 
 /// The policies that periodic checks apply to an idle topic. Topics without their own policies
 /// share their namespace's rules.
-pub(crate) struct IdleTopicRules {
+pub(crate) struct IdleTopicPolicies {
     limits: TopicLimits,
     retention: Retention,
     offload: OffloadPolicy,
@@ -96,9 +96,9 @@ pub(crate) struct IdleTopicRules {
     inactive: [Option<(u64, bool)>; 2],
 }
 
-impl IdleTopicRules {
+impl IdleTopicPolicies {
     pub(crate) fn of(cx: &EngineContext, name: &TopicName) -> Self {
-        IdleTopicRules {
+        IdleTopicPolicies {
             limits: TopicLimits::of(cx, name),
             retention: retention::applied(cx, name),
             offload: offload::applied(cx, name),
@@ -130,43 +130,45 @@ impl IdleTopicRules {
     /// are added to `offload` directly if the topic's summary identifies them.
     pub(crate) fn due(
         &self,
-        check: PeriodicCheck,
+        check: PeriodicCheckKind,
         topic: &IdleTopicInfo<'_>,
         (cx, commits): (&EngineContext, &CommitLog),
         offload: &mut ShardOffloadState,
         now: Now,
-    ) -> IdleCheckVerdict {
+    ) -> IdleTopicCheckResult {
         let it = &topic.summary;
-        IdleCheckVerdict::from(match check {
-            PeriodicCheck::CompactionThreshold => {
+        IdleTopicCheckResult::from(match check {
+            PeriodicCheckKind::CompactionThreshold => {
                 let threshold = self.limits.compaction_threshold;
                 threshold > 0 && (!it.is_compacted || it.uncompacted_bytes > threshold)
             }
-            PeriodicCheck::InactiveTopics => self.unused_for_at_most(topic).is_some_and(|after| {
-                now.ms
-                    .saturating_sub(topic.notes.unused_since.unwrap_or(now.ms))
-                    >= after
-            }),
-            PeriodicCheck::Retention if self.forgets_producers(topic, cx, now) => true,
-            PeriodicCheck::Retention if cx.metadata.in_grace() => false,
-            PeriodicCheck::Retention if self.rolls(it, cx, commits, now) => true,
-            PeriodicCheck::Retention if self.trims(it, commits, now) => true,
-            PeriodicCheck::Retention => {
+            PeriodicCheckKind::InactiveTopics => {
+                self.unused_for_at_most(topic).is_some_and(|after| {
+                    now.ms
+                        .saturating_sub(topic.notes.unused_since.unwrap_or(now.ms))
+                        >= after
+                })
+            }
+            PeriodicCheckKind::Retention if self.forgets_producers(topic, cx, now) => true,
+            PeriodicCheckKind::Retention if cx.metadata.in_grace() => false,
+            PeriodicCheckKind::Retention if self.rolls(it, cx, commits, now) => true,
+            PeriodicCheckKind::Retention if self.trims(it, commits, now) => true,
+            PeriodicCheckKind::Retention => {
                 let offloads = self.offloads(it, offload, now);
                 // The unloaded topic's summary does not say which replicators it has.
                 let may_lack = it.bytes > 0 && self.replicates_earliest;
                 return if may_lack {
-                    IdleCheckVerdict::Perhaps
+                    IdleTopicCheckResult::Perhaps
                 } else {
                     offloads
                 };
             }
-            PeriodicCheck::MessageExpiry => {
+            PeriodicCheckKind::MessageExpiry => {
                 let ttl = self.limits.ttl_seconds;
                 ttl > 0 && topic.is_older_than(ttl.into(), now)
             }
-            PeriodicCheck::BacklogQuota => return self.exceeds_quota(topic, now),
-            PeriodicCheck::SubscriptionExpiry => {
+            PeriodicCheckKind::BacklogQuota => return self.exceeds_quota(topic, now),
+            PeriodicCheckKind::SubscriptionExpiry => {
                 let (most, [absent, _]) = (self.expiration_minutes, topic.absences(now));
                 most > 0 && topic.subscriptions() > 0 && absent > u64::from(most) * 60_000
             }
@@ -233,44 +235,44 @@ impl IdleTopicRules {
         it: &IdleTopicSummary,
         offload: &mut ShardOffloadState,
         now: Now,
-    ) -> IdleCheckVerdict {
+    ) -> IdleTopicCheckResult {
         let is_due = |closed_ms, bytes| {
             (self.offload).offloads(now.wall_ms.saturating_sub(closed_ms), bytes)
         };
         if offload.state.is_none() || it.ledgers < 2 || !is_due(it.oldest_closed_ms, it.bytes) {
-            return IdleCheckVerdict::No;
+            return IdleTopicCheckResult::No;
         }
         let closed_ms = match it.ledgers {
             2 => it.oldest_closed_ms,
             _ if is_due(it.newest_opened_ms, it.newest_bytes + 1) => it.newest_opened_ms,
-            _ => return IdleCheckVerdict::Perhaps,
+            _ => return IdleTopicCheckResult::Perhaps,
         };
         let (sort, unsorted) = (it.closed_sort, Some(it.closed_block).filter(|seq| *seq > 0));
-        offload.want_through(LedgerOffloadMark { sort, closed_ms }, unsorted);
-        IdleCheckVerdict::No
+        offload.want_through(LedgerOffloadWatermark { sort, closed_ms }, unsorted);
+        IdleTopicCheckResult::No
     }
 
     /// Returns whether the backlog quota check has work. A quota that rejects producers is enforced
     /// when a producer opens, but the backlog's age must be known by then.
-    fn exceeds_quota(&self, topic: &IdleTopicInfo<'_>, now: Now) -> IdleCheckVerdict {
+    fn exceeds_quota(&self, topic: &IdleTopicInfo<'_>, now: Now) -> IdleTopicCheckResult {
         let evicts = |kind| {
             self.quotas
                 .get(kind)
                 .is_some_and(|it| it.policy == QuotaPolicy::Evict)
         };
-        let [size, age] = QuotaKind::ALL.map(|kind| self.quotas.limit(kind));
+        let [size, age] = BacklogQuotaKind::ALL.map(|kind| self.quotas.limit(kind));
         if age.is_some_and(|seconds| topic.is_older_than(seconds, now))
-            && (evicts(QuotaKind::Age) || topic.notes.oldest_ms == 0)
+            && (evicts(BacklogQuotaKind::Age) || topic.notes.oldest_ms == 0)
         {
-            return IdleCheckVerdict::Yes;
+            return IdleTopicCheckResult::Yes;
         }
         let it = &topic.summary;
         match it.is_held
-            && evicts(QuotaKind::Size)
+            && evicts(BacklogQuotaKind::Size)
             && size.is_some_and(|most| it.held_bytes >= most)
         {
-            true => IdleCheckVerdict::Perhaps,
-            false => IdleCheckVerdict::No,
+            true => IdleTopicCheckResult::Perhaps,
+            false => IdleTopicCheckResult::No,
         }
     }
 }

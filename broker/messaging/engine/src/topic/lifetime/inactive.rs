@@ -16,7 +16,7 @@ use crate::context::EngineContext;
 use crate::name::{TopicDomain, TopicName};
 use crate::subscription::{Subscription, roles};
 use crate::time::Now;
-use crate::topic::reads::PendingRead;
+use crate::topic::reads::PendingReadRequest;
 use crate::topic::replication::cursors;
 use crate::topic::{Topic, TopicContext, replicated_subscriptions};
 use vela_log::CursorRole;
@@ -78,7 +78,7 @@ fn is_unused(topic: &Topic, caught_up: bool) -> bool {
         || (!topic.is_persistent() && topic.subscription_count() == 0)
         || ((caught_up || topic.subs.values(roles::any).all(is_internal))
             && topic.is_persistent()
-            && !topic.reads.iter().any(PendingRead::is_request)
+            && !topic.reads.iter().any(PendingReadRequest::is_request)
             && topic.subs.values(roles::any).all(has_caught_up))
 }
 

@@ -12,7 +12,7 @@ pub(crate) mod retention;
 use super::{Topic, TopicContext, compaction};
 use crate::context::EngineContext;
 use crate::limits::CoreLimits;
-use crate::timers::PeriodicCheck;
+use crate::timers::PeriodicCheckKind;
 
 /// Maximum number of concurrent searches for old entries per core, for each of TTL and backlog
 /// quota. These searches read from disk.
@@ -31,29 +31,29 @@ pub(crate) enum TopicCheckOutcome {
 
 /// Returns the milliseconds between two runs of a periodic check, or `None` if no setting or policy
 /// needs the check.
-pub(crate) fn interval(check: PeriodicCheck, cx: &EngineContext) -> Option<u64> {
+pub(crate) fn interval(check: PeriodicCheckKind, cx: &EngineContext) -> Option<u64> {
     let (settings, metadata) = (&cx.settings, &cx.metadata);
     match check {
-        PeriodicCheck::CompactionThreshold => {
+        PeriodicCheckKind::CompactionThreshold => {
             let wanted = settings.policies.compaction_threshold > 0
                 || metadata.any_policy(|it| it.compaction_threshold > Some(0));
             Some(settings.compaction_monitor_interval_ms).filter(|interval| wanted && *interval > 0)
         }
-        PeriodicCheck::InactiveTopics => {
+        PeriodicCheckKind::InactiveTopics => {
             let wanted = settings.policies.inactive.delete
                 || settings.broker_close_inactive_topics_enabled
                 || metadata.any_policy(|it| it.inactive.is_some_and(|it| it.delete));
             wanted.then(|| settings.broker_delete_inactive_topics_frequency_ms.max(1))
         }
-        PeriodicCheck::Retention => Some(settings.retention_check_interval_ms),
-        PeriodicCheck::MessageExpiry => {
+        PeriodicCheckKind::Retention => Some(settings.retention_check_interval_ms),
+        PeriodicCheckKind::MessageExpiry => {
             let wanted = settings.policies.ttl_seconds > 0
                 || metadata.any_policy(|it| it.ttl_seconds > Some(0));
             wanted.then_some(settings.message_expiry_check_interval_ms)
         }
         // As in Pulsar, this check runs and is counted even if no quotas are set.
-        PeriodicCheck::BacklogQuota => settings.backlog_quota_check_interval_ms,
-        PeriodicCheck::SubscriptionExpiry => {
+        PeriodicCheckKind::BacklogQuota => settings.backlog_quota_check_interval_ms,
+        PeriodicCheckKind::SubscriptionExpiry => {
             let wanted = settings.policies.expiration_minutes > 0
                 || metadata.any_policy(|it| it.expiration_minutes > Some(0));
             wanted.then_some(settings.subscription_expiry_check_interval_ms)
@@ -63,20 +63,20 @@ pub(crate) fn interval(check: PeriodicCheck, cx: &EngineContext) -> Option<u64> 
 
 /// Returns how many milliseconds a periodic check must pause because the core is running the
 /// maximum number of its jobs, if at all.
-pub(crate) fn pause(check: PeriodicCheck, limits: &CoreLimits) -> Option<u64> {
+pub(crate) fn pause(check: PeriodicCheckKind, limits: &CoreLimits) -> Option<u64> {
     match check {
-        PeriodicCheck::MessageExpiry => {
+        PeriodicCheckKind::MessageExpiry => {
             (limits.expiry_searches.running() >= MAX_SEARCHES).then_some(10)
         }
-        PeriodicCheck::BacklogQuota => {
+        PeriodicCheckKind::BacklogQuota => {
             (limits.quota_searches.running() >= MAX_SEARCHES).then_some(10)
         }
-        PeriodicCheck::InactiveTopics => {
+        PeriodicCheckKind::InactiveTopics => {
             (limits.deletions.running() >= MAX_DELETIONS).then_some(100)
         }
-        PeriodicCheck::CompactionThreshold
-        | PeriodicCheck::Retention
-        | PeriodicCheck::SubscriptionExpiry => None,
+        PeriodicCheckKind::CompactionThreshold
+        | PeriodicCheckKind::Retention
+        | PeriodicCheckKind::SubscriptionExpiry => None,
     }
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn pause(check: PeriodicCheck, limits: &CoreLimits) -> Option<u64> {
 pub(crate) fn check(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    check: PeriodicCheck,
+    check: PeriodicCheckKind,
 ) -> TopicCheckOutcome {
     if topic.deleting {
         return TopicCheckOutcome::Keep;
@@ -94,16 +94,16 @@ pub(crate) fn check(
     // is still propagating through the shard.
     topic.apply_limits(cx);
     match check {
-        PeriodicCheck::CompactionThreshold => compaction::check_threshold(topic, cx),
-        PeriodicCheck::InactiveTopics => return inactive::check_topic(topic, cx),
-        PeriodicCheck::Retention if topic.in_grace && cx.engine.metadata.in_grace() => {}
-        PeriodicCheck::Retention => {
+        PeriodicCheckKind::CompactionThreshold => compaction::check_threshold(topic, cx),
+        PeriodicCheckKind::InactiveTopics => return inactive::check_topic(topic, cx),
+        PeriodicCheckKind::Retention if topic.in_grace && cx.engine.metadata.in_grace() => {}
+        PeriodicCheckKind::Retention => {
             retention::roll_and_trim(topic, cx);
             offload::check(topic, cx.commits, cx.engine, cx.now);
         }
-        PeriodicCheck::MessageExpiry => expiry::begin(topic, cx),
-        PeriodicCheck::BacklogQuota => quota::begin_check(topic, cx),
-        PeriodicCheck::SubscriptionExpiry => inactive::expire_subscriptions(topic, cx),
+        PeriodicCheckKind::MessageExpiry => expiry::begin(topic, cx),
+        PeriodicCheckKind::BacklogQuota => quota::begin_check(topic, cx),
+        PeriodicCheckKind::SubscriptionExpiry => inactive::expire_subscriptions(topic, cx),
     }
     TopicCheckOutcome::Keep
 }

@@ -9,8 +9,8 @@ use vela_config::QuotaPolicy;
 use vela_log::Position;
 use vela_proto::ServerError;
 
-use super::backlog_size::{BacklogHead, bytes_after, keeping, may_reach, measure_head};
-use crate::admin::{QuotaExceeded, QuotaKind, QuotaStats};
+use super::backlog_size::{BacklogPrefixInfo, bytes_after, keeping, may_reach, measure_head};
+use crate::admin::{BacklogQuotaKind, BacklogQuotaStats, QuotaExceeded};
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
 use crate::discards::Discard;
@@ -23,16 +23,16 @@ use crate::topic::clients::ClientOpenError;
 use crate::topic::consume::cursor;
 use crate::topic::produce::access;
 use crate::topic::produce::closing::{self, ProducerCloseReason};
-use crate::topic::reads::{self, AgeSearch, PendingRead, PendingReadProgress};
+use crate::topic::reads::{self, BacklogAgeSearchState, PendingReadRequest, PendingReadStatus};
 use crate::topic::{Topic, TopicContext, replicated_subscriptions, replication};
 
 /// The backlog quota state of a topic that has or had a quota.
 #[derive(Default)]
-pub(crate) struct TopicQuota {
+pub(crate) struct TopicBacklogQuotaState {
     quotas: BacklogQuotaLimits,
     /// The exact size of the backlog's first entries, if the in-memory entry index is too coarse
     /// for the size quota.
-    head: Option<BacklogHead>,
+    head: Option<BacklogPrefixInfo>,
     /// The last entry that the latest search by age found older than the time quota allows. The
     /// quota is exceeded until this entry is acknowledged.
     overdue: Option<Position>,
@@ -72,7 +72,7 @@ pub(crate) fn configure(topic: &mut Topic, cx: &EngineContext) {
         quota.quotas = quotas;
         (quota.overdue, quota.oldest_ms) = (None, None);
         for read in &mut topic.reads {
-            if let PendingRead::Quota(search) = read {
+            if let PendingReadRequest::Quota(search) = read {
                 *search = None;
             }
         }
@@ -80,7 +80,7 @@ pub(crate) fn configure(topic: &mut Topic, cx: &EngineContext) {
 }
 
 /// The limit of a quota that evicts, in bytes or seconds.
-pub(super) fn evicts_at(topic: &Topic, kind: QuotaKind) -> Option<u64> {
+pub(super) fn evicts_at(topic: &Topic, kind: BacklogQuotaKind) -> Option<u64> {
     let quotas = &topic.quota.as_ref()?.quotas;
     let evicts = quotas.get(kind)?.policy == QuotaPolicy::Evict;
     quotas.limit(kind).filter(|_| evicts)
@@ -95,16 +95,16 @@ pub(crate) fn slowest_subscription(topic: &Topic) -> Option<(&Subscription, Posi
     slowest.filter(|(_, at)| topic.state.ledgers.entries_between(*at, topic.confirmed) > 0)
 }
 
-fn exceeded(topic: &Topic, kind: QuotaKind, now: Now) -> Option<QuotaExceeded> {
+fn exceeded(topic: &Topic, kind: BacklogQuotaKind, now: Now) -> Option<QuotaExceeded> {
     let quota = topic.quota.as_ref()?;
     let (limit, policy) = (quota.quotas.limit(kind)?, quota.quotas.get(kind)?.policy);
     let (sub, from) = slowest_subscription(topic)?;
     let ledgers = &topic.state.ledgers;
     let actual = match kind {
-        QuotaKind::Size if !may_reach(topic, from, limit) => return None,
-        QuotaKind::Size => bytes_after(topic, from, quota.head),
-        QuotaKind::Age if ledgers.entries_between(from, quota.overdue?) == 0 => return None,
-        QuotaKind::Age => {
+        BacklogQuotaKind::Size if !may_reach(topic, from, limit) => return None,
+        BacklogQuotaKind::Size => bytes_after(topic, from, quota.head),
+        BacklogQuotaKind::Age if ledgers.entries_between(from, quota.overdue?) == 0 => return None,
+        BacklogQuotaKind::Age => {
             let age = quota
                 .oldest_ms
                 .map_or(0, |at| now.wall_ms.saturating_sub(at));
@@ -123,7 +123,7 @@ fn exceeded(topic: &Topic, kind: QuotaKind, now: Now) -> Option<QuotaExceeded> {
 
 /// Returns the exceeded quota, if any. If both are exceeded, prefers one that rejects producers.
 fn exceeded_quota(topic: &Topic, now: Now) -> Option<QuotaExceeded> {
-    let all = QuotaKind::ALL
+    let all = BacklogQuotaKind::ALL
         .into_iter()
         .filter_map(|kind| exceeded(topic, kind, now));
     all.min_by_key(|exceeded| exceeded.policy == QuotaPolicy::Evict)
@@ -171,7 +171,7 @@ fn replicates_from(clusters: &[String], producer: &str) -> bool {
 /// has to be read first.
 fn measure(topic: &mut Topic, commits: &mut CommitLog) -> bool {
     let head = topic.quota.as_ref().and_then(|quota| {
-        let limit = quota.quotas.limit(QuotaKind::Size)?;
+        let limit = quota.quotas.limit(BacklogQuotaKind::Size)?;
         let (_, from) = slowest_subscription(topic)?;
         measure_head(topic, commits, from, limit, quota.head)
     });
@@ -189,19 +189,19 @@ fn awaits_sorted_size(topic: &Topic) -> bool {
     let quota = topic
         .quota
         .as_ref()
-        .and_then(|it| it.quotas.get(QuotaKind::Size));
+        .and_then(|it| it.quotas.get(BacklogQuotaKind::Size));
     first.is_some_and(|first| ledgers.sorted_ledger(first).is_some())
         && quota.is_some_and(|quota| quota.policy != QuotaPolicy::Evict)
 }
 
 /// Creates a search for the entries that exceed the age quota, or returns `None` if there can be
 /// none.
-fn age_search(topic: &Topic, cx: &mut TopicContext<'_>) -> Option<AgeSearch> {
+fn age_search(topic: &Topic, cx: &mut TopicContext<'_>) -> Option<BacklogAgeSearchState> {
     let quota = topic.quota.as_ref()?;
-    let seconds = quota.quotas.limit(QuotaKind::Age)?;
+    let seconds = quota.quotas.limit(BacklogQuotaKind::Age)?;
     let (_, from) = slowest_subscription(topic)?;
     let oldest = cx.now.wall_ms.saturating_sub(seconds.saturating_mul(1000));
-    let mut search = AgeSearch::new(topic, cx, from, oldest);
+    let mut search = BacklogAgeSearchState::new(topic, cx, from, oldest);
     if let Some(overdue) = quota.overdue.filter(|_| quota.searched_from <= Some(from)) {
         search.resume(overdue);
     }
@@ -210,7 +210,7 @@ fn age_search(topic: &Topic, cx: &mut TopicContext<'_>) -> Option<AgeSearch> {
 
 /// Stores the result of a search for entries older than the time quota; `None` means that there was
 /// nothing to search.
-fn note_age(topic: &mut Topic, search: Option<&AgeSearch>) {
+fn note_age(topic: &mut Topic, search: Option<&BacklogAgeSearchState>) {
     if let Some(quota) = &mut topic.quota {
         quota.overdue = search.and_then(|search| search.old);
         quota.searched_from = search.map(|search| search.from);
@@ -222,7 +222,7 @@ fn note_age(topic: &mut Topic, search: Option<&AgeSearch>) {
 /// was unloaded.
 pub(crate) fn recall_age(topic: &mut Topic, first: Position, time_ms: u64, now: Now) {
     if let Some(quota) = &mut topic.quota
-        && let Some(seconds) = quota.quotas.limit(QuotaKind::Age)
+        && let Some(seconds) = quota.quotas.limit(BacklogQuotaKind::Age)
     {
         let is_old = now.wall_ms.saturating_sub(time_ms) > seconds.saturating_mul(1000);
         (quota.overdue, quota.oldest_ms) = (is_old.then_some(first), Some(time_ms));
@@ -236,14 +236,14 @@ pub(crate) fn refuses_producers(topic: &Topic) -> bool {
     topic.quota.as_ref().is_some_and(|it| it.since_ms.is_some())
 }
 
-pub(crate) fn stats(topic: &Topic, now: Now) -> QuotaStats {
+pub(crate) fn stats(topic: &Topic, now: Now) -> BacklogQuotaStats {
     let Some(quota) = &topic.quota else {
-        return QuotaStats::default();
+        return BacklogQuotaStats::default();
     };
     let oldest = |at| Some((slowest_subscription(topic)?.0.name.clone(), at));
-    QuotaStats {
-        limit_bytes: quota.quotas.limit(QuotaKind::Size),
-        limit_seconds: quota.quotas.limit(QuotaKind::Age),
+    BacklogQuotaStats {
+        limit_bytes: quota.quotas.limit(BacklogQuotaKind::Size),
+        limit_seconds: quota.quotas.limit(BacklogQuotaKind::Age),
         evictions: quota.evictions,
         evicted_entries: quota.evicted_entries,
         oldest: quota.oldest_ms.and_then(oldest),
@@ -259,9 +259,9 @@ pub(crate) fn admit_producer(
     cx: &mut TopicContext<'_>,
     name: &str,
 ) -> Result<(), ClientOpenError> {
-    if exceeded(topic, QuotaKind::Age, cx.now).is_none()
+    if exceeded(topic, BacklogQuotaKind::Age, cx.now).is_none()
         && let Some(mut search) = age_search(topic, cx)
-        && (search.poll(topic, cx) == PendingReadProgress::Done || search.old.is_some())
+        && (search.poll(topic, cx) == PendingReadStatus::Done || search.old.is_some())
     {
         note_age(topic, Some(&search));
     }
@@ -279,7 +279,7 @@ pub(crate) fn admit_producer(
 
 /// Begins the periodic backlog quota check, unless the last one is still running.
 pub(super) fn begin_check(topic: &mut Topic, cx: &mut TopicContext<'_>) {
-    let is_check = |read: &PendingRead| matches!(read, PendingRead::Quota(_));
+    let is_check = |read: &PendingReadRequest| matches!(read, PendingReadRequest::Quota(_));
     if topic.quota.is_none() || topic.reads.iter().any(is_check) {
         return;
     }
@@ -287,7 +287,7 @@ pub(super) fn begin_check(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if search.is_none() {
         note_age(topic, None);
     }
-    reads::push(topic, cx, PendingRead::Quota(search));
+    reads::push(topic, cx, PendingReadRequest::Quota(search));
 }
 
 /// Continues the periodic quota check. On completion, evicts entries or closes the producers if a
@@ -295,27 +295,27 @@ pub(super) fn begin_check(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 pub(crate) fn poll(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    search: &mut Option<(AgeSearch, JobGuard)>,
-) -> PendingReadProgress {
+    search: &mut Option<(BacklogAgeSearchState, JobGuard)>,
+) -> PendingReadStatus {
     if topic.deleting {
-        return PendingReadProgress::Done;
+        return PendingReadStatus::Done;
     }
     if let Some((running, _)) = search {
-        if running.poll(topic, cx) == PendingReadProgress::Waiting {
-            return PendingReadProgress::Waiting;
+        if running.poll(topic, cx) == PendingReadStatus::Waiting {
+            return PendingReadStatus::Waiting;
         }
         note_age(topic, Some(running));
-        if evicts_at(topic, QuotaKind::Age).is_some() {
+        if evicts_at(topic, BacklogQuotaKind::Age).is_some() {
             running.note_early_expiry(topic, cx);
         }
         *search = None;
     }
     if !measure(topic, cx.commits)
-        || evict(topic, cx, QuotaKind::Size) == PendingReadProgress::Waiting
+        || evict(topic, cx, BacklogQuotaKind::Size) == PendingReadStatus::Waiting
     {
-        return PendingReadProgress::Waiting;
+        return PendingReadStatus::Waiting;
     }
-    evict(topic, cx, QuotaKind::Age);
+    evict(topic, cx, BacklogQuotaKind::Age);
     if let Some((error, text)) = quota_refusal(topic, cx.now) {
         access::refuse_queued(topic, cx, error, &text);
         let awaited = awaited_clusters(topic);
@@ -324,30 +324,34 @@ pub(crate) fn poll(
             !replicates_from(&awaited, &it.name)
         });
     }
-    PendingReadProgress::Done
+    PendingReadStatus::Done
 }
 
 /// Acknowledges the oldest entries of every durable subscription, if the quota of this kind demands it.
-fn evict(topic: &mut Topic, cx: &mut TopicContext<'_>, kind: QuotaKind) -> PendingReadProgress {
+fn evict(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    kind: BacklogQuotaKind,
+) -> PendingReadStatus {
     let Some(exceeded) =
         exceeded(topic, kind, cx.now).filter(|found| found.policy == QuotaPolicy::Evict)
     else {
-        return PendingReadProgress::Done;
+        return PendingReadStatus::Done;
     };
     let to = match kind {
         // Evict down to 90% of the limit, as Pulsar does.
-        QuotaKind::Size => keeping(
+        BacklogQuotaKind::Size => keeping(
             topic,
             cx.commits,
             exceeded.limit - exceeded.limit.div_ceil(10),
         ),
-        QuotaKind::Age => {
+        BacklogQuotaKind::Age => {
             let overdue = topic.quota.as_ref().and_then(|quota| quota.overdue);
             Some(overdue.unwrap_or(Position::EARLIEST))
         }
     };
     let Some(to) = to else {
-        return PendingReadProgress::Waiting;
+        return PendingReadStatus::Waiting;
     };
     let (mut entries, now_ms) = (0, cx.now.ms);
     cursor::discard_backlogs(topic, cx, to, Discard::BacklogQuota, |sub, discarded| {
@@ -358,13 +362,13 @@ fn evict(topic: &mut Topic, cx: &mut TopicContext<'_>, kind: QuotaKind) -> Pendi
     });
     if let Some(quota) = topic.quota.as_mut().filter(|_| entries > 0) {
         match kind {
-            QuotaKind::Size => quota.evictions[0] += 1,
-            QuotaKind::Age => quota.evictions[1] += 1,
+            BacklogQuotaKind::Size => quota.evictions[0] += 1,
+            BacklogQuotaKind::Age => quota.evictions[1] += 1,
         }
         quota.evicted_entries += entries;
         quota.oldest_ms = None;
         let why = exceeded.to_string();
         tracing::info!(topic = %topic.name, entries, why, "the backlog quota has evicted entries");
     }
-    PendingReadProgress::Done
+    PendingReadStatus::Done
 }

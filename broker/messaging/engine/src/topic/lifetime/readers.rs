@@ -9,7 +9,7 @@ use vela_log::Position;
 
 use super::quota;
 use super::retention::{WORTH_FREEING, last_beyond};
-use crate::admin::QuotaKind;
+use crate::admin::BacklogQuotaKind;
 use crate::commit::CommitLog;
 use crate::commit::full_disk::PATIENCE_MS;
 use crate::metadata::Retention;
@@ -32,9 +32,9 @@ fn limits(topic: &Topic) -> Retention {
         .filter(|it| *it > 0);
     let seconds = ttl
         .into_iter()
-        .chain(quota::evicts_at(topic, QuotaKind::Age));
+        .chain(quota::evicts_at(topic, BacklogQuotaKind::Age));
     let times = seconds.map(|it| it.saturating_mul(1000));
-    let sizes = quota::evicts_at(topic, QuotaKind::Size).into_iter();
+    let sizes = quota::evicts_at(topic, BacklogQuotaKind::Size).into_iter();
     Retention {
         time_ms: times.chain(retention.and_then(|it| it.time_ms)).min(),
         bytes: sizes.chain(retention.and_then(|it| it.bytes)).min(),

@@ -3,7 +3,7 @@
 //! A busy topic is trimmed when a cursor leaves a ledger and when a ledger is opened. A periodic check finds what has
 //! become due by time alone, and closes the ledgers of topics that get no more entries.
 
-use vela_log::{LedgerInfo, LogRecord, Position, TopicLedgers};
+use vela_log::{LedgerInfo, LogRecord, Position, TopicLedgerList};
 
 use super::readers;
 use crate::commit::CommitLog;
@@ -137,7 +137,7 @@ pub(crate) fn purgeable(
 }
 
 /// The end of the closed ledgers that a retention does not keep.
-pub(super) fn last_beyond(ledgers: &TopicLedgers, retention: Retention, now: Now) -> Position {
+pub(super) fn last_beyond(ledgers: &TopicLedgerList, retention: Retention, now: Now) -> Position {
     let mut newer = ledgers.bytes();
     let expired = ledgers.ledgers().take_while(|ledger| {
         newer -= ledger.kept_bytes();

@@ -25,7 +25,7 @@ const FENCED_MAX: usize = 16;
 
 /// A topic's producer access state: its epoch, exclusivity and queue of waiting producers.
 #[derive(Default)]
-pub(crate) struct ProducerAccess {
+pub(crate) struct ProducerAccessState {
     /// The last epoch granted; `None` if no producer has ever had exclusive access.
     pub(crate) epoch: Option<u64>,
     /// The connected producer has exclusive access.
@@ -42,7 +42,7 @@ pub(crate) struct ProducerAccess {
 
 /// The access that a producer gets.
 #[derive(Debug, PartialEq)]
-pub(super) enum AccessDecision {
+pub(super) enum ProducerAccessDecision {
     /// The producer may produce, together with others.
     Share,
     /// The producer gets exclusive access with this epoch, after the connected producers are
@@ -52,14 +52,14 @@ pub(super) enum AccessDecision {
     Queue,
 }
 
-impl ProducerAccess {
+impl ProducerAccessState {
     pub(crate) fn new(state: &TopicState) -> Self {
         let epoch = state.properties.get(EPOCH);
-        ProducerAccess {
+        ProducerAccessState {
             epoch: epoch
                 .and_then(|value| std::str::from_utf8(value).ok())
                 .and_then(|value| value.parse().ok()),
-            ..ProducerAccess::default()
+            ..ProducerAccessState::default()
         }
     }
 
@@ -73,7 +73,7 @@ impl ProducerAccess {
         mode: AccessMode,
         topic_epoch: Option<u64>,
         connected: usize,
-    ) -> Result<AccessDecision, (ServerError, String)> {
+    ) -> Result<ProducerAccessDecision, (ServerError, String)> {
         let owned = self.exclusive || !self.queue.is_empty();
         let refuse = |error, text: &str| Err((error, text.to_owned()));
         match mode {
@@ -81,7 +81,7 @@ impl ProducerAccess {
                 ServerError::ProducerBusy,
                 "has, or waits for, an exclusive producer",
             ),
-            AccessMode::Shared => Ok(AccessDecision::Share),
+            AccessMode::Shared => Ok(ProducerAccessDecision::Share),
             AccessMode::Exclusive if owned => refuse(
                 ServerError::ProducerFenced,
                 "has, or waits for, an exclusive producer",
@@ -91,7 +91,7 @@ impl ProducerAccess {
                 "has producers that are not exclusive",
             ),
             AccessMode::WaitForExclusive if owned || connected > 0 => match self.queue.len() {
-                0..MAX_QUEUED => Ok(AccessDecision::Queue),
+                0..MAX_QUEUED => Ok(ProducerAccessDecision::Queue),
                 _ => Err((
                     ServerError::ProducerBusy,
                     format!(
@@ -99,7 +99,9 @@ impl ProducerAccess {
                     ),
                 )),
             },
-            _ => self.next_epoch(topic_epoch).map(AccessDecision::Own),
+            _ => self
+                .next_epoch(topic_epoch)
+                .map(ProducerAccessDecision::Own),
         }
     }
 
@@ -139,9 +141,9 @@ impl ProducerAccess {
 pub(super) fn decide(
     topic: &Topic,
     open: &OpenProducer,
-) -> Result<AccessDecision, (ServerError, String)> {
+) -> Result<ProducerAccessDecision, (ServerError, String)> {
     if open.replicator.is_some() {
-        return Ok(AccessDecision::Share);
+        return Ok(ProducerAccessDecision::Share);
     }
     topic
         .access
@@ -276,7 +278,7 @@ pub(super) fn promote(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 mod tests {
     use super::*;
 
-    type Decided = Result<AccessDecision, (ServerError, String)>;
+    type Decided = Result<ProducerAccessDecision, (ServerError, String)>;
 
     fn refused(decided: &Decided) -> Option<ServerError> {
         decided.as_ref().err().map(|(error, _)| *error)
@@ -285,17 +287,17 @@ mod tests {
     /// The table of `PIP-68`, with the codes that Pulsar 5.0.1 gives.
     #[test]
     fn modes_against_who_is_there() {
-        let free = ProducerAccess::default();
-        let owned = ProducerAccess {
+        let free = ProducerAccessState::default();
+        let owned = ProducerAccessState {
             exclusive: true,
             epoch: Some(3),
-            ..ProducerAccess::default()
+            ..ProducerAccessState::default()
         };
         let decide =
-            |access: &ProducerAccess, mode, connected| access.decide(mode, None, connected);
+            |access: &ProducerAccessState, mode, connected| access.decide(mode, None, connected);
         assert_eq!(
             decide(&free, AccessMode::Shared, 2),
-            Ok(AccessDecision::Share)
+            Ok(ProducerAccessDecision::Share)
         );
         assert_eq!(
             refused(&decide(&owned, AccessMode::Shared, 1)),
@@ -303,7 +305,7 @@ mod tests {
         );
         assert_eq!(
             decide(&free, AccessMode::Exclusive, 0),
-            Ok(AccessDecision::Own(0))
+            Ok(ProducerAccessDecision::Own(0))
         );
         for (access, connected) in [(&free, 1), (&owned, 1)] {
             assert_eq!(
@@ -312,24 +314,24 @@ mod tests {
             );
             assert_eq!(
                 decide(access, AccessMode::WaitForExclusive, connected),
-                Ok(AccessDecision::Queue)
+                Ok(ProducerAccessDecision::Queue)
             );
         }
         assert_eq!(
             decide(&free, AccessMode::WaitForExclusive, 0),
-            Ok(AccessDecision::Own(0))
+            Ok(ProducerAccessDecision::Own(0))
         );
         assert_eq!(
             decide(&owned, AccessMode::ExclusiveWithFencing, 1),
-            Ok(AccessDecision::Own(4))
+            Ok(ProducerAccessDecision::Own(4))
         );
     }
 
     #[test]
     fn an_epoch_that_is_over_is_fenced_and_a_higher_one_is_adopted() {
-        let access = ProducerAccess {
+        let access = ProducerAccessState {
             epoch: Some(3),
-            ..ProducerAccess::default()
+            ..ProducerAccessState::default()
         };
         for mode in [
             AccessMode::Exclusive,
@@ -340,12 +342,15 @@ mod tests {
             assert_eq!(refused(&decide(2)), Some(ServerError::ProducerFenced));
             assert_eq!(
                 (decide(3), decide(9)),
-                (Ok(AccessDecision::Own(3)), Ok(AccessDecision::Own(9)))
+                (
+                    Ok(ProducerAccessDecision::Own(3)),
+                    Ok(ProducerAccessDecision::Own(9))
+                )
             );
         }
         assert_eq!(
             access.decide(AccessMode::Shared, Some(0), 0),
-            Ok(AccessDecision::Share)
+            Ok(ProducerAccessDecision::Share)
         );
     }
 }

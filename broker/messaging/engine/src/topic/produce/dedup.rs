@@ -25,10 +25,10 @@ use super::{chunk_mark, heritage, overlap, overtaking, seen_ids};
 use crate::commit::CommitLog;
 use crate::discards::Discard;
 use crate::keys::ProducerKey;
-use crate::lapses::DroppedGuarantee;
+use crate::lapses::DegradationReason;
 use crate::message::{OpenProducer, PublishRequest, SendId, SendKind};
-use crate::timers::TopicTimer;
-use crate::topic::footprint::FootprintSize;
+use crate::timers::TopicTimerAction;
+use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::{Topic, TopicContext, discards};
 
 /// The position in the receipt of a duplicate.
@@ -229,7 +229,7 @@ pub(super) fn register(
         if let Some(gone) = forget(topic, commits, longest) {
             let subject = format_args!("{} of {}", gone.name, topic.name);
             let lapses = &mut cx.engine.counters.lapses;
-            lapses.report(DroppedGuarantee::DeduplicationProducers, subject, cx.now);
+            lapses.report(DegradationReason::DeduplicationProducers, subject, cx.now);
         }
     }
     topic.inactive_producers.store(commits, &mut topic.state);
@@ -247,7 +247,7 @@ pub(super) fn register(
         );
         return None;
     }
-    topic.footprint.add(FootprintSize::producer_name(name));
+    topic.footprint.add(MemoryUsageByKind::producer_name(name));
     Some(producer)
 }
 
@@ -271,7 +271,7 @@ fn forget(
     });
     topic
         .footprint
-        .remove(FootprintSize::producer_name(&gone.name));
+        .remove(MemoryUsageByKind::producer_name(&gone.name));
     Some(gone)
 }
 
@@ -288,7 +288,7 @@ fn set_timer(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if topic.inactive_producers.timer.is_none() {
         let at = *topic.inactive_producers.timer.insert(cx.now.ms + CHECK_MS);
         cx.timers
-            .set(at, topic.timer(TopicTimer::InactiveProducers));
+            .set(at, topic.timer(TopicTimerAction::InactiveProducers));
     }
 }
 
@@ -297,7 +297,7 @@ fn set_timer(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 pub(crate) fn cancel_timer(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if let Some(at) = topic.inactive_producers.timer.take() {
         cx.timers
-            .cancel(at, topic.timer(TopicTimer::InactiveProducers));
+            .cancel(at, topic.timer(TopicTimerAction::InactiveProducers));
     }
 }
 

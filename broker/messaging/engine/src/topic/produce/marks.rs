@@ -17,10 +17,10 @@ use super::replicator;
 use crate::commit::CommitLog;
 use crate::cost;
 use crate::keys::ProducerKey;
-use crate::lapses::DroppedGuarantee;
+use crate::lapses::DegradationReason;
 use crate::message::{ReplicatorDedupMode, StaticServerError};
 use crate::topic::clients::ClientOpenError;
-use crate::topic::footprint::FootprintSize;
+use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::{Topic, TopicContext};
 
 /// Maximum number of entry ranges in a replication mark (the record of the entries stored from one
@@ -69,13 +69,13 @@ impl SourceEntryRange {
 
 /// The ranges of source entries that are stored from one cluster. The last range is the one being
 /// extended.
-struct ReplicationMark(Vec<SourceEntryRange>);
+struct ReplicatedRangesRecord(Vec<SourceEntryRange>);
 
 fn property(id: DedupProducerId) -> String {
     format!("runs/{id}")
 }
 
-impl ReplicationMark {
+impl ReplicatedRangesRecord {
     fn of(state: &TopicState, id: DedupProducerId) -> Self {
         let stored = state.properties.get(&property(id));
         let stored = stored.map(Vec::as_slice).unwrap_or_default();
@@ -133,7 +133,7 @@ impl ReplicationMark {
 /// Returns the last entry stored from the source cluster's topic since that topic was last created,
 /// and its ledger's stamp (topic creation and ledger opening times).
 pub(super) fn end(state: &TopicState, id: DedupProducerId) -> Option<(Position, u64)> {
-    let ReplicationMark(runs) = ReplicationMark::of(state, id);
+    let ReplicatedRangesRecord(runs) = ReplicatedRangesRecord::of(state, id);
     let topic = runs.last()?.stamp;
     let stored = runs
         .iter()
@@ -189,7 +189,8 @@ pub(super) fn register(
     }
     let name = format!("{MARK_PREFIX}{replicator}");
     if topic.state.sequences.find(&name).is_none() {
-        let admitted = FootprintSize::producer_name(&name).admit(&cx.engine.account, &topic.name);
+        let admitted =
+            MemoryUsageByKind::producer_name(&name).admit(&cx.engine.account, &topic.name);
         admitted.map_err(cost::refusal)?;
     }
     Ok(dedup::register(topic, cx, &name))
@@ -204,7 +205,7 @@ pub(super) fn judge(
     (source, stamp): (Position, u64),
 ) -> Result<DedupDecision, StaticServerError> {
     let (mut mark, producer) = (
-        ReplicationMark::of(&topic.state, id),
+        ReplicatedRangesRecord::of(&topic.state, id),
         &mut topic.producers[producer],
     );
     if mark.0.iter().any(|run| run.contains(source, stamp)) {
@@ -223,7 +224,7 @@ pub(super) fn judge(
     {
         let subject = format_args!("{source} from {} to {}", producer.name, topic.name);
         let lapses = &mut cx.engine.counters.lapses;
-        lapses.report(DroppedGuarantee::ReplicationHistory, subject, cx.now);
+        lapses.report(DegradationReason::ReplicationHistory, subject, cx.now);
     }
     producer.has_run = true;
     if !continues {

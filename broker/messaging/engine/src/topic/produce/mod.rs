@@ -24,15 +24,16 @@ use vela_codec::replication::STAMPS_ACCEPTED;
 use vela_log::{DedupProducerId, Position};
 use vela_proto::ServerError;
 
-use self::access::AccessDecision;
+use self::access::ProducerAccessDecision;
 use self::closing::ProducerCloseReason;
-use super::clients::{ClientOpenError, OpenRequest, TopicClientRole, host};
+use super::clients::{ClientOpenError, ClientOpenRequest, TopicClientRole, host};
 use super::lifetime::quota;
 use super::{Topic, TopicContext, segment};
 use crate::context::EngineContext;
 use crate::keys::ProducerKey;
 use crate::message::{
-    ClientEvent, ClientRef, ClientSchemaState, OpenProducer, SendId, SessionMessage, SessionRef,
+    ClientEvent, ClientRef, ClientSchemaCheckState, OpenProducer, SendId, SessionMessage,
+    SessionRef,
 };
 use crate::meter::{EventRateMeter, TrafficMeters};
 use crate::schema::SchemaId;
@@ -74,23 +75,23 @@ pub(super) struct Producer {
     /// A cached copy of the producer's [floor](overtaking), its highest non-delayed sequence id.
     floor: Option<i64>,
     seen: seen_ids::SeenSequenceIds,
-    pub(super) transaction: Option<Box<super::transactions::participant::ProducerLastTransaction>>,
+    pub(super) transaction: Option<Box<super::transactions::participant::ProducerLastTxnRecord>>,
     /// The PRODUCER command that opened this producer.
     pub(super) open: Box<OpenProducer>,
 }
 
 /// Returns the schema registry query needed to admit a producer, if any.
 fn schema_query(cx: &EngineContext, open: &mut OpenProducer) -> Option<SchemaQuery> {
-    match std::mem::replace(&mut open.schema, ClientSchemaState::Absent) {
+    match std::mem::replace(&mut open.schema, ClientSchemaCheckState::Absent) {
         // Vela's replicator sends the target topic's own schema, which only a Pulsar target needs.
         // Storing it could undo a schema deletion.
-        ClientSchemaState::Given(_) if open.has_stamps() => None,
-        ClientSchemaState::Given(schema) if open.replicator.is_some() => {
+        ClientSchemaCheckState::Given(_) if open.has_stamps() => None,
+        ClientSchemaCheckState::Given(schema) if open.replicator.is_some() => {
             Some(SchemaQuery::Replicate(schema))
         }
-        ClientSchemaState::Given(schema) => Some(SchemaQuery::Bring(schema)),
+        ClientSchemaCheckState::Given(schema) => Some(SchemaQuery::Bring(schema)),
         // A replicator registers the schema of each message before it sends the message.
-        ClientSchemaState::Absent
+        ClientSchemaCheckState::Absent
             if open.replicator.is_none() && policy(cx, &SchemaId::of(&open.topic)).enforced =>
         {
             Some(SchemaQuery::Plain)
@@ -108,7 +109,7 @@ fn refuse(
     open: Box<OpenProducer>,
     error: ClientOpenError,
 ) {
-    let opening = OpenRequest::Producer(open);
+    let opening = ClientOpenRequest::Producer(open);
     cx.clients.refuse(cx.engine, client, &opening, error);
 }
 
@@ -119,7 +120,7 @@ fn await_metadata(
     open: Box<OpenProducer>,
     error: ClientOpenError,
 ) {
-    let opening = OpenRequest::Producer(open);
+    let opening = ClientOpenRequest::Producer(open);
     cx.clients
         .await_metadata(cx.timers, cx.now, client, opening, error);
 }
@@ -145,7 +146,7 @@ impl Topic {
             return refuse(cx, client, open, error);
         }
         if let Some(query) = schema_query(cx.engine, &mut open) {
-            let opening = OpenRequest::Producer(open);
+            let opening = ClientOpenRequest::Producer(open);
             return cx.clients.await_schema(
                 cx.engine,
                 client,
@@ -166,7 +167,7 @@ impl Topic {
             // The name may be held by a dead earlier connection of the same client, so probe that
             // connection first.
             (Err(error), Some(holder)) if holder != client.session => {
-                let opening = OpenRequest::Producer(open);
+                let opening = ClientOpenRequest::Producer(open);
                 return cx
                     .clients
                     .await_probe(cx.engine, client, opening, holder, error);
@@ -192,19 +193,19 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         client: ClientRef,
         mut open: Box<OpenProducer>,
-        verdict: AccessDecision,
+        verdict: ProducerAccessDecision,
     ) {
         if open.name.is_none() {
             open.user_named = false;
             open.name = Some(self.generate_name(cx));
         }
         match verdict {
-            AccessDecision::Queue => access::enqueue(self, cx, client, open),
-            AccessDecision::Own(epoch) => {
+            ProducerAccessDecision::Queue => access::enqueue(self, cx, client, open),
+            ProducerAccessDecision::Own(epoch) => {
                 access::fence_producers(self, cx);
                 self.admit(cx, client, open, Some(epoch));
             }
-            AccessDecision::Share => self.admit(cx, client, open, None),
+            ProducerAccessDecision::Share => self.admit(cx, client, open, None),
         }
         self.resume_commands(cx, client);
     }
@@ -303,7 +304,7 @@ impl Topic {
         &self,
         open: &OpenProducer,
         name_taken: bool,
-    ) -> Result<AccessDecision, ClientOpenError> {
+    ) -> Result<ProducerAccessDecision, ClientOpenError> {
         if self.state.terminated.is_some() {
             return Err((
                 ServerError::TopicTerminatedError,
@@ -320,7 +321,7 @@ impl Topic {
         let verdict = access::decide(self, open);
         let verdict =
             verdict.map_err(|(error, text)| (error, format!("Topic {} {text}", self.name)))?;
-        if verdict == AccessDecision::Share && name_taken {
+        if verdict == ProducerAccessDecision::Share && name_taken {
             let name = open.name.as_deref().unwrap_or_default();
             let text = format!(
                 "Producer with name '{name}' is already connected to topic '{}'",
@@ -420,8 +421,8 @@ impl Topic {
                 .or(open.has_stamps().then_some(STAMPS_ACCEPTED))
                 .unwrap_or(-1),
             schema_version: match open.schema {
-                ClientSchemaState::Decided(version) => version,
-                ClientSchemaState::Absent | ClientSchemaState::Given(_) => None,
+                ClientSchemaCheckState::Decided(version) => version,
+                ClientSchemaCheckState::Absent | ClientSchemaCheckState::Given(_) => None,
             },
             topic_epoch: self.access.epoch,
         };

@@ -86,7 +86,7 @@ impl TopicLimits {
 
 /// Totals for the accepted SENDs among a group of consecutive SENDs from one producer.
 #[derive(Default)]
-struct AcceptedSends {
+struct AcceptedSendTotals {
     /// The number of stored entries, followed by their message, byte and chunk counts.
     entries: u32,
     messages: u64,
@@ -97,7 +97,7 @@ struct AcceptedSends {
     charged: MessageAndByteRate,
 }
 
-impl AcceptedSends {
+impl AcceptedSendTotals {
     #[inline]
     fn add(&mut self, publish: &PublishRequest) {
         self.entries += 1;
@@ -116,7 +116,7 @@ impl AcceptedSends {
 }
 
 /// The outcome of a SEND that is not refused.
-pub(super) enum StoreOutcome {
+pub(super) enum SendStoreResult {
     /// The entry is in block `seq` of the log.
     New { seq: u64, position: Position },
     /// The entry is a duplicate, or a marker that needs no storing.
@@ -147,7 +147,7 @@ impl Topic {
                 )
             });
         }
-        let (mut accepted, mut refused) = (AcceptedSends::default(), false);
+        let (mut accepted, mut refused) = (AcceptedSendTotals::default(), false);
         let replicator = self.producers[producer].open.replicator;
         if replicator.is_some()
             && let Some(refusal) = replicator::rate_refusal(self, cx, producer, run)
@@ -163,7 +163,7 @@ impl Topic {
                 None => (publish.send, stored),
             };
             match stored {
-                Ok(StoreOutcome::New { seq, position }) => {
+                Ok(SendStoreResult::New { seq, position }) => {
                     let (receipt, pool) = (
                         PublishReceipt { send, position },
                         &mut cx.engine.runs.receipts,
@@ -172,7 +172,7 @@ impl Topic {
                         .push_receipt(seq, self.key, producer, receipt, pool, cx.now.ms);
                     accepted.add(publish);
                 }
-                Ok(StoreOutcome::Before) => {
+                Ok(SendStoreResult::Before) => {
                     self.answer_duplicate(cx, producer, send);
                     accepted.charge(publish);
                 }
@@ -286,7 +286,7 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         key: ProducerKey,
         publish: &PublishRequest,
-    ) -> Result<StoreOutcome, StaticServerError> {
+    ) -> Result<SendStoreResult, StaticServerError> {
         let (sent, producer) = (publish.frame.rest(), &self.producers[key]);
         let (sequence, replicated) = (producer.sequence, producer.open.replicator.is_some());
         let refusal = publish
@@ -310,7 +310,7 @@ impl Topic {
         };
         self.roll_if_due(cx.commits, cx.engine, cx.now)?;
         if replicated && replicated_subscriptions::receive(self, cx, key, sent) {
-            return Ok(StoreOutcome::Before);
+            return Ok(SendStoreResult::Before);
         }
         // Only the broker writes broker entry metadata.
         let data = sent.get(entry::broker_metadata_len(sent)..).unwrap_or(sent);
@@ -330,7 +330,7 @@ impl Topic {
         publish: &PublishRequest,
         txn: Option<TxnId>,
         data: &[u8],
-    ) -> Result<StoreOutcome, StaticServerError> {
+    ) -> Result<SendStoreResult, StaticServerError> {
         let (judgment, floor) = match self.producers[key].open.replicator {
             Some(_) => (replicator::judge(self, cx, key, publish)?, None),
             None => dedup::judge_own(self, cx, (key, id), publish),
@@ -342,7 +342,7 @@ impl Topic {
             DedupDecision::New(sequence, highest) => Some((sequence, highest)),
             DedupDecision::Duplicate => {
                 dedup::count_duplicates(self, cx, key, publish.num_messages);
-                return Ok(StoreOutcome::Before);
+                return Ok(SendStoreResult::Before);
             }
             DedupDecision::Overlap { id, known, highest } => {
                 new_part = overlap::take_new(cx.engine, data, known)?;
@@ -376,7 +376,7 @@ impl Topic {
         txn: Option<TxnId>,
         data: &[u8],
         sequence: Option<(DedupProducerId, i64)>,
-    ) -> Result<StoreOutcome, StaticServerError> {
+    ) -> Result<SendStoreResult, StaticServerError> {
         match txn {
             None => self.append_as_configured(cx, data, sequence),
             Some(txn) => participant::with_entry(self, cx, txn, |topic, cx| {
@@ -392,7 +392,7 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         data: &[u8],
     ) -> Result<(), StaticServerError> {
-        if let StoreOutcome::New { seq, position } = self.append_as_configured(cx, data, None)? {
+        if let SendStoreResult::New { seq, position } = self.append_as_configured(cx, data, None)? {
             cx.commits.push_marker(seq, self.key, position);
         }
         Ok(())
@@ -404,7 +404,7 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         data: &[u8],
         sequence: Option<(DedupProducerId, i64)>,
-    ) -> Result<StoreOutcome, StaticServerError> {
+    ) -> Result<SendStoreResult, StaticServerError> {
         if cx.engine.settings.broker_entry_metadata.any() {
             return entry_metadata::append(self, cx.commits, cx.engine, data, sequence, cx.now);
         }
@@ -419,7 +419,7 @@ impl Topic {
         commits: &mut CommitLog,
         data: &[u8],
         sequence: Option<(DedupProducerId, i64)>,
-    ) -> Result<StoreOutcome, StaticServerError> {
+    ) -> Result<SendStoreResult, StaticServerError> {
         let state = self.state.change(&mut commits.checkpoint);
         let (id, ledgers) = (state.id, &mut state.ledgers);
         let Some(ledger) = ledgers.current() else {
@@ -448,7 +448,7 @@ impl Topic {
             broken!("a sequence id of {} is of nobody: {damage}", self.name);
             return Err(NOT_INDEXED);
         }
-        Ok(StoreOutcome::New {
+        Ok(SendStoreResult::New {
             seq: appended.seq,
             position,
         })
@@ -461,9 +461,9 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         producer: ProducerKey,
-        accepted: &AcceptedSends,
+        accepted: &AcceptedSendTotals,
     ) {
-        let &AcceptedSends {
+        let &AcceptedSendTotals {
             entries,
             messages,
             bytes,

@@ -6,7 +6,7 @@ use vela_limiter::{PublishRate, RateLimiter, Reason};
 use crate::limits::{self, RELEASES_PER_TICK, nanos};
 use crate::message::SessionRef;
 use crate::metadata::MessageAndByteRate;
-use crate::timers::TopicTimer;
+use crate::timers::TopicTimerAction;
 use crate::topic::{Topic, TopicContext};
 
 pub(crate) type TopicRate = RateLimiter<PublishRate, SessionRef>;
@@ -28,7 +28,8 @@ pub(crate) fn charge(
             cx.now,
         )
     {
-        cx.timers.set(at, topic.timer(TopicTimer::PublishRate));
+        cx.timers
+            .set(at, topic.timer(TopicTimerAction::PublishRate));
         topic.counters.rate_limited += 1;
         cx.engine.counters.topic_rate_holds += 1;
     }
@@ -46,7 +47,8 @@ fn release(topic: &mut Topic, cx: &mut TopicContext<'_>, most: usize) {
     if let Some(rate) = &mut topic.rate
         && let Some(at) = limits::release(rate, cx.engine, Reason::TopicRate, most, cx.now)
     {
-        cx.timers.set(at, topic.timer(TopicTimer::PublishRate));
+        cx.timers
+            .set(at, topic.timer(TopicTimerAction::PublishRate));
     }
 }
 

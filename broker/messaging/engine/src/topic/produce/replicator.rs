@@ -18,15 +18,15 @@ use vela_proto::ServerError;
 use super::closing::{self, ProducerCloseReason};
 use super::dedup::{self, DedupDecision};
 use super::marks;
-use super::publish::StoreOutcome;
+use super::publish::SendStoreResult;
 use crate::admin::replication::{GREETING_WANTED, SHARES_LINK, SLOWED, TargetTopicState};
 use crate::commit::CommitLog;
 use crate::keys::ProducerKey;
-use crate::lapses::DroppedGuarantee;
+use crate::lapses::DegradationReason;
 use crate::limits::nanos;
 use crate::message::OpenProducer;
 use crate::message::{PublishRequest, ReplicatorDedupMode, SendId, SendKind, StaticServerError};
-use crate::topic::footprint::FootprintSize;
+use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::ledgers::NOT_INDEXED;
 use crate::topic::replication::target;
 use crate::topic::{Topic, TopicContext};
@@ -117,11 +117,11 @@ pub(super) fn answer(
     cx: &mut TopicContext<'_>,
     replicator: ReplicatorDedupMode,
     publish: &PublishRequest,
-    stored: Result<StoreOutcome, StaticServerError>,
-) -> (SendId, Result<StoreOutcome, StaticServerError>) {
+    stored: Result<SendStoreResult, StaticServerError>,
+) -> (SendId, Result<SendStoreResult, StaticServerError>) {
     let mut send = publish.send;
     let position = match stored {
-        Ok(StoreOutcome::New { position, .. }) => Some(position),
+        Ok(SendStoreResult::New { position, .. }) => Some(position),
         _ => None,
     };
     crate::topic::replicated_subscriptions::received(topic, cx, publish.frame.rest(), position);
@@ -178,13 +178,14 @@ pub(super) fn judge(
     let Some(origin) = origin.and_then(|name| std::str::from_utf8(name).ok()) else {
         let subject = format_args!("{} of {}", producer.name, topic.name);
         let lapses = &mut cx.engine.counters.lapses;
-        lapses.report(DroppedGuarantee::DeduplicationOrigin, subject, cx.now);
+        lapses.report(DegradationReason::DeduplicationOrigin, subject, cx.now);
         return Ok(DedupDecision::Plain);
     };
     // A producer of the same name may have moved to this broker while its older messages are still being replicated.
     let name = format!("{}/{origin}", producer.name);
     if topic.state.sequences.find(&name).is_none() {
-        let admitted = FootprintSize::producer_name(&name).admit(&cx.engine.account, &topic.name);
+        let admitted =
+            MemoryUsageByKind::producer_name(&name).admit(&cx.engine.account, &topic.name);
         admitted.map_err(|_| NO_MEMORY)?;
     }
     let id = dedup::register(topic, cx, &name).ok_or(TOO_MANY_ORIGINS)?;

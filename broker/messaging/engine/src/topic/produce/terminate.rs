@@ -19,7 +19,7 @@ use crate::layout::scalable::MANAGED;
 use crate::message::{ClientEvent, ClientRef};
 use crate::name::shard_of_stored;
 use crate::subscription::roles;
-use crate::timers::TopicTimer;
+use crate::timers::TopicTimerAction;
 use crate::topic::consume::selectors;
 use crate::topic::reads::cut_chunks;
 use crate::topic::{Topic, TopicContext, migration, segment};
@@ -102,7 +102,7 @@ pub(crate) fn review_withheld(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 pub(super) fn review_later(topic: &Topic, cx: &mut TopicContext<'_>) {
     // Round the deadline so that repeated calls share one timer.
     let at = (cx.now.ms + 1).next_multiple_of(REVIEW_MS);
-    cx.timers.set(at, topic.timer(TopicTimer::Withheld));
+    cx.timers.set(at, topic.timer(TopicTimerAction::Withheld));
 }
 
 /// Returns the retriable error for a producer that has waited too long for the child segments of a

@@ -1,12 +1,14 @@
 //! Counting the messages in a subscription's backlog, entry by entry.
 
-use vela_log::{LogEntryRead, Position, SequentialReadHint};
+use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 use vela_selector::JmsMessageFilter;
 
-use crate::admin::{AdminResponse, BacklogAnalysis};
+use crate::admin::{AdminResponse, BacklogAnalysisResult};
 use crate::context::POLL_WORK;
 use crate::keys::SubscriptionKey;
-use crate::subscription::content::{DispatchHashKind, EntryContent, HiddenEntryKind, content};
+use crate::subscription::content::{
+    DispatchHashKind, EntryContentKind, NonMessageEntryKind, content,
+};
 use crate::subscription::selection::SelectorState;
 use crate::topic::{Topic, TopicContext};
 
@@ -17,28 +19,28 @@ const SCAN_PER_ROUND: usize = 256;
 const SCAN_MS: u64 = 5000;
 
 /// The state of a backlog scan in progress.
-pub(crate) struct BacklogScan {
+pub(crate) struct BacklogScanState {
     subscription: SubscriptionKey,
     after: Position,
     entries_max: u64,
     deadline_ms: u64,
     hint: SequentialReadHint,
-    found: BacklogAnalysis,
+    found: BacklogAnalysisResult,
 }
 
-impl BacklogScan {
+impl BacklogScanState {
     pub(crate) fn new(
         cx: &TopicContext<'_>,
         subscription: SubscriptionKey,
         from: Position,
-    ) -> Box<BacklogScan> {
-        Box::new(BacklogScan {
+    ) -> Box<BacklogScanState> {
+        Box::new(BacklogScanState {
             subscription,
             after: from.before(),
             entries_max: cx.engine.settings.subscription_backlog_scan_max_entries,
             deadline_ms: cx.now.ms + SCAN_MS,
             hint: SequentialReadHint::default(),
-            found: BacklogAnalysis::default(),
+            found: BacklogAnalysisResult::default(),
         })
     }
 
@@ -78,14 +80,14 @@ impl BacklogScan {
                 .log
                 .read_skipping_lost(&topic.state, at, &mut self.hint)
             {
-                LogEntryRead::Entry(data) => data,
-                LogEntryRead::Miss => return None,
-                LogEntryRead::Gone | LogEntryRead::Corrupt => {
+                LogEntryReadResult::Entry(data) => data,
+                LogEntryReadResult::Miss => return None,
+                LogEntryReadResult::Gone | LogEntryReadResult::Corrupt => {
                     return Some(AdminResponse::Failed(format!("entry {at} cannot be read")));
                 }
             };
             match content(&data, DispatchHashKind::Nothing) {
-                EntryContent::Messages(messages) => {
+                EntryContentKind::Messages(messages) => {
                     let each = sub
                         .selection
                         .as_deref_mut()
@@ -99,8 +101,8 @@ impl BacklogScan {
                         _ => &mut found.filtered_entries.accepted,
                     } += 1;
                 }
-                EntryContent::Hidden(why) => {
-                    found.markers += u64::from(why == HiddenEntryKind::Marker)
+                EntryContentKind::Hidden(why) => {
+                    found.markers += u64::from(why == NonMessageEntryKind::Marker)
                 }
             }
             found.entries += 1;

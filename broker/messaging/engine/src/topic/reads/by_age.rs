@@ -7,9 +7,9 @@
 //! retain them. With `ttlFromDeliveryTime` those entries must be read too.
 
 use vela_log::sorted::TableQueryTarget;
-use vela_log::{LogEntryRead, Position, SequentialReadHint};
+use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 
-use super::{PendingReadProgress, READS_PER_ROUND, publish_time};
+use super::{PendingReadStatus, READS_PER_ROUND, publish_time};
 use crate::subscription::content::delivery_time;
 use crate::subscription::roles;
 use crate::topic::{Topic, TopicContext};
@@ -42,7 +42,7 @@ pub(super) fn stored_before(
 }
 
 /// The state of a search for backlog entries older than a cutoff time.
-pub(crate) struct AgeSearch {
+pub(crate) struct BacklogAgeSearchState {
     /// The cutoff: entries from before this time are old. In milliseconds since the Unix epoch.
     before_ms: u64,
     /// The backlog begins after this position.
@@ -66,7 +66,7 @@ pub(crate) struct AgeSearch {
     has_delayed: bool,
 }
 
-impl AgeSearch {
+impl BacklogAgeSearchState {
     /// Searches for the entries after `from` that are from before `before_ms`.
     pub(crate) fn new(
         topic: &Topic,
@@ -76,7 +76,7 @@ impl AgeSearch {
     ) -> Self {
         let ledgers = &topic.state.ledgers;
         let known = stored_before(topic, cx, before_ms).unwrap_or(from);
-        AgeSearch {
+        BacklogAgeSearchState {
             before_ms,
             from,
             known,
@@ -117,12 +117,12 @@ impl AgeSearch {
         &mut self,
         topic: &mut Topic,
         cx: &mut TopicContext<'_>,
-    ) -> PendingReadProgress {
+    ) -> PendingReadStatus {
         let (id, ledgers) = (topic.state.id, &topic.state.ledgers);
         if self.asks_index {
             let stored = TableQueryTarget::Stored(self.before_ms);
             let Some(piece) = cx.commits.log.find_piece(ledgers, id, stored) else {
-                return PendingReadProgress::Waiting;
+                return PendingReadStatus::Waiting;
             };
             self.known = piece.map_or(self.known, |piece| self.known.max(piece.end.before()));
             self.asks_index = false;
@@ -130,13 +130,13 @@ impl AgeSearch {
         for _ in 0..READS_PER_ROUND {
             let from_delivery = cx.engine.settings.ttl_from_delivery_time;
             let Some(at) = ledgers.next(self.at).filter(|at| *at <= topic.confirmed) else {
-                return PendingReadProgress::Done;
+                return PendingReadStatus::Done;
             };
             let (published, due) = match cx.commits.log.read_entry(ledgers, id, at, &mut self.hint)
             {
-                LogEntryRead::Entry(data) => (publish_time(&data), delivery_time(&data)),
-                LogEntryRead::Gone | LogEntryRead::Corrupt => (None, None),
-                LogEntryRead::Miss => return PendingReadProgress::Waiting,
+                LogEntryReadResult::Entry(data) => (publish_time(&data), delivery_time(&data)),
+                LogEntryReadResult::Gone | LogEntryReadResult::Corrupt => (None, None),
+                LogEntryReadResult::Miss => return PendingReadStatus::Waiting,
             };
             let is_known = at <= self.known;
             let published = match is_known {
@@ -166,9 +166,9 @@ impl AgeSearch {
                 self.known
             });
             match published {
-                _ if is_delayed && from_delivery => return PendingReadProgress::Done,
+                _ if is_delayed && from_delivery => return PendingReadStatus::Done,
                 Some(time) if !is_known && time >= self.before_ms => {
-                    return PendingReadProgress::Done;
+                    return PendingReadStatus::Done;
                 }
                 // An entry whose time cannot be read is as old as the next one.
                 None if !is_known => {}
@@ -176,6 +176,6 @@ impl AgeSearch {
             }
         }
         topic.mark_dirty(cx.dirty);
-        PendingReadProgress::Waiting
+        PendingReadStatus::Waiting
     }
 }

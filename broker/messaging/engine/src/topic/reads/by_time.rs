@@ -10,15 +10,15 @@ use vela_codec::entry::Entry;
 
 use super::READS_PER_ROUND;
 use crate::commit::CommitLog;
-use crate::compaction::{CompactedEntry, CompactedReadError, CompactedViewSearch};
-use crate::subscription::content::{DispatchHashKind, EntryContent, content};
+use crate::compaction::{CompactedEntry, CompactedReadError, CompactedViewSearchState};
+use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::topic::produce::marks;
 use crate::topic::{Topic, TopicContext};
 use vela_log::sorted::{REMOVED, TableQueryTarget};
-use vela_log::{LogEntryRead, Position, SequentialReadHint};
+use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 
 /// The state of a search by publish time. After a cache miss it continues where it stopped.
-pub(crate) struct TimeSearch {
+pub(crate) struct PublishTimeSearchState {
     /// The publish time to search for, in milliseconds since the Unix epoch.
     time: u64,
     /// The topic's first entry, from which entry indexes (ranks) are counted.
@@ -36,7 +36,7 @@ pub(crate) struct TimeSearch {
     /// An entry index to try before the binary search.
     probe: Option<u64>,
     /// The search in the compacted view, which may begin before the first ledger that is left.
-    compacted: CompactedViewSearch,
+    compacted: CompactedViewSearchState,
     /// The position reached, and the work done, by the sequential scan of the entries before the
     /// binary search's result.
     scan: Option<(Position, u64)>,
@@ -59,10 +59,10 @@ pub(crate) fn publish_time(data: &[u8]) -> Option<u64> {
     Entry::parse(data).ok()?.timestamp()
 }
 
-impl TimeSearch {
+impl PublishTimeSearchState {
     /// Searches for the first entry published at `time` or later.
     pub(super) fn new(topic: &Topic, time: u64) -> Self {
-        TimeSearch {
+        PublishTimeSearchState {
             time,
             first: topic.state.ledgers.first(),
             low: 0,
@@ -71,7 +71,7 @@ impl TimeSearch {
             removed: 0,
             is_narrowed: false,
             probe: None,
-            compacted: CompactedViewSearch::default(),
+            compacted: CompactedViewSearchState::default(),
             scan: None,
         }
     }
@@ -132,20 +132,20 @@ impl TimeSearch {
                 .log
                 .read_skipping_lost(&topic.state, at, &mut hint)
             {
-                LogEntryRead::Entry(data)
+                LogEntryReadResult::Entry(data)
                     if publish_time(&data) >= Some(self.time)
                         && matches!(
                             content(&data, DispatchHashKind::Nothing),
-                            EntryContent::Messages(_)
+                            EntryContentKind::Messages(_)
                         ) =>
                 {
                     self.low = ledgers.entries_between(Position::EARLIEST, at.before());
                     self.high = self.low;
                     return Some(());
                 }
-                LogEntryRead::Entry(data) => *work += 1 + (data.len() as u64 >> 12),
-                LogEntryRead::Gone | LogEntryRead::Corrupt => {}
-                LogEntryRead::Miss => return None,
+                LogEntryReadResult::Entry(data) => *work += 1 + (data.len() as u64 >> 12),
+                LogEntryReadResult::Gone | LogEntryReadResult::Corrupt => {}
+                LogEntryReadResult::Miss => return None,
             }
             *after = at;
         }
@@ -164,9 +164,9 @@ impl TimeSearch {
         if topic.state.ledgers.first() != self.first {
             // Ledgers were deleted meanwhile, which shifts the entry indexes, so restart the binary
             // search.
-            *self = TimeSearch {
+            *self = PublishTimeSearchState {
                 scan: self.scan,
-                ..TimeSearch::new(topic, self.time)
+                ..PublishTimeSearchState::new(topic, self.time)
             };
         }
         if !self.is_narrowed {
@@ -190,12 +190,12 @@ impl TimeSearch {
             };
             let published = match position.map(|position| topic.read(commits, position)) {
                 None => Some(u64::MAX),
-                Some(LogEntryRead::Entry(data)) => {
+                Some(LogEntryReadResult::Entry(data)) => {
                     self.removed += u64::from(data == REMOVED);
                     publish_time(&data)
                 }
-                Some(LogEntryRead::Gone | LogEntryRead::Corrupt) => None,
-                Some(LogEntryRead::Miss) => return None,
+                Some(LogEntryReadResult::Gone | LogEntryReadResult::Corrupt) => None,
+                Some(LogEntryReadResult::Miss) => return None,
             };
             let Some(published) = published else {
                 self.timeless += 1;

@@ -2,18 +2,18 @@
 //! topic was sealed. No application receives such a message, so nobody would acknowledge its
 //! chunks, and ordered consumers would never continue to the child segments.
 
-use vela_log::{LogEntryRead, Position, SequentialReadHint};
+use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 
-use super::{PendingRead, PendingReadProgress, READS_PER_ROUND};
+use super::{PendingReadRequest, PendingReadStatus, READS_PER_ROUND};
 use crate::discards::Discard;
 use crate::keys::SubscriptionKey;
-use crate::subscription::content::{DispatchHashKind, EntryContent, content};
+use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::subscription::roles;
 use crate::topic::{Topic, TopicContext, discards};
 
 /// Whether an entry is a chunk, and not the last of its message.
 pub(super) fn is_inner_chunk(data: &[u8]) -> bool {
-    matches!(content(data, DispatchHashKind::Nothing), EntryContent::Messages(it) if it.chunk.is_some_and(|it| !it.is_last()))
+    matches!(content(data, DispatchHashKind::Nothing), EntryContentKind::Messages(it) if it.chunk.is_some_and(|it| !it.is_last()))
 }
 
 pub(super) fn is_sealed(topic: &Topic, cx: &TopicContext<'_>) -> bool {
@@ -32,7 +32,11 @@ pub(crate) fn review(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Subscrip
         && sub.acks(&topic.state).is_acked(sub.whole_message)
     {
         sub.whole_message = Position::LATEST;
-        super::push(topic, cx, PendingRead::CutChunks(key, Position::EARLIEST));
+        super::push(
+            topic,
+            cx,
+            PendingReadRequest::CutChunks(key, Position::EARLIEST),
+        );
     }
 }
 
@@ -43,16 +47,16 @@ pub(super) fn poll(
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
     after: &mut Position,
-) -> PendingReadProgress {
+) -> PendingReadStatus {
     let (subs, mut log) = topic.subscriptions(cx.commits);
     // Deleting the subscription, or a seek, ends the search.
     let Some(sub) = subs
         .find_mut(key)
         .filter(|it| it.whole_message == Position::LATEST)
     else {
-        return PendingReadProgress::Done;
+        return PendingReadStatus::Done;
     };
-    let (mut hint, mut progress) = (SequentialReadHint::default(), PendingReadProgress::Waiting);
+    let (mut hint, mut progress) = (SequentialReadHint::default(), PendingReadStatus::Waiting);
     for _ in 0..READS_PER_ROUND {
         let Some(at) = sub.acks(log.state).next_unacked(&log.state.ledgers, *after) else {
             let chunks = sub.expire(cx.engine, &mut log, *after, cx.now);
@@ -62,15 +66,17 @@ pub(super) fn poll(
                 Discard::IncompleteChunks,
                 chunks.unwrap_or(0),
             );
-            progress = PendingReadProgress::Done;
+            progress = PendingReadStatus::Done;
             break;
         };
         match log.commits.log.read_skipping_lost(log.state, at, &mut hint) {
-            LogEntryRead::Miss => return PendingReadProgress::Waiting,
-            LogEntryRead::Entry(data) if is_inner_chunk(&data) => *after = at,
-            LogEntryRead::Entry(_) | LogEntryRead::Gone | LogEntryRead::Corrupt => {
+            LogEntryReadResult::Miss => return PendingReadStatus::Waiting,
+            LogEntryReadResult::Entry(data) if is_inner_chunk(&data) => *after = at,
+            LogEntryReadResult::Entry(_)
+            | LogEntryReadResult::Gone
+            | LogEntryReadResult::Corrupt => {
                 sub.whole_message = at;
-                return PendingReadProgress::Done;
+                return PendingReadStatus::Done;
             }
         }
     }

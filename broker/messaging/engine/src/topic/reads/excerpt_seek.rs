@@ -2,10 +2,10 @@
 //! selector. The SEEK's ack set indexes those messages, so the entry is read to translate it. The
 //! client skips the earlier messages without acknowledging them.
 
-use vela_log::{LogEntryRead, Position};
+use vela_log::{LogEntryReadResult, Position};
 use vela_proto::ServerError;
 
-use super::PendingReadProgress;
+use super::PendingReadStatus;
 use crate::message::SeekTarget;
 use crate::topic::clients::TopicClientRole;
 use crate::topic::commands::ConsumerRequest;
@@ -18,7 +18,7 @@ pub(super) fn poll(
     request: ConsumerRequest,
     at: Position,
     ack_set: &[i64],
-) -> PendingReadProgress {
+) -> PendingReadStatus {
     let Some(TopicClientRole::Consumer(key, consumer)) =
         cx.clients.get(request.client).map(|it| it.role)
     else {
@@ -27,14 +27,14 @@ pub(super) fn poll(
             ServerError::ConsumerNotFound,
             "The consumer was closed during its seek",
         );
-        return PendingReadProgress::Done;
+        return PendingReadStatus::Done;
     };
     let read = topic.read(cx.commits, at.stored());
     let sub = &mut topic.subs[key];
     let is_shared = sub.sub_type() == crate::client::SubType::Shared;
     let ack_set = match (read, &mut sub.selection) {
-        (LogEntryRead::Miss, _) => return PendingReadProgress::Waiting,
-        (LogEntryRead::Entry(data), Some(it)) => it.widen(
+        (LogEntryReadResult::Miss, _) => return PendingReadStatus::Waiting,
+        (LogEntryReadResult::Entry(data), Some(it)) => it.widen(
             cx.engine,
             &sub.consumers[consumer],
             &data,
@@ -52,5 +52,5 @@ pub(super) fn poll(
         ),
         None => cursor::seek_unmapped(topic, cx, request, consumer, at),
     }
-    PendingReadProgress::Done
+    PendingReadStatus::Done
 }

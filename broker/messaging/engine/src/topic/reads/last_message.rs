@@ -2,10 +2,10 @@
 
 use vela_codec::entry::Entry;
 use vela_log::sorted::REMOVED;
-use vela_log::{LogEntryRead, Position, TopicLedgers};
+use vela_log::{LogEntryReadResult, Position, TopicLedgerList};
 use vela_proto::ServerError;
 
-use super::{CORRUPT, PendingReadProgress, READS_PER_ROUND};
+use super::{CORRUPT, PendingReadStatus, READS_PER_ROUND};
 use crate::admin::AdminResponse;
 use crate::reply;
 use crate::topic::commands::ConsumerRequest;
@@ -13,7 +13,7 @@ use crate::topic::{Topic, TopicContext};
 
 /// The entries at the end of the log that were found to be markers, so that they are not read again.
 #[derive(Copy, Clone, Debug)]
-pub(crate) struct TrailingMarkers {
+pub(crate) struct TrailingMarkerCache {
     /// The entry before the first of the trailing markers; [`Position::EARLIEST`] if there is none.
     after: Position,
     /// The last marker.
@@ -31,7 +31,7 @@ enum LastMessageResult {
     Corrupt,
 }
 
-pub(super) fn entry_before(ledgers: &TopicLedgers, at: Position) -> Position {
+pub(super) fn entry_before(ledgers: &TopicLedgerList, at: Position) -> Position {
     if at.entry > 0 {
         return at.before();
     }
@@ -52,7 +52,7 @@ fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessageResult {
             topic.mark_dirty(cx.dirty);
             break LastMessageResult::Waiting;
         }
-        if let Some(TrailingMarkers { after, through }) = known
+        if let Some(TrailingMarkerCache { after, through }) = known
             && after < at
             && at <= through
         {
@@ -72,10 +72,10 @@ fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessageResult {
             break LastMessageResult::None;
         }
         let data = match topic.read(cx.commits, at) {
-            LogEntryRead::Entry(data) => data,
-            LogEntryRead::Miss => break LastMessageResult::Waiting,
-            LogEntryRead::Gone => break LastMessageResult::At(at, None),
-            LogEntryRead::Corrupt => break LastMessageResult::Corrupt,
+            LogEntryReadResult::Entry(data) => data,
+            LogEntryReadResult::Miss => break LastMessageResult::Waiting,
+            LogEntryReadResult::Gone => break LastMessageResult::At(at, None),
+            LogEntryReadResult::Corrupt => break LastMessageResult::Corrupt,
         };
         let metadata = Entry::parse(&data)
             .ok()
@@ -90,7 +90,7 @@ fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessageResult {
         at = entry_before(&topic.state.ledgers, at);
     };
     let (after, through) = (at, topic.last_readable());
-    topic.markers = (after < through).then(|| Box::new(TrailingMarkers { after, through }));
+    topic.markers = (after < through).then(|| Box::new(TrailingMarkerCache { after, through }));
     found
 }
 
@@ -117,7 +117,7 @@ pub(super) fn answer_client(
     cx: &mut TopicContext<'_>,
     request: ConsumerRequest,
     reads_compacted: bool,
-) -> PendingReadProgress {
+) -> PendingReadStatus {
     // A reader leaves a scalable topic's sealed segment once it has read the last message, so wait
     // until open transactions can no longer change the answer.
     let is_reader = topic
@@ -128,7 +128,7 @@ pub(super) fn answer_client(
         && topic.last_readable() < topic.confirmed
         && super::cut_chunks::is_sealed(topic, cx)
     {
-        return PendingReadProgress::Waiting;
+        return PendingReadStatus::Waiting;
     }
     let view = topic.view().copied().filter(|_| reads_compacted);
     // A compacted view that covers the whole topic answers without a read.
@@ -140,14 +140,14 @@ pub(super) fn answer_client(
         LastMessageResult::At(position, batch) => (position, batch),
         // Clients recognize from the entry id that the topic has no message.
         LastMessageResult::None => (Position::EARLIEST, None),
-        LastMessageResult::Waiting => return PendingReadProgress::Waiting,
+        LastMessageResult::Waiting => return PendingReadStatus::Waiting,
         LastMessageResult::Corrupt => {
             request.fail(
                 cx.engine,
                 ServerError::MetadataError,
                 "the last entry cannot be read",
             );
-            return PendingReadProgress::Done;
+            return PendingReadStatus::Done;
         }
     };
     let (last, batch_index) = match view {
@@ -176,5 +176,5 @@ pub(super) fn answer_client(
         mark_delete,
     );
     cx.engine.reply(request.client.session, command);
-    PendingReadProgress::Done
+    PendingReadStatus::Done
 }

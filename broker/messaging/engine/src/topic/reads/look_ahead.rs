@@ -4,8 +4,8 @@
 //! The first rows of the sorted tables' delivery-time indexes (schedules) are checked against the
 //! cursor, and the remaining rows are only counted. Entries that no such index covers are read.
 
-use vela_log::sorted::{DelayIndexLookup, DeliveryTimeKey};
-use vela_log::{AckState, LogEntryRead, Position, SequentialReadHint, ShardLog, TopicState};
+use vela_log::sorted::{DelayIndexLookupResult, DeliveryTimeKey};
+use vela_log::{AckState, LogEntryReadResult, Position, SequentialReadHint, ShardLog, TopicState};
 
 use super::READS_PER_ROUND;
 use crate::admin::{AdminResponse, DelayedEntrySummary, ScheduledEntry};
@@ -23,7 +23,7 @@ const BATCHES_MAX: usize = 32;
 const READ_MS: u64 = 3000;
 
 /// The partial result of counting delayed entries.
-struct DelayedEntryTally {
+struct PartialDelayedEntryCount {
     /// Entries with an earlier delivery time are already due and are not counted.
     from_ms: u64,
     bounds_ms: Vec<u64>,
@@ -31,7 +31,7 @@ struct DelayedEntryTally {
     found: DelayedEntrySummary,
 }
 
-impl DelayedEntryTally {
+impl PartialDelayedEntryCount {
     /// Counts an unacknowledged entry, unless it is due or aborted.
     fn add(&mut self, state: &TopicState, deliver_at_ms: u64, position: Position) {
         let transactions = state.transactions.as_ref();
@@ -59,7 +59,7 @@ impl DelayedEntryTally {
 }
 
 #[derive(Copy, Clone)]
-enum LookAheadStage {
+enum DelayedEntryCountStage {
     /// Reading rows of the delivery-time indexes from this key on, in at most this many more
     /// batches.
     Rows(DeliveryTimeKey, usize),
@@ -71,10 +71,10 @@ enum LookAheadStage {
 }
 
 /// The state of a request that counts a subscription's delayed entries.
-pub(crate) struct DelayedLookAhead {
+pub(crate) struct DelayedEntryCountTask {
     subscription: SubscriptionKey,
-    tally: DelayedEntryTally,
-    stage: LookAheadStage,
+    tally: PartialDelayedEntryCount,
+    stage: DelayedEntryCountStage,
     /// The delivery time of the last row read from a delivery-time index, and the number of rows
     /// read with that time.
     ties: (u64, u64),
@@ -86,7 +86,7 @@ pub(crate) struct DelayedLookAhead {
     hint: SequentialReadHint,
 }
 
-impl DelayedLookAhead {
+impl DelayedEntryCountTask {
     pub(crate) fn new(
         topic: &Topic,
         cx: &TopicContext<'_>,
@@ -109,16 +109,16 @@ impl DelayedLookAhead {
             .commits
             .log
             .indexed_through(&topic.state.ledgers, topic.state.id);
-        let rows = LookAheadStage::Rows((from_ms, Position::EARLIEST), BATCHES_MAX);
-        Ok(Box::new(DelayedLookAhead {
+        let rows = DelayedEntryCountStage::Rows((from_ms, Position::EARLIEST), BATCHES_MAX);
+        Ok(Box::new(DelayedEntryCountTask {
             subscription,
-            tally: DelayedEntryTally {
+            tally: PartialDelayedEntryCount {
                 from_ms,
                 bounds_ms,
                 listed,
                 found,
             },
-            stage: through.map_or(LookAheadStage::Scan, |_| rows),
+            stage: through.map_or(DelayedEntryCountStage::Scan, |_| rows),
             ties: (0, 0),
             after: through
                 .unwrap_or(Position::EARLIEST)
@@ -142,29 +142,29 @@ impl DelayedLookAhead {
         let (state, acks) = (&*topic.state, sub.acks(&topic.state));
         let log = &mut cx.commits.log;
         self.stage = match self.stage {
-            LookAheadStage::Done => {
+            DelayedEntryCountStage::Done => {
                 return Some(AdminResponse::Scheduled(std::mem::take(
                     &mut self.tally.found,
                 )));
             }
             _ if cx.now.ms >= self.deadline_ms => {
                 self.tally.found.exact = false;
-                LookAheadStage::Done
+                DelayedEntryCountStage::Done
             }
             // Half of the request's time is kept for counting the remaining rows of the
             // delivery-time indexes.
-            LookAheadStage::Rows((from_ms, _), _)
+            DelayedEntryCountStage::Rows((from_ms, _), _)
                 if cx.now.ms + READ_MS / 2 >= self.deadline_ms =>
             {
-                LookAheadStage::Counts(from_ms, None)
+                DelayedEntryCountStage::Counts(from_ms, None)
             }
-            LookAheadStage::Rows(from, batches) => {
+            DelayedEntryCountStage::Rows(from, batches) => {
                 self.read_rows(log, state, acks, from, batches)?
             }
-            LookAheadStage::Counts(from_ms, previous) => {
+            DelayedEntryCountStage::Counts(from_ms, previous) => {
                 self.count_rows(log, state, from_ms, previous)?
             }
-            LookAheadStage::Scan => self.scan(log, state, acks)?,
+            DelayedEntryCountStage::Scan => self.scan(log, state, acks)?,
         };
         topic.mark_dirty(cx.dirty);
         None
@@ -177,9 +177,9 @@ impl DelayedLookAhead {
         acks: &AckState,
         from: DeliveryTimeKey,
         batches: usize,
-    ) -> Option<LookAheadStage> {
+    ) -> Option<DelayedEntryCountStage> {
         if acks.mark_delete() >= self.after {
-            return Some(LookAheadStage::Scan);
+            return Some(DelayedEntryCountStage::Scan);
         }
         let batch = match log.due_rows(
             &state.ledgers,
@@ -188,9 +188,9 @@ impl DelayedLookAhead {
             Position::EARLIEST,
             self.after,
         ) {
-            DelayIndexLookup::Ready(batch) => batch,
-            DelayIndexLookup::Miss => return None,
-            DelayIndexLookup::Unindexed => return Some(self.start_over()),
+            DelayIndexLookupResult::Ready(batch) => batch,
+            DelayIndexLookupResult::Miss => return None,
+            DelayIndexLookupResult::Unindexed => return Some(self.start_over()),
         };
         for row in batch.rows {
             self.ties = (row.at_ms, self.ties_at(row.at_ms) + 1);
@@ -199,9 +199,9 @@ impl DelayedLookAhead {
             }
         }
         Some(match batch.next {
-            None => LookAheadStage::Scan,
-            Some(next) if batches > 1 => LookAheadStage::Rows(next, batches - 1),
-            Some((next_ms, _)) => LookAheadStage::Counts(next_ms, None),
+            None => DelayedEntryCountStage::Scan,
+            Some(next) if batches > 1 => DelayedEntryCountStage::Rows(next, batches - 1),
+            Some((next_ms, _)) => DelayedEntryCountStage::Counts(next_ms, None),
         })
     }
 
@@ -215,30 +215,33 @@ impl DelayedLookAhead {
         state: &TopicState,
         from_ms: u64,
         previous: Option<(u64, u64)>,
-    ) -> Option<LookAheadStage> {
+    ) -> Option<DelayedEntryCountStage> {
         self.tally.found.exact = false;
         let rows = match log.due_from(&state.ledgers, state.id, from_ms, self.after) {
-            DelayIndexLookup::Ready(rows) => rows.saturating_sub(self.ties_at(from_ms)),
-            DelayIndexLookup::Miss => return None,
-            DelayIndexLookup::Unindexed => return Some(self.start_over()),
+            DelayIndexLookupResult::Ready(rows) => rows.saturating_sub(self.ties_at(from_ms)),
+            DelayIndexLookupResult::Miss => return None,
+            DelayIndexLookupResult::Unindexed => return Some(self.start_over()),
         };
         if let Some((at_ms, more)) = previous {
             self.tally.count(at_ms, more.saturating_sub(rows));
         }
         if let Some(next_ms) = self.tally.bounds_ms.iter().find(|it| **it > from_ms) {
-            return Some(LookAheadStage::Counts(*next_ms, Some((from_ms, rows))));
+            return Some(DelayedEntryCountStage::Counts(
+                *next_ms,
+                Some((from_ms, rows)),
+            ));
         }
         self.tally.count(from_ms, rows);
-        Some(LookAheadStage::Scan)
+        Some(DelayedEntryCountStage::Scan)
     }
 
     /// Restarts the count as a full scan, because the delivery-time indexes cannot be read.
-    fn start_over(&mut self) -> LookAheadStage {
+    fn start_over(&mut self) -> DelayedEntryCountStage {
         let found = &mut self.tally.found;
         found.counts.fill(0);
         found.next.clear();
         (found.exact, self.after) = (true, Position::EARLIEST);
-        LookAheadStage::Scan
+        DelayedEntryCountStage::Scan
     }
 
     fn scan(
@@ -246,21 +249,23 @@ impl DelayedLookAhead {
         log: &mut ShardLog,
         state: &TopicState,
         acks: &AckState,
-    ) -> Option<LookAheadStage> {
+    ) -> Option<DelayedEntryCountStage> {
         for _ in 0..READS_PER_ROUND {
             let next = acks.next_unacked(&state.ledgers, self.after);
             let Some(at) = next.filter(|at| *at <= self.last) else {
-                return Some(LookAheadStage::Done);
+                return Some(DelayedEntryCountStage::Done);
             };
             match log.read_skipping_lost(state, at, &mut self.hint) {
-                LogEntryRead::Entry(data) => {
+                LogEntryReadResult::Entry(data) => {
                     self.tally.add(state, delivery_time(&data).unwrap_or(0), at)
                 }
-                LogEntryRead::Miss => return None,
-                LogEntryRead::Gone | LogEntryRead::Corrupt => self.tally.found.exact = false,
+                LogEntryReadResult::Miss => return None,
+                LogEntryReadResult::Gone | LogEntryReadResult::Corrupt => {
+                    self.tally.found.exact = false
+                }
             }
             self.after = at;
         }
-        Some(LookAheadStage::Scan)
+        Some(DelayedEntryCountStage::Scan)
     }
 }

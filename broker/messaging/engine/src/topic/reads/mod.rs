@@ -1,6 +1,6 @@
 //! A topic's operations, other than dispatch, that need entries which may not be in memory.
 //!
-//! A [`PendingRead`] is polled whenever its topic is, and advances as far as the blocks in memory
+//! A [`PendingReadRequest`] is polled whenever its topic is, and advances as far as the blocks in memory
 //! allow. A cache miss requests the block from disk, and the shard polls the topic again when a
 //! block arrives.
 
@@ -17,22 +17,22 @@ pub(super) mod unreadable;
 use std::collections::BTreeMap;
 
 use vela_log::sorted::REMOVED;
-use vela_log::{LogEntryRead, Position};
+use vela_log::{LogEntryReadResult, Position};
 use vela_proto::ServerError;
 
-pub(super) use self::backlog::BacklogScan;
-pub(super) use self::by_age::AgeSearch;
-use self::by_time::TimeSearch;
+pub(super) use self::backlog::BacklogScanState;
+pub(super) use self::by_age::BacklogAgeSearchState;
+use self::by_time::PublishTimeSearchState;
 pub(super) use self::by_time::publish_time;
-pub(super) use self::last_message::TrailingMarkers;
-pub(super) use self::look_ahead::DelayedLookAhead;
+pub(super) use self::last_message::TrailingMarkerCache;
+pub(super) use self::look_ahead::DelayedEntryCountTask;
 pub(super) use self::skip::SkipByIdRequest;
 use super::admin::{self, subscriptions};
 use super::commands::ConsumerRequest;
 use super::consume::cursor;
 use super::lifetime::{expiry, quota};
 use super::{Topic, TopicContext, replicated_subscriptions};
-use crate::admin::{AdminResponder, AdminResponse, CursorTarget};
+use crate::admin::{AdminResponder, AdminResponse, CursorResetTarget};
 use crate::commit::BROKEN;
 use crate::keys::SubscriptionKey;
 use crate::limits::JobGuard;
@@ -46,24 +46,24 @@ const MAX_ADMIN_READS: usize = 256;
 const READS_PER_ROUND: usize = 1024;
 const CORRUPT: &str = "the stored entry cannot be read; the broker's own log says which";
 
-pub(super) enum PendingRead {
+pub(super) enum PendingReadRequest {
     /// GET_LAST_MESSAGE_ID, and whether the consumer reads the compacted view. A shard move may
     /// close the consumer meanwhile.
     LastMessageId(ConsumerRequest, bool),
     /// A SEEK whose ack set refers to a batch filtered by a selector.
     SeekInExcerpt(ConsumerRequest, Position, Vec<i64>),
     /// A search for the first entry of a publish time.
-    FindTime(TimeSearch, TimeSearchPurpose),
+    FindTime(PublishTimeSearchState, TimeSearchPurpose),
     /// A request of the admin API.
-    Admin(AdminResponder, AdminRead),
+    Admin(AdminResponder, AdminReadRequest),
     /// The search for messages that the TTL has expired.
     Ttl(
-        AgeSearch,
+        BacklogAgeSearchState,
         #[expect(dead_code, reason = "held for its count")] JobGuard,
     ),
     /// A check of the backlog quotas, with its search for old entries if a quota limits the
     /// backlog's age.
-    Quota(Option<(AgeSearch, JobGuard)>),
+    Quota(Option<(BacklogAgeSearchState, JobGuard)>),
     /// Updates of replicated subscriptions, from other clusters.
     Updates,
     /// The search for a complete message, rather than cut-off chunks, in a subscription's backlog
@@ -84,26 +84,26 @@ pub(super) enum TimeSearchPurpose {
 }
 
 /// An admin API request that needs to read entries.
-pub(super) enum AdminRead {
+pub(super) enum AdminReadRequest {
     LastMessageId,
     Entry(Position),
-    Backlog(Box<BacklogScan>),
-    LookAhead(Box<DelayedLookAhead>),
+    Backlog(Box<BacklogScanState>),
+    LookAhead(Box<DelayedEntryCountTask>),
     Skip(Box<SkipByIdRequest>),
     Unreadable(Box<unreadable::UnreadableScanStep>),
     /// The statistics, with the publish time of the first entry of each backlog: its position, and the time once read.
     Stats(BTreeMap<String, (Position, Option<u64>)>),
     /// Expires the old entries at the start of one subscription's backlog, or of all backlogs.
-    Expire(AgeSearch, Option<String>),
+    Expire(BacklogAgeSearchState, Option<String>),
     /// Resets a subscription to a message, whose batch size has to be read.
-    Reset(String, CursorTarget),
+    Reset(String, CursorResetTarget),
     /// A truncation, which waits until this entry is committed.
     Truncate(Position),
 }
 
 /// Whether a pending read has finished.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(super) enum PendingReadProgress {
+pub(super) enum PendingReadStatus {
     Done,
     /// The read waits for a block, or has yielded and scheduled the topic to be polled again.
     Waiting,
@@ -116,7 +116,7 @@ pub(super) enum ReadCancelReason {
     Moving,
 }
 
-impl PendingRead {
+impl PendingReadRequest {
     fn is_from_client(&self) -> bool {
         match self {
             Self::LastMessageId(..)
@@ -152,11 +152,11 @@ pub(super) fn is_full_for_clients(topic: &Topic) -> bool {
 
 /// Adds a pending read, which is first polled before the current event loop iteration ends. Rejects
 /// an admin API request if too many are pending.
-pub(super) fn push(topic: &mut Topic, cx: &mut TopicContext<'_>, read: PendingRead) {
-    let is_admin = |read: &&PendingRead| read.is_request() && !read.is_from_client();
+pub(super) fn push(topic: &mut Topic, cx: &mut TopicContext<'_>, read: PendingReadRequest) {
+    let is_admin = |read: &&PendingReadRequest| read.is_request() && !read.is_from_client();
     match read {
-        PendingRead::Admin(responder, _)
-        | PendingRead::FindTime(
+        PendingReadRequest::Admin(responder, _)
+        | PendingReadRequest::FindTime(
             _,
             TimeSearchPurpose::MessageId(responder) | TimeSearchPurpose::Reset(responder, _),
         ) if topic.reads.iter().filter(is_admin).count() >= MAX_ADMIN_READS => {
@@ -180,8 +180,8 @@ pub(super) fn find_time(
     time: u64,
     then: TimeSearchPurpose,
 ) {
-    let search = TimeSearch::new(topic, time);
-    push(topic, cx, PendingRead::FindTime(search, then));
+    let search = PublishTimeSearchState::new(topic, time);
+    push(topic, cx, PendingReadRequest::FindTime(search, then));
 }
 
 /// Handles a GET_LAST_MESSAGE_ID command.
@@ -202,7 +202,11 @@ pub(super) fn last_message_id(
         request.fail(cx.engine, ServerError::TooManyRequests, text);
     } else {
         let compacted = topic.subs[request.sub].reads_compacted();
-        push(topic, cx, PendingRead::LastMessageId(request, compacted));
+        push(
+            topic,
+            cx,
+            PendingReadRequest::LastMessageId(request, compacted),
+        );
     }
 }
 
@@ -220,29 +224,33 @@ pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 fn poll_one(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    mut read: PendingRead,
-) -> Option<PendingRead> {
+    mut read: PendingReadRequest,
+) -> Option<PendingReadRequest> {
     let progress = match read {
-        PendingRead::Admin(responder, what) => return poll_admin(topic, cx, responder, what),
-        PendingRead::FindTime(mut search, then) => {
+        PendingReadRequest::Admin(responder, what) => {
+            return poll_admin(topic, cx, responder, what);
+        }
+        PendingReadRequest::FindTime(mut search, then) => {
             let Some(to) = search.poll(topic, cx) else {
-                return Some(PendingRead::FindTime(search, then));
+                return Some(PendingReadRequest::FindTime(search, then));
             };
             found(topic, cx, to, then);
             return None;
         }
-        PendingRead::LastMessageId(request, compacted) => {
+        PendingReadRequest::LastMessageId(request, compacted) => {
             last_message::answer_client(topic, cx, request, compacted)
         }
-        PendingRead::SeekInExcerpt(request, at, ref ack_set) => {
+        PendingReadRequest::SeekInExcerpt(request, at, ref ack_set) => {
             excerpt_seek::poll(topic, cx, request, at, ack_set)
         }
-        PendingRead::Ttl(ref mut search, _) => expiry::poll(topic, cx, search),
-        PendingRead::Quota(ref mut search) => quota::poll(topic, cx, search),
-        PendingRead::CutChunks(key, ref mut after) => cut_chunks::poll(topic, cx, key, after),
-        PendingRead::Updates => replicated_subscriptions::read_on(topic, cx),
+        PendingReadRequest::Ttl(ref mut search, _) => expiry::poll(topic, cx, search),
+        PendingReadRequest::Quota(ref mut search) => quota::poll(topic, cx, search),
+        PendingReadRequest::CutChunks(key, ref mut after) => {
+            cut_chunks::poll(topic, cx, key, after)
+        }
+        PendingReadRequest::Updates => replicated_subscriptions::read_on(topic, cx),
     };
-    (progress == PendingReadProgress::Waiting).then_some(read)
+    (progress == PendingReadStatus::Waiting).then_some(read)
 }
 
 /// Completes a search by publish time. All entries up to `to` were published before the target
@@ -303,46 +311,46 @@ fn poll_admin(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     responder: AdminResponder,
-    mut what: AdminRead,
-) -> Option<PendingRead> {
+    mut what: AdminReadRequest,
+) -> Option<PendingReadRequest> {
     let answer = match &mut what {
-        AdminRead::LastMessageId => last_message::for_admin(topic, cx),
-        AdminRead::Entry(position) => match topic.read(cx.commits, *position) {
-            LogEntryRead::Entry(data) if data == REMOVED => Some(AdminResponse::NoMessage),
-            LogEntryRead::Entry(data) => Some(AdminResponse::Entry {
+        AdminReadRequest::LastMessageId => last_message::for_admin(topic, cx),
+        AdminReadRequest::Entry(position) => match topic.read(cx.commits, *position) {
+            LogEntryReadResult::Entry(data) if data == REMOVED => Some(AdminResponse::NoMessage),
+            LogEntryReadResult::Entry(data) => Some(AdminResponse::Entry {
                 position: *position,
                 data,
             }),
-            LogEntryRead::Miss => None,
-            LogEntryRead::Gone => Some(AdminResponse::NoMessage),
-            LogEntryRead::Corrupt => Some(AdminResponse::Failed(CORRUPT.into())),
+            LogEntryReadResult::Miss => None,
+            LogEntryReadResult::Gone => Some(AdminResponse::NoMessage),
+            LogEntryReadResult::Corrupt => Some(AdminResponse::Failed(CORRUPT.into())),
         },
-        AdminRead::Backlog(scan) => scan.poll(topic, cx),
-        AdminRead::LookAhead(count) => count.poll(topic, cx),
-        AdminRead::Skip(skip) => match skip.poll(topic, cx) {
+        AdminReadRequest::Backlog(scan) => scan.poll(topic, cx),
+        AdminReadRequest::LookAhead(count) => count.poll(topic, cx),
+        AdminReadRequest::Skip(skip) => match skip.poll(topic, cx) {
             None => None,
             Some(answer) => {
                 topic.answer_after_commit(cx, responder, answer);
                 return None;
             }
         },
-        AdminRead::Unreadable(step) => match step.poll(topic, cx) {
-            PendingReadProgress::Waiting => None,
-            PendingReadProgress::Done => {
+        AdminReadRequest::Unreadable(step) => match step.poll(topic, cx) {
+            PendingReadStatus::Waiting => None,
+            PendingReadStatus::Done => {
                 step.finish(topic, cx, responder);
                 return None;
             }
         },
-        AdminRead::Stats(oldest) => admin::stats::with_oldest(topic, cx, oldest),
-        AdminRead::Expire(search, only) => match search.poll(topic, cx) {
-            PendingReadProgress::Waiting => None,
-            PendingReadProgress::Done => {
+        AdminReadRequest::Stats(oldest) => admin::stats::with_oldest(topic, cx, oldest),
+        AdminReadRequest::Expire(search, only) => match search.poll(topic, cx) {
+            PendingReadStatus::Waiting => None,
+            PendingReadStatus::Done => {
                 let to = search.old.unwrap_or(Position::EARLIEST);
                 subscriptions::expire(topic, cx, responder, only.as_deref(), to);
                 return None;
             }
         },
-        AdminRead::Reset(name, target) => match subscriptions::locate(topic, cx, *target) {
+        AdminReadRequest::Reset(name, target) => match subscriptions::locate(topic, cx, *target) {
             None => None,
             Some(Err(too_large)) => Some(AdminResponse::TooLarge(too_large)),
             Some(Ok((to, ack_set))) => {
@@ -350,17 +358,17 @@ fn poll_admin(
                 return None;
             }
         },
-        AdminRead::Truncate(last) if *last <= topic.confirmed => {
+        AdminReadRequest::Truncate(last) if *last <= topic.confirmed => {
             admin::finish_truncation(topic, cx, responder, *last);
             return None;
         }
-        AdminRead::Truncate(_) => cx
+        AdminReadRequest::Truncate(_) => cx
             .commits
             .is_broken()
             .then(|| AdminResponse::Failed(BROKEN.into())),
     };
     let Some(answer) = answer else {
-        return Some(PendingRead::Admin(responder, what));
+        return Some(PendingReadRequest::Admin(responder, what));
     };
     cx.engine.answer(responder, answer);
     None
@@ -369,7 +377,8 @@ fn poll_admin(
 /// Fails the pending reads of a topic whose shard is about to move. GET_LAST_MESSAGE_ID continues,
 /// because the Python client treats its failure as the end of the topic.
 pub(super) fn begin_drain(topic: &mut Topic, cx: &mut TopicContext<'_>) {
-    let goes_on = |read: &mut PendingRead| matches!(read, PendingRead::LastMessageId(..));
+    let goes_on =
+        |read: &mut PendingReadRequest| matches!(read, PendingReadRequest::LastMessageId(..));
     let kept: Vec<_> = topic.reads.extract_if(.., goes_on).collect();
     cancel(topic, cx, ReadCancelReason::Moving);
     topic.reads.extend(kept);
@@ -386,17 +395,18 @@ pub(super) fn cancel(topic: &mut Topic, cx: &mut TopicContext<'_>, why: ReadCanc
     };
     for read in std::mem::take(&mut topic.reads) {
         match read {
-            PendingRead::LastMessageId(request, _) | PendingRead::SeekInExcerpt(request, ..) => {
+            PendingReadRequest::LastMessageId(request, _)
+            | PendingReadRequest::SeekInExcerpt(request, ..) => {
                 request.fail(cx.engine, error, text)
             }
-            PendingRead::FindTime(
+            PendingReadRequest::FindTime(
                 _,
                 then @ (TimeSearchPurpose::Seek(request) | TimeSearchPurpose::Rollback(request)),
             ) => {
                 fail_search(topic, cx, &then, request, (error, text));
             }
-            PendingRead::Admin(responder, _)
-            | PendingRead::FindTime(
+            PendingReadRequest::Admin(responder, _)
+            | PendingReadRequest::FindTime(
                 _,
                 TimeSearchPurpose::MessageId(responder) | TimeSearchPurpose::Reset(responder, _),
             ) => {
@@ -406,10 +416,10 @@ pub(super) fn cancel(topic: &mut Topic, cx: &mut TopicContext<'_>, why: ReadCanc
                 };
                 cx.engine.answer(responder, answer);
             }
-            PendingRead::Ttl(..)
-            | PendingRead::Quota(_)
-            | PendingRead::Updates
-            | PendingRead::CutChunks(..) => {}
+            PendingReadRequest::Ttl(..)
+            | PendingReadRequest::Quota(_)
+            | PendingReadRequest::Updates
+            | PendingReadRequest::CutChunks(..) => {}
         }
     }
 }

@@ -7,7 +7,7 @@
 use std::task::{Poll, ready};
 
 use vela_limiter::{Charge, Kind, Owner};
-use vela_log::{AckState, LogEntryRead, Position, SequentialReadHint};
+use vela_log::{AckState, LogEntryReadResult, Position, SequentialReadHint};
 
 use crate::admin::{AdminResponse, SkippedMessageId};
 use crate::commit::CommitLog;
@@ -16,7 +16,7 @@ use crate::keys::SubscriptionKey;
 use crate::message::AckedId;
 use crate::subscription::ack::MAX_WORDS;
 use crate::subscription::chunks::Chunk;
-use crate::subscription::content::{DispatchHashKind, EntryContent, EntryMessageInfo, content};
+use crate::subscription::content::{DispatchHashKind, EntryContentKind, EntryMessageInfo, content};
 use crate::subscription::skip::acknowledge;
 use crate::topic::{Topic, TopicContext, discards, replicated_subscriptions};
 
@@ -34,12 +34,12 @@ const SKIP_MS: u64 = 8000;
 /// The state of a request to skip messages by id.
 pub(crate) struct SkipByIdRequest {
     subscription: SubscriptionKey,
-    left: Vec<SkipTarget>,
+    left: Vec<MessageSkipState>,
     deadline_ms: u64,
     _charge: Charge,
 }
 
-struct SkipTarget {
+struct MessageSkipState {
     id: SkippedMessageId,
     /// The message's last chunk once it is read, and the position up to which its other chunks were
     /// searched for.
@@ -75,13 +75,13 @@ impl SkipByIdRequest {
             }
         }
         ids.sort_unstable_by_key(|id| id.position);
-        let bytes = (ids.len() * size_of::<SkipTarget>()) as u64;
+        let bytes = (ids.len() * size_of::<MessageSkipState>()) as u64;
         let owner = Owner::tenant(name.tenant());
         Ok(Box::new(Self {
             subscription,
             left: ids
                 .into_iter()
-                .map(|id| SkipTarget {
+                .map(|id| MessageSkipState {
                     id,
                     search: None,
                     around: None,
@@ -130,7 +130,7 @@ impl SkipByIdRequest {
         }
         if let Some(last) = found.iter().map(|id| id.position).max() {
             replicated_subscriptions::skipping(topic, cx, self.subscription, last);
-            let consumption = replicated_subscriptions::ConsumptionRecorder::begin(
+            let consumption = replicated_subscriptions::CursorAckSnapshot::begin(
                 topic,
                 cx,
                 self.subscription,
@@ -175,7 +175,7 @@ struct SkipReadBatch<'a> {
 }
 
 impl SkipReadBatch<'_> {
-    fn resolve(&mut self, wanted: &mut SkipTarget) -> Poll<Result<(), String>> {
+    fn resolve(&mut self, wanted: &mut MessageSkipState) -> Poll<Result<(), String>> {
         let (position, mut ack_set) = (wanted.id.position, Vec::new());
         if self.acks.is_acked(position) {
             return Poll::Ready(Ok(()));
@@ -211,7 +211,7 @@ impl SkipReadBatch<'_> {
     fn find_chunks(
         &mut self,
         first: Position,
-        wanted: &mut SkipTarget,
+        wanted: &mut MessageSkipState,
     ) -> Poll<Result<(), String>> {
         let end = wanted.id.position;
         if wanted.search.is_none() {
@@ -300,15 +300,17 @@ impl SkipReadBatch<'_> {
                 .log
                 .read_skipping_lost(&self.topic.state, at, &mut self.hint)
             {
-                LogEntryRead::Entry(data) => match content(&data, DispatchHashKind::Nothing) {
-                    EntryContent::Messages(messages) => Ok(Some(messages)),
-                    EntryContent::Hidden(_) => Ok(None),
-                },
-                LogEntryRead::Gone => Ok(None),
-                LogEntryRead::Corrupt => Err(format!(
+                LogEntryReadResult::Entry(data) => {
+                    match content(&data, DispatchHashKind::Nothing) {
+                        EntryContentKind::Messages(messages) => Ok(Some(messages)),
+                        EntryContentKind::Hidden(_) => Ok(None),
+                    }
+                }
+                LogEntryReadResult::Gone => Ok(None),
+                LogEntryReadResult::Corrupt => Err(format!(
                     "Entry {at} cannot be read, so it can be skipped only as a whole"
                 )),
-                LogEntryRead::Miss => {
+                LogEntryReadResult::Miss => {
                     self.misses += 1;
                     return Poll::Pending;
                 }

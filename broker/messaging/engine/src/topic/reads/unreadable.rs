@@ -4,10 +4,10 @@
 
 use vela_log::given_up::{self, GIVEN_UP_MAX};
 use vela_log::state::REPAIRED;
-use vela_log::{LogEntryRead, LogRecord, SequentialReadHint};
+use vela_log::{LogEntryReadResult, LogRecord, SequentialReadHint};
 
-use super::{AdminRead, PendingRead, PendingReadProgress, READS_PER_ROUND};
-use crate::admin::{AdminResponder, AdminResponse, UnreadableSearch, UnreadableSearchResult};
+use super::{AdminReadRequest, PendingReadRequest, PendingReadStatus, READS_PER_ROUND};
+use crate::admin::{AdminResponder, AdminResponse, UnreadableScanRequest, UnreadableScanResult};
 use crate::topic::{Topic, TopicContext, compaction};
 
 /// Maximum duration of one step of the search for unreadable entries, in milliseconds.
@@ -18,17 +18,17 @@ const STEP_RUNS: usize = 1024;
 /// One bounded step of a search for unreadable entries.
 pub(crate) struct UnreadableScanStep {
     /// The range that remains to be searched, and the search's options.
-    search: UnreadableSearch,
+    search: UnreadableScanRequest,
     deadline_ms: u64,
     hint: SequentialReadHint,
-    found: UnreadableSearchResult,
+    found: UnreadableScanResult,
 }
 
 pub(crate) fn begin(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     responder: AdminResponder,
-    mut search: UnreadableSearch,
+    mut search: UnreadableScanRequest,
 ) {
     if !search.in_view {
         search.through = search.through.min(topic.confirmed);
@@ -39,12 +39,12 @@ pub(crate) fn begin(
         search,
         deadline_ms: cx.now.ms + STEP_MS,
         hint: SequentialReadHint::default(),
-        found: UnreadableSearchResult::default(),
+        found: UnreadableScanResult::default(),
     });
     super::push(
         topic,
         cx,
-        PendingRead::Admin(responder, AdminRead::Unreadable(step)),
+        PendingReadRequest::Admin(responder, AdminReadRequest::Unreadable(step)),
     );
 }
 
@@ -53,7 +53,7 @@ impl UnreadableScanStep {
         &mut self,
         topic: &mut Topic,
         cx: &mut TopicContext<'_>,
-    ) -> PendingReadProgress {
+    ) -> PendingReadStatus {
         let (log, search) = (&mut cx.commits.log, &mut self.search);
         let state = match search.in_view {
             true => topic
@@ -62,7 +62,7 @@ impl UnreadableScanStep {
             false => Some(&topic.state),
         };
         let Some(state) = state else {
-            return PendingReadProgress::Done;
+            return PendingReadStatus::Done;
         };
         let mut reads = 0..READS_PER_ROUND;
         while reads.next().is_some() {
@@ -71,32 +71,32 @@ impl UnreadableScanStep {
                 .next(search.after)
                 .filter(|at| *at <= search.through)
             else {
-                return PendingReadProgress::Done;
+                return PendingReadStatus::Done;
             };
             match log.read_entry(&state.ledgers, state.id, at, &mut self.hint) {
-                LogEntryRead::Entry(_) | LogEntryRead::Gone => {}
-                LogEntryRead::Miss => break,
-                LogEntryRead::Corrupt if log.is_lost(state, at) => {
+                LogEntryReadResult::Entry(_) | LogEntryReadResult::Gone => {}
+                LogEntryReadResult::Miss => break,
+                LogEntryReadResult::Corrupt if log.is_lost(state, at) => {
                     given_up::push(&mut self.found.runs, at..=at)
                 }
-                LogEntryRead::Corrupt => {
+                LogEntryReadResult::Corrupt => {
                     let remedy = cx.engine.remedy();
                     self.found.obstacle = Some(format!(
                         "the index is damaged at entry {at}, which may be intact. {remedy}"
                     ));
-                    return PendingReadProgress::Done;
+                    return PendingReadStatus::Done;
                 }
             }
             search.after = at;
         }
         if cx.now.ms >= self.deadline_ms || self.found.runs.len() >= STEP_RUNS {
             self.found.next = Some(*search);
-            return PendingReadProgress::Done;
+            return PendingReadStatus::Done;
         }
         if reads.is_empty() {
             topic.mark_dirty(cx.dirty);
         }
-        PendingReadProgress::Waiting
+        PendingReadStatus::Waiting
     }
 
     pub(super) fn finish(
@@ -137,9 +137,9 @@ impl UnreadableScanStep {
                 "more than {GIVEN_UP_MAX} ranges of entries are unreadable. {}",
                 cx.engine.remedy()
             );
-            self.found = UnreadableSearchResult {
+            self.found = UnreadableScanResult {
                 obstacle: Some(text),
-                ..UnreadableSearchResult::default()
+                ..UnreadableScanResult::default()
             };
             return;
         };

@@ -10,14 +10,14 @@ use crate::topic::{Topic, TopicContext};
 /// The state of a cursor before an acknowledgment or skip, used to find which entries that change
 /// consumed.
 #[must_use]
-pub(crate) struct ConsumptionRecorder {
+pub(crate) struct CursorAckSnapshot {
     key: SubscriptionKey,
     /// The mark-delete position and the individually acknowledged entries after it, if the change
     /// may be cumulative.
     before: Option<(Position, PositionSet)>,
 }
 
-impl ConsumptionRecorder {
+impl CursorAckSnapshot {
     /// Captures a cursor's state before a change. Returns `None` if the subscription's
     /// acknowledgments are not replicated.
     #[inline(never)]
@@ -39,7 +39,7 @@ impl ConsumptionRecorder {
         let before = (is_cumulative || topic.subs[key].reads_compacted())
             .then(|| (passed, acks.acked().clone()));
         with(topic, cx, |this, topic, cx| this.hold(topic, cx, passed));
-        Some(ConsumptionRecorder { key, before })
+        Some(CursorAckSnapshot { key, before })
     }
 
     /// Queues the consumed entries for replication after the change. `named` lists the entries that

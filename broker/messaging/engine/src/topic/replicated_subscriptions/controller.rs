@@ -6,25 +6,25 @@ use serde::{Deserialize, Serialize};
 use vela_log::replicators::{UNSETTLED_PROPERTY, position_property};
 use vela_log::{CursorId, Position};
 
-use super::export::ReplicatedAckOutbox;
-use super::follow::SnapshotUpdateGoal;
-use super::import::AckMarkerImport;
+use super::export::ReplicatedAckSendQueue;
+use super::follow::RemoteCursorUpdateState;
+use super::import::AckMarkerApplyProgress;
 use super::interrupted;
 use super::marker::ReplicatedSubMarker;
-use super::origins::OriginCache;
-use super::round::{SnapshotRequestId, SnapshotRound};
+use super::origins::SourcePositionCache;
+use super::round::{SnapshotExchangeState, SnapshotRequestId};
 use super::snapshots::ReplicatedSubSnapshots;
 use super::store::{self, ReplicatedSubsStore};
 use crate::keys::SubscriptionKey;
 use crate::limits::JobGuard;
 use crate::subscription::roles;
-use crate::timers::TopicTimer;
+use crate::timers::TopicTimerAction;
 use crate::topic::{Topic, TopicContext, replication};
 
 /// The persisted topic-level state of replicated subscriptions.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct ReplicatedSubsRecord {
+pub(super) struct ReplicatedSubTopicRecord {
     /// The last entry that is not known to be a marker.
     pub(super) message: Option<Position>,
     /// The last entry that is known to be a marker.
@@ -40,7 +40,7 @@ pub(super) struct ReplicatedSubsRecord {
     /// The last message that a replicated subscription had acknowledged when the latest snapshot
     /// request was sent.
     pub(super) consumed: Option<Position>,
-    pub(super) round: Option<SnapshotRound>,
+    pub(super) round: Option<SnapshotExchangeState>,
     /// The latest snapshot request received from each other Vela cluster.
     pub(super) heard: Vec<(String, SnapshotRequestId)>,
     /// Set if another cluster has lost entries, which may be any up to this position.
@@ -73,7 +73,7 @@ pub(super) struct ReplicatedSubState {
     /// other clusters only know that it exists.
     pub(super) sent: Option<u64>,
     /// The last update from another cluster.
-    pub(super) goal: Option<SnapshotUpdateGoal>,
+    pub(super) goal: Option<RemoteCursorUpdateState>,
     /// The end of the topic when the subscription last did a seek, or when it replaced a deleted
     /// subscription.
     pub(super) reset_at: Option<Position>,
@@ -96,7 +96,7 @@ pub(super) struct ReplicatedSubState {
 
 pub(crate) struct ReplicatedSubsController {
     pub(super) store: ReplicatedSubsStore,
-    pub(super) stored: ReplicatedSubsRecord,
+    pub(super) stored: ReplicatedSubTopicRecord,
     pub(super) members: BTreeMap<SubscriptionKey, ReplicatedSubState>,
     pub(super) snapshots: ReplicatedSubSnapshots,
     /// The subscriptions with an update from another cluster still to apply, served round robin.
@@ -110,10 +110,10 @@ pub(crate) struct ReplicatedSubsController {
     /// milliseconds.
     pub(super) announce_at: Option<u64>,
     pub(super) has_timer: bool,
-    pub(super) origins: OriginCache,
-    pub(super) outbox: ReplicatedAckOutbox,
-    pub(super) interrupted: interrupted::InterruptedMessages,
-    pub(super) applying: Option<AckMarkerImport>,
+    pub(super) origins: SourcePositionCache,
+    pub(super) outbox: ReplicatedAckSendQueue,
+    pub(super) interrupted: interrupted::PartialChunkedMessageList,
+    pub(super) applying: Option<AckMarkerApplyProgress>,
     /// Whether sending or applying acknowledgments is blocked until the next timer period.
     pub(super) is_stalled: bool,
     /// The subscriptions whose dispatch is held back until the markers up to the given position are
@@ -172,8 +172,8 @@ impl ReplicatedSubsController {
             has_unannounced: true,
             announce_at: None,
             has_timer: false,
-            origins: OriginCache::load(topic, &cx.engine.account),
-            outbox: ReplicatedAckOutbox::new(topic, &cx.engine.account),
+            origins: SourcePositionCache::load(topic, &cx.engine.account),
+            outbox: ReplicatedAckSendQueue::new(topic, &cx.engine.account),
             interrupted: interrupted::load(topic),
             applying: None,
             is_stalled: false,
@@ -266,7 +266,7 @@ impl ReplicatedSubsController {
                 .engine
                 .settings
                 .replicated_subscriptions_snapshot_frequency_millis;
-            let timer = topic.timer(TopicTimer::ReplicatedSubscriptions);
+            let timer = topic.timer(TopicTimerAction::ReplicatedSubscriptions);
             cx.timers
                 .set(cx.now.ms.saturating_add(period.max(1)), timer);
         }

@@ -5,7 +5,7 @@ use vela_log::Position;
 
 use super::controller::{ReplicatedSubsController, next_marker, sends_markers};
 use super::marker::{ClusterPositions, ReplicatedSubMarker};
-use super::round::{SnapshotRequestId, SnapshotRound, SnapshotRoundStep};
+use super::round::{SnapshotExchangeAction, SnapshotExchangeState, SnapshotRequestId};
 use super::snapshots::ReplicatedSubSnapshot;
 use super::store;
 use crate::subscription::roles;
@@ -30,8 +30,10 @@ pub(super) fn on_timer(
     let has_messages = this.stored.message > this.stored.covered;
     if this.stored.round.is_none() && (has_messages || this.stored.owes_echo) {
         this.stored.owes_echo = false;
-        (this.stored.round, this.stored.covered) =
-            (Some(SnapshotRound::new(!has_messages)), this.stored.message);
+        (this.stored.round, this.stored.covered) = (
+            Some(SnapshotExchangeState::new(!has_messages)),
+            this.stored.message,
+        );
     }
     let timeout = cx
         .engine
@@ -82,9 +84,9 @@ fn advance(
     };
     let step = round.step(&Vec::from_iter(replication::targets(topic)));
     match step {
-        SnapshotRoundStep::Wait if !repeats => return false,
-        SnapshotRoundStep::Done(positions) => complete(this, topic, cx, positions),
-        SnapshotRoundStep::Ask | SnapshotRoundStep::Wait => {
+        SnapshotExchangeAction::Wait if !repeats => return false,
+        SnapshotExchangeAction::Done(positions) => complete(this, topic, cx, positions),
+        SnapshotExchangeAction::Ask | SnapshotExchangeAction::Wait => {
             if let Some(at) = next_marker(topic, cx, false) {
                 let id = this.stored.request.next(cx.now.wall_ms, round.is_echo);
                 round.asked(id);

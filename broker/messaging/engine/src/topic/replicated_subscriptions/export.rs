@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::task::{Poll, ready};
 
 use vela_limiter::{Account, Charge, Kind, Owner};
-use vela_log::{AckState, Position, PositionSet, TopicLedgers};
+use vela_log::{AckState, Position, PositionSet, TopicLedgerList};
 
 use super::controller::{ReplicatedSubsController, next_marker, sends_markers};
 use super::marker::{ReplicatedSubMarker, SubscriptionUpdate};
-use super::origins::{OriginCache, last_of_page};
+use super::origins::{SourcePositionCache, last_of_page};
 use super::ranges::{ReplicatedAckKind, ReplicatedAcks};
-use super::start::BacklogStartSearch;
+use super::start::BacklogStartSearchState;
 use super::{interrupted, unconsumed};
 use crate::keys::SubscriptionKey;
 use crate::topic::replication::target;
@@ -26,20 +26,20 @@ const STEP_RANGES: usize = 64;
 
 /// The acknowledgments of one subscription that still have to be sent to other clusters.
 #[derive(Default)]
-struct UnsentAcks {
+struct PendingReplicatedAcks {
     /// The entries acknowledged in the current timer period.
     fresh: PositionSet,
     /// The entries acknowledged in earlier periods, which are due for sending.
     due: PositionSet,
     /// If set, all of the cursor's acknowledgments after this position must be resent too.
     repeat_after: Option<Position>,
-    start: Option<BacklogStartSearch>,
+    start: Option<BacklogStartSearchState>,
     /// The acknowledgment marker that is being filled, and the position before the entries that it
     /// acknowledges.
     open: Option<(Position, ReplicatedAcks)>,
 }
 
-impl UnsentAcks {
+impl PendingReplicatedAcks {
     fn sets(&self) -> impl Iterator<Item = &PositionSet> {
         [&self.fresh, &self.due].into_iter()
     }
@@ -57,17 +57,17 @@ impl UnsentAcks {
     }
 }
 
-pub(super) struct ReplicatedAckOutbox {
-    unsent: BTreeMap<SubscriptionKey, UnsentAcks>,
+pub(super) struct ReplicatedAckSendQueue {
+    unsent: BTreeMap<SubscriptionKey, PendingReplicatedAcks>,
     /// The subscription whose acknowledgments are sent next, in round-robin order.
     turn: Option<SubscriptionKey>,
     charge: Charge,
 }
 
-impl ReplicatedAckOutbox {
+impl ReplicatedAckSendQueue {
     pub(super) fn new(topic: &Topic, account: &Account) -> Self {
         let charge = account.charge(Kind::Acknowledgments, Owner::tenant(topic.name.tenant()), 0);
-        ReplicatedAckOutbox {
+        ReplicatedAckSendQueue {
             unsent: BTreeMap::new(),
             turn: None,
             charge,
@@ -76,11 +76,14 @@ impl ReplicatedAckOutbox {
 
     /// Returns a position up to which no entry has an unsent acknowledgment.
     pub(super) fn after(&self) -> Option<Position> {
-        self.unsent.values().filter_map(UnsentAcks::after).min()
+        self.unsent
+            .values()
+            .filter_map(PendingReplicatedAcks::after)
+            .min()
     }
 
     /// Returns a position up to which no entry must be read to send the unsent acknowledgments.
-    pub(super) fn reads_after(&self, origins: &OriginCache) -> Option<Position> {
+    pub(super) fn reads_after(&self, origins: &SourcePositionCache) -> Option<Position> {
         let unknown = |set: &PositionSet| {
             let mut at = set.first()?;
             while origins.known_until(at) > at {
@@ -118,7 +121,7 @@ impl ReplicatedAckOutbox {
         for it in self.unsent.values_mut().filter(|it| it.due.is_empty()) {
             it.due = std::mem::take(&mut it.fresh);
         }
-        let sets = self.unsent.values().flat_map(UnsentAcks::sets);
+        let sets = self.unsent.values().flat_map(PendingReplicatedAcks::sets);
         self.charge
             .set(sets.map(PositionSet::bytes).sum::<usize>() as u64);
     }
@@ -147,7 +150,7 @@ pub(super) fn is_on(topic: &Topic, cx: &TopicContext<'_>) -> bool {
 /// The first range of existing entries after a position that a cursor has acknowledged.
 fn acked_range(
     acks: &AckState,
-    ledgers: &TopicLedgers,
+    ledgers: &TopicLedgerList,
     after: Position,
 ) -> Option<(Position, Position)> {
     let first = ledgers.next(after)?;
@@ -249,7 +252,7 @@ struct AckMarkerSender<'a, 'c> {
     topic: &'a mut Topic,
     cx: &'a mut TopicContext<'c>,
     key: SubscriptionKey,
-    unsent: &'a mut UnsentAcks,
+    unsent: &'a mut PendingReplicatedAcks,
 }
 
 impl AckMarkerSender<'_, '_> {
@@ -355,7 +358,7 @@ impl AckMarkerSender<'_, '_> {
         let search = self
             .unsent
             .start
-            .get_or_insert_with(|| BacklogStartSearch::new(self.topic, self.cx, self.key));
+            .get_or_insert_with(|| BacklogStartSearchState::new(self.topic, self.cx, self.key));
         ready!(search.poll(self.this, self.topic, self.cx));
         let start = search.finish();
         self.unsent.start = None;

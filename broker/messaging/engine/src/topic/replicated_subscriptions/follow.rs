@@ -8,7 +8,7 @@ use std::task::Poll;
 
 use serde::{Deserialize, Serialize};
 use vela_codec::entry::Entry;
-use vela_log::{LogEntryRead, Position, SequentialReadHint};
+use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 
 use super::controller::{ReplicatedSubState, ReplicatedSubsController};
 use super::marker::{ReplicatedSubMarker, SubscriptionUpdate, position_of};
@@ -20,13 +20,13 @@ use crate::discards::Discard;
 use crate::keys::SubscriptionKey;
 use crate::message::{AckedId, MAX_NAME, is_reserved_subscription};
 use crate::subscription::skip;
-use crate::topic::footprint::FootprintSize;
-use crate::topic::reads::{self, PendingRead, PendingReadProgress};
+use crate::topic::footprint::MemoryUsageByKind;
+use crate::topic::reads::{self, PendingReadRequest, PendingReadStatus};
 use crate::topic::{Topic, TopicContext, discards, replication};
 
 /// A subscription update from another cluster, and the progress of applying it.
 #[derive(Serialize, Deserialize)]
-pub(super) struct SnapshotUpdateGoal {
+pub(super) struct RemoteCursorUpdateState {
     source: String,
     /// The other clusters that have responded to the snapshot request of the update's source
     /// cluster, and so replicate to that cluster.
@@ -97,7 +97,7 @@ pub(super) fn on_update(
             before.map_or(Position::EARLIEST, |it| it.read),
             update.asked_ms,
         );
-        member.goal = Some(SnapshotUpdateGoal {
+        member.goal = Some(RemoteCursorUpdateState {
             source,
             others,
             asked_ms,
@@ -131,7 +131,8 @@ fn find_or_create(
         return Err("its name is too long, blank or reserved".into());
     }
     topic.check_subscription_limit()?;
-    let admitted = FootprintSize::subscription(name, &[]).admit(&cx.engine.account, &topic.name);
+    let admitted =
+        MemoryUsageByKind::subscription(name, &[]).admit(&cx.engine.account, &topic.name);
     admitted.map_err(|cause| cause.to_string())?;
     // Store the replication state before creating the cursor. After a crash, a cursor without that
     // state would ignore updates.
@@ -162,9 +163,9 @@ pub(super) fn resume(
         && !topic
             .reads
             .iter()
-            .any(|it| matches!(it, PendingRead::Updates))
+            .any(|it| matches!(it, PendingReadRequest::Updates))
     {
-        reads::push(topic, cx, PendingRead::Updates);
+        reads::push(topic, cx, PendingReadRequest::Updates);
     }
 }
 
@@ -172,7 +173,7 @@ pub(super) fn poll(
     this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-) -> PendingReadProgress {
+) -> PendingReadStatus {
     let mut reads = 0;
     while let Some(key) = this.following.pop_front() {
         // The subscription may have been deleted, and a seek cancels its pending update.
@@ -184,7 +185,7 @@ pub(super) fn poll(
         match goal.check(topic, cx.commits) {
             Poll::Pending => {
                 this.following.push_front(key);
-                return PendingReadProgress::Waiting;
+                return PendingReadStatus::Waiting;
             }
             Poll::Ready(false) => {
                 goal.to = goal.read;
@@ -205,7 +206,7 @@ pub(super) fn poll(
                     // There was no memory to record the acknowledgments. The next update from the
                     // other cluster tries again.
                     (goal.read, goal.to) = (from, from);
-                } else if progress == PendingReadProgress::Waiting {
+                } else if progress == PendingReadStatus::Waiting {
                     // A subscription that has read nothing stays at the front of the queue, or the
                     // log block that it waits for could be evicted from the cache before it is
                     // served again.
@@ -215,25 +216,25 @@ pub(super) fn poll(
                         this.following.len()
                     };
                     this.following.insert(place, key);
-                    return PendingReadProgress::Waiting;
+                    return PendingReadStatus::Waiting;
                 }
             }
         }
         this.change(topic, cx, key, |_| {});
     }
-    PendingReadProgress::Done
+    PendingReadStatus::Done
 }
 
-impl SnapshotUpdateGoal {
+impl RemoteCursorUpdateState {
     /// Returns whether the entry at the update's position is the snapshot response that reported
     /// that position. After a restore, or in a recreated topic, another entry may be there.
     fn check(&mut self, topic: &Topic, commits: &mut CommitLog) -> Poll<bool> {
         if !self.is_checked {
             let marker = match topic.read(commits, self.to) {
-                LogEntryRead::Entry(data) => ReplicatedSubMarker::parse(&data),
-                LogEntryRead::Miss => return Poll::Pending,
-                LogEntryRead::Gone => return Poll::Ready(false),
-                LogEntryRead::Corrupt => None,
+                LogEntryReadResult::Entry(data) => ReplicatedSubMarker::parse(&data),
+                LogEntryReadResult::Miss => return Poll::Pending,
+                LogEntryReadResult::Gone => return Poll::Ready(false),
+                LogEntryReadResult::Corrupt => None,
             };
             let was_asked =
                 |id: &str| SnapshotRequestId::parse(id).map(|id| id.wall_ms) <= self.asked_ms;
@@ -254,7 +255,7 @@ impl SnapshotUpdateGoal {
         key: SubscriptionKey,
         unsent: Option<Position>,
         reads: &mut usize,
-    ) -> (Vec<Position>, PendingReadProgress) {
+    ) -> (Vec<Position>, PendingReadStatus) {
         let (acks, ledgers) = (topic.subs[key].acks(&topic.state), &topic.state.ledgers);
         let start = replication::cursors::start(topic, &self.source).unwrap_or(Position::LATEST);
         let (mut found, mut hint) = (Vec::new(), SequentialReadHint::default());
@@ -264,21 +265,21 @@ impl SnapshotUpdateGoal {
         {
             *reads += 1;
             if reads.is_multiple_of(STRIDE) && !commits.catch_up.admits(topic.key) {
-                return (found, PendingReadProgress::Waiting);
+                return (found, PendingReadStatus::Waiting);
             }
             let is_covered = topic.state.aborted(at).is_some()
                 || match commits.log.read_skipping_lost(&topic.state, at, &mut hint) {
-                    LogEntryRead::Entry(data) => {
+                    LogEntryReadResult::Entry(data) => {
                         self.covers(&data, at > start && Some(at) > unsent)
                     }
-                    LogEntryRead::Miss => return (found, PendingReadProgress::Waiting),
-                    LogEntryRead::Gone | LogEntryRead::Corrupt => false,
+                    LogEntryReadResult::Miss => return (found, PendingReadStatus::Waiting),
+                    LogEntryReadResult::Gone | LogEntryReadResult::Corrupt => false,
                 };
             found.extend(is_covered.then_some(at));
             self.read = at;
         }
         self.read = self.read.max(self.to);
-        (found, PendingReadProgress::Done)
+        (found, PendingReadStatus::Done)
     }
 
     /// Returns whether the update covers an entry: the source cluster has received it, or no

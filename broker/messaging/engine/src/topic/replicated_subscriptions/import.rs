@@ -6,7 +6,7 @@
 use std::task::{Poll, ready};
 
 use vela_codec::entry::Entry;
-use vela_log::{LogEntryRead, Position, SequentialReadHint};
+use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 
 use super::controller::ReplicatedSubsController;
 use super::follow::{acknowledge, discard};
@@ -19,7 +19,7 @@ use crate::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext, replication};
 
 /// The progress of applying one acknowledgment marker from another cluster.
-pub(super) struct AckMarkerImport {
+pub(super) struct AckMarkerApplyProgress {
     at: Position,
     key: SubscriptionKey,
     acks: ReplicatedAcks,
@@ -73,9 +73,11 @@ pub(super) fn poll(
                 .log
                 .read_skipping_lost(&topic.state, at, &mut hint)
             {
-                LogEntryRead::Entry(data) => AckMarkerImport::begin(this, topic, cx, at, &data),
-                LogEntryRead::Miss => return Poll::Pending,
-                LogEntryRead::Gone | LogEntryRead::Corrupt => None,
+                LogEntryReadResult::Entry(data) => {
+                    AckMarkerApplyProgress::begin(this, topic, cx, at, &data)
+                }
+                LogEntryReadResult::Miss => return Poll::Pending,
+                LogEntryReadResult::Gone | LogEntryReadResult::Corrupt => None,
             },
         };
         if let Some(mut applying) = applying {
@@ -90,7 +92,7 @@ pub(super) fn poll(
     Poll::Ready(())
 }
 
-impl AckMarkerImport {
+impl AckMarkerApplyProgress {
     /// Starts applying an entry. Returns `None` if it is not an acknowledgment marker, or its
     /// subscription is not replicated here.
     fn begin(
@@ -124,7 +126,7 @@ impl AckMarkerImport {
         }
         acks.remove_inferred();
         let missing = acks.entries();
-        Some(AckMarkerImport {
+        Some(AckMarkerApplyProgress {
             at,
             key,
             acks,

@@ -12,11 +12,11 @@ use vela_log::Position;
 
 use super::controller::ReplicatedSubsController;
 use super::store::{self, INTERRUPTED};
-use crate::lapses::DroppedGuarantee;
+use crate::lapses::DegradationReason;
 use crate::murmur::murmur3;
 use crate::subscription::Subscription;
 use crate::subscription::chunks::Chunk;
-use crate::subscription::content::{DispatchHashKind, EntryContent, content};
+use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::topic::{Topic, TopicContext};
 
 /// Maximum number of incomplete replicated messages that a topic tracks. Acknowledgments of further
@@ -29,7 +29,7 @@ const STRETCHES_MAX: usize = 64;
 /// A replicated chunked message that is incomplete, or was acknowledged while incomplete. The field
 /// names are part of the stored format.
 #[derive(Serialize, Deserialize)]
-pub(super) struct InterruptedMessage {
+pub(super) struct PartialChunkedMessage {
     /// The hash of the message's uuid.
     id: u32,
     /// The first and last position of each range of the message's chunks.
@@ -42,7 +42,7 @@ pub(super) struct InterruptedMessage {
     given_up_by: Vec<u32>,
 }
 
-impl InterruptedMessage {
+impl PartialChunkedMessage {
     fn is_withheld_from(&self, subscription: u32) -> bool {
         if self.given_up_by.is_empty() {
             !self.rejected_by.contains(&subscription)
@@ -63,7 +63,7 @@ fn rejecting(
     cx: &mut TopicContext<'_>,
     data: &[u8],
 ) -> Vec<u32> {
-    let EntryContent::Messages(messages) = content(data, DispatchHashKind::Nothing) else {
+    let EntryContentKind::Messages(messages) = content(data, DispatchHashKind::Nothing) else {
         return Vec::new();
     };
     let keys = Vec::from_iter(this.cursors(topic).map(|it| it.0));
@@ -75,14 +75,14 @@ fn rejecting(
     keys.into_iter().filter_map(id_if_rejecting).collect()
 }
 
-pub(super) type InterruptedMessages = BTreeMap<u32, InterruptedMessage>;
+pub(super) type PartialChunkedMessageList = BTreeMap<u32, PartialChunkedMessage>;
 
 fn property(id: u32) -> String {
     format!("{INTERRUPTED}{id}")
 }
 
-pub(super) fn load(topic: &Topic) -> InterruptedMessages {
-    let all = store::all::<InterruptedMessage>(&topic.state, INTERRUPTED);
+pub(super) fn load(topic: &Topic) -> PartialChunkedMessageList {
+    let all = store::all::<PartialChunkedMessage>(&topic.state, INTERRUPTED);
     all.into_iter().map(|it| (it.id, it)).collect()
 }
 
@@ -107,7 +107,7 @@ pub(super) fn arrived(
         None if this.interrupted.len() < MESSAGES_MAX
             && this.store.may_grow(&cx.engine.account) =>
         {
-            InterruptedMessage {
+            PartialChunkedMessage {
                 id,
                 stretches: Vec::new(),
                 rejected_by: Vec::new(),
@@ -116,7 +116,7 @@ pub(super) fn arrived(
         }
         None => {
             return cx.engine.counters.lapses.report(
-                DroppedGuarantee::ReplicatedChunks,
+                DegradationReason::ReplicatedChunks,
                 format_args!("{at} of {}", topic.name),
                 cx.now,
             );
@@ -154,7 +154,7 @@ pub(super) fn forget_trimmed(
 ) {
     let trimmed = topic.state.ledgers.trimmed_through();
     let is_gone =
-        |_: &u32, it: &mut InterruptedMessage| it.stretches.last().map(|it| it.1) <= trimmed;
+        |_: &u32, it: &mut PartialChunkedMessage| it.stretches.last().map(|it| it.1) <= trimmed;
     for (id, _) in this.interrupted.extract_if(.., is_gone) {
         this.store.remove(topic, cx.commits, &property(id));
     }
@@ -164,7 +164,7 @@ pub(super) fn forget_trimmed(
 /// interrupted. Returns the end of the first part, and whether the subscription's acknowledgments
 /// of that part are replicated.
 pub(super) fn split(
-    all: &InterruptedMessages,
+    all: &PartialChunkedMessageList,
     sub: &Subscription,
     first: Position,
     last: Position,

@@ -33,11 +33,11 @@ pub(super) mod unconsumed;
 
 use vela_log::{Position, TopicState};
 
-pub(super) use self::consumption::ConsumptionRecorder;
+pub(super) use self::consumption::CursorAckSnapshot;
 use self::controller::ReplicatedSubState;
 pub(super) use self::controller::ReplicatedSubsController;
 use self::marker::ReplicatedSubMarker;
-use super::reads::PendingReadProgress;
+use super::reads::PendingReadStatus;
 use super::{Topic, TopicContext, replication};
 use crate::admin::AdminResponse;
 use crate::keys::{ProducerKey, SubscriptionKey};
@@ -114,14 +114,14 @@ pub(super) fn is_busy(topic: &Topic) -> bool {
 }
 
 /// Continues to apply and to send the updates of replicated subscriptions.
-pub(super) fn read_on(topic: &mut Topic, cx: &mut TopicContext<'_>) -> PendingReadProgress {
+pub(super) fn read_on(topic: &mut Topic, cx: &mut TopicContext<'_>) -> PendingReadStatus {
     with(topic, cx, |this, topic, cx| {
         match (
             by_origin::poll(this, topic, cx).is_ready(),
             follow::poll(this, topic, cx),
         ) {
             (true, progress) => progress,
-            (false, _) => PendingReadProgress::Waiting,
+            (false, _) => PendingReadStatus::Waiting,
         }
     })
 }

@@ -1,7 +1,7 @@
 //! Translates between the local positions of a topic's entries and their *origins*: their positions
 //! in the clusters where they were published.
 //!
-//! Each entry records its origin, so this is only a cache. An [`OriginPage`] is read from the log
+//! Each entry records its origin, so this is only a cache. An [`SourcePositionPage`] is read from the log
 //! when it is first needed.
 
 use std::collections::BTreeMap;
@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use vela_codec::entry::{Entry, SOURCE_POSITION, source_stamp};
 use vela_codec::replication::stamp;
 use vela_limiter::{Account, Charge, Kind, Owner};
-use vela_log::{LogEntryRead, Position, SequentialReadHint};
+use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 
-use super::ranges::{OriginLedger, ReplicatedAcks};
+use super::ranges::{ReplicatedAcks, SourceClusterLedger};
 use super::store::{self, ReplicatedSubsStore};
 use crate::commit::catch_up::STRIDE;
 use crate::topic::produce::parse_position;
@@ -30,16 +30,16 @@ const PAGES_MAX: u64 = 64 << 20;
 /// their bounds (the outline) are persisted.
 const STORE_AFTER: usize = 1024;
 const STORED_BYTES: usize = 1024;
-/// Number of a cache page's most recent [`OriginRun`]s (its entries from one source ledger) that a
+/// Number of a cache page's most recent [`SourceLedgerMappings`]s (its entries from one source ledger) that a
 /// new entry may extend.
 const OPEN_RUNS: usize = 8;
 
 /// Entries that are consecutive both locally and in their ledger in the source cluster: the first
 /// index in the cache page, the count, and the first entry id in the source.
 #[derive(Copy, Clone, Serialize, Deserialize)]
-struct OriginSpan(u16, u16, u32);
+struct SourceEntryMapping(u16, u16, u32);
 
-impl OriginSpan {
+impl SourceEntryMapping {
     fn here(self) -> Range<u32> {
         self.0.into()..u32::from(self.0) + u32::from(self.1)
     }
@@ -49,23 +49,23 @@ impl OriginSpan {
     }
 }
 
-/// The entries of one [`OriginPage`] that come from one ledger of a source cluster, in source
+/// The entries of one [`SourcePositionPage`] that come from one ledger of a source cluster, in source
 /// order.
 #[derive(Clone, Serialize, Deserialize)]
-struct OriginRun {
-    source: OriginLedger,
+struct SourceLedgerMappings {
+    source: SourceClusterLedger,
     bounds: Range<u32>,
-    spans: Vec<OriginSpan>,
+    spans: Vec<SourceEntryMapping>,
 }
 
-impl OriginRun {
+impl SourceLedgerMappings {
     /// Translates the parts of `range` that belong to these entries of one source ledger, from
     /// local to source entry ids or back, as selected by `from` and `to`.
     fn translate(
         &self,
         range: Range<u32>,
-        from: fn(OriginSpan) -> Range<u32>,
-        to: fn(OriginSpan) -> Range<u32>,
+        from: fn(SourceEntryMapping) -> Range<u32>,
+        to: fn(SourceEntryMapping) -> Range<u32>,
     ) -> impl Iterator<Item = Range<u32>> {
         let rest = self.spans.iter().skip(
             self.spans
@@ -91,11 +91,11 @@ impl OriginRun {
 /// A cache page with the origins (source cluster and position there) of [`PAGE_ENTRIES`]
 /// consecutive entries of a local ledger.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct OriginPage {
+pub(super) struct SourcePositionPage {
     first: Position,
     /// The number of entries whose origins have been read into this cache page.
     len: u16,
-    runs: Vec<OriginRun>,
+    runs: Vec<SourceLedgerMappings>,
     /// Markers and aborted entries, which no consumer gets.
     hidden: Vec<Range<u16>>,
     /// Whether this cache page is reduced to an outline: for each source ledger it has only the
@@ -115,10 +115,13 @@ pub(super) fn last_of_page(at: Position) -> Position {
 
 /// Returns the source ledger and entry id of a replicated entry, or `None` if it has none, as with
 /// Pulsar before 4.0.4.
-pub(super) fn origin_of_copy(entry: &Entry<'_>, cluster: &[u8]) -> Option<(OriginLedger, i64)> {
+pub(super) fn origin_of_copy(
+    entry: &Entry<'_>,
+    cluster: &[u8],
+) -> Option<(SourceClusterLedger, i64)> {
     let at = parse_position(entry.property_values(SOURCE_POSITION).last()?)?;
     Some((
-        OriginLedger::new(
+        SourceClusterLedger::new(
             cluster,
             at.ledger,
             source_stamp(entry.metadata?).unwrap_or(0),
@@ -128,23 +131,23 @@ pub(super) fn origin_of_copy(entry: &Entry<'_>, cluster: &[u8]) -> Option<(Origi
 }
 
 /// Returns the identity of a local ledger as other clusters know it.
-pub(super) fn own_source(topic: &Topic, cx: &TopicContext<'_>, ledger: i64) -> OriginLedger {
+pub(super) fn own_source(topic: &Topic, cx: &TopicContext<'_>, ledger: i64) -> SourceClusterLedger {
     let opened_ms = topic
         .state
         .ledgers
         .starting_at(ledger)
         .next()
         .map_or(0, |it| it.opened_ms);
-    OriginLedger::new(
+    SourceClusterLedger::new(
         cx.engine.settings.cluster_name.as_bytes(),
         ledger,
         stamp(topic.state.created_ms, opened_ms),
     )
 }
 
-impl OriginPage {
+impl SourcePositionPage {
     fn new(first: Position) -> Self {
-        OriginPage {
+        SourcePositionPage {
             first,
             len: 0,
             runs: Vec::new(),
@@ -164,9 +167,9 @@ impl OriginPage {
 
     fn bytes(&self) -> usize {
         let spans: usize = self.runs.iter().map(|it| it.spans.capacity()).sum();
-        2 * size_of::<OriginPage>()
-            + self.runs.capacity() * size_of::<OriginRun>()
-            + spans * size_of::<OriginSpan>()
+        2 * size_of::<SourcePositionPage>()
+            + self.runs.capacity() * size_of::<SourceLedgerMappings>()
+            + spans * size_of::<SourceEntryMapping>()
             + self.hidden.capacity() * size_of::<Range<u16>>()
     }
 
@@ -196,10 +199,10 @@ impl OriginPage {
                 .log
                 .read_skipping_lost(&topic.state, at, &mut hint)
             {
-                LogEntryRead::Miss => return Poll::Pending,
+                LogEntryReadResult::Miss => return Poll::Pending,
                 _ if topic.state.aborted(at).is_some() => self.add_hidden(),
-                LogEntryRead::Entry(data) => _ = self.add(&data, own),
-                LogEntryRead::Gone | LogEntryRead::Corrupt => {}
+                LogEntryReadResult::Entry(data) => _ = self.add(&data, own),
+                LogEntryReadResult::Gone | LogEntryReadResult::Corrupt => {}
             }
             self.len += 1;
         }
@@ -215,7 +218,7 @@ impl OriginPage {
 
     /// Adds an entry's origin (source cluster and position there) to this cache page. Returns
     /// `None` if the entry has no origin that other clusters would know.
-    fn add(&mut self, data: &[u8], own: OriginLedger) -> Option<()> {
+    fn add(&mut self, data: &[u8], own: SourceClusterLedger) -> Option<()> {
         self.unstored += 1 + (data.len() >> 12);
         let entry = Entry::parse(data).ok()?;
         let metadata = entry.metadata_view()?;
@@ -228,7 +231,7 @@ impl OriginPage {
             None => (own, self.at(self.len).entry),
         };
         (source.earliest_ms, source.latest_ms) = (metadata.publish_time, metadata.publish_time);
-        let span = OriginSpan(
+        let span = SourceEntryMapping(
             self.len,
             1,
             number.try_into().ok().filter(|it| *it < u32::MAX)?,
@@ -236,7 +239,7 @@ impl OriginPage {
         let mut open = self.runs.iter_mut().rev().take(OPEN_RUNS);
         let Some(run) = open.find(|it| it.source.key() == source.key() && it.bounds.end <= span.2)
         else {
-            self.runs.push(OriginRun {
+            self.runs.push(SourceLedgerMappings {
                 source,
                 bounds: span.there(),
                 spans: vec![span],
@@ -261,11 +264,15 @@ impl OriginPage {
         &self,
         first: Position,
         last: Position,
-    ) -> impl Iterator<Item = (OriginLedger, Range<u32>)> {
+    ) -> impl Iterator<Item = (SourceClusterLedger, Range<u32>)> {
         let range = self.index(first)..self.index(last) + 1;
         self.runs.iter().flat_map(move |run| {
-            run.translate(range.clone(), OriginSpan::here, OriginSpan::there)
-                .map(|it| (run.source, it))
+            run.translate(
+                range.clone(),
+                SourceEntryMapping::here,
+                SourceEntryMapping::there,
+            )
+            .map(|it| (run.source, it))
         })
     }
 
@@ -281,8 +288,13 @@ impl OriginPage {
     /// acknowledges, in order.
     pub(super) fn find(&self, acks: &ReplicatedAcks) -> Vec<Position> {
         let of_run = |run| {
-            OriginRun::named_by(run, acks).flat_map(move |it| {
-                OriginRun::translate(run, it, OriginSpan::there, OriginSpan::here)
+            SourceLedgerMappings::named_by(run, acks).flat_map(move |it| {
+                SourceLedgerMappings::translate(
+                    run,
+                    it,
+                    SourceEntryMapping::there,
+                    SourceEntryMapping::here,
+                )
             })
         };
         let mut found = vela_log::PositionSet::new();
@@ -311,22 +323,22 @@ impl OriginPage {
 
 /// A topic's cache of entry origins (source cluster and position there), in pages of consecutive
 /// entries keyed by their first position.
-pub(super) struct OriginCache {
-    pages: BTreeMap<Position, OriginPage>,
+pub(super) struct SourcePositionCache {
+    pages: BTreeMap<Position, SourcePositionPage>,
     /// The cache page that was read last. It is always kept complete, never reduced to its bounds
     /// (an outline).
     current: Position,
     charge: Charge,
 }
 
-impl OriginCache {
+impl SourcePositionCache {
     pub(super) fn load(topic: &Topic, account: &Account) -> Self {
-        let pages: Vec<OriginPage> = store::all(&topic.state, store::PAGES);
+        let pages: Vec<SourcePositionPage> = store::all(&topic.state, store::PAGES);
         let (owner, bytes) = (
             Owner::tenant(topic.name.tenant()),
-            pages.iter().map(OriginPage::bytes).sum::<usize>(),
+            pages.iter().map(SourcePositionPage::bytes).sum::<usize>(),
         );
-        OriginCache {
+        SourcePositionCache {
             pages: pages.into_iter().map(|it| (it.first, it)).collect(),
             current: Position::EARLIEST,
             charge: account.charge(Kind::Acknowledgments, owner, bytes as u64),
@@ -343,13 +355,13 @@ impl OriginCache {
         page.map_or(at, |it| it.at(it.len).max(at))
     }
 
-    fn take(&mut self, first: Position) -> Option<OriginPage> {
+    fn take(&mut self, first: Position) -> Option<SourcePositionPage> {
         let page = self.pages.remove(&first)?;
         self.charge.set(self.charge.bytes() - page.bytes() as u64);
         Some(page)
     }
 
-    fn put(&mut self, page: OriginPage) -> &OriginPage {
+    fn put(&mut self, page: SourcePositionPage) -> &SourcePositionPage {
         self.charge.set(self.charge.bytes() + page.bytes() as u64);
         self.pages.entry(page.first).or_insert(page)
     }
@@ -362,10 +374,10 @@ impl OriginCache {
         cx: &mut TopicContext<'_>,
         through: Position,
         with_spans: bool,
-    ) -> Poll<&OriginPage> {
+    ) -> Poll<&SourcePositionPage> {
         let first = first_of_page(through);
         let known = self.take(first).filter(|it| !(with_spans && it.is_outline));
-        let mut page = known.unwrap_or_else(|| OriginPage::new(first));
+        let mut page = known.unwrap_or_else(|| SourcePositionPage::new(first));
         let before = page.len;
         let progress = page.read(topic, cx, through);
         let has_room = store.may_grow(&cx.engine.account);

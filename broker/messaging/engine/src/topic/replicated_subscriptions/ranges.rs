@@ -15,7 +15,7 @@ const SOURCE_WEIGHT: usize = 8;
 
 /// A ledger of the cluster in which entries were published.
 #[derive(Copy, Clone, Eq, PartialEq, Message, Serialize, Deserialize)]
-pub(super) struct OriginLedger {
+pub(super) struct SourceClusterLedger {
     /// The hash of the cluster's name.
     #[prost(fixed32, tag = "1")]
     pub(super) cluster: u32,
@@ -33,10 +33,10 @@ pub(super) struct OriginLedger {
     pub(super) latest_ms: u64,
 }
 
-impl OriginLedger {
+impl SourceClusterLedger {
     /// Creates a source ledger identity that matches entries of any publish time.
     pub(super) fn new(cluster: &[u8], ledger: i64, stamp: u64) -> Self {
-        OriginLedger {
+        SourceClusterLedger {
             cluster: crate::murmur::murmur3(cluster),
             ledger,
             stamp,
@@ -49,12 +49,12 @@ impl OriginLedger {
         (self.cluster, self.ledger, self.stamp)
     }
 
-    pub(super) fn widen(&mut self, other: &OriginLedger) {
+    pub(super) fn widen(&mut self, other: &SourceClusterLedger) {
         self.earliest_ms = self.earliest_ms.min(other.earliest_ms);
         self.latest_ms = self.latest_ms.max(other.latest_ms);
     }
 
-    fn is_same(&self, other: &OriginLedger) -> bool {
+    fn is_same(&self, other: &SourceClusterLedger) -> bool {
         (self.cluster, self.ledger) == (other.cluster, other.ledger)
             && match self.stamp.min(other.stamp) {
                 0 => self.earliest_ms <= other.latest_ms && other.earliest_ms <= self.latest_ms,
@@ -63,7 +63,7 @@ impl OriginLedger {
     }
 
     /// Returns whether this is an earlier ledger of the same source topic as `other`.
-    fn precedes(&self, other: &OriginLedger) -> bool {
+    fn precedes(&self, other: &SourceClusterLedger) -> bool {
         self.cluster == other.cluster
             && self.ledger < other.ledger
             && match self.stamp.min(other.stamp) {
@@ -75,9 +75,9 @@ impl OriginLedger {
 
 /// Ranges of entries of one source ledger, in ascending order.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub(super) struct OriginRanges {
+pub(super) struct SourceLedgerRanges {
     #[prost(message, required, tag = "1")]
-    pub(super) source: OriginLedger,
+    pub(super) source: SourceClusterLedger,
     /// The first entry of each range, and the one after its last.
     #[prost(uint32, repeated, tag = "2")]
     bounds: Vec<u32>,
@@ -89,17 +89,17 @@ pub(super) struct OriginRanges {
     since_entry: u32,
 }
 
-impl OriginRanges {
+impl SourceLedgerRanges {
     /// Creates the ranges for a source topic's entries after `after` and before entry `end` of the
     /// ledger `source`.
-    pub(super) fn between(after: Position, source: OriginLedger, end: u32) -> Self {
+    pub(super) fn between(after: Position, source: SourceClusterLedger, end: u32) -> Self {
         let since_entry = (after.entry + 1) as u32;
         let start = if after.ledger == source.ledger {
             since_entry.min(end)
         } else {
             0
         };
-        OriginRanges {
+        SourceLedgerRanges {
             source,
             bounds: vec![start, end],
             since_ledger: Some(after.ledger),
@@ -110,7 +110,7 @@ impl OriginRanges {
     /// Returns the parts of `entries`, in the ledger `source`, that these ranges include.
     pub(super) fn among(
         &self,
-        source: &OriginLedger,
+        source: &SourceClusterLedger,
         entries: Range<u32>,
     ) -> impl Iterator<Item = Range<u32>> {
         let since = self
@@ -164,7 +164,7 @@ pub(super) struct ReplicatedAcks {
     #[prost(bool, tag = "2")]
     pub(super) asks: bool,
     #[prost(message, repeated, tag = "3")]
-    pub(super) sources: Vec<OriginRanges>,
+    pub(super) sources: Vec<SourceLedgerRanges>,
 }
 
 impl ReplicatedAcks {
@@ -210,16 +210,16 @@ impl ReplicatedAcks {
             .sum()
     }
 
-    pub(super) fn push(&mut self, source: OriginLedger, entries: Range<u32>) {
-        let continues = |it: &&mut OriginRanges| {
+    pub(super) fn push(&mut self, source: SourceClusterLedger, entries: Range<u32>) {
+        let continues = |it: &&mut SourceLedgerRanges| {
             it.source.key() == source.key() && it.bounds.last() <= Some(&entries.start)
         };
         let Some(known) = self.sources.iter_mut().rfind(continues) else {
             let bounds = vec![entries.start, entries.end];
-            return self.sources.push(OriginRanges {
+            return self.sources.push(SourceLedgerRanges {
                 source,
                 bounds,
-                ..OriginRanges::default()
+                ..SourceLedgerRanges::default()
             });
         };
         known.source.widen(&source);

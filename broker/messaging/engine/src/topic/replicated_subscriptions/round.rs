@@ -57,7 +57,7 @@ impl std::fmt::Display for SnapshotRequestId {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct SnapshotRound {
+pub(super) struct SnapshotExchangeState {
     pub(super) is_echo: bool,
     /// Responses to requests from this time on are accepted. Repeating a request does not change
     /// the time, so late responses still count.
@@ -68,15 +68,15 @@ pub(super) struct SnapshotRound {
 }
 
 /// The next action in collecting the other clusters' responses for one snapshot.
-pub(super) enum SnapshotRoundStep {
+pub(super) enum SnapshotExchangeAction {
     Ask,
     Wait,
     Done(ClusterPositions),
 }
 
-impl SnapshotRound {
+impl SnapshotExchangeState {
     pub(super) fn new(is_echo: bool) -> Self {
-        SnapshotRound {
+        SnapshotExchangeState {
             is_echo,
             asked_ms: None,
             answers: Vec::new(),
@@ -104,24 +104,24 @@ impl SnapshotRound {
         counts
     }
 
-    pub(super) fn step(&mut self, targets: &[&str]) -> SnapshotRoundStep {
+    pub(super) fn step(&mut self, targets: &[&str]) -> SnapshotExchangeAction {
         self.answers.retain(|it| targets.contains(&it.0.as_str()));
         if self.asked_ms.is_none() {
-            return SnapshotRoundStep::Ask;
+            return SnapshotExchangeAction::Ask;
         }
         if self.answers.len() < targets.len() {
-            return SnapshotRoundStep::Wait;
+            return SnapshotExchangeAction::Wait;
         }
         let answers = std::mem::take(&mut self.answers);
         match self.first.take() {
             Some(mut first) => {
                 first.retain(|it| targets.contains(&it.0.as_str()));
-                SnapshotRoundStep::Done(first)
+                SnapshotExchangeAction::Done(first)
             }
-            None if targets.len() == 1 => SnapshotRoundStep::Done(answers),
+            None if targets.len() == 1 => SnapshotExchangeAction::Done(answers),
             None => {
                 (self.first, self.asked_ms) = (Some(answers), None);
-                SnapshotRoundStep::Ask
+                SnapshotExchangeAction::Ask
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The snapshots that a topic's replicated subscriptions have yet to pass.
 
 use serde::{Deserialize, Serialize};
-use vela_log::{Position, TopicLedgers};
+use vela_log::{Position, TopicLedgerList};
 
 use super::marker::{ClusterPositions, position_of};
 
@@ -65,7 +65,7 @@ impl ReplicatedSubSnapshots {
     pub(super) fn thin(
         &mut self,
         cursors: &[Position],
-        ledgers: &TopicLedgers,
+        ledgers: &TopicLedgerList,
         has_memory: bool,
     ) -> Option<Position> {
         if has_memory && self.0.len() <= PER_TOPIC_MAX.min(PER_SUBSCRIPTION_MAX * cursors.len()) {

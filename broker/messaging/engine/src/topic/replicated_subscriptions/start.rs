@@ -7,7 +7,7 @@ use vela_log::Position;
 
 use super::controller::ReplicatedSubsController;
 use super::origins::{last_of_page, own_source};
-use super::ranges::{OriginLedger, OriginRanges, ReplicatedAckKind, ReplicatedAcks};
+use super::ranges::{ReplicatedAckKind, ReplicatedAcks, SourceClusterLedger, SourceLedgerRanges};
 use super::unconsumed;
 use crate::keys::SubscriptionKey;
 use crate::topic::produce::marks;
@@ -19,23 +19,23 @@ const SEARCHED_MAX: u64 = 32_768;
 /// Maximum number of origin clusters for which a start is reported.
 const ORIGINS_MAX: usize = 16;
 
-pub(super) struct BacklogStartSearch {
+pub(super) struct BacklogStartSearchState {
     /// The mark-delete position, the last entry that was searched, and the end of the log when the search began.
     passed: Position,
     after: Position,
     end: Position,
     /// For each origin cluster with no entry found in the backlog yet: all of its entries that the
     /// topic had when the search began.
-    missing: Vec<OriginRanges>,
+    missing: Vec<SourceLedgerRanges>,
     /// For each origin cluster with an entry in the backlog: all of its entries before the first
     /// such entry.
-    found: Vec<OriginRanges>,
+    found: Vec<SourceLedgerRanges>,
 }
 
-fn before(source: OriginLedger, entry: i64) -> OriginRanges {
-    OriginRanges::between(
+fn before(source: SourceClusterLedger, entry: i64) -> SourceLedgerRanges {
+    SourceLedgerRanges::between(
         Position::EARLIEST,
-        OriginLedger {
+        SourceClusterLedger {
             earliest_ms: 0,
             ..source
         },
@@ -43,13 +43,13 @@ fn before(source: OriginLedger, entry: i64) -> OriginRanges {
     )
 }
 
-impl BacklogStartSearch {
+impl BacklogStartSearchState {
     pub(super) fn new(topic: &Topic, cx: &TopicContext<'_>, key: SubscriptionKey) -> Self {
         let (passed, ledgers) = (
             topic.subs[key].mark_delete(&topic.state),
             &topic.state.ledgers,
         );
-        let mut this = BacklogStartSearch {
+        let mut this = BacklogStartSearchState {
             passed,
             after: passed,
             end: ledgers.last().unwrap_or(passed),
@@ -65,7 +65,7 @@ impl BacklogStartSearch {
                 .filter(|it| marks::is_in_order(&topic.state, it.0));
             this.missing.extend(ends.map(|(cluster, at, stamp)| {
                 before(
-                    OriginLedger::new(cluster.as_bytes(), at.ledger, stamp),
+                    SourceClusterLedger::new(cluster.as_bytes(), at.ledger, stamp),
                     at.entry + 1,
                 )
             }));

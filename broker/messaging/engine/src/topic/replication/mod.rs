@@ -99,10 +99,11 @@ pub(super) fn is_foreign(topic: &Topic, at: Position) -> bool {
 #[cold]
 pub(super) fn report_foreign(topic: &Topic, cx: &mut super::TopicContext<'_>, subscription: &str) {
     let subject = format_args!("{subscription} of {}", topic.name);
-    cx.engine
-        .counters
-        .lapses
-        .report(crate::lapses::DroppedGuarantee::ForeignIds, subject, cx.now);
+    cx.engine.counters.lapses.report(
+        crate::lapses::DegradationReason::ForeignIds,
+        subject,
+        cx.now,
+    );
 }
 
 #[inline(never)]

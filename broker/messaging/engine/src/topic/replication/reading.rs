@@ -14,8 +14,8 @@ use crate::discards::Discard;
 use crate::keys::SubscriptionKey;
 use crate::message::OpenConsumer;
 use crate::subscription::dispatch::DispatchOutcome;
-use crate::subscription::replicator::dispatch::ReplicatorPass;
-use crate::timers::TopicTimer;
+use crate::subscription::replicator::dispatch::ReplicatorDispatchContext;
+use crate::timers::TopicTimerAction;
 use crate::topic::clients::ClientOpenError;
 use crate::topic::consume::cursor::DisconnectReason;
 use crate::topic::{Topic, TopicContext, discards};
@@ -124,7 +124,7 @@ fn read_on(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     let sub = &mut subs[key];
     cx.limits.dispatch.begin_pass(cx.engine, sub, &log, now);
     let expired_before = sub.expired.total();
-    let pass = ReplicatorPass {
+    let pass = ReplicatorDispatchContext {
         cx: cx.engine,
         log,
         sub,
@@ -181,7 +181,7 @@ pub(super) fn set_timer(
     if let Some(replicator) = &mut topic.subs[key].replicator
         && !std::mem::replace(&mut replicator.has_timer, true)
     {
-        let timer = topic.timer(TopicTimer::Replicator(key));
+        let timer = topic.timer(TopicTimerAction::Replicator(key));
         cx.timers.set(cx.now.ms + after_ms, timer);
     }
 }

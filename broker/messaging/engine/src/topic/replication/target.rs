@@ -6,11 +6,11 @@ use vela_log::{CursorId, Position, TopicState};
 
 use super::{find, listed};
 use crate::EngineContext;
-use crate::admin::diagnosis::{DiagnosedWait, ReplicatorWaitReason, WaitReason, WaitSeverity};
+use crate::admin::diagnosis::{ReplicatorWaitReason, WaitDiagnosis, WaitReason, WaitSeverity};
 use crate::admin::replication::TargetTopicState;
 use crate::admin::{AdminResponder, AdminResponse};
 use crate::keys::SubscriptionKey;
-use crate::subscription::replicator::target::ReplicationTarget;
+use crate::subscription::replicator::target::ReplicationTargetState;
 use crate::subscription::{Subscription, roles};
 use crate::topic::produce::closing::{self, ProducerCloseReason};
 use crate::topic::produce::marks;
@@ -63,7 +63,7 @@ fn change<T>(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
-    change: impl FnOnce(&mut ReplicationTarget) -> T,
+    change: impl FnOnce(&mut ReplicationTargetState) -> T,
 ) -> Option<T> {
     let sub = &mut topic.subs[key];
     let (cursor, target) = (
@@ -157,7 +157,7 @@ fn note_unreturned(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Subscripti
 
 /// Returns a diagnosis that the target has lost messages published there, while a replicated
 /// subscription still has a backlog from that time.
-pub(crate) fn unreturned_wait(topic: &Topic, sub: &Subscription) -> Option<DiagnosedWait> {
+pub(crate) fn unreturned_wait(topic: &Topic, sub: &Subscription) -> Option<WaitDiagnosis> {
     let (through, since_ms) = sub.replicator.as_ref()?.target.unreturned?;
     let state = &*topic.state;
     let replicated = topic
@@ -166,7 +166,7 @@ pub(crate) fn unreturned_wait(topic: &Topic, sub: &Subscription) -> Option<Diagn
         .filter(|it| replicated_subscriptions::is_replicated(state, it));
     let backlogs = replicated.map(|it| it.acks(state).backlog(&state.ledgers, through));
     let cause = ReplicatorWaitReason::Unreturned(backlogs.max().filter(|it| *it > 0)?);
-    Some(DiagnosedWait::new(
+    Some(WaitDiagnosis::new(
         WaitReason::Replicator(cause),
         WaitSeverity::Waiting,
         since_ms,
@@ -220,14 +220,14 @@ pub(crate) fn dismiss_gap(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Sub
 }
 
 /// Returns a diagnosis of entries that the target has lost, while the topic still has some of them.
-pub(crate) fn gap_wait(topic: &Topic, sub: &Subscription) -> Option<DiagnosedWait> {
+pub(crate) fn gap_wait(topic: &Topic, sub: &Subscription) -> Option<WaitDiagnosis> {
     let (gap, ledgers) = (sub.replicator.as_ref()?.target.gap?, &topic.state.ledgers);
     let after = gap
         .after
         .max(super::cursors::start(topic, sub.replicates_to()?)?);
     let first = ledgers.next(after).filter(|it| *it <= gap.through)?;
     let cause = ReplicatorWaitReason::Gap(first, ledgers.entries_between(after, gap.through));
-    Some(DiagnosedWait::new(
+    Some(WaitDiagnosis::new(
         WaitReason::Replicator(cause),
         WaitSeverity::Slowed,
         gap.since_ms,

@@ -4,16 +4,16 @@
 use std::collections::BTreeMap;
 
 use vela_base::invariant::broken;
-use vela_log::transactions::{CoordinatedTxn, TxnDecision, TxnId, TxnStateChange};
+use vela_log::transactions::{CoordinatorTxnRecord, TxnDecision, TxnId, TxnStateChange};
 
-use super::shares::{CoordinatorRoleQuotas, TransactionTopicCost, TransactionUsage};
+use super::shares::{CoordinatorRoleQuotas, TransactionResourceCost, TransactionResourceUsage};
 use super::{ask, change, live, report, stored};
 use crate::admin::transactions::{CoordinatorStats, TransactionRequest, TransactionResponse};
 use crate::admin::{AdminResponder, AdminResponse};
 use crate::commit::{AfterCommitResponse, BROKEN};
-use crate::lapses::DroppedGuarantee;
+use crate::lapses::DegradationReason;
 use crate::name::TopicName;
-use crate::timers::TopicTimer;
+use crate::timers::TopicTimerAction;
 use crate::topic::{Topic, TopicContext};
 
 /// Maximum transaction timeout in milliseconds. An open transaction blocks the consumers of its
@@ -36,7 +36,7 @@ const SILENCE_MS: u64 = 30_000;
 pub(super) struct RunningTransaction {
     /// The deadline of the transaction's timer.
     timer_at: Option<u64>,
-    holding: TransactionUsage,
+    holding: TransactionResourceUsage,
     /// Once the decision is committed: the topics that have not confirmed it, each with the time at
     /// which to notify it again.
     untold: Option<BTreeMap<String, u64>>,
@@ -46,7 +46,7 @@ pub(super) struct RunningTransaction {
     waiting: Vec<AdminResponder>,
 }
 
-fn active(topic: &Topic, txn: TxnId) -> Option<&CoordinatedTxn> {
+fn active(topic: &Topic, txn: TxnId) -> Option<&CoordinatorTxnRecord> {
     stored(topic)?.coordinator.active().get(&txn)
 }
 
@@ -59,7 +59,7 @@ fn roles(topic: &mut Topic) -> &mut CoordinatorRoleQuotas {
 }
 
 fn set_timer(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, at: Option<u64>) {
-    let timer = topic.timer(TopicTimer::Transaction(txn));
+    let timer = topic.timer(TopicTimerAction::Transaction(txn));
     if let Some(before) = std::mem::replace(&mut running(topic, txn).timer_at, at) {
         cx.timers.cancel(before, timer);
     }
@@ -80,7 +80,7 @@ fn unknown(topic: &Topic, cx: &mut TopicContext<'_>, txn: TxnId) -> AdminRespons
     }
     let lapses = &mut cx.engine.counters.lapses;
     lapses.report(
-        DroppedGuarantee::TransactionOutcomes,
+        DegradationReason::TransactionOutcomes,
         format_args!("{txn}"),
         cx.now,
     );
@@ -218,7 +218,7 @@ pub(super) fn add(
     let holding = &mut live.running.entry(txn).or_default().holding;
     let (roles, wanted) = (
         live.roles.get_or_insert_default(),
-        TransactionTopicCost::of(account, &topics),
+        TransactionResourceCost::of(account, &topics),
     );
     if let Err(refusal) = roles.may_add(account, holding, wanted) {
         return refusal;
@@ -420,7 +420,10 @@ pub(super) fn resume(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     for (txn, it) in all {
         let roles = roles.get_or_insert_default();
         let mut holding = roles.open(account, &it.role);
-        roles.add(&mut holding, TransactionTopicCost::of(account, &it.topics));
+        roles.add(
+            &mut holding,
+            TransactionResourceCost::of(account, &it.topics),
+        );
         loaded.push((*txn, holding, it.deadline_ms, it.decision));
     }
     live(topic).roles = roles;

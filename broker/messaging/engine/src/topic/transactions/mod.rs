@@ -44,7 +44,7 @@ pub(crate) struct LiveTransactionState {
     /// to the authenticated roles that opened them instead.
     charge: Option<Charge>,
     /// Measurements for metrics and diagnosis.
-    measures: report::TransactionMeasures,
+    measures: report::TopicTransactionMetrics,
 }
 
 fn live(topic: &mut Topic) -> &mut LiveTransactionState {

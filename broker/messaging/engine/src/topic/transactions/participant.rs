@@ -12,17 +12,17 @@ use vela_proto::ServerError;
 use super::{ask, change, live, payer, recharge, report, shares, stored};
 use crate::admin::AdminResponse;
 use crate::admin::transactions::{
-    JoinedTransaction, TopicTransactions, TransactionRequest, TransactionResponse,
+    ParticipantTxnInfo, TopicTransactionStats, TransactionRequest, TransactionResponse,
     coordinator_topic,
 };
 use crate::keys::{ConsumerKey, ProducerKey, SubscriptionKey};
-use crate::message::{SendTransaction, StaticServerError, TransactionalAck};
-use crate::subscription::selection::excerpts::ExcerptAckMapper;
+use crate::message::{SendTransactionInfo, StaticServerError, TransactionalAck};
+use crate::subscription::selection::excerpts::FilteredBatchAckMapper;
 use crate::subscription::{reservations, roles};
-use crate::timers::TopicTimer;
+use crate::timers::TopicTimerAction;
 use crate::topic::ledgers::NOT_INDEXED;
 use crate::topic::produce::terminate;
-use crate::topic::replicated_subscriptions::ConsumptionRecorder;
+use crate::topic::replicated_subscriptions::CursorAckSnapshot;
 use crate::topic::{Topic, TopicContext};
 
 /// Maximum number of transactions that may be open on a topic.
@@ -135,7 +135,7 @@ pub(super) fn join(
 /// into the message metadata. Only the batch's time distinguishes such a non-transactional batch
 /// from a late batch of an aborted transaction.
 #[derive(Copy, Clone, Debug)]
-pub(crate) struct ProducerLastTransaction {
+pub(crate) struct ProducerLastTxnRecord {
     txn: TxnId,
     /// The broker's clock minus the producer's clock, plus the smallest observed delay of a SEND,
     /// in milliseconds.
@@ -145,7 +145,7 @@ pub(crate) struct ProducerLastTransaction {
     plain_from_ms: u64,
 }
 
-impl ProducerLastTransaction {
+impl ProducerLastTxnRecord {
     fn end(&mut self, decision: TxnDecision, wall_ms: u64) {
         self.plain_from_ms = match decision {
             // A client commits a transaction only when it has all receipts, so no batch of a
@@ -165,7 +165,7 @@ pub(crate) fn of_send(
     topic: &mut Topic,
     cx: &TopicContext<'_>,
     key: ProducerKey,
-    named: &SendTransaction,
+    named: &SendTransactionInfo,
     data: &[u8],
 ) -> Result<Option<TxnId>, StaticServerError> {
     let (txn, wall_ms) = (named.txn, cx.now.wall_ms);
@@ -189,7 +189,7 @@ pub(crate) fn of_send(
             let ahead_ms = wall_ms.wrapping_sub(begun_ms).cast_signed();
             let ahead_ms = last.map_or(ahead_ms, |last| last.ahead_ms.min(ahead_ms));
             let plain_from_ms = u64::MAX;
-            topic.producers[key].transaction = Some(Box::new(ProducerLastTransaction {
+            topic.producers[key].transaction = Some(Box::new(ProducerLastTxnRecord {
                 txn,
                 ahead_ms,
                 plain_from_ms,
@@ -205,7 +205,7 @@ pub(crate) fn of_send(
     }
     if last.is_none() {
         let (ahead_ms, plain_from_ms) = (0, 0);
-        topic.producers[key].transaction = Some(Box::new(ProducerLastTransaction {
+        topic.producers[key].transaction = Some(Box::new(ProducerLastTxnRecord {
             txn,
             ahead_ms,
             plain_from_ms,
@@ -252,7 +252,7 @@ pub(crate) fn ack(
         return Some(FOREIGN);
     }
     let (subs, mut log) = topic.subscriptions(cx.commits);
-    if let Err(refusal) = ExcerptAckMapper::new(&mut subs[key], cx.engine, &mut log, consumer)
+    if let Err(refusal) = FilteredBatchAckMapper::new(&mut subs[key], cx.engine, &mut log, consumer)
         .transactional(&mut ack.ids)
     {
         return Some(refusal);
@@ -289,7 +289,7 @@ pub(super) fn finish(
     // Apply the acks before logging the end: a crash in between leaves the transaction open, and
     // the coordinator sends the outcome again.
     for (key, held) in held.iter().filter(|_| decision == TxnDecision::Committed) {
-        let consumption = ConsumptionRecorder::begin(topic, cx, *key, held.is_cumulative());
+        let consumption = CursorAckSnapshot::begin(topic, cx, *key, held.is_cumulative());
         let (subs, mut log) = topic.subscriptions(cx.commits);
         reservations::commit(&mut subs[*key], cx.engine, &mut log, held, cx.now);
         if let Some(it) = consumption {
@@ -326,7 +326,7 @@ pub(super) fn plan_check(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         live(topic).seen = Some(BTreeSet::new());
         cx.timers.set(
             cx.now.ms + CHECK_MS,
-            topic.timer(TopicTimer::OpenTransactions),
+            topic.timer(TopicTimerAction::OpenTransactions),
         );
     }
 }
@@ -388,7 +388,7 @@ pub(super) fn describe(topic: &Topic) -> AdminResponse {
             .iter()
             .filter(|(_, (holder, ..))| holder == txn);
         cursors.extend(through.map(|(cursor, (_, at, _))| (*cursor, Some(*at))));
-        JoinedTransaction {
+        ParticipantTxnInfo {
             txn: *txn,
             role: joined.role.clone(),
             deadline_ms: joined.deadline_ms,
@@ -399,14 +399,16 @@ pub(super) fn describe(topic: &Topic) -> AdminResponse {
                 .collect(),
         }
     });
-    AdminResponse::Transaction(TransactionResponse::Topic(Box::new(TopicTransactions {
-        readable: topic.last_readable(),
-        open: open.collect(),
-        ranges: part(topic).map_or(0, TxnParticipantState::ranges) as u64,
-        counts: topic
-            .transactions
-            .as_ref()
-            .map(|live| live.counts)
-            .unwrap_or_default(),
-    })))
+    AdminResponse::Transaction(TransactionResponse::Topic(Box::new(
+        TopicTransactionStats {
+            readable: topic.last_readable(),
+            open: open.collect(),
+            ranges: part(topic).map_or(0, TxnParticipantState::ranges) as u64,
+            counts: topic
+                .transactions
+                .as_ref()
+                .map(|live| live.counts)
+                .unwrap_or_default(),
+        },
+    )))
 }

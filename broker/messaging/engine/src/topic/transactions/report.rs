@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use vela_log::transactions::{CoordinatedTxn, TxnDecision, TxnId, TxnParticipantState};
+use vela_log::transactions::{CoordinatorTxnRecord, TxnDecision, TxnId, TxnParticipantState};
 use vela_log::{CursorId, Position};
 
 use super::{live, stored};
 use crate::admin::AdminResponse;
-use crate::admin::diagnosis::{BlockingTransaction, DiagnosedWait, WaitReason, WaitSeverity};
+use crate::admin::diagnosis::{BlockingTransaction, WaitDiagnosis, WaitReason, WaitSeverity};
 use crate::admin::transactions::{
     ActiveTransaction, CoordinatorMetrics, DURATIONS_MS, EntryTransactionState,
     TopicTransactionCounts, TransactionCounts, TransactionResponse,
@@ -25,7 +25,7 @@ const STOPS_MS: u64 = 60_000;
 
 /// Measurements of a topic's transactions since its shard was loaded.
 #[derive(Default)]
-pub(super) struct TransactionMeasures {
+pub(super) struct TopicTransactionMetrics {
     records: u64,
     /// A histogram of transaction durations. Only a coordinator has one.
     durations: Option<Box<WindowedHistogram<{ DURATIONS_MS.len() + 1 }>>>,
@@ -35,7 +35,7 @@ pub(super) struct TransactionMeasures {
     subscriptions: BTreeMap<CursorId, TopicTransactionCounts>,
 }
 
-impl TransactionMeasures {
+impl TopicTransactionMetrics {
     pub(super) fn logged(&mut self) {
         self.records += 1;
     }
@@ -128,7 +128,7 @@ fn wait(
     cause: fn(BlockingTransaction) -> WaitReason,
     at: Position,
     now: Now,
-) -> Option<DiagnosedWait> {
+) -> Option<WaitDiagnosis> {
     let joined = stored(topic)?.participant.open().get(&txn)?;
     let cause = cause(BlockingTransaction {
         txn,
@@ -147,18 +147,18 @@ fn wait(
         ..STOPS_MS => WaitSeverity::Waiting,
         _ => WaitSeverity::Stopped,
     };
-    Some(DiagnosedWait::new(cause, severity, since_ms))
+    Some(WaitDiagnosis::new(cause, severity, since_ms))
 }
 
 /// Returns a diagnosis for the open transaction that blocks all consumers of the topic, if any.
-pub(crate) fn topic_wait(topic: &Topic, now: Now) -> Option<DiagnosedWait> {
+pub(crate) fn topic_wait(topic: &Topic, now: Now) -> Option<WaitDiagnosis> {
     let (first, txn) = stored(topic)?.participant.first_open()?;
     wait(topic, txn, WaitReason::OpenTransaction, first, now)
 }
 
 /// Returns a diagnosis for the open transaction that has acknowledged the first entry of a
 /// subscription's backlog, if any.
-pub(crate) fn ack_wait(topic: &Topic, sub: &Subscription, now: Now) -> Option<DiagnosedWait> {
+pub(crate) fn ack_wait(topic: &Topic, sub: &Subscription, now: Now) -> Option<WaitDiagnosis> {
     let part = &stored(topic)?.participant;
     let acks = sub.acks(&topic.state);
     let first = acks.next_unacked(&topic.state.ledgers, acks.mark_delete())?;
@@ -214,7 +214,7 @@ pub(super) fn entry(
     }))
 }
 
-pub(super) fn active((txn, it): (&TxnId, &CoordinatedTxn)) -> ActiveTransaction {
+pub(super) fn active((txn, it): (&TxnId, &CoordinatorTxnRecord)) -> ActiveTransaction {
     ActiveTransaction {
         txn: *txn,
         role: it.role.clone(),

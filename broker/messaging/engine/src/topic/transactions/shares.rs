@@ -22,19 +22,19 @@ const TOPIC_BYTES: u64 = 320;
 
 /// The memory and the number of topics that one transaction uses.
 #[derive(Default)]
-pub(super) struct TransactionUsage {
+pub(super) struct TransactionResourceUsage {
     charge: Charge,
     topics: u64,
 }
 
 /// The resources that a transaction needs for a set of topics.
 #[derive(Clone, Copy, Default)]
-pub(super) struct TransactionTopicCost {
+pub(super) struct TransactionResourceCost {
     count: u64,
     bytes: u64,
 }
 
-impl TransactionTopicCost {
+impl TransactionResourceCost {
     pub(super) fn of<'a>(account: &Account, names: impl IntoIterator<Item = &'a String>) -> Self {
         let unit = NAME_UNIT.max(account.working_size() / 8 / ALL_TOPICS_MAX);
         let lengths = names.into_iter().map(|name| name.len() as u64);
@@ -83,18 +83,18 @@ impl CoordinatorRoleQuotas {
         admit(account, owner, TRANSACTION_BYTES + role.len() as u64)
     }
 
-    pub(super) fn open(&mut self, account: &Account, role: &str) -> TransactionUsage {
+    pub(super) fn open(&mut self, account: &Account, role: &str) -> TransactionResourceUsage {
         let (owner, bytes) = (Owner::role(role), TRANSACTION_BYTES + role.len() as u64);
         self.transactions.take(&owner, 1);
         let charge = account.charge(Kind::Transactions, owner, bytes);
-        TransactionUsage { charge, topics: 0 }
+        TransactionResourceUsage { charge, topics: 0 }
     }
 
     pub(super) fn may_add(
         &self,
         account: &Account,
-        holding: &TransactionUsage,
-        topics: TransactionTopicCost,
+        holding: &TransactionResourceUsage,
+        topics: TransactionResourceCost,
     ) -> Result<(), AdminResponse> {
         let owner = holding.charge.owner();
         if !self.topics.allows(&owner, topics.count) {
@@ -106,13 +106,17 @@ impl CoordinatorRoleQuotas {
         admit(account, owner, topics.bytes)
     }
 
-    pub(super) fn add(&mut self, holding: &mut TransactionUsage, topics: TransactionTopicCost) {
+    pub(super) fn add(
+        &mut self,
+        holding: &mut TransactionResourceUsage,
+        topics: TransactionResourceCost,
+    ) {
         self.topics.take(&holding.charge.owner(), topics.count);
         holding.topics += topics.count;
         holding.charge.set(holding.charge.bytes() + topics.bytes);
     }
 
-    pub(super) fn release(&mut self, holding: TransactionUsage) {
+    pub(super) fn release(&mut self, holding: TransactionResourceUsage) {
         let owner = holding.charge.owner();
         self.transactions.give_back(&owner, 1);
         self.topics.give_back(&owner, holding.topics);

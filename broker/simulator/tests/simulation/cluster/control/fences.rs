@@ -6,7 +6,7 @@ use std::rc::Rc;
 use vela_control::audit::AdminCaller;
 use vela_control::{permissions, topics};
 use vela_engine::name::TopicName;
-use vela_simulator::cluster::{PlantedClusterFault, SimulatedCluster};
+use vela_simulator::cluster::{InjectedClusterFault, SimulatedCluster};
 
 use super::{MINUTE, Run, config, finish};
 
@@ -16,7 +16,7 @@ fn name() -> TopicName {
 
 /// Returns whether a recreated topic survives if the deleting broker stalls `stall_after_ms` after
 /// storing its intent to delete the topic.
-fn survives(stall_after_ms: u64, planted: PlantedClusterFault) -> bool {
+fn survives(stall_after_ms: u64, planted: InjectedClusterFault) -> bool {
     let mut config = config(1, planted);
     (config.brokers, config.node.shards) = (2, 1);
     (config.latency_ms, config.node.beat_ms) = (3, 5);
@@ -70,9 +70,9 @@ fn survives(stall_after_ms: u64, planted: PlantedClusterFault) -> bool {
 #[test]
 fn a_late_step_of_a_deletion_spares_the_topic_that_was_made_anew() {
     let always_survives = |planted| (0..50).step_by(2).all(|ms| survives(ms, planted));
-    assert!(always_survives(PlantedClusterFault::None));
+    assert!(always_survives(InjectedClusterFault::None));
     assert!(
-        !always_survives(PlantedClusterFault::UnfencedStep),
+        !always_survives(InjectedClusterFault::UnfencedStep),
         "no step was late"
     );
 }

@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
-use vela_control::topic_list::{TopicList, WITH_SEGMENTS, parsed};
+use vela_control::topic_list::{PagedTopicIterator, WITH_SEGMENTS, parsed};
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
-use vela_metadata::keys::MetadataKeyOwner;
+use vela_metadata::keys::MetadataKeyOwnerKind;
 
 use super::{NAMESPACE, Scene, producers};
 
@@ -14,18 +14,22 @@ fn owner_of(key: &str) -> Option<String> {
     let (table, name) = Table::of(key).unwrap();
     let parts = Vec::from_iter(name.split('/'));
     Some(match table.owner() {
-        MetadataKeyOwner::Broker | MetadataKeyOwner::Call | MetadataKeyOwner::Tenant => {
+        MetadataKeyOwnerKind::Broker
+        | MetadataKeyOwnerKind::Call
+        | MetadataKeyOwnerKind::Tenant => {
             return None;
         }
-        MetadataKeyOwner::Cluster | MetadataKeyOwner::BelowCluster => Table::Cluster.key(parts[0]),
+        MetadataKeyOwnerKind::Cluster | MetadataKeyOwnerKind::BelowCluster => {
+            Table::Cluster.key(parts[0])
+        }
         // The simulated cluster is founded without a tenant.
-        MetadataKeyOwner::Namespace if name == "public/default" => return None,
-        MetadataKeyOwner::Namespace => Table::Tenant.key(parts[0]),
-        MetadataKeyOwner::Topic => Table::Namespace.key(parts[1..3].join("/")),
-        MetadataKeyOwner::BelowNamespace | MetadataKeyOwner::Path => {
+        MetadataKeyOwnerKind::Namespace if name == "public/default" => return None,
+        MetadataKeyOwnerKind::Namespace => Table::Tenant.key(parts[0]),
+        MetadataKeyOwnerKind::Topic => Table::Namespace.key(parts[1..3].join("/")),
+        MetadataKeyOwnerKind::BelowNamespace | MetadataKeyOwnerKind::Path => {
             Table::Namespace.key(parts[..2].join("/"))
         }
-        MetadataKeyOwner::BelowPath => Table::Scalable.key(parts[..3].join("/")),
+        MetadataKeyOwnerKind::BelowPath => Table::Scalable.key(parts[..3].join("/")),
     })
 }
 
@@ -77,7 +81,7 @@ pub(super) async fn check_at_rest(scene: Rc<Scene>) {
     loop {
         let before = begun();
         let listed = scene.cluster.admin(async |it| {
-            TopicList::new(it, NAMESPACE, &WITH_SEGMENTS)
+            PagedTopicIterator::new(it, NAMESPACE, &WITH_SEGMENTS)
                 .collect()
                 .await
         });

@@ -7,14 +7,15 @@ use prost::Message;
 use vela_backup::{BucketClient, ObjectStoreError, object};
 use vela_cluster::CoordinationStore;
 use vela_cluster::format::{
-    FastStoreRange, JournalObject, JournalObjectKind, JournalRecord, ShardManifest, journal_name,
+    JournalObject, JournalObjectKind, JournalRecord, LowLatencyJournalRange, ShardManifest,
+    journal_name,
 };
 use vela_cluster::reader::JournalReader;
 use vela_cluster::repair::ClusterCheckResult;
 use vela_cluster::restore::ClusterRestoreOutcome;
 use vela_cluster::store::MetadataTxnOp;
 use vela_simulator::bucket::SimulatedObjectStore;
-use vela_simulator::cluster::{DATABASE, ServerLink, SpareEtcd};
+use vela_simulator::cluster::{DATABASE, SimulatedServerConnection, StandbyEtcdServer};
 
 use super::super::{Run, detours};
 use super::{
@@ -57,7 +58,7 @@ fn give_up_database(run: &Run) {
 }
 
 fn restore(run: &Run, salvages: bool) -> Result<ClusterRestoreOutcome, ObjectStoreError> {
-    let mut spare = SpareEtcd::new(&run.cluster.servers);
+    let mut spare = StandbyEtcdServer::new(&run.cluster.servers);
     spare.salvages = salvages;
     finish(run, spare.clone().restore(false)).inspect(|it| spare.install(it))
 }
@@ -151,7 +152,7 @@ fn a_journal_whose_record_is_deleted_or_damaged_loses_nothing() {
             MetadataTxnOp::Put(key(), vec![0xff; 9].into(), None),
         ] {
             let run = &original.copy();
-            let link = ServerLink::new(&run.cluster.servers);
+            let link = SimulatedServerConnection::new(&run.cluster.servers);
             finish(run, async move { link.commit(&[], &[op]).await }).unwrap();
             assert_eq!(check(run).shards[&0].report.entries, MESSAGES);
             run.heal();
@@ -182,7 +183,7 @@ fn journal_of_rows(rows: u64, is_open: bool) -> Run {
             object::encode(&journal_name(1, number), &content.encode_to_vec()),
         )
     };
-    let detour = FastStoreRange {
+    let detour = LowLatencyJournalRange {
         url,
         first: 0,
         committed: 1,
@@ -201,7 +202,7 @@ fn journal_of_rows(rows: u64, is_open: bool) -> Run {
 
 /// Reads the journal. Returns whether it counts as fenced, and the number of its last valid row.
 fn read(run: &Run, fences: bool) -> (bool, u64) {
-    let bucket = BucketClient(ServerLink::new(&run.cluster.servers));
+    let bucket = BucketClient(SimulatedServerConnection::new(&run.cluster.servers));
     finish(run, async move {
         let mut reader = JournalReader::new(1, &JournalRecord::default(), 1 << 20);
         match fences {

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use vela_backup::{BucketClient, ObjectStoreError};
 use vela_cluster::repair::{self, ClusterCheckResult, ClusterStores, RepairCommandHooks};
 use vela_log::repair::{CheckedShard, ShardCheckReport};
-use vela_simulator::cluster::ServerLink;
+use vela_simulator::cluster::SimulatedServerConnection;
 
 use super::Run;
 
 pub(super) struct Operator {
-    pub(super) link: ServerLink,
+    pub(super) link: SimulatedServerConnection,
     pub(super) says_yes: bool,
     pub(super) is_journal_lost: bool,
 }
@@ -46,7 +46,7 @@ impl RepairCommandHooks for Operator {
 
 impl Operator {
     pub(super) fn new(run: &Run) -> Self {
-        let link = ServerLink::new(&run.cluster.servers);
+        let link = SimulatedServerConnection::new(&run.cluster.servers);
         Self {
             link,
             says_yes: true,
@@ -54,7 +54,7 @@ impl Operator {
         }
     }
 
-    fn access(&self) -> ClusterStores<ServerLink, ServerLink> {
+    fn access(&self) -> ClusterStores<SimulatedServerConnection, SimulatedServerConnection> {
         let bucket = || BucketClient(self.link.clone());
         ClusterStores {
             etcd: self.link.clone(),

@@ -1,8 +1,8 @@
 //! The gauges of the coordinator, and of the topic's part in transactions.
 
 use vela_engine::admin::transactions::{
-    ActiveTransaction, CoordinatorMetrics, CoordinatorStats, JoinedTransaction, TopicTransactions,
-    TransactionRequest, TransactionResponse, coordinator_topic,
+    ActiveTransaction, CoordinatorMetrics, CoordinatorStats, ParticipantTxnInfo,
+    TopicTransactionStats, TransactionRequest, TransactionResponse, coordinator_topic,
 };
 
 use super::*;
@@ -41,7 +41,7 @@ pub(super) fn coordinator(run: &mut Run, when: &str, at_rest: bool) {
     }
 }
 
-pub(super) fn describe(run: &mut Run) -> TopicTransactions {
+pub(super) fn describe(run: &mut Run) -> TopicTransactionStats {
     let request = TopicRequest::Transaction(TransactionRequest::DescribeTopic);
     match run.world.ask(&run.topic, request) {
         Some(AdminResponse::Transaction(TransactionResponse::Topic(stats))) => *stats,
@@ -50,10 +50,10 @@ pub(super) fn describe(run: &mut Run) -> TopicTransactions {
 }
 
 impl Check<'_> {
-    pub(super) fn participant(&self, stats: &TopicTransactions) {
+    pub(super) fn participant(&self, stats: &TopicTransactionStats) {
         let (run, when) = (self.run, self.when);
         let part = self.log.transactions.as_ref().map(|it| &it.participant);
-        fields! { self, TopicTransactions = stats;
+        fields! { self, TopicTransactionStats = stats;
             gauges: ranges = part.map_or(0, |it| it.ranges() as u64); rates: ; below: readable open; others: counts
         }
         let mut stored = self.stored.iter().copied();
@@ -68,7 +68,7 @@ impl Check<'_> {
             let cursors = self.log.cursors.iter();
             let cursors =
                 cursors.filter(|(number, _)| part.reserved_entries(**number).next().is_some());
-            fields! { self, JoinedTransaction = each;
+            fields! { self, ParticipantTxnInfo = each;
                 gauges: first = first, acknowledged = BTreeMap::from_iter(cursors.map(|(_, it)| (it.name.clone(), None)));
                 rates: ; below: ; others: txn role deadline_ms
             }
