@@ -8,7 +8,7 @@ use bytes::Bytes;
 pub const TRANSACTION_OPS_MAX: usize = 128;
 /// Maximum number of operations, and of checks, per transaction for a metadata store that commits
 /// one transaction at a time, such as PostgreSQL. Only larger transactions raise its throughput.
-pub const SERIAL_TRANSACTION_OPS_MAX: usize = 1024;
+pub const SERIAL_TRANSACTION_OPS_MAX: usize = 512;
 
 /// The id of a lease.
 pub type LeaseId = i64;
