@@ -83,8 +83,12 @@ class Names(unittest.TestCase):
         self.assertEqual(sorted(unknown), [])
 
     def test_every_source_path_exists(self) -> None:
-        """A path may leave out its first folders, and `src`."""
-        paths = [form.split("/") for path in files() for form in (path, path.replace("/src/", "/"))]
+        """A path may leave out its first folders, and `src`. A crate's name without `vela-` may stand for its folder."""
+        manifests = [ROOT / path for path in files() if path.startswith("broker/") and path.endswith("/Cargo.toml")]
+        names = {str(file.parent.relative_to(ROOT)): tomllib.loads(file.read_text())["package"]["name"] for file in manifests}
+        short = [path.replace(f"{folder}/src", name.removeprefix("vela-"), 1) for path in files() for folder, name in names.items()
+                 if path.startswith(f"{folder}/src/")]
+        paths = [form.split("/") for path in [*files(), *short] for form in (path, path.replace("/src/", "/"))]
         known = {"/".join(parts[start:end + 1]) for parts in paths for end in range(len(parts)) for start in range(end + 1)}
         folders = "bench|broker|client|cluster|codec|deploy|docs|engine|http|log|node|runtime|scripts|store|tests|topic"
         self.check(rf"(?<!\S)((?:{folders})/[\w./-]*\w|\w[\w./-]*\.(?:rs|py|md))/?(?!\S)", known)
