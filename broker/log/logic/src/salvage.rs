@@ -155,29 +155,8 @@ impl DamagedLogReplayer {
         if let LogRecord::Tables { change } = record {
             return self.change_tables(TableListChange::decode(change)?, seq, offset);
         }
+        self.prepare_for(&record, seq, offset)?;
         let id = record.topic();
-        match record {
-            LogRecord::TopicLoaded { state, .. }
-                if !self.state.idle.parts.is_completed_by(state) =>
-            {
-                self.imply_numbers(id.saturating_add(1));
-            }
-            LogRecord::TopicLoaded { .. } | LogRecord::TopicDeleted { .. } => self.settle(id),
-            _ => self.imply_topic(id, matches!(record, LogRecord::TopicCreated { .. })),
-        }
-        match record {
-            LogRecord::Entry { ledger, entry, .. } | LogRecord::Sequenced { ledger, entry, .. } => {
-                self.reach(id, Position::new(ledger, entry), seq, offset)?;
-                if let Some(written) = &mut self.written_since_loss {
-                    written.insert(id);
-                }
-            }
-            LogRecord::LedgerOpened { ledger, .. } => self.fill_before(id, ledger, seq, offset)?,
-            LogRecord::Moved { at, .. } => {
-                self.reach(id, Position::new(at.ledger, at.entry + 1), seq, offset)?;
-            }
-            _ => self.imply_cursor(&record),
-        }
         match (self.state.apply(record.clone(), seq, offset), record) {
             (
                 Err(LogInconsistencyError::Sequence { .. }),
@@ -217,6 +196,40 @@ impl DamagedLogReplayer {
             }
             (outcome, _) => outcome,
         }
+    }
+
+    /// Recreates the topic, ledger positions and cursor that `record` relies on, in case their own
+    /// records were lost.
+    fn prepare_for(
+        &mut self,
+        record: &LogRecord<'_>,
+        seq: u64,
+        offset: u32,
+    ) -> Result<(), LogInconsistencyError> {
+        let id = record.topic();
+        match *record {
+            LogRecord::TopicLoaded { state, .. }
+                if !self.state.idle.parts.is_completed_by(state) =>
+            {
+                self.imply_numbers(id.saturating_add(1));
+            }
+            LogRecord::TopicLoaded { .. } | LogRecord::TopicDeleted { .. } => self.settle(id),
+            _ => self.imply_topic(id, matches!(record, LogRecord::TopicCreated { .. })),
+        }
+        match *record {
+            LogRecord::Entry { ledger, entry, .. } | LogRecord::Sequenced { ledger, entry, .. } => {
+                self.reach(id, Position::new(ledger, entry), seq, offset)?;
+                if let Some(written) = &mut self.written_since_loss {
+                    written.insert(id);
+                }
+            }
+            LogRecord::LedgerOpened { ledger, .. } => self.fill_before(id, ledger, seq, offset)?,
+            LogRecord::Moved { at, .. } => {
+                self.reach(id, Position::new(at.ledger, at.entry + 1), seq, offset)?;
+            }
+            _ => self.imply_cursor(record),
+        }
+        Ok(())
     }
 
     /// Clears all recorded losses of a topic, because its full state or its deletion follows.

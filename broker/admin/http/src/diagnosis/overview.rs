@@ -287,11 +287,8 @@ async fn list(
         Some("tenant") => {
             let names = api.store.names(Table::Tenant.all()).await?.into_iter();
             let names = names.filter(|name| format!("{name}/").starts_with(prefix));
-            let sums = rows::by_group(
-                &all,
-                names.map(Arc::from).collect(),
-                DashboardStatsRow::tenant,
-            );
+            let names = names.map(Arc::from).collect();
+            let sums = rows::by_group(&all, names, DashboardStatsRow::tenant);
             Ok(selection.page(sums.iter().collect(), snapshot.time_ms))
         }
         Some("subscription") => {

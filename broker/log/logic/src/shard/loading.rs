@@ -391,10 +391,10 @@ impl ShardLog {
                 self.cache.insert_read(block, self.config.cache_growth);
             }
             Ok(_) | Err(WalError::Corrupt { .. }) => {
-                drop(loading.bad.insert(seq, BlockReadFailureKind::Corrupt))
+                loading.bad.insert(seq, BlockReadFailureKind::Corrupt);
             }
             Err(WalError::Trimmed | WalError::Absent) => {
-                drop(loading.bad.insert(seq, BlockReadFailureKind::Gone))
+                loading.bad.insert(seq, BlockReadFailureKind::Gone);
             }
             Err(error) => return Err(error),
         }

@@ -304,7 +304,7 @@ impl TableReadCache {
                 self.entries.insert(topic, entries);
             }
             Ok(TableQueryResult::Piece(piece)) => {
-                drop(self.answers.insert(key, CachedQueryResult::Piece(piece)))
+                self.answers.insert(key, CachedQueryResult::Piece(piece));
             }
             Ok(
                 TableQueryResult::Lost(..)

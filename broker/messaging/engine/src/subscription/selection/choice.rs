@@ -114,8 +114,7 @@ impl SelectorState {
         chosen: &mut OutgoingEntry,
         claims: BatchOwnershipInfo,
     ) -> Option<DispatchDecision> {
-        self.claims = claims;
-        self.cut = None;
+        (self.claims, self.cut) = (claims, None);
         let (judge, claims, settings) = (&mut self.judge, &self.claims, &cx.settings);
         let size = chosen.batch.then_some(chosen.count);
         let only = sole(dispatcher, consumers).map(|it| it.group);

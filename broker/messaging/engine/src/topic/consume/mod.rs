@@ -113,13 +113,8 @@ impl Topic {
         match open.durable.then(|| segment::register(self, cx, &wanted)) {
             None | Some(Ok(None)) => {}
             Some(Ok(Some(error))) => {
-                return (cx.clients).await_metadata(
-                    cx.timers,
-                    cx.now,
-                    client,
-                    ClientOpenRequest::Consumer(open),
-                    error,
-                );
+                let opening = ClientOpenRequest::Consumer(open);
+                return (cx.clients).await_metadata(cx.timers, cx.now, client, opening, error);
             }
             Some(Err(error)) => return refuse(cx, open, error),
         }
