@@ -322,3 +322,24 @@ def test_only_the_first_use_of_a_database_creates_the_journal_table(make_cluster
         restart(broker, "")
         restart(broker, database.url)
         await_store(cluster)
+
+
+def test_no_command_creates_the_journal_table_and_a_repair_needs_none(make_cluster):
+    with folder_for_a_server() as data, Postgres(data, standbys=0, cheap_logins=True) as database:
+        cluster = make_cluster(url=database.url, lease=2).start(1)
+        [broker] = cluster.brokers
+        await_store(cluster)
+        with connected(broker) as connection:
+            furnish(connection, TOPIC)
+            connection.publish(b"x")
+        broker.kill()
+        database.sql("drop table vela_journal")
+        for command in (["restore", "--force"], ["repair", "--yes"]):
+            assert "finish `pg_restore` first" in cluster.run(*command, status=2)
+        assert "lost entries: unknown" in cluster.run("check", "--journal-is-lost", status=1)
+        cluster.run("repair", "--yes", "--journal-is-lost")
+        assert database.sql("select to_regclass('vela_journal') is null") == "t"
+        broker.start()
+        with connected(broker) as connection:
+            connection.producer(TOPIC)
+            connection.publish(b"y")

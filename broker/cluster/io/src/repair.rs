@@ -47,9 +47,8 @@ pub fn with_cluster_stores<T>(
             journal,
             journal_url,
         } = ClusterBuckets::open(&settings)?;
-        match purpose {
-            StoreAccessMode::Check => storage.0.only_inspect(),
-            StoreAccessMode::Repair => storage.0.create_missing_tables(),
+        if purpose == StoreAccessMode::Check {
+            storage.0.only_inspect();
         }
         let is_known = journal_url.is_empty() || journal_url == recorded;
         if !is_known && !journal.retry(async || journal.0.has(CLUSTER).await).await? {

@@ -32,7 +32,6 @@ pub fn restore(
     vela_object_store_io::run(async {
         let etcd = MetadataStore::new(settings).map_err(ObjectStoreError::Refused)?;
         let buckets = ClusterBuckets::open(settings)?;
-        buckets.storage.0.create_missing_tables();
         let fresh = founding(settings, &buckets, Vec::new())?.record;
         test_store(&buckets.journal, fresh.id).await?;
         let request = completed(request, settings, fresh);

@@ -33,7 +33,6 @@ struct SharedStoreClients {
     /// Whether databases are opened for reading even if they cannot commit writes. See
     /// [`JournalDatabase::for_inspection`].
     only_inspects: Cell<bool>,
-    creates_tables: Cell<bool>,
     report: BucketStatusHandle,
     /// The storage bucket's client. It is reused because creating a client takes milliseconds to
     /// read certificates.
@@ -93,7 +92,6 @@ impl ClusterStoreClient {
                 .transpose()?,
             own: url.map(|it| locate("journalUrl", it)).transpose()?,
             only_inspects: Cell::new(false),
-            creates_tables: Cell::new(false),
             report: storage.report(),
             storage: Rc::new(storage),
             databases: RefCell::default(),
@@ -113,12 +111,6 @@ impl ClusterStoreClient {
     /// Allows databases that are opened from now on to be read even if they cannot commit writes.
     pub(crate) fn only_inspect(&self) {
         self.shared.only_inspects.set(true);
-    }
-
-    /// Lets the databases that are opened from now on create the journal's SQL table if it is
-    /// missing. A restore and a repair need that table to fence journals.
-    pub(crate) fn create_missing_tables(&self) {
-        self.shared.creates_tables.set(true);
     }
 
     pub(crate) fn is_versioned(&self) -> bool {
@@ -180,11 +172,6 @@ impl SharedStoreClients {
         let known = databases.entry(location.to_string()).or_default();
         let database = known.upgrade().unwrap_or_else(|| {
             let mut database = JournalDatabase::new(location);
-            if self.relocated(url).is_some() {
-                database = database.at_former_address();
-            } else if self.creates_tables.get() {
-                database = database.with_creation();
-            }
             if self.only_inspects.get() {
                 database = database.for_inspection();
             }

@@ -48,9 +48,6 @@ pub struct JournalDatabase {
     /// The read-only connections that are used while no server can commit. See
     /// [`Self::for_inspection`].
     fallback: Option<(PoolConnectTarget, PostgresPool)>,
-    /// Whether this database address appears only in a journal's record, and no longer in the
-    /// settings. See [`Self::at_former_address`].
-    is_former: bool,
     needs_vacuum: Cell<bool>,
     /// Whether the server has ever been seen using synchronous replication. If so, it is required
     /// for all later commits.
@@ -92,7 +89,6 @@ impl JournalDatabase {
             chores: PostgresPool::new(1),
             watcher: PostgresPool::new(1),
             fallback: None,
-            is_former: false,
             needs_vacuum: Cell::new(false),
             needs_standby: Cell::new(false),
             bloat: Cell::default(),
@@ -100,15 +96,6 @@ impl JournalDatabase {
             started: Instant::now(),
             has_appended: Notify::new(),
         }
-    }
-
-    /// Marks this database address as one that appears only in a journal's record, and no longer in
-    /// the settings. A server without the journal table has merely taken over that address, so the
-    /// table is not created and the database counts as unreachable.
-    #[must_use]
-    pub fn at_former_address(mut self) -> Self {
-        self.is_former = true;
-        self
     }
 
     /// Allows reads from any responding server while no server can commit. Such reads may be stale,
@@ -124,7 +111,8 @@ impl JournalDatabase {
         self
     }
 
-    /// Lets the first request create a missing table, even a read. Otherwise only [`Bucket::initialize`] creates the table.
+    /// Lets the first request create a missing journal table, for tests. Otherwise only
+    /// [`Bucket::initialize`] creates the table.
     #[must_use]
     pub fn with_creation(mut self) -> Self {
         self.target = self.creating_target();
@@ -234,8 +222,11 @@ impl JournalDatabase {
         let outcome = pool.run(&self.target, request).await;
         outcome.map_err(|mut failure| {
             self.reconnect();
-            if self.is_former && failure.code == Some(SqlState::UNDEFINED_TABLE) {
+            // A server without the table does not host the journals: it has taken over their
+            // address, or is still being restored.
+            if failure.code == Some(SqlState::UNDEFINED_TABLE) {
                 failure.contact = DatabaseFailureStage::Unreachable;
+                failure.text += " (if a dump has the table, finish `pg_restore` first)";
             }
             failed(failure)
         })

@@ -40,7 +40,7 @@ fn trouble(detour: &LowLatencyStoreStatus) -> Option<(&JournalFallbackReason, &'
             "the journal switches back automatically when the cause is removed"
         }
         JournalFallbackReason::Failed(_) | JournalFallbackReason::Slow => {
-            "the journal switches back automatically: check the store of `journalUrl`, its standbys and the network connection to it. If it has lost only the journal's table, restart a broker. If it has lost the metadata's tables too, restart none: finish `pg_restore`, or stop all brokers and run `vela restore`"
+            "the journal switches back automatically: check the store of `journalUrl`, its standbys and the network connection to it. If it has lost only the journal's table, finish `pg_restore`, or create the table as docs/postgres-connection.md shows. If it has lost the metadata's tables too, restart no broker: finish `pg_restore`, or stop all brokers and run `vela restore`"
         }
     };
     Some((reason, remedy))
