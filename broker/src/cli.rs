@@ -63,8 +63,8 @@ fn setting_flag(definition: &'static Definition) -> Arg {
     }
 }
 
-/// Returns `--conf` and a flag for each setting, under its group's heading. The short help shows
-/// only the first group.
+/// Returns `--conf` and a flag for each setting, under the heading of its group of settings. The
+/// short help shows only the first group.
 fn setting_flags() -> Vec<Arg> {
     let flags = GROUPS.iter().enumerate().flat_map(|(place, group)| {
         let flags = group.settings().into_iter().map(setting_flag);
@@ -209,8 +209,8 @@ pub fn interpret(
     let effective = config::resolve_with(&flags, &variables, conf)?;
     Ok(match name {
         "config" => Invocation::Config(effective, inner.get_flag("json")),
-        // A program that embeds the broker handles `Reshard` by really resharding, so a dry run is
-        // left to `repair::run`.
+        // A program that embeds the broker would treat `Reshard` as a real run, so a dry run is
+        // returned as `Broker`, and `repair::run` handles it.
         "reshard" if !dry_run::is_set(inner) => Invocation::Reshard(effective),
         _ => Invocation::Broker(effective),
     })

@@ -118,8 +118,8 @@ impl Settings {
         self.journal_url.as_deref().is_some_and(is_database_url)
     }
 
-    /// Returns the interval between journal (write-ahead log) writes while the journal is in an
-    /// object store bucket, where each write is billed.
+    /// Returns the interval in milliseconds between writes of the broker's write-ahead log while
+    /// that log is in the object store, where each write is billed.
     #[must_use]
     pub fn bucket_interval_ms(&self) -> u64 {
         match self.journal_is_database() {

@@ -52,7 +52,8 @@ pub(crate) fn position(names: &str, definition: &Definition) -> Option<usize> {
         })
 }
 
-/// All groups in the order in which they are shown. `vela -h` shows only the first.
+/// All groups of settings, in the order in which the help shows them. `vela -h` shows only the
+/// first.
 pub static GROUPS: &[Group] = &[
     Group::new(
         "Common settings",

@@ -22,7 +22,7 @@ const LOCAL: &str = "\
     metadataStore* journal* replicationEnabled brokerClient* etcd* settingsRevision functionWorkerWebServiceURL";
 
 /// Settings that control permissions and topic behavior. They must be equal on all brokers, so that
-/// nothing changes when a shard moves.
+/// nothing changes when a topic moves to another broker.
 const CLUSTER_WIDE: &str = "\
     clusterName loadBalancerEnabled loadBalancerSheddingGracePeriodMinutes backup* enablePackagesManagement packages* \
     httpMaxRequest* httpAllowedOrigins webSocketServiceEnabled webSocketMaxTextFrameSize \

@@ -45,8 +45,8 @@ pub(super) fn is_off(value: &str) -> bool {
         || value.parse::<f64>().is_ok_and(|number| number <= 0.0)
 }
 
-/// Returns whether a setting is in `FEATURES` or `DEFAULTS`. Such a setting is reported only if it
-/// [requests a feature](requests_feature).
+/// Returns whether an unsupported Pulsar setting is listed in `FEATURES` or `DEFAULTS`. The broker
+/// warns about a listed setting only if its value [requests a feature](requests_feature).
 pub(super) fn known(name: &str) -> bool {
     let defaults = DEFAULTS.iter().map(|(known, _)| known);
     FEATURES.iter().chain(defaults).any(|known| *known == name)

@@ -302,7 +302,7 @@ choices! {
 choices! {
     /// When log writes are synced to disk.
     Sync {
-        /// A log write (block) is committed only after it is synced.
+        /// A log write is confirmed to clients only after it is synced to disk.
         Always = "always",
         /// Sync in the background, at least every `syncIntervalMillis`.
         Interval = "interval",
@@ -431,12 +431,13 @@ impl Value for CacheSize {
     }
 }
 
-/// Whether each core listens on a port of its own.
+/// Whether each core (engine thread) listens on a port of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CorePorts {
-    /// Cores have no ports of their own, only the shared port.
+    /// The cores (engine threads) have no ports of their own, only the shared port.
     Off,
-    /// Core i listens on this port plus i. With 0, each core listens on any free port.
+    /// Core (engine thread) i listens on this port plus i. With 0, each core listens on any free
+    /// port.
     From(u16),
 }
 

@@ -1,9 +1,9 @@
-//! Runs TLS handshakes on dedicated threads, because one signature takes as long as a core needs
-//! for hundreds of messages. A core or the HTTP thread gets the socket once the handshake is
-//! complete.
+//! Runs TLS handshakes on dedicated threads, because one signature takes as long as a core (engine
+//! thread) needs for hundreds of messages. A core or the HTTP thread gets the socket once the
+//! handshake is complete.
 //!
-//! [`UnauthenticatedConnRegistry`](crate::unauthenticated::UnauthenticatedConnRegistry) limits the number and duration of
-//! handshakes.
+//! [`UnauthenticatedConnRegistry`](crate::unauthenticated::UnauthenticatedConnRegistry) limits the
+//! number and duration of handshakes.
 
 use super::unauthenticated::{UnauthenticatedConnPermit, source_of};
 use crate::tls::{ServerTlsContext, TlsSession};
@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use vela_limiter::MemoryLimiter;
 
-/// Number of broker cores per TLS handshake thread.
+/// Number of cores (engine threads) per TLS handshake thread.
 const CORES_PER_THREAD: u16 = 2;
 /// Number of round-robin queues to which client addresses are hashed. A client then waits for only
 /// a few handshakes of each address that floods the broker, not for all of them.
@@ -61,7 +61,7 @@ impl TlsHandshakeThreads {
             .worker_threads(threads)
             .thread_name("vela-tls")
             // tokio's defaults suit tasks that take microseconds. With them, new connections would
-            // wait before even reaching the fair queues.
+            // wait before even reaching the per-address handshake queues.
             .global_queue_interval(1)
             .event_interval(8)
             .on_thread_start(|| {
@@ -164,8 +164,8 @@ impl TlsHandshaker {
             if pending.is_some_and(UnauthenticatedConnPermit::is_evicted) {
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
-            // Yields with the permit held, so that handshakes from this address queue up and other
-            // addresses proceed.
+            // Yield while holding the queue's permit, so that further handshakes from this address
+            // wait and those from other addresses proceed.
             tokio::task::yield_now().await;
             match session.handshake(&**stream) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

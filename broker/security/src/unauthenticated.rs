@@ -44,9 +44,10 @@ struct UnauthenticatedConnState {
     entries: BTreeMap<u64, UnauthenticatedConnEntry>,
     by_source: HashMap<IpAddr, BTreeSet<u64>>,
     /// For each source address, its number of connections and its oldest connection's id. The last
-    /// entry is the next to be evicted.
+    /// entry names the next connection to close when room is needed.
     ranking: BTreeSet<(usize, Reverse<u64>)>,
-    /// Number of evicted connections that have not closed yet.
+    /// Number of connections that were told to close, to make room or after a timeout, but have not
+    /// closed yet.
     closing: usize,
     counts: UnauthenticatedCounts,
 }
@@ -82,8 +83,8 @@ impl UnauthenticatedConnRegistry {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a connection. `close` is called if the connection is evicted, and must cause its
-    /// owner to drop the connection soon.
+    /// Registers an unauthenticated connection. `close` is called if the connection must make room
+    /// for a newer one, and must cause its owner to drop the connection soon.
     pub fn admit(
         self: &Arc<Self>,
         address: IpAddr,
@@ -109,8 +110,8 @@ impl UnauthenticatedConnRegistry {
         };
         state.entries.insert(id, entry);
         state.change_source(source, |ids| ids.insert(id));
-        // Unlock before closing the evicted connection: no system call may run under a lock that
-        // cores take.
+        // Unlock before closing the displaced connection: no system call may run under a lock that
+        // engine threads take.
         drop(state);
         if let Some(victim) = victim {
             (victim.close)();
@@ -136,12 +137,14 @@ impl UnauthenticatedConnRegistry {
         }
     }
 
-    /// Returns whether so many evicted connections are still closing that accepting should pause.
+    /// Returns whether accepting should pause, because too many connections that were told to close
+    /// are still open.
     pub fn is_congested(&self) -> bool {
         self.state().closing > self.max / 4
     }
 
-    /// Returns the numbers of open, evicted and timed-out connections, for metrics.
+    /// Returns, for metrics, the numbers of unauthenticated connections that are open, were closed
+    /// to make room, and timed out.
     pub fn counts(&self) -> UnauthenticatedCounts {
         let state = self.state();
         UnauthenticatedCounts {
@@ -177,8 +180,8 @@ impl UnauthenticatedConnState {
 }
 
 impl UnauthenticatedConnPermit {
-    /// Returns whether the connection has been evicted, so that further work for it would be
-    /// wasted.
+    /// Returns whether the connection is being closed to make room or because it timed out, so that
+    /// further work for it would be wasted.
     pub fn is_evicted(&self) -> bool {
         !self.all.state().entries.contains_key(&self.id)
     }

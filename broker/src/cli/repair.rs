@@ -103,9 +103,9 @@ fn migrate(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Erro
     Ok(true)
 }
 
-/// Runs `vela check` on the directory or bucket that the command line names. If only the
-/// configuration file or the environment names a bucket, that is the directory's backup, and the
-/// directory is checked.
+/// Runs `vela check` on the data directory or object store bucket that the command line names. If
+/// only the configuration file or the environment names a bucket, that is the directory's backup,
+/// and the directory is checked.
 fn check(
     settings: &Settings,
     outer: &ArgMatches,
@@ -131,9 +131,9 @@ fn check(
     }
 }
 
-/// Returns whether the command applies to the cluster rather than the data directory. Settings for
-/// a migration name both, in which case the directory is meant unless the command line names only
-/// the cluster.
+/// Returns whether the command applies to the cluster rather than the data directory. Settings
+/// written for `vela migrate` name both, in which case the directory is meant unless the command
+/// line names only the cluster.
 fn means_cluster(settings: &Settings, names: impl Fn(&'static str) -> bool) -> bool {
     let is_named = names("storageUrl") || names("metadataStoreUrl");
     settings.is_cluster() && !names("dataDir") && (is_named || !has_directory(settings))
@@ -146,8 +146,8 @@ fn has_directory(settings: &Settings) -> bool {
 }
 
 fn check_bucket(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
-    // A cluster in storage format 1 whose marker object is lost from the bucket can be recognized
-    // only through etcd.
+    // A cluster in storage format 1 can be recognized only through etcd, if its bucket has lost the
+    // object that marks it as a cluster's.
     match vela_cluster_io::is_cluster_prefix(settings)?
         || (settings.is_cluster() && vela_backup_io::list(settings)?.is_empty())
     {

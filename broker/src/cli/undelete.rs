@@ -47,8 +47,8 @@ pub(super) const SHOWN: &[&str] = &[
     "tls-key-file",
 ];
 
-/// Names within `--work-dir`: the fetched topics, the request (written once the fetch is complete),
-/// and the copy's progress.
+/// File names within `--work-dir`: the topics fetched from the backup, the operator's request
+/// (written once the fetch is complete), and the progress of copying them to the broker.
 const DATA: &str = "undeleted-topics";
 const REQUEST: &str = "request";
 const COPIED: &str = "copied";
@@ -184,7 +184,8 @@ impl UndeleteArgs {
         }
     }
 
-    /// Returns the fetched data directories that are still to be copied, one per restore point.
+    /// Returns the data directories that were fetched from the backup and are still to be copied to
+    /// the running broker, one per restore point.
     fn excerpts(&self) -> UndeleteResult<Vec<PathBuf>> {
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.work_dir)? {
@@ -203,8 +204,8 @@ impl UndeleteArgs {
         Ok(found)
     }
 
-    /// Fetches the topics from the bucket, unless an earlier run already did. Fetching again could
-    /// differ, because `--at 10m` would now select another restore point.
+    /// Fetches the topics from the backup, unless an earlier run already did. Fetching again could
+    /// give a different result, because `--at 10m` would now select another restore point.
     fn fetch(&self, settings: &Settings, at: Option<&RestoreTimeArg>) -> UndeleteResult<()> {
         let (name, file) = (&self.name, self.work_dir.join(REQUEST));
         let request = format!(

@@ -16,8 +16,8 @@ use ureq::http::{HeaderValue, Request, StatusCode, Uri, header};
 use ureq::tls::{Certificate, ClientCert, PrivateKey};
 use vela_security::tls::{agent_builder, pem};
 
-/// Request timeout. Longer than the broker's own timeout for a core, so that the broker's error
-/// message arrives first.
+/// Request timeout. Longer than the broker's internal timeout for requests to its engine threads,
+/// so that the broker's error message arrives first.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum response size in bytes, large enough for the names of millions of topics.

@@ -159,8 +159,8 @@ impl DiagnoseCommandArgs {
     }
 }
 
-/// Formats a finding as a line. In a cluster, the broker's name is appended unless the finding's
-/// subject already names a broker.
+/// Formats a diagnostic finding as a line. In a cluster, the broker's name is appended unless the
+/// finding's subject already names a broker.
 fn line(finding: &Value) -> Option<String> {
     let text = |name| finding.get(name).and_then(Value::as_str);
     let sentence = text("sentence")?;
@@ -179,8 +179,8 @@ fn broker(broker: &Value) -> Option<String> {
     Some(printable(&format!("{name} (shards: {shards}{states})")))
 }
 
-/// Formats where a broker with a `journalUrl` currently writes its journal (write-ahead log). If
-/// the journal is in the bucket, a separate finding gives the reason.
+/// Formats where a broker with a `journalUrl` currently writes its write-ahead log. If the log has
+/// fallen back to the object store, a separate diagnostic finding gives the reason.
 fn journal(journal: &Value) -> Option<String> {
     let (broker, url) = (
         journal.get("broker")?.as_str()?,

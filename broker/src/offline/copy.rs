@@ -78,8 +78,8 @@ pub(super) fn fill(
     Ok(copied)
 }
 
-/// Creates a cluster at the prefix `to` from a restore point at `storageUrl`, or resumes an
-/// interrupted copy. `metadataStoreUrl`, `journalUrl` and `shards` refer to the new cluster.
+/// Creates a cluster at the object store URL `to` from a restore point at `storageUrl`, or resumes
+/// an interrupted copy. `metadataStoreUrl`, `journalUrl` and `shards` refer to the new cluster.
 /// Returns report lines for the operator.
 ///
 /// # Errors
@@ -161,7 +161,7 @@ fn directory_shards(settings: &Settings) -> Result<u32, Box<dyn Error>> {
     })
 }
 
-/// Returns the settings of the new cluster at the prefix `to`.
+/// Returns the settings of the new cluster at the object store URL `to`.
 fn new_cluster(settings: &Settings, to: &str) -> Result<Settings, Box<dyn Error>> {
     let new = Settings {
         storage_url: Some(to.into()),

@@ -84,8 +84,8 @@ impl PartialRestoreDirectory {
         Ok(Self(effective))
     }
 
-    /// Fills the data directory with the selected topics, from the bucket in the `operator`
-    /// settings.
+    /// Fills the data directory with the selected topics, from the backup that the `operator`
+    /// settings name.
     pub(crate) fn fetch(
         &self,
         operator: &Settings,
@@ -96,8 +96,8 @@ impl PartialRestoreDirectory {
         let filling = CopyTargetDir::lock(Path::new(&settings.data_dir))?;
         let mut source = open_point(operator, selection.wall_ms)?;
         let cluster = Table::Cluster.key(&settings.cluster_name);
-        // Keep only the system's metadata keys. In particular, drop the settings and the records of
-        // unfinished admin operations, which would resume the topic's deletion.
+        // Keep only the metadata keys that every broker needs. In particular, drop the settings and
+        // the records of unfinished admin operations, which would resume the topic's deletion.
         let system = [
             Table::Tenant.key("pulsar"),
             Table::Namespace.key("pulsar/system"),
@@ -127,8 +127,8 @@ impl PartialRestoreDirectory {
     /// Starts a private broker on the data directory, in this process.
     pub(crate) fn serve(mut self) -> PartialRestoreResult<TemporaryBrokerHandle> {
         let auth = std::path::absolute(&self.0.settings.data_dir)?.join(AUTH_FOLDER);
-        // Create the `auth` folder: without it, bootstrap would leave authentication disabled for a
-        // directory that has data.
+        // Create the `auth` folder: without it, `authenticationBootstrap` would leave
+        // authentication disabled for a directory that has data.
         std::fs::create_dir_all(&auth)?;
         crate::logging::set_level(self.0.settings.log_level);
         bootstrap::apply(&mut self.0)?;

@@ -101,14 +101,14 @@ pub(crate) fn plan_migration(settings: &Settings) -> Result<String, Box<dyn Erro
 
 fn with_own_bucket(settings: &Settings, data: &DataDir) -> Settings {
     Settings {
-        // Ignore a damaged record of the directory's bucket (binding). It matters only if files are
-        // offloaded, and is reported in that case.
+        // Ignore damage to the record of which object store bucket the directory uses. It matters
+        // only if files are offloaded, and is reported in that case.
         storage_url: data.binding().ok().map(|it| it.url),
         ..settings.clone()
     }
 }
 
-/// Converts the directory's `stored` keys to the new cluster's metadata.
+/// Converts the `stored` metadata keys of the data directory to the new cluster's metadata.
 fn migrated_keys(
     data: &DataDir,
     stored: impl IntoIterator<Item = (String, VersionedValue)>,
@@ -133,8 +133,9 @@ fn split_schemas(
     for (key, mut value) in keys {
         let record =
             SchemaId::from_key(&key).and_then(|id| SchemaRecord::read(id, value.clone()).ok());
-        // No schema record in the new cluster has metadata version 1, so the per-schema-version
-        // keys that are derived from 1 cannot collide with later ones.
+        // The names of per-version schema keys derive from the schema record's metadata store
+        // version. Use 1, which no record has in the new cluster, so that later keys cannot
+        // collide.
         let change = record.map(|it| it.change(it.versions(), 1, format));
         if let Some(change) = change.filter(|it| !it.copies.is_empty()) {
             all.extend(change.copies);
@@ -154,8 +155,8 @@ pub(super) fn of_command(settings: &Settings) -> Settings {
     }
 }
 
-/// Returns the metadata for a copy, sorted by key and without the keys that are valid only for the
-/// source.
+/// Returns the metadata for a copy of the installation, sorted by key and without the keys that are
+/// valid only for the source.
 pub(super) fn copied_keys(
     keys: impl Iterator<Item = (String, Bytes)>,
     is_cluster: bool,

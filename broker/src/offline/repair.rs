@@ -62,8 +62,8 @@ pub fn examine(
     examine_with(settings, to_repair, false, progress)
 }
 
-/// Like [`examine`]. With `is_bucket_lost`, offloaded files whose bucket is unreachable count as
-/// missing.
+/// Like [`examine`]. With `is_bucket_lost`, offloaded files count as missing if their object store
+/// is unreachable.
 pub(crate) fn examine_with(
     settings: &Settings,
     to_repair: bool,
@@ -141,7 +141,8 @@ pub(crate) fn fit_allocator(settings: &Settings) {
     vela_runtime::tune_allocator(vela_backup_io::command_memory(settings));
 }
 
-/// Returns one report sentence for each compacted view that data loss has detached from its topic.
+/// Returns one report sentence for each compacted view (the stored result of a topic compaction)
+/// that data loss has detached from its topic.
 pub(crate) fn orphaned_views<'a>(topics: impl Iterator<Item = Cow<'a, TopicState>>) -> Vec<String> {
     let concerned = Vec::from_iter(topics.map(Cow::into_owned).filter_map(|mut topic| {
         topic.cursors.retain(|_, it| it.name == COMPACTION_CURSOR);
@@ -226,8 +227,8 @@ impl Examined {
             preserve_in_folder(&path.join("format"), &aside)?;
         }
         self.data.store_format()?;
-        // Repair the metadata store first, so that no shard's log ever has a writer epoch that the
-        // metadata store has not assigned.
+        // Repair the metadata store first, so that no shard's log ever has an epoch (a number that
+        // grows each time it is opened) that the store has not assigned.
         let epoch = self.metadata.repair(shards, &aside)?;
         for (shard, checked) in self.damaged {
             let aside = shard_dir(&aside, shard);

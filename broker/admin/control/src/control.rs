@@ -22,7 +22,7 @@ pub struct ControlPlane {
     pub cores: CoreClient,
     /// Client of the metadata store.
     pub store: MetadataStoreClient,
-    /// The broker-wide memory account.
+    /// The broker-wide accounting of memory use against the memory limit.
     pub account: Account,
     /// The name of the cluster.
     pub cluster: Arc<str>,
@@ -35,7 +35,8 @@ pub struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// Creates the control plane handle. `timeout` limits each request to a shard.
+    /// Creates the control plane handle. `timeout` limits each request to a shard (a subset of the
+    /// topics).
     pub fn new(
         host: Arc<dyn ControlPlaneEnvironment>,
         routing: Arc<RoutingTable>,
@@ -53,8 +54,8 @@ impl ControlPlane {
         }
     }
 
-    /// Returns the tenant or role whose share of the broker's resource pools is charged for calls
-    /// through this handle.
+    /// Returns the tenant or role whose share of the broker's memory and concurrency limits is
+    /// charged for calls through this handle.
     pub fn owner(&self) -> Owner {
         self.cores.owner
     }

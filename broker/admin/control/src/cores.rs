@@ -18,14 +18,17 @@ use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
 use vela_limiter::Owner;
 
-/// Maximum number of concurrent requests per admin call, in a cluster and (`LOCAL_WINDOW`) on a
-/// single broker. A queued request's timeout starts when it is sent.
+/// Maximum number of concurrent requests to the cores (engine threads) per admin call: in a
+/// cluster, and (`LOCAL_WINDOW`) on a single broker. A queued request's timeout starts when it is
+/// sent.
 const WINDOW: usize = 256;
 const LOCAL_WINDOW: usize = 64;
-/// Maximum number of concurrent requests at the start of an admin call and while responses are
-/// slow. Requests may queue for the same disk, and the last request must still meet its timeout.
+/// Reduced limit on an admin call's concurrent requests to the cores (engine threads), used at
+/// first and while responses are slow. The requests may queue for the same disk, and the last one
+/// must still meet its timeout.
 const FIRST_WINDOW: usize = 16;
-/// Delay before retrying a request that was invalidated by a shard move, in milliseconds.
+/// Delay in milliseconds before retrying a request during which a shard moved to another core
+/// (engine thread).
 const RETRY_MS: u64 = 5;
 
 fn failed(text: &str) -> ControlError {
@@ -36,14 +39,16 @@ fn failed(text: &str) -> ControlError {
 #[derive(Clone)]
 pub struct CoreClient {
     pub(crate) host: Arc<dyn ControlPlaneEnvironment>,
-    /// Maps each shard to a core of this broker.
+    /// Maps each shard (a subset of the topics) to the core (engine thread) of this broker that
+    /// serves it.
     pub routing: Arc<RoutingTable>,
-    /// The tenant or role whose share of the broker's resource pools is charged for the requests.
+    /// The tenant or role whose share of the broker's memory and concurrency limits is charged for
+    /// the requests.
     pub owner: Owner,
     /// Timeout of each request, including time spent waiting.
     pub timeout: Duration,
-    /// The stored multi-step operation (intent) that the requests belong to, if any. The requests
-    /// are only executed while that intent exists.
+    /// Identifies the stored multi-step admin operation that the requests belong to, if any. The
+    /// requests are executed only while that operation is still stored.
     pub(crate) fence: Option<AdminOperationFencingToken>,
 }
 
@@ -77,7 +82,7 @@ impl CoreClient {
         0..self.routing.cores()
     }
 
-    /// Sends a request to the core that owns a topic.
+    /// Sends a request to the core (engine thread) that owns a topic.
     pub async fn ask(&self, name: &TopicName, request: TopicRequest) -> Result<AdminResponse> {
         let name = name.clone();
         let core = self.core_of(&name);
@@ -86,14 +91,14 @@ impl CoreClient {
             .ask_core(core, AdminRequest::Topic { name, request })
             .await?
         {
-            // The topic's shard is damaged. Return an error, so that callers do not conclude that
-            // the topic is missing.
+            // The stored data of the topic's shard is damaged. Return an error, so that callers do
+            // not conclude that the topic is missing.
             AdminResponse::Failed(text) if asks_existence => Err(failed(&text)),
             answer => Ok(answer),
         }
     }
 
-    /// Returns the core that owns a topic's shard, or that owned it last.
+    /// Returns the core (engine thread) that owns a topic's shard, or that owned it last.
     pub fn core_of(&self, name: &TopicName) -> CoreId {
         self.routing.route(name).core
     }
@@ -107,8 +112,8 @@ impl CoreClient {
         }
     }
 
-    /// Sends a request to one core and waits for the response. In a cluster, a request about a
-    /// single shard goes to the core that owns the shard, on any broker.
+    /// Sends a request to one core (engine thread) and waits for the response. In a cluster, a
+    /// request about a single shard goes to the core that owns the shard, on any broker.
     pub async fn ask_core(&self, core: CoreId, request: AdminRequest) -> Result<AdminResponse> {
         let request = match self.host.map() {
             None => request,
@@ -149,8 +154,9 @@ impl CoreClient {
         Ok(answers.into_iter().flatten().collect())
     }
 
-    /// Sends a request to every core, and retries until no shard moved during the attempt, so that
-    /// the responses cover each shard exactly once. Fails if shards keep moving until the timeout.
+    /// Sends a request to every core (engine thread), and retries until no shard moved between
+    /// cores during the attempt, so that the responses cover each shard exactly once. Fails if
+    /// shards keep moving until the timeout.
     async fn ask_every_shard(
         &self,
         request: impl Fn() -> AdminRequest,
@@ -226,7 +232,8 @@ impl CoreClient {
         Ok(shards)
     }
 
-    /// Fails if a shard is damaged, because topic lists would omit that shard's topics.
+    /// Fails if a shard's stored data is damaged, because topic lists would omit that shard's
+    /// topics.
     pub async fn check_shards(&self, namespace: &str) -> Result<()> {
         if self.host.map().is_some() {
             let shards = forward::inventory(self, namespace, &TopicNameRange::default()).await?;
@@ -287,8 +294,8 @@ impl CoreClient {
     }
 }
 
-/// Snapshot of shard ownership at the start of a paged scan, which is too expensive to restart when
-/// a shard moves.
+/// Records which core (engine thread) owned each shard at the start of a paged scan of the topics.
+/// The scan is too expensive to restart when a shard moves.
 ///
 /// A shard's topics are accepted only from the core that owned the shard at the start. No topic is
 /// seen twice, but the topics of a shard that moves may be missed.
@@ -300,8 +307,8 @@ pub struct ShardOwnershipSnapshot {
 }
 
 impl ShardOwnershipSnapshot {
-    /// Returns true if no shard has moved since the scan began, so that no topic has been missed so
-    /// far.
+    /// Returns true if no shard has moved between cores since the topic scan began, so that no
+    /// topic has been missed so far.
     pub fn is_complete(&self) -> bool {
         self.version.is_some() && self.version == self.routing.version()
     }

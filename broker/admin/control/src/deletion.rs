@@ -1,5 +1,5 @@
-//! The steps that delete a topic, a namespace or a tenant. The operation is stored first (as an
-//! intent), so that it can be resumed after a crash.
+//! The steps that delete a topic, a namespace or a tenant. The operation is first recorded in the
+//! metadata store, so that it can be resumed after a crash.
 
 use crate::intents::{MultiStepAdminOperation, ScopedMetadataLock};
 use crate::names::{self, TopicNameKind};
@@ -62,8 +62,8 @@ impl TopicDeletion {
     }
 
     pub(crate) async fn carry_out(&self, control: &ControlPlane) -> Result<()> {
-        // The topic is now closed to clients, so the results of these checks stay valid. A lookup
-        // may have arrived just before it was closed.
+        // The topic is now closed to clients, so the checks below stay valid. They are needed
+        // because a lookup may have taken the name just before the topic was closed.
         scalable::refuse_taken(control, &self.topic).await?;
         if self.partitions.is_none() && control.store.partitions(&self.topic).await?.is_some() {
             return Err(error::concurrent_modification());
@@ -189,8 +189,8 @@ pub(crate) async fn namespace(
     force: bool,
     is_resumed: bool,
 ) -> Result<()> {
-    // When this call returns, every core has seen the namespace's "being deleted" flag, so no new
-    // topics can be created.
+    // When this call returns, every core (engine thread) has seen the namespace's "being deleted"
+    // flag, so no new topics can be created.
     if !control.store.mark_deleted(name, true).await? {
         return Ok(());
     }
@@ -212,17 +212,17 @@ pub(crate) async fn namespace(
         .change(|| TopicRequest::Delete { force: true })
         .await?;
     if is_resumed {
-        // The topic list omits topics whose deletion is not yet committed, so wait for those
-        // commits.
+        // The topic list omits topics whose deletion is not yet committed to the log, so wait for
+        // those commits.
         await_shards(control, "persistent", name).await?;
     }
     control.store.delete_all(keys::of_namespace(name)).await
 }
 
-/// Acts as a barrier, by asking each shard to delete a nonexistent system topic. A shard responds
-/// once its pending topic creations in the namespace have finished and, for a persistent name, once
-/// its log is committed. A shard that no broker can load (stuck) has no pending work and is
-/// skipped.
+/// Waits until every shard has finished its pending topic creations in the namespace and, for the
+/// persistent domain, has committed its log. To do so, asks each shard to delete a nonexistent
+/// system topic, which the shard answers only then. A shard that no broker can load has no pending
+/// work and is skipped.
 async fn await_shards(control: &ControlPlane, domain: &str, namespace: &str) -> Result<()> {
     let (routing, mut seen) = (&control.cores.routing, BTreeSet::new());
     let name =

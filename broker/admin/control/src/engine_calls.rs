@@ -20,11 +20,11 @@ use vela_metadata::keys::DOMAINS;
 /// Timeout for other brokers to return their topic counts and checksums (tallies), in milliseconds.
 /// The core repeats the query soon.
 const TALLIES_MS: u64 = 2000;
-/// Delay before retrying an unavailable shard, in milliseconds.
+/// Delay in milliseconds before retrying a query to an unavailable shard.
 const RETRY_MS: u64 = 20;
 
-/// Spawns a task per core that executes the core's queries to other brokers until the core stops.
-/// Does nothing on a single broker.
+/// Spawns a task per core (engine thread) that executes the core's topic queries to other brokers,
+/// until the core stops. Does nothing on a single broker.
 pub fn serve_cores(control: &ControlPlane) {
     for core in control.cores.ids().filter(|_| control.host.map().is_some()) {
         control
@@ -67,7 +67,8 @@ async fn carry_out(
             control.host.sleep(RETRY_MS).await;
         }
     };
-    // Time out before the core does, so that the client receives the actual error.
+    // Time out before the querying core (engine thread) does, so that the client receives the
+    // actual error.
     let outcome = run_until(control.host.sleep(WAIT_MS - 1000), attempts)
         .await
         .flatten();
@@ -125,8 +126,8 @@ async fn tallies_of_peers(
     PeerQueryResult::Tallies(all)
 }
 
-/// Returns the topic count and checksum (tally) of each namespace on this broker. Any core can
-/// respond, because each core has the tallies of all cores.
+/// Returns the topic count and name checksum of each namespace on this broker. Any core (engine
+/// thread) can respond, because each has these numbers for all cores.
 pub async fn own_tallies(
     control: &ControlPlane,
     namespaces: Vec<String>,

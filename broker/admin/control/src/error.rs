@@ -31,16 +31,17 @@ pub enum AdminRejectionReason {
 /// The category of a control plane error, which determines how the caller should react.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum ControlErrorKind {
-    /// The call was rejected, and retrying will not help. A stored multi-step operation (intent) is
-    /// abandoned.
+    /// The call was rejected, and retrying will not help. A multi-step admin operation is abandoned
+    /// rather than resumed.
     Refused(AdminRejectionReason),
     /// A temporary failure. The caller should retry.
     Unavailable,
     /// The request may have been executed, or may still be executed later.
     OutcomeUnknown,
-    /// No broker can load a required shard. Waiting does not help.
+    /// No broker can load a shard (a subset of the topics) that the call needs. Waiting does not
+    /// help.
     Stuck,
-    /// A shard is damaged, or another broker has reported a failure.
+    /// A shard's stored data is damaged, or another broker has reported a failure.
     Failed,
     /// Another broker runs a version that does not support the call.
     Unsupported,
@@ -142,7 +143,8 @@ pub fn concurrent_modification() -> ControlError {
     conflict("Concurrent modification")
 }
 
-/// Returns the error for a request that needs the topics of all shards while a shard is moving.
+/// Returns the error for a request that needs all topics while a shard is moving between cores
+/// (engine threads).
 pub fn shards_moving() -> ControlError {
     unavailable("Shards are being moved between cores; try again")
 }
@@ -157,7 +159,7 @@ pub fn missing(topic: &str) -> ControlError {
     not_found(&format!("Topic {topic} not found"))
 }
 
-/// Converts a core's error response about a topic to a [`ControlError`].
+/// Converts an engine thread's error response about a topic to a [`ControlError`].
 pub fn from_topic_answer(
     name: &TopicName,
     subscription: &str,

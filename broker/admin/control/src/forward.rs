@@ -17,8 +17,8 @@ use vela_engine::message::CoreId;
 use vela_engine::metadata::intent_id;
 use vela_engine::name::TopicName;
 
-/// Delay before retrying a request to a shard's owner, in milliseconds. A change of the cluster map
-/// ends the delay early.
+/// Delay in milliseconds before retrying a request to the broker that owns a shard. A change in
+/// cluster membership or shard ownership ends the delay early.
 const RETRY_MS: u64 = 50;
 
 /// The variants of [`AdminRequest`] that concern one shard.
@@ -65,9 +65,9 @@ impl ShardRequest {
     }
 }
 
-/// Fencing token that identifies a stored multi-step operation (intent). Its steps are executed
-/// only while the intent is still stored. Otherwise a broker that has lost the metadata lock could
-/// delete a topic that was recreated after another broker completed the operation.
+/// Identifies a multi-step admin operation by its record in the metadata store. The operation's
+/// steps are executed only while that record exists. Otherwise a broker that has lost the metadata
+/// lock could delete a topic that was recreated after another broker completed the operation.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct AdminOperationFencingToken {
     pub(crate) key: String,
@@ -87,17 +87,17 @@ impl AdminOperationFencingToken {
     }
 }
 
-/// A request to the owner of a shard.
+/// An admin request that is forwarded to the broker that owns a shard.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ForwardedShardRequest {
     /// The request to execute on the shard.
     pub request: ShardRequest,
-    /// The stored multi-step operation (intent) that this request is a step of, if any.
+    /// The stored multi-step admin operation that this request is a step of, if any.
     pub fence: Option<AdminOperationFencingToken>,
 }
 
-/// Retry state of a shard request. Retries continue until a deadline, each using the latest cluster
-/// map.
+/// Retry state of a request to a shard's owning broker. Retries continue until a deadline, and each
+/// looks up the current owner.
 struct ShardRequestRetryState<'a> {
     cores: &'a CoreClient,
     map: Arc<ClusterTopologySnapshot>,
@@ -232,7 +232,8 @@ async fn ask_here(
             request: Box::new(request),
         };
     }
-    // A request that waited in a core for its shard to load would block requests for other shards.
+    // Do not wait in a core (engine thread) for the shard to load, because that would block
+    // requests for other shards.
     if !cores.routing.is_here(shard) {
         return Ok(AdminResponse::NotOwner);
     }
@@ -345,8 +346,8 @@ pub async fn own_inventory(
             .host
             .sleep(limits.deadline_ms.saturating_sub(cores.host.now_ms()));
         let empty = run_until(end, cores.host.stuck_without(namespace)).await;
-        // Without a response, the unloadable shards stay missing from the result, which makes the
-        // listing fail.
+        // If that query failed, the shards that cannot be loaded stay missing from the result,
+        // which makes the topic listing fail.
         for shard in empty.into_iter().flatten().flatten() {
             all.push(ShardTopicList {
                 shard,

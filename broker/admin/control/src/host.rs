@@ -1,5 +1,5 @@
-//! Traits through which the control plane accesses time, metadata, cores and other brokers. All
-//! times are in milliseconds.
+//! Traits through which the control plane accesses time, metadata, cores (engine threads) and other
+//! brokers. All times are in milliseconds.
 
 use crate::forward::{ForwardedShardRequest, ListShardTopicsRequest};
 use crate::jobs::BackgroundJobReport;
@@ -50,11 +50,11 @@ pub trait MetadataStore {
         prefix: String,
         with_values: bool,
     ) -> Result<Vec<(String, VersionedBytes)>>;
-    /// Writes a key, and returns the new version once every core has applied the change. Returns
-    /// `None` if the key does not have the `expected` version.
+    /// Writes a key, and returns the new version once every core (engine thread) has applied the
+    /// change. Returns `None` if the key does not have the `expected` version.
     async fn put(&self, key: String, value: Bytes, expected: Option<u64>) -> Result<Option<u64>>;
-    /// Deletes a key, and returns once every core has applied the change. Returns false if the key
-    /// did not exist.
+    /// Deletes a key, and returns once every core (engine thread) has applied the change. Returns
+    /// false if the key did not exist.
     async fn delete(&self, key: String) -> Result<bool>;
     /// Acquires the lock that serializes metadata changes. Later reads see all writes of earlier
     /// lock holders. In a cluster the lock may expire early, and the holder's writes then fail.
@@ -87,33 +87,34 @@ impl From<BrokerCallError> for ControlError {
     }
 }
 
-/// The deadline of a request, and the owner whose share of the broker's resource pools the request
-/// uses.
+/// The deadline of an admin request, and the party whose share of the broker's memory and
+/// concurrency limits the request uses.
 #[derive(Copy, Clone)]
 pub struct BrokerCallLimits {
-    /// The owner that is charged for the request: a tenant, or the broker itself.
+    /// The party that is charged for the request's resource use, such as a tenant or the broker
+    /// itself.
     pub owner: Owner,
     /// The deadline, on the monotonic clock of [`ControlPlaneEnvironment::now_ms`].
     pub deadline_ms: u64,
 }
 
-/// Transport for requests to this broker's cores and to other brokers. Each method makes one
-/// attempt, without retries.
+/// Transport for requests to this broker's cores (engine threads) and to other brokers. Each method
+/// makes one attempt, without retries.
 #[async_trait]
 pub trait ShardRequestTransport {
     /// Returns the cluster map (the brokers and their shards), or `None` on a single broker.
     fn map(&self) -> Option<Arc<ClusterTopologySnapshot>>;
-    /// Waits until the cluster map differs from `from`.
+    /// Waits until the cluster map (the brokers and their shards) differs from `from`.
     async fn map_changed(&self, from: &Arc<ClusterTopologySnapshot>);
-    /// Sends a request to a core and returns the response.
+    /// Sends a request to a core (engine thread) and returns the response.
     async fn ask_core(
         &self,
         core: CoreId,
         request: AdminRequest,
         limits: BrokerCallLimits,
     ) -> Result<AdminResponse>;
-    /// Sends a request to a core without a deadline or resource limits. Returns `None` if the core
-    /// has stopped.
+    /// Sends a request to a core (engine thread) without a deadline or resource limits. Returns
+    /// `None` if the core has stopped.
     async fn tell_core(&self, core: CoreId, request: AdminRequest) -> Option<AdminResponse>;
     /// Asks broker `to` to execute a request on one of its shards, with
     /// [`answer`](crate::forward::answer).
@@ -202,7 +203,7 @@ pub trait RemoteClusterGateway {
 /// A producer of topic policy events, which are replicated to other clusters.
 #[async_trait]
 pub trait PolicyEventProducer: Send + Sync {
-    /// Publishes an event and waits until it is stored.
+    /// Publishes a topic policy event and waits until it is stored.
     async fn send(&self, key: String, payload: Bytes, event_ms: u64) -> Result<()>;
 }
 
@@ -228,8 +229,8 @@ pub trait ControlPlaneEnvironment:
     /// Waits a bounded time for `bytes` of memory to become available, then returns an empty memory
     /// reservation.
     async fn lease(&self, owner: Owner, bytes: u64) -> Box<dyn AdminMemoryReservation>;
-    /// Waits for a permit to collect a topic list for a core. The number of concurrent collections
-    /// is limited.
+    /// Waits for a permit to collect a namespace's topic list from all brokers on behalf of a core
+    /// (engine thread). The number of concurrent collections is limited.
     async fn list_place(&self, owner: Owner) -> OpaqueLockGuard;
     /// Records a background job's latest results for diagnostics.
     fn report(&self, report: BackgroundJobReport);

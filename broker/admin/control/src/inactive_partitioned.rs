@@ -1,6 +1,6 @@
 //! Deletes partitioned topics that have no partitions left
-//! (`brokerDeleteInactivePartitionedTopicMetadataEnabled`). Inactive partitions are deleted by
-//! their cores; this task deletes the topic's metadata, policies and schema.
+//! (`brokerDeleteInactivePartitionedTopicMetadataEnabled`). The engine deletes the inactive
+//! partitions; this task deletes the topic's metadata, policies and schema.
 
 use crate::cores::CoreClient;
 use crate::deletion::{DeletionCondition, TopicDeletion};

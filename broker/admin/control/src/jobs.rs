@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 
 /// The results of a background job's latest run, kept for diagnostics.
 pub enum BackgroundJobReport {
-    /// The error of each scalable topic that could not be checked, by topic path.
+    /// The error of each scalable topic whose auto-scaling check failed, by topic path.
     Unscaled(BTreeMap<String, String>),
     /// The replication cluster lists that are stored but inactive.
     Unconfirmed(InactiveClusterLists),
-    /// The namespaces that could not exchange their global policies.
+    /// The namespaces that could not exchange global topic policies with other clusters.
     Exchange(NamespaceFailureSummary),
     /// The namespaces that could not be migrated to another cluster.
     Migration(NamespaceFailureSummary),

@@ -1,5 +1,5 @@
-//! Resolves a topic name to its kind. The shard that owns a name ensures that the name has only one
-//! kind.
+//! Resolves a topic name to its kind: non-partitioned, partitioned or scalable. The shard that owns
+//! a name ensures that the name has only one kind.
 
 use crate::partitioned::StoredPartitionedTopic;
 use crate::{ControlErrorKind, ControlPlane, Result, error, scalable};
@@ -48,7 +48,8 @@ pub(crate) async fn define(
     }
 }
 
-/// Sends a topic definition to the shard that owns `name`, and returns the shard's response.
+/// Asks the shard that owns `name` to register it as a partitioned or scalable topic, and returns
+/// the shard's response.
 pub(crate) async fn ask_owner(
     control: &ControlPlane,
     name: &TopicName,

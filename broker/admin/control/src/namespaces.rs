@@ -81,7 +81,8 @@ pub async fn create(
     call.carry_out(control).await
 }
 
-/// The stored operation that creates a namespace.
+/// The multi-step operation that creates a namespace, stored so that it can be resumed after a
+/// crash.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct NewNamespace {
     name: String,

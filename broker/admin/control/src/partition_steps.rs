@@ -1,5 +1,5 @@
-//! The steps that create a partitioned topic or add partitions. The operation is stored first (as
-//! an intent), so that it can be resumed after a crash.
+//! The steps that create a partitioned topic or add partitions. The operation is first recorded in
+//! the metadata store, so that it can be resumed after a crash.
 
 use crate::cores::CoreClient;
 use crate::intents::{AdminOperationScope, MultiStepAdminOperation, ScopedMetadataLock};
@@ -108,8 +108,8 @@ impl PartitionCountChange {
     }
 
     fn admit_bytes(&self, control: &ControlPlane, bytes: u64) -> Result<()> {
-        // Double the memory estimate, to cover the copy in a shard's checkpoint and unaccounted
-        // overhead.
+        // Double the memory estimate, to cover unaccounted overhead and the copy made for a
+        // checkpoint of topic and cursor state.
         let admitted =
             control
                 .account
@@ -149,8 +149,8 @@ impl PartitionCountChange {
             }
             stored = control.store.partitions(&self.topic).await?;
         }
-        // Write again even if an earlier attempt stored the count, because some cores may not have
-        // applied that write yet.
+        // Write again even if an earlier attempt stored the partition count, because some engine
+        // threads may not have applied that write yet.
         if let Some(now) = stored.filter(|it| [self.before, self.count].contains(&it.topic.count))
             && control
                 .store

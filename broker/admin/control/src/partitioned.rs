@@ -1,5 +1,5 @@
-//! Partitioned topics. The partition count and properties are in the metadata store, and the
-//! partitions are topics on the cores.
+//! Partitioned topics. The partition count and properties are in the metadata store, and each
+//! partition is an ordinary topic in the engine.
 
 use crate::deletion::{DeletionCondition, TopicDeletion};
 use crate::geo::{events, lists, remote_topics};

@@ -193,7 +193,8 @@ pub async fn set_on_topics(
     .await
 }
 
-/// The stored operation that grants or revokes permissions on several topics.
+/// The multi-step operation that grants or revokes permissions on several topics, stored so that it
+/// can be resumed after a crash.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TopicGrants {
     by_topic: Vec<(TopicName, JsonDocument)>,

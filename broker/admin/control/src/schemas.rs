@@ -1,5 +1,5 @@
-//! Reads and writes schemas in the metadata store. The cores also modify schemas, so writes are
-//! conditional on the key's version and need no lock.
+//! Reads and writes schemas in the metadata store. The engine threads also modify schemas, so
+//! writes are conditional on the key's version and need no lock.
 
 use crate::store::MetadataStoreClient;
 use crate::{ControlError, ControlPlane, Result, error};
@@ -31,8 +31,8 @@ pub async fn read_version(
     found.transpose().map_err(unreadable)
 }
 
-/// Stores the schema versions `to`. Returns false if another writer has changed the record since
-/// key version `stored`.
+/// Stores `to` as a schema's list of versions. Returns false if the list's metadata key no longer
+/// has version `stored`, because another writer has changed it.
 pub async fn save(
     control: &ControlPlane,
     record: &SchemaRecord,

@@ -18,7 +18,7 @@ use vela_metadata::{JsonDocument, Table};
 /// Maximum number of attempts of a conditional write that conflicts with other writers.
 pub(crate) const TRIES: usize = 16;
 /// Number of metadata keys that one call deletes concurrently. In a cluster, each deletion waits
-/// for a write to the broker's journal in the object store.
+/// for a write to the broker's write-ahead log in the object store.
 const AT_ONCE: usize = 32;
 /// The standard error message for a namespace that does not exist.
 pub const NO_NAMESPACE: &str = "Namespace does not exist";
@@ -29,8 +29,8 @@ pub const NO_NAMESPACE: &str = "Namespace does not exist";
 pub struct MetadataStoreClient {
     host: Arc<dyn ControlPlaneEnvironment>,
     account: Account,
-    /// True if writes skip the memory check, because the whole operation has already passed that
-    /// check.
+    /// True if writes skip the check against the broker's memory limit, because the whole admin
+    /// operation has already passed that check.
     is_admitted: bool,
 }
 

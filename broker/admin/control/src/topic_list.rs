@@ -24,7 +24,8 @@ const PAGE_BYTES: usize = 512 << 10;
 pub struct PagedTopicIterator {
     control: ControlPlane,
     namespace: String,
-    /// The remaining name range of each unfinished domain, in reverse order.
+    /// The range of topic names still to be listed in each unfinished topic domain, in reverse
+    /// order.
     ranges: Vec<TopicNameRange>,
     /// Optional filter: the namespace's bundle boundaries, and the one bundle to list.
     bundle: Option<(Vec<String>, String)>,
@@ -148,8 +149,8 @@ fn size(names: &[String]) -> usize {
     names.iter().map(|name| TopicNameRange::cost(name)).sum()
 }
 
-/// Merges the shards' pages into a sorted list, cut off at the first name after which some shard
-/// may have more. Also returns that cutoff name, if there is one.
+/// Merges the shards' pages of topic names into one sorted list, cut off at the first name after
+/// which some shard may have more. Also returns that cutoff name, if there is one.
 fn merge(mut shards: Vec<ShardTopicList>, range: &TopicNameRange) -> (Vec<String>, Option<String>) {
     for shard in &mut shards {
         // A broker of an earlier release ignores the name range and sends all topics of the

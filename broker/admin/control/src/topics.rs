@@ -77,7 +77,7 @@ pub async fn create(
         }
     }
     if name.partition() < 0 && is_full(control, name, 1).await? {
-        // Pulsar reports the limit as a conflict on this endpoint.
+        // Pulsar reports the namespace's topic limit as a conflict on this endpoint.
         return Err(error::conflict(TOO_MANY));
     }
     let before = control

@@ -46,7 +46,8 @@ const STORED_FACTOR: u64 = 8;
 #[derive(Clone, Default)]
 pub(super) struct UnreadRequestBody(Arc<Mutex<Body>>);
 
-/// Extracts the unread body. The body is empty except in handlers of streamed routes.
+/// Extracts the unread request body. The body is empty unless the route's handler streams the body
+/// itself.
 impl<S: Sync> FromRequestParts<S> for UnreadRequestBody {
     type Rejection = Infallible;
 
@@ -165,8 +166,8 @@ pub(super) async fn admit(
     let (mut parts, _) = request.into_parts();
     let owner = owner_of(&mut parts, operation).await;
     parts.extensions.insert(owner);
-    // Reads and rejected publishes have no side effects, so they wait for up-to-date metadata only
-    // before being retried after a rejection.
+    // GET requests and rejected publishes have no side effects, so they run on possibly stale
+    // metadata first. If rejected, they are retried with up-to-date metadata.
     let repeats_refusal =
         !is_streamed && (parts.method == Method::GET || operation == Operation::Produce);
     if !repeats_refusal && operation != Operation::CallFunctionsWorker {
@@ -200,8 +201,8 @@ pub(super) async fn admit(
     Ok(response)
 }
 
-/// Returns whether an error status may have been caused by stale metadata that lacks or forbids
-/// something.
+/// Returns whether an error status may have been caused by a stale local copy of the metadata,
+/// which lacks a resource or a permission.
 fn may_rest_on_metadata(status: StatusCode) -> bool {
     matches!(
         status,
@@ -292,9 +293,9 @@ async fn fill(
     outcome
 }
 
-/// Builds a response whose body is charged to the memory pool until it is written. If the pool is
-/// full, a repeatable response is dropped, so that it holds no memory while waiting, and is then
-/// rebuilt. A streamed body does its own accounting.
+/// Builds a response whose body is charged to the memory pool until it is written to the client. If
+/// the pool is full and the response can be built again, it is dropped while waiting for memory,
+/// and then rebuilt. A streamed body does its own accounting.
 pub(super) async fn charged<F: Future<Output = Response>>(
     pool: &MemoryPool,
     owner: Owner,

@@ -115,9 +115,9 @@ async fn check_stored(
     operation: Operation,
     resource: ProtectedResource<'_>,
 ) -> Result<(), ApiError> {
-    // Check from the widest scope to the narrowest, until one allows the operation. The namespace
-    // must be loaded before the topic, because its subscription permissions restrict what the topic
-    // grants.
+    // Check from the widest scope to the narrowest, until one allows the operation. The namespace's
+    // policies must be read before the topic's, because its subscription permissions restrict what
+    // the topic grants.
     let key = |table: Table, name: &str| (!name.is_empty()).then(|| table.key(name));
     let keys = [
         key(Table::Tenant, resource.tenant),

@@ -73,8 +73,8 @@ async fn analyze(api: ApiState, target: TopicPathParams, body: RequestBody) -> A
         AdminResponse::Backlog(found) => found,
         other => return Err(target.error(other)),
     };
-    // Marker entries count as accepted by the filter. If message selectors are disabled, so do all
-    // scanned entries.
+    // Marker entries count as accepted by the subscription's message filter. If message selectors
+    // are disabled, so do all scanned entries.
     let (entries, messages) = (found.filtered_entries, found.filtered_messages);
     let mut all = json!({
         "entries": found.entries, "messages": found.messages, "markerMessages": found.markers,

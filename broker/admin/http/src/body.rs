@@ -124,7 +124,7 @@ pub(super) fn document(value: RawJson<'_>, what: &str) -> Result<Value, ApiError
 }
 
 /// Returns the members of a JSON object that are listed in `names`, with a reservation for the
-/// memory that they need beyond the request's own.
+/// memory that they need beyond what is reserved for the request.
 ///
 /// # Errors
 /// 400 if `value` is not an object, 413 above the limit set by [`EXCESS_DIVISOR`], and 503 if the

@@ -50,7 +50,8 @@ async fn list(api: ApiState, headers: HeaderMap) -> ApiResult {
     }))
 }
 
-/// Triggers a backlog quota check, and responds once every core has started the check.
+/// Triggers a backlog quota check, and responds once every core (engine thread) has started the
+/// check.
 async fn check_quotas(api: ApiState) -> ApiResult {
     check_own_quotas(&api).await?;
     if let Some(peers) = &api.peers {

@@ -197,8 +197,9 @@ fn check(call: &Parts) -> Result<(), ApiError> {
     }
 }
 
-/// Builds the request to the worker. Once `answered` completes, the body stalls instead of ending,
-/// because an ended body would make a partial upload look complete.
+/// Builds the request to the functions worker. Once `answered` signals the worker's response, the
+/// request body stalls instead of ending, because an ended body would make a partial upload look
+/// complete.
 async fn request(
     api: &ApiState,
     worker: &FunctionsWorkerEndpoint,

@@ -1,8 +1,8 @@
-//! Health checks: whether the cores are running, and whether the shards and the metadata store
-//! accept writes.
+//! Health checks: whether the cores (engine threads) are running, and whether the shards and the
+//! metadata store accept writes.
 //!
-//! In a cluster, the journal is checked instead of the disk. etcd is not checked, because a broker
-//! can serve its shards without it.
+//! In a cluster, the broker's write-ahead log is checked instead of the disk. etcd is not checked,
+//! because a broker can serve its shards without it.
 
 use crate::params::QueryParams;
 use crate::{ApiState, BrokerMetricsSnapshot, CoreSample, response};
@@ -86,7 +86,7 @@ async fn storage_failure(
     }
     for core in &sample.cores {
         for shard in &core.engine.shards {
-            // In a cluster, only the journal (the broker's write-ahead log) can tell whether a
+            // In a cluster, only the status of the broker's write-ahead log can tell whether a
             // write to the object store is hung or just slow.
             let is_for_journal = api.peers.is_some() && shard.state == ShardHealth::Writable;
             if let Some(why) = shard_failure(core, shard).filter(|_| !is_for_journal)
@@ -117,8 +117,9 @@ async fn storage_failure(
     }
 }
 
-/// Returns a failure to write the broker's journal or to load a shard. Object store failures are no
-/// reason to restart, because they affect all brokers and each write is retried until it succeeds.
+/// Returns a cluster broker's failure to write its write-ahead log or to load a shard. Object store
+/// failures are no reason to restart, because they affect all brokers and each write is retried
+/// until it succeeds.
 fn node_failure(status: &ClusterNodeStatus, scope: HealthCheckScope) -> Option<String> {
     if scope != HealthCheckScope::All {
         return None;

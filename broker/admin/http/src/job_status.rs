@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use vela_control::geo::InactiveClusterLists;
 use vela_control::jobs::{BackgroundJobReport, NamespaceFailureSummary};
 
-/// The latest [`BackgroundJobReport`] of each kind. All fields except `unconfirmed` are populated only on the
-/// leader.
+/// The latest [`BackgroundJobReport`] of each kind. Only the leader broker has them all; other
+/// brokers have only the inactive replication cluster lists (`unconfirmed`).
 #[derive(Default)]
 pub(super) struct LatestJobReports {
     pub(super) unscaled: BTreeMap<String, String>,

@@ -1,8 +1,8 @@
 //! The broker's HTTP server: Apache Pulsar's admin API, lookups, WebSocket and REST produce, health
 //! checks, metrics and the web UI.
 //!
-//! The server runs on its own thread, so that requests take no time from the cores. It accesses the
-//! rest of the broker only through the [`HttpServerBackend`] trait.
+//! The server runs on its own thread, so that requests take no time from the cores (engine
+//! threads). It accesses the rest of the broker only through the [`HttpServerBackend`] trait.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -153,7 +153,7 @@ pub trait HttpServerBackend: Send + Sync + 'static {
     /// Returns the authentication providers, or `None` if authentication is disabled.
     fn authenticator(&self) -> Option<&Authenticator>;
     /// Reads or changes metadata. `done` is called once, on any thread: with the value read, with
-    /// an error, or when every core has applied the change.
+    /// an error, or when every core (engine thread) has applied the change.
     fn metadata(
         &self,
         request: LocalMetadataRequest,
@@ -171,7 +171,8 @@ pub trait HttpServerBackend: Send + Sync + 'static {
         self.metadata(LocalMetadataRequest::List { prefix }, done);
         Ok(())
     }
-    /// Returns the routing table and the addresses advertised to clients.
+    /// Returns the assignment of shards to cores (engine threads), and the addresses advertised to
+    /// clients.
     fn topology(&self) -> BrokerTopology;
     /// Returns the limiter that tracks buffer memory.
     fn limiter(&self) -> Arc<MemoryLimiter>;
@@ -183,12 +184,13 @@ pub trait HttpServerBackend: Send + Sync + 'static {
     fn sockets(&self) -> Arc<SocketBufferBudget> {
         SocketBufferBudget::new(self.account())
     }
-    /// Returns the dialer that opens binary protocol connections to the cores. Called once.
+    /// Returns the dialer that opens binary protocol connections to the cores (engine threads).
+    /// Called once.
     fn dialer(&self) -> Box<dyn GatewayCoreDialer>;
-    /// Sends a request to a core. `responder` is called once, on a core's thread.
+    /// Sends a request to a core (engine thread). `responder` is called once, on a core's thread.
     ///
     /// # Errors
-    /// Returns the request if the core's mailbox is full. The caller should retry.
+    /// Returns the request if the core's request queue is full. The caller should retry.
     fn ask(
         &self,
         core: CoreId,
@@ -205,7 +207,7 @@ pub trait HttpServerBackend: Send + Sync + 'static {
     }
 }
 
-/// The routing table and the addresses advertised to clients.
+/// The assignment of shards to cores (engine threads), and the addresses advertised to clients.
 #[derive(Debug, Clone, Default)]
 pub struct BrokerTopology {
     /// The routing table, which says which core (engine thread) owns which shard.
@@ -221,7 +223,7 @@ pub struct BrokerTopology {
     pub web_port: u16,
     /// The HTTPS port.
     pub web_port_tls: u16,
-    /// The dedicated port of each core; empty if there are none.
+    /// The dedicated binary protocol port of each core (engine thread); empty if there are none.
     pub core_ports: Vec<u16>,
     /// The advertised listeners.
     pub listeners: Arc<Listeners>,
@@ -253,7 +255,7 @@ struct ApiState {
     answers: MemoryPool,
     transfers: packages::PackageTransferPools,
     /// Limits calls proxied to the functions worker. The worker calls back into the broker while
-    /// these calls wait, so they share no pool with other requests.
+    /// these calls wait, so they must not share a limit with other requests.
     worker_calls: FairPermitPool,
     worker_memory: MemoryPool,
     /// Attached to responses whose header names must have Pulsar's case.

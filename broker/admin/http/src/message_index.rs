@@ -1,7 +1,7 @@
 //! `getMessageIdByIndex` (PIP-415): a binary search over a topic's entries for the message with a
 //! given broker entry metadata index.
 //!
-//! Each step is one request for the n-th entry, so the search keeps no state in a core.
+//! Each step is one request for the n-th entry, so the engine keeps no state for the search.
 
 use crate::params::QueryParams;
 use crate::response::{self, ApiError};

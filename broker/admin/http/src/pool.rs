@@ -14,14 +14,14 @@ use vela_limiter::{Account, Charge, Kind, Owner, Shares};
 const MEMORY_DIVISOR: u64 = 8;
 /// Maximum size of a memory pool, in bytes.
 const MEMORY_MAX: u64 = 256 << 20;
-/// Seconds that a request waits for a memory pool. After that, only the broker's memory account
-/// decides whether the request continues or gets 503.
+/// Seconds that a request waits for space in an HTTP memory pool. After that, the request continues
+/// if the broker's overall memory limit allows, and otherwise gets 503.
 const PATIENCE_SECONDS: u64 = 5;
 /// A request that needs at most this many bytes never waits for memory and is never rejected. The
 /// connection limit bounds the total.
 const SMALL_BYTES: u64 = 16 << 10;
-/// Bytes that a pool grants even when broker memory is full, so that diagnoses and deletions keep
-/// working.
+/// Bytes that an HTTP memory pool grants even when the broker is at its memory limit, so that
+/// diagnoses and deletions keep working.
 const FLOOR_BYTES: u64 = 2 << 20;
 
 /// The wait queue of one tenant or role. The task that holds the mutex is at the head of the queue.
@@ -166,8 +166,8 @@ impl Drop for FairPoolPermit {
     }
 }
 
-/// A pool of bytes that are also charged to the broker's memory account. The pool only delays
-/// requests. Only the account rejects them.
+/// A pool of memory for HTTP requests. A full pool only delays requests. Its bytes also count
+/// toward the broker's overall memory limit, and only that limit rejects requests.
 #[derive(Clone)]
 pub(super) struct MemoryPool {
     pool: FairPermitPool,
@@ -206,7 +206,8 @@ impl MemoryPool {
         }
     }
 
-    /// [Waits](Self::wait) for pool capacity, then charges the bytes.
+    /// [Waits](Self::wait) for space in the memory pool, then charges the bytes to the broker's
+    /// memory account.
     ///
     /// # Errors
     /// Fails if the broker does not have enough memory.

@@ -9,13 +9,13 @@ use vela_control::ControlError;
 use vela_engine::admin::{AdminResponse, ConsumerStats, InternalStats, TopicRequest, TopicStats};
 use vela_engine::name::TopicName;
 
-/// Maximum number of concurrent requests to cores per call.
+/// Maximum number of concurrent requests to the cores (engine threads) per admin call.
 const AT_ONCE: usize = 64;
 /// Approximate memory of a client's address and version, including their map entry.
 const PEER_BYTES: usize = 192;
 
 /// Sends each request to each topic, and returns the responses ordered by topic and then by
-/// request. The responses stay charged until the returned lease is dropped.
+/// request. The responses count toward the memory limit until the returned reservation is dropped.
 ///
 /// The responses' size is known only after they arrive. If there is no memory for them, they are
 /// dropped, so that the call holds no memory while it waits, and are then requested again.

@@ -241,7 +241,7 @@ pub(super) fn ok(outcome: Result<(), impl Into<ApiError>>) -> Result<Response, A
         .map_err(Into::into)
 }
 
-/// Returns 500 for a core's response that does not match its request.
+/// Returns 500 for an engine thread's response that does not match its request.
 pub(super) fn unexpected(answer: &AdminResponse) -> ApiError {
     vela_control::error::unexpected(answer).into()
 }

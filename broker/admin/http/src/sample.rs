@@ -6,20 +6,22 @@ use vela_log_io::meta::LocalMetadataStatus;
 use vela_security::tls::TlsConnectionStats;
 use vela_security::unauthenticated::UnauthenticatedCounts;
 
-/// The metrics of one core.
+/// The metrics of one core (engine thread).
 #[derive(Debug, Clone, Default)]
 pub struct CoreSample {
     /// Number of event loop iterations (turns) since startup.
     pub turns: u64,
-    /// Number of times that the core completed no event loop iteration for a second.
+    /// Number of times that the core (engine thread) completed no event loop iteration for a
+    /// second.
     pub stalls: u64,
-    /// Whether the core is stalled now.
+    /// Whether the engine thread's event loop is currently making no progress.
     pub stalled: bool,
-    /// Histograms of the duration and size of the core's event loop iterations.
+    /// Histograms of the duration and size of the engine thread's event loop iterations.
     pub turn_sample: EventLoopHistograms,
-    /// Log write statistics for each of the core's shards.
+    /// Log write statistics for each shard that the engine thread serves.
     pub writes: Vec<(u32, LogWriteHistograms)>,
-    /// Number of batches of inter-core messages that are queued for the core.
+    /// Number of batches of messages from other cores (engine threads) that are queued for this
+    /// core.
     pub mailbox_depth: u64,
     /// Number of open connections.
     pub connections: u64,
@@ -32,7 +34,8 @@ pub struct CoreSample {
 pub struct MemoryMetricsSample {
     /// Bytes of receive buffers that are kept alive by inbound frames.
     pub retained: u64,
-    /// Whether reading from all connections is paused because too many bytes are retained.
+    /// Whether reading from all connections is paused because inbound frames keep too many bytes of
+    /// receive buffers alive.
     pub throttled: bool,
     /// Whether reading is paused for connections that exceed their fair share of memory.
     pub crowded: bool,
@@ -42,7 +45,7 @@ pub struct MemoryMetricsSample {
     pub limit: u64,
     /// The memory budget for all buffers, in bytes. 0 means unknown.
     pub budget: u64,
-    /// Bytes in use by each category of buffer holder.
+    /// Bytes of buffer memory in use, by the kind of component that holds them.
     pub holders: [(&'static str, u64); 5],
     /// Number of times that the memory limiter paused reading from connections, since startup.
     pub throttles: u64,
@@ -60,12 +63,12 @@ pub struct MemoryMetricsSample {
     pub releases: u64,
     /// Number of connections closed because a partially received frame made no progress.
     pub frames_stood: u64,
-    /// Number of times that a frame was detected as arriving only a few bytes at a time.
+    /// Number of times that a protocol frame was detected as arriving only a few bytes at a time.
     pub trickles: u64,
-    /// Number of connections closed because other connections were waiting for the memory held by
-    /// their slow frame.
+    /// Number of connections closed because they were sending a frame too slowly, while other
+    /// connections waited for the memory reserved for that frame.
     pub frames_evicted: u64,
-    /// Number of frames that were accepted without waiting for their publish rate limit.
+    /// Number of frames that bypassed their publish rate limit because memory was short.
     pub debts: u64,
 }
 
@@ -90,6 +93,6 @@ pub struct BrokerMetricsSnapshot {
     pub bucket: Option<vela_object_store::BucketStatus>,
     /// The reads, writes, jobs and threads that have made no progress for a minute.
     pub stalls: Vec<vela_system::stalls::DetectedStall>,
-    /// The metrics of all cores, indexed by core number.
+    /// The metrics of all cores (engine threads), indexed by core number.
     pub cores: Vec<CoreSample>,
 }

@@ -16,7 +16,8 @@ const NEXT_MAX: u32 = 100;
 /// Maximum number of partitions that are counted together. A topic with more must be queried one
 /// partition at a time.
 const PARTITIONS_MAX: usize = 1024;
-/// Memory reserved for one partition's response, enough for the maximum `within` and `next`.
+/// Memory reserved for one partition's response, enough for the largest values of the `within` and
+/// `next` query parameters.
 const ANSWER_BYTES: usize = 4 << 10;
 
 pub(super) async fn look_ahead(

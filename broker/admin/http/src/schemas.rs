@@ -1,6 +1,6 @@
-//! `/admin/v2/schemas`: topic schemas. Schemas are kept in the metadata store, where the cores also
-//! modify them. Writes are conditional, so that producers and admin requests that add the same new
-//! schema get the same version.
+//! `/admin/v2/schemas`: topic schemas. Schemas are kept in the metadata store, where the engine
+//! threads also modify them. Writes are conditional, so that producers and admin requests that add
+//! the same new schema get the same version.
 
 use crate::body::{self, RequestBody};
 use crate::params::QueryParams;
@@ -256,8 +256,9 @@ async fn add(api: ApiState, Path(path): PathParams, body: RequestBody) -> ApiRes
 async fn remove(api: ApiState, Path(path): PathParams, params: QueryParams) -> ApiResult {
     for _ in 0..TRIES {
         let found = load(&api.store, &path).await?;
-        // A deletion writes a record too, so require the namespace if no record exists yet. A
-        // schema that has outlived its namespace can still be deleted.
+        // A deletion also writes the schema's record (its list of versions), so require the
+        // namespace if no record exists yet. A schema that has outlived its namespace can still be
+        // deleted.
         if found.stored == 0 {
             namespace_of(&api.store, &found).await?;
         }

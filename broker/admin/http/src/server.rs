@@ -44,14 +44,15 @@ const TLS_BYTES: u64 = 48 << 10;
 /// Further connections wait to be accepted.
 const SCARCE_CONNECTIONS: usize = 96;
 /// Maximum number of the connections accepted while memory is full (`SCARCE_CONNECTIONS`) that have
-/// not authenticated or, if authentication is disabled, have not sent a request. A new connection
-/// evicts an older one, so silent connections cannot block a real client.
+/// not authenticated or, if authentication is disabled, have not sent a request. At the limit, an
+/// older one is closed for each new one, so silent connections cannot block a real client.
 const SCARCE_UNAUTHENTICATED: usize = 64;
 /// Seconds after which a connection accepted under memory pressure, or beyond its role's share of
 /// the connection limit, is closed if it blocks new connections.
 const OVER_SHARE_SECONDS: u64 = 5;
 /// Number of file descriptors reserved for message log files that health probe connections may
-/// borrow briefly. At the limit, a new connection evicts one that has sent no request.
+/// borrow briefly. At the limit, a connection that has sent no request is closed to make room for a
+/// new one.
 const BORROWED_DESCRIPTORS: usize = 4;
 /// Delay after a failed accept, which most likely means that file descriptors have run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -84,7 +85,8 @@ pub(super) struct HttpLimits {
     authentication: bool,
     header: usize,
     idle: Duration,
-    /// Sockets whose file descriptor number is at least this value serve only health probes.
+    /// A socket whose file descriptor number is at least this value serves only health probes,
+    /// because the remaining descriptors are reserved for message log files.
     descriptors: u64,
 }
 
@@ -140,8 +142,8 @@ impl HttpLimits {
         BufferLimitedSocket::new(socket, &self.sockets).lingering(&self.lingering, self.idle)
     }
 
-    /// Returns the registry of waiting connections, if any, from which a new connection can be
-    /// evicted until it sends its first request.
+    /// Returns the registry, if any, that tracks a newly accepted connection until its first
+    /// request, so that it can be closed to make room for newer connections.
     fn silent(
         &self,
         spare: Option<&SpareConnectionMarker>,
@@ -259,8 +261,8 @@ pub(super) async fn serve(
             }
         });
         if may_give_way {
-            // Yield, so that this connection's request is read before a burst of new connections
-            // can evict it.
+            // Yield, so that this connection's request is read before it can be closed to make room
+            // for a burst of new connections.
             tokio::task::yield_now().await;
         }
     }
@@ -350,7 +352,7 @@ async fn keeps_others_out(permit: Option<&OwnedSemaphorePermit>) {
 pub(super) struct UnauthenticatedConnGuard(Arc<Mutex<Option<UnauthenticatedConnPermit>>>);
 
 impl UnauthenticatedConnGuard {
-    /// Marks the connection as authenticated, so that it is no longer evicted to make room for new
+    /// Marks the connection as authenticated, so that it is no longer closed to make room for new
     /// connections.
     pub(super) fn complete(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take();

@@ -1,5 +1,5 @@
-//! `/admin/v2/brokers/shards`: lists the core that owns each shard, and moves a shard to another
-//! core.
+//! `/admin/v2/brokers/shards`: lists the core (engine thread) that owns each shard (a subset of the
+//! topics), and moves a shard to another core.
 
 use crate::cluster::placement;
 use crate::response::{self, ApiError, unexpected};
@@ -42,8 +42,9 @@ pub(super) fn number(api: &ApiState, shard: &str) -> Result<u32, ApiError> {
     })
 }
 
-/// Starts moving a shard to another core, and responds once the current core has stopped accepting
-/// new work for the shard. In a cluster, the target core is on the broker that owns the shard.
+/// Starts moving a shard to another core (engine thread), and responds once the current core has
+/// stopped accepting new work for the shard. In a cluster, the target core is on the broker that
+/// owns the shard.
 async fn begin_move(api: ApiState, Path((shard, core)): Path<(String, String)>) -> ApiResult {
     let (shard, routing) = (number(&api, &shard)?, &api.cores.routing);
     // Validate the core number only for a local shard. Another broker may have more cores, and

@@ -16,7 +16,7 @@ use crate::server::ConnectionPermit;
 /// request, so further connections wait only briefly to be accepted.
 pub(super) const SPARE_CONNECTIONS: usize = 128;
 /// Maximum number of spare connections (beyond `maxHttpServerConnections`) that have not sent a
-/// request. At the limit, a new connection evicts an older one.
+/// request. At the limit, an older one is closed for each new one.
 pub(super) const SILENT_SPARES: usize = 48;
 /// Maximum number of spare connections (beyond `maxHttpServerConnections`) whose request is waiting
 /// for a regular connection to close. Further requests get 503. In a cluster, every request that

@@ -182,7 +182,7 @@ impl TopicPathParams {
         missing(self.name.as_str())
     }
 
-    /// Converts a core's response that the handler did not expect to an HTTP error.
+    /// Converts an engine thread's response that the handler did not expect to an HTTP error.
     pub(super) fn error(&self, answer: AdminResponse) -> ApiError {
         error(&self.name, self.path_param("subscription"), answer)
     }
@@ -192,7 +192,7 @@ pub(super) fn missing(topic: &str) -> ApiError {
     vela_control::error::missing(topic).into()
 }
 
-/// Converts a core's error response about a topic to an HTTP error.
+/// Converts an engine thread's error response about a topic to an HTTP error.
 pub(super) fn error(name: &TopicName, subscription: &str, answer: AdminResponse) -> ApiError {
     vela_control::error::from_topic_answer(name, subscription, answer).into()
 }

@@ -106,8 +106,8 @@ struct DiscardUnreadableJob {
 
 impl DiscardUnreadableJob {
     fn new(params: &QueryParams) -> Result<Self, ApiError> {
-        // Reject unknown parameters, so that a mistyped `dryRun` cannot cause entries to be given
-        // up.
+        // Reject unknown parameters, so that a mistyped `dryRun` cannot cause entries to be marked
+        // as lost.
         if let Some(name) = params.other_than(&["dryRun", "from", "to", "authoritative"]) {
             let text =
                 format!("{name:?} is not a parameter of this call: it takes dryRun, from and to");
@@ -181,7 +181,7 @@ impl DiscardUnreadableJob {
         }
     }
 
-    /// Builds the response. An error response also lists the entries that were given up.
+    /// Builds the response. An error response also lists the entries that were marked as lost.
     async fn answer(self) -> ApiResult {
         let (status, reason) = match self.failure {
             Some(error) => {

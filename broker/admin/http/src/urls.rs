@@ -20,8 +20,8 @@ pub(super) struct BrokerUrls {
 }
 
 impl BrokerUrls {
-    /// Returns another broker's URLs. They point to its shared port, because only that broker knows
-    /// which of its cores owns a topic.
+    /// Returns another broker's URLs. They use the port that all its cores (engine threads) share,
+    /// because only that broker knows which core owns a topic.
     pub(super) fn of_peer(peer: &ClusterBroker) -> Self {
         let host = peer.service.advertised.clone().unwrap_or_default();
         BrokerUrls {
@@ -35,8 +35,8 @@ impl BrokerUrls {
         }
     }
 
-    /// Returns the binary protocol URL that leads directly to a core, or the shared URL if cores
-    /// have no ports of their own.
+    /// Returns the binary protocol URL that leads directly to one core (engine thread), or the
+    /// broker's general URL if cores have no ports of their own.
     pub(super) fn broker_of(&self, core: CoreId) -> Option<String> {
         match self.core_ports.get(usize::from(core)) {
             Some(port) => url(PULSAR, &self.host, *port),

@@ -30,8 +30,8 @@ impl ReplicationClusterList {
         Self::read(policies, OF_NAMESPACE)
     }
 
-    /// Reads the cluster list from a topic's policies. A topic's list overrides the namespace's,
-    /// even if it is not confirmed.
+    /// Reads the replication cluster list from a topic's policies. A topic's list overrides the
+    /// namespace's, even if it has not been validated and so is inactive.
     pub fn of_topic(policies: &Map<String, Value>) -> Option<Self> {
         Self::read(policies, OF_TOPIC)
     }
@@ -49,7 +49,7 @@ impl ReplicationClusterList {
     }
 
     /// Returns the clusters to which the local cluster `own` replicates. The result is empty if the
-    /// list is not confirmed or omits `own`.
+    /// list has not been validated (see [`CONFIRMED`]) or omits `own`.
     pub fn targets<'a>(&'a self, own: &'a str) -> impl Iterator<Item = &'a str> {
         let acts = self.confirms(own);
         let names = self.confirmed.iter().map(String::as_str);

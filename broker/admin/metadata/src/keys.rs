@@ -37,14 +37,15 @@ pub enum MetadataKeyOwnerKind {
 /// they are charged to the broker's memory account.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum MetadataCacheLocation {
-    /// The keys are loaded at startup into the copy of the metadata that each core (engine thread)
-    /// keeps. They are charged to the broker's memory account.
+    /// The metadata keys are loaded at startup into the copy of the metadata that each core (engine
+    /// thread) keeps. They count toward the broker's memory limit.
     Cores,
-    /// The keys are read on demand, but all at once. They are charged to the broker's memory
-    /// account.
+    /// The metadata keys are read on demand, but all at once. They count toward the broker's memory
+    /// limit.
     Listed,
-    /// The keys are read one at a time. They are charged to the broker's memory account only in a
-    /// cluster, which keeps all keys in memory, and with a backup, which reads them all at once.
+    /// The metadata keys are read one at a time. They count toward the broker's memory limit only
+    /// in a cluster, which keeps all keys in memory, and with a backup, which reads them all at
+    /// once.
     Disk,
 }
 
@@ -117,9 +118,9 @@ tables! {
     /// Key `TENANT/NAMESPACE/TOPIC/SUBSCRIPTION`: a durable subscription of a scalable topic.
     ScalableSubscription = "scalable-subscription/", BelowPath, Cores, Copied;
     /// Key `TENANT/NAMESPACE/TOPIC/SEGMENT/SUBSCRIPTION`, with no value: marks that a stream
-    /// subscription has acknowledged all messages of a sealed segment.
+    /// subscription has acknowledged all messages of a scalable topic's sealed segment.
     Drained = "scalable-drained/", BelowPath, Cores, Copied;
-    /// Key `TENANT/NAMESPACE/TOPIC`: the layout of a scalable topic.
+    /// Key `TENANT/NAMESPACE/TOPIC`: the segment layout of a scalable topic.
     Scalable = "scalable/", Path, Cores, Copied;
     /// Key `TENANT/NAMESPACE/TYPE/NAME/VERSION`: a package's metadata, and the topic that holds its
     /// file.
@@ -127,7 +128,8 @@ tables! {
     /// Key `TENANT/NAMESPACE/TYPE/NAME/VERSION`: a package's topic while it is being filled or
     /// deleted.
     PendingPackage = "package-pending/", BelowNamespace, Listed, Copied;
-    /// Key `SCOPE/`: a multi-step admin operation that has started but not finished.
+    /// Key `SCOPE/`, where the scope is the affected tenant, namespace, topic or cluster: a
+    /// multi-step admin operation that has started but not finished.
     Intent = "intent/", Call, Cores, Copied;
     /// Key `BROKER-CORE-NUMBER`: a connected member of a V5 API consumer group, in a cluster.
     Member = "member/", Broker, Cores, LeftBehind;
@@ -143,7 +145,8 @@ tables! {
     DynamicSetting = vela_config::DYNAMIC, Broker, Listed, Copied;
     /// Key `SHARD`: the end of the shard's reserved range of ledger ids.
     Ledgers = "ledgers/", Broker, Listed, LeftBehind;
-    /// A single key: the last values of the settings that protect stored data (guarded settings).
+    /// A single key: the last values of the settings that protect stored data, for comparison at
+    /// the next startup.
     Settings = vela_config::record::KEY, Broker, Listed, Copied;
     /// A single key: the state of the grace period for policies that an earlier version stored
     /// without enforcing.

@@ -1,5 +1,5 @@
-//! The metadata changes that a restore makes, so that clients and other clusters do not mistake the
-//! restored state for the lost state.
+//! The metadata changes that a restore from backup makes, so that clients and other clusters do not
+//! mistake the restored state for the lost state.
 
 use serde_json::{Value, json};
 

@@ -13,11 +13,12 @@ use crate::{Settings, definition};
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Allowance {
     values: Values,
-    /// The time at which `vela allow-settings` stored this allowance, in milliseconds since the
-    /// Unix epoch.
+    /// The time at which `vela allow-settings` stored this permission to use weaker settings, in
+    /// milliseconds since the Unix epoch.
     at: u64,
-    /// The values that the stored settings record had for the allowed settings before this
-    /// allowance overwrote them. Set only in the allowance's stored form.
+    /// The stricter values that the stored settings record had before `vela allow-settings`
+    /// overwrote them with the allowed values. Set only while the allowance is serialized in that
+    /// record.
     recorded: Values,
 }
 
@@ -44,7 +45,8 @@ impl Allowance {
         Ok(allowance)
     }
 
-    /// Returns the `stored` settings record with this allowance replacing any previous allowance.
+    /// Returns the `stored` settings record with this allowance (a permission to start with weaker
+    /// settings) replacing any previous one.
     ///
     /// # Errors
     /// Returns a message for the operator.
@@ -59,7 +61,8 @@ impl Allowance {
         Ok(record.encode())
     }
 
-    /// Returns whether this allowance permits the setting of `guard` to change from `old` to `new`.
+    /// Returns whether the operator has allowed the data-protecting setting `guard` to change from
+    /// `old` to `new`.
     pub(super) fn admits(&self, guard: &DataSafetySetting, old: &Values, new: &Values) -> bool {
         self.values.get(guard.name).is_some_and(|allowed| {
             let weakest = guard.weakest(text(old, guard.name), allowed);
@@ -67,14 +70,15 @@ impl Allowance {
         })
     }
 
-    /// Returns whether the allowance is still valid. Its timestamp comes from another machine's
-    /// clock, and may be in the future.
+    /// Returns whether this permission to use weaker settings has not expired yet. Its timestamp
+    /// comes from another machine's clock, and may be in the future.
     pub(super) fn holds(&self, wall_ms: u64) -> bool {
         wall_ms.abs_diff(self.at) < Self::MINUTES * 60_000
     }
 
-    /// Returns the stored form of the allowance. Releases with storage format 9 ignore allowances,
-    /// so the allowed values are also written into the record's `values`.
+    /// Returns the stored form of this allowance (a permission to start with weaker settings).
+    /// Releases with storage format 9 ignore allowances, so the allowed values are also written
+    /// into the settings record's `values`.
     pub(super) fn fold_into(&self, values: &mut Values) -> Self {
         let mut stored = self.clone();
         for guard in GUARDS {

@@ -25,7 +25,8 @@ enum UnsafeConfigChangeKind {
     LowerAboveZero,
 }
 
-/// Returns whether a setting affects stored data, given the recorded values and the new values.
+/// Returns whether a setting affects stored data, given the previously recorded and the new values
+/// of the settings.
 type SettingAffectsDataFn = fn(&Values, &Values) -> bool;
 
 pub(super) struct DataSafetySetting {
@@ -135,7 +136,8 @@ impl DataSafetySetting {
     /// a weakening.
     pub(super) fn weakest(&self, a: &str, b: &str) -> String {
         match (self.is_weaker(a, b), self.is_weaker(b, a)) {
-            // Only lists can each be weaker than the other. Their union admits both.
+            // Only two list values can each be weaker than the other. Neither is a weakening of
+            // their union.
             (true, true) => list(&items(a) | &items(b)),
             (true, false) => b.to_owned(),
             (false, _) => a.to_owned(),

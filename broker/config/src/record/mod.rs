@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The key of the [`Record`] in the metadata store.
+/// The metadata store key of the [`Record`] of the settings that protect stored data.
 pub const KEY: &str = "settings";
 /// The name under which the stored settings record keeps the last `tokenSecretKey` that came from
 /// the data directory's `auth` folder.
@@ -36,8 +36,8 @@ pub struct Record {
     /// Whether brokers of a cluster wrote this settings record. Right after a migration from a
     /// single broker to a cluster, the record is still the single broker's.
     cluster: bool,
-    /// The recorded setting values. A setting that is missing here is not protected against
-    /// weakening.
+    /// The last values of the settings that protect stored data. A setting that is missing here may
+    /// be weakened without confirmation.
     values: Values,
     /// The settings that a single broker got from a flag or an environment variable.
     flags: BTreeSet<String>,
@@ -82,7 +82,7 @@ impl Record {
     /// `is_cluster` is set, or else a single broker's directory.
     #[must_use]
     pub fn for_copy(stored: &[u8], is_cluster: bool) -> Vec<u8> {
-        // Copy an unreadable record unchanged. Startup will reject it.
+        // Copy an unreadable settings record unchanged. Startup will reject it.
         let Ok(mut record) = Self::decode(stored) else {
             return stored.to_vec();
         };
@@ -92,8 +92,8 @@ impl Record {
         record.values.remove("backupRetentionSeconds");
         record.allowance = None;
         if record.cluster && !is_cluster {
-            // A cluster does not record which values came from flags. Treat all as flags, so that a
-            // configuration file cannot weaken any.
+            // A cluster does not record which values came from command-line flags. Treat all as
+            // flags, so that a configuration file cannot weaken any.
             record.flags = record.values.keys().cloned().collect();
             record.cluster = false;
         }
@@ -120,8 +120,8 @@ impl Record {
         Ok(record)
     }
 
-    /// Returns this settings record with the `vela allow-settings` allowance from the `stored`
-    /// record, unless that allowance has expired.
+    /// Returns this settings record with the weaker values that `vela allow-settings` has permitted
+    /// in the `stored` record, unless that permission has expired.
     #[must_use]
     pub fn with_allowance_of(self, stored: Option<&[u8]>, wall_ms: u64) -> Self {
         let allowance = stored.and_then(|it| Self::decode(it).ok()?.allowance);
@@ -131,9 +131,9 @@ impl Record {
         }
     }
 
-    /// Decides whether a broker may start, given the `stored` record and the dynamic `overrides`.
-    /// Returns the record to store before the broker starts serving, or `None` if the stored record
-    /// is unchanged.
+    /// Decides whether a broker may start, given the `stored` record of the settings that protect
+    /// data and the dynamic `overrides`. Returns the record to store before the broker starts
+    /// serving, or `None` if the stored record is unchanged.
     ///
     /// # Errors
     /// Returns a message for the operator that names each weakened setting and explains how to
@@ -242,8 +242,8 @@ impl Record {
             {
                 text(&self.values, name).is_empty()
             }
-            // A non-default value without a source comes from an alternate key, or from a program
-            // that embeds the broker.
+            // A non-default value without a source comes from an alternate token key setting, or
+            // from a program that embeds the broker.
             (Source::Default, _) => {
                 definition(name).is_some_and(|it| it.get(&Settings::default()) != value)
             }
@@ -262,8 +262,8 @@ impl Record {
         }
     }
 
-    /// Replaces the record's values with a single broker's. The backup settings are kept if the
-    /// broker starts without a backup.
+    /// Replaces the recorded setting values with a single broker's. The recorded backup settings
+    /// are kept if the broker starts without a backup.
     fn replace(&mut self, settings: &Settings, profile: &Profile) {
         self.revision = self.revision.max(profile.revision);
         self.allowance = None;

@@ -26,7 +26,8 @@ pub(super) const QUEUE_PER_ADDRESS: usize = 16;
 /// Maximum password length in bytes, the same as in `htpasswd`. The cost of SHA crypt grows with
 /// the square of the length.
 const PASSWORD_MAX: usize = 256;
-/// Maximum number of cached logins. At the limit, the cache is cleared.
+/// Maximum number of successful logins that are cached to avoid hashing their passwords again. At
+/// the limit, the cache is cleared.
 const REMEMBERED: usize = 4096;
 /// After a wrong password, the hashing thread sleeps for this multiple of the CPU time used, so
 /// that guessing gets at most a quarter of one CPU.
@@ -35,7 +36,8 @@ const REST: u32 = 3;
 pub(super) struct BasicAuthProvider {
     queue: Sender<PasswordCheckRequest>,
     state: Arc<Mutex<BasicAuthState>>,
-    /// A random key, so that login fingerprints are meaningless outside this process.
+    /// A random HMAC key for the digests (fingerprints) of cached logins, so that they are
+    /// meaningless outside this process.
     fingerprint_key: hmac::Key,
 }
 
@@ -49,8 +51,8 @@ struct BasicAuthState {
 struct PasswordCheckRequest {
     user: Arc<str>,
     password: String,
-    /// The address whose queue limit the check counts toward. All addresses in an IPv6 /64 share
-    /// one limit.
+    /// The client address whose limit on queued password checks this check counts toward. All
+    /// addresses in an IPv6 /64 share one limit.
     peer: IpAddr,
     fingerprint: Vec<u8>,
     verdict: oneshot::Sender<bool>,

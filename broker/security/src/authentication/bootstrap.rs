@@ -51,13 +51,15 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
     let wanted = match unset("authenticationEnabled") {
         Some(_) if settings.is_cluster() && has_key(settings) => true,
         Some(_) => protected || !DataDir::exists(data),
-        // Adding a provider to a bootstrapped broker must not disable its authorization.
+        // Adding an authentication provider must not disable authorization on a broker that
+        // `authenticationBootstrap` has secured.
         None => {
             settings.authentication_enabled
                 && (protected || settings.authentication_providers.0.is_empty())
         }
     };
-    // A forgotten flag must not disable authentication on a broker that was bootstrapped.
+    // A forgotten flag must not disable authentication on a broker that `authenticationBootstrap`
+    // secured at an earlier start.
     let remembered = folder.is_dir() && unset("authenticationBootstrap").is_some();
     if !settings.authentication_bootstrap && !remembered {
         return Ok(());
@@ -93,7 +95,8 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the names and values of the settings that secure a bootstrapped broker.
+/// Returns the names and values of the settings with which `authenticationBootstrap` secures a
+/// broker.
 fn secure_defaults(settings: &Settings) -> Vec<(&'static str, &'static str)> {
     let defaults = [
         ("authenticationEnabled", "true"),
@@ -131,7 +134,8 @@ fn has_key(settings: &Settings) -> bool {
         .is_some()
 }
 
-/// Creates the `auth` folder, and a key in that folder unless the operator has configured a key.
+/// Creates the `auth` folder, and a token signing key in that folder unless the operator has
+/// configured a key.
 fn provide_key(folder: &Path, settings: &mut Settings) -> Result<(), String> {
     let fail = |error| {
         format!(
@@ -151,8 +155,9 @@ fn provide_key(folder: &Path, settings: &mut Settings) -> Result<(), String> {
     Ok(())
 }
 
-/// Creates the key and the token if the key is missing, and returns the key's path. The key is
-/// written last and atomically, so the next start redoes an interrupted attempt.
+/// Creates the token signing key and the super user's token if the key is missing, and returns the
+/// key's path. The key is written last and atomically, so the next start redoes an interrupted
+/// attempt.
 fn key_and_token(folder: &Path) -> io::Result<PathBuf> {
     let [key, draft, token] =
         ["secret.key", "secret.key.new", "admin.token"].map(|name| folder.join(name));

@@ -1,5 +1,5 @@
 //! Authentication providers, which map credentials to a role. Binary protocol connections and HTTP
-//! share the providers. No provider runs on a core's thread.
+//! share the providers. No provider runs on an engine thread.
 
 mod algorithm;
 mod basic;

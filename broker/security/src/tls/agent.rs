@@ -8,9 +8,10 @@ use ureq::config::ConfigBuilder;
 use ureq::tls::{Certificate, ClientCert, RootCerts, TlsConfig};
 use ureq::typestate::AgentScope;
 
-/// Starts the configuration of an agent that uses the broker's cryptography and ignores the environment's proxy.
+/// Starts the configuration of an HTTP client (a `ureq` agent) that uses the broker's cryptography
+/// and ignores the environment's proxy.
 ///
-/// The agent trusts only `authorities`, or the built-in public authorities if that is `None`.
+/// The client trusts only the CAs in `authorities`, or the built-in public CAs if that is `None`.
 pub fn agent_builder(
     authorities: Option<Vec<Certificate<'static>>>,
     identity: Option<ClientCert>,

@@ -43,8 +43,8 @@ pub struct TlsConnectionStats {
     pub expiry: u64,
 }
 
-/// The broker's TLS certificates and configuration. The lock is taken only for handshakes, never by
-/// a core.
+/// The broker's TLS certificates and configuration. Their lock is taken only for handshakes, never
+/// by an engine thread.
 pub struct ServerTlsContext {
     settings: Settings,
     state: Mutex<TlsState>,

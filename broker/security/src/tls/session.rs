@@ -328,8 +328,9 @@ impl TlsSession {
         Ok(())
     }
 
-    /// Reports the buffers' size to the memory limiter. They do not count as inbound frames,
-    /// because that limit stops reading, and only reading can free an incomplete record.
+    /// Reports the size of the TLS buffers to the memory limiter. They do not count toward the
+    /// limit on inbound frames, because that limit pauses reading, and only reading can free an
+    /// incomplete TLS record.
     fn charge(&mut self) {
         self.set_charge(
             self.incomplete.capacity() + self.unread.capacity() + self.unsent.capacity(),

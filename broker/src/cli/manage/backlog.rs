@@ -210,8 +210,8 @@ fn forecast(
         let Some(cursor) = cursor(&stats, it.name()) else {
             continue;
         };
-        // This route uses the same search as the reset, so the prediction is right even if publish
-        // times are not monotonic.
+        // The `messageid` route uses the same search as a cursor reset, so the prediction is right
+        // even if publish times are not monotonic.
         let id = admin.get(&format!("{topic}/messageid/{millis}"))?;
         let part = |name| id.get(name).and_then(Value::as_i64);
         let target = part("ledgerId").zip(part("entryId"));

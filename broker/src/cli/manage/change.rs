@@ -152,8 +152,8 @@ impl PlannedAdminChange {
         }
     }
 
-    /// Applies the change with `send`, unless a safeguard prevents it, and then reports the state
-    /// that `read_back` returns.
+    /// Applies the change with `send`, unless `--dry-run`, `--no-discard` or a declined
+    /// confirmation prevents it, and then reports the state that `read_back` returns.
     pub(super) fn make(
         &self,
         admin: &CliAdminClient,

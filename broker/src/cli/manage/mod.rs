@@ -95,8 +95,8 @@ impl CliAdminClient {
         })
     }
 
-    /// Sends a modifying request. Must only be called through [`change::PlannedAdminChange::make`], which
-    /// applies the safeguards.
+    /// Sends a modifying request. Must only be called through [`change::PlannedAdminChange::make`],
+    /// which handles `--dry-run` and asks before messages are discarded.
     fn send(&self, method: &str, path: &str, body: Option<Value>) -> AdminCommandResult<()> {
         let body = body.map(|it| it.to_string()).unwrap_or_default();
         self.connection

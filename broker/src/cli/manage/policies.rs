@@ -98,7 +98,7 @@ fn with_units(field: &str, value: &Value) -> String {
         units::show(field, value),
     ) {
         (Some(members), _) => {
-            // Hide `limit`, which duplicates `limitSize`.
+            // Hide a backlog quota's legacy `limit` member, which duplicates `limitSize`.
             let shown = members.iter().filter(|(name, _)| *name != "limit");
             Vec::from_iter(shown.map(|(name, it)| format!("{name}={}", with_units(name, it))))
                 .join(" ")
@@ -194,7 +194,7 @@ impl TargetPolicy<'_> {
         }
     }
 
-    /// Plans the change that sets the policy to `value` at the target's level.
+    /// Plans the change that sets the policy to `value` on the command's namespace or topic.
     fn change(&self, before: PolicyValuesByLevel, value: &Value) -> PlannedAdminChange {
         let after = before.clone().with(self.target.level, value);
         let subject = format!("Policy {} of {}", self.name(), self.target.subject());
@@ -215,7 +215,7 @@ impl TargetPolicy<'_> {
         changes: Map<String, Value>,
     ) -> AdminCommandResult<Value> {
         // The broker inherits each absent member of `offloadPolicies` separately, so start from the
-        // target's own value.
+        // value set on the namespace or topic itself.
         let base = match self.policy.is(&OFFLOAD) {
             true => self.get(admin, "")?,
             false => levels.effective(),

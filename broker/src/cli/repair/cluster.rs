@@ -21,8 +21,9 @@ const BEHIND: &str = "storageUrl lacks the newest restore points that the metada
 const NO_JOURNALS: &str = "journalUrl lacks the cluster's mark, so its store may be unmounted or at another \
                            endpoint. If the journals are permanently lost, repair with --bucket-is-lost";
 
-/// Returns a reason why the reported damage may not be real, such as an outdated copy of the
-/// bucket, unless the operator has already confirmed that loss.
+/// Returns a reason why the reported damage may not be real, such as `storageUrl` naming an
+/// outdated copy of the cluster's bucket, unless the operator has already confirmed the loss with a
+/// flag.
 fn doubt(
     findings: &ClusterCheckResult,
     is_bucket_lost: bool,
@@ -115,7 +116,7 @@ fn report(findings: &ClusterCheckResult) -> io::Result<()> {
         .damaged()
         .flat_map(|(shard, it)| lines(shard, &it.report));
     // Deduplicate the lines, because every shard of a broker reports the same gap in that broker's
-    // journal.
+    // write-ahead log.
     let mut said = BTreeSet::new();
     for line in saved.chain(damage).chain(of_shards) {
         if said.insert(line.clone()) {

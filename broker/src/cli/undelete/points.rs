@@ -34,7 +34,7 @@ pub(super) struct RestorePointTopic {
     /// The restore point's time, in milliseconds since the Unix epoch.
     wall_ms: u64,
     /// The search for deleted topics has already considered all topics of this name that were
-    /// created at or after this time.
+    /// created at or after this time, in milliseconds since the Unix epoch.
     pub(super) considered_from_ms: u64,
     pub(super) partitions: BTreeMap<String, RestorePointPartition>,
     /// The cursor names in this restore point, and in the earlier restore points considered so far.
@@ -42,7 +42,7 @@ pub(super) struct RestorePointTopic {
     /// The metadata keys of the topic, its namespace and its tenant.
     pub(super) metadata: BTreeMap<String, Bytes>,
     /// True if the topic's last permissions were removed just before this restore point, either by
-    /// a revocation or by the deletion.
+    /// a revocation or by the topic's deletion.
     has_lost_grants: bool,
 }
 
@@ -122,9 +122,10 @@ impl RestorePointTopic {
             .any(|(name, own)| other.partitions.get(name).is_none_or(|it| it.end < own.end))
     }
 
-    /// Fills in, from an `earlier` restore point, the parts that the deletion had already removed
-    /// from this one. In a cluster, a restore point's metadata is newer than its shards. Returns
-    /// whether the messages must also come from the earlier restore point.
+    /// Fills in, from an `earlier` restore point, the parts of the topic that its deletion had
+    /// already removed from this one. In a cluster, a restore point's metadata is newer than its
+    /// messages and cursors. Returns whether the messages must also come from the earlier restore
+    /// point.
     pub(super) fn complete_from(&mut self, earlier: Self) -> bool {
         let is_known = |(name, old): (&String, &RestorePointPartition)| {
             self.partitions
@@ -210,7 +211,7 @@ fn only_grants(policies: &[u8]) -> Option<Value> {
 
 type RestorePointTopics = BTreeMap<String, RestorePointTopic>;
 
-/// The restore points in a bucket, indexed from the oldest.
+/// Reads topics from the restore points of a backup, which are indexed from the oldest.
 pub(super) struct RestorePointTopicReader<'a> {
     settings: &'a Settings,
     broker: &'a BrokerHttpClient,

@@ -16,7 +16,8 @@ use super::{UndeleteResult, report};
 use crate::cli::backup::time;
 use crate::offline::excerpt::RestorePointSelection;
 
-/// Maximum number of restore points that a search samples before it gives up and asks for `--at`.
+/// Maximum number of restore points that the search for a deleted topic samples before it gives up
+/// and asks for `--at`.
 const SAMPLES_MAX: usize = 128;
 /// Topic deletions within this many milliseconds of each other count as one event. This also allows
 /// time for all shards of a cluster to reflect a deletion.
@@ -50,8 +51,8 @@ fn samples(count: usize) -> Vec<usize> {
     order
 }
 
-/// Samples the indexes below `count`, newest first, until one matches. Returns the last index of
-/// that run of consecutive matches, found by binary search.
+/// Samples the restore point indexes below `count`, newest first, until one matches. Returns the
+/// last index of the consecutive matches that include it, found by binary search.
 fn last_match(
     count: usize,
     mut matches: impl FnMut(usize) -> UndeleteResult<bool>,

@@ -35,7 +35,8 @@ pub(super) struct MetadataStoreCheckResult {
     file: PathBuf,
     found: MetadataInspectionResult,
     cluster: String,
-    /// The highest writer epoch, and (next field) the highest ledger id, found in any shard's log.
+    /// The highest log epoch (a number that grows each time a log is opened), and (next field) the
+    /// highest ledger id, found in any shard's log.
     epoch: u64,
     ledger: i64,
     namespaces: BTreeSet<String>,
@@ -157,8 +158,8 @@ impl MetadataStoreCheckResult {
         lines
     }
 
-    /// Rewrites the metadata store, and returns the writer epoch to use for repairing the shards'
-    /// logs.
+    /// Rewrites the metadata store, and returns the log epoch (a number that grows each time a log
+    /// is opened) to use for repairing the shards' logs.
     pub(super) fn repair(&self, shards: u32, aside: &Path) -> Result<u64, Box<dyn Error>> {
         let mut contents = self.found.contents.clone().unwrap_or_default();
         contents.epoch = contents.epoch.max(self.epoch) + 1;
@@ -206,8 +207,8 @@ impl MetadataStoreCheckResult {
     }
 }
 
-/// Returns a stored topic's name, or `None` if it is a compacted view rather than a client-visible
-/// topic.
+/// Returns a stored topic's name, or `None` if it is an internal topic that holds the result of a
+/// compaction.
 fn served_name(topic: &TopicState) -> Option<TopicName> {
     TopicName::parse(&topic.name)
         .ok()

@@ -1,4 +1,4 @@
-//! Rebuilds the metadata keys of scalable topics from the logs of their segments.
+//! Rebuilds the metadata keys of scalable topics from their segments, as found in the shards' logs.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ struct TopicLogGroup {
     cursors: BTreeMap<String, Vec<(String, String)>>,
 }
 
-/// The repair action for the scalable topic record of one path.
+/// What a repair does with the scalable topic metadata record of one `tenant/namespace/topic` path.
 enum LayoutRepairAction {
     /// The path has only ordinary topics and no scalable topic record, so there is nothing to do.
     Ordinary,
@@ -81,8 +81,9 @@ impl TopicLogGroup {
 pub(super) struct ScalableTopicLogMap(BTreeMap<String, TopicLogGroup>);
 
 impl ScalableTopicLogMap {
-    /// Records a topic's log. Migration to a scalable topic terminates an ordinary topic, so an
-    /// unterminated ordinary topic matters only if its path `has_record`.
+    /// Records a topic or segment found in a shard's log. Migration to a scalable topic terminates
+    /// an ordinary topic, so an unterminated ordinary topic matters only if its path has a scalable
+    /// topic's metadata record (`has_record`).
     pub(super) fn learn(&mut self, name: &TopicName, topic: &TopicState, has_record: bool) {
         let is_terminated = topic.terminated.is_some();
         if name.segment().is_none() && !is_terminated && !has_record {

@@ -16,11 +16,12 @@ use crate::store::document;
 use crate::topic_list::{PagedTopicIterator, parsed};
 use crate::{ControlPlane, Result};
 
-/// Namespace field that records, for each target cluster, the incarnation id of the remote
-/// namespace that was last fully synchronized. The id changes when that namespace is restored or
-/// recreated.
+/// Namespace field that records, for each target cluster, the id of the remote namespace that was
+/// last fully synchronized. That id (the incarnation) changes when the remote namespace is restored
+/// or recreated.
 const TOLD: &str = "told_incarnations";
-/// Delay between two checks of the remote clusters, and the extra delay per namespace.
+/// Delay between two checks of the remote clusters for restored or recreated namespaces, and the
+/// extra delay per namespace.
 const PAUSE: Duration = Duration::from_secs(5);
 const PAUSE_PER_NAMESPACE: Duration = Duration::from_millis(50);
 
@@ -69,8 +70,8 @@ pub(crate) async fn watch(control: ControlPlane) {
     }
 }
 
-/// Checks all replicated namespaces against their target clusters once. Returns the number of
-/// namespaces read.
+/// Checks once whether any replicated namespace was restored or recreated on its target clusters.
+/// Returns the number of namespaces read.
 async fn round(control: &ControlPlane) -> Result<u32> {
     if control
         .store
@@ -148,8 +149,8 @@ async fn tell(
         make_partitioned(control, cluster, namespace).await?;
     }
     events::send_again(control, namespace).await?;
-    // A newly added target cluster needs no comparison of topics, because its new replicators do
-    // that automatically.
+    // Skip a newly added target cluster, because its new replicators compare their topics with that
+    // cluster anyway.
     if told.is_some() {
         tracing::warn!(
             namespace,

@@ -123,7 +123,7 @@ async fn check_of_topic(
     }
     let namespace = control.store.namespace_of(topic).await?;
     let mut targets = lists::targets_of_topic(control, topic).await?;
-    // A global cluster list is also sent to the namespace's target clusters.
+    // A cluster list in the global topic policies is also sent to the namespace's target clusters.
     targets.extend(lists::targets_of_namespace(control, &namespace));
     lists::check_request(
         control,

@@ -12,14 +12,14 @@ use vela_metadata::keys::DOMAINS;
 use vela_metadata::policy::topic::GLOBAL;
 use vela_metadata::{JsonDocument, Table};
 
-/// Minimum delay between two policy scans.
+/// Minimum delay between two scans of the stored policies for geo-replication work.
 pub(crate) const PAUSE: Duration = Duration::from_secs(1);
 /// The delay between policy scans grows with the number of scanned policy documents, which caps the
 /// share of the thread's time spent on scans.
 const PAUSE_PER_DOCUMENT: Duration = Duration::from_millis(1);
 const PAUSE_PER_NAMESPACE: Duration = Duration::from_millis(10);
-/// Maximum number of inactive cluster lists that are reported by name. Further lists are only
-/// counted.
+/// Maximum number of namespaces and topics that are reported by name for having a stored but
+/// inactive replication cluster list. The rest are only counted.
 const NAMED: usize = 20;
 
 /// The policies of a namespace or a topic.
@@ -91,7 +91,8 @@ pub(crate) struct ReplicationPolicyScanResult {
 }
 
 impl ReplicationPolicyScanResult {
-    /// Scans the stored policies. Reads no policies unless a remote cluster is configured.
+    /// Scans the stored policies for geo-replication work. Reads no policies unless a remote
+    /// cluster is configured.
     pub(crate) async fn take(control: &ControlPlane) -> Result<Self> {
         let (mut survey, own) = (Self::default(), control.cluster.as_ref());
         let clusters = control.store.names(Table::Cluster.all()).await?;

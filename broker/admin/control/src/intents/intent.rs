@@ -70,7 +70,8 @@ impl MultiStepAdminOperation {
         }
     }
 
-    /// Returns whether the operation adds metadata, and is therefore rejected while memory is full.
+    /// Returns whether the operation adds metadata, and is therefore rejected while the broker is
+    /// at its memory limit.
     pub(crate) fn adds_metadata(&self) -> bool {
         match self {
             Self::Partition(_) | Self::CreateNamespace(_) => true,
@@ -85,8 +86,8 @@ impl MultiStepAdminOperation {
         }
     }
 
-    /// Returns whether policies, schemas and cursors in the operation's scope may be changed before
-    /// the operation finishes.
+    /// Returns whether other admin calls may change the policies, schemas and cursors of the
+    /// affected topic before this operation finishes.
     pub(crate) fn may_be_overtaken(&self) -> bool {
         matches!(self, Self::Partition(_) | Self::Terminate(_))
     }

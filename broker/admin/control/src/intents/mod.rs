@@ -187,7 +187,8 @@ impl ScopedMetadataLock {
     }
 }
 
-/// Completes any unfinished operations that would later undo a change within `scope`.
+/// Completes any unfinished multi-step admin operations that would later undo a change to `scope`
+/// (a tenant, namespace, topic or cluster).
 pub async fn complete_first(control: &ControlPlane, scope: AdminOperationScope) -> Result<()> {
     let pending = control.store.list(Table::Intent.all().into()).await?;
     if pending.iter().any(|(key, stored)| {
@@ -251,7 +252,8 @@ async fn members_changed(
     }
 }
 
-/// Tries once to complete each interrupted operation. Returns true if none remains.
+/// Tries once to complete each interrupted multi-step admin operation. Returns true if none
+/// remains.
 pub async fn complete_all(control: &ControlPlane, has_failed: bool) -> bool {
     let mut outcomes = vec![(
         None,

@@ -32,7 +32,7 @@ pub struct ClusterMigrationConfig {
 }
 
 impl ClusterMigrationConfig {
-    /// Loads a cluster's migration plan. A plan stored under an earlier `clusterName` has no
+    /// Loads a cluster's migration settings. Settings stored under an earlier `clusterName` have no
     /// effect.
     pub async fn load(control: &ControlPlane, cluster: &str) -> Result<Option<Self>> {
         let stored = control
@@ -91,7 +91,7 @@ pub(crate) async fn is_wanted(
     Ok(plan.is_some_and(|plan| plan.includes(name, policies)))
 }
 
-/// Stores the local cluster's migration plan.
+/// Stores the settings for migrating the local cluster's clients to another cluster.
 pub async fn set_plan(
     control: &ControlPlane,
     cluster: &str,

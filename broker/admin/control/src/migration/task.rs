@@ -51,7 +51,7 @@ pub(crate) async fn watch(control: ControlPlane) {
 }
 
 /// Advances the migration of every namespace once. Returns the namespaces that failed, or `None` if
-/// this broker is not the leader or there is no plan.
+/// this broker is not the leader or no migration is configured.
 async fn pass(control: &ControlPlane) -> Result<Option<NamespaceFailureSummary>> {
     if !control.is_leader() {
         return Ok(None);

@@ -72,8 +72,9 @@ impl PackageDownload {
     }
 }
 
-/// Returns an entry's payload if the entry is part `number` of the file. The payload is copied,
-/// because a slice would keep the entry's whole log block in memory while the client reads.
+/// Returns an entry's payload if the entry is part `number` of the package file. The payload is
+/// copied, because a slice would keep the whole buffer read from the log in memory while the client
+/// downloads.
 fn payload(data: &[u8], number: u64) -> Option<Bytes> {
     let entry = Entry::parse(data).ok()?;
     let is_right = entry.verify_checksum().is_ok() && entry.metadata_view()?.sequence_id == number;

@@ -24,8 +24,8 @@ use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
 
-/// Number of attempts to store or read one part of a package while its shard is unavailable. After
-/// that, the transfer fails.
+/// Number of attempts to store or read one part of a package file while the topic that holds the
+/// file is unavailable. After that, the transfer fails.
 const ATTEMPTS: usize = 3;
 const ATTEMPT_PAUSE: Duration = Duration::from_secs(1);
 
@@ -136,8 +136,8 @@ async fn turn(control: &ControlPlane, name: &PackageName) -> Result<ScopedMetada
     Ok(turn)
 }
 
-/// Sends a request about one part of a package, with retries, so that a long transfer survives a
-/// failover of the shard.
+/// Sends a request to store or read one part of a package file, with retries, so that a long
+/// transfer survives a failover of the topic that holds the file.
 async fn ask_patiently(
     control: &ControlPlane,
     topic: &TopicName,

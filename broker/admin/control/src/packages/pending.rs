@@ -10,11 +10,12 @@ use vela_engine::name::TopicName;
 use vela_log::Position;
 use vela_metadata::Table;
 
-/// The interval between cleanup scans, as a multiple of `httpServerIdleTimeout`. An upload that
-/// stores no part during an interval is aborted.
+/// The interval between scans for interrupted package uploads and deletions, as a multiple of
+/// `httpServerIdleTimeout`. An upload that stores no data during an interval is aborted.
 const SCAN_TIMEOUTS: u64 = 4;
 
-/// The size in bytes of each pending package file's topic, as of one scan.
+/// The size in bytes of each topic that holds an unfinished package upload or deletion, as of one
+/// cleanup scan.
 type PendingPackageSizes = BTreeMap<TopicName, u64>;
 
 /// Returns the topic that a package version's key points to in `table` (complete or pending
@@ -28,16 +29,17 @@ pub(super) async fn topic_in(
     Ok(file.map(|it| it.topic))
 }
 
-/// Resolves a pending upload or deletion: deletes `topic` unless it holds the completed version,
-/// then deletes the pending key. The caller must hold the metadata lock.
+/// Cleans up an unfinished package upload or deletion: deletes `topic` unless it holds the
+/// completed package version, then deletes the key in [`Table::PendingPackage`]. The caller must
+/// hold the metadata lock.
 pub(super) async fn settle(control: &ControlPlane, path: &str, topic: &TopicName) -> Result<()> {
     let key = Table::PendingPackage.key(path);
     let pending = get::<PackageFile>(control, key.clone())
         .await?
         .filter(|it| it.topic == *topic);
     if topic_in(control, Table::Package, path).await?.as_ref() != Some(topic) {
-        // The metadata lock fences only metadata writes. After this write the upload can no longer
-        // finish, however late the topic deletion is executed.
+        // An expired metadata lock stops only metadata writes, not the topic deletion. So write
+        // first: the upload can then no longer finish, however late the deletion runs.
         if pending.as_ref().is_some_and(|it| it.bytes > 0) {
             mark_for_deletion(control, path, topic).await?;
         }

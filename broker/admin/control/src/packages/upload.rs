@@ -12,8 +12,8 @@ use vela_metadata::Table;
 /// Size of one part of a package file (one entry), unless `maxMessageSize` is smaller. A transfer
 /// has one part in flight at a time.
 pub const PART_BYTES: u64 = 512 << 10;
-/// Minimum size charged to the quota per package version, so that the quota also bounds the number
-/// of keys and topics.
+/// Minimum size charged to the tenant's package quota per package version, so that the quota also
+/// bounds the number of metadata keys and topics.
 const COUNTED_MIN: u64 = 1 << 20;
 
 /// A package upload in progress. The version is not visible until [`Self::finish`].

@@ -15,15 +15,15 @@ use vela_engine::scalable::scaling::{ConsumerGroupSizes, TopicAutoScaler};
 use vela_engine::scalable::{LayoutChange, TopicSegment};
 use vela_metadata::Table;
 
-/// The controller's state for one scalable topic, kept between checks.
+/// The auto-scaling controller's state for one scalable topic, kept between its periodic checks.
 #[derive(Default)]
 struct TopicScalingState {
     scaler: TopicAutoScaler,
-    /// The error of the last check, if it failed. Logged only when it changes.
+    /// The error of the topic's last auto-scaling check, if it failed. Logged only when it changes.
     failure: Option<String>,
 }
 
-/// The usage of each existing segment, by segment id.
+/// The usage of each existing segment of a scalable topic, by segment id.
 type SegmentUsageMap = BTreeMap<u64, SegmentUsage>;
 
 /// Runs the scaling controller until the broker stops.
@@ -71,8 +71,8 @@ pub(crate) async fn watch(control: ControlPlane) {
 /// Checks one scalable topic: scales it if needed, and deletes expired subscriptions and unneeded
 /// segments.
 pub async fn check(control: &ControlPlane, path: &str, scaler: &mut TopicAutoScaler) -> Result<()> {
-    // Skip a key that is not a valid topic name, which the engine reports. Also skip a topic that
-    // has been deleted in the meantime.
+    // Skip a metadata key that is not a valid topic name, which the engine reports. Also skip a
+    // topic that has been deleted in the meantime.
     let Ok(name) = TopicName::parse(path) else {
         return Ok(());
     };
@@ -154,8 +154,8 @@ async fn scale(
         return Ok(());
     };
     match change(control, name, Some(record.epoch()), wanted).await {
-        // An operator changed the layout first, or a change in progress has already sealed the
-        // segment.
+        // An operator changed the segment layout first, or a split or merge in progress has already
+        // sealed the segment.
         Err(error) if error.kind() == ControlErrorKind::Refused(AdminRejectionReason::Conflict) => {
         }
         outcome => {
@@ -193,8 +193,8 @@ async fn expire(
     Ok(())
 }
 
-/// Returns the sealed segments that are no longer needed. A segment is kept for one check interval
-/// after sealing, for clients that still saw it as active.
+/// Returns a scalable topic's sealed segments that are no longer needed. A segment is kept for one
+/// auto-scaling check interval after sealing, for clients that still saw it as active.
 fn expendable(
     control: &ControlPlane,
     stored: &StoredScalableTopic,
@@ -211,8 +211,8 @@ fn expendable(
     })
 }
 
-/// Deletes the unneeded sealed segments. They are selected again under the metadata lock, so that a
-/// concurrent seek cannot move to a segment that is about to be deleted.
+/// Deletes a scalable topic's unneeded sealed segments. They are selected again under the metadata
+/// lock, so that a concurrent seek cannot move to a segment that is about to be deleted.
 async fn retire(control: &ControlPlane, name: &TopicName) -> Result<()> {
     let turn = ScopedMetadataLock::of_topic(control, name).await?;
     let stored = StoredScalableTopic::load(control, name).await?;

@@ -1,5 +1,6 @@
-//! Passes a segment's producer state (epoch, fences and sequence ids) on to its child segments, and
-//! rejects layout changes that would break deduplication or producer fencing.
+//! Passes the producer state of a scalable topic's segment (topic epoch, fenced producers and
+//! sequence ids) on to its child segments, and rejects splits and merges that would break
+//! deduplication or producer fencing.
 
 use vela_base::format::Feature;
 use vela_engine::admin::{AdminResponse, InheritedSegmentState, TopicRequest};
@@ -28,8 +29,8 @@ async fn page(
     }
 }
 
-/// Converts an unexpected response to a retryable error. An operation that has already sealed a
-/// segment must never be abandoned.
+/// Converts an unexpected engine response to a retryable error. A split or merge that has already
+/// sealed a segment must never be abandoned.
 fn not_yet(name: &TopicName, answer: AdminResponse) -> error::ControlError {
     error::unavailable(&error::from_topic_answer(name, "", answer).to_string())
 }
@@ -55,7 +56,7 @@ fn loss(heritage: &InheritedSegmentState, is_merge: bool) -> Option<String> {
     fenced.or(compacted).map(str::to_owned)
 }
 
-/// Rejects a change of the `parents` segments if the change would lose producer state that must be
+/// Rejects a split or merge of the `parents` segments if it would lose producer state that must be
 /// kept, or if there is not enough memory.
 pub(super) async fn check(
     control: &ControlPlane,
@@ -69,8 +70,8 @@ pub(super) async fn check(
             continue;
         }
         if let Some(loss) = loss(&heritage, parents.len() > 1).filter(|_| is_automatic) {
-            // The scaling controller does not log conflict errors. Return a conflict for a segment
-            // merge, because a skipped merge is harmless.
+            // Reject a segment merge as a conflict, which the scaling controller does not log,
+            // because a skipped merge is harmless.
             let refuse = if parents.len() > 1 {
                 error::conflict
             } else {

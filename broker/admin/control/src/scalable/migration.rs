@@ -53,8 +53,8 @@ fn count_old_clients(name: &TopicName, stats: &TopicStats) -> usize {
             .count()
 }
 
-/// Rejects a topic to which another cluster replicates. Checking connections is not enough, because
-/// a Vela source disconnects while it has nothing to send.
+/// Rejects converting a topic to which another cluster replicates. Checking connections is not
+/// enough, because a Vela cluster's replicator disconnects while it has nothing to send.
 async fn refuse_target(control: &ControlPlane, name: &TopicName, stats: &TopicStats) -> Result<()> {
     let connected = stats
         .replicators
@@ -179,8 +179,8 @@ async fn register(control: &ControlPlane, name: &TopicName, topics: &[TopicName]
             {
                 continue;
             }
-            // The subscription was created after validation. Skip it rather than fail, which would
-            // leave the topic terminated.
+            // The subscription was created after the migration was validated. Skip it rather than
+            // fail, which would leave the topic terminated.
             if let Some(text) = subscription_refusal(name, known.len(), &subscription) {
                 tracing::warn!(%topic, text, "a subscription does not follow its topic to the new segments");
                 continue;

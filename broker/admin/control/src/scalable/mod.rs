@@ -154,8 +154,8 @@ async fn check_new(control: &ControlPlane, name: &TopicName) -> Result<()> {
     Err(error::precondition(&obstacle.text(name)))
 }
 
-/// Fails if the layout does not fit in one protocol frame, or if the `added` segments and their
-/// cursors do not fit in memory.
+/// Fails if the segment layout does not fit in one protocol frame, or if the `added` segments and
+/// their cursors do not fit in memory.
 async fn admit(
     control: &ControlPlane,
     name: &TopicName,
@@ -177,8 +177,8 @@ async fn admit(
         .iter()
         .map(|(key, it)| cost::SUBSCRIPTION + 2 * (key.len() + it.value.len()) as u64);
     let each = cost::TOPIC + 2 * name.as_str().len() as u64 + cursors.sum::<u64>();
-    // Double the memory estimate, to cover the copy in a shard's checkpoint and unaccounted
-    // overhead.
+    // Double the memory estimate, to cover unaccounted overhead and the copy made for a checkpoint
+    // of topic and cursor state.
     let admitted = control.account.admit(
         Kind::Topics,
         Owner::tenant(name.tenant()),
@@ -219,7 +219,8 @@ pub async fn create(
     let mut record = ScalableTopic::new(segments, bucket_budget(control), control.wall_ms());
     record.properties = properties.into_iter().collect();
     admit(control, name, &record, record.segments().len()).await?;
-    // Each segment is created by its first client, so storing the definition is the only step.
+    // Each segment is created by its first client, so storing the topic's metadata is the only
+    // step.
     let is_created =
         names::define(control, name, TopicCreationSpec::Scalable(record.write())).await?;
     is_created.then_some(()).ok_or_else(error::exists)
@@ -229,8 +230,8 @@ pub async fn create(
 pub async fn delete(control: &ControlPlane, name: &TopicName, force: bool) -> Result<()> {
     let turn = ScopedMetadataLock::of_topic(control, name).await?;
     let (topic, when) = (name.clone(), DeletionCondition::of(force));
-    // A forced deletion skips loading the topic's record, so that even an unreadable record can be
-    // deleted.
+    // A forced deletion skips loading the topic's metadata, so that even a topic with unreadable
+    // metadata can be deleted.
     if !matches!(when, DeletionCondition::Always)
         || topic.partition() >= 0
         || !is_taken(control, &topic).await?
@@ -260,8 +261,8 @@ fn refusal(name: &TopicName, refused: &LayoutChangeError) -> ControlError {
     }
 }
 
-/// Changes a scalable topic's layout. If `epoch` is given, as the scaling controller does, fails
-/// with a conflict unless the layout still has that epoch.
+/// Splits or merges segments of a scalable topic. If `epoch` is given, as the scaling controller
+/// does, fails with a conflict unless the segment layout still has that epoch.
 pub async fn change(
     control: &ControlPlane,
     name: &TopicName,

@@ -9,7 +9,8 @@ use vela_engine::name::TopicName;
 use vela_engine::scalable::scaling::{Overrides, Policy};
 use vela_metadata::JsonDocument;
 
-/// The name of the namespace policy field, and the last segment of its REST path.
+/// The name of the namespace policy field for auto-scaling, which is also the last part of its REST
+/// path.
 pub const FIELD: &str = "scalableTopicAutoScalePolicy";
 
 /// Returns the auto-scaling policy for a namespace's topics. An invalid stored policy, which a

@@ -1,5 +1,5 @@
-//! Multi-step operations on scalable topics. Each operation is stored first (as an intent) and may
-//! be resumed, so every step is idempotent.
+//! Multi-step operations on scalable topics. Each operation is first recorded in the metadata store
+//! and may be resumed after a crash, so every step is idempotent.
 
 use super::{migration, refusal, subscriptions};
 use crate::deletion::{DeletionCondition, check_clients, delete_topics};
@@ -19,7 +19,7 @@ use vela_metadata::keys::{self, MetadataKeySet};
 /// storage format.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ScalableTopicOperation {
-    /// Applies `change` to the layout with this epoch.
+    /// Applies `change`, a split or merge, to the segment layout that has this epoch.
     Change {
         topic: TopicName,
         epoch: u64,
@@ -101,7 +101,7 @@ pub(crate) async fn seal(control: &ControlPlane, names: &[TopicName]) -> Result<
     Ok(())
 }
 
-/// Applies a layout change. The parent segments are sealed before any client sees the child
+/// Splits or merges segments. The parent segments are sealed before any client sees the child
 /// segments: a reader at the end of a sealed segment continues with its children, so nothing may be
 /// appended to the parent later.
 async fn change_layout(
@@ -115,8 +115,8 @@ async fn change_layout(
     // backup also raises the epoch.
     let is_active = |id: &u64| stored.record.segment(*id).is_some_and(|it| it.is_active());
     if stored.record.epoch() != epoch && !change.parents().iter().all(is_active) {
-        // An earlier attempt already stored the layout. Write it again, because some cores may not
-        // have applied it yet.
+        // An earlier attempt already stored the segment layout. Write it again, because some engine
+        // threads may not have applied it yet.
         return stored.replace(control, &stored.record).await;
     }
     let next = stored
@@ -175,8 +175,8 @@ async fn retire(
     Ok(())
 }
 
-/// Deletes a scalable topic. Its record is deleted last, because the record prevents an ordinary
-/// topic from taking the name.
+/// Deletes a scalable topic. Its metadata record is deleted last, because the record prevents an
+/// ordinary topic from taking the name.
 async fn delete(control: &ControlPlane, name: &TopicName, when: DeletionCondition) -> Result<()> {
     let Some(stored) = control.store.get(record_key(name)).await? else {
         return Ok(());

@@ -189,8 +189,8 @@ pub async fn move_cursors(
             together.push(log);
             continue;
         }
-        // A consumer group must return to each segment before any descendant segment redelivers
-        // messages. Parents have lower ids, so they are handled first.
+        // A group of stream consumers must return to a segment before any of its descendants
+        // redelivers messages. Parents have lower ids, so they are handled first.
         ask_each(control, &[log], name, &request).await?;
         (control.store.delete(drained_key(topic, segment.id, name))).await?;
     }

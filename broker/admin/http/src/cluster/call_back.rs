@@ -23,7 +23,8 @@ use super::peers::PeerBrokerClient;
 pub(super) const CALL_BACK: &str = "call-back";
 /// Name of the inter-broker call that does nothing but test reachability.
 pub(super) const PING: &str = "ping";
-/// Timeout of the reachability check. Shorter than the timeout of the Helm chart's probe.
+/// Timeout of the check that another broker can reach this one. Shorter than the timeout of the
+/// Helm chart's readiness probe.
 const LIMIT: Duration = Duration::from_secs(4);
 
 /// Delay between calls to a new cluster member that does not respond.
@@ -38,8 +39,8 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 pub(crate) struct BrokerReachabilityState(OnceCell<()>);
 
 impl BrokerReachabilityState {
-    /// Returns whether a peer has called this broker, and requests such a call if none has.
-    /// Concurrent probes wait for each other.
+    /// Returns whether another broker has called this broker, and requests such a call if none has.
+    /// Concurrent readiness probes wait for each other.
     pub(crate) async fn has_come(&self, peers: &PeerBrokerClient) -> bool {
         let deadline = Instant::now() + LIMIT;
         let outcome = timeout_at(deadline, self.0.get_or_try_init(|| ask(peers, deadline))).await;

@@ -123,7 +123,8 @@ async fn serve(api: ApiState, stream: Upgraded) {
     let outcome = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .max_concurrent_streams(CALLS + TUNNELS)
-        // A peer cancels many calls at once when one call of a batch fails.
+        // A peer broker cancels many concurrent calls at once when one of them fails, so allow that
+        // many HTTP/2 stream resets.
         .max_pending_accept_reset_streams((CALLS + TUNNELS) as usize)
         .max_local_error_reset_streams(None)
         .initial_stream_window_size(STREAM_WINDOW)

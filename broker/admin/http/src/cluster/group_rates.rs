@@ -18,7 +18,8 @@ use vela_engine::cluster::BrokerId;
 /// Name of the inter-broker call that returns a peer's resource group [`ResourceGroupUsageMap`].
 pub(super) const GROUP_USAGE: &str = "group-usage";
 /// Interval at which brokers exchange their resource group usage, and the timeout for a peer
-/// broker's response. The usage of a peer that times out is not charged.
+/// broker's response. The usage of a peer that times out is not deducted from this broker's rate
+/// limits.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Polling interval while this broker has not used any rate-limited resource group.
 const IDLE: Duration = Duration::from_secs(1);
@@ -40,8 +41,8 @@ pub(super) async fn own_usage(api: &ApiState) -> Result<ResourceGroupUsageMap, A
     Ok(all)
 }
 
-/// Periodically charges the peers' resource group usage to this broker, until the server stops.
-/// Returns immediately on a single broker.
+/// Periodically deducts the other brokers' resource group usage from this broker's rate limits,
+/// until the server stops. Returns immediately on a single broker.
 pub(crate) async fn share(api: ApiState) {
     let Some(peers) = &api.peers else {
         return;
@@ -55,7 +56,8 @@ pub(crate) async fn share(api: ApiState) {
         }
         let now = (Instant::now(), usage_of(peers).await);
         let charges = AdminRequest::ChargeGroups(charges(&last.1, &now.1, now.0 - last.0));
-        // All cores share the token buckets, so charging one core is enough.
+        // All cores (engine threads) share the rate limiters, so charging the usage on one core is
+        // enough.
         if api.cores.ask_core(0, charges).await.is_err() {
             tracing::debug!("the usage of resource groups on other brokers was not charged");
         }

@@ -29,21 +29,21 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct ClusterContext {
     /// The live brokers and the owner of each shard.
     pub map: watch::Receiver<Arc<ClusterTopologySnapshot>>,
-    /// Handle to this broker's cluster node, which manages the broker's etcd lease, its journal
-    /// (write-ahead log in the object store) and its shards.
+    /// Handle to this broker's cluster node, the component that manages the broker's etcd lease,
+    /// its write-ahead log in the object store, and its shards.
     pub node: vela_cluster::ClusterNodeHandle,
     /// A random secret that all brokers share and use to authenticate each other.
     pub secret: Arc<[u8]>,
 }
 
 impl ClusterContext {
-    /// Returns the current cluster map.
+    /// Returns the current cluster map: the live brokers and the owner of each shard.
     pub(crate) fn current_map(&self) -> Arc<ClusterTopologySnapshot> {
         Arc::clone(&self.map.borrow())
     }
 
-    /// Returns the status of this broker's cluster node, or the reason why the status is
-    /// unavailable.
+    /// Returns the status of this broker's cluster node (the component that manages its membership
+    /// and shards), or the reason why the status is unavailable.
     pub(crate) async fn status(&self) -> Result<ClusterNodeStatus, String> {
         let status = tokio::time::timeout(STATUS_TIMEOUT, self.node.status()).await;
         status.unwrap_or_else(|_| Err("its cluster thread does not respond".to_owned()))
@@ -72,7 +72,7 @@ impl ClusterContext {
     pub(crate) async fn until(&self, holds: impl Fn(&ClusterTopologySnapshot) -> bool) {
         let mut map = self.map.clone();
         if map.wait_for(|map| holds(map)).await.is_err() {
-            // The cluster node has stopped, and the process is about to exit.
+            // This broker's cluster membership task has stopped, and the process is about to exit.
             std::future::pending().await
         }
     }

@@ -32,8 +32,8 @@ use vela_engine::cluster::{BrokerId, ClusterBroker};
 use vela_limiter::Owner;
 use vela_net::LastReceiveTime;
 
-/// Names of the inter-broker calls that forward a shard request: without, and with, the fencing
-/// token of a multi-step operation.
+/// Names of the inter-broker calls that forward an admin request to a shard's owner: a standalone
+/// request, and a step that runs only while its multi-step operation is still stored.
 pub(crate) const SHARD: &str = "shard";
 pub(crate) const FENCED_SHARD: &str = "fenced-shard";
 /// Name of the inter-broker call that lists the topics of shards.
@@ -44,17 +44,18 @@ pub(crate) const TALLIES: &str = "tallies";
 
 /// Maximum number of concurrent calls to one peer. Further calls wait until their own deadline.
 pub(super) const CALLS: u32 = 256;
-/// Maximum number of tunnels (HTTP/2 CONNECT streams) to one peer broker, for WebSocket and REST
-/// connections and for REST producer name locks. Further tunnels are rejected.
+/// Maximum number of tunnels (HTTP/2 CONNECT streams) to one peer broker. Tunnels carry forwarded
+/// WebSocket and REST connections, and hold locks on REST producer names. Further tunnels are
+/// rejected.
 pub(super) const TUNNELS: u32 = 8192;
 /// Maximum size in bytes of the request or response of an inter-broker call. A larger one fails the
 /// call.
 pub(super) const MESSAGE_MAX: usize = 128 << 20;
-/// HTTP/2 flow control window of one call or tunnel. The sender waits once this many bytes are
-/// unread.
+/// HTTP/2 flow control window of one stream to a peer broker. The sender waits once this many bytes
+/// are unread.
 pub(super) const STREAM_WINDOW: u32 = 128 << 10;
-/// HTTP/2 connection window. Equals the sum of all stream windows, so that an unread tunnel blocks
-/// no other stream.
+/// HTTP/2 connection window. Equals the sum of all stream windows, so that a stream that is not
+/// being read blocks no other stream.
 pub(super) const CONNECTION_WINDOW: u32 = (CALLS + TUNNELS) * STREAM_WINDOW;
 /// Interval between pings on an idle connection. The connection is closed if the peer does not
 /// respond within [`PING_TIMEOUT`].
@@ -157,7 +158,8 @@ impl PeerBrokerClient {
             .await
     }
 
-    /// Like [`Self::call`], but charges the call to `owner`'s share of the resource pools.
+    /// Like [`Self::call`], but counts the call toward the share that `owner` (a tenant or role)
+    /// has of the concurrency limit and of the memory for responses.
     pub(crate) async fn call_for<A: DeserializeOwned>(
         &self,
         owner: Owner,
@@ -339,8 +341,9 @@ impl PeerBrokerClient {
     }
 }
 
-/// Executor that runs a connection's tasks until the peer leaves the cluster. Calls and tunnels to
-/// a frozen peer then fail immediately, and can move to the shard's next owner.
+/// Executor that runs the tasks of a connection to a peer broker until that broker leaves the
+/// cluster. Calls and streams to a frozen peer then fail immediately, and can be retried on the
+/// broker that takes over its shards.
 #[derive(Clone)]
 struct PeerTaskExecutor(ClusterContext, BrokerId);
 

@@ -28,10 +28,11 @@ use vela_metadata::Table;
 
 /// Name of the inter-broker call that lists the bundles in which a broker has topics.
 pub(super) const BUNDLES: &str = "bundles";
-/// Name of the inter-broker call that returns the core of each shard that a broker owns.
+/// Name of the inter-broker call that returns which core (engine thread) serves each of a broker's
+/// shards.
 pub(super) const CORES: &str = "cores";
-/// Time that the shard list waits for a peer's core assignments. After the timeout, the list is
-/// returned without them.
+/// Time that a shard listing waits for a peer broker to report which core (engine thread) serves
+/// each of its shards. After the timeout, the listing omits those cores.
 const CORES_TIMEOUT: Duration = Duration::from_secs(2);
 /// Seconds that a request waits for its shard moves. After that, the response is 504, and moves
 /// that have started continue.
@@ -117,7 +118,7 @@ pub(super) fn own_cores(api: &ApiState) -> BTreeMap<u32, CoreId> {
     here.map(|shard| (shard, routing.owner(shard))).collect()
 }
 
-/// Returns the core of each loaded shard, by broker.
+/// Returns, for each broker, the core (engine thread) that serves each of its loaded shards.
 pub(crate) async fn cores(
     api: &ApiState,
     peers: &PeerBrokerClient,

@@ -1,8 +1,9 @@
-//! Tunnels binary protocol connections to another broker's cores, for WebSocket and REST produce.
+//! Tunnels binary protocol connections to another broker's cores (engine threads), for WebSocket
+//! and REST produce.
 //!
-//! A tunnel is an HTTP/2 CONNECT stream on the peer connection, and ends in the peer's own gateway
-//! dialer. The tunneled session therefore has the HTTP client's role and address, like a local
-//! session.
+//! A tunnel is an HTTP/2 CONNECT stream on the inter-broker connection. The other broker connects
+//! it to a core in the same way as for its own WebSocket and REST clients, so the tunneled session
+//! has the HTTP client's role and address.
 
 use super::handshake::BoxedError;
 use super::peers::{PeerBrokerClient, PeerTunnelStream};
@@ -21,7 +22,8 @@ use vela_engine::cluster::BrokerId;
 const CLIENT: &str = "x-vela-client";
 
 impl PeerBrokerClient {
-    /// Connects to a core of another broker on behalf of `client`.
+    /// Opens a binary protocol connection to a core (engine thread) of another broker, on behalf of
+    /// the HTTP client `client`.
     pub(crate) async fn tunnel(
         &self,
         to: BrokerId,
@@ -33,7 +35,8 @@ impl PeerBrokerClient {
     }
 }
 
-/// Accepts a tunnel from a peer, and connects the stream to a new connection to a local core.
+/// Accepts a tunnel (HTTP/2 CONNECT stream) from a peer broker, and joins it to a new connection to
+/// a local core (engine thread).
 pub(super) fn accept(api: &ApiState, request: Request<Incoming>) -> ApiResult {
     let client = request.headers().get(CLIENT);
     let client = client.and_then(|text| text.to_str().ok()?.parse().ok());
@@ -49,8 +52,8 @@ pub(super) fn accept(api: &ApiState, request: Request<Incoming>) -> ApiResult {
     Ok(StatusCode::OK.into_response())
 }
 
-/// Copies bytes in both directions until one side closes. As for every connection to a core, the
-/// socket is reset rather than shut down.
+/// Copies bytes between a peer broker's tunnel and a local core (engine thread) until one side
+/// closes. As for every connection to a core, the socket is reset rather than shut down.
 async fn pass(core: BufferLimitedSocket, request: Request<Incoming>) -> Result<u64, BoxedError> {
     let stream = TokioIo::new(hyper::upgrade::on(request).await?);
     let ((mut from_peer, mut to_peer), (mut from_core, mut to_core)) =

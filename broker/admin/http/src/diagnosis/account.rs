@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use vela_engine::admin::diagnosis::WaitSeverity::Slowed;
 use vela_limiter::{Account, Kind, Level, Owner};
 
-/// Maximum number of memory categories or tenants named in one sentence.
+/// Maximum number of memory categories or tenants named in one sentence of the memory diagnosis.
 const NAMED: usize = 4;
 
 /// Returns the memory categories in use with their sizes in bytes, largest first.

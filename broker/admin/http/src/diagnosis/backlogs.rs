@@ -1,8 +1,8 @@
-//! Estimates the number of messages in a backlog. The log counts only entries, and a batch is one
-//! entry.
+//! Estimates the number of messages in a backlog, for the web UI. The log counts only entries, and
+//! a batch is one entry.
 //!
 //! A topic's counters often give the exact number. Otherwise a sample of the backlog's entries is
-//! read in the background, and later overview snapshots use that sample.
+//! read in the background, and later refreshes of the web UI use that sample.
 
 use crate::ApiState;
 use std::cmp::Reverse;
@@ -14,13 +14,14 @@ use vela_control::cores::CoreClient;
 use vela_engine::admin::{AdminResponse, SubscriptionMetrics, TopicMetrics, TopicRequest};
 use vela_engine::name::TopicName;
 
-/// Maximum number of entries sampled from one backlog. The size of the other entries is
-/// extrapolated.
+/// Maximum number of entries read from one backlog to estimate its message count. The batch sizes
+/// of the other entries are extrapolated.
 const SAMPLE_ENTRIES: u64 = 32;
-/// Maximum number of backlog entries sampled after one snapshot of the web UI's overview, read one
-/// at a time. Smaller backlogs wait for a later snapshot.
+/// Maximum number of backlog entries that are read, one at a time, to estimate message counts after
+/// one refresh of the web UI's data. Smaller backlogs wait for a later refresh.
 const ROUND_ENTRIES: u64 = 256;
-/// A changed backlog is sampled again after this time, or earlier if it has doubled or halved.
+/// The message count of a changed backlog is estimated from a new sample of entries after this
+/// time, or earlier if the backlog has doubled or halved.
 const SAMPLE_LIFE: Duration = Duration::from_secs(300);
 
 /// The number of messages in a backlog, and how accurate that number is.
@@ -34,7 +35,7 @@ pub(super) enum BacklogMessageCount {
 /// Identifies a backlog by its topic and subscription name.
 type BacklogSampleKey = (TopicName, String);
 
-/// The counters that a core reports for a backlog. If the counters are unchanged, so are the
+/// The counters that the engine reports for a backlog. If the counters are unchanged, so are the
 /// backlog's entries.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct BacklogCounters {
@@ -75,8 +76,8 @@ impl BacklogCounters {
             Some(it) if it.of == self && [self.entries, self.span] == [it.entries; 2] => {
                 BacklogMessageCount::Exact(it.messages)
             }
-            // Prefer the topic's counters to a sample if the backlog contains nearly all the
-            // counted entries.
+            // Estimate from the topic's publish counters rather than from sampled entries if the
+            // backlog contains nearly all the entries that they count.
             _ if is_counted && self.entries >= self.entries_in - self.entries_in / 50 => {
                 scaled(self.messages_in, self.entries_in)
             }
@@ -93,8 +94,8 @@ impl BacklogCounters {
     }
 
     /// Returns the entries to sample, counted back from the topic's last entry: one from each equal
-    /// slice of the span. The offset within each slice varies, because batch sizes often repeat
-    /// periodically.
+    /// slice of the range that holds the backlog. The offset within each slice varies, because
+    /// batch sizes often repeat periodically.
     fn numbers(self) -> impl Iterator<Item = u64> {
         let parts = self.span.min(SAMPLE_ENTRIES);
         (0..parts).map(move |part| {
@@ -148,11 +149,12 @@ impl BacklogSampleCache {
 /// sampling of further backlog entries.
 pub(super) struct BacklogEstimator {
     api: ApiState,
-    /// Cached backlog samples whose backlogs have not been seen in the current overview snapshot
-    /// yet.
+    /// Cached samples of backlogs that have not been seen yet in the current refresh of the web
+    /// UI's data.
     unused: HashMap<BacklogSampleKey, BacklogSampleResult>,
     wanted: Vec<(BacklogSampleKey, BacklogCounters)>,
-    /// Small backlogs that have changed. They are sampled again with any remaining read budget.
+    /// Small backlogs that have changed. Their entries are sampled again if the limit on reads per
+    /// web UI refresh leaves room.
     changed: Vec<(BacklogSampleKey, BacklogCounters)>,
 }
 
@@ -191,8 +193,8 @@ impl BacklogEstimator {
         backlog.count(sample)
     }
 
-    /// Drops the samples of backlogs that no longer exist, and reads new samples unless an earlier
-    /// pass is still reading.
+    /// Drops the cached entry samples of backlogs that no longer exist, and reads new samples
+    /// unless an earlier call is still reading.
     pub(super) async fn finish(mut self) {
         let samples = &self.api.diagnostics.samples;
         samples

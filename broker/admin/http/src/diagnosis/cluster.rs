@@ -1,5 +1,5 @@
-//! Cluster-wide diagnosis: merges the diagnoses of all brokers, and adds findings about the
-//! journal, the metadata store, brokers and shards.
+//! Cluster-wide diagnosis: merges the diagnoses of all brokers, and adds findings about write-ahead
+//! logs, the metadata store, brokers and shards.
 
 use super::{
     BrokerDiagnosisReport, DiagnosisRequest, FINDINGS, WHY, journal, keepers, own_report, sentences,
@@ -19,11 +19,11 @@ use vela_engine::admin::diagnosis::{
 };
 use vela_engine::cluster::{ClusterTopologySnapshot, ShardOwnerInfo};
 
-/// Time that a diagnosis or overview waits for a peer. After the timeout, the response omits that
-/// peer's data.
+/// Time that a diagnosis or the web UI's overview waits for a peer broker. After the timeout, the
+/// response omits that peer's data.
 pub(super) const PEER_TIMEOUT: Duration = Duration::from_secs(8);
-/// Duration in milliseconds above which a write to the broker's journal (its write-ahead log in a
-/// cluster) is reported as slow.
+/// Duration in milliseconds above which a write to a cluster broker's write-ahead log is reported
+/// as slow.
 const SLOW_MS: u64 = 1000;
 /// Maximum number of shards named in one finding. Further shards are only counted.
 const SHARDS_NAMED: usize = 16;
@@ -222,8 +222,9 @@ pub(super) fn unreachable(broker: &str, why: &str) -> Value {
     )
 }
 
-/// Adds this broker's name to its own diagnosis. If `sample` is given, which is the case only for a
-/// super user, also adds the state of the broker's cluster membership, journal and shards.
+/// Adds this broker's name to its own diagnosis. If the broker metrics `sample` are given, which is
+/// the case only for a super user, also adds the state of the broker's cluster membership,
+/// write-ahead log and shards.
 pub(super) async fn of_member(
     cluster: &ClusterContext,
     own: Value,

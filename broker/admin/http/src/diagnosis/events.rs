@@ -1,5 +1,5 @@
 //! Recent events for the web UI: brokers joining and leaving, shard moves, and failures of the
-//! metadata store or the bucket.
+//! metadata store or the object store.
 //!
 //! Each broker remembers the events that it has observed since startup. The web UI shows the merged
 //! events of all brokers.
@@ -177,8 +177,8 @@ async fn watch_conditions(api: &ApiState) {
         let mut broker = String::new();
         if let Some(peers) = &api.peers {
             broker.push_str(own_name(&peers.cluster.current_map()));
-            // If this broker's cluster node does not respond, a diagnostic finding reports that.
-            // The recorded health stays unchanged.
+            // If this broker's cluster membership task does not respond, a diagnostic finding
+            // reports that. The recorded health stays unchanged.
             if let Ok(node) = peers.cluster.status().await {
                 conditions.push(("etcd", node.etcd_error));
                 conditions.push(("bucket", node.journal_error.or(node.upload_error)));

@@ -1,4 +1,4 @@
-//! Searches the names of idle (unloaded) topics, which have no rows in the overview. The search
+//! Searches the names of idle (unloaded) topics, which the web UI's topic lists omit. The search
 //! scans all their names, so the web UI requests it only once per query.
 
 use std::collections::BTreeSet;
@@ -28,8 +28,8 @@ pub(super) async fn page(
     )]))
 }
 
-/// Returns the first topic names that contain `lowercase`, in the namespaces of `idle`. Topics in
-/// `listed`, which must be sorted, are excluded.
+/// Returns the first names of idle (unloaded) topics that contain `lowercase`, in the namespaces of
+/// `idle`. Topics in `listed`, which must be sorted, are excluded.
 async fn search(
     api: &ApiState,
     idle: &[&DashboardStatsRow],

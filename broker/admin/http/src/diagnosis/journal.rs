@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use vela_cluster::{JournalFallbackReason, LowLatencyStoreStatus};
 use vela_engine::admin::diagnosis::WaitSeverity::Slowed;
 
-/// Returns the journal's status as JSON, for the web UI and `vela why`. The database fields are
-/// null until the database has responded.
+/// Returns the status of the broker's write-ahead log in the `journalUrl` store as JSON, for the
+/// web UI and `vela why`. The database fields are null until that store's database has responded.
 pub(super) fn json(detour: &LowLatencyStoreStatus, sample: &BrokerMetricsSnapshot) -> Value {
     let database = sample.bucket.as_ref().and_then(|it| it.database.as_ref());
     json!({
@@ -23,8 +23,8 @@ pub(super) fn json(detour: &LowLatencyStoreStatus, sample: &BrokerMetricsSnapsho
     })
 }
 
-/// Returns the reason why journal writes have fallen back from the `journalUrl` store to the object
-/// store bucket, with a remedy. Returns `None` during startup and shutdown, which need no remedy.
+/// Returns why the broker's write-ahead log has fallen back from the `journalUrl` store to the
+/// object store, with a remedy. Returns `None` during startup and shutdown, which need no remedy.
 fn trouble(detour: &LowLatencyStoreStatus) -> Option<(&JournalFallbackReason, &'static str)> {
     let reason = detour.avoided.as_ref()?;
     let remedy = match reason {
@@ -46,8 +46,8 @@ fn trouble(detour: &LowLatencyStoreStatus) -> Option<(&JournalFallbackReason, &'
     Some((reason, remedy))
 }
 
-/// Returns the web UI's event text if journal writes have fallen back from the `journalUrl` store
-/// to the object store bucket, and `None` otherwise.
+/// Returns the web UI's event text if the broker's write-ahead log has fallen back from the
+/// `journalUrl` store to the object store, and `None` otherwise.
 pub(super) fn condition(detour: &LowLatencyStoreStatus) -> Option<String> {
     trouble(detour).map(|(reason, _)| reason.to_string())
 }

@@ -24,8 +24,8 @@ pub(super) fn is_disk_full(sample: &BrokerMetricsSnapshot) -> bool {
     shards.any(|shard| shard.state.lacks_room())
 }
 
-/// Returns this broker's largest topics. Any topic may be the cause of a full disk, so the topic
-/// filter applies only if the list was requested explicitly.
+/// Returns this broker's largest topics. The request's topic filter applies only if the client
+/// asked for this list. If the list is added because the disk is full, any topic may be the cause.
 pub(super) async fn find(
     api: &ApiState,
     question: &DiagnosisRequest,

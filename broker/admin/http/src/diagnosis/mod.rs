@@ -65,8 +65,8 @@ const DIAGNOSES: u64 = 2;
 pub(super) struct DiagnosticsState {
     running: FairPermitPool,
     snapshot: Mutex<Option<Arc<DashboardSnapshot>>>,
-    /// The web UI's overview snapshot, merged from all brokers. Requests from peer brokers wait
-    /// only for the `snapshot` lock, never for this lock.
+    /// The web UI's overview snapshot, merged from all brokers. Requests from peer brokers never
+    /// wait for this lock, only for that of this broker's own `snapshot`.
     joined: Mutex<Option<Arc<DashboardSnapshot>>>,
     samples: backlogs::BacklogSampleCache,
     pub(crate) tally: tally::DiagnosticFindingsMetric,
@@ -151,7 +151,7 @@ pub(crate) struct BrokerDiagnosisReport {
     /// Whether the broker has the topic, subscription or client that the diagnosis request asks
     /// about.
     matches: bool,
-    /// False if a shard moved during the diagnosis.
+    /// False if a shard moved during the diagnosis, so that its topics may have been missed.
     complete: bool,
     /// The diagnosis in the JSON format of the admin API.
     json: Value,
@@ -169,8 +169,8 @@ async fn explain(api: &ApiState, params: &QueryParams, tenant: Option<&str>) -> 
         None => own_report(api, question.clone()).await?,
     };
     scalable::say_once(&mut report.json);
-    // Ignore a failure to read the storage format version: if this broker's cluster node is
-    // unresponsive, a finding already says so.
+    // Ignore a failure to read the storage format version: if this broker's cluster membership task
+    // is unresponsive, a diagnostic finding already says so.
     if tenant.is_none()
         && question.filter.is_empty()
         && let Ok(format) = StorageFormatStatus::read(api).await
@@ -304,7 +304,8 @@ impl DiagnosticFindingCollector {
 
     /// Converts the diagnosis to the admin API's JSON. Findings about the object store and the
     /// cluster concern the whole broker, and their errors reveal its infrastructure. They are
-    /// included only if `sample` is given, which is the case only for a super user.
+    /// included only if the broker metrics `sample` are given, which is the case only for a super
+    /// user.
     async fn finish(
         mut self,
         api: &ApiState,
@@ -343,9 +344,9 @@ impl DiagnosticFindingCollector {
         cluster::of_member(&peers.cluster, own, sample, most).await
     }
 
-    /// Adds findings about rejected requests. A rejected lookup names only a topic, so if the
-    /// filter names no topic, the rejection is reported only when other findings concern that
-    /// topic.
+    /// Adds diagnostic findings about requests that were denied authorization. A denied lookup
+    /// names only a topic, so if the filter names no topic, the denial is reported only when other
+    /// findings concern that topic.
     fn add_refusals(&mut self, mut refusals: Vec<DiagnosisFinding>, filter: &DiagnosisFilter) {
         if filter.topic.is_none() && filter.is_below_topic() {
             let topics = self
@@ -395,7 +396,7 @@ impl DiagnosticFindingCollector {
     }
 }
 
-/// Collects the throttled connections of all cores.
+/// Collects the throttled client connections of all cores (engine threads).
 async fn collect_held(
     api: &ApiState,
     filter: DiagnosisFilter,
@@ -416,8 +417,8 @@ async fn collect_held(
             next = page.next;
         }
     }
-    // The cores' engines know neither inbound memory usage nor free disk space, so add those
-    // details to the findings here.
+    // The engine knows neither inbound memory usage nor free disk space, so add those details to
+    // the diagnostic findings here.
     let BrokerMetricsSnapshot { memory, bucket, .. } = api.broker.sample();
     let is_offloading = bucket.is_some_and(|bucket| bucket.holds_publishes);
     let waits = held
@@ -438,7 +439,7 @@ async fn collect_held(
     Ok(Arc::new(DiagnosisQuery { filter, held }))
 }
 
-/// Passes the findings of all cores to `each`.
+/// Passes the diagnostic findings of all cores (engine threads) to `each`.
 async fn scan_findings(
     cores: &CoreClient,
     query: &Arc<DiagnosisQuery>,
@@ -455,8 +456,8 @@ async fn scan_findings(
                 other => return Err(unexpected(&other)),
             };
             for finding in page.findings {
-                // A rejected request is reported by the connection's core, regardless of which core
-                // owns the topic.
+                // An authorization denial is reported by the core (engine thread) of the client's
+                // connection, regardless of which core owns the topic.
                 let refusal = matches!(finding.wait.cause, WaitReason::Unauthorized { .. });
                 let topic = finding.subject.topic.as_ref();
                 if refusal || topic.is_none_or(|topic| scan.includes(core, topic)) {
@@ -469,8 +470,8 @@ async fn scan_findings(
     Ok(())
 }
 
-/// Collects the findings of all cores. If `tenant` is given, includes only findings about that
-/// tenant's topics, and reveals no topic of another tenant.
+/// Collects the diagnostic findings of all cores (engine threads). If `tenant` is given, includes
+/// only findings about that tenant's topics, and reveals no topic of another tenant.
 async fn diagnose(
     api: &ApiState,
     query: &Arc<DiagnosisQuery>,
@@ -536,7 +537,7 @@ async fn date_poison_messages(cores: &CoreClient, report: &mut DiagnosticFinding
 }
 
 /// For clients that are throttled because of another producer on the same connection, looks up that
-/// producer's topic on all cores.
+/// producer's topic on all cores (engine threads).
 async fn name_limited_topics(
     cores: &CoreClient,
     query: &DiagnosisQuery,

@@ -36,21 +36,22 @@ use vela_metadata::Table;
 /// Name of the inter-broker call that returns a peer broker's part of the web UI's overview
 /// ([`BrokerDashboardSummary`]).
 pub(crate) const OVERVIEW: &str = "overview";
-/// Maximum number of topics, of findings and of throttled connections in one response.
+/// Maximum number of topics, of diagnostic findings and of throttled connections in one response to
+/// the web UI.
 const ROWS: usize = 50;
 /// Maximum number of a topic's subscriptions whose backlog is reported in messages. For the others,
 /// the web UI shows entries.
 const BACKLOGS: usize = 1000;
-/// Maximum number of per-partition subscription rows that a broker sends to a peer. The
-/// subscriptions with the smallest backlogs are only counted.
+/// Maximum number of per-partition subscription rows that a broker sends to a peer broker for the
+/// web UI. Beyond that, the subscriptions with the smallest backlogs are only counted.
 const PEER_SUBSCRIPTIONS: usize = 50_000;
-/// An overview snapshot is reused for this multiple of the time that it took to build, clamped
-/// between `REUSE_LEAST` and `REUSE_MOST`.
+/// A snapshot of the web UI's data is reused for this multiple of the time that it took to build,
+/// clamped between `REUSE_LEAST` and `REUSE_MOST`.
 const REUSE_FACTOR: u32 = 10;
 const REUSE_LEAST: Duration = Duration::from_secs(1);
 const REUSE_MOST: Duration = Duration::from_secs(10);
-/// Maximum interval between two overview snapshots from which message rates are computed. With a
-/// longer interval, the rates of the last minute are used instead.
+/// Maximum interval between two snapshots of the web UI's data from which message rates are
+/// computed. With a longer interval, the rates of the last minute are used instead.
 const RATE_SPAN: Duration = Duration::from_secs(30);
 
 /// A snapshot of the broker's topics and status, shared by all web UI viewers.
@@ -62,11 +63,11 @@ pub(super) struct DashboardSnapshot {
     survey: DashboardRowSet,
     /// One row for each topic, partitioned or not. Sorted by name.
     topics: Vec<DashboardStatsRow>,
-    /// False if a shard moved during the scan. A missed topic would then look like a new topic when
-    /// rates are computed.
+    /// False if a shard moved while the topics were collected, so that some may be missing. A
+    /// missed topic would look like a new topic when rates are computed.
     complete: bool,
-    /// Data that only a super user may see: memory, disk, cores, connections, and the findings of
-    /// all tenants.
+    /// Data that only a super user may see: memory, disk, engine threads, connections, and the
+    /// diagnostic findings of all tenants.
     broker: Value,
     _charge: Charge,
 }
@@ -318,8 +319,9 @@ async fn list(
     }
 }
 
-/// Returns the shared snapshot, rebuilding it if necessary. The work runs in a separate task, so
-/// that a canceled request does not discard what the cores have already collected.
+/// Returns the snapshot that all web UI viewers share, rebuilding it if necessary. The work runs in
+/// a separate task, so that a canceled request does not discard what the engine threads have
+/// already collected.
 async fn shared_snapshot(api: &ApiState) -> Result<Arc<DashboardSnapshot>, ApiError> {
     let api = api.clone();
     let snapshot = tokio::spawn(async move {
@@ -333,12 +335,13 @@ async fn shared_snapshot(api: &ApiState) -> Result<Arc<DashboardSnapshot>, ApiEr
         .map_err(|error| response::internal(&error.to_string()))?
 }
 
-/// One broker's contribution to the cluster overview.
+/// One broker's contribution to the web UI's overview of the cluster.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct BrokerDashboardSummary {
     time_ms: u64,
     rows: Vec<DashboardStatsRow>,
-    /// The subscription rows. `None` if the sending broker runs an earlier version.
+    /// The web UI's statistics of each subscription. `None` if the sending broker runs an earlier
+    /// version.
     subscriptions: Option<Vec<DashboardStatsRow>>,
     #[serde(default)]
     idle: Vec<DashboardStatsRow>,
@@ -364,8 +367,8 @@ impl BrokerDashboardSummary {
     fn add_rows_to(mut self, survey: &mut DashboardRowSet) {
         match self.subscriptions {
             Some(rows) => survey.subscriptions.extend(rows),
-            // Earlier versions send no subscription rows, and merge the subscriptions' states into
-            // the topic's state.
+            // Brokers of earlier versions send no subscription rows, and include the health of the
+            // subscriptions in the topic's health.
             None => {
                 for row in self.rows.iter_mut().filter(|row| row.rates[0] > 0.0) {
                     row.subscription_state = row.state.take_if(|it| *it != WaitSeverity::Slowed);
@@ -396,8 +399,8 @@ impl BrokerDashboardSummary {
     }
 }
 
-/// Merges the topics and findings of all responding brokers into one snapshot. Memory, cores and
-/// throttled connections are reported only for the local broker.
+/// Merges the topics and diagnostic findings of all responding brokers into one snapshot for the
+/// web UI. Memory, engine threads and throttled connections are reported only for the local broker.
 async fn joined_snapshot(
     api: &ApiState,
     peers: &PeerBrokerClient,
@@ -459,8 +462,8 @@ async fn joined_snapshot(
     Ok(Arc::clone(last.insert(Arc::new(snapshot))))
 }
 
-/// Charges an overview snapshot to the broker's memory account. Partition rows count twice, because
-/// most of them also appear as topic rows.
+/// Charges a snapshot of the web UI's data to the broker's memory account. Partition rows count
+/// twice, because most of them also appear as topic rows.
 fn charge(api: &ApiState, survey: &DashboardRowSet) -> Charge {
     let lists = [
         &survey.partitions,
@@ -476,7 +479,8 @@ fn charge(api: &ApiState, survey: &DashboardRowSet) -> Charge {
     api.account.charge(Kind::Web, Owner::BROKER, bytes as u64)
 }
 
-/// Periodically drops overview snapshots that are too old to compute message rates from.
+/// Periodically drops the snapshots of the web UI's data that are too old to compute message rates
+/// from.
 pub(crate) async fn forget_old(api: ApiState) {
     loop {
         tokio::time::sleep(RATE_SPAN).await;
@@ -488,7 +492,8 @@ pub(crate) async fn forget_old(api: ApiState) {
     }
 }
 
-/// Returns the expiry time of a snapshot that was started at `taken` and has just finished.
+/// Returns the expiry time of a snapshot of the web UI's data that was started at `taken` and has
+/// just been built.
 fn expiry(taken: Instant) -> Instant {
     Instant::now() + (taken.elapsed() * REUSE_FACTOR).clamp(REUSE_LEAST, REUSE_MOST)
 }

@@ -1,10 +1,12 @@
-//! The advice that a finding gives for each cause of a wait.
+//! The advice that a diagnostic finding gives for each reason why a client or subscription is
+//! waiting.
 
 use super::{bucket, keepers, replication, transactions};
 use vela_engine::admin::DispatchRateScope;
 use vela_engine::admin::diagnosis::{LimitSource, LimitUnit, WaitDiagnosis, WaitReason};
 
-// The remedies for a backlog, named after the cause of the wait.
+// The remedies for backlog problems, each named after the reason why the client or subscription is
+// waiting.
 const BACKLOG_QUOTA: &str =
     "producers are refused until that backlog is consumed or skipped, or the quota is raised";
 const MIGRATING: &str = "see why the replicators wait, or stop replicating to their targets";
@@ -90,7 +92,7 @@ fn raise_topic_rate(origin: LimitSource, bytes: bool) -> &'static str {
     }
 }
 
-/// Returns how to raise the dispatch rate limit of a scope.
+/// Returns advice on raising the dispatch rate limit that applies at `level`.
 fn raise_dispatch_rate(level: DispatchRateScope, bytes: bool) -> &'static str {
     match level {
         DispatchRateScope::Subscription => {

@@ -147,7 +147,7 @@ pub(super) fn skip_command(
     ))
 }
 
-/// Returns the findings about background jobs, which only the cluster leader reports.
+/// Returns the diagnostic findings about background jobs, which only the leader broker reports.
 pub(super) fn of_leader(api: &ApiState) -> impl Iterator<Item = Value> {
     let last = api.jobs.last();
     let findings = [

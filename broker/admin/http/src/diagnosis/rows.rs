@@ -24,11 +24,11 @@ pub(super) struct DashboardStatsRow {
     /// True for a segment of a scalable topic, or a subscription of such a segment.
     is_segment: bool,
     subscription: Option<Box<str>>,
-    /// The severity of the worst finding about the row itself, and (next field) about its
-    /// subscriptions.
+    /// The severity of the worst diagnostic finding about the row's topic or subscription, and
+    /// (next field) about the topic's subscriptions.
     pub(super) state: Option<WaitSeverity>,
     pub(super) subscription_state: Option<WaitSeverity>,
-    /// The severity of the worst finding about the topic's replicators.
+    /// The severity of the worst diagnostic finding about the topic's replicators.
     pub(super) replication_state: Option<WaitSeverity>,
     pub(super) topics: u64,
     partitions: u64,
@@ -42,7 +42,7 @@ pub(super) struct DashboardStatsRow {
     /// Number of backlog entries whose messages were counted exactly, and (next field) estimated.
     counted: u64,
     estimated: u64,
-    /// True if the backlog may be incomplete, because idle partitions are not included.
+    /// True if the backlog may be understated, because idle (unloaded) partitions are not included.
     #[serde(skip)]
     is_partial: bool,
     /// Number of backlog messages in excess of the number of entries, due to batching.
@@ -165,7 +165,8 @@ impl DashboardStatsRow {
         self.namespace().split('/').next().unwrap_or_default()
     }
 
-    /// Builds a row from the metrics that a core reports for a topic or for one subscription.
+    /// Builds a web UI row from the metrics that the engine reports for a topic or for one
+    /// subscription.
     fn of_metrics(more: &MetricValues) -> Self {
         Self {
             backlog_bytes: more.backlog_size,
@@ -226,7 +227,7 @@ impl DashboardStatsRow {
         row
     }
 
-    /// Adds the topic-level metrics that a core reports.
+    /// Adds the topic-level metrics that the engine reports.
     pub(super) fn add_own(&mut self, own: &MetricValues, now_ms: u64) {
         let remote = || own.replication.values();
         let delay = remote().map(|it| age_ms(it.oldest_ms, now_ms)).max();

@@ -1,5 +1,5 @@
-//! Diagnostic findings about scalable topics. A core sees only individual segments, so findings
-//! that involve several segments are added here.
+//! Diagnostic findings about scalable topics. The engine diagnoses each segment on its own, so
+//! findings that involve several segments are added here.
 
 use super::DiagnosticFindingCollector;
 use super::sentences::{entries, printable, quoted};
@@ -256,8 +256,8 @@ async fn crowding(
     Some(WaitDiagnosis::new(WaitReason::Scalable(cause), severity, 0))
 }
 
-/// Adds the findings about whole scalable topics. Only the leader does this, because the leader
-/// runs the scaling controller.
+/// Adds the diagnostic findings about whole scalable topics. Only the leader broker does this,
+/// because it runs the scaling controller.
 async fn add_layouts(
     api: &ApiState,
     filter: &DiagnosisFilter,
@@ -308,8 +308,8 @@ async fn add_layouts(
 }
 
 /// Adds details about scalable topics to a diagnosis that is already cut down to its most severe
-/// findings, as far as the metadata store and the segments respond in time. The diagnosis must be
-/// served even when they do not respond.
+/// findings. If the metadata store or a segment does not respond in time, the diagnosis is served
+/// without those details.
 pub(super) async fn complete(
     api: &ApiState,
     filter: &DiagnosisFilter,
@@ -328,8 +328,9 @@ pub(super) async fn complete(
     }
 }
 
-/// Deduplicates the "ok" findings that each segment reports for the same client or subscription.
-/// Keeps one such finding, or none if the subject is waiting on another segment.
+/// Deduplicates the "ok" diagnostic findings that each segment of a scalable topic reports for the
+/// same client or subscription. Keeps one, or none if that client or subscription is waiting on
+/// another segment.
 pub(super) fn say_once(diagnosis: &mut Value) {
     let Some(findings) = diagnosis.get_mut("findings").and_then(Value::as_array_mut) else {
         return;

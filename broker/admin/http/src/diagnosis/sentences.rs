@@ -18,8 +18,8 @@ use vela_engine::admin::diagnosis::{
 use vela_engine::name::TopicName;
 use vela_log::Position;
 
-/// Maximum number of characters of a name in a sentence. The finding's other fields contain the
-/// full name.
+/// Maximum number of characters of a client-supplied name in the sentence that describes a
+/// diagnostic finding. The finding's other fields contain the full name.
 const NAME_CHARS: usize = 200;
 
 /// Converts a finding to the admin API's JSON.
@@ -35,7 +35,8 @@ pub(super) fn json(finding: &DiagnosisFinding, now_ms: u64) -> Value {
         remedy += &format!("`POST {}/giveUpUnreadable`", topic_path(topic));
     }
     let cause = cause(wait);
-    // Omit the segment from an "ok" finding, which is reported once for all segments.
+    // Omit the segment from an "ok" finding, which is reported once for all segments of a scalable
+    // topic.
     let segment = subject.segment.filter(|_| wait.cause != WaitReason::None);
     let (subject_text, state) = (
         subject_text(subject, segment, &wait.cause),

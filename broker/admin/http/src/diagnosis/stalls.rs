@@ -1,4 +1,4 @@
-//! The findings about reads, writes, jobs and threads that make no progress.
+//! Diagnostic findings about reads, writes, background jobs and threads that make no progress.
 
 use super::cluster;
 use crate::BrokerMetricsSnapshot;

@@ -1,5 +1,5 @@
-//! Collects the overview rows of this broker's partitions and subscriptions, and computes their
-//! rates and states.
+//! Collects the statistics of this broker's partitions and subscriptions for the web UI, and
+//! computes their message rates and health.
 
 use super::backlogs::BacklogEstimator;
 use super::rows::DashboardStatsRow;
@@ -10,8 +10,8 @@ use vela_control::cores::ShardOwnershipSnapshot;
 use vela_engine::admin::diagnosis::{DiagnosisFinding, WaitReason, WaitSeverity};
 use vela_engine::admin::{AdminRequest, AdminResponse, MetricValues, TopicMetrics};
 
-/// The overview rows collected from the cores. `partitions` and `subscriptions` are sorted by
-/// [`DashboardStatsRow::key`].
+/// The rows of statistics for the web UI, collected from the cores (engine threads). `partitions`
+/// and `subscriptions` are sorted by [`DashboardStatsRow::key`].
 #[derive(Default)]
 pub(super) struct DashboardRowSet {
     /// One row per partition or non-partitioned topic.
@@ -85,21 +85,23 @@ impl DashboardRowSet {
     pub(super) fn sort(&mut self) {
         for rows in [&mut self.partitions, &mut self.subscriptions] {
             rows.sort_by(|a, b| a.key().cmp(&b.key()));
-            // A shard that has moved may have been reported by two brokers.
+            // Two brokers may have reported the same topic, if its shard moved between them.
             rows.dedup_by(|a, b| a.key() == b.key());
         }
     }
 
-    /// Recomputes the rates from the increase of the counters since an `earlier` collection.
+    /// Recomputes the message and byte rates from the increase of the counters since the `earlier`
+    /// rows were collected.
     pub(super) fn measure(&mut self, earlier: &Self, seconds: f64) {
         measure(&mut self.partitions, &earlier.partitions, seconds);
         measure(&mut self.subscriptions, &earlier.subscriptions, seconds);
     }
 
-    /// Applies a finding's severity to the row of its subscription, or else of its topic. A stopped
-    /// client only marks the row as slowed if other clients keep messages flowing.
+    /// Applies a diagnostic finding's severity to the web UI row of its subscription, or else of
+    /// its topic. A blocked client marks the row only as slowed, not stopped, if other clients keep
+    /// messages flowing.
     pub(super) fn mark(&mut self, DiagnosisFinding { subject, wait }: &DiagnosisFinding) {
-        // A rejected client does not affect the topic's state.
+        // A client that was denied authorization does not affect the topic's health.
         let name = subject.topic.as_ref();
         let name = name.filter(|_| !matches!(wait.cause, WaitReason::Unauthorized { .. }));
         let Some(topic) = name.and_then(|it| find(&mut self.partitions, (it.as_str(), None)))

@@ -1,11 +1,12 @@
-//! Findings about open transactions.
+//! Diagnostic findings about open Pulsar transactions.
 
 use super::sentences::quoted;
 use crate::clock::time;
 use serde_json::{Value, json};
 use vela_engine::admin::diagnosis::{BlockingTransaction, WaitReason};
 
-/// The start of the remedy text. The output of [`abort_command`] is appended.
+/// The start of the advice for a client that waits for an open transaction. The output of
+/// [`abort_command`] is appended.
 pub(super) const REMEDY: &str = "wait for it to end, or abort it with ";
 
 pub(super) fn holder(cause: &WaitReason) -> Option<&BlockingTransaction> {

@@ -11,8 +11,8 @@ pub(super) async fn of_broker(api: &ApiState, sample: &BrokerMetricsSnapshot) ->
     let [(_, cpu, cpu_limit), (_, memory, memory_limit), ..] =
         process.usage(sample, &api.settings());
     let node = match &api.peers {
-        // If this broker's cluster node does not respond, a separate diagnostic finding reports
-        // that.
+        // If this broker's cluster membership task does not respond, a separate diagnostic finding
+        // reports that.
         Some(peers) => peers.cluster.status().await.ok(),
         None => None,
     };

@@ -3,7 +3,8 @@
 //!
 //! Permits limit a consumer's queue in messages, not in bytes. The client therefore receives one
 //! entry at a time, and gets the next entry once the WebSocket has taken the previous entry's
-//! messages. Further entries stay in the core, within the consumer's delivery window.
+//! messages. Further entries stay in the core, which limits how many bytes it queues for a
+//! consumer.
 
 use super::memory::{GatewayMemoryReservation, SocketMemoryAccount};
 use super::unpacking::{EntryMemoryEstimator, JOINED_MAX};
@@ -41,18 +42,19 @@ pub(super) struct EntryFlowController {
     /// Notified while flow control blocks an entry. The broker's PINGs are queued behind that
     /// entry, so the internal client has to send keep-alives unprompted.
     pub(super) stalled: Notify,
-    /// Notified when the connection to the core has closed.
+    /// Notified when the internal Pulsar client's connection to its core (engine thread) has
+    /// closed.
     pub(super) lost: Notify,
 }
 
-/// Guard for the entry that the gateway client is currently processing. The next entry is blocked
-/// until this guard is dropped.
+/// Guard for the entry that the gateway's internal Pulsar client is currently processing. The next
+/// entry is blocked until this guard is dropped.
 pub(super) struct InFlightEntryGuard {
     pub(super) charge: Option<GatewayMemoryReservation>,
-    /// For the first chunk of a message: the memory charge for the whole message, which the client
-    /// keeps after this entry.
+    /// For the first chunk of a chunked message: the memory reserved for the whole message, which
+    /// the internal Pulsar client keeps after this entry.
     pub(super) begun: Option<GatewayMemoryReservation>,
-    /// For any chunk: the length in bytes of its message's UUID.
+    /// For any chunk of a chunked message: the length in bytes of the message's UUID.
     pub(super) uuid_bytes: Option<usize>,
     _turn: OwnedSemaphorePermit,
 }
@@ -75,8 +77,8 @@ impl EntryFlowController {
         }
     }
 
-    /// Waits until the client has processed another entry. The entry may not have produced a
-    /// message.
+    /// Waits until the gateway's internal Pulsar client has processed another entry. The entry may
+    /// not have produced a message.
     pub(super) async fn next(&self) -> InFlightEntryGuard {
         loop {
             if let Some(passed) = self
@@ -91,8 +93,8 @@ impl EntryFlowController {
         }
     }
 
-    /// Drops all further entries, so that the response to a close request can get through. The
-    /// dropped entries stay unacknowledged.
+    /// Drops all further entries on their way to the internal Pulsar client, so that the response
+    /// to its close request can get through. The dropped entries stay unacknowledged.
     pub(super) fn discard(&self) {
         self.discarding.send_replace(true);
     }
@@ -101,8 +103,8 @@ impl EntryFlowController {
         *self.discarding.borrow()
     }
 
-    /// Waits until the broker has had no memory for an entry. That entry and all later entries stay
-    /// unacknowledged.
+    /// Waits until an entry is dropped because the broker is out of memory. That entry and all
+    /// later entries stay unacknowledged.
     pub(super) async fn shortage(&self) -> Option<OutOfMemory> {
         *self
             .shortage
@@ -117,8 +119,8 @@ impl EntryFlowController {
         self.has_passed.notify_one();
     }
 
-    /// Waits for the future `room`, and signals a stall periodically. Returns `None` once the flow
-    /// control gate has been told to discard all further entries.
+    /// Awaits `room`, and meanwhile periodically prompts the internal Pulsar client to send a
+    /// keep-alive. Returns `None` once all further entries are to be discarded.
     async fn wait<T>(&self, room: impl Future<Output = T>) -> Option<T> {
         let (mut room, mut discarding) = (pin!(room), self.discarding.subscribe());
         loop {
@@ -145,9 +147,8 @@ impl EntryFlowController {
         })
     }
 
-    /// Reserves the extra memory that the internal client will allocate to unpack an entry of
-    /// `bytes` bytes. Returns `None` once the flow control gate has been told to discard all
-    /// further entries.
+    /// Reserves the extra memory that the internal Pulsar client will allocate to unpack an entry
+    /// of `bytes` bytes. Returns `None` once all further entries are to be discarded.
     async fn admit_content(
         &self,
         mut passed: InFlightEntryGuard,
@@ -199,11 +200,12 @@ type FlowControlledFrame = (Bytes, Option<InFlightEntryGuard>);
 type FrameReadFuture =
     Pin<Box<dyn Future<Output = (CoreStreamReader, io::Result<FlowControlledFrame>)> + Send>>;
 
-/// The byte stream from a core to a gateway client, with flow control by a [`EntryFlowController`].
+/// The byte stream from a core (engine thread) to the gateway's internal Pulsar client, with flow
+/// control by an [`EntryFlowController`].
 pub(super) struct FlowControlledStream {
     gate: Arc<EntryFlowController>,
-    /// The future that reads the next frame. It is not polled until the client has consumed the
-    /// current frame.
+    /// The future that reads the next protocol frame. It is not polled until the internal Pulsar
+    /// client has consumed the current frame.
     reading: FrameReadFuture,
     current: FlowControlledFrame,
     /// For a connection tunneled to another broker, its permit from the limit on tunnels. Held here
@@ -242,7 +244,8 @@ impl AsyncRead for FlowControlledStream {
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.current.0.is_empty() {
-            // The client reads again only after it has processed the previous frame.
+            // The internal Pulsar client reads again only after it has processed the previous
+            // frame.
             if let (_, Some(passed)) = std::mem::take(&mut self.current) {
                 self.gate.pass(passed);
             }

@@ -13,7 +13,8 @@ use vela_limiter::{
 
 /// The size of each gateway memory pool is `bufferMemory` at startup divided by this number.
 /// Messages wait for space in arrival order. A message larger than the pool is admitted alone.
-/// Tenants that use little memory can bypass the queue through a reserve of half the pool's size.
+/// Tenants that use little memory can bypass the queue by using an extra reserve of half the pool's
+/// size.
 const POOL_DIVISOR: u64 = 8;
 /// Bytes that each WebSocket or REST request may use outside the shared memory pool, so that small
 /// messages keep flowing while large messages wait.
@@ -24,7 +25,8 @@ const HOLD_SECONDS: u64 = 5;
 /// Seconds that a message larger than the gateway's memory pool waits for free broker memory. After
 /// that, its WebSocket is closed.
 const ROOM_SECONDS: u64 = 5;
-/// Interval at which a waiting message polls the reserve pool or the broker's memory account.
+/// Interval at which a message that waits for memory checks again for space in the gateway's
+/// reserve or under the broker's memory limit.
 const RETRY: Duration = Duration::from_millis(100);
 /// Bookkeeping overhead in bytes, charged for each message being published.
 pub(super) const SEND_OVERHEAD: usize = 1024;
@@ -32,10 +34,11 @@ pub(super) const SEND_OVERHEAD: usize = 1024;
 #[derive(Clone)]
 pub(super) struct GatewayMemoryPool {
     limit: MemoryLimit,
-    /// Extra capacity for tenants that are below their share in `shares`, used while `limit` is
-    /// exhausted.
+    /// Extra memory that is used while `limit` is exhausted, only by tenants that hold less than
+    /// their fair share.
     reserve: MemoryLimit,
-    /// Each tenant's usage of `limit` and `reserve` combined.
+    /// The bytes that each tenant holds of the main pool (`limit`) and the extra `reserve`
+    /// combined.
     shares: Arc<Mutex<Shares<Owner>>>,
     broker: vela_limiter::Account,
     limiter: Arc<MemoryLimiter>,
@@ -48,8 +51,8 @@ impl GatewayMemoryPool {
     pub(super) fn new(limiter: Arc<MemoryLimiter>, broker: vela_limiter::Account) -> Self {
         let size = match limiter.memory().budget() {
             0 => broker.limit() / 2 / POOL_DIVISOR,
-            // The buffer budget is temporarily reduced by memory pressure. Size the pool from the
-            // normal working size instead.
+            // Memory pressure has temporarily reduced the broker's buffer budget, so size the pool
+            // from the broker's normal working memory instead.
             budget if broker.left_for_buffers(budget) < budget => {
                 broker.working_size() / 2 / POOL_DIVISOR
             }
@@ -70,13 +73,14 @@ impl GatewayMemoryPool {
     }
 
     /// Returns the amount that `bytes` counts toward a tenant's share of the memory pool. Capped at
-    /// the pool size, so that a WebSocket that exceeds the pool's capacity does not block the
-    /// reserve for other tenants.
+    /// the pool size, so that one oversized WebSocket does not keep other tenants from using the
+    /// pool's extra reserve.
     fn weight(&self, bytes: usize) -> u64 {
         self.limit.limit().min(bytes as u64)
     }
 
-    /// Waits for space in the reserve pool, bypassing the main pool's queue.
+    /// Waits for space in the extra reserve for tenants that use little memory, bypassing the main
+    /// memory pool's queue.
     async fn overtake(&self, owner: Owner, bytes: u64) -> Reservation {
         loop {
             if self.shares().allows(&owner, bytes)
@@ -89,7 +93,7 @@ impl GatewayMemoryPool {
     }
 }
 
-/// The memory usage of one WebSocket or REST request in one gateway pool.
+/// The memory usage of one WebSocket or REST request in one of the gateway's memory pools.
 pub(super) struct SocketMemoryAccount {
     pool: GatewayMemoryPool,
     owner: Owner,
@@ -98,16 +102,16 @@ pub(super) struct SocketMemoryAccount {
     first_pooled: Notify,
 }
 
-/// Tracks when each outstanding memory charge of one WebSocket or REST request was taken from the
-/// shared pool, in order.
+/// Tracks since when one WebSocket or REST request has held each of its reservations in the shared
+/// memory pool, oldest first.
 #[derive(Default)]
 struct GatewayReservationTracker {
     since: BTreeMap<u64, Instant>,
     next: u64,
-    /// Total size of the tracked charges, in bytes.
+    /// Total size in bytes of the socket's reservations in the shared memory pool.
     bytes: usize,
-    /// The exclusive permit to exceed the memory pool's capacity, kept until all tracked charges
-    /// are dropped.
+    /// The exclusive permit to exceed the memory pool's capacity, kept until the socket has
+    /// released all its reservations in the pool.
     overdraft: Option<OwnedSemaphorePermit>,
 }
 
@@ -131,7 +135,8 @@ impl SocketMemoryAccount {
         })
     }
 
-    /// Waits until `bytes` can be charged to the socket's own allowance, the pool or the reserve.
+    /// Waits until `bytes` of memory can be reserved: from the socket's own small allowance, from
+    /// the shared pool, or from the pool's extra reserve.
     pub(super) async fn admit(self: &Arc<Self>, bytes: usize) -> GatewayMemoryReservation {
         tokio::select! {
             biased;
@@ -212,7 +217,7 @@ impl SocketMemoryAccount {
         }
     }
 
-    /// Counts `bytes` as broker buffer memory, without taking them from the pool.
+    /// Counts `bytes` as broker buffer memory, without taking them from the gateway's memory pool.
     pub(super) fn count(self: &Arc<Self>, bytes: usize) -> GatewayMemoryReservation {
         self.charge(bytes, None, None)
     }
@@ -260,7 +265,7 @@ impl SocketMemoryAccount {
 
     /// Charges `bytes` as outbound buffer memory. Published messages also count as outbound,
     /// because they are copies waiting to be written to a socket. Counted as inbound, they could
-    /// stop the cores from reading the very connections that would free them.
+    /// make the broker pause reading the very connections that would free them.
     fn charge(
         self: &Arc<Self>,
         bytes: usize,

@@ -1,10 +1,10 @@
 //! The gateway for publishing and consuming on the web port: WebSocket, REST produce and dead
 //! letter replay.
 //!
-//! Each WebSocket and each request has its own `vela-client`, with one binary protocol connection
-//! to a core. That connection has the HTTP client's role and address, so the engine applies its
-//! usual permissions and limits. In a cluster, the client has one more such connection to each
-//! other broker whose topics it uses.
+//! Each WebSocket and each request has its own internal Pulsar client (`vela-client`), with one
+//! binary protocol connection to a core (engine thread). That connection has the HTTP client's role
+//! and address, so the engine applies its usual permissions and limits. In a cluster, the client
+//! has one more such connection to each other broker whose topics it uses.
 
 mod fields;
 mod intake;
@@ -57,7 +57,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const REOPEN_FIRST: Duration = Duration::from_millis(50);
 const REOPEN_LAST: Duration = Duration::from_millis(500);
 
-/// Opens binary protocol connections from the HTTP server to the cores.
+/// Opens binary protocol connections from the HTTP server to the cores (engine threads).
 pub trait GatewayCoreDialer: Send + Sync {
     /// Returns a non-blocking socket connected to a core (engine thread). The core sees a
     /// connection from `peer`, with the local address [`web_login::LOCAL_ADDRESS`].
@@ -78,8 +78,8 @@ pub(crate) struct MessagingGateway {
     inbound: GatewayMemoryPool,
     /// Memory pool for messages being delivered to consumers.
     outbound: GatewayMemoryPool,
-    /// Memory pool for chunked messages that are being reassembled. In `outbound`, they could block
-    /// their own next chunk.
+    /// Memory pool for chunked messages that are being reassembled. In the pool for deliveries
+    /// (`outbound`), they could use up the space that their own next chunk needs.
     incomplete: GatewayMemoryPool,
     /// One permit per WebSocket. WebSockets get about half of the HTTP connection limit, so that
     /// the admin API stays reachable.
@@ -113,14 +113,15 @@ impl MessagingGateway {
         }
     }
 
-    /// Opens a connection to a local core, which sees it as coming from `peer`.
+    /// Opens a binary protocol connection to a local core (engine thread), which sees it as coming
+    /// from `peer`.
     pub(crate) fn dial(&self, peer: SocketAddr) -> io::Result<BufferLimitedSocket> {
         let stream = tokio::net::TcpStream::from_std(self.dialer.dial(peer)?)?;
         Ok(BufferLimitedSocket::new(stream, &self.socket_budget))
     }
 
-    /// Connects a client to a core on behalf of `caller`. `kind` becomes part of the client version
-    /// shown in stats.
+    /// Connects an internal Pulsar client to a core (engine thread) on behalf of `caller`. `kind`
+    /// becomes part of the client version shown in stats.
     fn link(&self, caller: &GatewayCaller, kind: &str) -> Result<GatewayClient, Error> {
         let socket = self.dial(caller.peer).map_err(|error| Error::Broker {
             code: match error.kind() {
@@ -142,8 +143,8 @@ impl MessagingGateway {
             )
             .client_version(format!("Vela-{kind}-v{}", env!("CARGO_PKG_VERSION")))
             .operation_timeout(OPEN_TIMEOUT)
-            // Disable the client's own limit: messages are charged to the gateway's pool before
-            // they are sent.
+            // Disable the internal client's memory limit: messages are already charged to the
+            // gateway's memory pool before they are sent.
             .memory_limit(0);
         if let Some(principal) = &caller.principal {
             builder = builder.auth(GatewayAuthProvider(web_login::encode(principal).into()));
@@ -159,7 +160,8 @@ impl MessagingGateway {
     }
 }
 
-/// An internal client with its connection to a core. Dropping this value closes the connection.
+/// An internal Pulsar client with its connection to a core (engine thread). Dropping this value
+/// closes the connection.
 struct GatewayClient {
     client: Client,
     gate: Arc<EntryFlowController>,
@@ -171,8 +173,8 @@ impl Drop for GatewayClient {
     }
 }
 
-/// The write half of a connection to a core, which ignores shutdown. Sending a FIN before the reset
-/// would leave the port in TIME_WAIT.
+/// The write half of a connection to a core (engine thread). It ignores shutdown, because the
+/// socket is reset when dropped, and a FIN before the reset would leave the port in TIME_WAIT.
 struct ResetOnDropWriter(WriteHalf<BufferLimitedSocket>);
 
 impl AsyncWrite for ResetOnDropWriter {

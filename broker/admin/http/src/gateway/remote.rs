@@ -1,4 +1,5 @@
-//! Connects a gateway client to the other brokers of a cluster.
+//! Connects the internal Pulsar client of a WebSocket or REST request to the other brokers of a
+//! cluster.
 
 use super::OPEN_TIMEOUT;
 use super::intake::{EntryFlowController, FlowControlledStream};
@@ -11,11 +12,13 @@ use vela_client::{OtherBrokers, StreamFuture};
 use vela_control::forward::owner;
 use vela_engine::name::TopicName;
 
-/// Finds the owners of topics, and opens tunnels to them on behalf of one HTTP client.
+/// Finds the brokers that own topics, and opens tunneled binary protocol connections to them on
+/// behalf of one HTTP client.
 pub(super) struct TopicOwnerConnector {
     peers: Arc<PeerBrokerClient>,
     client: SocketAddr,
-    /// The flow control gate, which entries from all brokers share.
+    /// Passes entries to the internal Pulsar client one at a time. The connections to all brokers
+    /// share it.
     gate: Arc<EntryFlowController>,
 }
 

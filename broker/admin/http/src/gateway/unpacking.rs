@@ -35,7 +35,7 @@ fn with_copies(weight: usize) -> usize {
 
 impl<'a> EntryMemoryEstimator<'a> {
     /// Parses an entry's metadata. Returns `None` if the entry is malformed, in which case the
-    /// client allocates nothing for it.
+    /// WebSocket's internal client allocates nothing for it.
     pub(super) fn of(entry: &'a [u8]) -> Option<Self> {
         let entry = Entry::parse(entry).ok()?;
         let metadata = entry.metadata_view()?;
@@ -71,8 +71,8 @@ impl<'a> EntryMemoryEstimator<'a> {
         self.joined_at(self.metadata.num_chunks.unwrap_or(0).saturating_sub(1))
     }
 
-    /// Returns the compression type and uncompressed size, or `None` if the client will not
-    /// decompress the entry.
+    /// Returns the compression type and uncompressed size, or `None` if the WebSocket's internal
+    /// client will not decompress the entry.
     fn compression(&self) -> Option<(CompressionType, usize)> {
         let kind = CompressionType::try_from(self.metadata.compression).ok()?;
         let size = self.metadata.uncompressed_size as usize;
@@ -108,7 +108,8 @@ impl<'a> EntryMemoryEstimator<'a> {
         };
         match self.compression() {
             None => weigh(self.entry.payload),
-            // Ignore a decompression error here: the client hits the same error and reports it.
+            // Ignore a decompression error here: the WebSocket's internal client hits the same
+            // error and reports it.
             Some((kind, size)) => {
                 decompress(kind, self.entry.payload, size, size).map_or(0, |it| weigh(&it))
             }

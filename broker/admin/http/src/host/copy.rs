@@ -89,8 +89,8 @@ impl<'a> NamespaceMigrationCopier<'a> {
         let (tenant, local) = self.name.split_once('/').unwrap_or_default();
         let path = format!("/admin/v2/namespaces/{}/{}", encode(tenant), encode(local));
         if let Some(there) = self.get(&path).await? {
-            // Reject a namespace that is also marked as migrated there, because its clients would
-            // be redirected back and forth.
+            // Reject a namespace that is also marked as migrated on the target cluster, because its
+            // clients would be redirected back and forth.
             return match there.get("migrated").and_then(Value::as_bool) {
                 Some(true) => Err(unreached(format!(
                     "the namespace is marked as migrated on the new cluster too: POST false to its {path}/migration"
@@ -137,7 +137,8 @@ impl<'a> NamespaceMigrationCopier<'a> {
     /// Creates the namespace's topics, with their partitions and durable subscriptions, on the
     /// target cluster.
     pub(super) async fn topics(&self) -> Result<()> {
-        // Fail if a shard is damaged, because the topic list would omit that shard's topics.
+        // Fail if a shard's stored data is damaged, because the topic list would omit that shard's
+        // topics.
         self.api.cores.check_shards(self.name).await?;
         for domain in DOMAINS {
             let names = self.api.store.partitioned_of(domain, self.name).await?;

@@ -1,4 +1,5 @@
-//! Sends requests from the HTTP thread to this broker's cores, through their mailboxes.
+//! Sends requests from the HTTP thread to this broker's cores (engine threads), through their
+//! request queues.
 
 use crate::HttpServerBackend;
 use crate::pool::FairPermitPool;
@@ -11,19 +12,20 @@ use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse, TopicReque
 use vela_engine::message::CoreId;
 use vela_limiter::Owner;
 
-/// Maximum number of requests to cores in flight. Further requests wait.
+/// Maximum number of requests in flight to the cores (engine threads). Further requests wait.
 const IN_FLIGHT: u64 = 64;
-/// One stats request may be in flight per core for each this many bytes of the broker's working
-/// memory, because stats responses are charged only after they are built. Further requests wait.
+/// Bytes of the broker's working memory for each stats request that may be in flight per core
+/// (engine thread). Further requests wait. The limit is needed because a stats response is counted
+/// toward the memory limit only after it is built.
 const MEMORY_PER_REPORT: u64 = 64 << 20;
-/// Delay before retrying when a core's request queue (mailbox) is full.
+/// Delay before retrying when the request queue of a core (engine thread) is full.
 const RETRY: Duration = Duration::from_millis(5);
 
-/// Sends requests to the local cores, and limits the number in flight.
+/// Sends requests to the local cores (engine threads), and limits the number in flight.
 pub(super) struct CoreRequestSender {
     broker: Arc<dyn HttpServerBackend>,
     in_flight: FairPermitPool,
-    /// Per-core limits on concurrent stats requests.
+    /// The limit on concurrent stats requests to each core (engine thread).
     reports: Vec<FairPermitPool>,
     /// The request timeout, used only in error messages.
     timeout: Duration,
@@ -42,7 +44,7 @@ impl CoreRequestSender {
         }
     }
 
-    /// Sends a request to a core of this broker.
+    /// Sends a request to a core (engine thread) of this broker.
     pub(super) async fn ask(
         &self,
         core: CoreId,
@@ -80,8 +82,8 @@ impl CoreRequestSender {
 }
     }
 
-    /// Sends a request to a core without a deadline or concurrency limit. Returns `None` if the
-    /// core has stopped.
+    /// Sends a request to a core (engine thread) without a deadline or concurrency limit. Returns
+    /// `None` if the core has stopped.
     pub(super) async fn tell(&self, core: CoreId, request: AdminRequest) -> Option<AdminResponse> {
         let (sender, receiver) = oneshot::channel();
         // Ignore a send failure: the HTTP client may have disconnected.

@@ -34,10 +34,10 @@ use vela_engine::cluster::{BrokerId, ClusterTopologySnapshot};
 use vela_engine::message::CoreId;
 use vela_limiter::Owner;
 
-/// Timeout of a request to a core. Tests use other values.
+/// Timeout of a request to a core (engine thread). Tests use other values.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of topic lists collected concurrently for cores. Further requests wait until
-/// their deadline.
+/// Maximum number of namespace topic lists that are collected concurrently from all brokers on
+/// behalf of the cores (engine threads). Further requests wait until their deadline.
 const LISTS: u64 = 16;
 /// Maximum number of topics being created concurrently on remote clusters. Further topics are left
 /// for their replicators to create.
@@ -135,8 +135,8 @@ impl ShardRequestTransport for HttpControlPlaneEnv {
     ) -> Result<AdminResponse, BrokerCallError> {
         if call.fence.is_some() {
             match self.call(to, FENCED_SHARD, call, limits).await {
-                // Fall back to an unfenced call: brokers of earlier versions do not support fencing
-                // tokens.
+                // Fall back to a call without the check that the multi-step operation is still
+                // stored, which brokers of earlier versions do not support.
                 Err(BrokerCallError::Answered(error))
                     if error.kind() == ControlErrorKind::Unsupported => {}
                 outcome => return outcome,

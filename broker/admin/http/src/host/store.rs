@@ -11,7 +11,7 @@ use vela_log_io::meta::{
     LocalMetadataError, LocalMetadataRequest, LocalMetadataResponse, LocalMetadataResult,
 };
 
-/// Timeout for a change to be stored and applied by every core.
+/// Timeout for a metadata change to be stored and to be applied by every core (engine thread).
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn callback() -> (

@@ -1,4 +1,4 @@
-//! Metrics of the broker's memory account.
+//! Metrics of the broker's memory usage and memory limit.
 
 use super::float;
 use metrics::{counter, describe_counter, describe_gauge, gauge};

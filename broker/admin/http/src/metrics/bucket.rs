@@ -77,8 +77,8 @@ const COUNTERS: [BucketMetricSpec<u64>; 5] = [
     ),
 ];
 
-/// Records the backup metrics in the local recorder. In a cluster, only the leader knows the state
-/// of the restore points.
+/// Records the backup metrics in the thread's metrics recorder. In a cluster, only the leader
+/// broker knows the state of the backup's restore points.
 pub(super) fn record_backup(status: &BucketStatus) {
     if !status.is_passive {
         record_gauges(&BACKUP, status);

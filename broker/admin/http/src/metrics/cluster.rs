@@ -123,8 +123,8 @@ fn shards(map: &ClusterTopologySnapshot, counts: impl Fn(&ShardOwnerInfo) -> boo
     map.shards.iter().filter(|each| counts(each)).count()
 }
 
-/// Records the cluster metrics in the local recorder. `status` is `None` if the cluster node did
-/// not respond.
+/// Records the cluster metrics in the thread's metrics recorder. `status` is `None` if this
+/// broker's cluster membership task did not respond.
 pub(super) fn record(map: &ClusterTopologySnapshot, status: Option<&ClusterNodeStatus>) {
     for (name, help, value) in PLACEMENT {
         describe_gauge!(name, help);

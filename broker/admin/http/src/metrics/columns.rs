@@ -1,6 +1,6 @@
-//! Columnar storage of a scrape's values. Cores report values topic by topic, but the Prometheus
-//! text lists them by metric family. In columns, each value takes only a few bytes, and writing the
-//! text reads memory sequentially.
+//! Columnar storage of a scrape's values. The engine reports values topic by topic, but the
+//! Prometheus text lists them by metric family. In columns, each value takes only a few bytes, and
+//! writing the text reads memory sequentially.
 
 use super::families::{FAMILIES, MetricFamily, MetricLevel, MetricNumber};
 use std::collections::VecDeque;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use vela_base::invariant::broken;
 use vela_engine::admin::MetricValues;
 
-/// The preformatted label text of each row.
+/// The preformatted Prometheus labels of each row (one topic, subscription or client).
 #[derive(Default)]
 struct MetricRowLabels {
     text: Vec<u8>,
@@ -31,22 +31,23 @@ pub(super) struct MetricValueTable {
     now_ms: u64,
 }
 
-/// All series of one metric family at one level.
+/// All series of one metric family for one kind of entity, such as topics or subscriptions.
 pub(super) struct MetricFamilyColumn {
     pub(super) family: &'static MetricFamily,
     /// The family's index in [`FAMILIES`].
     pub(super) order: usize,
-    /// The row labels, shared between columns. Empty until all rows have been added.
+    /// The Prometheus labels of each row (one topic, subscription or client), shared between
+    /// columns. Empty until all rows have been added.
     labels: Arc<MetricRowLabels>,
     /// Extra labels that are appended to every series in this column.
     more: &'static str,
-    /// Run-length encoding of the rows still to be written: ranges of consecutive rows with the
-    /// same value. Idle topics produce long ranges.
+    /// Run-length encoding of the series still to be written: ranges of consecutive rows (topics,
+    /// subscriptions or clients) with the same value. Topics without traffic produce long ranges.
     ranges: VecDeque<Range<u32>>,
     /// The value of the last row.
     last: MetricNumber,
-    /// The formatted value of each range of equal rows, one per line. `written` is the number of
-    /// these bytes already written.
+    /// The formatted metric value of each range of rows with equal values, one per line. `written`
+    /// is the number of these bytes already written to the response.
     values: Vec<u8>,
     written: usize,
 }

@@ -51,9 +51,10 @@ pub(super) struct MetricFamily {
 
 const BROKER: &[(MetricLevel, &str)] = &[(MetricLevel::Broker, "")];
 const TOPIC: &[(MetricLevel, &str)] = &[(MetricLevel::Topic, "")];
-/// Levels of a metric that is exported per topic, or as namespace totals.
+/// The kinds of series of a metric that is exported per topic, or else as namespace totals.
 const TOPICS: &[(MetricLevel, &str)] = &[(MetricLevel::Topic, ""), (MetricLevel::Sum, "")];
-/// Like `TOPICS`, for metrics that idle (unloaded) topics also have.
+/// The kinds of series of a metric that is exported per topic or as namespace totals, and also as a
+/// total for idle (unloaded) topics.
 const STORED: &[(MetricLevel, &str)] = &[
     (MetricLevel::Topic, ""),
     (MetricLevel::Sum, ""),

@@ -1,25 +1,26 @@
-//! Histograms of the cores' event loop iterations (turns) and of the shards' log writes. They are
-//! formatted here, because the cores count in buckets while the exporter accepts only individual
-//! values.
+//! Histograms of the engine threads' event loop iterations and of the shards' log writes. They are
+//! formatted here, because the engine threads count in histogram buckets while the Prometheus
+//! exporter accepts only individual values.
 
 use crate::CoreSample;
 use std::fmt::{self, Write};
 use std::ops::RangeInclusive;
 use vela_base::histogram::Histogram;
 
-/// Statistics of one core's event loop iterations (turns) since startup.
+/// Statistics of one engine thread's event loop iterations since startup.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct EventLoopHistograms {
     /// The duration of each event loop iteration, in microseconds.
     pub micros: Histogram,
-    /// Number of frames read per iteration, counting only iterations that read anything.
+    /// Number of protocol frames read per event loop iteration, counting only iterations that read
+    /// anything.
     pub frames: Histogram,
-    /// Number of bytes read per iteration, counting only iterations that read anything.
+    /// Number of bytes read per event loop iteration, counting only iterations that read anything.
     pub bytes: Histogram,
-    /// The CPU time of the longest iteration, in microseconds.
+    /// The CPU time of the longest event loop iteration, in microseconds.
     pub longest_cpu_micros: u64,
-    /// The most work done in one iteration, as the sum of frames, internal messages, entries and
-    /// KiB.
+    /// The most work done in one event loop iteration, as the sum of frames, internal messages,
+    /// entries and KiB.
     pub largest_work: u64,
 }
 
@@ -39,7 +40,7 @@ pub struct LogWriteHistograms {
 struct HistogramFamily<T> {
     name: &'static str,
     help: &'static str,
-    /// The exported bucket bounds, as exponents of two.
+    /// The exported histogram bucket bounds, as exponents of two.
     exponents: RangeInclusive<usize>,
     /// Divisor that converts recorded values to the metric's unit.
     per_unit: f64,
@@ -102,7 +103,7 @@ const QUOTA_CHECKS: HistogramFamily<Histogram> = HistogramFamily {
     of: |checks| checks,
 };
 
-/// Writes the backlog quota check histograms of all cores as a single series.
+/// Writes the backlog quota check histograms of all cores (engine threads) as a single series.
 pub(super) fn write_quota_checks(
     out: &mut String,
     cluster: &str,

@@ -1,5 +1,5 @@
-//! Metrics of the journal store configured by `journalUrl`. A broker without that extra store does
-//! not export them.
+//! Metrics of the low-latency store that `journalUrl` configures for the broker's write-ahead log.
+//! A broker without that store does not export them.
 
 use super::float;
 use metrics::{counter, describe_counter, describe_gauge, gauge};

@@ -18,7 +18,7 @@ use vela_engine::admin::{
 };
 use vela_metadata::Table;
 
-/// Number of topics and subscriptions requested from a core per page.
+/// Number of topics and subscriptions per page of metrics requested from a core (engine thread).
 const PAGE: usize = 300;
 
 pub(crate) fn routes() -> AuthorizedRoutes {
@@ -27,8 +27,8 @@ pub(crate) fn routes() -> AuthorizedRoutes {
         .route("/load-report", get(ManageBroker, load_report))
 }
 
-/// Calls `each` with every page of topic metrics from all cores. Returns false if a shard moved
-/// during the scan.
+/// Calls `each` with every page of topic metrics from all cores (engine threads). Returns false if
+/// a shard moved meanwhile, so that topics may have been missed.
 pub(crate) async fn visit(
     api: &ApiState,
     mut each: impl FnMut(TopicMetricsPage),
@@ -58,8 +58,8 @@ pub(crate) async fn visit(
 
 type GroupedMetricTotals = BTreeMap<String, MetricValues>;
 
-/// Aggregates all pages of metrics with `add`. Also returns the scrape permit, which bounds the
-/// number of such aggregates in memory.
+/// Aggregates all pages of topic metrics with `add`. Also returns a permit from the limit on
+/// concurrent metrics scrapes, which bounds the number of such aggregates in memory.
 async fn sums(
     api: &ApiState,
     add: impl Fn(&mut GroupedMetricTotals, TopicMetricsPage),

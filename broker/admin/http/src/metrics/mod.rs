@@ -128,7 +128,8 @@ pub(super) struct MetricsExporter {
     handle: PrometheusHandle,
     pub(super) process: ProcessMetrics,
     scrapes: FairPermitPool,
-    /// One lock per core, held during a page request, so that concurrent scrapes do not pile up in one event loop iteration of that core.
+    /// One lock per core (engine thread), held while a page of metrics is requested, so that
+    /// concurrent scrapes do not pile up in one event loop iteration of that core.
     page_locks: OnceLock<Vec<Mutex<()>>>,
     /// The `cluster` label of Pulsar's metrics.
     cluster: String,
@@ -148,13 +149,13 @@ const DISCARDS: &str = "vela_discarded_messages_total";
 const MISSING: &str = "vela_metrics_missing_cores";
 const VERSION: &str = "pulsar_version_info";
 
-/// Returns the throttling counters of each core.
+/// Returns the connection throttling counters of each core (engine thread).
 fn counts(sample: &BrokerMetricsSnapshot) -> impl Iterator<Item = &HoldCounts> {
     sample.cores.iter().map(|core| &core.engine.counters.holds)
 }
 
-/// Returns the number of connections currently throttled for `reason`, over all cores. Throttling for memory is counted by the runtime, not
-/// by the engines.
+/// Returns the number of connections currently throttled for `reason`, over all cores (engine
+/// threads). Throttling for memory is counted by the I/O runtime, not by the engines.
 fn held(sample: &BrokerMetricsSnapshot, reason: Reason) -> u64 {
     if reason == Reason::Memory {
         return sample.memory.held_connections;
@@ -162,7 +163,8 @@ fn held(sample: &BrokerMetricsSnapshot, reason: Reason) -> u64 {
     counts(sample).map(|holds| holds.held(reason)).sum()
 }
 
-/// Returns how often connections were throttled for `reason` and how often they were released, over all cores.
+/// Returns how often connections were throttled for `reason` and how often they were released, over
+/// all cores (engine threads).
 fn holds(sample: &BrokerMetricsSnapshot, reason: Reason) -> (u64, u64) {
     if reason == Reason::Memory {
         return (sample.memory.holds, sample.memory.releases);
@@ -173,7 +175,8 @@ fn holds(sample: &BrokerMetricsSnapshot, reason: Reason) -> (u64, u64) {
     )
 }
 
-/// Returns each value of Pulsar's operation label, with its count.
+/// Returns each value of the operation label of Pulsar's connection rate limit metric, with its
+/// count.
 fn operations(sample: &BrokerMetricsSnapshot) -> [(&'static str, u64); 4] {
     let memory = &sample.memory;
     // Pulsar counts a connection as throttled only if it has too many pending publish requests.
@@ -265,7 +268,8 @@ impl MetricsExporter {
         }
     }
 
-    /// Renders the core and memory metrics. `missing` is the number of cores that did not report their topics.
+    /// Renders the metrics of the cores (engine threads) and of memory. `missing` is the number of
+    /// cores that did not report their topics.
     fn render(&self, sample: &BrokerMetricsSnapshot, missing: u64) -> String {
         with_local_recorder(&self.recorder, || {
             gauge!(MISSING).set(float(missing));

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use vela_config::Settings;
 use vela_system::capacity;
 
-/// Minimum window over which rates are measured, regardless of the scrape interval, once the broker
-/// has been running that long.
+/// Minimum time over which CPU and network usage are averaged, regardless of the scrape interval,
+/// once the broker has been running that long.
 const WINDOW: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]

@@ -1,4 +1,5 @@
-//! Collects the metrics of topics, subscriptions and clients from all cores, page by page.
+//! Collects the metrics of topics, subscriptions and clients from all cores (engine threads), page
+//! by page.
 
 use super::columns::{MetricFamilyColumn, MetricValueTable};
 use super::families::MetricLevel;
@@ -16,13 +17,14 @@ use vela_engine::admin::{
 use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
 
-/// Minimum page size requested from a core, in items (topics, subscriptions and clients). Pages are
-/// kept small because publishes wait while a core builds a page.
+/// Minimum size of a page of metrics requested from a core (engine thread), in items (topics,
+/// subscriptions and clients). Pages are kept small because publishes wait while a core builds a
+/// page.
 const PAGE_LEAST: usize = 64;
-/// Adapts the size of a page of metrics to the load of the core that builds it. A busy core has
-/// few, long event loop iterations, and builds one page in each. A page therefore gets one item
-/// (topic, subscription or client) for every this many microseconds that the previous page took to
-/// arrive, which is several times the cost of an item.
+/// Adapts the size of a page of metrics to the load of the core (engine thread) that builds it. A
+/// busy core has few, long event loop iterations, and builds one page in each. A page therefore
+/// gets one item (topic, subscription or client) for every this many microseconds that the previous
+/// page took to arrive, which is several times the cost of an item.
 const WAIT_PER_ITEM_US: u128 = 6;
 
 /// The groups of metric series that the settings enable.
@@ -37,22 +39,23 @@ pub(super) struct EnabledMetricLevels {
     pub(super) partitions: bool,
 }
 
-/// The metric rows collected from one core.
+/// The metrics collected from one core (engine thread), as one row per topic, subscription or
+/// client.
 struct CoreMetricRows {
     cluster: Arc<str>,
     exposed: EnabledMetricLevels,
     /// The current topic, for which more subscriptions may follow, and (next field) its labels.
     open: Option<(TopicName, MetricValues)>,
     labels: String,
-    /// Whether the current topic gets its own rows.
+    /// Whether the topic being collected gets metric series of its own.
     is_shown: bool,
     room: ScrapeMemoryBudget,
     /// Metric totals by namespace.
     sums: BTreeMap<String, MetricValues>,
     /// The part of the namespace totals that comes from idle (unloaded) topics, and from topics
-    /// whose rows were omitted for lack of memory.
+    /// whose own series were omitted for lack of memory.
     idle: BTreeMap<String, MetricValues>,
-    /// The core's own traffic counters, which cover all its topics.
+    /// The engine thread's own traffic counters, which cover all its topics.
     totals: TrafficTotals,
     topics: MetricValueTable,
     subscriptions: MetricValueTable,
@@ -233,13 +236,13 @@ impl CoreMetricRows {
         }
     }
 
-    /// Finishes the rows after the last page.
+    /// Finishes the collected metrics after the engine thread's last page.
     fn finish(&mut self, totals: CoreTrafficTotals) {
         self.close();
         self.totals = totals.core;
         for sum in self.sums.values_mut() {
-            // Replace the summed counters with the core's totals. Traffic counted after a topic was
-            // visited is not in the sums.
+            // Clear the counters summed over topics, because the engine thread's own totals replace
+            // them. The sums miss traffic that arrived after a topic was visited.
             sum.set_totals(TrafficTotals::default());
         }
         for (namespace, totals) in totals.namespaces {
@@ -299,8 +302,8 @@ fn of_idle(
     sheets
 }
 
-/// Collects the topic metrics of all cores that are not stalled. Also returns the number of cores
-/// that did not deliver all their pages in time; none of their series are included.
+/// Collects the topic metrics of all cores (engine threads) that are not stalled. Also returns the
+/// number of cores that did not deliver all their pages in time; none of their series are included.
 pub(super) async fn collect_columns(
     api: &ApiState,
     exposed: EnabledMetricLevels,
@@ -326,7 +329,8 @@ pub(super) async fn collect_columns(
     }
     let (mut sheets, mut sums) = (Vec::new(), BTreeMap::<String, MetricValues>::new());
     let (mut counters, mut idle) = (TrafficTotals::default(), sums.clone());
-    // Keep the rows' memory charged while waiting for the other cores.
+    // Keep the collected metrics charged to the memory account while waiting for the other engine
+    // threads.
     let mut rooms = Vec::new();
     while let Some(done) = running.join_next().await {
         let Ok(Some(rows)) = done else {

@@ -1,4 +1,5 @@
-//! The gauges and counters that are read from a snapshot of the cores and of their memory.
+//! The gauges and counters that are read from a snapshot of the cores (engine threads) and of their
+//! memory.
 
 use crate::{CoreSample, MemoryMetricsSample};
 

@@ -1,4 +1,4 @@
-//! Pulsar's metrics for replicated subscription snapshots, summed over all cores.
+//! Pulsar's metrics for replicated subscription snapshots, summed over all cores (engine threads).
 
 use crate::CoreSample;
 use std::fmt::{self, Write};
@@ -8,7 +8,8 @@ const PENDING: &str = "pulsar_replicated_subscriptions_pending_snapshots";
 const TIMED_OUT: &str = "pulsar_replicated_subscriptions_timedout_snapshots_total";
 const DURATION: &str = "pulsar_replicated_subscriptions_snapshot_ms";
 
-/// Writes the snapshot metrics. `cluster` is the formatted `cluster` label, including its value.
+/// Writes the metrics of replicated subscription snapshots. `cluster` is the formatted `cluster`
+/// label, including its value.
 pub(super) fn write(out: &mut String, cluster: &str, cores: &[CoreSample]) -> fmt::Result {
     let sum = |of: fn(&EngineStats) -> u64| cores.iter().map(|core| of(&core.engine)).sum::<u64>();
     let (pending, timed_out) = (

@@ -68,9 +68,9 @@ impl MetricsResponseBody {
         (!out.is_empty()).then_some(out)
     }
 
-    /// Yields the CPU, because a core that wakes on the same CPU may otherwise wait for the end of
-    /// a time slice despite its higher priority. Yields for at most half of the elapsed time, so
-    /// that a fully loaded broker can still be scraped.
+    /// Yields the CPU, because an engine thread that wakes on the same CPU may otherwise wait for
+    /// the end of a time slice despite its higher priority. Yields for at most half of the elapsed
+    /// time, so that a fully loaded broker can still be scraped.
     fn give_way(&mut self) {
         let now = Instant::now();
         if self.yielded <= (now - self.since) / 2 {

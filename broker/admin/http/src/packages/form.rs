@@ -19,8 +19,9 @@ use vela_control::packages::{PackageMetadata, PackageUpload};
 /// buffer a preamble or header of any length.
 const OVERHEAD_MAX: u64 = 128 << 10;
 
-/// Returns [`OVERHEAD_MAX`] plus the bytes that the parser may have read ahead. A connection's
-/// buffer is as large as the maximum header size.
+/// Returns [`OVERHEAD_MAX`] plus the bytes that the multipart parser may have read ahead.
+/// Read-ahead depends on the connection's buffer, which is as large as the maximum HTTP header
+/// size.
 pub(super) fn overhead(api: &ApiState) -> u64 {
     OVERHEAD_MAX + 4 * api.settings().http_max_request_header_size
 }

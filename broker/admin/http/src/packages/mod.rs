@@ -30,11 +30,11 @@ use vela_limiter::Account;
 const NAME_MAX: usize = 255;
 /// Maximum size of a version's metadata as JSON, in bytes. Larger metadata gets 413.
 const METADATA_MAX: usize = 8 << 10;
-/// Memory charged per upload or download: one part, plus its copies in transit to or from another
-/// broker.
+/// Memory charged per package upload or download: one part of the file, plus its copies in transit
+/// to or from another broker.
 const TRANSFER_BYTES: u64 = 4 * PART_BYTES;
-/// Maximum number of package parts in flight to or from shards. Further parts wait here, because
-/// the shard's broker cannot reject them.
+/// Maximum number of package file parts being written to or read from their topics at once. Further
+/// parts wait here, because the broker that owns the topic cannot reject them.
 const PARTS: u64 = 4;
 
 /// The resource pools for package uploads and downloads. Transfers are long-running, so they do not
@@ -214,7 +214,8 @@ async fn download(api: ApiState, name: PackageName) -> ApiResult {
         (api, file, Arc::new(lease)),
         |(api, mut file, lease)| async {
             let _place = api.transfers.parts.take(api.owner()).await;
-            // Each part holds the memory reservation, because the last part outlives the stream.
+            // Each part of the file shares the memory reservation, because the last part outlives
+            // the response stream.
             let part = file.next().await?.map(|it| leased(it, Arc::clone(&lease)));
             Ok::<_, ControlError>(part.map(|part| (part, (api, file, lease))))
         },

@@ -1,4 +1,4 @@
-//! The routes for namespace and topic policies. Most are generated from the policy table in
+//! The routes for namespace and topic policies. Most are generated from the policy definitions in
 //! [`vela_metadata::policy`].
 
 mod change;

@@ -1,4 +1,5 @@
-//! The namespace-level routes that are generated from the policy table.
+//! The namespace-level routes that are generated from the policy definitions in
+//! [`vela_metadata::policy`].
 
 use super::answer;
 use super::change::change_namespace;

@@ -1,4 +1,5 @@
-//! The topic-level routes that are generated from the policy table.
+//! The topic-level routes that are generated from the policy definitions in
+//! [`vela_metadata::policy`].
 
 use super::change::{change_topic, remove_all};
 use super::quotas::{remove_topic_quota, set_topic_quota, topic_quotas};

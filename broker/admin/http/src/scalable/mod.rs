@@ -23,8 +23,8 @@ use vela_engine::scalable::{LayoutChange, MAX_ACTIVE, ScalableTopic, TopicSegmen
 use vela_metadata::Table;
 
 const BASE: &str = "/admin/v2/scalable/{tenant}/{namespace}";
-/// Maximum size of a scalable topic's properties in bytes, because every layout change rewrites
-/// them. Larger properties are rejected.
+/// Maximum size of a scalable topic's properties in bytes, because every segment split or merge
+/// rewrites them. Larger properties are rejected.
 const PROPERTIES_MAX: u64 = 64 << 10;
 
 pub(super) fn routes() -> AuthorizedRoutes {
@@ -139,8 +139,8 @@ fn segment_json(stored: &StoredScalableTopic, segment: &TopicSegment, children: 
 async fn show(api: ApiState, target: TopicPathParams) -> ApiResult {
     let stored = StoredScalableTopic::load(&api, &target.name).await?;
     let (record, children) = (&stored.record, stored.record.children());
-    // The response's JSON tree needs about as much memory as a parsed request body of the layout's
-    // size.
+    // Reserve memory for the response's JSON tree, which grows with the segment layout's size as a
+    // parsed request body would.
     let _lease = api
         .answers
         .reserve(

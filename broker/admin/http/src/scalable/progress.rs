@@ -59,7 +59,7 @@ impl ScalableSubscriptionProgress {
     }
 
     /// Returns the ids of the segments that a subscription's stream consumers cannot read until
-    /// they have drained an ancestor.
+    /// they have fully consumed an ancestor segment.
     pub(crate) fn waiting(&self, record: &ScalableTopic, name: &str) -> BTreeSet<u64> {
         let mut unread = BTreeSet::from_iter(self.readable(record, name).iter().map(|it| it.id));
         let waiting = record.segments().iter().filter(|segment| {

@@ -37,7 +37,7 @@ pub(super) fn routes() -> AuthorizedRoutes {
         .route("/segments/{id}/stats", get(InspectTopic, of_segment))
 }
 
-/// The traffic and size of one segment, or the sum over several segments.
+/// The traffic and size of one segment of a scalable topic, or the sum over several segments.
 #[derive(Copy, Clone, Default)]
 struct SegmentTrafficStats {
     /// Messages in, bytes in, messages out and bytes out: per second, and (next field) totals since
@@ -87,7 +87,7 @@ impl SegmentTrafficStats {
     }
 }
 
-/// A subscription's stats on one segment, or summed over all segments.
+/// A subscription's stats on one segment of a scalable topic, or summed over all segments.
 #[derive(Copy, Clone, Default)]
 struct SegmentCursorStats {
     backlog: u64,

@@ -1,4 +1,5 @@
-//! Asks the cores for the connection details of the producers and consumers in topic stats.
+//! Asks the cores (engine threads) for the connection details of the producers and consumers in
+//! topic stats.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -184,7 +184,7 @@ fn cursor(stats: &CursorStats, persistent: bool) -> Value {
         "waitingReadOp": stats.waiting,
         "pendingReadOps": 0,
         "messagesConsumedCounter": stats.consumed,
-        // Vela stores cursors in the shard's log, so they have no ledger of their own.
+        // Vela stores cursors in the same log as the messages, so they have no ledger of their own.
         "cursorLedger": -1,
         "cursorLedgerLastEntry": -1,
         "individuallyDeletedMessages": ranges(stats),

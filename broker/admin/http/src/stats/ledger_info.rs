@@ -12,8 +12,8 @@ use serde_json::{Map, Value, json};
 use vela_engine::admin::{AdminResponse, CursorStats, InternalStats, TopicRequest, TopicStats};
 use vela_log::Position;
 
-/// The ledger id reported for cursors. Vela stores cursors in the shard's log, so they have no
-/// ledger of their own.
+/// The ledger id reported for cursors. Vela stores cursors in the same log as the messages, so they
+/// have no ledger of their own.
 const NO_LEDGER: i64 = -1;
 
 fn check_persistent(target: &TopicPathParams) -> Result<(), ApiError> {

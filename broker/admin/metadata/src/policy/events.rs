@@ -9,7 +9,8 @@ use super::{DELAYED, PolicyDefinition, PolicyEndpointSpec, SUBSCRIPTION_RATE};
 use crate::cluster_list::{CONFIRMED, OF_TOPIC};
 use crate::{JsonDocument, members, set_field, set_member};
 
-/// Maps each member of [`DELAYED`] to its top-level field in a policy event.
+/// Maps each member of the delayed delivery policy ([`DELAYED`]) to its top-level field in a
+/// replicated topic policy event.
 const OF_DELAYED: [(&str, &str); 3] = [
     ("active", "delayedDeliveryEnabled"),
     ("tickTime", "delayedDeliveryTickTimeMillis"),

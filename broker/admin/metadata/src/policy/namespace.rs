@@ -18,7 +18,7 @@ use crate::JsonDocument;
 /// grace period after an upgrade (`policyGraceMinutes`) ends.
 pub const SUSPENDED: &str = "suspended_policies";
 
-/// The fields of Pulsar's namespace policies that have no row in the policy table.
+/// The fields of Pulsar's namespace policies that have no [`PolicyDefinition`].
 const OTHER_FIELDS: [&str; 9] = [
     "allowed_clusters",
     "auth_policies",
@@ -145,7 +145,8 @@ fn replace(
     policy.place(Namespace)?.set(document, cluster, value)
 }
 
-/// Sets a policy to a value returned by [`PolicyDefinition::parse`], and ends any suspension of that policy.
+/// Sets a policy to a value returned by [`PolicyDefinition::parse`], and removes the policy from
+/// those that are not enforced during the grace period after an upgrade.
 ///
 /// # Errors
 /// Fails if a backlog quota would exceed the retention.

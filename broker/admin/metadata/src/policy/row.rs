@@ -74,8 +74,8 @@ pub struct PolicyEndpointSpec {
     pub is_removable: bool,
     /// The response to a GET while the policy is not set.
     pub unset: UnsetPolicyResponse,
-    /// The last level that a GET with `applied=true` falls back to. For some policies, Pulsar stops
-    /// before the broker level.
+    /// The least specific policy level (topic, namespace or broker) that a GET with `applied=true`
+    /// falls back to. For some policies, Pulsar stops before the broker level.
     pub shows_to: PolicyLevel,
 }
 

@@ -39,7 +39,8 @@ pub(super) enum PolicyJsonType {
     /// An object that has more members in Pulsar than those listed. Any credentials among them are
     /// not stored.
     Open(&'static [PolicyJsonMember]),
-    /// A backlog quota. Its limits can delete data, so they are treated like `Guarded` values.
+    /// A backlog quota. Its limits can delete data, so a limit stored in a non-canonical spelling,
+    /// such as `"60"`, has no effect until the policy is set again.
     Quota,
     /// A value that causes data to be deleted unless it is 0 or false. Earlier versions stored
     /// spellings like `"60"` without enforcing them, so such values have no effect until the policy
@@ -55,11 +56,11 @@ pub(super) type PolicyJsonMember = (&'static str, PolicyJsonType, Option<i64>);
 #[derive(Copy, Clone, Eq, PartialEq)]
 pub(super) enum PolicyValueOrigin {
     Client,
-    /// The document of a new namespace. Missing members are not filled in, because no earlier
-    /// version did that.
+    /// The value is in the policies submitted when a namespace is created. Missing members are not
+    /// filled in, because no earlier version did that.
     NewDocument,
-    /// The metadata store. There is no request to reject, so an unparsable member counts as absent,
-    /// and missing members are not filled in.
+    /// The value is read from the metadata store. There is no request to reject, so an unparsable
+    /// member counts as absent, and missing members are not filled in.
     Store,
 }
 

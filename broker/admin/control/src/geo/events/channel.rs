@@ -97,7 +97,8 @@ pub(crate) async fn create(control: &ControlPlane, events: &TopicName) -> Result
     follow(control, events, true).await
 }
 
-/// Whether the tenant has several clusters, or the namespace is replicated.
+/// Returns whether the tenant of the `events` topic may use several clusters, or its namespace is
+/// replicated.
 async fn is_shared(control: &ControlPlane, events: &TopicName) -> Result<bool> {
     let Some(namespace) = control.store.namespace(events.namespace()).await? else {
         return Ok(false);
@@ -106,10 +107,10 @@ async fn is_shared(control: &ControlPlane, events: &TopicName) -> Result<bool> {
     Ok(clusters.len() > 1 || !lists::targets_of_namespace(control, &namespace).is_empty())
 }
 
-/// Records that a new namespace has no policy events yet, so that the first event is applied
-/// regardless of who creates the events topic.
+/// Records that a new namespace has no topic policy events yet, so that the first event is applied
+/// regardless of who creates the `__change_events` topic.
 pub(crate) async fn expect_first(control: &ControlPlane, namespace: &str) -> Result<()> {
-    // A namespace with a very long name cannot have an events topic.
+    // A namespace with a very long name cannot have a `__change_events` topic.
     if let Ok(events) = name(namespace)
         && is_shared(control, &events).await?
     {
@@ -130,8 +131,8 @@ pub(crate) async fn follow_created(control: &ControlPlane, topic: &TopicName) ->
     Ok(())
 }
 
-/// Subscribes to the events topic of a namespace whose replication clusters were just set. If the
-/// topic is missing, marks it for a later subscription.
+/// Subscribes to the `__change_events` topic of a namespace whose replication clusters were just
+/// set. If the topic is missing, marks it for a later subscription.
 pub(crate) async fn follow_listed(control: &ControlPlane, namespace: &str) -> Result<()> {
     if let Ok(events) = name(namespace)
         && is_shared(control, &events).await?
@@ -209,7 +210,7 @@ pub(crate) async fn follow(control: &ControlPlane, events: &TopicName, is_new: b
     Ok(())
 }
 
-/// Returns topic policies for the events topic that override the namespace's policies, so that no
+/// Returns topic policies for `__change_events` that override the namespace's policies, so that no
 /// event is dropped or rejected.
 fn exemptions() -> JsonDocument {
     let none =

@@ -28,8 +28,8 @@ use vela_metadata::JsonDocument;
 /// The field of a topic's policy document that holds the [`GlobalPolicyVersion`] of its global
 /// policies.
 pub(crate) const VERSION: &str = "global_version";
-/// Maximum number of policy events that a namespace sends, and that it applies, in one pass.
-/// Remaining events wait for the next pass.
+/// Maximum number of topic policy events that are sent, and that are applied, per namespace in one
+/// pass of the periodic exchange with other clusters. The rest wait for the next pass.
 pub(crate) const ROUND: usize = 256;
 /// Number of namespaces whose policy events are processed concurrently.
 const AT_ONCE: usize = 8;

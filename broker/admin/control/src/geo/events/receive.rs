@@ -196,9 +196,9 @@ async fn apply(
     Ok(())
 }
 
-/// Activates the event's replication cluster list if an admin request could set that list here.
-/// Otherwise activates only the usable clusters, so that one unknown cluster does not discard the
-/// replication backlogs of the others.
+/// Activates the policy event's replication cluster list if the local admin API would accept that
+/// list. Otherwise activates only the acceptable clusters, so that one unknown cluster does not
+/// discard the replication backlogs of the others.
 async fn judge_list(control: &ControlPlane, event: &mut TopicPolicyEvent) -> Result<()> {
     let (topic, clusters) = (&event.topic, lists::names(event.policies.get(OF_TOPIC)));
     if clusters.is_empty() {
@@ -217,8 +217,8 @@ async fn judge_list(control: &ControlPlane, event: &mut TopicPolicyEvent) -> Res
     Ok(())
 }
 
-/// Returns the subset of `clusters` that an admin request could set here. The result is empty if
-/// `clusters` omits the local cluster.
+/// Returns the subset of `clusters` that the local admin API would accept as a topic's replication
+/// clusters. The result is empty if `clusters` omits the local cluster.
 async fn usable(
     control: &ControlPlane,
     topic: &TopicName,

@@ -21,9 +21,10 @@ fn payload(topic: &TopicName, document: &JsonDocument) -> Result<Bytes> {
     })
 }
 
-/// Flags a topic's global policies as unsent, if the topic's namespace is replicated.
+/// Flags a topic's global policies as not yet sent to other clusters, if the topic's namespace is
+/// replicated.
 ///
-/// Fails if the policies cannot be encoded as an event.
+/// Fails if the policies cannot be encoded as a `__change_events` event.
 pub(crate) async fn mark_unsent(
     control: &ControlPlane,
     topic: &TopicName,
@@ -72,8 +73,8 @@ pub(crate) async fn send_again(control: &ControlPlane, namespace: &str) -> Resul
     Ok(())
 }
 
-/// Publishes the global policies of `topics` to the namespace's events topic, and clears their
-/// "unsent" flags.
+/// Publishes the global policies of `topics` to the namespace's `__change_events` topic, and clears
+/// their "unsent" flags.
 pub(crate) async fn publish(
     control: &ControlPlane,
     namespace: &str,
@@ -93,7 +94,8 @@ pub(crate) async fn publish(
             .await?
             .unwrap_or_default();
         let version = GlobalPolicyVersion::of(&document);
-        // Since the policy scan, the topic may have been deleted or a newer event applied.
+        // Since the scan that found the unsent policies, the topic may have been deleted or a newer
+        // policy event applied.
         if version.is_unsent {
             producer
                 .send(event::key(topic), payload(topic, &document)?, version.at_ms)

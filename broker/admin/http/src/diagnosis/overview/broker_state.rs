@@ -1,4 +1,4 @@
-//! The parts of the overview that describe the broker itself rather than a list of topics.
+//! The parts of the web UI's overview that describe the broker itself rather than a list of topics.
 
 use serde_json::{Value, json};
 use vela_engine::admin::diagnosis::DiagnosisQuery;

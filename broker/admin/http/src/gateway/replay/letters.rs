@@ -1,8 +1,8 @@
-//! Memory accounting for the dead letters that a replay holds.
+//! Memory accounting for the dead letters that are being replayed to their original topics.
 //!
-//! A replay's receipts arrive on the same connection as its dead letters, so a message must not be
-//! blocked by flow control until an earlier message is done. Dead letters are therefore released
-//! from the gateway's pools immediately, and charged to the broker's memory account instead.
+//! A replay's send receipts arrive on the same connection as its dead letters, so flow control must
+//! not hold back a dead letter until an earlier one is done. Dead letters are therefore released
+//! from the gateway's memory pools immediately, and charged to the broker's memory account instead.
 
 use crate::gateway::GatewayClient;
 use crate::gateway::memory::{GatewayMemoryReservation, SEND_OVERHEAD};
@@ -10,15 +10,15 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use vela_limiter::OutOfMemory;
 
-/// Number of entries between measurements of the client's bookkeeping for unacknowledged batches.
+/// Number of entries between measurements of the memory that the replay's internal client uses to
+/// track unacknowledged batches.
 const MEASURE_EVERY: usize = 256;
 
-/// Lets entries through the flow control gate until the broker runs out of memory, and returns that
-/// error.
+/// Passes entries on to the replay's internal Pulsar client until the broker runs out of memory,
+/// and returns that error.
 ///
-/// The replay's internal client holds `window` prefetched entries, `window` entries being sent, and
-/// the batch between them. Which entries those are is unknown here, so the largest entries seen so
-/// far are charged.
+/// The client holds `window` prefetched entries, `window` entries being sent, and the batch between
+/// them. Which entries those are is unknown here, so the largest entries seen so far are charged.
 pub(super) async fn admit(link: &GatewayClient, window: usize) -> OutOfMemory {
     let (mut largest, mut held) = (BinaryHeap::new(), None);
     let (mut entries, mut letters, mut bookkeeping) = (0_usize, 0, 0);

@@ -25,16 +25,16 @@ use vela_client::replay::{Plan, Replay, Selection};
 use vela_client::{Error, MessageId};
 use vela_engine::admin::AdminResponse;
 
-/// Maximum number of concurrent replay and plan requests. Further requests wait, and get 503 on
-/// timeout.
+/// Maximum number of concurrent requests to replay dead letters or to preview a replay
+/// (`replayPlan`). Further requests wait, and get 503 on timeout.
 pub(super) const REPLAYS: u64 = 2;
 /// Maximum number of dead letters per request. The next request handles the rest.
 const LETTERS_MAX: u64 = 10_000;
 /// Maximum number of windows (groups of dead letters in flight together) per replay request. Each
 /// window takes a round trip, so a request with a small window handles fewer messages.
 const WINDOWS_MAX: u64 = 1000;
-/// Maximum window size: the number of dead letters that are prefetched, and the number that are
-/// sent without a receipt.
+/// Upper limit on the dead letters that a replay has in flight together (its window): the number
+/// that are prefetched, and the number that are sent but have no receipt yet.
 const WINDOW_MAX: u64 = 64;
 /// The dead letters that a replay has in flight together (one window) may use at most `memoryLimit`
 /// divided by this number, if each has the maximum message size.
@@ -125,8 +125,8 @@ async fn send(mut replay: Replay) -> ApiResult {
 struct PreparedReplayPlan {
     plan: Plan,
     recipients: Vec<ReplayTargetTopic>,
-    /// The `limit` that makes a replay stop where this plan stops. Includes the dead letters for
-    /// excluded topics.
+    /// The `limit` parameter that makes the actual replay cover the same dead letters as this
+    /// preview. Includes the dead letters for excluded topics.
     limit: u64,
     _lease: HttpMemoryReservation,
 }
@@ -194,7 +194,8 @@ impl DeadLetterReplayJob {
         })
     }
 
-    /// Runs `work` while feeding dead letters to the client. Aborting the work loses no messages.
+    /// Runs `work` while passing dead letters on to the replay's internal Pulsar client. Aborting
+    /// the work loses no messages.
     async fn run<T>(&self, work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
         let gate = &self.link.gate;
         let why = tokio::select! {

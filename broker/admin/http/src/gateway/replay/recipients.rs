@@ -1,4 +1,4 @@
-//! Finds the subscriptions that would receive the dead letters of a replay plan.
+//! Finds the subscriptions that would receive the dead letters if they were replayed.
 
 use crate::authorization::authorize;
 use crate::pool::HttpMemoryReservation;
@@ -17,8 +17,8 @@ use vela_log::summary::COMPACTION_CURSOR;
 /// Maximum number of subscriptions listed by name per target topic. Further subscriptions are only
 /// counted.
 const NAMES_MAX: usize = 100;
-/// Number of copies of each name in memory: in the plan, in this module, and in the response's JSON
-/// tree and text.
+/// Number of copies in memory of each topic or subscription name in a replay preview: in the replay
+/// plan, in this module, and in the response's JSON tree and text.
 const COPIES: usize = 4;
 /// Estimated memory of the producer for one target topic, excluding its name.
 const PRODUCER_BYTES: usize = 4 << 10;
@@ -33,8 +33,8 @@ pub(super) struct ReplayTargetTopic {
     other_subscriptions: usize,
 }
 
-/// Lists a replay plan's target topics, and excludes from the plan any target that must not receive
-/// messages.
+/// Lists the topics to which dead letters would be replayed, and excludes from the replay plan any
+/// topic that must not receive messages.
 pub(super) async fn find(
     api: &ApiState,
     principal: Option<&Principal>,
@@ -56,8 +56,9 @@ pub(super) async fn find(
     Ok((all, lease))
 }
 
-/// Describes one target topic, or returns the reason for excluding it. Listing its subscriptions
-/// reveals nothing new: a role that may publish to a topic may also read its stats.
+/// Describes one topic to which dead letters would be replayed, or returns the reason for excluding
+/// it. Listing its subscriptions reveals nothing new: a role that may publish to a topic may also
+/// read its stats.
 async fn examine(
     api: &ApiState,
     principal: Option<&Principal>,

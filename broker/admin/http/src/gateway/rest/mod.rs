@@ -39,7 +39,8 @@ use vela_proto::ServerError;
 const MAY_RETRY: u8 = 1;
 const FAILED: u8 = 2;
 
-/// Time that a request waits for the topic to release the producer name.
+/// Time that a REST produce request waits for its producer name, while an earlier producer with
+/// that name is still connected to the topic.
 const NAME_GRACE: Duration = Duration::from_secs(2);
 
 pub(super) fn routes() -> AuthorizedRoutes {
@@ -305,8 +306,8 @@ async fn open_one(
             builder = builder.name(name);
         }
         match builder.build().await {
-            // Check the message too: producer limits use the same error code, and must fail without
-            // retries.
+            // Check the error text too: a topic's producer limit gives the same error code, and
+            // must fail without retries.
             Err(Error::Broker {
                 code: ServerError::ProducerBusy,
                 message,

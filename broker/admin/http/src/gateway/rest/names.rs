@@ -21,12 +21,12 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use vela_engine::cluster::BrokerId;
 
-/// Header of a peer stream that requests a producer name lock. Its value is the name's [`key_of`]
-/// digest.
+/// Header of an inter-broker HTTP/2 stream that requests a lock on a producer name. Its value is
+/// the name's [`key_of`] digest.
 pub(crate) const NAME_LOCK: &str = "x-vela-name-lock";
 const DEFAULT_NAME: &str = "RestProducer";
-/// Number of oldest brokers on which each client-supplied name is locked. With two, a lock survives
-/// the loss of either broker.
+/// Number of brokers, taken from the longest-running, on which each client-supplied producer name
+/// is locked. With two, a lock survives the loss of either broker.
 const ARBITERS: usize = 2;
 
 pub(crate) struct ProducerNameLockManager {
@@ -41,8 +41,8 @@ pub(super) struct ProducerNameLockGuard {
     _at_peers: Vec<PeerTunnelStream>,
 }
 
-/// The producer name keys that are locked on this broker: at most one per HTTP connection and one
-/// per peer stream.
+/// The producer names (as digests) that are locked on this broker: at most one per HTTP connection
+/// and one per stream from another broker.
 #[derive(Default)]
 struct LocalProducerNameLocks {
     taken: Mutex<BTreeSet<String>>,
@@ -132,8 +132,8 @@ impl ProducerNameLockManager {
         }
     }
 
-    /// Acquires the name lock that a peer's stream requests, and holds the lock until the stream
-    /// closes.
+    /// Acquires the producer name lock that another broker requests with an HTTP/2 stream, and
+    /// holds the lock until the stream closes.
     pub(crate) async fn lock_for_peer(&self, request: Request<Incoming>) -> Result<(), ApiError> {
         let key = request.headers().get(NAME_LOCK);
         let key = key.and_then(|key| key.to_str().ok());
@@ -151,8 +151,8 @@ impl ProducerNameLockManager {
     }
 }
 
-/// Locks a name on a peer. Returns `None` if the peer is unavailable or too old to support these
-/// locks. The topic still rejects a second producer with the same name.
+/// Locks a producer name on another broker. Returns `None` if that broker is unavailable or too old
+/// to support these locks. The topic still rejects a second producer with the same name.
 async fn lock_at(
     peers: &PeerBrokerClient,
     peer: BrokerId,

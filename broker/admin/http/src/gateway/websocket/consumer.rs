@@ -31,8 +31,8 @@ const BOOKKEEPING_STEP: usize = 128 << 10;
 /// Maximum growth per message of the memory for tracking unacknowledged messages, excluding one bit
 /// for each message in its batch.
 const BOOKKEEPING_EACH: usize = 256;
-/// Interval at which an idle socket checks whether its client has discarded an incomplete chunked
-/// message.
+/// Interval at which an idle WebSocket checks whether its internal Pulsar client has discarded an
+/// incomplete chunked message.
 const INCOMPLETE_CHECK: Duration = Duration::from_secs(1);
 
 pub(super) struct WebSocketConsumer {
@@ -165,8 +165,8 @@ impl WebSocketConsumer {
             self.pass_on(socket, &message).await?;
             let id = message.id();
             self.check_bookkeeping(ack_set_bytes(id))?;
-            // Release an entry's memory after its last message, even if there is no credit left to
-            // request the next entry.
+            // Release an entry's memory after its last message, even if flow control does not allow
+            // the next delivery yet.
             if let Some(entry) = entry
                 .as_mut()
                 .filter(|_| id.batch_index.saturating_add(1) >= id.batch_size)
@@ -205,7 +205,8 @@ impl WebSocketConsumer {
         }
     }
 
-    /// Releases the memory of chunked messages that the client has completed or discarded.
+    /// Releases the memory of chunked messages that the internal Pulsar client has completed or
+    /// discarded.
     fn release_incomplete(&self, charges: &mut Vec<GatewayMemoryReservation>) {
         if charges.is_empty() {
             return;
@@ -282,7 +283,8 @@ impl WebSocketConsumer {
         }
     }
 
-    /// Handles the result of an ack or a negative ack, and returns the message's credit.
+    /// Handles the result of an ack or a negative ack, and stops counting the message toward the
+    /// limit on unacknowledged deliveries.
     fn settle(
         &self,
         given: &WebSocketMessageId,
@@ -301,7 +303,8 @@ impl WebSocketConsumer {
     }
 
     /// Accounts for a message, chunk or acknowledgment that may add [`BOOKKEEPING_EACH`] plus
-    /// `more` bytes of bookkeeping. Closes the socket if the limit is exceeded.
+    /// `more` bytes to the state that tracks unacknowledged messages. Closes the WebSocket if that
+    /// state exceeds its memory limit.
     fn check_bookkeeping(&self, more: usize) -> Result<(), WebSocketCloseReason> {
         let mut state = self
             .bookkeeping

@@ -6,8 +6,8 @@ use tokio::time::Instant;
 use vela_client::MessageId;
 
 pub(super) enum ConsumerFlowControlMode {
-    /// Push mode: each message occupies a slot in the window until it is acknowledged, negatively
-    /// acknowledged or timed out.
+    /// Push mode: each message counts toward the limit on unacknowledged deliveries until it is
+    /// acknowledged, negatively acknowledged or timed out.
     Push(UnackedMessageWindow),
     /// Pull mode: messages are delivered only against `permit` commands.
     Pull { permits: u64 },
@@ -33,7 +33,8 @@ fn key_of(id: MessageId) -> UnackedMessageKey {
 }
 
 impl UnackedMessageWindow {
-    /// Creates a window of `most` messages. An `ack_timeout` of zero disables the timeout.
+    /// Creates a tracker that allows `most` unacknowledged messages. An `ack_timeout` of zero
+    /// disables the timeout.
     pub(super) fn new(most: u32, ack_timeout: Option<Duration>) -> Self {
         Self {
             unanswered: VecDeque::new(),
@@ -70,7 +71,8 @@ impl ConsumerFlowControlMode {
         }
     }
 
-    /// Returns the time at which the next acknowledgment timeout will free credit, if any.
+    /// Returns the time at which the next acknowledgment timeout will allow another delivery, if
+    /// any.
     pub(super) fn next_timeout(&self) -> Option<Instant> {
         match self {
             Self::Push(window) => window.next_timeout(),
@@ -78,8 +80,8 @@ impl ConsumerFlowControlMode {
         }
     }
 
-    /// Consumes the credit for one delivery. Non-persistent messages all have the same id and are
-    /// never redelivered, so each is tracked separately.
+    /// Counts one delivery against the flow control limit. Non-persistent messages all have the
+    /// same id and are never redelivered, so each is tracked separately.
     pub(super) fn charge(&mut self, id: MessageId, is_persistent: bool, now: Instant) {
         match self {
             Self::Push(window) => {
@@ -93,14 +95,14 @@ impl ConsumerFlowControlMode {
         }
     }
 
-    /// Returns a message's credit after an ack or a negative ack.
+    /// Stops counting a message against the flow control limit, after an ack or a negative ack.
     pub(super) fn settle(&mut self, id: MessageId) {
         if let Self::Push(window) = self {
             window.remove(id);
         }
     }
 
-    /// Adds credit for a consumer's permits or a reader's confirmations.
+    /// Allows `count` more deliveries, for a consumer's permits or a reader's confirmations.
     pub(super) fn grant(&mut self, count: u64) {
         match self {
             Self::Push(_) => {}

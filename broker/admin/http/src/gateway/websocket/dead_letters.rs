@@ -1,8 +1,8 @@
-//! Moves messages that were redelivered too often to the dead letter topic.
+//! Moves a WebSocket consumer's messages that were redelivered too often to the dead letter topic.
 //!
-//! The internal client's own dead letter policy is not used, because it would keep such messages in
-//! memory while their receipts are blocked by flow control. Instead, one message at a time is moved
-//! over a second connection.
+//! The internal Pulsar client's own dead letter policy is not used, because it would keep such
+//! messages in memory while their send receipts are queued behind deliveries that flow control
+//! holds back. Instead, one message at a time is moved over a second connection.
 
 use super::{WebSocketCloseReason, options};
 use crate::ApiState;

@@ -23,7 +23,8 @@ const CONTROL_MAX: usize = 125;
 /// Number of payload bytes that are base64-encoded at a time. A multiple of 3, so that only the
 /// last piece is padded.
 const BASE64_PIECE: usize = 24 << 10;
-/// An empty `raw` argument, for a frame without a base64 part.
+/// The `raw` argument of [`WebSocketFrameWriter::frame`] for a frame that has no bytes to encode as
+/// base64.
 pub(super) const NOTHING: (&[u8], usize) = (&[], 0);
 
 pub(super) enum IncomingWebSocketFrame {

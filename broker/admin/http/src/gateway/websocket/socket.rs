@@ -393,7 +393,8 @@ async fn expired(expiry: Option<CredentialExpiryTime>, settings: &Settings) {
     }
 }
 
-/// Sends keep-alives to the core while flow control blocks the connection's input.
+/// Sends keep-alives from the internal Pulsar client to its core (engine thread) while flow control
+/// keeps the client from reading.
 async fn keep_alive(link: &GatewayClient) -> Infallible {
     loop {
         link.gate.stalled.notified().await;

@@ -24,7 +24,8 @@ use vela_client::{
 /// Default and maximum of `receiverQueueSize`, the number of unacknowledged deliveries per socket.
 /// At the limit, delivery pauses.
 const WINDOW_MAX: u32 = 1000;
-/// Time that an upgrade waits for the consumer's first permits to reach a non-persistent topic.
+/// Time that a WebSocket upgrade waits for the consumer's first permits to reach a non-persistent
+/// topic.
 const PERMITS_WAIT: Duration = Duration::from_millis(500);
 const ACK_TIMEOUT: &str = "ackTimeoutMillis";
 
@@ -109,8 +110,8 @@ pub(super) async fn reader(
     Ok(upgrade.accept(&api, link, endpoint))
 }
 
-/// Returns a connection to a core, a consumer builder with the parameters common to consumers and
-/// readers, and the window size.
+/// Returns a connected internal Pulsar client, a consumer builder with the parameters common to
+/// consumers and readers, and the limit on unacknowledged deliveries.
 fn connect(
     api: &ApiState,
     upgrade: &WebSocketUpgradeRequest,

@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use vela_client::{AsMessageId, CompressionType, Encryption, MessageId, ReceivedMessage};
 use vela_proto::{EncryptionKeys, KeyValue, MessageIdData};
 
-/// Maximum batch size that the client accepts. A message id with a larger batch size is invalid.
+/// Maximum number of messages per batch that the internal Pulsar client accepts. A message id with
+/// a larger batch size is invalid.
 const BATCH_MAX: i32 = 1 << 20;
 
 pub(super) const COMPRESSIONS: [(&str, CompressionType); 5] = [

@@ -67,7 +67,8 @@ impl<'a> UnpackedSearchEntry<'a> {
             Ok((entry, (metadata, is_abridged))) => {
                 let size =
                     Some(metadata.uncompressed_size() as usize).filter(|it| *it <= UNPACKED_MAX);
-                // A search for text may copy the payload to replace its escapes.
+                // Reserve twice the payload's size: a text search may copy the payload to decode
+                // its JSON escapes.
                 lease.grow_to(2 * size.unwrap_or(0).max(entry.payload.len()) as u64)?;
                 let payload = payload(&metadata, entry.payload);
                 Self {
@@ -210,8 +211,8 @@ impl UnpackedMessage<'_> {
             && query.text.as_ref().is_none_or(has_text)
     }
 
-    /// Returns whether the message matches `selector`. As in dispatch, a message counts as selected
-    /// if its entry exceeds the evaluation budget.
+    /// Returns whether the message matches `selector`. As in dispatch, a message counts as a match
+    /// if evaluating the selector on its entry exceeds the work limit `budget`.
     fn is_selected(&self, selector: &Selector, budget: &mut EvaluationBudget) -> bool {
         let (own, mut headers) = (&self.metadata, Headers::default());
         headers.properties.extend(

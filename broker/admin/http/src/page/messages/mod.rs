@@ -170,8 +170,8 @@ impl SearchResultPage {
                 found.push_back(text);
                 continue;
             }
-            // A batch can only be read forwards, so in a newest-first search, newer messages evict
-            // older ones when the response is full.
+            // A batch can only be read forwards, so in a newest-first search, newer messages
+            // replace older ones when the response is full.
             found.push_front(text);
             while let Some(oldest) = found.pop_back_if(|it| self.bytes - it.len() >= RESPONSE_BYTES)
             {

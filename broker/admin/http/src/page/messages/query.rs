@@ -8,7 +8,8 @@ use vela_selector::Selector;
 
 /// Number of bytes of each payload that are included in a message list. The rest is truncated.
 const PREVIEW_BYTES: usize = 4 << 10;
-/// Number of bytes of each payload that are included for a lookup by id or a bulk query.
+/// Number of bytes of each payload that are included when the web UI looks up a message by id, or
+/// reads in bulk to tail a topic or search decoded values.
 const PAYLOAD_BYTES: usize = 1 << 20;
 
 /// The position at which the search of one partition resumes.

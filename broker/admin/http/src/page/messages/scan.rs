@@ -327,8 +327,8 @@ impl<'a> PartitionSearchState<'a> {
         unread.sum::<u64>() + self.examined.len() as u64
     }
 
-    /// Returns whether the subscription has more acknowledged ranges than a core reports, so that
-    /// some acknowledged entries are searched too.
+    /// Returns whether the subscription has more acknowledged ranges than the topic's internal
+    /// stats list, so that some acknowledged entries are searched too.
     pub(super) fn misses_acks(&self) -> bool {
         self.misses_acks
     }
