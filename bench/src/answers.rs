@@ -1,5 +1,5 @@
-//! Responses of vela-bench's own servers (`sink` and `floor`) to the commands that set up a
-//! benchmark run.
+//! Responses of vela-bench's own minimal servers (the `sink` and `floor` commands) to the protocol
+//! commands that set up a benchmark run.
 
 use bytes::BytesMut;
 use vela_codec::encode;

@@ -1,5 +1,5 @@
 //! A blocking connection to the broker: address resolution, the handshake, and the requests that
-//! set up a run.
+//! set up a benchmark run.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
@@ -267,7 +267,7 @@ impl BlockingConnection {
     }
 
     /// Reads from the socket once and passes each frame to `take`. If `take` returns `false`, the
-    /// frame must be a keep-alive or a notification.
+    /// frame must be a keep-alive, AUTH_CHALLENGE or ACTIVE_CONSUMER_CHANGE.
     pub(crate) fn poll(&mut self, mut take: impl FnMut(RawFrame<'_>) -> bool) -> Result<()> {
         match self.stream.read(self.transport.space(&mut self.input)) {
             Ok(0) => return fail("the broker closed the connection"),
@@ -301,7 +301,8 @@ impl BlockingConnection {
         self.write(&out).map(|()| None)
     }
 
-    /// Waits for the next command that is neither a keep-alive nor a notification.
+    /// Waits for the next command other than a keep-alive, AUTH_CHALLENGE or
+    /// ACTIVE_CONSUMER_CHANGE.
     pub(crate) fn receive(&mut self, request: &str) -> Result<BaseCommand> {
         loop {
             while let Some(frame) = self.input.next()? {

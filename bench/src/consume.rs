@@ -1,5 +1,5 @@
-//! The `consume` command: a run without producers that consumes any messages previously published
-//! by vela-bench.
+//! The `consume` command: a benchmark run without producers that consumes any messages previously
+//! published by vela-bench.
 
 use serde::Serialize;
 
@@ -14,7 +14,7 @@ use crate::scenario::{Settings, SubscriptionType};
 use crate::setup::BenchRunTarget;
 use crate::verify::VerificationResults;
 
-/// The result of a consuming run.
+/// The result of the `consume` command.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct ConsumeReport {
     kind: &'static str,
@@ -50,7 +50,8 @@ impl PrintableReport for ConsumeReport {
     }
 }
 
-/// Runs the `consume` command, prints the report and returns whether the run is valid.
+/// Runs the `consume` command, prints the report and returns whether all deliveries passed
+/// verification.
 pub(crate) fn run(args: &ConsumeArgs) -> Result<bool> {
     let report = measured(args)?;
     report.print(args.target.json)?;

@@ -42,18 +42,18 @@ struct VerifiedSubscription {
     slow: bool,
 }
 
-/// Message counts, summed over all consumers of an executor.
+/// Message counts, summed over all consumers of an executor thread.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct DeliveredMessageCounts {
     /// Number of distinct messages of this benchmark run that were delivered.
     pub(crate) received: u64,
-    /// Number of messages delivered to subscriptions that are not deliberately slow.
-    /// `payload_bytes` is their total payload size.
+    /// Number of messages delivered to subscriptions other than those that the benchmark
+    /// deliberately slows down. `payload_bytes` is their total payload size.
     pub(crate) timely: u64,
     pub(crate) payload_bytes: u64,
 }
 
-/// Settings shared by all consumers of a run.
+/// Settings shared by all consumers of a benchmark run.
 #[derive(Debug, Clone)]
 pub(crate) struct LoadConsumerSettings {
     /// If set, only messages that carry this benchmark run's id are counted.
@@ -84,7 +84,8 @@ impl LoadConsumerSettings {
     }
 }
 
-/// All consumers of an executor. A consumer's id is its index in `consumers`.
+/// All consumers of one executor thread of the load generator. A consumer's id is its index in
+/// `consumers`.
 pub(crate) struct LoadConsumerSet {
     consumers: Vec<LoadConsumer>,
     subscribed: Vec<VerifiedSubscription>,
@@ -155,7 +156,7 @@ impl LoadConsumerSet {
         }
     }
 
-    /// Removes the rate limit of the slow consumers, so that they drain their backlog.
+    /// Removes the rate limit of the deliberately slow consumers, so that they drain their backlog.
     pub(crate) fn catch_up(&mut self) {
         for consumer in &mut self.consumers {
             consumer.slow = 0;
@@ -193,8 +194,8 @@ impl LoadConsumerSet {
         Ok(())
     }
 
-    /// Sends the grouped acknowledgments that are due, and the permits that the rate of slow
-    /// consumers now allows.
+    /// Sends the grouped acknowledgments that are due, and the permits that the rate limit of
+    /// deliberately slow consumers now allows.
     pub(crate) fn tick(&mut self, links: &mut LoadConnectionSet, now: u64) {
         if now < self.next_tick {
             return;
@@ -521,8 +522,8 @@ impl LoadConsumerSet {
         }
     }
 
-    /// Counts a corrupt message. If its header is plausible, the message counts as delivered, so
-    /// that it is not also reported as lost.
+    /// Counts a corrupt message. If its payload header has the next expected sequence number, the
+    /// message counts as delivered, so that it is not also reported as lost.
     fn corrupt(&mut self, book: usize, header: Option<BenchPayloadHeader>, what: &str) {
         self.verification.checked += 1;
         self.verification.corrupt += 1;

@@ -32,17 +32,17 @@ use crate::worker::{
 };
 
 const SECOND: u64 = 1_000_000_000;
-/// An executor whose thread has not started within this time is replaced.
+/// An executor thread that has not started within this many nanoseconds is replaced.
 const BEGIN_WITHIN: u64 = 2 * SECOND;
-/// An executor whose event loop has not iterated for this long is woken. It normally iterates at
-/// least every 10 ms.
+/// An executor thread whose event loop has not iterated for this many nanoseconds is woken. It
+/// normally iterates at least every 10 ms.
 const STILL: u64 = SECOND / 4;
-/// Maximum interval between two polls of the executors' progress, in nanoseconds.
+/// Maximum interval between two checks of the executor threads' progress, in nanoseconds.
 const LOOK_EVERY: u64 = 20_000_000;
-/// Under rate-limited load, the number of consecutive empty reads after which a connection waits
-/// for readiness instead of being polled.
+/// Under rate-limited load, the number of consecutive empty reads after which a connection is no
+/// longer polled, and waits for the kernel to signal data instead.
 const PATIENT: u32 = 16;
-/// Delay between all executors being ready and the start of the load, in nanoseconds.
+/// Delay between all executor threads being ready and the start of the load, in nanoseconds.
 const LEAD: u64 = 5_000_000;
 
 /// The full specification of a benchmark run.
@@ -68,7 +68,7 @@ pub(crate) struct BenchRunSpec {
     pub(crate) interruptible: bool,
 }
 
-/// A snapshot of the run's counters.
+/// A snapshot of a benchmark run's message and resource counters.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct RunCounterSnapshot {
     /// Time of the snapshot, in nanoseconds of the monotonic clock.
@@ -82,7 +82,7 @@ pub(crate) struct RunCounterSnapshot {
     look: BrokerUsageSample,
 }
 
-/// The measurements for one second of the run.
+/// The measurements for one second of a benchmark run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PerSecondSample {
     /// End of the sampled second, in seconds since the load started.
@@ -99,7 +99,7 @@ pub(crate) struct PerSecondSample {
     pub(crate) own_cpu_cores: f64,
 }
 
-/// How long the consumers took to catch up.
+/// How long the consumers took to drain the initial backlog.
 #[derive(Debug, Clone, Copy, PartialEq, serde::Serialize)]
 pub(crate) struct BacklogDrainStats {
     pub(crate) messages: u64,
@@ -116,8 +116,8 @@ pub(crate) struct BenchRunOutcome {
     pub(crate) started: SystemTime,
     /// Time at which the load started, in nanoseconds of the monotonic clock.
     pub(crate) start_ns: u64,
-    /// Counter snapshots at the start (`from`) and end (`to`) of the measurement window, and at the
-    /// end of the run (`end`).
+    /// Counter snapshots at the start (`from`) and end (`to`) of the measured period, and at the
+    /// end of the benchmark run (`end`).
     pub(crate) from: RunCounterSnapshot,
     pub(crate) to: RunCounterSnapshot,
     pub(crate) end: RunCounterSnapshot,
@@ -135,7 +135,7 @@ pub(crate) struct BenchRunOutcome {
     pub(crate) unsent: u64,
     pub(crate) verification: VerificationResults,
     pub(crate) interrupted: bool,
-    /// The reasons why the run is invalid. Empty for a valid run.
+    /// The reasons why the benchmark run is invalid, such as lost messages. Empty for a valid run.
     pub(crate) faults: Vec<String>,
 }
 
@@ -280,7 +280,7 @@ impl BenchRunCoordinator<'_> {
             } else {
                 settings.warmup
             });
-        // With a message limit, the run has no deadline.
+        // With a limit on the number of messages, the benchmark has no deadline.
         let mut to = match self.spec.messages {
             Some(_) => u64::MAX,
             None => from + ns(settings.duration),
@@ -358,7 +358,8 @@ impl BenchRunCoordinator<'_> {
         Ok(())
     }
 
-    /// Waits until every executor has started and the initial backlog, if any, has been published.
+    /// Waits until every executor thread has started and the initial backlog, if any, has been
+    /// published.
     fn await_ready(&mut self, progress: &mut RunProgressDisplay) -> Result<()> {
         let mut asked = monotonic_ns();
         let mut said = asked;
@@ -407,14 +408,14 @@ impl BenchRunCoordinator<'_> {
         Ok(())
     }
 
-    /// Waits up to `wait` for the next executor to finish.
+    /// Waits up to `wait` for the next executor thread to finish.
     fn receive(&mut self, wait: Duration) {
         match self.done.recv_timeout(wait) {
             Ok(Ok(done)) => {
                 self.results.push(done);
                 self.finished += 1;
             }
-            // The executor has already recorded its error in `control`.
+            // The executor thread has already recorded its error in the shared run state.
             Ok(Err(_)) => self.finished += 1,
             // The channel cannot disconnect, because this thread also holds a sender.
             Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {}
@@ -440,8 +441,8 @@ impl BenchRunCoordinator<'_> {
         }
     }
 
-    /// Wakes executors that have made no progress. An executor that missed a wakeup would otherwise
-    /// stay parked forever.
+    /// Wakes executor threads that have made no progress. A thread that missed a wakeup would
+    /// otherwise stay parked forever.
     fn wake_the_still(&mut self, now: u64) {
         for executor in &mut self.executors {
             let turns = executor.gauges.turns.load(Relaxed);
@@ -454,8 +455,8 @@ impl BenchRunCoordinator<'_> {
         }
     }
 
-    /// Takes a snapshot of all executors' counters. With `look`, also samples the broker's CPU time
-    /// and memory.
+    /// Takes a snapshot of all executor threads' message counters. With `look`, also samples the
+    /// broker's CPU time and memory.
     fn mark(&mut self, look: bool) -> RunCounterSnapshot {
         let mut mark = RunCounterSnapshot {
             own_cpu: own_cpu_seconds(),

@@ -1,16 +1,16 @@
 //! The baseline that brokers are measured against: a server that does only the work that no broker
 //! can avoid.
 //!
-//! The *floor* server receives published messages and sends receipts and deliveries, with the same
-//! connections, batches and bytes as a broker under the same load. With a synced log (`--log`) it
-//! is called the *bare loop*, and confirms nothing before it is on disk. Both use one thread and
-//! one io_uring ([`turns`]). The protocol state is in [`topics`], without IO. Performance varies
-//! between machines and from day to day, so a broker's cost is reported as a multiple of a baseline
-//! measured within the same minutes.
+//! This server (`vela-bench floor`) receives published messages and sends receipts and deliveries,
+//! with the same connections, batches and bytes as a broker under the same load. With `--log` (the
+//! "bare loop" in benchmark reports), it sends an entry's receipt only after syncing the entry to a
+//! log file. It always uses one thread and one io_uring ([`turns`]). The protocol state is in
+//! [`topics`], without IO. Performance varies between machines and from day to day, so a broker's
+//! cost is reported as a multiple of a baseline measured within the same minutes.
 //!
-//! Under light load, the event loop polls all connections once per tick and sleeps in between. All
-//! messages of a tick then share the overhead of the sleep, the system call and the acknowledging
-//! packet. Under heavy load, every event wakes the loop.
+//! Under light load, the event loop polls all connections once per `--tick-us` interval and sleeps
+//! in between. All messages of an interval then share the overhead of the sleep, the system call
+//! and the TCP acknowledgment. Under heavy load, every event wakes the loop.
 
 mod log;
 mod ring;
@@ -25,7 +25,8 @@ use crate::error::{BenchErrorContext as _, Result};
 use crate::floor::log::BaselineLog;
 use crate::{measure, sink};
 
-/// Runs the baseline server until the process is terminated.
+/// Runs the baseline server, a minimal broker for cost comparisons, until the process is
+/// terminated.
 pub(crate) fn run(args: &BaselineBrokerArgs) -> Result<()> {
     measure::pin_to(args.cpu.as_ref())?;
     // Best effort: most workloads use few connections.

@@ -21,8 +21,8 @@ pub(crate) enum LatencyKind {
     Delivery,
 }
 
-/// Writes the publish or delivery histograms. Intervals that start before second `from` are tagged
-/// `warmup`, and intervals from second `to` on `drain`.
+/// Writes the per-second histograms of publish or delivery latency. Those that start before second
+/// `from` are tagged `warmup`, and those from second `to` on are tagged `drain`.
 pub(crate) fn write<W: Write>(
     out: &mut W,
     side: LatencyKind,

@@ -40,7 +40,8 @@ struct IdleMemoryUsage {
     before: u64,
     connected: u64,
     held: u64,
-    /// Memory growth from `before` to `held`, divided by the number of connections.
+    /// Growth of the broker's memory from before the connections were opened (`before`) to while
+    /// they are open (`held`), divided by the number of connections.
     per_connection: f64,
 }
 

@@ -1,12 +1,12 @@
-//! The connections of one executor. glommio waits for socket readiness, and direct system calls
-//! read and write the data.
+//! The connections of one executor thread of the load generator. glommio waits for socket
+//! readiness, and direct system calls read and write the data.
 //!
 //! A single task serves all connections, because a task per connection would cost an executor
 //! iteration whenever any connection has data. A *hot* connection is read in every event loop
-//! iteration (turn). A *cold* connection is armed: glommio polls its socket through io_uring and
-//! wakes the task with the connection's index. Under rate-limited load, connections stay hot and
-//! the loop iterates once per tick, so that many messages share the cost of an iteration (about 30
-//! us with glommio's timers). See [`LoadConnectionSet::turn`] and [`LoadConnectionSet::wait`].
+//! iteration. For a *cold* connection, glommio polls the socket through io_uring and wakes the task
+//! with the connection's index. Under rate-limited load, connections stay hot and the loop iterates
+//! once per `--tick-us` interval, so that many messages share the cost of an iteration (about 30 us
+//! with glommio's timers). See [`LoadConnectionSet::turn`] and [`LoadConnectionSet::wait`].
 
 use std::future::poll_fn;
 use std::net::TcpStream;
@@ -103,23 +103,22 @@ impl Wake for LoadConnectionWaker {
     }
 }
 
-/// The result of one pass over the connections.
+/// The result of reading once from each polled connection of an executor thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ConnectionPollResult {
     /// Bytes read.
     pub(crate) read: usize,
-    /// Number of connections that are still read in every event loop iteration (hot). If nonzero,
-    /// the caller must schedule the next pass over the connections, because no wakeup will arrive
-    /// for them.
+    /// Number of connections that are polled instead of waiting for socket readiness. If nonzero,
+    /// the caller must schedule their next read itself, because no wakeup will arrive for them.
     pub(crate) hot: usize,
 }
 
-/// The connections of an executor, indexed in the order in which they were added.
+/// The broker connections of one executor thread, indexed in the order in which they were added.
 pub(crate) struct LoadConnectionSet {
     links: Vec<Option<LoadConnection>>,
     hot: Vec<usize>,
     dirty: Vec<usize>,
-    /// Scratch list of connection indexes, reused by each call of `turn`.
+    /// Scratch list of the connections to read, reused by each event loop iteration.
     turn: Vec<usize>,
     woken: Arc<ReadyConnectionQueue>,
     /// The closed connections, each with the reason.
@@ -195,9 +194,10 @@ impl LoadConnectionSet {
         }
     }
 
-    /// Reads every polled (hot) connection once, and calls `handle` for each frame with the
-    /// connection index, the frame, the connection's output buffer and the read time. A connection
-    /// without data for more than `patience` consecutive calls switches to waiting for readiness.
+    /// Reads once from every connection that is being polled, and calls `handle` for each frame
+    /// with the connection index, the frame, the connection's output buffer and the read time. A
+    /// connection without data for more than `patience` consecutive calls is no longer polled, and
+    /// waits for socket readiness instead.
     ///
     /// # Errors
     /// The first error of `handle`, or invalid framing.

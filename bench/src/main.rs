@@ -55,11 +55,11 @@ use clap::Parser as _;
 
 use crate::args::{BenchCli, BenchCommand, StandaloneScenario};
 
-/// Exit code: the run could not be carried out.
+/// Exit code: the benchmark could not be carried out.
 const FAILED: u8 = 1;
 /// Exit code: the arguments are invalid.
 const WRONG: u8 = 2;
-/// Exit code: the run failed verification.
+/// Exit code: verification found a fault, such as a lost or duplicated message.
 const INVALID: u8 = 3;
 
 fn main() -> ExitCode {

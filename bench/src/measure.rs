@@ -127,7 +127,7 @@ pub(crate) struct RunResourceUsage {
     pub(crate) own_cpu_seconds: f64,
     /// CPU seconds that the broker used in the measurement window, if its process is known.
     pub(crate) broker_cpu_seconds: Option<f64>,
-    /// Memory of the broker in the window, if its process is known.
+    /// Resident memory of the broker during the measurement, if its process is known.
     pub(crate) broker_rss: Option<RssSummary>,
 }
 
@@ -206,8 +206,8 @@ impl RunLatencyHistogram {
     }
 }
 
-/// Records the publish or delivery latencies of a run, separately for messages inside and outside
-/// the measurement window.
+/// Records the publish or delivery latencies of a benchmark run, separately for messages inside and
+/// outside the measurement window.
 #[derive(Debug)]
 pub(crate) struct RunLatencyRecorder {
     /// Latencies of the measurement window, up to the last [`RunLatencyRecorder::take`].

@@ -32,11 +32,12 @@ pub(crate) const FIRST_SEQUENCE: u64 = 1 << 21;
 /// The largest sequence id that encodes as a four-byte varint.
 pub(crate) const LAST_SEQUENCE: u64 = (1 << 28) - 1;
 
-/// Minimum length of a frame's constant tail for which a precomputed checksum is combined instead
-/// of being recomputed.
+/// Minimum length in bytes of the constant filler at the end of a frame for which its precomputed
+/// checksum is used instead of checksumming it for each send.
 const COMBINE_FROM: usize = 512;
 
-/// The header of a payload.
+/// The header at the start of every generated payload, from which the consumer verifies order and
+/// measures latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BenchPayloadHeader {
     /// When the message was sent, or was due, in nanoseconds of the sending machine's monotonic clock.
@@ -45,8 +46,8 @@ pub(crate) struct BenchPayloadHeader {
     pub(crate) run: u32,
     pub(crate) producer: u32,
     pub(crate) device: u32,
-    /// Sequence number of the message among those of its simulated device (message key), starting
-    /// at 0.
+    /// Sequence number of the message among those with the same key, starting at 0. Each key
+    /// simulates one device.
     pub(crate) device_sequence: u64,
 }
 
@@ -119,8 +120,8 @@ pub(crate) fn key(device: u32) -> [u8; KEY_LEN] {
     key
 }
 
-/// The constant bytes that follow the header in all payloads of one size, with their precomputed
-/// checksum.
+/// The constant filler bytes that follow the header in all generated payloads of one size, with
+/// their precomputed checksum.
 #[derive(Debug)]
 pub(crate) struct PayloadPaddingBytes {
     bytes: Vec<u8>,
@@ -155,7 +156,8 @@ fn pattern(len: usize) -> Vec<u8> {
         .collect()
 }
 
-/// Offsets of the fields of one message that are patched for each send.
+/// Offsets, within a pre-encoded SEND frame, of one message's fields that are overwritten for each
+/// send.
 #[derive(Debug, Clone, Copy)]
 struct MessageFieldOffsets {
     /// Offset of the sequence id in `SingleMessageMetadata`. Only set in a batch.
@@ -168,8 +170,8 @@ struct MessageFieldOffsets {
 #[derive(Debug)]
 pub(crate) struct SendFrameTemplate {
     frame: Vec<u8>,
-    /// Offsets of the first message's four-byte sequence id. `last_sequence` has those of the last
-    /// message in a batch.
+    /// The offsets in the frame at which the first message's four-byte sequence id is written.
+    /// `last_sequence` has the offsets for the last message of a batch.
     first_sequence: [usize; 2],
     last_sequence: Option<[usize; 2]>,
     publish_time: usize,
@@ -314,8 +316,9 @@ impl SendFrameTemplate {
         self.frame.len()
     }
 
-    /// Patches the frame and appends it to `out`. `sequence` and `device_sequence` apply to the
-    /// first message, and `time` is written into every payload header.
+    /// Updates the pre-encoded frame for one send and appends it to `out`. `sequence` and
+    /// `device_sequence` apply to the first message, and `time` is written into every payload
+    /// header.
     ///
     /// The sequence ids must lie between [`FIRST_SEQUENCE`] and [`LAST_SEQUENCE`].
     pub(crate) fn write(

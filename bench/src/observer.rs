@@ -51,10 +51,10 @@ pub(crate) struct BrokerUsageObserver {
 }
 
 impl BrokerUsageObserver {
-    /// Creates an observer and takes a first sample.
+    /// Creates an observer and takes a first sample of the broker's CPU time and memory.
     ///
     /// # Errors
-    /// If a source cannot be read.
+    /// If the broker's process or cgroup cannot be read.
     pub(crate) fn new(sources: BrokerStatsSources) -> Result<Self> {
         let mut observer = Self {
             sources,
@@ -136,8 +136,8 @@ pub(crate) struct PublishBufferMetrics {
 }
 
 impl PublishBufferMetrics {
-    /// Parses Prometheus text. If a metric has several series, `retained` is their sum and
-    /// `throttled` their maximum.
+    /// Parses the two publish buffer metrics from Prometheus text. If a metric has several series,
+    /// the retained bytes are summed and the throttling flag is their maximum.
     fn parse(page: &str) -> Self {
         let values = |name: &'static str| {
             page.lines().filter_map(move |line| {

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use thiserror::Error;
 use vela_codec::hot::ReceiptView;
 
-/// An incorrect send receipt, which makes the run invalid.
+/// An incorrect send receipt, which makes the benchmark run invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(crate) enum ReceiptMismatchError {
     /// No send with this sequence id is outstanding: its receipt has already arrived, or it was
@@ -49,7 +49,8 @@ pub(crate) struct ReceiptMatchResult {
     pub(crate) mismatch: Option<ReceiptMismatchError>,
 }
 
-/// The outstanding sends of one producer. The caller bounds their number by its send window.
+/// The sends of one producer that have no receipt yet. The load generator's limit on outstanding
+/// sends (`--window`) bounds their number.
 #[derive(Debug)]
 pub(crate) struct OutstandingSendQueue {
     /// The outstanding sends, oldest first.

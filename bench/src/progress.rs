@@ -12,7 +12,7 @@ const BAR: usize = 20;
 /// Seconds between progress lines when standard error is not a terminal.
 const LINE_EVERY: u32 = 10;
 
-/// The progress of a run.
+/// Displays the progress of a benchmark run on standard error.
 #[derive(Debug)]
 pub(crate) struct RunProgressDisplay {
     terminal: bool,

@@ -1,5 +1,5 @@
-//! The `publish` command: a run that is configured by flags instead of a scenario, with a short
-//! report.
+//! The `publish` command: a benchmark run that is configured by flags instead of a scenario file,
+//! with a short report.
 
 use serde::Serialize;
 
@@ -14,7 +14,7 @@ use crate::scenario::Settings;
 use crate::setup::BenchRunTarget;
 use crate::verify::VerificationResults;
 
-/// The result of a publishing run.
+/// The result of the `publish` command.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct PublishReport {
     kind: &'static str,
@@ -31,7 +31,7 @@ pub(crate) struct PublishReport {
     pub(crate) work: MeasuredThroughput,
     cpu_seconds_per_million: CpuCostStats,
     cost: RunResourceUsage,
-    /// Latency from send (with a rate, from the scheduled send time) to receipt, for the messages
+    /// Latency from send (with `--rate`, from the scheduled send time) to receipt, for the messages
     /// of the measurement window.
     pub(crate) receipt_us: LatencySummary,
     delivered: Option<DeliveryReport>,
@@ -44,7 +44,7 @@ struct DeliveryReport {
     consumers: usize,
     /// Messages delivered in the measured window.
     work: MeasuredThroughput,
-    /// Latency from send (with a rate, from the scheduled send time) to delivery.
+    /// Latency from send (with `--rate`, from the scheduled send time) to delivery.
     delivery_us: LatencySummary,
 }
 
@@ -80,7 +80,8 @@ impl PrintableReport for PublishReport {
     }
 }
 
-/// Runs the `publish` command, prints the report and returns whether the run is valid.
+/// Runs the `publish` command, prints the report and returns whether all receipts and deliveries
+/// passed verification.
 pub(crate) fn run(args: &PublishArgs) -> Result<bool> {
     let report = measured(args)?;
     report.print(args.target.json)?;

@@ -1,4 +1,4 @@
-//! The producers of one executor thread. They send at a fixed rate or as fast as the window of
+//! The producers of one executor thread. They send at a fixed rate or as fast as the limit on
 //! outstanding sends allows, and verify every receipt.
 
 use std::sync::Arc;
@@ -26,8 +26,8 @@ const MAX_BACKLOG: usize = 512 * 1024;
 /// Number of sends between two reads of the clock, while sending as fast as the limit on
 /// outstanding sends allows.
 const SENDS_PER_LOOK: u32 = 32;
-/// Number of consecutive simulated devices (message keys) that may be skipped because their
-/// connections are full before sending pauses.
+/// Message keys take turns to send, and a key whose connection has too much unwritten output is
+/// skipped. Sending pauses after this many consecutive skips.
 const MAX_SKIPPED: usize = 256;
 
 struct LoadProducer {
@@ -53,17 +53,17 @@ struct SimulatedDevice {
 pub(crate) enum LoadPacingMode {
     /// Send nothing.
     Stopped,
-    /// Send as fast as the window of outstanding sends allows.
+    /// Send as fast as the limit on outstanding sends allows.
     Window,
     /// Send this many more messages, as fast as the limit on outstanding sends allows.
     Backlog(u64),
-    /// Send messages at the fixed rate of the schedule.
+    /// Send messages at a fixed rate, each at its precomputed time.
     Rate(FixedRateSchedule),
 }
 
 impl LoadPacingMode {
-    /// Takes the allowance for one send of `batch` messages, and returns the time from which its
-    /// latency is measured. Returns `None` if nothing may be sent now.
+    /// Checks whether one SEND of `batch` messages may go out now, and if so counts it and returns
+    /// the time from which its latency is measured. Otherwise returns `None`.
     #[inline]
     fn take_send_time(&mut self, batch: u64, last_due: u64, now: u64) -> Option<u64> {
         match self {
@@ -79,7 +79,8 @@ impl LoadPacingMode {
     }
 }
 
-/// All producers of an executor. A producer's id is its index in `producers`.
+/// All producers of one executor thread of the load generator. A producer's id is its index in
+/// `producers`.
 pub(crate) struct LoadPublisher {
     producers: Vec<LoadProducer>,
     devices: Vec<SimulatedDevice>,

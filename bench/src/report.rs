@@ -33,7 +33,7 @@ impl ReportTable {
         self.0.push((name.into(), value.into()));
     }
 
-    /// Adds a row that says whether the run is valid, and if not, why.
+    /// Adds a row that says whether the benchmark run passed verification, and if not, why.
     pub(crate) fn verdict(&mut self, fault: Option<&str>) {
         let verdict = fault.map(|fault| format!("INVALID: {fault}"));
         self.row("run", verdict.unwrap_or_else(|| "valid".into()));

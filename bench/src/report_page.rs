@@ -1,5 +1,5 @@
-//! The `report` command, which renders the results of `run` side by side on one self-contained HTML
-//! page.
+//! The `report` command, which renders the result files of `vela-bench run` side by side on one
+//! self-contained HTML page.
 
 mod hlog;
 mod html;

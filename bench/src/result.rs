@@ -1,4 +1,4 @@
-//! The JSON result file of `run`. The crate's README documents its fields.
+//! The JSON result file of `vela-bench run`. The crate's README documents its fields.
 
 use std::time::SystemTime;
 
@@ -183,7 +183,7 @@ pub(crate) struct RunResult {
     series: Vec<PerSecondResult>,
 }
 
-/// The scenario name and the optional label of a run.
+/// The scenario name and the optional label of a benchmark run.
 #[derive(Debug, Clone)]
 pub(crate) struct RunLabels {
     pub(crate) scenario: String,

@@ -1,5 +1,5 @@
-//! The `run` command: executes a scenario, reports whether the run is valid, and writes the result
-//! files.
+//! The `run` command: executes a benchmark scenario, reports whether it passed verification, and
+//! writes the result files.
 
 use std::fs::{self, File};
 use std::io::BufWriter;
@@ -65,7 +65,7 @@ fn list_scenarios() {
     println!("{:15} {}", "scheduled", crate::scheduled::ABOUT);
 }
 
-/// Runs the scenario loaded by [`read`] and returns whether the run is valid.
+/// Runs the benchmark scenario loaded by [`read`] and returns whether it passed verification.
 pub(crate) fn run(args: &RunArgs, name: String, mut settings: Settings) -> Result<bool> {
     if args.list {
         list_scenarios();

@@ -1,4 +1,5 @@
-//! Scenarios: what a run does, as small TOML files. The files in `bench/scenarios` are built in.
+//! Scenarios: benchmark workloads described by small TOML files. The files in `bench/scenarios` are
+//! built in.
 
 use clap::{Args, ValueEnum};
 use serde::{Deserialize, Serialize};

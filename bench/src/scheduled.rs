@@ -102,7 +102,7 @@ fn millis(seconds: f64) -> u64 {
     measure::ns(seconds) / 1_000_000
 }
 
-/// Runs the `scheduled` scenario and returns whether the run is valid.
+/// Runs the `scheduled` (delayed delivery) benchmark and returns whether it passed verification.
 pub(crate) fn run(args: &DelayedDeliveryArgs) -> Result<bool> {
     measure::pin_to(args.target.cpu.as_ref())?;
     args.target

@@ -1,8 +1,8 @@
-//! Opens a run's connections, consumers and producers with blocking requests, and distributes them
-//! to the executors.
+//! Opens a benchmark run's connections, consumers and producers with blocking requests, and
+//! distributes them to the executor threads.
 //!
-//! A topic and all its producers and consumers belong to one executor, so verification needs no
-//! shared state.
+//! A topic and all its producers and consumers belong to one thread, so verifying deliveries needs
+//! no shared state.
 
 use std::collections::HashMap;
 use std::net::TcpStream;
@@ -26,11 +26,11 @@ const READ_SIZE: usize = 16 * 1024;
 /// receives only two responses.
 const STALLED_INPUT: usize = 256;
 
-/// The broker URL, run id and subscription options of a run.
+/// The broker URL, id and subscription options of a benchmark run.
 #[derive(Debug, Clone)]
 pub(crate) struct BenchRunTarget {
     pub(crate) url: String,
-    /// Identifies the messages of this run. Consumers ignore messages of other runs.
+    /// Identifies the messages of this benchmark run. Consumers ignore messages of other runs.
     pub(crate) run: u32,
     /// Name of the subscription. With several subscriptions, a number is appended.
     pub(crate) subscription: String,
@@ -38,7 +38,7 @@ pub(crate) struct BenchRunTarget {
     pub(crate) earliest: bool,
 }
 
-/// A producer assigned to an executor. Its index in the executor's list is its producer id.
+/// A producer assigned to an executor thread. Its index in that thread's list is its producer id.
 #[derive(Debug)]
 pub(crate) struct AssignedProducer {
     pub(crate) link: usize,
@@ -46,16 +46,17 @@ pub(crate) struct AssignedProducer {
     pub(crate) topic: u32,
 }
 
-/// A simulated device (message key) assigned to an executor.
+/// A simulated device, which publishes under its own message key, assigned to an executor thread.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AssignedDevice {
-    /// Index of the device's producer within the executor.
+    /// Index of the simulated device's producer among those of its executor thread.
     pub(crate) producer: u32,
-    /// The device's number, unique within the run.
+    /// The simulated device's number, which is unique within the benchmark run and determines its
+    /// message key.
     pub(crate) id: u32,
 }
 
-/// A consumer assigned to an executor. Its index in the executor's list is its consumer id.
+/// A consumer assigned to an executor thread. Its index in that thread's list is its consumer id.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AssignedConsumer {
     pub(crate) link: usize,
@@ -63,24 +64,25 @@ pub(crate) struct AssignedConsumer {
     pub(crate) subscription: u32,
 }
 
-/// The connections and the share of the workload assigned to one executor.
+/// The connections and the share of the workload assigned to one executor thread.
 #[derive(Debug, Default)]
 pub(crate) struct ExecutorAssignment {
     pub(crate) connections: Vec<BlockingConnection>,
     pub(crate) producers: Vec<AssignedProducer>,
     pub(crate) devices: Vec<AssignedDevice>,
     pub(crate) consumers: Vec<AssignedConsumer>,
-    /// The executor's share of the window of outstanding sends.
+    /// This executor thread's share of the limit on outstanding sends.
     pub(crate) window: usize,
-    /// The executor's share of the backlog to publish, in messages.
+    /// This executor thread's share of the messages to publish before the consumers start.
     pub(crate) backlog: u64,
-    /// The executor's share of the run's message limit; 0 means no limit.
+    /// This executor thread's share of the total number of messages to publish; 0 means no limit.
     pub(crate) messages: u64,
-    /// The executor's share of the publish rate, as (numerator, denominator).
+    /// This executor thread's share of the publish rate, as (numerator, denominator).
     pub(crate) share: (u64, u64),
 }
 
-/// The opened connections, producers and consumers of a run, divided among the executors.
+/// The opened connections, producers and consumers of a benchmark run, divided among the executor
+/// threads.
 #[derive(Debug)]
 pub(crate) struct PreparedWorkload {
     pub(crate) parts: Vec<ExecutorAssignment>,
@@ -112,7 +114,7 @@ fn devices(settings: &Settings) -> Vec<(u32, u32)> {
     }
 }
 
-/// The publishing client or consuming application that a connection belongs to.
+/// The simulated publishing client or consuming application that a connection belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum LoadConnectionOwner {
     Client(u32),
@@ -127,13 +129,14 @@ struct WorkloadBuilder<'a> {
 }
 
 impl WorkloadBuilder<'_> {
-    /// Returns the index of the executor that serves a topic.
+    /// Returns the index of the executor thread that runs a topic's producers and consumers.
     fn part_of(&self, topic: u32) -> usize {
         topic as usize % self.parts.len().max(1)
     }
 
     /// Finds or opens the connection of a simulated client or application (`owner`) to `address`.
-    /// Returns the executor's assignment and the connection's index in it.
+    /// Returns the workload of the executor thread that serves it, and its index among that
+    /// thread's connections.
     fn connection(
         &mut self,
         topic: u32,
@@ -180,7 +183,7 @@ impl WorkloadBuilder<'_> {
                 for _ in 0..each {
                     let application = match settings.applications {
                         0 => ordinal,
-                        // Consecutive consumers share an application's connection.
+                        // Consecutive consumers share a simulated application's connection.
                         applications => ordinal * u64::from(applications) / all.max(1),
                     };
                     ordinal += 1;
@@ -310,7 +313,7 @@ pub(crate) fn open(
     })
 }
 
-/// Returns the maximum number of connections that a run opens.
+/// Returns the maximum number of connections that a benchmark run opens.
 fn sockets_needed(settings: &Settings, executors: usize) -> u64 {
     u64::from(settings.clients.max(1)) * executors as u64
         + u64::from(settings.stalled_connections)

@@ -19,7 +19,8 @@ use crate::wire::RawFrame;
 /// Timeout of one wait for socket events, in nanoseconds.
 const TURN: u64 = 1_000_000_000;
 
-/// Runs the sink server until the process is terminated.
+/// Runs the server that answers every SEND with a receipt and discards the message, until the
+/// process is terminated.
 pub(crate) fn run(args: &SinkServerArgs) -> Result<()> {
     measure::pin_to(args.cpu.as_ref())?;
     let (listener, url) = bind(args.port)?;

@@ -38,8 +38,8 @@ pub(crate) struct TransactionsArgs {
     duration: Duration,
 }
 
-/// Runs the benchmark and prints a Markdown table. Returns `false` unless every input had exactly
-/// one output.
+/// Runs the benchmark and prints a Markdown table. Returns `false` unless exactly one output
+/// message was produced for every consumed input message.
 pub(crate) fn run(args: &TransactionsArgs) -> Result<bool> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime
@@ -77,8 +77,8 @@ pub(crate) fn run(args: &TransactionsArgs) -> Result<bool> {
     Ok(valid)
 }
 
-/// Returns the commit latencies of the measurement window, and whether every input had exactly one
-/// output.
+/// Runs transactions against one broker. Returns the commit latencies after the warm-up, and
+/// whether exactly one output message was produced for every consumed input message.
 async fn measure(
     args: &TransactionsArgs,
     url: &str,
@@ -156,7 +156,7 @@ struct TransactionWorkerStats {
     commits: Vec<Duration>,
     /// Number of committed transactions, including the warm-up.
     committed: u64,
-    /// Whether every input was received exactly once and in order.
+    /// Whether every message of the worker's input topic was received exactly once and in order.
     in_order: bool,
 }
 

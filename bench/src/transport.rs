@@ -31,7 +31,7 @@ impl OptionalTlsSession {
         let doing = || format!("no TLS session with {host}");
         let name = ServerName::try_from(host.to_owned()).context(doing)?;
         let mut session = ClientConnection::new(credentials::tls()?, name).context(doing)?;
-        // No limit is needed, because the window of outstanding sends bounds the output.
+        // No buffer limit is needed, because the limit on outstanding sends bounds the output.
         session.set_buffer_limit(None);
         while session.is_handshaking() {
             session.complete_io(stream).context(doing)?;

@@ -11,14 +11,14 @@ use serde::{Serialize, Serializer};
 use crate::engine::BenchRunSpec;
 use crate::report::ReportTable;
 
-/// Maximum number of violations that are reported with topic, device and sequence number. All
-/// violations are counted.
+/// Maximum number of violations, such as lost or duplicated messages, that are reported with topic,
+/// simulated device and sequence number. All violations are counted.
 pub(crate) const NAMED: usize = 20;
 /// Maximum number of missing sequence ranges tracked per simulated device (message key). Beyond it,
 /// the oldest range is dropped and counts as lost even if it arrives later.
 const MAX_GAPS: usize = 4096;
 
-/// The kinds of violation that verification detects.
+/// The kinds of incorrect delivery or receipt that the benchmark detects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum DeliveryViolationKind {
@@ -43,7 +43,8 @@ pub(crate) struct DeliveryViolation {
     pub(crate) detail: String,
 }
 
-/// The verification counts of a whole run, and the details of the first violations.
+/// The counts of verified and faulty messages in a whole benchmark run, and the details of the
+/// first faults.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct VerificationResults {
     /// Number of deliveries that were verified.
@@ -57,11 +58,11 @@ pub(crate) struct VerificationResults {
     pub(crate) wrong_receipts: u64,
     /// Number of duplicate deliveries that the broker marked as redeliveries.
     pub(crate) redelivered: u64,
-    /// Number of messages left in the subscription by other runs. They are acknowledged but not
-    /// counted as received.
+    /// Number of messages left in the subscription by other benchmark runs. They are acknowledged
+    /// but not counted as received.
     pub(crate) foreign: u64,
     pub(crate) offences: Vec<DeliveryViolation>,
-    /// The names of the checks that the run could not perform.
+    /// The names of the message checks that this benchmark run could not perform.
     pub(crate) skipped: Vec<&'static str>,
 }
 
@@ -93,8 +94,8 @@ impl VerificationResults {
         ]
     }
 
-    /// Records at the end of a run which checks were not performed. An aborted run cannot
-    /// distinguish lost messages from messages in flight.
+    /// Records at the end of a benchmark run which message checks were not performed. For example,
+    /// an aborted run cannot distinguish lost messages from messages in flight.
     pub(crate) fn note_skipped(&mut self, spec: &BenchRunSpec, publishes: bool, is_aborted: bool) {
         let receives = self.checked > 0;
         let is_made = |name| match name {
@@ -118,15 +119,16 @@ impl VerificationResults {
         }
     }
 
-    /// Stores the details of a violation, unless [`NAMED`] are already stored. The caller has
-    /// already counted it.
+    /// Stores the details of an incorrect delivery or receipt for the report, up to a limit of
+    /// [`NAMED`]. The caller has already counted it.
     pub(crate) fn name(&mut self, offence: impl FnOnce() -> DeliveryViolation) {
         if self.offences.len() < NAMED {
             self.offences.push(offence());
         }
     }
 
-    /// Merges the verification results of another part of the run.
+    /// Merges in the verification results of other producers or consumers of the same benchmark
+    /// run.
     pub(crate) fn add(&mut self, other: Self) {
         self.checked += other.checked;
         self.duplicates += other.duplicates;
@@ -218,7 +220,8 @@ impl DeliveryViolation {
     }
 }
 
-/// Identifies a simulated device as (run id, device number).
+/// Identifies a simulated device, which publishes under its own message key, as (benchmark run id,
+/// device number).
 pub(crate) type DeviceKey = (u32, u32);
 
 /// The classification of a delivery relative to the earlier deliveries from the same simulated
@@ -227,7 +230,7 @@ pub(crate) type DeviceKey = (u32, u32);
 pub(crate) enum DeliveryOrderStatus {
     /// The message has the next expected sequence number of its simulated device (message key).
     Next,
-    /// A new message that skips ahead. The value is the first missing sequence number.
+    /// A new message that skips sequence numbers. The value is the first missing sequence number.
     Ahead(u64),
     /// A new message that arrives after a later message of the same simulated device (message key).
     Late(u64),

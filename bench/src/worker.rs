@@ -2,9 +2,9 @@
 //! its connections.
 //!
 //! glommio 0.9 can park although its task is ready, if its preemption timer has just expired. A
-//! single task needs no preemption, so that timer is set far beyond the length of any run. As a
-//! safeguard, [`crate::engine`] wakes an executor that makes no progress, and replaces an executor
-//! that never started.
+//! single task needs no preemption, so that timer is set far beyond the length of any benchmark
+//! run. As a safeguard, [`crate::engine`] wakes an executor that makes no progress, and replaces an
+//! executor that never started.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
@@ -23,7 +23,8 @@ use crate::schedule::FixedRateSchedule;
 use crate::setup::ExecutorAssignment;
 use crate::verify::VerificationResults;
 
-/// A preemption interval that never expires, since the executor has only one task.
+/// A glommio preemption interval that never expires. Preemption is not needed, because each
+/// executor has only one task.
 const NEVER: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Memory that glommio registers with the kernel for file IO, in bytes. No files are used, so this
 /// is glommio's minimum.
@@ -35,8 +36,8 @@ const RING_DEPTH: usize = 1024;
 const MAX_WAIT: u64 = 10_000_000;
 /// An event loop iteration that reads this many bytes is followed by the next without waiting.
 const BUSY: usize = 64 * 1024;
-/// Number of busy event loop iterations after which the task yields, so that glommio can poll its
-/// rings.
+/// Number of event loop iterations without waiting after which the task yields, so that glommio can
+/// poll its io_uring rings.
 const TURNS_PER_PASS: u32 = 16;
 /// Grace period after the end of the load for sending messages that were already due, in
 /// nanoseconds.
@@ -45,7 +46,7 @@ const LAST_SENDS: u64 = 1_000_000_000;
 /// nanoseconds.
 const CLOSE_PATIENCE: u64 = 5_000_000_000;
 
-/// The run's schedule and abort flag, shared by all executors.
+/// The start and end times and the abort flag of a benchmark run, shared by all executor threads.
 #[derive(Debug, Default)]
 pub(crate) struct SharedRunState {
     /// Start time of the load in monotonic nanoseconds; 0 until the start is decided.
@@ -54,13 +55,13 @@ pub(crate) struct SharedRunState {
     pub(crate) from: AtomicU64,
     /// End time of the load in monotonic nanoseconds.
     pub(crate) to: AtomicU64,
-    /// Set after a failure, to make all executors stop immediately.
+    /// Set after a failure, to make all executor threads stop immediately.
     pub(crate) abort: AtomicBool,
     fault: Mutex<Option<String>>,
 }
 
 impl SharedRunState {
-    /// Aborts the run. Only the first reason is kept.
+    /// Aborts the benchmark run. Only the first reason is kept.
     pub(crate) fn fail(&self, reason: String) {
         let mut fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
         fault.get_or_insert(reason);
@@ -76,7 +77,7 @@ impl SharedRunState {
     }
 }
 
-/// Live counters that an executor publishes to the coordinating thread.
+/// Live counters that an executor thread exposes to the thread that coordinates the benchmark.
 #[derive(Debug, Default)]
 pub(crate) struct ExecutorCounters {
     pub(crate) sent: AtomicU64,
@@ -103,16 +104,17 @@ pub(crate) struct IntervalLatencies {
     pub(crate) delivery: RunLatencyHistogram,
 }
 
-/// The settings of an executor, apart from its assigned connections and workload.
+/// The settings of an executor thread, apart from its assigned connections and workload.
 #[derive(Debug, Clone)]
 pub(crate) struct ExecutorSettings {
     pub(crate) cpu: Option<usize>,
     pub(crate) conduct: LoadConsumerSettings,
     pub(crate) batch: u32,
-    /// Messages per second of the whole run; 0 means as fast as the send window allows.
+    /// Messages per second over all executor threads; 0 means as fast as the limit on outstanding
+    /// sends allows.
     pub(crate) rate: u64,
-    /// Whether the run starts with a backlog. A rate of 0 then means that nothing is published
-    /// after the backlog.
+    /// Whether the benchmark first publishes a backlog. A rate of 0 then means that nothing is
+    /// published after the backlog.
     pub(crate) has_backlog: bool,
     /// Interval between event loop iterations under rate-limited load, in nanoseconds.
     pub(crate) tick: u64,
@@ -126,7 +128,7 @@ pub(crate) struct ExecutorSettings {
     pub(crate) complete: bool,
 }
 
-/// The final results of one executor.
+/// The final latencies, counts and verification results of one executor thread.
 #[derive(Debug)]
 pub(crate) struct ExecutorResults {
     pub(crate) publish: RunLatencyHistogram,
@@ -136,11 +138,12 @@ pub(crate) struct ExecutorResults {
     pub(crate) verification: VerificationResults,
 }
 
-/// Holds an executor's connections and workload until its task takes them. If the executor parks
-/// before running its task, they remain available for a replacement executor.
+/// Holds an executor thread's connections and workload until its task takes them. If the thread
+/// parks before running its task, they remain available for a replacement thread.
 pub(crate) type PendingAssignmentCell = Arc<Mutex<Option<ExecutorAssignment>>>;
 
-/// The shared state and channels between an executor and the coordinating thread.
+/// The shared state and channels between an executor thread and the thread that coordinates the
+/// benchmark.
 #[derive(Debug, Clone)]
 pub(crate) struct ExecutorChannels {
     pub(crate) control: Arc<SharedRunState>,
@@ -194,7 +197,7 @@ pub(crate) fn spawn(
                 if let Err(failure) = &result {
                     ties.control.fail(failure.0.clone());
                 }
-                // If the receiver is gone, the run has already ended.
+                // If the channel's receiver is gone, the benchmark has already ended.
                 let _ = ties.done.send(result);
             });
         })
@@ -292,7 +295,7 @@ async fn work(
     results(worker)
 }
 
-/// Returns, for each connection of an executor, whether it has a consumer.
+/// Returns, for each connection of an executor thread, whether it has a consumer.
 fn consuming_links(part: &ExecutorAssignment) -> Vec<bool> {
     let mut consuming = vec![false; part.connections.len()];
     for consumer in &part.consumers {
@@ -317,8 +320,8 @@ fn results(worker: LoadWorker<'_>) -> Result<ExecutorResults> {
 }
 
 impl LoadWorker<'_> {
-    /// Runs the event loop until all messages are sent, confirmed and delivered, or until the run
-    /// times out or is aborted.
+    /// Runs the event loop until all messages are sent, have receipts and are delivered, or until
+    /// the benchmark times out or is aborted.
     async fn serve(&mut self) -> Result<()> {
         let (mut arm, mut busy_turns) = (false, 0);
         while !self.ties.control.abort.load(Relaxed) {
@@ -373,7 +376,8 @@ impl LoadWorker<'_> {
         Ok(())
     }
 
-    /// Returns the time of the next scheduled work.
+    /// Returns the time at which the event loop must next wake up, for example to send a message
+    /// that is due.
     fn next_event(&self, now: u64) -> u64 {
         let mut next = now + MAX_WAIT;
         if let Some(due) = self.publisher.next_due() {
@@ -388,7 +392,8 @@ impl LoadWorker<'_> {
         next
     }
 
-    /// Advances the executor's phase. Returns `true` when the run is over.
+    /// Moves this executor thread to its next benchmark phase (initial backlog, load, drain) if
+    /// that is due. Returns `true` when the benchmark is over.
     fn over(&mut self, now: u64) -> Result<bool> {
         let control = &self.ties.control;
         let undelivered = self.undelivered();
@@ -437,8 +442,8 @@ impl LoadWorker<'_> {
         let outstanding = self.publisher.outstanding > 0 || self.publisher.is_behind();
         let missing = match (self.phase, self.order.conduct.run) {
             (ExecutorPhase::Fill, _) => 0,
-            // A consumer of other runs' messages does not know how many were sent, so it only
-            // checks for gaps at the end.
+            // A consumer of messages from earlier benchmark runs does not know how many were sent,
+            // so it only checks for sequence gaps at the end.
             (ExecutorPhase::Drain, None) if self.order.complete => self.consumers.missing_inside(),
             (_, None) => 0,
             (_, Some(_)) => undelivered,
@@ -479,8 +484,8 @@ impl LoadWorker<'_> {
         };
         self.publisher.latencies.forget();
         self.publisher.latencies.measured = measured.clone();
-        // A consumer of other runs' messages records the age of every message, regardless of the
-        // measurement window.
+        // A consumer of messages from earlier benchmark runs records the age of every message,
+        // regardless of the measurement window.
         self.consumers.latencies.measured = match self.order.conduct.run {
             Some(_) => measured,
             None => 0..u64::MAX,
@@ -506,7 +511,7 @@ impl LoadWorker<'_> {
             publish: self.publisher.latencies.take()?,
             delivery: self.consumers.latencies.take()?,
         };
-        // If the receiver is gone, the run has already ended.
+        // If the channel's receiver is gone, the benchmark has already ended.
         let _ = self.ties.intervals.send(interval);
         Ok(())
     }

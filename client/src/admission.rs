@@ -74,7 +74,8 @@ pub fn admit_blocking(limit: &MemoryLimit, bytes: u64, may_wait: bool) -> Result
 /// Checks that the current thread can block without risking a deadlock.
 ///
 /// # Errors
-/// [`Error::WouldBlock`] in the client's internal tasks and on the threads of a tokio runtime.
+/// [`Error::WouldBlock`] in the client's internal tasks, such as receipt callbacks, and on the
+/// threads of a tokio runtime.
 pub fn may_block(what: &'static str) -> Result<()> {
     if in_client_task() {
         return Err(Error::WouldBlock {
@@ -141,14 +142,15 @@ impl Drop for ClientTaskGuard {
     }
 }
 
-/// Runs a closure as one of the client's internal tasks. See [`in_client_task`].
+/// Runs a closure marked as internal to the client, so that sends made inside it never wait for
+/// memory. See [`in_client_task`].
 pub fn client_task<R>(run: impl FnOnce() -> R) -> R {
     let _depth = ClientTaskGuard::enter();
     run()
 }
 
-/// Wraps a future so that it is polled as one of the client's internal tasks. See
-/// [`in_client_task`].
+/// Marks a future as internal to the client, so that sends made inside it never wait for memory.
+/// See [`in_client_task`].
 pub fn as_client_task<F: Future>(future: F) -> AsClientTask<F> {
     AsClientTask(Box::pin(future))
 }

@@ -30,8 +30,8 @@ pub trait AuthProvider: Send + Sync {
         self.data()
     }
 
-    /// Called when a server has rejected the credentials. A provider that caches credentials should
-    /// fetch new ones.
+    /// Called when a broker or its admin API has rejected the credentials. A provider that caches
+    /// credentials should fetch new ones.
     fn refused(&self) {}
 }
 
@@ -126,7 +126,8 @@ impl Token {
     }
 }
 
-/// Checks the result of reading a token from `place`, and rejects an empty token.
+/// Checks the result of reading a token from a file or environment variable, which `place` names in
+/// errors. An empty token is rejected.
 fn stored(place: fmt::Arguments<'_>, read: Result<String, impl fmt::Display>) -> Result<String> {
     let fault = match read {
         Ok(token) if token.trim().is_empty() => format!("the token's {place} is empty"),

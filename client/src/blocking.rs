@@ -1,9 +1,10 @@
 //! A synchronous wrapper around the client, whose calls block the calling thread.
 //!
 //! A blocking client has its own small runtime, so receipts keep releasing memory whatever the
-//! application's threads do. Admission control is the same as in the asynchronous client: threads
-//! and tasks wait for memory in one queue. A call that would block a thread of a tokio runtime, or
-//! one of the client's callbacks, could deadlock, and fails with [`Error::WouldBlock`] instead.
+//! application's threads do. The memory limit for pending sends works as in the asynchronous
+//! client: threads and tasks wait for memory in one queue. A call that would block a thread of a
+//! tokio runtime, or one of the client's callbacks, could deadlock, and fails with
+//! [`Error::WouldBlock`] instead.
 
 use crate::admission::may_block;
 use crate::message::{AsMessageId, Message, Outgoing};

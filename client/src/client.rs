@@ -192,9 +192,10 @@ impl Client {
         &self.shared().memory
     }
 
-    /// Sends a keep-alive to the brokers and resets their keep-alive timers. An application that
-    /// pauses the input of its own [`connection`](ClientBuilder::connection) must call this in the
-    /// meantime, because the broker's PINGs do not reach the client.
+    /// Sends a keep-alive to the brokers and resets the connections' keep-alive timers. An
+    /// application that supplied the client's [`connection`](ClientBuilder::connection) and pauses
+    /// that stream's input must call this in the meantime, because the broker's PINGs do not reach
+    /// the client.
     pub fn keep_alive(&self) {
         self.shared()
             .with(|inner, now| inner.machine.keep_alive(now));

@@ -170,8 +170,8 @@ impl<T: 'static> Consumer<T> {
         is_wanted.then(|| version.clone())
     }
 
-    /// Fetches the writer's schema with the given version, and passes it to the consumer's schema
-    /// for decoding.
+    /// Fetches the schema version that a message was written with, and passes it to the consumer's
+    /// own schema for decoding.
     async fn learn(&self, topic: &str, version: Bytes) {
         let info = self.core.client.schema(topic, Some(version.clone())).await;
         let learnt =

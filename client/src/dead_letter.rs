@@ -34,8 +34,8 @@ pub(crate) struct DeadLetterPublisher {
     producers: tokio::sync::Mutex<HashMap<DeadLetterProducerKey, Producer<Bytes>>>,
 }
 
-/// The key of a cached producer: the destination topic, and the source topic and version of the
-/// message's schema.
+/// The cache key of a dead-letter or retry producer: its destination topic, and the topic and
+/// version of the schema that its messages were written with.
 type DeadLetterProducerKey = (String, Option<(TopicName, Bytes)>);
 
 /// Returns the default name of the dead-letter or retry topic for `topic`. It is always an ordinary

@@ -51,8 +51,9 @@ pub(crate) struct LockedClientState {
     pub(crate) consumers: FxHashMap<ConsumerKey, Arc<dyn ConsumerSink>>,
     pub(crate) watches: FxHashMap<WatchKey, mpsc::Sender<TopicWatchUpdate>>,
     conns: FxHashMap<ConnKey, Arc<net::ConnectionTaskSignals>>,
-    /// The queue of the callback task. It is filled under the lock, which preserves the state
-    /// machine's order. Queued sends keep their memory reservations, so the memory limit bounds it.
+    /// The queue of the task that runs the application's send callbacks. It is filled under the
+    /// state machine's lock, which preserves the order of completions. Queued sends keep their
+    /// memory reservations, so the memory limit bounds it.
     callbacks: mpsc::UnboundedSender<SendOrFlushCompletion>,
 }
 
@@ -63,8 +64,8 @@ enum SendOrFlushCompletion {
 }
 
 impl SendOrFlushCompletion {
-    /// Returns whether the completion must run on the callback task, because it has callbacks or
-    /// must follow earlier callbacks.
+    /// Returns whether the completion must be handled by the task that runs the application's send
+    /// callbacks, because it has callbacks or must follow earlier ones.
     fn is_ordered(&self) -> bool {
         match self {
             Self::Sends(done) => done.sends.iter().any(PendingSendContext::has_callback),
@@ -86,8 +87,8 @@ impl SendOrFlushCompletion {
 /// An action to perform after the state machine's lock is released.
 enum ClientDriverAction {
     Finish(SendOrFlushCompletion),
-    /// Drop completed sends because the callback task has exited. A callback may own a producer, so
-    /// it must not be dropped under the lock.
+    /// Drop completed sends, because the task that runs their callbacks has exited. A callback may
+    /// own a producer, so it must not be dropped under the state machine's lock.
     Discard(SendsDone<PendingSendContext>),
     Transmit(Arc<net::ConnectionTaskSignals>),
     Connect(ConnKey, String, Arc<net::ConnectionTaskSignals>),
@@ -116,7 +117,8 @@ pub(crate) struct ClientDriver {
     timer: Notify,
     /// The time at which the timer task next wakes, in nanoseconds.
     armed: AtomicU64,
-    /// Set when a caller has abandoned a send, so that the timer task drops it.
+    /// Set when a caller has dropped the future of a pending send, so that the timer task removes
+    /// that send.
     sweep: AtomicBool,
     closed: AtomicBool,
 }
@@ -239,7 +241,7 @@ impl ClientDriver {
         }
     }
 
-    /// Schedules the removal of abandoned sends that have not been written yet.
+    /// Schedules the removal of unwritten sends whose futures have been dropped.
     pub(crate) fn sweep_soon(&self) {
         if !self.sweep.swap(true, Ordering::AcqRel) {
             self.timer.notify_one();
@@ -425,8 +427,9 @@ impl LockedClientState {
         sink.map(|sink| ClientDriverAction::Consumer(sink, event))
     }
 
-    /// Queues a completion for the callback task, or returns the action to perform after the lock
-    /// is released.
+    /// Queues a completed send or flush for the task that runs the application's callbacks or, if
+    /// it need not be ordered, returns the action to perform after the state machine's lock is
+    /// released.
     fn complete(&self, completion: SendOrFlushCompletion) -> Option<ClientDriverAction> {
         if !completion.is_ordered() {
             return Some(ClientDriverAction::Finish(completion));

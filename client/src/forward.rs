@@ -41,8 +41,8 @@ pub(crate) fn version_of(message: &ReceivedMessage) -> Option<Bytes> {
     version.filter(|version| !version.is_empty()).cloned()
 }
 
-/// Copies a message, replacing its properties. A non-UTF-8 property keeps its original bytes if it
-/// stays at the same index.
+/// Copies a received message for republishing, replacing its properties. A non-UTF-8 property keeps
+/// its original bytes if it stays at the same index.
 pub(crate) fn copy_of(
     message: &ReceivedMessage,
     properties: Vec<vela_proto::KeyValue>,

@@ -1,8 +1,8 @@
-//! Merges the messages of a consumer's per-topic or per-partition consumers (parts) in round-robin
+//! Merges the messages of a consumer's internal per-topic or per-partition consumers in round-robin
 //! order.
 //!
-//! Messages stay in their part's receiver queue, which its permits bound, until the application
-//! receives them. The inbox only tracks which parts have messages.
+//! Messages stay in the internal consumer's receiver queue, which its permits bound, until the
+//! application receives them. This module only tracks which internal consumers have messages.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -44,7 +44,8 @@ impl ConsumerReceiveQueue {
         }
     }
 
-    /// Marks a per-partition consumer as having messages, and wakes the waiting receivers.
+    /// Marks a per-partition consumer as having messages, and wakes the tasks that wait in
+    /// `receive`.
     pub(crate) fn ready(&self, part: &Arc<PartitionConsumer>) {
         if !part.listed.swap(true, Ordering::AcqRel) {
             let mut state = self.lock();
@@ -53,12 +54,13 @@ impl ConsumerReceiveQueue {
         }
     }
 
-    /// Wakes all waiting receivers, so that they poll the per-partition consumers again.
+    /// Wakes all tasks that wait in `receive`, so that they poll the per-partition consumers again.
     pub(crate) fn wake_all(&self) {
         Self::wake(self.lock());
     }
 
-    /// Marks the consumer as ended. Messages that are already queued can still be received.
+    /// Marks the consumer as closed or failed. Messages that are already queued can still be
+    /// received.
     pub(crate) fn end(&self, why: Error) {
         let mut state = self.lock();
         state.ended.get_or_insert(why);
@@ -74,7 +76,8 @@ impl ConsumerReceiveQueue {
         self.lock().stash.push_front(message);
     }
 
-    /// Discards the messages that were put back, after a seek or a redelivery request.
+    /// Discards the messages that were put back during a schema fetch. Called after a seek or a
+    /// redelivery request.
     pub(crate) fn clear_stash(&self) {
         self.lock().stash.clear();
     }
@@ -100,7 +103,8 @@ impl ConsumerReceiveQueue {
         }
     }
 
-    /// Returns the next message from `take`, or registers the task's waker.
+    /// Returns the next message that the `take` callback yields, or else registers the task to be
+    /// woken when one arrives.
     pub(crate) fn poll_take(
         &self,
         context: &mut Context<'_>,

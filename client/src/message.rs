@@ -31,7 +31,7 @@ pub struct MessageKey {
 }
 
 impl MessageKey {
-    /// Creates a text key.
+    /// Creates a partition key from a string.
     #[must_use]
     pub fn text(text: impl Into<String>) -> Self {
         Self {
@@ -40,7 +40,7 @@ impl MessageKey {
         }
     }
 
-    /// Creates a binary key, which is sent base64-encoded.
+    /// Creates a binary partition key, which is sent base64-encoded.
     #[must_use]
     pub fn bytes(bytes: impl AsRef<[u8]>) -> Self {
         Self {

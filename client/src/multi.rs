@@ -1,4 +1,5 @@
-//! The set of internal consumers (parts) behind a `Consumer`: one per topic, partition or segment.
+//! The set of internal consumers behind a `Consumer`: one per topic, partition or segment of a
+//! scalable topic.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +21,7 @@ pub(crate) const SHORTEST_PERIOD: Duration = Duration::from_millis(10);
 /// A consumer's internal per-topic or per-partition consumers, keyed by name.
 pub(crate) struct PartitionConsumerSet {
     client: Client,
-    /// The settings shared by all internal consumers.
+    /// The settings shared by all per-topic and per-partition consumers.
     config: ConsumerConfig,
     /// Maximum total number of messages in all receiver queues.
     max_total_queue: u32,
@@ -29,11 +30,14 @@ pub(crate) struct PartitionConsumerSet {
     parts: RwLock<BTreeMap<Arc<str>, Arc<PartitionConsumer>>>,
     /// The subscribed topics by name, each with its number of partitions.
     topics: RwLock<BTreeMap<String, u32>>,
-    /// Whether the failure of one internal consumer ends the whole consumer.
+    /// Whether the failure of one per-topic or per-partition consumer makes the whole consumer
+    /// fail.
     essential: bool,
-    /// Whether the consumer is paused. Internal consumers that are added later inherit this state.
+    /// Whether the consumer is paused. Per-partition consumers that are added later inherit this
+    /// state.
     pub(crate) paused: AtomicBool,
-    /// Set when the consumer is being closed, so that no more segment consumers are added.
+    /// Set when the consumer is being closed, so that no more consumers are opened for new segments
+    /// of a scalable topic.
     pub(crate) closed: AtomicBool,
     has_scalable: AtomicBool,
 }
@@ -148,8 +152,8 @@ impl PartitionConsumerSet {
         Ok(())
     }
 
-    /// Returns the settings for one of `count` internal consumers, which share the total receiver
-    /// queue limit.
+    /// Returns the settings for one of `count` per-partition consumers, which share the total
+    /// receiver queue limit.
     fn config_for(&self, topic: Arc<str>, count: usize, later: bool) -> ConsumerConfig {
         let share = self.max_total_queue / u32::try_from(count).unwrap_or(u32::MAX).max(1);
         ConsumerConfig {
@@ -176,15 +180,15 @@ impl PartitionConsumerSet {
         self.has_scalable.load(Ordering::Acquire)
     }
 
-    /// Opens consumers for segments without waiting for them. The failure of one of them does not
-    /// end the whole consumer.
+    /// Opens consumers for segments of a scalable topic, without waiting until they are subscribed.
+    /// The failure of one of them does not make the whole consumer fail.
     pub(crate) fn add_segments(
         &self,
         segments: &[&ScalableTopicSegment],
         later: bool,
     ) -> Result<Vec<Arc<PartitionConsumer>>> {
-        // Open the segment consumers under the lock, so that a concurrent acknowledgment, pause or
-        // close sees every open internal consumer.
+        // Open the consumers of the scalable topic's segments under the lock, so that a concurrent
+        // acknowledgment, pause or close sees all of them.
         let mut parts = self.parts.write().unwrap_or_else(PoisonError::into_inner);
         if self.closed.load(Ordering::Acquire) {
             return Ok(Vec::new());
@@ -206,13 +210,14 @@ impl PartitionConsumerSet {
             opened.push(part);
         }
         drop(parts);
-        // Wake the receivers: with a receiver queue size of 0, a new segment consumer requests a
-        // message only when it is polled.
+        // Wake the tasks in `receive`: with a receiver queue size of 0, a newly opened consumer
+        // requests a message only when it is polled.
         self.inbox.wake_all();
         Ok(opened)
     }
 
-    /// Removes and closes the internal consumer of one partition or segment.
+    /// Removes and closes the internal consumer of one partition, or of one segment of a scalable
+    /// topic.
     pub(crate) fn remove_part(&self, name: &str) {
         let mut parts = self.parts.write().unwrap_or_else(PoisonError::into_inner);
         let gone = parts.remove(name);
@@ -241,7 +246,7 @@ impl PartitionConsumerSet {
         }
     }
 
-    /// Removes and closes all internal consumers of a topic.
+    /// Removes and closes the internal consumers of all partitions of a topic.
     pub(crate) fn remove(&self, topic: &TopicName) {
         let gone: Vec<Arc<PartitionConsumer>> = {
             let mut parts = self.parts.write().unwrap_or_else(PoisonError::into_inner);
@@ -263,7 +268,7 @@ impl PartitionConsumerSet {
         drop(gone);
     }
 
-    /// Removes the topics that have a failed internal consumer.
+    /// Stops consuming the topics for which the internal consumer of any partition has failed.
     pub(crate) fn drop_ended(&self) {
         let ended: Vec<_> = self
             .all()
@@ -277,7 +282,7 @@ impl PartitionConsumerSet {
         }
     }
 
-    /// Returns the internal consumer that delivered a message.
+    /// Returns the internal per-topic or per-partition consumer that delivered a message.
     pub(crate) fn of(&self, id: &MessageId, topic: Option<&str>) -> Result<Arc<PartitionConsumer>> {
         let parts = self.parts.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(topic) = topic {

@@ -48,7 +48,8 @@ pub trait OtherBrokers: Send + Sync {
 /// A connection that the application has supplied to the client.
 pub(crate) struct ProvidedConnection {
     stream: Mutex<Option<(BoxedReadHalf, BoxedWriteHalf)>>,
-    /// The placeholder URL of the supplied stream, and the provider of streams for all other URLs.
+    /// The placeholder URL that stands for the stream supplied by the application, and the
+    /// application's provider of streams to all other brokers.
     pub(crate) others: Option<(String, Arc<dyn OtherBrokers>)>,
 }
 
@@ -60,7 +61,8 @@ impl ProvidedConnection {
         }
     }
 
-    /// Returns the provider of other brokers, unless `url` refers to the supplied stream.
+    /// Returns the application's provider of streams to other brokers, unless `url` refers to the
+    /// main stream that it supplied.
     fn other(&self, url: &str) -> Option<&dyn OtherBrokers> {
         let (own, others) = self.others.as_ref()?;
         (url != own).then_some(&**others)

@@ -1,4 +1,5 @@
-//! The async handle of one consumer in the state machine, for a single topic, partition or segment.
+//! The async handle of one consumer in the client's state machine, for a single topic, partition or
+//! segment of a scalable topic.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -36,7 +37,8 @@ pub(crate) struct PartitionConsumer {
     client: Client,
     key: OnceLock<ConsumerKey>,
     pub(crate) topic: Arc<str>,
-    /// Whether this consumer is in its inbox's list of consumers that have messages.
+    /// Whether this per-partition consumer is in its parent consumer's list of those that have
+    /// messages.
     pub(crate) listed: AtomicBool,
     inbox: Arc<ConsumerReceiveQueue>,
     /// Whether this consumer's failure ends the whole multi-topic consumer.
@@ -98,7 +100,7 @@ impl PartitionConsumer {
             }
             let key = inner.machine.open_consumer(now, config);
             inner.consumers.insert(key, sink);
-            // This is the only place that sets the key, so it cannot fail.
+            // This is the only place that sets the consumer's key, so `set` cannot fail.
             let _ = part.key.set(key);
         });
         if part.key.get().is_none() {
@@ -196,7 +198,8 @@ impl PartitionConsumer {
         self.with(|consumer, now, wire| consumer.take(now, wire))?
     }
 
-    /// Starts a call on the consumer and waits for its result, across reconnects if necessary.
+    /// Starts an operation, such as a seek, on the consumer and waits for its result, across
+    /// reconnects if necessary.
     pub(crate) async fn call(
         &self,
         ask: impl FnOnce(&mut Consumer, Nanos, Call, &mut ConsumerWire<'_>),

@@ -120,7 +120,8 @@ impl Drop for SingleProducerHandle {
 }
 
 pub(crate) enum ProducerBackend {
-    /// A non-partitioned topic, or a scalable topic, whose segments the state machine manages.
+    /// A non-partitioned topic, or a scalable topic, for which the client's state machine manages
+    /// the per-segment producers itself.
     Single(SingleProducerHandle),
     Partitioned(PartitionedProducer),
 }
@@ -160,7 +161,8 @@ impl UntypedProducer {
         Ok(SendResourceReservation { reservation, place })
     }
 
-    /// Like `admit`, but blocks the calling thread.
+    /// Reserves memory and a pending-message slot like `admit`, but blocks the calling thread while
+    /// waiting.
     fn admit_blocking(
         &self,
         letter: &RawOutgoingMessage,
@@ -226,8 +228,8 @@ impl UntypedProducer {
         self.promise(letter, admitted)
     }
 
-    /// Sends a message even if the memory limit is reached, while still charging it. For sends that
-    /// release memory elsewhere.
+    /// Sends a message even if the memory limit is reached, while still charging it to that limit.
+    /// This is for dead letters, which a consumer must publish to make progress.
     fn send_accounted(&self, letter: RawOutgoingMessage) -> Result<SendFuture> {
         let bytes = charge(letter.message.payload.len());
         let reservation = self.client.memory().force_reserve(bytes);

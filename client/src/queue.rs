@@ -1,5 +1,5 @@
-//! Consumes a scalable topic as a queue, with a Shared subscription on every segment of its layout,
-//! including sealed segments.
+//! Consumes a scalable topic as a queue, with a Shared subscription on each of its segments
+//! (internal topics), including the sealed ones that no longer get new messages.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -18,11 +18,11 @@ use crate::multi::PartitionConsumerSet;
 use crate::part::PartitionConsumer;
 use crate::topic::TopicName;
 
-/// Interval between checks for segments whose consumers have failed.
+/// Interval between checks for failed consumers of a scalable topic's segments.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
-/// Maximum number of queued layout notifications. Further ones are dropped, because any
-/// notification makes the consumer read the latest layout.
+/// Maximum number of queued notifications that a scalable topic's layout has changed. Further ones
+/// are dropped, because any notification makes the consumer read the latest layout.
 const MAX_NOTICES: usize = 16;
 
 /// Keeps a consumer's internal consumers in sync with the segments of one scalable topic.
@@ -30,14 +30,14 @@ struct SegmentLayoutWatcher {
     client: Client,
     session: WatchKey,
     notices: mpsc::Receiver<TopicWatchUpdate>,
-    /// The names of the segments that have an internal consumer.
+    /// The names of the scalable topic's segments for which a consumer is open.
     open: BTreeSet<String>,
-    /// The highest layout epoch seen so far.
+    /// The highest epoch (version number) of the scalable topic's layout seen so far.
     epoch: u64,
 }
 
-/// Subscribes to a topic's partitions or segments and waits until they are ready. For a scalable
-/// topic, returns the task that follows its layout.
+/// Subscribes to a topic's partitions, or to a scalable topic's segments, and waits until they are
+/// ready. For a scalable topic, returns the task that follows changes of its layout.
 pub(crate) async fn add_topic(
     client: &Client,
     parts: &Arc<PartitionConsumerSet>,
@@ -54,7 +54,7 @@ pub(crate) async fn add_topic(
     follower.changed().await?;
     for part in follower.update(parts, false)? {
         match part.ready().await {
-            // A sealed segment may have been deleted just now.
+            // A sealed segment of the scalable topic may have been deleted just now.
             Ok(())
             | Err(Error::Broker {
                 code: ServerError::TopicNotFound,
@@ -124,8 +124,8 @@ impl SegmentLayoutWatcher {
         }
     }
 
-    /// Removes failed segment consumers so that the next update reopens them, and refreshes the
-    /// layout to check that the topic still exists.
+    /// Removes the failed consumers of a scalable topic's segments so that the next update reopens
+    /// them, and requests the layout again to check that the topic still exists.
     fn forget_ended(&mut self, parts: &PartitionConsumerSet) {
         for part in parts.all() {
             if let Some(error) = part.ended()
@@ -140,8 +140,8 @@ impl SegmentLayoutWatcher {
         }
     }
 
-    /// Applies the latest layout and returns the newly opened segment consumers. With `later`, they
-    /// start at the earliest message.
+    /// Applies a scalable topic's latest layout and returns the consumers opened for its new
+    /// segments. If `later` is set, they start at the earliest message.
     fn update(
         &mut self,
         parts: &PartitionConsumerSet,
@@ -154,8 +154,8 @@ impl SegmentLayoutWatcher {
         else {
             return Ok(Vec::new()); // The session has ended, and the next notice says why.
         };
-        // Remove segments only for a current layout, because a lagging broker does not know the
-        // newest segments.
+        // Close the consumers of unlisted segments only if the layout is not outdated, because a
+        // lagging broker does not know the scalable topic's newest segments.
         if layout.epoch >= self.epoch {
             self.epoch = layout.epoch;
             let listed: BTreeSet<&String> = layout.segments().map(|it| &it.topic).collect();

@@ -1,5 +1,5 @@
-//! The state that accompanies a send through the client's state machine (its ticket), and the
-//! future for its receipt.
+//! The state that accompanies a send through the client's state machine, and the future for its
+//! receipt.
 
 use std::fmt;
 use std::future::Future;
@@ -20,7 +20,7 @@ use crate::error::Result;
 use crate::id::MessageId;
 use crate::transaction::TransactionOpGuard;
 
-/// The resources that admission control reserved for a send: memory, and a `max_pending_messages`
+/// The resources reserved for a send before it is queued: memory, and a `max_pending_messages`
 /// slot.
 pub(crate) struct SendResourceReservation {
     pub(crate) reservation: Reservation,
@@ -50,7 +50,8 @@ pub(crate) struct PendingSendContext {
     reservation: Option<Reservation>,
     place: Option<OwnedSemaphorePermit>,
     done: SendResultReceiver,
-    /// The message's raw strings, if any is not valid UTF-8.
+    /// The raw bytes of the message's partition key and properties, if any of them is not valid
+    /// UTF-8.
     strings: Option<Box<Strings>>,
     pub(crate) encryption: Option<Box<Encryption>>,
     /// Set for a transactional send, so that the transaction can wait for its result.
@@ -131,7 +132,7 @@ impl Ticket for PendingSendContext {
     }
 }
 
-/// A future for the receipt of a message that was admitted and queued.
+/// A future for the receipt of a message that has been queued for sending.
 ///
 /// Dropping it abandons the message. If the message has not been written to the connection yet, it
 /// is skipped, and its memory stays reserved until then. To send the message without waiting for
@@ -205,7 +206,7 @@ impl Future for SendFuture {
 
 impl Drop for SendFuture {
     fn drop(&mut self) {
-        // A strong count of 1 means that the send has completed and its ticket was dropped.
+        // A strong count of 1 means that the send has completed and the client has let go of it.
         if !self.done && Arc::strong_count(&self.promise) > 1 {
             self.promise.gone.store(true, Ordering::Release);
             self.client.shared().sweep_soon();

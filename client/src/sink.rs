@@ -17,8 +17,8 @@ use crate::send::SendFuture;
 type SendAdmissionFuture = Pin<Box<dyn Future<Output = Result<SendFuture>> + Send>>;
 
 /// A sink that sends each message through a producer; see [`Producer::sink`]. It is ready for the
-/// next message once the previous one is admitted and fewer than `room` sends are pending. It fails
-/// when the first send fails.
+/// next message once the previous one has reserved its memory and fewer than `room` sends are
+/// pending. It fails when the first send fails.
 pub struct ProducerSink<T> {
     producer: Producer<T>,
     room: usize,

@@ -40,8 +40,8 @@ impl TopicName {
         Self::parse_with(text, true)
     }
 
-    /// Parses the topic name of a received message. A segment's name is mapped to its scalable
-    /// topic.
+    /// Parses the topic name of a received message. The name of a scalable topic's segment is
+    /// mapped to the name of the whole topic.
     pub(crate) fn of_source(text: &str) -> Result<Self> {
         match text
             .strip_prefix(SEGMENT)

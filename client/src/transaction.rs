@@ -135,7 +135,8 @@ type ClientTxnParticipant = (Arc<str>, Option<String>);
 /// The topics, subscriptions, producers and consumers involved in a transaction.
 #[derive(Default)]
 struct TransactionParticipantSet {
-    /// The participants. Each cell is set once the coordinator has confirmed the participant.
+    /// The topics and subscriptions used in the transaction. Each cell is set once the coordinator
+    /// has added its topic or subscription to the transaction.
     added: HashMap<ClientTxnParticipant, Arc<OnceCell<TransactionId>>>,
     /// The producers that may have an open batch with this transaction's messages.
     producers: HashSet<ProducerKey>,
@@ -371,7 +372,8 @@ impl Transaction {
         result
     }
 
-    /// Rejects further sends and acknowledgments, and waits for the pending ones.
+    /// Rejects further sends and acknowledgments in this transaction, and waits for the pending
+    /// ones.
     async fn close(&self) -> Result<()> {
         self.progress
             .send_modify(|progress| progress.is_ending = true);

@@ -76,8 +76,9 @@ impl<'a> BatchReader<'a> {
         self.rest
     }
 
-    /// Iterates over the messages for display. Their metadata is shortened, and flagged if it was,
-    /// as by [`decode_abridged`](crate::weight::decode_abridged).
+    /// Iterates over the messages for display. Oversized metadata is shortened as by
+    /// [`decode_abridged`](crate::weight::decode_abridged), and each message comes with a flag that
+    /// says whether it was.
     pub fn abridged(
         mut self,
         most: usize,

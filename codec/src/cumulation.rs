@@ -1,5 +1,5 @@
-//! The receive buffer shared by all sockets of one core (broker thread), which are read into it one
-//! at a time.
+//! The receive buffer shared by all sockets of one broker thread, which are read into it one at a
+//! time.
 
 use std::fmt;
 use std::sync::Arc;
@@ -32,12 +32,14 @@ impl Default for Sizes {
     }
 }
 
-/// Bytes that were just read, and the capacity of the allocation ([`Root`]) that they keep alive.
+/// Bytes that were just read from a socket, and the capacity of the receive buffer allocation that
+/// they keep alive.
 #[derive(Debug, Clone)]
 pub struct Received {
     /// The bytes that were read.
     pub bytes: Bytes,
-    /// Capacity of the [`Root`] that any slice of `bytes` keeps alive.
+    /// Capacity in bytes of the receive buffer allocation ([`Root`]) that any slice of `bytes`
+    /// keeps alive.
     pub root_capacity: usize,
 }
 
@@ -51,9 +53,9 @@ impl From<Bytes> for Received {
     }
 }
 
-/// The adaptive receive buffer of one core (broker thread).
+/// The receive buffer of one broker thread, whose size adapts to the size of its socket reads.
 ///
-/// Its allocation ([`Root`]) is reused as long as no slice of it is alive, so a core that handles
+/// Its allocation ([`Root`]) is reused as long as no slice of it is alive, so a thread that handles
 /// its frames immediately allocates nothing.
 pub struct Cumulation {
     sizes: Sizes,
@@ -117,14 +119,14 @@ impl Cumulation {
         }
     }
 
-    /// Releases the current allocation, which is freed now or when its last slice is dropped. Call
-    /// this when the core has nothing to read.
+    /// Releases the receive buffer's current allocation, which is freed now or when its last slice
+    /// is dropped. Call this when no socket of the thread has data to read.
     pub fn release_idle(&mut self) {
         self.root = None;
     }
 
-    /// Sets the memory accounting for future allocations. Existing allocations stay with their
-    /// original accounting.
+    /// Sets where future receive buffer allocations are reported for memory accounting. Existing
+    /// allocations keep reporting to the previous recipient.
     pub fn set_accounting(&mut self, accounting: Option<Arc<dyn Accounting>>) {
         self.accounting = accounting;
         self.root = None;

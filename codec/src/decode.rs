@@ -137,8 +137,8 @@ impl Frame {
         self.root_capacity
     }
 
-    /// Returns whether the frame keeps more than twice its own size alive, so that it should be [compacted](Self::compact) if it has to
-    /// wait.
+    /// Returns whether the frame keeps a receive buffer of more than twice its own size alive, so
+    /// that it should be [copied out](Self::compact) if it cannot be processed immediately.
     #[must_use]
     pub fn pins_much(&self) -> bool {
         self.root_capacity > self.buf.len().saturating_mul(2)
@@ -217,7 +217,8 @@ impl FrameDecoder {
         self.missing_space(IN_PLACE_MIN)
     }
 
-    /// Like [`space`](Self::space), but returns a buffer only if at least `min` bytes of the frame are missing. If the
+    /// Returns a buffer for reading directly into the unfinished frame, like
+    /// [`space`](Self::space), but only if at least `min` bytes of the frame are missing. If the
     /// frame's buffer is full, it first grows to [`next_capacity`](Self::next_capacity).
     pub fn missing_space(&mut self, min: usize) -> Option<&mut [u8]> {
         let partial = self.partial.as_mut()?;
@@ -269,8 +270,9 @@ impl FrameDecoder {
 
     /// Adds bytes that were read into the shared receive buffer.
     ///
-    /// Call this after `next_frame` has returned `None`. Otherwise the unread input is copied together with the new bytes into an
-    /// additional counted allocation.
+    /// Call this after `next_frame` has returned `None`. Otherwise the unread input is copied
+    /// together with the new bytes into an additional allocation, which is also reported to the
+    /// memory accounting.
     pub fn push(&mut self, received: impl Into<Received>) {
         let Received {
             bytes,
@@ -342,8 +344,9 @@ impl FrameDecoder {
         self.release_empty_input();
     }
 
-    /// Moves the undecoded input out of the shared receive buffer into an allocation of exactly its size. Use this for a connection whose
-    /// frames must wait, so that it does not keep the whole buffer alive.
+    /// Moves the undecoded input out of the shared receive buffer into an allocation of exactly its
+    /// size. Use this for a throttled connection, whose frames cannot be processed yet, so that it
+    /// does not keep the whole buffer alive.
     pub fn compact(&mut self, accounting: Option<&Arc<dyn Accounting>>) {
         if self.input.is_empty() || self.input_root == self.input.len() {
             return;

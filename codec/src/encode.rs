@@ -111,7 +111,7 @@ pub struct SendHead {
     pub highest_sequence_id: Option<u64>,
     /// Whether the entry is one chunk of a larger message.
     pub is_chunk: bool,
-    /// Whether the entry is a marker.
+    /// Whether the entry is a marker, an internal control message that consumers never see.
     pub marker: bool,
 }
 
@@ -239,8 +239,8 @@ fn size(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }
 
-/// Appends a frame's size fields and command envelope, and returns a writer for the `len` bytes of
-/// the command's body.
+/// Appends a frame's size fields and the start of its `BaseCommand`, and returns a writer for the
+/// `len` bytes of the nested command.
 #[inline(always)]
 fn body(
     out: &mut BytesMut,
@@ -261,10 +261,10 @@ fn body(
     fields
 }
 
-/// A writer into the remaining space for a command's fields. It uses a slice, which stays in
-/// registers, unlike the length of a `BytesMut`.
+/// A writer into the remaining space for a command's protobuf fields. It uses a slice, which stays
+/// in registers, unlike the length of a `BytesMut`.
 ///
-/// All field numbers are below 16, so each key is one byte.
+/// All field numbers are below 16, so each protobuf tag is one byte.
 struct CommandFieldWriter<'a>(&'a mut [u8]);
 
 impl CommandFieldWriter<'_> {

@@ -52,8 +52,8 @@ pub struct ChecksumMismatch {
 
 /// The parts of an entry, borrowed from its bytes.
 ///
-/// Parsing is deliberately lenient. An entry with unreadable metadata is still stored, and is
-/// dropped at delivery.
+/// Parsing is deliberately lenient. The broker still stores an entry with unreadable metadata, and
+/// drops it at delivery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry<'a> {
     /// The encoded `BrokerEntryMetadata`, if the entry has it.

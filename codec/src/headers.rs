@@ -1,5 +1,5 @@
-//! Reads in place the message properties and headers that selectors filter on, and builds entries
-//! that contain only the matching messages of a batch.
+//! Reads in place the message properties and metadata fields that subscription selectors (filter
+//! expressions) test, and builds entries that contain only the matching messages of a batch.
 
 use bytes::{BufMut, BytesMut};
 use prost::encoding::encode_varint;
@@ -11,7 +11,8 @@ use crate::wire::{LEN, NESTING, ProtobufWireReader, VARINT, key};
 /// Maximum number of properties read per message. A message with more is treated as unreadable.
 const PROPERTIES_MAX: usize = 4096;
 
-/// The properties and headers of one message. Reading the next message reuses the allocation.
+/// The properties and metadata fields of one message that a subscription's filter can test. Reading
+/// the next message reuses the allocation.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Headers<'a> {
@@ -25,7 +26,7 @@ pub struct Headers<'a> {
     pub sequence_id: u64,
 }
 
-/// The protobuf keys of the relevant fields in `MessageMetadata` or `SingleMessageMetadata`.
+/// The protobuf tags of the filterable fields in `MessageMetadata` or `SingleMessageMetadata`.
 struct MetadataFieldKeys {
     properties: u32,
     key: u32,
@@ -47,13 +48,14 @@ const BATCHED: MetadataFieldKeys = MetadataFieldKeys {
 };
 
 impl<'a> Headers<'a> {
-    /// Reads the headers of an unbatched entry. Returns `None` if its metadata is unreadable.
+    /// Reads the properties and other filterable metadata of an unbatched entry. Returns `None` if
+    /// its metadata is unreadable.
     pub fn read_entry(&mut self, entry: &Entry<'a>) -> Option<()> {
         self.read(&ENTRY, entry.metadata?)
     }
 
-    /// Reads the headers of the first message of an uncompressed batch, and returns the remaining
-    /// messages. Returns `None` if the message is unreadable.
+    /// Reads the properties and other filterable metadata of the first message of an uncompressed
+    /// batch, and returns the remaining messages. Returns `None` if the message is unreadable.
     pub fn read_batched(&mut self, batch: &'a [u8]) -> Option<&'a [u8]> {
         let (metadata, rest) = split_message(batch)?;
         self.read(&BATCHED, metadata).map(|()| rest)

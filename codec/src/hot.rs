@@ -1,8 +1,8 @@
-//! Zero-allocation, in-place parsers (views) for the most frequent commands.
+//! Zero-allocation, in-place parsers for the most frequent commands.
 //!
-//! Every view accepts exactly the commands that [`decode_command`](crate::decode_command) accepts,
-//! and yields the same values. Fields that a view does not use are still validated against the
-//! schema tables.
+//! Every parser accepts exactly the commands that [`decode_command`](crate::decode_command)
+//! accepts, and yields the same values. Fields that a parser does not use are still validated
+//! against the protobuf schema.
 
 mod ack;
 mod metadata;
@@ -71,10 +71,11 @@ fn walk_base_command<'a>(
     Ok(())
 }
 
-/// The remaining nesting depth allowed inside a command's body.
+/// The remaining depth of nested protobuf messages allowed inside a command's body.
 const IN_BODY: u32 = NESTING - 1;
 
-/// Bits for tracking required fields. The n-th required field of a message has the n-th bit.
+/// Bits for tracking which required protobuf fields have been seen. The n-th required field of a
+/// message has the n-th bit.
 const FIRST: u64 = 1;
 const SECOND: u64 = 2;
 const THIRD: u64 = 4;
@@ -94,7 +95,7 @@ pub struct SendView {
     pub has_txn: bool,
     /// Whether the entry is one chunk of a larger message.
     pub is_chunk: bool,
-    /// Whether the entry is a marker.
+    /// Whether the entry is a marker, an internal control message that consumers never see.
     pub marker: bool,
     /// Whether the producer specifies the message id, as the writer of a shadow topic does.
     pub has_message_id: bool,

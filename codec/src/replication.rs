@@ -12,7 +12,7 @@ pub const STAMPS_OFFERED: &str = "vela.replication.stamps";
 /// The `last_sequence_id` in PRODUCER_SUCCESS with which the target cluster accepts a replicator's
 /// offer to identify each entry's source ledger by a [`stamp`].
 pub const STAMPS_ACCEPTED: i64 = -2;
-/// The `highest_sequence_id` in the receipt of a marker, as in Pulsar.
+/// The `highest_sequence_id` in the SEND_RECEIPT for a replicated marker message, as in Pulsar.
 pub const MARKER_RECEIPT: u64 = 1 << 63;
 
 /// Number of bits for a ledger's opening time, enough for Unix milliseconds until the year 2527.
@@ -28,8 +28,8 @@ pub const fn stamp(topic_created_ms: u64, ledger_opened_ms: u64) -> u64 {
 
 /// Returns the [`stamp`] (the number that identifies the source ledger) in a replicator's encoded
 /// SEND command.
-// Never inlined: a second call site of the SEND parser in the engine would keep the compiler from
-// inlining the one on every message's path.
+// Never inlined: a second inlined use of the SEND parser in the broker would keep the compiler from
+// inlining it on the path that every message takes.
 #[inline(never)]
 #[must_use]
 pub fn stamp_of(send: &[u8]) -> Option<u64> {

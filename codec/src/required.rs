@@ -1,4 +1,4 @@
-//! Decodes complete commands and metadata, enforcing the schema's required fields.
+//! Decodes complete commands and metadata, enforcing the protobuf schema's required fields.
 
 use vela_proto::base_command::Type;
 use vela_proto::tables::{self, Kind, Message};
@@ -104,7 +104,7 @@ pub(crate) fn check_command(command: &[u8]) -> Result<(), Malformed> {
     Ok(())
 }
 
-/// The protobuf key of `BaseCommand.type`.
+/// The protobuf tag of `BaseCommand.type`.
 pub(crate) const TYPE_KEY: u32 = crate::wire::key(1, VARINT);
 
 /// The error of a command without a type.
@@ -113,7 +113,7 @@ pub(crate) const MISSING_TYPE: Malformed = Malformed::Missing {
     field: "type",
 };
 
-/// Reads the value of `BaseCommand.type`, whose key was just read.
+/// Reads the value of `BaseCommand.type`, whose protobuf tag was just read.
 #[inline]
 pub(crate) fn read_type(reader: &mut ProtobufWireReader<'_>) -> Result<Type, Malformed> {
     let value = reader.varint()? as i32;
@@ -156,8 +156,8 @@ fn missing(message: &'static Message, seen: u64) -> Malformed {
     }
 }
 
-/// Validates and skips one field whose key was just read. Returns the field's bit if it is
-/// required, and otherwise 0.
+/// Validates and skips one protobuf field whose tag was just read. Returns the field's bit in the
+/// mask of required fields, or 0 if it is not required.
 pub(crate) fn check_field(
     message: &'static Message,
     key: u32,

@@ -1,4 +1,5 @@
-//! Receive buffer allocations, each accounted from its creation until its last slice is dropped.
+//! Receive buffer allocations, each counted as memory in use from its creation until its last slice
+//! is dropped.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,10 +17,11 @@ pub trait Accounting: Send + Sync {
     fn released(&self, bytes: usize);
 }
 
-/// The allocation behind a [`Root`]. Its `Drop` is the only place that reports the memory as freed.
+/// The memory of one receive buffer ([`Root`]). Its `Drop` is the only place that reports the
+/// memory as freed.
 struct AccountedAllocation {
-    /// The buffer, whose whole capacity is accounted. The bytes beyond its length have not been
-    /// touched yet.
+    /// The buffer, whose whole capacity counts as memory in use. The bytes beyond its length have
+    /// not been touched yet.
     data: Vec<u8>,
     accounting: Option<Arc<dyn Accounting>>,
 }
@@ -57,8 +59,8 @@ impl Root {
         Self::of(vec![0; capacity], accounting)
     }
 
-    /// Like [`new`](Self::new), but the bytes are zeroed lazily, when [`front`](Self::front)
-    /// requests them.
+    /// Allocates a receive buffer like [`new`](Self::new), but zeroes its bytes lazily, when
+    /// [`front`](Self::front) requests them.
     pub(crate) fn untouched(capacity: usize, accounting: Option<Arc<dyn Accounting>>) -> Self {
         Self::of(Vec::with_capacity(capacity), accounting)
     }
@@ -73,8 +75,8 @@ impl Root {
     }
 
     /// Grows the allocation to `capacity` without touching the new bytes, in place if the allocator
-    /// can, and moves it to `accounting`. Returns `false` and changes nothing if a slice is still
-    /// alive.
+    /// can, and reports it to `accounting` from now on. Returns `false` and changes nothing if a
+    /// slice is still alive.
     pub(crate) fn grow(
         &mut self,
         capacity: usize,

@@ -19,8 +19,8 @@ use crate::wire::{LEN, Malformed, NESTING, ProtobufWireReader};
 const ITEM: usize = 64;
 /// Bytes used by a decoded number in a repeated field.
 const NUMBER: usize = 8;
-/// Decoded bytes per input byte of a non-UTF-8 string: two copies of its escaped
-/// [text](crate::text), plus the original.
+/// Memory used per input byte when a non-UTF-8 string is decoded: two copies of its [escaped
+/// form](crate::text), plus the original.
 const ESCAPED: usize = 11;
 
 /// Estimates the bytes that an entry's metadata uses when decoded. Returns 0 for malformed
@@ -91,8 +91,8 @@ pub(crate) fn abridge<'a>(
     }
 }
 
-/// Estimates a message's decoded size. The recursion is bounded, because the metadata schemas are
-/// not recursive.
+/// Estimates the memory that a protobuf message uses when decoded. The recursion is bounded,
+/// because the metadata types are not recursive.
 fn weigh(message: &Message, bytes: &[u8]) -> Result<usize, Malformed> {
     let (mut reader, mut sum) = (ProtobufWireReader::new(bytes), 0);
     while let Some(key) = reader.key()? {

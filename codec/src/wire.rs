@@ -12,7 +12,7 @@ pub enum Malformed {
     /// A varint of more than ten bytes or 64 bits.
     #[error("a varint is longer than 64 bits")]
     Varint,
-    /// A field key with number 0, an unknown wire type, or more than 32 bits.
+    /// A protobuf tag with field number 0, an unknown wire type, or more than 32 bits.
     #[error("a field key is not valid")]
     Key,
     /// The wire type of a known field is not that of its schema.
@@ -41,7 +41,7 @@ pub enum Malformed {
         /// The value received.
         value: i32,
     },
-    /// More than 100 messages nested in each other.
+    /// More than 100 protobuf messages are nested in each other.
     #[error("messages are nested more than 100 deep")]
     Nesting,
     /// A protobuf group is not terminated, or a group end has no matching start.
@@ -65,7 +65,7 @@ const START_GROUP: u32 = 3;
 const END_GROUP: u32 = 4;
 const FIXED32: u32 = 5;
 
-/// Returns a field's protobuf key (number and wire type) as a constant that can be used in `match`
+/// Returns a field's protobuf tag (number and wire type) as a constant that can be used in `match`
 /// patterns.
 pub(crate) const fn key(number: u32, wire_type: u32) -> u32 {
     number << 3 | wire_type
@@ -92,7 +92,7 @@ impl<'a> ProtobufWireReader<'a> {
         self.rest.is_empty()
     }
 
-    /// Reads the next field's key, or returns `None` at the end of the message.
+    /// Reads the next field's protobuf tag, or returns `None` at the end of the message.
     #[inline]
     pub(crate) fn key(&mut self) -> Result<Option<u32>, Malformed> {
         let key = match self.rest {
@@ -159,7 +159,7 @@ impl<'a> ProtobufWireReader<'a> {
         self.take(8).map(|_| ())
     }
 
-    /// Skips the value of the field whose `key` was just read.
+    /// Skips the value of the field whose protobuf tag (`key`) was just read.
     pub(crate) fn skip(&mut self, key: u32, nesting: u32) -> Result<(), Malformed> {
         let inner = nesting.checked_sub(1).ok_or(Malformed::Nesting)?;
         match key & 7 {

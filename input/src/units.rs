@@ -11,7 +11,7 @@ pub const SIZES: &str = "such as 64K, 512M or 1GiB";
 /// Examples of times, for help texts and error messages.
 pub const TIMES: &str = "such as 500ms, 30s or 5min";
 
-/// The unit of a plain number that has no unit suffix.
+/// The unit that applies to a number given without a unit suffix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
     /// A size unit of this many bytes.

@@ -1,8 +1,8 @@
-//! The broker-wide memory account. It tracks the memory in use by kind and by owner, and decides
-//! which requests for more are admitted.
+//! The broker-wide memory account. It tracks the memory in use by category and by owner (tenant,
+//! role or client address), and decides which requests for more are granted.
 //!
 //! The counters do not synchronize other data, so all accesses are relaxed. Two threads may both be
-//! admitted to the last free bytes, which the headroom below the limit covers.
+//! granted the last free bytes, which the safety margin below the limit covers.
 
 mod charge;
 mod kind;
@@ -31,7 +31,7 @@ pub enum Level {
     /// There is no memory pressure.
     #[default]
     Roomy,
-    /// Caches and idle state are evicted.
+    /// Memory is scarce, so the broker evicts caches and idle state from memory.
     Tight,
     /// Memory is exhausted. Only owners (tenants, roles or client addresses) that hold little
     /// memory are granted more.
@@ -50,8 +50,8 @@ impl Level {
     }
 }
 
-/// The error for a request that was rejected for lack of memory. Its message is meant for the
-/// client.
+/// The error for a request that was rejected for lack of broker memory. Its message is meant for
+/// the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutOfMemory {
     kind: Kind,
@@ -74,8 +74,8 @@ impl fmt::Display for OutOfMemory {
 
 impl std::error::Error for OutOfMemory {}
 
-/// A signed byte counter that reads as at least 0. A charge and its release on another thread may
-/// be observed in either order.
+/// A signed byte counter that reads as at least 0. It can be negative briefly, because an addition
+/// and the matching subtraction on another thread may be observed in either order.
 #[derive(Default)]
 struct SignedByteCounter(AtomicI64);
 
@@ -101,10 +101,10 @@ fn signed(bytes: u64) -> i64 {
 struct MemoryAccountCounters {
     limit: SignedByteCounter,
     buffer_budget: SignedByteCounter,
-    /// The total bytes charged, over all categories of memory (`kinds`).
+    /// The total bytes of memory in use, over all categories.
     used: SignedByteCounter,
-    /// The bytes charged for the categories of memory that are persisted, and that a shard's
-    /// checkpoint therefore copies.
+    /// The bytes in use for state that is persisted. Writing a checkpoint, the on-disk snapshot of
+    /// topics and cursors, needs a second copy of them.
     stored: SignedByteCounter,
     promised: SignedByteCounter,
     output: SignedByteCounter,
@@ -138,8 +138,8 @@ impl Account {
         self.0.limit.set(bytes);
     }
 
-    /// Sets the configured buffer memory budget, from which the [working size](Self::working_size)
-    /// is derived; 0 means no budget.
+    /// Sets the configured budget for buffers (`--buffer-memory`), from which the broker's [target
+    /// memory use](Self::working_size) is derived; 0 means no budget.
     pub fn set_buffer_budget(&self, bytes: u64) {
         self.0.buffer_budget.set(bytes);
     }
@@ -154,8 +154,9 @@ impl Account {
         }
     }
 
-    /// Returns the working size, which the broker tries to stay within by evicting and throttling.
-    /// It is twice the buffer memory budget, at least 128 MiB, and at most the limit.
+    /// Returns the broker's target memory use, which it tries to stay within by evicting cached
+    /// state and by throttling. It is twice the budget for buffers, at least 128 MiB, and at most
+    /// the memory limit.
     #[must_use]
     pub fn working_size(&self) -> u64 {
         match self.0.buffer_budget.get() {
@@ -171,7 +172,7 @@ impl Account {
         (self.working_size() / parts.max(1)).min(at_most)
     }
 
-    /// Returns the total bytes charged for all categories of memory.
+    /// Returns the total bytes of memory in use, over all categories.
     #[must_use]
     pub fn used(&self) -> u64 {
         self.0.used.get()
@@ -184,15 +185,15 @@ impl Account {
     }
 
     /// Returns the sum of the bytes in use, the bytes reserved for later growth, and the space for
-    /// a checkpoint's copy of all persisted state. Admission and the memory [`Level`] depend on
-    /// this sum.
+    /// the copy of all persisted state that writing an on-disk snapshot (checkpoint) needs. This
+    /// sum decides whether requests for memory are granted, and determines the pressure [`Level`].
     #[must_use]
     pub fn needed(&self) -> u64 {
         let copied = self.held(Kind::Checkpoints);
         self.committed() + self.0.stored.get().saturating_sub(copied)
     }
 
-    /// Returns the bytes charged for `kind`.
+    /// Returns the bytes in use for the memory category `kind`.
     #[must_use]
     pub fn held(&self, kind: Kind) -> u64 {
         self.0
@@ -201,14 +202,15 @@ impl Account {
             .map_or(0, SignedByteCounter::get)
     }
 
-    /// Returns the bytes charged to `owner`. Hash collisions can occasionally inflate the result.
+    /// Returns the bytes of memory charged to a tenant, role or client address. Hash collisions can
+    /// occasionally inflate the result.
     #[must_use]
     pub fn held_by(&self, owner: Owner) -> u64 {
         let counters = self.0.owners.counters(owner);
         counters.map(SignedByteCounter::get).min().unwrap_or(0)
     }
 
-    /// Returns the number of rejected requests for memory of `kind`.
+    /// Returns the number of rejected requests for memory of the category `kind`.
     #[must_use]
     pub fn refusals(&self, kind: Kind) -> u64 {
         self.0
@@ -226,14 +228,15 @@ impl Account {
         (limit / 4).min(SMALLEST_MACHINE / 4 + limit / 16)
     }
 
-    /// Returns the [needed](Self::needed) bytes at which the memory pressure level becomes `Full`.
+    /// Returns the [memory demand](Self::needed) in bytes at which memory counts as exhausted
+    /// ([`Level::Full`]).
     #[must_use]
     pub fn full_mark(&self) -> u64 {
         self.limit() - self.headroom()
     }
 
-    /// Returns the [needed](Self::needed) bytes at which the memory pressure level becomes `Tight`,
-    /// regardless of the [working size](Self::working_size).
+    /// Returns the [memory demand](Self::needed) in bytes at which the broker starts evicting
+    /// caches ([`Level::Tight`]), regardless of its [target memory use](Self::working_size).
     #[must_use]
     pub fn tight_mark(&self) -> u64 {
         self.full_mark().saturating_sub(self.headroom() / 4)
@@ -260,9 +263,10 @@ impl Account {
         of_state.max(self.needed().saturating_sub(self.tight_mark()))
     }
 
-    /// Scales `configured`, the buffer memory budget or a part of it, to the memory that other
-    /// state leaves. The budget shrinks to no less than an eighth of its size or a quarter of the
-    /// [headroom](Self::headroom) below the memory limit, whichever is smaller.
+    /// Scales down `configured`, which is the memory budget for buffers or a part of it, if the
+    /// broker's other state leaves less memory than that budget. The whole budget shrinks to no
+    /// less than an eighth of its size or a quarter of the [safety margin](Self::headroom) below
+    /// the memory limit, whichever is smaller.
     #[must_use]
     pub fn left_for_buffers(&self, configured: u64) -> u64 {
         let budget = self.0.buffer_budget.get();
@@ -271,7 +275,7 @@ impl Account {
         if room >= budget {
             return configured;
         }
-        // Round to coarse steps, because each change wakes all cores.
+        // Round to coarse steps, because each change of the budget wakes all broker threads.
         let step = (budget / 8).min(self.headroom() / 4).max(1);
         let room = (room / step).max(1) * step;
         let left = u128::from(configured) * u128::from(room) / u128::from(budget);
@@ -299,7 +303,7 @@ impl Account {
         needed < ceiling && is_small(self.held_by(owner), bytes, ceiling - needed)
     }
 
-    /// Checks whether a request for more memory is admitted, without charging it.
+    /// Checks whether `owner` may be granted `bytes` more memory, without recording them as used.
     ///
     /// # Errors
     /// If the account [has no room](Self::has_room). The rejection is counted.
@@ -317,7 +321,7 @@ impl Account {
         })
     }
 
-    /// Charges `bytes` if they are admitted.
+    /// Records `bytes` of memory as used by `owner`, if the account has room for them.
     ///
     /// # Errors
     /// As [`admit`](Self::admit).
@@ -326,7 +330,7 @@ impl Account {
         Ok(self.charge(kind, owner, bytes))
     }
 
-    /// Charges `bytes` unconditionally, regardless of memory pressure.
+    /// Records `bytes` of memory as used by `owner`, regardless of memory pressure.
     #[must_use]
     pub fn charge(&self, kind: Kind, owner: Owner, bytes: u64) -> Charge {
         let mut charge = Charge::empty(Some(self.clone()), kind, owner);
@@ -334,8 +338,8 @@ impl Account {
         charge
     }
 
-    /// Charges `bytes` until they are [removed](Self::remove). This is for objects that are too
-    /// small to hold a [`Charge`].
+    /// Records `bytes` of memory as used until they are [removed](Self::remove). This is for
+    /// objects that are too small to hold a [`Charge`] guard.
     pub fn add(&self, kind: Kind, owner: Owner, bytes: u64) {
         self.change(kind, owner, signed(bytes));
     }
@@ -345,8 +349,9 @@ impl Account {
         self.change(kind, owner, -signed(bytes));
     }
 
-    /// Replaces one thread's contribution to the total bytes of unsent deliveries, and returns the
-    /// new total. This is not a charge, because [`Kind::Buffers`] already covers these bytes.
+    /// Replaces one thread's contribution to the total bytes of messages waiting to be written to
+    /// consumers, and returns the new total. This does not add to the memory in use, because
+    /// [`Kind::Buffers`] already covers these bytes.
     pub fn replace_output(&self, before: u64, now: u64) -> u64 {
         if before != now {
             self.0.output.add(signed(now) - signed(before));
@@ -354,7 +359,8 @@ impl Account {
         self.0.output.get()
     }
 
-    /// Sets the measured process memory that no charge accounts for. Only one thread may call this.
+    /// Sets the part of the process's measured memory that none of the tracked categories explains.
+    /// Only one thread may call this.
     pub fn set_other(&self, bytes: u64) {
         let change = signed(bytes) - signed(self.held(Kind::Other));
         self.change(Kind::Other, Owner::BROKER, change);

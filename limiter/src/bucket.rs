@@ -15,12 +15,12 @@ use crate::shared::SharedRate;
 
 /// Nanoseconds in a second.
 pub const SECOND: u64 = 1_000_000_000;
-/// The interval in nanoseconds at which tokens are added, so that waiters are released in groups
-/// instead of each needing a timer. If a single token takes longer than this, it is added at its
-/// exact time, because a one-token bucket would otherwise overflow.
+/// The interval in nanoseconds at which tokens are added to a token bucket, so that throttled
+/// connections resume in groups instead of each needing a timer. If a single token takes longer
+/// than this, it is added at its exact time, because a one-token bucket would otherwise overflow.
 pub const STEP: u64 = 16_000_000;
 
-/// Number of ticks, the buckets' internal time unit, per nanosecond.
+/// The resolution of a token bucket's internal clock, in ticks per nanosecond.
 const TICKS_PER_NANO: u64 = 16;
 const TICKS_PER_SECOND: i64 = (SECOND * TICKS_PER_NANO) as i64;
 
@@ -56,7 +56,8 @@ pub(crate) fn cost(rate: u64, tokens: u64, carried: u64) -> (i64, u64) {
     (ticks, u64::try_from(sum % rate).unwrap_or(0))
 }
 
-/// Returns the balance in whole tokens at `now` of a bucket whose balance is zero at `zero`.
+/// Returns the balance in whole tokens at `now` of a token bucket whose balance is zero at the time
+/// `zero`.
 pub(crate) fn balance(rate: u64, zero: i64, now: i64) -> i64 {
     let time = i128::from(now) - i128::from(zero);
     let tokens = (time * i128::from(rate)).div_euclid(i128::from(TICKS_PER_SECOND));
@@ -65,7 +66,7 @@ pub(crate) fn balance(rate: u64, zero: i64, now: i64) -> i64 {
 }
 
 /// Returns the time in ticks (1/16 ns) that an empty token bucket needs to reach the balance at
-/// which waiters are released: max(1, 1 % of the capacity) tokens.
+/// which throttled connections resume: max(1, 1 % of the capacity) tokens.
 pub(crate) fn release_mark(rate: u64) -> i64 {
     let rate = rate.max(1);
     let target = u128::from((rate / 100).max(1));
@@ -73,14 +74,14 @@ pub(crate) fn release_mark(rate: u64) -> i64 {
     i64::try_from(ticks).unwrap_or(i64::MAX)
 }
 
-/// Returns the nanoseconds from `now` (in nanoseconds) until waiters may be released, or 0 if they
-/// may be released now.
+/// Returns the nanoseconds from `now` (in nanoseconds) until a token bucket has enough tokens for
+/// throttled connections to resume, or 0 if it has them now.
 pub(crate) fn wait(rate: u64, zero: i64, now: u64) -> u64 {
     let at = zero.saturating_add(release_mark(rate));
     if at <= ticks(rate, now) {
         return 0;
     }
-    // Round `at`, which is positive here, up to the next refill step.
+    // Round `at`, which is positive here, up to the next time that tokens are added.
     let (at, step) = (at.unsigned_abs(), step(rate));
     let moment = at.div_ceil(step * TICKS_PER_NANO).saturating_mul(step);
     moment.saturating_sub(now)
@@ -94,13 +95,14 @@ pub struct TokenBucket {
     /// The time, in ticks of 1/16 ns, at which the token balance is zero. A time in the future
     /// means debt.
     zero: i64,
-    /// The remainder of the last division by the rate, which is carried over so that every rate
-    /// stays exact.
+    /// The remainder of the last conversion of tokens to time (a division by the rate), which is
+    /// carried over so that every rate stays exact.
     rest: u64,
 }
 
 impl TokenBucket {
-    /// Creates a full bucket that gains `rate` tokens per second. `rate` is also its capacity.
+    /// Creates a full token bucket that gains `rate` tokens per second. `rate` is also its
+    /// capacity.
     #[must_use]
     pub fn new(rate: NonZeroU64, now: u64) -> Self {
         Self {
@@ -135,15 +137,16 @@ impl TokenBucket {
         balance(self.rate(), self.zero, ticks(self.rate(), now))
     }
 
-    /// Returns the nanoseconds until the balance reaches max(1, 1 % of the capacity), or 0 if it
-    /// already has.
+    /// Returns the nanoseconds until throttled callers may resume, or 0 if they may now. They
+    /// resume when the token balance reaches max(1, 1 % of the capacity).
     #[must_use]
     pub fn wait(&self, now: u64) -> u64 {
         wait(self.rate(), self.zero, now)
     }
 
-    /// Changes the rate. Raising it forgives the debt, so that waiters are released immediately.
-    /// Lowering it keeps the *time* needed to repay the debt unchanged.
+    /// Changes the rate in tokens per second. Raising it forgives a negative balance (debt), so
+    /// that throttled callers resume immediately. Lowering it keeps the *time* needed to repay the
+    /// debt unchanged.
     pub fn set_rate(&mut self, now: u64, rate: NonZeroU64) {
         if rate > self.rate {
             self.zero = self
@@ -159,15 +162,15 @@ impl TokenBucket {
 
 /// A publish rate limit in two dimensions, messages and bytes.
 pub trait Pace {
-    /// Charges a publish in full. Returns `true` if either balance is now zero or less, so that the
-    /// publisher must wait.
+    /// Counts a publish in full against the message and byte rate limits. Returns `true` if either
+    /// token balance is now zero or less, so that the publisher must wait.
     fn consume(&mut self, now: u64, messages: u64, bytes: u64) -> bool;
-    /// Returns the nanoseconds until publishers may be released, which is the longer wait of the
-    /// two dimensions, or 0 for now.
+    /// Returns the nanoseconds until throttled publishers may resume under both the message and the
+    /// byte rate limit, or 0 if they may now.
     fn wait(&self, now: u64) -> u64;
 }
 
-/// The publish rate limit of one topic, or of one resource group on one core.
+/// The publish rate limit of one topic, or of one resource group on one broker thread.
 #[derive(Clone, Debug, Default)]
 pub struct PublishRate {
     /// Messages per second, if limited.
@@ -185,8 +188,8 @@ impl PublishRate {
         rate
     }
 
-    /// Changes the limits per second; 0 means no limit. A newly added limit starts with a full
-    /// bucket. See [`TokenBucket::set_rate`].
+    /// Changes the message and byte limits per second; 0 means no limit. A newly added limit starts
+    /// with a full token bucket. See [`TokenBucket::set_rate`].
     pub fn set(&mut self, now: u64, messages: u64, bytes: u64) {
         let set =
             |bucket: &mut Option<TokenBucket>, rate: u64| match (NonZeroU64::new(rate), bucket) {

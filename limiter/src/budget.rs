@@ -24,14 +24,15 @@ struct BudgetReservation {
     is_partial: bool,
 }
 
-/// A queue of connections that wait for frame memory, each with its tenant. It is round-robin
-/// between tenants and FIFO within a tenant.
+/// A queue of connections that wait for memory to receive a frame, each with its tenant. It is
+/// round-robin between tenants and FIFO within a tenant.
 #[derive(Debug)]
 struct TenantFairQueue<O>(VecDeque<(O, Owner)>);
 
 impl<O: Copy + Ord> TenantFairQueue<O> {
-    /// Queues a connection (`owner`) fairly. A tenant's n-th request goes before the first request
-    /// that comes after the n-th of its own tenant.
+    /// Queues a connection (`owner`) so that tenants take turns. If it is its tenant's n-th waiting
+    /// request, it goes before any other tenant's request number n + 1, but after its own tenant's
+    /// earlier requests.
     fn insert(&mut self, owner: O, tenant: Owner) {
         let own = self.count(tenant);
         let mut seen = BTreeMap::<Owner, usize>::new();
@@ -58,8 +59,8 @@ impl<O: Copy + Ord> TenantFairQueue<O> {
     }
 }
 
-/// A byte limit shared by several owners (the connections of one core), each of which reserves
-/// memory for the frame that it announced.
+/// A byte limit shared by several owners (the connections of one broker thread), each of which
+/// reserves memory for a frame whose size it has read but whose bytes are still arriving.
 ///
 /// * A tenant's requests are served in order. A small request does not overtake a large one, so
 ///   none starves.
@@ -74,7 +75,7 @@ impl<O: Copy + Ord> TenantFairQueue<O> {
 ///   then allowed past the limit until it releases. So the total exceeds the limit by at most one
 ///   owner's reservation.
 ///
-/// Each owner has at most one entry.
+/// Each owner has at most one reservation.
 #[derive(Debug)]
 pub struct Budget<O> {
     limit: u64,
@@ -87,7 +88,8 @@ pub struct Budget<O> {
     growing: TenantFairQueue<O>,
     /// Waiting connections that have no memory reservation yet.
     fresh: TenantFairQueue<O>,
-    /// The connection that is allowed to exceed the byte limit until it releases its reservation.
+    /// The one connection that may exceed the byte limit until it releases its reservation, to
+    /// break a deadlock in which all holders of memory wait for more.
     favourite: Option<O>,
 }
 
@@ -117,7 +119,8 @@ impl<O: Copy + Ord> Budget<O> {
         self.grow_for(Owner::BROKER, owner, more)
     }
 
-    /// Like [`grow`](Self::grow), for a connection (`owner`) that belongs to `tenant`.
+    /// Reserves `more` bytes like [`grow`](Self::grow), for a connection (`owner`) that belongs to
+    /// `tenant`.
     pub fn grow_for(&mut self, tenant: Owner, owner: O, more: u64) -> Admission {
         self.request(tenant, owner, more, false)
     }
@@ -157,8 +160,8 @@ impl<O: Copy + Ord> Budget<O> {
         Admission::Waits
     }
 
-    /// Releases everything that `owner` holds and removes it from the queue, when its frame is
-    /// complete or its connection is closed. Returns the bytes released. The caller must then call
+    /// Releases all memory that the connection `owner` holds and cancels its waiting request, when
+    /// its frame is complete or it is closed. Returns the bytes released. The caller must then call
     /// [`next_granted`](Self::next_granted) until it returns `None`.
     pub fn release(&mut self, owner: O) -> u64 {
         let Some(account) = self.accounts.remove(&owner) else {
@@ -230,9 +233,9 @@ impl<O: Copy + Ord> Budget<O> {
         self.growing.count(tenant) + self.fresh.count(tenant)
     }
 
-    /// Returns the waiting connection to serve next. Connections that extend a reservation go
-    /// first. But if their tenant has several of them, a tenant with none may start one frame
-    /// before them.
+    /// Returns the connection whose request for memory is served next. Connections that extend an
+    /// existing reservation go first. But if the first of these belongs to a tenant with several
+    /// such requests, a tenant with none may start a new frame before it.
     fn first_waiting(&self) -> Option<O> {
         let Some(&(grower, tenant)) = self.growing.0.front() else {
             let (first, _) = *self.fresh.0.front()?;
@@ -266,7 +269,8 @@ impl<O: Copy + Ord> Budget<O> {
         self.used.saturating_add(wanted) <= self.limit
     }
 
-    /// Grants the pending request of `owner`, which must be next in the queue.
+    /// Grants the pending memory request of the connection `owner`, which must be next in the
+    /// queue.
     fn grant(&mut self, owner: O) {
         if !self.fits(owner) {
             self.favourite = Some(owner);
@@ -293,13 +297,13 @@ impl<O: Copy + Ord> Budget<O> {
     }
 }
 
-/// Returns whether a connection that retains `owner_bytes` must stop reading because it exceeds its
-/// fair share. From 75 % of the limit (`crowded`, see
+/// Returns whether a connection whose inbound frames retain `owner_bytes` must stop reading because
+/// it exceeds its fair share of memory. From 75 % of the limit (`crowded`, see
 /// [`MemoryLimiter::is_crowded`](crate::MemoryLimiter::is_crowded)), no connection may retain more
 /// than `limit` / `owners`, where `owners` is the number of connections that retain any memory.
 ///
-/// Check again whenever the connection releases bytes and whenever the core is notified, because
-/// other connections may keep memory crowded for a long time.
+/// Check again whenever the connection releases bytes and whenever the memory limiter reports a
+/// state change, because other connections may keep usage that high for a long time.
 #[must_use]
 pub fn over_share(owner_bytes: u64, owners: usize, limit: i64, crowded: bool) -> bool {
     let Ok(limit) = u64::try_from(limit) else {

@@ -1,9 +1,10 @@
-//! Admission of partially received frames in two size classes, so that stalled large frames cannot
-//! block small frames.
+//! Grants memory to partially received frames from separate budgets for small and large frames, so
+//! that stalled large frames cannot block small ones.
 
 use crate::budget::{Admission, Budget};
 
-/// Small frames get `1 / SMALL_PARTS` of the limit for their exclusive use.
+/// Small frames get `1 / SMALL_PARTS` of the memory for partially received frames for their
+/// exclusive use.
 const SMALL_PARTS: u64 = 4;
 
 /// One memory [`Budget`] for small frames and one for large frames. A connection's first request

@@ -1,18 +1,19 @@
-//! Tracks how much of the buffer memory budget each kind of holder uses.
+//! Tracks how much of the broker's memory budget for buffers goes to each use, such as inbound
+//! frames or the read cache.
 
 use crate::sync::{AtomicI64, AtomicU64, Ordering};
 
-/// A kind of holder of buffer memory.
+/// A use of the broker's buffer memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Holder {
     /// The capacity of the receive buffers that inbound frames keep alive. Updated through
     /// [`MemoryLimiter`](crate::MemoryLimiter).
     Inbound,
-    /// Log blocks that are being written to disk.
+    /// Blocks of entries and other records that are being written to the broker's log on disk.
     Log,
-    /// Memory kept only for speed: committed log blocks cached for reads, and idle blocks kept for
-    /// reuse. It is evicted under memory pressure. A slice of a receive buffer counts as `Inbound`
-    /// instead, so that it is not counted twice.
+    /// Memory kept only for speed: already written blocks of the broker's log that are cached for
+    /// reads, and empty blocks kept for reuse. It is evicted under memory pressure. A slice of a
+    /// receive buffer counts as `Inbound` instead, so that it is not counted twice.
     Cache,
     /// Bytes queued for sockets, if they are separate copies and not slices of other buffers.
     Outbound,
@@ -22,7 +23,7 @@ pub enum Holder {
 }
 
 impl Holder {
-    /// All holders, in the order of their declaration.
+    /// All uses of buffer memory, in the order of their declaration.
     pub const ALL: [Self; 5] = [
         Self::Inbound,
         Self::Log,
@@ -31,7 +32,7 @@ impl Holder {
         Self::Tls,
     ];
 
-    /// Returns the holder's name in metrics.
+    /// Returns the name of this use of buffer memory in metrics.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -61,8 +62,8 @@ impl PaddedByteCounter {
     }
 }
 
-/// Lock-free counters of the buffer memory in use by each holder, and their shared budget
-/// (`--buffer-memory`).
+/// Lock-free counters of the broker's buffer memory for each use ([`Holder`]), and their shared
+/// budget (`--buffer-memory`).
 #[derive(Debug)]
 pub struct BufferMemory {
     inbound: PaddedByteCounter,
@@ -88,34 +89,34 @@ impl BufferMemory {
         }
     }
 
-    /// Records that `holder` has allocated `bytes` bytes.
+    /// Records that `bytes` bytes of buffer memory were allocated for the use `holder`.
     pub fn allocated(&self, holder: Holder, bytes: usize) {
         self.counter(holder)
             .0
             .fetch_add(signed(bytes), Ordering::AcqRel);
     }
 
-    /// Records that `holder` has released `bytes` bytes.
+    /// Records that `bytes` bytes of buffer memory for the use `holder` were freed.
     pub fn released(&self, holder: Holder, bytes: usize) {
         self.counter(holder)
             .0
             .fetch_sub(signed(bytes), Ordering::AcqRel);
     }
 
-    /// Returns the bytes that `holder` currently uses.
+    /// Returns the bytes of buffer memory currently allocated for the use `holder`.
     #[must_use]
     pub fn held_by(&self, holder: Holder) -> u64 {
         self.counter(holder).get()
     }
 
-    /// Returns the bytes currently in use by all holders.
+    /// Returns the total bytes of buffer memory currently in use.
     #[must_use]
     pub fn in_use(&self) -> u64 {
         // The capacity of receive buffers, from their allocation until their last slice is dropped.
         let inbound = self.inbound.get();
-        // Log blocks, from their first byte until they are committed and no longer being read.
+        // Log blocks, from their first byte until they are on disk and no longer being read.
         let log = self.log.get();
-        // Committed log blocks cached for reads, and idle blocks.
+        // Written log blocks that are cached for reads, and empty blocks kept for reuse.
         let cache = self.cache.get();
         // Copies queued for sockets. Slices of log blocks or receive buffers are already counted
         // above.
@@ -127,14 +128,15 @@ impl BufferMemory {
             .saturating_add(self.tls.get())
     }
 
-    /// Returns the budget in bytes, or 0 if it is unknown.
+    /// Returns the budget for buffer memory in bytes, or 0 if it is unknown.
     #[must_use]
     pub fn budget(&self) -> u64 {
         self.budget.load(Ordering::Relaxed)
     }
 
-    /// Changes the budget. Use [`MemoryLimiter::set_budget`](crate::MemoryLimiter::set_budget) to
-    /// also re-evaluate throttling immediately.
+    /// Changes the budget for buffer memory. Use
+    /// [`MemoryLimiter::set_budget`](crate::MemoryLimiter::set_budget) to also re-evaluate the
+    /// throttling of connections immediately.
     pub fn set_budget(&self, bytes: u64) {
         self.budget.store(bytes, Ordering::Release);
     }
@@ -160,21 +162,21 @@ impl BufferMemory {
         }
     }
 
-    /// Adds `bytes` to the inbound counter and returns its new value.
+    /// Adds `bytes` to the memory retained by inbound frames, and returns the new total.
     pub(crate) fn inbound_allocated(&self, bytes: usize) -> i64 {
         let bytes = signed(bytes);
         self.inbound.0.fetch_add(bytes, Ordering::AcqRel) + bytes
     }
 
-    /// Subtracts `bytes` from the inbound counter and returns its new value.
+    /// Subtracts `bytes` from the memory retained by inbound frames, and returns the new total.
     pub(crate) fn inbound_released(&self, bytes: usize) -> i64 {
         let bytes = signed(bytes);
         self.inbound.0.fetch_sub(bytes, Ordering::AcqRel) - bytes
     }
 
-    /// Returns the latest value of the inbound counter. It uses a read-modify-write instead of a
-    /// load, so that it is totally ordered with every allocation and release. Any later update then
-    /// also sees the writes that preceded this call.
+    /// Returns the latest total of the memory retained by inbound frames. It uses a
+    /// read-modify-write instead of a load, so that it is totally ordered with every allocation and
+    /// release. Any later update then also sees the writes that preceded this call.
     pub(crate) fn inbound_latest(&self) -> i64 {
         self.inbound.0.fetch_add(0, Ordering::AcqRel)
     }

@@ -1,6 +1,6 @@
-//! Notifies cores (engine threads) that the inbound memory limiter's state has changed. A
-//! notification carries no data, and the core reads the latest state when it runs. So consecutive
-//! changes are coalesced, and a stale notification cannot restore an old state.
+//! Notifies the broker's threads that the inbound memory limiter's state has changed. A
+//! notification carries no data, and each thread reads the latest state when it runs. So
+//! consecutive changes are coalesced, and a stale notification cannot restore an old state.
 
 use crate::pending::Pending;
 use crate::sync::Mutex;
@@ -12,13 +12,13 @@ struct LimiterListenerEntry {
     wake: Box<dyn Fn() + Send + Sync>,
 }
 
-/// The registration of a core (engine thread) for notifications of the memory limiter's state
-/// changes. Dropping it unregisters the core.
+/// The registration of a broker thread for notifications of the inbound memory limiter's state
+/// changes. Dropping it unregisters the thread.
 pub struct Listener(Arc<LimiterListenerEntry>);
 
 impl Listener {
-    /// Clears the notification. The core must call this *before* it reads the state. Returns `true`
-    /// if the state has changed since the previous call.
+    /// Clears the notification. The listening thread must call this *before* it reads the memory
+    /// limiter's state. Returns `true` if that state has changed since the previous call.
     pub fn begin(&self) -> bool {
         self.0.pending.begin()
     }
@@ -36,9 +36,9 @@ impl fmt::Debug for Listener {
     }
 }
 
-/// The registered listeners. The lock protects only the list, and is taken to register a listener
-/// or to copy the list after a state change. It is never taken on a message's path, or held while a
-/// listener is called.
+/// The listeners for the memory limiter's state changes. The lock protects only the list, and is
+/// taken to register a listener or to copy the list after a state change. It is never taken while
+/// handling a message, or held while a listener is called.
 pub(crate) struct LimiterListenerList {
     list: Mutex<Vec<Weak<LimiterListenerEntry>>>,
 }
@@ -50,9 +50,8 @@ impl LimiterListenerList {
         }
     }
 
-    /// Registers a listener and notifies it immediately. A core that registers during a state
-    /// change is then either in the list that the change copies, or reads the state after the
-    /// change.
+    /// Registers a listener and notifies it immediately. A thread that registers while the memory
+    /// limiter's state changes is then either notified by that change, or reads the state after it.
     pub(crate) fn register(&self, wake: Box<dyn Fn() + Send + Sync>) -> Listener {
         let entry = Arc::new(LimiterListenerEntry {
             pending: Pending::new(),

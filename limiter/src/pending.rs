@@ -16,7 +16,7 @@ use loom::sync::atomic::{AtomicU8, Ordering};
 #[cfg(not(loom))]
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// Set if an item was queued since the receiver last started draining.
+/// Set if an item was queued since the queue's receiver last started draining it.
 const RAISED: u8 = 1;
 /// Set while the receiver is awake and will check the flag before it sleeps.
 const AWAKE: u8 = 2;
@@ -42,8 +42,8 @@ impl Pending {
         }
     }
 
-    /// Raises the flag. A sender calls this after queuing an item. Returns `true` if the flag was
-    /// clear and the receiver may be asleep, so that this sender must wake it.
+    /// Raises the wakeup flag. A sender calls this after queuing an item. Returns `true` if the
+    /// flag was clear and the receiver may be asleep, so that this sender must wake it.
     #[must_use]
     pub fn raise(&self) -> bool {
         // Release ordering: the receiver that later clears the flag sees everything queued before
@@ -51,16 +51,16 @@ impl Pending {
         self.state.fetch_or(RAISED, Ordering::AcqRel) == 0
     }
 
-    /// Clears the flag. The receiver calls this before draining. Returns `true` if the flag was
-    /// raised.
+    /// Clears the wakeup flag. The receiver calls this before draining its queue. Returns `true` if
+    /// the flag was raised.
     pub fn begin(&self) -> bool {
         // Use a swap instead of a store, which synchronizes with the last `raise` and makes that
         // sender's items visible.
         self.state.swap(0, Ordering::AcqRel) & RAISED != 0
     }
 
-    /// Like [`begin`](Self::begin), but suppresses wakeups until the receiver calls
-    /// [`rest`](Self::rest).
+    /// Clears the flag like [`begin`](Self::begin), and also suppresses wakeups until the receiver
+    /// calls [`rest`](Self::rest) before it sleeps.
     pub fn begin_awake(&self) -> bool {
         self.state.swap(AWAKE, Ordering::AcqRel) & RAISED != 0
     }

@@ -1,5 +1,5 @@
-//! A token bucket for dispatch rates: a number of tokens per period, plus extra grants that let the
-//! limit follow another rate.
+//! A token bucket for dispatch rates. It gains a fixed number of tokens per period, and can be
+//! granted extra tokens so that the limit follows another rate, such as the publish rate.
 
 /// A token bucket that holds one period's tokens and refills evenly. The caller supplies the time
 /// in milliseconds.
@@ -13,12 +13,14 @@ pub struct PeriodBucket {
     /// The balance in tokens multiplied by `period_ms`. A negative balance is debt.
     balance: i128,
     refilled_ms: u64,
-    /// Tokens granted beyond the limit in the previous period and in this one. They add to the capacity.
+    /// Extra tokens granted beyond the rate limit in the previous period and in this one. They add
+    /// to the token bucket's capacity.
     granted: [u64; 2],
 }
 
 impl PeriodBucket {
-    /// Creates a full bucket of `limit` tokens per `period_seconds`. Both are raised to at least 1.
+    /// Creates a full token bucket of `limit` tokens per `period_seconds`. Both are raised to at
+    /// least 1.
     #[must_use]
     pub fn new(limit: u64, period_seconds: u32, now_ms: u64) -> Self {
         let (limit, period_ms) = (limit.max(1), u64::from(period_seconds.max(1)) * 1000);
@@ -56,15 +58,15 @@ impl PeriodBucket {
         self.refilled_ms = now_ms;
     }
 
-    /// Adds tokens beyond the limit. They expire unless they are used by the end of the next
-    /// period.
+    /// Adds extra tokens beyond the rate limit. They expire unless they are used by the end of the
+    /// next period.
     pub fn grant(&mut self, now_ms: u64, tokens: u64) {
         self.refill(now_ms);
         self.granted[1] = self.granted[1].saturating_add(tokens);
         self.balance = self.balance.saturating_add(self.scaled(tokens));
     }
 
-    /// Returns the number of whole tokens available, or 0 while in debt.
+    /// Returns the number of whole tokens available, or 0 while the balance is negative.
     pub fn available(&mut self, now_ms: u64) -> u64 {
         self.refill(now_ms);
         u64::try_from(self.balance.max(0) / self.scaled(1)).unwrap_or(u64::MAX)

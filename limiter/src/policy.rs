@@ -18,11 +18,14 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// The percentage of the buffer memory budget at which mode `auto` starts limiting.
+/// The usage of the buffer memory budget, in percent, at which mode `auto` starts limiting the
+/// memory of inbound frames.
 pub const ACTIVATE_PERCENT: u8 = 85;
-/// The percentage of the buffer memory budget below which mode `auto` stops limiting.
+/// The usage of the buffer memory budget, in percent, below which mode `auto` stops limiting the
+/// memory of inbound frames.
 pub const STAND_DOWN_PERCENT: u8 = 65;
-/// The maximum limit in bytes (128 TiB). Larger limits are clamped to it.
+/// The largest supported limit on the memory of inbound frames, in bytes (128 TiB). Larger limits
+/// are clamped to it.
 pub const MAX_LIMIT: i64 = (1 << LIMIT_BITS) - 1;
 
 /// The operating mode of the inbound memory limiter (`inProgressRequestFrameMemoryLimitEnabled`).
@@ -134,9 +137,9 @@ pub struct State {
     /// Set when inbound frames retain more than the limit, and cleared at half of the limit. While
     /// set, no connection is read.
     pub throttled: bool,
-    /// Set at 85 % of the buffer memory budget and cleared below 65 %, in every mode. While set,
-    /// caches are evicted. It is always set when `active` is, so a cache alone never keeps `auto`
-    /// active.
+    /// Whether the buffer memory budget is under pressure: set at 85 % usage and cleared below 65
+    /// %, in every mode. While set, caches are evicted. It is always set when `active` is, so
+    /// cached data alone never keeps mode `auto` limiting.
     pub pressed: bool,
     /// A counter that is incremented (modulo 2048) at every state change.
     pub generation: u16,
@@ -167,8 +170,8 @@ impl State {
             | u64::from(self.generation) << GENERATION_SHIFT
     }
 
-    /// Returns the state that the policy requires when inbound frames retain `retained` bytes.
-    /// Applying it twice gives the same result.
+    /// Returns the limiter's next state, such as throttled or not, when inbound frames retain
+    /// `retained` bytes. Applying it twice gives the same result.
     fn decide(mut self, retained: i64, memory: &BufferMemory) -> Self {
         let high = memory.at_least(ACTIVATE_PERCENT);
         let still_high = high || memory.at_least(STAND_DOWN_PERCENT);
@@ -199,13 +202,14 @@ fn clamp_limit(bytes: i64) -> i64 {
     bytes.clamp(0, MAX_LIMIT)
 }
 
-/// Returns 1.5 times the limit, rounded down. Mode `auto` becomes active only above this many
-/// retained bytes.
+/// Returns the bytes that inbound frames must exceed before mode `auto` starts limiting: 1.5 times
+/// the limit, rounded down.
 fn activation_mark(limit: i64) -> i64 {
     limit + limit / 2
 }
 
-/// Returns 75 % of the limit, rounded up.
+/// Returns the bytes retained by inbound frames at which connections are held to their fair share:
+/// 75 % of the limit, rounded up.
 fn crowded_mark(limit: i64) -> i64 {
     limit - limit / 4
 }
@@ -213,9 +217,9 @@ fn crowded_mark(limit: i64) -> i64 {
 /// Counts of the limiter's state transitions since its creation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Transitions {
-    /// Number of times that reading was stopped.
+    /// Number of times that the limiter stopped all reading from sockets.
     pub throttled: u64,
-    /// Number of times that reading was resumed.
+    /// Number of times that the limiter resumed reading from sockets.
     pub cleared: u64,
     /// Number of times that mode `auto` started limiting.
     pub activated: u64,
@@ -262,7 +266,7 @@ impl LimiterTransitionCounters {
     }
 }
 
-/// The limiter of the memory retained by inbound frames, shared by all cores.
+/// The limiter of the memory retained by inbound frames, shared by all broker threads.
 #[derive(Debug)]
 pub struct MemoryLimiter {
     memory: Arc<BufferMemory>,
@@ -301,8 +305,8 @@ impl MemoryLimiter {
         Mode::from_bits(self.word.load(Ordering::Relaxed)) != Mode::Disabled
     }
 
-    /// Records the allocation of a receive buffer with a capacity of `bytes`. The next read sees
-    /// any resulting throttling through [`is_throttled`](Self::is_throttled).
+    /// Records the allocation of a receive buffer with a capacity of `bytes`. If this starts
+    /// throttling, [`is_throttled`](Self::is_throttled) reports it before the next socket read.
     #[inline]
     pub fn allocated(&self, bytes: usize) {
         let retained = self.memory.inbound_allocated(bytes);
@@ -312,8 +316,9 @@ impl MemoryLimiter {
         }
     }
 
-    /// Records the release of a counted receive buffer with a capacity of `bytes`, on any core. The
-    /// release that brings the retained bytes down to half of the limit ends throttling.
+    /// Records that a receive buffer with a capacity of `bytes`, whose allocation was recorded, has
+    /// been freed on any thread. Throttling ends when this brings the retained bytes down to half
+    /// of the limit.
     #[inline]
     pub fn released(&self, bytes: usize) {
         let retained = self.memory.inbound_released(bytes);
@@ -323,7 +328,8 @@ impl MemoryLimiter {
         }
     }
 
-    /// Returns the total capacity in bytes of the counted receive buffers that are alive.
+    /// Returns the total capacity in bytes of the receive buffers that were recorded as allocated
+    /// and are not yet freed.
     #[must_use]
     pub fn retained(&self) -> u64 {
         self.memory.held_by(Holder::Inbound)
@@ -336,8 +342,8 @@ impl MemoryLimiter {
         self.word.load(Ordering::Relaxed) & THROTTLED != 0
     }
 
-    /// Returns whether connections above their fair share must stop reading (see
-    /// [`over_share`](crate::over_share)).
+    /// Returns whether connections that retain more than their fair share of inbound memory must
+    /// stop reading (see [`over_share`](crate::over_share)).
     #[inline]
     #[must_use]
     pub fn is_crowded(&self) -> bool {
@@ -362,7 +368,8 @@ impl MemoryLimiter {
         self.state().limit
     }
 
-    /// Changes the mode with immediate effect, and notifies every core.
+    /// Changes the limiter's mode with immediate effect, and notifies every registered broker
+    /// thread.
     pub fn set_mode(&self, mode: Mode) {
         self.change(|state| State { mode, ..state });
     }
@@ -430,17 +437,18 @@ impl MemoryLimiter {
         }
     }
 
-    /// Registers a core for notifications. `wake` is called outside any lock, on whichever thread
-    /// changes the state, and at most once until the core calls [`Listener::begin`]. The core then
-    /// reads [`state`](Self::state). `wake` is also called once before this method returns, so that
-    /// the core sees the initial state.
+    /// Registers a broker thread for notifications of the limiter's state changes. `wake` is called
+    /// outside any lock, on whichever thread changes the state, and at most once until the
+    /// registered thread calls [`Listener::begin`]. That thread then reads [`state`](Self::state).
+    /// `wake` is also called once before this method returns, so that the thread sees the initial
+    /// state.
     #[must_use]
     pub fn register(&self, wake: impl Fn() + Send + Sync + 'static) -> Listener {
         self.listeners.register(Box::new(wake))
     }
 
-    /// Returns whether an allocation that raised the total to `retained` bytes may change the state
-    /// in `word`.
+    /// Returns whether an allocation that raised the memory of inbound frames to `retained` bytes
+    /// may change the limiter's state, which is encoded in `word`.
     #[inline]
     fn allocation_matters(&self, word: u64, retained: i64) -> bool {
         let mode = Mode::from_bits(word);
@@ -462,8 +470,8 @@ impl MemoryLimiter {
         retained > activation_mark(limit) && self.memory.at_least(ACTIVATE_PERCENT)
     }
 
-    /// Returns whether a release that lowered the total to `retained` bytes may change the state in
-    /// `word`.
+    /// Returns whether a release that lowered the memory of inbound frames to `retained` bytes may
+    /// change the limiter's state, which is encoded in `word`.
     #[inline]
     fn release_matters(&self, word: u64, retained: i64) -> bool {
         if word & CROWDED != 0 && retained <= limit_of(word) / 2 {
@@ -472,8 +480,8 @@ impl MemoryLimiter {
         word & PRESSED != 0 && !self.memory.at_least(STAND_DOWN_PERCENT)
     }
 
-    /// Applies `edit` and then the policy to the state with compare-and-swap, repeating until the
-    /// state is stable, and then notifies the listeners.
+    /// Applies `edit` to the limiter's state and re-evaluates throttling, repeating the
+    /// compare-and-swap until the state is stable. Then notifies the listeners.
     #[cold]
     fn change(&self, edit: impl Fn(State) -> State) {
         let mut word = self.word.load(Ordering::Acquire);

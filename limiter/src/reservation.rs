@@ -16,8 +16,8 @@ use std::pin::Pin;
 use std::sync::{Arc, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-/// The bit of the state word that is set while any caller waits. The higher bits hold the bytes in
-/// use.
+/// The bit of the atomic state that is set while any caller waits for memory. The higher bits hold
+/// the bytes in use.
 const WAITING: u64 = 1;
 const SHIFT: u32 = 1;
 /// The cap on a single reservation. It exceeds any real memory size and keeps the sum of
@@ -44,10 +44,10 @@ struct ReservationWaiter {
 #[derive(Default)]
 struct ReservationWaitQueue {
     next_ticket: u64,
-    /// The callers that wait for memory, in arrival order, and so in ascending order of their ids
-    /// (tickets).
+    /// The callers that wait for memory, in arrival order, and so in ascending order of their ids.
     waiting: VecDeque<ReservationWaiter>,
-    /// The ids (tickets) of waiting callers that have been granted memory but not polled since.
+    /// The ids of waiting callers that have been granted memory but whose futures have not been
+    /// polled since.
     granted: BTreeSet<u64>,
 }
 

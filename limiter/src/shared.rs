@@ -1,13 +1,14 @@
-//! A lock-free token bucket shared by all cores. Its balance is a single atomic timestamp (see
-//! [`bucket`](crate::bucket)), so each charge is one compare-and-swap and none is lost.
+//! A lock-free token bucket shared by all broker threads. Its balance is a single atomic timestamp
+//! (see [`bucket`](crate::bucket)), so consuming tokens is one compare-and-swap and no update is
+//! lost.
 
 use crate::bucket::{balance, cost, full, release_mark, ticks, wait};
 use crate::sync::{AtomicI64, AtomicU64, Ordering};
 
-/// A token bucket shared by all cores. All cores must use the same clock.
+/// A token bucket shared by all broker threads, which must use the same clock.
 ///
-/// The time that a charge costs is rounded up to 1/16 ns. So the long-run rate is less than 0.1 %
-/// below the setting, as long as there are fewer than 16 million charges per second.
+/// Consumed tokens are converted to time, rounded up to 1/16 ns. So the long-run rate is less than
+/// 0.1 % below the setting, as long as tokens are consumed fewer than 16 million times per second.
 #[derive(Debug)]
 pub struct SharedBucket {
     /// Tokens per second; 0 means no limit.
@@ -17,7 +18,7 @@ pub struct SharedBucket {
 }
 
 impl SharedBucket {
-    /// Creates a full bucket that gains `rate` tokens per second; 0 means no limit.
+    /// Creates a full token bucket that gains `rate` tokens per second; 0 means no limit.
     #[must_use]
     pub fn new(rate: u64, now: u64) -> Self {
         Self {
@@ -63,8 +64,8 @@ impl SharedBucket {
         (rate > 0).then(|| balance(rate, self.zero.load(Ordering::Acquire), ticks(rate, now)))
     }
 
-    /// Returns the nanoseconds until the balance reaches max(1, 1 % of the capacity), or 0 if it
-    /// already has or there is no limit.
+    /// Returns the nanoseconds until throttled callers may resume, or 0 if they may now or there is
+    /// no limit. They resume when the token balance reaches max(1, 1 % of the capacity).
     #[must_use]
     pub fn wait(&self, now: u64) -> u64 {
         match self.rate() {
@@ -73,13 +74,14 @@ impl SharedBucket {
         }
     }
 
-    /// Changes the rate; 0 means no limit. Raising it forgives the debt, lowering it keeps the
-    /// *time* needed to repay the debt, and a newly added limit starts full. The caller must then
-    /// have every core release its waiters.
+    /// Changes the rate in tokens per second; 0 means no limit. Raising it forgives a negative
+    /// balance (debt), lowering it keeps the *time* needed to repay the debt, and a newly added
+    /// limit starts full. The caller must then have every broker thread resume the connections that
+    /// wait for this rate.
     pub fn set_rate(&self, now: u64, rate: u64) {
         let before = self.rate.swap(rate, Ordering::AcqRel);
-        // `zero` is only moved earlier, so racing with charges or other changes cannot lose a later
-        // charge.
+        // The time of zero balance is only moved earlier here, so racing with other updates cannot
+        // lose a later consumption of tokens.
         if rate > 0 && before == 0 {
             self.zero
                 .fetch_min(full(ticks(rate, now)), Ordering::AcqRel);
@@ -109,15 +111,15 @@ impl SharedRate {
         }
     }
 
-    /// Changes the limits per second; 0 means no limit. The caller must then have every core resume
-    /// the connections that wait for this rate.
+    /// Changes the message and byte limits per second; 0 means no limit. The caller must then have
+    /// every broker thread resume the connections that wait for this rate.
     pub fn set(&self, now: u64, messages: u64, bytes: u64) {
         self.messages.set_rate(now, messages);
         self.bytes.set_rate(now, bytes);
     }
 
-    /// Charges a publish in full. Returns `true` if either balance is now zero or less, so that the
-    /// publisher must wait.
+    /// Counts a publish in full against the message and byte rate limits. Returns `true` if either
+    /// token balance is now zero or less, so that the publisher must wait.
     pub fn consume(&self, now: u64, messages: u64, bytes: u64) -> bool {
         // Charge both token buckets (messages and bytes), even if the first is already exhausted.
         let by_messages = self.messages.consume(now, messages);
@@ -125,8 +127,8 @@ impl SharedRate {
         by_messages || by_bytes
     }
 
-    /// Returns the nanoseconds until publishers may be released, which is the longer wait of the
-    /// two buckets, or 0 for now.
+    /// Returns the nanoseconds until throttled publishers may resume under both the message and the
+    /// byte rate limit, or 0 if they may now.
     #[must_use]
     pub fn wait(&self, now: u64) -> u64 {
         self.messages.wait(now).max(self.bytes.wait(now))

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use crate::account::Owner;
 
-/// An owner, such as a tenant, counts as small and may use a pool's reserve if it would hold at
-/// most `1 / SMALL_PARTS` of the free amount.
+/// An owner, such as a tenant, may use the part of a shared pool that is reserved for light users
+/// if it would then hold at most `1 / SMALL_PARTS` of the free amount.
 const SMALL_PARTS: u64 = 4;
 
-/// Returns whether an owner that holds `held` may take `amount` from a reserve of which `free`
-/// remains.
+/// Returns whether an owner, such as a tenant, that holds `held` of a shared resource may take
+/// `amount` from the part reserved for light users, of which `free` remains.
 ///
 /// This is the dynamic threshold of Choudhury and Hahne. Each owner's bound falls as the reserve
 /// fills, so some of it remains for the next owner.
@@ -18,21 +18,24 @@ pub(crate) fn is_small(held: u64, amount: u64, free: u64) -> bool {
     held.saturating_add(amount) <= free.div_ceil(SMALL_PARTS)
 }
 
-/// Tracks how much of a pool each owner holds, in any unit.
+/// Tracks how much of a limited resource, such as bytes or requests, each owner (usually a tenant)
+/// holds.
 ///
-/// Any owner may take from the *common* part until it is used up. The additional *reserve* is only
-/// for owners that hold little.
+/// Any owner may take from the *common* part of this pool until it is used up. The additional
+/// *reserve* is only for owners that hold little.
 #[derive(Debug, Clone)]
 pub struct Shares<O> {
     common: u64,
     reserve: u64,
     total: u64,
-    /// The amount held by each owner. Owners that hold nothing have no entry.
+    /// The amount of the shared resource that each owner, such as a tenant, holds. Owners that hold
+    /// nothing are omitted.
     held: BTreeMap<O, u64>,
 }
 
 impl<O: Ord + Clone> Shares<O> {
-    /// Creates an unused pool of size `common + reserve`.
+    /// Creates an unused resource pool with a part of size `common` for any owner, and an
+    /// additional `reserve` for owners that hold little.
     #[must_use]
     pub const fn new(common: u64, reserve: u64) -> Self {
         Self {
@@ -43,13 +46,14 @@ impl<O: Ord + Clone> Shares<O> {
         }
     }
 
-    /// Changes the pool's size. Owners keep what they hold.
+    /// Changes the sizes of the resource pool's common part and its reserve. Owners keep what they
+    /// hold, even beyond the new size.
     pub fn set_size(&mut self, common: u64, reserve: u64) {
         (self.common, self.reserve) = (common, reserve);
     }
 
-    /// Returns whether `owner` may take `amount` more. An owner that holds nothing may take all
-    /// that is free.
+    /// Returns whether `owner`, such as a tenant, may take `amount` more of the shared resource. An
+    /// owner that holds nothing may take all that is free.
     #[must_use]
     pub fn allows(&self, owner: &O, amount: u64) -> bool {
         if self.total.saturating_add(amount) <= self.common {
@@ -63,7 +67,8 @@ impl<O: Ord + Clone> Shares<O> {
         }
     }
 
-    /// Takes `amount` if the pool [allows](Self::allows) it.
+    /// Takes `amount` of the shared resource for `owner`, if its fair share [allows](Self::allows)
+    /// it.
     #[must_use]
     pub fn try_take(&mut self, owner: &O, amount: u64) -> bool {
         let is_allowed = self.allows(owner, amount);
@@ -73,7 +78,8 @@ impl<O: Ord + Clone> Shares<O> {
         is_allowed
     }
 
-    /// Takes `amount` even beyond the pool's size, for example for state loaded from storage.
+    /// Takes `amount` of the shared resource for `owner` even beyond the limit, for example for
+    /// state loaded from storage.
     pub fn take(&mut self, owner: &O, amount: u64) {
         self.total += amount;
         if let Some(held) = self.held.get_mut(owner) {
@@ -83,7 +89,7 @@ impl<O: Ord + Clone> Shares<O> {
         }
     }
 
-    /// Releases `amount` of what `owner` has taken.
+    /// Returns `amount` of the shared resource that `owner` has taken to the pool.
     pub fn give_back(&mut self, owner: &O, amount: u64) {
         debug_assert!(amount <= self.held_by(owner), "more than was taken");
         let Some(held) = self.held.get_mut(owner) else {
@@ -97,26 +103,27 @@ impl<O: Ord + Clone> Shares<O> {
         }
     }
 
-    /// Returns the amount that `owner` holds.
+    /// Returns the amount of the shared resource that `owner` holds.
     #[must_use]
     pub fn held_by(&self, owner: &O) -> u64 {
         self.held.get(owner).copied().unwrap_or(0)
     }
 
-    /// Returns the total amount that all owners hold.
+    /// Returns the total amount of the shared resource that is in use.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.total
     }
 
-    /// Iterates in order over the owners that hold something, with their amounts.
+    /// Iterates in sorted order over the owners, such as tenants, that hold any of the shared
+    /// resource, with their amounts.
     pub fn iter(&self) -> impl Iterator<Item = (&O, u64)> {
         self.held.iter().map(|(owner, held)| (owner, *held))
     }
 }
 
-/// [`Shares`] of a pool whose common part has a constant size. The reserve is an additional
-/// quarter.
+/// Fair [`Shares`] of a resource pool of constant size: `COMMON` for any owner, plus a quarter of
+/// that as a reserve for owners that hold little.
 #[derive(Debug, Clone)]
 pub struct FixedShares<const COMMON: usize>(Shares<Owner>);
 
@@ -127,23 +134,25 @@ impl<const COMMON: usize> Default for FixedShares<COMMON> {
 }
 
 impl<const COMMON: usize> FixedShares<COMMON> {
-    /// Returns whether `owner` may take `amount` more from the pool. See [`Shares::allows`].
+    /// Returns whether `owner`, such as a tenant, may take `amount` more of the shared resource.
+    /// See [`Shares::allows`].
     #[must_use]
     pub fn allows(&self, owner: Owner, amount: usize) -> bool {
         self.0.allows(&owner, amount as u64)
     }
 
-    /// Takes `amount` for `owner`, even beyond the pool's size. See [`Shares::take`].
+    /// Takes `amount` of the shared resource for `owner`, even beyond the limit. See
+    /// [`Shares::take`].
     pub fn take(&mut self, owner: Owner, amount: usize) {
         self.0.take(&owner, amount as u64);
     }
 
-    /// Releases `amount` of what `owner` has taken. See [`Shares::give_back`].
+    /// Releases `amount` of the shared resource that `owner` has taken. See [`Shares::give_back`].
     pub fn give_back(&mut self, owner: Owner, amount: usize) {
         self.0.give_back(&owner, amount as u64);
     }
 
-    /// Returns the total amount that all owners hold.
+    /// Returns the total amount of the shared resource that is in use.
     #[must_use]
     pub fn total(&self) -> usize {
         usize::try_from(self.0.total()).unwrap_or(usize::MAX)

@@ -2,23 +2,23 @@
 //! count of holds, and each hold is undone only by its own release. So the late release of an old
 //! hold can never clear a newer one.
 
-/// A reason for which a connection is paused (held).
+/// A reason for which the broker pauses reading from a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Reason {
-    /// Inbound frames retain too much memory. Several pauses (holds) can apply at once: for the
-    /// memory limit, for the connection's fair share, and for the admission of a partial frame. The
-    /// connection's core sets and clears them when it reads the memory limiter's state. Settings:
-    /// `maxMessagePublishBufferSizeInMB`, `inProgressRequestFrameMemoryLimitEnabled`,
-    /// `--memory-fairness`.
+    /// Inbound frames retain too much memory. Several pauses can apply at once: for the memory
+    /// limit, for exceeding the connection's fair share of it, and while a partially received frame
+    /// waits for memory. The connection's thread sets and clears them when it reads the memory
+    /// limiter's state. Settings: `maxMessagePublishBufferSizeInMB`,
+    /// `inProgressRequestFrameMemoryLimitEnabled`, `--memory-fairness`.
     Memory,
     /// The connection has reached its limit of publishes without a receipt. This pause applies at
     /// most once, and ends when receipts bring the number down to half. Setting:
     /// `maxPendingPublishRequestsPerConnection`.
     PendingRequests,
-    /// The publishes without a receipt on one core (engine thread) exceed that core's share of
-    /// bytes. This pause applies once to every connection of the core, and ends at half of the
-    /// share. Setting: `maxMessagePublishBufferSizeInMB`.
+    /// The publishes without a receipt on one broker thread exceed that thread's share of the
+    /// publish buffer. This pause applies once to every connection of the thread, and ends at half
+    /// of the share. Setting: `maxMessagePublishBufferSizeInMB`.
     PendingBytes,
     /// A topic's publish rate limit is exceeded. Several topics may pause one connection. A publish
     /// starts the pause, and that topic's [`RateLimiter`](crate::RateLimiter) ends it. Settings:
@@ -42,14 +42,14 @@ pub enum Reason {
     /// cooldown rate is exceeded, and a timer ends it. Setting:
     /// `pulsarChannelPauseReceivingCooldownMs`.
     OutboundCooldown,
-    /// A publish to a topic on another core (engine thread) has not yet been charged to that
+    /// A publish to a topic that another broker thread serves has not yet been counted against that
     /// topic's rate limits. Several pauses can apply at once. The publish starts the pause, which
-    /// ends after one round trip to the other core. There is no setting.
+    /// ends after one round trip to the other thread. There is no setting.
     PublishCharge,
 }
 
 impl Reason {
-    /// All reasons, in the order of their declaration.
+    /// All reasons for pausing a connection, in the order of their declaration.
     pub const ALL: [Self; 9] = [
         Self::Memory,
         Self::PendingRequests,
@@ -62,7 +62,7 @@ impl Reason {
         Self::PublishCharge,
     ];
 
-    /// Returns the reason's name in metrics.
+    /// Returns the pause reason's name in metrics.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -88,14 +88,16 @@ const CHARGE: u16 = Reason::PublishCharge.bit();
 const RATES: u16 =
     Reason::TopicRate.bit() | Reason::BrokerRate.bit() | Reason::ResourceGroupRate.bit() | CHARGE;
 
-/// One core's monotonic counters of how often its connections were paused and resumed, in total and
-/// per reason. The difference between the two is the number of connections currently paused.
+/// One broker thread's monotonic counters of how often its connections were paused and resumed, in
+/// total and per reason. The difference between the two is the number of connections currently
+/// paused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HoldCounts {
     holds: [u64; Reason::ALL.len()],
     releases: [u64; Reason::ALL.len()],
-    /// Number of times that an unpaused connection was paused. Waiting only for another core to
-    /// charge a publish to its rate limits ([`Reason::PublishCharge`]) does not count.
+    /// Number of times that an unpaused connection was paused. Waiting only for another broker
+    /// thread to count a publish against its topic's rate limits ([`Reason::PublishCharge`]) is not
+    /// included.
     pub paused: u64,
     /// Number of times that a paused connection was resumed or closed.
     pub resumed: u64,
@@ -146,12 +148,13 @@ pub struct Released {
     /// Whether queued decoded frames may be processed again. Memory pressure may still block socket
     /// reads.
     pub delivery_free: bool,
-    /// Whether the connection is no longer paused for the released reason.
+    /// Whether no other pause of the connection remains for the same reason as the one that has
+    /// just ended.
     pub reason_free: bool,
 }
 
-/// The holds (counted causes) that pause one connection. Only the core that owns the connection
-/// accesses this state.
+/// The reasons for which one connection is paused, each with a count of its causes (holds). Only
+/// the thread that serves the connection accesses this state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Throttle {
     /// A bitmask of the reasons for which the connection is currently paused, that is, whose count
@@ -221,7 +224,8 @@ impl Throttle {
         *self = Self::default();
     }
 
-    /// Adds the connection's current pauses to the `counts` of a core that it moves to.
+    /// Adds the connection's current pauses to the statistics (`counts`) of the broker thread that
+    /// it moves to.
     pub fn count_in(&self, counts: &mut HoldCounts) {
         for reason in self.reasons() {
             if let Some(holds) = counts.holds.get_mut(reason as usize) {
@@ -231,7 +235,8 @@ impl Throttle {
         counts.note(0, self.held);
     }
 
-    /// Counts the connection's current pauses as ended in the `counts` of a core that it leaves.
+    /// Records the connection's current pauses as ended in the statistics (`counts`) of the broker
+    /// thread that it leaves.
     pub fn count_out(&self, counts: &mut HoldCounts) {
         for reason in self.reasons() {
             if let Some(releases) = counts.releases.get_mut(reason as usize) {
@@ -255,8 +260,8 @@ impl Throttle {
         self.held & !MEMORY == 0
     }
 
-    /// Returns whether a partially received frame may be read to its end although reads are paused.
-    /// This is the case if memory is the only reason.
+    /// Returns whether a partially received frame may be read to its end although the connection is
+    /// paused. This is the case if it is paused only because of memory pressure.
     #[must_use]
     pub fn may_continue(&self) -> bool {
         self.held == MEMORY
@@ -295,22 +300,22 @@ impl Throttle {
     }
 }
 
-/// Maps an on/off state, such as the memory limiter's, to a single hold (a counted cause to pause a
-/// connection). However often the state is applied, the latch has at most one hold.
+/// Turns an on/off condition, such as the memory limiter's throttling, into at most one counted
+/// pause of a connection, however often the condition is applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Latch {
     on: bool,
 }
 
 impl Latch {
-    /// Returns whether this latch currently pauses the connection.
+    /// Returns whether the tracked on/off condition currently pauses the connection.
     #[must_use]
     pub fn is_on(self) -> bool {
         self.on
     }
 
-    /// Starts or ends this latch's pause of the connection according to `on`. Returns the
-    /// operations that ending the pause has allowed.
+    /// Starts or ends the connection's pause for the tracked condition, according to `on`. Returns
+    /// the operations, such as reading, that ending the pause has allowed.
     pub fn set(
         &mut self,
         throttle: &mut Throttle,

@@ -1,7 +1,7 @@
-//! The queue of connections that are paused (held) by a publish rate limit. Each hold has one
-//! ticket, which the queue returns once when the connection starts waiting and again when it may
-//! resume. A connection that is already waiting gets no second ticket, so several frames over the
-//! limit need only one release.
+//! The queue of connections that are paused by a publish rate limit. Each pause has one token
+//! ([`HoldTicket`]), which the queue returns once when the connection starts waiting and again when
+//! it may resume. A connection that is already waiting gets no second token, so several frames over
+//! the limit cause only one pause.
 
 use crate::bucket::{Pace, PublishRate};
 use crate::shared::SharedRate;
@@ -9,30 +9,32 @@ use std::collections::BTreeMap;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
-/// A token that pairs one pause (hold) of a connection by a rate limit with the end of that pause
-/// (release). It cannot be cloned, and exists at most twice: as the instruction to hold and as the
-/// instruction to release.
+/// A token that pairs one pause of a connection by a rate limit with the end of that pause. It
+/// cannot be cloned, and exists at most twice: as the instruction to pause and as the instruction
+/// to resume.
 #[derive(Debug, PartialEq, Eq, Hash)]
 #[must_use = "a hold without its release never ends"]
 pub struct HoldTicket(u64);
 
 impl HoldTicket {
-    /// Returns the ticket's number, which is the same when the connection is paused and when it is
-    /// resumed. It is unique within its queue of waiting connections.
+    /// Returns the number that identifies this pause of a connection, which is the same when the
+    /// connection is paused and when it is resumed. It is unique within its queue of waiting
+    /// connections.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.0
     }
 }
 
-/// A FIFO queue of waiting connections, with at most one entry per connection.
+/// A FIFO queue of the connections that a publish rate limit has paused. Each connection occurs at
+/// most once.
 #[derive(Debug)]
 pub struct Waiters<C> {
     /// Each waiting connection with the number that identifies its pause ([`HoldTicket`]), keyed by
     /// queue position.
     by_ticket: BTreeMap<u64, (C, u64)>,
-    /// The queue position of each waiting connection. It equals the number of its [`HoldTicket`],
-    /// unless the connection was moved to the end.
+    /// The queue position of each paused connection. It equals the number that identifies its pause
+    /// ([`HoldTicket`]), unless the connection was moved to the end of the queue.
     by_connection: BTreeMap<C, u64>,
     next: u64,
 }
@@ -54,8 +56,8 @@ impl<C: Copy + Ord> Waiters<C> {
         Self::default()
     }
 
-    /// Appends `connection` to the queue and returns a ticket, for which the caller must pause the
-    /// connection by adding one hold. Returns `None` if the connection is already waiting.
+    /// Appends `connection` to the queue of rate-limited connections, and returns a token that
+    /// obliges the caller to pause it. Returns `None` if the connection is already waiting.
     pub fn hold(&mut self, connection: C) -> Option<HoldTicket> {
         if self.is_waiting(connection) {
             return None;
@@ -67,8 +69,8 @@ impl<C: Copy + Ord> Waiters<C> {
         Some(HoldTicket(number))
     }
 
-    /// Removes the first waiting connection and returns it with its ticket, for which the caller
-    /// must end one pause (hold) of the connection.
+    /// Removes the first rate-limited connection from the queue, and returns it with a token that
+    /// obliges the caller to end this pause of the connection.
     pub fn release(&mut self) -> Option<(C, HoldTicket)> {
         let (_, (connection, number)) = self.by_ticket.pop_first()?;
         self.by_connection.remove(&connection);
@@ -76,15 +78,15 @@ impl<C: Copy + Ord> Waiters<C> {
     }
 
     /// Removes a connection that was closed, or whose last producer under this rate limit was
-    /// closed. If it was waiting, returns the ticket with which the caller ends its pause.
+    /// closed. If it was paused, returns the token with which the caller ends that pause.
     pub fn remove(&mut self, connection: C) -> Option<HoldTicket> {
         let position = self.by_connection.remove(&connection)?;
         let (_, number) = self.by_ticket.remove(&position)?;
         Some(HoldTicket(number))
     }
 
-    /// Moves `connection` to the end of the queue, if it is waiting. It keeps its [`HoldTicket`]
-    /// number.
+    /// Moves `connection` to the end of the queue, if it is waiting. The number that identifies its
+    /// pause stays the same.
     fn move_to_end(&mut self, connection: C) {
         if let Some(HoldTicket(number)) = self.remove(connection) {
             self.by_ticket.insert(self.next, (connection, number));
@@ -93,40 +95,40 @@ impl<C: Copy + Ord> Waiters<C> {
         }
     }
 
-    /// Returns whether `connection` is waiting.
+    /// Returns whether `connection` is paused by this rate limit.
     #[must_use]
     pub fn is_waiting(&self, connection: C) -> bool {
         self.by_connection.contains_key(&connection)
     }
 
-    /// Returns the number of waiting connections.
+    /// Returns the number of connections paused by this rate limit.
     #[must_use]
     pub fn len(&self) -> usize {
         self.by_ticket.len()
     }
 
-    /// Returns whether no connection is waiting.
+    /// Returns whether no connection is paused by this rate limit.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_ticket.is_empty()
     }
 }
 
-/// A publish rate limit and the connections that wait for it on one core. For the broker-wide rate,
-/// each core has its own limiter over the same [`SharedRate`].
+/// A publish rate limit and the connections of one broker thread that it has paused. For the
+/// broker-wide rate, each thread has its own limiter over the same [`SharedRate`].
 #[derive(Debug)]
 pub struct RateLimiter<P, C> {
     pace: P,
     waiters: Waiters<C>,
     /// Number of connections resumed since this rate limit last paused a connection.
     released: usize,
-    /// The connection that exhausted the token balance after several connections were released
-    /// together.
+    /// The connection that used up the rate limit's tokens after several connections were resumed
+    /// together. It is moved to the end of the queue, so that it is not always first.
     spender: Option<C>,
 }
 
-// These impls keep the bounds of the released API. The automatic impls would require more of `C`,
-// because of `spender`.
+// These impls keep the trait bounds of the released API. Because of the `spender` field, the
+// automatic impls would require more of `C`.
 impl<P: Unpin, C> Unpin for RateLimiter<P, C> {}
 impl<P: UnwindSafe, C: RefUnwindSafe> UnwindSafe for RateLimiter<P, C> {}
 
@@ -142,8 +144,8 @@ impl<P: Pace, C: Copy + Ord> RateLimiter<P, C> {
         }
     }
 
-    /// Charges a publish of `connection` in full. The publish always proceeds. If a ticket is
-    /// returned, the caller must pause the connection by adding one hold, and call
+    /// Counts a publish of `connection` in full against the rate limit. The publish always
+    /// proceeds. If a [`HoldTicket`] is returned, the caller must pause the connection, and call
     /// [`release`](Self::release) after [`wait`](Self::wait) nanoseconds.
     pub fn charge(
         &mut self,
@@ -162,12 +164,12 @@ impl<P: Pace, C: Copy + Ord> RateLimiter<P, C> {
         Some(ticket)
     }
 
-    /// Returns the next connection that may resume, if the token balance suffices. The caller
-    /// releases it, processes its queued frames (which may charge again), and then calls this
-    /// method again. This shares the rate fairly.
+    /// Returns the next paused connection that may resume, if the rate limit has enough tokens. The
+    /// caller resumes it, processes its queued frames (which may consume tokens again), and then
+    /// calls this method again. This shares the rate fairly.
     ///
-    /// A caller may also release several connections before any of them publishes. The first then
-    /// exhausts the balance and is held first, and the others get only one publish each. That
+    /// A caller may also resume several connections before any of them publishes. The first then
+    /// uses up the tokens and is paused first, and the others get only one publish each. That first
     /// connection is moved to the end of the queue, so that it is not always first.
     pub fn release(&mut self, now: u64) -> Option<(C, HoldTicket)> {
         if self.waiters.is_empty() || self.pace.wait(now) > 0 {
@@ -188,7 +190,7 @@ impl<P: Pace, C: Copy + Ord> RateLimiter<P, C> {
     }
 
     /// Removes a connection that was closed, or whose last producer under this rate limit was
-    /// closed. If it was waiting, returns the ticket with which the caller ends its pause.
+    /// closed. If it was paused, returns the token with which the caller ends that pause.
     pub fn remove(&mut self, connection: C) -> Option<HoldTicket> {
         self.waiters.remove(connection)
     }
@@ -199,7 +201,7 @@ impl<P: Pace, C: Copy + Ord> RateLimiter<P, C> {
         &self.pace
     }
 
-    /// Returns the queue of waiting connections.
+    /// Returns the queue of connections that this rate limit has paused.
     #[must_use]
     pub fn waiters(&self) -> &Waiters<C> {
         &self.waiters
@@ -216,8 +218,8 @@ impl<C: Copy + Ord> RateLimiter<PublishRate, C> {
 }
 
 impl<C: Copy + Ord> RateLimiter<Arc<SharedRate>, C> {
-    /// Returns the rate limit that all cores share. After it is changed, every core must call
-    /// [`release`](Self::release) until it returns `None`.
+    /// Returns the publish rate limit that all broker threads share. After it is changed, every
+    /// thread must call [`release`](Self::release) until it returns `None`.
     #[must_use]
     pub fn shared(&self) -> &Arc<SharedRate> {
         &self.pace

@@ -8,8 +8,8 @@ use bytes::{Buf, BufMut, Bytes};
 use prost::DecodeError;
 use prost::encoding::{self, DecodeContext, WireType};
 
-/// The raw bytes of a message's strings, as on the wire. Fields that the message type lacks are
-/// empty.
+/// The raw bytes of a protobuf message's producer name, partition key and properties, which need
+/// not be valid UTF-8. Fields that the message type lacks are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Strings {
     /// The raw bytes of `producer_name`.
@@ -20,28 +20,31 @@ pub struct Strings {
     pub properties: Vec<(Bytes, Bytes)>,
 }
 
-/// The raw strings of a message. The const parameters are the field numbers of its producer name,
-/// key and properties, or 0 for a field that it lacks.
+/// The raw bytes of a protobuf message's string fields, kept if any of them is not valid UTF-8. The
+/// const parameters are the field numbers of its producer name, partition key and properties, or 0
+/// for a field that it lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Exact<const NAME: u32, const KEY: u32, const PROPERTIES: u32> {
-    /// The strings as received, of which the message's ordinary fields have escaped text. This
-    /// variant is not encoded; see [`MessageMetadata::faithful`](crate::MessageMetadata::faithful).
+    /// The raw bytes as received, while the message's ordinary `String` fields hold an escaped
+    /// version. This variant is ignored when the message is encoded; see
+    /// [`MessageMetadata::faithful`](crate::MessageMetadata::faithful).
     Received(Box<Strings>),
-    /// The strings to encode after the ordinary fields. The corresponding optional and repeated
-    /// fields must be empty. For a required field, readers use the last occurrence.
+    /// Raw bytes to encode in place of the message's `String` fields, after its other fields. The
+    /// replaced optional and repeated fields must be empty. A replaced required field occurs twice,
+    /// and readers use the last occurrence.
     ToSend(Box<Strings>),
 }
 
 impl<const NAME: u32, const KEY: u32, const PROPERTIES: u32> Exact<NAME, KEY, PROPERTIES> {
-    /// Returns the raw strings of either variant.
+    /// Returns the raw bytes of the string fields, whether they were received or are to be sent.
     #[must_use]
     pub fn strings(&self) -> &Strings {
         let (Self::Received(strings) | Self::ToSend(strings)) = self;
         strings
     }
 
-    /// Encodes the strings of `ToSend`. Called by the generated code, which treats this type as a
-    /// `oneof`.
+    /// Encodes the raw string fields, if they are meant to be sent (`ToSend`). Called by the code
+    /// that prost generates, which treats this type as a `oneof`.
     pub(crate) fn encode(&self, out: &mut impl BufMut) {
         let Self::ToSend(strings) = self else {
             return;
@@ -82,8 +85,8 @@ impl<const NAME: u32, const KEY: u32, const PROPERTIES: u32> Exact<NAME, KEY, PR
         pairs.sum::<usize>() + strings.sum::<usize>()
     }
 
-    /// Skips the field. The `exact` field never occurs on the wire, so a field with its number is
-    /// an unknown field.
+    /// Skips a field during decoding. The `exact` field that holds this type exists only in the
+    /// Rust types, so a received field with its number is an unknown field.
     pub(crate) fn merge(
         _: &mut Option<Self>,
         tag: u32,

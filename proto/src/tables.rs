@@ -7,7 +7,7 @@
 pub struct Message {
     /// Name of the message in the schema.
     pub name: &'static str,
-    /// The union of the `required` bits of all fields.
+    /// A bitmask of the message's required fields: the union of their `required` bits.
     pub required: u64,
     /// Every field, ascending by number.
     pub fields: &'static [Field],

@@ -10,7 +10,7 @@ use vela_proto::{BaseCommand, CommandAck, CommandCloseConsumer, CommandFlow, Com
 pub(super) struct LoadConsumer {
     /// Index of the consumer's connection among the connections of its executor thread.
     pub(super) link: usize,
-    /// Index of the subscription's verification state.
+    /// Index of the state that verifies the deliveries of this consumer's subscription.
     pub(super) book: usize,
     /// Number of used permits that have not yet been granted to the broker again.
     pub(super) owed: u64,
@@ -30,8 +30,8 @@ impl LoadConsumer {
         self.ack.ack.as_ref().map_or(0, |ack| ack.message_id.len())
     }
 
-    /// Returns the number of permits to grant now: all used permits once half of the queue is used,
-    /// or as many as a slow consumer's rate allows.
+    /// Returns the number of permits to grant now: all used permits once half of the receiver queue
+    /// size is used or, for a rate-limited consumer, as many as its rate allows.
     pub(super) fn permits_due(&self, queue: u64, elapsed_ns: u64) -> u64 {
         if self.slow == 0 {
             return if self.owed * 2 >= queue { self.owed } else { 0 };

@@ -1,5 +1,5 @@
-//! Conditions that end a run before its duration is over: a signal, a message limit, or a drained
-//! backlog.
+//! Conditions that end a benchmark run before its duration is over: a Unix signal, a limit on the
+//! number of messages, or a drained backlog.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

@@ -12,7 +12,8 @@ pub(crate) enum BenchRunPhase {
 }
 
 impl BenchRunPhase {
-    /// Returns the phase of the second before `now`, for the measurement window `from..to`.
+    /// Returns the benchmark phase (such as warm-up) of the second before `now`, given that the
+    /// measurement lasts from `from` to `to`.
     pub(super) fn of_last_second(now: u64, from: u64, to: u64) -> Self {
         match now {
             // Classify the second that has just ended by its midpoint.

@@ -1,5 +1,5 @@
-//! The log of the baseline server: a zero-filled file that is written circularly in whole blocks,
-//! bypassing the page cache.
+//! The message log of the minimal baseline broker: a zero-filled file that is written circularly in
+//! whole blocks, bypassing the page cache.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -30,7 +30,7 @@ pub(super) struct BaselinePendingReceipt {
     pub(super) messages: u32,
 }
 
-/// Entries that are written to the baseline server's log in one write.
+/// Entries that are written to the baseline broker's log file in one write.
 #[derive(Debug, Default)]
 pub(super) struct BaselineLogBlock {
     /// Zero-initialized buffer, over-allocated so that the data can start at a multiple of
@@ -41,7 +41,7 @@ pub(super) struct BaselineLogBlock {
     records: Vec<(BaselinePendingReceipt, usize, usize)>,
     /// Offset of the block in the log file.
     pub(super) offset: u64,
-    /// Sequence number of the block.
+    /// Sequence number of the block among the writes to the log file.
     pub(super) number: u64,
 }
 
@@ -93,10 +93,11 @@ impl BaselineLogBlock {
     }
 }
 
-/// Maximum number of full blocks waiting to be written. At this limit the server stops reading from
-/// sockets.
+/// Maximum number of full log blocks waiting to be written. At this limit the baseline broker stops
+/// reading from sockets.
 const CROWDED: usize = 64;
-/// Maximum number of block writes in flight. The next block fills while earlier ones are written.
+/// Maximum number of log block writes in flight. The next block fills while earlier ones are
+/// written.
 const DEPTH: usize = 2;
 
 pub(super) struct BaselineLog {
@@ -104,10 +105,10 @@ pub(super) struct BaselineLog {
     at: u64,
     number: u64,
     open: BaselineLogBlock,
-    /// Full blocks that have not yet been submitted for writing.
+    /// Full log blocks that have not yet been submitted for writing.
     full: VecDeque<BaselineLogBlock>,
-    /// One slot per submitted block, in log order, which becomes `Some` when the block is on disk.
-    /// The first slot is block number `first`.
+    /// One slot per log block submitted for writing, in log order, which becomes `Some` when the
+    /// block is on disk. The first slot is block number `first`.
     flying: VecDeque<Option<BaselineLogBlock>>,
     first: u64,
     spare: Vec<BaselineLogBlock>,
@@ -154,7 +155,8 @@ impl BaselineLog {
         self.seal_if_full();
     }
 
-    /// Appends an acknowledgment, which is written with the next entry or when the block is full.
+    /// Appends a consumer's ACK command to the current log block. The block is written once it also
+    /// has an entry, or is full.
     pub(super) fn acknowledge(&mut self, connection: usize, command: &[u8]) {
         self.open.append(connection, 1, command);
         self.seal_if_full();
@@ -171,8 +173,8 @@ impl BaselineLog {
         self.full.push_back(std::mem::replace(&mut self.open, next));
     }
 
-    /// Returns the next block to write, if another write may start. Called at the end of an event
-    /// loop iteration.
+    /// Returns the next log block to write, unless too many writes are in flight. Called at the end
+    /// of an event loop iteration.
     pub(super) fn next(&mut self) -> Option<BaselineLogBlock> {
         if self.flying.len() >= DEPTH {
             return None;
@@ -192,8 +194,8 @@ impl BaselineLog {
         Some(block)
     }
 
-    /// Returns whether so many blocks are waiting to be written that the server should stop
-    /// reading.
+    /// Returns whether so many log blocks are waiting to be written that the baseline broker should
+    /// stop reading from sockets.
     pub(super) fn is_crowded(&self) -> bool {
         self.full.len() >= CROWDED
     }
@@ -206,7 +208,7 @@ impl BaselineLog {
         }
     }
 
-    /// Removes and returns the oldest submitted block, if it is on disk.
+    /// Removes and returns the oldest log block submitted for writing, if it is on disk.
     pub(super) fn durable(&mut self) -> Option<BaselineLogBlock> {
         let block = self.flying.front_mut()?.take()?;
         self.flying.pop_front();

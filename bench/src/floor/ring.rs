@@ -85,7 +85,8 @@ impl BaselineIoUring {
         })
     }
 
-    /// Queues a request for `id`. The next [`BaselineIoUring::enter`] submits it.
+    /// Queues an io_uring request, whose completion will carry `id`. The next
+    /// [`BaselineIoUring::enter`] submits it.
     pub(super) fn push(&mut self, id: usize, request: UringRequest) -> io::Result<()> {
         if self.ring.submission().is_full() {
             self.enter(0, Duration::ZERO)?;

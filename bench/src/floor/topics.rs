@@ -1,5 +1,5 @@
-//! The topics, producers and subscriptions of the baseline server: the minimum of the protocol that
-//! the load generator needs. No IO.
+//! The topics, producers and subscriptions of the minimal baseline broker, with only the parts of
+//! the protocol that the load generator needs. No IO.
 
 use std::collections::VecDeque;
 
@@ -15,8 +15,8 @@ use crate::error::{BenchErrorContext as _, Result, fail};
 use crate::floor::log::BaselinePendingReceipt;
 use crate::wire::RawFrame;
 
-/// Maximum total bytes queued for consumers without permits. Exceeding it ends the run: the
-/// baseline is not meant for slow consumers.
+/// Maximum total bytes queued for consumers without permits. Exceeding it is an error, because this
+/// minimal baseline broker is not meant for slow consumers.
 const WAITING: usize = 1 << 30;
 
 /// The output buffers of all connections.
@@ -41,7 +41,8 @@ impl ConnectionOutputBuffers {
         }
     }
 
-    /// Returns a connection's output buffer for appending, and marks the connection as dirty.
+    /// Returns a connection's output buffer for appending, and records that the connection has
+    /// pending output.
     fn of(&mut self, connection: usize) -> Option<&mut BytesMut> {
         let output = self.outputs.get_mut(connection)?.as_mut()?;
         if output.is_empty() {
@@ -79,7 +80,7 @@ struct BaselineTopic {
     subscriptions: Vec<BaselineSubscription>,
 }
 
-/// The work that remains for the caller after a frame was handled.
+/// The work that remains for the event loop after the baseline broker has handled a frame.
 pub(super) enum BaselineFrameAction<'a> {
     Done,
     /// An entry to pass to [`BaselineTopicRegistry::publish`] once it is durable.

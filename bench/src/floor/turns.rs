@@ -1,5 +1,5 @@
-//! The event loop of the baseline server, which batches receives and sends and sleeps between polls
-//! of its connections (ticks).
+//! The event loop of the minimal baseline broker, which batches socket receives and sends and
+//! sleeps between periodic polls of its connections.
 
 use std::net::{TcpListener, TcpStream};
 use std::rc::Rc;
@@ -17,11 +17,11 @@ use crate::wire::FrameInputBuffer;
 
 /// Initial size of a socket read in bytes.
 const READ_SIZE: usize = 16 * 1024;
-/// Number of consecutive polling intervals (ticks) without data after which a connection is no
-/// longer polled, and the kernel signals its next data instead.
+/// Number of consecutive periodic polls without data after which a connection is no longer polled,
+/// and the kernel signals its next data instead.
 const QUIET: u32 = 8;
-/// Bytes read per polling interval (tick) at which the event loop stops polling periodically and
-/// wakes on every event.
+/// Bytes read per polling interval at which the event loop stops polling periodically and wakes on
+/// every event.
 const BUSY: usize = 64 * 1024;
 /// Maximum time that the event loop sleeps.
 const LONG: Duration = Duration::from_secs(3600);
@@ -45,10 +45,10 @@ pub(super) struct BaselineEventLoop {
     resting: Vec<(usize, FrameInputBuffer)>,
     /// The interval at which connections are polled; zero means that every event wakes the loop.
     tick: Duration,
-    /// Number of queued socket send requests, which complete immediately. The next
-    /// [`BaselineIoUring::enter`] waits for one completion beyond them.
+    /// Number of queued socket sends. They complete immediately, so the next
+    /// [`BaselineIoUring::enter`] must wait for one more completion than this in order to sleep.
     sends: usize,
-    /// Bytes read in the current polling interval (tick).
+    /// Bytes read from all sockets in the current polling interval.
     read: usize,
 }
 
@@ -248,7 +248,8 @@ impl BaselineEventLoop {
         Ok(())
     }
 
-    /// Publishes the entries that are now on disk, and submits the next blocks for writing.
+    /// Sends the receipts and deliveries for the entries that are now on disk, and submits the next
+    /// log blocks for writing.
     fn log(&mut self) -> Result<()> {
         let Some(log) = &mut self.log else {
             return Ok(());

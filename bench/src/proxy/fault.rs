@@ -43,8 +43,8 @@ pub(crate) struct FaultArgs {
     pub(crate) repeat: bool,
 }
 
-/// The fault settings and the frame counters that select frames, shared by all connections of a
-/// proxy.
+/// The configured faults, and the counters of MESSAGE and SEND frames that decide which frame gets
+/// a fault. Shared by all connections of the proxy.
 #[derive(Debug)]
 pub(crate) struct FrameFaultSelector {
     args: FaultArgs,
@@ -75,9 +75,9 @@ impl FrameFaultSelector {
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionFaultState {
     held: Option<ReorderedMessageFrame>,
-    /// The sequence ids of each producer's SENDs without a receipt, in order, with `true` for
-    /// dropped SENDs. Only tracked with `--drop-send`. The client's send window bounds their
-    /// number.
+    /// The sequence ids of each producer's SENDs without a receipt, in order, with `true` for those
+    /// that the proxy dropped. Only tracked with `--drop-send`. The client's limit on outstanding
+    /// sends bounds their number.
     unanswered: HashMap<u64, VecDeque<(u64, bool)>>,
     /// The position of each producer's last receipt. A forged receipt must name a later position.
     positions: HashMap<u64, (u64, u64)>,
@@ -203,8 +203,8 @@ impl ConnectionFaultState {
         None
     }
 
-    /// Handles a real receipt by removing the forwarded SENDs up to its sequence id from the
-    /// producer's queue.
+    /// Handles a receipt from the broker by removing the forwarded SENDs up to its sequence id from
+    /// the producer's queue of unanswered SENDs.
     fn answered(&mut self, receipt: &ReceiptView) {
         if let Some(position) = receipt.message_id {
             self.positions.insert(receipt.producer_id, position);
@@ -219,8 +219,8 @@ impl ConnectionFaultState {
         }
     }
 
-    /// Writes forged receipts for the dropped SENDs at the front of the producer's queue, with
-    /// positions after the last real receipt.
+    /// Forges receipts for a producer's oldest unanswered SENDs, as far as the proxy has dropped
+    /// them. Their positions follow that of the broker's last receipt.
     fn forge(&mut self, producer_id: u64, out: &mut BytesMut) {
         let Some(queue) = self.unanswered.get_mut(&producer_id) else {
             return;

@@ -12,9 +12,9 @@ use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
 /// Number of curve points per additional nine on the percentile axis, such as from 99 % to 99.9 %.
 const PER_NINE: u32 = 20;
 
-/// Reads a log of nanosecond latencies and returns the measurement window's (percentile,
-/// milliseconds) points, or `None` if the log is missing or unreadable. Tagged intervals are
-/// outside the window and are skipped.
+/// Reads an HdrHistogram log of nanosecond latencies and returns its (percentile, milliseconds)
+/// points, or `None` if the log is missing or unreadable. Intervals with a tag, such as `warmup`,
+/// are outside the measurement and are skipped.
 pub(crate) fn curve(path: &Path) -> Option<Vec<(f64, f64)>> {
     points(&fs::read(path).ok()?)
 }

@@ -226,8 +226,9 @@ struct SaturatedRunSummary {
 }
 
 impl ComparisonTableCell {
-    /// Returns which sides of the benchmark, such as the broker, were saturated, with the number of
-    /// affected runs unless all were. Empty if neither side was saturated.
+    /// Returns what limited the throughput, such as the broker, with the number of affected
+    /// benchmark runs unless all were. Empty if neither the broker nor the load generator was
+    /// saturated.
     fn saturation(&self) -> String {
         let sides = self.saturated.sides.join(" and ");
         if self.saturated.runs == 0 || self.saturated.runs == self.valid {
@@ -249,8 +250,8 @@ struct ComparisonRunEntry {
     notes: Vec<String>,
 }
 
-/// Reads the output directory of a comparison, or individual result files. For any other directory,
-/// reads the result files in it.
+/// Reads the output directory of `scripts/compare`, or individual result files. For any other
+/// directory, reads the result files in it.
 ///
 /// # Errors
 /// If there are no results, or a file is unreadable or not a result file.
@@ -388,7 +389,8 @@ fn comparison(directory: &Path) -> Result<HtmlReportData> {
     Ok(report)
 }
 
-/// Extracts the key facts from a comparison's manifest, such as the commit and the CPU model.
+/// Extracts the main facts, such as the commit and the CPU model, from the description of the test
+/// setup that `scripts/compare` records.
 fn facts(manifest: &Value) -> Vec<(String, String)> {
     let text = |pointer: &str| match manifest.pointer(pointer) {
         Some(Value::String(text)) => Some(text.clone()),

@@ -9,7 +9,7 @@ pub(crate) struct HtmlReportData {
     /// Labelled facts about the runs, such as their date, machine and program version.
     pub(crate) facts: Vec<(String, String)>,
     pub(crate) runs: Vec<ReportedRun>,
-    /// The name of each excluded run and the reason for excluding it.
+    /// The name of each benchmark run that the report leaves out, and the reason.
     pub(crate) excluded: Vec<(String, String)>,
     /// Notes that the reader needs to interpret the figures.
     pub(crate) notes: Vec<String>,
@@ -20,7 +20,8 @@ pub(crate) struct HtmlReportData {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ReportedRun {
     pub(crate) variant: String,
-    /// The offered rate in messages per second. `None` means as fast as the send window allows.
+    /// The offered rate in messages per second. `None` means as fast as the limit on outstanding
+    /// sends allows.
     pub(crate) rate: Option<f64>,
     /// The run's summary figures, such as throughput, by their keys in [`FIGURES`].
     pub(crate) figures: Vec<(&'static str, f64)>,
@@ -30,7 +31,8 @@ pub(crate) struct ReportedRun {
     pub(crate) samples: Vec<TimeSeriesSample>,
     /// Seconds of load before the measurement window.
     pub(crate) warmup: Option<f64>,
-    /// Describes which side, such as the broker, was saturated. Empty if none was.
+    /// Names what was saturated and so limited the throughput, such as the broker. Empty if nothing
+    /// was.
     pub(crate) saturated: String,
 }
 
@@ -43,7 +45,7 @@ impl ReportedRun {
     }
 }
 
-/// The measurements for one second of a run.
+/// The measurements for one second of a benchmark run.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct TimeSeriesSample {
     /// Seconds since the first sample.
@@ -56,7 +58,7 @@ pub(crate) struct TimeSeriesSample {
     /// The broker's resident memory in bytes.
     pub(crate) rss: Option<f64>,
     pub(crate) retained: Option<f64>,
-    /// 1 while the memory limiter throttles, else 0.
+    /// 1 while the broker has paused reading because of its publish buffer memory limit, else 0.
     pub(crate) throttled: Option<f64>,
 }
 
@@ -98,8 +100,8 @@ impl MedianMinMaxStats {
 }
 
 impl HtmlReportData {
-    /// Returns the names of the compared variants (brokers or configurations), in the order of
-    /// their first run.
+    /// Returns the names of the compared brokers or configurations, in the order of their first
+    /// benchmark run.
     pub(crate) fn variants(&self) -> Vec<&str> {
         let mut names: Vec<&str> = Vec::new();
         for run in &self.runs {
@@ -110,7 +112,8 @@ impl HtmlReportData {
         names
     }
 
-    /// Returns the offered rates in ascending order, with the unlimited rate (`None`) last.
+    /// Returns the benchmarked publish rates in ascending order, with the unlimited rate (`None`)
+    /// last.
     pub(crate) fn rates(&self) -> Vec<Option<f64>> {
         let mut rates: Vec<_> = self.runs.iter().map(|run| run.rate).collect();
         rates.sort_by(|a, b| a.unwrap_or(f64::MAX).total_cmp(&b.unwrap_or(f64::MAX)));

@@ -119,8 +119,8 @@ fn at(rate: Option<f64>) -> String {
     })
 }
 
-/// Renders the results table for one offered rate, with a row per figure and a column per compared
-/// broker or configuration (variant).
+/// Renders the results table for one offered publish rate, with a row per measured quantity and a
+/// column per compared broker or configuration.
 fn figures(report: &HtmlReportData, rate: Option<f64>) -> String {
     let variants: Vec<_> = report
         .variants()
@@ -148,7 +148,7 @@ fn figures(report: &HtmlReportData, rate: Option<f64>) -> String {
         };
         let mut row = vec![format!("{title}{unit}")];
         row.extend(cells.into_iter().map(|cell| match cell {
-            // Zero throttled samples do not prove that the broker never throttled.
+            // Samples can miss throttling, so 0 does not prove that there was none.
             Some(spread) if name == "throttled_samples" && spread.high == 0.0 => {
                 "not observed".into()
             }
@@ -376,7 +376,7 @@ fn latency_plot(
 }
 
 /// Renders a grid of time-series plots with a row per quantity and a column per compared broker or
-/// configuration (variant). The plots of a row share their scales.
+/// configuration. The plots of a row share their scales.
 fn over_time(report: &HtmlReportData, rate: Option<f64>, section: usize) -> String {
     let of_rate = || report.runs.iter().filter(move |run| run.rate == rate);
     let end = of_rate()

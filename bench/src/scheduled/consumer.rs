@@ -1,4 +1,5 @@
-//! The single Shared consumer of the `scheduled` scenario, which acknowledges every message.
+//! The single Shared consumer of the `scheduled` (delayed delivery) benchmark, which acknowledges
+//! every message.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -48,7 +49,8 @@ impl ScheduledRunConsumer {
     }
 
     /// Consumes until all expected messages have arrived or progress stops. Returns the broker's
-    /// CPU seconds, if measured, since one delayed-delivery tick before the first message fell due.
+    /// CPU seconds, if measured, counted from `delayedDeliveryTickTimeMillis` before the first
+    /// delayed message fell due.
     pub(super) fn run(
         &mut self,
         args: &DelayedDeliveryArgs,

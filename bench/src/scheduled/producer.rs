@@ -19,8 +19,8 @@ use crate::wire::BUSY_MAX;
 /// Maximum number of SENDs without a receipt. Their receipts fit into the socket buffers, so a
 /// blocking write cannot deadlock.
 const WINDOW: u64 = 4000;
-/// Maximum number of messages by which publishing may run ahead of the last delivered ordinary
-/// message.
+/// Maximum number of messages by which publishing may run ahead of the last delivered message that
+/// has no delay.
 const AHEAD: u64 = 100_000;
 /// Number of buffered bytes at which SENDs are written to the socket.
 const WRITE_BYTES: usize = 64 << 10;

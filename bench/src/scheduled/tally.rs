@@ -12,12 +12,14 @@ pub(super) struct ScheduledDeliveryCounts {
     pub(super) plain: u64,
     pub(super) due: u64,
     pub(super) early_max_ms: u64,
-    /// Number of messages delivered early by more than the broker's delayed-delivery tick.
+    /// Number of messages delivered early by more than the broker's
+    /// `delayedDeliveryTickTimeMillis`.
     early: u64,
     lost: u64,
     duplicates: u64,
     corrupt: u64,
-    /// Number of messages from earlier runs on the topic. Only their delivery time is checked.
+    /// Number of messages that earlier benchmark runs left on the topic. Only their delivery time
+    /// is checked.
     foreign: u64,
 }
 

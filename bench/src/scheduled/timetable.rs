@@ -1,5 +1,5 @@
 //! Derives each message's delivery time and payload from its number. Messages with even numbers are
-//! scheduled, and the others are delivered immediately.
+//! delayed, and the others are delivered immediately.
 
 use bytes::{Buf as _, BufMut as _};
 
@@ -24,7 +24,7 @@ pub(super) struct DeliveryTimeSchedule {
 pub(super) struct ScheduledPayloadHeader {
     pub(super) run: u32,
     pub(super) number: u64,
-    /// The Unix time in milliseconds at which the message is due, or 0 if it is not scheduled.
+    /// The Unix time in milliseconds at which the message is due, or 0 if it has no delay.
     pub(super) due_ms: u64,
 }
 
@@ -47,13 +47,14 @@ impl DeliveryTimeSchedule {
         2 * self.scheduled()
     }
 
-    /// Returns the time at which the last message of the run falls due.
+    /// Returns the delivery time of the last delayed message that falls due during the benchmark,
+    /// as Unix time in milliseconds.
     pub(super) fn last_ms(&self) -> u64 {
         self.time_of_rank(self.due - 1)
     }
 
     /// Writes the payload of message `number` into `payload`, and returns its delivery time if it
-    /// is scheduled.
+    /// is a delayed message.
     pub(super) fn write(&self, number: u64, payload: &mut Vec<u8>) -> Option<u64> {
         let due_ms = (number & 1 == 0).then(|| self.time_of_rank(self.rank(number / 2)));
         payload.clear();

@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use std::time::{Duration, Instant};
 
-/// Minimum age of a token before a challenge or rejection replaces it. All connections of a client
-/// are challenged or rejected at about the same time, and should cause only one fetch.
+/// Minimum age of a cached token before a broker's AUTH_CHALLENGE or rejection causes a new one to
+/// be fetched. All connections of a client are challenged or rejected at about the same time, and
+/// should cause only one fetch.
 const FRESH: Duration = Duration::from_secs(1);
 /// Time to wait after a failed renewal before contacting the issuer again.
 const RETRY: Duration = Duration::from_secs(5);

@@ -62,8 +62,8 @@ impl CliClusterClient {
         self.read(path, &[StatusCode::NOT_FOUND]).await
     }
 
-    /// Like [`Self::get`], but also returns `None` for status 501, for routes that older releases
-    /// do not implement.
+    /// Fetches a JSON document like [`Self::get`], but also returns `None` for status 501, which
+    /// older broker releases return for routes that they do not implement.
     pub(super) async fn get_if_served<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
         self.read(path, &[StatusCode::NOT_FOUND, StatusCode::NOT_IMPLEMENTED])
             .await

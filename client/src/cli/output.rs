@@ -9,7 +9,7 @@ use serde_json::json;
 use std::fmt::Write as _;
 use std::io::{self, Write};
 
-/// Writes one message.
+/// Writes one received message in the selected output format.
 pub(super) fn show(
     out: &mut impl Write,
     message: &Message<Bytes>,

@@ -139,8 +139,8 @@ impl MessageRateLimiter {
         }
     }
 
-    /// Returns the time at which the next message is due, or `None` without a rate. Times are
-    /// computed from the start, so delays are caught up.
+    /// Returns the time at which the next message is due, or `None` if the rate is unlimited. Times
+    /// are computed from the start, so delays are caught up.
     pub(super) fn next(&mut self) -> Option<Instant> {
         let interval = self.interval?;
         if self.count == 1 << 20 {

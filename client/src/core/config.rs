@@ -27,8 +27,8 @@ pub struct MachineConfig {
     pub client_version: String,
     /// The name of the advertised listener that lookups request.
     pub listener_name: Option<String>,
-    /// Whether the client authenticates. If so, credentials are requested with
-    /// [`Event::Authenticate`](super::Event::Authenticate).
+    /// Whether the client authenticates. If so, the state machine asks its caller for credentials
+    /// with [`Event::Authenticate`](super::Event::Authenticate).
     pub authentication: bool,
     /// Timeout for a request, and for the initial creation of a producer or consumer.
     pub operation_timeout: Nanos,
@@ -147,8 +147,8 @@ pub struct ProducerConfig {
     pub send_timeout: Nanos,
     /// Maximum number of messages without a receipt; 0 means no per-producer limit.
     pub max_pending_messages: usize,
-    /// Whether a higher layer, such as a partitioned producer, has already admitted the sends and
-    /// limits their number. This producer then only counts them.
+    /// Whether a higher layer, such as a partitioned producer, already limits the number of pending
+    /// sends. This producer then only counts them.
     pub admitted_upstream: bool,
     /// Sequence id of the first message. `None` continues after the last id that the broker knows.
     pub initial_sequence_id: Option<u64>,

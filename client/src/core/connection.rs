@@ -37,7 +37,7 @@ pub(crate) struct ClientOutputQueue {
     chunks: VecDeque<Bytes>,
     tail: BytesMut,
     len: usize,
-    /// An upper bound of the bytes in `len` that belong to commands other than SEND.
+    /// An upper bound of the unwritten bytes that belong to commands other than SEND.
     commands: usize,
     /// Whether the writer task has been notified of the pending output.
     told: bool,
@@ -106,7 +106,8 @@ impl ClientOutputQueue {
     }
 }
 
-/// The key of a pooled connection. Producers and consumers with the same key share the connection.
+/// The key under which a connection is stored in the connection pool. Producers and consumers with
+/// the same key share the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct ConnectionPoolKey {
     /// The URL that the socket connects to.

@@ -1,4 +1,4 @@
-//! The events that the client's state machine reports to its driver.
+//! The events that the client's IO-free state machine reports to the code that performs its IO.
 
 use bytes::Bytes;
 use vela_proto as proto;
@@ -8,8 +8,8 @@ use super::{CallKey, ConnKey, ConsumerKey, ProducerKey, WatchKey};
 use crate::error::{Error, Result};
 use crate::id::MessageId;
 
-/// A notification or an IO request from the client's state machine. `S` is the caller's value
-/// attached to each send, see [`Ticket`](super::Ticket).
+/// A notification or an IO request from the client's state machine. `S` is the value that the
+/// caller attaches to each send and gets back on completion, see [`Ticket`](super::Ticket).
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Event<S> {
@@ -94,7 +94,7 @@ pub enum Event<S> {
     },
     /// A request, such as a lookup or a schema request, has completed.
     Answer {
-        /// The key of the request.
+        /// The identifier that was returned when the request was made.
         call: CallKey,
         /// The result of the request.
         result: Result<Answer>,
@@ -106,8 +106,8 @@ pub enum Event<S> {
         /// The change to the topic list.
         change: TopicsChanged,
     },
-    /// A watcher has ended because the broker does not support watching these topics. Poll the
-    /// topic list instead.
+    /// A topic list watcher has ended because the broker does not support watching these topics.
+    /// Poll the topic list instead.
     WatchFailed {
         /// The watcher that failed.
         watch: WatchKey,
@@ -116,14 +116,14 @@ pub enum Event<S> {
     },
 }
 
-/// The sends of one entry, which complete together.
+/// The completed sends of the messages in one entry, which succeed or fail together.
 #[derive(Debug)]
 pub struct SendsDone<S> {
     /// The producer that made the sends.
     pub producer: ProducerKey,
     /// The position of the stored entry, or the error.
     pub result: Result<Receipt>,
-    /// The caller's values ([`Ticket`](super::Ticket)s) attached to the sends, in send order.
+    /// The values that the caller attached to the sends ([`Ticket`](super::Ticket)), in send order.
     pub sends: Vec<S>,
 }
 
@@ -202,7 +202,8 @@ pub enum Answer {
     SchemaVersion(Bytes),
     /// The URL of the broker that serves a topic.
     Broker(String),
-    /// The id of the transaction that a coordinator has opened, extended or ended.
+    /// The id of the transaction that a transaction coordinator has opened, added a topic or
+    /// subscription to, or ended.
     Transaction(super::TransactionId),
 }
 

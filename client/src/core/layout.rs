@@ -1,4 +1,5 @@
-//! The segment layout of a scalable topic, and the routing of messages to segments.
+//! The layout of a scalable topic, which divides the key hash space among internal topics called
+//! segments, and the routing of messages to those segments.
 
 use std::ops::RangeInclusive;
 
@@ -9,25 +10,26 @@ use crate::message::OutgoingMessage;
 use crate::routing::murmur3_32;
 use crate::topic::{SCALABLE, SEGMENT};
 
-/// Maximum number of segments in a layout. Each needs a producer or consumer, so a larger layout is
-/// rejected.
+/// Maximum number of segments in a scalable topic's layout. Each needs a producer or consumer, so a
+/// larger layout is rejected.
 const MAX_SEGMENTS: usize = 65_536;
 
-/// The property that marks a producer or consumer as following the segment layout. Clients without
-/// it prevent an ordinary topic from being migrated to a scalable topic.
+/// The property that marks a producer or consumer as supporting scalable topics. Clients without it
+/// prevent an ordinary topic from being migrated to a scalable topic.
 pub(crate) const MANAGED: (&str, &str) = ("__pulsar.v5.managed", "true");
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ScalableTopicSegment {
     pub(crate) id: u64,
-    /// The segment's topic name for PRODUCER and SUBSCRIBE.
+    /// The topic name of this segment of a scalable topic, for PRODUCER and SUBSCRIBE.
     pub(crate) topic: String,
-    /// Whether the segment is an ordinary topic or partition, which may contain keys of any hash.
+    /// Whether this segment of a scalable topic is an ordinary topic or partition, which may
+    /// contain keys of any hash.
     pub(crate) is_legacy: bool,
-    /// The boundaries between the segment's entry buckets: the first hash of each bucket except the
-    /// first.
+    /// The boundaries between the segment's entry buckets, the key hash ranges whose messages are
+    /// batched separately. Each is the first hash of a bucket other than the first.
     pub(crate) bucket_splits: Vec<u32>,
-    /// The segment's range of the upper 16 bits of the key hash.
+    /// The range of the upper 16 bits of the key hash that this segment of a scalable topic covers.
     range: RangeInclusive<u32>,
 }
 
@@ -49,8 +51,8 @@ impl ScalableTopicSegment {
         self.range.start() <= other.range.end() && other.range.start() <= self.range.end()
     }
 
-    /// Returns a producer's or consumer's name on this segment, in the Java client's format.
-    /// Deduplication relies on this format.
+    /// Returns a producer's or consumer's name on this segment of a scalable topic, in the Java
+    /// client's format. Deduplication relies on this format.
     pub(crate) fn client_name(&self, name: &str) -> String {
         format!("{name}-seg-{}", self.id)
     }
@@ -59,16 +61,18 @@ impl ScalableTopicSegment {
 #[derive(Debug, Default)]
 pub(crate) struct ClientSegmentLayout {
     pub(crate) epoch: u64,
-    /// The active segments, sorted by hash range, or by partition number if they are partitions.
+    /// The scalable topic's segments that accept new messages, sorted by hash range, or by
+    /// partition number if they are partitions.
     pub(crate) active: Vec<ScalableTopicSegment>,
     pub(crate) sealed: Vec<ScalableTopicSegment>,
 }
 
 impl ClientSegmentLayout {
-    /// Builds a layout from the broker's segment graph.
+    /// Builds a scalable topic's layout from the graph of its segments that the broker sent.
     ///
     /// # Errors
-    /// If there are too many segments, or the active segments do not cover every hash exactly once.
+    /// If there are too many segments, or the active segments do not cover every key hash exactly
+    /// once.
     pub(crate) fn new(topic: &str, dag: ScalableTopicDag) -> Result<Self> {
         let count = dag.segments.len();
         if count > MAX_SEGMENTS {
@@ -106,7 +110,8 @@ impl ClientSegmentLayout {
         self.sealed.iter().chain(&self.active)
     }
 
-    /// Returns the index in `active` of the segment that owns `hash`.
+    /// Returns the index in `active` of the scalable topic's segment whose range contains the key
+    /// hash `hash`.
     pub(crate) fn index_of(&self, hash: u32) -> usize {
         match self.active.first() {
             Some(first) if first.is_legacy => (hash & 0x7fff_ffff) as usize % self.active.len(),
@@ -116,8 +121,8 @@ impl ClientSegmentLayout {
         }
     }
 
-    /// Returns the routing hash of a producer's message number `number`, which also applies in
-    /// later layouts.
+    /// Returns the hash that routes a message to a segment of a scalable topic, also after the
+    /// layout has changed. `number` is the message's position in its producer's send order.
     ///
     /// Messages without a key are spread round-robin over the segments. A message without a key but
     /// with an explicit sequence id is routed by that id, so that a duplicate reaches the same
@@ -142,8 +147,8 @@ impl ClientSegmentLayout {
     }
 }
 
-/// Returns the hash that selects a message's entry bucket. It uses the same key that the broker
-/// hashes for Key_Shared.
+/// Returns the hash that selects a message's entry bucket, a key hash range within a scalable
+/// topic's segment. It uses the same key that the broker hashes for Key_Shared.
 pub(crate) fn bucket_hash(message: &OutgoingMessage) -> u16 {
     let hash = match (&message.ordering_key, &message.key) {
         (Some(key), _) => murmur3_32(key),

@@ -1,5 +1,5 @@
-//! The state of a producer, consumer, watcher or request on its way to a connection: topic lookup,
-//! connecting, opening and retrying.
+//! The steps by which a producer, consumer, topic list watcher or request reaches its broker: topic
+//! lookup, connecting, sending its first command and retrying.
 
 use super::backoff::{Backoff, BackoffConfig};
 use super::{CallKey, ConnKey, ConsumerKey, Nanos, ProducerKey, WatchKey};
@@ -22,11 +22,12 @@ pub(crate) enum ConnectionRequester {
 pub(crate) enum PostConnectAction {
     /// Send LOOKUP.
     Lookup { authoritative: bool, redirects: u32 },
-    /// Send PRODUCER, SUBSCRIBE, or the request itself.
+    /// Send PRODUCER, SUBSCRIBE, or the command of a one-off request.
     Open,
 }
 
-/// The current stage of looking up a broker, connecting to it and opening there.
+/// The current stage of looking up a broker, connecting to it, and sending it PRODUCER, SUBSCRIBE
+/// or another request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BrokerConnectStage {
     /// Not connected. A new attempt starts at time `at`.
@@ -38,11 +39,11 @@ pub(crate) enum BrokerConnectStage {
     },
     /// Waiting for the response to LOOKUP.
     LookingUp { conn: ConnKey, redirects: u32 },
-    /// Waiting for the response to PRODUCER, SUBSCRIBE, or the request itself.
+    /// Waiting for the response to PRODUCER, SUBSCRIBE, or a one-off request.
     Opening { conn: ConnKey },
     /// The broker has queued the producer until it gets exclusive access (WaitForExclusive).
     Queued { conn: ConnKey },
-    /// Successfully opened on the connection.
+    /// The broker has accepted the producer, consumer or watcher on this connection.
     Attached { conn: ConnKey },
 }
 
@@ -59,8 +60,8 @@ pub(crate) struct BrokerConnectState {
     pub(crate) give_up_at: Nanos,
     /// The error of the last failed attempt.
     pub(crate) last_error: Option<Error>,
-    /// The URL of a broker assigned by the previous broker. The next attempt uses it and skips the
-    /// lookup.
+    /// The URL of the topic's new broker, if the previous broker named it when closing the producer
+    /// or consumer. The next attempt uses it and skips the lookup.
     pub(crate) assigned: Option<String>,
     /// The time at which a broker last closed this producer or consumer.
     pub(crate) moved_at: Option<Nanos>,
@@ -104,8 +105,9 @@ impl BrokerConnectState {
         }
     }
 
-    /// Returns whether the first attempt to open at a broker is in progress, which is subject to
-    /// the operation timeout.
+    /// Returns whether the operation timeout applies. It does until a broker first accepts the
+    /// producer, consumer, watcher or request, except while a producer is queued for exclusive
+    /// access.
     fn is_limited(&self) -> bool {
         !self.established
             && !matches!(
@@ -126,12 +128,14 @@ impl BrokerConnectState {
         }
     }
 
-    /// Returns whether the deadline for the first opening has passed.
+    /// Returns whether the first creation of the producer, consumer or watcher, or the request, has
+    /// timed out.
     pub(crate) fn is_over(&self, now: Nanos) -> bool {
         self.is_limited() && self.give_up_at <= now
     }
 
-    /// Records a successful opening on `conn`, and resets the backoff.
+    /// Records that the broker has accepted the producer, consumer or watcher on `conn`, and resets
+    /// the backoff.
     pub(crate) fn succeeded(&mut self, conn: ConnKey) {
         self.place = BrokerConnectStage::Attached { conn };
         self.established = true;

@@ -73,7 +73,8 @@ pub struct Machine<S> {
     calls: FxHashMap<CallKey, PendingBrokerQuery>,
     watches: FxHashMap<WatchKey, ClientTopicListWatcher>,
     layouts: FxHashMap<WatchKey, SegmentLayoutWatch>,
-    /// The producers of scalable topics. Their per-segment producers are in `producers`.
+    /// The producers of scalable topics. Each uses one ordinary producer per segment of its topic,
+    /// and those are in `producers`.
     scalable: FxHashMap<ProducerKey, Box<ScalableProducer<S>>>,
     /// The connection on which each transaction coordinator has responded, keyed by coordinator id.
     coordinators: FxHashMap<u64, ConnKey>,
@@ -81,12 +82,12 @@ pub struct Machine<S> {
     events: VecDeque<Event<S>>,
     /// Whether the client uses a single connection, to a broker that serves all topics.
     pub(crate) single_connection: bool,
-    /// With `single_connection`: returns the broker of a topic that is served elsewhere. Each such
-    /// broker also gets one connection.
+    /// In single-connection mode, a function that returns the broker of a topic that the connected
+    /// broker does not serve. Each such broker also gets one connection.
     pub(crate) broker_of: Option<TopicBrokerResolver>,
     /// Whether new consumers decode batches and decompress payloads lazily.
     pub(crate) unpacks_lazily: bool,
-    /// Whether a broker has rejected the credentials since the driver last cleared this flag.
+    /// Whether a broker has rejected the credentials since the IO layer last cleared this flag.
     pub(crate) is_refused: bool,
 }
 
@@ -168,8 +169,8 @@ impl<S: Ticket> Machine<S> {
         self.handle_connection_loss(now, conn, &Error::Connection(why.into()));
     }
 
-    /// Like [`connection_lost`](Self::connection_lost), for an error that is not retriable.
-    /// Producers and consumers that have never been opened fail immediately.
+    /// Reports a failed connection like [`connection_lost`](Self::connection_lost), for an error
+    /// that is not retriable. Producers and consumers that have never been opened fail immediately.
     pub(crate) fn connection_refused(&mut self, now: Nanos, conn: ConnKey, error: &Error) {
         self.handle_connection_loss(now, conn, error);
     }
@@ -292,7 +293,8 @@ impl<S: Ticket> Machine<S> {
         taken > 0
     }
 
-    /// Returns the number of output bytes of a connection that the driver has not yet taken.
+    /// Returns the number of a connection's output bytes that the caller has not yet taken for
+    /// writing to the socket.
     #[must_use]
     pub fn unsent(&self, conn: ConnKey) -> usize {
         self.conns.get(&conn).map_or(0, |c| c.output.len())
@@ -329,8 +331,8 @@ impl<S: Ticket> Machine<S> {
         commands.chain(consumers).sum()
     }
 
-    /// Closes the client: fails all pending sends, requests and openings, and closes all
-    /// connections.
+    /// Closes the client: fails all pending sends and requests and all producers and consumers that
+    /// are being created, and closes all connections.
     pub fn close(&mut self, now: Nanos) {
         let error = Error::Closed("the client");
         self.close_scalable_topics(now, &error);
@@ -363,7 +365,8 @@ impl<S: Ticket> Machine<S> {
         key
     }
 
-    /// Emits [`Event::Transmit`] if the connection has output that has not been announced.
+    /// Emits [`Event::Transmit`] if the connection has output for which that event has not been
+    /// emitted yet.
     fn notify_output(&mut self, conn: ConnKey) {
         if let Some(connection) = self.conns.get_mut(&conn)
             && connection.output.tell()
@@ -385,7 +388,7 @@ impl<S: Ticket> Machine<S> {
             let why = error.to_string();
             self.events.push_back(Event::Disconnect { conn, why });
             let error = match error {
-                // Report a protocol error as a connection error, so that the connection's users
+                // Report a protocol error as a connection error, so that producers and consumers
                 // retry.
                 Error::Protocol(why) => Error::Connection(why),
                 error => error,

@@ -52,7 +52,8 @@ pub struct ProducerKey(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConsumerKey(pub u64);
 
-/// Identifies a one-off request, which completes with exactly one [`Event::Answer`].
+/// Identifies a one-off request, such as a lookup, which completes with exactly one
+/// [`Event::Answer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct CallKey(pub u64);
 
@@ -71,8 +72,8 @@ pub trait Ticket {
         false
     }
 
-    /// Returns the message's raw strings if any is not valid UTF-8. They are sent instead of the
-    /// message's text fields.
+    /// Returns the raw bytes of the message's partition key and properties, if any of them is not
+    /// valid UTF-8. They are sent instead of the message's `String` fields.
     fn strings(&self) -> Option<&vela_proto::Strings> {
         None
     }

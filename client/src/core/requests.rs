@@ -7,7 +7,8 @@ use rustc_hash::FxHashMap;
 use super::lookup::ConnectionRequester;
 use super::{ConnKey, ConsumerKey, Nanos, ProducerKey};
 
-/// The purpose and the owner of a pending request.
+/// The purpose of a request that waits for a broker's response, and the producer, consumer or other
+/// party that made it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PendingRequestKind {
     /// A topic lookup.

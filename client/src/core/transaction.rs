@@ -56,7 +56,7 @@ impl FromStr for TransactionId {
 pub enum TransactionRequest {
     /// Opens a transaction.
     Begin {
-        /// The number of the coordinator.
+        /// The id of the transaction coordinator that opens the transaction.
         coordinator: u64,
         /// Milliseconds after which the transaction is aborted.
         timeout_ms: u64,

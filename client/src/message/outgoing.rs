@@ -60,11 +60,13 @@ impl OutgoingMessage {
 pub struct Outgoing<T> {
     value: Option<T>,
     rest: OutgoingMessage,
-    /// The raw bytes of non-UTF-8 strings, at the same positions as their text versions in `rest`.
+    /// The raw bytes of a partition key or properties that are not valid UTF-8. Each property has
+    /// the same index as its escaped version in `rest`.
     pub(super) strings: Strings,
 }
 
-/// An encoded outgoing message, plus its raw strings if any is not valid UTF-8.
+/// An encoded outgoing message, plus the raw bytes of its partition key and properties if any of
+/// them is not valid UTF-8.
 pub(crate) struct RawOutgoingMessage {
     pub(crate) message: OutgoingMessage,
     pub(crate) strings: Option<Box<Strings>>,
@@ -78,8 +80,9 @@ impl From<OutgoingMessage> for RawOutgoingMessage {
 }
 
 impl RawOutgoingMessage {
-    /// Pairs a message with the raw bytes of its key and properties. Where the message's text no longer matches `strings`, the text takes
-    /// precedence.
+    /// Pairs a message with the raw bytes (`strings`) of its partition key and properties. If the
+    /// message's key or a property has been changed since, the changed value takes precedence over
+    /// the raw bytes.
     pub(crate) fn new(message: OutgoingMessage, strings: &Strings) -> Self {
         let is = |string: &Bytes, shown: &str| text(string) == shown;
         let key = message
@@ -174,7 +177,7 @@ impl<T> Outgoing<T> {
     #[must_use]
     pub fn property_bytes(mut self, name: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         let (name, value) = (name.into(), value.into());
-        // Store the raw bytes at the same index as the property's text version.
+        // Store the raw bytes at the same index as the property's `String` version.
         let before = self.rest.properties.len();
         let places = &mut self.strings.properties;
         places.resize(before, (Bytes::new(), Bytes::new()));

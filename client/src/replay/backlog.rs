@@ -25,7 +25,7 @@ pub(super) struct DeadLetterBacklogReader {
     partition: i32,
     /// The last dead letter to read. Without a batch index, it refers to the whole entry.
     end: MessageId,
-    /// Whether an earlier read of the backlog (for the replay plan) has seen the message `end`, so
+    /// Whether the read-only pass that planned the replay has seen the last dead letter (`end`), so
     /// that it is known to exist.
     is_end_certain: bool,
     taken: MessageId,
@@ -82,8 +82,8 @@ impl DeadLetterBacklogReader {
         self.end
     }
 
-    /// Makes reading end at a dead letter that an earlier read of the backlog (for the replay plan)
-    /// has seen.
+    /// Makes reading end at the dead letter `last`, which is known to exist because the read-only
+    /// pass that planned the replay has seen it.
     pub(super) fn expect_through(&mut self, last: MessageId) {
         (self.end, self.is_end_certain) = (last, true);
     }
@@ -117,8 +117,8 @@ impl DeadLetterBacklogReader {
             if let Ok(letter) = tokio::time::timeout(wait, self.consumer.receive()).await {
                 return Ok(Some(letter?.raw().clone()));
             }
-            // The cursor has passed the end, so the remaining entries have expired or are not
-            // deliverable to consumers.
+            // The cursor has passed the last entry to read, so the remaining entries have expired
+            // or are not deliverable to consumers.
             if self.is_acknowledged_through(self.end).await? {
                 return Ok(None);
             }

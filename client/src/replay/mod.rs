@@ -21,11 +21,11 @@ use backlog::DeadLetterBacklogReader;
 use outlets::ReplayProducerPool;
 use plan::PartitionReplayRange;
 
-/// Executes a [`Plan`], one group (window) of dead letters at a time.
+/// Republishes the dead letters of a [`Plan`], one group at a time.
 pub struct Replay {
     plan: Plan,
     outlets: ReplayProducerPool,
-    /// The partition that is being read.
+    /// The partition of the dead-letter topic that is being read.
     current: Option<(PartitionReplayRange, DeadLetterBacklogReader)>,
     replayed: u64,
     has_more: bool,
@@ -141,8 +141,8 @@ impl Replay {
         self.plan.left()
     }
 
-    /// Returns whether the plan may not have covered the whole backlog, so that another replay is
-    /// needed.
+    /// Returns whether the plan may have missed some of the subscription's dead letters, so that
+    /// another replay is needed.
     #[must_use]
     pub fn has_more(&self) -> bool {
         self.has_more

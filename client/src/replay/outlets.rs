@@ -32,8 +32,8 @@ const MARKS: [&str; 7] = [
 /// closed before another is opened.
 const SCHEMA_BYTES_MAX: usize = 1 << 20;
 
-/// One producer per target topic, which keeps that topic's messages in order. A message with
-/// another schema replaces the producer.
+/// The producers that republish dead letters. There is one per target topic, which keeps that
+/// topic's messages in order. A message with another schema replaces the producer.
 pub(super) struct ReplayProducerPool {
     client: Client,
     open: HashMap<TopicName, ReplayTargetProducer>,

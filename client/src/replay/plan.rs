@@ -117,8 +117,9 @@ impl Plan {
         Ok(false)
     }
 
-    /// Returns the reason why `target` cannot be used, if any. A missing topic is rejected, because
-    /// a producer would create it without any subscription to receive the messages.
+    /// Returns the reason why dead letters cannot be republished to `target`, if any. A missing
+    /// topic is rejected, because a producer would create it without any subscription to receive
+    /// the messages.
     async fn objection_to(&self, target: &TopicName) -> Result<Option<String>> {
         if self.targets.contains_key(target) {
             return Ok(None);
@@ -167,7 +168,8 @@ impl Plan {
         *self.left.entry(reason).or_default() += letters;
     }
 
-    /// Returns a dead letter's target topic, if the message is part of the plan.
+    /// Returns the topic to which a dead letter is republished, if the plan includes that dead
+    /// letter.
     pub(super) fn target_of(&self, letter: &ReceivedMessage) -> Option<TopicName> {
         let target = self.selection.target_of(letter).ok()?;
         (self.selection.includes(letter.id) && self.targets.contains_key(&target)).then_some(target)

@@ -50,7 +50,8 @@ impl Selection {
         self
     }
 
-    /// Limits the number of dead letters to replay, not counting those without a valid target.
+    /// Limits the number of dead letters to replay, not counting those without a valid topic to
+    /// send them to.
     #[must_use]
     pub fn limit(mut self, letters: u64) -> Self {
         self.limit = letters;

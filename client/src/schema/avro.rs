@@ -38,10 +38,10 @@ type AvroSchemaVersionMap = HashMap<Box<[u8]>, Arc<Definition>>;
 /// The cache key for schema versions registered without a topic, which apply to all topics.
 const ANY_TOPIC: &str = "";
 
-/// Strips the partition or segment suffix from a topic name, because all partitions share their
-/// topic's schema versions.
+/// Strips the suffix of a partition, or of a scalable topic's segment, from a topic name, because
+/// they all share their topic's schema versions.
 fn without_partition(topic: &str) -> &str {
-    // Segments share their schemas too.
+    // The segments of a scalable topic share its schemas too.
     if topic.starts_with(crate::topic::SEGMENT) {
         return topic.rsplit_once('/').map_or(topic, |(whole, _)| whole);
     }

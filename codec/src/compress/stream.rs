@@ -11,7 +11,7 @@ use super::zlib::ZlibInflater;
 /// A payload of up to this many uncompressed bytes is decompressed at once instead of being
 /// streamed.
 const WHOLE_BYTES: usize = 8 << 20;
-/// Memory that a decoder needs in addition to its window, in bytes.
+/// Memory that a decompressor needs in addition to its sliding window, in bytes.
 const DECODER_BYTES: usize = 512 << 10;
 const ZLIB_WINDOW: usize = 32 << 10;
 

@@ -71,8 +71,9 @@ impl PartialFrameBuffer {
         n
     }
 
-    /// Copies the bytes of `from` that belong to this frame, growing the buffer if necessary, and returns their number. The bytes are
-    /// already in memory, so they are only being moved.
+    /// Copies the bytes of `from` that belong to this frame, growing its buffer if necessary, and
+    /// returns their number. These bytes were already received, so this only moves them between
+    /// buffers.
     #[inline]
     pub(super) fn take(&mut self, from: &[u8], accounting: Option<&Arc<dyn Accounting>>) -> usize {
         let wanted = self.missing().min(from.len());

@@ -7,16 +7,17 @@ use crate::wire::{LEN, Malformed, NESTING, ProtobufWireReader, VARINT, key};
 /// The property that a replicator appends to each entry: `ledger:entry` in the source cluster.
 pub const SOURCE_POSITION: &str = "__MSG_PROP_REPL_SOURCE_POSITION";
 
-/// The protobuf keys (field number and wire type) of `MessageMetadata`.
+/// The protobuf tags (field number and wire type) of the `MessageMetadata` fields that replication
+/// rewrites.
 const PROPERTY: u32 = key(4, LEN);
 const REPLICATED_FROM: u32 = key(5, LEN);
 const SCHEMA_VERSION: u32 = key(16, LEN);
 const TXN_LEAST: u32 = key(22, VARINT);
 const TXN_MOST: u32 = key(23, VARINT);
 
-/// The number of a Vela-specific metadata field that holds the source ledger's
-/// [stamp](crate::replication): a number, made of creation times, that tells the ledger from others
-/// with the same id.
+/// The protobuf field number of a Vela-specific metadata field in a geo-replicated entry. It holds
+/// a [number](crate::replication), made of creation times, that tells the entry's ledger in the
+/// source cluster from other ledgers with the same id.
 const STAMP_FIELD: u32 = 2047;
 
 /// Appends the source ledger's stamp (a number that tells it from other ledgers with the same id)
@@ -42,7 +43,8 @@ pub const fn replica_growth(source: &[u8]) -> usize {
     6 + (6 + SOURCE_POSITION.len() + 41) + (4 + source.len()) + 11
 }
 
-/// The changes that a replicator makes to an entry's metadata.
+/// The changes that a geo-replicator makes to an entry's metadata before sending it to another
+/// cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct Replica<'a> {
     /// The name of the source cluster.
@@ -97,8 +99,8 @@ fn write_field(key: u32, value: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(value);
 }
 
-/// Writes the source position property. It is shorter than 128 bytes, so each of its keys and
-/// lengths is one byte.
+/// Writes the property that holds a replicated entry's position in its source cluster. It is
+/// shorter than 128 bytes, so each of its protobuf tags and lengths is one byte.
 fn write_position(ledger: u64, entry: u64, out: &mut Vec<u8>) {
     let len = digits(ledger) + 1 + digits(entry);
     out.extend_from_slice(&[PROPERTY as u8, (4 + SOURCE_POSITION.len() + len) as u8]);

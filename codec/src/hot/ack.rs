@@ -9,11 +9,11 @@ use super::{FIRST, IN_BODY, SECOND, walk_base_command};
 use crate::required::{check_field, check_seen};
 use crate::wire::{LEN, Malformed, NESTING, ProtobufWireReader, VARINT, key};
 
-/// The protobuf key of `BaseCommand.ack`.
+/// The protobuf tag of `BaseCommand.ack`.
 const ACK: u32 = key(Type::Ack as u32, LEN);
-/// The protobuf key of `CommandAck.message_id`.
+/// The protobuf tag of `CommandAck.message_id`.
 const MESSAGE_ID: u32 = key(3, LEN);
-/// The protobuf keys of `MessageIdData.ack_set`, in its unpacked and packed encodings.
+/// The protobuf tags of `MessageIdData.ack_set`, in its unpacked and packed encodings.
 const ACK_SET: u32 = key(5, VARINT);
 const ACK_SET_PACKED: u32 = key(5, LEN);
 
@@ -124,7 +124,7 @@ impl<'a> AckView<'a> {
 /// The remaining nesting depth allowed inside a `MessageIdData` of the ACK.
 const IN_ID: u32 = IN_BODY - 1;
 
-/// The protobuf keys of `MessageIdData`.
+/// The protobuf tags of the fields of `MessageIdData`.
 const LEDGER: u32 = key(1, VARINT);
 const ENTRY: u32 = key(2, VARINT);
 const PARTITION: u32 = key(3, VARINT);
@@ -234,8 +234,8 @@ pub struct AckIds<'a> {
 /// A saved position of an [`AckIds`] iterator that does not borrow the command.
 #[derive(Debug, Clone, Copy)]
 pub struct AckMark {
-    /// Number of bytes of the encoded command that follow the ACK body being read. `body` is the
-    /// number of unread bytes in that body.
+    /// The saved read position, as the number of bytes of the encoded `BaseCommand` that follow the
+    /// `CommandAck` being read. `body` is the number of unread bytes in that `CommandAck`.
     command: usize,
     body: usize,
     left: usize,

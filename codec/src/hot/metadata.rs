@@ -6,7 +6,7 @@ use super::{FIRST, SECOND, THIRD};
 use crate::required::{check_field, check_seen};
 use crate::wire::{LEN, Malformed, NESTING, ProtobufWireReader, VARINT, key};
 
-/// The protobuf keys of `MessageMetadata`.
+/// The protobuf tags of the fields of `MessageMetadata`.
 const PRODUCER_NAME: u32 = key(1, LEN);
 const SEQUENCE_ID: u32 = key(2, VARINT);
 const PUBLISH_TIME: u32 = key(3, VARINT);
@@ -152,8 +152,9 @@ impl<'a> MetadataView<'a> {
     }
 }
 
-/// Returns the lowest entry bucket hash of an entry's keys, which Pulsar's V5 producers put into
-/// the `MessageMetadata`. It is not part of [`MetadataView`], because few subscriptions need it.
+/// Returns the lowest key hash among an entry's messages, which producers of scalable topics
+/// (Pulsar's V5 API) put into the `MessageMetadata`. It is not part of [`MetadataView`], because
+/// few subscriptions need it.
 #[must_use]
 pub fn entry_hash_min(metadata: &[u8]) -> Option<u32> {
     let (mut reader, mut found) = (ProtobufWireReader::new(metadata), None);

@@ -29,7 +29,8 @@ impl MessageView {
         Self::parse_with_redelivery_count(command).map(|(view, _)| view)
     }
 
-    /// [`Self::parse`] for `vela-bench`, which also needs the redelivery count. A new field would break the stable API.
+    /// Parses a MESSAGE like [`Self::parse`], and also returns its redelivery count, which
+    /// `vela-bench` needs. Adding that as a field would break the stable API.
     #[doc(hidden)]
     pub fn parse_with_redelivery_count(command: &[u8]) -> Result<(Self, u32), Malformed> {
         const CONSUMER_ID: u32 = key(1, VARINT);

@@ -1,12 +1,12 @@
-//! An RAII guard for bytes charged to the memory account.
+//! An RAII guard for bytes that are recorded as used in the broker-wide memory account.
 
 use super::{Account, Kind, OutOfMemory, Owner};
 
-/// The smallest change in bytes that [`Charge::set_roughly`] applies to the account.
+/// The smallest change in bytes that [`Charge::set_roughly`] reports to the memory account.
 const ROUGH_STEP: u64 = 1024;
 
-/// Bytes that are charged to an [`Account`] until this value is dropped. The default value belongs
-/// to no account.
+/// Bytes of memory that count as used in an [`Account`] until this value is dropped. The default
+/// value belongs to no account.
 #[derive(Debug)]
 pub struct Charge {
     account: Option<Account>,
@@ -31,7 +31,7 @@ impl Charge {
         }
     }
 
-    /// Returns the number of bytes charged.
+    /// Returns the bytes of memory that this guard accounts for.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
@@ -43,7 +43,7 @@ impl Charge {
         self.owner
     }
 
-    /// Sets the charge to `bytes` unconditionally, regardless of memory pressure.
+    /// Sets the accounted memory to `bytes`, regardless of memory pressure.
     pub fn set(&mut self, bytes: u64) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         let Some(account) = &self.account else { return };
@@ -54,7 +54,8 @@ impl Charge {
         }
     }
 
-    /// Like [`set`](Self::set), but ignores a change of less than 1 KiB, unless it is to zero.
+    /// Sets the accounted memory like [`set`](Self::set), but ignores a change of less than 1 KiB,
+    /// unless it is to zero.
     #[inline]
     pub fn set_roughly(&mut self, bytes: u64) {
         if bytes.abs_diff(self.bytes) >= ROUGH_STEP || bytes == 0 && self.bytes > 0 {
@@ -62,10 +63,10 @@ impl Charge {
         }
     }
 
-    /// Increases the charge by `more` bytes.
+    /// Increases the accounted memory by `more` bytes.
     ///
     /// # Errors
-    /// If the account does not [admit](Account::admit) them. The charge is then unchanged.
+    /// If the account [has no room](Account::admit) for them. The amount is then unchanged.
     pub fn try_grow(&mut self, more: u64) -> Result<(), OutOfMemory> {
         if let Some(account) = &self.account {
             account.admit(self.kind, self.owner, more)?;

@@ -1,4 +1,4 @@
-//! The categories of memory that the account distinguishes.
+//! The categories of memory that the broker-wide memory account distinguishes.
 
 macro_rules! kinds {
     ($( $(#[doc = $doc:literal])+ $kind:ident = $name:literal, )+) => {
@@ -9,10 +9,10 @@ macro_rules! kinds {
         }
 
         impl Kind {
-            /// All kinds, in the order of their declaration.
+            /// All memory categories, in the order of their declaration.
             pub const ALL: [Self; [$($name),+].len()] = [$(Self::$kind),+];
 
-            /// Returns the kind's name in metrics.
+            /// Returns the memory category's name in metrics.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self {
@@ -35,11 +35,12 @@ kinds! {
     Consumers = "consumers",
     /// Topics that are loaded in memory, and their subscriptions.
     Topics = "topics",
-    /// The encoded (packed) in-memory state of unloaded topics.
+    /// The state of unloaded topics that is kept in memory in compact encoded form.
     PackedTopics = "packed_topics",
-    /// The name and summary records of unloaded topics.
+    /// The small record that each unloaded topic keeps in memory, with its name and a summary of
+    /// its state.
     IdleTopics = "idle_topics",
-    /// The in-memory index of entries.
+    /// The in-memory index that locates each topic's entries in the broker's log.
     Index = "index",
     /// Names and properties of loaded topics and subscriptions.
     Properties = "properties",
@@ -47,7 +48,7 @@ kinds! {
     ProducerNames = "producer_names",
     /// Individual acknowledgments.
     Acknowledgments = "acknowledgments",
-    /// Entries that are unacknowledged, delayed or due for redelivery.
+    /// The tracking of entries that are unacknowledged, delayed or due for redelivery.
     Deliveries = "deliveries",
     /// Open transactions, and the records of aborted transactions.
     Transactions = "transactions",
@@ -57,21 +58,21 @@ kinds! {
     Schemas = "schemas",
     /// Watchers of topic lists and of scalable topic layouts.
     Watchers = "watchers",
-    /// The key tables of running compactions.
+    /// The per-key lookup tables of running topic compactions.
     Compaction = "compaction",
-    /// Copies of persisted state that a checkpoint is writing to disk.
+    /// Copies of topic and cursor state that are being written to disk as a snapshot (checkpoint).
     Checkpoints = "checkpoints",
     /// The requests, responses and sockets of the web port.
     Web = "web",
     /// Kernel memory used for the process, mostly socket buffers.
     Kernel = "kernel",
-    /// Measured process memory that no charge accounts for.
+    /// The part of the process's measured memory that no other category explains.
     Other = "other",
 }
 
 impl Kind {
-    /// Returns whether memory of this category holds persisted state, so that writing a shard's
-    /// checkpoint, or a startup, needs a second copy of it.
+    /// Returns whether memory of this category holds persisted state, so that writing its on-disk
+    /// snapshot (checkpoint), or a startup, needs a second copy of it.
     pub(super) const fn is_stored(self) -> bool {
         matches!(
             self,

@@ -3,7 +3,7 @@
 
 use super::SignedByteCounter;
 
-/// Number of counters in each of the two rows of [`OwnerUsageSketch`].
+/// Number of counters in each of the two rows of the count-min sketch [`OwnerUsageSketch`].
 const COLUMNS: usize = 1024;
 
 /// The tenant, role or client address that memory is charged to, represented by a hash of its name.
@@ -11,23 +11,25 @@ const COLUMNS: usize = 1024;
 pub struct Owner(u32);
 
 impl Owner {
-    /// The broker itself. Its charges are not tracked per owner.
+    /// The broker itself, for memory that belongs to no tenant or client. Its usage is not tracked
+    /// per owner.
     pub const BROKER: Self = Self(0);
 
-    /// Returns the owner for a tenant.
+    /// Returns the identity to which a tenant's memory is charged.
     #[must_use]
     pub fn tenant(name: &str) -> Self {
         Self::of(b't', name)
     }
 
-    /// Returns the owner for a role, or for the address of a client that has no role.
+    /// Returns the identity to which the memory of a role is charged, or that of a client address
+    /// if the client has no role.
     #[must_use]
     pub fn role(name: &str) -> Self {
         Self::of(b'r', name)
     }
 
-    /// Returns the owner for a tenant's consumers. They have a separate share, so that a tenant
-    /// whose requests are rejected can still consume.
+    /// Returns the identity to which the memory of a tenant's consumers is charged. It is separate
+    /// from the tenant's own, so that a tenant that is refused more memory can still consume.
     #[must_use]
     pub fn consumers_of(tenant: &str) -> Self {
         Self::of(b'c', tenant)

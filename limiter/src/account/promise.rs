@@ -1,13 +1,14 @@
-//! Reservations for memory that an already admitted object will allocate later without another
-//! admission check.
+//! Reservations for memory that an object, once accepted by the broker, will allocate later without
+//! asking the memory account again.
 
 use super::{Account, signed};
 
-/// Reserved bytes that count as [needed](Account::needed) until this value is dropped. The default
-/// reserves nothing.
+/// Bytes reserved for later allocation, which count towards the broker's [memory
+/// demand](Account::needed) until this value is dropped. The default reserves nothing.
 ///
-/// A charge would not work for this. Memory that is not allocated yet would be subtracted from the
-/// measured remainder, [`Kind::Other`](super::Kind::Other).
+/// They cannot simply be recorded as used. The unexplained memory
+/// ([`Kind::Other`](super::Kind::Other)) is the measured process memory minus all recorded use, so
+/// it would shrink by bytes that are not allocated yet.
 #[derive(Debug, Default)]
 pub struct Promise {
     account: Option<Account>,
@@ -16,7 +17,7 @@ pub struct Promise {
 
 impl Promise {
     /// Sets the reserved bytes, regardless of memory pressure. The reservation stays with the first
-    /// account that it was set on.
+    /// memory account that it was set on.
     #[inline]
     pub fn set(&mut self, account: &Account, bytes: u64) {
         if bytes != self.bytes {

@@ -1,9 +1,10 @@
-//! The on-disk record of which entries of a topic have been copied.
+//! The files in `--state-dir` that record which entries of a topic `vela-client copy` has copied.
 //!
-//! Entries are sent in groups called windows. `NAME.copied` has a header line with the two topic
-//! names, then one line of position ranges for each window that the target has confirmed.
-//! `NAME.pending` lists the window being sent. It is synced before the first entry is sent, so
-//! after a crash the entries at the end of the target can be recognized and are not sent twice.
+//! Entries are sent in groups called windows. `NAME.copied` has a header line with the source and
+//! target topic names, then one line of position ranges for each window whose receipts have
+//! arrived. `NAME.pending` lists the window being sent. It is synced before the first entry is
+//! sent, so after a crash the entries at the end of the target topic can be recognized and are not
+//! sent twice.
 
 use super::positions::{CopiedEntryRange, CopiedPositionMap, LedgerEntryPosition};
 use crate::TopicName;
@@ -15,8 +16,8 @@ use std::io::{self, BufRead as _, Write as _};
 use std::path::{Path, PathBuf};
 use vela_codec::checksum::crc32c;
 
-/// An entry that may have reached the target: its source position and the checksum of the bytes
-/// sent.
+/// A copied entry without a receipt, which the target topic may or may not have stored: its
+/// position in the source topic and the checksum of the bytes sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct UnconfirmedCopiedEntry(pub(super) LedgerEntryPosition, pub(super) u32);
 
@@ -25,7 +26,7 @@ pub(super) struct CopyProgressJournal {
     path: PathBuf,
     file: File,
     header_len: u64,
-    /// Whether changes are kept only in memory, for a dry run.
+    /// Whether the copy's progress is kept only in memory and not written to disk, for `--dry-run`.
     pub(super) is_dry_run: bool,
 }
 
@@ -84,8 +85,8 @@ impl CopyProgressJournal {
         })
     }
 
-    /// Returns the entries that may have been sent to the target topic, but that the target has not
-    /// confirmed.
+    /// Returns the entries that may have been sent to the target topic, but for which no receipt is
+    /// recorded.
     pub(super) fn pending(&self) -> Result<Vec<UnconfirmedCopiedEntry>> {
         let path = self.path.with_extension("pending");
         let mut pending: Vec<UnconfirmedCopiedEntry> = on_disk(&path, || match fs::read(&path) {
@@ -96,7 +97,8 @@ impl CopyProgressJournal {
         Ok(pending)
     }
 
-    /// Records the entries that are about to be sent.
+    /// Records on disk the entries that are about to be sent to the target topic, so that they can
+    /// be recognized there after a crash.
     pub(super) fn begin(&self, window: &[UnconfirmedCopiedEntry]) -> Result<()> {
         let temporary = self.path.with_extension("tmp");
         on_disk(&temporary, || {
@@ -110,7 +112,7 @@ impl CopyProgressJournal {
         })
     }
 
-    /// Records the positions of entries that the target has stored.
+    /// Records the source and target positions of copied entries that the target topic has stored.
     pub(super) fn confirm(&mut self, copied: CopiedPositionMap) -> Result<()> {
         if copied.0.is_empty() {
             return Ok(());
@@ -129,7 +131,7 @@ impl CopyProgressJournal {
         Ok(())
     }
 
-    /// Discards all recorded progress for the topic.
+    /// Discards the record of which entries of the topic have been copied.
     pub(super) fn clear(&mut self) -> Result<()> {
         self.positions = CopiedPositionMap::default();
         if self.is_dry_run {

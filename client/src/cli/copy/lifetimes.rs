@@ -75,8 +75,8 @@ fn limits(name: &str, value: &Value) -> [u64; 2] {
             [unless_zero(value.as_u64().unwrap_or(0)), UNLIMITED]
         }
         "inactiveTopicPolicies" if value.get("deleteWhileInactive") == Some(&Value::Bool(true)) => {
-            // Any delete mode other than `delete_when_no_subscriptions` also deletes topics that
-            // have subscriptions, so it counts as stricter.
+            // Any inactive topic delete mode other than `delete_when_no_subscriptions` also deletes
+            // topics that have subscriptions, so it counts as stricter.
             let spares_subscriptions = value
                 .get("inactiveTopicDeleteMode")
                 .is_some_and(|it| it == "delete_when_no_subscriptions");
@@ -97,8 +97,8 @@ pub(super) fn is_stricter(name: &str, value: &Value, other: &Value) -> bool {
         .any(|(own, other)| own < other)
 }
 
-/// Returns whether the target would delete acknowledged messages that the source's retention policy
-/// keeps.
+/// Returns whether the target cluster would delete acknowledged messages that the source topic's
+/// retention policy keeps.
 pub(super) async fn drops_history(
     job: &TopicCopyJob,
     pair: &TopicCopyPair,

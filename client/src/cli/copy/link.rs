@@ -1,8 +1,8 @@
-//! A frame-level connection to the broker that owns one topic, used by `copy`.
+//! A frame-level connection to the broker that owns one topic, used by `vela-client copy`.
 //!
-//! The client's producers and consumers unpack entries, and resend after reconnecting. A copy must
-//! do neither: it forwards entries unchanged, and after any failure first checks which entries the
-//! target has stored.
+//! The client's producers and consumers unpack entries, and resend after reconnecting. The `copy`
+//! command must do neither: it forwards entries unchanged, and after any failure first checks which
+//! entries the target topic has stored.
 
 use super::positions::LedgerEntryPosition;
 use crate::cli::cluster::{CliClusterClient, REDIRECTS_MAX};

@@ -42,18 +42,18 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use topic::TopicCopyTask;
 
-/// The name of the copy's producer and consumers in the brokers' statistics.
+/// The name of the `copy` command's producers and consumers in the brokers' statistics.
 const NAME: &str = "vela-copy";
 /// The initial retry backoff, which doubles after each attempt.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
-/// The exit code for a completed copy in which the target's policies exclude or discard some
-/// messages.
+/// The exit code for a completed `copy` command in which the target cluster's policies exclude or
+/// discard some messages.
 const HAS_OMISSIONS: u8 = 3;
-/// A marker file in `--state-dir` that remembers omitted messages, so that a run that resumes an
-/// interrupted copy also reports them.
+/// A marker file in `--state-dir` that records that the target cluster's policies made `copy` omit
+/// messages, so that this is still reported after an interrupted copy is resumed.
 const HAS_OMISSIONS_FILE: &str = "has-omissions";
 
-/// The state shared by all topics of a `copy` run.
+/// The state shared by all topics of one `copy` command.
 struct TopicCopyJob {
     source: CliClusterClient,
     target: CliClusterClient,
@@ -62,7 +62,8 @@ struct TopicCopyJob {
     appends: bool,
     is_backlog_only: bool,
     is_quiet: bool,
-    /// Whether the target's policies exclude or discard some of the messages.
+    /// Whether the target cluster's policies, such as a TTL or backlog quota, exclude or discard
+    /// some of the messages to copy.
     has_omissions: AtomicBool,
     /// The policies that a dry run would have set so far, keyed by the admin API path of their
     /// namespace or topic and the policy name.
@@ -140,8 +141,9 @@ fn lock(dir: &Path) -> std::io::Result<File> {
     }
 }
 
-/// Returns two lists: the topics to copy in full, and the explicitly named topics that were never
-/// deleted from the target and only get their messages again.
+/// Returns two lists of topics. The first are copied in full. The second are explicitly named
+/// topics of a backup that still exist in the target cluster, so only their messages are appended
+/// again.
 async fn choose(
     job: &TopicCopyJob,
     arguments: &CopyTopics,
@@ -236,8 +238,8 @@ impl TopicCopyJob {
         }
     }
 
-    /// Waits for the backoff and returns `true`. Fails the topic instead if the error is permanent
-    /// or the backoff exceeds the operation timeout.
+    /// Waits for the retry backoff and returns `true`. Fails the topic's copy instead if the error
+    /// is permanent or the backoff exceeds the operation timeout.
     async fn retry(
         &self,
         pair: &TopicCopyPair,
@@ -285,7 +287,7 @@ impl TopicCopyJob {
         let _ = writeln!(std::io::stderr().lock(), "vela-client: {line}");
     }
 
-    /// Prints a change that was made in the target, or would be made in a dry run.
+    /// Prints a change that was made in the target cluster, or that `--dry-run` would have made.
     fn report(&self, subject: &impl std::fmt::Display, text: &str) {
         if !self.is_quiet {
             self.warn(subject, text);

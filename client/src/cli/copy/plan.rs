@@ -1,4 +1,4 @@
-//! Finds the topics to copy, and creates them in the target.
+//! Finds the topics to copy, and creates them in the target cluster.
 
 use super::TopicCopyJob;
 use super::args::CopyTopics;
@@ -19,8 +19,8 @@ const SYSTEM_TOPICS: [&str; 2] = ["__change_events", "__transaction_"];
 pub(super) struct TopicCopyPair {
     pub(super) from: TopicName,
     pub(super) to: TopicName,
-    /// Whether the source is a backup of the very topic that still exists in the target. Only
-    /// messages are then copied.
+    /// Whether the source topic is a backup of the target topic, which has not been deleted since.
+    /// Only messages are then copied.
     pub(super) has_survived: bool,
 }
 
@@ -105,8 +105,8 @@ pub(super) async fn partitions(cluster: &CliClusterClient, topic: &TopicName) ->
     }
 }
 
-/// Returns whether the source is a backup of the very topic that the target has, by comparing their
-/// creation times.
+/// Returns whether the source topic is a backup of the existing target topic, and not of an earlier
+/// topic with the same name. This is decided by comparing their creation times.
 pub(super) async fn has_survived(
     source: &CliClusterClient,
     target: &CliClusterClient,

@@ -1,8 +1,8 @@
-//! Copies tenants, namespaces, policies and permissions for `--with-policies`.
+//! Copies tenants, namespaces, policies and permissions for `vela-client copy --with-policies`.
 //!
-//! Only retention, and topic TTLs and quotas that are looser than the target's, are set before the
-//! messages are copied. Rate limits and stricter limits are set afterwards, because they would
-//! restrict the copy itself.
+//! Only retention, and topic TTLs and backlog quotas that are looser than the target cluster's, are
+//! set before the messages are copied. Rate limits and stricter limits are set afterwards, because
+//! they would restrict the copying itself.
 
 use super::TopicCopyJob;
 use super::args::CopyTopics;
@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The policy routes that exist for both namespaces and topics. Each accepts in a request the same
-/// JSON that it returns.
+/// The admin API routes of the policies that exist for both namespaces and topics. Each accepts in
+/// a request the same JSON that it returns.
 const OF_BOTH: &str = "messageTTL subscriptionExpirationTime inactiveTopicPolicies compactionThreshold publishRate \
     dispatchRate subscriptionDispatchRate replicatorDispatchRate subscribeRate maxConsumersPerSubscription \
     maxSubscriptionsPerTopic delayedDelivery autoSubscriptionCreation subscriptionTypesEnabled \
@@ -32,7 +32,7 @@ const OF_TOPICS: &str = "maxProducers maxConsumers maxUnackedMessagesOnConsumer 
 /// Permissions: the actions of each role, or the roles of each subscription.
 type PermissionGrants = BTreeMap<String, BTreeSet<String>>;
 
-/// Returns whether `value` is what the route returns when its policy is not set.
+/// Returns whether `value` is what the admin API route returns when its policy is not set.
 fn is_unset(route: &str, value: &Value) -> bool {
     let own = match route {
         "encryptionRequired" | "schemaValidationEnforced" => json!(false),
@@ -45,8 +45,8 @@ fn is_unset(route: &str, value: &Value) -> bool {
     [own, Value::Null, json!([]), json!({})].contains(value)
 }
 
-/// A namespace or topic whose policies are copied, with its admin API paths in the source and the
-/// target.
+/// A namespace or topic whose policies are copied, with its admin API paths in the source and
+/// target clusters.
 struct PolicyCopyScope<'a> {
     job: &'a TopicCopyJob,
     from: String,
@@ -56,7 +56,7 @@ struct PolicyCopyScope<'a> {
     /// policies apply.
     topics: Vec<TopicName>,
     is_before_messages: bool,
-    /// Whether the target topic already had messages before this run.
+    /// Whether the target topic already had messages before this `copy` command started.
     has_newer_messages: bool,
 }
 
@@ -117,8 +117,9 @@ impl<'a> PolicyCopyScope<'a> {
         Ok(())
     }
 
-    /// Reports a policy change. Pulsar applies topic policies asynchronously, so a `stored` value
-    /// that differs from `sent` is not a failure.
+    /// Prints a policy change made in the target cluster. Pulsar applies topic policies
+    /// asynchronously, so it is not a failure if the value read back (`stored`) differs from
+    /// `sent`.
     fn report(&self, name: &str, before: &Value, sent: &Value, stored: &Value) {
         let show = |it: &Value| {
             if it.is_null() {
@@ -138,8 +139,8 @@ impl<'a> PolicyCopyScope<'a> {
         self.job.report(&self.to, &text);
     }
 
-    /// Returns whether a policy may be set in the target. For a topic in use, an old policy must
-    /// not replace a newer one or affect the existing backlog.
+    /// Returns whether a source policy may be set in the target cluster. If the target topic is in
+    /// use, the copied policy must not replace a newer one or affect the existing backlog.
     async fn may_replace(&self, name: &str, current: &Value, value: &Value) -> Result<bool> {
         if current == value
             || self
@@ -218,8 +219,8 @@ impl<'a> PolicyCopyScope<'a> {
         Ok(None)
     }
 
-    /// Returns the target partitions of the affected topics. A non-partitioned topic is returned as
-    /// itself.
+    /// Returns the partitions, in the target cluster, of the topics that these policies apply to. A
+    /// non-partitioned topic is returned as itself.
     async fn partitions(&self) -> Result<Vec<TopicName>> {
         let mut all = Vec::new();
         for topic in &self.topics {
@@ -231,8 +232,9 @@ impl<'a> PolicyCopyScope<'a> {
         Ok(all)
     }
 
-    /// Preserves a topic-level list of replication clusters that excludes some of the target's
-    /// clusters.
+    /// Copies a topic-level list of replication clusters, which restricts where the topic is
+    /// geo-replicated. If it names a cluster that the target topic does not replicate to, it is
+    /// left out with a warning.
     async fn confine(&self, pair: &TopicCopyPair) -> Result<()> {
         let own = self
             .job
@@ -311,8 +313,8 @@ impl<'a> PolicyCopyScope<'a> {
             .unwrap_or_default())
     }
 
-    /// Returns the grants set directly on the target, without inherited grants. For a topic, only
-    /// the namespace's policy document distinguishes the two.
+    /// Returns the permissions set directly on the target namespace or topic, without inherited
+    /// ones. For a topic, only the namespace's policy document distinguishes the two.
     async fn own_grants(&self, route: &str) -> Result<PermissionGrants> {
         let target = &self.job.target;
         let Some(topic) = self.topics.first().filter(|_| self.is_topic) else {
@@ -340,7 +342,7 @@ impl<'a> PolicyCopyScope<'a> {
             }
             let (subject, value) = (format!("{route} of {name:?}"), json!(own));
             let current = json!(self.own_grants(route).await?.get(&name));
-            // An empty list in the target was set deliberately, so it is not overwritten.
+            // An empty list in the target cluster was set deliberately, so it is not overwritten.
             if (self.job.appends && current == json!([]))
                 || !self.may_replace(&subject, &current, &value).await?
             {
@@ -359,12 +361,13 @@ pub(super) struct PolicyCopier<'a> {
     job: &'a TopicCopyJob,
     is_wanted: bool,
     namespaces: Vec<PolicyCopyScope<'a>>,
-    /// The paths of the topics that had messages in the target before this run.
+    /// The admin API paths of the target topics that already had messages before this `copy`
+    /// command started.
     with_newer_messages: BTreeSet<String>,
 }
 
 impl<'a> PolicyCopier<'a> {
-    /// Creates the tenants and namespaces that are missing.
+    /// Creates the tenants and namespaces that are missing in the target cluster.
     pub(super) async fn prepare(
         job: &'a TopicCopyJob,
         arguments: &CopyTopics,
@@ -448,8 +451,8 @@ impl<'a> PolicyCopier<'a> {
         topic.copy_quotas().await
     }
 
-    /// Sets the remaining policies and permissions, if all messages were copied. Policies that
-    /// restrict roles are set before the grants.
+    /// Sets the policies and permissions that were deferred until after the messages, if all
+    /// messages were copied. Policies that restrict roles are set before permissions are granted.
     pub(super) async fn finish(self, topics: &[TopicCopyPair]) -> Result<()> {
         if !self.is_wanted || self.job.progress().failed > 0 {
             return Ok(());
@@ -498,8 +501,8 @@ impl<'a> PolicyCopier<'a> {
     }
 }
 
-/// Creates a namespace's tenant in the target with the source tenant's admin roles, unless it
-/// exists.
+/// Creates a namespace's tenant in the target cluster with the source tenant's admin roles, unless
+/// it exists.
 async fn create_tenant(
     TopicCopyJob { source, target, .. }: &TopicCopyJob,
     from: &str,

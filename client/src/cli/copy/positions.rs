@@ -1,4 +1,5 @@
-//! Maps the positions of source entries to the positions of their copies in the target.
+//! Maps the positions of a source topic's entries to the positions of their copies in the target
+//! topic.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -40,7 +41,7 @@ impl fmt::Display for LedgerEntryPosition {
     }
 }
 
-/// A range of entries that are consecutive in both the source and the target.
+/// A range of copied entries that are consecutive in both the source topic and the target topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CopiedEntryRange {
     pub(super) source: LedgerEntryPosition,
@@ -61,8 +62,8 @@ impl CopiedEntryRange {
     }
 }
 
-/// The mapping from source to target positions, as ascending ranges. There is about one range per
-/// source or target ledger.
+/// The mapping from positions in the source topic to the positions of the copied entries in the
+/// target topic, as ascending ranges. There is about one range per source or target ledger.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct CopiedPositionMap(pub(super) Vec<CopiedEntryRange>);
 

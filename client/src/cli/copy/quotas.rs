@@ -1,9 +1,9 @@
-//! Keeps a copy within the target's backlog quotas, which would otherwise block the target's
-//! producers or evict their messages.
+//! Keeps `vela-client copy` within the target topic's backlog quotas, which would otherwise block
+//! that topic's producers or evict their messages.
 //!
 //! A quota counts everything after the first unacknowledged entry. So *history*, meaning the
 //! entries that all source subscriptions have acknowledged, also counts as soon as an
-//! unacknowledged target message precedes it.
+//! unacknowledged message precedes it in the target topic.
 
 use super::lifetimes::effective;
 use super::plan::TopicCopyPair;
@@ -20,8 +20,8 @@ use vela_codec::entry::Entry;
 
 pub(super) const BY_SIZE: &str = "destination_storage";
 pub(super) const BY_AGE: &str = "message_age";
-/// Upper bound in bytes of the metadata that the target adds to an entry: a timestamp, an index,
-/// and the marker that prevents its replication.
+/// Upper bound in bytes of the metadata that the target broker adds to a copied entry: a timestamp,
+/// an index, and the field that prevents its geo-replication.
 const ENTRY_GROWTH: u64 = 40;
 
 /// The backlog limits of one target topic or partition.
@@ -29,15 +29,15 @@ const ENTRY_GROWTH: u64 = 40;
 pub(super) struct TargetBacklogQuotas {
     /// The backlog size limit in bytes.
     size: Option<u64>,
-    /// The age in seconds at which the target refuses producers.
+    /// The backlog age in seconds at which the target topic refuses producers.
     blocking_age: Option<u64>,
-    /// The age in seconds at which the target discards messages.
+    /// The message age in seconds at which the target topic discards messages.
     expiring_age: Option<u64>,
-    /// A cached measurement: a start position of the target's backlog, and the number of bytes that
-    /// precede it in its ledger.
+    /// A cached measurement: a position at which the target topic's backlog started, and the number
+    /// of bytes that precede it in its ledger.
     measured: Option<(LedgerEntryPosition, u64)>,
-    /// The size in bytes and the start position of the source's backlog. Already acknowledged
-    /// entries may only be copied if this much quota remains.
+    /// The size in bytes and the start position of the source topic's backlog. Already acknowledged
+    /// entries may only be copied if the target's backlog quota still has room for this size.
     reserved: Option<(u64, LedgerEntryPosition)>,
 }
 
@@ -142,14 +142,14 @@ fn show_age(seconds: u64) -> humantime::FormattedDuration {
     humantime::format_duration(Duration::from_secs(seconds))
 }
 
-/// Returns the part of a quota that the copy may use. A tenth is left for the topic's own
-/// producers.
+/// Returns the part of a backlog quota that copied entries may use. A tenth is left for the target
+/// topic's own producers.
 fn usable(limit: u64) -> u64 {
     limit - limit / 10
 }
 
-/// Returns whether the target has, or may get at any moment, an unacknowledged message that does
-/// not come from the copy.
+/// Returns whether the target topic has, or may get at any moment, an unacknowledged message from a
+/// producer other than the `copy` command.
 fn is_in_use(source: &TopicStatsSnapshot, target: &TopicStatsSnapshot) -> bool {
     let is_foreign = |it: &Value| it.get("producerName").is_none_or(|name| name != NAME);
     let mut names = target.stats.subscriptions.keys();
@@ -186,20 +186,21 @@ impl TargetBacklogQuotas {
         })
     }
 
-    /// Returns whether the target has a size quota or a producer-blocking age quota, so that the
-    /// copy must acknowledge entries as it proceeds.
+    /// Returns whether the target topic has a backlog size quota or a backlog age quota that blocks
+    /// producers, so that the source's acknowledgments must be applied while copying.
     pub(super) fn is_limited(&self) -> bool {
         self.size.is_some() || self.blocking_age.is_some()
     }
 
-    /// Returns how many bytes may be sent before they are acknowledged. This amount fits into the
-    /// tenth of the backlog quota that the copy leaves free.
+    /// Returns how many bytes may be copied before the source's acknowledgments are next applied to
+    /// the target topic. This amount fits into the tenth of the backlog quota that copying leaves
+    /// free.
     pub(super) fn window_bytes(&self) -> u64 {
         self.size.map_or(u64::MAX, |limit| limit / 20)
     }
 
-    /// Fails if the source's backlog after `copied` does not fit into the target. Returns whether
-    /// the already acknowledged entries fit too.
+    /// Fails if the source topic's backlog after the position `copied` does not fit into the target
+    /// topic's backlog quotas. Returns whether the already acknowledged entries fit too.
     pub(super) async fn admit(
         &mut self,
         job: &TopicCopyJob,
@@ -207,7 +208,7 @@ impl TargetBacklogQuotas {
         (source, target): (&TopicStatsSnapshot, &TopicStatsSnapshot),
         copied: LedgerEntryPosition,
     ) -> Result<bool> {
-        // A subscription that the copy creates begins at the target's first entry.
+        // A subscription created by `copy` begins at the target topic's first entry.
         let adds_subscription = source
             .stats
             .subscriptions
@@ -258,8 +259,8 @@ impl TargetBacklogQuotas {
         Ok(takes_history)
     }
 
-    /// Checks the age of the source's backlog against the target's age limits, which apply because
-    /// copied entries keep their publish times.
+    /// Checks the age of the source topic's backlog against the target topic's age limits, which
+    /// apply because copied entries keep their publish times.
     async fn check_age(
         &self,
         job: &TopicCopyJob,
@@ -297,8 +298,8 @@ impl TargetBacklogQuotas {
         Ok(())
     }
 
-    /// Fails if the target's producers have used up the quota needed for the next group of entries,
-    /// which has `bytes` bytes and ends at `last`.
+    /// Fails if the target topic's own producers have used up the backlog quota needed for the next
+    /// group of entries to copy, which has `bytes` bytes and ends at `last`.
     pub(super) async fn check_window(
         &mut self,
         job: &TopicCopyJob,
@@ -329,9 +330,9 @@ impl TargetBacklogQuotas {
         }
     }
 
-    /// Returns a lower bound of the bytes that can be added to the target's backlog. Statistics
-    /// only estimate its size, so the backlog is read and measured if their upper bound leaves less
-    /// than `wanted`.
+    /// Returns a lower bound of the bytes that the target topic's backlog quota still allows. Topic
+    /// statistics only estimate the backlog size, so the backlog is read and measured if their
+    /// upper bound leaves less than `wanted`.
     async fn room(
         &mut self,
         job: &TopicCopyJob,

@@ -99,8 +99,8 @@ impl<'a> EntryReader<'a> {
         compacted: bool,
     ) -> Result<Self> {
         let mut link = RawTopicConnection::open(cluster, topic).await?;
-        // The broker moves a start position that is no longer in the log to the log's first entry,
-        // which would skip the compacted view.
+        // The broker moves a start position in a deleted ledger to the first entry that it still
+        // has, which would skip the entries that only compaction has retained.
         let start = if compacted {
             LedgerEntryPosition::EARLIEST
         } else {
@@ -257,7 +257,7 @@ impl<'a> EntryReader<'a> {
 
     /// Requests the cursor's position, because the last entries may never arrive if they were
     /// deleted or belong to an aborted transaction. The broker moves the cursor past such entries
-    /// once all earlier entries are acknowledged. This does not work for a compacted view.
+    /// once all earlier entries are acknowledged. This does not work when reading compacted.
     fn ask_what_is_left(&mut self) {
         if self.compacted {
             return;

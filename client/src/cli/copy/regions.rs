@@ -1,5 +1,5 @@
-//! Decides to which other regions (geo-replicated clusters) the target cluster replicates an entry
-//! that `copy --append` adds.
+//! Decides to which of its geo-replication peers the target cluster replicates an entry that
+//! `copy --append` adds.
 
 use super::TopicCopyJob;
 use super::plan::TopicCopyPair;
@@ -15,12 +15,12 @@ const NOWHERE: &str = "__local__";
 pub(super) enum CopyReplicationScope {
     /// No other cluster that the target replicates to has received the original messages.
     Unrelated,
-    /// The target's remote clusters still have the entries that they received, so each needs only
-    /// the entries after its replicator's position.
+    /// The target cluster's geo-replication peers still have the original entries that they
+    /// received. Each needs only the entries after its replicator's position in the source topic.
     Kept(Vec<(String, LedgerEntryPosition)>),
-    /// The topic was never deleted. Clearing a replicated subscription's backlog cleared it in all
-    /// geo-replicated clusters, so they need the entries after that subscription's position, if a
-    /// replicated subscription exists.
+    /// The target topic was never deleted, and is being refilled from a backup. Clearing a
+    /// replicated subscription's backlog cleared it in all geo-replicated clusters, so they need
+    /// the entries after that subscription's position, if a replicated subscription exists.
     Cleared(Option<LedgerEntryPosition>),
 }
 
@@ -50,9 +50,9 @@ impl CopyReplicationScope {
         })
     }
 
-    /// Rewrites the entry as a message that originates in the target cluster, and sets the clusters
-    /// to replicate it to. If it kept the original's source cluster and position, acknowledging
-    /// either message would acknowledge both.
+    /// Rewrites a copied entry as a message that originates in the target cluster, and sets the
+    /// clusters to replicate it to. If it kept the original's source cluster and position,
+    /// acknowledging either the copy or the original would acknowledge both.
     pub(super) fn address(&self, stored: &mut StoredEntry) -> Result<()> {
         let entry = Entry::parse(&stored.data).map_err(ClusterOperationError::permanent)?;
         let is_replica = entry

@@ -1,4 +1,4 @@
-//! Copies the schemas of a topic. Their version numbers may differ in the target.
+//! Copies the schemas of a topic. Their version numbers may differ in the target cluster.
 
 use super::link::{ID, RawTopicConnection};
 use super::reader::StoredEntry;
@@ -14,13 +14,15 @@ use vela_proto::{BaseCommand, CommandGetOrCreateSchema, Schema, ServerError};
 
 #[derive(Default)]
 pub(super) struct CopiedSchemaVersions {
-    /// The target's version for each version of the source.
+    /// Maps each schema version of the source topic to the corresponding version of the target
+    /// topic.
     pub(super) versions: BTreeMap<Bytes, Bytes>,
     pub(super) newest: Option<Schema>,
 }
 
 impl CopiedSchemaVersions {
-    /// Registers all versions since the schema was last deleted, oldest first.
+    /// Registers the source topic's schema versions with the target topic, oldest first. Versions
+    /// from before the schema was last deleted are left out.
     pub(super) async fn copy(
         source: &CliClusterClient,
         topic: &TopicName,
@@ -60,9 +62,9 @@ impl CopiedSchemaVersions {
         Ok(schemas)
     }
 
-    /// Rewrites an entry's source-specific metadata: translates the schema version and removes the
-    /// id of a committed transaction. A deleted schema version is removed, because its number may
-    /// denote another schema in the target.
+    /// Rewrites an entry's metadata for the target topic: translates the schema version and removes
+    /// the id of a committed transaction. A deleted schema version is removed, because its number
+    /// may denote another schema in the target topic.
     pub(super) fn translate(&self, stored: &mut StoredEntry) -> Result<()> {
         let before = stored
             .schema_version

@@ -49,14 +49,15 @@ impl InternalStats {
             .await
     }
 
-    /// For a compacted topic, returns the start of its log. Earlier entries exist only in the
-    /// compacted view.
+    /// For a compacted topic, returns the start of its oldest remaining ledger. Earlier entries
+    /// exist only in the compacted ledger.
     pub(super) fn compacted_before(&self) -> Option<LedgerEntryPosition> {
         let start = LedgerEntryPosition(self.ledgers.first()?.ledger_id, -1);
         self.cursors.contains_key(COMPACTION).then_some(start)
     }
 
-    /// Returns an upper bound of the log's size in bytes after a position, counting whole ledgers.
+    /// Returns an upper bound of the bytes that the topic stores after a position, counting whole
+    /// ledgers.
     pub(super) fn bytes_after(&self, position: LedgerEntryPosition) -> u64 {
         if LedgerEntryPosition::parse(&self.last_confirmed_entry)
             .is_some_and(|last| last <= position)
@@ -68,8 +69,8 @@ impl InternalStats {
             .saturating_sub(passed.map(|it| it.size).sum())
     }
 
-    /// Returns the clusters to which the topic is replicated, each with the last entry that it has
-    /// confirmed.
+    /// Returns the clusters to which the topic is geo-replicated, each with the position up to
+    /// which replication is complete.
     pub(super) fn replicators(&self) -> impl Iterator<Item = (&str, LedgerEntryPosition)> {
         self.cursors
             .iter()

@@ -105,8 +105,8 @@ pub(super) async fn create(
     Ok(())
 }
 
-/// Creates the compaction subscription in the target. Without it, the target would delete a key's
-/// last value once the other subscriptions have passed it.
+/// Creates the compaction subscription on the target topic. Without it, the broker would delete a
+/// key's last value once the other subscriptions have passed it.
 pub(super) async fn keep_until_compacted(target: &CliClusterClient, to: &TopicName) -> Result<()> {
     let path = format!("{}/subscription/{COMPACTION}", to.rest_path());
     target
@@ -114,10 +114,10 @@ pub(super) async fn keep_until_compacted(target: &CliClusterClient, to: &TopicNa
         .await
 }
 
-/// Applies the source cursor's acknowledgments to the target subscription, so the target's cursor
-/// never moves back. Entries up to `deleted` are acknowledged too, because the source can no longer
-/// deliver them even if its cursor is before them, as in a topic that was deleted and recreated.
-/// Returns warnings.
+/// Applies a source cursor's acknowledgments to the target topic's subscription, so the target's
+/// cursor never moves back. Entries up to `deleted` are acknowledged too, because the source topic
+/// can no longer deliver them even if its cursor is before them, as in a topic that was deleted and
+/// recreated. Returns warnings.
 pub(super) async fn acknowledge(
     target: &mut RawTopicConnection<'_>,
     name: &str,
@@ -186,9 +186,9 @@ pub(super) async fn acknowledge(
     Ok(warnings)
 }
 
-/// Like [`acknowledge`], but for a topic in use. It skips messages by id through the admin API, so
-/// it displaces no consumer and affects no other producer's messages. It covers the entries after
-/// the source position `done`.
+/// Applies a source cursor's acknowledgments like [`acknowledge`], but to a target topic that is in
+/// use. It skips messages by id through the admin API, so it displaces no consumer and affects no
+/// other producer's messages. It covers the entries after the source position `done`.
 pub(super) async fn skip(
     target: &CliClusterClient,
     to: &TopicName,

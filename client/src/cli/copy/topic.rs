@@ -20,21 +20,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use vela_codec::checksum::crc32c;
 
-/// Maximum number of entries in a window, the group of entries that is read, recorded and sent
-/// together.
+/// Maximum number of entries that are read from the source topic and sent to the target topic as
+/// one group.
 const WINDOW_ENTRIES: usize = 10_000;
-/// Size in bytes at which a window (a group of entries that is read, recorded and sent together) is
-/// complete.
+/// Size in bytes at which a group of entries read from the source topic is complete and is sent to
+/// the target topic.
 const WINDOW_BYTES: usize = 8 << 20;
-/// Maximum time spent reading one group (window) of entries from the source, so that the target's
-/// pings are answered even if the source is slow.
+/// Maximum time spent reading one group of entries from the source topic, so that the target
+/// broker's PINGs are answered even if the source is slow.
 const WINDOW_TIME: Duration = Duration::from_secs(1);
 
 pub(super) struct TopicCopyTask<'a> {
     job: &'a TopicCopyJob,
     pair: &'a TopicCopyPair,
     pub(super) journal: CopyProgressJournal,
-    /// Number of messages copied by all attempts of this run.
+    /// Number of messages copied since the command started, including those of failed attempts.
     messages: u64,
     /// The warnings already printed, so that retries do not repeat them.
     warnings: BTreeSet<String>,
@@ -69,8 +69,8 @@ impl<'a> TopicCopyTask<'a> {
         let before = found.unwrap_or_default();
         let mut quotas = TargetBacklogQuotas::read(job, &pair.to, &before).await?;
         let is_backlog_only = self.plan(&source, &before, &mut quotas).await?;
-        // Create the subscriptions first. Without them, the target may delete entries as they
-        // arrive.
+        // Create the subscriptions first. Without them, the target broker may delete the copied
+        // entries as they arrive.
         subscriptions::create(job, pair, &source, &before).await?;
         if job.target.is_dry_run {
             return self.rehearse(&source, is_backlog_only).await;
@@ -105,7 +105,8 @@ impl<'a> TopicCopyTask<'a> {
         Ok(())
     }
 
-    /// Fails if the backlog does not fit into the target. Returns whether only the backlog is copied.
+    /// Fails if the source topic's backlog exceeds the target topic's backlog quotas. Returns
+    /// whether only the backlog is copied, without the already acknowledged entries.
     async fn plan(
         &mut self,
         source: &TopicStatsSnapshot,
@@ -116,8 +117,8 @@ impl<'a> TopicCopyTask<'a> {
         let mut copied = self.journal.positions.last_source();
         let mut caught_up = None;
         if copied.is_entry() && quotas.is_limited() && !job.target.is_dry_run {
-            // Apply the acknowledgments made since the last attempt, which frees quota in the
-            // target.
+            // Copy the acknowledgments made since the last attempt, which frees backlog quota in
+            // the target topic.
             subscriptions::create(job, pair, source, before).await?;
             self.acknowledgments(source, LedgerEntryPosition::EARLIEST)
                 .await?;
@@ -213,8 +214,9 @@ impl<'a> TopicCopyTask<'a> {
         }
     }
 
-    /// Updates the target's subscriptions to the source's current state, since consumers may have
-    /// advanced during the copy. Entries up to the source position `done` may be skipped.
+    /// Applies the source topic's current acknowledgments to the target topic's subscriptions,
+    /// since consumers may have advanced during the copy. Entries up to the source position `done`
+    /// need not be processed again.
     async fn acknowledgments(
         &mut self,
         source: &TopicStatsSnapshot,
@@ -250,8 +252,8 @@ impl<'a> TopicCopyTask<'a> {
         Ok(())
     }
 
-    /// Returns the position up to which the source has deleted all entries, from both its log and
-    /// its compacted view.
+    /// Returns the position up to which the source topic has deleted all entries, from both its
+    /// ordinary ledgers and its compacted ledger.
     async fn deleted_through(&self, stats: &InternalStats) -> Result<LedgerEntryPosition> {
         let positions = &self.journal.positions;
         let before_log = match stats.ledgers.first() {
@@ -343,8 +345,9 @@ impl<'a> TopicCopyTask<'a> {
         writer.close().await
     }
 
-    /// Fails if the source has deleted ledgers ahead of the reader, which the reader would silently
-    /// skip. Their keys may remain in the compacted view, where the next attempt finds them.
+    /// Fails if the source topic has deleted ledgers that were not read yet, which the reader would
+    /// silently skip. Their keys may remain in the compacted ledger, where the next attempt to copy
+    /// finds them.
     async fn check_not_overtaken(
         &self,
         opened: &InternalStats,
@@ -367,8 +370,8 @@ impl<'a> TopicCopyTask<'a> {
         Ok(())
     }
 
-    /// Opens readers for the entries not yet copied: first for entries that exist only in the
-    /// compacted view, then for the log.
+    /// Opens readers for the source entries not yet copied: first for those that exist only in the
+    /// compacted ledger, then for the ordinary ledgers.
     async fn readers(
         &self,
         snapshot: &TopicStatsSnapshot,
@@ -400,8 +403,8 @@ impl<'a> TopicCopyTask<'a> {
     /// Updates the recorded copy progress from the entries at the end of the target topic. Fails if
     /// the target has an entry that the record does not account for.
     async fn reconcile(&mut self) -> Result<()> {
-        // With `--append`, consumers may already have consumed entries of an earlier attempt, so
-        // the target's content is inconclusive.
+        // With `--append`, the target topic's consumers may already have consumed the entries of an
+        // earlier attempt, so its content does not show what was copied.
         if self.job.appends {
             return Ok(());
         }
@@ -458,8 +461,8 @@ fn show_backlog(topic: &TopicStatsSnapshot, subscription: &str) -> String {
         .map_or_else(|| "absent".into(), |it| it.to_string())
 }
 
-/// Reads the next window (group) of entries. Under a quota, the window also ends at `bytes_max`,
-/// and at the last entry that all subscriptions have acknowledged.
+/// Reads the next group of entries to copy. Under a backlog quota, the group also ends at
+/// `bytes_max`, and at the last entry that all source subscriptions have acknowledged.
 async fn read_window(
     reader: &mut EntryReader<'_>,
     schemas: &CopiedSchemaVersions,

@@ -21,8 +21,8 @@ pub(super) struct EntryWriter<'a> {
 }
 
 impl<'a> EntryWriter<'a> {
-    /// Creates the producer. Without `--append` it is exclusive, so that the target topic has
-    /// exactly the entries that the copy has recorded in `--state-dir`.
+    /// Creates the producer on the target topic. Without `--append` it is exclusive, so that the
+    /// topic has exactly the entries that `copy` has recorded in `--state-dir`.
     pub(super) async fn open(
         mut link: RawTopicConnection<'a>,
         schema: Option<Schema>,
@@ -34,7 +34,7 @@ impl<'a> EntryWriter<'a> {
             request_id: ID,
             producer_name: Some(super::NAME.to_owned()),
             producer_access_mode: (!appends).then_some(ProducerAccessMode::Exclusive.into()),
-            // Entries may be encrypted. A topic that requires it still checks each one.
+            // Entries may be encrypted. A topic that requires encryption still checks each one.
             encrypted: Some(true),
             schema,
             ..Default::default()

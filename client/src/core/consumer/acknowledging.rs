@@ -94,8 +94,8 @@ impl Consumer {
             .as_ref()
             .is_some_and(|c| c.entry == entry && c.left.is_none());
         self.batches.forget_before(entry, whole);
-        // None of this message's own chunks are excluded from the cumulative acknowledgment, even
-        // if a redelivered copy is being reassembled.
+        // The chunks of the acknowledged message itself are never excluded from the cumulative
+        // acknowledgment, even if a redelivered copy is being reassembled.
         let known = self.joined.get(entry).and_then(|chunks| chunks.first());
         let named = id
             .first_chunk
@@ -204,7 +204,7 @@ impl Consumer {
 
     fn acknowledged(&mut self, now: Nanos, call: Option<Call>, wire: &mut impl Wire) {
         match call {
-            // Wait for a receipt only if an acknowledgment is actually sent.
+            // Wait for an ACK_RESPONSE only if an acknowledgment is actually sent.
             Some(call) if self.config.ack_receipt && self.acks.has_pending() => {
                 self.acks.wait(call);
                 self.call_waits(now, call);

@@ -15,9 +15,10 @@ use crate::{Error, MessageId};
 /// Maximum number of entries in one ACK command.
 const MAX_IDS: usize = 1000;
 
-/// Maximum number of entries that are acknowledged individually when a cumulative acknowledgment
-/// must exclude earlier chunks. Entries before that range, and entries in an earlier ledger (whose
-/// last entry is unknown), stay unacknowledged until the chunks' messages are acknowledged.
+/// A cumulative acknowledgment must stop before the chunks of an unfinished chunked message, so the
+/// other entries that it covers are acknowledged individually, up to this many. Entries before that
+/// range, and entries in an earlier ledger (whose last entry is unknown), stay unacknowledged until
+/// the chunked messages are acknowledged.
 const MAX_BETWEEN: u64 = 10_000;
 
 /// A cumulative acknowledgment: its last entry, and the messages of that entry's batch that remain
@@ -37,8 +38,8 @@ impl PendingCumulativeAck {
     }
 }
 
-/// The ACK commands of one flush, and the application calls that complete when all of these
-/// commands have responses.
+/// The ACK commands that were sent together for one group of acknowledgments, and the application
+/// calls that complete when all of these commands have responses.
 #[derive(Debug, Default)]
 struct AckReceiptGroup {
     commands: usize,
@@ -72,7 +73,8 @@ pub(super) struct AckGroupingTracker {
     in_flight: HashMap<EntryId, usize>,
     /// The furthest cumulative acknowledgement since the last seek.
     last_cumulative: Option<MessageId>,
-    /// The chunks that the last cumulative acknowledgment excluded, although they precede it.
+    /// The chunks that precede the last cumulative acknowledgment but were excluded from it,
+    /// because their messages end after it.
     left_out: BTreeSet<EntryId>,
 }
 
@@ -94,8 +96,9 @@ impl AckGroupingTracker {
         }
     }
 
-    /// Queues the acknowledgment of an entry. An ack set is intersected with the queued set, and
-    /// `None` (the whole entry) replaces it.
+    /// Queues the acknowledgment of an entry. `left` is the messages of its batch that stay
+    /// unacknowledged, and is intersected with any set already queued. `None` acknowledges the
+    /// whole entry.
     pub(super) fn add(&mut self, entry: EntryId, left: Option<AckSet>) {
         let slot = self.individual.entry(entry).or_insert_with(|| left.clone());
         match (slot.as_mut(), left) {
@@ -156,7 +159,7 @@ impl AckGroupingTracker {
     }
 
     /// Individually acknowledges the entries between the previous and the new cumulative position,
-    /// except for the excluded chunks.
+    /// except for the chunks of messages that end after the new position.
     fn add_between(
         &mut self,
         cumulative: &PendingCumulativeAck,
@@ -180,7 +183,8 @@ impl AckGroupingTracker {
         }
     }
 
-    /// Registers an application call that waits for the queued acknowledgments.
+    /// Registers an application call that completes when the broker responds to the queued
+    /// acknowledgments.
     pub(super) fn wait(&mut self, call: Call) {
         self.calls.push(call);
     }
@@ -190,7 +194,8 @@ impl AckGroupingTracker {
         &self.calls
     }
 
-    /// Removes a waiting call, and returns whether it was waiting.
+    /// Removes an application call that waits for its acknowledgment to be sent, and returns
+    /// whether it was waiting.
     pub(super) fn give_up(&mut self, call: Call) -> bool {
         let before = self.calls.len();
         self.calls.retain(|&waiting| waiting != call);
@@ -233,8 +238,8 @@ impl AckGroupingTracker {
         self.individual.contains_key(&entry) || cumulative.is_some_and(|c| c.entry == entry)
     }
 
-    /// Sends all queued acknowledgments. Returns the calls that are complete because they wait for
-    /// no response.
+    /// Sends all queued acknowledgments. Returns the application calls that are now complete
+    /// because they need no response from the broker.
     pub(super) fn flush(&mut self, wire: &mut impl Wire) -> Vec<Call> {
         self.deadline = None;
         let calls = std::mem::take(&mut self.calls);

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use super::ackset::AckSet;
 use super::message::EntryId;
 
-/// The unacknowledged messages of each delivered batch. Beyond `max` batches, the lowest is
-/// evicted, and its acknowledged messages may then be delivered again.
+/// The unacknowledged messages of each delivered batch. Beyond `max` batches, the one with the
+/// lowest position is forgotten, and its acknowledged messages may then be delivered again.
 #[derive(Debug)]
 pub(super) struct BatchAckTracker {
     remaining: BTreeMap<EntryId, AckSet>,
@@ -45,7 +45,7 @@ impl BatchAckTracker {
             set.intersect(from_broker);
         }
         while self.remaining.len() > self.max {
-            // Never evict the batch that was just delivered.
+            // Never stop tracking the batch that was just delivered.
             let lowest = self.remaining.keys().find(|&&other| other != entry);
             let Some(&lowest) = lowest else { break };
             self.remaining.remove(&lowest);

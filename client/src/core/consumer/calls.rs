@@ -158,8 +158,8 @@ impl Consumer {
         self.position.seek(target);
     }
 
-    /// Discards all positions after the topic has migrated to another cluster, where the old
-    /// message ids refer to different messages.
+    /// Discards all tracked message positions after the topic has migrated to another cluster,
+    /// where the old message ids refer to different messages.
     pub(crate) fn migrated(&mut self) {
         self.joined = ChunkedMessageTracker::new(self.config.max_tracked_batches);
         (self.furthest, self.reserved) = (None, None);
@@ -215,7 +215,7 @@ impl Consumer {
                     return true;
                 }
                 if result.is_err() && attached {
-                    // The seek failed, so the messages dropped for it must be redelivered.
+                    // The seek failed, so redeliver the messages dropped while it was pending.
                     self.redeliver_unacknowledged(wire);
                 }
                 result.map(|_| ConsumerAnswer::Done)

@@ -13,14 +13,14 @@ use super::Nanos;
 use super::config::MILLI;
 use super::message::EntryId;
 
-/// Maximum length of a chunked message's uuid in bytes. The limit matters because the uuids of
-/// abandoned messages are retained.
+/// Maximum length of a chunked message's uuid in bytes. The limit matters because a uuid is
+/// retained even after the message's reassembly is given up.
 const MAX_UUID: usize = 16 * 1024;
 
 /// Maximum number of chunks in a message.
 const MAX_CHUNKS: i32 = 1 << 20;
 
-/// Maximum number of abandoned messages whose uuids are remembered.
+/// Maximum number of remembered uuids of chunked messages whose reassembly was given up.
 const MAX_ABANDONED: usize = 1000;
 
 /// Maximum time in milliseconds by which a chunk's publish time may follow the first chunk's. Some
@@ -39,7 +39,7 @@ struct IncompleteChunkedMessage {
     /// Whether the message will be redelivered from its first chunk. The buffered payload has then
     /// been dropped.
     again: bool,
-    /// The entries of the chunks that had arrived before the redelivery started.
+    /// The entries of the chunks that had arrived before the message's redelivery started.
     before: Vec<EntryId>,
 }
 
@@ -79,8 +79,8 @@ pub(super) enum ChunkAssemblyResult {
     Copy,
     /// An earlier chunk of the message is missing.
     Orphan {
-        /// Whether this client abandoned the message, which will then be redelivered from its first
-        /// chunk.
+        /// Whether this client gave up reassembling the message, which will then be redelivered
+        /// from its first chunk.
         abandoned: bool,
         /// The entries of the buffered chunks that were discarded.
         dropped: Vec<EntryId>,
@@ -105,8 +105,9 @@ pub(super) struct ChunkReassembler {
 }
 
 impl ChunkReassembler {
-    /// Creates an empty buffer. `max_size` limits the uncompressed message size. A margin is added,
-    /// because compression can enlarge a message slightly.
+    /// Creates an empty buffer for reassembling chunked messages. `max_size` limits the
+    /// uncompressed message size. A margin is added, because compression can enlarge a message
+    /// slightly.
     pub(super) fn new(max_pending: usize, max_size: usize, expiry: Nanos) -> Self {
         Self {
             max_size: max_size.saturating_add(max_size / 4 + 1024),
@@ -119,8 +120,8 @@ impl ChunkReassembler {
         }
     }
 
-    /// Returns the key of a chunk's message: its uuid and the publish time of its first chunk. The
-    /// uuid alone is ambiguous, because a restarted producer may reuse it.
+    /// Returns a string that identifies a chunk's message: its uuid and the publish time of its
+    /// first chunk. The uuid alone is ambiguous, because a restarted producer may reuse it.
     fn identity(&self, entry: EntryId, metadata: &MessageMetadata) -> String {
         let own = format!("{}/{}", metadata.uuid(), metadata.publish_time);
         if metadata.chunk_id() == 0
@@ -139,8 +140,8 @@ impl ChunkReassembler {
         begun.max().map_or(own, |it| it.1.clone())
     }
 
-    /// Adds a chunk. If other incomplete messages are evicted to make space, their entries are
-    /// appended to `given_up`.
+    /// Adds a chunk. If other incomplete messages are discarded to make space, the entries of their
+    /// chunks are appended to `given_up`.
     pub(super) fn add(
         &mut self,
         now: Nanos,
@@ -307,8 +308,8 @@ impl ChunkReassembler {
         Some(oldest.since.saturating_add(self.expiry))
     }
 
-    /// Restarts the timers of the expired messages instead of abandoning them, unless the expiry
-    /// time is below a millisecond.
+    /// Restarts the timers of incomplete messages that have expired, instead of discarding them,
+    /// unless the expiry time is below a millisecond.
     pub(super) fn postpone(&mut self, now: Nanos) {
         for _ in 0..self.order.len() {
             if self.expiry < MILLI || self.next().is_none_or(|due| due > now) {
@@ -323,7 +324,7 @@ impl ChunkReassembler {
         }
     }
 
-    /// Abandons the expired messages and returns the entries of their chunks.
+    /// Discards the incomplete messages that have expired, and returns the entries of their chunks.
     pub(super) fn expired(&mut self, now: Nanos) -> Vec<EntryId> {
         let mut given_up = Vec::new();
         while self.next().is_some_and(|due| due <= now) {
@@ -355,7 +356,8 @@ impl ChunkReassembler {
         growing.map(|partial| partial.total).sum()
     }
 
-    /// Returns the approximate bytes used by message keys and entry ids. Each key is stored twice.
+    /// Returns the approximate bytes used by the identifiers of chunked messages and the entry ids
+    /// of their chunks. Each identifier is stored twice.
     pub(super) fn bookkeeping_bytes(&self) -> usize {
         let uuids = self.order.iter().chain(&self.abandoned_order);
         let ids = self.pending.values();
@@ -363,7 +365,7 @@ impl ChunkReassembler {
         2 * uuids.map(String::len).sum::<usize>() + ids * size_of::<EntryId>()
     }
 
-    /// Discards all incomplete and abandoned messages.
+    /// Discards all incomplete chunked messages, and forgets those whose reassembly was given up.
     pub(super) fn clear(&mut self) {
         self.pending.clear();
         self.order.clear();

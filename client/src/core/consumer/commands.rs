@@ -31,8 +31,8 @@ pub(super) fn subscribe(
     let key_shared = match (config.subscription_type, &config.key_shared) {
         (SubscriptionType::KeyShared, Some(policy)) => Some(key_shared(policy)),
         (SubscriptionType::KeyShared, None) => Some(key_shared(&KeySharedPolicy::default())),
-        // With other subscription types, sticky hash ranges filter the messages that an exclusive
-        // consumer receives.
+        // Without Key_Shared, sticky hash ranges are still sent, because they filter the messages
+        // that an exclusive consumer receives.
         (_, Some(policy)) if !policy.sticky_ranges.is_empty() => Some(key_shared(policy)),
         _ => None,
     };

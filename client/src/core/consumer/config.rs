@@ -141,7 +141,7 @@ pub struct ConsumerConfig {
     pub start: StartPosition,
     /// For readers: start this many seconds before the current time; 0 disables the rollback.
     pub start_rollback_seconds: u64,
-    /// Read the compacted view of the topic.
+    /// Whether to read the compacted topic, which has the last message of each key.
     pub read_compacted: bool,
     /// Schema of the consumer, checked by the broker.
     pub schema: Option<Schema>,
@@ -179,7 +179,7 @@ pub struct ConsumerConfig {
     /// Maximum number of incomplete chunked messages that are buffered.
     pub max_pending_chunked_messages: usize,
     /// Maximum time between the first and the last chunk of a message. A message does not expire
-    /// while the broker has no permits.
+    /// while the broker has no permits to send its remaining chunks.
     pub expire_incomplete_chunked_message: Nanos,
     /// Whether incomplete chunked messages that exceed the count or time limit are acknowledged
     /// instead of being redelivered.
@@ -191,8 +191,8 @@ pub struct ConsumerConfig {
     /// Maximum payload size after decompression, in bytes. A larger payload is treated as corrupt.
     pub max_uncompressed_size: usize,
     /// Maximum number of partially acknowledged batches that are tracked. Beyond it the oldest is
-    /// evicted, and its acknowledged messages may be delivered again. The same limit applies to
-    /// unacknowledged chunked messages, whose chunk entries become unknown on eviction.
+    /// forgotten, and its acknowledged messages may be delivered again. The same limit applies to
+    /// unacknowledged chunked messages, for which the positions of their chunks are forgotten.
     pub max_tracked_batches: usize,
 }
 

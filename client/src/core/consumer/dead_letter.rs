@@ -54,15 +54,16 @@ impl DeadLetterTracker {
         self.candidates.contains_key(&entry)
     }
 
-    /// Marks a retained message to be dead-lettered when its negative acknowledgment delay expires.
+    /// Marks a message on its last allowed delivery to be dead-lettered when its negative
+    /// acknowledgment delay expires.
     pub(super) fn nack(&mut self, id: &MessageId) {
         if self.holds(EntryId::from(*id)) {
             self.nacked.insert(key(id));
         }
     }
 
-    /// Returns an entry's negatively acknowledged messages, or all its retained messages with
-    /// `all`, and marks them as being dead-lettered.
+    /// Marks an entry's negatively acknowledged messages as being dead-lettered, and returns them.
+    /// With `all`, does so for all its messages that are on their last allowed delivery.
     pub(super) fn give_up(&mut self, entry: EntryId, all: bool) -> Vec<ReceivedMessage> {
         let Some(messages) = self.candidates.remove(&entry) else {
             return Vec::new();
@@ -102,7 +103,8 @@ impl DeadLetterTracker {
         }
     }
 
-    /// Discards the retained messages after a disconnect, because the broker will redeliver them.
+    /// Discards the messages kept for possible dead-lettering after a disconnect, because the
+    /// broker will redeliver them.
     pub(super) fn detached(&mut self) {
         self.candidates.clear();
         self.nacked.clear();
@@ -110,10 +112,10 @@ impl DeadLetterTracker {
 }
 
 /// Returns the properties for a message's copy in the retry or dead-letter topic: its own
-/// properties plus its origin.
+/// properties plus those that name its original topic, subscription and message id.
 ///
 /// `reconsume_times` and `delay_millis` apply to the retry topic. A message that was already
-/// retried keeps its original origin.
+/// retried keeps the origin recorded the first time.
 #[must_use]
 pub fn origin_properties(
     message: &ReceivedMessage,

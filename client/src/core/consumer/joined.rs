@@ -9,12 +9,13 @@ use std::ops::Bound;
 
 use super::message::EntryId;
 
-/// Maximum number of chunk entries (16 bytes each) remembered for messages that are no longer
-/// outstanding. The oldest message is evicted first.
+/// Maximum number of chunk positions (16 bytes each) remembered for chunked messages that were
+/// acknowledged, or delivered before a seek. The oldest message is forgotten first.
 const MAX_ENDED_CHUNKS: usize = 65_536;
 
-/// Maximum number of remembered acknowledgments of messages whose chunks are unknown. The oldest is
-/// evicted first, and that message is then delivered normally if it arrives.
+/// Maximum number of remembered acknowledgments of chunked messages whose chunk positions are
+/// unknown. The oldest is forgotten first, and that message is then delivered normally if it
+/// arrives.
 const MAX_ENDED_UNKNOWN: usize = 1000;
 
 #[derive(Debug)]
@@ -28,7 +29,7 @@ struct FinishedChunkedMessage {
 /// The chunk entries of one consumer's reassembled messages, keyed by each message's last chunk.
 #[derive(Debug)]
 pub(super) struct ChunkedMessageTracker {
-    /// Messages that were delivered and are not yet acknowledged.
+    /// The chunks of each chunked message that was delivered and is not yet acknowledged.
     open: BTreeMap<EntryId, Vec<EntryId>>,
     max_open: usize,
     /// Chunked messages that were acknowledged, or that a seek has superseded. They are remembered
@@ -43,8 +44,8 @@ pub(super) struct ChunkedMessageTracker {
 }
 
 impl ChunkedMessageTracker {
-    /// Creates a tracker for up to `max_open` unacknowledged messages. Beyond that, the lowest is
-    /// evicted.
+    /// Creates a tracker for up to `max_open` unacknowledged chunked messages. Beyond that, the one
+    /// with the lowest position is forgotten.
     pub(super) fn new(max_open: usize) -> Self {
         Self {
             open: BTreeMap::new(),
@@ -129,8 +130,8 @@ impl ChunkedMessageTracker {
         found.map(|ended| ended.chunks.clone())
     }
 
-    /// Records the acknowledgment of a message whose chunks are unknown. They are acknowledged once
-    /// the message has been reassembled.
+    /// Records the acknowledgment of a chunked message whose chunk positions are unknown. Its
+    /// chunks are acknowledged once it has arrived and been reassembled.
     pub(super) fn end_unknown(&mut self, last: EntryId) {
         if self.ended_unknown.contains(&last) {
             return;

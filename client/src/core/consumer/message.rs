@@ -72,8 +72,8 @@ impl ReceivedMessage {
         }
     }
 
-    /// Returns the message's strings as originally sent, if any is not valid UTF-8. For a message
-    /// in a batch, they exclude the producer name.
+    /// Returns the raw bytes of the message's producer name, partition key and properties, if any
+    /// of them is not valid UTF-8. For a message in a batch, they exclude the producer name.
     #[must_use]
     pub fn strings(&self) -> Option<&Strings> {
         match &self.single {

@@ -1,8 +1,9 @@
 //! The state machine of a consumer of one topic or partition, without IO.
 //!
-//! A consumer outlives its registration at a broker. Each SUBSCRIBE starts a new *incarnation* with
-//! an empty receiver queue and its own permit accounting. The application's actions persist across
-//! incarnations: acknowledgments, the last received message, and seek targets.
+//! A consumer outlives its registration at a broker. Each SUBSCRIBE starts a new registration (an
+//! *incarnation*) with an empty receiver queue and its own permit accounting. The effects of the
+//! application's calls persist across registrations: acknowledgments, the last received message,
+//! and seek targets.
 
 mod acknowledging;
 mod acks;
@@ -56,7 +57,7 @@ use timers::RedeliveryTimers;
 /// A time in nanoseconds of a monotonic clock.
 pub type Nanos = u64;
 
-/// Identifies an application call until it is completed.
+/// Identifies an application's call on a consumer, such as a seek, until it is completed.
 pub type Call = u64;
 
 /// The connection a consumer writes to.
@@ -120,7 +121,7 @@ pub enum ConsumerEvent {
     /// The broker rejected the SUBSCRIBE. The code that drives the consumer decides whether to
     /// retry.
     SubscribeFailed(Error),
-    /// An application call has completed.
+    /// An application's call on the consumer, such as a seek or an acknowledgment, has completed.
     Answer {
         /// The id of the call.
         call: Call,
@@ -215,13 +216,14 @@ pub struct Consumer {
     position: ConsumerReadPosition,
     waiting: VecDeque<(Call, ClientConsumerRequest)>,
     in_flight: HashMap<u64, (Call, ClientConsumerRequest)>,
-    /// Timeout for a call that waits for a connection; 0 disables the timeout.
+    /// Timeout for an application call, such as a seek, that waits for a connection; 0 disables the
+    /// timeout.
     call_timeout: Nanos,
-    /// The deadlines of calls that had to wait for a connection. Some of the calls may already have
-    /// completed.
+    /// The deadlines of application calls that had to wait for a connection. Some of the calls may
+    /// already have completed.
     overdue: VecDeque<(Nanos, Call)>,
-    /// The number of the SUBSCRIBE (incarnation) whose messages are dropped because a seek is in
-    /// progress.
+    /// While a seek is in progress, the ordinal of the SUBSCRIBE during which it was sent. Messages
+    /// that arrive for that SUBSCRIBE are stale and are dropped.
     seeking: Option<u64>,
     events: VecDeque<ConsumerEvent>,
     stats: ConsumerStats,
@@ -357,8 +359,8 @@ impl Consumer {
         self.ack_timeouts.clear();
     }
 
-    /// Handles the loss of the subscription at the broker. Queued messages are dropped and will be
-    /// redelivered, and their permits are invalid.
+    /// Handles a lost connection or the broker's close of the consumer. Queued messages are dropped
+    /// and will be redelivered, and their permits are invalid.
     pub fn detached(&mut self, now: Nanos, why: Detached) {
         if self.state == ConsumerSubscribeState::Closed {
             return;
@@ -392,7 +394,7 @@ impl Consumer {
         self.flow(wire);
     }
 
-    /// Removes the next message from the receiver queue and returns its permit for the next FLOW.
+    /// Removes the next message from the receiver queue, and frees its permit for the next FLOW.
     /// The application must acknowledge the message.
     pub fn take(&mut self, now: Nanos, wire: &mut impl Wire) -> Option<ReceivedMessage> {
         let Some(mut first) = self.queue.pop_front() else {
@@ -461,8 +463,8 @@ impl Consumer {
         self.flow(wire);
     }
 
-    /// Updates the count of redelivered copies after messages of an entry have left the receiver
-    /// queue.
+    /// Updates the count of queued redeliveries, which the application may already hold, after
+    /// messages of an entry have left the receiver queue.
     fn left_queue(&mut self, entry: EntryId, copy: bool, messages: u32) {
         if copy && let Some(count) = self.copies.get_mut(&entry) {
             *count -= messages;

@@ -8,8 +8,9 @@
 
 use super::ackset::AckSet;
 
-/// Flow permits that messages have used under one SUBSCRIBE of the consumer. They must be passed on
-/// or returned to the consumer's permit accounting ([`Ledger`]).
+/// Flow permits that delivered messages have used since the consumer's last SUBSCRIBE. They must be
+/// passed on or returned to the consumer's permit accounting ([`Ledger`], which is unrelated to
+/// storage ledgers).
 #[derive(Debug)]
 #[must_use = "permits that are dropped never go back to the broker"]
 pub struct Permits {
@@ -43,7 +44,7 @@ impl Permits {
 /// A snapshot of a consumer's permit accounting since its last SUBSCRIBE. See [`Ledger::audit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Audit {
-    /// The number of the consumer's current SUBSCRIBE, from 1; 0 before the first.
+    /// The ordinal of the consumer's latest SUBSCRIBE, counted from 1; 0 before the first.
     pub incarnation: u64,
     /// Total permits granted with FLOW.
     pub granted: u64,
@@ -57,7 +58,8 @@ pub struct Audit {
     pub pending: u64,
 }
 
-/// The flow permit accounting of one consumer. It is reset for each SUBSCRIBE.
+/// The flow permit accounting of one consumer, which is unrelated to storage ledgers. It is reset
+/// for each SUBSCRIBE.
 #[derive(Debug)]
 pub struct Ledger {
     /// Number of permits that the broker has when no message is in flight or queued.

@@ -13,8 +13,8 @@ use crate::{MessageId, StartPosition};
 struct DeliveryStartPosition {
     id: MessageId,
     inclusive: bool,
-    /// Whether earlier entries are also skipped by the client. For a durable subscription, the
-    /// broker does that.
+    /// Whether the client also skips messages in entries before the start position's entry. For a
+    /// durable subscription, the broker does that.
     whole: bool,
 }
 
@@ -82,8 +82,8 @@ impl ConsumerReadPosition {
         };
         let at = EntryId::from(floor.id);
         if entry != at {
-            // An entry id with the top bits 010 denotes the part of a batch that Vela extracted for
-            // a message selector, and cannot be compared with ordinary entry ids.
+            // A Vela broker gives the messages of a batch that match a subscription's selector an
+            // entry id with the top bits 010, which cannot be compared with other ids.
             return floor.whole && entry < at && floor.id.entry >> 61 != 0b010;
         }
         match (index, index_of(&floor.id)) {
@@ -99,9 +99,9 @@ impl ConsumerReadPosition {
     }
 
     /// Returns the start message id for SUBSCRIBE. Only readers send one, because the broker keeps
-    /// a durable subscription's position. `begun` is the first chunk of a message that straddles
-    /// the position. Reading then restarts at that chunk, and already received messages are
-    /// skipped.
+    /// a durable subscription's position. `begun` is the first chunk of a chunked message that
+    /// begins before the read position and ends after it. Reading then restarts at that chunk, and
+    /// already received messages are skipped.
     pub(super) fn subscribe(&mut self, begun: Option<EntryId>) -> Option<MessageIdData> {
         // The id of a non-persistent message does not identify a position.
         if self.durable || !self.persistent {

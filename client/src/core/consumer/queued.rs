@@ -16,7 +16,8 @@ use crate::MessageId;
 #[derive(Debug)]
 pub(super) struct ReceiverQueueItem {
     pub(super) message: ReceivedMessage,
-    /// One permit for `message`, and one for each message in `rest`.
+    /// One flow permit for `message`, and one for each still encoded message of its batch in
+    /// `rest`.
     pub(super) permits: Permits,
     /// Whether the application may already hold these messages from an earlier delivery.
     pub(super) copy: bool,

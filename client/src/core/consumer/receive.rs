@@ -25,7 +25,7 @@ use crate::MessageId;
 /// Maximum number of messages in a batch. A larger batch is treated as corrupt.
 const MAX_BATCH: u32 = 1 << 20;
 /// Once the decoded metadata of a batch reaches this many bytes, its remaining messages stay
-/// encoded in the queue.
+/// encoded in the receiver queue to save memory.
 const DECODED_METADATA: usize = 64 << 10;
 /// Minimum overhead of a message in a batch, in bytes.
 const MIN_BATCHED: usize = 6;
@@ -49,7 +49,8 @@ struct IncomingMessageState {
     given_up: Vec<ReceivedMessage>,
 }
 
-/// The kinds of messages found while unpacking a batch.
+/// Which kinds of messages, such as deliverable or already acknowledged, were found while unpacking
+/// a batch.
 #[derive(Clone, Copy, Default)]
 struct BatchUnpackOutcome {
     accepted: bool,
@@ -83,7 +84,7 @@ impl Consumer {
         rest: Bytes,
         wire: &mut impl Wire,
     ) -> Result<(), Violation> {
-        // Ignore messages for an earlier subscription attempt. No permits are owed for them.
+        // Ignore messages for an earlier SUBSCRIBE. Their permits need not be returned.
         if self.state != ConsumerSubscribeState::Ready {
             return Ok(());
         }
@@ -303,8 +304,8 @@ impl Consumer {
                     }
                     self.collect_acks(now, wire);
                 } else if abandoned && metadata.chunk_id() + 1 == metadata.num_chunks_from_msg() {
-                    // The last chunk of an abandoned message has arrived, so the message is
-                    // complete in the topic. Schedule a full redelivery.
+                    // The last chunk of a message whose reassembly was given up has arrived, so the
+                    // topic has all its chunks. Schedule their redelivery.
                     let due = now.saturating_add(self.config.nack_delay(0));
                     self.nacks.set_earlier(entry, due);
                 }
@@ -467,9 +468,9 @@ impl Consumer {
         self.dead_letters.is_handed_over(entry, Some(index))
     }
 
-    /// Puts a message into the receiver queue with one of the command's permits, or hands it over
-    /// for dead-lettering. With `place`, the message is in the same batch as the queue's last item,
-    /// and only its offset is stored.
+    /// Puts a message into the receiver queue with one of its MESSAGE command's permits, or hands
+    /// it over for dead-lettering. If `place` is given, the message is in the same batch as the
+    /// queue's last item, and only its byte offset is stored.
     fn accept(
         &mut self,
         delivery: &mut IncomingMessageState,

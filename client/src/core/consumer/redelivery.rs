@@ -120,7 +120,8 @@ impl Consumer {
         }
     }
 
-    /// Acknowledges, or schedules the redelivery of, the chunks of abandoned incomplete messages.
+    /// Acknowledges, or schedules the redelivery of, the chunks of incomplete messages whose
+    /// reassembly was given up.
     pub(super) fn abandon_chunks(
         &mut self,
         now: Nanos,
@@ -136,8 +137,8 @@ impl Consumer {
         if self.config.auto_ack_oldest_chunked_message {
             self.acks.add_whole(&entries);
         } else if self.config.subscription_type.is_shared() {
-            // Only on shared subscriptions. Other types would redeliver everything and abandon the
-            // message again, so they wait for its last chunk.
+            // Only shared subscriptions request the chunks again now. Other types would redeliver
+            // everything and drop the message again, so they wait for its last chunk.
             let due = now.saturating_add(self.config.nack_delay(0));
             for entry in entries {
                 self.nacks.set_earlier(entry, due);

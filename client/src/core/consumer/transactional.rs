@@ -131,7 +131,8 @@ impl Consumer {
         Ok(named.collect())
     }
 
-    /// Cancels the redelivery timers of messages that the broker has reserved for a transaction.
+    /// Cancels the redelivery timers of messages whose acknowledgment in a transaction the broker
+    /// has accepted.
     pub(super) fn on_reserved(&mut self, ack: &TransactionalAck) {
         let cumulative = ack.kind == AckType::Cumulative;
         for id in &ack.messages {
@@ -161,9 +162,9 @@ impl Consumer {
         }
     }
 
-    /// Records the delivery of a batch. The broker's ack set also omits messages reserved by open
-    /// transactions, which return after an abort. So once transactions are in use, the latest ack
-    /// set replaces the tracked set.
+    /// Records the delivery of a batch. The broker's ack set also omits messages acknowledged in
+    /// open transactions, which are redelivered after an abort. So once the consumer uses
+    /// transactions, the latest ack set replaces the locally tracked one.
     pub(super) fn batch_delivered(
         &mut self,
         entry: EntryId,

@@ -16,7 +16,7 @@ use super::super::{CallKey, ConnKey, Nanos, Ticket, TransactionRequest, WatchKey
 use super::Machine;
 use crate::error::{Error, Result};
 
-/// A one-off request that has not completed.
+/// A one-off request to a broker, such as a lookup or a schema request, that has not completed.
 pub(super) struct PendingBrokerQuery {
     pub(super) way: BrokerConnectState,
     question: BrokerQuery,

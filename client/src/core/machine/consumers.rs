@@ -20,8 +20,8 @@ pub(super) struct RegisteredConsumer {
     armed: Nanos,
 }
 
-/// The output of a consumer: its connection, or a sink that discards commands while it is
-/// disconnected.
+/// The destination of a consumer's commands: its connection or, while it is disconnected, a sink
+/// that discards them.
 pub struct ConsumerWire<'a> {
     requests: &'a mut ClientRequestTracker,
     output: Option<&'a mut ClientOutputQueue>,
@@ -59,8 +59,9 @@ impl<S: Ticket> Machine<S> {
         key
     }
 
-    /// Calls `run` with a consumer and its output. The resulting events are available from
-    /// [`poll_event`](Self::poll_event). Returns `None` if the consumer is closed.
+    /// Calls `run` with a consumer and the connection to which it writes its commands. The
+    /// resulting events are available from [`poll_event`](Self::poll_event). Returns `None` if the
+    /// consumer is closed.
     pub fn with_consumer<R>(
         &mut self,
         now: Nanos,

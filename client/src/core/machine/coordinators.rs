@@ -82,8 +82,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Returns the request's command if the coordinator is known to be on this connection, and
-    /// otherwise the TC_CLIENT_CONNECT_REQUEST that must precede it.
+    /// Returns a transaction request's command if its coordinator is known to be reachable on this
+    /// connection, and otherwise the TC_CLIENT_CONNECT_REQUEST that must precede it.
     pub(super) fn coordinator_command(
         &self,
         conn: ConnKey,

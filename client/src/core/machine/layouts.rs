@@ -1,5 +1,5 @@
-//! Sessions that follow the segment layout of a scalable topic, and the state machine's calls into
-//! its [`ScalableProducer`]s.
+//! Watches of a scalable topic's segment layout, which the broker keeps up to date, and the calls
+//! from the client's state machine into its [`ScalableProducer`]s.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ use crate::error::{Error, Result};
 pub(super) struct SegmentLayoutWatch {
     pub(super) way: BrokerConnectState,
     pub(super) topic: String,
-    /// The producer that uses this layout. Without a producer, layout changes are reported as
-    /// events.
+    /// The producer that routes by the watched layout of a scalable topic. Without a producer,
+    /// layout changes are reported as events.
     producer: Option<ProducerKey>,
     layout: Option<Arc<ClientSegmentLayout>>,
 }
@@ -44,9 +44,9 @@ impl SegmentLayoutWatch {
 }
 
 impl<S: Ticket> Machine<S> {
-    /// Starts following a scalable topic's layout, across reconnects. Without a `producer`,
+    /// Starts watching a scalable topic's segment layout, across reconnects. Without a `producer`,
     /// [`Event::Topics`] reports the segments of each layout, and [`Event::WatchFailed`] ends the
-    /// session.
+    /// watch.
     pub(crate) fn follow_layout(
         &mut self,
         now: Nanos,
@@ -131,8 +131,9 @@ impl<S: Ticket> Machine<S> {
         self.place(owner, BrokerConnectStage::Opening { conn });
     }
 
-    /// Handles SCALABLE_TOPIC_UPDATE. A layout with a lower epoch is accepted too, because the
-    /// topic may have been restored or recreated.
+    /// Handles SCALABLE_TOPIC_UPDATE, which carries a scalable topic's segment layout. A layout
+    /// with a lower epoch than the current one is accepted too, because the topic may have been
+    /// restored or recreated.
     pub(super) fn on_layout(
         &mut self,
         now: Nanos,
@@ -184,7 +185,7 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Fails all producers of scalable topics and all layout sessions.
+    /// Fails all producers of scalable topics and all watches of their segment layouts.
     pub(super) fn close_scalable_topics(&mut self, now: Nanos, error: &Error) {
         for key in sorted(self.scalable.keys()) {
             self.with_scalable(key, |it, machine| it.fail(machine, now, error.clone()));
@@ -209,7 +210,8 @@ impl<S: Ticket> Machine<S> {
         Some(result)
     }
 
-    /// Schedules an immediate timer, on which a scalable topic's producer reviews its segments.
+    /// Schedules an immediate timer, on which a scalable topic's producer checks the state of its
+    /// per-segment producers.
     pub(super) fn wake_scalable(&mut self, key: ProducerKey) {
         self.timers
             .push(Reverse((0, ClientTimerTarget::Scalable(key))));
@@ -220,8 +222,8 @@ impl<S: Ticket> Machine<S> {
         self.wake_scalable(key);
     }
 
-    /// If the producer `key` belongs to a segment, lets the scalable topic's producer react to its
-    /// state change.
+    /// If the producer `key` writes to a segment of a scalable topic, lets the producer of the
+    /// whole topic react to its state change.
     pub(super) fn segment_changed(&mut self, key: ProducerKey) {
         let Some(slot) = self.producers.get_mut(&key) else {
             return;
@@ -234,8 +236,8 @@ impl<S: Ticket> Machine<S> {
         self.with_scalable(whole, |_, _| ());
     }
 
-    /// Stops a segment's producer, so that the scalable topic's producer reclaims its messages.
-    /// Returns `false` for any other producer.
+    /// Stops the producer of a scalable topic's segment, so that the producer of the whole topic
+    /// takes back its pending messages for rerouting. Returns `false` for any other producer.
     pub(super) fn stop_segment(&mut self, key: ProducerKey, error: &Error) -> bool {
         let Some(slot) = self.producers.get_mut(&key).filter(|slot| !slot.closing) else {
             return false;

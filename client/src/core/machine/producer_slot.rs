@@ -11,7 +11,7 @@ use crate::error::Error;
 pub(super) struct RegisteredProducer<S> {
     pub(super) way: BrokerConnectState,
     pub(super) producer: ProducerStateMachine<S>,
-    /// Whether the producer is in its connection's queue of producers waiting for output space.
+    /// Whether the producer is queued for space in its connection's output buffer.
     pub(super) blocked: bool,
     /// Whether the producer is being closed. New sends are rejected.
     pub(super) closing: bool,
@@ -21,11 +21,11 @@ pub(super) struct RegisteredProducer<S> {
     pub(super) armed: Nanos,
     /// The broker's latest rejection of a send or of the producer. Cleared by the next receipt.
     pub(super) refusal: Option<Error>,
-    /// For a segment's producer: the key of the scalable topic's producer, which events use instead
-    /// of the segment's key.
+    /// If this producer writes to one segment of a scalable topic: the key of the producer of the
+    /// whole topic, under which its events are reported.
     pub(super) whole: Option<ProducerKey>,
-    /// For a segment's producer: the reason why it has stopped. Its messages wait to be reclaimed
-    /// by the scalable topic's producer.
+    /// If this producer writes to one segment of a scalable topic: the reason why it has stopped.
+    /// Its pending messages wait to be rerouted by the producer of the whole topic.
     pub(super) outcome: Option<Error>,
 }
 

@@ -152,8 +152,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Drops abandoned sends that have not been written yet, for one producer or, with `None`, for
-    /// all producers.
+    /// Drops the unwritten sends whose callers no longer wait for them, for one producer or, with
+    /// `None`, for all producers.
     pub fn sweep(&mut self, producer: Option<ProducerKey>) {
         let keys = match producer {
             Some(key) => vec![key],
@@ -464,8 +464,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Applies the action that a SEND_RECEIPT or SEND_ERROR requires of the producer and its
-    /// connection.
+    /// Carries out the action that a producer requests after a SEND_RECEIPT or SEND_ERROR, such as
+    /// reopening it or closing its connection.
     pub(super) fn apply_send_response(
         &mut self,
         now: Nanos,

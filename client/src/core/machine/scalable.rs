@@ -1,9 +1,10 @@
-//! The producer of a scalable topic, which uses one ordinary producer for each active segment.
+//! The producer of a scalable topic, which uses one ordinary producer for each active segment (an
+//! internal topic for a range of key hashes).
 //!
-//! To preserve per-key order, a segment's producer opens only after the producers of all earlier,
-//! overlapping segments have returned their unconfirmed messages. Until then, its messages are
-//! *held* in send order. A message keeps its ticket and send time throughout, so it is admitted
-//! once and has a single `send_timeout`.
+//! To preserve per-key order, a segment's producer opens only after the producers of all earlier
+//! segments with overlapping hash ranges have handed back their messages without a receipt. Until
+//! then, its messages are held in send order. A message keeps its memory reservation and send time
+//! throughout, so it is charged to the memory limit once and has a single `send_timeout`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,8 +22,8 @@ use super::{ClientTimerTarget, Machine, arm};
 use crate::error::{Error, Result};
 use crate::message::OutgoingMessage;
 
-/// How long to wait for a new layout after an active segment turns out to be sealed or deleted,
-/// before retrying that segment.
+/// How long to wait for a scalable topic's new layout after a segment that the current layout lists
+/// as active turns out to be sealed or deleted, before retrying that segment.
 const REOPEN_AFTER: Nanos = 1_000 * MILLIS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,7 +31,7 @@ enum ScalableProducerStage {
     Running,
     /// The producer accepts no sends, and closes once the last send has completed.
     Retiring,
-    /// The producer is waiting for its segments' producers to close.
+    /// The scalable topic's producer is waiting for its per-segment producers to close.
     Closing,
     Ended,
 }
@@ -40,30 +41,35 @@ pub(super) struct ScalableProducer<S> {
     pub(super) config: ProducerConfig,
     session: WatchKey,
     stage: ScalableProducerStage,
-    /// The deadline for the first opening. `None` once the producer has opened.
+    /// The deadline for creating the producer. `None` once it has been created.
     open_by: Option<Nanos>,
     /// The error that ended the watch of the scalable topic's segment layout.
     pub(super) failure: Option<Error>,
-    /// The current layout, which has no segments until the broker has responded.
+    /// The scalable topic's current segment layout, which is empty until the broker has sent one.
     layout: Arc<ClientSegmentLayout>,
-    /// The producer of each segment in `layout.active`, at the same index.
+    /// The producer of each active segment of the scalable topic, at the segment's index in
+    /// `layout.active`.
     active: Vec<Option<ProducerKey>>,
     /// Segment producers from earlier layouts of the scalable topic that are still waiting for
     /// receipts.
     draining: Vec<ProducerKey>,
-    /// Messages whose segment has no producer yet, in send order. They have been admitted, so the
-    /// memory limit bounds them.
+    /// Messages whose segment of the scalable topic has no producer yet, in send order. Their
+    /// memory is reserved, so the client's memory limit bounds them.
     held: VecDeque<UnencodedMessage<S>>,
-    /// No segment producer is opened before this time, unless the layout changes.
+    /// After a segment of the scalable topic has turned out to be sealed or deleted: the time
+    /// before which no per-segment producer is opened, unless the layout changes.
     reopen_at: Option<Nanos>,
-    /// The error with which the broker rejected an active segment's producer.
+    /// The error with which the broker rejected the producer for an active segment of the scalable
+    /// topic.
     refusal: Option<Error>,
     next_number: u64,
-    /// With `initial_sequence_id`, the next value of a single sequence id counter for all segments.
+    /// If `initial_sequence_id` is set, the next sequence id, from one counter for all segments of
+    /// the scalable topic.
     next_sequence: Option<u64>,
-    /// The highest sequence id of the segment producers that have been closed.
+    /// The highest sequence id of the scalable topic's per-segment producers that have been closed.
     last_sequence_id: i64,
-    /// The pending flushes, each with the number of the first message that it does not wait for.
+    /// The pending flushes, each with the send order position of the first message that it does not
+    /// wait for.
     flushes: VecDeque<(u64, u64)>,
     next_flush: u64,
     armed: Nanos,
@@ -201,8 +207,8 @@ impl<S: Ticket> ScalableProducer<S> {
         }
     }
 
-    /// Passes a message to its segment's producer and returns that producer's key. If the segment
-    /// has no producer, holds the message.
+    /// Passes a message to the producer for its segment of the scalable topic, and returns that
+    /// producer's key. If the segment has no producer yet, queues the message.
     fn place(
         &mut self,
         machine: &mut Machine<S>,
@@ -245,7 +251,7 @@ impl<S: Ticket> ScalableProducer<S> {
         }
     }
 
-    /// Switches to a new segment layout.
+    /// Switches to a new segment layout of the scalable topic.
     pub(super) fn follow(
         &mut self,
         machine: &mut Machine<S>,
@@ -287,8 +293,8 @@ impl<S: Ticket> ScalableProducer<S> {
         }
     }
 
-    /// Reclaims the messages of stopped segments, fails timed-out sends and performs other due
-    /// work.
+    /// Performs a scalable topic producer's due work: takes back the messages of stopped
+    /// per-segment producers, fails timed-out sends and opens missing per-segment producers.
     fn review(&mut self, machine: &mut Machine<S>, now: Nanos) {
         if let Some(error) = self
             .failure
@@ -326,7 +332,8 @@ impl<S: Ticket> ScalableProducer<S> {
         }
     }
 
-    /// Closes the producers of sealed or deleted segments, and holds their messages for rerouting.
+    /// Closes the producers for the scalable topic's sealed or deleted segments, and queues their
+    /// pending messages for rerouting.
     ///
     /// # Errors
     /// If a segment's producer has failed for a reason that a new layout cannot fix.
@@ -366,8 +373,9 @@ impl<S: Ticket> ScalableProducer<S> {
         Ok(())
     }
 
-    /// Opens the missing segment producers whose hash range does not overlap that of an earlier
-    /// segment's producer that still waits for receipts. Returns whether any was opened.
+    /// Opens producers for the scalable topic's active segments that have none. A segment is
+    /// skipped while an earlier segment with an overlapping hash range still waits for receipts.
+    /// Returns whether any producer was opened.
     fn open_segments(&mut self, machine: &mut Machine<S>, now: Nanos) -> bool {
         let mut has_opened = false;
         for (segment, place) in self.layout.active.iter().zip(&mut self.active) {
@@ -381,8 +389,8 @@ impl<S: Ticket> ScalableProducer<S> {
             let key = machine.add_producer(now, config_for(segment, &self.config), |slot| {
                 slot.whole = Some(self.key);
                 slot.producer.segment = Some(SegmentState::new(segment.clone()));
-                // Once the topic's producer has opened, opening a new segment counts as a reconnect
-                // and is retried indefinitely.
+                // Once the scalable topic's producer is open, opening the producer for a new
+                // segment counts as a reconnect and is retried indefinitely.
                 slot.way.established = self.open_by.is_none();
             });
             (*place, has_opened) = (Some(key), true);
@@ -410,8 +418,8 @@ impl<S: Ticket> ScalableProducer<S> {
         self.stage = ScalableProducerStage::Ended;
     }
 
-    /// Fails all sends, completes all flushes, and closes the layout session and the segment
-    /// producers.
+    /// Fails all sends, completes all flushes, stops watching the scalable topic's layout and
+    /// closes its per-segment producers.
     fn shut(&mut self, machine: &mut Machine<S>, now: Nanos, error: &Error) {
         machine.close_layout(self.session);
         for key in self.keys() {
@@ -425,7 +433,8 @@ impl<S: Ticket> ScalableProducer<S> {
         (self.open_by, self.reopen_at) = (None, None);
     }
 
-    /// Emits the events that are due and sets the timer. Returns `false` if the producer has ended.
+    /// Emits the producer's pending events and sets its timer. Returns `false` if the producer has
+    /// closed or failed.
     pub(super) fn settle(&mut self, machine: &mut Machine<S>) -> bool {
         self.settle_opening(machine);
         self.settle_flushes(machine);

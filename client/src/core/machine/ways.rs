@@ -142,7 +142,8 @@ impl<S: Ticket> Machine<S> {
         self.arm_way(owner);
     }
 
-    /// Performs the lookup or open step on a connection that is ready.
+    /// Sends LOOKUP, or the command that opens a producer, consumer, watcher or request, on a
+    /// connection that has completed its handshake.
     fn arrive(
         &mut self,
         now: Nanos,
@@ -262,8 +263,8 @@ impl<S: Ticket> Machine<S> {
     /// request (`owner`): schedules a retry, or fails it permanently.
     pub(super) fn attach_failed(&mut self, now: Nanos, owner: ConnectionRequester, error: Error) {
         let mut rng = self.rng.clone();
-        // In single-connection mode the authenticated role never changes, so an authorization error
-        // is permanent.
+        // With a single connection supplied by the application, the authenticated role never
+        // changes, so an authorization error is permanent.
         let revoked = self.single_connection
             && matches!(
                 error,
@@ -284,7 +285,8 @@ impl<S: Ticket> Machine<S> {
         self.arm_way(owner);
     }
 
-    /// Fails a producer, consumer, watcher, layout session or request permanently.
+    /// Fails a producer, consumer, topic list watcher, scalable topic layout watcher or request
+    /// permanently.
     pub(super) fn give_up(&mut self, owner: ConnectionRequester, error: Error) {
         match owner {
             ConnectionRequester::Producer(producer) => self.fail_producer(producer, error),
@@ -452,8 +454,8 @@ impl<S: Ticket> Machine<S> {
             return;
         };
         way.assigned = url;
-        // Back off if the previous reassignment was recent, so that a reassignment loop does not
-        // spin at network speed.
+        // Back off if a broker closed this producer or consumer recently too, so that a loop of
+        // topic reassignments does not spin at network speed.
         let settled = way
             .moved_at
             .is_none_or(|at| now.saturating_sub(at) >= pause);

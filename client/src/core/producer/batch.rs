@@ -23,12 +23,13 @@ pub(crate) struct UnencodedMessage<S> {
 
 const _: () = assert!(size_of::<UnencodedMessage<()>>() <= 32);
 
-/// The open batches of a producer: a single batch, or one per key or entry bucket.
+/// The batches of a producer that still accept messages: a single batch, one per message key, or
+/// for a scalable topic one per key hash range (entry bucket).
 pub(crate) struct OpenProducerBatches<S> {
     limits: Option<Batching>,
     /// The open batches, ordered by their first messages.
     open: VecDeque<Vec<UnencodedMessage<S>>>,
-    /// The index in `open` of each key's batch.
+    /// With key-based batching, the index in `open` of the batch for each message key.
     keys: FxHashMap<Bytes, usize>,
     /// For a scalable topic, the entry bucket (key hash range within the segment) of each batch in
     /// `open`. Unused with key-based batching.
@@ -128,8 +129,8 @@ impl<S: Ticket> OpenProducerBatches<S> {
         Some(self.since.saturating_add(limits.max_publish_delay))
     }
 
-    /// Removes and returns the oldest open batch. All batches must be taken before the next message
-    /// is pushed.
+    /// Removes and returns the oldest open batch. Once one is taken, all must be taken before the
+    /// next message is added.
     pub(crate) fn take(&mut self) -> Option<Vec<UnencodedMessage<S>>> {
         let batch = self.open.pop_front();
         if self.open.is_empty() {
@@ -142,14 +143,14 @@ impl<S: Ticket> OpenProducerBatches<S> {
     }
 
     /// Removes from the open batches the messages whose senders no longer wait for them, and moves
-    /// the senders' attached values (tickets) to `gone`.
+    /// the values that the senders attached to them to `gone`.
     pub(crate) fn sweep(&mut self, gone: &mut Vec<S>) {
         let before = gone.len();
         for batch in &mut self.open {
             sweep(batch, gone);
         }
-        // The size counters are reset only if all batches became empty. Otherwise the batch is
-        // merely sealed a little early.
+        // The size counters are reset only if all batches became empty. Otherwise they stay too
+        // high, which merely sends the batch a little early.
         if gone.len() > before && self.open.iter().all(Vec::is_empty) {
             self.open.clear();
             self.keys.clear();
@@ -160,8 +161,8 @@ impl<S: Ticket> OpenProducerBatches<S> {
     }
 }
 
-/// Removes from `messages` those whose senders no longer wait for them, and moves the senders'
-/// attached values (tickets) to `gone`.
+/// Removes from `messages` those whose senders no longer wait for them, and moves the values that
+/// the senders attached to them to `gone`.
 pub(crate) fn sweep<S: Ticket>(messages: &mut Vec<UnencodedMessage<S>>, gone: &mut Vec<S>) {
     if messages.iter().any(|queued| queued.ticket.abandoned()) {
         gone.extend(

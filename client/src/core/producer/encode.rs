@@ -26,8 +26,8 @@ pub(crate) struct EntryEncodingParams<'a> {
     pub(crate) chunk: Option<usize>,
     pub(crate) schema_version: &'a Bytes,
     pub(crate) max_message_size: usize,
-    /// For a scalable topic, the lowest and the highest of the key hashes that select the messages'
-    /// entry buckets.
+    /// For a scalable topic, the lowest and the highest key hash among the entry's messages, which
+    /// tell the broker the entry's key hash range (entry bucket).
     pub(crate) entry_hashes: Option<(u32, u32)>,
 }
 
@@ -44,10 +44,11 @@ pub(crate) struct EncodedSendFrame<S> {
     pub(crate) batch_size: i32,
     pub(crate) is_chunk: bool,
     pub(crate) is_first_chunk: bool,
-    /// The senders' values (tickets) attached to the entry's messages, which are returned on
-    /// completion. For a chunked message, only the last chunk has the value.
+    /// The values that the senders attached to the entry's messages, which are returned when the
+    /// sends complete. For a chunked message, only the last chunk has the value.
     pub(crate) sends: Vec<S>,
-    /// The original messages of `sends`, kept if they may have to be rerouted to another segment.
+    /// The entry's messages in unencoded form, kept if they may have to be rerouted to another
+    /// segment of a scalable topic.
     pub(super) originals: Vec<ReroutableMessage>,
 }
 

@@ -77,8 +77,9 @@ pub(crate) fn alone(message: OutgoingMessage) -> (MessageMetadata, Bytes) {
     (metadata, message.payload)
 }
 
-/// Replaces a message's text key and properties with raw `strings` that are not all valid UTF-8, if
-/// given.
+/// Prepares a message whose partition key or properties are not valid UTF-8. `strings` has their
+/// raw bytes, which are returned for encoding while the `String` fields `key` and `properties` are
+/// cleared. Does nothing if `strings` is `None`.
 pub(crate) fn exact<const NAME: u32, const KEY: u32, const PROPERTIES: u32>(
     strings: Option<Strings>,
     key: &mut Option<String>,

@@ -1,11 +1,11 @@
-//! The state machine of one producer, which keeps its messages in order until the broker confirms
-//! them.
+//! The state machine of one producer, which keeps its messages in order until their receipts
+//! arrive.
 //!
-//! A message passes through three stages: an open batch, a sealed but not yet encoded entry in the
-//! queue, and an encoded entry at the front of the same queue, which has been passed to the
-//! connection and waits for its receipt. Sequence ids are assigned during encoding, so an abandoned
-//! message can be skipped until then without leaving a gap. An encoded entry never changes, and is
-//! resent byte for byte after a reconnect.
+//! A message passes through three stages: an open batch, a sealed (complete) but not yet encoded
+//! entry in the queue, and an encoded entry at the front of the same queue, which has been passed
+//! to the connection and waits for its receipt. Sequence ids are assigned during encoding, so until
+//! then a message whose sender no longer waits for it can be skipped without leaving a gap. An
+//! encoded entry never changes, and is resent byte for byte after a reconnect.
 
 pub(crate) mod batch;
 mod encode;
@@ -33,7 +33,7 @@ use encode::EncodedSendFrame;
 pub(crate) use segment::{SegmentRoute, SegmentState};
 pub use settings::{AccessMode, Batching};
 
-/// A rejected send. The state machine keeps nothing of it.
+/// A send that the producer has rejected, with everything that the caller passed in.
 #[derive(Debug)]
 pub struct Refused<S> {
     /// The message that was rejected.
@@ -111,7 +111,8 @@ pub(crate) struct ProducerStateMachine<S> {
     next_sequence: u64,
     batches: OpenProducerBatches<S>,
     ops: VecDeque<PendingSendEntry<S>>,
-    /// Number of entries at the front of `ops` that have been passed to the connection.
+    /// Number of entries at the front of the pending queue (`ops`) that have been passed to the
+    /// connection.
     given: usize,
     next_serial: u64,
     /// Number of messages that have neither succeeded nor failed.
@@ -216,7 +217,7 @@ impl<S: Ticket> ProducerStateMachine<S> {
             .then_some(Error::MessageTooLarge { size, limit })
     }
 
-    /// Seals the open batches and moves them to the queue of entries.
+    /// Closes the open batches to further messages, and moves them to the queue of entries to send.
     pub(crate) fn seal(&mut self) {
         while let Some(mut messages) = self.batches.take() {
             if self.segment.is_some() {
@@ -316,8 +317,8 @@ impl<S: Ticket> ProducerStateMachine<S> {
         self.ready && self.given < self.ops.len()
     }
 
-    /// Encodes the `messages` of the sealed entry at index `given`. The result is one entry,
-    /// several entries for a chunked message, or none.
+    /// Encodes `messages`, which form the next queued entry to pass to the connection. The result
+    /// is one entry, several entries for a chunked message, or none.
     fn encode(&mut self, messages: Vec<UnencodedMessage<S>>, wall: &impl Fn(Nanos) -> u64) {
         let (gone, mut messages): (Vec<_>, Vec<_>) =
             if messages.iter().any(|q| q.ticket.abandoned()) {
@@ -491,7 +492,7 @@ impl<S: Ticket> ProducerStateMachine<S> {
         }
     }
 
-    /// Drops the abandoned messages that have never been written.
+    /// Drops the messages that have never been written and whose senders no longer wait for them.
     pub(crate) fn sweep(&mut self) {
         let mut gone = Vec::new();
         self.batches.sweep(&mut gone);

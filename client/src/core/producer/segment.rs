@@ -1,6 +1,6 @@
-//! The additional behavior of a producer for a scalable topic's segment. It builds one batch per
-//! entry bucket, and can return its unconfirmed messages, even encoded ones, for rerouting to the
-//! children of a sealed segment.
+//! The additional behavior of a producer for one segment of a scalable topic. It builds one batch
+//! per key hash range (entry bucket). If the segment is sealed by a split or merge, it can hand
+//! back its messages without a receipt, even encoded ones, for rerouting to the successor segments.
 
 use bytes::Bytes;
 use vela_proto::CompressionType;
@@ -17,10 +17,11 @@ use crate::message::OutgoingMessage;
 pub(crate) struct SegmentRoute {
     /// The message's position in the send order of the scalable topic's producer.
     pub(crate) number: u64,
-    /// The hash that selects the segment.
+    /// The key hash that selects the message's segment of the scalable topic.
     pub(crate) hash: u32,
     pub(crate) bucket_hash: u16,
-    /// The index of the message's entry bucket in its current segment.
+    /// The index of the key hash range (entry bucket) that the message falls into within its
+    /// current segment of the scalable topic.
     pub(crate) bucket: u16,
 }
 
@@ -34,9 +35,11 @@ pub(super) struct ReroutableMessage {
 
 pub(crate) struct SegmentState {
     pub(crate) segment: ScalableTopicSegment,
-    /// Whether the segment is no longer active in the layout, and so gets no new messages.
+    /// Whether the scalable topic's layout no longer lists this segment as active, so that it gets
+    /// no new messages.
     pub(crate) is_draining: bool,
-    /// The serial number of the first entry that the broker rejected because the segment is sealed.
+    /// The serial number of the first entry that the broker rejected because this segment of the
+    /// scalable topic is sealed and accepts no more writes.
     refused: Option<u64>,
 }
 
@@ -51,8 +54,8 @@ impl SegmentState {
 }
 
 impl<S: Ticket> ProducerStateMachine<S> {
-    /// Accepts a message that was routed to this segment. Messages must be pushed in ascending
-    /// `SegmentRoute::number` order.
+    /// Accepts a message that was routed to this segment of a scalable topic. Messages must be
+    /// pushed in send order (ascending `SegmentRoute::number`).
     pub(crate) fn push_routed(&mut self, mut queued: UnencodedMessage<S>) {
         let route = &mut queued.route;
         if let Some(state) = &self.segment {
@@ -76,8 +79,9 @@ impl<S: Ticket> ProducerStateMachine<S> {
         self.ops.front().map(|op| op.first_number).or(open)
     }
 
-    /// Records that the broker rejected an entry because the segment is sealed. `at` is the entry's
-    /// index, or `None` if it has already timed out.
+    /// Records that the broker rejected an entry because this segment of the scalable topic is
+    /// sealed. `at` is the entry's index in the pending queue, or `None` if it has already timed
+    /// out.
     pub(super) fn refused_by_seal(&mut self, at: Option<usize>) {
         let serial = at.and_then(|at| self.ops.get(at)).map_or(0, |op| op.serial);
         if let Some(state) = &mut self.segment {
@@ -85,7 +89,8 @@ impl<S: Ticket> ProducerStateMachine<S> {
         }
     }
 
-    /// Returns whether the segment is sealed and no more receipts will arrive.
+    /// Returns whether this producer's segment of the scalable topic is sealed and no more receipts
+    /// will arrive.
     pub(crate) fn is_finished(&self) -> bool {
         self.segment.as_ref().is_some_and(|state| {
             let is_answered = match state.refused {
@@ -97,8 +102,8 @@ impl<S: Ticket> ProducerStateMachine<S> {
         })
     }
 
-    /// Moves all pending messages, with their senders' attached values (tickets), into `messages`
-    /// for rerouting to other segments.
+    /// Moves all pending messages, with the values that their senders attached, into `messages` for
+    /// rerouting to other segments of the scalable topic.
     pub(crate) fn take_back(&mut self, messages: &mut impl Extend<UnencodedMessage<S>>) {
         self.seal();
 
@@ -126,16 +131,17 @@ impl<S: Ticket> ProducerStateMachine<S> {
         (self.given, self.pending) = (0, 0);
     }
 
-    /// Returns the minimum and maximum of the key hashes that select the entry buckets of an
-    /// entry's messages, if the entry's metadata must carry them.
+    /// Returns the lowest and the highest key hash among an entry's messages, if its metadata must
+    /// carry them. This is the case for a batching producer of a scalable topic.
     pub(super) fn entry_hashes(&self, messages: &[UnencodedMessage<S>]) -> Option<(u32, u32)> {
         self.segment.as_ref().and(self.config.batching)?;
         let hashes = messages.iter().map(|it| u32::from(it.route.bucket_hash));
         hashes.clone().min().zip(hashes.max())
     }
 
-    /// Saves what [`take_back`](Self::take_back) needs of messages that are about to be encoded.
-    /// The encoder gets the clones, so that the long-lived allocations stay in place.
+    /// Saves messages that are about to be encoded, so that [`take_back`](Self::take_back) can
+    /// reroute them to another segment of the scalable topic. The encoder gets the clones, so that
+    /// the long-lived allocations stay in place.
     pub(super) fn originals(&self, messages: &mut [UnencodedMessage<S>]) -> Vec<ReroutableMessage> {
         let original = |it: &mut UnencodedMessage<S>| {
             let copy = it.message.clone();
@@ -151,15 +157,16 @@ impl<S: Ticket> ProducerStateMachine<S> {
         }
     }
 
-    /// Returns whether the payloads of an entry's original messages are slices of the entry's
-    /// payload.
+    /// Returns whether the unencoded messages kept for rerouting can share the entry's payload
+    /// buffer, as they can for an uncompressed batch.
     fn shares_payloads(&self, entry: &EncodedSendFrame<S>) -> bool {
         entry.batch_size > 0 && self.config.compression == CompressionType::None
     }
 
-    /// Stores the unencoded messages, for later rerouting, in the entry whose receipt completes
-    /// their sends. In an uncompressed batch, their payloads become slices of the batch, because
-    /// admission control charged each payload only once.
+    /// Stores the unencoded messages in the entry whose receipt completes their sends, in case they
+    /// must be rerouted to another segment of the scalable topic. In an uncompressed batch, their
+    /// payloads become slices of the batch, because each payload was charged to the memory limit
+    /// only once.
     pub(super) fn keep(
         &self,
         entries: &mut [EncodedSendFrame<S>],
