@@ -29,7 +29,8 @@ struct CoreClusterLink {
     maps: VecDeque<Arc<ClusterTopologySnapshot>>,
     fetch: Receiver<AdminResponse>,
     calls: Vec<PeerBrokerRequest>,
-    /// The calls that were forwarded to a topic, by call id.
+    /// The calls from other brokers that were forwarded to a topic, each with its call id and the
+    /// receiver for its response.
     passed_on: Vec<(u64, Receiver<AdminResponse>)>,
 }
 
@@ -176,7 +177,8 @@ impl MultiBrokerSimulation {
         self.announce();
     }
 
-    /// Kills a broker. The other brokers suspect it, but its lease has not expired yet.
+    /// Kills a broker. The other brokers notice that it refuses connections, but its lease has not
+    /// expired yet.
     pub fn kill(&mut self, broker: usize) {
         self.dead[broker] = true;
         self.links.retain(|link| link.broker != broker);

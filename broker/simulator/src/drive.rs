@@ -13,8 +13,8 @@ use vela_test_support::memory::BackgroundWorkKind;
 
 use super::{ConnectionHandle, IncomingFrame, InjectedEngineFault, SimulationStep, World};
 
-/// Number of bytes up to which a connection paused by a rate limit is still read ahead, as in the
-/// real runtime.
+/// A connection that a rate limit has paused is still read until this many bytes of frames are
+/// queued, as in the real runtime.
 const READ_AHEAD: usize = 64 * 1024;
 
 impl World {
@@ -175,8 +175,8 @@ impl World {
         }
     }
 
-    /// Hands decoded frames to the connection's session in the engine for as long as it accepts
-    /// them. The remaining frames are compacted.
+    /// Hands a connection's decoded frames to the engine for as long as it accepts them. The
+    /// remaining frames are copied if they keep a much larger receive buffer alive.
     fn hand_frames(&mut self, peer: ConnectionHandle) {
         let accounting: Arc<dyn Accounting> = self.retained.clone();
         let now = self.now;

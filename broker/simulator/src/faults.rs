@@ -11,7 +11,8 @@ pub enum InjectedEngineFault {
     None,
     /// Log blocks are reported as committed when they are submitted, not when they are written.
     ReceiptBeforeSync,
-    /// Every second `Release` message between cores is lost.
+    /// Every second `Release` message between cores, which ends a pause of a connection's frames,
+    /// is lost.
     DropRelease,
     /// Every `Written` message between cores is lost.
     DropWritten,
@@ -25,7 +26,8 @@ pub enum InjectedEngineFault {
     DoubleReceipt,
     /// Every third `Written` message between cores is delivered twice.
     DoubleWritten,
-    /// Every third `Release` message between cores is delivered twice.
+    /// Every third `Release` message between cores, which ends a pause of a connection's frames, is
+    /// delivered twice.
     DoubleRelease,
     /// One received frame in sixty-four is never freed.
     LeakRoot,

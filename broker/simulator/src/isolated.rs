@@ -1,4 +1,4 @@
-//! Code shared by the simulator's hosts for the control plane.
+//! Code shared by the simulator's environments for the control plane, which executes admin calls.
 
 use async_trait::async_trait;
 use vela_control::host::{AdminMemoryReservation, PolicyEventProducer, RemoteClusterGateway};
@@ -7,10 +7,11 @@ use vela_control::{ControlErrorKind, ControlPlane, Result};
 use vela_engine::name::TopicName;
 use vela_metadata::JsonDocument;
 
-/// A control plane host that cannot call the admin API of other clusters.
+/// An environment for the control plane (which executes admin calls) that cannot call the admin API
+/// of other clusters.
 pub(crate) struct IsolatedControlPlaneEnv<T>(pub(crate) T);
 
-/// A memory lease that grants any amount.
+/// A memory reservation for an admin call that grants any amount.
 pub(crate) struct UnlimitedMemoryReservation;
 
 impl AdminMemoryReservation for UnlimitedMemoryReservation {

@@ -106,7 +106,7 @@ pub struct SimulatedBrokerConfig {
     /// passed to [`Engine::pace_writes`].
     pub write_pace: (usize, u64),
     pub wal: MemoryWalOptions,
-    /// Selects which topics are packed (kept in compact idle form) when the broker starts.
+    /// Selects which topics are kept in compact, unloaded form when the broker starts.
     pub packing: RecoveryTopicMemoryLimits,
     pub sizes: Sizes,
     pub namespaces: Vec<String>,
@@ -274,7 +274,7 @@ pub struct World {
     random_moves: Option<(rng::Rng, u64)>,
     /// The number of connections that have moved to another core.
     pub connection_moves: u64,
-    /// The engines' reports of the core that each connection's traffic goes to.
+    /// The engines' reports of which core owns the topics that a connection mostly uses.
     pub traffic: Vec<(ConnectionHandle, CoreId)>,
     /// The number of steps performed.
     pub step_count: u64,

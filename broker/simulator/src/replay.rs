@@ -14,7 +14,7 @@ pub(super) struct LogReplayChecker {
     state: ShardState,
     /// The expected states of the idle topics that are stored in catalog files.
     stored: BTreeMap<TopicId, TopicState>,
-    /// The blocks written since the last checkpoint.
+    /// The log blocks written since the shard's last checkpoint.
     pub(super) blocks: VecDeque<Block>,
 }
 
@@ -77,7 +77,8 @@ impl LogReplayChecker {
         }
     }
 
-    /// Returns the state after replaying all blocks, including the topics stored in catalog files.
+    /// Returns the shard's state after replaying all log blocks, including the idle topics whose
+    /// state is stored in catalog files.
     pub(super) fn latest(&self) -> ShardState {
         let mut all = self.clone();
         all.advance(u64::MAX);

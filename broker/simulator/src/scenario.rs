@@ -31,7 +31,8 @@ impl SimulatedBrokerConfig {
         }
     }
 
-    /// Small blocks and a small cache, so that old entries must be read from the log.
+    /// Returns a configuration with small log blocks and a small read cache, so that old entries
+    /// must be read from the log.
     pub fn small_cache() -> Self {
         let mut config = SimulatedBrokerConfig::default();
         config.shard.block_bytes = 4096;
@@ -148,8 +149,8 @@ impl World {
         shard.topics.into_values()
     }
 
-    /// Returns how often, on all cores together, the guarantee `lapse` was given up at a resource
-    /// limit.
+    /// Returns how often, on all cores together, the broker gave up a guarantee at a resource limit
+    /// for the reason `lapse`.
     pub fn lapses(&self, lapse: DegradationReason) -> u64 {
         let stats = self.cores.iter().map(|core| core.engine.stats());
         stats.map(|it| it.counters.lapses.count(lapse)).sum()

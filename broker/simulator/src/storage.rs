@@ -220,7 +220,8 @@ impl World {
         steps.extend((!self.metadata.requests.is_empty()).then_some(SimulationStep::Metadata));
     }
 
-    /// Lets a core's driver carry out the storage effects of the core's event loop iteration.
+    /// Lets a core's storage driver start the storage IO that the engine has requested in this
+    /// event loop iteration.
     pub(super) fn drive_storage(&mut self, index: CoreId) {
         let core = &mut self.cores[usize::from(index)];
         let effects = core.engine.effects();
@@ -244,8 +245,8 @@ impl World {
         if !worked {
             return;
         }
-        // As in the real runtime, run another iteration: a request that was rejected immediately
-        // has left effects to process.
+        // As in the real runtime, run another iteration, because the engine must still act on a
+        // request that was rejected immediately.
         core.awake = true;
         let requests = core.driver.metadata.transport.requests.drain(..);
         let requests = requests.map(|request| (index, request));
@@ -256,8 +257,8 @@ impl World {
         self.poll_storage(index);
     }
 
-    /// Starts moving a shard to core `to`. The shard drains on its current core, and reaches the
-    /// new core with [`SimulationStep::Arrive`].
+    /// Starts moving a shard to core `to`. The shard commits its pending writes on its current
+    /// core, and reaches the new core with [`SimulationStep::Arrive`].
     ///
     /// # Errors
     /// The engine rejects the move: the shard is already moving, its log is stuck, or there is no

@@ -18,14 +18,16 @@ use crate::store::{ClusterStoreClient, journal_bucket_url};
 /// Delay between attempts to reach the metadata store and the buckets at startup.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The storage bucket and the journal bucket of a cluster, which may be the same. A journal
-/// database is not included: the journals in the storage bucket refer to it.
+/// A cluster's two buckets, which may be the same: one for the shards' files, and one for the
+/// brokers' write-ahead journals. A PostgreSQL `journalUrl` is not included, because it is opened
+/// through the URL that the journals in the storage bucket record.
 pub(crate) struct ClusterBuckets {
     /// The bucket that stores the shards' files.
     pub(crate) storage: BucketClient<ClusterStoreClient>,
     /// The bucket that stores the brokers' journals (write-ahead logs).
     pub(crate) journal: BucketClient<ClusterStoreClient>,
-    /// The URL of the journal bucket, or empty if the journals are in the storage bucket.
+    /// The URL of the bucket for the brokers' write-ahead journals, or empty if they are in the
+    /// storage bucket.
     pub(crate) journal_url: String,
 }
 
@@ -77,10 +79,11 @@ pub(crate) fn founding(
     Ok(NewClusterParams { record, metadata })
 }
 
-/// Verifies that the `journalUrl` bucket can serve as the journal's fast store (detour). The
-/// storage bucket must support fencing, because the authoritative fence is stored there. The two
-/// URLs must also not be aliases: objects in the fast store have the same names as journal objects,
-/// so deleting them through an alias would delete the journal.
+/// Verifies that the `journalUrl` bucket can serve as a faster store for the brokers' write-ahead
+/// journals. The storage bucket must support atomic creation, because the object that ends a failed
+/// broker's journal is created there. The two URLs must also not be aliases: both stores use the
+/// same object names, so a deletion in the faster store would delete the journal in the storage
+/// bucket.
 async fn test_detour(buckets: &ClusterBuckets) -> Result<(), ObjectStoreError> {
     let (storage, journal) = (&buckets.storage, &buckets.journal);
     let nonce = u64::from_le_bytes(random()?);

@@ -14,10 +14,10 @@ use crate::{ClusterBuckets, ClusterStoreClient, MetadataStore};
 /// Whether a command only checks the cluster's stores or also repairs them.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum StoreAccessMode {
-    /// A check changes no journal, so it may read journals from a database that cannot commit
-    /// writes.
+    /// `vela check` writes nothing to the brokers' write-ahead journals, so it may read them from a
+    /// database that cannot commit writes.
     Check,
-    /// A repair modifies the stores based on the data that it reads.
+    /// `vela repair` modifies the stores based on the data that it reads.
     Repair,
 }
 

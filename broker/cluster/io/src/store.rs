@@ -115,8 +115,9 @@ impl ClusterStoreClient {
         self.shared.only_inspects.set(true);
     }
 
-    /// Lets the databases that are opened from now on create the journal's SQL table if it is
-    /// missing. A restore and a repair need that table to fence journals.
+    /// Lets the databases that are opened from now on create the `vela_journal` table if it is
+    /// missing. A restore and a repair insert rows there that block further writes by the old
+    /// brokers.
     pub(crate) fn create_missing_tables(&self) {
         self.shared.creates_tables.set(true);
     }
@@ -157,8 +158,8 @@ impl ClusterStoreClient {
 }
 
 impl SharedStoreClients {
-    /// Returns the configured address of a journal database that was recorded under another `url`.
-    /// See [`Bucket::relocated`].
+    /// Returns the address in the settings of a database that a broker's write-ahead journal
+    /// records under a different `url`. See [`Bucket::relocated`].
     fn relocated(&self, url: &str) -> Option<String> {
         let own = self.own.as_ref().or(self.of_metadata.as_ref())?;
         // A parse error can be ignored here, because it is reported when the URL is opened.

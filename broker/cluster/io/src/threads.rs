@@ -16,8 +16,8 @@ use vela_system::ThreadNiceness;
 
 use crate::{ClusterStoreClient, MetadataStore};
 
-/// Write timeout in milliseconds after which the journal falls back from the `journalUrl` store to
-/// the bucket.
+/// Timeout in milliseconds for a write to the `journalUrl` store. After a timeout, the broker
+/// writes its journal (write-ahead log) to the storage bucket instead.
 const DETOUR_TIMEOUT_MS: u64 = 500;
 
 /// The sizes of the per-thread caches for data read from the bucket.
@@ -106,8 +106,8 @@ fn route(
     record: &ClusterRecord,
 ) -> Result<(String, Option<LowLatencyStoreConfig>), ObjectStoreError> {
     match storage.journal_url(record.id)? {
-        // Only the journal bucket that the cluster was created with stores complete journals. Any
-        // other store is used as a fast store, with the storage bucket as the fallback.
+        // Only the bucket that the cluster was created with holds complete write-ahead journals.
+        // Any other `journalUrl` is a low-latency store, with the storage bucket as the fallback.
         url if url.is_empty() || url == record.journal_url => Ok((url, None)),
         url => {
             tokio::task::spawn_local(storage.open(&url)?.keep_tending());

@@ -66,7 +66,7 @@ pub const SHARDS: &str = "shards/";
 pub const META: &str = "meta/";
 /// The bucket folder that contains the files of all shards.
 pub(crate) const SHARD_FOLDERS: &str = "shards";
-/// The bucket folder that contains the journals of all brokers.
+/// The bucket folder that contains the journals (write-ahead logs) of all brokers.
 pub(crate) const JOURNAL: &str = "journal";
 
 /// Returns the key for a broker id or shard number under `prefix`.
@@ -74,8 +74,8 @@ pub fn key(prefix: &str, number: impl Into<u64>) -> String {
     format!("{prefix}{}", number.into())
 }
 
-/// Returns the suffix that follows the broker id in the `starts` key after an upgrade to format `stored`. A broker that
-/// does not recognize the suffix cannot register.
+/// Returns the suffix that is appended to the broker id counter (the `starts` key) after an upgrade
+/// to storage format `stored`. A broker that does not recognize the suffix cannot register.
 pub(crate) fn upgrade_suffix(stored: u32) -> String {
     match stored {
         ..2 => String::new(),
@@ -119,8 +119,8 @@ pub struct ClusterRecord {
     /// Whether a migration into this cluster is unfinished, in which case no broker may start.
     #[prost(bool, tag = 5)]
     pub migrating: bool,
-    /// The URL of the journal bucket that the cluster was created with. Cleared once no broker uses that bucket. Never
-    /// a database URL.
+    /// The URL of the separate bucket for the brokers' write-ahead journals that the cluster was
+    /// created with. Cleared once no broker uses that bucket. Never a database URL.
     #[prost(string, tag = 6)]
     pub journal_url: String,
     /// The restore generation: a counter that increases with each in-place `vela restore`.
@@ -182,46 +182,54 @@ pub(crate) struct BrokerRecord {
     pub(crate) leaving: bool,
 }
 
-/// The metadata store's record of the journal of a live or dead broker.
+/// The metadata store's record of the journal (write-ahead log in the object store) of a live or
+/// dead broker.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct JournalRecord {
     /// The broker's name.
     #[prost(string, tag = 1)]
     pub name: String,
-    /// The number of the first journal object that is needed to take over this broker's shards. Only earlier objects are deleted.
+    /// The number of the first object of this broker's write-ahead journal that is needed to take
+    /// over its shards. Only earlier objects are deleted.
     #[prost(uint64, tag = 2)]
     pub first: u64,
-    /// Whether another broker has begun to take over this journal. The journal's broker can then no longer register or change `first`.
+    /// Whether another broker has begun to take over this broker's shards. This broker can then no
+    /// longer register or advance `first`, the start of its write-ahead journal.
     #[prost(bool, tag = 3)]
     pub taken: bool,
     /// The highest storage format that the broker supports. 0 means format 1.
     #[prost(uint32, tag = 4)]
     pub format: u32,
-    /// All journal objects below this number were committed at the end of the broker's last upload of log segments (upload round).
+    /// All objects of the write-ahead journal below this number were committed when the broker last
+    /// finished uploading log segments.
     #[prost(uint64, tag = 5)]
     pub committed: u64,
-    /// The manifests of the broker's shards as of journal object `committed`, sorted by shard.
+    /// The manifests (checkpoint and later log segments) of the broker's shards, as of object
+    /// number `committed` of its write-ahead journal. Sorted by shard.
     #[prost(message, repeated, tag = 6)]
     pub manifests: Vec<ShardManifest>,
     /// Whether the broker keeps all files that its shard manifests in the metadata store need. True if the broker knew that the cluster has
     /// storage format 2 when it registered, or when it last began to upload log segments.
     #[prost(bool, tag = 7)]
     pub keeps_files: bool,
-    /// Whether the journal is in `storageUrl`, regardless of [`ClusterRecord::journal_url`].
+    /// Whether the broker's write-ahead journal is in `storageUrl`, regardless of
+    /// [`ClusterRecord::journal_url`].
     #[prost(bool, tag = 8)]
     pub in_storage: bool,
     /// The URL of the faster store, such as PostgreSQL, that the broker is configured to write its journal to. Only the journal itself
     /// records whether the broker has used that store.
     #[prost(string, tag = 9)]
     pub detour_url: String,
-    /// Whether a restore kept this journal for a later repair. The revisions and metadata in such a journal refer to
-    /// the previous metadata store.
+    /// Whether `vela restore` kept this write-ahead journal for a later `vela repair`. The
+    /// revisions and metadata in the journal then refer to the metadata store from before the
+    /// restore.
     #[prost(bool, tag = 12)]
     pub restored: bool,
 }
 
 impl JournalRecord {
-    /// Returns the URL of the bucket that stores the journal, or an empty string for `storageUrl`.
+    /// Returns the URL of the bucket that stores the broker's write-ahead journal, or an empty
+    /// string for `storageUrl`.
     pub fn bucket_url<'a>(&self, cluster: &'a ClusterRecord) -> &'a str {
         match self.in_storage {
             true => "",
@@ -260,7 +268,8 @@ pub struct ShardRecord {
 }
 
 impl ShardRecord {
-    /// Returns the shard's newest manifest in the metadata store, given the record of the owner's journal.
+    /// Returns the shard's newest manifest in the metadata store. `journal` is the record in which
+    /// the shard's owner publishes its manifests.
     pub fn newest<'a>(&'a self, journal: Option<&'a JournalRecord>) -> &'a ShardManifest {
         let own = &self.manifest;
         let mut published = journal.into_iter().flat_map(|it| &it.manifests);
@@ -276,7 +285,8 @@ impl ShardRecord {
     }
 }
 
-/// Describes a shard's data in the bucket: its newest checkpoint and the segments written since.
+/// Describes a shard's data in the bucket: its newest checkpoint and the log segments written
+/// since.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct ShardManifest {
     /// The shard number.
@@ -348,7 +358,7 @@ pub struct CheckpointRef {
     /// The shard's ownership epoch in which the checkpoint was written.
     #[prost(uint64, tag = 1)]
     pub epoch: u64,
-    /// The checkpoint's sequence number within its epoch.
+    /// The checkpoint's sequence number within the shard's ownership epoch.
     #[prost(uint64, tag = 2)]
     pub number: u64,
     /// The size of the encoded [`StoredCheckpoint`] in bytes.
@@ -359,8 +369,8 @@ pub struct CheckpointRef {
 /// The content of a shard's checkpoint file in the bucket.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct StoredCheckpoint {
-    /// The shard's segments when the checkpoint was written. Segments without any needed entry may have been deleted
-    /// since.
+    /// The shard's log segments when the checkpoint was written. Log segments without any needed
+    /// entry may have been deleted since.
     #[prost(message, repeated, tag = 1)]
     pub segments: Vec<SegmentRef>,
     /// The encoded state of the shard's topics and cursors, as the engine wrote it.
@@ -368,18 +378,20 @@ pub struct StoredCheckpoint {
     pub data: Bytes,
 }
 
-/// The type of a journal object. The field is encoded last and is never 0, so a truncated object decodes as `Unknown`.
+/// The type of an object in a broker's write-ahead journal. The field is encoded last and is never
+/// 0, so a truncated object decodes as `Unknown`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, prost::Enumeration)]
 pub enum JournalObjectKind {
-    /// The journal object is truncated.
+    /// The stored object is truncated, so its type is missing.
     Unknown = 0,
-    /// A regular object, written by the broker that owns the journal.
+    /// A regular object, written by the broker that owns the write-ahead journal.
     Data = 1,
-    /// A fence, which stops the journal's broker from committing further writes. The journal ends before its first fence.
+    /// An end marker that occupies the next object number of a broker's write-ahead journal, so
+    /// that the broker cannot commit further writes. The journal ends before its first fence.
     Fence = 2,
 }
 
-/// A change of one metadata key, as recorded in a journal.
+/// A change of one metadata key, as recorded in a broker's write-ahead journal.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct MetadataChange {
     /// The key, without the [`META`] prefix.
@@ -393,8 +405,9 @@ pub struct MetadataChange {
     pub revision: u64,
 }
 
-/// One part of a batch of metadata changes. A batch contains the keys that changed between two revisions, and a large
-/// batch spans several journal objects.
+/// One part of a batch of metadata changes. A batch contains the keys that changed between two
+/// metadata store revisions, and a large batch spans several objects of the broker's write-ahead
+/// journal.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct MetadataBatchPart {
     /// The batch contains the metadata changes after this metadata store revision. 0 means that the batch is a full snapshot of all keys.
@@ -421,31 +434,38 @@ pub struct LowLatencyJournalRange {
     /// The URL of the fast journal store, such as PostgreSQL, without a password.
     #[prost(string, tag = 1)]
     pub url: String,
-    /// Journal rows in the fast store below this number are no longer needed and may be deleted.
+    /// The broker's journal rows in the low-latency store (such as PostgreSQL) below this number
+    /// are no longer needed and may be deleted.
     #[prost(uint64, tag = 2)]
     pub first: u64,
-    /// Journal rows in the fast store below this number are committed, and their shard manifests are in the bucket. Always greater than
-    /// `first`, so an emptied fast store is detected as a gap.
+    /// The broker's journal rows in the low-latency store (such as PostgreSQL) below this number
+    /// are committed, and their shard manifests are in the bucket. Always greater than `first`, so
+    /// that an emptied store is detected as data loss.
     #[prost(uint64, tag = 3)]
     pub committed: u64,
-    /// If true, the fast store's rows from `committed` on are also part of the journal, up to a fence. If false, those rows were abandoned.
+    /// If true, the rows from number `committed` on in the low-latency store are also part of the
+    /// broker's write-ahead journal, up to an end marker (fence). If false, those rows were
+    /// abandoned.
     #[prost(bool, tag = 4)]
     pub is_open: bool,
 }
 
-/// One object of a broker's journal, which is stored with a single write.
+/// One numbered object of a broker's journal, the write-ahead log of all its shards. It is stored
+/// with a single write.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct JournalObject {
-    /// The shard manifests that have changed.
+    /// The manifests (checkpoint and later log segments) of the shards whose manifest has changed.
     #[prost(message, repeated, tag = 1)]
     pub manifests: Vec<ShardManifest>,
     /// Log blocks without their padding. The blocks of each shard are in order.
     #[prost(bytes = "bytes", repeated, tag = 2)]
     pub blocks: Vec<Bytes>,
-    /// All journal objects below this number were committed when this object was built.
+    /// All objects of this write-ahead journal below this number were committed when this object
+    /// was built.
     #[prost(uint64, tag = 3)]
     pub committed: u64,
-    /// No shard needed the journal objects below this number when this object was built.
+    /// No shard needed the objects of this write-ahead journal below this number when this object
+    /// was built.
     #[prost(uint64, tag = 4)]
     pub first: u64,
     /// The highest metadata store revision of the `stamp` key, which is set with each durable change, that the broker had seen. Used to
@@ -456,7 +476,8 @@ pub struct JournalObject {
     /// observed before the block.
     #[prost(message, repeated, tag = 6)]
     pub metadata: Vec<MetadataBatchPart>,
-    /// The rows in the fast store (such as PostgreSQL) that belong to the journal, if this is the journal's last object in the bucket.
+    /// The rows in the low-latency store (such as PostgreSQL) that continue the broker's
+    /// write-ahead journal. Valid only if this is the journal's last object in the bucket.
     #[prost(message, optional, tag = 7)]
     pub detour: Option<LowLatencyJournalRange>,
     /// The object's [`JournalObjectKind`].
@@ -489,12 +510,13 @@ pub(crate) fn journal_folder(broker: BrokerId) -> String {
     format!("{JOURNAL}/{broker:08}")
 }
 
-/// Returns the bucket name of object `number` in a broker's journal.
+/// Returns the name in the bucket of object `number` of a broker's write-ahead journal.
 pub fn journal_name(broker: BrokerId, number: u64) -> String {
     format!("{}/{number:012}", journal_folder(broker))
 }
 
-/// Parses the name of a journal object into its broker id and number. Returns `None` for any other name.
+/// Parses the name of an object of a broker's write-ahead journal into the broker id and the object
+/// number. Returns `None` for any other name.
 pub fn parse_journal_name(name: &str) -> Option<(BrokerId, u64)> {
     let mut numbers = name.rsplit('/').map(str::parse);
     let (number, broker) = (numbers.next()?.ok()?, numbers.next()?.ok()?);

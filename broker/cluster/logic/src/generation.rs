@@ -19,15 +19,15 @@ fn name(generation: u64) -> String {
     format!("{GENERATIONS}/{generation:08}")
 }
 
-/// Returns the key whose existence fails all metadata store transactions of the brokers of a
-/// restore generation. The key is needed because those brokers compare revisions of the metadata
-/// store from before the restore, which may match by chance.
+/// Returns the key that marks a restore generation (the period between two `vela restore` runs) as
+/// ended. Its existence fails all metadata store transactions of that generation's brokers. Their
+/// revision checks are not enough, because a revision from before the restore may match by chance.
 pub(crate) fn ended_key(generation: u64) -> String {
     key("ended/", generation)
 }
 
-/// Returns the last restore generation that a `vela restore` has claimed, or 0 if the cluster was
-/// never restored.
+/// Returns the last restore generation (a counter of in-place restores) that a `vela restore` has
+/// claimed, or 0 if the cluster was never restored.
 pub(crate) async fn last(storage: &BucketClient<impl Bucket>) -> Result<u64, ObjectStoreError> {
     let mut last = None;
     let mut found = |object: &str| {
@@ -38,8 +38,8 @@ pub(crate) async fn last(storage: &BucketClient<impl Bucket>) -> Result<u64, Obj
     Ok(last.unwrap_or(0))
 }
 
-/// Claims a restore generation for the process identified by the random `nonce`. Returns false if
-/// another process has claimed it.
+/// Claims a restore generation (the number of one `vela restore` run) for the process identified by
+/// the random `nonce`. Returns false if another process has claimed it.
 pub(crate) async fn claim(
     storage: &BucketClient<impl Bucket>,
     generation: u64,
@@ -70,8 +70,8 @@ pub(crate) async fn check(
     }
 }
 
-/// Ensures that any later restore will fence this broker, and that no earlier restore has replaced
-/// its metadata store. Otherwise stops the node and returns false.
+/// Ensures that any later `vela restore` will find this broker and block its writes, and that no
+/// earlier restore has replaced its metadata store. Otherwise stops the node and returns false.
 pub(crate) async fn confirm<H: ClusterNodeEnvironment>(node: &Rc<ClusterNode<H>>) -> bool {
     let (generation, mut failure) = (node.etcd.guard().generation.get(), None);
     node.journal.commit_manifests([]).await;
@@ -89,8 +89,8 @@ pub(crate) async fn confirm<H: ClusterNodeEnvironment>(node: &Rc<ClusterNode<H>>
                 record_retry_outcome(&mut failure, "list the bucket", Some(error.to_string()))
             }
         }
-        // If the bucket is unavailable, this journal write stalls and the broker gives up its
-        // lease, so that metadata changes stop waiting for this broker.
+        // Test the bucket with a write. If the write stalls, the broker gives up its lease, so that
+        // metadata changes stop waiting for this broker.
         node.journal.probe(node.now());
         node.sleep(RETRY_MS).await;
     }

@@ -68,8 +68,8 @@ impl ClusterNodeHandle {
         matches!(answer.await, Ok(Ok(_)))
     }
 
-    /// Sets a shard's ledger id reservation. The reservation is effective immediately, because the
-    /// journal stores it before any later block.
+    /// Sets the range of ledger ids that a shard has reserved. The reservation is effective
+    /// immediately, because the broker's write-ahead journal stores it before any later log block.
     pub fn reserve_ledgers(&self, shard: u32, mark: Bytes) -> bool {
         self.send(ClusterNodeCommand::Log(
             shard,

@@ -18,8 +18,9 @@ pub trait ClusterNodeEnvironment: 'static {
     /// they are.
     fn is_healthy(&self) -> bool;
 
-    /// Called when the journal has switched between the bucket and its fast store, with the new
-    /// write interval in milliseconds. See [`ClusterNodeConfig::beat_ms`].
+    /// Called when the broker's write-ahead journal has switched between the bucket and the
+    /// low-latency store (such as PostgreSQL), with the new write interval in milliseconds. See
+    /// [`ClusterNodeConfig::beat_ms`].
     fn beat_changed(&self, _beat_ms: u64) {}
 
     /// Called after a successful call to another broker. See
@@ -45,8 +46,8 @@ pub trait ClusterNodeEnvironment: 'static {
     /// run. Requests should not wait for these shards.
     fn stuck_changed(&self, _shards: &[u32]) {}
 
-    /// Called when a metadata key has changed or is seen for the first time. The host must drop
-    /// `applied` once all cores have applied the change.
+    /// Called when a metadata key has changed or is seen for the first time. The implementation
+    /// must drop `applied` once all core threads have applied the change.
     fn metadata_changed(
         &self,
         key: &str,
@@ -61,14 +62,16 @@ pub trait ClusterNodeEnvironment: 'static {
     /// Assigns a shard that was recovered from the bucket to a core thread.
     fn attach(&self, shard: LoadedClusterShard);
 
-    /// Asks the host to drain a shard and close its log. Called repeatedly until the log is closed.
+    /// Asks the broker to stop accepting work for a shard, commit its pending writes and close its
+    /// log. Called repeatedly until the log is closed.
     fn release(&self, shard: u32, to: Option<BrokerId>);
 
-    /// Called when the journal reaches its memory limit, so that only a small reserve is left until
-    /// its blocks are uploaded as log segments, and again when it has capacity.
+    /// Called when the log blocks that are kept in memory until their upload as log segments reach
+    /// their limit, so that only a small reserve is left. Called again when there is capacity.
     fn journal_filled(&self, _is_full: bool) {}
 
-    /// Reports the number of bytes that the journal currently holds in memory.
+    /// Reports the bytes of log blocks that the broker's write-ahead journal currently keeps in
+    /// memory.
     fn holds(&self, bytes: u64);
 }
 

@@ -20,7 +20,8 @@ use crate::store::{
     CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, TRANSACTION_OPS_MAX,
 };
 
-/// The key that stores the resume token of the copy that fills the cluster.
+/// The key that identifies the source of the `vela migrate` or `vela restore` run that fills the
+/// cluster, so that an interrupted run can resume.
 const MIGRATION: &str = "migration";
 /// The bucket folders that a copy writes to. Restore points are listed first, so that they are
 /// deleted before their files.
@@ -39,7 +40,7 @@ pub struct ClusterImport<'a, E> {
     pub done: BTreeSet<u32>,
 }
 
-/// Splits `ops` into transactions that stay within etcd's size limits.
+/// Splits `ops` into metadata store transactions that stay within etcd's size limits.
 pub(crate) fn transactions(
     ops: impl Iterator<Item = MetadataTxnOp>,
 ) -> impl Iterator<Item = Vec<MetadataTxnOp>> {

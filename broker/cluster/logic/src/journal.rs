@@ -46,37 +46,40 @@ use crate::rounds::SegmentUploadState;
 use crate::shard::OwnedShard;
 use crate::tasks::{LocalSemaphore, LocalTaskNotifier};
 
-/// Maximum number of in-flight journal objects beyond the committed ones. Fencing relies on this
-/// value, so it is part of the storage format.
+/// Maximum number of concurrent, uncommitted writes to a broker's write-ahead journal. Other
+/// brokers rely on this value when they stop a failed broker's writes, so it is part of the storage
+/// format.
 pub(crate) const WINDOW: u64 = 8;
-/// Approximate size in bytes of the log blocks in one journal object. Also limited to an eighth of
-/// the journal's memory limit.
+/// Approximate size in bytes of the log blocks in one object of the broker's write-ahead journal.
+/// Also limited to an eighth of the journal's memory limit.
 const OBJECT_BYTES: u64 = 8 << 20;
-/// A full journal accepts an extra `1 / RESERVE_PART` of its memory limit. The cores then stop
-/// reading from high-volume producers, so the reserve goes to low-volume producers.
+/// When the log blocks in memory reach their limit, an extra `1 / RESERVE_PART` of the limit is
+/// still accepted. The core threads then stop reading from high-volume producers, so this reserve
+/// goes to low-volume producers.
 const RESERVE_PART: u64 = 8;
-/// Hard upper bound on the size of a journal object in bytes, however large its last block is.
+/// Hard upper bound in bytes on one object of the broker's write-ahead journal, however large its
+/// last log block is.
 pub(crate) const OBJECT_BYTES_MAX: u64 = 1 << 30;
-/// Interval in milliseconds between the empty journal objects that are written to detect whether
-/// another broker has fenced the journal.
+/// Interval in milliseconds between the empty writes to the broker's write-ahead journal that
+/// detect whether another broker has taken over its shards.
 pub(crate) const PROBE_MS: u64 = 1000;
-/// Maximum delay in milliseconds until another journal object follows a metadata change or a commit
-/// of log blocks. Only a later object proves that an object was committed. Until then, losing the
-/// object would look like the end of the journal.
+/// Maximum delay in milliseconds until another object of the write-ahead journal follows one with
+/// metadata changes or log blocks. Only a later object proves that an object was committed. Until
+/// then, losing the object would look like the end of the journal.
 const FOLLOW_MS: u64 = 1000;
 
-/// An in-flight journal object that is not committed yet.
+/// An in-flight write of one object of the broker's write-ahead journal.
 struct PendingJournalWrite {
     began_ms: u64,
     attempts: JournalWriteRetryState,
     is_stored: bool,
     load: JournalPayload,
-    /// The sequence number (ticket) of the last [`JournalWriter::flush`] call that this journal
-    /// object completes.
+    /// The sequence number of the last [`JournalWriter::flush`] call that completes when this write
+    /// is committed.
     flush: u64,
     detour: Option<LowLatencyJournalRange>,
-    /// The send time of the oldest fast-store row with log blocks that this bucket object is the
-    /// first to record as committed.
+    /// The send time of the oldest write of log blocks to the low-latency store (such as
+    /// PostgreSQL) that this bucket object is the first to record as committed.
     counts_since_ms: Option<u64>,
     /// The metadata store revision up to which the journal has all changes once this object is
     /// committed, or 0 if the object completes no batch of changes.
@@ -88,13 +91,15 @@ struct JournalWriterState {
     backlog: JournalWriteQueue,
     rows: JournalRowTracker,
     flushes: JournalCommitWaitList,
-    /// Whether the next journal object must be written even if it is empty.
+    /// Whether the next object of the write-ahead journal must be written even if it is empty.
     is_wanted: bool,
-    /// Whether the next journal object must be written without waiting for the write interval.
+    /// Whether the next object of the write-ahead journal must be written without waiting for the
+    /// write interval.
     is_urgent: bool,
-    /// The time at which another journal object must be written, even if it is empty.
+    /// The time at which another object must be appended to the write-ahead journal, even if it is
+    /// empty.
     due_ms: Option<u64>,
-    /// Whether the journal is closed, so that no further object is written.
+    /// Whether the write-ahead journal is closed, so that no further object is written.
     is_closed: bool,
     metadata: PendingMetadataChangeSet,
     /// The metadata store revision up to which the committed journal objects contain all metadata
@@ -103,26 +108,29 @@ struct JournalWriterState {
     /// The latest manifest of each shard in the committed journal objects.
     manifests: BTreeMap<u32, ShardManifest>,
     probed_ms: u64,
-    /// All journal objects below this number are committed.
+    /// All objects of the write-ahead journal below this number are committed.
     committed: u64,
-    /// The in-flight journal objects, starting with number `committed`.
+    /// The in-flight writes to the write-ahead journal, starting with object number `committed`.
     writes: VecDeque<PendingJournalWrite>,
-    /// Journal objects below this number are no longer needed.
+    /// Objects of the write-ahead journal below this number are no longer needed.
     first: u64,
-    /// Bytes of journaled log blocks that are kept in memory until an upload round has stored them
-    /// as log segments.
+    /// Bytes of log blocks that were written to the write-ahead journal and are kept in memory
+    /// until they are uploaded as per-shard log segments.
     held: u64,
-    /// Bytes of the log blocks kept in memory (`held`) that belong to committed journal objects.
+    /// The part of `held`, the bytes of log blocks in memory, whose write to the write-ahead
+    /// journal is committed.
     held_committed: u64,
     /// The start time of the oldest committed journal write whose log blocks are still kept in
     /// memory.
     held_since_ms: Option<u64>,
-    /// Whether the journal's memory was last reported to the rest of the broker as full.
+    /// Whether the memory for log blocks that await their upload was last reported to the rest of
+    /// the broker as full.
     is_full: bool,
     /// The time since which the journal's memory has been full, so that high-volume producers wait
     /// for its blocks to be uploaded as log segments.
     full_since_ms: Option<u64>,
-    /// Milliseconds spent on failed uploads of log segments while the journal's memory was full.
+    /// Milliseconds spent on failed uploads of log segments while the memory for log blocks was
+    /// full.
     wasted_ms: u64,
     /// The time of the last progress: a journal object was committed, or a small test read showed
     /// that the bucket is reachable and only slow.
@@ -146,8 +154,8 @@ impl JournalWriterState {
         self.committed + self.writes.len() as u64
     }
 
-    /// Returns the send time of the oldest committed fast-store row with log blocks that no
-    /// committed journal object in the bucket records yet.
+    /// Returns the send time of the oldest write of log blocks that is committed in the low-latency
+    /// store (such as PostgreSQL) but not yet recorded by a committed object in the bucket.
     fn uncounted_since_ms(&self) -> Option<u64> {
         let under_way = self.writes.iter().find_map(|it| it.counts_since_ms);
         under_way.or(self.rows.uncounted_since_ms)
@@ -167,8 +175,8 @@ impl JournalWriterState {
         is_full || self.held_committed >= config.held_bytes / 2
     }
 
-    /// Takes the payload of the next journal object or fast-store row from the write queue, with
-    /// about `most` bytes of log blocks if the journal has capacity.
+    /// Takes the payload of the next write to the write-ahead journal from the queue, with about
+    /// `most` bytes of log blocks if there is memory for them.
     fn take_load<H: ClusterNodeEnvironment>(
         &mut self,
         node: &ClusterNode<H>,
@@ -185,8 +193,8 @@ impl JournalWriterState {
         load
     }
 
-    /// Notifies the shards that the blocks in `load` are committed. Returns whether a task of the
-    /// node may be waiting for this commit.
+    /// Notifies the shards that the log blocks in `load` are committed. Returns whether a task of
+    /// the cluster node may be waiting for this commit.
     fn commit_load(&mut self, load: &JournalPayload, began_ms: u64) -> bool {
         let mut is_awaited = self.backlog.tickets.serve(load.ticket);
         self.held_committed += load.bytes;
@@ -202,8 +210,8 @@ impl JournalWriterState {
     }
 }
 
-/// The committed position of the journal at the start of an upload round, which stores the
-/// journaled blocks as log segments.
+/// The committed position of the write-ahead journal at the moment when an upload of its log blocks
+/// as per-shard log segments begins.
 #[derive(Clone, Copy)]
 pub(crate) struct JournalUploadPosition {
     pub(crate) number: u64,
@@ -214,12 +222,14 @@ pub(crate) struct JournalUploadPosition {
 #[derive(Default)]
 pub(crate) struct JournalWriter {
     state: RefCell<JournalWriterState>,
-    /// Notified when there may be a journal object to write to the bucket.
+    /// Notified when there may be data to write to the write-ahead journal in the bucket.
     work: LocalTaskNotifier,
-    /// Notified when there may be a journal row to write to the fast store, such as PostgreSQL.
+    /// Notified when there may be data to write to the write-ahead journal in the low-latency
+    /// store, such as PostgreSQL.
     row_work: LocalTaskNotifier,
-    /// Held by the task that switches the journal between the bucket and the fast store, for as
-    /// long as the journal may have rows in the fast store.
+    /// Held by the task that switches the write-ahead journal between the bucket and the
+    /// low-latency store (such as PostgreSQL), for as long as the journal may have rows in that
+    /// store.
     switch: LocalSemaphore,
     /// Notified when journal objects are committed or released, or when an upload of log segments
     /// is requested or its result is published in the metadata store.
@@ -247,8 +257,8 @@ impl JournalWriter {
         }
     }
 
-    /// Wakes the writer task that currently consumes the journal's write queue: the fast store's
-    /// writer or the bucket's writer.
+    /// Wakes the task that currently consumes the write queue: the writer for the low-latency store
+    /// (such as PostgreSQL) or the writer for the bucket.
     fn notify_writer(&self, state: &JournalWriterState) {
         match state.rows.is_open() {
             true => self.row_work.notify(),
@@ -256,30 +266,31 @@ impl JournalWriter {
         }
     }
 
-    /// Schedules the manifests of `shards` to be written before any block that is appended later.
-    /// Returns a ticket for awaiting the commit.
+    /// Schedules the manifests of `shards` to be written to the write-ahead journal before any log
+    /// block that is appended later. Returns a sequence number for awaiting the commit.
     pub(crate) fn note_manifests(&self, shards: impl IntoIterator<Item = u32>) -> u64 {
         let mut state = self.state.borrow_mut();
         self.notify_writer(&state);
         state.backlog.note_manifests(shards)
     }
 
-    /// Writes the manifests of `shards` and waits until they are committed, so that a takeover will
-    /// find them.
+    /// Writes the manifests of `shards` to the write-ahead journal and waits until they are
+    /// committed, so that a broker that takes over these shards will find them.
     pub(crate) async fn commit_manifests(&self, shards: impl IntoIterator<Item = u32>) {
         let ticket = self.note_manifests(shards);
         let is_served = || self.state.borrow().backlog.tickets.is_served(ticket);
         self.progress.until(is_served).await;
     }
 
-    /// Requests that a journal object be written to the bucket, even if it is empty.
+    /// Requests that an object be appended to the write-ahead journal in the bucket, even if it is
+    /// empty.
     pub(crate) fn want_object(&self) {
         self.state.borrow_mut().is_wanted = true;
         self.work.notify();
     }
 
-    /// Waits until the journal in the bucket has the current metadata, and records the current
-    /// range of rows in the fast store.
+    /// Waits until the write-ahead journal in the bucket has the current metadata, and records
+    /// which of its rows are in the low-latency store (such as PostgreSQL).
     pub(crate) async fn flush(&self) {
         let ticket = self.state.borrow_mut().flushes.issue();
         self.state.borrow_mut().is_urgent = true;
@@ -288,8 +299,8 @@ impl JournalWriter {
         self.progress.until(is_served).await;
     }
 
-    /// Returns the number of committed objects, and the latest committed manifest of each shard for
-    /// which `has` returns true.
+    /// Returns the number of committed objects in the write-ahead journal, and the latest committed
+    /// manifest of each shard for which `has` returns true.
     pub(crate) fn committed_manifests(
         &self,
         has: impl Fn(u32) -> bool,
@@ -331,8 +342,8 @@ impl JournalWriter {
         self.progress.until(is_committed).await;
     }
 
-    /// Requests a journal write, possibly empty, to detect that the journal was fenced or that the
-    /// bucket is down. Rate-limited to one per `PROBE_MS`.
+    /// Requests a write to the write-ahead journal, possibly empty, to detect that another broker
+    /// has taken over or that the bucket is down. Rate-limited to one per `PROBE_MS`.
     pub(crate) fn probe(&self, now_ms: u64) {
         let mut state = self.state.borrow_mut();
         if now_ms >= state.probed_ms + PROBE_MS && state.writes.is_empty() {
@@ -349,8 +360,8 @@ impl JournalWriter {
         self.state.borrow().first
     }
 
-    /// Returns the range of journal rows in the fast store, as recorded by the last committed
-    /// journal object in the bucket.
+    /// Returns the range of the write-ahead journal's rows in the low-latency store (such as
+    /// PostgreSQL), as recorded by the last committed object in the bucket.
     pub(crate) fn stated_detour(&self) -> Option<LowLatencyJournalRange> {
         self.state.borrow().rows.stated()
     }
@@ -370,8 +381,8 @@ impl JournalWriter {
         let writes = self
             .wait_ms(now_ms)
             .min(now_ms.saturating_sub(state.progress_ms));
-        // Give less weight to time lost in failed log segment uploads, because an upload round has
-        // far more requests that can fail than a journal write.
+        // Give less weight to time lost in failed log segment uploads: uploading all shards takes
+        // far more requests that can fail than one write to the write-ahead journal.
         writes.max(state.wasted_ms / WINDOW)
     }
 
@@ -391,15 +402,15 @@ impl JournalWriter {
         }
     }
 
-    /// Returns whether enough journaled blocks are kept in memory to start uploading them as log
+    /// Returns whether enough log blocks have accumulated in memory to start uploading them as log
     /// segments.
     pub(crate) fn needs_upload_round(&self, config: &ClusterNodeConfig) -> bool {
         self.state.borrow().is_large(config)
     }
 
-    /// Releases the fast store's journal rows before `cut`, and waits until the bucket has the
-    /// shard manifests and no longer refers to those rows. Requires that all blocks before `cut`
-    /// are in log segments and the manifests are committed.
+    /// Marks the write-ahead journal's rows before `cut` in the low-latency store as obsolete, and
+    /// waits until the bucket has the shard manifests and no longer refers to those rows. Requires
+    /// that all log blocks before `cut` are in log segments and the manifests are committed.
     pub(crate) async fn release_rows(&self, cut: JournalUploadPosition) {
         if self.state.borrow().rows.is_needed() {
             self.state.borrow_mut().rows.note_uploaded(cut.row);
@@ -411,8 +422,9 @@ impl JournalWriter {
         self.state.borrow().held_since_ms
     }
 
-    /// Releases the journal's memory and objects before `cut`. Requires that all blocks before
-    /// `cut` are in segments, and that all manifests were written again after `cut`.
+    /// Frees the memory of the write-ahead journal before `cut`, and marks those objects as
+    /// obsolete. Requires that all log blocks before `cut` are in log segments, and that all shard
+    /// manifests were written again after `cut`.
     pub(crate) fn release_before(&self, cut: JournalUploadPosition, began_ms: u64) {
         let mut state = self.state.borrow_mut();
         let (number, held) = (cut.number, state.first..=state.committed);
@@ -440,7 +452,7 @@ fn object_bytes(config: &ClusterNodeConfig) -> u64 {
     OBJECT_BYTES.min(config.held_bytes / 8).max(1)
 }
 
-/// Runs the task that writes the journal's objects to the bucket.
+/// Runs the task that writes the broker's write-ahead journal to the bucket.
 pub(crate) async fn write<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (journal, config) = (&node.journal, &node.config);
     let (most, mut pace) = (
@@ -477,7 +489,8 @@ pub(crate) async fn write<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     }
 }
 
-/// Requests a follow-up journal object at `due_ms`, unless another object has been written by then.
+/// Requests another write to the write-ahead journal at `due_ms`, unless one has happened by then.
+/// The later object proves that the earlier objects were committed.
 async fn follow_up<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let journal = &node.journal;
     let due = || journal.state.borrow().due_ms;
@@ -493,8 +506,8 @@ async fn follow_up<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     }
 }
 
-/// Closes the journal of a broker that has no shards left, after it has stopped using the fast
-/// store. Returns the number of the fence that ends the journal.
+/// Closes the write-ahead journal of a broker that has no shards left, after it has stopped using
+/// the low-latency store. Returns the object number of the journal's end marker (fence).
 pub(crate) async fn close<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
 ) -> Result<u64, ObjectStoreError> {
@@ -555,8 +568,8 @@ pub(crate) fn give_up<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     ));
 }
 
-/// Marks object `number` as stored, and commits all objects that no longer have a gap before them.
-/// Returns whether any object was committed.
+/// Marks object `number` of the write-ahead journal as stored, and commits all objects that no
+/// longer have a gap before them. Returns whether any object was committed.
 fn commit<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, number: u64) -> bool {
     let mut state = node.journal.state.borrow_mut();
     let before = state.committed;

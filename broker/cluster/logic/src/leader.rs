@@ -25,10 +25,12 @@ use crate::{BrokerId, take_over};
 const BALANCE_MS: u64 = 60_000;
 /// Interval for rechecking a broker that has not been reached yet, in milliseconds.
 const REACH_MS: u64 = 100;
-/// Interval between cleanups of the journals of terminated brokers, in milliseconds.
+/// Interval between deletions of the write-ahead journals that terminated brokers have left in the
+/// bucket, in milliseconds.
 const SWEEP_MS: u64 = 600_000;
-/// Number of lease periods after which one more broker attempts to take over a dead broker whose
-/// journal is in a store other than the storage bucket.
+/// Number of lease periods after which one more broker, besides the leader, attempts to take over a
+/// dead broker's shards. Applies if the dead broker's write-ahead journal is outside the storage
+/// bucket, where the leader may be unable to read it.
 const STAND_IN_LEASES: u64 = 2;
 /// Maximum number of shard records per metadata store transaction. A shard's manifest has at most a
 /// few KiB, and etcd accepts requests of 1.5 MiB.
@@ -198,7 +200,8 @@ fn turn(replica: &MetadataReplica, me: BrokerId, journal: &JournalRecord) -> Opt
     place.filter(|_| !is_for_leader).map(|it| it as u64)
 }
 
-/// Takes over the journal and shards of each broker whose lease has expired.
+/// Takes over the shards of each broker whose lease has expired, by replaying its write-ahead
+/// journal.
 pub(crate) async fn take_over_all<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (running, mut sweep_ms) = (
         Rc::new(RefCell::new(BTreeSet::new())),

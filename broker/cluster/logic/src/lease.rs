@@ -1,8 +1,9 @@
 //! Registers a broker in the metadata store and renews its lease.
 //!
-//! The lease only determines when other brokers may take over. Safety comes from the journal's
-//! fence. A broker whose lease has expired therefore keeps serving while its journal accepts
-//! writes, and registers again if no takeover has begun.
+//! The lease only determines when other brokers may take over. Safety comes from the fence, an end
+//! marker that a takeover puts into the broker's write-ahead journal to block further writes. A
+//! broker whose lease has expired therefore keeps serving while its journal accepts writes, and
+//! registers again if no takeover has begun.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -29,8 +30,8 @@ const RENEWALS_MAX: usize = 64;
 /// The broker stops renewing its lease when its journal has made no progress for this many
 /// milliseconds, because other brokers may still reach the bucket.
 const STALL_MS: u64 = 5000;
-/// Maximum time in milliseconds that other brokers are given to notice that the bucket is available
-/// again.
+/// After a bucket outage, the maximum time in milliseconds that other brokers are given to notice
+/// that the bucket is available again.
 pub(crate) const RECOVERY_MS: u64 = 20_000;
 
 #[derive(Default)]
@@ -47,7 +48,7 @@ pub(crate) struct BrokerLeaseState {
     /// time, because other brokers may have had the same problems.
     cautious_until_ms: Cell<u64>,
     pub(crate) leaving: Cell<bool>,
-    /// Whether the broker has given up all shards and no longer needs its journal.
+    /// Whether the broker has given up all shards and no longer needs its write-ahead journal.
     pub(crate) has_closed: Cell<bool>,
 }
 
@@ -114,8 +115,8 @@ async fn take_id<H: ClusterNodeEnvironment>(
     let last = value.and_then(parse_starts).zip(found.first());
     let (id, revision) = last.map_or((1, 0), |(last, it)| (last + 1, it.revision));
     let suffix = value.map(starts_suffix).unwrap_or_default();
-    // Checked after reading the `starts` key: a leader that stops the use of the journal bucket
-    // later changes that key, which fails this registration.
+    // Checked after reading the broker id counter: if the leader retires the `journalUrl` bucket
+    // later, it changes that key, which fails this registration.
     if is_bucket_given_up(node).await? {
         let text = "the cluster has given up its journal bucket during this start";
         node.end(NodeExitReason::Fenced(text.into()));
@@ -352,8 +353,8 @@ pub(crate) async fn keep<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
             node.spawn(|node| ask(node, found.is_none()));
         }
         if now > lease.confirmed_ms.get() + lease_ms {
-            // An idle broker would never notice that its journal was fenced, so write an empty
-            // journal object to detect a takeover.
+            // An idle broker would never notice that its shards were taken over, so make an empty
+            // write to its write-ahead journal, which fails after a takeover.
             node.journal.probe(now);
         }
         let pause = match lease.is_cautious(now) {

@@ -135,13 +135,14 @@ pub(crate) struct NodeMetadataState {
     announced: RefCell<VecDeque<(u64, oneshot::Receiver<()>)>>,
     has_announced: LocalTaskNotifier,
     last_announced: Cell<u64>,
-    /// The cores have applied all metadata up to this revision.
+    /// The core threads have applied all metadata changes up to this metadata store revision.
     applied: Cell<u64>,
     changes: Cell<usize>,
     queue: writer::MetadataWriteQueue,
     syncs: sync::MetadataSyncQueue,
-    /// The latest revision of this broker's registration on which a metadata change with an unknown
-    /// outcome was conditional.
+    /// The revision of this broker's registration that the last metadata change with an unknown
+    /// outcome was conditional on. The registration is rewritten before the next change, so that
+    /// the delayed change can no longer commit.
     doubted: Cell<u64>,
     /// Whether this broker is holding or acquiring the cluster lock.
     wants_lock: Cell<bool>,
@@ -322,7 +323,8 @@ async fn change<H: ClusterNodeEnvironment>(
     spread(node, revision).await
 }
 
-/// Waits until the change at `revision` is in the journal and applied on all brokers.
+/// Waits until the metadata change at `revision` is in this broker's write-ahead journal and
+/// applied on all brokers.
 async fn spread<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     revision: u64,

@@ -121,7 +121,7 @@ pub(crate) async fn leave<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> R
         ));
     }
     // If a leader assigns a shard to this broker from now on, the shard is passed on unchanged, or
-    // becomes unassigned once the journal record is deleted.
+    // becomes unassigned once this broker's `JournalRecord` is deleted.
     node.lease.has_closed.set(true);
     let remove = async {
         let fence = journal::close(node)

@@ -32,7 +32,7 @@ fn bits(namespace: &str) -> [(usize, u8); 2] {
 }
 
 impl NamespaceBloomFilter {
-    /// Builds the filter from a shard's state as of block `last`.
+    /// Builds the Bloom filter of namespaces from a shard's state as of log block `last`.
     pub(crate) fn of(state: &ShardState, last: u64) -> Self {
         let mut all = Self {
             last,
@@ -56,8 +56,9 @@ impl NamespaceBloomFilter {
         }
     }
 
-    /// Adds the topics that are created in `blocks`, which have no padding and start at number
-    /// `first`. Returns `None` if the blocks do not directly follow the filter's last block.
+    /// Adds the namespaces of the topics that the log blocks `blocks` create. The blocks have no
+    /// padding and start at sequence number `first`. Returns `None` if they do not directly follow
+    /// the last block that the filter covers.
     pub(crate) fn after(mut self, first: u64, blocks: &[Bytes]) -> Option<Self> {
         if first != self.last + 1 {
             return None;
@@ -75,8 +76,8 @@ impl NamespaceBloomFilter {
         Some(self)
     }
 
-    /// Returns whether a shard whose last block is `last` definitely has no topic in `namespace`
-    /// (`tenant/namespace`).
+    /// Returns whether a shard whose last log block is `last` definitely has no topic in
+    /// `namespace` (`tenant/namespace`).
     pub(crate) fn lacks(&self, namespace: &str, last: u64) -> bool {
         let is_clear = |(index, mask): (usize, u8)| {
             self.filter.get(index).is_some_and(|byte| byte & mask == 0)

@@ -46,15 +46,15 @@ pub struct ClusterNodeConfig {
     pub shards: u32,
     /// The duration of the broker's lease, which is rounded up to whole seconds.
     pub lease_ms: u64,
-    /// The journal's write interval (beat). The journal is written at multiples of this interval on
-    /// the wall clock, just after the cores have sealed their blocks. With 0, the next object is
-    /// written as soon as the previous write completes.
+    /// The interval between writes to the broker's write-ahead journal. Writes happen at multiples
+    /// of this interval on the wall clock, just after the core threads have completed their log
+    /// blocks. With 0, the next write starts as soon as the previous one completes.
     pub beat_ms: u64,
-    /// The upload round interval: log blocks that are committed in the journal are uploaded as
-    /// per-shard log segments within this time.
+    /// Log blocks that are committed in the broker's write-ahead journal are uploaded as per-shard
+    /// log segments within this time.
     pub round_ms: u64,
-    /// The journal's memory limit in bytes, at which further log blocks wait. An upload of the
-    /// blocks as log segments starts at half this limit.
+    /// The memory limit in bytes for log blocks that are not yet uploaded as log segments. The
+    /// upload starts at half this limit, and at the limit further log blocks wait.
     pub held_bytes: u64,
     /// The approximate size in bytes of a log segment and of a sorted table's data file.
     pub segment_bytes: u64,
@@ -82,7 +82,7 @@ pub struct LoadedClusterShard {
 pub struct NodeStoreClients<H: ClusterNodeEnvironment> {
     /// The metadata store (etcd or PostgreSQL).
     pub etcd: H::CoordinationStore,
-    /// The bucket of the journals.
+    /// The bucket that stores the brokers' write-ahead journals.
     pub journal: H::Bucket,
     /// The worker threads for reading and recovering the shards' files.
     pub reads: FileWorkSender<H::Bucket>,
@@ -98,8 +98,8 @@ pub enum NodeExitReason {
     /// Other brokers have taken over the node's shards, or may have. The broker must stop serving
     /// immediately.
     Fenced(String),
-    /// The node is fenced, and a newer broker has the same name. Restarting would in turn revoke
-    /// the newer broker's lease.
+    /// The node's shards were taken over, and a newer broker has the same name. Restarting would in
+    /// turn revoke the newer broker's lease.
     Replaced,
     /// The metadata store rejected the node's registration.
     Refused(String),
@@ -131,7 +131,8 @@ pub struct ClusterNode<H: ClusterNodeEnvironment> {
     pub(crate) metadata: NodeMetadataState,
     pub(crate) journal: JournalWriter,
     pub(crate) points: RestorePointManager,
-    /// The shards of this broker, whose manifests the journal must keep.
+    /// The shards that this broker owns. Its write-ahead journal must always contain their
+    /// manifests.
     pub(crate) shards: RefCell<BTreeMap<u32, Rc<OwnedShard>>>,
     pub(crate) stuck: DamagedShardTracker,
     pub(crate) suspects: BrokerFailureDetector,

@@ -115,8 +115,8 @@ async fn own<H: ClusterNodeEnvironment>(node: &Rc<ClusterNode<H>>, mut manifest:
         node.status.borrow_mut().shards_released += 1;
     }
     hand_over(node, manifest).await;
-    // The shard's final manifest lets a reader of the journal skip the shard's blocks. The journal
-    // object also records the metadata store revision of the handover.
+    // With the shard's final manifest in the write-ahead journal, a takeover can skip the shard's
+    // log blocks. This write also records the metadata store revision of the handover.
     if node.shards.borrow().contains_key(&number) {
         node.journal.commit_manifests([number]).await;
     }
@@ -174,8 +174,8 @@ async fn load<H: ClusterNodeEnvironment>(
             stuck::note_load(node, manifest, true);
             backoff.increase();
         } else {
-            // Probe the journal: if the bucket is unreachable, this write stalls, the broker gives
-            // up its lease, and another broker gets the shard.
+            // Test the bucket with a write: if the write stalls, the broker gives up its lease, and
+            // another broker gets the shard.
             node.journal.probe(node.now());
         }
         node.until_within(backoff.delay(), |_| !is_wanted()).await;
@@ -185,8 +185,8 @@ async fn load<H: ClusterNodeEnvironment>(
     loaded
 }
 
-/// Assigns a shard to a core after committing its manifest to the journal. The commit proves that
-/// this broker has not been fenced.
+/// Assigns a shard to a core thread after committing its manifest to the write-ahead journal. The
+/// commit proves that no other broker has taken over from this broker.
 async fn attach<H: ClusterNodeEnvironment>(
     node: &Rc<ClusterNode<H>>,
     mut manifest: ShardManifest,

@@ -1,8 +1,9 @@
-//! Reads and fences the journal of any broker, live or dead. Takeovers, restores and repairs all
-//! use this module.
+//! Reads the write-ahead journal of any broker, live or dead, and fences it: stores an end marker
+//! that blocks further writes. Takeovers, restores and repairs all use this module.
 //!
-//! A journal is a chain of numbered objects in a bucket. If its last object refers to a fast store
-//! ([`LowLatencyJournalRange`]), the journal also includes a chain of rows in that store.
+//! A journal is a chain of numbered objects in a bucket. If its last object refers to a low-latency
+//! store such as PostgreSQL ([`LowLatencyJournalRange`]), the journal also includes a chain of rows
+//! in that store.
 
 mod buckets;
 mod chain;
@@ -78,7 +79,8 @@ pub async fn get(
     bucket.retry(get).await
 }
 
-/// Returns the first journal object among `numbers` that is readable and satisfies `is_wanted`.
+/// Returns the first object among `numbers` in a broker's write-ahead journal that is readable and
+/// satisfies `is_wanted`.
 pub(crate) async fn find(
     bucket: &BucketClient<impl Bucket>,
     broker: BrokerId,
@@ -113,7 +115,8 @@ pub(crate) async fn create_fence(
     }
 }
 
-/// A range of consecutive journal objects that may have been committed but cannot be read.
+/// A range of consecutive objects in a broker's write-ahead journal that may have been committed
+/// but cannot be read.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct LostJournalRange {
     /// The broker that wrote the journal.
@@ -128,8 +131,8 @@ pub struct LostJournalRange {
 }
 
 impl LostJournalRange {
-    /// Opens the fast store that should contain the lost rows. Returns `None` if the lost objects
-    /// belong to the journal's `bucket`.
+    /// Opens the low-latency store (such as PostgreSQL) that should contain the lost objects as
+    /// rows. Returns `None` if they belong to the journal's `bucket`.
     pub(crate) fn store<B: Bucket>(
         &self,
         bucket: &BucketClient<B>,
@@ -158,7 +161,7 @@ impl fmt::Display for LostJournalRange {
 /// The data that was read from a journal and its `JournalRecord`.
 #[derive(Clone, Debug, Default)]
 pub struct JournalContents {
-    /// The journaled data of each shard's newest ownership epoch.
+    /// For each shard, the log blocks and the manifest of its newest ownership epoch.
     pub shards: BTreeMap<u32, JournaledShardData>,
     /// The metadata changes. Empty unless [`JournalReader::with_metadata`] was used.
     pub metadata: MetadataReplayState,
@@ -178,8 +181,8 @@ impl JournalContents {
         (found.epoch == epoch).then_some(found)
     }
 
-    /// Returns these contents, read from the bucket, merged with the contents of the rows in the
-    /// fast store.
+    /// Returns these contents, read from the bucket, merged with the `rows` read from the
+    /// low-latency journal store (such as PostgreSQL).
     fn with_rows(&self, rows: &Self) -> Self {
         let mut all = self.clone();
         for (shard, of_rows) in &rows.shards {
@@ -199,14 +202,15 @@ pub struct JournalReader {
     /// The range of rows in the fast store (such as PostgreSQL) that the journal's last object in
     /// the bucket records, and the reader for those rows.
     rows: Option<(LowLatencyJournalRange, JournalObjectReader)>,
-    /// The new address of the fast store's database, if the journal's rows were found there instead
-    /// of at the recorded address.
+    /// The new address of the database that holds part of the write-ahead journal, if the rows were
+    /// found there instead of at the recorded address.
     relocated: Option<String>,
-    /// The merged contents of the bucket objects and the rows, if the journal uses a fast store.
+    /// The merged contents from the bucket and from the low-latency store (such as PostgreSQL), if
+    /// the write-ahead journal uses both.
     merged: Option<JournalContents>,
     losses: Vec<LostJournalRange>,
-    /// The CLI flag that declares an unreachable fast store lost, and whether it was given. See
-    /// [`Self::with_waiver`].
+    /// The CLI flag that declares an unreachable low-latency journal store (such as PostgreSQL)
+    /// lost, and whether it was given. See [`Self::with_waiver`].
     waiver: Option<(&'static str, bool)>,
 }
 
@@ -231,9 +235,9 @@ impl JournalReader {
         self
     }
 
-    /// Sets the CLI `flag` with which the operator declares the fast store lost. If `is_given`, the
-    /// rows of a failing store count as lost, unless its server responds. Otherwise the error
-    /// message suggests the flag.
+    /// Sets the CLI `flag` with which the operator declares the low-latency journal store (such as
+    /// PostgreSQL) lost. If `is_given`, the rows of a failing store count as lost, unless its
+    /// server responds. Otherwise the error message suggests the flag.
     pub(crate) fn with_waiver(mut self, flag: &'static str, is_given: bool) -> Self {
         self.waiver = Some((flag, is_given));
         self
@@ -249,12 +253,14 @@ impl JournalReader {
         self.objects.end()
     }
 
-    /// Returns whether the journal can no longer grow, either in the bucket or in the fast store.
+    /// Returns whether the broker's write-ahead journal can no longer grow, either in the bucket or
+    /// in the low-latency store.
     pub fn is_fenced(&self) -> bool {
         self.chains().all(JournalObjectReader::has_ended)
     }
 
-    /// Returns all unreadable objects and rows before the end of the journal.
+    /// Returns all unreadable objects and database rows before the end of the broker's write-ahead
+    /// journal.
     pub fn losses(&self) -> &[LostJournalRange] {
         &self.losses
     }
@@ -265,8 +271,8 @@ impl JournalReader {
         self.chains().flat_map(JournalObjectReader::gaps)
     }
 
-    /// Returns the URL of the fast store if that store has none of the journal's rows, which
-    /// suggests that it is the wrong server.
+    /// Returns the URL of the low-latency store (such as PostgreSQL) if it has none of the
+    /// write-ahead journal's rows, which suggests that it is the wrong server.
     pub(crate) fn empty_detour(&self) -> Option<&str> {
         let (detour, rows) = self.rows.as_ref()?;
         rows.lacks_all_from(detour.first).then_some(&detour.url)
@@ -290,9 +296,9 @@ impl JournalReader {
         &mut self,
         bucket: &BucketClient<impl Bucket>,
     ) -> Result<(), ObjectStoreError> {
-        // A running broker deletes its fast-store rows after a journal object in the bucket has
-        // advanced `first`, the oldest needed row. A gap in the rows therefore counts only if a
-        // second read of the bucket finds the same `first`.
+        // A running broker deletes its rows in the low-latency store after a write to the bucket
+        // has advanced `first`, the oldest needed row. Missing rows therefore count as lost only if
+        // a second read of the bucket finds the same `first`.
         let mut suspected = None;
         loop {
             self.objects.read(bucket).await?;
@@ -322,8 +328,9 @@ impl JournalReader {
         self.fence_at_end(bucket).await
     }
 
-    /// Fences a journal that was just read to its end. The bucket is fenced first, because that
-    /// fence stops the broker from switching to or from the fast store.
+    /// Blocks further writes to a write-ahead journal that was just read to its end, by storing end
+    /// markers (fences). The bucket gets its marker first, because that stops the broker from
+    /// switching to or from the low-latency store.
     pub(crate) async fn fence_at_end(
         &mut self,
         bucket: &BucketClient<impl Bucket>,
@@ -332,14 +339,15 @@ impl JournalReader {
         self.follow_detour(bucket, true).await
     }
 
-    /// Reads the rows in the fast store that the journal's last bucket object refers to.
+    /// Reads the rows in the low-latency store (such as PostgreSQL) that the write-ahead journal's
+    /// last object in the bucket refers to.
     async fn follow_detour(
         &mut self,
         bucket: &BucketClient<impl Bucket>,
         fences: bool,
     ) -> Result<(), ObjectStoreError> {
-        // Start over if the recorded range of fast-store rows has changed, because rows that were
-        // read for an earlier journal object may have been abandoned since.
+        // Start over if the bucket now records a different range of rows in the low-latency store,
+        // because the rows that were read earlier may have been abandoned since.
         let stated = self.objects.detour.as_ref();
         if stated != self.rows.as_ref().map(|(detour, _)| detour) {
             self.rows = stated.map(|it| (it.clone(), self.objects.of_rows(it)));
@@ -402,10 +410,10 @@ impl JournalReader {
     }
 }
 
-/// Reads the journal's rows from this process's own configured database, after the address that the
-/// journal records failed or lacked rows. This is safe because only a replica or copy of the right
-/// database has rows of this cluster and journal. A lagging copy is used only if the operator has
-/// declared the recorded address lost.
+/// Reads a write-ahead journal's rows from the database in this process's settings, after the
+/// address that the journal records failed or lacked rows. This is safe because only a standby or
+/// copy of the right database has rows of this cluster and broker. A lagging copy is used only if
+/// the operator has declared the recorded address lost.
 async fn read_relocated<B: Bucket>(
     bucket: &BucketClient<B>,
     objects: &JournalObjectReader,

@@ -49,7 +49,7 @@ pub(crate) struct MetadataReplica {
     pub(crate) lock: Option<RevisionedRecord<BrokerId>>,
     pub(crate) metadata: BTreeMap<String, RevisionedRecord<Bytes>>,
     pub(crate) metadata_bytes: u64,
-    /// The URL of the journal store that the cluster has initialized.
+    /// The URL of the `journalUrl` store that a broker of the cluster has initialized.
     pub(crate) journal_store: Option<Bytes>,
 }
 
@@ -271,8 +271,8 @@ impl MetadataReplica {
 
 /// Returns whether a broken watch may resume at its last revision. If etcd was restored from a
 /// backup in the meantime, resuming would skip changes. Reading the rollback-detection key `stamp`
-/// fails in that case, unless a newly started broker has rewritten the key, which the check of the
-/// broker id counter `starts` detects.
+/// fails in that case, unless a newly started broker has rewritten the key. To detect such a
+/// broker, the broker id counter `starts` is checked too.
 async fn can_resume<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> Result<bool, StoreError> {
     node.etcd.read(format::STAMP).await?;
     let (starts, _) = node.etcd.read(format::STARTS).await?;

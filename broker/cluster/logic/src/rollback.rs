@@ -42,8 +42,8 @@ use crate::tasks::{LocalTaskNotifier, with_timeout_ms};
 const JOURNALS_AT_ONCE: usize = 4;
 /// Number of trailing objects per journal to try if the last object is unreadable.
 const TRIES: usize = 3;
-/// How long the startup check waits for a journal's fast store, in milliseconds. Brokers must be
-/// able to start without that store.
+/// How long the startup check for a metadata store rollback waits for a low-latency journal store
+/// (such as PostgreSQL), in milliseconds. Brokers must be able to start without that store.
 const DETOUR_MS: u64 = 1000;
 /// How long a broker that must stop tries to upload to the bucket the log blocks that it has
 /// written to the journal's fast store, in milliseconds.
@@ -84,8 +84,8 @@ async fn last_object(
     )
 }
 
-/// Returns the metadata revision (stamp) in the last object or row of the journal whose record is
-/// `entry`.
+/// Returns the revision of the rollback-detection key `stamp` that a broker last wrote to its
+/// write-ahead journal. `entry` holds that broker's `JournalRecord`.
 async fn last_stamp(
     buckets: &JournalBuckets<'_, impl Bucket>,
     entry: &KeyValueEntry,
@@ -353,8 +353,8 @@ pub(crate) async fn watch<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let refusal = || guard.refusal.get().cloned();
     guard.has_refused.until(|| refusal().is_some()).await;
     let tell_others = with_timeout_ms(node.clock(), MARK_MS, failover::stop_all(&node));
-    // A database that has lost metadata may have lost journal rows too. Their blocks then exist
-    // only in memory, so upload them before stopping.
+    // A database that has lost metadata may have lost rows of the write-ahead journal too. Their
+    // log blocks then exist only in memory, so upload them before stopping.
     let upload = with_timeout_ms(node.clock(), UPLOAD_MS, detour::until_ended(&node));
     if join(upload, tell_others).await.0.is_none() {
         tracing::error!(

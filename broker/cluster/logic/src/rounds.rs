@@ -1,6 +1,6 @@
-//! Upload rounds. Each round uploads the journal's committed blocks as per-shard segments, which
-//! makes the start of the journal obsolete, and publishes the shards' manifests to the metadata
-//! store.
+//! Upload rounds. Each round uploads the committed log blocks of the broker's write-ahead journal
+//! as per-shard log segments, which makes the start of the journal obsolete. It then publishes the
+//! shards' manifests to the metadata store.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -20,24 +20,28 @@ use crate::shard;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 use crate::tasks::with_timeout_ms;
 
-/// Number of journal objects that triggers an upload round (the upload of journaled blocks as log
-/// segments) regardless of their size, because a takeover must read them all. A round costs one
-/// request per busy shard, so this limit exceeds the number of objects that the default write
-/// interval produces between rounds. Rows in the fast store are not counted. Nor are the objects of
-/// a journal without a write interval while it holds blocks, because the age of those blocks
-/// triggers the round.
+/// Number of objects in the broker's write-ahead journal at which their log blocks are uploaded as
+/// log segments regardless of size, because a takeover must read all these objects. That upload
+/// costs one bucket request per busy shard, so this limit is above the number of objects that the
+/// default write interval produces between two uploads.
+///
+/// Rows in a low-latency store are not counted. Nor are the objects of a journal without a write
+/// interval while it holds log blocks, because the age of those blocks triggers the upload.
 const OBJECTS_MAX: u64 = 2048;
 /// Maximum rate in bytes per second at which a broker adds to etcd's history by publishing its
-/// shard manifests after each upload round. Above this rate, only some rounds are published.
+/// shard manifests after each upload of log segments. Above this rate, it publishes only after some
+/// uploads.
 const RECORD_RATE: u64 = 8000;
-/// Minimum number of upload rounds per `round_ms` whose shard manifests are published in the
-/// metadata store despite `RECORD_RATE`, because a takeover must read all of the journal after the
-/// last published round.
+/// Minimum number of times per upload interval (`round_ms`) that a broker may publish its shard
+/// manifests in the metadata store, regardless of the rate limit `RECORD_RATE`. A takeover must
+/// read everything that the broker has written to its write-ahead journal since the last
+/// publication.
 const RECORDS_MIN: u64 = 6;
 /// Maximum number of objects per delete request.
 const DELETIONS_MAX: u64 = 1000;
 
-/// The result of a successful upload round. See [`JournalRecord`] for the fields.
+/// The result of a successful upload of the shards' log blocks as log segments. See
+/// [`JournalRecord`] for the fields.
 #[derive(Clone, Default)]
 struct SegmentUploadResult {
     number: u64,
@@ -51,13 +55,13 @@ struct SegmentUploadResult {
 pub(crate) struct SegmentUploadState {
     /// The number of the last started upload round (upload of journaled blocks as log segments).
     begun: Cell<u64>,
-    /// The deadline by which the next upload round was requested to start.
+    /// The deadline by which the next upload of log segments (upload round) was requested to start.
     asked_ms: Cell<Option<u64>>,
-    /// The number of the last upload round that some task is waiting for.
+    /// The number of the last upload of log segments (upload round) that some task is waiting for.
     awaited: Cell<u64>,
     last: RefCell<SegmentUploadResult>,
-    /// The number of the last upload round whose result is visible in the local copy of the cluster
-    /// metadata, and the revision of that result.
+    /// The number of the last upload of log segments whose shard manifests are visible in the local
+    /// copy of the cluster metadata, and their revision.
     published: Cell<(u64, u64)>,
 }
 
@@ -87,7 +91,8 @@ pub(crate) async fn wait_for_published_round<H: ClusterNodeEnvironment>(
     rounds.published.get().1
 }
 
-/// Waits until the journal is large or old enough for an upload round, or a requested round is due.
+/// Waits until the write-ahead journal's log blocks are large or old enough to be uploaded as log
+/// segments, or a requested upload is due.
 async fn until_due<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     let (journal, config) = (&node.journal, &node.config);
     let is_large = || {
@@ -113,12 +118,12 @@ async fn until_due<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     }
 }
 
-/// Runs the upload round task, which uploads the committed blocks of all shards as segments
-/// whenever a round is due.
+/// Runs the task that uploads the committed log blocks of all shards as log segments whenever an
+/// upload is due.
 pub(crate) async fn upload<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (journal, rounds, config) = (&node.journal, &node.journal.rounds, &node.config);
-    // Start with an immediate round. It records in the metadata store that the journal has objects,
-    // so that losing all of them is detected.
+    // Start with an immediate upload. It records in the metadata store that the write-ahead journal
+    // has objects, so that losing all of them is detected.
     rounds.asked_ms.set(Some(0));
     loop {
         until_due(&node).await;
@@ -131,7 +136,7 @@ pub(crate) async fn upload<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) 
         let outcomes = loop {
             match with_timeout_ms(node.clock(), PROBE_MS, &mut uploads).await {
                 Some(outcomes) => break outcomes,
-                // A full journal writes nothing, so probe the bucket to detect an outage.
+                // No log blocks are written while memory is full, so test the bucket instead.
                 None if journal.bytes_in_memory() >= config.held_bytes => journal.probe(node.now()),
                 None => {}
             }
@@ -172,10 +177,10 @@ pub(crate) async fn upload<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) 
     }
 }
 
-/// Publishes the shard manifests of the last upload round in the journal's record in the metadata
-/// store. The update is rejected once a takeover has begun, so the journal objects that the
-/// takeover reads are not deleted. While the metadata store is unavailable, the only effect is that
-/// the journal grows.
+/// After each upload of log segments, publishes the shard manifests in the broker's `JournalRecord`
+/// in the metadata store. The update is rejected once a takeover has begun, so the part of the
+/// write-ahead journal that the takeover reads is not deleted. While the metadata store is
+/// unavailable, the only effect is that the journal grows.
 pub(crate) async fn publish<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (me, rounds, progress) = (node.me.get(), &node.journal.rounds, &node.journal.progress);
     let stored = || node.replica.borrow().journals.get(&me).cloned();
@@ -206,8 +211,8 @@ pub(crate) async fn publish<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>)
     }
 }
 
-/// Rate-limits updates of the journal's record in the metadata store: sleeps in proportion to the
-/// `bytes` of the last record, unless a task is waiting for the next upload round.
+/// Rate-limits the publication of shard manifests in the metadata store: sleeps in proportion to
+/// the `bytes` last published, unless a task is waiting for the next upload of log segments.
 async fn pace<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, bytes: u64) {
     let (rounds, progress) = (&node.journal.rounds, &node.journal.progress);
     let pause_ms = (1000 * bytes / RECORD_RATE).min(node.config.round_ms / RECORDS_MIN);

@@ -1,5 +1,5 @@
-//! The storage state of a shard that this broker owns: its files in the bucket, and the blocks that
-//! so far exist only in the journal.
+//! The storage state of a shard that this broker owns: its files in the bucket, and the log blocks
+//! that so far exist only in the broker's write-ahead journal.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -26,9 +26,9 @@ use crate::node::ClusterNode;
 use crate::tasks::LocalSemaphore;
 use crate::wal::{BucketWalNotification, BucketWalRequest};
 
-/// Number of segments since the last checkpoint at which a new checkpoint is due: `SEGMENTS_MIN` if
-/// the checkpoint is small, `SEGMENTS_MAX` regardless of its size. A new owner must read all these
-/// segments.
+/// Number of log segments since a shard's last checkpoint at which a new checkpoint is due:
+/// `SEGMENTS_MIN` if the checkpoint is small, `SEGMENTS_MAX` regardless of its size. A new owner
+/// must read all these log segments.
 const SEGMENTS_MIN: usize = 8;
 const SEGMENTS_MAX: usize = 64;
 /// The cost for a shard's new owner of requesting one log segment from the bucket, expressed as the
@@ -53,10 +53,11 @@ struct OwnedShardState {
     unused: BTreeSet<u64>,
     /// The ids of the sorted tables that running sort and merge jobs are writing.
     jobs: Vec<u64>,
-    /// The committed blocks that are not yet uploaded as segments. The journal accounts for and
-    /// limits their memory.
+    /// The committed log blocks that are not yet uploaded as log segments. The `JournalWriter`
+    /// accounts for and limits their memory.
     pending: VecDeque<Bytes>,
-    /// The last block whose commit has been reported to the shard's log.
+    /// The sequence number of the last log block whose commit has been reported to the shard's
+    /// `BucketWal`.
     reported: u64,
     submitted: u64,
     checkpoints: u64,
@@ -68,7 +69,8 @@ impl OwnedShardState {
         self.manifest.last + self.pending.len() as u64
     }
 
-    /// Returns whether a committed block is in memory or in a segment that has not been dropped.
+    /// Returns whether a committed log block is still in memory or in one of the shard's log
+    /// segments.
     fn has_block(&self, seq: u64) -> bool {
         let index = self.segments.partition_point(|it| it.last < seq);
         seq > self.manifest.last || self.segments.get(index).is_some_and(|it| it.first <= seq)
@@ -93,7 +95,7 @@ pub(crate) struct OwnedShard {
     uploads: LocalSemaphore,
     /// Whether the shard's log is closed.
     closed: Arc<AtomicBool>,
-    /// Bytes of blocks committed since this counter was last read and reset.
+    /// Bytes of log blocks committed since the shard's write rate was last measured.
     pub(crate) written: Cell<u64>,
 }
 
@@ -158,13 +160,14 @@ impl OwnedShard {
         self.closed.load(Ordering::Relaxed)
     }
 
-    /// Returns whether all submitted blocks are committed.
+    /// Returns whether all log blocks that the shard has submitted are committed.
     pub(crate) fn is_quiet(&self) -> bool {
         let state = self.state.borrow();
         state.committed() == state.submitted
     }
 
-    /// Records that the shard's next block has been committed to the journal.
+    /// Records that the shard's next log block has been committed to the broker's write-ahead
+    /// journal.
     pub(crate) fn commit(&self, block: Bytes) {
         self.written.update(|written| written + block.len() as u64);
         self.state.borrow_mut().pending.push_back(block);
@@ -216,8 +219,8 @@ impl OwnedShard {
     }
 }
 
-/// Returns whether replaying the segments since the last checkpoint would cost a new owner more
-/// than reading a checkpoint.
+/// Returns whether replaying the log segments since the shard's last checkpoint would cost a new
+/// owner more than reading a checkpoint.
 fn is_checkpoint_due(manifest: &ShardManifest) -> bool {
     let segments = &manifest.segments;
     let replayed: u64 = segments.iter().map(|it| it.bytes + REQUEST_BYTES).sum();
@@ -296,7 +299,7 @@ fn drop_segment<H: ClusterNodeEnvironment>(node: &Rc<ClusterNode<H>>, shard: &Ow
     }
 }
 
-/// Removes table files from a shard, and deletes their objects.
+/// Removes files of sorted tables from a shard, and deletes their objects in the bucket.
 fn drop_files<H: ClusterNodeEnvironment>(
     node: &Rc<ClusterNode<H>>,
     shard: &OwnedShard,
@@ -311,8 +314,9 @@ fn drop_files<H: ClusterNodeEnvironment>(
     delete(node, &state, doomed);
 }
 
-/// Appends a block to the journal. The block must be the shard's next block, because commits are
-/// reported by counting, and a takeover finds blocks by epoch and sequence number.
+/// Appends a log block to the broker's write-ahead journal. It must be the shard's next block,
+/// because commits are reported by counting, and a takeover finds blocks by ownership epoch and
+/// sequence number.
 fn write<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, shard: Rc<OwnedShard>, block: Block) {
     let (mut state, header) = (shard.state.borrow_mut(), block.header());
     let found = (header.shard, header.epoch, header.seq);
@@ -371,15 +375,15 @@ async fn read<H: ClusterNodeEnvironment>(
         None => disk(files).block(seq).await,
     };
     let mut result = node.reads.run_for(shard.number, read).await;
-    // A segment that was dropped while it was being read is not damaged.
+    // A log segment that was deleted while it was being read is not damaged.
     if matches!(result, Err(WalError::Corrupt { .. })) && !shard.state.borrow().has_block(seq) {
         result = Err(WalError::Trimmed);
     }
     shard.report(WalEvent::Read { token, seq, result });
 }
 
-/// Uploads the committed blocks that exist only in the journal as segments. The in-memory manifest
-/// then includes the segments, but is not committed yet.
+/// Uploads the shard's committed log blocks that exist only in the write-ahead journal as log
+/// segments. The shard's in-memory manifest then includes them, but is not committed yet.
 pub(crate) async fn upload<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     shard: &OwnedShard,
@@ -472,9 +476,9 @@ async fn put_checkpoint<H: ClusterNodeEnvironment>(
     Ok(())
 }
 
-/// Runs a background job that sorts entries into a table or merges sorted tables. The job starts
-/// only after the journal has committed its table id, so that no later owner reuses the id, and the
-/// log segments that its table may reference.
+/// Runs a background job that sorts entries into a sorted table or merges sorted tables. The job
+/// starts only after the write-ahead journal has committed the new table's id, so that no later
+/// owner reuses the id, and the log segments that the table may reference.
 async fn run_job<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     shard: &OwnedShard,

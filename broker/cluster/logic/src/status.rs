@@ -46,22 +46,23 @@ pub struct ClusterMembershipView {
     pub format: Format,
 }
 
-/// The reason why a journal is written to the bucket instead of the fast store at `journalUrl`.
+/// The reason why a broker writes its write-ahead journal to the bucket instead of the low-latency
+/// store at `journalUrl`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum JournalFallbackReason {
     /// The broker has not tried the journal's fast store (such as PostgreSQL) yet.
     Starting,
-    /// The cluster's storage format is too old to allow a fast store for the journal.
+    /// The cluster's storage format is too old to allow a low-latency store at `journalUrl`.
     Upgrade,
-    /// A journal write to the fast store failed with this error.
+    /// A write to the low-latency store at `journalUrl` failed with this error.
     Failed(String),
     /// The database rejected the login with this error.
     LoginRefused(String),
-    /// The journal's fast store works but is unsafe to rely on, for this reason.
+    /// The low-latency store at `journalUrl` works but is unsafe to rely on, for this reason.
     Unfit(String),
-    /// A journal write to the fast store timed out.
+    /// A write to the low-latency store at `journalUrl` timed out.
     Slow,
-    /// The broker's write rate exceeds the limit for the journal's fast store.
+    /// The broker's write rate exceeds the limit for the low-latency store at `journalUrl`.
     Rate,
     /// The broker is stopping.
     Stopping,
@@ -98,20 +99,21 @@ impl fmt::Display for JournalFallbackReason {
     }
 }
 
-/// The status of a broker's use of its journal's [fast store](crate::format::LowLatencyJournalRange).
+/// The status of the [low-latency store](crate::format::LowLatencyJournalRange), such as
+/// PostgreSQL, to which a broker writes its write-ahead journal.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct LowLatencyStoreStatus {
     /// The URL of the journal's fast store (such as PostgreSQL), without a password.
     pub url: String,
-    /// The reason why the journal is written to the bucket, or `None` while it is written to the
-    /// fast store.
+    /// The reason why the write-ahead journal is written to the bucket, or `None` while it is
+    /// written to the low-latency store.
     pub avoided: Option<JournalFallbackReason>,
-    /// The number of times that the journal has switched between the bucket and the fast store, in
-    /// either direction.
+    /// The number of times that the write-ahead journal has switched between the bucket and the
+    /// low-latency store, in either direction.
     pub switches: u64,
-    /// The number of journal rows written to the fast store, excluding test writes.
+    /// The number of rows written to the low-latency journal store, excluding test writes.
     pub objects: u64,
-    /// The total size in bytes of the journal rows written to the fast store.
+    /// The total size in bytes of the rows written to the low-latency journal store.
     pub bytes: u64,
 }
 
@@ -139,13 +141,15 @@ pub struct ClusterNodeStatus {
     pub journal_wait_ms: u64,
     /// How long the journal has made no progress, in milliseconds. A slow write counts as progress.
     pub journal_stalled_ms: u64,
-    /// The status of the journal's fast store, or `None` if the journal only uses the bucket.
+    /// The status of the low-latency store (such as PostgreSQL) for the broker's write-ahead
+    /// journal, or `None` if only the bucket is used.
     pub detour: Option<LowLatencyStoreStatus>,
-    /// The number of journal objects written to the bucket and the fast store.
+    /// The number of objects that the broker has appended to its write-ahead journal, in the bucket
+    /// and in the low-latency store.
     pub journal_objects: u64,
-    /// The total size in bytes of the journal objects written.
+    /// The total bytes that the broker has written to its write-ahead journal.
     pub journal_bytes: u64,
-    /// Bytes of journal data that are held in memory until they are uploaded as segments.
+    /// Bytes of log blocks that are kept in memory until they are uploaded as log segments.
     pub held_bytes: u64,
     /// The limit for `held_bytes`, at which publishes wait.
     pub held_bytes_max: u64,

@@ -24,7 +24,8 @@ pub(crate) fn all(
     (replica.records()).filter(|(it, _)| it.owner != 0 && !replica.journals.contains_key(&it.owner))
 }
 
-/// While this broker is the leader, frees or recovers shards whose owner has no journal record.
+/// While this broker is the leader, frees or recovers shards whose owner has no `JournalRecord` in
+/// the metadata store, so that no takeover would find them.
 pub(crate) async fn collect<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let mut failure = None;
     loop {
@@ -38,8 +39,8 @@ pub(crate) async fn collect<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>)
         let error = outcome.as_ref().err().map(ObjectStoreError::to_string);
         record_retry_outcome(&mut failure, "look for a journal without a record", error);
         if outcome.is_err() {
-            // Probe the journal: if the bucket is unreachable, this write stalls, the broker gives
-            // up its lease, and the next broker becomes the leader.
+            // Test the bucket with a write: if the write stalls, the broker gives up its lease, and
+            // the next broker becomes the leader.
             node.journal.probe(node.now());
         }
         node.wait_after_commit(seen, &outcome).await;
@@ -57,8 +58,8 @@ async fn collect_of_first_owner<H: ClusterNodeEnvironment>(
     let (storage, founding) = (node.open("")?, node.open(&cluster.journal_url)?);
     let buckets = JournalBuckets::new(&cluster, &storage, &founding);
     let rebuilt = buckets.rebuild_record(&cluster, first.owner).await?;
-    // Read the journal's record after reading the bucket, because a fence in the journal may belong
-    // to a takeover that another leader has started in the meantime.
+    // Read the `JournalRecord` after the bucket, because an end marker (fence) in the write-ahead
+    // journal may belong to a takeover that another leader has started since.
     let name = key(JOURNALS, first.owner);
     let (entries, _) = node.etcd.read(&name).await.map_err(etcd_error)?;
     let entry = entries.iter().find(|it| it.key == name);

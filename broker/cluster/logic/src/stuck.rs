@@ -34,7 +34,8 @@ pub(crate) struct DamagedShardsRecord {
 pub(crate) struct DamagedShardTracker {
     /// This broker's own shards that cannot be loaded.
     loads: RefCell<BTreeMap<u32, ShardManifest>>,
-    /// The dead brokers whose journals this broker cannot take over.
+    /// The dead brokers whose shards this broker cannot take over, because their write-ahead
+    /// journals are damaged.
     journals: RefCell<BTreeSet<BrokerId>>,
 }
 

@@ -1,8 +1,8 @@
 //! Revokes the lease of a broker whose port refuses connections, so that the takeover of its shards
 //! need not wait for the lease to expire.
 //!
-//! A firewall can also refuse connections. Journal fencing makes a wrong suspicion safe, and the
-//! rules in this module make it rare.
+//! A firewall can also refuse connections. A wrong suspicion is safe, because a takeover first
+//! blocks the old broker's writes, and the rules in this module make it rare.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,6 @@
-//! Takeover from a broker whose lease has expired: fences its journal, uploads the blocks that
-//! exist only in the journal, and frees its shards.
+//! Takeover from a broker whose lease has expired: ends its write-ahead journal with a marker
+//! (fence) that blocks further writes, uploads the log blocks that exist only in the journal, and
+//! frees its shards.
 //!
 //! Any number of brokers may run a takeover concurrently, and the old owner may still be running.
 //! All find the same end of the journal, and compare-and-set selects one result. No journal object
@@ -75,8 +76,8 @@ enum TakeoverError {
 /// a failed request. The next attempt therefore resumes where the failed attempt stopped.
 pub(crate) struct BrokerTakeoverProgress {
     began_ms: u64,
-    /// The partially advanced journal reader, and the revision of the journal's record when reading
-    /// began.
+    /// The reader that has read part of the dead broker's write-ahead journal, and the revision of
+    /// that broker's `JournalRecord` when reading began.
     read: Option<(JournalReader, u64)>,
 }
 
@@ -162,8 +163,8 @@ fn report<H: ClusterNodeEnvironment>(
             status
                 .take_over_errors
                 .push((name.to_owned(), error.to_string()));
-            // Probe the journal: if the bucket is unreachable, this write stalls, the broker gives
-            // up its lease, and the next broker becomes the leader.
+            // Test the bucket with a write: if the write stalls, the broker gives up its lease, and
+            // the next broker becomes the leader.
             node.journal.probe(node.now());
         }
     }
@@ -224,8 +225,8 @@ async fn is_gone<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, name: &str) -
     !is_back && !node.lease.is_cautious(node.now())
 }
 
-/// Marks a journal as taken over, which stops its broker from registering again. Returns the
-/// journal's record.
+/// Marks a dead broker's `JournalRecord` as taken over, which stops that broker from registering
+/// again. Returns the record.
 async fn mark<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     dead: BrokerId,
@@ -394,8 +395,8 @@ async fn free_all<H: ClusterNodeEnvironment>(
     outcome.map(|()| freed.len())
 }
 
-/// Uploads a shard's blocks that exist only in the journal, and returns the updated record that
-/// marks the shard as unassigned.
+/// Uploads a shard's log blocks that exist only in the dead broker's write-ahead journal, and
+/// returns the updated record that marks the shard as unassigned.
 async fn free<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     (mut record, revision): RevisionedRecord<ShardRecord>,
@@ -430,8 +431,8 @@ pub(crate) async fn delete_objects(
     }
 }
 
-/// Deletes the remaining objects, except fences, of journals that no longer have a record in the
-/// metadata store.
+/// Deletes the remains of write-ahead journals that no longer have a record in the metadata store,
+/// except for the end markers (fences) that block further writes.
 pub(crate) async fn sweep_journals<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let bucket = &node.bucket;
     // Remember the highest broker id, so that the journal of a broker that registers later is not
@@ -449,7 +450,7 @@ pub(crate) async fn sweep_journals<H: ClusterNodeEnvironment>(node: Rc<ClusterNo
         bucket
             .retry(async || bucket.0.list(JOURNAL, &mut found).await)
             .await?;
-        // If a journal has only one object left, that object is the fence.
+        // If a terminated broker's journal has only one object left, that object is its end marker.
         for (id, numbers) in journals
             .into_iter()
             .filter(|(_, numbers)| numbers.len() > 1)

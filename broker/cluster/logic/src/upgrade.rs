@@ -206,7 +206,8 @@ pub(crate) async fn complete<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>
 }
 
 /// Logs changes of the cluster's record. Once the storage format supports restore points, requests
-/// an upload round, so that the metadata store gets shard manifests whose files this broker keeps.
+/// an upload of log segments, so that the metadata store gets shard manifests whose files this
+/// broker keeps.
 pub(crate) async fn follow<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let me = node.me.get();
     loop {
@@ -233,8 +234,9 @@ pub(crate) async fn follow<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) 
     }
 }
 
-/// Waits until it is safe to use a fast store for the journal: earlier versions, which would ignore
-/// that store, can neither join the cluster nor restore its newest point.
+/// Waits until it is safe to write the write-ahead journal to a low-latency store such as
+/// PostgreSQL: earlier Vela versions, which would ignore that store, can neither join the cluster
+/// nor restore its newest restore point.
 pub(crate) async fn until_detours<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     node.until(|it| it.cluster.0.allows(Feature::Detours)).await;
     let has_point = async || {

@@ -29,13 +29,13 @@ pub(crate) enum BucketWalRequest {
 /// format upgrade.
 pub(crate) enum BucketWalNotification {
     Event(WalEvent),
-    /// The shard's current segments, sent just before the completion of a checkpoint.
+    /// The shard's current log segments, sent just before the completion of a checkpoint.
     Segments(Vec<WalSegment>),
 }
 
-/// Batches the blocks that the logs of one core submit in one event loop iteration. If the blocks
-/// were sent individually, the first would wake the node, and a journal without a write interval
-/// would write it alone.
+/// Batches the log blocks that the shards of one core thread submit in one event loop iteration. If
+/// they were sent individually, the first would wake the cluster node, which would store it in a
+/// write of its own if no write interval is configured.
 pub struct BlockSubmitQueue {
     /// The handle of the cluster node, or `None` until the first shard log is passed to
     /// [`Self::adopt`].
@@ -56,20 +56,21 @@ impl Default for BlockSubmitQueue {
 }
 
 impl BlockSubmitQueue {
-    /// Routes all further blocks of `wal` through this outbox, where they wait for [`Self::send`].
+    /// Routes all further log blocks of `wal` through this queue, where they wait for
+    /// [`Self::send`].
     pub fn adopt(&mut self, wal: &mut BucketWal) {
         self.node = Some(wal.node.clone());
         wal.outbox = Some(self.sender.clone());
     }
 
-    /// Sends the collected blocks to the cluster node.
+    /// Sends the collected log blocks to the cluster node.
     #[inline]
     pub fn send(&mut self) {
         let Some(node) = &self.node else { return };
         let blocks = Vec::from_iter(std::iter::from_fn(|| self.blocks.try_recv().ok()));
         if !blocks.is_empty() {
-            // If the node has stopped, these blocks are never committed, just like the blocks that
-            // it had already received.
+            // If the cluster node has stopped, these log blocks are never committed, just like
+            // those that it had already received.
             node.send(ClusterNodeCommand::Blocks(blocks));
         }
     }
@@ -85,7 +86,7 @@ pub struct BucketWal {
     epoch: u64,
     next_seq: u64,
     committed: u64,
-    /// The shard's segments as of the last checkpoint. The engine queries them after each
+    /// The shard's log segments as of the last checkpoint. The engine queries them after each
     /// checkpoint.
     segments: Vec<WalSegment>,
     format: Format,
@@ -164,8 +165,8 @@ impl Wal for BucketWal {
         self.committed
     }
 
-    /// Reports unlimited capacity, because blocks wait in the engine's memory, which has its own
-    /// limit.
+    /// Reports unlimited capacity, because log blocks wait in the engine's memory, which has its
+    /// own limit.
     fn room(&self) -> usize {
         usize::MAX
     }

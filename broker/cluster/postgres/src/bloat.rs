@@ -1,5 +1,5 @@
-//! Limits the bloat of the journal table when a long-running snapshot prevents the removal of
-//! deleted rows.
+//! Limits the bloat of the `vela_journal` table when a long-running PostgreSQL transaction prevents
+//! the removal of deleted rows.
 //!
 //! Brokers do not know the free space on the server's disk, so the limit is derived from the size
 //! of the live rows.

@@ -21,8 +21,9 @@ use crate::pool::{PoolConnectTarget, PostgresPool};
 use crate::session::PostgresError;
 use crate::table::{self, CHORE_SILENCE, NewJournalRow, RedactedBytea, SCHEMA};
 
-/// Maximum number of connections for inserts: enough for all in-flight writes of a journal, plus
-/// the writes that fence other journals. Further inserts wait.
+/// Maximum number of connections for inserts: enough for all in-flight writes of this broker's
+/// write-ahead journal, plus the end markers that it inserts to stop dead brokers' writes. Further
+/// inserts wait.
 const WRITERS_MAX: usize = 10;
 /// Maximum number of connections for reads. Further reads wait.
 const READERS_MAX: usize = 4;
@@ -48,8 +49,8 @@ pub struct JournalDatabase {
     /// The read-only connections that are used while no server can commit. See
     /// [`Self::for_inspection`].
     fallback: Option<(PoolConnectTarget, PostgresPool)>,
-    /// Whether this database address appears only in a journal's record, and no longer in the
-    /// settings. See [`Self::at_former_address`].
+    /// Whether this database address is only recorded for a broker's write-ahead journal, and no
+    /// longer appears in the settings. See [`Self::at_former_address`].
     is_former: bool,
     needs_vacuum: Cell<bool>,
     /// Whether the server has ever been seen using synchronous replication. If so, it is required

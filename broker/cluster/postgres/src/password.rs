@@ -30,7 +30,7 @@ pub(crate) fn find(
 }
 
 fn of_file(text: &str, location: &PostgresConnectOptions, server: &PostgresHost) -> Option<String> {
-    // For a URL from a journal, match on the address, because its untrusted `hostaddr` could
+    // A URL read from the bucket is untrusted, so match on the address: its `hostaddr` could
     // redirect a trusted host name to any server.
     let host = match location.is_recorded {
         true => &server.address,

@@ -15,7 +15,8 @@ pub struct Format(u32);
 pub enum Feature {
     /// Restore points of a cluster. With this feature, only the leader deletes objects.
     RestorePoints,
-    /// A journal in a different store than the cluster was created with, such as PostgreSQL.
+    /// A broker's write-ahead journal in a different store than the cluster was created with, such
+    /// as PostgreSQL.
     Detours,
     /// Catalog files, which store the state of idle topics.
     Catalogs,
@@ -40,7 +41,7 @@ pub enum Feature {
     /// each region's stored state about the other regions.
     RegionState,
     /// The state that a segment of a scalable topic passes on to its child segments: its epoch,
-    /// fences and sequence ids.
+    /// fenced producers and sequence ids.
     SegmentHeritage,
     /// The metadata keys of packages, and the topics that store their files.
     Packages,

@@ -67,7 +67,7 @@ pub struct SocketBufferBudget {
     busy: AtomicUsize,
     receiving: SocketBufferUsage,
     sending: SocketBufferUsage,
-    /// Whether a socket was granted a smaller buffer than it needed since the last
+    /// Whether a socket was granted a smaller receive buffer than it needed since the last
     /// [`Self::rebalance`].
     is_short: AtomicBool,
     is_stopping: AtomicBool,
@@ -159,8 +159,8 @@ impl SocketBufferBudget {
         self.receive_min / 2
     }
 
-    /// Returns the size in bytes of each of the two memory pools for socket buffers (receive and
-    /// send).
+    /// Returns the memory budget in bytes for the kernel buffers of all client sockets in one
+    /// direction (receive or send).
     fn pool(&self) -> usize {
         let account = &self.account;
         let buffers = account.held(Kind::Buffers) + account.held(Kind::Kernel);
@@ -258,7 +258,8 @@ impl Drop for SharedSocketBufferState {
 /// the socket resets the connection.
 pub struct SocketBufferQuota {
     socket: Arc<SharedSocketBufferState>,
-    /// Bytes that may be written without checking the length of the send queue.
+    /// Bytes that may be written to the socket without checking the length of its kernel send
+    /// queue.
     credit: u32,
     /// Bytes that were read but not yet reported to the receive buffer's sizing logic.
     received: u32,
@@ -308,7 +309,8 @@ impl SocketBufferQuota {
             .min(self.socket.budget.send_min() as u32);
     }
 
-    /// Calls `write` with as much of `slices` as the budget allows, and records the result.
+    /// Calls `write` with as much of `slices` as the memory budget for kernel send queues allows,
+    /// and records the result.
     ///
     /// # Errors
     /// Returns the errors of `write` and of [`Self::send_room`].

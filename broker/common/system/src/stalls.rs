@@ -28,7 +28,7 @@ pub enum MonitoredTaskKind {
 }
 
 impl MonitoredTaskKind {
-    /// Returns the subject for the calling thread.
+    /// Returns the value that identifies the calling thread in stall reports.
     pub fn this_thread() -> Self {
         Self::Thread(std::thread::current().name().unwrap_or("unnamed").into())
     }
@@ -72,7 +72,8 @@ impl std::fmt::Display for DetectedStall {
 struct MonitoredActivity {
     subject: MonitoredTaskKind,
     steps: Arc<AtomicU64>,
-    /// The step counter at the last check, and how long it has been unchanged.
+    /// The work's progress counter at the last check for stalls, and how long it has been
+    /// unchanged.
     seen: u64,
     still: Duration,
 }
@@ -86,7 +87,7 @@ impl MonitoredActivity {
     }
 }
 
-/// Keeps the longest stall of each subject.
+/// Keeps only the longest stall of each thread or operation.
 fn distinct(mut stalls: Vec<DetectedStall>) -> Vec<DetectedStall> {
     stalls.sort_by_key(|it| (it.subject.clone(), std::cmp::Reverse(it.seconds)));
     stalls.dedup_by(|a, b| a.subject == b.subject);

@@ -89,7 +89,8 @@ impl<W: Wal, T: MetadataTransport, M: LogIoMeter> StorageDriver<W, T, M> {
     }
 
     /// Removes a shard that the engine has detached, and returns it with its destination core. Call
-    /// this after [`StorageDriver::carry_out`], because the shard's last effects need its log.
+    /// this after [`StorageDriver::carry_out`], because the shard's last storage requests need its
+    /// log.
     pub fn next_departure(
         &mut self,
         engine: &mut Engine,

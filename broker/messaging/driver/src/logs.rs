@@ -18,7 +18,7 @@ pub struct ShardLogMap<W, M = ()> {
     slots: Vec<Option<Box<MeteredShardLog<W, M>>>>,
     /// The shards whose logs need to be polled.
     ready: Arc<ShardSet>,
-    /// The shards whose log IO meter may have changed since the last call of
+    /// The shards whose log IO statistics may have changed since the last call of
     /// [`ShardLogMap::changed_meters`].
     measured: ShardSet,
     /// File writes waiting for [`ShardLogMap::take_writes`]. Bounded by the number of writes that the
@@ -155,8 +155,8 @@ impl<W: Wal, M: LogIoMeter> ShardLogMap<W, M> {
         });
     }
 
-    /// Visits the log meters that may have changed since the last call. The meter is `None` for a
-    /// shard that has left the core.
+    /// Visits the [`LogIoMeter`] (IO statistics) of each log that may have changed since the last
+    /// call. The meter is `None` for a shard that has left the core.
     pub fn changed_meters(&self, mut visit: impl FnMut(u32, Option<&M>)) {
         self.measured.drain(|shard| {
             let log = self.slots.get(shard as usize).and_then(Option::as_ref);

@@ -34,9 +34,10 @@ impl LogIoMeter for () {
 pub struct LogWriteStats {
     /// Total bytes written.
     pub bytes: u64,
-    /// Number of writes smaller than [`WORTH_A_WRITE`](vela_log::shard::WORTH_A_WRITE).
+    /// Number of log writes that were too small to be efficient: below
+    /// [`WORTH_A_WRITE`](vela_log::shard::WORTH_A_WRITE) bytes.
     pub short: u64,
-    /// Number of writes that were at least `WORTH_A_WRITE` bytes long.
+    /// Number of log writes that were large enough to be efficient: at least `WORTH_A_WRITE` bytes.
     pub long: u64,
     /// The shortest time from submission to commit, microseconds.
     pub fastest_us: Option<u64>,
@@ -44,7 +45,7 @@ pub struct LogWriteStats {
     pub slowest_us: Option<u64>,
 }
 
-/// One shard's log and its meter.
+/// One shard's write-ahead log, and the [`LogIoMeter`] that measures its IO.
 pub struct MeteredShardLog<W, M = ()> {
     shard: u32,
     /// The shard's write-ahead log.
@@ -96,7 +97,8 @@ impl<W: Wal, M: LogIoMeter> MeteredShardLog<W, M> {
         any
     }
 
-    /// Submits a block. If the log refuses it, no later block can be committed, so the shard fails.
+    /// Submits a log block for writing. If the log refuses it, no later block can be committed, so
+    /// the shard fails.
     pub(crate) fn write(&mut self, block: Block, engine: &mut Engine, now: Now) {
         let seq = block.seq();
         self.meter.submitted(&block);
@@ -126,7 +128,7 @@ impl<W: Wal, M: LogIoMeter> MeteredShardLog<W, M> {
         }
     }
 
-    /// Starts to write a checkpoint that covers the committed blocks up to `seq`.
+    /// Starts to write a checkpoint of the shard's state as of the committed log block `seq`.
     pub(crate) fn put_checkpoint(&mut self, seq: u64, data: Bytes, engine: &mut Engine, now: Now) {
         if let Err(error) = self.wal.put_checkpoint(seq, seq, data) {
             invariant!(

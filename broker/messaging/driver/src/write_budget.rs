@@ -15,24 +15,25 @@ const WRITES_MAX: u64 = 2000;
 /// reads (`--tick-us`) already does.
 const INTERVAL_MIN_MS: u64 = 3;
 const INTERVAL_MAX_MS: u64 = 10;
-/// The length of one measurement period, in milliseconds.
+/// The length of one period over which small log writes and the message rate are measured, in
+/// milliseconds.
 const PERIOD_MS: u64 = 100;
-/// A core that has not reported for this many milliseconds counts as idle.
+/// A core that has not reported its log writes and messages for this many milliseconds counts as
+/// idle.
 const IDLE_MS: u64 = 1000;
-/// Number of measurement periods with a sealing interval (a minimum time between small log writes),
-/// after which the message rate is measured again without the interval.
+/// Number of measurement periods for which small log writes are delayed, after which the message
+/// rate is measured again without the delay.
 const PERIODS_MAX: u64 = 100;
-/// Maximum backoff, in milliseconds, before retrying a sealing interval (a minimum time between
-/// small log writes) that lowered the message rate.
+/// Maximum backoff in milliseconds before small log writes are delayed again, after the delay had
+/// lowered the message rate.
 const RETRY_MAX_MS: u64 = 60_000;
 
-/// The sealing interval (the minimum time between a shard's small log writes) that is currently
-/// applied, and the measurements taken since it was turned on.
+/// The minimum time between a shard's small log writes that is currently enforced, and the message
+/// rate measurements since it was turned on.
 #[derive(Debug)]
 struct BlockFlushIntervalState {
     interval_ms: u64,
-    /// The message rate per second just before small log writes began to be delayed by the sealing
-    /// interval.
+    /// The message rate per second just before small log writes began to be delayed.
     free_rate: u64,
     periods: u64,
     /// Number of consecutive measurement periods with a much lower message rate than before writes

@@ -8,8 +8,8 @@ use vela_log::shard::WRITE_WINDOW_MAX;
 
 use crate::LogWriteStats;
 
-/// The limit on bytes in flight to the disk, as the throughput of this many write latencies. A
-/// commit takes up to two latencies, because it waits for overlapping writes.
+/// A core may have as many bytes in flight as its disk writes in this many times its write latency.
+/// A commit takes up to two latencies, because it waits for overlapping writes.
 const LATENCIES: u64 = 4;
 /// Minimum length of a throughput measurement period, in microseconds.
 const PERIOD_US: u64 = 50_000;

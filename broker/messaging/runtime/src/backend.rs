@@ -164,8 +164,8 @@ impl BrokerStorageBackend {
     }
 }
 
-/// Creates the limiter and the settings for inbound memory. Both follow the dynamic settings and
-/// the memory measurements (`MemoryMonitorThread`).
+/// Creates the limiter and the settings for the memory of received frames. Both follow the dynamic
+/// settings and the measured memory of the process.
 fn intake(
     dynamic: &DynamicSettingsStore,
     cores: u16,

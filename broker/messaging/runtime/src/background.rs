@@ -1,4 +1,5 @@
-//! The background thread of each core, which runs cold reads, sorts and merges.
+//! The background thread of each core, which reads uncached entries, and runs the jobs that build
+//! and merge sorted tables.
 //!
 //! The thread runs a glommio executor with direct I/O and one task queue per kind of work. The
 //! queues' shares divide the thread's time, and the thread has a lower priority than its core. The

@@ -36,8 +36,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             let Some(conn) = self.conns.get_mut(key) else {
                 continue;
             };
-            // Do not close a connection that is only queued behind other high-volume publishers, so
-            // that its last ACKs are still read.
+            // Spare a connection that is only waiting to be read after other high-volume
+            // publishers, so that its last ACKs are still read.
             let has_left = !end.is_empty() && !conn.awaits_turn();
             let again = std::mem::replace(&mut conn.inbound.left, has_left);
             if end.intersects(PollFlags::HUP | PollFlags::ERR) || again && has_left {
@@ -74,8 +74,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         }
     }
 
-    /// Shuts down the write side of a connection that the engine has released. The peer has until `until_ms` to close
-    /// its side.
+    /// Shuts down the write side of a connection that the engine has closed. The peer has until
+    /// `until_ms` to close its side.
     pub(super) fn linger(&mut self, key: usize, until_ms: u64) {
         let Some(conn) = self.conns.get_mut(key) else {
             return;

@@ -42,15 +42,15 @@ pub(super) enum ConnectionPhase {
 pub(super) enum NextReadTrigger {
     /// The reactor reports that the socket is readable.
     Armed,
-    /// The next read tick: the periodic timer at which the core reads all its low-traffic
-    /// connections together.
+    /// The next expiry of the periodic timer (`--tick-us`) at which the core reads all its
+    /// low-traffic connections together.
     Ticked,
     /// The next event loop iteration, for which the connection is already queued.
     Due,
-    /// The connection's turn among the high-volume publishers, once the core is below its limit on
-    /// unanswered SEND bytes (the publish window).
+    /// The connection is a high-volume publisher, and is read in round-robin order once the core is
+    /// below its limit on the bytes of SENDs without a receipt.
     Flooding,
-    /// The end of the backpressure (hold) that paused the connection's reads.
+    /// The end of the backpressure that paused the connection's reads.
     Held,
 }
 
@@ -71,8 +71,8 @@ pub(super) struct Conn {
     pub(super) cadence: ConnSendPattern,
     /// Number of bytes at the front of the socket that were already decoded with `MSG_PEEK`. If a
     /// read empties a socket of several small TCP segments, Linux sends a bare TCP ACK, which costs
-    /// about as much as a send. Leaving the bytes until the next periodic read (tick) lets our
-    /// reply carry the ACK.
+    /// about as much as a send. Leaving the bytes in the socket until the next read lets the
+    /// broker's reply carry the TCP ACK.
     pub(super) peeked: u16,
     pub(super) decoder: FrameDecoder,
     /// Limits how much is read from this connection before other connections are served.
@@ -83,21 +83,23 @@ pub(super) struct Conn {
     pub(super) queued_roots: usize,
     /// The connection's state in the accounting of inbound memory.
     pub(super) inbound: ConnInboundMemoryState,
-    /// Detects whether the incomplete frame is arriving a few bytes at a time.
+    /// Detects whether the frame being received is arriving only a few bytes at a time.
     pub(super) trickle: SlowFrameState,
     /// Whether the kernel's send buffer is full. The reactor reports when the socket is writable
     /// again.
     pub(super) write_blocked: bool,
-    /// Whether the current I/O batch already has a read of this socket. A second read would peek at
-    /// the same bytes.
+    /// Whether the current batch of socket calls already has a read of this socket. A second read
+    /// would peek at the same bytes.
     pub(super) receiving: bool,
-    /// Whether the current I/O batch already contains all output of this connection.
+    /// Whether the current batch of socket calls already sends all output of this connection.
     pub(super) sending: bool,
     /// Whether the connection is queued to pass its decoded frames to the engine.
     pub(super) resumed: bool,
-    /// Whether the last read was too large for batched I/O.
+    /// Whether the connection's last read was too large for the fixed-size buffers of batched
+    /// socket calls.
     pub(super) large_reads: bool,
-    /// Whether the connection's previous core may still have a poll armed on the socket.
+    /// Whether the core that the connection has moved from may still be waiting for a readiness
+    /// event on the socket.
     pub(super) polled_elsewhere: bool,
     /// The earliest time, in milliseconds, at which the connection may move to another core.
     pub(super) stays_until_ms: u64,
@@ -204,7 +206,8 @@ impl Conn {
         self.decoder = FrameDecoder::new(0);
     }
 
-    /// Removes the peeked bytes from the socket. Returns false if the socket has failed.
+    /// Removes from the socket the bytes that were already read with `MSG_PEEK`. Returns false if
+    /// the socket has failed.
     #[must_use]
     pub(super) fn discard_peeked(&mut self) -> bool {
         let len = usize::from(std::mem::take(&mut self.peeked));

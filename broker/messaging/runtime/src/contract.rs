@@ -31,8 +31,8 @@ pub(super) trait CoreStorageIo<E>: 'static {
     /// Moves the writes that the core submits to its own io_uring into `writes`, each with its
     /// shard number.
     fn take_writes(&mut self, _writes: &mut Vec<(u32, BlockFileWriteRequest)>) {}
-    /// Reports the result of a write from `take_writes`: whether the whole block was written, or
-    /// the kernel's error.
+    /// Reports the result of a log block write from `take_writes`: whether the whole block was
+    /// written, or the kernel's error.
     fn wrote(&mut self, _shard: u32, _seq: u64, _result: std::io::Result<bool>) {}
     /// Updates the shards' write metrics, and adapts the engine's write limits to them. Returns the
     /// duration in microseconds of the slowest local disk write that has completed since the last

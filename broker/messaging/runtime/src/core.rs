@@ -38,9 +38,11 @@ use vela_security::tls::TlsScratchBuffer;
 
 /// Maximum number of sockets accepted per event loop iteration (turn).
 const SOCKETS_PER_TURN: usize = 64;
-/// Maximum number of rounds per event loop iteration in which the engine reacts to the results of the IO that it has just requested.
+/// Maximum number of times per event loop iteration that the core runs the engine and then performs
+/// the IO that the engine has requested.
 const ROUNDS: usize = 4;
-/// An event loop iteration that has run for this many microseconds starts no further round of running the engine and performing its IO.
+/// Once an event loop iteration has run for this many microseconds, further work that the engine's
+/// IO has caused waits for the next iteration.
 const ROUNDS_US: u64 = 1000;
 /// The minimum sleep before a deadline, in microseconds. The previous iteration has already handled everything that was due.
 const PAUSE_LEAST_US: u64 = 100;
@@ -102,7 +104,8 @@ pub(super) struct CoreEventLoop<E: CoreEngine, S> {
     network: NetworkIoRequests<E::Message>,
     /// Messages for other cores whose mailbox was full, indexed by target core.
     outbox: Vec<Vec<E::Message>>,
-    /// Whether `outbox` is non-empty. No sockets are read while it is.
+    /// Whether messages are waiting because another core's mailbox is full. No sockets are read
+    /// meanwhile.
     held: bool,
     pub(super) reactor: Reactor,
     pub(super) calls: SocketCallBatch,
@@ -121,7 +124,8 @@ pub(super) struct CoreEventLoop<E: CoreEngine, S> {
     metrics: Arc<Mutex<CoreMetrics>>,
     turns: EventLoopHistograms,
     longest_turn: LongestIterationTracker,
-    /// When housekeeping is due after an iteration that did work, and the earliest time at which it may run, in microseconds.
+    /// The time in microseconds at which the metrics are next sampled and idle buffers freed
+    /// (housekeeping), and the earliest time at which that may happen.
     housekeeping_us: Option<u64>,
     housekeeping_from_us: u64,
 }
@@ -170,7 +174,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             metrics: setup.metrics,
             turns: EventLoopHistograms::default(),
             longest_turn: LongestIterationTracker::new(thread_cpu_us()),
-            // Run housekeeping immediately, because health checks must see a shard that failed before the first loop iteration.
+            // Publish metrics at once: health checks must see a shard that failed before the first
+            // loop iteration.
             housekeeping_us: Some(0),
             housekeeping_from_us: 0,
         }

@@ -34,9 +34,9 @@ pub(super) struct CoreBuildInputs {
     pub(super) budget: Option<Arc<Mutex<WriteIntervalController>>>,
 }
 
-/// Returns the limit on disk writes per second that all cores share. There is none without synced
-/// writes, or with a short interval of batched socket reads (`--tick-us`), which trades more writes
-/// for lower latency.
+/// Returns the limiter of disk writes per second that all cores share. There is none if writes are
+/// not synced, or if `--tick-us` is below its default, which asks for lower latency at the cost of
+/// more writes.
 pub(super) fn write_budget(settings: &Settings) -> Option<Arc<Mutex<WriteIntervalController>>> {
     (settings.sync == Sync::Always && settings.tick_us >= STRETCHED_MAX_US).then(Arc::default)
 }

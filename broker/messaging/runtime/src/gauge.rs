@@ -24,10 +24,11 @@ const SLOW: Duration = Duration::from_millis(500);
 const GROWTH: u64 = 1 << 20;
 /// The change in bytes between measurements from which memory usage counts as changing.
 const NOISE: u64 = 64 << 10;
-/// The pause after a heap trim, as a multiple of the trim's duration.
+/// The pause after returning the allocator's free pages to the kernel (a heap trim), as a multiple
+/// of the time that this took.
 const TRIM_PAUSE: u32 = 50;
-/// The pause after a heap trim once a quarter of the headroom (the reserve between full and the
-/// memory limit) is in use, as a multiple of the trim's duration.
+/// The shorter pause after a heap trim (`malloc_trim`), as a multiple of the trim's duration.
+/// Applies once the process uses a quarter of the safety margin below its memory limit.
 const URGENT_TRIM_PAUSE: u32 = 4;
 /// While memory is plentiful: the minimum interval between heap trims, and the minimum freed bytes
 /// that justify a trim.
@@ -63,8 +64,8 @@ impl BufferLimitController {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies new settings. Returns whether the inbound memory limit or the limiter's mode has
-    /// changed.
+    /// Applies new settings. Returns whether the limit on the memory of received frames, or the
+    /// limiter's mode, has changed.
     pub(super) fn configure(&self, settings: &Settings) -> bool {
         let (budget, limit) = (buffer_budget(settings), publish_buffer(settings));
         let (_, before) = std::mem::replace(&mut *self.configured(), (budget, limit));
@@ -267,8 +268,8 @@ struct HeapTrimSchedule {
 }
 
 impl HeapTrimSchedule {
-    /// Returns the schedule after a heap trim that left `other` bytes of resident memory that the
-    /// memory account does not explain.
+    /// Returns the times of the next heap trims, after a trim that left `other` bytes of resident
+    /// memory that the broker's memory accounting does not explain.
     fn after(began: Instant, took: Duration, other: u64) -> Self {
         Self {
             least_other: other,
@@ -279,8 +280,8 @@ impl HeapTrimSchedule {
 
     fn is_due(&mut self, account: &Account, other: u64, now: Instant) -> bool {
         self.least_other = self.least_other.min(other);
-        // Memory that was freed but not returned to the kernel appears as growth of the unaccounted
-        // memory.
+        // Memory that was freed but not returned to the kernel appears as resident memory that the
+        // broker's accounting does not explain.
         let is_worth_it = other - self.least_other >= account.part(64, 64 << 20);
         let level = account.level();
         // Freeing memory that was never charged leaves no trace in the memory account, so a broker

@@ -103,7 +103,7 @@ impl ShardLogResources {
         })
     }
 
-    /// Creates the core's empty table of logs.
+    /// Creates the core's empty map from shard number to write-ahead log.
     pub(super) fn logs(&self) -> ShardLogMap<WalBackend, WriteMeter> {
         ShardLogMap::new(self.shards, Arc::clone(&self.ready))
     }

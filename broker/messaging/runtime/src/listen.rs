@@ -323,8 +323,8 @@ impl<M: Send + 'static> ConnectionAcceptor<M> {
         admitted.map_err(|(limit, value)| format!("{limit} is {value}"))
     }
 
-    /// Acquires a slot among the unauthenticated connections. If the connection is later evicted,
-    /// the thread that owns the socket sees an end of stream.
+    /// Acquires a slot under the limit on unauthenticated connections. If the connection is later
+    /// closed to make room for another, the thread that owns the socket sees an end of stream.
     fn register(&self, socket: &Arc<TcpStream>, peer: SocketAddr) -> UnauthenticatedConnPermit {
         let socket = Arc::downgrade(socket);
         self.unauthenticated.admit(peer.ip(), move || {

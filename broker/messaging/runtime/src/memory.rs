@@ -40,23 +40,25 @@ use vela_limiter::{
     policy::State as Policy,
 };
 
-/// Bytes that an incomplete frame may use without a reservation from the inbound memory pools, enough for a client that
-/// pipelines small messages. The allowance is reduced if all connections together would get more than a quarter of the
-/// pools.
+/// Bytes that a partly received frame may use without reserving memory, enough for a client that
+/// pipelines small messages. This allowance is reduced if all connections together would get more
+/// than a quarter of the core's memory for such frames.
 const FREE: usize = 8 * 1024;
-/// Bytes of pool memory granted to a large incomplete frame at first, before its full size, so that frames that have
-/// only begun do not take memory from frames that are actually arriving.
+/// Bytes that are reserved at first for a large, partly received frame. The rest is reserved later,
+/// so that frames that have only begun do not take memory from frames that are actually arriving.
 const FIRST_PART: usize = 128 * 1024;
 /// The size classes of frames, each with its own memory pool so that small frames never wait for larger ones. Each entry is the maximum
 /// frame size in bytes and the pool's share in eighths. Larger frames get the remaining share.
 const CLASSES: [(usize, u64); 2] = [(128 * 1024, 1), (1088 * 1024, 3)];
-/// The index of the separate inbound memory pool for unauthenticated connections, so that no other connection waits for
-/// their frames. This pool gets an additional eighth of the core's inbound memory share.
+/// The index of the separate memory pool for the partly received frames of unauthenticated
+/// connections, so that no other connection waits for those frames. This pool gets an additional
+/// eighth of the core's memory for partly received frames.
 const UNAUTHENTICATED_POOL: usize = CLASSES.len() + 1;
-/// The value of a core's share of inbound memory when the memory for incomplete frames is unlimited.
+/// The special value of `CoreInboundMemory::share` that means that the memory for partly received
+/// frames is unlimited.
 const UNBOUNDED: u64 = u64::MAX;
 
-/// Reports the allocation and release of receive buffers (roots) to the memory limiter.
+/// Reports the allocation and release of receive buffers to the memory limiter.
 struct ReceiveBufferTracker(Arc<MemoryLimiter>);
 
 impl Accounting for ReceiveBufferTracker {
@@ -72,14 +74,15 @@ impl Accounting for ReceiveBufferTracker {
 /// The buffer into which a connection's next bytes are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadDestination {
-    /// Read directly into the incomplete frame, and not past its end.
+    /// Read directly into the buffer of the partly received frame, and not past the frame's end.
     Frame,
     /// Read at most this many bytes into the core's shared receive buffer.
     Buffer(usize),
 }
 
 impl ReadDestination {
-    /// Limits a read into the shared receive buffer to `bytes`. A read into a frame is unchanged.
+    /// Limits a read into the core's shared receive buffer to `bytes`. A read into a frame's own
+    /// buffer is unchanged.
     pub(super) fn at_most(self, bytes: usize) -> Self {
         match self {
             Self::Frame => Self::Frame,
@@ -88,7 +91,7 @@ impl ReadDestination {
     }
 }
 
-/// A request for memory from an inbound memory pool, for one incomplete frame.
+/// A request to reserve memory for one partly received frame.
 #[derive(Debug, Clone, Copy)]
 struct FrameMemoryRequest {
     pool: u8,
@@ -98,22 +101,24 @@ struct FrameMemoryRequest {
     granted: bool,
 }
 
-/// The inbound memory state of one core.
+/// One core's accounting and limits for the memory of received frames.
 pub(super) struct CoreInboundMemory {
     pub(super) intake: Arc<SharedInboundMemoryState>,
     cores: u16,
     listener: Listener,
-    /// The accounting hook for new receive buffers (roots), or `None` if the limiter's mode is `disabled`.
+    /// The hook that reports new receive buffers to the memory limiter, or `None` if the limiter's
+    /// mode is `disabled`.
     accounting: Option<Arc<dyn Accounting>>,
     counted: Arc<dyn Accounting>,
-    /// The connections that are waiting for the memory limiter.
+    /// The connections whose reads are paused until the memory limiter has capacity again.
     waiting: Vec<usize>,
     /// The memory pools for incomplete frames: one per size class (small, medium, large), and one for unauthenticated connections.
     pools: [Budget<usize>; UNAUTHENTICATED_POOL + 1],
-    /// Whether an incomplete frame has requested memory since the inbound memory pools were last served. A new request
-    /// can make another frame eligible.
+    /// Whether a partly received frame has requested memory since waiting requests were last
+    /// granted. A new request can allow another waiting frame to proceed.
     has_new_request: bool,
-    /// This core's share of inbound memory: the total size of its pools in bytes.
+    /// The total bytes that this core may reserve for partly received frames, across all size
+    /// classes.
     share: u64,
     /// The total bytes of frames that are waiting for publish rate limits.
     paced: u64,
@@ -163,14 +168,15 @@ impl CoreInboundMemory {
         self.intake.trickles.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the accounting hook for new receive buffers (roots).
+    /// Returns the hook that reports new receive buffers to the memory limiter.
     pub(super) fn accounting(&self) -> Option<&Arc<dyn Accounting>> {
         self.accounting.as_ref()
     }
 
-    /// Sizes this core's memory pools for incomplete frames. The incomplete frames of all cores get half of the inbound
-    /// memory limit, or a quarter of the buffer budget if there is no limit. Each pool holds at least twice
-    /// `FIRST_PART`. A frame larger than its pool is admitted alone and exceeds the pool's size: see [`small_limit()`].
+    /// Sizes this core's memory pools for partly received frames. Such frames on all cores get half
+    /// of the inbound memory limit, or a quarter of the budget for all buffers if there is no
+    /// limit. Each pool holds at least two initial reservations (`FIRST_PART`). A frame larger than
+    /// its pool is admitted alone and exceeds the pool's size: see [`small_limit()`].
     fn size_pools(&mut self, policy: Policy) {
         let budget = self.intake.limiter.memory().budget();
         let all = match (policy.mode, u64::try_from(policy.limit).unwrap_or(0)) {
@@ -197,8 +203,9 @@ impl CoreInboundMemory {
             .clamp(PARTIAL_MIN, FREE)
     }
 
-    /// Returns whether the inbound memory in use plus `bytes` fits in the frame pools of all cores. Memory reserved for
-    /// bytes that have not arrived must not keep the memory limiter throttling.
+    /// Returns whether the memory of all received frames, plus `bytes`, fits in what all cores
+    /// together may reserve for partly received frames. Otherwise memory that is allocated for
+    /// bytes that have not arrived could keep the memory limiter pausing reads.
     fn has_room_for(&self, bytes: usize) -> bool {
         let after = self.intake.limiter.retained().saturating_add(bytes as u64);
         self.share != UNBOUNDED && after <= self.share.saturating_mul(self.cores.into())
@@ -211,7 +218,8 @@ impl CoreInboundMemory {
         })
     }
 
-    /// Returns whether a connection that retains `bytes` exceeds its fair share while memory is short.
+    /// Returns whether a connection whose received frames use `bytes` exceeds its fair share while
+    /// memory is short.
     fn is_over_share(&self, bytes: usize) -> bool {
         let limiter = &self.intake.limiter;
         self.intake.fairness
@@ -233,10 +241,12 @@ impl CoreInboundMemory {
             .collect()
     }
 
-    /// Requests pool memory so that the buffer of a frame of `total` bytes may grow to `capacity`. Returns whether the request is granted.
+    /// Reserves memory so that the buffer of a partly received frame of `total` bytes may grow to
+    /// `capacity`. Returns whether the reservation is granted.
     ///
-    /// A frame is admitted in two steps: `FIRST_PART`, and then the rest. A fully admitted frame never waits again, and even if all other
-    /// frames are waiting, a pool is overdrawn by at most one frame.
+    /// Memory is reserved in two steps: `FIRST_PART` bytes, and then the rest. A frame with a full
+    /// reservation never waits again. Even if all other frames are waiting, a memory pool exceeds
+    /// its size by at most one frame.
     fn admit(
         &mut self,
         engine: &mut impl CoreEngine,
@@ -341,7 +351,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         let (wanted, ends_frame) = match rule {
             SocketReadMode::Read => (conn.queue.is_empty() && self.engine.wants_frames(id), false),
             SocketReadMode::Ahead if self.memory.reads_ahead(conn) => (true, false),
-            // Finish reading a frame that holds pool memory, so that a rate limit cannot tie up that memory indefinitely.
+            // Finish reading a frame that has reserved memory, so that a rate limit cannot tie up
+            // that memory indefinitely.
             SocketReadMode::Ahead => (conn.frame_holds_pool_memory(free), true),
             SocketReadMode::Stop => (false, false),
         };
@@ -380,8 +391,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
                 }
                 return Some(source);
             }
-            // With this new waiter, all frames that use this memory pool may now be waiting for more memory. The pool
-            // then admits the first frame to avoid a deadlock.
+            // All frames with a partial reservation in this memory pool may now be waiting for
+            // more. The pool then grants the first request anyway, to avoid a deadlock.
             self.serve_pools();
         } else if tight {
             if !std::mem::replace(&mut conn.inbound.listed, true) {
@@ -435,8 +446,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         let capacity = conn.decoder.retained();
         match (conn.decoder.announced(), conn.decoder.next_capacity()) {
             (Some(total), Some(_)) if capacity > free => {
-                // The frame's bytes have already arrived, so charge them to the inbound memory pool anyway. If the pool
-                // is exhausted, no more are read until it has capacity.
+                // These bytes have already arrived, so reserve memory for them anyway. If the
+                // frame's memory pool is exhausted, no more are read until it has capacity.
                 self.memory
                     .admit(&mut self.engine, key, conn, total, capacity);
                 if self.memory.has_new_request {
@@ -538,8 +549,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
 impl CoreInboundMemory {
     /// Returns the maximum number of bytes to read at once into the core's shared receive buffer.
     fn buffer_limit(&self, conn: &Conn, free: usize) -> usize {
-        // When memory is short, read only half of what a frame may use without a reservation, because an incomplete
-        // frame's buffer can be twice the size of the received bytes.
+        // When memory is short, read only half of what a partly received frame may use without
+        // reserving memory, because its buffer can be twice the size of the received bytes.
         if conn.unauthenticated.is_none() && self.is_roomy() {
             usize::MAX
         } else {

@@ -38,8 +38,8 @@ impl MetadataMemoryCharges {
         }
     }
 
-    /// Charges the existing keys of a data directory. A cluster does not need this, because it
-    /// announces all its keys as changes.
+    /// Charges the memory of a data directory's existing metadata keys to the memory account. A
+    /// cluster does not need this, because it announces all its keys as changes.
     pub(super) fn load(&self, meta: &impl LocalMetadataStore) -> Result<(), LocalMetadataError> {
         for table in Table::ALL.iter().filter(|table| self.is_charged(**table)) {
             for (key, found) in meta.list(table.all())? {
@@ -49,8 +49,8 @@ impl MetadataMemoryCharges {
         Ok(())
     }
 
-    /// Updates a key's charge. `length` is the new length of its value, or `None` if the key was
-    /// deleted.
+    /// Updates the memory charged for a metadata key. `length` is the new length of its value, or
+    /// `None` if the key was deleted.
     pub(super) fn changed(&self, key: &str, length: Option<usize>) {
         let hash = self.hasher.hash_one(key);
         let mut charges = self.charges.lock().unwrap_or_else(PoisonError::into_inner);

@@ -346,7 +346,7 @@ impl MetadataTransport for CoreMetadataChannel {
         }
         for change in self.changes.try_iter() {
             apply(match Table::DynamicSetting.has(&change.key) {
-                // This applies the latest settings, so later queued notifications may have no
+                // This passes the newest dynamic settings, so later queued changes may have no
                 // further effect.
                 true => MetadataStoreChange::Settings(self.shared.subscribers.dynamic.engine()),
                 false => MetadataStoreChange::Key(&change.key, change.value.as_ref()),

@@ -56,8 +56,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             return broken!("{id:?} arrives without its socket");
         };
         (conn.id, conn.reading) = (Some(id), NextReadTrigger::Due);
-        // Reset the flags that say the connection is in the old core's lists of slow and stalled
-        // frames to check.
+        // The old core checked this connection for frames that stall or arrive slowly. This core
+        // does not yet.
         conn.trickle.listed = false;
         conn.inbound.watched = false;
         let key = self.register_conn(id, |token| {

@@ -16,27 +16,30 @@
 
 use super::spacing::STRETCHED_MAX_US;
 
-/// The length of a frame rate measurement: `FRAMES` frames while sockets are read as soon as they
-/// are ready, and `TICKS` timer ticks while reads are batched on the tick.
+/// The length of a measurement of the rate of received frames: `FRAMES` frames while sockets are
+/// read as soon as they are ready, and `TICKS` timer periods while sockets are read together on a
+/// periodic timer.
 const FRAMES: u64 = 32;
 const TICKS: u64 = 16;
-/// Number of read ticks (periodic batched reads) without data after which a connection goes back to
-/// being woken by socket readiness.
+/// Number of timer periods without data after which a connection is no longer read on the periodic
+/// read timer, but again as soon as its socket is readable.
 const SILENT_TICKS: u64 = 8;
-/// Number of bytes per read tick (periodic batched read) that justify a separate event loop
-/// iteration, so that batching is not needed.
+/// If this many bytes arrive within one period of the read timer, they justify separate event loop
+/// iterations, so sockets are no longer read together on the timer.
 const WORTH: u64 = 64 * 1024;
-/// How long socket reads stay batched on the timer tick before the core measures the frame rate
-/// without batching again, in microseconds.
+/// How long a core reads its sockets together on a periodic timer before it measures the rate of
+/// received frames without the timer again, in microseconds.
 const AGAIN_US: u64 = 1_000_000;
-/// The delay before batching socket reads on the timer tick is tried again after it lowered the
-/// frame rate, in microseconds. It doubles from the first value up to the second.
+/// The delay in microseconds before a core again tries to read its sockets together on a periodic
+/// timer, after that had lowered the rate of received frames. It doubles from the first value up to
+/// the second.
 const RETRY_US: (u64, u64) = (100_000, 3_200_000);
-/// Number of consecutive measurements that show no benefit from batching reads on a tick longer
-/// than configured (stretched), after which that batching is suspended for the maximum retry delay.
+/// Number of consecutive measurements that show no benefit from reading sockets on a timer whose
+/// period was raised above `--tick-us`, after which the timer is suspended for the maximum retry
+/// delay.
 const STRIKES: u32 = 3;
-/// Number of frames per read tick (periodic batched read) that a few synchronous clients may
-/// produce while log writes go to a database.
+/// While log writes go to a database, up to this many frames per period of the read timer may come
+/// from a few synchronous clients, which the timer would only slow down.
 const DATABASE_FRAMES: u64 = 8;
 
 /// Decides whether a core batches its socket reads on a periodic timer (tick), and when the next
@@ -45,20 +48,20 @@ const DATABASE_FRAMES: u64 = 8;
 pub(super) struct ReadBatchingController {
     configured_us: u64,
     every_us: u64,
-    /// The time of the next read tick (periodic batched read) in microseconds, or `None` if sockets
-    /// are read as soon as they are ready.
+    /// The time in microseconds at which the core next reads its low-traffic sockets together, or
+    /// `None` if sockets are read as soon as they are ready.
     tick_us: Option<u64>,
-    /// Bytes read since the last read tick (periodic batched read).
+    /// Bytes read since the periodic timer for batched socket reads last fired.
     tick_bytes: u64,
     measurement: FrameRateMeasurement,
     /// Frames per second in the last measurement during which socket reads were not batched.
     free_rate: u64,
-    /// The earliest time at which batching socket reads on the timer tick may be switched on or
+    /// The earliest time at which the periodic timer for batched socket reads may be switched on or
     /// off, in microseconds.
     change_at_us: u64,
     retry_us: u64,
-    /// The number of consecutive measurements that showed no benefit from batching reads on a tick
-    /// longer than configured (stretched).
+    /// The number of consecutive measurements that showed no benefit from reading sockets on a
+    /// timer whose period was raised above `--tick-us`.
     strikes: u32,
     writes_to_database: bool,
 }
@@ -147,10 +150,10 @@ impl ReadBatchingController {
         self.every_us > self.configured_us
     }
 
-    /// Returns whether a read tick longer than configured (stretched) batches less than `percent`
-    /// percent of the frames that one synchronous client sends. Such a client sends a SEND and an
-    /// ACK. For the longest tick only the SEND counts, so that it batches wherever the default tick
-    /// would.
+    /// Returns whether one period of the read timer, which was raised above `--tick-us`, collects
+    /// less than `percent` percent of the frames that one synchronous client sends. Such a client
+    /// sends a SEND and an ACK. At the longest period only the SEND counts, so that reads are
+    /// batched wherever they would be by default.
     fn gathers_less_than(&self, percent: u64, now_us: u64) -> bool {
         let lone = if self.writes_to_database {
             DATABASE_FRAMES
@@ -163,8 +166,9 @@ impl ReadBatchingController {
         self.is_stretched() && self.measurement.each(frames, self.every_us, now_us) < lone * percent
     }
 
-    /// Stops batching socket reads on the tick after an idle period or a burst. A disk stall causes
-    /// both, so batching may resume immediately if the tick was lengthened to relieve the disk.
+    /// Stops the periodic timer for batched socket reads after an idle period or a burst. A disk
+    /// stall causes both, so the timer may resume immediately if its period was raised to relieve
+    /// the disk.
     fn interrupt(&mut self) {
         if self.tick_us.take().is_some() && self.is_stretched() {
             self.change_at_us = 0;
@@ -248,8 +252,8 @@ impl ReadBatchingController {
         }
     }
 
-    /// Evaluates the current frame rate measurement while socket reads are batched on the timer
-    /// tick. Returns whether the measurement is complete.
+    /// Evaluates the current measurement of the rate of received frames while sockets are read
+    /// together on a periodic timer. Returns whether the measurement is complete.
     fn judge_ticks(&mut self, bytes: u64, now_us: u64) -> bool {
         let measurement = &self.measurement;
         // A high-volume connection is read between the timer's ticks, possibly in small portions.
@@ -297,8 +301,8 @@ impl ReadBatchingController {
         if often && !flood && now_us >= self.change_at_us && !self.gathers_less_than(150, now_us) {
             let rate = measurement.each(measurement.frames, 1_000_000, now_us);
             self.free_rate = match self.strikes {
-                // If a disk stall made batching look bad in the last measurement, this measurement
-                // includes the burst that followed, so keep the lower frame rate.
+                // If a disk stall made batched socket reads look bad in the last measurement, this
+                // measurement includes the burst that followed, so keep the lower frame rate.
                 1..STRIKES => rate.min(self.free_rate),
                 _ => rate,
             };

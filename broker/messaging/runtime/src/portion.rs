@@ -7,10 +7,12 @@ pub(super) const READ_BUDGET: usize = 256 * 1024;
 /// 200 µs of work. A smaller number would cost more in extra loop iterations than it saves in
 /// latency.
 const FRAME_BUDGET: usize = 192;
-/// The minimum read quota of a connection, in bytes.
+/// The lower bound on the bytes that may be read from one connection before other connections are
+/// served.
 const LEAST: usize = 32 * 1024;
 
-/// The read quota of one connection, which adapts to the size of its frames.
+/// Limits the bytes read from one connection before other connections are served. The limit adapts
+/// to the size of the connection's frames.
 #[derive(Debug)]
 pub(super) struct ConnReadQuota {
     /// The size in bytes of the read being decoded, and the number of frames decoded from it so

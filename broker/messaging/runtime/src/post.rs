@@ -236,7 +236,7 @@ impl<M: Send + 'static> CoreMailboxes<M> {
     /// loop iteration.
     pub(super) fn worked(&self, core: CoreId, us: u64) {
         if let Some(mailbox) = self.mailbox(core) {
-            // Only this core writes the counter, so no atomic add is needed.
+            // Only this core writes its working time, so no atomic add is needed.
             let worked_us = mailbox.worked_us.load(Ordering::Relaxed) + us;
             mailbox.worked_us.store(worked_us, Ordering::Relaxed);
         }
@@ -252,7 +252,7 @@ impl<M: Send + 'static> CoreMailboxes<M> {
     /// takes any input.
     pub(super) fn begin(&self, core: CoreId) {
         if let Some(mailbox) = self.mailbox(core) {
-            // Only this core writes the counter, so no atomic add is needed.
+            // Only this core writes its iteration count, so no atomic add is needed.
             let turns = mailbox.turns.load(Ordering::Relaxed) + 1;
             mailbox.turns.store(turns, Ordering::Relaxed);
             mailbox.asleep.store(false, Ordering::Relaxed);

@@ -19,12 +19,13 @@ pub(super) struct ConnWorkQueues {
     pub(super) due_unauthenticated: VecDeque<SocketToken>,
     /// Readable connections in the middle of a large frame. Only a few are read per loop iteration.
     pub(super) due_bulk: VecDeque<SocketToken>,
-    /// High-volume publishers, which are read round-robin while the core is below its limit on
-    /// unanswered SEND bytes (the publish window).
+    /// High-volume publishers, which are read round-robin while the core is below its limit on the
+    /// bytes of SENDs without a receipt.
     pub(super) floods: VecDeque<SocketToken>,
     /// The connections to read at the next tick of the periodic timer that batches small reads.
     pub(super) ticked: Vec<usize>,
-    /// The connections to read once the core's outbox of cross-core messages is empty.
+    /// The connections to read once the core has delivered the messages that are waiting for
+    /// another core's full mailbox.
     pub(super) mail_blocked: Vec<usize>,
     /// The connections whose frames the engine accepts again.
     pub(super) resumed: VecDeque<SocketToken>,

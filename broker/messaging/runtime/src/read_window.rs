@@ -23,7 +23,8 @@ const BYTES_PER_US: usize = 1000;
 /// How long the limit on disk reads in flight stays low after a publish.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// Maximum pause after a read, so that a single disk stall is not doubled by an equally long pause.
+/// Maximum pause after a disk read. The pause normally lasts as long as the read took, which would
+/// double a disk stall.
 const REST_MAX: Duration = Duration::from_millis(10);
 
 /// The number of messages that have been published on all cores.
@@ -46,7 +47,8 @@ pub(super) struct DiskReadLimiter {
     permits: Semaphore,
     quickest: Cell<Option<Duration>>,
     published: PublishCount,
-    /// The last seen publish count, and when it was first seen. `None` while the count is 0.
+    /// The last seen count of published messages, and when it was first seen. `None` while the
+    /// count is 0.
     seen: Cell<Option<(u64, Instant)>>,
 }
 

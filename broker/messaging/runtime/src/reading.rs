@@ -81,8 +81,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         }
     }
 
-    /// Reports the core's slowest recent disk write, and adopts the interval of batched socket
-    /// reads (the tick) that is derived from the writes of all cores.
+    /// Reports the core's slowest recent disk write, and adopts the interval between batched socket
+    /// reads that all cores' write latencies call for. A longer interval causes fewer disk writes.
     pub(super) fn adapt_tick_to_disk(&mut self, slowest_us: Option<u64>, now_us: u64) {
         let (before_us, tick_us) = {
             let Some(Ok(mut spacing)) = self.spacing.as_ref().map(|shared| shared.lock()) else {
@@ -103,8 +103,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         }
     }
 
-    /// Queues a paused (held) connection for the next loop iteration, because the reason for its
-    /// pause may have ended.
+    /// Queues a connection whose reads are paused for the next loop iteration, because the reason
+    /// for the pause may have ended.
     pub(super) fn wake(&mut self, key: usize) {
         if let Some(conn) = self.conns.get_mut(key)
             && conn.reading == NextReadTrigger::Held
@@ -198,8 +198,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
                 self.queues.due_bulk.push_back(conn.token);
                 continue;
             }
-            // Mark the connection as paused until the read decides otherwise, because choosing its
-            // read buffer may wake it immediately.
+            // Mark the connection as paused until the read decides otherwise: reserving memory for
+            // the read may wake it, and only paused connections can be woken.
             conn.reading = NextReadTrigger::Held;
             let is_alone = conn.large_reads || conn.tls.is_some();
             if has_window && self.queue_if_flooding(key, now) {
@@ -269,9 +269,9 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         }
     }
 
-    /// Returns the number of pending bytes from which a connection counts as a high-volume
-    /// publisher and must wait. Returns `None` unless the core's limit on unanswered SEND bytes
-    /// (the publish window) is reached, or other connections are already waiting.
+    /// Returns the number of unread bytes from which a connection counts as a high-volume publisher
+    /// and must wait. Returns `None` unless the core has reached its limit on the bytes of SENDs
+    /// without a receipt, or other connections are already waiting.
     fn flood_size(&self) -> Option<usize> {
         let window = self.engine.window()?;
         (window.is_full || !self.queues.floods.is_empty()).then_some(window.burst)
@@ -360,8 +360,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         self.reactor.execute_batch(calls);
         for done in calls.outcomes() {
             match done.operation {
-                // Discarding the previously peeked bytes failed, so the following read has returned
-                // some bytes twice. Drop the connection.
+                // The bytes that were read earlier with `MSG_PEEK` could not be discarded, so the
+                // next read has returned them again. Drop the connection.
                 SocketOperation::Discard if done.result != Ok(done.asked) => {
                     self.drop_conn(done.key, now)
                 }
@@ -406,8 +406,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         self.schedule_next_read(key, read, now);
     }
 
-    /// Returns the maximum bytes to read from a connection at once. Frames beyond the connection's
-    /// fair share of unanswered SEND bytes would only wait in its queue.
+    /// Returns the maximum bytes to read from a connection at once: its fair share of the core's
+    /// limit on SENDs without a receipt. Further frames would only wait in the connection's queue.
     fn share(&self) -> usize {
         self.engine.publish_share().max(SHARE_MIN)
     }

@@ -32,7 +32,7 @@ use vela_metadata::Table;
 
 /// The space in bytes reserved in a log block in addition to its records' payloads.
 const BLOCK_OVERHEAD: usize = 64 * 1024;
-/// Size in bytes at which a log block is sealed for writing.
+/// Size in bytes at which a log block takes no more records and is written.
 const BLOCK_BYTES: usize = 1 << 20;
 /// Maximum size of one shard's in-memory index of entries, in bytes.
 const INDEX_MAX: u64 = 16 << 20;
@@ -51,9 +51,9 @@ pub(super) struct RecoveredShardState {
     pub(super) state: ShardState,
 }
 
-/// Rejects a metadata store that is older than a shard's log, judging by their epochs (which
-/// increase at each startup). Must be called before any epoch is allocated. Otherwise each rejected
-/// startup would raise the store's epoch until the store appeared current.
+/// Rejects a metadata store that is older than a shard's log. Both record a counter (epoch) that
+/// increases at each startup. Must be called before the counter is increased, or each rejected
+/// startup would raise the store's counter until the store appeared current.
 pub fn check_epoch(meta: &RedbMetadataStore, data: &DataDir) -> Result<(), String> {
     let mut epochs = (0..data.shards()).filter_map(|shard| FileWal::last_epoch(data.path(), shard));
     match epochs.any(|epoch| epoch > meta.epoch()) {
@@ -264,7 +264,7 @@ fn with_caches(
 /// default grows with `maxMessageSize`.
 pub fn segment_bytes(settings: &Settings, dir: &Path, shards: u32, config: &ShardConfig) -> usize {
     let mut wanted = mebibytes(settings.segment_size_mb) as u64;
-    // Allow a second `BLOCK_OVERHEAD` for the segment's own header, which is smaller than that.
+    // Allow a second `BLOCK_OVERHEAD` for the log segment file's own header, which is smaller.
     let largest = (config.max_entry + 2 * BLOCK_OVERHEAD) as u64;
     if settings.segment_size_mb == Settings::default().segment_size_mb {
         wanted = wanted.max(largest.next_power_of_two());

@@ -1,5 +1,5 @@
-//! Lengthens (stretches) a short read tick, so that the logs do not write more often than the disk
-//! can handle.
+//! Lengthens (stretches) a short read tick, the interval at which a core reads its low-traffic
+//! sockets together, so that the logs do not write more often than the disk can handle.
 //!
 //! Each event loop iteration that receives a message ends in a disk write. A throttled disk
 //! responds to too many writes with stalls, and a short tick then has a higher tail latency than
@@ -7,20 +7,21 @@
 //! default tick, and shrinks when they no longer do. It never exceeds the default. The latency that
 //! remains at the default tick is inherent to the disk, and is tolerated at shorter ticks too.
 //!
-//! All cores share one [`ReadIntervalController`], because they share the disk and one core's reads cause another
-//! core's writes. Time is counted in periods that had writes.
+//! All cores share one [`ReadIntervalController`], because they share the disk and one core's reads
+//! cause another core's writes. Time is counted in periods that had writes.
 
 #[cfg(test)]
 mod tests;
 
-/// The longest interval to which the read tick (the period of batched socket reads) is lengthened,
-/// in microseconds, which equals the default tick. If the disk stalls even then, the stalls are
-/// accepted, and log blocks grow while their log waits.
+/// The longest interval between batched socket reads, in microseconds, which is the default of
+/// `--tick-us`. A shorter configured interval is raised up to this value to reduce disk writes. If
+/// the disk stalls even then, the stalls are accepted, and log blocks grow while their log waits.
 pub(super) const STRETCHED_MAX_US: u64 = 2000;
-/// The intervals to which the read tick (the period of batched socket reads) can be lengthened, in
-/// microseconds.
+/// The steps in which the interval between batched socket reads (`--tick-us`) is raised to reduce
+/// disk writes, in microseconds.
 const STEPS_US: [u64; 9] = [300, 400, 500, 600, 750, 1000, 1250, 1600, STRETCHED_MAX_US];
-/// The length of a measurement period in microseconds. Each period is judged by its slowest write.
+/// The length in microseconds of a period for measuring the disk's write latency. Each period is
+/// judged by its slowest write.
 const PERIOD_US: u64 = 100_000;
 /// The message latency that is always tolerated, in microseconds: the default interval of batched
 /// socket reads (the tick) plus one disk write.
@@ -28,11 +29,11 @@ const TOLERATED_US: u64 = STRETCHED_MAX_US + 1000;
 /// Number of measurement periods after which a disk stall is forgotten. A disk with an IOPS limit
 /// stalls again within this time.
 const FORGOTTEN_AFTER: u64 = 12;
-/// The minimum and maximum number of measurement periods before the next shorter interval of
-/// batched socket reads (tick) is tried.
+/// After the interval between batched socket reads was raised to relieve the disk, the minimum and
+/// maximum number of measurement periods before a shorter interval is tried.
 const HOLD: (u64, u64) = (3, 600);
-/// Shorter intervals of batched socket reads (ticks) are tried so rarely that the resulting disk
-/// stalls take at most `1 / PROBES_PART` of the time.
+/// Trying a shorter interval between batched socket reads causes more disk writes, and may stall
+/// the disk. Such trials are so rare that these stalls take at most `1 / PROBES_PART` of the time.
 const PROBES_PART: u64 = 1000;
 /// If an interval of batched socket reads (tick) has been in use for this many measurement periods,
 /// later disk stalls are not attributed to it.
@@ -52,8 +53,8 @@ pub(super) struct ReadIntervalController {
     period_ends_us: u64,
     /// The duration of the slowest disk write in this measurement period, in microseconds.
     slowest_us: u64,
-    /// The accumulated latency beyond the tolerated latency, in microseconds. Periods with lower
-    /// latency reduce it.
+    /// The accumulated publish latency above the tolerated latency, in microseconds. Measurement
+    /// periods with lower latency reduce it.
     excess_us: u64,
     /// The number of measurement periods since the message latency was last too high.
     calm: u64,
@@ -118,7 +119,7 @@ impl ReadIntervalController {
                 return;
             }
             if self.baseline.tolerance().0 > tolerated_us + tolerated_us / 4 {
-                // Shorter read intervals were abandoned because of latency that the longest
+                // Shorter intervals between socket reads were blamed for latency that the longest
                 // interval has too, so retry them soon.
                 self.hold = HOLD.0;
             }
@@ -170,8 +171,8 @@ impl ReadIntervalController {
     }
 }
 
-/// The disk's inherent latency: statistics of each measurement period's highest latency at the
-/// default interval of batched socket reads.
+/// The disk's inherent latency: statistics of the highest publish latency per measurement period,
+/// taken while sockets are read at the default interval (`--tick-us`).
 #[derive(Debug, Default)]
 struct WriteLatencyBaseline {
     /// The latency samples of the measurement in progress.
@@ -186,8 +187,8 @@ struct WriteLatencyBaseline {
 }
 
 impl WriteLatencyBaseline {
-    /// Returns the tolerated average latency, and the accumulated excess that random variation
-    /// explains, in microseconds.
+    /// Returns the tolerated average publish latency, and how much accumulated latency above it is
+    /// explained by random variation, in microseconds.
     fn tolerance(&self) -> (u64, u64) {
         let tolerated_us = self.mean_us + self.deviation_us / 2;
         match self.age < self.life {

@@ -228,8 +228,8 @@ fn start_cores(
     Ok((threads, acceptor, web))
 }
 
-/// Divides the backend's shards and channels among the cores, and returns what each core is built
-/// from.
+/// Divides the recovered shards and the channels to the metadata store among the cores, and returns
+/// the inputs from which each core is built.
 fn core_inputs(
     backend: &mut BrokerStorageBackend,
     settings: &Settings,

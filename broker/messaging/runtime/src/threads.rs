@@ -13,7 +13,8 @@ use std::thread::JoinHandle;
 /// Otherwise a core may wait milliseconds for the scheduler's next tick, even for a thread of lower priority.
 const TIME_SLICE_NS: u64 = 300_000;
 
-/// The time slice of a log writer, which needs the CPU for microseconds several times in each write.
+/// The scheduler time slice in nanoseconds of a thread that writes a log to disk. It needs the CPU
+/// for microseconds several times in each write.
 const WRITER_SLICE_NS: u64 = 100_000;
 
 /// Starts the thread of a core, pinned to `cpu` if there is one. `parts` builds the engine and storage on that thread,

@@ -22,17 +22,20 @@ const ENOUGH: u16 = 4096;
 /// Interval for checking the progress of a frame that arrives a few bytes at a time, in
 /// milliseconds. A short `frameTimeout` reduces the interval.
 const CHECK_MS: u64 = 1000;
-/// Maximum number of slowly arriving (trickling) frames checked per event loop iteration.
+/// Maximum number of connections per event loop iteration whose progress is checked because their
+/// frame arrives a few bytes at a time.
 const CHECKS_PER_TURN: usize = 64;
 
 /// Tracks whether a connection's incomplete frame is arriving only a few bytes at a time.
 #[derive(Debug)]
 pub(super) struct SlowFrameState {
-    /// The number of consecutive tiny reads.
+    /// The number of consecutive reads in the middle of a frame that returned fewer than `TINY`
+    /// bytes.
     tiny: u8,
     /// The socket's current low-water mark (`SO_RCVLOWAT`), in bytes.
     low_water: u16,
-    /// Whether a periodic check of the connection is scheduled.
+    /// Whether a periodic check of the progress of the connection's partly received frame is
+    /// scheduled.
     pub(super) listed: bool,
 }
 
@@ -87,8 +90,8 @@ impl Conn {
         };
         let missing = match read {
             SocketReadResult::Short(n) if n < TINY => missing(),
-            // An empty read leaves the socket's low-water mark unchanged, unless the previous read
-            // has left fewer bytes of the frame missing than that mark.
+            // An empty read leaves `SO_RCVLOWAT` unchanged, unless fewer bytes of the frame are
+            // missing than that threshold.
             SocketReadResult::Empty
                 if !self.trickles() || missing() >= Some(self.trickle.low_water.into()) =>
             {
@@ -134,7 +137,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         true
     }
 
-    /// Reads the connections with a raised low-water mark whose periodic check is due.
+    /// Reads the connections that are due for a progress check, because their raised `SO_RCVLOWAT`
+    /// hides the arrival of a few bytes.
     pub(super) fn check_trickles(&mut self, now: Now) {
         for _ in 0..CHECKS_PER_TURN {
             let Some((at, key, id)) = self.trickle_checks.due.pop_front() else {
@@ -161,8 +165,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         }
     }
 
-    /// Reads the bytes that are waiting below the low-water mark, up to the connection's read
-    /// quota.
+    /// Reads the bytes that are too few to make the socket readable (`SO_RCVLOWAT`), up to the
+    /// connection's limit per read.
     fn read_now(&mut self, key: usize, now: Now) {
         let fair = self.engine.serves_in_small_parts();
         let Some(part) = self.conns.get(key).map(|conn| conn.portion.bytes(fair)) else {

@@ -10,7 +10,8 @@ use vela_log::wal::{
 };
 use vela_log_io::file::FileWal;
 
-/// A shard's write-ahead log: local files in a standalone broker, or the journal in a cluster.
+/// A shard's write-ahead log: local files in a standalone broker, or objects in the bucket in a
+/// cluster.
 #[allow(clippy::large_enum_variant)] // A core keeps each log in a box.
 pub(super) enum WalBackend {
     File(FileWal),

@@ -237,8 +237,8 @@ impl GatewayCoreDialer for CoreDialer {
 }
 
 impl CoreDialer {
-    /// Opens the single session that all replicators share. It is exempt from connection limits, so
-    /// clients cannot crowd it out.
+    /// Opens the single connection to the local broker that all replicators share. It is exempt
+    /// from connection limits, so clients cannot crowd it out.
     pub(super) fn dial_for_replicators(&self) -> io::Result<TcpStream> {
         let limits = ConnectionLimitConfig {
             descriptors: u64::MAX,

@@ -13,8 +13,8 @@ use vela_log::sorted::BackgroundIoTask;
 use vela_log::wal::WalEvent;
 
 pub(super) struct WriteMeter {
-    /// The in-flight blocks, each with its sequence number, submission time and size in bytes. The
-    /// shard limits their number.
+    /// The log blocks being written, each with its sequence number, submission time and size in
+    /// bytes. The shard limits their number.
     in_flight: VecDeque<(u64, Instant, usize)>,
     pub(super) sample: LogWriteHistograms,
     recent: Cell<LogWriteStats>,

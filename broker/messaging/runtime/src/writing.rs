@@ -147,7 +147,7 @@ fn send_tls(
             _ if *total >= SEND_BUDGET => return Ok(SocketSendResult::More),
             count => {
                 // Encrypt only as much as the socket accepts, because buffered TLS records are not
-                // counted in the output memory pool.
+                // counted as output memory.
                 let room = socket.share.send_room(output.queued().min(MAX_WRITE))?;
                 let slices = slices.get(..count).unwrap_or_default();
                 match room < output.queued().min(MAX_WRITE) {
@@ -257,7 +257,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             conn.id,
         ) {
             (SocketSendResult::End, _) | (_, None) => self.drop_conn(key, now),
-            // Further output waits for the reactor's writable event, which is still armed.
+            // Further output waits for the socket's writable event, which is still requested.
             (SocketSendResult::All, _) => {}
             (_, Some(id)) => self.engine.blocked(id, now),
         }

@@ -45,9 +45,9 @@ impl RemoteClusterClient {
         }
     }
 
-    /// Returns the incarnation id of `tenant/namespace`, which changes when the remote cluster is
-    /// rebuilt or restored. Returns `None` for Pulsar and earlier Vela versions, which respond with
-    /// the list of clusters instead.
+    /// Returns an id for the remote cluster's copy of `tenant/namespace` that changes when that
+    /// cluster is rebuilt or restored. Returns `None` for Pulsar and earlier Vela versions, which
+    /// respond with the list of clusters instead.
     ///
     /// # Errors
     /// Fails like [`call`](Self::call). An error response yields `None`, because the replicators

@@ -58,7 +58,7 @@ impl ReplicatorIdentity {
     }
 }
 
-/// Identifies a request, producer or consumer on a connection (link).
+/// Identifies a request, producer or consumer on a replication connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RequestHandle {
     pub(crate) link: ReplicationConnId,
@@ -90,7 +90,7 @@ impl ReplicatorFailure {
         Self::new(cause, format!("{}: {message}", code.as_str_name()))
     }
 
-    /// Creates the fault for an error or other unexpected command that arrived instead of the
+    /// Creates the failure for an error or other unexpected command that arrived instead of the
     /// expected response.
     pub(crate) fn answered(cause: ReplicationFailureStage, command: &BaseCommand) -> Self {
         match &command.error {
@@ -116,7 +116,8 @@ impl ReplicatorFailure {
 /// The usage of the two memory pools that all replicators share, in bytes.
 #[derive(Default)]
 pub(crate) struct ReplicatorMemoryPools {
-    /// The capacity in bytes of each of the two memory pools that replicators share.
+    /// The capacity in bytes of each of the two memory pools that replicators share: one for unsent
+    /// entries, and one for tracking sent entries.
     pub(crate) size: usize,
     /// The bytes used by entries that were read but cannot be sent yet.
     pub(crate) held: usize,

@@ -149,8 +149,8 @@ impl InFlightEntries {
         }
     }
 
-    /// Removes the leading confirmed entries, and returns the source position of the last removed
-    /// entry.
+    /// Removes the oldest in-flight entries for which the target cluster has sent receipts, and
+    /// returns the source position of the last removed entry.
     pub(crate) fn pop_confirmed(
         &mut self,
         pools: &mut ReplicatorMemoryPools,
@@ -181,8 +181,8 @@ impl InFlightEntries {
         })
     }
 
-    /// Returns the positions of entries that the target stored although an earlier entry is
-    /// unconfirmed.
+    /// Returns the positions of the entries that the target cluster has stored although an earlier
+    /// entry has no receipt.
     pub(crate) fn passed(&self, dialect: DeduplicationMethod) -> Vec<Position> {
         // A receipt that was matched by sequence id may belong to an earlier entry with the same
         // id, so such entries do not count as stored.

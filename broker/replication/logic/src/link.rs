@@ -39,8 +39,8 @@ pub(crate) struct RemoteBrokerAddress {
     pub(crate) url: String,
     /// The target broker as `host:port`, if `url` is a proxy.
     pub(crate) proxy_to: Option<String>,
-    /// The index of an extra connection for rate-limited replicators, which the broker may stop
-    /// reading. `None` for the normal connection.
+    /// Set for an extra connection that only rate-limited replicators use, because the target
+    /// broker may stop reading it. The value is its index. `None` for the normal connection.
     pub(crate) lane: Option<usize>,
 }
 
@@ -135,7 +135,7 @@ impl ReplicationConnState {
     }
 
     /// Records an AUTH_CHALLENGE. Returns false if it must be ignored because the previous
-    /// challenge is still being answered or the output is congested.
+    /// challenge is still being answered or the connection's output buffer is full.
     pub(crate) fn challenge(&mut self) -> bool {
         !self.is_congested() && !mem::replace(&mut self.is_challenged, true)
     }
@@ -165,8 +165,8 @@ impl ReplicationConnState {
         self.out.extend_from_slice(&mem::take(&mut self.early));
     }
 
-    /// Responds to a PING unless the output is congested, so that a peer that sends PINGs and reads
-    /// nothing cannot make the output grow.
+    /// Responds to a PING unless the connection's output buffer is full, so that a peer that sends
+    /// PINGs and reads nothing cannot make the buffer grow.
     pub(crate) fn pong(&mut self) {
         if !self.is_congested() {
             encode::pong(&mut self.out);

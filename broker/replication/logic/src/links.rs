@@ -93,7 +93,7 @@ impl ReplicationConnPool {
         }
     }
 
-    /// Removes a connection. Returns the fault to report to its replicators, or `None` if it was
+    /// Removes a connection. Returns the failure to report to its replicators, or `None` if it was
     /// already removed.
     pub(crate) fn remove(
         &mut self,

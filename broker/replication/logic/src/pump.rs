@@ -34,8 +34,8 @@ const _: () = assert!(REPLICATORS_MAX <= 1 << SLOT_BITS);
 /// The fixed memory charge per replicator in bytes, in addition to its names and its use of the
 /// memory pools that all replicators share.
 const REPLICATOR_COST: usize = 1536;
-/// Maximum size in bytes of each memory pool that replicators share. Below this, a pool has a
-/// sixteenth of the broker's working memory.
+/// Maximum size in bytes of each of the two memory pools that replicators share, for unsent and for
+/// in-flight entries. Up to this size, a pool gets a sixteenth of the broker's working memory.
 const POOL_MAX: u64 = 16 << 20;
 /// Interval between keep-alive checks of the connections, in milliseconds.
 const SWEEP_MS: u64 = 1_000;
@@ -141,8 +141,8 @@ impl ReplicationStateMachine {
         self.targets.entry(cluster.into()).or_default().reject(why);
     }
 
-    /// Prepares for shutdown by sending no further entries, so that the next startup sends no entry
-    /// twice.
+    /// Prepares for shutdown by sending no further entries, so that all receipts can arrive and the
+    /// next startup sends no entry twice.
     pub fn drain(&mut self) {
         self.cx.draining.get_or_insert_default();
         self.replicators.wake_all(|_| true, |_| ());

@@ -107,19 +107,21 @@ impl ReplicatorCursorReader {
         self.open_by.is_some_and(|at| at <= now)
     }
 
-    /// Returns whether the reader has granted permits, so that its read position may be ahead of
-    /// the cursor.
+    /// Returns whether the replicator's consumer on the local broker has granted flow permits, so
+    /// that its read position may be ahead of the cursor.
     pub(crate) fn has_begun(&self) -> bool {
         self.ahead > 0
     }
 
-    /// Returns whether the reader has received entries that have not been sent to the target.
+    /// Returns whether the replicator's consumer on the local broker has received entries that have
+    /// not been sent to the target cluster.
     pub(crate) fn is_behind(&self) -> bool {
         self.has_gap || !self.held.is_empty()
     }
 
-    /// Returns whether the reader has dropped entries and has sent all entries before them, so that
-    /// it must be replaced.
+    /// Returns whether the replicator's consumer on the local broker has dropped entries for lack
+    /// of memory, and has sent all entries before them. A new consumer must then read the dropped
+    /// entries again.
     pub(crate) fn is_spent(&self) -> bool {
         self.has_gap && self.held.is_empty()
     }

@@ -481,8 +481,9 @@ impl Replicator {
         }
     }
 
-    /// Closes the producer and enters the stage `next`. Returns the fault that stopped the
-    /// producer, which is more informative than the event that ended it.
+    /// Closes the replicator's producer and enters the stage `next`. Returns the earlier failure
+    /// that made the producer stop sending, which is more informative than the event that closed
+    /// it.
     fn leave_stage(
         &mut self,
         cx: &mut ReplicatorContext,

@@ -36,7 +36,7 @@ enum ProducerStopReason {
 
 /// The result of closing a replicator's producer.
 pub(crate) struct ProducerCloseResult {
-    /// The fault that stopped the producer, if any.
+    /// The failure that made the replicator's producer stop sending, if any.
     pub(crate) fault: Option<ReplicatorFailure>,
     /// The entries beyond the cursor that must be acknowledged individually, so that they are not
     /// sent again.
@@ -49,8 +49,8 @@ pub(crate) struct ReplicatorProducer {
     dialect: DeduplicationMethod,
     flight: InFlightEntries,
     schemas: SchemaVersionMap,
-    /// Whether the target cluster requires each entry's metadata to include the source ledger's
-    /// stamp, a value that distinguishes ledgers that had the same id at different times.
+    /// Whether the target cluster requires each entry's metadata to include a tag (stamp) of its
+    /// source ledger. The tag distinguishes source ledgers that had the same id at different times.
     stores_stamps: bool,
     stop: Option<ProducerStopReason>,
     /// The size in bytes of the largest entry that the target has accepted.

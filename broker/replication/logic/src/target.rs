@@ -102,8 +102,8 @@ impl TargetAdmissionQueue {
         self.turn = (self.turn + 1) % self.target.urls.len().max(1);
         self.failures = self.failures.saturating_add(1);
         self.dial_at = Some(now + pause_ms(self.failures));
-        // Update the fault only once per rotation through the URLs, so that alternating errors are
-        // not reported as changes.
+        // Update the failure reason only once per rotation through the service URLs, so that
+        // alternating errors are not reported as changes.
         if self.fault.is_none() || self.turn == 0 {
             self.is_news |= self.fault.as_ref() != Some(&fault);
             self.fault = Some(fault);

@@ -21,8 +21,8 @@ pub(crate) enum DeduplicationMethod {
     SequenceIds,
 }
 
-/// Identifies an entry in the source cluster. The stamp distinguishes ledgers that had the same id
-/// at different times.
+/// Identifies an entry in the source cluster: its position, and a tag (stamp) that distinguishes
+/// ledgers that had the same id at different times.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SourceEntryId {
     pub(crate) position: Position,
@@ -40,10 +40,12 @@ impl SourceEntryId {
 /// duplicate receipts.
 #[derive(Default)]
 pub(crate) struct ReplicatorDedupState {
-    /// The last entry that the target stored under the current producer name. If the target's
-    /// deduplication high-water mark is beyond this entry, this replicator has set it.
+    /// The last entry that the target cluster has stored under the current producer name. If the
+    /// highest position that the target remembers for deduplication is beyond this entry, this
+    /// replicator has set it.
     stored: Option<SourceEntryId>,
-    /// The entry for which the current producer name was chosen, or `None` for the normal name.
+    /// The entry for which the replicator switched to a different producer name, to bypass the
+    /// target cluster's deduplication. `None` while it uses its normal name.
     renamed_for: Option<SourceEntryId>,
     /// Entries up to this position may have been rejected by the target cluster and then overtaken
     /// by later entries.
@@ -57,8 +59,8 @@ impl ReplicatorDedupState {
         let Some(SourceEntryId { position, stamp }) = self.renamed_for else {
             return usual;
         };
-        // A target without position-based deduplication ignores a replicator's producer name. The
-        // prefix makes the name that of an ordinary producer, which does count.
+        // A target that deduplicates by sequence id ignores a replicator's producer name. The
+        // prefix makes it an ordinary producer name, which has its own deduplication state.
         let prefix = if by_position { "" } else { "late." };
         format!("{prefix}{usual}-->{stamp}-{}", position.entry)
     }
@@ -82,9 +84,9 @@ impl ReplicatorDedupState {
         self.refused == Some(origin.position) || self.renamed_for == Some(origin)
     }
 
-    /// Returns whether the producer must return to its normal name before sending `origin`. An
-    /// ordinary producer name serves only one entry, because the target would compare the sequence
-    /// ids of different original producers.
+    /// Returns whether the replicator must return to its normal producer name before sending the
+    /// entry `origin`. A target that deduplicates by sequence id may get only one entry under a
+    /// substitute name, because it would compare the sequence ids of different original producers.
     pub(crate) fn needs_usual_name(
         &self,
         dialect: DeduplicationMethod,

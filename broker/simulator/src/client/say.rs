@@ -319,8 +319,8 @@ pub fn join_group(
     }
 }
 
-/// Builds the Key_Shared metadata of a scalable topic's stream consumer that shares a segment with
-/// other consumers and reads the given hash ranges (entry buckets).
+/// Builds the Key_Shared metadata for a consumer that shares one segment of a scalable topic with
+/// other consumers, and reads the given hash ranges.
 pub fn buckets(hash_ranges: Vec<proto::IntRange>) -> proto::KeySharedMeta {
     proto::KeySharedMeta {
         key_shared_mode: proto::KeySharedMode::Sticky as i32,

@@ -159,8 +159,7 @@ impl ClusterCore {
                 metadata.borrow_mut().insert(key, value);
             }
             CoreCommand::Attach(loaded) => self.attach(*loaded, now),
-            // Ignore a refusal: the cluster node repeats a release command that came too early or
-            // too late.
+            // Ignore a refusal: the cluster node repeats its command to hand over the shard.
             CoreCommand::Release(shard, to) => drop(engine.release_shard(shard, to, now)),
             CoreCommand::Mail(from, batch) => engine.mail(from, batch, now),
             CoreCommand::Accept(socket) => {

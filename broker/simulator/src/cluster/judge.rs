@@ -23,7 +23,7 @@ use vela_log::sorted::run_to_completion;
 use super::SimulatedServers;
 use crate::bucket;
 
-/// A decoded object of a broker's journal.
+/// A decoded object of a broker's journal (its write-ahead log in the bucket).
 struct CheckedJournalObject {
     is_fence: bool,
     manifests: Vec<ShardManifest>,
@@ -46,8 +46,8 @@ impl CheckedJournalObject {
 
 type CheckedJournalObjects = BTreeMap<(BrokerId, u64), CheckedJournalObject>;
 
-/// Returns a broker's consecutive journal objects from number `first` up to a fence or a missing
-/// number.
+/// Returns the consecutive objects of a broker's write-ahead journal from number `first` up to an
+/// end marker (fence) or a missing number.
 fn chain(
     all: &CheckedJournalObjects,
     broker: BrokerId,
@@ -59,12 +59,13 @@ fn chain(
     })
 }
 
-/// A journal object or database row that a takeover would read now.
+/// An object or database row of a broker's write-ahead journal that a takeover of its shards would
+/// read now.
 struct ReadableJournalObject<'a> {
     object: &'a CheckedJournalObject,
     /// Whether the journal object's shard manifests are valid for recovery.
     is_newest: bool,
-    /// Whether the broker can no longer abandon the journal object.
+    /// Whether the broker can no longer abandon this write to its write-ahead journal.
     is_final: bool,
 }
 
@@ -78,11 +79,12 @@ pub struct InvariantCheckState {
     pub is_etcd_behind: bool,
     /// The committed log blocks of each shard, from number 1 on.
     pub(super) blocks: BTreeMap<u32, Vec<Bytes>>,
-    /// The objects of the journals that are in the bucket.
+    /// The objects of the brokers' write-ahead journals that are in the bucket.
     journals: CheckedJournalObjects,
-    /// The journal objects that are rows in the database.
+    /// The objects of the brokers' write-ahead journals that are rows in the database.
     rows: CheckedJournalObjects,
-    /// For each journal whose etcd record was deleted, the number of the fence object at its end.
+    /// For each broker whose `JournalRecord` was deleted from etcd, the object number of the end
+    /// marker (fence) of its write-ahead journal.
     pub(super) ends: BTreeMap<BrokerId, u64>,
     /// The files that each shard needed when it was loaded by its current owner.
     loaded: BTreeMap<u32, BTreeSet<BucketFileId>>,
@@ -124,8 +126,8 @@ impl InvariantCheckState {
         parts
     }
 
-    /// Returns the detour (the journal's use of a database) recorded in the broker's last journal
-    /// object before `number`.
+    /// Returns the range of database rows that a broker's write-ahead journal records in its last
+    /// bucket object before `number`.
     fn detour_before(&self, (broker, number): (BrokerId, u64)) -> Option<LowLatencyJournalRange> {
         let (_, object) = self
             .journals
@@ -185,8 +187,8 @@ impl SimulatedServers {
         self.journal_record(broker).is_none_or(|it| it.taken)
     }
 
-    /// Returns a shard's newest manifest and the blocks after it, and asserts that they reach the
-    /// last committed block.
+    /// Returns a shard's newest manifest and the log blocks after it, and asserts that they reach
+    /// the last committed block.
     fn stored(&self, shard: u32) -> (ShardManifest, Vec<Bytes>) {
         let record = self.shard_record(shard);
         let first = self.journal_record(record.owner).map(|it| it.first);
@@ -241,8 +243,8 @@ impl SimulatedServers {
         known
     }
 
-    /// Loads a manifest and the blocks after it. Returns the files that they need and all log
-    /// segments, or a description of the lost data.
+    /// Loads a shard from its manifest and the log blocks after it. Returns the files that the
+    /// shard needs and all its log segments, or a description of the lost data.
     pub(super) fn load(
         &self,
         manifest: &ShardManifest,
@@ -425,8 +427,8 @@ impl SimulatedServers {
         shards.into_iter().for_each(|it| drop(self.stored(it)));
     }
 
-    /// Returns whether the journal was using a database (a detour) before the object with this
-    /// name.
+    /// Returns whether a broker was writing its write-ahead journal to a database before the bucket
+    /// object with this name.
     pub(super) fn has_detour(&self, name: &str) -> bool {
         parse_journal_name(name).is_some_and(|it| self.books.borrow().detour_before(it).is_some())
     }
@@ -455,9 +457,9 @@ impl SimulatedServers {
         }
     }
 
-    /// Returns the bucket objects that nothing needs, excluding journal fences. Files of sorted
-    /// tables that the shard's current owner has used are excluded, since their deletion may be
-    /// waiting for a checkpoint.
+    /// Returns the bucket objects that nothing needs, excluding the end markers (fences) of
+    /// write-ahead journals. Files of sorted tables that the shard's current owner has used are
+    /// excluded, since their deletion may be waiting for a checkpoint.
     pub fn orphans(&self, shards: u32) -> Vec<String> {
         let mut orphans = Vec::new();
         for shard in 0..shards {

@@ -43,7 +43,8 @@ pub enum InjectedClusterFault {
     DeletionBeforeCommit,
     /// A file is deleted as soon as the newest restore point does not need it.
     DeletionBeforeExpiry,
-    /// The fence at the end of a journal is deleted with the other objects.
+    /// The end marker (fence) that blocks a failed broker's writes is deleted with the rest of its
+    /// write-ahead journal.
     SweptFence,
     /// A create-only write to the bucket overwrites an existing object.
     UnguardedObject,
@@ -51,10 +52,11 @@ pub enum InjectedClusterFault {
     UnguardedRecord,
     /// Brokers do not notice that a different PostgreSQL server is responding.
     UnverifiedServer,
-    /// A journal object counts as stored as soon as the next one is stored.
+    /// An object of a broker's write-ahead journal counts as stored as soon as the next one is
+    /// stored.
     ReceiptBeyondGap,
-    /// The object that switches the journal from the database back to the bucket counts as stored
-    /// although a fence is in its place.
+    /// The write that switches a broker's write-ahead journal from the database back to the bucket
+    /// counts as stored, although a takeover has blocked it with an end marker (fence).
     UnguardedSwitch,
     /// The journal's switch from the database back to the bucket releases all database rows before
     /// their blocks are uploaded as log segments.
@@ -64,7 +66,8 @@ pub enum InjectedClusterFault {
     ReceiptBeforeSwitch,
     /// Admin calls do not wait for each other.
     NoLock,
-    /// A scalable topic's segment is sealed only after its broker receives the new layout.
+    /// A scalable topic's segment is sealed only after its broker receives the topic's new segment
+    /// layout.
     RecordBeforeSeal,
     /// The subscription keys of a scalable topic survive the topic's deletion.
     KeyLeftByDeletion,
@@ -81,8 +84,8 @@ pub struct SimClusterConfig {
     pub format: vela_log::Format,
     /// The cluster node configuration. Each broker fills in its own name.
     pub node: vela_cluster::ClusterNodeConfig,
-    /// The configuration of the separate journal store. Its URL is the initial `journalUrl` of all
-    /// machines.
+    /// The configuration of the low-latency store for the brokers' write-ahead journals. Its URL is
+    /// the initial `journalUrl` of all machines.
     pub detour: Option<vela_cluster::LowLatencyStoreConfig>,
     pub points: vela_cluster::points::RestorePointSchedule,
     pub shard: ShardConfig,

@@ -115,8 +115,8 @@ impl SimulatedServers {
         match self.store.objects.borrow().get(&name) {
             Some(_) if only_new && self.planted == InjectedClusterFault::UnguardedObject => {}
             Some(_) if only_new => return Err(ObjectStoreError::Exists(name)),
-            // A repair replaces damaged cluster marker objects, journal fences and copies of
-            // restore point metadata.
+            // A repair replaces damaged cluster markers, end markers of write-ahead journals, and
+            // copies of restore point metadata.
             Some(_) if !self.is_judged() && !name.starts_with("shards/") => {}
             Some(old) => assert!(*old == data, "{name} is written again with other bytes"),
             None => {}

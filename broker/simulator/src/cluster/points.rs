@@ -120,8 +120,8 @@ impl SimulatedServers {
                     // A restore may have to start from either of the two newest restore points, so
                     // older ones need no journal objects.
                     (_, Some(_)) if age >= 2 => break,
-                    // Skip this check when the test deliberately deletes journal fences, because
-                    // that bug must be detected by the data loss that it causes.
+                    // Skip this check when the test deliberately deletes the journals' end markers,
+                    // because that bug must be detected by the data loss that it causes.
                     (_, Some(_)) if self.planted == InjectedClusterFault::SweptFence => break,
                     (_, Some((broker, number))) => (point.journals.get(&broker))
                         .map_or(broker > point.starts, |it| number >= it.first),

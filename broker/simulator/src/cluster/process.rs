@@ -66,7 +66,8 @@ pub struct SimulatedProcess {
     handle: OnceCell<ClusterNodeHandle>,
 }
 
-/// Creates a file I/O queue (lane) with one endpoint per core, all served by `thread`.
+/// Creates a channel for work on the shards' files, with one receiver per core. `thread` serves all
+/// receivers.
 fn lane(
     link: &SimulatedServerConnection,
     cores: u16,
@@ -217,7 +218,8 @@ impl SimulatedProcess {
     }
 }
 
-/// Implements the cluster node's host interface for a simulated process.
+/// Implements the callbacks through which the cluster node calls the rest of a simulated broker
+/// process.
 struct SimulatedNodeEnvironment(Rc<SimulatedProcess>);
 
 impl ClusterNodeEnvironment for SimulatedNodeEnvironment {
@@ -225,8 +227,8 @@ impl ClusterNodeEnvironment for SimulatedNodeEnvironment {
     type CoordinationStore = SimulatedServerConnection;
 
     fn memory(&self) -> u64 {
-        // Report so little memory that every topic is packed (stored in compact idle form) when its
-        // shard is loaded.
+        // Report so little memory that every topic is kept in compact, unloaded form when its shard
+        // is loaded.
         match self.0.config.settings.catalog_topics_min {
             1 => 8 << 10,
             _ => u64::MAX,

@@ -138,7 +138,7 @@ impl SurvivingBucketSnapshot {
         Self(copy)
     }
 
-    /// Restores the cluster, and checks it against all blocks that were committed.
+    /// Restores the cluster, and checks it against all log blocks that were committed.
     pub fn restore(&self) -> Result<ClusterRestoreOutcome, ObjectStoreError> {
         let (spare, store, is_direct) = (
             StandbyEtcdServer::new(&self.0),

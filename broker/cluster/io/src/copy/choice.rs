@@ -24,7 +24,7 @@ impl RestorePointQuery<'_> {
         format!("{}\n{}\n", self.url, self.at.map_or("", |at| &at.text))
     }
 
-    /// Returns the prefix of the resume token for a copy of restore point `id`.
+    /// Returns the prefix of the token that lets an interrupted copy of restore point `id` resume.
     pub(super) fn token(&self, id: RestorePointId) -> Bytes {
         format!("{}{id}\n", self.text()).into()
     }

@@ -69,8 +69,8 @@ enum CopySourceKind {
     Backup(OpenRestorePoint),
 }
 
-/// A restore point that is open as the source of a copy. The only write to its bucket is the hold
-/// object that keeps the point from expiring.
+/// A restore point that is open as the source of a copy. The only write to its bucket is an object
+/// that keeps the restore point from expiring.
 pub struct RestorePointSource {
     /// The id of the restore point.
     pub id: RestorePointId,
@@ -79,8 +79,8 @@ pub struct RestorePointSource {
     pub token: Bytes,
     /// All metadata keys of the restore point, with their values.
     pub metadata: Vec<(String, Bytes)>,
-    /// Lower bounds for new epochs and ledger ids. They exceed all values that the source may have
-    /// assigned, even after the restore point.
+    /// Lower bounds for new shard ownership epochs and ledger ids. They exceed all values that the
+    /// source may have assigned, even after the restore point.
     pub floors: CopyIdLowerBounds,
     /// The settings for accessing the source, with the source's own `journalUrl`.
     settings: Settings,
@@ -256,8 +256,8 @@ impl RestorePointSource {
     pub fn has_everything(&self) -> Result<bool, ObjectStoreError> {
         let is_newest = async {
             if let CopySourceKind::Cluster(point) = &self.kind {
-                // A broker with a different `journalUrl` keeps its journal in the `storageUrl`
-                // bucket.
+                // A broker with a different `journalUrl` keeps its write-ahead journal in the
+                // `storageUrl` bucket.
                 for url in ["", &point.cluster.journal_url] {
                     let journals = connect_journal(&self.settings, url)?;
                     if !brokers_after(&journals, point.starts).await?.is_empty() {

@@ -107,8 +107,8 @@ async fn check_prefix(
     etcd: &impl CoordinationStore,
     buckets: &ClusterBuckets,
 ) -> Result<(), ObjectStoreError> {
-    // The shards that the metadata store records as already copied would be missing under this
-    // bucket prefix.
+    // Shards that the metadata store records as copied would be missing under a bucket prefix that
+    // has no cluster marker.
     if !is_marked(&buckets.storage).await? && !import::unfinished(etcd).await?.is_empty() {
         return Err(ObjectStoreError::Refused(format!(
             "the metadata store has an unfinished copy whose objects are not at this prefix: \
@@ -182,7 +182,7 @@ pub struct TargetCluster<'a> {
     pub token: Bytes,
     /// The initial values of the cluster's shard ownership epochs and ledger ids.
     pub floors: CopyIdLowerBounds,
-    /// The metadata to store, sorted by key.
+    /// The metadata keys and values to store in the new cluster, sorted by key.
     pub metadata: &'a [(String, Bytes)],
 }
 

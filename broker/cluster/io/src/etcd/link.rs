@@ -34,8 +34,8 @@ pub(super) struct EtcdTimeouts {
     /// Maximum total duration of a request. The `silence` timeout is not enough, because bytes
     /// received on the connection may belong to other requests.
     total: Duration,
-    /// Whether the response may be large. A large response is not requested on a second connection
-    /// while bytes are arriving.
+    /// Whether the response may be large. If so, a slow request is not duplicated on a second
+    /// connection while bytes are still arriving.
     pub(super) is_large: bool,
 }
 

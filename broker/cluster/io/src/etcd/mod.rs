@@ -283,8 +283,8 @@ impl CoordinationStore for EtcdClient {
             compare: checks.iter().map(|check| self.compare(check)).collect(),
             success: ops.iter().map(|op| self.operation(op)).collect(),
         };
-        // A transaction cannot be retried, so send it to a member that has just responded to a
-        // probe.
+        // An etcd transaction cannot be retried, so send it to a member that has just answered a
+        // health check.
         let (_, link) = self.members.ask(self.probe(), EtcdTimeouts::USUAL).await?;
         let response = link.ask(request, EtcdTimeouts::USUAL).await?;
         Ok(response.succeeded.then_some(response.header.revision))

@@ -80,8 +80,8 @@ impl ShardFileCache {
         }
     }
 
-    /// Records a read that ends in chunk `last`. Returns the number of chunks to prefetch,
-    /// including the chunks of the read itself.
+    /// Records a file read that ends in cache chunk `last`. Returns the number of chunks to
+    /// prefetch, including the chunks of the read itself.
     fn note(
         &self,
         (shard, file, first): (u32, BucketFileId, u64),
@@ -121,8 +121,8 @@ impl ShardFileCache {
         }
     }
 
-    /// Decides whether to fetch the `whole` chunk or only its checksum frames that overlap `range`.
-    /// `size` is the file size in bytes.
+    /// Decides whether to fetch the `whole` cache chunk of a file, or only its separately
+    /// checksummed frames that overlap `range`. `size` is the file size in bytes.
     fn choose(&self, whole: ShardFileChunk, size: u64, range: Range<u64>) -> ShardFileChunk {
         let end = size.min(whole.start + whole.len);
         let (from, to) = (range.start.max(whole.start), range.end.min(end));
@@ -162,8 +162,8 @@ impl<B: Bucket + 'static> BucketFileService<B> {
     }
 
     /// Reads `len` bytes at `offset` from a file of `size` bytes, or fewer at the end of the file.
-    /// For sequential reads, also prefetches the file's next chunks and then the chunks of the
-    /// `following` segments.
+    /// For sequential reads, also prefetches the rest of the file and then the `following` log
+    /// segments.
     pub(super) async fn read(
         self: &Rc<Self>,
         (shard, file, size): (u32, BucketFileId, u64),
@@ -202,8 +202,8 @@ impl<B: Bucket + 'static> BucketFileService<B> {
         let mut content = Vec::new();
         while let Some((chunk, bytes)) = parts.try_next().await? {
             let within = |at: u64| (at.saturating_sub(chunk.start) as usize).min(bytes.len());
-            // Copy the bytes, so that data retained by the engine does not keep whole chunks in
-            // memory.
+            // Copy the bytes, so that data retained by the engine does not keep whole cached file
+            // chunks in memory.
             content.reserve_exact((end - offset) as usize - content.len());
             content.extend_from_slice(&bytes.slice(within(offset)..within(end)));
             if (bytes.len() as u64) < chunk.len {

@@ -25,7 +25,7 @@ use super::remains::{DamagedObjectReader, is_known};
 use super::{BucketFileService, PART_BYTES, damage, log_error, packed_len, unpack};
 use crate::format::{BucketFileId, SegmentRef};
 
-/// Maximum number of bytes read at a time while searching for a block header.
+/// Maximum number of bytes read at a time while searching a log segment for a block header.
 const SEARCH_BYTES: usize = 64 << 10;
 
 /// Gives background sort jobs, table merges, index queries and log block reads access to one
@@ -73,14 +73,15 @@ impl<B: Bucket + 'static> BucketShardStorage<B> {
         }
     }
 
-    /// Makes reads return the salvageable bytes of damaged segments and data files. Index files
-    /// must still be intact, because a page from another shard's index would pass its own checksum.
+    /// Makes reads return the salvageable bytes of damaged log segments and data files of sorted
+    /// tables. Index files must still be intact, because a page from another shard's index file
+    /// would pass its own checksum.
     pub(crate) fn salvaging(mut self) -> Self {
         self.remains = Some(DamagedObjectReader::default());
         self
     }
 
-    /// Returns a scanner that searches one of the shard's segments for intact records.
+    /// Returns a scanner that searches one of the shard's log segments for intact records.
     pub(super) fn segment(&self, segment: &SegmentRef) -> RunningShardSegment<'_, Self> {
         let span = |it: &SegmentRef| SegmentBlockRange::packed(it.first, it.last, it.bytes);
         let index = self.segments.partition_point(|it| it.first < segment.first);

@@ -16,7 +16,7 @@ use vela_object_store::Bucket;
 use super::{BucketFileService, BucketShardStorage, damage, packed_len};
 use crate::format::{BucketFileId, SegmentRef, ShardManifest, StoredCheckpoint};
 
-/// Number of segments that one shard recovery downloads concurrently.
+/// Number of log segments that one shard recovery downloads concurrently.
 const SEGMENTS_AHEAD: usize = 4;
 
 /// The recovered state of a shard, as of its last log block that was uploaded to the bucket.
@@ -43,7 +43,7 @@ pub fn packed(block: &Block) -> Bytes {
     block.bytes().slice(..packed_len(block.header()))
 }
 
-/// Parses and verifies a block from its bytes without padding. The inverse of [`packed`].
+/// Parses and verifies a log block from its bytes without padding. The inverse of [`packed`].
 pub(crate) fn unpack(packed: &[u8]) -> Result<Block, BlockError> {
     let mut bytes = Vec::with_capacity(padded(packed.len()));
     bytes.extend_from_slice(packed);
@@ -114,8 +114,8 @@ impl<B: Bucket + 'static> BucketFileService<B> {
         Ok(found)
     }
 
-    /// Replays the checkpoint and the segments of `manifest`. Calls `salvage` for each damaged or
-    /// missing segment.
+    /// Replays the checkpoint and the log segments of a shard's `manifest`. Calls `salvage` for
+    /// each damaged or missing log segment.
     async fn replay_all(
         &self,
         manifest: &ShardManifest,

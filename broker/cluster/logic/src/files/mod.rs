@@ -311,7 +311,7 @@ fn damage(name: String, offset: u64, what: &str) -> WalError {
     }
 }
 
-/// Returns the length of a block in bytes, without its padding.
+/// Returns the length of a log block in bytes, without its padding.
 fn packed_len(header: &BlockHeader) -> usize {
     HEADER_LEN + header.payload_len as usize
 }

@@ -8,21 +8,21 @@ use crate::format::SegmentRef;
 
 /// The byte offset of every `STRIDE`-th log block of a segment is cached.
 pub(super) const STRIDE: u64 = 32;
-/// Maximum number of offsets that one thread caches. At this limit the cache is cleared, and the
-/// block headers of a segment are scanned again.
+/// Maximum number of log block offsets that one thread caches. At this limit the cache is cleared,
+/// and the block headers of a log segment are scanned again.
 const OFFSETS_MAX: usize = 16_384;
 
-/// Identifies a segment by its shard, first block and last block. The content under such a name
-/// never changes.
+/// Identifies a log segment by its shard and the sequence numbers of its first and last log block.
+/// The content of a log segment with this key never changes.
 type SegmentCacheKey = (u32, u64, u64);
 
-/// Cached byte offsets, keyed by segment and block sequence number.
+/// The cached byte offsets of log blocks, keyed by log segment and block sequence number.
 #[derive(Default)]
 pub(super) struct BlockOffsetCache(RefCell<BTreeMap<(SegmentCacheKey, u64), u64>>);
 
 impl BlockOffsetCache {
-    /// Returns the cached offset of block `seq` or of the nearest earlier block, or 0 if none is
-    /// cached.
+    /// Returns the cached byte offset in `segment` of log block `seq` or of the nearest earlier
+    /// block, or 0 if none is cached.
     pub(super) fn before(&self, shard: u32, segment: &SegmentRef, seq: u64) -> u64 {
         let (name, known) = ((shard, segment.first, segment.last), self.0.borrow());
         known

@@ -23,8 +23,8 @@ struct SalvagedObjectChunk {
     loss: Option<ObjectStoreError>,
 }
 
-/// A reader that salvages data from damaged objects. It keeps the last chunk, because the read
-/// cache does not store damaged chunks.
+/// A reader that salvages data from damaged bucket objects. It keeps the byte range that it read
+/// last, because the read cache does not store damaged data.
 #[derive(Default)]
 pub(super) struct DamagedObjectReader(RefCell<Option<SalvagedObjectChunk>>);
 

@@ -58,9 +58,9 @@ impl LiveShardFileSet {
         self.manifest.files().chain(segments).chain(tables)
     }
 
-    /// Returns whether `file` was created before this snapshot and is not needed by it. Later files
-    /// have higher numbers and an unneeded file is never needed again, so the result is valid even
-    /// if the snapshot is stale.
+    /// Returns whether `file` was created before this list of needed files and is not in it. Later
+    /// files have higher numbers and an unneeded file is never needed again, so the result is valid
+    /// even if the list is stale.
     pub(crate) fn is_orphan(&self, file: BucketFileId) -> bool {
         let manifest = &self.manifest;
         match file {

@@ -10,7 +10,8 @@ use vela_object_store::{Clock, ObjectStoreError};
 
 use crate::tasks::LocalSemaphore;
 
-/// Maximum number of segments and file parts that are uploaded concurrently. Further uploads wait.
+/// Maximum number of objects (log segments and parts of other files) that are uploaded
+/// concurrently. Further uploads wait.
 const UPLOADS_MAX: usize = 8;
 /// Uploads below this size in bytes are bound by latency, not bandwidth. They are typical when the
 /// shards of a lightly loaded dead broker are taken over.

@@ -7,7 +7,7 @@ use super::{CheckpointRef, SegmentRef, shard_folder};
 /// Identifies a file of a shard in the bucket. A file is stored as one or more objects, called parts.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum BucketFileId {
-    /// A log segment, identified by its first and last block.
+    /// A log segment, identified by the sequence numbers of its first and last log block.
     Segment(u64, u64),
     /// A shard checkpoint, identified by its ownership epoch and its number within the epoch.
     Checkpoint(u64, u64),

@@ -13,7 +13,8 @@ use crate::node::ClusterNode;
 use crate::store::{CoordinationStore, MetadataTxnOp};
 use crate::tasks::LocalTaskNotifier;
 
-/// Whether this broker knows that its journal store has been initialized.
+/// Whether this broker knows that the store at `journalUrl` has been initialized, for example by
+/// creating its SQL table.
 #[derive(Default)]
 pub(super) struct Adoption {
     is_initialized: Cell<bool>,
@@ -36,8 +37,8 @@ impl Adoption {
         Ok(())
     }
 
-    /// Records the journal store's URL in the metadata store once the journal store is initialized.
-    /// Journal writes do not wait for this, so they do not depend on the metadata store.
+    /// Records in the metadata store that the `journalUrl` store at `url` is initialized, once it
+    /// is. Log writes do not wait for this, so they do not depend on the metadata store.
     pub(super) async fn record<H: ClusterNodeEnvironment>(&self, node: &ClusterNode<H>, url: &str) {
         self.initialized.until(|| self.is_initialized.get()).await;
         set_record(node, Some(url)).await;
@@ -54,8 +55,8 @@ fn is_recorded<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, url: Option<&st
     node.replica.borrow().journal_store.as_deref() == url.map(str::as_bytes)
 }
 
-/// Sets or deletes the recorded URL of the initialized journal store. Commits at most once, since
-/// brokers have different URLs during a rolling restart.
+/// Sets or deletes the key that records which `journalUrl` store is initialized. Commits at most
+/// once, since brokers have different URLs during a rolling restart.
 async fn set_record<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, url: Option<&str>) {
     while !is_recorded(node, url) {
         let op = match url {

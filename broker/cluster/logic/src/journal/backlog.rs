@@ -1,5 +1,5 @@
-//! The queue of blocks and manifests that are waiting to be written to the journal, in the bucket
-//! or in the fast store.
+//! The queue of log blocks and shard manifests that are waiting to be written to the broker's
+//! write-ahead journal, in the bucket or in a low-latency store such as PostgreSQL.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -10,13 +10,14 @@ use prost::Message;
 use crate::format::{JournalObject, ShardManifest};
 use crate::shard::OwnedShard;
 
-/// Issues increasing numbers (tickets) to tasks that wait for the commit of a future journal
-/// object. The object's number cannot serve as the ticket, because the object may be abandoned.
+/// Issues increasing numbers (tickets) to tasks that wait for the commit of a future write to the
+/// write-ahead journal. The write's object number cannot serve as the ticket, because the write may
+/// be abandoned.
 #[derive(Default)]
 pub(super) struct JournalCommitWaitList {
     issued: u64,
-    /// The highest ticket (number of a wait for a commit) that an in-flight journal object will
-    /// satisfy.
+    /// The highest sequence number of a waiting task that an in-flight write will satisfy when it
+    /// commits.
     taken: u64,
     served: u64,
 }
@@ -31,15 +32,15 @@ impl JournalCommitWaitList {
         self.taken < self.issued
     }
 
-    /// Assigns all waiting tasks' tickets to the journal object being built, and returns the
-    /// highest ticket.
+    /// Assigns all tasks that wait for a commit to the write that is being built, and returns the
+    /// highest of their sequence numbers.
     pub(super) fn take(&mut self) -> u64 {
         self.taken = self.issued;
         self.taken
     }
 
-    /// Marks the waiting tasks' tickets up to `upto` as served after a journal object is committed.
-    /// Returns whether any ticket was newly served.
+    /// Marks the waiting tasks with sequence numbers up to `upto` as served, after their write is
+    /// committed. Returns whether any task was newly served.
     pub(super) fn serve(&mut self, upto: u64) -> bool {
         let is_new = upto > self.served;
         self.served = self.served.max(upto);
@@ -51,7 +52,8 @@ impl JournalCommitWaitList {
     }
 }
 
-/// The payload of one journal object: the shards' blocks and manifests.
+/// The payload of one write to the broker's write-ahead journal: the shards' log blocks and
+/// manifests.
 #[derive(Default)]
 pub(super) struct JournalPayload {
     pub(super) blocks: Vec<(Rc<OwnedShard>, Bytes)>,
@@ -61,8 +63,8 @@ pub(super) struct JournalPayload {
 }
 
 impl JournalPayload {
-    /// Encodes `object` with this payload. The blocks are replaced by slices of the encoded bytes,
-    /// without padding, which frees the cores' buffers.
+    /// Encodes `object` with this payload. The log blocks are replaced by slices of the encoded
+    /// bytes, without padding, which frees the buffers of the core threads.
     pub(super) fn encode(&mut self, mut object: JournalObject) -> Bytes {
         object.manifests = self.manifests.values().cloned().collect();
         object.blocks = self.blocks.iter().map(|(_, it)| it.clone()).collect();
@@ -79,13 +81,13 @@ impl JournalPayload {
 
 #[derive(Default)]
 pub(super) struct JournalWriteQueue {
-    /// The queued blocks. The queue is bounded because each shard limits its number of uncommitted
-    /// blocks.
+    /// The queued log blocks. The queue is bounded because each shard limits its number of
+    /// uncommitted blocks.
     blocks: VecDeque<(Rc<OwnedShard>, Bytes)>,
     bytes: u64,
-    /// The total bytes of all blocks that were ever queued.
+    /// The total bytes of all log blocks that were ever queued.
     total: u64,
-    /// The shards whose manifests go into the next journal object.
+    /// The shards whose manifests go into the next write to the write-ahead journal.
     changed: BTreeSet<u32>,
     pub(super) tickets: JournalCommitWaitList,
 }
@@ -97,8 +99,8 @@ impl JournalWriteQueue {
         self.blocks.push_back((shard, block));
     }
 
-    /// Queues the manifests of `shards`, and returns a ticket for awaiting the commit of the
-    /// journal object that will contain them.
+    /// Queues the manifests of `shards`, and returns a sequence number for awaiting the commit of
+    /// the write that will contain them.
     pub(super) fn note_manifests(&mut self, shards: impl IntoIterator<Item = u32>) -> u64 {
         self.changed.extend(shards);
         self.tickets.issue()
@@ -112,7 +114,7 @@ impl JournalWriteQueue {
         self.total
     }
 
-    /// Takes all queued manifests and about `most` bytes of blocks.
+    /// Takes all queued shard manifests and about `most` bytes of log blocks.
     pub(super) fn take(
         &mut self,
         shards: &BTreeMap<u32, Rc<OwnedShard>>,

@@ -22,7 +22,8 @@ pub(super) struct PendingMetadataChangeSet {
     /// The header for the next part of the current batch of metadata changes. Its list of changes
     /// is empty.
     batch: MetadataBatchPart,
-    /// The changes of the current batch that are not yet in any journal object.
+    /// The metadata changes of the current batch that are not yet written to the broker's
+    /// write-ahead journal.
     rest: VecDeque<MetadataChange>,
 }
 
@@ -43,8 +44,8 @@ impl PendingMetadataChangeSet {
         self.changed.clear();
     }
 
-    /// Makes the next batch start after `revision`, because other journal objects already contain
-    /// all changes up to that revision.
+    /// Makes the next batch of metadata changes start after `revision`, because the write-ahead
+    /// journal already contains all changes up to that revision.
     pub(super) fn follow(&mut self, revision: u64) {
         if self.rest.is_empty() {
             self.batch.upto = revision;

@@ -31,50 +31,54 @@ use crate::node::{ClusterNode, record_retry_outcome};
 use crate::tasks::with_timeout_ms;
 use crate::{JournalFallbackReason, rounds, upgrade};
 
-/// Approximate size in bytes of the log blocks in one journal row of the fast store. Small enough
-/// that a full window of in-flight rows completes before the write timeout.
+/// Approximate size in bytes of the log blocks in one write to the low-latency journal store, such
+/// as PostgreSQL. Small enough that the maximum number of concurrent writes completes before the
+/// write timeout.
 const ROW_BYTES: u64 = 1 << 20;
 /// Interval between the test writes that check the health of the journal's fast store (such as
 /// PostgreSQL), in milliseconds.
 const TEST_MS: u64 = 1000;
-/// The timeout of a test write to the journal's fast store, as a multiple of the normal write
-/// timeout. It is longer because a test may have to connect first.
+/// The timeout of a test write to the low-latency journal store (such as PostgreSQL), as a multiple
+/// of the normal write timeout. It is longer because a test may have to connect first.
 const TEST_TIMEOUTS: u64 = 10;
-/// Idle time in milliseconds after which an empty journal row is written to the fast store. Even an
-/// idle broker must detect and leave an unavailable fast store, or a takeover of its journal would
-/// wait for that store.
+/// Idle time in milliseconds after which an empty row is written to the low-latency journal store,
+/// such as PostgreSQL. Even an idle broker must notice an outage of that store and switch to the
+/// bucket, or a takeover of its shards would wait for the store.
 const IDLE_MS: u64 = 5000;
-/// Maximum delay in milliseconds until an idle broker runs an upload round, so that its empty
-/// journal rows in the fast store can be deleted.
+/// Maximum delay in milliseconds until an idle broker runs the upload of log segments anyway, so
+/// that its empty rows in the low-latency journal store (such as PostgreSQL) can be deleted.
 const IDLE_ROUND_MS: u64 = 3_600_000;
-/// No new journal row is sent to the fast store while a row older than this many milliseconds is
-/// not yet recorded in the bucket. This bounds the writes that a broker can confirm while a network
-/// partition leaves it with a former PostgreSQL primary, and ensures that the loss of any earlier
-/// row is detected.
+/// No new row is sent to the low-latency journal store while a row older than this many
+/// milliseconds is not yet recorded in the bucket. This bounds the writes for which a broker can
+/// send receipts while a network partition leaves it with a former PostgreSQL primary, and ensures
+/// that the loss of any earlier row is detected.
 const UNCOUNTED_MS: u64 = 2000;
-/// Minimum interval between deletions of obsolete journal rows in the fast store, in milliseconds.
-/// A shorter interval between log segment uploads takes precedence.
+/// Minimum interval between deletions of obsolete rows in the low-latency journal store (such as
+/// PostgreSQL), in milliseconds. A shorter interval between log segment uploads takes precedence.
 const TRIM_MS: u64 = 5000;
-/// How long a stopping broker waits for the deletion of its journal rows in the fast store, in
-/// milliseconds.
+/// How long a stopping broker waits for the deletion of its rows in the low-latency journal store
+/// (such as PostgreSQL), in milliseconds.
 const LAST_TRIM_MS: u64 = 2000;
 
-/// Configures a faster store for a node's journal, and when to use that store. All times are in
-/// milliseconds.
+/// Configures a store with lower latency than the bucket, such as PostgreSQL, for a broker's
+/// write-ahead journal, and when to use that store. All times are in milliseconds.
 #[derive(Clone, Debug)]
 pub struct LowLatencyStoreConfig {
     /// The store's URL for [`Bucket::open`]. It contains no password, because it is stored and
     /// displayed.
     pub url: String,
-    /// The journal's write interval in the fast store. See
+    /// The interval between writes to this low-latency store. See
     /// [`ClusterNodeConfig::beat_ms`](crate::ClusterNodeConfig::beat_ms).
     pub beat_ms: u64,
-    /// Above this write rate the journal falls back to the bucket. 0 means no limit.
+    /// Above this write rate, the broker writes its write-ahead journal to the bucket instead. 0
+    /// means no limit.
     pub bytes_per_second_max: u64,
-    /// The journal falls back to the bucket when a write gets no response within this time.
+    /// The broker switches its write-ahead journal to the bucket when a write to this store gets no
+    /// response within this time.
     pub timeout_ms: u64,
-    /// The maximum backoff before the journal returns from the bucket to the fast store. Throughout
-    /// the backoff, test writes must succeed and the write rate must stay below its limit.
+    /// The maximum backoff before the write-ahead journal returns from the bucket to this store.
+    /// Throughout the backoff, test writes must succeed and the write rate must stay below its
+    /// limit.
     pub return_ms: u64,
 }
 
@@ -86,8 +90,8 @@ struct JournalStoreSwitcher<'a, H: ClusterNodeEnvironment> {
     adoption: Adoption,
 }
 
-/// Runs the task that keeps the journal in the fast store whenever that store is healthy, until the
-/// broker stops.
+/// Runs the task that keeps the broker's write-ahead journal in the low-latency store (such as
+/// PostgreSQL) whenever that store is healthy, until the broker stops.
 pub(crate) async fn run<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (node, journal) = (&*node, &node.journal);
     let Some(config) = node.detour.get() else {
@@ -124,7 +128,8 @@ pub(crate) async fn run<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     journal.switch.run(1, work).await;
 }
 
-/// Waits until the journal has permanently left the fast store and no longer needs any row there.
+/// Waits until the broker has permanently switched its write-ahead journal to the bucket, and no
+/// longer needs any row in the low-latency store.
 pub(crate) async fn until_ended<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
     node.changed.notify();
     node.journal.switch.run(1, async {}).await;
@@ -142,8 +147,8 @@ fn failed(error: ObjectStoreError) -> JournalFallbackReason {
     })
 }
 
-/// Records why the journal is written to the bucket, or `None` if it uses the fast store. Logs each
-/// change in the kind of reason.
+/// Records why the write-ahead journal is written to the bucket, or `None` if it uses the
+/// low-latency store. Logs each change in the kind of reason.
 fn report<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     avoided: Option<JournalFallbackReason>,
@@ -196,8 +201,8 @@ impl<H: ClusterNodeEnvironment> JournalStoreSwitcher<'_, H> {
         (self.meter.borrow_mut()).exceeds(self.node.now(), total, self.config.bytes_per_second_max)
     }
 
-    /// Makes test writes to the journal's fast store until they have succeeded continuously for
-    /// `ms` milliseconds. Returns right after a successful test write.
+    /// Makes test writes to the low-latency journal store (such as PostgreSQL) until they have
+    /// succeeded continuously for `ms` milliseconds. Returns right after a successful test write.
     async fn until_fit(&self, ms: u64) {
         let (node, mut good_since_ms) = (self.node, None);
         loop {
@@ -249,8 +254,8 @@ impl<H: ClusterNodeEnvironment> JournalStoreSwitcher<'_, H> {
             .ok_or(JournalFallbackReason::Slow)
     }
 
-    /// Writes a journal row to the fast store, provided that the store still has the rows
-    /// `earlier`. Returns the stored size in bytes.
+    /// Writes a row to the low-latency journal store (such as PostgreSQL), provided that the store
+    /// still has the rows `earlier`. Returns the stored size in bytes.
     async fn put(
         &self,
         number: u64,
@@ -267,8 +272,9 @@ impl<H: ClusterNodeEnvironment> JournalStoreSwitcher<'_, H> {
             .map(|()| bytes)
     }
 
-    /// Writes journal rows to the fast store until a write fails, and returns the reason. If the
-    /// cause is a fence, the journal in the bucket is fenced too.
+    /// Writes the write-ahead journal to the low-latency store until a write fails, and returns the
+    /// reason. If another broker has blocked the write with an end marker (fence), it has blocked
+    /// writes to the bucket too.
     async fn write(&self) -> JournalFallbackReason {
         let (node, journal) = (self.node, &self.node.journal);
         let most = ROW_BYTES.min(object_bytes(&node.config));
@@ -304,8 +310,8 @@ impl<H: ClusterNodeEnvironment> JournalStoreSwitcher<'_, H> {
         }
     }
 
-    /// Returns when a journal write to the fast store times out or the write rate exceeds the
-    /// limit. A single loop checks this, to avoid a timer per write.
+    /// Returns when a write to the low-latency journal store times out or the write rate exceeds
+    /// the limit. A single loop checks this, to avoid a timer per write.
     async fn watch(&self) -> JournalFallbackReason {
         let (node, config) = (self.node, self.config);
         let (mut known, mut idle_since_ms) = (0, 0);
@@ -332,7 +338,8 @@ impl<H: ClusterNodeEnvironment> JournalStoreSwitcher<'_, H> {
         JournalFallbackReason::Rate
     }
 
-    /// Builds the next journal row for the fast store. Returns its number and its content.
+    /// Builds the next row for the low-latency journal store, such as PostgreSQL. Returns its
+    /// number and its content.
     fn build(&self, most: u64) -> (u64, Bytes) {
         let (node, now) = (self.node, self.node.now());
         let state = &mut *node.journal.state.borrow_mut();
@@ -350,8 +357,8 @@ impl<H: ClusterNodeEnvironment> JournalStoreSwitcher<'_, H> {
         (state.rows.send(load, now), content)
     }
 
-    /// Commits the oldest in-flight journal row of the fast store. This runs thousands of times per
-    /// second, so it wakes only the tasks that have work to do.
+    /// Commits the oldest in-flight write to the low-latency journal store. This runs thousands of
+    /// times per second, so it wakes only the tasks that have work to do.
     fn commit(&self, stored_bytes: u64) {
         let (node, journal) = (self.node, &self.node.journal);
         let mut state = journal.state.borrow_mut();
@@ -376,8 +383,8 @@ impl<H: ClusterNodeEnvironment> JournalStoreSwitcher<'_, H> {
         }
     }
 
-    /// Switches the journal from the fast store back to the bucket immediately. Returns once an
-    /// upload of log segments has made all rows in the fast store obsolete.
+    /// Switches the write-ahead journal from the low-latency store back to the bucket immediately.
+    /// Returns once an upload of log segments has made all rows in that store obsolete.
     async fn leave(&self, reason: JournalFallbackReason) {
         let (node, journal) = (self.node, &self.node.journal);
         report(node, Some(reason));
@@ -403,8 +410,9 @@ impl<H: ClusterNodeEnvironment> JournalStoreSwitcher<'_, H> {
         self.node.journal.progress.notify();
     }
 
-    /// Deletes journal rows from the fast store as they become obsolete. Restore points never need
-    /// rows, so deletion waits for neither restore points nor the metadata store.
+    /// Deletes rows from the low-latency journal store (such as PostgreSQL) as they become
+    /// obsolete. Restore points never need these rows, so deletion waits for neither restore points
+    /// nor the metadata store.
     async fn trim(&self) {
         let (node, journal) = (self.node, &self.node.journal);
         let (mut deleted, mut failure) = (0, None);
@@ -418,8 +426,8 @@ impl<H: ClusterNodeEnvironment> JournalStoreSwitcher<'_, H> {
         }
     }
 
-    /// Deletes all obsolete journal rows from the fast store, including abandoned rows that were
-    /// stored late. Returns the number of the first row that is kept.
+    /// Deletes this broker's obsolete rows from the low-latency journal store, including abandoned
+    /// writes that were stored late. Returns the number of the first row that is kept.
     async fn delete(&self) -> Result<u64, ObjectStoreError> {
         let (me, first) = (
             self.node.me.get(),

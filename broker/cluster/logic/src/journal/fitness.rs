@@ -1,10 +1,11 @@
-//! Decides when a journal's write rate is too high for the fast store, and how long to wait before
-//! returning to that store.
+//! Decides when a broker's write rate is too high for the low-latency journal store (such as
+//! PostgreSQL), and how long the broker writes to the bucket before it returns to that store.
 
-/// The allowed burst size, in seconds of writing at the maximum rate.
+/// The burst by which a broker may exceed the write rate limit of the low-latency journal store, in
+/// seconds of writing at that limit.
 const BURST_SECONDS: u64 = 10;
-/// The initial backoff before the journal returns to its fast store is the maximum backoff divided
-/// by this number.
+/// The initial backoff before a broker returns from the bucket to the low-latency journal store is
+/// the maximum backoff divided by this number.
 const FIRST_WAIT_PART: u64 = 30;
 
 /// A leaky-bucket rate meter for the bytes of log blocks that are written to the journal.
@@ -36,8 +37,8 @@ impl JournalRateMeter {
     }
 }
 
-/// Returns how long test writes must succeed before the journal returns to the fast store. The
-/// backoff doubles whenever the journal stayed there only briefly.
+/// Returns how long test writes must succeed before a broker returns from the bucket to the
+/// low-latency journal store. The backoff doubles whenever the broker used that store only briefly.
 pub(super) fn next_wait_ms(last_ms: u64, stayed_ms: u64, longest_ms: u64) -> u64 {
     let doubled = if stayed_ms < longest_ms / 2 {
         2 * last_ms

@@ -1,5 +1,5 @@
-//! Decides when the next journal object is written: at a fixed interval (the beat), or as soon as
-//! the previous write completes.
+//! Decides when the broker next writes to its write-ahead journal: at a fixed interval (the beat),
+//! or as soon as the previous write completes.
 
 use vela_object_store::Clock;
 
@@ -10,10 +10,12 @@ use crate::tasks::{LocalTaskNotifier, with_timeout_ms};
 /// milliseconds.
 const GATHER_MS: u64 = 2;
 
-/// The pending and in-flight journal writes for either the bucket or the fast store.
+/// The pending and in-flight writes of the write-ahead journal to one store: the bucket, or a
+/// low-latency store such as PostgreSQL.
 pub(super) struct JournalWriteQueueStats {
     pub(super) has_work: bool,
-    /// Whether the pending work fills a whole journal object or must not wait for another reason.
+    /// Whether the pending data fills a whole write, or must not wait for the write interval for
+    /// another reason.
     pub(super) is_urgent: bool,
     pub(super) under_way: usize,
 }
@@ -30,7 +32,7 @@ impl JournalWriteRateLimiter {
         Self { beat_ms, due_ms: 0 }
     }
 
-    /// Waits until the next journal object should be written. This method is cancel safe.
+    /// Waits until the next write to the write-ahead journal is due. This method is cancel safe.
     pub(super) async fn next(
         &mut self,
         clock: &impl Clock,

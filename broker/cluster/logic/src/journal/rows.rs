@@ -1,5 +1,6 @@
-//! Tracks the journal's rows in the fast store ([`LowLatencyJournalRange`]): their numbering, and the state that
-//! bucket objects record about them.
+//! Tracks the part of a broker's write-ahead journal that is stored as rows in a low-latency store
+//! such as PostgreSQL ([`LowLatencyJournalRange`]): the rows' numbering, and what the journal's
+//! objects in the bucket record about them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -8,55 +9,58 @@ use super::backlog::JournalPayload;
 use super::changes::PendingMetadataChangeSet;
 use crate::format::{LowLatencyJournalRange, ShardManifest};
 
-/// A journal write (row) that was sent to the fast store and is not committed yet.
+/// A row that was sent to the low-latency journal store (such as PostgreSQL) and is not committed
+/// yet.
 struct InFlightJournalRow {
     at_ms: u64,
-    /// All journal rows below this number were committed when this row was sent to the fast store.
+    /// All rows of the write-ahead journal below this number were committed when this row was sent.
     committed: u64,
     load: JournalPayload,
 }
 
 #[derive(Default)]
 pub(super) struct JournalRowTracker {
-    /// The range of journal rows in the fast store that the next journal object in the bucket will
-    /// record.
+    /// The range of rows in the low-latency journal store (such as PostgreSQL) that the next write
+    /// to the bucket will record.
     detour: Option<LowLatencyJournalRange>,
-    /// The range of journal rows in the fast store that the last committed journal object in the
-    /// bucket records.
+    /// The range of rows in the low-latency journal store (such as PostgreSQL) that the last
+    /// committed write to the bucket records.
     stated: Option<LowLatencyJournalRange>,
-    /// The number of the next journal row in the fast store. Numbers are never reused, because an
-    /// abandoned write may still be stored at any time.
+    /// The number of the next row in the low-latency journal store. Numbers are never reused,
+    /// because an abandoned write may still be stored at any time.
     next: u64,
-    /// The in-flight journal writes to the fast store, at most `WINDOW`.
+    /// The in-flight writes to the low-latency journal store (such as PostgreSQL), up to the
+    /// concurrency limit `WINDOW`.
     under_way: VecDeque<InFlightJournalRow>,
-    /// If the fast store has the last committed journal row, it is known to have all rows below
-    /// this number too.
+    /// If the low-latency journal store (such as PostgreSQL) has the last committed row, it is
+    /// known to have all rows below this number too.
     proven: u64,
-    /// The send time of the oldest committed fast-store row with log blocks that no journal object
-    /// in the bucket records yet.
+    /// The send time of the oldest row with log blocks that is committed in the low-latency journal
+    /// store but not yet recorded in the bucket.
     pub(super) uncounted_since_ms: Option<u64>,
-    /// The shard manifests in committed fast-store rows that are not yet in any journal object in
-    /// the bucket.
+    /// The shard manifests that are committed in the low-latency journal store (such as PostgreSQL)
+    /// but not yet written to the bucket.
     manifests: BTreeMap<u32, ShardManifest>,
-    /// The log blocks of all fast-store rows below this number have been uploaded to the bucket as
-    /// log segments.
+    /// The log blocks in all rows of the low-latency journal store below this number have been
+    /// uploaded to the bucket as log segments.
     uploaded: u64,
-    /// Journal rows in the fast store below this number will never be read again.
+    /// Rows of the low-latency journal store (such as PostgreSQL) below this number will never be
+    /// read again.
     needless: u64,
-    /// The metadata changes to write to the fast store. The bucket receives the same changes, but
-    /// log blocks do not wait for the bucket.
+    /// The metadata changes to write to the low-latency journal store, such as PostgreSQL. The
+    /// bucket receives the same changes, but log blocks do not wait for the bucket.
     pub(super) metadata: PendingMetadataChangeSet,
 }
 
 impl JournalRowTracker {
-    /// Returns whether log blocks and shard manifests are currently written to the fast store
-    /// instead of the bucket.
+    /// Returns whether log blocks and shard manifests are currently written to the low-latency
+    /// journal store (such as PostgreSQL) instead of the bucket.
     pub(super) fn is_open(&self) -> bool {
         self.detour.as_ref().is_some_and(|it| it.is_open)
     }
 
-    /// Returns whether a broker taking over this journal would read rows from the fast store, now
-    /// or after the next journal object in the bucket.
+    /// Returns whether a broker that takes over this broker's shards would read rows from the
+    /// low-latency journal store, now or after the next write to the bucket.
     pub(super) fn is_needed(&self) -> bool {
         self.detour.is_some() || self.stated.is_some()
     }
@@ -65,8 +69,8 @@ impl JournalRowTracker {
         self.detour.as_ref().map_or(0, |it| it.committed)
     }
 
-    /// Returns the journal rows whose presence proves that the fast store has lost no row. This is
-    /// usually only the last committed row.
+    /// Returns the numbers of the rows whose presence proves that the low-latency journal store
+    /// (such as PostgreSQL) has lost no row. This is usually only the last committed row.
     pub(super) fn unproven(&self) -> Range<u64> {
         (self.detour.as_ref()).map_or(0..0, |it| self.proven.max(it.first)..it.committed)
     }
@@ -87,8 +91,8 @@ impl JournalRowTracker {
         self.needless
     }
 
-    /// Marks all journal rows written to the fast store so far as obsolete, unless a takeover of
-    /// the journal could still need rows.
+    /// Marks all rows written to the low-latency journal store so far as obsolete, unless a
+    /// takeover of this broker's shards could still need them.
     pub(super) fn discard(&mut self) {
         if !self.is_needed() {
             self.needless = self.next;
@@ -100,8 +104,8 @@ impl JournalRowTracker {
         self.next - 1
     }
 
-    /// Starts using the fast store. The first valid row is the last one written, which is a
-    /// successful test write.
+    /// Starts using the low-latency journal store at `url`. The first valid row is the last one
+    /// written, which is a successful test write.
     pub(super) fn open(&mut self, url: String) {
         self.detour = Some(LowLatencyJournalRange {
             url,
@@ -111,7 +115,8 @@ impl JournalRowTracker {
         });
     }
 
-    /// Registers a new in-flight journal row of the fast store, and returns its number.
+    /// Registers a row that is being sent to the low-latency journal store (such as PostgreSQL),
+    /// and returns its number.
     pub(super) fn send(&mut self, load: JournalPayload, now_ms: u64) -> u64 {
         self.under_way.push_back(InFlightJournalRow {
             at_ms: now_ms,
@@ -121,8 +126,8 @@ impl JournalRowTracker {
         self.take_number()
     }
 
-    /// Commits the oldest in-flight journal row of the fast store. Returns its send time and its
-    /// payload.
+    /// Commits the oldest in-flight write to the low-latency journal store. Returns its send time
+    /// and its payload.
     pub(super) fn commit(&mut self) -> Option<(u64, JournalPayload)> {
         let InFlightJournalRow {
             at_ms: sent_ms,
@@ -138,8 +143,8 @@ impl JournalRowTracker {
         Some((sent_ms, load))
     }
 
-    /// Stops using the fast store after the committed rows. Returns the payloads of the uncommitted
-    /// rows, newest first.
+    /// Stops using the low-latency journal store after its last committed row. Returns the payloads
+    /// of the uncommitted rows, newest first.
     pub(super) fn close(&mut self) -> Vec<JournalPayload> {
         if let Some(detour) = &mut self.detour {
             detour.is_open = false;
@@ -148,15 +153,15 @@ impl JournalRowTracker {
         self.under_way.drain(..).rev().map(|it| it.load).collect()
     }
 
-    /// Records that the blocks of all fast-store rows below `before` have been uploaded as log
-    /// segments, and that the updated shard manifests are committed.
+    /// Records that the log blocks in all rows below `before` of the low-latency journal store have
+    /// been uploaded as log segments, and that the updated shard manifests are committed.
     pub(super) fn note_uploaded(&mut self, before: u64) {
         self.uploaded = before;
     }
 
-    /// Adds the shard manifests of the committed fast-store rows to the next journal object in the
-    /// bucket, and returns the range of rows for that object to record. Rows are released only if
-    /// `has_metadata` says that the bucket then has all their metadata.
+    /// Adds the shard manifests that are committed in the low-latency journal store to the next
+    /// write to the bucket, and returns the range of rows for that write to record. Rows become
+    /// obsolete only if `has_metadata` says that the bucket then has all their metadata changes.
     pub(super) fn state_in(
         &mut self,
         load: &mut JournalPayload,
@@ -172,8 +177,8 @@ impl JournalRowTracker {
         Some(detour.clone())
     }
 
-    /// Records that the bucket has committed a journal object that names `detour` as the range of
-    /// rows in the fast store.
+    /// Records that a committed write to the bucket names `detour` as the range of valid rows in
+    /// the low-latency journal store.
     pub(super) fn note_stated(&mut self, detour: Option<LowLatencyJournalRange>) {
         self.needless = self.needless.max(detour.as_ref().map_or(0, |it| it.first));
         self.stated = detour;

@@ -40,7 +40,7 @@ const VAIN_ATTEMPTS: u32 = 2;
 const PAUSE_MS: u64 = 20;
 const PAUSE_DOUBLINGS: u32 = 4;
 
-/// The retry state of one journal object's write.
+/// The retry state of one write to the broker's write-ahead journal in the bucket.
 pub(super) struct JournalWriteRetryState {
     /// The start time of the current attempt, or of the next attempt during a backoff.
     began_ms: u64,
@@ -183,8 +183,8 @@ async fn attempt<H: ClusterNodeEnvironment>(
     race(race(Box::pin(send()), slow, send), overtaken, send).await
 }
 
-/// Stores a journal object, retrying indefinitely, and then commits all journal objects that have
-/// no gap before them.
+/// Stores an object of the broker's write-ahead journal, retrying indefinitely, and then commits
+/// all stored objects that have no gap before them.
 pub(super) async fn put<H: ClusterNodeEnvironment>(
     node: Rc<ClusterNode<H>>,
     number: u64,

@@ -52,8 +52,9 @@ pub(crate) async fn audit<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     }
 }
 
-/// Triggers an upload of the journaled blocks as log segments if the journal's fast store has lost
-/// rows. A busy broker uploads regularly anyway, but an idle broker would keep the gap.
+/// Triggers an upload of the log blocks in memory as log segments if the low-latency journal store
+/// (such as PostgreSQL) has lost rows. A busy broker uploads regularly anyway, but an idle broker
+/// would keep the gap.
 async fn audit_rows<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let mut error = None;
     loop {
@@ -61,7 +62,7 @@ async fn audit_rows<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
         let outcome = lost_row(&node).await;
         record_retry_outcome(&mut error, "audit the journal's rows", failure(&outcome));
         if let Ok(Some(name)) = outcome {
-            // A broker that was fenced blocks here, so it does not report a false loss.
+            // This blocks if another broker has taken over, so no false loss is reported.
             rounds::wait_for_published_round(&node, 0).await;
             tracing::error!(
                 "journalUrl has lost the row {name}: an upload round has stored its content again"
@@ -71,8 +72,9 @@ async fn audit_rows<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     }
 }
 
-/// Returns the name of a needed journal row that the fast store has lost. Checking two rows
-/// suffices: an emptied SQL table lacks the first row, and a rolled-back one lacks the last.
+/// Returns the name of a needed row that the low-latency journal store (such as PostgreSQL) has
+/// lost. Checking two rows suffices: an emptied SQL table lacks the first row, and a rolled-back
+/// one lacks the last.
 async fn lost_row<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
 ) -> Result<Option<String>, ObjectStoreError> {
@@ -112,7 +114,7 @@ impl BucketAuditor {
         let lost = (journal.first()..committed).filter(|it| !listed.contains(it));
         let lost = Vec::from_iter(lost.map(|number| journal_name(me, number)));
         if !lost.is_empty() {
-            // A broker that was fenced blocks here, so it does not report a false loss.
+            // This blocks if another broker has taken over, so no false loss is reported.
             rounds::wait_for_published_round(node, 0).await;
             losses::found(node, &lost, "an upload round has stored its content again");
         }
@@ -216,7 +218,7 @@ impl ShardAuditState {
             .filter(|it| !self.lost.contains_key(*it));
         let new = Vec::from_iter(new.cloned());
         if !new.is_empty() {
-            // A broker that was fenced blocks here, so it does not report a false loss.
+            // This blocks if another broker has taken over, so no false loss is reported.
             node.journal.commit_manifests([]).await;
             let consequence = "the shard writes a checkpoint, so that it still loads. `vela why` says if messages are lost";
             losses::found(node, &new, consequence);

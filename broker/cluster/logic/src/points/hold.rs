@@ -68,7 +68,8 @@ pub(super) async fn oldest(
 /// being released expires after 15 minutes.
 #[derive(Debug)]
 pub struct RestorePointDeletionLock {
-    /// The oldest protected restore point, or `None` if the hold protects all points and files.
+    /// The oldest restore point that is protected from deletion, or `None` if all restore points
+    /// and files are protected.
     point: Option<RestorePointId>,
     nonce: u64,
     /// The names of the bucket objects written by the latest renewals of this protection, oldest

@@ -16,14 +16,18 @@ use crate::host::ClusterNodeEnvironment;
 use crate::node::ClusterNode;
 use crate::{BrokerId, reader};
 
-/// Upper bound on the size of a fence object, in bytes.
+/// Upper bound in bytes on the size of a fence, the object that marks the end of a broker's
+/// write-ahead journal.
 const FENCE_BYTES: u64 = 256;
-/// Maximum number of objects of closed journals that are inspected concurrently.
+/// Maximum number of objects in the write-ahead journals of terminated brokers that are inspected
+/// concurrently.
 const LOOKS_MAX: usize = 16;
-/// Number of most recently closed journals whose fence objects the leader keeps a copy of.
+/// Number of most recently terminated brokers for which the leader keeps a copy of the fence, the
+/// object that marks the end of the broker's write-ahead journal.
 const COPIES_MAX: usize = 64;
 
-/// The position of a journal object: the broker id and the object number.
+/// The position of an object in a broker's write-ahead journal: the broker id and the object
+/// number.
 type JournalObjectPosition = (BrokerId, u64);
 
 /// The kind of store from which one task deletes obsolete journal objects. The tasks are separate
@@ -31,8 +35,8 @@ type JournalObjectPosition = (BrokerId, u64);
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum JournalStoreKind {
     Buckets,
-    /// The journals' fast stores, such as PostgreSQL. A running broker deletes its own rows, so
-    /// only the rows of closed journals remain to be deleted.
+    /// Low-latency journal stores, such as PostgreSQL. A running broker deletes its own rows, so
+    /// only the rows of terminated brokers remain to be deleted.
     Detours,
 }
 
@@ -48,9 +52,9 @@ impl<B: Bucket> JournalTrimmer<B> {
         Self { kind, stores }
     }
 
-    /// Deletes the journal objects that `point` does not need. A store is listed only if `lists` is
-    /// set or a journal has been opened or closed. A store that is no longer in use is trimmed one
-    /// last time.
+    /// Deletes the objects of the brokers' write-ahead journals that restore point `point` does not
+    /// need. A store is listed only if `lists` is set or a journal has been opened or closed. A
+    /// store that is no longer in use is trimmed one last time.
     pub(super) async fn trim<H: ClusterNodeEnvironment<Bucket = B>>(
         &mut self,
         node: &ClusterNode<H>,
@@ -60,8 +64,8 @@ impl<B: Bucket> JournalTrimmer<B> {
         let own = node.detour_url();
         let used: BTreeSet<&str> = match self.kind {
             JournalStoreKind::Buckets => ["", &*point.cluster.journal_url].into(),
-            // Use only this broker's own fast store. In a cluster restored from a copy of the
-            // bucket, the URLs in the journal records may belong to the original cluster.
+            // Use only the `journalUrl` store in this broker's settings. In a cluster restored from
+            // a copy of the bucket, the recorded URLs may belong to the original cluster.
             JournalStoreKind::Detours => own.as_deref().into_iter().collect(),
         };
         for &url in &used {
@@ -90,8 +94,8 @@ impl<B: Bucket> JournalTrimmer<B> {
 /// Tracks how far the obsolete journal objects in one bucket or database have been deleted.
 #[derive(Default)]
 struct JournalTrimProgress {
-    /// The highest broker id of the last restore point, and the first needed object of each of its
-    /// journals. All earlier objects are deleted.
+    /// The highest broker id in the last restore point, and the first object that it needs from
+    /// each broker's write-ahead journal. All earlier objects are deleted.
     trimmed: (BrokerId, BTreeMap<BrokerId, u64>),
     /// The number of fence objects (end markers) left in each closed journal. A different count
     /// reveals an object that a delayed request has added.
@@ -130,8 +134,9 @@ impl JournalTrimProgress {
         Ok(())
     }
 
-    /// Deletes all objects of closed journals except the fences, which reject further writes.
-    /// Fences are kept forever, because a suspended broker may resume at any time.
+    /// Deletes the write-ahead journals of terminated brokers, except for the end markers (fences)
+    /// that block further writes. These are kept forever, because a suspended broker may resume at
+    /// any time.
     async fn clear(
         &mut self,
         bucket: &BucketClient<impl Bucket>,
@@ -139,7 +144,7 @@ impl JournalTrimProgress {
     ) -> Result<(), ObjectStoreError> {
         for (age, journal) in ended.chunk_by(|a, b| a.0 == b.0).rev().enumerate() {
             let (id, _) = journal.first().copied().unwrap_or_default();
-            // If a closed journal has only one object left, that object is the fence.
+            // The last object left of a terminated broker's journal is its end marker.
             if self.cleared.get(&id) == Some(&journal.len())
                 || (age >= COPIES_MAX && journal.len() == 1)
             {
@@ -186,8 +191,9 @@ impl JournalTrimProgress {
     }
 }
 
-/// For a long journal, deletes the objects that its last object records as committed. They need no
-/// inspection, because none can be a fence. Returns the remaining objects.
+/// For a long write-ahead journal, deletes the objects that its last object records as committed.
+/// They need no inspection, because none can be an end marker (fence), which must be kept. Returns
+/// the remaining objects.
 async fn delete_committed<'a>(
     store: &BucketClient<impl Bucket>,
     journal: &'a [JournalObjectPosition],
@@ -204,8 +210,9 @@ fn name(&(broker, number): &JournalObjectPosition) -> String {
     journal_name(broker, number)
 }
 
-/// Inspects a journal object, and returns its position together with its bytes if it is a fence.
-/// Returns `None` if the object is missing or may be a damaged fence.
+/// Inspects an object of a broker's write-ahead journal. Returns its position, and also its bytes
+/// if it is an end marker (fence). Returns `None` if the object is missing or may be a damaged end
+/// marker.
 async fn look(
     bucket: &BucketClient<impl Bucket>,
     place: JournalObjectPosition,

@@ -60,7 +60,7 @@ pub(crate) struct RestorePointManager {
     failures: RefCell<CleanupTaskErrors>,
 }
 
-/// The last error of each deletion task.
+/// The last error of each task that deletes obsolete objects from the bucket.
 #[derive(Default)]
 pub(super) struct CleanupTaskErrors {
     journals: Option<String>,

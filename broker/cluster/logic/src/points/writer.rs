@@ -148,8 +148,8 @@ pub(crate) async fn store_first<H: ClusterNodeEnvironment>(node: &ClusterNode<H>
                     "find or store a restore point",
                     Some(error.to_string()),
                 );
-                // Probe the journal: if the bucket is unreachable, this write stalls, the broker
-                // gives up its lease, and other brokers get its shards.
+                // Test the bucket with a write: if the write stalls, the broker gives up its lease,
+                // and other brokers get its shards.
                 node.journal.probe(node.now());
             }
         }

@@ -70,8 +70,9 @@ impl<'a, B: Bucket> JournalBuckets<'a, B> {
         Ok(journals)
     }
 
-    /// Reconstructs a journal's record from the journal's last object. Returns `None` if the
-    /// journal is fenced or empty, the only cases in which brokers delete a record.
+    /// Reconstructs a broker's [`JournalRecord`] from the last object of its write-ahead journal.
+    /// Returns `None` if the journal is empty or has an end marker (fence), the only cases in which
+    /// brokers delete the record.
     pub(crate) async fn rebuild_record(
         &self,
         cluster: &ClusterRecord,
@@ -79,8 +80,8 @@ impl<'a, B: Bucket> JournalBuckets<'a, B> {
     ) -> Result<Option<JournalRecord>, ObjectStoreError> {
         for (bucket, in_storage) in self.all() {
             let numbers = list(bucket, broker, 0).await?;
-            // Fewer than `WINDOW` journal objects can follow a fence, so only the journal's tail
-            // needs to be searched for one.
+            // Only writes that were already in flight (fewer than `WINDOW`) can follow the
+            // journal's end marker, so only the tail needs to be searched for the marker.
             let tail = || numbers.iter().rev().copied().take(WINDOW as usize);
             if find(bucket, broker, tail(), |it| {
                 it.kind() == JournalObjectKind::Fence

@@ -1,8 +1,9 @@
-//! Reads and fences the chain of numbered objects that a journal has in one store.
+//! Reads the chain of numbered objects that a broker's write-ahead journal has in one store, and
+//! ends it with a fence: a marker object that blocks further writes.
 //!
 //! A number without an object is either the end of the chain or a loss. It is a loss if any source
-//! records that more objects were committed: the journal's record, its [`LowLatencyJournalRange`], a later object,
-//! or a fence.
+//! records that more objects were committed: the journal's record, its [`LowLatencyJournalRange`],
+//! a later object, or a fence.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,28 +39,32 @@ enum JournalObjectReadResult {
 /// A reader for the chain of journal objects in one store.
 pub(super) struct JournalObjectReader {
     broker: BrokerId,
-    /// The URL of the journal's fast store, or `None` if this reader reads the journal's bucket.
+    /// The URL of the low-latency store (such as PostgreSQL) that this reader reads, or `None` if
+    /// it reads the bucket.
     url: Option<String>,
     /// Journal objects from this number on were abandoned by the writer or are declared lost.
     limit: Option<u64>,
-    /// For all fast-store rows below this number, the journal in the bucket has the same or newer
-    /// shard manifests.
+    /// For all rows of the low-latency journal store below this number, the bucket has the same or
+    /// newer shard manifests.
     restated: u64,
-    /// The number of the database row that fences (ends) the journal, once this reader has
-    /// confirmed it as durable by a conflicting write before reading it.
+    /// The number of the database row that marks the end of the write-ahead journal. Set once this
+    /// reader's conflicting insert has proved that the row is replicated, before the row is read.
     confirmed: Option<u64>,
-    /// The range of fast-store rows that the last journal object in `contents` records.
+    /// The range of rows in the low-latency journal store (such as PostgreSQL) that the last object
+    /// merged into `contents` records.
     pub(super) detour: Option<LowLatencyJournalRange>,
     memory_bytes: u64,
     /// The size in bytes of the largest journal object read so far.
     largest: u64,
     /// All journal objects below this number are accounted for in `contents` or in `losses`.
     end: u64,
-    /// The journal objects that were read from number `end` on. These are fewer than `WINDOW` data
-    /// objects, because a later object would prove that `end` was committed.
+    /// The objects from number `end` on that were read but are not known to be committed. There are
+    /// fewer data objects than the writer's concurrency limit `WINDOW`, because a later object
+    /// would prove that `end` was committed.
     ahead: BTreeMap<u64, JournalObjectReadResult>,
-    /// The highest values of the `JournalObject` fields `committed`, `first` and `stamp` that were
-    /// found in the journal's record or in any of its objects.
+    /// The highest count of committed objects that the write-ahead journal's record or any of its
+    /// objects states. `first` and `stamp` are likewise the highest values of those `JournalObject`
+    /// fields.
     committed: u64,
     first: u64,
     stamp: u64,
@@ -105,7 +110,8 @@ impl JournalObjectReader {
         }
     }
 
-    /// Creates a reader for this journal's rows in the fast store.
+    /// Creates a reader for the part of this write-ahead journal that is in the low-latency store,
+    /// such as PostgreSQL.
     pub(super) fn of_rows(&self, detour: &LowLatencyJournalRange) -> Self {
         let record = JournalRecord {
             first: detour.first,
@@ -128,8 +134,8 @@ impl JournalObjectReader {
         self.end
     }
 
-    /// Returns whether the journal in this store has been read to a final end: a durable fence or
-    /// the recorded limit.
+    /// Returns whether the write-ahead journal in this store has been read to a final end: a
+    /// durable end marker (fence), or the last valid row that the bucket records.
     pub(super) fn has_ended(&self) -> bool {
         let is_durable = self.url.is_none() || self.confirmed == Some(self.end);
         self.limit
@@ -265,8 +271,8 @@ impl JournalObjectReader {
         Ok(())
     }
 
-    /// Records the counters that an object carries about its journal. They are valid whether or not
-    /// the object itself was committed.
+    /// Records the counters that an object carries about its write-ahead journal, such as the
+    /// number of committed objects. They are valid whether or not the object itself was committed.
     fn inspect(&mut self, number: u64, object: JournalObject) -> JournalObjectReadResult {
         self.committed = self.committed.max(object.committed);
         self.first = self.first.max(object.first);
@@ -290,8 +296,8 @@ impl JournalObjectReader {
             match self.ahead.remove(&self.end) {
                 Some(JournalObjectReadResult::Data(object, headers)) => self.take(object, headers),
                 Some(JournalObjectReadResult::Damaged) => self.lose(self.end + 1, true),
-                // A takeover in storage format 1 has put this fence in the place of a lost journal
-                // object.
+                // A takeover in storage format 1 has put this end marker in the place of a lost
+                // journal object.
                 Some(JournalObjectReadResult::Fence) => self.lose(self.end + 1, false),
                 None if self.end < certain => {
                     let next = self.ahead.keys().next();
@@ -342,12 +348,12 @@ impl JournalObjectReader {
         self.end += 1;
     }
 
-    /// Fences the journal that was just read from this store, unless it is already fenced, and
-    /// reads it up to the fence.
+    /// Blocks further writes to the write-ahead journal that was just read from this store, by
+    /// storing an end marker (fence) unless there is one. Then reads the journal up to that marker.
     ///
     /// A writer that is still running takes object numbers as fast as the reader tries them. The
-    /// reader therefore tries a whole window of numbers at once, and puts an extra fence
-    /// increasingly far ahead, where the writer must stop.
+    /// reader therefore tries several numbers at once, and puts an extra marker increasingly far
+    /// ahead, where the writer must stop.
     pub(super) async fn fence_at_end(
         &mut self,
         bucket: &BucketClient<impl Bucket>,
@@ -357,8 +363,8 @@ impl JournalObjectReader {
             let (broker, end) = (self.broker, self.end);
             let fence = JournalObject::fence(end, self.stamp);
             if self.is_fenced() {
-                // PostgreSQL shows rows that no standby has yet, so a failover could remove this
-                // fence. A conflicting write returns only after the fence is replicated.
+                // PostgreSQL shows rows that no standby has yet, so a failover could lose this end
+                // marker. A conflicting insert returns only once the marker is replicated.
                 create_fence(bucket, broker, end, &fence).await?;
                 self.ahead.remove(&end);
                 self.confirmed = Some(end);

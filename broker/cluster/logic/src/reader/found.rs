@@ -1,5 +1,5 @@
-//! The data of one shard that was found in a journal, and its conversion into segments and a
-//! manifest.
+//! The data of one shard that was found in a broker's write-ahead journal, and its conversion into
+//! log segments and a shard manifest.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,8 @@ use crate::format::ShardManifest;
 pub struct JournaledShardData {
     /// The shard's ownership epoch.
     pub epoch: u64,
-    /// The newest manifest found in the journal.
+    /// The shard's newest manifest (checkpoint and later log segments) in the broker's write-ahead
+    /// journal.
     pub manifest: Option<ShardManifest>,
     /// The log blocks that the shard's manifest does not cover yet, with their sequence numbers, in
     /// order and without padding. Some may be missing if journal objects were lost.
@@ -34,8 +35,8 @@ impl JournaledShardData {
         });
     }
 
-    /// Merges in the data from the fast store's rows. Those blocks may be interleaved with the
-    /// blocks from the bucket.
+    /// Merges in the shard's data from the low-latency journal store, such as PostgreSQL. Its log
+    /// blocks may be interleaved with those from the bucket.
     pub(super) fn add_rows(&mut self, rows: &Self) {
         let uploaded = self.manifest.as_ref().map_or(0, |it| it.last);
         let later = rows.blocks.iter().filter(|(seq, _)| *seq > uploaded);
@@ -43,27 +44,27 @@ impl JournaledShardData {
         blocks.sort_by_key(|(seq, _)| *seq);
         blocks.dedup_by_key(|(seq, _)| *seq);
         self.blocks = blocks.into();
-        // The shard's manifest can be ahead of the fast store's rows only if it comes from the
-        // journal record that a restore left behind.
+        // The manifest read so far can be ahead of the one from the low-latency store only if it
+        // comes from a `JournalRecord` that `vela restore` left behind.
         if let Some(manifest) = rows.manifest.as_ref().filter(|it| it.last >= uploaded) {
             self.set_manifest(manifest);
         }
     }
 
-    /// Returns the sequence number of the last block that is known to be committed.
+    /// Returns the sequence number of the shard's last log block that is known to be committed.
     pub fn last(&self) -> u64 {
         let uploaded = self.manifest.as_ref().map_or(0, |it| it.last);
         uploaded.max(self.blocks.back().map_or(0, |(seq, _)| *seq))
     }
 
-    /// Returns the blocks that follow block `last` without a gap.
+    /// Returns the shard's log blocks that follow sequence number `last` without a gap.
     fn consecutive(&self, last: u64) -> impl Iterator<Item = &Bytes> {
         let later = self.blocks.iter().filter(move |(seq, _)| *seq > last);
         let numbered = later.zip(last + 1..);
         numbered.map_while(|((seq, block), wanted)| (*seq == wanted).then_some(block))
     }
 
-    /// Returns the first missing block if there is a gap, that is, if a later block exists.
+    /// Returns the sequence number of the shard's first missing log block, if a later block exists.
     pub fn missing_block(&self, recorded: &ShardManifest) -> Option<u64> {
         let last = self.manifest.as_ref().unwrap_or(recorded).last;
         Some(last + self.consecutive(last).count() as u64 + 1).filter(|next| *next < self.last())

@@ -11,20 +11,21 @@ use crate::format::MetadataBatchPart;
 /// wins.
 #[derive(Clone, Debug, Default)]
 pub struct MetadataReplayState {
-    /// The revision of the snapshot. A key that is not in `keys` did not exist at this revision.
+    /// The metadata store revision of the initial snapshot. A key that is not in `keys` did not
+    /// exist at this revision.
     base: u64,
     /// Each key with its value, or `None` if it was deleted, and a revision at which the key had
     /// that state.
     keys: BTreeMap<String, (Option<Bytes>, u64)>,
-    /// The revision ranges whose changes are known. Each range excludes its start and includes its
-    /// end.
+    /// The ranges of metadata store revisions whose changes are known. Each range excludes its
+    /// start and includes its end.
     spans: Vec<(u64, u64)>,
     /// An incomplete batch of changes, whose last part has not been read yet.
     open: Option<MetadataBatchPart>,
 }
 
 impl MetadataReplayState {
-    /// Creates a log from a snapshot of all keys at `revision`.
+    /// Creates the replay state from a snapshot of all metadata keys at `revision`.
     pub fn at(revision: u64, keys: impl IntoIterator<Item = (String, Bytes)>) -> Self {
         let row = |(key, value)| (key, (Some(value), revision));
         Self {
@@ -63,8 +64,8 @@ impl MetadataReplayState {
         });
     }
 
-    /// Merges another log of the same metadata store into this log. The order of merges does not
-    /// matter.
+    /// Merges in the changes that another replay has collected for the same metadata store. The
+    /// order of merges does not matter.
     pub fn merge(&mut self, other: Self) {
         if other.base > self.base {
             self.keys.retain(|_, (_, revision)| *revision > other.base);

@@ -30,7 +30,8 @@ pub(super) enum DamagedClusterObject {
     Points(Vec<RestorePointId>),
     /// One of the two copies of a stored range of a restore point's metadata keys.
     Copy(MetadataRangeId),
-    /// An object of a closed journal, which may be the journal's fence.
+    /// An object in the write-ahead journal of a terminated broker. It may be the end marker
+    /// (fence) that blocks further writes.
     Ended {
         in_storage: bool,
         place: (BrokerId, u64),
@@ -110,7 +111,7 @@ pub(super) async fn check_storage(
 }
 
 /// Returns whether the bucket lacks the last two restore points that the metadata store has
-/// counted. One missing point is normal, because it may still be uploading.
+/// counted. One missing restore point is normal, because it may still be uploading.
 pub(super) async fn is_behind(
     storage: &BucketClient<impl Bucket>,
     replica: &MetadataReplica,
@@ -231,7 +232,7 @@ pub(super) async fn check_points(
         .collect())
 }
 
-/// Verifies all restore points and all closed journals.
+/// Verifies all restore points, and the remains of the write-ahead journals of terminated brokers.
 pub(super) async fn check_history(
     access: &ClusterStores<impl Bucket, impl CoordinationStore>,
     replica: &MetadataReplica,
@@ -249,8 +250,8 @@ pub(super) async fn check_history(
     Ok(flaws)
 }
 
-/// Verifies the remaining objects of closed journals, which no longer have a record in the metadata
-/// store.
+/// Verifies the remaining objects in the write-ahead journals of terminated brokers, which no
+/// longer have a record in the metadata store.
 pub(super) async fn check_ended(
     access: &ClusterStores<impl Bucket, impl CoordinationStore>,
     replica: &MetadataReplica,
@@ -279,7 +280,7 @@ async fn check_ended_in(
     };
     let mut reads = stream::iter(ended).map(read).buffered(READS_AT_ONCE);
     while let Some((flaw, outcome)) = reads.next().await {
-        // A missing object is normal, because the leader deletes all objects except the fences.
+        // A missing object is normal: the leader keeps only a journal's end markers.
         if !matches!(outcome, Err(ObjectStoreError::Absent(_))) {
             flaws.extend(or_loss(outcome)?.err().map(|loss| (flaw, loss)));
         }

@@ -15,9 +15,9 @@ use super::frames;
 use crate::files::{BucketFileService, PART_BYTES};
 use crate::format::{BucketFileId, SegmentRef, StoredCheckpoint, shard_folder};
 
-/// Number of log block sequence numbers that a repair skips, so that no earlier owner of the shard
-/// ever reaches the repair's log segments by counting up. The repair's checkpoint takes its number
-/// from the repair's first block.
+/// Number of log block sequence numbers that a repair skips, so that an earlier owner of the shard
+/// that is still writing never reaches the numbers of the repair's log segments. The repair's
+/// checkpoint takes its number from the repair's first block.
 pub(super) const BLOCKS_SKIPPED: u64 = 1 << 32;
 /// Number of objects that are read concurrently.
 pub(super) const READS_AT_ONCE: usize = 8;
@@ -86,9 +86,9 @@ impl<B: Bucket + 'static> ShardFolderListing<B> {
         Ok(last * PART_BYTES + len.unwrap_or(0))
     }
 
-    /// Selects non-overlapping segments that contain `blocks`. If a takeover has uploaded blocks
-    /// again, its segments are the longer ones and are preferred. For an unbounded range, the
-    /// segments of unfinished repairs are skipped.
+    /// Selects non-overlapping log segments that contain the log blocks `blocks`. If a takeover has
+    /// uploaded blocks again, its log segments are the longer ones and are preferred. For an
+    /// unbounded range, those of unfinished repairs are skipped.
     pub(super) async fn segments(
         &self,
         blocks: RangeInclusive<u64>,

@@ -1,4 +1,5 @@
-//! Reads an object whose frames fail their checksums, and corrects single-byte errors.
+//! Reads a bucket object in which some of the separately checksummed frames are damaged, and
+//! corrects single-byte errors.
 
 use bytes::Bytes;
 use vela_log::block::salvage::correct;

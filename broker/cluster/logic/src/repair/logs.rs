@@ -45,14 +45,16 @@ struct SalvagedJournal {
     broker: BrokerId,
     is_fenced: bool,
     shards: BTreeMap<u32, JournaledShardData>,
-    /// The blocks salvaged from damaged journal objects, keyed by shard, epoch and sequence number.
+    /// The log blocks salvaged from damaged objects of the write-ahead journal, keyed by shard,
+    /// ownership epoch and sequence number.
     salvaged: BTreeMap<(u32, u64, u64), Bytes>,
     gaps: Vec<String>,
     empty_detour: Option<String>,
 }
 
 impl SalvagedJournal {
-    /// Adds this journal's blocks and manifest for the log's shard and epoch to `log`.
+    /// Adds to `log` the log blocks and the manifest that this write-ahead journal has for the same
+    /// shard and ownership epoch.
     fn continue_log(&self, log: &mut RecordedShardLog) {
         let (shard, epoch) = (log.manifest.shard, log.manifest.epoch);
         let salvaged = self
@@ -152,8 +154,8 @@ impl<'a, B: Bucket, E: CoordinationStore> ShardStateReader<'a, B, E> {
         shards
     }
 
-    /// Reloads the metadata store if `shard` needs a different journal than the cached one, because
-    /// the start of that journal may have been deleted since.
+    /// Rereads the metadata store if `shard` needs another broker's write-ahead journal than the
+    /// cached one, because the start of that journal may have been deleted since.
     pub(super) async fn turn_to(&mut self, shard: u32) -> Result<(), ObjectStoreError> {
         let known = self.journal.as_ref().map(|it| it.broker);
         match self.writers(shard).into_iter().all(|it| Some(it) == known) {
@@ -258,8 +260,8 @@ impl<'a, B: Bucket, E: CoordinationStore> ShardStateReader<'a, B, E> {
         Ok(present)
     }
 
-    /// Reconstructs the state of a shard that has no valid record. Uses the highest epoch found in
-    /// the newest restore point or in any journal.
+    /// Reconstructs the state of a shard that has no valid record. Uses the highest ownership epoch
+    /// found in the newest restore point or in any broker's write-ahead journal.
     async fn without_record(
         &mut self,
         shard: u32,
@@ -299,8 +301,9 @@ impl<'a, B: Bucket, E: CoordinationStore> ShardStateReader<'a, B, E> {
         Ok(present)
     }
 
-    /// Fences the journals in which a broker without a lease could still write to `shard`. Returns
-    /// false if the metadata store has changed concurrently.
+    /// Blocks further writes to `shard` by brokers without a lease, by storing an end marker
+    /// (fence) in their write-ahead journals. Returns false if the metadata store has changed
+    /// concurrently.
     pub(super) async fn fence(
         &mut self,
         shard: u32,
@@ -341,7 +344,8 @@ impl<'a, B: Bucket, E: CoordinationStore> ShardStateReader<'a, B, E> {
         Ok(true)
     }
 
-    /// Deletes the records of taken-over journals that no shard needs any more.
+    /// Deletes from the metadata store the records of dead brokers' write-ahead journals that no
+    /// shard needs any more.
     pub(super) async fn end_journals(
         &mut self,
         claim: &ClusterRepairLock<'_, E, B>,
@@ -356,8 +360,8 @@ impl<'a, B: Bucket, E: CoordinationStore> ShardStateReader<'a, B, E> {
         for (broker, (record, revision)) in self.replica.journals.clone() {
             if record.taken && !is_needed(&self.replica, broker) {
                 self.journal(broker, true).await?;
-                // Reload the metadata store after fencing the journal: only then does it list every
-                // shard for which the broker has committed data.
+                // Reread the metadata store after blocking the broker's writes: only then does it
+                // list every shard for which the broker has committed data.
                 self.refresh().await?;
                 if !is_needed(&self.replica, broker) {
                     // A conflict means that the leader has already deleted the journal's record.

@@ -100,8 +100,8 @@ pub async fn repair<B: Bucket + 'static>(
             .during(storage, shards)
             .await??;
         logs.end_journals(claim).await?;
-        // Check the closed journals again, to include damaged objects of the journals that were
-        // just closed.
+        // Check the write-ahead journals of terminated brokers again, because the repair has just
+        // closed some.
         logs.refresh().await?;
         let ended = catalog::check_ended(access, &logs.replica).await?;
         for _ in 0..POINTS {

@@ -79,8 +79,9 @@ pub struct ClusterStores<B, E> {
     pub etcd: E,
     /// The bucket of the shards' files and the restore points.
     pub storage: Rc<BucketClient<B>>,
-    /// The journal bucket that the cluster's record names, or else the storage bucket. Fast stores
-    /// are opened by the URLs in the journals.
+    /// The bucket of the brokers' write-ahead journals that the cluster's record names, or else the
+    /// storage bucket. Low-latency stores such as PostgreSQL are opened by the URLs in the
+    /// journals.
     pub journal: BucketClient<B>,
 }
 

@@ -79,12 +79,12 @@ fn beginning<B: Bucket + 'static>(
     }
 }
 
-/// Uploads blocks as segments, and adds the segments to a manifest.
+/// Uploads a repaired shard's log blocks as log segments, and adds those to the shard's manifest.
 struct RepairSegmentUploader<'a, B> {
     files: &'a BucketFileService<B>,
     manifest: &'a mut ShardManifest,
     waiting: Vec<Bytes>,
-    /// The memory used by the buffered blocks, in bytes.
+    /// The memory used by the buffered log blocks, in bytes.
     bytes: u64,
 }
 

@@ -21,8 +21,8 @@ use crate::format::{BucketFileId, SegmentRef, ShardManifest};
 pub(super) struct RecordedShardLog {
     /// The shard's newest known manifest.
     pub(super) manifest: ShardManifest,
-    /// The blocks from a journal without padding, keyed by sequence number. Some may be damaged or
-    /// missing.
+    /// The shard's log blocks from a broker's write-ahead journal, without padding and keyed by
+    /// sequence number. Some may be damaged or missing.
     pub(super) blocks: BTreeMap<u64, Bytes>,
     /// Whether a newer manifest may have been lost. If so, files that `manifest` does not reference
     /// are used too.
@@ -37,7 +37,8 @@ pub struct StoredClusterShard<B> {
     checkpoint: Option<Checkpoint>,
     /// All known log segments of the shard, keyed by id.
     segments: BTreeMap<u64, SegmentRef>,
-    /// Sequences of consecutive blocks that exist only in a journal, treated as virtual segments.
+    /// Sequences of consecutive log blocks that exist only in a broker's write-ahead journal,
+    /// treated as virtual log segments.
     in_journal: BTreeMap<u64, Bytes>,
     /// The file sizes of the shard's sorted tables, where known.
     sizes: RefCell<BTreeMap<ShardFileId, u64>>,
@@ -114,8 +115,8 @@ impl<B: Bucket + 'static> StoredClusterShard<B> {
         }
         shard.add_unnamed(upto + 1, manifest.last).await?;
         shard.add_unnamed(upto.max(manifest.last) + 1, end).await?;
-        // A segment before the checkpoint may be missing legitimately: it is deleted once it has no
-        // needed entry.
+        // A log segment before the checkpoint may be missing legitimately: it is deleted once it
+        // has no needed entry.
         let counts = |it: &&SegmentRef| it.last > upto || shard.folder.has((**it).into());
         shard.inventory.spans = shard.segments.values().filter(counts).map(span).collect();
         shard.add_blocks(&log.blocks, upto);
@@ -165,8 +166,8 @@ impl<B: Bucket + 'static> StoredClusterShard<B> {
         Ok(named)
     }
 
-    /// Adds the listed segments that fill the gaps between known segments, from block `next` to
-    /// `end`. Returns the added segments.
+    /// Adds the log segments from the bucket listing that fill the gaps between the known ones,
+    /// from log block `next` to `end`. Returns the added log segments.
     async fn add_unnamed(
         &mut self,
         mut next: u64,
@@ -182,7 +183,8 @@ impl<B: Bucket + 'static> StoredClusterShard<B> {
         Ok(found)
     }
 
-    /// Adds the journal blocks after `upto` that are not in any segment.
+    /// Adds the log blocks after `upto` that are only in a broker's write-ahead journal, and not in
+    /// any log segment.
     fn add_blocks(&mut self, blocks: &BTreeMap<u64, Bytes>, upto: u64) {
         let later = blocks
             .range(upto + 1..)
@@ -219,8 +221,8 @@ impl<B: Bucket + 'static> StoredClusterShard<B> {
         Ok(!found.is_empty())
     }
 
-    /// Returns one message for each segment before the checkpoint that is missing although `topics`
-    /// have entries in it.
+    /// Returns one message for each log segment before the shard's checkpoint that is missing
+    /// although `topics` have entries in it.
     pub fn absent(
         &self,
         topics: impl Iterator<Item = impl Deref<Target = TopicState>>,

@@ -31,8 +31,8 @@ use crate::store::CoordinationStore;
 const STARTS_MARGIN: u64 = 10_000;
 /// Number of identical restore points that a restored cluster starts with, so that one may be lost.
 const FIRST_POINTS: u64 = 2;
-/// Number of journals that are replayed concurrently. Each needs about as much memory as it used in
-/// its broker.
+/// Number of brokers whose write-ahead journals are replayed concurrently. Each needs about as much
+/// memory as it used in its broker.
 const JOURNALS_AT_ONCE: usize = 4;
 /// Approximate number of bytes that are downloaded concurrently per journal.
 const READ_BYTES: u64 = 64 << 20;
@@ -49,17 +49,18 @@ pub struct ClusterRestoreRequest {
     pub nonce: u64,
     /// The URL of the journal bucket, in the form of [`ClusterRecord::journal_url`].
     pub journal_url: String,
-    /// Whether `journalUrl` is a database. If the cluster still has a journal bucket, its URL is
-    /// then taken from the restore point.
+    /// Whether `journalUrl` is a database. If the cluster still has a separate bucket for
+    /// write-ahead journals, that bucket's URL is then taken from the restore point.
     pub has_database: bool,
     /// The number of shards that the cluster is expected to have, or 0 to accept any number.
     pub shards: u32,
     /// A key that must exist in the restored metadata if `clusterName` is correct.
     pub name_key: Option<String>,
-    /// Whether to replace existing keys of the cluster in the metadata store, and to fence running
-    /// brokers.
+    /// Whether to replace existing keys of the cluster in the metadata store, and to block the
+    /// writes of brokers that are still running.
     pub force: bool,
-    /// Whether to continue even if the journal bucket or a journal's fast store is lost.
+    /// Whether to continue even if the bucket or database that holds the brokers' write-ahead
+    /// journals is lost.
     pub salvage: bool,
 }
 
@@ -68,7 +69,7 @@ pub struct ClusterRestoreRequest {
 pub struct ClusterRestoreOutcome {
     /// The restore point that the restore started from.
     pub point: RestorePointId,
-    /// The number of replayed journals.
+    /// The number of brokers whose write-ahead journals were replayed.
     pub journals: usize,
     /// The number of shards in the cluster.
     pub shards: u32,
@@ -88,7 +89,7 @@ pub struct ClusterRestoreOutcome {
 /// The stores from which a restore reads the journals.
 struct RestoreJournalSources<'a, B> {
     buckets: JournalBuckets<'a, B>,
-    /// False if the journal bucket is lost.
+    /// False if the bucket of the brokers' write-ahead journals is lost.
     has_journals: bool,
     salvages: bool,
 }
@@ -115,12 +116,12 @@ pub async fn restore<B: Bucket + 'static>(
     request: &ClusterRestoreRequest,
 ) -> Result<ClusterRestoreOutcome, ObjectStoreError> {
     let storage = &files.bucket;
-    // Run all checks first, because a restore that cannot succeed must not fence any broker.
+    // Run all checks first: a restore that cannot succeed must not block any broker's writes.
     let planned = BaseRestorePoint::newest(storage).await?;
     planned.check(storage, request).await?;
     let (recorded, mut request) = (&planned.point.cluster.journal_url, request.clone());
-    // Any other `journalUrl` refers to a fast store, whose URL is recorded in the journals
-    // themselves.
+    // Any other `journalUrl` is a low-latency store, whose URL the write-ahead journals themselves
+    // record.
     let journal = match recorded.is_empty() || request.has_database {
         true => {
             request.journal_url.clone_from(recorded);

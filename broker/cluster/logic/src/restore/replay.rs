@@ -1,5 +1,5 @@
-//! Replays the journals on top of a restore point, up to their fences. For each shard, the highest
-//! ownership epoch wins.
+//! Replays the brokers' write-ahead journals on top of a restore point, up to their end markers
+//! (fences). For each shard, the highest ownership epoch wins.
 
 use std::collections::BTreeMap;
 
@@ -24,8 +24,8 @@ const SEGMENT_BYTES: u64 = 4 << 20;
 /// Number of ownership epochs and sorted table ids that each shard skips after data was lost.
 const NUMBER_MARGIN: u64 = 1024;
 
-/// The cluster's state after replaying all confirmed writes. Only shards that need a repair have an
-/// owner.
+/// The cluster's state after replaying all committed writes on top of a restore point. Only shards
+/// that need a repair have an owner.
 pub(super) struct ReplayedClusterState {
     pub(super) point: ClusterRestorePoint,
     pub(super) metadata: Vec<VersionedMetadataEntry>,
@@ -37,24 +37,25 @@ struct ReplayedShardEpochState {
     shard: u32,
     epoch: u64,
     owner: BrokerId,
-    /// The manifest that includes all blocks up to the first missing block, or `None` if the
+    /// The shard's manifest with all log blocks up to the first missing one, or `None` if the
     /// manifest is lost.
     manifest: Option<ShardManifest>,
     is_whole: bool,
 }
 
-/// A journal that has been fenced and fully read.
+/// A broker's write-ahead journal that has been closed to further writes and fully read.
 struct ReplayedJournal {
     broker: BrokerId,
-    /// The journal's record, if the journal has a gap.
+    /// The metadata store record to keep for `vela repair`, if objects of this write-ahead journal
+    /// are lost.
     broken: Option<JournalRecord>,
     tenures: Vec<ReplayedShardEpochState>,
     metadata: MetadataReplayState,
     losses: Vec<String>,
 }
 
-/// Uploads the blocks of a shard that exist only in the journal. Returns `None` if the restore
-/// point already has all data of that epoch.
+/// Uploads the log blocks of a shard that exist only in a broker's write-ahead journal. Returns
+/// `None` if the restore point already has all data of that ownership epoch.
 async fn conclude<B: Bucket + 'static>(
     files: &BucketFileService<B>,
     record: &ShardRecord,
@@ -121,8 +122,9 @@ async fn end_journal<B: Bucket + 'static>(
     })
 }
 
-/// Returns the name of a segment that is newer than `manifest`, if any. Only committed blocks are
-/// uploaded, so such a segment proves that a journal has lost its end or is lost entirely.
+/// Returns the name of a log segment that is newer than the shard's `manifest`, if any. Only
+/// committed log blocks are uploaded, so such a segment proves that a broker's write-ahead journal
+/// has lost its end or is lost entirely.
 async fn segment_beyond(
     storage: &BucketClient<impl Bucket>,
     manifest: &ShardManifest,
@@ -156,8 +158,8 @@ fn skip_ids(manifest: &mut ShardManifest, shards: u32) {
 }
 
 /// Gives each shard its last manifest. A shard that may lack log blocks keeps its owner, as after a
-/// failed takeover, if the restore point has that broker's journal. Otherwise its owner becomes the
-/// restore point's `starts`, a broker id that no broker has had.
+/// failed takeover, if the restore point has that broker's write-ahead journal. Otherwise it gets a
+/// placeholder owner: the restore point's `starts`, an id that no broker has had.
 fn settle(point: &mut ClusterRestorePoint, mut tenures: Vec<ReplayedShardEpochState>) {
     for record in &mut point.shards {
         (record.owner, record.next) = (0, 0);
@@ -199,8 +201,8 @@ async fn hold_back(
         let free = point.shards.iter_mut().filter(|it| it.owner == 0);
         free.for_each(|it| skip_ids(&mut it.manifest, point.cluster.shards));
     }
-    // This placeholder record claims one committed object that does not exist, so it is detected as
-    // a gap.
+    // This placeholder claims one committed journal object that does not exist, so that readers
+    // report a loss.
     let unknown = JournalRecord {
         name: "an unknown broker".into(),
         committed: 1,
@@ -217,8 +219,8 @@ async fn hold_back(
     Ok(losses)
 }
 
-/// Fences the journals that continue a restore point, and uploads the blocks that exist only in
-/// those journals.
+/// Blocks further writes to the write-ahead journals that continue a restore point, and uploads the
+/// log blocks that exist only in those journals.
 pub(super) async fn replay<B: Bucket + 'static>(
     base: BaseRestorePoint,
     files: &BucketFileService<B>,

@@ -1,9 +1,9 @@
 //! Selects the restore point that a restore starts from, and checks the buckets before anything is
 //! changed.
 //!
-//! No broker is fenced yet, so a leader may still store newer points and delete objects that the
-//! selected point needs. A check therefore reports a loss only after listing the restore points
-//! again.
+//! The brokers' writes are not blocked yet, so a leader may still store newer restore points and
+//! delete objects that the selected one needs. A check therefore reports a loss only after listing
+//! the restore points again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -164,7 +164,8 @@ impl BaseRestorePoint {
         }
     }
 
-    /// Fails if a journal needs rows from a fast store that is empty or unavailable.
+    /// Fails if a broker's write-ahead journal needs rows from a low-latency store (such as
+    /// PostgreSQL) that is empty or unavailable.
     pub(super) async fn check_detours<B: Bucket>(
         &self,
         storage: &BucketClient<B>,
@@ -245,7 +246,7 @@ impl BaseRestorePoint {
     }
 
     /// Rejects the restore if brokers are still writing. An idle cluster is indistinguishable from
-    /// a dead cluster, and fencing it is harmless.
+    /// a dead cluster, and blocking its writes is harmless.
     pub(super) async fn await_silence<B: Bucket>(
         &self,
         storage: &BucketClient<B>,

@@ -52,15 +52,16 @@ const POLL_MAX: Duration = Duration::from_millis(100);
 /// Number of leading key bytes that are stored in the index. A B-tree entry is limited to 2,704
 /// bytes.
 const ID_BYTES: usize = 512;
-/// Interval between compactions, which delete tombstones that are at least an hour old.
+/// Interval between deletions of the tombstone rows of deleted keys. Only tombstones that are at
+/// least an hour old are deleted.
 const COMPACTION: Duration = Duration::from_secs(60);
 
 /// An SQL expression that uniquely identifies this server process and this copy of the tables. The
 /// start time is only compared for equality.
 const SERVER: &str = "((extract(epoch from pg_postmaster_start_time()) * 1e6)::int8 # (coalesce(pg_relation_filenode('vela_head'), 0)::int8 << 30))";
 
-/// Returns the query for the header row, which has a null key and precedes the key rows. A new
-/// cluster is at revision 1.
+/// Returns the query for the header row of a metadata snapshot, which has a null key and precedes
+/// the key rows. A new cluster is at revision 1.
 fn head() -> String {
     format!(
         "select null::bytea, null::bytea, coalesce(max(revision), 1), coalesce(max(compacted), 0), {SERVER} from vela_head where cluster = $1"
@@ -84,7 +85,8 @@ struct MetadataKeySnapshot {
 
 /// A result row of a snapshot query.
 enum MetadataSnapshotRow {
-    /// The header row: the current revision, the compacted revision and the server id.
+    /// The header row: the current revision, the revision up to which tombstones were deleted, and
+    /// the PostgreSQL server's id.
     Head(u64, u64, u64),
     Key(KeyValueEntry),
 }
@@ -109,8 +111,8 @@ fn signed(number: u64) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
 }
 
-/// Returns the index id of a key: a short key unchanged, or the prefix of a long key followed by
-/// its hash.
+/// Returns the value under which a key is stored in the SQL index: a short key unchanged, or the
+/// prefix of a long key followed by its hash.
 fn id(key: &str) -> Vec<u8> {
     match key.as_bytes().get(..ID_BYTES) {
         Some(beginning) => [beginning, &[0], digest(&SHA256, key.as_bytes()).as_ref()].concat(),

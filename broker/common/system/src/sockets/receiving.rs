@@ -14,7 +14,8 @@ use super::{SocketBufferBudget, kernel};
 /// The receive buffer size in bytes of a new socket while memory is plentiful. This is enough for a
 /// low-latency link.
 const USUAL: usize = 256 << 10;
-/// A socket is busy if it receives a quarter of its buffer within this time.
+/// A socket counts as busy, and gets a larger share of the memory for receive buffers, if it
+/// receives a quarter of its buffer size within this time.
 const BUSY_TIME: Duration = Duration::from_secs(2);
 /// Idle time after which a socket's receive buffer is cut to its fair share of the memory budget if
 /// other sockets need the memory. This is needed because an idle peer never uses up its TCP window.
@@ -149,8 +150,8 @@ impl ReceiveBuffer {
         }
         let mut granted = kernel::receive_buffer(socket)?;
         kernel::limit_window(socket, granted)?;
-        // Raising the low-water mark reaches only half of the kernel's maximum, so let auto-tuning
-        // grow the buffer further.
+        // Raising `SO_RCVLOWAT` grows a receive buffer to only half of the kernel's maximum, so let
+        // auto-tuning grow it further.
         if size == budget.receive_max && granted < size && budget.can_unlock {
             kernel::unlock_both(socket)?;
             granted = size;

@@ -23,8 +23,9 @@ enum SocketWakeupCondition {
 
 #[derive(Default)]
 pub(super) struct SendQueue {
-    /// The bytes beyond the per-socket minimum that the kernel's send queue may hold, as of the
-    /// last check of its length. They count against the shared memory budget.
+    /// The bytes that the kernel's send queue may hold beyond the minimum that every socket gets,
+    /// as of the last check of its length. They count against the memory budget for all send
+    /// queues.
     charge: usize,
     /// The length of the kernel's send queue when the last write was rejected, or 0 if the last
     /// write was admitted.
@@ -33,8 +34,8 @@ pub(super) struct SendQueue {
 }
 
 impl SendQueue {
-    /// Returns the number of bytes that may be written, including the previously admitted `credit`,
-    /// or `WouldBlock`.
+    /// Returns the number of bytes that may be written to the socket now, or `WouldBlock`. The
+    /// result includes `credit`, the bytes that were allowed earlier but not written yet.
     pub(super) fn admit(
         &mut self,
         budget: &SocketBufferBudget,
@@ -44,8 +45,8 @@ impl SendQueue {
     ) -> io::Result<usize> {
         let wanted = wanted.max(budget.send_min());
         let queued = kernel::unacknowledged(socket)?;
-        // Let an oversized queue shrink gradually by still admitting some bytes. Otherwise a slow
-        // peer would look like a stalled peer.
+        // Allow some bytes even if the kernel's send queue is over its limit, so that it shrinks
+        // gradually. Otherwise a slow peer would look like a stalled peer.
         let drained = self.refused_at.saturating_sub(queued);
         let limit = self.limit(budget, socket, queued + wanted)?;
         let room = limit
@@ -135,7 +136,8 @@ impl SendQueue {
             .replace(std::mem::replace(&mut self.charge, excess), excess);
     }
 
-    /// Releases the budget for bytes that the peer has acknowledged since the last write.
+    /// Returns to the shared send memory budget the bytes that the peer's TCP stack has
+    /// acknowledged since the last write.
     pub(super) fn recount(
         &mut self,
         budget: &SocketBufferBudget,

@@ -119,7 +119,8 @@ impl BrokerNodeEnvironment {
         }
     }
 
-    /// Returns the log resources of the core with the fewest shards.
+    /// Returns the `ShardLogResources` of the core with the fewest shards, which should get the
+    /// next shard.
     fn emptiest(&self) -> Option<&Arc<ShardLogResources>> {
         let routing = &self.routing;
         let is_on = |host: &ShardLogResources, shard| {

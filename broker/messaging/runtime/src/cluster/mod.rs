@@ -37,8 +37,9 @@ use super::metadata::MetadataChangeSubscribers;
 use super::shards::{idle_blocks, shard_config, share};
 use super::start::to_usize;
 
-/// The environment variable that is set when a broker restarts itself after the cluster has fenced
-/// it. The new process waits indefinitely for the metadata store and the object store.
+/// The environment variable that is set when a broker restarts itself because other brokers have
+/// taken over its shards. The new process waits indefinitely for the metadata store and the object
+/// store.
 const REJOINING: &str = "_VELA_REJOINING";
 /// How long a normal startup waits for the metadata store and the object store.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -272,8 +273,8 @@ impl LocalClusterNodeHandle {
     }
 }
 
-/// Set when the process has been asked to stop, so that it does not restart itself after being
-/// fenced.
+/// Set when the process has been asked to stop, so that it does not restart itself if other brokers
+/// take over its shards.
 static IS_LEAVING: AtomicBool = AtomicBool::new(false);
 
 fn give_way() -> ! {

@@ -7,7 +7,7 @@ use vela_codec::Sizes;
 use vela_limiter::{Account, MemoryLimiter};
 use vela_system::sockets::SocketBufferBudget;
 
-/// The limiter, settings and counters for inbound memory, which all cores share.
+/// The limiter, settings and counters for the memory of received frames, which all cores share.
 #[derive(Debug)]
 pub(crate) struct SharedInboundMemoryState {
     pub(crate) limiter: Arc<MemoryLimiter>,
@@ -21,14 +21,16 @@ pub(crate) struct SharedInboundMemoryState {
     pub(crate) frame_timeout_ms: u64,
     /// The number of connections that retain inbound bytes, across all cores.
     pub(super) holders: AtomicUsize,
-    /// The number of connections closed because a frame stalled.
+    /// The number of connections closed because a partly received frame made no progress for
+    /// `frameTimeout`.
     pub(super) stood: AtomicU64,
-    /// The number of connections closed because other connections were waiting for the memory of a
-    /// slow frame.
+    /// The number of connections closed because their frame arrived too slowly while other
+    /// connections were waiting for the memory reserved for it.
     pub(super) evicted: AtomicU64,
     /// The number of frames that started to arrive only a few bytes at a time.
     pub(crate) trickles: AtomicU64,
-    /// The number of frames that bypassed their publish rate limit because memory was short.
+    /// The number of frames that were processed despite their publish rate limit, because there was
+    /// no memory to keep them waiting.
     pub(crate) debts: AtomicU64,
     /// The number of connections whose reads are currently paused for lack of memory.
     pub(super) held: AtomicUsize,
@@ -63,8 +65,9 @@ impl SharedInboundMemoryState {
         }
     }
 
-    /// Returns the number of connections closed because a frame stalled, and the number closed
-    /// because other connections needed a slow frame's memory.
+    /// Returns two counts of closed connections: those whose partly received frame made no
+    /// progress, and those whose frame arrived too slowly while other connections waited for its
+    /// memory.
     pub(crate) fn closed(&self) -> (u64, u64) {
         (
             self.stood.load(Ordering::Relaxed),

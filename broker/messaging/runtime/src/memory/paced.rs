@@ -10,11 +10,11 @@ use super::{ConnInboundMemoryState, CoreInboundMemory};
 use crate::conn::Conn;
 use crate::contract::{CoreEngine, Now, SocketReadMode};
 
-/// A rate-limited connection is read ahead until this many bytes are queued, so that its other
-/// commands, such as ACK and FLOW, are still seen.
+/// The socket of a rate-limited connection is still read until this many bytes of frames are
+/// queued, so that its other commands, such as ACK and FLOW, are seen.
 const READ_AHEAD: usize = 64 * 1024;
-/// Frames that wait for a publish rate limit may use `1 / PARTS` of a core's inbound memory share.
-/// Reading ahead on rate-limited connections stops at half of that.
+/// Frames that wait for a publish rate limit may use `1 / PARTS` of a core's memory for received
+/// frames. At half of that, the core stops reading further frames from rate-limited connections.
 const PARTS: u64 = 4;
 /// The memory overhead of a queued frame in bytes: its slot in a half-full queue, and its buffer
 /// header.
@@ -25,8 +25,8 @@ const FRAME_COST: usize = 2 * size_of::<Frame>() + 64;
 pub(super) struct ThrottledFrameMemoryUsage {
     bytes: u32,
     /// Whether frames were passed to the engine despite the publish rate limit, leaving its token
-    /// balance negative. Reading ahead must then stop, or more frames would follow and the limit
-    /// would never take effect.
+    /// balance negative. The socket must then not be read further, or more frames would follow and
+    /// the limit would never take effect.
     in_debt: bool,
 }
 
@@ -54,7 +54,8 @@ impl CoreInboundMemory {
         self.paced > self.share / parts || self.intake.limiter.is_crowded()
     }
 
-    /// Returns whether a rate-limited connection may be read beyond its incomplete frame.
+    /// Returns whether further frames may be read from a rate-limited connection, after the frame
+    /// that is partly received.
     pub(super) fn reads_ahead(&self, conn: &Conn) -> bool {
         !conn.inbound.paced.in_debt && !self.paced_exceeds(2 * PARTS) && conn.queued() < READ_AHEAD
     }

@@ -1,10 +1,10 @@
-//! The inbound memory state of one connection.
+//! One connection's state in the accounting of the memory that received frames use.
 
 use super::super::conn::Conn;
 use super::super::contract::Now;
 use super::{FrameMemoryRequest, ThrottledFrameMemoryUsage};
 
-/// The inbound memory state of one connection.
+/// One connection's state in the accounting of the memory that received frames use.
 #[derive(Debug, Default)]
 pub(crate) struct ConnInboundMemoryState {
     /// The inbound memory reserved for the connection's incomplete frame.
@@ -19,11 +19,13 @@ pub(crate) struct ConnInboundMemoryState {
     pub(super) arrived: usize,
     /// The time in milliseconds at which a byte last arrived, or the broker was last unable to read the connection.
     pub(super) moved_ms: u64,
-    /// Whether, at the last check, the connection was paused and its peer had closed its side.
+    /// Whether the last periodic check found that the connection's reads were paused and its peer
+    /// had closed its side.
     pub(crate) left: bool,
     /// Whether the connection is queued to be dropped.
     pub(crate) closing: bool,
-    /// The start time of the current measurement of the frame's arrival rate, and the frame's bytes at that time.
+    /// The time at which the current measurement of a partly received frame's arrival rate began,
+    /// and the bytes of the frame that had arrived by then.
     pub(super) pace: Option<Box<(u64, usize)>>,
     /// Whether the connection is listed in the periodic scan for stalled frames.
     pub(crate) watched: bool,
@@ -44,7 +46,8 @@ impl ConnInboundMemoryState {
 }
 
 impl Conn {
-    /// Returns whether the connection has an incomplete frame that has a pool reservation or retains more than `free` bytes.
+    /// Returns whether the connection has a partly received frame that has reserved memory, or that
+    /// uses more than the `free` bytes allowed without a reservation.
     #[inline]
     pub(super) fn frame_holds_pool_memory(&self, free: usize) -> bool {
         self.decoder.missing().is_some()

@@ -5,9 +5,10 @@ use vela_limiter::Mode;
 
 use super::CLASSES;
 
-/// Returns a warning if `limit` (in bytes) is less than individual frames need. Regardless of the
-/// limit, each core admits one frame per size class at a time, since such frames could otherwise
-/// never be received. That much memory may therefore always be retained.
+/// Returns a warning if `limit`, the memory limit in bytes for received frames, is less than
+/// individual frames need. Regardless of the limit, each core accepts one small, one medium and one
+/// large frame at a time, since such frames could otherwise never be received. That much memory may
+/// therefore always be in use.
 pub(crate) fn small_limit(mode: Mode, limit: i64, cores: u16, max_message: u64) -> Option<String> {
     const MIB: u64 = 1 << 20;
     let limit = u64::try_from(limit).ok().filter(|limit| *limit > 0)?;

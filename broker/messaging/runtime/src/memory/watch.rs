@@ -11,10 +11,12 @@ use crate::contract::{ConnectionOutput, CoreEngine, CoreStorageIo, Now, SocketRe
 use crate::core::CoreEventLoop;
 use crate::reactor::SocketToken;
 
-/// The period over which the rate of a frame is measured while other connections wait for its memory, in milliseconds.
+/// The period in milliseconds over which a partly received frame's arrival rate is measured while
+/// other connections wait for its memory. If the rate is too low, the connection is closed.
 const PATIENCE_MS: u64 = 2000;
-/// Maximum number of times that closing a connection for a slow frame (an eviction) can halve the
-/// arrival rate required of the other frames in the same memory pool.
+/// A connection is closed if its frame arrives below a minimum rate while other connections wait
+/// for memory. If only its own tenant is waiting, each such close halves that minimum rate for the
+/// memory pool, at most this many times.
 const HALVINGS: u8 = 4;
 /// The interval between scans for stalled frames in milliseconds, the number of steps that a scan
 /// is split into, and the minimum number of connections per step.
@@ -29,27 +31,29 @@ pub(super) struct StalledConnectionScanner {
     /// The connections to check. A connection that no longer needs checking is removed when the
     /// scan reaches it.
     list: VecDeque<SocketToken>,
-    /// The number of connections left in this scan, the time at which its next step is due, and its
-    /// start time, in milliseconds.
+    /// The number of connections left in the current scan for stalled frames, the time at which the
+    /// scan's next step is due, and its start time, in milliseconds.
     left: usize,
     due_ms: u64,
     pass_ms: u64,
-    /// Bytes of unfinished frames and of unsent output that this scan has found so far.
+    /// The bytes of partly received frames, and of unsent output, that the current scan of the
+    /// connections has found so far.
     seen: (u64, usize),
     /// The bytes of incomplete frames and of unsent output that the last complete scan found.
     unfinished: u64,
     pub(super) outbound: usize,
-    /// The output payloads shared between connections that this scan has already counted. See
-    /// [`ConnectionOutput::memory`].
+    /// The message payloads that the current scan of unsent output has already counted, since
+    /// several connections may share one payload. See [`ConnectionOutput::memory`].
     payloads: BTreeSet<usize>,
-    /// For each inbound memory pool of authenticated connections, the number of connections closed
-    /// for a slow frame since a frame of that pool last arrived completely, capped at [`HALVINGS`].
+    /// For each memory pool for partly received frames of authenticated connections, the number of
+    /// connections that were closed for sending too slowly since a frame last arrived completely.
+    /// Capped at [`HALVINGS`].
     evictions: [u8; UNAUTHENTICATED_POOL],
 }
 
 impl StalledConnectionScanner {
     /// Records that a frame in memory pool `pool` has arrived completely, which resets the pool's
-    /// count of connections closed for slow frames.
+    /// count of connections that were closed for sending too slowly.
     pub(super) fn note_completed(&mut self, pool: u8) {
         if let Some(evictions) = self.evictions.get_mut(usize::from(pool)) {
             *evictions = 0;
@@ -125,8 +129,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         }
     }
 
-    /// Polls for conditions that no event signals: memory for rate-limited frames, and a little
-    /// space in a full socket.
+    /// Checks two conditions that no event signals: whether the connection's rate-limited frames
+    /// still fit in memory, and whether its full socket accepts a few more bytes.
     fn retry(&mut self, key: usize, now: Now) {
         let open = self
             .conns
@@ -278,9 +282,9 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
 }
 
 impl Conn {
-    /// Returns whether a keep-alive command may be hidden although the rate-limited connection is
-    /// read ahead for such commands. It may be in or after the incomplete frame, behind a queued
-    /// frame that cannot be overtaken, or in the socket once reading ahead has stopped.
+    /// Returns whether the broker may have missed a keep-alive command from a rate-limited
+    /// connection. The command may be in or after a partly received frame, behind a queued frame
+    /// that it cannot overtake, or still in the socket because reading has stopped.
     fn may_hide_life<E: CoreEngine>(&self, engine: &E, memory: &CoreInboundMemory) -> bool {
         !self.decoder.is_between_frames()
             || engine.may_hide_life(&self.queue)
@@ -295,8 +299,8 @@ impl CoreInboundMemory {
         (!self.watch.list.is_empty()).then_some(self.watch.due_ms)
     }
 
-    /// Returns whether incomplete frames alone use enough memory to keep the limiter throttling
-    /// forever.
+    /// Returns whether partly received frames alone use so much memory that the memory limiter
+    /// would pause reads forever.
     fn is_pressed_by_frames(&self) -> bool {
         let policy = self.intake.limiter.state();
         let unfinished = self.watch.unfinished.saturating_mul(self.cores.into());
@@ -327,8 +331,8 @@ impl CoreInboundMemory {
         let wanted = pressing || pool.is_some_and(|pool| pool.waiting() > 0);
         let (came, due) = self.shortfall(conn, wanted, now)?;
         // Equally slow producers would get each other's connections closed forever. So while only
-        // their own tenant is waiting for memory, each such close halves the arrival rate required
-        // of a frame.
+        // their own tenant waits for memory, each close halves the rate below which a connection is
+        // closed.
         let is_internal = !pressing && pool.is_some_and(|it| it.waiting_of(tenant) == it.waiting());
         if let Some(claim) = conn.inbound.claim.filter(|_| is_internal)
             && let Some(evictions) = self.watch.evictions.get_mut(usize::from(claim.pool))
@@ -341,9 +345,9 @@ impl CoreInboundMemory {
         Some(FrameTimeoutReason::Slow)
     }
 
-    /// Checks whether a frame whose memory other connections need arrives too slowly to fill that
-    /// memory within `frameTimeout`. If so, returns the bytes received and the bytes required in
-    /// the last period.
+    /// Checks whether a partly received frame arrives too slowly to fill its reserved memory within
+    /// `frameTimeout`, while other connections wait for that memory. If so, returns the bytes
+    /// received and the bytes required in the last measurement period.
     fn shortfall(&self, conn: &mut Conn, wanted: bool, now: Now) -> Option<(u64, u64)> {
         let inbound = &mut conn.inbound;
         if !wanted {

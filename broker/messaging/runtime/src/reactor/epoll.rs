@@ -145,8 +145,9 @@ impl EpollReactor {
         self.events = events;
     }
 
-    /// Reports both armed directions, because a one-shot event disarms both. A spurious read or
-    /// write attempt is harmless, and arms the socket again.
+    /// Reports the socket as ready in each direction (read, write) that was awaited, because one
+    /// `EPOLLONESHOT` event cancels both. A spurious read or write attempt is harmless, and
+    /// registers the socket again.
     fn report(&mut self, token: SocketToken, ready: &mut Vec<ReactorEvent>) {
         let armed = self.armed.get_mut(token.key as usize);
         let Some(armed) = armed.filter(|armed| armed.incarnation == token.incarnation) else {

@@ -29,8 +29,8 @@ pub(super) enum ReactorKind {
     Epoll,
 }
 
-/// The reactor's id for a socket: the connection's key, and a generation that distinguishes reuses
-/// of that key.
+/// The reactor's id for a socket: the connection's key in the core's table of connections, and a
+/// counter that distinguishes reuses of that key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SocketToken {
     pub(super) key: u32,
@@ -65,7 +65,7 @@ impl SocketToken {
     }
 }
 
-/// An event from the reactor. A readiness event disarms that direction of the socket.
+/// An event from the reactor. Readiness events are one-shot: the next one must be requested again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReactorEvent {
     /// The socket is readable, or closed.
@@ -74,9 +74,9 @@ pub(super) enum ReactorEvent {
     Write(SocketToken),
     /// The write of a log block has completed.
     Wrote {
-        /// The block's shard.
+        /// The shard whose log the block belongs to.
         shard: u32,
-        /// The block's sequence number.
+        /// The log block's sequence number.
         seq: u64,
         /// Whether the whole block was written and synced, or the kernel's errno.
         result: Result<bool, i32>,
@@ -154,7 +154,7 @@ impl Reactor {
         }
     }
 
-    /// Sleeps until an armed socket is ready, another thread wakes the reactor, or `time` has
+    /// Sleeps until an awaited socket is ready, another thread wakes the reactor, or `time` has
     /// passed (`None` means no timeout). Appends the events to `ready`.
     pub(super) fn wait(&mut self, time: Option<Duration>, ready: &mut Vec<ReactorEvent>) {
         match self {

@@ -34,7 +34,8 @@ pub(crate) struct IoUringReactor {
     ring: IoUring,
     bell: Arc<WakeupEventFd>,
     bell_armed: bool,
-    /// Keeps sleep from being accounted as iowait, where the kernel supports that.
+    /// The flags for `io_uring_enter`. They keep sleep from being accounted as iowait, where the
+    /// kernel supports that.
     flags: EnterFlags,
     /// The log blocks being written, each with its shard. They are kept alive here while the kernel
     /// reads their memory.

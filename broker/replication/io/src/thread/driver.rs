@@ -36,7 +36,7 @@ impl Drop for AbortOnDropTask {
     }
 }
 
-/// The driver's handle to an open connection ([`ReplicationConnection`]).
+/// The replication event loop's handle to an open connection ([`ReplicationConnection`]).
 struct OpenConnectionHandle {
     output: UnboundedSender<Bytes>,
     _socket: AbortOnDropTask,

@@ -74,15 +74,15 @@ pub struct GeoReplicationService(Arc<ReplicationSharedState>);
 struct ReplicationSharedState {
     host: Box<dyn GeoReplicationEnvironment>,
     state: Mutex<ReplicationThreadState>,
-    /// Notified when the state has changed.
+    /// Notified when work was queued for the replication thread, or the thread is asked to stop.
     changed: Notify,
 }
 
 #[derive(Default)]
 struct ReplicationThreadState {
     thread: Option<JoinHandle<()>>,
-    /// The replicators with a backlog that each core thread reported in its first response. The
-    /// replication thread requests all later work itself.
+    /// The replicators with a backlog that each core thread reported in response to the initial
+    /// request for work. The replication thread requests all later work itself.
     first_wanted: Vec<PendingReplicator>,
     is_stopping: bool,
 }
