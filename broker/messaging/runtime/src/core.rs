@@ -174,8 +174,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             metrics: setup.metrics,
             turns: EventLoopHistograms::default(),
             longest_turn: LongestIterationTracker::new(thread_cpu_us()),
-            // Publish metrics at once: health checks must see a shard that failed before the first
-            // loop iteration.
+            // Publish metrics at once, so that health checks see a shard that failed at startup.
             housekeeping_us: Some(0),
             housekeeping_from_us: 0,
         }

@@ -351,8 +351,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         let (wanted, ends_frame) = match rule {
             SocketReadMode::Read => (conn.queue.is_empty() && self.engine.wants_frames(id), false),
             SocketReadMode::Ahead if self.memory.reads_ahead(conn) => (true, false),
-            // Finish reading a frame that has reserved memory, so that a rate limit cannot tie up
-            // that memory indefinitely.
+            // Finish reading the frame, or a rate limit could tie up its reserved memory forever.
             SocketReadMode::Ahead => (conn.frame_holds_pool_memory(free), true),
             SocketReadMode::Stop => (false, false),
         };
