@@ -1,8 +1,8 @@
-//! On-disk cache for chunks of offloaded files.
+//! On-disk cache for chunks (download units) of offloaded files.
 //!
 //! The cache is a single unnamed temporary file, so it is empty after a restart. It stores the
-//! checksummed frames of objects unchanged, and every read verifies them. A slot therefore needs no
-//! protection against being replaced during a read.
+//! bytes of bucket objects unchanged, with their checksums, and every read verifies them. A slot of
+//! the file therefore needs no protection against being replaced during a read.
 
 use std::cell::{Cell, RefCell};
 use std::fs::File;
@@ -48,8 +48,8 @@ impl OffloadCacheFile {
         self.is_cramped.get()
     }
 
-    /// Reads `range` from the slot that held `chunk` when the call began. Returns `None` on a cache
-    /// miss or a read error.
+    /// Reads `range` from the cache slot that held `chunk` of an offloaded file when the call
+    /// began. Returns `None` on a cache miss or a read error.
     pub(crate) async fn read(&self, chunk: ObjectChunk, range: Range<u64>) -> Option<Vec<u8>> {
         let (slot, file) = (self.slots.borrow().find(&chunk)?, Arc::clone(&self.file));
         let read = blocking(move || {

@@ -15,7 +15,7 @@ pub struct RestorePointCheckResult {
     /// The time of the restore point in milliseconds since the Unix epoch, or 0 if the point cannot
     /// be read.
     pub wall_ms: u64,
-    /// One line of text for each damaged or missing item.
+    /// One line of text for each damaged or missing part of the restore point.
     pub damage: Vec<String>,
     /// Total size of the verified files, in bytes.
     pub bytes: u64,
@@ -35,8 +35,8 @@ pub fn check(
     check_with(settings, at, progress, &mut |_, _| {})
 }
 
-/// Like [`check`], but also calls `damaged` with the number of each damaged shard and the rest of
-/// its report: the lost entries and any other changes that a repair would make.
+/// Like [`check`], but also calls `damaged` with each damaged shard's number and the rest of that
+/// shard's check report: the lost entries and any other changes that a repair would make.
 ///
 /// # Errors
 /// Same as `check`.
@@ -96,7 +96,7 @@ async fn check_shard(
     cx: &RepairContext<'_>,
 ) -> Result<ShardCheckReport, ObjectStoreError> {
     let mut report = repair::check(stored, cx).await.map_err(local_error)?.report;
-    // A restore also downloads files that no table references, so verify every table file.
+    // A restore downloads every sorted table file, even an unreferenced one, so verify them all.
     for file in stored.table_files().await.map_err(local_error)? {
         for what in stored.verify(file).await.map_err(local_error)? {
             let line = format!("{}: {what}", stored.name(file));

@@ -21,7 +21,8 @@ use crate::source::BrokerBackupSource;
 /// disk pressure.
 const BUSY_STEP: Duration = Duration::from_millis(25);
 const CALM_STEP: Duration = Duration::from_millis(100);
-/// Delay before a file is considered for offloading again after its objects could not be verified.
+/// Delay before a file is considered for offloading again after its uploaded copy in the object
+/// store could not be verified.
 const RETRY: Duration = Duration::from_secs(2);
 
 /// Returns the total and free bytes of the volume that holds `dir`. A volume that reports no size
@@ -54,7 +55,8 @@ pub(crate) async fn watch<T>(
                 }
                 volume.size
             },
-            // Count the read cache at its full size, because it may grow to that at any time.
+            // Count the disk cache for offloaded files at its full size, which it may reach at any
+            // time.
             |(_, free)| free.saturating_sub(cache_bytes.saturating_sub(status.cache_bytes)),
         );
         let fence = (fence.get()).filter(|_| !(status.has_ended || status.is_distrusted));

@@ -25,7 +25,8 @@ use crate::cache_file::OffloadCacheFile;
 /// limit that reads of local files share. The requests to the object store continue after the
 /// timeout.
 const READ_WAIT: Duration = Duration::from_secs(5);
-/// After a read fails, other reads that need the bucket fail immediately for this long.
+/// After a read from the object store fails, other reads that need the store fail immediately for
+/// this long.
 const FAIL_FOR: Duration = Duration::from_secs(1);
 
 /// Serves reads of offloaded files from the on-disk cache or the bucket.
@@ -92,8 +93,9 @@ impl OffloadReadService {
         }
     }
 
-    /// Reads a range of a chunk, salvaging whatever remains if the object is missing or damaged.
-    /// The caller uses the record checksums to find the intact records.
+    /// Reads a range of one chunk of an offloaded file, salvaging whatever remains if its object is
+    /// missing or damaged. The caller uses the checksums of the log records to find the intact
+    /// ones.
     async fn remains(
         self: &Rc<Self>,
         file: ShardFileId,
@@ -124,8 +126,8 @@ impl OffloadReadService {
         })
     }
 
-    /// Reads and verifies a range of a chunk's content, from the cache if possible and otherwise
-    /// from the bucket.
+    /// Reads and verifies a range of one chunk of an offloaded file, from the disk cache if
+    /// possible and otherwise from the bucket.
     async fn part(
         self: &Rc<Self>,
         chunk: ObjectChunk,
@@ -152,8 +154,8 @@ impl OffloadReadService {
         Ok(content.slice(skip..skip + wanted as usize))
     }
 
-    /// Fetches the checksummed frames of a chunk from the bucket. Fails fast after a recent
-    /// failure.
+    /// Fetches one chunk of an offloaded file from the bucket, with its checksums. Fails fast after
+    /// a recent failure.
     async fn fetch(self: &Rc<Self>, chunk: ObjectChunk) -> Result<Bytes, ObjectStoreError> {
         if let Some((until, error)) = &mut *self.failure.borrow_mut()
             && !self.cache.is_loading(&chunk)

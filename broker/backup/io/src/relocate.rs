@@ -47,8 +47,8 @@ impl BackupDataDir for OfflineDataDirectory {
         runs.copied().collect()
     }
 
-    /// Always false, because the logs are not open here. The next broker start compares them with
-    /// the backup.
+    /// Never reports that a shard's log lacks blocks of the backup, because the logs are not open
+    /// here. The next broker start compares them with the backup.
     fn lacks(&self, _: u32, _: u64, _: u64) -> bool {
         false
     }

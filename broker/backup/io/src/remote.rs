@@ -38,15 +38,16 @@ pub(crate) struct BucketReaderState {
     pub(crate) client: BucketClient<ObjectStoreBucket>,
     pub(crate) trust: ObjectLossCriterion,
     reader: DamageTolerantObjectReader,
-    /// The most recently read file and the objects that store it.
+    /// The most recently read file, and the bucket objects that store it.
     open: (BackupFileEntry, Vec<FilePartObject>),
-    /// Descriptions of the object losses that have been confirmed as real.
+    /// Descriptions of the missing or damaged bucket objects that have been confirmed as really
+    /// lost.
     confirmed: BTreeSet<String>,
 }
 
 impl BucketReaderState {
-    /// Loads the copy of the metadata store from the consecutive backup objects in `run`. A lost
-    /// object is checked with [`Self::confirm`], like one of a log file.
+    /// Loads the backup's copy of the metadata store from the range of objects `run`. If an object
+    /// seems lost, [`Self::confirm`] checks that it really is.
     pub(crate) async fn metadata(
         &mut self,
         run: ObjectIdRange,
@@ -86,8 +87,8 @@ impl BucketReaderState {
 /// thread.
 #[derive(Debug)]
 pub(crate) struct BlockingBucketReader {
-    /// Queue of calls to the thread. It is bounded in practice because each caller blocks until its
-    /// call returns.
+    /// Queue of calls to the thread that sends the bucket requests. It is bounded in practice
+    /// because each caller blocks until its call returns.
     calls: mpsc::UnboundedSender<BucketThreadTask>,
     /// The data directory's stored record of the bucket prefix that holds its offloaded files.
     binding: BucketOwnershipRecord,
@@ -125,7 +126,7 @@ impl BlockingBucketReader {
         Ok(Self { calls, binding })
     }
 
-    /// Runs `work` on the bucket thread and blocks until it returns.
+    /// Runs `work` on the thread that sends the bucket requests, and blocks until it returns.
     pub(crate) fn call<T: Send + 'static>(
         &self,
         work: impl AsyncFnOnce(&mut BucketReaderState) -> Result<T, ObjectStoreError> + Send + 'static,

@@ -25,9 +25,9 @@ use vela_object_store_io::local_error;
 use crate::source::writer;
 use crate::{OpenRestorePoint, ProgressCallback, connect, run};
 
-/// Number of restarts that the lost broker may have had after the restore point. Each start uses a
-/// new epoch number, and a restore skips this many because generated producer names contain the
-/// epoch.
+/// Number of restarts that the broker being replaced may have had after the restore point. Each
+/// start uses a new log epoch number, and a restore skips this many because generated producer
+/// names contain the epoch.
 const LOST_STARTS: u64 = 16;
 /// Number of bytes of a file that are downloaded in one step.
 const STEP_BYTES: usize = 24 << 20;
@@ -38,7 +38,7 @@ pub enum RestoreMode {
     /// The restored directory replaces the broker that made the backup. Old files stay in the
     /// bucket as offloaded files.
     TakeOver {
-        /// Take over even if the original broker is still running.
+        /// Take over the bucket prefix even if the broker that made the backup is still running.
         force: bool,
     },
     /// Downloads all files. The restored directory is independent of the bucket afterwards.
@@ -243,8 +243,8 @@ fn loss(file: &BackupFileEntry, damage: &str) -> ObjectStoreError {
     (losses.find(|it| it.to_string() == damage)).unwrap_or_else(|| local_error(damage))
 }
 
-/// Builds the contents of the restored metadata store. Ledger ids and epochs continue above any
-/// that the lost broker may have used.
+/// Builds the contents of the restored metadata store. Ledger ids and log epoch numbers continue
+/// above any that the broker being replaced may have used.
 fn contents(metadata: BackupMetadata, restore: &ChosenRestorePoint) -> MetadataContents {
     let shards = &restore.catalog.shards;
     let count = shards.len().max(1) as u64;

@@ -1,5 +1,5 @@
-//! The backup thread of a running broker: startup, claiming the bucket, periodic backup rounds and
-//! shutdown.
+//! The backup thread of a running broker: startup, becoming the only writer of the bucket prefix,
+//! periodic backups and shutdown.
 
 use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
@@ -42,18 +42,20 @@ const UPLOADS_MAX: usize = 8;
 const UPLOAD_BYTES: u64 = OBJECT_BYTES + (1 << 20);
 /// Maximum number of concurrent read-ahead requests for chunks of offloaded files.
 const LOADS_MAX: usize = 24;
-/// The on-disk read cache uses at most `1 / CACHE_SHARE` of the volume.
+/// The on-disk cache for offloaded files uses at most `1 / CACHE_SHARE` of the data directory's
+/// volume.
 const CACHE_SHARE: u64 = 16;
 
 /// Memory and disk limits of the backup thread.
 #[derive(Copy, Clone, Debug)]
 pub struct BackupLimits {
-    /// Memory budget for uploads, in bytes. Read-ahead gets a separate budget of the same size.
+    /// Memory budget for uploads, in bytes. Read-ahead of offloaded files gets a separate budget of
+    /// the same size.
     pub memory: u64,
     /// When free disk space falls below this many bytes, publishes are paused until offloading
     /// frees space.
     pub margin: u64,
-    /// Disk space in bytes that the read cache leaves free.
+    /// Disk space in bytes that the on-disk cache for offloaded files leaves free.
     pub headroom: u64,
 }
 
@@ -177,8 +179,9 @@ impl BackupService {
         self.report.clone()
     }
 
-    /// Claims the bucket and starts periodic backups. Call this after the logs are open. If the
-    /// data directory has used this bucket before, startup does not wait for an unavailable bucket.
+    /// Makes this broker the only writer of the bucket prefix and starts periodic backups. Call
+    /// this after the shards' logs are open. If the data directory has used this bucket before,
+    /// startup does not wait for an unavailable bucket.
     ///
     /// # Errors
     /// Fails if the bucket belongs to another broker, or if it is unreachable and the directory has
@@ -311,8 +314,8 @@ impl BackupThreadParams {
     }
 }
 
-/// Claims the bucket, retrying until the claim succeeds or is rejected, or the broker stops. Sends
-/// the result of the first attempt to `first`.
+/// Makes this broker the only writer of the bucket prefix, retrying until that succeeds or is
+/// rejected, or the broker stops. Sends the result of the first attempt to `first`.
 async fn become_writer(
     client: &BucketClient<ObjectStoreBucket>,
     broker: &BrokerBackupSource,

@@ -58,8 +58,8 @@ pub(crate) struct BrokerBackupSource {
     pub(crate) report: BucketStatusHandle,
 }
 
-/// Builds the writer record that identifies this process, which holds the lock on `dir`, in the
-/// bucket.
+/// Builds the bucket record that identifies this process, which holds the lock on `dir`, as the
+/// backup's writer.
 pub(crate) fn writer(dir: &Path) -> Result<BackupWriterRecord, ObjectStoreError> {
     let fail = |error| local_error(format!("{}: {error}", dir.display()));
     let (found, path) = (
@@ -139,8 +139,8 @@ impl BrokerBackupSource {
         blocking(move || mirror.sync()).await.map(|()| shard)
     }
 
-    /// Runs the query `ask` about a local file against a shard's snapshot, on a thread that may
-    /// block.
+    /// Runs the query `ask` about a local file against a shard's backup snapshot, on a thread that
+    /// may block.
     async fn stored<T: Send + 'static>(
         &self,
         shard: u32,

@@ -142,7 +142,7 @@ fn reach(
 
 /// Returns whether a `file://` bucket's folder was definitely deleted: it is missing and was a
 /// sibling of the data directory, so its file system must be mounted. A missing folder elsewhere
-/// may only be on an unmounted file system.
+/// might just be on an unmounted file system.
 fn is_deleted(folder: &Path, data: &Path) -> bool {
     let parent = folder.parent().and_then(|it| it.canonicalize().ok());
     let is_beside = |data: PathBuf| {

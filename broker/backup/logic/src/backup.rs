@@ -28,8 +28,8 @@ use crate::object_set::ObjectIdSet;
 use crate::sweep::{SWEEP_MAX, sweep};
 use crate::{BackupFencingToken, Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
-/// If a file's most recent upload (its last run of objects) is smaller than this many bytes, it is uploaded again
-/// together with the new data, so that a slowly growing log has few objects.
+/// If the data most recently uploaded for a growing file is smaller than this many bytes, it is
+/// uploaded again together with the new data, so that a slowly growing log has few objects.
 const SHORT_RUN: u64 = 256 << 10;
 /// Initial backoff after a failed backup round, in milliseconds. It doubles up to the backup interval.
 const PAUSE_MS: u64 = 500;
@@ -52,12 +52,13 @@ pub struct BackupConfig {
 pub enum BackupEndReason {
     /// The broker has stopped, and the final restore point is stored.
     Stopped,
-    /// The data directory was upgraded to a newer storage format than the backup declared when it claimed the bucket prefix. The prefix
-    /// must be claimed again with a new claim token.
+    /// The data directory was upgraded to a newer storage format than this broker declared when it
+    /// became the writer of the bucket prefix. The broker must claim the prefix again, under a new
+    /// random claim id (token).
     Upgraded,
 }
 
-/// The pending upload of one file's new or lost objects.
+/// A planned upload for one file: its new bytes, and the parts whose objects the bucket has lost.
 #[derive(Debug)]
 struct PlannedFileUpload {
     shard: u32,
@@ -71,7 +72,8 @@ struct PlannedFileUpload {
 #[derive(Copy, Clone, Debug)]
 struct UploadedMetadata {
     version: u64,
-    /// Hash of the uploaded bytes, which may be newer than `version`.
+    /// Hash of the uploaded metadata bytes, which may be newer than the metadata store's change
+    /// counter in `version`.
     hash: u64,
     run: ObjectIdRange,
     ledger_end: u64,
@@ -92,18 +94,20 @@ pub struct BackupRunner<'a, B, S> {
     next_point: u64,
     /// The files already uploaded, keyed by shard and file id.
     files: BTreeMap<(u32, u64), BackupFileEntry>,
-    /// Whether uploaded objects may be missing and must be checked. Set at startup, and after the bucket appeared to be
-    /// a different bucket.
+    /// Whether uploaded objects may be missing and must be checked. Set at startup, and after this
+    /// broker's own writer record was found missing from the bucket.
     is_in_doubt: bool,
-    /// For each shard, the file range that last failed to read. That range is retried first, so that the rest is not
-    /// uploaded again in vain.
+    /// For each shard, the byte range of a local file that last failed to read. That range is
+    /// retried first, so that the shard's other data is not uploaded again in vain.
     unreadable: BTreeMap<u32, (BackupFileEntry, Range<u64>)>,
-    /// The catalog (file list) of the last restore point, and the objects that store it if this writer uploaded it.
+    /// The file list of the last restore point, and the objects that store that list if this broker
+    /// uploaded it.
     catalog: (BackupCatalog, Option<ObjectIdRange>),
     metadata: Option<UploadedMetadata>,
     /// The record with which this broker claimed the bucket prefix, as last read from the bucket.
     writer: Option<BackupWriterRecord>,
-    /// Objects that were known to be lost before the snapshot was taken. The snapshot keeps their files on disk.
+    /// Bucket objects that were known to be lost before the current backup snapshot was taken. The
+    /// snapshot keeps their source files on disk, so that they can be uploaded again.
     lost: ObjectIdSet,
 }
 
@@ -253,8 +257,8 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
         is_last: bool,
         losses: &LostObjectTracker,
     ) -> Result<Option<BackupEndReason>, ObjectStoreError> {
-        // Check that the bucket is reachable and still ours before taking the snapshot, so that an unavailable bucket does not pin files on
-        // disk.
+        // Check that the bucket is reachable and still ours before taking the backup snapshot, so
+        // that files are not kept on disk for an upload that cannot happen.
         self.check_fence(losses).await?;
         self.find_lost(losses).await?;
         let first_serial = self.next_serial;
@@ -312,7 +316,8 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
         Ok(is_last.then_some(BackupEndReason::Stopped))
     }
 
-    /// Collects the lost objects that this backup round must upload again, and keeps their files on disk.
+    /// Collects the lost bucket objects that this backup round must upload again, and keeps their
+    /// source files on disk.
     async fn find_lost(&mut self, losses: &LostObjectTracker) -> Result<(), ObjectStoreError> {
         if self.is_in_doubt {
             let runs = self.files.values().flat_map(|it| it.runs.iter().copied());
@@ -347,7 +352,8 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
         run
     }
 
-    /// Uploads `content` as new, consecutively numbered objects, or under the old object names if `lost` is given.
+    /// Uploads `content` as new, consecutively numbered objects. If `lost` is given, reuses the
+    /// names of those lost objects instead.
     async fn store(
         &mut self,
         content: Bytes,
@@ -384,7 +390,8 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
             .ok_or_else(|| ObjectStoreError::Local("the snapshot has no metadata".to_owned()))
     }
 
-    /// Returns the uploads needed for the new data in the snapshot, and stops tracking files that no longer exist.
+    /// Returns the uploads needed for the new data in the backup snapshot, and stops tracking files
+    /// that no longer exist.
     async fn plan(
         &mut self,
         shards: &mut [Result<ShardBackupSnapshot, ObjectStoreError>],
@@ -455,8 +462,8 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
         }))
     }
 
-    /// Allocates consecutively numbered objects for the bytes of `file` that are not uploaded yet. Appends that run of objects to `file`
-    /// and returns it.
+    /// Allocates consecutively numbered objects for the bytes of `file` that are not uploaded yet.
+    /// Appends that range of object ids to `file` and returns it.
     async fn grow(
         &mut self,
         shard: u32,
@@ -502,8 +509,8 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
             match (outcome, shards.get_mut(upload.shard as usize)) {
                 (Ok(()), _) => source.report(|status| {
                     status.pending_bytes -= range.end - range.start;
-                    // Only full objects count as progress: uploading the few blocks written while publishes are paused
-                    // frees no disk space.
+                    // Only full-size objects count as offload progress: uploading the few log
+                    // blocks written while publishes are paused frees no disk space.
                     if range.end - range.start == OBJECT_BYTES {
                         status.progress_ms = client.0.now_ms();
                     }

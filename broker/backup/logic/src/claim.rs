@@ -36,20 +36,22 @@ pub(crate) const IF_GONE: &str = "If the backup is permanently lost, give the br
 pub struct BucketOwnershipRequest {
     /// URL of the bucket and prefix to claim.
     pub url: String,
-    /// The writer record that identifies the process. The claim fills in the format and start time.
+    /// The record that will identify the process in the bucket as the backup's writer. The storage
+    /// format and start time are filled in when the prefix is claimed.
     pub writer: BackupWriterRecord,
 }
 
-/// The operations on a broker's data directory that claiming a bucket requires.
+/// The operations on a broker's data directory that are needed to become the only writer of a
+/// bucket prefix.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait BackupDataDir {
     /// Returns the storage format version that may be written to the data directory.
     fn format(&self) -> Format;
 
-    /// Returns the data directory's stored record of its bucket (the binding).
+    /// Returns the data directory's stored record of the bucket prefix that it has claimed.
     fn binding(&self) -> BucketOwnershipRecord;
 
-    /// Durably replaces the data directory's bucket binding.
+    /// Durably replaces the data directory's record of the bucket prefix that it has claimed.
     async fn bind(&self, binding: BucketOwnershipRecord) -> Result<(), ObjectStoreError>;
 
     /// Returns whether the data directory has offloaded files, which exist only in a bucket.
@@ -60,13 +62,13 @@ pub trait BackupDataDir {
         Vec::new()
     }
 
-    /// Returns whether the shard's local log ended in `epoch` before reaching `block`, which means
-    /// that the directory is older than the backup.
+    /// Returns whether the shard's local log ended before `block` in `epoch` (one period between
+    /// opening and closing the log), which means that the directory is older than the backup.
     fn lacks(&self, shard: u32, epoch: u64, block: u64) -> bool;
 }
 
-/// Makes a broker the only writer of the bucket prefix. Returns the proof of that (the fence) and
-/// the list of files that are already uploaded.
+/// Makes a broker the only writer of the bucket prefix. Returns the fencing token that proves this,
+/// and the list of files that are already uploaded.
 ///
 /// # Errors
 /// Returns `Refused` if the bucket belongs to another data directory, or to another copy of this
@@ -108,8 +110,8 @@ pub async fn claim(
             }
             None => check_vacant(client, directory, url).await.map(|()| 1)?,
         };
-        // Persist this claim's random token before creating the writer record in the bucket, so
-        // that after a crash the broker recognizes the record as its own.
+        // Persist the random id of this claim of the prefix before creating the writer record in
+        // the bucket, so that after a crash the broker recognizes the record as its own.
         if !binding.tokens.contains(&token) {
             if binding.tokens.len() >= TOKENS_MAX {
                 binding.tokens.remove(1);
@@ -125,8 +127,8 @@ pub async fn claim(
     directory
         .bind(confirmed(directory.binding(), url, token))
         .await?;
-    // Read the newest restore point only after the claim, when no earlier writer can delete its
-    // objects any more.
+    // Read the newest restore point only after claiming the prefix, when no earlier backup writer
+    // can delete its objects any more.
     let uploaded = match client.points().await?.last() {
         Some(newest) => client.catalog(*newest).await.map(|(_, catalog)| catalog),
         None => Ok(BackupCatalog::default()),
@@ -139,14 +141,15 @@ pub async fn claim(
     Ok((fence, or_nothing(uploaded)?))
 }
 
-/// Checks that the data directory may start a new backup at a prefix that has no writer objects.
+/// Checks that the data directory may start a new backup at a bucket prefix that has no record of
+/// an earlier backup writer.
 async fn check_vacant(
     client: &BucketClient<impl Bucket>,
     directory: &impl BackupDataDir,
     url: &str,
 ) -> Result<(), ObjectStoreError> {
     let own = directory.binding().url;
-    // The directory's own prefix should not be empty. Its file system may be unmounted.
+    // The bucket prefix that this directory already uses should not be empty; it may be unmounted.
     if own == url {
         return Err(ObjectStoreError::Local(format!(
             "{url} is empty, but had this directory's backup. {IF_GONE}"
@@ -166,8 +169,8 @@ async fn check_vacant(
     check_no_cluster(client, url).await
 }
 
-/// Rejects a copy of the directory's prefix that lacks offloaded files, because those files would
-/// be unreachable after the claim.
+/// Rejects a copy of the data directory's bucket prefix that lacks offloaded files, because those
+/// files would be unreachable once the directory switches to the copy.
 async fn check_whole_copy(
     client: &BucketClient<impl Bucket>,
     directory: &impl BackupDataDir,
@@ -186,8 +189,8 @@ async fn check_whole_copy(
     }
 }
 
-/// Rejects a prefix that belongs to a cluster. Otherwise a broker that was meant to join the
-/// cluster would confirm messages that the cluster never receives.
+/// Rejects a bucket prefix that belongs to a cluster. Otherwise a broker that was meant to join the
+/// cluster would send receipts for messages that the cluster never receives.
 pub(crate) async fn check_no_cluster(
     client: &BucketClient<impl Bucket>,
     url: &str,
@@ -202,11 +205,12 @@ pub(crate) async fn check_no_cluster(
     }
 }
 
-/// Returns the generation number of the last backup writer, whose writer object is damaged or lost.
+/// Returns the sequence number (generation) of the last backup writer, whose record in the bucket
+/// is damaged or lost.
 ///
 /// # Errors
 /// Fails if a request fails. Returns `Local` if the previous generation does not exist, because
-/// claiming the next generation would then fence no writer.
+/// claiming the next generation would then lock out no writer.
 pub(crate) async fn damaged_generation(
     client: &BucketClient<impl Bucket>,
 ) -> Result<u64, ObjectStoreError> {
@@ -215,7 +219,7 @@ pub(crate) async fn damaged_generation(
     match client.writer(generation).await {
         Err(ObjectStoreError::Damaged(_)) => {}
         Err(error) => return Err(error),
-        // The writer object is missing, so this backup writer's generation number is known only
+        // The backup writer's record is missing, so its sequence number (generation) is known only
         // from its restore points.
         Ok(None) => return Ok(generation),
         Ok(_) => {
@@ -234,8 +238,9 @@ pub(crate) async fn damaged_generation(
 }
 
 /// Returns a substitute for the last backup writer's damaged or lost record, provided that the
-/// writer was this data directory. Writer objects are never deleted, so if no other one holds the
-/// directory's last claim token, the damaged one must have held it.
+/// writer was this data directory. Writer records are never deleted, so if no other one holds the
+/// random id (token) of the directory's last claim of the prefix, the damaged one must have held
+/// it.
 async fn own_damaged(
     client: &BucketClient<impl Bucket>,
     binding: &BucketOwnershipRecord,
@@ -279,8 +284,9 @@ async fn own_damaged(
     Ok((generation, writer))
 }
 
-/// Returns the data directory's record of its bucket prefix, updated for a successful claim. The
-/// claim tokens of the previous prefix are kept, in case the new prefix was configured by mistake.
+/// Returns the data directory's record of its bucket prefix, updated after the prefix was claimed
+/// successfully. The random ids (tokens) with which the previous prefix was claimed are kept, in
+/// case the new prefix was configured by mistake.
 pub(crate) fn confirmed(
     mut binding: BucketOwnershipRecord,
     url: &str,
@@ -307,8 +313,8 @@ fn or_nothing(
     }
 }
 
-/// Creates the writer object for backup writer number `generation` and returns the storage format
-/// recorded in it. Returns `None` if another process has claimed that generation.
+/// Creates the bucket record of backup writer number `generation` and returns the storage format
+/// recorded in it. Returns `None` if another process has taken that number.
 pub(crate) async fn create(
     client: &BucketClient<impl Bucket>,
     generation: u64,
@@ -322,8 +328,8 @@ pub(crate) async fn create(
     };
     let name = writer_name(generation);
     match client.put_sealed(&name, &writer, true).await {
-        // The object may be from an earlier attempt whose response was lost, possibly from before
-        // `vela upgrade`.
+        // The existing writer record may be from an earlier attempt whose response was lost,
+        // possibly from before `vela upgrade`.
         Err(ObjectStoreError::Exists(_)) => match client.writer(generation).await? {
             Some(found) => Ok((found.token == writer.token).then(|| found.format())),
             None => Err(ObjectStoreError::Failed(format!("{name} is being created"))),

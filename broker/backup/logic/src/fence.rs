@@ -1,5 +1,5 @@
-//! The fence that proves a broker's right to write to a bucket, and the checks that no other writer
-//! has taken over.
+//! The fencing token that proves a broker's right to write its backup to a bucket prefix, and the
+//! checks that no other writer has taken over.
 
 use futures_util::{StreamExt, stream};
 use vela_base::format::Format;
@@ -29,8 +29,8 @@ fn taken_over(by: &str) -> ObjectStoreError {
 }
 
 impl BackupFencingToken {
-    /// Verifies a file before offloading by reading the last checksummed frame of each of its
-    /// objects. Returns false if an object is missing or damaged.
+    /// Verifies a file's uploaded copy before offloading, by reading the last checksummed part of
+    /// each of its objects. Returns false if an object is missing or damaged.
     ///
     /// # Errors
     /// Fails if a request fails, or if this writer no longer owns the bucket.
@@ -79,8 +79,9 @@ impl BackupFencingToken {
         self.check_with(client, next).await.map(drop)
     }
 
-    /// A cheaper check that this process is still the bucket's writer, for backup rounds, which
-    /// delete nothing and may therefore miss a newer writer once. Returns this writer's record.
+    /// Checks that this process is still the bucket's writer, with fewer requests than
+    /// [`Self::check`], and returns its writer record. It may miss a newer writer once, so it suits
+    /// only backup rounds, which delete nothing.
     pub(crate) async fn glance(
         self,
         client: &BucketClient<impl Bucket>,
@@ -89,8 +90,8 @@ impl BackupFencingToken {
             .await
     }
 
-    /// Lists all restore points and checks that this is still the newest writer. The list also
-    /// reveals a newer writer whose writer object is lost.
+    /// Lists all restore points and checks that this process is still the newest backup writer. The
+    /// list also reveals a newer writer whose own record in the bucket is lost.
     pub(crate) async fn points(
         self,
         client: &BucketClient<impl Bucket>,
@@ -109,8 +110,8 @@ impl BackupFencingToken {
         next: impl Future<Output = Result<Option<BackupWriterRecord>, ObjectStoreError>>,
     ) -> Result<BackupWriterRecord, ObjectStoreError> {
         let (own, next) = futures_util::try_join!(client.writer(self.generation), next)?;
-        // If this writer's own object is missing, report it as absent: the uploaded data may be
-        // gone too.
+        // If this backup writer's own record is missing, report that: the uploaded data may be gone
+        // too.
         let last = next
             .or(own)
             .ok_or_else(|| ObjectStoreError::Absent(writer_name(self.generation)))?;
@@ -149,8 +150,8 @@ impl BackupFencingToken {
             .put_sealed(&name, writer, matches!(error, ObjectStoreError::Absent(_)))
             .await
         {
-            // If the writer object already exists, the next ownership check determines which backup
-            // writer created it.
+            // If the writer record already exists, the next check of the bucket's ownership
+            // determines which process created it.
             Ok(()) | Err(ObjectStoreError::Exists(_)) => Ok(name),
             Err(error) => Err(error),
         }

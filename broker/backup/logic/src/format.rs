@@ -19,15 +19,15 @@ pub struct BackupFileEntry {
     /// The file's id within its shard.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Distinguishes this file from other files that had the same id. If two files have the same
-    /// identity, one is a prefix of the other.
+    /// Values that distinguish this file from other files that had the same id. If two files have
+    /// the same values, the content of one is a prefix of the other's.
     #[prost(uint64, repeated, tag = "2")]
     pub identity: Vec<u64>,
     /// Increases whenever the file grows. For a log segment this is the number of its last block.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// The runs of consecutive objects that store the file's bytes, in order. Empty until the file
-    /// is uploaded.
+    /// The ranges of consecutively numbered bucket objects that store the file's bytes, in order.
+    /// Empty until the file is uploaded.
     #[prost(message, repeated, tag = "4")]
     pub runs: Vec<ObjectIdRange>,
 }
@@ -70,7 +70,8 @@ pub struct ShardBackupSnapshot {
     /// The number of the last block in the shard's log.
     #[prost(uint64, tag = "2")]
     pub last_block: u64,
-    /// The encoded shard manifest that lists exactly these files.
+    /// The shard's encoded `manifest` file, which records where earlier log epochs ended and which
+    /// log segments were dropped, as of this snapshot.
     #[prost(bytes = "bytes", tag = "3")]
     pub manifest: Bytes,
     /// The shard's files, sorted by id.
@@ -125,15 +126,16 @@ pub struct RestorePointRecord {
     /// The objects that store the [`BackupMetadata`], which is at least as new as the files.
     #[prost(message, required, tag = "2")]
     pub metadata: ObjectIdRange,
-    /// The backup writer's next object serial number. Its later restore points need only this
-    /// restore point's objects and objects with at least this serial.
+    /// The serial number of the next object that the backup writer would upload. Its later restore
+    /// points need only this restore point's objects and objects with at least this serial number.
     #[prost(uint64, tag = "3")]
     pub next_serial: u64,
     /// Whether a shard was unreadable and was carried over from an earlier restore point. If so,
-    /// the guarantee of [`Self::next_serial`] does not hold.
+    /// later restore points may also need objects numbered below [`Self::next_serial`] that this
+    /// one does not reference.
     #[prost(bool, tag = "4")]
     pub is_partial: bool,
-    /// Whether the writer shut down after storing this restore point.
+    /// Whether the broker shut down after storing this restore point.
     #[prost(bool, tag = "5")]
     pub is_last: bool,
     /// Exclusive upper bound of all reserved ledger ids.
@@ -171,13 +173,14 @@ pub struct BackupWriterRecord {
     /// Human-readable host name and directory path.
     #[prost(string, tag = "4")]
     pub description: String,
-    /// The writer's start time, in milliseconds since the Unix epoch.
+    /// The start time of the process that writes the backup, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "5")]
     pub started_ms: u64,
-    /// Interval between the writer's restore points, in milliseconds.
+    /// Interval between the backup writer's restore points, in milliseconds.
     #[prost(uint64, tag = "6")]
     pub interval_ms: u64,
-    /// Exclusive upper bound of the ledger ids that were reserved when the writer started.
+    /// Exclusive upper bound of the ledger ids that were reserved when this process began to write
+    /// the backup.
     #[prost(uint64, tag = "7")]
     pub ledger_end: u64,
 }

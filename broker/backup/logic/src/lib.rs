@@ -2,9 +2,10 @@
 //! objects.
 //!
 //! ```text
-//! writers/G        the fence: one per start and upgrade, created only if absent, never deleted
-//! points/G-N-TIME  a restore point, which references a catalog and a copy of the metadata
-//! data/G-SERIAL    up to 4 MiB of a file, a catalog or the metadata; a name's content never changes
+//! writers/G        the record of backup writer number G, which locks out earlier writers: one per
+//!                  start and upgrade, created only if absent, never deleted
+//! points/G-N-TIME  a restore point, which references a file list and a copy of the metadata store
+//! data/G-SERIAL    up to 4 MiB of a file, a file list or the metadata; its content never changes
 //! ```
 //!
 //! This crate has no IO and no clock. Each procedure is an `async` function over a [`Bucket`] and a

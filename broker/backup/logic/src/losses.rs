@@ -12,13 +12,14 @@ use crate::object::ObjectId;
 use crate::object_set::{ObjectIdSet, summarize_names};
 use crate::{BucketStatus, ObjectStoreError, RestorePointId};
 
-/// Tracks expected and lost objects. Shared by the backup rounds and the garbage collection of one
-/// writer.
+/// Tracks the objects that the bucket should contain, and those that it has lost. Shared by a
+/// broker's backup rounds and its garbage collection of the bucket.
 #[derive(Debug, Default)]
 pub(crate) struct LostObjectTracker {
-    /// The objects referenced by this writer's restore points, until they become garbage.
+    /// The objects referenced by the restore points that this process made, until they become
+    /// garbage.
     named: RefCell<ObjectIdSet>,
-    /// The numbers of this writer's restore points, until they expire.
+    /// The numbers of the restore points that this process made, until they expire.
     points: RefCell<ObjectIdSet>,
     /// The objects that store the newest restore point's file list and its copy of the metadata
     /// store.
@@ -108,12 +109,14 @@ impl LostObjectTracker {
         Ok(listed)
     }
 
-    /// Stops expecting the given restore points. Call this before deleting them.
+    /// Stops expecting the given restore points in bucket listings. Call this before deleting them,
+    /// so that they are not reported as lost.
     pub(crate) fn expire(&self, points: &[RestorePointId]) {
         (points.iter()).for_each(|it| self.points.borrow_mut().remove(number(it)));
     }
 
-    /// Stops expecting an object. Call this before deleting it.
+    /// Stops expecting an object in bucket listings. Call this before deleting it, so that it is
+    /// not reported as lost.
     pub(crate) fn discard(&self, id: ObjectId) {
         self.named.borrow_mut().remove(id);
         self.replaced(id);
@@ -153,7 +156,8 @@ impl LostObjectTracker {
         );
     }
 
-    /// Records objects as lost because they failed verification while their file is still on disk.
+    /// Records uploaded objects as lost because they failed the verification before offloading,
+    /// while their source file is still on disk.
     pub(crate) fn found_unverified(&self, objects: &ObjectIdSet) {
         self.unverified.borrow_mut().add_all(objects);
         self.found(objects.iter());

@@ -13,8 +13,8 @@ pub struct OffloadThresholds {
     pub size: u64,
     /// Disk usage in percent above which files are offloaded.
     pub percent: u64,
-    /// Free bytes that the logs and their background sort jobs need to keep running briefly without
-    /// rejecting writes.
+    /// Free bytes that the shards' logs, and the background jobs that build their sorted tables,
+    /// need to keep running briefly without rejecting writes.
     pub margin: u64,
 }
 
@@ -27,8 +27,8 @@ pub enum DiskPressureLevel {
     /// Files whose entries are already indexed in a sorted table and uploaded are removed from the
     /// disk.
     Offload,
-    /// Background sort jobs and backups run immediately instead of on schedule, and the index files
-    /// of sorted tables are offloaded too.
+    /// Backups and the background jobs that build sorted tables run immediately instead of on
+    /// schedule, and the index files of sorted tables are offloaded too.
     Hurry,
     /// Publishes are paused until space is freed, to avoid rejecting them.
     Hold,

@@ -1,4 +1,4 @@
-//! Reads the restore points and writer records of a backup.
+//! Reads a backup's restore points, and the records of the processes that have written it.
 
 use vela_base::format::Format;
 
@@ -32,8 +32,8 @@ pub(crate) trait BackupRecordReader {
     async fn writer(&self, generation: u64)
     -> Result<Option<BackupWriterRecord>, ObjectStoreError>;
 
-    /// Like `writer`, but avoids the cost of a list request and may therefore miss an existing
-    /// record. Use it for a writer that is expected to be absent.
+    /// Like [`Self::writer`], but saves a list request to the object store and may therefore miss
+    /// an existing record. Use it for a backup writer that is expected to be absent.
     async fn glance_at_writer(
         &self,
         generation: u64,

@@ -1,9 +1,11 @@
-//! Moves a data directory's offloaded files and bucket binding to another prefix.
+//! Moves a data directory's offloaded files to another bucket prefix, and switches the directory to
+//! that prefix.
 //!
-//! The objects of offloaded files are copied under their existing names, so no stub file changes.
-//! First, a writer record is created at the new prefix for each generation in those names, which
+//! The objects of offloaded files are copied under their existing names, so their local
+//! placeholders (stubs) do not change. Each name contains the number of the backup writer that
+//! created it. First, a writer record is created at the new prefix for each of those numbers, which
 //! keeps other brokers out and prevents reuse of the names. The old prefix is only read, and the
-//! directory stays bound to it until a single final write of the binding.
+//! directory keeps using it until a single final write records the new prefix.
 
 use std::collections::BTreeSet;
 
@@ -57,13 +59,15 @@ pub async fn check_origin(
 /// The outcome of a [`BucketPrefixMigration`].
 #[derive(Debug, Default)]
 pub struct BucketMigrationSummary {
-    /// Number of bytes copied by this invocation.
+    /// Number of bytes copied to the new bucket prefix by this attempt, excluding earlier,
+    /// interrupted ones.
     pub copied: u64,
     /// Objects that were skipped because the old prefix has lost them.
     pub lost: BTreeSet<ObjectId>,
 }
 
-/// A move of a data directory's offloaded files and bucket binding to another prefix.
+/// A move of a data directory's offloaded files to another bucket prefix, which the directory uses
+/// from then on.
 #[derive(Debug)]
 pub struct BucketPrefixMigration<'a, B, D> {
     /// The data directory. No broker may use it during the move.
@@ -80,20 +84,22 @@ pub struct BucketPrefixMigration<'a, B, D> {
 
 /// The existing contents of the destination prefix.
 enum TargetPrefixState {
-    /// The prefix is empty, except for what an interrupted relocation left: `writers` writer
-    /// records with its claim token `token`, and any objects that it copied.
+    /// The prefix is empty, except for what an interrupted relocation left: `writers` backup writer
+    /// records that carry its random id `token`, and any objects that it copied.
     New { writers: u64, token: u64 },
-    /// The prefix is a copy of the directory's prefix and contains its writer records.
+    /// The destination is a copy of the data directory's bucket prefix, including the records of
+    /// its backup writers.
     Copy,
 }
 
 impl<B: Bucket, D: BackupDataDir> BucketPrefixMigration<'_, B, D> {
-    /// Performs the move. `progress` receives the bytes copied so far and the total bytes to copy.
+    /// Moves the offloaded files to the new bucket prefix. `progress` receives the bytes copied so
+    /// far and the total bytes to copy.
     ///
     /// # Errors
     /// Returns `Refused` if a prefix belongs to another broker or an object is lost, and fails if a
-    /// request fails. The directory then remains bound to the old prefix, and calling again resumes
-    /// the move.
+    /// request fails. The directory then keeps using the old prefix, and calling again resumes the
+    /// move.
     pub async fn run(
         &self,
         progress: impl Fn(u64, u64),
@@ -156,8 +162,8 @@ impl<B: Bucket, D: BackupDataDir> BucketPrefixMigration<'_, B, D> {
         Ok(BucketMigrationSummary { copied, lost })
     }
 
-    /// Validates both prefixes. Returns the state of the destination and the objects that are
-    /// missing there.
+    /// Validates the source and destination bucket prefixes. Returns the state of the destination
+    /// and the objects that are missing there.
     async fn check(
         &self,
         runs: &[ObjectIdRange],
@@ -170,8 +176,8 @@ impl<B: Bucket, D: BackupDataDir> BucketPrefixMigration<'_, B, D> {
         Ok((target, lacking))
     }
 
-    /// Returns the `place` string that marks this move's writer records. It names the source,
-    /// because object names are unique only within one prefix.
+    /// Returns the text that identifies this relocation in the backup writer records that it
+    /// creates. It names the source prefix, because object names are unique only within one prefix.
     fn place(&self) -> String {
         format!("relocation from {}", self.directory.binding().url)
     }
@@ -247,8 +253,8 @@ impl<B: Bucket, D: BackupDataDir> BucketPrefixMigration<'_, B, D> {
         generations: impl Iterator<Item = u64>,
         token: u64,
     ) -> Result<(), ObjectStoreError> {
-        // Store the claim token with those of earlier prefixes, where it survives a broker start at
-        // the old prefix and does not permit a start at the new prefix.
+        // Store this relocation's random id among the ids of earlier prefixes' claims, where it
+        // survives a broker start at the old prefix and does not permit a start at the new prefix.
         let mut binding = self.directory.binding();
         if !binding.earlier.contains(&token) {
             binding.earlier.push(token);

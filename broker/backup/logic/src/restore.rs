@@ -10,8 +10,8 @@ use crate::object::ObjectId;
 use crate::records::BackupRecordReader;
 use crate::{Bucket, BucketClient, LEDGER_MARGIN, ObjectStoreError, RestorePointId};
 
-/// Backup interval in milliseconds to assume for a writer whose record is lost. This is the
-/// setting's default.
+/// Backup interval in milliseconds to assume for an earlier broker whose writer record in the
+/// bucket is lost. It equals the default backup interval.
 const USUAL_INTERVAL_MS: u64 = 10_000;
 
 /// A chosen restore point, with its file list and the ledger id and format that a restored broker
@@ -39,7 +39,7 @@ pub async fn choose_restore_point(
     client: &BucketClient<impl Bucket>,
     at: Option<u64>,
 ) -> Result<ChosenRestorePoint, ObjectStoreError> {
-    // A missing or damaged writer record must not prevent restoring from an intact restore point.
+    // A missing or damaged backup writer record must not make an intact restore point unusable.
     let writer = match client.last_writer().await {
         Err(ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)) => None,
         writer => writer?,
@@ -156,12 +156,12 @@ pub async fn take_over(
     at: Option<u64>,
     force: bool,
 ) -> Result<ChosenRestorePoint, ObjectStoreError> {
-    // Run all checks first, so that a restore that cannot succeed does not fence a running broker.
+    // Run all checks first, so that a restore that cannot succeed locks out no running broker.
     let (planned, last) = check_take_over(client, at, force).await?;
     let (generation, last) = last.unwrap_or_default();
     let writer = BackupWriterRecord {
-        // Carry over the previous writer's ledger id bound, which the next attempt needs if this
-        // process is interrupted.
+        // Carry over the previous backup writer's upper bound of ledger ids, which the next restore
+        // attempt needs if this one is interrupted.
         ledger_end: last.ledger_end.max(planned.first_ledger - LEDGER_MARGIN),
         interval_ms: 0,
         ..writer.clone()
@@ -179,8 +179,8 @@ pub async fn take_over(
         next_serial: 0,
         is_partial: false,
         is_last: true,
-        // Record the new ledger id bound now: the restored broker may start and assign ids while
-        // the bucket is unavailable.
+        // Record the new upper bound of ledger ids now: the restored broker may start and assign
+        // ids while the bucket is unavailable.
         ledger_end: restore.first_ledger,
         ..restore.point
     };

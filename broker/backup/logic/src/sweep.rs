@@ -1,11 +1,11 @@
-//! Garbage collection (sweep): deletes expired restore points and the objects that no remaining
-//! point needs. The bucket listings also reveal lost objects.
+//! Garbage collection (sweep) of a backup: deletes expired restore points and the objects that no
+//! remaining restore point needs. The bucket listings also reveal lost objects.
 //!
-//! The order of steps makes this safe against a concurrent takeover, however long either process is
-//! paused. The sweep deletes restore points, then checks the fence, and then deletes objects. A new
-//! writer first claims the bucket and then chooses a restore point. Any point that it can choose is
-//! therefore deleted only after its claim, and the sweep that deletes that point stops at the fence
-//! check.
+//! The order of steps makes this safe against a concurrent restore that takes over the bucket,
+//! however long either process is paused. The sweep deletes restore points, then checks that this
+//! process is still the bucket's writer, and then deletes objects. A new writer first claims the
+//! bucket and then chooses a restore point. Any restore point that it can choose is therefore
+//! deleted only after its claim, and the sweep that deletes it stops at the ownership check.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,13 +27,14 @@ const DELETE_BATCH: usize = 1000;
 /// The objects that the retained restore points need.
 #[derive(Debug, Default)]
 struct RetainedObjects {
-    /// The objects of each writer's oldest retained restore point.
+    /// The objects of the oldest retained restore point of each process that has written the
+    /// backup.
     objects: ObjectIdSet,
     /// For each backup writer generation, the object serial number from which all objects are kept,
     /// because later restore points may need them.
     from: BTreeMap<u64, u64>,
-    /// Whether a writer's oldest restore point is partial or unreadable. Any object may then be
-    /// needed until that point expires.
+    /// Whether a backup writer's oldest restore point is unreadable, or carries over a shard from
+    /// an earlier one. Any object may then be needed until that restore point expires.
     is_unknown: bool,
     /// The error from a restore point whose own object is damaged.
     damage: Option<ObjectStoreError>,
@@ -72,8 +73,8 @@ impl RetainedObjects {
     }
 }
 
-/// Runs one garbage collection for a writer that has made a restore point. Returns the number of
-/// data objects deleted.
+/// Runs one garbage collection of the bucket. This process must already have made a restore point.
+/// Returns the number of data objects deleted.
 pub(crate) async fn sweep(
     client: &BucketClient<impl Bucket>,
     fence: BackupFencingToken,

@@ -97,7 +97,7 @@ use vela_log::wal::{
 /// blocks are located by scanning their segment.
 const OFFSETS_MAX: u64 = 65_536;
 
-/// A live log segment, meaning one that has not been dropped.
+/// A log segment file that the log still needs and has not dropped (deleted or recycled).
 #[derive(Debug)]
 struct RetainedSegment {
     segment: WalSegment,
@@ -126,7 +126,7 @@ impl From<recover::LiveSegment> for RetainedSegment {
 /// The log segment that new blocks are currently appended to.
 struct ActiveSegment {
     file: Arc<SegmentFile>,
-    /// Offset of the next block.
+    /// File offset at which the next block is written.
     next: u64,
     len: u64,
 }
@@ -141,7 +141,7 @@ pub struct FileWal {
     seals: Vec<LogEpochEndRecord>,
 
     pending: UncommittedBlocks,
-    /// The last block whose commit was reported as an event.
+    /// The last log block whose commit has been reported to the log's user as an event.
     reported: u64,
     /// Whether the thread that uses the log performs block writes itself, through its io_uring,
     /// instead of leaving them to the disk threads.
@@ -155,7 +155,7 @@ pub struct FileWal {
     segments: Vec<RetainedSegment>,
     active: Option<ActiveSegment>,
     next_id: u64,
-    /// The id of the newest sorted table, including one whose job is still running.
+    /// The id of the newest sorted table, including one that a background job is still writing.
     last_table: u64,
     opening: bool,
     reads: usize,
@@ -204,7 +204,7 @@ impl FileWal {
         Some(manifest.epoch)
     }
 
-    /// Returns the nonce that the log's blocks must carry; see
+    /// Returns the random number (nonce) that the headers of the log's blocks must carry; see
     /// [`ShardLog::with_nonce`](vela_log::ShardLog::with_nonce).
     pub fn nonce(&self) -> u64 {
         self.shared.options.nonce
@@ -298,9 +298,9 @@ impl FileWal {
         }
     }
 
-    /// Moves the log to another core. Further disk work runs on `threads`, and `wake` replaces the
-    /// old waker and is called once immediately. No read or write may be in flight, but
-    /// housekeeping may be in progress.
+    /// Moves the log to another core (event loop thread). Further disk work runs on `threads`, and
+    /// `wake` replaces the old waker and is called once immediately. No read or write may be in
+    /// flight, but file maintenance may be in progress.
     pub fn move_to(&mut self, threads: Arc<DiskThreads>, wake: WalWaker) {
         self.shared
             .send(DiskThreadJob::Forget(self.shared.dir.clone()));
@@ -480,7 +480,8 @@ impl FileWal {
         }
     }
 
-    /// Commits all blocks that are eligible. Call this whenever a write or flush has completed.
+    /// Commits the written log blocks that no longer wait for an overlapping write or flush. Call
+    /// this whenever a write or flush has completed.
     fn commit(&mut self) {
         if self.failed.is_none() && self.pending.commit(&self.shared.flushes) {
             self.shared.set_committed(self.pending.committed());

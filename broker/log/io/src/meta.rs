@@ -1,7 +1,8 @@
 //! The metadata store: a key-value store for small values, updated with versioned compare-and-set.
 //!
 //! It holds tenants, namespaces, policies, partitions, schemas and subscription properties. A
-//! [`LocalMetadataStore`] may block on disk IO, so the cores access it through a [`LocalMetadataService`].
+//! [`LocalMetadataStore`] may block on disk IO, so event loop threads access it through a
+//! [`LocalMetadataService`].
 
 use std::collections::BTreeMap;
 

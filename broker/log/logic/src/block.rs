@@ -36,7 +36,7 @@ use pool::{PooledBlockBuffer, size_class};
 pub const PAGE: usize = 4096;
 /// Size of a block header, in bytes.
 pub const HEADER_LEN: usize = 64;
-/// Size of a record's frame (length and checksum), in bytes.
+/// Size of the length and checksum fields that precede each record in a log block, in bytes.
 pub const FRAME_LEN: usize = 8;
 /// Maximum size of a block including padding, in bytes.
 pub const BLOCK_LEN_MAX: usize = 256 << 20;
@@ -87,7 +87,8 @@ pub enum BlockError {
     NoRecord(u32),
 }
 
-/// The open block: records are copied in until it is sealed into a [`Block`].
+/// A log block that is being filled. Records are copied in until it is finished (sealed) into an
+/// immutable [`Block`].
 pub struct BlockBuilder {
     pool: BufferPool,
     buf: Option<AlignedBuf>,
@@ -418,7 +419,8 @@ impl Block {
         self.header.records
     }
 
-    /// Returns the memory in bytes that stays allocated as long as any slice of the block is alive.
+    /// Returns the memory in bytes that stays allocated as long as any slice of the block's bytes
+    /// is alive.
     pub fn retained(&self) -> usize {
         self.retained
     }

@@ -26,11 +26,11 @@ const SCAN_INDEXED: usize = 4;
 pub(super) const SLOT_COST: usize = 2 * size_of::<(u64, CachedBlock)>() + 2 * size_of::<u64>() + 48;
 /// The hash table is never shrunk below this number of slots.
 const SLOTS_MIN: usize = 1024;
-/// The cache's extra capacity (`growth`) shrinks by one byte for every `RELAX_PART` bytes
-/// committed.
+/// The extra capacity that the block cache gains from repeated disk reads shrinks by one byte for
+/// every `RELAX_PART` bytes committed to the log.
 const RELAX_PART: usize = 8;
-/// Maximum number of blocks remembered as having been read from disk. The set is cleared when it is
-/// full.
+/// Maximum number of blocks that the cache remembers as having been read from disk, to detect
+/// repeated reads. The set is cleared when it is full.
 const READ_BACK_MAX: u64 = 16_384;
 
 /// The topic and position of an entry, and the offset of its record in the block.
@@ -174,7 +174,8 @@ impl BlockCache {
         }
     }
 
-    /// Adds a block. A pinned block stays until [`Self::unpin`].
+    /// Adds a block to the cache. A `pinned` (uncommitted) block is not evicted until
+    /// [`Self::unpin`].
     pub fn insert(&mut self, block: Block, pinned: bool) {
         let seq = block.seq();
         if !invariant!(
@@ -203,7 +204,7 @@ impl BlockCache {
         self.evict();
     }
 
-    /// Unpins a block once it is committed, which allows its eviction. A small block is compacted,
+    /// Allows a block's eviction once it is committed. A small block is copied into less memory,
     /// because it no longer needs an aligned buffer for writing.
     pub fn unpin(&mut self, seq: u64) {
         let Some(slot) = self.slots.get_mut(&seq).filter(|slot| slot.pinned) else {
@@ -228,7 +229,8 @@ impl BlockCache {
         self.slots.contains_key(&seq)
     }
 
-    /// Bytes of memory of all cached blocks, their indexes and their slots, pinned blocks included.
+    /// Returns the memory in bytes of all cached blocks, committed or not, including their entry
+    /// indexes and hash table slots.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

@@ -19,16 +19,16 @@ const MAGIC: u32 = u32::from_le_bytes(*b"VCKP");
 pub(crate) const VERSION: u32 = 8;
 /// Checkpoint version without redelivery counts.
 pub(crate) const VERSION_7: u32 = 7;
-/// Checkpoint version without catalog files for idle topics and without acknowledgment bitmaps.
-/// Still readable, and written for a cluster that is not upgraded.
+/// The last checkpoint version that has neither separate files for idle topic states nor
+/// acknowledgment bitmaps. Still readable, and written for a cluster that is not upgraded.
 const VERSION_6: u32 = 6;
 /// Checkpoint version without the state of Pulsar transactions. Still readable.
 const VERSION_5: u32 = 5;
 /// Checkpoint version without sorted tables, and without each ledger's counts of trimmed entries
 /// and of entries in sorted tables. Still readable.
 pub(crate) const VERSION_4: u32 = 4;
-/// Checkpoint version without the source ledgers of replicators and the broker entry metadata
-/// index. Still readable.
+/// The last checkpoint version that stores neither the source cluster's ledger id for each
+/// geo-replicator nor the message index of the broker entry metadata. Still readable.
 const VERSION_3: u32 = 3;
 /// Checkpoint version without ledger closing times and the sizes of extents (a topic's consecutive
 /// entries in one log block). Still readable.

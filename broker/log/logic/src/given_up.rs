@@ -12,8 +12,8 @@ use crate::{Position, TopicState};
 
 /// The name of the topic property that lists the skipped unreadable entries.
 pub const PROPERTY: &str = "given-up";
-/// Maximum number of skipped ranges per topic. Further ranges are rejected; `vela repair` has no
-/// such limit.
+/// Maximum number of ranges of unreadable entries that an operator may skip per topic. Further
+/// ranges are rejected; `vela repair` has no such limit.
 pub const GIVEN_UP_MAX: usize = 16_384;
 const RANGE_LEN: usize = 24;
 
@@ -56,8 +56,9 @@ pub fn push(runs: &mut Vec<SkippedEntryRange>, run: SkippedEntryRange) {
     }
 }
 
-/// Returns the new property value with the ranges in `more` added and trimmed ranges removed.
-/// Returns `None` if that exceeds [`GIVEN_UP_MAX`] ranges.
+/// Returns the new value of the topic property that lists the skipped unreadable entries, with the
+/// ranges in `more` added and trimmed ranges removed. Returns `None` if that exceeds
+/// [`GIVEN_UP_MAX`] ranges.
 pub fn with(topic: &TopicState, more: &[SkippedEntryRange]) -> Option<Vec<u8>> {
     let mut all = Vec::from_iter(stored(topic).iter().map(decode).chain(more.iter().cloned()));
     all.retain(|run| topic.ledgers.contains(*run.end()));

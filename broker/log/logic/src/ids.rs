@@ -22,8 +22,8 @@ pub const RESERVED_MIN: u64 = 1 << 14;
 pub fn floor_of_cluster(name: &str, wall_ms: u64) -> i64 {
     match name {
         "standalone" => 0,
-        // The multiplier spreads out similar names. The first term keeps the result above the ids
-        // that the default name starts with.
+        // The multiplier spreads out similar cluster names. The first term keeps the result above
+        // the small ledger ids of a cluster with the default name.
         _ => {
             (1 << 30)
                 + i64::from(crc32c::crc32c(name.as_bytes()).wrapping_mul(0x9e37_79b9) >> 3)

@@ -36,12 +36,12 @@ pub const ENTRY_OVERHEAD: u32 = (FRAME_LEN + ENTRY_HEAD) as u32;
 pub struct BlockEntryRange {
     /// The block's number.
     pub seq: u64,
-    /// The id of the extent's first entry.
+    /// The id of the first of these consecutive entries.
     pub first: u32,
     /// Byte offset in the block of the first entry's record, or of an earlier record.
     pub offset: u32,
-    /// Total size of the extent's entries in bytes, each including [`ENTRY_OVERHEAD`]. An estimate
-    /// if the extent comes from a format 1 checkpoint.
+    /// Total size of these entries in bytes, each including [`ENTRY_OVERHEAD`]. An estimate if it
+    /// was read from a checkpoint of storage format 1.
     pub bytes: u32,
 }
 
@@ -61,8 +61,8 @@ pub struct LedgerInfo {
     pub closed_ms: u64,
     /// The leading entries that have been trimmed. Only a topic's oldest ledger can have any.
     pub trimmed: LedgerPrefixSize,
-    /// The leading entries that the in-memory entry index (`extents`) no longer lists: the trimmed
-    /// entries, followed by those that are read from sorted tables.
+    /// The ledger's leading entries that the in-memory entry index no longer lists: the trimmed
+    /// entries, followed by those that are read from sorted tables on disk.
     pub sorted: LedgerPrefixSize,
     /// The sequence numbers of the first and last background sort jobs that moved entries of this
     /// ledger from the in-memory index into sorted tables.
@@ -258,8 +258,8 @@ impl TopicLedgerList {
         if joins && let Some(extent) = ledger.extents.last_mut() {
             extent.bytes = extent.bytes.saturating_add(bytes);
         } else {
-            // Reject a new entry in an older block, whose segment may already have been found
-            // obsolete.
+            // Reject a new entry in an older log block, whose segment may already be due for
+            // deletion.
             if !invariant!(
                 last <= Some(seq),
                 "entry {at} stands in block {seq}, the one before it in {last:?}"

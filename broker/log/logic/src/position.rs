@@ -44,8 +44,9 @@ impl Position {
     }
 }
 
-/// Number of hash bits in the entry id of an excerpt (a filtered part of a batch). That id consists
-/// of the bits 010, 30 bits of the stored entry's id, and the hash.
+/// Number of hash bits in the synthetic entry id of an excerpt, which is the part of a batch that a
+/// message selector delivers to one consumer. That id consists of the bits 010, 30 bits of the
+/// stored entry's id, and a hash of the selected messages.
 const TAG_BITS: u32 = 31;
 const EXCERPT_PREFIX: i64 = 1 << 62;
 
@@ -67,8 +68,9 @@ impl Position {
         self.entry >> 61 == EXCERPT_PREFIX >> 61
     }
 
-    /// Returns the position of the stored entry that a client's message id refers to, resolving the
-    /// synthetic id of a batch excerpt.
+    /// Returns the position of the stored entry that a client's message id refers to. They differ
+    /// if the client received only the part of a batch that its message selector matched, under a
+    /// synthetic id.
     #[inline]
     pub const fn stored(self) -> Self {
         if self.is_excerpt() {

@@ -16,9 +16,11 @@ use crate::fields::{FieldReader, put_len};
 use crate::pieces::EncoderOutput;
 use crate::{Position, RecordDecodeError};
 
-/// A set switches from a list of ranges to bitmaps when it has more than this many ranges.
+/// A position set switches from a list to bitmaps when it has more than this many ranges of
+/// consecutive entries.
 const BITMAPS_ABOVE: usize = 128;
-/// A set switches from bitmaps back to a list when it has fewer than this many ranges.
+/// A position set switches from bitmaps back to a list when it has fewer than this many ranges of
+/// consecutive entries.
 const LIST_BELOW: usize = 32;
 /// The highest possible entry id in a ledger.
 const LAST_ENTRY: i64 = u32::MAX as i64;

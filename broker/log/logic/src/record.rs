@@ -94,8 +94,9 @@ pub enum LogRecord<'a> {
         /// The producer's name.
         name: &'a str,
     },
-    /// The following entries from a replicator come from this ledger of its source cluster. Their
-    /// `highest` field holds the entry id in that ledger.
+    /// The following entries from a geo-replicator come from this ledger of its source cluster. In
+    /// their records, the `highest` field holds the entry id in that ledger instead of a sequence
+    /// id.
     SourceLedger {
         /// The id of the replicated topic.
         topic: TopicId,
@@ -198,8 +199,8 @@ pub enum LogRecord<'a> {
         /// An encoded [`CatalogChange`](crate::catalog::CatalogChange).
         change: &'a [u8],
     },
-    /// An idle topic was loaded from its catalog file. Its state is in the log again, and the
-    /// catalog's copy is obsolete.
+    /// An idle topic was loaded from the catalog file that stored its state. The state is in the
+    /// log again, and the file's copy is obsolete.
     TopicLoaded {
         /// The id of the loaded topic.
         topic: TopicId,
@@ -214,7 +215,7 @@ pub enum LogRecord<'a> {
         /// The topic's last position.
         at: Position,
     },
-    /// The topic's transaction state has changed.
+    /// The topic's state of Pulsar transactions has changed.
     Transaction {
         /// The id of the affected topic.
         topic: TopicId,

@@ -123,7 +123,7 @@ pub fn replay_damaged(
     block: &SegmentScanItem,
 ) -> Option<Vec<(TopicId, Position)>> {
     let (seq, mut damaged) = (*last_seq + 1, Vec::new());
-    // Require the expected record count, which proves that no damaged range hides a second record.
+    // Require the header's record count, which proves that no damaged bytes hide a record.
     if block.seqs != (seq..=seq) || block.has_gap || block.pieces.len() != block.records as usize {
         return None;
     }
@@ -158,8 +158,8 @@ fn keep_position(
     let data = match (known.next_index, piece.condition) {
         (_, RecordIntegrityStatus::Corrected) => record.payload(),
         (0, _) => &zeros,
-        // The damaged data holds the broker entry metadata index from which the next message
-        // continues, so it cannot be replaced with zeros.
+        // The damaged data holds the message index (broker entry metadata) from which the next
+        // message continues, so it cannot be replaced with zeros.
         _ => return None,
     };
     let (ledger, entry) = (at.ledger, at.entry);

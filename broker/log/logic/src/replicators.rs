@@ -5,7 +5,8 @@ use crate::{Position, TopicState};
 
 /// The name prefix of a replicator's cursor, as in Pulsar.
 pub const CURSOR_PREFIX: &str = "pulsar.repl.";
-/// The key of the first initial property of a replicator's cursor. Its value is the target cluster.
+/// The key of the first property with which a geo-replicator's cursor is created. Its value is the
+/// target cluster.
 pub const TARGET_PROPERTY: &str = "vela.replicates_to";
 
 /// Returns the target cluster if the name and initial properties identify a replicator's cursor.
@@ -18,9 +19,9 @@ pub fn target_of<'a>(name: &str, properties: &'a [(String, String)]) -> Option<&
     }
 }
 
-/// A topic property that is set while acknowledgments are being replicated to or from other
-/// clusters. Its value is a position; those acknowledgments concern only later entries, which are
-/// retained.
+/// The name of a topic property that is set while subscriptions' acknowledgments are being
+/// replicated to or from other clusters. Its value is a position. The acknowledgments in transit
+/// concern only entries after it, and the topic retains those entries.
 pub const UNSETTLED_PROPERTY: &str = "replicated/unsettled";
 
 /// Encodes a position as the value of a topic property.

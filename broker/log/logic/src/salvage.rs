@@ -19,7 +19,7 @@ use super::{AckState, CursorState, LogInconsistencyError, Position, ShardState, 
 /// The name prefix of subscriptions that a repair creates.
 const RECOVERED: &str = "recovered";
 
-/// The highest entry id known to have existed in each ledger, keyed by topic and ledger id.
+/// The highest entry id known to have existed in each ledger, keyed by topic id and ledger id.
 pub type LedgerLastEntryMap = BTreeMap<(TopicId, i64), i64>;
 
 /// An assumption that replay made in place of a lost record, other than for lost entries.
@@ -50,17 +50,18 @@ pub struct DamagedLogReplayer {
     /// topic or cursor was deleted.
     unseen_topics: Vec<Range<TopicId>>,
     unseen_cursors: BTreeMap<TopicId, Vec<Range<CursorId>>>,
-    /// Ledgers that are known from copies of their entries, in the log or in sorted files.
+    /// The last entry id of each ledger that is known from copies of its entries, in the log or in the data files of
+    /// sorted tables.
     last_entries: LedgerLastEntryMap,
-    /// The last entry of each ledger for which copies were found that the state does not contain.
+    /// The last entry id of each ledger for which entry copies were found that the replayed state does not contain.
     orphans: LedgerLastEntryMap,
     /// The topics that received entries after records of unknown content were lost. `None` as long
     /// as no such record is lost.
     written_since_loss: Option<TopicIds>,
     /// The idle topics whose state in a catalog file is lost, each with its name if known.
     lost_states: BTreeMap<TopicId, Option<String>>,
-    /// The topics that were reconstructed from their records and entries, and whose names have not
-    /// been [recovered](Self::recall).
+    /// The topics whose creation record or stored state is lost, that were reconstructed from their later records and
+    /// entries, and whose names have not been [recovered](Self::recall).
     implied: BTreeSet<TopicId>,
     assumed: Vec<LostRecordAssumption>,
 }
@@ -87,15 +88,15 @@ impl DamagedLogReplayer {
         self.state.has_topic(id) || self.stored.ids().contains(id)
     }
 
-    /// Returns a topic's state, or only its name and ledgers (outline) if the topic is stored in a
-    /// catalog.
+    /// Returns a topic's state, or only its name and ledgers if it is an idle topic whose state is in a catalog file on
+    /// disk.
     fn outline(&self, id: TopicId) -> Option<Cow<'_, TopicState>> {
         self.state
             .topic(id)
             .or_else(|| self.stored.get(id).map(Cow::Owned))
     }
 
-    /// Loads the full state of each topic in `ids` that is still stored in a catalog.
+    /// Loads the full state of each topic in `ids` that is idle and still has its state only in a catalog file on disk.
     pub(crate) async fn load(
         &mut self,
         ids: impl IntoIterator<Item = TopicId>,
@@ -176,7 +177,7 @@ impl DamagedLogReplayer {
                 };
                 self.state.apply(entry, seq, offset)
             }
-            // Ignore a producer whose name is lost. Deduplication no longer tracks it.
+            // Ignore a record about a producer whose name is lost. Deduplication no longer tracks it.
             (Err(LogInconsistencyError::Sequence { .. }), _)
                 if self.written_since_loss.is_some() =>
             {
@@ -288,8 +289,8 @@ impl DamagedLogReplayer {
         &self.state.tables
     }
 
-    /// Restores the name and subscriptions of a reconstructed topic from an outdated state. The
-    /// outdated acknowledgments are ignored, because a seek may have followed.
+    /// Restores the name and subscriptions of a topic whose current state is lost, from its outdated state `earlier`.
+    /// The outdated acknowledgments are ignored, because a seek may have followed.
     pub(crate) fn recall(&mut self, earlier: TopicState) {
         let id = earlier.id;
         self.imply_topic(id, false);
@@ -312,10 +313,9 @@ impl DamagedLogReplayer {
         self.state.weigh(id);
     }
 
-    /// Applies a change to the list of sorted tables, first adding any entries that a newly built
-    /// table implies. After log records were lost, a new table replaces all tables whose range of
-    /// sort job numbers overlaps its own, because the records of intermediate merges may be
-    /// missing.
+    /// Applies a change to the list of sorted tables, first adding any entries that a newly built table implies. After
+    /// log records were lost, a new table replaces all tables that cover any of the same table-building jobs, because
+    /// the records of intermediate table merges may be missing.
     fn change_tables(
         &mut self,
         mut change: TableListChange,
@@ -456,14 +456,15 @@ impl DamagedLogReplayer {
         }
     }
 
-    /// Returns the ledgers that were found too late to be inserted in order. A second replay that
-    /// starts with them preserves their entries.
+    /// Returns the ledgers that log replay discovered too late to insert them in order. A second replay that starts
+    /// with them preserves their entries.
     pub fn take_orphans(&mut self) -> LedgerLastEntryMap {
         std::mem::take(&mut self.orphans)
     }
 
-    /// Finishes the replay. Returns the state, the topics stored in catalogs, and the assumptions
-    /// made. Topics listed as [`LostRecordAssumption::Topic`] may have no name yet.
+    /// Finishes the replay. Returns the shard's state, the idle topics whose states are in catalog files, and the
+    /// assumptions made in place of lost records. Topics listed as [`LostRecordAssumption::Topic`] may have no name
+    /// yet.
     pub(crate) fn finish(
         mut self,
     ) -> (
@@ -483,8 +484,8 @@ impl DamagedLogReplayer {
         }));
         self.last_entries.clear();
         self.keep_newest_topics();
-        // An idle topic's state from a catalog file may name sort jobs whose log records are lost,
-        // so continue the numbering of sort jobs above the highest one.
+        // An idle topic's stored state may name jobs that built sorted tables and whose log records are lost, so number
+        // future jobs above the highest of them.
         let topics = (self.state.ids() | self.stored.ids()).into_iter();
         let sorts = topics.filter_map(|id| {
             self.outline(id)?
@@ -504,8 +505,8 @@ impl DamagedLogReplayer {
                 .unseen_cursors
                 .get(&id)
                 .is_some_and(|it| !it.is_empty());
-            // Skip topics that are not served: compacted views have no subscriptions, and nameless
-            // topics go to a namespace with unlimited retention.
+            // Add no subscription to a topic that clients cannot use: compacted views have none, and nameless topics go
+            // to a namespace with unlimited retention.
             if topic.is_served() && (skipped || topic.cursors.is_empty() && written.contains(id)) {
                 let cursor = topic.next_cursor;
                 topic.next_cursor = cursor.saturating_add(1);

@@ -20,8 +20,9 @@ use vela_base::invariant::invariant;
 /// are never reused.
 pub type DedupProducerId = u32;
 
-/// The producer name prefix of a [replication mark](ProducerDedupState::is_mark). It cannot clash with a real
-/// replicator, whose cluster name would have to be empty.
+/// The prefix of the producer name under which deduplication tracks [another Vela cluster's
+/// replicator](ProducerDedupState::is_mark). It cannot clash with a Pulsar replicator's name, whose
+/// cluster name would have to be empty.
 pub const MARK_PREFIX: &str = "pulsar.repl.-->";
 
 /// The deduplication state of one producer name.
@@ -37,8 +38,8 @@ pub struct ProducerDedupState {
 }
 
 impl ProducerDedupState {
-    /// Returns whether this is a replication mark: the position of another Vela cluster's
-    /// replicator, which never expires.
+    /// Returns whether this state records how far another Vela cluster's geo-replicator has got.
+    /// Such a state never expires.
     pub fn is_mark(&self) -> bool {
         self.name.starts_with(MARK_PREFIX)
     }

@@ -32,11 +32,11 @@ use crate::block::{
 };
 use vela_base::invariant::{broken, invariant, subtract};
 
-/// Number of recent checkpoint boundaries (cuts) remembered for
+/// Maximum number of remembered log positions at which a checkpoint may have been taken, for
 /// [`ShardLog::bytes_since_checkpoint`].
 const CUTS_MAX: usize = 4;
-/// Minimum entry size in bytes for deriving a record's checksum from the entry's. For shorter
-/// entries, checksumming the bytes again is faster.
+/// Minimum entry size in bytes for deriving a log record's checksum from the entry's own CRC-32C.
+/// For shorter entries, checksumming the bytes again is faster.
 const COMBINED_MIN: usize = 8 << 10;
 
 /// The location of an appended record.
@@ -83,10 +83,10 @@ pub struct ShardLog {
     config: ShardConfig,
     pool: BufferPool,
     open: Option<BlockBuilder>,
-    /// Number of the open block, or of the next one.
+    /// Number of the log block that is being filled or, if there is none, of the next one.
     open_seq: u64,
-    /// The sealed but uncommitted blocks, which are all blocks after `committed` and before
-    /// `open_seq`.
+    /// The finished (sealed) but uncommitted log blocks, which are all blocks after `committed` and
+    /// before `open_seq`.
     uncommitted: VecDeque<Block>,
     uncommitted_bytes: usize,
     /// The last block submitted to be written.
@@ -97,9 +97,10 @@ pub struct ShardLog {
     synced: u64,
     /// The allocator of the shard's ledger ids.
     pub ids: LedgerIdAllocator,
-    /// Total size in bytes of all blocks sealed since this log was created.
+    /// Total size in bytes of all blocks finished (sealed) since this log was created.
     sealed_bytes: u64,
-    /// The block number and `sealed_bytes` at each recent checkpoint boundary (cut).
+    /// The block number and `sealed_bytes` at each recent call of [`Self::seal_open_block`], which
+    /// is where a checkpoint may be taken.
     cuts: VecDeque<(u64, u64)>,
     checkpoint_bytes: u64,
     cache: BlockCache,
@@ -168,8 +169,8 @@ impl ShardLog {
         self.format = format;
     }
 
-    /// Makes this log allocate block buffers from its core's shared pool. If the core has no pool
-    /// yet, it adopts this log's pool.
+    /// Makes this log allocate block buffers from the pool that all shards of its event loop thread
+    /// share. If there is no such pool yet, this log's pool becomes it.
     pub fn share_buffers(&mut self, of_core: &mut Option<BufferPool>) {
         match of_core {
             Some(pool) => self.pool.share_with(pool),
@@ -383,8 +384,9 @@ impl ShardLog {
         self.open_seq
     }
 
-    /// Seals the open block even if the disk is busy, and returns the number of the last sealed
-    /// block. A checkpoint of the current state covers exactly the blocks up to that number.
+    /// Finishes (seals) the log block that is being filled, even if the disk is busy, and returns
+    /// the number of the last finished block. A checkpoint of the current state covers exactly the
+    /// blocks up to that number.
     pub fn seal_open_block(&mut self) -> u64 {
         self.seal();
         let last = self.open_seq - 1;
@@ -421,8 +423,8 @@ impl ShardLog {
                 block.retained(),
                 "bytes of blocks on their way"
             );
-            // Drop this reference first, so that the original buffer is freed if the cache compacts
-            // the block.
+            // Drop this reference first, so that the original buffer is freed if the cache copies
+            // the block into less memory.
             drop(block);
             self.cache.unpin(seq);
         }
@@ -519,7 +521,7 @@ impl ShardLog {
         LogEntryReadResult::Entry(block.bytes().slice(found.data))
     }
 
-    /// Returns the total size in bytes of all blocks sealed since the log was opened.
+    /// Returns the total size in bytes of all blocks finished (sealed) since the log was opened.
     pub fn sealed_bytes(&self) -> u64 {
         self.sealed_bytes
     }

@@ -26,9 +26,9 @@ use vela_base::invariant::invariant;
 
 /// The topic property that marks a topic in which `vela repair` has replaced lost entries.
 pub const REPAIRED: &str = "repaired";
-/// The key prefix of the topic properties (bookmarks) that record where a subscription resumes
-/// among its delayed entries. They depend on the acknowledgments and entries, so a repair deletes
-/// them.
+/// The key prefix of the topic properties that record where a subscription with many delayed
+/// entries resumes when a consumer reconnects. They depend on the acknowledgments and entries, so a
+/// repair deletes them.
 pub const BOOKMARKS: &str = "bookmark/";
 
 /// The error for a record that is inconsistent with the preceding state. The log is damaged, or was
@@ -179,9 +179,9 @@ impl TopicState {
         }
     }
 
-    /// Returns the oldest checkpoint version that can encode this state for an idle topic. Idle
-    /// topics use that version, so that unloading a topic need not know whether the cluster has
-    /// been upgraded.
+    /// Returns the oldest checkpoint version that can encode this state. An idle topic's state is
+    /// encoded in that version, so that unloading a topic need not know whether the cluster's
+    /// storage format has been upgraded.
     pub(crate) fn packed_version(&self) -> u32 {
         let has_counts = |it: &CursorState| !it.acks.redeliveries().is_empty();
         match self.cursors.values().any(|it| has_counts(it)) {
@@ -190,8 +190,9 @@ impl TopicState {
         }
     }
 
-    /// Updates `next_index` from an entry's broker entry metadata, if it has an index. Each entry
-    /// holds its own index, so a lost entry leaves a gap without shifting the others.
+    /// Updates `next_index` from the message index in an entry's broker entry metadata, if there is
+    /// one. Each entry holds its own index, so a lost entry leaves a gap without shifting the
+    /// others.
     pub fn follow_index(&mut self, entry: &[u8]) {
         let metadata = Entry::parse(entry).ok();
         let metadata = metadata.and_then(|entry| entry.decode_broker_metadata());
@@ -373,8 +374,8 @@ impl TopicState {
     }
 
     /// Returns the mark-delete position of the slowest cursor, which limits trimming, or
-    /// [`Position::LATEST`] if nothing does. A position with unsettled replicated acknowledgments
-    /// counts as a cursor.
+    /// [`Position::LATEST`] if nothing does. While acknowledgments are being replicated between
+    /// clusters, the position after which they may still apply counts as a cursor too.
     pub fn slowest_mark_delete(&self) -> Position {
         self.cursors
             .values()

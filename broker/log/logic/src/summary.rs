@@ -45,8 +45,8 @@ pub struct IdleTopicSummary {
     pub backlog: u64,
     /// Size of the largest backlog, in bytes.
     pub backlog_bytes: u64,
-    /// Total size in bytes of the ledgers from the one in which the slowest subscription's backlog
-    /// begins.
+    /// Total size in bytes of the ledger in which the slowest subscription's backlog begins, and of
+    /// all later ledgers.
     pub held_bytes: u64,
     /// The opening time of the ledger in which the slowest subscription's backlog begins.
     pub held_since_ms: u64,
@@ -62,7 +62,7 @@ pub struct IdleTopicSummary {
     pub oldest_bytes: u64,
     /// The closing time of the oldest closed ledger.
     pub oldest_closed_ms: u64,
-    /// The sequence number of the last background sort job that moved entries of the newest closed
+    /// The sequence number of the last background job that moved entries of the newest closed
     /// ledger into a sorted table.
     pub closed_sort: u64,
     /// The last log block with an entry of the newest closed ledger that is not yet in a sorted
@@ -91,8 +91,8 @@ impl IdleTopicSummary {
     pub fn may_idle(state: &TopicState) -> bool {
         let TopicState {
             transactions,
-            // These fields never require the topic to stay loaded, because the summary shows when a
-            // policy must act on them.
+            // These fields never require the topic to stay loaded, because the idle topic's
+            // statistics show when a policy such as retention must act on them.
             id: _,
             name: _,
             created_ms: _,

@@ -19,7 +19,8 @@ pub struct TailBlockHeader {
     pub whole: bool,
 }
 
-/// The way in which a log ends, according to the torn-tail rule.
+/// The way in which a log ends after an unclean shutdown: intact, with an incomplete final write
+/// (torn), or damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs)] // Each variant describes its fields.
 pub enum LogEndState {
@@ -40,11 +41,11 @@ pub enum LogEndState {
     Corrupt { seq: u64 },
 }
 
-/// Applies the torn-tail rule to the scanned blocks `seen`, the first of which must have number
-/// `expected`.
+/// Determines where a log ends after an unclean shutdown, from the scanned blocks `seen`, the first
+/// of which must have number `expected`.
 ///
 /// `proven` is the last block known from other sources to be synced. `holes` are ascending,
-/// inclusive ranges of dropped blocks; only synced blocks are ever dropped. `seen` is in file
+/// inclusive ranges of deleted blocks; only synced blocks are ever deleted. `seen` is in file
 /// order, and blocks whose numbers were already passed are stale and ignored.
 pub fn end(
     expected: u64,

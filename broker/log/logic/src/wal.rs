@@ -15,15 +15,16 @@ use super::REMEDY;
 use super::block::Block;
 use super::sorted::{BackgroundIoResult, BackgroundIoTask, ShardFileId, SortedTable};
 
-/// Callback that wakes the log's core when [`Wal::poll`] has a new event or [`Wal::synced`] has
-/// advanced. It may be called from any thread, must be cheap and must not block.
+/// Callback that wakes the thread that uses the log when [`Wal::poll`] has a new event or
+/// [`Wal::synced`] has advanced. It may be called from any thread, must be cheap and must not
+/// block.
 pub type WalWaker = Arc<dyn Fn() + Send + Sync>;
 
 /// An error of a write-ahead log. Every implementation maps its failures onto these variants.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WalError {
-    /// The log is sealed or another owner has taken it over. Nothing more is committed through this
-    /// handle.
+    /// The log was ended permanently, or another owner of the shard has taken it over. Nothing more
+    /// is committed through this handle.
     #[error("the log is sealed: a newer epoch owns this shard")]
     Fenced,
     /// An IO error left the outcome of recent operations unknown. The shard stops until the broker
@@ -107,7 +108,8 @@ pub enum DiskSpaceState {
     /// and then in short ones. The engine rejects publishes, keeping the remaining space for the
     /// acks, trims and copies that free segments.
     Low,
-    /// Like `Low`, and there is not even enough space to copy most of a segment.
+    /// Like `Low`, and the free space is less than most of a log segment, so a segment's entries
+    /// cannot be copied elsewhere to free it.
     Scarce,
     /// The disk is full, and submitted blocks are waiting for space.
     Full,
@@ -166,7 +168,7 @@ pub enum WalEvent {
     CheckpointDue,
 }
 
-/// The requests that an offloading log makes of its shard, and the progress of offloading.
+/// The progress of offloading a log's files, and what the log needs its shard to do for it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OffloadState {
     /// The shard should now move the entries of all blocks up to this number into sorted tables, so
@@ -177,14 +179,14 @@ pub struct OffloadState {
     /// Whether the disk is nearly full and the bucket is working, so that a newly built sorted
     /// table will be offloaded soon.
     pub makes_room: bool,
-    /// The closed ledgers within this bound (sort job number and closing time) have been offloaded,
-    /// except for their entries in the active segment.
+    /// Identifies the closed ledgers that have been offloaded, except for their entries in the log
+    /// segment that is still being appended to.
     pub gone_through: Option<LedgerOffloadWatermark>,
 }
 
-/// Selects closed ledgers for offloading, by upper bounds on their last sort job and their closing
-/// time. The entries of such a ledger are in the sorted tables built up to that job, or in log
-/// segments opened by that time.
+/// Selects closed ledgers for offloading, by upper bounds on their closing time and on the number
+/// of the last job that moved their entries into a sorted table. The entries of such a ledger are
+/// in the sorted tables built up to that job, or in log segments opened by that time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LedgerOffloadWatermark {
     /// The sequence number of the last background sort job that moved entries of the ledger into a
@@ -203,7 +205,7 @@ pub struct OffloadCandidates {
     pub sorted_through: u64,
     /// The shard's sorted tables, oldest first.
     pub tables: Vec<Arc<SortedTable>>,
-    /// The closed ledgers within this bound (sort job number and closing time) should be offloaded.
+    /// Identifies the closed ledgers that the offload policies want offloaded.
     pub wanted: Option<LedgerOffloadWatermark>,
 }
 
@@ -320,8 +322,8 @@ pub trait Wal {
     fn put_checkpoint(&mut self, token: u64, upto: u64, data: Bytes) -> Result<(), WalError>;
 
     /// Closes the log cleanly: waits up to about a second for all submitted blocks to be written,
-    /// appends an empty block whose `synced` field covers them, and seals the log. A log without
-    /// any block gets neither the empty block nor a seal. Further calls return `Closed`.
+    /// appends an empty block whose `synced` field covers them, and records where the log ends. A
+    /// log without any block skips the last two steps. Further calls return `Closed`.
     fn close(&mut self) -> Result<(), WalError>;
 }
 
@@ -373,7 +375,7 @@ pub struct WalRecoveryData {
     pub last_seq: u64,
     /// The newest intact checkpoint that is not ahead of the log.
     pub checkpoint: Option<Checkpoint>,
-    /// The torn tail that was truncated, if any.
+    /// The incomplete final write that was cut off the log, if any.
     pub torn: Option<TruncatedLogTailInfo>,
     /// The reader that supplies the blocks.
     pub source: Box<dyn BlockSource>,

@@ -9,12 +9,13 @@ use vela_config::Settings;
 use crate::location::clean;
 
 /// The prefix of the environment variables that override the corresponding `AWS_` variables for the
-/// bucket of a cluster's journals (`journalUrl`), to which brokers write new log blocks.
+/// `journalUrl` bucket, to which the brokers of a cluster write their new log blocks.
 pub const JOURNAL_VARIABLES: &str = "VELA_JOURNAL_AWS_";
 const CA_BUNDLE: &str = "aws_ca_bundle";
 
-/// Groups of options that only make sense together. If the journal bucket sets any option of a
-/// group, it inherits none of that group from the main storage bucket.
+/// Groups of S3 options that only make sense together. If the environment sets any option of a
+/// group for the `journalUrl` bucket, that bucket inherits none of the group from the `storageUrl`
+/// bucket.
 const GROUPS: [&[Key]; 3] = [
     &[Key::Endpoint, Key::S3Endpoint],
     &[Key::Region, Key::DefaultRegion],
@@ -53,8 +54,9 @@ impl S3ClientOptions {
         options
     }
 
-    /// Derives the options for the journal bucket from those of the storage bucket. An empty
-    /// variable removes the inherited value.
+    /// Derives the options for the `journalUrl` bucket, which receives a cluster's new log blocks,
+    /// from those of the `storageUrl` bucket. An empty environment variable removes the inherited
+    /// value.
     pub(crate) fn for_journal(mut self, variables: &[(String, String)]) -> Self {
         let own = Self::read(variables, JOURNAL_VARIABLES);
         let is_own = |group: &&[Key]| group.iter().any(|key| own.get(key).is_some());

@@ -13,7 +13,8 @@ use vela_object_store::ObjectStoreError;
 use crate::{local_error, run};
 
 thread_local! {
-    /// This thread's helper threads in round-robin order. Each exits when its sender is dropped.
+    /// The helper threads that run this thread's object store connections, in round-robin order.
+    /// Each exits when its sender is dropped.
     static CARRIERS: RefCell<VecDeque<(Handle, oneshot::Sender<()>)>> = const { RefCell::new(VecDeque::new()) };
 }
 

@@ -12,8 +12,8 @@ use async_trait::async_trait;
 use object_store::CredentialProvider;
 use tokio::task::JoinHandle;
 
-/// Interval for polling the library's credential provider, which contacts its source only shortly
-/// before expiry.
+/// Interval for polling the `object_store` crate's credential provider, which contacts its source
+/// only shortly before the credentials expire.
 const RENEW_EVERY: Duration = Duration::from_secs(5);
 /// Timeout for one request to the credential source.
 const RENEW_WAIT: Duration = Duration::from_secs(30);
@@ -95,8 +95,9 @@ impl<T: Send + Sync> CredentialProvider for FallbackCredentialProvider<T> {
             Some(keys) => keys,
             None => self.keys.fetch(Arc::clone(&self.source)).await?,
         };
-        // Start the renewal task lazily, and restart it if it has ended: a task ends with its
-        // runtime, but a store may be created before a runtime and outlive it.
+        // Start the credential renewal task lazily, and restart it if it has ended: a task ends
+        // with its Tokio runtime, but an object store client may be created before a runtime and
+        // outlive it.
         let mut renewing = self.renewing.lock().unwrap_or_else(PoisonError::into_inner);
         if renewing.as_ref().is_none_or(JoinHandle::is_finished) {
             *renewing = Some(tokio::spawn(self.keys.renew(Arc::downgrade(&self.source))));

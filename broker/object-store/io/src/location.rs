@@ -29,8 +29,9 @@ static AZURE_KEYS: CachedCredentials<AzureCredential> = CachedCredentials::new()
 const FORMS: &str = "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, file:///DIRECTORY, or `offload` for the \
     bucket of Pulsar's offload settings";
 
-/// Selects whether an S3 bucket is accessed with the endpoint, region and credentials of the main
-/// storage or of the journal.
+/// Selects whether an S3 bucket is accessed with the endpoint, region and credentials of
+/// `storageUrl`, or with those of `journalUrl`, where a cluster's brokers write their new log
+/// blocks.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum BucketRole {
     Storage,
@@ -45,9 +46,10 @@ pub(crate) fn url(settings: &Settings) -> Result<Url, String> {
     }
 }
 
-/// Resolves a journal's URL and the credentials to use for it. The journal's environment variables
-/// apply to the bucket of `journalUrl` or, if that is not a separate S3 bucket, to a former journal
-/// bucket.
+/// Resolves the URL of a store to which a cluster's brokers write new log blocks, and the
+/// credentials to use for it. The `VELA_JOURNAL_AWS_*` environment variables apply to the bucket of
+/// `journalUrl` or, if that is not a separate S3 bucket, to a bucket that was formerly used for
+/// this.
 pub(crate) fn of_journal(text: &str, settings: &Settings) -> Result<(Url, BucketRole), String> {
     let (storage, parse) = (url(settings)?, |text| parse("journalUrl", text, settings));
     let url = match text {
@@ -246,8 +248,8 @@ pub(crate) fn open(
     };
     let prefix = Path::from_url_path(url.path()).map_err(|e| fail(&e))?;
     let (mut connector, mut unsigned) = (StoreHttpConnector::default(), None);
-    // This is a macro because the builders share no trait. The first store is built only to obtain
-    // the credential source that the library chooses.
+    // This is a macro because the cloud providers' builders share no trait. The first client is
+    // built only to obtain the credential source that the `object_store` crate chooses.
     macro_rules! connected {
         ($builder:expr, $keys:expr) => {{
             let builder = $builder.with_retry(once);

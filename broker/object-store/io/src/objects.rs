@@ -38,8 +38,8 @@ const PAGE_NAMES: u64 = 1000;
 /// whole web page.
 const ERROR_CHARS: usize = 500;
 
-/// A shared handle to the bucket's status, which the bucket thread updates and other threads read.
-/// It also provides the status clock.
+/// A shared handle to the bucket's status, which the thread that sends the bucket requests updates
+/// and other threads read. It also provides the clock for the times in that status.
 #[derive(Clone, Debug)]
 pub struct BucketStatusHandle {
     status: Arc<Mutex<BucketStatus>>,
@@ -91,8 +91,8 @@ pub struct ObjectStoreBucket {
     connector: StoreHttpConnector,
     url: Url,
     report: BucketStatusHandle,
-    /// The value of the counter of connection resets, which all clients of this object store share,
-    /// at this client's last request.
+    /// The number of connection resets by all clients of this object store, as of this client's
+    /// last request.
     reconnects_seen: AtomicU64,
     /// Counts the uploads in flight, each of which holds a clone.
     uploads: Arc<()>,

@@ -171,8 +171,8 @@ impl HttpService for StoreHttpTransport {
 }
 
 tokio::task_local! {
-    /// The current request's progress tracker. A task-local is the only way to pass it through
-    /// `object_store`, because lists and deletions take no options.
+    /// The time at which the current HTTP request last made progress. A task-local is the only way
+    /// to pass it through `object_store`, because its list and delete calls take no options.
     static PROGRESS: LastReceiveTime;
 }
 

@@ -1,8 +1,9 @@
 //! The read cache for offloaded files and for a cluster's files.
 //!
-//! Readers of the same chunk share one request, and sequential readers get read-ahead. A random
-//! read fetches only the frames that it needs. A single broker caches chunks on its disk; a cluster
-//! broker has no disk, and caches them in [`MemoryChunkCache`].
+//! The cache holds chunks, which are byte ranges of objects. Readers of the same chunk share one
+//! request to the object store, and sequential readers get read-ahead. A random read fetches only
+//! the checksummed 64 KiB frames that it needs. A single broker caches chunks on its disk; a
+//! cluster broker has no disk, and caches them in [`MemoryChunkCache`].
 
 mod ahead;
 mod memory;
@@ -22,9 +23,11 @@ pub use self::memory::MemoryChunkCache;
 pub use self::slots::CacheFileSlotMap;
 use crate::ObjectStoreError;
 
-/// To save requests, up to this many bytes may be fetched for each byte that readers need.
+/// To save requests to the object store, up to this many bytes may be fetched for each byte that
+/// readers need.
 const FETCHED_PER_WANTED: u64 = 3;
-/// A read of fewer bytes than this counts as this size, to account for the fixed cost of a request.
+/// A read of fewer bytes than this counts as this size, to account for the fixed cost of a request
+/// to the object store.
 const REQUEST_BYTES: u64 = 32 << 10;
 /// Maximum number of object chunks for which the cache counts the bytes requested so far. A full
 /// map is cleared, after which reads of those chunks again fetch only the 64 KiB frames that they
@@ -36,14 +39,14 @@ type ChunkFetchFuture = LocalBoxFuture<'static, Result<Bytes, ObjectStoreError>>
 /// The storage in which a read cache keeps its chunks, such as memory or a disk file.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait ChunkCacheStorage<K>: 'static {
-    /// Returns whether the chunk is cached.
+    /// Returns whether the object byte range (chunk) with this key is cached.
     fn contains(&self, key: &K) -> bool;
 
-    /// Caches a chunk if possible, evicting older chunks.
+    /// Caches an object byte range (chunk) if possible, evicting older ones.
     async fn keep(&self, key: K, bytes: Bytes);
 }
 
-/// The source from which a read cache fetches chunks.
+/// The source from which a read cache fetches chunks, which are byte ranges of objects.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait ChunkSource<K>: 'static {
     /// Reads a chunk from the bucket, and verifies it.
@@ -58,8 +61,8 @@ pub trait ChunkSource<K>: 'static {
 pub struct ChunkReadCache<K, M> {
     medium: M,
     ahead: RefCell<ReadAheadTracker>,
-    /// The chunks that are being fetched or stored. The callers limit how many of these a read can
-    /// wait for.
+    /// The object chunks that are being fetched from the object store or written to the cache. The
+    /// callers limit how many of these a read can wait for.
     loads: RefCell<FxHashMap<K, WeakShared<ChunkFetchFuture>>>,
     loads_max: usize,
     /// For each chunk that has been fetched only in part, the total bytes requested from it so far.
@@ -102,9 +105,9 @@ impl<K: Copy + Eq + Hash + 'static, M: ChunkCacheStorage<K>> ChunkReadCache<K, M
         self.ahead.borrow_mut()
     }
 
-    /// Chooses whether to fetch a whole `chunk` of `len` bytes, or only the `frames` that hold the
-    /// `wanted` bytes of a read. Whichever is already cached or loading is preferred. Otherwise the
-    /// whole chunk is fetched once a third of it has been requested.
+    /// Chooses whether to fetch a whole object `chunk` of `len` bytes, or only its checksummed 64
+    /// KiB `frames` that hold the `wanted` bytes of a read. Whichever is already cached or loading
+    /// is preferred. Otherwise the whole chunk is fetched once a third of it has been requested.
     pub fn choose(&self, (chunk, len): (K, u64), (frames, wanted): (K, u64)) -> K {
         let is_at_hand = |key: &K| self.medium.contains(key) || self.is_loading(key);
         if let Some(key) = [chunk, frames].into_iter().find(is_at_hand) {
@@ -163,8 +166,8 @@ impl<K: Copy + Eq + Hash + 'static, M: ChunkCacheStorage<K>> ChunkReadCache<K, M
 impl<K: Copy + Eq + Hash + 'static, M: ChunkCacheStorage<K>> ChunkLoadGuard<K, M> {
     async fn run(self, origin: Rc<impl ChunkSource<K>>) -> Result<Bytes, ObjectStoreError> {
         let bytes = origin.fetch_chunk(self.1).await?;
-        // Store the chunk in the background, so that no reader waits for a disk write. The
-        // completed load serves readers meanwhile.
+        // Cache the fetched bytes in the background, so that no reader waits for a disk write. The
+        // completed fetch serves readers meanwhile.
         let (load, kept) = (self.0.join(&self.1), bytes.clone());
         let mut keep = Box::pin(async move {
             self.0.medium.keep(self.1, kept).await;

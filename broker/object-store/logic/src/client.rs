@@ -25,10 +25,11 @@ pub struct RestorePointId {
     /// The generation of the backup writer that made the restore point: a number that increases
     /// whenever a process claims the bucket prefix.
     pub generation: u64,
-    /// The restore point's sequence number among those of the same backup writer generation.
+    /// The restore point's sequence number among those made under the same claim of the bucket
+    /// prefix (`generation`).
     pub number: u64,
-    /// The restore point contains all data confirmed by this time, in milliseconds since the Unix
-    /// epoch.
+    /// The restore point contains all data that the broker had confirmed to clients by this time,
+    /// in milliseconds since the Unix epoch.
     pub wall_ms: u64,
 }
 
@@ -194,7 +195,7 @@ impl<B: Bucket> BucketClient<B> {
         self.put_frames(&name, stored).await
     }
 
-    /// Stores an object whose bytes already include the frame checksums.
+    /// Stores an object whose bytes already include their checksums, one per 64 KiB.
     ///
     /// # Errors
     /// Fails if the request fails.
@@ -247,8 +248,8 @@ impl<B: Bucket> BucketClient<B> {
             .await
     }
 
-    /// Reads a whole single-message object. One larger than [`crate::WHOLE_MAX`] needs a range
-    /// request, whose length is taken from the object's verified first frame.
+    /// Reads a whole object that holds one protobuf message. One larger than [`crate::WHOLE_MAX`]
+    /// needs a range request, whose length is taken from the object's verified first 64 KiB.
     async fn sealed_bytes(&self, name: &str) -> Result<Bytes, ObjectStoreError> {
         match self.get(name, None).await {
             Err(ObjectStoreError::Damaged(_)) => {}

@@ -59,7 +59,8 @@ pub fn unseal<M: Message + Default>(name: &str, stored: &[u8]) -> Result<M, Obje
     parse(name, object::decode(name, 0, stored)?)
 }
 
-/// Returns the total length of an object encoded by [`seal`], given its first frame.
+/// Returns the total length of an object encoded by [`seal`], given its first checksummed 64 KiB
+/// frame.
 pub(crate) fn sealed_len(name: &str, first_frame: &[u8]) -> Result<u64, ObjectStoreError> {
     let len = prost::decode_length_delimiter(object::decode(name, 0, first_frame)?);
     match len {

@@ -41,8 +41,8 @@ pub enum ObjectStoreError {
     /// A request has failed. It may have taken effect, or may still do so.
     #[error("a request to the bucket failed: {0}")]
     Failed(String),
-    /// A request to a database has failed, and may or may not take effect. `DatabaseFailureStage` says whether
-    /// any server responded.
+    /// A request to the database configured as `journalUrl` has failed, and may or may not take
+    /// effect. `DatabaseFailureStage` says whether any database server responded.
     #[error("a request to the database failed: {1}")]
     Database(DatabaseFailureStage, String),
     /// The object's bytes do not match its checksums.
@@ -56,14 +56,16 @@ pub enum ObjectStoreError {
     Refused(String),
 }
 
-/// How far a failed database request got. With several servers, the greatest value applies.
+/// How far a failed database request got. If several database servers were tried, the greatest
+/// value applies.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum DatabaseFailureStage {
     /// No server that hosts the database responded.
     Unreachable,
-    /// A server responded, but could not execute the request.
+    /// A database server responded, but could not execute the request.
     Answered,
-    /// A server rejected the login, which says nothing about its data.
+    /// A database server rejected the login, which says nothing about whether its data still
+    /// exists.
     LoginRefused,
 }
 
@@ -124,10 +126,10 @@ pub trait Bucket: Clock {
         self.put(name, data, only_new).await
     }
 
-    /// Creates the next object of a cluster broker's journal (its new log blocks), on which send
-    /// receipts depend. A store that can roll back or lose durability checks for both in the same
-    /// step: it returns `Refused` if any of the consecutive objects `earlier` is missing, or if it
-    /// is otherwise unsafe to use.
+    /// Creates the next of the numbered objects to which a cluster broker writes its new log blocks
+    /// (its journal), and on which send receipts depend. A store that can roll back or lose
+    /// durability checks for both in the same step: it returns `Refused` if any of the consecutive
+    /// objects `earlier` is missing, or if it is otherwise unsafe to use.
     async fn append(
         &self,
         name: &str,

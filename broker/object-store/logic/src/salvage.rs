@@ -1,9 +1,10 @@
 //! Reads files that are stored as objects while tolerating lost or damaged objects, for the
 //! commands that check, repair or copy.
 //!
-//! A damaged frame is returned unchanged, because the records in it have their own checksums, and a
-//! lost frame reads as zeros. Read-ahead happens only as part of a read that must wait anyway, so
-//! no request is in flight between calls.
+//! An object consists of frames: 64 KiB of content, each with a checksum. A damaged frame is
+//! returned unchanged, because the log records in it have their own checksums, and a lost frame
+//! reads as zeros. Read-ahead happens only as part of a read that must wait anyway, so no request
+//! is in flight between calls.
 
 mod losses;
 #[cfg(test)]
@@ -22,7 +23,8 @@ use crate::cache::{MemoryChunkCache, ReadAheadTracker};
 use crate::object::{self, CHUNK_BYTES, FRAME_BYTES, stored_len};
 use crate::{Bucket, BucketClient, ObjectStoreError};
 
-/// Maximum number of concurrent requests for one read. Each request fetches at most one chunk.
+/// Maximum number of concurrent object store requests for one read. Each request fetches at most 1
+/// MiB (one chunk).
 const REQUESTS_MAX: usize = 24;
 
 /// An object that holds one part of a file.
@@ -34,7 +36,7 @@ pub struct FilePartObject {
     pub len: u64,
 }
 
-/// The known integrity of an object's frame.
+/// The known integrity of one checksummed 64 KiB frame of an object.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum FrameIntegrityStatus {
     Unread,
@@ -85,7 +87,8 @@ impl ObjectFrame<'_> {
     }
 }
 
-/// Returns the frames that cover `range` of the file made up of `parts`.
+/// Returns the checksummed 64 KiB frames that cover `range` of the file made up of the objects
+/// `parts`.
 fn frames<'a>(
     parts: impl IntoIterator<Item = &'a FilePartObject>,
     range: Range<u64>,
@@ -105,7 +108,7 @@ fn frames<'a>(
 }
 
 /// A damage-tolerant reader of files stored as objects. Besides its cache, it keeps one byte of
-/// state per frame of each object read.
+/// state per checksummed 64 KiB frame of each object read.
 #[derive(Debug)]
 pub struct DamageTolerantObjectReader {
     cache: MemoryChunkCache<(String, u64)>,
@@ -209,7 +212,8 @@ impl DamageTolerantObjectReader {
         }
     }
 
-    /// Fetches `frames`, which must be in order, and passes each to the cache and to `take`.
+    /// Fetches the given 64 KiB object `frames`, which must be in order, and passes each to the
+    /// cache and to `take`.
     async fn load(
         &self,
         client: &BucketClient<impl Bucket>,
@@ -234,8 +238,9 @@ impl DamageTolerantObjectReader {
     }
 }
 
-/// Fetches consecutive frames of one object, and returns the integrity and remaining content of
-/// each. Damage is accepted only if the last two responses agree.
+/// Fetches consecutive checksummed frames of one object, and returns the integrity and remaining
+/// content of each. Damage counts as real, rather than as corruption in transit, only if the last
+/// two responses agree.
 async fn fetch(
     client: &BucketClient<impl Bucket>,
     run: &[ObjectFrame<'_>],

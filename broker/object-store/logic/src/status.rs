@@ -15,7 +15,8 @@ pub struct BucketRequestCounts {
 pub struct DatabaseStatus {
     /// The database's URL, without the password.
     pub url: String,
-    /// Size in bytes of the journal table and its indexes, including the rows of all brokers.
+    /// Size in bytes of the database table that holds the brokers' newest log blocks, including its
+    /// indexes and the rows of all brokers.
     pub table_bytes: Option<u64>,
     /// Whether the database's commits wait for a synchronous standby.
     pub has_synchronous_standby: Option<bool>,
@@ -37,7 +38,8 @@ pub struct BucketStatus {
     /// The time up to which the newest restore point contains all confirmed data. 0 until the
     /// broker has made a restore point since it started.
     pub backed_up_ms: u64,
-    /// The time of the last progress: when a full object was uploaded or a file was offloaded.
+    /// The time at which offloading last made progress: a full-size object was uploaded or a file
+    /// was offloaded.
     pub progress_ms: u64,
     /// Number of bytes that the current backup round still has to upload.
     pub pending_bytes: u64,
@@ -45,13 +47,13 @@ pub struct BucketStatus {
     pub failure: Option<String>,
     /// Whether backups have stopped permanently because another broker owns the bucket.
     pub has_ended: bool,
-    /// Whether the last response suggested that the bucket is not this broker's. No file is
-    /// offloaded while this is set.
+    /// Whether the last check of the bucket's ownership suggested that the bucket is not this
+    /// broker's. No file is offloaded while this is set.
     pub is_distrusted: bool,
     /// Whether this cluster broker stores no restore points, because it is not the leader or the
     /// cluster has storage format 1.
     pub is_passive: bool,
-    /// The error of the last garbage collection (sweep), if it failed.
+    /// The error of the last garbage collection of the bucket, if it failed.
     pub sweep_failure: Option<String>,
     /// The time and error of the last read of an offloaded file, if it failed.
     pub read_failure: Option<(u64, String)>,

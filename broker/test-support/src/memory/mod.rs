@@ -75,7 +75,7 @@ pub struct MemoryDisk {
     segments: Vec<WalSegment>,
     /// The id of the newest segment, dropped or not.
     last_id: u64,
-    /// Ranges of dropped blocks, first and last.
+    /// Ranges of deleted log blocks, each as its first and last block number.
     holes: Vec<(u64, u64)>,
     checkpoint: Option<Checkpoint>,
     files: BTreeMap<ShardFileId, MemoryTableFile>,
@@ -207,7 +207,7 @@ impl MemoryDisk {
                 }
             };
         let given_up: usize = self.blocks.range(last + 1..).map(|(_, b)| b.len()).sum();
-        // A bad block at the very end that left no readable header is a torn tail too.
+        // A bad block at the very end with no readable header is an incomplete final write too.
         let bad = bad.or((given_up > 0).then_some(last + 1));
         self.blocks.split_off(&(last + 1));
         if let (Some(len), Some(bytes)) = (payload_len, self.blocks.get(&last)) {

@@ -14,10 +14,10 @@ pub struct DataDirSnapshot {
     /// The files of each shard, or the error that made the shard unreadable. Only offloaded files have their `runs` (the objects that store
     /// them) filled in.
     pub shards: Vec<Result<ShardBackupSnapshot, ObjectStoreError>>,
-    /// A counter that changes whenever the metadata changes.
+    /// A counter that changes whenever the contents of the metadata store change.
     pub metadata_version: u64,
-    /// The metadata, read after the shards, and the upper bound of its reserved ledger ids. `None` if the caller
-    /// already has this metadata version.
+    /// The contents of the metadata store, read after the shards, and the upper bound of the ledger
+    /// ids reserved there. `None` if the backup already has this version of the metadata.
     pub metadata: Option<(BackupMetadata, u64)>,
     /// The storage format version of the data directory, read after everything else.
     pub format: Format,
@@ -33,10 +33,10 @@ pub trait BackupSource {
         known_metadata: Option<u64>,
     ) -> Result<DataDirSnapshot, ObjectStoreError>;
 
-    /// Returns the size in bytes of a file in the snapshot.
+    /// Returns the size in bytes of a file in the current backup snapshot.
     async fn length(&self, shard: u32, file: &BackupFileEntry) -> Result<u64, ObjectStoreError>;
 
-    /// Reads exactly the bytes in `range` from a file in the snapshot.
+    /// Reads exactly the bytes in `range` from a file in the current backup snapshot.
     async fn read(
         &self,
         shard: u32,
@@ -56,13 +56,14 @@ pub trait BackupSource {
     /// Notifies the broker that the bucket has lost part of a file. The file is uploaded again if it is still on disk.
     fn lost(&self, shard: u32, file: u64);
 
-    /// Releases the current snapshot.
+    /// Releases the current backup snapshot, so that its files may be deleted from the disk.
     fn release(&self);
 
     /// Sleeps for `ms` milliseconds. Returns early if a backup round is requested or the broker has stopped.
     async fn wait(&self, ms: u64);
 
-    /// Returns whether the logs are closed, in which case the next snapshot is the final one.
+    /// Returns whether the shards' logs are closed, in which case the next backup snapshot is the
+    /// final one.
     fn has_stopped(&self) -> bool;
 
     /// Applies `change` to the backup status that the broker reports.

@@ -19,7 +19,7 @@ use super::table_files::{
 };
 use super::{FileWal, RetainedSegment, random_nonce, stub};
 
-/// The kinds of background task. A task never waits for a task of another kind.
+/// The kinds of background task of a shard's log. A task never waits for a task of another kind.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub enum LogTaskKind {
     /// A read of old entries from sorted tables (a cold read). Many may run concurrently.
@@ -45,8 +45,8 @@ pub struct LogBackgroundTask {
     segments: Vec<SegmentBlockMap>,
 }
 
-/// Callback that schedules the background tasks of a core's logs. It never blocks; the shards limit
-/// the number of tasks.
+/// Callback that schedules the background tasks of all logs on one core (event loop thread). It
+/// never blocks; the shards limit the number of tasks.
 pub type LogTaskDispatcher = Box<dyn Fn(LogBackgroundTask) + Send + Sync>;
 
 impl LogBackgroundTask {
@@ -156,8 +156,8 @@ impl RetainedSegment {
 }
 
 impl FileWal {
-    /// Checks that all files of the recovered tables exist, and schedules the removal of all other
-    /// index and sorted files, which a crash left unfinished or undeleted. Call this once, before
+    /// Checks that all files of the recovered sorted tables exist, and schedules the removal of all
+    /// other sorted table files, which a crash left unfinished or undeleted. Call this once, before
     /// starting any background work.
     ///
     /// # Errors

@@ -32,7 +32,7 @@ pub(super) struct CheckpointFiles {
     next: u64,
     /// The path of the newest intact checkpoint, and the last block that it covers.
     newest: Option<(PathBuf, u64)>,
-    /// The last block that the older checkpoint is known to cover.
+    /// The last log block that the older, fallback checkpoint is known to cover.
     older_upto: u64,
     /// The state shared with the backup, which is notified of each new checkpoint.
     mirror: Option<Arc<LogBackupTracker>>,
@@ -128,8 +128,8 @@ impl CheckpointFiles {
         self.remove_all_but(&[Some(path), older]).map(drop)
     }
 
-    /// Prepares for dropping the blocks up to `seq`. If the older checkpoint needs those blocks,
-    /// replaces it with a copy of the newest checkpoint.
+    /// Prepares for deleting the log blocks up to `seq`. If recovery from the older, fallback
+    /// checkpoint needs those blocks, replaces it with a copy of the newest checkpoint.
     pub(super) fn prepare_drop(&mut self, seq: u64, flush: SyncFileFn<'_>) -> io::Result<()> {
         if self.older_upto >= seq || self.newest().is_none_or(|(_, upto)| upto < seq) {
             return Ok(());

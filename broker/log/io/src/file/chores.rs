@@ -1,7 +1,7 @@
-//! Schedules a log's housekeeper (its file maintenance) on the disk threads of its core.
+//! Schedules a log's file maintenance (its housekeeper) on the threads for blocking disk IO.
 //!
-//! A housekeeper runs in short steps (turns), on one thread at a time, and is requeued after each
-//! step. No log can starve another, and an idle log has neither a queued job nor a timer.
+//! The maintenance runs in short steps, on one thread at a time, and is requeued after each step.
+//! No log can starve another, and an idle log has neither a queued job nor a timer.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,7 +13,7 @@ use super::threads::DiskThreadJob;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HousekeepingPriority {
-    /// Opening a new segment. Block writes wait for this, so it has its own queue (lane).
+    /// Opening a new log segment file. Block writes wait for this, so it has its own queue.
     Opening,
     Background,
 }
@@ -26,9 +26,10 @@ struct HousekeepingQueue {
     /// Queued file maintenance requests. The log bounds them to one deletion per log segment, one
     /// checkpoint, and a few requests per filled segment.
     chores: VecDeque<HousekeepingTask>,
-    /// For each priority, whether a job is already queued on the disk threads.
+    /// For each priority, whether a file maintenance step is already queued on the disk threads.
     queued: [bool; 2],
-    /// Deadline of the current timer. A timer job with any other deadline is stale.
+    /// Deadline of the current file maintenance timer. A timer that fires with any other deadline
+    /// is stale.
     timer: Option<Instant>,
 }
 
@@ -41,8 +42,8 @@ impl HousekeepingQueue {
         }
     }
 
-    /// Takes the requests for one housekeeping step: a single request, or consecutive segment
-    /// drops, which share one manifest write.
+    /// Takes the requests for one file maintenance step: a single request, or consecutive deletions
+    /// of log segments, which share one write of the shard's manifest file.
     fn take_chores(&mut self) -> Vec<HousekeepingTask> {
         let drops = self
             .chores
@@ -53,14 +54,14 @@ impl HousekeepingQueue {
     }
 }
 
-/// Scheduler that owns a log's housekeeper and its queue of file maintenance requests.
+/// Schedules a log's file maintenance. Owns the object that performs it and the queue of requests.
 pub(super) struct HousekeepingScheduler {
     shared: Arc<FileWalSharedState>,
     schedule: Mutex<HousekeepingQueue>,
 }
 
 impl HousekeepingScheduler {
-    /// Creates the scheduler and queues the housekeeper's first step.
+    /// Creates the scheduler and queues the log's first file maintenance step.
     pub(super) fn start(shared: Arc<FileWalSharedState>, keeper: LogFileHousekeeper) -> Arc<Self> {
         let schedule = Mutex::new(HousekeepingQueue {
             keeper: Some(keeper),
@@ -75,8 +76,8 @@ impl HousekeepingScheduler {
         self.schedule.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a housekeeping step, which resets the timer. Required after the log moves to other
-    /// disk threads, because the old ones may exit.
+    /// Queues a file maintenance step, which resets the maintenance timer. Required after the log
+    /// moves to other disk threads, because the old ones may exit.
     pub(super) fn restart(self: &Arc<Self>) {
         let mut schedule = self.lock();
         schedule.timer = None;
@@ -115,12 +116,13 @@ impl HousekeepingScheduler {
         }
     }
 
-    /// Runs one housekeeping step on the calling thread, and schedules the next one.
+    /// Runs one step of the log's file maintenance on the calling thread, and schedules the next
+    /// one.
     pub(super) fn take_turn(self: &Arc<Self>, priority: HousekeepingPriority) {
         let mut schedule = self.lock();
         *schedule.queued(priority) = false;
-        // If another thread is running the housekeeper, that thread schedules the pending work when
-        // it finishes.
+        // If another thread is running the log's file maintenance, that thread schedules the
+        // pending work when it finishes.
         let wanted = priority == HousekeepingPriority::Background || schedule.opening.is_some();
         let Some(mut keeper) = schedule.keeper.take_if(|_| wanted) else {
             return;

@@ -24,8 +24,8 @@ struct BlockLocation {
 /// Checks that a cleanly closed log contains its last block. This is the only way to detect that
 /// the newest segment file is missing.
 ///
-/// If only the empty closing block is damaged or missing, no data is lost: that block is returned
-/// as a torn tail, and the log ends before it.
+/// A clean close appends an empty block. If only that block is damaged or missing, no data is lost:
+/// it is returned as an incomplete final write (torn tail), and the log ends before it.
 pub(super) fn check(
     dir: &Path,
     live: &[LiveSegment],
@@ -48,7 +48,7 @@ pub(super) fn check(
         return Ok(None);
     };
     let what = match location.header {
-        // A block with records is verified when it is read.
+        // The last block has records, so it is verified later, when it is read.
         Some(header) if header.payload_len > 0 => return Ok(None),
         Some(header) => match damage(&location, &header)? {
             None => return Ok(None),
@@ -57,7 +57,7 @@ pub(super) fn check(
         None => "no block can be read there".to_owned(),
     };
     // A checkpoint covers only blocks with records, so if one covers the last block, that block was
-    // not the empty closing block.
+    // not the empty one that a clean close appends.
     let empty = covered.is_none_or(|covered| covered.upto < last);
     let before = last - 1;
     let rest = dropped(before)

@@ -1,5 +1,5 @@
-//! Finds the end of a log after an unclean shutdown, by applying the torn-tail rule of [`tail`] to
-//! the segment files.
+//! Finds the end of a log after an unclean shutdown, by applying the rule for incomplete final
+//! writes in [`tail`] to the segment files.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -230,7 +230,8 @@ impl ScannedLogTail<'_> {
         before.map_or((segment, SEGMENT_HEADER_LEN as u64), |s| (s.segment, s.end))
     }
 
-    /// Describes the torn tail for a log that is truncated after or within block `last`.
+    /// Describes the incomplete final writes that are cut off when the log is truncated after or
+    /// within block `last`.
     fn describe(&self, last: u64, payload_len: Option<u32>, bad: u64) -> TruncatedLogTailInfo {
         let (file, offset, what) = self.locate(bad);
         let given_up: u64 = self

@@ -39,7 +39,7 @@ pub(super) enum HousekeepingTask {
         checkpoint: Checkpoint,
     },
     Seal(LogEpochEndRecord),
-    /// Sync the committed blocks.
+    /// Sync the log's committed blocks to disk.
     Sync,
     /// The log has become busy: keep a spare segment file ready from now on.
     KeepSpare,
@@ -53,9 +53,9 @@ pub(super) struct LogFileHousekeeper {
     manifest: LogManifest,
     spares: SpareSegmentPool,
     checkpoints: CheckpointFiles,
-    /// A segment that could not be opened yet.
+    /// A pending request for the next log segment file, which could not be opened yet.
     waiting: Option<OpenSegmentRequest>,
-    /// Id and size of the newest segment, until they are recorded in the manifest.
+    /// Id and size of the newest log segment, until they are recorded in the shard's manifest file.
     opened: Option<(u64, u64)>,
     /// The number of the newest segment's first block.
     newest_seq: u64,
@@ -64,8 +64,8 @@ pub(super) struct LogFileHousekeeper {
     to_drop: Vec<DroppedSegmentRange>,
     /// Files that the log no longer needs, but whose deletion waits until the backup has read them.
     pinned: Vec<ShardFileId>,
-    /// Whether a failure to write the manifest, or the preceding checkpoint copy, has already been
-    /// logged.
+    /// Whether a failure to write the shard's manifest file, or to copy the checkpoint before that,
+    /// has already been logged.
     manifest_failed: bool,
     /// Whether a failure to write the stub (the local placeholder) of an offloaded file has already
     /// been logged.
@@ -172,8 +172,8 @@ impl LogFileHousekeeper {
             checkpoints.store(checkpoint, &|file| shared.flush(file))
         };
         match self.spares.with_reserve(|| write(&mut self.checkpoints)) {
-            // The disk is full, and a large checkpoint may exceed the space held by the reserve
-            // file. Removing the older checkpoint frees about as much space as the new one needs.
+            // The disk is full, and a large checkpoint may exceed the space set aside for this
+            // case. Removing the older checkpoint frees about as much space as the new one needs.
             Err(e) if is_full(&e) => match self.checkpoints.make_room() {
                 Ok(true) => write(&mut self.checkpoints),
                 Err(worse) if is_disk_failure(&worse) => Err(worse),
@@ -238,15 +238,15 @@ impl LogFileHousekeeper {
         }
     }
 
-    /// Records the newly opened segment in the manifest. No send receipt depends on this write, so
-    /// it does not use the reserved disk space.
+    /// Records the newly opened log segment in the shard's manifest file. No send receipt depends
+    /// on this write, so it does not use the space set aside for a full disk.
     fn record_opened(&mut self) {
         let Some((id, len)) = self.opened.take() else {
             return;
         };
         self.manifest.opened = Some((id, len));
         let shared = &self.shared;
-        // Only `drop_segments` may store a manifest that lists further dropped segments.
+        // Only `drop_segments` may write the manifest file while log segments await deletion.
         if self.to_drop.is_empty()
             && let Err(e) = self
                 .manifest
@@ -257,8 +257,8 @@ impl LogFileHousekeeper {
         }
     }
 
-    /// Drops the queued segments. Writes the manifest before recycling the files, so that after a
-    /// crash a leftover file is recognized as dropped.
+    /// Deletes or recycles the log segments that are queued for dropping. Writes the shard's
+    /// manifest file first, so that after a crash a leftover file is recognized as dropped.
     fn drop_segments(&mut self) {
         // First sync the records that made the segments obsolete, such as copies of their entries.
         // `sync_dirty` reports any failure to the log.
@@ -275,7 +275,8 @@ impl LogFileHousekeeper {
                 tracing::warn!(shard = self.shared.shard, "{error}");
             }
             if !error.is_transient() {
-                // The older checkpoint may be the only intact one, and needs these segments.
+                // The older checkpoint may be the only intact one, and needs the log segments to be
+                // dropped.
                 return self.retry_later();
             }
         }

@@ -25,8 +25,8 @@ pub(crate) fn in_file(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// Returns the error for an intact file that has another file's name. This is not treated as
-/// damage, because a repair would discard the file's contents.
+/// Returns the error for an intact file whose header does not match its file name or shard. This is
+/// not treated as damage, because a repair would discard the file's contents.
 fn misplaced(path: &Path, what: &str) -> io::Error {
     let path = path.display();
     io::Error::other(format!(
@@ -219,8 +219,8 @@ impl StoredShardFiles {
         {
             let path = self.path(id);
             let (len, header) = self.read_header(id).map_err(in_file(&path))?;
-            // A recycled file keeps the header of its previous, dropped segment if the disk loses
-            // the write of the new header.
+            // A segment file that was reused keeps the header of the deleted log segment that it
+            // held before, if the disk loses the write of the new header.
             let is_stale = |h: &SegmentHeader| {
                 h.shard == self.inventory.shard && manifest.is_some_and(|m| m.dropped(h.id))
             };
@@ -262,9 +262,9 @@ impl StoredShardFiles {
         Ok(live)
     }
 
-    /// Infers a damaged segment header from the segment's first readable block. A block found
-    /// further into the file could be message bytes, so its epoch must be consistent with the other
-    /// files.
+    /// Infers a damaged log segment header from the segment's first readable block. A block found
+    /// further into the file could be message bytes, so its log epoch must be consistent with the
+    /// other files.
     fn infer_header(
         &self,
         id: u64,
@@ -387,8 +387,8 @@ fn segment_ids(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(ids)
 }
 
-/// Returns the block range of each non-empty segment. A range ends where the next live or dropped
-/// segment begins, or where its epoch ends.
+/// Returns the block range of each non-empty log segment. A range ends where the next existing or
+/// deleted segment begins, or where the log was closed.
 pub(super) fn spans(
     live: &[LiveSegment],
     manifest: Option<&LogManifest>,

@@ -18,7 +18,8 @@ const VERSION: u32 = 1;
 /// Number of bytes of a large file that are synced at a time. Commits wait for any sync in
 /// progress, so each sync must be short.
 pub(super) const SYNC_STEP: usize = 1 << 20;
-/// Sentinel value meaning that recovery did not truncate the last block of a log epoch.
+/// Sentinel value meaning that recovery did not truncate the last block written before the log was
+/// closed or crashed.
 const UNCUT: u64 = u64::MAX;
 
 /// The permanent end of a log epoch, which is the period from one opening of the log to the next.
@@ -30,7 +31,7 @@ pub(super) struct LogEpochEndRecord {
     pub(super) cut: Option<u32>,
 }
 
-/// A range of consecutive dropped segments that follows a live segment.
+/// A range of consecutive deleted log segments that follows a segment that still exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct DroppedSegmentRange {
     pub(super) first_id: u64,
@@ -39,12 +40,12 @@ pub(super) struct DroppedSegmentRange {
     pub(super) last_seq: u64,
 }
 
-/// A shard's on-disk record of epoch ends and dropped segments. The file is always replaced
-/// atomically.
+/// A shard's on-disk record of which log segments were deleted, and of where the log ended each
+/// time it was closed or recovered. The file is always replaced atomically.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LogManifest {
     pub(super) shard: u32,
-    /// The newest epoch in which the shard was opened.
+    /// The log's newest epoch, a number that increases each time the log is opened.
     pub(super) epoch: u64,
     /// All segments with a lower id have been deleted.
     pub(super) start_id: u64,
@@ -53,10 +54,11 @@ pub(super) struct LogManifest {
     /// The ends of the log's epochs (one begins each time the log is opened) in ascending order:
     /// one for each epoch that still has blocks, and always one for the newest.
     pub(super) seals: Vec<LogEpochEndRecord>,
-    /// Ranges of dropped segments, in ascending order and never adjacent.
+    /// Ranges of deleted log segments, in ascending order and never adjacent.
     pub(super) holes: Vec<DroppedSegmentRange>,
-    /// Id and size of a segment opened in `epoch`, usually the newest. This is the only way to
-    /// detect lost trailing files after an unclean shutdown. Stored since format 3.
+    /// Id and size of a log segment created since the log was last opened, usually the newest. This
+    /// is the only way to detect lost trailing files after an unclean shutdown. Stored since
+    /// storage format 3.
     pub(super) opened: Option<(u64, u64)>,
 }
 
@@ -114,7 +116,8 @@ impl LogManifest {
         self.seals.iter().find(|s| s.epoch == epoch)
     }
 
-    /// Returns the number of the last block in any sealed (ended) epoch.
+    /// Returns the number of the last block in any finished log epoch (a period from one opening of
+    /// the log to the next).
     pub(super) fn sealed_upto(&self) -> u64 {
         self.seals
             .last()
@@ -122,12 +125,12 @@ impl LogManifest {
             .max(self.start_seq - 1)
     }
 
-    /// Returns the highest dropped block number, or 0 if no block was dropped.
+    /// Returns the highest number of a deleted log block, or 0 if no block was deleted.
     pub(super) fn dropped_upto(&self) -> u64 {
         self.holes.last().map_or(self.start_seq - 1, |h| h.last_seq)
     }
 
-    /// Whether the segment `id` was dropped.
+    /// Whether log segment `id` is recorded as deleted.
     pub(super) fn dropped(&self, id: u64) -> bool {
         id < self.start_id
             || self
@@ -151,14 +154,15 @@ impl LogManifest {
         self.normalize();
     }
 
-    /// Moves the recorded end of the newest closed epoch to just before block `seq`.
+    /// Moves the recorded end of the newest finished log epoch (a period from one opening of the
+    /// log to the next) to just before block `seq`.
     pub(super) fn end_before(&mut self, seq: u64) {
         if let Some(seal) = self.seals.last_mut() {
             seal.last_seq = seal.last_seq.min(seq.saturating_sub(1));
         }
     }
 
-    /// Records a range of segments as dropped. None of them may have been dropped before.
+    /// Records a range of log segments as deleted. None of them may have been recorded before.
     pub(super) fn drop_segments(&mut self, hole: DroppedSegmentRange) {
         invariant!(
             hole.first_id <= hole.last_id

@@ -1,8 +1,8 @@
 //! State shared between a log and its backup: which files are uploaded, which are offloaded, and
-//! which are pinned on disk.
+//! which must stay on disk until the backup has read them.
 //!
-//! The log's core adds and drops files, its housekeeper deletes them, and the backup thread uploads
-//! them.
+//! The thread that uses the log adds and drops files, the log's file maintenance deletes them, and
+//! the backup thread uploads them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
@@ -54,8 +54,8 @@ pub type OffloadedReadSender = Arc<dyn Fn(OffloadedReadRequest) + Send + Sync>;
 /// [`LogBackupTracker::offload`] call.
 #[derive(Debug, Default)]
 pub struct OffloadWorkBatch {
-    /// Files to verify and then remove from the disk. No further files are chosen until each of
-    /// these is removed, kept or reported lost.
+    /// Files whose uploads are to be verified before they are removed from the disk. No further
+    /// files are chosen for offloading until each of these is removed, kept or reported lost.
     pub leaving: Vec<BackupFileEntry>,
     /// Whether a backup round should start now, because disk space is low and a file still awaits
     /// upload.
@@ -88,12 +88,12 @@ pub(super) struct BackupTrackerState {
     uploads: u64,
     pub(super) offloaded: BTreeMap<ShardFileId, Arc<BackupFileEntry>>,
     offloaded_bytes: u64,
-    /// The files pinned by the current backup snapshot.
+    /// The files that must stay on disk until the current backup round has read them.
     pub(super) pins: SnapshotFileGuard,
-    /// The final snapshot, taken when the log was closed.
+    /// The final backup snapshot of the log's files, taken when the log was closed.
     pub(super) last: Option<(ShardBackupSnapshot, SnapshotFileGuard)>,
-    /// The closed segments on the local disk, each with the time at which the previous segment was
-    /// closed.
+    /// The log segment files on the local disk that are no longer appended to, each with the time
+    /// at which the previous segment was closed.
     closed: BTreeMap<ShardFileId, u64>,
     /// The last block of the newest closed segment, and (`closed_ms`) its closing time in
     /// milliseconds since the Unix epoch.
@@ -104,7 +104,7 @@ pub(super) struct BackupTrackerState {
     /// ([`OffloadState::gone_through`]) was last computed.
     has_changed: bool,
     told: Option<OffloadState>,
-    /// Whether the log has not yet fetched the offload state in `told`.
+    /// Whether the offload progress in `told` has changed since the log last fetched it.
     is_news: bool,
 }
 
@@ -185,8 +185,8 @@ impl BackupTrackerState {
     }
 }
 
-/// State shared between a shard's log and the backup thread. Tracks uploaded, offloaded and pinned
-/// files.
+/// State shared between a shard's log and the backup thread. Tracks which files are uploaded, which
+/// are offloaded, and which must stay on disk for the backup.
 pub struct LogBackupTracker {
     pub(super) shard: u32,
     pub(super) dir: PathBuf,
@@ -233,8 +233,9 @@ impl LogBackupTracker {
         state.seals = seals;
     }
 
-    /// Returns whether the log ended in `epoch` before reaching `block`. One missing block is
-    /// tolerated, because recovery may discard the empty closing block.
+    /// Returns whether the log ended before `block` in `epoch` (one period between opening and
+    /// closing the log). One missing block is tolerated, because recovery may discard the empty
+    /// block that a clean close appends.
     pub fn lacks(&self, epoch: u64, block: u64) -> bool {
         let state = self.lock();
         (state.seals.iter()).any(|seal| seal.epoch == epoch && seal.last_seq + 1 < block)
@@ -252,7 +253,8 @@ impl LogBackupTracker {
         runs.copied().collect()
     }
 
-    /// Records that a file of the current snapshot has been uploaded, and unpins it.
+    /// Records that a file of the current backup snapshot has been uploaded, so that the backup no
+    /// longer delays its deletion.
     pub fn uploaded(&self, file: &BackupFileEntry) {
         let mut state = self.lock();
         if state.pins.files.remove(&ShardFileId(file.id)) == Some(true) {
@@ -266,7 +268,7 @@ impl LogBackupTracker {
         }
     }
 
-    /// Releases the current snapshot, which unpins its files.
+    /// Releases the current backup snapshot, so that it no longer delays the deletion of its files.
     pub fn release(&self) {
         self.lock().pins = SnapshotFileGuard::default();
     }
@@ -284,8 +286,8 @@ impl LogBackupTracker {
     }
 
     /// Runs one offload step: chooses files to offload if the bucket `is_trusted`, and publishes
-    /// the offload state to the engine. Sort jobs rely on offloading to free space only if the
-    /// backup `is_working`.
+    /// the offload progress to the shard. Jobs that build sorted tables rely on offloading to free
+    /// space only if the backup `is_working`.
     pub fn offload(
         &self,
         pressure: DiskPressureLevel,
@@ -362,7 +364,8 @@ impl LogBackupTracker {
         state.offloaded.contains_key(&ShardFileId(file))
     }
 
-    /// Returns the latest offload state for the engine, and marks it as fetched.
+    /// Returns the latest offload progress for the log to report to its shard, and marks it as
+    /// fetched.
     pub(super) fn take_news(&self) -> Option<OffloadState> {
         let mut state = self.lock();
         state.is_news = false;

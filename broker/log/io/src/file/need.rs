@@ -8,9 +8,10 @@
 
 use std::time::{Duration, Instant};
 
-/// Number of spare segments that a shard may always keep.
+/// Number of spare (preallocated, unused) log segment files that a shard may always keep.
 pub(super) const SPARES_MIN: usize = 2;
-/// Spare segments beyond the minimum may use at most `1 / FREE_SHARE` of the free disk space.
+/// Spare log segment files beyond [`SPARES_MIN`] may use at most `1 / FREE_SHARE` of the free disk
+/// space.
 const FREE_SHARE: u64 = 8;
 
 /// An exponentially decaying count of recently opened segments, which estimates the demand for
@@ -32,8 +33,8 @@ impl SegmentUsageEstimator {
         }
     }
 
-    /// Records that a segment was opened. The count is capped at `max`, so that it decays in
-    /// bounded time.
+    /// Records that a log segment was opened. The decaying count of opened segments is capped at
+    /// `max`, so that it decays in bounded time.
     pub(super) fn opened(&mut self, now: Instant, max: usize) {
         self.level = (self.level(now) + 1.0).min(max as f64);
         self.at = now;

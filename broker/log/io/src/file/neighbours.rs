@@ -1,19 +1,20 @@
-//! Detects when a long write would delay another shard's short writes on the same disk.
+//! Detects when a large log write would delay another shard's small writes on the same disk.
 //!
-//! A shard's own short writes are ignored, because they commit after its long write in any case.
+//! A shard's own small writes are ignored, because they commit after its large write in any case.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-/// After a short write, a shard is expected to make further short writes for this many seconds.
+/// After a small log write, a shard is expected to make further small writes for this many seconds.
 const EXPECTED_SECONDS: u64 = 10;
 
-/// Tracks which of the shards on one disk have recently made short writes.
+/// Tracks which of the shards on one disk have recently made small log writes, which another
+/// shard's large write would delay.
 #[derive(Debug)]
 pub struct ShortWriteTracker {
     start: Instant,
-    /// For each shard, the time until which it is expected to make short writes, in seconds since
-    /// `start`.
+    /// For each shard, the time until which it is expected to make small log writes, in seconds
+    /// since `start`.
     short_until: Box<[AtomicU64]>,
 }
 
@@ -34,7 +35,7 @@ impl ShortWriteTracker {
 
     pub(super) fn note_short_write(&self, shard: u32, now: Instant) {
         let until = self.second(now) + EXPECTED_SECONDS;
-        // Cores share this cache line, so each writes it once a second at most.
+        // Several threads share this CPU cache line, so each writes it once a second at most.
         if let Some(noted) = self.short_until.get(shard as usize)
             && noted.load(Ordering::Relaxed) != until
         {
@@ -42,7 +43,7 @@ impl ShortWriteTracker {
         }
     }
 
-    /// Whether a shard other than `shard` has made a short write recently.
+    /// Whether a shard other than `shard` has made a small log write recently.
     pub(super) fn would_wait_for(&self, shard: u32, now: Instant) -> bool {
         let second = self.second(now);
         (0..)

@@ -1,4 +1,4 @@
-//! Settings of the embedded log.
+//! Settings of a shard's file-based write-ahead log.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -45,7 +45,7 @@ pub enum DiskOperation {
     Zero,
     /// Open a segment file for writing and rename it to its final name.
     UseSegment,
-    /// Recycle a dropped segment as a spare file.
+    /// Keep the file of a deleted log segment as a spare, for reuse.
     Recycle,
     /// Perform one step of the gradual removal of a file.
     Remove,
@@ -55,7 +55,7 @@ pub enum DiskOperation {
     Flush,
     /// Write a checkpoint.
     Checkpoint,
-    /// Write the manifest.
+    /// Write the shard's manifest file.
     Manifest,
 }
 
@@ -86,17 +86,17 @@ pub struct FileWalOptions {
     pub uncommitted_bytes_max: usize,
     /// Maximum number of pending block reads.
     pub reads_max: usize,
-    /// Maximum total size in bytes of dropped segments kept as spares. Within this limit a shard
-    /// keeps as many as it has opened recently, and at least two.
+    /// Maximum total size in bytes of obsolete log segment files that are kept for reuse. Within
+    /// this limit a shard keeps as many as it has opened recently, and at least two.
     pub spares_bytes_max: u64,
     /// Half-life of the count of recently opened segments, which determines how many spare segment
     /// files are kept.
     pub spares_half_life: Duration,
-    /// Disk space in bytes that full-size segments leave free, for the writes that are needed
-    /// before segments can be dropped.
+    /// Disk space in bytes that new full-size log segment files must leave free, for the writes
+    /// that are needed before old segments can be deleted.
     pub headroom: u64,
-    /// If the log has written large blocks within this period, its new segments are not zeroed in
-    /// advance.
+    /// If the log has written large blocks within this period, its new segment files are not filled
+    /// with zeros in advance, which saves disk bandwidth.
     pub streaming_within: Duration,
     /// Number of bytes by which a file is truncated in each step of its gradual removal.
     pub remove_step: u64,
@@ -115,9 +115,10 @@ pub struct FileWalOptions {
     /// Tracks which shards on the same disk make small writes, so that a large write can be split
     /// instead of delaying them.
     pub neighbours: Arc<ShortWriteTracker>,
-    /// The disk threads of the log's core. If `None`, the log starts its own threads.
+    /// The threads that perform the log's blocking disk IO, shared with other logs. If `None`, the
+    /// log starts its own threads.
     pub threads: Option<Arc<DiskThreads>>,
-    /// Called when there is an event to poll, or more blocks are synced.
+    /// Called when the log has an event to poll, or has synced more blocks.
     pub wake: Option<WalWaker>,
     /// The state that the log shares with the backup thread, if backups are enabled.
     pub mirror: Option<Arc<LogBackupTracker>>,

@@ -15,8 +15,8 @@ use super::shared::BlockWriteJob;
 use vela_base::invariant::subtract;
 use vela_log::block::Block;
 
-/// Counts the started and completed flushes of a log's housekeeper and background jobs. Only one
-/// such flush runs at a time.
+/// Counts the started and completed disk flushes of a log's file maintenance and background jobs.
+/// Only one such flush runs at a time.
 #[derive(Debug, Default)]
 pub(super) struct FlushCounter {
     begun: AtomicU64,
@@ -41,8 +41,8 @@ impl FlushCounter {
         counted.is_ok() && self.awaited.swap(false, SeqCst)
     }
 
-    /// Returns whether the first `count` flushes have completed. If not, arranges for [`Self::end`]
-    /// to return true.
+    /// Returns whether the first `count` disk flushes have completed. If not, arranges for
+    /// [`Self::end`] to report that a block commit is waiting.
     fn have_ended(&self, count: u64) -> bool {
         self.ended.load(SeqCst) >= count || {
             self.awaited.store(true, SeqCst);

@@ -1,11 +1,12 @@
 //! A thread pool for blocking calls. Threads start on demand and exit when idle.
 //!
-//! A thread that takes a call first starts another thread if no idle one is left. A core thread
-//! therefore never spawns a thread, which would cost it time and pass on its CPU affinity.
+//! A thread that takes a call first starts another thread if no idle one is left. An event loop
+//! thread therefore never spawns a thread, which would cost it time and pass on its CPU affinity.
 //!
-//! The queue is not a channel, because the threads share a CPU with the core that submits to them.
-//! A channel yields the CPU a few times before it sleeps, which costs a time slice each time next
-//! to a busy core, and it wakes a receiver while holding a lock that the receiver then needs.
+//! The queue is not a channel, because the threads share a CPU with the event loop that submits to
+//! them. A channel yields the CPU a few times before it sleeps, which costs a time slice each time
+//! next to a busy event loop, and it wakes a receiver while holding a lock that the receiver then
+//! needs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -16,7 +17,8 @@ use vela_system::stalls::{MonitoredTaskKind, STALLS};
 
 /// Number of idle threads that are kept indefinitely.
 const IDLE_MAX: usize = 2;
-/// Additional idle threads are kept for this long after the most recent thread was started.
+/// Idle threads beyond [`IDLE_MAX`] are kept for this long after the most recent thread was
+/// started.
 const LINGER: Duration = Duration::from_secs(10);
 
 type BlockingCall = Box<dyn FnOnce() + Send>;

@@ -1,4 +1,4 @@
-//! Reads committed blocks for the logs of a core.
+//! Reads committed blocks from segment files, for all logs of one core (event loop thread).
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -98,8 +98,8 @@ impl BlockReader {
             .take()
             .map_or_else(|| regular::open(&table.path), Ok);
         let file = file.map_err(|e| match e.kind() {
-            // Report a missing file as damage. The log replaces this error if it has dropped the
-            // segment meanwhile.
+            // Report a missing file as damage. The log replaces this error if it has itself deleted
+            // the segment meanwhile.
             io::ErrorKind::NotFound => corrupt(
                 &table.path,
                 0,

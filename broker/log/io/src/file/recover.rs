@@ -16,7 +16,7 @@ use super::{closing, stub};
 use vela_log::sorted::ShardFileId;
 use vela_log::wal::{TruncatedLogTailInfo, WalError};
 
-/// A live (not dropped) segment found when the log was opened.
+/// A log segment that was found when the log was opened, and is not recorded as deleted.
 #[derive(Debug, Clone)]
 pub(super) struct LiveSegment {
     pub(super) header: SegmentHeader,
@@ -36,7 +36,8 @@ impl Deref for LiveSegment {
     }
 }
 
-/// The state of a shard's directory after recovery has permanently truncated any torn tail.
+/// The state of a shard's directory after recovery has permanently cut off any incomplete final
+/// write.
 #[derive(Debug)]
 pub(super) struct RecoveredLogDir {
     pub(super) manifest: LogManifest,
@@ -260,7 +261,8 @@ fn list(dir: &Path) -> Result<(Vec<u64>, Vec<PathBuf>), WalError> {
     Ok((ids, spares))
 }
 
-/// Splits segments into live segments and dropped segments that await recycling.
+/// Splits the log segments into those still in use and those that are recorded as deleted but whose
+/// files await reuse.
 fn classify(
     dir: &Path,
     ids: &[u64],
@@ -338,8 +340,8 @@ fn read_segment(dir: &Path, id: u64, shard: u32, expected: u64) -> Result<LiveSe
     })
 }
 
-/// Checks that every segment from the first live one onwards exists, unless the manifest lists it
-/// as dropped.
+/// Checks that every log segment from the oldest retained one onwards exists, unless the shard's
+/// manifest file lists it as deleted.
 fn check_complete(
     dir: &Path,
     live: &[LiveSegment],
@@ -384,8 +386,8 @@ fn check_complete(
     Ok(())
 }
 
-/// Fills in each segment's last block number. A segment ends before the next live or dropped
-/// segment, or where the manifest says that its log epoch ended.
+/// Fills in each log segment's last block number. A segment ends before the next existing or
+/// deleted segment, or where the shard's manifest file says that the log was closed.
 fn set_ends(live: &mut [LiveSegment], manifest: &LogManifest) {
     let starts: Vec<u64> = live.iter().map(|s| s.first_seq).collect();
     for segment in live {
@@ -410,8 +412,8 @@ fn set_ends(live: &mut [LiveSegment], manifest: &LogManifest) {
     }
 }
 
-/// Keeps up to `max` spare files of size `len` and removes the rest. Symlinks are removed, because
-/// their targets do not belong to the log.
+/// Keeps up to `max` spare segment files of size `len` and removes the rest. Symlinks are removed,
+/// because their targets do not belong to the log.
 fn keep_spares(spares: Vec<PathBuf>, len: u64, max: usize) -> Result<Vec<PathBuf>, WalError> {
     let mut kept = Vec::new();
     for path in spares {

@@ -31,9 +31,9 @@ struct TruncatingFile {
 /// The queue of files to delete gradually, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct FileRemovalQueue {
-    /// Files that are still untouched and have their original names. Each is a spare, a segment
-    /// that the stored manifest lists as dropped, or a table file that the newest checkpoint does
-    /// not reference.
+    /// Files awaiting deletion that are still untouched and have their original names. Each is a
+    /// spare segment file, a log segment that the shard's manifest file lists as deleted, or a
+    /// sorted table file that the newest checkpoint does not reference.
     waiting: VecDeque<PathBuf>,
     shrinking: Option<TruncatingFile>,
     /// The number used in the most recent `*.removing` file name.
@@ -96,8 +96,8 @@ impl FileRemovalQueue {
             .saturating_sub(shared.options.remove_step.max(1));
         if shrinking.len > 0 {
             shrinking.file.set_len(shrinking.len)?;
-            // Sync after each step, because the file system discards all space freed in one journal
-            // commit at once.
+            // Sync after each truncation, because the file system trims (TRIM) all freed space at
+            // once.
             return shared.flush(&shrinking.file);
         }
         if let Some(shrinking) = self.shrinking.take() {

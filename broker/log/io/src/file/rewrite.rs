@@ -30,7 +30,8 @@ pub(crate) struct ShardRepairWriter<'a> {
     /// The header for the next new segment. Its `first_seq` is the number of the next block to
     /// append.
     next: SegmentHeader,
-    /// The new segments. They have temporary names, so a broker start deletes them.
+    /// The log segments that the repair has written. They have temporary names, so a broker start
+    /// deletes them.
     written: Vec<SegmentBlockRange>,
     open: Option<File>,
 }
@@ -40,8 +41,8 @@ impl<'a> ShardRepairWriter<'a> {
     pub(crate) fn new(files: &'a StoredShardFiles, epoch: u64, first_seq: u64) -> Self {
         let next = SegmentHeader {
             shard: files.inventory.shard,
-            // Skip one segment id, so that the manifest can list blocks lost from the end of the
-            // log as a dropped range.
+            // Skip one segment id, so that the manifest file can record blocks lost from the end of
+            // the log as a deleted segment.
             id: files.last_id + 2,
             epoch,
             first_seq,
@@ -126,8 +127,8 @@ impl<'a> ShardRepairWriter<'a> {
             let mut checkpoints = CheckpointFiles::new(dir, shard)?;
             checkpoints.store(&repaired.checkpoint, &File::sync_all)?;
             checkpoints.store(&repaired.checkpoint, &File::sync_all)?;
-            // Remove the replaced files before the manifest lists them as dropped. Otherwise a
-            // broker start would recycle them, overwriting the hard-linked copies in `aside`.
+            // Remove the replaced files before the manifest file lists them as deleted. Otherwise a
+            // broker start would reuse them, overwriting the hard-linked copies in `aside`.
             replaced.iter().try_for_each(fs::remove_file)?;
             sync_dir(dir)?;
             manifest.store(dir)?;

@@ -41,13 +41,15 @@ pub(super) struct SegmentHeader {
     pub(super) id: u64,
     pub(super) epoch: u64,
     pub(super) first_seq: u64,
-    /// The random nonce that all blocks of the segment carry, or 0 before format 3.
+    /// The random number (nonce) in the headers of all blocks of the segment, or 0 before storage
+    /// format 3.
     pub(super) nonce: u64,
 }
 
 impl SegmentHeader {
     /// Returns whether `block` belongs to this segment. Blocks left from an earlier use of the file
-    /// have another epoch or lower numbers, and message bytes that imitate a header lack the nonce.
+    /// have another log epoch or lower numbers, and message bytes that imitate a header lack the
+    /// segment's random nonce.
     pub(super) fn owns(&self, block: &BlockHeader) -> bool {
         (block.shard, block.epoch, block.nonce) == (self.shard, self.epoch, self.nonce)
             && block.seq >= self.first_seq
@@ -102,7 +104,7 @@ pub(super) fn segment_path(dir: &Path, id: u64) -> PathBuf {
 pub(super) fn numbered(name: &str, suffix: &str) -> Option<u64> {
     let digits = name.strip_suffix(suffix)?;
     let plain = digits.len() >= 8 && digits.bytes().all(|b| b.is_ascii_digit());
-    // Only the exact format that the log writes is accepted.
+    // Only the exact file name format that the log writes is accepted.
     let id = digits.parse().ok().filter(|_| plain)?;
     (format!("{id:08}") == digits).then_some(id)
 }
@@ -142,9 +144,9 @@ impl SegmentFile {
         self.turn.is_none()
     }
 
-    /// Writes `data` as a series of short writes, so that other shards can use the disk in between.
-    /// This takes about 12% longer. Syncs once after the last write, or after each write if there
-    /// is no second descriptor.
+    /// Writes `data` as a series of small writes, so that other shards can use the disk in between.
+    /// This takes about 12% longer. Syncs once after the last write, or after each write if the
+    /// file has no second descriptor without O_DSYNC.
     pub(super) fn write_in_pieces(&self, data: &[u8], offset: u64) -> io::Result<()> {
         if data.len() <= STEP {
             return self.write(data, offset);
@@ -220,8 +222,9 @@ fn is_invalid(error: &io::Error) -> bool {
     error.raw_os_error() == Some(Errno::INVAL.raw_os_error())
 }
 
-/// Turns the spare file at `from` into the segment described by `header`. The header is written and
-/// synced before the rename, so a file with a segment's name has always had an intact header.
+/// Turns the preallocated file at `from` into the log segment described by `header`. The header is
+/// written and synced before the rename, so a file with a segment's name has always had an intact
+/// header.
 pub(super) fn put_in_service(
     dir: &Path,
     from: &Path,

@@ -53,7 +53,7 @@ pub(super) enum DiskCompletion {
     Done(Box<BackgroundIoResult>),
     /// The backup thread requests a snapshot of the log's files.
     Snapshot(oneshot::Sender<vela_backup::format::ShardBackupSnapshot>),
-    /// The offload state has changed, and the engine must be notified.
+    /// The progress of offloading has changed, and the log must report that to its shard.
     Offload,
     /// The retry delay has passed, so writes that failed temporarily should be retried.
     Retry,
@@ -82,7 +82,7 @@ pub(super) struct BlockWriteJob {
     pub(super) bytes: Bytes,
 }
 
-/// The disk threads and waker of the core that currently owns a log.
+/// The disk threads and waker of the core (event loop thread) that currently owns a log.
 pub(super) struct LogIoContext {
     pub(super) threads: Arc<DiskThreads>,
     pub(super) wake: Option<WalWaker>,
@@ -100,7 +100,8 @@ pub(super) struct FileWalSharedState {
     done: Sender<DiskCompletion>,
     pub(super) stop: AtomicBool,
     pub(super) flushes: FlushCounter,
-    /// Held during each flush, so that flushes complete in the order of their numbers.
+    /// Held during each disk flush, so that flushes complete in the order in which they were
+    /// counted.
     flushing: Mutex<()>,
     committed: AtomicU64,
     /// The number of blocks submitted since the log was opened, and their total size in bytes.
@@ -152,7 +153,7 @@ impl FileWalSharedState {
         })
     }
 
-    /// Builds the header for a new segment in the current epoch.
+    /// Builds the header for a new log segment, with the epoch in which the log was opened.
     pub(super) fn segment_header(&self, id: u64, first_seq: u64) -> SegmentHeader {
         SegmentHeader {
             shard: self.shard,
@@ -169,17 +170,17 @@ impl FileWalSharedState {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Redirects all future jobs and wake-ups to another core.
+    /// Redirects the log's future disk jobs and wake-ups to another core (event loop thread).
     pub(super) fn attach(self: &Arc<Self>, attachment: LogIoContext) {
         *self
             .attachment
             .write()
             .unwrap_or_else(PoisonError::into_inner) = attachment;
         if self.sync_due.load(Ordering::SeqCst) {
-            // Sync now, because the old core's threads may exit before their timer fires.
+            // Sync now: the log's previous disk threads may exit before their sync timer fires.
             self.send(DiskThreadJob::Sync(Arc::downgrade(self)));
         }
-        // Wake the new core, because the wake-ups for pending completions went to the old core.
+        // Wake the log's new owner, because wake-ups for pending disk results went to the old one.
         self.wake();
     }
 
@@ -280,8 +281,8 @@ impl FileWalSharedState {
             .map(|it| it.load(Ordering::Relaxed))
     }
 
-    /// Returns whether `block` should be split into several writes, because a single write would
-    /// delay the short writes of other shards.
+    /// Returns whether `block` should be split into several writes, because a single large write
+    /// would delay the small writes of other shards.
     pub(super) fn writes_in_pieces(&self, block: &[u8]) -> bool {
         block.len() > STEP
             && self.options.sync == SyncMode::Always
@@ -311,8 +312,8 @@ impl FileWalSharedState {
         self.report(DiskCompletion::Written { seq, result });
     }
 
-    /// Registers a completed write to `file` for the next sync. Call this on the core thread before
-    /// committing the block.
+    /// Registers a completed write to `file` for the next sync. Call this on the thread that uses
+    /// the log, before committing the block.
     pub(super) fn note_unsynced(&self, file: &Arc<SegmentFile>) {
         if file.mark_dirty() {
             let mut dirty = self.dirty.lock().unwrap_or_else(PoisonError::into_inner);

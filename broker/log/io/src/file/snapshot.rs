@@ -1,8 +1,8 @@
 //! Crash-consistent snapshots of a running log, and reads of their files for backup uploads.
 //!
-//! The log's core takes the snapshot between two events. Checkpoints and tables are immutable, a
-//! segment only grows, and nothing is dropped before a checkpoint allows it. A snapshot therefore
-//! consists of just a list of files and the last block number.
+//! The thread that uses the log takes the snapshot between two events. Checkpoints and sorted
+//! tables are immutable, a log segment only grows, and nothing is deleted before a checkpoint
+//! allows it. A snapshot therefore consists of just a list of files and the last block number.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -57,8 +57,8 @@ fn identity_of(path: &Path) -> io::Result<Vec<u64>> {
 }
 
 impl LogBackupTracker {
-    /// Registers the log's new checkpoint for future snapshots. If this fails, nothing that the
-    /// previous checkpoint needs may be dropped.
+    /// Registers the log's new checkpoint for future backup snapshots. If this fails, nothing that
+    /// the previous checkpoint needs may be deleted.
     pub(super) fn set_checkpoint(&self, path: &Path) -> io::Result<()> {
         let (file, mut head) = (regular::open(path)?, [[0; 8]; 4]);
         file.read_exact_at(head.as_flattened_mut(), 0)?;
@@ -98,8 +98,8 @@ impl LogBackupTracker {
         }
     }
 
-    /// Syncs the blocks of the snapshot, so that the backup is never ahead of the disk. Blocks on
-    /// disk IO.
+    /// Syncs the log blocks of the backup snapshot, so that the backup is never ahead of the disk.
+    /// Blocks on disk IO.
     ///
     /// # Errors
     /// Fails if any sync of the log has failed.
@@ -178,8 +178,8 @@ fn read_pages(path: &Path, flags: i32, offset: u64, len: usize) -> io::Result<By
 }
 
 impl FileWal {
-    /// Lists the log's files as of the last committed block, and pins the files that are not
-    /// uploaded yet.
+    /// Lists the log's files as of the last committed block, and protects those that are not
+    /// uploaded yet from deletion.
     pub(super) fn snapshot(&self, mirror: &LogBackupTracker) -> ShardBackupSnapshot {
         let mut state = mirror.lock();
         let (snapshot, pins) = self.list(&state);
@@ -253,8 +253,8 @@ impl FileWal {
         (snapshot, pins)
     }
 
-    /// Builds the manifest that the log would have if it were closed after block `last_seq` with
-    /// all pending segment drops applied.
+    /// Builds the manifest file that the log would have if it were closed after block `last_seq`,
+    /// with all pending segment deletions applied.
     fn manifest_through(&self, last_seq: u64) -> LogManifest {
         let mut manifest = LogManifest::new(self.shared.shard);
         manifest.epoch = self.shared.epoch;

@@ -1,8 +1,8 @@
-//! Manages the disk space that a log holds besides its segments: spare segments, the reserve file,
-//! and files queued for removal.
+//! Manages the disk space that a log holds besides its segments: spare (preallocated) segment
+//! files, the reserve file that sets space aside for a full disk, and files queued for removal.
 //!
-//! A log takes more space as its usage grows; see [`LogUsageLevel`]. A new spare is allocated in full and
-//! then zeroed in slices, so it can become a segment at any time.
+//! A log takes more space as its usage grows; see [`LogUsageLevel`]. A new spare is allocated in
+//! full and then zeroed in slices, so it can become a segment at any time.
 
 use std::fs;
 use std::io;
@@ -28,11 +28,12 @@ pub(super) const RETRY: Duration = Duration::from_secs(1);
 /// Size in bytes of the reserve file, which holds space for checkpoints, the manifest and short
 /// segments when other programs fill the disk.
 const RESERVE: u64 = 8 << 20;
-/// Size in bytes of the reserve file of a log without blocks: enough for the manifest, which every
-/// start writes.
+/// Disk space in bytes that a log without blocks sets aside for a full disk: enough for the shard's
+/// manifest file, which every start writes.
 const RESERVE_UNWRITTEN: u64 = 16 << 10;
-/// On a full disk, the log continues in short segments, each `1 / SHORT_SHARE` of the reserve
-/// file's size. Dropping one needs space for the next segment and a checkpoint.
+/// On a full disk, the log continues in short segment files, each about `1 / SHORT_SHARE` of the
+/// space set aside in [`RESERVE`]. The rest is needed for the next segment and a checkpoint, before
+/// a short segment can be deleted.
 const SHORT_SHARE: u64 = 4;
 /// Size in bytes of the first segment created after the log is opened (the starter segment), if no
 /// spare segment file exists.
@@ -45,12 +46,13 @@ pub(super) const BUSY_AFTER: u64 = STARTER / 8;
 /// decreases while the log is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LogUsageLevel {
-    /// No block was ever written. The log has only a minimal reserve file.
+    /// No block was ever written. The log sets only a minimal amount of space aside for a full
+    /// disk.
     Unwritten,
-    /// The log has a full-size reserve file, and begins with a small segment each time it is
-    /// opened.
+    /// The log sets the full [`RESERVE`] aside for a full disk, and begins with a small segment
+    /// file each time it is opened.
     Light,
-    /// The log also keeps a full-size spare segment ready.
+    /// As for `Light`, and the log also keeps a full-size spare segment file ready.
     Busy,
 }
 
@@ -59,7 +61,8 @@ pub(super) struct SpareSegmentPool {
     demand: LogUsageLevel,
     /// Spare segment files that are ready for use, newest last.
     ready: Vec<PathBuf>,
-    /// The spare that is allocated and not yet zeroed, and the offset at which zeroing continues.
+    /// The spare segment file that is allocated but not yet filled with zeros, and the offset at
+    /// which zeroing continues.
     unzeroed: Option<(PathBuf, u64)>,
     zeroing: SegmentZeroFillThrottle,
     streaming: LargeBlockDetector,
@@ -105,9 +108,9 @@ impl SpareSegmentPool {
         self.demand = self.demand.max(demand);
     }
 
-    /// Performs a bounded amount of work to create, zero or remove spare files. If `prepare` is
-    /// false, only removes files. Returns when to call again, or `None` if only a new housekeeping
-    /// request can create more work.
+    /// Performs a bounded amount of work to create, zero or remove spare segment files. If
+    /// `prepare` is false, only removes files. Returns when to call again, or `None` if only a new
+    /// file maintenance request can create more work.
     pub(super) fn maintain(&mut self, prepare: bool) -> Option<Instant> {
         let settled = !prepare || self.make_reserve() & self.prepare_spare();
         let zeroing = prepare && self.zero_slice();
@@ -134,7 +137,8 @@ impl SpareSegmentPool {
         }
     }
 
-    /// Queues the files of sorted tables for removal, and recycles segment files.
+    /// Disposes of files that the log no longer needs: queues sorted table files for removal, and
+    /// keeps log segment files for reuse.
     pub(super) fn discard(&mut self, files: &[ShardFileId]) {
         for file in files.iter().filter(|file| file.as_part().is_some()) {
             self.removals.push(self.shared.dir.join(file.to_string()));
@@ -156,8 +160,8 @@ impl SpareSegmentPool {
         }
     }
 
-    /// Frees disk space by immediately deleting all queued files and all spares beyond the minimum.
-    /// Returns false if there were none.
+    /// Frees disk space by immediately deleting all files queued for removal and all spare segment
+    /// files beyond the minimum. Returns false if there were none.
     pub(super) fn make_room(&mut self) -> bool {
         self.shed(SPARES_MIN);
         self.removals.finish()
@@ -171,9 +175,9 @@ impl SpareSegmentPool {
         }
     }
 
-    /// Like [`Self::with_room`], with a final retry after deleting the reserve file. Writing a
-    /// checkpoint and the manifest is how segments are freed, so those writes must not depend on
-    /// freed segments.
+    /// Like [`Self::with_room`], with a final retry after deleting the file that sets space aside
+    /// for a full disk. Log segments can be freed only after a checkpoint and the manifest file are
+    /// written, so those writes must not depend on freed segments.
     pub(super) fn with_reserve(
         &mut self,
         mut write: impl FnMut() -> io::Result<()>,
@@ -186,8 +190,8 @@ impl SpareSegmentPool {
         }
     }
 
-    /// Creates the reserve file if there is enough disk space. Returns whether the log has its
-    /// reserve.
+    /// Creates the reserve file, which sets space aside for a full disk, if there is enough space.
+    /// Returns whether the log has that file.
     fn make_reserve(&mut self) -> bool {
         let path = reserve_path(&self.shared.dir);
         let len = match self.demand {
@@ -257,8 +261,8 @@ impl SpareSegmentPool {
             );
         }
         if is_full(cause) {
-            // If the free space suggests that a segment should fit, a disk quota is the limit, and
-            // the remaining quota is unknown.
+            // If the free space suggests that a log segment should fit, the write must have hit a
+            // disk quota, and the remaining quota is unknown.
             let copies = shared.segment_len * 7 / 8..shared.segment_len + shared.options.headroom;
             self.announce(match copies.contains(&shared.free_bytes()) {
                 true => DiskSpaceState::Low,
@@ -386,8 +390,8 @@ impl SpareSegmentPool {
             }
         }
         match self.with_room(Self::make_spare) {
-            // The disk is full, so continue in a short segment. Segments are dropped only after the
-            // records that release them are written, so a log that stopped here could never free
+            // The disk is full, so continue in a short segment. Old segments are deleted only after
+            // the records that make them obsolete are written, so a stopped log could never free
             // space.
             Err(e) if is_full(&e) => {
                 self.on_no_spare(&e);
@@ -420,7 +424,8 @@ impl SpareSegmentPool {
         }
     }
 
-    /// Turns dropped segments into spares, and queues any surplus for removal.
+    /// Keeps the files of deleted log segments as spares for reuse, and queues any surplus for
+    /// removal.
     fn recycle(&mut self, ids: impl Iterator<Item = u64>) {
         let kept = self.worth_keeping();
         for id in ids {

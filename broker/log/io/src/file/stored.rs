@@ -63,8 +63,8 @@ pub struct StoredShardFiles {
     pub(super) inventory: StoredLogSegmentList,
     /// The newest checkpoint that is intact and could be decoded.
     pub(super) checkpoint: Option<CheckpointLocation>,
-    /// The files that are only in the bucket. The value is `None` if the file's objects are
-    /// unknown.
+    /// The files that are only in the bucket. The value is `None` if it is unknown which objects
+    /// store the file.
     pub(super) offloaded: BTreeMap<ShardFileId, Option<BackupFileEntry>>,
     /// The offloaded files whose local placeholders (stubs) are damaged.
     pub(super) bad_stubs: BTreeSet<ShardFileId>,

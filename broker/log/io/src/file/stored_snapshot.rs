@@ -16,9 +16,9 @@ use super::stored::{inventory_of, nothing};
 /// The snapshot of a shard that a backup round reads. Its async methods block on disk IO, and
 /// return `Poll::Pending` only for offloaded files.
 ///
-/// A file is pinned until it is uploaded or the snapshot is released; later reads may fail. Disk
-/// errors are returned as errors, so that no zero-filled data gets into a backup. The checkpoint
-/// can also be read as the file [`CHECKPOINT`].
+/// A file is kept on disk until it is uploaded or the snapshot is released; later reads may fail.
+/// Disk errors are returned as errors, so that no zero-filled data gets into a backup. The
+/// checkpoint can also be read as the file [`CHECKPOINT`].
 #[derive(Debug)]
 pub struct ShardSnapshotReader {
     mirror: Arc<LogBackupTracker>,

@@ -20,8 +20,8 @@ pub(super) struct LargeBlockDetector {
 }
 
 impl LargeBlockDetector {
-    /// Creates a detector that treats a log as streaming for `lasts` after large blocks were last
-    /// seen.
+    /// Creates a detector that keeps reporting large blocks for the time `lasts` after the log last
+    /// wrote them.
     pub(super) fn new(lasts: Duration) -> Self {
         Self {
             lasts,

@@ -44,7 +44,8 @@ fn parse(name: &str) -> Option<ShardFileId> {
     (numbered(name, ".seg").map(ShardFileId::segment)).or_else(|| ShardFileId::parse(name))
 }
 
-/// Returns whether `name` is a temporary stub file left behind by a crash.
+/// Returns whether `name` is the half-written placeholder (stub) of an offloaded file, left behind
+/// by a crash.
 pub(super) fn is_unfinished(name: &str) -> bool {
     name.strip_suffix(".tmp").and_then(parse).is_some()
 }
@@ -89,7 +90,7 @@ pub(super) fn load(dir: &Path, file: ShardFileId) -> Result<BackupFileEntry, Wal
         .map_err(|_| corrupt(&path, 0, 0, "it does not match its checksum".into()))
 }
 
-/// Loads the stubs of all offloaded files in a data directory.
+/// Loads the local placeholders (stubs) of all offloaded files in a data directory.
 ///
 /// # Errors
 /// Fails if a stub is damaged or cannot be read.

@@ -44,15 +44,16 @@ const SYNC_STEP: u64 = 1 << 20;
 /// (`ROOM_STEP`) how often it polls.
 const ROOM_WAIT: Duration = Duration::from_secs(10);
 const ROOM_STEP: Duration = Duration::from_millis(20);
-/// Limits while offloading frees disk space, in bytes: the least space granted to a job that builds
-/// a sorted table, and (`STUBS_ROOM`) the space that it leaves free for the placeholders of
-/// offloaded files.
+/// Limits in bytes that apply while offloading frees disk space. A job that builds a sorted table
+/// may always write `SORT_MIN`, and must leave `STUBS_ROOM` free for the placeholders of offloaded
+/// files.
 const SORT_MIN: u64 = 1 << 20;
 const STUBS_ROOM: u64 = 256 << 10;
-/// Maximum unused time that a rate-limited background job may catch up on in a burst of reads.
+/// A rate-limited background job that has fallen behind may catch up on at most this much time's
+/// worth of reads in one burst.
 const BURST: Duration = Duration::from_millis(20);
-/// A read rate in bytes per second that small, sequential requests cannot reach alongside a busy
-/// log. Background jobs with at least this rate count as urgent.
+/// Background jobs whose read rate limit is at least this many bytes per second count as urgent.
+/// Small, sequential requests cannot reach this rate alongside a busy log.
 const HURRIED_RATE: u64 = 128 << 20;
 
 /// The IO strategy of a background thread: blocking calls, or an async executor with direct IO.
@@ -152,7 +153,7 @@ impl<F: BackgroundIoBackend> std::fmt::Debug for TableWorkerCaches<F> {
 }
 
 impl<F: BackgroundIoBackend> TableWorkerCaches<F> {
-    /// Creates a worker with empty caches.
+    /// Creates the empty caches of a background thread.
     pub fn new(io: F) -> Self {
         Self {
             io,
@@ -304,8 +305,8 @@ impl<F: BackgroundIoBackend> TableFiles<'_, F> {
     }
 
     /// Checks that the disk has room for a background job to write `len` more bytes. The job must
-    /// leave space for the log's next segment, except that a job that frees space may use most of
-    /// the space that is otherwise kept free.
+    /// leave space for the log's next segment file. A job whose result will free disk space may
+    /// also use most of the configured free-space headroom.
     fn check_room(&self, len: usize) -> Result<(), WalError> {
         let Some(log) = self.log.as_ref().filter(|log| log.options.headroom > 0) else {
             return Ok(());
@@ -341,8 +342,8 @@ impl<F: BackgroundIoBackend> TableFiles<'_, F> {
         self.worker.io.pause(wait).await;
     }
 
-    /// Syncs a file or a directory. The sync goes through the log, which must track every flush;
-    /// see [`FileWalSharedState::flushing`].
+    /// Syncs a file or a directory. The sync goes through the log, because block commits must wait
+    /// for every overlapping disk flush; see [`FileWalSharedState::flushing`].
     async fn sync(&self, file: Arc<File>) -> io::Result<()> {
         let Some(log) = &self.log else {
             return file.sync_all();
@@ -492,8 +493,8 @@ impl<F: BackgroundIoBackend> ShardFileSystem for TableFiles<'_, F> {
         let Some((mirror, log)) = mirror.zip(log) else {
             return u64::MAX;
         };
-        // Require twice `SORT_MIN` of free space, because the last log block may double the size of
-        // a small sorted table.
+        // Require twice `SORT_MIN` of free space, because a sorted table takes in whole log blocks,
+        // and the last one may double the size of a small table.
         let is_cramped = || log.free_bytes() < 2 * SORT_MIN + STUBS_ROOM;
         let until = Instant::now() + ROOM_WAIT;
         while is_cramped() && mirror.has_tables() && !log.stopping() && Instant::now() < until {

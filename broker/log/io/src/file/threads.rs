@@ -1,8 +1,9 @@
-//! Runs the blocking work of a core's logs on threads that all cores share.
+//! Runs the blocking disk work of the logs on thread pools that all cores (event loop threads)
+//! share.
 //!
-//! Each kind of work has its own queue (lane), so one log's housekeeping delays neither another
-//! log's writes nor the opening of its next segment. The logs bound the queues: writes by their
-//! byte budgets, reads by their limits, and all other jobs to one of each kind per log.
+//! Each kind of work has its own queue, so one log's file maintenance delays neither another log's
+//! writes nor the opening of its next segment. The logs bound the queues: writes by their byte
+//! budgets, reads by their limits, and all other jobs to one of each kind per log.
 
 use std::fs::File;
 use std::io;
@@ -21,10 +22,11 @@ use super::shared::{BlockWriteJob, FileWalSharedState};
 use vela_log::block::AlignedBuf;
 use vela_log::wal::WalError;
 
-/// Maximum number of a core's block writes that run concurrently on disk threads.
+/// Maximum number of log block writes that one core (event loop thread) may have running on the
+/// disk threads.
 const WRITERS: usize = 16;
-/// Maximum number of a core's concurrent writes to sorted table files: one for the job that builds
-/// a table and one for the job that merges tables.
+/// Maximum number of concurrent writes to sorted table files per core (event loop thread): one for
+/// the job that builds a table and one for the job that merges tables.
 const APPENDERS: usize = 2;
 
 /// A blocking job for the disk threads. Timer jobs hold only a weak reference, so that closing the
@@ -71,8 +73,8 @@ impl DiskThreadJob {
     }
 }
 
-/// One core's queues on the shared disk threads, for the writes, reads, syncs and housekeeping of
-/// its logs.
+/// The queues that one core (event loop thread) has on the shared disk threads, for the writes,
+/// reads, syncs and file maintenance of its logs.
 pub struct DiskThreads {
     writes: BlockingCallQueue,
     reads: BlockingCallQueue,
@@ -108,7 +110,7 @@ impl DiskThreads {
         Ok(Self::on(&writers, &others, background))
     }
 
-    /// Creates a set of queues for another core that uses the same thread pools.
+    /// Creates a set of queues on the same thread pools, for another core (event loop thread).
     pub fn for_another_core(&self, background: LogTaskDispatcher) -> Arc<Self> {
         Self::on(self.writes.pool(), self.reads.pool(), background)
     }

@@ -1,5 +1,5 @@
 //! Implements [`Wal`] for the file-based log. The validation, limits and accounting here run on the
-//! core thread.
+//! event loop thread that uses the log.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

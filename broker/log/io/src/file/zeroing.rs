@@ -8,21 +8,24 @@
 
 use std::time::{Duration, Instant};
 
-/// Bytes zeroed in one housekeeping step at full speed (`SLICE`) and when paced (`PIECE`).
+/// Bytes of a spare segment file that one step fills with zeros: `SLICE` at full speed, and `PIECE`
+/// when throttled.
 const SLICE: u64 = 2 << 20;
 const PIECE: u64 = 128 << 10;
-/// Writes count as frequent if their average interval is at most this long. Writes at the default
-/// `--tick-us` do not qualify.
+/// For throttling the zeroing of spare segment files, a log's writes count as frequent if their
+/// average interval is at most this long. Writes at the default `--tick-us` do not qualify.
 const FREQUENT: Duration = Duration::from_micros(1400);
-/// The minimum and maximum interval between zeroing steps. If a log would need a shorter interval,
-/// it is zeroed at full speed.
+/// The minimum and maximum interval between the steps that zero a spare segment file. If a log
+/// would need a shorter interval, its file is zeroed at full speed.
 const INTERVAL: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(16));
-/// Writes count as sparse if their average interval is at least this long.
+/// For throttling the zeroing of spare segment files, a log's writes count as sparse if their
+/// average interval is at least this long.
 const SPARSE: Duration = Duration::from_millis(4);
-/// Minimum sampling period for detecting sparse writes. The previous segment is not used for this,
-/// because the load may have changed since.
+/// Minimum sampling period for detecting that a log writes rarely. The rate at which the previous
+/// segment was filled is not used for this, because the load may have changed since.
 const SAMPLE: Duration = Duration::from_millis(50);
-/// The maximum interval between zeroing steps for a log with sparse writes.
+/// The maximum interval between the steps that zero a spare segment file, for a log that writes
+/// rarely.
 const SPARSE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Chooses the pace for zeroing a spare segment, based on how fast the log filled its previous
@@ -35,16 +38,16 @@ pub(super) struct SegmentZeroFillThrottle {
     /// The log's total block and byte counts at the start of the current sample, and that start
     /// time.
     sample: Option<([u64; 2], Instant)>,
-    /// The interval between zeroing steps if writes are `frequent` or `sparse`. If both are `None`,
-    /// zeroing runs at full speed.
+    /// The interval between the steps that zero a spare segment file, if the log's writes are
+    /// `frequent` or `sparse`. If both are `None`, zeroing runs at full speed.
     frequent: Option<Duration>,
     sparse: Option<Duration>,
     stepped: Option<Instant>,
 }
 
 impl SegmentZeroFillThrottle {
-    /// Records that a segment of `len` bytes was opened with block `first_seq`, and updates the
-    /// pace for frequent writes.
+    /// Records that a log segment of `len` bytes was opened with block `first_seq`. If the log
+    /// writes frequently, adapts the zeroing rate of the next spare segment file.
     pub(super) fn opened(&mut self, first_seq: u64, len: u64, now: Instant) {
         let filled = self.newest.replace((first_seq, len, now));
         self.frequent = filled.and_then(|(seq, len, at)| {
@@ -78,7 +81,7 @@ impl SegmentZeroFillThrottle {
         self.sparse.or(self.frequent)
     }
 
-    /// Returns when the next zeroing step is due.
+    /// Returns when the next part of the spare segment file is due to be zeroed.
     pub(super) fn due(&self, now: Instant) -> Instant {
         self.stepped
             .zip(self.interval())

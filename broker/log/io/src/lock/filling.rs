@@ -1,4 +1,5 @@
-//! The target data directory of a copy that can be interrupted and resumed.
+//! The data directory into which a broker's or cluster's data is copied. The copy can be
+//! interrupted and resumed.
 
 use std::fs::{self, File};
 use std::io;
@@ -103,8 +104,8 @@ impl CopyTargetDir {
         let (staging, io) = (self.path.join(STAGING), io_at(&self.path));
         format::write(&staging, format, shards)?;
         move_data(&staging, &self.path).map_err(io)?;
-        // Renaming the staging folder atomically allows brokers to start and removes the token that
-        // marks an unfinished copy.
+        // One atomic rename of the staging folder both allows brokers to start and removes the
+        // token file that marks an unfinished copy.
         let ended = staging.with_extension("done");
         fs::rename(&staging, &ended).map_err(io)?;
         fs::remove_dir_all(ended).map_err(io)?;

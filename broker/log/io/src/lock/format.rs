@@ -112,8 +112,8 @@ pub(crate) fn of_directory(dir: &Path) -> Result<Format, DataDirError> {
         // Ignore an unusable copy if `format` is intact. The next start rewrites the copy or logs
         // why it cannot.
         Err(Damaged { .. } | Io { .. }) if own.is_some() => None,
-        // Neither file is usable, so assume the newest format. Guessing too high only prevents a
-        // rollback, whereas guessing too low may lose data.
+        // Neither `format` nor its copy is usable, so assume the newest format. Guessing too high
+        // only prevents a downgrade, whereas guessing too low may lose data.
         Err(Damaged { .. }) => return Ok(Format::NEWEST),
         found => found?,
     };

@@ -132,8 +132,8 @@ impl RedbFileBackend {
             Ok(()) => state.allocated = len,
             Err(error) => match Errno::from_io_error(&error) {
                 Some(Errno::NOSPC | Errno::DQUOT | Errno::FBIG | Errno::INTR) => {}
-                // This file system does not support preallocation, so there is no reserve to
-                // protect.
+                // This file system does not support preallocation, so no space is set aside for a
+                // full disk.
                 Some(Errno::OPNOTSUPP | Errno::NOSYS) => state.allocated = u64::MAX,
                 _ => return Err(error),
             },
@@ -166,7 +166,7 @@ impl redb::StorageBackend for RedbFileBackend {
         let shrinks = len <= self.len()?;
         self.file.set_len(len)?;
         if shrinks {
-            // Truncation also releases the preallocated reserve after the end of the file, so renew
+            // Truncation also releases the space preallocated after the end of the file, so renew
             // it.
             let mut state = self.state();
             let pages = usize::try_from(len / PAGE as u64).unwrap_or(usize::MAX);

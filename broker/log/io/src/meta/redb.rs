@@ -40,9 +40,11 @@ pub struct RedbMetadataStore {
     /// next start tries again to create the copy.
     without_copy: bool,
     pub(super) control: Arc<RedbBackendFlags>,
-    /// The store's version, epoch and commit counters as of the last confirmed change.
+    /// The metadata store's counters of value versions, log epochs and redb commits, as of the last
+    /// successful change.
     counters: MetadataCounters,
-    /// The pending rollback of a failed change, which may or may not have reached either file.
+    /// The pending rollback of a failed change, which may or may not have reached the metadata file
+    /// or its redundant copy.
     undo: Option<RedbTransactionChange>,
 }
 
@@ -150,7 +152,8 @@ impl RedbMetadataStore {
         self.write(new, old, counters)
     }
 
-    /// Runs `read` on the first open file, and closes that file if the read fails.
+    /// Runs `read` on the metadata file or, if that is closed, on its redundant copy. Closes the
+    /// file if the read fails.
     fn read<R>(
         &self,
         read: impl Fn(&MetadataDbFile) -> Result<R, LocalMetadataError>,
@@ -237,7 +240,8 @@ impl RedbMetadataStore {
         match MetadataDbFile::create(path, &self.control, source.counters(), fill) {
             Err(LocalMetadataError::Full(what)) if path == self.paths[1] => {
                 tracing::warn!("the metadata has no copy until the next start: {what}");
-                // Delete the outdated copy, which must never be used once it misses changes.
+                // Delete the metadata file's outdated redundant copy, which must never be used once
+                // it misses changes.
                 if path.exists() {
                     let removed = fs::remove_file(path).and_then(|()| sync_parent(path));
                     removed.map_err(|error| classify(path, error))?;

@@ -1,4 +1,4 @@
-//! Runs a metadata store on a dedicated thread, so that no core blocks on its disk IO.
+//! Runs a metadata store on a dedicated thread, so that no event loop blocks on its disk IO.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;

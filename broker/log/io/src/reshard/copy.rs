@@ -29,8 +29,8 @@ pub(super) async fn copy_unsorted(
             let block = blocks.get(seq).await;
             let block = block.map_err(|cause| unreadable(writers, (number, seq), cause))?;
             for entry in entries(&block) {
-                // Skip entries of deleted topics, and entries for new shards that another pass
-                // writes.
+                // Skip entries of deleted topics, and of new shards that a separate pass over the
+                // old logs writes.
                 if let Some(&(shard, topic)) = source.destinations.get(&entry.topic)
                     && let Ok(index) = writers.binary_search_by_key(&shard, |it| it.shard)
                     && let Some(writer) = writers.get_mut(index)
@@ -149,7 +149,7 @@ impl<N: CopyTargetShard> ReshardLogWriter<N> {
         Ok(true)
     }
 
-    /// Appends all sealed blocks to the log.
+    /// Appends all completely built blocks to the new shard's log.
     async fn submit(&mut self) -> Result<(), ReshardError> {
         while self.blocks.submitted() + 1 < self.blocks.open_seq() {
             let block = self.blocks.next_write().ok_or(WalError::Backpressure)?;
@@ -161,7 +161,7 @@ impl<N: CopyTargetShard> ReshardLogWriter<N> {
 
     pub(super) async fn finish(mut self) -> Result<(N, Vec<ReshardedTopic>), ReshardError> {
         if !self.topics.is_empty() {
-            // Topics are created only by the checkpoint. If the checkpoint is lost, this record for
+            // The new shard's topics exist only in its checkpoint. If that is lost, this record for
             // an unknown topic makes recovery fail, rather than yield an empty shard when no topic
             // has entries.
             self.blocks

@@ -1,4 +1,4 @@
-//! Writes the new shards of a copy into a local directory. Every call blocks on disk IO.
+//! Writes the new shards of a resharding copy into a local directory. Every call blocks on disk IO.
 
 use std::fs;
 use std::path::Path;
@@ -18,8 +18,8 @@ use vela_log::stored::StoredShard;
 use vela_log::wal::{Checkpoint, Wal, WalError, WalEvent, WalRecoveryData};
 use vela_log::{Format, Position, TopicId, checkpoint};
 
-/// Writes the new shards of `plan` into `dir`, or resumes doing so. The two `epochs` must be
-/// increasing, and higher than those of earlier attempts.
+/// Writes the new shards of `plan` into `dir`, or resumes doing so. The two log epoch numbers in
+/// `epochs` must be increasing, and higher than those of earlier attempts.
 ///
 /// # Errors
 /// See [`ReshardError`].
@@ -143,7 +143,8 @@ impl CopyTargetShard for NewShardFolder<'_> {
     }
 }
 
-/// Opens the logs in one directory. Their events unpark the thread that created this value.
+/// Opens the shards' logs in one directory for resharding. An event from any of them unparks the
+/// thread that created the opener.
 pub(super) struct ReshardLogOpener<'a> {
     dir: &'a Path,
     epoch: u64,

@@ -93,8 +93,8 @@ pub struct ReshardSummary {
 pub struct StagedShards {
     /// Entry counts of the new shards.
     pub summary: ReshardSummary,
-    /// Identifies this copy of the shards, and stays the same when copying is resumed. A broker
-    /// discards the copy before it changes the old shards.
+    /// Identifies this resharded copy, and stays the same when copying is resumed. It cannot go
+    /// stale, because a broker deletes the copy before it changes the old shards.
     pub token: Bytes,
     /// A log epoch number higher than any that the data directory has used.
     pub epoch: u64,
@@ -124,7 +124,8 @@ impl StagedShards {
     }
 }
 
-/// The lowest epoch and ledger id that a copy may use without reusing any from its source.
+/// The lowest log epoch number and ledger id that a resharded copy may use without reusing any from
+/// its source shards.
 #[derive(Clone, Copy, Debug)]
 pub struct CopyIdLowerBounds {
     /// A log epoch number higher than any that the source shards have used. Generated producer
@@ -158,8 +159,9 @@ impl ReshardPlan<StoredShardFiles> {
         Ok(plan)
     }
 
-    /// Marks the directory as being copied. Returns the copy's token (see [`StagedShards::token`]) and
-    /// the lowest epoch and ledger id that the copy may use.
+    /// Marks the data directory as being copied into new shards. Returns the copy's random id (see
+    /// [`StagedShards::token`]) and the lowest log epoch number and ledger id that the copy may
+    /// use.
     ///
     /// # Errors
     /// Fails if the directory cannot be written.
@@ -234,10 +236,11 @@ pub fn reshard(
     )
 }
 
-/// Steps 1 and 2 of [`reshard`]: makes the new shards in the staging directory. The old ones stay in use.
+/// The first part of [`reshard`]: writes and verifies the new shards in the staging directory. The
+/// old ones stay in use.
 ///
 /// # Errors
-/// As [`reshard`].
+/// Same as [`reshard`].
 pub fn stage(
     data: &DataDir,
     meta: &mut dyn LocalMetadataStore,
@@ -273,7 +276,8 @@ fn retire_ledger_ids(
     keys.iter().try_for_each(|key| meta.delete(key, None))
 }
 
-/// Returns the lowest ledger id that a shard without a reservation may assign in `epoch`.
+/// Returns the lowest ledger id that a shard may assign if it has reserved no ledger ids in the
+/// metadata store and opens its log in `epoch`.
 ///
 /// # Errors
 /// Fails if the metadata store cannot be read.

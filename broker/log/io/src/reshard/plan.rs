@@ -26,7 +26,8 @@ pub type CopyProgressCallback<'a> = &'a dyn Fn(&str, u64, u64);
 /// Parameters for writing the files of a new shard.
 #[derive(Clone, Copy, Debug)]
 pub struct NewShardParams {
-    /// The log epoch to write into the new shard's block headers.
+    /// The log epoch (a number that increases each time a log is opened) to write into the new
+    /// shard's block headers.
     pub epoch: u64,
     /// The random number (nonce) to write into the new shard's block headers.
     pub nonce: u64,

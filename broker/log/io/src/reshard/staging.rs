@@ -52,8 +52,8 @@ pub(super) fn begin(data: &DataDir, shards: u32) -> io::Result<PathBuf> {
     if shards_in(&dir.join(COPYING))? != Some(shards) {
         discard(data)?;
         fs::create_dir(&dir)?;
-        // Builds with storage format 9 complete a committed switch to the new shards before
-        // checking the format. Adding text that they cannot parse to the marker file stops them.
+        // Builds with storage format 9 would move the new shards into place before checking the
+        // format. Adding text that they cannot parse to the marker file stops them.
         let text = match data.format().allows(Feature::FormatCopies) {
             true => format!("{shards} in format {}", data.format()),
             false => shards.to_string(),
@@ -73,7 +73,7 @@ pub(super) fn token(dir: &Path) -> io::Result<bytes::Bytes> {
     Ok(regular::read(&dir.join(TOKEN))?.into())
 }
 
-/// Returns whether the staging directory holds a copy, finished or not.
+/// Returns whether the staging directory holds a resharded copy of the logs, finished or not.
 pub fn exists(data: &DataDir) -> bool {
     path(data).join(COPYING).exists()
 }
@@ -96,7 +96,7 @@ pub fn discard(data: &DataDir) -> io::Result<()> {
     remove(data)
 }
 
-/// Removes the staging directory with the copy.
+/// Removes the staging directory, including the resharded copy of the logs in it.
 ///
 /// # Errors
 /// Returns any file system error.

@@ -11,9 +11,11 @@ pub struct BlockHeader {
     pub shard: u32,
     /// The log epoch in which the block was written. A new epoch begins each time the log is opened.
     pub epoch: u64,
-    /// The block's number in the shard, from 1, contiguous over all epochs.
+    /// The block's number in the shard's log. Numbers start at 1 and stay contiguous across
+    /// restarts.
     pub seq: u64,
-    /// All blocks of the shard up to this one were synced when this block was submitted.
+    /// The number of the last block that was known to be synced to disk when this block was
+    /// submitted.
     pub synced: u64,
     /// Total size of the framed records after the header, in bytes.
     pub payload_len: u32,

@@ -63,7 +63,8 @@ pub(super) fn size_class(len: usize) -> usize {
     len.next_multiple_of((len.next_power_of_two() / 16).max(PAGE))
 }
 
-/// Derives the checksum seed (salt) of block `seq` from the epoch and its nonce.
+/// Derives the checksum seed (salt) of log block `seq` from the epoch number and the random nonce
+/// with which the log was opened.
 pub fn salt_of(epoch: u64, nonce: u64, seq: u64) -> u32 {
     let words = [epoch, nonce, seq].map(u64::to_le_bytes);
     crc32c::crc32c(words.as_flattened())
@@ -87,7 +88,7 @@ struct BlockBufferPoolState {
     idle: Arc<BlockBufferFreeList>,
 }
 
-/// The free list of block buffers, shared by all pools of a core.
+/// The free list of log block buffers, shared by all shards of one core (event loop thread).
 struct BlockBufferFreeList {
     /// Maximum total size of the idle buffers, in bytes. Any excess is freed.
     bytes_max: usize,
@@ -111,9 +112,9 @@ impl BufferPool {
         Self::with_nonce(epoch, 0, 0, idle_bytes_max)
     }
 
-    /// Like [`Self::new`], for blocks that carry `nonce` and are numbered from `first_seq`. A
-    /// block's salt can then be derived from its number, so `vela repair` can verify the records of
-    /// a block whose header is lost.
+    /// Like [`Self::new`], for log blocks whose headers carry the random number `nonce` and that
+    /// are numbered from `first_seq`. A block's checksum seed can then be derived from its number,
+    /// so `vela repair` can verify the records of a block whose header is lost.
     pub fn with_nonce(epoch: u64, nonce: u64, first_seq: u64, idle_bytes_max: usize) -> Self {
         let idle = Arc::new(BlockBufferFreeList {
             bytes_max: idle_bytes_max,

@@ -62,7 +62,8 @@ impl Block {
         })
     }
 
-    /// Whether the block comes from [`Self::salvaged`].
+    /// Whether the block was rebuilt from the intact entries of a damaged block, by
+    /// [`Self::salvaged`].
     #[inline]
     pub fn is_salvaged(&self) -> bool {
         self.is_salvaged

@@ -43,8 +43,8 @@ pub struct CatalogWriteJob {
 /// The result of a [`CatalogWriteJob`].
 #[derive(Clone, Debug, Default)]
 pub struct CatalogJobResult {
-    /// The change to the list of catalogs (files of idle topic states), assuming that no topic was
-    /// used since the job started.
+    /// The change to the list of catalogs (files of idle topic states), assuming that none of the
+    /// idle topics was loaded or deleted since the job started.
     pub change: CatalogChange,
     /// The catalogs (files of idle topic states) that were not merged because a read failed, which
     /// does not prove damage.
@@ -84,8 +84,8 @@ impl CatalogWriteJob {
         // Double the number of topics, because most jobs merge about as many idle topics from
         // existing catalog files as they add.
         let topics = 2 * self.packed.len() + sparse.sum::<u64>();
-        // Each topic name is held four times: in the collected states, in both file sections and in
-        // the new records.
+        // Each topic name is held four times: in the collected states, in the catalog file's states
+        // and directory sections, and in the new in-memory records of the idle topics.
         4 * (topics * self.topic_bytes).min(STATES_MAX as u64)
     }
 
@@ -140,8 +140,8 @@ impl CatalogWriteJob {
         Ok(report)
     }
 
-    /// Adds all topics whose current state is in an existing catalog file to `gathered`, or none of
-    /// them on error.
+    /// Adds all idle topics whose current state is in the existing file `catalog` to `gathered`, or
+    /// none of them on error.
     async fn gather(
         &self,
         catalog: &IdleTopicCatalog,
@@ -164,9 +164,9 @@ impl CatalogWriteJob {
     }
 }
 
-/// Writes the states of all eligible topics into catalog files numbered from `output.table`, and
-/// adds those catalogs to `tables`. Used by offline tools. The checkpoint must omit the topics that
-/// were written.
+/// Writes the states of all topics that may be idle into catalog files (files of idle topic states)
+/// numbered from `output.table`, and adds those files to `tables`. Used by offline tools. The
+/// checkpoint must omit the topics that were written.
 ///
 /// # Errors
 /// Returns any disk error.
@@ -221,7 +221,7 @@ impl<'a, D: ShardFileSystem> CatalogWriter<'a, D> {
         Ok(())
     }
 
-    /// Writes the states of the buffered topics into a new catalog file.
+    /// Writes the states of the buffered idle topics into a new catalog file.
     pub(crate) async fn flush(&mut self) -> Result<(), WalError> {
         let written = write(std::mem::take(&mut self.gathered), self.disk, self.output).await?;
         self.output.table += 1;

@@ -42,14 +42,16 @@ const SECTION_MAX: u32 = 64 << 20;
 /// checkpoints.
 #[derive(Clone, Debug, PartialEq)]
 pub struct IdleTopicCatalog {
-    /// The catalog's id, which is the number in its file name.
+    /// The id of this file of idle topic states, which is the number in its file name.
     pub id: u64,
-    /// The number of topics that were written into the catalog.
+    /// The number of idle topics whose states were written into the file.
     pub topics: u32,
-    /// The topics whose current state is still the one in this catalog.
+    /// The idle topics whose current state is still the one in this file, because they have not
+    /// been loaded or deleted since.
     pub live: TopicIds,
     salt: u32,
-    /// Lengths of the states and directory sections in bytes, without padding.
+    /// Lengths in bytes, without padding, of the file's two sections: the topic states, and the
+    /// directory that locates them.
     states_len: u32,
     directory_len: u32,
 }
@@ -147,8 +149,9 @@ impl CatalogChange {
     }
 }
 
-/// Derives the checksum salt of a catalog file. The shard and file id are mixed in because a
-/// cluster broker uses one seed for all files, and no file may verify as another.
+/// Derives the checksum seed (salt) of a file of idle topic states. The shard and file id are mixed
+/// in because a broker in a cluster uses one `seed` for all files, and no file may verify as
+/// another.
 fn salt_of(seed: u32, shard: u32, file: ShardFileId) -> u32 {
     let of_shard = crc32c::crc32c_append(seed, &shard.to_le_bytes());
     crc32c::crc32c_append(of_shard, &file.0.to_le_bytes())
@@ -162,7 +165,8 @@ fn put_frame(out: &mut Vec<u8>, salt: u32, content: &[u8]) {
     put_at(out, start, &crc.to_le_bytes());
 }
 
-/// Returns the content of the frame at `offset`, or `None` if its checksum does not match.
+/// Returns the content of the checksummed, length-prefixed frame at `offset`, or `None` if its
+/// checksum does not match.
 fn frame_at(bytes: &[u8], offset: usize, salt: u32) -> Option<&[u8]> {
     let len = u32_at(bytes, offset + 4) as usize;
     let covered = bytes.get(offset + 4..offset + FRAME_LEN + len)?;

@@ -1,7 +1,8 @@
-//! Compact in-memory summaries (outlines) of the topics stored in catalogs, used by `vela check`.
+//! Compact in-memory summaries (outlines) of the idle topics whose states are stored in catalog
+//! files, used by `vela check`.
 //!
 //! The *outline* of a topic consists of its name, its ledgers, and the state that links it to its
-//! compacted view. The rest of the topic's state is read from the catalog again when needed.
+//! compacted view. The rest of the topic's state is read from the catalog file again when needed.
 
 use vela_base::invariant::broken;
 
@@ -24,7 +25,7 @@ struct TopicLedgerInfoLocation {
     end: u32,
 }
 
-/// The topic outlines (name and ledgers) read from one catalog.
+/// The names and ledgers of the idle topics whose states are stored in one catalog file.
 #[derive(Debug)]
 struct CatalogLedgerInfoList {
     /// The descriptor of the catalog file. Only the summaries of topics whose current state is
@@ -127,8 +128,8 @@ impl StoredTopicLedgerIndex {
             .ok()
     }
 
-    /// Reads the full state of each known topic in `ids` from its catalog, and passes it to
-    /// `visit`. Topics are visited catalog by catalog.
+    /// Reads the full state of each known idle topic in `ids` from the catalog file that stores it,
+    /// and passes it to `visit`. Topics are visited file by file.
     pub(crate) async fn read(
         &self,
         ids: &TopicIds,

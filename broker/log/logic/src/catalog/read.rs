@@ -1,7 +1,8 @@
-//! Reads a catalog file: one topic's state, the directory, or all intact contents.
+//! Reads a catalog (a file of idle topic states): one topic's state, the directory that locates the
+//! states, or all intact contents.
 //!
-//! A state counts as lost only if both of its copies are found damaged. A failed read proves
-//! nothing about it.
+//! A state counts as lost only if both of its copies in the file are found damaged. A failed read
+//! proves nothing about it.
 
 use bytes::Bytes;
 
@@ -13,8 +14,8 @@ use crate::sorted::{ShardFileId, ShardFileSystem, SortedTableList};
 use crate::wal::WalError;
 use crate::{TopicId, TopicState};
 
-/// If reading a whole section of a catalog file fails, it is read again in parts of this many
-/// bytes.
+/// If reading a whole section of a catalog (file of idle topic states) fails, it is read again in
+/// parts of this many bytes.
 const PART_BYTES: usize = 64 << 10;
 
 /// A request to read one idle topic's state from its catalog file.
@@ -100,7 +101,8 @@ fn tolerate(
     Ok(Bytes::new())
 }
 
-/// Reader for the two copies of a catalog's topic states. Each copy is read on first use.
+/// Reader for the two redundant copies of the idle topic states in a catalog file. Each copy is
+/// read on first use.
 pub(super) struct CatalogStateReader<'a, D> {
     catalog: &'a IdleTopicCatalog,
     disk: &'a D,
@@ -141,7 +143,8 @@ impl<'a, D: ShardFileSystem> CatalogStateReader<'a, D> {
         Ok(self.copies.get(number).map_or(&[], |it| it))
     }
 
-    /// Returns the encoded state whose frame starts at `offset`, if either copy of it is intact.
+    /// Returns the encoded topic state stored at `offset`, if either of the file's two copies of it
+    /// is intact.
     pub(super) async fn at(&mut self, offset: usize) -> Result<Option<Vec<u8>>, WalError> {
         let (salt, live) = (self.catalog.salt, &self.catalog.live);
         for number in 0..2 {
@@ -196,8 +199,8 @@ impl<'a, D: ShardFileSystem> CatalogStateReader<'a, D> {
     }
 }
 
-/// Decodes the topic states in a catalog file that the log does not list, stopping at the first
-/// damaged state.
+/// Decodes the idle topic states in a catalog file that the shard's log does not reference,
+/// stopping at the first damaged state.
 pub(crate) fn states_in(
     bytes: &[u8],
     shard: u32,
@@ -211,7 +214,7 @@ pub(crate) fn states_in(
     })
 }
 
-/// A topic in a catalog for which both copies of the state are damaged.
+/// An idle topic whose state is lost, because both copies of it in its catalog file are damaged.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct LostCatalogTopic {
     /// The topic's id.
@@ -222,7 +225,7 @@ pub struct LostCatalogTopic {
     pub file: ShardFileId,
 }
 
-/// The damage found by scanning a catalog.
+/// The damage found by scanning a catalog (file of idle topic states).
 #[derive(Debug, Default)]
 pub struct CatalogScanResult {
     /// The topics whose current state was in the catalog file and is lost.
@@ -253,8 +256,8 @@ impl IdleTopicCatalog {
         Ok(topics.filter(|it| it.len() as u64 == self.live.len()))
     }
 
-    /// Rebuilds the result of [`Self::directory`] from the topic states, for use when the directory
-    /// is damaged.
+    /// Rebuilds the result of [`Self::directory`] from the stored topic states, for use when the
+    /// file's directory section is damaged.
     pub(crate) async fn rebuild_directory(
         &self,
         disk: &impl ShardFileSystem,

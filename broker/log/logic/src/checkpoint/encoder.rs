@@ -13,9 +13,9 @@ use super::super::{CursorState, Feature, Format, TopicState};
 use super::MAGIC;
 use vela_base::invariant::invariant;
 
-/// A ledger with more than this many extents (entry index items, about one per log block) shares
-/// them with the encoder, which copies them later. The limit is low because one event loop
-/// iteration may add thousands of topics.
+/// If a ledger's in-memory entry index has more than this many items (about one per log block), the
+/// checkpoint encoder references them and copies them later. The limit is low because one event
+/// loop iteration may add thousands of topics to a checkpoint.
 const SHARED_FROM: usize = 16;
 /// Small topics are batched into parts of about this many bytes, each of which is written to the
 /// output in one step.
@@ -43,7 +43,7 @@ pub struct CheckpointEncoder {
     /// The checksum of `out`.
     crc: u32,
     parts: VecDeque<PendingCheckpointData>,
-    /// Encoded bytes that follow the last queued part.
+    /// Encoded checkpoint bytes that follow everything queued in `parts`.
     tail: Vec<u8>,
 }
 
@@ -105,8 +105,9 @@ impl CheckpointEncoder {
         self.seq
     }
 
-    /// Adds a topic, sharing the entry index of its long ledgers instead of copying it, so the cost
-    /// does not grow with them. The topic may be modified afterwards.
+    /// Adds a topic to the checkpoint. The in-memory entry index of a long ledger is shared rather
+    /// than copied, so the cost does not grow with its length. The topic may be modified
+    /// afterwards.
     pub fn add_shared(&mut self, topic: &mut TopicState) {
         self.begin_topic(topic);
         for ledger in topic.ledgers.ledgers_mut() {
@@ -128,7 +129,7 @@ impl CheckpointEncoder {
         }
     }
 
-    /// Adds a copy of a topic.
+    /// Adds a topic to the checkpoint, copying all its state immediately.
     pub(crate) fn add(&mut self, topic: &TopicState) {
         self.begin_topic(topic);
         put_ledgers(&mut self.tail, topic);
@@ -205,8 +206,8 @@ impl EncoderOutput for CheckpointEncoder {
     }
 }
 
-/// Encodes all fields that follow a topic's name in one step, using the version from
-/// [`TopicState::packed_version`].
+/// Encodes all fields that follow a topic's name in one step, in the checkpoint version that
+/// [`TopicState::packed_version`] returns.
 pub(crate) fn encode_unnamed(out: &mut Vec<u8>, topic: &TopicState) {
     put_head(out, topic);
     put_ledgers(out, topic);

@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use crate::Position;
 
-/// Capacity of a page in 64-bit words. A longer ack set gets a page of its own.
+/// Capacity of one page (a copy-on-write group of ack sets) in 64-bit words. A longer ack set gets
+/// a page of its own.
 const PAGE_WORDS: usize = 256;
-/// Memory overhead of a page in bytes, in addition to its slots and words.
+/// Memory overhead in bytes of one page of ack sets, in addition to the sets and their offsets.
 const OVERHEAD_BYTES: usize = 128;
 
 /// Returns the base position of the page that holds the ack set of entry `at`: the entry id rounded
@@ -251,7 +252,8 @@ impl PartialAckMap {
         more
     }
 
-    /// Merges page `index` into the previous page, if the result is at most half full.
+    /// Merges the page of ack sets at `index` into the previous page, if the result is at most half
+    /// full.
     fn merge(&mut self, index: usize) {
         if let Some(before) = self.pages.get(index.wrapping_sub(1))
             && let Some(page) = self.pages.get(index)

@@ -7,12 +7,13 @@ use crate::pieces::{EncodableSnapshot, EncoderOutput};
 use crate::positions::following;
 use crate::{Position, PositionSet, RANGE_BYTES, RecordDecodeError, TopicLedgerList};
 
-/// The first checkpoint version that stores acknowledgments as bitmaps and uses the short ack set
-/// encoding.
+/// The first checkpoint version that stores individual acknowledgments as bitmaps, and batch ack
+/// sets in the compact encoding of [`put_short_set`].
 const COMPACT_VERSION: u32 = 7;
 /// The first checkpoint version that stores redelivery counts.
 const COUNTS_VERSION: u32 = 8;
-/// Number of bytes encoded in one incremental step. Smaller data is encoded immediately.
+/// Number of bytes of cursor state that one step of writing a checkpoint encodes. Smaller state is
+/// encoded immediately.
 const PIECE_BYTES: usize = 4096;
 const INCONSISTENT: RecordDecodeError = RecordDecodeError::Inconsistent("acknowledged ranges");
 

@@ -41,8 +41,8 @@ impl IdleTopicsSnapshot {
         if let Some(old) = leaf.get_mut(at).filter(|it| it.id() == id) {
             return Some(std::mem::replace(old, topic));
         }
-        // Grow in steps of 8. A cloned leaf has no spare capacity, and doubling it could exceed the
-        // maximum leaf size.
+        // Grow the tree's leaf in steps of 8 topics. A cloned leaf has no spare capacity, and
+        // doubling it could exceed the maximum leaf size.
         leaf.reserve_exact((leaf.len() + 1).next_multiple_of(8) - leaf.len());
         leaf.insert(at, topic);
         None

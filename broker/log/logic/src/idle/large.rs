@@ -1,6 +1,6 @@
-//! Idle topics with large acknowledgment bitmaps. Encoding those would stall the event loop, so the
-//! topic's record shares the unencoded state. Only the background threads that write and read
-//! catalogs encode and decode it.
+//! Idle (unloaded) topics with large acknowledgment bitmaps. Encoding those would stall the event
+//! loop, so the idle topic's in-memory record keeps the state unencoded. Only the background
+//! threads that write idle topic states to disk, and read them back, encode and decode it.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -9,10 +9,11 @@ use crate::TopicState;
 
 /// A topic is *large* if its acknowledgment and transaction bitmaps take at least this many bytes.
 pub const LARGE_BYTES: usize = 16 << 10;
-/// Maximum size of the bitmaps of a topic that can be unloaded, in bytes. A topic with larger
-/// bitmaps stays loaded.
+/// Maximum size in bytes of the acknowledgment and transaction bitmaps of a topic that can be
+/// unloaded. A topic with larger bitmaps stays loaded.
 pub(super) const BITMAPS_MAX: usize = 32 << 20;
-/// Number of copies of a large topic's bitmaps that are in memory while the topic is being loaded.
+/// Number of copies of a topic's large acknowledgment bitmaps that are in memory while the topic is
+/// being loaded.
 pub const LOAD_COPIES: u64 = 3;
 
 /// Returns the memory in bytes used by a topic's acknowledgment holes, ack sets, redelivery counts

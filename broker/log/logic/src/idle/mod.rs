@@ -78,16 +78,17 @@ pub struct IdleTopics {
     storable: TopicIds,
     /// The idle topics whose state is in memory and that have large acknowledgment bitmaps.
     large: TopicIds,
-    /// The parts of a multi-record topic state that log replay has collected so far.
+    /// The parts collected so far by log replay of a topic state that spans several log records.
     pub(crate) parts: parts::TopicStateAssembler,
     /// Set while a catalog (file of idle topic states) is being written and put into use: the
     /// topics whose records have changed since the writing job took its snapshot.
     outdated: Option<TopicIds>,
-    /// Idle topic records that point into the newest catalog file and have not yet replaced the
-    /// records that hold the state in memory, sorted by topic id.
+    /// The new records of the idle topics whose state has just been written to a catalog file,
+    /// sorted by topic id. They have yet to replace the old records, which hold the state in
+    /// memory.
     arriving: Vec<IdleTopic>,
-    /// The ids of catalogs (files of idle topic states) with damage that has not caused data loss
-    /// yet.
+    /// The ids of catalogs (files of idle topic states) that are damaged, but whose redundant copy
+    /// has so far prevented data loss.
     flawed: BTreeSet<u64>,
     /// Tracks which topics log replay encodes compactly (packs) to save memory. `None` once
     /// recovery has ended.
@@ -267,8 +268,9 @@ impl IdleTopics {
         }
     }
 
-    /// Applies [`TopicLedgerList::sort_through`](crate::TopicLedgerList::sort_through) to topic `id` if it is idle.
-    /// Returns the number of extents removed from memory.
+    /// If topic `id` is idle, records that its entries up to `through` are now in a sorted table;
+    /// see [`TopicLedgerList::sort_through`](crate::TopicLedgerList::sort_through). Returns the
+    /// number of items removed from its in-memory entry index.
     pub fn sort_through(&mut self, id: TopicId, through: Position, sort: u64) -> usize {
         let topic = self.get(id).filter(|_| self.unsorted.contains(id));
         let Some((mut state, since)) = topic.and_then(|it| Some((it.state()?, it.since()))) else {
@@ -380,8 +382,8 @@ impl IdleTopics {
         large.map(IdleTopic::large_bytes).max().unwrap_or(0)
     }
 
-    /// Returns a request to read a topic's state from its catalog, or `None` if the topic is not
-    /// stored in one.
+    /// Returns a request to read an idle topic's state from the catalog file that stores it, or
+    /// `None` if the state is not on disk.
     pub fn load(&self, id: TopicId, tables: &SortedTableList) -> Option<TopicLoadRequest> {
         let known = self.get(id).filter(|it| it.is_stored())?;
         let newer = self.arriving.binary_search_by_key(&id, IdleTopic::id).ok();

@@ -25,8 +25,8 @@ pub fn part_at(state: &[u8], offset: usize) -> Vec<u8> {
     [MARK.as_slice(), &offset, &len, bytes.unwrap_or_default()].concat()
 }
 
-/// Parses a part into its offset, its bytes, and whether it is the last part. Returns `None` if the
-/// payload is a complete state.
+/// Parses a log record's part of a long topic state into its offset, its bytes, and whether it is
+/// the last part. Returns `None` if the payload is a complete state.
 fn split(payload: &[u8]) -> Option<(usize, &[u8], bool)> {
     let (head, bytes) = payload.strip_prefix(&MARK)?.split_at_checked(8)?;
     let (offset, len) = (u32_at(head, 0) as usize, u32_at(head, 4) as usize);
@@ -43,7 +43,7 @@ pub fn is_unfinished(payload: &[u8]) -> bool {
 pub(crate) struct TopicStateAssembler(Vec<u8>);
 
 impl TopicStateAssembler {
-    /// Whether [`Self::add`] would return a state.
+    /// Whether `payload` completes a topic's state, so that [`Self::add`] would return it.
     pub(crate) fn is_completed_by(&self, payload: &[u8]) -> bool {
         split(payload).is_none_or(|(offset, _, is_last)| is_last && offset == self.0.len())
     }

@@ -15,11 +15,11 @@ use crate::sorted::ShardFileSystem;
 use crate::wal::WalError;
 use crate::{LogInconsistencyError, LogRecord, RecordDecodeError, ShardState, TopicId, TopicState};
 
-/// Maximum memory in bytes of the topics that recovery leaves in decoded (unpacked) form, across
-/// all shards. A core loads those topics of a shard in one event loop iteration.
+/// Maximum memory in bytes of the topics that recovery leaves decoded instead of making them idle,
+/// across all shards. All such topics of a shard are loaded in one event loop iteration.
 const UNPACKED_MAX: usize = 16 << 20;
-/// Maximum memory in bytes of the topics that recovery leaves decoded in one shard if its core is
-/// already serving clients, who wait while those topics are loaded.
+/// Maximum memory in bytes of the topics that recovery leaves decoded in one shard if its event
+/// loop is already serving clients, who wait while those topics are loaded.
 const UNPACKED_PER_TURN: usize = 1 << 20;
 /// Estimated number of shards that are replayed concurrently.
 const REPLAYS: usize = 8;
@@ -58,8 +58,8 @@ impl RecoveryTopicMemoryLimits {
         }
     }
 
-    /// Lowers the memory limits for decoded topics, for a shard whose core is already serving other
-    /// shards.
+    /// Lowers the memory limits for decoded topics, for a shard that is recovered on an event loop
+    /// thread that already serves other shards.
     #[must_use]
     pub fn beside_clients(mut self) -> Self {
         self.keep = self.keep.min(UNPACKED_PER_TURN);
@@ -73,7 +73,8 @@ pub(super) struct ReplayTopicEvictionState {
     /// The estimated memory in bytes of each topic that is in decoded form. Topics that could not
     /// be packed (encoded as idle topics) are omitted.
     weights: BTreeMap<TopicId, usize>,
-    /// The sum of `weights`, and (`limit`) its current maximum.
+    /// The estimated memory in bytes of all decoded topics, and (`limit`) the current maximum for
+    /// it.
     bytes: usize,
     limit: usize,
     /// The id of the next topic to pack (encode compactly, as an idle topic). Topics are packed
@@ -251,9 +252,9 @@ impl ShardState {
         (self.idle.start, self.idle.parts) = (None, TopicStateAssembler::default());
     }
 
-    /// Replaces a topic's state by its compact encoding if possible. A topic with large
-    /// acknowledgment bitmaps is left to the engine, because unloading it saves nothing until it is
-    /// stored in a catalog file.
+    /// Makes a topic idle by replacing its state with a compact encoding, if possible. A topic with
+    /// large acknowledgment bitmaps is left for the running broker to unload, because that saves no
+    /// memory until its state is written to disk.
     fn pack(&mut self, id: TopicId) {
         let verifies = self.idle.start.as_ref().is_some_and(|it| it.verifies);
         let state = self
@@ -288,8 +289,8 @@ impl ShardState {
         }
     }
 
-    /// Like [`Self::weigh`], but only adds the growth caused by `record`, so the cost does not
-    /// depend on the topic's size.
+    /// Like [`Self::weigh`], but only adds the memory that `record` adds to its topic, so the cost
+    /// does not depend on the topic's size.
     pub(crate) fn weigh_record(&mut self, record: &LogRecord<'_>) {
         let (id, bytes) = (record.topic(), growth(record));
         let may_end_transaction = matches!(record, LogRecord::Transaction { .. });
@@ -376,7 +377,8 @@ impl ShardState {
         Ok(())
     }
 
-    /// Applies a [`LogRecord::TopicLoaded`](crate::LogRecord::TopicLoaded).
+    /// Applies a [`LogRecord::TopicLoaded`](crate::LogRecord::TopicLoaded), which brings an idle
+    /// topic's state back from disk into the log.
     pub(crate) fn put_back(
         &mut self,
         id: TopicId,

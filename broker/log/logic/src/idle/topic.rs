@@ -74,11 +74,12 @@ impl IdleTopicLogInfo {
     }
 }
 
-/// The location of a topic's state in a catalog file.
+/// The location of an idle topic's state on disk, in a catalog file.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub(crate) struct CatalogLocation {
     pub(crate) catalog: u64,
-    /// Offset and length of the state's frame in the catalog's states section, in bytes.
+    /// Offset and length in bytes of the topic's state, including its checksum and length fields,
+    /// in the catalog file's section of states.
     pub(crate) offset: u32,
     pub(crate) len: u32,
 }
@@ -88,8 +89,9 @@ pub(crate) struct CatalogLocation {
 pub struct IdleTopic(IdleTopicContent);
 
 impl IdleTopic {
-    /// Encodes a topic's state into a compact record. `since` is an opaque value for the caller.
-    /// Returns `None` if the topic must stay loaded or is too large.
+    /// Encodes a topic's state into the compact record of an idle topic. `since` is stored
+    /// uninterpreted, and returned by [`Self::since`]. Returns `None` if the topic must stay loaded
+    /// or is too large.
     pub fn pack(state: &TopicState, since: u32) -> Option<Self> {
         let fits = state.name.len() < usize::from(u16::MAX)
             && estimate(state) <= STATE_MAX
@@ -145,7 +147,8 @@ impl IdleTopic {
         &self.0
     }
 
-    /// Returns a record for the same topic that points to its state at `place` in a catalog.
+    /// Returns a record for the same idle topic that points to its state on disk, at `place` in a
+    /// catalog file.
     pub(crate) fn stored_at(&self, place: CatalogLocation, since: u32) -> Self {
         let head = self.0.get(..self.0.len() - self.fields().1.len());
         let mut out = Vec::with_capacity(256);
@@ -194,7 +197,7 @@ impl IdleTopic {
     }
 
     /// Returns the memory in bytes that the topic's acknowledgment and transaction bitmaps use when
-    /// in memory, or 0 if they are too small for the topic to count as large.
+    /// in memory, or 0 if that is below [`LARGE_BYTES`](super::large::LARGE_BYTES).
     pub fn large_bytes(&self) -> usize {
         let mut bytes = self.fields().0;
         IdleTopicLogInfo::take(&mut bytes);
@@ -286,7 +289,8 @@ impl IdleTopic {
         }
     }
 
-    /// Returns a decoded copy of the topic's state, or `None` if the state is stored in a catalog.
+    /// Returns a decoded copy of the idle topic's state, or `None` if the state is only on disk, in
+    /// a catalog file.
     pub fn state(&self) -> Option<TopicState> {
         if let Some(state) = self.0.large() {
             return Some(state.clone());

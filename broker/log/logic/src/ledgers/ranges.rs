@@ -1,4 +1,4 @@
-//! Computes the sizes and blocks of entry ranges from the in-memory index alone.
+//! Computes the sizes and log blocks of entry ranges from a topic's in-memory entry index alone.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -67,8 +67,8 @@ impl LedgerInfo {
 
 impl TopicLedgerList {
     /// Returns the published size in bytes of the entries after `from` up to and including `to`.
-    /// The result is exact, except that average sizes are used for entries in the same block as
-    /// either end of the range, and for the sorted entries of that end's ledger.
+    /// The result is exact, except at either end of the range: average sizes are used for the
+    /// entries in the same log block, and for the same ledger's entries that are in sorted tables.
     pub fn bytes_between(&self, from: Position, to: Position) -> u64 {
         let ledgers = self.starting_at(from.ledger);
         let ledgers = ledgers.take_while(|ledger| ledger.id <= to.ledger);

@@ -1,7 +1,8 @@
-//! Tracks the entries of a topic that are no longer in the in-memory index: those moved to sorted
-//! tables, and those trimmed within a ledger.
+//! Tracks the entries of a topic that are no longer in the in-memory entry index: those moved to
+//! sorted tables on disk, and those trimmed within a ledger.
 //!
-//! Both sets are prefixes of the topic, and both end at a former extent boundary.
+//! Both sets are prefixes of the topic, and neither splits the topic's consecutive entries in one
+//! log block.
 
 use super::{ENTRY_OVERHEAD, LedgerInfo, Position, TopicLedgerList};
 use crate::sorted::{TableQueryTarget, UnsortedEntryRange};
@@ -113,14 +114,14 @@ impl TopicLedgerList {
         self.bytes + self.entries * u64::from(ENTRY_OVERHEAD) - in_log.sum::<u64>()
     }
 
-    /// Returns the sequence numbers of the first and last background sort jobs whose sorted tables
-    /// hold entries of the topic.
+    /// Returns the sequence numbers of the first and last background jobs that moved entries of the
+    /// topic into sorted tables.
     pub fn sorts(&self) -> Option<(u64, u64)> {
         self.sorts_between(Position::EARLIEST, Position::LATEST)
     }
 
-    /// Returns the sequence numbers of the first and last background sort jobs whose sorted tables
-    /// hold entries of the ledgers from `first` to `last`.
+    /// Returns the sequence numbers of the first and last background jobs that moved entries of the
+    /// ledgers from `first` to `last` into sorted tables.
     fn sorts_between(&self, first: Position, last: Position) -> Option<(u64, u64)> {
         let last = last.min(self.last_sorted()?);
         let end = self.ledgers.partition_point(|it| it.id <= last.ledger);
@@ -139,8 +140,9 @@ impl TopicLedgerList {
         Some(Position::new(ledger.id, ledger.sorted.entries - 1))
     }
 
-    /// Returns the range of sort job numbers whose sorted tables may contain `target`, and the
-    /// target's estimated relative position in that range, in units of 1/65,536.
+    /// Returns the sequence numbers of the background jobs whose sorted tables may contain
+    /// `target`, as a range, and the target's estimated relative position in that range, in units
+    /// of 1/65,536.
     pub(crate) fn sorts_with(&self, target: TableQueryTarget) -> Option<((u64, u64), u64)> {
         let share = |part: u64, all: u64| (u128::from(part) << 16) / (u128::from(all) + 1);
         let (sorts, share) = match target {
@@ -260,8 +262,8 @@ impl TopicLedgerList {
         trimmed
     }
 
-    /// Resets each ledger's sort job numbers to 0, after `vela reshard` has combined all sorted
-    /// tables into one with that number.
+    /// Resets each ledger's record of which background jobs moved its entries into sorted tables to
+    /// job 0, after `vela reshard` has combined all tables into one with that number.
     pub fn reset_sorts(&mut self) {
         self.ledgers.iter_mut().for_each(|it| it.sorts = (0, 0));
     }

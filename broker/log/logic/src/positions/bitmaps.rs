@@ -1,4 +1,5 @@
-//! The bitmap representation of a position set, with one chunk per 65,536 entries of a ledger.
+//! The bitmap representation of a position set, with one bitmap (chunk) per 65,536 entries of a
+//! ledger.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -155,7 +156,8 @@ impl PositionBitmaps {
         }
     }
 
-    /// Calls `remove` to take entries off the front of the first chunk, and updates the totals.
+    /// Calls `remove` to take entries off the front of the set's first bitmap, and updates the
+    /// range count and memory use.
     fn shorten<T>(&mut self, remove: impl FnOnce(Position, &mut BitmapChunk) -> T) -> Option<T> {
         let mut entry = self.chunks.first_entry()?;
         let (base, chunk) = (*entry.key(), entry.get_mut());
@@ -170,7 +172,7 @@ impl PositionBitmaps {
         Some(result)
     }
 
-    /// Encodes the number of chunks, and then the first position and the bitmap of each.
+    /// Encodes the number of bitmaps, and then the first position and the content of each.
     pub(super) fn encode(self: Arc<Self>, out: &mut impl EncoderOutput) {
         put_len(out.now(), self.chunks.len());
         out.later(BitmapsEncoder {
@@ -199,7 +201,8 @@ impl PositionBitmaps {
     }
 }
 
-/// Incremental encoder for the chunks of a bitmap snapshot. `from` is the next chunk to encode.
+/// Incremental encoder for a snapshot of a position set's bitmaps. `from` identifies the next
+/// bitmap to encode.
 #[derive(Debug)]
 struct BitmapsEncoder {
     bitmaps: Arc<PositionBitmaps>,

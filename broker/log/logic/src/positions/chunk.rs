@@ -11,16 +11,18 @@ use crate::fields::{FieldReader, put_len};
 
 /// The last entry offset in a bitmap chunk, which covers 65,536 entries of a ledger.
 pub(super) const END: u32 = u16::MAX as u32;
-/// Size in bytes of a dense container, which has one bit per offset.
+/// Size in bytes of a dense Roaring container, which has one bit per entry offset.
 const DENSE_BYTES: u32 = 8192;
-/// Tolerated excess size in bytes. It covers an encoded container's header, and keeps a small
-/// container from changing representation often.
+/// Tolerance in bytes added to the size at which a Roaring container is converted to a smaller
+/// representation. It covers an encoded container's header, and keeps a small container from being
+/// converted often.
 const SLACK_BYTES: u32 = 64;
-/// Memory overhead of a chunk in bytes, in addition to its container's content.
+/// Memory overhead of a [`BitmapChunk`] in bytes, in addition to the content of its Roaring
+/// container.
 const OVERHEAD_BYTES: u32 = 256;
 
-/// A Roaring bitmap of entry offsets up to [`END`]. The owner drops the chunk when it becomes
-/// empty.
+/// A Roaring bitmap of entry offsets up to [`END`], covering 65,536 entries of a ledger. The
+/// position set drops it when it becomes empty.
 #[derive(Clone, Debug)]
 pub(super) struct BitmapChunk {
     bits: Arc<RoaringBitmap>,
@@ -28,7 +30,7 @@ pub(super) struct BitmapChunk {
     pub(super) ranges: u32,
     pub(super) first: u32,
     pub(super) last: u32,
-    /// The container's largest size since it was allocated. Tracked because `roaring` never
+    /// The Roaring container's largest size since it was allocated. Tracked because `roaring` never
     /// releases memory.
     peak_bytes: u32,
 }
@@ -45,7 +47,7 @@ impl BitmapChunk {
         }
     }
 
-    /// Returns the approximate memory use in bytes, or 0 if the chunk is empty.
+    /// Returns the approximate memory use in bytes, or 0 if the bitmap is empty.
     pub(super) fn bytes(&self) -> usize {
         match self.len {
             0 => 0,

@@ -39,7 +39,8 @@ pub(crate) struct RangeReadTracker {
     pub(crate) entries: EntryCache,
     /// The queued and in-flight reads, keyed by [`BlockRangeReadRequest::from`].
     asked: BTreeMap<(TopicId, Position), PendingRangeRead>,
-    /// The reads that have been granted memory and are ready for the runtime to execute.
+    /// The byte range reads that have been granted memory and are ready for the IO layer to
+    /// execute.
     admitted: VecDeque<BlockRangeReadRequest>,
     under_way: usize,
     asked_bytes: usize,
@@ -57,7 +58,8 @@ impl RangeReadTracker {
         }
     }
 
-    /// Returns the number of range reads that are queued or in flight.
+    /// Returns the number of queued or in-flight reads that fetch one topic's byte ranges from log
+    /// blocks.
     pub(crate) fn asked(&self) -> usize {
         self.asked.len()
     }

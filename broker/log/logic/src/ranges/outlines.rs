@@ -9,7 +9,8 @@ use crate::record::{ENTRY_HEAD, SEQUENCED_HEAD, entry_of};
 use crate::sorted::LONG_BYTES;
 use crate::{BlockEntryRange, TopicId};
 
-/// A block is indexed by topic only if its records average at least this many bytes.
+/// Each topic's byte ranges in a log block are remembered only if the block's records average at
+/// least this many bytes.
 const RECORD_MIN: u32 = 512;
 /// The fixed cost of one disk request, expressed as an equivalent number of bytes.
 const REQUEST_BYTES: u32 = 32 << 10;
@@ -22,7 +23,8 @@ struct BlockTopicLayout {
     /// The total number of runs (consecutive records of one topic) in all earlier blocks, modulo
     /// 2^32.
     runs_before: u32,
-    /// The cumulative cost of reading individual topics' byte ranges from this block, in bytes.
+    /// The total cost so far of reading single topics' byte ranges from this block: the bytes read,
+    /// plus a fixed amount per disk request.
     spent: u32,
 }
 
@@ -152,9 +154,8 @@ impl BlockLayoutCache {
         let costs = ranges.iter().map(|it| it.end - it.start + REQUEST_BYTES);
         let cost = costs.fold(0, u32::saturating_add);
         let is_long = extent.bytes >= LONG_BYTES && cost / 3 < extent.bytes;
-        // For a topic with many bytes in the block, reading only its ranges is faster than reading
-        // the whole block. So charge only half, which lets two readers read all such topics that
-        // way.
+        // For a topic with many bytes in the block, reading only its ranges beats a whole read. So
+        // count half the bytes, which lets two readers read all such topics that way.
         let cost = if is_long { extent.bytes / 2 } else { cost };
         let spent = outline.spent.checked_add(cost);
         outline.spent = spent.filter(|it| *it <= outline.len + REQUEST_BYTES)?;

@@ -10,7 +10,8 @@ use crate::sorted::{
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
-/// Ranges separated by fewer than this many bytes are fetched with one request.
+/// Byte ranges of a log file that are separated by fewer than this many bytes are fetched with one
+/// disk read.
 const GAP_MAX: usize = 2 * PAGE;
 
 /// A byte range of one block that holds whole records, possibly followed by the start of another

@@ -360,8 +360,8 @@ fn read_properties<'a>(
         .collect()
 }
 
-/// Writes the common prefix of producer and cursor records: the kind, the topic id, and the
-/// producer or cursor id.
+/// Writes the common prefix of the log records about a producer or cursor: the record kind, the
+/// topic id, and the producer or cursor id.
 fn begin(out: &mut Vec<u8>, kind: u8, topic: TopicId, number: u32) -> &mut Vec<u8> {
     put_kind(out, kind, topic);
     put_u32(out, number);

@@ -22,7 +22,8 @@ impl CatalogDamageMap {
         self.0.is_empty()
     }
 
-    /// Returns the damage descriptions of all catalogs, as lines for the report.
+    /// Returns the damage descriptions of all files of idle topic states, as lines for the check's
+    /// report.
     pub(super) fn into_damage(self) -> impl Iterator<Item = String> {
         self.0.into_values().flatten()
     }
@@ -75,8 +76,9 @@ impl CatalogDamageMap {
     }
 }
 
-/// Adds to `found` the ledgers of topics whose state is lost. The index files of the sorted tables
-/// are read for this, because only they list the old entries that were left in their log segments.
+/// Adds to `found` the ledgers of idle topics whose stored state is lost. The index files of the
+/// sorted tables are read for this, because only they list the old entries that were left in their
+/// log segments.
 pub(super) async fn find_ledgers(
     reader: &DamageTolerantReader<'_, impl StoredShard>,
     salvage: &DamagedLogReplayer,
@@ -102,8 +104,8 @@ pub(super) async fn find_ledgers(
     Ok(())
 }
 
-/// Searches all existing catalog files, newest first, for the names of topics whose state is lost.
-/// This includes catalogs that the log no longer references.
+/// Searches all existing catalogs (files of idle topic states), newest first, for the names of
+/// topics whose state is lost. This includes files that the log no longer references.
 pub(super) async fn find_names(
     reader: &DamageTolerantReader<'_, impl StoredShard>,
     salvage: &mut DamagedLogReplayer,

@@ -66,7 +66,8 @@ pub struct ShardCheckReport {
     pub damage: Vec<String>,
     /// The lost entries, which a repair replaces with empty ones.
     pub lost: Vec<LostEntryRange>,
-    /// Whether records of unknown content are lost, so that further entries may be missing.
+    /// Whether log records of unknown content are lost, so that more entries may be missing than
+    /// `lost` lists.
     pub may_lose_more: bool,
     /// Descriptions of other state that a repair discards or creates, one sentence each.
     pub changes: Vec<String>,
@@ -188,8 +189,9 @@ impl CheckedShard {
         self.next_seq
     }
 
-    /// Iterates over the shard's topics as they will be after a repair. For a topic stored in a
-    /// catalog, only the name, the ledgers and the link to its compacted view are included.
+    /// Iterates over the shard's topics as they will be after a repair. For an idle topic whose
+    /// state is in a catalog file on disk, only the name, the ledgers and the link to its compacted
+    /// view are included.
     pub fn topics(&self) -> impl Iterator<Item = Cow<'_, TopicState>> {
         self.topics.outlines()
     }
@@ -239,8 +241,8 @@ fn adopt_all(
     changes.flatten().collect()
 }
 
-/// Describes an assumption that the replay made, and assigns a new name to a topic whose name is
-/// lost. Returns `None` if the topic was later deleted.
+/// Describes an assumption that log replay made in place of a lost record, and assigns a new name
+/// to a topic whose name is lost. Returns `None` if the topic was later deleted.
 fn adopt(
     state: &mut ShardState,
     assumed: LostRecordAssumption,

@@ -18,8 +18,8 @@ use crate::stored::rows::whole_piece;
 use crate::stored::{StoredShard, StrictReadOnlyFileSystem};
 use crate::wal::WalError;
 
-/// A search of a data file for intact entries reads `1 / WINDOW_PARTS` of the command's memory
-/// limit at a time.
+/// A search of a sorted table's data file for intact entries reads `1 / WINDOW_PARTS` of the
+/// offline command's memory limit at a time.
 const WINDOW_PARTS: u64 = 128;
 
 /// The checksum seed (salt) of each sorted table's data files by table id, for those learned so far
@@ -160,7 +160,8 @@ impl<'a, S: StoredShard> DamageTolerantReader<'a, S> {
         })
     }
 
-    /// Scans all sorted data files, and calls `visit` with an index row for each intact entry.
+    /// Scans the data files of all sorted tables, and calls `visit` with a table index row that
+    /// locates each intact entry.
     pub(super) async fn each_entry(
         &self,
         cx: &RepairContext<'_>,
@@ -182,15 +183,15 @@ impl<'a, S: StoredShard> DamageTolerantReader<'a, S> {
             // If the file's checksum seed (salt) is unknown, take it from the damaged header, where
             // it may have survived.
             let salt = known.unwrap_or_else(|| u32_at(&header, 8));
-            // Limit the search to 4 GiB, because an index row stores a 32-bit offset.
+            // Limit the search to 4 GiB, because a sorted table's index stores 32-bit file offsets.
             let size = size.min(u32::MAX.into());
             self.search_file((file, size), salt, cx, &mut visit).await?;
         }
         Ok(())
     }
 
-    /// Searches a data file for intact entries, one window at a time. Each window starts after the
-    /// last intact entry, and grows until it contains one.
+    /// Searches a sorted table's data file for intact entries, one byte range at a time. Each range
+    /// starts after the last intact entry, and grows until it contains one.
     async fn search_file(
         &self,
         (file, size): (ShardFileId, u64),
@@ -207,8 +208,8 @@ impl<'a, S: StoredShard> DamageTolerantReader<'a, S> {
             if !is_last && window == least {
                 raw.truncate(whole_frames(&raw));
             }
-            // Skip leading zeros, except for the last few, because a record's frame may begin with
-            // zero bytes.
+            // Skip leading zeros, except for the last few, because a record's length field may
+            // begin with zero bytes.
             let mut next = at + zeros.saturating_sub(FRAME_LEN) as u64;
             let base = (file, at.cast_signed() - HEADER_LEN as i64);
             for row in records(&raw, salt)

@@ -25,7 +25,7 @@ use crate::stored::StoredShard;
 use crate::stored::rows::{MergedIndexRows, entry_id_range, sorted_part};
 use crate::wal::WalError;
 
-/// A new data file is closed at this size, in bytes.
+/// A data file of a rebuilt sorted table is closed at this size, in bytes.
 const FILE_BYTES: u64 = 64 << 20;
 
 /// The size in bytes of each ledger's untrimmed entries in sorted tables, indexed by the ledger's
@@ -95,10 +95,10 @@ impl<S: StoredShard, D: ShardFileSystem> TableRebuilder<'_, S, D> {
         }
     }
 
-    /// Returns the range of adjacent sorted tables to merge into one, and the range of sort job
-    /// numbers that it covers. That table also receives the entries whose index rows are lost.
-    /// Those entries were in the tables with a damaged index or, if log records are lost, possibly
-    /// in any table.
+    /// Returns the adjacent sorted tables to merge into one, and the sequence numbers of the
+    /// background jobs that built them, both as ranges. The merged table also receives the entries
+    /// whose index rows are lost. Those entries were in the tables with a damaged index or, if log
+    /// records are lost, possibly in any table.
     fn joined(&self) -> Option<(Range<usize>, (u64, u64))> {
         let (tables, findings) = (self.topics.tables().all(), self.findings);
         if findings.contradict {
@@ -119,15 +119,16 @@ impl<S: StoredShard, D: ShardFileSystem> TableRebuilder<'_, S, D> {
         !self.findings.bad.contains_key(&file) && !file.as_segment().is_some_and(goes)
     }
 
-    /// Returns the size in bytes of the trimmed entries in the ledger of `row`.
+    /// Returns the size in bytes of the trimmed entries in the ledger that the table index `row`
+    /// belongs to.
     fn trimmed_bytes(&self, row: &TableIndexRow) -> u64 {
         let ledgers = self.topics.ledgers(row.topic);
         let ledger = ledgers.as_ref().and_then(|it| it.ledger(row.ledger));
         ledger.map_or(0, |ledger| ledger.trimmed.bytes)
     }
 
-    /// Returns whether the sorted `tables` can be kept unchanged. If so, adds their bytes to the
-    /// per-ledger totals.
+    /// Returns whether the sorted `tables` can be kept unchanged by the repair. If so, adds the
+    /// sizes of their entries to each ledger's total.
     async fn keeps(&mut self, tables: &[Arc<SortedTable>]) -> io::Result<bool> {
         let is_sound = |table: &Arc<SortedTable>| {
             !self.findings.inexact.contains(&table.id) && table.files().all(|it| self.is_sound(it))

@@ -125,7 +125,8 @@ struct ShardCheckReplayer {
     catalogs: CatalogDamageMap,
     salvage: DamagedLogReplayer,
     notes: Vec<String>,
-    /// A range of blocks with unreadable records that has not been added to `notes` yet.
+    /// A range of log blocks with unreadable records that has not been added to the damage
+    /// descriptions in `notes` yet.
     unknown: Option<(u64, u64)>,
 }
 
@@ -186,8 +187,8 @@ impl ShardCheckReplayer {
     ) {
         let record = match (piece.condition, entry_of(&piece.body)) {
             (RecordIntegrityStatus::Intact, _) => record,
-            // A single-byte correction can be wrong, so never apply it to message data. The entry
-            // only keeps its position.
+            // Correcting one byte from the checksum can be wrong, so never do that to message data.
+            // The entry only keeps its position.
             (RecordIntegrityStatus::Corrected, Some(_)) => return self.keep_position(piece, seq),
             (RecordIntegrityStatus::Corrected, None) => record,
             (RecordIntegrityStatus::Damaged, _) => {

@@ -31,7 +31,8 @@ pub struct RepairTarget<'a, D> {
     pub tables: &'a D,
     /// The log epoch to write into the headers of the new blocks.
     pub epoch: u64,
-    /// The random nonce for the new blocks, which also seeds the new tables' checksums.
+    /// The random number (nonce) for the headers of the new log blocks, which also seeds the
+    /// checksums of the new sorted tables.
     pub nonce: u64,
     /// The number of the first new block: at least [`CheckedShard::next_seq`].
     pub first_seq: u64,
@@ -48,7 +49,7 @@ pub struct RepairOutput {
     /// The shard's state as of the last new block or, if there is none, as of the block before
     /// [`RepairTarget::first_seq`].
     pub checkpoint: Checkpoint,
-    /// The old segments that are kept, each with its block range.
+    /// The old log segments that the repair keeps, each with its block range.
     pub kept: Vec<SegmentBlockRange>,
     /// The damaged log segments, and the index and data files that no sorted table needs.
     pub replaced: Vec<ShardFileId>,
@@ -160,8 +161,8 @@ impl<S: StoredShard> RepairedTopicWriter<'_, S> {
         topic
     }
 
-    /// Writes the states of all topics that may be idle into new catalog files, whose numbers are
-    /// higher than those of the `listed` files.
+    /// Writes the states of all topics that may be idle into new catalog files on disk, whose
+    /// numbers are higher than those of the `listed` files.
     async fn store_idle(
         &self,
         tables: &mut SortedTableList,
@@ -183,8 +184,8 @@ impl<S: StoredShard> RepairedTopicWriter<'_, S> {
         storer.flush().await.map_err(io::Error::other)
     }
 
-    /// Encodes a checkpoint with all topics whose state is not in one of the catalog files that
-    /// `tables` lists.
+    /// Encodes a checkpoint with all topics except the idle ones whose state is in one of the
+    /// catalog files that `tables` lists.
     async fn checkpoint(
         &self,
         format: Format,
@@ -205,9 +206,10 @@ impl<S: StoredShard> RepairedTopicWriter<'_, S> {
     }
 }
 
-/// Marks segments with guessed entry locations for replacement. Replay gives an entry whose record
-/// is lost a size of zero and the location of a later record. If such an entry has a copy,
-/// replacing that segment ensures that the entry index ends up with the true sizes.
+/// Marks for replacement the log segments in which replay has guessed entry locations. Replay gives
+/// an entry whose record is lost a size of zero and the location of a later record. If such an
+/// entry has a copy, replacing that segment ensures that the topic's entry index ends up with the
+/// true sizes.
 fn replace_guessed(
     verified: &mut BlockCheckResult,
     topics: &ReplayedTopics,
@@ -347,7 +349,7 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> RepairEntryCopier<A> {
         Ok(with_losses)
     }
 
-    /// Passes all sealed blocks to the `append` callback.
+    /// Passes all completely built log blocks to the `append` callback.
     async fn write(&mut self) -> io::Result<()> {
         while let Some(block) = self.log.next_write() {
             let seq = block.seq();

@@ -1,5 +1,5 @@
-//! Searches all files of a shard for copies of entries that are damaged at their indexed location
-//! or missing from the index.
+//! Searches all files of a shard for copies of entries that are damaged where the entry index or a
+//! sorted table locates them, or that neither lists.
 
 use std::io;
 
@@ -28,8 +28,8 @@ pub(super) struct MissingEntryFinder<'a, S> {
 }
 
 impl<S: StoredShard> MissingEntryFinder<'_, S> {
-    /// Adds each missing entry that has an intact copy to `found`, and calls `visit` with an index
-    /// row for that copy.
+    /// Adds each missing entry that has an intact copy to `found`, and calls `visit` with the
+    /// copy's location in the form of a sorted table index row.
     pub(super) async fn run(
         &self,
         found: &mut IntactEntryBitmap,

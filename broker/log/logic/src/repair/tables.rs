@@ -1,5 +1,5 @@
-//! The third pass of a check: reads every index page and every live entry range (piece) of the
-//! sorted tables.
+//! The third pass of `vela check`: reads every index page of the sorted tables, and every range of
+//! entries in them that is not trimmed or deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,7 +21,7 @@ use crate::{Position, TopicId, TopicLedgerList};
 pub(super) struct TableDamageReport {
     /// The damaged or missing files, each with the number of problems found in it.
     pub(super) bad: BTreeMap<ShardFileId, usize>,
-    /// The damaged index pages, as file name and offset.
+    /// The damaged pages of sorted table index files, as file name and offset.
     pub(super) bad_pages: BTreeSet<(PathBuf, u64)>,
     /// The ids of sorted tables whose index rows must be rebuilt even if their files are intact.
     pub(super) inexact: BTreeSet<u64>,
@@ -113,8 +113,8 @@ struct SortedTableChecker<'a, S> {
     report: &'a mut ShardCheckReport,
     findings: TableDamageReport,
     ids: TopicIds,
-    /// For each topic in `ids`, the end position and storage time of its last index row seen so
-    /// far.
+    /// For each topic in `ids`, the end position of the last sorted table index row seen so far,
+    /// and the time at which that row's entries were stored.
     ends: Vec<(Position, u64)>,
 }
 

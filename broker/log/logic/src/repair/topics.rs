@@ -66,8 +66,8 @@ impl ReplayedTopics {
         self.unsorted(id).map(Cow::Borrowed).or_else(decoded)
     }
 
-    /// Returns a topic's state, or only its [outline](StoredTopicLedgerIndex) (name and ledgers) if the topic is
-    /// stored in a catalog.
+    /// Returns a topic's state, or only its [name and ledgers](StoredTopicLedgerIndex) if it is an
+    /// idle topic whose state is in a catalog file on disk.
     fn outline(&self, id: TopicId) -> Option<Cow<'_, TopicState>> {
         let Some(mut topic) = self.state.topic(id) else {
             return self.stored.get(id).map(Cow::Owned);
@@ -78,8 +78,8 @@ impl ReplayedTopics {
         Some(topic)
     }
 
-    /// Iterates in id order over each topic's state, or only its name and ledgers if the topic is
-    /// stored in a catalog.
+    /// Iterates in id order over each topic's state, or only its name and ledgers if it is an idle
+    /// topic whose state is in a catalog file on disk.
     pub(super) fn outlines(&self) -> impl Iterator<Item = Cow<'_, TopicState>> {
         self.ids().into_iter().filter_map(|id| self.outline(id))
     }

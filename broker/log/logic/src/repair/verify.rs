@@ -20,7 +20,7 @@ pub(super) const NAMED_MAX: usize = 10;
 /// The result of verifying all log blocks, which is the second pass of a check.
 #[derive(Debug)]
 pub(super) struct BlockCheckResult {
-    /// The entries found intact so far. Later passes add more.
+    /// The entries found intact so far. Later passes of the check add more.
     pub(super) found: IntactEntryBitmap,
     /// The non-empty segments, each with its block range.
     pub(super) segments: Vec<SegmentBlockRange>,

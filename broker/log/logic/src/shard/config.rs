@@ -10,11 +10,12 @@ pub(super) const RECORD_MAX: usize = 2 << 20;
 /// Size and memory limits of a shard's log. Values are in bytes unless they are counts.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub struct ShardConfig {
-    /// A block is sealed at this size. A record larger than that gets a block of its own.
+    /// A log block takes no more records once it reaches this size. A record larger than that gets
+    /// a block of its own.
     pub block_bytes: usize,
     /// Size of a segment of the write-ahead log.
     pub segment_bytes: usize,
-    /// Maximum entry size. Other records may be as large, and are always allowed 2 MiB.
+    /// Maximum entry size. Other log records may be as large as this, or 2 MiB if that is more.
     pub max_entry: usize,
     /// Memory budget for uncommitted blocks. Publishes wait once it is reached.
     pub budget_bytes: usize,
@@ -41,9 +42,9 @@ pub struct ShardConfig {
     /// Number of block writes that may always be in flight, regardless of the limit on their total
     /// size.
     pub in_flight: usize,
-    /// The write interval (beat) in milliseconds, or 0 for none. A block that is not full is sealed
-    /// at most once per wall-clock multiple of this interval. The log is written only at that
-    /// interval, so more blocks would not commit sooner.
+    /// The interval in milliseconds at which the log is written, or 0 to write without delay. A
+    /// block that is not full is finished at most once per wall-clock multiple of this interval,
+    /// because more blocks would not commit sooner.
     pub beat_ms: u64,
 }
 

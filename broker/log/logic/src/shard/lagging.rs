@@ -63,7 +63,7 @@ impl ShardLog {
         }
         let share = self.config.cold_bytes / 8 / (self.ranges.asked() + 1);
         let ahead = usize::from(in_order) * share.min(AHEAD_MAX);
-        // Read the newest blocks whole, because all consumers that keep up need them.
+        // Read the newest log blocks whole, because all tailing consumers need them.
         let is_for_ranges = |seq| {
             seq + NEW_BLOCKS <= self.committed
                 && !self.cache.contains(seq)

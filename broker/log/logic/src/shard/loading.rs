@@ -19,7 +19,8 @@ use crate::wal::WalError;
 use crate::{LogInconsistencyError, Position, TopicId, TopicLedgerList, TopicState, given_up};
 use vela_base::invariant::invariant;
 
-/// Maximum number of block reads and range reads in flight.
+/// Maximum number of a shard's in-flight reads of log blocks, whether of whole blocks or of one
+/// topic's byte ranges.
 pub const READS_MAX: usize = 32;
 /// Maximum number of queued block reads. A topic whose request is rejected is woken when the queue
 /// has space.
@@ -97,8 +98,8 @@ impl BlockReadQueue {
         self.wanted.len()
     }
 
-    /// Returns whether a range read of block `seq` may be queued: the queue has space, and the
-    /// block is neither requested whole nor known to be unreadable.
+    /// Returns whether a read of one topic's byte ranges in block `seq` may be queued: the queue
+    /// has space, and the block is neither requested whole nor known to be unreadable.
     pub(super) fn takes_ranges_of(&self, seq: u64) -> bool {
         self.wanted.len() < WANTED_MAX
             && !self.wanted_set.contains(&seq)
@@ -148,8 +149,8 @@ impl ShardLog {
         topic.ledgers.sorted_ledger(at).is_none() || self.cold.is_lost(topic.id, at)
     }
 
-    /// Clears the remembered damage, so that damaged data is read again when next needed. A file
-    /// may have been restored.
+    /// Forgets which log blocks and sorted table entries were found damaged, so that they are read
+    /// again when next needed. A file may have been restored.
     pub fn forget_damage(&mut self) {
         self.loading
             .bad
@@ -171,8 +172,8 @@ impl ShardLog {
         hint: &mut SequentialReadHint,
     ) -> LogEntryReadResult {
         if ledgers.sorted_ledger(at).is_none() {
-            // Look the entry up in the topic's in-memory entry index. The reader's hint is of no
-            // use here, because it can only name the same block.
+            // Look the entry up in the topic's in-memory entry index. The reader's remembered
+            // location is of no use here, because it can only name the same block.
             let Some(place) = ledgers.locate(at) else {
                 return LogEntryReadResult::Gone;
             };
@@ -277,9 +278,9 @@ impl ShardLog {
         known
     }
 
-    /// Returns the total size of all entries that precede a sorted entry in its ledger. The inner
-    /// `None` means that the entry is damaged, and the outer `None` that it must be read from disk
-    /// first.
+    /// Returns the total size of all entries that precede an entry in its ledger, for an entry that
+    /// is in a sorted table. The inner `None` means that the entry is damaged, and the outer `None`
+    /// that it must be read from disk first.
     pub fn bytes_before(
         &mut self,
         ledgers: &TopicLedgerList,
@@ -294,9 +295,9 @@ impl ShardLog {
             .then_some(None)
     }
 
-    /// Returns the sorted entry that contains byte offset `byte` of its ledger, or the offset from
-    /// the previous call. The inner `None` means that the entry is damaged, and the outer `None`
-    /// that it must be read from disk first.
+    /// Returns the entry in a sorted table that contains byte offset `byte` of its ledger, or the
+    /// offset from the previous call. The inner `None` means that the entry is damaged, and the
+    /// outer `None` that it must be read from disk first.
     pub fn entry_with_byte(
         &mut self,
         ledgers: &TopicLedgerList,
@@ -335,7 +336,7 @@ impl ShardLog {
     }
 
     /// Returns the numbers of the blocks to read from the log now. The caller passes each result to
-    /// [`Self::loaded`]. At most [`READS_MAX`] reads are in flight, subject to their [memory
+    /// [`Self::on_block_read`]. At most [`READS_MAX`] reads are in flight, subject to their [memory
     /// budget](ReadMemoryBudget); the rest stay queued.
     pub fn take_reads(&mut self) -> Vec<u64> {
         let (loading, mut reads) = (&mut self.loading, Vec::new());
@@ -426,8 +427,8 @@ impl ShardLog {
     pub fn take_woken(&mut self) -> Vec<TopicId> {
         let loading = &mut self.loading;
         let room = self.cold.room().min(WANTED_MAX - loading.wanted.len());
-        // Once the queue is empty, wake all rejected topics, because a woken topic may not issue a
-        // request that would trigger further wake-ups.
+        // Once the read queue is empty, wake all topics whose request was rejected, because a woken
+        // topic may not issue a request that would trigger further wake-ups.
         let is_idle = room == WANTED_MAX;
         let count = if is_idle { usize::MAX } else { room / 16 };
         for topic in loading.refused.drain(..count.min(loading.refused.len())) {

@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 
 use crate::{Position, TopicLedgerList};
 
-/// The assumed size of a read's result until the first read has completed, in bytes.
+/// The assumed size of a disk read's result until the shard's first such read has completed, in
+/// bytes.
 const FIRST_GUESS: usize = 1 << 20;
 
 /// Estimates the size of an entry in bytes, from the average of the entries stored next to it.
@@ -22,8 +23,9 @@ pub fn probable_len(ledgers: &TopicLedgerList, at: Position) -> usize {
     (bytes / entries.max(1).unsigned_abs()) as usize
 }
 
-/// Admits one kind of read against a memory budget, based on each read's expected size. The last
-/// admitted read may exceed the budget. There is no limit until the first budget is offered.
+/// Admits one kind of disk read against a memory budget, based on each read's expected size. The
+/// last admitted read may exceed the budget. There is no limit until the first call of
+/// [`Self::offer`].
 #[derive(Debug)]
 pub struct ReadMemoryBudget {
     offered: usize,
@@ -61,8 +63,8 @@ impl ReadMemoryBudget {
         (self.offered, self.begun, self.wants_more) = (bytes, 0, false);
     }
 
-    /// Withdraws the current budget. Returns the bytes of the reads started under it, and whether a
-    /// read had to wait.
+    /// Withdraws the current memory budget for new reads. Returns the bytes of the reads started
+    /// under it, and whether a read had to wait.
     #[inline]
     pub fn end_offer(&mut self) -> (usize, bool) {
         self.offered = 0;

@@ -16,7 +16,7 @@ impl ShardLog {
     }
 
     /// Adds a topic to [`Self::scheduled`], so that new sorted tables index its delayed entries.
-    /// Returns false if the storage format or the topic limit does not allow it.
+    /// Returns false if the storage format has no such index, or too many topics already use it.
     pub fn schedule(&mut self, topic: TopicId) -> bool {
         if self.scheduled().is_some_and(|it| it.len() < SCHEDULED_MAX) {
             self.scheduled.insert(topic);

@@ -1,4 +1,5 @@
-//! Decides when a partly filled block is sealed, and when sealed blocks are submitted for writing.
+//! Decides when a partly filled log block is finished (sealed), and when finished blocks are
+//! submitted for writing.
 
 use vela_base::invariant::invariant;
 
@@ -12,8 +13,8 @@ pub const WORTH_A_WRITE: usize = 64 << 10;
 pub const WRITE_WINDOW_MAX: usize = 16 << 20;
 
 impl ShardLog {
-    /// Ends an event loop iteration (turn) by sealing the open block if it can be written
-    /// immediately. While the disk is busy, the block keeps filling.
+    /// Ends an event loop iteration by finishing the log block that is being filled, if it can be
+    /// written immediately. While the disk is busy, the block keeps filling.
     pub fn end_turn(&mut self) {
         self.trim_entries_read();
         if self.submitted + 1 == self.open_seq && self.in_flight() < self.config.in_flight {
@@ -21,9 +22,9 @@ impl ShardLog {
         }
     }
 
-    /// Like [`Self::end_turn`], but seals at most once per `beat_ms` interval, aligned to
-    /// `clock_ms`. If a block must wait, returns the time at which to call again, on the clock of
-    /// `now_ms`.
+    /// Like [`Self::end_turn`], but finishes a log block at most once per `beat_ms` milliseconds,
+    /// aligned to the wall-clock time `clock_ms`. If a block must wait, returns the time at which
+    /// to call again, on the clock of `now_ms`.
     pub fn end_turn_on_beat(&mut self, beat_ms: u64, now_ms: u64, clock_ms: u64) -> Option<u64> {
         if self.open.is_some() && now_ms < self.next_beat_ms {
             self.trim_entries_read();
@@ -37,8 +38,8 @@ impl ShardLog {
         None
     }
 
-    /// Ends an event loop iteration (turn) without sealing the open block. Returns whether a block
-    /// is open.
+    /// Ends an event loop iteration without finishing the log block that is being filled. Returns
+    /// whether there is such a block.
     pub fn end_turn_unsealed(&mut self) -> bool {
         self.trim_entries_read();
         self.open.is_some()
@@ -51,14 +52,15 @@ impl ShardLog {
             .is_some_and(|it| it.len() >= WORTH_A_WRITE)
     }
 
-    /// Returns the next sealed block to write, if fewer than `in_flight` blocks are submitted and
+    /// Returns the next finished log block to write, if fewer than
+    /// [`ShardConfig::in_flight`](super::ShardConfig::in_flight) blocks are submitted and
     /// uncommitted.
     pub fn next_write(&mut self) -> Option<Block> {
         self.next_write_within(0)
     }
 
-    /// Like `next_write`, but also returns further sealed blocks as long as all in-flight blocks
-    /// total at most `window` bytes.
+    /// Like [`Self::next_write`], but also returns further finished blocks as long as all in-flight
+    /// blocks total at most `window` bytes.
     pub fn next_write_within(&mut self, window: usize) -> Option<Block> {
         let block = self.uncommitted.get(self.in_flight())?;
         let lens = self
@@ -81,7 +83,8 @@ impl ShardLog {
         Some(block)
     }
 
-    /// Sets the write interval [`ShardConfig::beat_ms`](super::ShardConfig::beat_ms).
+    /// Sets the interval at which the log is written; see
+    /// [`ShardConfig::beat_ms`](super::ShardConfig::beat_ms).
     pub fn set_beat(&mut self, beat_ms: u64) {
         if std::mem::replace(&mut self.config.beat_ms, beat_ms) != beat_ms {
             self.next_beat_ms = 0;

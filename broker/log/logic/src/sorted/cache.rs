@@ -24,8 +24,8 @@ pub const COLD_READS_MAX: usize = 8;
 /// Maximum number of queued queries of sorted tables. A topic whose query is rejected is woken when
 /// the queue has space.
 const WANTED_MAX: usize = 4096;
-/// Maximum number of remembered search results and damaged locations. A full list is cleared, and
-/// the next request queries again.
+/// Maximum number of remembered results of sorted table searches, and of damaged locations in those
+/// tables. A full list is cleared, and the next request reads the tables again.
 const ANSWERS_MAX: usize = 4096;
 /// Maximum bytes that one sorted table query reads for a sequential reader. The entries of a single
 /// index row may exceed it.
@@ -38,8 +38,8 @@ struct QueuedTableQuery {
     target: TableQueryTarget,
     floor: Position,
     sorts: (u64, u64),
-    /// The estimated relative position of the wanted entry within the range of sort jobs `sorts`,
-    /// in units of 1/65,536. It selects the sorted table to search first.
+    /// The estimated relative position of the wanted entry among the table-building jobs numbered
+    /// `sorts`, in units of 1/65,536. It selects the sorted table to search first.
     share: u64,
     in_order: bool,
     /// The estimated size of the entry, in bytes.
@@ -76,8 +76,9 @@ pub struct TableReadCache {
     pub(crate) schedules: DelayIndexReplies,
 }
 
-/// Returns the key that identifies a query. All queries by byte offset in one ledger share a key,
-/// because the offset that a backlog quota searches for changes with every publish.
+/// Returns the key that identifies a sorted table query. All queries by byte offset in one ledger
+/// share a key, because the offset that backlog quota enforcement searches for changes with every
+/// publish.
 fn key(topic: TopicId, target: TableQueryTarget) -> (TopicId, TableQueryTarget) {
     match target {
         TableQueryTarget::Byte(ledger, _) => (topic, TableQueryTarget::Byte(ledger, 0)),
@@ -173,8 +174,8 @@ impl TableReadCache {
         if self.lost.len() >= ANSWERS_MAX {
             self.lost.clear();
         }
-        // Remove the ranges of lost entries that end inside the new range, because lookups would
-        // find them instead of it.
+        // Remove the known ranges of lost entries that end inside the new lost range, because
+        // lookups would find them instead of it.
         let within = (topic, run.start)..(topic, run.end);
         (self.lost.extract_if(within, |(_, end), _| *end > run.start)).for_each(drop);
         self.lost.insert((topic, run.end), run.start);
@@ -217,14 +218,15 @@ impl TableReadCache {
         WANTED_MAX - self.wanted.len()
     }
 
-    /// Returns the next query to start. The caller passes its result to [`Self::loaded`].
+    /// Returns the next sorted table query to start. The caller passes its result to
+    /// [`Self::loaded`].
     #[inline]
     pub(crate) fn next_query(&mut self, tables: &SortedTableList) -> Option<TableQuery> {
         if self.under_way >= COLD_READS_MAX {
             return None;
         }
-        // Reserve two copies, because a query holds both the bytes read from disk and the entries
-        // extracted from them.
+        // Reserve twice the size in memory, because a query holds both the bytes read from disk and
+        // the entries extracted from them.
         let wanted = self
             .wanted
             .pop_front_if(|it| self.read_room.begin(it.bytes, 2))?;
@@ -264,12 +266,12 @@ impl TableReadCache {
         self.outdated.extend(asked);
     }
 
-    /// Handles the result of a query. The entries stay cached at least until the end of the event
-    /// loop iteration.
+    /// Handles the result of a sorted table query. The entries stay cached at least until the end
+    /// of the event loop iteration.
     ///
     /// # Errors
-    /// Returns the query's error unless the query is stale. Damage is remembered; after any other
-    /// error the next request queries again.
+    /// Returns the query's error unless the list of tables has changed since the query was made.
+    /// Damage is remembered; after any other error the next request queries again.
     pub(crate) fn loaded(
         &mut self,
         topic: TopicId,

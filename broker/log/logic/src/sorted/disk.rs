@@ -118,8 +118,8 @@ pub trait ShardFileSystem {
     /// file does not exist.
     async fn read(&self, file: ShardFileId, offset: u64, len: usize) -> Result<Bytes, WalError>;
 
-    /// Performs [`Self::read`] for several ranges at once, for a query. Each returned buffer
-    /// retains no memory beyond its own range.
+    /// Performs [`Self::read`] for several ranges at once, for a query of the sorted tables. Each
+    /// returned buffer retains no memory beyond its own range.
     async fn read_all(&self, ranges: &[(ShardFileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
         let mut all = Vec::with_capacity(ranges.len());
         for &(file, offset, len) in ranges {
@@ -142,7 +142,7 @@ pub trait ShardFileSystem {
     }
 
     /// Returns whether the background job is urgent, because it must catch up with the log or other
-    /// work is waiting for it. An urgent job that builds a sorted table uses larger requests.
+    /// work is waiting for it. An urgent job that builds a sorted table uses larger disk requests.
     fn is_hurried(&self) -> bool {
         false
     }

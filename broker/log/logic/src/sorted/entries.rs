@@ -1,4 +1,4 @@
-//! The batch of entries returned by one disk read.
+//! The consecutive entries returned by one disk read.
 
 use std::ops::Range;
 
@@ -34,8 +34,8 @@ pub struct VerifiedEntryBatch {
 }
 
 impl VerifiedEntryBatch {
-    /// Creates an empty batch for the entries of `row` from `start` on. `skipped` is the size in
-    /// bytes of the row's entries before `start`.
+    /// Creates an empty container for the entries of a sorted table's index `row` from `start` on.
+    /// `skipped` is the size in bytes of the row's entries before `start`.
     pub(crate) fn new(row: &TableIndexRow, start: Position, skipped: usize) -> Self {
         Self {
             start,
@@ -101,7 +101,7 @@ impl VerifiedEntryBatch {
         Some(start.map_or(0, |start| *start as usize)..*end as usize)
     }
 
-    /// Returns the published bytes of the entry at `at`, if it is in this batch.
+    /// Returns the published bytes of the entry at `at`, if it is among these entries.
     #[inline]
     pub fn get(&self, at: Position) -> Option<Bytes> {
         let range = self.range(at)?;
@@ -126,8 +126,8 @@ impl VerifiedEntryBatch {
         })
     }
 
-    /// Returns the position of the entry that contains byte offset `byte` of the ledger, if that
-    /// entry is in this batch.
+    /// Returns the position of the entry that contains byte offset `byte` of the ledger, if it is
+    /// among these entries.
     pub fn with_byte(&self, byte: u64) -> Option<Position> {
         let byte = byte.checked_sub(self.before)?;
         let index = (0..self.ends.len()).find(|index| byte < self.bytes_of(index + 1))?;

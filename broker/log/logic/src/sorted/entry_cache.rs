@@ -8,7 +8,7 @@ use vela_base::invariant::subtract;
 use super::VerifiedEntryBatch;
 use crate::{Position, TopicId};
 
-/// Memory overhead in bytes of each cached batch of entries.
+/// Memory overhead in bytes of each cached group of consecutive entries.
 const SLOT_COST: usize = 256;
 /// Flag in the serial number of a cached group of entries, set while no reader has consumed the
 /// group's last entry.
@@ -17,19 +17,20 @@ const UNREAD: u64 = 1 << 63;
 #[derive(Debug)]
 struct CachedEntryBatch {
     entries: VerifiedEntryBatch,
-    /// The batch's key in the eviction queue.
+    /// The key of this group of entries in the cache's eviction queue.
     serial: u64,
-    /// Whether read-ahead has been requested for the entries after this batch.
+    /// Whether read-ahead has been requested for the entries that follow these.
     followed: bool,
 }
 
-/// A cache of entry batches read from disk, keyed by topic and position. It never evicts on its
-/// own; the owner calls `evict_to`.
+/// A cache of groups of consecutive entries read from disk, keyed by topic and position. It never
+/// evicts on its own; the owner calls `evict_to`.
 #[derive(Debug, Default)]
 pub(crate) struct EntryCache {
-    /// The cached batches, keyed by topic and the position after the batch's last entry.
+    /// The cached groups of consecutive entries, keyed by topic and the position after the group's
+    /// last entry.
     slots: BTreeMap<(TopicId, Position), CachedEntryBatch>,
-    /// The keys of the cached batches in eviction order.
+    /// The keys of the cached groups of entries, in eviction order.
     queue: BTreeMap<u64, (TopicId, Position)>,
     /// Total bytes ever inserted, used as the serial number of the next cached group of entries.
     serial: u64,
@@ -43,12 +44,13 @@ impl EntryCache {
         self.bytes
     }
 
-    /// Returns the size in bytes of the batches that no reader has fully consumed yet.
+    /// Returns the size in bytes of the cached groups of entries that no reader has read to the end
+    /// yet.
     pub(crate) fn unread_bytes(&self) -> usize {
         self.unread_bytes
     }
 
-    /// Returns the cached batch that contains the entry at `at`.
+    /// Returns the cached group of consecutive entries that contains the entry at `at`.
     pub(crate) fn around(&self, topic: TopicId, at: Position) -> Option<&VerifiedEntryBatch> {
         let after = Position::new(at.ledger, at.entry + 1);
         let (_, slot) = self
@@ -59,8 +61,8 @@ impl EntryCache {
         (slot.entries.start <= at).then_some(&slot.entries)
     }
 
-    /// Returns a cached entry. The first reader that passes `goes_on` also gets the end of the
-    /// entry's batch, from which it should read ahead.
+    /// Returns a cached entry. The first sequential reader (`goes_on`) also gets the end of the
+    /// consecutive entries cached with it, from which it should read ahead.
     #[inline]
     pub(crate) fn read(
         &mut self,
@@ -78,7 +80,8 @@ impl EntryCache {
         Some((data, is_first.then_some(end)))
     }
 
-    /// Marks a batch as consumed, so that it is evicted before batches that a reader still needs.
+    /// Marks a cached group of entries as read to the end, so that it is evicted before groups that
+    /// a reader still needs.
     fn finish(&mut self, key: (TopicId, Position)) {
         if let Some(slot) = self
             .slots
@@ -92,8 +95,8 @@ impl EntryCache {
         }
     }
 
-    /// Marks unread batches as consumed once `bytes` more bytes have been inserted after them,
-    /// assuming that their readers are gone.
+    /// Treats a cached group of entries as read to the end once `bytes` more bytes have been
+    /// inserted after it, assuming that its readers are gone.
     pub(crate) fn abandon_after(&mut self, bytes: usize) {
         let old = UNREAD..UNREAD | self.serial.saturating_sub(bytes as u64);
         while let Some((_, &key)) = self.queue.range(old.clone()).next() {
@@ -103,8 +106,8 @@ impl EntryCache {
 
     pub(crate) fn insert(&mut self, topic: TopicId, entries: VerifiedEntryBatch) {
         let (start, end) = ((topic, entries.start), (topic, entries.end()));
-        // Remove batches that end inside the new batch, because `around` would find them instead of
-        // it.
+        // Remove cached entry groups that end inside the new one, because `around` would find them
+        // instead of it.
         while let Some((&key, _)) = self
             .slots
             .range(start..=end)
@@ -126,7 +129,7 @@ impl EntryCache {
         self.slots.insert(end, slot);
     }
 
-    /// Evicts the cached batch that contains the entry at `at`.
+    /// Evicts the cached group of consecutive entries that contains the entry at `at`.
     pub(crate) fn forget(&mut self, topic: TopicId, at: Position) {
         if let Some(end) = self.around(topic, at).map(VerifiedEntryBatch::end) {
             self.remove((topic, end));
@@ -151,8 +154,8 @@ impl EntryCache {
         }
     }
 
-    /// Evicts batches until the cache uses at most `bytes`, or only `left` batches remain. Returns
-    /// the bytes released.
+    /// Evicts groups of entries until the cache uses at most `bytes`, or only `left` groups remain.
+    /// Returns the bytes released.
     #[inline]
     pub(crate) fn evict_to(&mut self, bytes: usize, left: usize) -> usize {
         let before = self.bytes;

@@ -1,5 +1,6 @@
-//! The index file of a table: an immutable B-tree of rows, built bottom-up. The root is the tree's
-//! last page, and may be followed by the table's schedule of delayed entries.
+//! The index file of a sorted table: an immutable B-tree of rows, built bottom-up. Each leaf row
+//! locates consecutive entries of one ledger. The root is the tree's last page, and may be followed
+//! by the table's index of delayed entries.
 //!
 //! ```text
 //! page  crc32c u32 | version u8 | level u8 | rows u16 | table u64 | rows | zeros up to 4096
@@ -10,8 +11,9 @@
 //! copy of its child's first row, with the child's page number in `offset`. A search can therefore
 //! descend by position, size or time.
 //!
-//! From format 8 on, `count` may have its highest bit set. It then holds the number of purged
-//! entries in 15 bits and the total number of entries in 16 bits.
+//! From storage format 8 on, `count` may have its highest bit set. It then holds the number of
+//! acknowledged entries that a table merge removed in 15 bits, and the total number of entries in
+//! 16 bits.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -226,7 +228,8 @@ impl IndexBuilder {
         }
     }
 
-    /// Adds a row at a level, and appends the pages that this completes to `out`.
+    /// Adds a row at a level of the B-tree, and appends the index pages that this completes to
+    /// `out`.
     pub(super) fn push(&mut self, level: usize, row: TableIndexRow, out: &mut Vec<u8>) {
         if self.levels.get(level).map(Vec::len) == Some(ROWS_PER_PAGE) {
             let parent = self.write_page(level, out);

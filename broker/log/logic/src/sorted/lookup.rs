@@ -1,7 +1,7 @@
-//! Finds an entry range (piece) in the sorted tables, and reads it.
+//! Finds a range of a topic's consecutive entries in the sorted tables, and reads it.
 //!
-//! A topic's pieces are ordered from table to table, so the search bisects the tables, and descends
-//! the index of each table that it probes.
+//! A topic's entries are ordered from table to table, so the search bisects the tables, and
+//! descends the index of each table that it probes.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use super::{
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
-/// Maximum number of byte ranges that a query reads concurrently. Further ranges are read
-/// afterwards.
+/// Maximum number of byte ranges that a sorted table query reads concurrently. Further ranges are
+/// read afterwards.
 pub(crate) const RANGES_MAX: usize = 8;
 
 /// What a query looks for among a topic's entries in the sorted tables.
@@ -39,13 +39,14 @@ pub enum TableQueryTarget {
 }
 
 impl TableQueryTarget {
-    /// Returns whether the target is in `row` or in a later row.
+    /// Returns whether the query's target is in this `row` of a sorted table's index, or in a later
+    /// row.
     fn is_at_or_after(self, row: &TableIndexRow) -> bool {
         match self {
             Self::Entry(at) => row.start() <= at,
             Self::Byte(ledger, byte) => (row.ledger, row.before) <= (ledger, byte),
-            // Treat a row without a publish time as later than the target, so that it cannot hide
-            // newer entries that precede it.
+            // Treat an index row without a publish time as later than the time searched for, so
+            // that it cannot hide newer entries that precede it.
             Self::Published(ms) => (1..ms).contains(&row.published_ms),
             Self::Stored(ms) => row.stored_ms < ms,
             Self::Schedule(..) => false,
@@ -60,8 +61,8 @@ pub struct TableQuery {
     pub topic: TopicId,
     /// The entry, the time or the delayed entries to search for.
     pub target: TableQueryTarget,
-    /// The topic's first untrimmed entry. Rows before it are obsolete, and their files may be
-    /// deleted.
+    /// The topic's first untrimmed entry. Table index rows before it are obsolete, and their files
+    /// may be deleted.
     pub floor: Position,
     /// The sorted tables that may contain what the query looks for, oldest first.
     pub tables: Vec<Arc<SortedTable>>,
@@ -142,8 +143,9 @@ impl TableQuery {
         read(disk, &rows, at).await.map(TableQueryResult::Entries)
     }
 
-    /// Like [`Self::run`], but searches a damaged entry range record by record. For an entry
-    /// target, `Corrupt` therefore means that the index does not lead to the entry.
+    /// Like [`Self::run`], but searches a damaged range of entries record by record. For a query
+    /// that reads an entry, `Corrupt` therefore means that the table's index does not lead to that
+    /// entry.
     pub(super) async fn run_salvaging(
         &self,
         disk: &impl ShardFileSystem,
@@ -209,7 +211,7 @@ impl TableQuery {
         damage.map_or(Ok(best), Err)
     }
 
-    /// Returns whether `row` definitely contains the target.
+    /// Returns whether this `row` of a sorted table's index definitely contains the query's target.
     fn is_in(&self, row: &TableIndexRow) -> bool {
         match self.target {
             TableQueryTarget::Entry(at) => row.holds(self.topic, at),

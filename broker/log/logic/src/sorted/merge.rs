@@ -1,4 +1,4 @@
-//! Jobs that merge sorted tables, and that count the live bytes in them.
+//! Jobs that merge sorted tables, and that count the bytes in them that topics still retain.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -17,8 +17,8 @@ use crate::{Position, PositionSet, TopicId};
 
 /// Read-ahead size for a sorted table's data file, in bytes.
 const AHEAD_BYTES: usize = 128 << 10;
-/// Maximum number of data files with a read-ahead buffer. Beyond that, the least recently used
-/// buffer is evicted.
+/// Maximum number of data files for which a table merge keeps a read-ahead buffer. Beyond that, the
+/// least recently used buffer is dropped.
 const WINDOWS_MAX: usize = 64;
 
 /// The first untrimmed entry of each non-empty topic. All earlier entries are obsolete, as are all
@@ -28,8 +28,8 @@ pub struct FirstRetainedPositionMap {
     idle: IdleTopicsSnapshot,
     /// The first entry of each non-idle topic, sorted by topic id.
     others: Vec<(TopicId, Position)>,
-    /// For each topic, the later entries that may also be removed because all cursors have
-    /// acknowledged them.
+    /// For each topic, the entries after its first untrimmed one that a table merge may also
+    /// remove, because all cursors have acknowledged them.
     acknowledged: BTreeMap<TopicId, FullyAckedEntrySet>,
 }
 
@@ -71,7 +71,8 @@ impl FirstRetainedPositionMap {
         }
     }
 
-    /// Returns whether the row's topic still retains any of the row's entries.
+    /// Returns whether the topic still retains any of the entries in this `row` of a sorted table's
+    /// index.
     pub fn keep(&self, row: &TableIndexRow) -> bool {
         self.first(row.topic).is_some_and(|first| first < row.end())
     }
@@ -95,8 +96,8 @@ impl FirstRetainedPositionMap {
 pub struct TableMergeJob {
     /// The tables to merge, oldest first.
     pub tables: Vec<Arc<SortedTable>>,
-    /// The files whose live entries are copied out, so that the files can be deleted. Entries in
-    /// other files stay in place.
+    /// The files whose still retained entries the merge copies out, so that the files can be
+    /// deleted. Entries in other files stay in place.
     pub empty: BTreeSet<ShardFileId>,
     /// The level of the new sorted table; see [`SortedTable::level`], which counts how often its
     /// entries were merged.
@@ -234,7 +235,8 @@ impl<'a> PurgedEntryTracker<'a> {
                 .is_some_and(|it| it.contains(at))
     }
 
-    /// Writes the entries of a row to the new table, marking the acknowledged ones as removed.
+    /// Writes the entries of an input table's index row to the merged table, marking the
+    /// acknowledged ones as removed.
     async fn write(
         &mut self,
         row: &TableIndexRow,
@@ -289,8 +291,8 @@ struct ReadAheadBuffers {
     read_bytes: u64,
 }
 
-/// Copies the entries of a row into the new table. Returns false and copies nothing if any of them
-/// is damaged or unreadable.
+/// Copies the entries of an input table's index row into the merged table. Returns false and copies
+/// nothing if any of them is damaged or unreadable.
 async fn copy(
     row: &TableIndexRow,
     disk: &impl ShardFileSystem,

@@ -69,7 +69,7 @@ use crate::{Position, TopicId};
 pub const LONG_BYTES: u32 = 32 << 10;
 
 /// A background job that changes a shard's sorted tables or catalogs (files of idle topic states).
-/// A shard runs at most one sort job and one other job at a time.
+/// At any time, a shard runs at most one job that builds a table from the log, and one other job.
 #[derive(Debug)]
 pub enum TableJob {
     /// Builds a sorted table from the oldest entries of the log; see [`LogSortJob`].
@@ -89,7 +89,7 @@ pub enum BackgroundIoTask {
     Read(TableQuery),
     /// A read of one topic's byte ranges from blocks that are still in the log.
     Ranges(BlockRangeReadRequest),
-    /// A read of an idle topic's state from its catalog.
+    /// A read of an idle topic's state from the catalog file that stores it.
     Load(TopicLoadRequest),
     /// A job that builds, merges or counts sorted tables or writes idle topic states to a file,
     /// with its resource limits.
@@ -102,7 +102,8 @@ pub struct TableJobLimits {
     /// Maximum read rate in bytes per second, or 0 for no limit. The shard may change it while the
     /// job runs.
     pub rate: Arc<AtomicU64>,
-    /// Whether the job frees disk space, in which case it may use the disk's reserved headroom.
+    /// Whether the job frees disk space, in which case it may use the space that the log otherwise
+    /// keeps free.
     pub frees_room: bool,
     /// Counts the disk calls that the job has started, so that a stall can be detected.
     pub steps: Arc<AtomicU64>,
@@ -124,11 +125,11 @@ pub struct TableJobReport {
     /// For a table merge, the error that prevented carrying over the input tables' indexes of
     /// delayed entries.
     pub lost_schedule: Option<WalError>,
-    /// For a job that builds a sorted table, the oldest log block with entries that it was given
-    /// but left for the next such job.
+    /// For a job that builds a sorted table, the oldest log block with entries that did not fit
+    /// into the table and are left for the next job.
     pub rest: Option<u64>,
-    /// For a job that builds a sorted table, the location of the last log block found, from which
-    /// the next such job can continue.
+    /// For a job that builds a sorted table, the file position of the last log block that it found,
+    /// from which the next job continues to search.
     pub resume: BlockFilePosition,
     /// The result of a [`CatalogWriteJob`].
     pub catalog: Option<CatalogJobResult>,
@@ -176,8 +177,8 @@ pub enum BackgroundIoResult {
     },
     /// The result of a job that builds a sorted table from the log.
     Sorted(Result<TableJobReport, WalError>),
-    /// The result of a job that merges sorted tables, counts their live bytes or writes idle topic
-    /// states to a file.
+    /// The result of a job that merges sorted tables, counts their retained bytes or writes idle
+    /// topic states to a file.
     Merged(Result<TableJobReport, WalError>),
 }
 
@@ -191,8 +192,8 @@ impl BackgroundIoTask {
         }
     }
 
-    /// Executes the work. A job writes its table according to `output`. `segments` must cover the
-    /// work's [blocks](Self::blocks).
+    /// Executes the background task. A job writes its sorted table according to `output`.
+    /// `segments` must cover the task's [log blocks](Self::blocks).
     pub async fn run(
         &self,
         disk: &impl ShardFileSystem,

@@ -7,13 +7,15 @@ use std::sync::Arc;
 use super::{DATA_HEADER_LEN, ShardFileId, SortedTable};
 use crate::block::PAGE;
 
-/// A file with at least this percentage of live bytes is never rewritten to reclaim space.
+/// A table merge never rewrites a file to reclaim space if topics still retain at least this
+/// percentage of its bytes.
 pub const DENSE_PERCENT: u64 = 80;
-/// Number of sorted tables of the same merge level that are merged at once if the merge copies much
-/// data. Each level then copies a short entry range once, and makes it this many times longer.
+/// Number of sorted tables that are merged at once if the merge copies much data. They must have
+/// the same level, meaning that they were merged equally often. Each level copies a short range of
+/// a topic's entries once, and makes it this many times longer.
 pub const FAN_IN: usize = 16;
-/// Number of sorted tables of the same merge level that are merged at once if the merge rewrites
-/// little more than their index files.
+/// Number of sorted tables that are merged at once if the merge rewrites little more than their
+/// index files. They must have the same level, meaning that they were merged equally often.
 const INDEX_FAN_IN: usize = 4;
 /// Maximum number of sorted tables in one merge. Each needs memory for read-ahead.
 const TABLES_MAX: usize = 64;
@@ -35,7 +37,8 @@ const SCHEDULE_FACTOR: u64 = 3;
 pub struct TableMergePlan {
     /// The adjacent sorted tables to merge, oldest first.
     pub tables: Vec<Arc<SortedTable>>,
-    /// The files whose live entries the merge copies out, so that the files can be deleted.
+    /// The files whose still retained entries the merge copies out, so that the files can be
+    /// deleted.
     pub empty: BTreeSet<ShardFileId>,
     /// The level of the new sorted table; see [`SortedTable::level`], which counts how often its
     /// entries were merged.
@@ -66,7 +69,8 @@ fn sources(tables: &[Arc<SortedTable>]) -> usize {
 }
 
 /// Chooses a merge that keeps the number of sorted tables logarithmic: the oldest tables of the
-/// lowest merge level that has enough of them. `is_stuck` reports whether a file is damaged.
+/// lowest [level](SortedTable::level) that has enough of them. `is_stuck` reports whether a file is
+/// damaged.
 pub fn by_number(
     tables: &[Arc<SortedTable>],
     segment_bytes: u64,
@@ -103,7 +107,7 @@ pub fn by_number(
 pub struct SpaceReclaimParams {
     /// The size of a log segment, in bytes.
     pub segment_bytes: u64,
-    /// Only files with less than this percentage of live bytes are rewritten.
+    /// A file is rewritten only if topics still retain less than this percentage of its bytes.
     pub percent: u64,
     /// Set if disk space is low or the last table merge failed. Only one file is then rewritten at
     /// a time, and any log segment with little retained data qualifies.
@@ -129,8 +133,8 @@ impl FileLiveBytesStats {
     }
 }
 
-/// Returns whether `wasted` bytes exceed the tolerated amount, which is a fifth of the `live` bytes
-/// plus half a segment.
+/// Returns whether `wasted` bytes of obsolete entries exceed the tolerated amount, which is a fifth
+/// of the retained (`live`) bytes plus half a log segment.
 pub fn is_wasteful(wasted: u64, live: u64, segment_bytes: u64) -> bool {
     wasted > live / 5 + segment_bytes / 2
 }
@@ -213,8 +217,8 @@ fn schedule_bytes(tables: &[Arc<SortedTable>]) -> u64 {
     tables.iter().map(|table| table.schedule.bytes()).sum()
 }
 
-/// Keeps only the files with little retained data whose sorted tables waste enough space to justify
-/// rewriting their delayed-entry indexes.
+/// Narrows the candidates for rewriting in `thin` to the files whose sorted tables waste enough
+/// space to justify rewriting those tables' delayed-entry indexes too.
 fn keep_worthwhile(thin: &mut Vec<(ShardFileId, FileLiveBytesStats)>, tables: &[Arc<SortedTable>]) {
     let mut wasted = BTreeMap::<(usize, usize), u64>::new();
     for (_, used) in thin.iter() {

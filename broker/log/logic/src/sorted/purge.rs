@@ -1,9 +1,9 @@
-//! Purging: a merge drops entries that all subscriptions have acknowledged, even though earlier
-//! entries are still unacknowledged.
+//! Purging: a merge of sorted tables drops entries that all subscriptions have acknowledged, even
+//! though earlier entries are still unacknowledged.
 //!
-//! An index row keeps its range of positions and its published size, and counts the removed
-//! entries. Those entries have no record, except for a short one if the row's range begins with a
-//! removed entry. Readers get [`REMOVED`] for each of them.
+//! A row of the table's index keeps its range of positions and its published size, and counts the
+//! removed entries. Those entries have no record, except for a short one if the row's range begins
+//! with a removed entry. Readers get [`REMOVED`] for each of them.
 
 #[cfg(test)]
 mod tests;

@@ -1,5 +1,5 @@
-//! Reads a damaged entry range (piece) of a table, and determines which of its entries are intact
-//! and which are lost.
+//! Reads a damaged range of entries in a sorted table, and determines which of its entries are
+//! intact and which are lost.
 
 use std::collections::BTreeMap;
 

@@ -30,8 +30,9 @@ use crate::{BlockEntryRange, Position, TopicId};
 /// A job that builds a sorted table stops after reading this multiple of its buffer size from the
 /// log.
 const READ_FACTOR: u64 = 8;
-/// Every `SAMPLE_STEP`th copied entry is checked for a delivery time. The value is prime, so that
-/// few periodic patterns escape the sampling.
+/// While building a sorted table, every `SAMPLE_STEP`th copied entry is checked for a delivery
+/// time, to detect topics with delayed messages. The value is prime, so that few periodic patterns
+/// escape the sampling.
 const SAMPLE_STEP: i64 = 13;
 
 /// A log segment, with the information needed to locate its blocks.
@@ -120,7 +121,8 @@ pub struct UnsortedEntryRange {
     /// Total size of all earlier entries in the ledger, in bytes.
     pub before: u64,
     /// The oldest log block that holds these or any later entries of the topic. This is the block
-    /// of these entries, unless an older Vela version has moved entries to free a segment.
+    /// of these entries, unless an older Vela version has copied entries to later blocks in order
+    /// to delete a log segment.
     pub turn: u64,
 }
 
@@ -152,18 +154,19 @@ pub struct LogSortJob {
     pub extents: Vec<UnsortedEntryRange>,
     /// The range of log blocks that contain the entries to sort.
     pub blocks: RangeInclusive<u64>,
-    /// Ascending pairs of block number and wall-clock time: all blocks up to that number were
-    /// stored by that time. The last pair covers all entries to sort.
+    /// Ascending pairs of log block number and wall-clock time: all blocks up to that number were
+    /// stored by that time. The last pair covers all entries that go into the table.
     pub stored: Vec<(u64, u64)>,
-    /// Size of the buffer for collected entries, in bytes. The last block may exceed it.
+    /// Size in bytes of the buffer in which the job collects entries from the log. The entries of
+    /// the last log block may exceed it.
     pub gather_bytes: usize,
     /// The ids of the log segments that cannot be copied for lack of disk space, in ascending
     /// order. The new table points to their entries in place.
     pub dense: Vec<u64>,
     /// The location of the log block at which the previous sort job ended.
     pub resume: BlockFilePosition,
-    /// Whether a few unreadable ranges are treated as damage. Set after reads have failed for a
-    /// long time.
+    /// Whether the job treats a few failed disk reads as damaged data instead of failing. Set after
+    /// reads have failed for a long time.
     pub gives_up: bool,
     /// The topics whose delayed entries the new sorted table indexes by delivery time. The job adds
     /// topics in which it finds delayed entries. With `None`, no such index is written.
@@ -189,8 +192,8 @@ struct SortBuffer {
     /// The index rows for entries that stay in their log segments, each with the position of those
     /// entries in [`LogSortJob::extents`].
     kept: Vec<(u32, TableIndexRow)>,
-    /// For each block whose records could not all be copied, the location of those records, as a
-    /// row with no other fields set.
+    /// For each damaged log block whose entries could not all be copied, the file location of its
+    /// records, as a table index row with no other fields set.
     damaged: FxHashMap<u64, TableIndexRow>,
     /// The topics whose delayed entries the new sorted table indexes by delivery time; see
     /// [`LogSortJob::scheduled`].
@@ -288,7 +291,8 @@ impl SortBuffer {
 }
 
 impl LogSortJob {
-    /// Returns the request size in bytes to use when the job is [urgent](ShardFileSystem::is_hurried).
+    /// Returns the size in bytes of each disk read or write when the job is
+    /// [urgent](ShardFileSystem::is_hurried).
     fn long_request(&self) -> usize {
         self.gather_bytes / 8
     }
@@ -319,8 +323,8 @@ impl LogSortJob {
             }
             blocks.gather(group, &mut gathered).await?;
             taken += group.len();
-            // Set the read limit after the first block, so that the search for that block does not
-            // count.
+            // Set the job's limit on bytes read only after the first log block, so that the search
+            // for that block does not count.
             read_max =
                 read_max.min(blocks.window.read_bytes + READ_FACTOR * self.gather_bytes as u64);
         }
@@ -406,8 +410,9 @@ impl LogSortJob {
             let count = copied.iter().take_while(|it| it.extent == index).count();
             let own = copied.split_off(..count).unwrap_or_default();
             if count != planned.count as usize {
-                // Some entries are damaged. Point the index row into the log segment, which keeps
-                // the segment alive so that reads can recover the intact entries.
+                // Some entries are damaged. Point the table's index row into the log segment, which
+                // keeps the segment from being deleted, so that reads can recover the intact
+                // entries.
                 let place = gathered.damaged.get(&{ planned.extent.seq });
                 let TableIndexRow {
                     offset, len, salt, ..

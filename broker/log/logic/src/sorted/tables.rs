@@ -10,8 +10,8 @@ use crate::fields::{FieldReader, put_i64, put_len, put_u32, put_u64};
 use crate::idle::TopicIds;
 use crate::{LogInconsistencyError, Position, RecordDecodeError, TopicId};
 
-/// Upper bound on the sequence numbers of a shard's sort jobs. A higher number indicates damage;
-/// the bound keeps multiplications from overflowing.
+/// Upper bound on the sequence numbers of a shard's jobs that build sorted tables. A higher number
+/// indicates damage; the bound keeps multiplications from overflowing.
 pub(crate) const SORTS_MAX: u64 = 1 << 46;
 /// Flag in a sorted table's encoded page count, set if the descriptor of a delayed-entry index
 /// follows the list of data files. Used from storage format 8 on.
@@ -36,8 +36,9 @@ pub struct TableDataFile {
 pub struct SortedTable {
     /// The table's id, which is the number in its index file's name.
     pub id: u64,
-    /// The sequence numbers of the first and last background sort jobs whose entries the table
-    /// holds. Sort jobs are numbered from 1; `vela reshard` uses number 0.
+    /// The sequence numbers of the first and last sort jobs (background jobs that move log entries
+    /// into sorted tables) whose entries this table holds. Sort jobs are numbered from 1;
+    /// `vela reshard` uses number 0.
     pub sorts: (u64, u64),
     /// The sorted table's merge level: how many successive merges to reduce the number of tables
     /// have produced it.
@@ -151,8 +152,8 @@ pub struct TableListChange {
 }
 
 impl TableListChange {
-    /// Returns the number of the last sort job whose entries the added table holds, or 0 if no
-    /// table is added.
+    /// Returns the sequence number of the last table-building job whose entries the added sorted
+    /// table holds, or 0 if no table is added.
     pub fn sort(&self) -> u64 {
         self.added.as_ref().map_or(0, |table| table.sorts.1)
     }
@@ -217,21 +218,22 @@ impl SortedTableList {
         self.sorts.saturating_add(1)
     }
 
-    /// Records that the sort job number `sort` has been used, even though the log record of that
-    /// job's table may be lost.
+    /// Records that a table-building job has used the sequence number `sort`, even though the log
+    /// record of that job's sorted table may be lost.
     pub(crate) fn imply_sort(&mut self, sort: u64) {
         self.sorts = self.sorts.max(sort);
     }
 
-    /// Returns the tables that hold entries from the sort jobs numbered `first` to `last`.
+    /// Returns the sorted tables that hold entries from the table-building jobs numbered `first` to
+    /// `last`.
     pub fn of_sorts(&self, (first, last): (u64, u64)) -> &[Arc<SortedTable>] {
         let start = self.tables.partition_point(|table| table.sorts.1 < first);
         let end = self.tables.partition_point(|table| table.sorts.0 <= last);
         self.tables.get(start..end).unwrap_or_default()
     }
 
-    /// Iterates over all files that the tables need, and the catalog files. A segment may appear
-    /// more than once.
+    /// Iterates over all files that the sorted tables need, and the files of idle topic states. A
+    /// log segment may appear more than once.
     pub fn files(&self) -> impl Iterator<Item = ShardFileId> {
         let files = self.tables.iter().flat_map(|table| table.files());
         files.chain(self.catalogs.iter().map(IdleTopicCatalog::file))
@@ -285,8 +287,8 @@ impl SortedTableList {
         self.catalogs.iter().any(|it| it.live.contains(topic))
     }
 
-    /// Marks a topic's state in its catalog as obsolete, after the topic was loaded or deleted.
-    /// Returns true if a catalog held the topic's current state.
+    /// Marks an idle topic's state in its catalog file as obsolete, after the topic was loaded or
+    /// deleted. Returns true if such a file held the topic's current state.
     pub fn supersede(&mut self, topic: TopicId) -> bool {
         self.catalogs.iter_mut().any(|it| it.live.remove(topic))
     }
@@ -327,8 +329,8 @@ impl SortedTableList {
         self.catalogs.iter().for_each(|it| it.encode(out));
     }
 
-    /// Decodes the list of catalogs from a checkpoint, and returns the ids of the topics stored in
-    /// them.
+    /// Decodes the list of catalogs (files of idle topic states) from a checkpoint, and returns the
+    /// ids of the topics stored in them.
     pub(crate) fn decode_catalogs(
         &mut self,
         r: &mut FieldReader<'_>,

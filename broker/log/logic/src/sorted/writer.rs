@@ -17,14 +17,14 @@ use crate::idle::TopicIds;
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
-/// Target size in bytes of a piece, which is the entry range of one index row. Reading one entry
-/// reads its whole piece.
+/// Target size in bytes of the consecutive entries that one row of a sorted table's index covers.
+/// Reading one of them reads them all.
 const PIECE_BYTES: usize = 128 << 10;
-/// Maximum number of entries in one index row. This limits rows whose acknowledged entries a merge
-/// has removed, because each of those still costs a reader some memory.
+/// Maximum number of entries in one row of a sorted table's index. It matters when a table merge
+/// removes acknowledged entries, because each of those still costs a reader some memory.
 const PIECE_ENTRIES: u32 = 16_384;
-/// Maximum published size of the entries in one index row, in bytes. This limits rows whose
-/// acknowledged entries a merge has removed.
+/// Maximum published size in bytes of the entries in one row of a sorted table's index. It matters
+/// only when a table merge removes acknowledged entries, whose sizes still count.
 const PUBLISHED_BYTES: u32 = 1 << 30;
 /// Approximate number of bytes per write call. A send receipt may be delayed by one such write.
 pub(super) const WRITE_BYTES: usize = 256 << 10;
@@ -96,8 +96,8 @@ enum RowEntryKind {
     Single,
 }
 
-/// Writes one sorted table. Short and long entry ranges (pieces) go into separate files, so that a
-/// merge can rewrite and delete whole files.
+/// Writes one sorted table. Short and long ranges of a topic's consecutive entries go into separate
+/// data files, so that a table merge can rewrite and delete whole files.
 #[derive(Debug)]
 pub struct TableWriter<'a, D> {
     disk: &'a D,
@@ -263,8 +263,8 @@ impl<'a, D: ShardFileSystem> TableWriter<'a, D> {
         piece
     }
 
-    /// Subtracts `bytes` from the live bytes of `file`, for obsolete entries in the row that was
-    /// last passed to `keep`.
+    /// Subtracts `bytes` from the retained bytes that the table records for `file`, to account for
+    /// obsolete entries in the index row that was last passed to [`Self::keep`].
     pub(super) fn discount(&mut self, file: ShardFileId, bytes: u64) {
         self.sources.entry(file).and_modify(|it| it.live -= bytes);
     }

@@ -13,8 +13,9 @@ pub struct RunningShardSegment<'a, D> {
 }
 
 impl<'a, D: ShardFileSystem> RunningShardSegment<'a, D> {
-    /// Wraps the segment `span` of the disk's shard. An unpadded segment has no header, so the
-    /// random number (nonce) that identifies its blocks is taken from the `others` if necessary.
+    /// Wraps the log segment `span` of the shard on `disk`. A segment with unpadded blocks has no
+    /// file header, so the random number (nonce) that identifies its blocks is taken from the
+    /// shard's other segments in `others` if necessary.
     pub fn new(
         disk: &'a D,
         span: SegmentBlockRange,

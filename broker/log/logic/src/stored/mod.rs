@@ -87,13 +87,15 @@ pub struct StoredLogSegmentList {
     pub name: String,
     /// The non-empty segments, in order.
     pub spans: Vec<SegmentBlockRange>,
-    /// Dropped segments that still exist. They are only searched for copies of lost entries.
+    /// Log segments that are recorded as deleted but whose files still exist. They are only
+    /// searched for copies of lost entries.
     pub retired: Vec<SegmentBlockRange>,
     /// The highest log epoch that any of the shard's files mentions, or 0 if no log is left.
     pub epoch: u64,
     /// The highest block number that is known to have been written.
     pub proven: u64,
-    /// The highest number of a block that may have been dropped.
+    /// The highest number of a log block that may have been deleted on purpose, as no longer
+    /// needed.
     pub dropped_upto: u64,
     /// Whether an unknown number of blocks is lost from the end of the log.
     pub end_lost: bool,
@@ -135,15 +137,16 @@ pub struct SegmentBlockRange {
     pub bytes: u64,
     /// Whether all blocks up to `last_seq` must be present.
     pub complete: bool,
-    /// The number of valid payload bytes in block `last_seq`, if that block was truncated as a torn
-    /// tail.
+    /// The number of valid payload bytes in block `last_seq`, if recovery truncated that block as
+    /// an incomplete final write.
     pub cut: Option<u32>,
     /// The layout of the segment's blocks.
     pub framing: SegmentBlockLayout,
 }
 
 impl SegmentBlockRange {
-    /// Creates the span of a cluster's unpadded segment, whose id is the number of its first block.
+    /// Describes a log segment of a cluster's shard. Its blocks are unpadded, and its id is the
+    /// number of its first block.
     pub fn packed(first_seq: u64, last_seq: u64, bytes: u64) -> Self {
         Self {
             id: first_seq,

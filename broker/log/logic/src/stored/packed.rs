@@ -1,8 +1,9 @@
-//! Finds the next block in a packed (unpadded) segment after a block header was lost.
+//! Finds the next block in a log segment with unpadded (packed) blocks, after a block header was
+//! lost.
 //!
-//! A block may begin at any byte, and a message may look like a block. The nonce distinguishes
-//! them, because it is never revealed to clients. A packed segment has no header that holds the
-//! nonce, so it is taken from the blocks around the damage.
+//! A block may begin at any byte, and a message may look like a block. The random number (nonce) in
+//! real block headers distinguishes them, because it is never revealed to clients. Such a segment
+//! has no file header that holds the nonce, so it is taken from the blocks around the damage.
 
 use super::{SegmentBlockRange, StoredShard, header_in};
 use crate::block::{BlockHeader, HEADER_LEN};
@@ -46,8 +47,8 @@ pub(super) async fn neighbours(
 }
 
 /// Searches for the first block header after that of block `seq`, which should be at `offset`. A
-/// header whose epoch and nonce are not `known` is accepted only if the blocks from there on fill
-/// the rest of the segment exactly.
+/// header whose log epoch and random number (nonce) are not among the `known` pairs is accepted
+/// only if the blocks from there on fill the rest of the segment exactly.
 pub(super) async fn search(
     stored: &impl StoredShard,
     span: &SegmentBlockRange,

@@ -16,7 +16,7 @@ pub struct MergedIndexRows {
     /// The row iterator of each table, with its most recently read row.
     inputs: Vec<(IndexRowReader, TableIndexRow)>,
     heads: BinaryHeap<Reverse<(TopicId, Position, usize)>>,
-    /// The indexes of the inputs whose next row must be read.
+    /// The positions in `inputs` of the sorted tables whose next index row must be read.
     due: Vec<usize>,
 }
 
@@ -53,7 +53,7 @@ impl MergedIndexRows {
     }
 }
 
-/// Returns the range of entry ids that a row covers.
+/// Returns the range of entry ids that a row of a sorted table's index covers.
 pub fn entry_id_range(row: &TableIndexRow) -> Range<i64> {
     row.start().entry..row.end().entry
 }

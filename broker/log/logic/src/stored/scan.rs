@@ -26,7 +26,7 @@ pub struct SegmentScanItem {
     pub records: u32,
     /// The verified block, or a description of its damage.
     pub block: Result<Block, String>,
-    /// Whether records may be missing that are not represented in `pieces`.
+    /// Whether records may be missing that `pieces` does not list, not even as damaged.
     pub has_gap: bool,
     /// Whether a single wrong byte explains the damage. This rules out a torn write, which leaves
     /// whole sectors wrong.
@@ -226,8 +226,8 @@ impl<'a, S: StoredShard> SegmentScanner<'a, S> {
         })
     }
 
-    /// Searches the area of blocks with lost headers for the records of the last block. From format
-    /// 3 on, its checksum salt can be derived from its number.
+    /// Searches the bytes of consecutive blocks whose headers are lost for the records of the last
+    /// of those blocks. From storage format 3 on, its checksum seed can be derived from its number.
     async fn without_header(
         &self,
         seqs: RangeInclusive<u64>,

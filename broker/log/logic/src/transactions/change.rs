@@ -63,10 +63,11 @@ pub enum TxnStateChange {
     Decided { txn: TxnId, decision: TxnDecision },
     /// All topics of the transaction have stored its outcome.
     Done { txn: TxnId },
-    /// Used in checkpoints: a range of committed transaction numbers.
+    /// Used in checkpoints: a range of the sequence numbers of a coordinator's committed
+    /// transactions.
     CommittedNumbers { first: u64, last: u64 },
-    /// Used in checkpoints: outcomes up to number `forgotten` are no longer known, and `last` is
-    /// the highest transaction number assigned.
+    /// Used in checkpoints: the coordinator no longer knows the outcomes of the transactions up to
+    /// sequence number `forgotten`, and `last` is the highest number that it has assigned.
     Numbers { forgotten: u64, last: u64 },
 }
 

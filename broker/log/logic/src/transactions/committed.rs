@@ -1,9 +1,10 @@
-//! The numbers of committed transactions, stored as ranges in the order of their most recent
-//! commits.
+//! The sequence numbers of a coordinator's committed transactions, stored as ranges in the order of
+//! their most recent commits.
 //!
 //! This is not numeric order, because a long-running transaction has a low number and its client
 //! may ask for the outcome right after the commit. It is close to numeric order, though, so a
-//! delta-encoded range takes about two bytes, and few blocks can contain a given number.
+//! delta-encoded range takes about two bytes, and few of the encoded groups of ranges can contain a
+//! given number.
 
 use std::collections::VecDeque;
 
@@ -11,7 +12,7 @@ use crate::RecordDecodeError;
 use crate::fields::{FieldReader, put_blob, put_varint, take_varint};
 
 /// Maximum number of ranges of committed transaction numbers per [`TxnRangeChunk`]. An update
-/// rewrites one such block.
+/// rewrites one whole `TxnRangeChunk`.
 const BLOCK_RANGES: usize = 128;
 
 /// An inclusive range of transaction numbers.
@@ -23,9 +24,9 @@ struct TxnRangeChunk {
     /// minus one.
     bytes: Vec<u8>,
     ranges: usize,
-    /// The last transaction number of the block's newest range.
+    /// The last transaction number of the newest range in this group of ranges.
     newest: u64,
-    /// The lowest and highest transaction number in the block.
+    /// The lowest and highest transaction number in this group of ranges.
     span: Option<TxnSequenceRange>,
 }
 
@@ -62,16 +63,17 @@ impl TxnRangeChunk {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct CommittedTxnRanges {
-    /// The non-empty blocks of encoded ranges, oldest first.
+    /// The ranges of committed transaction numbers, encoded in non-empty groups, oldest first.
     blocks: VecDeque<TxnRangeChunk>,
     ranges: usize,
-    /// Total capacity of the blocks' buffers, in bytes.
+    /// Total capacity of the buffers in `blocks`, in bytes.
     bytes: usize,
     /// Upper bound on the transaction numbers in all ranges.
     highest: u64,
 }
 
-/// Compares the ranges in order and ignores block boundaries, which a checkpoint does not preserve.
+/// Compares the ranges in order and ignores how they are grouped, which a checkpoint does not
+/// preserve.
 impl PartialEq for CommittedTxnRanges {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())

@@ -43,7 +43,8 @@ impl TxnCoordinatorState {
         &self.active
     }
 
-    /// Returns the highest transaction number assigned, or 0 if this topic is not a coordinator.
+    /// Returns the highest transaction sequence number assigned, or 0 if the system topic that
+    /// holds this state is not a coordinator's.
     pub fn last(&self) -> u64 {
         self.last
     }

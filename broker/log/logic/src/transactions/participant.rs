@@ -72,7 +72,8 @@ pub struct TxnParticipantState {
     /// The pending individual acknowledgments by cursor and entry, sorted by transaction id.
     /// Usually there is one per entry.
     reserved: BTreeMap<(CursorId, Position), Vec<(TxnId, PendingTxnAck)>>,
-    /// The sum of the weights of all pending acknowledgments in `reserved`.
+    /// The total [weight](PendingTxnAck::weight) (about one per ack set word) of the pending
+    /// individual acknowledgments in `reserved`.
     reserved_weight: usize,
     /// Each cursor's pending cumulative acknowledgment: the transaction, the position, and the ack
     /// set of that entry.
@@ -105,8 +106,8 @@ impl TxnParticipantState {
         self.open.len() * Self::JOINED_BYTES
             + self.open_ranges * Self::RANGE_BYTES
             + (self.reserved.len() + self.through.len()) * Self::RESERVATION_BYTES
-            // Each unit of weight beyond one per entry is an extra ack set word, or another
-            // transaction on the same entry.
+            // The weight counts ack set words. Each word beyond one per entry belongs to a long ack
+            // set, or to another transaction on the same entry.
             + self.reserved_weight.saturating_sub(self.reserved.len()) * Self::RESERVATION_BYTES / 2
             + self.ended_by_clients.len() * size_of::<TxnId>()
             + self.variable_bytes
@@ -145,7 +146,7 @@ impl TxnParticipantState {
         self.aborted.range_of(at)
     }
 
-    /// Whether an entry is aborted.
+    /// Whether the entry belongs to an aborted transaction.
     pub fn is_aborted(&self, at: Position) -> bool {
         self.aborted.contains(at)
     }

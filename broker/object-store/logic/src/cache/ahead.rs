@@ -25,9 +25,9 @@ struct SequentialReader {
     /// The file that the reader will probably read next.
     next_file: Option<u64>,
     end: u64,
-    /// Number of bytes by which the reader has advanced.
+    /// Number of bytes by which the reader has advanced since it was first tracked.
     passed: u64,
-    /// The sequence number of the reader's last read.
+    /// The value of the counter of all cache reads at this reader's last read.
     last_read: u64,
     credit: ReadAheadBudget,
 }
@@ -37,8 +37,8 @@ struct SequentialReader {
 #[derive(Copy, Clone, Debug, Default)]
 struct ReadAheadBudget {
     bytes: u64,
-    /// The file offset up to which fetching has been charged to the allowance, and (`rest`) the
-    /// bytes of the file after that offset.
+    /// The file offset up to which fetched bytes have been subtracted from the read-ahead
+    /// allowance, and (`rest`) the number of bytes in the file after that offset.
     paid: u64,
     rest: u64,
 }
@@ -149,8 +149,8 @@ impl ReadAheadTracker {
     ) -> u64 {
         let ahead = self.note(shard, file, next_file, range.clone());
         self.streams.back_mut().map_or(0, |stream| {
-            // Subtract `near`, which is about what rounding to whole chunks adds at both ends
-            // together.
+            // Subtract `near`, which is about what rounding the read-ahead to whole chunks adds to
+            // it.
             stream.credit.read(range, size, AHEAD_MAX + self.near);
             ahead.min(stream.credit.bytes.saturating_sub(self.near))
         })

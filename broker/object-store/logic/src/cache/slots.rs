@@ -1,4 +1,4 @@
-//! Assigns chunks to slots in an on-disk cache file.
+//! Assigns chunks (byte ranges of objects) to slots in an on-disk cache file.
 
 use rustc_hash::FxHashMap;
 

@@ -20,8 +20,8 @@ use crate::{Bucket, BucketClient, ObjectStoreError};
 /// confirms the damage again.
 const LOSSES_MAX: usize = 1024;
 
-/// The damaged chunks found by reads. Maps each object name and chunk offset to a hash of the
-/// remaining content.
+/// The damaged byte ranges (chunks) of objects that reads have found. Maps each object name and
+/// chunk offset to a hash of the remaining content.
 #[derive(Debug, Default)]
 pub struct DamagedObjectTracker(RefCell<BTreeMap<String, BTreeMap<u64, u64>>>);
 
@@ -37,8 +37,8 @@ impl DamagedObjectTracker {
         self.0.borrow().is_empty()
     }
 
-    /// Reads the content of whole frames, along with any confirmed loss: `Damaged` with the bytes
-    /// unchanged, or `Absent` with zeros.
+    /// Reads a range of an object that consists of whole checksummed frames, along with any
+    /// confirmed loss: `Damaged` with the bytes unchanged, or `Absent` with zeros.
     ///
     /// # Errors
     /// Fails if a request fails.

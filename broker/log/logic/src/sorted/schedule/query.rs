@@ -8,12 +8,14 @@ use crate::Position;
 use crate::sorted::{IndexPageCache, ShardFileSystem, TableQuery};
 use crate::wal::WalError;
 
-/// Maximum number of delayed entries in one reply. The next query continues after them.
+/// Maximum number of delayed entries in one reply from the sorted tables' delayed-entry indexes.
+/// The next query continues after them.
 const ROWS_MAX: usize = 1024;
-/// Maximum total size of the inline entries in one reply, in bytes. The last entry may exceed it.
+/// Maximum total size in bytes of the small entries that one reply from a delayed-entry index
+/// includes inline. The last entry may exceed it.
 const ROWS_BYTES: usize = 256 << 10;
-/// Maximum number of rows that a query examines, which matters if most are outside its position
-/// range.
+/// Maximum number of delayed-entry index rows that one query examines, which matters if most are
+/// outside its range of positions.
 const SEEN_MAX: usize = 8192;
 
 /// A query about the delayed entries in a range of positions.
@@ -55,8 +57,8 @@ impl DelayIndexReply {
 }
 
 impl DelayIndexQuery {
-    /// Executes this delayed-entry query for the positions from `first` to `last` of the query's
-    /// topic.
+    /// Executes this delayed-entry query for the topic's entries at the positions from `first` to
+    /// `last`.
     pub(in crate::sorted) async fn answer(
         self,
         query: &TableQuery,

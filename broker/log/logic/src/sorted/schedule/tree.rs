@@ -91,7 +91,7 @@ pub(super) struct DelayIndexCursor {
 }
 
 impl DelayIndexCursor {
-    /// Creates a cursor positioned before the tree's first row.
+    /// Creates an iterator positioned before the B-tree's first row.
     pub(super) fn new(table: u64, tree: &DelayIndexTree) -> Self {
         Self {
             table,
@@ -141,8 +141,8 @@ impl DelayIndexCursor {
             let Some(number) = self.pages.next() else {
                 return Ok(None);
             };
-            // Grow the read-ahead with the bytes read so far, because a query may need just one
-            // page or as many as it can use.
+            // Grow the read-ahead with the bytes read so far, because a delayed-entry query may
+            // need just one index page or very many.
             let ahead = (self.window.read_bytes as usize / 2 / PAGE * PAGE).min(SCAN_BYTES);
             let at = self.place(number);
             let raw = self.window.get(disk, at, PAGE, ahead).await?;
@@ -167,7 +167,7 @@ pub(super) struct MergedDelayIndexRows {
     /// The iterator over each B-tree, with the data of its current row, whose key is in `heads`.
     inputs: Vec<(DelayIndexCursor, Bytes)>,
     heads: BinaryHeap<Reverse<(DelayIndexKey, usize)>>,
-    /// The indexes of the inputs whose next row must be read.
+    /// The positions in `inputs` of the B-trees whose next row must be read.
     due: Vec<usize>,
     /// The id of the most recently read sorted table, to which any error applies.
     pub(super) table: u64,

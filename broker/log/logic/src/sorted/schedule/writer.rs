@@ -73,7 +73,8 @@ pub(in crate::sorted) struct DelayIndexWriter<'a, D> {
     builder: DelayIndexTreeBuilder,
     unsorted: UnsortedDelayedRows,
     window: ReadAheadBuffer,
-    /// Memory in bytes for buffering delayed entries before they are written as one tree.
+    /// Memory in bytes for buffering delayed entries before they are sorted and written as one
+    /// B-tree of the index.
     pub(in crate::sorted) gather_bytes: usize,
     /// Whether disk read errors are treated as damage instead of failing the job.
     pub(in crate::sorted) gives_up: bool,
@@ -155,8 +156,8 @@ impl<'a, D: ShardFileSystem> DelayIndexWriter<'a, D> {
         Ok(())
     }
 
-    /// Reads the entries of `row` if the delayed-entry index covers its topic, and adds the delayed
-    /// entries that `stays` accepts.
+    /// Reads the entries of the sorted table's index `row` if the delayed-entry index covers their
+    /// topic, and adds the delayed ones that the filter `stays` accepts.
     pub(in crate::sorted) async fn add_piece(
         &mut self,
         row: &TableIndexRow,
@@ -197,7 +198,7 @@ impl<'a, D: ShardFileSystem> DelayIndexWriter<'a, D> {
         Ok(())
     }
 
-    /// Sorts the buffered rows and writes them as a separate tree.
+    /// Sorts the buffered delayed entries and writes them as a separate B-tree of the index.
     pub(in crate::sorted) async fn add_tree(
         &mut self,
         unsorted: UnsortedDelayedRows,

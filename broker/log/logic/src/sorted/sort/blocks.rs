@@ -17,8 +17,8 @@ use crate::wal::WalError;
 
 /// Read-ahead size in bytes when blocks are small.
 const AHEAD_BYTES: usize = 256 << 10;
-/// Maximum number of unreadable ranges that a job treats as damage. More than that indicates a
-/// failed disk rather than bad sectors.
+/// Maximum number of failed disk reads that a job building a sorted table treats as damaged data.
+/// More than that indicates a failed disk rather than bad sectors.
 const UNREADABLE_MAX: usize = 16;
 /// Number of entries that are checked for a delivery time at the start of a long extent (a topic's
 /// consecutive entries in one log block).
@@ -32,12 +32,14 @@ pub(super) struct SortBlockReader<'a, D> {
     pub(super) window: ReadAheadBuffer,
     /// The location of the most recently found block.
     pub(super) last: BlockFilePosition,
-    /// Number of further unreadable ranges that may be treated as damage.
+    /// Number of further failed disk reads that may be treated as damaged data instead of failing
+    /// the job.
     may_give_up: usize,
     /// Number of bytes to read together with the next block header.
     ahead: usize,
     long_request: usize,
-    /// The result of the most recent scan, which is needed when a block header is damaged.
+    /// The result of the most recent damage-tolerant scan of a log segment, which is needed when a
+    /// block header is damaged.
     scanned: Option<SegmentScanItem>,
     gives_up: bool,
 }
@@ -237,11 +239,11 @@ impl<'a, D: ShardFileSystem> SortBlockReader<'a, D> {
         Ok(())
     }
 
-    /// Returns an index row for an extent (a topic's consecutive entries in one log block) that can
-    /// stay in its segment: a single long entry, a long extent that fills most of the rest of its
-    /// block, or any extent of a segment that there is no space to copy. Only its first page is
-    /// read, for the timestamps. Returns `None` for short entries that the delayed-entry index must
-    /// read anyway, so that they are copied.
+    /// Returns a table index row for an extent (a topic's consecutive entries in one log block)
+    /// that need not be copied out of its log segment: a single long entry, a long extent that
+    /// fills most of the rest of its block, or any extent of a segment that there is no space to
+    /// copy. Only its first page is read, for the timestamps. Returns `None` for short entries that
+    /// must be read anyway to index them by delivery time, so that they are copied.
     async fn in_place(
         &mut self,
         planned: &UnsortedEntryRange,
