@@ -2,10 +2,10 @@
 
 pub use vela_config::SubType;
 
-/// A core's number, from 0.
+/// The 0-based number of a core: a thread with its own engine and connections.
 pub type CoreId = u16;
 
-/// A shard's number, from 0.
+/// The 0-based number of a shard: a subset of the topics, with its own write-ahead log.
 pub type ShardId = u32;
 
 /// A shard, and the core that owned the shard when a producer or consumer was opened. All commands
@@ -36,7 +36,7 @@ impl ShardRoute {
     Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug, serde::Serialize, serde::Deserialize,
 )]
 pub struct SessionRef {
-    /// The core that accepted the session.
+    /// The core (event loop thread) that accepted the session's connection.
     pub core: CoreId,
     /// The session's index (slot) in the session table of the core that accepted it.
     pub slot: u32,

@@ -1,7 +1,7 @@
 //! A core's view of its broker's cluster: the live brokers, and the owner of each shard.
 //!
-//! The runtime passes each new [`ClusterTopologySnapshot`] to every core. A standalone (embedded) broker has no
-//! cluster map.
+//! The runtime passes each new [`ClusterTopologySnapshot`] to every core. A standalone (embedded)
+//! broker has none.
 
 use crate::client::ShardId;
 use crate::settings::ServiceAddress;
@@ -49,7 +49,8 @@ impl ClusterBroker {
 /// The ownership of a shard in the cluster.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
 pub struct ShardOwnerInfo {
-    /// The broker that owns the shard; `None` if the shard has no live owner and needs a takeover.
+    /// The broker that owns the shard; `None` if the shard has no live owner and another broker
+    /// must take it over.
     pub owner: Option<BrokerId>,
     /// The broker that the shard is moving to.
     pub next: Option<BrokerId>,
@@ -59,8 +60,8 @@ pub struct ShardOwnerInfo {
 
 /// A snapshot of the cluster's brokers and shard ownership.
 ///
-/// The map may list this broker as the owner of a shard that is still being loaded, or that has
-/// just finished draining.
+/// The snapshot may list this broker as the owner of a shard that is still being loaded, or that
+/// has just finished its pending writes in order to move away.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterTopologySnapshot {
     /// The id of this broker.

@@ -1,5 +1,5 @@
 //! The state shared by all parts of a core's engine: settings, metadata, inter-core messages, and
-//! the effects that the runtime executes.
+//! the IO requests that the runtime executes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -45,8 +45,8 @@ use vela_log::block::Block;
 use vela_log::sorted::{BackgroundIoTask, ShardFileId};
 use vela_log::wal::OffloadCandidates;
 
-/// The dispatch work after which a core polls no more topics in one event loop iteration. Each
-/// entry costs one unit, plus one unit per KiB.
+/// The dispatch work after which a core dispatches from no more topics in one event loop iteration.
+/// Each entry costs one unit, plus one unit per KiB.
 pub(crate) const POLL_WORK: usize = 1024;
 /// The dispatch work charged for visiting a topic or a subscription, in the units of [`POLL_WORK`].
 pub(crate) const VISIT_WORK: usize = 4;
@@ -85,17 +85,17 @@ pub struct EngineIoRequests {
     pub resumed: Vec<ConnId>,
     /// Connections to close after an attempt to send their remaining output.
     pub close: Vec<ConnId>,
-    /// Connections whose recent traffic went mostly to one core, each with that core, which may be
-    /// the current core.
+    /// Connections whose recent traffic was mostly for the topics of one core, each with that core,
+    /// which may be the current core.
     pub traffic: Vec<(ConnId, CoreId)>,
-    /// Connections that have moved to this core, each with its socket. Other effects may already
-    /// refer to them.
+    /// Connections that have moved to this core, each with its socket. Other IO requests may
+    /// already refer to them.
     pub arrived: Vec<(ConnId, SessionMovePayload)>,
     /// Credentials to verify.
     pub authentications: Vec<AuthRequest>,
     /// Messages to other cores, by core.
     pub mail: Vec<Vec<EngineMessage>>,
-    /// Blocks to write, by shard, in order.
+    /// Blocks to append to the write-ahead logs, each with its shard, in order.
     pub writes: Vec<(u32, Block)>,
     /// Log blocks to read back from storage: shard, block sequence number.
     pub reads: Vec<(u32, u64)>,
@@ -109,17 +109,18 @@ pub struct EngineIoRequests {
     pub drop_files: Vec<(u32, Vec<ShardFileId>)>,
     /// The files that each shard's log can offload to object storage.
     pub offloadable: Vec<(u32, OffloadCandidates)>,
-    /// Background work, by shard: reads of older entries from sorted tables, sort jobs that create
-    /// such tables, and table merges.
+    /// Background storage work, by shard: reading older entries from sorted tables, and writing or
+    /// merging such tables.
     pub work: Vec<(u32, BackgroundIoTask)>,
     /// Writes to the metadata store.
     pub metadata: Vec<MetadataRequest>,
     /// Answers to the admin API.
     pub admin: Vec<(AdminResponder, AdminResponse)>,
-    /// Metadata to read: token, key. Answered by [`Engine::metadata_read`](super::Engine::metadata_read).
+    /// Keys to read from the metadata store, each preceded by a correlation token. Answered by
+    /// [`Engine::metadata_read`](super::Engine::metadata_read).
     pub metadata_reads: Vec<(u64, String)>,
-    /// Keys of metadata to list: shard, token, prefix. Answered by
-    /// [`Engine::metadata_listed`](super::Engine::metadata_listed).
+    /// Key prefixes to list in the metadata store, each preceded by the requesting shard and a
+    /// correlation token. Answered by [`Engine::metadata_listed`](super::Engine::metadata_listed).
     pub metadata_lists: Vec<(ShardId, u64, String)>,
     /// Requests that the broker's metadata cache catch up with the store. Answered by
     /// [`Engine::metadata_synced`](super::Engine::metadata_synced).
@@ -127,17 +128,16 @@ pub struct EngineIoRequests {
     /// Shards that have left this core, each with the core that it must be attached to.
     pub detached: Vec<(CoreId, ShardParts)>,
     /// Shards that have finished their pending writes for a handover to another broker, and were
-    /// dropped. The results of their running background sort jobs or table merges must not be
-    /// delivered.
+    /// dropped. The results of their running background storage jobs must not be delivered.
     pub released: Vec<ShardId>,
 }
 
-/// The state that all parts of one core's engine share, such as settings, metadata and pending
-/// effects.
+/// The state that all parts of one core's engine share, such as settings, metadata and pending IO
+/// requests.
 pub struct EngineContext {
-    /// The id of this core.
+    /// The id of this core (event loop thread).
     pub core: CoreId,
-    /// The number of cores.
+    /// The number of cores (event loop threads) of the broker.
     pub cores: CoreId,
     /// The routing table, which maps each shard to its core.
     pub routing: Arc<RoutingTable>,
@@ -170,7 +170,7 @@ pub struct EngineContext {
     pub effects: EngineIoRequests,
     /// The accounting for receive buffers, to which copies of received data are also charged.
     pub accounting: Option<Arc<dyn Accounting>>,
-    /// The broker-wide memory account, to which the engine charges its memory.
+    /// The broker-wide memory accounting, in which the engine records the memory that it uses.
     pub account: Account,
     /// The engine's counters since startup, for metrics.
     pub counters: EngineCounters,
@@ -181,8 +181,8 @@ pub struct EngineContext {
     pub(super) turn_units: u32,
     /// The dispatch work done in this event loop iteration, in the units of [`POLL_WORK`].
     pub(super) work: usize,
-    /// The part of `work` that is charged for the size of dispatched entries. Entries are passed by
-    /// reference, so this part costs no CPU time.
+    /// The part of the dispatch work (`work`) that is counted for the size of dispatched entries.
+    /// Entries are passed by reference, so this part costs no CPU time.
     pub(crate) size_work: usize,
     /// The offset between wall-clock and monotonic time, which keeps timestamps in statistics
     /// stable.
@@ -192,7 +192,8 @@ pub struct EngineContext {
     pub(super) metadata_sync: MetadataSyncTracker,
     /// The sessions that watch for created and deleted topics.
     pub(super) watch: TopicListWatcherIndex,
-    /// The sessions that watch a topic's segment layout, or the scalable topics of a namespace.
+    /// The sessions of V5 API clients that watch how a topic is divided into segments, or which
+    /// scalable topics a namespace has.
     pub(super) followers: WatchSessionIndex,
     /// The current cores of sessions that have moved between cores.
     pub(super) places: SessionLocationMap,
@@ -336,9 +337,9 @@ impl EngineContext {
         map.is_some_and(|map| !map.is_mine(shard) && !self.routing.is_here(shard))
     }
 
-    /// Returns whether a shard that is not attached may arrive soon. That includes a shard whose
-    /// next owner is undecided, because a broker with a newer cluster map may have sent the client
-    /// here.
+    /// Returns whether a shard that this broker has not loaded may arrive soon. That includes a
+    /// shard whose next owner is undecided, because a broker with newer ownership data may have
+    /// sent the client here.
     pub(super) fn may_arrive(&self, shard: ShardId) -> bool {
         let map = self.cluster.as_ref();
         map.is_some_and(|map| map.serving(shard).is_none() || !self.is_on_other_broker(shard))
@@ -383,8 +384,8 @@ impl EngineContext {
         self.window.answered(bytes);
     }
 
-    /// Returns the bytes of unanswered SENDs above which a connection is throttled, so that other
-    /// connections' SENDs do not queue behind its SENDs.
+    /// Returns the bytes of unanswered SENDs above which one connection is throttled, so that the
+    /// SENDs of other connections do not queue behind them.
     #[inline]
     pub(super) fn publish_share(&self) -> u64 {
         match self.has_competing_publishers() {
@@ -416,8 +417,8 @@ impl EngineContext {
         self.refresh_rate_limited();
     }
 
-    /// Returns this core's share of a buffer pool that gets `parts`/32 of the memory that the
-    /// broker aims to stay within (its working size), or less under memory pressure.
+    /// Returns this core's share of a buffer pool, in bytes. The whole pool gets `parts`/32 of the
+    /// memory that the broker aims to stay within, or less under memory pressure.
     pub(super) fn pool_size(&self, parts: u64) -> u64 {
         let all = self.account.working_size() / 32 * parts;
         self.account.left_for_buffers(all) / u64::from(self.cores.max(1))
@@ -496,7 +497,7 @@ impl EngineContext {
         self.post(route.core, EngineMessage::Topic(route.shard, command));
     }
 
-    /// Sends a request or an answer to a shard.
+    /// Sends an internal request or response to a shard, on the core that owns it.
     pub(super) fn post_to_shard(&mut self, route: ShardRoute, message: ShardMessage) {
         self.post(route.core, EngineMessage::Shard(route.shard, message));
     }

@@ -22,9 +22,9 @@ pub trait ConnectionOutput {
     fn consume(&mut self, n: usize);
     /// Returns the number of bytes waiting to be sent.
     fn queued(&self) -> usize;
-    /// Returns the pending bytes, excluding payloads shared with an output that was already
-    /// counted. The set identifies the counted payloads, and this output's payloads are added to
-    /// it.
+    /// Returns the bytes waiting to be sent, excluding payloads that another connection's output
+    /// shares and has already counted. The set identifies the counted payloads, and this output's
+    /// payloads are added to it.
     fn memory(&self, _counted: &mut BTreeSet<usize>) -> usize {
         self.queued()
     }
@@ -40,8 +40,8 @@ pub struct NetworkIoRequests<M> {
     pub resumed: Vec<ConnId>,
     /// Connections to close after sending their remaining output.
     pub close: Vec<ConnId>,
-    /// Connections whose recent traffic went mostly to one core, each with that core, which may be
-    /// the current core.
+    /// Connections whose recent traffic was mostly for the topics of one core, each with that core,
+    /// which may be the current core.
     pub traffic: Vec<(ConnId, CoreId)>,
     /// Connections that have moved to this core, each with its socket. The other lists may already
     /// refer to them.
@@ -75,7 +75,7 @@ impl<M> NetworkIoRequests<M> {
     }
 }
 
-/// Memory of buffers that an engine keeps, bytes.
+/// The memory of an engine's log buffers and log cache, in bytes.
 #[derive(Default, Copy, Clone, Eq, PartialEq, Debug)]
 pub struct EngineBufferUsage {
     /// Log blocks that are not committed yet, including those still being filled.
@@ -112,9 +112,9 @@ pub struct EngineStats {
     pub producers: u64,
     /// Connected consumers.
     pub consumers: u64,
-    /// The used bytes and the capacity of the output memory pool.
+    /// The used bytes and the capacity of the memory pool for deliveries that wait to be sent.
     pub output: (u64, u64),
-    /// Number of consumers waiting for memory from the output pool.
+    /// Number of consumers that wait for memory in which to buffer their deliveries.
     pub consumers_awaiting_output: u64,
     /// Snapshots for replicated subscriptions that wait for answers.
     pub pending_snapshots: u64,
@@ -126,14 +126,15 @@ pub struct EngineStats {
     pub shards: Vec<super::ShardStats>,
 }
 
-/// The state of the publish window: the capacity for unanswered SENDs that a core's high-volume
-/// connections share.
+/// The state of a core's limit on unanswered SEND bytes, which the core's high-volume connections
+/// share.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub struct InFlightPublishStats {
     /// Whether the limit on unanswered SEND bytes is reached, so that no high-volume connection
     /// should be read.
     pub is_full: bool,
-    /// A connection counts as high-volume if it sends this many bytes at once.
+    /// A connection counts as a high-volume publisher, and shares the limit on unanswered SENDs, if
+    /// it sends this many bytes at once.
     pub burst: usize,
 }
 
@@ -146,8 +147,8 @@ pub trait CoreEngine: 'static {
 
     /// Sets the receive buffer accounting, to which copies of received data are charged.
     fn count_in(&mut self, _accounting: Option<&Arc<dyn Accounting>>) {}
-    /// Returns the work units done since the last call: one for each internal message, and for each
-    /// entry or KiB that was examined.
+    /// Returns the work units done since the last call: one for each internal message handled, and
+    /// for each entry or KiB that dispatch examined.
     fn take_work(&mut self) -> usize {
         0
     }
@@ -163,7 +164,8 @@ pub trait CoreEngine: 'static {
     fn max_frame(&self) -> usize;
     /// Returns whether the engine accepts the next frame of this connection.
     fn wants_frames(&mut self, conn: ConnId) -> bool;
-    /// For a throttled connection, returns the index of a queued frame that may be handled anyway.
+    /// For a throttled connection, returns the index in its queue of a received frame that may be
+    /// handled ahead of the others.
     fn passing(&mut self, _conn: ConnId, _frames: &VecDeque<Frame>) -> Option<usize> {
         None
     }
@@ -189,9 +191,8 @@ pub trait CoreEngine: 'static {
     fn window(&self) -> Option<InFlightPublishStats> {
         None
     }
-    /// Starts or ends a connection's wait for the publish window (the core's limit on unanswered
-    /// SEND bytes). Returns whether the connection waits; a connection without producers never
-    /// does.
+    /// Starts or ends a connection's wait for room under the core's limit on unanswered SEND bytes.
+    /// Returns whether the connection waits; a connection without producers never does.
     fn await_window(&mut self, _conn: ConnId, _waits: bool, _now: Now) -> bool {
         false
     }
@@ -248,9 +249,8 @@ pub trait CoreEngine: 'static {
     /// Finishes an event loop iteration: dispatches messages and seals the blocks to write. Returns
     /// `true` if work remains, in which case the next iteration must not wait for an event.
     fn end_of_turn(&mut self, now: Now) -> bool;
-    /// Returns whether log blocks go to a cluster's journal (the write-ahead log that a broker's
-    /// shards share) that has no fixed write interval, so that every event loop iteration with
-    /// messages may cost a database transaction.
+    /// Returns whether log blocks go to a cluster's write-ahead log that is written without a fixed
+    /// interval, so that every event loop iteration with messages may cost a database transaction.
     fn follows_commits(&self) -> bool {
         false
     }

@@ -20,8 +20,8 @@ use crate::{
     ConnId, CoreId, Engine, EngineMessage, Now, OutboundFrameQueue, SessionMovePayload, admin,
 };
 
-/// Maximum rounds of dispatch and message handling per event loop iteration. Remaining work waits
-/// for the next iteration.
+/// Maximum number of times that one event loop iteration alternates between dispatching and
+/// handling internal messages. Remaining work waits for the next iteration.
 const ROUNDS: usize = 16;
 
 impl CoreEngine for Engine {

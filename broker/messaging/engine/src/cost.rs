@@ -26,8 +26,8 @@ pub const TOPIC: u64 = 2048;
 pub(crate) const FIRST_ENTRY: u64 = 768;
 /// Estimated bytes of a subscription of a loaded topic, excluding its strings.
 pub const SUBSCRIPTION: u64 = 1024;
-/// Estimated bytes of a connection's watch on a topic's segment layout (V5 API), or of its consumer
-/// group membership, excluding names.
+/// Estimated bytes of a V5 API client's watch on how a topic is divided into segments, or of its
+/// consumer group membership, excluding names.
 pub(crate) const FOLLOWER: u64 = 512;
 /// Estimated bytes of one item in a map or list, excluding its strings.
 pub const ITEM: u64 = 64;

@@ -5,7 +5,7 @@ use vela_limiter::HoldCounts;
 use crate::discards::DiscardedMessageCounts;
 use crate::lapses::DegradationStats;
 
-/// Counters since the start; the runtime turns them into metrics.
+/// The counters of one core's engine since the broker started. The runtime turns them into metrics.
 #[derive(Default, Clone, Debug)]
 pub struct EngineCounters {
     /// Messages published, as counted by the producers.
@@ -48,7 +48,7 @@ pub struct EngineCounters {
     pub producers_refused: u64,
     /// Number of times a shard's log stopped writing after an error.
     pub log_write_errors: u64,
-    /// Reads of a log that failed and are tried again.
+    /// Number of write-ahead log reads that failed and are retried.
     pub log_read_errors: u64,
     /// Log blocks that were found damaged when they were read.
     pub damaged_blocks: u64,
@@ -68,9 +68,10 @@ pub struct EngineCounters {
     pub protocol_errors: u64,
     /// Commands refused and clients closed for lack of a permission.
     pub unauthorized: u64,
-    /// Counts of messages that were discarded although their producer got a receipt, by reason.
+    /// Counts, by reason, of messages that were discarded although their producer got a receipt.
     pub discards: DiscardedMessageCounts,
-    /// Counts of guarantees that were dropped because a resource limit was reached, by cause.
+    /// Counts, by cause, of how often the broker gave up a guarantee, such as deduplication,
+    /// because a resource limit was reached.
     pub lapses: DegradationStats,
     /// Counts of how often throttling of this core's connections started and ended.
     pub holds: HoldCounts,

@@ -1,5 +1,6 @@
-//! Ends the `policyGraceMinutes` period, during which stored policies are suspended. The end is
-//! persisted before any core acts on it, so a restart cannot suspend a policy again.
+//! Ends the grace period after an upgrade (`policyGraceMinutes`), during which stored policies are
+//! suspended. The end is persisted before any core acts on it, so a restart cannot suspend a policy
+//! again.
 
 use bytes::Bytes;
 use vela_metadata::Table;
@@ -8,11 +9,12 @@ use crate::context::{EngineContext, MetadataRequest, MetadataRequestToken};
 use crate::metadata::grace::GRACE_OVER;
 use crate::time::Now;
 
-/// Interval between attempts to persist the end of the grace period, in milliseconds.
+/// Interval between attempts to persist the end of the policy grace period (`policyGraceMinutes`),
+/// in milliseconds.
 const RETRY_MS: u64 = 10_000;
 
-/// The timer for the end of the policy grace period. Only core 0 runs it. Times are monotonic
-/// milliseconds.
+/// The timer for the end of the grace period (`policyGraceMinutes`) in which stored policies are
+/// suspended. Only core 0 runs it. Times are monotonic milliseconds.
 #[derive(Default, Debug)]
 pub(crate) struct PolicyGraceTimer {
     started_ms: Option<u64>,
@@ -24,7 +26,8 @@ impl PolicyGraceTimer {
         self.ends_ms
     }
 
-    /// Recomputes the end of the grace period, after startup or a change of settings or policies.
+    /// Recomputes the end of the policy grace period (`policyGraceMinutes`), after startup or a
+    /// change of settings or policies.
     pub(crate) fn configure(&mut self, cx: &EngineContext, now: Now) {
         let started = *self.started_ms.get_or_insert(now.ms);
         let runs = cx.core == 0 && cx.metadata.in_grace();

@@ -44,7 +44,8 @@ impl NamespaceIdleTopicStats {
 pub(crate) struct ShardIdleTopicStats {
     namespaces: BTreeMap<String, NamespaceIdleTopicStats>,
     notable: BTreeSet<(u64, TopicId)>,
-    /// The unloaded topics with a backlog smaller than `NOTABLE_BACKLOG`.
+    /// The unloaded topics whose backlog is too small to be ranked by size (below
+    /// `NOTABLE_BACKLOG`).
     small: TopicIds,
     /// The unloaded topics with a replication backlog.
     behind: TopicIds,

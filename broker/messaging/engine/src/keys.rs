@@ -16,8 +16,8 @@ use crate::client::ShardId;
 
 /// A typed key that identifies a slot of a [`SlotTable`].
 pub(crate) trait SlotKey: Copy + Eq + Ord + Debug {
-    /// Creates the key of a slot. A key type that includes a generation (a counter that tells
-    /// reuses of a slot apart) matches no item until its generation is set.
+    /// Creates the key of a table slot. If the key type includes a generation (a counter that tells
+    /// reuses of a slot apart), the key matches no item until its generation is set.
     fn new(slot: u32) -> Self;
 
     /// Returns the index of the key's slot in its [`SlotTable`].
@@ -88,26 +88,26 @@ slot_keys! {
     ConsumerKey;
     /// Identifies a resource group on a core. A core never removes a resource group's key.
     GroupKey;
-    /// Identifies a connection in the output memory pool. Valid while the connection has consumers
-    /// on the core.
+    /// Identifies a connection in the memory pool for outgoing deliveries. Valid while the
+    /// connection has consumers on the core.
     OutletKey;
-    /// Identifies a tenant in the output memory pool. Valid while the tenant has consumers on the
-    /// core.
+    /// Identifies a tenant in the memory pool for outgoing deliveries. Valid while the tenant has
+    /// consumers on the core.
     TenantKey;
-    /// Identifies a group of a subscription's consumers that have identical filters.
+    /// Identifies a set of a subscription's consumers that have identical message filters.
     FilterKey;
 }
 
 generational_keys! {
-    /// A topic within its shard.
+    /// Identifies a loaded topic within its shard.
     TopicSlot;
-    /// A subscription of a topic.
+    /// Identifies a subscription within its topic.
     SubscriptionKey;
-    /// A producer of a topic.
+    /// Identifies a producer within its topic.
     ProducerKey;
 }
 
-/// Identifies a loaded topic on a core, by shard and slot.
+/// Identifies a loaded topic on a core, by its shard and its slot in that shard's topic table.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
 pub(crate) struct TopicKey {
     pub(crate) shard: ShardId,
@@ -162,8 +162,8 @@ impl<K: SlotKey, T> SlotTable<K, T> {
         self.items.try_remove(key.slot()).map(|(_, item)| item)
     }
 
-    /// Frees the unused slots after the last item. The generation counter is not reset, so stale
-    /// keys still find nothing.
+    /// Frees the unused slots after the last item. The counter that tells reuses of a slot apart is
+    /// not reset, so stale keys still find nothing.
     pub(crate) fn shrink(&mut self) {
         self.items.shrink_to_fit();
     }

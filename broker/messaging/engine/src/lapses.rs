@@ -15,9 +15,9 @@ const QUIET_MS: u64 = 60_000;
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 #[non_exhaustive]
 pub enum DegradationReason {
-    /// Deduplication evicted a producer's state before its inactivity timeout.
+    /// Deduplication forgot a producer's sequence ids before the producer's inactivity timeout.
     DeduplicationProducers,
-    /// A replicated message names a producer that deduplication cannot remember.
+    /// Deduplication cannot track the original producer of a replicated message.
     DeduplicationOrigin,
     /// A client referred to a transaction whose outcome is no longer stored.
     TransactionOutcomes,
@@ -25,14 +25,15 @@ pub enum DegradationReason {
     ChunkedMessages,
     /// A connection has forgotten producers that the broker closed a moment ago.
     ClosedProducers,
-    /// The subscribe rate limiter evicted a consumer's state before its period ended.
+    /// The subscribe rate limiter forgot a consumer's attempts before the rate's period ended.
     SubscribeRates,
     /// Compaction kept batches whole because it could not unpack them.
     CompactionBatches,
-    /// A consumer has acknowledged a message because it could not unpack it.
+    /// A consumer has acknowledged a message that its client library could not unpack, so the
+    /// application never saw it.
     DiscardedMessages,
-    /// A client has given a message id from another geo-replicated cluster (region) as its
-    /// position.
+    /// A client has used a message id from another geo-replicated cluster as a position in this
+    /// cluster.
     ForeignIds,
     /// A redelivery was not counted, for lack of memory or disk space.
     RedeliveryCounts,

@@ -1,8 +1,8 @@
 //! The engine: what a broker *does*, with no IO in it.
 //!
-//! One [`Engine`] per core. It takes events and the time, changes its state, and leaves effects for its
-//! driver: the runtime carries them out on sockets and disks, the simulator on simulated ones. It never waits, locks,
-//! reads a clock or draws a random number.
+//! There is one [`Engine`] per core (event loop thread). It takes events and the time, changes its
+//! state, and queues IO requests for its driver: the runtime carries them out on sockets and disks,
+//! the simulator on simulated ones. It never waits, locks, reads a clock or draws a random number.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -106,21 +106,24 @@ pub struct Engine {
     schemas: CoreSchemaRegistry,
     groups: ConsumerGroupRegistry,
     peers: Box<CoreClusterState>,
-    /// Time of the next check of the memory account, in monotonic milliseconds.
+    /// Time of the next check of the broker's memory usage, in monotonic milliseconds.
     memory_check: u64,
     /// The work units (internal messages handled, entries dispatched) done since the last call of
     /// [`CoreEngine::take_work`].
     work: usize,
 }
 
-/// Minimum interval between two checks of the memory account, in milliseconds.
+/// Minimum interval between two checks of the broker's memory usage, in milliseconds.
 const MEMORY_CHECK_MS: u64 = 10;
 
 impl Engine {
-    /// Begins to move a shard to core `to`. When it has drained, it is handed out in [`EngineIoRequests::detached`].
+    /// Begins to move a shard to core `to`. Once the shard has committed its pending writes, it
+    /// appears in [`EngineIoRequests::detached`].
     ///
     /// # Errors
-    /// This core does not have the shard, core `to` does not exist, the shard is moving already, or its log is stuck.
+    ///
+    /// This core does not have the shard, core `to` does not exist, the shard is moving already, or
+    /// its log cannot be written.
     pub fn detach(&mut self, shard: ShardId, to: CoreId, now: Now) -> Result<(), String> {
         self.host.begin_move(&mut self.cx, shard, to, now)
     }
@@ -171,16 +174,16 @@ impl Engine {
         }
     }
 
-    /// Reports that a shard's blocks up to `upto` are committed, and that the blocks up to `synced`
-    /// would survive a power loss.
+    /// Reports that a shard's log blocks up to `upto` are committed, and that the blocks up to
+    /// `synced` would survive a power loss.
     pub fn committed(&mut self, shard: ShardId, upto: u64, synced: u64, now: Now) {
         self.host.notify(&mut self.cx, shard, now, |shard, cx| {
             shard.committed(cx, upto, synced)
         });
     }
 
-    /// Sets the pacing of disk writes. The busy shards share `window_bytes` in flight, and each
-    /// shard writes at most one small block per `interval_ms`.
+    /// Sets the pacing of log writes. The busy shards together may have `window_bytes` in flight,
+    /// and each shard writes at most one small log block per `interval_ms`.
     pub fn pace_writes(&mut self, window_bytes: usize, busy_shards: usize, interval_ms: u64) {
         self.cx.window.set_disk_window(window_bytes as u64);
         self.cx
@@ -209,7 +212,7 @@ impl Engine {
         });
     }
 
-    /// A block was read from the disk, or could not be.
+    /// Handles the result of reading a log block from disk.
     pub fn block_read(
         &mut self,
         shard: ShardId,
@@ -222,8 +225,8 @@ impl Engine {
         });
     }
 
-    /// Handles the result of a shard's background storage work, such as a table read, a sort job or
-    /// a table merge.
+    /// Handles the result of a shard's background storage work, such as reading, writing or merging
+    /// sorted tables.
     pub fn work_done(&mut self, shard: ShardId, done: BackgroundIoResult, now: Now) {
         self.host.notify(&mut self.cx, shard, now, |shard, cx| {
             shard.work_done(cx, done)

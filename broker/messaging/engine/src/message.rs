@@ -48,7 +48,8 @@ pub struct SendId {
     pub sequence_id: u64,
     /// The highest sequence id of a batch, if the client supplied it.
     pub highest_sequence_id: Option<u64>,
-    /// The entry's size in bytes, which counts against the session's limit until the SEND is answered.
+    /// The entry's size in bytes, which counts against the limit on unanswered SEND bytes until the
+    /// SEND is answered.
     pub bytes: u32,
     /// Whether the SEND declares itself a message, a chunk or a marker.
     pub kind: SendKind,
@@ -89,8 +90,8 @@ pub struct AckedId {
 pub struct AckPart {
     /// The acknowledged message ids, in the order in which they were sent.
     pub ids: Vec<AckedId>,
-    /// Whether this is the last part of the ACK. Otherwise the session has paused itself for [`Reason::PublishCharge`], and the receiving
-    /// topic must resume it once.
+    /// Whether this is the last part of the ACK. Otherwise the session has stopped reading frames
+    /// ([`Reason::PublishCharge`]), and the receiving topic must resume it once.
     pub is_last: bool,
     /// The ACK's request id, set only in the last part of a large ACK.
     pub request_id: Option<u64>,
@@ -99,7 +100,8 @@ pub struct AckPart {
 /// The target of a SEEK command.
 #[derive(Debug, Clone)]
 pub enum SeekTarget {
-    /// The next message is in the entry at this position. The ack set says which of its batched messages are already acknowledged (bit 0).
+    /// Seek to the entry at this position. In the ack set, a cleared bit marks a message of the
+    /// batch that is already acknowledged.
     Position(Position, Vec<i64>),
     /// The next message is the first one published at this time or later, milliseconds since the Unix epoch.
     PublishTime(u64),
@@ -114,7 +116,8 @@ pub struct DispatchedEntry {
     pub partition: i32,
     /// Number of times the entry was delivered before.
     pub redelivery_count: u32,
-    /// Messages of the batch that are still to be delivered (bit 1); empty = all.
+    /// The ack set of a batch, in which a set bit marks a message that is still to be delivered.
+    /// Empty means all messages.
     pub ack_set: Vec<i64>,
     /// The consumer's redelivery epoch, if it has one.
     pub epoch: Option<u64>,
@@ -131,8 +134,8 @@ pub struct PublishRequest {
     pub send: SendId,
     /// Number of messages in the SEND, as counted by rate limits.
     pub num_messages: u32,
-    /// Whether the session has paused itself for [`Reason::PublishCharge`] until the publish is charged to the rate limiters. The receiving
-    /// shard must resume it once.
+    /// Whether the session has stopped reading frames ([`Reason::PublishCharge`]) until this SEND
+    /// is charged to the publish rate limiters. The receiving shard must resume the session once.
     pub awaits: bool,
     /// The SEND's topic is non-persistent, and too many such SENDs of the connection are unanswered: it is dropped, with a receipt.
     pub surplus: bool,
@@ -156,7 +159,8 @@ pub struct PublishReceipt {
 /// An error code with a fixed text.
 pub type StaticServerError = (ServerError, &'static str);
 
-/// A message within the engine, on the same core or to another one.
+/// A message between the sessions, shards and cores of a broker. It may stay on its core (event
+/// loop thread) or go to another.
 #[derive(Debug)]
 pub enum EngineMessage {
     /// A command of a producer or consumer, addressed to the shard of its topic.
@@ -227,7 +231,8 @@ pub enum TopicCommand {
         ack: Box<TransactionalAck>,
         request_id: Option<u64>,
     },
-    /// REDELIVER_UNACKNOWLEDGED_MESSAGES; `None` = all.
+    /// A REDELIVER_UNACKNOWLEDGED_MESSAGES command. Without a list of positions, it covers all
+    /// unacknowledged messages.
     Redeliver {
         client: ClientRef,
         ids: Option<Vec<Position>>,
@@ -254,7 +259,8 @@ pub enum TopicCommand {
     LastMessageId { client: ClientRef, request_id: u64 },
     /// A CONSUMER_STATS command.
     ConsumerStats { client: ClientRef, request_id: u64 },
-    /// The next ACK is for an entry that the client could not read, and for which it returns a single permit.
+    /// The consumer's next ACK is for an entry that the client could not decode, and for which it
+    /// returns a single permit.
     Discarded { client: ClientRef, at: Position },
     /// Delivered bytes were written from the session's output buffer to the socket, so the consumer may be sent more.
     Written { client: ClientRef, bytes: u32 },
@@ -284,8 +290,8 @@ impl TopicCommand {
         }
     }
 
-    /// Returns the command's weight for queue limits: one, plus its message ids and ack set words, or its additional
-    /// SENDs.
+    /// Returns how much the command counts against the limit on queued commands: one, plus its
+    /// message ids and ack set words, or its additional SENDs.
     pub fn weight(&self) -> usize {
         let more = match self {
             TopicCommand::Publish { run, .. } => run.len().saturating_sub(1),
@@ -393,7 +399,8 @@ pub enum SessionMessage {
     TopicUnknown(Box<(FindTopicResponse, String)>),
     /// A shard's answer to a lookup that auto-creates its topic as a partitioned or scalable topic.
     Defined(Box<(AutoCreatingLookup, AdminResponse)>),
-    /// A new segment assignment for a consumer group member. If `request_id` is set, this answers that request.
+    /// The topic segments that a consumer group member (V5 API) must read from now on. If
+    /// `request_id` is set, this answers that request.
     Assigned {
         client: ClientRef,
         request_id: Option<u64>,
@@ -412,7 +419,8 @@ pub enum SessionMessage {
         call: u64,
         answer: Box<AdminResponse>,
     },
-    /// The response to a GET_SCHEMA or GET_OR_CREATE_SCHEMA that blocks the session's further frames.
+    /// The response to a GET_SCHEMA or GET_OR_CREATE_SCHEMA. The session handles no further frames
+    /// until this response arrives.
     SchemaAnswer {
         session: SessionRef,
         command: Box<BaseCommand>,
@@ -430,7 +438,7 @@ pub enum SessionMessage {
 pub enum ShardMessage {
     /// The result of a client liveness probe, in answer to [`SessionMessage::Probe`].
     Probed { probe: u64, alive: bool },
-    /// Is the topic there? Answered by [`SessionMessage::TopicExists`].
+    /// Asks whether a topic exists. Answered by [`SessionMessage::TopicExists`].
     FindTopic {
         session: SessionRef,
         lookup: PendingTopicLookup,
@@ -477,7 +485,8 @@ impl TopicListScope {
     }
 }
 
-/// A message to a core as a whole.
+/// An internal message to a core (event loop thread) as a whole, rather than to one of its sessions
+/// or shards.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
 pub enum CoreMessage {
@@ -514,7 +523,7 @@ pub enum CoreMessage {
     ListMoreTopics(SessionRef, Box<(TopicListScope, Arc<str>)>),
     /// Announces another core's current number of topics in a namespace.
     TopicCount {
-        /// The core that announces its count.
+        /// The core that announces its topic count.
         from: CoreId,
         /// The namespace whose topics are counted.
         namespace: String,
@@ -530,7 +539,8 @@ pub enum CoreMessage {
     },
     /// A shard has arrived at or left this broker of a cluster, so requests that wait for shards are retried.
     ShardsChanged,
-    /// A client has responded to the liveness probe of [`LivenessProbeRequester::OutputPool`].
+    /// A client has answered the PING that the memory pool for outgoing deliveries
+    /// ([`LivenessProbeRequester::OutputPool`]) requested.
     PeerAnswered(ConnectionOutputRef),
     /// A step in moving a session to another core.
     Move(SessionMoveStep),

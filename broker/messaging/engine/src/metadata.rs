@@ -61,8 +61,8 @@ impl ResourceGroupRateLimits {
     }
 }
 
-/// A core's in-memory copy of the metadata store's small tables, kept up to date by change
-/// notifications.
+/// A core's in-memory copy of the metadata that requests need, such as namespaces and policies,
+/// kept up to date by change notifications.
 #[derive(Default, Clone, Debug)]
 pub struct CoreMetadataCache {
     pub(crate) schema_erasures: erasures::SchemaDeletionCounters,
@@ -75,13 +75,14 @@ pub struct CoreMetadataCache {
     topics: BTreeMap<String, TopicPolicy>,
     /// The metadata of scalable topics, keyed by `tenant/namespace/topic`.
     scalable: BTreeMap<String, scalable::ScalableTopicMetadata>,
-    /// The running multi-step admin operations (intents) by metadata key, each with the topic that
-    /// it closes to clients.
+    /// The running multi-step admin operations by metadata key, each with the topic that clients
+    /// may not open meanwhile.
     intents: BTreeMap<String, RunningAdminOperation>,
-    /// The consumer group member records of [`Table::Member`] by key, buffered until the core first
-    /// learns the cluster's brokers and shard owners.
+    /// The metadata records of consumer group members ([`Table::Member`]) by key, buffered until
+    /// the core first learns the cluster's brokers and shard owners.
     pub(crate) members: BTreeMap<String, Bytes>,
-    /// Whether the policy grace period is still running.
+    /// Whether the grace period (`policyGraceMinutes`) in which stored policies are suspended is
+    /// still running.
     in_grace: bool,
     /// The permissions of roles.
     pub permissions: RolePermissions,

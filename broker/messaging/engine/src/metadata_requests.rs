@@ -18,13 +18,14 @@ pub enum MetadataRequestToken {
     LedgerIds(ShardId),
     /// The write of a consumer group member's record, in a cluster.
     Member(u64),
-    /// No requester waits: a scalable topic's key, whose writer watches for the key to change.
+    /// The write of a scalable topic's metadata key. No requester waits for the result, because the
+    /// writer watches for the key to change.
     Key(u64),
-    /// No requester waits: the end of the policy grace period, which is written repeatedly until
-    /// the change is observed.
+    /// The write that ends the policy grace period (`policyGraceMinutes`). No requester waits for
+    /// the result: the write is repeated until the change is observed.
     Grace,
-    /// No requester waits: the deletion of a schema version's metadata key, whose schema was
-    /// deleted while that key was being written.
+    /// The deletion of a schema version's metadata key, whose schema was deleted while that key was
+    /// being written. No requester waits for the result.
     Leftover,
 }
 

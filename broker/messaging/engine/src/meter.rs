@@ -28,9 +28,9 @@ impl MeasurementWindow {
     }
 }
 
-/// Resets the counts of a window that began `elapsed` milliseconds ago, and returns the counts of
-/// the last complete window. Any event closes an expired window, so all counts fall in its first
-/// minute; after two minutes, the last window was empty.
+/// Resets the counts of a one-minute measurement window that began `elapsed` milliseconds ago, and
+/// returns the counts of the last complete window. Any event closes an expired window, so all
+/// counts fall in its first minute; after two minutes, the last window was empty.
 fn take_last<T: Default>(counts: &mut T, elapsed: u64) -> T {
     let counts = std::mem::take(counts);
     if elapsed < 2 * WINDOW_MS {
@@ -96,12 +96,14 @@ impl EventRateMeter {
         self.total
     }
 
-    /// Wall clock of the first event, milliseconds since 1970; 0: there was none.
+    /// Returns the time of the first event, in milliseconds since the Unix epoch; 0 if there was
+    /// none.
     pub(crate) fn first_wall_ms(&self, now: Now) -> u64 {
         self.times.first_wall_ms(now)
     }
 
-    /// Wall clock of the last event, milliseconds since 1970; 0: there was none.
+    /// Returns the time of the last event, in milliseconds since the Unix epoch; 0 if there was
+    /// none.
     pub(crate) fn last_wall_ms(&self, now: Now) -> u64 {
         self.times.last_wall_ms(now)
     }
@@ -131,8 +133,8 @@ impl EventRateMeter {
 #[derive(Default, Debug, Clone)]
 pub(crate) struct EntryRateMeter {
     window: MeasurementWindow,
-    /// `counts` has the bytes and entries of the current window; `rates` has their per-second rates
-    /// in the last complete window.
+    /// `counts` has the bytes and entries of the current one-minute window; `rates` has their
+    /// per-second rates in the last complete window.
     counts: [u64; 2],
     rates: [f64; 2],
     /// Total bytes of all measurement windows before the current one.

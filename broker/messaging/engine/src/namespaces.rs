@@ -102,7 +102,8 @@ impl NamespaceTracker {
         self.count_tallies(cx, changes, added);
     }
 
-    /// Like `count`, for topic counts that are already aggregated by namespace.
+    /// Adds topics to this core's counts or removes them, like `count`, but takes counts that are
+    /// already aggregated by namespace.
     pub(crate) fn count_tallies<'a>(
         &mut self,
         cx: &mut EngineContext,

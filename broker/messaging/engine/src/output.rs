@@ -23,9 +23,11 @@ const COMPARED_PARTS: usize = 128;
 const FRAME_ESTIMATE: usize = 48;
 const FIRST_CAPACITY: usize = 1024;
 
-/// An outbound queue: small frames are gathered in one buffer, large payloads stay slices of their log block.
+/// A connection's outbound queue. Small frames are gathered in one buffer, and large payloads stay
+/// zero-copy slices of their log block.
 ///
-/// The callers bound it: sessions stop reading and dispatchers stop sending while it is long.
+/// The queue has no limit of its own: sessions stop reading and dispatchers stop sending while it
+/// is long.
 #[derive(Default, Debug)]
 pub struct OutboundFrameQueue {
     queue: LazyBoxedCollection<LargePayloadQueue>,
@@ -92,14 +94,14 @@ impl LargePayloadQueue {
     }
 
     fn own(&mut self, queued: usize) {
-        // Leave out the first and the last log block that the payloads borrow from, because those
-        // may be used only in part.
+        // Leave out the first and the last log block that the queued payloads are slices of,
+        // because those may be used only in part.
         let is_dense = self.lent.blocks.saturating_sub(2) << BLOCK_BITS <= 2 * self.lent.bytes;
         if is_dense && queued.min(self.lent.bytes) >= 1 << (BLOCK_BITS - 1) {
             return;
         }
         let lent = std::mem::take(&mut self.lent);
-        // Only the last `lent.parts` payloads still borrow from log blocks; earlier ones have
+        // Only the last `lent.parts` payloads are still slices of log blocks; earlier ones have
         // already been copied.
         let parts = self.parts.iter_mut().rev().filter(|part| part.lent);
         for part in parts.take(lent.parts) {
@@ -109,14 +111,14 @@ impl LargePayloadQueue {
     }
 }
 
-/// Statistics of the queued payloads that borrow from larger buffers, since the queue was last
-/// empty or copied.
+/// Statistics of the queued payloads that are slices of larger buffers, since the output queue was
+/// last empty or its payloads were copied.
 #[derive(Default, Debug)]
 struct BorrowedPayloadStats {
     parts: usize,
     bytes: usize,
-    /// The approximate number of log blocks that the payloads keep alive, and the address range of
-    /// the last block.
+    /// The approximate number of log blocks that the queued payloads keep in memory, and the
+    /// address range of the last such block.
     blocks: usize,
     last: usize,
 }

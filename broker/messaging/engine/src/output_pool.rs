@@ -49,8 +49,8 @@ struct OutputQueuePosition {
 }
 
 impl OutputQueuePosition {
-    /// Returns the key range of a connection's waiting consumers whose next entry is in size class
-    /// `class` or a larger one.
+    /// Returns the range of queue positions that covers a connection's waiting consumers whose next
+    /// entry is in size class `class` or a larger one.
     fn from_class(outlet: OutletKey, class: u8) -> RangeInclusive<Self> {
         let ticket = |class| Self {
             outlet,
@@ -61,8 +61,8 @@ impl OutputQueuePosition {
     }
 }
 
-/// Returns an entry's size class. Sizes within a class differ by less than a factor of four, or are
-/// all below 1 KiB.
+/// Returns the size class by which an entry queues for output memory. Sizes within a class differ
+/// by less than a factor of four, or are all below 1 KiB.
 fn size_class(bytes: usize) -> u8 {
     ((bytes >> 8).max(1).ilog2() / 2) as u8
 }
@@ -71,7 +71,8 @@ fn size_class(bytes: usize) -> u8 {
 /// class and arrival order.
 type OutputWaiterSortKey = (TenantKey, u8, u64, OutletKey);
 
-/// The output memory state of one connection's consumers within one tenant and topic domain.
+/// The memory for outgoing deliveries that one connection's consumers use, within one tenant and
+/// topic domain.
 #[derive(Debug)]
 struct ConnectionOutputUsage {
     session: SessionRef,
@@ -100,23 +101,24 @@ struct TenantOutputUsage {
 struct OutputMemoryReservation {
     outlet: OutletKey,
     bytes: usize,
-    /// The consumer's position in the queue for output memory, until the reservation is used. The
-    /// consumer keeps that position if its entry is larger than expected.
+    /// The consumer's position in the queue for output memory, until the reserved memory is used.
+    /// The consumer keeps that position if its entry is larger than expected.
     number: Option<u64>,
-    /// Whether this reservation already existed at the last periodic review of the output memory
-    /// pool.
+    /// Whether this memory reservation already existed at the last periodic check of the output
+    /// memory pool.
     is_old: bool,
 }
 
-/// One core's view of the output memory pool. A consumer appears at most once in each map.
+/// One core's view of the broker-wide memory pool for outgoing deliveries. A consumer appears at
+/// most once in each map.
 #[derive(Debug, Default)]
 pub(crate) struct OutputPool {
     account: Account,
     /// The size of the whole output memory pool, and this core's equal part of it, in bytes.
     size: usize,
     part: usize,
-    /// The bytes of output memory that this core holds, and the amount last reported to the shared
-    /// memory account.
+    /// The bytes of output memory that this core holds, and the amount last reported to the
+    /// broker-wide memory accounting.
     used: usize,
     reported: usize,
     /// Number of connections that hold any output memory.
@@ -129,18 +131,20 @@ pub(crate) struct OutputPool {
     /// The consumers that wait for output memory, each with the size of its next entry.
     waiting: BTreeMap<OutputQueuePosition, (OutputConsumerKey, usize)>,
     tickets: BTreeMap<OutputConsumerKey, OutputQueuePosition>,
-    /// The first waiting consumer of each entry size class, for each connection that was below its
-    /// output limit (window). The connection may have reached the limit since.
+    /// The consumers that may get output memory next: for each connection that was below its output
+    /// limit, the first waiting consumer of each entry size class. The connection may have reached
+    /// the limit since.
     candidates: BTreeSet<OutputWaiterSortKey>,
     /// Whether the last search found no waiting consumer whose entry fits into the free output
     /// memory, and nothing has changed since.
     is_settled: bool,
-    /// A counter that orders both waiting consumers and the round-robin turns of tenants.
+    /// A counter that orders both the consumers that wait for output memory and the round-robin
+    /// service of tenants.
     serial: u64,
     grants: BTreeMap<OutputConsumerKey, OutputMemoryReservation>,
     review_at: u64,
-    /// The values of the ordering counter `serial` at the last two periodic reviews of the pool,
-    /// which show how long a consumer has waited.
+    /// The values of the queue's ordering counter (`serial`) at the last two periodic checks of the
+    /// output memory pool, which show how long a consumer has waited.
     reviewed_serials: [u64; 2],
 }
 
@@ -151,8 +155,8 @@ impl Drop for OutputPool {
 }
 
 impl OutputPool {
-    /// The size of the output memory pool, in 32nds of the memory that the broker aims to stay
-    /// within (its working size).
+    /// The size of the memory pool for outgoing deliveries, in 32nds of the memory that the broker
+    /// aims to stay within.
     pub(crate) const PARTS: u64 = 8;
 
     pub(crate) fn new(account: Account) -> Self {
@@ -178,7 +182,8 @@ impl OutputPool {
         (self.size.saturating_sub(all)).max((self.part / 2).saturating_sub(self.used))
     }
 
-    /// Returns the output bytes that this core uses, and the size of its part of the pool.
+    /// Returns the bytes of outgoing deliveries that this core holds, and the size of its part of
+    /// the output memory pool.
     pub(crate) fn usage(&self) -> (u64, u64) {
         let overdrawn: usize = self
             .overdrafts
@@ -233,7 +238,8 @@ impl OutputPool {
         key
     }
 
-    /// Removes a consumer, releasing its memory and cancelling any wait.
+    /// Removes a consumer from the output memory pool, releasing its memory and cancelling any
+    /// wait.
     pub(crate) fn leave(&mut self, key: OutletKey, who: OutputConsumerKey, unwritten: usize) {
         if let Some(ticket) = self.tickets.get(&who) {
             self.end_wait(*ticket);
@@ -255,8 +261,9 @@ impl OutputPool {
         }
     }
 
-    /// Returns the per-connection limit on output bytes that applies while the core holds less than
-    /// a quarter of its part of the pool. An entry within this limit always fits.
+    /// Returns the limit on one connection's unsent deliveries, in bytes, that applies while the
+    /// core uses less than a quarter of its part of the output memory pool. An entry within this
+    /// limit always fits.
     #[inline]
     fn wide_window(&self) -> usize {
         ((self.part / 4).saturating_sub(self.used) / 2).min(SHARE_MAX)
@@ -302,8 +309,8 @@ impl OutputPool {
 
     #[inline(never)]
     fn admit_in_turn(&mut self, key: OutletKey, who: OutputConsumerKey, bytes: usize) -> bool {
-        // A reservation may be based on an estimated size, so tolerate an entry that is up to one
-        // eighth larger.
+        // A memory reservation may be based on an estimated entry size, so tolerate an entry that
+        // is up to one eighth larger.
         if let Some(grant) = self.grants.get_mut(&who)
             && bytes <= grant.bytes + grant.bytes / 8
         {
@@ -377,8 +384,8 @@ impl OutputPool {
         queue.next().map(|(ticket, _)| *ticket)
     }
 
-    /// Returns the first eligible waiting consumer of this tenant and entry size class, or else the
-    /// first of a later class or tenant.
+    /// Returns the first consumer that is eligible for output memory in this tenant and entry size
+    /// class, or else the first in a later class or tenant.
     fn first_candidate(&self, tenant: TenantKey, class: u8) -> Option<OutputWaiterSortKey> {
         let from = (tenant, class, 0, OutletKey::new(0));
         self.candidates.range(from..).next().copied()
@@ -481,7 +488,8 @@ impl OutputPool {
         }
     }
 
-    /// Releases bytes that were written to the socket, or will not be delivered.
+    /// Returns output memory to the pool, for deliveries that were written to the socket or will
+    /// not be sent.
     #[inline]
     pub(crate) fn release(&mut self, key: OutletKey, bytes: usize) {
         let outlet = &mut self.outlets[key];
@@ -506,16 +514,17 @@ impl OutputPool {
         }
     }
 
-    /// Returns whether [`Self::next_woken`] may return a consumer.
+    /// Returns whether a waiting consumer may be able to get output memory, so that
+    /// [`Self::next_woken`] should be called.
     #[inline]
     pub(crate) fn has_work(&self) -> bool {
         !self.candidates.is_empty() && !self.is_settled
     }
 
-    /// Returns whether a tenant may overdraw the output memory pool, that is, take an entry's
-    /// memory although the pool is full. A slow network link can keep such memory for minutes, so a
-    /// second tenant may also overdraw if the broker's memory allows. That tenant must hold less
-    /// than its entry's `bytes`, which shows that it has not filled the pool.
+    /// Returns whether a tenant may take memory for one entry although the output memory pool is
+    /// full. A slow network link can keep such memory for minutes, so a second tenant may do the
+    /// same if the broker's memory allows. That tenant must hold less than its entry's `bytes`,
+    /// which shows that it has not filled the pool.
     fn may_overdraw(&self, tenant: TenantKey, bytes: usize) -> bool {
         let account = &self.account;
         match self.overdrafts.as_slice() {

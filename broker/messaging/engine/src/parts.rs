@@ -17,8 +17,8 @@ pub struct ShardParts {
     pub(crate) idle_totals: ShardIdleTopicStats,
     pub(crate) space: DiskSpaceState,
     pub(crate) offload: ShardOffloadState,
-    /// For a shard detached from another core: the state of its background sort jobs and table
-    /// merges, including running jobs.
+    /// For a shard detached from another core: the state of its background jobs that write and
+    /// merge sorted tables, including running jobs.
     pub(crate) merger: Option<Box<SortMergeScheduler>>,
     /// Number of producer names generated in the log's current epoch (which changes when the log is
     /// reopened). Names must stay unique, or deduplication would confuse two producers.

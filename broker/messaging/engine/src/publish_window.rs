@@ -7,22 +7,22 @@
 
 use crate::time::Now;
 
-/// Bytes of unanswered SENDs that a core's publishing connections share if there are several: two
-/// log blocks, one being written and one being filled. With three blocks, a small message next to a
-/// stream of 1 MiB messages would wait twice as long, for only 20% more throughput.
+/// Bytes of unanswered SENDs that a core's publishing connections share if there are several. This
+/// is the size of two log blocks, one being written and one being filled. With three blocks, a
+/// small message next to a stream of 1 MiB messages would wait twice as long, for only 20% more
+/// throughput.
 const SHARED_BYTES: u64 = 2 << 20;
 /// The bytes of unanswered SENDs that publishing connections share in a cluster, where a receipt
 /// takes about 100 ms. This allows 300 MB/s.
 const SHARED_BYTES_OF_CLUSTER: u64 = 32 << 20;
-/// The queueing delay that a full publish window (the limit on a core's unanswered SEND bytes) may
-/// add to the receipt latency, in milliseconds.
+/// The queueing delay that a core's unanswered SENDs may add to the receipt latency when they are
+/// at their adaptive limit, in milliseconds.
 const DELAY_MS: u64 = 200;
-/// The initial and minimum size of the publish window (the limit on a core's unanswered SEND
-/// bytes), in bytes.
+/// The initial and minimum value of the adaptive limit on a core's unanswered SEND bytes.
 const WINDOW_MIN: u64 = 1 << 20;
-/// Bounds for the bytes that a connection may send at once without waiting for the publish window
-/// (the limit on a core's unanswered SEND bytes). Within these bounds, a connection may send its
-/// equal part of the window.
+/// Bounds for the bytes that a connection may send at once and still be exempt from the adaptive
+/// limit on a core's unanswered SEND bytes. Within these bounds, a connection may send its equal
+/// part of that limit.
 const BURST_MIN: u64 = 2 << 10;
 const BURST_MAX: u64 = 32 << 10;
 
@@ -127,8 +127,8 @@ impl InFlightPublishLimiter {
         (self.size.min(self.most) / self.publishers.count()).clamp(BURST_MIN, BURST_MAX)
     }
 
-    /// Returns the current limit on unanswered SEND bytes, which is 0 while the broker's
-    /// write-ahead journal in a cluster is full.
+    /// Returns the current limit on unanswered SEND bytes. It is 0 while the write-ahead log that
+    /// the broker's shards share in a cluster is full.
     pub(crate) fn size(&self) -> u64 {
         if self.is_journal_full {
             0
@@ -152,9 +152,9 @@ impl InFlightPublishLimiter {
         }
     }
 
-    /// Updates the publish window at the end of an event loop iteration, given the bytes of
-    /// `unanswered` SENDs. The window stays below `limit`, at which all connections are throttled;
-    /// 0 means no limit.
+    /// Updates the adaptive limit on unanswered SEND bytes at the end of an event loop iteration,
+    /// given the bytes of `unanswered` SENDs. It stays below the fixed `limit`, at which all
+    /// connections are throttled; 0 means no fixed limit.
     pub(crate) fn end_turn(&mut self, unanswered: u64, limit: u64, now_ms: u64) {
         if let Some(sample) = self.sample.take_if(|it| it.left == 0) {
             self.resize(&sample, (now_ms - sample.began_ms).max(1));
@@ -179,9 +179,9 @@ impl InFlightPublishLimiter {
     /// doubles or halves, because object store latencies vary widely.
     fn resize(&mut self, sample: &ReceiptLatencySample, took_ms: u64) {
         let before_ms = std::mem::replace(&mut self.last_ms, took_ms);
-        // At the minimum size of the publish window, the receipt latency has almost no queueing
-        // delay. Other samples include queueing, which must be discounted if the storage gets
-        // faster.
+        // When the limit on unanswered SEND bytes is at its minimum, the receipt latency has almost
+        // no queueing delay. Other samples include queueing, which must be discounted if the
+        // storage gets faster.
         if self.size == WINDOW_MIN {
             self.base_ms = took_ms.min(before_ms);
         } else if took_ms < self.base_ms {

@@ -8,7 +8,8 @@ use crate::client::{CoreId, ShardId, ShardRoute};
 use crate::cluster::{BrokerId, STUCK};
 use crate::name::TopicName;
 
-/// Stands for no broker in [`RoutingTable::assigned`].
+/// The stored value for a shard that is not being handed over to any broker. See
+/// [`RoutingTable::assigned`].
 const NOBODY: BrokerId = BrokerId::MAX;
 
 /// The core that owns each shard, and whether the shard is on this broker.
@@ -29,8 +30,8 @@ pub struct RoutingTable {
     cores: CoreId,
     /// Number of times a shard has left a core since startup.
     departures: AtomicU64,
-    /// Number of shard moves counted in `departures` that have completed. Equals `departures` when
-    /// no shard is in transit.
+    /// Number of shard moves between cores that have completed. Equals `departures` when no shard
+    /// is in transit.
     arrivals: AtomicU64,
 }
 
@@ -72,7 +73,7 @@ impl RoutingTable {
         self.owners.len() as u32
     }
 
-    /// The number of cores.
+    /// Returns the number of cores (event loop threads) of the broker.
     pub fn cores(&self) -> CoreId {
         self.cores
     }
@@ -160,8 +161,9 @@ impl RoutingTable {
         ShardRoute { core, shard }
     }
 
-    /// The core that coordinates the schemas and consumer groups whose names hash to `shard`. They have no state in a log, so
-    /// they stay where they are when the shard moves.
+    /// Returns the core that coordinates the schemas and consumer groups whose names hash to
+    /// `shard`. Those have no state in the shard's log, so they stay on this core when the shard
+    /// moves.
     pub fn coordinator(&self, shard: ShardId) -> CoreId {
         (shard % u32::from(self.cores)) as CoreId
     }
@@ -180,9 +182,11 @@ impl RoutingTable {
         self.arrivals.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// A number that changes with every move; `None` while a shard is between two cores.
+    /// Returns a number that changes each time a shard moves; `None` while a shard is between two
+    /// cores.
     ///
-    /// Answers collected from all cores cover each shard exactly once if the version is the same before and after.
+    /// Answers collected from all cores cover each shard exactly once if the version is the same
+    /// before and after.
     pub fn version(&self) -> Option<u64> {
         // Load `arrivals` first: equal counts then prove that no shard was in transit between the
         // two loads.

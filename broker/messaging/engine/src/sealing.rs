@@ -1,12 +1,13 @@
-//! Decides when the shards of a core seal log blocks that are not full.
+//! Decides when the shards of a core seal log blocks that are not full, that is, close them and
+//! start writing them.
 //!
-//! In a cluster, all shards share one journal. If the journal has no fixed write interval (beat),
-//! its commits set the pace: the shards seal together once the core's previous blocks are
-//! committed. So a message on an idle broker is written immediately, and under load a block
-//! collects what arrives during one write. Full blocks never wait.
+//! In a cluster, all shards of a broker share one write-ahead log, the journal. If the journal has
+//! no fixed write interval, its commits set the pace: the shards seal together once the core's
+//! previous blocks are committed. So a message on an idle broker is written immediately, and under
+//! load a block collects what arrives during one write. Full blocks never wait.
 //!
-//! On a local disk, each shard has its own log, and the driver's write budget may impose a minimum
-//! interval between small blocks.
+//! On a local disk, each shard has its own log, and the log writer may impose a minimum interval
+//! between small blocks.
 
 use std::collections::BTreeSet;
 
@@ -15,16 +16,18 @@ use vela_log::ShardLog;
 use crate::message::ShardId;
 use crate::time::Now;
 
-/// Decides when the shards of a core seal their partly filled log blocks.
+/// Decides when the shards of a core close their partly filled log blocks and start writing them.
 #[derive(Debug, Default)]
 pub(crate) struct BlockFlushScheduler {
-    /// The write interval of the cluster journal (the write-ahead log that a broker's shards
-    /// share), in milliseconds; with `None`, each log uses its own configured interval.
+    /// The write interval of the write-ahead log that a broker's shards share in a cluster, in
+    /// milliseconds; with `None`, each shard's log uses its own configured interval.
     beat_ms: Option<u64>,
-    /// The shard and sequence number of the last of the log blocks that were sealed together. The
-    /// cluster journal commits blocks in order, so only this block is awaited.
+    /// The shard and sequence number of the last of the log blocks that were submitted for writing
+    /// together. A cluster's shared write-ahead log commits blocks in order, so only this block is
+    /// awaited.
     awaited: Option<(ShardId, u64)>,
-    /// The shards whose partly filled log blocks wait for the `awaited` block to commit.
+    /// The shards that wait to write their partly filled log blocks until an earlier block
+    /// (`awaited`) is committed.
     waiting: BTreeSet<ShardId>,
     window_bytes: usize,
     interval_ms: u64,
@@ -75,8 +78,8 @@ impl BlockFlushScheduler {
         None
     }
 
-    /// Records the last block written in this event loop iteration, whose commit the next blocks
-    /// will wait for.
+    /// Records the last log block written in this event loop iteration. Partly filled blocks then
+    /// wait for its commit.
     pub(crate) fn note_write(&mut self, shard: ShardId, seq: u64) {
         if self.follows_commits() {
             self.awaited.get_or_insert((shard, seq));

@@ -9,17 +9,19 @@ use super::metadata::MessageAndByteRate;
 use vela_config::{self as config, Interceptors, Switch};
 use vela_metadata::policy::AppliedPolicies;
 
-/// The hard limit on a coordinator's open transactions, regardless of
+/// The hard limit on a transaction coordinator's open transactions, regardless of
 /// `maxActiveTransactionsPerCoordinator`.
 const ACTIVE_TRANSACTIONS_MAX: u64 = 10_000;
 
 /// How throttling treats frames that have already been read from the socket.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum PublishThrottleMode {
-    /// The frames wait in order; the throttle is checked again after each.
+    /// Frames that were already read wait in order while the connection is throttled, which is
+    /// checked again after each frame.
     Frame,
     /// All frames already read reach their topics, and throttling acts on the next socket read. One
-    /// read may exceed a rate or a bound, and the excess must be paid off before the next.
+    /// read may exceed a publish rate or a buffer limit, and the next read waits until the excess
+    /// is paid off.
     Read,
 }
 
@@ -101,8 +103,8 @@ settings! {
     memory_fairness: bool = settings.memory_fairness == Switch::On,
     /// How throttling treats frames that have already been read from the socket.
     publish_pacing: PublishThrottleMode = PublishThrottleMode::Frame,
-    /// Maximum size of a core's part of the output memory pool, in bytes. Only simulations lower
-    /// it.
+    /// Maximum size of a core's part of the memory pool for outgoing deliveries, in bytes. Only
+    /// simulations lower it.
     output_pool_max_bytes: u64 = 1 << 40,
     /// Publish rate of the whole broker, messages per second; 0 = no limit.
     broker_publisher_throttling_max_message_rate: u64 =
@@ -182,7 +184,8 @@ settings! {
         settings.acknowledgment_at_batch_index_level_enabled,
     /// The interval of the check for ledgers to close or remove, milliseconds.
     retention_check_interval_ms: u64 = settings.retention_check_interval_in_seconds.max(1) * 1000,
-    /// The interval of a shard's check for log segment files to delete or clean, in milliseconds.
+    /// The interval of a shard's check for write-ahead log files to delete or rewrite, in
+    /// milliseconds.
     segment_cleaning_interval_ms: u64 = settings.segment_cleaning_interval_seconds * 1000,
     /// The read rate limit of a shard's background jobs that sort log entries into tables and merge
     /// tables, in bytes per second; 0 disables these jobs.
@@ -204,8 +207,8 @@ settings! {
     /// Maximum number of concurrent consumers on a topic from one address; 0 means no limit.
     max_same_address_consumers_per_topic: u32 =
         to_u32(settings.max_same_address_consumers_per_topic),
-    /// Total number of key buckets (hash ranges that let consumers share a segment) divided among
-    /// the segments of a new scalable topic.
+    /// Total number of key buckets (hash ranges that let several consumers share one segment),
+    /// which are divided among the segments of a new scalable topic.
     scalable_topic_entry_bucket_budget: u32 = to_u32(settings.scalable_topic_entry_bucket_budget),
     /// Whether delayed messages that are due within the delayed delivery tick time are also held
     /// back, so that none is delivered early.
@@ -230,7 +233,7 @@ settings! {
         settings.broker_deduplication_producer_inactivity_timeout_minutes.saturating_mul(60_000),
     /// Clients may begin transactions.
     transaction_coordinator_enabled: bool = settings.transaction_coordinator_enabled,
-    /// Maximum number of open transactions per coordinator.
+    /// Maximum number of open transactions per transaction coordinator.
     max_active_transactions_per_coordinator: usize =
         match settings.max_active_transactions_per_coordinator {
             most @ 1..ACTIVE_TRANSACTIONS_MAX => most,
@@ -269,10 +272,12 @@ settings! {
     /// Number of points per consumer on the consistent hash ring.
     subscription_key_shared_consistent_hashing_replica_points: u32 =
         to_u32(settings.subscription_key_shared_consistent_hashing_replica_points),
-    /// Entries per consumer that may wait on a Key_Shared subscription while reading continues; 0 = no limit.
+    /// Number of entries per consumer that may wait in a Key_Shared subscription's replay queue
+    /// while reading continues; 0 = no limit.
     key_shared_look_ahead_msg_in_replay_threshold_per_consumer: u32 =
         to_u32(settings.key_shared_look_ahead_msg_in_replay_threshold_per_consumer),
-    /// Entries that may wait on a whole Key_Shared subscription while reading continues.
+    /// Number of entries that may wait in a Key_Shared subscription's replay queue, over all its
+    /// consumers, while reading continues.
     key_shared_look_ahead_msg_in_replay_threshold_per_subscription: u32 =
         to_u32(settings.key_shared_look_ahead_msg_in_replay_threshold_per_subscription),
     /// For tests: a topic is unloaded as soon as it can be.

@@ -7,8 +7,8 @@ use vela_log::transactions::TxnId;
 
 use crate::keys::{SubscriptionKey, TopicKey};
 
-/// A deferred action of a shard. A timer may outlive its topic or subscription, in which case its
-/// keys match nothing.
+/// The action of one of a shard's timers. A timer may outlive its topic or subscription, in which
+/// case its handles match nothing.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
 pub(crate) enum ShardTimerAction {
     /// A timer of one topic.
@@ -43,9 +43,11 @@ pub(crate) enum TopicTimerAction {
     Failover(SubscriptionKey),
     /// Delayed messages may be due.
     Delayed(SubscriptionKey),
-    /// Retry a subscription that is paused for lack of memory, or free its leftover memory.
+    /// Retry a subscription that is paused for lack of memory, or free more of the collections that
+    /// it no longer needs.
     SubscriptionMemory(SubscriptionKey),
-    /// A non-durable subscription is deleted unless its consumer has reconnected.
+    /// Delete a non-durable subscription whose consumer was closed by a seek, unless the consumer
+    /// has reconnected.
     Orphan(SubscriptionKey),
     /// Resume the consumers that were paused while holding a possible poison message: one
     /// redelivered after another consumer lost its connection.
@@ -58,8 +60,8 @@ pub(crate) enum TopicTimerAction {
     /// Check whether a sealed segment of a scalable topic must still hold back the errors for the
     /// SENDs that it has rejected.
     Withheld,
-    /// Time out a transaction of this coordinator, or resend its outcome to the participating
-    /// topics.
+    /// On a transaction coordinator's topic: time out a transaction, or resend its outcome to the
+    /// participating topics.
     Transaction(TxnId),
     /// Ask the coordinators for the outcome of transactions that are still open on this topic.
     OpenTransactions,

@@ -9,12 +9,12 @@ use super::{LayoutTimestamp, MAX_ACTIVE, MAX_BUCKETS, MAX_SEGMENTS, ScalableTopi
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Serialize, Deserialize)]
 pub enum LayoutChange {
     /// Splits a segment into two children, each with half of the hash range and half of the key
-    /// buckets.
+    /// buckets (the sub-ranges by which consumers share a segment).
     Split(u64),
     /// Merges two adjacent segments into one child with their combined hash range and key buckets.
     Merge(u64, u64),
     /// Replaces a segment with one child that has the same hash range and the given number of key
-    /// buckets.
+    /// buckets (the sub-ranges by which consumers share a segment).
     Rebucket(u64, u32),
 }
 

@@ -113,8 +113,8 @@ pub struct ScalableTopic {
     next_id: u64,
     /// All segments, sorted by id. The active segments cover every hash exactly once.
     segments: Vec<TopicSegment>,
-    /// Whether the topic was migrated from a partitioned topic, so that its legacy segments are
-    /// partitions.
+    /// Whether the topic was migrated from a partitioned topic, so that its segments from before
+    /// the migration are the former partitions.
     #[serde(default)]
     partitioned: bool,
     #[serde(default)]

@@ -83,7 +83,7 @@ fn listable(logs: &[FoundSegmentLog], partitioned: bool) -> BTreeMap<u64, &Found
     let is_valid = |&(id, (first, last)): &(u64, (u16, u16))| id < ID_END && first <= last;
     let segments = segments.into_iter().filter(|it| is_valid(&it.place()));
     let mut by_id = BTreeMap::from_iter(segments.map(|it| (it.place().0, it)));
-    // Legacy segments are the parents of the others, so their ids must be lower.
+    // Segments from before the migration are the parents of the others, so their ids must be lower.
     let lowest = by_id.keys().next().copied().unwrap_or(ID_END);
     let legacy = (legacy.into_iter())
         .filter(|it| (it.name.partition() >= 0) == partitioned && it.place().0 < lowest);

@@ -92,7 +92,7 @@ fn is_old_json(data: &[u8]) -> bool {
     document.is_ok_and(|document| document.get("type").and_then(Value::as_str) == Some("object"))
 }
 
-/// A schema that is compared with many others, and parsed only once.
+/// A new schema that is compared with many stored versions, and is parsed only once.
 pub(super) struct LazilyParsedSchema<'a> {
     schema: &'a Schema,
     avro: OnceCell<Result<ParsedAvroSchema, AvroError>>,
@@ -149,9 +149,10 @@ impl<'a> LazilyParsedSchema<'a> {
         self.canonical().map(|text| crc64(text.as_bytes()))
     }
 
-    /// Checks that the schema may follow `old`.
+    /// Checks that the schema is compatible with the earlier version `old`.
     ///
     /// # Errors
+    ///
     /// [`SchemaError::Incompatible`] with the reason.
     pub(super) fn follows(&self, old: &Schema, strategy: Strategy) -> Result<(), SchemaError> {
         let mut comparison = self.comparison.get();

@@ -1,6 +1,7 @@
 //! Schemas: validation, compatibility, and the versions of a topic's schema.
 //!
-//! Everything here is pure, so a REST handler uses [`SchemaVersions`] and [`SchemaRecord`] as a core does.
+//! Nothing here does IO, so REST handlers and the engine use [`SchemaVersions`] and
+//! [`SchemaRecord`] in the same way.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -70,7 +71,8 @@ impl SchemaId {
         Table::Schema.name(key).map(|id| SchemaId(id.to_owned()))
     }
 
-    /// The shard whose core coordinates the schema: a function of the name alone.
+    /// Returns the shard that the schema's name hashes to, which determines the core (event loop
+    /// thread) that handles requests for this schema.
     pub fn shard(&self, shards: u32) -> u32 {
         crc32c::crc32c(self.0.as_bytes()) % shards.max(1)
     }
@@ -269,9 +271,11 @@ impl Schema {
         check::validate_within(self, true, 0)
     }
 
-    /// Checks that this schema may follow `old`, regardless of other versions.
+    /// Checks that this schema is compatible with the earlier version `old`, regardless of other
+    /// versions.
     ///
     /// # Errors
+    ///
     /// [`SchemaError::Incompatible`] with the reason.
     pub fn check(&self, old: &Schema, strategy: Strategy) -> Result<(), SchemaError> {
         check::LazilyParsedSchema::new(self).follows(old, strategy)

@@ -59,9 +59,11 @@ impl SchemaRecord {
         version < self.unread.start && self.versions.get(version).is_none()
     }
 
-    /// Reads the value of [`SchemaId::key`], which is empty if the key is absent.
+    /// Parses the value of the schema's main metadata key ([`SchemaId::key`]). `value` is empty if
+    /// the key is absent.
     ///
     /// # Errors
+    ///
     /// The value is damaged.
     pub fn read(id: SchemaId, value: Bytes) -> Result<Self, SchemaError> {
         let SchemaVersionKeyRange { series, first, end } =
@@ -84,9 +86,10 @@ impl SchemaRecord {
         })
     }
 
-    /// Reads the value of [`Self::key_of`].
+    /// Parses the value of an earlier schema version's own metadata key ([`Self::key_of`]).
     ///
     /// # Errors
+    ///
     /// The value is damaged.
     pub fn read_version(version: u64, value: Bytes) -> Result<StoredSchema, SchemaError> {
         let found = SchemaVersions::read(value)?.get(version).cloned();
@@ -136,8 +139,8 @@ impl SchemaRecord {
         }
     }
 
-    /// Takes the schema versions that have not been read yet from `old`, an earlier state of this
-    /// schema record.
+    /// Copies the schema versions that this record has not read yet from `old`, an earlier state of
+    /// the same record.
     pub fn inherit(&mut self, old: &Self) {
         while self.series == old.series
             && !self.unread.is_empty()
@@ -160,9 +163,9 @@ impl SchemaRecord {
         };
         let leaves = |it: &&StoredSchema| (self.unread.end..end).contains(&it.version);
         let mut leaving = self.versions.all().iter().filter(leaves).peekable();
-        // A non-zero `series` means that earlier versions already have their own metadata keys,
-        // which proves that the storage format allows such keys, even if this broker has not seen
-        // the format upgrade yet.
+        // A non-zero key prefix (`series`) means that earlier versions already have their own
+        // metadata keys. That proves that the storage format allows such keys, even if this broker
+        // has not seen the format upgrade yet.
         if self.series == 0 && (leaving.peek().is_none() || !format.allows(Feature::SchemaKeys)) {
             return SchemaChange {
                 copies: Vec::new(),

@@ -20,7 +20,8 @@ use self::parser::SelectorExpression;
 
 /// Maximum length of a selector, in bytes.
 const LENGTH_MAX: usize = 8 << 10;
-/// Maximum number of evaluation steps that a [`EvaluationBudget`] allows.
+/// Maximum number of steps for evaluating all message selectors on one entry
+/// ([`EvaluationBudget`]).
 const STEPS_MAX: usize = 2_000_000;
 
 /// A syntax error in a message selector.

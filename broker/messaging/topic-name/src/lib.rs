@@ -54,10 +54,10 @@ pub struct TopicName {
     segment: Option<Arc<(String, SegmentName)>>,
 }
 
-/// The last part of a segment's name.
+/// The last part of the name of a scalable topic's segment.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
 pub struct SegmentName {
-    /// The segment's id.
+    /// The segment's id within its scalable topic.
     pub id: u64,
     /// The segment's inclusive key hash range.
     pub hashes: (u16, u16),
@@ -210,7 +210,7 @@ impl TopicName {
     }
 
     /// Returns the name of partition `index` of this topic. `self` must be neither a partition nor
-    /// a segment.
+    /// a segment of a scalable topic.
     pub fn with_partition(&self, index: u64) -> TopicName {
         TopicName {
             full: format!("{self}{PARTITION}{index}").into(),
@@ -302,8 +302,9 @@ impl TopicName {
     }
 }
 
-/// Maps a topic name to its shard. Segments with consecutive ids get consecutive shards, which are
-/// assigned to cores round-robin, so the children of a split start on different cores.
+/// Maps a topic name to its shard. A scalable topic's segments with consecutive ids get consecutive
+/// shards, which are assigned to cores round-robin, so the children of a split start on different
+/// cores.
 fn shard_of(topic: &str, shards: u32) -> u32 {
     let segment = || {
         let (path, last) = topic.strip_prefix(SEGMENT_SCHEME)?.rsplit_once('/')?;
@@ -333,7 +334,8 @@ pub fn topic_of_stored(name: &str) -> &str {
 }
 
 /// Splits a persistent topic's stored name into `tenant/namespace` and the local name, without the
-/// cost of full parsing. For a segment, returns the parts of its scalable topic.
+/// cost of full parsing. For a segment of a scalable topic, returns the parts of that scalable
+/// topic's name.
 pub fn split_stored(name: &str) -> (&str, &str) {
     let rest = match name.strip_prefix(SEGMENT_SCHEME) {
         Some(rest) => rest.rsplit_once('/').map_or(rest, |(path, _)| path),

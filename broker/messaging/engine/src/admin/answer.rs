@@ -20,8 +20,8 @@ pub enum AdminResponse {
     Done,
     /// There is no such topic.
     NoTopic,
-    /// This broker does not own the shard, and the shard is not moving here. The request had no
-    /// effect.
+    /// This broker does not own the shard that the request addresses, and that shard is not moving
+    /// here. The request had no effect.
     NotOwner,
     /// There is no such subscription.
     NoSubscription,
@@ -48,7 +48,7 @@ pub enum AdminResponse {
         /// The subscription's name.
         subscription: String,
     },
-    /// Another request is moving the cursor.
+    /// Another request is already resetting the subscription's cursor.
     Busy {
         /// The subscription's name.
         subscription: String,
@@ -69,7 +69,7 @@ pub enum AdminResponse {
     Transaction(super::transactions::TransactionResponse),
     /// The analysis of a backlog.
     Backlog(BacklogAnalysisResult),
-    /// The delayed entries that are not due yet.
+    /// A summary of a subscription's delayed entries that are not due yet.
     Scheduled(super::DelayedEntrySummary),
     /// Entries that are damaged or missing.
     Unreadable(Box<super::UnreadableScanResult>),
@@ -81,7 +81,7 @@ pub enum AdminResponse {
     GroupSizes(crate::layout::scalable::scaling::ConsumerGroupSizes),
     /// A list of topic or subscription names.
     Names(Vec<String>),
-    /// Counters by resource group.
+    /// Publish and delivery counters, by resource group name.
     GroupUsage(Vec<(String, super::ResourceGroupUsage)>),
     /// Shards and their topics.
     Inventory(Vec<ShardTopicList>),
@@ -146,15 +146,16 @@ pub struct ShardTopicList {
     pub damage: Option<String>,
 }
 
-/// Counts of messages or entries by the result of selector filtering.
+/// Counts of messages or entries by the result of filtering with JMS message selectors.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FilterResultCounts {
-    /// Number accepted by a consumer's selector.
+    /// Number of messages or entries accepted by a consumer's JMS message selector.
     pub accepted: u64,
-    /// Number rejected by a selector, and acknowledged without being delivered.
+    /// Number of messages or entries rejected by a JMS message selector, and acknowledged without
+    /// being delivered.
     pub rejected: u64,
-    /// Number rescheduled for delivery to another consumer.
+    /// Number of messages or entries that a selector rescheduled for delivery to another consumer.
     pub rescheduled: u64,
 }
 
@@ -176,10 +177,10 @@ pub struct BacklogAnalysisResult {
     pub messages: u64,
     /// Number of scanned entries that are marker messages.
     pub markers: u64,
-    /// The results of selector filtering, counted by message.
+    /// The results of filtering with JMS message selectors, counted by message.
     pub filtered_messages: FilterResultCounts,
-    /// The results of selector filtering, counted by entry. An entry counts as the most favorable
-    /// result among its messages.
+    /// The results of filtering with JMS message selectors, counted by entry. An entry counts as
+    /// the most favorable result among its messages.
     pub filtered_entries: FilterResultCounts,
     /// The positions of the first and the last scanned entry.
     pub range: Option<(Position, Position)>,
@@ -301,7 +302,7 @@ pub struct ProducerStats {
     pub throughput_in: f64,
     /// Messages per second that were dropped because the connection had too many unanswered SENDs.
     pub drop_rate: f64,
-    /// Chunks per second.
+    /// Chunks of chunked messages published per second.
     pub chunk_rate: f64,
     /// Time when the producer was created, in milliseconds since the Unix epoch.
     pub connected_ms: u64,
@@ -333,13 +334,14 @@ pub struct SubscriptionStats {
     pub redeliver_rate: f64,
     /// Messages acknowledged per second.
     pub ack_rate: f64,
-    /// Chunks per second.
+    /// Chunks of chunked messages delivered per second.
     pub chunk_rate: f64,
     /// Entries not acknowledged.
     pub backlog: u64,
     /// The backlog's approximate size in bytes.
     pub backlog_size: u64,
-    /// Publish time of the oldest entry of the backlog, milliseconds; -1: there is none, 0: not requested.
+    /// Publish time of the oldest backlog entry, in Unix milliseconds; -1 if there is no backlog, 0
+    /// if the time was not requested.
     pub oldest_ms: i64,
     /// Entries expired per second.
     pub expire_rate: f64,
@@ -353,7 +355,7 @@ pub struct SubscriptionStats {
     pub delayed: u64,
     /// Memory used to track delayed messages, in bytes.
     pub delayed_memory: u64,
-    /// Message counts by the result of selector filtering.
+    /// Message counts by the result of filtering with JMS message selectors.
     pub filtered: FilterResultCounts,
     /// Entries that wait to be delivered again.
     pub in_replay: u64,
@@ -367,11 +369,11 @@ pub struct SubscriptionStats {
     pub ack_ranges: u64,
     /// The name of the active consumer, for subscription types that deliver to a single consumer.
     pub active_consumer: Option<String>,
-    /// Wall clock of the last delivery, milliseconds; 0: none.
+    /// Time of the last delivery, in Unix milliseconds; 0 if never.
     pub last_consumed_ms: u64,
-    /// Wall clock of the last acknowledgment, milliseconds; 0: none.
+    /// Time of the last acknowledgment, in Unix milliseconds; 0 if never.
     pub last_acked_ms: u64,
-    /// Wall clock of the last FLOW, milliseconds; 0: none.
+    /// Time of the last FLOW command, in Unix milliseconds; 0 if never.
     pub last_flow_ms: u64,
     /// Time when the mark-delete position last advanced, in milliseconds since the Unix epoch; 0 if
     /// never.
@@ -411,7 +413,7 @@ pub struct ConsumerStats {
     pub redeliver_rate: f64,
     /// Messages acknowledged per second.
     pub ack_rate: f64,
-    /// Chunks per second.
+    /// Chunks of chunked messages delivered per second.
     pub chunk_rate: f64,
     /// The consumer's balance of permits.
     pub permits: i64,
@@ -423,15 +425,15 @@ pub struct ConsumerStats {
     pub blocked: bool,
     /// Time when the consumer connected, in milliseconds since the Unix epoch.
     pub connected_ms: u64,
-    /// Wall clock of the first delivery, milliseconds; 0: none.
+    /// Time of the first delivery, in Unix milliseconds; 0 if never.
     pub first_sent_ms: u64,
-    /// Wall clock of the last delivery, milliseconds; 0: none.
+    /// Time of the last delivery, in Unix milliseconds; 0 if never.
     pub last_consumed_ms: u64,
-    /// Wall clock of the last acknowledgment, milliseconds; 0: none.
+    /// Time of the last acknowledgment, in Unix milliseconds; 0 if never.
     pub last_acked_ms: u64,
-    /// Wall clock of the first FLOW, milliseconds; 0: none.
+    /// Time of the first FLOW command, in Unix milliseconds; 0 if never.
     pub first_flow_ms: u64,
-    /// Wall clock of the last FLOW, milliseconds; 0: none.
+    /// Time of the last FLOW command, in Unix milliseconds; 0 if never.
     pub last_flow_ms: u64,
     /// The consumer's hash ranges, for Key_Shared.
     pub key_ranges: Option<Vec<(u32, u32)>>,
@@ -455,7 +457,7 @@ pub struct InternalStats {
     pub entries: u64,
     /// Bytes stored.
     pub bytes: u64,
-    /// Entries that are not committed yet.
+    /// Number of entries that are not committed to the write-ahead log yet.
     pub pending: u64,
     /// The last committed entry.
     pub last_confirmed: Option<Position>,

@@ -1,5 +1,5 @@
-//! Queries from a core to other brokers of the cluster. The HTTP thread fetches these calls from
-//! the core and executes them.
+//! Queries from a core (an event loop thread) to other brokers of the cluster. The HTTP thread
+//! fetches the queries from the core and sends them.
 
 use crate::name::TopicName;
 use crate::watch::TopicSetDigest;

@@ -18,7 +18,8 @@ pub enum CompactionStatus {
     Failed(String),
 }
 
-/// The compacted view of a topic, and its compactions since the start of the broker.
+/// Statistics of a topic's compacted view (the last message of each key), and of its compactions
+/// since the broker started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CompactionStats {

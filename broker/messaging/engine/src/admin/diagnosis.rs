@@ -49,12 +49,13 @@ impl DiagnosisFilter {
     }
 }
 
-/// The input that a core needs to diagnose its topics.
+/// The input that one core (event loop thread) needs to diagnose why the clients of its topics are
+/// waiting.
 #[derive(Debug, Clone, Default)]
 pub struct DiagnosisQuery {
     /// The clients and topics to diagnose.
     pub filter: DiagnosisFilter,
-    /// The throttled connections of all cores.
+    /// The throttled connections of the whole broker.
     pub held: BTreeMap<SessionRef, ThrottledConnection>,
 }
 
@@ -69,7 +70,7 @@ pub struct ThrottledConnection {
     pub waits: Vec<WaitDiagnosis>,
 }
 
-/// One page of a core's throttled connections.
+/// One page of the throttled connections of one core (event loop thread).
 #[derive(Debug, Default)]
 pub struct ThrottledConnectionPage {
     /// The throttled connections on this page.
@@ -79,7 +80,7 @@ pub struct ThrottledConnectionPage {
     pub next: Option<usize>,
 }
 
-/// One page of diagnosis results for a core's topics.
+/// One page of diagnosis results for the topics of one core (event loop thread).
 #[derive(Debug, Default)]
 pub struct DiagnosisFindingsPage {
     /// The findings, sorted by topic name.
@@ -98,8 +99,8 @@ pub struct DiagnosisFinding {
     pub wait: WaitDiagnosis,
 }
 
-/// The entity that a finding is about. The first field that is set decides whether that is a
-/// producer, consumer, replicator, subscription, topic or connection.
+/// The entity that a diagnosis result is about. The first field that is set decides whether that is
+/// a producer, consumer, replicator, subscription, topic or connection.
 #[derive(Debug, Clone, Default)]
 pub struct DiagnosisSubject {
     /// Name of the producer.
@@ -110,10 +111,10 @@ pub struct DiagnosisSubject {
     pub replicator: Option<String>,
     /// Name of the subscription, or of the replicator's cursor.
     pub subscription: Option<String>,
-    /// The topic that the finding concerns.
+    /// The topic that the diagnosis result concerns.
     pub topic: Option<TopicName>,
-    /// Whether the topic has the base name of a scalable topic, and is displayed as that scalable
-    /// topic.
+    /// Whether this ordinary topic name is the base name of a scalable topic, and is displayed as
+    /// that scalable topic.
     pub is_scalable: bool,
     /// The segment id, if the topic is a segment of a scalable topic.
     pub segment: Option<u64>,
@@ -121,8 +122,8 @@ pub struct DiagnosisSubject {
     pub connection: Option<(SessionRef, String)>,
 }
 
-/// Returns the name of a V5 API client without the `-seg-ID` suffix that the client appends for
-/// each segment.
+/// Returns a producer's or consumer's name without the `-seg-ID` suffix that Pulsar's V5 client
+/// appends for each segment of a scalable topic.
 pub fn without_segment(name: &str, id: u64) -> &str {
     match name.rsplit_once("-seg-") {
         Some((own, rest)) if !own.is_empty() && rest.parse() == Ok(id) => own,
@@ -130,7 +131,7 @@ pub fn without_segment(name: &str, id: u64) -> &str {
     }
 }
 
-/// The severity of a wait, ordered from most to least severe.
+/// How severely a diagnosed wait affects traffic, ordered from most to least severe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum WaitSeverity {
     /// Traffic has stopped completely.
@@ -267,11 +268,11 @@ pub enum WaitReason {
     FairShare,
     /// All connections of the core together have too many bytes of unanswered SENDs.
     PublishBuffer,
-    /// The log buffer of a shard is full.
+    /// A shard's write-ahead log has too much uncommitted data.
     LogBuffer,
-    /// A publish has waited long for the log.
+    /// A publish has waited a long time to be written to the write-ahead log.
     SlowDisk,
-    /// The log cannot be written. Holds the error message.
+    /// The write-ahead log cannot be written. Holds the error message.
     LogFailed(&'static str),
     /// The topic's publish rate limit is reached. Holds the level at which the limit is set, if the
     /// topic is known.
@@ -336,7 +337,7 @@ pub enum WaitReason {
     Standby,
     /// The consumer has just become the active consumer, and the failover delay has not elapsed.
     FailoverDelay,
-    /// The cursor is being moved.
+    /// A seek or reset of the subscription's cursor is in progress.
     Seeking,
     /// The next entry is being read from the disk or the object store.
     Reading,
@@ -365,7 +366,7 @@ pub enum WaitReason {
     TransactionAcks(BlockingTransaction),
     /// The entry at this position is damaged and cannot be read.
     Unreadable(Position),
-    /// The log of this shard could not be read at startup.
+    /// The write-ahead log of the shard with this number could not be read at startup.
     DamagedShard(u32),
     /// An object storage problem. Only the HTTP server detects these.
     Bucket(ObjectStoreProblemKind),
@@ -415,12 +416,12 @@ pub enum RetentionReason {
 /// Why a scalable topic or one of its segments waits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ScalableTopicWaitReason {
-    /// Stream consumers (V5 API) are assigned this segment only after they have fully consumed an
-    /// ancestor segment.
+    /// Stream consumers (V5 API) are assigned this segment of a scalable topic only after they have
+    /// fully consumed an ancestor segment.
     AwaitingParent {
         /// The id of the sealed ancestor segment that the consumers are still reading.
         ancestor: u64,
-        /// Number of entries waiting in this segment.
+        /// Number of entries waiting in this segment of the scalable topic.
         backlog: u64,
     },
     /// The segment is terminated, but the scalable topic's layout still lists it as active.
@@ -429,10 +430,10 @@ pub enum ScalableTopicWaitReason {
     Crowded {
         /// Number of segments in the scalable topic's layout.
         segments: usize,
-        /// The id of the sealed segment that must be deleted first.
+        /// The id of the scalable topic's oldest sealed segment, which must be deleted first.
         oldest: u64,
-        /// The subscription with the largest backlog on the oldest segment, and that backlog in
-        /// entries.
+        /// The subscription with the largest backlog on the scalable topic's oldest segment, and
+        /// that backlog in entries.
         holder: Option<(String, u64)>,
     },
     /// The last auto-scaling check of the scalable topic failed with this error.
@@ -453,11 +454,11 @@ pub enum ReplicatorWaitReason {
     },
     /// The replicator has reached its dispatch rate limit. Holds the rate's period in seconds.
     Rate(u32),
-    /// Nothing has failed, but the oldest entry that the target has not confirmed is old. Holds the
-    /// number of unconfirmed entries.
+    /// Nothing has failed, but the oldest entry without a receipt from the target cluster is old.
+    /// Holds the number of entries without a receipt.
     Behind(u64),
-    /// The target cluster has lost entries that it had confirmed. Holds the first position and the
-    /// number of such entries that the source still has.
+    /// The target cluster has lost entries for which it had sent receipts. Holds the first position
+    /// and the number of lost entries that the source cluster still has.
     Gap(Position, u64),
     /// The target cluster may have lost messages that were published there. Holds the number of
     /// backlog entries of a replicated subscription that predate the loss.
@@ -480,7 +481,7 @@ pub enum WorkQueueProblemKind {
     /// Number of entries delivered unfiltered because JMS message selectors could not be applied to
     /// them.
     Unfiltered(u64),
-    /// Number of entries waiting for a consumer whose selector matches them.
+    /// Number of entries waiting for a consumer whose JMS message selector matches them.
     Unselected(u64),
     /// The consumer receives no more messages while it holds a possible poison message: one that
     /// was redelivered because its previous consumer lost its connection.
@@ -508,13 +509,13 @@ pub struct BlockingTransaction {
     pub position: Position,
 }
 
-/// A problem with object storage (the bucket).
+/// A problem with the object store that holds backups, offloaded files or a cluster's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ObjectStoreProblemKind {
     /// The disk is nearly full, and files are being offloaded to object storage.
     Offloading,
-    /// In a cluster: messages arrive faster than the broker can write its journal, the write-ahead
-    /// log that its shards share.
+    /// In a cluster: messages arrive faster than the broker can write them to the write-ahead log
+    /// that its shards share in the object store.
     JournalBehind,
     /// The last backup upload failed with this error.
     BackupFails(String),

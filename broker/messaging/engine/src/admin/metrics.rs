@@ -1,4 +1,5 @@
-//! Metrics of topics. They are collected in pages, so that a scrape never stalls a core for long.
+//! Metrics of topics. They are collected in pages, so that a Prometheus scrape never stalls an
+//! event loop for long.
 
 use std::collections::BTreeMap;
 
@@ -27,11 +28,13 @@ pub struct TopicMetricsPage {
     pub idle: Vec<(String, MetricValues)>,
     /// The start of the next page; `None` on the last page.
     pub next: Option<TopicPaginationCursor>,
-    /// The core's counters since the broker started. Set only on the last page.
+    /// The traffic counters of this core (event loop thread) since the broker started. Set only on
+    /// the last page.
     pub totals: Option<Box<CoreTrafficTotals>>,
 }
 
-/// The counters of a core since the start, including the traffic of deleted and unloaded topics.
+/// The traffic counters of one core (event loop thread) since the broker started, including the
+/// traffic of deleted and unloaded topics.
 #[derive(Debug, Default)]
 pub struct CoreTrafficTotals {
     /// Counters summed over all namespaces, including deleted namespaces.
@@ -170,7 +173,8 @@ pub struct MetricValues {
     pub backlog: u64,
     /// The backlog's approximate size in bytes. Only durable subscriptions have one.
     pub backlog_size: u64,
-    /// Publish time of the oldest entry of the backlog, milliseconds; 0: there is none, or it is unknown.
+    /// Publish time of the oldest backlog entry, in Unix milliseconds; 0 if there is no backlog or
+    /// the time is unknown.
     pub oldest_ms: u64,
     /// Delayed messages that are not due yet.
     pub delayed: u64,
@@ -187,7 +191,7 @@ pub struct MetricValues {
     /// Number of times the publish rate limit throttled a connection.
     pub rate_limited: u64,
     /// Backlog quota statistics, if the topic has or had a quota. Aggregated metrics include only
-    /// the evictions.
+    /// the counts of backlog evictions.
     pub quota: Option<Box<BacklogQuotaStats>>,
     /// Throttling statistics, if the subscription has or had a dispatch rate limit.
     pub throttle: Option<Box<ThrottleStats>>,

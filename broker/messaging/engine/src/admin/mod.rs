@@ -1,7 +1,9 @@
-//! Administration: the requests of HTTP handlers to a core, and their responses.
+//! Administration: the requests that HTTP handlers send to a core (an event loop thread), and their
+//! responses.
 //!
-//! A request arrives by mailbox like any other message, so it is ordered with other events, and its response is handed
-//! to the runtime as an effect. A change is answered once it is committed.
+//! A request arrives in the core's mailbox like any other message, so it is ordered with other
+//! events. Its response is queued for the runtime to deliver. A change is answered once it is
+//! committed to the log.
 
 mod answer;
 pub mod calls;
@@ -72,8 +74,8 @@ pub enum InternalAdminCaller {
     /// A session that sent a transaction request, with the session's id for that request.
     #[allow(missing_docs)]
     Session { session: SessionRef, call: u64 },
-    /// A transaction coordinator that sent the outcome to `participant`, or, if that is `None`, a
-    /// topic that queried the outcome.
+    /// A transaction coordinator that sent a transaction's outcome to the topic `participant`, or,
+    /// if that is `None`, a topic that queried the outcome.
     #[allow(missing_docs)]
     Topic {
         topic: TopicName,
@@ -132,7 +134,7 @@ impl std::fmt::Debug for AdminResponder {
     }
 }
 
-/// An admin request to one core.
+/// An admin request to one core (an event loop thread, which owns a subset of the shards).
 #[derive(Debug)]
 pub enum AdminRequest {
     /// Lists this core's topics of a namespace (`tenant/namespace`). Answered by [`AdminResponse::Names`].
@@ -148,7 +150,8 @@ pub enum AdminRequest {
         /// The namespace whose topics are listed, if any.
         namespace: Option<String>,
     },
-    /// Like `Inventory`, but returns a bounded number of topic names per shard.
+    /// Lists the topics of the given shards like `Inventory`, but returns a bounded number of topic
+    /// names per shard.
     InventoryPage {
         /// The numbers of the shards to list.
         shards: Vec<u32>,
@@ -161,8 +164,8 @@ pub enum AdminRequest {
         from: Option<TopicPaginationCursor>,
         /// Whether to include the metrics of individual producers and consumers.
         clients: bool,
-        /// Approximate number of topics, subscriptions and clients to visit. The core also applies
-        /// its own limit.
+        /// Approximate number of topics, subscriptions and clients to visit for this page of
+        /// metrics. The engine also applies its own limit.
         things: usize,
     },
     /// Requests one page of this core's throttled connections. Answered by [`AdminResponse::Held`], which
@@ -242,13 +245,13 @@ pub enum AdminRequest {
         request: TopicRequest,
     },
     /// One step of a multi-step admin operation. The shard executes the step only while the
-    /// operation's record (intent) is in the core's metadata, and answers [`AdminResponse::NotOwner`]
-    /// otherwise.
+    /// operation's record exists in the local copy of the metadata, and answers
+    /// [`AdminResponse::NotOwner`] otherwise.
     Fenced {
-        /// The metadata key of the operation's record. See
+        /// The metadata key of the multi-step admin operation's record. See
         /// [`intent_id`](crate::metadata::intent_id).
         intent: String,
-        /// A [`AdminRequest::Topic`] or a [`AdminRequest::Create`].
+        /// The step to execute: an [`AdminRequest::Topic`] or an [`AdminRequest::Create`].
         request: Box<AdminRequest>,
     },
 }
@@ -278,12 +281,13 @@ impl TopicNameRange {
 pub enum TopicRequest {
     /// Whether the topic exists, and its connected clients: [`AdminResponse::Clients`].
     Clients,
-    /// Creates a partitioned or scalable topic under an unused name. The caller is responsible for
-    /// memory admission.
+    /// Creates a partitioned or scalable topic under an unused name. The caller must check that the
+    /// broker has memory for the topic.
     ///
-    /// Answered by [`AdminResponse::Exists`] if any kind of topic has the name, [`AdminResponse::NoTopic`] if the
-    /// namespace is missing, and [`AdminResponse::TooLarge`] if the metadata store rejects the write
-    /// permanently. After [`AdminResponse::Failed`] the definition may still take effect.
+    /// Answered by [`AdminResponse::Exists`] if any kind of topic has the name,
+    /// [`AdminResponse::NoTopic`] if the namespace is missing, and [`AdminResponse::TooLarge`] if
+    /// the metadata store rejects the write permanently. After [`AdminResponse::Failed`] the topic
+    /// may still be created.
     Define(TopicCreationSpec),
     /// Deletes the topic. Refused with [`AdminResponse::Clients`] while clients are connected, unless `force` closes them.
     Delete {
@@ -297,7 +301,7 @@ pub enum TopicRequest {
     },
     /// Requests the topic's internal statistics. Answered by [`AdminResponse::Internal`].
     InternalStats,
-    /// The last message: [`AdminResponse::Id`].
+    /// Requests the id of the topic's last message. Answered by [`AdminResponse::Id`].
     LastMessageId,
     /// Closes producers and consumers, which reconnect, and resets the counters.
     Unload,
@@ -353,7 +357,8 @@ pub enum TopicRequest {
     /// Requests the state that a segment of a scalable topic passes on to its child segments,
     /// listing producers from this offset. Answered by [`AdminResponse::Heritage`].
     Heritage(u32),
-    /// Applies a parent segment's state to a child segment that has not had a client yet.
+    /// Applies the state of a scalable topic's parent segment to a child segment that has not had a
+    /// client yet.
     Inherit(Box<InheritedSegmentState>),
     /// Makes the topic's replicators connect to their target clusters, and announces its replicated
     /// subscriptions again.

@@ -69,13 +69,13 @@ impl fmt::Display for QuotaExceeded {
 #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BacklogQuotaStats {
-    /// The quota by size.
+    /// The backlog quota's size limit, in bytes.
     pub limit_bytes: Option<u64>,
-    /// The quota by age.
+    /// The backlog quota's age limit, in seconds.
     pub limit_seconds: Option<u64>,
     /// Number of quota checks that evicted entries, for the size quota and the age quota.
     pub evictions: [u64; 2],
-    /// Entries evicted, counted for each subscription.
+    /// Number of entries evicted by a backlog quota, counted once for each subscription.
     pub evicted_entries: u64,
     /// With an age quota: the slowest subscription, and the publish time of its oldest entry as of
     /// the last check.
@@ -86,7 +86,7 @@ pub struct BacklogQuotaStats {
 }
 
 impl BacklogQuotaStats {
-    /// Adds the evictions of another topic.
+    /// Adds another topic's counts of backlog quota evictions.
     pub fn add(&mut self, other: &BacklogQuotaStats) {
         self.evictions[0] += other.evictions[0];
         self.evictions[1] += other.evictions[1];
@@ -190,7 +190,7 @@ pub struct RemoteResourceGroupUsage {
     pub group: String,
     /// The usage summed over the other brokers.
     pub used: ResourceGroupUsage,
-    /// Number of brokers that contributed to each counter of `used`.
+    /// For each counter of `used`, the number of brokers that contributed to the sum.
     pub brokers: [u64; 4],
     /// The time span that the usage covers, in milliseconds.
     pub span_ms: u64,

@@ -131,7 +131,7 @@ pub enum ReplicationFailureStage {
 }
 
 /// Statistics of a topic's replication to one cluster since the topic was loaded. Rates are per
-/// second over the last complete window.
+/// second over the last complete statistics window.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OutboundReplicationStats {
@@ -143,12 +143,13 @@ pub struct OutboundReplicationStats {
     /// Time when the replicator connected or began to wait, in Unix milliseconds; 0 if no state was
     /// reported.
     pub since_ms: u64,
-    /// Number of entries in the replication backlog, starting at the first entry that the target
-    /// has not confirmed.
+    /// Number of entries in the replication backlog, starting at the first entry without a receipt
+    /// from the target cluster.
     pub backlog: u64,
     /// Size of the replication backlog, in bytes.
     pub backlog_size: u64,
-    /// Age of the oldest unconfirmed entry by its publish time, in milliseconds.
+    /// Age of the oldest entry without a receipt from the target cluster, by publish time, in
+    /// milliseconds.
     pub delay_ms: u64,
     /// Messages per second.
     pub rate_out: f64,

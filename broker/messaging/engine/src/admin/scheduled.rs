@@ -7,10 +7,10 @@ use vela_log::Position;
 /// due next.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct DelayedEntrySummary {
-    /// For each requested bound, the number of entries due between the previous bound (inclusive)
-    /// and this bound. A final element counts all later entries.
+    /// For each time bound in the request, the number of delayed entries due between the previous
+    /// bound (inclusive) and this bound. A final element counts all later entries.
     pub counts: Vec<u64>,
-    /// The earliest entries that were found, in the order of their times.
+    /// The earliest delayed entries that were found, in order of delivery time.
     pub next: Vec<ScheduledEntry>,
     /// False if the backlog was too large to count. The counts may then include acknowledged
     /// entries, and may miss entries that are not in the on-disk delivery time index yet.

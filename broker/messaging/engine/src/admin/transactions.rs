@@ -17,7 +17,8 @@ pub const COORDINATORS: u32 = 16;
 /// stores the state of coordinator k.
 pub const COORDINATOR_TOPIC: &str = "persistent://pulsar/system/transaction_coordinator_assign";
 
-/// The topic of a coordinator; `None` if there is no such coordinator.
+/// Returns the topic that stores a transaction coordinator's state; `None` if there is no such
+/// coordinator.
 pub fn coordinator_topic(coordinator: u64) -> Option<TopicName> {
     let name = format!("{COORDINATOR_TOPIC}-partition-{coordinator}");
     TopicName::parse(&name)
@@ -52,7 +53,8 @@ pub enum TransactionRequest {
     },
     /// Asks whether a transaction has ended: [`TransactionResponse::Outcome`].
     Outcome(#[serde(with = "id")] TxnId),
-    /// Requests a coordinator's statistics. Answered by [`TransactionResponse::Coordinator`].
+    /// Requests a transaction coordinator's statistics. Answered by
+    /// [`TransactionResponse::Coordinator`].
     DescribeCoordinator,
     /// Requests the state of one transaction. Answered by [`TransactionResponse::Transaction`].
     DescribeTransaction(#[serde(with = "id")] TxnId),
@@ -168,10 +170,10 @@ pub(crate) const DURATIONS_MS: [u64; 13] = [
     10, 20, 50, 100, 500, 1000, 5000, 15_000, 30_000, 60_000, 300_000, 1_500_000, 3_000_000,
 ];
 
-/// The metrics of a coordinator.
+/// The metrics of a transaction coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CoordinatorMetrics {
-    /// Transactions that are not done.
+    /// Number of transactions that are not complete yet.
     pub active: u64,
     /// Time when the oldest active transaction was opened, in milliseconds since the Unix epoch; 0
     /// if there is none.

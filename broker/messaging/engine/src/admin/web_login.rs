@@ -1,7 +1,9 @@
-//! How the HTTP server logs in on its own connections to the cores, which carry WebSocket and REST produce.
+//! How the HTTP server authenticates its in-process connections to the engine, which carry the
+//! traffic of WebSocket clients and REST producers.
 //!
-//! The server has already verified the client's credentials, so its CONNECT only names the principal. A session takes
-//! that on trust if its local address is [`LOCAL_ADDRESS`], and on no other connection.
+//! The HTTP server has already verified the client's credentials, so its CONNECT only names the
+//! principal. A session takes that on trust if its local address is [`LOCAL_ADDRESS`], and on no
+//! other connection.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

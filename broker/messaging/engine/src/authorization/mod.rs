@@ -72,7 +72,7 @@ impl<'a> ProtectedResource<'a> {
         }
     }
 
-    /// The narrowest resource on which `need` can be granted.
+    /// Returns the name of the narrowest resource on which the permission `need` can be granted.
     fn scope(&self, need: RequiredPermission) -> &str {
         match need {
             RequiredPermission::SuperUser => "this broker",

@@ -15,7 +15,8 @@ pub enum RequiredPermission {
     Produce,
     /// The permission `consume`, and the use of the subscription if one is named.
     Consume,
-    /// Like `Consume`, but a request that names no subscription needs access to all subscriptions.
+    /// The permission `consume`, and the use of the named subscription, or of all subscriptions if
+    /// the request names none.
     ConsumeAll,
     /// The permissions `produce` and `consume`, and the use of the subscription.
     ProduceAndConsume,

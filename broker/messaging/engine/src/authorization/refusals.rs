@@ -10,7 +10,7 @@ use crate::principal::Principal;
 use crate::time::Now;
 
 /// Maximum number of distinct authorization failures that a core keeps. Beyond that, the least
-/// recently repeated failure is evicted.
+/// recently repeated failure is forgotten.
 const REFUSALS_MAX: usize = 64;
 /// Maximum length of a subscription name, in bytes. Failures with a longer name are not recorded,
 /// because no such subscription can exist.

@@ -7,8 +7,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use crate::keys::TopicKey;
 
-/// Maximum number of backlog entries that a shard delivers per event loop iteration, in addition to
-/// the first [`STRIDE`] of each dispatch pass.
+/// Maximum number of backlog entries that a shard delivers per event loop iteration, not counting
+/// the first [`STRIDE`] entries of each dispatch pass.
 const TURN_ENTRIES: usize = 512;
 /// Number of backlog entries charged at a time to the catch-up read budget of an event loop
 /// iteration.
@@ -18,8 +18,8 @@ pub(crate) const STRIDE: usize = 16;
 pub(crate) const RECENT_BLOCKS: u64 = 32;
 /// Number of waiting topics that resume dispatch in each event loop iteration.
 const RESUMED: usize = 2;
-/// While this many topics wait for catch-up budget, no further entries are read, because new reads
-/// would evict the waiting topics' cached entries.
+/// While this many topics wait for catch-up read budget, no further entries are read from disk,
+/// because they would push the waiting topics' entries out of the read cache.
 const WAITING_MAX: usize = 8;
 
 /// The catch-up read budget of the current event loop iteration, and the queue of topics waiting
@@ -32,8 +32,8 @@ pub(crate) struct CatchUpReadBudget {
 }
 
 impl CatchUpReadBudget {
-    /// Returns whether the topic may deliver another [`STRIDE`] of backlog entries. If not, the
-    /// topic is queued for a later event loop iteration.
+    /// Returns whether the topic may deliver another [`STRIDE`] backlog entries. If not, the topic
+    /// is queued for a later event loop iteration.
     pub(crate) fn admits(&mut self, topic: TopicKey) -> bool {
         if self.used < TURN_ENTRIES {
             self.used += STRIDE;
@@ -49,7 +49,7 @@ impl CatchUpReadBudget {
         self.is_waiting.contains(&topic)
     }
 
-    /// Returns whether more entries should be read from the on-disk tables now.
+    /// Returns whether more backlog entries should be read from disk now.
     #[inline]
     pub(crate) fn wants_reads(&self) -> bool {
         self.waiting.len() < WAITING_MAX

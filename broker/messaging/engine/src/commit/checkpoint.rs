@@ -24,13 +24,13 @@ const CATCH_UP_MS: u64 = 2;
 const BROKEN_PENALTY: u64 = 64 << 20;
 /// The fixed cost of visiting a topic, in bytes of the checkpoint encoding budget.
 const VISIT_BYTES: usize = 128;
-/// The fixed cost of unpacking an unloaded topic's state, in bytes of the checkpoint encoding
-/// budget.
+/// The fixed cost of decoding an unloaded topic's compact state, in bytes of the checkpoint
+/// encoding budget.
 const UNPACK_BYTES: usize = 1024;
 /// Approximate size of a small topic in a checkpoint, in bytes.
 const TOPIC_BYTES: u64 = 320;
-/// Granularity of memory reservations, in bytes. Coarse steps limit updates to the memory account,
-/// which all cores share.
+/// Granularity of the memory reserved for checkpoints, in bytes. Coarse steps limit updates to the
+/// memory accounting, which all threads share.
 const ROOM_STEP: u64 = 16 << 10;
 
 /// A topic's state, guarded for checkpointing. Reads are unrestricted, but a change first lets the
@@ -148,15 +148,16 @@ pub(crate) struct Checkpoint {
     /// The number of checkpoints begun.
     cuts: u64,
     pub(super) last_len: u64,
-    /// The memory charge for the bytes of the running checkpoint.
+    /// The running checkpoint's bytes, as counted against the broker's memory limit.
     pub(super) charge: Charge,
     /// Memory reserved for checkpointing unloaded topics, whose compact in-memory state grows when
     /// it is encoded. See [`Self::reserve`].
     room: Promise,
     /// The total bytes of the log's sealed blocks when the last checkpoint began.
     pub(super) cut_at: u64,
-    /// Whether a checkpoint is due immediately. Set after startup and after background sort and
-    /// merge jobs, because files can be deleted only after a checkpoint.
+    /// Whether a checkpoint is due immediately. Set after startup and after background jobs have
+    /// written or merged sorted tables, because obsolete files can be deleted only after a
+    /// checkpoint.
     pub(super) requested: bool,
     /// Additional log bytes to wait for before retrying a failed checkpoint.
     pub(super) penalty: u64,
@@ -198,9 +199,9 @@ impl Checkpoint {
         }
     }
 
-    /// Reserves memory for checkpointing unloaded topics, whose compact in-memory (packed) state
-    /// grows when it is encoded, unless the running checkpoint is already charged for that. The
-    /// memory account by itself reserves only the packed size.
+    /// Reserves the memory by which the compact state of unloaded topics grows when a checkpoint
+    /// encodes it, unless the running checkpoint is already charged for that. The broker's memory
+    /// accounting otherwise reserves only the compact size.
     pub(super) fn reserve(&mut self, idle: &IdleTopics, account: &Account) {
         let covered = self.charge.bytes().max(idle.state_bytes() as u64);
         let growth = (idle.checkpoint_bytes() as u64).saturating_sub(covered);

@@ -6,7 +6,8 @@ use crate::time::Now;
 
 /// Time that a publish waits for the log before the disk counts as slow, milliseconds.
 const SLOW_MS: u64 = 250;
-/// Maximum number of items in the commit queue that are searched for the oldest publish.
+/// Maximum number of responses waiting for a log commit that are searched to find the oldest
+/// pending publish.
 const LOOKS: usize = 64;
 
 impl CommitLog {

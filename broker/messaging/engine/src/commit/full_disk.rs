@@ -1,15 +1,15 @@
 //! Tracks whether the disk is full, for the purposes of retention.
 //!
-//! A log notices a full disk only when it needs a new segment, and the space may be occupied by a
-//! shard that is no longer written to. So retention treats the disk as full if any shard is short
-//! of space.
+//! A shard's log notices a full disk only when it needs a new segment file, and the space may be
+//! occupied by a shard that is no longer written to. So retention treats the disk as full if any
+//! shard is short of space.
 
 /// The time that readers get to catch up on a full disk, and the interval of retention checks while
 /// it is full, in milliseconds.
 pub(crate) const PATIENCE_MS: u64 = 5000;
-/// How long, after the disk was full, acknowledged entries keep being purged although readers have
+/// How long, after the disk was full, acknowledged entries keep being deleted although readers have
 /// not read them, in milliseconds. Without this, the first freed file would end the shortage and
-/// stop the purging.
+/// stop the deletion.
 const PURGE_MS: u64 = 600_000;
 
 /// Tracks how long the disk has been full, which decides when retention ignores slow readers. Times
@@ -42,8 +42,8 @@ impl FullDiskTracker {
         self.overtakes_readers
     }
 
-    /// Whether, because the disk is or recently was full, acknowledged entries are purged although
-    /// readers have not read them.
+    /// Whether, because the disk is or recently was full, acknowledged entries are removed from
+    /// storage although readers have not read them.
     pub(crate) fn purges_unread(&self, now_ms: u64) -> bool {
         now_ms < self.purges_until
     }

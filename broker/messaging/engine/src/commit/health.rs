@@ -36,7 +36,7 @@ pub struct ShardStats {
     pub number: u32,
     /// Whether the shard accepts writes.
     pub state: ShardHealth,
-    /// Total size of the shard's log segments, in bytes.
+    /// Total size of the segment files of the shard's write-ahead log, in bytes.
     pub segment_bytes: u64,
     /// Statistics of the shard's on-disk tables of older entries.
     pub tables: TableStats,
@@ -46,12 +46,12 @@ pub struct ShardStats {
 /// jobs that build and merge those tables.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TableStats {
-    /// The number of sorted tables.
+    /// The number of sorted tables, which store the shard's older entries on disk.
     pub tables: u64,
-    /// Total size of the tables' index files and sorted data files, in bytes.
+    /// Total size of the sorted tables' index files and data files, in bytes.
     pub file_bytes: u64,
-    /// Bytes of the log that will be sorted into tables unless they are consumed first, plus the
-    /// bytes that the running table merge writes.
+    /// Bytes of the write-ahead log that will be rewritten as sorted tables unless they are
+    /// consumed first, plus the bytes that the running merge of such tables writes.
     pub pending_bytes: u64,
     /// Number of extents (a topic's consecutive entries in one log block) in the in-memory entry
     /// index.
@@ -76,8 +76,8 @@ impl CommitLog {
         }
     }
 
-    /// Returns the reason why a compacted view cannot be written, if any. Topic compaction frees
-    /// space, so like a merge of sorted tables it may run when disk space is low.
+    /// Returns the reason why the result of topic compaction cannot be written, if any. Compaction
+    /// frees space, so it may run when disk space is low.
     pub(crate) fn compaction_refusal(&self) -> Option<StaticServerError> {
         self.refusal()
             .filter(|_| self.is_stuck() || self.space != DiskSpaceState::Low)

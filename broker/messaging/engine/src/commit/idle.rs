@@ -31,11 +31,11 @@ pub(super) struct IdleTopicLoader {
     requested: TopicIds,
     waiting: VecDeque<TopicId>,
     loads: usize,
-    /// Topics whose large state was read from a catalog file and is being appended to the log in
-    /// parts, one topic at a time. These topics still count in `loads`.
+    /// Topics whose large state was read from disk and is being appended to the log in parts, one
+    /// topic at a time. These topics still count as loads in progress (`loads`).
     returning: VecDeque<LoadedTopicState>,
-    /// Number of state bytes of the first topic in `returning` that were already appended to the
-    /// log.
+    /// How many bytes of its state the first topic in the `returning` queue has already appended to
+    /// the log.
     pub(super) returned: usize,
 }
 
@@ -86,8 +86,8 @@ impl CommitLog {
             .format()
             .allows(vela_log::Feature::RedeliveryCounts)
         {
-            // Drop the redelivery counts, or the catalog file that later stores this topic's state
-            // would be unreadable for older broker versions.
+            // Drop the redelivery counts, or older broker versions could not read the catalog file
+            // that later stores this topic's state.
             let cursors = state.change(&mut self.checkpoint).cursors.values_mut();
             cursors.for_each(|it| it.acks.forget_redeliveries());
         }
@@ -114,8 +114,8 @@ impl CommitLog {
         Some(state)
     }
 
-    /// Appends an unloaded topic's state to the log again, if the log currently relies on a catalog
-    /// file for that state.
+    /// Appends an unloaded topic's state to the log again, if recovery would currently have to read
+    /// that state from a catalog file of unloaded topics.
     fn put_back(&mut self, packed: &IdleTopic) {
         let topic = packed.id();
         if self.log.supersede(topic)
@@ -234,17 +234,17 @@ impl CommitLog {
         Some(topic)
     }
 
-    /// For a newly written catalog file (the on-disk state of unloaded topics), immediately marks
-    /// its large topics as stored there, because [`Self::unpack`] could not append their state to
-    /// the log again.
+    /// Immediately marks the large topics of a newly written catalog file (the on-disk state of
+    /// unloaded topics) as stored on disk, because their state is too large for [`Self::unpack`] to
+    /// append to the log again.
     pub(super) fn take_in_large(&mut self, live: &TopicIds) {
         for id in self.idle.topics.large() & live {
             self.change_record(id, |topics| topics.take_in(id));
         }
     }
 
-    /// Updates an unloaded topic's record after a background job has sorted its entries into a
-    /// table. See [`IdleTopics::sort_through`].
+    /// Updates an unloaded topic's record after a background job has moved its entries from the log
+    /// into a sorted table on disk. See [`IdleTopics::sort_through`].
     pub(crate) fn sort_idle(&mut self, id: TopicId, through: Position, sort: u64) -> usize {
         self.change_record(id, |topics| topics.sort_through(id, through, sort))
     }

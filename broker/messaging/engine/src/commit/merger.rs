@@ -1,8 +1,9 @@
-//! Decides when a shard sorts its log into on-disk tables, merges those tables, and deletes unneeded files.
+//! Decides when a shard sorts its log into on-disk tables, merges those tables, and deletes
+//! unneeded files.
 //!
-//! Every decision is based on an [`MemoryIndexScanState`], a scan of the shard's in-memory entry index. Job results are applied
-//! only between two surveys, so each survey sees a consistent set of tables. The actions that follow a survey are in
-//! [`decisions`].
+//! Every decision is based on a scan of the shard's in-memory entry index
+//! ([`MemoryIndexScanState`]). Job results are applied only between two scans, so each scan sees a
+//! consistent set of tables. The actions that follow a scan are in [`decisions`].
 
 mod catalogs;
 mod decisions;
@@ -34,12 +35,13 @@ use crate::time::Now;
 
 /// Delay before a failed background job (sorting the log into a table, or merging tables) is retried, in milliseconds.
 const RETRY_MS: u64 = 5000;
-/// Delay before a background sort or merge job tries a damaged file again, in milliseconds.
+/// Delay before a background job that writes or merges sorted tables tries a damaged file again, in
+/// milliseconds.
 const STUCK_MS: u64 = 3_600_000;
 /// Maximum number of log blocks that the first background sort job after startup turns into a sorted table.
 const FIRST_WINDOW: u64 = 4096;
-/// Number of consecutive background sort or merge jobs that fail with a disk error, after which the next job treats an
-/// unreadable sector as damage.
+/// Number of consecutive background jobs on sorted tables that fail with a disk error, after which
+/// the next job treats an unreadable sector as damage.
 const ERRORS_MAX: u32 = 12;
 /// Number of sorted tables at which new sort jobs, which would add more, wait for the running table merge to finish.
 const TABLES_MAX: usize = 1024;
@@ -72,33 +74,35 @@ pub(crate) struct SortMergeScheduler {
     intake: intake::LogGrowthRate,
     sort: BackgroundJobState,
     small_sorts: small_sorts::SmallSortDeadline,
-    /// The log blocks that the running sort job reads, and the oldest block with entries in the in-memory entry index
-    /// that the job does not include.
+    /// The log blocks that the running job is sorting into a table, and the oldest block that the
+    /// in-memory entry index refers to and that the job does not include.
     sorting: Option<(RangeInclusive<u64>, u64)>,
-    /// The topics that have not yet been updated with the result of the last background sort job, and that job's
-    /// number.
+    /// The topics that have not yet been told that the last background sort job moved their entries
+    /// into a table, and that job's number.
     unapplied: (VecDeque<(TopicId, Position)>, u64),
     /// The position in the log files at which the last background sort job ended.
     resume: BlockFilePosition,
     /// The oldest log block that the in-memory entry index may still refer to.
     oldest: u64,
-    /// Maximum number of log blocks, starting at `oldest`, that one background sort job covers; 0 before the first job.
+    /// Maximum number of log blocks, starting at `oldest`, that one background job sorts into a
+    /// table; 0 before the first job.
     window: u64,
-    /// The block up to which the log must be sorted into tables, and whether the purpose is to free disk space.
+    /// The log block up to which entries must be moved into sorted tables, and whether the purpose
+    /// is to free disk space.
     goal: (u64, bool),
-    /// On a full disk, the log segments before the `goal` block that have too much live data to be copied into a sorted
-    /// table.
+    /// On a full disk, the log segment files that are due for sorting (before `goal`) but have too
+    /// much live data to be copied into a sorted table.
     dense: Vec<u64>,
-    /// Whether consumed entries occupy more than one log segment, in which case the next background sort job trims
-    /// them.
+    /// Whether consumed entries occupy more than one log segment file, in which case the next job
+    /// that sorts the log into a table trims them.
     has_much_consumed: bool,
-    /// The lowest size of the in-memory entry index since background sorting was last unavailable, in extents (a
-    /// topic's consecutive entries in one log block).
+    /// The lowest size of the in-memory entry index since sorting into on-disk tables was last
+    /// unavailable, in index items (a topic's consecutive entries in one log block).
     floor: usize,
 
     merge: BackgroundJobState,
-    /// Set after a table merge failed, possibly for lack of disk space. Merges that free space then take priority until
-    /// none is left.
+    /// Set after a merge of sorted tables failed, possibly for lack of disk space. Merges that free
+    /// space then take priority until none is left.
     frees_first: bool,
     catalogs: catalogs::CatalogJobState,
     /// While a background job recounts the live (still needed) bytes in the sorted tables: the amount by which the
@@ -134,8 +138,8 @@ impl SortMergeScheduler {
         times.into_iter().flatten().min().filter(|_| !self.stopped)
     }
 
-    /// Stops starting background sort and merge jobs, so that the log can become idle. The output of a running job is
-    /// deleted at the next startup.
+    /// Stops starting the background jobs that write and merge sorted tables, so that the log can
+    /// become idle. The output of a running job is deleted at the next startup.
     pub(crate) fn stop(&mut self, commits: &mut CommitLog) {
         (self.stopped, self.survey) = (true, None);
         commits.index.lift_bound();
@@ -145,7 +149,8 @@ impl SortMergeScheduler {
         self.stopped
     }
 
-    /// Schedules the periodic check for due sort and merge jobs after a change. A shard without activity has no timer.
+    /// After a change to the log, schedules the periodic check for whether sorted tables must be
+    /// written or merged. A shard without activity has no timer.
     #[inline]
     pub(crate) fn plan_check(&mut self, settings: &Settings, now: Now) {
         if self.check_at.is_none() {
@@ -193,15 +198,16 @@ impl SortMergeScheduler {
         self.retired.covered(seq)
     }
 
-    /// Handles a change in free disk space: other files may now be worth rewriting, and a failed sort or merge job may
-    /// succeed.
+    /// Handles a change in free disk space: other files may now be worth rewriting, and a failed
+    /// background job may succeed.
     pub(crate) fn space_changed(&mut self) {
         (self.wants_survey, self.seeks_waste) = (true, true);
         (self.sort.retry_at, self.merge.retry_at) = (None, None);
     }
 
-    /// Requests that the log blocks up to `seq` be sorted into a table now, for offloading. Their log segments can
-    /// leave the disk only after two checkpoints: one that covers the blocks, and one that includes their table.
+    /// Requests that the log blocks up to `seq` be moved into a sorted table now, so that they can
+    /// be offloaded. Their log segment files can leave the disk only after two checkpoints: one
+    /// that covers the blocks, and one that includes their table.
     pub(crate) fn hurry(&mut self, commits: &mut CommitLog, seq: u64) {
         commits.offload.hurried = commits.offload.hurried.max(seq);
         if self.checkpointed < seq || self.retired.has_blocks() {
@@ -263,7 +269,8 @@ impl SortMergeScheduler {
         }
     }
 
-    /// Returns the topics from which the just-finished table merge removed acknowledged entries.
+    /// Returns the topics whose acknowledged entries were removed by the merge of sorted tables
+    /// that has just finished.
     pub(crate) fn purged(&self) -> &[TopicId] {
         match &self.merge.outcome {
             Some(Ok(report)) => &report.purged,
@@ -271,7 +278,8 @@ impl SortMergeScheduler {
         }
     }
 
-    /// Discards the output of the just-finished table merge, and pauses the purging of acknowledged entries by merges.
+    /// Discards the output of the merge of sorted tables that has just finished, and pauses the
+    /// removal of acknowledged entries by merges.
     pub(crate) fn discard_merge(&mut self, commits: &mut CommitLog, now: Now) {
         if let Some(Ok(report)) = &mut self.merge.outcome {
             for table in report.changes.drain(..).filter_map(|change| change.added) {
@@ -401,8 +409,8 @@ impl SortMergeScheduler {
         }
     }
 
-    /// Returns the next topic that must be updated with the result of the last background sort job, with the topic's
-    /// last sorted entry and the job's number.
+    /// Returns the next topic whose entries the last background sort job moved into a table and
+    /// that was not updated yet, with the topic's last moved entry and the job's number.
     pub(crate) fn next_unapplied(&mut self) -> Option<(TopicId, Position, u64)> {
         let (topics, sort) = &mut self.unapplied;
         let Some((topic, through)) = topics.pop_front() else {
@@ -412,8 +420,8 @@ impl SortMergeScheduler {
         Some((topic, through, *sort))
     }
 
-    /// Returns whether the result of the last background sort job is still being applied to topics. No checkpoint may
-    /// begin until that is done.
+    /// Returns whether topics are still being updated with the sorted table that the last
+    /// background job wrote. No checkpoint may begin until that is done.
     #[inline]
     pub(crate) fn is_applying(&self) -> bool {
         !self.unapplied.0.is_empty()
@@ -473,8 +481,9 @@ impl SortMergeScheduler {
         self.sort.outcome.is_some() || self.merge.outcome.is_some()
     }
 
-    /// Finishes one step of scheduling sort and merge jobs: sets the timer for the next step, the jobs' rate limits,
-    /// and the size limit of the in-memory entry index.
+    /// Finishes one scheduling step of the background jobs that write and merge sorted tables: sets
+    /// the timer for the next step, the jobs' I/O rate limits, and the size limit of the in-memory
+    /// entry index.
     pub(crate) fn end_step(&mut self, commits: &mut CommitLog, settings: &Settings, now: Now) {
         let outlines = commits.log.keep_outlines_from(self.oldest) as u64;
         let bytes = commits.index.bytes()
@@ -518,7 +527,7 @@ impl SortMergeScheduler {
             extents
         };
         commits.index.max = match works {
-            // The log ends this throttling of publishes automatically if offloading makes no progress.
+            // The log stops throttling publishes by itself if offloading makes no progress.
             true if commits.offload.holds() => 0,
             true => limit.max(self.floor + limit / 2),
             false => usize::MAX,

@@ -53,8 +53,8 @@ pub(crate) const MAX_PENDING: usize = 65_536;
 pub(crate) const BROKEN: &str = "the log cannot be written; the broker's own log names the cause";
 const DISK_FULL: &str =
     "the disk of the data directory is full; free space, or delete what is no longer needed";
-/// Minimum number of log bytes between checkpoints while disk space is low: half of one of the short log segments that
-/// are written then.
+/// Minimum number of log bytes between checkpoints while disk space is low. This is half of the reduced size that log
+/// segment files have then.
 const SHORT_INTERVAL: u64 = 1 << 20;
 
 /// An action that is deferred until the preceding log records are committed.
@@ -78,12 +78,12 @@ pub(crate) enum AfterCommitAction {
     },
     /// An answer to the admin API that belongs to no single topic.
     Admin(admin::AdminResponder, Box<admin::AdminResponse>),
-    /// Store the pending definition with this id of a partitioned or scalable topic in the metadata store, now that the
-    /// log confirms its name is unused.
+    /// Write the pending definition of a partitioned or scalable topic to the metadata store, now that the log confirms
+    /// that its name is unused. Holds the definition's id.
     Definition(u64),
-    /// Any other response.
+    /// A response that belongs to one topic and is not the answer to a SEND.
     Response(TopicKey, AfterCommitResponse),
-    /// Delete these log segments, now that the records which freed them are committed.
+    /// Delete these log segment files, now that the records which freed them are committed.
     Drop { segments: Vec<u64> },
     /// Offload these files, now that the records which made them eligible are committed.
     Offloadable(Box<OffloadCandidates>),
@@ -158,14 +158,13 @@ impl AfterCommitResponse {
 /// extents are subtracted only after the next scan of the index.
 #[derive(Debug)]
 pub(crate) struct MemoryIndexSize {
-    /// Total number of extents (a topic's consecutive entries in one log block) ever added to the in-memory entry
-    /// index.
+    /// Total number of items (a topic's consecutive entries in one log block) ever added to the in-memory entry index.
     pub(crate) added: usize,
     removed: usize,
     /// The size of the in-memory entry index at which publishing connections are throttled, until a background sort job
     /// moves entries to an on-disk table.
     max: usize,
-    /// The memory charge of the in-memory entry index, as of the last step of the sort and merge scheduler.
+    /// The memory accounted to the in-memory entry index, as of the last time that background jobs were scheduled.
     charge: Charge,
 }
 
@@ -211,7 +210,8 @@ impl MemoryIndexSize {
     }
 }
 
-/// A shard's log, and the queue of responses waiting for a commit. The limit on uncommitted bytes and [`MAX_PENDING`] bound the queue.
+/// A shard's write-ahead log, and the queue of responses waiting for a commit. The limit on uncommitted bytes and
+/// [`MAX_PENDING`] bound the queue.
 pub(crate) struct CommitLog {
     /// The shard's number.
     pub(crate) number: u32,
@@ -219,7 +219,7 @@ pub(crate) struct CommitLog {
     /// The number of uncommitted bytes at which publishing connections are throttled.
     budget: usize,
     pending: VecDeque<(u64, AfterCommitAction)>,
-    /// Number of responses in the `pending` queue.
+    /// Number of responses that wait for a log commit in `pending`.
     answers: usize,
     /// The sequence number of the log block that contains the newest record.
     last_seq: u64,
@@ -529,7 +529,8 @@ impl CommitLog {
         matches!(self.failure, Some(WalError::Corrupt { .. }))
     }
 
-    /// Returns whether the log currently cannot commit. Error responses then bypass the commit queue.
+    /// Returns whether the log currently cannot commit. Error responses are then sent without waiting for earlier
+    /// responses.
     pub(crate) fn is_stuck(&self) -> bool {
         self.failure.is_some()
     }
@@ -556,8 +557,8 @@ impl CommitLog {
             && self.idle.returned == 0
     }
 
-    /// Returns whether low disk space forces a checkpoint. The log then writes short segments, which must be deleted as
-    /// fast as they are written, and that requires checkpoints.
+    /// Returns whether low disk space forces a checkpoint. The log then writes short segment files, which must be
+    /// deleted as fast as they are written, and that requires checkpoints.
     fn must_free_segments(&self) -> bool {
         let every = || {
             self.checkpoint

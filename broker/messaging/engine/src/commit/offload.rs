@@ -9,14 +9,14 @@ use vela_log::wal::{LedgerOffloadWatermark, OffloadState};
 pub(crate) struct ShardOffloadState {
     /// The log's last offload report; `None` if no object store is configured.
     pub(crate) state: Option<OffloadState>,
-    /// The closed ledgers within this bound (by sort job number and closing time) should be
-    /// offloaded.
+    /// The bound up to which closed ledgers should be offloaded, by closing time and by the number
+    /// of the job that moved their entries into a sorted table.
     pub(crate) wanted: Option<LedgerOffloadWatermark>,
     /// Log blocks up to this sequence number are sorted into on-disk tables immediately, regardless
     /// of age.
     pub(crate) hurried: u64,
-    /// Whether a new scan of the in-memory entry index is needed: `wanted` or `hurried` has
-    /// advanced, or a subscription has requested a background sort or merge job.
+    /// Whether offloading needs a new scan of the in-memory entry index: `wanted` or `hurried` has
+    /// advanced, or a subscription has requested that sorted tables be written or merged.
     pub(crate) has_news: bool,
 }
 
@@ -39,7 +39,7 @@ impl ShardOffloadState {
     }
 
     /// Requests offloading up to `ledger`. If the ledger still has entries outside the sorted
-    /// tables, first requests a sort job up to the log block `unsorted`.
+    /// tables, first requests that the log blocks up to `unsorted` be sorted into a table.
     pub(crate) fn want_through(&mut self, ledger: LedgerOffloadWatermark, unsorted: Option<u64>) {
         let before = (self.wanted, self.hurried);
         match unsorted {
@@ -53,8 +53,7 @@ impl ShardOffloadState {
         self.has_news |= before != (self.wanted, self.hurried);
     }
 
-    /// Returns whether the output of a background sort job will be offloaded soon, which frees disk
-    /// space.
+    /// Returns whether a newly written sorted table will be offloaded soon, which frees disk space.
     pub(super) fn makes_room(&self) -> bool {
         self.state.is_some_and(|state| state.makes_room)
     }

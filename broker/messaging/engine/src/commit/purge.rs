@@ -11,35 +11,36 @@ use vela_log::{Position, ShardLog, TopicId, TopicState};
 
 use super::CommitLog;
 
-/// Maximum number of cursors whose acknowledgments one table merge uses to purge entries. Further
+/// Maximum number of cursors whose acknowledged entries one merge of sorted tables removes. Further
 /// topics keep their entries until their ledgers are deleted.
 const CURSORS_MAX: usize = 4096;
-/// A table merge purges a topic's acknowledged entries only if they amount to at least the log
-/// segment size divided by this number.
+/// A merge of sorted tables removes a topic's acknowledged entries only if they amount to at least
+/// the size of a log segment file divided by this number.
 const WORTH_SHARE: u64 = 16;
-/// How long table merges purge no acknowledged entries after a merge's output was discarded, so
-/// that merges still make progress, in milliseconds.
+/// How long merges of sorted tables keep all acknowledged entries after one merge's output was
+/// discarded, so that merges still make progress, in milliseconds.
 const PAUSE_MS: u64 = 600_000;
 
 /// The topics whose acknowledged entries a merge of sorted tables may remove. Moves between cores
 /// with the shard.
 #[derive(Debug, Default)]
 pub(crate) struct PurgeCandidateTopics {
-    /// For each topic, the last entry that the table merge may remove.
+    /// For each topic, the last acknowledged entry that the merge of sorted tables may remove.
     topics: BTreeMap<TopicId, Position>,
     cursors: usize,
     /// Memory that the snapshot of the topics' cursors takes if all of those cursors change, in
     /// bytes.
     memory: u64,
-    /// The time until which table merges purge no acknowledged entries, in monotonic milliseconds.
+    /// The time until which merges of sorted tables remove no acknowledged entries, in monotonic
+    /// milliseconds.
     paused_until: u64,
 }
 
 impl CommitLog {
-    /// Returns whether purging a topic's acknowledged entries in a table merge may be worthwhile:
-    /// it has delayed entries, or its slowest cursor has acknowledged many entries beyond an
-    /// unacknowledged one. A backlog that is consumed in order is deleted with its ledgers, without
-    /// copying.
+    /// Returns whether removing a topic's acknowledged entries while merging sorted tables may be
+    /// worthwhile: the topic has delayed entries, or its slowest cursor has acknowledged many
+    /// entries beyond an unacknowledged one. A backlog that is consumed in order is deleted with
+    /// its ledgers, without copying.
     pub(crate) fn may_purge(&self, state: &TopicState, now_ms: u64) -> bool {
         let has_holes = || {
             let cursors = state.cursors.values().map(|it| &it.acks);
@@ -48,8 +49,8 @@ impl CommitLog {
             slowest
                 .is_some_and(|it| it.acked().len() * size >= self.log.segment_bytes() / WORTH_SHARE)
         };
-        // A storage format without delivery time indexes (schedules) does not support purged
-        // entries either.
+        // A storage format without delivery time indexes cannot remove entries from the middle of a
+        // ledger either.
         let scheduled = self.log.scheduled();
         (self.disk.is_full() || !self.purge.is_paused(now_ms))
             && scheduled.is_some_and(|it| it.contains(state.id) || has_holes())
@@ -63,9 +64,9 @@ impl PurgeCandidateTopics {
         (self.cursors, self.memory) = (0, 0);
     }
 
-    /// Allows the next table merge to purge a topic's acknowledged entries, if worthwhile. Entries
-    /// up to `through` must be needed only by the topic's cursors. Returns the approximate bytes of
-    /// entries in sorted tables that all cursors have acknowledged.
+    /// Allows the next merge of sorted tables to remove a topic's acknowledged entries, if
+    /// worthwhile. Entries up to `through` must be needed only by the topic's cursors. Returns the
+    /// approximate bytes of entries in sorted tables that all cursors have acknowledged.
     pub(super) fn add(
         &mut self,
         state: &TopicState,
@@ -78,8 +79,8 @@ impl PurgeCandidateTopics {
             return None;
         }
         let last = ledgers.last_sorted()?;
-        // Never purge the topic's last entry in the sorted tables, so that its last message id is
-        // preserved.
+        // Never remove the topic's last entry from the sorted tables, so that its last message id
+        // is preserved.
         let through = through.min(last.before());
         let count = |to| ledgers.entries_between(Position::EARLIEST, to);
         let waiting = cursors().map(|it| it.backlog(ledgers, through)).max()?;
@@ -99,16 +100,16 @@ impl PurgeCandidateTopics {
         self.memory
     }
 
-    /// Cancels the purge of a topic's acknowledged entries if a cursor that was created or reset at
-    /// `mark_delete` needs entries that the purge may remove.
+    /// Cancels the removal of a topic's acknowledged entries by a merge of sorted tables, if a
+    /// cursor that was created or reset at `mark_delete` needs some of those entries.
     pub(super) fn revoke(&mut self, topic: TopicId, mark_delete: Position) {
         if !self.holds(topic, mark_delete) {
             self.topics.remove(&topic);
         }
     }
 
-    /// Returns whether a table merge's purge of a topic's acknowledged entries is still valid,
-    /// given that entries up to `through` are needed only by its cursors.
+    /// Returns whether a merge of sorted tables may still remove a topic's acknowledged entries,
+    /// given that entries up to `through` are needed only by the topic's cursors.
     pub(crate) fn holds(&self, topic: TopicId, through: Position) -> bool {
         self.topics.get(&topic).is_some_and(|last| *last <= through)
     }

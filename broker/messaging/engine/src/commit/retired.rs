@@ -10,13 +10,15 @@ use vela_log::sorted::ShardFileId;
 use vela_log::wal::WalSegment;
 
 /// Files and ranges of log blocks that wait for a checkpoint before deletion, each with the block
-/// of the log record that made it obsolete. A checkpoint is requested before much accumulates.
+/// of the log record that made it obsolete. A checkpoint is requested before much disk space is
+/// tied up.
 #[derive(Debug, Default)]
 pub(super) struct PendingFileDeletions {
-    /// The obsolete files, each with its size in bytes unless it is a log segment.
+    /// The obsolete files, each with the block of the log record that made it obsolete, and with
+    /// its size in bytes unless it is a log segment file.
     files: Vec<(u64, ShardFileId, u64)>,
-    /// The ranges of log blocks that finished sort jobs have read, each with the block of the log
-    /// record that made it obsolete.
+    /// The ranges of log blocks whose entries were moved into sorted tables, each with the block of
+    /// the log record that made the range obsolete.
     blocks: Vec<(u64, RangeInclusive<u64>)>,
 }
 
@@ -29,7 +31,7 @@ impl PendingFileDeletions {
         self.blocks.push((record, blocks));
     }
 
-    /// Returns whether a log segment must be kept until a later checkpoint.
+    /// Returns whether a log segment file must be kept until a later checkpoint.
     pub(super) fn keeps(&self, segment: &WalSegment) -> bool {
         let file = ShardFileId::segment(segment.id);
         self.blocks.iter().any(|(_, it)| overlaps(it, segment))

@@ -1,6 +1,5 @@
-//! Requests from subscriptions with delayed entries to the scheduler of background sort and merge
-//! jobs: add a delivery time index (schedule) to old sorted tables, or sort the log into a table
-//! early.
+//! Requests for background storage jobs from subscriptions with delayed entries: add a delivery
+//! time index to old sorted tables, or sort the log into a table early.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +25,8 @@ pub(super) struct DelayIndexRequests {
     /// Log blocks up to this sequence number are sorted into on-disk tables immediately, regardless
     /// of age.
     pub(super) sort_through: u64,
-    /// The earliest time at which `sort_through` may advance again, in monotonic milliseconds.
+    /// The earliest time at which the next request to sort the log into a table early is accepted,
+    /// in monotonic milliseconds.
     hurry_at: u64,
 }
 

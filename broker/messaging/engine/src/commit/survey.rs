@@ -1,11 +1,11 @@
 //! A survey: an incremental scan of a shard's in-memory entry index, which finds the live data in
-//! each log segment and the entries to sort into on-disk tables.
+//! each log segment file and the entries to sort into on-disk tables.
 //!
-//! No entry is ever added to a closed segment, so the index may safely change during the scan: a
-//! segment's live data may be overestimated, but never underestimated.
+//! No entry is ever added to a closed segment file, so the index may safely change during the scan:
+//! a file's live data may be overestimated, but never underestimated.
 //!
 //! Unloaded topics with no entries in the in-memory index are skipped. A snapshot provides their
-//! first retained positions (floors), and a running total provides their bytes.
+//! first retained positions, and a running total provides their bytes.
 
 use std::ops::Range;
 
@@ -16,8 +16,8 @@ use vela_log::{Position, TopicId, TopicLedgerList, TopicState};
 
 use super::CommitLog;
 
-/// Maximum number of topics in one background sort job, because the job's log record lists them
-/// all.
+/// Maximum number of topics whose entries one background job sorts into a table, because the job's
+/// log record lists them all.
 const SORT_TOPICS_MAX: usize = 65_536;
 
 /// A count of extents (a topic's consecutive entries in one log block), and the bytes of their
@@ -39,20 +39,20 @@ impl MemoryIndexStats {
 /// moves into a sorted table.
 #[derive(Debug)]
 pub(super) struct SortPlan {
-    /// The last log block that the sort job covers.
+    /// The last log block whose entries the background job moves into the sorted table.
     pub(super) upto: u64,
     /// Number of extents (a topic's consecutive entries in one log block) in the blocks up to
     /// `upto`.
     pub(super) due: usize,
-    /// Maximum number of extents (a topic's consecutive entries in one log block) that the sort job
-    /// includes.
+    /// Maximum number of extents (a topic's consecutive entries in one log block) that the job
+    /// moves into the sorted table.
     pub(super) most: usize,
     /// Whether consumed entries that retention does not keep are trimmed instead of being sorted
     /// into the table.
     pub(super) trims: bool,
     pub(super) extents: Vec<UnsortedEntryRange>,
     pub(super) topics: usize,
-    /// The oldest log block with unsorted entries that the sort job does not include.
+    /// The oldest log block with entries that remain outside the sorted tables after this job.
     pub(super) rest: u64,
 }
 
@@ -60,15 +60,15 @@ pub(super) struct SortPlan {
 /// sort jobs, table merges and file deletion.
 #[derive(Debug)]
 pub(crate) struct MemoryIndexScanState {
-    /// The ids of the topics that the scan has yet to visit. Newer topics have no entries in the
-    /// log blocks that were committed when the scan began.
+    /// The ids of the topics that the scan of the in-memory entry index has yet to visit. Newer
+    /// topics have no entries in the log blocks that were committed when the scan began.
     pub(crate) topics: Range<TopicId>,
     /// The topics that were unloaded when the scan of the in-memory entry index began.
     pub(super) idle: IdleTopicsSnapshot,
     /// The newest log block with entries of an unloaded topic that are not in a sorted table yet.
     pub(super) newest_packed: u64,
-    /// The closed log segments, oldest first, each with the amount of its live data that is not in
-    /// a sorted table yet.
+    /// The closed log segment files, oldest first, each with the amount of its live data that is
+    /// not in a sorted table yet.
     pub(super) segments: Vec<(WalSegment, MemoryIndexStats)>,
     /// Log blocks up to this one are old enough to be sorted into on-disk tables.
     pub(super) aged: u64,
@@ -82,31 +82,32 @@ pub(crate) struct MemoryIndexScanState {
     /// The entries in the in-memory index that are old enough to sort into tables, but that no
     /// subscription or retention policy needs.
     pub(super) consumed_aged: MemoryIndexStats,
-    /// Total number of extents (a topic's consecutive entries in one log block), summed over the
-    /// topics at the time each was visited.
+    /// Total number of items in the in-memory entry index (a topic's consecutive entries in one log
+    /// block), counting each topic when the scan visited it.
     pub(super) extents: usize,
     /// The number of items ever added to the in-memory entry index
     /// ([`MemoryIndexSize::added`](super::MemoryIndexSize::added)) when the scan began.
     pub(super) added: usize,
     /// Bytes of the visited topics' entries that are stored in sorted tables.
     pub(super) sorted_bytes: u64,
-    /// The approximate part of `sorted_bytes` that a table merge has purged or could purge, because
-    /// all cursors have acknowledged it.
+    /// The approximate bytes of entries that a merge of sorted tables has removed or could remove
+    /// because all cursors have acknowledged them. Part of `sorted_bytes`.
     pub(super) purgeable_bytes: u64,
-    /// The first retained position of each topic, collected for the next table merge; `None` while
-    /// a merge is running.
+    /// The first retained position of each topic, collected for the next merge of sorted tables;
+    /// `None` while a merge is running.
     pub(super) floors: Option<FirstRetainedPositionMap>,
     pub(super) plan: Option<SortPlan>,
 }
 
 impl MemoryIndexScanState {
-    /// Whether a topic's consumed entries are to be trimmed before this scan visits the topic.
+    /// Whether a topic's consumed entries are to be trimmed before the scan of the in-memory entry
+    /// index visits the topic.
     pub(crate) fn trims(&self) -> bool {
         self.plan.as_ref().is_some_and(|plan| plan.trims)
     }
 
-    /// Allows the next table merge to purge a topic's acknowledged entries. Entries up to `through`
-    /// must be needed only by the topic's cursors.
+    /// Allows the next merge of sorted tables to remove a topic's acknowledged entries. Entries up
+    /// to `through` must be needed only by the topic's cursors.
     pub(crate) fn allow_purge(
         &mut self,
         state: &TopicState,
@@ -119,7 +120,7 @@ impl MemoryIndexScanState {
         }
     }
 
-    /// Adds an unloaded topic whose state is in memory (packed) to the scan's totals, like
+    /// Adds an unloaded topic whose state is in memory to the totals of the entry index scan, like
     /// [`Self::visit`].
     pub(crate) fn visit_packed(
         &mut self,
@@ -132,8 +133,8 @@ impl MemoryIndexScanState {
         self.visit(id, ledgers, consumed)
     }
 
-    /// Adds a topic to the scan's totals. Entries up to `consumed` are no longer needed. Returns
-    /// the number of the topic's items (extents) in the in-memory entry index.
+    /// Adds a topic to the totals of the scan of the in-memory entry index. Entries up to
+    /// `consumed` are no longer needed. Returns the number of the topic's items in that index.
     pub(crate) fn visit(
         &mut self,
         id: TopicId,

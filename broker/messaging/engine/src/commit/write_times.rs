@@ -7,7 +7,8 @@ use std::ops::RangeInclusive;
 
 use crate::time::Now;
 
-/// Maximum number of write time samples per shard. At this limit, older samples are thinned out.
+/// Maximum number of samples that a shard keeps of when its log blocks were written. At this limit,
+/// older samples are thinned out.
 const SAMPLES_MAX: usize = 8192;
 /// Minimum interval between two samples of the log's write progress, in milliseconds.
 const STEP_MS: u64 = 1000;

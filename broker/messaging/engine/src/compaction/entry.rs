@@ -1,8 +1,9 @@
-//! An entry of a compacted view, and how it is stored.
+//! An entry of a compacted view (the result of topic compaction), and how it is stored.
 //!
-//! `ledger: i64, entry: u32, flags: u8, words: u16, kept: [i64; words]`, little-endian, and then the entry as a
-//! consumer gets it. Without `kept` the header is shorter than the entry's SEND command, so the result fits into the
-//! log.
+//! The format is `ledger: i64, entry: u32, flags: u8, words: u16, kept: [i64; words]`,
+//! little-endian, and then the entry as a consumer gets it. `kept` is the bit set of a batch's
+//! retained messages. Without it the header is shorter than the entry's SEND command, so the result
+//! fits into the log.
 
 use bytes::{Buf, BufMut, Bytes};
 

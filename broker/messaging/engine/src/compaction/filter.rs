@@ -57,12 +57,12 @@ pub(super) struct CompactionFilter {
     /// Whether tombstones must be kept, because an earlier segment of a scalable topic, or a batch
     /// that could not be unpacked, may contain any key.
     keeps_deletions: bool,
-    /// A chunked message that was begun before this time and has no last chunk is considered
-    /// abandoned.
+    /// A chunked message that was begun before this time (Unix milliseconds) and has no last chunk
+    /// is considered abandoned.
     pub(super) abandoned_ms: u64,
     /// Number of messages that compaction has removed so far.
     pub(super) removed: u64,
-    /// Number of new batches that could not be unpacked.
+    /// Number of batches, among the entries not compacted before, that could not be unpacked.
     pub(super) unopened: u64,
     /// Compaction work done, in bytes. The compaction pass charges it to its budget and resets it.
     pub(super) cost: usize,
@@ -228,8 +228,8 @@ impl CompactionFilter {
         if removed > 0 && last.is_some() {
             entry.kept = kept;
             self.cost += payload.len();
-            // The `kept` bit set alone hides the removed messages, so the original batch stays if
-            // the rebuilt one would exceed a frame.
+            // The bit set of retained messages already hides the others, so keep the original batch
+            // if the rebuilt one would exceed the maximum frame size.
             let most = self.unpacked_max.max(entry.data.len());
             if let Some(data) = rebuild(entry, payload, count).filter(|data| data.len() <= most) {
                 entry.data = data;

@@ -1,7 +1,7 @@
 //! Topic compaction: the last message of each key, stored beside the topic as its *compacted view*.
 //!
-//! This module stores, reads and builds views. The topic decides when it is compacted, and `subscription/compacted.rs`
-//! serves consumers from a view.
+//! This module stores, reads and builds compacted views. The topic decides when it is compacted,
+//! and `subscription/compacted.rs` serves consumers from a view.
 
 mod entry;
 mod filter;

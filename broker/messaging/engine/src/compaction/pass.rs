@@ -74,8 +74,8 @@ enum CompactionPhase {
 struct CompactionWriteWindow {
     entries: usize,
     bytes: usize,
-    /// The log block of the last appended entry, and (`since_ms`) the time when the first entry was
-    /// appended.
+    /// The log block of the last entry that the compaction appended. `since_ms` is the time when it
+    /// appended the first uncommitted entry.
     seq: u64,
     since_ms: u64,
 }
@@ -89,8 +89,9 @@ pub(crate) struct CompactionRunState {
     phase: CompactionPhase,
     /// The last position that the current phase of the compaction pass has processed.
     done: Position,
-    /// Whether the search of the old compacted view for the first chunks of messages has started.
-    /// Indexing the keys of new entries then continues after `resume`.
+    /// Whether the compaction has started searching the old compacted view for the first chunks of
+    /// chunked messages. Afterwards it continues indexing the keys of new entries after the
+    /// position `resume`.
     has_searched: bool,
     resume: Option<Position>,
     filter: CompactionFilter,
@@ -140,7 +141,8 @@ impl CompactionRunState {
         self.filter.removed
     }
 
-    /// Returns the number of new batches that were kept whole because they could not be unpacked.
+    /// Returns the number of newly compacted batches that were kept whole because they could not be
+    /// unpacked.
     pub(crate) fn unopened(&self) -> u64 {
         self.filter.unopened
     }
@@ -204,8 +206,9 @@ impl CompactionRunState {
         Ok(())
     }
 
-    /// Scans the old compacted view once if a chunked message began before the new entries. Returns
-    /// `false` if the caller should index `entry` now.
+    /// Scans the old compacted view once for earlier chunks, if a chunked message began before the
+    /// entries that are being compacted. Returns `false` if the caller should index the keys of
+    /// `entry` now.
     fn search_view(&mut self, entry: &CompactedEntry, before: Position) -> bool {
         let Some(old) = self.old else { return false };
         if entry.position <= old.horizon {

@@ -11,7 +11,7 @@ use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 /// Why an entry of a compacted view cannot be read now.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub(crate) enum CompactedReadError {
-    /// The entry's block is being read from disk.
+    /// The entry's log block is not cached, and is being read from disk.
     Miss,
     /// The entry at this position is damaged: the log does not match the entry index.
     Damaged(Position),
@@ -75,9 +75,9 @@ impl CompactedViewSearchState {
         Ok(Some(entry))
     }
 
-    /// Returns the first entry at or after `index` whose position is known, with its index.
-    /// `vela repair` replaces a lost entry with an empty entry, whose position is known only if it
-    /// is the view's last entry.
+    /// Returns the first entry of the compacted view at or after `index` whose position in the
+    /// topic is known, with its index. `vela repair` replaces a lost entry with an empty entry,
+    /// whose position is known only if it is the view's last entry.
     fn read(
         &mut self,
         view: &CompactedView,
@@ -117,7 +117,8 @@ impl CompactedViewSearchState {
 #[derive(Debug, Default)]
 pub(crate) struct CompactedViewReader {
     search: CompactedViewSearchState,
-    /// The position that the current search starts after, and the position that it found.
+    /// The topic position after which the current search of the compacted view looks, and the
+    /// position of the entry that it found.
     after: Option<Position>,
     found: Option<Position>,
 }

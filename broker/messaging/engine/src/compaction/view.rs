@@ -26,7 +26,8 @@ pub(crate) struct CompactedView {
     /// The compaction horizon: the compacted view replaces the topic's entries up to and including
     /// this position.
     pub(crate) horizon: Position,
-    /// The position of the view's last entry; [`Position::EARLIEST`] if the view is empty.
+    /// The topic position of the compacted view's last entry; [`Position::EARLIEST`] if the view is
+    /// empty.
     pub(crate) last: Position,
     /// The batch index of the last retained message in the view's last entry; -1 if that entry is
     /// not a batch.
@@ -146,7 +147,7 @@ impl CompactedView {
         Ok(appended.seq)
     }
 
-    /// Returns whether `vela repair` has marked entries of the view as lost.
+    /// Returns whether `vela repair` has marked entries of the compacted view as lost.
     pub(crate) fn is_repaired(&self, commits: &CommitLog) -> bool {
         let companion = commits.companions.get(&self.companion);
         companion.is_some_and(|state| state.properties.contains_key(REPAIRED))

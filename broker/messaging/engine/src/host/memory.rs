@@ -1,4 +1,5 @@
-//! Serves the consumers that wait for memory, and takes memory back from subscriptions.
+//! Resumes the consumers that wait for memory to buffer their deliveries, and reclaims memory from
+//! subscriptions.
 
 use super::AttachedShardRegistry;
 use crate::context::{EngineContext, POLL_WORK};
@@ -7,7 +8,8 @@ use crate::subscription::{delayed, memory};
 use crate::time::Now;
 use vela_log::block::BufferPool;
 
-/// Maximum number of consumers waiting for output memory that are resumed per dispatch round.
+/// Maximum number of consumers waiting for output buffer memory that are resumed each time a core
+/// polls its topics.
 const RESUMED_PER_ROUND: usize = 32;
 /// Maximum number of subscriptions per event loop iteration that are made to free the memory in
 /// which they track delayed entries.

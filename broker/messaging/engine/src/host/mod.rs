@@ -50,8 +50,8 @@ const RELEASES_PER_TURN: usize = 256;
 /// A shard that is attached to this core, with its scheduling state.
 struct AttachedShard {
     shard: Shard,
-    /// `None` while the shard has work in this event loop iteration (is active). Otherwise its next
-    /// timer deadline in the wakeup queue, and its resource usage as counted in `resting_load`.
+    /// `None` while the shard has work in this event loop iteration. Otherwise the shard's next timer deadline, and its
+    /// resource usage as included in the total of all inactive shards (`resting_load`).
     resting: Option<(Option<u64>, ShardResourceUsage)>,
 }
 
@@ -68,18 +68,18 @@ pub(crate) struct AttachedShardRegistry {
     buffers_checked_ms: u64,
     pub(crate) common: SharedShardState,
     reads: ReadMemoryPools,
-    /// Whether subscriptions may have to release memory.
+    /// Whether subscriptions may have to release the memory in which they track delayed entries.
     reclaims: bool,
     /// Requests for shards that are finishing their writes before a move (draining), or on their
     /// way to this core.
     parked: VecDeque<(ShardId, ShardMessage)>,
-    /// Clients whose shards have not arrived at this broker of a cluster.
+    /// In a cluster, the producers and consumers whose shards have not arrived at this broker yet.
     pub(crate) waiting: PendingClientOpenQueue,
     /// Whether settings or policies have changed since the core's limits and the intervals of
     /// periodic topic checks were set.
     stale: bool,
     grace: PolicyGraceTimer,
-    /// Number of block reads that the running metrics scrape has requested to determine backlog ages.
+    /// Number of log block reads that the running metrics scrape has requested to determine backlog ages.
     age_reads: usize,
     log_budget: usize,
     /// The time of the last event loop iteration.
@@ -340,7 +340,7 @@ impl AttachedShardRegistry {
         });
     }
 
-    /// Polls every topic that has pending events. Returns `true` if some topics need to be polled again.
+    /// Dispatches on every topic that has pending events. Returns `true` if some topics have more to do.
     pub(crate) fn poll_topics(&mut self, engine: &mut EngineContext, now: Now) -> bool {
         self.mark_released(engine, now);
         if engine.output.has_work() {
@@ -465,7 +465,7 @@ impl AttachedShardRegistry {
             .min()
     }
 
-    /// Runs the timers that are due, of the core's limits and of its shards.
+    /// Runs the due timers of the core's rate limiters and of its shards.
     pub(crate) fn run_timers(&mut self, engine: &mut EngineContext, now: Now) {
         let limits = &mut self.common.limits;
         limits.publish.release_due(engine, now);
@@ -559,8 +559,8 @@ impl AttachedShardRegistry {
         }
     }
 
-    /// Checks the permit and unacknowledged message accounting of all consumers, and returns it. An error describes an
-    /// inconsistency, or an unexplained stall.
+    /// Checks the permit and unacknowledged message accounting of all consumers, and returns each consumer's counts. An
+    /// error describes an inconsistency, or an unexplained stall.
     pub(crate) fn audit(&self, engine: &EngineContext) -> Result<Vec<ConsumerPermitStats>, String> {
         let (limits, mut accounts, mut unacked) = (&self.common.limits, Vec::new(), 0);
         for (_, shard) in self.attached() {

@@ -8,13 +8,13 @@ use crate::context::EngineContext;
 use crate::message::ShardId;
 
 /// The size of each memory pool for storage reads, summed over all cores, in 32nds of the memory
-/// that the broker aims to stay within (its working size).
+/// that the broker aims to stay within.
 const PARTS: u64 = 1;
-/// A shard's only storage read in flight is exempt from the read memory limit up to this many
-/// bytes, so that another shard's hanging reads cannot block it.
+/// If a shard has just one storage read in flight, that read is exempt from the read memory limit
+/// up to this many bytes, so that another shard's hanging reads cannot block it.
 const ALONE: usize = 2 << 20;
-/// The bytes up to which a shard's only storage read is exempt from the read memory limit, instead
-/// of `ALONE`, once a read pool's usage reaches [`OVERDRAFT`] times its size.
+/// The lower limit, in bytes, that replaces `ALONE` (the exemption for a shard's single storage
+/// read) once a read memory pool's usage reaches [`OVERDRAFT`] times its size.
 const SMALL: usize = 256 << 10;
 const OVERDRAFT: usize = 3;
 
@@ -56,7 +56,7 @@ impl ReadMemoryPools {
     }
 
     /// Charges the read memory pools for the storage reads that the shard has begun since
-    /// [`Self::lend`].
+    /// [`Self::lend`] offered it memory.
     pub(super) fn settle(&mut self, shard: ShardId, log: &mut ShardLog) {
         for (pool, room) in self.pools.iter_mut().zip(log.read_budgets()) {
             let (begun, wants_more) = room.end_offer();
@@ -75,8 +75,8 @@ impl ReadMemoryPools {
         self.pools.iter().find_map(next)
     }
 
-    /// Removes a shard that is leaving the core from the wait queues. The shard must have no reads
-    /// in flight.
+    /// Removes a shard that is leaving the core from the queues for read memory. The shard must
+    /// have no reads in flight.
     pub(super) fn forget(&mut self, shard: ShardId) {
         for pool in &mut self.pools {
             pool.waiting.retain(|it| *it != shard);

@@ -74,8 +74,8 @@ impl AttachedShardRegistry {
             ShardMessage::FindTopic { .. }
             | ShardMessage::SchemaOfTopic { .. }
             | ShardMessage::Admin { .. } => true,
-            // Liveness probe results and schema decisions can be dropped: their producers and
-            // consumers were rejected when the shard began to move.
+            // The results of connection liveness probes and schema checks can be dropped: their
+            // producers and consumers were rejected when the shard began to move.
             ShardMessage::Probed { .. } | ShardMessage::SchemaDecided { .. } => false,
             // This response can be dropped: the shard's next owner repeats the transaction request.
             ShardMessage::Transaction(_) => false,
@@ -277,7 +277,8 @@ impl AttachedShardRegistry {
         self.attached().flat_map(|(_, shard)| shard.names(prefix))
     }
 
-    /// Sends a session a page of the topics on this core, without system topics: by shard, then by name, after `after`.
+    /// Sends a session one page of this core's topics, excluding system topics. Topics are ordered
+    /// by shard and then by name, and the page starts after `after`.
     pub(crate) fn list(
         &self,
         cx: &mut EngineContext,

@@ -89,8 +89,8 @@ impl PendingClientOpenQueue {
         now: Now,
         mut reroute: impl FnMut(ClientRef, ShardRoute),
     ) {
-        // First collect the commands still in the core's message queue, because none may be in
-        // transit when a client is routed to its shard.
+        // First collect the waiting clients' commands that are still in the core's message queue,
+        // because none may be in transit when a client is routed to its shard.
         let mut late = Vec::new();
         for message in std::mem::take(&mut cx.local) {
             match message {

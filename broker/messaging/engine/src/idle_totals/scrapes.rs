@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use super::IdleTopicCounters;
 use crate::name::split_stored;
 
-/// Maximum number of concurrent metrics scrapes that a shard tracks. An abandoned scrape is not
-/// signaled, so newer scrapes evict it.
+/// Maximum number of concurrent metrics scrapes that a shard tracks. A shard is not told when a
+/// scrape is abandoned, so newer scrapes replace the oldest.
 const SCRAPES: usize = 4;
 
 /// The adjustments that a metrics scrape must add to the totals of unloaded topics, by namespace.

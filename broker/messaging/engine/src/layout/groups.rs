@@ -1,12 +1,12 @@
-//! Consumer groups, which divide the segments of a topic among their members so that each key has
-//! one reader and its messages stay in order.
+//! Consumer groups of the V5 API, which divide the segments of a topic among their members so that
+//! each key has one reader and its messages stay in order.
 //!
 //! A group lives on the core of its topic. Members are identified by name, so a member that rejoins
 //! from another connection replaces itself. After members join or leave, each member whose segment
-//! assignment (share) has changed is sent the new assignment at the end of the event loop
-//! iteration. A member whose connection is lost leaves immediately: the other members take over its
-//! segments, and it gets a new assignment when it rejoins. In a cluster, each broker tracks its own
-//! members here, plus the names of the members on other brokers.
+//! assignment has changed is sent the new assignment at the end of the event loop iteration. A
+//! member whose connection is lost leaves immediately: the other members take over its segments,
+//! and it gets a new assignment when it rejoins. In a cluster, each broker tracks its own members
+//! here, plus the names of the members on other brokers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,8 +24,8 @@ use crate::message::{ClientRef, SessionMessage};
 use crate::time::Now;
 use vela_base::invariant::broken;
 
-/// Maximum number of members in a consumer group; further joins are rejected. Members beyond the
-/// number of segments only wait for others to leave.
+/// Maximum number of members in a consumer group (V5 API); further joins are rejected. Members
+/// beyond the topic's number of segments only wait for others to leave.
 pub(crate) const MAX_MEMBERS: usize = 1000;
 
 /// Returns the error for a consumer group that has reached [`MAX_MEMBERS`].
@@ -44,12 +44,13 @@ struct GroupMembershipState {
     is_scalable: bool,
     /// The id of the member's request to join the consumer group, until that request is answered.
     request_id: Option<u64>,
-    /// The segment assignment that was last sent to the member.
+    /// The topic segments that the consumer group member was last told to read.
     assigned: Option<MemberAssignment>,
 }
 
 impl GroupMembershipState {
-    /// Sends the member its segment assignment, which also answers a pending join request.
+    /// Tells a consumer group member which topic segments it reads, which also answers its pending
+    /// join request.
     fn assign(
         &mut self,
         cx: &mut EngineContext,
@@ -63,8 +64,8 @@ impl GroupMembershipState {
         cx.post_to_session(self.client.session, message);
     }
 
-    /// Sends the member its segment assignment if that has changed, or if its join request is
-    /// pending.
+    /// Tells a consumer group member which topic segments it reads, if they have changed or its
+    /// join request is pending.
     fn update(&mut self, cx: &mut EngineContext, share: &MemberAssignment) {
         let is_known = self
             .assigned
@@ -75,8 +76,8 @@ impl GroupMembershipState {
         }
     }
 
-    /// Rejects a pending join because the scalable topic does not exist. A member that joined
-    /// before the topic was deleted is not notified.
+    /// Rejects a pending request to join the consumer group, because the scalable topic does not
+    /// exist. A member that joined before the topic was deleted is not notified.
     fn refuse(&mut self, cx: &mut EngineContext, group: &ConsumerGroupName) {
         if self.request_id.is_some() {
             let text = format!(
@@ -87,8 +88,8 @@ impl GroupMembershipState {
         }
     }
 
-    /// Ends the membership after the member left or was replaced. A pending join request is
-    /// answered with an empty assignment.
+    /// Ends a consumer group membership after the member left or was replaced. A pending join
+    /// request is answered with an empty assignment.
     fn end(mut self, cx: &mut EngineContext) {
         if self.request_id.is_some() {
             self.assign(cx, Ok(MemberAssignment::NOTHING));
@@ -195,8 +196,8 @@ impl ConsumerGroupRegistry {
         sizes
     }
 
-    /// Schedules a consumer group rebalance because a subscription has fully consumed (drained) a
-    /// segment, or was reset back into such a segment.
+    /// Schedules a consumer group rebalance because a subscription has fully consumed a segment of
+    /// a scalable topic, or was reset back into a consumed segment.
     pub(crate) fn drained_changed(&mut self, topic: &str, subscription: &str) {
         let group = ConsumerGroupName {
             topic: topic.into(),
@@ -234,8 +235,9 @@ impl ConsumerGroupRegistry {
         self.renewals.next_deadline()
     }
 
-    /// Rebalances one consumer group. Returns the sealed segments that a stream consumer on this
-    /// broker reads exclusively, even while they are briefly withheld to make it resubscribe.
+    /// Rebalances one consumer group. Returns the scalable topic's sealed segments that a stream
+    /// consumer on this broker reads exclusively, including any that are briefly withheld to make
+    /// the consumer resubscribe.
     fn share_out_group(&mut self, cx: &mut EngineContext, name: &ConsumerGroupName) -> Vec<u64> {
         let Some(group) = self.groups.get_mut(name) else {
             broken!("{name:?} has changed and does not exist");
@@ -266,7 +268,7 @@ impl ConsumerGroupRegistry {
     }
 }
 
-/// Computes the segment assignment of each member of a consumer group, in the order of member
+/// Computes which topic segments each member of a consumer group reads, in the order of member
 /// names.
 fn shares(cx: &EngineContext, group: &ConsumerGroupName, members: usize) -> Vec<MemberAssignment> {
     let path = group.topic.strip_prefix("persistent://");

@@ -30,10 +30,11 @@ pub(super) fn ordinary(text: &str) -> Result<TopicName, (ServerError, String)> {
     parsed.map_err(|error| (ServerError::InvalidTopicName, error.to_string()))
 }
 
-/// Whether a name means a scalable topic and nothing else.
+/// Returns whether a name can only refer to a scalable topic, never to an ordinary topic.
 ///
-/// The client gives the dead letters of `x` the name `topic://t/n/x-DLQ`, whatever x is. They go to the ordinary topic
-/// `persistent://t/n/x-DLQ`, which all clients can read, unless a scalable topic was created under that name.
+/// The V5 client names the dead letter topic of `x` `topic://t/n/x-DLQ`, whatever kind of topic `x`
+/// is. The dead letters go to the ordinary topic `persistent://t/n/x-DLQ`, which all clients can
+/// read, unless a scalable topic was created under that name.
 pub(super) fn means_scalable(text: &str) -> bool {
     text.starts_with("topic://") && !text.ends_with("-DLQ")
 }
@@ -55,13 +56,13 @@ impl NonScalableTopicLayout {
         }
     }
 
-    /// Number of segments, at least 1.
+    /// Returns the number of segments that V5 clients see: one per partition, and at least 1.
     pub(super) fn len(&self) -> u32 {
         self.partitions.unwrap_or(1)
     }
 
-    /// Checks that a topic can be presented to V5 clients as a segment layout: it must be
-    /// persistent, and neither a partition nor a segment.
+    /// Checks that a topic can be presented to V5 clients as a layout of segments: it must be
+    /// persistent, and be neither a partition nor itself a segment of a scalable topic.
     pub(super) fn check(topic: &TopicName) -> Result<(), (ServerError, String)> {
         if topic.domain() == TopicDomain::NonPersistent {
             let text = format!(
@@ -95,7 +96,7 @@ impl NonScalableTopicLayout {
         Err((ServerError::NotAllowedError, text))
     }
 
-    /// Returns the name of the ordinary topic or partition that backs a segment.
+    /// Returns the name of the ordinary topic or partition that V5 clients see as this segment.
     fn topic_of(&self, segment: u32) -> String {
         match self.partitions {
             Some(_) => format!("{}-partition-{segment}", self.topic),
@@ -124,7 +125,7 @@ impl NonScalableTopicLayout {
     }
 }
 
-/// Identifies a group of consumers that divide the segments of a topic among them.
+/// Identifies a consumer group (V5 API), whose members divide the segments of a topic among them.
 #[derive(Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
 pub struct ConsumerGroupName {
     /// Full name of the topic.
@@ -132,7 +133,8 @@ pub struct ConsumerGroupName {
     /// The consumer group's subscription name, or the group name chosen by consumers that have no
     /// subscription.
     pub subscription: String,
-    /// Whether the members are checkpoint consumers, which track their positions themselves.
+    /// Whether the consumer group's members are checkpoint consumers (V5 API), which track their
+    /// positions themselves.
     pub checkpoint: bool,
 }
 
@@ -160,7 +162,8 @@ pub struct ConsumerGroupMember {
     pub is_scalable: bool,
 }
 
-/// The segments assigned to one member of a consumer group.
+/// The partitions or scalable topic segments that are assigned to one member of a consumer group
+/// (V5 API).
 #[derive(Clone, Debug)]
 pub enum MemberAssignment {
     /// The assigned partitions of an ordinary topic.
@@ -185,8 +188,8 @@ impl MemberAssignment {
             partitions: None,
         });
 
-    /// Returns the assignment without the sealed segments that the member reads exclusively, and
-    /// the ids of those segments; `None` if there are none.
+    /// Returns a consumer group member's assignment without the scalable topic's sealed segments
+    /// that the member reads exclusively, and the ids of those segments; `None` if there are none.
     fn without_sealed(&self) -> Option<(MemberAssignment, Vec<u64>)> {
         let MemberAssignment::Segments(all) = self else {
             return None;
@@ -205,7 +208,7 @@ impl MemberAssignment {
         })
     }
 
-    /// Returns whether both assignments cover the same segments.
+    /// Returns whether two assignments of a consumer group member cover the same topic segments.
     fn is(&self, other: &MemberAssignment) -> bool {
         match (self, other) {
             (MemberAssignment::Partitions(one), MemberAssignment::Partitions(other)) => {
@@ -236,7 +239,7 @@ pub struct PartitionAssignment {
     pub index: u32,
     /// Number of members in the consumer group, at least 1.
     pub members: u32,
-    /// Partitions of the topic; `None` = it is not partitioned.
+    /// The topic's number of partitions; `None` if it is not partitioned.
     pub partitions: Option<u32>,
 }
 

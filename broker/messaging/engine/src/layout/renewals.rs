@@ -1,5 +1,5 @@
-//! Renewals: briefly withholding a stream consumer group's sealed segments, to force its members to
-//! resubscribe to them.
+//! Briefly withholds a scalable topic's sealed segments from a stream consumer group, to force its
+//! members to resubscribe to them.
 //!
 //! The Java client never resends a cumulative acknowledgment that was lost with a connection or a
 //! broker, and it drops the redelivered messages. On a sealed segment no later acknowledgment makes
@@ -12,12 +12,13 @@ use std::sync::Arc;
 
 use super::ConsumerGroupName;
 
-/// Time that a consumer group may stay on one sealed segment before it is first forced to
-/// resubscribe, in milliseconds. The delay doubles each time.
+/// Time that a consumer group may stay on one sealed segment of a scalable topic before it is first
+/// forced to resubscribe, in milliseconds. The delay doubles each time.
 const FIRST_PAUSE_MS: u64 = 10_000;
 const LONGEST_PAUSE_MS: u64 = 600_000;
-/// How long sealed segments are withheld from a consumer group to make its members resubscribe, in
-/// milliseconds. Without this gap, members would be sent only the final, unchanged assignment.
+/// How long a scalable topic's sealed segments are withheld from a consumer group to make its
+/// members resubscribe, in milliseconds. Without this gap, members would be sent only the final,
+/// unchanged assignment.
 const GAP_MS: u64 = 250;
 
 #[derive(Debug)]
@@ -25,11 +26,13 @@ struct ResubscribeTimer {
     at: u64,
     pause_ms: u64,
     is_withheld: bool,
-    /// The id of the consumer group's oldest sealed segment when the timer was started.
+    /// The id of the oldest sealed segment of the scalable topic that the consumer group was
+    /// reading when the resubscribe timer started.
     watched: u64,
 }
 
-/// The timers that force consumer groups with sealed segments to resubscribe.
+/// The timers that force consumer groups to resubscribe while they read sealed segments of a
+/// scalable topic.
 #[derive(Debug, Default)]
 pub(super) struct ResubscribeTimers {
     groups: BTreeMap<Arc<ConsumerGroupName>, ResubscribeTimer>,
@@ -37,10 +40,11 @@ pub(super) struct ResubscribeTimers {
 }
 
 impl ResubscribeTimers {
-    /// Updates a consumer group's resubscribe timer after a rebalance, given its `sealed` segments.
-    /// Only finishing the segment that was oldest when the timer started postpones the timer,
-    /// because members and other segments may keep changing while the group is stuck there. If
-    /// segments are being withheld, that period keeps its length.
+    /// Updates a consumer group's resubscribe timer after a rebalance, given the `sealed` segments
+    /// of the scalable topic that it reads. The timer is postponed only when the group finishes the
+    /// segment that was oldest when the timer started, because members and other segments may keep
+    /// changing while the group is stuck there. If segments are currently withheld, they are handed
+    /// back at the planned time.
     pub(super) fn reschedule(&mut self, group: ConsumerGroupName, sealed: &[u64], now_ms: u64) {
         let before = self.groups.remove_entry(&group).map(|(name, renewal)| {
             self.deadlines.remove(&(renewal.at, name));
@@ -65,8 +69,8 @@ impl ResubscribeTimers {
         self.groups.insert(name, renewal);
     }
 
-    /// Returns whether a consumer group's sealed segments are currently withheld, to make its
-    /// members resubscribe.
+    /// Returns whether a scalable topic's sealed segments are currently withheld from a consumer
+    /// group, to make its members resubscribe.
     pub(super) fn withholds(&self, group: &ConsumerGroupName) -> bool {
         self.groups.get(group).is_some_and(|it| it.is_withheld)
     }

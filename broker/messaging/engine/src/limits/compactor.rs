@@ -44,7 +44,7 @@ impl CompactionScheduler {
     }
 
     /// Refills and returns the byte budget for the topic's compaction; `None` if the topic is not
-    /// first in the queue.
+    /// first in the compaction queue.
     pub(crate) fn budget_for(&mut self, topic: TopicKey, now: Now) -> Option<&mut i64> {
         if self.queue.front() != Some(&topic) || self.stopped {
             return None;

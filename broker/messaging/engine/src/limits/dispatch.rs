@@ -142,15 +142,15 @@ impl DispatchRateLimiters {
             })
         });
         throttle.limiters = limiters;
-        // The subscription leaves the rate limiter's wait queue but keeps its ticket (the sequence
-        // number that orders the queue), and so its priority when it queues again.
+        // The subscription leaves the rate limiter's wait queue but keeps its sequence number in
+        // that queue (`ticket`), and so its priority when it queues again.
         self.dequeue(throttle);
         true
     }
 
-    /// Feeds a topic's publish totals to the limiters that are relative to the publish rate.
-    /// Subscriptions without consumers are updated too, or they would be granted their whole
-    /// backlog when a consumer connects.
+    /// Passes a topic's publish totals to the dispatch rate limiters that are relative to the
+    /// publish rate. Subscriptions without consumers are updated too, or they would be granted
+    /// their whole backlog when a consumer connects.
     pub(crate) fn follow_publishes(
         &mut self,
         topic: TopicKey,
@@ -252,8 +252,8 @@ impl DispatchRateLimiters {
         !self.enqueue(throttle, whose, now)
     }
 
-    /// Queues a subscription at the first limiter that throttles it. Returns `false` if none does,
-    /// because another core has raised a shared rate since the dispatch pass began.
+    /// Queues a subscription at the first rate limiter that throttles it. Returns `false` if none
+    /// does, because another core has raised a broker-wide rate since the dispatch pass began.
     fn enqueue(
         &mut self,
         throttle: &mut DispatchThrottleState,

@@ -16,9 +16,9 @@ use crate::time::Now;
 const MIN_WAIT_MS: u64 = 10;
 /// Maximum wait for tokens when the rate is relative to the publish rate, in milliseconds.
 const RELATIVE_WAIT_MS: u64 = 100;
-/// Cores take tokens from a dispatch rate that all cores share in this many portions per second. A
-/// portion must last longer than one token refill step, or the rest of a step would go to whichever
-/// core wakes first.
+/// Number of portions per second in which the cores take tokens from a dispatch rate that they all
+/// share. A portion must last longer than the token refill interval, or the rest of each refill
+/// would go to whichever core wakes first.
 const PORTIONS_PER_SECOND: u64 = 50;
 const _: () = assert!(PORTIONS_PER_SECOND * STEP < SECOND);
 
@@ -34,8 +34,8 @@ enum DispatchTokenBuckets {
     /// Token buckets of the broker or a resource group, shared by all cores.
     Shared {
         rate: Arc<SharedRate>,
-        /// Tokens that this core has prepaid and waited for, and may use regardless of the token
-        /// balance that all cores share.
+        /// Tokens that this core has already taken from the rate limiter that all cores share, and
+        /// has waited for. It may use them regardless of the shared balance.
         reserved: MessageAndByteRate,
     },
 }
@@ -55,8 +55,8 @@ pub(super) struct DispatchLimiter {
 }
 
 impl DispatchLimiter {
-    /// Creates a limiter that uses the `shared` tokens if given, and its own token buckets
-    /// otherwise.
+    /// Creates a dispatch rate limiter. It draws on `shared`, the token buckets of all cores, if
+    /// that is given, and has its own token buckets otherwise.
     pub(super) fn new(
         rate: DispatchRate,
         shared: Option<Arc<SharedRate>>,
@@ -166,8 +166,8 @@ impl DispatchLimiter {
         }
     }
 
-    /// Makes available the portion of shared tokens that [`begin_wait`](Self::begin_wait) has
-    /// prepaid.
+    /// Makes available the tokens that [`begin_wait`](Self::begin_wait) took in advance from a rate
+    /// that all cores share.
     pub(super) fn end_wait(&mut self) {
         let portion = self.portion();
         if let DispatchTokenBuckets::Shared { reserved, .. } = &mut self.tokens {
@@ -175,9 +175,9 @@ impl DispatchLimiter {
         }
     }
 
-    /// Returns the milliseconds until the wait queue should be served, at least 1. The next portion
-    /// of a shared rate is prepaid now, so a core that starts waiting later queues behind this
-    /// core.
+    /// Returns the milliseconds until the throttled subscriptions should be served, at least 1. For
+    /// a rate that all cores share, the next tokens are taken now, so a core that starts waiting
+    /// later queues behind this core.
     pub(super) fn begin_wait(&mut self, now: Now) -> u64 {
         let portion = self.portion();
         let wait = match &mut self.tokens {

@@ -2,8 +2,8 @@
 //! topic-level limits.
 //!
 //! A publish that has been read is always charged in full and proceeds. If the token balance drops
-//! to zero or below, the connection is throttled until the debt is paid. Throttling and resuming
-//! are paired by one ticket per connection and limiter, so a late resume from an earlier burst
+//! to zero or below, the connection is throttled until the debt is paid. Each throttling of a
+//! connection by a limiter is matched by exactly one resume, so a late resume from an earlier burst
 //! never clears newer throttling.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,8 +46,8 @@ pub(crate) fn charge<P: Pace>(
     Some(deadline(limiter, now).unwrap_or(now.ms + 1))
 }
 
-/// Resumes up to `most` throttled connections, as the token balance allows. If others remain,
-/// returns the time to call again.
+/// Resumes up to `most` connections that a publish rate limiter has throttled, as its token balance
+/// allows. If others remain, returns the time to call again.
 pub(crate) fn release<P: Pace>(
     limiter: &mut RateLimiter<P, SessionRef>,
     cx: &mut EngineContext,

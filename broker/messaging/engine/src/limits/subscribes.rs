@@ -8,8 +8,8 @@ use crate::lapses::{DegradationReason, DegradationStats};
 use crate::metadata::SubscribeRate;
 use crate::time::Now;
 
-/// Maximum number of consumers whose subscribe attempts a core tracks. Beyond that, the consumer
-/// whose period ends first is evicted.
+/// Maximum number of consumers whose subscribe attempts a core tracks. Beyond that, it forgets the
+/// consumer whose rate period ends first.
 const MAX_COUNTED: usize = 65_536;
 
 /// The subscribe attempts of each consumer in its current subscribe rate period. Consumers are

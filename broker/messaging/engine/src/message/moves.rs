@@ -12,7 +12,8 @@ pub type SessionMovePayload = Box<dyn Any + Send>;
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
 pub enum SessionMoveStep {
-    /// From the old core to every core: buffer all further messages to the session.
+    /// From the session's old core to every core: buffer all further internal messages to the
+    /// session while it moves.
     Pause { session: SessionRef, from: CoreId },
     /// The response to `Pause`. The sending core has handled all of the moving session's commands,
     /// and its earlier messages to the session precede this one.

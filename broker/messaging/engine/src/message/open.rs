@@ -81,8 +81,8 @@ pub enum ReplicatorDedupMode {
     /// Entries are identified by their position in the source cluster. The replicator's CONNECT
     /// sets `supports_repl_dedup_by_lid_and_eid`.
     ByPosition,
-    /// Entries are identified by their position in the source cluster and a
-    /// [stamp](vela_codec::replication) that tells their ledger from others with the same id. Only
+    /// Entries are identified by their position in the source cluster and a [ledger
+    /// stamp](vela_codec::replication), which tells their ledger from others with the same id. Only
     /// Vela source clusters use this.
     ByStamp,
 }
@@ -116,8 +116,9 @@ pub struct KeySharedMeta {
     pub sticky: bool,
     /// Messages of a key may be delivered out of order while its consumer changes.
     pub allow_out_of_order: bool,
-    /// Whether the hash ranges are all key buckets of a scalable topic's segment, which the broker
-    /// distributes among consumers (`entryBucketDispatch`).
+    /// Whether each hash range is a key bucket (a fixed slice of the key hashes) of a scalable
+    /// topic's segment, and the broker distributes those buckets among consumers
+    /// (`entryBucketDispatch`).
     pub buckets: bool,
     /// Inclusive hash ranges. An Exclusive consumer that specifies ranges, in any mode, receives
     /// only messages within them.
@@ -143,7 +144,7 @@ pub struct OpenConsumer {
     pub priority: i32,
     /// Whether the subscription is durable, so that its cursor outlives its consumers.
     pub durable: bool,
-    /// Where a non-durable cursor starts: ledger, entry. `None` = latest.
+    /// The position at which a non-durable cursor starts; `None` means the latest message.
     pub start: Option<Position>,
     /// If not 0, the cursor starts at the messages published this many seconds ago.
     pub rollback_seconds: u64,
@@ -155,7 +156,8 @@ pub struct OpenConsumer {
     pub create_subscription: bool,
     /// The properties to store if the subscription is created.
     pub properties: Vec<(String, String)>,
-    /// The redelivery epoch of Exclusive consumers.
+    /// The consumer epoch of an Exclusive consumer, which the client increases with each redelivery
+    /// request.
     pub epoch: Option<u64>,
     /// The consumer's metadata, for statistics. Each key once.
     pub metadata: Vec<(String, String)>,

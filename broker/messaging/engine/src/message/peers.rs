@@ -1,4 +1,4 @@
-//! Messages to a core's cluster component, for work that involves other brokers.
+//! Messages to the part of a core's engine that deals with other brokers of the cluster.
 
 use super::{SessionRef, ShardId, ShardMessage, TopicListScope};
 use crate::admin::calls::PeerQueryResult;
@@ -16,7 +16,7 @@ pub struct PendingOwnerLookup {
     pub listener: String,
 }
 
-/// A message to the core's cluster component, which handles work that involves other brokers.
+/// A message to the part of a core's engine that deals with other brokers of the cluster.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
 pub enum ClusterTaskMessage {

@@ -7,13 +7,13 @@ use crate::keys::OutletKey;
 /// The requester of a liveness probe, which checks whether a client is still connected.
 #[derive(Copy, Clone, Debug)]
 pub enum LivenessProbeRequester {
-    /// A topic, with the probe id and the route for the result. The connection is closed unless the
-    /// client responds in time.
+    /// A topic, with the probe id and the shard that receives the result. The connection is closed
+    /// unless the client responds in time.
     Topic(u64, ShardRoute),
     /// This core's memory pool for outgoing deliveries. Its liveness probe has no timeout.
     OutputPool(CoreId, ConnectionOutputRef),
 }
 
-/// An opaque reference to a connection's entry in a core's output memory pool.
+/// An opaque reference to a connection's record in a core's memory pool for outgoing deliveries.
 #[derive(Copy, Clone, Debug)]
 pub struct ConnectionOutputRef(pub(crate) OutletKey);

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use super::CoreMetadataCache;
 use crate::name::TopicName;
 
-/// A topic that clients may not open: one that is being deleted, or its new partitions until they
-/// have their subscriptions.
+/// A topic that clients may not open: a topic that is being deleted, or newly added partitions
+/// until they have their subscriptions.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ClosedTopic {
     /// The topic's name, without a partition suffix.

@@ -1,5 +1,5 @@
-//! Memory accounting for metadata keys: the charge of each key, its owner, and whether its value
-//! may grow.
+//! Memory accounting for metadata keys: the memory counted for each key, the tenant that it counts
+//! against, and whether the key's value may grow.
 
 use vela_limiter::{Account, Kind, OutOfMemory, Owner};
 use vela_metadata::keys::{self, Table};
@@ -8,8 +8,8 @@ use crate::cost;
 
 /// Memory overhead of a metadata key in addition to the key and value, in bytes.
 const ENTRY: u64 = 128;
-/// Size in bytes up to which an existing namespace's policies may grow regardless of the tenant's
-/// memory use, because setting a TTL or a quota frees memory.
+/// Size in bytes up to which an existing namespace's policy document may grow regardless of the
+/// tenant's memory use, because setting a TTL or a quota frees memory.
 const PLAIN_POLICIES: usize = 2048;
 
 /// Returns the tenant that is charged for a metadata key's memory. All keys that only super users

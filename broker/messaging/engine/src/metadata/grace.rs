@@ -19,9 +19,11 @@ use super::{BacklogQuotaLimits, CoreMetadataCache, NamespacePolicy};
 use crate::admin::BacklogQuotaKind;
 use crate::name::TopicName;
 
-/// The value of the grace period's metadata key while policies are suspended.
+/// The value of the policy grace period's metadata key while policies are suspended
+/// (`policyGraceMinutes`).
 pub const GRACE_RUNNING: &[u8] = b"running";
-/// The value of the grace period's metadata key once policies are no longer suspended.
+/// The value of the policy grace period's metadata key once policies are no longer suspended
+/// (`policyGraceMinutes`).
 pub const GRACE_OVER: &[u8] = b"over";
 
 /// Returns the names of the policies that a namespace's policy document lists as suspended for the
@@ -74,7 +76,8 @@ fn effects(namespace: &PolicySet, own: &PolicySet) -> Vec<(&'static PolicyDefini
 }
 
 impl CoreMetadataCache {
-    /// Are policies suspended until the grace period ends?
+    /// Returns whether stored policies are still suspended for the grace period after an upgrade
+    /// (`policyGraceMinutes`).
     pub fn in_grace(&self) -> bool {
         self.in_grace
     }

@@ -23,7 +23,8 @@ use crate::schema::SchemaId;
 pub struct NamespacePolicy {
     /// The policies that the namespace sets.
     pub set: PolicySet,
-    /// The names of the policies that are suspended until the grace period ends.
+    /// The names of the policies that are suspended until the grace period after an upgrade
+    /// (`policyGraceMinutes`) ends.
     pub(super) suspended: Vec<String>,
     /// The resource group that the namespace belongs to.
     pub resource_group: Option<String>,
@@ -44,7 +45,8 @@ pub struct TopicPolicy {
     pub replication: ReplicationClusters,
 }
 
-/// A subscription's limits of unacknowledged messages; 0 = none, `None` = the broker's.
+/// A subscription's limits on unacknowledged messages. 0 means no limit, and `None` means the
+/// broker's setting.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub struct UnackedMessageLimits {
     /// The limit for each consumer.

@@ -36,7 +36,7 @@ impl ReplicationClusters {
         list(policies).map_or(Self::Absent, |list| Self::Listed(Box::new(list)))
     }
 
-    /// The clusters for which the cluster `own` creates replicators.
+    /// Returns the clusters to which the local cluster, named `own`, replicates.
     pub(crate) fn targets<'a>(&'a self, own: &'a str) -> impl Iterator<Item = &'a str> {
         let list = match self {
             Self::Listed(list) => Some(list),
@@ -57,7 +57,8 @@ impl ReplicationClusters {
 }
 
 /// Returns the topic's own replication clusters, or else its namespace's. Segments of scalable
-/// topics are not replicated, and [`EVENTS`] is the only replicated system topic.
+/// topics are not replicated, and `__change_events` ([`EVENTS`]) is the only replicated system
+/// topic.
 pub(crate) fn of_topic<'a>(
     metadata: &'a CoreMetadataCache,
     topic: &TopicName,

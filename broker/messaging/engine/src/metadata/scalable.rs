@@ -1,5 +1,5 @@
-//! The stored metadata of scalable topics: their layouts, their subscriptions, and the segments
-//! that each subscription has drained.
+//! The stored metadata of scalable topics: their segment layouts, their subscriptions, and the
+//! segments that each subscription has fully consumed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -59,8 +59,8 @@ pub fn subscription_refusal(topic: &TopicName, count: usize, name: &str) -> Opti
 /// field names are persisted.
 #[derive(Clone, Eq, PartialEq, Debug, Serialize, Deserialize)]
 pub struct ScalableSubscriptionRecord {
-    /// Cursors start at the earliest message in segments with at least this id, and at the latest
-    /// message in older segments.
+    /// The subscription's cursors start at the earliest message in the scalable topic's segments
+    /// with at least this id, and at the latest message in older segments.
     pub since: u64,
     /// Whether the subscription was created for queue consumers (V5 API). Used only in statistics.
     pub queue: bool,
@@ -82,8 +82,8 @@ impl ScalableSubscriptionRecord {
 pub(super) struct ScalableTopicMetadata {
     record: Option<Arc<ScalableTopic>>,
     subscriptions: BTreeMap<String, ScalableSubscriptionRecord>,
-    /// The ids of the segments that each subscription has drained (fully consumed), by subscription
-    /// name.
+    /// The ids of the scalable topic's segments that each subscription has fully consumed, by
+    /// subscription name.
     drained: BTreeMap<String, BTreeSet<u64>>,
 }
 
@@ -193,7 +193,8 @@ impl CoreMetadataCache {
         self.scalable_at(name.path())
     }
 
-    /// Returns the scalable topic and the segment of its layout that the topic `name` backs.
+    /// If the topic `name` stores a segment of a scalable topic, returns that scalable topic and
+    /// the segment.
     #[inline]
     pub(crate) fn segment(
         &self,
@@ -203,13 +204,14 @@ impl CoreMetadataCache {
         Some((scalable, scalable.record.segment_of(name)?))
     }
 
-    /// Returns the segment id of a topic, even if the segment has been removed from its layout.
+    /// If the topic is a segment of a scalable topic, returns its segment id, even if the segment
+    /// has been removed from the layout.
     pub(crate) fn segment_id(&self, name: &TopicName) -> Option<u64> {
         (name.segment().map(|it| it.id)).or_else(|| Some(self.segment(name)?.1.id))
     }
 
-    /// Returns whether a topic is a segment, or has the name of a scalable topic. Such a topic
-    /// shares the scalable topic's metadata keys.
+    /// Returns whether a topic is a segment of a scalable topic, or has a scalable topic's name. In
+    /// both cases it shares the scalable topic's metadata keys.
     pub(crate) fn is_scalable(&self, name: &TopicName) -> bool {
         name.segment().is_some() || self.scalable(name).is_some()
     }

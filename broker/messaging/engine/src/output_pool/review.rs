@@ -1,5 +1,5 @@
-//! The periodic review of the output pool, which reclaims memory from hanging reads and stalled
-//! clients, and the audit of the pool's counters.
+//! The periodic review of the memory pool for outgoing deliveries, which reclaims memory from
+//! hanging storage reads and stalled clients, and the consistency check of the pool's counters.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ use crate::name::TopicDomain;
 /// reservations, in milliseconds.
 const REVIEW_MS: u64 = 1000;
 
-/// The result of a periodic review of the output memory pool. Both lists are empty while memory is
-/// available.
+/// The result of a periodic check of the memory pool for outgoing deliveries. Both lists are empty
+/// while memory is available.
 #[derive(Default)]
 pub(crate) struct OutputMemoryCheckResult {
     /// The sessions whose unsent output causes the memory shortage. They are closed if their
@@ -26,7 +26,8 @@ pub(crate) struct OutputMemoryCheckResult {
 }
 
 impl OutputPool {
-    /// When [`Self::review`] is due, in monotonic milliseconds.
+    /// Returns when the next periodic check of the output memory pool ([`Self::review`]) is due, in
+    /// monotonic milliseconds.
     #[inline]
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         (!self.grants.is_empty() || !self.waiting.is_empty()).then_some(self.review_at)
@@ -109,8 +110,8 @@ impl OutputPool {
         }
     }
 
-    /// Checks the pool's counters against the consumers' unwritten bytes, and that no waiting
-    /// consumer has been forgotten.
+    /// Checks the output memory pool's counters against the bytes that consumers have yet to be
+    /// sent, and that no waiting consumer has been forgotten.
     pub(crate) fn audit(&self, consumers: usize, unwritten: usize) -> Result<(), String> {
         let sum =
             |of: fn(&ConnectionOutputUsage) -> usize| self.outlets.values().map(of).sum::<usize>();

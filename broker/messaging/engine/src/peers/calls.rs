@@ -27,7 +27,7 @@ pub(super) enum PeerRequestPurpose {
     Shard(ShardMessage),
     /// A client's GET_TOPICS_OF_NAMESPACE request.
     List(SessionRef, TopicListScope),
-    /// A topic listing for the watchers of this namespace.
+    /// A listing of this namespace's topics, for its topic list watchers.
     Watched(String),
     /// A poll of the topic counts of these namespaces.
     Census(Vec<String>),
@@ -36,12 +36,13 @@ pub(super) enum PeerRequestPurpose {
 /// One core's pending calls to other brokers, which the HTTP thread executes.
 #[derive(Default)]
 pub(super) struct PendingPeerRequests {
-    /// The pending calls by id, each with its deadline. Deadlines increase with ids.
+    /// The pending calls to other brokers by id, each with its deadline. Deadlines increase with
+    /// ids.
     open: BTreeMap<u64, (u64, Owner, PeerRequestPurpose)>,
     shares: FixedShares<MAX_CALLS>,
     /// The calls to other brokers that the HTTP thread has not fetched yet, oldest first.
     unfetched: VecDeque<PeerBrokerRequest>,
-    /// The HTTP thread's pending long-poll request for calls.
+    /// The long-poll request with which the HTTP thread waits for new calls to other brokers.
     fetcher: Option<AdminResponder>,
 }
 

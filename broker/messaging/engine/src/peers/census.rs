@@ -1,11 +1,11 @@
 //! The census: a periodic poll of the topics that a namespace has on all brokers, for topic list
 //! watchers and `maxTopicsPerNamespace`.
 //!
-//! While a core has watchers, it asks the other brokers twice a second for the [`TopicSetDigest`] (count and
-//! checksum) of each watched namespace. If that differs from the tally of the names known to the
-//! core, the core lists the namespace and sends the difference to the watchers. A tally may be
-//! wrong while shards move or brokers die, but a listing is either complete or fails. So watchers
-//! never see a false deletion, and the next poll finds any missed change.
+//! While a core has watchers, it asks the other brokers twice a second for the [`TopicSetDigest`]
+//! (count and checksum) of each watched namespace. If that differs from the digest of the names
+//! known to the core, the core lists the namespace and sends the difference to the watchers. A
+//! digest may be wrong while shards move or brokers die, but a listing is either complete or fails.
+//! So watchers never see a false deletion, and the next poll finds any missed change.
 //!
 //! Core 0 also polls the namespaces that have a topic limit, and passes the counts on to the other
 //! cores.

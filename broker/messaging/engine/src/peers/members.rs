@@ -26,14 +26,14 @@ use crate::message::{ClientRef, SessionMessage};
 use crate::name::shard_of_stored;
 use crate::time::Now;
 
-/// Maximum number of locally connected consumer group members per core. Further members are
-/// rejected.
+/// Maximum number of consumer group members (V5 API) per core that are connected to this broker.
+/// Further members are rejected.
 const MAX_RECORDS: usize = 10_000;
 /// Maximum number of metadata writes of consumer group member records in flight per core. Further
 /// writes start as these complete.
 const MAX_WRITES: usize = 256;
-/// Time for which all metadata writes of consumer group member records pause after a failed write,
-/// in milliseconds.
+/// After a failed write of a consumer group member's record, how long all such metadata writes
+/// pause, in milliseconds.
 const RETRY_MS: u64 = 1000;
 
 /// The stored record of a consumer group member, apart from its group name.
@@ -47,8 +47,8 @@ struct GroupMemberRecord {
 }
 
 /// The serialized form of a consumer group member's record: topic, subscription, whether the group
-/// has checkpoint consumers, member name, generation (which orders members of the same name),
-/// broker.
+/// has checkpoint consumers, member name, member generation (which orders members of the same
+/// name), broker.
 type StoredMemberRecord = (String, String, bool, String, u64, BrokerId);
 
 impl GroupMemberRecord {
@@ -135,8 +135,8 @@ struct ClusterConsumerGroup {
 }
 
 impl ClusterConsumerGroup {
-    /// Returns the consumer group's members on other live brokers by name, each with the generation
-    /// (which orders members of the same name) and broker of its newest record.
+    /// Returns the consumer group's members on other live brokers, by name. Each has the broker of
+    /// its newest record, and that record's generation, which orders members of the same name.
     fn others(&self, map: &ClusterTopologySnapshot) -> BTreeMap<String, (u64, BrokerId)> {
         let mut others = BTreeMap::<String, (u64, BrokerId)>::new();
         for record in self.stored.values() {
@@ -289,8 +289,8 @@ impl ClusterGroupMembers {
         Some(name)
     }
 
-    /// Reconciles a consumer group's segment assignments and stored member records with its current
-    /// members.
+    /// Updates which topic segments a consumer group's members read, and their records in the
+    /// metadata store, to match the current members.
     pub(super) fn settle(
         &mut self,
         cx: &mut EngineContext,

@@ -57,11 +57,12 @@ impl CoreClusterState {
 }
 
 impl Engine {
-    /// Starts draining a shard for handover to another broker, and redirects its clients to `to`.
-    /// Once drained, the shard is dropped and listed in
+    /// Starts handing a shard over to another broker, and redirects its clients to `to`. Once its
+    /// pending writes are committed, the shard is dropped and listed in
     /// [`EngineIoRequests::released`](crate::EngineIoRequests::released).
     ///
     /// # Errors
+    ///
     /// This core does not have the shard, the shard is already moving, or its log cannot commit.
     pub fn release_shard(
         &mut self,
@@ -72,16 +73,14 @@ impl Engine {
         self.host.begin_release(&mut self.cx, shard, to, now)
     }
 
-    /// Sets the interval at which the broker's journal (the write-ahead log that its shards share
-    /// in a cluster) is written, in milliseconds. With 0, each write starts when the previous write
-    /// completes.
+    /// Sets the write interval of the write-ahead log that the broker's shards share in a cluster,
+    /// in milliseconds. With 0, each write starts when the previous write completes.
     pub fn set_journal_interval(&mut self, beat_ms: u64) {
         self.cx.sealing.set_beat(beat_ms);
     }
 
-    /// Reports whether the broker's journal (the write-ahead log that its shards share in a
-    /// cluster) is full: it has only its reserve left, and waits for the next upload to object
-    /// storage.
+    /// Reports whether the write-ahead log that the broker's shards share in a cluster is full:
+    /// only its reserved space is left until the next upload to object storage.
     pub fn set_journal_is_full(&mut self, is_full: bool) {
         self.cx.window.set_journal_full(is_full);
     }

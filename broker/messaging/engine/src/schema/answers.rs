@@ -46,7 +46,8 @@ pub(crate) fn got_or_created(request_id: u64, decided: SchemaCheckResult) -> Bas
     }
 }
 
-/// The version that GET_SCHEMA names: `Ok(None)` = the newest, `Err(true)` = empty bytes, `Err(false)` = too few bytes.
+/// Parses the schema version that GET_SCHEMA asks for. Returns `Ok(None)` for the newest version,
+/// `Err(true)` if the bytes are empty, and `Err(false)` if there are too few.
 pub(crate) fn asked_version(bytes: Option<&Bytes>) -> Result<Option<u64>, bool> {
     match bytes {
         None => Ok(None),

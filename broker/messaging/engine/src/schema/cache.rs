@@ -36,8 +36,8 @@ impl SchemaCache {
         Some(known)
     }
 
-    /// Caches a schema record, carrying over the versions that were already read for the record it
-    /// replaces.
+    /// Caches a schema's metadata record, keeping the earlier schema versions that were already
+    /// read for the record that it replaces.
     pub(super) fn keep(&mut self, mut record: SchemaRecord, stored: Option<u64>) {
         let id = record.id().clone();
         if let Some(old) = self.remove(&id) {

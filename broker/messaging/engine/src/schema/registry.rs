@@ -143,7 +143,8 @@ impl CoreSchemaRegistry {
         self.shrink(cx);
     }
 
-    /// Starts the read of an earlier version, and makes an id's requests wait for it.
+    /// Starts reading an earlier schema version from the metadata store, and makes the requests for
+    /// that schema wait for it.
     fn fetch(
         &mut self,
         cx: &mut EngineContext,
@@ -193,7 +194,7 @@ impl CoreSchemaRegistry {
         tries: u32,
     ) {
         if let Some(busy) = self.busy.get_mut(&id) {
-            // A write hit a version conflict while a read was already in flight, so join that read.
+            // A schema write conflicted while a metadata read was in flight, so wait for that read.
             busy.waiting.extend(waiting);
             if let SchemaReadState::Reading { stale, copied: all } = &mut busy.state {
                 *stale = true;
@@ -468,8 +469,9 @@ impl CoreSchemaRegistry {
     }
 }
 
-/// Returns the owner whose memory share is charged for a schema request. This is the share reserved for the tenant's consumers, because
-/// consumers need schemas even when the tenant is otherwise out of memory.
+/// Returns the memory budget against which a schema request counts. This is the budget reserved for
+/// the tenant's consumers, because consumers need schemas even when the tenant is otherwise out of
+/// memory.
 pub(super) fn asker(id: &SchemaId) -> Owner {
     Owner::consumers_of(cost::tenant_of(id.as_str()))
 }

@@ -27,9 +27,9 @@ pub enum SchemaRequester {
 /// The kinds of schema requests.
 #[derive(Debug)]
 pub enum SchemaQuery {
-    /// GET_SCHEMA: a version, or the newest.
+    /// A GET_SCHEMA for this schema version, or for the newest if `None`.
     Get(Option<u64>),
-    /// Like `Get`, but does not return a schema version that has been deleted.
+    /// A GET_SCHEMA for this schema version that, unlike `Get`, does not return a deleted version.
     GetLive(u64),
     /// The schema of a producer, or of GET_OR_CREATE_SCHEMA.
     Bring(Schema),
@@ -39,10 +39,11 @@ pub enum SchemaQuery {
     Consume {
         /// The consumer's schema.
         schema: Schema,
-        /// The topic has no clients and no entries, so the schema may be added.
+        /// The topic has no clients and no entries, so the consumer's schema may be added as a new
+        /// version.
         idle: bool,
-        /// Whether the topic is geo-replicated. The schema is then not added even if the topic is
-        /// `idle`, because it could contradict that of another cluster.
+        /// Whether the topic is geo-replicated. The consumer's schema is then not added even if the
+        /// topic is unused (`idle`), because it could contradict the schema in another cluster.
         is_replicated: bool,
     },
     /// A producer without a schema, if the namespace enforces schemas; or GET_OR_CREATE_SCHEMA for a message without
@@ -82,5 +83,5 @@ impl SchemaRequest {
     }
 }
 
-/// The outcome for a producer or consumer: the version of its schema, if that is stored.
+/// The result of checking a producer's or consumer's schema: the schema's version, if it is stored.
 pub(crate) type SchemaCheckResult = Result<Option<u64>, (ServerError, String)>;

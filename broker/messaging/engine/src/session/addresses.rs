@@ -22,8 +22,8 @@ pub(super) fn listener<'a>(
     found.map_err(|text| (ServerError::NotAllowedError, format!("The broker {text}")))
 }
 
-/// Returns the URLs at which a listener's clients reach a shard on this broker, and whether they
-/// should keep using their current address.
+/// Returns the URLs at which clients of an advertised listener reach a shard on this broker, and
+/// whether the clients should keep using their current address.
 pub(super) fn of_this_broker(
     conn: &SessionConnection,
     cx: &EngineContext,

@@ -304,8 +304,8 @@ impl Session {
         self.conn.close(cx);
     }
 
-    /// Handles a due authentication deadline or credential expiry. Returns the time of the next
-    /// check, if one was scheduled.
+    /// Handles an authentication timeout or a credential expiry that is due. Returns the time of
+    /// the next check, if one was scheduled.
     pub(super) fn check_authentication(&mut self, cx: &mut EngineContext, now: Now) -> Option<u64> {
         let auth = self
             .authentication

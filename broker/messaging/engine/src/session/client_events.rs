@@ -20,8 +20,8 @@ use crate::time::Now;
 const END_OF_TOPIC_VERSION: i32 = 9;
 /// Since this protocol version a peer understands ACTIVE_CONSUMER_CHANGE.
 const ACTIVE_CONSUMER_VERSION: i32 = 12;
-/// Maximum number of broker-closed producers that a connection remembers. Beyond this, the oldest
-/// are evicted.
+/// Maximum number of producers closed by the broker that a connection remembers. Beyond this, the
+/// oldest are forgotten.
 const MAX_CLOSED_BY_BROKER: usize = 50_000;
 
 impl Session {
@@ -293,8 +293,8 @@ impl Session {
     }
 }
 
-/// Evicts the oldest eighth of the remembered broker-closed producers, so that eviction is rare.
-/// Returns the latest expiry time among the evicted producers.
+/// Forgets the oldest eighth of the remembered producers that the broker closed, so that this
+/// cleanup is rare. Returns the latest expiry time among the forgotten producers.
 fn forget_oldest(closed: &mut BTreeMap<u64, BrokerClosedProducer>) -> u64 {
     let mut by_age: Vec<_> = closed.iter().map(|(id, it)| (it.until, *id)).collect();
     let (_, &mut last, _) = by_age.select_nth_unstable(closed.len() / 8);

@@ -42,8 +42,8 @@ impl Session {
         if authorization::authorize(self, cx, kind, &command, now) {
             self.request(cx, kind, command, frame, now);
         }
-        // A deferred frame is handled again later, so drop the copy that was kept for retrying the
-        // request after a rejection based on stale metadata.
+        // This frame was deferred and will be handled again, so drop the copy that was kept in case
+        // stale metadata caused a rejection.
         if let Some(id) = kept.filter(|_| self.conn.held_frame.is_some()) {
             rechecks::forget(&mut self.conn, id);
         }
@@ -118,7 +118,8 @@ impl Session {
         Some(())
     }
 
-    /// Completes the handshake: charges the connection's memory to its owner, and sends CONNECTED.
+    /// Completes the handshake: counts the connection's memory against the client's role or
+    /// address, and sends CONNECTED.
     pub(super) fn connected(&mut self, cx: &mut EngineContext) {
         match ConnectionMemoryCharge::reserve(cx, memory::owner(self, Kind::Connections)) {
             Ok(charge) => self.charge = charge,

@@ -201,8 +201,8 @@ impl Session {
     }
 
     /// Returns whether a receipt must be dropped because its producer was closed in the meantime.
-    /// The C++ and Go clients (`brittle`) would attribute it to the next producer with that id, and
-    /// close the connection over the wrong sequence id.
+    /// The C++ and Go clients would attribute it to the next producer with that id, and close the
+    /// connection over the wrong sequence id.
     fn is_stale_receipt(&self, client: ClientRef) -> bool {
         self.conn.peer.brittle
             && !self.closed_by_broker.is_empty()

@@ -11,8 +11,8 @@ use crate::admin::diagnosis::{LimitUsage, WaitDiagnosis, WaitReason};
 use crate::context::EngineContext;
 use crate::time::Now;
 
-/// A throttling episode (a period of repeated throttling for one cause) ends after the connection
-/// is unthrottled for this many milliseconds.
+/// Diagnosis treats repeated throttling for one cause as a single period, which ends once the
+/// connection has been unthrottled for this many milliseconds.
 const GAP_MS: u64 = 1000;
 
 /// A predicate that tells whether a session is throttled for a particular cause.
@@ -117,7 +117,7 @@ impl SessionThrottleState {
         output: usize,
         now: Now,
     ) -> Vec<WaitDiagnosis> {
-        // Throttling that the session inherited from its core at the handshake has not been
+        // Core-wide throttling that began to apply to the session at its handshake has not been
         // recorded yet.
         if !self.throttle.may_read() {
             self.record(now);

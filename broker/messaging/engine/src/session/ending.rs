@@ -64,8 +64,8 @@ fn close_clients(session: &mut Session, cx: &mut EngineContext) -> bool {
             return true;
         }
     }
-    // Use up the budget for expensive commands to defer new producers and consumers, so that a
-    // reconnecting client does not conflict with its own old consumers.
+    // Use up this event loop iteration's budget for expensive commands, which defers new producers
+    // and consumers, so that a reconnecting client does not conflict with its own old consumers.
     cx.turn_units = 0;
     false
 }

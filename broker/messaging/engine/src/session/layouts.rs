@@ -1,7 +1,9 @@
-//! Clients of the V5 API: layouts of topics, and groups that divide a topic's segments among their members.
+//! The commands of V5 API clients: looking up a topic's layout (how it is divided into segments),
+//! and joining the consumer groups that divide the segments among their members.
 //!
-//! After a lookup the client follows the layout until it closes the id, and is sent changes unrequested. Only the
-//! newest state is sent, and only while the peer reads, so that changes to a topic take no memory here.
+//! After a lookup the client watches the layout until it closes the lookup's id, and is sent
+//! changes unrequested. Only the newest state is sent, and only while the peer reads, so that
+//! changes to a topic take no memory here.
 
 mod members;
 
@@ -37,7 +39,8 @@ use vela_base::sparse::EmptyCollection;
 /// Maximum number of topic segments in the layout updates sent to V5 clients per event loop iteration. Remaining updates follow in later
 /// iterations.
 const SEGMENTS_PER_TURN: usize = 4096;
-/// Number of topic segments in a response that cost one unit of an event loop iteration's budget for expensive commands.
+/// Each this many segments of a scalable topic in a response cost one unit of the budget that
+/// limits expensive commands per event loop iteration.
 pub(super) const SEGMENTS_PER_UNIT: u32 = 256;
 
 /// A topic whose segment layout a V5 client watches for changes.
@@ -49,7 +52,8 @@ struct WatchedTopicLayout {
     _charge: Charge,
 }
 
-/// The segment layouts, consumer groups and lists of scalable topics that a connection watches, by the ids that its client chose.
+/// The topic layouts, consumer groups and lists of scalable topics that a V5 API connection
+/// watches, by the ids that its client chose.
 #[derive(Debug, Default)]
 pub(super) struct SessionLayoutWatches {
     followed: BTreeMap<u64, WatchedTopicLayout>,
@@ -58,9 +62,9 @@ pub(super) struct SessionLayoutWatches {
     pub(super) changed_lists: BTreeSet<u64>,
     /// The connection's consumers that are members of consumer groups, by consumer id.
     members: BTreeMap<u64, (ClientRef, Arc<ConsumerGroupMember>, Charge)>,
-    /// The ids of the watched segment layouts that have an unsent change.
+    /// The ids of the client's topic layout watches that have an unsent change.
     changed: BTreeSet<u64>,
-    /// The unsent segment assignments of consumer group members, by consumer id.
+    /// The unsent assignments of topic segments to consumer group members, by consumer id.
     shares: BTreeMap<u64, MemberAssignment>,
     /// Whether the session is queued to send layout and assignment updates in this event loop iteration or the next.
     queued: bool,
@@ -77,7 +81,8 @@ impl EmptyCollection for SessionLayoutWatches {
         queued: false,
     };
 
-    /// Ignores unsent changes, which only matter while the connection still watches their segment layout, topic list or consumer group.
+    /// Returns whether the connection watches nothing. Unsent changes are ignored, because they
+    /// only matter while their topic layout, topic list or consumer group is watched.
     fn is_empty(&self) -> bool {
         self.followed.is_empty()
             && self.watches.is_empty()
@@ -179,7 +184,8 @@ fn follow(
     Ok(())
 }
 
-/// Returns the segment layout of the scalable topic with this name, or else that of the ordinary topic with these `partitions`.
+/// Returns the segment layout that a V5 client sees for this name: that of the scalable topic, or
+/// else that of the ordinary topic with these `partitions`.
 fn layout_of(
     cx: &EngineContext,
     topic: &TopicName,
@@ -241,8 +247,9 @@ fn creation_refusal(cx: &EngineContext, topic: &TopicName) -> Option<String> {
     Some(obstacle.text(topic))
 }
 
-/// Checks the limits for watching one more segment layout, consumer group or topic list, and reserves its memory. `names` is the size of
-/// its names in bytes. The connection's client is charged rather than the topic's tenant, because the topic may not exist.
+/// Checks the limits for watching one more topic layout, consumer group or topic list, and reserves
+/// the watch's memory. `names` is the size of its names in bytes. The memory counts against the
+/// connection's client rather than the topic's tenant, because the topic may not exist.
 pub(super) fn admit(
     session: &Session,
     cx: &EngineContext,
@@ -331,7 +338,8 @@ pub(super) fn unfollow(session: &mut Session, cx: &mut EngineContext, id: u64) {
     }
 }
 
-/// Stops watching all segment layouts and leaves all consumer groups, when the session ends.
+/// Ends all of a session's topic layout watches and consumer group memberships (V5 API), when the
+/// session ends.
 pub(super) fn close_all(session: &mut Session, cx: &mut EngineContext) {
     while let Some((id, WatchedTopicLayout { topic, .. })) = session
         .layouts
@@ -347,8 +355,9 @@ pub(super) fn close_all(session: &mut Session, cx: &mut EngineContext) {
     }
 }
 
-/// Sends pending updates while the client keeps reading and the budget of `left` segments lasts.
-/// Returns `true` if updates remain only because the budget ran out.
+/// Sends a V5 client its pending layout, assignment and topic list updates, while it keeps reading
+/// and the budget of `left` topic segments lasts. Returns `true` if updates remain only because the
+/// budget ran out.
 pub(super) fn send_updates(
     session: &mut Session,
     cx: &mut EngineContext,
@@ -461,8 +470,8 @@ impl SessionTable {
         }
     }
 
-    /// Handles a consumer group's new segment assignment for a member, or its rejection of the
-    /// member.
+    /// Handles a consumer group's decision about a member: a new assignment of topic segments, or a
+    /// rejection.
     pub(super) fn assigned(
         &mut self,
         cx: &mut EngineContext,
@@ -514,8 +523,8 @@ impl SessionTable {
         }
     }
 
-    /// Sends pending layout changes to the sessions that follow them, at the end of an event loop
-    /// iteration.
+    /// Sends pending changes of topic layouts (V5 API) to the sessions that watch them, at the end
+    /// of an event loop iteration.
     pub(super) fn send_layout_updates(&mut self, cx: &mut EngineContext) {
         let mut left = SEGMENTS_PER_TURN;
         while left > 0

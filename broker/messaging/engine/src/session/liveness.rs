@@ -29,8 +29,8 @@ use vela_base::sparse::LazyBoxedCollection;
 /// to the keep-alive timeout again. By default that is five minutes, ten times the clients' default
 /// send timeout, so a live client that is dropped rarely has messages to resend.
 const RATE_EXCUSES: u64 = 10;
-/// The keep-alive interval that [`RATE_EXCUSES`] is multiplied by if the keep-alive is off, in
-/// milliseconds.
+/// The keep-alive interval that is assumed when keep-alive is off, in milliseconds, to compute how
+/// long a rate-limited connection may stay silent ([`RATE_EXCUSES`]).
 const NO_INTERVAL_MS: u64 = 30_000;
 /// Maximum interval, in milliseconds, at which the runtime reports that a connection is not being
 /// read. A client may be unable to answer a liveness probe that starts this soon after such a

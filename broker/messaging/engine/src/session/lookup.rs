@@ -276,7 +276,7 @@ impl SessionTable {
         if !is_current(session, lookup, topic.as_str()) {
             return;
         }
-        // The lookup is missing if the client has used the same request id twice.
+        // The pending lookup is missing if the client has used the same request id twice.
         let Some(create) = session.lookups.remove(&lookup) else {
             return;
         };

@@ -12,7 +12,8 @@ use crate::cost;
 use crate::message::{OpenConsumer, OpenProducer};
 use crate::time::Now;
 
-/// Commands up to this many bytes are decoded without checking the memory account.
+/// Commands up to this many bytes are decoded without checking whether the broker has memory for
+/// them.
 const SHORT_COMMAND: usize = 64 << 10;
 /// The maximum ratio of a decoded command's size to its wire size: a 6-byte message id becomes a
 /// struct of about 100 bytes.
@@ -42,8 +43,8 @@ fn may_decode_long(conn: &mut SessionConnection, cx: &mut EngineContext, length:
     fits
 }
 
-/// The memory charges for a connection's session and socket. This takes a third of the space of two
-/// [`Charge`]s.
+/// Accounts for the memory of a connection's session and socket until it is dropped. This takes a
+/// third of the space of two [`Charge`]s.
 #[derive(Default)]
 pub(super) struct ConnectionMemoryCharge(Option<(Account, Owner)>);
 
@@ -68,8 +69,8 @@ impl Drop for ConnectionMemoryCharge {
     }
 }
 
-/// Returns the owner charged for a connection's memory of this `kind`: the client's role, or its IP
-/// address without authentication. Each kind has a separate share, so that a role which holds much
+/// Returns whom a connection's memory of this `kind` counts against: the client's role, or its IP
+/// address without authentication. Each kind has a separate budget, so that a role which holds much
 /// other memory can still connect and free it.
 pub(super) fn owner(session: &Session, kind: Kind) -> Owner {
     let client = match session.principal() {
@@ -139,12 +140,12 @@ pub(super) fn evict(session: &mut Session, cx: &mut EngineContext, now: Now) {
     }
 }
 
-/// Closes the connections with the most unread output, if that output keeps the memory account
+/// Closes the connections with the most unread output, if that output keeps the broker's memory
 /// full.
 ///
-/// Responses and non-persistent messages cannot wait for the output pool, so their total has no
-/// other bound. All cores together allow them a quarter of the memory headroom, and each core
-/// spares one connection, so that a large message can still be sent.
+/// Responses and non-persistent messages cannot wait for output memory as other deliveries do, so
+/// their total has no other bound. All cores together allow them a quarter of the memory headroom,
+/// and each core spares one connection, so that a large message can still be sent.
 pub(crate) fn shed_output(sessions: &mut SessionTable, cx: &mut EngineContext, now: Now) {
     let (account, spared) = (&cx.account, cx.account.headroom() / 4);
     if account.held(Kind::Buffers) <= spared || account.used() <= account.full_mark() {

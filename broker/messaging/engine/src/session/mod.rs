@@ -60,8 +60,10 @@ use super::reply;
 use super::time::Now;
 use vela_base::sparse::LazyBoxedCollection;
 
-/// Pending output, in bytes, below which deliveries still in the buffer count as written to the
-/// socket, so that their consumers may be sent more.
+/// A connection's pending output, in bytes, below which the connection may be sent more: buffered
+/// deliveries count as written to the socket, and updates for topic list watchers and scalable
+/// topics (V5 API) are added. A blocked connection with more unread output may be closed when
+/// memory is full.
 const WRITTEN_BELOW: usize = 128 << 10;
 
 /// Why a request is refused.
@@ -226,8 +228,8 @@ impl Session {
         }
     }
 
-    /// Counts receipts or deliveries by the core they come from, and reports a dominant core so
-    /// that the connection can move there.
+    /// Counts receipts or deliveries by the core of their topic, and reports a core that has most
+    /// of them, so that the connection can move there.
     fn count_traffic(
         &mut self,
         cx: &mut EngineContext,

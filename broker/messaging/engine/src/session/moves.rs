@@ -85,7 +85,7 @@ impl SessionMoveTracker {
     /// Records that `bytes` of an ended session's SENDs were answered. After the last one, all
     /// cores are told to forget the session.
     pub(super) fn answered(&mut self, cx: &mut EngineContext, session: SessionRef, bytes: u64) {
-        // The session is not in `ended` if it never moved.
+        // The session is not tracked here if it never moved between cores.
         let Some(unanswered) = self.ended.get_mut(&session) else {
             return;
         };
@@ -100,9 +100,9 @@ impl SessionMoveTracker {
 }
 
 /// Returns whether a session can move to another core now. It cannot while this core has pending
-/// state for it: a deferred frame, a lookup, a topic listing, a topic list or segment layout watch,
-/// an error response held back for a metadata recheck, or a producer or consumer waiting for its
-/// shard.
+/// state for it: a deferred frame, a lookup, a topic listing, a watch on a topic list or topic
+/// layout, an error response held back until metadata is refreshed, or a producer or consumer
+/// waiting for its shard.
 pub(crate) fn is_possible(sessions: &mut SessionTable, conn: ConnId) -> bool {
     sessions.get(conn).is_some_and(|session| {
         let mut clients = session.producers.values().chain(session.consumers.values());

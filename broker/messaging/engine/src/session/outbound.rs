@@ -62,9 +62,9 @@ impl OutboundBackpressureState {
 #[derive(Debug, Default)]
 struct RequestCooldownState {
     until: u64,
-    /// The end of the cooldown's current rate limit period.
+    /// The end of the current rate limit period of the request cooldown (PIP-434).
     period_end: u64,
-    /// Number of requests in the cooldown's current rate limit period.
+    /// Number of requests in the current rate limit period of the request cooldown (PIP-434).
     requests: u32,
     pause: Latch,
 }

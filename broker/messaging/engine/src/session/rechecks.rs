@@ -21,8 +21,8 @@ use crate::reply;
 use crate::time::Now;
 
 /// Maximum number of error responses that one connection holds back until their requests are
-/// rechecked with fresh metadata. Further errors are sent without a recheck, so that other commands
-/// never wait.
+/// rechecked with fresh metadata. Further requests are answered at once, usually with a retriable
+/// error (see [`refuse_unconfirmed`]), so that other commands never wait.
 const MAX_WITHHELD: usize = 4096;
 /// Estimated memory of a request that is kept so it can be rechecked with fresh metadata, in bytes:
 /// without its frame, but with a typical error message.
@@ -44,7 +44,7 @@ struct RecheckableRequest {
     kind: Type,
     /// The id that the request's response carries.
     number: u64,
-    /// The id of the producer, consumer, segment layout watch or topic list watcher that the
+    /// The id of the producer, consumer, topic layout watch (V5 API) or topic list watcher that the
     /// request opens.
     subject: Option<ClientChosenId>,
     /// The transaction id that the request's response must include.
@@ -69,7 +69,8 @@ struct DeferredRequestRejection {
 pub(super) struct RequestRecheckTracker {
     /// The pending requests, keyed by the id of their response.
     unanswered: BTreeMap<ClientChosenId, RecheckableRequest>,
-    /// Maps each producer, consumer or watcher being opened to its request's key in `unanswered`.
+    /// Maps each producer, consumer or watcher being opened to the id of its pending request's
+    /// response.
     by_subject: BTreeMap<ClientChosenId, ClientChosenId>,
     /// The rejected requests that wait for this broker's metadata cache to catch up with the store,
     /// oldest first.
@@ -103,8 +104,8 @@ impl RequestRecheckTracker {
     }
 }
 
-/// Returns the id of the producer, consumer, segment layout watch or topic list watcher that a
-/// command opens or closes.
+/// Returns the id of the producer, consumer, topic layout watch (V5 API) or topic list watcher that
+/// a command opens or closes.
 fn subject_of(kind: Type, command: &BaseCommand) -> Option<ClientChosenId> {
     Some(match kind {
         Type::Producer => ClientChosenId::Producer(command.producer.as_ref()?.producer_id),
@@ -304,17 +305,17 @@ pub(super) fn keep(
     Some(id)
 }
 
-/// Forgets a request that was kept for a metadata recheck, but gets no response through
-/// [`SessionConnection::send`].
+/// Forgets a request that was kept in case stale metadata caused its rejection, when it gets no
+/// response through [`SessionConnection::send`].
 pub(super) fn forget(conn: &mut SessionConnection, id: ClientChosenId) {
     if !conn.rechecks.is_empty() {
         conn.rechecks.change(|it| it.remove(id));
     }
 }
 
-/// Cancels the metadata recheck of the request that opens `subject`, such as a producer, because
-/// the client has closed, reopened or used `subject` without waiting for the response. Repeating
-/// the request would make it take effect after the later command.
+/// Cancels the planned retry, with fresh metadata, of the request that opens `subject` (such as a
+/// producer), because the client has closed, reopened or used `subject` without waiting for the
+/// response. Repeating the request would make it take effect after the later command.
 #[inline(never)]
 pub(super) fn cancel(session: &mut Session, cx: &mut EngineContext, subject: ClientChosenId) {
     let withheld = session.conn.rechecks.change(|it| {

@@ -60,7 +60,8 @@ pub(super) struct ReauthorizationScan {
     /// The number of slots in the session table at the last permission change. Sessions in later
     /// slots never had the earlier permissions.
     span: usize,
-    /// Number of session slots not yet visited since the last permission change.
+    /// Number of slots in the session table that were not yet re-authorized since the last
+    /// permission change.
     left: usize,
 }
 
@@ -138,7 +139,7 @@ pub(super) fn recheck(session: &mut Session, cx: &mut EngineContext, now: Now) -
     checks
 }
 
-/// Returns the permissions needed for the topic lists, segment layouts and consumer groups whose
+/// Returns the permissions needed for the topic lists, topic layouts and consumer groups whose
 /// changes are sent to the client.
 fn watched(session: &Session) -> impl Iterator<Item = (Operation, ProtectedResource<'_>)> {
     let namespaces = session

@@ -22,7 +22,8 @@ use crate::output::OutboundFrameQueue;
 use crate::time::Now;
 use vela_base::invariant::broken;
 
-/// Number of session slots scanned for one page of throttled connections.
+/// Number of slots of the session table that are scanned for one page of the diagnosis of throttled
+/// connections.
 const SLOTS_PER_PAGE: usize = 1000;
 
 /// The sessions of one core.
@@ -265,8 +266,8 @@ impl SessionTable {
         }
     }
 
-    /// Starts or ends a connection's wait for the publish window (the core's limit on unanswered
-    /// SEND bytes). See [`CoreEngine::await_window`](crate::CoreEngine::await_window).
+    /// Starts or ends a connection's wait for room under the core's limit on unanswered SEND bytes.
+    /// See [`CoreEngine::await_window`](crate::CoreEngine::await_window).
     pub(crate) fn await_window(&mut self, conn_id: ConnId, waits: bool, now: Now) -> bool {
         self.get(conn_id).is_some_and(|session| {
             let waits = waits && !session.producers.is_empty();

@@ -39,14 +39,15 @@ pub(super) struct SessionThrottleState {
     pub(super) outbound: OutboundBackpressureState,
     /// The runtime does not read the socket for lack of memory.
     pub(super) memory: bool,
-    /// Whether the runtime has paused reading because the core's limit on unanswered SEND bytes
-    /// (the publish window) is reached.
+    /// Whether the runtime has paused reading because the core's adaptive limit on unanswered SEND
+    /// bytes is reached.
     pub(super) window: bool,
     /// The throttling history for diagnosis; `None` if the session was never throttled.
     pub(super) history: Option<Box<ThrottleHistory>>,
     /// Whether the connection's deferred frame is waiting for the next event loop iteration.
     pub(super) turn: bool,
-    /// Number of frames counted since the session was last checked for yielding to other sessions.
+    /// Number of frames handled since the last check of whether the session must yield to other
+    /// sessions.
     pub(super) frames: u8,
     /// Whether the runtime is reading the socket. If not, the runtime must be notified when
     /// throttling ends.
@@ -121,8 +122,9 @@ impl SessionThrottleState {
         self.release_requests(cx) || share
     }
 
-    /// Ends fair-share throttling once the connection's unanswered SEND bytes drop to three
-    /// quarters of its share. Returns `true` if nothing else throttles for pending bytes.
+    /// Stops throttling a connection for exceeding its fair share of the core's unanswered SEND
+    /// bytes, once it drops to three quarters of that share. Returns `true` if nothing else
+    /// throttles it for unanswered bytes.
     fn release_share(&mut self, cx: &mut EngineContext) -> bool {
         if !self.over_share.is_on() || self.unanswered > cx.publish_share() / 4 * 3 {
             return false;
@@ -315,8 +317,8 @@ impl SessionTable {
             .map_or(SocketReadMode::Stop, |session| session.read_rule())
     }
 
-    /// Applies a request from a topic or shard to throttle a session (`hold`), or to undo one such
-    /// request.
+    /// Applies a request from a topic or shard to throttle a session if `hold` is true, or else to
+    /// undo one such request.
     pub(super) fn throttle(
         &mut self,
         cx: &mut EngineContext,

@@ -110,7 +110,7 @@ impl SessionTopicListState {
         self.collect(conn, cx, listing);
     }
 
-    /// Asks every core for its part of a namespace's topic list, or the cluster for all of it.
+    /// Asks every core for its part of a namespace's topic list, or in a cluster asks all brokers.
     fn collect(
         &mut self,
         conn: &SessionConnection,
@@ -223,8 +223,8 @@ impl SessionTopicListState {
         self.collect(conn, cx, listing);
     }
 
-    /// Filters topic names while the budget `left` lasts. Returns `true` if the response was sent,
-    /// or further pages were requested.
+    /// Filters the listed topic names by the client's pattern while the work budget `left` lasts.
+    /// Returns `true` if the response was sent, or further pages were requested.
     pub(super) fn filter(
         &mut self,
         conn: &mut SessionConnection,
@@ -423,7 +423,7 @@ impl SessionTopicListState {
         }
         let (mut next, count) = (None::<u64>, cx.watch.count());
         for (id, watcher) in self.watchers.items_mut()? {
-            // The remaining updates are sent when the output is written.
+            // The remaining topic list updates are sent once the pending output has been written.
             while conn.out.len() < WRITTEN_BELOW
                 && let Some(update) = cx.watch.change(watcher, |w| w.take_update(now.ms, count))
             {

@@ -17,8 +17,8 @@ pub(super) struct SessionAffinityTracker {
     since: u64,
     entries: u32,
     candidate: CoreId,
-    /// The candidate core's vote count: its entries minus the entries of other cores that cancelled
-    /// them.
+    /// The lead of the candidate core in the majority vote: the entries of its topics, minus the
+    /// entries of other cores' topics that cancelled them.
     lead: u32,
 }
 

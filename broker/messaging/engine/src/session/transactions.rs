@@ -61,8 +61,8 @@ struct PendingTxnCommand {
 #[derive(Debug, Default)]
 pub(super) struct PendingTxnCommands {
     pending: BTreeMap<u64, PendingTxnCommand>,
-    /// The load counted against `MAX_REQUESTS`: one for each command, and one for each of its
-    /// topics.
+    /// The size of the pending transaction commands, as counted against the connection's limit
+    /// (`MAX_REQUESTS`): one for each command, and one for each of its topics.
     weight: usize,
 }
 

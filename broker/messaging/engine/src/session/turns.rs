@@ -35,9 +35,9 @@ const FEW_CLIENTS: usize = 8;
 /// Maximum number of sessions that yielded to others and are resumed per event loop iteration.
 const RESUMED: usize = 2;
 
-/// Counts a cheap frame, and returns whether the session must yield to other sessions. Cheap frames
-/// add up if each is for a different topic, because they then share no dispatch pass and no cache
-/// lines.
+/// Counts a cheap frame (such as SEND, FLOW or ACK), and returns whether the session must yield to
+/// other sessions. Cheap frames add up if each is for a different topic, because they then share no
+/// dispatch pass and no cache lines.
 #[inline]
 pub(super) fn must_yield(session: &mut Session, command_len: usize) -> bool {
     let count = usize::from(session.holds.frames) + 1 + command_len / COMMAND_BYTES;
@@ -79,12 +79,12 @@ pub(super) struct SessionWorkQueues {
     /// The sessions whose next command is expensive, and waits for a later event loop iteration's
     /// budget.
     pub(super) commands: VecDeque<SessionRef>,
-    /// The sessions that [had to yield](must_yield) after many cheap frames. They need no
-    /// budget to resume.
+    /// The sessions that [had to yield](must_yield) to others after many cheap frames, such as
+    /// SENDs. They resume without using the budget for expensive commands.
     pub(super) paused: VecDeque<SessionRef>,
     /// The sessions whose topic list is being filtered.
     pub(super) lists: VecDeque<SessionRef>,
-    /// The sessions that have segment layout updates to send to V5 clients.
+    /// The sessions that have topic layout updates to send to V5 clients.
     pub(super) layouts: VecDeque<SessionRef>,
     /// The scan that re-authorizes all sessions after a permission change.
     recheck: super::revocation::ReauthorizationScan,

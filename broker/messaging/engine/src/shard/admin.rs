@@ -42,8 +42,8 @@ fn is_made_for_transaction(
     match request {
         TopicRequest::Transaction(TransactionRequest::Open { .. }) => true,
         // In a cluster, create the transaction coordinator's topic even for requests about an
-        // existing transaction: only a committed write proves that no later owner of the shard has
-        // the coordinator.
+        // existing transaction: only a committed write proves that no other broker has taken over
+        // the shard and its coordinator.
         TopicRequest::Transaction(
             TransactionRequest::Add { .. }
             | TransactionRequest::End { .. }
@@ -361,7 +361,7 @@ impl Shard {
         let start = from.map_or("", |from| &from.topic);
         let corrections = self.commits.idle_totals.scrapes.resume(start);
         // Each topic, except one continued from the previous page of metrics, costs at least one
-        // budget unit. One more topic is needed to start the next page.
+        // unit of the page's budget. One more topic is needed to start the next page.
         let names = self.topics.names_from(start);
         let keys: Vec<_> = names.take(budget.left + 2).map(|(_, key)| key).collect();
         for key in keys {
@@ -403,8 +403,8 @@ impl Shard {
         })
     }
 
-    /// Diagnoses the unloaded topic `wanted` with its partitions and segments. If `wanted` is
-    /// empty, diagnoses the unloaded topics with the largest backlogs.
+    /// Diagnoses the unloaded topic `wanted`, including its partitions or scalable topic segments.
+    /// If `wanted` is empty, diagnoses the unloaded topics with the largest backlogs.
     fn diagnose_idle(
         &self,
         wanted: &str,
@@ -459,8 +459,8 @@ impl Shard {
         if diagnosis.query.filter.keepers {
             return self.find_keepers(from.map_or("", |it| &it.topic), diagnosis);
         }
-        // The names of a topic's partitions start with the topic's name. The names of its segments
-        // have a different prefix, which sorts later.
+        // The names of a topic's partitions start with the topic's name. The names of a scalable
+        // topic's segments have a different prefix, which sorts later.
         let wanted = diagnosis.query.filter.topic.as_ref();
         let segments = wanted.filter(|it| it.as_str() == it.base());
         let segments = segments.map(|it| format!("{SEGMENT_SCHEME}{}/", it.path()));

@@ -11,8 +11,8 @@ use crate::timers::{ShardTimerAction, ShardTimerQueue};
 
 /// Delay before damaged data is read again, in milliseconds.
 const RECHECK_MS: u64 = 10_000;
-/// Maximum number of damaged locations remembered as reported. When full, the set is cleared and
-/// the locations are reported again.
+/// Maximum number of damaged storage locations remembered as already reported. When full, the set
+/// is cleared and the locations are reported again.
 const REPORTED_MAX: usize = 4096;
 
 /// The location of a damaged read: a log block, or a topic's entries in the sorted tables.
@@ -53,8 +53,8 @@ impl DamagedDataTracker {
             let error = error.replace(REMEDY, cx.engine.remedy());
             tracing::error!(shard = commits.number, %error, "stored entries cannot be read");
             if cx.engine.cluster.is_some() && matches!(place, DamagedDataLocation::Block(_)) {
-                // Checkpoint past the damaged block, or the shard's next owner would have to replay
-                // it.
+                // Write a checkpoint that covers the damaged log block, or the shard's next owner
+                // would have to replay it.
                 commits.checkpoint.request();
             }
         }

@@ -77,7 +77,8 @@ struct TopicNameReservation {
 /// The topic names that a shard has reserved while it creates partitioned or scalable topics.
 #[derive(Default)]
 pub(super) struct TopicNameReservations {
-    /// The name reservations, keyed by the increasing ids in their metadata request tokens.
+    /// The topic name reservations, keyed by an increasing id that also identifies their metadata
+    /// writes.
     holds: BTreeMap<u64, TopicNameReservation>,
     ids: BTreeMap<TopicName, u64>,
     shares: FixedShares<MAX_PENDING>,
@@ -369,8 +370,8 @@ pub(super) fn retry(shard: &mut Shard, cx: &mut ShardContext<'_>) {
     ids.into_iter().for_each(|id| write(shard, cx, id));
 }
 
-/// Completes a paused topic creation once its key appears in this core's metadata. Retrying the
-/// write now could only undo a later deletion.
+/// Completes a topic creation that was waiting to retry its metadata write, once its key appears in
+/// this core's metadata. Retrying the write now could only undo a later deletion.
 pub(crate) fn key_stored(shard: &mut Shard, cx: &mut ShardContext<'_>, name: &TopicName) {
     let all = &shard.definitions;
     if let Some(id) = all.ids.get(name).copied()
@@ -396,8 +397,7 @@ pub(super) fn end(shard: &mut Shard, cx: &mut ShardContext<'_>, id: u64, answer:
     for (responder, waiter) in hold.waiters {
         match waiter {
             TopicCreationWaiter::Barrier(name) => answer_missing(shard, cx, responder, name, id),
-            // Repost the request as a message, so that it follows the shard if the shard is
-            // draining.
+            // Repost the request as a message, so that it follows the shard if the shard is moving.
             TopicCreationWaiter::Request(request) => {
                 let route = cx.engine.routing.route(&hold.name);
                 cx.engine

@@ -39,8 +39,8 @@ pub(super) struct PendingTopicDeletion {
     _job: JobGuard,
 }
 
-/// Returns the metadata keys to delete with a topic. Partitions and segments have none, because
-/// their shared keys belong to the partitioned or scalable topic.
+/// Returns the metadata keys to delete with a topic. Partitions and scalable topic segments have
+/// none, because they share the keys of their partitioned or scalable topic.
 fn metadata_keys(cx: &EngineContext, name: &TopicName) -> Vec<MetadataKeySet> {
     if name.partition() >= 0 || cx.metadata.is_scalable(name) {
         return Vec::new();

@@ -21,12 +21,14 @@ use crate::topic::lifetime;
 use crate::topic::lifetime::idle::{IdleTopicCheckResult, IdleTopicInfo, IdleTopicPolicies};
 use crate::topic::residence::{IdleTopicTimestamps, seconds};
 
-/// Maximum number of topics that a core's periodic checks load per second.
+/// Maximum number of unloaded topics that a core's periodic checks, such as retention and expiry,
+/// load per second.
 const LOADS_PER_SECOND: u64 = 1000;
-/// Number of topics that a periodic check loads before it pauses. The check also pauses while four
-/// times as many loads are pending.
+/// Number of unloaded topics that a periodic check, such as retention, loads before it pauses. The
+/// check also pauses while four times as many loads are pending.
 pub(super) const STEP_LOADS: usize = 16;
-/// Number of unloaded topics' records that take as long to check as one loaded topic.
+/// Number of unloaded topics that a periodic check, such as retention, examines in the time that
+/// one loaded topic takes.
 const RECORDS_PER_UNIT: usize = 4;
 /// Minimum interval, in seconds, at which an unloaded topic is loaded for a periodic check that the
 /// topic's in-memory summary cannot decide.
@@ -35,11 +37,12 @@ const RECHECK_SECONDS: u32 = 3600;
 /// milliseconds.
 pub(super) const PAUSE_MS: u64 = 100;
 
-/// A running or scheduled pass of a periodic check over the unloaded topics.
+/// A running or scheduled pass of a periodic check, such as retention or expiry, over the unloaded
+/// topics.
 struct IdleTopicCheckTask {
-    /// The deadline of the pass's timer, in monotonic milliseconds.
+    /// When this pass over the unloaded topics runs next, in monotonic milliseconds.
     at: u64,
-    /// The topic name at which the pass continues.
+    /// The topic name at which the pass over the unloaded topics continues.
     next: String,
 }
 
@@ -59,7 +62,7 @@ pub(super) struct ShardIdleTopicState {
     passes: BTreeMap<PeriodicCheckKind, IdleTopicCheckTask>,
     /// Whether the timer for loading topics with a replication backlog is set.
     pub(super) loads_behind: bool,
-    /// The memory charge for `notes`, the policy timestamps kept for unloaded topics.
+    /// The memory accounted to the policy timestamps that are kept for unloaded topics (`notes`).
     charge: Charge,
 }
 
@@ -152,14 +155,14 @@ pub(super) fn policies_changed(shard: &mut Shard, now_ms: u64) {
     );
 }
 
-/// Whether background work that loads topics has to pause, because many loads are pending or the
-/// log is full or stuck.
+/// Whether background work that loads topics has to pause, because many loads are pending, or the
+/// log is full or cannot be written.
 pub(super) fn is_too_busy(shard: &Shard) -> bool {
     shard.loading.len() >= 4 * STEP_LOADS || shard.commits.log.is_full() || shard.commits.is_stuck()
 }
 
-/// Charges topic loads to the core's load rate limit. Returns the time at which the check may
-/// continue, in monotonic milliseconds.
+/// Counts topics that a periodic check has loaded against the core's limit on loads per second.
+/// Returns the time at which the check may continue, in monotonic milliseconds.
 pub(super) fn pay_for_loads(cx: &mut ShardContext<'_>, loads: usize) -> u64 {
     if loads == 0 {
         return cx.now.ms;
@@ -205,8 +208,8 @@ pub(super) fn sweep(
 struct TopicLifecyclePolicyCache<'a>(Option<&'a str>, Option<IdleTopicPolicies>);
 
 impl<'a> TopicLifecyclePolicyCache<'a> {
-    /// Returns the lifetime rules for a topic, or `None` if its name is invalid. Such a topic is
-    /// left untouched.
+    /// Returns the retention, expiry and inactivity rules for a topic, or `None` if its name is
+    /// invalid. Such a topic is left untouched.
     fn of(
         &mut self,
         cx: &EngineContext,

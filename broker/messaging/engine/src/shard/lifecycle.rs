@@ -33,7 +33,7 @@ use crate::topic::admin::metrics::take_traffic;
 use crate::topic::clients::{ShardClientRegistry, moving_error};
 use crate::topic::{Topic, compaction};
 
-/// How long a shard that is about to move (draining) keeps starting reads for GET_LAST_MESSAGE_ID,
+/// How long a shard that is preparing to move keeps starting storage reads for GET_LAST_MESSAGE_ID,
 /// in milliseconds. A request that needs longer fails.
 const DRAIN_READS_MS: u64 = 5000;
 
@@ -56,8 +56,8 @@ impl std::fmt::Display for ShardDestination {
 }
 
 impl Shard {
-    /// Builds a shard from its parts. At `log_budget` uncommitted bytes, the shard throttles the
-    /// sessions that append to its log.
+    /// Builds a shard from its recovered or moved state. At `log_budget` uncommitted bytes, the
+    /// shard throttles the sessions that append to its log.
     pub(crate) fn new(parts: ShardParts, log_budget: usize) -> Self {
         let (number, state) = (parts.number, parts.state);
         let mut commits = CommitLog::new(number, parts.log, state.next_topic, log_budget);
@@ -143,9 +143,10 @@ impl Shard {
         self.leaving_for.is_some()
     }
 
-    /// Starts draining the shard so that it can move.
+    /// Prepares the shard for a move: it stops accepting work and finishes its pending writes.
     ///
     /// # Errors
+    ///
     /// Fails if the shard is already moving, or if the log cannot commit, because the in-memory
     /// state may then be ahead of the log. A move between cores also fails if it would have to wait
     /// for a failing metadata store.
@@ -181,8 +182,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Returns whether a draining shard still starts reads for pending requests. It does not wait
-    /// to retry a failed read.
+    /// Returns whether a shard that is preparing to move still starts storage reads for pending
+    /// requests. It does not wait to retry a failed read.
     pub(super) fn reads_in_drain(&mut self, now_ms: u64) -> bool {
         let (topics, mut readers) = (&mut self.topics, self.commits.readers.iter());
         now_ms < self.reads_until
@@ -205,8 +206,8 @@ impl Shard {
         }
     }
 
-    /// Returns the shard's destination once it has finished draining, with nothing in flight in the
-    /// log or the metadata store.
+    /// Returns a moving shard's destination once it has nothing in flight in the log or the
+    /// metadata store.
     pub(crate) fn drained_for(&self) -> Option<ShardDestination> {
         let is_quiet = || {
             self.commits.is_quiet()
@@ -218,7 +219,7 @@ impl Shard {
         self.leaving_for.filter(|_| is_quiet())
     }
 
-    /// Takes a drained shard off its core.
+    /// Takes a moving shard off its core, after it has finished its pending work.
     pub(crate) fn detach(mut self, cx: &mut ShardContext<'_>) -> ShardParts {
         self.merger.interrupt_survey(cx.now);
         let (topics, mut context) = self.split(cx);

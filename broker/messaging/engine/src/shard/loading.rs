@@ -30,7 +30,8 @@ use crate::topic::{compaction, residence, segment};
 /// Maximum number of clients and requests that may wait for topics to load in one shard. Further
 /// ones get a retryable error.
 const MAX_WAITERS: usize = 16_384;
-/// The loaded size in bytes at which a topic counts as heavy, so that its loading is paced.
+/// The in-memory size in bytes at which a topic counts as large, so that its loading is
+/// rate-limited.
 const HEAVY_BYTES: usize = 16 << 10;
 /// The large topics whose state is being read from disk may together use the broker's working
 /// memory divided by this number.
@@ -49,7 +50,8 @@ pub(super) enum TopicLoadWaiter {
     Check(PeriodicCheckKind, IdleTopicCheckResult),
     /// The topic's replicators, which start working once it is loaded.
     Replicators,
-    /// Listings and metrics, which show the subscriptions of topics with a large backlog.
+    /// The task that keeps topics with a large backlog loaded, so that listings and metrics show
+    /// their subscriptions.
     Featured,
 }
 
@@ -57,12 +59,12 @@ pub(super) enum TopicLoadWaiter {
 #[derive(Default)]
 pub(super) struct PendingTopicLoads {
     waiters: BTreeMap<TopicId, Vec<TopicLoadWaiter>>,
-    /// The queues of large (heavy) topics whose state waits to be read from disk, and to be decoded
-    /// (unpacked).
+    /// The queues of large unloaded topics whose state waits to be read from disk, and to be
+    /// decoded.
     to_read: VecDeque<TopicId>,
     to_unpack: VecDeque<TopicId>,
-    /// The memory charged for each large topic from its read until it is unpacked, and the total of
-    /// those charges.
+    /// The memory accounted to each large topic from the read of its state until that state is
+    /// decoded, and the total of those amounts.
     charges: BTreeMap<TopicId, Charge>,
     charged: u64,
     len: usize,
@@ -85,8 +87,8 @@ impl PendingTopicLoads {
         self.len += 1;
     }
 
-    /// Takes the requests that wait for a topic's load, and releases the memory charged for the
-    /// load. There may be none if the shard has started to move (drain).
+    /// Takes the requests that wait for a topic's load, and releases the memory reserved for the
+    /// load. There may be none if the shard has started to move.
     fn take(&mut self, id: TopicId) -> Vec<TopicLoadWaiter> {
         let bytes = self.charges.remove(&id).map_or(0, |it| it.bytes());
         subtract!(self.charged, bytes, "bytes of topics that are read");
@@ -145,7 +147,8 @@ fn advance(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
     read_heavy(shard, cx);
 }
 
-/// Starts reading queued large topics, as far as the shard's memory share allows.
+/// Starts reading the state of queued large topics from disk, as far as the shard's part of the
+/// memory allows.
 fn read_heavy(shard: &mut Shard, cx: &mut ShardContext<'_>) {
     let shards = u64::from(cx.engine.routing.shards().max(1));
     let share = cx.engine.account.working_size() / READ_PARTS / shards;
@@ -175,8 +178,8 @@ pub(super) fn unpack_heavy(shard: &mut Shard, cx: &mut ShardContext<'_>, budget:
     read_heavy(shard, cx);
 }
 
-/// Requests a read of an unloaded topic's state from its catalog file. Charges memory for a large
-/// topic's size, its large bitmaps, and the new cursors of a scalable topic's segment.
+/// Requests a read of an unloaded topic's state from disk. Reserves memory for a large topic's
+/// state, for its large bitmaps, and for the new cursors of a scalable topic's segment.
 fn read(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
     let waiters = take_admitted(shard, cx, id);
     let large = shard
@@ -283,8 +286,8 @@ fn fits(account: &Account, bytes: u64) -> bool {
     needed <= account.full_mark() || needed + bytes <= account.limit() - account.headroom() / 4
 }
 
-/// Builds a loaded topic from its packed state. A topic with an invalid name stays unloaded,
-/// because no client can refer to it.
+/// Builds a loaded topic from its compact in-memory state. A topic with an invalid name stays
+/// unloaded, because no client can refer to it.
 fn unpack(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) -> Option<TopicKey> {
     let record = shard.commits.idle().get(id)?;
     let (name, since) = (
@@ -304,7 +307,8 @@ fn unpack(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) -> Option<T
     Some(key)
 }
 
-/// Resumes a waiter after its topic was loaded. An earlier waiter may have deleted the topic.
+/// Resumes a client, request or task that waited for its topic to be loaded. An earlier request may
+/// have deleted the topic.
 fn resume(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId, waiter: TopicLoadWaiter) {
     match waiter {
         _ if shard.commits.idle().get(id).is_some() => refuse(
@@ -373,7 +377,7 @@ fn refuse(
     }
 }
 
-/// Handles the result of reading a topic's state from its catalog file.
+/// Handles the result of reading an unloaded topic's state from disk.
 pub(super) fn topic_read(
     shard: &mut Shard,
     cx: &mut ShardContext<'_>,
@@ -429,7 +433,7 @@ fn give_up(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId, name: &Top
     }
 }
 
-/// Cancels all topic loads when the shard starts draining. Waiting clients were already rejected;
+/// Cancels all topic loads when the shard starts to move. Waiting clients were already rejected;
 /// waiting admin requests are reposted so that they follow the shard.
 pub(super) fn begin_drain(shard: &mut Shard, cx: &mut ShardContext<'_>) {
     for waiter in std::mem::take(&mut shard.loading)

@@ -20,8 +20,8 @@ const STEP_EXTENTS: usize = 16_384;
 /// Minimum number of in-memory entry index items that a shard may scan or drop in one step, when
 /// other shards have used up the core's budget.
 const STEP_EXTENTS_MIN: usize = 2048;
-/// A step of the sort and merge scheduler gets one [`STEP_EXTENTS`] budget per this many unloaded
-/// topics whose state is in memory, up to [`HASTE_MAX`] budgets.
+/// For each this many unloaded topics whose state is in memory, a scan of the in-memory entry index
+/// may do [`STEP_EXTENTS`] work per step, up to [`HASTE_MAX`] times that.
 const HASTE_TOPICS: usize = 4096;
 const HASTE_MAX: usize = 8;
 /// The fixed cost of visiting a topic in a scan of the in-memory entry index, counted in index
@@ -34,7 +34,8 @@ const SUBSCRIPTION_EXTENTS: usize = 8;
 /// counted in index items, plus one per [`PACKED_BYTES`] of its state.
 const PACKED_EXTENTS: usize = 160;
 const PACKED_BYTES: usize = 8;
-/// The cost of modifying an unloaded (packed) topic, as a multiple of the cost of reading it.
+/// The cost of modifying an unloaded topic's compact state, as a multiple of the cost of reading
+/// it.
 const REPACK_FACTOR: usize = 3;
 /// The fixed cost of a scan of the in-memory entry index (survey), counted in index items, in
 /// addition to the cost of its topics.
@@ -104,7 +105,8 @@ impl Shard {
         self.merge(cx);
     }
 
-    /// Stops the background sort and merge jobs because the broker is shutting down.
+    /// Stops the background jobs that write and merge sorted tables, because the broker is shutting
+    /// down.
     pub(crate) fn stop_merging(&mut self, cx: &mut ShardContext<'_>) {
         self.apply_sort(&mut { usize::MAX });
         self.merger.stop(&mut self.commits);
@@ -141,8 +143,8 @@ impl Shard {
                 .max(STEP_EXTENTS_MIN);
             let mut budget = granted;
             self.apply_sort(&mut budget);
-            // Loop, because one scan of the in-memory entry index (survey) may determine which sort
-            // job the next scan must plan.
+            // Loop, because one scan of the in-memory entry index may choose the log blocks to sort
+            // into a table, and the next scan must then collect their entries.
             while budget > 0
                 && self
                     .merger
@@ -159,10 +161,10 @@ impl Shard {
         self.release_sessions(cx);
     }
 
-    /// Returns the multiplier for the budget of a sort and merge scheduler step. A scan of the
-    /// in-memory entry index visits all unloaded topics whose state is in memory, and starts at
-    /// most one job that stores such state in a catalog file. So at a fixed pace, a larger number
-    /// of waiting topics would be stored more slowly.
+    /// Returns the multiplier for the work budget of one step of scanning the in-memory entry
+    /// index. A scan visits all unloaded topics whose state is in memory, and starts at most one
+    /// job that moves such state to disk. So with a fixed budget, the more topics were waiting, the
+    /// more slowly they would be stored.
     fn haste(&self) -> usize {
         if !self.commits.log.format().allows(Feature::Catalogs) {
             return 1;
@@ -170,8 +172,8 @@ impl Shard {
         (self.commits.idle().packed() / HASTE_TOPICS).clamp(1, HASTE_MAX)
     }
 
-    /// Discards a finished table merge if it removed acknowledged entries that may be needed again
-    /// by now.
+    /// Discards a finished merge of sorted tables if it removed acknowledged entries that may be
+    /// needed again by now.
     fn verify_purge(&mut self, cx: &ShardContext<'_>) {
         let holds = |id: &TopicId| {
             // Without the topic in memory, its retention is not known.
@@ -199,9 +201,9 @@ impl Shard {
         }
     }
 
-    /// Applies the results of the last sort job and the last written catalog file to the topics,
-    /// within about `budget` units. Entries that are now in a sorted table are dropped from the
-    /// in-memory entry index.
+    /// Updates the topics after a background job has written a sorted table or a catalog file of
+    /// unloaded topics, within about `budget` work units. Entries that are now in a sorted table
+    /// are dropped from the in-memory entry index.
     pub(super) fn apply_sort(&mut self, budget: &mut usize) {
         while *budget > 0
             && let Some((id, through, sort)) = self.merger.next_unapplied()
@@ -226,8 +228,8 @@ impl Shard {
         }
     }
 
-    /// Returns the budget cost of visiting a topic, excluding its items in the in-memory entry
-    /// index. The cost of unpacking an unloaded topic is multiplied by `factor`.
+    /// Returns the work units that a scan of the in-memory entry index spends on a topic, excluding
+    /// its index items. The cost of decoding an unloaded topic is multiplied by `factor`.
     fn cost_of(&self, id: TopicId, factor: usize) -> usize {
         let Some(idle) = self.commits.idle().get(id) else {
             let key = self.topics.logged().get(&id);

@@ -51,8 +51,8 @@ pub(crate) struct SharedShardState {
     pub(crate) limits: CoreLimits,
     pub(crate) namespaces: NamespaceTracker,
     pub(crate) intervals: PeriodicCheckIntervals,
-    /// Number of in-memory entry index items (extents) that the core's shards have scanned, or
-    /// dropped after a sort job, in this event loop iteration.
+    /// Number of in-memory entry index items that the core's shards have scanned, or dropped
+    /// because their entries are now in a sorted table, in this event loop iteration.
     pub(crate) merge_work: usize,
     /// The time until which periodic checks have used up their rate limit for loading topics, in
     /// monotonic milliseconds.
@@ -78,7 +78,7 @@ impl SharedShardState {
 
 /// The parts of its core that a shard uses while it handles an event.
 pub(crate) struct ShardContext<'a> {
-    /// The engine's settings, metadata, message queues and effects.
+    /// The engine's settings, metadata, message queues and pending IO requests.
     pub(crate) engine: &'a mut EngineContext,
     pub(crate) common: &'a mut SharedShardState,
     pub(crate) now: Now,
@@ -94,7 +94,8 @@ pub(crate) struct Shard {
     loading: loading::PendingTopicLoads,
     clients: ShardClientRegistry,
     timers: ShardTimerQueue,
-    /// The topics to poll before the event loop iteration ends.
+    /// The topics with pending events, which are polled for dispatch and other work before the
+    /// event loop iteration ends.
     dirty: Vec<TopicKey>,
     overdue: overdue::OverdueTopicPollQueue<TopicKey>,
     sweep: PeriodicCheckScheduler,
@@ -111,7 +112,8 @@ pub(crate) struct Shard {
     /// The time at which the log's open block is sealed for writing, if it is waiting for the log's
     /// write interval.
     beat_at: Option<u64>,
-    /// The destination, if the shard is moving. A moving shard drains, and accepts no new work.
+    /// The destination, if the shard is moving. A moving shard finishes its pending work, and
+    /// accepts no new work.
     leaving_for: Option<ShardDestination>,
     /// While the shard prepares to move (drains), the deadline for starting reads for pending
     /// requests, in monotonic milliseconds.
@@ -221,8 +223,9 @@ impl Shard {
             || (self.sweep.has_stale_topics() && self.leaving_for.is_none())
     }
 
-    /// Returns the shard's next timer deadline, in monotonic milliseconds. While the shard drains,
-    /// only the retry timer for metadata writes runs, because the drain waits for those writes.
+    /// Returns the shard's next timer deadline, in monotonic milliseconds. While the shard prepares
+    /// to move, only the retry timer for metadata writes runs, because the move waits for those
+    /// writes.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         if self.leaving_for.is_some() {
             return self.definitions.retry_at();
@@ -302,8 +305,8 @@ impl Shard {
         self.commits.stats(self.merger.stats(&self.commits))
     }
 
-    /// Checks the shard's accounting, appends each consumer's permit account, and returns the
-    /// number of unacknowledged messages. An error describes an inconsistency.
+    /// Checks the shard's accounting, appends each consumer's permit counts to the given list, and
+    /// returns the number of unacknowledged messages. An error describes an inconsistency.
     pub(crate) fn audit(
         &self,
         limits: &CoreLimits,

@@ -1,5 +1,5 @@
-//! Finds or creates the topic that a producer or consumer names, and resumes open requests
-//! (openings) that had to wait.
+//! Finds or creates the topic that a producer or consumer names, and resumes the PRODUCER and
+//! SUBSCRIBE requests that had to wait.
 
 use vela_log::{LogRecord, TopicId, TopicState};
 use vela_proto::ServerError;
@@ -175,7 +175,7 @@ impl Shard {
         }
     }
 
-    /// Creates a topic if the memory account admits it.
+    /// Creates a topic if the broker has memory for it.
     fn create_within_memory(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -187,7 +187,7 @@ impl Shard {
         }
     }
 
-    /// Passes an opening to its loaded topic, and marks the topic as used.
+    /// Passes a PRODUCER or SUBSCRIBE request to its loaded topic, and marks the topic as used.
     fn open_on_topic(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -375,7 +375,7 @@ impl Shard {
         self.topics.named(name).is_some() || self.idle_id(name).is_some()
     }
 
-    /// The names of loaded and idle topics from `from` on, in order.
+    /// Returns the names of the loaded and unloaded topics in order, starting at `from`.
     pub(crate) fn names_from<'a>(&'a self, from: &'a str) -> impl Iterator<Item = &'a str> {
         let mut loaded = self.topics.names_from(from).map(|it| &**it.0).peekable();
         let mut idle = (self.commits.idle().names_from(from).map(|it| it.name())).peekable();

@@ -24,7 +24,7 @@ use crate::topic::commands::{respond, respond_failed};
 
 /// Delay before a failed block read is retried, in milliseconds.
 const REREAD_MS: u64 = 1000;
-/// The factor by which checkpoint encoding speeds up while disk space is low. Log segments are
+/// The factor by which checkpoint encoding speeds up while disk space is low. Log segment files are
 /// freed only after a checkpoint, and no publish is waiting meanwhile.
 const SHORT_OF_ROOM_HASTE: usize = 32;
 /// Maximum number of responses and receipt batches that a shard sends at a time. One commit in a
@@ -174,8 +174,8 @@ impl Shard {
         }
     }
 
-    /// Starts the queued reads of unloaded topics' state from catalog files, and notifies the sort
-    /// and merge scheduler of newly unloaded topics.
+    /// Starts the queued disk reads of unloaded topics' state, and reports newly unloaded topics to
+    /// the scheduler of background storage jobs.
     #[cold]
     fn flush_idle(&mut self, cx: &mut ShardContext<'_>) {
         while let Some(next) = self.commits.next_load() {
@@ -432,8 +432,8 @@ impl Shard {
             if commits.readers.remove(&key) {
                 self.mark_dirty(key);
             } else {
-                // Evict the entries that were read only for backlog ages, or metrics scrapes would
-                // fill the cache with data that no consumer needs.
+                // Drop the cached entries that were read only for backlog ages, or metrics scrapes
+                // would fill the cache with data that no consumer needs.
                 (used.into_iter()).for_each(|at| commits.log.forget_piece(id, at));
             }
         }
@@ -505,8 +505,8 @@ impl Shard {
         }
     }
 
-    /// Handles a checkpoint that has become durable. The log segments that it covers are deleted
-    /// once no live entry is in them.
+    /// Handles a checkpoint that has become durable. The log segment files that it covers are
+    /// deleted once no live entry is in them.
     pub(crate) fn checkpoint_done(
         &mut self,
         cx: &mut ShardContext<'_>,

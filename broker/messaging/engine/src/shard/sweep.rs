@@ -15,7 +15,8 @@ use crate::topic::lifetime::{self, TopicCheckOutcome};
 /// Maximum number of topic name ranges with pending policy changes per shard. Beyond that, policies
 /// are reapplied to all topics of the shard.
 const MAX_STALE_RANGES: usize = 1024;
-/// Number of subscriptions that take as long to check as one topic.
+/// Number of subscriptions that a periodic check, such as expiry, examines in the time that one
+/// topic takes.
 const SUBSCRIPTIONS_PER_UNIT: usize = 8;
 
 /// The interval, in milliseconds, of each periodic check over the topics that some setting or
@@ -87,10 +88,11 @@ impl PolicyChangeScope {
     }
 }
 
-/// A running or scheduled pass of a periodic check over the shard's loaded topics.
+/// A running or scheduled pass of a periodic check, such as retention or expiry, over the shard's
+/// loaded topics.
 #[derive(Default, Debug)]
 struct PeriodicCheckTask {
-    /// The deadline of the pass's timer, in monotonic milliseconds.
+    /// When this pass over the loaded topics runs next, in monotonic milliseconds.
     at: u64,
     /// The index, in the shard's table of loaded topics, of the next topic to check.
     slot: usize,
@@ -121,8 +123,8 @@ impl PeriodicCheckScheduler {
 }
 
 impl Shard {
-    /// Schedules the periodic topic checks and the background sort and merge jobs, after settings
-    /// or policies have changed. An empty shard has no timers.
+    /// Schedules the periodic topic checks and the background storage jobs, after settings or
+    /// policies have changed. An empty shard has no timers.
     pub(crate) fn schedule(&mut self, cx: &mut ShardContext<'_>) {
         self.note_full_disk(cx);
         for check in PeriodicCheckKind::ALL {
@@ -222,8 +224,8 @@ impl Shard {
                 .record(cx.now.ms.saturating_sub(began_ms));
         }
         if check == PeriodicCheckKind::Retention && self.commits.disk.is_full() {
-            // Schedule a check for table merges, because a shard without writes would otherwise
-            // never look for acknowledged entries to purge.
+            // Schedule a check for merges of sorted tables, because a shard without writes would
+            // otherwise never look for acknowledged entries to remove.
             self.merger.plan_check(&cx.engine.settings, cx.now);
         }
         if let Some(at) = self.next_pass_at(cx, check) {

@@ -29,11 +29,11 @@ const ALWAYS_KEPT: usize = 2 << 20;
 /// While memory is plentiful, loaded topics without clients may use the broker's working memory
 /// divided by this number.
 const KEPT_PARTS: u64 = 8;
-/// How long an unused topic stays loaded after its last use when the shard exceeds its memory
-/// share, in milliseconds.
+/// How long an unused topic stays loaded after its last use, in milliseconds, when the shard's
+/// unused topics exceed their memory allowance.
 const UNUSED_MS: u64 = 60_000;
-/// Interval between checks of the memory level, and between attempts to unload a busy topic, in
-/// milliseconds.
+/// Interval between checks of the broker's memory pressure, and between attempts to unload a busy
+/// topic, in milliseconds.
 const REVIEW_MS: u64 = 1000;
 /// Delay before retrying to unload a topic right after its use, when it is usually just waiting for
 /// a commit, in milliseconds.
@@ -55,8 +55,8 @@ pub(super) struct UnusedTopicQueue {
     bytes: usize,
     /// Whether the last event loop iteration ran out of budget before unloading all due topics.
     is_behind: bool,
-    /// The topics queued for unloading whose state contains large bitmaps, which are expensive to
-    /// store and load.
+    /// The topics queued for unloading whose state contains large bitmaps, such as acknowledgment
+    /// sets, which are expensive to store and load.
     large: BTreeSet<(u64, TopicKey)>,
     /// The time of the next check of the unload queue.
     pub(super) review_at: Option<u64>,
@@ -112,8 +112,8 @@ impl UnusedTopicQueue {
     fn due(&self, cx: &EngineContext, now_ms: u64) -> Option<TopicKey> {
         let (kept, is_roomy) = (kept(cx), cx.account.level() == Level::Roomy);
         let is_short = cx.account.needed() >= cx.account.tight_mark();
-        // A single topic may exceed its shard's whole memory share, and must not be reloaded for
-        // each request.
+        // A single topic may exceed its shard's whole allowance for unused topics, and must not be
+        // reloaded for each request.
         let is_last = self.queue.len() == 1 && kept > 0;
         let stays_ms = match () {
             () if is_roomy && (is_last || self.bytes / 2 < kept) => UNUSED_MS,
@@ -137,7 +137,7 @@ fn least(cx: &EngineContext) -> usize {
     ALWAYS_KEPT / cx.routing.shards().max(1) as usize
 }
 
-/// Returns how many bytes of unused topics a shard may keep loaded at the current memory level.
+/// Returns how many bytes of unused topics a shard may keep loaded at the current memory pressure.
 fn kept(cx: &EngineContext) -> usize {
     let roomy = cx.account.working_size() / KEPT_PARTS / u64::from(cx.routing.shards().max(1));
     match cx.account.level() {
@@ -190,8 +190,8 @@ fn review(shard: &mut Shard, cx: &mut ShardContext<'_>, budget: &mut usize) {
         unload(shard, cx, key, budget);
     }
     shard.unused.is_behind = false;
-    // Poll the memory level, because no event signals that memory has become tight. All shards of a
-    // core poll at the same time.
+    // Poll the memory pressure, because no event signals that memory has become tight. All shards
+    // of a core poll at the same time.
     let has_more = shard.unused.bytes > kept(cx.engine).min(least(cx.engine))
         || !shard.unused.large.is_empty();
     let first = shard

@@ -273,8 +273,8 @@ impl Subscription {
     }
 
     /// Acknowledges the consecutive whole entries `first..=last` in one step. Returns `false` and
-    /// changes nothing unless all of them are committed and unacknowledged, and no consumer holds
-    /// an excerpt (a batch filtered by a message selector).
+    /// changes nothing unless all of them are committed and unacknowledged, and no consumer holds a
+    /// part of one that a message selector picked.
     fn ack_run(
         &mut self,
         log: &mut TopicLogView<'_>,

@@ -15,7 +15,7 @@ use vela_log::Position;
 
 /// Maximum number of incomplete chunked messages per subscription that are bound to a consumer.
 /// Beyond this limit the oldest binding is dropped, so that a producer that died mid-message does
-/// not occupy a slot forever.
+/// not leave one forever.
 const MAX_BOUND: usize = 1024;
 /// Maximum number of chunks per subscription that wait for their consumer. Dispatch stops at this
 /// limit.
@@ -119,8 +119,8 @@ pub(crate) struct ChunkRouter {
 }
 
 impl ChunkRouter {
-    /// Returns the index of the consumer binding for a chunk's message: the latest binding with the
-    /// same uuid that began at or before the chunk.
+    /// Finds the record of which consumer receives a chunk's message, and returns its index: the
+    /// latest record with the same uuid that began at or before the chunk.
     fn find(&self, chunk: Chunk, at: Position) -> Option<usize> {
         let all = self.bound.iter().enumerate();
         all.filter(|(_, it)| it.message == chunk.message)
@@ -130,7 +130,7 @@ impl ChunkRouter {
     }
 
     /// Returns the consumer that received the message's earlier chunks, or `None` for a first chunk
-    /// or if the record of that consumer was evicted.
+    /// or if that consumer was forgotten.
     pub(crate) fn owner(&self, chunk: Chunk, at: Position) -> Option<ConsumerKey> {
         if chunk.first {
             return None;
@@ -138,8 +138,8 @@ impl ChunkRouter {
         Some(self.bound.get(self.find(chunk, at)?)?.consumer)
     }
 
-    /// Records that a chunk was sent, which binds the rest of its message to the consumer. Returns
-    /// `true` if another message's binding was evicted to make space.
+    /// Records that a chunk was sent, so that the rest of its message goes to the same consumer.
+    /// Returns `true` if the consumer of another chunked message was forgotten to make space.
     pub(crate) fn sent(&mut self, chunk: Chunk, at: Position, consumer: ConsumerKey) -> bool {
         let earlier = self.find(chunk, at).and_then(|it| self.bound.remove(it));
         if chunk.last {
@@ -157,8 +157,8 @@ impl ChunkRouter {
         is_full
     }
 
-    /// Parks a chunk until its consumer can receive it. Returns `false` if too many chunks are
-    /// parked.
+    /// Sets a chunk aside until its consumer can receive it. Returns `false` if too many chunks are
+    /// waiting.
     pub(crate) fn park(&mut self, position: Position, consumer: ConsumerKey) -> bool {
         if self.parked.len() >= MAX_PARKED && !self.parked.contains_key(&position) {
             return false;

@@ -20,8 +20,8 @@ use crate::compaction::{
 use crate::message::{AckedId, StaticServerError};
 use vela_log::{self as log, CursorRole, Position, TopicState};
 
-/// Maximum number of compacted entries that the mark-delete position advances over in one catch-up
-/// step.
+/// Maximum number of acknowledged entries of the compacted view that the mark-delete position
+/// advances over in one step.
 const CATCH_UP_MAX: usize = 4096;
 const TOO_MANY: StaticServerError = (
     ServerError::TooManyRequests,
@@ -41,7 +41,8 @@ pub(crate) struct CompactedReadState {
     /// view. If so, the cursor also skips the compacted-away entries before the first
     /// unacknowledged entry.
     acked: bool,
-    /// The ledger id of the last compacted view that was passed to [`Subscription::meet_view`].
+    /// The ledger id of the last compacted view for which [`Subscription::meet_view`] scheduled
+    /// advancing the cursor.
     met: Option<i64>,
 }
 
@@ -52,7 +53,8 @@ impl CompactedReadState {
         self.deferred.bytes()
     }
 
-    /// Removes the acknowledged messages from `entry.kept`. Returns `false` if no message is left.
+    /// Removes the acknowledged messages from a compacted entry's set of retained messages
+    /// (`entry.kept`). Returns `false` if no message is left.
     fn is_open(&self, sub: &Subscription, state: &TopicState, entry: &mut CompactedEntry) -> bool {
         let acks = sub.acks(state);
         let deferred = self.deferred.get(entry.position);
@@ -127,9 +129,9 @@ impl Subscription {
         self.set_view_position(commits, state, None);
     }
 
-    /// Stores acknowledgments that the cursor is about to lose as deferred acknowledgments, each
-    /// with its entry's unacknowledged messages. Those that exceed the limit are dropped, and their
-    /// messages are redelivered.
+    /// Saves, outside the cursor, the acknowledgments of compacted entries that the cursor is about
+    /// to lose, each with its entry's unacknowledged messages. Those that exceed the limit are
+    /// dropped, and their messages are redelivered.
     fn defer_all(&mut self, log: &mut TopicLogView<'_>, acked: Vec<(Position, Vec<i64>)>) {
         let mut compacted = self.take_compacted(log.state);
         for (position, open) in acked {
@@ -142,8 +144,9 @@ impl Subscription {
         self.compacted = Some(compacted);
     }
 
-    /// Defers the acknowledgment of hidden entries (such as markers) that the cursor cannot record
-    /// yet, and removes them from `hidden`.
+    /// Saves, outside the cursor, the acknowledgments of undeliverable entries (such as markers)
+    /// that the cursor cannot record yet because their ledger is trimmed, and removes those entries
+    /// from `hidden`.
     #[cold]
     pub(super) fn defer_hidden(&mut self, log: &mut TopicLogView<'_>, hidden: &mut Vec<Position>) {
         if let Some(view) = log.view
@@ -188,8 +191,9 @@ impl Subscription {
         next
     }
 
-    /// Removes from an ACK the ids of compacted entries that the cursor cannot record yet, defers
-    /// them, and records whether the mark-delete position has to catch up.
+    /// Removes from an ACK the ids of compacted entries that the cursor cannot record yet, saves
+    /// them for later, and records whether the mark-delete position has to advance in the compacted
+    /// view.
     #[cold]
     pub(super) fn defer_acks(
         &mut self,
@@ -253,7 +257,7 @@ impl Subscription {
     }
 
     /// Advances the mark-delete position over acknowledged and compacted-away entries. Returns
-    /// `true` if a block must be read from storage first.
+    /// `true` if a log block must be read from storage first.
     #[cold]
     pub(crate) fn catch_up(&mut self, log: &mut TopicLogView<'_>, view: &CompactedView) -> bool {
         let Some(mut compacted) = self.compacted.take_if(|compacted| compacted.lags) else {
@@ -305,8 +309,8 @@ impl Subscription {
         waits
     }
 
-    /// Returns the last position whose acknowledgment the cursor cannot record yet and must be
-    /// deferred, if any.
+    /// Returns the last position in the compacted view whose acknowledgment the cursor cannot
+    /// record yet, and which must be saved for later, if any.
     fn deferred_through(&self, log: &TopicLogView<'_>, view: &CompactedView) -> Option<Position> {
         let (ledgers, mark_delete) = (&log.state.ledgers, self.mark_delete(log.state));
         let first = match self.view_position {

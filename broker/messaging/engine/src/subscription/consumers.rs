@@ -42,7 +42,8 @@ pub(crate) struct Consumer {
     pub(crate) read_compacted: bool,
     pub(super) skips_lower_ids: bool,
     pub(crate) connected_ms: u64,
-    /// The consumer's group of identical message selectors, if the subscription uses selectors.
+    /// The set of consumers with the same message selector that this consumer belongs to, if the
+    /// subscription uses selectors.
     pub(super) group: FilterKey,
     /// Orders consumers by when dispatch with message selectors last chose them: the value of an
     /// increasing counter at that time.
@@ -62,8 +63,8 @@ pub(crate) struct Consumer {
     /// unwritten output.
     pub(crate) outlet: OutletKey,
     awaits_pool: bool,
-    /// Whether memory for outgoing data was reserved for the consumer's next entry before the entry
-    /// was read.
+    /// Whether output memory was reserved for the consumer's next entry before the entry was read
+    /// from storage.
     pub(super) has_reserved: bool,
     /// Whether the consumer is in the list of consumers that can receive an entry, and
     /// (`in_blocked`) in the list of blocked consumers.
@@ -382,8 +383,8 @@ impl ConsumerSet {
         }
     }
 
-    /// Stops sending chunks to the consumer without permits, because another message precedes the
-    /// remaining chunks.
+    /// Stops sending the consumer the remaining chunks of a message while it has no permits,
+    /// because another message precedes those chunks.
     #[cold]
     pub(super) fn end_chunk_overdraft(&mut self, index: ConsumerKey) {
         self.consumers[index].unfinished = UnfinishedChunkCount::default();

@@ -43,7 +43,8 @@ pub(crate) enum NonMessageEntryKind {
     /// The entry was damaged, and `vela repair` or an admin call has replaced it with an empty
     /// entry.
     GivenUp,
-    /// A merge of storage tables has purged the entry after all subscriptions had acknowledged it.
+    /// A background rewrite of the storage files has removed the entry after all subscriptions had
+    /// acknowledged it.
     Removed,
 }
 
@@ -88,8 +89,8 @@ impl NonMessageEntryKind {
 pub(crate) enum DispatchHashKind {
     Nothing,
     Key,
-    /// The hash of the entry bucket (PIP-486) for which the producer built the batch, or the key
-    /// hash if there is none.
+    /// The hash of the entry bucket (a range of key hashes, PIP-486) for which the producer built
+    /// the batch, or the key hash if there is none.
     Bucket,
 }
 

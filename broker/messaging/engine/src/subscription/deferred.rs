@@ -15,7 +15,8 @@ use vela_log::{CursorId, Position, TopicState};
 /// Maximum number of acknowledgments of compacted entries per subscription that wait until the
 /// cursor can record them. Further acks are rejected, and their messages are redelivered.
 pub(super) const DEFERRED_MAX: usize = 16_384;
-/// Approximate memory of one deferred acknowledgment with a short ack set, in bytes.
+/// Approximate memory, in bytes, of one acknowledgment of a compacted entry that waits until the
+/// cursor can record it, with a short ack set.
 const ENTRY_BYTES: usize = 96;
 
 /// Acknowledgments of compacted entries that the cursor cannot record yet: for each such entry, its
@@ -25,7 +26,8 @@ pub(super) struct DeferredAcks {
     /// The subscription's cursor, or `None` if the subscription is not durable.
     cursor: Option<CursorId>,
     saved: BTreeMap<Position, Vec<i64>>,
-    /// The acknowledgments from the ACK command being handled, which are not stored yet.
+    /// The acknowledgments of compacted entries from the ACK command being handled, which are not
+    /// stored yet.
     new: BTreeMap<Position, Vec<i64>>,
 }
 
@@ -64,13 +66,15 @@ impl DeferredAcks {
         self.new.get(&at).or(self.saved.get(&at)).map(Vec::as_slice)
     }
 
-    /// Returns whether a deferred acknowledgment covers all messages of the entry.
+    /// Returns whether all messages of a compacted entry are covered by an acknowledgment that the
+    /// cursor cannot record yet.
     pub(super) fn is_whole(&self, at: Position) -> bool {
         self.get(at)
             .is_some_and(|open| open.iter().all(|word| *word == 0))
     }
 
-    /// The positions after `at` that have a deferred acknowledgment, possibly with duplicates.
+    /// Returns the positions after `at` that have an acknowledgment which the cursor cannot record
+    /// yet, possibly with duplicates.
     pub(super) fn after(&self, at: Position) -> impl Iterator<Item = Position> {
         let all = self.saved.keys().chain(self.new.keys()).copied();
         all.filter(move |position| *position > at)
@@ -85,8 +89,8 @@ impl DeferredAcks {
         }
     }
 
-    /// Stores the new deferred acknowledgments that are still needed. Returns `false` if some were
-    /// dropped because of [`DEFERRED_MAX`].
+    /// Stores the new acknowledgments that the cursor still cannot record. Returns `false` if some
+    /// were dropped because of [`DEFERRED_MAX`].
     pub(super) fn save(&mut self, log: &mut TopicLogView<'_>) -> bool {
         let mut all = true;
         while let Some((at, open)) = self.new.pop_first() {
@@ -104,7 +108,8 @@ impl DeferredAcks {
         all
     }
 
-    /// Drops the deferred acknowledgments up to and including `through`.
+    /// Drops the acknowledgments up to and including `through` that were waiting until the cursor
+    /// could record them.
     pub(super) fn forget(
         &mut self,
         commits: &mut CommitLog,

@@ -1,8 +1,8 @@
 //! Dispatch: which entry goes to which consumer, and what it costs.
 //!
-//! The dispatcher of the subscription's type chooses the consumer; the rest is the same for all types. The entry's
-//! permits P are fixed, it is admitted to the pending acks, the consumer is charged P, and the MESSAGE states the same
-//! P ([`super::permits`]).
+//! The dispatcher of the subscription's type chooses the consumer; the rest is the same for all
+//! types. The entry's cost in permits is computed once. The entry is added to the pending acks, the
+//! consumer is charged that cost, and the MESSAGE states the same number ([`super::permits`]).
 
 mod limits;
 mod order;
@@ -115,8 +115,8 @@ impl Subscription {
         if self.unreadable.is_some() && !log.commits.readers.contains(&key.0) {
             self.unreadable = None;
         }
-        // Count the entries after the last full `STRIDE` toward the next memory measurement, because the dispatch loop has not counted
-        // them.
+        // Count the last few entries (fewer than `STRIDE`) toward the next measurement of the
+        // subscription's memory, because the dispatch loop has not counted them.
         self.memory.note(2);
         DispatchOutcome {
             again,
@@ -145,7 +145,8 @@ struct DispatchContext<'a, 'l> {
     key: (TopicKey, SubscriptionKey),
     hidden: Vec<Position>,
     unreadable: u32,
-    /// The current entry for [`DispatchSource::Compacted`], or `None` if it is acknowledged.
+    /// The entry of the compacted view that is being dispatched ([`DispatchSource::Compacted`]), or
+    /// `None` if it is acknowledged.
     compacted: Option<CompactedEntry>,
     /// The end of a range of new entries that need no cursor lookup: all entries of this ledger from the read position
     /// up to here are committed and wholly unacknowledged. The cursor does not change during a pass.
@@ -320,8 +321,8 @@ impl DispatchContext<'_, '_> {
         false
     }
 
-    /// Returns `false` if the subscription is reading old entries and catch-up reads have used their share of this
-    /// event loop iteration.
+    /// Returns `false` if the subscription is reading old entries, and catch-up reads have used up
+    /// their budget for this event loop iteration.
     fn may_catch_up(&mut self) -> bool {
         self.sub.memory.note(STRIDE);
         let commits = &mut *self.log.commits;
@@ -424,8 +425,8 @@ impl DispatchContext<'_, '_> {
         }
     }
 
-    /// Adds an entry to the pending acks, deducts its permits and sends it. Returns `false`, without deducting permits,
-    /// if the entry is not admitted.
+    /// Adds an entry to the pending acks, deducts its permits and sends it. Returns `false`,
+    /// without deducting permits, if the entry cannot be assigned to the consumer.
     #[inline(always)]
     fn send(
         &mut self,

@@ -292,8 +292,8 @@ impl Dispatcher {
         to.map_or(DispatchDecision::Nobody, DispatchDecision::Send)
     }
 
-    /// Records that an entry was sent to the chosen consumer. Returns `true` if another chunked
-    /// message's consumer binding was evicted as a result.
+    /// Records that an entry was sent to the chosen consumer. Returns `true` if the dispatcher had
+    /// to forget which consumer receives another chunked message.
     #[inline(always)]
     pub(crate) fn sent(&mut self, candidate: &EntryRoutingInfo, index: ConsumerKey) -> bool {
         match (self, candidate.chunk) {

@@ -13,8 +13,8 @@ use super::pending_acks::PendingAcks;
 use crate::keys::ConsumerKey;
 use crate::time::Now;
 
-/// Number of tracked chunks that are checked for removal on each delivery, and
-/// (`SWEEP_STEPS_AT_REST`) on each measurement of the subscription's memory.
+/// Number of tracked pending chunks that are checked for having been acknowledged on each delivery,
+/// and (`SWEEP_STEPS_AT_REST`) on each measurement of the subscription's memory.
 const SWEEP_STEPS: usize = 4;
 const SWEEP_STEPS_AT_REST: usize = 256;
 
@@ -35,7 +35,8 @@ struct PendingChunk {
 #[derive(Default)]
 pub(super) struct PendingChunks {
     chunks: BTreeMap<Position, PendingChunk>,
-    /// All chunks except last chunks, ordered by message and delivery serial number.
+    /// The pending chunks other than the last chunk of their message, ordered by message and then
+    /// by delivery order.
     inner: BTreeSet<(u64, u64, Position)>,
     /// The chunks of messages whose last chunk has not been delivered yet, ordered by consumer and
     /// message.

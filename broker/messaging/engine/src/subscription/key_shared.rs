@@ -21,7 +21,8 @@ use crate::message::KeySharedMeta;
 use crate::settings::Settings;
 use vela_log::Position;
 
-/// Maximum number of waiting entries if the settings specify no limit.
+/// Maximum number of entries that a Key_Shared subscription has read and that wait for their key's
+/// consumer, if the settings specify no limit.
 const MAX_WAITING: usize = 1 << 20;
 
 /// The state of a Key_Shared subscription, apart from its consumers and pending acks.
@@ -29,7 +30,8 @@ const MAX_WAITING: usize = 1 << 20;
 pub(crate) struct KeySharedDispatcher {
     policy: HashSlotAssignmentPolicy,
     keys: KeyRouter,
-    /// The maximum number of waiting entries, as computed in the last dispatch pass.
+    /// The maximum number of entries that may wait for their key's consumer (the look-ahead limit),
+    /// as computed in the last dispatch pass.
     look_ahead: usize,
 }
 

@@ -21,22 +21,23 @@ use crate::keys::ConsumerKey;
 
 /// Number of a lost consumer's oldest pending entries that become suspected of having crashed it.
 const SUSPECTS_EACH: usize = 32;
-/// Maximum number of suspected entries per subscription. At the limit, only those of the latest
-/// lost connection are kept.
+/// Maximum number of entries per subscription that are suspected of crashing consumers. At the
+/// limit, only those of the latest lost connection are kept.
 const SUSPECTS_MAX: usize = 4096;
 /// Number of lost connections with the same oldest pending entry after which the diagnosis reports
 /// that entry.
 const NAMED_FROM: u32 = 3;
 
-/// Timer period in milliseconds. A consumer that receives a suspected entry is blocked for at most
-/// one to two periods, because it may only acknowledge once it has several messages.
+/// The period of the timer that unblocks consumers, in milliseconds. A consumer that receives an
+/// entry suspected of crashing consumers gets no further entry for at most one to two periods,
+/// because it may only acknowledge once it has several messages.
 const TRIAL_MS: u64 = 15_000;
 
 #[derive(Copy, Clone)]
 struct PoisonEntryProbeState {
     entry: Position,
-    /// The number of [`TRIAL_MS`] timer periods that have ended since the suspected entry was
-    /// delivered.
+    /// The number of [`TRIAL_MS`] timer periods that have ended since the consumer received the
+    /// entry that is suspected of crashing consumers.
     age: u8,
 }
 
@@ -121,7 +122,7 @@ impl PoisonEntryDetector {
 }
 
 /// Records that a consumer's connection was lost. If `counts` is set, the caller must then raise
-/// the redelivery counts of the entries in `sub.uncounted`.
+/// the redelivery counts of the entries that this puts into `sub.uncounted`.
 pub(crate) fn note(
     sub: &mut Subscription,
     state: &TopicState,
@@ -193,7 +194,7 @@ pub(super) fn tries_suspect(
             age: 0,
         },
     )));
-    // Force a memory measurement, which also starts the timer that unblocks this consumer again.
+    // Force a memory measurement, because it also starts the timer that unblocks this consumer.
     sub.memory.note(if is_trial { usize::MAX } else { 0 });
     is_trial
 }

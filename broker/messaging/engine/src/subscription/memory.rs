@@ -20,38 +20,40 @@ use crate::name::{TopicDomain, TopicName};
 /// Bytes of acknowledgment state, or of in-flight entry state, above which a subscription pauses if
 /// its tenant gets no more memory.
 const MUCH_BYTES: usize = 64 << 10;
-/// Bytes of state above which a subscription pauses once the memory reserve for small tenants is
-/// also used up.
+/// Bytes of acknowledgment or in-flight state above which a subscription pauses dispatch, once the
+/// broker's memory reserve for small tenants is also used up.
 const LITTLE_BYTES: usize = 4 << 10;
-/// Bytes of state above which a subscription pauses when the memory reserve is used up and many
-/// subscriptions together [fill](is_crowded) the memory headroom.
+/// Bytes of acknowledgment or in-flight state above which a subscription pauses dispatch, when the
+/// broker's memory reserve is used up and many subscriptions together [fill](is_crowded) its memory
+/// headroom.
 const LEAST_BYTES: usize = 512;
-/// Number of pending entries at which a subscription that is [throttled for memory](is_slowed)
-/// pauses.
+/// Number of unacknowledged entries at which a subscription stops dispatching while it is
+/// [throttled for lack of memory](is_slowed).
 const SMALL_WINDOW: usize = 16;
 /// Maximum number of entries per dispatch pass of a subscription that is throttled for memory.
 const SHORT_PASS: usize = 8;
-/// Bytes that deliveries can add to a Shared subscription's state before it pauses at the lowest
-/// limit on pending entries.
+/// Bytes that deliveries can add to a Shared subscription's state before it reaches the lowest
+/// limit on unacknowledged entries and pauses, however short memory is.
 const SHARED_PROMISE: usize = 2 << 10;
-/// Bytes that deliveries can add to a Key_Shared subscription's state before it pauses. More than
-/// `SHARED_PROMISE`, because it also has a table of keys.
+/// Bytes that deliveries can add to a Key_Shared subscription's state before it pauses for lack of
+/// memory. More than `SHARED_PROMISE`, because it also has a table of keys.
 const KEY_SHARED_PROMISE: usize = 3 << 10;
 /// Bytes of the memory reserved for a subscription's deliveries that stay allocated after the first
 /// delivery.
 const FIRST_DELIVERY: usize = 1 << 10;
-/// State smaller than this many bytes is not charged separately; it counts as part of a
-/// subscription's fixed cost.
+/// A subscription's acknowledgment or in-flight state is not accounted separately while it is
+/// smaller than this many bytes; it counts as part of the subscription's fixed cost.
 const CHARGED_BYTES: usize = LEAST_BYTES;
-/// A cursor larger than this many bytes is measured after every ACK, because a single ACK may free
-/// all of it.
+/// The memory of a cursor larger than this many bytes is measured after every ACK, because a single
+/// ACK may free all of it.
 const WATCHED_BYTES: usize = 16 << 10;
-/// Number of entries, message ids and ack set words that are processed between two memory
-/// measurements.
+/// Number of entries, message ids and ack set words that a subscription processes between two
+/// measurements of its memory.
 const MEASURE_EVERY: usize = 64;
 /// An ACK with more message ids than this is always checked against the memory limit.
 const UNSCREENED_IDS: usize = 1024;
-/// Interval at which a paused subscription checks for free memory, in milliseconds.
+/// Interval at which a subscription that is paused for lack of memory checks for free memory, in
+/// milliseconds.
 const RETRY_MS: u64 = 250;
 /// Approximate bytes for one position with a small value in a half-full B-tree.
 pub(super) const POSITION_BYTES: usize = 40;
@@ -66,7 +68,8 @@ struct SubscriptionMemoryCharges {
     deliveries: Charge,
 }
 
-/// A subscription's charges in the broker's memory account, and its pause state.
+/// The memory accounted to a subscription, and whether the subscription is paused for lack of
+/// memory.
 pub(crate) struct SubscriptionMemoryState {
     charges: Option<Box<SubscriptionMemoryCharges>>,
     promise: Promise,
@@ -100,7 +103,8 @@ impl Default for SubscriptionMemoryState {
 }
 
 impl SubscriptionMemoryState {
-    /// Counts work that may have changed the memory.
+    /// Counts work that may have changed the subscription's memory use, toward the next
+    /// measurement.
     #[inline]
     pub(super) fn note(&mut self, work: usize) {
         self.credit = self.credit.saturating_sub(work);
@@ -119,7 +123,8 @@ impl SubscriptionMemoryState {
         self.credit == 0
     }
 
-    /// Returns whether an ACK with `ids` message ids must be checked by [`screen`].
+    /// Returns whether an ACK with `ids` message ids must be checked for ids that there is no
+    /// memory to record ([`screen`]).
     #[inline]
     pub(super) fn screens(&self, ids: usize) -> bool {
         self.is_stale() || ids > UNSCREENED_IDS
@@ -134,12 +139,13 @@ impl SubscriptionMemoryState {
         self.reads_through
     }
 
-    /// Returns whether the memory pause also holds back delayed entries that are due.
+    /// Returns whether the subscription's pause for lack of memory also holds back delayed entries
+    /// that are due.
     pub(super) fn holds_due(&self) -> bool {
         self.reads_through == Position::EARLIEST
     }
 
-    /// Whether the tenant gets more memory for the cursor.
+    /// Returns whether the cursor's tenant may use more memory for acknowledgments.
     pub(super) fn may_cursor_grow(&self, account: &Account) -> bool {
         let owner = self.charges.as_ref().map(|it| it.acknowledgments.owner());
         account.has_room(Kind::Acknowledgments, owner.unwrap_or(Owner::BROKER), 1)
@@ -172,8 +178,8 @@ fn is_exhausted(account: &Account, kind: Kind) -> bool {
     !account.has_room(kind, Owner::BROKER, 1)
 }
 
-/// Returns whether a quarter of the memory headroom is used. Subscriptions are then measured before
-/// and after each dispatch pass.
+/// Returns whether the broker's memory is full and a quarter of the headroom above that mark is
+/// used too. The memory of subscriptions is then measured before and after each dispatch pass.
 pub(crate) fn is_pressed(account: &Account) -> bool {
     account.committed() >= account.full_mark() + account.headroom() / 4
 }
@@ -184,8 +190,8 @@ fn is_crowded(account: &Account, kind: Kind) -> bool {
     account.held(kind) > account.headroom() / 8
 }
 
-/// Returns whether a topic's subscriptions are limited to a small window of pending entries while
-/// memory is [under pressure](is_pressed).
+/// Returns whether a topic's subscriptions are limited to a few unacknowledged entries while memory
+/// is [under pressure](is_pressed).
 fn is_slowed(account: &Account, topic: &TopicName) -> bool {
     is_crowded(account, Kind::Deliveries)
         && !account.has_room(Kind::Deliveries, Owner::tenant(topic.tenant()), 1)
@@ -201,7 +207,7 @@ fn allowance(account: &Account, kind: Kind) -> usize {
     }
 }
 
-/// Returns whether a subscription that holds `bytes` of the given kind must stop growing.
+/// Returns whether a subscription that holds `bytes` of the given kind of memory must stop growing.
 fn is_too_much(account: &Account, kind: Kind, charge: &Charge, bytes: usize) -> bool {
     bytes > LEAST_BYTES
         && !account.has_room(kind, charge.owner(), 1)
@@ -284,7 +290,7 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         + dispatcher.bytes()
         + uncounted.bytes()
         + replay.len() * POSITION_BYTES;
-    // Pausing would not free this state, and each part has its own bound.
+    // Pausing dispatch would not free these waiting entries, and each kind has its own limit.
     let waiting = delayed.charged_bytes()
         + memory.leftovers.free_some() * POSITION_BYTES
         + dispatcher.kept_bytes()
@@ -359,7 +365,8 @@ pub(crate) fn measure(
 pub(super) struct LowMemoryAckFilter<'a> {
     sub: &'a Subscription,
     state: &'a TopicState,
-    /// Whether the memory reserve is used up too, so that no entry may get a new ack set.
+    /// Whether the broker's memory reserve is used up too, so that no further batch may be
+    /// acknowledged in part (which needs an ack set).
     is_severe: bool,
 }
 
@@ -386,9 +393,10 @@ impl<'a> LowMemoryAckFilter<'a> {
         })
     }
 
-    /// Returns whether the cursor accepts an id: its entry was delivered, or it adds neither a
-    /// range nor an ack set. An ack of a whole delivered entry is always accepted, because the
-    /// consumer may never see the rejection and would leave a permanent hole.
+    /// Returns whether the cursor accepts an acknowledged id although memory is full: its entry was
+    /// delivered, or it adds neither a range nor an ack set. An ack of a whole delivered entry is
+    /// always accepted, because the consumer may never see the rejection and would leave a
+    /// permanent hole.
     pub(super) fn takes(&self, id: &AckedId) -> bool {
         let (sub, at) = (self.sub, id.position);
         let acks = sub.acks(self.state);

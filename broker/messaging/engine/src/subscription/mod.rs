@@ -121,7 +121,7 @@ pub(crate) struct Subscription {
     /// read.
     pub(crate) stopped: bool,
     /// The number of this subscription's unacknowledged messages that is included in the core's
-    /// total.
+    /// total for `maxUnackedMessagesPerBroker`.
     pub(crate) counted: u64,
     /// Messages and bytes that were sent to consumers that have left.
     pub(crate) sent_to_departed: (u64, u64),
@@ -146,15 +146,18 @@ pub(crate) struct Subscription {
     pub(crate) orphaned_until: Option<u64>,
     /// Since when the subscription is known to have no consumer, in monotonic milliseconds.
     pub(crate) idle_since: Option<u64>,
-    /// Whether the metadata store's record that this subscription has drained a sealed segment of a
-    /// scalable topic must be updated after the next log commit.
+    /// Whether the metadata store's record that this subscription has fully consumed a sealed
+    /// segment of a scalable topic must be updated after the next log commit.
     pub(crate) awaits_mark: bool,
-    /// Nothing is dispatched until the acknowledgments of other clusters are applied.
+    /// Whether dispatch waits until the acknowledgments replicated from other clusters have been
+    /// applied.
     pub(crate) awaits_acks: bool,
-    /// On a sealed segment of a scalable topic: a backlog entry that is not a chunk of a message
-    /// cut off by the seal. Set to [`Position::LATEST`] once a search for such an entry starts.
+    /// On a sealed segment of a scalable topic: the position of a backlog entry that can be
+    /// delivered, unlike the chunks of a message that the sealing cut off. Set to
+    /// [`Position::LATEST`] once a search for such an entry starts.
     pub(crate) whole_message: Position,
-    /// The entries that were pending at consumers whose connections were lost.
+    /// Tracks the entries that were pending at consumers whose connections were lost, to detect
+    /// messages that crash consumers.
     pub(crate) losses: Option<Box<losses::PoisonEntryDetector>>,
     /// The message selector state, created when the first selector appears.
     pub(crate) selection: Option<Box<selection::SelectorState>>,
@@ -244,7 +247,7 @@ impl Subscription {
             own_properties: _,
             orphaned_until: _,
             reset_for: _,
-            // The topic's unload logic checks these fields itself, or saves them with the idle
+            // The topic's unload logic checks these fields itself, or saves them with the unloaded
             // topic.
             consumers: _,
             throttle: _,

@@ -22,7 +22,8 @@ use vela_log::Position;
 /// [`PendingAckBitmask`].
 const PAGE: i64 = 64;
 
-/// Memory overhead of a page of pending acks in bytes, excluding its entries.
+/// Memory overhead of a page of pending acks (64 consecutive positions) in bytes, excluding its
+/// entries.
 const PAGE_BYTES: usize = 128;
 
 /// A bit set of the entries in a page of 64 consecutive positions; the lowest bit is the first
@@ -179,8 +180,8 @@ pub(crate) struct PendingAcks {
     /// The pending entries in pages of 64 consecutive positions, keyed by each page's first
     /// position. No page is empty.
     pages: BTreeMap<Position, PendingAckPage>,
-    /// Additional consumers that hold part of a batch, besides the one recorded in `pages`. No list
-    /// is empty.
+    /// For batches that message selectors have split among consumers: the consumers that hold a
+    /// part, besides the one recorded in `pages`. No list is empty.
     further: BTreeMap<Position, Vec<PendingEntry>>,
     shares: ConsumerPendingAckMap,
     /// The consumers whose pending entries are being requeued, with the reason.
@@ -418,9 +419,9 @@ impl PendingAcks {
         self.shares.by_owner.capacity() > 0
     }
 
-    /// Estimates the memory in bytes from existing counters. The estimate is too high for scattered
-    /// batches. Additional consumers that hold part of a batch are charged with their
-    /// selector-filtered batches (excerpts) instead.
+    /// Estimates the memory of the pending acks in bytes, from existing counters. The estimate is
+    /// too high for scattered batches. Additional consumers that hold part of a batch are accounted
+    /// with the selector state instead.
     pub(super) fn bytes(&self) -> usize {
         let pages = self.pages.len();
         let entries = (pages * PAGE as usize).min(self.unacked() as usize);

@@ -1,11 +1,12 @@
 //! Permits: the cost of a delivery, and a consumer's balance.
 //!
-//! A delivered entry has one count P, fixed once: its messages that are still to be delivered (PIP-491). The same P
-//! leaves the consumer's balance and the dispatcher's total, counts as unacknowledged, feeds the average, and is
-//! written into the MESSAGE. Nothing computes it again.
+//! A delivered entry has one count P, fixed once: its messages that are still to be delivered
+//! (PIP-491). The same P is deducted from the consumer's balance and the dispatcher's total, counts
+//! as unacknowledged, updates the average of messages per entry, and is written into the MESSAGE.
+//! Nothing computes it again.
 //!
-//! Permits belong to one incarnation of a consumer. Its [`ConsumerPermitBalance`] is dropped with it, so a later incarnation inherits
-//! neither credit nor debt.
+//! A [`ConsumerPermitBalance`] is dropped when its consumer closes, so a consumer that reconnects
+//! inherits neither credit nor debt.
 
 /// The cost of one delivery, in messages; never 0.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
@@ -53,16 +54,18 @@ fn open_messages(ack_set: &[i64], count: u32) -> u32 {
     open
 }
 
-/// The permits that one incarnation of a consumer was granted, has spent, and has left.
+/// The permits that a consumer was granted, has spent, and has left since it last subscribed.
 ///
-/// **Permits returned for whole batches.** An entry that is delivered in part costs P, the part. The C++ and Go clients
-/// return permits for the whole batch, B, and would gain credit with each redelivery of such an entry. So their credit
-/// above the previous peak of the balance is taken back, up to the sum of B - P that was not taken back before.
-/// Other clients keep such credit: it can mean that they have enlarged their receiver queue, and they return no more
-/// permits until half of the larger queue is consumed.
+/// **Permits returned for whole batches.** An entry that is delivered in part costs P, the part.
+/// The C++ and Go clients return permits for the whole batch, B, and would gain credit with each
+/// redelivery of such an entry. So their credit above the previous peak of the balance is taken
+/// back, up to the sum of B - P that was not taken back before. Other clients keep such credit: it
+/// can mean that they have enlarged their receiver queue, and they return no more permits until
+/// half of the larger queue is consumed.
 ///
-/// **Permits of discarded batches.** Most clients return one permit for a batch that they cannot read, and would run
-/// out. The broker refunds the others. If the client returns them after all, they are taken back by the same rule.
+/// **Permits of discarded batches.** Most clients return one permit for a batch that they cannot
+/// read, and would run out. The broker refunds the others. If the client returns them after all,
+/// they are taken back by the same rule.
 #[derive(Debug, Default)]
 pub(crate) struct ConsumerPermitBalance {
     returns_whole_batches: bool,
@@ -91,7 +94,7 @@ pub(crate) struct ConsumerPermitBalance {
 }
 
 impl ConsumerPermitBalance {
-    /// An account without permits.
+    /// Creates a balance without permits.
     pub(crate) fn new(returns_whole_batches: bool) -> Self {
         ConsumerPermitBalance {
             returns_whole_batches,

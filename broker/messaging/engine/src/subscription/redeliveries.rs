@@ -14,9 +14,8 @@ use crate::time::Now;
 /// Number of redelivery counts updated per step. Dispatch waits for the remaining steps, as it does
 /// while a consumer's pending entries are [requeued](super::recall).
 const STEP_ENTRIES: usize = 128;
-/// Number of redelivery counts that a cursor may store even when it gets no more memory. Further
-/// entries are not counted until some counted entries are acknowledged, for example as dead
-/// letters.
+/// Number of redelivery counts that a cursor may store even when memory is full. Further entries
+/// are not counted until some counted entries are acknowledged, for example as dead letters.
 const ASSURED_COUNTS: usize = 1024;
 
 /// The reason why an entry's redelivery count increases.

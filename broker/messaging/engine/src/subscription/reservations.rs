@@ -23,8 +23,9 @@ use crate::keys::{SlotKey, SubscriptionKey};
 use crate::message::{AckedId, StaticServerError, SubType, TransactionalAck};
 use crate::time::Now;
 
-/// Maximum number of pending transactional acknowledgments (reservations) per topic; a batch counts
-/// once per 64 messages. Bounded because a transaction is ended within one event loop iteration.
+/// Maximum number of pending transactional acknowledgments per topic; a batch counts once per 64
+/// messages. Bounded because all of a transaction's acknowledgments are applied within one event
+/// loop iteration.
 const RESERVED_MAX: usize = 100_000;
 
 const ACKNOWLEDGED: StaticServerError = (

@@ -39,7 +39,8 @@ sets! {
     stored: [Durable | Compaction | Replicator] not [Reader];
     /// Matches subscriptions to which message TTL and backlog quotas apply.
     with_backlog: [Durable | Replicator] not [Reader | Compaction];
-    /// Matches readers, which retain entries only within their topic's limits.
+    /// Matches readers (non-durable subscriptions), which retain entries only within their topic's
+    /// limits.
     readers: [Reader] not [Durable | Compaction | Replicator];
     /// Matches geo-replication cursors.
     replicators: [Replicator] not [Durable | Reader | Compaction];

@@ -1,9 +1,11 @@
-//! The stored position of a subscription in the compacted view, where that is before its mark-delete position.
+//! The stored position of a subscription in the compacted view, where that is before its
+//! mark-delete position.
 //!
-//! A TTL, an eviction and a skip remove entries from the backlog by moving the cursor. The view is the topic's state,
-//! not a backlog: a consumer with `readCompacted` must still get every key that it has not acknowledged. So the
-//! subscription keeps its *view position*, the mark-delete position from before that move, until its consumer has
-//! acknowledged the view up to the cursor. A durable one stores it as the property `view/CURSOR` of the topic.
+//! A TTL, a backlog quota eviction and a skip remove entries from the backlog by moving the cursor.
+//! The compacted view is the topic's state, not a backlog: a consumer with `readCompacted` must
+//! still get every key that it has not acknowledged. So the subscription keeps its *view position*,
+//! the mark-delete position from before that move, until its consumer has acknowledged the view up
+//! to the cursor. A durable subscription stores it as the property `view/CURSOR` of the topic.
 
 use bytes::{Buf, BufMut};
 

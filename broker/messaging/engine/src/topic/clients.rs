@@ -102,7 +102,7 @@ pub(crate) enum ClientOpenWaitReason {
     /// request is rejected with the error.
     Probe(u64, ClientOpenError),
     /// The schema registry's response about a schema of this topic. The topic id identifies the
-    /// topic even after an unload.
+    /// topic even if it is unloaded meanwhile.
     Schema((TopicKey, TopicId)),
     /// The loading of the request's topic, which is not in memory.
     Topic,
@@ -328,8 +328,8 @@ impl ShardClientRegistry {
         self.refuse_with(cx, client, opening.refused(error));
     }
 
-    /// Sends the rejection of an open request. Commands queued behind the request are answered as
-    /// for an unknown client, as the protocol requires.
+    /// Sends the rejection of a PRODUCER or SUBSCRIBE. Commands queued behind that request are
+    /// answered as for an unknown client, as the protocol requires.
     pub(super) fn refuse_with(
         &mut self,
         cx: &mut EngineContext,
@@ -391,7 +391,7 @@ impl ShardClientRegistry {
         }
         let session = client.session;
         cx.post_to_session(session, SessionMessage::Disconnect { session });
-        // SENDs count against their session until they are answered.
+        // Answer anyway, because SENDs count against their session until they are answered.
         answer_unknown(cx, command);
     }
 }

@@ -70,8 +70,8 @@ impl MemoryUsageByKind {
         self.0.iter().sum()
     }
 
-    /// Checks that the topic's tenant may use this much more memory. The error names the category
-    /// of the largest part.
+    /// Checks that the topic's tenant may use this much more memory. The error names the memory
+    /// category with the largest amount.
     pub(crate) fn admit(self, account: &Account, topic: &TopicName) -> Result<(), OutOfMemory> {
         let largest = self.0.into_iter().zip(KINDS).max();
         let kind = largest.map_or(Kind::Topics, |(_, kind)| kind);

@@ -38,7 +38,7 @@ impl Topic {
         cx: &EngineContext,
         now: Now,
     ) -> Result<(), StaticServerError> {
-        // A ledger belongs to one start of the broker, so that the ids of entries lost in a crash are not used again.
+        // No ledger is continued after a restart, so ids of entries lost in a crash are not reused.
         let current = self.state.ledgers.current();
         if current.is_some_and(|ledger| commits.log.ids.is_own(ledger.id))
             && !self

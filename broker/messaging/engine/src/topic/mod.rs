@@ -62,7 +62,7 @@ use crate::timers::{ShardTimerAction, ShardTimerQueue, TopicTimerAction};
 
 /// The shard and core state that a topic uses while it handles an event.
 pub(crate) struct TopicContext<'a> {
-    /// The core's settings, metadata, outgoing messages to other cores, and I/O effects.
+    /// The core's settings, metadata, outgoing messages to other cores, and pending I/O requests.
     pub(crate) engine: &'a mut EngineContext,
     pub(crate) limits: &'a mut CoreLimits,
     pub(crate) commits: &'a mut CommitLog,

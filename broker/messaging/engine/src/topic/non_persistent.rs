@@ -1,12 +1,15 @@
-//! Non-persistent topics: an entry goes to the consumers that can take it now, and is dropped for the others.
+//! Non-persistent topics: an entry goes to the consumers that can take it now, and is dropped for
+//! the others.
 //!
-//! Nothing of such a topic is in the log. So no response waits for a disk, a receipt says only that the entry was
-//! dispatched, and the topic does not survive a restart. Subscriptions, permits and dispatchers are those of persistent
-//! topics, without everything that needs an entry twice: cursors, pending acks, redelivery, the limits of
-//! unacknowledged messages. Every entry has the id 0:0.
+//! Nothing of such a topic is in the log. So no response waits for a disk, a receipt says only that
+//! the entry was dispatched, and the topic does not survive a restart. Subscriptions, permits and
+//! dispatchers are those of persistent topics, without everything that needs an entry twice:
+//! cursors, pending acks, redelivery, the limits of unacknowledged messages. Every entry has the id
+//! 0:0.
 //!
-//! An entry is dropped, and counted, if the chosen consumer has no permits or its connection has not taken its earlier
-//! deliveries. So entries are held only in the windows of consumers. A subscription ends with its last consumer.
+//! An entry is dropped, and counted, if the chosen consumer has no permits or its connection has
+//! not taken its earlier deliveries. So entries are held only in the output buffers of consumers. A
+//! subscription ends with its last consumer.
 
 use bytes::{Buf, Bytes};
 use vela_codec::{Frame, entry};

@@ -25,8 +25,8 @@ pub(crate) struct TopicUnloadState {
     pub(crate) used_ms: Option<u64>,
     /// The time under which the topic is listed in its shard's queue of topics to unload.
     pub(crate) queued_at: Option<u64>,
-    /// The position and wall-clock timestamp of the backlog's first entry, as of the last search by
-    /// age.
+    /// The position and wall-clock timestamp of the backlog's first entry, as of the last TTL or
+    /// backlog quota search.
     pub(super) oldest: Option<(Position, u64)>,
     pub(crate) checked: IdleCheckTimes,
 }
@@ -48,10 +48,12 @@ impl IdleCheckTimes {
     }
 }
 
-/// The policy timestamps that are kept in memory for an unloaded topic. Most topics need none.
+/// The timestamps that time-based policies, such as subscription expiry, keep in memory for an
+/// unloaded topic. Most topics need none.
 #[derive(Default, Eq, PartialEq)]
 pub(crate) struct IdleTopicTimestamps {
-    /// The saved value of [`Topic::unused_since`].
+    /// Since when inactivity checks have found the topic unused: the saved value of
+    /// [`Topic::unused_since`].
     pub(crate) unused_since: Option<u64>,
     /// The time of the backlog's first entry on the wall clock, milliseconds; 0 = unknown.
     pub(crate) oldest_ms: u64,
@@ -175,8 +177,8 @@ fn first_held(topic: &Topic) -> Option<Position> {
     (topic.state.ledgers).next(quota::slowest_subscription(topic)?.1)
 }
 
-/// Prepares a topic for unloading. Returns the timestamp for its unloaded topic record, in
-/// monotonic seconds, and the policy timestamps to keep.
+/// Prepares a topic for unloading. Returns the timestamp for its compact record, in monotonic
+/// seconds, and the timestamps that time-based policies need to keep.
 pub(crate) fn take_notes(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -200,8 +202,8 @@ pub(crate) fn take_notes(
     (since, notes)
 }
 
-/// Applies the policies to a topic that was just reloaded, and restores its policy timestamps as if
-/// it had stayed in memory.
+/// Applies the policies to a topic that was just reloaded, and restores the timestamps of its
+/// time-based policies as if it had stayed in memory.
 pub(crate) fn resume(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

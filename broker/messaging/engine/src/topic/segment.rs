@@ -28,7 +28,7 @@ use crate::time::Now;
 use crate::timers::TopicTimerAction;
 use crate::{cost, key_writes};
 
-/// Delay before the metadata store's record that a subscription has drained a sealed segment of a
+/// Delay before the metadata record that a subscription has fully consumed a sealed segment of a
 /// scalable topic is checked and written again, in milliseconds.
 const RETRY_MS: u64 = 1000;
 
@@ -143,9 +143,9 @@ pub(super) struct RequestedSubscription<'a> {
     pub(super) properties: &'a [(String, String)],
 }
 
-/// Ensures that a subscription of a [configured](configure) segment is registered in the metadata
-/// store. `Ok(Some(error))` means that the open request must wait for the registration, and gets
-/// this error on timeout.
+/// Ensures that a subscription of a scalable topic is registered in the metadata store. The segment
+/// must have been [configured](configure). `Ok(Some(error))` means that the PRODUCER or SUBSCRIBE
+/// must wait for the registration, and gets this error on timeout.
 pub(super) fn register(
     topic: &Topic,
     cx: &mut TopicContext<'_>,
@@ -176,7 +176,7 @@ pub(super) fn register(
         scalable::subscription_key(&topic.name, name),
         registration.write(),
     );
-    // Registrations in progress have been admitted but not charged yet, so count their memory too.
+    // Subscriptions that are still being registered are not accounted yet, so count them too.
     let count = scalable.record.segments().len() * (1 + cx.engine.key_writes.beside(&key));
     let cursors = MemoryUsageByKind::subscription(name, wanted.properties).times(count);
     cursors
@@ -226,11 +226,12 @@ pub(super) fn creation_refusal(
     })
 }
 
-/// Checks the metadata store's mark that a subscription has drained a terminated segment of a
-/// scalable topic. If the mark is wrong, returns its key and whether it should be set.
+/// Checks the metadata key that marks a terminated segment of a scalable topic as fully consumed by
+/// a subscription. If the key is wrongly present or absent, returns it and whether it should be
+/// set.
 ///
-/// Only consumers that preserve key order need the mark. A consumer group is assigned each sealed
-/// segment until that segment is marked.
+/// Only consumers that preserve key order need this key. A consumer group is assigned each sealed
+/// segment until that segment is marked as consumed.
 fn wrong_mark(topic: &Topic, cx: &EngineContext, key: SubscriptionKey) -> Option<(String, bool)> {
     let (scalable, segment) = cx.metadata.segment(&topic.name)?;
     let sub = (topic.subs.find(key)).filter(|sub| sub.cursor.is_some() && topic.terminated)?;
@@ -247,8 +248,8 @@ fn wrong_mark(topic: &Topic, cx: &EngineContext, key: SubscriptionKey) -> Option
     })
 }
 
-/// Corrects the metadata store's mark that a subscription has drained this scalable topic segment,
-/// once the acknowledgments so far are committed.
+/// Corrects the metadata key that marks this scalable topic segment as fully consumed by a
+/// subscription, once the acknowledgments so far are committed.
 #[cold]
 pub(super) fn review_mark(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     if wrong_mark(topic, cx.engine, key).is_some()
@@ -259,9 +260,9 @@ pub(super) fn review_mark(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Sub
     }
 }
 
-/// Writes the mark that a subscription has drained this scalable topic segment to the metadata
-/// store, after the state found by [`review_mark`] is committed. A timer then checks the write's
-/// outcome and any later changes.
+/// Writes the metadata key that marks this scalable topic segment as fully consumed by a
+/// subscription, after the state found by [`review_mark`] is committed. A timer then checks the
+/// write's outcome and any later changes.
 pub(super) fn write_mark(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

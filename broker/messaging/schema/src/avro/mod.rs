@@ -87,10 +87,11 @@ struct AvroField {
 }
 
 impl ParsedAvroSchema {
-    /// Parses a schema definition. Accepts definitions with a [violation](ParsedAvroSchema::violation), which
-    /// stored schemas may have.
+    /// Parses a schema definition. Also accepts unambiguous definitions that [Avro's Java parser
+    /// rejects](ParsedAvroSchema::violation), because stored schemas may be of that kind.
     ///
     /// # Errors
+    ///
     /// The text is not JSON or not an Avro definition: unknown types, missing attributes, names
     /// with two different definitions or none, a union in a union, or more than 20,000 types.
     pub fn parse(text: &[u8]) -> Result<ParsedAvroSchema, AvroError> {

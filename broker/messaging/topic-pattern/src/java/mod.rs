@@ -15,8 +15,8 @@ const MAX_DEPTH: usize = 20;
 /// Maximum size of a translated pattern in bytes, with all character classes expanded. Larger
 /// patterns are unsupported.
 pub(super) const MAX_TRANSLATION: usize = 64 << 10;
-/// A placeholder in the translated pattern that marks each matcher step: before each atom, and in
-/// each iteration of a repetition.
+/// A placeholder in the translated pattern that marks where a backtracking matcher counts a step:
+/// before each atom, and in each iteration of a repetition.
 pub(super) const STEP: char = '\0';
 
 // Definitions, in Java's regex dialect, of the anchors that the Rust crates lack or define
@@ -70,7 +70,7 @@ fn escaped(c: char) -> String {
     format!(r"\x{{{:x}}}", u32::from(c))
 }
 
-/// The flags `i`, `u`, `s` and `m`.
+/// The Java regex flags `i`, `u`, `s` and `m`, which a pattern can set inline.
 #[derive(Copy, Clone, Default)]
 struct RegexInlineFlags {
     ignores_case: bool,

@@ -1,8 +1,8 @@
-//! Decides when the state of unloaded topics moves from memory to a catalog file on disk, sorts
-//! their entries into tables early for that purpose, and applies the written catalog.
+//! Decides when the state of unloaded topics moves from memory to a catalog file on disk, moves
+//! their entries into sorted tables early for that purpose, and applies the written file.
 //!
-//! A catalog job uses the job slot of table merges, so its result is also applied between two scans
-//! of the in-memory entry index (surveys).
+//! A catalog file is written in place of a table merge, so the result is also applied only between
+//! two scans of the in-memory entry index.
 
 use vela_base::invariant::broken;
 use vela_limiter::{Charge, Kind, Owner};
@@ -52,7 +52,8 @@ pub(super) struct CatalogJobState {
     /// Whether writing unloaded topics' state to a catalog file was postponed for lack of memory,
     /// so another periodic check is needed.
     pub(super) is_put_off: bool,
-    /// The memory charge of the running job that writes unloaded topics' state to a catalog file.
+    /// The memory accounted to the running job that writes unloaded topics' state to a catalog
+    /// file.
     pub(super) job: Option<Charge>,
 }
 
@@ -133,7 +134,7 @@ impl SortMergeScheduler {
             && cx.settings.segment_cleaning_bytes_per_second > 0
         {
             // A large topic state is encoded and then copied, so it needs twice its size. Shards
-            // write their catalog files one at a time if the memory headroom is too small for all.
+            // write their catalog files one at a time if there is too little free memory for all.
             let copies = 2 * commits.idle().largest_bytes() as u64;
             let others = cx.account.held(Kind::Checkpoints);
             if copies.min(others) > 0 && copies + others > cx.account.headroom() {

@@ -1,6 +1,6 @@
-//! The actions taken after a scan of the in-memory entry index (survey): deleting log segments, and
-//! starting a checkpoint, a sort of the log into a table, a table merge or a recount of the tables'
-//! live bytes.
+//! The actions taken after a scan of the in-memory entry index: deleting log segment files, and
+//! starting a checkpoint, a rewrite of the log as a sorted table, a merge of such tables or a
+//! recount of their live bytes.
 
 use rustc_hash::FxHashMap;
 use vela_limiter::Kind;
@@ -31,16 +31,17 @@ const WORTH_SORTING: MemoryIndexStats = MemoryIndexStats {
 };
 /// Maximum number of log blocks that one background sort job turns into a sorted table.
 const WINDOW_MAX: u64 = 1 << 20;
-/// While background sort or merge jobs are running, a checkpoint is requested only if the files
-/// that it would free are this many times larger than the checkpoint.
+/// While background jobs are writing or merging sorted tables, a checkpoint is requested only if
+/// the files that it would free are this many times larger than the checkpoint.
 const CHECKPOINT_SHARE: u64 = 16;
-/// A background sort job's memory use, including its plan and IO buffers, as a multiple of the
-/// entry bytes that it buffers.
+/// The total memory use of a job that sorts the log into a table, including its plan and I/O
+/// buffers, as a multiple of the entry bytes that it buffers.
 const SORT_OVERHEAD: u64 = 3;
-/// When memory is full, the background sort jobs of all cores together may buffer the memory
+/// When memory is full, all jobs that sort logs into tables may together buffer the broker's memory
 /// headroom divided by this number.
 const HEADROOM_DIVISOR: u64 = 16;
-/// Minimum size of a background sort job's entry buffer, in bytes, even when memory is short.
+/// Minimum size of the entry buffer of a job that sorts the log into a table, in bytes, even when
+/// memory is short.
 const GATHER_MIN: u64 = 64 << 10;
 
 fn is_worth_sorting(amount: MemoryIndexStats) -> bool {
@@ -55,8 +56,8 @@ fn percent(space: DiskSpaceState) -> u64 {
     }
 }
 
-/// Returns the topics for which a sort or merge job indexes delayed entries by delivery time.
-/// Returns `None` on a full disk, which has no space for that index.
+/// Returns the topics whose delayed entries a new sorted table indexes by delivery time. Returns
+/// `None` on a full disk, which has no space for that index.
 fn scheduled(commits: &CommitLog) -> Option<TopicIds> {
     commits
         .log
@@ -65,8 +66,8 @@ fn scheduled(commits: &CommitLog) -> Option<TopicIds> {
         .cloned()
 }
 
-/// Returns the bytes of entries that the next background sort job may buffer. Sorting frees memory,
-/// so the buffer shrinks under memory pressure but the job never waits.
+/// Returns the bytes of entries that the next job may buffer while it sorts the log into a table.
+/// Sorting frees memory, so the buffer shrinks under memory pressure but the job never waits.
 fn gather_bytes(commits: &CommitLog, cx: &EngineContext) -> usize {
     let account = &cx.account;
     let state = account.needed().saturating_sub(account.held(Kind::Buffers));
@@ -112,11 +113,11 @@ impl SortMergeScheduler {
         }
         self.pending.0 = u64::from(is_worth_sorting(survey.needed)) * survey.needed.bytes;
         self.has_much_consumed = survey.consumed_aged.bytes > commits.log.segment_bytes();
-        // On a full disk one file is deleted before the next is copied.
+        // On a full disk, a rewritten file must be deleted before the next file is rewritten.
         let is_short = commits.is_disk_space_low();
         let may_write = !(commits.is_stuck() || (is_short && waiting > 0));
-        // Offloading frees more disk space than a table merge, which may even copy files that were
-        // already offloaded.
+        // Offloading frees more disk space than merging sorted tables, which may even copy files
+        // that were already offloaded.
         let sorts_first = is_short && self.is_offloading(commits) && self.sort.retry_at.is_none();
         if may_write && !sorts_first {
             if let Some(floors) = survey.floors.take() {
@@ -124,8 +125,8 @@ impl SortMergeScheduler {
             }
             self.begin_catalog(commits, cx);
         }
-        // A sort job leaves long sequences of consecutive entries in their log segment, so it
-        // consumes disk space that only the next table merge reclaims.
+        // Sorting the log into a table leaves long sequences of consecutive entries in their log
+        // file, so it consumes disk space that only the next table merge reclaims.
         let merges_first = is_short && self.merge.is_running;
         let may_sort = may_write || self.must_shrink_checkpoint(commits);
         if may_sort && !merges_first && cx.settings.segment_cleaning_bytes_per_second > 0 {
@@ -151,8 +152,8 @@ impl SortMergeScheduler {
         }
     }
 
-    /// Returns whether the disk is nearly full and offloading of log segments is waiting only for
-    /// background sort jobs.
+    /// Returns whether the disk is nearly full, and log segment files cannot be offloaded only
+    /// because they are not sorted into tables yet.
     fn is_offloading(&self, commits: &CommitLog) -> bool {
         commits.offload.makes_room() && self.is_hurried(commits)
     }
@@ -163,14 +164,15 @@ impl SortMergeScheduler {
         self.is_offloading(commits) && commits.checkpoint.penalty > 0 && !commits.is_stuck()
     }
 
-    /// Returns whether the running background sort job reads from the log `segment`.
+    /// Returns whether the running job that sorts the log into a table reads from the log file
+    /// `segment`.
     fn is_read(&self, segment: &WalSegment) -> bool {
         let sorting = self.sorting.as_ref();
         sorting.is_some_and(|(blocks, _)| overlaps(blocks, segment))
     }
 
-    /// Reports to the log which of its segments are referenced only by sorted tables, and which
-    /// tables the offload policies select.
+    /// Reports to the log which of its segment files are referenced only by sorted tables, and
+    /// which tables the offload policies select.
     fn report_offloadable(
         &self,
         survey: &MemoryIndexScanState,
@@ -218,8 +220,8 @@ impl SortMergeScheduler {
         }
         self.segments
             .retain(|it| dead.binary_search(&it.id).is_err());
-        // Log segments are deleted when the records that freed them are committed: a crash before
-        // that revives their entries.
+        // Log files are deleted only once the records that freed them are committed, because a
+        // crash before that revives their entries.
         match dead.is_empty() {
             true => {}
             false if commits.is_committed() => {
@@ -230,9 +232,9 @@ impl SortMergeScheduler {
         waiting
     }
 
-    /// Sets how far the log is to be sorted into tables: through the log segments that waste space,
-    /// or else through the old entries that are still needed. Returns `true` if there is something
-    /// to sort.
+    /// Sets how much of the log is to be rewritten as sorted tables: up to the last log file that
+    /// wastes space, or else up to the old entries that are still needed. Returns `true` if there
+    /// is something to sort.
     fn set_goal(
         &mut self,
         survey: &MemoryIndexScanState,
@@ -291,7 +293,7 @@ impl SortMergeScheduler {
             let mut due = (survey.segments.iter())
                 .filter(|(it, live)| live.extents > 0 && it.first_seq <= hurried);
             self.dense = due.clone().map(|(segment, _)| segment.id).collect();
-            // The scan of the in-memory entry index lists only the log segments that a checkpoint
+            // The scan of the in-memory entry index lists only the log files that a checkpoint
             // covers.
             let uncovered = hurried * u64::from(self.must_shrink_checkpoint(commits));
             let last = due.next_back().map(|(segment, _)| segment.last_seq);
@@ -308,8 +310,8 @@ impl SortMergeScheduler {
     ) {
         let blocks = || plan.extents.iter().map(|planned| planned.extent.seq);
         let (Some(first), Some(last)) = (blocks().min(), blocks().max()) else {
-            // There is nothing to sort: the scan has only now located the oldest entry of the
-            // in-memory entry index, or that entry was trimmed.
+            // There is nothing to sort into a table: the scan of the in-memory entry index has only
+            // now located the oldest entry, or that entry was trimmed.
             let goal = if is_pressed(commits) {
                 commits.log.committed()
             } else {
@@ -319,8 +321,8 @@ impl SortMergeScheduler {
             return;
         };
         if commits.is_disk_space_low() && plan.upto > self.goal.0 {
-            // The sort job was planned for an earlier target block, so scan the in-memory entry
-            // index again.
+            // The sort job was planned for fewer log blocks than are now due, so scan the in-memory
+            // entry index again.
             self.wants_survey |= self.goal.0 >= self.oldest;
             return;
         }
@@ -330,8 +332,8 @@ impl SortMergeScheduler {
             self.wants_survey |= self.goal.0 >= self.oldest;
             return;
         }
-        // Resize the number of log blocks per sort job to fit the size limit of the job's plan. A
-        // truncated plan omits some topics, so their blocks would be read twice.
+        // Adjust the log blocks per sort job so that its list of entries to move fits the size
+        // limit. A truncated list omits some topics, so their blocks would be read twice.
         let blocks = (plan.upto + 1).saturating_sub(self.oldest);
         let fitting = blocks * (plan.most - plan.most / 8) as u64 / plan.due.max(1) as u64;
         self.window = fitting.clamp(1, WINDOW_MAX).min(4 * self.window);
@@ -368,16 +370,16 @@ impl SortMergeScheduler {
             .iter()
             .map(|table| u64::from(table.pages) * PAGE as u64)
             .sum();
-        // A recount of live bytes reads the indexes of all sorted tables, but no delivery time
-        // index. Looking up acknowledgments to purge entries costs more than that.
+        // Recounting the sorted tables' live bytes reads their entry indexes, but no delivery time
+        // index. Looking up acknowledgments to remove acknowledged entries costs more than that.
         let cost = if survey.purgeable_bytes > 0 {
             u64::MAX
         } else {
             8 * indexes
         };
         let least = u64::from(!is_short) * cost.min(live / 20);
-        // Compare the absolute difference: the gap between the tables' and the topics' counts of
-        // live bytes can also shrink, because purgeable entries may be needed again.
+        // Compare the absolute difference: the gap between the sorted tables' and the topics'
+        // counts of live bytes can also shrink, because acknowledged entries may be needed again.
         if seeks_waste && gap.abs_diff(self.explained) > least {
             self.counting = Some(gap);
             let tables = tables.to_vec();

@@ -12,16 +12,16 @@ pub(super) struct LogGrowthRate {
 }
 
 impl LogGrowthRate {
-    /// Returns a background sort or merge job's rate limit in bytes per second: `configured`, or
-    /// more if that is too slow to keep up with the log's growth.
+    /// Returns the I/O rate limit of a background job that writes or merges sorted tables, in bytes
+    /// per second: `configured`, or more if that is too slow to keep up with the log's growth.
     pub(super) fn job_rate(&mut self, configured: u64, log_bytes: u64, now_ms: u64) -> u64 {
         let (since_ms, before) = *self.since.get_or_insert((now_ms, log_bytes));
         if now_ms >= since_ms + PERIOD_MS {
             self.bytes_per_second = (log_bytes - before) * 1000 / (now_ms - since_ms);
             self.since = Some((now_ms, log_bytes));
         }
-        // The rate limit applies only while a sort or merge job reads, which may be only half of
-        // its running time.
+        // The rate limit applies only while the background job reads, which may be only half of its
+        // running time.
         match (1..2 * self.bytes_per_second).contains(&configured) {
             true => 4 * self.bytes_per_second,
             false => configured,

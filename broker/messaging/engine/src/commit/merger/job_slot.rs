@@ -7,8 +7,8 @@ use super::RETRY_MS;
 use crate::context::EngineContext;
 use crate::time::Now;
 
-/// The state of one background job. A shard has one slot for jobs that sort the log into tables, and one for all other
-/// jobs.
+/// The state of one background job. A shard runs at most two at a time: one that sorts the log into
+/// a table, and one of any other kind.
 #[derive(Debug, Default)]
 pub(super) struct BackgroundJobState {
     pub(super) limits: TableJobLimits,

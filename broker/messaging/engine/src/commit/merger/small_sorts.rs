@@ -5,14 +5,15 @@ use crate::commit::CommitLog;
 use crate::context::EngineContext;
 use crate::time::Now;
 
-/// Maximum time to postpone sorting old entries into a table while they amount to less than one log
-/// segment, in milliseconds.
+/// Maximum time to postpone moving old entries into a sorted table while they amount to less than
+/// one log segment file, in milliseconds.
 const DELAY_MS: u64 = 600_000;
 /// The default age at which entries are sorted into tables, in milliseconds. If a lower age is
 /// configured, small sort jobs are not postponed.
 const AGE_MS_MIN: u64 = 30_000;
 
-/// The deadline until which a small background sort job is postponed to save object store requests.
+/// The deadline until which writing a small sorted table is postponed, to save object store
+/// requests.
 #[derive(Debug, Default)]
 pub(super) struct SmallSortDeadline {
     due_ms: Option<u64>,

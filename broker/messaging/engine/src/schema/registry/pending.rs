@@ -1,4 +1,4 @@
-//! The registry's metadata reads and writes in flight, and the requests that wait for them.
+//! The schema registry's metadata reads and writes in flight, and the requests that wait for them.
 
 use std::collections::VecDeque;
 
@@ -44,8 +44,8 @@ pub(super) struct PendingSchemaRead {
     pub(super) waiting: SchemaRequestQueue,
 }
 
-/// A write of a new schema version in flight. The first waiting request caused it, and the other
-/// requests also need a write.
+/// A metadata write of a new schema version that is in flight. The first waiting request caused it,
+/// and the other waiting requests also need a write.
 #[derive(Debug)]
 pub(super) struct PendingSchemaWrite {
     pub(super) new: NewSchemaVersion,

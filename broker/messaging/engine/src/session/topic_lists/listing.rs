@@ -34,13 +34,13 @@ pub(super) struct PendingTopicListing {
     /// The version of the shard routing table when the cores were asked, which shows whether a
     /// shard has moved since.
     pub(super) routing: Option<u64>,
-    /// Whether the list is collected from the whole cluster. That may take long, so frames are
-    /// blocked only from the next list request onward.
+    /// Whether the topic list is collected from the whole cluster. That may take long, so the
+    /// connection's frames keep being handled until its next list request.
     pub(super) of_cluster: bool,
     pub(super) charge: Charge,
-    /// Number of matched names whose memory is already covered by `charge`.
+    /// Number of matched topic names for which memory is already reserved in `charge`.
     pub(super) charged: usize,
-    /// The size that the topic names covered by `charge` take in the response, in bytes.
+    /// The size in the response, in bytes, of the topic names for which memory is already reserved.
     pub(super) bytes: usize,
     /// A pattern beyond `subscriptionPatternMaxLength`. It is applied only if the whole list does not fit into a frame.
     pub(super) long_pattern: Option<String>,
@@ -90,9 +90,9 @@ impl PendingTopicListing {
         }
     }
 
-    /// Reserves memory for the names matched since the last call. Each name is copied into the
-    /// response, and again when that is encoded. The tenant's consumer share is charged, because
-    /// pattern consumers need topic lists.
+    /// Reserves memory for the topic names matched since the last call. Each name is copied into
+    /// the response, and again when that is encoded. The memory counts against the tenant's budget
+    /// for consumers, because pattern consumers need topic lists.
     pub(super) fn reserve(&mut self, cx: &EngineContext) -> Result<(), OutOfMemory> {
         if self.charged == 0 {
             let owner = Owner::consumers_of(cost::tenant_of(&self.scope.namespace));

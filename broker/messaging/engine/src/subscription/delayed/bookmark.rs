@@ -101,7 +101,8 @@ impl DelayedDeliveryCheckpoint {
 #[derive(Default)]
 pub(super) struct DelayedCheckpointTracker {
     entries: usize,
-    /// The time of the bookmark's last update, in monotonic milliseconds.
+    /// When the resume point for delayed delivery (the bookmark) was last updated, in monotonic
+    /// milliseconds.
     at_ms: u64,
 }
 
@@ -148,8 +149,8 @@ pub(crate) fn renew(sub: &mut Subscription, commits: &mut CommitLog, state: &mut
     let Some(new) = DelayedDeliveryCheckpoint::of(sub, queue, state).filter(is_better) else {
         return;
     };
-    // A broker that supports only older storage formats would not delete the bookmark's topic
-    // property on a seek.
+    // A broker that supports only older storage formats would not delete the stored resume point
+    // for delayed delivery on a seek.
     if let Some(cursor) = sub.cursor
         && commits.log.format().allows(Feature::Schedules)
         && commits.refusal().is_none()

@@ -14,7 +14,7 @@ pub(super) struct DelayedEntry {
     /// The delivery time, or 0 if the entry was lost to damage and its time is unknown.
     pub(super) at_ms: u64,
     /// A copy of the stored bytes, for small entries. Due entries are scattered over the log, so
-    /// reading each one would cost a whole log block or a range of a sorted table's file.
+    /// each one would otherwise need its own disk read.
     pub(super) copy: Option<Bytes>,
 }
 

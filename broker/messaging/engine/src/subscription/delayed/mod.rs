@@ -1,11 +1,15 @@
-//! Delayed delivery: entries whose `deliver_at_time` is in the future, on Shared and Key_Shared subscriptions.
+//! Delayed delivery: entries whose `deliver_at_time` is in the future, on Shared and Key_Shared
+//! subscriptions.
 //!
-//! Dispatch puts such an entry aside when it first reads it ([`DelayedTracker::put_aside`]); it costs no permits and stays in
-//! the backlog. At its time it is *due* and is dispatched like any other entry.
+//! Dispatch puts such an entry aside when it first reads it ([`DelayedTracker::put_aside`]); it
+//! costs no permits and stays in the backlog. At its time it is *due* and is dispatched like any
+//! other entry.
 //!
-//! Every unacknowledged entry up to the read position is in flight, reserved by a transaction, in the [`queue`], or in
-//! one of the [`stretches`] of the log, from which [`reading`] refills the queue. A refill passes over entries that are
-//! elsewhere, so a stretch may always cover too much. The [`bookmark`] carries this over a time without consumers.
+//! Every unacknowledged entry up to the read position is in flight, reserved by a transaction, in
+//! the in-memory [`queue`], or in one of the tracked log ranges ([`stretches`]), from which
+//! [`reading`] refills the queue. A refill skips entries that are elsewhere, so a range may safely
+//! cover too much. A stored resume point ([`bookmark`]) preserves this state while there are no
+//! consumers.
 
 pub(crate) mod bookmark;
 mod kept;
@@ -55,8 +59,8 @@ impl DelayedDeliveryRule {
         if self.enabled { now_ms } else { u64::MAX }
     }
 
-    /// Returns the number of delayed entries that one dispatch pass scans, marks as due or evicts.
-    /// The number shrinks as more subscriptions share the core.
+    /// Returns the number of delayed entries that one dispatch pass scans, marks as due or drops
+    /// from memory. The number shrinks as more subscriptions share the core.
     fn step(&self) -> usize {
         (self.limit / 32).clamp(64, 1024)
     }

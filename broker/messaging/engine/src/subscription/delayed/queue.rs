@@ -21,22 +21,22 @@ const LEAD_MS: u64 = 10_000;
 /// A delayed entry counts as near, not distant, if its delivery time is within this many
 /// milliseconds of now. Few distant entries are kept in memory.
 const NEAR_MS: u64 = 60_000;
-/// Number of entries kept in memory even if their delivery times are distant, so that a sparse
-/// backlog is rarely read.
+/// Number of delayed entries kept in memory even if their delivery times are far in the future, so
+/// that a sparse backlog is rarely read.
 pub(super) const DISTANT_MAX: usize = 1024;
 /// Number of delayed entries from which a subscription keeps a bookmark (a resume point for delayed
 /// delivery). Fewer entries are cheap to find again in the log.
 const MANY: usize = 256;
 /// The largest delayed entry whose data is copied into memory, in bytes.
 const COPY_MAX: usize = 2000;
-/// The byte budget of each in-memory stage of the delayed queue, per entry allowed by
-/// [`DelayedDeliveryRule::limit`].
+/// The byte budget of each in-memory stage of the delayed queue (waiting, due, recently sent), per
+/// entry allowed by [`DelayedDeliveryRule::limit`].
 const SOON_BYTES: usize = 128;
 const DUE_BYTES: usize = 32;
 const SENT_BYTES: usize = 96;
 pub(super) const LIMIT_BYTES: usize = SOON_BYTES + DUE_BYTES + SENT_BYTES;
-/// The minimum byte budget of each in-memory stage of the delayed queue, regardless of the entry
-/// limit.
+/// The minimum byte budget of each in-memory stage of the delayed queue (waiting, due, recently
+/// sent), regardless of the entry limit.
 const LEAST_BYTES: usize = 16 << 10;
 /// The next log range of delayed entries is read when the in-memory entries that are due before it
 /// fill less than `1 / REFILL_PARTS` of the queue's capacity.
@@ -54,12 +54,12 @@ pub(super) struct DelayedQueue {
     /// The log ranges that contain the delayed entries that are not in memory.
     pub(super) far: DelayedEntryRangeSet,
     soon: DelayedEntryMap<DeliveryTimeKey>,
-    /// No further log range of delayed entries is read until the entry with this key is due,
-    /// because enough entries follow it in `soon`.
+    /// No more delayed entries are read from the log until the entry with this delivery time and
+    /// position is due, because enough entries follow it in memory.
     refill_after: Option<DeliveryTimeKey>,
     due: DelayedEntryMap<Position>,
-    /// Whether `due` was full and accepts no entries until it is empty. Otherwise newly due entries
-    /// at earlier positions would starve its last entries.
+    /// Whether the set of due entries (`due`) was full, and accepts no entries until it is empty.
+    /// Otherwise newly due entries at earlier positions would starve its last entries.
     is_draining: bool,
     pub(super) sent: SentDelayedEntryCache,
 }
@@ -124,8 +124,8 @@ impl DelayedQueue {
         })
     }
 
-    /// Adds an entry that was read from the log: to memory if it fits, otherwise to the tracked log
-    /// ranges.
+    /// Adds a delayed entry that was read from the log. It is kept in memory if it fits; otherwise
+    /// only the log range that contains it is remembered.
     pub(super) fn put(
         &mut self,
         key: DeliveryTimeKey,
@@ -140,8 +140,8 @@ impl DelayedQueue {
         }
     }
 
-    /// Keeps an entry in memory, evicting a later one if necessary. Returns `false` if earlier
-    /// entries fill the capacity.
+    /// Keeps a delayed entry in memory, dropping one with a later delivery time if necessary.
+    /// Returns `false` if earlier entries fill the capacity.
     pub(super) fn offer(
         &mut self,
         key: DeliveryTimeKey,
@@ -171,8 +171,8 @@ impl DelayedQueue {
         self.soon.len() > room.entries || self.soon.bytes() > room.bytes + 2 * COPY_MAX
     }
 
-    /// Evicts up to `most` of the latest entries while the queue is over capacity. If memory is
-    /// low, then also drops the copies of entry data.
+    /// Drops from memory up to `most` of the delayed entries with the latest delivery times, while
+    /// the queue is over capacity. If memory is low, then also drops the copies of entry data.
     pub(super) fn shrink(&mut self, rule: &DelayedDeliveryRule, most: usize) {
         for _ in 0..most {
             if !self.has_too_many(rule) {
@@ -205,8 +205,8 @@ impl DelayedQueue {
         );
     }
 
-    /// Returns the entry that becomes due next, or `None` if `due` accepts no entries until it is
-    /// empty, or an earlier log range of delayed entries must be read first.
+    /// Returns the delayed entry that becomes due next. Returns `None` while the set of due entries
+    /// is full and must empty first, or if earlier delayed entries must first be read from the log.
     fn next_soon(&self) -> Option<DeliveryTimeKey> {
         let first = *self.soon.keys().next().filter(|_| !self.is_draining)?;
         self.far

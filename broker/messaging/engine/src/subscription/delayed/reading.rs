@@ -1,5 +1,5 @@
-//! Refills the delayed queue from the log range (stretch) with its earliest entries, using the
-//! delivery-time indexes (schedules) of the sorted tables or else a scan of the log.
+//! Refills a subscription's in-memory queue of delayed entries from the log range with the earliest
+//! delivery times, using the on-disk delivery-time indexes or else a scan of the log.
 
 use vela_log::sorted::{DelayIndexLookupResult, DelayedEntryRows};
 use vela_log::{LogEntryReadResult, Position, SequentialReadHint, TopicState};
@@ -14,10 +14,11 @@ use crate::time::Now;
 
 /// Number of due entries whose data is prefetched together if it is not in memory.
 const READ_AHEAD: usize = 8;
-/// Backoff after a delivery-time index (schedule) could not be read, in milliseconds.
-const RETRY_MS: u64 = 10_000;
-/// Minimum interval between two requests to build delivery-time indexes (schedules), in
+/// Backoff after an on-disk delivery-time index of delayed entries could not be read, in
 /// milliseconds.
+const RETRY_MS: u64 = 10_000;
+/// Minimum interval between two requests to build on-disk delivery-time indexes of delayed entries,
+/// in milliseconds.
 const REQUEST_MS: u64 = 1000;
 
 /// The state for refilling the delayed queue from the log. Times are monotonic milliseconds.
@@ -26,8 +27,8 @@ pub(super) struct DelayedQueueRefillState {
     hint: SequentialReadHint,
     /// Whether the last dispatch pass started a read that is still pending.
     is_waiting: bool,
-    /// Whether rows of a delivery-time index were requested. The log range of delayed entries that
-    /// they cover must not change meanwhile, or the response would not match it.
+    /// Whether a read of an on-disk delivery-time index is pending. The log range of delayed
+    /// entries that it covers must not change meanwhile, or the result would not match the range.
     wants_rows: bool,
     retry_at: u64,
     request_at: u64,
@@ -146,7 +147,8 @@ pub(crate) fn read_ahead(log: &mut TopicLogView<'_>, sub: &Subscription) {
     }
 }
 
-/// One event loop iteration's work on the earliest log range of delayed entries.
+/// One event loop iteration's work of refilling the delayed queue from the log range with the
+/// earliest delivery times.
 struct DelayedQueueRefillTask<'a, 'l> {
     log: &'a mut TopicLogView<'l>,
     sub: &'a mut Subscription,
@@ -169,7 +171,7 @@ impl DelayedQueueRefillTask<'_, '_> {
                 return self.scan(stretch);
             }
         }
-        // The delayed entries may have expired since their rows of the delivery-time index were
+        // The delayed entries may have expired since the read of the delivery-time index was
         // requested.
         let Some(DelayedEntryRange { first, last, from }) = far.scheduled() else {
             return;
@@ -201,8 +203,8 @@ impl DelayedQueueRefillTask<'_, '_> {
         self.queue.far.advance_scheduled(refused.or(next));
     }
 
-    /// Scans the start of a log range (stretch). Entries that do not fit in memory form new ranges,
-    /// keyed by their actual delivery times.
+    /// Scans the start of a log range for delayed entries. Entries that do not fit in memory form
+    /// new ranges, keyed by their actual delivery times.
     fn scan(&mut self, stretch: DelayedEntryRange) {
         let state = &*self.log.state;
         let following = |sub: &Subscription, after: Position| {

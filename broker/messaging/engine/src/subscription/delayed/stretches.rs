@@ -38,7 +38,8 @@ pub(super) struct DelayedEntryRangeSet {
     /// The log ranges that must be scanned for delayed entries, sorted and non-overlapping.
     scanned: Vec<DelayedEntryRange>,
     earliest: Option<DeliveryTimeKey>,
-    /// The number of times the maximum length of a log range, initially [`SPAN`], has been doubled.
+    /// The number of times that the maximum length of a log range to scan for delayed entries,
+    /// initially [`SPAN`], has been doubled.
     doublings: u32,
     previous_ms: u64,
     /// The number of entries added out of delivery-time order. Scans would read such entries many
@@ -87,7 +88,7 @@ impl DelayedEntryRangeSet {
                 self.earliest = self.earliest.min(Some(from));
             }
             None => {
-                // Delayed entries may be evicted from memory in backward log order. Extend the
+                // Delayed entries may be dropped from memory in backward log order. Extend the log
                 // range backwards so that they do not each create a range.
                 let start = Position::new(position.ledger, position.entry / SPAN * SPAN);
                 let first = free.map_or(start, |free| start.max(free));
@@ -112,8 +113,8 @@ impl DelayedEntryRangeSet {
         }
     }
 
-    /// Halves the number of ranges by merging adjacent pairs. The earliest range is left unchanged,
-    /// because its scan may be in progress and must not restart.
+    /// Halves the number of log ranges of delayed entries by merging adjacent pairs. The earliest
+    /// range is left unchanged, because its scan may be in progress and must not restart.
     fn join_neighbours(&mut self) {
         let earliest = self.scanned.iter().min_by_key(|it| it.from).copied();
         let mut is_pair = false;
@@ -127,8 +128,8 @@ impl DelayedEntryRangeSet {
         self.doublings = (self.doublings + 1).min(8);
     }
 
-    /// Records that the entries up to `through` are covered by delivery-time indexes (schedules)
-    /// and need no scan.
+    /// Records that the delayed entries up to `through` are covered by on-disk delivery-time
+    /// indexes, and need no scan of the log.
     pub(super) fn schedule_through(&mut self, through: Position) {
         self.scanned.retain_mut(|stretch| {
             if stretch.first <= through {
@@ -158,7 +159,8 @@ impl DelayedEntryRangeSet {
         self.changed();
     }
 
-    /// Falls back to scanning the indexed range, because its delivery-time indexes cannot be read.
+    /// Falls back to scanning the log for the delayed entries that on-disk delivery-time indexes
+    /// cover, because those indexes cannot be read.
     pub(super) fn unschedule(&mut self) {
         if let Some(stretch) = self.scheduled.take() {
             self.insert(stretch);

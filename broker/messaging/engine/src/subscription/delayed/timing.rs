@@ -15,15 +15,15 @@ const RECHECK_MS: u64 = 60_000;
 const CORE_ENTRIES: usize = 1 << 20;
 /// Minimum limit on each subscription's in-memory delayed entries while memory is available.
 const LEAST: usize = 256;
-/// Lower and upper bounds on a subscription's limit of in-memory delayed entries once the state of
-/// message deliveries exceeds its share of memory.
+/// Lower and upper bounds on a subscription's limit of in-memory delayed entries, once the broker's
+/// dispatch state (such as pending acks and delayed entries) exceeds its share of memory.
 const SHARE_MIN: usize = 32;
 const SHARE_MAX: usize = 4096;
-/// The state of message deliveries, which includes delayed entries, may use `1 / MEMORY_PARTS` of
-/// the broker's working memory.
+/// The broker's dispatch state, such as pending acks and delayed entries, may use
+/// `1 / MEMORY_PARTS` of its working memory.
 const MEMORY_PARTS: u64 = 8;
-/// The state of message deliveries may use `1 / SHORT_PARTS` of the working memory while memory [is
-/// short](is_short).
+/// The broker's dispatch state, such as pending acks and delayed entries, may use `1 / SHORT_PARTS`
+/// of the working memory while memory [is short](is_short).
 const SHORT_PARTS: u64 = 64;
 
 #[inline]
@@ -38,8 +38,8 @@ pub(crate) fn is_short(account: &Account) -> bool {
     !holds_little(account) && state + account.headroom() / 2 >= account.tight_mark()
 }
 
-/// Returns one subscription's share of [`CORE_ENTRIES`], given the number of subscriptions with
-/// delayed messages.
+/// Returns how many delayed entries one subscription may keep in memory: its share of
+/// [`CORE_ENTRIES`], given the number of subscriptions with delayed messages.
 pub(crate) fn limit(subscriptions: usize, settings: &Settings) -> usize {
     let share = CORE_ENTRIES / subscriptions.max(1);
     share

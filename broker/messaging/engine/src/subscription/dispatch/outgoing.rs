@@ -23,8 +23,8 @@ pub(crate) struct OutgoingEntry {
     pub(crate) ack_set: Vec<i64>,
 }
 
-/// The message id and extra redelivery count of a MESSAGE. They distinguish an excerpt (a batch
-/// filtered by a selector) from other parts of the same entry.
+/// The message id and extra redelivery count of a MESSAGE. They distinguish the part of a batch
+/// that a message selector picked from other parts of the same entry.
 pub(crate) struct DeliveredMessageIdentity {
     pub(crate) id: Position,
     /// Added to the redelivery count of the entry.

@@ -1,4 +1,5 @@
-//! The entries that a dispatch pass does not deliver now: delayed, hidden or unselected ones.
+//! The entries that a dispatch pass does not deliver now: delayed entries, entries that no client
+//! may see (such as markers), and entries that match no message selector.
 
 use vela_log::Position;
 
@@ -18,8 +19,8 @@ impl DispatchContext<'_, '_> {
         let (delayed, rule) = (&mut self.sub.delayed, &self.rule);
         let is_early = match source {
             _ if key.0 == 0 || !self.sub.dispatcher.tracks_pending() => return false,
-            // Stream subscriptions of scalable topics ignore delivery times, whether the consumer group has one member
-            // or shares the segment.
+            // Stream subscriptions of scalable topics ignore delivery times, whether one consumer
+            // reads the topic's segment or several share it.
             _ if self.sub.dispatcher.hash_kind() == DispatchHashKind::Bucket => return false,
             DispatchSource::New => delayed.holds_back(rule, key.0, now_ms),
             DispatchSource::Replay if self.sub.pending_acks.get(key.1).is_some() => return false,

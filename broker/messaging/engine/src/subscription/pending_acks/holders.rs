@@ -1,5 +1,5 @@
-//! Batches that are pending at several consumers, each of which received an excerpt (the messages
-//! matching its selector). One holder is recorded in the entry's page and the others are listed
+//! Batches that are pending at several consumers, each of which received the messages that match
+//! its selector. One consumer is recorded with the entry's pending ack and the others are listed
 //! separately, so subscriptions without selectors pay nothing.
 
 use std::collections::btree_map::Entry;
@@ -52,8 +52,8 @@ impl PendingAcks {
         self.shrink(at, open)
     }
 
-    /// Makes `owner` the consumer that the entry's primary record in `pages` names, by swapping it
-    /// with the current one.
+    /// Of the consumers that hold parts of a batch, makes `owner` the one that is recorded in
+    /// `pages`, by swapping it with the current one.
     pub(super) fn move_to_page(&mut self, at: Position, owner: ConsumerKey) {
         let (first, bit) = locate(at);
         if let Some(further) = self

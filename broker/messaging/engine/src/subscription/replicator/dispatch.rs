@@ -167,15 +167,16 @@ impl ReplicatorDispatchContext<'_> {
         reader.filter(|key| self.sub.consumers[*key].available() && self.sub.within_budget())
     }
 
-    /// Returns `false` if the replicator is reading old entries and catch-up reads have used their
-    /// share of this event loop iteration.
+    /// Returns `false` if the replicator is reading old entries, and catch-up reads have used up
+    /// their budget for this event loop iteration.
     fn may_catch_up(&mut self) -> bool {
         let (commits, block) = (&mut *self.log.commits, self.sub.hint.block());
         block.is_some_and(|block| block + RECENT_BLOCKS > commits.log.committed())
             || commits.catch_up.admits(self.topic)
     }
 
-    /// `None`: the entry must be read from disk first, or is damaged. `Some(None)`: it is aborted or trimmed.
+    /// Reads an entry to replicate. Returns `None` if it must be read from disk first or is
+    /// damaged, and `Some(None)` if its transaction was aborted or it was trimmed.
     fn read(&mut self, position: Position) -> Option<Option<Bytes>> {
         let (state, commits) = (&*self.log.state, &mut *self.log.commits);
         let transactions = state.transactions.as_ref();

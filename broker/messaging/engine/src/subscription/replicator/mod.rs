@@ -16,13 +16,15 @@ use crate::time::Now;
 
 /// Maximum length in bytes of the text in a replicator's status report. Longer text is truncated.
 const REPORT_TEXT_MAX: usize = 512;
-/// Maximum number of publish times tracked for in-flight entries. Further entries are treated as
-/// having the last tracked time.
+/// Maximum number of publish times that a replicator tracks for its in-flight entries, to compute
+/// the replication delay. Further entries are treated as having the last tracked time.
 const SPANS_MAX: usize = 16;
-/// Minimum difference between two tracked publish times, in milliseconds.
+/// Minimum difference between two publish times that a replicator tracks for its in-flight entries,
+/// in milliseconds.
 const SPAN_MS: u64 = 500;
 
-/// Consecutive entries that were handed to the replication sender and are not confirmed yet.
+/// Consecutive entries that were handed to the replication sender, and that the target cluster has
+/// not confirmed yet.
 struct InFlightEntryRange {
     /// The publish time of the first entry.
     published_ms: u64,
@@ -111,8 +113,8 @@ impl Replicator {
         (self.state, self.is_new) = (Some((state, since_ms)), false);
     }
 
-    /// Clears a waiting status whose entry has since been skipped or has expired. Returns `true` if
-    /// the status was cleared.
+    /// Clears the replicator's error status if the entry that caused it has since been skipped or
+    /// has expired. Returns `true` if the status was cleared.
     pub(crate) fn end_needless_wait(&mut self, acks: &AckState) -> bool {
         let ended = self.state.take_if(|(state, _)| match state {
             ReplicatorState::Waiting { entry, .. } => entry.is_some_and(|at| acks.is_acked(at)),
@@ -121,7 +123,8 @@ impl Replicator {
         ended.is_some()
     }
 
-    /// See [`OutboundReplicationStats::connected`].
+    /// Returns whether the replicator counts as connected in statistics. See
+    /// [`OutboundReplicationStats::connected`].
     pub(crate) fn is_connected(&self) -> bool {
         match self.state() {
             Some((state, _)) => matches!(state, ReplicatorState::Connected { .. }),

@@ -10,7 +10,7 @@ use crate::admin::replication::TargetTopicState;
 pub(crate) struct RemoteLostEntryRange {
     pub(crate) after: Position,
     pub(crate) through: Position,
-    /// The wall-clock time at which the gap was detected.
+    /// The wall-clock time at which the target cluster's loss of these entries was detected.
     pub(crate) since_ms: u64,
 }
 
@@ -33,15 +33,16 @@ pub(crate) struct ReplicationTargetState {
     /// Set if the target may have lost messages that were published there: the position of their
     /// last local copy, and the time at which this was detected.
     pub(crate) unreturned: Option<(Position, u64)>,
-    /// The value of `confirmed` when the replication sender started reading. Later receipts may
-    /// arrive before the target's handshake (greeting) is reported.
+    /// The last message that the target cluster had confirmed when the replication sender started
+    /// reading. Later receipts may arrive before the target's topic state from the handshake is
+    /// reported.
     #[serde(skip)]
     confirmed_before: Option<Position>,
     /// The positions of one early in-flight message and of the last in-flight message.
     #[serde(skip)]
     in_flight: [Option<Position>; 2],
-    /// The time since which `confirmed` has been newer than its stored value, in monotonic
-    /// milliseconds.
+    /// The time since which the target cluster's confirmed position has been newer than its
+    /// persisted copy, in monotonic milliseconds.
     #[serde(skip)]
     pub(crate) unstored_since: Option<u64>,
 }
@@ -71,8 +72,8 @@ impl ReplicationTargetState {
         }
     }
 
-    /// Returns whether the target's handshake (greeting) shows that its topic was recreated since
-    /// the last handshake.
+    /// Returns whether the state that the target cluster sent in its handshake shows that its topic
+    /// was recreated since the last handshake.
     pub(crate) fn is_replaced(&self, greeting: TargetTopicState) -> bool {
         self.created_ms
             .is_some_and(|it| Some(it) != greeting.created_ms)

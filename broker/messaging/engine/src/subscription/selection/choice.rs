@@ -17,14 +17,14 @@ use crate::subscription::dispatch::{DeliveredMessageIdentity, OutgoingEntry};
 use crate::subscription::dispatcher::{DispatchDecision, Dispatcher, EntryRoutingInfo};
 use crate::subscription::permits::Permits;
 
-/// The consumers and transactions that already hold part of a batch. Always empty except on Shared
-/// subscriptions.
+/// The consumers and transactions that already hold part of a batch that message selectors have
+/// split. Always empty except on Shared subscriptions.
 #[derive(Default)]
 pub(crate) struct BatchOwnershipInfo {
     /// The consumers that hold part of the batch. This list and `groups` are sorted.
     holders: Vec<ConsumerKey>,
-    /// The selector groups (consumers with the same filter) of `holders`. These groups get no
-    /// second part of the batch.
+    /// The filters of the consumers that already hold part of the batch. No consumer with one of
+    /// these filters gets a second part of it.
     groups: Vec<FilterKey>,
     /// The messages that a consumer or a transaction already holds. Later filtered copies
     /// (excerpts) of the batch omit them, so that acknowledging such a copy cannot acknowledge
@@ -262,9 +262,10 @@ impl SelectorState {
         (count > 0).then(|| (self.open.rejecting(self.judge.kept()), count))
     }
 
-    /// Handles an entry for which the selectors chose no consumer. Exclusive and Failover
+    /// Handles an entry for which the message selectors chose no consumer. Exclusive and Failover
     /// subscriptions find its unselected messages again when they rewind for the next consumer. An
-    /// entry that is pending at consumers is dispatched again whenever one of them is done.
+    /// entry of which parts are pending at consumers is dispatched again whenever one of them has
+    /// acknowledged its part.
     #[inline(never)]
     pub(crate) fn pass(
         &mut self,

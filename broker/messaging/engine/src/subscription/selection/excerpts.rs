@@ -23,8 +23,8 @@ use crate::subscription::{Subscription, TopicLogView};
 /// Approximate bytes for one excerpt (a batch filtered by a selector) and its pending ack,
 /// excluding their bit sets.
 const EXCERPT_BYTES: usize = 320;
-/// Work budget that one ACK may spend on re-evaluating selectors on entries. Further ids that need
-/// re-evaluation are rejected.
+/// Work budget that one ACK may spend on re-evaluating message selectors, to map batch indexes of
+/// filtered batches back to stored entries. Further ids that need re-evaluation are rejected.
 const ACK_WORK: usize = 16 * POLL_WORK;
 
 const UNKNOWN: StaticServerError = (
@@ -43,9 +43,9 @@ pub(super) struct FilteredBatch {
     /// Whether the entry has further messages that are retained for other consumers.
     pub(super) is_shared: bool,
     /// The ack set that acknowledges the entry's filtered-out messages, and their number. It is
-    /// applied only with the consumer's first acknowledgment: a client without batch index
-    /// acknowledgment could not complete a batch in which a broader selector finds acknowledged
-    /// messages.
+    /// applied only with the consumer's first acknowledgment. Otherwise a consumer with a broader
+    /// selector could get a partly acknowledged batch, which a client without batch index
+    /// acknowledgment could never complete.
     pub(super) rejection: Option<(Vec<i64>, u32)>,
 }
 

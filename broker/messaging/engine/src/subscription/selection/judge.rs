@@ -122,9 +122,9 @@ impl FilterEvaluator {
             + self.groups.len() * size_of::<ConsumerFilterGroup>()
     }
 
-    /// Evaluates the filters of all consumer groups, or of `only` one, on an entry, and adds the
-    /// cost to `work`. Returns the unpacked batch, which is empty for a non-batched message, or
-    /// `None` if the entry cannot be unpacked or evaluation takes too many steps.
+    /// Evaluates each distinct consumer filter, or `only` one, on an entry, and adds the cost to
+    /// `work`. Returns the unpacked batch, which is empty for a non-batched message, or `None` if
+    /// the entry cannot be unpacked or evaluation takes too many steps.
     pub(super) fn examine<'a>(
         &mut self,
         data: &'a [u8],

@@ -100,9 +100,9 @@ impl BatchIndexBitSet {
             .for_each(|(a, b)| *a |= b);
     }
 
-    /// Returns the message id for an excerpt (filtered batch) of these messages. Applications may
-    /// store the id, so the hash function must not change. The hash 0 stands for the [whole
-    /// entry](super::ordered_ids).
+    /// Returns the message id for a batch that a selector has reduced to these messages. The id
+    /// contains a hash of this set. Applications may store the id, so the hash function must not
+    /// change. The hash 0 stands for the [whole entry](super::ordered_ids).
     pub(super) fn excerpt_id(&self, at: Position) -> Position {
         at.of_excerpt(
             1 | murmur3(&Vec::from_iter(

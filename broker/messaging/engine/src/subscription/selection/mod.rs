@@ -43,10 +43,11 @@ use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, FilterKey};
 use crate::message::AckedId;
 
-/// Number of unacknowledged messages from which entries that waited for a matching selector are not
-/// dispatched either while the subscription is paused for lack of memory.
+/// If a subscription that is paused for lack of memory has at least this many unacknowledged
+/// messages, it also stops dispatching the entries that waited for a matching selector.
 const PAUSED_PENDING: u64 = 1024;
-/// Bytes of [`MessageRetryCounts`] that a subscription may use even when it gets no more memory.
+/// Bytes of per-message redelivery counts ([`MessageRetryCounts`]) that a subscription may use even
+/// when memory is full.
 const ASSURED_RETRY_BYTES: usize = 32 << 10;
 
 /// The message ids that acknowledge filtered-out messages, and the number of those messages.
@@ -65,7 +66,7 @@ impl FilteredOutAcks {
     }
 }
 
-/// The state of a subscription that has, or has had, a selector.
+/// The message filtering state of a subscription that has, or has had, a JMS message selector.
 #[derive(Default)]
 pub(crate) struct SelectorState {
     judge: FilterEvaluator,
@@ -76,7 +77,7 @@ pub(crate) struct SelectorState {
     /// batch.
     cut: Option<BatchIndexBitSet>,
     claims: BatchOwnershipInfo,
-    /// Whether the filter results in `judge` refer to the entry being dispatched.
+    /// Whether the stored filter results (in `judge`) are those of the entry being dispatched.
     is_judged: bool,
     queue: UnmatchedEntryQueue,
     excerpts: FilteredBatchTracker,

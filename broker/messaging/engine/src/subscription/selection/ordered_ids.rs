@@ -48,7 +48,8 @@ pub(crate) fn for_consumer(
     if is_needed { id.of_excerpt(0) } else { id }
 }
 
-/// Reverses [`for_consumer`]: returns the id that other consumers would see.
+/// Returns the message id under which ordinary consumers receive an entry, given the id that a Go
+/// consumer got from [`for_consumer`].
 pub(super) fn original(id: Position) -> Position {
     if id.is_excerpt() && id == id.stored().of_excerpt(0) {
         id.stored()

@@ -14,8 +14,8 @@ use crate::subscription::leftovers::DeferredDropQueue;
 
 struct FilterGroupQueue {
     matches: PagedPositionSet,
-    /// The range of queued entries (exclusive start, inclusive end) on which this consumer group's
-    /// filter has not been evaluated yet.
+    /// The range of queued entries (exclusive start, inclusive end) on which this message filter
+    /// has not been evaluated yet.
     unseen: (Position, Position),
 }
 
@@ -52,13 +52,13 @@ impl UnmatchedEntryQueue {
         }
     }
 
-    /// Makes all consumer groups re-evaluate their filters on all queued entries.
+    /// Makes every consumer filter be evaluated again on all queued entries.
     pub(super) fn review(&mut self) {
         let unseen = self.everything();
         self.lines.values_mut().for_each(|it| it.unseen = unseen);
     }
 
-    /// Queues an entry on which the filters of all consumer groups have been evaluated.
+    /// Queues an entry on which all consumers' message filters have been evaluated.
     pub(super) fn insert(&mut self, at: Position, matches: impl Fn(FilterKey) -> bool) {
         self.all.insert(at);
         self.last = self.last.max(Some(at));
@@ -87,8 +87,8 @@ impl UnmatchedEntryQueue {
             .for_each(|it| it.matches.remove_through(last));
     }
 
-    /// Returns the first entry after `passed` that a ready consumer group matches or has not
-    /// evaluated yet.
+    /// Returns the first queued entry after `passed` that the message filter of a ready consumer
+    /// matches, or has not been evaluated on yet.
     pub(super) fn next(
         &self,
         passed: Position,

@@ -9,17 +9,19 @@ use super::{
     ConsumerIndex, FixedRangeSelector, HashSlot, HashSlotAssignmentError, HashSlotRange, LAST_SLOT,
 };
 
-/// Assigns equally long ranges of consecutive entry buckets (PIP-486) to the consumers, in the
-/// order of their names.
+/// Assigns equally long ranges of consecutive entry buckets (fixed ranges of key hashes, PIP-486)
+/// to the consumers, in the order of their names.
 #[derive(Default, Debug)]
 pub(crate) struct EntryBucketSelector {
-    /// The first hash of each bucket, sorted. The first consumer defines the buckets.
+    /// The first key hash of each entry bucket (PIP-486), sorted. The first consumer defines the
+    /// buckets.
     starts: Vec<HashSlot>,
     /// The consumers, sorted by name.
     members: Vec<(String, ConsumerIndex)>,
 }
 
-/// Returns the sorted first hashes of the buckets. Hash 0 is not a valid slot and is treated as 1.
+/// Returns the sorted first key hashes of the entry buckets (PIP-486). Hash 0 is not a valid hash
+/// slot and is treated as 1.
 fn starts(ranges: &[(i32, i32)]) -> Vec<HashSlot> {
     let start = |range: &(i32, i32)| range.0.clamp(1, LAST_SLOT.into()) as HashSlot;
     let mut starts = Vec::from_iter(ranges.iter().map(start));
@@ -29,7 +31,8 @@ fn starts(ranges: &[(i32, i32)]) -> Vec<HashSlot> {
 }
 
 impl EntryBucketSelector {
-    /// The index of the bucket of a hash. A hash between two ranges belongs to the lower one.
+    /// Returns the index of the entry bucket (PIP-486) that contains a key hash. A hash between two
+    /// buckets belongs to the lower one.
     fn index(&self, hash: HashSlot) -> usize {
         let after = self.starts.partition_point(|start| *start <= hash);
         after.saturating_sub(1)

@@ -43,8 +43,8 @@ struct PendingHashSlotState {
     unfinished: UnfinishedChunkCount,
     /// The number of entries that had to wait because the hash slot was draining (PIP-379).
     blocked: u32,
-    /// The number of consumer joins and leaves ([`KeyRouter::changes`]) when `holder` got its first pending entry of
-    /// the hash slot, which it owned at that time.
+    /// The total number of consumer joins and leaves ([`KeyRouter::changes`]) at the time when the
+    /// holding consumer got its first pending entry of this hash slot, which it then owned.
     held_since: u64,
 }
 
@@ -53,7 +53,8 @@ struct PendingHashSlotState {
 struct HashSlotQueueState {
     /// The number of waiting entries, at least 1.
     waiting: u32,
-    /// The hash slot's item in `KeyRouter::ready`, if its first waiting entry may be delivered.
+    /// If the hash slot's first waiting entry may be delivered: its consumer and position, as
+    /// listed in `KeyRouter::ready`.
     ready: Option<(ConsumerIndex, Position)>,
 }
 
@@ -89,15 +90,16 @@ pub(crate) struct KeyRouter {
     /// pending (draining).
     ordered: bool,
     pending: FxHashMap<HashSlot, PendingHashSlotState>,
-    /// With out-of-order delivery: the slots in which a consumer has an incomplete chunked message.
-    /// The consumer keeps the slot until the last chunk.
+    /// With out-of-order delivery: the hash slots in which a consumer has an incomplete chunked
+    /// message. The consumer keeps the hash slot until the last chunk.
     chunking: FxHashMap<HashSlot, (ConsumerIndex, UnfinishedChunkCount)>,
     lined: FxHashMap<HashSlot, HashSlotQueueState>,
     waiting: BTreeMap<Position, HashSlot>,
     lines: BTreeSet<(HashSlot, Position)>,
     /// The hash slots whose first waiting entry may be delivered, ordered by consumer and then position.
     ready: BTreeSet<(ConsumerIndex, Position, HashSlot)>,
-    /// A superset of the consumers that can take an entry from `ready`.
+    /// A superset of the consumers that have a deliverable waiting entry (in `ready`) and can
+    /// receive it.
     woken: BTreeSet<ConsumerIndex>,
     /// The round robin continues at this consumer.
     turn: ConsumerIndex,
@@ -115,7 +117,8 @@ pub(crate) struct KeyRouter {
 }
 
 impl KeyRouter {
-    /// Creates a router without consumers. If `ordered` is set, reassigned slots must drain first.
+    /// Creates a Key_Shared router without consumers. If `ordered` is set, a reassigned hash slot's
+    /// new consumer waits until the previous one has no entry of it pending.
     pub(crate) fn new(selector: StickyKeySelector, ordered: bool) -> Self {
         KeyRouter {
             selector,
@@ -135,7 +138,7 @@ impl KeyRouter {
         }
     }
 
-    /// The slot that a key's hash falls into.
+    /// Returns the Key_Shared hash slot that a key's hash falls into.
     pub(crate) fn slot(&self, hash: u32) -> HashSlot {
         self.selector.slot(hash)
     }
@@ -491,7 +494,8 @@ impl KeyRouter {
         }
     }
 
-    /// Updates a hash slot's item in `ready`. Returns `true` if that unblocks a waiting entry.
+    /// Updates whether a hash slot is listed as having a deliverable waiting entry (in `ready`).
+    /// Returns `true` if that unblocks a waiting entry.
     fn refresh(&mut self, slot: HashSlot) -> bool {
         let first = self.lines.range((slot, FIRST)..).next();
         let ready = first

@@ -50,7 +50,7 @@ impl ConsistentHashRing {
             .map(|(_, _, member)| *member)
     }
 
-    /// The consumer, if there is just one: it has all slots.
+    /// Returns the consumer if there is just one, in which case it owns all hash slots.
     pub(super) fn sole_member(&self) -> Option<ConsumerIndex> {
         let (member, _) = self.members.first_key_value()?;
         (self.members.len() == 1).then_some(*member)

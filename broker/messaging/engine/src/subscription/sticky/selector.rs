@@ -17,8 +17,8 @@ pub(crate) enum HashSlotAssignmentMode {
     AutoSplit,
     /// Each consumer specifies its own hash ranges.
     Sticky,
-    /// Each consumer lists all entry buckets of a scalable topic's segment, and the broker
-    /// distributes them.
+    /// Each consumer lists all entry buckets (fixed ranges of key hashes, PIP-486) of a scalable
+    /// topic's segment, and the broker distributes them.
     Buckets,
 }
 
@@ -114,7 +114,7 @@ impl StickyKeySelector {
         }
     }
 
-    /// The slot that a hash falls into.
+    /// Returns the Key_Shared hash slot that a key's hash falls into.
     pub(crate) fn slot(&self, hash: u32) -> HashSlot {
         match self {
             StickyKeySelector::Ring(_) => ring_slot(hash),

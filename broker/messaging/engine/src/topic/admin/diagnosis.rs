@@ -435,7 +435,7 @@ impl<'a> DiagnosisPage<'a> {
         for wait in &mut waits {
             self.explain_rate(topic, wait);
             if wait.cause == WaitReason::LogBuffer {
-                // The shard whose log buffer is full may not be this topic's shard.
+                // The full log buffer may be another shard's, so show only a high usage.
                 wait.usage = Some(commits.usage()).filter(|usage| usage.value > usage.limit / 2);
             }
         }

@@ -84,8 +84,8 @@ pub(super) fn of_idle(name: &TopicName, it: &IdleTopicSummary, cx: &EngineContex
     WaitReason::Kept(keeper, it.bytes)
 }
 
-/// Estimates the bytes that the ledgers still count although background table merges purge them as
-/// acknowledged.
+/// Estimates the bytes that the ledgers still count although background merges of the storage files
+/// remove them as acknowledged.
 fn purged_bytes(
     topic: &Topic,
     slowest: &Subscription,

@@ -20,8 +20,8 @@ use crate::topic::reads::publish_time;
 use crate::topic::transactions::report;
 use crate::topic::{Topic, TopicCounters, compaction, replication};
 
-/// Cost of locating and reading the first entry of a backlog, in the units of a
-/// [`MetricsPageBudget`].
+/// Cost of locating and reading the first entry of a backlog, in units of the work budget for one
+/// page of metrics ([`MetricsPageBudget`]).
 const FINDING: usize = 8;
 /// Number of a backlog's ledgers that cost one unit of the work budget for a page of metrics.
 const LEDGERS: usize = 8;
@@ -30,9 +30,9 @@ const LEDGERS: usize = 8;
 /// cost one unit.
 pub(crate) struct MetricsPageBudget {
     pub(crate) left: usize,
-    /// The number of storage blocks that may still be read to determine backlog ages.
+    /// The number of log blocks that may still be read to determine backlog ages.
     pub(crate) reads: usize,
-    /// The subscriptions for which a block was requested to determine the backlog age.
+    /// The subscriptions for which a log block was requested to determine the backlog age.
     pub(crate) requested: Vec<(TopicKey, SubscriptionKey)>,
     /// Whether producers and consumers are listed individually.
     pub(crate) clients: bool,
@@ -79,9 +79,9 @@ pub(crate) fn reset(topic: &mut Topic, now: Now) {
     take_traffic(topic, now);
 }
 
-/// Records the age of a backlog from entries that were just read, because a busy cache may evict
-/// them before the next scrape. Adds the entry to `used`. Returns `false` if the backlog's first
-/// entry was not among them.
+/// Records the age of a backlog from entries that were just read, because a busy cache may drop
+/// them before the next metrics scrape. Adds the backlog's first entry to `used`, or returns
+/// `false` if it was not among them.
 pub(crate) fn note_age(
     topic: &mut Topic,
     commits: &mut CommitLog,

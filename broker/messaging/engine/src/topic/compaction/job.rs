@@ -1,5 +1,5 @@
 //! One compaction of a topic. It runs as many passes as its number of keys requires, each when the
-//! core's compactor schedules it.
+//! core's compaction scheduler allows it.
 
 use vela_base::invariant::broken;
 use vela_log::Position;
@@ -71,7 +71,7 @@ pub(crate) fn cancel(topic: &mut Topic, cx: &mut TopicContext<'_>, error: &str) 
     }
 }
 
-/// Continues the compaction if the core's compactor has scheduled this topic.
+/// Continues the compaction if it is this topic's turn in the core's compaction queue.
 pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let Some(budget) = cx.limits.compactor.budget_for(topic.key, cx.now) else {
         return;

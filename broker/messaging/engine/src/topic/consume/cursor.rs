@@ -299,8 +299,8 @@ fn move_forward(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionK
     topic.update_unacked_state(cx, key);
 }
 
-/// Acknowledges everything up to `to` on every durable subscription, for a TTL or a quota. Consumers stay connected.
-/// `count` is given the number of entries that each subscription loses.
+/// Acknowledges everything up to `to` on every durable subscription, for a TTL or a backlog quota.
+/// Consumers stay connected. `count` is given the number of entries that each subscription loses.
 pub(crate) fn discard_backlogs(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

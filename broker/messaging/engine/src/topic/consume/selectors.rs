@@ -46,9 +46,9 @@ pub(super) fn admit(
     Ok(filters)
 }
 
-/// Gives a replicated subscription the properties of an admitted consumer that specifies a
+/// Gives a replicated subscription the properties of an admitted consumer that specifies a message
 /// selector, unless other consumers would lose messages as a result. This is needed because a
-/// subscription created by another region arrives without its properties.
+/// subscription created from another cluster arrives without its properties.
 pub(super) fn adopt(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -94,7 +94,7 @@ pub(crate) fn set_properties(
 }
 
 /// Acknowledges the messages that selectors have filtered out. Selectors act on behalf of the
-/// consumers, so these acks are replicated to other regions like any ACK.
+/// consumers, so these acks are replicated to other clusters like any ACK.
 #[inline(never)]
 pub(crate) fn acknowledge_rejected(
     topic: &mut Topic,

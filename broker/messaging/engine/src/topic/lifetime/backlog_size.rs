@@ -1,9 +1,9 @@
 //! Computes the size of a backlog in bytes.
 //!
 //! The in-memory entry index stores only the total size of a topic's entries per log block, and per
-//! ledger for entries in sorted tables. That is precise enough for statistics. When a quota rejects
-//! producers or evicts, the block or table range in which the backlog begins or is cut is read to
-//! get the size of each entry.
+//! ledger for entries in sorted tables. That is precise enough for statistics. When a backlog quota
+//! rejects producers or evicts entries, the block or table range in which the backlog begins or is
+//! cut is read to get the size of each entry.
 
 use crate::commit::CommitLog;
 use crate::topic::Topic;
@@ -71,8 +71,8 @@ pub(super) fn may_reach(topic: &Topic, from: Position, limit: u64) -> bool {
     topic.state.ledgers.bytes_between(from, Position::LATEST) >= limit
 }
 
-/// Returns the bytes of the entries after `from`. The first entries (`head`) count as empty until
-/// they are read, so they cause no producer to be rejected.
+/// Returns the bytes of the backlog after `from`. Its first entries (`head`), whose exact size
+/// needs a disk read, count as empty until then, so they cause no producer to be rejected.
 pub(super) fn bytes_after(topic: &Topic, from: Position, head: Option<BacklogPrefixInfo>) -> u64 {
     let ledgers = &topic.state.ledgers;
     match head.filter(|head| head.from == from) {
@@ -91,8 +91,8 @@ pub(super) fn measure_head(
     known: Option<BacklogPrefixInfo>,
 ) -> Option<BacklogPrefixInfo> {
     let ledgers = &topic.state.ledgers;
-    // Once the entries are sorted into a table, the entry index may total later entries together
-    // with the measured first entries of the backlog.
+    // Once the entries move into a sorted table, the entry index may have only one total for the
+    // measured first entries of the backlog and later ones.
     let is_valid = |head: &BacklogPrefixInfo| {
         let ledger = ledgers.sorted_ledger(head.last);
         head.from == from && ledger.is_none_or(|it| it.sorted.entries == head.last.entry + 1)

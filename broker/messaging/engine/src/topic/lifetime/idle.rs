@@ -22,12 +22,12 @@ use crate::topic::policies::TopicLimits;
 use crate::topic::replication::cursors;
 use crate::topic::residence::IdleTopicTimestamps;
 
-/// Whether a periodic check has work for an idle topic.
+/// Whether a periodic check, such as retention or expiry, has work for an unloaded topic.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum IdleTopicCheckResult {
     No,
-    /// Only the topic's full state can tell. The unloaded topic's summary may give the same answer
-    /// after the check.
+    /// Only the topic's full state can tell whether the check has work. The unloaded topic's
+    /// summary may be just as inconclusive after the check.
     Perhaps,
     Yes,
 }
@@ -80,7 +80,7 @@ impl IdleTopicInfo<'_> {
     }
 }
 
-/// The policies that periodic checks apply to an idle topic. Topics without their own policies
+/// The policies that periodic checks apply to an unloaded topic. Topics without their own policies
 /// share their namespace's rules.
 pub(crate) struct IdleTopicPolicies {
     limits: TopicLimits,

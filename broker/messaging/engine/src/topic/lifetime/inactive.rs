@@ -129,7 +129,7 @@ pub(super) fn expire_subscriptions(topic: &mut Topic, cx: &mut TopicContext<'_>)
             && replicated_subscriptions::is_replicated(&topic.state, sub)
         {
             // A replicated subscription's consumers may be in another cluster. Resetting the time
-            // also keeps an idle topic from being loaded at every check.
+            // also keeps an unloaded topic from being loaded at every check.
             sub.idle_since = sub.idle_since.map(|_| cx.now.ms);
         }
         if has_expired(sub, minutes, cx.now) {

@@ -61,8 +61,8 @@ pub(crate) fn interval(check: PeriodicCheckKind, cx: &EngineContext) -> Option<u
     }
 }
 
-/// Returns how many milliseconds a periodic check must pause because the core is running the
-/// maximum number of its jobs, if at all.
+/// Returns how many milliseconds a periodic check must pause, if at all, because the core already
+/// runs the maximum number of searches or deletions for it.
 pub(crate) fn pause(check: PeriodicCheckKind, limits: &CoreLimits) -> Option<u64> {
     match check {
         PeriodicCheckKind::MessageExpiry => {

@@ -2,8 +2,9 @@
 //! durable subscription.
 //!
 //! As in Pulsar, quotas are checked when a producer opens, and by a periodic check that closes
-//! producers or evicts entries, so publishing has no extra cost. Checking the size needs the index
-//! and at most two reads. Checking the age needs one read, and more only if the quota is exceeded.
+//! producers or evicts entries, so publishing has no extra cost. Checking the size needs the
+//! in-memory entry index and at most two disk reads. Checking the age needs one read, and more only
+//! if the quota is exceeded.
 
 use vela_config::QuotaPolicy;
 use vela_log::Position;
@@ -148,10 +149,10 @@ fn quota_refusal(topic: &mut Topic, now: Now) -> Option<ClientOpenError> {
     exceeded.map(|found| refusal(topic, &found))
 }
 
-/// Returns the clusters whose replicators are exempt from an exceeded quota, because the backlog
-/// could never shrink without them: either the backlog waits for a replicated subscription's
-/// update, or that cluster's own quota blocks both this cluster's replicator and its local
-/// producers.
+/// Returns the clusters whose replicators may publish despite an exceeded backlog quota, because
+/// the backlog could never shrink without them. Either the backlog waits for a replicated
+/// subscription's update from that cluster, or that cluster's own quota blocks both this cluster's
+/// replicator and its local producers.
 fn awaited_clusters(topic: &Topic) -> Vec<String> {
     let awaits_update = slowest_subscription(topic).is_some_and(|(sub, _)| {
         sub.consumers.is_empty() && replicated_subscriptions::is_replicated(&topic.state, sub)
@@ -181,8 +182,9 @@ fn measure(topic: &mut Topic, commits: &mut CommitLog) -> bool {
     !head.is_some_and(|head| head.is_unread())
 }
 
-/// Returns whether the quota rejects producers and the backlog starts in a sorted table, where the
-/// first entries, whose size is not measured yet, may be as large as a ledger.
+/// Returns whether the backlog quota rejects producers and the size of the backlog's first entries
+/// must still be read from a sorted table on disk. There, the unmeasured entries may be as large as
+/// a ledger.
 fn awaits_sorted_size(topic: &Topic) -> bool {
     let ledgers = &topic.state.ledgers;
     let first = slowest_subscription(topic).and_then(|(_, from)| ledgers.next(from));

@@ -62,8 +62,8 @@ pub(super) fn passed(topic: &Topic, lacks_room: bool, now: Now) -> Position {
     })
 }
 
-/// Returns whether a reader with unread entries retains a scalable topic's segment that was sealed
-/// `age_ms` ago.
+/// Returns whether a reader with unread entries keeps a scalable topic's segment from being
+/// deleted, given that the segment was sealed `age_ms` ago.
 pub(crate) fn keeps_segment(
     topic: &Topic,
     reader: &Subscription,

@@ -112,8 +112,8 @@ pub(crate) fn consumed(topic: &Topic, cx: &EngineContext) -> Position {
     }
 }
 
-/// The position up to which a background table merge may remove the entries that all durable
-/// subscriptions have acknowledged.
+/// Returns the position up to which a background merge of sorted tables may remove the entries that
+/// all durable subscriptions have acknowledged.
 pub(crate) fn purgeable(
     topic: &Topic,
     commits: &CommitLog,
@@ -121,7 +121,7 @@ pub(crate) fn purgeable(
     now: Now,
 ) -> Position {
     let (retention, ledgers) = (applied(cx, &topic.name), &topic.state.ledgers);
-    // Purge nothing while a retention change or a seek may still be in progress.
+    // Remove no acknowledged entries while a retention change or a seek may still be in progress.
     if topic.retention != Some(retention) || topic.subs.values(roles::any).any(|sub| sub.resetting)
     {
         return Position::EARLIEST;
@@ -156,8 +156,8 @@ fn left_to_cursors(topic: &Topic, cx: &EngineContext) -> Position {
     topic.last_readable()
 }
 
-/// Deletes [`consumed`] entries before their ledger is closed, so that they need not be copied into
-/// a sorted table.
+/// Deletes [`consumed`] entries before their ledger is closed, so that they need not be copied from
+/// the log into a sorted table on disk.
 pub(crate) fn trim_consumed(
     topic: &mut Topic,
     commits: &mut CommitLog,
@@ -193,7 +193,7 @@ fn is_consumed(topic: &Topic, commits: &CommitLog, now: Now) -> bool {
     let done =
         |ledger: &LedgerInfo| ledger.entries > 0 && ledger.last() <= passed(topic, commits, now);
     topic.state.terminated.is_none()
-        // In a shard that still takes publishes, a small topic would get a new ledger at every check.
+        // While publishes are accepted, skip small topics, or each check would open a new ledger.
         && ((is_subscribed(topic) && commits.is_disk_space_low()) || must_free_room(topic, commits))
         && topic.state.ledgers.current().is_some_and(done)
 }
@@ -220,7 +220,8 @@ pub(crate) fn roll_and_trim(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     crate::topic::transactions::recharge(topic, &cx.engine.account);
 }
 
-/// Logs a topic that will lose messages when the grace period of an upgrade ends, if nothing else happens.
+/// Logs a warning for a topic that will lose messages when the policy grace period after an upgrade
+/// (`policyGraceMinutes`) ends, unless its policies change.
 pub(crate) fn warn_of_grace_end(topic: &Topic, cx: &TopicContext<'_>) {
     let ledgers = &topic.state.ledgers;
     let retention = topic

@@ -19,8 +19,8 @@ const EPOCH: &str = "pulsar.topic.epoch";
 /// Maximum number of producers that may wait for exclusive access to one topic; more are refused.
 pub(super) const MAX_QUEUED: usize = 1000;
 
-/// Maximum number of connections with fenced producers that a scalable topic's segment remembers.
-/// The oldest is evicted first.
+/// Maximum number of connections that a scalable topic's segment remembers as having producers that
+/// were fenced by an exclusive producer. The oldest is forgotten first.
 const FENCED_MAX: usize = 16;
 
 /// A topic's producer access state: its epoch, exclusivity and queue of waiting producers.
@@ -31,10 +31,11 @@ pub(crate) struct ProducerAccessState {
     /// The connected producer has exclusive access.
     pub(super) exclusive: bool,
     /// On a segment of a scalable topic: the addresses of the latest connections whose producers
-    /// were fenced.
+    /// were fenced by an exclusive producer.
     pub(super) fenced: Vec<String>,
-    /// The addresses in `fenced` whose producers were fenced on an ancestor segment of the scalable
-    /// topic. Their clients would otherwise claim this segment without a topic epoch.
+    /// The addresses of the connections whose producers were fenced on an ancestor segment of the
+    /// scalable topic; a subset of `fenced`. Their clients would otherwise get access to this
+    /// segment, because they send no topic epoch for it.
     pub(super) barred: Vec<String>,
     /// Producers that wait for exclusive access, in order of arrival. Their `name` is set.
     pub(crate) queue: VecDeque<(ClientRef, Box<OpenProducer>)>,

@@ -115,7 +115,7 @@ pub(super) fn judge_send(
 }
 
 /// Decides whether a SEND from an application (not a replicator) is a duplicate. Also returns the
-/// producer's new floor, its highest non-delayed sequence id (see [`overtaking`]).
+/// producer's new highest non-delayed sequence id (see [`overtaking`]).
 pub(super) fn judge_own(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -152,8 +152,8 @@ pub(super) fn judge_own(
         publish,
         limit,
     );
-    // A new floor (highest non-delayed sequence id) is logged before its entry, and an existing one
-    // is raised after the entry. A crash in between can then only cause a duplicate, never a loss.
+    // A producer's first record of its highest non-delayed sequence id is logged before the entry,
+    // and later raises after it. A crash in between can then only cause a duplicate, never a loss.
     if floor.is_none() {
         move_floor(topic, cx.commits, (key, id), new_floor);
     }
@@ -275,8 +275,8 @@ fn forget(
     Some(gone)
 }
 
-/// Marks a producer as disconnected, so that its deduplication state may be evicted, or dropped
-/// after the inactivity timeout.
+/// Marks a producer as disconnected, so that its deduplication state may be dropped to make room
+/// for another producer, or after the inactivity timeout.
 pub(super) fn mark_inactive(topic: &mut Topic, cx: &mut TopicContext<'_>, id: DedupProducerId) {
     let is_generated =
         super::inactive::is_generated(&topic.state, id, &cx.engine.settings.cluster_name);
@@ -292,8 +292,8 @@ fn set_timer(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// Cancels the inactive-producer timer, for example when the topic is unloaded. With thousands of
-/// unloads per second, stale timers would pile up.
+/// Cancels the timer that makes deduplication forget inactive producers, for example when the topic
+/// is unloaded. With thousands of unloads per second, stale timers would pile up.
 pub(crate) fn cancel_timer(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if let Some(at) = topic.inactive_producers.timer.take() {
         cx.timers

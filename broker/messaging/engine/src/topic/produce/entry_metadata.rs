@@ -1,7 +1,8 @@
-//! Broker entry metadata (PIP-70): the broker's time and a running index, stored before the bytes that the producer sent.
+//! Broker entry metadata (PIP-70): the broker's time and a running index, stored before the bytes
+//! that the producer sent.
 //!
-//! The metadata is a part of the stored entry, so compaction, merges and resharding carry it along, and recovery reads the next index
-//! from the entries that it replays.
+//! The metadata is a part of the stored entry, so compaction, rewrites of storage files and
+//! resharding carry it along, and recovery reads the next index from the entries that it replays.
 
 use bytes::BytesMut;
 use vela_codec::FRAME_PADDING;

@@ -13,8 +13,8 @@ use crate::admin::{AdminResponder, AdminResponse, InheritedSegmentState};
 use crate::commit::CommitLog;
 use crate::topic::{Topic, TopicContext};
 
-/// Maximum bytes of producer names in one response that passes producer state to a child segment.
-/// The remaining names follow on further pages.
+/// Maximum bytes of producer names in one response that passes producer state to a child segment of
+/// a scalable topic. The remaining names follow on further pages.
 const PAGE_BYTES: usize = 32 << 10;
 
 fn ended_key(id: DedupProducerId) -> String {
@@ -140,7 +140,8 @@ fn inherited(topic: &Topic, id: DedupProducerId) -> Option<i64> {
     ))
 }
 
-/// Drops a producer's inherited state when deduplication evicts the producer.
+/// Drops the state that a producer inherited from a scalable topic's parent segment, when
+/// deduplication forgets the producer.
 pub(super) fn forget(topic: &mut Topic, commits: &mut CommitLog, id: DedupProducerId) {
     forget_end(topic, commits, id);
     if inherited(topic, id).is_some() {

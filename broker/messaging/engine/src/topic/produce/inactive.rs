@@ -88,8 +88,8 @@ impl InactiveProducers {
                 self.unstored = self.next_rank;
             }
         }
-        // Delete the stored disconnection ranks of unknown producers: an older release that does
-        // not know about ranks leaves them behind when it evicts a producer.
+        // Delete the stored order of disconnection for unknown producers: an older release does not
+        // know these properties, and leaves them behind when it forgets a producer.
         let ids = state
             .properties
             .keys()
@@ -142,8 +142,8 @@ impl InactiveProducers {
         self.order.values_mut().map(|(since, _)| since)
     }
 
-    /// Returns the producer to evict for a new one: the longest inactive with a generated name, or
-    /// else the longest inactive overall.
+    /// Returns the producer that deduplication should forget to make room for a new one: the
+    /// longest inactive with a generated name, or else the longest inactive overall.
     pub(super) fn expendable(&self, now_ms: u64) -> Option<DedupProducerId> {
         let generated = self
             .generated

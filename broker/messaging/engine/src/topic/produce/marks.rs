@@ -23,9 +23,9 @@ use crate::topic::clients::ClientOpenError;
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::{Topic, TopicContext};
 
-/// Maximum number of entry ranges in a replication mark (the record of the entries stored from one
-/// source cluster). Beyond this the oldest range is dropped, and entries before the remaining
-/// ranges are stored again if they are resent.
+/// Maximum number of entry ranges in a topic's record of the entries replicated from one source
+/// cluster. Beyond this the oldest range is dropped, and entries before the remaining ranges are
+/// stored again if they are resent.
 const RUNS_MAX: usize = 16;
 const RUN_BYTES: usize = 32;
 /// The memory charged for the topic property that records the entries stored from one source
@@ -57,8 +57,8 @@ impl SourceEntryRange {
         self.is_of(source, stamp) && self.last == source.entry - 1
     }
 
-    /// Returns whether an entry appears to precede this range in the same source topic. This is the
-    /// only check that relies on the source's clock.
+    /// Returns whether a replicated entry appears to precede this range of stored entries in the
+    /// same source topic. This is the only check that relies on the source cluster's clock.
     fn follows(&self, source: Position, stamp: u64) -> bool {
         let is_older = source.ledger < self.first.ledger
             && is_same_topic(stamp, self.stamp)
@@ -111,8 +111,8 @@ impl ReplicatedRangesRecord {
         runs.min_by_key(|(_, run)| (opened_ms(run.stamp), run.first))
     }
 
-    /// Moves the range that the entry `first` continues to the end of the list, or starts a new
-    /// range there.
+    /// Moves the range of stored source entries that the replicated entry `first` continues to the
+    /// end of the list, or starts a new range there.
     fn turn_to(&mut self, first: Position, stamp: u64) {
         if let Some(index) = self
             .0
@@ -211,8 +211,8 @@ pub(super) fn judge(
     if mark.0.iter().any(|run| run.contains(source, stamp)) {
         return Ok(DedupDecision::Duplicate);
     }
-    // Replication may have been disabled between two producer sessions, so a new producer continues
-    // a range of stored source entries only without a gap.
+    // Replication may have been disabled while the replicator was disconnected, so its new producer
+    // continues a range of stored source entries only without a gap.
     let continues = mark.0.last().is_some_and(|run| match producer.has_run {
         true => run.is_of(source, stamp) && run.last < source.entry,
         false => run.ends_just_before(source, stamp),

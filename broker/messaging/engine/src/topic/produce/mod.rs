@@ -72,7 +72,7 @@ pub(super) struct Producer {
     /// The producer's id in the topic's table of sequence ids, if it uses deduplication or is the
     /// replicator of another Vela cluster.
     sequence: Option<DedupProducerId>,
-    /// A cached copy of the producer's [floor](overtaking), its highest non-delayed sequence id.
+    /// A cached copy of the producer's [highest non-delayed sequence id](overtaking).
     floor: Option<i64>,
     seen: seen_ids::SeenSequenceIds,
     pub(super) transaction: Option<Box<super::transactions::participant::ProducerLastTxnRecord>>,
@@ -210,7 +210,8 @@ impl Topic {
         self.resume_commands(cx, client);
     }
 
-    /// Creates a producer's initial subscription if it is missing. The outcome is that of [`segment::register`].
+    /// Creates a producer's initial subscription if it is missing. On a scalable topic it may first
+    /// have to be stored in the metadata, so the outcome is that of [`segment::register`].
     fn subscribe_initially(
         &mut self,
         cx: &mut TopicContext<'_>,

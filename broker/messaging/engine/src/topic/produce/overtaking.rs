@@ -98,8 +98,8 @@ pub(super) fn note_delayed(
     }
 }
 
-/// Returns the deduplication decision for a SEND, and the producer's floor (highest non-delayed
-/// sequence id) once the SEND is stored. `known` is the producer's highest sequence id.
+/// Returns the deduplication decision for a SEND, and the producer's highest non-delayed sequence
+/// id once the SEND is stored. `known` is the producer's highest sequence id.
 #[inline(never)]
 pub(super) fn judge(
     id: DedupProducerId,

@@ -1,4 +1,5 @@
-//! Stores a package's file as the entries of a topic that has no clients.
+//! Stores a package's file (Pulsar's package management) as the entries of a topic that has no
+//! clients.
 
 use bytes::BytesMut;
 use vela_codec::entry;

@@ -68,7 +68,7 @@ fn is_marker(send: &SendId, entry: &Entry<'_>) -> bool {
 }
 
 /// Returns the producer name for PRODUCER_SUCCESS. For a Vela replicator that asks for it, the name
-/// field carries the replication handshake (greeting).
+/// field also carries this topic's replication state.
 pub(super) fn answered_name(
     topic: &Topic,
     cx: &TopicContext<'_>,
@@ -162,8 +162,8 @@ pub(super) fn judge(
     // old one, and the replicator appends its own.
     let source = || parse_position(entry.property_values(SOURCE_POSITION).last()?);
     if producer.open.has_stamps() {
-        // Read the source ledger's stamp (creation times that identify it) from the raw command: it
-        // travels as `highest_sequence_id`, which the session drops if it is below the sequence id.
+        // Read the stamp that identifies the source ledger from the raw command: it is sent in
+        // `highest_sequence_id`, which the session drops if it is below the sequence id.
         let stamp = stamp_of(publish.frame.command());
         return marks::judge(topic, cx, (key, id), source().zip(stamp).ok_or(NO_STAMP)?);
     }

@@ -89,8 +89,8 @@ pub(crate) fn awaits_children(topic: &Topic, cx: &crate::EngineContext) -> bool 
         && (cx.metadata.segment(&topic.name)).is_some_and(|(_, it)| it.is_active() || is_unserved())
 }
 
-/// Sends the withheld SEND errors of a scalable topic's sealed segment if its child segments are
-/// now available, or else schedules another check.
+/// Sends the SEND errors that a scalable topic's sealed segment has held back, if its child
+/// segments are now available. Otherwise schedules another check.
 pub(crate) fn review_withheld(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if !awaits_children(topic, cx.engine) {
         (topic.producers.keys().into_iter()).for_each(|key| refuse_withheld(topic, cx, key));

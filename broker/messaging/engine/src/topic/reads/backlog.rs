@@ -44,8 +44,8 @@ impl BacklogScanState {
         })
     }
 
-    /// Continues the scan. Returns `None` while it waits for a block, or has yielded and scheduled
-    /// the topic to be polled again.
+    /// Continues the backlog scan. Returns `None` while it waits for a log block to be read, or has
+    /// yielded and scheduled the topic to be polled again.
     pub(crate) fn poll(
         &mut self,
         topic: &mut Topic,

@@ -15,7 +15,7 @@ use crate::subscription::roles;
 use crate::topic::{Topic, TopicContext};
 
 /// Returns the last entry that is known from in-memory data to have been stored before `before_ms`.
-/// The index of the sorted tables may know a later one.
+/// The on-disk index of the sorted tables may know a later one.
 pub(super) fn stored_before(
     topic: &Topic,
     cx: &mut TopicContext<'_>,
@@ -26,8 +26,8 @@ pub(super) fn stored_before(
         .ledgers()
         .take_while(|ledger| (1..before_ms).contains(&ledger.closed_ms))
         .last();
-    // Add a write-time sample: a shard that has not been written to since the broker started would
-    // have none.
+    // Record when the latest log block was known to be written: a shard without writes since the
+    // broker started would have no such record.
     commits.write_times.note(commits.log.committed(), now.ms);
     let age_ms = now.wall_ms.saturating_sub(before_ms);
     let block = commits
@@ -52,8 +52,8 @@ pub(crate) struct BacklogAgeSearchState {
     /// Entries up to here were found old by an earlier search, so they need not be read even with
     /// `ttlFromDeliveryTime`.
     resumed: Position,
-    /// Whether the index of the sorted tables must still be consulted, because it may advance
-    /// `known`.
+    /// Whether the on-disk index of the sorted tables must still be consulted, because it may show
+    /// that more entries are old without reading them.
     asks_index: bool,
     /// The last entry that was checked.
     at: Position,

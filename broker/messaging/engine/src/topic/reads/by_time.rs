@@ -26,12 +26,13 @@ pub(crate) struct PublishTimeSearchState {
     /// The bounds of the binary search, as entry indexes.
     low: u64,
     high: u64,
-    /// The number of consecutive entries from the midpoint on that have no readable time. They
-    /// count as old as the next readable entry.
+    /// The number of consecutive entries, from the binary search's midpoint on, that have no
+    /// readable publish time. They count as old as the next readable entry.
     timeless: u64,
-    /// How many of the entries counted in `timeless` were purged by a background table merge.
+    /// How many of the entries without a readable publish time (`timeless`) were acknowledged and
+    /// then removed from storage.
     removed: u64,
-    /// Whether the index of the sorted tables has been consulted.
+    /// Whether the search has been narrowed with the on-disk index of the sorted tables.
     is_narrowed: bool,
     /// An entry index to try before the binary search.
     probe: Option<u64>,
@@ -45,13 +46,14 @@ pub(crate) struct PublishTimeSearchState {
 /// Maximum number of consecutive entries without a readable time that are skipped. A longer
 /// sequence counts as not older than the target time.
 const TIMELESS_MAX: u64 = 64;
-/// Maximum number of consecutive purged entries that the search skips, like `TIMELESS_MAX`: the
-/// most that one row of a sorted table's index may cover.
+/// Maximum number of consecutive entries, acknowledged and removed from storage, that a search by
+/// publish time skips. This is the most that one row of a sorted table's index may cover.
 const REMOVED_MAX: u64 = 16_384;
 
-/// Maximum work, counted in entries and in 4 KiB units of data, for the scan before the binary
-/// search's result. A topic that needs more was filled by copying messages with their old publish
-/// times, which are assumed to increase. Replicated topics have no such limit.
+/// Maximum work, counted in entries and in 4 KiB units of data, for the sequential scan that looks
+/// for out-of-order publish times before the binary search's result. A topic that needs more was
+/// filled by copying messages with their old publish times, which are assumed to increase.
+/// Replicated topics have no such limit.
 const SCAN_MAX: u64 = 1 << 18;
 
 /// Returns an entry's publish time, or its broker timestamp if it has one.

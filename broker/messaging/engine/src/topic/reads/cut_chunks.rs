@@ -40,8 +40,8 @@ pub(crate) fn review(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Subscrip
     }
 }
 
-/// Continues the search from `after`, and acknowledges the backlog if it contains no complete
-/// message.
+/// Continues searching the backlog on a scalable topic's sealed segment from `after`, and
+/// acknowledges the backlog if it has only chunks of incomplete messages.
 pub(super) fn poll(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

@@ -16,7 +16,8 @@ use crate::topic::{Topic, TopicContext};
 /// Maximum number of time boundaries in one request to count delayed entries, and of entries listed
 /// in its response.
 const LISTED_MAX: usize = 100;
-/// Maximum number of batches of delivery-time index rows that are checked against the cursor.
+/// Maximum number of batches of rows from the on-disk delivery-time indexes that a count of delayed
+/// entries checks against the cursor.
 const BATCHES_MAX: usize = 32;
 /// Maximum duration of a request to count delayed entries, in milliseconds. It then returns a
 /// partial count.
@@ -60,8 +61,8 @@ impl PartialDelayedEntryCount {
 
 #[derive(Copy, Clone)]
 enum DelayedEntryCountStage {
-    /// Reading rows of the delivery-time indexes from this key on, in at most this many more
-    /// batches.
+    /// Reading rows of the on-disk delivery-time indexes, from this delivery time and position on,
+    /// in at most this many more batches.
     Rows(DeliveryTimeKey, usize),
     /// Counting rows of the delivery-time indexes from this time on. Also holds the previous time
     /// boundary and its count, if any.

@@ -64,7 +64,8 @@ pub(super) enum PendingReadRequest {
     /// A check of the backlog quotas, with its search for old entries if a quota limits the
     /// backlog's age.
     Quota(Option<(BacklogAgeSearchState, JobGuard)>),
-    /// Updates of replicated subscriptions, from other clusters.
+    /// The reads needed to apply and send the updates that replicated subscriptions exchange with
+    /// other clusters.
     Updates,
     /// The search for a complete message, rather than cut-off chunks, in a subscription's backlog
     /// on a scalable topic's sealed segment.
@@ -105,7 +106,8 @@ pub(super) enum AdminReadRequest {
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(super) enum PendingReadStatus {
     Done,
-    /// The read waits for a block, or has yielded and scheduled the topic to be polled again.
+    /// The read waits for a log block from disk, or has yielded and scheduled the topic to be
+    /// polled again.
     Waiting,
 }
 
@@ -210,7 +212,7 @@ pub(super) fn last_message_id(
     }
 }
 
-/// Advances every pending read as far as the blocks in memory allow.
+/// Advances every pending read as far as the log blocks in memory allow.
 pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     for read in std::mem::take(&mut topic.reads) {
         if let Some(waiting) = poll_one(topic, cx, read) {

@@ -22,8 +22,8 @@ use crate::topic::{Topic, TopicContext, discards, replicated_subscriptions};
 
 /// Number of entries that a skip request reads before yielding to other topics.
 const READS_PER_ROUND: usize = 64;
-/// Maximum number of storage reads that a skip request waits for at once. With more, the blocks
-/// could evict each other before they are used.
+/// Maximum number of storage reads that a skip request waits for at once. With more, the log blocks
+/// could push each other out of the cache before they are used.
 const MISSES_MAX: usize = 8;
 /// Number of entries on each side of a chunk that are searched for the message's other chunks.
 /// Chunks further away stay in the backlog.
@@ -162,7 +162,8 @@ impl SkipByIdRequest {
     }
 }
 
-/// The reads of one poll, and the acknowledgments that follow from them.
+/// The entries that a skip request reads in one step, and the acknowledgments that follow from
+/// them.
 struct SkipReadBatch<'a> {
     topic: &'a Topic,
     acks: &'a AckState,

@@ -13,11 +13,11 @@ use super::{export, follow, import, with};
 use crate::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext, replication};
 
-/// The request id that asks for the state of all replicated subscriptions. Other brokers treat it
-/// as an ordinary snapshot request.
+/// The id of a special snapshot request (PIP-33) that asks another cluster for the state of all its
+/// replicated subscriptions. Brokers that do not know it treat it as an ordinary snapshot request.
 pub(super) const ASKS_FOR_ALL: &str = "vela-subscriptions";
-/// Maximum number of subscriptions that a topic announces to other clusters at a time. The rest
-/// wait for the next timer period.
+/// Maximum number of replicated subscriptions that a topic announces to other clusters at a time.
+/// The rest wait for the next snapshot interval.
 const SHARED_MAX: usize = 512;
 
 /// Schedules a resend of the acknowledgments that had not been replicated when the topic was
@@ -29,8 +29,9 @@ pub(super) fn recover(this: &mut ReplicatedSubsController, topic: &Topic) {
     }
 }
 
-/// Ends a timer period: announces the subscriptions that other clusters may not know, and marks all
-/// collected acknowledgments as due for sending. Returns `false` if work remains.
+/// Runs at the end of each snapshot interval: announces the replicated subscriptions that other
+/// clusters may not know, and marks all collected acknowledgments as due for sending. Returns
+/// `false` if work remains.
 pub(super) fn end_period(
     this: &mut ReplicatedSubsController,
     topic: &mut Topic,
@@ -74,8 +75,8 @@ pub(super) fn end_period(
         && !(is_on && this.cursors(topic).any(|it| it.1.lacks_acks))
 }
 
-/// Stores and returns the position after which entries must be retained for acknowledgments that
-/// are not yet sent or applied.
+/// Stores and returns the position after which entries must be retained, because acknowledgments of
+/// them are not yet sent to other clusters or applied here.
 fn release(
     this: &mut ReplicatedSubsController,
     topic: &mut Topic,
@@ -179,8 +180,8 @@ pub(crate) fn has_unsent(topic: &Topic) -> bool {
         .is_some_and(|it| it.outbox.after().is_some() || it.stored.inbox.is_some())
 }
 
-/// The position up to which acknowledged entries need not be read any more to replicate
-/// acknowledgments, and so may be purged.
+/// Returns the position up to which acknowledged entries need not be read any more to replicate
+/// acknowledgments, and so may be removed from storage.
 pub(crate) fn purgeable(topic: &Topic) -> Position {
     let needed = |it: &ReplicatedSubsController| {
         it.outbox

@@ -53,7 +53,7 @@ pub(super) struct ReplicatedSubTopicRecord {
     /// A cluster whose markers were dropped because it was not among the topic's replication
     /// clusters.
     pub(super) ignored: Option<String>,
-    /// Whether records of deleted replicated subscriptions (tombstones) were evicted, so that any
+    /// Whether some records of deleted replicated subscriptions were dropped for space, so that any
     /// new subscription may have had a deleted predecessor of the same name.
     pub(super) lacks_tombstones: bool,
 }
@@ -66,8 +66,8 @@ pub(super) struct ReplicatedSubState {
     pub(super) cursor: CursorId,
     pub(super) replicated: bool,
     /// Whether the subscription's consumers are, or last were, in this cluster. Otherwise no
-    /// positions are sent, because a standby's TTL or quota must not acknowledge messages in other
-    /// clusters.
+    /// positions are sent, because a standby cluster's TTL or quota must not acknowledge messages
+    /// in other clusters.
     pub(super) leads: bool,
     /// The time of the snapshot (PIP-33) in the last update sent for the subscription, or 0 if the
     /// other clusters only know that it exists.
@@ -87,9 +87,9 @@ pub(super) struct ReplicatedSubState {
     /// The cluster whose announcement created this subscription, until that cluster has sent the
     /// start of the backlog.
     pub(super) copied_from: Option<String>,
-    /// The highest [generation](super::generations) (a number that tells subscriptions of the same
-    /// name apart) seen for the subscription, and (`first_generation`) the lowest that does not
-    /// belong to a deleted predecessor.
+    /// The highest [subscription generation](super::generations) seen, a number that tells
+    /// subscriptions of the same name apart. `first_generation` is the lowest that does not belong
+    /// to a deleted predecessor.
     pub(super) generation: u64,
     pub(super) first_generation: u64,
 }
@@ -114,10 +114,11 @@ pub(crate) struct ReplicatedSubsController {
     pub(super) outbox: ReplicatedAckSendQueue,
     pub(super) interrupted: interrupted::PartialChunkedMessageList,
     pub(super) applying: Option<AckMarkerApplyProgress>,
-    /// Whether sending or applying acknowledgments is blocked until the next timer period.
+    /// Whether sending or applying replicated acknowledgments is blocked until the next snapshot
+    /// interval.
     pub(super) is_stalled: bool,
-    /// The subscriptions whose dispatch is held back until the markers up to the given position are
-    /// applied.
+    /// The subscriptions whose dispatch is held back until other clusters' acknowledgment markers
+    /// up to the given position are applied.
     pub(super) awaiting: BTreeMap<SubscriptionKey, Position>,
     /// The position at which another cluster's marker is about to be stored.
     pub(super) arriving: Option<Position>,
@@ -130,9 +131,9 @@ pub(super) fn sends_markers(topic: &Topic) -> bool {
         && !topic.deleting
 }
 
-/// Returns the position that the next marker will get, or `None` if none can be written now. A
-/// marker that lets entries be deleted (`releases`) may use the last free disk space, like any
-/// acknowledgment.
+/// Returns the position that the next replicated subscription marker will get, or `None` if none
+/// can be written now. A marker that lets entries be deleted (`releases`) may use the last free
+/// disk space, like any acknowledgment.
 pub(super) fn next_marker(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -187,7 +188,8 @@ impl ReplicatedSubsController {
             .put(topic, cx.commits, store::TOPIC, &self.stored);
     }
 
-    /// Retains the entries after a position until their acknowledgments have been sent or applied.
+    /// Retains the entries after a position until their acknowledgments have been sent to other
+    /// clusters or applied here.
     pub(super) fn hold(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>, after: Position) {
         if position_property(&topic.state, UNSETTLED_PROPERTY).is_none_or(|it| after < it) {
             self.store.set_unsettled(topic, cx.commits, Some(after));

@@ -130,8 +130,8 @@ fn complete(
     let mut cursors: Vec<_> = this.cursors(topic).map(|it| it.2).collect();
     cursors.sort_unstable();
     let has_memory = this.store.may_grow(&cx.engine.account);
-    // Remove up to two snapshots for each new one, so that their number converges to a lowered
-    // limit.
+    // Remove up to two replicated subscription snapshots for each new one, so that their number
+    // converges to a lowered limit.
     for _ in 0..2 {
         if let Some(local) = this
             .snapshots

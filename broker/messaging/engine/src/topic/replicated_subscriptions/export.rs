@@ -20,16 +20,18 @@ use crate::keys::SubscriptionKey;
 use crate::topic::replication::target;
 use crate::topic::{Topic, TopicContext};
 
-/// Number of entries translated per step to their positions in the cluster where they were
-/// published. An acknowledgment marker exceeds its limit on ranges by at most this number.
+/// Number of acknowledged entries translated per step to their positions in the cluster where they
+/// were published. A marker that carries acknowledgments to other clusters exceeds its limit on
+/// ranges by at most this number.
 const STEP_RANGES: usize = 64;
 
 /// The acknowledgments of one subscription that still have to be sent to other clusters.
 #[derive(Default)]
 struct PendingReplicatedAcks {
-    /// The entries acknowledged in the current timer period.
+    /// The entries acknowledged in the current snapshot interval of replicated subscriptions.
     fresh: PositionSet,
-    /// The entries acknowledged in earlier periods, which are due for sending.
+    /// The entries acknowledged in earlier snapshot intervals, which are due to be sent to other
+    /// clusters.
     due: PositionSet,
     /// If set, all of the cursor's acknowledgments after this position must be resent too.
     repeat_after: Option<Position>,
@@ -113,8 +115,8 @@ impl ReplicatedAckSendQueue {
         *repeat = Some(repeat.map_or(after, |it| it.min(after)));
     }
 
-    /// Marks the acknowledgments of the ending timer period as due, and drops those of
-    /// subscriptions that are not `wanted`.
+    /// Marks the acknowledgments of the ending snapshot interval as due to be sent to other
+    /// clusters, and drops those of subscriptions that are not `wanted`.
     pub(super) fn make_due(&mut self, wanted: impl Fn(SubscriptionKey) -> bool) {
         self.unsent
             .retain(|key, it| wanted(*key) && it.after().is_some());
@@ -212,8 +214,8 @@ pub(super) fn share(
     Some(())
 }
 
-/// Writes the acknowledgment markers that are due. If the log cannot accept them, the next timer
-/// period retries.
+/// Writes the markers that carry due acknowledgments to other clusters. If the log cannot accept
+/// them, they are retried in the next snapshot interval.
 pub(super) fn poll(
     this: &mut ReplicatedSubsController,
     topic: &mut Topic,

@@ -35,11 +35,12 @@ pub(super) struct RemoteCursorUpdateState {
     to: Position,
     /// The last entry that was read to apply the update.
     read: Position,
-    /// Whether `to` was verified to be the position of this cluster's snapshot response.
+    /// Whether the update's position (`to`) was verified to be that of this cluster's snapshot
+    /// response marker.
     is_checked: bool,
-    /// Whether the source cluster also replicates acknowledgments by origin (an entry's position in
-    /// the cluster where it was published), so that this update applies only to entries without an
-    /// origin.
+    /// Whether the source cluster also replicates individual acknowledgments, which name each entry
+    /// by its position in the cluster where it was published. This update then applies only to
+    /// entries that lack such a position.
     #[serde(default)]
     is_by_origin: bool,
 }
@@ -208,7 +209,7 @@ pub(super) fn poll(
                     (goal.read, goal.to) = (from, from);
                 } else if progress == PendingReadStatus::Waiting {
                     // A subscription that has read nothing stays at the front of the queue, or the
-                    // log block that it waits for could be evicted from the cache before it is
+                    // log block that it waits for could be dropped from the cache before it is
                     // served again.
                     let place = if goal.read == from {
                         0
@@ -246,8 +247,8 @@ impl RemoteCursorUpdateState {
         Poll::Ready(self.is_checked)
     }
 
-    /// Continues reading, within the event loop iteration's budget for catch-up reads. Returns the
-    /// entries to acknowledge.
+    /// Continues reading the entries that another cluster's update covers, within the event loop
+    /// iteration's budget for catch-up reads. Returns the entries to acknowledge.
     fn scan(
         &mut self,
         topic: &Topic,

@@ -14,7 +14,8 @@ use crate::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext};
 
 /// Maximum number of tombstones (records of deleted replicated subscriptions) per topic. Beyond
-/// this the oldest is evicted, and a late update may recreate its subscription.
+/// this the oldest is dropped, and a late update from another cluster may recreate its
+/// subscription.
 const TOMBSTONES_MAX: usize = 64;
 /// A deleted subscription is recreated if another cluster still consumes it this many milliseconds
 /// after the deletion.

@@ -41,7 +41,8 @@ pub(super) fn expect(
     this.stored.inbox = Some((this.stored.inbox.map_or(at.before(), |it| it.0), at));
 }
 
-/// Returns whether an unapplied acknowledgment marker may be readable.
+/// Returns whether a marker with another cluster's acknowledgments may be readable and is not
+/// applied yet.
 pub(super) fn has_work(this: &ReplicatedSubsController, topic: &Topic) -> bool {
     let next = |(after, last)| topic.state.ledgers.next(after).filter(|at| *at <= last);
     this.stored
@@ -49,8 +50,8 @@ pub(super) fn has_work(this: &ReplicatedSubsController, topic: &Topic) -> bool {
         .is_some_and(|it| next(it) <= Some(topic.last_readable()))
 }
 
-/// Applies the readable acknowledgment markers. During a seek, or if the log is full, the next
-/// timer period retries.
+/// Applies the readable markers with other clusters' acknowledgments. During a seek, or if the log
+/// is full, they are retried in the next snapshot interval.
 pub(super) fn poll(
     this: &mut ReplicatedSubsController,
     topic: &mut Topic,
@@ -93,8 +94,8 @@ pub(super) fn poll(
 }
 
 impl AckMarkerApplyProgress {
-    /// Starts applying an entry. Returns `None` if it is not an acknowledgment marker, or its
-    /// subscription is not replicated here.
+    /// Starts applying another cluster's acknowledgments from an entry. Returns `None` if the entry
+    /// is not an acknowledgment marker, or its subscription is not replicated here.
     fn begin(
         this: &mut ReplicatedSubsController,
         topic: &mut Topic,
@@ -177,8 +178,8 @@ impl AckMarkerApplyProgress {
         Poll::Ready(self.relay(this, topic, cx))
     }
 
-    /// Acknowledges the entries that the marker names, and the hidden entries (markers and aborted
-    /// entries) among them, within one page of the cache of entries' source positions: the page
+    /// Acknowledges the entries that another cluster's marker names, and the markers and aborted
+    /// entries among them. Covers only one page of the cache of source cluster positions: the page
     /// with the unacknowledged entry `first`.
     fn apply_page(
         &mut self,

@@ -19,8 +19,8 @@ use crate::subscription::chunks::Chunk;
 use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::topic::{Topic, TopicContext};
 
-/// Maximum number of incomplete replicated messages that a topic tracks. Acknowledgments of further
-/// ones are replicated normally.
+/// Maximum number of replicated chunked messages that a topic tracks as incomplete. Acknowledgments
+/// of further ones are replicated normally.
 const MESSAGES_MAX: usize = 1024;
 /// Maximum number of entry ranges tracked per chunked message. Beyond this, the last range is
 /// extended over the entries between the chunks.

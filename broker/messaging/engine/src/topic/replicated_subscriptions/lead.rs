@@ -6,15 +6,15 @@ use super::controller::{ReplicatedSubsController, next_marker, sends_markers};
 use super::marker::{ReplicatedSubMarker, SubscriptionUpdate};
 use crate::topic::{Topic, TopicContext};
 
-/// Number of entries in the topic at which a subscription is announced even before its first
-/// update. Other clusters retain nothing for a subscription that they do not know, so a slow
-/// consumer would miss what they have trimmed.
+/// Number of entries in the topic at which a replicated subscription is announced to other clusters
+/// even before its first position update. Other clusters retain nothing for a subscription that
+/// they do not know, so a slow consumer would miss what they have trimmed.
 const ANNOUNCE_AT_ENTRIES: u64 = 64;
-/// Delay in milliseconds after which a subscription is announced on a topic with fewer entries.
-/// This is well before a topic without subscriptions drops entries.
+/// Delay in milliseconds after which a replicated subscription is announced to other clusters on a
+/// topic with few entries. This is well before a topic without subscriptions drops entries.
 const ANNOUNCE_AFTER_MS: u64 = 60_000;
-/// Maximum number of subscription updates that a topic writes at a time. The rest wait for the next
-/// timer period; those unsent the longest go first.
+/// Maximum number of replicated subscription updates that a topic writes at a time. The rest wait
+/// for the next snapshot interval; those unsent the longest go first.
 const UPDATES_MAX: usize = 512;
 
 pub(super) fn must_announce(this: &ReplicatedSubsController, topic: &Topic, now_ms: u64) -> bool {

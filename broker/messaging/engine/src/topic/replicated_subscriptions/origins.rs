@@ -1,8 +1,8 @@
 //! Translates between the local positions of a topic's entries and their *origins*: their positions
 //! in the clusters where they were published.
 //!
-//! Each entry records its origin, so this is only a cache. An [`SourcePositionPage`] is read from the log
-//! when it is first needed.
+//! Each entry records its origin, so this is only a cache. A page of the cache
+//! ([`SourcePositionPage`]) is read from the log when it is first needed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,21 +21,23 @@ use crate::topic::produce::parse_position;
 use crate::topic::{Topic, TopicContext};
 
 const PAGE_ENTRIES: i64 = 8192;
-/// Maximum bytes of a topic's cache of entry origins (source cluster positions), or a sixteenth of
-/// the working memory if that is less. Further cache pages keep only an outline (their source
-/// ledgers and bounds), and are reread when an acknowledgment falls into them.
+/// Maximum bytes of a topic's cache of its entries' positions in their source clusters, or a
+/// sixteenth of the working memory if that is less. Further cache pages keep only their source
+/// ledgers and bounds, and are reread when an acknowledgment falls into them.
 const PAGES_MAX: u64 = 64 << 20;
-/// A page of the entry origin cache is persisted once `STORE_AFTER` units of it were read, counting
-/// entries and 4 KiB of data. Of a page larger than `STORED_BYTES`, only the source ledgers and
-/// their bounds (the outline) are persisted.
+/// A page of the cache of source cluster positions is persisted once filling it has taken
+/// `STORE_AFTER` units of reading (one per entry and one per 4 KiB). Of a page larger than
+/// `STORED_BYTES`, only the source ledgers and their bounds are persisted.
 const STORE_AFTER: usize = 1024;
 const STORED_BYTES: usize = 1024;
-/// Number of a cache page's most recent [`SourceLedgerMappings`]s (its entries from one source ledger) that a
-/// new entry may extend.
+/// When a replicated entry is added to a page of the cache of source cluster positions, this many
+/// of the page's most recent source ledgers ([`SourceLedgerMappings`]) are searched for one that it
+/// extends.
 const OPEN_RUNS: usize = 8;
 
-/// Entries that are consecutive both locally and in their ledger in the source cluster: the first
-/// index in the cache page, the count, and the first entry id in the source.
+/// A range of entries that are consecutive both locally and in their ledger in the source cluster.
+/// Holds the first entry's index in its cache page, the count, and the first entry id in the source
+/// cluster.
 #[derive(Copy, Clone, Serialize, Deserialize)]
 struct SourceEntryMapping(u16, u16, u32);
 
@@ -93,7 +95,7 @@ impl SourceLedgerMappings {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct SourcePositionPage {
     first: Position,
-    /// The number of entries whose origins have been read into this cache page.
+    /// The number of entries whose source cluster positions have been read into this cache page.
     len: u16,
     runs: Vec<SourceLedgerMappings>,
     /// Markers and aborted entries, which no consumer gets.
@@ -178,8 +180,8 @@ impl SourcePositionPage {
         self.is_outline = true;
     }
 
-    /// Reads the origins of this cache page's entries up to `through`, within the event loop
-    /// iteration's budget for catch-up reads.
+    /// Reads the source cluster positions of this cache page's entries up to `through`, within the
+    /// event loop iteration's budget for catch-up reads.
     fn read(&mut self, topic: &Topic, cx: &mut TopicContext<'_>, through: Position) -> Poll<()> {
         let (own, mut hint) = (
             own_source(topic, cx, self.first.ledger),
@@ -325,8 +327,8 @@ impl SourcePositionPage {
 /// entries keyed by their first position.
 pub(super) struct SourcePositionCache {
     pages: BTreeMap<Position, SourcePositionPage>,
-    /// The cache page that was read last. It is always kept complete, never reduced to its bounds
-    /// (an outline).
+    /// The page of source cluster positions that was read last. It is always kept complete, never
+    /// reduced to the bounds of its source ledgers.
     current: Position,
     charge: Charge,
 }
@@ -366,8 +368,8 @@ impl SourcePositionCache {
         self.pages.entry(page.first).or_insert(page)
     }
 
-    /// Returns the cache page that contains the readable position `through`, after reading its
-    /// entries' origins up to that position.
+    /// Returns the cache page that contains the readable position `through`, after reading the
+    /// source cluster positions of its entries up to there.
     pub(super) fn page(
         &mut self,
         (topic, store): (&mut Topic, &mut ReplicatedSubsStore),

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use vela_codec::replication::is_same_topic;
 use vela_log::Position;
 
-/// Maximum number of ranges in one marker, where each source ledger counts as [`SOURCE_WEIGHT`]
-/// ranges. The rest go into the next marker.
+/// Maximum number of acknowledged entry ranges in one marker to another cluster, where each source
+/// ledger counts as [`SOURCE_WEIGHT`] ranges. The rest go into the next marker.
 const RANGES_MAX: usize = 1024;
 const SOURCE_WEIGHT: usize = 8;
 
@@ -25,8 +25,8 @@ pub(super) struct SourceClusterLedger {
     /// 0 for entries replicated by Pulsar or an older Vela.
     #[prost(fixed64, tag = "3")]
     pub(super) stamp: u64,
-    /// Bounds on the entries' publish times. If `stamp` is 0, these distinguish ledgers that had
-    /// the same id.
+    /// Bounds on the publish times of the ledger's entries. Without a ledger stamp (`stamp` is 0),
+    /// these distinguish ledgers that had the same id.
     #[prost(uint64, tag = "4")]
     pub(super) earliest_ms: u64,
     #[prost(uint64, tag = "5")]

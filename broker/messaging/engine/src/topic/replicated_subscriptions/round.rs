@@ -1,7 +1,8 @@
-//! Collecting the other clusters' answers for one snapshot.
+//! Collects the other clusters' responses for one replicated subscription snapshot (PIP-33).
 //!
-//! An answer arrives after all messages that its cluster had published by then. But its position also covers messages
-//! of third clusters, which may still be on their way here. So with several clusters, all must answer a further request.
+//! A response arrives after all messages that its cluster had published by then. But its position
+//! also covers messages of third clusters, which may still be on their way here. So with several
+//! clusters, all must answer a further request.
 
 use serde::{Deserialize, Serialize};
 use vela_log::Position;

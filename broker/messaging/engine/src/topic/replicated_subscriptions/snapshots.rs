@@ -59,9 +59,9 @@ impl ReplicatedSubSnapshots {
     /// Removes one snapshot if there are too many for subscriptions at the sorted positions
     /// `cursors`.
     ///
-    /// The snapshot is taken from the longest sequence between two cursors, where it leaves the
-    /// smallest gap. Both ends of a sequence are kept, so even the slowest consumer reaches its
-    /// next snapshot, and a stalled consumer takes no snapshots from the others.
+    /// The snapshot is taken from the longest sequence of snapshots between two cursors, where it
+    /// leaves the smallest gap. Both ends of a sequence are kept, so even the slowest consumer
+    /// reaches its next snapshot, and a stalled consumer takes no snapshots from the others.
     pub(super) fn thin(
         &mut self,
         cursors: &[Position],

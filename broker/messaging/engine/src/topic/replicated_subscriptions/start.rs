@@ -1,5 +1,5 @@
-//! Finds where a subscription's backlog begins in each origin cluster's log. This tells other
-//! clusters which entries its cursor has passed, including trimmed ones.
+//! Finds where a subscription's backlog begins in the log of each cluster that published its
+//! entries. This tells other clusters which entries its cursor has passed, including trimmed ones.
 
 use std::task::{Poll, ready};
 
@@ -13,10 +13,11 @@ use crate::keys::SubscriptionKey;
 use crate::topic::produce::marks;
 use crate::topic::{Topic, TopicContext};
 
-/// Maximum number of backlog entries searched for the first entry of each origin cluster. No start
-/// is reported for an origin that is not found by then.
+/// Maximum number of backlog entries searched for the first entry published in each cluster. For a
+/// cluster with no entry found by then, no start of the backlog is reported.
 const SEARCHED_MAX: u64 = 32_768;
-/// Maximum number of origin clusters for which a start is reported.
+/// Maximum number of publishing clusters for which the start of a subscription's backlog is
+/// reported.
 const ORIGINS_MAX: usize = 16;
 
 pub(super) struct BacklogStartSearchState {

@@ -74,7 +74,7 @@ fn review(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
 
 fn create(topic: &mut Topic, cx: &mut TopicContext<'_>, cluster: &str) {
     let mut name = cursor_name(cluster);
-    // A user's subscription keeps its name and its backlog.
+    // If a user's subscription already has the replicator's name, choose another name.
     while topic.sub_names.contains_key(&name) {
         name.push('~');
     }

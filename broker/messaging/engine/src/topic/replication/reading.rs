@@ -1,8 +1,9 @@
-//! The topic's interface to the geo-replication sender (the pump): requesting a reader, admitting
-//! it, dispatching to it, and handling its status reports.
+//! The topic's interface to the geo-replication sender, which reads a replicator's cursor as a
+//! consumer: requesting that consumer, admitting it, dispatching to it, and handling the sender's
+//! status reports.
 //!
-//! A replicator repeats its request while it has work and no reader, so the pump need not remember
-//! anything.
+//! A replicator repeats its request while it has work and no consumer, so the sender need not
+//! remember anything.
 
 use std::sync::Arc;
 
@@ -38,8 +39,8 @@ pub(crate) fn admit(
         return Err((ServerError::ServiceNotReady, text));
     }
     cursors::configure(topic, cx);
-    // A request that has waited for a liveness probe already carries the cursor's name, which may
-    // end in `~`.
+    // A SUBSCRIBE that has waited for a liveness probe already carries the cursor's name, which
+    // ends in `~` if a user's subscription had taken the usual name.
     let cluster = open.subscription.strip_prefix(CURSOR_PREFIX);
     let Some(key) = cluster.and_then(|it| find(topic, it.trim_end_matches('~'))) else {
         let text = format!(

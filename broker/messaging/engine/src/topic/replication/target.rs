@@ -17,7 +17,8 @@ use crate::topic::produce::marks;
 use crate::topic::replicated_subscriptions::{self, by_origin};
 use crate::topic::{Topic, TopicContext};
 
-/// Maximum delay before the position confirmed by a busy target is persisted, in milliseconds.
+/// Maximum delay before the position confirmed by a busy target cluster is persisted, in
+/// milliseconds.
 const STORE_MS: u64 = 1000;
 
 /// Whether the storage format version is new enough for geo-replicated clusters to compare their

@@ -150,7 +150,8 @@ pub(super) fn open(
     AdminResponse::Transaction(TransactionResponse::Opened(txn))
 }
 
-/// Returns the decision recorded in the log, or `None` if the transaction is open or unknown.
+/// Returns the commit or abort decision recorded in the log, or `None` if the transaction is open
+/// or unknown.
 ///
 /// A broker whose shard was taken over does not know the transactions that the new owner has
 /// opened, and "unknown" is interpreted as "aborted". So in a cluster, that response waits for the

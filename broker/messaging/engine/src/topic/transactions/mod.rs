@@ -63,9 +63,9 @@ fn change(topic: &mut Topic, cx: &mut TopicContext<'_>, change: &TxnStateChange)
     recharge(topic, &cx.engine.account);
 }
 
-/// Returns the memory account owner for a topic's transaction state. This is separate from the
-/// tenant, so that consumers can still acknowledge in small transactions when the tenant has filled
-/// its memory.
+/// Returns the memory budget against which a topic's transaction state counts. This is separate
+/// from the tenant's, so that consumers can still acknowledge in small transactions when the tenant
+/// has filled its memory.
 fn payer(topic: &Topic) -> Owner {
     let charge = topic
         .transactions

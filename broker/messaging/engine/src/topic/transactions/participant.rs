@@ -27,8 +27,8 @@ use crate::topic::{Topic, TopicContext};
 
 /// Maximum number of transactions that may be open on a topic.
 const OPEN_MAX: usize = 10_000;
-/// Maximum number of entry ranges in open transactions per topic. Aborted ranges count too if the
-/// storage format makes checkpoints list them individually.
+/// Maximum number of entry ranges in open transactions per topic. The ranges of aborted
+/// transactions count too in older storage formats, whose shard checkpoints list them individually.
 const RANGES_MAX: usize = 1_048_576;
 /// Interval between checks of the open transactions, in milliseconds. The coordinator is asked
 /// about a transaction that is open in two consecutive checks.

@@ -8,8 +8,8 @@ use crate::admin::AdminResponse;
 /// Limit on the total number of topics in a coordinator's unfinished transactions. Beyond it, only
 /// roles that use few topics may add more.
 const ALL_TOPICS_MAX: u64 = 262_144;
-/// Toward the limit on topics in transactions, a topic counts once for every this many bytes of its
-/// name. The unit is larger on brokers with more than the minimum memory.
+/// Toward a coordinator's limit on topics in transactions, a topic counts once per this many bytes
+/// of its name. The unit is larger on brokers with more than the minimum memory.
 const NAME_UNIT: u64 = 64;
 /// An extra `1 / RESERVE_DIVISOR` of each transaction coordinator limit is reserved for
 /// authenticated roles that use little.

@@ -8,8 +8,8 @@ use super::super::{ConsumerIndex, HashSlot, HashSlotRange};
 use super::KeyRouter;
 
 impl KeyRouter {
-    /// Checks the slots, their queues and the ready set against `held`, which lists the slot and
-    /// consumer of each pending entry.
+    /// Checks the Key_Shared hash slots, their queues of waiting entries and the set of deliverable
+    /// entries against `held`, which lists the hash slot and consumer of each pending entry.
     pub(crate) fn audit(
         &self,
         held: impl IntoIterator<Item = (HashSlot, ConsumerIndex)>,
