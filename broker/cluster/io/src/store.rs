@@ -149,8 +149,8 @@ impl ClusterStoreClient {
 }
 
 impl SharedStoreClients {
-    /// Returns the configured address of a journal database that was recorded under another `url`.
-    /// See [`Bucket::relocated`].
+    /// Returns the address in the settings of a database that a broker's write-ahead journal
+    /// records under a different `url`. See [`Bucket::relocated`].
     fn relocated(&self, url: &str) -> Option<String> {
         let own = self.own.as_ref().or(self.of_metadata.as_ref())?;
         // A parse error can be ignored here, because it is reported when the URL is opened.

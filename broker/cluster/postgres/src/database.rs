@@ -21,8 +21,9 @@ use crate::pool::{PoolConnectTarget, PostgresPool};
 use crate::session::PostgresError;
 use crate::table::{self, CHORE_SILENCE, NewJournalRow, RedactedBytea, SCHEMA};
 
-/// Maximum number of connections for inserts: enough for all in-flight writes of a journal, plus
-/// the writes that fence other journals. Further inserts wait.
+/// Maximum number of connections for inserts: enough for all in-flight writes of this broker's
+/// write-ahead journal, plus the end markers that it inserts to stop dead brokers' writes. Further
+/// inserts wait.
 const WRITERS_MAX: usize = 10;
 /// Maximum number of connections for reads. Further reads wait.
 const READERS_MAX: usize = 4;
