@@ -31,7 +31,7 @@ pub(crate) struct BenchCli {
 pub(crate) enum BenchCommand {
     /// Run a benchmark scenario: generate load, measure, verify the messages and write a result
     /// file
-    Run(Box<RunArgs>),
+    Run(Box<BenchRunArgs>),
     /// Publish at a fixed rate, or as fast as the limit on outstanding sends allows
     Publish(PublishArgs),
     /// Subscribe, then verify and acknowledge the delivered messages
@@ -49,15 +49,15 @@ pub(crate) enum BenchCommand {
     /// cost
     Floor(BaselineBrokerArgs),
     /// Generate an HTML report from the result files of runs
-    Report(crate::report_page::ReportArgs),
+    Report(crate::report_page::HtmlReportArgs),
     /// Run a proxy between load generator and broker that injects faults, which a run must detect
-    Proxy(crate::proxy::ProxyArgs),
+    Proxy(crate::proxy::FaultProxyArgs),
 }
 
 impl BenchCommand {
     /// Returns the arguments that identify the broker, or `None` if the command has no such
     /// arguments.
-    pub(crate) fn target(&self) -> Option<&TargetArgs> {
+    pub(crate) fn target(&self) -> Option<&TargetBrokerArgs> {
         match self {
             Self::Run(args) => match &args.own {
                 Some(StandaloneScenario::Scheduled(args)) => Some(&args.target),
@@ -73,7 +73,7 @@ impl BenchCommand {
 
 /// The address of the broker under test, and options for measuring it.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct TargetArgs {
+pub(crate) struct TargetBrokerArgs {
     /// Broker to connect to
     #[arg(long, default_value = "pulsar://127.0.0.1:6650", value_name = "URL", value_parser = url)]
     pub(crate) url: String,
@@ -91,7 +91,7 @@ pub(crate) struct TargetArgs {
     pub(crate) json: bool,
 }
 
-impl TargetArgs {
+impl TargetBrokerArgs {
     /// Returns the CPUs given with `--cpu`.
     pub(crate) fn cpus(&self) -> Option<Vec<usize>> {
         self.cpu.as_ref().map(|CpuList(list)| list.clone())
@@ -136,7 +136,7 @@ pub(crate) enum StandaloneScenario {
 
 #[derive(Debug, Clone, Args)]
 #[command(subcommand_negates_reqs = true, args_conflicts_with_subcommands = true)]
-pub(crate) struct RunArgs {
+pub(crate) struct BenchRunArgs {
     #[command(subcommand)]
     pub(crate) own: Option<StandaloneScenario>,
     /// Name of a built-in scenario
@@ -152,7 +152,7 @@ pub(crate) struct RunArgs {
     #[arg(long)]
     pub(crate) show: bool,
     #[command(flatten)]
-    pub(crate) target: TargetArgs,
+    pub(crate) target: TargetBrokerArgs,
     /// Cgroup of the broker, such as /sys/fs/cgroup/broker, whose CPU time is measured instead of
     /// that of the process
     #[arg(long, value_name = "PATH")]
@@ -183,7 +183,7 @@ pub(crate) struct RunArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PublishArgs {
     #[command(flatten)]
-    pub(crate) target: TargetArgs,
+    pub(crate) target: TargetBrokerArgs,
     #[command(flatten)]
     pub(crate) topic: TopicArgs,
     #[command(flatten)]
@@ -244,7 +244,7 @@ pub(crate) struct SubscriptionArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ConsumeArgs {
     #[command(flatten)]
-    pub(crate) target: TargetArgs,
+    pub(crate) target: TargetBrokerArgs,
     #[command(flatten)]
     pub(crate) topic: TopicArgs,
     #[command(flatten)]
@@ -271,7 +271,7 @@ pub(crate) struct ConsumeArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct IdleBenchmarkArgs {
     #[command(flatten)]
-    pub(crate) target: TargetArgs,
+    pub(crate) target: TargetBrokerArgs,
     /// Number of connections to open; beyond about 28000 the client side runs out of ports
     #[arg(long, default_value_t = 10_000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) connections: u32,

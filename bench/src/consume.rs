@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::measure::{LatencySummary, RunResourceUsage};
 use crate::observer::BrokerStatsSources;
 use crate::progress::RunProgressDisplay;
-use crate::report::{CpuCostStats, MeasuredThroughput, PrintableReport, ReportTable};
+use crate::report::{CpuCostStats, MeasuredThroughput, PrintableReport, TextReportTable};
 use crate::scenario::{Settings, SubscriptionType};
 use crate::setup::BenchRunTarget;
 use crate::verify::VerificationResults;
@@ -33,7 +33,7 @@ pub(crate) struct ConsumeReport {
 }
 
 impl PrintableReport for ConsumeReport {
-    fn rows(&self, table: &mut ReportTable) {
+    fn rows(&self, table: &mut TextReportTable) {
         table.verdict(self.fault.as_deref());
         table.row(
             "load",

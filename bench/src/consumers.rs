@@ -13,11 +13,11 @@ use vela_codec::{decode_command, encode};
 use vela_proto::MessageIdData;
 use vela_proto::base_command::Type;
 
-use self::consumer::{LoadConsumer, end, flow, new_ack};
+use self::consumer::{LoadGenConsumer, end, flow, new_ack};
 use crate::connection::describe;
 use crate::credentials;
 use crate::error::{BenchErrorContext as _, Result, fail};
-use crate::links::LoadConnectionSet;
+use crate::links::LoadGenConnectionSet;
 use crate::measure::RunLatencyRecorder;
 use crate::message::{BenchPayloadHeader, ParsedBenchPayload};
 use crate::scenario::Settings;
@@ -55,7 +55,7 @@ pub(crate) struct DeliveredMessageCounts {
 
 /// Settings shared by all consumers of a benchmark run.
 #[derive(Debug, Clone)]
-pub(crate) struct LoadConsumerSettings {
+pub(crate) struct LoadGenConsumerSettings {
     /// If set, only messages that carry this benchmark run's id are counted.
     pub(crate) run: Option<u32>,
     pub(crate) ordered: bool,
@@ -69,7 +69,7 @@ pub(crate) struct LoadConsumerSettings {
     pub(crate) slow_rate: u64,
 }
 
-impl LoadConsumerSettings {
+impl LoadGenConsumerSettings {
     pub(crate) fn new(settings: &Settings, plan: &PreparedWorkload, run: Option<u32>) -> Self {
         Self {
             run,
@@ -86,10 +86,10 @@ impl LoadConsumerSettings {
 
 /// All consumers of one executor thread of the load generator. A consumer's id is its index in
 /// `consumers`.
-pub(crate) struct LoadConsumerSet {
-    consumers: Vec<LoadConsumer>,
+pub(crate) struct LoadGenConsumerSet {
+    consumers: Vec<LoadGenConsumer>,
     subscribed: Vec<VerifiedSubscription>,
-    conduct: LoadConsumerSettings,
+    conduct: LoadGenConsumerSettings,
     pub(crate) counts: DeliveredMessageCounts,
     /// Latencies from a message's send time (or scheduled send time) to its delivery.
     pub(crate) latencies: RunLatencyRecorder,
@@ -98,8 +98,11 @@ pub(crate) struct LoadConsumerSet {
     next_tick: u64,
 }
 
-impl LoadConsumerSet {
-    pub(crate) fn new(parts: &[AssignedConsumer], conduct: LoadConsumerSettings) -> Result<Self> {
+impl LoadGenConsumerSet {
+    pub(crate) fn new(
+        parts: &[AssignedConsumer],
+        conduct: LoadGenConsumerSettings,
+    ) -> Result<Self> {
         let mut subscribed: Vec<VerifiedSubscription> = Vec::new();
         let mut known = rustc_hash::FxHashMap::default();
         let mut consumers = Vec::with_capacity(parts.len());
@@ -116,7 +119,7 @@ impl LoadConsumerSet {
                     });
                     subscribed.len() - 1
                 });
-            consumers.push(LoadConsumer {
+            consumers.push(LoadGenConsumer {
                 link: part.link,
                 book,
                 owed: 0,
@@ -141,7 +144,7 @@ impl LoadConsumerSet {
     }
 
     /// Sends each consumer's initial FLOW permits.
-    pub(crate) fn begin(&mut self, links: &mut LoadConnectionSet, now: u64) {
+    pub(crate) fn begin(&mut self, links: &mut LoadGenConnectionSet, now: u64) {
         self.began = now;
         for (id, consumer) in self.consumers.iter_mut().enumerate() {
             if let Some(out) = links.output(consumer.link) {
@@ -196,7 +199,7 @@ impl LoadConsumerSet {
 
     /// Sends the grouped acknowledgments that are due, and the permits that the rate limit of
     /// deliberately slow consumers now allows.
-    pub(crate) fn tick(&mut self, links: &mut LoadConnectionSet, now: u64) {
+    pub(crate) fn tick(&mut self, links: &mut LoadGenConnectionSet, now: u64) {
         if now < self.next_tick {
             return;
         }
@@ -222,7 +225,7 @@ impl LoadConsumerSet {
     /// closes all but the last consumer of each subscription. Once these are closed, another call
     /// closes the last consumers, which also delete their subscriptions if `unsubscribe` is set.
     /// Returns `true` once both steps have been sent.
-    pub(crate) fn close(&mut self, links: &mut LoadConnectionSet, unsubscribe: bool) -> bool {
+    pub(crate) fn close(&mut self, links: &mut LoadGenConnectionSet, unsubscribe: bool) -> bool {
         let mut last = vec![None; self.subscribed.len()];
         for (id, consumer) in self.consumers.iter().enumerate() {
             if let Some(last) = last.get_mut(consumer.book) {

@@ -12,9 +12,9 @@ use std::time::{Duration, SystemTime};
 
 use self::ending::StopSignalFlags;
 pub(crate) use self::phase::BenchRunPhase;
-use crate::consumers::{DeliveredMessageCounts, LoadConsumerSettings};
+use crate::consumers::{DeliveredMessageCounts, LoadGenConsumerSettings};
 use crate::error::{BenchError, Result, fail};
-use crate::links::ReadyConnectionQueue;
+use crate::links::IoReadyConnectionQueue;
 use crate::measure::{
     self, RssSummary, RunLatencyHistogram, RunResourceUsage, monotonic_ns, ns, own_cpu_seconds,
 };
@@ -27,8 +27,8 @@ use crate::scenario::Settings;
 use crate::setup::{self, BenchRunTarget, PreparedWorkload};
 use crate::verify::VerificationResults;
 use crate::worker::{
-    self, ExecutorChannels, ExecutorCounters, ExecutorResults, ExecutorSettings, IntervalLatencies,
-    PendingAssignmentCell, SharedRunState,
+    self, ExecutorChannels, ExecutorCounters, ExecutorResults, ExecutorSettings,
+    ExecutorWorkloadCell, IntervalLatencies, SharedRunState,
 };
 
 const SECOND: u64 = 1_000_000_000;
@@ -101,7 +101,7 @@ pub(crate) struct PerSecondSample {
 
 /// How long the consumers took to drain the initial backlog.
 #[derive(Debug, Clone, Copy, PartialEq, serde::Serialize)]
-pub(crate) struct BacklogDrainStats {
+pub(crate) struct BacklogCatchUpStats {
     pub(crate) messages: u64,
     pub(crate) seconds: f64,
     pub(crate) messages_per_second: f64,
@@ -127,7 +127,7 @@ pub(crate) struct BenchRunOutcome {
     /// Publish and delivery latencies for each second of the load.
     pub(crate) intervals: BTreeMap<u64, (RunLatencyHistogram, RunLatencyHistogram)>,
     pub(crate) samples: Vec<PerSecondSample>,
-    pub(crate) drain: Option<BacklogDrainStats>,
+    pub(crate) drain: Option<BacklogCatchUpStats>,
     /// Maximum delay between the scheduled and the actual send time of a message in the measurement
     /// window, in nanoseconds.
     pub(crate) late_max: u64,
@@ -147,7 +147,7 @@ impl BenchRunSpec {
         let per_tick = settings.rate * u64::from(settings.tick_us) / 1_000_000;
         ExecutorSettings {
             cpu: None,
-            conduct: LoadConsumerSettings::new(settings, plan, run),
+            conduct: LoadGenConsumerSettings::new(settings, plan, run),
             batch: settings.batch,
             rate: settings.rate,
             has_backlog: settings.backlog > 0,
@@ -166,10 +166,10 @@ impl BenchRunSpec {
     }
 }
 
-struct LoadExecutorHandle {
+struct LoadGenExecutorHandle {
     gauges: Arc<ExecutorCounters>,
-    woken: Arc<ReadyConnectionQueue>,
-    parcel: PendingAssignmentCell,
+    woken: Arc<IoReadyConnectionQueue>,
+    parcel: ExecutorWorkloadCell,
     order: ExecutorSettings,
     ties: ExecutorChannels,
     /// The executor's number of event loop iterations at the last check, and the time at which that
@@ -181,7 +181,7 @@ struct BenchRunCoordinator<'a> {
     spec: &'a BenchRunSpec,
     signals: StopSignalFlags,
     control: Arc<SharedRunState>,
-    executors: Vec<LoadExecutorHandle>,
+    executors: Vec<LoadGenExecutorHandle>,
     done: Receiver<Result<ExecutorResults>>,
     results: Vec<ExecutorResults>,
     finished: usize,
@@ -227,11 +227,11 @@ pub(crate) fn run(
         let ties = ExecutorChannels {
             control: Arc::clone(&control),
             gauges: Arc::new(ExecutorCounters::default()),
-            woken: Arc::new(ReadyConnectionQueue::default()),
+            woken: Arc::new(IoReadyConnectionQueue::default()),
             intervals: intervals.clone(),
             done: done_to.clone(),
         };
-        executors.push(LoadExecutorHandle {
+        executors.push(LoadGenExecutorHandle {
             gauges: Arc::clone(&ties.gauges),
             woken: Arc::clone(&ties.woken),
             parcel: Arc::new(Mutex::new(Some(part))),
@@ -468,7 +468,7 @@ impl BenchRunCoordinator<'_> {
                 Err(BenchError(fault)) => self.control.fail(fault),
             }
         }
-        for LoadExecutorHandle { gauges, .. } in &self.executors {
+        for LoadGenExecutorHandle { gauges, .. } in &self.executors {
             mark.sent += gauges.sent.load(Relaxed);
             mark.settled += gauges.settled.load(Relaxed);
             mark.counts.received += gauges.received.load(Relaxed);
@@ -520,7 +520,7 @@ impl BenchRunCoordinator<'_> {
         plan: &PreparedWorkload,
         (started, start_ns): (SystemTime, u64),
         (from, to, end): (RunCounterSnapshot, RunCounterSnapshot, RunCounterSnapshot),
-        drain: Option<BacklogDrainStats>,
+        drain: Option<BacklogCatchUpStats>,
         interrupted: bool,
     ) -> Result<BenchRunOutcome> {
         let (mut publish, mut delivery) =

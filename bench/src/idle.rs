@@ -10,7 +10,7 @@ use crate::credentials;
 use crate::error::{BenchErrorContext as _, Result};
 use crate::measure::{self, monotonic_ns, ns};
 use crate::net::EpollConnectionSet;
-use crate::report::{PrintableReport, ReportTable, grouped, mebibytes};
+use crate::report::{PrintableReport, TextReportTable, grouped, mebibytes};
 
 /// Number of concurrent handshakes, small enough for the backlog of any listening socket.
 const AT_A_TIME: usize = 100;
@@ -46,7 +46,7 @@ struct IdleMemoryUsage {
 }
 
 impl PrintableReport for IdleBenchmarkReport {
-    fn rows(&self, table: &mut ReportTable) {
+    fn rows(&self, table: &mut TextReportTable) {
         table.verdict(self.fault.as_deref());
         table.row("connections", grouped(self.connections as f64));
         table.row("connected in", format!("{:.2} s", self.connect_seconds));

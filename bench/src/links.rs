@@ -6,7 +6,7 @@
 //! iteration. For a *cold* connection, glommio polls the socket through io_uring and wakes the task
 //! with the connection's index. Under rate-limited load, connections stay hot and the loop iterates
 //! once per `--tick-us` interval, so that many messages share the cost of an iteration (about 30 us
-//! with glommio's timers). See [`LoadConnectionSet::turn`] and [`LoadConnectionSet::wait`].
+//! with glommio's timers). See [`LoadGenConnectionSet::turn`] and [`LoadGenConnectionSet::wait`].
 
 use std::future::poll_fn;
 use std::net::TcpStream;
@@ -27,7 +27,7 @@ use crate::measure::monotonic_ns;
 use crate::transport::OptionalTlsSession;
 use crate::wire::{FrameInputBuffer, RawFrame};
 
-struct LoadConnection {
+struct LoadGenConnection {
     /// The socket, used for nonblocking reads and writes.
     socket: TcpStream,
     /// A duplicate of the socket, used to wait for readiness.
@@ -48,12 +48,12 @@ struct LoadConnection {
 /// The connections that glommio has reported ready since the last event loop iteration, and the
 /// waker of the task that serves them.
 #[derive(Debug, Default)]
-pub(crate) struct ReadyConnectionQueue {
+pub(crate) struct IoReadyConnectionQueue {
     links: Mutex<Vec<usize>>,
     task: Mutex<Option<Waker>>,
 }
 
-impl ReadyConnectionQueue {
+impl IoReadyConnectionQueue {
     /// Wakes the executor's task so that it rechecks its state. Callable from any thread.
     pub(crate) fn wake(&self) {
         if let Some(waker) = &*self.task.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -88,12 +88,12 @@ impl ReadyConnectionQueue {
     }
 }
 
-struct LoadConnectionWaker {
+struct LoadGenConnectionWaker {
     index: usize,
-    woken: Arc<ReadyConnectionQueue>,
+    woken: Arc<IoReadyConnectionQueue>,
 }
 
-impl Wake for LoadConnectionWaker {
+impl Wake for LoadGenConnectionWaker {
     fn wake(self: Arc<Self>) {
         self.woken.push(self.index);
     }
@@ -114,19 +114,19 @@ pub(crate) struct ConnectionPollResult {
 }
 
 /// The broker connections of one executor thread, indexed in the order in which they were added.
-pub(crate) struct LoadConnectionSet {
-    links: Vec<Option<LoadConnection>>,
+pub(crate) struct LoadGenConnectionSet {
+    links: Vec<Option<LoadGenConnection>>,
     hot: Vec<usize>,
     dirty: Vec<usize>,
     /// Scratch list of the connections to read, reused by each event loop iteration.
     turn: Vec<usize>,
-    woken: Arc<ReadyConnectionQueue>,
+    woken: Arc<IoReadyConnectionQueue>,
     /// The closed connections, each with the reason.
     pub(crate) closed: Vec<(usize, String)>,
 }
 
-impl LoadConnectionSet {
-    pub(crate) fn new(woken: Arc<ReadyConnectionQueue>) -> Self {
+impl LoadGenConnectionSet {
+    pub(crate) fn new(woken: Arc<IoReadyConnectionQueue>) -> Self {
         Self {
             links: Vec::new(),
             hot: Vec::new(),
@@ -145,7 +145,7 @@ impl LoadConnectionSet {
         let socket = connection.stream;
         socket.set_nonblocking(true).context(doing)?;
         let stream = socket2::Socket::from(socket.try_clone().context(doing)?);
-        self.links.push(Some(LoadConnection {
+        self.links.push(Some(LoadGenConnection {
             socket,
             stream: stream.into(),
             transport: connection.transport,
@@ -155,7 +155,7 @@ impl LoadConnectionSet {
             blocked: false,
             hot: true,
             empty: 0,
-            waker: Waker::from(Arc::new(LoadConnectionWaker {
+            waker: Waker::from(Arc::new(LoadGenConnectionWaker {
                 index,
                 woken: Arc::clone(&self.woken),
             })),
@@ -164,7 +164,7 @@ impl LoadConnectionSet {
         Ok(index)
     }
 
-    /// Returns a connection's output buffer for appending. The next [`LoadConnectionSet::flush`] writes it.
+    /// Returns a connection's output buffer for appending. The next [`LoadGenConnectionSet::flush`] writes it.
     pub(crate) fn output(&mut self, index: usize) -> Option<&mut BytesMut> {
         let link = self.links.get_mut(index)?.as_mut()?;
         if !link.dirty {

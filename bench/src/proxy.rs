@@ -16,7 +16,7 @@ use clap::Args;
 use vela_codec::{decode_command, encode};
 use vela_proto::base_command::Type;
 
-use self::fault::{ConnectionFaultState, FaultArgs, FrameFaultSelector};
+use self::fault::{ConnectionFaultState, FaultInjectionArgs, FrameFaultSelector};
 use crate::connection::ResolvedBrokerAddress;
 use crate::error::{BenchErrorContext as _, Result};
 use crate::net::READ_SIZE;
@@ -27,7 +27,7 @@ use crate::wire::{FrameInputBuffer, RawFrame};
 const TOLD_MAX: u64 = 1000;
 
 #[derive(Debug, Clone, Args)]
-pub(crate) struct ProxyArgs {
+pub(crate) struct FaultProxyArgs {
     /// Broker to forward connections to
     #[arg(long, default_value = "pulsar://127.0.0.1:6650", value_name = "URL")]
     to: String,
@@ -35,7 +35,7 @@ pub(crate) struct ProxyArgs {
     #[arg(long, default_value_t = 0, value_name = "PORT")]
     port: u16,
     #[command(flatten)]
-    faults: FaultArgs,
+    faults: FaultInjectionArgs,
 }
 
 /// State shared by all connections of the proxy.
@@ -118,7 +118,7 @@ impl ProxiedConnection {
 }
 
 /// Runs the proxy until the process is terminated.
-pub(crate) fn run(args: &ProxyArgs) -> Result<()> {
+pub(crate) fn run(args: &FaultProxyArgs) -> Result<()> {
     let broker = ResolvedBrokerAddress::resolve(&args.to)?;
     if broker.tls_host.is_some() {
         return crate::error::fail("the proxy does not speak TLS: --to must be pulsar://HOST:PORT");

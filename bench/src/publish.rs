@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::measure::{LatencySummary, RunResourceUsage, monotonic_ns};
 use crate::observer::BrokerStatsSources;
 use crate::progress::RunProgressDisplay;
-use crate::report::{CpuCostStats, MeasuredThroughput, PrintableReport, ReportTable, grouped};
+use crate::report::{CpuCostStats, MeasuredThroughput, PrintableReport, TextReportTable, grouped};
 use crate::scenario::Settings;
 use crate::setup::BenchRunTarget;
 use crate::verify::VerificationResults;
@@ -49,7 +49,7 @@ struct DeliveryReport {
 }
 
 impl PrintableReport for PublishReport {
-    fn rows(&self, table: &mut ReportTable) {
+    fn rows(&self, table: &mut TextReportTable) {
         table.verdict(self.fault.as_deref());
         let rate = self.rate.map_or_else(
             || "as fast as the window allows".into(),

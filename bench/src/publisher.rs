@@ -11,12 +11,12 @@ use vela_proto::base_command::Type;
 use crate::connection::describe;
 use crate::credentials;
 use crate::error::{BenchErrorContext as _, Result, fail};
-use crate::links::LoadConnectionSet;
+use crate::links::LoadGenConnectionSet;
 use crate::measure::{RunLatencyRecorder, monotonic_ns, unix_ms};
 use crate::message::{FIRST_SEQUENCE, LAST_SEQUENCE, SendFrameTemplate};
 use crate::pending::{OutstandingSend, OutstandingSendQueue};
 use crate::schedule::FixedRateSchedule;
-use crate::setup::{AssignedDevice, AssignedProducer};
+use crate::setup::{AssignedKeySource, AssignedProducer};
 use crate::verify::{DeliveryViolation, DeliveryViolationKind, VerificationResults};
 use crate::wire::RawFrame;
 
@@ -30,7 +30,7 @@ const SENDS_PER_LOOK: u32 = 32;
 /// skipped. Sending pauses after this many consecutive skips.
 const MAX_SKIPPED: usize = 256;
 
-struct LoadProducer {
+struct LoadGenProducer {
     /// Index of the producer's connection among the connections of its executor thread.
     link: usize,
     template: SendFrameTemplate,
@@ -39,7 +39,7 @@ struct LoadProducer {
     topic: u32,
 }
 
-struct SimulatedDevice {
+struct SimulatedKeySource {
     producer: u32,
     id: u32,
     /// Number of messages sent, which is also the next message's sequence number.
@@ -81,9 +81,9 @@ impl LoadPacingMode {
 
 /// All producers of one executor thread of the load generator. A producer's id is its index in
 /// `producers`.
-pub(crate) struct LoadPublisher {
-    producers: Vec<LoadProducer>,
-    devices: Vec<SimulatedDevice>,
+pub(crate) struct LoadGenProducerSet {
+    producers: Vec<LoadGenProducer>,
+    devices: Vec<SimulatedKeySource>,
     topics: Arc<[String]>,
     /// Index of the simulated device (message key) that sends next.
     turn: usize,
@@ -108,10 +108,10 @@ pub(crate) struct LoadPublisher {
     pub(crate) verification: VerificationResults,
 }
 
-impl LoadPublisher {
+impl LoadGenProducerSet {
     pub(crate) fn new(
         producers: Vec<AssignedProducer>,
-        devices: &[AssignedDevice],
+        devices: &[AssignedKeySource],
         topics: Arc<[String]>,
         window: usize,
         batch: u32,
@@ -119,7 +119,7 @@ impl LoadPublisher {
         let batch = u64::from(batch);
         let producers = producers
             .into_iter()
-            .map(|part| LoadProducer {
+            .map(|part| LoadGenProducer {
                 link: part.link,
                 template: part.template,
                 pending: OutstandingSendQueue::new(FIRST_SEQUENCE, batch),
@@ -129,7 +129,7 @@ impl LoadPublisher {
             .collect();
         let devices = devices
             .iter()
-            .map(|part| SimulatedDevice {
+            .map(|part| SimulatedKeySource {
                 producer: part.producer,
                 id: part.id,
                 sent: 0,
@@ -160,7 +160,7 @@ impl LoadPublisher {
     ///
     /// # Errors
     /// If a producer has used up its sequence ids, or a connection is closed.
-    pub(crate) fn fill(&mut self, links: &mut LoadConnectionSet) -> Result<usize> {
+    pub(crate) fn fill(&mut self, links: &mut LoadGenConnectionSet) -> Result<usize> {
         let mut now = monotonic_ns();
         let mut now_ms = unix_ms();
         let mut looks = SENDS_PER_LOOK;

@@ -7,7 +7,7 @@ use crate::measure::{LatencySummary, RunResourceUsage};
 
 /// A result that can be printed as a table or as JSON.
 pub(crate) trait PrintableReport: Serialize {
-    fn rows(&self, table: &mut ReportTable);
+    fn rows(&self, table: &mut TextReportTable);
 
     fn print(&self, json: bool) -> Result<()> {
         if json {
@@ -16,7 +16,7 @@ pub(crate) trait PrintableReport: Serialize {
                 serde_json::to_string(self).context(|| "cannot write the report".into())?
             );
         } else {
-            let mut table = ReportTable::default();
+            let mut table = TextReportTable::default();
             self.rows(&mut table);
             print!("{}", table.text());
         }
@@ -26,9 +26,9 @@ pub(crate) trait PrintableReport: Serialize {
 
 /// A two-column text table of names and values.
 #[derive(Debug, Default)]
-pub(crate) struct ReportTable(Vec<(String, String)>);
+pub(crate) struct TextReportTable(Vec<(String, String)>);
 
-impl ReportTable {
+impl TextReportTable {
     pub(crate) fn row(&mut self, name: impl Into<String>, value: impl Into<String>) {
         self.0.push((name.into(), value.into()));
     }

@@ -16,7 +16,7 @@ use clap::Args;
 use crate::error::{BenchErrorContext as _, Result};
 
 #[derive(Debug, Clone, Args)]
-pub(crate) struct ReportArgs {
+pub(crate) struct HtmlReportArgs {
     /// Result files of `run`, or the output directory of a comparison
     #[arg(required = true, value_name = "DIR|FILES")]
     paths: Vec<PathBuf>,
@@ -26,7 +26,7 @@ pub(crate) struct ReportArgs {
 }
 
 /// Reads the results and writes the HTML report.
-pub(crate) fn run(args: &ReportArgs) -> Result<()> {
+pub(crate) fn run(args: &HtmlReportArgs) -> Result<()> {
     let page = page::page(&load::read(&args.paths)?);
     let name = args.output.display();
     fs::write(&args.output, &page).context(|| format!("cannot write {name}"))?;

@@ -4,10 +4,10 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 
-use crate::engine::{BacklogDrainStats, BenchRunOutcome, BenchRunPhase, BenchRunSpec};
+use crate::engine::{BacklogCatchUpStats, BenchRunOutcome, BenchRunPhase, BenchRunSpec};
 use crate::error::{BenchErrorContext as _, Result};
 use crate::measure::{RssSummary, RunLatencyHistogram, own_rss_max};
-use crate::report::{PrintableReport, ReportTable, grouped, mebibytes, time};
+use crate::report::{PrintableReport, TextReportTable, grouped, mebibytes, time};
 use crate::scenario::Settings;
 use crate::verify::VerificationResults;
 
@@ -158,7 +158,7 @@ struct PerSecondResult {
 
 /// The complete content of a result file.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct RunResult {
+pub(crate) struct BenchResultFile {
     schema: u32,
     kind: &'static str,
     generator: &'static str,
@@ -175,7 +175,7 @@ pub(crate) struct RunResult {
     seconds: f64,
     publish: PublishResultStats,
     delivery: Option<ThroughputLatencyStats>,
-    drain: Option<BacklogDrainStats>,
+    drain: Option<BacklogCatchUpStats>,
     verification: VerificationResults,
     broker: BrokerResourceUsage,
     own: LoadGeneratorUsage,
@@ -190,7 +190,7 @@ pub(crate) struct RunLabels {
     pub(crate) label: Option<String>,
 }
 
-impl RunResult {
+impl BenchResultFile {
     pub(crate) fn new(
         spec: &BenchRunSpec,
         names: RunLabels,
@@ -334,8 +334,8 @@ fn series(outcome: &BenchRunOutcome) -> Vec<PerSecondResult> {
         .collect()
 }
 
-impl PrintableReport for RunResult {
-    fn rows(&self, table: &mut ReportTable) {
+impl PrintableReport for BenchResultFile {
+    fn rows(&self, table: &mut TextReportTable) {
         match self.faults.split_first() {
             None => table.verdict(None),
             Some((first, rest)) => {
@@ -346,7 +346,7 @@ impl PrintableReport for RunResult {
             }
         }
         table.row("scenario", self.scenario.clone());
-        let side = |table: &mut ReportTable, name: &str, side: &ThroughputLatencyStats| {
+        let side = |table: &mut TextReportTable, name: &str, side: &ThroughputLatencyStats| {
             table.row(
                 format!("{name}/s"),
                 format!(

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use vela_input::read_text;
 
-use crate::args::RunArgs;
+use crate::args::BenchRunArgs;
 use crate::engine::{self, BenchRunOutcome, BenchRunSpec};
 use crate::error::{BenchErrorContext as _, Result, fail};
 use crate::hlog::{self, LatencyKind};
@@ -16,7 +16,7 @@ use crate::observer::BrokerStatsSources;
 use crate::progress::RunProgressDisplay;
 use crate::publish::run_id;
 use crate::report::PrintableReport as _;
-use crate::result::{RunLabels, RunResult};
+use crate::result::{BenchResultFile, RunLabels};
 use crate::scenario::{BUILT_IN, Settings};
 use crate::setup::BenchRunTarget;
 
@@ -28,7 +28,7 @@ const EXECUTORS: usize = 4;
 ///
 /// # Errors
 /// If the scenario does not exist, or a setting is invalid.
-pub(crate) fn read(args: &RunArgs) -> Result<(String, Settings)> {
+pub(crate) fn read(args: &BenchRunArgs) -> Result<(String, Settings)> {
     let (name, mut settings) = match (&args.scenario, &args.file) {
         (Some(name), _) if name == "scheduled" => {
             return fail("the flags of this scenario follow its name: run scheduled --help");
@@ -66,7 +66,7 @@ fn list_scenarios() {
 }
 
 /// Runs the benchmark scenario loaded by [`read`] and returns whether it passed verification.
-pub(crate) fn run(args: &RunArgs, name: String, mut settings: Settings) -> Result<bool> {
+pub(crate) fn run(args: &BenchRunArgs, name: String, mut settings: Settings) -> Result<bool> {
     if args.list {
         list_scenarios();
         return Ok(true);
@@ -114,7 +114,7 @@ pub(crate) fn run(args: &RunArgs, name: String, mut settings: Settings) -> Resul
         scenario: name,
         label: args.label.clone(),
     };
-    let result = RunResult::new(&spec, names, &outcome)?;
+    let result = BenchResultFile::new(&spec, names, &outcome)?;
     if let Some(path) = &args.out {
         let mut text =
             serde_json::to_string_pretty(&result).context(|| "cannot write the result".into())?;

@@ -16,14 +16,14 @@ use clap::{Args, value_parser};
 use serde::Serialize;
 use vela_input::{bytes_within, seconds};
 
-use crate::args::TargetArgs;
+use crate::args::TargetBrokerArgs;
 use crate::connection::{BlockingConnection, ResolvedBrokerAddress};
 use crate::error::{Result, fail};
 use crate::measure::{self, LatencySummary, unix_ms};
 use crate::publish::run_id;
-use crate::report::{PrintableReport, ReportTable, grouped};
-use consumer::ScheduledRunConsumer;
-use tally::{ScheduledDeliveryCounts, ScheduledDeliveryVerifier};
+use crate::report::{PrintableReport, TextReportTable, grouped};
+use consumer::DelayedBenchConsumer;
+use tally::{DelayedDeliveryCounts, DelayedDeliveryVerifier};
 use timetable::DeliveryTimeSchedule;
 
 pub(crate) const ABOUT: &str =
@@ -32,7 +32,7 @@ pub(crate) const ABOUT: &str =
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DelayedDeliveryArgs {
     #[command(flatten)]
-    pub(crate) target: TargetArgs,
+    pub(crate) target: TargetBrokerArgs,
     /// Number of scheduled messages that stay pending during the run; they fall due a week later
     #[arg(long, default_value_t = 1_000_000, value_name = "N", value_parser = value_parser!(u64).range(..=2_000_000_000))]
     waiting: u64,
@@ -62,7 +62,7 @@ pub(crate) struct DelayedDeliveryArgs {
 
 /// State shared between the publishing thread and the consuming thread.
 #[derive(Default)]
-struct ScheduledRunProgress {
+struct DelayedBenchProgress {
     /// Number of ordinary (not scheduled) messages delivered so far.
     plain: AtomicU64,
     has_ended: AtomicBool,
@@ -75,7 +75,7 @@ struct DelayedDeliveryReport {
     fault: Option<String>,
     waiting: u64,
     publish_seconds: f64,
-    verification: ScheduledDeliveryCounts,
+    verification: DelayedDeliveryCounts,
     lateness_us: LatencySummary,
     broker_cpu_seconds_per_million: Option<f64>,
     own_cpu_seconds: f64,
@@ -83,7 +83,7 @@ struct DelayedDeliveryReport {
 }
 
 impl PrintableReport for DelayedDeliveryReport {
-    fn rows(&self, table: &mut ReportTable) {
+    fn rows(&self, table: &mut TextReportTable) {
         let counts = &self.verification;
         table.verdict(self.fault.as_deref());
         table.row("published in", format!("{:.1} s", self.publish_seconds));
@@ -114,7 +114,7 @@ pub(crate) fn run(args: &DelayedDeliveryArgs) -> Result<bool> {
     let topic = args.topic.clone().unwrap_or_else(new_topic);
     let service = ResolvedBrokerAddress::resolve(&args.target.url)?;
     let address = BlockingConnection::open(&service, 4096)?.lookup(&service, &topic)?;
-    let mut consumer = ScheduledRunConsumer::open(&address, &topic)?;
+    let mut consumer = DelayedBenchConsumer::open(&address, &topic)?;
     let began = unix_ms();
     let timetable = DeliveryTimeSchedule {
         run,
@@ -125,8 +125,8 @@ pub(crate) fn run(args: &DelayedDeliveryArgs) -> Result<bool> {
         size: args.size as usize,
     };
     let (mut tally, shared) = (
-        ScheduledDeliveryVerifier::new(timetable, millis(args.tick))?,
-        ScheduledRunProgress::default(),
+        DelayedDeliveryVerifier::new(timetable, millis(args.tick))?,
+        DelayedBenchProgress::default(),
     );
     let (published, consumed) = std::thread::scope(|scope| {
         let publisher = scope.spawn(|| {

@@ -48,7 +48,7 @@ pub(crate) struct AssignedProducer {
 
 /// A simulated device, which publishes under its own message key, assigned to an executor thread.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct AssignedDevice {
+pub(crate) struct AssignedKeySource {
     /// Index of the simulated device's producer among those of its executor thread.
     pub(crate) producer: u32,
     /// The simulated device's number, which is unique within the benchmark run and determines its
@@ -66,10 +66,10 @@ pub(crate) struct AssignedConsumer {
 
 /// The connections and the share of the workload assigned to one executor thread.
 #[derive(Debug, Default)]
-pub(crate) struct ExecutorAssignment {
+pub(crate) struct ExecutorWorkload {
     pub(crate) connections: Vec<BlockingConnection>,
     pub(crate) producers: Vec<AssignedProducer>,
-    pub(crate) devices: Vec<AssignedDevice>,
+    pub(crate) devices: Vec<AssignedKeySource>,
     pub(crate) consumers: Vec<AssignedConsumer>,
     /// This executor thread's share of the limit on outstanding sends.
     pub(crate) window: usize,
@@ -85,7 +85,7 @@ pub(crate) struct ExecutorAssignment {
 /// threads.
 #[derive(Debug)]
 pub(crate) struct PreparedWorkload {
-    pub(crate) parts: Vec<ExecutorAssignment>,
+    pub(crate) parts: Vec<ExecutorWorkload>,
     /// Total number of producers.
     pub(crate) producers: usize,
     /// Total number of consumers.
@@ -116,7 +116,7 @@ fn devices(settings: &Settings) -> Vec<(u32, u32)> {
 
 /// The simulated publishing client or consuming application that a connection belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum LoadConnectionOwner {
+enum LoadGenConnectionOwner {
     Client(u32),
     Application(u32),
 }
@@ -124,8 +124,8 @@ enum LoadConnectionOwner {
 struct WorkloadBuilder<'a> {
     settings: &'a Settings,
     place: &'a BenchRunTarget,
-    parts: Vec<ExecutorAssignment>,
-    links: HashMap<(usize, LoadConnectionOwner, ResolvedBrokerAddress), usize>,
+    parts: Vec<ExecutorWorkload>,
+    links: HashMap<(usize, LoadGenConnectionOwner, ResolvedBrokerAddress), usize>,
 }
 
 impl WorkloadBuilder<'_> {
@@ -140,9 +140,9 @@ impl WorkloadBuilder<'_> {
     fn connection(
         &mut self,
         topic: u32,
-        owner: LoadConnectionOwner,
+        owner: LoadGenConnectionOwner,
         address: &ResolvedBrokerAddress,
-    ) -> Result<(&mut ExecutorAssignment, usize)> {
+    ) -> Result<(&mut ExecutorWorkload, usize)> {
         let at = self.part_of(topic);
         let Some(part) = self.parts.get_mut(at) else {
             return Err(BenchError("no executor".into()));
@@ -187,7 +187,7 @@ impl WorkloadBuilder<'_> {
                         applications => ordinal * u64::from(applications) / all.max(1),
                     };
                     ordinal += 1;
-                    let owner = LoadConnectionOwner::Application(application as u32);
+                    let owner = LoadGenConnectionOwner::Application(application as u32);
                     let (part, link) = self.connection(t as u32, owner, address)?;
                     let id = part.consumers.len() as u64;
                     if let Some(connection) = part.connections.get_mut(link) {
@@ -214,7 +214,8 @@ impl WorkloadBuilder<'_> {
                 continue;
             };
             let producers = known.len() as u32;
-            let (part, link) = self.connection(t, LoadConnectionOwner::Client(client), address)?;
+            let (part, link) =
+                self.connection(t, LoadGenConnectionOwner::Client(client), address)?;
             let producer = match known.get(&(client, t)) {
                 Some(&producer) => producer,
                 None => {
@@ -240,7 +241,7 @@ impl WorkloadBuilder<'_> {
                     producer
                 }
             };
-            part.devices.push(AssignedDevice { producer, id });
+            part.devices.push(AssignedKeySource { producer, id });
         }
         Ok(())
     }
@@ -276,7 +277,7 @@ pub(crate) fn open(
         settings,
         place,
         parts: (0..executors.clamp(1, topics.len().max(1)))
-            .map(|_| ExecutorAssignment::default())
+            .map(|_| ExecutorWorkload::default())
             .collect(),
         links: HashMap::new(),
     };

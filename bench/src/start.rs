@@ -13,7 +13,7 @@ use crate::args::StartupBenchmarkArgs;
 use crate::connection::{BlockingConnection, ResolvedBrokerAddress};
 use crate::error::{BenchError, BenchErrorContext as _, Result, fail};
 use crate::measure::{self, median};
-use crate::report::{PrintableReport, ReportTable, mebibytes};
+use crate::report::{PrintableReport, TextReportTable, mebibytes};
 
 /// The prefix of the line that the broker prints when it is ready. The URL follows.
 const READY: &str = "vela is ready: ";
@@ -45,7 +45,7 @@ struct StartupMeasurement {
 }
 
 impl PrintableReport for StartupTimeReport {
-    fn rows(&self, table: &mut ReportTable) {
+    fn rows(&self, table: &mut TextReportTable) {
         table.row("starts", format!("{} (medians)", self.runs));
         table.row("exec to ready line", format!("{:.1} ms", self.ready_ms));
         table.row("exec to CONNECTED", format!("{:.1} ms", self.connected_ms));

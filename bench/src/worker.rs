@@ -14,13 +14,13 @@ use std::time::Duration;
 use glommio::timer::Timer;
 use glommio::{LocalExecutorBuilder, Placement};
 
-use crate::consumers::{LoadConsumerSet, LoadConsumerSettings};
+use crate::consumers::{LoadGenConsumerSet, LoadGenConsumerSettings};
 use crate::error::{BenchError, BenchErrorContext as _, Result, fail};
-use crate::links::{LoadConnectionSet, ReadyConnectionQueue};
+use crate::links::{IoReadyConnectionQueue, LoadGenConnectionSet};
 use crate::measure::{self, RunLatencyHistogram, monotonic_ns};
-use crate::publisher::{LoadPacingMode, LoadPublisher};
+use crate::publisher::{LoadGenProducerSet, LoadPacingMode};
 use crate::schedule::FixedRateSchedule;
-use crate::setup::ExecutorAssignment;
+use crate::setup::ExecutorWorkload;
 use crate::verify::VerificationResults;
 
 /// A glommio preemption interval that never expires. Preemption is not needed, because each
@@ -108,7 +108,7 @@ pub(crate) struct IntervalLatencies {
 #[derive(Debug, Clone)]
 pub(crate) struct ExecutorSettings {
     pub(crate) cpu: Option<usize>,
-    pub(crate) conduct: LoadConsumerSettings,
+    pub(crate) conduct: LoadGenConsumerSettings,
     pub(crate) batch: u32,
     /// Messages per second over all executor threads; 0 means as fast as the limit on outstanding
     /// sends allows.
@@ -140,7 +140,7 @@ pub(crate) struct ExecutorResults {
 
 /// Holds an executor thread's connections and workload until its task takes them. If the thread
 /// parks before running its task, they remain available for a replacement thread.
-pub(crate) type PendingAssignmentCell = Arc<Mutex<Option<ExecutorAssignment>>>;
+pub(crate) type ExecutorWorkloadCell = Arc<Mutex<Option<ExecutorWorkload>>>;
 
 /// The shared state and channels between an executor thread and the thread that coordinates the
 /// benchmark.
@@ -148,14 +148,14 @@ pub(crate) type PendingAssignmentCell = Arc<Mutex<Option<ExecutorAssignment>>>;
 pub(crate) struct ExecutorChannels {
     pub(crate) control: Arc<SharedRunState>,
     pub(crate) gauges: Arc<ExecutorCounters>,
-    pub(crate) woken: Arc<ReadyConnectionQueue>,
+    pub(crate) woken: Arc<IoReadyConnectionQueue>,
     pub(crate) intervals: mpsc::Sender<IntervalLatencies>,
     pub(crate) done: mpsc::Sender<Result<ExecutorResults>>,
 }
 
 /// Starts an executor's thread. Its result or error is sent through `ties.done`.
 pub(crate) fn spawn(
-    parcel: PendingAssignmentCell,
+    parcel: ExecutorWorkloadCell,
     order: ExecutorSettings,
     ties: ExecutorChannels,
 ) -> Result<JoinHandle<()>> {
@@ -213,12 +213,12 @@ enum ExecutorPhase {
     Drain,
 }
 
-struct LoadWorker<'a> {
+struct LoadGenWorker<'a> {
     order: &'a ExecutorSettings,
     ties: &'a ExecutorChannels,
-    links: LoadConnectionSet,
-    publisher: LoadPublisher,
-    consumers: LoadConsumerSet,
+    links: LoadGenConnectionSet,
+    publisher: LoadGenProducerSet,
+    consumers: LoadGenConsumerSet,
     /// For each connection, whether it carries consumers.
     consuming: Vec<bool>,
     share: (u64, u64),
@@ -234,18 +234,18 @@ struct LoadWorker<'a> {
 }
 
 async fn work(
-    part: ExecutorAssignment,
+    part: ExecutorWorkload,
     order: &ExecutorSettings,
     ties: &ExecutorChannels,
 ) -> Result<ExecutorResults> {
-    let mut links = LoadConnectionSet::new(Arc::clone(&ties.woken));
+    let mut links = LoadGenConnectionSet::new(Arc::clone(&ties.woken));
     let consuming = consuming_links(&part);
     for connection in part.connections {
         links.add(connection)?;
     }
     let topics = Arc::clone(&order.conduct.topics);
     let consumes = !part.consumers.is_empty();
-    let mut publisher = LoadPublisher::new(
+    let mut publisher = LoadGenProducerSet::new(
         part.producers,
         &part.devices,
         topics,
@@ -255,12 +255,12 @@ async fn work(
     if order.has_backlog {
         publisher.pace = LoadPacingMode::Backlog(part.backlog);
     }
-    let mut worker = LoadWorker {
+    let mut worker = LoadGenWorker {
         order,
         ties,
         links,
         publisher,
-        consumers: LoadConsumerSet::new(&part.consumers, order.conduct.clone())?,
+        consumers: LoadGenConsumerSet::new(&part.consumers, order.conduct.clone())?,
         consuming,
         share: part.share,
         window: part.window,
@@ -296,7 +296,7 @@ async fn work(
 }
 
 /// Returns, for each connection of an executor thread, whether it has a consumer.
-fn consuming_links(part: &ExecutorAssignment) -> Vec<bool> {
+fn consuming_links(part: &ExecutorWorkload) -> Vec<bool> {
     let mut consuming = vec![false; part.connections.len()];
     for consumer in &part.consumers {
         if let Some(consuming) = consuming.get_mut(consumer.link) {
@@ -307,7 +307,7 @@ fn consuming_links(part: &ExecutorAssignment) -> Vec<bool> {
 }
 
 /// Combines the results of a finished worker's publisher and consumers.
-fn results(worker: LoadWorker<'_>) -> Result<ExecutorResults> {
+fn results(worker: LoadGenWorker<'_>) -> Result<ExecutorResults> {
     let mut verification = worker.publisher.verification;
     verification.add(worker.consumers.verification);
     Ok(ExecutorResults {
@@ -319,7 +319,7 @@ fn results(worker: LoadWorker<'_>) -> Result<ExecutorResults> {
     })
 }
 
-impl LoadWorker<'_> {
+impl LoadGenWorker<'_> {
     /// Runs the event loop until all messages are sent, have receipts and are delivered, or until
     /// the benchmark times out or is aborted.
     async fn serve(&mut self) -> Result<()> {

@@ -27,10 +27,11 @@ use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use vela_broker::engine::{
-    ConnId, CoreMetadataCache, Engine, EngineConfig, Now, ServiceAddress, Settings, SocketReadMode,
+    ConnId, Engine, EngineConfig, Now, PerCoreMetadataCache, ServiceAddress, Settings,
+    SocketReadMode,
 };
 use vela_broker::engine::{ConnectionOutput as _, CoreEngine as _};
-use vela_broker::store::log::{ShardConfig, ShardLog, ShardState};
+use vela_broker::store::log::{ShardLog, ShardLogConfig, ShardState};
 use vela_broker::store::wal::{Wal, WalEvent};
 use vela_codec::{Accounting, Cumulation, FrameDecoder, IN_PLACE_MIN, Sizes};
 use vela_limiter::{BufferMemory, MemoryLimiter, Mode, over_share};
@@ -80,8 +81,8 @@ impl PublishPathDriver {
             .counts()
             .then(|| Arc::new(LimiterAccounting(Arc::clone(&limiter))) as Arc<dyn Accounting>);
         let wal = MemoryWal::new(0, 1, MemoryWalOptions::default(), None);
-        let shard = ShardConfig::default();
-        let mut metadata = CoreMetadataCache::default();
+        let shard = ShardLogConfig::default();
+        let mut metadata = PerCoreMetadataCache::default();
         metadata.apply(
             "namespace/public/default",
             Some(&Bytes::from_static(b"{}")),

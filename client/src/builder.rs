@@ -12,11 +12,11 @@ use crate::core::consumer::{
     ConsumerConfig, CryptoFailureAction, DeadLetterPolicy, KeySharedPolicy, RedeliveryBackoff,
     SubscriptionType,
 };
-use crate::dead_letter::{DeadLetterPublisher, PublishingDeadLetterSink, default_topic};
+use crate::dead_letter::{DeadLetterPublisher, PublishingDeadLetterHandler, default_topic};
 use crate::error::{Error, Result};
 use crate::id::{InitialPosition, StartPosition};
 use crate::multi::{PartitionConsumerSet, watch_partitions};
-use crate::part::DeadLetterSink;
+use crate::part::DeadLetterHandler;
 use crate::pattern::{RegexSubscriptionMode, TopicPattern, keep, reconcile};
 use crate::queue::add_topic;
 use crate::schema::Schema;
@@ -464,9 +464,9 @@ impl<T: 'static> ConsumerBuilder<T> {
             .dead_letter
             .clone()
             .map(|policy| Arc::new(DeadLetterPublisher::new(client, &subscription, policy)));
-        let sink = letters
-            .clone()
-            .map(|letters| Arc::new(PublishingDeadLetterSink(letters)) as Arc<dyn DeadLetterSink>);
+        let sink = letters.clone().map(|letters| {
+            Arc::new(PublishingDeadLetterHandler(letters)) as Arc<dyn DeadLetterHandler>
+        });
         let parts = Arc::new(PartitionConsumerSet::new(
             client,
             settings.config.clone(),

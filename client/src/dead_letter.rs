@@ -17,7 +17,7 @@ use crate::core::consumer::{
 use crate::error::{Error, Result};
 use crate::forward::{PreEncodedSchema, copy_of, version_of};
 use crate::message::{RawOutgoingMessage, millis_of};
-use crate::part::{DeadLetterSink, PartitionConsumer};
+use crate::part::{DeadLetterHandler, PartitionConsumer};
 use crate::producer::Producer;
 use crate::topic::TopicName;
 
@@ -168,9 +168,9 @@ impl DeadLetterPublisher {
 }
 
 /// The sink through which per-partition consumers publish their dead letters.
-pub(crate) struct PublishingDeadLetterSink(pub(crate) Arc<DeadLetterPublisher>);
+pub(crate) struct PublishingDeadLetterHandler(pub(crate) Arc<DeadLetterPublisher>);
 
-impl DeadLetterSink for PublishingDeadLetterSink {
+impl DeadLetterHandler for PublishingDeadLetterHandler {
     /// Publishes and then acknowledges the messages in a background task. They stay unacknowledged
     /// until then, so the broker's limit on unacknowledged messages bounds this work.
     fn give_up(&self, part: &Arc<PartitionConsumer>, messages: Vec<ReceivedMessage>) {

@@ -33,7 +33,7 @@ use vela_limiter::MemoryLimit;
 
 /// Receives a consumer's events in order, after the state machine's lock is released.
 /// Implementations must not block.
-pub(crate) trait ConsumerSink: Send + Sync {
+pub(crate) trait ConsumerEventHandler: Send + Sync {
     fn event(&self, event: ConsumerEvent);
     /// Called when the consumer has failed permanently. Its pending calls will never complete.
     fn failed(&self, error: Error);
@@ -43,12 +43,12 @@ pub(crate) trait ConsumerSink: Send + Sync {
 pub(crate) type TopicWatchUpdate = Result<TopicsChanged>;
 
 /// The client's state machine, and the recipients of its events.
-pub(crate) struct LockedClientState {
+pub(crate) struct MutexGuardedClientState {
     pub(crate) machine: Machine<PendingSendContext>,
     pub(crate) calls: FxHashMap<CallKey, oneshot::Sender<Result<Answer>>>,
     pub(crate) producers: FxHashMap<ProducerKey, watch::Sender<ProducerState>>,
     pub(crate) flushes: FxHashMap<(ProducerKey, u64), oneshot::Sender<()>>,
-    pub(crate) consumers: FxHashMap<ConsumerKey, Arc<dyn ConsumerSink>>,
+    pub(crate) consumers: FxHashMap<ConsumerKey, Arc<dyn ConsumerEventHandler>>,
     pub(crate) watches: FxHashMap<WatchKey, mpsc::Sender<TopicWatchUpdate>>,
     conns: FxHashMap<ConnKey, Arc<net::ConnectionTaskSignals>>,
     /// The queue of the task that runs the application's send callbacks. It is filled under the
@@ -96,14 +96,14 @@ enum ClientDriverAction {
     Refused,
     Authenticate(ConnKey, Option<Bytes>),
     Answer(oneshot::Sender<Result<Answer>>, Result<Answer>),
-    Consumer(Arc<dyn ConsumerSink>, ConsumerEvent),
-    ConsumerFailed(Arc<dyn ConsumerSink>, Error),
+    Consumer(Arc<dyn ConsumerEventHandler>, ConsumerEvent),
+    ConsumerFailed(Arc<dyn ConsumerEventHandler>, Error),
     Watch(mpsc::Sender<TopicWatchUpdate>, TopicWatchUpdate),
 }
 
 /// The state shared by all handles and tasks of one client.
 pub(crate) struct ClientDriver {
-    inner: Mutex<LockedClientState>,
+    inner: Mutex<MutexGuardedClientState>,
     start: Instant,
     pub(crate) memory: MemoryLimit,
     pub(crate) runtime: Handle,
@@ -139,7 +139,7 @@ impl ClientDriver {
     pub(crate) fn start(runtime: Handle, parts: ClientDriverParams) -> Arc<Self> {
         let (callbacks, mut ended) = mpsc::unbounded_channel::<SendOrFlushCompletion>();
         let shared = Arc::new(Self {
-            inner: Mutex::new(LockedClientState {
+            inner: Mutex::new(MutexGuardedClientState {
                 machine: parts.machine,
                 calls: FxHashMap::default(),
                 producers: FxHashMap::default(),
@@ -181,7 +181,7 @@ impl ClientDriver {
     /// unlocking.
     pub(crate) fn with<R>(
         self: &Arc<Self>,
-        run: impl FnOnce(&mut LockedClientState, Nanos) -> R,
+        run: impl FnOnce(&mut MutexGuardedClientState, Nanos) -> R,
     ) -> R {
         let mut actions = Vec::new();
         let (result, due) = {
@@ -260,7 +260,7 @@ impl ClientDriver {
 
     /// Locks the state machine, ignoring poisoning. Continuing after a panic is preferred to
     /// failing every later call.
-    fn lock(&self) -> MutexGuard<'_, LockedClientState> {
+    fn lock(&self) -> MutexGuard<'_, MutexGuardedClientState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -331,7 +331,7 @@ impl fmt::Debug for ClientDriver {
     }
 }
 
-impl LockedClientState {
+impl MutexGuardedClientState {
     /// Drains the state machine's events and converts each into an action for its recipient.
     fn collect(&mut self, actions: &mut Vec<ClientDriverAction>) {
         while let Some(event) = self.machine.poll_event() {

@@ -12,7 +12,7 @@ use crate::core::layout::{MANAGED, ScalableTopicSegment};
 use crate::error::{Error, Result};
 use crate::id::{MessageId, StartPosition};
 use crate::inbox::ConsumerReceiveQueue;
-use crate::part::{DeadLetterSink, PartitionConsumer};
+use crate::part::{DeadLetterHandler, PartitionConsumer};
 use crate::topic::TopicName;
 
 /// Minimum interval between two polls for new partitions or topics.
@@ -26,7 +26,7 @@ pub(crate) struct PartitionConsumerSet {
     /// Maximum total number of messages in all receiver queues.
     max_total_queue: u32,
     inbox: Arc<ConsumerReceiveQueue>,
-    dead_letters: Option<Arc<dyn DeadLetterSink>>,
+    dead_letters: Option<Arc<dyn DeadLetterHandler>>,
     parts: RwLock<BTreeMap<Arc<str>, Arc<PartitionConsumer>>>,
     /// The subscribed topics by name, each with its number of partitions.
     topics: RwLock<BTreeMap<String, u32>>,
@@ -47,7 +47,7 @@ impl PartitionConsumerSet {
         client: &Client,
         config: ConsumerConfig,
         max_total_queue: u32,
-        dead_letters: Option<Arc<dyn DeadLetterSink>>,
+        dead_letters: Option<Arc<dyn DeadLetterHandler>>,
         essential: bool,
     ) -> Self {
         Self {

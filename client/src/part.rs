@@ -12,7 +12,7 @@ use crate::core::consumer::{
     Call, Consumer, ConsumerAnswer, ConsumerConfig, ConsumerEvent, ConsumerStats, ReceivedMessage,
 };
 use crate::core::{ConsumerKey, ConsumerWire, Nanos};
-use crate::driver::ConsumerSink;
+use crate::driver::ConsumerEventHandler;
 use crate::error::{Error, Result};
 use crate::id::MessageId;
 use crate::inbox::ConsumerReceiveQueue;
@@ -26,7 +26,7 @@ pub(crate) enum PartitionConsumerState {
 }
 
 /// Receives the messages that a consumer hands over for the dead-letter topic.
-pub(crate) trait DeadLetterSink: Send + Sync {
+pub(crate) trait DeadLetterHandler: Send + Sync {
     fn give_up(&self, part: &Arc<PartitionConsumer>, messages: Vec<ReceivedMessage>);
 }
 
@@ -48,14 +48,14 @@ pub(crate) struct PartitionConsumer {
     end_of_topic: AtomicBool,
     answers: Mutex<PendingConsumerCalls>,
     next_call: AtomicU64,
-    dead_letters: Option<Arc<dyn DeadLetterSink>>,
+    dead_letters: Option<Arc<dyn DeadLetterHandler>>,
 }
 
 /// Forwards the state machine's events to a single-partition consumer. The reference is weak, so it
 /// does not keep that consumer alive.
-struct PartitionConsumerSink(Weak<PartitionConsumer>);
+struct PartitionEventHandler(Weak<PartitionConsumer>);
 
-impl ConsumerSink for PartitionConsumerSink {
+impl ConsumerEventHandler for PartitionEventHandler {
     fn event(&self, event: ConsumerEvent) {
         if let Some(part) = self.0.upgrade() {
             part.event(event);
@@ -76,7 +76,7 @@ impl PartitionConsumer {
         config: ConsumerConfig,
         inbox: &Arc<ConsumerReceiveQueue>,
         essential: bool,
-        dead_letters: Option<Arc<dyn DeadLetterSink>>,
+        dead_letters: Option<Arc<dyn DeadLetterHandler>>,
     ) -> Result<Arc<Self>> {
         let shared = client.shared();
         let part = Arc::new(Self {
@@ -93,7 +93,8 @@ impl PartitionConsumer {
             next_call: AtomicU64::new(0),
             dead_letters,
         });
-        let sink: Arc<dyn ConsumerSink> = Arc::new(PartitionConsumerSink(Arc::downgrade(&part)));
+        let sink: Arc<dyn ConsumerEventHandler> =
+            Arc::new(PartitionEventHandler(Arc::downgrade(&part)));
         shared.with(|inner, now| {
             if shared.is_closed() {
                 return;

@@ -17,8 +17,8 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 pub use self::charge::Charge;
 pub use self::kind::Kind;
+use self::owner::MemoryByOwnerSketch;
 pub use self::owner::Owner;
-use self::owner::OwnerUsageSketch;
 pub use self::promise::Promise;
 use crate::shares::is_small;
 
@@ -110,7 +110,7 @@ struct MemoryAccountCounters {
     output: SignedByteCounter,
     kinds: [SignedByteCounter; Kind::ALL.len()],
     refusals: [SignedByteCounter; Kind::ALL.len()],
-    owners: OwnerUsageSketch,
+    owners: MemoryByOwnerSketch,
 }
 
 /// A handle to the broker-wide memory account. All sizes are in bytes. The default is a new account

@@ -17,7 +17,7 @@ pub enum Admission {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct BudgetReservation {
+struct MemoryBudgetReservation {
     granted: u64,
     wanted: u64,
     /// Whether the connection holds, or waits for, memory for only the first part of a frame.
@@ -83,7 +83,7 @@ pub struct Budget<O> {
     /// The part of `used` held by connections that have reserved memory for only the first part of
     /// a frame.
     partial: u64,
-    accounts: BTreeMap<O, BudgetReservation>,
+    accounts: BTreeMap<O, MemoryBudgetReservation>,
     /// Connections that have a memory reservation and wait for more.
     growing: TenantFairQueue<O>,
     /// Waiting connections that have no memory reservation yet.

@@ -7,7 +7,7 @@ use vela_proto::command_ack::AckType;
 use vela_proto::{BaseCommand, CommandAck, CommandCloseConsumer, CommandFlow, CommandUnsubscribe};
 
 #[derive(Debug)]
-pub(super) struct LoadConsumer {
+pub(super) struct LoadGenConsumer {
     /// Index of the consumer's connection among the connections of its executor thread.
     pub(super) link: usize,
     /// Index of the state that verifies the deliveries of this consumer's subscription.
@@ -25,7 +25,7 @@ pub(super) struct LoadConsumer {
     pub(super) closed: bool,
 }
 
-impl LoadConsumer {
+impl LoadGenConsumer {
     pub(super) fn acks(&self) -> usize {
         self.ack.ack.as_ref().map_or(0, |ack| ack.message_id.len())
     }

@@ -15,8 +15,8 @@ const RUN: u32 = 1;
 /// metadata, but the last byte is always payload.
 const LAST: usize = 1;
 
-fn conduct(ordered: bool) -> LoadConsumerSettings {
-    LoadConsumerSettings {
+fn conduct(ordered: bool) -> LoadGenConsumerSettings {
+    LoadGenConsumerSettings {
         run: Some(RUN),
         ordered,
         queue: 10,
@@ -36,8 +36,8 @@ fn consumer(topic: u32, subscription: u32) -> AssignedConsumer {
     }
 }
 
-fn consumers(ordered: bool, parts: &[AssignedConsumer]) -> LoadConsumerSet {
-    let mut all = LoadConsumerSet::new(parts, conduct(ordered)).unwrap();
+fn consumers(ordered: bool, parts: &[AssignedConsumer]) -> LoadGenConsumerSet {
+    let mut all = LoadGenConsumerSet::new(parts, conduct(ordered)).unwrap();
     all.latencies.measured = 1000..1001;
     all
 }
@@ -60,7 +60,7 @@ fn entry(run: u32, (device, sequence): (u32, u64), batch: usize) -> Vec<u8> {
 
 /// Delivers an entry to a consumer and returns the commands that the consumer sends in response.
 fn deliver(
-    all: &mut LoadConsumerSet,
+    all: &mut LoadGenConsumerSet,
     id: u64,
     position: u64,
     redelivered: u32,
@@ -106,7 +106,7 @@ fn frames(bytes: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 /// Delivers a device's messages in this order to the first consumer.
-fn sequences(all: &mut LoadConsumerSet, device: u32, sequences: &[u64]) {
+fn sequences(all: &mut LoadGenConsumerSet, device: u32, sequences: &[u64]) {
     for &sequence in sequences {
         deliver(all, 0, sequence, 0, &entry(RUN, (device, sequence), 1));
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use signal_hook::consts::{SIGINT, SIGTERM, SIGUSR1};
 
-use super::{BacklogDrainStats, BenchRunCoordinator};
+use super::{BacklogCatchUpStats, BenchRunCoordinator};
 use crate::error::{BenchErrorContext as _, Result};
 use crate::measure::ns;
 use crate::scenario::Settings;
@@ -85,7 +85,7 @@ impl BenchRunCoordinator<'_> {
 
     /// Returns the time and throughput with which the consumers drained the backlog, or `None` if
     /// there was none or it is not drained.
-    pub(super) fn drained(&self, start: u64, settings: &Settings) -> Option<BacklogDrainStats> {
+    pub(super) fn drained(&self, start: u64, settings: &Settings) -> Option<BacklogCatchUpStats> {
         let caught_up = self
             .executors
             .iter()
@@ -98,7 +98,7 @@ impl BenchRunCoordinator<'_> {
         let seconds = at.saturating_sub(start) as f64 / 1e9;
         let behind = settings.rate as f64 * seconds;
         let messages = (settings.backlog as f64 + behind) * f64::from(settings.subscriptions);
-        Some(BacklogDrainStats {
+        Some(BacklogCatchUpStats {
             messages: messages as u64,
             seconds,
             messages_per_second: messages / seconds.max(1e-9),

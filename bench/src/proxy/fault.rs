@@ -16,7 +16,7 @@ use crate::wire::{ParsedMessageCommand, RawFrame};
 /// The faults to inject. Each N counts the frames of one type over all connections of the proxy,
 /// starting at 1.
 #[derive(Debug, Clone, Copy, Default, Args)]
-pub(crate) struct FaultArgs {
+pub(crate) struct FaultInjectionArgs {
     /// Drop the Nth MESSAGE instead of delivering it
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) drop: Option<u64>,
@@ -47,13 +47,13 @@ pub(crate) struct FaultArgs {
 /// a fault. Shared by all connections of the proxy.
 #[derive(Debug)]
 pub(crate) struct FrameFaultSelector {
-    args: FaultArgs,
+    args: FaultInjectionArgs,
     messages: u64,
     sends: u64,
 }
 
 impl FrameFaultSelector {
-    pub(crate) fn new(args: FaultArgs) -> Self {
+    pub(crate) fn new(args: FaultInjectionArgs) -> Self {
         Self {
             args,
             messages: 0,

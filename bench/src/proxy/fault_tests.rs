@@ -67,7 +67,7 @@ fn frames(bytes: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 /// Passes the broker's frames through the proxy and returns the frames that the client receives.
-fn deliver(args: FaultArgs, sent: &[Vec<u8>]) -> Vec<Vec<u8>> {
+fn deliver(args: FaultInjectionArgs, sent: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let (mut faults, mut link, mut out) = (
         FrameFaultSelector::new(args),
         ConnectionFaultState::default(),
@@ -105,7 +105,7 @@ fn text(payloads: &[Vec<u8>]) -> String {
 fn without_faults_frames_pass_byte_by_byte() {
     let sent = letters();
     let (mut faults, mut link, mut out) = (
-        FrameFaultSelector::new(FaultArgs::default()),
+        FrameFaultSelector::new(FaultInjectionArgs::default()),
         ConnectionFaultState::default(),
         BytesMut::new(),
     );
@@ -121,28 +121,28 @@ fn without_faults_frames_pass_byte_by_byte() {
 
 #[test]
 fn the_chosen_message_is_dropped_or_repeated() {
-    let drop = FaultArgs {
+    let drop = FaultInjectionArgs {
         drop: Some(2),
-        ..FaultArgs::default()
+        ..FaultInjectionArgs::default()
     };
     assert_eq!(text(&deliver(drop, &letters())), "acdef");
-    let every = FaultArgs {
+    let every = FaultInjectionArgs {
         repeat: true,
         ..drop
     };
     assert_eq!(text(&deliver(every, &letters())), "ace");
-    let duplicate = FaultArgs {
+    let duplicate = FaultInjectionArgs {
         duplicate: Some(6),
-        ..FaultArgs::default()
+        ..FaultInjectionArgs::default()
     };
     assert_eq!(text(&deliver(duplicate, &letters())), "abcdeff");
 }
 
 #[test]
 fn messages_of_one_key_change_places() {
-    let reorder = FaultArgs {
+    let reorder = FaultInjectionArgs {
         reorder: Some(2),
-        ..FaultArgs::default()
+        ..FaultInjectionArgs::default()
     };
     // b is delayed until after d, which has the same key. c has another key and is not delayed.
     assert_eq!(text(&deliver(reorder, &letters())), "acdbef");
@@ -151,11 +151,11 @@ fn messages_of_one_key_change_places() {
 #[test]
 fn an_altered_byte_keeps_the_old_checksum_or_gets_a_right_one() {
     for (recompute_checksum, matches) in [(false, false), (true, true)] {
-        let flip = FaultArgs {
+        let flip = FaultInjectionArgs {
             flip: Some(1),
             flip_byte: 1,
             recompute_checksum,
-            ..FaultArgs::default()
+            ..FaultInjectionArgs::default()
         };
         let (mut faults, mut link, mut out) = (
             FrameFaultSelector::new(flip),
@@ -177,9 +177,9 @@ fn an_altered_byte_keeps_the_old_checksum_or_gets_a_right_one() {
 
 #[test]
 fn a_swallowed_send_gets_its_receipt_in_its_turn() {
-    let args = FaultArgs {
+    let args = FaultInjectionArgs {
         drop_send: Some(2),
-        ..FaultArgs::default()
+        ..FaultInjectionArgs::default()
     };
     let (mut faults, mut link) = (
         FrameFaultSelector::new(args),
@@ -213,9 +213,9 @@ fn a_swallowed_send_gets_its_receipt_in_its_turn() {
 
 #[test]
 fn a_swallowed_send_with_nothing_in_front_is_answered_at_once() {
-    let args = FaultArgs {
+    let args = FaultInjectionArgs {
         drop_send: Some(1),
-        ..FaultArgs::default()
+        ..FaultInjectionArgs::default()
     };
     let (mut faults, mut link) = (
         FrameFaultSelector::new(args),

@@ -18,7 +18,7 @@ const COMPARISON: &str = "results.json";
 
 /// The fields of a run's result file that the report shows.
 #[derive(Debug, Deserialize)]
-struct ResultFile {
+struct ParsedResultFile {
     scenario: String,
     label: Option<String>,
     #[serde(default)]
@@ -34,9 +34,9 @@ struct ResultFile {
     publish: StoredThroughputStats,
     delivery: Option<StoredThroughputStats>,
     broker: StoredBrokerUsage,
-    own: StoredGeneratorUsage,
+    own: StoredLoadGeneratorUsage,
     #[serde(default)]
-    series: Vec<StoredSecondSample>,
+    series: Vec<StoredPerSecondSample>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -97,12 +97,12 @@ struct StoredThrottleStats {
 }
 
 #[derive(Debug, Deserialize)]
-struct StoredGeneratorUsage {
+struct StoredLoadGeneratorUsage {
     cpu_seconds_per_million: Option<f64>,
 }
 
 #[derive(Debug, Deserialize)]
-struct StoredSecondSample {
+struct StoredPerSecondSample {
     t: f64,
     published_per_second: Option<f64>,
     delivered_per_second: Option<f64>,
@@ -113,7 +113,7 @@ struct StoredSecondSample {
     throttled: Option<f64>,
 }
 
-impl ResultFile {
+impl ParsedResultFile {
     fn read(path: &Path) -> Result<Self> {
         let value = json_of(path)?;
         let name = path.display();
@@ -177,14 +177,18 @@ impl ResultFile {
                 .collect(),
             publish: curve("publish", publish),
             delivery: curve("delivery", delivery),
-            samples: self.series.iter().map(StoredSecondSample::sample).collect(),
+            samples: self
+                .series
+                .iter()
+                .map(StoredPerSecondSample::sample)
+                .collect(),
             warmup: self.settings.get("warmup").and_then(Value::as_f64),
             saturated: String::new(),
         }
     }
 }
 
-impl StoredSecondSample {
+impl StoredPerSecondSample {
     fn sample(&self) -> TimeSeriesSample {
         TimeSeriesSample {
             time: self.t,
@@ -201,13 +205,13 @@ impl StoredSecondSample {
 
 /// The summary file that `scripts/compare` writes.
 #[derive(Debug, Deserialize)]
-struct ComparisonResults {
+struct BenchComparisonSummary {
     scenario: String,
     complete: bool,
     planned_runs: usize,
     saturation_p99_ms: f64,
     cells: Vec<ComparisonTableCell>,
-    runs: Vec<ComparisonRunEntry>,
+    runs: Vec<ComparedBenchRun>,
     manifest: Value,
 }
 
@@ -239,7 +243,7 @@ impl ComparisonTableCell {
 }
 
 #[derive(Debug, Deserialize)]
-struct ComparisonRunEntry {
+struct ComparedBenchRun {
     variant: String,
     rate: Option<f64>,
     repetition: u32,
@@ -288,7 +292,7 @@ fn results_in(directory: &Path) -> Result<Vec<PathBuf>> {
         if path
             .extension()
             .is_some_and(|extension| extension == "json")
-            && ResultFile::read(&path).is_ok()
+            && ParsedResultFile::read(&path).is_ok()
         {
             files.push(path);
         }
@@ -302,7 +306,7 @@ fn single(files: &[PathBuf]) -> Result<HtmlReportData> {
     let mut scenarios: Vec<String> = Vec::new();
     let mut manifest = Vec::new();
     for path in files {
-        let result = ResultFile::read(path)?;
+        let result = ParsedResultFile::read(path)?;
         let stem = path
             .file_stem()
             .unwrap_or_default()
@@ -341,7 +345,7 @@ fn reason(faults: &[String]) -> String {
 
 fn comparison(directory: &Path) -> Result<HtmlReportData> {
     let path = directory.join(COMPARISON);
-    let whole: ComparisonResults = serde_json::from_value(json_of(&path)?)
+    let whole: BenchComparisonSummary = serde_json::from_value(json_of(&path)?)
         .context(|| format!("cannot read {}", path.display()))?;
     let mut report = HtmlReportData {
         title: whole.scenario,
@@ -365,7 +369,7 @@ fn comparison(directory: &Path) -> Result<HtmlReportData> {
             continue;
         }
         let path = directory.join(&listed.file);
-        let mut run = ResultFile::read(&path)?.run(listed.variant.clone(), &path);
+        let mut run = ParsedResultFile::read(&path)?.run(listed.variant.clone(), &path);
         run.saturated = whole
             .cells
             .iter()

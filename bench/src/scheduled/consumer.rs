@@ -11,9 +11,9 @@ use vela_proto::{
     BaseCommand, CommandAck, CommandCloseConsumer, CommandFlow, CommandUnsubscribe, MessageIdData,
 };
 
-use super::tally::ScheduledDeliveryVerifier;
+use super::tally::DelayedDeliveryVerifier;
 use super::timetable::DeliveryTimeSchedule;
-use super::{DelayedDeliveryArgs, ScheduledRunProgress, millis};
+use super::{DelayedBenchProgress, DelayedDeliveryArgs, millis};
 use crate::connection::{BlockingConnection, REQUEST_TIMEOUT, ResolvedBrokerAddress, describe};
 use crate::error::{Result, fail};
 use crate::measure::{cpu_seconds, unix_ms};
@@ -25,12 +25,12 @@ const PERMITS: u32 = 10_000;
 const ACK_GROUP: usize = 1000;
 const ACK_MS: u64 = 100;
 
-pub(super) struct ScheduledRunConsumer {
+pub(super) struct DelayedBenchConsumer {
     connection: BlockingConnection,
     unacknowledged: Vec<MessageIdData>,
 }
 
-impl ScheduledRunConsumer {
+impl DelayedBenchConsumer {
     pub(super) fn open(address: &ResolvedBrokerAddress, topic: &str) -> Result<Self> {
         let mut connection = BlockingConnection::open(address, BUSY_MAX)?;
         connection.subscribe(
@@ -55,8 +55,8 @@ impl ScheduledRunConsumer {
         &mut self,
         args: &DelayedDeliveryArgs,
         timetable: DeliveryTimeSchedule,
-        tally: &mut ScheduledDeliveryVerifier,
-        shared: &ScheduledRunProgress,
+        tally: &mut DelayedDeliveryVerifier,
+        shared: &DelayedBenchProgress,
     ) -> Result<Option<f64>> {
         let broker_cpu = || args.target.broker_pid.map(cpu_seconds).transpose();
         let (mut cpu_before, mut acknowledged_ms, mut progress_ms) = (None, 0, unix_ms());
@@ -85,7 +85,7 @@ impl ScheduledRunConsumer {
             .map(|(before, after)| after.0 - before.0))
     }
 
-    fn receive(&mut self, tally: &mut ScheduledDeliveryVerifier) -> Result<()> {
+    fn receive(&mut self, tally: &mut DelayedDeliveryVerifier) -> Result<()> {
         let mut read_ms = None;
         self.connection.poll(|frame| {
             let Some(delivery) = ParsedMessageCommand::parse(frame.command) else {

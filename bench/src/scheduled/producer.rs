@@ -9,7 +9,7 @@ use vela_codec::{encode, entry};
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandSend, MessageMetadata};
 
-use super::ScheduledRunProgress;
+use super::DelayedBenchProgress;
 use super::timetable::DeliveryTimeSchedule;
 use crate::connection::{BlockingConnection, ResolvedBrokerAddress};
 use crate::error::{Result, fail};
@@ -30,11 +30,11 @@ pub(super) fn publish(
     address: &ResolvedBrokerAddress,
     topic: &str,
     timetable: DeliveryTimeSchedule,
-    shared: &ScheduledRunProgress,
+    shared: &DelayedBenchProgress,
     patience_ms: u64,
 ) -> Result<()> {
     let mut connection = BlockingConnection::open(address, BUSY_MAX)?;
-    let mut encoder = ScheduledSendEncoder::default();
+    let mut encoder = DelayedSendEncoder::default();
     encoder.command.set_type(Type::Send);
     encoder.metadata.producer_name = connection.producer(topic, 0)?;
     connection.wait_at_most(Duration::from_millis(5))?;
@@ -73,14 +73,14 @@ pub(super) fn publish(
 
 /// Encodes SEND frames, reusing its buffers between messages.
 #[derive(Default)]
-struct ScheduledSendEncoder {
+struct DelayedSendEncoder {
     command: BaseCommand,
     metadata: MessageMetadata,
     payload: Vec<u8>,
     entry: BytesMut,
 }
 
-impl ScheduledSendEncoder {
+impl DelayedSendEncoder {
     fn send(&mut self, timetable: &DeliveryTimeSchedule, number: u64, out: &mut BytesMut) {
         let due_ms = timetable.write(number, &mut self.payload);
         self.metadata.deliver_at_time = due_ms.map(u64::cast_signed);

@@ -3,12 +3,12 @@
 
 use serde::Serialize;
 
-use super::timetable::{DeliveryTimeSchedule, ScheduledPayloadHeader};
+use super::timetable::{DelayedPayloadHeader, DeliveryTimeSchedule};
 use crate::error::Result;
 use crate::measure::{LatencySummary, RunLatencyHistogram};
 
 #[derive(Debug, Default, Serialize)]
-pub(super) struct ScheduledDeliveryCounts {
+pub(super) struct DelayedDeliveryCounts {
     pub(super) plain: u64,
     pub(super) due: u64,
     pub(super) early_max_ms: u64,
@@ -23,35 +23,35 @@ pub(super) struct ScheduledDeliveryCounts {
     foreign: u64,
 }
 
-pub(super) struct ScheduledDeliveryVerifier {
+pub(super) struct DelayedDeliveryVerifier {
     timetable: DeliveryTimeSchedule,
     tick_ms: u64,
     /// A bitmap of the messages that have been delivered.
     seen: Vec<u64>,
     expected: Vec<u8>,
-    counts: ScheduledDeliveryCounts,
+    counts: DelayedDeliveryCounts,
     lateness: RunLatencyHistogram,
 }
 
-impl ScheduledDeliveryVerifier {
+impl DelayedDeliveryVerifier {
     pub(super) fn new(timetable: DeliveryTimeSchedule, tick_ms: u64) -> Result<Self> {
         Ok(Self {
             timetable,
             tick_ms,
             seen: vec![0; timetable.messages().div_ceil(64) as usize],
             expected: Vec::new(),
-            counts: ScheduledDeliveryCounts::default(),
+            counts: DelayedDeliveryCounts::default(),
             lateness: RunLatencyHistogram::new()?,
         })
     }
 
     pub(super) fn record(&mut self, payload: &[u8], now_ms: u64) {
         let counts = &mut self.counts;
-        let Some(ScheduledPayloadHeader {
+        let Some(DelayedPayloadHeader {
             run,
             number,
             due_ms,
-        }) = ScheduledPayloadHeader::parse(payload)
+        }) = DelayedPayloadHeader::parse(payload)
         else {
             counts.corrupt += 1;
             return;
@@ -99,9 +99,9 @@ impl ScheduledDeliveryVerifier {
 
     /// Returns the counts, the distribution of delivery lateness, and the reason why the run is
     /// invalid, if any.
-    pub(super) fn finish(mut self) -> (ScheduledDeliveryCounts, LatencySummary, Option<String>) {
+    pub(super) fn finish(mut self) -> (DelayedDeliveryCounts, LatencySummary, Option<String>) {
         self.counts.lost = self.missing();
-        let ScheduledDeliveryCounts {
+        let DelayedDeliveryCounts {
             early,
             lost,
             duplicates,
@@ -132,7 +132,7 @@ mod tests {
         };
         let mut deliveries: Vec<_> = (0..table.messages()).map(delivery).collect();
         spoil(&mut deliveries);
-        let mut tally = ScheduledDeliveryVerifier::new(table, 100).unwrap();
+        let mut tally = DelayedDeliveryVerifier::new(table, 100).unwrap();
         for (payload, now_ms) in deliveries {
             tally.record(&payload, now_ms);
         }

@@ -21,14 +21,14 @@ pub(super) struct DeliveryTimeSchedule {
     pub(super) size: usize,
 }
 
-pub(super) struct ScheduledPayloadHeader {
+pub(super) struct DelayedPayloadHeader {
     pub(super) run: u32,
     pub(super) number: u64,
     /// The Unix time in milliseconds at which the message is due, or 0 if it has no delay.
     pub(super) due_ms: u64,
 }
 
-impl ScheduledPayloadHeader {
+impl DelayedPayloadHeader {
     pub(super) fn parse(mut payload: &[u8]) -> Option<Self> {
         Some(Self {
             run: payload.try_get_u32().ok()?,

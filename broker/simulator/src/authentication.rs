@@ -2,7 +2,7 @@
 //! is refused, and `unavailable` cannot be verified.
 
 use vela_engine::authentication::{AuthError, Credentials, VerifiedIdentity};
-use vela_engine::{CoreEngine as _, CoreMessage};
+use vela_engine::{CoreEngine as _, CpuCoreMessage};
 
 use super::World;
 
@@ -15,7 +15,7 @@ impl World {
                 verify(&request.credentials, self.now.wall_ms),
             );
             let core = &mut self.cores[usize::from(session.core)];
-            let mail = vec![CoreMessage::Authenticated { session, outcome }.into()];
+            let mail = vec![CpuCoreMessage::Authenticated { session, outcome }.into()];
             core.engine.mail(session.core, mail, self.now);
             core.awake = true;
         }

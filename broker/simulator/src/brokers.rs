@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
 
 use bytes::Bytes;
-use vela_engine::admin::calls::{PeerBrokerRequest, PeerQuery, PeerQueryResult};
+use vela_engine::admin::calls::{PeerBrokerQuery, PeerBrokerQueryResult, PeerBrokerRequest};
 use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
 use vela_engine::cluster::{ClusterBroker, ClusterTopologySnapshot, ShardOwnerInfo};
 use vela_engine::name::TopicName;
@@ -22,7 +22,7 @@ use crate::rng::Rng;
 use crate::{SimulatedBrokerConfig, World};
 
 /// The state of one core's communication with the rest of the cluster.
-struct CoreClusterLink {
+struct SimCoreClusterChannel {
     broker: usize,
     core: CoreId,
     /// The cluster maps (members and shard owners) that have not been delivered to the core yet.
@@ -43,7 +43,7 @@ pub struct MultiBrokerSimulation {
     pub lists: u64,
     map: ClusterTopologySnapshot,
     dead: Vec<bool>,
-    links: Vec<CoreClusterLink>,
+    links: Vec<SimCoreClusterChannel>,
     /// The broker that has each shard's disk.
     holders: Vec<Option<usize>>,
     /// The disks of the shards that no broker has loaded.
@@ -124,7 +124,7 @@ impl MultiBrokerSimulation {
         for core in 0..world.config.cores {
             let map = Arc::new(self.map_of(broker));
             world.engine_mut(core).cluster_changed(map, now);
-            self.links.push(CoreClusterLink {
+            self.links.push(SimCoreClusterChannel {
                 broker,
                 core,
                 maps: VecDeque::new(),
@@ -353,10 +353,10 @@ impl MultiBrokerSimulation {
         }
         for PeerBrokerRequest { id, question } in std::mem::take(&mut link.calls) {
             let outcome = match &question {
-                PeerQuery::Exists(topic) => self.exists(topic),
-                PeerQuery::Topics(namespace) => self.topics(namespace),
-                PeerQuery::Tallies(namespaces) => Some(self.tallies(broker, namespaces)),
-                PeerQuery::Topic(name, request) => match self.pass_on(name, request) {
+                PeerBrokerQuery::Exists(topic) => self.exists(topic),
+                PeerBrokerQuery::Topics(namespace) => self.topics(namespace),
+                PeerBrokerQuery::Tallies(namespaces) => Some(self.tallies(broker, namespaces)),
+                PeerBrokerQuery::Topic(name, request) => match self.pass_on(name, request) {
                     Some(answer) => {
                         self.links[index].passed_on.push((id, answer));
                         busy = true;
@@ -377,9 +377,9 @@ impl MultiBrokerSimulation {
         }
         for (id, answer) in std::mem::take(&mut self.links[index].passed_on) {
             let outcome = match answer.try_recv() {
-                Ok(answer) => PeerQueryResult::Answer(Box::new(answer)),
+                Ok(answer) => PeerBrokerQueryResult::Answer(Box::new(answer)),
                 Err(TryRecvError::Disconnected) => {
-                    PeerQueryResult::Failed("The broker is gone".into())
+                    PeerBrokerQueryResult::Failed("The broker is gone".into())
                 }
                 Err(TryRecvError::Empty) => {
                     self.links[index].passed_on.push((id, answer));
@@ -424,17 +424,17 @@ impl MultiBrokerSimulation {
         Some((broker, self.worlds[broker].routing.owner(shard)))
     }
 
-    fn exists(&mut self, topic: &TopicName) -> Option<PeerQueryResult> {
+    fn exists(&mut self, topic: &TopicName) -> Option<PeerBrokerQueryResult> {
         let (broker, core) = self.home(topic.shard(self.holders.len() as u32))?;
         let (name, request) = (topic.clone(), TopicRequest::Clients);
         let answer = self.ask(broker, core, AdminRequest::Topic { name, request })?;
-        Some(PeerQueryResult::Exists(!matches!(
+        Some(PeerBrokerQueryResult::Exists(!matches!(
             answer,
             AdminResponse::NoTopic
         )))
     }
 
-    fn topics(&mut self, namespace: &str) -> Option<PeerQueryResult> {
+    fn topics(&mut self, namespace: &str) -> Option<PeerBrokerQueryResult> {
         let shards = 0..self.holders.len() as u32;
         let homes: Option<Vec<_>> = shards.map(|shard| self.home(shard)).collect();
         let mut names = Vec::new();
@@ -447,10 +447,10 @@ impl MultiBrokerSimulation {
         }
         names.sort();
         self.lists += 1;
-        Some(PeerQueryResult::Topics(names))
+        Some(PeerBrokerQueryResult::Topics(names))
     }
 
-    fn tallies(&mut self, asker: usize, namespaces: &[String]) -> PeerQueryResult {
+    fn tallies(&mut self, asker: usize, namespaces: &[String]) -> PeerBrokerQueryResult {
         let mut all = vec![TopicSetDigest::default(); namespaces.len()];
         let members: Vec<usize> = self
             .map
@@ -460,7 +460,9 @@ impl MultiBrokerSimulation {
             .collect();
         for broker in members.into_iter().filter(|broker| *broker != asker) {
             if self.dead[broker] {
-                return PeerQueryResult::Failed(format!("Broker b{broker} cannot be reached"));
+                return PeerBrokerQueryResult::Failed(format!(
+                    "Broker b{broker} cannot be reached"
+                ));
             }
             let namespaces = namespaces.to_vec();
             let Some(AdminResponse::Tallies(own)) =
@@ -472,6 +474,6 @@ impl MultiBrokerSimulation {
                 *sum = sum.plus(own);
             }
         }
-        PeerQueryResult::Tallies(all)
+        PeerBrokerQueryResult::Tallies(all)
     }
 }

@@ -1,6 +1,6 @@
 //! Moves simulated client connections between cores, on a test's request or at random.
 
-use vela_engine::{ConnId, CoreEngine as _, CoreId, SessionMovePayload};
+use vela_engine::{ConnId, CoreEngine as _, CoreId, SessionHandoffPayload};
 
 use super::rng::Rng;
 use super::{ConnectionHandle, World};
@@ -48,7 +48,7 @@ impl World {
         }
     }
 
-    pub(super) fn take_over(&mut self, core: CoreId, id: ConnId, socket: SessionMovePayload) {
+    pub(super) fn take_over(&mut self, core: CoreId, id: ConnId, socket: SessionHandoffPayload) {
         let peer = *socket.downcast::<ConnectionHandle>().unwrap();
         let conn = &mut self.conns[peer.0];
         (conn.core, conn.id) = (core, id);

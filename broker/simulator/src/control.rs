@@ -13,11 +13,11 @@ use futures_util::future::BoxFuture;
 use vela_config::Settings;
 use vela_control::forward::{ForwardedShardRequest, ListShardTopicsRequest};
 use vela_control::host::{
-    AdminMemoryReservation, BrokerCallError, BrokerCallLimits, MetadataStore, OpaqueLockGuard,
+    AdminMemoryReservation, BrokerCallLimits, MetadataStore, OpaqueLockGuard, PeerBrokerCallError,
     ShardRequestTransport, VersionedBytes,
 };
 use vela_control::jobs::BackgroundJobReport;
-use vela_control::{ControlErrorKind, ControlPlane, ControlPlaneEnvironment, Result};
+use vela_control::{ControlPlane, ControlPlaneEnvironment, ControlPlaneErrorKind, Result};
 use vela_engine::admin::{AdminRequest, AdminResponse, ShardTopicList};
 use vela_engine::cluster::{BrokerId, ClusterTopologySnapshot};
 use vela_engine::{CoreId, Now};
@@ -155,7 +155,7 @@ impl ShardRequestTransport for SimControlPlaneEnv {
         _: BrokerCallLimits,
     ) -> Result<AdminResponse> {
         let answer = self.tell_core(core, request).await;
-        answer.ok_or_else(|| ControlErrorKind::OutcomeUnknown.with("The core did not answer"))
+        answer.ok_or_else(|| ControlPlaneErrorKind::OutcomeUnknown.with("The core did not answer"))
     }
 
     async fn tell_core(&self, core: CoreId, request: AdminRequest) -> Option<AdminResponse> {
@@ -170,7 +170,7 @@ impl ShardRequestTransport for SimControlPlaneEnv {
         _: BrokerId,
         _: &ForwardedShardRequest,
         _: BrokerCallLimits,
-    ) -> Result<AdminResponse, BrokerCallError> {
+    ) -> Result<AdminResponse, PeerBrokerCallError> {
         panic!("a single broker calls another")
     }
 
@@ -179,7 +179,7 @@ impl ShardRequestTransport for SimControlPlaneEnv {
         _: BrokerId,
         _: &ListShardTopicsRequest,
         _: BrokerCallLimits,
-    ) -> Result<Vec<ShardTopicList>, BrokerCallError> {
+    ) -> Result<Vec<ShardTopicList>, PeerBrokerCallError> {
         panic!("a single broker calls another")
     }
 
@@ -188,7 +188,7 @@ impl ShardRequestTransport for SimControlPlaneEnv {
         _: BrokerId,
         _: &[String],
         _: BrokerCallLimits,
-    ) -> Result<Vec<(u32, u32)>, BrokerCallError> {
+    ) -> Result<Vec<(u32, u32)>, PeerBrokerCallError> {
         panic!("a single broker calls another")
     }
 

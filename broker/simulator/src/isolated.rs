@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use vela_control::host::{AdminMemoryReservation, PolicyEventProducer, RemoteClusterGateway};
 use vela_control::migration::ClusterMigrationConfig;
-use vela_control::{ControlErrorKind, ControlPlane, Result};
+use vela_control::{ControlPlane, ControlPlaneErrorKind, Result};
 use vela_engine::name::TopicName;
 use vela_metadata::JsonDocument;
 
@@ -24,7 +24,7 @@ impl AdminMemoryReservation for UnlimitedMemoryReservation {
 
 /// A simulated control plane has no route to other clusters.
 fn away<T>() -> Result<T> {
-    Err(ControlErrorKind::Unavailable.with("The other cluster is away"))
+    Err(ControlPlaneErrorKind::Unavailable.with("The other cluster is away"))
 }
 
 #[async_trait]

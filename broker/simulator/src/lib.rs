@@ -45,10 +45,10 @@ use bytes::{Bytes, BytesMut};
 use vela_codec::{Accounting, Cumulation, Frame, FrameDecoder, Sizes};
 use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse, TopicRequest};
 use vela_engine::{
-    ConnId, CoreId, CoreMessage, Engine, EngineMessage, Now, ServiceAddress, Settings,
+    ConnId, CoreId, CpuCoreMessage, Engine, EngineMessage, Now, ServiceAddress, Settings,
 };
-use vela_log::idle::RecoveryTopicMemoryLimits;
-use vela_log::{Position, ShardConfig, ShardState};
+use vela_log::idle::RecoveryMemoryLimits;
+use vela_log::{Position, ShardLogConfig, ShardState};
 use vela_proto::BaseCommand;
 use vela_test_support::memory::{MemoryWal, MemoryWalOptions};
 
@@ -101,13 +101,13 @@ pub struct SimulatedBrokerConfig {
     pub service: ServiceAddress,
     /// The configuration of each shard's log. Its `budget_bytes` is also used as the engine's
     /// `log_budget`.
-    pub shard: ShardConfig,
+    pub shard: ShardLogConfig,
     /// The bytes of log writes that may be in flight, and the write interval in milliseconds, as
     /// passed to [`Engine::pace_writes`].
     pub write_pace: (usize, u64),
     pub wal: MemoryWalOptions,
     /// Selects which topics are kept in compact, unloaded form when the broker starts.
-    pub packing: RecoveryTopicMemoryLimits,
+    pub packing: RecoveryMemoryLimits,
     pub sizes: Sizes,
     pub namespaces: Vec<String>,
     pub fault: InjectedEngineFault,
@@ -135,12 +135,12 @@ impl Default for SimulatedBrokerConfig {
                 port: 6650,
                 ..ServiceAddress::default()
             },
-            shard: ShardConfig {
+            shard: ShardLogConfig {
                 outline_bytes: 1 << 20,
-                ..ShardConfig::default()
+                ..ShardLogConfig::default()
             },
             wal: MemoryWalOptions::default(),
-            packing: RecoveryTopicMemoryLimits::within(u64::MAX, 1),
+            packing: RecoveryMemoryLimits::within(u64::MAX, 1),
             sizes: Sizes::default(),
             namespaces: vec!["public/default".into()],
             fault: InjectedEngineFault::None,
@@ -196,7 +196,7 @@ pub struct SimulatedConnection {
     pub stuck: bool,
 }
 
-struct SimulatedCore {
+struct SimulatedCpuCore {
     engine: Engine,
     cumulation: Cumulation,
     /// Whether anything has happened since the core's last event loop iteration.
@@ -248,9 +248,9 @@ pub struct World {
     pub now: Now,
     pub conns: Vec<SimulatedConnection>,
     pub epoch: u64,
-    pub routing: Arc<vela_engine::RoutingTable>,
+    pub routing: Arc<vela_engine::ShardToCoreMap>,
     account: vela_limiter::Account,
-    cores: Vec<SimulatedCore>,
+    cores: Vec<SimulatedCpuCore>,
     shards: Vec<SimulatedShardLog>,
     /// The messages in transit between cores, indexed by `from * cores + to`. Each inner vector is
     /// the batch from one event loop iteration.
@@ -498,7 +498,7 @@ impl World {
     /// Sends an admin request to a core, as HTTP does, without waiting.
     pub fn request(&mut self, core: CoreId, request: AdminRequest) -> Receiver<AdminResponse> {
         let (sender, receiver) = channel();
-        let message = CoreMessage::Admin {
+        let message = CpuCoreMessage::Admin {
             responder: AdminResponder::new(move |answer| drop(sender.send(answer))),
             request: Box::new(request),
         };

@@ -13,7 +13,7 @@ use vela_metadata::Table;
 use vela_test_support::memory::TornWrite;
 
 use super::replay::LogReplayChecker;
-use super::{SimulatedCore, SimulatedShardLog, World};
+use super::{SimulatedCpuCore, SimulatedShardLog, World};
 
 /// Number of ledger ids that a shard reserves at startup. Kept small so that tests exhaust the
 /// reservation.
@@ -28,7 +28,7 @@ impl World {
     /// Starts the engines on the shards' states.
     pub(super) fn start(&mut self, states: Vec<ShardState>) {
         let cores = self.config.cores;
-        self.routing = Arc::new(vela_engine::RoutingTable::new(self.config.shards, cores));
+        self.routing = Arc::new(vela_engine::ShardToCoreMap::new(self.config.shards, cores));
         let mut shards: Vec<Vec<(u32, ShardLog, ShardState)>> =
             (0..cores).map(|_| Vec::new()).collect();
         for (shard, state) in (0..).zip(states) {
@@ -69,7 +69,7 @@ impl World {
                 if let Some(format) = self.config.format {
                     engine.format_raised(format, self.now);
                 }
-                SimulatedCore {
+                SimulatedCpuCore {
                     engine,
                     cumulation: Cumulation::new(self.config.sizes, Some(accounting.clone())),
                     awake: false,

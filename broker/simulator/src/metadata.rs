@@ -6,7 +6,7 @@ use bytes::Bytes;
 use vela_driver::metadata::{
     MetadataStoreChange, MetadataStoreReply, MetadataStoreRequest, MetadataTransport,
 };
-use vela_engine::{CoreId, CoreMetadataCache, MetadataRequestToken, MetadataWriteError};
+use vela_engine::{CoreId, MetadataWriteError, MetadataWriteRequester, PerCoreMetadataCache};
 use vela_metadata::Table;
 
 use super::World;
@@ -53,10 +53,10 @@ pub(super) struct SimulatedMetadataStore {
 
 impl SimulatedMetadataStore {
     /// Drops everything in transit, and returns the metadata that engines start with.
-    pub(super) fn start(&mut self, cores: CoreId, cluster: &str) -> CoreMetadataCache {
+    pub(super) fn start(&mut self, cores: CoreId, cluster: &str) -> PerCoreMetadataCache {
         self.requests.clear();
         self.changes = vec![VecDeque::new(); cores.into()];
-        let mut metadata = CoreMetadataCache::default();
+        let mut metadata = PerCoreMetadataCache::default();
         for (key, (value, _)) in &self.entries {
             if Table::loaded().any(|table| table.has(key)) {
                 metadata.apply(key, Some(value), cluster);
@@ -165,7 +165,7 @@ impl World {
             let reply = self.metadata.run(request);
             if matches!(
                 reply,
-                MetadataStoreReply::Write(MetadataRequestToken::Definition(..), Ok(true))
+                MetadataStoreReply::Write(MetadataWriteRequester::Definition(..), Ok(true))
             ) {
                 (0..self.config.cores).for_each(|each| self.deliver_changes(each, usize::MAX));
             }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use vela_engine::admin::{AdminResponse, InternalStats, TopicRequest, TopicStats};
-use vela_engine::lapses::DegradationReason;
+use vela_engine::lapses::DroppedGuaranteeReason;
 use vela_engine::{CoreEngine as _, CoreId, Settings};
 use vela_log::TopicState;
 use vela_test_support::memory::TornWrite;
@@ -151,7 +151,7 @@ impl World {
 
     /// Returns how often, on all cores together, the broker gave up a guarantee at a resource limit
     /// for the reason `lapse`.
-    pub fn lapses(&self, lapse: DegradationReason) -> u64 {
+    pub fn lapses(&self, lapse: DroppedGuaranteeReason) -> u64 {
         let stats = self.cores.iter().map(|core| core.engine.stats());
         stats.map(|it| it.counters.lapses.count(lapse)).sum()
     }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use vela_driver::{MeteredShardLog, ShardLogMap, ShardSet, ShardTransferState};
+use vela_driver::{MeteredShardLog, ShardIdBitSet, ShardLogMap, ShardTransferState};
 use vela_engine::CoreId;
 use vela_log::block::Block;
 use vela_log::sorted::{BackgroundIoTask, ShardFileId};
@@ -171,7 +171,7 @@ impl World {
     /// The logs that a core starts with.
     pub(super) fn logs_of(&self, core: CoreId) -> ShardLogMap<SimulatedWal> {
         let count = self.config.shards;
-        let mut logs = ShardLogMap::new(count, Arc::new(ShardSet::new(count)));
+        let mut logs = ShardLogMap::new(count, Arc::new(ShardIdBitSet::new(count)));
         let lies = self.config.fault == InjectedEngineFault::ReceiptBeforeSync;
         let shards = self.shards.iter();
         for shard in shards.filter(|shard| self.routing.owner(shard.wal.shard()) == core) {

@@ -7,7 +7,8 @@ use std::path::Path;
 use bytes::Bytes;
 use jiff::Timestamp;
 use vela_cluster_io::copy::{
-    self, ClusterCopyOutcome, CopyDestination, RestorePointSource, RestoreTimeArg, TargetCluster,
+    self, ClusterCopyOutcome, CopyTargetCluster, RestorePointSource, RestoreTimeArg,
+    ShardCopyDestination,
 };
 use vela_config::Settings;
 use vela_engine::name::shard_of_stored;
@@ -57,7 +58,7 @@ pub(super) fn fill(
     let epochs = (0..shards).filter_map(|shard| FileWal::last_epoch(&dir, shard));
     let epoch = epochs.fold(source.floors.epoch, u64::max) + 2;
     let options = copy_options(settings, Path::new(&settings.data_dir), shards)?;
-    let to = CopyDestination::Directory(&dir, source.format(), [epoch - 1, epoch], &options);
+    let to = ShardCopyDestination::Directory(&dir, source.format(), [epoch - 1, epoch], &options);
     let copied = source.copy(
         shards,
         &|name| is_wanted(name).then(|| shard_of_stored(name, shards)),
@@ -96,7 +97,7 @@ pub fn copy_to_cluster(
     source.refuse_overlap(new)?;
     copy::refuse_foreign_objects(new)?;
     let metadata = &copied_keys(restored_keys(&source.metadata, source.floors.ledger), true);
-    let cluster = TargetCluster {
+    let cluster = CopyTargetCluster {
         settings: new,
         record: open_cluster(new, source.format(), source.cluster_shards(), metadata)?,
         token: source.token.clone(),
@@ -110,7 +111,7 @@ pub fn copy_to_cluster(
     let copied = source.copy(
         shards,
         &shard_of,
-        CopyDestination::Cluster(&cluster),
+        ShardCopyDestination::Cluster(&cluster),
         progress,
     )?;
     let start = format!("Start its brokers with --storage-url {to} and this --metadata-store-url.");

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use vela_base::format::Format;
 use vela_cluster::format::ClusterRecord;
 use vela_cluster::import::{EXISTS, check_metadata};
-use vela_cluster_io::copy::TargetCluster;
+use vela_cluster_io::copy::CopyTargetCluster;
 use vela_config::Settings;
 use vela_config::record::Record;
 use vela_engine::name::shard_of_stored;
@@ -48,7 +48,7 @@ pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
         shard_of_stored(name, shards)
     })?;
     let (token, floors) = plan.begin(&data, &mut meta)?;
-    let cluster = TargetCluster {
+    let cluster = CopyTargetCluster {
         settings,
         record,
         token,

@@ -19,7 +19,9 @@ use vela_log::TopicState;
 use vela_log::summary::COMPACTION_CURSOR;
 use vela_log_io::file::{preserve_in_folder, shard_dir};
 use vela_log_io::lock::DataDir;
-use vela_log_io::repair::{self, CheckedShardDir, LostEntryRange, RepairContext, ShardCheckReport};
+use vela_log_io::repair::{
+    self, InspectedShardDir, LostEntryRange, ShardIntegrityReport, ShardRepairContext,
+};
 use vela_log_io::reshard::staging;
 use vela_system::wall_ms;
 
@@ -39,7 +41,7 @@ pub struct Examined {
     format: Option<String>,
     metadata: MetadataStoreCheckResult,
     /// The shards that need repair. For undamaged shards, only the counts are kept.
-    damaged: Vec<(u32, CheckedShardDir)>,
+    damaged: Vec<(u32, InspectedShardDir)>,
     notes: Vec<String>,
     is_bucket_lost: bool,
     topics: usize,
@@ -162,10 +164,10 @@ fn with_context<T>(
     shards: u32,
     memory: u64,
     progress: Progress<'_>,
-    work: impl FnOnce(&RepairContext<'_>) -> T,
+    work: impl FnOnce(&ShardRepairContext<'_>) -> T,
 ) -> T {
     let name = format!("shard {shard}");
-    work(&RepairContext {
+    work(&ShardRepairContext {
         now_ms: wall_ms(),
         memory,
         shard_of: &|topic| shard_of_stored(topic, shards),
@@ -241,7 +243,7 @@ impl Examined {
 }
 
 /// Formats a shard's report, with one line per finding.
-pub(crate) fn lines(shard: u32, report: &ShardCheckReport) -> Vec<String> {
+pub(crate) fn lines(shard: u32, report: &ShardIntegrityReport) -> Vec<String> {
     let damage = report.damage.iter().map(|what| format!("damaged: {what}"));
     let changes = (report.changes.iter()).map(|what| format!("change: shard {shard}: {what}"));
     damage
@@ -252,9 +254,12 @@ pub(crate) fn lines(shard: u32, report: &ShardCheckReport) -> Vec<String> {
 
 /// Formats the number of lost entries, for the last line of a report.
 pub(crate) fn lost_entries<'a>(
-    mut reports: impl Iterator<Item = &'a ShardCheckReport> + Clone,
+    mut reports: impl Iterator<Item = &'a ShardIntegrityReport> + Clone,
 ) -> String {
-    let known: u64 = reports.clone().map(ShardCheckReport::lost_entries).sum();
+    let known: u64 = reports
+        .clone()
+        .map(ShardIntegrityReport::lost_entries)
+        .sum();
     match (known, reports.any(|it| it.may_lose_more)) {
         (_, false) => known.to_string(),
         (0, true) => "unknown".into(),

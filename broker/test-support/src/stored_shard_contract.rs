@@ -1,8 +1,8 @@
 //! A conformance check for the contract of [`StoredShard`], used by the tests of each
 //! implementation.
 
-use vela_log::RecoverError;
-use vela_log::repair::{RepairContext, check};
+use vela_log::ShardRecoveryError;
+use vela_log::repair::{ShardRepairContext, check};
 use vela_log::sorted::ShardFileId;
 use vela_log::stored::{StoredShard, VerifiedBlockReader, recover};
 use vela_log::wal::WalError;
@@ -12,7 +12,7 @@ use vela_log::wal::WalError;
 ///
 /// # Errors
 /// Fails if the shard cannot be read.
-pub async fn violations(stored: &impl StoredShard) -> Result<Vec<String>, RecoverError> {
+pub async fn violations(stored: &impl StoredShard) -> Result<Vec<String>, ShardRecoveryError> {
     let ((state, last), inventory) = (recover(stored).await?, stored.inventory());
     let (spans, listed) = (&inventory.spans, stored.table_files().await?);
     let mut broken = Vec::new();
@@ -37,7 +37,7 @@ pub async fn violations(stored: &impl StoredShard) -> Result<Vec<String>, Recove
             broken.push(format!("the missing {file} is empty and damaged"));
         }
     }
-    let cx = RepairContext {
+    let cx = ShardRepairContext {
         now_ms: 0,
         memory: 0,
         shard_of: &|_| inventory.shard,

@@ -59,7 +59,7 @@ impl ScalableTopicSegment {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct ClientSegmentLayout {
+pub(crate) struct TopicSegmentLayout {
     pub(crate) epoch: u64,
     /// The scalable topic's segments that accept new messages, sorted by hash range, or by
     /// partition number if they are partitions.
@@ -67,7 +67,7 @@ pub(crate) struct ClientSegmentLayout {
     pub(crate) sealed: Vec<ScalableTopicSegment>,
 }
 
-impl ClientSegmentLayout {
+impl TopicSegmentLayout {
     /// Builds a scalable topic's layout from the graph of its segments that the broker sent.
     ///
     /// # Errors

@@ -18,15 +18,15 @@ use std::collections::BTreeMap;
 
 use crate::{MessageId, Result, SendFuture};
 use backlog::DeadLetterBacklogReader;
-use outlets::ReplayProducerPool;
-use plan::PartitionReplayRange;
+use outlets::DeadLetterReplayProducers;
+use plan::DeadLetterReplayRange;
 
 /// Republishes the dead letters of a [`Plan`], one group at a time.
 pub struct Replay {
     plan: Plan,
-    outlets: ReplayProducerPool,
+    outlets: DeadLetterReplayProducers,
     /// The partition of the dead-letter topic that is being read.
-    current: Option<(PartitionReplayRange, DeadLetterBacklogReader)>,
+    current: Option<(DeadLetterReplayRange, DeadLetterBacklogReader)>,
     replayed: u64,
     has_more: bool,
 }
@@ -36,7 +36,7 @@ impl Replay {
     #[must_use]
     pub fn new(plan: Plan) -> Self {
         Self {
-            outlets: ReplayProducerPool::new(plan.client.clone()),
+            outlets: DeadLetterReplayProducers::new(plan.client.clone()),
             current: None,
             replayed: 0,
             has_more: plan.is_at_limit(),

@@ -34,14 +34,14 @@ const SCHEMA_BYTES_MAX: usize = 1 << 20;
 
 /// The producers that republish dead letters. There is one per target topic, which keeps that
 /// topic's messages in order. A message with another schema replaces the producer.
-pub(super) struct ReplayProducerPool {
+pub(super) struct DeadLetterReplayProducers {
     client: Client,
-    open: HashMap<TopicName, ReplayTargetProducer>,
+    open: HashMap<TopicName, DeadLetterReplayProducer>,
     /// Total schema size of the producers opened since all producers were last closed.
     schema_bytes: usize,
 }
 
-struct ReplayTargetProducer {
+struct DeadLetterReplayProducer {
     /// The producer's schema version, as numbered in the dead-letter topic.
     version: Option<Bytes>,
     /// The producer, or the cached error from opening it, so that opening is not retried for each
@@ -49,7 +49,7 @@ struct ReplayTargetProducer {
     producer: Result<Producer<Bytes>>,
 }
 
-impl ReplayProducerPool {
+impl DeadLetterReplayProducers {
     pub(super) fn new(client: Client) -> Self {
         let open = HashMap::new();
         Self {
@@ -102,8 +102,10 @@ impl ReplayProducerPool {
         }
         let opened = self.connect(target, letter).await;
         let producer = opened.clone();
-        self.open
-            .insert(target.clone(), ReplayTargetProducer { version, producer });
+        self.open.insert(
+            target.clone(),
+            DeadLetterReplayProducer { version, producer },
+        );
         opened
     }
 

@@ -19,7 +19,7 @@ const REASONS_MAX: usize = 100;
 const REASON_LEN: usize = 500;
 
 /// The range of one partition of the dead-letter topic that is replayed.
-pub(super) struct PartitionReplayRange {
+pub(super) struct DeadLetterReplayRange {
     pub(super) partition: TopicName,
     pub(super) last_chosen: MessageId,
     /// The partition's last entry at the time of planning.
@@ -30,7 +30,7 @@ pub(super) struct PartitionReplayRange {
 pub struct Plan {
     pub(super) client: Client,
     pub(super) selection: Selection,
-    pub(super) extents: VecDeque<PartitionReplayRange>,
+    pub(super) extents: VecDeque<DeadLetterReplayRange>,
     targets: BTreeMap<TopicName, u64>,
     left: BTreeMap<String, u64>,
     /// The explicitly selected message ids that have not been read yet.
@@ -92,7 +92,7 @@ impl Plan {
             }
         }
         self.extents
-            .extend(last_chosen.map(|last_chosen| PartitionReplayRange {
+            .extend(last_chosen.map(|last_chosen| DeadLetterReplayRange {
                 partition,
                 last_chosen,
                 end: backlog.end(),

@@ -3,7 +3,7 @@
 
 use super::SignedByteCounter;
 
-/// Number of counters in each of the two rows of the count-min sketch [`OwnerUsageSketch`].
+/// Number of counters in each of the two rows of the count-min sketch [`MemoryByOwnerSketch`].
 const COLUMNS: usize = 1024;
 
 /// The tenant, role or client address that memory is charged to, represented by a hash of its name.
@@ -47,9 +47,9 @@ impl Owner {
 /// The bytes charged to each owner (tenant, role or client address), as a fixed-size, lock-free
 /// count-min sketch. An owner's total is overestimated only if it shares both of its counters with
 /// other owners.
-pub(super) struct OwnerUsageSketch(Box<[SignedByteCounter]>);
+pub(super) struct MemoryByOwnerSketch(Box<[SignedByteCounter]>);
 
-impl Default for OwnerUsageSketch {
+impl Default for MemoryByOwnerSketch {
     fn default() -> Self {
         Self(
             (0..2 * COLUMNS)
@@ -59,7 +59,7 @@ impl Default for OwnerUsageSketch {
     }
 }
 
-impl OwnerUsageSketch {
+impl MemoryByOwnerSketch {
     pub(super) fn counters(&self, owner: Owner) -> impl Iterator<Item = &SignedByteCounter> {
         let hash = owner.0 as usize;
         let places = [hash % COLUMNS, COLUMNS + (hash >> 16) % COLUMNS];

@@ -1,7 +1,7 @@
 //! A selector, and after a line break the batch that it is applied to.
 
 use vela_codec::headers::Headers;
-use vela_selector::{EvaluationBudget, Selector};
+use vela_selector::{Selector, SelectorEvalBudget};
 
 /// No message matches both a selector and its negation.
 pub fn run(data: &[u8]) {
@@ -23,7 +23,7 @@ pub fn run(data: &[u8]) {
     ];
     while let Some(batch) = rest {
         let matches =
-            |it: &Selector| it.matches(&message, &mut EvaluationBudget::default()) == Some(true);
+            |it: &Selector| it.matches(&message, &mut SelectorEvalBudget::default()) == Some(true);
         assert!(!(matches(&selector) && negation.iter().flatten().any(matches)));
         rest = message.read_batched(batch);
     }

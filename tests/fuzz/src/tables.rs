@@ -8,8 +8,8 @@ use bytes::Bytes;
 use vela_broker::store::block::PAGE;
 use vela_broker::store::log::Position;
 use vela_broker::store::log::sorted::{
-    IndexPageCache, IndexRowReader, ShardFileId, ShardFileSystem, SortedTable, TableQuery,
-    TableQueryResult, TableQueryTarget, entries_of, run_to_completion,
+    EntryLookupTarget, IndexPageCache, ShardFileId, ShardFileSystem, SortedIndexRowReader,
+    SortedTable, SortedTableQuery, SortedTableQueryResult, entries_of, run_to_completion,
 };
 use vela_broker::store::wal::WalError;
 
@@ -71,20 +71,20 @@ pub fn run(mut data: &[u8]) {
         schedule: Default::default(),
     });
     let (files, pages) = (Files { records, index }, IndexPageCache::new(2 * PAGE));
-    let (mut rows, mut all) = (IndexRowReader::new(&table), Vec::new());
+    let (mut rows, mut all) = (SortedIndexRowReader::new(&table), Vec::new());
     while let Some(row) = run_to_completion(rows.next(&files)).unwrap() {
         assert!(entries_of(&row, &files.records).all(|entry| row.holds(entry.topic, entry.at)));
         all.push(row);
     }
     for row in all.iter().take(SEARCHED_MAX) {
         for target in [
-            TableQueryTarget::Entry(row.start()),
-            TableQueryTarget::Entry(row.end().before()),
-            TableQueryTarget::Byte(row.ledger, row.before),
-            TableQueryTarget::Published(row.published_ms.saturating_add(1)),
-            TableQueryTarget::Stored(row.stored_ms.saturating_add(1)),
+            EntryLookupTarget::Entry(row.start()),
+            EntryLookupTarget::Entry(row.end().before()),
+            EntryLookupTarget::Byte(row.ledger, row.before),
+            EntryLookupTarget::Published(row.published_ms.saturating_add(1)),
+            EntryLookupTarget::Stored(row.stored_ms.saturating_add(1)),
         ] {
-            let query = TableQuery {
+            let query = SortedTableQuery {
                 topic: row.topic,
                 target,
                 floor: Position::EARLIEST,
@@ -92,11 +92,11 @@ pub fn run(mut data: &[u8]) {
                 guess: 0,
                 ahead: PAGE,
             };
-            if let (TableQueryTarget::Entry(at), Ok(found)) =
+            if let (EntryLookupTarget::Entry(at), Ok(found)) =
                 (target, run_to_completion(query.run(&files, &pages)))
             {
                 assert!(
-                    matches!(found, TableQueryResult::Entries(entries) if entries.get(at).is_some())
+                    matches!(found, SortedTableQueryResult::Entries(entries) if entries.get(at).is_some())
                 );
             }
         }

@@ -3,7 +3,7 @@
 use crate::geo::lists;
 use crate::intents::{AdminOperationScope, MultiStepAdminOperation, ScopedMetadataLock};
 use crate::store::document;
-use crate::{AdminRejectionReason, ControlError, ControlPlane, Result, error};
+use crate::{AdminRejectionReason, ControlPlane, ControlPlaneError, Result, error};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 use vela_metadata::{JsonDocument, Table};
@@ -41,7 +41,7 @@ pub async fn create(control: &ControlPlane, name: &str, data: JsonDocument) -> R
 }
 
 /// Replaces a cluster's metadata with the result of `change`.
-pub async fn update<E: From<ControlError>>(
+pub async fn update<E: From<ControlPlaneError>>(
     control: &ControlPlane,
     name: &str,
     change: impl FnOnce(JsonDocument) -> Result<JsonDocument, E>,

@@ -1,6 +1,6 @@
 //! [`ControlPlane`], the control plane handle that every admin call uses.
 
-use crate::cores::CoreClient;
+use crate::cores::CpuCoreAdminSender;
 use crate::host::{AdminMemoryReservation, OpaqueLockGuard};
 use crate::signal::JobWakeupSignal;
 use crate::store::MetadataStoreClient;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use vela_base::format::Format;
 use vela_config::Settings;
-use vela_engine::RoutingTable;
+use vela_engine::ShardToCoreMap;
 use vela_engine::cluster::ClusterTopologySnapshot;
 use vela_limiter::{Account, Owner};
 
@@ -19,7 +19,7 @@ use vela_limiter::{Account, Owner};
 #[derive(Clone)]
 pub struct ControlPlane {
     /// Client for requests to the cores (engine threads) of this and other brokers.
-    pub cores: CoreClient,
+    pub cores: CpuCoreAdminSender,
     /// Client of the metadata store.
     pub store: MetadataStoreClient,
     /// The broker-wide accounting of memory use against the memory limit.
@@ -39,12 +39,12 @@ impl ControlPlane {
     /// topics).
     pub fn new(
         host: Arc<dyn ControlPlaneEnvironment>,
-        routing: Arc<RoutingTable>,
+        routing: Arc<ShardToCoreMap>,
         account: Account,
         timeout: Duration,
     ) -> Self {
         Self {
-            cores: CoreClient::new(Arc::clone(&host), routing, timeout),
+            cores: CpuCoreAdminSender::new(Arc::clone(&host), routing, timeout),
             store: MetadataStoreClient::new(Arc::clone(&host), account.clone()),
             cluster: host.settings().cluster_name.as_str().into(),
             account,

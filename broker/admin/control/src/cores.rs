@@ -1,16 +1,16 @@
 //! Client for sending admin requests to the cores (engine threads). In a cluster, a request about a
 //! topic goes to the broker that owns the topic.
 
-use crate::forward::{self, AdminOperationFencingToken, ShardRequest};
+use crate::forward::{self, AdminOperationFencingToken, ShardAdminRequest};
 use crate::host::BrokerCallLimits;
-use crate::{ControlError, ControlErrorKind, ControlPlaneEnvironment, Result, error};
+use crate::{ControlPlaneEnvironment, ControlPlaneError, ControlPlaneErrorKind, Result, error};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use vela_engine::RoutingTable;
+use vela_engine::ShardToCoreMap;
 use vela_engine::admin::{
     AdminRequest, AdminResponse, ShardTopicList, TopicNameRange, TopicRequest,
 };
@@ -31,17 +31,17 @@ const FIRST_WINDOW: usize = 16;
 /// (engine thread).
 const RETRY_MS: u64 = 5;
 
-fn failed(text: &str) -> ControlError {
-    ControlErrorKind::Failed.with(text)
+fn failed(text: &str) -> ControlPlaneError {
+    ControlPlaneErrorKind::Failed.with(text)
 }
 
 /// Sends requests to the cores (engine threads), limiting their concurrency and duration.
 #[derive(Clone)]
-pub struct CoreClient {
+pub struct CpuCoreAdminSender {
     pub(crate) host: Arc<dyn ControlPlaneEnvironment>,
     /// Maps each shard (a subset of the topics) to the core (engine thread) of this broker that
     /// serves it.
-    pub routing: Arc<RoutingTable>,
+    pub routing: Arc<ShardToCoreMap>,
     /// The tenant or role whose share of the broker's memory and concurrency limits is charged for
     /// the requests.
     pub owner: Owner,
@@ -52,10 +52,10 @@ pub struct CoreClient {
     pub(crate) fence: Option<AdminOperationFencingToken>,
 }
 
-impl CoreClient {
+impl CpuCoreAdminSender {
     pub(crate) fn new(
         host: Arc<dyn ControlPlaneEnvironment>,
-        routing: Arc<RoutingTable>,
+        routing: Arc<ShardToCoreMap>,
         timeout: Duration,
     ) -> Self {
         Self {
@@ -117,7 +117,7 @@ impl CoreClient {
     pub async fn ask_core(&self, core: CoreId, request: AdminRequest) -> Result<AdminResponse> {
         let request = match self.host.map() {
             None => request,
-            Some(_) => match ShardRequest::of(request) {
+            Some(_) => match ShardAdminRequest::of(request) {
                 Ok(request) => return forward::ask(self, request).boxed().await,
                 Err(request) => *request,
             },
@@ -301,7 +301,7 @@ impl CoreClient {
 /// seen twice, but the topics of a shard that moves may be missed.
 #[derive(Clone)]
 pub struct ShardOwnershipSnapshot {
-    routing: Arc<RoutingTable>,
+    routing: Arc<ShardToCoreMap>,
     version: Option<u64>,
     owners: Arc<[CoreId]>,
 }
@@ -327,7 +327,7 @@ mod tests {
 
     #[test]
     fn a_scan_during_a_move_takes_each_topic_from_one_core() {
-        let routing = Arc::new(RoutingTable::new(2, 2));
+        let routing = Arc::new(ShardToCoreMap::new(2, 2));
         // Both shards have moved to another core since this scan began.
         let scan = ShardOwnershipSnapshot {
             routing: Arc::clone(&routing),

@@ -13,7 +13,7 @@ use vela_engine::admin::transactions::{
 };
 use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::metadata::global::is_events_topic;
-use vela_engine::metadata::{ClosedTopic, CoreMetadataCache};
+use vela_engine::metadata::{ClosedTopic, PerCoreMetadataCache};
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
 use vela_metadata::keys::{self, DOMAINS, MetadataKeySet};
@@ -21,13 +21,13 @@ use vela_schema::SchemaId;
 
 /// The precondition for deleting a topic.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(crate) enum DeletionCondition {
+pub(crate) enum TopicDeletionCondition {
     Always,
     NoClients,
     NoPartitions,
 }
 
-impl DeletionCondition {
+impl TopicDeletionCondition {
     pub(crate) fn of(force: bool) -> Self {
         if force { Self::Always } else { Self::NoClients }
     }
@@ -39,7 +39,7 @@ pub(crate) struct TopicDeletion {
     pub(crate) topic: TopicName,
     /// Number of partitions, or `None` if the topic is not partitioned.
     pub(crate) partitions: Option<u32>,
-    pub(crate) when: DeletionCondition,
+    pub(crate) when: TopicDeletionCondition,
 }
 
 impl TopicDeletion {
@@ -70,7 +70,7 @@ impl TopicDeletion {
         }
         check_clients(control, &self.names(), self.when).await?;
         if let Some(count) = self.partitions {
-            let (key, _) = CoreMetadataCache::partitioned_entry(&self.topic, count);
+            let (key, _) = PerCoreMetadataCache::partitioned_entry(&self.topic, count);
             control.store.delete(key).await?;
         }
         delete_topics(control, &self.names()).await?;
@@ -96,7 +96,7 @@ impl TopicDeletion {
 pub(crate) async fn check_clients(
     control: &ControlPlane,
     names: &[TopicName],
-    when: DeletionCondition,
+    when: TopicDeletionCondition,
 ) -> Result<()> {
     for (name, answer) in control
         .cores
@@ -105,9 +105,9 @@ pub(crate) async fn check_clients(
     {
         match (when, answer) {
             (_, AdminResponse::NoTopic)
-            | (DeletionCondition::Always, AdminResponse::Clients { .. })
+            | (TopicDeletionCondition::Always, AdminResponse::Clients { .. })
             | (
-                DeletionCondition::NoClients,
+                TopicDeletionCondition::NoClients,
                 AdminResponse::Clients {
                     producers: 0,
                     consumers: 0,

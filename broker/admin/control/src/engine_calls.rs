@@ -7,9 +7,11 @@
 use crate::host::BrokerCallLimits;
 use crate::signal::run_until;
 use crate::topic_list::PagedTopicIterator;
-use crate::{ControlErrorKind, ControlPlane, ControlPlaneEnvironment, Result, error, names};
+use crate::{ControlPlane, ControlPlaneEnvironment, ControlPlaneErrorKind, Result, error, names};
 use futures_util::future::join_all;
-use vela_engine::admin::calls::{PeerBrokerRequest, PeerQuery, PeerQueryResult, WAIT_MS};
+use vela_engine::admin::calls::{
+    PeerBrokerQuery, PeerBrokerQueryResult, PeerBrokerRequest, WAIT_MS,
+};
 use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
 use vela_engine::cost::owner_of;
 use vela_engine::message::CoreId;
@@ -60,7 +62,7 @@ async fn carry_out(
             last = error.to_string();
             if !matches!(
                 error.kind(),
-                ControlErrorKind::Unavailable | ControlErrorKind::OutcomeUnknown
+                ControlPlaneErrorKind::Unavailable | ControlPlaneErrorKind::OutcomeUnknown
             ) {
                 return None;
             }
@@ -72,38 +74,45 @@ async fn carry_out(
     let outcome = run_until(control.host.sleep(WAIT_MS - 1000), attempts)
         .await
         .flatten();
-    let outcome = outcome.unwrap_or(PeerQueryResult::Failed(last));
+    let outcome = outcome.unwrap_or(PeerBrokerQueryResult::Failed(last));
     control
         .host
         .tell_core(core, AdminRequest::CallDone { id, outcome })
         .await;
 }
 
-async fn attempt(control: &ControlPlane, question: &PeerQuery) -> Result<PeerQueryResult> {
+async fn attempt(
+    control: &ControlPlane,
+    question: &PeerBrokerQuery,
+) -> Result<PeerBrokerQueryResult> {
     Ok(match question {
-        PeerQuery::Exists(name) => PeerQueryResult::Exists(control.cores.exists(name).await?),
-        PeerQuery::Topics(namespace) => {
+        PeerBrokerQuery::Exists(name) => {
+            PeerBrokerQueryResult::Exists(control.cores.exists(name).await?)
+        }
+        PeerBrokerQuery::Topics(namespace) => {
             let _place = control.host.list_place(owner_of(namespace)).await;
-            PeerQueryResult::Topics(
+            PeerBrokerQueryResult::Topics(
                 PagedTopicIterator::new(control, namespace, &DOMAINS)
                     .collect()
                     .await?,
             )
         }
-        PeerQuery::Topic(name, TopicRequest::Define(definition)) => {
-            PeerQueryResult::Answer(Box::new(names::ask_owner(control, name, definition).await?))
+        PeerBrokerQuery::Topic(name, TopicRequest::Define(definition)) => {
+            PeerBrokerQueryResult::Answer(Box::new(
+                names::ask_owner(control, name, definition).await?,
+            ))
         }
-        PeerQuery::Topic(name, request) => {
-            PeerQueryResult::Answer(Box::new(control.cores.ask(name, request.clone()).await?))
+        PeerBrokerQuery::Topic(name, request) => {
+            PeerBrokerQueryResult::Answer(Box::new(control.cores.ask(name, request.clone()).await?))
         }
-        PeerQuery::Tallies(namespaces) => tallies_of_peers(&*control.host, namespaces).await,
+        PeerBrokerQuery::Tallies(namespaces) => tallies_of_peers(&*control.host, namespaces).await,
     })
 }
 
 async fn tallies_of_peers(
     host: &dyn ControlPlaneEnvironment,
     namespaces: &[String],
-) -> PeerQueryResult {
+) -> PeerBrokerQueryResult {
     let (map, mut all) = (
         host.map().unwrap_or_default(),
         vec![TopicSetDigest::default(); namespaces.len()],
@@ -117,13 +126,13 @@ async fn tallies_of_peers(
     for answer in join_all(calls).await {
         let tallies = match answer {
             Ok(tallies) => tallies,
-            Err(error) => return PeerQueryResult::Failed(error.to_string()),
+            Err(error) => return PeerBrokerQueryResult::Failed(error.to_string()),
         };
         for (total, (count, sum)) in all.iter_mut().zip(tallies) {
             *total = total.plus(TopicSetDigest { count, sum });
         }
     }
-    PeerQueryResult::Tallies(all)
+    PeerBrokerQueryResult::Tallies(all)
 }
 
 /// Returns the topic count and name checksum of each namespace on this broker. Any core (engine

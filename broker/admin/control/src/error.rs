@@ -5,7 +5,7 @@ use vela_engine::name::{TopicDomain, TopicName};
 use vela_limiter::OutOfMemory;
 
 /// The result of a control plane call.
-pub type Result<T, E = ControlError> = std::result::Result<T, E>;
+pub type Result<T, E = ControlPlaneError> = std::result::Result<T, E>;
 
 /// The reason why an admin call is rejected. Retrying the same call would fail again.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
@@ -30,7 +30,7 @@ pub enum AdminRejectionReason {
 
 /// The category of a control plane error, which determines how the caller should react.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum ControlErrorKind {
+pub enum ControlPlaneErrorKind {
     /// The call was rejected, and retrying will not help. A multi-step admin operation is abandoned
     /// rather than resumed.
     Refused(AdminRejectionReason),
@@ -54,15 +54,15 @@ pub enum ControlErrorKind {
 /// The error of a failed control plane call: a category and a human-readable message.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{text}")]
-pub struct ControlError {
-    kind: ControlErrorKind,
+pub struct ControlPlaneError {
+    kind: ControlPlaneErrorKind,
     text: String,
 }
 
-impl ControlErrorKind {
+impl ControlPlaneErrorKind {
     /// Creates an error of this kind with a human-readable message.
-    pub fn with(self, text: &str) -> ControlError {
-        ControlError {
+    pub fn with(self, text: &str) -> ControlPlaneError {
+        ControlPlaneError {
             kind: self,
             text: text.to_owned(),
         }
@@ -71,24 +71,24 @@ impl ControlErrorKind {
 
 impl AdminRejectionReason {
     /// Creates an error for this rejection reason with a human-readable message.
-    pub fn with(self, text: &str) -> ControlError {
-        ControlErrorKind::Refused(self).with(text)
+    pub fn with(self, text: &str) -> ControlPlaneError {
+        ControlPlaneErrorKind::Refused(self).with(text)
     }
 }
 
-impl ControlError {
+impl ControlPlaneError {
     /// Returns the error's category.
-    pub fn kind(&self) -> ControlErrorKind {
+    pub fn kind(&self) -> ControlPlaneErrorKind {
         self.kind
     }
 
     /// Returns whether the call was rejected, so that a retry would fail the same way.
     pub fn is_refusal(&self) -> bool {
-        matches!(self.kind, ControlErrorKind::Refused(_))
+        matches!(self.kind, ControlPlaneErrorKind::Refused(_))
     }
 }
 
-impl From<OutOfMemory> for ControlError {
+impl From<OutOfMemory> for ControlPlaneError {
     fn from(cause: OutOfMemory) -> Self {
         unavailable(&cause.to_string())
     }
@@ -106,65 +106,65 @@ pub(crate) fn ignore_rejection(outcome: Result<()>) -> Result<()> {
     }
 }
 
-pub(crate) fn invalid(text: &str) -> ControlError {
+pub(crate) fn invalid(text: &str) -> ControlPlaneError {
     AdminRejectionReason::Invalid.with(text)
 }
 
-pub(crate) fn not_found(text: &str) -> ControlError {
+pub(crate) fn not_found(text: &str) -> ControlPlaneError {
     AdminRejectionReason::Missing.with(text)
 }
 
-pub(crate) fn not_allowed(text: &str) -> ControlError {
+pub(crate) fn not_allowed(text: &str) -> ControlPlaneError {
     AdminRejectionReason::NotAllowed.with(text)
 }
 
-pub(crate) fn conflict(text: &str) -> ControlError {
+pub(crate) fn conflict(text: &str) -> ControlPlaneError {
     AdminRejectionReason::Conflict.with(text)
 }
 
-pub(crate) fn precondition(text: &str) -> ControlError {
+pub(crate) fn precondition(text: &str) -> ControlPlaneError {
     AdminRejectionReason::Precondition.with(text)
 }
 
-pub(crate) fn unavailable(text: &str) -> ControlError {
-    ControlErrorKind::Unavailable.with(text)
+pub(crate) fn unavailable(text: &str) -> ControlPlaneError {
+    ControlPlaneErrorKind::Unavailable.with(text)
 }
 
-pub(crate) fn internal(text: &str) -> ControlError {
-    ControlErrorKind::Internal.with(text)
+pub(crate) fn internal(text: &str) -> ControlPlaneError {
+    ControlPlaneErrorKind::Internal.with(text)
 }
 
-pub(crate) fn exists() -> ControlError {
+pub(crate) fn exists() -> ControlPlaneError {
     conflict("This topic already exists")
 }
 
 /// Returns the error for a conditional write that lost a race with another write.
-pub fn concurrent_modification() -> ControlError {
+pub fn concurrent_modification() -> ControlPlaneError {
     conflict("Concurrent modification")
 }
 
 /// Returns the error for a request that needs all topics while a shard is moving between cores
 /// (engine threads).
-pub fn shards_moving() -> ControlError {
+pub fn shards_moving() -> ControlPlaneError {
     unavailable("Shards are being moved between cores; try again")
 }
 
 /// Returns the error for a response that does not match its request.
-pub fn unexpected(answer: &AdminResponse) -> ControlError {
+pub fn unexpected(answer: &AdminResponse) -> ControlPlaneError {
     internal(&format!("unexpected answer {answer:?}"))
 }
 
 /// Returns the error for a topic that does not exist.
-pub fn missing(topic: &str) -> ControlError {
+pub fn missing(topic: &str) -> ControlPlaneError {
     not_found(&format!("Topic {topic} not found"))
 }
 
-/// Converts an engine thread's error response about a topic to a [`ControlError`].
+/// Converts an engine thread's error response about a topic to a [`ControlPlaneError`].
 pub fn from_topic_answer(
     name: &TopicName,
     subscription: &str,
     answer: AdminResponse,
-) -> ControlError {
+) -> ControlPlaneError {
     match answer {
         AdminResponse::NoTopic => missing(name.as_str()),
         AdminResponse::NoSubscription => not_found(&format!(

@@ -1,10 +1,10 @@
 //! Forwards shard requests in a cluster. A request goes to the broker that owns the shard, waits
 //! while the shard has no owner, and is retried if the shard moves.
 
-use crate::cores::CoreClient;
-use crate::host::{BrokerCallError, BrokerCallLimits};
+use crate::cores::CpuCoreAdminSender;
+use crate::host::{BrokerCallLimits, PeerBrokerCallError};
 use crate::signal::run_until;
-use crate::{ControlErrorKind, ControlPlane, Result, error};
+use crate::{ControlPlane, ControlPlaneErrorKind, Result, error};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ const RETRY_MS: u64 = 50;
 
 /// The variants of [`AdminRequest`] that concern one shard.
 #[derive(Clone, Serialize, Deserialize)]
-pub enum ShardRequest {
+pub enum ShardAdminRequest {
     /// An admin request about one topic. See [`AdminRequest::Topic`].
     Topic(TopicName, TopicRequest),
     /// Creates topics with the given properties. See [`AdminRequest::Create`].
@@ -32,7 +32,7 @@ pub enum ShardRequest {
     MoveToCore(u32, CoreId),
 }
 
-impl ShardRequest {
+impl ShardAdminRequest {
     /// Converts a single-shard request. Any other request is returned unchanged as the error.
     pub(crate) fn of(request: AdminRequest) -> Result<Self, Box<AdminRequest>> {
         match request {
@@ -77,7 +77,7 @@ pub struct AdminOperationFencingToken {
 impl AdminOperationFencingToken {
     /// Returns the id by which cores identify the stored multi-step operation (intent), or `None`
     /// if this broker's copy of the cluster metadata does not have the operation, or not yet.
-    async fn current_id(&self, cores: &CoreClient) -> Result<Option<String>> {
+    async fn current_id(&self, cores: &CpuCoreAdminSender) -> Result<Option<String>> {
         let stored = cores
             .host
             .get(self.key.clone())
@@ -91,7 +91,7 @@ impl AdminOperationFencingToken {
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ForwardedShardRequest {
     /// The request to execute on the shard.
-    pub request: ShardRequest,
+    pub request: ShardAdminRequest,
     /// The stored multi-step admin operation that this request is a step of, if any.
     pub fence: Option<AdminOperationFencingToken>,
 }
@@ -99,13 +99,13 @@ pub struct ForwardedShardRequest {
 /// Retry state of a request to a shard's owning broker. Retries continue until a deadline, and each
 /// looks up the current owner.
 struct ShardRequestRetryState<'a> {
-    cores: &'a CoreClient,
+    cores: &'a CpuCoreAdminSender,
     map: Arc<ClusterTopologySnapshot>,
     limits: BrokerCallLimits,
 }
 
 impl<'a> ShardRequestRetryState<'a> {
-    fn new(cores: &'a CoreClient) -> Self {
+    fn new(cores: &'a CpuCoreAdminSender) -> Self {
         Self {
             cores,
             map: cores.host.map().unwrap_or_default(),
@@ -115,7 +115,7 @@ impl<'a> ShardRequestRetryState<'a> {
 
     fn refuse_stuck(&self, shard: u32) -> Result<()> {
         let refusal = self.cores.routing.stuck_refusal(shard);
-        refusal.map_or(Ok(()), |text| Err(ControlErrorKind::Stuck.with(&text)))
+        refusal.map_or(Ok(()), |text| Err(ControlPlaneErrorKind::Stuck.with(&text)))
     }
 
     /// Waits until the next retry, or fails at the deadline. `why` describes the last attempt's
@@ -168,7 +168,10 @@ pub async fn locate(control: &ControlPlane, topic: &TopicName) -> Result<Option<
 
 /// Sends a request to the shard's owner and returns the response, which is never
 /// [`AdminResponse::NotOwner`].
-pub(crate) async fn ask(cores: &CoreClient, request: ShardRequest) -> Result<AdminResponse> {
+pub(crate) async fn ask(
+    cores: &CpuCoreAdminSender,
+    request: ShardAdminRequest,
+) -> Result<AdminResponse> {
     let (shard, only_reads) = (request.shard(cores.routing.shards()), request.only_reads());
     let call = ForwardedShardRequest {
         request,
@@ -190,31 +193,30 @@ pub(crate) async fn ask(cores: &CoreClient, request: ShardRequest) -> Result<Adm
                 if let Some(fence) = &call.fence
                     && fence.current_id(cores).await?.is_none() =>
             {
-                return Err(
-                    ControlErrorKind::OutcomeUnknown.with("Another broker has completed the call")
-                );
+                return Err(ControlPlaneErrorKind::OutcomeUnknown
+                    .with("Another broker has completed the call"));
             }
             Ok(AdminResponse::NotOwner) => not_loaded(owner),
             Ok(answer) => return Ok(answer),
-            Err(BrokerCallError::NotSent(why)) => why,
-            Err(BrokerCallError::Lost(why)) if only_reads => why,
-            Err(BrokerCallError::Lost(why)) => {
+            Err(PeerBrokerCallError::NotSent(why)) => why,
+            Err(PeerBrokerCallError::Lost(why)) if only_reads => why,
+            Err(PeerBrokerCallError::Lost(why)) => {
                 let text = format!("{why}; whether a change was made is not known");
-                return Err(ControlErrorKind::OutcomeUnknown.with(&text));
+                return Err(ControlPlaneErrorKind::OutcomeUnknown.with(&text));
             }
-            Err(BrokerCallError::Answered(error))
-                if only_reads && error.kind() == ControlErrorKind::Unavailable =>
+            Err(PeerBrokerCallError::Answered(error))
+                if only_reads && error.kind() == ControlPlaneErrorKind::Unavailable =>
             {
                 error.to_string()
             }
-            Err(BrokerCallError::Answered(error)) => return Err(error),
+            Err(PeerBrokerCallError::Answered(error)) => return Err(error),
         };
         attempts.pause(shard, &why).await?;
     }
 }
 
 async fn ask_here(
-    cores: &CoreClient,
+    cores: &CpuCoreAdminSender,
     call: ForwardedShardRequest,
     limits: BrokerCallLimits,
 ) -> Result<AdminResponse> {
@@ -244,7 +246,10 @@ async fn ask_here(
 }
 
 /// Handles a shard request forwarded by another broker.
-pub async fn answer(cores: &CoreClient, call: ForwardedShardRequest) -> Result<AdminResponse> {
+pub async fn answer(
+    cores: &CpuCoreAdminSender,
+    call: ForwardedShardRequest,
+) -> Result<AdminResponse> {
     ask_here(cores, call, cores.limits()).await
 }
 
@@ -260,7 +265,7 @@ pub struct ListShardTopicsRequest {
 /// Returns the topic listing of every shard in the cluster exactly once, as reported by the shard's
 /// owner. Shards that are moving are retried.
 pub(crate) async fn inventory(
-    cores: &CoreClient,
+    cores: &CpuCoreAdminSender,
 
     namespace: &str,
     range: &TopicNameRange,
@@ -316,7 +321,7 @@ pub(crate) async fn inventory(
 /// moving between cores may appear twice. A shard that the broker cannot load is included if it is
 /// known to contain no topics of the namespace.
 pub async fn own_inventory(
-    cores: &CoreClient,
+    cores: &CpuCoreAdminSender,
     ListShardTopicsRequest {
         shards,
         namespace,

@@ -4,7 +4,7 @@
 use crate::forward::{ForwardedShardRequest, ListShardTopicsRequest};
 use crate::jobs::BackgroundJobReport;
 use crate::migration::ClusterMigrationConfig;
-use crate::{ControlError, ControlErrorKind, ControlPlane, Result};
+use crate::{ControlPlane, ControlPlaneError, ControlPlaneErrorKind, Result};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -65,7 +65,7 @@ pub trait MetadataStore {
 
 /// The failure of a call to another broker. Each message is a sentence that names that broker.
 #[derive(Debug, thiserror::Error)]
-pub enum BrokerCallError {
+pub enum PeerBrokerCallError {
     /// The other broker did not receive the call.
     #[error("{0}")]
     NotSent(String),
@@ -74,15 +74,15 @@ pub enum BrokerCallError {
     Lost(String),
     /// The other broker responded with an error.
     #[error("{0}")]
-    Answered(ControlError),
+    Answered(ControlPlaneError),
 }
 
-impl From<BrokerCallError> for ControlError {
-    fn from(error: BrokerCallError) -> Self {
+impl From<PeerBrokerCallError> for ControlPlaneError {
+    fn from(error: PeerBrokerCallError) -> Self {
         match error {
-            BrokerCallError::NotSent(text) => ControlErrorKind::Unavailable.with(&text),
-            BrokerCallError::Lost(text) => ControlErrorKind::OutcomeUnknown.with(&text),
-            BrokerCallError::Answered(error) => error,
+            PeerBrokerCallError::NotSent(text) => ControlPlaneErrorKind::Unavailable.with(&text),
+            PeerBrokerCallError::Lost(text) => ControlPlaneErrorKind::OutcomeUnknown.with(&text),
+            PeerBrokerCallError::Answered(error) => error,
         }
     }
 }
@@ -123,7 +123,7 @@ pub trait ShardRequestTransport {
         to: BrokerId,
         call: &ForwardedShardRequest,
         limits: BrokerCallLimits,
-    ) -> Result<AdminResponse, BrokerCallError>;
+    ) -> Result<AdminResponse, PeerBrokerCallError>;
     /// Asks broker `to` to list a namespace's topics in its shards, with
     /// [`own_inventory`](crate::forward::own_inventory).
     async fn call_inventory(
@@ -131,7 +131,7 @@ pub trait ShardRequestTransport {
         to: BrokerId,
         wanted: &ListShardTopicsRequest,
         limits: BrokerCallLimits,
-    ) -> Result<Vec<ShardTopicList>, BrokerCallError>;
+    ) -> Result<Vec<ShardTopicList>, PeerBrokerCallError>;
     /// Asks broker `to` for the topic count and checksum of namespaces, with
     /// [`own_tallies`](crate::engine_calls::own_tallies).
     async fn call_tallies(
@@ -139,7 +139,7 @@ pub trait ShardRequestTransport {
         to: BrokerId,
         namespaces: &[String],
         limits: BrokerCallLimits,
-    ) -> Result<Vec<(u32, u32)>, BrokerCallError>;
+    ) -> Result<Vec<(u32, u32)>, PeerBrokerCallError>;
     /// Returns the shards that this broker cannot load, but that are known to contain no topics of
     /// `namespace`.
     async fn stuck_without(&self, namespace: String) -> Result<Vec<u32>, String>;

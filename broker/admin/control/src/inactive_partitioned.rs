@@ -2,8 +2,8 @@
 //! (`brokerDeleteInactivePartitionedTopicMetadataEnabled`). The engine deletes the inactive
 //! partitions; this task deletes the topic's metadata, policies and schema.
 
-use crate::cores::CoreClient;
-use crate::deletion::{DeletionCondition, TopicDeletion};
+use crate::cores::CpuCoreAdminSender;
+use crate::deletion::{TopicDeletion, TopicDeletionCondition};
 use crate::geo::lists;
 use crate::intents::{AdminOperationScope, MultiStepAdminOperation, ScopedMetadataLock};
 use crate::partitioned::partition_names;
@@ -80,7 +80,7 @@ async fn scan(control: &ControlPlane, idle: &mut EmptyPartitionedTopics) -> Resu
         let deletion = TopicDeletion {
             topic: name,
             partitions: Some(topic.count),
-            when: DeletionCondition::NoPartitions,
+            when: TopicDeletionCondition::NoPartitions,
         };
         error::ignore_rejection(
             turn.run(MultiStepAdminOperation::DeleteTopic(deletion))
@@ -90,7 +90,7 @@ async fn scan(control: &ControlPlane, idle: &mut EmptyPartitionedTopics) -> Resu
     Ok(())
 }
 
-async fn has_partitions(cores: &CoreClient, name: &TopicName, count: u32) -> Result<bool> {
+async fn has_partitions(cores: &CpuCoreAdminSender, name: &TopicName, count: u32) -> Result<bool> {
     let names = partition_names(name, count);
     let answers = cores.ask_topics(&names, || TopicRequest::Clients).await?;
     let exists = |(_, answer): &(_, AdminResponse)| !matches!(answer, AdminResponse::NoTopic);

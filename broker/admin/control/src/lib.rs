@@ -38,5 +38,5 @@ pub mod topic_list;
 pub mod topics;
 
 pub use self::control::ControlPlane;
-pub use self::error::{AdminRejectionReason, ControlError, ControlErrorKind, Result};
+pub use self::error::{AdminRejectionReason, ControlPlaneError, ControlPlaneErrorKind, Result};
 pub use self::host::ControlPlaneEnvironment;

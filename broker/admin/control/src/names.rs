@@ -2,7 +2,7 @@
 //! a name ensures that the name has only one kind.
 
 use crate::partitioned::StoredPartitionedTopic;
-use crate::{ControlErrorKind, ControlPlane, Result, error, scalable};
+use crate::{ControlPlane, ControlPlaneErrorKind, Result, error, scalable};
 use vela_engine::admin::{AdminResponse, TopicCreationSpec, TopicRequest};
 use vela_engine::name::TopicName;
 
@@ -62,7 +62,7 @@ pub(crate) async fn ask_owner(
     {
         // The shard's broker runs an earlier release that cannot reserve topic names, so write the
         // topic definition directly to the metadata store.
-        Err(error) if error.kind() == ControlErrorKind::Incompatible => {
+        Err(error) if error.kind() == ControlPlaneErrorKind::Incompatible => {
             let (key, value) = definition.entry(name);
             let is_stored = matches!(resolve(control, name).await?, TopicNameKind::Absent)
                 && control.store.namespace(name.namespace()).await?.is_some()

@@ -1,7 +1,7 @@
 //! Partitioned topics. The partition count and properties are in the metadata store, and each
 //! partition is an ordinary topic in the engine.
 
-use crate::deletion::{DeletionCondition, TopicDeletion};
+use crate::deletion::{TopicDeletion, TopicDeletionCondition};
 use crate::geo::{events, lists, remote_topics};
 use crate::intents::{AdminOperationScope, ScopedMetadataLock};
 use crate::names::{self, TopicNameKind};
@@ -206,7 +206,7 @@ pub async fn delete(control: &ControlPlane, name: &TopicName, force: bool) -> Re
     let deletion = TopicDeletion {
         topic: name.clone(),
         partitions: Some(count),
-        when: DeletionCondition::of(force),
+        when: TopicDeletionCondition::of(force),
     };
     deletion.run(control, turn).await
 }

@@ -4,18 +4,18 @@
 use crate::geo::events;
 use crate::names::{self, TopicNameKind};
 use crate::store::{TRIES, document};
-use crate::{ControlError, ControlPlane, Result, error};
+use crate::{ControlPlane, ControlPlaneError, Result, error};
 use serde_json::Value;
 use vela_engine::authorization::permissions::DESTINATION_AUTH;
 use vela_engine::metadata::topic_policies_key;
 use vela_engine::name::TopicName;
 use vela_metadata::JsonDocument;
-use vela_metadata::policy::topic::{GLOBAL, PolicyScope};
-use vela_metadata::policy::{PolicyDefinition, PolicyLevel, PolicySources};
+use vela_metadata::policy::topic::{GLOBAL, LocalOrGlobalPolicy};
+use vela_metadata::policy::{PolicyDefinition, PolicyHierarchyLevel, PolicySources};
 
 /// Modifies the policies of `tenant/namespace`. `absent` is the error message for a namespace that
 /// is missing or being deleted.
-pub async fn change_namespace<E: From<ControlError>>(
+pub async fn change_namespace<E: From<ControlPlaneError>>(
     control: &ControlPlane,
     name: &str,
     absent: &str,
@@ -53,7 +53,7 @@ pub async fn topic_policies(
 /// Returns the maximum number of subscriptions of a topic. 0 means unlimited.
 pub(crate) async fn max_subscriptions(control: &ControlPlane, name: &TopicName) -> Result<u64> {
     let sources = PolicySources {
-        topic: &PolicyScope::Local.applied(topic_policies(control, name).await?.0),
+        topic: &LocalOrGlobalPolicy::Local.applied(topic_policies(control, name).await?.0),
         namespace: &control.store.namespace_of(name).await?,
         settings: &control.settings(),
     };
@@ -61,10 +61,10 @@ pub(crate) async fn max_subscriptions(control: &ControlPlane, name: &TopicName) 
 }
 
 /// Modifies a topic's local or global policies, depending on `scope`.
-pub async fn change_topic<E: From<ControlError>>(
+pub async fn change_topic<E: From<ControlPlaneError>>(
     control: &ControlPlane,
     name: &TopicName,
-    scope: PolicyScope,
+    scope: LocalOrGlobalPolicy,
     change: impl Fn(&mut JsonDocument, &PolicySources<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
     let _changing = control.lock().await?;
@@ -74,10 +74,10 @@ pub async fn change_topic<E: From<ControlError>>(
 /// Like [`change_topic`], for a caller that already holds the metadata lock. An emptied policy
 /// document is kept until the topic or all its policies are deleted, as in Pulsar, where a GET
 /// distinguishes empty from absent.
-pub(crate) async fn change_locked_topic<E: From<ControlError>>(
+pub(crate) async fn change_locked_topic<E: From<ControlPlaneError>>(
     control: &ControlPlane,
     name: &TopicName,
-    scope: PolicyScope,
+    scope: LocalOrGlobalPolicy,
     change: impl Fn(&mut JsonDocument, &PolicySources<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
     let namespace = control.store.namespace_of(name).await?;
@@ -94,7 +94,7 @@ pub(crate) async fn change_locked_topic<E: From<ControlError>>(
         })?;
         // Resend a global policy even if its value is unchanged, for any cluster that has joined
         // since it was last set.
-        if scope == PolicyScope::Global && own.contains_key(GLOBAL) {
+        if scope == LocalOrGlobalPolicy::Global && own.contains_key(GLOBAL) {
             events::mark_unsent(control, name, &mut own).await?;
         }
         let key = topic_policies_key(name);
@@ -137,7 +137,7 @@ pub fn warn_if_inert(
     control: &ControlPlane,
     of: &str,
     policy: &PolicyDefinition,
-    level: PolicyLevel,
+    level: PolicyHierarchyLevel,
 ) {
     let name = policy.name(level);
     let has_bucket = control.settings().storage_url.is_some();
@@ -160,9 +160,9 @@ pub(crate) fn warn_of_document(control: &ControlPlane, of: &str, policies: &Json
         Value::Array(items) => !items.is_empty(),
         other => other == true || other.as_u64() > Some(0),
     };
-    for (policy, place) in PolicyDefinition::all(PolicyLevel::Namespace) {
+    for (policy, place) in PolicyDefinition::all(PolicyHierarchyLevel::Namespace) {
         if policies.get(place.field).is_some_and(is_set) {
-            warn_if_inert(control, of, policy, PolicyLevel::Namespace);
+            warn_if_inert(control, of, policy, PolicyHierarchyLevel::Namespace);
         }
     }
 }

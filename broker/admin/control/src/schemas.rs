@@ -2,10 +2,10 @@
 //! writes are conditional on the key's version and need no lock.
 
 use crate::store::MetadataStoreClient;
-use crate::{ControlError, ControlPlane, Result, error};
+use crate::{ControlPlane, ControlPlaneError, Result, error};
 use vela_schema::{SchemaError, SchemaId, SchemaRecord, SchemaVersions, StoredSchema};
 
-fn unreadable(error: SchemaError) -> ControlError {
+fn unreadable(error: SchemaError) -> ControlPlaneError {
     error::internal(&error.to_string())
 }
 

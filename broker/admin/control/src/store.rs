@@ -3,13 +3,14 @@
 use crate::host::VersionedBytes;
 use crate::partitioned::StoredPartitionedTopic;
 use crate::{
-    AdminRejectionReason, ControlError, ControlErrorKind, ControlPlaneEnvironment, Result, error,
+    AdminRejectionReason, ControlPlaneEnvironment, ControlPlaneError, ControlPlaneErrorKind,
+    Result, error,
 };
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use serde_json::{Map, Value};
 use std::sync::Arc;
-use vela_engine::metadata::{CoreMetadataCache, PartitionedTopic, footprint};
+use vela_engine::metadata::{PartitionedTopic, PerCoreMetadataCache, footprint};
 use vela_engine::name::TopicName;
 use vela_limiter::Account;
 use vela_metadata::keys::MetadataKeySet;
@@ -110,7 +111,8 @@ impl MetadataStoreClient {
         match found {
             // The store rejects lookups of keys that are too long. No such key can exist.
             Err(error)
-                if error.kind() == ControlErrorKind::Refused(AdminRejectionReason::TooLarge) =>
+                if error.kind()
+                    == ControlPlaneErrorKind::Refused(AdminRejectionReason::TooLarge) =>
             {
                 Ok(Vec::new())
             }
@@ -133,7 +135,7 @@ impl MetadataStoreClient {
 
     /// Modifies the policies of `tenant/namespace`, preserving fields that this version does not
     /// know. `absent` is the error message for a missing namespace.
-    pub(crate) async fn try_change_policies<E: From<ControlError>>(
+    pub(crate) async fn try_change_policies<E: From<ControlPlaneError>>(
         &self,
         name: &str,
         absent: &str,
@@ -276,7 +278,7 @@ impl MetadataStoreClient {
         topic: &PartitionedTopic,
         expected: u64,
     ) -> Result<bool> {
-        let (key, _) = CoreMetadataCache::partitioned_entry(name, topic.count);
+        let (key, _) = PerCoreMetadataCache::partitioned_entry(name, topic.count);
         self.put(key, topic.write(), Some(expected)).await
     }
 

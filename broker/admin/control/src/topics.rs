@@ -1,6 +1,6 @@
 //! Creating, deleting and terminating topics.
 
-use crate::deletion::{DeletionCondition, TopicDeletion};
+use crate::deletion::{TopicDeletion, TopicDeletionCondition};
 use crate::geo::{events, lists, remote_topics};
 use crate::intents::{AdminOperationResult, MultiStepAdminOperation, ScopedMetadataLock};
 use crate::topic_list::PagedTopicIterator;
@@ -118,7 +118,7 @@ pub async fn delete(control: &ControlPlane, name: &TopicName, force: bool) -> Re
             let deletion = TopicDeletion {
                 topic: name.clone(),
                 partitions: None,
-                when: DeletionCondition::of(force),
+                when: TopicDeletionCondition::of(force),
             };
             return deletion.run(control, turn).await;
         }

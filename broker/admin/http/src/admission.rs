@@ -4,7 +4,7 @@
 
 use crate::body::{PARSED_FACTOR, RequestBody};
 use crate::cluster::sync_metadata;
-use crate::pool::{HttpMemoryReservation, MemoryPool};
+use crate::pool::{HttpMemoryPool, HttpMemoryReservation};
 use crate::response::{self, ApiError};
 use crate::{ApiResult, ApiState};
 use axum::body::{Body, HttpBody};
@@ -297,7 +297,7 @@ async fn fill(
 /// the pool is full and the response can be built again, it is dropped while waiting for memory,
 /// and then rebuilt. A streamed body does its own accounting.
 pub(super) async fn charged<F: Future<Output = Response>>(
-    pool: &MemoryPool,
+    pool: &HttpMemoryPool,
     owner: Owner,
     is_repeatable: bool,
     mut respond: impl FnMut() -> F,

@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::OnceLock;
-use vela_metadata::policy::{self, PolicyDefinition, PolicyError, PolicyLevel};
+use vela_metadata::policy::{self, PolicyDefinition, PolicyError, PolicyHierarchyLevel};
 
 /// Maximum memory that an admin call reserves for parsed data, as a multiple of the body size. A
 /// [`document`] that needs more than that plus [`DOCUMENT_BYTES`] is rejected with 413.
@@ -154,7 +154,7 @@ pub(super) fn documents(
 pub(super) fn policy(
     value: RawJson<'_>,
     policy: &PolicyDefinition,
-    level: PolicyLevel,
+    level: PolicyHierarchyLevel,
     owner: &str,
 ) -> Result<Option<Value>, ApiError> {
     let tree = match policy.members().zip(value.object()) {

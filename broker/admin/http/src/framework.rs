@@ -11,7 +11,7 @@ use serde_json::json;
 
 /// Marks the response to a request that matched no route.
 #[derive(Clone)]
-struct NoRouteMarker;
+struct UnmatchedHttpRouteMarker;
 
 /// Handles requests for paths that match no route.
 pub(super) async fn unrouted(api: ApiState, uri: Uri) -> Response {
@@ -27,7 +27,7 @@ pub(super) async fn unrouted(api: ApiState, uri: Uri) -> Response {
         );
         return reason(StatusCode::NOT_IMPLEMENTED, &text);
     }
-    (StatusCode::NOT_FOUND, Extension(NoRouteMarker)).into_response()
+    (StatusCode::NOT_FOUND, Extension(UnmatchedHttpRouteMarker)).into_response()
 }
 
 fn not_served(method: &Method, path: &str) -> Response {
@@ -61,7 +61,10 @@ pub(super) async fn wrap(mut request: Request, next: Next) -> Response {
     let mut response = next.run(request).await;
     let status = response.status();
     let bare = !response.headers().contains_key(header::CONTENT_TYPE);
-    let unrouted = response.extensions().get::<NoRouteMarker>().is_some();
+    let unrouted = response
+        .extensions()
+        .get::<UnmatchedHttpRouteMarker>()
+        .is_some();
     if unrouted || bare && status == StatusCode::METHOD_NOT_ALLOWED {
         if pulsar_paths::knows(&method, &path) {
             return not_served(&method, &path);

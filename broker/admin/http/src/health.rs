@@ -5,7 +5,7 @@
 //! because a broker can serve its shards without it.
 
 use crate::params::QueryParams;
-use crate::{ApiState, BrokerMetricsSnapshot, CoreSample, response};
+use crate::{ApiState, BrokerMetricsSnapshot, CpuCoreMetricsSample, response};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use std::path::Path;
@@ -41,7 +41,10 @@ fn is_hung(since: Option<Instant>) -> bool {
 }
 
 /// Returns the reason why a shard accepts no writes. A full disk is not reported as a failure.
-pub(super) fn shard_failure(core: &CoreSample, shard: &ShardStats) -> Option<&'static str> {
+pub(super) fn shard_failure(
+    core: &CpuCoreMetricsSample,
+    shard: &ShardStats,
+) -> Option<&'static str> {
     match shard.state {
         ShardHealth::Damaged => Some("its log is damaged; run `vela check` and `vela repair`"),
         ShardHealth::Failed => Some("its log has failed, and the broker has to be restarted"),

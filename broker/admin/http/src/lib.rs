@@ -2,7 +2,7 @@
 //! checks, metrics and the web UI.
 //!
 //! The server runs on its own thread, so that requests take no time from the cores (engine
-//! threads). It accesses the rest of the broker only through the [`HttpServerBackend`] trait.
+//! threads). It accesses the rest of the broker only through the [`AdminApiBrokerAccess`] trait.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -82,7 +82,7 @@ mod write_timeout;
 use self::cluster::peers::PeerBrokerClient;
 use self::health::{health, ready, status};
 use self::metrics::MetricsExporter;
-use self::pool::{FairPermitPool, MemoryPool};
+use self::pool::{FairPermitPool, HttpMemoryPool};
 use self::routes::Operation::{ManageBroker, Public, ReadMetrics, ReadVersion};
 use self::routes::{AuthorizedRoutes, get};
 use axum::extract::FromRequestParts;
@@ -111,11 +111,11 @@ use vela_security::handshakes::TlsHandshaker;
 use vela_system::sockets::SocketBufferBudget;
 use vela_system::wall_ms;
 
-pub use self::cluster::ClusterContext;
+pub use self::cluster::HttpClusterContext;
 pub use self::gateway::GatewayCoreDialer;
 pub use self::health::DiskCapacitySample;
 pub use self::metrics::histograms::{EventLoopHistograms, LogWriteHistograms};
-pub use self::sample::{BrokerMetricsSnapshot, CoreSample, MemoryMetricsSample};
+pub use self::sample::{BrokerMetricsSnapshot, CpuCoreMetricsSample, MemoryMetricsSample};
 pub use self::upgrade::StorageFormatManager;
 
 /// A snapshot of the broker's settings.
@@ -141,7 +141,7 @@ pub struct BrokerStartupInfo {
 
 /// The HTTP server's interface to the rest of the broker. The methods are called on the HTTP
 /// thread, and must not block.
-pub trait HttpServerBackend: Send + Sync + 'static {
+pub trait AdminApiBrokerAccess: Send + Sync + 'static {
     /// Returns a snapshot of the broker's current state and metrics.
     fn sample(&self) -> BrokerMetricsSnapshot;
     /// Returns the current settings.
@@ -173,7 +173,7 @@ pub trait HttpServerBackend: Send + Sync + 'static {
     }
     /// Returns the assignment of shards to cores (engine threads), and the addresses advertised to
     /// clients.
-    fn topology(&self) -> BrokerTopology;
+    fn topology(&self) -> BrokerLookupInfo;
     /// Returns the limiter that tracks buffer memory.
     fn limiter(&self) -> Arc<MemoryLimiter>;
     /// Returns the broker-wide memory account.
@@ -198,7 +198,7 @@ pub trait HttpServerBackend: Send + Sync + 'static {
         request: Box<AdminRequest>,
     ) -> Result<(), (AdminResponder, Box<AdminRequest>)>;
     /// Returns the cluster that the broker belongs to, or `None` for a single broker. Called once.
-    fn cluster(&self) -> Option<ClusterContext> {
+    fn cluster(&self) -> Option<HttpClusterContext> {
         None
     }
     /// Returns the data directory, or `None` in a cluster or after the broker has stopped.
@@ -209,9 +209,9 @@ pub trait HttpServerBackend: Send + Sync + 'static {
 
 /// The assignment of shards to cores (engine threads), and the addresses advertised to clients.
 #[derive(Debug, Clone, Default)]
-pub struct BrokerTopology {
+pub struct BrokerLookupInfo {
     /// The routing table, which says which core (engine thread) owns which shard.
-    pub routing: Arc<vela_engine::RoutingTable>,
+    pub routing: Arc<vela_engine::ShardToCoreMap>,
     /// Host name or address advertised to clients. `None` means the address that the client already
     /// uses.
     pub advertised: Option<String>,
@@ -231,7 +231,7 @@ pub struct BrokerTopology {
 
 /// The port on which a request arrived.
 #[derive(Debug, Clone, Copy)]
-struct LocalPort(u16);
+struct HttpRequestLocalPort(u16);
 
 /// The result of a handler.
 type ApiResult = Result<Response, response::ApiError>;
@@ -239,31 +239,35 @@ type ApiResult = Result<Response, response::ApiError>;
 /// The state that every handler and middleware receives.
 #[derive(Clone)]
 struct ApiState {
-    broker: Arc<dyn HttpServerBackend>,
+    broker: Arc<dyn AdminApiBrokerAccess>,
     control: ControlPlane,
     /// Client for calls to the other brokers. `None` on a single broker.
     peers: Option<Arc<PeerBrokerClient>>,
     metrics: Arc<MetricsExporter>,
     diagnostics: Arc<diagnosis::DiagnosticsState>,
-    gateway: Arc<gateway::MessagingGateway>,
+    gateway: Arc<gateway::WebSocketRestGateway>,
     jobs: job_status::BackgroundJobStatus,
     /// Limits concurrent message searches from the web UI.
     searches: FairPermitPool,
     /// Memory pool for request bodies and the data parsed from them.
-    bodies: MemoryPool,
+    bodies: HttpMemoryPool,
     /// Memory pool for responses and the data that they are built from.
-    answers: MemoryPool,
+    answers: HttpMemoryPool,
     transfers: packages::PackageTransferPools,
     /// Limits calls proxied to the functions worker. The worker calls back into the broker while
     /// these calls wait, so they must not share a limit with other requests.
     worker_calls: FairPermitPool,
-    worker_memory: MemoryPool,
+    worker_memory: HttpMemoryPool,
     /// Attached to responses whose header names must have Pulsar's case.
     header_case: Arc<Extensions>,
 }
 
 impl ApiState {
-    fn new(broker: Arc<dyn HttpServerBackend>, timeout: Duration, header_case: Extensions) -> Self {
+    fn new(
+        broker: Arc<dyn AdminApiBrokerAccess>,
+        timeout: Duration,
+        header_case: Extensions,
+    ) -> Self {
         let host = Arc::new(host::HttpControlPlaneEnv::new(Arc::clone(&broker), timeout));
         let control = ControlPlane::new(
             host.clone(),
@@ -272,11 +276,11 @@ impl ApiState {
             timeout,
         );
         Self {
-            bodies: MemoryPool::new(&control.account),
+            bodies: HttpMemoryPool::new(&control.account),
             answers: host.answers.clone(),
             transfers: packages::PackageTransferPools::new(&control.account),
             worker_calls: FairPermitPool::new(functions_worker::CALLS),
-            worker_memory: MemoryPool::new(&control.account),
+            worker_memory: HttpMemoryPool::new(&control.account),
             metrics: Arc::new(MetricsExporter::new(&control.cluster)),
             gateway: Arc::clone(&host.gateway),
             peers: host.peers.clone(),
@@ -319,7 +323,7 @@ pub struct HttpServerHandle {
 }
 
 /// A listening HTTP or HTTPS port.
-pub struct WebPort {
+pub struct WebServiceListener {
     /// The listening socket.
     pub listener: TcpListener,
     /// Performs the TLS handshakes, if the port is for HTTPS.
@@ -331,15 +335,15 @@ pub struct WebPort {
 /// # Errors
 /// Fails if the thread or its event loop cannot be created.
 pub fn start(
-    ports: Vec<WebPort>,
-    broker: Arc<dyn HttpServerBackend>,
+    ports: Vec<WebServiceListener>,
+    broker: Arc<dyn AdminApiBrokerAccess>,
 ) -> io::Result<HttpServerHandle> {
     start_with(ports, broker, host::TIMEOUT)
 }
 
 fn start_with(
-    ports: Vec<WebPort>,
-    broker: Arc<dyn HttpServerBackend>,
+    ports: Vec<WebServiceListener>,
+    broker: Arc<dyn AdminApiBrokerAccess>,
     timeout: Duration,
 ) -> io::Result<HttpServerHandle> {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -350,11 +354,11 @@ fn start_with(
     let header_case = runtime.block_on(header_case::of(message_headers::names()))?;
     let api = ApiState::new(broker, timeout, header_case);
     let app = router(api.clone());
-    let limits = server::HttpLimits::of(&api, shards);
+    let limits = server::HttpConnectionLimits::of(&api, shards);
     let (mut stop, mut served) = (Vec::new(), Vec::new());
-    for WebPort { listener, tls } in ports {
+    for WebServiceListener { listener, tls } in ports {
         let _inside = runtime.enter();
-        let port = LocalPort(listener.local_addr()?.port());
+        let port = HttpRequestLocalPort(listener.local_addr()?.port());
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let (sender, stopped) = oneshot::channel();
         let app = app.clone().layer(Extension(port));

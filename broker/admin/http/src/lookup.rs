@@ -6,7 +6,7 @@ use crate::routes::Operation::{ListTopics, Lookup};
 use crate::routes::{AuthorizedRoutes, get};
 use crate::target::{TopicPathParams, is_coordinator};
 use crate::urls::BrokerUrls;
-use crate::{ApiResult, ApiState, LocalPort};
+use crate::{ApiResult, ApiState, HttpRequestLocalPort};
 use axum::Extension;
 use axum::http::{HeaderMap, header};
 use serde_json::{Value, json};
@@ -31,7 +31,7 @@ static MAPPED: Once = Once::new();
 
 async fn lookup(
     api: ApiState,
-    Extension(LocalPort(port)): Extension<LocalPort>,
+    Extension(HttpRequestLocalPort(port)): Extension<HttpRequestLocalPort>,
     target: TopicPathParams,
     params: QueryParams,
     headers: HeaderMap,

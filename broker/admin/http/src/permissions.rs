@@ -37,7 +37,7 @@ const ACTIONS: [&str; 6] = [
     "packages",
 ];
 
-type NamespaceItemPath = Path<(String, String, String)>;
+type NamespaceItemPathParams = Path<(String, String, String)>;
 
 pub(super) fn routes() -> AuthorizedRoutes {
     let at =
@@ -139,7 +139,7 @@ async fn show(api: ApiState, Path((tenant, name)): NamespacePath, part: &'static
 async fn grant(
     api: ApiState,
     actor: AdminCaller,
-    Path((tenant, name, role)): NamespaceItemPath,
+    Path((tenant, name, role)): NamespaceItemPathParams,
     body: RequestBody,
 ) -> ApiResult {
     let actions = actions(body.json()?)?;
@@ -151,7 +151,7 @@ async fn grant(
 async fn revoke(
     api: ApiState,
     actor: AdminCaller,
-    Path((tenant, name, role)): NamespaceItemPath,
+    Path((tenant, name, role)): NamespaceItemPathParams,
 ) -> ApiResult {
     let change = |by_role: &mut JsonDocument| assign(by_role, &role, None);
     let full = format!("{tenant}/{name}");
@@ -161,7 +161,7 @@ async fn revoke(
 async fn grant_subscription(
     api: ApiState,
     actor: AdminCaller,
-    Path((tenant, name, subscription)): NamespaceItemPath,
+    Path((tenant, name, subscription)): NamespaceItemPathParams,
     body: RequestBody,
 ) -> ApiResult {
     let roles = body::strings(body.json()?, "roles")?;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
-use vela_control::ControlError;
+use vela_control::ControlPlaneError;
 use vela_control::host::AdminMemoryReservation;
 use vela_limiter::{Account, Charge, Kind, Owner, Shares};
 
@@ -25,7 +25,7 @@ const SMALL_BYTES: u64 = 16 << 10;
 const FLOOR_BYTES: u64 = 2 << 20;
 
 /// The wait queue of one tenant or role. The task that holds the mutex is at the head of the queue.
-type OwnerWaitQueue = tokio::sync::Mutex<()>;
+type TenantOrRoleWaitQueue = tokio::sync::Mutex<()>;
 
 /// A handle to a pool of permits that is shared fairly between owners (tenants or roles).
 #[derive(Clone)]
@@ -39,7 +39,7 @@ struct SharedPermitPool {
 
 struct PermitPoolState {
     shares: Shares<Owner>,
-    queues: BTreeMap<Owner, Weak<OwnerWaitQueue>>,
+    queues: BTreeMap<Owner, Weak<TenantOrRoleWaitQueue>>,
 }
 
 /// Permits taken from a pool, which are returned when this value is dropped.
@@ -110,7 +110,7 @@ impl FairPermitPool {
         }
     }
 
-    fn queue(&self, owner: Owner) -> Arc<OwnerWaitQueue> {
+    fn queue(&self, owner: Owner) -> Arc<TenantOrRoleWaitQueue> {
         let queues = &mut self.state().queues;
         queues
             .get(&owner)
@@ -169,7 +169,7 @@ impl Drop for FairPoolPermit {
 /// A pool of memory for HTTP requests. A full pool only delays requests. Its bytes also count
 /// toward the broker's overall memory limit, and only that limit rejects requests.
 #[derive(Clone)]
-pub(super) struct MemoryPool {
+pub(super) struct HttpMemoryPool {
     pool: FairPermitPool,
     account: Account,
 }
@@ -184,7 +184,7 @@ pub(super) struct HttpMemoryReservation {
     account: Account,
 }
 
-impl MemoryPool {
+impl HttpMemoryPool {
     pub(super) fn new(account: &Account) -> Self {
         Self {
             pool: FairPermitPool::new(account.part(MEMORY_DIVISOR, MEMORY_MAX)),
@@ -215,7 +215,7 @@ impl MemoryPool {
         &self,
         owner: Owner,
         bytes: u64,
-    ) -> Result<HttpMemoryReservation, ControlError> {
+    ) -> Result<HttpMemoryReservation, ControlPlaneError> {
         let mut lease = self.wait(owner, bytes).await;
         lease.grow_to(bytes)?;
         Ok(lease)
@@ -247,7 +247,7 @@ impl HttpMemoryReservation {
     ///
     /// # Errors
     /// Fails if the broker does not have enough memory.
-    pub(super) fn grow_to(&mut self, bytes: u64) -> Result<(), ControlError> {
+    pub(super) fn grow_to(&mut self, bytes: u64) -> Result<(), ControlPlaneError> {
         let more = bytes.saturating_sub(self.charge.bytes());
         if more == 0 {
             return Ok(());
@@ -271,7 +271,7 @@ impl HttpMemoryReservation {
 }
 
 impl AdminMemoryReservation for HttpMemoryReservation {
-    fn grow_to(&mut self, bytes: u64) -> Result<(), ControlError> {
+    fn grow_to(&mut self, bytes: u64) -> Result<(), ControlPlaneError> {
         HttpMemoryReservation::grow_to(self, bytes)
     }
 
@@ -305,7 +305,7 @@ mod tests {
     #[test]
     fn a_full_account_refuses_what_is_above_the_floor() {
         let account = Account::new(128 << 20);
-        let mut lease = MemoryPool::new(&account).empty(Owner::role("r"));
+        let mut lease = HttpMemoryPool::new(&account).empty(Owner::role("r"));
         assert!(
             lease.try_grow_to(20 << 20),
             "more than the pool is admitted alone"
@@ -315,7 +315,7 @@ mod tests {
         assert!(lease.try_grow_to(FLOOR_BYTES));
         assert_eq!(
             lease.grow_to(FLOOR_BYTES + 1).unwrap_err().kind(),
-            vela_control::ControlErrorKind::Unavailable
+            vela_control::ControlPlaneErrorKind::Unavailable
         );
         assert_eq!(account.held(Kind::Web), FLOOR_BYTES);
         drop(lease);

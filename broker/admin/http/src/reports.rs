@@ -5,7 +5,7 @@ use crate::ApiState;
 use crate::pool::HttpMemoryReservation;
 use crate::response::ApiError;
 use futures_util::{StreamExt, stream};
-use vela_control::ControlError;
+use vela_control::ControlPlaneError;
 use vela_engine::admin::{AdminResponse, ConsumerStats, InternalStats, TopicRequest, TopicStats};
 use vela_engine::name::TopicName;
 
@@ -64,7 +64,7 @@ fn answers<'a>(
     api: &'a ApiState,
     names: &'a [TopicName],
     requests: &'a [TopicRequest],
-) -> stream::BoxStream<'a, (usize, Result<AdminResponse, ControlError>)> {
+) -> stream::BoxStream<'a, (usize, Result<AdminResponse, ControlPlaneError>)> {
     let asked = names
         .iter()
         .flat_map(move |name| requests.iter().map(move |request| (name, request)));

@@ -5,8 +5,8 @@ use axum::Extension;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
-use vela_control::host::BrokerCallError;
-use vela_control::{AdminRejectionReason, ControlError, ControlErrorKind};
+use vela_control::host::PeerBrokerCallError;
+use vela_control::{AdminRejectionReason, ControlPlaneError, ControlPlaneErrorKind};
 use vela_engine::admin::AdminResponse;
 
 /// The response to a request that failed.
@@ -159,55 +159,64 @@ pub(crate) async fn status_and_text(error: ApiError) -> (StatusCode, String) {
 
 /// Maps control plane error kinds to HTTP statuses. If two kinds share a status, a calling broker
 /// decodes that status as the first kind.
-const STATUSES: [(ControlErrorKind, StatusCode); 14] = [
+const STATUSES: [(ControlPlaneErrorKind, StatusCode); 14] = [
     (
-        ControlErrorKind::Refused(AdminRejectionReason::Invalid),
+        ControlPlaneErrorKind::Refused(AdminRejectionReason::Invalid),
         StatusCode::BAD_REQUEST,
     ),
     (
-        ControlErrorKind::Refused(AdminRejectionReason::Forbidden),
+        ControlPlaneErrorKind::Refused(AdminRejectionReason::Forbidden),
         StatusCode::FORBIDDEN,
     ),
     (
-        ControlErrorKind::Refused(AdminRejectionReason::Missing),
+        ControlPlaneErrorKind::Refused(AdminRejectionReason::Missing),
         StatusCode::NOT_FOUND,
     ),
     (
-        ControlErrorKind::Refused(AdminRejectionReason::NotAllowed),
+        ControlPlaneErrorKind::Refused(AdminRejectionReason::NotAllowed),
         StatusCode::METHOD_NOT_ALLOWED,
     ),
     (
-        ControlErrorKind::Refused(AdminRejectionReason::Conflict),
+        ControlPlaneErrorKind::Refused(AdminRejectionReason::Conflict),
         StatusCode::CONFLICT,
     ),
     (
-        ControlErrorKind::Refused(AdminRejectionReason::Precondition),
+        ControlPlaneErrorKind::Refused(AdminRejectionReason::Precondition),
         StatusCode::PRECONDITION_FAILED,
     ),
     (
-        ControlErrorKind::Refused(AdminRejectionReason::TooLarge),
+        ControlPlaneErrorKind::Refused(AdminRejectionReason::TooLarge),
         StatusCode::PAYLOAD_TOO_LARGE,
     ),
     (
-        ControlErrorKind::Refused(AdminRejectionReason::Unprocessable),
+        ControlPlaneErrorKind::Refused(AdminRejectionReason::Unprocessable),
         StatusCode::UNPROCESSABLE_ENTITY,
     ),
     (
-        ControlErrorKind::Unavailable,
+        ControlPlaneErrorKind::Unavailable,
         StatusCode::SERVICE_UNAVAILABLE,
     ),
-    (ControlErrorKind::Stuck, StatusCode::SERVICE_UNAVAILABLE),
     (
-        ControlErrorKind::OutcomeUnknown,
+        ControlPlaneErrorKind::Stuck,
+        StatusCode::SERVICE_UNAVAILABLE,
+    ),
+    (
+        ControlPlaneErrorKind::OutcomeUnknown,
         StatusCode::GATEWAY_TIMEOUT,
     ),
-    (ControlErrorKind::Failed, StatusCode::INTERNAL_SERVER_ERROR),
-    (ControlErrorKind::Incompatible, StatusCode::BAD_GATEWAY),
-    (ControlErrorKind::Unsupported, StatusCode::NOT_IMPLEMENTED),
+    (
+        ControlPlaneErrorKind::Failed,
+        StatusCode::INTERNAL_SERVER_ERROR,
+    ),
+    (ControlPlaneErrorKind::Incompatible, StatusCode::BAD_GATEWAY),
+    (
+        ControlPlaneErrorKind::Unsupported,
+        StatusCode::NOT_IMPLEMENTED,
+    ),
 ];
 
-impl From<ControlError> for ApiError {
-    fn from(error: ControlError) -> Self {
+impl From<ControlPlaneError> for ApiError {
+    fn from(error: ControlPlaneError) -> Self {
         match STATUSES.iter().find(|(kind, _)| *kind == error.kind()) {
             Some((_, status)) => reason(*status, &error.to_string()).into(),
             None => internal(&error.to_string()).into(),
@@ -215,16 +224,16 @@ impl From<ControlError> for ApiError {
     }
 }
 
-impl From<BrokerCallError> for ApiError {
-    fn from(error: BrokerCallError) -> Self {
-        ControlError::from(error).into()
+impl From<PeerBrokerCallError> for ApiError {
+    fn from(error: PeerBrokerCallError) -> Self {
+        ControlPlaneError::from(error).into()
     }
 }
 
 /// Converts the status of another broker's response back to an error kind.
-pub(super) fn error_kind(status: StatusCode) -> ControlErrorKind {
+pub(super) fn error_kind(status: StatusCode) -> ControlPlaneErrorKind {
     let found = STATUSES.iter().find(|(_, known)| *known == status);
-    found.map_or(ControlErrorKind::Failed, |(kind, _)| *kind)
+    found.map_or(ControlPlaneErrorKind::Failed, |(kind, _)| *kind)
 }
 
 /// Returns 204 if the call succeeded, or else its error.

@@ -8,7 +8,7 @@ use vela_security::unauthenticated::UnauthenticatedCounts;
 
 /// The metrics of one core (engine thread).
 #[derive(Debug, Clone, Default)]
-pub struct CoreSample {
+pub struct CpuCoreMetricsSample {
     /// Number of event loop iterations (turns) since startup.
     pub turns: u64,
     /// Number of times that the core (engine thread) completed no event loop iteration for a
@@ -94,5 +94,5 @@ pub struct BrokerMetricsSnapshot {
     /// The reads, writes, jobs and threads that have made no progress for a minute.
     pub stalls: Vec<vela_system::stalls::DetectedStall>,
     /// The metrics of all cores (engine threads), indexed by core number.
-    pub cores: Vec<CoreSample>,
+    pub cores: Vec<CpuCoreMetricsSample>,
 }

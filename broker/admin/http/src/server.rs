@@ -7,7 +7,7 @@
 use crate::ApiState;
 use crate::pool::{FairPermitPool, FairPoolPermit};
 use crate::socket::BufferLimitedSocket;
-use crate::spare::{SILENT_SPARES, SPARE_CONNECTIONS, SpareConnectionMarker, WAITING_SPARES};
+use crate::spare::{OverLimitConnectionFlag, SILENT_SPARES, SPARE_CONNECTIONS, WAITING_SPARES};
 use crate::write_timeout::WriteTimeoutSocket;
 use axum::Router;
 use axum::extract::{ConnectInfo, Request};
@@ -61,7 +61,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
 /// The limits on HTTP connections.
 #[derive(Clone)]
-pub(super) struct HttpLimits {
+pub(super) struct HttpConnectionLimits {
     connections: usize,
     /// A permit for each connection, shared by all ports.
     permits: Arc<Semaphore>,
@@ -90,7 +90,7 @@ pub(super) struct HttpLimits {
     descriptors: u64,
 }
 
-impl HttpLimits {
+impl HttpConnectionLimits {
     pub(super) fn of(api: &ApiState, shards: u32) -> Self {
         let settings = &api.settings();
         let connections = usize::try_from(settings.max_http_server_connections);
@@ -146,7 +146,7 @@ impl HttpLimits {
     /// request, so that it can be closed to make room for newer connections.
     fn silent(
         &self,
-        spare: Option<&SpareConnectionMarker>,
+        spare: Option<&OverLimitConnectionFlag>,
         is_scarce: bool,
     ) -> Option<&Arc<UnauthenticatedConnRegistry>> {
         match spare {
@@ -172,7 +172,7 @@ impl HttpLimits {
         TcpStream,
         SocketAddr,
         OwnedSemaphorePermit,
-        Option<SpareConnectionMarker>,
+        Option<OverLimitConnectionFlag>,
     )> {
         let (permit, is_spare) = tokio::select! {
             biased;
@@ -190,7 +190,7 @@ impl HttpLimits {
             false if is_spare => take(&self.permits).map_or((permit, true), |it| (it, false)),
             false => (permit, false),
         };
-        let spare = is_spare.then(|| SpareConnectionMarker {
+        let spare = is_spare.then(|| OverLimitConnectionFlag {
             regular: Arc::clone(&self.permits),
             waiting: Arc::clone(&self.waiting_spares),
             is_borrowed,
@@ -204,7 +204,7 @@ pub(super) async fn serve(
     listener: TcpListener,
     tls: Option<Arc<TlsHandshaker>>,
     app: Router,
-    limits: HttpLimits,
+    limits: HttpConnectionLimits,
     stop: oneshot::Receiver<()>,
 ) {
     let permits = Arc::clone(&limits.permits);
@@ -287,7 +287,7 @@ struct HttpConnectionSlot {
 }
 
 impl ConnectionPermit {
-    fn new(limits: &HttpLimits, permit: OwnedSemaphorePermit, has_tls: bool) -> Self {
+    fn new(limits: &HttpConnectionLimits, permit: OwnedSemaphorePermit, has_tls: bool) -> Self {
         let bytes = CONNECTION_BYTES + if has_tls { TLS_BYTES } else { 0 };
         Self(Arc::new(HttpConnectionSlot {
             permit: Mutex::new(Arc::new(permit)),
@@ -370,7 +370,7 @@ impl UnauthenticatedConnGuard {
 struct HttpConnection {
     peer: SocketAddr,
     permit: ConnectionPermit,
-    spare: Option<SpareConnectionMarker>,
+    spare: Option<OverLimitConnectionFlag>,
     /// Whether the connection was accepted while memory was full, as one of the
     /// [`SCARCE_CONNECTIONS`].
     is_scarce: bool,
@@ -379,7 +379,7 @@ struct HttpConnection {
     /// time, and the connection is closed after that request unless it authenticates.
     requested: Arc<Notify>,
     app: Router,
-    limits: HttpLimits,
+    limits: HttpConnectionLimits,
     ended: watch::Receiver<()>,
 }
 

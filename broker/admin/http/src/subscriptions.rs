@@ -84,14 +84,14 @@ async fn list(api: ApiState, target: TopicPathParams) -> ApiResult {
 }
 
 /// A cursor position and subscription properties, as given in a request body.
-type CursorRequestBody<'a> = (CursorResetTarget, RawJson<'a>);
+type CursorPositionBody<'a> = (CursorResetTarget, RawJson<'a>);
 
 /// Parses the cursor position and the subscription properties in a request body. Returns `None` for
 /// an empty body.
 ///
 /// # Errors
 /// 400 if the body is malformed.
-pub(super) fn cursor_target(body: RawJson<'_>) -> Result<Option<CursorRequestBody<'_>>, ApiError> {
+pub(super) fn cursor_target(body: RawJson<'_>) -> Result<Option<CursorPositionBody<'_>>, ApiError> {
     match (body.text().as_deref(), body.object()) {
         _ if body.is_null() => Ok(None),
         (Some("latest"), _) => Ok(Some((cursor_at(Position::LATEST), RawJson::NULL))),

@@ -13,10 +13,10 @@ use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::Instant;
-use vela_control::ControlErrorKind;
+use vela_control::ControlPlaneErrorKind;
 use vela_control::topic_list::{PagedTopicIterator, SEGMENTS};
 use vela_engine::admin::{
-    AdminResponse, TopicRequest, UnreadableScanRequest, UnreadableScanResult,
+    AdminResponse, TopicRequest, UnreadableEntryScanRequest, UnreadableEntryScanResult,
 };
 use vela_engine::name::{TopicDomain, TopicName};
 use vela_log::Position;
@@ -47,7 +47,7 @@ pub(super) fn routes() -> AuthorizedRoutes {
 }
 
 async fn of_topic(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
-    let mut call = DiscardUnreadableJob::new(&params)?;
+    let mut call = SkipUnreadableEntriesJob::new(&params)?;
     if target.partitions.is_none()
         && matches!(
             api.cores.ask(&target.name, TopicRequest::Clients).await?,
@@ -79,7 +79,7 @@ async fn of_all(api: ApiState, params: QueryParams) -> ApiResult {
 }
 
 async fn of_namespaces(api: &ApiState, namespaces: Vec<String>, params: &QueryParams) -> ApiResult {
-    let mut call = DiscardUnreadableJob::new(params)?;
+    let mut call = SkipUnreadableEntriesJob::new(params)?;
     for namespace in namespaces {
         let visited = async {
             api.cores.check_shards(&namespace).await?;
@@ -97,14 +97,14 @@ async fn of_namespaces(api: &ApiState, namespaces: Vec<String>, params: &QueryPa
 
 /// The parameters and results of one `giveUpUnreadable` request. A failure on one topic does not
 /// stop the other topics.
-struct DiscardUnreadableJob {
-    search: UnreadableScanRequest,
+struct SkipUnreadableEntriesJob {
+    search: UnreadableEntryScanRequest,
     entries: u64,
     ranges: Vec<Value>,
     failure: Option<ApiError>,
 }
 
-impl DiscardUnreadableJob {
+impl SkipUnreadableEntriesJob {
     fn new(params: &QueryParams) -> Result<Self, ApiError> {
         // Reject unknown parameters, so that a mistyped `dryRun` cannot cause entries to be marked
         // as lost.
@@ -127,7 +127,7 @@ impl DiscardUnreadableJob {
                 .map(|text| parse(text).ok_or_else(invalid))
                 .transpose()
         };
-        let search = UnreadableScanRequest {
+        let search = UnreadableEntryScanRequest {
             after: position("from")?.map_or(Position::EARLIEST, |it| it.before()),
             through: position("to")?.unwrap_or(Position::LATEST),
             in_view: false,
@@ -158,7 +158,7 @@ impl DiscardUnreadableJob {
                     .search(
                         api,
                         &name,
-                        UnreadableScanRequest {
+                        UnreadableEntryScanRequest {
                             in_view: true,
                             ..search
                         },
@@ -210,11 +210,11 @@ impl FoundUnreadableEntries {
         &mut self,
         api: &ApiState,
         name: &TopicName,
-        mut search: UnreadableScanRequest,
+        mut search: UnreadableEntryScanRequest,
     ) -> Result<(), ApiError> {
         let mut deadline = Instant::now() + PATIENCE;
         while Instant::now() < deadline {
-            let UnreadableScanResult {
+            let UnreadableEntryScanResult {
                 runs,
                 next,
                 obstacle,
@@ -227,7 +227,7 @@ impl FoundUnreadableEntries {
                     continue;
                 }
                 Ok(other) => return Err(target::error(name, "", other)),
-                Err(error) if error.kind() == ControlErrorKind::OutcomeUnknown => continue,
+                Err(error) if error.kind() == ControlPlaneErrorKind::OutcomeUnknown => continue,
                 Err(error) => return Err(error.into()),
             };
             for run in runs {

@@ -9,7 +9,7 @@ pub const DOMAINS: [&str; 2] = ["persistent", "non-persistent"];
 /// The kind of resource that the metadata keys of one kind ([`Table`]) belong to, which determines
 /// how their names start.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum MetadataKeyOwnerKind {
+pub enum MetadataResourceKind {
     /// The metadata keys belong to the installation as a whole.
     Broker,
     /// The metadata key belongs to an admin operation. Its name starts with the operation's tenant,
@@ -78,9 +78,9 @@ macro_rules! tables {
             }
 
             /// Returns the kind of resource that the metadata keys of this kind belong to.
-            pub const fn owner(self) -> MetadataKeyOwnerKind {
+            pub const fn owner(self) -> MetadataResourceKind {
                 match self {
-                    $(Self::$name => MetadataKeyOwnerKind::$owner,)*
+                    $(Self::$name => MetadataResourceKind::$owner,)*
                 }
             }
 
@@ -178,7 +178,7 @@ impl Table {
     }
 
     /// Returns the metadata key for a full topic name. Only for kinds of keys whose owner is
-    /// [`MetadataKeyOwnerKind::Topic`].
+    /// [`MetadataResourceKind::Topic`].
     pub fn topic_key(self, topic: &str) -> String {
         self.key(topic.replacen("://", "/", 1))
     }
@@ -220,16 +220,16 @@ pub fn charged_tenant(key: &str) -> Option<&str> {
     let (table, name) = Table::of(key)?;
     let mut parts = name.split('/');
     match table.owner() {
-        MetadataKeyOwnerKind::Broker
-        | MetadataKeyOwnerKind::Cluster
-        | MetadataKeyOwnerKind::BelowCluster
-        | MetadataKeyOwnerKind::Tenant => None,
-        MetadataKeyOwnerKind::Call
-        | MetadataKeyOwnerKind::Namespace
-        | MetadataKeyOwnerKind::BelowNamespace
-        | MetadataKeyOwnerKind::Path
-        | MetadataKeyOwnerKind::BelowPath => parts.next(),
-        MetadataKeyOwnerKind::Topic => parts.nth(1),
+        MetadataResourceKind::Broker
+        | MetadataResourceKind::Cluster
+        | MetadataResourceKind::BelowCluster
+        | MetadataResourceKind::Tenant => None,
+        MetadataResourceKind::Call
+        | MetadataResourceKind::Namespace
+        | MetadataResourceKind::BelowNamespace
+        | MetadataResourceKind::Path
+        | MetadataResourceKind::BelowPath => parts.next(),
+        MetadataResourceKind::Topic => parts.nth(1),
     }
 }
 
@@ -252,9 +252,9 @@ fn collect<S: IntoIterator<Item = MetadataKeySet>>(of: impl Fn(Table) -> S) -> V
 pub fn of_topic(topic: &str) -> Vec<MetadataKeySet> {
     let path = topic.strip_prefix("persistent://");
     collect(|table| match table.owner() {
-        MetadataKeyOwnerKind::Topic => Some(MetadataKeySet::One(table.topic_key(topic))),
-        MetadataKeyOwnerKind::Path => Some(MetadataKeySet::One(table.key(path?))),
-        MetadataKeyOwnerKind::BelowPath => Some(MetadataKeySet::Below(table.below(path?))),
+        MetadataResourceKind::Topic => Some(MetadataKeySet::One(table.topic_key(topic))),
+        MetadataResourceKind::Path => Some(MetadataKeySet::One(table.key(path?))),
+        MetadataResourceKind::BelowPath => Some(MetadataKeySet::Below(table.below(path?))),
         _ => None,
     })
 }
@@ -265,10 +265,10 @@ pub fn in_namespace(table: Table, namespace: &str) -> Vec<MetadataKeySet> {
     let of_domain =
         |domain| MetadataKeySet::Below(table.below(format_args!("{domain}/{namespace}")));
     match table.owner() {
-        MetadataKeyOwnerKind::Topic => DOMAINS.map(of_domain).into(),
-        MetadataKeyOwnerKind::BelowNamespace
-        | MetadataKeyOwnerKind::Path
-        | MetadataKeyOwnerKind::BelowPath => {
+        MetadataResourceKind::Topic => DOMAINS.map(of_domain).into(),
+        MetadataResourceKind::BelowNamespace
+        | MetadataResourceKind::Path
+        | MetadataResourceKind::BelowPath => {
             vec![MetadataKeySet::Below(table.below(namespace))]
         }
         _ => Vec::new(),
@@ -285,8 +285,8 @@ pub fn of_namespace(namespace: &str) -> Vec<MetadataKeySet> {
 /// Returns the keys to delete with a cluster. The cluster's own key comes last.
 pub fn of_cluster(cluster: &str) -> Vec<MetadataKeySet> {
     collect(|table| match table.owner() {
-        MetadataKeyOwnerKind::Cluster => Some(MetadataKeySet::One(table.key(cluster))),
-        MetadataKeyOwnerKind::BelowCluster => Some(MetadataKeySet::Below(table.below(cluster))),
+        MetadataResourceKind::Cluster => Some(MetadataKeySet::One(table.key(cluster))),
+        MetadataResourceKind::BelowCluster => Some(MetadataKeySet::Below(table.below(cluster))),
         _ => None,
     })
 }

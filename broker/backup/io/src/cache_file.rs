@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use vela_object_store::ObjectStoreError;
-use vela_object_store::cache::{CacheFileSlotMap, ChunkCacheStorage};
+use vela_object_store::cache::{CacheFileSlotMap, ObjectChunkCacheStorage};
 use vela_object_store::object::{CHUNK_BYTES, ObjectChunk, stored_len};
 use vela_object_store_io::{BucketStatusHandle, blocking};
 
@@ -81,7 +81,7 @@ impl OffloadCacheFile {
     }
 }
 
-impl ChunkCacheStorage<ObjectChunk> for OffloadCacheFile {
+impl ObjectChunkCacheStorage<ObjectChunk> for OffloadCacheFile {
     fn contains(&self, chunk: &ObjectChunk) -> bool {
         self.slots.borrow().find(chunk).is_some()
     }

@@ -2,12 +2,12 @@
 
 use vela_backup::ObjectStoreError;
 use vela_config::Settings;
-use vela_log::repair::{self, RepairContext, ShardCheckReport};
+use vela_log::repair::{self, ShardIntegrityReport, ShardRepairContext};
 use vela_log::sorted::run_to_completion;
 use vela_log::stored::StoredShard;
 use vela_object_store_io::local_error;
 
-use crate::{OpenRestorePoint, ProgressCallback};
+use crate::{OpenedRestorePoint, ProgressCallback};
 
 /// The result of checking a restore point.
 #[derive(Debug, Default)]
@@ -44,17 +44,17 @@ pub fn check_with(
     settings: &Settings,
     at: Option<u64>,
     progress: ProgressCallback<'_>,
-    damaged: &mut dyn FnMut(u32, ShardCheckReport),
+    damaged: &mut dyn FnMut(u32, ShardIntegrityReport),
 ) -> Result<RestorePointCheckResult, ObjectStoreError> {
     let mut checked = RestorePointCheckResult::default();
-    let Some(point) = checked.note(OpenRestorePoint::open(settings, at))? else {
+    let Some(point) = checked.note(OpenedRestorePoint::open(settings, at))? else {
         return Ok(checked);
     };
     checked.wall_ms = point.restore.id.wall_ms;
     checked.bytes = point.restore.catalog.runs().map(|run| run.bytes).sum();
     checked.note(point.metadata())?;
     for shard in 0..point.restore.catalog.shards.len() as u32 {
-        let cx = RepairContext {
+        let cx = ShardRepairContext {
             now_ms: checked.wall_ms,
             memory: crate::command_memory(settings),
             shard_of: &|_| shard,
@@ -93,8 +93,8 @@ impl RestorePointCheckResult {
 
 async fn check_shard(
     stored: &impl StoredShard,
-    cx: &RepairContext<'_>,
-) -> Result<ShardCheckReport, ObjectStoreError> {
+    cx: &ShardRepairContext<'_>,
+) -> Result<ShardIntegrityReport, ObjectStoreError> {
     let mut report = repair::check(stored, cx).await.map_err(local_error)?.report;
     // A restore downloads every sorted table file, even an unreferenced one, so verify them all.
     for file in stored.table_files().await.map_err(local_error)? {

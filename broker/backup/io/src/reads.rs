@@ -12,7 +12,7 @@ use tokio::task::spawn_local;
 use tokio::time::timeout;
 use vela_log::sorted::ShardFileId;
 use vela_log_io::file::OffloadedReadRequest;
-use vela_object_store::cache::{ChunkReadCache, ChunkSource, ReadAheadTracker};
+use vela_object_store::cache::{ObjectChunkCache, ObjectChunkSource, ReadAheadTracker};
 use vela_object_store::object::ObjectChunk;
 use vela_object_store::salvage::DamagedObjectTracker;
 use vela_object_store::{BucketClient, ObjectStoreError};
@@ -32,7 +32,7 @@ const FAIL_FOR: Duration = Duration::from_secs(1);
 /// Serves reads of offloaded files from the on-disk cache or the bucket.
 pub(crate) struct OffloadReadService {
     client: Rc<BucketClient<ObjectStoreBucket>>,
-    cache: Rc<ChunkReadCache<ObjectChunk, OffloadCacheFile>>,
+    cache: Rc<ObjectChunkCache<ObjectChunk, OffloadCacheFile>>,
     /// Set while reads are failing: the earliest time for the next request to the bucket, and the
     /// last error.
     failure: RefCell<Option<(Instant, ObjectStoreError)>>,
@@ -51,7 +51,7 @@ impl OffloadReadService {
         let file = OffloadCacheFile::new(file, cache_bytes, headroom, client.0.report());
         Rc::new(Self {
             client,
-            cache: ChunkReadCache::new(file, ReadAheadTracker::new(cache_bytes), loads_max),
+            cache: ObjectChunkCache::new(file, ReadAheadTracker::new(cache_bytes), loads_max),
             failure: RefCell::default(),
             complaint: RefCell::default(),
             losses: DamagedObjectTracker::default(),
@@ -193,7 +193,7 @@ fn late() -> ObjectStoreError {
     ObjectStoreError::Failed(format!("no answer within {READ_WAIT:?}"))
 }
 
-impl ChunkSource<ObjectChunk> for OffloadReadService {
+impl ObjectChunkSource<ObjectChunk> for OffloadReadService {
     async fn fetch_chunk(&self, chunk: ObjectChunk) -> Result<Bytes, ObjectStoreError> {
         let (stored, _) = self.client.chunk(chunk).await?;
         self.note(None);

@@ -6,14 +6,16 @@ use std::ops::Range;
 
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::mpsc;
-use vela_backup::format::{BackupFileEntry, BackupMetadata, BucketOwnershipRecord, ObjectIdRange};
+use vela_backup::format::{
+    BackupFileEntry, BucketOwnershipRecord, MetadataStoreBackup, ObjectIdRange,
+};
 use vela_backup::{BucketClient, BucketSentinelObject, ObjectStoreError, own_catalog};
 use vela_config::Settings;
 use vela_log::sorted::ShardFileId;
 use vela_log::stored::SalvagedBytes;
 use vela_log::wal::WalError;
 use vela_log_io::file::OffloadedFileReader;
-use vela_object_store::salvage::{DamageTolerantObjectReader, FilePartObject};
+use vela_object_store::salvage::{DamageTolerantObjectReader, ObjectHoldingFilePart};
 use vela_object_store_io::{ObjectStoreBucket, local_error, run};
 
 /// Maximum memory in bytes for caching data that a command has read from the bucket.
@@ -24,7 +26,7 @@ type BucketThreadTask =
 
 /// The condition under which a missing or damaged object is accepted as really lost.
 #[derive(Debug)]
-pub(crate) enum ObjectLossCriterion {
+pub(crate) enum LostObjectCondition {
     /// A missing or damaged object is accepted as lost as long as the probe object, which proves
     /// that the bucket is reachable, exists. The string is the explanation to report if it does
     /// not.
@@ -36,10 +38,10 @@ pub(crate) enum ObjectLossCriterion {
 /// State of the thread that sends an offline command's bucket requests.
 pub(crate) struct BucketReaderState {
     pub(crate) client: BucketClient<ObjectStoreBucket>,
-    pub(crate) trust: ObjectLossCriterion,
+    pub(crate) trust: LostObjectCondition,
     reader: DamageTolerantObjectReader,
     /// The most recently read file, and the bucket objects that store it.
-    open: (BackupFileEntry, Vec<FilePartObject>),
+    open: (BackupFileEntry, Vec<ObjectHoldingFilePart>),
     /// Descriptions of the missing or damaged bucket objects that have been confirmed as really
     /// lost.
     confirmed: BTreeSet<String>,
@@ -51,7 +53,7 @@ impl BucketReaderState {
     pub(crate) async fn metadata(
         &mut self,
         run: ObjectIdRange,
-    ) -> Result<BackupMetadata, ObjectStoreError> {
+    ) -> Result<MetadataStoreBackup, ObjectStoreError> {
         let loaded = self.client.load(run).await;
         if loaded.is_err()
             && let Some(loss) = self
@@ -72,10 +74,10 @@ impl BucketReaderState {
         let loss = loss.to_string();
         match &self.trust {
             _ if self.confirmed.contains(&loss) => {}
-            ObjectLossCriterion::While(witness, _) if witness.is_there(&self.client).await? => {
+            LostObjectCondition::While(witness, _) if witness.is_there(&self.client).await? => {
                 self.confirmed.insert(loss.clone());
             }
-            ObjectLossCriterion::While(_, why) | ObjectLossCriterion::Never(why) => {
+            LostObjectCondition::While(_, why) | LostObjectCondition::Never(why) => {
                 return Err(local_error(format!("{loss}, but {why}")));
             }
         }
@@ -105,7 +107,7 @@ impl BlockingBucketReader {
         let serve = async move || {
             let mut session = BucketReaderState {
                 client,
-                trust: ObjectLossCriterion::Never(
+                trust: LostObjectCondition::Never(
                     "the bucket has not been verified as this broker's".into(),
                 ),
                 reader: DamageTolerantObjectReader::new(cache as usize),
@@ -143,10 +145,10 @@ impl BlockingBucketReader {
     }
 }
 
-fn parts(runs: &[ObjectIdRange]) -> Vec<FilePartObject> {
+fn parts(runs: &[ObjectIdRange]) -> Vec<ObjectHoldingFilePart> {
     let objects = runs.iter().flat_map(|run| run.objects());
     objects
-        .map(|it| FilePartObject {
+        .map(|it| ObjectHoldingFilePart {
             name: it.object.to_string(),
             len: it.len,
         })

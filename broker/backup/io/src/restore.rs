@@ -7,7 +7,9 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use vela_backup::format::{BackupFileEntry, BackupMetadata, BucketOwnershipRecord, CHECKPOINT};
+use vela_backup::format::{
+    BackupFileEntry, BucketOwnershipRecord, CHECKPOINT, MetadataStoreBackup,
+};
 use vela_backup::{
     ChosenRestorePoint, ObjectStoreError, check_take_over, choose_restore_point, take_over,
 };
@@ -23,7 +25,7 @@ use vela_metadata::keys::{LEDGER_FLOOR, Table};
 use vela_object_store_io::local_error;
 
 use crate::source::writer;
-use crate::{OpenRestorePoint, ProgressCallback, connect, run};
+use crate::{OpenedRestorePoint, ProgressCallback, connect, run};
 
 /// Number of restarts that the broker being replaced may have had after the restore point. Each
 /// start uses a new log epoch number, and a restore skips this many because generated producer
@@ -97,7 +99,7 @@ pub fn restore(
         tokens: vec![writer.token],
         earlier: Vec::new(),
     });
-    let point = OpenRestorePoint::of(settings, async move |client| match mode {
+    let point = OpenedRestorePoint::of(settings, async move |client| match mode {
         RestoreMode::Copy => ChosenRestorePoint::whole(client, at).await,
         RestoreMode::Salvage => choose_restore_point(client, at).await,
         RestoreMode::TakeOver { force } => {
@@ -130,7 +132,7 @@ pub fn check_restore(
     mode: RestoreMode,
 ) -> Result<ChosenRestorePoint, ObjectStoreError> {
     RestoreTargetDir::check(Path::new(&settings.data_dir)).map_err(local_error)?;
-    let point = OpenRestorePoint::of(settings, async move |client| match mode {
+    let point = OpenedRestorePoint::of(settings, async move |client| match mode {
         RestoreMode::Copy => ChosenRestorePoint::whole(client, at).await,
         RestoreMode::Salvage => choose_restore_point(client, at).await,
         RestoreMode::TakeOver { force } => Ok(check_take_over(client, at, force).await?.0),
@@ -146,7 +148,7 @@ fn at(path: &Path) -> impl Fn(io::Error) -> ObjectStoreError {
 /// Writes the metadata and shards of a restore point into `dir`. Depending on `mode`, downloads all
 /// files or only those needed to start.
 async fn fetch(
-    point: &OpenRestorePoint,
+    point: &OpenedRestorePoint,
     dir: &Path,
     mode: RestoreMode,
     progress: ProgressCallback<'_>,
@@ -245,7 +247,7 @@ fn loss(file: &BackupFileEntry, damage: &str) -> ObjectStoreError {
 
 /// Builds the contents of the restored metadata store. Ledger ids and log epoch numbers continue
 /// above any that the broker being replaced may have used.
-fn contents(metadata: BackupMetadata, restore: &ChosenRestorePoint) -> MetadataContents {
+fn contents(metadata: MetadataStoreBackup, restore: &ChosenRestorePoint) -> MetadataContents {
     let shards = &restore.catalog.shards;
     let count = shards.len().max(1) as u64;
     let epoch = shards.iter().map(|shard| shard.epoch).max().unwrap_or(0);

@@ -14,8 +14,8 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::sync::{Notify, oneshot};
 use vela_backup::format::{
-    BackupFileEntry, BackupMetadata, BackupMetadataEntry, BackupWriterRecord,
-    BucketOwnershipRecord, CHECKPOINT, ObjectIdRange, ShardBackupSnapshot,
+    BackupFileEntry, BackupMetadataEntry, BackupWriterRecord, BucketOwnershipRecord, CHECKPOINT,
+    MetadataStoreBackup, ObjectIdRange, ShardBackupSnapshot,
 };
 use vela_backup::{BackupDataDir, BackupSource, BucketStatus, DataDirSnapshot, ObjectStoreError};
 use vela_base::format::Format;
@@ -83,7 +83,7 @@ pub(crate) fn writer(dir: &Path) -> Result<BackupWriterRecord, ObjectStoreError>
 }
 
 /// Returns the exclusive upper bound of all ledger ids reserved in `metadata`.
-fn ledger_end(metadata: &BackupMetadata, shards: u32) -> u64 {
+fn ledger_end(metadata: &MetadataStoreBackup, shards: u32) -> u64 {
     let number = |key: &str| {
         let index = metadata.entries.binary_search_by_key(&key, |it| &it.key);
         let value = &metadata.entries.get(index.ok()?)?.value;
@@ -100,7 +100,7 @@ impl BrokerBackupSource {
     pub(crate) async fn metadata(
         &self,
         prefix: &str,
-    ) -> Result<(BackupMetadata, u64), ObjectStoreError> {
+    ) -> Result<(MetadataStoreBackup, u64), ObjectStoreError> {
         let (done, outcome) = oneshot::channel();
         let request = LocalMetadataRequest::List {
             prefix: prefix.to_owned(),
@@ -118,7 +118,7 @@ impl BrokerBackupSource {
             value: found.value,
             version: found.version,
         });
-        let metadata = BackupMetadata {
+        let metadata = MetadataStoreBackup {
             entries: entries.collect(),
         };
         let end = ledger_end(&metadata, self.mirrors.len() as u32);

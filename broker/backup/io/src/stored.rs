@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use url::Url;
-use vela_backup::format::{BackupFileEntry, BackupMetadata, BucketOwnershipRecord};
+use vela_backup::format::{BackupFileEntry, BucketOwnershipRecord, MetadataStoreBackup};
 use vela_backup::{
     BucketClient, BucketSentinelObject, ChosenRestorePoint, ObjectStoreError, check_origin,
     choose_restore_point,
@@ -20,7 +20,7 @@ use vela_log_io::file::{OffloadedFileReader, StoredShardFiles, has_offloaded};
 use vela_log_io::lock::DataDir;
 use vela_object_store_io::{ObjectStoreBucket, connect, local_error};
 
-use crate::remote::{BlockingBucketReader, ObjectLossCriterion};
+use crate::remote::{BlockingBucketReader, LostObjectCondition};
 
 const REMEDY: &str = "If the bucket is permanently lost, `vela repair --bucket-is-lost` gives up the data that it held";
 
@@ -130,8 +130,8 @@ fn reach(
             .ok_or_else(empty)?;
         check_origin(&session.client, &url, &binding).await?;
         session.trust = match url == own || is_lost {
-            true => ObjectLossCriterion::While(witness, format!("{url} has become unreachable")),
-            false => ObjectLossCriterion::Never(format!(
+            true => LostObjectCondition::While(witness, format!("{url} has become unreachable")),
+            false => LostObjectCondition::Never(format!(
                 "{url} may be an incomplete copy of {own}. {REMEDY}"
             )),
         };
@@ -163,13 +163,13 @@ fn device(path: &Path) -> Option<u64> {
 /// An open restore point of a single broker. Reads fail once the broker has expired and deleted the
 /// restore point.
 #[derive(Debug)]
-pub struct OpenRestorePoint {
+pub struct OpenedRestorePoint {
     /// The restore point and its list of files.
     pub restore: ChosenRestorePoint,
     remote: Arc<BlockingBucketReader>,
 }
 
-impl OpenRestorePoint {
+impl OpenedRestorePoint {
     /// Opens the newest restore point, or the newest one at or before time `at`.
     ///
     /// # Errors
@@ -201,7 +201,7 @@ impl OpenRestorePoint {
             let restore = find(&session.client).await?;
             let expired = "the restore point has expired meanwhile".into();
             session.trust =
-                ObjectLossCriterion::While(BucketSentinelObject::of_point(restore.id), expired);
+                LostObjectCondition::While(BucketSentinelObject::of_point(restore.id), expired);
             Ok(restore)
         })?;
         Ok(Self { restore, remote })
@@ -220,7 +220,7 @@ impl OpenRestorePoint {
     ///
     /// # Errors
     /// Fails if a request to the bucket fails.
-    pub fn metadata(&self) -> Result<BackupMetadata, ObjectStoreError> {
+    pub fn metadata(&self) -> Result<MetadataStoreBackup, ObjectStoreError> {
         let run = self.restore.point.metadata;
         self.remote.call(async move |it| it.metadata(run).await)
     }

@@ -70,7 +70,7 @@ struct PlannedFileUpload {
 
 /// Describes the most recently uploaded copy of the metadata store.
 #[derive(Copy, Clone, Debug)]
-struct UploadedMetadata {
+struct UploadedMetadataBackup {
     version: u64,
     /// Hash of the uploaded metadata bytes, which may be newer than the metadata store's change
     /// counter in `version`.
@@ -103,7 +103,7 @@ pub struct BackupRunner<'a, B, S> {
     /// The file list of the last restore point, and the objects that store that list if this broker
     /// uploaded it.
     catalog: (BackupCatalog, Option<ObjectIdRange>),
-    metadata: Option<UploadedMetadata>,
+    metadata: Option<UploadedMetadataBackup>,
     /// The record with which this broker claimed the bucket prefix, as last read from the bucket.
     writer: Option<BackupWriterRecord>,
     /// Bucket objects that were known to be lost before the current backup snapshot was taken. The
@@ -373,13 +373,13 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
         &mut self,
         snapshot: &mut DataDirSnapshot,
         losses: &LostObjectTracker,
-    ) -> Result<UploadedMetadata, ObjectStoreError> {
+    ) -> Result<UploadedMetadataBackup, ObjectStoreError> {
         if let Some((metadata, ledger_end)) = snapshot.metadata.take() {
             let (content, version) = (encode(&metadata), snapshot.metadata_version);
             let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&content);
             let lost = (self.metadata).filter(|it| (it.version, it.hash) == (version, hash));
             let run = self.store(content, lost.map(|it| it.run), losses).await?;
-            self.metadata = Some(UploadedMetadata {
+            self.metadata = Some(UploadedMetadataBackup {
                 version,
                 hash,
                 run,

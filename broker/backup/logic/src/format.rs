@@ -97,7 +97,7 @@ impl BackupCatalog {
 
 /// A copy of all entries of the metadata store.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub struct BackupMetadata {
+pub struct MetadataStoreBackup {
     /// The metadata entries, sorted by key.
     #[prost(message, repeated, tag = "1")]
     pub entries: Vec<BackupMetadataEntry>,
@@ -123,7 +123,7 @@ pub struct RestorePointRecord {
     /// The objects that store the [`BackupCatalog`] (the list of files).
     #[prost(message, required, tag = "1")]
     pub catalog: ObjectIdRange,
-    /// The objects that store the [`BackupMetadata`], which is at least as new as the files.
+    /// The objects that store the [`MetadataStoreBackup`], which is at least as new as the files.
     #[prost(message, required, tag = "2")]
     pub metadata: ObjectIdRange,
     /// The serial number of the next object that the backup writer would upload. Its later restore

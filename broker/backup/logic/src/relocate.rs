@@ -83,7 +83,7 @@ pub struct BucketPrefixMigration<'a, B, D> {
 }
 
 /// The existing contents of the destination prefix.
-enum TargetPrefixState {
+enum TargetBucketContents {
     /// The prefix is empty, except for what an interrupted relocation left: `writers` backup writer
     /// records that carry its random id `token`, and any objects that it copied.
     New { writers: u64, token: u64 },
@@ -106,7 +106,7 @@ impl<B: Bucket, D: BackupDataDir> BucketPrefixMigration<'_, B, D> {
     ) -> Result<BucketMigrationSummary, ObjectStoreError> {
         let (runs, url) = (self.directory.offloaded(), &self.applicant.url);
         let (target, lacking) = self.check(&runs).await?;
-        if let TargetPrefixState::New { writers, token } = target {
+        if let TargetBucketContents::New { writers, token } = target {
             let last = runs.iter().map(|run| run.generation).max().unwrap_or(0);
             self.reserve(writers + 1..=last + 1, token).await?;
         }
@@ -135,11 +135,11 @@ impl<B: Bucket, D: BackupDataDir> BucketPrefixMigration<'_, B, D> {
         }
         let mut binding = self.directory.binding();
         match target {
-            TargetPrefixState::New { token, .. } => {
+            TargetBucketContents::New { token, .. } => {
                 binding.earlier.retain(|it| *it != token);
                 binding = confirmed(binding, url, token);
             }
-            TargetPrefixState::Copy => binding.url.clone_from(url),
+            TargetBucketContents::Copy => binding.url.clone_from(url),
         }
         self.directory.bind(binding).await.map(|()| relocated)
     }
@@ -167,7 +167,7 @@ impl<B: Bucket, D: BackupDataDir> BucketPrefixMigration<'_, B, D> {
     async fn check(
         &self,
         runs: &[ObjectIdRange],
-    ) -> Result<(TargetPrefixState, BTreeSet<ObjectId>), ObjectStoreError> {
+    ) -> Result<(TargetBucketContents, BTreeSet<ObjectId>), ObjectStoreError> {
         let target = self.target().await?;
         let lacking = self.to.missing(runs.iter().copied()).await?;
         if !lacking.is_empty() {
@@ -182,7 +182,7 @@ impl<B: Bucket, D: BackupDataDir> BucketPrefixMigration<'_, B, D> {
         format!("relocation from {}", self.directory.binding().url)
     }
 
-    async fn target(&self) -> Result<TargetPrefixState, ObjectStoreError> {
+    async fn target(&self) -> Result<TargetBucketContents, ObjectStoreError> {
         let (binding, url, to) = (self.directory.binding(), &self.applicant.url, self.to);
         check_no_cluster(to, url).await?;
         let refuse = |why: &str| {
@@ -191,11 +191,13 @@ impl<B: Bucket, D: BackupDataDir> BucketPrefixMigration<'_, B, D> {
             )))
         };
         match to.last_writer().await? {
-            Some((_, last)) if binding.tokens.contains(&last.token) => Ok(TargetPrefixState::Copy),
+            Some((_, last)) if binding.tokens.contains(&last.token) => {
+                Ok(TargetBucketContents::Copy)
+            }
             Some((writers, BackupWriterRecord { token, place, .. }))
                 if binding.earlier.contains(&token) && place == self.place() =>
             {
-                Ok(TargetPrefixState::New { writers, token })
+                Ok(TargetBucketContents::New { writers, token })
             }
             Some((_, last)) => refuse(&format!("has a backup of {}", last.description)),
             None if binding.url == *url => refuse("is empty, but had this directory's backup"),
@@ -204,7 +206,7 @@ impl<B: Bucket, D: BackupDataDir> BucketPrefixMigration<'_, B, D> {
                 let mut found = |name: &str| is_empty &= ObjectId::parse(name).is_none();
                 (to.retry(async || to.0.list(DATA, &mut found).await)).await?;
                 match is_empty {
-                    true => Ok(TargetPrefixState::New { writers: 0, token }),
+                    true => Ok(TargetBucketContents::New { writers: 0, token }),
                     false => refuse("has objects of an unknown broker"),
                 }
             }
@@ -215,7 +217,7 @@ impl<B: Bucket, D: BackupDataDir> BucketPrefixMigration<'_, B, D> {
     /// fails before writing anything.
     async fn check_source(
         &self,
-        target: &TargetPrefixState,
+        target: &TargetBucketContents,
         runs: &[ObjectIdRange],
         lacking: &BTreeSet<ObjectId>,
     ) -> Result<(), ObjectStoreError> {
@@ -227,7 +229,7 @@ impl<B: Bucket, D: BackupDataDir> BucketPrefixMigration<'_, B, D> {
         };
         // An empty source prefix may be an unmounted file system, so do not treat its objects as
         // lost.
-        if matches!(target, TargetPrefixState::New { .. })
+        if matches!(target, TargetBucketContents::New { .. })
             && from.last_generation().await?.is_none()
         {
             return Err(ObjectStoreError::Refused(format!(

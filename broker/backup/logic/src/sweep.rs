@@ -26,7 +26,7 @@ const DELETE_BATCH: usize = 1000;
 
 /// The objects that the retained restore points need.
 #[derive(Debug, Default)]
-struct RetainedObjects {
+struct RetainedBackupObjects {
     /// The objects of the oldest retained restore point of each process that has written the
     /// backup.
     objects: ObjectIdSet,
@@ -40,7 +40,7 @@ struct RetainedObjects {
     damage: Option<ObjectStoreError>,
 }
 
-impl RetainedObjects {
+impl RetainedBackupObjects {
     async fn read(
         client: &BucketClient<impl Bucket>,
         kept: &[RestorePointId],
@@ -104,7 +104,7 @@ pub(crate) async fn sweep(
     if let Err(error) = client.download(&losses.heads(), |_| Ok(())).await {
         audit.absorb(error)?;
     }
-    let needed = RetainedObjects::read(client, &kept, &mut audit).await?;
+    let needed = RetainedBackupObjects::read(client, &kept, &mut audit).await?;
     let is_garbage = |id: &ObjectId| id.generation <= generation && !needed.has(*id);
     let mut garbage = BTreeSet::new();
     let mut found = |name: &str| {

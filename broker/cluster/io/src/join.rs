@@ -13,7 +13,7 @@ use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 use vela_object_store_io::BucketStatusHandle;
 
 use crate::MetadataStore;
-use crate::store::{ClusterStoreClient, journal_bucket_url};
+use crate::store::{BucketOrDatabaseClient, journal_bucket_url};
 
 /// Delay between attempts to reach the metadata store and the buckets at startup.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -21,21 +21,21 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// A cluster's two buckets, which may be the same: one for the shards' files, and one for the
 /// brokers' write-ahead journals. A PostgreSQL `journalUrl` is not included, because it is opened
 /// through the URL that the journals in the storage bucket record.
-pub(crate) struct ClusterBuckets {
+pub(crate) struct ClusterStorageBuckets {
     /// The bucket that stores the shards' files.
-    pub(crate) storage: BucketClient<ClusterStoreClient>,
+    pub(crate) storage: BucketClient<BucketOrDatabaseClient>,
     /// The bucket that stores the brokers' journals (write-ahead logs).
-    pub(crate) journal: BucketClient<ClusterStoreClient>,
+    pub(crate) journal: BucketClient<BucketOrDatabaseClient>,
     /// The URL of the bucket for the brokers' write-ahead journals, or empty if they are in the
     /// storage bucket.
     pub(crate) journal_url: String,
 }
 
-impl ClusterBuckets {
+impl ClusterStorageBuckets {
     /// Creates the bucket clients for the current thread's runtime.
     pub(crate) fn open(settings: &Settings) -> Result<Self, ObjectStoreError> {
         let (storage, journal_url) = (
-            ClusterStoreClient::connect(settings)?,
+            BucketOrDatabaseClient::connect(settings)?,
             journal_bucket_url(settings)?,
         );
         let journal = BucketClient(storage.0.open(&journal_url)?);
@@ -61,7 +61,7 @@ where
 /// metadata.
 pub(crate) fn founding(
     settings: &Settings,
-    buckets: &ClusterBuckets,
+    buckets: &ClusterStorageBuckets,
     metadata: Vec<(String, Bytes)>,
 ) -> Result<NewClusterParams, ObjectStoreError> {
     let record = ClusterRecord {
@@ -84,7 +84,7 @@ pub(crate) fn founding(
 /// broker's journal is created there. The two URLs must also not be aliases: both stores use the
 /// same object names, so a deletion in the faster store would delete the journal in the storage
 /// bucket.
-async fn test_detour(buckets: &ClusterBuckets) -> Result<(), ObjectStoreError> {
+async fn test_detour(buckets: &ClusterStorageBuckets) -> Result<(), ObjectStoreError> {
     let (storage, journal) = (&buckets.storage, &buckets.journal);
     let nonce = u64::from_le_bytes(random()?);
     test_store(storage, nonce).await?;
@@ -117,7 +117,7 @@ pub fn read_cluster(
     let read = async {
         let (etcd, buckets) = (
             MetadataStore::new(settings).map_err(ObjectStoreError::Refused)?,
-            ClusterBuckets::open(settings)?,
+            ClusterStorageBuckets::open(settings)?,
         );
         let (founding, mut has_warned) = (founding(settings, &buckets, metadata)?, false);
         let versioned = Once::new();

@@ -4,16 +4,16 @@ use std::rc::Rc;
 
 use vela_cluster::format::CLUSTER;
 use vela_cluster::repair::{
-    ClusterCheckResult, ClusterStores, RepairCommandHooks, check_point, read_record,
+    ClusterIntegrityResult, ClusterStorageClients, RepairCommandHooks, check_point, read_record,
 };
 use vela_config::Settings;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
-use crate::{ClusterBuckets, ClusterStoreClient, MetadataStore};
+use crate::{BucketOrDatabaseClient, ClusterStorageBuckets, MetadataStore};
 
 /// Whether a command only checks the cluster's stores or also repairs them.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum StoreAccessMode {
+pub enum CheckOrRepairMode {
     /// `vela check` writes nothing to the brokers' write-ahead journals, so it may read them from a
     /// database that cannot commit writes.
     Check,
@@ -28,8 +28,8 @@ pub enum StoreAccessMode {
 /// Fails if the stores cannot be used, or if `journalUrl` does not match the cluster's.
 pub fn with_cluster_stores<T>(
     settings: &Settings,
-    purpose: StoreAccessMode,
-    work: impl AsyncFnOnce(&ClusterStores<ClusterStoreClient, MetadataStore>) -> T,
+    purpose: CheckOrRepairMode,
+    work: impl AsyncFnOnce(&ClusterStorageClients<BucketOrDatabaseClient, MetadataStore>) -> T,
 ) -> Result<T, ObjectStoreError> {
     // No client connects to this command, so the advertised address is a placeholder.
     let settings = Settings {
@@ -42,12 +42,12 @@ pub fn with_cluster_stores<T>(
             .await
             .map_err(|error| ObjectStoreError::Local(error.to_string()))?;
         let recorded = read_record(&etcd).await?.journal_url;
-        let ClusterBuckets {
+        let ClusterStorageBuckets {
             storage,
             journal,
             journal_url,
-        } = ClusterBuckets::open(&settings)?;
-        if purpose == StoreAccessMode::Check {
+        } = ClusterStorageBuckets::open(&settings)?;
+        if purpose == CheckOrRepairMode::Check {
             storage.0.only_inspect();
         }
         let is_known = journal_url.is_empty() || journal_url == recorded;
@@ -57,7 +57,7 @@ pub fn with_cluster_stores<T>(
             ));
         }
         let (journal, storage) = (BucketClient(storage.0.open(&recorded)?), Rc::new(storage));
-        Ok(Box::pin(work(&ClusterStores {
+        Ok(Box::pin(work(&ClusterStorageClients {
             etcd,
             storage,
             journal,
@@ -74,7 +74,7 @@ pub fn check_restore_point(
     settings: &Settings,
     at: Option<u64>,
     command: &dyn RepairCommandHooks,
-) -> Result<ClusterCheckResult, ObjectStoreError> {
-    let storage = Rc::new(ClusterStoreClient::connect(settings)?);
+) -> Result<ClusterIntegrityResult, ObjectStoreError> {
+    let storage = Rc::new(BucketOrDatabaseClient::connect(settings)?);
     vela_object_store_io::run(check_point(&storage, at, command))
 }

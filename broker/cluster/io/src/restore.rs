@@ -8,7 +8,7 @@ use vela_config::Settings;
 use vela_object_store::ObjectStoreError;
 
 use crate::snapshot::DryRunMetadataStore;
-use crate::{ClusterBuckets, MetadataStore, founding};
+use crate::{ClusterStorageBuckets, MetadataStore, founding};
 
 /// Returns whether `storageUrl` is the prefix of a cluster rather than of a single broker's backup.
 ///
@@ -31,7 +31,7 @@ pub fn restore(
     let settings = &of_command(settings);
     vela_object_store_io::run(async {
         let etcd = MetadataStore::new(settings).map_err(ObjectStoreError::Refused)?;
-        let buckets = ClusterBuckets::open(settings)?;
+        let buckets = ClusterStorageBuckets::open(settings)?;
         let fresh = founding(settings, &buckets, Vec::new())?.record;
         test_store(&buckets.journal, fresh.id).await?;
         let request = completed(request, settings, fresh);
@@ -53,7 +53,7 @@ pub fn check_restore(
     vela_object_store_io::run(async {
         let (snapshot, buckets) = (
             DryRunMetadataStore::take(settings).await?,
-            ClusterBuckets::open(settings)?,
+            ClusterStorageBuckets::open(settings)?,
         );
         let fresh = founding(settings, &buckets, Vec::new())?.record;
         let request = completed(request, settings, fresh);

@@ -14,18 +14,18 @@ use vela_object_store_io::{BucketStatusHandle, ObjectStoreBucket};
 use vela_postgres::{JournalDatabase, PostgresConnectOptions};
 
 /// A bucket or database of a cluster, bound to the runtime of one thread.
-pub struct ClusterStoreClient {
-    kind: StoreBackend,
-    shared: Rc<SharedStoreClients>,
+pub struct BucketOrDatabaseClient {
+    kind: BucketOrDatabaseBackend,
+    shared: Rc<SharedStorageClientState>,
 }
 
-enum StoreBackend {
+enum BucketOrDatabaseBackend {
     Bucket(Rc<ObjectStoreBucket>),
     Database(Rc<JournalDatabase>),
 }
 
 /// State shared by a bucket or database handle and all handles that were opened through it.
-struct SharedStoreClients {
+struct SharedStorageClientState {
     settings: Settings,
     /// The databases of `journalUrl` and `metadataStoreUrl`, with their passwords.
     own: Option<PostgresConnectOptions>,
@@ -61,7 +61,7 @@ pub(crate) fn journal_bucket_url(settings: &Settings) -> Result<String, ObjectSt
     }
 }
 
-impl ClusterStoreClient {
+impl BucketOrDatabaseClient {
     /// Opens the bucket of `storageUrl`.
     pub(crate) fn connect(settings: &Settings) -> Result<BucketClient<Self>, ObjectStoreError> {
         Self::new(settings, vela_object_store_io::connect(settings)?.0).map(BucketClient)
@@ -85,7 +85,7 @@ impl ClusterStoreClient {
             .journal_url
             .as_deref()
             .filter(|it| is_database_url(it));
-        let shared = Rc::new(SharedStoreClients {
+        let shared = Rc::new(SharedStorageClientState {
             settings: settings.clone(),
             of_metadata: (settings.metadata_store_url.database())
                 .map(|it| locate("metadataStoreUrl", it))
@@ -97,7 +97,7 @@ impl ClusterStoreClient {
             databases: RefCell::default(),
         });
         Ok(Self {
-            kind: StoreBackend::Bucket(Rc::clone(&shared.storage)),
+            kind: BucketOrDatabaseBackend::Bucket(Rc::clone(&shared.storage)),
             shared,
         })
     }
@@ -114,7 +114,7 @@ impl ClusterStoreClient {
     }
 
     pub(crate) fn is_versioned(&self) -> bool {
-        matches!(&self.kind, StoreBackend::Bucket(it) if it.is_versioned())
+        matches!(&self.kind, BucketOrDatabaseBackend::Bucket(it) if it.is_versioned())
     }
 
     /// Returns `journalUrl` in the form that the cluster with this id records, or an empty string
@@ -140,7 +140,7 @@ impl ClusterStoreClient {
     /// Runs the database's background maintenance and reports its status until the future is
     /// dropped. Does nothing for a bucket.
     pub(crate) async fn keep_tending(self) {
-        if let StoreBackend::Database(database) = &self.kind {
+        if let BucketOrDatabaseBackend::Database(database) = &self.kind {
             database
                 .maintenance_loop(|status| self.change_status(|it| it.database = Some(status)))
                 .await;
@@ -148,7 +148,7 @@ impl ClusterStoreClient {
     }
 }
 
-impl SharedStoreClients {
+impl SharedStorageClientState {
     /// Returns the address in the settings of a database that a broker's write-ahead journal
     /// records under a different `url`. See [`Bucket::relocated`].
     fn relocated(&self, url: &str) -> Option<String> {
@@ -186,13 +186,13 @@ impl SharedStoreClients {
 macro_rules! either {
     ($store:expr, $it:ident => $call:expr) => {
         match &$store.kind {
-            StoreBackend::Bucket($it) => $call,
-            StoreBackend::Database($it) => $call,
+            BucketOrDatabaseBackend::Bucket($it) => $call,
+            BucketOrDatabaseBackend::Database($it) => $call,
         }
     };
 }
 
-impl Clock for ClusterStoreClient {
+impl Clock for BucketOrDatabaseClient {
     fn now_ms(&self) -> u64 {
         self.shared.report.now_ms()
     }
@@ -209,7 +209,7 @@ impl Clock for ClusterStoreClient {
 // A default method would silently override a store's better implementation. The futures are boxed
 // because they are nested in many other futures.
 #[deny(clippy::missing_trait_methods)]
-impl Bucket for ClusterStoreClient {
+impl Bucket for BucketOrDatabaseClient {
     async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), ObjectStoreError> {
         either!(self, it => Box::pin(it.put(name, data, only_new)).await)
     }
@@ -277,12 +277,12 @@ impl Bucket for ClusterStoreClient {
     fn open(&self, url: &str) -> Result<Self, ObjectStoreError> {
         let shared = Rc::clone(&self.shared);
         let kind = if url.is_empty() {
-            StoreBackend::Bucket(Rc::clone(&shared.storage))
+            BucketOrDatabaseBackend::Bucket(Rc::clone(&shared.storage))
         } else if is_database_url(url) {
-            StoreBackend::Database(shared.database(url)?)
+            BucketOrDatabaseBackend::Database(shared.database(url)?)
         } else {
             let bucket = vela_object_store_io::connect_journal(&shared.settings, url)?;
-            StoreBackend::Bucket(bucket.0.counted_in(self.report()).into())
+            BucketOrDatabaseBackend::Bucket(bucket.0.counted_in(self.report()).into())
         };
         Ok(Self { kind, shared })
     }

@@ -2,19 +2,19 @@
 
 use std::sync::mpsc::sync_channel;
 
-use vela_cluster::files::{BucketFileService, FileWorkReceiver, FileWorkSender};
+use vela_cluster::files::{BucketFileService, ShardFileTaskReceiver, ShardFileTaskSender};
 use vela_cluster::format::ClusterRecord;
 use vela_cluster::points::RestorePointSchedule;
 use vela_cluster::{
-    ClusterNode, ClusterNodeConfig, ClusterNodeEnvironment, ClusterNodeHandle,
-    LowLatencyStoreConfig, NodeExitReason, NodeStoreClients,
+    ClusterNode, ClusterNodeConfig, ClusterNodeEnvironment, ClusterNodeExitReason,
+    ClusterNodeHandle, LowLatencyStoreConfig, NodeStorageClients,
 };
 use vela_config::Settings;
 use vela_object_store::{Bucket, ObjectStoreError};
 use vela_object_store_io::BucketStatusHandle;
 use vela_system::ThreadNiceness;
 
-use crate::{ClusterStoreClient, MetadataStore};
+use crate::{BucketOrDatabaseClient, MetadataStore};
 
 /// Timeout in milliseconds for a write to the `journalUrl` store. After a timeout, the broker
 /// writes its journal (write-ahead log) to the storage bucket instead.
@@ -70,17 +70,20 @@ fn lane(
     report: &BucketStatusHandle,
     cache: usize,
     gives_way: bool,
-) -> Result<FileWorkSender<ClusterStoreClient>, String> {
+) -> Result<ShardFileTaskSender<BucketOrDatabaseClient>, String> {
     let (settings, report) = (settings.clone(), report.clone());
     spawn(name, move || {
         if gives_way {
             vela_system::lower_thread_priority(ThreadNiceness::Background);
         }
-        let (lane, end): (_, FileWorkReceiver<_>) = FileWorkSender::new();
+        let (lane, end): (_, ShardFileTaskReceiver<_>) = ShardFileTaskSender::new();
         Ok((
             lane,
-            BucketFileService::new(ClusterStoreClient::counted_in(&settings, report)?, cache)
-                .serve(end),
+            BucketFileService::new(
+                BucketOrDatabaseClient::counted_in(&settings, report)?,
+                cache,
+            )
+            .serve(end),
         ))
     })
 }
@@ -102,7 +105,7 @@ fn detour(settings: &Settings, url: String) -> LowLatencyStoreConfig {
 /// PostgreSQL) that the journal prefers, if any.
 fn route(
     settings: &Settings,
-    storage: &ClusterStoreClient,
+    storage: &BucketOrDatabaseClient,
     record: &ClusterRecord,
 ) -> Result<(String, Option<LowLatencyStoreConfig>), ObjectStoreError> {
     match storage.journal_url(record.id)? {
@@ -129,10 +132,12 @@ pub fn start(
     (config, caches): (ClusterNodeConfig, ReadCacheSizes),
     (record, report): (&ClusterRecord, &BucketStatusHandle),
     host: Box<
-        dyn ClusterNodeEnvironment<Bucket = ClusterStoreClient, CoordinationStore = MetadataStore>
-            + Send,
+        dyn ClusterNodeEnvironment<
+                Bucket = BucketOrDatabaseClient,
+                CoordinationStore = MetadataStore,
+            > + Send,
     >,
-    ended: Box<dyn FnOnce(NodeExitReason) + Send>,
+    ended: Box<dyn FnOnce(ClusterNodeExitReason) + Send>,
 ) -> Result<RunningClusterNode, String> {
     let lanes = |name: &str, cache, gives_way| {
         let one = |number| {
@@ -161,12 +166,12 @@ pub fn start(
         {
             tokio::spawn(checker.check_versions());
         }
-        let storage = ClusterStoreClient::counted_in(&settings, report)?;
+        let storage = BucketOrDatabaseClient::counted_in(&settings, report)?;
         let (bucket_url, detour) = route(&settings, &storage, &record)?;
         let journal = storage.open(&bucket_url)?;
         let node = ClusterNode::new(
             config,
-            NodeStoreClients {
+            NodeStorageClients {
                 etcd,
                 journal,
                 reads,

@@ -207,7 +207,7 @@ pub struct JournalRecord {
     /// The manifests (checkpoint and later log segments) of the broker's shards, as of object
     /// number `committed` of its write-ahead journal. Sorted by shard.
     #[prost(message, repeated, tag = 6)]
-    pub manifests: Vec<ShardManifest>,
+    pub manifests: Vec<ShardStorageManifest>,
     /// Whether the broker keeps all files that its shard manifests in the metadata store need. True if the broker knew that the cluster has
     /// storage format 2 when it registered, or when it last began to upload log segments.
     #[prost(bool, tag = 7)]
@@ -257,7 +257,7 @@ pub struct ShardRecord {
     /// The shard's manifest (its checkpoint and later log segments) at the time when the owner acquired the shard. Later manifests are in
     /// the owner's journal and its `JournalRecord`.
     #[prost(message, required, tag = 3)]
-    pub manifest: ShardManifest,
+    pub manifest: ShardStorageManifest,
     /// Load balancing does not move the shard before this time, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = 4)]
     pub pinned_until_ms: u64,
@@ -270,7 +270,7 @@ pub struct ShardRecord {
 impl ShardRecord {
     /// Returns the shard's newest manifest in the metadata store. `journal` is the record in which
     /// the shard's owner publishes its manifests.
-    pub fn newest<'a>(&'a self, journal: Option<&'a JournalRecord>) -> &'a ShardManifest {
+    pub fn newest<'a>(&'a self, journal: Option<&'a JournalRecord>) -> &'a ShardStorageManifest {
         let own = &self.manifest;
         let mut published = journal.into_iter().flat_map(|it| &it.manifests);
         (published.find(|it| (it.shard, it.epoch) == (own.shard, own.epoch))).unwrap_or(own)
@@ -288,7 +288,7 @@ impl ShardRecord {
 /// Describes a shard's data in the bucket: its newest checkpoint and the log segments written
 /// since.
 #[derive(Clone, Eq, Message, PartialEq)]
-pub struct ShardManifest {
+pub struct ShardStorageManifest {
     /// The shard number.
     #[prost(uint32, tag = 1)]
     pub shard: u32,
@@ -315,7 +315,7 @@ pub struct ShardManifest {
     pub namespaces: Option<NamespaceBloomFilter>,
 }
 
-impl ShardManifest {
+impl ShardStorageManifest {
     /// Returns the files that the manifest references directly, each with its size.
     pub(crate) fn files(&self) -> impl Iterator<Item = (BucketFileId, u64)> {
         let segments = self
@@ -456,7 +456,7 @@ pub struct LowLatencyJournalRange {
 pub struct JournalObject {
     /// The manifests (checkpoint and later log segments) of the shards whose manifest has changed.
     #[prost(message, repeated, tag = 1)]
-    pub manifests: Vec<ShardManifest>,
+    pub manifests: Vec<ShardStorageManifest>,
     /// Log blocks without their padding. The blocks of each shard are in order.
     #[prost(bytes = "bytes", repeated, tag = 2)]
     pub blocks: Vec<Bytes>,

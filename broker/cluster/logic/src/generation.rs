@@ -11,7 +11,7 @@ use vela_object_store::{Bucket, BucketClient, ObjectStoreError, object};
 
 use crate::format::key;
 use crate::host::ClusterNodeEnvironment;
-use crate::node::{ClusterNode, NodeExitReason, RETRY_MS, record_retry_outcome};
+use crate::node::{ClusterNode, ClusterNodeExitReason, RETRY_MS, record_retry_outcome};
 
 const GENERATIONS: &str = "generations";
 
@@ -82,7 +82,7 @@ pub(crate) async fn confirm<H: ClusterNodeEnvironment>(node: &Rc<ClusterNode<H>>
         match look.await {
             Ok(()) => return true,
             Err(ObjectStoreError::Refused(text)) => {
-                node.end(NodeExitReason::Fenced(text));
+                node.end(ClusterNodeExitReason::Fenced(text));
                 return false;
             }
             Err(error) => {

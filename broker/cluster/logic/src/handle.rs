@@ -10,7 +10,7 @@ use crate::{BrokerId, ClusterNodeStatus, MetadataError, MetadataReply, MetadataR
 
 const STOPPING: &str = "the broker is stopping";
 
-pub(crate) type NodeReplySender<T> = oneshot::Sender<Result<T, String>>;
+pub(crate) type ClusterNodeReplySender<T> = oneshot::Sender<Result<T, String>>;
 
 /// A request to the cluster node. The channel is unbounded, so each sender limits its own in-flight
 /// requests.
@@ -18,14 +18,14 @@ pub(crate) enum ClusterNodeCommand {
     Log(u32, BucketWalRequest),
     Blocks(Vec<Block>),
     Metadata(MetadataRequest, MetadataCallback),
-    Leave(NodeReplySender<()>),
-    Status(NodeReplySender<ClusterNodeStatus>),
-    StuckWithout(String, NodeReplySender<Vec<u32>>),
+    Leave(ClusterNodeReplySender<()>),
+    Status(ClusterNodeReplySender<ClusterNodeStatus>),
+    StuckWithout(String, ClusterNodeReplySender<Vec<u32>>),
     Refusal(BrokerId, bool),
     Called(BrokerId),
-    Lock(NodeReplySender<ClusterLockGuard>),
-    Move(u32, Option<BrokerId>, NodeReplySender<()>),
-    Upgrade(NodeReplySender<()>),
+    Lock(ClusterNodeReplySender<ClusterLockGuard>),
+    Move(u32, Option<BrokerId>, ClusterNodeReplySender<()>),
+    Upgrade(ClusterNodeReplySender<()>),
 }
 
 /// A guard for the cluster-wide lock that protects changes of several metadata keys. Dropping the
@@ -97,7 +97,7 @@ impl ClusterNodeHandle {
 
     async fn ask<T>(
         &self,
-        command: impl FnOnce(NodeReplySender<T>) -> ClusterNodeCommand,
+        command: impl FnOnce(ClusterNodeReplySender<T>) -> ClusterNodeCommand,
     ) -> Result<T, String> {
         let (reply, answer) = oneshot::channel();
         (self.0.unbounded_send(command(reply))).map_err(|_| STOPPING)?;

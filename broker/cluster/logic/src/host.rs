@@ -5,7 +5,7 @@ use vela_object_store::Bucket;
 
 use crate::metadata::PendingMetadataChangeGuard;
 use crate::store::CoordinationStore;
-use crate::{BrokerId, ClusterMembershipView, LoadedClusterShard};
+use crate::{BrokerId, ClusterMembershipView, RecoveredTopicShard};
 
 /// The broker that runs a cluster node: its callbacks and its store types.
 pub trait ClusterNodeEnvironment: 'static {
@@ -60,7 +60,7 @@ pub trait ClusterNodeEnvironment: 'static {
     fn joined(&self);
 
     /// Assigns a shard that was recovered from the bucket to a core thread.
-    fn attach(&self, shard: LoadedClusterShard);
+    fn attach(&self, shard: RecoveredTopicShard);
 
     /// Asks the broker to stop accepting work for a shard, commit its pending writes and close its
     /// log. Called repeatedly until the log is closed.
@@ -122,7 +122,7 @@ impl<H: ClusterNodeEnvironment + ?Sized> ClusterNodeEnvironment for Box<H> {
         (**self).joined();
     }
 
-    fn attach(&self, shard: LoadedClusterShard) {
+    fn attach(&self, shard: RecoveredTopicShard) {
         (**self).attach(shard);
     }
 

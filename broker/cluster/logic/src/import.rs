@@ -1,5 +1,5 @@
 //! Writes the metadata store records of a new cluster that a migration or restore is filling. No
-//! broker can join until [`ClusterImport::finish`].
+//! broker can join until [`ClusterDataImport::finish`].
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,8 @@ use vela_base::invariant::invariant;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 use crate::format::{
-    CLUSTER, ClusterRecord, META, SHARD_FOLDERS, SHARDS, STARTS, ShardManifest, ShardRecord, key,
+    CLUSTER, ClusterRecord, META, SHARD_FOLDERS, SHARDS, STARTS, ShardRecord, ShardStorageManifest,
+    key,
 };
 use crate::join::etcd_error;
 use crate::metadata::{BYTES_MAX, ENTRY_BYTES_MAX, KEYS_MAX};
@@ -31,7 +32,7 @@ pub const EXISTS: &str = "the cluster exists already in this metadata store. If 
                           else give the new cluster an empty prefix, and a metadata store that has no keys of this clusterName";
 
 /// An import in progress, which fills a new cluster from a data directory or a restore point.
-pub struct ClusterImport<'a, E> {
+pub struct ClusterDataImport<'a, E> {
     etcd: &'a E,
     /// Metadata store transaction checks that fail once another process has started a different
     /// copy into this cluster, or any process has finished the import.
@@ -108,7 +109,7 @@ pub async fn unfinished(etcd: &impl CoordinationStore) -> Result<Bytes, ObjectSt
     }
 }
 
-impl<'a, E: CoordinationStore> ClusterImport<'a, E> {
+impl<'a, E: CoordinationStore> ClusterDataImport<'a, E> {
     /// Starts or resumes the copy identified by `token`, and deletes any data of a different copy.
     /// Returns `None` if this copy has already finished.
     ///
@@ -233,7 +234,7 @@ impl<'a, E: CoordinationStore> ClusterImport<'a, E> {
     ///
     /// # Errors
     /// Returns the error of a failed request.
-    pub async fn add_shard(&self, manifest: ShardManifest) -> Result<(), ObjectStoreError> {
+    pub async fn add_shard(&self, manifest: ShardStorageManifest) -> Result<(), ObjectStoreError> {
         let (key, record) = (
             key(SHARDS, manifest.shard),
             ShardRecord {

@@ -38,12 +38,14 @@ use self::rows::JournalRowTracker;
 use self::times::RecentWriteLatencies;
 use self::upload::JournalWriteRetryState;
 use crate::files::packed;
-use crate::format::{JournalObject, JournalObjectKind, LowLatencyJournalRange, ShardManifest};
+use crate::format::{
+    JournalObject, JournalObjectKind, LowLatencyJournalRange, ShardStorageManifest,
+};
 use crate::host::ClusterNodeEnvironment;
-use crate::node::{ClusterNode, ClusterNodeConfig, NodeExitReason};
+use crate::node::{ClusterNode, ClusterNodeConfig, ClusterNodeExitReason};
 use crate::reader::create_fence;
 use crate::rounds::SegmentUploadState;
-use crate::shard::OwnedShard;
+use crate::shard::OwnedTopicShard;
 use crate::tasks::{LocalSemaphore, LocalTaskNotifier};
 
 /// Maximum number of concurrent, uncommitted writes to a broker's write-ahead journal. Other
@@ -106,7 +108,7 @@ struct JournalWriterState {
     /// changes.
     revision: u64,
     /// The latest manifest of each shard in the committed journal objects.
-    manifests: BTreeMap<u32, ShardManifest>,
+    manifests: BTreeMap<u32, ShardStorageManifest>,
     probed_ms: u64,
     /// All objects of the write-ahead journal below this number are committed.
     committed: u64,
@@ -238,7 +240,7 @@ pub(crate) struct JournalWriter {
 }
 
 impl JournalWriter {
-    pub(crate) fn append(&self, shard: Rc<OwnedShard>, block: Block) {
+    pub(crate) fn append(&self, shard: Rc<OwnedTopicShard>, block: Block) {
         let mut state = self.state.borrow_mut();
         state.backlog.push(shard, packed(&block));
         self.notify_writer(&state);
@@ -304,7 +306,7 @@ impl JournalWriter {
     pub(crate) fn committed_manifests(
         &self,
         has: impl Fn(u32) -> bool,
-    ) -> (u64, Vec<ShardManifest>) {
+    ) -> (u64, Vec<ShardStorageManifest>) {
         let mut state = self.state.borrow_mut();
         state.manifests.retain(|shard, _| has(*shard));
         (state.committed, state.manifests.values().cloned().collect())
@@ -563,7 +565,7 @@ fn build<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, most: u64) -> (u64, B
 /// Stops the cluster node after a violated invariant, so that no further write is confirmed. The
 /// broker that takes over its shards then relies only on the bucket's content.
 pub(crate) fn give_up<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
-    node.end(NodeExitReason::Fenced(
+    node.end(ClusterNodeExitReason::Fenced(
         "its journal has broken an invariant".into(),
     ));
 }

@@ -15,7 +15,7 @@ use crate::balance::{ShardPlacementInfo, plan};
 use crate::format::{JournalRecord, SHARDS, ShardRecord, key};
 use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, RETRY_MS};
-use crate::replica::{MetadataReplica, RevisionedRecord};
+use crate::replica::{MetadataMirror, RevisionedRecord};
 use crate::store::{
     CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError, TRANSACTION_OPS_MAX,
 };
@@ -39,7 +39,7 @@ const RECORDS_MAX: usize = TRANSACTION_OPS_MAX / 2;
 /// Returns the shards as input for load balancing. The shards of a dead broker are omitted until
 /// they are taken over.
 pub(crate) fn items(
-    replica: &MetadataReplica,
+    replica: &MetadataMirror,
     is_movable: impl Fn(&ShardRecord) -> bool,
 ) -> Vec<ShardPlacementInfo> {
     let item = |(record, _): &RevisionedRecord<ShardRecord>| {
@@ -95,7 +95,7 @@ pub(crate) async fn commit_records(
 /// brokers if none qualifies. After a restart, DNS may return a broker's old address for a while.
 pub(crate) fn candidates<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    replica: &MetadataReplica,
+    replica: &MetadataMirror,
 ) -> Vec<BrokerId> {
     let is_reached = |id: &BrokerId| {
         let has_shard = || replica.records().any(|(record, _)| record.owner == *id);
@@ -107,7 +107,7 @@ pub(crate) fn candidates<H: ClusterNodeEnvironment>(
 
 /// Returns the updated shard records that assign unowned shards and start moves.
 fn changes(
-    replica: &MetadataReplica,
+    replica: &MetadataMirror,
     takers: &[BrokerId],
     balances: bool,
     wall_ms: u64,
@@ -133,7 +133,7 @@ fn changes(
 }
 
 /// Returns whether every shard is owned by a broker that will keep it.
-fn is_settled(replica: &MetadataReplica) -> bool {
+fn is_settled(replica: &MetadataMirror) -> bool {
     (replica.records()).all(|(record, _)| {
         replica.takes_shards(record.owner) && replica.move_target(record).is_none()
     })
@@ -181,7 +181,7 @@ pub(crate) async fn lead<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
 /// The leader keeps its lease even without access to the `journalUrl` store, and may lack the
 /// password for another broker's store. Brokers that are configured with the same stores as the
 /// journal therefore act as fallbacks, oldest first.
-fn turn(replica: &MetadataReplica, me: BrokerId, journal: &JournalRecord) -> Option<u64> {
+fn turn(replica: &MetadataMirror, me: BrokerId, journal: &JournalRecord) -> Option<u64> {
     if replica.leader() == Some(me) {
         return Some(0);
     }
@@ -211,8 +211,8 @@ pub(crate) async fn take_over_all<H: ClusterNodeEnvironment>(node: Rc<ClusterNod
         BrokerId,
         take_over::BrokerTakeoverProgress,
     >::new()));
-    let is_leader = |replica: &MetadataReplica| replica.leader() == Some(node.me.get());
-    let dead = |replica: &MetadataReplica| {
+    let is_leader = |replica: &MetadataMirror| replica.leader() == Some(node.me.get());
+    let dead = |replica: &MetadataMirror| {
         let is_dead =
             |id: &BrokerId| !replica.brokers.contains_key(id) && !running.borrow().contains(id);
         let dead = replica.journals.iter().filter(|(id, _)| is_dead(id));
@@ -222,7 +222,7 @@ pub(crate) async fn take_over_all<H: ClusterNodeEnvironment>(node: Rc<ClusterNod
     };
     loop {
         let has_work =
-            |it: &MetadataReplica| !dead(it).is_empty() || !interrupted.borrow().is_empty();
+            |it: &MetadataMirror| !dead(it).is_empty() || !interrupted.borrow().is_empty();
         node.until_within(SWEEP_MS, has_work).await;
         let found = dead(&node.replica.borrow());
         (interrupted.borrow_mut()).retain(|id, _| found.iter().any(|it| it.0 == *id));
@@ -234,7 +234,7 @@ pub(crate) async fn take_over_all<H: ClusterNodeEnvironment>(node: Rc<ClusterNod
                 let earlier = interrupted.borrow_mut().remove(&id);
                 running.borrow_mut().insert(id);
                 node.spawn(async move |node| {
-                    let is_due = |it: &MetadataReplica| {
+                    let is_due = |it: &MetadataMirror| {
                         turn == 0
                             || earlier.is_some()
                             || it.leader() == Some(node.me.get())

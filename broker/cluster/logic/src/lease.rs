@@ -17,8 +17,10 @@ use crate::format::{
     parse_starts, starts_suffix, starts_value,
 };
 use crate::host::ClusterNodeEnvironment;
-use crate::node::{ClusterNode, ClusterNodeConfig, NodeExitReason, RETRY_MS, record_retry_outcome};
-use crate::replica::{MetadataReplica, record};
+use crate::node::{
+    ClusterNode, ClusterNodeConfig, ClusterNodeExitReason, RETRY_MS, record_retry_outcome,
+};
+use crate::replica::{MetadataMirror, record};
 use crate::store::{self, CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
 use crate::tasks::LocalSemaphore;
 use crate::{BrokerId, metadata, rollback};
@@ -119,7 +121,7 @@ async fn take_id<H: ClusterNodeEnvironment>(
     // later, it changes that key, which fails this registration.
     if is_bucket_given_up(node).await? {
         let text = "the cluster has given up its journal bucket during this start";
-        node.end(NodeExitReason::Fenced(text.into()));
+        node.end(ClusterNodeExitReason::Fenced(text.into()));
         return Err(StoreError::Refused(text.into()));
     }
     let journal = JournalRecord {
@@ -189,7 +191,7 @@ pub(crate) async fn register<H: ClusterNodeEnvironment>(
 /// wait for the expiry. A process that is still running may register again before its takeover
 /// begins, so this task runs for the broker's whole lifetime.
 pub(crate) async fn end_predecessors<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
-    let leases = |replica: &MetadataReplica| {
+    let leases = |replica: &MetadataMirror| {
         let earlier = replica.brokers.range(..node.me.get());
         let namesakes = earlier.filter(|(_, it)| it.name == node.config.name);
         Vec::from_iter(namesakes.map(|(_, it)| it.lease))
@@ -251,7 +253,7 @@ async fn is_member<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> Result<b
     let (found, _) = node.etcd.read(&own).await?;
     let is_known = found.iter().any(|entry| entry.key == own);
     if !is_known && !node.lease.has_closed.get() {
-        node.end(NodeExitReason::Fenced(
+        node.end(ClusterNodeExitReason::Fenced(
             "the metadata store no longer knows it".into(),
         ));
     }
@@ -370,7 +372,7 @@ pub(crate) async fn keep<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
             0
         };
         if isolated_ms > STALL_MS {
-            return node.end(NodeExitReason::Fenced(
+            return node.end(ClusterNodeExitReason::Fenced(
                 "its lease has expired, and it can reach neither the metadata store nor the bucket"
                     .into(),
             ));

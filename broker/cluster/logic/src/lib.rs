@@ -53,7 +53,7 @@ pub use self::metadata::{
     ENTRY_BYTES_MAX, MetadataError, MetadataReply, MetadataRequest, PendingMetadataChangeGuard,
 };
 pub use self::node::{
-    ClusterNode, ClusterNodeConfig, LoadedClusterShard, NodeExitReason, NodeStoreClients,
+    ClusterNode, ClusterNodeConfig, ClusterNodeExitReason, NodeStorageClients, RecoveredTopicShard,
 };
 pub use self::status::{
     BrokerId, ClusterMember, ClusterMembershipView, ClusterNodeStatus, JournalFallbackReason,

@@ -18,10 +18,10 @@ pub(crate) use self::sync::synchronize;
 use self::writer::lagging;
 pub(crate) use self::writer::write_changes;
 use crate::format::{APPLIED, LOCK, META, key};
-use crate::handle::{ClusterLockGuard, NodeReplySender};
+use crate::handle::{ClusterLockGuard, ClusterNodeReplySender};
 use crate::host::ClusterNodeEnvironment;
 use crate::node::ClusterNode;
-use crate::replica::MetadataReplica;
+use crate::replica::MetadataMirror;
 use crate::store::{CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError};
 use crate::tasks::{LocalTaskNotifier, with_timeout_ms};
 
@@ -201,7 +201,7 @@ pub(crate) async fn report_applied<H: ClusterNodeEnvironment>(node: Rc<ClusterNo
         }
     });
     let me = node.me.get();
-    let is_behind = |replica: &MetadataReplica| {
+    let is_behind = |replica: &MetadataMirror| {
         let is_registered = replica
             .brokers
             .get(&me)
@@ -264,7 +264,7 @@ pub(crate) fn request<H: ClusterNodeEnvironment>(
     done.call(Ok(MetadataReply::Found(found)));
 }
 
-fn check_room(replica: &MetadataReplica, key: &str, value: &[u8]) -> Result<(), MetadataError> {
+fn check_room(replica: &MetadataMirror, key: &str, value: &[u8]) -> Result<(), MetadataError> {
     let before = replica.metadata.get(key).map(|(value, _)| value.len());
     let is_full = replica.metadata_bytes >= BYTES_MAX
         || (before.is_none() && replica.metadata.len() >= KEYS_MAX);
@@ -304,13 +304,13 @@ async fn change<H: ClusterNodeEnvironment>(
     let Some(revision) = writer::commit(node, checks, op, held).await? else {
         // Wait for the local copy of the metadata, so that the caller sees the conflicting change
         // when it reads again.
-        let version = |replica: &MetadataReplica| {
+        let version = |replica: &MetadataMirror| {
             replica
                 .metadata
                 .get(name)
                 .map_or(0, |(_, version)| *version)
         };
-        let conflicts = |it: &MetadataReplica| {
+        let conflicts = |it: &MetadataMirror| {
             expected.is_some_and(|e| e != version(it)) || (is_deletion && version(it) == 0)
         };
         return Err(match node.until_within(CATCH_UP_MS, conflicts).await {
@@ -330,7 +330,7 @@ async fn spread<H: ClusterNodeEnvironment>(
     revision: u64,
 ) -> MetadataRequestResult {
     let me = node.me.get();
-    let is_everywhere = |replica: &MetadataReplica| {
+    let is_everywhere = |replica: &MetadataMirror| {
         let goes_by_it = |id: &u64| {
             *id == me
                 || replica
@@ -360,7 +360,7 @@ async fn spread<H: ClusterNodeEnvironment>(
 /// lease expires.
 pub(crate) async fn lock<H: ClusterNodeEnvironment>(
     node: Rc<ClusterNode<H>>,
-    reply: NodeReplySender<ClusterLockGuard>,
+    reply: ClusterNodeReplySender<ClusterLockGuard>,
 ) {
     let (me, wants) = (node.me.get(), &node.metadata.wants_lock);
     // The previous holder on this broker may not have released the lock yet.

@@ -7,7 +7,7 @@ use crate::format::{JOURNALS, ShardRecord, key};
 use crate::host::ClusterNodeEnvironment;
 use crate::leader::{candidates, commit_records, items};
 use crate::node::{ClusterNode, RETRY_MS};
-use crate::replica::MetadataReplica;
+use crate::replica::MetadataMirror;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 use crate::tasks::with_timeout_ms;
 use crate::{BrokerId, journal, lease, points, reader, take_over};
@@ -22,7 +22,7 @@ const SLOW: &str = "the metadata store or the bucket is slow";
 /// broker.
 fn choose<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    replica: &MetadataReplica,
+    replica: &MetadataMirror,
     shard: u32,
     to: Option<BrokerId>,
 ) -> Result<BrokerId, String> {
@@ -98,12 +98,12 @@ pub(crate) async fn leave<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> R
     node.changed.notify();
     let hand_over = async {
         let is_known =
-            |replica: &MetadataReplica| replica.brokers.get(&me).is_some_and(|it| it.leaving);
+            |replica: &MetadataMirror| replica.brokers.get(&me).is_some_and(|it| it.leaving);
         while lease::publish(node).await.is_err() || !node.until_within(RETRY_MS, is_known).await {
             node.sleep(RETRY_MS).await;
         }
         let has_none =
-            |replica: &MetadataReplica| replica.records().all(|(record, _)| record.owner != me);
+            |replica: &MetadataMirror| replica.records().all(|(record, _)| record.owner != me);
         node.until(|replica| has_none(replica) && node.shards.borrow().is_empty())
             .await;
     };

@@ -12,7 +12,7 @@ use futures_util::future::select;
 use vela_log::{LedgerIdAllocator, ShardState};
 use vela_object_store::{Bucket, BucketClient, Clock, ObjectStoreError};
 
-use crate::files::FileWorkSender;
+use crate::files::ShardFileTaskSender;
 use crate::format::JournalRecord;
 use crate::handle::ClusterNodeCommand;
 use crate::journal::{self, JournalWriter, LowLatencyStoreConfig};
@@ -20,8 +20,8 @@ use crate::lease::{self, BrokerLeaseState};
 use crate::metadata::{self, NodeMetadataState};
 use crate::monitor::MonitoredMetadataStore;
 use crate::points::{self, RestorePointManager, RestorePointSchedule};
-use crate::replica::{self, MetadataReplica};
-use crate::shard::{self, OwnedShard};
+use crate::replica::{self, MetadataMirror};
+use crate::shard::{self, OwnedTopicShard};
 use crate::stuck::{self, DamagedShardTracker};
 use crate::suspects::{self, BrokerFailureDetector};
 use crate::tasks::{LocalSemaphore, LocalTaskNotifier, LocalTaskSpawner, with_timeout_ms};
@@ -69,7 +69,7 @@ pub struct ClusterNodeConfig {
 }
 
 /// A shard that has been recovered from the bucket and is ready to be assigned to a core.
-pub struct LoadedClusterShard {
+pub struct RecoveredTopicShard {
     /// The shard's topics and sorted tables.
     pub state: ShardState,
     /// The shard's ledger id allocator.
@@ -79,20 +79,20 @@ pub struct LoadedClusterShard {
 }
 
 /// The store clients that a cluster node uses.
-pub struct NodeStoreClients<H: ClusterNodeEnvironment> {
+pub struct NodeStorageClients<H: ClusterNodeEnvironment> {
     /// The metadata store (etcd or PostgreSQL).
     pub etcd: H::CoordinationStore,
     /// The bucket that stores the brokers' write-ahead journals.
     pub journal: H::Bucket,
     /// The worker threads for reading and recovering the shards' files.
-    pub reads: FileWorkSender<H::Bucket>,
+    pub reads: ShardFileTaskSender<H::Bucket>,
     /// The worker threads for uploading, sorting and merging the shards' files.
-    pub writes: FileWorkSender<H::Bucket>,
+    pub writes: ShardFileTaskSender<H::Bucket>,
 }
 
 /// The reason why a cluster node has stopped.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub enum NodeExitReason {
+pub enum ClusterNodeExitReason {
     /// The node has left the cluster on request.
     Left,
     /// Other brokers have taken over the node's shards, or may have. The broker must stop serving
@@ -116,15 +116,15 @@ pub struct ClusterNode<H: ClusterNodeEnvironment> {
     /// [`ClusterRecord::journal_url`](crate::format::ClusterRecord::journal_url) applies.
     pub(crate) journal_url: OnceCell<String>,
     pub(crate) detour: OnceCell<LowLatencyStoreConfig>,
-    pub(crate) reads: FileWorkSender<H::Bucket>,
-    pub(crate) writes: FileWorkSender<H::Bucket>,
+    pub(crate) reads: ShardFileTaskSender<H::Bucket>,
+    pub(crate) writes: ShardFileTaskSender<H::Bucket>,
     pub(crate) handle: ClusterNodeHandle,
     commands: Cell<Option<mpsc::UnboundedReceiver<ClusterNodeCommand>>>,
     pub(crate) tasks: LocalTaskSpawner,
     /// This broker's id, or 0 until it has registered.
     pub(crate) me: Cell<BrokerId>,
     pub(crate) lease: BrokerLeaseState,
-    pub(crate) replica: RefCell<MetadataReplica>,
+    pub(crate) replica: RefCell<MetadataMirror>,
     /// Notified when the local copy of the metadata changes, the node releases a shard, or the node
     /// begins to leave the cluster.
     pub(crate) changed: LocalTaskNotifier,
@@ -133,23 +133,23 @@ pub struct ClusterNode<H: ClusterNodeEnvironment> {
     pub(crate) points: RestorePointManager,
     /// The shards that this broker owns. Its write-ahead journal must always contain their
     /// manifests.
-    pub(crate) shards: RefCell<BTreeMap<u32, Rc<OwnedShard>>>,
+    pub(crate) shards: RefCell<BTreeMap<u32, Rc<OwnedTopicShard>>>,
     pub(crate) stuck: DamagedShardTracker,
     pub(crate) suspects: BrokerFailureDetector,
     pub(crate) loads: LocalSemaphore,
     pub(crate) sorts: LocalSemaphore,
     pub(crate) merges: LocalSemaphore,
     pub(crate) status: RefCell<ClusterNodeStatus>,
-    end: RefCell<Option<NodeExitReason>>,
+    end: RefCell<Option<ClusterNodeExitReason>>,
     ended: LocalTaskNotifier,
 }
 
 impl<H: ClusterNodeEnvironment> ClusterNode<H> {
     /// Creates a node that has not joined its cluster yet.
-    pub fn new(config: ClusterNodeConfig, stores: NodeStoreClients<H>, host: H) -> Rc<Self> {
+    pub fn new(config: ClusterNodeConfig, stores: NodeStorageClients<H>, host: H) -> Rc<Self> {
         let (sender, commands) = mpsc::unbounded();
         Rc::new(Self {
-            replica: RefCell::new(MetadataReplica::new(config.shards)),
+            replica: RefCell::new(MetadataMirror::new(config.shards)),
             config,
             host,
             etcd: MonitoredMetadataStore::new(stores.etcd),
@@ -185,13 +185,13 @@ impl<H: ClusterNodeEnvironment> ClusterNode<H> {
         self.points.schedule.set(schedule);
     }
 
-    /// Sets the URL of [`NodeStoreClients::journal`]: the cluster's journal bucket, or an empty string for
+    /// Sets the URL of [`NodeStorageClients::journal`]: the cluster's journal bucket, or an empty string for
     /// the storage bucket. Must be called at most once, before the node runs.
     pub fn set_journal_url(&self, url: impl Into<String>) {
         self.journal_url.get_or_init(|| url.into());
     }
 
-    /// Configures a faster store for the journal. [`NodeStoreClients::journal`] must be the storage bucket.
+    /// Configures a faster store for the journal. [`NodeStorageClients::journal`] must be the storage bucket.
     /// Must be called at most once, before the node runs.
     pub fn set_detour(&self, config: LowLatencyStoreConfig) {
         self.status.borrow_mut().detour = Some(LowLatencyStoreStatus {
@@ -230,11 +230,11 @@ impl<H: ClusterNodeEnvironment> ClusterNode<H> {
 
     /// Joins the cluster and runs the node's tasks until the node stops. Dropping the future is
     /// equivalent to killing the process.
-    pub async fn run(self: Rc<Self>) -> NodeExitReason {
+    pub async fn run(self: Rc<Self>) -> ClusterNodeExitReason {
         self.bucket.0.change_status(|it| it.is_passive = true);
         self.spawn(async |node| match lease::register(&node).await {
             Ok(()) => node.begin().await,
-            Err(text) => node.end(NodeExitReason::Refused(text)),
+            Err(text) => node.end(ClusterNodeExitReason::Refused(text)),
         });
         self.spawn(async |node| node.serve().await);
         self.spawn(metadata::write_changes);
@@ -244,10 +244,12 @@ impl<H: ClusterNodeEnvironment> ClusterNode<H> {
         let replica = self.replica.borrow();
         let mut later = replica.brokers.range(self.me.get() + 1..);
         match self.end.borrow().clone() {
-            Some(NodeExitReason::Fenced(_)) if later.any(|(_, it)| it.name == self.config.name) => {
-                NodeExitReason::Replaced
+            Some(ClusterNodeExitReason::Fenced(_))
+                if later.any(|(_, it)| it.name == self.config.name) =>
+            {
+                ClusterNodeExitReason::Replaced
             }
-            end => end.unwrap_or(NodeExitReason::Left),
+            end => end.unwrap_or(ClusterNodeExitReason::Left),
         }
     }
 
@@ -326,7 +328,7 @@ impl<H: ClusterNodeEnvironment> ClusterNode<H> {
                     let has_left = outcome.is_ok();
                     drop(reply.send(outcome));
                     if has_left {
-                        node.end(NodeExitReason::Left);
+                        node.end(ClusterNodeExitReason::Left);
                     }
                 }),
             }
@@ -363,7 +365,7 @@ impl<H: ClusterNodeEnvironment> ClusterNode<H> {
         self.tasks.spawn(task(Rc::clone(self)));
     }
 
-    pub(crate) fn end(&self, end: NodeExitReason) {
+    pub(crate) fn end(&self, end: ClusterNodeExitReason) {
         self.end.borrow_mut().get_or_insert(end);
         self.ended.notify();
     }
@@ -381,7 +383,7 @@ impl<H: ClusterNodeEnvironment> ClusterNode<H> {
     }
 
     /// Waits until the predicate `holds` is true for the local copy of the cluster metadata.
-    pub(crate) async fn until(&self, mut holds: impl FnMut(&MetadataReplica) -> bool) {
+    pub(crate) async fn until(&self, mut holds: impl FnMut(&MetadataMirror) -> bool) {
         self.changed.until(|| holds(&self.replica.borrow())).await;
     }
 
@@ -390,7 +392,7 @@ impl<H: ClusterNodeEnvironment> ClusterNode<H> {
     pub(crate) async fn until_within(
         &self,
         ms: u64,
-        holds: impl FnMut(&MetadataReplica) -> bool,
+        holds: impl FnMut(&MetadataMirror) -> bool,
     ) -> bool {
         with_timeout_ms(self.clock(), ms, self.until(holds))
             .await

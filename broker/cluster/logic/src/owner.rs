@@ -9,18 +9,18 @@ use futures_channel::mpsc;
 use futures_util::future::join;
 use prost::Message;
 use vela_base::backoff::Backoff;
-use vela_log::idle::RecoveryTopicMemoryLimits;
+use vela_log::idle::RecoveryMemoryLimits;
 use vela_log::wal::WalError;
-use vela_log::{CLUSTER_REMEDY, Feature, LedgerIdAllocator, REMEDY, RecoverError};
+use vela_log::{CLUSTER_REMEDY, Feature, LedgerIdAllocator, REMEDY, ShardRecoveryError};
 
-use crate::files::{BucketFileService, LiveShardFileSet, RecoveredBucketShard, load_bytes};
+use crate::files::{BucketFileService, LiveShardFileSet, ShardStateFromBucket, load_bytes};
 use crate::format::{
-    BrokerLoadRecord, LOADS, NamespaceBloomFilter, SHARDS, ShardManifest, ShardRecord, key,
+    BrokerLoadRecord, LOADS, NamespaceBloomFilter, SHARDS, ShardRecord, ShardStorageManifest, key,
 };
 use crate::host::ClusterNodeEnvironment;
-use crate::node::{ClusterNode, LoadedClusterShard, RETRY_MS};
-use crate::replica::MetadataReplica;
-use crate::shard::{self, OwnedShard};
+use crate::node::{ClusterNode, RETRY_MS, RecoveredTopicShard};
+use crate::replica::MetadataMirror;
+use crate::shard::{self, OwnedTopicShard};
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 use crate::{BrokerId, BucketWal, rollback, stuck};
 
@@ -54,7 +54,7 @@ pub(crate) async fn own_all<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>)
     let owned = Rc::new(RefCell::new(BTreeSet::new()));
     loop {
         let mut new = Vec::new();
-        let find_new = |replica: &MetadataReplica| {
+        let find_new = |replica: &MetadataMirror| {
             let records = replica.records().map(|(record, _)| record);
             let own = records.filter(|it| {
                 it.owner == node.me.get() && owned.borrow_mut().insert(it.manifest.shard)
@@ -78,7 +78,7 @@ pub(crate) async fn own_all<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>)
 /// is one.
 fn destination<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    replica: &MetadataReplica,
+    replica: &MetadataMirror,
     shard: u32,
 ) -> Option<Option<BrokerId>> {
     let next = replica
@@ -91,9 +91,12 @@ fn destination<H: ClusterNodeEnvironment>(
     (next.is_some() || is_last || replica.is_under_repair(shard)).then_some(next)
 }
 
-async fn own<H: ClusterNodeEnvironment>(node: &Rc<ClusterNode<H>>, mut manifest: ShardManifest) {
+async fn own<H: ClusterNodeEnvironment>(
+    node: &Rc<ClusterNode<H>>,
+    mut manifest: ShardStorageManifest,
+) {
     let number = manifest.shard;
-    let is_to_leave = |replica: &MetadataReplica| destination(node, replica, number).is_some();
+    let is_to_leave = |replica: &MetadataMirror| destination(node, replica, number).is_some();
     // A stopping broker must not load the shard, because it may be about to close its journal.
     let is_wanted = || !node.lease.leaving.get() && !is_to_leave(&node.replica.borrow());
     let (loaded, ()) = join(load(node, &manifest, &is_wanted), rollback::anchor(node)).await;
@@ -129,9 +132,9 @@ async fn own<H: ClusterNodeEnvironment>(node: &Rc<ClusterNode<H>>, mut manifest:
 /// `is_wanted` returns true.
 async fn load<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    manifest: &ShardManifest,
+    manifest: &ShardStorageManifest,
     is_wanted: impl Fn() -> bool,
-) -> Option<RecoveredBucketShard> {
+) -> Option<ShardStateFromBucket> {
     let (number, mut loaded) = (manifest.shard, None);
     let mut backoff = Backoff::new(RELOAD_MS, STUCK_RELOAD_MS);
     let forget_error = || {
@@ -139,7 +142,7 @@ async fn load<H: ClusterNodeEnvironment>(
         errors.extract_if(.., |(shard, _)| *shard == number).count() > 0
     };
     let packing =
-        RecoveryTopicMemoryLimits::within(node.host.memory(), node.config.shards).beside_clients();
+        RecoveryMemoryLimits::within(node.host.memory(), node.config.shards).beside_clients();
     let most = (node.host.memory() / MEMORY_PER_LOAD).clamp(LOADS_MIN, LOADS_MAX);
     let place = (node.host.memory() / 4 / most).max(1);
     let places = load_bytes(manifest).div_ceil(place) as usize;
@@ -157,7 +160,7 @@ async fn load<H: ClusterNodeEnvironment>(
             }
             Err(error) => error,
         };
-        let is_stuck = !matches!(error, RecoverError::Log(WalError::Bucket(_)));
+        let is_stuck = !matches!(error, ShardRecoveryError::Log(WalError::Bucket(_)));
         let error = error.to_string();
         if !forget_error() || (is_stuck && backoff.delay() == RELOAD_MS) {
             let error = error.replace(REMEDY, CLUSTER_REMEDY);
@@ -189,9 +192,9 @@ async fn load<H: ClusterNodeEnvironment>(
 /// commit proves that no other broker has taken over from this broker.
 async fn attach<H: ClusterNodeEnvironment>(
     node: &Rc<ClusterNode<H>>,
-    mut manifest: ShardManifest,
-    recovered: RecoveredBucketShard,
-) -> Rc<OwnedShard> {
+    mut manifest: ShardStorageManifest,
+    recovered: ShardStateFromBucket,
+) -> Rc<OwnedTopicShard> {
     let (number, epoch, last, state) = (
         manifest.shard,
         manifest.epoch,
@@ -218,7 +221,7 @@ async fn attach<H: ClusterNodeEnvironment>(
     };
 
     let (sender, notices) = mpsc::unbounded();
-    let shard = Rc::new(OwnedShard::new(&needed, &state, sender));
+    let shard = Rc::new(OwnedTopicShard::new(&needed, &state, sender));
     node.shards.borrow_mut().insert(number, Rc::clone(&shard));
     node.journal.commit_manifests([number]).await;
     tracing::debug!(
@@ -234,7 +237,7 @@ async fn attach<H: ClusterNodeEnvironment>(
         format = format.max(Feature::Catalogs.format());
     }
     let wal = BucketWal::new(node.handle(), notices, number, epoch, last, format);
-    node.host.attach(LoadedClusterShard { state, ids, wal });
+    node.host.attach(RecoveredTopicShard { state, ids, wal });
     node.status.borrow_mut().shards_loaded += 1;
     shard.ask_for_checkpoint_if_due();
     if epoch > 1 {
@@ -245,7 +248,7 @@ async fn attach<H: ClusterNodeEnvironment>(
 
 async fn sweep<H: ClusterNodeEnvironment>(
     node: Rc<ClusterNode<H>>,
-    shard: Rc<OwnedShard>,
+    shard: Rc<OwnedTopicShard>,
     needed: LiveShardFileSet,
 ) {
     let needed = Arc::new(needed);
@@ -272,7 +275,10 @@ async fn sweep<H: ClusterNodeEnvironment>(
 
 /// Transfers the shard to its next owner, or leaves it unassigned. Returns once the local copy of
 /// the metadata shows that this ownership epoch has ended.
-async fn hand_over<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, manifest: ShardManifest) {
+async fn hand_over<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+    manifest: ShardStorageManifest,
+) {
     let (number, me) = (manifest.shard, node.me.get());
     loop {
         let (seen, check, record) = {

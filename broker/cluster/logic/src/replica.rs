@@ -12,7 +12,7 @@ use crate::format::{
     self, BrokerLoadRecord, BrokerRecord, ClusterRecord, JournalRecord, ShardRecord,
 };
 use crate::host::ClusterNodeEnvironment;
-use crate::node::{ClusterNode, NodeExitReason, RETRY_MS};
+use crate::node::{ClusterNode, ClusterNodeExitReason, RETRY_MS};
 use crate::points::{COUNTER, RestorePointIdSequence};
 use crate::store::{CoordinationStore, KeyValueEntry, StoreError};
 use crate::stuck::{DamagedShardsRecord, STUCK};
@@ -24,7 +24,7 @@ use crate::{
 pub(crate) type RevisionedRecord<T> = (T, u64);
 
 #[derive(Default)]
-pub(crate) struct MetadataReplica {
+pub(crate) struct MetadataMirror {
     /// The metadata store revision up to which this local copy has all changes, or 0 before the
     /// first read.
     pub(crate) revision: u64,
@@ -79,7 +79,7 @@ fn set<T>(map: &mut BTreeMap<BrokerId, T>, id: BrokerId, value: Option<T>) {
     };
 }
 
-impl MetadataReplica {
+impl MetadataMirror {
     pub(crate) fn new(shards: u32) -> Self {
         let mut unused = ShardRecord::default();
         let unused = |shard| {
@@ -325,7 +325,7 @@ fn apply<H: ClusterNodeEnvironment>(
     let current = replica.view(me, &node.lease.record(&node.config));
     drop(replica);
     if is_taken && !node.lease.has_closed.get() {
-        return node.end(NodeExitReason::Fenced(
+        return node.end(ClusterNodeExitReason::Fenced(
             "its lease had ended, and another broker is taking over its shards".into(),
         ));
     }

@@ -20,7 +20,7 @@ use futures_util::future::join;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
-use self::failover::MetadataServerTracker;
+use self::failover::MetadataFailoverTracker;
 pub(crate) use self::failover::{anchor, connect};
 use crate::BrokerId;
 use crate::format::{
@@ -30,7 +30,7 @@ use crate::generation::ended_key;
 use crate::host::ClusterNodeEnvironment;
 use crate::join::{etcd_error, read_key, read_record, read_starts};
 use crate::journal::detour;
-use crate::node::{ClusterNode, NodeExitReason};
+use crate::node::{ClusterNode, ClusterNodeExitReason};
 use crate::reader::{self, JournalBuckets};
 use crate::replica::record;
 use crate::store::{
@@ -191,7 +191,7 @@ pub(crate) struct RollbackDetectingStore<E> {
     /// The cluster's restore generation (a counter of in-place restores) at the time when the
     /// broker registered.
     pub(crate) generation: Cell<u64>,
-    binding: MetadataServerTracker,
+    binding: MetadataFailoverTracker,
     refusal: OnceCell<String>,
     has_refused: LocalTaskNotifier,
 }
@@ -203,7 +203,7 @@ impl<E: CoordinationStore> RollbackDetectingStore<E> {
             revision: Cell::new(0),
             stamp: Cell::new(0),
             generation: Cell::new(0),
-            binding: MetadataServerTracker::default(),
+            binding: MetadataFailoverTracker::default(),
             refusal: OnceCell::new(),
             has_refused: LocalTaskNotifier::default(),
         }
@@ -361,5 +361,5 @@ pub(crate) async fn watch<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
             "the journal still needs its rows, since the bucket has not taken their blocks"
         );
     }
-    node.end(NodeExitReason::Fenced(refusal().unwrap_or_default()));
+    node.end(ClusterNodeExitReason::Fenced(refusal().unwrap_or_default()));
 }

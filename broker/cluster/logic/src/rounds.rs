@@ -11,11 +11,11 @@ use prost::Message;
 use vela_base::invariant::invariant;
 use vela_object_store::Bucket;
 
-use crate::format::{JOURNALS, JournalRecord, ShardManifest, journal_name, key};
+use crate::format::{JOURNALS, JournalRecord, ShardStorageManifest, journal_name, key};
 use crate::host::ClusterNodeEnvironment;
 use crate::journal::PROBE_MS;
 use crate::node::{ClusterNode, RETRY_MS, record_retry_outcome};
-use crate::replica::MetadataReplica;
+use crate::replica::MetadataMirror;
 use crate::shard;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 use crate::tasks::with_timeout_ms;
@@ -47,7 +47,7 @@ struct SegmentUploadResult {
     number: u64,
     first: u64,
     committed: u64,
-    manifests: Vec<ShardManifest>,
+    manifests: Vec<ShardStorageManifest>,
     keeps_files: bool,
 }
 
@@ -225,7 +225,7 @@ async fn pace<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, bytes: u64) {
 pub(crate) async fn trim<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let (me, mut deleted) = (node.me.get(), 0);
     let recorded =
-        |replica: &MetadataReplica| replica.journals.get(&me).map_or(0, |(it, _)| it.first);
+        |replica: &MetadataMirror| replica.journals.get(&me).map_or(0, |(it, _)| it.first);
     loop {
         node.until(|replica| recorded(replica) > deleted).await;
         if node.replica.borrow().has_points() {

@@ -13,13 +13,13 @@ use vela_base::invariant::{broken, invariant};
 use vela_log::ShardState;
 use vela_log::block::Block;
 use vela_log::sorted::{
-    BackgroundIoResult, BackgroundIoTask, ShardFileId, TableJob, TableOutputParams,
+    BackgroundIoResult, BackgroundIoTask, NewSortedTableParams, ShardFileId, SortedTableJob,
 };
 use vela_log::wal::{WalError, WalEvent, WalWaker};
 use vela_object_store::ObjectStoreError;
 
 use crate::files::{BucketFileService, BucketShardStorage, LiveShardFileSet, may_delete, unpack};
-use crate::format::{BucketFileId, SegmentRef, ShardManifest, StoredCheckpoint};
+use crate::format::{BucketFileId, SegmentRef, ShardStorageManifest, StoredCheckpoint};
 use crate::host::ClusterNodeEnvironment;
 use crate::journal;
 use crate::node::ClusterNode;
@@ -41,8 +41,8 @@ const MERGES_MAX: usize = 2;
 /// The size of a sorted table's data file, as a multiple of the log segment size.
 const SORTED_SEGMENTS: u64 = 4;
 
-struct OwnedShardState {
-    manifest: ShardManifest,
+struct OwnedTopicShardState {
+    manifest: ShardStorageManifest,
     /// All log segments of the shard that have not been dropped, oldest first.
     segments: Arc<Vec<SegmentRef>>,
     /// The sizes in bytes of the files of sorted tables, and of the catalog files that store idle
@@ -64,7 +64,7 @@ struct OwnedShardState {
     wake: Option<WalWaker>,
 }
 
-impl OwnedShardState {
+impl OwnedTopicShardState {
     fn committed(&self) -> u64 {
         self.manifest.last + self.pending.len() as u64
     }
@@ -88,9 +88,9 @@ fn unused_segments(segments: &[SegmentRef], state: &ShardState) -> BTreeSet<u64>
     unused
 }
 
-pub(crate) struct OwnedShard {
+pub(crate) struct OwnedTopicShard {
     pub(crate) number: u32,
-    state: RefCell<OwnedShardState>,
+    state: RefCell<OwnedTopicShardState>,
     notices: mpsc::UnboundedSender<BucketWalNotification>,
     uploads: LocalSemaphore,
     /// Whether the shard's log is closed.
@@ -99,7 +99,7 @@ pub(crate) struct OwnedShard {
     pub(crate) written: Cell<u64>,
 }
 
-impl OwnedShard {
+impl OwnedTopicShard {
     pub(crate) fn new(
         found: &LiveShardFileSet,
         loaded: &ShardState,
@@ -108,7 +108,7 @@ impl OwnedShard {
         let manifest = found.manifest.clone();
         Self {
             number: manifest.shard,
-            state: RefCell::new(OwnedShardState {
+            state: RefCell::new(OwnedTopicShardState {
                 segments: Arc::clone(&found.segments),
                 sizes: Arc::clone(&found.sizes),
                 unused: unused_segments(&found.segments, loaded),
@@ -127,7 +127,7 @@ impl OwnedShard {
         }
     }
 
-    pub(crate) fn manifest(&self) -> ShardManifest {
+    pub(crate) fn manifest(&self) -> ShardStorageManifest {
         self.state.borrow().manifest.clone()
     }
 
@@ -221,7 +221,7 @@ impl OwnedShard {
 
 /// Returns whether replaying the log segments since the shard's last checkpoint would cost a new
 /// owner more than reading a checkpoint.
-fn is_checkpoint_due(manifest: &ShardManifest) -> bool {
+fn is_checkpoint_due(manifest: &ShardStorageManifest) -> bool {
     let segments = &manifest.segments;
     let replayed: u64 = segments.iter().map(|it| it.bytes + REQUEST_BYTES).sum();
     let is_outweighed = manifest.checkpoint.is_none_or(|it| it.bytes <= replayed);
@@ -251,14 +251,14 @@ pub(crate) fn call<H: ClusterNodeEnvironment>(
             let done = node
                 .reads
                 .run_for(number, |files| {
-                    disk(files).run(work, TableOutputParams::default())
+                    disk(files).run(work, NewSortedTableParams::default())
                 })
                 .await;
             shard.report(WalEvent::Done(Box::new(done)));
         }),
         BucketWalRequest::Work(job) => node.spawn(async move |node| {
             let (limit, most) = match job {
-                BackgroundIoTask::Job(TableJob::Sort(_), _) => (&node.sorts, SORTS_MAX),
+                BackgroundIoTask::Job(SortedTableJob::Sort(_), _) => (&node.sorts, SORTS_MAX),
                 _ => (&node.merges, MERGES_MAX),
             };
             let most = most.max(node.writes.threads());
@@ -288,7 +288,11 @@ pub(crate) fn call<H: ClusterNodeEnvironment>(
 }
 
 /// Removes the log segment that begins with block `id` from a shard, and deletes its objects.
-fn drop_segment<H: ClusterNodeEnvironment>(node: &Rc<ClusterNode<H>>, shard: &OwnedShard, id: u64) {
+fn drop_segment<H: ClusterNodeEnvironment>(
+    node: &Rc<ClusterNode<H>>,
+    shard: &OwnedTopicShard,
+    id: u64,
+) {
     let mut state = shard.state.borrow_mut();
     if let Ok(index) = state
         .segments
@@ -302,7 +306,7 @@ fn drop_segment<H: ClusterNodeEnvironment>(node: &Rc<ClusterNode<H>>, shard: &Ow
 /// Removes files of sorted tables from a shard, and deletes their objects in the bucket.
 fn drop_files<H: ClusterNodeEnvironment>(
     node: &Rc<ClusterNode<H>>,
-    shard: &OwnedShard,
+    shard: &OwnedTopicShard,
     files: Vec<ShardFileId>,
 ) {
     let mut state = shard.state.borrow_mut();
@@ -317,7 +321,11 @@ fn drop_files<H: ClusterNodeEnvironment>(
 /// Appends a log block to the broker's write-ahead journal. It must be the shard's next block,
 /// because commits are reported by counting, and a takeover finds blocks by ownership epoch and
 /// sequence number.
-fn write<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, shard: Rc<OwnedShard>, block: Block) {
+fn write<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+    shard: Rc<OwnedTopicShard>,
+    block: Block,
+) {
     let (mut state, header) = (shard.state.borrow_mut(), block.header());
     let found = (header.shard, header.epoch, header.seq);
     let next = (shard.number, state.manifest.epoch, state.submitted + 1);
@@ -342,7 +350,7 @@ fn bucket_error(error: ObjectStoreError) -> WalError {
 /// them later.
 fn delete<H: ClusterNodeEnvironment>(
     node: &Rc<ClusterNode<H>>,
-    state: &OwnedShardState,
+    state: &OwnedTopicShardState,
     mut doomed: Vec<(BucketFileId, u64)>,
 ) {
     let shard = state.manifest.shard;
@@ -359,7 +367,7 @@ fn delete<H: ClusterNodeEnvironment>(
 
 async fn read<H: ClusterNodeEnvironment>(
     node: Rc<ClusterNode<H>>,
-    shard: Rc<OwnedShard>,
+    shard: Rc<OwnedTopicShard>,
     token: u64,
     seq: u64,
 ) {
@@ -386,7 +394,7 @@ async fn read<H: ClusterNodeEnvironment>(
 /// segments. The shard's in-memory manifest then includes them, but is not committed yet.
 pub(crate) async fn upload<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    shard: &OwnedShard,
+    shard: &OwnedTopicShard,
 ) -> Result<(), ObjectStoreError> {
     let upload = async {
         let (number, segment_bytes) = (shard.number, node.config.segment_bytes);
@@ -429,7 +437,7 @@ pub(crate) async fn upload<H: ClusterNodeEnvironment>(
 /// committed, because the engine then deletes the data that the checkpoint covers.
 async fn put_checkpoint<H: ClusterNodeEnvironment>(
     node: &Rc<ClusterNode<H>>,
-    shard: &OwnedShard,
+    shard: &OwnedTopicShard,
     data: Bytes,
 ) -> Result<(), ObjectStoreError> {
     upload(node, shard).await?;
@@ -481,10 +489,10 @@ async fn put_checkpoint<H: ClusterNodeEnvironment>(
 /// owner reuses the id, and the log segments that the table may reference.
 async fn run_job<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    shard: &OwnedShard,
+    shard: &OwnedTopicShard,
     job: BackgroundIoTask,
 ) {
-    if matches!(job, BackgroundIoTask::Job(TableJob::Sort(_), _))
+    if matches!(job, BackgroundIoTask::Job(SortedTableJob::Sort(_), _))
         && let Err(error) = upload(node, shard).await
     {
         return shard.report(WalEvent::Done(Box::new(job.fail(bucket_error(error)))));
@@ -508,7 +516,7 @@ async fn run_job<H: ClusterNodeEnvironment>(
         node.config.salt,
         SORTED_SEGMENTS * node.config.segment_bytes,
     );
-    let output = TableOutputParams {
+    let output = NewSortedTableParams {
         table,
         salt,
         file_bytes,
@@ -535,16 +543,16 @@ async fn run_job<H: ClusterNodeEnvironment>(
 #[cfg(test)]
 mod tests {
     use super::is_checkpoint_due;
-    use crate::format::{CheckpointRef, SegmentRef, ShardManifest};
+    use crate::format::{CheckpointRef, SegmentRef, ShardStorageManifest};
 
     fn segments_between(checkpoint_bytes: u64, bytes: u64) -> usize {
         let checkpoint = Some(CheckpointRef {
             bytes: checkpoint_bytes,
             ..CheckpointRef::default()
         });
-        let mut manifest = ShardManifest {
+        let mut manifest = ShardStorageManifest {
             checkpoint,
-            ..ShardManifest::default()
+            ..ShardStorageManifest::default()
         };
         while !is_checkpoint_due(&manifest) {
             manifest.segments.push(SegmentRef {

@@ -15,11 +15,11 @@ use crate::join::etcd_error;
 use crate::leader::commit_records;
 use crate::node::{ClusterNode, record_retry_outcome};
 use crate::reader::JournalBuckets;
-use crate::replica::{MetadataReplica, RevisionedRecord, record};
+use crate::replica::{MetadataMirror, RevisionedRecord, record};
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 
 pub(crate) fn all(
-    replica: &MetadataReplica,
+    replica: &MetadataMirror,
 ) -> impl Iterator<Item = &RevisionedRecord<ShardRecord>> {
     (replica.records()).filter(|(it, _)| it.owner != 0 && !replica.journals.contains_key(&it.owner))
 }

@@ -12,10 +12,10 @@ use std::rc::Rc;
 use prost::Message;
 
 use crate::BrokerId;
-use crate::format::{ShardManifest, key};
+use crate::format::{ShardStorageManifest, key};
 use crate::host::ClusterNodeEnvironment;
 use crate::node::ClusterNode;
-use crate::replica::MetadataReplica;
+use crate::replica::MetadataMirror;
 use crate::store::{CoordinationStore, MetadataTxnOp};
 
 /// The prefix of the keys in which brokers list the shards that they cannot serve because of
@@ -33,7 +33,7 @@ pub(crate) struct DamagedShardsRecord {
 #[derive(Default)]
 pub(crate) struct DamagedShardTracker {
     /// This broker's own shards that cannot be loaded.
-    loads: RefCell<BTreeMap<u32, ShardManifest>>,
+    loads: RefCell<BTreeMap<u32, ShardStorageManifest>>,
     /// The dead brokers whose shards this broker cannot take over, because their write-ahead
     /// journals are damaged.
     journals: RefCell<BTreeSet<BrokerId>>,
@@ -43,7 +43,7 @@ impl DamagedShardTracker {
     /// Returns this broker's unloadable shards that definitely have no topic in `namespace`. Shards
     /// whose journal has a gap are never included, because their topics are unknown.
     pub(crate) fn without(&self, namespace: &str) -> Vec<u32> {
-        let lacks = |it: &&ShardManifest| {
+        let lacks = |it: &&ShardStorageManifest| {
             it.namespaces
                 .as_ref()
                 .is_some_and(|all| all.lacks(namespace, it.last))
@@ -56,7 +56,7 @@ impl DamagedShardTracker {
             .collect()
     }
 
-    fn record(&self, replica: &MetadataReplica) -> DamagedShardsRecord {
+    fn record(&self, replica: &MetadataMirror) -> DamagedShardsRecord {
         let (loads, journals) = (self.loads.borrow(), self.journals.borrow());
         let of_dead = replica
             .records()
@@ -72,7 +72,7 @@ impl DamagedShardTracker {
 /// before the shard is served.
 pub(crate) fn note_load<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    manifest: &ShardManifest,
+    manifest: &ShardStorageManifest,
     is_stuck: bool,
 ) {
     let was_stuck = match is_stuck {
@@ -128,7 +128,7 @@ pub(crate) async fn report<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) 
 /// Notifies the rest of the broker whenever the set of damaged, unservable shards reported by all
 /// brokers changes.
 pub(crate) async fn follow<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
-    let all = |replica: &MetadataReplica| {
+    let all = |replica: &MetadataMirror| {
         let named = replica.stuck.values().flat_map(|it| &it.epochs);
         let current = named.filter(|(shard, epoch)| {
             replica

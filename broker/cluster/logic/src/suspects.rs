@@ -12,7 +12,7 @@ use crate::BrokerId;
 use crate::format::BrokerRecord;
 use crate::host::ClusterNodeEnvironment;
 use crate::node::ClusterNode;
-use crate::replica::MetadataReplica;
+use crate::replica::MetadataMirror;
 use crate::store::CoordinationStore;
 
 /// Minimum interval in milliseconds between lease revocations for the same broker name.
@@ -31,7 +31,7 @@ impl BrokerFailureDetector {
     /// Returns the suspected brokers whose leases `me` should revoke. Only the oldest unsuspected
     /// broker revokes leases, and not if most brokers refuse its connections, because then it is
     /// probably partitioned itself.
-    fn accused<'a>(&self, replica: &'a MetadataReplica, me: BrokerId) -> Vec<&'a BrokerRecord> {
+    fn accused<'a>(&self, replica: &'a MetadataMirror, me: BrokerId) -> Vec<&'a BrokerRecord> {
         let suspects = self.0.borrow();
         let mut accused = Vec::from_iter(suspects.iter().filter_map(|id| replica.brokers.get(id)));
         let may_judge = 2 * accused.len() <= replica.brokers.len()
@@ -56,7 +56,7 @@ pub(crate) async fn end_leases<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H
     let mut spared_until = BTreeMap::new();
     loop {
         let mut found = Vec::new();
-        let find = |replica: &MetadataReplica| {
+        let find = |replica: &MetadataMirror| {
             spared_until.retain(|_, ms| node.now() < *ms);
             let accused = node.suspects.accused(replica, node.me.get()).into_iter();
             found = accused

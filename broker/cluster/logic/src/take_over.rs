@@ -29,7 +29,7 @@ use crate::leader::commit_records;
 use crate::lease::RECOVERY_MS;
 use crate::node::ClusterNode;
 use crate::reader::{JournalReader, JournaledShardData, LostJournalRange, get, list};
-use crate::replica::{MetadataReplica, RevisionedRecord, record};
+use crate::replica::{MetadataMirror, RevisionedRecord, record};
 use crate::rollback::stale_store_message;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
 
@@ -42,10 +42,10 @@ const BLOCKED_MS: u64 = 30_000;
 const LOOK_MS: u64 = 1000;
 
 /// All shard records in the metadata store, keyed by shard number.
-type ShardRecordMap = BTreeMap<u32, RevisionedRecord<ShardRecord>>;
+type ShardOwnershipRecords = BTreeMap<u32, RevisionedRecord<ShardRecord>>;
 
 #[derive(Debug, thiserror::Error)]
-enum TakeoverError {
+enum BrokerTakeoverError {
     #[error(transparent)]
     Bucket(#[from] ObjectStoreError),
     #[error(transparent)]
@@ -99,30 +99,34 @@ pub(crate) async fn attempt<H: ClusterNodeEnvironment>(
     let has_record = [MetadataTxnCheck::Exists(key(JOURNALS, dead))];
     if matches!(
         outcome,
-        Err(TakeoverError::Gap(_) | TakeoverError::MissingBlock(..) | TakeoverError::Unrecorded(_))
+        Err(BrokerTakeoverError::Gap(_)
+            | BrokerTakeoverError::MissingBlock(..)
+            | BrokerTakeoverError::Unrecorded(_))
     ) && node.etcd.commit(&has_record, &[]).await == Ok(None)
     {
-        outcome = Err(TakeoverError::Conflict);
+        outcome = Err(BrokerTakeoverError::Conflict);
     }
     report(node, name, progress.began_ms, &outcome);
     let progress = matches!(
         outcome,
-        Err(TakeoverError::Bucket(ObjectStoreError::Failed(_)))
+        Err(BrokerTakeoverError::Bucket(ObjectStoreError::Failed(_)))
     )
     .then_some(progress);
     let is_stuck = matches!(
         outcome,
-        Err(TakeoverError::Gap(_) | TakeoverError::MissingBlock(..) | TakeoverError::Outdated(_))
+        Err(BrokerTakeoverError::Gap(_)
+            | BrokerTakeoverError::MissingBlock(..)
+            | BrokerTakeoverError::Outdated(_))
     );
     crate::stuck::note_take_over(node, dead, is_stuck);
     match &outcome {
-        Err(TakeoverError::Gap(loss)) => await_remedy(node, dead, Some(loss)).await,
-        Err(TakeoverError::MissingBlock(..) | TakeoverError::Outdated(_)) => {
+        Err(BrokerTakeoverError::Gap(loss)) => await_remedy(node, dead, Some(loss)).await,
+        Err(BrokerTakeoverError::MissingBlock(..) | BrokerTakeoverError::Outdated(_)) => {
             await_remedy(node, dead, None).await
         }
         _ => {}
     }
-    let is_over = |replica: &MetadataReplica| !replica.journals.contains_key(&dead);
+    let is_over = |replica: &MetadataMirror| !replica.journals.contains_key(&dead);
     if node.until_within(RETRY_MS, is_over).await {
         node.status
             .borrow_mut()
@@ -136,7 +140,7 @@ fn report<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     name: &str,
     began: u64,
-    outcome: &Result<usize, TakeoverError>,
+    outcome: &Result<usize, BrokerTakeoverError>,
 ) {
     let mut status = node.status.borrow_mut();
     let errors = &mut status.take_over_errors;
@@ -151,9 +155,12 @@ fn report<H: ClusterNodeEnvironment>(
             );
             status.take_overs += 1;
         }
-        Err(TakeoverError::Conflict) => {}
+        Err(BrokerTakeoverError::Conflict) => {}
         Err(error) => {
-            let is_passing = matches!(error, TakeoverError::Bucket(_) | TakeoverError::Etcd(_));
+            let is_passing = matches!(
+                error,
+                BrokerTakeoverError::Bucket(_) | BrokerTakeoverError::Etcd(_)
+            );
             if before.is_none_or(|(_, text)| !is_passing && text != error.to_string()) {
                 tracing::error!(
                     broker = name,
@@ -194,7 +201,7 @@ async fn await_remedy<H: ClusterNodeEnvironment>(
     dead: BrokerId,
     loss: Option<&LostJournalRange>,
 ) {
-    let is_repaired = |replica: &MetadataReplica| {
+    let is_repaired = |replica: &MetadataMirror| {
         let is_needless = loss.is_some() && replica.records().all(|(it, _)| it.owner != dead);
         is_needless || !replica.journals.contains_key(&dead)
     };
@@ -230,18 +237,18 @@ async fn is_gone<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, name: &str) -
 async fn mark<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     dead: BrokerId,
-) -> Result<RevisionedRecord<JournalRecord>, TakeoverError> {
+) -> Result<RevisionedRecord<JournalRecord>, BrokerTakeoverError> {
     require(invariant!(
         dead != node.me.get(),
         "broker {dead} takes itself over"
     ))?;
     let journal_key = key(JOURNALS, dead);
     let stored = node.replica.borrow().journals.get(&dead).cloned();
-    let (journal, mut revision) = stored.ok_or(TakeoverError::Conflict)?;
+    let (journal, mut revision) = stored.ok_or(BrokerTakeoverError::Conflict)?;
     if !journal.taken {
         let has_successor = node.replica.borrow().has_broker(&journal.name);
         if !has_successor && !node.suspects.has(dead) && !is_gone(node, &journal.name).await {
-            return Err(TakeoverError::Conflict);
+            return Err(BrokerTakeoverError::Conflict);
         }
         let checks = [
             MetadataTxnCheck::Revision(journal_key.clone(), revision),
@@ -260,13 +267,13 @@ async fn mark<H: ClusterNodeEnvironment>(
                 &[MetadataTxnOp::Put(journal_key.clone(), taken, None)],
             )
             .await?;
-        revision = outcome.ok_or(TakeoverError::Conflict)?;
+        revision = outcome.ok_or(BrokerTakeoverError::Conflict)?;
     }
     Ok((journal, revision))
 }
 
-fn require(holds: bool) -> Result<(), TakeoverError> {
-    holds.then_some(()).ok_or(TakeoverError::Broken)
+fn require(holds: bool) -> Result<(), BrokerTakeoverError> {
+    holds.then_some(()).ok_or(BrokerTakeoverError::Broken)
 }
 
 /// Reads the shard records, and checks that the journal read so far is complete and consistent with
@@ -276,12 +283,12 @@ async fn check<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     dead: BrokerId,
     reader: &JournalReader,
-) -> Result<ShardRecordMap, TakeoverError> {
+) -> Result<ShardOwnershipRecords, BrokerTakeoverError> {
     let (entries, _) = node.etcd.read(SHARDS).await?;
     let records = entries
         .iter()
         .filter_map(|it| Some((record::<ShardRecord>(it)?, it.revision)));
-    let records = ShardRecordMap::from_iter(records.map(|it| (it.0.manifest.shard, it)));
+    let records = ShardOwnershipRecords::from_iter(records.map(|it| (it.0.manifest.shard, it)));
     let mut missing = None;
     for (shard, found) in &reader.contents().shards {
         let Some((
@@ -295,7 +302,7 @@ async fn check<H: ClusterNodeEnvironment>(
         };
         if (*owner, manifest.epoch) == (dead, found.epoch) {
             let block = found.missing_block(manifest);
-            missing = missing.or(block.map(|it| TakeoverError::MissingBlock(*shard, it)));
+            missing = missing.or(block.map(|it| BrokerTakeoverError::MissingBlock(*shard, it)));
         } else if manifest.epoch < found.epoch || manifest.last < found.last() {
             if manifest.epoch < found.epoch && node.etcd.guard().term() > 0 {
                 // The journal has a later ownership epoch of the shard than the metadata store, so
@@ -305,14 +312,14 @@ async fn check<H: ClusterNodeEnvironment>(
                     "journal {dead} has a later epoch of shard {shard}"
                 ));
             }
-            return Err(TakeoverError::Outdated(*shard));
+            return Err(BrokerTakeoverError::Outdated(*shard));
         }
     }
     // A gap in the journal does not matter once all shards of the dead broker are handed over or
     // repaired.
     let is_needed = records.values().any(|(it, _)| it.owner == dead);
     let gap = reader.gaps().next().filter(|_| is_needed).cloned();
-    gap.map(TakeoverError::Gap)
+    gap.map(BrokerTakeoverError::Gap)
         .or(missing)
         .map_or(Ok(records), Err)
 }
@@ -322,7 +329,7 @@ async fn take_over<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     dead: BrokerId,
     progress: &mut BrokerTakeoverProgress,
-) -> Result<usize, TakeoverError> {
+) -> Result<usize, BrokerTakeoverError> {
     let (journal, revision) = mark(node, dead).await?;
     progress.read.take_if(|(_, begun_at)| *begun_at != revision);
     let begin = || {
@@ -345,12 +352,12 @@ async fn take_over<H: ClusterNodeEnvironment>(
     let freed = free_all(node, dead, records, found).await?;
     progress.read = None;
     if let Some(shard) = unrecorded {
-        return Err(TakeoverError::Unrecorded(shard));
+        return Err(BrokerTakeoverError::Unrecorded(shard));
     }
     let unchanged = MetadataTxnCheck::Revision(key(JOURNALS, dead), revision);
     let delete = MetadataTxnOp::Delete(key(JOURNALS, dead));
     let outcome = node.etcd.commit(&[unchanged], &[delete]).await?;
-    let ended = outcome.ok_or(TakeoverError::Conflict)?;
+    let ended = outcome.ok_or(BrokerTakeoverError::Conflict)?;
 
     node.until(|replica| replica.revision >= ended).await;
     if !node.replica.borrow().has_points() {
@@ -372,9 +379,9 @@ async fn take_over<H: ClusterNodeEnvironment>(
 async fn free_all<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     dead: BrokerId,
-    records: ShardRecordMap,
+    records: ShardOwnershipRecords,
     found: &BTreeMap<u32, JournaledShardData>,
-) -> Result<usize, TakeoverError> {
+) -> Result<usize, BrokerTakeoverError> {
     let own = records.into_iter().filter(|(_, it)| it.0.owner == dead);
     let mut uploads = FuturesUnordered::from_iter(own.map(|(shard, stored)| {
         let found = found
@@ -391,7 +398,7 @@ async fn free_all<H: ClusterNodeEnvironment>(
     drop(uploads);
     commit_records(&node.etcd, &freed)
         .await?
-        .ok_or(TakeoverError::Conflict)?;
+        .ok_or(BrokerTakeoverError::Conflict)?;
     outcome.map(|()| freed.len())
 }
 
@@ -401,7 +408,7 @@ async fn free<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     (mut record, revision): RevisionedRecord<ShardRecord>,
     found: JournaledShardData,
-) -> Result<RevisionedRecord<ShardRecord>, TakeoverError> {
+) -> Result<RevisionedRecord<ShardRecord>, BrokerTakeoverError> {
     let (recorded, segment_bytes) = (record.manifest, node.config.segment_bytes);
     let committed = found.last().max(recorded.last);
     let upload = async move |files: Rc<BucketFileService<_>>| {

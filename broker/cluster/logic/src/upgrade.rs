@@ -19,11 +19,11 @@ use vela_object_store::ObjectStoreError;
 use crate::format::{
     CLUSTER, ClusterRecord, JournalRecord, STARTS, parse_starts, starts_value, upgrade_suffix,
 };
-use crate::handle::NodeReplySender;
+use crate::handle::ClusterNodeReplySender;
 use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, RETRY_MS, record_retry_outcome};
 use crate::points::{self, ClusterRestorePoint, RestorePointIdSequence, newest_after};
-use crate::replica::MetadataReplica;
+use crate::replica::MetadataMirror;
 use crate::rounds;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
 use crate::tasks::with_timeout_ms;
@@ -41,7 +41,7 @@ const HALF_DONE: &str = "earlier versions can no longer join, and the leader com
 /// expired may keep deleting files until it is taken over.
 fn due<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    replica: &MetadataReplica,
+    replica: &MetadataMirror,
 ) -> Option<ClusterRecord> {
     let (old, journals) = (&replica.cluster.0, replica.journals.values());
     if old.format == 0 || replica.leader() != Some(node.me.get()) {
@@ -65,7 +65,7 @@ fn due<H: ClusterNodeEnvironment>(
 /// knows all registered brokers. Then waits until that copy reflects the outcome.
 async fn change<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    wanted: impl Fn(&MetadataReplica) -> Option<ClusterRecord>,
+    wanted: impl Fn(&MetadataMirror) -> Option<ClusterRecord>,
 ) {
     let seen = node.replica.borrow().revision;
     node.wait_after_commit(seen, &store(node, wanted).await)
@@ -74,7 +74,7 @@ async fn change<H: ClusterNodeEnvironment>(
 
 async fn store<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    wanted: impl Fn(&MetadataReplica) -> Option<ClusterRecord>,
+    wanted: impl Fn(&MetadataMirror) -> Option<ClusterRecord>,
 ) -> Result<Option<u64>, StoreError> {
     let (found, _) = node.etcd.read(STARTS).await?;
     let (checks, ops) = {
@@ -117,7 +117,7 @@ pub(crate) async fn run<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
 }
 
 /// Returns the reason why the cluster cannot be upgraded to the newest format, if any.
-pub(crate) fn obstacle(replica: &MetadataReplica) -> Option<String> {
+pub(crate) fn obstacle(replica: &MetadataMirror) -> Option<String> {
     if replica.cluster.0.format() >= Format::NEWEST {
         return None;
     }
@@ -137,7 +137,7 @@ pub(crate) fn obstacle(replica: &MetadataReplica) -> Option<String> {
 
 /// Returns the cluster record after the first step of `vela upgrade`, or `None` if that step is
 /// blocked or already done.
-fn raised(replica: &MetadataReplica) -> Option<ClusterRecord> {
+fn raised(replica: &MetadataMirror) -> Option<ClusterRecord> {
     let old = &replica.cluster.0;
     let is_due = old.format > 0 && old.format() < Format::NEWEST && obstacle(replica).is_none();
     is_due.then(|| ClusterRecord {
@@ -151,7 +151,7 @@ fn raised(replica: &MetadataReplica) -> Option<ClusterRecord> {
 /// the leader to complete the second.
 pub(crate) async fn on_request<H: ClusterNodeEnvironment>(
     node: Rc<ClusterNode<H>>,
-    reply: NodeReplySender<()>,
+    reply: ClusterNodeReplySender<()>,
 ) {
     let is_raised = || node.replica.borrow().cluster.0.format() >= Format::NEWEST;
     let upgrade = async {
@@ -278,7 +278,7 @@ mod tests {
 
     #[test]
     fn an_upgrade_waits_for_a_running_repair() {
-        let mut replica = MetadataReplica::default();
+        let mut replica = MetadataMirror::default();
         replica.cluster.0.format = Format::AUTOMATIC.in_cluster();
         assert!(raised(&replica).is_some());
         replica.repair = Some(Default::default());

@@ -10,7 +10,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error, Row};
 
-use crate::session::{PostgresError, PostgresSession};
+use crate::session::{PostgresError, PostgresSocketDriver};
 
 /// A request times out after this long without any data from the server.
 pub(crate) const SILENCE: Duration = Duration::from_secs(10);
@@ -46,7 +46,7 @@ const EVICT: &str = "select pg_terminate_backend(pid) from pg_stat_activity \
 pub(crate) type SqlParameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
 /// A set of tables that are created together.
-pub(crate) struct PostgresSchema {
+pub(crate) struct PostgresTableSet {
     pub(crate) tables: &'static [&'static str],
     pub(crate) create: &'static str,
     /// A write that leaves no data behind and waits for no lock. The server's WAL is replicated in
@@ -67,21 +67,21 @@ pub(crate) enum RequiredServerCapability {
 }
 
 pub(crate) struct PostgresConnection {
-    pub(crate) session: PostgresSession,
+    pub(crate) session: PostgresSocketDriver,
     pub(crate) has_large_buffers: bool,
     /// Whether the session's default isolation is serializable, so that statements outside
     /// [`Self::transact`] can conflict with each other.
     pub(crate) is_serializable: bool,
     client: Client,
-    schema: &'static PostgresSchema,
+    schema: &'static PostgresTableSet,
     begin: String,
 }
 
 impl PostgresConnection {
     /// Wraps a new session, after checking the server and its tables.
     pub(crate) async fn open(
-        (client, session): (Client, PostgresSession),
-        schema: &'static PostgresSchema,
+        (client, session): (Client, PostgresSocketDriver),
+        schema: &'static PostgresTableSet,
         access: RequiredServerCapability,
     ) -> Result<Self, PostgresError> {
         let mut connection = Self {

@@ -10,7 +10,7 @@ use tokio::sync::{Mutex, Notify, Semaphore};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::connection::{PostgresConnection, PostgresSchema, RequiredServerCapability};
+use crate::connection::{PostgresConnection, PostgresTableSet, RequiredServerCapability};
 use crate::session::{PostgresError, PostgresSocketAddr};
 use crate::{PostgresConnectOptions, primary};
 
@@ -22,7 +22,7 @@ const QUEUE_MAX: Duration = Duration::from_secs(5);
 /// The connection target and state that all pools for one set of tables share.
 pub(crate) struct PoolConnectTarget {
     pub(crate) location: Arc<PostgresConnectOptions>,
-    schema: &'static PostgresSchema,
+    schema: &'static PostgresTableSet,
     /// The capability that a connection requires of the server. Tables are created only before the
     /// first successful request. If they disappear later, the database is being restored.
     access: Cell<RequiredServerCapability>,
@@ -35,7 +35,7 @@ pub(crate) struct PoolConnectTarget {
 impl PoolConnectTarget {
     pub(crate) fn new(
         location: Arc<PostgresConnectOptions>,
-        schema: &'static PostgresSchema,
+        schema: &'static PostgresTableSet,
         access: RequiredServerCapability,
     ) -> Self {
         Self {

@@ -18,9 +18,9 @@ use tokio_postgres::{Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use vela_object_store::DatabaseFailureStage;
 
-use crate::connection::{PostgresConnection, PostgresSchema, RequiredServerCapability};
+use crate::connection::{PostgresConnection, PostgresTableSet, RequiredServerCapability};
 use crate::location::{PostgresConnectOptions, PostgresHost};
-use crate::session::{PostgresEndpoint, PostgresError, PostgresSession, PostgresSocketAddr};
+use crate::session::{PostgresEndpoint, PostgresError, PostgresSocketAddr, PostgresSocketDriver};
 use crate::{password, tls};
 
 /// The head start given to the address that was the primary for the last request.
@@ -32,7 +32,7 @@ type PasswordLookupResult = Result<Option<String>, String>;
 
 struct PrimaryServerFinder {
     location: Arc<PostgresConnectOptions>,
-    schema: &'static PostgresSchema,
+    schema: &'static PostgresTableSet,
     access: RequiredServerCapability,
     likely: Option<PostgresSocketAddr>,
     tls: MakeRustlsConnect,
@@ -42,7 +42,7 @@ struct PrimaryServerFinder {
 /// Opens a new connection to the primary. The error describes the failure of each server.
 pub(crate) async fn connect(
     location: Arc<PostgresConnectOptions>,
-    schema: &'static PostgresSchema,
+    schema: &'static PostgresTableSet,
     access: RequiredServerCapability,
     likely: Option<PostgresSocketAddr>,
 ) -> Result<PostgresConnection, PostgresError> {
@@ -179,13 +179,13 @@ impl PrimaryServerFinder {
         &self,
         route: PostgresEndpoint,
         password: &PasswordLookupResult,
-    ) -> Result<(Client, PostgresSession), PostgresError> {
+    ) -> Result<(Client, PostgresSocketDriver), PostgresError> {
         let (mode, other_mode) = match route.address {
             PostgresSocketAddr::Tcp(_) => tls::modes(&self.location),
             PostgresSocketAddr::Unix(_) => (SslMode::Disable, None),
         };
         let mut config = self.config(password);
-        let first = match PostgresSession::open(route.clone(), config.ssl_mode(mode)).await {
+        let first = match PostgresSocketDriver::open(route.clone(), config.ssl_mode(mode)).await {
             Ok(connection) => return Ok(connection),
             Err(failure) => failure,
         };
@@ -196,7 +196,7 @@ impl PrimaryServerFinder {
         let Some(mode) = other_mode.filter(|_| may_help) else {
             return Err(first);
         };
-        match PostgresSession::open(route, config.ssl_mode(mode)).await {
+        match PostgresSocketDriver::open(route, config.ssl_mode(mode)).await {
             Err(second) if second.text != first.text => Err(PostgresError {
                 contact: first.contact.max(second.contact),
                 ..PostgresError::new(format!("{}, and then {}", first.text, second.text))

@@ -184,7 +184,7 @@ async fn on_own_thread<T: Send + 'static>(
 }
 
 /// The connection half of a [`Client`], which drives the socket.
-pub(crate) struct PostgresSession {
+pub(crate) struct PostgresSocketDriver {
     pub(crate) route: PostgresEndpoint,
     messages: BoxStream<'static, Result<AsyncMessage, tokio_postgres::Error>>,
     progress: LastReceiveTime,
@@ -193,7 +193,7 @@ pub(crate) struct PostgresSession {
     is_busy: bool,
 }
 
-impl PostgresSession {
+impl PostgresSocketDriver {
     /// Connects and logs in. The caller must apply a timeout.
     pub(crate) async fn open(
         mut route: PostgresEndpoint,
@@ -284,7 +284,7 @@ impl PostgresSession {
 /// Cancels the running request, if any. A commit that waits for a standby does not notice that its
 /// client has disconnected, so without a cancel request, retries would exhaust the server's
 /// connections.
-impl Drop for PostgresSession {
+impl Drop for PostgresSocketDriver {
     fn drop(&mut self) {
         if self.is_busy
             && let Ok(runtime) = Handle::try_current()

@@ -88,10 +88,10 @@ impl Format {
     ///
     /// # Errors
     /// Returns an error that tells the user how to upgrade the format.
-    pub const fn require(self, feature: Feature) -> Result<(), FormatTooOldError> {
+    pub const fn require(self, feature: Feature) -> Result<(), StorageFormatTooOldError> {
         match self.allows(feature) {
             true => Ok(()),
-            false => Err(FormatTooOldError {
+            false => Err(StorageFormatTooOldError {
                 found: self,
                 needed: feature.format(),
             }),
@@ -178,12 +178,12 @@ impl fmt::Display for Format {
 /// The error for a feature that needs a newer format than the stored data has. Its message is meant
 /// to follow the feature's name.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub struct FormatTooOldError {
+pub struct StorageFormatTooOldError {
     found: Format,
     needed: Format,
 }
 
-impl fmt::Display for FormatTooOldError {
+impl fmt::Display for StorageFormatTooOldError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { found, needed } = *self;
         let remedy = match needed > Format::AUTOMATIC {
@@ -199,7 +199,7 @@ impl fmt::Display for FormatTooOldError {
     }
 }
 
-impl std::error::Error for FormatTooOldError {}
+impl std::error::Error for StorageFormatTooOldError {}
 
 #[cfg(test)]
 mod tests {

@@ -19,8 +19,8 @@ use rustix::net::sockopt;
 use slab::Slab;
 use vela_limiter::{Account, Kind};
 
-use self::receiving::ReceiveBuffer;
-use self::sending::SendQueue;
+use self::receiving::SocketReceiveBufferSizer;
+use self::sending::SocketSendQueue;
 
 /// The minimum receive buffer size is the memory limit divided by this number, clamped to
 /// `MINIMUM_LOW..=MINIMUM_HIGH`.
@@ -137,7 +137,7 @@ impl SocketBufferBudget {
             key: lock(&self.sockets).insert(socket.clone()),
             budget: Arc::clone(self),
             stream,
-            receiving: Mutex::new(ReceiveBuffer::new(Instant::now())),
+            receiving: Mutex::new(SocketReceiveBufferSizer::new(Instant::now())),
             sending: Mutex::default(),
         });
         log_failure(lock(&socket.receiving).open(self, socket.fd()));
@@ -221,8 +221,8 @@ struct SharedSocketBufferState {
     budget: Arc<SocketBufferBudget>,
     key: usize,
     stream: Arc<dyn AsFd + Send + Sync>,
-    receiving: Mutex<ReceiveBuffer>,
-    sending: Mutex<SendQueue>,
+    receiving: Mutex<SocketReceiveBufferSizer>,
+    sending: Mutex<SocketSendQueue>,
 }
 
 impl SharedSocketBufferState {

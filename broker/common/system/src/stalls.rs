@@ -1,6 +1,6 @@
 //! Detects reads, writes, jobs and threads that make no progress.
 //!
-//! Running work holds a [`ProgressReporter`] and counts its steps there. A separate thread calls
+//! Running work holds a [`StallDetectorHeartbeat`] and counts its steps there. A separate thread calls
 //! [`StallDetector::check`], so the work itself never reads a clock.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -69,7 +69,7 @@ impl std::fmt::Display for DetectedStall {
     }
 }
 
-struct MonitoredActivity {
+struct StallMonitoredActivity {
     subject: MonitoredTaskKind,
     steps: Arc<AtomicU64>,
     /// The work's progress counter at the last check for stalls, and how long it has been
@@ -78,7 +78,7 @@ struct MonitoredActivity {
     still: Duration,
 }
 
-impl MonitoredActivity {
+impl StallMonitoredActivity {
     fn stall(&self) -> Option<DetectedStall> {
         (self.still >= STALL_TIME).then(|| DetectedStall {
             subject: self.subject.clone(),
@@ -103,7 +103,7 @@ fn log_end(stall: DetectedStall) {
 }
 
 struct StallDetectorState {
-    watched: Slab<MonitoredActivity>,
+    watched: Slab<StallMonitoredActivity>,
     checked_at: Option<Instant>,
 }
 
@@ -123,7 +123,7 @@ impl StallDetector {
     }
 
     /// Monitors `subject` for stalls until the returned value is dropped.
-    pub fn watch(&'static self, subject: MonitoredTaskKind) -> ProgressReporter {
+    pub fn watch(&'static self, subject: MonitoredTaskKind) -> StallDetectorHeartbeat {
         self.watch_counter(subject, Arc::new(AtomicU64::new(1)))
     }
 
@@ -133,15 +133,15 @@ impl StallDetector {
         &'static self,
         subject: MonitoredTaskKind,
         steps: Arc<AtomicU64>,
-    ) -> ProgressReporter {
-        let watched = MonitoredActivity {
+    ) -> StallDetectorHeartbeat {
+        let watched = StallMonitoredActivity {
             subject,
             seen: steps.load(Relaxed),
             steps: Arc::clone(&steps),
             still: Duration::ZERO,
         };
         let key = self.lock().watched.insert(watched);
-        ProgressReporter {
+        StallDetectorHeartbeat {
             all: self,
             key,
             steps,
@@ -185,13 +185,13 @@ impl StallDetector {
 }
 
 /// A handle for reporting the progress of running work. Monitoring ends when the handle is dropped.
-pub struct ProgressReporter {
+pub struct StallDetectorHeartbeat {
     all: &'static StallDetector,
     key: usize,
     steps: Arc<AtomicU64>,
 }
 
-impl ProgressReporter {
+impl StallDetectorHeartbeat {
     /// Sets the id of the step in progress, or 0 if the work is idle.
     #[inline]
     pub fn set(&self, step: u64) {
@@ -204,7 +204,7 @@ impl ProgressReporter {
     }
 }
 
-impl Drop for ProgressReporter {
+impl Drop for StallDetectorHeartbeat {
     fn drop(&mut self) {
         let watched = self.all.lock().watched.remove(self.key);
         watched.stall().into_iter().for_each(log_end);

@@ -66,22 +66,22 @@ pub(super) use self::inspect::in_file;
 use self::manifest::LogEpochEndRecord;
 pub use self::manifest::write_atomically;
 pub use self::mirror::{
-    LogBackupTracker, OffloadWorkBatch, OffloadedReadRequest, OffloadedReadSender,
+    LogBackupTracker, OffloadFileBatch, OffloadedReadRequest, OffloadedReadSender,
 };
-pub use self::neighbours::ShortWriteTracker;
+pub use self::neighbours::SmallDiskWriteTracker;
 pub use self::options::{DiskFaultInjector, DiskOperation, FileWalOptions, SyncMode, random_nonce};
 use self::pending::{UncommittedBlocks, WriteExecutor};
 pub use self::restore::{RestoredShardDir, has_offloaded};
 pub(super) use self::rewrite::ShardRepairWriter;
 pub use self::rewrite::preserve_in_folder;
 use self::segment::{SEGMENT_HEADER_LEN, SegmentFile, SegmentHeader};
-use self::shared::{BlockWriteJob, DiskCompletion, FileWalSharedState, LogIoContext};
+use self::shared::{BlockWriteJob, DiskIoCompletion, FileWalSharedState, LogIoContext};
 use self::spares::{BUSY_AFTER, LogUsageLevel, SpareSegmentPool};
 pub use self::stored::{OffloadedFileReader, StoredShardFiles};
 pub use self::stored_snapshot::ShardSnapshotReader;
 pub use self::stub::offloaded_files;
 pub use self::table_files::{
-    BackgroundIoBackend, BlockingIoBackend, OPEN_FOR, TableFiles, TableWorkerCaches,
+    BackgroundIoBackend, BlockingIoBackend, OPEN_FOR, SortedTableWorkerCaches, TableFiles,
     enable_direct_io, table_files,
 };
 use self::threads::DiskThreadJob;
@@ -136,7 +136,7 @@ pub struct FileWal {
     shared: Arc<FileWalSharedState>,
     /// Scheduler of the log's file maintenance. `None` after the log has stopped.
     chores: Option<Arc<HousekeepingScheduler>>,
-    done: Receiver<DiskCompletion>,
+    done: Receiver<DiskIoCompletion>,
     /// The last block of each earlier epoch. A new epoch begins each time the log is opened.
     seals: Vec<LogEpochEndRecord>,
 
@@ -254,7 +254,7 @@ impl FileWal {
 
     fn start(
         shared: Arc<FileWalSharedState>,
-        done: Receiver<DiskCompletion>,
+        done: Receiver<DiskIoCompletion>,
         opened: recover::RecoveredLogDir,
         checkpoints: CheckpointFiles,
     ) -> Self {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::file::{
-    BlockingIoBackend, FileWal, FileWalOptions, SyncMode, TableWorkerCaches, random_nonce,
+    BlockingIoBackend, FileWal, FileWalOptions, SortedTableWorkerCaches, SyncMode, random_nonce,
     shard_dir, table_files,
 };
 use vela_log::block::PAGE;
@@ -14,14 +14,14 @@ use vela_log::catalog::{CatalogChange, store_all};
 use vela_log::idle::IdleTopic;
 use vela_log::sorted::{
     BackgroundIoResult, BackgroundIoTask, FirstRetainedPositionMap, LiveBytesCountJob, LogSortJob,
-    ShardFileId, SortedTableList, TableJob, TableJobLimits, TableMergeJob, TableOutputParams,
-    run_to_completion,
+    NewSortedTableParams, ShardFileId, SortedTableJob, SortedTableJobLimits, SortedTableList,
+    SortedTableMergeJob, run_to_completion,
 };
 use vela_log::state::whole_ids;
 use vela_log::wal::{Wal, WalEvent};
 use vela_log::{
-    AckState, LogEntryReadResult, LogRecord, Position, SequentialReadHint, ShardConfig, ShardLog,
-    ShardState, TopicId, checkpoint, recover_shard,
+    CursorAckState, LogEntryReadResult, LogRecord, Position, SequentialReadHint, ShardLog,
+    ShardLogConfig, ShardState, TopicId, checkpoint, recover_shard,
 };
 
 pub(crate) fn options() -> FileWalOptions {
@@ -56,7 +56,7 @@ impl Writer {
         let (mut wal, mut recovery) = FileWal::open(data, shard, epoch, options).unwrap();
         let (state, _) = recover_shard(&mut recovery).unwrap();
         wal.keep_only(&state.tables).unwrap();
-        let log = ShardLog::new(shard, epoch, wal.next_seq(), ShardConfig::default());
+        let log = ShardLog::new(shard, epoch, wal.next_seq(), ShardLogConfig::default());
         let (log, dir) = (log.with_nonce(wal.nonce()), shard_dir(data, shard));
         Self {
             wal,
@@ -158,7 +158,7 @@ impl Writer {
 
     fn read(
         &mut self,
-        worker: &TableWorkerCaches<BlockingIoBackend>,
+        worker: &SortedTableWorkerCaches<BlockingIoBackend>,
         topic: TopicId,
         at: Position,
         hint: &mut SequentialReadHint,
@@ -197,9 +197,9 @@ pub(crate) const TOPICS: TopicId = 24;
 
 impl Writer {
     /// Runs a sort, merge or count job, and appends its changes to the log.
-    fn run(&mut self, job: TableJob) {
+    fn run(&mut self, job: SortedTableJob) {
         self.wal
-            .begin(BackgroundIoTask::Job(job, TableJobLimits::default()));
+            .begin(BackgroundIoTask::Job(job, SortedTableJobLimits::default()));
         let WalEvent::Done(done) = self.wait(|event| matches!(event, WalEvent::Done(_))) else {
             unreachable!();
         };
@@ -221,7 +221,7 @@ impl Writer {
         for topic in self.state.topics.values() {
             (topic.ledgers).plan_sort(topic.id, upto, usize::MAX, &mut extents);
         }
-        self.run(TableJob::Sort(LogSortJob {
+        self.run(SortedTableJob::Sort(LogSortJob {
             sort,
             extents,
             blocks: 1..=upto,
@@ -244,7 +244,7 @@ impl Writer {
     pub(crate) fn merge(&mut self) {
         let tables = self.state.tables.all().last_chunk::<2>().unwrap().to_vec();
         let files = tables.iter().flat_map(|table| table.files());
-        self.run(TableJob::Merge(TableMergeJob {
+        self.run(SortedTableJob::Merge(SortedTableMergeJob {
             empty: files.filter(|file| file.has_short_pieces()).collect(),
             tables,
             level: 1,
@@ -260,13 +260,13 @@ impl Writer {
     pub(crate) fn store(&mut self) -> ShardFileId {
         let (mut new, worker) = (
             SortedTableList::default(),
-            TableWorkerCaches::new(BlockingIoBackend),
+            SortedTableWorkerCaches::new(BlockingIoBackend),
         );
         let (table, salt) = (self.state.tables.last_id() + 1, random_nonce() as u32);
-        let output = TableOutputParams {
+        let output = NewSortedTableParams {
             table,
             salt,
-            ..TableOutputParams::default()
+            ..NewSortedTableParams::default()
         };
         run_to_completion(store_all(
             self.state.topics.values(),
@@ -286,7 +286,7 @@ impl Writer {
     pub(crate) fn load(&mut self, topic: TopicId) {
         let mut all = self.state.clone();
         run_to_completion(
-            all.load_all(&TableWorkerCaches::new(BlockingIoBackend).offline(&self.dir, 0)),
+            all.load_all(&SortedTableWorkerCaches::new(BlockingIoBackend).offline(&self.dir, 0)),
         )
         .unwrap();
         let packed = IdleTopic::pack(&all.topics[&topic], 0).unwrap();
@@ -298,7 +298,7 @@ impl Writer {
     /// Runs a job that counts the live bytes of the tables.
     pub(crate) fn count(&mut self) {
         let (tables, floors) = (self.state.tables.all().to_vec(), self.floors());
-        self.run(TableJob::Count(LiveBytesCountJob { tables, floors }));
+        self.run(SortedTableJob::Count(LiveBytesCountJob { tables, floors }));
     }
 
     /// Stores two checkpoints, and deletes the files that they do not need. All entries must be sorted.
@@ -397,7 +397,7 @@ impl Writer {
 #[derive(Debug, Default, Clone, PartialEq)]
 pub(crate) struct Served {
     pub(crate) entries: BTreeMap<(String, Position), Vec<u8>>,
-    pub(crate) cursors: BTreeMap<(String, String), AckState>,
+    pub(crate) cursors: BTreeMap<(String, String), CursorAckState>,
 }
 
 /// Opens the shard in `data` as a broker would, and reads all entries and cursors.
@@ -410,7 +410,7 @@ pub(crate) fn served(data: &Path) -> Served {
 impl Writer {
     /// Reads all entries and cursors into `served`, and verifies the sizes recorded in the index.
     pub(crate) fn read_all(&mut self, served: &mut Served) {
-        let worker = TableWorkerCaches::new(BlockingIoBackend);
+        let worker = SortedTableWorkerCaches::new(BlockingIoBackend);
         let disk = worker.offline(&self.dir, 0);
         run_to_completion(self.state.read_directories(&disk)).unwrap();
         assert_eq!(run_to_completion(self.state.load_all(&disk)).unwrap(), []);

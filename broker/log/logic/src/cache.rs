@@ -34,7 +34,7 @@ const RELAX_PART: usize = 8;
 const READ_BACK_MAX: u64 = 16_384;
 
 /// The topic and position of an entry, and the offset of its record in the block.
-type BlockIndexEntry = (TopicId, Position, u32);
+type EntryOffsetInBlock = (TopicId, Position, u32);
 
 /// An entry found in a block.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -51,7 +51,7 @@ pub(super) struct CachedBlock {
     pub(super) block: Block,
     /// A sorted index of the block's entries, built once a lookup has had to scan many records.
     /// Without it, a block shared by many topics would be scanned in full for each topic.
-    index: Vec<BlockIndexEntry>,
+    index: Vec<EntryOffsetInBlock>,
     pinned: bool,
     /// The second-chance flag: whether the block was added or read since it was last considered for
     /// eviction.
@@ -60,7 +60,7 @@ pub(super) struct CachedBlock {
 
 impl CachedBlock {
     fn bytes(&self) -> usize {
-        SLOT_COST + self.block.retained() + self.index.capacity() * size_of::<BlockIndexEntry>()
+        SLOT_COST + self.block.retained() + self.index.capacity() * size_of::<EntryOffsetInBlock>()
     }
 
     /// The body of the record whose frame begins at `offset`.
@@ -286,7 +286,7 @@ impl BlockCache {
         if found.is_none() {
             if slot.index.is_empty() {
                 slot.make_index();
-                let index = slot.index.capacity() * size_of::<BlockIndexEntry>();
+                let index = slot.index.capacity() * size_of::<EntryOffsetInBlock>();
                 self.bytes += index;
                 if slot.pinned {
                     self.pinned_bytes += index;

@@ -5,14 +5,15 @@ mod encoder;
 
 pub use self::encoder::CheckpointEncoder;
 pub(crate) use self::encoder::encode_unnamed;
-use super::fields::FieldReader;
+use super::fields::BinaryFieldReader;
 use super::idle::TopicIds;
 use super::ledgers::TopicLedgerList;
 use super::record::{RecordDecodeError, TopicId};
 use super::sorted::SortedTableList;
 use super::transactions::TopicTxnState;
 use super::{
-    AckState, CursorState, Format, ProducerDedupState, ShardState, TopicDedupState, TopicState,
+    CursorAckState, CursorState, Format, ProducerDedupState, ShardState, TopicDedupState,
+    TopicState,
 };
 
 const MAGIC: u32 = u32::from_le_bytes(*b"VCKP");
@@ -98,7 +99,7 @@ pub(crate) fn decode_into(
     let (content, stored) = bytes
         .split_last_chunk::<4>()
         .ok_or(RecordDecodeError::Short)?;
-    let mut r = FieldReader::new(content);
+    let mut r = BinaryFieldReader::new(content);
     let (magic, version) = (r.u32()?, r.u32()?);
     if magic != MAGIC || !(VERSION_1..=VERSION).contains(&version) {
         return Err(RecordDecodeError::Version(version));
@@ -141,7 +142,7 @@ pub(crate) fn decode_into(
 
 /// Decodes the fields of a topic's state that follow its id and name.
 pub(crate) fn decode_unnamed(
-    r: &mut FieldReader<'_>,
+    r: &mut BinaryFieldReader<'_>,
     version: u32,
     id: TopicId,
     name: &str,
@@ -164,7 +165,7 @@ pub(crate) fn decode_unnamed(
         for _ in 0..r.count(8)? {
             properties.push((r.text()?.to_owned(), r.text()?.to_owned()));
         }
-        let acks = AckState::decode(r, version, &topic.ledgers)?;
+        let acks = CursorAckState::decode(r, version, &topic.ledgers)?;
         let cursor = CursorState {
             name,
             properties,
@@ -186,7 +187,10 @@ pub(crate) fn decode_unnamed(
     Ok(topic)
 }
 
-fn sequences(r: &mut FieldReader<'_>, version: u32) -> Result<TopicDedupState, RecordDecodeError> {
+fn sequences(
+    r: &mut BinaryFieldReader<'_>,
+    version: u32,
+) -> Result<TopicDedupState, RecordDecodeError> {
     let next = r.u32()?;
     let mut known = Vec::new();
     for _ in 0..r.count(16)? {

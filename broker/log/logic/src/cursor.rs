@@ -31,7 +31,7 @@ pub struct CursorAckOutcome {
     /// Whether the entry became fully acknowledged or, for a cumulative acknowledgment, at least
     /// one entry did.
     pub newly_acked: bool,
-    /// Number of batch indexes that this call newly acknowledged. If [`AckState::ack_partial`]
+    /// Number of batch indexes that this call newly acknowledged. If [`CursorAckState::ack_partial`]
     /// completed the entry, this is the remainder of the batch.
     pub cleared: u32,
 }
@@ -50,7 +50,7 @@ pub struct AlreadyMarkDeletedError {
 
 /// The acknowledgment state of a cursor, and the redelivery counts of its unacknowledged entries.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct AckState {
+pub struct CursorAckState {
     mark_delete: Position,
     /// The individually acknowledged entries after the mark-delete position. Contains only entries
     /// that exist.
@@ -62,7 +62,7 @@ pub struct AckState {
     redeliveries: RedeliveryCountMap,
 }
 
-impl AckState {
+impl CursorAckState {
     /// Creates a cursor that has acknowledged exactly the entries up to `mark_delete`.
     pub const fn new(mark_delete: Position) -> Self {
         Self {

@@ -17,7 +17,7 @@ pub(super) fn put_i64(out: &mut Vec<u8>, value: i64) {
 }
 
 /// Encodes a length as 32 bits. No frame or block reaches 4 GiB; a longer list would be rejected by
-/// [`FieldReader::end`] during recovery.
+/// [`BinaryFieldReader::end`] during recovery.
 pub(super) fn put_len(out: &mut Vec<u8>, len: usize) {
     put_u32(out, u32::try_from(len).unwrap_or(u32::MAX));
 }
@@ -68,11 +68,11 @@ pub(super) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
 }
 
 /// Reads fields off the front of untrusted bytes.
-pub(super) struct FieldReader<'a> {
+pub(super) struct BinaryFieldReader<'a> {
     rest: &'a [u8],
 }
 
-impl<'a> FieldReader<'a> {
+impl<'a> BinaryFieldReader<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes }
     }

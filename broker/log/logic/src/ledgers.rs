@@ -9,7 +9,7 @@ mod stored;
 
 use std::collections::VecDeque;
 
-pub use self::extents::BlockEntryRangeList;
+pub use self::extents::EntryRangesInBlocks;
 pub use self::sorting::LedgerPrefixSize;
 pub(crate) use self::stored::put_ledger;
 use super::record::ENTRY_HEAD;
@@ -33,7 +33,7 @@ pub const ENTRY_OVERHEAD: u32 = (FRAME_LEN + ENTRY_HEAD) as u32;
 // `repr(packed)` because these structs make up most of the in-memory entry index, and padding would
 // add 20%.
 #[repr(C, packed(4))]
-pub struct BlockEntryRange {
+pub struct EntryRangeInBlock {
     /// The block's number.
     pub seq: u64,
     /// The id of the first of these consecutive entries.
@@ -69,7 +69,7 @@ pub struct LedgerInfo {
     pub sorts: (u64, u64),
     /// The log locations of the entries that are not yet in a sorted table, in entry order. This is
     /// also block order unless entries were copied to later blocks.
-    pub extents: BlockEntryRangeList,
+    pub extents: EntryRangesInBlocks,
     /// Number of entries that the topic ever had in earlier ledgers. It allows counting the entries
     /// between any two positions by subtraction.
     base: u64,
@@ -202,7 +202,7 @@ impl TopicLedgerList {
             trimmed: LedgerPrefixSize::default(),
             sorted: LedgerPrefixSize::default(),
             sorts: (0, 0),
-            extents: BlockEntryRangeList::default(),
+            extents: EntryRangesInBlocks::default(),
             base,
         });
         Ok(())
@@ -251,7 +251,8 @@ impl TopicLedgerList {
         };
         let bytes = len.saturating_add(ENTRY_OVERHEAD);
         let last = ledger.extents.last();
-        let is_long = |last: &BlockEntryRange| last.bytes >= LONG_BYTES && last.first + 1 == first;
+        let is_long =
+            |last: &EntryRangeInBlock| last.bytes >= LONG_BYTES && last.first + 1 == first;
         let joins =
             last.is_some_and(|last| last.seq == seq && bytes < LONG_BYTES && !is_long(last));
         let last = last.map(|extent| extent.seq);
@@ -266,7 +267,7 @@ impl TopicLedgerList {
             ) {
                 return Err(damage());
             }
-            ledger.extents.push(BlockEntryRange {
+            ledger.extents.push(EntryRangeInBlock {
                 seq,
                 first,
                 offset,

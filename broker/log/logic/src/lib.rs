@@ -58,21 +58,21 @@ pub mod wal;
 
 pub use cache::BlockCache;
 pub use checkpoint::RANGE_BYTES;
-pub use cursor::{AckSet, AckState, AlreadyMarkDeletedError, CursorAckOutcome};
+pub use cursor::{AckSet, AlreadyMarkDeletedError, CursorAckOutcome, CursorAckState};
 pub use ids::{LedgerIdAllocator, LedgerIdsExhaustedError};
 pub use ledgers::{
-    BlockEntryRange, EntryLogLocation, LedgerInfo, LedgerPrefixSize, LedgerRolloverPolicy,
+    EntryLogLocation, EntryRangeInBlock, LedgerInfo, LedgerPrefixSize, LedgerRolloverPolicy,
     LedgerTrimStats, TopicLedgerList,
 };
 pub use position::Position;
 pub use positions::PositionSet;
 pub use record::{AckedId, BorrowedOrOwnedList, CursorId, LogRecord, RecordDecodeError, TopicId};
-pub use recover::{RecoverError, recover, recover_shard};
+pub use recover::{ShardRecoveryError, recover, recover_shard};
 pub use role::CursorRole;
 pub use sequences::{DedupProducerId, MARK_PREFIX, ProducerDedupState, TopicDedupState};
 pub use shard::{
-    AppendLocation, LogEntryReadResult, RecordTooLargeError, SequentialReadHint, ShardConfig,
-    ShardLog,
+    AppendLocation, LogEntryReadResult, RecordTooLargeError, SequentialReadHint, ShardLog,
+    ShardLogConfig,
 };
 pub use state::{CursorState, LogInconsistencyError, ShardState, TopicState};
 pub use vela_base::format::{Feature, Format};

@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use self::bitmaps::PositionBitmaps;
-use crate::fields::{FieldReader, put_len};
+use crate::fields::{BinaryFieldReader, put_len};
 use crate::pieces::EncoderOutput;
 use crate::{Position, RecordDecodeError};
 
@@ -274,7 +274,7 @@ impl PositionSet {
         }
     }
 
-    pub(crate) fn decode(r: &mut FieldReader<'_>) -> Result<Self, RecordDecodeError> {
+    pub(crate) fn decode(r: &mut BinaryFieldReader<'_>) -> Result<Self, RecordDecodeError> {
         let (bitmaps, len) = PositionBitmaps::decode(r)?;
         let mut set = Self {
             list: VecDeque::new(),

@@ -190,7 +190,7 @@ pub enum LogRecord<'a> {
     /// The shard's list of sorted tables has changed. This record does not belong to a single
     /// topic.
     Tables {
-        /// An encoded [`TableListChange`](crate::sorted::TableListChange).
+        /// An encoded [`SortedTablesChange`](crate::sorted::SortedTablesChange).
         change: &'a [u8],
     },
     /// The shard's list of catalog files, which store the states of idle topics, has changed. This

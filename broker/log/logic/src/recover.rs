@@ -5,13 +5,13 @@ use super::{LogInconsistencyError, Position, ShardState, checkpoint};
 use crate::REMEDY;
 use crate::block::Block;
 use crate::block::salvage::{RecordIntegrityStatus, SalvagedRecord};
-use crate::idle::{IdleTopics, RecoveryTopicMemoryLimits};
+use crate::idle::{IdleTopics, RecoveryMemoryLimits};
 use crate::stored::SegmentScanItem;
 use crate::wal::{WalError, WalRecoveryData};
 
 /// An error that prevents recovering a shard's state. The broker must not open the shard.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum RecoverError {
+pub enum ShardRecoveryError {
     /// The checkpoint cannot be read.
     #[error("the log's checkpoint is damaged: {0}. {REMEDY}")]
     Checkpoint(RecordDecodeError),
@@ -44,13 +44,13 @@ pub enum RecoverError {
 /// Blocks that the checkpoint covers are skipped; no later block may be missing.
 ///
 /// # Errors
-/// Returns [`RecoverError`] if the checkpoint, a block or a record is damaged, or a block is
+/// Returns [`ShardRecoveryError`] if the checkpoint, a block or a record is damaged, or a block is
 /// missing.
 pub fn recover(
     checkpoint: Option<&[u8]>,
     blocks: impl IntoIterator<Item = Result<Block, WalError>>,
-) -> Result<(ShardState, u64), RecoverError> {
-    recover_packing(checkpoint, blocks, RecoveryTopicMemoryLimits::NONE)
+) -> Result<(ShardState, u64), ShardRecoveryError> {
+    recover_packing(checkpoint, blocks, RecoveryMemoryLimits::NONE)
 }
 
 /// Like [`recover`], but packs (compactly encodes) topics to stay within the memory limits in
@@ -62,15 +62,15 @@ pub fn recover(
 pub fn recover_packing(
     checkpoint: Option<&[u8]>,
     blocks: impl IntoIterator<Item = Result<Block, WalError>>,
-    packing: RecoveryTopicMemoryLimits,
-) -> Result<(ShardState, u64), RecoverError> {
+    packing: RecoveryMemoryLimits,
+) -> Result<(ShardState, u64), ShardRecoveryError> {
     let empty = ShardState {
         idle: IdleTopics::for_start(packing),
         ..ShardState::default()
     };
     let (mut last_seq, mut state) = match checkpoint {
         Some(bytes) => checkpoint::decode_into(bytes, empty, ShardState::add)
-            .map_err(RecoverError::Checkpoint)?,
+            .map_err(ShardRecoveryError::Checkpoint)?,
         None => (0, empty),
     };
     for block in blocks {
@@ -88,13 +88,13 @@ pub fn replay(
     state: &mut ShardState,
     last_seq: &mut u64,
     block: &Block,
-) -> Result<(), RecoverError> {
+) -> Result<(), ShardRecoveryError> {
     let seq = block.seq();
     if seq <= *last_seq {
         return Ok(());
     }
     if seq - 1 != *last_seq {
-        return Err(RecoverError::Gap {
+        return Err(ShardRecoveryError::Gap {
             expected: *last_seq + 1,
             found: seq,
         });
@@ -104,7 +104,7 @@ pub fn replay(
         LogRecord::decode(body)
             .map_err(LogInconsistencyError::Malformed)
             .and_then(|record| state.apply(record, seq, offset))
-            .map_err(|damage| RecoverError::Damage {
+            .map_err(|damage| ShardRecoveryError::Damage {
                 seq,
                 offset,
                 damage,
@@ -182,8 +182,10 @@ fn keep_position(
 ///
 /// # Errors
 /// Same as [`recover`].
-pub fn recover_shard(recovery: &mut WalRecoveryData) -> Result<(ShardState, u64), RecoverError> {
-    recover_shard_packing(recovery, RecoveryTopicMemoryLimits::NONE)
+pub fn recover_shard(
+    recovery: &mut WalRecoveryData,
+) -> Result<(ShardState, u64), ShardRecoveryError> {
+    recover_shard_packing(recovery, RecoveryMemoryLimits::NONE)
 }
 
 /// Runs [`recover_packing`] on the checkpoint and blocks of a newly opened log. Blocks on disk
@@ -193,8 +195,8 @@ pub fn recover_shard(recovery: &mut WalRecoveryData) -> Result<(ShardState, u64)
 /// Same as [`recover`].
 pub fn recover_shard_packing(
     recovery: &mut WalRecoveryData,
-    packing: RecoveryTopicMemoryLimits,
-) -> Result<(ShardState, u64), RecoverError> {
+    packing: RecoveryMemoryLimits,
+) -> Result<(ShardState, u64), ShardRecoveryError> {
     let checkpoint = recovery.checkpoint.clone();
     let from = checkpoint
         .as_ref()
@@ -205,7 +207,7 @@ pub fn recover_shard_packing(
         packing,
     )?;
     if last_seq < recovery.last_seq {
-        return Err(RecoverError::Gap {
+        return Err(ShardRecoveryError::Gap {
             expected: last_seq + 1,
             found: recovery.last_seq,
         });

@@ -12,9 +12,9 @@ use super::catalog::{IdleTopicCatalog, StoredTopicLedgerIndex};
 use super::idle::TopicIds;
 use super::idle::parts::TopicStateAssembler;
 use super::record::{CursorId, LogRecord, TopicId};
-use super::sorted::{ShardFileSystem, SortedTableList, TableListChange};
+use super::sorted::{ShardFileSystem, SortedTableList, SortedTablesChange};
 use super::wal::WalError;
-use super::{AckState, CursorState, LogInconsistencyError, Position, ShardState, TopicState};
+use super::{CursorAckState, CursorState, LogInconsistencyError, Position, ShardState, TopicState};
 
 /// The name prefix of subscriptions that a repair creates.
 const RECOVERED: &str = "recovered";
@@ -154,7 +154,7 @@ impl DamagedLogReplayer {
         offset: u32,
     ) -> Result<(), LogInconsistencyError> {
         if let LogRecord::Tables { change } = record {
-            return self.change_tables(TableListChange::decode(change)?, seq, offset);
+            return self.change_tables(SortedTablesChange::decode(change)?, seq, offset);
         }
         self.prepare_for(&record, seq, offset)?;
         let id = record.topic();
@@ -304,7 +304,7 @@ impl DamagedLogReplayer {
                 || (self.unseen_cursors.get_mut(&id)).is_some_and(|it| take(it, number));
             cursor.acks = match topic.cursors.remove(&number) {
                 Some(known) => known.acks,
-                None if is_unseen => AckState::new(Position::EARLIEST),
+                None if is_unseen => CursorAckState::new(Position::EARLIEST),
                 None => continue,
             };
             topic.cursors.insert(number, cursor);
@@ -318,7 +318,7 @@ impl DamagedLogReplayer {
     /// the records of intermediate table merges may be missing.
     fn change_tables(
         &mut self,
-        mut change: TableListChange,
+        mut change: SortedTablesChange,
         seq: u64,
         offset: u32,
     ) -> Result<(), LogInconsistencyError> {
@@ -570,7 +570,7 @@ fn add_cursor(topic: &mut TopicState, id: CursorId) -> String {
     let cursor = CursorState {
         name: name.clone(),
         properties: Vec::new(),
-        acks: AckState::new(Position::EARLIEST),
+        acks: CursorAckState::new(Position::EARLIEST),
     };
     topic.cursors.insert(id, Box::new(cursor));
     name

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use vela_codec::entry::MAGIC_CHECKSUM;
 
 use self::config::RECORD_MAX;
-pub use self::config::ShardConfig;
+pub use self::config::ShardLogConfig;
 use self::loading::BlockReadQueue;
 pub use self::loading::READS_MAX;
 pub use self::read_hint::SequentialReadHint;
@@ -20,10 +20,10 @@ pub use self::turns::{WORTH_A_WRITE, WRITE_WINDOW_MAX};
 use super::cache::BlockCache;
 use super::idle::TopicIds;
 use super::ids::LedgerIdAllocator;
-use super::ranges::RangeReadTracker;
+use super::ranges::ByteRangeReadTracker;
 use super::record::{ENTRY_HEAD, LogRecord, SEQUENCED_HEAD, TopicId, entry_head, sequenced_head};
 use super::sequences::DedupProducerId;
-use super::sorted::{SortedTableList, TableReadCache};
+use super::sorted::{SortedTableList, SortedTableReadCache};
 use super::{Position, TopicLedgerList};
 use crate::Format;
 use crate::block::{
@@ -80,7 +80,7 @@ pub enum LogEntryReadResult {
 pub struct ShardLog {
     index: u32,
     epoch: u64,
-    config: ShardConfig,
+    config: ShardLogConfig,
     pool: BufferPool,
     open: Option<BlockBuilder>,
     /// Number of the log block that is being filled or, if there is none, of the next one.
@@ -104,8 +104,8 @@ pub struct ShardLog {
     cuts: VecDeque<(u64, u64)>,
     checkpoint_bytes: u64,
     cache: BlockCache,
-    cold: TableReadCache,
-    ranges: RangeReadTracker,
+    cold: SortedTableReadCache,
+    ranges: ByteRangeReadTracker,
     tables: SortedTableList,
     /// The topics whose delayed entries the sorted tables index by delivery time; see [`Self::scheduled`].
     scheduled: TopicIds,
@@ -119,7 +119,7 @@ impl ShardLog {
     /// Creates the log of shard `index` in `epoch`. The next block is number `next_seq` (at least
     /// 1), and all earlier blocks count as committed. Ledger ids start at 1, so set
     /// [`ids`](Self::ids) if there are other shards or the broker has run before.
-    pub fn new(index: u32, epoch: u64, next_seq: u64, config: ShardConfig) -> Self {
+    pub fn new(index: u32, epoch: u64, next_seq: u64, config: ShardLogConfig) -> Self {
         invariant!(next_seq > 0, "shard {index} begins with block 0");
         let before = next_seq.saturating_sub(1);
         Self {
@@ -139,8 +139,8 @@ impl ShardLog {
             cuts: VecDeque::new(),
             checkpoint_bytes: 0,
             cache: BlockCache::new(config.cache_bytes),
-            cold: TableReadCache::new(config.cold_bytes),
-            ranges: RangeReadTracker::new(next_seq, config.outline_bytes),
+            cold: SortedTableReadCache::new(config.cold_bytes),
+            ranges: ByteRangeReadTracker::new(next_seq, config.outline_bytes),
             tables: SortedTableList::default(),
             scheduled: TopicIds::new(),
             loading: BlockReadQueue::default(),
@@ -471,7 +471,7 @@ impl ShardLog {
     }
 
     /// Returns the shard's size limits.
-    pub fn config(&self) -> &ShardConfig {
+    pub fn config(&self) -> &ShardLogConfig {
         &self.config
     }
 

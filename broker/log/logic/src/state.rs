@@ -15,10 +15,10 @@ use super::idle::IdleTopics;
 use super::record::{
     AckedId, BorrowedOrOwnedList, CursorId, LogRecord, RecordDecodeError, TopicId,
 };
-use super::sorted::{SortedTableList, TableListChange};
+use super::sorted::{SortedTableList, SortedTablesChange};
 use super::transactions::{self, TopicTxnState};
 use super::{
-    AckState, AlreadyMarkDeletedError, CursorAckOutcome, DedupProducerId, LedgerTrimStats,
+    AlreadyMarkDeletedError, CursorAckOutcome, CursorAckState, DedupProducerId, LedgerTrimStats,
     Position, TopicDedupState, TopicLedgerList,
 };
 use crate::replicators::{UNSETTLED_PROPERTY, position_property};
@@ -79,7 +79,7 @@ pub enum LogInconsistencyError {
         last: i64,
     },
     /// An entry does not have the topic's next position.
-    #[error("entry {entry} is out of order (the next one is {})", ExpectedPosition(*expected))]
+    #[error("entry {entry} is out of order (the next one is {})", ExpectedEntryPosition(*expected))]
     EntryOrder {
         /// The position of the offending entry.
         entry: Position,
@@ -104,9 +104,9 @@ pub enum LogInconsistencyError {
     },
 }
 
-struct ExpectedPosition(Option<Position>);
+struct ExpectedEntryPosition(Option<Position>);
 
-impl std::fmt::Display for ExpectedPosition {
+impl std::fmt::Display for ExpectedEntryPosition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0 {
             Some(at) => at.fmt(f),
@@ -123,7 +123,7 @@ pub struct CursorState {
     /// The subscription's initial properties.
     pub properties: Vec<(String, String)>,
     /// The subscription's acknowledgments.
-    pub acks: AckState,
+    pub acks: CursorAckState,
 }
 
 /// The persistent state of a topic, as recorded in the log.
@@ -257,7 +257,7 @@ impl TopicState {
         let state = CursorState {
             name: name.to_owned(),
             properties,
-            acks: AckState::new(mark_delete.min(self.ledgers.end())),
+            acks: CursorAckState::new(mark_delete.min(self.ledgers.end())),
         };
         let before = self.cursors.insert(cursor, Box::new(state));
         invariant!(
@@ -286,7 +286,7 @@ impl TopicState {
         })
     }
 
-    /// Acknowledges a range of entries on a cursor; see [`AckState::ack_range`]. Returns false if
+    /// Acknowledges a range of entries on a cursor; see [`CursorAckState::ack_range`]. Returns false if
     /// there is no such cursor.
     pub fn ack_run(&mut self, cursor: CursorId, first: Position, last: Position) -> bool {
         let cursor = self.cursors.get_mut(&cursor);
@@ -523,7 +523,7 @@ impl ShardState {
                 self.add(TopicState::new(topic, name, created_ms));
             }
             LogRecord::Tables { change } => {
-                let change = TableListChange::decode(change)?;
+                let change = SortedTablesChange::decode(change)?;
                 self.tables.apply(&change)?;
                 for (topic, through) in &change.sorted {
                     match self.topics.get_mut(topic) {

@@ -1,7 +1,9 @@
 //! The summary of an idle topic, which is available without loading its state. It is enough for
 //! metrics, and for deciding whether a policy needs to act on the topic.
 
-use crate::{AckState, CursorRole, CursorState, LedgerInfo, Position, TopicLedgerList, TopicState};
+use crate::{
+    CursorAckState, CursorRole, CursorState, LedgerInfo, Position, TopicLedgerList, TopicState,
+};
 
 /// The name of the cursor that retains a topic's entries until they are compacted.
 pub const COMPACTION_CURSOR: &str = "__compaction";
@@ -10,14 +12,14 @@ pub const COMPACTION_CURSOR: &str = "__compaction";
 const RANGES_MAX: usize = 1024;
 
 /// Returns the number of acknowledged ranges that [`backlog_size`] iterates over.
-pub(crate) fn summed_ranges(acks: &AckState) -> usize {
+pub(crate) fn summed_ranges(acks: &CursorAckState) -> usize {
     Some(acks.ranges().len())
         .filter(|count| *count <= RANGES_MAX)
         .unwrap_or(0)
 }
 
 /// Returns the size in bytes of the unacknowledged entries up to `confirmed`.
-pub fn backlog_size(acks: &AckState, ledgers: &TopicLedgerList, confirmed: Position) -> u64 {
+pub fn backlog_size(acks: &CursorAckState, ledgers: &TopicLedgerList, confirmed: Position) -> u64 {
     let from = acks.mark_delete();
     let total = ledgers.bytes_between(from, confirmed);
     if acks.ranges().len() <= RANGES_MAX {

@@ -93,7 +93,7 @@ pub(super) struct Run {
     pub(super) entries: BTreeMap<(TopicId, Position), Vec<u8>>,
 }
 
-pub(super) const CONFIG: ShardConfig = ShardConfig {
+pub(super) const CONFIG: ShardLogConfig = ShardLogConfig {
     block_bytes: 4096,
     segment_bytes: 64 << 20,
     max_entry: 10_000,

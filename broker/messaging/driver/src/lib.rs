@@ -18,11 +18,11 @@ use vela_engine::{CoreId, Engine, Now, ShardParts};
 use vela_log::wal::Wal;
 
 pub use self::logs::ShardLogMap;
-use self::metadata::{CoreMetadataClient, MetadataTransport};
+use self::metadata::{MetadataTransport, PerCoreMetadataClient};
 pub use self::shard_io::{LogIoMeter, LogWriteStats, MeteredShardLog};
-pub use self::shard_set::ShardSet;
+pub use self::shard_set::ShardIdBitSet;
 pub use self::write_budget::WriteIntervalController;
-pub use self::write_window::InFlightWriteEstimator;
+pub use self::write_window::DiskWriteWindowEstimator;
 
 /// A shard that is being moved from one core to another.
 pub struct ShardTransferState<W, M = ()> {
@@ -37,7 +37,7 @@ pub struct StorageDriver<W, T, M = ()> {
     /// The logs of the core's shards.
     pub logs: ShardLogMap<W, M>,
     /// The core's client of the metadata store.
-    pub metadata: CoreMetadataClient<T>,
+    pub metadata: PerCoreMetadataClient<T>,
     closed: bool,
 }
 
@@ -46,7 +46,7 @@ impl<W: Wal, T: MetadataTransport, M: LogIoMeter> StorageDriver<W, T, M> {
     pub fn new(logs: ShardLogMap<W, M>, transport: T) -> Self {
         Self {
             logs,
-            metadata: CoreMetadataClient::new(transport),
+            metadata: PerCoreMetadataClient::new(transport),
             closed: false,
         }
     }

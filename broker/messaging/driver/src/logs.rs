@@ -11,16 +11,16 @@ use vela_base::invariant::{broken, invariant};
 use vela_engine::{Engine, Now};
 use vela_log::wal::{BlockFileWriteRequest, Wal, WalEvent};
 
-use crate::{LogIoMeter, MeteredShardLog, ShardSet};
+use crate::{LogIoMeter, MeteredShardLog, ShardIdBitSet};
 
 /// One core's logs, by shard number.
 pub struct ShardLogMap<W, M = ()> {
     slots: Vec<Option<Box<MeteredShardLog<W, M>>>>,
     /// The shards whose logs need to be polled.
-    ready: Arc<ShardSet>,
+    ready: Arc<ShardIdBitSet>,
     /// The shards whose log IO statistics may have changed since the last call of
     /// [`ShardLogMap::changed_meters`].
-    measured: ShardSet,
+    measured: ShardIdBitSet,
     /// File writes waiting for [`ShardLogMap::take_writes`]. Bounded by the number of writes that the
     /// shards have in flight.
     writes: Vec<(u32, BlockFileWriteRequest)>,
@@ -32,11 +32,11 @@ pub struct ShardLogMap<W, M = ()> {
 impl<W: Wal, M: LogIoMeter> ShardLogMap<W, M> {
     /// Creates an empty table of logs for a broker with `shards` shards. The waker of each log must
     /// add its shard to `ready`.
-    pub fn new(shards: u32, ready: Arc<ShardSet>) -> Self {
+    pub fn new(shards: u32, ready: Arc<ShardIdBitSet>) -> Self {
         Self {
             slots: (0..shards).map(|_| None).collect(),
             ready,
-            measured: ShardSet::new(shards),
+            measured: ShardIdBitSet::new(shards),
             writes: Vec::new(),
             log_writes: Vec::new(),
             events: Vec::new(),

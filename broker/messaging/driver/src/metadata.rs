@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use vela_base::invariant::subtract;
 use vela_engine::{
-    Engine, MetadataRequest, MetadataRequestToken, MetadataWriteError, Now, Settings, ShardId,
+    Engine, MetadataRequest, MetadataWriteError, MetadataWriteRequester, Now, Settings, ShardId,
 };
 
 /// Maximum number of metadata requests that one core may have in flight. Further requests fail
@@ -32,7 +32,7 @@ pub enum MetadataStoreRequest {
 pub enum MetadataStoreReply {
     /// The result of a write. `Ok(false)` means a version mismatch, or that there was nothing to
     /// delete.
-    Write(MetadataRequestToken, Result<bool, MetadataWriteError>),
+    Write(MetadataWriteRequester, Result<bool, MetadataWriteError>),
     /// The key's value and version, if the key exists.
     Read(u64, Result<Option<(Bytes, u64)>, String>),
     /// The keys that match the requested prefix.
@@ -65,13 +65,13 @@ pub trait MetadataTransport {
 }
 
 /// Sends one core's requests to the metadata store, and counts the requests in flight.
-pub struct CoreMetadataClient<T> {
+pub struct PerCoreMetadataClient<T> {
     /// The connection to the store.
     pub transport: T,
     in_flight: usize,
 }
 
-impl<T: MetadataTransport> CoreMetadataClient<T> {
+impl<T: MetadataTransport> PerCoreMetadataClient<T> {
     pub(crate) fn new(transport: T) -> Self {
         Self {
             transport,

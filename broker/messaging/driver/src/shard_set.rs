@@ -6,9 +6,9 @@ use vela_base::invariant::broken;
 
 /// One bit for each shard. Checking an empty set costs one load for each 64 shards.
 #[derive(Debug)]
-pub struct ShardSet(Box<[AtomicU64]>);
+pub struct ShardIdBitSet(Box<[AtomicU64]>);
 
-impl ShardSet {
+impl ShardIdBitSet {
     /// An empty set for the shards `0..shards`.
     pub fn new(shards: u32) -> Self {
         let words = 0..shards.div_ceil(u64::BITS);

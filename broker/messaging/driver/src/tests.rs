@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use vela_engine::{
-    CoreEngine, CoreMetadataCache, EngineConfig, MetadataRequest, MetadataRequestToken,
+    CoreEngine, EngineConfig, MetadataRequest, MetadataWriteRequester, PerCoreMetadataCache,
     ServiceAddress, Settings,
 };
 use vela_log::block::{Block, BlockBuilder, BufferPool};
 use vela_log::{
-    LogEntryReadResult, LogRecord, Position, SequentialReadHint, ShardConfig, ShardLog, ShardState,
-    TopicLedgerList,
+    LogEntryReadResult, LogRecord, Position, SequentialReadHint, ShardLog, ShardLogConfig,
+    ShardState, TopicLedgerList,
 };
 use vela_test_support::memory::{MemoryWal, MemoryWalOptions};
 
@@ -42,10 +42,10 @@ fn engine() -> Engine {
 
 /// Returns the log writer of the engine's only shard, with block caching disabled.
 fn log() -> ShardLog {
-    let config = ShardConfig {
+    let config = ShardLogConfig {
         in_flight: 4,
         cache_bytes: 0,
-        ..ShardConfig::default()
+        ..ShardLogConfig::default()
     };
     ShardLog::new(SHARD, EPOCH, 1, config)
 }
@@ -70,7 +70,7 @@ fn engine_of(log: ShardLog) -> Engine {
         rates: Arc::new(vela_system::RateTable::default()),
     };
     let shards = vec![(SHARD, log, ShardState::default())];
-    Engine::new(config, shards, CoreMetadataCache::default())
+    Engine::new(config, shards, PerCoreMetadataCache::default())
 }
 
 fn block(seq: u64) -> Block {
@@ -82,7 +82,7 @@ fn block(seq: u64) -> Block {
 
 /// A driver with one log, and the handle that completes the log's work.
 fn driver() -> (StorageDriver<MemoryWal, Silent>, MemoryWal, Engine) {
-    let ready = Arc::new(ShardSet::new(2));
+    let ready = Arc::new(ShardIdBitSet::new(2));
     let mut logs = ShardLogMap::new(2, Arc::clone(&ready));
     let wake = Arc::new(move || ready.insert(SHARD));
     let wal = MemoryWal::new(SHARD, EPOCH, MemoryWalOptions::default(), Some(wake));
@@ -180,7 +180,7 @@ fn a_closed_driver_discards_effects() {
 
 #[test]
 fn a_log_is_polled_only_when_it_is_ready() {
-    let mut logs = ShardLogMap::<_, ()>::new(1, Arc::new(ShardSet::new(1)));
+    let mut logs = ShardLogMap::<_, ()>::new(1, Arc::new(ShardIdBitSet::new(1)));
     let wal = MemoryWal::new(SHARD, EPOCH, MemoryWalOptions::default(), None);
     logs.insert(MeteredShardLog::new(wal.clone()));
     let mut engine = engine();
@@ -193,7 +193,7 @@ fn a_log_is_polled_only_when_it_is_ready() {
 
 #[test]
 fn a_set_gives_each_shard_once() {
-    let (set, mut found) = (ShardSet::new(200), Vec::new());
+    let (set, mut found) = (ShardIdBitSet::new(200), Vec::new());
     for shard in [199, 0, 64, 63, 64] {
         set.insert(shard);
     }
@@ -206,7 +206,7 @@ fn a_set_gives_each_shard_once() {
 fn metadata_requests_beyond_the_bound_are_not_sent() {
     let (mut driver, _, mut engine) = driver();
     let request = MetadataRequest {
-        token: MetadataRequestToken::Grace,
+        token: MetadataWriteRequester::Grace,
         key: "k".to_owned(),
         value: None,
         expected: None,

@@ -44,14 +44,14 @@ struct BlockFlushIntervalState {
 /// The message rate of one core. Cores report irregularly, so the rate is computed between the
 /// core's own reports.
 #[derive(Debug, Default)]
-struct CoreMessageRate {
+struct PerCoreMessageRate {
     since_ms: u64,
     reported_ms: u64,
     messages: u64,
     per_second: u64,
 }
 
-impl CoreMessageRate {
+impl PerCoreMessageRate {
     fn end_period(&mut self, now_ms: u64) -> u64 {
         if self.reported_ms > self.since_ms {
             self.per_second = self.messages * 1000 / (self.reported_ms - self.since_ms);
@@ -68,7 +68,7 @@ pub struct WriteIntervalController {
     since_ms: u64,
     /// Number of small writes in the current measurement period, by shard.
     writes: BTreeMap<u32, u64>,
-    cores: BTreeMap<u16, CoreMessageRate>,
+    cores: BTreeMap<u16, PerCoreMessageRate>,
     spaced: Option<BlockFlushIntervalState>,
     retry_ms: u64,
     retry_at_ms: u64,

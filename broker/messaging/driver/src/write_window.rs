@@ -17,7 +17,7 @@ const PERIOD_US: u64 = 50_000;
 /// Estimates how many bytes a core should have in flight to its disk, from the measured throughput
 /// and latency.
 #[derive(Debug, Default)]
-pub struct InFlightWriteEstimator {
+pub struct DiskWriteWindowEstimator {
     /// The latency of a write without queueing delay, in microseconds; 0 before the first write.
     latency_us: u64,
     since_us: u64,
@@ -26,7 +26,7 @@ pub struct InFlightWriteEstimator {
     bytes_per_ms: u64,
 }
 
-impl InFlightWriteEstimator {
+impl DiskWriteWindowEstimator {
     /// Records the size and latency of a shard's committed writes.
     pub fn record(&mut self, writes: &LogWriteStats) {
         self.written += writes.bytes;
@@ -65,7 +65,7 @@ mod tests {
     /// Simulates one second of saturating load, and returns the throughput in MB/s and the window
     /// size in MiB.
     fn flood(latency_us: u64, mb_per_second: u64) -> (u64, u64) {
-        let (mut window, mut size, mut rate) = (InFlightWriteEstimator::default(), 4096, 0);
+        let (mut window, mut size, mut rate) = (DiskWriteWindowEstimator::default(), 4096, 0);
         for period in 1..20 {
             let took_us = latency_us.max(size / mb_per_second);
             rate = size / took_us.max(2 * latency_us);

@@ -29,7 +29,7 @@ impl fmt::Debug for Credentials {
 }
 
 /// A request to verify credentials. A session has at most one request pending, which is answered by
-/// `CoreMessage::Authenticated`.
+/// `CpuCoreMessage::Authenticated`.
 #[derive(Debug)]
 pub struct AuthRequest {
     /// The requesting session.

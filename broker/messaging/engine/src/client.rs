@@ -11,22 +11,22 @@ pub type ShardId = u32;
 /// A shard, and the core that owned the shard when a producer or consumer was opened. All commands
 /// of that client use this route, so they stay in order.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub struct ShardRoute {
+pub struct ShardAndCoreId {
     /// The core that owned the shard when the producer or consumer was opened.
     pub core: CoreId,
     /// The shard that stores the topic.
     pub shard: ShardId,
 }
 
-impl ShardRoute {
+impl ShardAndCoreId {
     /// Placeholder shard id for a client that is waiting for its shard to arrive at this broker.
     pub(crate) const WAITING: ShardId = ShardId::MAX;
 
     /// Returns the placeholder route of a client that is waiting for its shard to arrive at this
     /// broker. `core` is the core of the client's session.
-    pub(crate) fn waiting(core: CoreId) -> ShardRoute {
+    pub(crate) fn waiting(core: CoreId) -> ShardAndCoreId {
         let shard = Self::WAITING;
-        ShardRoute { core, shard }
+        ShardAndCoreId { core, shard }
     }
 }
 
@@ -61,12 +61,12 @@ pub struct ClientRef {
 
 /// The map key for a [`ClientRef`]: its session and its per-session sequence number
 /// (`incarnation`). No part of the key is chosen by the remote client.
-pub type ClientKey = (SessionRef, u32);
+pub type ProducerConsumerKey = (SessionRef, u32);
 
 impl ClientRef {
     /// Returns the map key that identifies this producer or consumer.
     #[inline]
-    pub fn key(&self) -> ClientKey {
+    pub fn key(&self) -> ProducerConsumerKey {
         (self.session, self.incarnation)
     }
 }

@@ -11,7 +11,7 @@ use crate::settings::ServiceAddress;
 pub type BrokerId = u64;
 
 /// The suffix of the error message for requests to a shard that is
-/// [stuck](crate::RoutingTable::is_stuck) on lost or damaged data.
+/// [stuck](crate::ShardToCoreMap::is_stuck) on lost or damaged data.
 pub const STUCK: &str = "is not served until its lost or damaged data is back, or `vela repair` has run; see `vela why`, and try again";
 
 /// A live broker of the cluster.

@@ -20,26 +20,27 @@ use super::cluster::ClusterTopologySnapshot;
 use super::contract::InFlightPublishStats;
 pub use super::counters::EngineCounters;
 use super::key_writes::BackgroundMetadataWrites;
-use super::keys::{SessionKey, SlotKey};
+use super::keys::{SessionKey, SlabKey};
 use super::message::{
-    ClientEvent, ClientRef, ClusterTaskMessage, CoreId, CoreMessage, DispatchedEntry,
-    EngineMessage, PublishRequest, SendId, SessionMessage, SessionMovePayload, SessionRef, ShardId,
-    ShardMessage, ShardRoute, StaticServerError, TopicCommand, TopicTransactionResponse,
+    ClientRef, ClusterComponentMessage, CoreId, CpuCoreMessage, DispatchedEntry, EngineMessage,
+    ProducerConsumerEvent, PublishRequest, SendCommandId, SessionHandoffPayload, SessionMessage,
+    SessionRef, ShardAndCoreId, ShardId, ShardMessage, StaticServerError, TopicCommand,
+    TopicTransactionResponse,
 };
-use super::metadata::{CoreMetadataCache, MessageAndByteRate, may_be_partitioned};
-pub use super::metadata_requests::{MetadataRequest, MetadataRequestToken, MetadataWriteError};
+use super::metadata::{MessageAndByteRate, PerCoreMetadataCache, may_be_partitioned};
+pub use super::metadata_requests::{MetadataRequest, MetadataWriteError, MetadataWriteRequester};
 use super::metadata_sync::MetadataSyncTracker;
 use super::name::TopicName;
 use super::output_pool::OutputPool;
 use super::parts::ShardParts;
 use super::places::{SessionDestination, SessionLocationMap};
 use super::publish_window::InFlightPublishLimiter;
-use super::routing::RoutingTable;
-use super::runs::BatchVecPools;
+use super::routing::ShardToCoreMap;
+use super::runs::ReusableVecPools;
 use super::sealing::BlockFlushScheduler;
 use super::settings::{ServiceAddress, Settings};
 use super::time::WallClockOffset;
-use super::watch::{TopicListWatcherIndex, WatchSessionIndex};
+use super::watch::{TopicListWatcherIndex, WatchingSessionsByName};
 use vela_base::invariant::{broken, subtract};
 use vela_log::block::Block;
 use vela_log::sorted::{BackgroundIoTask, ShardFileId};
@@ -90,7 +91,7 @@ pub struct EngineIoRequests {
     pub traffic: Vec<(ConnId, CoreId)>,
     /// Connections that have moved to this core, each with its socket. Other IO requests may
     /// already refer to them.
-    pub arrived: Vec<(ConnId, SessionMovePayload)>,
+    pub arrived: Vec<(ConnId, SessionHandoffPayload)>,
     /// Credentials to verify.
     pub authentications: Vec<AuthRequest>,
     /// Messages to other cores, by core.
@@ -140,7 +141,7 @@ pub struct EngineContext {
     /// The number of cores (event loop threads) of the broker.
     pub cores: CoreId,
     /// The routing table, which maps each shard to its core.
-    pub routing: Arc<RoutingTable>,
+    pub routing: Arc<ShardToCoreMap>,
     /// The cluster's brokers and shard owners; `None` in a standalone (embedded) broker.
     pub(super) cluster: Option<Arc<ClusterTopologySnapshot>>,
     /// The storage format version; `None` until the runtime has reported it.
@@ -164,7 +165,7 @@ pub struct EngineContext {
     /// The address that lookups advertise to clients.
     pub service: ServiceAddress,
     /// This core's in-memory copy of the metadata, excluding large values.
-    pub metadata: CoreMetadataCache,
+    pub metadata: PerCoreMetadataCache,
     /// The IO requests (effects) that the engine has produced for the runtime in the current event
     /// loop iteration.
     pub effects: EngineIoRequests,
@@ -194,11 +195,11 @@ pub struct EngineContext {
     pub(super) watch: TopicListWatcherIndex,
     /// The sessions of V5 API clients that watch how a topic is divided into segments, or which
     /// scalable topics a namespace has.
-    pub(super) followers: WatchSessionIndex,
+    pub(super) followers: WatchingSessionsByName,
     /// The current cores of sessions that have moved between cores.
     pub(super) places: SessionLocationMap,
     pub(super) local: VecDeque<EngineMessage>,
-    pub(super) runs: BatchVecPools,
+    pub(super) runs: ReusableVecPools,
     pub(super) output: OutputPool,
     pub(super) sealing: BlockFlushScheduler,
 }
@@ -206,10 +207,10 @@ pub struct EngineContext {
 impl EngineContext {
     pub(super) fn new(
         core: CoreId,
-        routing: Arc<RoutingTable>,
+        routing: Arc<ShardToCoreMap>,
         settings: Arc<Settings>,
         service: ServiceAddress,
-        metadata: CoreMetadataCache,
+        metadata: PerCoreMetadataCache,
         account: Account,
     ) -> Self {
         let mail = (0..routing.cores()).map(|_| Vec::new()).collect();
@@ -246,10 +247,10 @@ impl EngineContext {
             key_writes: BackgroundMetadataWrites::default(),
             metadata_sync: MetadataSyncTracker::default(),
             watch: TopicListWatcherIndex::default(),
-            followers: WatchSessionIndex::default(),
+            followers: WatchingSessionsByName::default(),
             places: SessionLocationMap::default(),
             local: VecDeque::new(),
-            runs: BatchVecPools::default(),
+            runs: ReusableVecPools::default(),
         };
         cx.configure(settings);
         cx
@@ -347,7 +348,7 @@ impl EngineContext {
     }
 
     /// Returns the shard and core to which a new producer or consumer sends its commands.
-    pub(super) fn route_for_new_client(&self, topic: &TopicName) -> ShardRoute {
+    pub(super) fn route_for_new_client(&self, topic: &TopicName) -> ShardAndCoreId {
         let route = self.routing.route(topic);
         if self.cluster.is_none() {
             return route;
@@ -356,7 +357,7 @@ impl EngineContext {
             // Read the route again, because the shard may have arrived at this broker, on another
             // core, since the first read.
             true => self.routing.route(topic),
-            false => ShardRoute::waiting(self.core),
+            false => ShardAndCoreId::waiting(self.core),
         }
     }
 
@@ -366,15 +367,15 @@ impl EngineContext {
     }
 
     /// Posts a request that involves other brokers to this core's cluster component.
-    pub(super) fn post_for_peers(&mut self, message: ClusterTaskMessage) {
-        self.post(self.core, CoreMessage::Peers(Box::new(message)));
+    pub(super) fn post_for_peers(&mut self, message: ClusterComponentMessage) {
+        self.post(self.core, CpuCoreMessage::Peers(Box::new(message)));
     }
 
     /// Notifies all cores that a shard has arrived at or left this broker. Does nothing outside a
     /// cluster.
     pub(super) fn announce_shards(&mut self) {
         if self.cluster.is_some() {
-            (0..self.cores).for_each(|core| self.post(core, CoreMessage::ShardsChanged));
+            (0..self.cores).for_each(|core| self.post(core, CpuCoreMessage::ShardsChanged));
         }
     }
 
@@ -493,18 +494,18 @@ impl EngineContext {
     }
 
     /// Sends a command of a producer or consumer to its topic.
-    pub(super) fn post_to_topic(&mut self, route: ShardRoute, command: TopicCommand) {
+    pub(super) fn post_to_topic(&mut self, route: ShardAndCoreId, command: TopicCommand) {
         self.post(route.core, EngineMessage::Topic(route.shard, command));
     }
 
     /// Sends an internal request or response to a shard, on the core that owns it.
-    pub(super) fn post_to_shard(&mut self, route: ShardRoute, message: ShardMessage) {
+    pub(super) fn post_to_shard(&mut self, route: ShardAndCoreId, message: ShardMessage) {
         self.post(route.core, EngineMessage::Shard(route.shard, message));
     }
 
     /// Forwards a SEND to its topic, batching it with the previous internal message if that carries
     /// SENDs of the same producer.
-    pub(super) fn publish(&mut self, route: ShardRoute, publish: PublishRequest) {
+    pub(super) fn publish(&mut self, route: ShardAndCoreId, publish: PublishRequest) {
         let client = publish.send.client;
         if let Some(EngineMessage::Topic(_, TopicCommand::Publish { client: last, run })) =
             self.last_to(route.core)
@@ -549,7 +550,7 @@ impl EngineContext {
     }
 
     /// Sends a session an event of one of its producers or consumers.
-    pub(super) fn notify_client(&mut self, client: ClientRef, event: ClientEvent) {
+    pub(super) fn notify_client(&mut self, client: ClientRef, event: ProducerConsumerEvent) {
         self.post_to_session(client.session, SessionMessage::Client { client, event });
     }
 
@@ -560,7 +561,7 @@ impl EngineContext {
     }
 
     /// Rejects a SEND by sending the error to the producer's session.
-    pub(super) fn refuse_send(&mut self, send: SendId, (error, message): StaticServerError) {
+    pub(super) fn refuse_send(&mut self, send: SendCommandId, (error, message): StaticServerError) {
         let refused = SessionMessage::SendRefused {
             send,
             error,

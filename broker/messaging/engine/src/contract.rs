@@ -10,7 +10,7 @@ use vela_codec::{Accounting, Frame};
 use vela_limiter::Owner;
 
 use super::context::{ConnId, EngineCounters};
-use super::message::{CoreId, SessionMovePayload};
+use super::message::{CoreId, SessionHandoffPayload};
 use super::principal::PeerCertificate;
 use super::time::Now;
 
@@ -45,7 +45,7 @@ pub struct NetworkIoRequests<M> {
     pub traffic: Vec<(ConnId, CoreId)>,
     /// Connections that have moved to this core, each with its socket. The other lists may already
     /// refer to them.
-    pub arrived: Vec<(ConnId, SessionMovePayload)>,
+    pub arrived: Vec<(ConnId, SessionHandoffPayload)>,
     /// Messages to other cores, by core.
     pub mail: Vec<Vec<M>>,
 }
@@ -232,7 +232,7 @@ pub trait CoreEngine: 'static {
     /// Starts moving a connection to core `to`, if [`Self::may_move`] allows it. The connection's
     /// id becomes invalid. The `socket` reappears in [`NetworkIoRequests::arrived`] of the destination
     /// core.
-    fn depart(&mut self, _conn: ConnId, _to: CoreId, _socket: SessionMovePayload) {}
+    fn depart(&mut self, _conn: ConnId, _to: CoreId, _socket: SessionHandoffPayload) {}
     /// The pending output; `None` for a closed connection.
     fn output(&mut self, conn: ConnId) -> Option<&mut Self::Out>;
     /// Called after some of a connection's output was sent.

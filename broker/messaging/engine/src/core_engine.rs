@@ -17,7 +17,7 @@ use crate::principal::PeerCertificate;
 use crate::session::{self, moves};
 use crate::shard::{self, Shard};
 use crate::{
-    ConnId, CoreId, Engine, EngineMessage, Now, OutboundFrameQueue, SessionMovePayload, admin,
+    ConnId, CoreId, Engine, EngineMessage, Now, OutboundFrameQueue, SessionHandoffPayload, admin,
 };
 
 /// Maximum number of times that one event loop iteration alternates between dispatching and
@@ -129,7 +129,7 @@ impl CoreEngine for Engine {
         moves::is_possible(&mut self.sessions, conn)
     }
 
-    fn depart(&mut self, conn: ConnId, to: CoreId, socket: SessionMovePayload) {
+    fn depart(&mut self, conn: ConnId, to: CoreId, socket: SessionHandoffPayload) {
         moves::begin(&mut self.sessions, &mut self.cx, conn, to, socket);
     }
 

@@ -3,7 +3,7 @@
 use vela_limiter::HoldCounts;
 
 use crate::discards::DiscardedMessageCounts;
-use crate::lapses::DegradationStats;
+use crate::lapses::DroppedGuaranteeStats;
 
 /// The counters of one core's engine since the broker started. The runtime turns them into metrics.
 #[derive(Default, Clone, Debug)]
@@ -72,7 +72,7 @@ pub struct EngineCounters {
     pub discards: DiscardedMessageCounts,
     /// Counts, by cause, of how often the broker gave up a guarantee, such as deduplication,
     /// because a resource limit was reached.
-    pub lapses: DegradationStats,
+    pub lapses: DroppedGuaranteeStats,
     /// Counts of how often throttling of this core's connections started and ended.
     pub holds: HoldCounts,
 }

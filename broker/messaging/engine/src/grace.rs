@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use vela_metadata::Table;
 
-use crate::context::{EngineContext, MetadataRequest, MetadataRequestToken};
+use crate::context::{EngineContext, MetadataRequest, MetadataWriteRequester};
 use crate::metadata::grace::GRACE_OVER;
 use crate::time::Now;
 
@@ -16,12 +16,12 @@ const RETRY_MS: u64 = 10_000;
 /// The timer for the end of the grace period (`policyGraceMinutes`) in which stored policies are
 /// suspended. Only core 0 runs it. Times are monotonic milliseconds.
 #[derive(Default, Debug)]
-pub(crate) struct PolicyGraceTimer {
+pub(crate) struct PolicyGracePeriodTimer {
     started_ms: Option<u64>,
     ends_ms: Option<u64>,
 }
 
-impl PolicyGraceTimer {
+impl PolicyGracePeriodTimer {
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         self.ends_ms
     }
@@ -43,7 +43,7 @@ impl PolicyGraceTimer {
         if self.ends_ms.is_some_and(|at| at <= now.ms) {
             self.ends_ms = Some(now.ms + RETRY_MS);
             cx.effects.metadata.push(MetadataRequest {
-                token: MetadataRequestToken::Grace,
+                token: MetadataWriteRequester::Grace,
                 key: Table::Grace.all().to_owned(),
                 value: Some(Bytes::from_static(GRACE_OVER)),
                 expected: None,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use vela_base::invariant::broken;
 
-use crate::context::{EngineContext, MetadataRequest, MetadataRequestToken};
+use crate::context::{EngineContext, MetadataRequest, MetadataWriteRequester};
 
 /// Maximum number of fire-and-forget metadata writes in flight per core. Further writes are
 /// skipped, and their writers retry.
@@ -35,7 +35,7 @@ pub(crate) fn write(cx: &mut EngineContext, key: String, value: Option<Bytes>) {
     let token = cx.next_id();
     cx.key_writes.by_token.insert(token, key.clone());
     cx.effects.metadata.push(MetadataRequest {
-        token: MetadataRequestToken::Key(token),
+        token: MetadataWriteRequester::Key(token),
         key,
         expected: value.as_ref().map(|_| 0),
         value,

@@ -1,8 +1,8 @@
 //! Typed keys into slab tables, so that a topic's key cannot be used as a consumer's.
 //!
-//! Code that holds a key for as long as its item exists *indexes* the [`SlotTable`]: a missing item
+//! Code that holds a key for as long as its item exists *indexes* the [`KeyedSlab`]: a missing item
 //! is then a bug, and ends in a panic rather than a receipt. A key that was stored, in a timer or a
-//! queue, may outlive its item and is looked up with [`find`](SlotTable::find). Such keys carry a
+//! queue, may outlive its item and is looked up with [`find`](KeyedSlab::find). Such keys carry a
 //! generation (a counter that tells reuses of a slot apart), so they never find a later item in the
 //! same slot.
 
@@ -14,13 +14,13 @@ use slab::Slab;
 
 use crate::client::ShardId;
 
-/// A typed key that identifies a slot of a [`SlotTable`].
-pub(crate) trait SlotKey: Copy + Eq + Ord + Debug {
+/// A typed key that identifies a slot of a [`KeyedSlab`].
+pub(crate) trait SlabKey: Copy + Eq + Ord + Debug {
     /// Creates the key of a table slot. If the key type includes a generation (a counter that tells
     /// reuses of a slot apart), the key matches no item until its generation is set.
     fn new(slot: u32) -> Self;
 
-    /// Returns the index of the key's slot in its [`SlotTable`].
+    /// Returns the index of the key's slot in its [`KeyedSlab`].
     fn slot(self) -> usize;
 
     /// Returns the key for the same slot with this generation, the counter that tells reuses of a
@@ -37,7 +37,7 @@ macro_rules! slot_keys {
         #[derive(Copy, Clone, Default, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
         pub(crate) struct $name(u32);
 
-        impl SlotKey for $name {
+        impl SlabKey for $name {
             #[inline]
             fn new(slot: u32) -> Self {
                 Self(slot)
@@ -60,7 +60,7 @@ macro_rules! generational_keys {
             generation: u32,
         }
 
-        impl SlotKey for $name {
+        impl SlabKey for $name {
             #[inline]
             fn new(slot: u32) -> Self {
                 Self { slot, generation: 0 }
@@ -116,7 +116,7 @@ pub(crate) struct TopicKey {
 
 /// A slab of items, indexed by typed keys that the table assigns. Slots are reused.
 #[derive(Clone, Debug)]
-pub(crate) struct SlotTable<K, T> {
+pub(crate) struct KeyedSlab<K, T> {
     /// The stored items, each with its generation, which tells it from earlier items in the same
     /// slot.
     items: Slab<(u32, T)>,
@@ -124,7 +124,7 @@ pub(crate) struct SlotTable<K, T> {
     keys: PhantomData<K>,
 }
 
-impl<K, T> Default for SlotTable<K, T> {
+impl<K, T> Default for KeyedSlab<K, T> {
     fn default() -> Self {
         Self {
             items: Slab::new(),
@@ -134,11 +134,11 @@ impl<K, T> Default for SlotTable<K, T> {
     }
 }
 
-fn key_of<K: SlotKey>(slot: usize, generation: u32) -> K {
+fn key_of<K: SlabKey>(slot: usize, generation: u32) -> K {
     K::new(slot as u32).with_generation(generation)
 }
 
-impl<K: SlotKey, T> SlotTable<K, T> {
+impl<K: SlabKey, T> KeyedSlab<K, T> {
     /// Inserts an item built by a closure that receives the item's new key.
     pub(crate) fn insert_with(&mut self, item: impl FnOnce(K) -> T) -> K {
         self.last_generation = self.last_generation.checked_add(1).unwrap_or(1);
@@ -229,7 +229,7 @@ impl<K: SlotKey, T> SlotTable<K, T> {
     }
 }
 
-impl<K: SlotKey, T> Index<K> for SlotTable<K, T> {
+impl<K: SlabKey, T> Index<K> for KeyedSlab<K, T> {
     type Output = T;
 
     #[inline]
@@ -238,7 +238,7 @@ impl<K: SlotKey, T> Index<K> for SlotTable<K, T> {
     }
 }
 
-impl<K: SlotKey, T> IndexMut<K> for SlotTable<K, T> {
+impl<K: SlabKey, T> IndexMut<K> for KeyedSlab<K, T> {
     #[inline]
     fn index_mut(&mut self, key: K) -> &mut T {
         self.find_mut(key).unwrap_or_else(|| missing(key))
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn a_key_does_not_find_the_next_item_in_its_slot() {
-        let mut table: SlotTable<SubscriptionKey, &str> = SlotTable::default();
+        let mut table: KeyedSlab<SubscriptionKey, &str> = KeyedSlab::default();
         let (a, b) = (table.insert("a"), table.insert("b"));
         assert_eq!((table[a], table[b], table.len()), ("a", "b", 2));
         assert_eq!(table.remove(a), Some("a"));
@@ -274,7 +274,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "ConsumerKey(0) is held")]
     fn indexing_a_removed_item_panics() {
-        let mut table: SlotTable<ConsumerKey, ()> = SlotTable::default();
+        let mut table: KeyedSlab<ConsumerKey, ()> = KeyedSlab::default();
         let key = table.insert(());
         table.remove(key);
         let () = table[key];

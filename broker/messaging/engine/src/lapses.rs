@@ -14,7 +14,7 @@ const QUIET_MS: u64 = 60_000;
 /// The reason why the broker dropped a guarantee at a resource limit.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 #[non_exhaustive]
-pub enum DegradationReason {
+pub enum DroppedGuaranteeReason {
     /// Deduplication forgot a producer's sequence ids before the producer's inactivity timeout.
     DeduplicationProducers,
     /// Deduplication cannot track the original producer of a replicated message.
@@ -44,21 +44,21 @@ pub enum DegradationReason {
     ReplicatedChunks,
 }
 
-impl DegradationReason {
+impl DroppedGuaranteeReason {
     /// All causes of dropped guarantees.
-    pub const ALL: &[DegradationReason] = &[
-        DegradationReason::DeduplicationProducers,
-        DegradationReason::DeduplicationOrigin,
-        DegradationReason::TransactionOutcomes,
-        DegradationReason::ChunkedMessages,
-        DegradationReason::ClosedProducers,
-        DegradationReason::SubscribeRates,
-        DegradationReason::CompactionBatches,
-        DegradationReason::DiscardedMessages,
-        DegradationReason::ForeignIds,
-        DegradationReason::RedeliveryCounts,
-        DegradationReason::ReplicationHistory,
-        DegradationReason::ReplicatedChunks,
+    pub const ALL: &[DroppedGuaranteeReason] = &[
+        DroppedGuaranteeReason::DeduplicationProducers,
+        DroppedGuaranteeReason::DeduplicationOrigin,
+        DroppedGuaranteeReason::TransactionOutcomes,
+        DroppedGuaranteeReason::ChunkedMessages,
+        DroppedGuaranteeReason::ClosedProducers,
+        DroppedGuaranteeReason::SubscribeRates,
+        DroppedGuaranteeReason::CompactionBatches,
+        DroppedGuaranteeReason::DiscardedMessages,
+        DroppedGuaranteeReason::ForeignIds,
+        DroppedGuaranteeReason::RedeliveryCounts,
+        DroppedGuaranteeReason::ReplicationHistory,
+        DroppedGuaranteeReason::ReplicatedChunks,
     ];
 
     /// The cause's name in metrics and in the log.
@@ -68,51 +68,51 @@ impl DegradationReason {
 
     fn texts(self) -> (&'static str, &'static str) {
         match self {
-            DegradationReason::DeduplicationProducers => (
+            DroppedGuaranteeReason::DeduplicationProducers => (
                 "deduplication_producers",
                 "deduplication has forgotten a producer, and would store its duplicates: raise brokerDeduplicationMaxNumberOfProducers",
             ),
-            DegradationReason::DeduplicationOrigin => (
+            DroppedGuaranteeReason::DeduplicationOrigin => (
                 "deduplication_origin",
                 "a replicated message is not deduplicated: the name of its producer is too long, or not UTF-8",
             ),
-            DegradationReason::TransactionOutcomes => (
+            DroppedGuaranteeReason::TransactionOutcomes => (
                 "transaction_outcomes",
                 "a client has named a transaction whose outcome is forgotten: it may have been committed",
             ),
-            DegradationReason::ChunkedMessages => (
+            DroppedGuaranteeReason::ChunkedMessages => (
                 "chunked_messages",
                 "too many chunked messages are incomplete: the further chunks of the oldest may go to another consumer",
             ),
-            DegradationReason::ClosedProducers => (
+            DroppedGuaranteeReason::ClosedProducers => (
                 "closed_producers",
                 "too many producers of a connection were closed: a late SEND from one of the oldest closes the connection",
             ),
-            DegradationReason::SubscribeRates => (
+            DroppedGuaranteeReason::SubscribeRates => (
                 "subscribe_rates",
                 "too many consumers have subscribed: one of them may exceed its subscribeRate",
             ),
-            DegradationReason::CompactionBatches => (
+            DroppedGuaranteeReason::CompactionBatches => (
                 "compaction_batches",
                 "compaction keeps all messages of batches that are encrypted, malformed or too large",
             ),
-            DegradationReason::ForeignIds => (
+            DroppedGuaranteeReason::ForeignIds => (
                 "foreign_ids",
                 "a reader or consumer has a position from another region, and its client may ignore all messages: recreate it",
             ),
-            DegradationReason::DiscardedMessages => (
+            DroppedGuaranteeReason::DiscardedMessages => (
                 "discarded_messages",
                 "a consumer has discarded a message that is too large for it, damaged, or cannot be decrypted",
             ),
-            DegradationReason::RedeliveryCounts => (
+            DroppedGuaranteeReason::RedeliveryCounts => (
                 "redelivery_counts",
                 "a redelivery is not counted, so its message becomes a dead letter later: memory or the disk is full",
             ),
-            DegradationReason::ReplicatedChunks => (
+            DroppedGuaranteeReason::ReplicatedChunks => (
                 "replicated_chunks",
                 "an incomplete replicated message is not tracked: if a consumer discards it, it leaves the backlog of its source too",
             ),
-            DegradationReason::ReplicationHistory => (
+            DroppedGuaranteeReason::ReplicationHistory => (
                 "replication_history",
                 "a replicated message is stored, but is too old to tell whether it is a duplicate: its source fills a gap, sends from the earliest again, or is a restored copy",
             ),
@@ -121,12 +121,12 @@ impl DegradationReason {
 }
 
 #[derive(Copy, Clone, Default, Debug)]
-struct DegradationCounter {
+struct DroppedGuaranteeCounter {
     count: u64,
     quiet_until_ms: u64,
 }
 
-impl DegradationCounter {
+impl DroppedGuaranteeCounter {
     /// Counts one occurrence. Returns `true` if it should be logged, which is rate-limited.
     fn add(&mut self, now_ms: u64) -> bool {
         self.count += 1;
@@ -140,18 +140,23 @@ impl DegradationCounter {
 
 /// Counts, by cause, how often one core has dropped a guarantee at a resource limit since startup.
 #[derive(Clone, Default, Debug)]
-pub struct DegradationStats([DegradationCounter; DegradationReason::ALL.len()]);
+pub struct DroppedGuaranteeStats([DroppedGuaranteeCounter; DroppedGuaranteeReason::ALL.len()]);
 
-impl DegradationStats {
+impl DroppedGuaranteeStats {
     /// Returns the number of occurrences of this cause.
-    pub fn count(&self, lapse: DegradationReason) -> u64 {
+    pub fn count(&self, lapse: DroppedGuaranteeReason) -> u64 {
         self.0.get(lapse as usize).map_or(0, |tally| tally.count)
     }
 
     /// Counts a dropped guarantee, and logs the affected `subject` unless the same cause was logged
     /// recently.
     #[cold]
-    pub(crate) fn report(&mut self, lapse: DegradationReason, subject: Arguments<'_>, now: Now) {
+    pub(crate) fn report(
+        &mut self,
+        lapse: DroppedGuaranteeReason,
+        subject: Arguments<'_>,
+        now: Now,
+    ) {
         let Some(tally) = self.0.get_mut(lapse as usize) else {
             return vela_base::broken!("{lapse:?} is not among all causes");
         };
@@ -170,7 +175,7 @@ mod tests {
 
     #[test]
     fn each_lapse_is_counted_and_one_a_minute_is_logged() {
-        let mut tally = DegradationCounter::default();
+        let mut tally = DroppedGuaranteeCounter::default();
         let logged = [0, 0, 59_999, 60_000, 60_001].map(|ms| tally.add(ms));
         assert_eq!(
             (logged, tally.count),

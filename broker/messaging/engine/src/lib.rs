@@ -62,30 +62,30 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use self::commit::{ShardHealth, ShardStats, TableStats};
+pub use self::commit::{ShardHealth, ShardStats, SortedTableStats};
 pub use self::compaction::unclaimed_views;
 pub use self::context::{
-    ConnId, EngineContext, EngineCounters, EngineIoRequests, MetadataRequest, MetadataRequestToken,
-    MetadataWriteError,
+    ConnId, EngineContext, EngineCounters, EngineIoRequests, MetadataRequest, MetadataWriteError,
+    MetadataWriteRequester,
 };
 pub use self::contract::{
     ConnectionOutput, CoreEngine, EngineBufferUsage, EngineStats, NetworkIoRequests, SocketReadMode,
 };
-use self::host::AttachedShardRegistry;
+use self::host::PerCoreShardRegistry;
 use self::layout::groups::ConsumerGroupRegistry;
 pub use self::layout::scalable;
 pub use self::message::{
-    CoreId, CoreMessage, EngineMessage, SessionMessage, SessionMovePayload, ShardId, ShardMessage,
-    TopicCommand,
+    CoreId, CpuCoreMessage, EngineMessage, SessionHandoffPayload, SessionMessage, ShardId,
+    ShardMessage, TopicCommand,
 };
-pub use self::metadata::CoreMetadataCache;
+pub use self::metadata::PerCoreMetadataCache;
 pub use self::namespaces::TOO_MANY;
 pub use self::output::OutboundFrameQueue;
 pub use self::parts::ShardParts;
-use self::peers::CoreClusterState;
-pub use self::routing::RoutingTable;
-use self::schema::registry::CoreSchemaRegistry;
-use self::session::{SessionTable, moves};
+use self::peers::PerCoreClusterState;
+pub use self::routing::ShardToCoreMap;
+use self::schema::registry::PerCoreSchemaRegistry;
+use self::session::{PerCoreSessions, moves};
 pub use self::settings::{PublishThrottleMode, ServiceAddress, Settings};
 pub use self::setup::EngineConfig;
 use self::shard::PolicyChangeScope;
@@ -101,11 +101,11 @@ pub use vela_topic_name as name;
 /// The broker logic of one core: its sessions, shards and topics, without any IO.
 pub struct Engine {
     cx: EngineContext,
-    sessions: SessionTable,
-    host: AttachedShardRegistry,
-    schemas: CoreSchemaRegistry,
+    sessions: PerCoreSessions,
+    host: PerCoreShardRegistry,
+    schemas: PerCoreSchemaRegistry,
     groups: ConsumerGroupRegistry,
-    peers: Box<CoreClusterState>,
+    peers: Box<PerCoreClusterState>,
     /// Time of the next check of the broker's memory usage, in monotonic milliseconds.
     memory_check: u64,
     /// The work units (internal messages handled, entries dispatched) done since the last call of
@@ -245,35 +245,35 @@ impl Engine {
     /// expected version.
     pub fn metadata_done(
         &mut self,
-        token: MetadataRequestToken,
+        token: MetadataWriteRequester,
         result: Result<bool, MetadataWriteError>,
         now: Now,
     ) {
         let error = result.as_ref().err().map(MetadataWriteError::to_string);
         let cx = &mut self.cx;
         match token {
-            MetadataRequestToken::Definition(shard, id) => {
+            MetadataWriteRequester::Definition(shard, id) => {
                 self.host.notify(cx, shard, now, |shard, cx| {
                     shard::definitions::written(shard, cx, id, result)
                 })
             }
-            MetadataRequestToken::Schema(id) => self.schemas.store_done(cx, id, result, now),
-            MetadataRequestToken::Deletion(shard, id) => {
+            MetadataWriteRequester::Schema(id) => self.schemas.store_done(cx, id, result, now),
+            MetadataWriteRequester::Deletion(shard, id) => {
                 self.host.notify(cx, shard, now, |shard, cx| {
                     shard.metadata_deleted(cx, id, error)
                 })
             }
-            MetadataRequestToken::LedgerIds(shard) => {
+            MetadataWriteRequester::LedgerIds(shard) => {
                 self.host.notify(cx, shard, now, |shard, _| {
                     shard.ids_reserved(result == Ok(true))
                 })
             }
-            MetadataRequestToken::Member(id) => {
+            MetadataWriteRequester::Member(id) => {
                 let members = &mut self.peers.members;
                 members.written(cx, &mut self.groups, id, error, now);
             }
-            MetadataRequestToken::Key(id) => key_writes::done(cx, id, error),
-            MetadataRequestToken::Grace | MetadataRequestToken::Leftover => {}
+            MetadataWriteRequester::Key(id) => key_writes::done(cx, id, error),
+            MetadataWriteRequester::Grace | MetadataWriteRequester::Leftover => {}
         }
     }
 
@@ -390,43 +390,45 @@ impl Engine {
         }
     }
 
-    fn core_message(&mut self, message: CoreMessage, now: Now) {
+    fn core_message(&mut self, message: CpuCoreMessage, now: Now) {
         let (cx, namespaces) = (&mut self.cx, &mut self.host.common.namespaces);
         let members = &mut self.peers.members;
         match message {
-            CoreMessage::Admin { responder, request } => self.admin(responder, *request, now),
-            CoreMessage::Authenticated { session, outcome } => {
+            CpuCoreMessage::Admin { responder, request } => self.admin(responder, *request, now),
+            CpuCoreMessage::Authenticated { session, outcome } => {
                 let outcome = Box::new(outcome);
                 cx.post_to_session(session, SessionMessage::Authenticated { session, outcome });
             }
-            CoreMessage::Move(step) => moves::step(&mut self.sessions, cx, step, now),
-            CoreMessage::ListTopics { session, scope } => self.host.list(cx, session, &scope, ""),
-            CoreMessage::ListMoreTopics(session, more) => {
+            CpuCoreMessage::Move(step) => moves::step(&mut self.sessions, cx, step, now),
+            CpuCoreMessage::ListTopics { session, scope } => {
+                self.host.list(cx, session, &scope, "")
+            }
+            CpuCoreMessage::ListMoreTopics(session, more) => {
                 self.host.list(cx, session, &more.0, &more.1)
             }
-            CoreMessage::WatchTopics {
+            CpuCoreMessage::WatchTopics {
                 core,
                 namespace,
                 on,
             } => namespaces.watch(core, &namespace, on),
-            CoreMessage::TopicCount {
+            CpuCoreMessage::TopicCount {
                 from,
                 namespace,
                 tally,
             } => namespaces.set_count(from, &namespace, tally),
-            CoreMessage::PeerAnswered(outlet) => cx.output.answered(outlet.0),
-            CoreMessage::ShardsChanged => self.review_waiting(now),
-            CoreMessage::Peers(message) => self.for_peers(*message, now),
-            CoreMessage::Schema(request) => self.schemas.ask(cx, *request, now),
-            CoreMessage::Join {
+            CpuCoreMessage::PeerAnswered(outlet) => cx.output.answered(outlet.0),
+            CpuCoreMessage::ShardsChanged => self.review_waiting(now),
+            CpuCoreMessage::Peers(message) => self.for_peers(*message, now),
+            CpuCoreMessage::Schema(request) => self.schemas.ask(cx, *request, now),
+            CpuCoreMessage::Join {
                 client,
                 request_id,
                 member,
             } => members.join(cx, &mut self.groups, client, request_id, member),
-            CoreMessage::Leave { client, member } => {
+            CpuCoreMessage::Leave { client, member } => {
                 members.leave(cx, &mut self.groups, client, &member)
             }
-            CoreMessage::TopicChanged {
+            CpuCoreMessage::TopicChanged {
                 namespace,
                 name,
                 created,

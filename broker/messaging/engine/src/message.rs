@@ -18,22 +18,22 @@ use vela_codec::Frame;
 use vela_limiter::Reason;
 use vela_proto::{BaseCommand, ServerError};
 
-pub use self::client_event::ClientEvent;
-pub use self::moves::{SessionMovePayload, SessionMoveStep};
+pub use self::client_event::ProducerConsumerEvent;
+pub use self::moves::{SessionHandoffPayload, SessionHandoffStep};
 pub use self::open::{
-    ClientSchemaCheckState, KeySharedMeta, OpenConsumer, OpenProducer, ReplicatorDedupMode,
+    KeySharedMeta, OpenConsumer, OpenProducer, ReplicatorDedupMode, SchemaCheckState,
 };
 pub(crate) use self::open::{MAX_NAME, is_reserved_subscription};
-pub use self::peers::{ClusterTaskMessage, PendingOwnerLookup};
+pub use self::peers::{ClusterComponentMessage, PendingOwnerLookup};
 pub use self::prober::{ConnectionOutputRef, LivenessProbeRequester};
 pub use self::transactions::{SendTransactionInfo, TopicTransactionResponse, TransactionalAck};
-use super::admin::{AdminRequest, AdminResponder, AdminResponse, AutoCreatingLookup};
+use super::admin::{AdminRequest, AdminResponder, AdminResponse, TopicAutoCreateLookup};
 use super::authentication::{AuthError, VerifiedIdentity};
 pub use super::client::{
-    AccessMode, ClientKey, ClientRef, CoreId, PendingTopicLookup, SessionRef, ShardId, ShardRoute,
-    SubType,
+    AccessMode, ClientRef, CoreId, PendingTopicLookup, ProducerConsumerKey, SessionRef,
+    ShardAndCoreId, ShardId, SubType,
 };
-use super::layout::{ConsumerGroupMember, MemberAssignment};
+use super::layout::{ConsumerGroupMember, GroupMemberAssignment};
 use super::name::{TopicDomain, TopicName};
 use super::schema::request::{SchemaCheckResult, SchemaRequest};
 use super::watch::{TopicSetDigest, is_system_topic};
@@ -41,7 +41,7 @@ use vela_log::Position;
 
 /// Identifies a SEND command, with the fields that its receipt or error needs.
 #[derive(Copy, Clone, Debug)]
-pub struct SendId {
+pub struct SendCommandId {
     /// The SEND's producer.
     pub client: ClientRef,
     /// The (lowest) sequence id.
@@ -57,7 +57,7 @@ pub struct SendId {
     pub non_persistent: bool,
 }
 
-impl SendId {
+impl SendCommandId {
     /// The sequence id that SEND_ERROR carries: the highest.
     pub fn error_sequence(&self) -> u64 {
         self.highest_sequence_id.unwrap_or(0).max(self.sequence_id)
@@ -131,7 +131,7 @@ pub struct DispatchedEntry {
 #[derive(Debug)]
 pub struct PublishRequest {
     /// The SEND's identity, which is echoed in its receipt or error.
-    pub send: SendId,
+    pub send: SendCommandId,
     /// Number of messages in the SEND, as counted by rate limits.
     pub num_messages: u32,
     /// Whether the session has stopped reading frames ([`Reason::PublishCharge`]) until this SEND
@@ -151,7 +151,7 @@ pub struct PublishRequest {
 #[derive(Copy, Clone, Debug)]
 pub struct PublishReceipt {
     /// The SEND that this receipt answers.
-    pub send: SendId,
+    pub send: SendCommandId,
     /// The entry's position; -1:-1 for a duplicate.
     pub position: Position,
 }
@@ -170,7 +170,7 @@ pub enum EngineMessage {
     /// A message for a session.
     Session(SessionMessage),
     /// A message for a core as a whole.
-    Core(CoreMessage),
+    Core(CpuCoreMessage),
 }
 
 impl From<SessionMessage> for EngineMessage {
@@ -179,8 +179,8 @@ impl From<SessionMessage> for EngineMessage {
     }
 }
 
-impl From<CoreMessage> for EngineMessage {
-    fn from(message: CoreMessage) -> Self {
+impl From<CpuCoreMessage> for EngineMessage {
+    fn from(message: CpuCoreMessage) -> Self {
         EngineMessage::Core(message)
     }
 }
@@ -350,15 +350,15 @@ pub enum SessionMessage {
     },
     /// A SEND was refused.
     SendRefused {
-        send: SendId,
+        send: SendCommandId,
         error: ServerError,
         message: &'static str,
     },
     /// A SEND arrived for an unknown producer. The client gets no response.
-    NoSuchProducer { send: SendId },
+    NoSuchProducer { send: SendCommandId },
     /// A SEND arrived while its shard was leaving the core. The client gets no response: its producer is closed next,
     /// and the client resends the message.
-    SendIgnored { send: SendId },
+    SendIgnored { send: SendCommandId },
     /// MESSAGEs for one consumer, in order.
     Deliver {
         client: ClientRef,
@@ -373,7 +373,7 @@ pub enum SessionMessage {
     /// An event of one of the session's producers or consumers.
     Client {
         client: ClientRef,
-        event: ClientEvent,
+        event: ProducerConsumerEvent,
     },
     /// Any other protocol response, ready to be sent to the client.
     Reply {
@@ -398,15 +398,15 @@ pub enum SessionMessage {
     /// The response to [`ShardMessage::FindTopic`] if the topic's owner cannot be reached, with the error message.
     TopicUnknown(Box<(FindTopicResponse, String)>),
     /// A shard's answer to a lookup that auto-creates its topic as a partitioned or scalable topic.
-    Defined(Box<(AutoCreatingLookup, AdminResponse)>),
+    Defined(Box<(TopicAutoCreateLookup, AdminResponse)>),
     /// The topic segments that a consumer group member (V5 API) must read from now on. If
     /// `request_id` is set, this answers that request.
     Assigned {
         client: ClientRef,
         request_id: Option<u64>,
-        share: Result<MemberAssignment, (ServerError, String)>,
+        share: Result<GroupMemberAssignment, (ServerError, String)>,
     },
-    /// Answer to [`CoreMessage::ListTopics`].
+    /// Answer to [`CpuCoreMessage::ListTopics`].
     Topics {
         session: SessionRef,
         names: Vec<Arc<str>>,
@@ -425,7 +425,7 @@ pub enum SessionMessage {
         session: SessionRef,
         command: Box<BaseCommand>,
     },
-    /// The outcome of verifying credentials ([`CoreMessage::Authenticated`]), passed on by the core that accepted the session.
+    /// The outcome of verifying credentials ([`CpuCoreMessage::Authenticated`]), passed on by the core that accepted the session.
     Authenticated {
         session: SessionRef,
         outcome: Box<Result<VerifiedIdentity, AuthError>>,
@@ -489,7 +489,7 @@ impl TopicListScope {
 /// or shards.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
-pub enum CoreMessage {
+pub enum CpuCoreMessage {
     /// The outcome of verifying the credentials of a session that this core has accepted.
     Authenticated {
         session: SessionRef,
@@ -531,7 +531,7 @@ pub enum CoreMessage {
         tally: TopicSetDigest,
     },
     /// Adds or removes one watcher of a namespace's persistent topics. While `core` has watchers, it receives a
-    /// [`CoreMessage::TopicChanged`] for each change.
+    /// [`CpuCoreMessage::TopicChanged`] for each change.
     WatchTopics {
         core: CoreId,
         namespace: String,
@@ -543,9 +543,9 @@ pub enum CoreMessage {
     /// ([`LivenessProbeRequester::OutputPool`]) requested.
     PeerAnswered(ConnectionOutputRef),
     /// A step in moving a session to another core.
-    Move(SessionMoveStep),
+    Move(SessionHandoffStep),
     /// A request to this core's cluster component, for work that involves other brokers.
-    Peers(Box<ClusterTaskMessage>),
+    Peers(Box<ClusterComponentMessage>),
     /// A request of the admin API. The response is queued for the runtime to deliver.
     Admin {
         responder: AdminResponder,

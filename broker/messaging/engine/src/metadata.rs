@@ -64,7 +64,7 @@ impl ResourceGroupRateLimits {
 /// A core's in-memory copy of the metadata that requests need, such as namespaces and policies,
 /// kept up to date by change notifications.
 #[derive(Default, Clone, Debug)]
-pub struct CoreMetadataCache {
+pub struct PerCoreMetadataCache {
     pub(crate) schema_erasures: erasures::SchemaDeletionCounters,
     namespaces: BTreeMap<String, NamespacePolicy>,
     /// The rate limits of resource groups, by resource group name.
@@ -96,7 +96,7 @@ fn set<T>(table: &mut BTreeMap<String, T>, key: &str, value: Option<T>) {
     };
 }
 
-impl CoreMetadataCache {
+impl PerCoreMetadataCache {
     /// Applies a changed metadata key, ignoring unrelated keys and invalid values. `cluster` is
     /// this cluster's name. Returns `true` if policies may have changed.
     pub fn apply(&mut self, key: &str, value: Option<&Bytes>, cluster: &str) -> bool {
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn a_namespace_that_is_being_deleted_is_gone() {
-        let mut metadata = CoreMetadataCache::default();
+        let mut metadata = PerCoreMetadataCache::default();
         metadata.apply("namespace/a/b", Some(&Bytes::from_static(b"{}")), "c");
         assert!(metadata.has_namespace("a/b"));
         let deleted = Bytes::from_static(b"{\"deleted\":true}");

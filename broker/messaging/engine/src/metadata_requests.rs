@@ -6,7 +6,7 @@ use crate::client::ShardId;
 
 /// The requester that waits for the answer to a change of metadata. The runtime only hands it back.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum MetadataRequestToken {
+pub enum MetadataWriteRequester {
     /// A shard that is creating a partitioned or scalable topic. The response arrives once all
     /// cores have applied the change.
     Definition(ShardId, u64),
@@ -33,7 +33,7 @@ pub enum MetadataRequestToken {
 #[derive(Clone, Debug)]
 pub struct MetadataRequest {
     /// Identifies the requester, and is returned with the result.
-    pub token: MetadataRequestToken,
+    pub token: MetadataWriteRequester,
     /// The metadata key to write or delete.
     pub key: String,
     /// The new value; `None` deletes.
@@ -44,7 +44,7 @@ pub struct MetadataRequest {
 }
 
 impl MetadataRequest {
-    pub(crate) fn deletion(token: MetadataRequestToken, key: String) -> Self {
+    pub(crate) fn deletion(token: MetadataWriteRequester, key: String) -> Self {
         Self {
             token,
             key,

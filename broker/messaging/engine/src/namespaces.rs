@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use rustc_hash::FxHashMap;
 use vela_base::invariant::subtract;
 
-use crate::admin::{CoreTrafficTotals, TrafficTotals};
+use crate::admin::{PerCoreTrafficTotals, TrafficTotals};
 use crate::context::EngineContext;
-use crate::message::{CoreId, CoreMessage};
+use crate::message::{CoreId, CpuCoreMessage};
 use crate::name::{TopicDomain, TopicName};
 use crate::watch::{TopicSetDigest, is_system_topic};
 
@@ -26,12 +26,12 @@ pub const TOO_MANY: &str = "Exceed maximum number of topics in namespace.";
 pub(crate) const OTHER_BROKERS: CoreId = CoreId::MAX;
 
 /// A number for each namespace and core. Zeros are not stored.
-type PerNamespaceAndCore<T> = FxHashMap<String, BTreeMap<CoreId, T>>;
+type NamespaceCountsPerCore<T> = FxHashMap<String, BTreeMap<CoreId, T>>;
 
 #[derive(Default)]
 pub(crate) struct NamespaceTracker {
-    topics: PerNamespaceAndCore<TopicSetDigest>,
-    watchers: PerNamespaceAndCore<u32>,
+    topics: NamespaceCountsPerCore<TopicSetDigest>,
+    watchers: NamespaceCountsPerCore<u32>,
     /// The cumulative traffic of the core. It outlives subscriptions, unloads and topics, so it
     /// never decreases.
     total: TrafficTotals,
@@ -41,7 +41,7 @@ pub(crate) struct NamespaceTracker {
 
 /// Applies `change` to the value for one namespace and core, and returns the new value.
 fn update<T: Copy + Default + Eq>(
-    numbers: &mut PerNamespaceAndCore<T>,
+    numbers: &mut NamespaceCountsPerCore<T>,
     namespace: &str,
     core: CoreId,
     change: impl FnOnce(&mut T),
@@ -78,7 +78,7 @@ impl NamespaceTracker {
         let watchers = self.watchers.get(name.namespace());
         for core in watchers.into_iter().flat_map(BTreeMap::keys) {
             let (namespace, name) = (name.namespace().to_owned(), name.shared());
-            let message = CoreMessage::TopicChanged {
+            let message = CpuCoreMessage::TopicChanged {
                 namespace,
                 name,
                 created,
@@ -120,7 +120,7 @@ impl NamespaceTracker {
                 }
             });
             for core in (0..cx.cores).filter(|core| *core != from) {
-                let message = CoreMessage::TopicCount {
+                let message = CpuCoreMessage::TopicCount {
                     from,
                     namespace: namespace.to_owned(),
                     tally,
@@ -186,8 +186,8 @@ impl NamespaceTracker {
         }
     }
 
-    pub(crate) fn totals(&self) -> CoreTrafficTotals {
-        CoreTrafficTotals {
+    pub(crate) fn totals(&self) -> PerCoreTrafficTotals {
+        PerCoreTrafficTotals {
             core: self.total,
             namespaces: self.totals.clone(),
         }

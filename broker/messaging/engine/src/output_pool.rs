@@ -25,7 +25,7 @@ use vela_limiter::{Account, Owner};
 
 use crate::client::SessionRef;
 use crate::keys::{
-    ConsumerKey, OutletKey, SlotKey, SlotTable, SubscriptionKey, TenantKey, TopicKey,
+    ConsumerKey, KeyedSlab, OutletKey, SlabKey, SubscriptionKey, TenantKey, TopicKey,
 };
 use crate::name::{TopicDomain, TopicName};
 
@@ -38,17 +38,17 @@ const SHARE_MAX: usize = 4 << 20;
 const PORTION: usize = 64 << 10;
 
 /// Identifies a consumer on this core by topic, subscription and consumer key.
-pub(crate) type OutputConsumerKey = (TopicKey, SubscriptionKey, ConsumerKey);
+pub(crate) type PerCoreConsumerKey = (TopicKey, SubscriptionKey, ConsumerKey);
 
 /// A waiting consumer's position in the queue for output memory.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-struct OutputQueuePosition {
+struct OutputMemoryQueueSlot {
     outlet: OutletKey,
     class: u8,
     number: u64,
 }
 
-impl OutputQueuePosition {
+impl OutputMemoryQueueSlot {
     /// Returns the range of queue positions that covers a connection's waiting consumers whose next
     /// entry is in size class `class` or a larger one.
     fn from_class(outlet: OutletKey, class: u8) -> RangeInclusive<Self> {
@@ -69,7 +69,7 @@ fn size_class(bytes: usize) -> u8 {
 
 /// A consumer's place in the queue for output memory, as a key that sorts by tenant, entry size
 /// class and arrival order.
-type OutputWaiterSortKey = (TenantKey, u8, u64, OutletKey);
+type OutputMemoryWaiterKey = (TenantKey, u8, u64, OutletKey);
 
 /// The memory for outgoing deliveries that one connection's consumers use, within one tenant and
 /// topic domain.
@@ -124,24 +124,24 @@ pub(crate) struct OutputPool {
     /// Number of connections that hold any output memory.
     holders: usize,
     overdrafts: Vec<OutletKey>,
-    outlets: SlotTable<OutletKey, ConnectionOutputUsage>,
+    outlets: KeyedSlab<OutletKey, ConnectionOutputUsage>,
     by_session: FxHashMap<(SessionRef, TenantKey, TopicDomain), OutletKey>,
-    tenants: SlotTable<TenantKey, TenantOutputUsage>,
+    tenants: KeyedSlab<TenantKey, TenantOutputUsage>,
     by_owner: FxHashMap<Owner, TenantKey>,
     /// The consumers that wait for output memory, each with the size of its next entry.
-    waiting: BTreeMap<OutputQueuePosition, (OutputConsumerKey, usize)>,
-    tickets: BTreeMap<OutputConsumerKey, OutputQueuePosition>,
+    waiting: BTreeMap<OutputMemoryQueueSlot, (PerCoreConsumerKey, usize)>,
+    tickets: BTreeMap<PerCoreConsumerKey, OutputMemoryQueueSlot>,
     /// The consumers that may get output memory next: for each connection that was below its output
     /// limit, the first waiting consumer of each entry size class. The connection may have reached
     /// the limit since.
-    candidates: BTreeSet<OutputWaiterSortKey>,
+    candidates: BTreeSet<OutputMemoryWaiterKey>,
     /// Whether the last search found no waiting consumer whose entry fits into the free output
     /// memory, and nothing has changed since.
     is_settled: bool,
     /// A counter that orders both the consumers that wait for output memory and the round-robin
     /// service of tenants.
     serial: u64,
-    grants: BTreeMap<OutputConsumerKey, OutputMemoryReservation>,
+    grants: BTreeMap<PerCoreConsumerKey, OutputMemoryReservation>,
     review_at: u64,
     /// The values of the queue's ordering counter (`serial`) at the last two periodic checks of the
     /// output memory pool, which show how long a consumer has waited.
@@ -240,7 +240,7 @@ impl OutputPool {
 
     /// Removes a consumer from the output memory pool, releasing its memory and cancelling any
     /// wait.
-    pub(crate) fn leave(&mut self, key: OutletKey, who: OutputConsumerKey, unwritten: usize) {
+    pub(crate) fn leave(&mut self, key: OutletKey, who: PerCoreConsumerKey, unwritten: usize) {
         if let Some(ticket) = self.tickets.get(&who) {
             self.end_wait(*ticket);
         }
@@ -295,7 +295,7 @@ impl OutputPool {
     /// Tries to take output memory for a delivery of `bytes`. If there is none, returns `false`,
     /// and the consumer waits until it is [woken](Self::next_woken).
     #[inline]
-    pub(crate) fn admit(&mut self, key: OutletKey, who: OutputConsumerKey, bytes: usize) -> bool {
+    pub(crate) fn admit(&mut self, key: OutletKey, who: PerCoreConsumerKey, bytes: usize) -> bool {
         let outlet = &self.outlets[key];
         if outlet.queued > 0
             || outlet.held + bytes > self.wide_window()
@@ -308,7 +308,7 @@ impl OutputPool {
     }
 
     #[inline(never)]
-    fn admit_in_turn(&mut self, key: OutletKey, who: OutputConsumerKey, bytes: usize) -> bool {
+    fn admit_in_turn(&mut self, key: OutletKey, who: PerCoreConsumerKey, bytes: usize) -> bool {
         // A memory reservation may be based on an estimated entry size, so tolerate an entry that
         // is up to one eighth larger.
         if let Some(grant) = self.grants.get_mut(&who)
@@ -326,7 +326,12 @@ impl OutputPool {
 
     /// Like [`Self::admit`], for an entry of about `bytes` that must first be read from storage. On
     /// success, the output memory is reserved for the consumer.
-    pub(crate) fn reserve(&mut self, key: OutletKey, who: OutputConsumerKey, bytes: usize) -> bool {
+    pub(crate) fn reserve(
+        &mut self,
+        key: OutletKey,
+        who: PerCoreConsumerKey,
+        bytes: usize,
+    ) -> bool {
         if self.grants.contains_key(&who) {
             return true;
         }
@@ -349,7 +354,7 @@ impl OutputPool {
         &mut self,
         outlet: OutletKey,
         number: u64,
-        who: OutputConsumerKey,
+        who: PerCoreConsumerKey,
         bytes: usize,
     ) -> bool {
         let (tenant, class, free) = (
@@ -365,7 +370,7 @@ impl OutputPool {
             self.report();
             return true;
         }
-        let ticket = OutputQueuePosition {
+        let ticket = OutputMemoryQueueSlot {
             outlet,
             class,
             number,
@@ -377,21 +382,21 @@ impl OutputPool {
         false
     }
 
-    fn first_waiting(&self, key: OutletKey, class: u8) -> Option<OutputQueuePosition> {
+    fn first_waiting(&self, key: OutletKey, class: u8) -> Option<OutputMemoryQueueSlot> {
         let mut queue = self
             .waiting
-            .range(OutputQueuePosition::from_class(key, class));
+            .range(OutputMemoryQueueSlot::from_class(key, class));
         queue.next().map(|(ticket, _)| *ticket)
     }
 
     /// Returns the first consumer that is eligible for output memory in this tenant and entry size
     /// class, or else the first in a later class or tenant.
-    fn first_candidate(&self, tenant: TenantKey, class: u8) -> Option<OutputWaiterSortKey> {
+    fn first_candidate(&self, tenant: TenantKey, class: u8) -> Option<OutputMemoryWaiterKey> {
         let from = (tenant, class, 0, OutletKey::new(0));
         self.candidates.range(from..).next().copied()
     }
 
-    fn candidate(&self, it: OutputQueuePosition) -> OutputWaiterSortKey {
+    fn candidate(&self, it: OutputMemoryQueueSlot) -> OutputMemoryWaiterKey {
         (
             self.outlets[it.outlet].tenant,
             it.class,
@@ -410,7 +415,7 @@ impl OutputPool {
         }
     }
 
-    fn end_wait(&mut self, ticket: OutputQueuePosition) -> Option<(OutputConsumerKey, usize)> {
+    fn end_wait(&mut self, ticket: OutputMemoryQueueSlot) -> Option<(PerCoreConsumerKey, usize)> {
         let (who, bytes) = self.waiting.remove(&ticket)?;
         self.tickets.remove(&who);
         self.candidates.remove(&self.candidate(ticket));
@@ -420,7 +425,7 @@ impl OutputPool {
 
     /// Reserves `bytes` of output memory for a consumer. The bytes must already be charged to the
     /// pool.
-    fn grant(&mut self, outlet: OutletKey, number: u64, who: OutputConsumerKey, bytes: usize) {
+    fn grant(&mut self, outlet: OutletKey, number: u64, who: PerCoreConsumerKey, bytes: usize) {
         let (number, is_old) = (Some(number), false);
         self.grants.insert(
             who,
@@ -434,7 +439,7 @@ impl OutputPool {
         self.outlets[outlet].queued += 1;
     }
 
-    fn end_grant(&mut self, who: OutputConsumerKey) -> Option<OutputMemoryReservation> {
+    fn end_grant(&mut self, who: PerCoreConsumerKey) -> Option<OutputMemoryReservation> {
         let grant = self.grants.remove(&who)?;
         self.outlets[grant.outlet].queued -= 1;
         self.release(grant.outlet, grant.bytes);
@@ -540,7 +545,7 @@ impl OutputPool {
 
     /// Chooses the next consumer to get output memory, and returns whether its entry must exceed
     /// the free memory of the pool (overdraw it).
-    fn choose(&mut self, free: usize) -> Option<(OutputQueuePosition, bool)> {
+    fn choose(&mut self, free: usize) -> Option<(OutputMemoryQueueSlot, bool)> {
         let (mut next, mut best) = (self.candidates.first().copied(), None);
         while let Some(candidate @ (tenant, class, number, outlet)) = next {
             if !self.is_open(outlet) {
@@ -548,7 +553,7 @@ impl OutputPool {
                 next = self.first_candidate(tenant, class);
                 continue;
             }
-            let ticket = OutputQueuePosition {
+            let ticket = OutputMemoryQueueSlot {
                 outlet,
                 class,
                 number,
@@ -566,7 +571,7 @@ impl OutputPool {
 
     /// Dequeues and returns the next waiting consumer that gets output memory. The caller must
     /// dispatch to it immediately.
-    pub(crate) fn next_woken(&mut self) -> Option<OutputConsumerKey> {
+    pub(crate) fn next_woken(&mut self) -> Option<PerCoreConsumerKey> {
         let free = self.has_work().then(|| self.report())?;
         let chosen = self.choose(free);
         self.is_settled = chosen.is_none();

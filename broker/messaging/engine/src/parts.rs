@@ -4,7 +4,7 @@ use vela_log::wal::DiskSpaceState;
 use vela_log::{ShardLog, ShardState};
 
 use crate::client::ShardId;
-use crate::commit::{ShardOffloadState, SortMergeScheduler};
+use crate::commit::{ShardOffloadState, SortedTableJobScheduler};
 use crate::idle_totals::ShardIdleTopicStats;
 
 /// The durable part of a shard: what recovery finds, or what is left of a shard that was detached from a core. It can
@@ -19,7 +19,7 @@ pub struct ShardParts {
     pub(crate) offload: ShardOffloadState,
     /// For a shard detached from another core: the state of its background jobs that write and
     /// merge sorted tables, including running jobs.
-    pub(crate) merger: Option<Box<SortMergeScheduler>>,
+    pub(crate) merger: Option<Box<SortedTableJobScheduler>>,
     /// Number of producer names generated in the log's current epoch (which changes when the log is
     /// reopened). Names must stay unique, or deduplication would confuse two producers.
     pub(crate) names_generated: u64,

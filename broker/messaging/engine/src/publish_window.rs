@@ -29,13 +29,13 @@ const BURST_MAX: u64 = 32 << 10;
 /// Counts the connections of a core that published in the current second and in the previous
 /// second.
 #[derive(Default, Debug)]
-struct ActivePublisherCount {
+struct PublishingConnectionCount {
     second: u32,
     now: u32,
     before: u32,
 }
 
-impl ActivePublisherCount {
+impl PublishingConnectionCount {
     fn note(&mut self, last: &mut u32, now: Now) {
         let second = (now.ms / 1000 + 1) as u32;
         if *last == second {
@@ -71,7 +71,7 @@ struct ReceiptLatencySample {
 /// delaying others.
 #[derive(Debug)]
 pub(crate) struct InFlightPublishLimiter {
-    publishers: ActivePublisherCount,
+    publishers: PublishingConnectionCount,
     size: u64,
     most: u64,
     sample: Option<ReceiptLatencySample>,
@@ -89,7 +89,7 @@ pub(crate) struct InFlightPublishLimiter {
 impl Default for InFlightPublishLimiter {
     fn default() -> Self {
         Self {
-            publishers: ActivePublisherCount::default(),
+            publishers: PublishingConnectionCount::default(),
             size: WINDOW_MIN,
             most: u64::MAX,
             sample: None,

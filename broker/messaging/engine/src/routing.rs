@@ -4,17 +4,17 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 
-use crate::client::{CoreId, ShardId, ShardRoute};
+use crate::client::{CoreId, ShardAndCoreId, ShardId};
 use crate::cluster::{BrokerId, STUCK};
 use crate::name::TopicName;
 
 /// The stored value for a shard that is not being handed over to any broker. See
-/// [`RoutingTable::assigned`].
+/// [`ShardToCoreMap::assigned`].
 const NOBODY: BrokerId = BrokerId::MAX;
 
 /// The core that owns each shard, and whether the shard is on this broker.
 #[derive(Debug)]
-pub struct RoutingTable {
+pub struct ShardToCoreMap {
     owners: Box<[AtomicU16]>,
     /// For each shard, whether this broker has it.
     here: Box<[AtomicBool]>,
@@ -35,13 +35,13 @@ pub struct RoutingTable {
     arrivals: AtomicU64,
 }
 
-impl Default for RoutingTable {
+impl Default for ShardToCoreMap {
     fn default() -> Self {
         Self::new(1, 1)
     }
 }
 
-impl RoutingTable {
+impl ShardToCoreMap {
     /// Creates a table that assigns the shards to the cores round-robin.
     pub fn new(shards: u32, cores: CoreId) -> Self {
         Self::dealt(shards.max(1), cores.max(1), true)
@@ -55,7 +55,7 @@ impl RoutingTable {
 
     fn dealt(shards: u32, cores: CoreId, here: bool) -> Self {
         let owners = (0..cores).cycle().take(shards as usize);
-        RoutingTable {
+        ShardToCoreMap {
             owners: owners.map(AtomicU16::new).collect(),
             here: (0..shards).map(|_| AtomicBool::new(here)).collect(),
             arriving: (0..shards).map(|_| AtomicBool::new(false)).collect(),
@@ -155,10 +155,10 @@ impl RoutingTable {
     }
 
     /// Returns the shard of a topic, and the core that owns the shard.
-    pub fn route(&self, topic: &TopicName) -> ShardRoute {
+    pub fn route(&self, topic: &TopicName) -> ShardAndCoreId {
         let shard = topic.shard(self.shards());
         let core = self.owner(shard);
-        ShardRoute { core, shard }
+        ShardAndCoreId { core, shard }
     }
 
     /// Returns the core that coordinates the schemas and consumer groups whose names hash to

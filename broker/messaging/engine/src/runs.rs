@@ -9,21 +9,21 @@ const POOL_BYTES: usize = 256 * 1024;
 /// One vector pool for each kind of batch. A vector sent to another core is recycled into that
 /// core's pool.
 #[derive(Default)]
-pub(super) struct BatchVecPools {
-    pub(super) publishes: BatchVecPool<PublishRequest>,
-    pub(super) receipts: BatchVecPool<PublishReceipt>,
-    pub(super) deliveries: BatchVecPool<DispatchedEntry>,
-    pub(super) acks: BatchVecPool<AckedId>,
+pub(super) struct ReusableVecPools {
+    pub(super) publishes: ReusableVecPool<PublishRequest>,
+    pub(super) receipts: ReusableVecPool<PublishReceipt>,
+    pub(super) deliveries: ReusableVecPool<DispatchedEntry>,
+    pub(super) acks: ReusableVecPool<AckedId>,
 }
 
 /// A pool of empty vectors. The most recently returned vector is reused first, because it is still
 /// in the CPU cache.
-pub(crate) struct BatchVecPool<T> {
+pub(crate) struct ReusableVecPool<T> {
     idle: Vec<Vec<T>>,
     bytes: usize,
 }
 
-impl<T> Default for BatchVecPool<T> {
+impl<T> Default for ReusableVecPool<T> {
     fn default() -> Self {
         Self {
             idle: Vec::new(),
@@ -32,7 +32,7 @@ impl<T> Default for BatchVecPool<T> {
     }
 }
 
-impl<T> BatchVecPool<T> {
+impl<T> ReusableVecPool<T> {
     /// Collects `items` into a vector, reusing a pooled vector if one is available.
     pub(super) fn run(&mut self, items: impl IntoIterator<Item = T>) -> Vec<T> {
         let Some(mut run) = self.idle.pop() else {
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn memory_is_used_again_up_to_the_bound() {
-        let mut pool = BatchVecPool::default();
+        let mut pool = ReusableVecPool::default();
         for _ in 0..3 {
             pool.recycle(vec![0_u8; POOL_BYTES / 2]);
         }

@@ -97,7 +97,7 @@ impl BlockFlushScheduler {
 #[cfg(test)]
 mod tests {
     use vela_log::shard::WORTH_A_WRITE;
-    use vela_log::{LogRecord, ShardConfig};
+    use vela_log::{LogRecord, ShardLogConfig};
 
     use super::*;
 
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn an_interval_holds_back_further_short_blocks_of_each_shard() {
-        let [a, b] = &mut [0, 1].map(|shard| ShardLog::new(shard, 1, 1, ShardConfig::default()));
+        let [a, b] = &mut [0, 1].map(|shard| ShardLog::new(shard, 1, 1, ShardLogConfig::default()));
         let sealing = &mut BlockFlushScheduler::default();
         sealing.set_pace(0, 8);
         assert_eq!([turn(sealing, 0, a), turn(sealing, 1, b)], [(1, None); 2]);
@@ -132,10 +132,10 @@ mod tests {
 
     #[test]
     fn blocks_wait_for_the_last_commit_without_a_timer_until_there_is_a_beat_again() {
-        let config = ShardConfig {
+        let config = ShardLogConfig {
             beat_ms: 25,
             in_flight: 32,
-            ..ShardConfig::default()
+            ..ShardLogConfig::default()
         };
         let [a, b] = &mut [0, 1].map(|shard| ShardLog::new(shard, 1, 1, config));
         let sealing = &mut BlockFlushScheduler::default();

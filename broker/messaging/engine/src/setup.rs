@@ -6,9 +6,9 @@ use vela_limiter::Account;
 use vela_log::{ShardLog, ShardState};
 
 use super::{
-    AttachedShardRegistry, ConsumerGroupRegistry, CoreId, CoreMetadataCache, CoreSchemaRegistry,
-    Engine, EngineContext, Now, RateLimiterProvider, RoutingTable, ServiceAddress, SessionTable,
-    Settings, ShardId, ShardParts, session,
+    ConsumerGroupRegistry, CoreId, Engine, EngineContext, Now, PerCoreMetadataCache,
+    PerCoreSchemaRegistry, PerCoreSessions, PerCoreShardRegistry, RateLimiterProvider,
+    ServiceAddress, Settings, ShardId, ShardParts, ShardToCoreMap, session,
 };
 
 /// How one core's engine is set up.
@@ -17,7 +17,7 @@ pub struct EngineConfig {
     /// The id of the core that runs the engine.
     pub core: CoreId,
     /// The routing table, which maps each shard to its core.
-    pub routing: Arc<RoutingTable>,
+    pub routing: Arc<ShardToCoreMap>,
     /// The broker's settings.
     pub settings: Arc<Settings>,
     /// The addresses that lookups return to clients.
@@ -33,7 +33,7 @@ impl Engine {
     pub fn new(
         config: EngineConfig,
         shards: Vec<(ShardId, ShardLog, ShardState)>,
-        metadata: CoreMetadataCache,
+        metadata: PerCoreMetadataCache,
     ) -> Engine {
         Engine::with_account(config, shards, metadata, Account::default())
     }
@@ -42,11 +42,11 @@ impl Engine {
     pub fn with_account(
         config: EngineConfig,
         shards: Vec<(ShardId, ShardLog, ShardState)>,
-        metadata: CoreMetadataCache,
+        metadata: PerCoreMetadataCache,
         account: Account,
     ) -> Engine {
         let mut host =
-            AttachedShardRegistry::new(config.routing.shards(), config.log_budget, config.rates);
+            PerCoreShardRegistry::new(config.routing.shards(), config.log_budget, config.rates);
         let mut cx = EngineContext::new(
             config.core,
             config.routing,
@@ -62,8 +62,8 @@ impl Engine {
         Engine {
             cx,
             host,
-            sessions: SessionTable::default(),
-            schemas: CoreSchemaRegistry::default(),
+            sessions: PerCoreSessions::default(),
+            schemas: PerCoreSchemaRegistry::default(),
             groups: ConsumerGroupRegistry::default(),
             peers: Box::default(),
             memory_check: 0,

@@ -8,7 +8,7 @@ use vela_backup_io::{BackupService, BucketStatusHandle};
 use vela_codec::Sizes;
 use vela_config::record::Profile;
 use vela_config::{Settings, Switch};
-use vela_engine::{CoreMetadataCache, EngineMessage, RoutingTable};
+use vela_engine::{EngineMessage, PerCoreMetadataCache, ShardToCoreMap};
 use vela_limiter::{BufferMemory, MemoryLimiter};
 use vela_log_io::lock::DataDir;
 
@@ -21,9 +21,9 @@ use super::gauge::{BufferLimitController, MemoryMonitorThread};
 use super::hosts::ShardLogResources;
 use super::memory::SharedInboundMemoryState;
 use super::meta_store::MetadataBackend;
-use super::metadata::{CoreMetadataChannel, MetadataChangeSubscribers, SharedMetadataStore};
-use super::ports::BoundPorts;
-use super::post::CoreMailboxes;
+use super::metadata::{MetadataChangeSubscribers, PerCoreMetadataChannel, SharedMetadataStore};
+use super::ports::BoundListenSockets;
+use super::post::CpuCoreMailboxes;
 use super::reactor::ReactorKind;
 use super::shards::RecoveredShardState;
 use super::start::to_usize;
@@ -36,15 +36,15 @@ pub(super) struct BrokerStorageBackend {
     pub(super) dynamic: Arc<DynamicSettingsStore>,
     pub(super) intake: Arc<SharedInboundMemoryState>,
     pub(super) gauge: MemoryMonitorThread,
-    pub(super) routing: Arc<RoutingTable>,
+    pub(super) routing: Arc<ShardToCoreMap>,
     /// The resources that each core provides to its shards' logs. Like `channels`, this is indexed
     /// by core.
     pub(super) hosts: Vec<Arc<ShardLogResources>>,
-    pub(super) channels: Vec<CoreMetadataChannel>,
+    pub(super) channels: Vec<PerCoreMetadataChannel>,
     pub(super) store: Arc<SharedMetadataStore>,
     /// The shards that the cores start with. Empty in a cluster, where shards are assigned later.
     pub(super) shards: Vec<RecoveredShardState>,
-    pub(super) metadata: CoreMetadataCache,
+    pub(super) metadata: PerCoreMetadataCache,
     /// The first log epoch (a number that increases each time a shard's log is opened) that this
     /// startup has allocated in the data directory.
     pub(super) epoch: Option<u64>,
@@ -56,8 +56,8 @@ pub(super) struct BrokerStorageBackend {
 }
 
 fn start_hosts(
-    post: &Arc<CoreMailboxes<EngineMessage>>,
-    routing: &RoutingTable,
+    post: &Arc<CpuCoreMailboxes<EngineMessage>>,
+    routing: &ShardToCoreMap,
     disks: Option<ReactorKind>,
 ) -> Result<Vec<Arc<ShardLogResources>>, StartError> {
     ShardLogResources::start_all(post, routing, disks).map_err(|cause| StartError::System {
@@ -72,7 +72,7 @@ impl BrokerStorageBackend {
         settings: &Settings,
         profile: &Profile,
         data: &DataDir,
-        post: &Arc<CoreMailboxes<EngineMessage>>,
+        post: &Arc<CpuCoreMailboxes<EngineMessage>>,
         reactor: ReactorKind,
     ) -> Result<Self, StartError> {
         let mut bucket = bucket::start(settings, data)?;
@@ -83,7 +83,7 @@ impl BrokerStorageBackend {
         let subscribers = MetadataChangeSubscribers::new(Arc::clone(&dynamic), &post.wakers());
         let charged = subscribers.0.charges.load(&opened.meta);
         charged.map_err(|cause| StartError::metadata(data.path(), &cause))?;
-        let routing = Arc::new(RoutingTable::new(data.shards(), post.cores()));
+        let routing = Arc::new(ShardToCoreMap::new(data.shards(), post.cores()));
         let hosts = start_hosts(post, &routing, Some(reactor))?;
         let mirrors = bucket.as_ref().map_or(&[][..], BackupService::mirrors);
         let (shards, metadata, service) =
@@ -121,12 +121,15 @@ impl BrokerStorageBackend {
     pub(super) fn of_cluster(
         settings: &Settings,
         found: &DiscoveredCluster,
-        post: &Arc<CoreMailboxes<EngineMessage>>,
-        ports: &BoundPorts,
+        post: &Arc<CpuCoreMailboxes<EngineMessage>>,
+        ports: &BoundListenSockets,
     ) -> Result<Self, StartError> {
         let dynamic = Arc::new(DynamicSettingsStore::new(settings.clone(), BTreeMap::new()));
         allocator::tune(dynamic.account.working_size());
-        let routing = Arc::new(RoutingTable::of_cluster(found.record.shards, post.cores()));
+        let routing = Arc::new(ShardToCoreMap::of_cluster(
+            found.record.shards,
+            post.cores(),
+        ));
         let hosts = start_hosts(post, &routing, None)?;
         let (intake, gauge) = intake(&dynamic, post.cores())?;
         let (subscribers, changes) =
@@ -154,7 +157,7 @@ impl BrokerStorageBackend {
             channels,
             store,
             shards: Vec::new(),
-            metadata: CoreMetadataCache::default(),
+            metadata: PerCoreMetadataCache::default(),
             epoch: None,
             format: None,
             bucket: None,

@@ -24,7 +24,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use vela_log::block::{PAGE, padded};
 use vela_log_io::file::{
     BackgroundIoBackend, LogBackgroundTask, LogTaskDispatcher, LogTaskKind, OPEN_FOR,
-    TableWorkerCaches, enable_direct_io, plain_threads,
+    SortedTableWorkerCaches, enable_direct_io, plain_threads,
 };
 use vela_system::stalls::{MonitoredTaskKind, STALLS};
 use vela_system::{ThreadNiceness, lower_thread_priority};
@@ -163,7 +163,7 @@ fn serve_on(
             BackgroundTaskQueue::new("merges", 500, 1),
         ]
     });
-    let worker = Rc::new(TableWorkerCaches::new(DirectIoBackend {
+    let worker = Rc::new(SortedTableWorkerCaches::new(DirectIoBackend {
         window,
         of_consumers: vec![reads.queue, ranges.queue],
     }));

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use vela_config::Settings;
 use vela_config::record::{Profile, Record};
-use vela_engine::{CoreMetadataCache, RoutingTable};
+use vela_engine::{PerCoreMetadataCache, ShardToCoreMap};
 use vela_log_io::file::LogBackupTracker;
 use vela_log_io::lock::DataDir;
 use vela_log_io::meta::{
@@ -47,12 +47,12 @@ impl OpenedMetadataStore {
         data: &DataDir,
         reactor: ReactorKind,
         hosts: &[Arc<ShardLogResources>],
-        routing: &RoutingTable,
+        routing: &ShardToCoreMap,
         mirrors: &[Arc<LogBackupTracker>],
     ) -> Result<
         (
             Vec<RecoveredShardState>,
-            CoreMetadataCache,
+            PerCoreMetadataCache,
             LocalMetadataService,
         ),
         StartError,
@@ -154,7 +154,7 @@ fn load_metadata(
     dir: &Path,
     settings: &Settings,
     shards: &[RecoveredShardState],
-) -> Result<CoreMetadataCache, StartError> {
+) -> Result<PerCoreMetadataCache, StartError> {
     let fail = |cause: LocalMetadataError| StartError::metadata(dir, &cause);
     bootstrap(meta, &settings.cluster_name).map_err(fail)?;
     let topics = || {
@@ -164,7 +164,7 @@ fn load_metadata(
     };
     let has_messages = topics().any(|topic| topic.bytes > 0);
     let retaining = grace::begin(meta, has_messages).map_err(fail)?;
-    let mut metadata = CoreMetadataCache::default();
+    let mut metadata = PerCoreMetadataCache::default();
     for table in Table::loaded() {
         for (key, found) in meta.list(table.all()).map_err(fail)? {
             metadata.apply(&key, Some(&found.value), &settings.cluster_name);

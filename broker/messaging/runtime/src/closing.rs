@@ -2,8 +2,8 @@
 //! until the peer closes.
 
 use super::conn::{ConnectionPhase, NextReadTrigger, SocketReadResult};
-use super::contract::{CoreEngine, CoreStorageIo, Now};
-use super::core::CoreEventLoop;
+use super::contract::{CoreEngine, Now, PerCoreStorageIo};
+use super::core::PerCoreEventLoop;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, Shutdown};
 
@@ -14,7 +14,7 @@ const CLOSING_PER_TURN_US: u64 = 100;
 /// connection still sends.
 const DISCARDS: usize = 16;
 
-impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
+impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Closes the connections whose reads are paused and whose peer has disconnected, because no
     /// read will detect their end of stream. A half-closed connection is closed only on the second
     /// check, because its pause may end soon. Unprocessed input is dropped, as after a normal end

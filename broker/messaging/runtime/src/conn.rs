@@ -2,7 +2,7 @@
 
 use super::connection_limits::ConnectionLimitPermit;
 use super::contract::{ConnId, CoreEngine, Now};
-use super::memory::{ConnInboundMemoryState, ReadDestination};
+use super::memory::{ConnInboundMemoryState, SocketReadBuffer};
 use super::pace::ConnSendPattern;
 use super::portion::{ConnReadQuota, READ_BUDGET};
 use super::post::AcceptedSocket;
@@ -219,20 +219,20 @@ impl Conn {
         &mut self,
         cumulation: &mut Cumulation,
         scratch: &mut TlsScratchBuffer,
-        source: ReadDestination,
+        source: SocketReadBuffer,
     ) -> SocketReadResult {
         if !self.discard_peeked() {
             return SocketReadResult::End;
         }
         let (in_place, space, limit) = match source {
-            ReadDestination::Frame => {
+            SocketReadBuffer::Frame => {
                 let Some(space) = self.decoder.missing_space(1) else {
                     broken!("a connection is read for a frame that misses nothing");
                     return SocketReadResult::End;
                 };
                 (true, space, READ_BUDGET)
             }
-            ReadDestination::Buffer(limit) => (false, cumulation.space(), limit),
+            SocketReadBuffer::Buffer(limit) => (false, cumulation.space(), limit),
         };
         let len = space.len().min(limit);
         let space = space.get_mut(..len).unwrap_or_default();

@@ -5,14 +5,14 @@ pub(super) use vela_engine::contract::{
     ConnectionOutput, CoreEngine, EngineBufferUsage, NetworkIoRequests,
 };
 pub(super) use vela_engine::{
-    ConnId, CoreId, EngineStats, Now, SessionMovePayload, SocketReadMode,
+    ConnId, CoreId, EngineStats, Now, SessionHandoffPayload, SocketReadMode,
 };
 use vela_http::{EventLoopHistograms, LogWriteHistograms};
 pub(super) use vela_log::wal::BlockFileWriteRequest;
 
 /// The metrics of one core's engine, as exposed at `/metrics`.
 #[derive(Debug, Clone, Default)]
-pub(super) struct CoreMetrics {
+pub(super) struct PerCoreMetrics {
     /// The engine's gauges and counters.
     pub(super) stats: EngineStats,
     /// The duration and size of the core's event loop iterations (turns).
@@ -22,7 +22,7 @@ pub(super) struct CoreMetrics {
 }
 
 /// One core's storage. It never blocks the core: other threads do the work, and wake the core when it is done.
-pub(super) trait CoreStorageIo<E>: 'static {
+pub(super) trait PerCoreStorageIo<E>: 'static {
     /// Starts the log and metadata operations that the engine has requested. Returns whether there
     /// were any.
     fn carry_out(&mut self, engine: &mut E, now: Now) -> bool;
@@ -40,7 +40,7 @@ pub(super) trait CoreStorageIo<E>: 'static {
     fn review_writes(
         &mut self,
         _engine: &mut E,
-        _metrics: &mut CoreMetrics,
+        _metrics: &mut PerCoreMetrics,
         _now_us: u64,
     ) -> Option<u64> {
         None

@@ -11,18 +11,18 @@ use self::shutdown::advance_stage;
 use super::clock::MonotonicClock;
 use super::conn::{Conn, NextReadTrigger};
 use super::contract::{
-    BlockFileWriteRequest, ConnId, CoreEngine, CoreId, CoreMetrics, CoreStorageIo,
-    NetworkIoRequests, Now,
+    BlockFileWriteRequest, ConnId, CoreEngine, CoreId, NetworkIoRequests, Now, PerCoreMetrics,
+    PerCoreStorageIo,
 };
 use super::longest_turn::{LongestIterationTracker, thread_cpu_us};
-use super::memory::{CoreInboundMemory, SharedInboundMemoryState};
-use super::pace::ReadBatchingController;
-use super::placement::ConnectionBalancer;
-use super::post::{AcceptedSocket, CoreMailboxes};
+use super::memory::{PerCoreInboundMemory, SharedInboundMemoryState};
+use super::pace::SocketReadBatcher;
+use super::placement::ConnectionToCoreBalancer;
+use super::post::{AcceptedSocket, CpuCoreMailboxes};
 use super::queues::{ConnWorkQueues, STRETCH_US};
 use super::reactor::{Reactor, ReactorEvent, SocketCallBatch, SocketToken};
 use super::reading::SocketReadCounts;
-use super::spacing::ReadIntervalController;
+use super::spacing::SocketReadIntervalTuner;
 use super::trickle::SlowFrameCheckQueue;
 use rustix::net::Shutdown;
 use slab::Slab;
@@ -62,7 +62,7 @@ const GOODBYE_MS: u64 = 300;
 
 /// The lifecycle stage of a core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CoreLifecycleStage {
+enum CpuCoreLifecycleStage {
     Running,
     /// The engine is finishing in-flight work. The value is the time at which the shutdown began, in milliseconds.
     Finishing(u64),
@@ -75,24 +75,24 @@ enum CoreLifecycleStage {
 }
 
 /// The parameters for starting a core.
-pub(super) struct CoreStartParams {
+pub(super) struct CpuCoreStartParams {
     pub(super) id: CoreId,
     pub(super) clock: MonotonicClock,
     pub(super) tick_us: u64,
-    pub(super) spacing: Option<Arc<Mutex<ReadIntervalController>>>,
+    pub(super) spacing: Option<Arc<Mutex<SocketReadIntervalTuner>>>,
     pub(super) intake: Arc<SharedInboundMemoryState>,
-    pub(super) metrics: Arc<Mutex<CoreMetrics>>,
+    pub(super) metrics: Arc<Mutex<PerCoreMetrics>>,
 }
 
-pub(super) struct CoreEventLoop<E: CoreEngine, S> {
+pub(super) struct PerCoreEventLoop<E: CoreEngine, S> {
     id: CoreId,
-    pub(super) post: Arc<CoreMailboxes<E::Message>>,
+    pub(super) post: Arc<CpuCoreMailboxes<E::Message>>,
     pub(super) clock: MonotonicClock,
     pub(super) engine: E,
     pub(super) storage: S,
     /// A buffer for the log writes that are being passed from the core's storage to its io_uring reactor.
     writes: Vec<(u32, BlockFileWriteRequest)>,
-    pub(super) memory: CoreInboundMemory,
+    pub(super) memory: PerCoreInboundMemory,
     pub(super) cumulation: Cumulation,
     pub(super) tls_scratch: TlsScratchBuffer,
     /// The core's connections. The work queues may still refer to closed connections, which are skipped.
@@ -112,16 +112,16 @@ pub(super) struct CoreEventLoop<E: CoreEngine, S> {
     /// The reactor's events for the next loop iteration.
     pub(super) ready: Vec<ReactorEvent>,
     pub(super) queues: ConnWorkQueues,
-    pub(super) pace: ReadBatchingController,
-    pub(super) spacing: Option<Arc<Mutex<ReadIntervalController>>>,
-    pub(super) placement: ConnectionBalancer,
+    pub(super) pace: SocketReadBatcher,
+    pub(super) spacing: Option<Arc<Mutex<SocketReadIntervalTuner>>>,
+    pub(super) placement: ConnectionToCoreBalancer,
     pub(super) read_counts: SocketReadCounts,
     pub(super) trickle_checks: SlowFrameCheckQueue,
     trickles_checked_us: u64,
     /// Whether work remains for which no event will wake the core.
     more: bool,
-    stage: CoreLifecycleStage,
-    metrics: Arc<Mutex<CoreMetrics>>,
+    stage: CpuCoreLifecycleStage,
+    metrics: Arc<Mutex<PerCoreMetrics>>,
     turns: EventLoopHistograms,
     longest_turn: LongestIterationTracker,
     /// The time in microseconds at which the metrics are next sampled and idle buffers freed
@@ -130,22 +130,22 @@ pub(super) struct CoreEventLoop<E: CoreEngine, S> {
     housekeeping_from_us: u64,
 }
 
-impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
+impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     pub(super) fn new(
-        setup: CoreStartParams,
-        post: Arc<CoreMailboxes<E::Message>>,
+        setup: CpuCoreStartParams,
+        post: Arc<CpuCoreMailboxes<E::Message>>,
         reactor: Reactor,
         mut engine: E,
         storage: S,
     ) -> Self {
         let cores = usize::from(post.cores());
         let trickle_checks = SlowFrameCheckQueue::new(setup.intake.frame_timeout_ms);
-        let memory = CoreInboundMemory::new(setup.intake, setup.id, &post);
+        let memory = PerCoreInboundMemory::new(setup.intake, setup.id, &post);
         engine.count_in(memory.accounting());
         post.set_waker(setup.id, &Waker::from(reactor.bell()));
         Self {
             id: setup.id,
-            placement: ConnectionBalancer::new(setup.id, post.cores(), setup.clock.us()),
+            placement: ConnectionToCoreBalancer::new(setup.id, post.cores(), setup.clock.us()),
             post,
             clock: setup.clock,
             engine,
@@ -164,13 +164,13 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             calls: SocketCallBatch::default(),
             ready: Vec::new(),
             queues: ConnWorkQueues::default(),
-            pace: ReadBatchingController::new(setup.tick_us),
+            pace: SocketReadBatcher::new(setup.tick_us),
             spacing: setup.spacing,
             read_counts: SocketReadCounts::default(),
             trickle_checks,
             trickles_checked_us: 0,
             more: true,
-            stage: CoreLifecycleStage::Running,
+            stage: CpuCoreLifecycleStage::Running,
             metrics: setup.metrics,
             turns: EventLoopHistograms::default(),
             longest_turn: LongestIterationTracker::new(thread_cpu_us()),
@@ -187,7 +187,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
 
     /// Returns whether the core is running normally, that is, the shutdown has not begun.
     pub(super) fn is_running(&self) -> bool {
-        self.stage == CoreLifecycleStage::Running
+        self.stage == CpuCoreLifecycleStage::Running
     }
 
     /// Returns whether socket reads are paused because another core's mailbox is full.
@@ -261,7 +261,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         } else if worked && self.housekeeping_us.is_none() {
             self.housekeeping_us = Some(self.housekeeping_from_us.max(us + HOUSEKEEPING_US));
         }
-        self.stage != CoreLifecycleStage::Ended
+        self.stage != CpuCoreLifecycleStage::Ended
     }
 
     /// Lets the engine finish the event loop iteration and performs the IO that it requests, in up to `ROUNDS` rounds. Returns whether
@@ -333,7 +333,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             self.memory.watch_due_ms().map(|due| due * 1000),
             lingering,
             self.housekeeping_us,
-            (self.stage != CoreLifecycleStage::Running).then_some(now + STOP_CHECK_US),
+            (self.stage != CpuCoreLifecycleStage::Running).then_some(now + STOP_CHECK_US),
         ];
         let next = next.into_iter().flatten().min()?;
         Some(next.saturating_sub(now).max(PAUSE_LEAST_US))
@@ -345,7 +345,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             && let Some(accepted) = self.post.take_socket(self.id)
         {
             taken += 1;
-            if self.stage == CoreLifecycleStage::Running {
+            if self.stage == CpuCoreLifecycleStage::Running {
                 self.accept(accepted, now);
             } else {
                 self.post.connection_closed(self.id);

@@ -1,13 +1,13 @@
 //! Starts and stops the core threads of one broker process.
 
 use super::clock::MonotonicClock;
-use super::contract::{CoreEngine, CoreId, CoreMetrics, CoreStorageIo};
-use super::core::CoreStartParams;
+use super::contract::{CoreEngine, CoreId, PerCoreMetrics, PerCoreStorageIo};
+use super::core::CpuCoreStartParams;
 use super::error::StartError;
 use super::memory::SharedInboundMemoryState;
-use super::post::CoreMailboxes;
+use super::post::CpuCoreMailboxes;
 use super::reactor::ReactorKind;
-use super::spacing::ReadIntervalController;
+use super::spacing::SocketReadIntervalTuner;
 use super::threads;
 use super::watchdog;
 use std::sync::mpsc::{Sender, channel};
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 pub(super) const STOP_LIMIT: Duration = Duration::from_secs(10);
 
 /// The configuration that all cores share.
-pub(super) struct CoresConfig {
+pub(super) struct CpuCoresConfig {
     /// One entry per core: the CPU that the core is pinned to, if any.
     pub(super) cpus: Vec<Option<usize>>,
     pub(super) reactor: ReactorKind,
@@ -28,7 +28,7 @@ pub(super) struct CoresConfig {
     pub(super) intake: Arc<SharedInboundMemoryState>,
 }
 
-impl CoresConfig {
+impl CpuCoresConfig {
     /// Creates the configuration, and starts the clock that all cores share.
     pub(super) fn new(
         cpus: Vec<Option<usize>>,
@@ -47,28 +47,28 @@ impl CoresConfig {
 }
 
 /// The running core threads.
-pub(super) struct CoreThreads<M> {
-    pub(super) post: Arc<CoreMailboxes<M>>,
-    pub(super) metrics: Vec<Arc<Mutex<CoreMetrics>>>,
+pub(super) struct CpuCoreThreads<M> {
+    pub(super) post: Arc<CpuCoreMailboxes<M>>,
+    pub(super) metrics: Vec<Arc<Mutex<PerCoreMetrics>>>,
     threads: Vec<JoinHandle<()>>,
     /// The watchdog thread exits when this sender is dropped.
     _watched: Sender<()>,
 }
 
-impl<M: Send + 'static> CoreThreads<M> {
+impl<M: Send + 'static> CpuCoreThreads<M> {
     /// Starts one core per entry of `cpus`. Each closure in `parts` builds a core's engine and
     /// storage on that core's thread.
     ///
     /// # Errors
     /// Fails if a core cannot be started, and stops the other cores.
     pub(super) fn start<E, S, F>(
-        config: &CoresConfig,
-        post: Arc<CoreMailboxes<M>>,
+        config: &CpuCoresConfig,
+        post: Arc<CpuCoreMailboxes<M>>,
         parts: Vec<F>,
     ) -> Result<Self, StartError>
     where
         E: CoreEngine<Message = M>,
-        S: CoreStorageIo<E>,
+        S: PerCoreStorageIo<E>,
         F: FnOnce() -> (E, S) + Send + 'static,
     {
         let (watched, over) = channel();
@@ -80,11 +80,11 @@ impl<M: Send + 'static> CoreThreads<M> {
         };
         let (ready, outcomes) = channel();
         let spacing =
-            ReadIntervalController::new(config.tick_us).map(|it| Arc::new(Mutex::new(it)));
+            SocketReadIntervalTuner::new(config.tick_us).map(|it| Arc::new(Mutex::new(it)));
         for ((id, cpu), parts) in (0..).zip(&config.cpus).zip(parts) {
-            let metrics = Arc::new(Mutex::new(CoreMetrics::default()));
+            let metrics = Arc::new(Mutex::new(PerCoreMetrics::default()));
             cores.metrics.push(Arc::clone(&metrics));
-            let setup = CoreStartParams {
+            let setup = CpuCoreStartParams {
                 id,
                 clock: config.clock,
                 tick_us: config.tick_us,

@@ -1,9 +1,9 @@
-//! The production [`CoreStorageIo`] of one core, which connects the engine to its logs and the metadata
+//! The production [`PerCoreStorageIo`] of one core, which connects the engine to its logs and the metadata
 //! thread.
 
-use super::contract::{BlockFileWriteRequest, CoreMetrics, CoreStorageIo, Now};
+use super::contract::{BlockFileWriteRequest, Now, PerCoreMetrics, PerCoreStorageIo};
 use super::hosts::ShardLogResources;
-use super::metadata::CoreMetadataChannel;
+use super::metadata::PerCoreMetadataChannel;
 use super::shards::RecoveredShardState;
 use super::spacing::STRETCHED_MAX_US;
 use super::verifier::CredentialVerifier;
@@ -14,17 +14,17 @@ use vela_base::invariant::broken;
 use vela_cluster::BlockSubmitQueue;
 use vela_config::{Settings, Sync};
 use vela_driver::{
-    InFlightWriteEstimator, MeteredShardLog, StorageDriver, WriteIntervalController,
+    DiskWriteWindowEstimator, MeteredShardLog, StorageDriver, WriteIntervalController,
 };
-use vela_engine::{CoreEngine, CoreMetadataCache, Engine, EngineConfig};
+use vela_engine::{CoreEngine, Engine, EngineConfig, PerCoreMetadataCache};
 
 /// The inputs for building a core's engine and storage.
-pub(super) struct CoreBuildInputs {
+pub(super) struct CpuCoreSetupInputs {
     pub(super) config: EngineConfig,
     pub(super) account: vela_limiter::Account,
-    pub(super) metadata: CoreMetadataCache,
+    pub(super) metadata: PerCoreMetadataCache,
     pub(super) shards: Vec<RecoveredShardState>,
-    pub(super) channel: CoreMetadataChannel,
+    pub(super) channel: PerCoreMetadataChannel,
     pub(super) verifier: Option<CredentialVerifier>,
     pub(super) host: Arc<ShardLogResources>,
     /// The resources that each core provides to its shards' logs, indexed by core.
@@ -41,9 +41,9 @@ pub(super) fn write_budget(settings: &Settings) -> Option<Arc<Mutex<WriteInterva
     (settings.sync == Sync::Always && settings.tick_us >= STRETCHED_MAX_US).then(Arc::default)
 }
 
-impl CoreBuildInputs {
+impl CpuCoreSetupInputs {
     /// Builds the core's engine and storage. Must be called on the core's thread.
-    pub(super) fn build(self) -> (Engine, BrokerCoreStorage) {
+    pub(super) fn build(self) -> (Engine, PerCoreBrokerStorage) {
         let (mut logs, mut shards, mut damaged) = (self.host.logs(), Vec::new(), Vec::new());
         for shard in self.shards {
             shards.push((shard.number, shard.log, shard.state));
@@ -56,14 +56,14 @@ impl CoreBuildInputs {
         for (shard, error) in damaged {
             engine.write_failed(shard, error, Now::default());
         }
-        let disk = BrokerCoreStorage {
+        let disk = PerCoreBrokerStorage {
             driver: StorageDriver::new(logs, self.channel),
             outbox: BlockSubmitQueue::default(),
             verifier: self.verifier,
             host: self.host,
             hosts: self.hosts,
             cache_max: self.cache_max,
-            window: InFlightWriteEstimator::default(),
+            window: DiskWriteWindowEstimator::default(),
             budget: self.budget,
             messages: 0,
         };
@@ -71,23 +71,23 @@ impl CoreBuildInputs {
     }
 }
 
-/// The production [`CoreStorageIo`] of one core, which connects the engine to its logs and the metadata
+/// The production [`PerCoreStorageIo`] of one core, which connects the engine to its logs and the metadata
 /// thread.
-pub(super) struct BrokerCoreStorage {
-    driver: StorageDriver<WalBackend, CoreMetadataChannel, WriteMeter>,
+pub(super) struct PerCoreBrokerStorage {
+    driver: StorageDriver<WalBackend, PerCoreMetadataChannel, WriteMeter>,
     outbox: BlockSubmitQueue,
     verifier: Option<CredentialVerifier>,
     host: Arc<ShardLogResources>,
     hosts: Vec<Arc<ShardLogResources>>,
     cache_max: Option<u64>,
-    window: InFlightWriteEstimator,
+    window: DiskWriteWindowEstimator,
     budget: Option<Arc<Mutex<WriteIntervalController>>>,
     /// The count of published messages that was last reported to the broker-wide limiter of disk
     /// writes per second.
     messages: u64,
 }
 
-impl BrokerCoreStorage {
+impl PerCoreBrokerStorage {
     /// Applies the pending commands from the broker's cluster component or `vela upgrade` to the
     /// engine. Returns whether there were any.
     fn follow_orders(&self, engine: &mut Engine, now: Now) -> bool {
@@ -115,7 +115,7 @@ impl BrokerCoreStorage {
     }
 }
 
-impl CoreStorageIo<Engine> for BrokerCoreStorage {
+impl PerCoreStorageIo<Engine> for PerCoreBrokerStorage {
     fn carry_out(&mut self, engine: &mut Engine, now: Now) -> bool {
         let verifier = self.verifier.as_ref();
         let verifying = verifier.is_some_and(|verifier| verifier.carry_out(engine, now));
@@ -169,7 +169,7 @@ impl CoreStorageIo<Engine> for BrokerCoreStorage {
     fn review_writes(
         &mut self,
         engine: &mut Engine,
-        metrics: &mut CoreMetrics,
+        metrics: &mut PerCoreMetrics,
         now_us: u64,
     ) -> Option<u64> {
         let (mut slowest_us, mut short, mut busy) = (None, Vec::new(), 0);

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde_json::Value;
 
-use vela_engine::CoreMetadataCache;
+use vela_engine::PerCoreMetadataCache;
 use vela_engine::metadata::grace::{self, GRACE_OVER, GRACE_RUNNING};
 use vela_engine::name::TopicName;
 use vela_log::ShardState;
@@ -97,7 +97,7 @@ pub(super) fn begin(
 
 /// Logs, for each topic, what its policies will do once they are enforced.
 pub(super) fn announce<'a>(
-    metadata: &CoreMetadataCache,
+    metadata: &PerCoreMetadataCache,
     retaining: &BTreeSet<String>,
     topics: impl Iterator<Item = TopicStorageUsage<'a>>,
     minutes: u64,

@@ -1,6 +1,6 @@
 //! The per-core resources that the shards' logs use, and the transfer of shards between cores.
 
-use super::post::CoreMailboxes;
+use super::post::CpuCoreMailboxes;
 use super::reactor::ReactorKind;
 use super::read_window::PublishCount;
 use super::wal::WalBackend;
@@ -12,17 +12,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 use vela_base::format::Format;
 use vela_base::invariant::broken;
 use vela_cluster::BlockSubmitQueue;
-use vela_driver::{ShardLogMap, ShardSet, ShardTransferState};
+use vela_driver::{ShardIdBitSet, ShardLogMap, ShardTransferState};
 use vela_engine::cluster::{BrokerId, ClusterTopologySnapshot};
-use vela_engine::{CoreId, EngineMessage, RoutingTable};
+use vela_engine::{CoreId, EngineMessage, ShardToCoreMap};
 use vela_log::wal::{WalError, WalWaker};
 use vela_log_io::file::DiskThreads;
 
-type MovingBrokerShard = ShardTransferState<WalBackend, WriteMeter>;
+type ShardInTransit = ShardTransferState<WalBackend, WriteMeter>;
 
 /// The pending commands for a core from the broker's cluster component or from `vela upgrade`.
 #[derive(Default)]
-pub(super) struct PendingCoreCommands {
+pub(super) struct PendingCpuCoreCommands {
     /// The new storage format of the data directory.
     pub(super) format: Option<Format>,
     /// The newest view of the cluster's brokers and shard owners.
@@ -41,26 +41,26 @@ pub(super) struct PendingCoreCommands {
 pub(super) struct ShardLogResources {
     pub(super) core: CoreId,
     shards: u32,
-    post: Arc<CoreMailboxes<EngineMessage>>,
+    post: Arc<CpuCoreMailboxes<EngineMessage>>,
     /// The core's disk threads, or `None` in a cluster.
     pub(super) threads: Option<Arc<DiskThreads>>,
     pub(super) published: PublishCount,
-    orders: Mutex<PendingCoreCommands>,
+    orders: Mutex<PendingCpuCoreCommands>,
     has_orders: AtomicBool,
     /// The shards whose logs have events to report.
-    ready: Arc<ShardSet>,
+    ready: Arc<ShardIdBitSet>,
     /// The channel for shards that are moving to this core. Its capacity is the total number of
     /// shards, so it is never full.
-    sender: Sender<Box<MovingBrokerShard>>,
-    arrivals: Receiver<Box<MovingBrokerShard>>,
+    sender: Sender<Box<ShardInTransit>>,
+    arrivals: Receiver<Box<ShardInTransit>>,
 }
 
 impl ShardLogResources {
     /// Creates the log resources of every core, and returns them indexed by core. Also starts disk
     /// threads if `disks` specifies their I/O backend.
     pub(super) fn start_all(
-        post: &Arc<CoreMailboxes<EngineMessage>>,
-        routing: &RoutingTable,
+        post: &Arc<CpuCoreMailboxes<EngineMessage>>,
+        routing: &ShardToCoreMap,
         disks: Option<ReactorKind>,
     ) -> Result<Vec<Arc<Self>>, WalError> {
         let shards = routing.shards();
@@ -86,7 +86,7 @@ impl ShardLogResources {
                 threads: disks.map(|reactor| threads(core, reactor)).transpose()?,
                 orders: Mutex::default(),
                 has_orders: AtomicBool::new(false),
-                ready: Arc::new(ShardSet::new(shards)),
+                ready: Arc::new(ShardIdBitSet::new(shards)),
                 sender,
                 arrivals,
             }))
@@ -110,7 +110,7 @@ impl ShardLogResources {
 
     /// Hands a shard to this core. Called by the core that the shard has left, or by the cluster
     /// component that has loaded it.
-    pub(super) fn send(&self, shard: MovingBrokerShard) {
+    pub(super) fn send(&self, shard: ShardInTransit) {
         if self.sender.try_send(Box::new(shard)).is_err() {
             broken!(
                 "more than {} shards wait for core {}",
@@ -121,14 +121,14 @@ impl ShardLogResources {
         self.post.wake(self.core);
     }
 
-    pub(super) fn order(&self, add: impl FnOnce(&mut PendingCoreCommands)) {
+    pub(super) fn order(&self, add: impl FnOnce(&mut PendingCpuCoreCommands)) {
         add(&mut self.orders.lock().unwrap_or_else(PoisonError::into_inner));
         self.has_orders.store(true, Ordering::SeqCst);
         self.post.wake(self.core);
     }
 
     #[inline]
-    pub(super) fn take_orders(&self) -> Option<PendingCoreCommands> {
+    pub(super) fn take_orders(&self) -> Option<PendingCpuCoreCommands> {
         let any =
             self.has_orders.load(Ordering::SeqCst) && self.has_orders.swap(false, Ordering::SeqCst);
         any.then(|| {
@@ -147,7 +147,7 @@ impl ShardLogResources {
 
     /// Takes the next shard that has moved to this core, and connects its log to this core's disk
     /// threads, waker and queue of block writes (`outbox`).
-    pub(super) fn receive(&self, outbox: &mut BlockSubmitQueue) -> Option<MovingBrokerShard> {
+    pub(super) fn receive(&self, outbox: &mut BlockSubmitQueue) -> Option<ShardInTransit> {
         let mut shard = self.arrivals.try_recv().ok()?;
         if let Some(log) = &mut shard.log {
             let waker = self.waker(shard.parts.number());

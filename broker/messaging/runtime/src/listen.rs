@@ -8,7 +8,7 @@
 use super::connection_limits::{ConnectionLimitConfig, ConnectionLimitPermit, ConnectionLimiter};
 use super::contract::CoreId;
 use super::error::StartError;
-use super::post::{AcceptedSocket, CoreMailboxes};
+use super::post::{AcceptedSocket, CpuCoreMailboxes};
 use bytes::BytesMut;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{Domain, Protocol, Socket, Type};
@@ -174,7 +174,7 @@ pub(super) struct BinaryProtocolListener {
 
 /// Accepts connections, enforces the connection limits, and passes the connections to cores.
 pub(super) struct ConnectionAcceptor<M> {
-    post: Arc<CoreMailboxes<M>>,
+    post: Arc<CpuCoreMailboxes<M>>,
     pub(super) connection_limits: Arc<ConnectionLimiter>,
     pub(super) unauthenticated: Arc<UnauthenticatedConnRegistry>,
     authentication: bool,
@@ -184,7 +184,7 @@ pub(super) struct ConnectionAcceptor<M> {
 
 impl<M: Send + 'static> ConnectionAcceptor<M> {
     pub(super) fn new(
-        post: Arc<CoreMailboxes<M>>,
+        post: Arc<CpuCoreMailboxes<M>>,
         settings: &Settings,
         handshakes: Option<TlsHandshakeThreads>,
     ) -> Self {
@@ -404,7 +404,7 @@ fn pause(stop: &UnixStream) -> io::Result<bool> {
 fn begin_handshake<M: Send + 'static>(
     threads: &TlsHandshakeThreads,
     mut accepted: AcceptedSocket,
-    post: Arc<CoreMailboxes<M>>,
+    post: Arc<CpuCoreMailboxes<M>>,
 ) {
     /// Delay before retrying to pass a socket to a core whose mailbox is full.
     const RETRY: Duration = Duration::from_millis(5);

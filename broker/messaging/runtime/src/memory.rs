@@ -27,10 +27,10 @@ pub(super) use self::small_limit::small_limit;
 use self::watch::StalledConnectionScanner;
 use super::conn::Conn;
 use super::contract::{
-    ConnId, CoreEngine, CoreId, CoreStorageIo, EngineBufferUsage, Now, SocketReadMode,
+    ConnId, CoreEngine, CoreId, EngineBufferUsage, Now, PerCoreStorageIo, SocketReadMode,
 };
-use super::core::CoreEventLoop;
-use super::post::CoreMailboxes;
+use super::core::PerCoreEventLoop;
+use super::post::CpuCoreMailboxes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use vela_base::invariant::broken;
@@ -54,7 +54,7 @@ const CLASSES: [(usize, u64); 2] = [(128 * 1024, 1), (1088 * 1024, 3)];
 /// connections, so that no other connection waits for those frames. This pool gets an additional
 /// eighth of the core's memory for partly received frames.
 const UNAUTHENTICATED_POOL: usize = CLASSES.len() + 1;
-/// The special value of `CoreInboundMemory::share` that means that the memory for partly received
+/// The special value of `PerCoreInboundMemory::share` that means that the memory for partly received
 /// frames is unlimited.
 const UNBOUNDED: u64 = u64::MAX;
 
@@ -73,14 +73,14 @@ impl Accounting for ReceiveBufferTracker {
 
 /// The buffer into which a connection's next bytes are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReadDestination {
+pub(super) enum SocketReadBuffer {
     /// Read directly into the buffer of the partly received frame, and not past the frame's end.
     Frame,
     /// Read at most this many bytes into the core's shared receive buffer.
     Buffer(usize),
 }
 
-impl ReadDestination {
+impl SocketReadBuffer {
     /// Limits a read into the core's shared receive buffer to `bytes`. A read into a frame's own
     /// buffer is unchanged.
     pub(super) fn at_most(self, bytes: usize) -> Self {
@@ -102,7 +102,7 @@ struct FrameMemoryRequest {
 }
 
 /// One core's accounting and limits for the memory of received frames.
-pub(super) struct CoreInboundMemory {
+pub(super) struct PerCoreInboundMemory {
     pub(super) intake: Arc<SharedInboundMemoryState>,
     cores: u16,
     listener: Listener,
@@ -129,11 +129,11 @@ pub(super) struct CoreInboundMemory {
     watch: StalledConnectionScanner,
 }
 
-impl CoreInboundMemory {
+impl PerCoreInboundMemory {
     pub(super) fn new<M: Send + 'static>(
         intake: Arc<SharedInboundMemoryState>,
         id: CoreId,
-        post: &Arc<CoreMailboxes<M>>,
+        post: &Arc<CpuCoreMailboxes<M>>,
     ) -> Self {
         let waker = Arc::clone(post);
         let listener = intake.limiter.register(move || waker.wake(id));
@@ -290,13 +290,13 @@ impl CoreInboundMemory {
     }
 }
 
-impl Drop for CoreInboundMemory {
+impl Drop for PerCoreInboundMemory {
     fn drop(&mut self) {
         self.report(EngineBufferUsage::default(), 0);
     }
 }
 
-impl CoreInboundMemory {
+impl PerCoreInboundMemory {
     /// Updates the shared memory counters with this core's current buffer usage.
     fn report(&mut self, held: EngineBufferUsage, outbound: usize) {
         let memory = self.intake.limiter.memory();
@@ -320,10 +320,10 @@ impl CoreInboundMemory {
     }
 }
 
-impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
+impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Returns the buffer into which the connection's next bytes are read. Returns `None` if the connection must not be read now, in which
     /// case it is woken later.
-    pub(super) fn read_destination(&mut self, key: usize, now: Now) -> Option<ReadDestination> {
+    pub(super) fn read_destination(&mut self, key: usize, now: Now) -> Option<SocketReadBuffer> {
         let source = self.find_source(key, now);
         if let Some(conn) = self.conns.get_mut(key) {
             if source.is_none() {
@@ -339,7 +339,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
         source
     }
 
-    fn find_source(&mut self, key: usize, now: Now) -> Option<ReadDestination> {
+    fn find_source(&mut self, key: usize, now: Now) -> Option<SocketReadBuffer> {
         if self.reads_held() {
             self.queues.mail_blocked.push(key);
             return None;
@@ -374,9 +374,9 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             // When read through the shared buffer, the frame's end arrives together with the following frames, so its own buffer needs the
             // full frame size.
             let (capacity, source) = if tight || missing >= IN_PLACE_MIN {
-                (capacity, ReadDestination::Frame)
+                (capacity, SocketReadBuffer::Frame)
             } else {
-                (total, ReadDestination::Buffer(limit))
+                (total, SocketReadBuffer::Buffer(limit))
             };
             let engine = &mut self.engine;
             if capacity <= free || self.memory.admit(engine, key, conn, total, capacity) {
@@ -399,7 +399,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             }
             self.release_claim(key);
         } else {
-            return Some(ReadDestination::Buffer(limit));
+            return Some(SocketReadBuffer::Buffer(limit));
         }
         self.hold_for_memory(key, id, now);
         None
@@ -545,7 +545,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     }
 }
 
-impl CoreInboundMemory {
+impl PerCoreInboundMemory {
     /// Returns the maximum number of bytes to read at once into the core's shared receive buffer.
     fn buffer_limit(&self, conn: &Conn, free: usize) -> usize {
         // When memory is short, read only half of what a partly received frame may use without

@@ -12,7 +12,7 @@ use vela_base::invariant::broken;
 use vela_driver::metadata::{
     IN_FLIGHT_MAX, MetadataStoreChange, MetadataStoreReply, MetadataStoreRequest, MetadataTransport,
 };
-use vela_engine::{MetadataRequest, MetadataRequestToken, MetadataWriteError, ShardId};
+use vela_engine::{MetadataRequest, MetadataWriteError, MetadataWriteRequester, ShardId};
 use vela_log::wal::WalWaker;
 use vela_log_io::meta::{
     LocalMetadataError, LocalMetadataRequest, LocalMetadataResponse, LocalMetadataResult,
@@ -35,9 +35,9 @@ struct MetadataChangeNotification {
 
 /// Calls the callback of a metadata write when the last core has dropped its notification of the
 /// change.
-struct CompletionGuard(Mutex<Option<(MetadataResultCallback, LocalMetadataResult)>>);
+struct MetadataWriteNotifyGuard(Mutex<Option<(MetadataResultCallback, LocalMetadataResult)>>);
 
-impl Drop for CompletionGuard {
+impl Drop for MetadataWriteNotifyGuard {
     fn drop(&mut self) {
         let completion = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
         if let Some((done, result)) = completion.take() {
@@ -123,7 +123,7 @@ impl SharedMetadataStore {
             Arc<MetadataChangeSubscribers>,
             MetadataChangeReceivers,
         ),
-    ) -> (Arc<Self>, Vec<CoreMetadataChannel>) {
+    ) -> (Arc<Self>, Vec<PerCoreMetadataChannel>) {
         let shared = Arc::new(Self {
             service,
             subscribers,
@@ -131,7 +131,7 @@ impl SharedMetadataStore {
         let wakes = shared.subscribers.cores.iter().map(|(_, wake)| wake);
         let channel = |(changes, wake): (_, &WalWaker)| {
             let (reply_sender, replies) = bounded(IN_FLIGHT_MAX);
-            CoreMetadataChannel {
+            PerCoreMetadataChannel {
                 shared: Arc::clone(&shared),
                 changes,
                 reply_sender,
@@ -173,7 +173,7 @@ impl SharedMetadataStore {
             let Some(done) = take(&later) else { return };
             match change.filter(|_| result.is_ok() && announces) {
                 Some((key, value)) => {
-                    let completion = CompletionGuard(Mutex::new(Some((done, result))));
+                    let completion = MetadataWriteNotifyGuard(Mutex::new(Some((done, result))));
                     subscribers.notify(&key, value.as_ref(), Some(Arc::new(completion)));
                 }
                 None => done(result),
@@ -188,7 +188,7 @@ impl SharedMetadataStore {
 }
 
 /// One core's connection to [`SharedMetadataStore`].
-pub(super) struct CoreMetadataChannel {
+pub(super) struct PerCoreMetadataChannel {
     shared: Arc<SharedMetadataStore>,
     changes: Receiver<MetadataChangeNotification>,
     reply_sender: Sender<MetadataStoreReply>,
@@ -196,7 +196,7 @@ pub(super) struct CoreMetadataChannel {
     wake: WalWaker,
 }
 
-impl CoreMetadataChannel {
+impl PerCoreMetadataChannel {
     /// Creates the callback that sends a request's result back to this core. `reply` runs on the
     /// metadata thread.
     fn callback(
@@ -227,7 +227,7 @@ impl CoreMetadataChannel {
             // so that publishing does not depend on the metadata store.
             (
                 MetadataBackend::Cluster(node),
-                MetadataRequestToken::LedgerIds(shard),
+                MetadataWriteRequester::LedgerIds(shard),
                 Some(mark),
             ) => {
                 let reply = MetadataStoreReply::Write(
@@ -251,7 +251,7 @@ impl CoreMetadataChannel {
             },
             None => LocalMetadataRequest::Delete { key, expected },
         };
-        if let token @ MetadataRequestToken::Definition(..) = request.token {
+        if let token @ MetadataWriteRequester::Definition(..) = request.token {
             let reply = move |result| MetadataStoreReply::Write(token, written(result));
             self.shared.request(change, self.callback(reply));
             return Ok(());
@@ -321,7 +321,7 @@ pub(super) fn error_text(result: LocalMetadataResult) -> String {
     }
 }
 
-impl MetadataTransport for CoreMetadataChannel {
+impl MetadataTransport for PerCoreMetadataChannel {
     fn send(&mut self, request: MetadataStoreRequest) -> Result<(), String> {
         let sent = match request {
             MetadataStoreRequest::Write(request) => self.write(request),
@@ -357,7 +357,7 @@ impl MetadataTransport for CoreMetadataChannel {
 
 /// Drops the queued change notifications, so that no metadata writer waits for a core that has
 /// stopped to apply them.
-impl Drop for CoreMetadataChannel {
+impl Drop for PerCoreMetadataChannel {
     fn drop(&mut self) {
         self.changes.try_iter().for_each(drop);
     }
@@ -370,7 +370,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeMap;
     use std::time::Duration;
-    use vela_engine::MetadataRequestToken::Key;
+    use vela_engine::MetadataWriteRequester::Key;
     use vela_log_io::meta::{LocalMetadataService, MemoryMetadataStore};
 
     const LIMIT: Duration = Duration::from_secs(60);
@@ -380,7 +380,7 @@ mod tests {
     /// it is woken.
     fn shared() -> (
         Arc<SharedMetadataStore>,
-        Vec<CoreMetadataChannel>,
+        Vec<PerCoreMetadataChannel>,
         impl Fn() -> u8,
     ) {
         let service =

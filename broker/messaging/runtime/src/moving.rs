@@ -2,8 +2,8 @@
 //! engine's session.
 
 use super::conn::{Conn, ConnectionPhase, NextReadTrigger};
-use super::contract::{ConnId, CoreEngine, CoreId, CoreStorageIo, Now, SessionMovePayload};
-use super::core::CoreEventLoop;
+use super::contract::{ConnId, CoreEngine, CoreId, Now, PerCoreStorageIo, SessionHandoffPayload};
+use super::core::PerCoreEventLoop;
 use vela_base::invariant::broken;
 
 /// How long a connection stays on a core after being moved there to relieve a saturated core, in
@@ -24,7 +24,7 @@ impl Conn {
     }
 }
 
-impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
+impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Moves a connection, whose traffic goes mostly to core `topics`, if another core suits it
     /// better. If it cannot move now, the engine reports it again later.
     pub(super) fn move_conn_if_better(&mut self, id: ConnId, topics: CoreId, now: Now) {
@@ -50,7 +50,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     }
 
     /// Adopts a connection that has moved to this core.
-    pub(super) fn adopt_moved_conn(&mut self, id: ConnId, socket: SessionMovePayload, now: Now) {
+    pub(super) fn adopt_moved_conn(&mut self, id: ConnId, socket: SessionHandoffPayload, now: Now) {
         let Ok(mut conn) = socket.downcast::<Conn>() else {
             self.engine.closed(id, now);
             return broken!("{id:?} arrives without its socket");

@@ -45,7 +45,7 @@ const DATABASE_FRAMES: u64 = 8;
 /// Decides whether a core batches its socket reads on a periodic timer (tick), and when the next
 /// tick is due.
 #[derive(Debug)]
-pub(super) struct ReadBatchingController {
+pub(super) struct SocketReadBatcher {
     configured_us: u64,
     every_us: u64,
     /// The time in microseconds at which the core next reads its low-traffic sockets together, or
@@ -100,7 +100,7 @@ impl FrameRateMeasurement {
     }
 }
 
-impl ReadBatchingController {
+impl SocketReadBatcher {
     /// Creates the controller for batching socket reads every `every_us` microseconds. 0 disables
     /// batching.
     pub(super) fn new(every_us: u64) -> Self {
@@ -322,7 +322,7 @@ mod tests {
 
     /// Simulates one second of 150-byte frames arriving at a fixed interval. Returns the number of
     /// event loop iterations.
-    fn steady(mut pace: ReadBatchingController, every_us: u64) -> u64 {
+    fn steady(mut pace: SocketReadBatcher, every_us: u64) -> u64 {
         let (mut turns, mut read) = (0, 0);
         for now in (0..1_000_000).step_by(10) {
             let there = now / every_us + 1;
@@ -342,7 +342,7 @@ mod tests {
 
     /// Simulates a client that sends its next frame `pause_us` after the previous frame was read.
     /// Returns the number of frames in one second.
-    fn one_at_a_time(mut pace: ReadBatchingController, pause_us: u64) -> u64 {
+    fn one_at_a_time(mut pace: SocketReadBatcher, pause_us: u64) -> u64 {
         let (mut frames, mut comes) = (0, 0);
         for now in (0..1_000_000).step_by(10) {
             let due = match pace.next_us() {
@@ -364,26 +364,26 @@ mod tests {
     #[test]
     fn what_comes_more_often_than_a_tick_is_gathered() {
         for every_us in [20, 100, 400] {
-            let turns = steady(ReadBatchingController::new(TICK), every_us);
+            let turns = steady(SocketReadBatcher::new(TICK), every_us);
             assert!((480..650).contains(&turns), "{every_us} us: {turns} turns");
         }
     }
 
     #[test]
     fn what_comes_less_often_is_taken_at_once() {
-        assert_eq!(steady(ReadBatchingController::new(TICK), 5000), 200);
+        assert_eq!(steady(SocketReadBatcher::new(TICK), 5000), 200);
     }
 
     #[test]
     fn a_client_that_waits_for_each_answer_does_not_wait_for_the_tick() {
-        let frames = one_at_a_time(ReadBatchingController::new(TICK), 500);
+        let frames = one_at_a_time(SocketReadBatcher::new(TICK), 500);
         assert!(frames > 1600, "{frames} of 2000");
     }
 
     #[test]
     fn a_database_gets_fewer_writes_under_load_and_a_light_load_at_once() {
         let database = || {
-            let mut pace = ReadBatchingController::new(TICK);
+            let mut pace = SocketReadBatcher::new(TICK);
             pace.suit_database(true);
             pace
         };
@@ -395,13 +395,13 @@ mod tests {
         bucket.suit_database(false);
         assert_eq!(
             steady(bucket, 100),
-            steady(ReadBatchingController::new(TICK), 100)
+            steady(SocketReadBatcher::new(TICK), 100)
         );
     }
 
     #[test]
     fn a_flood_is_not_kept_waiting() {
-        let mut pace = ReadBatchingController::new(TICK);
+        let mut pace = SocketReadBatcher::new(TICK);
         for n in 1..100 {
             pace.turn(400, 60_000, n * 100);
             assert!(!pace.ticks());
@@ -417,7 +417,7 @@ mod tests {
 
     #[test]
     fn a_flood_in_small_portions_ends_the_ticks() {
-        let mut pace = ReadBatchingController::new(TICK);
+        let mut pace = SocketReadBatcher::new(TICK);
         (0..100).for_each(|n| pace.turn(1, 150, n * 200));
         assert!(pace.ticks());
         (0..2).for_each(|n| pace.turn(192, 32 * 1024, 20_000 + n * 200));
@@ -426,7 +426,7 @@ mod tests {
 
     #[test]
     fn ticks_await_those_who_went_on_the_last_time() {
-        let mut pace = ReadBatchingController::new(TICK);
+        let mut pace = SocketReadBatcher::new(TICK);
         (0..100).for_each(|n| pace.turn(1, 150, n * 200));
         let mut cadence = ConnSendPattern::default();
         for (ms, brought, awaited, why) in [
@@ -445,7 +445,7 @@ mod tests {
 
     #[test]
     fn without_a_tick_there_is_none() {
-        let mut pace = ReadBatchingController::new(0);
+        let mut pace = SocketReadBatcher::new(0);
         for n in 0..1000 {
             pace.turn(1, 100, n * 10);
         }

@@ -23,7 +23,7 @@ const IDLE: u64 = 50;
 
 /// One core's view of the loads of all cores.
 #[derive(Debug)]
-pub(super) struct ConnectionBalancer {
+pub(super) struct ConnectionToCoreBalancer {
     here: CoreId,
     /// The start time of the load measurement period, and each core's total working time at that
     /// point, in microseconds.
@@ -34,7 +34,7 @@ pub(super) struct ConnectionBalancer {
     moves_left: u32,
 }
 
-impl ConnectionBalancer {
+impl ConnectionToCoreBalancer {
     pub(super) fn new(here: CoreId, cores: CoreId, us: u64) -> Self {
         Self {
             here,
@@ -86,8 +86,8 @@ mod tests {
     use super::*;
 
     /// Returns core 0's placement state after one period with these loads.
-    fn with_loads(loads: &[u64]) -> ConnectionBalancer {
-        let mut placement = ConnectionBalancer::new(0, loads.len() as CoreId, 0);
+    fn with_loads(loads: &[u64]) -> ConnectionToCoreBalancer {
+        let mut placement = ConnectionToCoreBalancer::new(0, loads.len() as CoreId, 0);
         let load = |core| loads.get(usize::from(core)).copied().unwrap_or(0);
         placement.measure(PERIOD_US, |core| load(core) * PERIOD_US / 100);
         placement

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use vela_config::endpoints::{HTTP, HTTPS, Listeners, PULSAR, PULSAR_TLS, url};
 use vela_config::{CorePorts, Settings};
 use vela_engine::ServiceAddress;
-use vela_http::{BrokerTopology, WebPort};
+use vela_http::{BrokerLookupInfo, WebServiceListener};
 use vela_security::handshakes::TlsHandshakeThreads;
 use vela_security::tls::ServerTlsContext;
 
@@ -22,26 +22,26 @@ const CORE: PortSettingName = ("corePorts", "--core-ports");
 const OTHER: PortSettingName = ("bindAddresses", "--bind-addresses");
 
 /// The ports that are bound but not yet listening.
-pub(super) struct BoundPorts {
-    ports: Vec<BoundPort>,
+pub(super) struct BoundListenSockets {
+    ports: Vec<BoundListenSocket>,
     listeners: Listeners,
     advertised: Option<String>,
     /// The certificates, if any port has TLS.
     pub(super) tls: Option<Arc<ServerTlsContext>>,
 }
 
-struct BoundPort {
+struct BoundListenSocket {
     socket: Socket,
     ip: IpAddr,
     number: u16,
     scheme: &'static str,
     setting: PortSettingName,
-    purpose: PortPurpose,
+    purpose: ListenerPurpose,
 }
 
 /// The clients that a port serves.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum PortPurpose {
+enum ListenerPurpose {
     /// Clients of the internal listener, on the port that all cores share.
     Shared,
     /// Clients of the topics that this core owns.
@@ -50,7 +50,7 @@ enum PortPurpose {
     Listener,
 }
 
-impl BoundPorts {
+impl BoundListenSockets {
     /// Binds all ports, and reads the certificates.
     ///
     /// # Errors
@@ -67,7 +67,7 @@ impl BoundPorts {
             tls: None,
         };
         for (number, scheme, setting) in main_ports(settings)? {
-            ports.add((ip, number), scheme, setting, PortPurpose::Shared)?;
+            ports.add((ip, number), scheme, setting, ListenerPurpose::Shared)?;
         }
         if let CorePorts::From(first) = settings.core_ports {
             for core in 0..cores {
@@ -77,7 +77,7 @@ impl BoundPorts {
                         .checked_add(core)
                         .ok_or(StartError::CorePorts { first, cores })?,
                 };
-                ports.add((ip, number), PULSAR, CORE, PortPurpose::Core(core))?;
+                ports.add((ip, number), PULSAR, CORE, ListenerPurpose::Core(core))?;
             }
         }
         for endpoint in &settings.bind_addresses.0 {
@@ -87,8 +87,8 @@ impl BoundPorts {
                 return Err(StartError::Listener { endpoint, listener });
             }
             let purpose = match listener == ports.listeners.internal {
-                true => PortPurpose::Shared,
-                false => PortPurpose::Listener,
+                true => ListenerPurpose::Shared,
+                false => ListenerPurpose::Listener,
             };
             let at = (listen::address(&endpoint.host)?, endpoint.port);
             let number = ports.add(at, endpoint.scheme, OTHER, purpose)?;
@@ -114,10 +114,10 @@ impl BoundPorts {
         (ip, number): (IpAddr, u16),
         scheme: &'static str,
         setting: PortSettingName,
-        purpose: PortPurpose,
+        purpose: ListenerPurpose,
     ) -> Result<u16, StartError> {
         let (socket, number) = listen::bind(ip, number, setting)?;
-        self.ports.push(BoundPort {
+        self.ports.push(BoundListenSocket {
             socket,
             ip,
             number,
@@ -146,21 +146,21 @@ impl BoundPorts {
         }
     }
 
-    fn shared(&self, scheme: &str) -> Option<&BoundPort> {
+    fn shared(&self, scheme: &str) -> Option<&BoundListenSocket> {
         let mut ports = self.ports.iter();
-        ports.find(|port| port.scheme == scheme && port.purpose == PortPurpose::Shared)
+        ports.find(|port| port.scheme == scheme && port.purpose == ListenerPurpose::Shared)
     }
 
     /// Returns the addresses that lookups report: one set for the binary protocol and one for HTTP.
     pub(super) fn lookups(
         &self,
-        routing: &Arc<vela_engine::RoutingTable>,
-    ) -> (ServiceAddress, BrokerTopology) {
+        routing: &Arc<vela_engine::ShardToCoreMap>,
+    ) -> (ServiceAddress, BrokerLookupInfo) {
         let number = |scheme| self.shared(scheme).map_or(0, |port| port.number);
         let of_cores = self
             .ports
             .iter()
-            .filter(|port| matches!(port.purpose, PortPurpose::Core(_)));
+            .filter(|port| matches!(port.purpose, ListenerPurpose::Core(_)));
         let service = ServiceAddress {
             advertised: self.advertised.clone(),
             port: number(PULSAR),
@@ -168,7 +168,7 @@ impl BoundPorts {
             core_ports: of_cores.map(|port| port.number).collect(),
             listeners: Arc::new(self.listeners.clone()),
         };
-        let topology = BrokerTopology {
+        let topology = BrokerLookupInfo {
             routing: Arc::clone(routing),
             advertised: self.advertised.clone(),
             port: service.port,
@@ -186,7 +186,7 @@ impl BoundPorts {
         self,
         handshakes: Option<&TlsHandshakeThreads>,
         budget: &vela_system::sockets::SocketBufferBudget,
-    ) -> Result<(Vec<BinaryProtocolListener>, Vec<WebPort>), StartError> {
+    ) -> Result<(Vec<BinaryProtocolListener>, Vec<WebServiceListener>), StartError> {
         let (mut listeners, mut web) = (Vec::new(), Vec::new());
         for port in self.ports {
             let listener = listen::open(port.socket, port.ip, port.number, port.setting, budget)?;
@@ -194,11 +194,11 @@ impl BoundPorts {
                 let tls = handshakes
                     .filter(|_| port.scheme == HTTPS)
                     .map(|threads| Arc::clone(&threads.handshaker));
-                web.push(WebPort { listener, tls });
+                web.push(WebServiceListener { listener, tls });
             } else {
                 let core = match port.purpose {
-                    PortPurpose::Core(core) => Some(core),
-                    PortPurpose::Shared | PortPurpose::Listener => None,
+                    ListenerPurpose::Core(core) => Some(core),
+                    ListenerPurpose::Shared | ListenerPurpose::Listener => None,
                 };
                 let tls = port.scheme == PULSAR_TLS;
                 listeners.push(BinaryProtocolListener {

@@ -44,7 +44,7 @@ pub(super) struct AcceptedSocket {
 /// here, so mailboxes are aligned to avoid false sharing.
 #[derive(Debug)]
 #[repr(align(128))]
-struct CoreMailbox<M> {
+struct CpuCoreMailbox<M> {
     mail: Sender<(CoreId, Vec<M>)>,
     sockets: Sender<AcceptedSocket>,
     mail_in: Receiver<(CoreId, Vec<M>)>,
@@ -74,18 +74,18 @@ struct CoreMailbox<M> {
 
 /// The mailboxes of all cores, shared by the cores, the acceptor and the storage threads.
 #[derive(Debug)]
-pub(super) struct CoreMailboxes<M> {
-    mailboxes: Vec<CoreMailbox<M>>,
+pub(super) struct CpuCoreMailboxes<M> {
+    mailboxes: Vec<CpuCoreMailbox<M>>,
     stopping: AtomicBool,
 }
 
-impl<M: Send + 'static> CoreMailboxes<M> {
+impl<M: Send + 'static> CpuCoreMailboxes<M> {
     pub(super) fn new(cores: u16) -> Self {
         let mailboxes = (0..cores)
             .map(|_| {
                 let (mail, mail_in) = bounded(BATCHES);
                 let (sockets, sockets_in) = bounded(SOCKETS);
-                CoreMailbox {
+                CpuCoreMailbox {
                     mail,
                     sockets,
                     mail_in,
@@ -115,7 +115,7 @@ impl<M: Send + 'static> CoreMailboxes<M> {
     }
 
     /// The mailbox of a core.
-    fn mailbox(&self, core: CoreId) -> Option<&CoreMailbox<M>> {
+    fn mailbox(&self, core: CoreId) -> Option<&CpuCoreMailbox<M>> {
         let mailbox = self.mailboxes.get(usize::from(core));
         if mailbox.is_none() {
             broken!("core {core} does not exist");
@@ -393,7 +393,7 @@ mod tests {
         }
     }
 
-    fn woken(post: &CoreMailboxes<u32>, core: CoreId) -> Arc<Counter> {
+    fn woken(post: &CpuCoreMailboxes<u32>, core: CoreId) -> Arc<Counter> {
         let counter = Arc::new(Counter::default());
         post.set_waker(core, &Waker::from(Arc::clone(&counter)));
         counter
@@ -401,7 +401,7 @@ mod tests {
 
     #[test]
     fn one_wake_for_many_batches_and_none_while_the_core_is_awake() {
-        let post = CoreMailboxes::new(2);
+        let post = CpuCoreMailboxes::new(2);
         let counter = woken(&post, 1);
         for n in 0..4 {
             post.send(0, 1, vec![n]).unwrap();
@@ -423,7 +423,7 @@ mod tests {
 
     #[test]
     fn a_full_mailbox_gives_the_batch_back_and_tells_when_there_is_room() {
-        let post = CoreMailboxes::new(2);
+        let post = CpuCoreMailboxes::new(2);
         let sender = woken(&post, 0);
         let mut sent = 0;
         let refused = loop {
@@ -447,12 +447,12 @@ mod tests {
     #[test]
     #[should_panic(expected = "core 1 ends a connection more than it had")]
     fn a_connection_ends_twice() {
-        CoreMailboxes::<u32>::new(2).connection_closed(1);
+        CpuCoreMailboxes::<u32>::new(2).connection_closed(1);
     }
 
     #[test]
     fn quiet_is_all_cores_and_all_mailboxes() {
-        let post = CoreMailboxes::new(2);
+        let post = CpuCoreMailboxes::new(2);
         post.set_quiet(0, true);
         assert!(!post.all_quiet());
         post.set_quiet(1, true);

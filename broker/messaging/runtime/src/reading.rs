@@ -2,9 +2,9 @@
 //! triggers each connection's next read.
 
 use super::conn::{ConnectionPhase, FrameProcessingResult, NextReadTrigger, SocketReadResult};
-use super::contract::{ConnId, CoreEngine, CoreStorageIo, Now};
-use super::core::CoreEventLoop;
-use super::memory::ReadDestination;
+use super::contract::{ConnId, CoreEngine, Now, PerCoreStorageIo};
+use super::core::PerCoreEventLoop;
+use super::memory::SocketReadBuffer;
 use super::queues::STRETCH_US;
 use super::reactor::{
     ReactorEvent, SLOT, SocketCallBatch, SocketCallResult, SocketOperation, SocketToken,
@@ -31,7 +31,7 @@ pub(super) struct SocketReadCounts {
     pub(super) bytes: usize,
 }
 
-impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
+impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Handles the reactor's events.
     pub(super) fn handle_reactor_events(&mut self) {
         let mut found = std::mem::take(&mut self.ready);
@@ -211,8 +211,8 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             }
             match self.read_destination(key, now) {
                 None => self.watch(key, now),
-                Some(ReadDestination::Frame) => self.read_unbatched(key, fair, now),
-                Some(ReadDestination::Buffer(limit)) => {
+                Some(SocketReadBuffer::Frame) => self.read_unbatched(key, fair, now),
+                Some(SocketReadBuffer::Buffer(limit)) => {
                     self.add_read(&mut calls, key, limit.min(SLOT).min(self.share()), now);
                     if calls.is_full() {
                         self.read_batch(&mut calls, now);
@@ -427,7 +427,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
             };
             total += read.bytes();
             let drained = !matches!(read, SocketReadResult::Full(_));
-            if drained || total >= part || source != ReadDestination::Frame && total >= share {
+            if drained || total >= part || source != SocketReadBuffer::Frame && total >= share {
                 if let Some(conn) = self.conns.get_mut(key) {
                     conn.large_reads = total >= SMALL;
                 }
@@ -441,7 +441,7 @@ impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
     pub(super) fn read_and_feed(
         &mut self,
         key: usize,
-        source: ReadDestination,
+        source: SocketReadBuffer,
         now: Now,
     ) -> Option<SocketReadResult> {
         let conn = self.conns.get_mut(key)?;

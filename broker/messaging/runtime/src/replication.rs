@@ -2,7 +2,7 @@
 
 use super::clock::MonotonicClock;
 use super::metadata::error_text;
-use super::web::HttpBrokerHandle;
+use super::web::AdminApiBrokerHandle;
 use bytes::Bytes;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::io;
@@ -12,8 +12,8 @@ use tokio::sync::Notify;
 use vela_config::Settings;
 use vela_engine::admin::{AdminRequest, AdminResponder};
 use vela_engine::message::CoreId;
-use vela_engine::{Now, RoutingTable};
-use vela_http::HttpServerBackend;
+use vela_engine::{Now, ShardToCoreMap};
+use vela_http::AdminApiBrokerAccess;
 use vela_limiter::Account;
 use vela_log_io::meta::{LocalMetadataRequest, LocalMetadataResponse};
 use vela_metadata::Table;
@@ -21,7 +21,7 @@ use vela_replication_io::{GeoReplicationEnvironment, GeoReplicationService, Meta
 
 /// Starts geo-replication, which accesses the cores in the same way as the HTTP server.
 pub(super) fn start(
-    broker: Arc<HttpBrokerHandle>,
+    broker: Arc<AdminApiBrokerHandle>,
     clusters_changed: Arc<Notify>,
 ) -> GeoReplicationService {
     GeoReplicationService::start(BrokerReplicationContext {
@@ -33,7 +33,7 @@ pub(super) fn start(
 }
 
 struct BrokerReplicationContext {
-    broker: Arc<HttpBrokerHandle>,
+    broker: Arc<AdminApiBrokerHandle>,
     clusters_changed: Arc<Notify>,
     clock: MonotonicClock,
     /// The CPU affinity mask of the process.
@@ -49,7 +49,7 @@ impl GeoReplicationEnvironment for BrokerReplicationContext {
         self.broker.account()
     }
 
-    fn routing(&self) -> &RoutingTable {
+    fn routing(&self) -> &ShardToCoreMap {
         &self.broker.topology.routing
     }
 

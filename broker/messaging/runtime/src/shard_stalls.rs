@@ -1,16 +1,16 @@
 //! Reports one shard's in-flight reads, writes and jobs to the stall watchdog.
 
 use std::sync::Arc;
-use vela_log::sorted::{BackgroundIoResult, BackgroundIoTask, TableJob, TableQueryTarget};
+use vela_log::sorted::{BackgroundIoResult, BackgroundIoTask, EntryLookupTarget, SortedTableJob};
 use vela_log::wal::{DiskSpaceState, WalEvent};
 use vela_log::{Position, TopicId};
-use vela_system::stalls::{MonitoredTaskKind, ProgressReporter, STALLS};
+use vela_system::stalls::{MonitoredTaskKind, STALLS, StallDetectorHeartbeat};
 
 /// The key that matches a log request with its completion.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum LogRequestKey {
     Block(u64),
-    Sorted(TopicId, TableQueryTarget),
+    Sorted(TopicId, EntryLookupTarget),
     Unsorted((TopicId, Position)),
     Load(TopicId),
     Checkpoint,
@@ -21,8 +21,8 @@ pub(super) enum LogRequestKey {
 pub(super) struct ShardStallTracker {
     shard: u32,
     /// The in-flight requests, oldest first. The shard limits their number.
-    requests: Vec<(LogRequestKey, ProgressReporter)>,
-    writing: ProgressReporter,
+    requests: Vec<(LogRequestKey, StallDetectorHeartbeat)>,
+    writing: StallDetectorHeartbeat,
     /// Whether the log has reported a reason for not writing, such as a full disk. That does not
     /// count as a stall.
     is_excused: bool,
@@ -72,10 +72,10 @@ impl ShardStallTracker {
             BackgroundIoTask::Load(load) => self.requested(LogRequestKey::Load(load.topic.id())),
             BackgroundIoTask::Job(job, limits) => {
                 let request = match job {
-                    TableJob::Sort(_) => LogRequestKey::Sort,
-                    TableJob::Merge(_) | TableJob::Count(_) | TableJob::Catalog(_) => {
-                        LogRequestKey::Merge
-                    }
+                    SortedTableJob::Sort(_) => LogRequestKey::Sort,
+                    SortedTableJob::Merge(_)
+                    | SortedTableJob::Count(_)
+                    | SortedTableJob::Catalog(_) => LogRequestKey::Merge,
                 };
                 // The background job's progress counter stays 0, which the watchdog treats as idle,
                 // while the job is queued behind jobs of other shards.

@@ -13,17 +13,17 @@ use std::time::{Duration, Instant};
 use vela_codec::FRAME_PADDING;
 use vela_config::{Settings, Sync};
 use vela_log::REMEDY;
-use vela_log::idle::RecoveryTopicMemoryLimits;
+use vela_log::idle::RecoveryMemoryLimits;
 use vela_log::ids::{LedgerIdAllocator, RESERVED_MIN};
 use vela_log::sorted::run_to_completion;
 use vela_log::wal::{Wal, WalError};
 use vela_log::{
-    RecoverError, ShardConfig, ShardLog, ShardState, recover::recover_shard_packing,
+    ShardLog, ShardLogConfig, ShardRecoveryError, ShardState, recover::recover_shard_packing,
     shard::READS_MAX,
 };
 use vela_log_io::file::{
     BlockingIoBackend, DiskFaultInjector, DiskOperation, FileWal, FileWalOptions, LogBackupTracker,
-    ShortWriteTracker, SyncMode, TableWorkerCaches, random_nonce, shard_dir,
+    SmallDiskWriteTracker, SortedTableWorkerCaches, SyncMode, random_nonce, shard_dir,
 };
 use vela_log_io::lock::DataDir;
 use vela_log_io::meta::{LocalMetadataError, LocalMetadataStore, RedbMetadataStore};
@@ -74,10 +74,10 @@ pub(super) fn open_shards(
     used: bool,
     reactor: ReactorKind,
     hosts: &[Arc<ShardLogResources>],
-    (routing, mirrors): (&vela_engine::RoutingTable, &[Arc<LogBackupTracker>]),
+    (routing, mirrors): (&vela_engine::ShardToCoreMap, &[Arc<LogBackupTracker>]),
 ) -> Result<Vec<RecoveredShardState>, StartError> {
     let settings = &dynamic.settings();
-    let packing = RecoveryTopicMemoryLimits::within(dynamic.account.working_size(), data.shards());
+    let packing = RecoveryMemoryLimits::within(dynamic.account.working_size(), data.shards());
     let (path, config) = (data.path(), shard_config(settings, data.shards()));
     let segment_bytes = segment_bytes(settings, path, data.shards(), &config);
     if (segment_bytes as u64) < settings.segment_size_mb << 20 {
@@ -86,7 +86,7 @@ pub(super) fn open_shards(
             segment_bytes >> 20
         );
     }
-    let config = ShardConfig {
+    let config = ShardLogConfig {
         segment_bytes,
         pool_bytes: idle_blocks(settings, routing.cores()),
         sort_bytes: sort_bytes(settings, routing.cores()).min(segment_bytes / 2),
@@ -96,7 +96,7 @@ pub(super) fn open_shards(
         path: path.to_path_buf(),
         cause,
     };
-    let neighbours = Arc::new(ShortWriteTracker::new(data.shards()));
+    let neighbours = Arc::new(SmallDiskWriteTracker::new(data.shards()));
     let open = |shard: u32, epoch: u64| {
         let host = hosts.get(usize::from(routing.owner(shard)));
         let options = FileWalOptions {
@@ -166,9 +166,9 @@ fn open_shard(
     epoch: u64,
     used: bool,
     options: FileWalOptions,
-    config: ShardConfig,
-    packing: RecoveryTopicMemoryLimits,
-) -> Result<RecoveredShardState, RecoverError> {
+    config: ShardLogConfig,
+    packing: RecoveryMemoryLimits,
+) -> Result<RecoveredShardState, ShardRecoveryError> {
     // A shard that has ever been opened always has a manifest (the list of its files), so a missing
     // log means damage.
     if used && !FileWal::exists(data, number) {
@@ -181,7 +181,7 @@ fn open_shard(
     drop(recovery);
     // Read the catalogs (files with the state of unloaded topics) before removing any file. If a
     // catalog is damaged, a repair can then use the older catalogs that it replaced.
-    let worker = TableWorkerCaches::new(BlockingIoBackend);
+    let worker = SortedTableWorkerCaches::new(BlockingIoBackend);
     run_to_completion(state.read_directories(&worker.offline(&shard_dir(data, number), number)))?;
     wal.keep_only(&state.tables)?;
     let topics = state.topic_count();
@@ -206,15 +206,15 @@ fn damaged(data: &Path, shard: u32, what: String) -> WalError {
 
 /// Returns whether the error is caused by the shard's own files. Running out of disk space or file
 /// descriptors is not damage, and may be resolved by the next startup.
-fn is_damage(error: &RecoverError) -> bool {
-    !matches!(error, RecoverError::Log(error) if error.is_transient() || *error == WalError::Fenced)
+fn is_damage(error: &ShardRecoveryError) -> bool {
+    !matches!(error, ShardRecoveryError::Log(error) if error.is_transient() || *error == WalError::Fenced)
 }
 
 fn out_of_service(
     data: &Path,
     number: u32,
-    error: &RecoverError,
-    config: ShardConfig,
+    error: &ShardRecoveryError,
+    config: ShardLogConfig,
 ) -> RecoveredShardState {
     tracing::error!(
         shard = number,
@@ -233,36 +233,41 @@ fn out_of_service(
 }
 
 /// Returns the size limits of each shard, except for its caches, in a broker with `shards` shards.
-pub fn shard_config(settings: &Settings, shards: u32) -> ShardConfig {
-    ShardConfig {
+pub fn shard_config(settings: &Settings, shards: u32) -> ShardLogConfig {
+    ShardLogConfig {
         block_bytes: BLOCK_BYTES,
         max_entry: to_usize(settings.max_message_size) + FRAME_PADDING,
         budget_bytes: mebibytes(settings.log_buffer_mb),
         extents: index_extents(settings, shards),
-        ..ShardConfig::default()
+        ..ShardLogConfig::default()
     }
 }
 
 /// Adds a shard's share of the read cache to its configuration, for a standalone broker.
 fn with_caches(
-    config: ShardConfig,
+    config: ShardLogConfig,
     settings: &Settings,
-    routing: &vela_engine::RoutingTable,
-) -> ShardConfig {
+    routing: &vela_engine::ShardToCoreMap,
+) -> ShardLogConfig {
     let each = |bytes| to_usize(bytes) / routing.shards().max(1) as usize;
     let cache_bytes = each(read_cache(settings, routing.cores()));
-    ShardConfig {
+    ShardLogConfig {
         cache_bytes,
         cache_growth: each(read_cache_max(settings)) - cache_bytes,
         cold_bytes: cache_bytes / 2,
-        outline_bytes: config.extents * size_of::<vela_log::BlockEntryRange>() / 2,
+        outline_bytes: config.extents * size_of::<vela_log::EntryRangeInBlock>() / 2,
         ..config
     }
 }
 
 /// Returns the size of log segment files in bytes: `segmentSizeMb`, or less on a small volume. The
 /// default grows with `maxMessageSize`.
-pub fn segment_bytes(settings: &Settings, dir: &Path, shards: u32, config: &ShardConfig) -> usize {
+pub fn segment_bytes(
+    settings: &Settings,
+    dir: &Path,
+    shards: u32,
+    config: &ShardLogConfig,
+) -> usize {
     let mut wanted = mebibytes(settings.segment_size_mb) as u64;
     // Allow a second `BLOCK_OVERHEAD` for the log segment file's own header, which is smaller.
     let largest = (config.max_entry + 2 * BLOCK_OVERHEAD) as u64;
@@ -274,7 +279,7 @@ pub fn segment_bytes(settings: &Settings, dir: &Path, shards: u32, config: &Shar
 
 /// Returns the options of a shard's write-ahead log. The log accepts everything that its shard can
 /// have in flight, so it never applies backpressure.
-pub fn wal_options(settings: &Settings, config: &ShardConfig) -> FileWalOptions {
+pub fn wal_options(settings: &Settings, config: &ShardLogConfig) -> FileWalOptions {
     FileWalOptions {
         spares_bytes_max: mebibytes(settings.spare_segments_max_mb) as u64,
         uncommitted_bytes_max: config.in_flight_bytes_max(),
@@ -298,7 +303,7 @@ pub fn wal_options(settings: &Settings, config: &ShardConfig) -> FileWalOptions 
 /// Checks that the largest message fits in a log segment file.
 fn check_segment(
     settings: &Settings,
-    config: &ShardConfig,
+    config: &ShardLogConfig,
     wal: &FileWal,
 ) -> Result<(), StartError> {
     let max = wal.block_len_max();
@@ -402,7 +407,7 @@ pub(super) fn share(settings: &Settings, part: u64, among: u32, least: u64, most
 /// Returns the maximum number of extents (a topic's consecutive entries in one log block) in a
 /// shard's in-memory entry index. All shards together use a sixteenth of the buffer budget.
 fn index_extents(settings: &Settings, shards: u32) -> usize {
-    share(settings, 16, shards, 256 << 10, INDEX_MAX) / size_of::<vela_log::BlockEntryRange>()
+    share(settings, 16, shards, 256 << 10, INDEX_MAX) / size_of::<vela_log::EntryRangeInBlock>()
 }
 
 /// Returns the bytes of entries that a core's background sort job may buffer. All cores together

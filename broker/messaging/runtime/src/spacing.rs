@@ -7,7 +7,7 @@
 //! default tick, and shrinks when they no longer do. It never exceeds the default. The latency that
 //! remains at the default tick is inherent to the disk, and is tolerated at shorter ticks too.
 //!
-//! All cores share one [`ReadIntervalController`], because they share the disk and one core's reads
+//! All cores share one [`SocketReadIntervalTuner`], because they share the disk and one core's reads
 //! cause another core's writes. Time is counted in periods that had writes.
 
 #[cfg(test)]
@@ -47,7 +47,7 @@ const BASELINE_LIFE: (u64, u64) = (100, 3000);
 
 /// Adapts the interval of all cores' batched socket reads (the tick) to the disk's write latency.
 #[derive(Debug)]
-pub(super) struct ReadIntervalController {
+pub(super) struct SocketReadIntervalTuner {
     configured_us: u64,
     tick_us: u64,
     period_ends_us: u64,
@@ -69,7 +69,7 @@ pub(super) struct ReadIntervalController {
     baseline: WriteLatencyBaseline,
 }
 
-impl ReadIntervalController {
+impl SocketReadIntervalTuner {
     /// Creates the controller. Returns `None` if the configured interval of batched socket reads
     /// (the tick) is too long to be lengthened further.
     pub(super) fn new(configured_us: u64) -> Option<Self> {

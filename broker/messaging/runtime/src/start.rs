@@ -3,21 +3,21 @@
 use super::backend::BrokerStorageBackend;
 use super::cluster::{self, LocalClusterNodeHandle};
 use super::connection_limits::ConnectionLimitConfig;
-use super::cores::{CoreThreads, CoresConfig};
-use super::disk::CoreBuildInputs;
+use super::cores::{CpuCoreThreads, CpuCoresConfig};
+use super::disk::CpuCoreSetupInputs;
 use super::dynamic::DynamicSettingsStore;
 use super::error::StartError;
 use super::listen::{self, BinaryProtocolListener, ConnectionAcceptor};
 use super::memory::SharedInboundMemoryState;
-use super::ports::BoundPorts;
-use super::post::CoreMailboxes;
+use super::ports::BoundListenSockets;
+use super::post::CpuCoreMailboxes;
 use super::preflight;
 use super::reactor::ReactorKind;
 use super::replication;
 use super::shards::RecoveredShardState;
 use super::verifier::CredentialVerifier;
 use super::volume::DataVolume;
-use super::web::HttpBrokerHandle;
+use super::web::AdminApiBrokerHandle;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use std::os::unix::net::UnixStream;
@@ -57,8 +57,8 @@ pub fn serve(
     let source = BrokerDataLocation::open(settings, cores, &stop)?;
     // Bind the ports now, so that a port conflict is reported before the logs are recovered.
     // Listening starts once the broker is ready.
-    let ports = BoundPorts::bind(settings, ip, cores)?;
-    let post = Arc::new(CoreMailboxes::new(cores));
+    let ports = BoundListenSockets::bind(settings, ip, cores)?;
+    let post = Arc::new(CpuCoreMailboxes::new(cores));
     let verifier = CredentialVerifier::start(settings, &post)?;
     let startup = source.startup(settings, commit, verifier.as_ref());
     let profile = &startup.profile;
@@ -184,17 +184,17 @@ impl BrokerDataLocation {
 /// handle to the cores.
 fn start_cores(
     backend: &mut BrokerStorageBackend,
-    post: Arc<CoreMailboxes<EngineMessage>>,
-    ports: &BoundPorts,
+    post: Arc<CpuCoreMailboxes<EngineMessage>>,
+    ports: &BoundListenSockets,
     cpus: Vec<Option<usize>>,
     reactor: ReactorKind,
     verifier: Option<CredentialVerifier>,
     startup: admin::BrokerStartupInfo,
 ) -> Result<
     (
-        CoreThreads<EngineMessage>,
+        CpuCoreThreads<EngineMessage>,
         ConnectionAcceptor<EngineMessage>,
-        HttpBrokerHandle,
+        AdminApiBrokerHandle,
     ),
     StartError,
 > {
@@ -206,9 +206,9 @@ fn start_cores(
     let cluster = backend.member.as_ref().map(|member| member.http.clone());
     let parts = core_inputs(backend, &settings, &service, verifier.as_ref());
     let parts = parts.into_iter().map(|parts| move || parts.build());
-    let config = CoresConfig::new(cpus, reactor, settings.tick_us, &intake);
-    let threads = CoreThreads::start(&config, Arc::clone(&post), parts.collect())?;
-    let web = HttpBrokerHandle {
+    let config = CpuCoresConfig::new(cpus, reactor, settings.tick_us, &intake);
+    let threads = CpuCoreThreads::start(&config, Arc::clone(&post), parts.collect())?;
+    let web = AdminApiBrokerHandle {
         ready: Arc::default(),
         post,
         metrics: threads.metrics.clone(),
@@ -235,7 +235,7 @@ fn core_inputs(
     settings: &Settings,
     service: &ServiceAddress,
     verifier: Option<&CredentialVerifier>,
-) -> Vec<CoreBuildInputs> {
+) -> Vec<CpuCoreSetupInputs> {
     let (dynamic, hosts, routing) = (&backend.dynamic, &backend.hosts, &backend.routing);
     let (cores, is_cluster) = (routing.cores(), backend.member.is_some());
     let rates: Arc<dyn RateLimiterProvider> = Arc::new(RateTable::default());
@@ -247,7 +247,7 @@ fn core_inputs(
         .map(|(host, channel)| {
             let is_hosted =
                 |shard: &mut RecoveredShardState| routing.owner(shard.number) == host.core;
-            CoreBuildInputs {
+            CpuCoreSetupInputs {
                 config: EngineConfig {
                     core: host.core,
                     routing: Arc::clone(routing),
@@ -275,8 +275,8 @@ fn open_backend(
     settings: &Settings,
     profile: &Profile,
     source: &BrokerDataLocation,
-    post: &Arc<CoreMailboxes<EngineMessage>>,
-    ports: &BoundPorts,
+    post: &Arc<CpuCoreMailboxes<EngineMessage>>,
+    ports: &BoundListenSockets,
     reactor: ReactorKind,
     stop: &UnixStream,
 ) -> Result<BrokerStorageBackend, StartError> {
@@ -293,7 +293,7 @@ fn open_backend(
 
 /// Starts the threads for TLS handshakes, if any port uses TLS.
 fn handshakes(
-    ports: &BoundPorts,
+    ports: &BoundListenSockets,
     intake: &SharedInboundMemoryState,
     cores: u16,
 ) -> Result<Option<TlsHandshakeThreads>, StartError> {
@@ -311,9 +311,9 @@ fn handshakes(
 
 /// Starts the HTTP server and starts listening on all ports.
 fn open_listeners(
-    ports: BoundPorts,
+    ports: BoundListenSockets,
     handshakes: Option<&TlsHandshakeThreads>,
-    web: &Arc<HttpBrokerHandle>,
+    web: &Arc<AdminApiBrokerHandle>,
 ) -> Result<(admin::HttpServerHandle, Vec<BinaryProtocolListener>, String), StartError> {
     let addresses = ports.addresses();
     let (listeners, web_ports) = ports.open(handshakes, &web.intake.sockets)?;

@@ -1,9 +1,9 @@
 //! Starts a core's thread, and sets its CPU affinity and scheduler time slice.
 
-use super::contract::{CoreEngine, CoreStorageIo};
-use super::core::{CoreEventLoop, CoreStartParams};
+use super::contract::{CoreEngine, PerCoreStorageIo};
+use super::core::{CpuCoreStartParams, PerCoreEventLoop};
 use super::error::StartError;
-use super::post::CoreMailboxes;
+use super::post::CpuCoreMailboxes;
 use super::reactor::{Reactor, ReactorKind};
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
@@ -23,16 +23,16 @@ const WRITER_SLICE_NS: u64 = 100_000;
 /// # Errors
 /// If the thread cannot be created. Other errors are sent to `ready`.
 pub(super) fn spawn<E, S, F>(
-    setup: CoreStartParams,
+    setup: CpuCoreStartParams,
     parts: F,
     cpu: Option<usize>,
     reactor: ReactorKind,
-    post: Arc<CoreMailboxes<E::Message>>,
+    post: Arc<CpuCoreMailboxes<E::Message>>,
     ready: Sender<Result<(), StartError>>,
 ) -> std::io::Result<JoinHandle<()>>
 where
     E: CoreEngine,
-    S: CoreStorageIo<E>,
+    S: PerCoreStorageIo<E>,
     F: FnOnce() -> (E, S) + Send + 'static,
 {
     let id = setup.id;
@@ -64,7 +64,7 @@ where
                 }
             };
             let (engine, storage) = parts();
-            let core = CoreEventLoop::new(setup, post, reactor, engine, storage);
+            let core = PerCoreEventLoop::new(setup, post, reactor, engine, storage);
             let _ = ready.send(Ok(()));
             core.run();
         })

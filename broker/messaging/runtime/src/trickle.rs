@@ -6,8 +6,8 @@
 //! is seen.
 
 use super::conn::{Conn, NextReadTrigger, SocketReadResult};
-use super::contract::{ConnId, CoreEngine, CoreStorageIo, Now};
-use super::core::CoreEventLoop;
+use super::contract::{ConnId, CoreEngine, Now, PerCoreStorageIo};
+use super::core::PerCoreEventLoop;
 use super::raw;
 use std::collections::VecDeque;
 
@@ -115,7 +115,7 @@ impl Conn {
     }
 }
 
-impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
+impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Records a read whose frames were passed to the engine. Returns true if the incomplete frame
     /// is arriving a few bytes at a time, so that the core must wait for socket readiness.
     pub(super) fn note_trickle(&mut self, key: usize, read: SocketReadResult, now: Now) -> bool {

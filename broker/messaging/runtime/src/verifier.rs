@@ -2,7 +2,7 @@
 //! the cores.
 
 use super::error::StartError;
-use super::post::CoreMailboxes;
+use super::post::CpuCoreMailboxes;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 use vela_config::Settings;
 use vela_engine::authentication::{AuthError, AuthRequest, VerifiedIdentity};
 use vela_engine::message::SessionRef;
-use vela_engine::{CoreEngine, CoreMessage, Engine, EngineMessage, Now};
+use vela_engine::{CoreEngine, CpuCoreMessage, Engine, EngineMessage, Now};
 use vela_security::authentication::Authenticator;
 
 /// Maximum number of in-flight verifications across all cores. Further clients get
@@ -25,7 +25,7 @@ pub(super) struct CredentialVerifier {
     pub(super) authenticator: Arc<Authenticator>,
     runtime: Handle,
     in_flight: Arc<Semaphore>,
-    post: Arc<CoreMailboxes<EngineMessage>>,
+    post: Arc<CpuCoreMailboxes<EngineMessage>>,
 }
 
 impl CredentialVerifier {
@@ -33,7 +33,7 @@ impl CredentialVerifier {
     /// exits. Returns `None` if authentication is disabled.
     pub(super) fn start(
         settings: &Settings,
-        post: &Arc<CoreMailboxes<EngineMessage>>,
+        post: &Arc<CpuCoreMailboxes<EngineMessage>>,
     ) -> Result<Option<Self>, StartError> {
         if !settings.authentication_enabled {
             let text = "authorizationEnabled is true, but without authenticationEnabled no client has a role: set both";
@@ -101,5 +101,5 @@ impl CredentialVerifier {
 }
 
 fn mail(session: SessionRef, outcome: Result<VerifiedIdentity, AuthError>) -> Vec<EngineMessage> {
-    vec![CoreMessage::Authenticated { session, outcome }.into()]
+    vec![CpuCoreMessage::Authenticated { session, outcome }.into()]
 }

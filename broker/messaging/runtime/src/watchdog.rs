@@ -2,7 +2,7 @@
 //! after a minute. It only logs and counts stalls.
 
 use super::contract::CoreId;
-use super::post::CoreMailboxes;
+use super::post::CpuCoreMailboxes;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread::JoinHandle;
@@ -32,7 +32,7 @@ impl EventLoopHeartbeat {
 
 /// Watches all cores until the sender of `over` is dropped, and counts and logs each stall once.
 pub(super) fn spawn<M: Send + 'static>(
-    post: Arc<CoreMailboxes<M>>,
+    post: Arc<CpuCoreMailboxes<M>>,
     over: Receiver<()>,
 ) -> std::io::Result<JoinHandle<()>> {
     std::thread::Builder::new()
@@ -57,7 +57,7 @@ pub(super) fn spawn<M: Send + 'static>(
 }
 
 fn check<M: Send + 'static>(
-    post: &CoreMailboxes<M>,
+    post: &CpuCoreMailboxes<M>,
     core: CoreId,
     heartbeat: &mut EventLoopHeartbeat,
 ) {

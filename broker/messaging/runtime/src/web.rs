@@ -1,11 +1,11 @@
 //! Implements the broker interface that the HTTP server uses.
 
 use super::connection_limits::{ConnectionLimitConfig, ConnectionLimiter};
-use super::contract::CoreMetrics;
+use super::contract::PerCoreMetrics;
 use super::dynamic::DynamicSettingsStore;
 use super::memory::SharedInboundMemoryState;
 use super::metadata::SharedMetadataStore;
-use super::post::{AcceptedSocket, CoreMailboxes};
+use super::post::{AcceptedSocket, CpuCoreMailboxes};
 use super::upgrade::DataDirFormatState;
 use super::volume::disk_sample;
 use socket2::{Domain, Socket, Type};
@@ -18,10 +18,10 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use vela_engine::admin::{AdminRequest, AdminResponder, replication, web_login};
 use vela_engine::message::CoreId;
-use vela_engine::{CoreMessage, EngineMessage};
+use vela_engine::{CpuCoreMessage, EngineMessage};
 use vela_http::{
-    BrokerMetricsSnapshot, BrokerTopology, CoreSample, GatewayCoreDialer, HttpServerBackend,
-    MemoryMetricsSample, SettingsSnapshot,
+    AdminApiBrokerAccess, BrokerLookupInfo, BrokerMetricsSnapshot, CpuCoreMetricsSample,
+    GatewayCoreDialer, MemoryMetricsSample, SettingsSnapshot,
 };
 use vela_limiter::{Holder, MemoryLimiter};
 use vela_log_io::meta::{LocalMetadataError, LocalMetadataRequest, LocalMetadataResult};
@@ -35,11 +35,11 @@ use vela_system::stalls::STALLS;
 /// within the call.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Implements [`HttpServerBackend`] for the HTTP server.
-pub(super) struct HttpBrokerHandle {
+/// Implements [`AdminApiBrokerAccess`] for the HTTP server.
+pub(super) struct AdminApiBrokerHandle {
     pub(super) ready: Arc<AtomicBool>,
-    pub(super) post: Arc<CoreMailboxes<EngineMessage>>,
-    pub(super) metrics: Vec<Arc<Mutex<CoreMetrics>>>,
+    pub(super) post: Arc<CpuCoreMailboxes<EngineMessage>>,
+    pub(super) metrics: Vec<Arc<Mutex<PerCoreMetrics>>>,
     pub(super) authenticator: Option<Arc<Authenticator>>,
     pub(super) intake: Arc<SharedInboundMemoryState>,
     pub(super) dynamic: Arc<DynamicSettingsStore>,
@@ -51,14 +51,14 @@ pub(super) struct HttpBrokerHandle {
     /// A weak reference to the data directory's format, because a strong one would keep the cores'
     /// log resources (`ShardLogResources`) alive, which close logs when dropped.
     pub(super) format: Option<Weak<DataDirFormatState>>,
-    pub(super) cluster: Option<vela_http::ClusterContext>,
-    pub(super) topology: BrokerTopology,
+    pub(super) cluster: Option<vela_http::HttpClusterContext>,
+    pub(super) topology: BrokerLookupInfo,
     pub(super) tls: Option<Arc<ServerTlsContext>>,
     pub(super) unauthenticated: Arc<UnauthenticatedConnRegistry>,
     pub(super) connection_limits: Arc<ConnectionLimiter>,
 }
 
-impl HttpBrokerHandle {
+impl AdminApiBrokerHandle {
     pub(super) fn core_dialer(&self) -> CoreDialer {
         CoreDialer {
             post: Arc::clone(&self.post),
@@ -69,7 +69,7 @@ impl HttpBrokerHandle {
         }
     }
 
-    fn core_sample(&self, core: CoreId, metrics: &Mutex<CoreMetrics>) -> CoreSample {
+    fn core_sample(&self, core: CoreId, metrics: &Mutex<PerCoreMetrics>) -> CpuCoreMetricsSample {
         let mut metrics = metrics
             .lock()
             .map(|metrics| metrics.clone())
@@ -79,7 +79,7 @@ impl HttpBrokerHandle {
         let is_here = |shard| self.topology.routing.owner(shard) == core;
         metrics.stats.shards.retain(|shard| is_here(shard.number));
         metrics.writes.retain(|shard, _| is_here(*shard));
-        CoreSample {
+        CpuCoreMetricsSample {
             turns: self.post.turns(core),
             stalls: self.post.stalls(core),
             stalled: self.post.is_stalled(core),
@@ -92,7 +92,7 @@ impl HttpBrokerHandle {
     }
 }
 
-impl HttpServerBackend for HttpBrokerHandle {
+impl AdminApiBrokerAccess for AdminApiBrokerHandle {
     fn sample(&self) -> BrokerMetricsSnapshot {
         let cores: Vec<_> = (0..)
             .zip(&self.metrics)
@@ -162,11 +162,11 @@ impl HttpServerBackend for HttpBrokerHandle {
             .list_keys(prefix, done)
     }
 
-    fn topology(&self) -> BrokerTopology {
+    fn topology(&self) -> BrokerLookupInfo {
         self.topology.clone()
     }
 
-    fn cluster(&self) -> Option<vela_http::ClusterContext> {
+    fn cluster(&self) -> Option<vela_http::HttpClusterContext> {
         self.cluster.clone()
     }
 
@@ -200,11 +200,11 @@ impl HttpServerBackend for HttpBrokerHandle {
         if self.post.is_stopping() {
             return Ok(());
         }
-        let mail = vec![CoreMessage::Admin { responder, request }.into()];
+        let mail = vec![CpuCoreMessage::Admin { responder, request }.into()];
         match self.post.send(core, core, mail) {
             Ok(()) => Ok(()),
             Err(mut back) => match back.pop() {
-                Some(EngineMessage::Core(CoreMessage::Admin { responder, request })) => {
+                Some(EngineMessage::Core(CpuCoreMessage::Admin { responder, request })) => {
                     Err((responder, request))
                 }
                 _ => Ok(()),
@@ -215,7 +215,7 @@ impl HttpServerBackend for HttpBrokerHandle {
 
 /// Connects the HTTP server, or the replicators, to the core that has the fewest connections.
 pub(super) struct CoreDialer {
-    post: Arc<CoreMailboxes<EngineMessage>>,
+    post: Arc<CpuCoreMailboxes<EngineMessage>>,
     dynamic: Arc<DynamicSettingsStore>,
     shards: u32,
     sockets: Arc<SocketBufferBudget>,

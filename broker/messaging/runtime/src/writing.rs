@@ -2,8 +2,8 @@
 //! combined into one batch.
 
 use super::conn::Conn;
-use super::contract::{ConnId, ConnectionOutput, CoreEngine, CoreStorageIo, Now};
-use super::core::CoreEventLoop;
+use super::contract::{ConnId, ConnectionOutput, CoreEngine, Now, PerCoreStorageIo};
+use super::core::PerCoreEventLoop;
 use super::queues::STRETCH_US;
 use super::reactor::{SLOT, SocketCallBatch};
 use rustix::io::Errno;
@@ -162,7 +162,7 @@ fn send_tls(
     Ok(SocketSendResult::Blocked)
 }
 
-impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
+impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Sends the output of the connections `ids`, which may contain duplicates. Connections that
     /// exceed the time budget are queued for the next loop iteration.
     pub(super) fn flush_all(&mut self, mut ids: impl Iterator<Item = ConnId>, now: Now) {

@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{LayoutTimestamp, MAX_ACTIVE, MAX_BUCKETS, MAX_SEGMENTS, ScalableTopic, TopicSegment};
+use super::{
+    MAX_ACTIVE, MAX_BUCKETS, MAX_SEGMENTS, ScalableTopic, TopicSegment, TopicSegmentTimestamp,
+};
 
 /// A layout change, which seals active segments and moves their hash ranges to new segments. The
 /// variant names are persisted.
@@ -31,7 +33,7 @@ impl LayoutChange {
 /// Why the segment layout of a scalable topic cannot be changed.
 #[derive(Clone, Eq, PartialEq, Debug, thiserror::Error)]
 #[allow(missing_docs)] // The texts say it.
-pub enum LayoutChangeError {
+pub enum SegmentLayoutChangeError {
     #[error("there is no segment {0}")]
     NoSegment(u64),
     #[error("segment {0} is sealed; name an active one")]
@@ -52,9 +54,11 @@ pub enum LayoutChangeError {
 }
 
 impl ScalableTopic {
-    fn active_segment(&self, id: u64) -> Result<&TopicSegment, LayoutChangeError> {
-        let segment = self.segment(id).ok_or(LayoutChangeError::NoSegment(id))?;
-        (segment.is_active().then_some(segment)).ok_or(LayoutChangeError::Sealed(id))
+    fn active_segment(&self, id: u64) -> Result<&TopicSegment, SegmentLayoutChangeError> {
+        let segment = self
+            .segment(id)
+            .ok_or(SegmentLayoutChangeError::NoSegment(id))?;
+        (segment.is_active().then_some(segment)).ok_or(SegmentLayoutChangeError::Sealed(id))
     }
 
     /// Returns the times of the topic's last segment split, segment merge and change of a segment's
@@ -71,7 +75,11 @@ impl ScalableTopic {
     ///
     /// # Errors
     /// The change does not fit this layout, or exceeds a limit.
-    pub fn changed(&self, change: LayoutChange, now_ms: u64) -> Result<Self, LayoutChangeError> {
+    pub fn changed(
+        &self,
+        change: LayoutChange,
+        now_ms: u64,
+    ) -> Result<Self, SegmentLayoutChangeError> {
         let (mut next, parents) = (self.clone(), change.parents());
         next.epoch += 1;
         match change {
@@ -79,10 +87,10 @@ impl ScalableTopic {
                 let parent = self.active_segment(id)?;
                 let (first, last) = parent.hashes;
                 if first == last {
-                    return Err(LayoutChangeError::SingleHash(id));
+                    return Err(SegmentLayoutChangeError::SingleHash(id));
                 }
                 if self.active().len() >= MAX_ACTIVE {
-                    return Err(LayoutChangeError::TooManyActive);
+                    return Err(SegmentLayoutChangeError::TooManyActive);
                 }
                 let middle = first.midpoint(last);
                 next.add((first, middle), parent.buckets / 2, &parents, now_ms);
@@ -94,7 +102,7 @@ impl ScalableTopic {
                 pair.sort_unstable_by_key(|it| it.hashes);
                 let [low, high] = pair;
                 if low.hashes.1.checked_add(1) != Some(high.hashes.0) {
-                    return Err(LayoutChangeError::NotAdjacent(one, other));
+                    return Err(SegmentLayoutChangeError::NotAdjacent(one, other));
                 }
                 let hashes = (low.hashes.0, high.hashes.1);
                 next.add(hashes, low.buckets + high.buckets, &parents, now_ms);
@@ -103,21 +111,21 @@ impl ScalableTopic {
             LayoutChange::Rebucket(id, buckets) => {
                 let parent = self.active_segment(id)?;
                 if !(1..=MAX_BUCKETS).contains(&buckets) {
-                    return Err(LayoutChangeError::Buckets(buckets));
+                    return Err(SegmentLayoutChangeError::Buckets(buckets));
                 }
                 next.add(parent.hashes, buckets, &parents, now_ms);
                 next.changed.rebucket = now_ms;
             }
         }
         if next.segments.len() > MAX_SEGMENTS {
-            return Err(LayoutChangeError::TooMany);
+            return Err(SegmentLayoutChangeError::TooMany);
         }
         let (epoch, ms) = (next.epoch, now_ms);
         let sealed = next
             .segments
             .iter_mut()
             .filter(|it| parents.contains(&it.id));
-        sealed.for_each(|segment| segment.sealed = Some(LayoutTimestamp { epoch, ms }));
+        sealed.for_each(|segment| segment.sealed = Some(TopicSegmentTimestamp { epoch, ms }));
         Ok(next)
     }
 

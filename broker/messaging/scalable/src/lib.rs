@@ -17,10 +17,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use vela_proto as proto;
-use vela_topic_name::{SegmentName, TopicName, is_system_topic};
+use vela_topic_name::{TopicName, TopicSegmentName, is_system_topic};
 
-pub use self::change::{LayoutChange, LayoutChangeError};
-pub use self::recover::FoundSegmentLog;
+pub use self::change::{LayoutChange, SegmentLayoutChangeError};
+pub use self::recover::FoundTopicSegmentLog;
 
 /// The size of the key hash space that the segments of a layout divide among them.
 pub const HASHES: u32 = 1 << 16;
@@ -50,7 +50,7 @@ pub const MANAGED: &str = "__pulsar.v5.managed";
 
 /// When a segment was created or sealed.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct LayoutTimestamp {
+pub struct TopicSegmentTimestamp {
     /// The epoch of the first layout that includes the segment's creation or sealing.
     pub epoch: u64,
     /// Milliseconds since the Unix epoch.
@@ -70,10 +70,10 @@ pub struct TopicSegment {
     /// stream consumers can share the segment.
     pub buckets: u32,
     /// When the segment became active.
-    pub created: LayoutTimestamp,
+    pub created: TopicSegmentTimestamp,
     /// When the segment was sealed and stopped accepting messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sealed: Option<LayoutTimestamp>,
+    pub sealed: Option<TopicSegmentTimestamp>,
     /// Whether this segment is the ordinary topic, or its partition with index `id`, from before
     /// the topic was migrated to a scalable topic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -147,7 +147,7 @@ pub fn name_refusal(name: &TopicName) -> Option<String> {
 #[derive(Copy, Clone, Debug)]
 pub enum ScalableTopicBlockReason {
     /// The cluster is not upgraded yet, and may have brokers that do not know scalable topics.
-    Upgrade(vela_base::format::FormatTooOldError),
+    Upgrade(vela_base::format::StorageFormatTooOldError),
     /// The new topic would be replicated to other clusters, which scalable topics do not support.
     Replication,
     /// The clients of the namespace are being migrated to another cluster.
@@ -184,7 +184,7 @@ impl ScalableTopic {
     pub fn migrated(partitions: Option<u32>, buckets: u32, now_ms: u64) -> Self {
         let (count, now) = (
             partitions.unwrap_or(1),
-            LayoutTimestamp {
+            TopicSegmentTimestamp {
                 epoch: 0,
                 ms: now_ms,
             },
@@ -227,7 +227,7 @@ impl ScalableTopic {
             hashes,
             parents: parents.to_vec(),
             buckets: buckets.clamp(1, MAX_BUCKETS),
-            created: LayoutTimestamp { epoch, ms },
+            created: TopicSegmentTimestamp { epoch, ms },
             sealed: None,
             legacy: false,
         });
@@ -311,7 +311,7 @@ impl ScalableTopic {
     pub fn topic_of(&self, name: &TopicName, segment: &TopicSegment) -> TopicName {
         let TopicSegment { id, hashes, .. } = *segment;
         match (segment.legacy, self.partitioned) {
-            (false, _) => name.with_segment(SegmentName { id, hashes }),
+            (false, _) => name.with_segment(TopicSegmentName { id, hashes }),
             (true, false) => name.clone(),
             (true, true) => name.with_partition(id),
         }

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use vela_topic_name::TopicName;
 
-use super::{HASHES, LayoutTimestamp, ScalableTopic, TopicSegment};
+use super::{HASHES, ScalableTopic, TopicSegment, TopicSegmentTimestamp};
 
 /// Upper bound for valid segment ids. No broker generates ids this high, and they would overflow
 /// the layout epoch that is derived from them.
@@ -15,7 +15,7 @@ const ID_END: u64 = 1 << 60;
 /// A stored log found under a scalable topic's path: a segment, the original topic, or a partition
 /// of the original topic.
 #[derive(Clone, Debug)]
-pub struct FoundSegmentLog {
+pub struct FoundTopicSegmentLog {
     /// The full topic name of the log.
     pub name: TopicName,
     /// Whether the log is terminated and rejects new messages.
@@ -25,7 +25,7 @@ pub struct FoundSegmentLog {
     pub entries: u64,
 }
 
-impl FoundSegmentLog {
+impl FoundTopicSegmentLog {
     /// Returns the log's segment id and hash range.
     fn place(&self) -> (u64, (u16, u16)) {
         let index = u64::try_from(self.name.partition()).unwrap_or(0);
@@ -34,9 +34,9 @@ impl FoundSegmentLog {
 }
 
 /// The whole hash space as ordered, disjoint ranges, each with the segments that owned it last.
-struct HashRangeOwnerMap(Vec<(Range<u32>, Vec<u64>)>);
+struct HashRangeToSegmentsMap(Vec<(Range<u32>, Vec<u64>)>);
 
-impl HashRangeOwnerMap {
+impl HashRangeToSegmentsMap {
     /// Assigns a hash range to segment `id`, and returns the previous owners of that range.
     fn hand_over(&mut self, (first, last): (u16, u16), id: u64) -> Vec<u64> {
         let (start, end) = (u32::from(first), u32::from(last) + 1);
@@ -75,7 +75,10 @@ impl HashRangeOwnerMap {
 }
 
 /// Returns a consistent subset of the logs that can form one layout, keyed by segment id.
-fn listable(logs: &[FoundSegmentLog], partitioned: bool) -> BTreeMap<u64, &FoundSegmentLog> {
+fn listable(
+    logs: &[FoundTopicSegmentLog],
+    partitioned: bool,
+) -> BTreeMap<u64, &FoundTopicSegmentLog> {
     let mut logs = Vec::from_iter(logs);
     logs.sort_by_key(|it| (it.entries, it.place()));
     let (segments, legacy): (Vec<_>, Vec<_>) =
@@ -98,7 +101,7 @@ impl ScalableTopic {
     /// A log that is terminated, or that has lost hashes to a later log, is sealed. Hash ranges
     /// without an active log get a new segment. A log may be left out because its id is taken;
     /// [`Self::segment_of`] shows whether it was included.
-    pub fn recover(logs: &[FoundSegmentLog], outdated: Option<&Self>, now_ms: u64) -> Self {
+    pub fn recover(logs: &[FoundTopicSegmentLog], outdated: Option<&Self>, now_ms: u64) -> Self {
         let partitioned = logs.iter().any(|it| it.name.partition() >= 0);
         let logs = listable(logs, partitioned);
         let mut topic = outdated.cloned().unwrap_or_default();
@@ -109,12 +112,13 @@ impl ScalableTopic {
         // Choose a layout epoch above any earlier one, because consumers ignore an assignment of a
         // lower epoch than they have seen. Each epoch has added or deleted a segment.
         topic.epoch = (2 * topic.next_id).max(topic.epoch.saturating_add(1));
-        let now = LayoutTimestamp {
+        let now = TopicSegmentTimestamp {
             epoch: topic.epoch,
             ms: now_ms,
         };
         let legacy = logs.iter().filter(|(_, it)| it.name.segment().is_none());
-        let mut owners = HashRangeOwnerMap(vec![(0..HASHES, legacy.map(|(id, _)| *id).collect())]);
+        let mut owners =
+            HashRangeToSegmentsMap(vec![(0..HASHES, legacy.map(|(id, _)| *id).collect())]);
         for log in logs.into_values() {
             let ((id, hashes), legacy) = (log.place(), log.name.segment().is_none());
             let parents = match legacy {
@@ -153,13 +157,13 @@ mod tests {
 
     /// Builds a log of topic `t` from a suffix: `/FIRST-LAST-ID`, `-partition-N` or nothing,
     /// followed by `!` if terminated.
-    fn log(text: &str) -> FoundSegmentLog {
+    fn log(text: &str) -> FoundTopicSegmentLog {
         let rest = text.trim_end_matches('!');
         let scheme = match rest.starts_with('/') {
             true => "segment",
             false => "persistent",
         };
-        FoundSegmentLog {
+        FoundTopicSegmentLog {
             name: TopicName::parse(&format!("{scheme}://a/b/t{rest}")).unwrap(),
             is_terminated: text.ends_with('!'),
             entries: 1,
@@ -198,7 +202,7 @@ mod tests {
         ];
         for change in changes {
             topic = topic.changed(change, 1).unwrap();
-            let found = |it: &TopicSegment| FoundSegmentLog {
+            let found = |it: &TopicSegment| FoundTopicSegmentLog {
                 name: topic.topic_of(&log("").name, it),
                 is_terminated: !it.is_active(),
                 entries: 0,
@@ -254,7 +258,7 @@ mod tests {
     fn logs_whose_ids_are_taken_or_invalid_are_left_out() {
         let invalid = ["/ffff-0000-1", "/0000-ffff-18446744073709551615"];
         let mut logs = Vec::from_iter(["!", "/0000-7fff-0"].into_iter().chain(invalid).map(log));
-        logs.push(FoundSegmentLog {
+        logs.push(FoundTopicSegmentLog {
             entries: 2,
             ..log("/0000-ffff-0")
         });

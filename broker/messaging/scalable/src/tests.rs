@@ -132,20 +132,26 @@ fn a_split_halves_hashes_and_buckets_and_a_merge_adds_them() {
 fn a_change_that_does_not_fit_the_layout_is_refused() {
     let topic = after(&ScalableTopic::new(3, 4, 0), &[LayoutChange::Split(0)]);
     for (change, refusal) in [
-        (LayoutChange::Split(9), LayoutChangeError::NoSegment(9)),
-        (LayoutChange::Split(0), LayoutChangeError::Sealed(0)),
+        (
+            LayoutChange::Split(9),
+            SegmentLayoutChangeError::NoSegment(9),
+        ),
+        (LayoutChange::Split(0), SegmentLayoutChangeError::Sealed(0)),
         (
             LayoutChange::Merge(3, 1),
-            LayoutChangeError::NotAdjacent(3, 1),
+            SegmentLayoutChangeError::NotAdjacent(3, 1),
         ),
         (
             LayoutChange::Merge(2, 2),
-            LayoutChangeError::NotAdjacent(2, 2),
+            SegmentLayoutChangeError::NotAdjacent(2, 2),
         ),
-        (LayoutChange::Rebucket(1, 0), LayoutChangeError::Buckets(0)),
+        (
+            LayoutChange::Rebucket(1, 0),
+            SegmentLayoutChangeError::Buckets(0),
+        ),
         (
             LayoutChange::Rebucket(1, 1025),
-            LayoutChangeError::Buckets(1025),
+            SegmentLayoutChangeError::Buckets(1025),
         ),
     ] {
         assert_eq!(topic.changed(change, 0), Err(refusal));
@@ -153,7 +159,7 @@ fn a_change_that_does_not_fit_the_layout_is_refused() {
     let full = ScalableTopic::new(MAX_ACTIVE as u32, 4, 0);
     assert_eq!(
         full.changed(LayoutChange::Split(0), 0),
-        Err(LayoutChangeError::TooManyActive)
+        Err(SegmentLayoutChangeError::TooManyActive)
     );
     let lowest = [0].into_iter().chain((1..30).step_by(2));
     let narrow = after(
@@ -162,13 +168,13 @@ fn a_change_that_does_not_fit_the_layout_is_refused() {
     );
     assert_eq!(
         narrow.changed(LayoutChange::Split(31), 0),
-        Err(LayoutChangeError::SingleHash(31))
+        Err(SegmentLayoutChangeError::SingleHash(31))
     );
     let chain = Vec::from_iter((0..1023).map(|id| LayoutChange::Rebucket(id, 1)));
     let long = after(&ScalableTopic::new(1, 4, 0), &chain);
     assert_eq!(
         long.changed(LayoutChange::Rebucket(1023, 1), 0),
-        Err(LayoutChangeError::TooMany)
+        Err(SegmentLayoutChangeError::TooMany)
     );
 }
 

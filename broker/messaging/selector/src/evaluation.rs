@@ -3,13 +3,13 @@
 
 use vela_codec::headers::Headers;
 
-use crate::EvaluationBudget;
+use crate::SelectorEvalBudget;
 use crate::parser::SelectorExpression;
 use crate::value::{ComparisonOperator, SelectorValue, ThreeValuedBool};
 
 pub(crate) struct SelectorEvaluator<'a> {
     message: &'a Headers<'a>,
-    budget: &'a mut EvaluationBudget,
+    budget: &'a mut SelectorEvalBudget,
     is_strict: bool,
 }
 
@@ -31,7 +31,7 @@ fn join(
 impl<'a> SelectorEvaluator<'a> {
     pub(crate) fn new(
         message: &'a Headers<'a>,
-        budget: &'a mut EvaluationBudget,
+        budget: &'a mut SelectorEvalBudget,
         is_strict: bool,
     ) -> Self {
         Self {

@@ -4,7 +4,7 @@
 use vela_codec::headers::Headers;
 
 use crate::variable::TypedMessageProperty;
-use crate::{EvaluationBudget, Selector, SelectorError};
+use crate::{Selector, SelectorError, SelectorEvalBudget};
 
 const SELECTOR: &str = "jms.selector";
 const OWN_CONNECTION: &str = "jms.filter.JMSConnectionID";
@@ -78,7 +78,7 @@ impl JmsMessageFilter {
 
     /// Returns whether a message passes the filter, or `None` if the evaluation budget is
     /// exhausted.
-    pub fn matches(&self, message: &Headers<'_>, budget: &mut EvaluationBudget) -> Option<bool> {
+    pub fn matches(&self, message: &Headers<'_>, budget: &mut SelectorEvalBudget) -> Option<bool> {
         budget.spend(1)?;
         if let Some(own) = &self.excluded
             && TypedMessageProperty::find(message, "JMSConnectionID", budget)?.value

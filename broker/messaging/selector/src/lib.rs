@@ -21,7 +21,7 @@ use self::parser::SelectorExpression;
 /// Maximum length of a selector, in bytes.
 const LENGTH_MAX: usize = 8 << 10;
 /// Maximum number of steps for evaluating all message selectors on one entry
-/// ([`EvaluationBudget`]).
+/// ([`SelectorEvalBudget`]).
 const STEPS_MAX: usize = 2_000_000;
 
 /// A syntax error in a message selector.
@@ -45,11 +45,11 @@ impl SelectorError {
 
 /// The work that all selectors together may do on one entry. A step takes a few nanoseconds.
 #[derive(Debug, Default)]
-pub struct EvaluationBudget {
+pub struct SelectorEvalBudget {
     used: usize,
 }
 
-impl EvaluationBudget {
+impl SelectorEvalBudget {
     /// Returns the number of evaluation steps used so far.
     pub fn used(&self) -> usize {
         self.used
@@ -95,7 +95,7 @@ impl Selector {
     }
 
     /// Whether the condition is true, and not false or unknown. `None` if the budget has run out.
-    pub fn matches(&self, message: &Headers<'_>, budget: &mut EvaluationBudget) -> Option<bool> {
+    pub fn matches(&self, message: &Headers<'_>, budget: &mut SelectorEvalBudget) -> Option<bool> {
         let truth =
             SelectorEvaluator::new(message, budget, self.is_strict).truth(&self.condition)?;
         Some(truth == Some(true))

@@ -1,6 +1,6 @@
 //! The patterns of `LIKE`.
 
-use crate::EvaluationBudget;
+use crate::SelectorEvalBudget;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum LikePatternItem {
@@ -47,7 +47,7 @@ impl LikePattern {
 
     /// Returns whether `text` matches, or `None` if the budget is exhausted. A mismatch backtracks
     /// only to the last `%`, so matching is never exponential.
-    pub(crate) fn matches(&self, mut text: &[u8], budget: &mut EvaluationBudget) -> Option<bool> {
+    pub(crate) fn matches(&self, mut text: &[u8], budget: &mut SelectorEvalBudget) -> Option<bool> {
         let (mut pieces, mut retry) = (self.0.as_slice(), None);
         loop {
             budget.spend(1)?;

@@ -19,7 +19,7 @@ fn matches(text: &str, properties: &str) -> Option<bool> {
     Selector::parse(text)
         .unwrap()
         .unwrap()
-        .matches(&message(properties), &mut EvaluationBudget::default())
+        .matches(&message(properties), &mut SelectorEvalBudget::default())
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn the_keys_of_jms_decide_what_a_filter_takes() {
             Vec::from_iter(pairs.map(|(key, value)| (format!("jms.{key}"), value.to_owned())));
         let got = JmsMessageFilter::read(&pairs, true)
             .unwrap()
-            .matches(&message(PROPERTIES), &mut EvaluationBudget::default());
+            .matches(&message(PROPERTIES), &mut SelectorEvalBudget::default());
         assert_eq!(
             (got, JmsMessageFilter::is_ignored(&pairs, true)),
             (Some(takes), is_ignored),

@@ -5,7 +5,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use vela_codec::headers::Headers;
 
-use crate::EvaluationBudget;
+use crate::SelectorEvalBudget;
 use crate::value::{SelectorValue, parse};
 
 /// The suffix of a property that holds another property's type. The misspelling comes from the
@@ -37,7 +37,7 @@ impl<'a> TypedMessageProperty<'a> {
     pub(crate) fn find(
         message: &Headers<'a>,
         name: &str,
-        budget: &mut EvaluationBudget,
+        budget: &mut SelectorEvalBudget,
     ) -> Option<Self> {
         budget.spend(message.properties.len() * (1 + name.len() / 64) / 2)?;
         let mut found = Self::default();
@@ -91,7 +91,7 @@ impl SelectorVariable {
         &self,
         message: &Headers<'a>,
         is_strict: bool,
-        budget: &mut EvaluationBudget,
+        budget: &mut SelectorEvalBudget,
     ) -> Option<SelectorValue<'a>> {
         let mut find = |name| TypedMessageProperty::find(message, name, budget);
         let value = match self {

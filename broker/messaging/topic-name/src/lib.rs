@@ -51,19 +51,19 @@ pub struct TopicName {
     partition: i32,
     /// For a segment of a scalable topic: the topic's base name, and the segment's id and hash
     /// range.
-    segment: Option<Arc<(String, SegmentName)>>,
+    segment: Option<Arc<(String, TopicSegmentName)>>,
 }
 
 /// The last part of the name of a scalable topic's segment.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
-pub struct SegmentName {
+pub struct TopicSegmentName {
     /// The segment's id within its scalable topic.
     pub id: u64,
     /// The segment's inclusive key hash range.
     pub hashes: (u16, u16),
 }
 
-impl SegmentName {
+impl TopicSegmentName {
     /// Parses only the exact form that [`fmt::Display`] writes, so that each segment has a single
     /// name.
     fn parse(text: &str) -> Option<Self> {
@@ -75,7 +75,7 @@ impl SegmentName {
     }
 }
 
-impl fmt::Display for SegmentName {
+impl fmt::Display for TopicSegmentName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:04x}-{:04x}-{}", self.hashes.0, self.hashes.1, self.id)
     }
@@ -190,12 +190,12 @@ impl TopicName {
         let base = Self::parse(&format!("persistent://{path}")).ok();
         Some(
             base.filter(|it| it.partition < 0)?
-                .with_segment(SegmentName::parse(segment)?),
+                .with_segment(TopicSegmentName::parse(segment)?),
         )
     }
 
     /// Returns the name of a segment of the scalable topic that has this topic's base name.
-    pub fn with_segment(&self, segment: SegmentName) -> TopicName {
+    pub fn with_segment(&self, segment: TopicSegmentName) -> TopicName {
         let full = format!("{SEGMENT_SCHEME}{}/{segment}", self.path());
         let tenant_end = SEGMENT_SCHEME.len() + self.tenant().len();
         TopicName {
@@ -220,7 +220,7 @@ impl TopicName {
     }
 
     /// Returns the segment id and hash range if this is a segment of a scalable topic.
-    pub fn segment(&self) -> Option<SegmentName> {
+    pub fn segment(&self) -> Option<TopicSegmentName> {
         self.segment.as_ref().map(|it| it.1)
     }
 
@@ -510,7 +510,7 @@ mod tests {
         );
         assert_eq!((name.base(), name.path()), ("persistent://a/b/x", "a/b/x"));
         let (id, hashes) = (12, (0, 0x7fff));
-        assert_eq!(name.segment(), Some(SegmentName { id, hashes }));
+        assert_eq!(name.segment(), Some(TopicSegmentName { id, hashes }));
         assert_eq!(split_stored(name.as_str()), ("a/b", "x"));
     }
 

@@ -29,12 +29,12 @@ const PROGRAM_BYTES: usize = 1024;
 /// A pattern of topic names. It must match the whole name, without the domain and without `-partition-N`.
 #[derive(Debug, Clone)]
 pub struct TopicPattern {
-    matcher: NameMatcher,
+    matcher: TopicNameMatcher,
     bytes: usize,
 }
 
 #[derive(Debug, Clone)]
-enum NameMatcher {
+enum TopicNameMatcher {
     /// A finite automaton, which matches in linear time.
     Automaton(regex::Regex),
     /// A backtracking matcher, for patterns with look-around, back-references or atomic groups.
@@ -44,7 +44,7 @@ enum NameMatcher {
 /// The reason why this broker cannot apply a topic pattern. The client can still apply the pattern,
 /// unless it is invalid.
 #[derive(Debug, Copy, Clone, Eq, PartialEq, thiserror::Error)]
-pub enum PatternError {
+pub enum TopicPatternError {
     /// The pattern is invalid in Java too. Holds the reason.
     #[error("Invalid topics pattern: {0}")]
     Invalid(&'static str),
@@ -60,7 +60,7 @@ pub enum PatternError {
     TooManySteps,
 }
 
-impl PatternError {
+impl TopicPatternError {
     /// Returns the error code for rejecting a watcher. The code for an invalid pattern is the same
     /// as in Pulsar.
     pub fn code(self) -> ServerError {
@@ -76,7 +76,7 @@ impl TopicPattern {
     ///
     /// # Errors
     /// The pattern is invalid or unsupported.
-    pub fn parse(text: &str) -> Result<TopicPattern, PatternError> {
+    pub fn parse(text: &str) -> Result<TopicPattern, TopicPatternError> {
         let translation = java::translate(&without_domain(text))?;
         Self::automaton(&translation).map_or_else(|| Self::backtracking(&translation), Ok)
     }
@@ -89,7 +89,7 @@ impl TopicPattern {
             match builder.size_limit(size).dfa_size_limit(size).build() {
                 Ok(regex) => {
                     return Some(Self {
-                        matcher: NameMatcher::Automaton(regex),
+                        matcher: TopicNameMatcher::Automaton(regex),
                         bytes: 2 * size,
                     });
                 }
@@ -100,15 +100,15 @@ impl TopicPattern {
         None
     }
 
-    fn backtracking(translation: &str) -> Result<Self, PatternError> {
+    fn backtracking(translation: &str) -> Result<Self, TopicPatternError> {
         let regex = fancy_regex::RegexBuilder::new(&translation.replace(STEP, COUNTED_STEP))
             .optimize(false)
             .backtrack_limit(MAX_STEPS)
             .build()
-            .map_err(|_| PatternError::Unsupported("a look-behind of variable length"))?;
+            .map_err(|_| TopicPatternError::Unsupported("a look-behind of variable length"))?;
         let program = translation.matches(STEP).count() * PROGRAM_BYTES + 4 * translation.len();
         Ok(Self {
-            matcher: NameMatcher::Backtracking(Box::new(regex)),
+            matcher: TopicNameMatcher::Backtracking(Box::new(regex)),
             bytes: program + MAX_STEPS * STACK_BYTES,
         })
     }
@@ -130,22 +130,22 @@ impl TopicPattern {
     pub fn cost(&self, name: &str) -> usize {
         let [smallest, ..] = SIZES;
         match self.matcher {
-            NameMatcher::Automaton(_) => (name.len() + 32) * (self.bytes / 2 / smallest),
-            NameMatcher::Backtracking(_) => name.len() + MAX_STEPS / 4,
+            TopicNameMatcher::Automaton(_) => (name.len() + 32) * (self.bytes / 2 / smallest),
+            TopicNameMatcher::Backtracking(_) => name.len() + MAX_STEPS / 4,
         }
     }
 
     /// Whether the pattern matches a full topic name.
     ///
     /// # Errors
-    /// [`PatternError::TooManySteps`].
-    pub fn matches(&self, full: &str) -> Result<bool, PatternError> {
+    /// [`TopicPatternError::TooManySteps`].
+    pub fn matches(&self, full: &str) -> Result<bool, TopicPatternError> {
         let name = full.split_once("://").map_or(full, |(_, name)| name);
         match &self.matcher {
-            NameMatcher::Automaton(regex) => Ok(regex.is_match(base_of(name))),
-            NameMatcher::Backtracking(regex) => regex
+            TopicNameMatcher::Automaton(regex) => Ok(regex.is_match(base_of(name))),
+            TopicNameMatcher::Backtracking(regex) => regex
                 .is_match(base_of(name))
-                .map_err(|_| PatternError::TooManySteps),
+                .map_err(|_| TopicPatternError::TooManySteps),
         }
     }
 }
@@ -229,12 +229,15 @@ mod tests {
     fn an_unsupported_pattern_is_told_from_an_invalid_one() {
         for pattern in ["a[", "(", "a{2,1}", "*", "x)(?:y", r"\y", "[b-a]"] {
             let error = TopicPattern::parse(pattern).unwrap_err();
-            assert!(matches!(error, PatternError::Invalid(_)), "{pattern}");
+            assert!(matches!(error, TopicPatternError::Invalid(_)), "{pattern}");
         }
         let (deep, large) = ("(".repeat(999), r"\pL".repeat(300));
         for pattern in [r"\X", "(?x)a", "(?<=a?)b", r"(a)*\1", &deep, &large] {
             let error = TopicPattern::parse(pattern).unwrap_err();
-            assert!(matches!(error, PatternError::Unsupported(_)), "{pattern}");
+            assert!(
+                matches!(error, TopicPatternError::Unsupported(_)),
+                "{pattern}"
+            );
         }
         let error = TopicPattern::parse(&large).unwrap_err().to_string();
         let limit = format!("{} KiB", java::MAX_TRANSLATION >> 10);

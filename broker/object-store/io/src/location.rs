@@ -19,7 +19,7 @@ use vela_object_store::BucketStatus;
 use crate::amazon::S3ClientOptions;
 use crate::keys::CachedCredentials;
 use crate::objects::{BucketStatusHandle, ObjectStoreBucket};
-use crate::transport::StoreHttpConnector;
+use crate::transport::ObjectStoreHttpConnector;
 
 static AWS_KEYS: CachedCredentials<AwsCredential> = CachedCredentials::new();
 static JOURNAL_KEYS: CachedCredentials<AwsCredential> = CachedCredentials::new();
@@ -33,7 +33,7 @@ const FORMS: &str = "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREF
 /// `storageUrl`, or with those of `journalUrl`, where a cluster's brokers write their new log
 /// blocks.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum BucketRole {
+pub(crate) enum BucketPurpose {
     Storage,
     Journal,
 }
@@ -50,7 +50,7 @@ pub(crate) fn url(settings: &Settings) -> Result<Url, String> {
 /// credentials to use for it. The `VELA_JOURNAL_AWS_*` environment variables apply to the bucket of
 /// `journalUrl` or, if that is not a separate S3 bucket, to a bucket that was formerly used for
 /// this.
-pub(crate) fn of_journal(text: &str, settings: &Settings) -> Result<(Url, BucketRole), String> {
+pub(crate) fn of_journal(text: &str, settings: &Settings) -> Result<(Url, BucketPurpose), String> {
     let (storage, parse) = (url(settings)?, |text| parse("journalUrl", text, settings));
     let url = match text {
         "" => storage.clone(),
@@ -62,8 +62,8 @@ pub(crate) fn of_journal(text: &str, settings: &Settings) -> Result<(Url, Bucket
         .and_then(|it| parse(it).ok());
     let own = own.filter(|it| it.scheme() == "s3" && *it != storage);
     match url != storage && own.is_none_or(|own| own.host() == url.host()) {
-        true => Ok((url, BucketRole::Journal)),
-        false => Ok((url, BucketRole::Storage)),
+        true => Ok((url, BucketPurpose::Journal)),
+        false => Ok((url, BucketPurpose::Storage)),
     }
 }
 
@@ -166,7 +166,7 @@ fn ca_bundle(options: &S3ClientOptions) -> Vec<Certificate> {
             path => Certificate::from_pem_bundle(&fs::read(path)?)?,
         };
         // Build a client to validate the certificates, which are parsed only at that point.
-        StoreHttpConnector::trusting(roots.clone()).connect(&ClientOptions::new())?;
+        ObjectStoreHttpConnector::trusting(roots.clone()).connect(&ClientOptions::new())?;
         Ok(roots)
     };
     // Only warn about an unusable bundle, because the variable may be meant for another program.
@@ -175,7 +175,7 @@ fn ca_bundle(options: &S3ClientOptions) -> Vec<Certificate> {
 }
 
 fn s3(
-    role: BucketRole,
+    role: BucketPurpose,
     settings: &Settings,
 ) -> (S3ClientOptions, &'static CachedCredentials<AwsCredential>) {
     let variables = std::env::vars_os()
@@ -183,8 +183,8 @@ fn s3(
     let variables = Vec::from_iter(variables);
     let options = S3ClientOptions::new(&variables, settings);
     match role {
-        BucketRole::Storage => (options, &AWS_KEYS),
-        BucketRole::Journal => (options.for_journal(&variables), &JOURNAL_KEYS),
+        BucketPurpose::Storage => (options, &AWS_KEYS),
+        BucketPurpose::Journal => (options.for_journal(&variables), &JOURNAL_KEYS),
     }
 }
 
@@ -233,7 +233,7 @@ pub fn prepare(settings: &Settings, data: &std::path::Path) -> Result<(), String
 /// Creates the client for the objects under the prefix of `url`.
 pub(crate) fn open(
     url: Url,
-    role: BucketRole,
+    role: BucketPurpose,
     settings: &Settings,
 ) -> Result<ObjectStoreBucket, String> {
     // Ignore the error, which only means that a crypto provider is already installed.
@@ -247,7 +247,7 @@ pub(crate) fn open(
         ..RetryConfig::default()
     };
     let prefix = Path::from_url_path(url.path()).map_err(|e| fail(&e))?;
-    let (mut connector, mut unsigned) = (StoreHttpConnector::default(), None);
+    let (mut connector, mut unsigned) = (ObjectStoreHttpConnector::default(), None);
     // This is a macro because the cloud providers' builders share no trait. The first client is
     // built only to obtain the credential source that the `object_store` crate chooses.
     macro_rules! connected {
@@ -263,7 +263,7 @@ pub(crate) fn open(
     let store = match url.scheme() {
         "s3" => {
             let (options, keys) = s3(role, settings);
-            connector = StoreHttpConnector::trusting(ca_bundle(&options)).with_one_pool();
+            connector = ObjectStoreHttpConnector::trusting(ca_bundle(&options)).with_one_pool();
             let skips_hashes = options.may_skip_hashes();
             let builder = connected!(options.builder(bucket)?, keys);
             if skips_hashes {
@@ -329,17 +329,17 @@ mod tests {
     #[test]
     fn the_journals_variables_reach_neither_the_storage_nor_another_bucket() {
         for (own, asked, role) in [
-            (None, "", BucketRole::Storage),
-            (Some("s3://b/p"), "s3://b/p/", BucketRole::Storage),
-            (Some("s3://fast/p"), "", BucketRole::Storage),
-            (Some("s3://fast/p"), "s3://fast/p", BucketRole::Journal),
-            (Some("s3://fast/p"), "s3://former/p", BucketRole::Storage),
+            (None, "", BucketPurpose::Storage),
+            (Some("s3://b/p"), "s3://b/p/", BucketPurpose::Storage),
+            (Some("s3://fast/p"), "", BucketPurpose::Storage),
+            (Some("s3://fast/p"), "s3://fast/p", BucketPurpose::Journal),
+            (Some("s3://fast/p"), "s3://former/p", BucketPurpose::Storage),
             (
                 Some("postgres://host/db"),
                 "s3://former/p",
-                BucketRole::Journal,
+                BucketPurpose::Journal,
             ),
-            (None, "s3://former/p", BucketRole::Journal),
+            (None, "s3://former/p", BucketPurpose::Journal),
         ] {
             let settings = Settings {
                 storage_url: Some("s3://b/p".into()),

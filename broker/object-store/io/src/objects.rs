@@ -19,7 +19,7 @@ use vela_object_store::{
 
 use crate::amazon::is_directory_bucket;
 use crate::blocking;
-use crate::transport::{StoreHttpConnector, unless_silent};
+use crate::transport::{ObjectStoreHttpConnector, unless_silent};
 
 /// Idle timeout in seconds: a request fails if it neither sends nor receives a byte for this long.
 const SILENCE_SECONDS: u64 = 10;
@@ -88,7 +88,7 @@ pub struct ObjectStoreBucket {
     /// request signature.
     unsigned: Option<Box<dyn ObjectStore>>,
     refuses_unsigned: AtomicBool,
-    connector: StoreHttpConnector,
+    connector: ObjectStoreHttpConnector,
     url: Url,
     report: BucketStatusHandle,
     /// The number of connection resets by all clients of this object store, as of this client's
@@ -164,7 +164,7 @@ fn walk(dir: &std::path::Path, folder: &str, names: &mut Vec<String>) -> std::io
 impl ObjectStoreBucket {
     pub(crate) fn new(
         store: Box<dyn ObjectStore>,
-        connector: StoreHttpConnector,
+        connector: ObjectStoreHttpConnector,
         url: Url,
         report: BucketStatusHandle,
     ) -> Self {

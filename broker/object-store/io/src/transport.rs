@@ -25,7 +25,7 @@ pub(crate) const POOL_AGE_MIN: Duration = Duration::from_secs(1);
 
 /// Creates the HTTP clients for one object store.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct StoreHttpConnector {
+pub(crate) struct ObjectStoreHttpConnector {
     /// Extra root certificates. They are trusted in addition to the system's roots, which a minimal
     /// image lacks, and Mozilla's.
     roots: Vec<Certificate>,
@@ -38,7 +38,7 @@ pub(crate) struct StoreHttpConnector {
 /// A connection pool, with the time at which it was created.
 type HttpConnectionPool = Arc<Mutex<Option<(HttpClient, Instant)>>>;
 
-impl StoreHttpConnector {
+impl ObjectStoreHttpConnector {
     pub(crate) fn trusting(roots: Vec<Certificate>) -> Self {
         Self {
             roots,
@@ -67,11 +67,11 @@ impl StoreHttpConnector {
     }
 }
 
-impl HttpConnector for StoreHttpConnector {
+impl HttpConnector for ObjectStoreHttpConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let names = Arc::new(LoadBalancingDnsResolver::of(options));
         let options = options.clone().with_timeout_disabled();
-        let mut transport = StoreHttpTransport {
+        let mut transport = ObjectStoreHttpTransport {
             options: options.with_dns_resolver(names),
             connector: self.clone(),
             pool: self.pool.clone().unwrap_or_default(),
@@ -117,13 +117,13 @@ impl DnsResolver for LoadBalancingDnsResolver {
 }
 
 #[derive(Debug)]
-struct StoreHttpTransport {
+struct ObjectStoreHttpTransport {
     options: ClientOptions,
-    connector: StoreHttpConnector,
+    connector: ObjectStoreHttpConnector,
     pool: HttpConnectionPool,
 }
 
-impl StoreHttpTransport {
+impl ObjectStoreHttpTransport {
     fn pool(&self) -> object_store::Result<HttpClient> {
         let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
         let is_stale = &self.connector.is_stale;
@@ -145,7 +145,7 @@ impl StoreHttpTransport {
 }
 
 #[async_trait]
-impl HttpService for StoreHttpTransport {
+impl HttpService for ObjectStoreHttpTransport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (head, body) = request.into_parts();
         let request = HttpRequest::from_parts(head, in_steps(body).await?);

@@ -3,7 +3,7 @@
 //! The cache holds chunks, which are byte ranges of objects. Readers of the same chunk share one
 //! request to the object store, and sequential readers get read-ahead. A random read fetches only
 //! the checksummed 64 KiB frames that it needs. A single broker caches chunks on its disk; a
-//! cluster broker has no disk, and caches them in [`MemoryChunkCache`].
+//! cluster broker has no disk, and caches them in [`InMemoryObjectChunkCache`].
 
 mod ahead;
 mod memory;
@@ -19,7 +19,7 @@ use futures_util::future::{LocalBoxFuture, Shared, WeakShared};
 use rustc_hash::FxHashMap;
 
 pub use self::ahead::ReadAheadTracker;
-pub use self::memory::MemoryChunkCache;
+pub use self::memory::InMemoryObjectChunkCache;
 pub use self::slots::CacheFileSlotMap;
 use crate::ObjectStoreError;
 
@@ -34,11 +34,11 @@ const REQUEST_BYTES: u64 = 32 << 10;
 /// need.
 const DEMANDS_MAX: usize = 1024;
 
-type ChunkFetchFuture = LocalBoxFuture<'static, Result<Bytes, ObjectStoreError>>;
+type ObjectChunkFetchFuture = LocalBoxFuture<'static, Result<Bytes, ObjectStoreError>>;
 
 /// The storage in which a read cache keeps its chunks, such as memory or a disk file.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
-pub trait ChunkCacheStorage<K>: 'static {
+pub trait ObjectChunkCacheStorage<K>: 'static {
     /// Returns whether the object byte range (chunk) with this key is cached.
     fn contains(&self, key: &K) -> bool;
 
@@ -48,7 +48,7 @@ pub trait ChunkCacheStorage<K>: 'static {
 
 /// The source from which a read cache fetches chunks, which are byte ranges of objects.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
-pub trait ChunkSource<K>: 'static {
+pub trait ObjectChunkSource<K>: 'static {
     /// Reads a chunk from the bucket, and verifies it.
     async fn fetch_chunk(&self, key: K) -> Result<Bytes, ObjectStoreError>;
 
@@ -58,27 +58,27 @@ pub trait ChunkSource<K>: 'static {
 
 /// A cache of object chunks that deduplicates concurrent fetches and reads ahead for sequential
 /// readers.
-pub struct ChunkReadCache<K, M> {
+pub struct ObjectChunkCache<K, M> {
     medium: M,
     ahead: RefCell<ReadAheadTracker>,
     /// The object chunks that are being fetched from the object store or written to the cache. The
     /// callers limit how many of these a read can wait for.
-    loads: RefCell<FxHashMap<K, WeakShared<ChunkFetchFuture>>>,
+    loads: RefCell<FxHashMap<K, WeakShared<ObjectChunkFetchFuture>>>,
     loads_max: usize,
     /// For each chunk that has been fetched only in part, the total bytes requested from it so far.
     demands: RefCell<FxHashMap<K, u64>>,
 }
 
 /// Guard that removes a chunk from the in-flight loads when dropped.
-struct ChunkLoadGuard<K: Eq + Hash, M>(Rc<ChunkReadCache<K, M>>, K);
+struct ObjectChunkLoadGuard<K: Eq + Hash, M>(Rc<ObjectChunkCache<K, M>>, K);
 
-impl<K: Eq + Hash, M> Drop for ChunkLoadGuard<K, M> {
+impl<K: Eq + Hash, M> Drop for ObjectChunkLoadGuard<K, M> {
     fn drop(&mut self) {
         self.0.loads.borrow_mut().remove(&self.1);
     }
 }
 
-impl<K: Copy + Eq + Hash + 'static, M: ChunkCacheStorage<K>> ChunkReadCache<K, M> {
+impl<K: Copy + Eq + Hash + 'static, M: ObjectChunkCacheStorage<K>> ObjectChunkCache<K, M> {
     /// Creates a cache. Read-ahead pauses while `loads_max` chunks are being loaded.
     pub fn new(medium: M, ahead: ReadAheadTracker, loads_max: usize) -> Rc<Self> {
         Rc::new(Self {
@@ -129,7 +129,7 @@ impl<K: Copy + Eq + Hash + 'static, M: ChunkCacheStorage<K>> ChunkReadCache<K, M
     /// loads is reached.
     pub fn read_ahead(
         self: &Rc<Self>,
-        origin: &Rc<impl ChunkSource<K>>,
+        origin: &Rc<impl ObjectChunkSource<K>>,
         keys: impl Iterator<Item = K>,
     ) {
         let keys = keys.take_while(|_| self.loads.borrow().len() < self.loads_max);
@@ -138,7 +138,7 @@ impl<K: Copy + Eq + Hash + 'static, M: ChunkCacheStorage<K>> ChunkReadCache<K, M
 
     /// Starts loading a chunk in the background, even if no reader waits for it. After an error,
     /// the next reader that needs the chunk loads it again.
-    pub fn begin(self: &Rc<Self>, origin: &Rc<impl ChunkSource<K>>, key: K) {
+    pub fn begin(self: &Rc<Self>, origin: &Rc<impl ObjectChunkSource<K>>, key: K) {
         if !self.is_loading(&key) {
             origin.spawn(Box::pin(self.load(origin, key).map(drop)));
         }
@@ -147,24 +147,24 @@ impl<K: Copy + Eq + Hash + 'static, M: ChunkCacheStorage<K>> ChunkReadCache<K, M
     /// Fetches and caches a chunk, or joins a load of that chunk that is already in flight.
     pub fn load(
         self: &Rc<Self>,
-        origin: &Rc<impl ChunkSource<K>>,
+        origin: &Rc<impl ObjectChunkSource<K>>,
         key: K,
-    ) -> Shared<ChunkFetchFuture> {
+    ) -> Shared<ObjectChunkFetchFuture> {
         self.join(&key).unwrap_or_else(|| {
-            let fetch = ChunkLoadGuard(Rc::clone(self), key).run(Rc::clone(origin));
+            let fetch = ObjectChunkLoadGuard(Rc::clone(self), key).run(Rc::clone(origin));
             let load = fetch.boxed_local().shared();
             (self.loads.borrow_mut()).extend(load.downgrade().map(|weak| (key, weak)));
             load
         })
     }
 
-    fn join(&self, key: &K) -> Option<Shared<ChunkFetchFuture>> {
+    fn join(&self, key: &K) -> Option<Shared<ObjectChunkFetchFuture>> {
         self.loads.borrow().get(key)?.upgrade()
     }
 }
 
-impl<K: Copy + Eq + Hash + 'static, M: ChunkCacheStorage<K>> ChunkLoadGuard<K, M> {
-    async fn run(self, origin: Rc<impl ChunkSource<K>>) -> Result<Bytes, ObjectStoreError> {
+impl<K: Copy + Eq + Hash + 'static, M: ObjectChunkCacheStorage<K>> ObjectChunkLoadGuard<K, M> {
+    async fn run(self, origin: Rc<impl ObjectChunkSource<K>>) -> Result<Bytes, ObjectStoreError> {
         let bytes = origin.fetch_chunk(self.1).await?;
         // Cache the fetched bytes in the background, so that no reader waits for a disk write. The
         // completed fetch serves readers meanwhile.
@@ -192,7 +192,7 @@ mod tests {
         tasks: RefCell<Vec<LocalBoxFuture<'static, ()>>>,
     }
 
-    impl ChunkSource<u8> for Counting {
+    impl ObjectChunkSource<u8> for Counting {
         async fn fetch_chunk(&self, key: u8) -> Result<Bytes, ObjectStoreError> {
             self.fetched.borrow_mut().push(key);
             match key {
@@ -208,7 +208,7 @@ mod tests {
 
     struct HangingDisk;
 
-    impl ChunkCacheStorage<u8> for HangingDisk {
+    impl ObjectChunkCacheStorage<u8> for HangingDisk {
         fn contains(&self, _: &u8) -> bool {
             false
         }
@@ -218,16 +218,18 @@ mod tests {
         }
     }
 
-    fn cache<M: ChunkCacheStorage<u8>>(medium: M) -> (Rc<ChunkReadCache<u8, M>>, Rc<Counting>) {
+    fn cache<M: ObjectChunkCacheStorage<u8>>(
+        medium: M,
+    ) -> (Rc<ObjectChunkCache<u8, M>>, Rc<Counting>) {
         (
-            ChunkReadCache::new(medium, ReadAheadTracker::new(0), 2),
+            ObjectChunkCache::new(medium, ReadAheadTracker::new(0), 2),
             Rc::default(),
         )
     }
 
     #[test]
     fn reading_ahead_is_bounded_and_fetches_no_chunk_twice() {
-        let (cache, origin) = cache(MemoryChunkCache::new(25_000));
+        let (cache, origin) = cache(InMemoryObjectChunkCache::new(25_000));
         cache.read_ahead(&origin, 0..5);
         cache.load(&origin, 1).now_or_never().unwrap().unwrap();
         cache.read_ahead(&origin, 0..5);
@@ -243,7 +245,7 @@ mod tests {
 
     #[test]
     fn a_chunk_is_fetched_whole_once_a_third_of_it_was_wanted() {
-        let (cache, origin) = cache(MemoryChunkCache::new(1 << 20));
+        let (cache, origin) = cache(InMemoryObjectChunkCache::new(1 << 20));
         for frames in [1, 1, 1, 2, 3, 4, 5] {
             let key = cache.choose((0, 1 << 20), (frames, 100 << 10));
             if !cache.medium().has(&key) {
@@ -255,7 +257,7 @@ mod tests {
 
     #[test]
     fn a_load_that_fails_or_is_dropped_leaves_nothing_behind() {
-        let (cache, origin) = cache(MemoryChunkCache::new(25_000));
+        let (cache, origin) = cache(InMemoryObjectChunkCache::new(25_000));
         drop(cache.load(&origin, 1));
         cache
             .load(&origin, ABSENT)

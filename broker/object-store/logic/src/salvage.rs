@@ -19,7 +19,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
 pub use self::losses::DamagedObjectTracker;
-use crate::cache::{MemoryChunkCache, ReadAheadTracker};
+use crate::cache::{InMemoryObjectChunkCache, ReadAheadTracker};
 use crate::object::{self, CHUNK_BYTES, FRAME_BYTES, stored_len};
 use crate::{Bucket, BucketClient, ObjectStoreError};
 
@@ -29,7 +29,7 @@ const REQUESTS_MAX: usize = 24;
 
 /// An object that holds one part of a file.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct FilePartObject {
+pub struct ObjectHoldingFilePart {
     /// The object's name.
     pub name: String,
     /// The object's content size, in bytes.
@@ -46,7 +46,7 @@ enum FrameIntegrityStatus {
 }
 
 impl FrameIntegrityStatus {
-    fn loss(self, part: &FilePartObject) -> Option<ObjectStoreError> {
+    fn loss(self, part: &ObjectHoldingFilePart) -> Option<ObjectStoreError> {
         match self {
             Self::Unread | Self::Intact => None,
             Self::Damaged => Some(ObjectStoreError::Damaged(part.name.clone())),
@@ -57,7 +57,7 @@ impl FrameIntegrityStatus {
 
 #[derive(Clone, Copy)]
 struct ObjectFrame<'a> {
-    part: &'a FilePartObject,
+    part: &'a ObjectHoldingFilePart,
     /// The frame's index within its object.
     number: u64,
     /// The offset of the frame's content in the file.
@@ -90,7 +90,7 @@ impl ObjectFrame<'_> {
 /// Returns the checksummed 64 KiB frames that cover `range` of the file made up of the objects
 /// `parts`.
 fn frames<'a>(
-    parts: impl IntoIterator<Item = &'a FilePartObject>,
+    parts: impl IntoIterator<Item = &'a ObjectHoldingFilePart>,
     range: Range<u64>,
 ) -> Vec<ObjectFrame<'a>> {
     let (mut frames, mut start) = (Vec::new(), 0);
@@ -111,7 +111,7 @@ fn frames<'a>(
 /// state per checksummed 64 KiB frame of each object read.
 #[derive(Debug)]
 pub struct DamageTolerantObjectReader {
-    cache: MemoryChunkCache<(String, u64)>,
+    cache: InMemoryObjectChunkCache<(String, u64)>,
     ahead: RefCell<ReadAheadTracker>,
     states: RefCell<FxHashMap<String, Vec<FrameIntegrityStatus>>>,
 }
@@ -120,7 +120,7 @@ impl DamageTolerantObjectReader {
     /// Creates a reader with a cache of `cache_bytes` bytes.
     pub fn new(cache_bytes: usize) -> Self {
         Self {
-            cache: MemoryChunkCache::new(cache_bytes),
+            cache: InMemoryObjectChunkCache::new(cache_bytes),
             ahead: RefCell::new(ReadAheadTracker::new(cache_bytes as u64)),
             states: RefCell::default(),
         }
@@ -135,14 +135,15 @@ impl DamageTolerantObjectReader {
     pub async fn read(
         &self,
         client: &BucketClient<impl Bucket>,
-        parts: &[FilePartObject],
-        following: &[FilePartObject],
+        parts: &[ObjectHoldingFilePart],
+        following: &[ObjectHoldingFilePart],
         range: Range<u64>,
     ) -> Result<(Bytes, Option<ObjectStoreError>), ObjectStoreError> {
         let end = range.end.min(parts.iter().map(|it| it.len).sum());
         let start = range.start.min(end);
-        let id =
-            |parts: &[FilePartObject]| parts.first().map(|it| FxBuildHasher.hash_one(&it.name));
+        let id = |parts: &[ObjectHoldingFilePart]| {
+            parts.first().map(|it| FxBuildHasher.hash_one(&it.name))
+        };
         let ahead =
             (self.ahead.borrow_mut()).note(0, id(parts).unwrap_or(0), id(following), start..end);
         let mut content = vec![0; (end - start) as usize];
@@ -183,13 +184,13 @@ impl DamageTolerantObjectReader {
     pub async fn verify(
         &self,
         client: &BucketClient<impl Bucket>,
-        parts: &[FilePartObject],
+        parts: &[ObjectHoldingFilePart],
     ) -> Result<Vec<ObjectStoreError>, ObjectStoreError> {
         let mut unread = frames(parts, 0..u64::MAX);
         unread.retain(|it| self.state(it) == FrameIntegrityStatus::Unread);
         self.load(client, unread, |_, _| {}).await?;
         let states = self.states.borrow();
-        let loss = |part: &FilePartObject| states.get(&part.name)?.iter().max()?.loss(part);
+        let loss = |part: &ObjectHoldingFilePart| states.get(&part.name)?.iter().max()?.loss(part);
         Ok(parts.iter().filter_map(loss).collect())
     }
 

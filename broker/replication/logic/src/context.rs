@@ -60,7 +60,7 @@ impl ReplicatorIdentity {
 
 /// Identifies a request, producer or consumer on a replication connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RequestHandle {
+pub(crate) struct ReplicationRequestHandle {
     pub(crate) link: ReplicationConnId,
     pub(crate) id: u64,
 }
@@ -164,13 +164,17 @@ impl ReplicatorContext {
         pair: &ReplicatorIdentity,
         link: ReplicationConnId,
         command: impl FnOnce(u64) -> BaseCommand,
-    ) -> RequestHandle {
+    ) -> ReplicationRequestHandle {
         let id = self.id(pair);
         self.links.send(link, &command(id));
-        RequestHandle { link, id }
+        ReplicationRequestHandle { link, id }
     }
 
-    pub(crate) fn close_producer(&mut self, pair: &ReplicatorIdentity, producer: RequestHandle) {
+    pub(crate) fn close_producer(
+        &mut self,
+        pair: &ReplicatorIdentity,
+        producer: ReplicationRequestHandle,
+    ) {
         self.request(pair, producer.link, |request_id| {
             let close = CommandCloseProducer {
                 producer_id: producer.id,

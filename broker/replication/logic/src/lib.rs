@@ -65,7 +65,7 @@ pub struct ReplicationConnId(pub u64);
 
 /// Identifies a [`ReplicationIoAction::CheckTopic`] request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct TopicCheckId(pub u64);
+pub struct RemoteTopicCheckId(pub u64);
 
 /// An I/O action that the replication state machine (pump) asks its driver to perform. The pump
 /// applies its own timeout to every action that needs a response.
@@ -118,7 +118,7 @@ pub enum ReplicationIoAction {
     /// Respond with [`ReplicationStateMachine::checked`].
     CheckTopic {
         /// The id to pass to [`ReplicationStateMachine::checked`].
-        check: TopicCheckId,
+        check: RemoteTopicCheckId,
         /// The remote cluster.
         cluster: Arc<str>,
         /// The topic, or one of its partitions.

@@ -3,7 +3,7 @@
 
 use vela_codec::replication::{STAMPS_ACCEPTED, STAMPS_OFFERED};
 use vela_engine::admin::replication::{
-    GREETING_WANTED, ReplicationFailureStage, SHARES_LINK, TargetTopicState,
+    GREETING_WANTED, RemoteTopicState, ReplicationFailureStage, SHARES_LINK,
 };
 use vela_proto::command_lookup_topic_response::LookupType;
 use vela_proto::{
@@ -12,7 +12,7 @@ use vela_proto::{
 };
 
 use crate::context::{
-    REQUEST_MS, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity, RequestHandle,
+    REQUEST_MS, ReplicationRequestHandle, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity,
 };
 use crate::link::RemoteBrokerAddress;
 use crate::schemas::{SchemaFingerprint, SchemaVersionMap, fingerprint};
@@ -20,7 +20,7 @@ use crate::sender::ReplicatorProducer;
 use crate::target::LookupServiceUrl;
 use crate::trust::{DeduplicationMethod, ReplicatorDedupState};
 use crate::wire::command;
-use crate::{ReplicationConnId, ReplicationIoAction, TopicCheckId};
+use crate::{RemoteTopicCheckId, ReplicationConnId, ReplicationIoAction};
 
 /// Maximum number of redirects per lookup, after which the replicator restarts.
 const REDIRECTS_MAX: u32 = 20;
@@ -50,10 +50,10 @@ pub(crate) fn matching_url<'a>(
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ProducerOpenStep {
-    Check(TopicCheckId),
-    Lookup(RequestHandle),
-    Schema(RequestHandle),
-    Producer(RequestHandle),
+    Check(RemoteTopicCheckId),
+    Lookup(ReplicationRequestHandle),
+    Schema(ReplicationRequestHandle),
+    Producer(ReplicationRequestHandle),
 }
 
 pub(crate) struct ProducerOpenAttempt {
@@ -73,7 +73,7 @@ impl ProducerOpenAttempt {
         pair: &ReplicatorIdentity,
         service: LookupServiceUrl,
     ) -> Self {
-        let check = TopicCheckId(cx.id(pair));
+        let check = RemoteTopicCheckId(cx.id(pair));
         cx.actions.push(ReplicationIoAction::CheckTopic {
             check,
             cluster: pair.cluster.clone(),
@@ -89,7 +89,7 @@ impl ProducerOpenAttempt {
     }
 
     /// Returns the pending request on a connection, if any.
-    pub(crate) fn request(&self) -> Option<RequestHandle> {
+    pub(crate) fn request(&self) -> Option<ReplicationRequestHandle> {
         match self.step {
             ProducerOpenStep::Check(_) => None,
             ProducerOpenStep::Lookup(request)
@@ -127,7 +127,7 @@ impl ProducerOpenAttempt {
         &mut self,
         cx: &mut ReplicatorContext,
         pair: &ReplicatorIdentity,
-        check: TopicCheckId,
+        check: RemoteTopicCheckId,
         result: Result<(), String>,
     ) -> Result<(), ReplicatorFailure> {
         if self.step != ProducerOpenStep::Check(check) {
@@ -147,7 +147,7 @@ impl ProducerOpenAttempt {
         pair: &ReplicatorIdentity,
         trust: &ReplicatorDedupState,
         mut answer: BaseCommand,
-    ) -> Result<Option<(ReplicatorProducer, TargetTopicState)>, ReplicatorFailure> {
+    ) -> Result<Option<(ReplicatorProducer, RemoteTopicState)>, ReplicatorFailure> {
         let link = self.request().and_then(|it| cx.links.get(it.link));
         let peer = link.and_then(|link| link.peer());
         match (self.step, peer, &answer.lookup_topic_response) {
@@ -172,7 +172,7 @@ impl ProducerOpenAttempt {
                     _ if peer.by_position => DeduplicationMethod::Positions,
                     _ => DeduplicationMethod::SequenceIds,
                 };
-                let greeting = TargetTopicState::of(&success.producer_name);
+                let greeting = RemoteTopicState::of(&success.producer_name);
                 let schemas =
                     SchemaVersionMap::new(dialect == DeduplicationMethod::Stamps, self.latest);
                 return Ok(Some((

@@ -17,14 +17,15 @@ use vela_limiter::{Account, Charge, Kind, Owner};
 use vela_proto::base_command::Type;
 
 use crate::context::{
-    ReplicatorContext, ReplicatorFailure, ReplicatorIdentity, RequestHandle, SLOT_BITS, slot_of,
+    ReplicationRequestHandle, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity, SLOT_BITS,
+    slot_of,
 };
 use crate::replicator::Replicator;
-use crate::target::{AdmissionQueuePosition, TargetAdmissionQueue};
+use crate::target::{ProducerOpenQueueSlot, RemoteProducerOpenQueue};
 use crate::wire::addressee;
 use crate::{
-    ConnectCredentials, ReplicationConnId, ReplicationIoAction, ReplicationSenderConfig,
-    TargetClusterConfig, TopicCheckId,
+    ConnectCredentials, RemoteTopicCheckId, ReplicationConnId, ReplicationIoAction,
+    ReplicationSenderConfig, TargetClusterConfig,
 };
 
 /// Maximum number of active replicators. Further replicators wait until the engine requests them
@@ -48,19 +49,19 @@ struct RegisteredReplicator {
     replicator: Replicator,
     is_woken: bool,
     timer: Option<u64>,
-    ticket: Option<AdmissionQueuePosition>,
+    ticket: Option<ProducerOpenQueueSlot>,
     _charge: Charge,
 }
 
 /// All active replicators, and the queue of those that have received an event since they last
 /// advanced.
 #[derive(Default)]
-struct ActiveReplicatorTable {
+struct ActiveReplicators {
     slots: Slab<Box<RegisteredReplicator>>,
     woken: VecDeque<usize>,
 }
 
-impl ActiveReplicatorTable {
+impl ActiveReplicators {
     /// Queues the replicator in slot `index` to advance, and returns it. A late response may reach
     /// a new replicator in a reused slot, which ignores it because the id is unknown.
     fn wake(&mut self, index: usize) -> Option<&mut Replicator> {
@@ -91,9 +92,9 @@ impl ActiveReplicatorTable {
 /// after each batch of other calls.
 pub struct ReplicationStateMachine {
     cx: ReplicatorContext,
-    replicators: ActiveReplicatorTable,
+    replicators: ActiveReplicators,
     pairs: BTreeSet<(TopicName, Arc<str>)>,
-    targets: BTreeMap<Arc<str>, TargetAdmissionQueue>,
+    targets: BTreeMap<Arc<str>, RemoteProducerOpenQueue>,
     timers: BTreeSet<(u64, usize)>,
     sweep_at: u64,
     account: Account,
@@ -108,7 +109,7 @@ impl ReplicationStateMachine {
     pub fn new(ReplicationSenderConfig { cluster, account }: ReplicationSenderConfig) -> Self {
         Self {
             cx: ReplicatorContext::new(cluster),
-            replicators: ActiveReplicatorTable::default(),
+            replicators: ActiveReplicators::default(),
             pairs: BTreeSet::new(),
             targets: BTreeMap::new(),
             timers: BTreeSet::new(),
@@ -228,7 +229,7 @@ impl ReplicationStateMachine {
 
     /// Provides the result of a [`ReplicationIoAction::CheckTopic`]. An error is a message for
     /// operators.
-    pub fn checked(&mut self, check: TopicCheckId, result: Result<(), String>, now: Now) {
+    pub fn checked(&mut self, check: RemoteTopicCheckId, result: Result<(), String>, now: Now) {
         self.cx.now = now.ms;
         if let Some(replicator) = self.replicators.wake(slot_of(check.0)) {
             replicator.checked(&mut self.cx, check, result);
@@ -270,7 +271,7 @@ impl ReplicationStateMachine {
         let dials = self
             .targets
             .values()
-            .filter_map(TargetAdmissionQueue::deadline);
+            .filter_map(RemoteProducerOpenQueue::deadline);
         dials.chain(timer).chain(sweep).min()
     }
 
@@ -424,7 +425,7 @@ impl ReplicationStateMachine {
                     if let Some(replicator) = self.replicators.wake(slot_of(id)) {
                         replicator.message(
                             &mut self.cx,
-                            RequestHandle { link, id },
+                            ReplicationRequestHandle { link, id },
                             &view,
                             frame.rest(),
                         );
@@ -434,7 +435,11 @@ impl ReplicationStateMachine {
                     let view = ReceiptView::parse(frame.command())?;
                     let id = view.producer_id;
                     if let Some(replicator) = self.replicators.wake(slot_of(id)) {
-                        replicator.receipt(&mut self.cx, RequestHandle { link, id }, &view);
+                        replicator.receipt(
+                            &mut self.cx,
+                            ReplicationRequestHandle { link, id },
+                            &view,
+                        );
                     }
                 }
                 Type::Ping => state.pong(),
@@ -486,7 +491,7 @@ impl ReplicationStateMachine {
                 closing.remove(&id);
             }
             if let Some(replicator) = self.replicators.wake(slot_of(id)) {
-                replicator.command(&mut self.cx, RequestHandle { link, id }, command);
+                replicator.command(&mut self.cx, ReplicationRequestHandle { link, id }, command);
             }
         }
         Ok(())

@@ -5,21 +5,22 @@ use std::mem;
 
 use vela_codec::hot::{MessageView, ReceiptView};
 use vela_engine::admin::replication::{
-    ReplicationFailureStage, ReplicatorReport, ReplicatorState, TargetTopicState,
+    RemoteTopicState, ReplicationFailureStage, ReplicatorReport, ReplicatorState,
 };
 use vela_log::Position;
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandTopicMigrated, ServerError};
 
 use crate::context::{
-    REQUEST_MS, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity, RequestHandle, pause_ms,
+    REQUEST_MS, ReplicationRequestHandle, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity,
+    pause_ms,
 };
 use crate::opening::{ProducerOpenAttempt, matching_url};
 use crate::reader::ReplicatorCursorReader;
 use crate::sender::ReplicatorProducer;
-use crate::target::{AdmissionQueuePosition, LookupServiceUrl};
+use crate::target::{LookupServiceUrl, ProducerOpenQueueSlot};
 use crate::trust::{ReplicatorDedupState, SourceEntryId};
-use crate::{ReplicationConnId, ReplicationIoAction, TopicCheckId};
+use crate::{RemoteTopicCheckId, ReplicationConnId, ReplicationIoAction};
 
 /// How long a persistent topic may be idle before its replicator is closed, in milliseconds.
 const QUIET_MS: u64 = 60_000;
@@ -38,8 +39,8 @@ enum ReplicatorStage {
     /// The replicator is backing off until this time.
     Pausing(u64),
     Subscribing,
-    Queued(AdmissionQueuePosition),
-    Opening(AdmissionQueuePosition, ProducerOpenAttempt),
+    Queued(ProducerOpenQueueSlot),
+    Opening(ProducerOpenQueueSlot, ProducerOpenAttempt),
     Sending(Box<ReplicatorProducer>),
     Ended,
 }
@@ -60,7 +61,7 @@ pub(crate) struct Replicator {
     dropped: u64,
     /// The topic state that the target cluster sent in its response to PRODUCER, until it is
     /// reported to the engine. See [`ReplicatorReport::greeting`].
-    greeting: Option<TargetTopicState>,
+    greeting: Option<RemoteTopicState>,
 }
 
 impl Replicator {
@@ -89,20 +90,20 @@ impl Replicator {
 
     /// Returns the replicator's position in its target cluster's queue for opening producers, while
     /// it waits there or is opening its producer.
-    pub(crate) fn ticket(&self) -> Option<AdmissionQueuePosition> {
+    pub(crate) fn ticket(&self) -> Option<ProducerOpenQueueSlot> {
         match self.stage {
             ReplicatorStage::Queued(ticket) | ReplicatorStage::Opening(ticket, _) => Some(ticket),
             _ => None,
         }
     }
 
-    fn consumer(&self) -> Option<RequestHandle> {
+    fn consumer(&self) -> Option<ReplicationRequestHandle> {
         self.reader.as_ref().map(ReplicatorCursorReader::consumer)
     }
 
     /// Returns the handle of the replicator's producer, or of its pending request while the
     /// producer is being opened.
-    fn remote(&self) -> Option<RequestHandle> {
+    fn remote(&self) -> Option<ReplicationRequestHandle> {
         match &self.stage {
             ReplicatorStage::Opening(_, opening) => opening.request(),
             ReplicatorStage::Sending(sender) => Some(sender.producer()),
@@ -226,7 +227,7 @@ impl Replicator {
             reader.grant(cx, &self.pair);
         }
         if reader.is_open() && matches!(self.stage, ReplicatorStage::Subscribing) {
-            self.stage = ReplicatorStage::Queued(AdmissionQueuePosition {
+            self.stage = ReplicatorStage::Queued(ProducerOpenQueueSlot {
                 keeps_failing: self.failures > 1,
                 since: now,
                 slot: self.pair.slot,
@@ -259,7 +260,7 @@ impl Replicator {
     pub(crate) fn checked(
         &mut self,
         cx: &mut ReplicatorContext,
-        check: TopicCheckId,
+        check: RemoteTopicCheckId,
         result: Result<(), String>,
     ) {
         if let ReplicatorStage::Opening(_, opening) = &mut self.stage
@@ -272,7 +273,7 @@ impl Replicator {
     pub(crate) fn message(
         &mut self,
         cx: &mut ReplicatorContext,
-        to: RequestHandle,
+        to: ReplicationRequestHandle,
         view: &MessageView,
         data: &[u8],
     ) {
@@ -305,7 +306,7 @@ impl Replicator {
     pub(crate) fn receipt(
         &mut self,
         cx: &mut ReplicatorContext,
-        to: RequestHandle,
+        to: ReplicationRequestHandle,
         receipt: &ReceiptView,
     ) {
         let sender = match &mut self.stage {
@@ -333,7 +334,7 @@ impl Replicator {
     pub(crate) fn command(
         &mut self,
         cx: &mut ReplicatorContext,
-        to: RequestHandle,
+        to: ReplicationRequestHandle,
         command: BaseCommand,
     ) {
         let mut outcome = Ok(());

@@ -15,7 +15,7 @@ use vela_proto::{
 
 use crate::ReplicationConnId;
 use crate::context::{
-    REQUEST_MS, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity, RequestHandle,
+    REQUEST_MS, ReplicationRequestHandle, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity,
 };
 use crate::wire::command;
 
@@ -45,7 +45,7 @@ struct PendingSchemaLookup {
     entry: Position,
     /// The pending request: first GET_SCHEMA to the local broker, and then GET_OR_CREATE_SCHEMA to
     /// the target.
-    request: RequestHandle,
+    request: ReplicationRequestHandle,
     deadline: u64,
     /// Whether a new entry has arrived from the source topic since the schema was requested.
     is_overtaken: bool,
@@ -103,7 +103,7 @@ impl SchemaVersionMap {
             .or_else(|| self.erased.contains(&version).then_some(&None))
     }
 
-    pub(crate) fn request(&self) -> Option<RequestHandle> {
+    pub(crate) fn request(&self) -> Option<ReplicationRequestHandle> {
         self.question.as_ref().map(|question| question.request)
     }
 

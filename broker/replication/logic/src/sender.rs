@@ -9,7 +9,9 @@ use vela_engine::admin::replication::{ReplicationFailureStage, SLOWED};
 use vela_log::Position;
 use vela_proto::{BaseCommand, CommandSendError, ServerError};
 
-use crate::context::{ReplicatorContext, ReplicatorFailure, ReplicatorIdentity, RequestHandle};
+use crate::context::{
+    ReplicationRequestHandle, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity,
+};
 use crate::flight::{InFlightEntries, InFlightEntry, ReplicatedEntryKind, is_duplicate};
 use crate::link::BrokerCapabilities;
 use crate::schemas::SchemaVersionMap;
@@ -44,7 +46,7 @@ pub(crate) struct ProducerCloseResult {
 }
 
 pub(crate) struct ReplicatorProducer {
-    producer: RequestHandle,
+    producer: ReplicationRequestHandle,
     peer: BrokerCapabilities,
     dialect: DeduplicationMethod,
     flight: InFlightEntries,
@@ -61,7 +63,7 @@ pub(crate) struct ReplicatorProducer {
 
 impl ReplicatorProducer {
     pub(crate) fn new(
-        producer: RequestHandle,
+        producer: ReplicationRequestHandle,
         peer: BrokerCapabilities,
         dialect: DeduplicationMethod,
         schemas: SchemaVersionMap,
@@ -81,7 +83,7 @@ impl ReplicatorProducer {
         }
     }
 
-    pub(crate) fn producer(&self) -> RequestHandle {
+    pub(crate) fn producer(&self) -> ReplicationRequestHandle {
         self.producer
     }
 
@@ -332,7 +334,7 @@ impl ReplicatorProducer {
         &mut self,
         cx: &mut ReplicatorContext,
         pair: &ReplicatorIdentity,
-        request: RequestHandle,
+        request: ReplicationRequestHandle,
         answer: BaseCommand,
     ) {
         if self.schemas.request() == Some(request)

@@ -20,7 +20,7 @@ pub(crate) const OPENINGS_MAX: usize = 256;
 /// A replicator's position in the queue of replicators that wait to open a producer on its target
 /// cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct AdmissionQueuePosition {
+pub(crate) struct ProducerOpenQueueSlot {
     pub(crate) keeps_failing: bool,
     pub(crate) since: u64,
     pub(crate) slot: usize,
@@ -33,7 +33,7 @@ pub(crate) struct LookupServiceUrl {
 }
 
 #[derive(Default)]
-pub(crate) struct TargetAdmissionQueue {
+pub(crate) struct RemoteProducerOpenQueue {
     target: TargetClusterConfig,
     /// The reason why the cluster's record is invalid, if it is.
     rejection: Option<ReplicatorFailure>,
@@ -46,11 +46,11 @@ pub(crate) struct TargetAdmissionQueue {
     /// replicators still have to be notified of it.
     fault: Option<ReplicatorFailure>,
     is_news: bool,
-    queue: BTreeSet<AdmissionQueuePosition>,
+    queue: BTreeSet<ProducerOpenQueueSlot>,
     opening: BTreeSet<usize>,
 }
 
-impl TargetAdmissionQueue {
+impl RemoteProducerOpenQueue {
     pub(crate) fn set_target(&mut self, target: TargetClusterConfig) {
         (self.target, self.rejection) = (target, None);
         (self.turn, self.failures) = (0, 0);
@@ -64,12 +64,12 @@ impl TargetAdmissionQueue {
         ));
     }
 
-    pub(crate) fn enqueue(&mut self, ticket: AdmissionQueuePosition) {
+    pub(crate) fn enqueue(&mut self, ticket: ProducerOpenQueueSlot) {
         self.queue.insert(ticket);
     }
 
     /// Removes a replicator that is no longer queued or opening its producer.
-    pub(crate) fn leave(&mut self, ticket: AdmissionQueuePosition) {
+    pub(crate) fn leave(&mut self, ticket: ProducerOpenQueueSlot) {
         self.queue.remove(&ticket);
         self.opening.remove(&ticket.slot);
     }

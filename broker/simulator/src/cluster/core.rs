@@ -9,12 +9,12 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use vela_backup::Clock;
-use vela_cluster::{BlockSubmitQueue, BrokerId, LoadedClusterShard, PendingMetadataChangeGuard};
-use vela_driver::{MeteredShardLog, ShardLogMap, ShardSet, ShardTransferState, StorageDriver};
+use vela_cluster::{BlockSubmitQueue, BrokerId, PendingMetadataChangeGuard, RecoveredTopicShard};
+use vela_driver::{MeteredShardLog, ShardIdBitSet, ShardLogMap, ShardTransferState, StorageDriver};
 use vela_engine::cluster::ClusterTopologySnapshot;
 use vela_engine::{
-    ConnId, CoreEngine as _, CoreId, CoreMetadataCache, Engine, EngineConfig, EngineMessage,
-    NetworkIoRequests, Now, ShardParts,
+    ConnId, CoreEngine as _, CoreId, Engine, EngineConfig, EngineMessage, NetworkIoRequests, Now,
+    PerCoreMetadataCache, ShardParts,
 };
 use vela_log::ShardLog;
 use vela_log::wal::Wal;
@@ -24,29 +24,29 @@ use super::sockets::BrokerSocketEnd;
 use super::storage::{InvariantCheckedWal, NodeMetadataChannel};
 
 /// A command from another thread to a simulated core.
-pub(super) enum CoreCommand {
+pub(super) enum SimCpuCoreCommand {
     Map(Arc<ClusterTopologySnapshot>),
     Beat(u64),
     Metadata(String, Option<Bytes>, PendingMetadataChangeGuard),
-    Attach(Box<LoadedClusterShard>),
+    Attach(Box<RecoveredTopicShard>),
     Release(u32, Option<BrokerId>),
     Mail(CoreId, Vec<EngineMessage>),
     Accept(BrokerSocketEnd),
 }
 
-pub(super) struct ClusterCore {
+pub(super) struct SimClusterCpuCore {
     number: CoreId,
     process: Rc<SimulatedProcess>,
     engine: Engine,
     driver: StorageDriver<InvariantCheckedWal, NodeMetadataChannel>,
     outbox: BlockSubmitQueue,
-    ready: Arc<ShardSet>,
+    ready: Arc<ShardIdBitSet>,
     connections: Vec<(ConnId, BrokerSocketEnd)>,
     /// The times for which a wake-up of this core is scheduled.
     alarms: BTreeSet<u64>,
 }
 
-impl ClusterCore {
+impl SimClusterCpuCore {
     pub(super) fn new(number: CoreId, process: Rc<SimulatedProcess>) -> Self {
         let (config, servers) = (&process.config, Rc::clone(&process.link.servers));
         let engine = EngineConfig {
@@ -57,11 +57,11 @@ impl ClusterCore {
             log_budget: config.shard.budget_bytes,
             rates: process.rates.clone(),
         };
-        let ready = Arc::new(ShardSet::new(config.node.shards));
+        let ready = Arc::new(ShardIdBitSet::new(config.node.shards));
         let waker = process.cores[usize::from(number)].thread.waker();
         let channel = NodeMetadataChannel::new(process.handle(), waker, servers);
         Self {
-            engine: Engine::new(engine, Vec::new(), CoreMetadataCache::default()),
+            engine: Engine::new(engine, Vec::new(), PerCoreMetadataCache::default()),
             driver: StorageDriver::new(
                 ShardLogMap::new(config.node.shards, Arc::clone(&ready)),
                 channel,
@@ -143,26 +143,26 @@ impl ClusterCore {
         }
         for (to, batch) in (0..).zip(effects.mail).filter(|(_, it)| !it.is_empty()) {
             self.process
-                .order(to, CoreCommand::Mail(self.number, batch));
+                .order(to, SimCpuCoreCommand::Mail(self.number, batch));
         }
         has_any
     }
 
-    fn obey(&mut self, order: CoreCommand, now: Now) {
+    fn obey(&mut self, order: SimCpuCoreCommand, now: Now) {
         let engine = &mut self.engine;
         match order {
-            CoreCommand::Map(map) => engine.cluster_changed(map, now),
-            CoreCommand::Beat(beat_ms) => engine.set_journal_interval(beat_ms),
-            CoreCommand::Metadata(key, value, _applied) => {
+            SimCpuCoreCommand::Map(map) => engine.cluster_changed(map, now),
+            SimCpuCoreCommand::Beat(beat_ms) => engine.set_journal_interval(beat_ms),
+            SimCpuCoreCommand::Metadata(key, value, _applied) => {
                 engine.metadata_changed(&key, value.as_ref());
                 let metadata = &self.process.cores[usize::from(self.number)].metadata;
                 metadata.borrow_mut().insert(key, value);
             }
-            CoreCommand::Attach(loaded) => self.attach(*loaded, now),
+            SimCpuCoreCommand::Attach(loaded) => self.attach(*loaded, now),
             // Ignore a refusal: the cluster node repeats its command to hand over the shard.
-            CoreCommand::Release(shard, to) => drop(engine.release_shard(shard, to, now)),
-            CoreCommand::Mail(from, batch) => engine.mail(from, batch, now),
-            CoreCommand::Accept(socket) => {
+            SimCpuCoreCommand::Release(shard, to) => drop(engine.release_shard(shard, to, now)),
+            SimCpuCoreCommand::Mail(from, batch) => engine.mail(from, batch, now),
+            SimCpuCoreCommand::Accept(socket) => {
                 let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
                 let id = engine.accept(address(40_000), address(PORT), now);
                 self.connections.push((id, socket));
@@ -172,11 +172,11 @@ impl ClusterCore {
 
     fn attach(
         &mut self,
-        LoadedClusterShard {
+        RecoveredTopicShard {
             state,
             ids,
             mut wal,
-        }: LoadedClusterShard,
+        }: RecoveredTopicShard,
         now: Now,
     ) {
         let (process, shard) = (&self.process, wal.shard());

@@ -15,12 +15,12 @@ use vela_cluster::{MetadataError, MetadataReply, MetadataRequest};
 use vela_config::Settings;
 use vela_control::forward::{self, ForwardedShardRequest, ListShardTopicsRequest};
 use vela_control::host::{
-    AdminMemoryReservation, BrokerCallError, BrokerCallLimits, MetadataStore, OpaqueLockGuard,
+    AdminMemoryReservation, BrokerCallLimits, MetadataStore, OpaqueLockGuard, PeerBrokerCallError,
     ShardRequestTransport, VersionedBytes,
 };
 use vela_control::jobs::BackgroundJobReport;
 use vela_control::{
-    AdminRejectionReason, ControlErrorKind, ControlPlane, ControlPlaneEnvironment, Result,
+    AdminRejectionReason, ControlPlane, ControlPlaneEnvironment, ControlPlaneErrorKind, Result,
     engine_calls,
 };
 use vela_engine::CoreId;
@@ -81,7 +81,7 @@ impl SimulatedHost {
             Some(Err(MetadataError::TooLarge(_))) => {
                 Err(AdminRejectionReason::TooLarge.with("too large"))
             }
-            other => Err(ControlErrorKind::OutcomeUnknown.with(&format!("{other:?}"))),
+            other => Err(ControlPlaneErrorKind::OutcomeUnknown.with(&format!("{other:?}"))),
         }
     }
 
@@ -146,7 +146,7 @@ impl MetadataStore for SimulatedHost {
         let local = Arc::clone(&self.0.lock).lock_owned().await;
         let lock = self.on(|it| async move { it.handle().lock().await }).await;
         Ok(Box::new((
-            lock.map_err(|why| ControlErrorKind::Unavailable.with(&why))?,
+            lock.map_err(|why| ControlPlaneErrorKind::Unavailable.with(&why))?,
             local,
         )))
     }
@@ -191,7 +191,7 @@ impl ShardRequestTransport for SimulatedHost {
         answer
             .await
             .flatten()
-            .ok_or_else(|| ControlErrorKind::OutcomeUnknown.with("The core did not answer"))
+            .ok_or_else(|| ControlPlaneErrorKind::OutcomeUnknown.with("The core did not answer"))
     }
 
     async fn tell_core(&self, core: CoreId, request: AdminRequest) -> Option<AdminResponse> {
@@ -204,7 +204,7 @@ impl ShardRequestTransport for SimulatedHost {
         to: BrokerId,
         call: &ForwardedShardRequest,
         limits: BrokerCallLimits,
-    ) -> Result<AdminResponse, BrokerCallError> {
+    ) -> Result<AdminResponse, PeerBrokerCallError> {
         let mut call = call.clone();
         call.fence
             .take_if(|_| self.0.planted == InjectedClusterFault::UnfencedStep);
@@ -218,7 +218,7 @@ impl ShardRequestTransport for SimulatedHost {
         to: BrokerId,
         wanted: &ListShardTopicsRequest,
         limits: BrokerCallLimits,
-    ) -> Result<Vec<ShardTopicList>, BrokerCallError> {
+    ) -> Result<Vec<ShardTopicList>, PeerBrokerCallError> {
         let wanted = wanted.clone();
         let answer = async |peer: &ControlPlane| forward::own_inventory(&peer.cores, wanted).await;
         self.on(|it| async move { it.call(to, limits.deadline_ms, answer).await })
@@ -230,7 +230,7 @@ impl ShardRequestTransport for SimulatedHost {
         to: BrokerId,
         namespaces: &[String],
         limits: BrokerCallLimits,
-    ) -> Result<Vec<(u32, u32)>, BrokerCallError> {
+    ) -> Result<Vec<(u32, u32)>, PeerBrokerCallError> {
         let namespaces = namespaces.to_vec();
         let answer = async |peer: &ControlPlane| engine_calls::own_tallies(peer, namespaces).await;
         self.on(|it| async move { it.call(to, limits.deadline_ms, answer).await })

@@ -12,8 +12,8 @@ use vela_cluster::BrokerId;
 use vela_cluster::files::BucketFileService;
 use vela_cluster::format::{
     BucketFileId, JOURNALS, JournalObject, JournalObjectKind, JournalRecord,
-    LowLatencyJournalRange, SHARDS, SegmentRef, ShardManifest, ShardRecord, journal_name, key,
-    parse_journal_name,
+    LowLatencyJournalRange, SHARDS, SegmentRef, ShardRecord, ShardStorageManifest, journal_name,
+    key, parse_journal_name,
 };
 use vela_cluster::store::{KeyValueEntry, MetadataTxnOp};
 use vela_log::block::{Block, BlockHeader, HEADER_LEN, padded};
@@ -26,7 +26,7 @@ use crate::bucket;
 /// A decoded object of a broker's journal (its write-ahead log in the bucket).
 struct CheckedJournalObject {
     is_fence: bool,
-    manifests: Vec<ShardManifest>,
+    manifests: Vec<ShardStorageManifest>,
     blocks: Vec<(BlockHeader, Bytes)>,
     detour: Option<LowLatencyJournalRange>,
 }
@@ -189,7 +189,7 @@ impl SimulatedServers {
 
     /// Returns a shard's newest manifest and the log blocks after it, and asserts that they reach
     /// the last committed block.
-    fn stored(&self, shard: u32) -> (ShardManifest, Vec<Bytes>) {
+    fn stored(&self, shard: u32) -> (ShardStorageManifest, Vec<Bytes>) {
         let record = self.shard_record(shard);
         let first = self.journal_record(record.owner).map(|it| it.first);
         let (mut manifest, mut found) = (&record.manifest, BTreeMap::new());
@@ -229,7 +229,7 @@ impl SimulatedServers {
             last >= committed || books.is_etcd_behind,
             "block {committed} of shard {shard} is lost: the stores end with {last}"
         );
-        (ShardManifest { shard, ..manifest }, blocks)
+        (ShardStorageManifest { shard, ..manifest }, blocks)
     }
 
     /// Recovers a shard, and asserts that the bucket has every file it needs. Returns the files
@@ -247,7 +247,7 @@ impl SimulatedServers {
     /// shard needs and all its log segments, or a description of the lost data.
     pub(super) fn load(
         &self,
-        manifest: &ShardManifest,
+        manifest: &ShardStorageManifest,
         blocks: Vec<Bytes>,
     ) -> Result<(BTreeSet<BucketFileId>, Vec<SegmentRef>), String> {
         let shard = manifest.shard;

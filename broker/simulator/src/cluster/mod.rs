@@ -21,9 +21,9 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use vela_cluster::NodeExitReason;
+use vela_cluster::ClusterNodeExitReason;
 use vela_engine::{CoreId, Settings};
-use vela_log::ShardConfig;
+use vela_log::ShardLogConfig;
 
 pub use self::database::DATABASE;
 pub use self::network::{NetworkFaults, SimulatedServerConnection, SimulatedServers};
@@ -88,7 +88,7 @@ pub struct SimClusterConfig {
     /// the initial `journalUrl` of all machines.
     pub detour: Option<vela_cluster::LowLatencyStoreConfig>,
     pub points: vela_cluster::points::RestorePointSchedule,
-    pub shard: ShardConfig,
+    pub shard: ShardLogConfig,
     pub settings: Settings,
     /// The settings of the control plane, if its periodic jobs are to run.
     pub jobs: Option<Arc<vela_config::Settings>>,
@@ -165,12 +165,13 @@ impl SimulatedCluster {
                 .take_if(|it| it.is_dead())
                 .and_then(|it| it.end.take())
             {
-                Some(NodeExitReason::Fenced(_) | NodeExitReason::Replaced) => {
+                Some(ClusterNodeExitReason::Fenced(_) | ClusterNodeExitReason::Replaced) => {
                     self.servers.count("fenced brokers")
                 }
-                Some(NodeExitReason::Left) => self.servers.count("stops"),
-                Some(NodeExitReason::Refused(text)) if self.servers.is_due_to_restore(&text) => {}
-                Some(NodeExitReason::Refused(text)) => panic!("a broker gives up: {text}"),
+                Some(ClusterNodeExitReason::Left) => self.servers.count("stops"),
+                Some(ClusterNodeExitReason::Refused(text))
+                    if self.servers.is_due_to_restore(&text) => {}
+                Some(ClusterNodeExitReason::Refused(text)) => panic!("a broker gives up: {text}"),
                 None => {}
             }
             if process.is_none() && self.servers.now() >= machine.down_until.get() {

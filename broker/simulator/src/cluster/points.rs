@@ -7,7 +7,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use vela_backup::BucketClient;
 use vela_backup::format::unseal;
-use vela_cluster::format::{ShardManifest, parse_journal_name};
+use vela_cluster::format::{ShardStorageManifest, parse_journal_name};
 use vela_cluster::points::ClusterRestorePoint;
 use vela_log::sorted::run_to_completion;
 
@@ -42,7 +42,7 @@ impl SimulatedServers {
             || books.counts.contains_key("altered objects")
     }
 
-    fn objects_of(&self, manifest: &ShardManifest) -> Rc<BTreeSet<String>> {
+    fn objects_of(&self, manifest: &ShardStorageManifest) -> Rc<BTreeSet<String>> {
         let (needed, _) = self.load(manifest, Vec::new()).unwrap_or_else(|loss| {
             assert!(self.is_tampered_with(), "a point does not load: {loss}");
             Default::default()

@@ -7,19 +7,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use vela_backup::{Bucket, BucketClient, Clock, ObjectStoreError};
-use vela_cluster::files::{BucketFileService, FileWorkSender};
+use vela_cluster::files::{BucketFileService, ShardFileTaskSender};
 use vela_cluster::format::{CLUSTER, ClusterRecord};
 use vela_cluster::{
     BrokerId, ClusterMember, ClusterMembershipView, ClusterNode, ClusterNodeEnvironment,
-    ClusterNodeHandle, LoadedClusterShard, LowLatencyStoreConfig, NewClusterParams, NodeExitReason,
-    NodeStoreClients, PendingMetadataChangeGuard, create_or_read_cluster,
+    ClusterNodeExitReason, ClusterNodeHandle, LowLatencyStoreConfig, NewClusterParams,
+    NodeStorageClients, PendingMetadataChangeGuard, RecoveredTopicShard, create_or_read_cluster,
 };
 use vela_engine::cluster::{ClusterBroker, ClusterTopologySnapshot, ShardOwnerInfo};
-use vela_engine::{CoreId, RoutingTable, ServiceAddress};
+use vela_engine::{CoreId, ServiceAddress, ShardToCoreMap};
 use vela_log::wal::Wal;
 use vela_system::RateTable;
 
-use super::core::{ClusterCore, CoreCommand};
+use super::core::{SimClusterCpuCore, SimCpuCoreCommand};
 use super::threads::{SimulatedThread, ThreadScheduler};
 use super::web::SimulatedHttpThread;
 use super::{
@@ -42,9 +42,9 @@ pub(super) fn service(name: &str) -> ServiceAddress {
 
 /// The state of a simulated core that other threads can access.
 #[derive(Default)]
-pub struct CoreHandleState {
+pub struct SimCpuCoreSharedState {
     pub thread: Arc<SimulatedThread>,
-    pub(super) orders: RefCell<Vec<CoreCommand>>,
+    pub(super) orders: RefCell<Vec<SimCpuCoreCommand>>,
     /// The metadata that the core's engine has applied.
     pub metadata: RefCell<BTreeMap<String, Option<Bytes>>>,
 }
@@ -55,11 +55,11 @@ pub struct SimulatedProcess {
     /// The broker's id; 0 until it has received a view of the cluster.
     pub id: Cell<BrokerId>,
     pub has_joined: Cell<bool>,
-    pub routing: Arc<RoutingTable>,
-    pub cores: Vec<CoreHandleState>,
+    pub routing: Arc<ShardToCoreMap>,
+    pub cores: Vec<SimCpuCoreSharedState>,
     /// The threads of the process: for its cluster node, its files, its cores and its web port.
     pub threads: Vec<Arc<SimulatedThread>>,
-    pub end: RefCell<Option<NodeExitReason>>,
+    pub end: RefCell<Option<ClusterNodeExitReason>>,
     pub(super) config: Rc<SimClusterConfig>,
     pub(super) rates: Arc<RateTable>,
     pub(super) web: SimulatedHttpThread,
@@ -73,10 +73,10 @@ fn lane(
     cores: u16,
     all: &ThreadScheduler,
     thread: &Arc<SimulatedThread>,
-) -> FileWorkSender<SimulatedServerConnection> {
+) -> ShardFileTaskSender<SimulatedServerConnection> {
     let mut ends = Vec::new();
     let mut narrow = || {
-        let (lane, end) = FileWorkSender::new();
+        let (lane, end) = ShardFileTaskSender::new();
         let files =
             BucketFileService::new(link.clone(), CACHE_BYTES[link.servers.below(2) as usize]);
         ends.push(files.serve(end));
@@ -98,7 +98,7 @@ impl SimulatedProcess {
         all: &ThreadScheduler,
     ) -> Rc<Self> {
         let (name, url) = (machine.name.clone(), machine.journal_url.borrow().clone());
-        let cores = Vec::from_iter((0..config.cores).map(|_| CoreHandleState::default()));
+        let cores = Vec::from_iter((0..config.cores).map(|_| SimCpuCoreSharedState::default()));
         let own: [Arc<SimulatedThread>; 3] = Default::default();
         let web = SimulatedHttpThread::default();
         let threads = own.iter().chain(cores.iter().map(|it| &it.thread));
@@ -107,7 +107,7 @@ impl SimulatedProcess {
             link: link.clone(),
             id: Cell::new(0),
             has_joined: Cell::new(false),
-            routing: Arc::new(RoutingTable::of_cluster(config.node.shards, config.cores)),
+            routing: Arc::new(ShardToCoreMap::of_cluster(config.node.shards, config.cores)),
             threads: threads.chain([&web.thread]).cloned().collect(),
             cores,
             end: RefCell::default(),
@@ -124,7 +124,7 @@ impl SimulatedProcess {
         let cluster = link.servers.etcd.borrow().record::<ClusterRecord>(CLUSTER);
         let is_founding = cluster.is_none_or(|it| it.journal_url == url);
         let journal_url = if is_founding { &*bucket_url } else { "" };
-        let stores = NodeStoreClients {
+        let stores = NodeStorageClients {
             etcd: link.clone(),
             journal: link.open(journal_url).unwrap(),
             reads: lane(&link, config.cores, all, &own[1]),
@@ -144,7 +144,7 @@ impl SimulatedProcess {
         for (number, post) in (0..).zip(&process.cores) {
             all.spawn(
                 &post.thread,
-                ClusterCore::new(number, Rc::clone(&process)).run(),
+                SimClusterCpuCore::new(number, Rc::clone(&process)).run(),
             );
         }
         let this = Rc::clone(&process);
@@ -194,7 +194,7 @@ impl SimulatedProcess {
         self.cores.iter().for_each(|core| drop(core.orders.take()));
     }
 
-    pub(super) fn order(&self, core: CoreId, order: CoreCommand) {
+    pub(super) fn order(&self, core: CoreId, order: SimCpuCoreCommand) {
         let post = &self.cores[usize::from(core)];
         post.orders.borrow_mut().push(order);
         post.thread.waker().wake();
@@ -208,12 +208,12 @@ impl SimulatedProcess {
         let waker = self.cores[usize::from(core)].thread.waker();
         (self.has_joined.get() && !self.is_dead()).then(|| {
             let (connection, accepted) = ClientSocketEnd::new(servers, self.id.get(), waker);
-            self.order(core, CoreCommand::Accept(accepted));
+            self.order(core, SimCpuCoreCommand::Accept(accepted));
             connection
         })
     }
 
-    fn order_all(&self, order: impl Fn() -> CoreCommand) {
+    fn order_all(&self, order: impl Fn() -> SimCpuCoreCommand) {
         (0..self.config.cores).for_each(|core| self.order(core, order()));
     }
 }
@@ -270,7 +270,8 @@ impl ClusterNodeEnvironment for SimulatedNodeEnvironment {
             shards: view.shards.into_iter().map(placement).collect(),
         });
         self.0.web.set_map(&map);
-        self.0.order_all(|| CoreCommand::Map(Arc::clone(&map)));
+        self.0
+            .order_all(|| SimCpuCoreCommand::Map(Arc::clone(&map)));
     }
 
     fn stuck_changed(&self, shards: &[u32]) {
@@ -284,14 +285,14 @@ impl ClusterNodeEnvironment for SimulatedNodeEnvironment {
         applied: PendingMetadataChangeGuard,
     ) {
         self.0
-            .order_all(|| CoreCommand::Metadata(key.into(), value.cloned(), applied.clone()));
+            .order_all(|| SimCpuCoreCommand::Metadata(key.into(), value.cloned(), applied.clone()));
     }
 
     fn joined(&self) {
         assert!(!self.0.has_joined.replace(true));
     }
 
-    fn attach(&self, loaded: LoadedClusterShard) {
+    fn attach(&self, loaded: RecoveredTopicShard) {
         let (process, shard) = (&self.0, loaded.wal.shard());
         assert!(
             !process.routing.is_here(shard),
@@ -299,16 +300,18 @@ impl ClusterNodeEnvironment for SimulatedNodeEnvironment {
         );
         let core = process.link.servers.below(process.cores.len() as u64) as CoreId;
         process.routing.admit(shard, core);
-        process.order(core, CoreCommand::Attach(Box::new(loaded)));
+        process.order(core, SimCpuCoreCommand::Attach(Box::new(loaded)));
     }
 
     fn release(&self, shard: u32, to: Option<BrokerId>) {
-        self.0
-            .order(self.0.routing.owner(shard), CoreCommand::Release(shard, to));
+        self.0.order(
+            self.0.routing.owner(shard),
+            SimCpuCoreCommand::Release(shard, to),
+        );
     }
 
     fn beat_changed(&self, beat_ms: u64) {
-        self.0.order_all(|| CoreCommand::Beat(beat_ms));
+        self.0.order_all(|| SimCpuCoreCommand::Beat(beat_ms));
     }
 
     fn holds(&self, bytes: u64) {

@@ -12,7 +12,7 @@ use vela_cluster::{BucketWal, ClusterNodeHandle, MetadataError, MetadataReply, M
 use vela_driver::metadata::{
     MetadataStoreChange, MetadataStoreReply, MetadataStoreRequest, MetadataTransport,
 };
-use vela_engine::{MetadataRequestToken, MetadataWriteError};
+use vela_engine::{MetadataWriteError, MetadataWriteRequester};
 use vela_log::block::Block;
 use vela_log::sorted::{BackgroundIoResult, BackgroundIoTask, ShardFileId};
 use vela_log::wal::{DiskSpaceState, Wal, WalError, WalEvent, WalSegment};
@@ -207,7 +207,7 @@ impl MetadataTransport for NodeMetadataChannel {
         };
         match request {
             MetadataStoreRequest::Write(write) => match (write.token, write.value) {
-                (token @ MetadataRequestToken::LedgerIds(shard), Some(mark)) => {
+                (token @ MetadataWriteRequester::LedgerIds(shard), Some(mark)) => {
                     self.servers.count("reservations of ledger ids");
                     answer(MetadataStoreReply::Write(
                         token,

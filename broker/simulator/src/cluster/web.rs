@@ -12,14 +12,14 @@ use futures_channel::{mpsc, oneshot};
 use futures_util::StreamExt;
 use futures_util::future::{Either, LocalBoxFuture, poll_fn, select};
 use futures_util::stream::FuturesUnordered;
-use vela_control::host::BrokerCallError;
-use vela_control::{ControlErrorKind, ControlPlane, Result};
+use vela_control::host::PeerBrokerCallError;
+use vela_control::{ControlPlane, ControlPlaneErrorKind, Result};
 use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse, TopicRequest};
 use vela_engine::cluster::{BrokerId, ClusterTopologySnapshot};
 use vela_engine::name::TopicName;
-use vela_engine::{CoreId, CoreMessage};
+use vela_engine::{CoreId, CpuCoreMessage};
 
-use super::core::CoreCommand;
+use super::core::SimCpuCoreCommand;
 use super::host::SimulatedHost;
 use super::threads::SimulatedThread;
 use super::{SimulatedCluster, SimulatedProcess};
@@ -116,7 +116,7 @@ impl SimulatedProcess {
         async {
             outcome
                 .await
-                .map_err(|_| ControlErrorKind::OutcomeUnknown.with("The broker is gone"))?
+                .map_err(|_| ControlPlaneErrorKind::OutcomeUnknown.with("The broker is gone"))?
         }
     }
 
@@ -141,7 +141,7 @@ impl SimulatedProcess {
         to: BrokerId,
         deadline_ms: u64,
         call: impl AsyncFnOnce(&ControlPlane) -> Result<T> + 'static,
-    ) -> Result<T, BrokerCallError> {
+    ) -> Result<T, PeerBrokerCallError> {
         let peer = self
             .link
             .servers
@@ -151,7 +151,7 @@ impl SimulatedProcess {
             .cloned()
             .unwrap_or_default();
         if peer.upgrade().is_none_or(|it| it.is_dead()) {
-            return Err(BrokerCallError::NotSent(format!(
+            return Err(PeerBrokerCallError::NotSent(format!(
                 "Broker {to} does not listen"
             )));
         }
@@ -161,10 +161,10 @@ impl SimulatedProcess {
         };
         let answer = async { self.link.request(|| 0, deliver).await??.await.ok() };
         let answer = self.by(deadline_ms, answer).await.flatten();
-        let answer =
-            answer.ok_or_else(|| BrokerCallError::Lost(format!("Broker {to} did not answer")))?;
+        let answer = answer
+            .ok_or_else(|| PeerBrokerCallError::Lost(format!("Broker {to} did not answer")))?;
         self.link.servers.count("calls between brokers");
-        answer.map_err(BrokerCallError::Answered)
+        answer.map_err(PeerBrokerCallError::Answered)
     }
 
     /// Sends a request to a core and returns its response, or `None` if the process exits first.
@@ -179,8 +179,8 @@ impl SimulatedProcess {
         let (sender, answer) = oneshot::channel();
         let responder = AdminResponder::new(move |answer| drop(sender.send(answer)));
         let request = Box::new(request);
-        let message = CoreMessage::Admin { responder, request };
-        self.order(core, CoreCommand::Mail(core, vec![message.into()]));
+        let message = CpuCoreMessage::Admin { responder, request };
+        self.order(core, SimCpuCoreCommand::Mail(core, vec![message.into()]));
         answer.await.ok()
     }
 
@@ -200,7 +200,7 @@ impl SimulatedCluster {
         call: impl AsyncFnOnce(&ControlPlane) -> Result<T> + 'static,
     ) -> Result<T> {
         self.servers.sleep(1 + self.servers.below(5)).await;
-        let down = || ControlErrorKind::Unavailable.with("The broker is down");
+        let down = || ControlPlaneErrorKind::Unavailable.with("The broker is down");
         self.any_machine()
             .process()
             .ok_or_else(down)?

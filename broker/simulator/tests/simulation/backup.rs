@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use vela_backup::format::{
-    BackupCatalog, BackupFileEntry, BackupMetadata, BackupWriterRecord, BucketOwnershipRecord,
+    BackupCatalog, BackupFileEntry, BackupWriterRecord, BucketOwnershipRecord, MetadataStoreBackup,
     ObjectIdRange, RestorePointRecord, unseal,
 };
 use vela_backup::object::OBJECT_BYTES;
@@ -315,7 +315,7 @@ impl World {
         );
         let files = newest.catalog.shards.iter().flat_map(|it| &it.files);
         assert_eq!(summary(files), summary(dir.files.borrow().values()));
-        let metadata: BackupMetadata =
+        let metadata: MetadataStoreBackup =
             run_to_completion(client.load(newest.point.metadata)).unwrap();
         assert_eq!(metadata.entries[0].value, dir.ledger_end.get().to_string());
         let runs = newest

@@ -3,7 +3,7 @@
 
 use vela_engine::CoreEngine as _;
 use vela_limiter::Kind;
-use vela_log::idle::RecoveryTopicMemoryLimits;
+use vela_log::idle::RecoveryMemoryLimits;
 use vela_log::sorted::ShardFileId;
 use vela_log::wal::{DiskSpaceState, Wal, WalError};
 use vela_simulator::client::{ScriptedClient, say};
@@ -18,7 +18,7 @@ fn config() -> SimulatedBrokerConfig {
     let mut config = super::merging::config();
     config.settings.unload_at_once(true);
     config.settings.policies.inactive.delete = false;
-    config.packing = RecoveryTopicMemoryLimits {
+    config.packing = RecoveryMemoryLimits {
         keep: 0,
         most: 10_000,
     };

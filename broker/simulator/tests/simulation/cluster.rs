@@ -32,7 +32,7 @@ use std::rc::Rc;
 use vela_cluster::points::RestorePointSchedule;
 use vela_cluster::{MetadataError, MetadataRequest};
 use vela_engine::Settings;
-use vela_log::{Format, ShardConfig};
+use vela_log::{Format, ShardLogConfig};
 use vela_simulator::cluster::{
     DATABASE, InjectedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedMachine,
 };
@@ -66,7 +66,7 @@ fn config(seed: u64, planted: InjectedClusterFault) -> SimClusterConfig {
         ledger_floor: 0,
         salt: 7,
     };
-    let shard = ShardConfig {
+    let shard = ShardLogConfig {
         block_bytes: 4096 << rng.below(3),
         segment_bytes: segment_bytes as usize,
         cache_bytes: 8 << (10 + rng.below(4)),
@@ -76,7 +76,7 @@ fn config(seed: u64, planted: InjectedClusterFault) -> SimClusterConfig {
         pool_bytes: 64 << 10,
         in_flight: rng.range(2, 32) as usize,
         beat_ms,
-        ..ShardConfig::default()
+        ..ShardLogConfig::default()
     };
     let settings = Settings {
         managed_ledger_max_entries_per_ledger: 1 << rng.below(7),

@@ -1,7 +1,7 @@
 //! Backlogs that have moved from the log into sorted tables: their memory use, the cost of lookups,
 //! and the effects of crashes, damage and failing jobs.
 
-use vela_engine::{CoreEngine as _, TableStats};
+use vela_engine::{CoreEngine as _, SortedTableStats};
 use vela_log::ledgers::AGE_STEP;
 use vela_log::sorted::ShardFileId;
 use vela_log::wal::{Wal, WalError};
@@ -25,7 +25,7 @@ fn config() -> SimulatedBrokerConfig {
     config
 }
 
-fn tables(world: &World) -> TableStats {
+fn tables(world: &World) -> SortedTableStats {
     world.engine(0).stats().shards[0].tables
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use vela_engine::CoreEngine as _;
 use vela_engine::admin::diagnosis::{
-    DiagnosisFilter, DiagnosisFinding, DiagnosisQuery, LimitSource, LimitUnit, WaitDiagnosis,
+    DiagnosisFilter, DiagnosisFinding, DiagnosisQuery, LimitConfigLevel, LimitUnit, WaitDiagnosis,
     WaitReason, WaitSeverity,
 };
 use vela_engine::admin::{AdminRequest, AdminResponse, BacklogQuotaKind, DispatchRateScope};
@@ -87,7 +87,7 @@ type Configure = fn(&mut SimulatedBrokerConfig);
 
 #[test]
 fn a_rate_is_one_episode_however_often_it_releases() {
-    let topic_rate = WaitReason::TopicRate(Some(LimitSource::Setting));
+    let topic_rate = WaitReason::TopicRate(Some(LimitConfigLevel::Setting));
     let cases: [(Configure, _, _); 3] = [
         (
             |c| c.settings.policies.publish_rate.messages = 10,
@@ -153,7 +153,7 @@ fn missing_acks_are_blamed_on_a_held_connection() {
     let (mut world, topic, mut client) = setup(|c| c.settings.policies.publish_rate.messages = 10);
     client.consume(&mut world, &topic, "s", false, 7, 1000);
     publish(&mut world, &client, 100, 1);
-    let rate = WaitReason::TopicRate(Some(LimitSource::Setting));
+    let rate = WaitReason::TopicRate(Some(LimitConfigLevel::Setting));
     only(&mut world, &rate);
     world.pass(6000, 100);
     assert_eq!(

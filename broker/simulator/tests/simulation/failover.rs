@@ -1,6 +1,6 @@
 //! Failover subscriptions: which consumer is active, when a change takes effect, and what the next consumer receives.
 
-use vela_engine::CoreMetadataCache;
+use vela_engine::PerCoreMetadataCache;
 use vela_engine::name::TopicName;
 use vela_proto::base_command::Type;
 use vela_proto::command_subscribe::SubType;
@@ -109,7 +109,7 @@ fn only_the_best_priority_level_is_chosen_from() {
 fn partitions_take_turns_among_the_names() {
     let (mut world, _, mut client) = filled(&[]);
     let name = TopicName::parse("persistent://public/default/p").unwrap();
-    let (key, value) = CoreMetadataCache::partitioned_entry(&name, 4);
+    let (key, value) = PerCoreMetadataCache::partitioned_entry(&name, 4);
     world.apply_metadata(&key, &value);
     for partition in 0..4_u64 {
         let topic = format!("persistent://public/default/p-partition-{partition}");

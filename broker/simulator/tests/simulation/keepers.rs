@@ -2,7 +2,7 @@
 //! policy can override it.
 
 use serde_json::json;
-use vela_engine::admin::diagnosis::{DiagnosisFilter, RetentionReason, WaitReason};
+use vela_engine::admin::diagnosis::{DeletionBlockedReason, DiagnosisFilter, WaitReason};
 use vela_engine::admin::{BacklogQuotaKind, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_log::wal::{DiskSpaceState, Wal};
@@ -77,7 +77,7 @@ fn numbers(got: &[DeliveredTestMessage]) -> Vec<u64> {
         .collect()
 }
 
-fn keeper(world: &mut World) -> Option<RetentionReason> {
+fn keeper(world: &mut World) -> Option<DeletionBlockedReason> {
     let filter = DiagnosisFilter {
         keepers: true,
         ..DiagnosisFilter::default()
@@ -136,7 +136,7 @@ fn a_reader_is_overtaken_by_each_policy_and_gets_the_rest_for_its_permits() {
         assert_eq!(entries_after(&mut world, HOUR), MESSAGES);
         assert!(matches!(
             keeper(&mut world),
-            Some(RetentionReason::Reader(_))
+            Some(DeletionBlockedReason::Reader(_))
         ));
         world.apply_metadata(NAMESPACE, policy.clone());
         assert_eq!(entries_after(&mut world, 2 * MINUTE), left, "{policy}");
@@ -186,19 +186,19 @@ fn a_reader_that_keeps_up_loses_nothing_to_a_full_disk() {
 #[test]
 fn a_backlog_outlasts_a_retention_and_a_full_disk_but_not_a_ttl() {
     for expected in [
-        RetentionReason::Subscription(Some("s".into())),
-        RetentionReason::Delayed("s".into()),
-        RetentionReason::Replicator(Some("b".into())),
+        DeletionBlockedReason::Subscription(Some("s".into())),
+        DeletionBlockedReason::Delayed("s".into()),
+        DeletionBlockedReason::Replicator(Some("b".into())),
     ] {
         let ((mut world, mut client), mut policies) = (start(), json!({}));
-        if let RetentionReason::Replicator(_) = expected {
+        if let DeletionBlockedReason::Replicator(_) = expected {
             policies =
                 json!({"replication_clusters": ["a", "b"], "confirmed_clusters": ["a", "b"]});
             world.apply_metadata(NAMESPACE, policies.to_string());
         } else {
             worker(&mut world);
         }
-        let due = matches!(expected, RetentionReason::Delayed(_))
+        let due = matches!(expected, DeletionBlockedReason::Delayed(_))
             .then_some((world.now.wall_ms + 9 * HOUR) as i64);
         publish_with(&mut world, &mut client, |it| it.deliver_at_time = due);
         retain(&mut world, TOPIC, (1, 1));
@@ -249,7 +249,7 @@ fn a_reader_stops_purges_only_until_the_disk_is_full() {
     assert!(disk_bytes(&world) > MESSAGES * SIZE as u64);
     assert!(matches!(
         keeper(&mut world),
-        Some(RetentionReason::Reader(_))
+        Some(DeletionBlockedReason::Reader(_))
     ));
     fill_disk(&mut world, shard());
     wait(&mut world, 5 * MINUTE);
@@ -266,10 +266,13 @@ fn the_size_of_a_retention_ends_the_wait_for_a_first_subscriber() {
         publish(&mut world, &mut client);
         world.cut(client.peer);
         wait(&mut world, 2 * MINUTE);
-        assert_eq!(keeper(&mut world), Some(RetentionReason::FirstSubscriber));
+        assert_eq!(
+            keeper(&mut world),
+            Some(DeletionBlockedReason::FirstSubscriber)
+        );
         retain(&mut world, TOPIC, (60, 1));
         wait(&mut world, 2 * MINUTE);
-        assert_eq!(keeper(&mut world), Some(RetentionReason::Retention));
+        assert_eq!(keeper(&mut world), Some(DeletionBlockedReason::Retention));
         assert_eq!(world.internal_stats(TOPIC).entries, IN_A_MEBIBYTE);
     }
 }
@@ -287,7 +290,7 @@ fn an_open_transaction_keeps_entries_until_its_time_out() {
     assert!(entries_after(&mut world, 50 * MINUTE) > MESSAGES);
     assert!(matches!(
         keeper(&mut world),
-        Some(RetentionReason::Transaction(_))
+        Some(DeletionBlockedReason::Transaction(_))
     ));
     assert!(entries_after(&mut world, 15 * MINUTE) < 2 * OPEN);
 }
@@ -300,24 +303,27 @@ fn compaction_keeps_entries_until_its_threshold_and_its_view_until_a_truncation(
         it.partition_key = Some(it.sequence_id.to_string())
     });
     assert_eq!(entries_after(&mut world, HOUR), MESSAGES);
-    assert_eq!(keeper(&mut world), Some(RetentionReason::Compaction));
+    assert_eq!(keeper(&mut world), Some(DeletionBlockedReason::Compaction));
     world.apply_metadata(NAMESPACE, r#"{"compaction_threshold": 1000}"#);
     assert!(entries_after(&mut world, 5 * MINUTE) <= OPEN);
-    assert_eq!(keeper(&mut world), Some(RetentionReason::View));
+    assert_eq!(keeper(&mut world), Some(DeletionBlockedReason::View));
     world.expect_done(TOPIC, TopicRequest::Truncate);
     assert_eq!(keeper(&mut world), None);
 }
 
 #[test]
 fn an_open_ledger_goes_at_its_age_and_a_terminated_one_with_its_inactive_topic() {
-    for expected in [RetentionReason::Ledger, RetentionReason::Termination] {
+    for expected in [
+        DeletionBlockedReason::Ledger,
+        DeletionBlockedReason::Termination,
+    ] {
         let mut config = config();
         config.settings.managed_ledger_max_entries_per_ledger = 1000;
-        config.settings.policies.inactive.delete = expected == RetentionReason::Termination;
+        config.settings.policies.inactive.delete = expected == DeletionBlockedReason::Termination;
         let mut world = World::new(config);
         let mut client = ScriptedClient::producing(&mut world, 0, TOPIC);
         publish(&mut world, &mut client);
-        if expected == RetentionReason::Termination {
+        if expected == DeletionBlockedReason::Termination {
             world.ask(TOPIC, TopicRequest::Terminate);
         }
         assert_eq!(keeper(&mut world), Some(expected));

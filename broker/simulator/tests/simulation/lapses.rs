@@ -2,7 +2,7 @@
 //! restart, and the event is counted.
 
 use vela_engine::admin::TopicRequest;
-use vela_engine::lapses::DegradationReason;
+use vela_engine::lapses::DroppedGuaranteeReason;
 use vela_log::transactions::{OUTCOMES_MAX, TxnStateChange};
 use vela_proto::{BaseCommand, MessageMetadata, ServerError};
 use vela_test_support::memory::TornWrite;
@@ -57,7 +57,10 @@ fn deduplication_replaces_producers_in_the_order_in_which_they_left() {
         for (id, replaced) in [(1, "p2"), (2, "p1")] {
             open(&mut world, &mut others, &topic, id, &format!("new{id}"));
             assert_eq!(world.logged(&topic).sequences.find(replaced), None);
-            assert_eq!(world.lapses(DegradationReason::DeduplicationProducers), id);
+            assert_eq!(
+                world.lapses(DroppedGuaranteeReason::DeduplicationProducers),
+                id
+            );
         }
         world.cut(client.peer);
         assert_eq!(open(&mut world, &mut others, &topic, 0, "p0"), 7);
@@ -127,7 +130,7 @@ fn a_coordinator_forgets_the_oldest_commit_and_not_the_lowest_number() {
         load(&mut world);
         let repeated = [slowest, slow, first, second].map(|id| commit(&mut world, id));
         assert_eq!(repeated, [None, None, forgotten, forgotten]);
-        assert_eq!(world.lapses(DegradationReason::TransactionOutcomes), 2);
+        assert_eq!(world.lapses(DroppedGuaranteeReason::TransactionOutcomes), 2);
     }
 }
 
@@ -157,7 +160,7 @@ fn abandoned_chunked_messages_are_forgotten_before_one_that_goes_on() {
         got.retain(|(_, text)| text == "live");
         assert_eq!(got, vec![(1, "live".to_owned()); 50]);
         assert_eq!(
-            world.lapses(DegradationReason::ChunkedMessages),
+            world.lapses(DroppedGuaranteeReason::ChunkedMessages),
             1031 - 1024
         );
     }
@@ -174,7 +177,7 @@ fn a_message_that_a_consumer_discards_is_reported() {
         client.say(&mut world, &command);
     }
     assert_eq!(client.consumer_stats(&mut world, 1).msg_backlog, Some(0));
-    assert_eq!(world.lapses(DegradationReason::DiscardedMessages), 1);
+    assert_eq!(world.lapses(DroppedGuaranteeReason::DiscardedMessages), 1);
 }
 
 #[test]
@@ -190,7 +193,7 @@ fn closed_producers_beyond_the_bound_of_a_connection_are_reported() {
         world.run_until_idle();
         world.expect_done(&topic, TopicRequest::Unload);
         client.discard(&mut world);
-        world.lapses(DegradationReason::ClosedProducers)
+        world.lapses(DroppedGuaranteeReason::ClosedProducers)
     };
     assert!((0..50_000).step_by(100).all(|id| close(id..id + 100) == 0));
     // An id that is already remembered needs no extra capacity, and one eviction frees capacity for

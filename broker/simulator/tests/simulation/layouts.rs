@@ -1,6 +1,6 @@
 //! The V5 API on ordinary topics, on two cores: layouts, their watchers, and groups that share a topic's segments.
 
-use vela_engine::CoreMetadataCache;
+use vela_engine::PerCoreMetadataCache;
 use vela_engine::name::TopicName;
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
@@ -16,7 +16,7 @@ fn world() -> World {
 
 fn partition(world: &mut World, topic: &str, count: u32) {
     let (key, value) =
-        CoreMetadataCache::partitioned_entry(&TopicName::parse(topic).unwrap(), count);
+        PerCoreMetadataCache::partitioned_entry(&TopicName::parse(topic).unwrap(), count);
     world.put_metadata(&key, &value);
 }
 

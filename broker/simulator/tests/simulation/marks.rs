@@ -7,7 +7,7 @@ use serde_json::json;
 use vela_codec::replication::{STAMPS_ACCEPTED, STAMPS_OFFERED, stamp};
 use vela_engine::admin::TopicRequest;
 use vela_engine::cluster::{ClusterBroker, ClusterTopologySnapshot, ShardOwnerInfo};
-use vela_engine::lapses::DegradationReason;
+use vela_engine::lapses::DroppedGuaranteeReason;
 use vela_log::summary::IdleTopicSummary;
 use vela_proto::{self as proto, ServerError, base_command::Type};
 use vela_test_support::memory::TornWrite;
@@ -273,7 +273,10 @@ fn an_entry_before_all_remembered_runs_is_stored_with_a_lapse() {
             let (position, is_new) = (format!("{ledger}:0"), ledger < first_known);
             assert_eq!(is_stored(&mut world, &position, stamp(1, ledger)), is_new);
         }
-        assert_eq!(world.lapses(DegradationReason::ReplicationHistory), lapses);
+        assert_eq!(
+            world.lapses(DroppedGuaranteeReason::ReplicationHistory),
+            lapses
+        );
     }
     assert!(is_stored(&mut world, "2:0", stamp(1, 99)), "a copy");
     assert!(is_stored(&mut world, "1:0", stamp(2, 1)), "a new topic");

@@ -1,6 +1,6 @@
 //! Non-persistent topics: which consumer receives an entry, what is dropped, and what state remains.
 
-use vela_engine::{CoreMetadataCache, Settings, name::TopicName};
+use vela_engine::{PerCoreMetadataCache, Settings, name::TopicName};
 use vela_log::wal::Wal;
 use vela_proto::ServerError;
 use vela_proto::base_command::Type;
@@ -446,7 +446,7 @@ fn partitions_and_lists() {
     assert_eq!(partitions(&mut client, &mut world, missing, false).1, gone);
     let base = "non-persistent://public/default/parts";
     let name = TopicName::parse(base).unwrap();
-    let (key, value) = CoreMetadataCache::partitioned_entry(&name, 3);
+    let (key, value) = PerCoreMetadataCache::partitioned_entry(&name, 3);
     world.apply_metadata(&key, &value);
     assert_eq!(
         partitions(&mut client, &mut world, base, false),

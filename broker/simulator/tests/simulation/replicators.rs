@@ -4,7 +4,7 @@ use serde_json::json;
 use vela_config::{self as config, CommaList};
 use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::authorization::Authorizer;
-use vela_engine::lapses::DegradationReason;
+use vela_engine::lapses::DroppedGuaranteeReason;
 use vela_log::Position;
 use vela_proto::{self as proto, MessageMetadata, ServerError, base_command::Type};
 use vela_test_support::memory::TornWrite;
@@ -220,7 +220,9 @@ fn an_original_producer_whose_name_is_too_long_is_reported() {
         let stored = [0, 0].map(|id| source.publish(message(&name, id, &[]), "p").2);
         assert_eq!(stored, [true, lapses > 0]);
         assert_eq!(
-            source.world.lapses(DegradationReason::DeduplicationOrigin),
+            source
+                .world
+                .lapses(DroppedGuaranteeReason::DeduplicationOrigin),
             lapses
         );
     }

@@ -2,7 +2,7 @@
 //! discards exactly the damaged ones.
 
 use vela_engine::admin::{
-    AdminResponse, TopicRequest, UnreadableScanRequest, UnreadableScanResult,
+    AdminResponse, TopicRequest, UnreadableEntryScanRequest, UnreadableEntryScanResult,
 };
 use vela_log::Position;
 use vela_log::sorted::ShardFileId;
@@ -18,7 +18,7 @@ use super::merging::{self, wait};
 use super::retention::{MINUTE, read_all, retain};
 
 const TOPIC: &str = "persistent://public/default/t";
-pub(crate) const ALL: UnreadableScanRequest = UnreadableScanRequest {
+pub(crate) const ALL: UnreadableEntryScanRequest = UnreadableEntryScanRequest {
     after: Position::EARLIEST,
     through: Position::LATEST,
     in_view: false,
@@ -39,7 +39,7 @@ pub(crate) fn place(bytes: &[u8], number: u64) -> Option<usize> {
 
 /// Returns the entry ids of the unreadable entries. In a topic's first ledger these equal the
 /// message numbers.
-pub(crate) fn entries(found: &UnreadableScanResult) -> Vec<u64> {
+pub(crate) fn entries(found: &UnreadableEntryScanResult) -> Vec<u64> {
     found
         .runs
         .iter()
@@ -96,7 +96,7 @@ pub(crate) fn damage(world: &World, number: u64, len: usize) {
     });
 }
 
-fn search(world: &mut World, search: UnreadableScanRequest) -> UnreadableScanResult {
+fn search(world: &mut World, search: UnreadableEntryScanRequest) -> UnreadableEntryScanResult {
     let answer = world.request_topic(TOPIC, TopicRequest::Unreadable(search));
     wait(world, 4000);
     match answer.try_recv() {
@@ -135,7 +135,7 @@ fn every_subscription_loses_exactly_the_unreadable_entries() {
         assert_eq!(
             entries(&search(
                 world,
-                UnreadableScanRequest {
+                UnreadableEntryScanRequest {
                     gives_up: false,
                     ..ALL
                 }
@@ -233,7 +233,7 @@ fn a_compacted_view_loses_only_its_unreadable_keys() {
     assert_eq!(
         entries(&search(
             world,
-            UnreadableScanRequest {
+            UnreadableEntryScanRequest {
                 in_view: true,
                 ..ALL
             }

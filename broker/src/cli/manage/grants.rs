@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use serde_json::Value;
-use vela_metadata::policy::PolicyLevel;
+use vela_metadata::policy::PolicyHierarchyLevel;
 
 use super::change::{PlannedAdminChange, report};
 use super::names::{NamespaceOrTopicArg, PathSegmentName, check_new};
@@ -55,7 +55,7 @@ fn replace(
     if planned.is_some() && role.0.contains(',') {
         report("The name with its commas is one role. Several roles need one command each.");
     }
-    if target.level == PolicyLevel::Topic && !admin.safeguards.dry_run {
+    if target.level == PolicyHierarchyLevel::Topic && !admin.safeguards.dry_run {
         match read("") {
             Ok(Some(all)) if Some(&all) != planned.as_ref() => {
                 report(&format!("With its inherited grants, the role may {all}."));

@@ -6,7 +6,7 @@ use std::fmt::{self, Display, Formatter};
 use std::str::FromStr;
 
 use vela_engine::name::TopicName;
-use vela_metadata::policy::PolicyLevel;
+use vela_metadata::policy::PolicyHierarchyLevel;
 
 use super::AdminCommandResult;
 use crate::cli::web_client::encoded;
@@ -98,7 +98,7 @@ impl Display for TopicArg {
 /// The namespace or topic that a command applies to.
 #[derive(Clone)]
 pub(super) struct NamespaceOrTopicArg {
-    pub(super) level: PolicyLevel,
+    pub(super) level: PolicyHierarchyLevel,
     pub(super) name: String,
     path: String,
 }
@@ -109,14 +109,14 @@ impl FromStr for NamespaceOrTopicArg {
     fn from_str(text: &str) -> Result<Self, String> {
         Ok(match text.matches('/').count() {
             1 => Self {
-                level: PolicyLevel::Namespace,
+                level: PolicyHierarchyLevel::Namespace,
                 name: text.into(),
                 path: format!("namespaces/{}", text.parse::<NamespaceArg>()?),
             },
             _ => {
                 let TopicArg { name, path } = text.parse()?;
                 Self {
-                    level: PolicyLevel::Topic,
+                    level: PolicyHierarchyLevel::Topic,
                     name,
                     path,
                 }

@@ -10,7 +10,8 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use vela_metadata::policy::{
     AUTO_CREATION, EXPIRATION, MAX_TOPICS, OFFLOAD, OFFLOAD_BYTES, OFFLOAD_LAG, OFFLOAD_SECONDS,
-    PolicyDefinition, PolicyEndpointSpec, PolicyError, PolicyLevel, QUOTAS, SIZE_QUOTA, TTL,
+    PolicyDefinition, PolicyEndpointSpec, PolicyError, PolicyHierarchyLevel, QUOTAS, SIZE_QUOTA,
+    TTL,
 };
 
 pub(super) use self::levels::replication_loss;
@@ -51,30 +52,31 @@ pub(super) enum PoliciesCommand {
 }
 
 /// One policy of one namespace or topic (the target of the command).
-struct TargetPolicy<'a> {
+struct NamespaceOrTopicPolicy<'a> {
     target: &'a NamespaceOrTopicArg,
     policy: &'static PolicyDefinition,
     place: &'static PolicyEndpointSpec,
 }
 
 /// Returns the policies of a namespace or topic that have an admin route and an effect in Vela.
-fn rows(target: &NamespaceOrTopicArg) -> impl Iterator<Item = TargetPolicy<'_>> {
-    let all = PolicyDefinition::all(target.level).map(move |(policy, place)| TargetPolicy {
-        target,
-        policy,
-        place,
-    });
+fn rows(target: &NamespaceOrTopicArg) -> impl Iterator<Item = NamespaceOrTopicPolicy<'_>> {
+    let all =
+        PolicyDefinition::all(target.level).map(move |(policy, place)| NamespaceOrTopicPolicy {
+            target,
+            policy,
+            place,
+        });
     all.filter(|it| it.policy.inert.is_none() && (it.place.is_routed || it.is_quota()))
 }
 
 impl PolicyNameArgs {
-    fn row(&self) -> AdminCommandResult<TargetPolicy<'_>> {
+    fn row(&self) -> AdminCommandResult<NamespaceOrTopicPolicy<'_>> {
         let is_typed = |name: &str| !name.is_empty() && name.eq_ignore_ascii_case(&self.policy);
         // Also accept a policy's name at the other level, such as `deduplicationEnabled`, the
         // topic-level name of `deduplication`.
-        let has_other_name = |it: &TargetPolicy<'_>| {
+        let has_other_name = |it: &NamespaceOrTopicPolicy<'_>| {
             !it.is_quota()
-                && PolicyLevel::ALL
+                && PolicyHierarchyLevel::ALL
                     .iter()
                     .any(|level| is_typed(it.policy.name(*level)))
         };
@@ -126,7 +128,7 @@ fn contains(stored: &Value, sent: &Value) -> bool {
     }
 }
 
-impl TargetPolicy<'_> {
+impl NamespaceOrTopicPolicy<'_> {
     fn is_quota(&self) -> bool {
         QUOTAS.iter().any(|it| it.is(self.policy))
     }
@@ -164,7 +166,10 @@ impl TargetPolicy<'_> {
     fn levels(&self, admin: &CliAdminClient) -> AdminCommandResult<PolicyValuesByLevel> {
         let all = admin.get(&format!("{}/policyLevels", self.target))?;
         // The `policyLevels` route uses a policy's topic-level name where one exists.
-        let names = [self.policy.name(PolicyLevel::Topic), self.place.name];
+        let names = [
+            self.policy.name(PolicyHierarchyLevel::Topic),
+            self.place.name,
+        ];
         if let Some(by_level) = names.into_iter().find_map(|it| all.get(it)) {
             return Ok(PolicyValuesByLevel::new(self.policy, by_level));
         }
@@ -278,7 +283,7 @@ impl TargetPolicy<'_> {
     }
 
     fn send(&self, admin: &CliAdminClient, value: &Value) -> AdminCommandResult<()> {
-        if self.target.level == PolicyLevel::Topic
+        if self.target.level == PolicyHierarchyLevel::Topic
             && (self.policy.is(&TTL) || self.policy.is(&EXPIRATION))
         {
             let path = format!("{}?{}={value}", self.path(), self.place.name);
@@ -332,10 +337,11 @@ impl TargetPolicy<'_> {
             ));
         }
         // Once a topic's local policy is removed, its global policy takes effect.
-        let left = match self.target.level == PolicyLevel::Topic && self.policy.has_global_form {
-            true => self.get(admin, "?isGlobal=true")?,
-            false => Value::Null,
-        };
+        let left =
+            match self.target.level == PolicyHierarchyLevel::Topic && self.policy.has_global_form {
+                true => self.get(admin, "?isGlobal=true")?,
+                false => Value::Null,
+            };
         let send = || match self.place.is_removable {
             true => admin.send("DELETE", &self.path(), None),
             false => self.remove_offload_policies(admin),

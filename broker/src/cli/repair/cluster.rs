@@ -6,10 +6,10 @@ use std::io;
 
 use bytes::Bytes;
 use clap::ArgMatches;
-use vela_cluster::repair::{self, ClusterCheckResult, RepairCommandHooks};
+use vela_cluster::repair::{self, ClusterIntegrityResult, RepairCommandHooks};
 use vela_config::Settings;
 use vela_engine::name::{COMPANION_PREFIX, shard_of_stored};
-use vela_log::repair::{CheckedShard, LOST_AND_FOUND, ShardCheckReport};
+use vela_log::repair::{InspectedShard, LOST_AND_FOUND, ShardIntegrityReport};
 use vela_log_io::file::random_nonce;
 
 use super::{backup, confirmed, progress, say};
@@ -25,7 +25,7 @@ const NO_JOURNALS: &str = "journalUrl lacks the cluster's mark, so its store may
 /// outdated copy of the cluster's bucket, unless the operator has already confirmed the loss with a
 /// flag.
 fn doubt(
-    findings: &ClusterCheckResult,
+    findings: &ClusterIntegrityResult,
     is_bucket_lost: bool,
     is_journal_lost: bool,
 ) -> Option<String> {
@@ -46,7 +46,7 @@ fn doubt(
     }
 }
 
-struct TerminalRepairCommand<'a, P> {
+struct CliRepairHooks<'a, P> {
     settings: &'a Settings,
     yes: bool,
     is_journal_lost: bool,
@@ -55,7 +55,7 @@ struct TerminalRepairCommand<'a, P> {
 
 fn terminal(settings: &Settings, yes: bool, is_journal_lost: bool) -> impl RepairCommandHooks {
     let progress = progress();
-    TerminalRepairCommand {
+    CliRepairHooks {
         settings,
         yes,
         is_journal_lost,
@@ -63,12 +63,12 @@ fn terminal(settings: &Settings, yes: bool, is_journal_lost: bool) -> impl Repai
     }
 }
 
-impl<P: Fn(&str, u64, u64)> RepairCommandHooks for TerminalRepairCommand<'_, P> {
+impl<P: Fn(&str, u64, u64)> RepairCommandHooks for CliRepairHooks<'_, P> {
     fn shard_of(&self, topic: &str, shards: u32) -> u32 {
         shard_of_stored(topic, shards)
     }
 
-    fn review(&self, shard: &mut CheckedShard) -> usize {
+    fn review(&self, shard: &mut InspectedShard) -> usize {
         if !shard.report.changes.is_empty() {
             let views = orphaned_views(shard.topics());
             shard.report.changes.extend(views);
@@ -85,7 +85,7 @@ impl<P: Fn(&str, u64, u64)> RepairCommandHooks for TerminalRepairCommand<'_, P> 
 
     /// Prints a shard's report, and accepts the repair only if printing succeeded, so that no data
     /// is given up without being reported.
-    fn accepts(&self, shard: u32, report: &ShardCheckReport) -> bool {
+    fn accepts(&self, shard: u32, report: &ShardIntegrityReport) -> bool {
         lines(shard, report).iter().all(|line| say(line).is_ok()) && self.yes
     }
 
@@ -106,7 +106,7 @@ impl<P: Fn(&str, u64, u64)> RepairCommandHooks for TerminalRepairCommand<'_, P> 
     }
 }
 
-fn report(findings: &ClusterCheckResult) -> io::Result<()> {
+fn report(findings: &ClusterIntegrityResult) -> io::Result<()> {
     let saved = findings
         .saved
         .iter()
@@ -144,7 +144,7 @@ pub(super) fn check(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box
     let findings = match settings.is_cluster() && at.is_none() {
         true => vela_cluster_io::with_cluster_stores(
             settings,
-            vela_cluster_io::StoreAccessMode::Check,
+            vela_cluster_io::CheckOrRepairMode::Check,
             async |access| repair::check(access, command).await,
         )??,
         false => vela_cluster_io::check_restore_point(settings, at, command)?,
@@ -184,7 +184,7 @@ pub(super) fn repair(settings: &Settings, flags: &ArgMatches) -> Result<bool, Bo
     let again = |error| format!("{error}. Remove the cause and run the command again");
     vela_cluster_io::with_cluster_stores(
         settings,
-        vela_cluster_io::StoreAccessMode::Repair,
+        vela_cluster_io::CheckOrRepairMode::Repair,
         async |access| {
             let mut findings = repair::check(access, command).await?;
             let was_sound = findings.is_sound();

@@ -21,7 +21,7 @@ use vela_log_io::lock::AUTH_FOLDER;
 use vela_log_io::meta::{
     self, LocalMetadataError, MetadataContents, MetadataInspectionResult, VersionedValue,
 };
-use vela_log_io::repair::{CheckedShardDir, LOST_AND_FOUND};
+use vela_log_io::repair::{InspectedShardDir, LOST_AND_FOUND};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
 use vela_runtime::RECORD_COPY;
 
@@ -70,7 +70,7 @@ impl MetadataStoreCheckResult {
         contents.is_some_and(|contents| contents.entries.contains_key(key))
     }
 
-    pub(super) fn learn(&mut self, shard: &CheckedShardDir) {
+    pub(super) fn learn(&mut self, shard: &InspectedShardDir) {
         self.epoch = self.epoch.max(shard.epoch());
         for topic in shard.topics() {
             self.ledger = self.ledger.max(topic.ledgers.end().ledger);
@@ -81,7 +81,7 @@ impl MetadataStoreCheckResult {
 
     /// Records a shard's partitioned and scalable topics. This uses memory, so it is done only if
     /// the metadata store is incomplete.
-    pub(super) fn learn_keys(&mut self, shard: &CheckedShardDir) -> io::Result<()> {
+    pub(super) fn learn_keys(&mut self, shard: &InspectedShardDir) -> io::Result<()> {
         shard.read_topics(|topic| {
             let Some(name) = served_name(&topic) else {
                 return;

@@ -6,7 +6,7 @@ use vela_engine::metadata::scalable::{
     ScalableSubscriptionRecord, record_key, subscription_key, subscription_refusal,
 };
 use vela_engine::name::TopicName;
-use vela_engine::scalable::{FoundSegmentLog, ScalableTopic};
+use vela_engine::scalable::{FoundTopicSegmentLog, ScalableTopic};
 use vela_log::TopicState;
 use vela_log_io::meta::MetadataContents;
 use vela_metadata::Table;
@@ -16,17 +16,17 @@ use super::metadata::add;
 /// The stored ordinary topics and scalable topic segments that share one `tenant/namespace/topic`
 /// path.
 #[derive(Debug)]
-struct TopicLogGroup {
+struct TopicsSharingPath {
     /// The name of an arbitrary stored topic or segment with this `tenant/namespace/topic` path.
     name: TopicName,
-    found: Vec<FoundSegmentLog>,
+    found: Vec<FoundTopicSegmentLog>,
     /// The cursors found in the stored topics and segments with this topic path, by name, with
     /// their properties.
     cursors: BTreeMap<String, Vec<(String, String)>>,
 }
 
 /// What a repair does with the scalable topic metadata record of one `tenant/namespace/topic` path.
-enum LayoutRepairAction {
+enum SegmentLayoutRepairAction {
     /// The path has only ordinary topics and no scalable topic record, so there is nothing to do.
     Ordinary,
     /// Keep the scalable topic's metadata record, which lists every stored segment that was found.
@@ -37,17 +37,23 @@ enum LayoutRepairAction {
     Delete,
 }
 
-impl TopicLogGroup {
-    fn verdict(&self, contents: Option<&MetadataContents>, now_ms: u64) -> LayoutRepairAction {
+impl TopicsSharingPath {
+    fn verdict(
+        &self,
+        contents: Option<&MetadataContents>,
+        now_ms: u64,
+    ) -> SegmentLayoutRepairAction {
         let stored = contents.and_then(|it| it.entries.get(&record_key(&self.name)));
         let record = stored.and_then(|it| ScalableTopic::read(&it.value).ok());
         if (record.as_ref()).is_some_and(|it| self.unlisted(it).next().is_none()) {
-            LayoutRepairAction::Keep
+            SegmentLayoutRepairAction::Keep
         } else if self.found.iter().any(|it| it.name.segment().is_some()) {
             let record = ScalableTopic::recover(&self.found, record.as_ref(), now_ms);
-            LayoutRepairAction::Rebuild(Box::new(record))
+            SegmentLayoutRepairAction::Rebuild(Box::new(record))
         } else {
-            stored.map_or(LayoutRepairAction::Ordinary, |_| LayoutRepairAction::Delete)
+            stored.map_or(SegmentLayoutRepairAction::Ordinary, |_| {
+                SegmentLayoutRepairAction::Delete
+            })
         }
     }
 
@@ -78,7 +84,7 @@ impl TopicLogGroup {
 /// The stored topics and segments that may belong to scalable topics, by `tenant/namespace/topic`
 /// path.
 #[derive(Debug, Default)]
-pub(super) struct ScalableTopicLogMap(BTreeMap<String, TopicLogGroup>);
+pub(super) struct ScalableTopicLogMap(BTreeMap<String, TopicsSharingPath>);
 
 impl ScalableTopicLogMap {
     /// Records a topic or segment found in a shard's log. Migration to a scalable topic terminates
@@ -92,12 +98,12 @@ impl ScalableTopicLogMap {
         let logs = self
             .0
             .entry(name.path().to_owned())
-            .or_insert(TopicLogGroup {
+            .or_insert(TopicsSharingPath {
                 name: name.clone(),
                 found: Vec::new(),
                 cursors: BTreeMap::new(),
             });
-        logs.found.push(FoundSegmentLog {
+        logs.found.push(FoundTopicSegmentLog {
             name: name.clone(),
             is_terminated,
             entries: topic.ledgers.entries(),
@@ -112,15 +118,15 @@ impl ScalableTopicLogMap {
         for logs in self.0.values() {
             let topic = logs.name.scalable();
             match logs.verdict(contents, 0) {
-                LayoutRepairAction::Ordinary | LayoutRepairAction::Keep => {}
-                LayoutRepairAction::Rebuild(record) => {
+                SegmentLayoutRepairAction::Ordinary | SegmentLayoutRepairAction::Keep => {}
+                SegmentLayoutRepairAction::Rebuild(record) => {
                     lines.push(format!(
                         "change: the layout and the subscriptions of {topic} are rebuilt from its segments"
                     ));
                     let left_out = |name| format!("lost: {name} does not fit into the layout of {topic}, and is not served");
                     lines.extend(logs.unlisted(&record).map(left_out));
                 }
-                LayoutRepairAction::Delete => lines.push(format!(
+                SegmentLayoutRepairAction::Delete => lines.push(format!(
                     "change: {topic} is deleted, because it has no segments and an ordinary topic has its name"
                 )),
             }
@@ -136,14 +142,14 @@ impl ScalableTopicLogMap {
         for logs in self.0.values() {
             let key = record_key(&logs.name);
             match logs.verdict(Some(contents), now_ms) {
-                LayoutRepairAction::Ordinary => {}
-                LayoutRepairAction::Keep => logs.register(contents),
-                LayoutRepairAction::Rebuild(record) => {
+                SegmentLayoutRepairAction::Ordinary => {}
+                SegmentLayoutRepairAction::Keep => logs.register(contents),
+                SegmentLayoutRepairAction::Rebuild(record) => {
                     contents.entries.remove(&key);
                     add(contents, key, record.write());
                     logs.register(contents);
                 }
-                LayoutRepairAction::Delete => {
+                SegmentLayoutRepairAction::Delete => {
                     let subscriptions = subscription_key(&logs.name, "");
                     (contents.entries)
                         .retain(|it, _| *it != key && !it.starts_with(&subscriptions));

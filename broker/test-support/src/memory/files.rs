@@ -14,8 +14,8 @@ use vela_log::ShardState;
 use vela_log::block::{BlockHeader, PAGE, padded};
 use vela_log::catalog::LostCatalogTopic;
 use vela_log::sorted::{
-    BackgroundIoResult, BackgroundIoTask, IndexPageCache, SegmentBlockMap, ShardFileId,
-    ShardFileSystem, TableJob, TableOutputParams, run_to_completion,
+    BackgroundIoResult, BackgroundIoTask, IndexPageCache, NewSortedTableParams, SegmentBlockMap,
+    ShardFileId, ShardFileSystem, SortedTableJob, run_to_completion,
 };
 use vela_log::wal::{WalError, WalEvent};
 
@@ -23,7 +23,7 @@ use super::{MemoryDisk, MemoryWal, MemoryWalState};
 
 /// A simulated index or data file of a sorted table, or a file of idle topic states.
 #[derive(Clone, Debug, Default)]
-pub(super) struct MemoryTableFile {
+pub(super) struct MemorySortedTableFile {
     pub(super) bytes: Vec<u8>,
     pub(super) synced: bool,
 }
@@ -59,7 +59,7 @@ impl BackgroundWorkKind {
             BackgroundIoTask::Read(_) | BackgroundIoTask::Ranges(_) | BackgroundIoTask::Load(_) => {
                 Self::Read
             }
-            BackgroundIoTask::Job(TableJob::Sort(_), _) => Self::Sort,
+            BackgroundIoTask::Job(SortedTableJob::Sort(_), _) => Self::Sort,
             BackgroundIoTask::Job(..) => Self::Merge,
         }
     }
@@ -175,7 +175,7 @@ impl MemoryWalState {
     fn run(&mut self, work: &BackgroundIoTask) -> MemoryWalTask {
         self.disk.last_table += u64::from(matches!(work, BackgroundIoTask::Job(..)));
         let recorder = RecordingDisk::new(&self.disk);
-        let output = TableOutputParams {
+        let output = NewSortedTableParams {
             table: self.disk.last_table,
             salt: self.disk.last_table as u32,
             file_bytes: self.disk.options.segment_bytes as u64,

@@ -23,7 +23,7 @@ mod wal;
 use vela_base::invariant::invariant;
 
 pub use self::files::BackgroundWorkKind;
-use self::files::{MemoryTableFile, MemoryWalTask};
+use self::files::{MemorySortedTableFile, MemoryWalTask};
 
 /// Limits of a [`MemoryWal`].
 #[derive(Debug, Clone, Copy)]
@@ -78,7 +78,7 @@ pub struct MemoryDisk {
     /// Ranges of deleted log blocks, each as its first and last block number.
     holes: Vec<(u64, u64)>,
     checkpoint: Option<Checkpoint>,
-    files: BTreeMap<ShardFileId, MemoryTableFile>,
+    files: BTreeMap<ShardFileId, MemorySortedTableFile>,
     /// The id of the newest sorted table, including one whose job is still running.
     last_table: u64,
     /// A simulated bad sector: any read that covers this byte offset of this file fails.

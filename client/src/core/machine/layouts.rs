@@ -13,7 +13,7 @@ use vela_proto::{
 use super::super::config::refuse;
 use super::super::connection::base;
 use super::super::event::{Event, TopicsChanged};
-use super::super::layout::ClientSegmentLayout;
+use super::super::layout::TopicSegmentLayout;
 use super::super::lookup::{BrokerConnectStage, BrokerConnectState, ConnectionRequester};
 use super::super::requests::PendingRequestKind;
 use super::super::{ConnKey, Nanos, ProducerKey, Ticket, WatchKey};
@@ -27,7 +27,7 @@ pub(super) struct SegmentLayoutWatch {
     /// The producer that routes by the watched layout of a scalable topic. Without a producer,
     /// layout changes are reported as events.
     producer: Option<ProducerKey>,
-    layout: Option<Arc<ClientSegmentLayout>>,
+    layout: Option<Arc<TopicSegmentLayout>>,
 }
 
 impl SegmentLayoutWatch {
@@ -70,7 +70,7 @@ impl<S: Ticket> Machine<S> {
     }
 
     /// Returns the most recently received segment layout of the scalable topic that `key` watches.
-    pub(crate) fn layout(&self, key: WatchKey) -> Option<Arc<ClientSegmentLayout>> {
+    pub(crate) fn layout(&self, key: WatchKey) -> Option<Arc<TopicSegmentLayout>> {
         self.layouts.get(&key)?.layout.clone()
     }
 
@@ -152,7 +152,7 @@ impl<S: Ticket> Machine<S> {
         self.requests
             .forget(|it| it == PendingRequestKind::Open(owner));
         let layout = match (update.dag, update.error) {
-            (Some(dag), None) => ClientSegmentLayout::new(&session.topic, dag),
+            (Some(dag), None) => TopicSegmentLayout::new(&session.topic, dag),
             _ => Err(Error::Broker {
                 code,
                 message: update.message.unwrap_or_default(),

@@ -14,8 +14,10 @@ use vela_proto::ServerError;
 
 use super::super::config::refuse;
 use super::super::event::{Event, SendsDone};
-use super::super::layout::{ClientSegmentLayout, MANAGED, ScalableTopicSegment, bucket_hash};
-use super::super::producer::{Refused, SegmentRoute, SegmentState, UnencodedMessage, abandoned};
+use super::super::layout::{MANAGED, ScalableTopicSegment, TopicSegmentLayout, bucket_hash};
+use super::super::producer::{
+    MessageSegmentRouting, Refused, SegmentState, UnencodedMessage, abandoned,
+};
 use super::super::{AccessMode, MILLIS, Nanos, ProducerConfig, ProducerKey, Ticket, WatchKey};
 use super::producer_slot::RegisteredProducer;
 use super::{ClientTimerTarget, Machine, arm};
@@ -46,7 +48,7 @@ pub(super) struct ScalableProducer<S> {
     /// The error that ended the watch of the scalable topic's segment layout.
     pub(super) failure: Option<Error>,
     /// The scalable topic's current segment layout, which is empty until the broker has sent one.
-    layout: Arc<ClientSegmentLayout>,
+    layout: Arc<TopicSegmentLayout>,
     /// The producer of each active segment of the scalable topic, at the segment's index in
     /// `layout.active`.
     active: Vec<Option<ProducerKey>>,
@@ -122,7 +124,7 @@ impl<S: Ticket> ScalableProducer<S> {
         self.keys().filter_map(|key| machine.producers.get(&key))
     }
 
-    fn producer_for(&self, route: &SegmentRoute) -> Option<ProducerKey> {
+    fn producer_for(&self, route: &MessageSegmentRouting) -> Option<ProducerKey> {
         *self.active.get(self.layout.index_of(route.hash))?
     }
 
@@ -170,11 +172,11 @@ impl<S: Ticket> ScalableProducer<S> {
         if let Some(next) = &mut self.next_sequence {
             *next = message.sequence_id.get_or_insert(*next).saturating_add(1);
         }
-        let route = SegmentRoute {
+        let route = MessageSegmentRouting {
             number: self.next_number,
             hash: self.layout.hash_of(&message, self.next_number),
             bucket_hash: bucket_hash(&message),
-            ..SegmentRoute::default()
+            ..MessageSegmentRouting::default()
         };
         self.next_number += 1;
         let queued = UnencodedMessage {
@@ -256,7 +258,7 @@ impl<S: Ticket> ScalableProducer<S> {
         &mut self,
         machine: &mut Machine<S>,
         now: Nanos,
-        layout: Arc<ClientSegmentLayout>,
+        layout: Arc<TopicSegmentLayout>,
     ) {
         if layout.active == self.layout.active {
             return;

@@ -3,12 +3,12 @@
 use crate::geo::lists::{self, ALLOWED};
 use crate::geo::{events, remote_topics};
 use crate::policies::{self, topic_policies};
-use crate::{ControlError, ControlPlane, Result, error, scalable};
+use crate::{ControlPlane, ControlPlaneError, Result, error, scalable};
 use serde_json::{Value, json};
 use vela_engine::metadata::cluster_list::{OF_NAMESPACE, OF_TOPIC};
 use vela_engine::name::TopicName;
 use vela_metadata::policy::PolicySources;
-use vela_metadata::policy::topic::PolicyScope;
+use vela_metadata::policy::topic::LocalOrGlobalPolicy;
 use vela_metadata::{JsonDocument, set_field};
 
 /// Sets the clusters to which a namespace is replicated.
@@ -74,7 +74,7 @@ pub async fn set_allowed(
 pub async fn set_of_topic(
     control: &ControlPlane,
     topic: &TopicName,
-    scope: PolicyScope,
+    scope: LocalOrGlobalPolicy,
     list: Option<&Value>,
 ) -> Result<()> {
     topic_policies(control, topic).await?;
@@ -97,7 +97,7 @@ pub async fn set_of_topic(
         lists::confirm(control, own, OF_TOPIC);
         Ok(())
     };
-    policies::change_locked_topic::<ControlError>(control, topic, scope, change).await?;
+    policies::change_locked_topic::<ControlPlaneError>(control, topic, scope, change).await?;
     let after = lists::targets_of_topic(control, topic).await?;
     drop(changing);
     lists::warn_if_foreign(control, topic.base(), &lists::names(list));

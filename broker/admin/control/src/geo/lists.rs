@@ -4,7 +4,7 @@
 //! itself.
 
 use crate::geo::survey::walk;
-use crate::{AdminRejectionReason, ControlError, ControlPlane, Result, error};
+use crate::{AdminRejectionReason, ControlPlane, ControlPlaneError, Result, error};
 use serde_json::Value;
 use vela_base::format::Feature;
 use vela_engine::metadata::cluster_list::{CONFIRMED, ReplicationClusterList};
@@ -25,7 +25,7 @@ pub fn names(list: Option<&Value>) -> Vec<String> {
     items.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-fn forbidden(text: &str) -> ControlError {
+fn forbidden(text: &str) -> ControlPlaneError {
     AdminRejectionReason::Forbidden.with(text)
 }
 
@@ -99,7 +99,7 @@ pub(crate) fn warn_if_foreign(control: &ControlPlane, of: &str, clusters: &[Stri
 }
 
 /// Returns the error for a cluster that a tenant may not use.
-pub(crate) fn not_of_tenant(cluster: &str, tenant: &str) -> ControlError {
+pub(crate) fn not_of_tenant(cluster: &str, tenant: &str) -> ControlPlaneError {
     forbidden(&format!(
         "Cluster [{cluster}] is not in the list of allowed clusters list for tenant [{tenant}]"
     ))

@@ -73,7 +73,7 @@ pub(crate) async fn walk(
 /// Stored replication cluster lists that name a remote cluster, but are inactive until they are set
 /// again.
 #[derive(Clone, Default, PartialEq)]
-pub struct InactiveClusterLists {
+pub struct DormantReplicationPolicies {
     /// Number of replication cluster lists that are stored but inactive.
     pub count: usize,
     /// Names of the first few namespaces and topics with an inactive replication cluster list.
@@ -83,7 +83,7 @@ pub struct InactiveClusterLists {
 /// The result of a policy scan: the geo-replication work that the stored policies require.
 #[derive(Default)]
 pub(crate) struct ReplicationPolicyScanResult {
-    pub(crate) unconfirmed: InactiveClusterLists,
+    pub(crate) unconfirmed: DormantReplicationPolicies,
     /// The namespaces that exchange global policies, each with the topics whose policies must be
     /// sent next.
     pub(crate) namespaces: BTreeMap<String, Vec<TopicName>>,

@@ -1,7 +1,7 @@
 //! Downloads a package version, one part at a time.
 
 use super::{PackageName, StoredPackage, ask_patiently, stored};
-use crate::{ControlErrorKind, ControlPlane, Result, error};
+use crate::{ControlPlane, ControlPlaneErrorKind, Result, error};
 use bytes::Bytes;
 use std::ops::Range;
 use vela_codec::entry::Entry;
@@ -64,7 +64,7 @@ impl PackageDownload {
             other => return Err(error::from_topic_answer(&self.topic, "", other)),
         };
         part.ok_or_else(|| {
-            ControlErrorKind::Failed.with(&format!(
+            ControlPlaneErrorKind::Failed.with(&format!(
                 "Part {number} of package '{}' is missing: delete the package, and upload it again",
                 self.name
             ))

@@ -14,7 +14,7 @@ pub use self::upload::{PART_BYTES, PackageUpload};
 
 use crate::intents::{AdminOperationScope, ScopedMetadataLock};
 use crate::store::MetadataStoreClient;
-use crate::{ControlErrorKind, ControlPlane, Result, error};
+use crate::{ControlPlane, ControlPlaneErrorKind, Result, error};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -149,7 +149,7 @@ async fn ask_patiently(
             Err(error)
                 if matches!(
                     error.kind(),
-                    ControlErrorKind::Unavailable | ControlErrorKind::OutcomeUnknown
+                    ControlPlaneErrorKind::Unavailable | ControlPlaneErrorKind::OutcomeUnknown
                 ) => {}
             outcome => return outcome,
         }

@@ -3,7 +3,7 @@
 use super::pending::{settle, topic_in};
 use super::{PackageFile, PackageMetadata, PackageName, StoredPackage};
 use super::{ask_patiently, decode, get, put, turn};
-use crate::{AdminRejectionReason, ControlError, ControlPlane, Result, error};
+use crate::{AdminRejectionReason, ControlPlane, ControlPlaneError, Result, error};
 use vela_base::format::Feature;
 use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
@@ -137,7 +137,7 @@ impl PackageUpload {
         }
     }
 
-    fn ended(&self) -> ControlError {
+    fn ended(&self) -> ControlPlaneError {
         error::conflict(&format!(
             "The upload of '{}' was aborted: it was too slow, another one has begun, or its namespace was deleted",
             self.name
@@ -157,7 +157,7 @@ async fn room_of(control: &ControlPlane, tenant: &str) -> Result<u64> {
     Ok(room)
 }
 
-fn beyond_quota(control: &ControlPlane, tenant: &str) -> ControlError {
+fn beyond_quota(control: &ControlPlane, tenant: &str) -> ControlPlaneError {
     let quota = control.settings().packages_quota_per_tenant_mb;
     AdminRejectionReason::TooLarge.with(&format!(
         "The packages of tenant {tenant} may have at most {quota} MiB: delete old versions, or raise packagesQuotaPerTenantMB"

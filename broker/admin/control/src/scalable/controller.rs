@@ -6,10 +6,10 @@ use super::change;
 use crate::intents::{MultiStepAdminOperation, ScopedMetadataLock};
 use crate::jobs::BackgroundJobReport;
 use crate::scalable::{ScalableTopicOperation, StoredScalableTopic, policy};
-use crate::{AdminRejectionReason, ControlErrorKind, ControlPlane, Result, error};
+use crate::{AdminRejectionReason, ControlPlane, ControlPlaneErrorKind, Result, error};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use vela_engine::admin::{AdminRequest, AdminResponse, SegmentUsage, TopicRequest};
+use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest, TopicSegmentUsage};
 use vela_engine::name::TopicName;
 use vela_engine::scalable::scaling::{ConsumerGroupSizes, TopicAutoScaler};
 use vela_engine::scalable::{LayoutChange, TopicSegment};
@@ -24,7 +24,7 @@ struct TopicScalingState {
 }
 
 /// The usage of each existing segment of a scalable topic, by segment id.
-type SegmentUsageMap = BTreeMap<u64, SegmentUsage>;
+type TopicSegmentUsageMap = BTreeMap<u64, TopicSegmentUsage>;
 
 /// Runs the scaling controller until the broker stops.
 pub(crate) async fn watch(control: ControlPlane) {
@@ -90,8 +90,11 @@ pub async fn check(control: &ControlPlane, path: &str, scaler: &mut TopicAutoSca
     scaled
 }
 
-async fn usages(control: &ControlPlane, stored: &StoredScalableTopic) -> Result<SegmentUsageMap> {
-    let (topics, mut usages) = (stored.topics(), SegmentUsageMap::new());
+async fn usages(
+    control: &ControlPlane,
+    stored: &StoredScalableTopic,
+) -> Result<TopicSegmentUsageMap> {
+    let (topics, mut usages) = (stored.topics(), TopicSegmentUsageMap::new());
     let answers = control
         .cores
         .ask_topics(&topics, || TopicRequest::Usage)
@@ -122,7 +125,7 @@ async fn group_sizes(control: &ControlPlane, name: &TopicName) -> Result<Consume
 async fn scale(
     control: &ControlPlane,
     stored: &StoredScalableTopic,
-    usages: &SegmentUsageMap,
+    usages: &TopicSegmentUsageMap,
     scaler: &mut TopicAutoScaler,
 ) -> Result<()> {
     let (name, record, now_ms) = (&stored.name, &stored.record, control.wall_ms());
@@ -156,8 +159,8 @@ async fn scale(
     match change(control, name, Some(record.epoch()), wanted).await {
         // An operator changed the segment layout first, or a split or merge in progress has already
         // sealed the segment.
-        Err(error) if error.kind() == ControlErrorKind::Refused(AdminRejectionReason::Conflict) => {
-        }
+        Err(error)
+            if error.kind() == ControlPlaneErrorKind::Refused(AdminRejectionReason::Conflict) => {}
         outcome => {
             outcome?;
             scaler.begin(
@@ -177,7 +180,7 @@ async fn scale(
 async fn expire(
     control: &ControlPlane,
     stored: &StoredScalableTopic,
-    usages: &SegmentUsageMap,
+    usages: &TopicSegmentUsageMap,
 ) -> Result<()> {
     let each = usages.values().map(|it| BTreeSet::from_iter(&it.expired));
     for name in each.reduce(|all, more| &all & &more).unwrap_or_default() {
@@ -198,7 +201,7 @@ async fn expire(
 fn expendable(
     control: &ControlPlane,
     stored: &StoredScalableTopic,
-    usages: &SegmentUsageMap,
+    usages: &TopicSegmentUsageMap,
 ) -> Vec<u64> {
     let interval_ms = control
         .settings()

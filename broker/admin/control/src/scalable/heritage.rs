@@ -31,7 +31,7 @@ async fn page(
 
 /// Converts an unexpected engine response to a retryable error. A split or merge that has already
 /// sealed a segment must never be abandoned.
-fn not_yet(name: &TopicName, answer: AdminResponse) -> error::ControlError {
+fn not_yet(name: &TopicName, answer: AdminResponse) -> error::ControlPlaneError {
     error::unavailable(&error::from_topic_answer(name, "", answer).to_string())
 }
 

@@ -11,19 +11,19 @@ pub mod subscriptions;
 pub use self::migration::migrate;
 pub(crate) use self::steps::ScalableTopicOperation;
 
-use crate::deletion::{DeletionCondition, check_clients};
+use crate::deletion::{TopicDeletionCondition, check_clients};
 use crate::geo::lists;
 use crate::host::VersionedBytes;
 use crate::intents::{MultiStepAdminOperation, ScopedMetadataLock};
 use crate::names::{self, TopicNameKind};
 use crate::topics::is_full;
-use crate::{ControlError, ControlPlane, Result, error};
+use crate::{ControlPlane, ControlPlaneError, Result, error};
 use vela_base::format::Feature;
 use vela_engine::admin::TopicCreationSpec;
 use vela_engine::metadata::scalable::{record_key, subscription_key};
 use vela_engine::name::{TopicDomain, TopicName};
 use vela_engine::scalable::{
-    LayoutChange, LayoutChangeError, MAX_PATH, ScalableTopic, ScalableTopicBlockReason,
+    LayoutChange, MAX_PATH, ScalableTopic, ScalableTopicBlockReason, SegmentLayoutChangeError,
     name_refusal,
 };
 use vela_engine::{TOO_MANY, cost};
@@ -103,7 +103,7 @@ pub async fn is_taken(control: &ControlPlane, name: &TopicName) -> Result<bool> 
 }
 
 /// Returns the error for an ordinary topic operation on a name that belongs to a scalable topic.
-pub(crate) fn taken(name: &TopicName) -> ControlError {
+pub(crate) fn taken(name: &TopicName) -> ControlPlaneError {
     let (name, path) = (name.scalable(), name.path());
     error::conflict(&format!(
         "{name} is a scalable topic; use /admin/v2/scalable/{path}"
@@ -229,10 +229,10 @@ pub async fn create(
 /// Deletes a scalable topic. With `force`, deletes it even if it has clients.
 pub async fn delete(control: &ControlPlane, name: &TopicName, force: bool) -> Result<()> {
     let turn = ScopedMetadataLock::of_topic(control, name).await?;
-    let (topic, when) = (name.clone(), DeletionCondition::of(force));
+    let (topic, when) = (name.clone(), TopicDeletionCondition::of(force));
     // A forced deletion skips loading the topic's metadata, so that even a topic with unreadable
     // metadata can be deleted.
-    if !matches!(when, DeletionCondition::Always)
+    if !matches!(when, TopicDeletionCondition::Always)
         || topic.partition() >= 0
         || !is_taken(control, &topic).await?
     {
@@ -250,13 +250,13 @@ pub async fn delete(control: &ControlPlane, name: &TopicName, force: bool) -> Re
     .await
 }
 
-fn refusal(name: &TopicName, refused: &LayoutChangeError) -> ControlError {
+fn refusal(name: &TopicName, refused: &SegmentLayoutChangeError) -> ControlPlaneError {
     let text = format!(
         "The layout of {} was not changed: {refused}",
         name.scalable()
     );
     match refused {
-        LayoutChangeError::NoSegment(_) => error::not_found(&text),
+        SegmentLayoutChangeError::NoSegment(_) => error::not_found(&text),
         _ => error::precondition(&text),
     }
 }

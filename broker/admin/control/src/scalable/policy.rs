@@ -3,7 +3,7 @@
 
 use crate::intents::ScopedMetadataLock;
 use crate::scalable::StoredScalableTopic;
-use crate::{ControlError, ControlPlane, Result};
+use crate::{ControlPlane, ControlPlaneError, Result};
 use serde_json::json;
 use vela_engine::name::TopicName;
 use vela_engine::scalable::scaling::{Overrides, Policy};
@@ -30,7 +30,7 @@ pub async fn applied(control: &ControlPlane, stored: &StoredScalableTopic) -> Re
 
 /// Sets a topic's auto-scaling overrides to the result of `checked`, which validates them against
 /// the inherited policy.
-pub async fn set<E: From<ControlError>>(
+pub async fn set<E: From<ControlPlaneError>>(
     control: &ControlPlane,
     name: &TopicName,
     checked: impl FnOnce(Policy) -> Result<Option<Overrides>, E>,

@@ -2,7 +2,7 @@
 //! and may be resumed after a crash, so every step is idempotent.
 
 use super::{migration, refusal, subscriptions};
-use crate::deletion::{DeletionCondition, check_clients, delete_topics};
+use crate::deletion::{TopicDeletionCondition, check_clients, delete_topics};
 use crate::partitioned::partition_names;
 use crate::scalable::StoredScalableTopic;
 use crate::topic_list::PagedTopicIterator;
@@ -10,7 +10,7 @@ use crate::{ControlPlane, Result, error};
 use serde::{Deserialize, Serialize};
 use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::metadata::scalable::{drained_key, record_key};
-use vela_engine::metadata::{ClosedTopic, CoreMetadataCache};
+use vela_engine::metadata::{ClosedTopic, PerCoreMetadataCache};
 use vela_engine::name::TopicName;
 use vela_engine::scalable::{LayoutChange, ScalableTopic};
 use vela_metadata::keys::{self, MetadataKeySet};
@@ -41,7 +41,7 @@ pub(crate) enum ScalableTopicOperation {
     },
     Delete {
         topic: TopicName,
-        when: DeletionCondition,
+        when: TopicDeletionCondition,
     },
 }
 
@@ -161,7 +161,7 @@ async fn retire(
     if !next.has_partitions() {
         control
             .store
-            .delete(CoreMetadataCache::partitioned_entry(name, 0).0)
+            .delete(PerCoreMetadataCache::partitioned_entry(name, 0).0)
             .await?;
     }
     delete_topics(control, &topics).await?;
@@ -177,7 +177,11 @@ async fn retire(
 
 /// Deletes a scalable topic. Its metadata record is deleted last, because the record prevents an
 /// ordinary topic from taking the name.
-async fn delete(control: &ControlPlane, name: &TopicName, when: DeletionCondition) -> Result<()> {
+async fn delete(
+    control: &ControlPlane,
+    name: &TopicName,
+    when: TopicDeletionCondition,
+) -> Result<()> {
     let Some(stored) = control.store.get(record_key(name)).await? else {
         return Ok(());
     };

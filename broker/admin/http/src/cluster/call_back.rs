@@ -12,8 +12,8 @@ use std::time::Duration;
 use futures_util::future::select_ok;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout_at};
-use vela_control::ControlErrorKind;
-use vela_control::host::BrokerCallError;
+use vela_control::ControlPlaneErrorKind;
+use vela_control::host::PeerBrokerCallError;
 use vela_engine::cluster::BrokerId;
 
 use super::peers::PeerBrokerClient;
@@ -58,8 +58,8 @@ async fn ask(peers: &PeerBrokerClient, deadline: Instant) -> Result<(), String> 
         calls.push(Box::pin(async move {
             match peers.call(id, CALL_BACK, &me, deadline).await {
                 // Treat as success: earlier releases do not support this call.
-                Err(BrokerCallError::Answered(error))
-                    if error.kind() == ControlErrorKind::Unsupported =>
+                Err(PeerBrokerCallError::Answered(error))
+                    if error.kind() == ControlPlaneErrorKind::Unsupported =>
                 {
                     Ok(())
                 }
@@ -87,7 +87,8 @@ async fn ping(peers: &PeerBrokerClient, broker: BrokerId) -> Result<(), String> 
         .await
     {
         // Treat as success: earlier releases do not support this call.
-        Err(BrokerCallError::Answered(error)) if error.kind() == ControlErrorKind::Unsupported => {}
+        Err(PeerBrokerCallError::Answered(error))
+            if error.kind() == ControlPlaneErrorKind::Unsupported => {}
         outcome => outcome.map_err(|error| error.to_string())?,
     }
     peers.cluster.node.note_called(broker);

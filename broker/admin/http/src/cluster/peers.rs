@@ -6,10 +6,10 @@
 //! metadata lock, or wait for anything that is held during calls to peers. The locks on REST
 //! producer names are the exception: all brokers acquire them in the same order.
 
-use super::ClusterContext;
+use super::HttpClusterContext;
 use super::handshake::{self, BoxedError};
-use crate::HttpServerBackend;
-use crate::pool::{FairPermitPool, MemoryPool};
+use crate::AdminApiBrokerAccess;
+use crate::pool::{FairPermitPool, HttpMemoryPool};
 use crate::response::{self};
 use axum::body::{Body, HttpBody};
 use axum::http::{Request, Response};
@@ -26,8 +26,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
-use vela_control::ControlErrorKind;
-use vela_control::host::BrokerCallError;
+use vela_control::ControlPlaneErrorKind;
+use vela_control::host::PeerBrokerCallError;
 use vela_engine::cluster::{BrokerId, ClusterBroker};
 use vela_limiter::Owner;
 use vela_net::LastReceiveTime;
@@ -75,14 +75,14 @@ pub(crate) type PeerTunnelStream = (TokioIo<Upgraded>, OwnedSemaphorePermit);
 
 /// Client for calls to the other brokers of the cluster.
 pub(crate) struct PeerBrokerClient {
-    pub(crate) cluster: ClusterContext,
+    pub(crate) cluster: HttpClusterContext,
     pub(crate) call_back: super::call_back::BrokerReachabilityState,
-    broker: Arc<dyn HttpServerBackend>,
+    broker: Arc<dyn AdminApiBrokerAccess>,
     links: Mutex<BTreeMap<BrokerId, Arc<PeerBrokerConnection>>>,
     /// Memory pools for responses sent to peers and received from peers. With a single pool, two
     /// brokers could deadlock, each waiting for the other to read.
-    pub(super) outgoing: MemoryPool,
-    incoming: MemoryPool,
+    pub(super) outgoing: HttpMemoryPool,
+    incoming: HttpMemoryPool,
 }
 
 /// The connection to one peer broker, with its concurrency limits.
@@ -101,22 +101,22 @@ enum PeerConnectionState {
 }
 
 impl PeerBrokerConnection {
-    pub(super) fn not_sent(&self, why: impl fmt::Display) -> BrokerCallError {
-        BrokerCallError::NotSent(format!(
+    pub(super) fn not_sent(&self, why: impl fmt::Display) -> PeerBrokerCallError {
+        PeerBrokerCallError::NotSent(format!(
             "Broker {} cannot be reached: {why}",
             self.peer.name
         ))
     }
 
-    pub(super) fn lost(&self, why: impl fmt::Display) -> BrokerCallError {
-        BrokerCallError::Lost(format!("Broker {} did not answer: {why}", self.peer.name))
+    pub(super) fn lost(&self, why: impl fmt::Display) -> PeerBrokerCallError {
+        PeerBrokerCallError::Lost(format!("Broker {} did not answer: {why}", self.peer.name))
     }
 
-    /// Returns the body of a successful response, or converts an error response to a [`BrokerCallError`].
+    /// Returns the body of a successful response, or converts an error response to a [`PeerBrokerCallError`].
     pub(super) async fn body(
         &self,
         response: Response<Incoming>,
-    ) -> Result<bytes::Bytes, BrokerCallError> {
+    ) -> Result<bytes::Bytes, PeerBrokerCallError> {
         let status = response.status();
         let body = axum::body::to_bytes(Body::new(response.into_body()), MESSAGE_MAX).await;
         let body = body.map_err(|error| self.lost(error))?;
@@ -127,18 +127,18 @@ impl PeerBrokerConnection {
         let reason = error.get("reason").and_then(Value::as_str);
         let reason = reason.unwrap_or(status.as_str());
         let text = format!("Broker {}: {reason}", self.peer.name);
-        Err(BrokerCallError::Answered(
+        Err(PeerBrokerCallError::Answered(
             response::error_kind(status).with(&text),
         ))
     }
 }
 
 impl PeerBrokerClient {
-    pub(crate) fn new(cluster: ClusterContext, broker: Arc<dyn HttpServerBackend>) -> Self {
+    pub(crate) fn new(cluster: HttpClusterContext, broker: Arc<dyn AdminApiBrokerAccess>) -> Self {
         Self {
             cluster,
-            outgoing: MemoryPool::new(&broker.account()),
-            incoming: MemoryPool::new(&broker.account()),
+            outgoing: HttpMemoryPool::new(&broker.account()),
+            incoming: HttpMemoryPool::new(&broker.account()),
             broker,
             links: Mutex::default(),
             call_back: Default::default(),
@@ -153,7 +153,7 @@ impl PeerBrokerClient {
         name: &str,
         request: &impl Serialize,
         deadline: Instant,
-    ) -> Result<A, BrokerCallError> {
+    ) -> Result<A, PeerBrokerCallError> {
         self.call_for(Owner::BROKER, to, name, request, deadline)
             .await
     }
@@ -167,7 +167,7 @@ impl PeerBrokerClient {
         name: &str,
         request: &impl Serialize,
         deadline: Instant,
-    ) -> Result<A, BrokerCallError> {
+    ) -> Result<A, PeerBrokerCallError> {
         let link = self.link(to)?;
         let permit = timeout_at(deadline, link.calls.take(owner)).await;
         let _permit = permit
@@ -183,7 +183,7 @@ impl PeerBrokerClient {
             .incoming
             .reserve(owner, bytes)
             .await
-            .map_err(BrokerCallError::Answered)?;
+            .map_err(PeerBrokerCallError::Answered)?;
         let body = timeout_at(deadline, link.body(response)).await;
         serde_json::from_slice(&body.map_err(|_| link.lost("the request timed out"))??).map_err(
             |error| {
@@ -191,7 +191,7 @@ impl PeerBrokerClient {
                     "The answer of broker {} cannot be read: {error}",
                     link.peer.name
                 );
-                BrokerCallError::Answered(ControlErrorKind::Incompatible.with(&text))
+                PeerBrokerCallError::Answered(ControlPlaneErrorKind::Incompatible.with(&text))
             },
         )
     }
@@ -203,7 +203,7 @@ impl PeerBrokerClient {
         name: &str,
         request: &impl Serialize,
         deadline: Instant,
-    ) -> Vec<(ClusterBroker, Result<A, BrokerCallError>)> {
+    ) -> Vec<(ClusterBroker, Result<A, PeerBrokerCallError>)> {
         let map = self.cluster.current_map();
         let others = map.brokers.iter().filter(|peer| peer.id != map.me).cloned();
         let calls = others.map(|peer| async move {
@@ -219,7 +219,7 @@ impl PeerBrokerClient {
         to: BrokerId,
         (header, value): (&str, &str),
         deadline: Instant,
-    ) -> Result<PeerTunnelStream, BrokerCallError> {
+    ) -> Result<PeerTunnelStream, PeerBrokerCallError> {
         let link = self.link(to)?;
         let permit = link.tunnels.clone().try_acquire_owned();
         let permit = permit
@@ -240,10 +240,14 @@ impl PeerBrokerClient {
         ))
     }
 
-    pub(super) fn link(&self, to: BrokerId) -> Result<Arc<PeerBrokerConnection>, BrokerCallError> {
+    pub(super) fn link(
+        &self,
+        to: BrokerId,
+    ) -> Result<Arc<PeerBrokerConnection>, PeerBrokerCallError> {
         let map = self.cluster.current_map();
-        let gone =
-            || BrokerCallError::NotSent("The broker that was asked has left the cluster".into());
+        let gone = || {
+            PeerBrokerCallError::NotSent("The broker that was asked has left the cluster".into())
+        };
         let peer = map.peer(to).ok_or_else(gone)?;
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(link) = links.get(&to) {
@@ -266,7 +270,7 @@ impl PeerBrokerClient {
         link: &PeerBrokerConnection,
         request: Request<Body>,
         deadline: Instant,
-    ) -> Result<Response<Incoming>, BrokerCallError> {
+    ) -> Result<Response<Incoming>, PeerBrokerCallError> {
         let mut sender = tokio::select! {
             sender = self.sender(link) => sender?,
             () = self.cluster.left(link.peer.id) => return Err(link.not_sent("it has left the cluster")),
@@ -283,7 +287,7 @@ impl PeerBrokerClient {
     async fn sender(
         &self,
         link: &PeerBrokerConnection,
-    ) -> Result<SendRequest<Body>, BrokerCallError> {
+    ) -> Result<SendRequest<Body>, PeerBrokerCallError> {
         let mut connection = link.connection.lock().await;
         match &*connection {
             PeerConnectionState::Open(sender, progress)
@@ -345,7 +349,7 @@ impl PeerBrokerClient {
 /// cluster. Calls and streams to a frozen peer then fail immediately, and can be retried on the
 /// broker that takes over its shards.
 #[derive(Clone)]
-struct PeerTaskExecutor(ClusterContext, BrokerId);
+struct PeerTaskExecutor(HttpClusterContext, BrokerId);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for PeerTaskExecutor {
     fn execute(&self, task: F) {

@@ -42,7 +42,7 @@ const MOVES: usize = 8;
 
 const SHARD_OF_TOPIC: &str = "/lookup/v2/topic/{domain}/{tenant}/{namespace}/{topic}/shard";
 
-type PlacementPathParams = Path<HashMap<String, String>>;
+type ShardPlacementPathParams = Path<HashMap<String, String>>;
 
 pub(crate) fn routes() -> AuthorizedRoutes {
     let isolation =
@@ -83,7 +83,7 @@ fn broker_named(map: &ClusterTopologySnapshot, name: &str) -> Result<BrokerId, A
     })
 }
 
-fn part<'a>(Path(names): &'a PlacementPathParams, name: &str) -> &'a str {
+fn part<'a>(Path(names): &'a ShardPlacementPathParams, name: &str) -> &'a str {
     names.get(name).map_or("", String::as_str)
 }
 
@@ -158,7 +158,7 @@ async fn shard_of_topic(api: ApiState, target: TopicPathParams) -> ApiResult {
 
 /// Moves a shard to the named broker, or to the least loaded other broker if none is named.
 /// Responds once that broker owns the shard.
-async fn move_shard(api: ApiState, names: PlacementPathParams) -> ApiResult {
+async fn move_shard(api: ApiState, names: ShardPlacementPathParams) -> ApiResult {
     let peers = peers(&api)?;
     let shard = shards::number(&api, part(&names, "shard"))?;
     let to = match part(&names, "broker") {
@@ -221,7 +221,7 @@ pub(super) async fn own_bundles(api: &ApiState) -> Result<Vec<String>, ApiError>
 
 /// Lists the bundles in which a broker has at least one topic. Several brokers may list the same
 /// bundle. A single broker accepts any broker name.
-pub(crate) async fn owned_namespaces(api: ApiState, names: PlacementPathParams) -> ApiResult {
+pub(crate) async fn owned_namespaces(api: ApiState, names: ShardPlacementPathParams) -> ApiResult {
     check_cluster(&api, &names).await?;
     let bundles: Vec<String> = match &api.peers {
         None => own_bundles(&api).await?,
@@ -242,7 +242,7 @@ pub(crate) async fn owned_namespaces(api: ApiState, names: PlacementPathParams) 
     Ok(response::value(&bundles.collect()))
 }
 
-async fn check_cluster(api: &ApiState, names: &PlacementPathParams) -> Result<(), ApiError> {
+async fn check_cluster(api: &ApiState, names: &ShardPlacementPathParams) -> Result<(), ApiError> {
     let cluster = part(names, "cluster");
     match api.store.get(Table::Cluster.key(cluster)).await? {
         Some(_) => Ok(()),
@@ -250,17 +250,17 @@ async fn check_cluster(api: &ApiState, names: &PlacementPathParams) -> Result<()
     }
 }
 
-async fn isolation_policies(api: ApiState, names: PlacementPathParams) -> ApiResult {
+async fn isolation_policies(api: ApiState, names: ShardPlacementPathParams) -> ApiResult {
     check_cluster(&api, &names).await?;
     Ok(response::value(&json!({})))
 }
 
-async fn isolated_brokers(api: ApiState, names: PlacementPathParams) -> ApiResult {
+async fn isolated_brokers(api: ApiState, names: ShardPlacementPathParams) -> ApiResult {
     check_cluster(&api, &names).await?;
     Ok(response::value(&json!([])))
 }
 
-async fn isolated_broker(api: ApiState, names: PlacementPathParams) -> ApiResult {
+async fn isolated_broker(api: ApiState, names: ShardPlacementPathParams) -> ApiResult {
     check_cluster(&api, &names).await?;
     let broker = part(&names, "broker");
     broker_named(&peers(&api)?.cluster.current_map(), broker)?;
@@ -269,7 +269,7 @@ async fn isolated_broker(api: ApiState, names: PlacementPathParams) -> ApiResult
     ))
 }
 
-async fn no_policy(api: ApiState, names: PlacementPathParams) -> ApiResult {
+async fn no_policy(api: ApiState, names: ShardPlacementPathParams) -> ApiResult {
     check_cluster(&api, &names).await?;
     let (policy, cluster) = (part(&names, "policy"), part(&names, "cluster"));
     Err(not_found(&format!(

@@ -15,7 +15,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
 use tokio::time::Instant;
-use vela_control::host::BrokerCallError;
+use vela_control::host::PeerBrokerCallError;
 use vela_engine::cluster::BrokerId;
 
 /// The HTTP header that carries the original client's address.
@@ -29,7 +29,7 @@ impl PeerBrokerClient {
         to: BrokerId,
         client: SocketAddr,
         deadline: Instant,
-    ) -> Result<PeerTunnelStream, BrokerCallError> {
+    ) -> Result<PeerTunnelStream, PeerBrokerCallError> {
         self.stream(to, (CLIENT, &client.to_string()), deadline)
             .await
     }

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::sync::Arc;
 use vela_engine::admin::diagnosis::{
-    DiagnosisFilter, DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, LimitUnit,
-    RetentionReason, WaitReason,
+    DeletionBlockedReason, DiagnosisFilter, DiagnosisFinding, DiagnosisQuery, DiagnosisSubject,
+    LimitUnit, WaitReason,
 };
 use vela_engine::name::TopicName;
 
@@ -72,9 +72,9 @@ fn keep_largest(rows: &mut Vec<Value>) {
     rows.truncate(LISTED);
 }
 
-fn json(subject: &DiagnosisSubject, keeper: &RetentionReason, bytes: u64) -> Value {
+fn json(subject: &DiagnosisSubject, keeper: &DeletionBlockedReason, bytes: u64) -> Value {
     let (mut remedy, cause) = (remedy(keeper).to_owned(), cause(keeper));
-    if let RetentionReason::Transaction(holder) = keeper {
+    if let DeletionBlockedReason::Transaction(holder) = keeper {
         remedy += &transactions::abort_command(holder);
     }
     let topic = subject_text(subject, subject.segment, &WaitReason::None);
@@ -89,74 +89,82 @@ fn json(subject: &DiagnosisSubject, keeper: &RetentionReason, bytes: u64) -> Val
     })
 }
 
-fn name(keeper: &RetentionReason) -> Option<&str> {
+fn name(keeper: &DeletionBlockedReason) -> Option<&str> {
     match keeper {
-        RetentionReason::Subscription(name) | RetentionReason::Replicator(name) => name.as_deref(),
-        RetentionReason::Delayed(name) | RetentionReason::Reader(name) => Some(name),
+        DeletionBlockedReason::Subscription(name) | DeletionBlockedReason::Replicator(name) => {
+            name.as_deref()
+        }
+        DeletionBlockedReason::Delayed(name) | DeletionBlockedReason::Reader(name) => Some(name),
         _ => None,
     }
 }
 
-pub(super) fn reason(keeper: &RetentionReason) -> &'static str {
+pub(super) fn reason(keeper: &DeletionBlockedReason) -> &'static str {
     match keeper {
-        RetentionReason::Subscription(_) => "subscription",
-        RetentionReason::Delayed(_) => "delayed",
-        RetentionReason::Replicator(_) => "replicator",
-        RetentionReason::Reader(_) => "reader",
-        RetentionReason::Transaction(_) => "transaction",
-        RetentionReason::Compaction => "compaction",
-        RetentionReason::View => "view",
-        RetentionReason::Retention => "retention",
-        RetentionReason::Grace => "grace",
-        RetentionReason::FirstSubscriber => "first-subscriber",
-        RetentionReason::Termination => "termination",
-        RetentionReason::Ledger => "ledger",
+        DeletionBlockedReason::Subscription(_) => "subscription",
+        DeletionBlockedReason::Delayed(_) => "delayed",
+        DeletionBlockedReason::Replicator(_) => "replicator",
+        DeletionBlockedReason::Reader(_) => "reader",
+        DeletionBlockedReason::Transaction(_) => "transaction",
+        DeletionBlockedReason::Compaction => "compaction",
+        DeletionBlockedReason::View => "view",
+        DeletionBlockedReason::Retention => "retention",
+        DeletionBlockedReason::Grace => "grace",
+        DeletionBlockedReason::FirstSubscriber => "first-subscriber",
+        DeletionBlockedReason::Termination => "termination",
+        DeletionBlockedReason::Ledger => "ledger",
     }
 }
 
-pub(super) fn cause(keeper: &RetentionReason) -> String {
+pub(super) fn cause(keeper: &DeletionBlockedReason) -> String {
     let name = name(keeper).map(quoted).unwrap_or_default();
     match keeper {
-        RetentionReason::Subscription(Some(_)) => format!("subscription {name} has a backlog"),
-        RetentionReason::Subscription(None) => {
+        DeletionBlockedReason::Subscription(Some(_)) => {
+            format!("subscription {name} has a backlog")
+        }
+        DeletionBlockedReason::Subscription(None) => {
             "a subscription without consumers has a backlog".into()
         }
-        RetentionReason::Delayed(_) => {
+        DeletionBlockedReason::Delayed(_) => {
             format!("subscription {name} has a backlog with delayed messages")
         }
-        RetentionReason::Replicator(Some(_)) => format!("replication to {name} is behind"),
-        RetentionReason::Replicator(None) => "its replication is behind".into(),
-        RetentionReason::Reader(_) => format!("reader {name} is behind"),
-        RetentionReason::Transaction(holder) => transactions::holds_back(holder),
-        RetentionReason::Compaction => "its messages wait for a compaction".into(),
-        RetentionReason::View => "its compacted view has the last message of each key".into(),
-        RetentionReason::Retention => "its retention keeps messages".into(),
-        RetentionReason::Grace => "retention pauses after an upgrade".into(),
-        RetentionReason::FirstSubscriber => {
+        DeletionBlockedReason::Replicator(Some(_)) => format!("replication to {name} is behind"),
+        DeletionBlockedReason::Replicator(None) => "its replication is behind".into(),
+        DeletionBlockedReason::Reader(_) => format!("reader {name} is behind"),
+        DeletionBlockedReason::Transaction(holder) => transactions::holds_back(holder),
+        DeletionBlockedReason::Compaction => "its messages wait for a compaction".into(),
+        DeletionBlockedReason::View => "its compacted view has the last message of each key".into(),
+        DeletionBlockedReason::Retention => "its retention keeps messages".into(),
+        DeletionBlockedReason::Grace => "retention pauses after an upgrade".into(),
+        DeletionBlockedReason::FirstSubscriber => {
             "closed ledgers wait ten minutes for a first subscription".into()
         }
-        RetentionReason::Termination => "it is terminated, and its last ledger is kept".into(),
-        RetentionReason::Ledger => "only whole, closed ledgers are deleted".into(),
+        DeletionBlockedReason::Termination => {
+            "it is terminated, and its last ledger is kept".into()
+        }
+        DeletionBlockedReason::Ledger => "only whole, closed ledgers are deleted".into(),
     }
 }
 
-pub(super) fn remedy(keeper: &RetentionReason) -> &'static str {
+pub(super) fn remedy(keeper: &DeletionBlockedReason) -> &'static str {
     match keeper {
-        RetentionReason::Subscription(_) => "consume or clear it, or set a TTL or a backlog quota",
-        RetentionReason::Delayed(_) => "cancel them, or set a TTL or a backlog quota",
-        RetentionReason::Replicator(_) => "see why it waits, or set a TTL or a backlog quota",
-        RetentionReason::Reader(_) => {
+        DeletionBlockedReason::Subscription(_) => {
+            "consume or clear it, or set a TTL or a backlog quota"
+        }
+        DeletionBlockedReason::Delayed(_) => "cancel them, or set a TTL or a backlog quota",
+        DeletionBlockedReason::Replicator(_) => "see why it waits, or set a TTL or a backlog quota",
+        DeletionBlockedReason::Reader(_) => {
             "close it, or set a retention, a TTL or an evicting backlog quota"
         }
-        RetentionReason::Transaction(_) => transactions::REMEDY,
-        RetentionReason::Compaction => "compact it, or set a compaction threshold",
-        RetentionReason::View => "delete keys with null values, or truncate the topic",
-        RetentionReason::Retention => "lower its time or size",
-        RetentionReason::Grace => {
+        DeletionBlockedReason::Transaction(_) => transactions::REMEDY,
+        DeletionBlockedReason::Compaction => "compact it, or set a compaction threshold",
+        DeletionBlockedReason::View => "delete keys with null values, or truncate the topic",
+        DeletionBlockedReason::Retention => "lower its time or size",
+        DeletionBlockedReason::Grace => {
             "this ends after `policyGraceMinutes`, or when its retention is changed"
         }
-        RetentionReason::FirstSubscriber => "set a retention with a size",
-        RetentionReason::Termination => "delete it when it is no longer needed",
-        RetentionReason::Ledger => "lower `managedLedgerMaxSizePerLedgerMbytes`",
+        DeletionBlockedReason::FirstSubscriber => "set a retention with a size",
+        DeletionBlockedReason::Termination => "delete it when it is no longer needed",
+        DeletionBlockedReason::Ledger => "lower `managedLedgerMaxSizePerLedgerMbytes`",
     }
 }

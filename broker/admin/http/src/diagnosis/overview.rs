@@ -10,7 +10,9 @@ use self::broker_state::{cores, held, memory};
 use super::cluster::{self, PEER_TIMEOUT, set};
 use super::events::{self, BrokerHistoryEvent};
 use super::idle_names;
-use super::rows::{self, COLUMNS, DashboardColumnSpec, DashboardStatsRow, MultiPartTopicMap};
+use super::rows::{
+    self, COLUMNS, DashboardColumnSpec, DashboardStatsRow, PartitionedOrScalableTopics,
+};
 use super::scalable::SCHEME;
 use super::survey::DashboardRowSet;
 use super::{busy, collect_held, diagnose, vitals};
@@ -547,7 +549,7 @@ async fn current_snapshot(api: &ApiState) -> Result<Arc<DashboardSnapshot>, ApiE
     Ok(Arc::clone(last.insert(Arc::new(snapshot))))
 }
 
-async fn composites(api: &ApiState) -> Result<MultiPartTopicMap, ApiError> {
+async fn composites(api: &ApiState) -> Result<PartitionedOrScalableTopics, ApiError> {
     let stored = api.store.list(Table::Partitioned.all().into()).await?;
     let topics = stored.iter().filter_map(|(key, stored)| {
         let name = Table::Partitioned.topic(key)?;
@@ -567,7 +569,7 @@ async fn composites(api: &ApiState) -> Result<MultiPartTopicMap, ApiError> {
             record.segments().len() as u32,
         )
     });
-    Ok(MultiPartTopicMap {
+    Ok(PartitionedOrScalableTopics {
         partitioned: topics.collect(),
         scalable: scalable.collect(),
     })

@@ -3,7 +3,7 @@
 
 use super::{bucket, keepers, replication, transactions};
 use vela_engine::admin::DispatchRateScope;
-use vela_engine::admin::diagnosis::{LimitSource, LimitUnit, WaitDiagnosis, WaitReason};
+use vela_engine::admin::diagnosis::{LimitConfigLevel, LimitUnit, WaitDiagnosis, WaitReason};
 
 // The remedies for backlog problems, each named after the reason why the client or subscription is
 // waiting.
@@ -83,12 +83,12 @@ pub(super) fn remedy(wait: &WaitDiagnosis) -> &'static str {
 }
 
 /// Returns how to raise a topic's publish rate limit at the level at which it is set.
-fn raise_topic_rate(origin: LimitSource, bytes: bool) -> &'static str {
+fn raise_topic_rate(origin: LimitConfigLevel, bytes: bool) -> &'static str {
     match origin {
-        LimitSource::Topic => "raise it with `vela policies set TOPIC publishRate`",
-        LimitSource::Namespace => "raise it with `vela policies set NAMESPACE publishRate`",
-        LimitSource::Setting if bytes => "raise `maxPublishRatePerTopicInBytes`",
-        LimitSource::Setting => "raise `maxPublishRatePerTopicInMessages`",
+        LimitConfigLevel::Topic => "raise it with `vela policies set TOPIC publishRate`",
+        LimitConfigLevel::Namespace => "raise it with `vela policies set NAMESPACE publishRate`",
+        LimitConfigLevel::Setting if bytes => "raise `maxPublishRatePerTopicInBytes`",
+        LimitConfigLevel::Setting => "raise `maxPublishRatePerTopicInMessages`",
     }
 }
 

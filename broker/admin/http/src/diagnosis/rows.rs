@@ -313,7 +313,7 @@ impl DashboardStatsRow {
 
 /// The partitioned and scalable topics, by full name.
 #[derive(Default)]
-pub(super) struct MultiPartTopicMap {
+pub(super) struct PartitionedOrScalableTopics {
     /// Partitioned topics, each with its number of partitions.
     pub(super) partitioned: Vec<(Arc<str>, u32)>,
     /// Scalable topics, each with its number of active segments and its total number of segments.
@@ -326,7 +326,7 @@ pub(super) struct MultiPartTopicMap {
 pub(super) fn by_topic(
     rows: &[DashboardStatsRow],
     idle: &[DashboardStatsRow],
-    composites: MultiPartTopicMap,
+    composites: PartitionedOrScalableTopics,
 ) -> Vec<DashboardStatsRow> {
     let mut sums = BTreeMap::new();
     for (name, count) in composites.partitioned {
@@ -456,9 +456,9 @@ mod tests {
                 backlog: 1,
                 ..DashboardStatsRow::named(full(""))
             }],
-            MultiPartTopicMap {
+            PartitionedOrScalableTopics {
                 partitioned: vec![(full("a"), 2), (full("c"), 3)],
-                ..MultiPartTopicMap::default()
+                ..PartitionedOrScalableTopics::default()
             },
         );
         let figures = |row: &DashboardStatsRow| (row.name.clone(), row.backlog, row.subscriptions);

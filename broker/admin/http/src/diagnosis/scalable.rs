@@ -13,7 +13,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use vela_control::scalable::StoredScalableTopic;
 use vela_engine::admin::diagnosis::{
-    DiagnosisFilter, DiagnosisFinding, DiagnosisSubject, LimitSource, ScalableTopicWaitReason,
+    DiagnosisFilter, DiagnosisFinding, DiagnosisSubject, LimitConfigLevel, ScalableTopicWaitReason,
     WaitDiagnosis, WaitReason, WaitSeverity,
 };
 use vela_engine::admin::{AdminResponse, DispatchRateScope, TopicRequest, TopicStats};
@@ -111,7 +111,7 @@ pub(super) fn remedy(
             topic.namespace()
         ),
         (
-            WaitReason::TopicRate(Some(LimitSource::Topic))
+            WaitReason::TopicRate(Some(LimitConfigLevel::Topic))
             | WaitReason::DispatchRate(DispatchRateScope::Topic | DispatchRateScope::Subscription, _),
             _,
         ) => format!("{ordinary} on {}, or split the segment", quoted(topic.base())),
@@ -149,13 +149,13 @@ async fn streams_on(api: &ApiState, segment: &TopicName) -> BTreeSet<String> {
 }
 
 /// A scalable topic's layout, with cached subscription state of its sealed segments.
-struct SegmentLayoutCache {
+struct ScalableTopicLayoutCache {
     stored: StoredScalableTopic,
     progress: ScalableSubscriptionProgress,
     streams: BTreeMap<u64, BTreeSet<String>>,
 }
 
-impl SegmentLayoutCache {
+impl ScalableTopicLayoutCache {
     async fn load(api: &ApiState, segment: &TopicName) -> Option<Self> {
         let stored = StoredScalableTopic::find(api, segment).await.ok()??;
         Some(Self {
@@ -203,7 +203,7 @@ impl SegmentLayoutCache {
 /// consumers are still reading an ancestor segment.
 async fn name_ancestors(api: &ApiState, findings: &mut [DiagnosisFinding]) {
     // Cache only the last topic, because findings of the same severity are sorted by topic.
-    let mut last: Option<SegmentLayoutCache> = None;
+    let mut last: Option<ScalableTopicLayoutCache> = None;
     for DiagnosisFinding { subject, wait } in findings {
         let (WaitReason::NoConsumer(backlog), Some(topic), Some(id)) =
             (&wait.cause, &subject.topic, subject.segment)
@@ -214,7 +214,7 @@ async fn name_ancestors(api: &ApiState, findings: &mut [DiagnosisFinding]) {
             .as_ref()
             .is_none_or(|it| it.stored.name.path() != topic.path())
         {
-            last = SegmentLayoutCache::load(api, topic).await;
+            last = ScalableTopicLayoutCache::load(api, topic).await;
         }
         if let Some(lineage) = &mut last
             && let Some(ancestor) = lineage

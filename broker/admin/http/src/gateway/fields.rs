@@ -19,14 +19,14 @@ pub(super) const BASE64: GeneralPurpose = GeneralPurpose::new(
 const ITEM_OVERHEAD: usize = 96;
 
 /// The fields of a client's JSON object. A field that is `null` counts as absent.
-pub(super) struct ClientJsonFields<'a>(RawJsonObject<'a>);
+pub(super) struct JsonRequestFields<'a>(RawJsonObject<'a>);
 
 /// Returns a scalar as a string. Numbers and booleans are converted to their text.
 fn scalar(value: RawJson<'_>) -> Option<String> {
     value.lenient_text().map(String::from)
 }
 
-impl<'a> ClientJsonFields<'a> {
+impl<'a> JsonRequestFields<'a> {
     pub(super) fn parse(text: &'a str) -> Result<Self, String> {
         RawJson::parse(text)
             .map_err(|error| format!("Not JSON: {error}"))
@@ -99,7 +99,7 @@ pub(super) struct ProduceMessageFields {
 }
 
 impl ProduceMessageFields {
-    pub(super) fn take(fields: &mut ClientJsonFields) -> Result<Self, String> {
+    pub(super) fn take(fields: &mut JsonRequestFields) -> Result<Self, String> {
         let clusters = fields.list("replicationClusters")?;
         let clusters: Option<Vec<String>> = clusters.into_iter().flatten().map(scalar).collect();
         Ok(Self {

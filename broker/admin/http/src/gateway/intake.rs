@@ -6,7 +6,7 @@
 //! messages. Further entries stay in the core, which limits how many bytes it queues for a
 //! consumer.
 
-use super::memory::{GatewayMemoryReservation, SocketMemoryAccount};
+use super::memory::{GatewayMemoryReservation, GatewayRequestMemory};
 use super::unpacking::{EntryMemoryEstimator, JOINED_MAX};
 use bytes::{Buf, Bytes};
 use std::io;
@@ -31,9 +31,9 @@ const STALL_SIGNAL: Duration = Duration::from_secs(1);
 /// Flow control gate that passes entries one at a time to the internal Pulsar client of a WebSocket
 /// or REST request.
 pub(super) struct EntryFlowController {
-    pub(super) account: Arc<SocketMemoryAccount>,
+    pub(super) account: Arc<GatewayRequestMemory>,
     /// The WebSocket's share of the memory pool for chunked messages that are being reassembled.
-    pub(super) incomplete: Arc<SocketMemoryAccount>,
+    pub(super) incomplete: Arc<GatewayRequestMemory>,
     turn: Arc<Semaphore>,
     passed: Mutex<Option<InFlightEntryGuard>>,
     has_passed: Notify,
@@ -61,8 +61,8 @@ pub(super) struct InFlightEntryGuard {
 
 impl EntryFlowController {
     pub(super) fn new(
-        account: Arc<SocketMemoryAccount>,
-        incomplete: Arc<SocketMemoryAccount>,
+        account: Arc<GatewayRequestMemory>,
+        incomplete: Arc<GatewayRequestMemory>,
     ) -> Self {
         Self {
             account,
@@ -185,7 +185,7 @@ impl EntryFlowController {
 
     /// Waits until the broker has memory for `bytes`. On failure, discards this and all later
     /// entries, because a cumulative acknowledgment of a later entry would cover the skipped one.
-    async fn afford(&self, account: &SocketMemoryAccount, bytes: usize) -> Option<()> {
+    async fn afford(&self, account: &GatewayRequestMemory, bytes: usize) -> Option<()> {
         let Err(shortage) = self.wait(account.afford(bytes)).await? else {
             return Some(());
         };

@@ -17,8 +17,8 @@ mod unpacking;
 mod websocket;
 
 use self::intake::{EntryFlowController, FlowControlledStream};
-use self::memory::{GatewayMemoryPool, SocketMemoryAccount};
-use crate::HttpServerBackend;
+use self::memory::{GatewayMemoryPool, GatewayRequestMemory};
+use crate::AdminApiBrokerAccess;
 use crate::authentication::CredentialExpiryTime;
 use crate::cluster::peers::PeerBrokerClient;
 use crate::response::{self, ApiError};
@@ -69,7 +69,7 @@ pub trait GatewayCoreDialer: Send + Sync {
 }
 
 /// The state shared by all WebSockets and REST produce requests.
-pub(crate) struct MessagingGateway {
+pub(crate) struct WebSocketRestGateway {
     dialer: Box<dyn GatewayCoreDialer>,
     socket_budget: Arc<SocketBufferBudget>,
     peers: Option<Arc<PeerBrokerClient>>,
@@ -94,9 +94,9 @@ pub(crate) fn routes() -> AuthorizedRoutes {
         .merge(replay::routes())
 }
 
-impl MessagingGateway {
+impl WebSocketRestGateway {
     pub(crate) fn new(
-        broker: &dyn HttpServerBackend,
+        broker: &dyn AdminApiBrokerAccess,
         peers: Option<Arc<PeerBrokerClient>>,
     ) -> Self {
         let connections = broker.configuration().settings.max_http_server_connections;
@@ -122,7 +122,7 @@ impl MessagingGateway {
 
     /// Connects an internal Pulsar client to a core (engine thread) on behalf of `caller`. `kind`
     /// becomes part of the client version shown in stats.
-    fn link(&self, caller: &GatewayCaller, kind: &str) -> Result<GatewayClient, Error> {
+    fn link(&self, caller: &GatewayHttpCaller, kind: &str) -> Result<InternalPulsarClient, Error> {
         let socket = self.dial(caller.peer).map_err(|error| Error::Broker {
             code: match error.kind() {
                 io::ErrorKind::QuotaExceeded => ServerError::TooManyRequests,
@@ -132,8 +132,8 @@ impl MessagingGateway {
         })?;
         let (reader, writer) = tokio::io::split(socket);
         let (outbound, incomplete) = (
-            SocketMemoryAccount::new(&self.outbound, caller.payer),
-            SocketMemoryAccount::new(&self.incomplete, caller.payer),
+            GatewayRequestMemory::new(&self.outbound, caller.payer),
+            GatewayRequestMemory::new(&self.incomplete, caller.payer),
         );
         let gate = Arc::new(EntryFlowController::new(outbound, incomplete));
         let mut builder = Client::builder("pulsar://vela:0")
@@ -156,18 +156,18 @@ impl MessagingGateway {
             builder = builder.backoff(REOPEN_FIRST, REOPEN_LAST);
         }
         let client = builder.build_on(Handle::current())?;
-        Ok(GatewayClient { client, gate })
+        Ok(InternalPulsarClient { client, gate })
     }
 }
 
 /// An internal Pulsar client with its connection to a core (engine thread). Dropping this value
 /// closes the connection.
-struct GatewayClient {
+struct InternalPulsarClient {
     client: Client,
     gate: Arc<EntryFlowController>,
 }
 
-impl Drop for GatewayClient {
+impl Drop for InternalPulsarClient {
     fn drop(&mut self) {
         self.client.close();
     }
@@ -217,7 +217,7 @@ impl AuthProvider for GatewayAuthProvider {
 
 /// The HTTP client that made a gateway request.
 #[derive(Clone)]
-struct GatewayCaller {
+struct GatewayHttpCaller {
     peer: SocketAddr,
     /// The authenticated identity, or `None` if authentication is disabled.
     principal: Option<Principal>,
@@ -230,7 +230,7 @@ struct GatewayCaller {
     payer: Owner,
 }
 
-impl<S: Sync> FromRequestParts<S> for GatewayCaller {
+impl<S: Sync> FromRequestParts<S> for GatewayHttpCaller {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {

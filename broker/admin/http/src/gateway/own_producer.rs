@@ -1,7 +1,7 @@
 //! A producer for messages that the broker itself publishes, such as topic policy events.
 
 use super::rest::PassThroughSchema;
-use super::{GatewayCaller, GatewayClient, OPEN_TIMEOUT, reason_of};
+use super::{GatewayHttpCaller, InternalPulsarClient, OPEN_TIMEOUT, reason_of};
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use vela_client::{Outgoing, Producer, SchemaInfo};
 use vela_config::Settings;
 use vela_control::host::PolicyEventProducer;
-use vela_control::{ControlError, ControlErrorKind};
+use vela_control::{ControlPlaneError, ControlPlaneErrorKind};
 use vela_engine::name::TopicName;
 use vela_engine::principal::Principal;
 use vela_limiter::Owner;
@@ -19,22 +19,22 @@ use vela_limiter::Owner;
 /// its connection.
 pub(crate) struct InternalProducer {
     producer: Producer<Bytes>,
-    _link: GatewayClient,
+    _link: InternalPulsarClient,
 }
 
 impl InternalProducer {
     pub(crate) async fn open(
-        gateway: &Arc<super::MessagingGateway>,
+        gateway: &Arc<super::WebSocketRestGateway>,
         settings: &Settings,
         topic: &TopicName,
         schema: SchemaInfo,
-    ) -> Result<Self, ControlError> {
+    ) -> Result<Self, ControlPlaneError> {
         let role = settings
             .super_user_roles
             .0
             .first()
             .map_or("vela", String::as_str);
-        let caller = GatewayCaller {
+        let caller = GatewayHttpCaller {
             peer: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
             principal: Some(Principal::new(role)),
             expiry: None,
@@ -58,13 +58,18 @@ impl InternalProducer {
     }
 }
 
-fn failure(error: vela_client::Error) -> ControlError {
-    ControlErrorKind::Unavailable.with(&reason_of(&error))
+fn failure(error: vela_client::Error) -> ControlPlaneError {
+    ControlPlaneErrorKind::Unavailable.with(&reason_of(&error))
 }
 
 #[async_trait]
 impl PolicyEventProducer for InternalProducer {
-    async fn send(&self, key: String, payload: Bytes, event_ms: u64) -> Result<(), ControlError> {
+    async fn send(
+        &self,
+        key: String,
+        payload: Bytes,
+        event_ms: u64,
+    ) -> Result<(), ControlPlaneError> {
         let message = Outgoing::new(payload)
             .key(key)
             .event_time(UNIX_EPOCH + Duration::from_millis(event_ms));

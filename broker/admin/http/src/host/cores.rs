@@ -1,13 +1,13 @@
 //! Sends requests from the HTTP thread to this broker's cores (engine threads), through their
 //! request queues.
 
-use crate::HttpServerBackend;
+use crate::AdminApiBrokerAccess;
 use crate::pool::FairPermitPool;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use vela_control::{ControlErrorKind, Result};
+use vela_control::{ControlPlaneErrorKind, Result};
 use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse, TopicRequest};
 use vela_engine::message::CoreId;
 use vela_limiter::Owner;
@@ -22,8 +22,8 @@ const MEMORY_PER_REPORT: u64 = 64 << 20;
 const RETRY: Duration = Duration::from_millis(5);
 
 /// Sends requests to the local cores (engine threads), and limits the number in flight.
-pub(super) struct CoreRequestSender {
-    broker: Arc<dyn HttpServerBackend>,
+pub(super) struct CpuCoreRequestSender {
+    broker: Arc<dyn AdminApiBrokerAccess>,
     in_flight: FairPermitPool,
     /// The limit on concurrent stats requests to each core (engine thread).
     reports: Vec<FairPermitPool>,
@@ -31,8 +31,8 @@ pub(super) struct CoreRequestSender {
     timeout: Duration,
 }
 
-impl CoreRequestSender {
-    pub(super) fn new(broker: Arc<dyn HttpServerBackend>, timeout: Duration) -> Self {
+impl CpuCoreRequestSender {
+    pub(super) fn new(broker: Arc<dyn AdminApiBrokerAccess>, timeout: Duration) -> Self {
         let reports = broker.account().part(MEMORY_PER_REPORT, IN_FLIGHT).max(1);
         Self {
             reports: (0..broker.topology().routing.cores())
@@ -69,13 +69,13 @@ impl CoreRequestSender {
         let permit = pool.unwrap_or(&self.in_flight).take(owner);
         let Ok(_permit) = tokio::time::timeout_at(deadline, permit).await else {
             let seconds = self.timeout.as_secs();
-            return Err(ControlErrorKind::Unavailable.with(&format!(
+            return Err(ControlPlaneErrorKind::Unavailable.with(&format!(
                 "Other requests have been waiting for cores for {seconds} s; see GET /admin/v2/brokers/health"
             )));
         };
         match tokio::time::timeout_at(deadline, self.tell(core, request)).await {
-    Ok(answer) => answer.ok_or_else(|| ControlErrorKind::Unavailable.with("The broker is stopping")),
-    Err(_) => Err(ControlErrorKind::OutcomeUnknown.with(&format!(
+    Ok(answer) => answer.ok_or_else(|| ControlPlaneErrorKind::Unavailable.with("The broker is stopping")),
+    Err(_) => Err(ControlPlaneErrorKind::OutcomeUnknown.with(&format!(
         "Core {core} did not answer within {} s; whether a change was made is not known. See GET /admin/v2/brokers/health",
         self.timeout.as_secs()
     ))),

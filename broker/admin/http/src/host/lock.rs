@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use vela_cluster::{ClusterLockGuard, ClusterNodeHandle};
-use vela_control::{ControlErrorKind, Result};
+use vela_control::{ControlPlaneErrorKind, Result};
 
 /// Seconds that a change waits for the cluster-wide lock. After that, the response is 503.
 const LOCK_SECONDS: u64 = 20;
@@ -57,7 +57,7 @@ impl MetadataChangeLock {
         let taken = tokio::time::timeout(Duration::from_secs(LOCK_SECONDS), both).await;
         let late = |_| Err(format!("it was not free within {LOCK_SECONDS} s"));
         taken.unwrap_or_else(late).map_err(|why| {
-            ControlErrorKind::Unavailable.with(&format!(
+            ControlPlaneErrorKind::Unavailable.with(&format!(
                 "Nothing was changed, because the cluster's lock in the metadata store cannot be taken: {why}"
             ))
         })

@@ -6,13 +6,13 @@ mod lock;
 mod remote;
 mod store;
 
-use self::cores::CoreRequestSender;
+use self::cores::CpuCoreRequestSender;
 use self::lock::MetadataChangeLock;
-use crate::HttpServerBackend;
+use crate::AdminApiBrokerAccess;
 use crate::cluster::peers::{FENCED_SHARD, INVENTORY, PeerBrokerClient, SHARD, TALLIES};
-use crate::gateway::MessagingGateway;
+use crate::gateway::WebSocketRestGateway;
 use crate::job_status::BackgroundJobStatus;
-use crate::pool::{FairPermitPool, MemoryPool};
+use crate::pool::{FairPermitPool, HttpMemoryPool};
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use serde::Serialize;
@@ -24,11 +24,11 @@ use vela_base::format::Format;
 use vela_config::Settings;
 use vela_control::forward::{ForwardedShardRequest, ListShardTopicsRequest};
 use vela_control::host::{
-    AdminMemoryReservation, BrokerCallError, BrokerCallLimits, OpaqueLockGuard,
+    AdminMemoryReservation, BrokerCallLimits, OpaqueLockGuard, PeerBrokerCallError,
     ShardRequestTransport,
 };
 use vela_control::jobs::BackgroundJobReport;
-use vela_control::{ControlError, ControlErrorKind, ControlPlaneEnvironment, Result};
+use vela_control::{ControlPlaneEnvironment, ControlPlaneError, ControlPlaneErrorKind, Result};
 use vela_engine::admin::{AdminRequest, AdminResponse, ShardTopicList};
 use vela_engine::cluster::{BrokerId, ClusterTopologySnapshot};
 use vela_engine::message::CoreId;
@@ -44,12 +44,12 @@ const LISTS: u64 = 16;
 const CALLS: u64 = 32;
 
 pub(super) struct HttpControlPlaneEnv {
-    broker: Arc<dyn HttpServerBackend>,
+    broker: Arc<dyn AdminApiBrokerAccess>,
     pub(super) peers: Option<Arc<PeerBrokerClient>>,
-    pub(super) gateway: Arc<MessagingGateway>,
-    pub(super) answers: MemoryPool,
+    pub(super) gateway: Arc<WebSocketRestGateway>,
+    pub(super) answers: HttpMemoryPool,
     pub(super) jobs: BackgroundJobStatus,
-    cores: CoreRequestSender,
+    cores: CpuCoreRequestSender,
     changes: MetadataChangeLock,
     lists: FairPermitPool,
     remote_calls: FairPermitPool,
@@ -57,20 +57,20 @@ pub(super) struct HttpControlPlaneEnv {
 }
 
 /// Returns the error for a failed call to a remote cluster.
-fn unreached(text: String) -> ControlError {
-    ControlErrorKind::Unavailable.with(&text)
+fn unreached(text: String) -> ControlPlaneError {
+    ControlPlaneErrorKind::Unavailable.with(&text)
 }
 
 impl HttpControlPlaneEnv {
-    pub(super) fn new(broker: Arc<dyn HttpServerBackend>, timeout: Duration) -> Self {
+    pub(super) fn new(broker: Arc<dyn AdminApiBrokerAccess>, timeout: Duration) -> Self {
         let peers = broker
             .cluster()
             .map(|cluster| Arc::new(PeerBrokerClient::new(cluster, Arc::clone(&broker))));
         Self {
-            gateway: Arc::new(MessagingGateway::new(&*broker, peers.clone())),
-            answers: MemoryPool::new(&broker.account()),
+            gateway: Arc::new(WebSocketRestGateway::new(&*broker, peers.clone())),
+            answers: HttpMemoryPool::new(&broker.account()),
             jobs: BackgroundJobStatus::default(),
-            cores: CoreRequestSender::new(Arc::clone(&broker), timeout),
+            cores: CpuCoreRequestSender::new(Arc::clone(&broker), timeout),
             changes: MetadataChangeLock::new(peers.as_ref().map(|it| it.cluster.node.clone())),
             lists: FairPermitPool::new(LISTS),
             remote_calls: FairPermitPool::within(CALLS),
@@ -90,8 +90,8 @@ impl HttpControlPlaneEnv {
         name: &str,
         request: &impl Serialize,
         limits: BrokerCallLimits,
-    ) -> Result<A, BrokerCallError> {
-        let alone = || BrokerCallError::NotSent("The broker is not part of a cluster".into());
+    ) -> Result<A, PeerBrokerCallError> {
+        let alone = || PeerBrokerCallError::NotSent("The broker is not part of a cluster".into());
         let peers = self.peers.as_ref().ok_or_else(alone)?;
         peers
             .call_for(limits.owner, to, name, request, self.deadline(limits))
@@ -132,13 +132,13 @@ impl ShardRequestTransport for HttpControlPlaneEnv {
         to: BrokerId,
         call: &ForwardedShardRequest,
         limits: BrokerCallLimits,
-    ) -> Result<AdminResponse, BrokerCallError> {
+    ) -> Result<AdminResponse, PeerBrokerCallError> {
         if call.fence.is_some() {
             match self.call(to, FENCED_SHARD, call, limits).await {
                 // Fall back to a call without the check that the multi-step operation is still
                 // stored, which brokers of earlier versions do not support.
-                Err(BrokerCallError::Answered(error))
-                    if error.kind() == ControlErrorKind::Unsupported => {}
+                Err(PeerBrokerCallError::Answered(error))
+                    if error.kind() == ControlPlaneErrorKind::Unsupported => {}
                 outcome => return outcome,
             }
         }
@@ -150,7 +150,7 @@ impl ShardRequestTransport for HttpControlPlaneEnv {
         to: BrokerId,
         wanted: &ListShardTopicsRequest,
         limits: BrokerCallLimits,
-    ) -> Result<Vec<ShardTopicList>, BrokerCallError> {
+    ) -> Result<Vec<ShardTopicList>, PeerBrokerCallError> {
         self.call(to, INVENTORY, wanted, limits).await
     }
 
@@ -159,7 +159,7 @@ impl ShardRequestTransport for HttpControlPlaneEnv {
         to: BrokerId,
         namespaces: &[String],
         limits: BrokerCallLimits,
-    ) -> Result<Vec<(u32, u32)>, BrokerCallError> {
+    ) -> Result<Vec<(u32, u32)>, PeerBrokerCallError> {
         self.call(to, TALLIES, &namespaces, limits).await
     }
 

@@ -9,7 +9,7 @@ use vela_client::SchemaInfo;
 use vela_client::schema::SchemaType;
 use vela_control::host::{PolicyEventProducer, RemoteClusterGateway};
 use vela_control::migration::ClusterMigrationConfig;
-use vela_control::{ControlErrorKind, ControlPlane, Result};
+use vela_control::{ControlPlane, ControlPlaneErrorKind, Result};
 use vela_engine::name::TopicName;
 use vela_metadata::{JsonDocument, Table};
 use vela_replication_io::RemoteClusterClient;
@@ -57,8 +57,10 @@ impl RemoteClusterGateway for HttpControlPlaneEnv {
         topic: &TopicName,
         partitions: u32,
     ) -> Result<()> {
-        let crowded =
-            || ControlErrorKind::Unavailable.with("too many calls to other clusters are under way");
+        let crowded = || {
+            ControlPlaneErrorKind::Unavailable
+                .with("too many calls to other clusters are under way")
+        };
         let _place = self
             .remote_calls
             .try_take(control.owner())

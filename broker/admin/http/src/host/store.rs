@@ -6,7 +6,7 @@ use bytes::Bytes;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use vela_control::host::{MetadataStore, OpaqueLockGuard, VersionedBytes};
-use vela_control::{AdminRejectionReason, ControlError, ControlErrorKind, Result};
+use vela_control::{AdminRejectionReason, ControlPlaneError, ControlPlaneErrorKind, Result};
 use vela_log_io::meta::{
     LocalMetadataError, LocalMetadataRequest, LocalMetadataResponse, LocalMetadataResult,
 };
@@ -29,7 +29,7 @@ fn callback() -> (
 async fn reply(receiver: oneshot::Receiver<LocalMetadataResult>) -> Result<LocalMetadataResult> {
     match tokio::time::timeout(TIMEOUT, receiver).await {
         Ok(result) => Ok(result.unwrap_or(Err(LocalMetadataError::Closed))),
-        Err(_) => Err(ControlErrorKind::OutcomeUnknown.with(&format!(
+        Err(_) => Err(ControlPlaneErrorKind::OutcomeUnknown.with(&format!(
             "the change was not stored and applied by every core within {} s; see GET /admin/v2/brokers/health",
             TIMEOUT.as_secs()
         ))),
@@ -37,22 +37,22 @@ async fn reply(receiver: oneshot::Receiver<LocalMetadataResult>) -> Result<Local
 }
 
 /// Converts a metadata store error, or a reply of an unexpected type, to a control plane error.
-fn failure(result: LocalMetadataResult) -> ControlError {
+fn failure(result: LocalMetadataResult) -> ControlPlaneError {
     let error = result.map_or_else(
         |error| error,
         |reply| LocalMetadataError::Unavailable(format!("unexpected answer {reply:?}")),
     );
     let kind = match error {
         LocalMetadataError::Backpressure | LocalMetadataError::Closed => {
-            ControlErrorKind::Unavailable
+            ControlPlaneErrorKind::Unavailable
         }
         LocalMetadataError::TooLarge { .. } => {
-            ControlErrorKind::Refused(AdminRejectionReason::TooLarge)
+            ControlPlaneErrorKind::Refused(AdminRejectionReason::TooLarge)
         }
         LocalMetadataError::Conflict { .. } => {
-            ControlErrorKind::Refused(AdminRejectionReason::Conflict)
+            ControlPlaneErrorKind::Refused(AdminRejectionReason::Conflict)
         }
-        _ => ControlErrorKind::Internal,
+        _ => ControlPlaneErrorKind::Internal,
     };
     kind.with(&error.to_string())
 }

@@ -2,7 +2,7 @@
 //! Prometheus text lists them by metric family. In columns, each value takes only a few bytes, and
 //! writing the text reads memory sequentially.
 
-use super::families::{FAMILIES, MetricFamily, MetricLevel, MetricNumber};
+use super::families::{FAMILIES, MetricAggregationLevel, MetricFamily, MetricNumber};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ pub(super) struct MetricFamilyColumn {
 }
 
 impl MetricValueTable {
-    pub(super) fn new(level: MetricLevel, now_ms: u64) -> Self {
+    pub(super) fn new(level: MetricAggregationLevel, now_ms: u64) -> Self {
         let columns = FAMILIES.iter().enumerate().filter_map(|(order, family)| {
             let (_, more) = family.series.iter().find(|(of, _)| *of == level)?;
             Some(MetricFamilyColumn {
@@ -205,7 +205,7 @@ mod tests {
     #[test]
     fn values_keep_their_labels_over_gaps_and_pieces() {
         const NAME: &str = "pulsar_entry_size_sum";
-        let mut sheet = MetricValueTable::new(MetricLevel::Topic, 0);
+        let mut sheet = MetricValueTable::new(MetricAggregationLevel::Topic, 0);
         for (row, bytes) in [0, 7, 120, 120, 0, 120, 0].into_iter().enumerate() {
             let writes = (bytes > 0).then(|| {
                 Box::new(EntryWriteStats {

@@ -1,14 +1,14 @@
 //! Apache Pulsar's topic metrics, with Pulsar's names, labels, units and types. As in Pulsar, even
 //! counters are typed as gauges.
 
-use vela_engine::admin::transactions::{CoordinatorMetrics, TopicTransactionCounts};
+use vela_engine::admin::transactions::{TopicTransactionCounts, TxnCoordinatorMetrics};
 use vela_engine::admin::{
-    BacklogQuotaStats, CompactionStats, EntryWriteStats, MetricValues, ThrottleStats,
+    BacklogQuotaStats, CompactionStats, DispatchThrottleStats, EntryWriteStats, MetricValues,
 };
 
 /// The kind of entity that a metric series describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum MetricLevel {
+pub(super) enum MetricAggregationLevel {
     Broker,
     Namespace,
     /// Namespace totals, which replace the topic series when topic-level metrics are disabled.
@@ -44,36 +44,46 @@ pub(super) struct MetricFamily {
     pub(super) help: &'static str,
     /// The kinds of entity (levels) for which the metric family has series, each with its extra
     /// labels.
-    pub(super) series: &'static [(MetricLevel, &'static str)],
+    pub(super) series: &'static [(MetricAggregationLevel, &'static str)],
     /// Reads the value from an entity's metrics, given the wall-clock time in milliseconds.
     pub(super) value: fn(&MetricValues, u64) -> MetricNumber,
 }
 
-const BROKER: &[(MetricLevel, &str)] = &[(MetricLevel::Broker, "")];
-const TOPIC: &[(MetricLevel, &str)] = &[(MetricLevel::Topic, "")];
+const BROKER: &[(MetricAggregationLevel, &str)] = &[(MetricAggregationLevel::Broker, "")];
+const TOPIC: &[(MetricAggregationLevel, &str)] = &[(MetricAggregationLevel::Topic, "")];
 /// The kinds of series of a metric that is exported per topic, or else as namespace totals.
-const TOPICS: &[(MetricLevel, &str)] = &[(MetricLevel::Topic, ""), (MetricLevel::Sum, "")];
+const TOPICS: &[(MetricAggregationLevel, &str)] = &[
+    (MetricAggregationLevel::Topic, ""),
+    (MetricAggregationLevel::Sum, ""),
+];
 /// The kinds of series of a metric that is exported per topic or as namespace totals, and also as a
 /// total for idle (unloaded) topics.
-const STORED: &[(MetricLevel, &str)] = &[
-    (MetricLevel::Topic, ""),
-    (MetricLevel::Sum, ""),
-    (MetricLevel::Idle, ""),
+const STORED: &[(MetricAggregationLevel, &str)] = &[
+    (MetricAggregationLevel::Topic, ""),
+    (MetricAggregationLevel::Sum, ""),
+    (MetricAggregationLevel::Idle, ""),
 ];
-const BACKLOG: &[(MetricLevel, &str)] = &[(MetricLevel::Subscription, ""), (MetricLevel::Idle, "")];
-const SUBSCRIPTION: &[(MetricLevel, &str)] = &[(MetricLevel::Subscription, "")];
-const SUBSCRIPTIONS: &[(MetricLevel, &str)] =
-    &[(MetricLevel::Subscription, ""), (MetricLevel::Sum, "")];
-const DELIVERED: &[(MetricLevel, &str)] = &[
-    (MetricLevel::Subscription, ""),
-    (MetricLevel::Consumer, ""),
-    (MetricLevel::Sum, ""),
+const BACKLOG: &[(MetricAggregationLevel, &str)] = &[
+    (MetricAggregationLevel::Subscription, ""),
+    (MetricAggregationLevel::Idle, ""),
 ];
-const CONSUMER: &[(MetricLevel, &str)] = &[(MetricLevel::Consumer, "")];
-const PRODUCER: &[(MetricLevel, &str)] = &[(MetricLevel::Producer, "")];
-const COORDINATOR: &[(MetricLevel, &str)] = &[(MetricLevel::Coordinator, "")];
-const REPLICATION: &[(MetricLevel, &str)] = &[(MetricLevel::Replication, "")];
-const SUCCEEDED: &[(MetricLevel, &str)] = &[(MetricLevel::Subscription, ",status=\"succeed\"")];
+const SUBSCRIPTION: &[(MetricAggregationLevel, &str)] =
+    &[(MetricAggregationLevel::Subscription, "")];
+const SUBSCRIPTIONS: &[(MetricAggregationLevel, &str)] = &[
+    (MetricAggregationLevel::Subscription, ""),
+    (MetricAggregationLevel::Sum, ""),
+];
+const DELIVERED: &[(MetricAggregationLevel, &str)] = &[
+    (MetricAggregationLevel::Subscription, ""),
+    (MetricAggregationLevel::Consumer, ""),
+    (MetricAggregationLevel::Sum, ""),
+];
+const CONSUMER: &[(MetricAggregationLevel, &str)] = &[(MetricAggregationLevel::Consumer, "")];
+const PRODUCER: &[(MetricAggregationLevel, &str)] = &[(MetricAggregationLevel::Producer, "")];
+const COORDINATOR: &[(MetricAggregationLevel, &str)] = &[(MetricAggregationLevel::Coordinator, "")];
+const REPLICATION: &[(MetricAggregationLevel, &str)] = &[(MetricAggregationLevel::Replication, "")];
+const SUCCEEDED: &[(MetricAggregationLevel, &str)] =
+    &[(MetricAggregationLevel::Subscription, ",status=\"succeed\"")];
 const BY_SIZE: &str = ",quota_type=\"size\"";
 const BY_TIME: &str = ",quota_type=\"time\"";
 
@@ -133,7 +143,7 @@ macro_rules! families {
         |of, _| of.quota.as_deref().map_or(MetricNumber::None, |of| VALUE(of).map_or(MetricNumber::Signed(-1), MetricNumber::Count))
     }};
     (throttle $value:expr) => {{
-        const VALUE: fn(&ThrottleStats) -> u64 = $value;
+        const VALUE: fn(&DispatchThrottleStats) -> u64 = $value;
         |of, _| of.throttle.as_deref().map_or(MetricNumber::None, |of| MetricNumber::Count(VALUE(of)))
     }};
     // No series for a topic that is not compacted.
@@ -151,7 +161,7 @@ macro_rules! families {
         |of, _| of.transactional_acks.as_deref().map_or(MetricNumber::None, |of| MetricNumber::Count(VALUE(of)))
     }};
     (coordinator $value:expr) => {{
-        const VALUE: fn(&CoordinatorMetrics) -> u64 = $value;
+        const VALUE: fn(&TxnCoordinatorMetrics) -> u64 = $value;
         |of, _| of.coordinator.as_deref().map_or(MetricNumber::None, |of| MetricNumber::Count(VALUE(of)))
     }};
     (other $value:expr) => { $value };
@@ -172,10 +182,10 @@ families! {
     "broker_storage_read_rate" BROKER, "Stored entries delivered per second, over the last whole minute",
         rate |of| of.read_rate;
     "broker_msg_backlog" BROKER, "Entries that subscriptions of the broker have not acknowledged", count |of| of.backlog;
-    "broker_in_bytes_total" &[(MetricLevel::Broker, ",system_topic=\"false\"")], "Bytes published since the start", count |of| of.bytes_in;
-    "broker_out_bytes_total" &[(MetricLevel::Broker, ",system_subscription=\"false\"")], "Bytes delivered since the start", count |of| of.bytes_out;
+    "broker_in_bytes_total" &[(MetricAggregationLevel::Broker, ",system_topic=\"false\"")], "Bytes published since the start", count |of| of.bytes_in;
+    "broker_out_bytes_total" &[(MetricAggregationLevel::Broker, ",system_subscription=\"false\"")], "Bytes delivered since the start", count |of| of.bytes_out;
 
-    "topics_count" &[(MetricLevel::Namespace, "")], "Topics of the namespace, each partition counted", count |of| of.topics;
+    "topics_count" &[(MetricAggregationLevel::Namespace, "")], "Topics of the namespace, each partition counted", count |of| of.topics;
     "subscriptions_count" STORED, "Subscriptions", count |of| of.subscriptions;
     "producers_count" TOPICS, "Connected producers", count |of| of.producers;
     "consumers_count" TOPICS, "Connected consumers", count |of| of.consumers;
@@ -188,13 +198,13 @@ families! {
     "in_bytes_total" TOPICS, "Bytes published since the topic was loaded; for a namespace, since the broker started", count |of| of.bytes_in;
     "out_messages_total" DELIVERED, "Messages delivered since the topic was loaded; for a namespace, since the broker started", count |of| of.messages_out;
     "out_bytes_total" DELIVERED, "Bytes delivered since the topic was loaded; for a namespace, since the broker started", count |of| of.bytes_out;
-    "msg_backlog" &[(MetricLevel::Topic, ""), (MetricLevel::Idle, ""), (MetricLevel::Sum, ",remote_cluster=\"local\"")], "Entries not acknowledged, of all subscriptions together", count |of| of.backlog;
+    "msg_backlog" &[(MetricAggregationLevel::Topic, ""), (MetricAggregationLevel::Idle, ""), (MetricAggregationLevel::Sum, ",remote_cluster=\"local\"")], "Entries not acknowledged, of all subscriptions together", count |of| of.backlog;
     "publish_rate_limit_times" TOPIC, "Times the publish rate of the topic throttled a connection, since the topic was loaded",
         other |of, _| if of.rate_limited > 0 { MetricNumber::Count(of.rate_limited) } else { MetricNumber::None };
     "storage_size" STORED, "Bytes stored", count |of| of.storage_size;
     "storage_logical_size" STORED, "Bytes stored; there are no replicas", count |of| of.storage_size;
     "storage_backlog_size" STORED, "Bytes that the slowest durable subscription has not acknowledged", count |of| of.backlog_size;
-    "storage_backlog_age_seconds" &[(MetricLevel::Topic, ""), (MetricLevel::Idle, "")], "Age of the oldest message that a durable subscription has not acknowledged, seconds; -1: there is none, or its age is not known yet", other |of, now| age(of.oldest_ms, now);
+    "storage_backlog_age_seconds" &[(MetricAggregationLevel::Topic, ""), (MetricAggregationLevel::Idle, "")], "Age of the oldest message that a durable subscription has not acknowledged, seconds; -1: there is none, or its age is not known yet", other |of, now| age(of.oldest_ms, now);
     "delayed_message_index_size_bytes" TOPICS, "Memory that delayed messages take, bytes", count |of| of.delayed_memory;
     "storage_read_rate" TOPICS, "Stored entries delivered per second, over the last whole minute",
         rate |of| of.read_rate;
@@ -288,25 +298,25 @@ families! {
 
     "storage_backlog_quota_limit" TOPIC, "Backlog quota, bytes; -1: none", quota |of| of.limit_bytes;
     "storage_backlog_quota_limit_time" TOPIC, "Backlog quota, seconds; -1: none", quota |of| of.limit_seconds;
-    "storage_backlog_quota_exceeded_evictions_total" &[(MetricLevel::Topic, BY_SIZE), (MetricLevel::Sum, BY_SIZE)],
+    "storage_backlog_quota_exceeded_evictions_total" &[(MetricAggregationLevel::Topic, BY_SIZE), (MetricAggregationLevel::Sum, BY_SIZE)],
         "Checks at which a backlog quota evicted entries", quota |of| Some(of.evictions[0]);
-    "storage_backlog_quota_exceeded_evictions_total" &[(MetricLevel::Topic, BY_TIME), (MetricLevel::Sum, BY_TIME)],
+    "storage_backlog_quota_exceeded_evictions_total" &[(MetricAggregationLevel::Topic, BY_TIME), (MetricAggregationLevel::Sum, BY_TIME)],
         "Checks at which a backlog quota evicted entries", quota |of| Some(of.evictions[1]);
-    "broker_storage_backlog_quota_exceeded_evictions_total" &[(MetricLevel::Broker, BY_SIZE)],
+    "broker_storage_backlog_quota_exceeded_evictions_total" &[(MetricAggregationLevel::Broker, BY_SIZE)],
         "Checks at which a backlog quota evicted entries", quota |of| Some(of.evictions[0]);
-    "broker_storage_backlog_quota_exceeded_evictions_total" &[(MetricLevel::Broker, BY_TIME)],
+    "broker_storage_backlog_quota_exceeded_evictions_total" &[(MetricAggregationLevel::Broker, BY_TIME)],
         "Checks at which a backlog quota evicted entries", quota |of| Some(of.evictions[1]);
-    "subscription_dispatch_throttled_msg_events" &[(MetricLevel::Subscription, ",reason=\"subscription\"")],
+    "subscription_dispatch_throttled_msg_events" &[(MetricAggregationLevel::Subscription, ",reason=\"subscription\"")],
         "Times dispatch was throttled by a message rate limit", throttle |of| of.events[0][0];
-    "subscription_dispatch_throttled_msg_events" &[(MetricLevel::Subscription, ",reason=\"topic\"")],
+    "subscription_dispatch_throttled_msg_events" &[(MetricAggregationLevel::Subscription, ",reason=\"topic\"")],
         "Times dispatch was throttled by a message rate limit", throttle |of| of.events[1][0];
-    "subscription_dispatch_throttled_msg_events" &[(MetricLevel::Subscription, ",reason=\"broker\"")],
+    "subscription_dispatch_throttled_msg_events" &[(MetricAggregationLevel::Subscription, ",reason=\"broker\"")],
         "Times dispatch was throttled by a message rate limit", throttle |of| of.events[2][0];
-    "subscription_dispatch_throttled_bytes_events" &[(MetricLevel::Subscription, ",reason=\"subscription\"")],
+    "subscription_dispatch_throttled_bytes_events" &[(MetricAggregationLevel::Subscription, ",reason=\"subscription\"")],
         "Times dispatch was throttled by a byte rate limit", throttle |of| of.events[0][1];
-    "subscription_dispatch_throttled_bytes_events" &[(MetricLevel::Subscription, ",reason=\"topic\"")],
+    "subscription_dispatch_throttled_bytes_events" &[(MetricAggregationLevel::Subscription, ",reason=\"topic\"")],
         "Times dispatch was throttled by a byte rate limit", throttle |of| of.events[1][1];
-    "subscription_dispatch_throttled_bytes_events" &[(MetricLevel::Subscription, ",reason=\"broker\"")],
+    "subscription_dispatch_throttled_bytes_events" &[(MetricAggregationLevel::Subscription, ",reason=\"broker\"")],
         "Times dispatch was throttled by a byte rate limit", throttle |of| of.events[2][1];
 
     "replication_rate_in" REPLICATION, "Messages received per second, over the last whole minute", rate |of| of.rate_in;
@@ -320,7 +330,7 @@ families! {
         other |of, now| if of.oldest_ms > 0 { age(of.oldest_ms, now) } else { MetricNumber::Count(0) };
     "replication_connected_count" REPLICATION, "Replicators that can send", count |of| of.replicators - of.disconnected;
     "replication_disconnected_count" REPLICATION, "Replicators that cannot send; vela why has the reason", count |of| of.disconnected;
-    vela "replication_idle_topics_behind" &[(MetricLevel::Namespace, "")], "Topics that wait to be loaded to send their replication backlog",
+    vela "replication_idle_topics_behind" &[(MetricAggregationLevel::Namespace, "")], "Topics that wait to be loaded to send their replication backlog",
         other |of, _| if of.idle_behind > 0 { MetricNumber::Count(of.idle_behind) } else { MetricNumber::None };
 
     "txn_tb_active_total" TOPICS, "Transactions that are open on the topic", transactions |of| of.open;
@@ -372,7 +382,7 @@ families! {
     "consumer_msg_rate_out" CONSUMER, "Messages delivered per second, over the last whole minute", rate |of| of.rate_out;
     "consumer_msg_throughput_out" CONSUMER, "Bytes delivered per second, over the last whole minute", rate |of| of.throughput_out;
     "consumer_msg_rate_redeliver" CONSUMER, "Messages redelivered per second, over the last whole minute", rate |of| of.redeliver_rate;
-    "consumer_msg_ack_rate" &[(MetricLevel::Consumer, ""), (MetricLevel::Sum, "")], "Messages acknowledged per second, over the last whole minute", rate |of| of.ack_rate;
+    "consumer_msg_ack_rate" &[(MetricAggregationLevel::Consumer, ""), (MetricAggregationLevel::Sum, "")], "Messages acknowledged per second, over the last whole minute", rate |of| of.ack_rate;
     "consumer_unacked_messages" CONSUMER, "Messages delivered and not acknowledged", count |of| of.unacked;
     "consumer_blocked_on_unacked_messages" CONSUMER, "1 while the consumer is blocked by unacknowledged messages", count |of| of.blocked;
     "consumer_available_permits" CONSUMER, "Available permits of the consumer", other |of, _| MetricNumber::Signed(of.permits);

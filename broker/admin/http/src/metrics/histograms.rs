@@ -2,7 +2,7 @@
 //! formatted here, because the engine threads count in histogram buckets while the Prometheus
 //! exporter accepts only individual values.
 
-use crate::CoreSample;
+use crate::CpuCoreMetricsSample;
 use std::fmt::{self, Write};
 use std::ops::RangeInclusive;
 use vela_base::histogram::Histogram;
@@ -107,7 +107,7 @@ const QUOTA_CHECKS: HistogramFamily<Histogram> = HistogramFamily {
 pub(super) fn write_quota_checks(
     out: &mut String,
     cluster: &str,
-    cores: &[CoreSample],
+    cores: &[CpuCoreMetricsSample],
 ) -> fmt::Result {
     let mut all = Histogram::default();
     for core in cores {
@@ -116,7 +116,7 @@ pub(super) fn write_quota_checks(
     QUOTA_CHECKS.write(out, &[(cluster.to_owned(), &all)])
 }
 
-pub(super) fn write(out: &mut String, cores: &[CoreSample]) -> fmt::Result {
+pub(super) fn write(out: &mut String, cores: &[CpuCoreMetricsSample]) -> fmt::Result {
     let (mut turns, mut writes) = (Vec::new(), Vec::new());
     for (number, core) in cores.iter().enumerate() {
         turns.push((format!("core=\"{number}\""), &core.turn_sample));

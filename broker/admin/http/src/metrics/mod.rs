@@ -23,7 +23,7 @@ use self::sampled::{COUNTERS, GAUGES, MEMORY_COUNTERS, MEMORY_GAUGES};
 use self::text::MetricsResponseBody;
 use crate::pool::{FairPermitPool, FairPoolPermit};
 use crate::response::{self, ApiError};
-use crate::{ApiResult, ApiState, BrokerMetricsSnapshot, CoreSample};
+use crate::{ApiResult, ApiState, BrokerMetricsSnapshot, CpuCoreMetricsSample};
 use axum::body::Body;
 use axum::http::header;
 use axum::response::IntoResponse;
@@ -33,7 +33,7 @@ use std::sync::OnceLock;
 use tokio::sync::Mutex;
 use vela_base::invariant;
 use vela_engine::discards::Discard;
-use vela_engine::lapses::DegradationReason;
+use vela_engine::lapses::DroppedGuaranteeReason;
 use vela_limiter::{Charge, HoldCounts, Kind, Reason};
 
 /// Maximum number of concurrent scrapes, each of which holds the metrics of all topics. Further scrapes wait, and get 503 on timeout.
@@ -298,13 +298,14 @@ impl MetricsExporter {
             }
             handshakes::record(sample);
             counter!(BROKEN).absolute(invariant::broken_total());
-            for &lapse in DegradationReason::ALL {
-                let count = |core: &CoreSample| core.engine.counters.lapses.count(lapse);
+            for &lapse in DroppedGuaranteeReason::ALL {
+                let count = |core: &CpuCoreMetricsSample| core.engine.counters.lapses.count(lapse);
                 counter!(LAPSES, "cause" => lapse.name())
                     .absolute(sample.cores.iter().map(count).sum());
             }
             for &reason in Discard::ALL {
-                let count = |core: &CoreSample| core.engine.counters.discards.count(reason);
+                let count =
+                    |core: &CpuCoreMetricsSample| core.engine.counters.discards.count(reason);
                 counter!(DISCARDS, "reason" => reason.name())
                     .absolute(sample.cores.iter().map(count).sum());
             }

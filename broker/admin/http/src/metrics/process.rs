@@ -2,7 +2,7 @@
 //! of Pulsar's load report. A value that the system does not report is omitted.
 
 use super::rows::with;
-use crate::{BrokerMetricsSnapshot, CoreSample};
+use crate::{BrokerMetricsSnapshot, CpuCoreMetricsSample};
 use rustix::time::{ClockId, clock_gettime};
 use std::fmt::{self, Write};
 use std::fs;
@@ -254,7 +254,7 @@ fn write_connections(
     labels: &str,
     sample: &BrokerMetricsSnapshot,
 ) -> fmt::Result {
-    type Value = fn(&CoreSample) -> u64;
+    type Value = fn(&CpuCoreMetricsSample) -> u64;
     let families: [(&str, &str, Value); 5] = [
         (
             "pulsar_active_connections",

@@ -2,7 +2,7 @@
 //! by page.
 
 use super::columns::{MetricFamilyColumn, MetricValueTable};
-use super::families::MetricLevel;
+use super::families::MetricAggregationLevel;
 use super::room::ScrapeMemoryBudget;
 use crate::{ApiState, wall_ms};
 use std::collections::BTreeMap;
@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use vela_control::cores::ShardOwnershipSnapshot;
 use vela_engine::admin::{
-    AdminRequest, AdminResponse, ClientMetrics, CoreTrafficTotals, MetricValues, TopicMetrics,
-    TrafficTotals,
+    AdminRequest, AdminResponse, MetricValues, PerCoreTrafficTotals, ProducerConsumerMetrics,
+    TopicMetrics, TrafficTotals,
 };
 use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
@@ -41,7 +41,7 @@ pub(super) struct EnabledMetricLevels {
 
 /// The metrics collected from one core (engine thread), as one row per topic, subscription or
 /// client.
-struct CoreMetricRows {
+struct PerCoreMetricRows {
     cluster: Arc<str>,
     exposed: EnabledMetricLevels,
     /// The current topic, for which more subscriptions may follow, and (next field) its labels.
@@ -115,7 +115,7 @@ pub(super) fn with(labels: &str, name: &str, value: &str) -> String {
 /// with the same name and id share a series, because Prometheus rejects duplicate series.
 fn clients(
     sheet: &mut MetricValueTable,
-    clients: &[ClientMetrics],
+    clients: &[ProducerConsumerMetrics],
     labels: &str,
     [name, id]: [&str; 2],
 ) {
@@ -139,7 +139,7 @@ fn remote_clusters(sheet: &mut MetricValueTable, labels: &str, of: &MetricValues
     }
 }
 
-impl CoreMetricRows {
+impl PerCoreMetricRows {
     fn new(
         cluster: Arc<str>,
         exposed: EnabledMetricLevels,
@@ -156,12 +156,12 @@ impl CoreMetricRows {
             sums: BTreeMap::new(),
             idle: BTreeMap::new(),
             totals: TrafficTotals::default(),
-            topics: MetricValueTable::new(MetricLevel::Topic, now_ms),
-            subscriptions: MetricValueTable::new(MetricLevel::Subscription, now_ms),
-            consumers: MetricValueTable::new(MetricLevel::Consumer, now_ms),
-            producers: MetricValueTable::new(MetricLevel::Producer, now_ms),
-            coordinators: MetricValueTable::new(MetricLevel::Coordinator, now_ms),
-            replication: MetricValueTable::new(MetricLevel::Replication, now_ms),
+            topics: MetricValueTable::new(MetricAggregationLevel::Topic, now_ms),
+            subscriptions: MetricValueTable::new(MetricAggregationLevel::Subscription, now_ms),
+            consumers: MetricValueTable::new(MetricAggregationLevel::Consumer, now_ms),
+            producers: MetricValueTable::new(MetricAggregationLevel::Producer, now_ms),
+            coordinators: MetricValueTable::new(MetricAggregationLevel::Coordinator, now_ms),
+            replication: MetricValueTable::new(MetricAggregationLevel::Replication, now_ms),
         }
     }
 
@@ -237,7 +237,7 @@ impl CoreMetricRows {
     }
 
     /// Finishes the collected metrics after the engine thread's last page.
-    fn finish(&mut self, totals: CoreTrafficTotals) {
+    fn finish(&mut self, totals: PerCoreTrafficTotals) {
         self.close();
         self.totals = totals.core;
         for sum in self.sums.values_mut() {
@@ -260,10 +260,10 @@ fn totals(
     now_ms: u64,
 ) -> [MetricValueTable; 4] {
     let levels = [
-        MetricLevel::Broker,
-        MetricLevel::Namespace,
-        MetricLevel::Sum,
-        MetricLevel::Replication,
+        MetricAggregationLevel::Broker,
+        MetricAggregationLevel::Namespace,
+        MetricAggregationLevel::Sum,
+        MetricAggregationLevel::Replication,
     ];
     let mut sheets = levels.map(|level| MetricValueTable::new(level, now_ms));
     let [broker, namespaces, for_topics, replication] = &mut sheets;
@@ -290,8 +290,11 @@ fn of_idle(
     sums: &BTreeMap<String, MetricValues>,
     now_ms: u64,
 ) -> [MetricValueTable; 2] {
-    let mut sheets = [MetricLevel::Idle, MetricLevel::Replication]
-        .map(|level| MetricValueTable::new(level, now_ms));
+    let mut sheets = [
+        MetricAggregationLevel::Idle,
+        MetricAggregationLevel::Replication,
+    ]
+    .map(|level| MetricValueTable::new(level, now_ms));
     let [topics, replication] = &mut sheets;
     let cluster = with("", "cluster", cluster);
     for (namespace, values) in sums {
@@ -372,9 +375,9 @@ async fn rows_of(
     core: CoreId,
     exposed: EnabledMetricLevels,
     now_ms: u64,
-) -> Option<CoreMetricRows> {
+) -> Option<PerCoreMetricRows> {
     let room = ScrapeMemoryBudget::new(&api.account);
-    let mut rows = CoreMetricRows::new(Arc::clone(&api.cluster), exposed, room, now_ms);
+    let mut rows = PerCoreMetricRows::new(Arc::clone(&api.cluster), exposed, room, now_ms);
     let clients = exposed.topics && (exposed.consumers || exposed.producers);
     let locks = || api.cores.ids().map(|_| ().into()).collect();
     let page_locks = api
@@ -422,7 +425,7 @@ mod tests {
     #[test]
     fn consumers_with_the_same_name_and_id_share_one_series() {
         const NAME: &str = "pulsar_consumer_unacked_messages";
-        let consumers = [(0, 1), (1, 2), (0, 4)].map(|(id, unacked)| ClientMetrics {
+        let consumers = [(0, 1), (1, 2), (0, 4)].map(|(id, unacked)| ProducerConsumerMetrics {
             name: "c".into(),
             id,
             values: MetricValues {
@@ -430,7 +433,7 @@ mod tests {
                 ..MetricValues::default()
             },
         });
-        let mut sheet = MetricValueTable::new(MetricLevel::Consumer, 0);
+        let mut sheet = MetricValueTable::new(MetricAggregationLevel::Consumer, 0);
         clients(&mut sheet, &consumers, "", ["name", "id"]);
         let mut out = Vec::new();
         for mut column in sheet.into_columns() {

@@ -1,7 +1,7 @@
 //! The gauges and counters that are read from a snapshot of the cores (engine threads) and of their
 //! memory.
 
-use crate::{CoreSample, MemoryMetricsSample};
+use crate::{CpuCoreMetricsSample, MemoryMetricsSample};
 
 /// The definition of a metric that is read from a state snapshot. The help text includes the unit.
 pub(super) struct SampledMetricSpec<T> {
@@ -10,7 +10,7 @@ pub(super) struct SampledMetricSpec<T> {
     pub(super) value: fn(&T) -> u64,
 }
 
-pub(super) const GAUGES: &[SampledMetricSpec<CoreSample>] = &[
+pub(super) const GAUGES: &[SampledMetricSpec<CpuCoreMetricsSample>] = &[
     SampledMetricSpec {
         name: "vela_connections",
         help: "Open client connections, by core",
@@ -63,7 +63,7 @@ pub(super) const GAUGES: &[SampledMetricSpec<CoreSample>] = &[
     },
 ];
 
-pub(super) const COUNTERS: &[SampledMetricSpec<CoreSample>] = &[
+pub(super) const COUNTERS: &[SampledMetricSpec<CpuCoreMetricsSample>] = &[
     SampledMetricSpec {
         name: "vela_messages_in_total",
         help: "Messages published",

@@ -1,6 +1,6 @@
 //! Pulsar's metrics for replicated subscription snapshots, summed over all cores (engine threads).
 
-use crate::CoreSample;
+use crate::CpuCoreMetricsSample;
 use std::fmt::{self, Write};
 use vela_engine::EngineStats;
 
@@ -10,7 +10,11 @@ const DURATION: &str = "pulsar_replicated_subscriptions_snapshot_ms";
 
 /// Writes the metrics of replicated subscription snapshots. `cluster` is the formatted `cluster`
 /// label, including its value.
-pub(super) fn write(out: &mut String, cluster: &str, cores: &[CoreSample]) -> fmt::Result {
+pub(super) fn write(
+    out: &mut String,
+    cluster: &str,
+    cores: &[CpuCoreMetricsSample],
+) -> fmt::Result {
     let sum = |of: fn(&EngineStats) -> u64| cores.iter().map(|core| of(&core.engine)).sum::<u64>();
     let (pending, timed_out) = (
         sum(|it| it.pending_snapshots),

@@ -4,7 +4,7 @@ use super::float;
 use crate::{BrokerMetricsSnapshot, health};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use vela_base::format::Format;
-use vela_engine::TableStats;
+use vela_engine::SortedTableStats;
 
 const ROOM: &str = "vela_disk_room_bytes";
 const SIZE: &str = "vela_disk_size_bytes";
@@ -15,7 +15,7 @@ const METADATA_ERRORS: &str = "vela_metadata_errors_total";
 
 /// A gauge's name, its help text, and the function that reads its value from the statistics of a
 /// shard's sorted tables (the files that hold older entries).
-type SortedTableGaugeSpec = (&'static str, &'static str, fn(&TableStats) -> u64);
+type SortedTableGaugeSpec = (&'static str, &'static str, fn(&SortedTableStats) -> u64);
 
 const TABLES: [SortedTableGaugeSpec; 4] = [
     (

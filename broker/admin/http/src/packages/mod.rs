@@ -6,7 +6,7 @@ use self::form::PackageUploadForm;
 use crate::admission::{UnreadRequestBody, leased};
 use crate::body::{self, RequestBody};
 use crate::given::RawJson;
-use crate::pool::{FairPermitPool, MemoryPool};
+use crate::pool::{FairPermitPool, HttpMemoryPool};
 use crate::response::{self, ApiError};
 use crate::routes::Operation::ManagePackages;
 use crate::routes::{AuthorizedRoutes, get, post};
@@ -20,7 +20,7 @@ use futures_util::stream;
 use ring::rand::{SystemRandom, generate};
 use std::collections::HashMap;
 use std::sync::Arc;
-use vela_control::ControlError;
+use vela_control::ControlPlaneError;
 use vela_control::packages::{
     self, PART_BYTES, PackageDownload, PackageMetadata, PackageName, PackageUpload,
 };
@@ -41,14 +41,14 @@ const PARTS: u64 = 4;
 /// use the pools of other requests.
 #[derive(Clone)]
 pub(super) struct PackageTransferPools {
-    memory: MemoryPool,
+    memory: HttpMemoryPool,
     parts: FairPermitPool,
 }
 
 impl PackageTransferPools {
     pub(super) fn new(account: &Account) -> Self {
         Self {
-            memory: MemoryPool::new(account),
+            memory: HttpMemoryPool::new(account),
             parts: FairPermitPool::new(PARTS),
         }
     }
@@ -217,7 +217,7 @@ async fn download(api: ApiState, name: PackageName) -> ApiResult {
             // Each part of the file shares the memory reservation, because the last part outlives
             // the response stream.
             let part = file.next().await?.map(|it| leased(it, Arc::clone(&lease)));
-            Ok::<_, ControlError>(part.map(|part| (part, (api, file, lease))))
+            Ok::<_, ControlPlaneError>(part.map(|part| (part, (api, file, lease))))
         },
     );
     Ok((headers, Body::from_stream(parts)).into_response())

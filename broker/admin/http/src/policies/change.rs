@@ -5,7 +5,7 @@ use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState};
 use vela_control::policies;
 use vela_metadata::JsonDocument;
-use vela_metadata::policy::topic::PolicyScope;
+use vela_metadata::policy::topic::LocalOrGlobalPolicy;
 use vela_metadata::policy::{PolicyError, PolicySources};
 
 /// Modifies a namespace's policies. `absent` is the 404 message for a namespace that is missing or
@@ -25,7 +25,7 @@ pub(super) async fn change_namespace(
 pub(super) async fn change_topic(
     api: &ApiState,
     target: &TopicPathParams,
-    scope: PolicyScope,
+    scope: LocalOrGlobalPolicy,
     change: impl Fn(&mut JsonDocument, &PolicySources<'_>) -> Result<(), PolicyError>,
 ) -> ApiResult {
     let changed = policies::change_topic(api, &target.name, scope, |own, sources| {

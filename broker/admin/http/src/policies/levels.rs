@@ -9,8 +9,8 @@ use axum::response::Response;
 use serde_json::{Value, json};
 use vela_control::policies::topic_policies;
 use vela_metadata::JsonDocument;
-use vela_metadata::policy::topic::PolicyScope;
-use vela_metadata::policy::{PolicyDefinition, PolicyLevel, PolicySources};
+use vela_metadata::policy::topic::LocalOrGlobalPolicy;
+use vela_metadata::policy::{PolicyDefinition, PolicyHierarchyLevel, PolicySources};
 
 pub(crate) async fn of_namespace(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResult {
     Ok(levels(&PolicySources {
@@ -21,21 +21,22 @@ pub(crate) async fn of_namespace(api: ApiState, Path((tenant, name)): NamespaceP
 }
 
 pub(crate) async fn of_topic(api: ApiState, target: TopicPathParams) -> ApiResult {
-    let own = PolicyScope::Local.applied(topic_policies(&api, &target.name).await?.0);
+    let own = LocalOrGlobalPolicy::Local.applied(topic_policies(&api, &target.name).await?.0);
     with_sources(&api, &target.name, &own, levels).await
 }
 
 /// Responds with `{"topic":...,"namespace":...,"broker":...}` for each topic policy, and for each
 /// namespace-only policy whose value is an object.
 fn levels(sources: &PolicySources<'_>) -> Response {
-    let of_namespaces = PolicyDefinition::all(PolicyLevel::Namespace).filter(|(policy, _)| {
-        policy.name(PolicyLevel::Topic).is_empty() && policy.members().is_some()
-    });
-    let policies = PolicyDefinition::all(PolicyLevel::Topic)
+    let of_namespaces =
+        PolicyDefinition::all(PolicyHierarchyLevel::Namespace).filter(|(policy, _)| {
+            policy.name(PolicyHierarchyLevel::Topic).is_empty() && policy.members().is_some()
+        });
+    let policies = PolicyDefinition::all(PolicyHierarchyLevel::Topic)
         .chain(of_namespaces)
         .map(|(policy, place)| {
-            let levels =
-                PolicyLevel::ALL.map(|level| (level.name(), json!(sources.at(level, policy))));
+            let levels = PolicyHierarchyLevel::ALL
+                .map(|level| (level.name(), json!(sources.at(level, policy))));
             (place.name, Value::from_iter(levels))
         });
     response::value(&policies.collect())

@@ -24,16 +24,18 @@ use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 use vela_engine::name::TopicName;
 use vela_metadata::JsonDocument;
-use vela_metadata::policy::topic::PolicyScope;
+use vela_metadata::policy::topic::LocalOrGlobalPolicy;
 use vela_metadata::policy::{
-    OFFLOAD, PolicyDefinition, PolicyEndpointSpec, PolicyLevel, PolicySources, UnsetPolicyResponse,
+    OFFLOAD, PolicyDefinition, PolicyEndpointSpec, PolicyHierarchyLevel, PolicySources,
+    UnsetPolicyResponse,
 };
 
 const BASE: &str = "/admin/v2/namespaces/{tenant}/{namespace}";
 
 pub(super) fn routes() -> AuthorizedRoutes {
     let mut router = AuthorizedRoutes::under(BASE);
-    for (policy, place) in PolicyDefinition::all(PolicyLevel::Namespace).filter(|it| it.1.is_routed)
+    for (policy, place) in
+        PolicyDefinition::all(PolicyHierarchyLevel::Namespace).filter(|it| it.1.is_routed)
     {
         let path = format!("/{}", place.name);
         router = router.route(&path, namespace::methods(policy, place));
@@ -99,10 +101,10 @@ fn answer(
 }
 
 /// Returns whether a request addresses a topic's local or global policies.
-fn scope_of(policy: &PolicyDefinition, params: &QueryParams) -> PolicyScope {
+fn scope_of(policy: &PolicyDefinition, params: &QueryParams) -> LocalOrGlobalPolicy {
     match policy.has_global_form && params.flag("isGlobal") {
-        true => PolicyScope::Global,
-        false => PolicyScope::Local,
+        true => LocalOrGlobalPolicy::Global,
+        false => LocalOrGlobalPolicy::Local,
     }
 }
 

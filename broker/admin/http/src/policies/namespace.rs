@@ -18,7 +18,7 @@ use vela_control::audit::AdminCaller;
 use vela_control::policies::warn_if_inert;
 use vela_control::store::NO_NAMESPACE;
 use vela_metadata::JsonDocument;
-use vela_metadata::policy::PolicyLevel::Namespace;
+use vela_metadata::policy::PolicyHierarchyLevel::Namespace;
 use vela_metadata::policy::{self, PolicyDefinition, PolicyEndpointSpec, namespace};
 
 pub(super) fn methods(

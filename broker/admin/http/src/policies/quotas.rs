@@ -13,7 +13,7 @@ use axum::response::Response;
 use serde_json::Value;
 use std::borrow::Cow;
 use vela_control::policies::topic_policies;
-use vela_metadata::policy::PolicyLevel::{Broker, Namespace, Topic};
+use vela_metadata::policy::PolicyHierarchyLevel::{Broker, Namespace, Topic};
 use vela_metadata::policy::{PolicyDefinition, QUOTAS, SIZE_QUOTA};
 
 fn quota_of(params: &QueryParams) -> Result<&'static PolicyDefinition, ApiError> {

@@ -10,7 +10,7 @@ use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState, response};
 use serde_json::{Value, json};
 use vela_control::policies::topic_policies;
-use vela_metadata::policy::PolicyLevel::{Broker, Topic};
+use vela_metadata::policy::PolicyHierarchyLevel::{Broker, Topic};
 use vela_metadata::policy::SUBSCRIPTION_RATE as RATE;
 use vela_metadata::policy::topic::SUBSCRIPTION_RATES as RATES;
 use vela_metadata::set_member;

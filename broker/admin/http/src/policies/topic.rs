@@ -15,8 +15,8 @@ use axum::response::IntoResponse;
 use serde_json::Value;
 use vela_control::geo::list_changes;
 use vela_control::policies::{topic_policies, warn_if_inert};
-use vela_metadata::policy::PolicyLevel::Topic;
-use vela_metadata::policy::topic::{self, GLOBAL, PolicyScope};
+use vela_metadata::policy::PolicyHierarchyLevel::Topic;
+use vela_metadata::policy::topic::{self, GLOBAL, LocalOrGlobalPolicy};
 use vela_metadata::policy::{self, PolicyDefinition, PolicyEndpointSpec};
 
 pub(crate) fn routes(base: &str) -> AuthorizedRoutes {
@@ -80,8 +80,8 @@ async fn show(
     let scope = scope_of(policy, &params);
     let (document, version) = topic_policies(&api, &target.name).await?;
     let never_had_policies = match scope {
-        PolicyScope::Local => version == 0,
-        PolicyScope::Global => !document.contains_key(GLOBAL),
+        LocalOrGlobalPolicy::Local => version == 0,
+        LocalOrGlobalPolicy::Global => !document.contains_key(GLOBAL),
     };
     if never_had_policies && policy.is(&policy::SUBSCRIPTION_TYPES) {
         return Ok(StatusCode::NO_CONTENT.into_response());

@@ -18,8 +18,8 @@ use vela_control::forward::owner;
 use vela_control::scalable::{StoredScalableTopic, policy};
 use vela_engine::admin::diagnosis::without_segment;
 use vela_engine::admin::{
-    AdminResponse, ConsumerStats, ProducerStats, SessionInfo, SubscriptionStats, TopicRequest,
-    TopicStats,
+    AdminResponse, ClientConnectionInfo, ConsumerStats, ProducerStats, SubscriptionStats,
+    TopicRequest, TopicStats,
 };
 use vela_engine::name::TopicName;
 use vela_engine::scalable::TopicSegment;
@@ -39,7 +39,7 @@ pub(super) fn routes() -> AuthorizedRoutes {
 
 /// The traffic and size of one segment of a scalable topic, or the sum over several segments.
 #[derive(Copy, Clone, Default)]
-struct SegmentTrafficStats {
+struct TopicSegmentTrafficStats {
     /// Messages in, bytes in, messages out and bytes out: per second, and (next field) totals since
     /// the segments were loaded.
     rates: [f64; 4],
@@ -48,7 +48,7 @@ struct SegmentTrafficStats {
     backlog: u64,
 }
 
-impl SegmentTrafficStats {
+impl TopicSegmentTrafficStats {
     fn add(&mut self, stats: &TopicStats) {
         let out =
             |rate: fn(&SubscriptionStats) -> f64| stats.subscriptions.values().map(rate).sum();
@@ -89,7 +89,7 @@ impl SegmentTrafficStats {
 
 /// A subscription's stats on one segment of a scalable topic, or summed over all segments.
 #[derive(Copy, Clone, Default)]
-struct SegmentCursorStats {
+struct SegmentSubscriptionStats {
     backlog: u64,
     backlog_size: u64,
     unacked: u64,
@@ -99,7 +99,7 @@ struct SegmentCursorStats {
     consumers: u32,
 }
 
-impl SegmentCursorStats {
+impl SegmentSubscriptionStats {
     fn of(stats: &SubscriptionStats) -> Self {
         let mut cursor = Self::default();
         cursor.add(stats);
@@ -134,14 +134,14 @@ impl SegmentCursorStats {
 
 #[derive(Default)]
 struct ScalableSubscriptionStats {
-    total: SegmentCursorStats,
+    total: SegmentSubscriptionStats,
     messages_out: u64,
     redeliver_rate: f64,
     ack_rate: f64,
     /// Whether the subscription's consumers are queue consumers. `None` if there are no consumers.
     is_queue: Option<bool>,
     /// The subscription's stats per segment, sorted by segment id.
-    cursors: Vec<(u64, SegmentCursorStats)>,
+    cursors: Vec<(u64, SegmentSubscriptionStats)>,
     /// The consumers by name, each with the ids of the segments that it reads.
     consumers: BTreeMap<String, (ConsumerStats, Vec<u64>)>,
 }
@@ -150,9 +150,10 @@ impl ScalableSubscriptionStats {
     /// Adds the subscription's stats on segment `id`. Returns the approximate growth in memory, in
     /// bytes.
     fn add(&mut self, id: u64, stats: SubscriptionStats) -> usize {
-        let mut bytes = 2 * size_of::<(u64, SegmentCursorStats)>();
+        let mut bytes = 2 * size_of::<(u64, SegmentSubscriptionStats)>();
         self.total.add(&stats);
-        self.cursors.push((id, SegmentCursorStats::of(&stats)));
+        self.cursors
+            .push((id, SegmentSubscriptionStats::of(&stats)));
         self.messages_out += stats.messages_out;
         self.redeliver_rate += stats.redeliver_rate;
         self.ack_rate += stats.ack_rate;
@@ -191,7 +192,7 @@ impl ScalableSubscriptionStats {
             // A segment that no client has opened has no cursors yet, so show empty stats for a
             // registered subscription.
             let cursor = found.ok().and_then(|at| Some(self.cursors.get(at)?.1));
-            let cursor = cursor.or(registered.map(|_| SegmentCursorStats::default()))?;
+            let cursor = cursor.or(registered.map(|_| SegmentSubscriptionStats::default()))?;
             let is_blocked = waiting.as_ref().is_some_and(|it| it.contains(&segment.id));
             let shown = cursor
                 .json()
@@ -219,8 +220,8 @@ impl ScalableSubscriptionStats {
 /// The stats of a scalable topic, aggregated over all segments.
 #[derive(Default)]
 struct ScalableTopicStatsTotals {
-    total: SegmentTrafficStats,
-    loads: BTreeMap<u64, SegmentTrafficStats>,
+    total: TopicSegmentTrafficStats,
+    loads: BTreeMap<u64, TopicSegmentTrafficStats>,
     /// The producers. The key is the name and 0 for a user-named producer, or else the connection's
     /// address and a 1-based ordinal.
     producers: BTreeMap<(String, u32), ProducerStats>,
@@ -241,14 +242,14 @@ impl ScalableTopicStatsTotals {
     fn add(&mut self, id: u64, stats: TopicStats) {
         self.total.add(&stats);
         self.loads.entry(id).or_default().add(&stats);
-        self.bytes += 2 * size_of::<(u64, SegmentTrafficStats)>();
+        self.bytes += 2 * size_of::<(u64, TopicSegmentTrafficStats)>();
         let mut unnamed = BTreeMap::<String, u32>::new();
         for mut producer in stats.publishers {
             let name = without_segment(&producer.name, id).to_owned();
             // The broker generates a different producer name on each segment, so match such
             // producers by their order within a connection.
             let key = match producer.peer.as_ref().filter(|_| !producer.user_named) {
-                Some(SessionInfo { address, .. }) => {
+                Some(ClientConnectionInfo { address, .. }) => {
                     let count = unnamed.entry(address.clone()).or_default();
                     *count += 1;
                     (address.clone(), *count)
@@ -332,7 +333,11 @@ fn with_time<'a>(members: LazyJsonObject<'a>, name: &str, ms: u64) -> LazyJsonOb
     }
 }
 
-fn connection<'a>(members: Value, peer: Option<&SessionInfo>, since_ms: u64) -> LazyJsonObject<'a> {
+fn connection<'a>(
+    members: Value,
+    peer: Option<&ClientConnectionInfo>,
+    since_ms: u64,
+) -> LazyJsonObject<'a> {
     let peer = peer.cloned().unwrap_or_default();
     LazyJsonObject::of(members)
         .with("address", json!(format!("/{}", peer.address)))
@@ -450,7 +455,7 @@ fn on_segment(stats: &SubscriptionStats) -> LazyJsonObject<'_> {
         with_times(shown, it.last_consumed_ms, it.last_acked_ms)
     });
     with_times(
-        SegmentCursorStats::of(stats).json(),
+        SegmentSubscriptionStats::of(stats).json(),
         stats.last_consumed_ms,
         stats.last_acked_ms,
     )
@@ -473,7 +478,7 @@ async fn of_segment(api: ApiState, target: TopicPathParams, headers: HeaderMap) 
     let (mut all, lease) = ask(&api, &stored, std::slice::from_ref(segment), true).await?;
     let (mut stats, mut load) = (
         all.pop().unwrap_or_default(),
-        SegmentTrafficStats::default(),
+        TopicSegmentTrafficStats::default(),
     );
     load.add(&stats);
     if stats.created_ms == 0 {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use vela_control::cores::CoreClient;
+use vela_control::cores::CpuCoreAdminSender;
 use vela_engine::admin::{AdminRequest, AdminResponse, TopicStats};
 use vela_engine::message::{CoreId, SessionRef};
 
@@ -12,7 +12,7 @@ use crate::response::ApiError;
 
 /// Returns the address and client version of each connection that appears in the stats.
 pub(super) async fn find_peers(
-    cores: &CoreClient,
+    cores: &CpuCoreAdminSender,
     stats: &[&TopicStats],
 ) -> Result<SessionClientInfoMap, ApiError> {
     let mut sessions: BTreeMap<CoreId, BTreeSet<SessionRef>> = BTreeMap::new();
@@ -45,7 +45,7 @@ pub(super) async fn find_peers(
 /// Completes topic stats before they are sent to another broker, by adding the owner broker's name
 /// and the addresses and versions of local clients.
 pub(crate) async fn prepare_for_peer(
-    cores: &CoreClient,
+    cores: &CpuCoreAdminSender,
     stats: &mut TopicStats,
     owner: String,
 ) -> Result<(), ApiError> {
@@ -56,7 +56,10 @@ pub(crate) async fn prepare_for_peer(
 
 /// Fills in the address and version of each local client. Stats from another broker already have
 /// them.
-pub(crate) async fn name_peers(cores: &CoreClient, all: &mut [TopicStats]) -> Result<(), ApiError> {
+pub(crate) async fn name_peers(
+    cores: &CpuCoreAdminSender,
+    all: &mut [TopicStats],
+) -> Result<(), ApiError> {
     let peers = find_peers(cores, &Vec::from_iter(&*all)).await?;
     let peer = |session| Some(peers.get(&session).cloned().unwrap_or_default());
     for stats in all.iter_mut().filter(|it| it.owner.is_none()) {

@@ -29,10 +29,10 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
-use vela_control::cores::CoreClient;
+use vela_control::cores::CpuCoreAdminSender;
 use vela_engine::admin::{
-    AdminResponse, ConsumerStats, ProducerStats, SessionInfo, SubscriptionStats, TopicRequest,
-    TopicStats,
+    AdminResponse, ClientConnectionInfo, ConsumerStats, ProducerStats, SubscriptionStats,
+    TopicRequest, TopicStats,
 };
 use vela_engine::message::SessionRef;
 use vela_engine::name::TopicName;
@@ -57,7 +57,7 @@ pub(super) fn routes(base: &str) -> AuthorizedRoutes {
 /// The query parameter that requests the age of backlogs.
 const OLDEST: &str = "getEarliestTimeInBacklog";
 
-type SessionClientInfoMap = BTreeMap<SessionRef, SessionInfo>;
+type SessionClientInfoMap = BTreeMap<SessionRef, ClientConnectionInfo>;
 
 /// Renders statistics with the options of one request.
 #[derive(Clone)]
@@ -77,7 +77,7 @@ struct TopicStatsRenderer {
 /// Fills in the last publish time from the last stored message, if the time is unknown after a
 /// restart or an unload.
 async fn find_last_publish(
-    cores: &CoreClient,
+    cores: &CpuCoreAdminSender,
     name: &TopicName,
     stats: &mut TopicStats,
     deadline: Instant,
@@ -361,7 +361,11 @@ impl TopicStatsRenderer {
         }
     }
 
-    fn peer(&self, session: SessionRef, known: Option<&SessionInfo>) -> SessionInfo {
+    fn peer(
+        &self,
+        session: SessionRef,
+        known: Option<&ClientConnectionInfo>,
+    ) -> ClientConnectionInfo {
         known
             .or(self.peers.get(&session))
             .cloned()

@@ -4,7 +4,7 @@
 
 use serde_json::{Value, json};
 use vela_config::Value as _;
-use vela_engine::admin::{BacklogQuotaStats, ThrottleStats};
+use vela_engine::admin::{BacklogQuotaStats, DispatchThrottleStats};
 
 /// Writes a topic's backlog quota fields. `none` is the value reported for an unset limit.
 pub(super) fn quota(stats: &BacklogQuotaStats, none: i64, put: &mut impl FnMut(&str, Value)) {
@@ -34,7 +34,7 @@ pub(super) fn quota(stats: &BacklogQuotaStats, none: i64, put: &mut impl FnMut(&
 }
 
 /// Writes a subscription's dispatch throttling fields.
-pub(super) fn throttle(stats: &ThrottleStats, put: &mut impl FnMut(&str, Value)) {
+pub(super) fn throttle(stats: &DispatchThrottleStats, put: &mut impl FnMut(&str, Value)) {
     for (level, events) in ["Subscription", "Topic", "Broker"].iter().zip(stats.events) {
         for (unit, count) in ["Msg", "Bytes"].iter().zip(events) {
             put(

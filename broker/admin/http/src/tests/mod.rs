@@ -19,11 +19,11 @@ use std::net::TcpStream;
 use std::sync::Mutex;
 use std::time::Duration;
 use vela_engine::{
-    self, CoreEngine, CoreMessage, CoreMetadataCache, Engine, EngineConfig, EngineCounters,
-    EngineStats, Now, ServiceAddress,
+    self, CoreEngine, CpuCoreMessage, Engine, EngineConfig, EngineCounters, EngineStats, Now,
+    PerCoreMetadataCache, ServiceAddress,
 };
 use vela_limiter::{Reason, Throttle};
-use vela_log::{ShardConfig, ShardLog, ShardState};
+use vela_log::{ShardLog, ShardLogConfig, ShardState};
 use vela_log_io::meta::{LocalMetadataResponse, LocalMetadataStore, MemoryMetadataStore};
 
 /// A fake broker without threads, with in-memory metadata, instant writes and editable state.
@@ -64,8 +64,8 @@ fn engine() -> Engine {
         log_budget: 1 << 20,
         rates: Arc::new(vela_system::RateTable::default()),
     };
-    let shard = ShardLog::new(0, 1, 1, ShardConfig::default());
-    let mut metadata = CoreMetadataCache::default();
+    let shard = ShardLog::new(0, 1, 1, ShardLogConfig::default());
+    let mut metadata = PerCoreMetadataCache::default();
     metadata.apply(
         "namespace/t/n",
         Some(&Bytes::from_static(b"{}")),
@@ -127,7 +127,7 @@ impl GatewayCoreDialer for NoDialer {
     }
 }
 
-impl HttpServerBackend for Fake {
+impl AdminApiBrokerAccess for Fake {
     fn account(&self) -> Account {
         self.account.clone()
     }
@@ -200,12 +200,12 @@ impl HttpServerBackend for Fake {
         done(reply);
     }
 
-    fn topology(&self) -> BrokerTopology {
-        BrokerTopology {
+    fn topology(&self) -> BrokerLookupInfo {
+        BrokerLookupInfo {
             port: 6650,
             web_port: 8080,
             listeners: Arc::clone(&self.listeners),
-            ..BrokerTopology::default()
+            ..BrokerLookupInfo::default()
         }
     }
 
@@ -220,7 +220,7 @@ impl HttpServerBackend for Fake {
             Core::Full => return Err((responder, request)),
             Core::Hangs => std::mem::forget(responder),
             Core::Answers | Core::DiskHangs => {
-                let mail = vec![CoreMessage::Admin { responder, request }.into()];
+                let mail = vec![CpuCoreMessage::Admin { responder, request }.into()];
                 self.engine.lock().unwrap().mail(core, mail, NOW);
                 self.run(does == Core::Answers);
             }
@@ -285,13 +285,13 @@ impl Http {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let port = listener.local_addr().unwrap().port();
-        let ports = vec![WebPort {
+        let ports = vec![WebServiceListener {
             listener,
             tls: None,
         }];
         let _server = start_with(
             ports,
-            Arc::clone(&fake) as Arc<dyn HttpServerBackend>,
+            Arc::clone(&fake) as Arc<dyn AdminApiBrokerAccess>,
             timeout,
         )
         .unwrap();
@@ -341,7 +341,10 @@ impl Http {
         let fake = Arc::new(Fake {
             sample: Mutex::new(BrokerMetricsSnapshot {
                 ready: true,
-                cores: vec![CoreSample::default(), CoreSample::default()],
+                cores: vec![
+                    CpuCoreMetricsSample::default(),
+                    CpuCoreMetricsSample::default(),
+                ],
                 ..BrokerMetricsSnapshot::default()
             }),
             meta: Mutex::new(meta),
@@ -466,17 +469,17 @@ fn metrics_of_cores_memory_and_throttles() {
             releases: 19,
             ..MemoryMetricsSample::default()
         };
-        sample.cores[0] = CoreSample {
+        sample.cores[0] = CpuCoreMetricsSample {
             turns: 5,
             engine: counted(first),
-            ..CoreSample::default()
+            ..CpuCoreMetricsSample::default()
         };
-        sample.cores[1] = CoreSample {
+        sample.cores[1] = CpuCoreMetricsSample {
             stalls: 1,
             stalled: true,
             connections: 2,
             engine: counted(second),
-            ..CoreSample::default()
+            ..CpuCoreMetricsSample::default()
         };
     }
     // Scrape twice, to check that a scrape reports the broker's counters without incrementing them.

@@ -3,7 +3,7 @@
 use super::topics::http;
 use bytes::Bytes;
 use serde_json::json;
-use vela_engine::CoreMetadataCache;
+use vela_engine::PerCoreMetadataCache;
 use vela_engine::name::TopicName;
 
 const TOPIC: &str = "/admin/v2/persistent/t/n/x";
@@ -66,7 +66,7 @@ fn the_engine_applies_global_policies_where_there_is_no_local_one() {
         "maxProducers": 1, "dispatchRateBySubscription": {"a": rate(1)},
         "global": {"maxProducers": 2, "maxConsumers": 3, "dispatchRateBySubscription": {"a": rate(2), "b": rate(3)}},
     });
-    let mut metadata = CoreMetadataCache::default();
+    let mut metadata = PerCoreMetadataCache::default();
     metadata.apply(
         "topic-policies/persistent/t/n/x",
         Some(&Bytes::from(document.to_string())),

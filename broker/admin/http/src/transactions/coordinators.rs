@@ -20,8 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use vela_control::audit::AdminCaller;
 use vela_control::forward;
 use vela_engine::admin::transactions::{
-    ActiveTransaction, COORDINATORS, CoordinatorStats, ParticipantTxnInfo, TransactionRequest,
-    TransactionResponse, TxnDecision, TxnId, coordinator_topic,
+    ActiveTransaction, COORDINATORS, ParticipantTxnInfo, TransactionRequest, TransactionResponse,
+    TxnCoordinatorStats, TxnDecision, TxnId, coordinator_topic,
 };
 use vela_engine::admin::{AdminResponse, InternalStats, TopicRequest};
 use vela_engine::name::TopicName;
@@ -85,7 +85,7 @@ fn named(params: &QueryParams) -> Result<Option<u64>, ApiError> {
 pub(super) async fn describe(
     api: &ApiState,
     id: Option<u64>,
-) -> Result<Vec<(i32, CoordinatorStats)>, ApiError> {
+) -> Result<Vec<(i32, TxnCoordinatorStats)>, ApiError> {
     let names = match id {
         Some(id) => vec![topic_of(id)?],
         None => all_topics(),
@@ -96,7 +96,7 @@ pub(super) async fn describe(
         AdminResponse::Transaction(TransactionResponse::Coordinator(stats)) => {
             Ok((name.partition(), *stats))
         }
-        AdminResponse::NoTopic => Ok((name.partition(), CoordinatorStats::default())),
+        AdminResponse::NoTopic => Ok((name.partition(), TxnCoordinatorStats::default())),
         other => Err(target::error(name, "", other)),
     });
     all.collect()
@@ -139,7 +139,7 @@ async fn list(api: ApiState, headers: HeaderMap) -> ApiResult {
     Ok(response::value(&all.into()))
 }
 
-fn stats_json(stats: &CoordinatorStats) -> Value {
+fn stats_json(stats: &TxnCoordinatorStats) -> Value {
     // The low watermark: every transaction up to this number is finished.
     let done = stats
         .active

@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use super::PolicyLevel::Topic;
+use super::PolicyHierarchyLevel::Topic;
 use super::topic::{SUBSCRIPTION_RATES, TOPIC_QUOTAS};
 use super::{DELAYED, PolicyDefinition, PolicyEndpointSpec, SUBSCRIPTION_RATE};
 use crate::cluster_list::{CONFIRMED, OF_TOPIC};

@@ -17,7 +17,9 @@ use std::borrow::Cow;
 use serde_json::Value;
 use vela_config::Settings;
 
-pub use self::row::{PolicyDefinition, PolicyEndpointSpec, PolicyLevel, UnsetPolicyResponse};
+pub use self::row::{
+    PolicyDefinition, PolicyEndpointSpec, PolicyHierarchyLevel, UnsetPolicyResponse,
+};
 pub use self::shape::{boolean, integer, sized_integer};
 pub use self::table::*;
 pub use self::values::{
@@ -44,7 +46,7 @@ pub enum PolicyError {
 /// broker.
 #[derive(Copy, Clone)]
 pub struct PolicySources<'a> {
-    /// The topic's policies, as returned by [`topic::PolicyScope::applied`].
+    /// The topic's policies, as returned by [`topic::LocalOrGlobalPolicy::applied`].
     pub topic: &'a JsonDocument,
     /// The policies of the topic's namespace.
     pub namespace: &'a JsonDocument,
@@ -54,11 +56,15 @@ pub struct PolicySources<'a> {
 
 impl<'a> PolicySources<'a> {
     /// Returns a policy's value at one level, or `None` if that level inherits it.
-    pub fn at(&self, level: PolicyLevel, policy: &PolicyDefinition) -> Option<Cow<'a, Value>> {
+    pub fn at(
+        &self,
+        level: PolicyHierarchyLevel,
+        policy: &PolicyDefinition,
+    ) -> Option<Cow<'a, Value>> {
         let document = match level {
-            PolicyLevel::Topic => self.topic,
-            PolicyLevel::Namespace => self.namespace,
-            PolicyLevel::Broker => return policy.default(self.settings).map(Cow::Owned),
+            PolicyHierarchyLevel::Topic => self.topic,
+            PolicyHierarchyLevel::Namespace => self.namespace,
+            PolicyHierarchyLevel::Broker => return policy.default(self.settings).map(Cow::Owned),
         };
         policy.effective(level, document, &self.settings.cluster_name)
     }
@@ -68,19 +74,23 @@ impl<'a> PolicySources<'a> {
     pub fn inherited(
         &self,
         policy: &PolicyDefinition,
-        last: PolicyLevel,
+        last: PolicyHierarchyLevel,
     ) -> Option<Cow<'a, Value>> {
-        let mut levels = PolicyLevel::ALL.into_iter().filter(|it| *it <= last);
+        let mut levels = PolicyHierarchyLevel::ALL
+            .into_iter()
+            .filter(|it| *it <= last);
         let forced = policy.forced(self.settings).map(Cow::Owned);
         forced.or_else(|| levels.find_map(|level| self.at(level, policy)))
     }
 
     /// Returns the effective policies, which the engine enforces.
     pub fn applied(&self) -> AppliedPolicies {
-        let read = |level, document| PolicySet::read(level, document, &self.settings.cluster_name);
+        let read = |level, document| {
+            EnforcedPolicyValues::read(level, document, &self.settings.cluster_name)
+        };
         AppliedPolicies::of(self.settings).with(
-            Some(&read(PolicyLevel::Namespace, self.namespace)),
-            Some(&read(PolicyLevel::Topic, self.topic)),
+            Some(&read(PolicyHierarchyLevel::Namespace, self.namespace)),
+            Some(&read(PolicyHierarchyLevel::Topic, self.topic)),
         )
     }
 }

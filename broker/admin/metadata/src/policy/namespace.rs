@@ -5,11 +5,12 @@ use std::borrow::Cow;
 use serde_json::{Value, json};
 use vela_config::{Settings, Strategy};
 
-use super::PolicyLevel::Namespace;
+use super::PolicyHierarchyLevel::Namespace;
 use super::row::PolicyFieldLayout;
 use super::values::{BYTES_MEMBER, LAG_MEMBER, SECONDS_MEMBER};
 use super::{
-    AppliedPolicies, PolicyDefinition, PolicyEndpointSpec, PolicyError, PolicySet, rules, shape,
+    AppliedPolicies, EnforcedPolicyValues, PolicyDefinition, PolicyEndpointSpec, PolicyError,
+    rules, shape,
 };
 use super::{OFFLOAD, OFFLOAD_BYTES, OFFLOAD_LAG, OFFLOAD_SECONDS, OLD_STRATEGY};
 use crate::JsonDocument;
@@ -83,7 +84,7 @@ pub fn parse(document: &mut JsonDocument, cluster: &str) -> Result<(), PolicyErr
 
 /// Returns the effective policies for a namespace's topics that have no policies of their own.
 pub fn applied(document: &JsonDocument, settings: &Settings) -> AppliedPolicies {
-    let own = PolicySet::read(Namespace, document, &settings.cluster_name);
+    let own = EnforcedPolicyValues::read(Namespace, document, &settings.cluster_name);
     AppliedPolicies::of(settings).with(Some(&own), None)
 }
 

@@ -6,13 +6,13 @@ use serde_json::Value;
 use vela_config::Settings;
 
 use super::PolicyError;
-use super::rules::{PolicyRule, PolicyRuleContext};
+use super::rules::{PolicyValidationContext, PolicyValidationRule};
 use super::shape::{PolicyJsonType, PolicyValueOrigin};
 use crate::{JsonDocument, set_field, set_member};
 
 /// The level at which a policy is set. Each level overrides the levels listed after it.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
-pub enum PolicyLevel {
+pub enum PolicyHierarchyLevel {
     /// The policy is set on a topic.
     Topic,
     /// The policy is set on the topic's namespace.
@@ -21,7 +21,7 @@ pub enum PolicyLevel {
     Broker,
 }
 
-impl PolicyLevel {
+impl PolicyHierarchyLevel {
     /// All levels, from most to least specific.
     pub const ALL: [Self; 3] = [Self::Topic, Self::Namespace, Self::Broker];
 
@@ -76,7 +76,7 @@ pub struct PolicyEndpointSpec {
     pub unset: UnsetPolicyResponse,
     /// The least specific policy level (topic, namespace or broker) that a GET with `applied=true`
     /// falls back to. For some policies, Pulsar stops before the broker level.
-    pub shows_to: PolicyLevel,
+    pub shows_to: PolicyHierarchyLevel,
 }
 
 pub(super) const fn at(name: &'static str, field: &'static str) -> PolicyEndpointSpec {
@@ -88,7 +88,7 @@ pub(super) const fn at(name: &'static str, field: &'static str) -> PolicyEndpoin
         is_put: false,
         is_removable: true,
         unset: UnsetPolicyResponse::Empty,
-        shows_to: PolicyLevel::Broker,
+        shows_to: PolicyHierarchyLevel::Broker,
     }
 }
 
@@ -114,7 +114,7 @@ impl PolicyEndpointSpec {
         put() => is_put = true;
         no_delete() => is_removable = false;
         unset(answer: UnsetPolicyResponse) => unset = answer;
-        shows_to(level: PolicyLevel) => shows_to = level;
+        shows_to(level: PolicyHierarchyLevel) => shows_to = level;
     }
 
     fn member<'a>(&self, cluster: &'a str) -> Option<&'a str> {
@@ -153,7 +153,7 @@ type LegacyPolicyFallbackFn =
 /// The definition of one namespace or topic policy: a row of the policy table.
 pub struct PolicyDefinition {
     pub(super) shape: PolicyJsonType,
-    rule: PolicyRule,
+    rule: PolicyValidationRule,
     namespace: Option<PolicyEndpointSpec>,
     topic: Option<PolicyEndpointSpec>,
     /// The field name in Pulsar's policy events, if it differs from the topic document's field.
@@ -192,7 +192,7 @@ pub(super) const fn policy(shape: PolicyJsonType) -> PolicyDefinition {
 
 impl PolicyDefinition {
     setters! {
-        rule(rule: PolicyRule) => rule = rule;
+        rule(rule: PolicyValidationRule) => rule = rule;
         namespace(place: PolicyEndpointSpec) => namespace = Some(place);
         topic(place: PolicyEndpointSpec) => topic = Some(place);
         event(name: &'static str) => event = Some(name);
@@ -207,7 +207,7 @@ impl PolicyDefinition {
 
     /// Returns the policies that can be set at `level`.
     pub fn all(
-        level: PolicyLevel,
+        level: PolicyHierarchyLevel,
     ) -> impl Iterator<Item = (&'static Self, &'static PolicyEndpointSpec)> {
         let all = super::table::ALL.iter();
         all.filter_map(move |policy| Some((*policy, policy.place(level)?)))
@@ -218,16 +218,16 @@ impl PolicyDefinition {
         std::ptr::eq(self, other)
     }
 
-    pub(super) fn place(&self, level: PolicyLevel) -> Option<&PolicyEndpointSpec> {
+    pub(super) fn place(&self, level: PolicyHierarchyLevel) -> Option<&PolicyEndpointSpec> {
         match level {
-            PolicyLevel::Topic => self.topic.as_ref(),
-            PolicyLevel::Namespace => self.namespace.as_ref(),
-            PolicyLevel::Broker => None,
+            PolicyHierarchyLevel::Topic => self.topic.as_ref(),
+            PolicyHierarchyLevel::Namespace => self.namespace.as_ref(),
+            PolicyHierarchyLevel::Broker => None,
         }
     }
 
     /// Returns the policy's name at `level`, or an empty string if it cannot be set at that level.
-    pub fn name(&self, level: PolicyLevel) -> &'static str {
+    pub fn name(&self, level: PolicyHierarchyLevel) -> &'static str {
         self.place(level).map_or("", |place| place.name)
     }
 
@@ -244,7 +244,7 @@ impl PolicyDefinition {
     /// Fails if the value has the wrong type or violates the policy's validation rule.
     pub fn parse(
         &self,
-        level: PolicyLevel,
+        level: PolicyHierarchyLevel,
         owner: &str,
         value: Value,
     ) -> Result<Option<Value>, PolicyError> {
@@ -271,12 +271,12 @@ impl PolicyDefinition {
 
     pub(super) fn check(
         &self,
-        level: PolicyLevel,
+        level: PolicyHierarchyLevel,
         owner: &str,
         value: &Value,
     ) -> Result<(), PolicyError> {
         let name = self.name(level);
-        (self.rule)(&PolicyRuleContext { level, owner, name }, value)
+        (self.rule)(&PolicyValidationContext { level, owner, name }, value)
     }
 
     /// Returns the policy's value in a stored document, or `None` if it is absent or sets nothing.
@@ -284,7 +284,7 @@ impl PolicyDefinition {
     /// stays in effect.
     pub fn stored<'a>(
         &self,
-        level: PolicyLevel,
+        level: PolicyHierarchyLevel,
         document: &'a JsonDocument,
         cluster: &str,
     ) -> Option<Cow<'a, Value>> {
@@ -298,15 +298,15 @@ impl PolicyDefinition {
     /// Returns the value with which `document` overrides the less specific levels, if any.
     pub(super) fn effective<'a>(
         &self,
-        level: PolicyLevel,
+        level: PolicyHierarchyLevel,
         document: &'a JsonDocument,
         cluster: &str,
     ) -> Option<Cow<'a, Value>> {
         let value = self.stored(level, document, cluster);
         let value = value.filter(|it| (self.acts)(it));
         match level {
-            PolicyLevel::Namespace => (self.older)(value, document),
-            PolicyLevel::Topic | PolicyLevel::Broker => value,
+            PolicyHierarchyLevel::Namespace => (self.older)(value, document),
+            PolicyHierarchyLevel::Topic | PolicyHierarchyLevel::Broker => value,
         }
     }
 

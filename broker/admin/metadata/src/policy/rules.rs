@@ -4,14 +4,15 @@
 use serde_json::Value;
 
 use super::PolicyError::{self, Invalid, Precondition};
-use super::{PolicyDefinition, PolicyLevel, QUOTAS, RETENTION};
+use super::{PolicyDefinition, PolicyHierarchyLevel, QUOTAS, RETENTION};
 
-type PolicyRuleResult = Result<(), PolicyError>;
-pub(super) type PolicyRule = fn(&PolicyRuleContext<'_>, &Value) -> PolicyRuleResult;
+type PolicyValidationResult = Result<(), PolicyError>;
+pub(super) type PolicyValidationRule =
+    fn(&PolicyValidationContext<'_>, &Value) -> PolicyValidationResult;
 
 /// The context of a policy validation, for use in error messages.
-pub(super) struct PolicyRuleContext<'a> {
-    pub(super) level: PolicyLevel,
+pub(super) struct PolicyValidationContext<'a> {
+    pub(super) level: PolicyHierarchyLevel,
     /// The name of the namespace or topic.
     pub(super) owner: &'a str,
     /// The name of the policy.
@@ -22,26 +23,29 @@ fn number(value: &Value, name: &str) -> i64 {
     value[name].as_i64().unwrap_or(0)
 }
 
-pub(super) fn at_least_0(value: &Value, refusal: &str) -> PolicyRuleResult {
+pub(super) fn at_least_0(value: &Value, refusal: &str) -> PolicyValidationResult {
     match value.is_u64() {
         true => Ok(()),
         false => Err(Precondition(refusal.to_owned())),
     }
 }
 
-pub(super) fn not_negative(subject: &PolicyRuleContext<'_>, value: &Value) -> PolicyRuleResult {
+pub(super) fn not_negative(
+    subject: &PolicyValidationContext<'_>,
+    value: &Value,
+) -> PolicyValidationResult {
     at_least_0(value, &format!("{} must be 0 or more", subject.name))
 }
 
-pub(super) fn ttl(subject: &PolicyRuleContext<'_>, value: &Value) -> PolicyRuleResult {
+pub(super) fn ttl(subject: &PolicyValidationContext<'_>, value: &Value) -> PolicyValidationResult {
     let refusal = match subject.level {
-        PolicyLevel::Topic => "Invalid value for message TTL",
+        PolicyHierarchyLevel::Topic => "Invalid value for message TTL",
         _ => "Invalid value for message TTL, message TTL must >= 0",
     };
     at_least_0(value, refusal)
 }
 
-pub(super) fn retention(_: &PolicyRuleContext<'_>, value: &Value) -> PolicyRuleResult {
+pub(super) fn retention(_: &PolicyValidationContext<'_>, value: &Value) -> PolicyValidationResult {
     let time = number(value, "retentionTimeInMinutes");
     let detail = match (time, number(value, "retentionSizeInMB")) {
         (..-1, _) => "time limit must be >= -1",
@@ -56,7 +60,10 @@ pub(super) fn retention(_: &PolicyRuleContext<'_>, value: &Value) -> PolicyRuleR
     Err(Invalid(format!("Invalid retention policy: {detail}")))
 }
 
-pub(super) fn quota(subject: &PolicyRuleContext<'_>, value: &Value) -> PolicyRuleResult {
+pub(super) fn quota(
+    subject: &PolicyValidationContext<'_>,
+    value: &Value,
+) -> PolicyValidationResult {
     let (level, owner) = (subject.level.name(), subject.owner);
     match value["policy"].as_str().unwrap_or_default() {
         "producer_request_hold" | "producer_exception" | "consumer_backlog_eviction" => Ok(()),
@@ -67,7 +74,10 @@ pub(super) fn quota(subject: &PolicyRuleContext<'_>, value: &Value) -> PolicyRul
     }
 }
 
-pub(super) fn persistence(_: &PolicyRuleContext<'_>, value: &Value) -> PolicyRuleResult {
+pub(super) fn persistence(
+    _: &PolicyValidationContext<'_>,
+    value: &Value,
+) -> PolicyValidationResult {
     let names = ["Ensemble", "WriteQuorum", "AckQuorum"];
     let size = |name: &str| number(value, &format!("bookkeeper{name}"));
     if let Some(name) = names.iter().find(|it| !(1..=5).contains(&size(it))) {
@@ -81,7 +91,10 @@ pub(super) fn persistence(_: &PolicyRuleContext<'_>, value: &Value) -> PolicyRul
     }
 }
 
-pub(super) fn auto_creation(_: &PolicyRuleContext<'_>, value: &Value) -> PolicyRuleResult {
+pub(super) fn auto_creation(
+    _: &PolicyValidationContext<'_>,
+    value: &Value,
+) -> PolicyValidationResult {
     let count = value["defaultNumPartitions"].as_i64();
     let detail = match (value["topicType"].as_str(), count) {
         (None, _) if value["allowAutoTopicCreation"] == true => {
@@ -106,7 +119,10 @@ pub(super) fn auto_creation(_: &PolicyRuleContext<'_>, value: &Value) -> PolicyR
 
 /// Rejects every entry filter policy. Vela does not select entry filters by policy, so every filter
 /// name is unknown. An empty list is rejected too.
-pub(super) fn entry_filters(_: &PolicyRuleContext<'_>, value: &Value) -> PolicyRuleResult {
+pub(super) fn entry_filters(
+    _: &PolicyValidationContext<'_>,
+    value: &Value,
+) -> PolicyValidationResult {
     let names = value["entryFilterNames"].as_str().unwrap_or_default();
     let first = names.split(',').map(str::trim).find(|it| !it.is_empty());
     Err(Invalid(match first {
@@ -121,10 +137,10 @@ pub(super) fn entry_filters(_: &PolicyRuleContext<'_>, value: &Value) -> PolicyR
 /// `other` returns the value of another policy.
 pub(super) fn within_retention<'a>(
     policy: &PolicyDefinition,
-    level: PolicyLevel,
+    level: PolicyHierarchyLevel,
     value: &Value,
     other: impl Fn(&PolicyDefinition) -> Option<std::borrow::Cow<'a, Value>>,
-) -> PolicyRuleResult {
+) -> PolicyValidationResult {
     let exceeds = |quota: &Value, retention: &Value| {
         let size = number(retention, "retentionSizeInMB");
         let time = number(retention, "retentionTimeInMinutes");

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use vela_config::{OffloadPolicy, Settings, Strategy, SubTypes, Value as _};
 
-use super::PolicyLevel::{self, Namespace, Topic};
+use super::PolicyHierarchyLevel::{self, Namespace, Topic};
 use super::UnsetPolicyResponse::{Json, Nothing, Setting};
 use super::row::{PolicyDefinition, at, named, policy};
 use super::shape::PolicyJsonType::{
@@ -15,7 +15,7 @@ use super::{namespace, rules};
 use crate::{JsonDocument, cluster_list};
 
 /// Declares the policies. A policy declared with `field: Type` is enforced, and gets that field in
-/// [`PolicySet`] and [`AppliedPolicies`].
+/// [`EnforcedPolicyValues`] and [`AppliedPolicies`].
 macro_rules! policies {
     ($(#[doc = $doc:literal] $name:ident $(, $field:ident: $type:ty)? = $row:expr;)*) => {
         $(
@@ -27,13 +27,13 @@ macro_rules! policies {
 
         /// The enforced policies that one namespace or topic sets. `None` means inherited.
         #[derive(Copy, Clone, Default, PartialEq, Debug)]
-        pub struct PolicySet {
+        pub struct EnforcedPolicyValues {
             $($(#[doc = $doc] pub $field: Option<$type>,)?)*
         }
 
-        impl PolicySet {
+        impl EnforcedPolicyValues {
             /// Reads the policies from a stored document. `cluster` is the local cluster's name.
-            pub fn read(level: PolicyLevel, document: &JsonDocument, cluster: &str) -> Self {
+            pub fn read(level: PolicyHierarchyLevel, document: &JsonDocument, cluster: &str) -> Self {
                 let value = |policy: &PolicyDefinition| policy.effective(level, document, cluster);
                 Self { $($($field: value(&$name).and_then(|it| <$type>::from_json(&it)),)?)* }
             }
@@ -57,7 +57,7 @@ macro_rules! policies {
 
             /// Returns a topic's effective values, by applying its namespace's and its own policies
             /// on top of these broker-level values.
-            pub fn with(&self, namespace: Option<&PolicySet>, topic: Option<&PolicySet>) -> Self {
+            pub fn with(&self, namespace: Option<&EnforcedPolicyValues>, topic: Option<&EnforcedPolicyValues>) -> Self {
                 let mut applied = *self;
                 for set in [namespace, topic].into_iter().flatten() {
                     $($(if let Some(value) = set.$field

@@ -3,7 +3,7 @@
 use serde_json::json;
 use vela_config::Strategy;
 
-use super::PolicyLevel::{Broker, Namespace, Topic};
+use super::PolicyHierarchyLevel::{Broker, Namespace, Topic};
 use super::shape::PolicyJsonType;
 use super::*;
 use crate::cluster_list::CONFIRMED;
@@ -17,7 +17,7 @@ fn document(value: Value) -> JsonDocument {
 /// Calls `read` with policy sources that consist of one document at `level` and the default
 /// settings.
 fn with<T>(
-    level: PolicyLevel,
+    level: PolicyHierarchyLevel,
     only: &JsonDocument,
     read: impl FnOnce(&PolicySources<'_>) -> T,
 ) -> T {
@@ -29,8 +29,8 @@ fn with<T>(
     })
 }
 
-fn enforced(namespace: &Value) -> PolicySet {
-    PolicySet::read(Namespace, &document(namespace.clone()), HERE)
+fn enforced(namespace: &Value) -> EnforcedPolicyValues {
+    EnforcedPolicyValues::read(Namespace, &document(namespace.clone()), HERE)
 }
 
 /// Returns a valid, normalized value that differs from `default`.
@@ -77,7 +77,7 @@ fn spelled(value: &Value, spelling: &str) -> Value {
 /// Returns the stored document that results from each way of submitting a policy value.
 fn ways_in(
     policy: &PolicyDefinition,
-    level: PolicyLevel,
+    level: PolicyHierarchyLevel,
     normal: &Value,
     spelling: &str,
 ) -> Vec<(&'static str, JsonDocument)> {
@@ -129,8 +129,8 @@ fn ways_in(
 fn each_policy_is_enforced_as_it_is_shown_by_every_way_in() {
     let settings = Settings::default();
     let defaults = AppliedPolicies::of(&settings);
-    let rows =
-        PolicyLevel::ALL.map(|level| PolicyDefinition::all(level).map(move |it| (level, it.0)));
+    let rows = PolicyHierarchyLevel::ALL
+        .map(|level| PolicyDefinition::all(level).map(move |it| (level, it.0)));
     for (level, policy) in rows.into_iter().flatten() {
         let normal = sample(policy.shape, &policy.default(&settings).unwrap_or_default());
         let is_applied =
@@ -183,11 +183,11 @@ fn a_stored_value_that_was_never_enforced_deletes_nothing() {
         policy,
         ..BacklogQuota::default()
     });
-    let harmless = PolicySet {
+    let harmless = EnforcedPolicyValues {
         inactive: Some(InactiveTopicPolicy::default()),
         size_quota: unlimited,
         age_quota: unlimited,
-        ..PolicySet::default()
+        ..EnforcedPolicyValues::default()
     };
     assert_eq!(enforced(&stored), harmless);
     let stored = document(stored);

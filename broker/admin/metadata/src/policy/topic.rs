@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::PolicyLevel::{Broker, Topic};
+use super::PolicyHierarchyLevel::{Broker, Topic};
 use super::values::PolicyValue;
 use super::{DispatchRate, MAX_MESSAGE_SIZE, PolicyDefinition, PolicyError, PolicySources, rules};
 use crate::{JsonDocument, members};
@@ -21,20 +21,20 @@ pub const SUBSCRIPTION_RATES: &str = "dispatchRateBySubscription";
 
 /// Selects a topic's local or global policies. Changing one set never changes the other.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum PolicyScope {
+pub enum LocalOrGlobalPolicy {
     /// The policies that apply only on this cluster.
     Local,
     /// The policies that are replicated to all clusters.
     Global,
 }
 
-impl PolicyScope {
+impl LocalOrGlobalPolicy {
     /// Extracts this scope's policies from a topic's document.
     pub fn stored(self, mut document: JsonDocument) -> JsonDocument {
         match (self, document.remove(GLOBAL)) {
-            (PolicyScope::Local, _) => document,
-            (PolicyScope::Global, Some(Value::Object(global))) => global,
-            (PolicyScope::Global, _) => JsonDocument::new(),
+            (LocalOrGlobalPolicy::Local, _) => document,
+            (LocalOrGlobalPolicy::Global, Some(Value::Object(global))) => global,
+            (LocalOrGlobalPolicy::Global, _) => JsonDocument::new(),
         }
     }
 
@@ -42,8 +42,8 @@ impl PolicyScope {
     /// global scope.
     pub fn applied(self, document: JsonDocument) -> JsonDocument {
         match self {
-            PolicyScope::Local => effective_policies(document),
-            PolicyScope::Global => self.stored(document),
+            LocalOrGlobalPolicy::Local => effective_policies(document),
+            LocalOrGlobalPolicy::Global => self.stored(document),
         }
     }
 
@@ -53,7 +53,7 @@ impl PolicyScope {
         document: &mut JsonDocument,
         change: impl FnOnce(&mut JsonDocument) -> T,
     ) -> T {
-        if self == PolicyScope::Local {
+        if self == LocalOrGlobalPolicy::Local {
             return change(document);
         }
         let mut global = self.stored(document.clone());

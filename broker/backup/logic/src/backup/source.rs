@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use vela_base::format::Format;
 
-use crate::format::{BackupFileEntry, BackupMetadata, ShardBackupSnapshot};
+use crate::format::{BackupFileEntry, MetadataStoreBackup, ShardBackupSnapshot};
 use crate::{BucketStatus, ObjectStoreError};
 
 /// A point-in-time snapshot of a data directory.
@@ -18,7 +18,7 @@ pub struct DataDirSnapshot {
     pub metadata_version: u64,
     /// The contents of the metadata store, read after the shards, and the upper bound of the ledger
     /// ids reserved there. `None` if the backup already has this version of the metadata.
-    pub metadata: Option<(BackupMetadata, u64)>,
+    pub metadata: Option<(MetadataStoreBackup, u64)>,
     /// The storage format version of the data directory, read after everything else.
     pub format: Format,
 }

@@ -7,10 +7,10 @@ mod target;
 mod upload;
 
 pub use self::choice::RestoreTimeArg;
-pub use self::source::{CopyDestination, RestorePointSource};
+pub use self::source::{RestorePointSource, ShardCopyDestination};
 pub use self::target::{
-    ClusterCopyOutcome, TargetCluster, check_target, check_unfinished_copy, migrate, open_target,
-    refuse_foreign_objects, unfinished_copy,
+    ClusterCopyOutcome, CopyTargetCluster, check_target, check_unfinished_copy, migrate,
+    open_target, refuse_foreign_objects, unfinished_copy,
 };
 
-type CopyError = Box<dyn std::error::Error>;
+type DataCopyError = Box<dyn std::error::Error>;

@@ -7,27 +7,27 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use vela_backup::LEDGER_MARGIN;
-use vela_backup_io::OpenRestorePoint;
+use vela_backup_io::OpenedRestorePoint;
 use vela_base::format::Format;
 use vela_cluster::files::BucketFileService;
-use vela_cluster::format::ShardManifest;
+use vela_cluster::format::ShardStorageManifest;
 use vela_cluster::points::{ClusterRestorePoint, RestorePointDeletionLock};
 use vela_cluster::reader::brokers_after;
-use vela_cluster::repair::StoredClusterShard;
+use vela_cluster::repair::BucketShardReader;
 use vela_config::Settings;
 use vela_log::stored::{self, StoredShard};
 use vela_log::wal::WalError;
-use vela_log::{RecoverError, TopicState};
+use vela_log::{ShardRecoveryError, TopicState};
 use vela_log_io::file::{FileWalOptions, random_nonce};
 use vela_log_io::reshard::{
-    CopyIdLowerBounds, CopyProgressCallback, ReshardError, ReshardPlan, write_shards,
+    CopyProgressCallback, MinEpochAndLedgerId, ReshardError, ReshardPlan, write_shards,
 };
 use vela_object_store::{BucketClient, ObjectStoreError, RestorePointId};
 use vela_object_store_io::{ObjectStoreBucket, connect, connect_journal, run};
 
-use super::CopyError;
+use super::DataCopyError;
 use super::choice::{RestorePointQuery, RestoreTimeArg};
-use super::target::{CACHE_BYTES, ClusterCopyOutcome, TargetCluster};
+use super::target::{CACHE_BYTES, ClusterCopyOutcome, CopyTargetCluster};
 use crate::store::journal_bucket_url;
 
 /// Number of shard ownership epochs that a restored copy skips, because the source may have used
@@ -35,19 +35,19 @@ use crate::store::journal_bucket_url;
 const EPOCH_MARGIN: u64 = 256;
 
 /// The destination to which a copy writes its shards.
-pub enum CopyDestination<'a> {
+pub enum ShardCopyDestination<'a> {
     /// A data directory. The fields are the arguments of [`write_shards`].
     Directory(&'a Path, Format, [u64; 2], &'a FileWalOptions),
     /// A new cluster.
-    Cluster(&'a TargetCluster<'a>),
+    Cluster(&'a CopyTargetCluster<'a>),
 }
 
-impl CopyDestination<'_> {
+impl ShardCopyDestination<'_> {
     async fn fill(
         self,
         plan: ReshardPlan<impl StoredShard>,
         progress: CopyProgressCallback<'_>,
-    ) -> Result<ClusterCopyOutcome, CopyError> {
+    ) -> Result<ClusterCopyOutcome, DataCopyError> {
         match self {
             Self::Cluster(cluster) => cluster.fill(plan, progress).await,
             Self::Directory(dir, format, epochs, options) => {
@@ -66,7 +66,7 @@ struct LostObjectError(String);
 
 enum CopySourceKind {
     Cluster(ClusterRestorePoint),
-    Backup(OpenRestorePoint),
+    Backup(OpenedRestorePoint),
 }
 
 /// A restore point that is open as the source of a copy. The only write to its bucket is an object
@@ -81,7 +81,7 @@ pub struct RestorePointSource {
     pub metadata: Vec<(String, Bytes)>,
     /// Lower bounds for new shard ownership epochs and ledger ids. They exceed all values that the
     /// source may have assigned, even after the restore point.
-    pub floors: CopyIdLowerBounds,
+    pub floors: MinEpochAndLedgerId,
     /// The settings for accessing the source, with the source's own `journalUrl`.
     settings: Settings,
     kind: CopySourceKind,
@@ -98,7 +98,7 @@ impl RestorePointSource {
         settings: &Settings,
         at: Option<&RestoreTimeArg>,
         earlier: &[u8],
-    ) -> Result<Self, CopyError> {
+    ) -> Result<Self, DataCopyError> {
         let is_cluster = crate::is_cluster_prefix(settings)?;
         let open = async {
             let bucket = connect(settings)?;
@@ -152,7 +152,8 @@ impl RestorePointSource {
             .iter()
             .chain(&newest.shards)
             .map(|it| &it.manifest);
-        let mark = |it: &ShardManifest| str::from_utf8(&it.ledger_mark).ok()?.parse::<u64>().ok();
+        let mark =
+            |it: &ShardStorageManifest| str::from_utf8(&it.ledger_mark).ok()?.parse::<u64>().ok();
         let reserved = manifests.clone().filter_map(mark).max().unwrap_or(0);
         let ledger_end = reserved.saturating_mul(point.cluster.shards.into());
         let keys = point.metadata(bucket).await?.into_iter();
@@ -173,7 +174,7 @@ impl RestorePointSource {
     }
 
     fn of_backup(settings: &Settings, id: RestorePointId) -> Result<Self, ObjectStoreError> {
-        let point = OpenRestorePoint::open(settings, Some(id.wall_ms))?;
+        let point = OpenedRestorePoint::open(settings, Some(id.wall_ms))?;
         let restore = &point.restore;
         if restore.point.is_partial {
             tracing::warn!(
@@ -217,7 +218,7 @@ impl RestorePointSource {
     ///
     /// # Errors
     /// Returns a message for the operator.
-    pub fn refuse_overlap(&self, new: &Settings) -> Result<(), CopyError> {
+    pub fn refuse_overlap(&self, new: &Settings) -> Result<(), DataCopyError> {
         let url = |it: &Settings| connect(it).map(|it| it.0.report().status().url);
         let folder = |url: &str| format!("{}/", url.trim_end_matches('/'));
         let own = [
@@ -282,7 +283,7 @@ impl RestorePointSource {
         &self,
         needs_shard: &dyn Fn(u32, u32) -> bool,
         visit: &mut dyn FnMut(&TopicState),
-    ) -> Result<(), CopyError> {
+    ) -> Result<(), DataCopyError> {
         let read = async {
             match &self.kind {
                 CopySourceKind::Backup(point) => {
@@ -299,7 +300,7 @@ impl RestorePointSource {
                         manifests.filter(|it| needs_shard(it.shard, point.cluster.shards))
                     {
                         visit_shard(
-                            &StoredClusterShard::open(Rc::clone(&files), manifest).await?,
+                            &BucketShardReader::open(Rc::clone(&files), manifest).await?,
                             visit,
                         )
                         .await?;
@@ -321,9 +322,9 @@ impl RestorePointSource {
         &self,
         shards: u32,
         shard_of: &dyn Fn(&str) -> Option<u32>,
-        to: CopyDestination<'_>,
+        to: ShardCopyDestination<'_>,
         progress: CopyProgressCallback<'_>,
-    ) -> Result<ClusterCopyOutcome, CopyError> {
+    ) -> Result<ClusterCopyOutcome, DataCopyError> {
         let copy = async {
             match &self.kind {
                 CopySourceKind::Backup(point) => {
@@ -353,8 +354,8 @@ impl RestorePointSource {
         shards: u32,
         shard_of: &dyn Fn(&str) -> Option<u32>,
         progress: CopyProgressCallback<'_>,
-    ) -> Result<ReshardPlan<StoredClusterShard<ObjectStoreBucket>>, CopyError> {
-        let bytes = |it: &ShardManifest| {
+    ) -> Result<ReshardPlan<BucketShardReader<ObjectStoreBucket>>, DataCopyError> {
+        let bytes = |it: &ShardStorageManifest| {
             let segments = it.segments.iter().map(|it| it.bytes);
             segments
                 .chain(it.checkpoint.map(|it| it.bytes))
@@ -366,12 +367,12 @@ impl RestorePointSource {
         let mut plan = ReshardPlan::new(shards);
         for manifest in manifests {
             progress("loading the shards", done, total);
-            let shard = StoredClusterShard::open(Rc::clone(&files), manifest).await?;
+            let shard = BucketShardReader::open(Rc::clone(&files), manifest).await?;
             let mut losses = shard.inventory().damage.clone();
             match plan
                 .add_part(shard, shard_of)
                 .await
-                .map_err(CopyError::from)
+                .map_err(DataCopyError::from)
             {
                 Ok(()) => {
                     losses = plan
@@ -395,8 +396,8 @@ impl RestorePointSource {
     /// left to time out, so that a rerun still finds the restore point.
     async fn held<T>(
         &self,
-        work: impl Future<Output = Result<T, CopyError>>,
-    ) -> Result<T, CopyError> {
+        work: impl Future<Output = Result<T, DataCopyError>>,
+    ) -> Result<T, DataCopyError> {
         let bucket = connect(&self.settings)?;
         let (mut hold, _) =
             RestorePointDeletionLock::take(&bucket, self.id, random_nonce()).await?;
@@ -428,15 +429,15 @@ async fn visit_shard(
     Ok(())
 }
 
-fn floors(epochs: impl Iterator<Item = u64>, first_ledger: u64) -> CopyIdLowerBounds {
-    CopyIdLowerBounds {
+fn floors(epochs: impl Iterator<Item = u64>, first_ledger: u64) -> MinEpochAndLedgerId {
+    MinEpochAndLedgerId {
         epoch: epochs.max().unwrap_or(0) + EPOCH_MARGIN,
         ledger: i64::try_from(first_ledger).unwrap_or(i64::MAX),
     }
 }
 
 /// Returns a description of the lost or damaged data, or `None` if `error` has another cause.
-fn damage(error: &CopyError) -> Option<String> {
+fn damage(error: &DataCopyError) -> Option<String> {
     let text = match error.downcast_ref() {
         Some(ReshardError::Damaged {
             topic,
@@ -445,7 +446,7 @@ fn damage(error: &CopyError) -> Option<String> {
         }) => {
             format!("entry {at} of {topic} cannot be read: {cause}")
         }
-        Some(ReshardError::Log(cause) | ReshardError::Recover(RecoverError::Log(cause))) => {
+        Some(ReshardError::Log(cause) | ReshardError::Recover(ShardRecoveryError::Log(cause))) => {
             matches!(cause, WalError::Corrupt { .. }).then(|| cause.to_string())?
         }
         Some(ReshardError::Recover(cause)) => cause.to_string(),
@@ -465,7 +466,7 @@ fn damage(error: &CopyError) -> Option<String> {
 }
 
 /// Appends advice to `error` on how the operator can proceed.
-fn explain(error: CopyError, is_cluster: bool) -> CopyError {
+fn explain(error: DataCopyError, is_cluster: bool) -> DataCopyError {
     let remedy = match is_cluster {
         true => "run `vela repair` on the cluster, and give --at a time after that",
         false => {

@@ -6,23 +6,23 @@ use bytes::Bytes;
 use futures_util::future::{Either, select};
 use prost::Message;
 use vela_base::format::Format;
-use vela_cluster::files::{BucketFileService, FileWorkSender};
+use vela_cluster::files::{BucketFileService, ShardFileTaskSender};
 use vela_cluster::format::{CLUSTER, ClusterRecord};
-use vela_cluster::import::{self, ClusterImport};
+use vela_cluster::import::{self, ClusterDataImport};
 use vela_cluster::store::CoordinationStore;
 use vela_cluster::{create_or_read_cluster, test_store};
 use vela_config::Settings;
 use vela_log::stored::StoredShard;
 use vela_log_io::reshard::{
-    CopyIdLowerBounds, CopyProgressCallback, ReshardPlan, ReshardSummary, StagedShards,
+    CopyProgressCallback, MinEpochAndLedgerId, ReshardPlan, ReshardSummary, StagedReshardOutput,
 };
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 use vela_object_store_io::{connect, run};
 
-use super::CopyError;
+use super::DataCopyError;
 use super::upload::NewShardUploader;
 use crate::snapshot::DryRunMetadataStore;
-use crate::{ClusterBuckets, MetadataStore, founding};
+use crate::{ClusterStorageBuckets, MetadataStore, founding};
 
 /// Size in bytes of each read cache that a copy uses for cluster files: one for the source and one
 /// for the target.
@@ -50,7 +50,7 @@ async fn is_marked(bucket: &BucketClient<impl Bucket>) -> Result<bool, ObjectSto
 /// Returns a message for the operator.
 pub fn refuse_foreign_objects(settings: &Settings) -> Result<(), ObjectStoreError> {
     run(async {
-        let buckets = ClusterBuckets::open(settings)?;
+        let buckets = ClusterStorageBuckets::open(settings)?;
         let storage_url = buckets.storage.0.report().status().url;
         for (bucket, url) in [
             (&buckets.storage, &storage_url),
@@ -85,10 +85,10 @@ pub fn refuse_foreign_objects(settings: &Settings) -> Result<(), ObjectStoreErro
 ///
 /// # Errors
 /// Fails if the metadata store or a bucket cannot be used.
-pub fn open_target(settings: &Settings, format: Format) -> Result<ClusterRecord, CopyError> {
+pub fn open_target(settings: &Settings, format: Format) -> Result<ClusterRecord, DataCopyError> {
     let open = async {
         let etcd = MetadataStore::new(settings).map_err(ObjectStoreError::Refused)?;
-        let buckets = ClusterBuckets::open(settings)?;
+        let buckets = ClusterStorageBuckets::open(settings)?;
         check_prefix(settings, &etcd, &buckets).await?;
         let mut founding = founding(settings, &buckets, Vec::new())?;
         founding.record.migrating = true;
@@ -105,7 +105,7 @@ pub fn open_target(settings: &Settings, format: Format) -> Result<ClusterRecord,
 async fn check_prefix(
     settings: &Settings,
     etcd: &impl CoordinationStore,
-    buckets: &ClusterBuckets,
+    buckets: &ClusterStorageBuckets,
 ) -> Result<(), ObjectStoreError> {
     // Shards that the metadata store records as copied would be missing under a bucket prefix that
     // has no cluster marker.
@@ -137,11 +137,11 @@ pub fn check_unfinished_copy(settings: &Settings) -> Result<Bytes, ObjectStoreEr
 /// # Errors
 /// Fails like `open_target`, except that the id of an existing cluster is not compared with the id
 /// in the buckets.
-pub fn check_target(settings: &Settings) -> Result<ClusterRecord, CopyError> {
+pub fn check_target(settings: &Settings) -> Result<ClusterRecord, DataCopyError> {
     let check = async {
         let (mut snapshot, buckets) = (
             DryRunMetadataStore::take(settings).await?,
-            ClusterBuckets::open(settings)?,
+            ClusterStorageBuckets::open(settings)?,
         );
         snapshot.skips_initialize = true;
         check_prefix(settings, &snapshot, &buckets).await?;
@@ -172,7 +172,7 @@ pub struct ClusterCopyOutcome {
 
 /// A target cluster from [`open_target`], with the metadata and initial counters that a copy stores
 /// in addition to the shards.
-pub struct TargetCluster<'a> {
+pub struct CopyTargetCluster<'a> {
     /// The settings that name the cluster's bucket and metadata store.
     pub settings: &'a Settings,
     /// The cluster's record in the metadata store.
@@ -181,20 +181,20 @@ pub struct TargetCluster<'a> {
     /// the same token resumes after the last complete shard. With another token it starts over.
     pub token: Bytes,
     /// The initial values of the cluster's shard ownership epochs and ledger ids.
-    pub floors: CopyIdLowerBounds,
+    pub floors: MinEpochAndLedgerId,
     /// The metadata keys and values to store in the new cluster, sorted by key.
     pub metadata: &'a [(String, Bytes)],
 }
 
-impl TargetCluster<'_> {
+impl CopyTargetCluster<'_> {
     /// Stores the token that lets an interrupted copy resume, before [`Self::fill`] is called.
     ///
     /// # Errors
-    /// Fails like [`ClusterImport::begin`].
+    /// Fails like [`ClusterDataImport::begin`].
     pub fn begin(&self) -> Result<(), ObjectStoreError> {
         run(async {
             let etcd = MetadataStore::new(self.settings).map_err(ObjectStoreError::Refused)?;
-            ClusterImport::begin(&etcd, &connect(self.settings)?, self.token.clone())
+            ClusterDataImport::begin(&etcd, &connect(self.settings)?, self.token.clone())
                 .await
                 .map(drop)
         })
@@ -209,19 +209,19 @@ impl TargetCluster<'_> {
         &self,
         plan: ReshardPlan<impl StoredShard>,
         progress: CopyProgressCallback<'_>,
-    ) -> Result<ClusterCopyOutcome, CopyError> {
+    ) -> Result<ClusterCopyOutcome, DataCopyError> {
         let (etcd, storage) = (MetadataStore::new(self.settings)?, connect(self.settings)?);
-        let import = ClusterImport::begin(&etcd, &storage, self.token.clone()).await?;
+        let import = ClusterDataImport::begin(&etcd, &storage, self.token.clone()).await?;
         let (files, (_lane, end)) = (
             BucketFileService::new(connect(self.settings)?.0, CACHE_BYTES),
-            FileWorkSender::new(),
+            ShardFileTaskSender::new(),
         );
         let lacking = |shard| import.as_ref().filter(|it| !it.done.contains(&shard));
         let shards = (0..plan.shards()).filter_map(lacking).count() as u32;
         let open = |shard| {
             Ok(lacking(shard).map(|import| NewShardUploader::new(self, import, &files, shard)))
         };
-        // `serve` runs the read-ahead tasks, and returns only when the work channel (`FileWorkSender`) is
+        // `serve` runs the read-ahead tasks, and returns only when the work channel (`ShardFileTaskSender`) is
         // dropped.
         let serve = Rc::clone(&files).serve(end);
         let summary = match select(Box::pin(plan.copy(open, progress)), Box::pin(serve)).await {
@@ -237,7 +237,7 @@ impl TargetCluster<'_> {
     }
 }
 
-/// Runs [`TargetCluster::fill`] with shards that are staged in a data directory. Returns the number of
+/// Runs [`CopyTargetCluster::fill`] with shards that are staged in a data directory. Returns the number of
 /// shards that this run uploaded.
 ///
 /// # Errors
@@ -245,20 +245,20 @@ impl TargetCluster<'_> {
 pub fn migrate(
     settings: &Settings,
     record: ClusterRecord,
-    staged: &StagedShards,
+    staged: &StagedReshardOutput,
     metadata: &[(String, Bytes)],
-) -> Result<u32, CopyError> {
+) -> Result<u32, DataCopyError> {
     let fill = async {
         let mut plan = ReshardPlan::new(record.shards);
         for shard in 0..record.shards {
             plan.add(staged.stored(shard)?, &|_| shard).await?;
         }
         let (token, epoch, ledger) = (staged.token.clone(), staged.epoch, staged.ledger_floor);
-        let cluster = TargetCluster {
+        let cluster = CopyTargetCluster {
             settings,
             record,
             token,
-            floors: CopyIdLowerBounds { epoch, ledger },
+            floors: MinEpochAndLedgerId { epoch, ledger },
             metadata,
         };
         Ok(cluster.fill(plan, &|_, _, _| {}).await?.shards)

@@ -11,16 +11,16 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 use ring::hmac;
 use vela_cluster::files::{BucketFileService, BucketShardStorage, PART_BYTES, packed};
-use vela_cluster::format::{SegmentRef, ShardManifest, StoredCheckpoint};
-use vela_cluster::import::ClusterImport;
+use vela_cluster::format::{SegmentRef, ShardStorageManifest, StoredCheckpoint};
+use vela_cluster::import::ClusterDataImport;
 use vela_log::block::{BLOCK_LEN_MAX, Block};
-use vela_log::sorted::{ShardFileId, ShardFileSystem, SortedTableList, TableOutputParams};
+use vela_log::sorted::{NewSortedTableParams, ShardFileId, ShardFileSystem, SortedTableList};
 use vela_log::wal::{Checkpoint, WalError};
 use vela_log::{Format, checkpoint};
-use vela_log_io::reshard::{CopyTargetShard, NewShardParams, ReshardError};
+use vela_log_io::reshard::{CopyTargetShard, ReshardError, ShardFileWriteParams};
 use vela_object_store_io::ObjectStoreBucket;
 
-use super::target::TargetCluster;
+use super::target::CopyTargetCluster;
 use crate::MetadataStore;
 
 /// Maximum size of a log segment in bytes, unless a single log block is larger.
@@ -31,8 +31,8 @@ const FILE_BYTES: u64 = 64 << 20;
 const FIRST: u64 = 1;
 
 pub(super) struct NewShardUploader<'a> {
-    cluster: &'a TargetCluster<'a>,
-    import: &'a ClusterImport<'a, MetadataStore>,
+    cluster: &'a CopyTargetCluster<'a>,
+    import: &'a ClusterDataImport<'a, MetadataStore>,
     files: &'a Rc<BucketFileService<ObjectStoreBucket>>,
     shard: u32,
     segments: Vec<SegmentRef>,
@@ -42,8 +42,8 @@ pub(super) struct NewShardUploader<'a> {
 
 impl<'a> NewShardUploader<'a> {
     pub(super) fn new(
-        cluster: &'a TargetCluster<'a>,
-        import: &'a ClusterImport<'a, MetadataStore>,
+        cluster: &'a CopyTargetCluster<'a>,
+        import: &'a ClusterDataImport<'a, MetadataStore>,
         files: &'a Rc<BucketFileService<ObjectStoreBucket>>,
         shard: u32,
     ) -> Self {
@@ -86,20 +86,20 @@ impl<'a> NewShardUploader<'a> {
 }
 
 impl CopyTargetShard for NewShardUploader<'_> {
-    fn layout(&self) -> NewShardParams {
+    fn layout(&self) -> ShardFileWriteParams {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.cluster.record.secret);
         let tag = hmac::sign(
             &key,
             &[b"salts of a copy ", &self.cluster.token[..]].concat(),
         );
         let mut random = tag.as_ref();
-        NewShardParams {
+        ShardFileWriteParams {
             epoch: FIRST,
             nonce: random.get_u64(),
             next_seq: 1,
             block_len_max: BLOCK_LEN_MAX,
             last_entry: None,
-            table: TableOutputParams {
+            table: NewSortedTableParams {
                 table: FIRST,
                 salt: random.get_u32(),
                 file_bytes: FILE_BYTES,
@@ -140,7 +140,7 @@ impl CopyTargetShard for NewShardUploader<'_> {
     }
 
     async fn commit(self, Checkpoint { upto, data }: Checkpoint) -> Result<(), ReshardError> {
-        let (shard, TargetCluster { floors, record, .. }) = (self.shard, self.cluster);
+        let (shard, CopyTargetCluster { floors, record, .. }) = (self.shard, self.cluster);
         self.import.check().await.map_err(io::Error::other)?;
         let stored = StoredCheckpoint {
             segments: self.segments,
@@ -148,14 +148,14 @@ impl CopyTargetShard for NewShardUploader<'_> {
         };
         let put = self.files.put_checkpoint(shard, (FIRST, 1), stored);
         let mark = floors.ledger.unsigned_abs().div_ceil(record.shards.into());
-        let mut manifest = ShardManifest {
+        let mut manifest = ShardStorageManifest {
             shard,
             epoch: floors.epoch,
             last: upto,
             checkpoint: Some(put.await.map_err(io::Error::other)?),
             ledger_mark: mark.to_string().into(),
             last_table: FIRST,
-            ..ShardManifest::default()
+            ..ShardStorageManifest::default()
         };
         let state = self
             .files
@@ -198,7 +198,7 @@ fn of_target(error: WalError) -> WalError {
 /// target cluster.
 struct ImportedShardStorage<'a>(
     BucketShardStorage<ObjectStoreBucket>,
-    &'a ClusterImport<'a, MetadataStore>,
+    &'a ClusterDataImport<'a, MetadataStore>,
 );
 
 impl ImportedShardStorage<'_> {

@@ -79,9 +79,9 @@ impl EtcdTimeouts {
 /// Adapts a hyper connection for tonic. Tonic's own channel would reconnect and queue requests
 /// without the caller noticing.
 #[derive(Clone, Debug)]
-struct Http2Service(SendRequest<Body>);
+struct GrpcChannelAdapter(SendRequest<Body>);
 
-impl tower_service::Service<http::Request<Body>> for Http2Service {
+impl tower_service::Service<http::Request<Body>> for GrpcChannelAdapter {
     type Response = http::Response<hyper::body::Incoming>;
     type Error = hyper::Error;
     type Future = future::BoxFuture<'static, hyper::Result<Self::Response>>;
@@ -98,7 +98,7 @@ impl tower_service::Service<http::Request<Body>> for Http2Service {
 /// A connection to etcd, with its auth token if a user is configured.
 #[derive(Debug)]
 pub(super) struct EtcdConnection {
-    http: Http2Service,
+    http: GrpcChannelAdapter,
     origin: http::Uri,
     credentials: Arc<EtcdCredentials>,
     token: Mutex<Option<AsciiMetadataValue>>,
@@ -212,7 +212,7 @@ impl EtcdConnection {
         Ok(response.await?.into_inner())
     }
 
-    async fn grpc(&self) -> Result<tonic::client::Grpc<Http2Service>, Status> {
+    async fn grpc(&self) -> Result<tonic::client::Grpc<GrpcChannelAdapter>, Status> {
         let mut grpc = tonic::client::Grpc::with_origin(self.http.clone(), self.origin.clone())
             .max_decoding_message_size(RESPONSE_BYTES_MAX);
         grpc.ready().await.map_err(|error| unavailable(&error))?;
@@ -280,7 +280,7 @@ fn meaning(origin: &http::Uri, status: &Status) -> StoreError {
 
 async fn handshake(
     socket: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-) -> Result<Http2Service, Status> {
+) -> Result<GrpcChannelAdapter, Status> {
     let (sender, connection) = http2::Builder::new(TokioExecutor::new())
         .handshake(TokioIo::new(socket))
         .await
@@ -291,7 +291,7 @@ async fn handshake(
             tracing::debug!("a connection to etcd has ended: {}", causes(&error));
         }
     });
-    Ok(Http2Service(sender))
+    Ok(GrpcChannelAdapter(sender))
 }
 
 /// Returns whether `message` says that the auth token has expired or predates a change of users or

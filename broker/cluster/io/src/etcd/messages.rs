@@ -20,8 +20,8 @@ macro_rules! calls {
 }
 
 calls! {
-    RangeRequest -> RangeResponse = "KV/Range";
-    TxnRequest -> TxnResponse = "KV/Txn";
+    EtcdRangeRequest -> EtcdRangeResponse = "KV/Range";
+    EtcdTxnRequest -> EtcdTxnResponse = "KV/Txn";
     WatchRequest -> WatchResponse = "Watch/Watch";
     LeaseGrantRequest -> LeaseResponse = "Lease/LeaseGrant";
     LeaseKeepAliveRequest -> LeaseResponse = "Lease/LeaseKeepAlive";
@@ -49,7 +49,7 @@ pub(super) struct KeyValue {
 }
 
 #[derive(Clone, Message)]
-pub(super) struct RangeRequest {
+pub(super) struct EtcdRangeRequest {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
     #[prost(bytes = "bytes", tag = "2")]
@@ -63,7 +63,7 @@ pub(super) struct RangeRequest {
 }
 
 #[derive(Clone, Message)]
-pub(super) struct RangeResponse {
+pub(super) struct EtcdRangeResponse {
     #[prost(message, required, tag = "1")]
     pub header: ResponseHeader,
     #[prost(message, repeated, tag = "2")]
@@ -72,15 +72,15 @@ pub(super) struct RangeResponse {
     pub more: bool,
 }
 
-/// Values of [`TxnCompare::result`].
+/// Values of [`EtcdTxnCompare::result`].
 pub(super) const EQUAL: i32 = 0;
 pub(super) const GREATER: i32 = 1;
 
-/// The value of [`TxnCompare::target`] for the revision of a key's last change.
+/// The value of [`EtcdTxnCompare::target`] for the revision of a key's last change.
 pub(super) const MOD: i32 = 2;
 
 #[derive(Clone, Message)]
-pub(super) struct TxnCompare {
+pub(super) struct EtcdTxnCompare {
     #[prost(int32, tag = "1")]
     pub result: i32,
     #[prost(int32, tag = "2")]
@@ -109,7 +109,7 @@ pub(super) struct DeleteRangeRequest {
 
 /// One operation of a transaction. Exactly one field is set.
 #[derive(Clone, Message)]
-pub(super) struct RequestOp {
+pub(super) struct EtcdTxnOp {
     #[prost(message, optional, tag = "2")]
     pub request_put: Option<PutRequest>,
     #[prost(message, optional, tag = "3")]
@@ -117,15 +117,15 @@ pub(super) struct RequestOp {
 }
 
 #[derive(Clone, Message)]
-pub(super) struct TxnRequest {
+pub(super) struct EtcdTxnRequest {
     #[prost(message, repeated, tag = "1")]
-    pub compare: Vec<TxnCompare>,
+    pub compare: Vec<EtcdTxnCompare>,
     #[prost(message, repeated, tag = "2")]
-    pub success: Vec<RequestOp>,
+    pub success: Vec<EtcdTxnOp>,
 }
 
 #[derive(Clone, Message)]
-pub(super) struct TxnResponse {
+pub(super) struct EtcdTxnResponse {
     #[prost(message, required, tag = "1")]
     pub header: ResponseHeader,
     #[prost(bool, tag = "2")]

@@ -15,9 +15,9 @@ use futures_util::stream::StreamExt;
 use link::{EtcdConnection, EtcdTimeouts};
 use member::EtcdMemberPool;
 use messages::{
-    DeleteRangeRequest, KeyValue, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
-    PutRequest, RangeRequest, RequestOp, StatusRequest, TxnCompare, TxnRequest, WatchCreateRequest,
-    WatchRequest,
+    DeleteRangeRequest, EtcdRangeRequest, EtcdTxnCompare, EtcdTxnOp, EtcdTxnRequest, KeyValue,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, StatusRequest,
+    WatchCreateRequest, WatchRequest,
 };
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -119,11 +119,11 @@ impl EtcdClient {
 
     /// Returns a health-check read, which a member serves locally if it has a leader and the auth
     /// token is valid.
-    fn probe(&self) -> RangeRequest {
-        RangeRequest {
+    fn probe(&self) -> EtcdRangeRequest {
+        EtcdRangeRequest {
             key: self.key(""),
             serializable: true,
-            ..RangeRequest::default()
+            ..EtcdRangeRequest::default()
         }
     }
 
@@ -200,12 +200,12 @@ impl EtcdClient {
         }
     }
 
-    fn compare(&self, check: &MetadataTxnCheck) -> TxnCompare {
+    fn compare(&self, check: &MetadataTxnCheck) -> EtcdTxnCompare {
         let (key, result, revision) = match check {
             MetadataTxnCheck::Revision(key, revision) => (key, messages::EQUAL, *revision),
             MetadataTxnCheck::Exists(key) => (key, messages::GREATER, 0),
         };
-        TxnCompare {
+        EtcdTxnCompare {
             result,
             target: messages::MOD,
             key: self.key(key),
@@ -213,8 +213,8 @@ impl EtcdClient {
         }
     }
 
-    fn operation(&self, op: &MetadataTxnOp) -> RequestOp {
-        let mut request = RequestOp::default();
+    fn operation(&self, op: &MetadataTxnOp) -> EtcdTxnOp {
+        let mut request = EtcdTxnOp::default();
         match op {
             MetadataTxnOp::Put(key, value, lease) => {
                 request.request_put = Some(PutRequest {
@@ -233,11 +233,11 @@ impl EtcdClient {
 
 impl CoordinationStore for EtcdClient {
     async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
-        let mut request = RangeRequest {
+        let mut request = EtcdRangeRequest {
             key: self.key(prefix),
             range_end: self.end_of(prefix),
             limit: FIRST_PAGE_KEYS,
-            ..RangeRequest::default()
+            ..EtcdRangeRequest::default()
         };
         let mut entries = Vec::new();
         loop {
@@ -279,7 +279,7 @@ impl CoordinationStore for EtcdClient {
         ) {
             return Err(StoreError::Refused("the transaction is not valid".into()));
         }
-        let request = TxnRequest {
+        let request = EtcdTxnRequest {
             compare: checks.iter().map(|check| self.compare(check)).collect(),
             success: ops.iter().map(|op| self.operation(op)).collect(),
         };

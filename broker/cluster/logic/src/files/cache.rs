@@ -8,7 +8,9 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use vela_log::sorted::ShardFileId;
 use vela_log::wal::WalError;
-use vela_object_store::cache::{ChunkReadCache, ChunkSource, MemoryChunkCache, ReadAheadTracker};
+use vela_object_store::cache::{
+    InMemoryObjectChunkCache, ObjectChunkCache, ObjectChunkSource, ReadAheadTracker,
+};
 use vela_object_store::object::FRAME_BYTES;
 use vela_object_store::{Bucket, ObjectStoreError};
 
@@ -63,7 +65,7 @@ fn stream_id(file: BucketFileId) -> Option<u64> {
 }
 
 pub(super) struct ShardFileCache {
-    chunks: Rc<ChunkReadCache<ShardFileChunk, MemoryChunkCache<ShardFileChunk>>>,
+    chunks: Rc<ObjectChunkCache<ShardFileChunk, InMemoryObjectChunkCache<ShardFileChunk>>>,
     /// Maximum number of file chunks to prefetch.
     ahead_max: usize,
     fetches: LocalSemaphore,
@@ -74,7 +76,11 @@ impl ShardFileCache {
         let ahead_max = AHEAD_MAX.min(bytes_max / 4 / CHUNK_BYTES as usize);
         let ahead = ReadAheadTracker::new(bytes_max as u64).within(CHUNK_BYTES);
         Self {
-            chunks: ChunkReadCache::new(MemoryChunkCache::new(bytes_max), ahead, ahead_max),
+            chunks: ObjectChunkCache::new(
+                InMemoryObjectChunkCache::new(bytes_max),
+                ahead,
+                ahead_max,
+            ),
             ahead_max,
             fetches: LocalSemaphore::default(),
         }
@@ -140,7 +146,7 @@ impl ShardFileCache {
     }
 }
 
-impl<B: Bucket + 'static> ChunkSource<ShardFileChunk> for BucketFileService<B> {
+impl<B: Bucket + 'static> ObjectChunkSource<ShardFileChunk> for BucketFileService<B> {
     async fn fetch_chunk(&self, chunk: ShardFileChunk) -> Result<Bytes, ObjectStoreError> {
         let name = chunk.file.name(chunk.shard, chunk.start / PART_BYTES);
         let start = chunk.start % PART_BYTES;

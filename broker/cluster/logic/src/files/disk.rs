@@ -12,8 +12,8 @@ use futures_util::future::try_join_all;
 use vela_base::invariant::invariant;
 use vela_log::block::{Block, BlockHeader, HEADER_LEN};
 use vela_log::sorted::{
-    BackgroundIoResult, BackgroundIoTask, SegmentBlockMap, ShardFileId, ShardFileSystem,
-    SortedTable, TableJob, TableJobLimits, TableOutputParams,
+    BackgroundIoResult, BackgroundIoTask, NewSortedTableParams, SegmentBlockMap, ShardFileId,
+    ShardFileSystem, SortedTable, SortedTableJob, SortedTableJobLimits,
 };
 use vela_log::stored::{RunningShardSegment, SegmentBlockRange};
 use vela_log::wal::WalError;
@@ -40,7 +40,7 @@ pub struct BucketShardStorage<B> {
     /// The files being written, each with the number of bytes already uploaded and the bytes still
     /// buffered.
     writing: RefCell<BTreeMap<ShardFileId, (u64, Vec<u8>)>>,
-    limits: TableJobLimits,
+    limits: SortedTableJobLimits,
     interest: FileReadScope,
     /// Microseconds by which the background sort or merge job is ahead of its I/O rate limit.
     ahead_us: Cell<u64>,
@@ -65,7 +65,7 @@ impl<B: Bucket + 'static> BucketShardStorage<B> {
             segments,
             sizes,
             writing: RefCell::default(),
-            limits: TableJobLimits::default(),
+            limits: SortedTableJobLimits::default(),
             interest: FileReadScope::All,
             ahead_us: Cell::new(0),
             abandoned: Arc::default(),
@@ -149,7 +149,7 @@ impl<B: Bucket + 'static> BucketShardStorage<B> {
     pub(crate) async fn run(
         mut self,
         work: BackgroundIoTask,
-        output: TableOutputParams,
+        output: NewSortedTableParams,
     ) -> BackgroundIoResult {
         match &work {
             BackgroundIoTask::Job(_, limits) => self.limits = limits.clone(),
@@ -159,7 +159,7 @@ impl<B: Bucket + 'static> BucketShardStorage<B> {
             BackgroundIoTask::Load(_) => {}
         }
         let maps: Vec<_> = match work {
-            BackgroundIoTask::Job(TableJob::Sort(_), _) => (self.segments.iter())
+            BackgroundIoTask::Job(SortedTableJob::Sort(_), _) => (self.segments.iter())
                 .map(|it| SegmentBlockMap::packed(it.segment()))
                 .collect(),
             BackgroundIoTask::Job(..)

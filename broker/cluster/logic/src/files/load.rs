@@ -7,21 +7,21 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use prost::Message;
 use vela_log::block::{Block, BlockError, BlockHeader, padded};
-use vela_log::idle::RecoveryTopicMemoryLimits;
+use vela_log::idle::RecoveryMemoryLimits;
 use vela_log::recover::{recover_packing, replay, replay_damaged};
 use vela_log::wal::WalError;
-use vela_log::{RecoverError, ShardState};
+use vela_log::{ShardRecoveryError, ShardState};
 use vela_object_store::Bucket;
 
 use super::{BucketFileService, BucketShardStorage, damage, packed_len};
-use crate::format::{BucketFileId, SegmentRef, ShardManifest, StoredCheckpoint};
+use crate::format::{BucketFileId, SegmentRef, ShardStorageManifest, StoredCheckpoint};
 
 /// Number of log segments that one shard recovery downloads concurrently.
 const SEGMENTS_AHEAD: usize = 4;
 
 /// The recovered state of a shard, as of its last log block that was uploaded to the bucket.
 #[derive(Debug)]
-pub struct RecoveredBucketShard {
+pub struct ShardStateFromBucket {
     /// The shard's topics and sorted tables.
     pub state: ShardState,
     /// All log segments of the shard, oldest first.
@@ -30,7 +30,7 @@ pub struct RecoveredBucketShard {
 
 /// Returns an upper bound on the bytes that a shard's recovery holds downloaded but not yet
 /// replayed.
-pub(crate) fn load_bytes(manifest: &ShardManifest) -> u64 {
+pub(crate) fn load_bytes(manifest: &ShardStorageManifest) -> u64 {
     let sizes = manifest.segments.iter().map(|it| it.bytes);
     let ahead = SEGMENTS_AHEAD as u64 * sizes.clone().max().unwrap_or(0);
     ahead
@@ -62,11 +62,11 @@ impl<B: Bucket + 'static> BucketFileService<B> {
     /// Fails if the bucket is unavailable, or if an object is damaged or missing.
     pub async fn recover(
         &self,
-        manifest: &ShardManifest,
-    ) -> Result<RecoveredBucketShard, RecoverError> {
+        manifest: &ShardStorageManifest,
+    ) -> Result<ShardStateFromBucket, ShardRecoveryError> {
         self.replay_all(
             manifest,
-            RecoveryTopicMemoryLimits::NONE,
+            RecoveryMemoryLimits::NONE,
             async |_, _, _, error| Err(error.into()),
         )
         .await
@@ -77,9 +77,9 @@ impl<B: Bucket + 'static> BucketFileService<B> {
     /// damage that affects only entry data.
     pub(crate) async fn load(
         self: &Rc<Self>,
-        manifest: &ShardManifest,
-        packing: RecoveryTopicMemoryLimits,
-    ) -> Result<RecoveredBucketShard, RecoverError> {
+        manifest: &ShardStorageManifest,
+        packing: RecoveryMemoryLimits,
+    ) -> Result<ShardStateFromBucket, ShardRecoveryError> {
         let shard = manifest.shard;
         let salvage = async |state: &mut ShardState,
                              last: &mut u64,
@@ -118,15 +118,15 @@ impl<B: Bucket + 'static> BucketFileService<B> {
     /// each damaged or missing log segment.
     async fn replay_all(
         &self,
-        manifest: &ShardManifest,
-        packing: RecoveryTopicMemoryLimits,
+        manifest: &ShardStorageManifest,
+        packing: RecoveryMemoryLimits,
         mut salvage: impl AsyncFnMut(
             &mut ShardState,
             &mut u64,
             SegmentRef,
             WalError,
-        ) -> Result<(), RecoverError>,
-    ) -> Result<RecoveredBucketShard, RecoverError> {
+        ) -> Result<(), ShardRecoveryError>,
+    ) -> Result<ShardStateFromBucket, ShardRecoveryError> {
         let (shard, mut checkpoint) = (manifest.shard, None);
         if let Some(stored) = manifest.checkpoint {
             let bytes = self.download(shard, stored.into(), stored.bytes).await?;
@@ -175,8 +175,8 @@ impl<B: Bucket + 'static> BucketFileService<B> {
         }
         drop(downloads);
         match last == manifest.last {
-            true => Ok(RecoveredBucketShard { state, segments }),
-            false => Err(RecoverError::Gap {
+            true => Ok(ShardStateFromBucket { state, segments }),
+            false => Err(ShardRecoveryError::Gap {
                 expected: last + 1,
                 found: manifest.last + 1,
             }),

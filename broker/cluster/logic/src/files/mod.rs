@@ -1,7 +1,7 @@
 //! The shards' files in the bucket: writing, reading through a cache, and deleting.
 //!
 //! This work is CPU-heavy and would delay journal writes and lease renewals. The cluster node
-//! therefore sends it through a channel ([`FileWorkSender`]) to the [`BucketFileService`] of another thread.
+//! therefore sends it through a channel ([`ShardFileTaskSender`]) to the [`BucketFileService`] of another thread.
 
 mod cache;
 mod disk;
@@ -29,7 +29,7 @@ use vela_object_store::{Bucket, BucketClient, ObjectStoreError, object};
 
 use self::cache::ShardFileCache;
 pub use self::disk::BucketShardStorage;
-pub use self::load::{RecoveredBucketShard, packed};
+pub use self::load::{ShardStateFromBucket, packed};
 pub(crate) use self::load::{load_bytes, unpack};
 use self::offsets::BlockOffsetCache;
 pub(crate) use self::sweep::{LiveShardFileSet, may_delete};
@@ -43,21 +43,21 @@ pub const PART_BYTES: u64 = 8 << 20;
 /// Maximum number of parts of one file that are downloaded concurrently.
 const DOWNLOADS_MAX: usize = 4;
 
-type FileWorkerTask<B> =
+type ShardFileIoTask<B> =
     Box<dyn FnOnce(Rc<BucketFileService<B>>) -> LocalBoxFuture<'static, ()> + Send>;
 
 /// A channel that sends work to the [`BucketFileService`] of one or more other threads. The channel is
 /// unbounded, so senders must limit their in-flight work.
-pub struct FileWorkSender<B>(Vec<mpsc::UnboundedSender<FileWorkerTask<B>>>);
+pub struct ShardFileTaskSender<B>(Vec<mpsc::UnboundedSender<ShardFileIoTask<B>>>);
 
-/// The receiving end of a [`FileWorkSender`], to be passed to [`BucketFileService::serve`].
-pub struct FileWorkReceiver<B>(mpsc::UnboundedReceiver<FileWorkerTask<B>>);
+/// The receiving end of a [`ShardFileTaskSender`], to be passed to [`BucketFileService::serve`].
+pub struct ShardFileTaskReceiver<B>(mpsc::UnboundedReceiver<ShardFileIoTask<B>>);
 
-impl<B: 'static> FileWorkSender<B> {
+impl<B: 'static> ShardFileTaskSender<B> {
     /// Creates a work channel and its receiving end.
-    pub fn new() -> (Self, FileWorkReceiver<B>) {
+    pub fn new() -> (Self, ShardFileTaskReceiver<B>) {
         let (sender, receiver) = mpsc::unbounded();
-        (Self(vec![sender]), FileWorkReceiver(receiver))
+        (Self(vec![sender]), ShardFileTaskReceiver(receiver))
     }
 
     /// Adds the worker threads of `other` to this channel.
@@ -86,7 +86,7 @@ impl<B: 'static> FileWorkSender<B> {
         work: impl FnOnce(Rc<BucketFileService<B>>) -> F + Send + 'static,
     ) -> T {
         let (reply, outcome) = oneshot::channel();
-        let task: FileWorkerTask<B> =
+        let task: ShardFileIoTask<B> =
             Box::new(|files| Box::pin(async { drop(reply.send(work(files).await)) }));
         // Select the thread by hash rather than modulo, because a broker may own exactly every
         // second shard.
@@ -136,7 +136,7 @@ impl<B: Bucket + 'static> BucketFileService<B> {
     }
 
     /// Executes the work received on `lane` until the sending side is dropped.
-    pub async fn serve(self: Rc<Self>, lane: FileWorkReceiver<B>) {
+    pub async fn serve(self: Rc<Self>, lane: ShardFileTaskReceiver<B>) {
         let accept = lane
             .0
             .for_each(async |task| self.tasks.spawn(task(Rc::clone(&self))));

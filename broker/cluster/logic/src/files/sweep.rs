@@ -9,12 +9,12 @@ use vela_log::sorted::ShardFileId;
 use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::{BucketFileService, PART_BYTES};
-use crate::format::{BucketFileId, SegmentRef, ShardManifest, shard_folder};
+use crate::format::{BucketFileId, SegmentRef, ShardStorageManifest, shard_folder};
 
 /// A snapshot of the files that a shard's owner needs at one point in time.
 #[derive(Clone, PartialEq)]
 pub(crate) struct LiveShardFileSet {
-    pub(crate) manifest: ShardManifest,
+    pub(crate) manifest: ShardStorageManifest,
     pub(crate) segments: Arc<Vec<SegmentRef>>,
     pub(crate) sizes: Arc<BTreeMap<ShardFileId, u64>>,
     /// The ids of the sorted tables that running sort and merge jobs are writing.
@@ -86,7 +86,7 @@ impl LiveShardFileSet {
 
 /// Safety check before deleting a file. Returns false for files that `manifest` references and for
 /// files newer than `manifest`.
-pub(crate) fn may_delete(manifest: &ShardManifest, file: BucketFileId) -> bool {
+pub(crate) fn may_delete(manifest: &ShardStorageManifest, file: BucketFileId) -> bool {
     let is_past = match file {
         BucketFileId::Segment(_, last) => {
             last <= manifest.last

@@ -7,8 +7,8 @@ use std::rc::Rc;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::format::{JournalObject, ShardManifest};
-use crate::shard::OwnedShard;
+use crate::format::{JournalObject, ShardStorageManifest};
+use crate::shard::OwnedTopicShard;
 
 /// Issues increasing numbers (tickets) to tasks that wait for the commit of a future write to the
 /// write-ahead journal. The write's object number cannot serve as the ticket, because the write may
@@ -56,9 +56,9 @@ impl JournalCommitWaitList {
 /// manifests.
 #[derive(Default)]
 pub(super) struct JournalPayload {
-    pub(super) blocks: Vec<(Rc<OwnedShard>, Bytes)>,
+    pub(super) blocks: Vec<(Rc<OwnedTopicShard>, Bytes)>,
     pub(super) bytes: u64,
-    pub(super) manifests: BTreeMap<u32, ShardManifest>,
+    pub(super) manifests: BTreeMap<u32, ShardStorageManifest>,
     pub(super) ticket: u64,
 }
 
@@ -83,7 +83,7 @@ impl JournalPayload {
 pub(super) struct JournalWriteQueue {
     /// The queued log blocks. The queue is bounded because each shard limits its number of
     /// uncommitted blocks.
-    blocks: VecDeque<(Rc<OwnedShard>, Bytes)>,
+    blocks: VecDeque<(Rc<OwnedTopicShard>, Bytes)>,
     bytes: u64,
     /// The total bytes of all log blocks that were ever queued.
     total: u64,
@@ -93,7 +93,7 @@ pub(super) struct JournalWriteQueue {
 }
 
 impl JournalWriteQueue {
-    pub(super) fn push(&mut self, shard: Rc<OwnedShard>, block: Bytes) {
+    pub(super) fn push(&mut self, shard: Rc<OwnedTopicShard>, block: Bytes) {
         self.bytes += block.len() as u64;
         self.total += block.len() as u64;
         self.blocks.push_back((shard, block));
@@ -117,7 +117,7 @@ impl JournalWriteQueue {
     /// Takes all queued shard manifests and about `most` bytes of log blocks.
     pub(super) fn take(
         &mut self,
-        shards: &BTreeMap<u32, Rc<OwnedShard>>,
+        shards: &BTreeMap<u32, Rc<OwnedTopicShard>>,
         most: u64,
     ) -> JournalPayload {
         // Skip shards that were handed over after their manifests were queued.

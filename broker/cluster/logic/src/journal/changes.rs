@@ -7,7 +7,7 @@ use prost::Message;
 
 use crate::format::{MetadataBatchPart, MetadataChange};
 use crate::metadata::KEYS_MAX;
-use crate::replica::{MetadataReplica, RevisionedRecord};
+use crate::replica::{MetadataMirror, RevisionedRecord};
 
 /// The metadata changes that are not yet in the journal. Each key appears once, and the values are
 /// shared with the broker's local copy of the cluster metadata.
@@ -52,7 +52,7 @@ impl PendingMetadataChangeSet {
         }
     }
 
-    fn begin_batch(&mut self, replica: &MetadataReplica) {
+    fn begin_batch(&mut self, replica: &MetadataMirror) {
         let change = |(key, revision): (String, u64)| MetadataChange {
             value: replica.metadata.get(&key).map(|(value, _)| value.clone()),
             key,
@@ -69,7 +69,7 @@ impl PendingMetadataChangeSet {
 
     /// Takes the queued metadata changes for the next journal object, as batch parts of up to about
     /// `most` bytes in total.
-    pub(super) fn take(&mut self, replica: &MetadataReplica, most: u64) -> Vec<MetadataBatchPart> {
+    pub(super) fn take(&mut self, replica: &MetadataMirror, most: u64) -> Vec<MetadataBatchPart> {
         let (mut parts, mut bytes) = (Vec::new(), 0);
         while bytes < most && !self.is_empty() {
             if self.rest.is_empty() {

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use super::backlog::JournalPayload;
 use super::changes::PendingMetadataChangeSet;
-use crate::format::{LowLatencyJournalRange, ShardManifest};
+use crate::format::{LowLatencyJournalRange, ShardStorageManifest};
 
 /// A row that was sent to the low-latency journal store (such as PostgreSQL) and is not committed
 /// yet.
@@ -40,7 +40,7 @@ pub(super) struct JournalRowTracker {
     pub(super) uncounted_since_ms: Option<u64>,
     /// The shard manifests that are committed in the low-latency journal store (such as PostgreSQL)
     /// but not yet written to the bucket.
-    manifests: BTreeMap<u32, ShardManifest>,
+    manifests: BTreeMap<u32, ShardStorageManifest>,
     /// The log blocks in all rows of the low-latency journal store below this number have been
     /// uploaded to the bucket as log segments.
     uploaded: u64,

@@ -24,7 +24,7 @@ use super::times::WriteLatencySample;
 use super::{OBJECT_BYTES_MAX, commit};
 use crate::format::{CLUSTER, JournalObject, journal_name};
 use crate::host::ClusterNodeEnvironment;
-use crate::node::{ClusterNode, NodeExitReason, record_retry_outcome};
+use crate::node::{ClusterNode, ClusterNodeExitReason, record_retry_outcome};
 
 /// Milliseconds after which a journal write attempt is overdue. Also the interval between the small
 /// reads (pings) that test whether the bucket is reachable.
@@ -196,7 +196,7 @@ pub(super) async fn put<H: ClusterNodeEnvironment>(
         let error = match attempt(&node, number, &name, &stored).await {
             Ok(true) => break,
             Ok(false) => {
-                return node.end(NodeExitReason::Fenced(format!(
+                return node.end(ClusterNodeExitReason::Fenced(format!(
                     "another broker has fenced the journal at {name}"
                 )));
             }

@@ -14,7 +14,7 @@ use crate::BrokerId;
 use crate::format::{BROKERS, LOCK, META, key};
 use crate::host::ClusterNodeEnvironment;
 use crate::node::ClusterNode;
-use crate::replica::MetadataReplica;
+use crate::replica::MetadataMirror;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
 use crate::tasks::LocalTaskNotifier;
 
@@ -65,7 +65,7 @@ impl QueuedMetadataChange {
 
     /// Returns whether the local copy of the metadata already has a later version of the key than
     /// the change expects.
-    fn is_outdated(&self, replica: &MetadataReplica) -> bool {
+    fn is_outdated(&self, replica: &MetadataMirror) -> bool {
         let version = self
             .key()
             .strip_prefix(META)
@@ -158,7 +158,7 @@ async fn yield_to_takeovers<H: ClusterNodeEnvironment>(
     yielded_to: &mut BTreeSet<BrokerId>,
 ) {
     let is_live =
-        |replica: &MetadataReplica, id| replica.brokers.contains_key(&id) && !node.suspects.has(id);
+        |replica: &MetadataMirror, id| replica.brokers.contains_key(&id) && !node.suspects.has(id);
     let dead = {
         let replica = node.replica.borrow();
         BTreeSet::from_iter(
@@ -171,7 +171,7 @@ async fn yield_to_takeovers<H: ClusterNodeEnvironment>(
     };
     if !dead.is_subset(yielded_to) {
         let has_owners =
-            |replica: &MetadataReplica| replica.records().all(|(it, _)| is_live(replica, it.owner));
+            |replica: &MetadataMirror| replica.records().all(|(it, _)| is_live(replica, it.owner));
         node.until_within(YIELD_MS, has_owners).await;
     }
     *yielded_to = dead;
@@ -238,7 +238,7 @@ async fn registration<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     outdated: u64,
 ) -> Result<u64, MetadataError> {
-    let own = |replica: &MetadataReplica| replica.registrations.get(&node.me.get()).copied();
+    let own = |replica: &MetadataMirror| replica.registrations.get(&node.me.get()).copied();
     match node
         .until_within(CATCH_UP_MS, |it| own(it).is_none_or(|it| it > outdated))
         .await

@@ -7,37 +7,37 @@ use std::rc::Rc;
 
 use vela_object_store::ObjectStoreError;
 
-use super::inventory::{INVENTORIES, LiveFileList, LiveFileListId};
+use super::inventory::{INVENTORIES, ReferencedFileList, ReferencedFileListId};
 use super::keeper::{failure, report, report_failures};
 use super::{has, list, losses};
 use crate::files::LiveShardFileSet;
 use crate::format::{BucketFileId, journal_name};
 use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, record_retry_outcome};
-use crate::replica::MetadataReplica;
-use crate::shard::OwnedShard;
+use crate::replica::MetadataMirror;
+use crate::shard::OwnedTopicShard;
 use crate::{reader, rounds};
 
 /// The state of the check for lost and orphaned bucket objects, for one ownership epoch of a shard.
 #[derive(Default)]
-struct ShardAuditState {
+struct ShardObjectAuditState {
     due_ms: u64,
     lost: BTreeMap<String, BucketFileId>,
     /// The last inventory (list of needed files) that was stored for the shard.
-    stored: Option<(LiveFileListId, LiveShardFileSet)>,
+    stored: Option<(ReferencedFileListId, LiveShardFileSet)>,
 }
 
 #[derive(Default)]
 struct BucketAuditor {
     /// The audit state of each owned shard, keyed by shard number and epoch.
-    shards: BTreeMap<(u32, u64), ShardAuditState>,
+    shards: BTreeMap<(u32, u64), ShardObjectAuditState>,
     journal_due_ms: u64,
 }
 
 /// Checks each shard for lost and orphaned bucket objects soon after this broker acquires it, and
 /// then once per cleanup interval.
 pub(crate) async fn audit<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
-    node.until(MetadataReplica::has_points).await;
+    node.until(MetadataMirror::has_points).await;
     node.spawn(audit_rows);
     let mut audit = BucketAuditor::default();
     loop {
@@ -162,8 +162,9 @@ impl BucketAuditor {
         node: &ClusterNode<H>,
         mut shards: Vec<LiveShardFileSet>,
     ) -> Result<(), ObjectStoreError> {
-        let listed = (node.writes)
-            .run(async |files| list(files.bucket(), INVENTORIES, LiveFileListId::parse).await);
+        let listed = (node.writes).run(async |files| {
+            list(files.bucket(), INVENTORIES, ReferencedFileListId::parse).await
+        });
         let listed = listed.await?;
         shards.retain(|needed| {
             let stored = self
@@ -176,14 +177,14 @@ impl BucketAuditor {
             return Ok(());
         }
         let revision = rounds::wait_for_published_round(node, node.config.round_ms).await;
-        let id = LiveFileListId {
+        let id = ReferencedFileListId {
             generation: node.replica.borrow().counter.0.generation,
             revision,
             broker: node.me.get(),
         };
         let content = shards.clone();
         let put = node.writes.run(async move |files| {
-            let (name, inventory) = (id.to_string(), LiveFileList::of(content));
+            let (name, inventory) = (id.to_string(), ReferencedFileList::of(content));
             files.bucket().put_sealed(&name, &inventory, false).await
         });
         put.await?;
@@ -195,13 +196,13 @@ impl BucketAuditor {
     }
 }
 
-impl ShardAuditState {
+impl ShardObjectAuditState {
     /// Compares a shard's needed files with the bucket listing and handles lost objects. Returns
     /// whether the shard has orphaned objects.
     async fn compare<H: ClusterNodeEnvironment>(
         &mut self,
         node: &ClusterNode<H>,
-        shard: &OwnedShard,
+        shard: &OwnedTopicShard,
         needed: LiveShardFileSet,
     ) -> Result<bool, ObjectStoreError> {
         let listing = node.writes.run(async move |files| {

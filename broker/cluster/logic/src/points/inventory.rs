@@ -12,13 +12,13 @@ use vela_log::sorted::ShardFileId;
 use super::numbers;
 use crate::BrokerId;
 use crate::files::LiveShardFileSet;
-use crate::format::{SegmentRef, ShardManifest};
+use crate::format::{SegmentRef, ShardStorageManifest};
 
 /// The bucket folder that contains all inventories of needed files.
 pub(super) const INVENTORIES: &str = "inventories";
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) struct LiveFileListId {
+pub(super) struct ReferencedFileListId {
     pub(super) generation: u64,
     /// The metadata store revision at which the broker published the shard manifests that this list
     /// of needed files belongs to.
@@ -26,7 +26,7 @@ pub(super) struct LiveFileListId {
     pub(super) broker: BrokerId,
 }
 
-impl LiveFileListId {
+impl ReferencedFileListId {
     pub(super) fn parse(name: &str) -> Option<Self> {
         let [generation, revision, broker] = numbers(name)?;
         let id = Self {
@@ -38,7 +38,7 @@ impl LiveFileListId {
     }
 }
 
-impl fmt::Display for LiveFileListId {
+impl fmt::Display for ReferencedFileListId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (generation, revision, broker) = (self.generation, self.revision, self.broker);
         write!(f, "{INVENTORIES}/{generation:08}-{revision:012}-{broker}")
@@ -46,7 +46,7 @@ impl fmt::Display for LiveFileListId {
 }
 
 #[derive(Message)]
-pub(super) struct LiveFileList {
+pub(super) struct ReferencedFileList {
     #[prost(message, repeated, tag = 1)]
     shards: Vec<ShardLiveFilesRecord>,
 }
@@ -55,7 +55,7 @@ pub(super) struct LiveFileList {
 #[derive(Message)]
 struct ShardLiveFilesRecord {
     #[prost(message, required, tag = 1)]
-    manifest: ShardManifest,
+    manifest: ShardStorageManifest,
     #[prost(message, repeated, tag = 2)]
     segments: Vec<SegmentRef>,
     #[prost(btree_map = "uint64, uint64", tag = 3)]
@@ -64,7 +64,7 @@ struct ShardLiveFilesRecord {
     jobs: Vec<u64>,
 }
 
-impl LiveFileList {
+impl ReferencedFileList {
     pub(super) fn of(shards: Vec<LiveShardFileSet>) -> Self {
         let stock = |it: LiveShardFileSet| ShardLiveFilesRecord {
             manifest: it.manifest,

@@ -14,7 +14,7 @@ use super::sweep::sweep;
 use super::writer::{self, RestorePointWriter};
 use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, record_retry_outcome};
-use crate::replica::MetadataReplica;
+use crate::replica::MetadataMirror;
 
 /// Minimum and maximum interval between cleanups (sweeps) of the bucket, in milliseconds.
 const SWEEP_MS_MIN: u64 = 1000;
@@ -94,7 +94,7 @@ pub(super) fn failure<T>(outcome: &Result<T, ObjectStoreError>) -> Option<String
 
 /// Stores restore points and deletes expired data whenever this broker is the leader.
 pub(crate) async fn keep<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
-    let leads = |it: &MetadataReplica| it.has_points() && it.leader() == Some(node.me.get());
+    let leads = |it: &MetadataMirror| it.has_points() && it.leader() == Some(node.me.get());
     loop {
         report(&node, |it| (it.is_passive, it.failure) = (true, None));
         report_failures(&node, |it| (it.journals, it.sweep) = (None, None));
@@ -163,7 +163,7 @@ async fn trim_journals<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, stores:
         if lists || outcome.is_err() {
             due = node.now() + schedule.pause_ms(outcome.is_ok());
         }
-        let has_next = |_: &MetadataReplica| base().is_some_and(|it| it.id != written.id);
+        let has_next = |_: &MetadataMirror| base().is_some_and(|it| it.id != written.id);
         node.until_within(due.saturating_sub(node.now()), has_next)
             .await;
     }

@@ -9,7 +9,7 @@ use prost::Message;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 use super::{RestorePointIdSequence, intact, numbers};
-use crate::replica::{MetadataReplica, RevisionedRecord};
+use crate::replica::{MetadataMirror, RevisionedRecord};
 
 /// The bucket folder that contains the metadata parts of all restore points.
 pub(crate) const PARTS: &str = "metadata";
@@ -141,7 +141,7 @@ impl MetadataKeyRanges {
     /// Computes the key ranges for a restore point of `replica`, the local copy of the cluster
     /// metadata. Also returns the ranges that must be stored because they changed since `known`.
     pub(super) fn of(
-        replica: &MetadataReplica,
+        replica: &MetadataMirror,
         point: RestorePointIdSequence,
         known: Option<&Self>,
     ) -> (Self, Vec<(MetadataRangeId, Vec<VersionedMetadataEntry>)>) {

@@ -11,7 +11,7 @@ use super::parts::{self, MetadataRangeId, PARTS_AT_ONCE, VersionedMetadataEntry}
 use crate::BrokerId;
 use crate::format::{CLUSTER, ClusterRecord, JournalRecord, ShardRecord};
 use crate::join::etcd_error;
-use crate::replica::{MetadataReplica, record};
+use crate::replica::{MetadataMirror, record};
 use crate::rollback::stale_store_message;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 
@@ -96,14 +96,14 @@ pub struct ClusterRestorePoint {
     pub parts: Vec<MetadataRangeId>,
 }
 
-async fn read_replica(etcd: &impl CoordinationStore) -> Result<MetadataReplica, ObjectStoreError> {
+async fn read_replica(etcd: &impl CoordinationStore) -> Result<MetadataMirror, ObjectStoreError> {
     let (entries, revision) = etcd.read("").await.map_err(etcd_error)?;
     let cluster = entries.iter().find(|it| it.key == CLUSTER);
     let unknown =
         "the metadata store does not know this cluster: check metadataStoreUrl and clusterName";
     let cluster: ClusterRecord =
         (cluster.and_then(record)).ok_or_else(|| ObjectStoreError::Refused(unknown.into()))?;
-    let mut replica = MetadataReplica::new(cluster.shards);
+    let mut replica = MetadataMirror::new(cluster.shards);
     entries.iter().for_each(|entry| replica.apply(entry));
     replica.revision = revision;
     Ok(replica)
@@ -112,7 +112,7 @@ async fn read_replica(etcd: &impl CoordinationStore) -> Result<MetadataReplica, 
 impl ClusterRestorePoint {
     /// Creates a restore point from the local copy of the cluster metadata, without the stored
     /// ranges of metadata keys (`parts`).
-    pub(super) fn of(replica: &MetadataReplica) -> Result<Self, ObjectStoreError> {
+    pub(super) fn of(replica: &MetadataMirror) -> Result<Self, ObjectStoreError> {
         let journals = replica.journals.iter();
         let journals = BTreeMap::from_iter(journals.map(|(id, (it, _))| (*id, it.clone())));
         let shard = |number| match replica.shard(number) {
@@ -263,7 +263,7 @@ impl ClusterRestorePoint {
 
 /// Returns whether a restore point can be stored, which requires that the files of all shard
 /// manifests in the metadata store are kept. In storage format 1, shard owners delete those files.
-pub(super) fn is_possible(replica: &MetadataReplica) -> bool {
+pub(super) fn is_possible(replica: &MetadataMirror) -> bool {
     replica.has_points()
         && replica
             .journals

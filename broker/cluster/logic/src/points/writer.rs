@@ -10,7 +10,7 @@ use super::point::{is_possible, unknown_point};
 use super::{COUNTER, ClusterRestorePoint, RestorePointIdSequence, newest_after};
 use crate::host::ClusterNodeEnvironment;
 use crate::join::etcd_error;
-use crate::node::{ClusterNode, NodeExitReason, RETRY_MS, record_retry_outcome};
+use crate::node::{ClusterNode, ClusterNodeExitReason, RETRY_MS, record_retry_outcome};
 use crate::store::{CoordinationStore, MetadataTxnCheck};
 use crate::tasks::LocalSemaphore;
 
@@ -87,7 +87,7 @@ async fn attempt<H: ClusterNodeEnvironment>(
     // counter of a rolled-back metadata store would catch up and hide the rollback.
     if let Some(newer) = newer_point(node, counter).await? {
         if RestorePointIdSequence::read(&node.etcd).await? < newer.into() {
-            node.end(NodeExitReason::Fenced(unknown_point(newer)));
+            node.end(ClusterNodeExitReason::Fenced(unknown_point(newer)));
         }
         return Ok(false);
     }

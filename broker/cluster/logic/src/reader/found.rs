@@ -8,7 +8,7 @@ use vela_base::invariant;
 use vela_object_store::{Bucket, ObjectStoreError};
 
 use crate::files::BucketFileService;
-use crate::format::ShardManifest;
+use crate::format::ShardStorageManifest;
 
 /// The data of one ownership epoch of a shard that was found in a journal. Methods that take a
 /// `recorded` manifest use it if the journal has no manifest of the shard.
@@ -18,17 +18,17 @@ pub struct JournaledShardData {
     pub epoch: u64,
     /// The shard's newest manifest (checkpoint and later log segments) in the broker's write-ahead
     /// journal.
-    pub manifest: Option<ShardManifest>,
+    pub manifest: Option<ShardStorageManifest>,
     /// The log blocks that the shard's manifest does not cover yet, with their sequence numbers, in
     /// order and without padding. Some may be missing if journal objects were lost.
     pub blocks: VecDeque<(u64, Bytes)>,
 }
 
 impl JournaledShardData {
-    pub(super) fn set_manifest(&mut self, manifest: &ShardManifest) {
+    pub(super) fn set_manifest(&mut self, manifest: &ShardStorageManifest) {
         let covered = self.blocks.partition_point(|it| it.0 <= manifest.last);
         self.blocks.drain(..covered);
-        self.manifest = Some(ShardManifest {
+        self.manifest = Some(ShardStorageManifest {
             // Copy the bytes, because a slice would keep the whole journal object in memory.
             ledger_mark: Bytes::copy_from_slice(&manifest.ledger_mark),
             ..manifest.clone()
@@ -65,7 +65,7 @@ impl JournaledShardData {
     }
 
     /// Returns the sequence number of the shard's first missing log block, if a later block exists.
-    pub fn missing_block(&self, recorded: &ShardManifest) -> Option<u64> {
+    pub fn missing_block(&self, recorded: &ShardStorageManifest) -> Option<u64> {
         let last = self.manifest.as_ref().unwrap_or(recorded).last;
         Some(last + self.consecutive(last).count() as u64 + 1).filter(|next| *next < self.last())
     }
@@ -78,9 +78,9 @@ impl JournaledShardData {
     pub async fn upload<B: Bucket + 'static>(
         &self,
         files: &BucketFileService<B>,
-        recorded: &ShardManifest,
+        recorded: &ShardStorageManifest,
         segment_bytes: u64,
-    ) -> Result<ShardManifest, ObjectStoreError> {
+    ) -> Result<ShardStorageManifest, ObjectStoreError> {
         let mut manifest = self.manifest.as_ref().unwrap_or(recorded).clone();
         let blocks = Vec::from_iter(self.consecutive(manifest.last).cloned());
         let (shard, first) = (manifest.shard, manifest.last + 1);

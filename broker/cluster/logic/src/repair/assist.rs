@@ -9,9 +9,9 @@ use super::claim::{ASSISTED, BrokerRepairRequest, REPAIR};
 use crate::format::key;
 use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, RETRY_MS};
-use crate::replica::MetadataReplica;
+use crate::replica::MetadataMirror;
 use crate::rounds;
-use crate::shard::OwnedShard;
+use crate::shard::OwnedTopicShard;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 
 /// Executes each request of a repair command, and acknowledges it in the metadata store.
@@ -37,7 +37,7 @@ pub(crate) async fn assist<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) 
         // The broker's key that acknowledges the repair request is deleted with its lease, so start
         // over when the lease changes.
         let is_over =
-            |replica: &MetadataReplica| replica.repair != asked || node.lease.id.get() != lease;
+            |replica: &MetadataMirror| replica.repair != asked || node.lease.id.get() != lease;
         select(pin!(node.until(is_over)), pin!(work)).await;
     }
 }
@@ -46,7 +46,7 @@ async fn carry_out<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     request: &BrokerRepairRequest,
 ) {
-    let is_own = |replica: &MetadataReplica, shard| {
+    let is_own = |replica: &MetadataMirror, shard| {
         let is_owner = replica
             .shard(shard)
             .is_some_and(|(it, _)| it.owner == node.me.get());
@@ -70,7 +70,7 @@ async fn carry_out<H: ClusterNodeEnvironment>(
 }
 
 /// Requests checkpoints until the shard has stored a new checkpoint or is closed.
-async fn save<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, shard: Rc<OwnedShard>) {
+async fn save<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, shard: Rc<OwnedTopicShard>) {
     let before = shard.manifest().checkpoint;
     while shard.manifest().checkpoint == before && !shard.is_closed() {
         shard.ask_for_checkpoint();

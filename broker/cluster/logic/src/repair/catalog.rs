@@ -8,15 +8,16 @@ use prost::Message;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError, RestorePointId, object};
 
 use super::folder::READS_AT_ONCE;
-use super::{ClusterStores, or_loss};
+use super::{ClusterStorageClients, or_loss};
 use crate::format::{
-    BucketFileId, CLUSTER, JOURNAL, JournalObject, ShardManifest, journal_name, parse_journal_name,
+    BucketFileId, CLUSTER, JOURNAL, JournalObject, ShardStorageManifest, journal_name,
+    parse_journal_name,
 };
 use crate::join::{read_id, read_record, restore_cluster_marker};
 use crate::points::{
     ClusterRestorePoint, MetadataRangeId, RestorePointIdSequence, refuse_older_etcd,
 };
-use crate::replica::MetadataReplica;
+use crate::replica::MetadataMirror;
 use crate::store::CoordinationStore;
 use crate::{BrokerId, generation, reader, rollback};
 
@@ -76,7 +77,7 @@ pub(super) async fn check_mark(
 /// bucket, all objects would appear lost.
 async fn is_recognised(
     storage: &BucketClient<impl Bucket>,
-    replica: &MetadataReplica,
+    replica: &MetadataMirror,
 ) -> Result<bool, ObjectStoreError> {
     if let Some(point) = newest_point(storage).await? {
         return Ok(point.cluster.id == replica.cluster.0.id);
@@ -99,7 +100,7 @@ async fn is_recognised(
 /// its cluster marker, if any.
 pub(super) async fn check_storage(
     storage: &BucketClient<impl Bucket>,
-    replica: &MetadataReplica,
+    replica: &MetadataMirror,
 ) -> Result<Option<String>, ObjectStoreError> {
     let mark = check_mark(storage, "storageUrl", replica.cluster.0.id).await?;
     match mark.is_none() || is_recognised(storage, replica).await? {
@@ -114,7 +115,7 @@ pub(super) async fn check_storage(
 /// counted. One missing restore point is normal, because it may still be uploading.
 pub(super) async fn is_behind(
     storage: &BucketClient<impl Bucket>,
-    replica: &MetadataReplica,
+    replica: &MetadataMirror,
 ) -> Result<bool, ObjectStoreError> {
     let mut next = storage
         .points()
@@ -127,7 +128,7 @@ pub(super) async fn is_behind(
 }
 
 /// Returns the newest manifest of a shard in the metadata store.
-fn published(replica: &MetadataReplica, shard: u32) -> Option<&ShardManifest> {
+fn published(replica: &MetadataMirror, shard: u32) -> Option<&ShardStorageManifest> {
     let (record, _) = replica.shard(shard)?;
     Some(record.newest(replica.journals.get(&record.owner).map(|(it, _)| it)))
 }
@@ -137,8 +138,8 @@ fn published(replica: &MetadataReplica, shard: u32) -> Option<&ShardManifest> {
 /// objects would appear lost.
 pub(super) async fn refuse_copy(
     storage: &BucketClient<impl Bucket>,
-    before: &MetadataReplica,
-    after: &MetadataReplica,
+    before: &MetadataMirror,
+    after: &MetadataMirror,
 ) -> Result<(), ObjectStoreError> {
     let mut lacking = None;
     for new in (0..after.cluster.0.shards).filter_map(|shard| published(after, shard)) {
@@ -164,8 +165,8 @@ pub(super) async fn refuse_copy(
 /// Rejects stores that do not belong to the same cluster. Otherwise returns the problems with the
 /// buckets' cluster markers.
 pub(super) async fn check_stores(
-    access: &ClusterStores<impl Bucket, impl CoordinationStore>,
-    replica: &MetadataReplica,
+    access: &ClusterStorageClients<impl Bucket, impl CoordinationStore>,
+    replica: &MetadataMirror,
 ) -> Result<ClusterDamageList, ObjectStoreError> {
     let (cluster, storage) = (&replica.cluster.0, &*access.storage);
     let refuse = |text: &str| Err(ObjectStoreError::Refused(text.into()));
@@ -234,8 +235,8 @@ pub(super) async fn check_points(
 
 /// Verifies all restore points, and the remains of the write-ahead journals of terminated brokers.
 pub(super) async fn check_history(
-    access: &ClusterStores<impl Bucket, impl CoordinationStore>,
-    replica: &MetadataReplica,
+    access: &ClusterStorageClients<impl Bucket, impl CoordinationStore>,
+    replica: &MetadataMirror,
 ) -> Result<ClusterDamageList, ObjectStoreError> {
     let points = access.storage.points().await?;
     let mut flaws = check_points(&access.storage, &points).await?;
@@ -253,8 +254,8 @@ pub(super) async fn check_history(
 /// Verifies the remaining objects in the write-ahead journals of terminated brokers, which no
 /// longer have a record in the metadata store.
 pub(super) async fn check_ended(
-    access: &ClusterStores<impl Bucket, impl CoordinationStore>,
-    replica: &MetadataReplica,
+    access: &ClusterStorageClients<impl Bucket, impl CoordinationStore>,
+    replica: &MetadataMirror,
 ) -> Result<ClusterDamageList, ObjectStoreError> {
     let mut flaws = Vec::new();
     for bucket in access.buckets(&replica.cluster.0).all() {
@@ -265,7 +266,7 @@ pub(super) async fn check_ended(
 
 async fn check_ended_in(
     (bucket, in_storage): (&BucketClient<impl Bucket>, bool),
-    replica: &MetadataReplica,
+    replica: &MetadataMirror,
 ) -> Result<ClusterDamageList, ObjectStoreError> {
     let (mut ended, mut flaws) = (BTreeSet::new(), Vec::new());
     let has_ended =
@@ -291,7 +292,7 @@ async fn check_ended_in(
 /// Replaces or deletes a damaged object that belongs to no shard. The restore points that a restore
 /// would use must be newer than the check that found the damage.
 pub(super) async fn fix_damaged_object(
-    access: &ClusterStores<impl Bucket, impl CoordinationStore>,
+    access: &ClusterStorageClients<impl Bucket, impl CoordinationStore>,
     flaw: &DamagedClusterObject,
 ) -> Result<(), ObjectStoreError> {
     let (storage, journal) = (&*access.storage, &access.journal);

@@ -3,15 +3,15 @@
 
 use std::rc::Rc;
 
-use vela_log::repair::{self, CheckedShard, RepairContext};
+use vela_log::repair::{self, InspectedShard, ShardRepairContext};
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 use super::catalog::{self, DamagedClusterObject};
 use super::create_only::{CreateOnlyBucket, files};
 use super::logs::{CurrentShardState, ShardStateReader};
 use super::{
-    ClusterCheckResult, ClusterStores, RepairCommandHooks, ShardCheckResult, StoredClusterShard,
-    local, or_loss,
+    BucketShardReader, ClusterIntegrityResult, ClusterStorageClients, RepairCommandHooks,
+    ShardIntegrityResult, local, or_loss,
 };
 use crate::points::{self, RestorePointDeletionLock};
 use crate::store::CoordinationStore;
@@ -21,7 +21,7 @@ use crate::store::CoordinationStore;
 const PASSES: usize = 4;
 
 /// The context for checking the shards of a cluster.
-pub(super) struct ClusterShardChecker<'a, B> {
+pub(super) struct ShardIntegrityChecker<'a, B> {
     pub(super) storage: &'a Rc<BucketClient<B>>,
     pub(super) command: &'a dyn RepairCommandHooks,
     /// The number of shards in the cluster.
@@ -29,13 +29,13 @@ pub(super) struct ClusterShardChecker<'a, B> {
 }
 
 /// A shard that has been fully read and checked.
-pub(super) struct CheckedClusterShard<B> {
-    pub(super) stored: StoredClusterShard<CreateOnlyBucket<B>>,
-    pub(super) checked: CheckedShard,
+pub(super) struct ShardCheckedInBucket<B> {
+    pub(super) stored: BucketShardReader<CreateOnlyBucket<B>>,
+    pub(super) checked: InspectedShard,
     topics: usize,
 }
 
-impl<'a, B: Bucket + 'static> ClusterShardChecker<'a, B> {
+impl<'a, B: Bucket + 'static> ShardIntegrityChecker<'a, B> {
     pub(super) fn new(
         storage: &'a Rc<BucketClient<B>>,
         command: &'a dyn RepairCommandHooks,
@@ -51,9 +51,9 @@ impl<'a, B: Bucket + 'static> ClusterShardChecker<'a, B> {
     pub(super) async fn with_context<T>(
         &self,
         shard: u32,
-        work: impl AsyncFnOnce(&RepairContext<'_>) -> T,
+        work: impl AsyncFnOnce(&ShardRepairContext<'_>) -> T,
     ) -> T {
-        let cx = RepairContext {
+        let cx = ShardRepairContext {
             now_ms: self.storage.0.wall_ms(),
             memory: self.command.memory(),
             shard_of: &|topic| self.command.shard_of(topic, self.shards),
@@ -68,14 +68,14 @@ impl<'a, B: Bucket + 'static> ClusterShardChecker<'a, B> {
     pub(super) async fn examine(
         &self,
         present: &CurrentShardState,
-    ) -> Result<CheckedClusterShard<B>, ObjectStoreError> {
+    ) -> Result<ShardCheckedInBucket<B>, ObjectStoreError> {
         let shard = present.log.manifest.shard;
-        let check = async |stored: &StoredClusterShard<_>| {
+        let check = async |stored: &BucketShardReader<_>| {
             let checked = self.with_context(shard, async |cx| repair::check(stored, cx).await);
             checked.await.map_err(local)
         };
         let mut stored =
-            StoredClusterShard::of_log(files(self.storage, self.command.memory()), &present.log)
+            BucketShardReader::of_log(files(self.storage, self.command.memory()), &present.log)
                 .await?;
         let mut checked = check(&stored).await?;
         if !checked.report.lost.is_empty() && stored.add_retired().await? {
@@ -96,7 +96,7 @@ impl<'a, B: Bucket + 'static> ClusterShardChecker<'a, B> {
                 checked.next_seq() - 1
             ));
         }
-        Ok(CheckedClusterShard {
+        Ok(ShardCheckedInBucket {
             stored,
             checked,
             topics,
@@ -106,9 +106,9 @@ impl<'a, B: Bucket + 'static> ClusterShardChecker<'a, B> {
     async fn finding(
         &self,
         present: &CurrentShardState,
-    ) -> Result<ShardCheckResult, ObjectStoreError> {
+    ) -> Result<ShardIntegrityResult, ObjectStoreError> {
         let examined = self.examine(present).await?;
-        Ok(ShardCheckResult {
+        Ok(ShardIntegrityResult {
             report: examined.checked.report,
             topics: examined.topics,
             has_owner: present.has_owner,
@@ -123,21 +123,22 @@ impl<'a, B: Bucket + 'static> ClusterShardChecker<'a, B> {
 /// from deletion. While brokers are running, damage therefore counts only if a later state of the
 /// shard has the same damage.
 pub(super) async fn check_shards<B: Bucket + 'static>(
-    access: &ClusterStores<B, impl CoordinationStore>,
+    access: &ClusterStorageClients<B, impl CoordinationStore>,
     command: &dyn RepairCommandHooks,
     mut shards: Vec<u32>,
-    findings: &mut ClusterCheckResult,
+    findings: &mut ClusterIntegrityResult,
 ) -> Result<(), ObjectStoreError> {
     for _ in 0..PASSES {
         let mut logs = ShardStateReader::read(access).await?.for_command(command);
         let examiner =
-            ClusterShardChecker::new(&access.storage, command, logs.replica.cluster.0.shards);
+            ShardIntegrityChecker::new(&access.storage, command, logs.replica.cluster.0.shards);
         let (starts, was_stopped) = (logs.replica.starts, logs.replica.brokers.is_empty());
         for shard in logs.by_owner(shards.drain(..)) {
             logs.turn_to(shard).await?;
             let finding = examiner.finding(&logs.present(shard).await?).await?;
-            let is_repeated =
-                |it: &ShardCheckResult| it.report.damage.first() == finding.report.damage.first();
+            let is_repeated = |it: &ShardIntegrityResult| {
+                it.report.damage.first() == finding.report.damage.first()
+            };
             if !finding.report.is_sound() && !findings.shards.get(&shard).is_some_and(is_repeated) {
                 shards.push(shard);
             }
@@ -159,14 +160,14 @@ pub(super) async fn check_shards<B: Bucket + 'static>(
 /// Returns `Refused` if the metadata store and the buckets belong to different clusters, or the
 /// error of a failed request. Damage is reported in the findings, not as an error.
 pub async fn check<B: Bucket + 'static>(
-    access: &ClusterStores<B, impl CoordinationStore>,
+    access: &ClusterStorageClients<B, impl CoordinationStore>,
     command: &dyn RepairCommandHooks,
-) -> Result<ClusterCheckResult, ObjectStoreError> {
+) -> Result<ClusterIntegrityResult, ObjectStoreError> {
     let replica = ShardStateReader::read(access).await?.replica;
-    let mut findings = ClusterCheckResult {
+    let mut findings = ClusterIntegrityResult {
         flaws: catalog::check_stores(access, &replica).await?,
         is_behind: catalog::is_behind(&access.storage, &replica).await?,
-        ..ClusterCheckResult::default()
+        ..ClusterIntegrityResult::default()
     };
     findings
         .flaws
@@ -193,11 +194,11 @@ pub async fn check_point<B: Bucket + 'static>(
     storage: &Rc<BucketClient<B>>,
     at: Option<u64>,
     command: &dyn RepairCommandHooks,
-) -> Result<ClusterCheckResult, ObjectStoreError> {
+) -> Result<ClusterIntegrityResult, ObjectStoreError> {
     let id = points::choose(storage, at).await?;
-    let mut findings = ClusterCheckResult {
+    let mut findings = ClusterIntegrityResult {
         point_ms: Some(id.wall_ms),
-        ..ClusterCheckResult::default()
+        ..ClusterIntegrityResult::default()
     };
     let (hold, point) = match RestorePointDeletionLock::take(storage, id, command.random()).await {
         Err(ObjectStoreError::Absent(_)) => {
@@ -223,7 +224,7 @@ pub async fn check_point<B: Bucket + 'static>(
         findings
             .flaws
             .extend(catalog::check_points(storage, &[id]).await?);
-        let examiner = ClusterShardChecker::new(storage, command, point.cluster.shards);
+        let examiner = ShardIntegrityChecker::new(storage, command, point.cluster.shards);
         for (shard, record) in (0..).zip(point.shards) {
             let mut present = CurrentShardState::default();
             present.log.manifest = record.manifest;

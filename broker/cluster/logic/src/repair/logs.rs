@@ -8,15 +8,15 @@ use vela_log::stored::header_in;
 use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::claim::ClusterRepairLock;
-use super::{ClusterStores, RecordedShardLog, RepairCommandHooks, catalog, frames};
+use super::{ClusterStorageClients, RecordedShardLog, RepairCommandHooks, catalog, frames};
 use crate::format::{
-    BROKERS, CLUSTER, JOURNALS, JournalObject, JournalRecord, SHARDS, ShardManifest, ShardRecord,
-    journal_folder, journal_name, key, shard_folder,
+    BROKERS, CLUSTER, JOURNALS, JournalObject, JournalRecord, SHARDS, ShardRecord,
+    ShardStorageManifest, journal_folder, journal_name, key, shard_folder,
 };
 use crate::join::{etcd_error, has_objects, read_record};
 use crate::journal::OBJECT_BYTES_MAX;
 use crate::reader::{JournalReader, JournaledShardData};
-use crate::replica::MetadataReplica;
+use crate::replica::MetadataMirror;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 use crate::{BrokerId, strays};
 
@@ -80,8 +80,8 @@ impl SalvagedJournal {
 /// Reads the state of shards from a snapshot of the metadata store and from the journals, caching
 /// one journal at a time.
 pub(super) struct ShardStateReader<'a, B, E> {
-    access: &'a ClusterStores<B, E>,
-    pub(super) replica: MetadataReplica,
+    access: &'a ClusterStorageClients<B, E>,
+    pub(super) replica: MetadataMirror,
     /// The revisions of the shards' keys, including keys whose value cannot be decoded.
     revisions: BTreeMap<String, u64>,
     journal: Option<SalvagedJournal>,
@@ -90,10 +90,12 @@ pub(super) struct ShardStateReader<'a, B, E> {
 }
 
 impl<'a, B: Bucket, E: CoordinationStore> ShardStateReader<'a, B, E> {
-    pub(super) async fn read(access: &'a ClusterStores<B, E>) -> Result<Self, ObjectStoreError> {
+    pub(super) async fn read(
+        access: &'a ClusterStorageClients<B, E>,
+    ) -> Result<Self, ObjectStoreError> {
         let mut logs = Self {
             access,
-            replica: MetadataReplica::new(read_record(&access.etcd).await?.shards),
+            replica: MetadataMirror::new(read_record(&access.etcd).await?.shards),
             revisions: BTreeMap::new(),
             journal: None,
             is_journal_lost: false,
@@ -111,7 +113,7 @@ impl<'a, B: Bucket, E: CoordinationStore> ShardStateReader<'a, B, E> {
     /// Reloads the metadata store, and discards all cached state that may have changed.
     pub(super) async fn refresh(&mut self) -> Result<(), ObjectStoreError> {
         let (entries, _) = self.access.etcd.read("").await.map_err(etcd_error)?;
-        self.replica = MetadataReplica::new(self.replica.shards.len() as u32);
+        self.replica = MetadataMirror::new(self.replica.shards.len() as u32);
         entries.iter().for_each(|entry| self.replica.apply(entry));
         for owner in BTreeSet::from_iter(strays::all(&self.replica).map(|(it, _)| it.owner)) {
             let (cluster, name) = (&self.replica.cluster.0, key(JOURNALS, owner));
@@ -270,7 +272,7 @@ impl<'a, B: Bucket, E: CoordinationStore> ShardStateReader<'a, B, E> {
         let (storage, log) = (&*self.access.storage, &mut present.log);
         let point = catalog::newest_point(storage).await?;
         let known = point.and_then(|it| it.shards.into_iter().nth(shard as usize));
-        log.manifest = ShardManifest {
+        log.manifest = ShardStorageManifest {
             shard,
             ..known.unwrap_or_default().manifest
         };
@@ -350,7 +352,7 @@ impl<'a, B: Bucket, E: CoordinationStore> ShardStateReader<'a, B, E> {
         &mut self,
         claim: &ClusterRepairLock<'_, E, B>,
     ) -> Result<(), ObjectStoreError> {
-        let is_needed = |replica: &MetadataReplica, id| {
+        let is_needed = |replica: &MetadataMirror, id| {
             replica
                 .shards
                 .iter()

@@ -1,17 +1,17 @@
 //! The steps of `vela repair` for a cluster.
 
 use prost::Message;
-use vela_log::repair::{LOST_AND_FOUND, LostEntryRange, ShardCheckReport};
+use vela_log::repair::{LOST_AND_FOUND, LostEntryRange, ShardIntegrityReport};
 use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::claim::{BrokerRepairRequest, ClusterRepairLock};
-use super::examine::{ClusterShardChecker, check_shards};
+use super::examine::{ShardIntegrityChecker, check_shards};
 use super::logs::ShardStateReader;
 use super::rewrite::rewrite;
-use super::{ClusterCheckResult, ClusterStores, RepairCommandHooks, catalog, local};
+use super::{ClusterIntegrityResult, ClusterStorageClients, RepairCommandHooks, catalog, local};
 use crate::format::{META, SHARDS, ShardRecord, key};
 use crate::points::{ClusterRestorePoint, RestorePointDeletionLock};
-use crate::replica::MetadataReplica;
+use crate::replica::MetadataMirror;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 
 /// Maximum number of attempts to repair a shard whose record keeps changing concurrently.
@@ -20,7 +20,7 @@ const ATTEMPTS: usize = 5;
 /// the second-newest point.
 const POINTS: usize = 2;
 
-fn refuse_earlier_versions(replica: &MetadataReplica) -> Result<(), ObjectStoreError> {
+fn refuse_earlier_versions(replica: &MetadataMirror) -> Result<(), ObjectStoreError> {
     let mut running = replica
         .brokers
         .keys()
@@ -41,9 +41,9 @@ fn refuse_earlier_versions(replica: &MetadataReplica) -> Result<(), ObjectStoreE
 /// Returns `Refused` if another repair is running, or if a broker does not respond or writes to
 /// another bucket. Otherwise returns the error of a failed request.
 pub async fn save<B: Bucket + 'static>(
-    access: &ClusterStores<B, impl CoordinationStore>,
+    access: &ClusterStorageClients<B, impl CoordinationStore>,
     command: &dyn RepairCommandHooks,
-    findings: &mut ClusterCheckResult,
+    findings: &mut ClusterIntegrityResult,
 ) -> Result<(), ObjectStoreError> {
     let owned = || findings.damaged().filter(|(_, it)| it.has_owner);
     let mut damage = Vec::from_iter(owned().flat_map(|(_, it)| it.report.damage.clone()));
@@ -83,9 +83,9 @@ pub async fn save<B: Bucket + 'static>(
 /// Fails like [`save`], and with `Refused` if the command does not accept an additional loss. The
 /// repair can be run again.
 pub async fn repair<B: Bucket + 'static>(
-    access: &ClusterStores<B, impl CoordinationStore>,
+    access: &ClusterStorageClients<B, impl CoordinationStore>,
     command: &dyn RepairCommandHooks,
-    findings: &ClusterCheckResult,
+    findings: &ClusterIntegrityResult,
 ) -> Result<(), ObjectStoreError> {
     let (etcd, storage) = (&access.etcd, &*access.storage);
     ClusterRepairLock::during(etcd, &storage.0, async |claim| {
@@ -93,7 +93,7 @@ pub async fn repair<B: Bucket + 'static>(
         // Check the stores again, because the operator may have taken hours to confirm the repair.
         catalog::check_stores(access, &logs.replica).await?;
         let examiner =
-            ClusterShardChecker::new(&access.storage, command, logs.replica.cluster.0.shards);
+            ShardIntegrityChecker::new(&access.storage, command, logs.replica.cluster.0.shards);
         let shards = Box::pin(repair_shards(&examiner, &mut logs, claim, findings));
         RestorePointDeletionLock::all(storage, command.random())
             .await?
@@ -118,10 +118,10 @@ pub async fn repair<B: Bucket + 'static>(
 }
 
 async fn repair_shards<B: Bucket + 'static, E: CoordinationStore>(
-    examiner: &ClusterShardChecker<'_, B>,
+    examiner: &ShardIntegrityChecker<'_, B>,
     logs: &mut ShardStateReader<'_, B, E>,
     claim: &ClusterRepairLock<'_, E, B>,
-    findings: &ClusterCheckResult,
+    findings: &ClusterIntegrityResult,
 ) -> Result<(), ObjectStoreError> {
     let shards = logs.by_owner(findings.damaged().map(|(shard, _)| shard));
     'shards: for (shard, finding) in shards
@@ -140,7 +140,7 @@ async fn repair_shards<B: Bucket + 'static, E: CoordinationStore>(
 }
 
 /// Returns whether all losses and changes in `report` are also in the `listed` report.
-fn is_within(report: &ShardCheckReport, listed: &ShardCheckReport) -> bool {
+fn is_within(report: &ShardIntegrityReport, listed: &ShardIntegrityReport) -> bool {
     let is_listed = |run: &LostEntryRange| {
         (listed.lost.iter())
             .any(|it| it.first <= run.first && run.last <= it.last && it.topic == run.topic)
@@ -151,11 +151,11 @@ fn is_within(report: &ShardCheckReport, listed: &ShardCheckReport) -> bool {
 /// Takes a shard out of service, checks it again, and repairs it. Returns false if the metadata
 /// store has changed concurrently, for example because of a takeover.
 async fn attempt<B: Bucket + 'static, E: CoordinationStore>(
-    examiner: &ClusterShardChecker<'_, B>,
+    examiner: &ShardIntegrityChecker<'_, B>,
     logs: &mut ShardStateReader<'_, B, E>,
     claim: &ClusterRepairLock<'_, E, B>,
     shard: u32,
-    listed: &ShardCheckReport,
+    listed: &ShardIntegrityReport,
 ) -> Result<bool, ObjectStoreError> {
     claim
         .ask(&BrokerRepairRequest {

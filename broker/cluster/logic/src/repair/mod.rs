@@ -25,15 +25,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_log::repair::{CheckedShard, ShardCheckReport};
+use vela_log::repair::{InspectedShard, ShardIntegrityReport};
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 pub(crate) use self::assist::assist;
 pub(crate) use self::claim::{BrokerRepairRequest, REPAIR};
 pub use self::examine::{check, check_point};
 pub use self::mend::{repair, save};
+pub use self::stored::BucketShardReader;
 use self::stored::RecordedShardLog;
-pub use self::stored::StoredClusterShard;
 use crate::format::ClusterRecord;
 pub use crate::join::read_record;
 use crate::reader::JournalBuckets;
@@ -45,7 +45,7 @@ pub trait RepairCommandHooks {
 
     /// Adds to a shard's report the findings that only the broker's topic engine can detect.
     /// Returns the number of topics in the shard.
-    fn review(&self, shard: &mut CheckedShard) -> usize;
+    fn review(&self, shard: &mut InspectedShard) -> usize;
 
     /// Returns the metadata keys that create the lost-and-found namespace, which receives topics
     /// whose names are lost.
@@ -53,7 +53,7 @@ pub trait RepairCommandHooks {
 
     /// Returns whether to repair a shard even though it would lose more data than the check
     /// reported.
-    fn accepts(&self, shard: u32, report: &ShardCheckReport) -> bool;
+    fn accepts(&self, shard: u32, report: &ShardIntegrityReport) -> bool;
 
     /// Reports progress: a description of the work, the bytes done and the total bytes.
     fn progress(&self, work: &str, done: u64, all: u64);
@@ -74,7 +74,7 @@ pub trait RepairCommandHooks {
 }
 
 /// The stores through which a command accesses a cluster.
-pub struct ClusterStores<B, E> {
+pub struct ClusterStorageClients<B, E> {
     /// The metadata store (etcd or PostgreSQL).
     pub etcd: E,
     /// The bucket of the shards' files and the restore points.
@@ -85,7 +85,7 @@ pub struct ClusterStores<B, E> {
     pub journal: BucketClient<B>,
 }
 
-impl<B: Bucket, E> ClusterStores<B, E> {
+impl<B: Bucket, E> ClusterStorageClients<B, E> {
     fn buckets(&self, cluster: &ClusterRecord) -> JournalBuckets<'_, B> {
         JournalBuckets::new(cluster, &self.storage, &self.journal)
     }
@@ -93,9 +93,9 @@ impl<B: Bucket, E> ClusterStores<B, E> {
 
 /// The result of checking one shard.
 #[derive(Debug)]
-pub struct ShardCheckResult {
+pub struct ShardIntegrityResult {
     /// The shard's damage, and the changes that a repair would make.
-    pub report: ShardCheckReport,
+    pub report: ShardIntegrityReport,
     /// The number of topics in the shard.
     pub topics: usize,
     /// Whether the shard's owner is running, and so may still have in memory the data that the
@@ -108,11 +108,11 @@ pub struct ShardCheckResult {
 
 /// The result of checking a cluster.
 #[derive(Debug, Default)]
-pub struct ClusterCheckResult {
+pub struct ClusterIntegrityResult {
     /// The time of the checked restore point, in milliseconds since the Unix epoch.
     pub point_ms: Option<u64>,
     /// The result for each shard, keyed by shard number.
-    pub shards: BTreeMap<u32, ShardCheckResult>,
+    pub shards: BTreeMap<u32, ShardIntegrityResult>,
     /// One message for each piece of damage that running brokers have fixed from memory.
     pub saved: Vec<String>,
     flaws: Vec<(catalog::DamagedClusterObject, String)>,
@@ -120,7 +120,7 @@ pub struct ClusterCheckResult {
     is_behind: bool,
 }
 
-impl ClusterCheckResult {
+impl ClusterIntegrityResult {
     /// Returns one message for each problem with objects that belong to no shard. Repairing these
     /// problems loses no messages.
     pub fn damage(&self) -> impl Iterator<Item = &String> {
@@ -128,7 +128,7 @@ impl ClusterCheckResult {
     }
 
     /// Returns the shards that need a repair.
-    pub fn damaged(&self) -> impl Iterator<Item = (u32, &ShardCheckResult)> {
+    pub fn damaged(&self) -> impl Iterator<Item = (u32, &ShardIntegrityResult)> {
         let shards = self.shards.iter().map(|(shard, it)| (*shard, it));
         shards.filter(|(_, it)| !it.report.is_sound())
     }

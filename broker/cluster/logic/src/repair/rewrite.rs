@@ -8,16 +8,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use vela_log::LedgerIdAllocator;
 use vela_log::block::Block;
-use vela_log::idle::RecoveryTopicMemoryLimits;
-use vela_log::repair::RepairTarget;
+use vela_log::idle::RecoveryMemoryLimits;
+use vela_log::repair::ShardRepairDestination;
 use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::create_only::files;
-use super::examine::{CheckedClusterShard, ClusterShardChecker};
+use super::examine::{ShardCheckedInBucket, ShardIntegrityChecker};
 use super::folder::BLOCKS_SKIPPED;
 use super::{RecordedShardLog, local};
 use crate::files::{BucketFileService, BucketShardStorage, packed};
-use crate::format::{BucketFileId, SegmentRef, ShardManifest, StoredCheckpoint};
+use crate::format::{BucketFileId, SegmentRef, ShardStorageManifest, StoredCheckpoint};
 
 /// Number of sorted table ids that a repair skips, because a sort or merge job of the shard's
 /// earlier owner may still be writing.
@@ -33,10 +33,10 @@ const SEGMENT_BYTES: u64 = 4 << 20;
 
 /// Returns the initial manifest of the repaired shard, before any file is written.
 fn beginning<B: Bucket + 'static>(
-    examined: &CheckedClusterShard<B>,
+    examined: &ShardCheckedInBucket<B>,
     log: &RecordedShardLog,
     shards: u32,
-) -> ShardManifest {
+) -> ShardStorageManifest {
     let (old, checked) = (&log.manifest, &examined.checked);
     let (mut epoch, mut last, mut table) = (old.epoch, checked.next_seq(), old.last_table);
     for file in examined.stored.listed() {
@@ -62,7 +62,7 @@ fn beginning<B: Bucket + 'static>(
     } else {
         (0, 0)
     };
-    ShardManifest {
+    ShardStorageManifest {
         shard: old.shard,
         epoch: epoch + epochs + 1,
         last: last + BLOCKS_SKIPPED,
@@ -75,14 +75,14 @@ fn beginning<B: Bucket + 'static>(
         )
         .1,
         last_table: table + TABLES_SKIPPED,
-        ..ShardManifest::default()
+        ..ShardStorageManifest::default()
     }
 }
 
 /// Uploads a repaired shard's log blocks as log segments, and adds those to the shard's manifest.
 struct RepairSegmentUploader<'a, B> {
     files: &'a BucketFileService<B>,
-    manifest: &'a mut ShardManifest,
+    manifest: &'a mut ShardStorageManifest,
     waiting: Vec<Bytes>,
     /// The memory used by the buffered log blocks, in bytes.
     bytes: u64,
@@ -113,16 +113,16 @@ impl<B: Bucket + 'static> RepairSegmentUploader<'_, B> {
 /// Writes the repaired shard's files, and returns the manifest that commits the repair. The
 /// manifest has been verified by loading it once.
 pub(super) async fn rewrite<B: Bucket + 'static>(
-    examiner: &ClusterShardChecker<'_, B>,
-    examined: CheckedClusterShard<B>,
+    examiner: &ShardIntegrityChecker<'_, B>,
+    examined: ShardCheckedInBucket<B>,
     log: &RecordedShardLog,
-) -> Result<ShardManifest, ObjectStoreError> {
+) -> Result<ShardStorageManifest, ObjectStoreError> {
     let (files, mut manifest) = (
         files(examiner.storage, examiner.command.memory()),
         beginning(&examined, log, examiner.shards),
     );
     let (shard, epoch, first_seq) = (manifest.shard, manifest.epoch, manifest.last + 1);
-    let to = RepairTarget {
+    let to = ShardRepairDestination {
         tables: &BucketShardStorage::new(Rc::clone(&files), shard, Arc::default(), Arc::default()),
         epoch,
         nonce: examiner.command.random(),
@@ -136,7 +136,7 @@ pub(super) async fn rewrite<B: Bucket + 'static>(
         bytes: 0,
     };
     let append = async |block| new.append(block).await.map_err(io::Error::other);
-    let CheckedClusterShard {
+    let ShardCheckedInBucket {
         stored, checked, ..
     } = examined;
     let repair = examiner.with_context(shard, async |cx| {
@@ -162,7 +162,7 @@ pub(super) async fn rewrite<B: Bucket + 'static>(
             .await?,
     );
     files
-        .load(&manifest, RecoveryTopicMemoryLimits::ALL)
+        .load(&manifest, RecoveryMemoryLimits::ALL)
         .await
         .map_err(local)?;
     Ok(manifest)

@@ -14,13 +14,13 @@ use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::folder::{BLOCKS_SKIPPED, CheckpointWithSegments, READS_AT_ONCE, ShardFolderListing};
 use crate::files::{BucketFileService, PART_BYTES};
-use crate::format::{BucketFileId, SegmentRef, ShardManifest};
+use crate::format::{BucketFileId, SegmentRef, ShardStorageManifest};
 
 /// A shard's log as recorded in the metadata store and the journals.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RecordedShardLog {
     /// The shard's newest known manifest.
-    pub(super) manifest: ShardManifest,
+    pub(super) manifest: ShardStorageManifest,
     /// The shard's log blocks from a broker's write-ahead journal, without padding and keyed by
     /// sequence number. Some may be damaged or missing.
     pub(super) blocks: BTreeMap<u64, Bytes>,
@@ -31,7 +31,7 @@ pub(super) struct RecordedShardLog {
 
 /// Reads a cluster's shard from the bucket as a [`StoredShard`]. While brokers are running, the
 /// caller must protect the shard's files from deletion with a `RestorePointDeletionLock`.
-pub struct StoredClusterShard<B> {
+pub struct BucketShardReader<B> {
     folder: ShardFolderListing<B>,
     inventory: StoredLogSegmentList,
     checkpoint: Option<Checkpoint>,
@@ -55,14 +55,14 @@ fn failed(error: ObjectStoreError) -> WalError {
     WalError::Bucket(format!("a shard's file: {error}"))
 }
 
-impl<B: Bucket + 'static> StoredClusterShard<B> {
+impl<B: Bucket + 'static> BucketShardReader<B> {
     /// Opens the shard as of `manifest`. `BucketFileService::serve` does not need to be running.
     ///
     /// # Errors
     /// Returns the error of a failed bucket request.
     pub async fn open(
         files: Rc<BucketFileService<B>>,
-        manifest: &ShardManifest,
+        manifest: &ShardStorageManifest,
     ) -> Result<Self, ObjectStoreError> {
         let manifest = manifest.clone();
         Self::of_log(
@@ -287,7 +287,7 @@ impl<B: Bucket + 'static> StoredClusterShard<B> {
     }
 }
 
-impl<B: Bucket + 'static> StoredShard for StoredClusterShard<B> {
+impl<B: Bucket + 'static> StoredShard for BucketShardReader<B> {
     fn inventory(&self) -> &StoredLogSegmentList {
         &self.inventory
     }

@@ -17,7 +17,7 @@ use vela_object_store::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 use self::replay::{ReplayedClusterState, replay};
 use self::source::BaseRestorePoint;
 pub use self::source::is_cluster;
-use self::target::{PreRestoreStoreState, RestoreTargetStore};
+use self::target::{MetadataBeforeRestore, RestoreTargetMetadataStore};
 use crate::files::BucketFileService;
 use crate::format::ClusterRecord;
 use crate::generation;
@@ -162,7 +162,7 @@ pub async fn restore<B: Bucket + 'static>(
     restore_cluster_marker(storage, &point.cluster).await?;
     restore_cluster_marker(journal, &point.cluster).await?;
 
-    let target = RestoreTargetStore::seize(etcd, &point.cluster).await?;
+    let target = RestoreTargetMetadataStore::seize(etcd, &point.cluster).await?;
     target.fill(&point, counter(FIRST_POINTS), metadata).await?;
     // A restore that starts after this check will find the restore points stored above.
     if generation::last(storage).await? > generation {
@@ -183,7 +183,7 @@ async fn claim<B: Bucket>(
     let last = generation::last(storage).await?;
     planned.check_lineage(storage, buckets, last).await?;
     let check_occupant = async || {
-        let occupant = PreRestoreStoreState::read(etcd, planned.point.cluster.id).await?;
+        let occupant = MetadataBeforeRestore::read(etcd, planned.point.cluster.id).await?;
         if !request.force && !occupant.is_vacant() && !planned.is_unused(buckets).await? {
             return refuse(
                 "the metadata store has keys of this cluster. If they are out of date, stop all brokers and add --force to replace them",

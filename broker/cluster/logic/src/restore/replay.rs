@@ -14,7 +14,7 @@ use super::{
 };
 use crate::BrokerId;
 use crate::files::BucketFileService;
-use crate::format::{BucketFileId, JournalRecord, ShardManifest, ShardRecord, shard_folder};
+use crate::format::{BucketFileId, JournalRecord, ShardRecord, ShardStorageManifest, shard_folder};
 use crate::points::{ClusterRestorePoint, VersionedMetadataEntry};
 use crate::reader::{JournalReader, JournaledShardData, MetadataReplayState};
 use crate::replica::number;
@@ -33,13 +33,13 @@ pub(super) struct ReplayedClusterState {
 }
 
 /// The final state of one ownership epoch of a shard, according to the owner's journal.
-struct ReplayedShardEpochState {
+struct ShardStateAtEpochEnd {
     shard: u32,
     epoch: u64,
     owner: BrokerId,
     /// The shard's manifest with all log blocks up to the first missing one, or `None` if the
     /// manifest is lost.
-    manifest: Option<ShardManifest>,
+    manifest: Option<ShardStorageManifest>,
     is_whole: bool,
 }
 
@@ -49,7 +49,7 @@ struct ReplayedJournal {
     /// The metadata store record to keep for `vela repair`, if objects of this write-ahead journal
     /// are lost.
     broken: Option<JournalRecord>,
-    tenures: Vec<ReplayedShardEpochState>,
+    tenures: Vec<ShardStateAtEpochEnd>,
     metadata: MetadataReplayState,
     losses: Vec<String>,
 }
@@ -61,7 +61,7 @@ async fn conclude<B: Bucket + 'static>(
     record: &ShardRecord,
     owner: BrokerId,
     found: Option<JournaledShardData>,
-) -> Result<Option<ReplayedShardEpochState>, ObjectStoreError> {
+) -> Result<Option<ShardStateAtEpochEnd>, ObjectStoreError> {
     let recorded = &record.manifest;
     let found = found.filter(|it| it.epoch >= recorded.epoch);
     let epoch = found.as_ref().map_or(recorded.epoch, |it| it.epoch);
@@ -77,7 +77,7 @@ async fn conclude<B: Bucket + 'static>(
             )
         }
     };
-    Ok(Some(ReplayedShardEpochState {
+    Ok(Some(ShardStateAtEpochEnd {
         shard: recorded.shard,
         epoch,
         owner,
@@ -127,7 +127,7 @@ async fn end_journal<B: Bucket + 'static>(
 /// has lost its end or is lost entirely.
 async fn segment_beyond(
     storage: &BucketClient<impl Bucket>,
-    manifest: &ShardManifest,
+    manifest: &ShardStorageManifest,
 ) -> Result<Option<String>, ObjectStoreError> {
     let (shard, mut beyond) = (manifest.shard, None);
     let mut found = |name: &str| {
@@ -150,7 +150,7 @@ async fn segment_beyond(
 
 /// Advances a shard manifest's ledger ids, ownership epoch and sorted table ids past any values
 /// that an owner may have used in lost journal objects.
-fn skip_ids(manifest: &mut ShardManifest, shards: u32) {
+fn skip_ids(manifest: &mut ShardStorageManifest, shards: u32) {
     let mark = number(&manifest.ledger_mark).unwrap_or(0) + LEDGER_MARGIN / u64::from(shards);
     manifest.ledger_mark = mark.to_string().into();
     manifest.epoch += NUMBER_MARGIN;
@@ -160,7 +160,7 @@ fn skip_ids(manifest: &mut ShardManifest, shards: u32) {
 /// Gives each shard its last manifest. A shard that may lack log blocks keeps its owner, as after a
 /// failed takeover, if the restore point has that broker's write-ahead journal. Otherwise it gets a
 /// placeholder owner: the restore point's `starts`, an id that no broker has had.
-fn settle(point: &mut ClusterRestorePoint, mut tenures: Vec<ReplayedShardEpochState>) {
+fn settle(point: &mut ClusterRestorePoint, mut tenures: Vec<ShardStateAtEpochEnd>) {
     for record in &mut point.shards {
         (record.owner, record.next) = (0, 0);
     }

@@ -23,7 +23,7 @@ fn put(key: impl Into<String>, record: &impl Message) -> MetadataTxnOp {
 }
 
 /// The state of the metadata store before a restore.
-pub(super) struct PreRestoreStoreState {
+pub(super) struct MetadataBeforeRestore {
     /// False if the keys could not be read because the database tables do not exist.
     pub(super) is_initialized: bool,
     is_vacant: bool,
@@ -32,7 +32,7 @@ pub(super) struct PreRestoreStoreState {
     unchanged: [MetadataTxnCheck; 2],
 }
 
-impl PreRestoreStoreState {
+impl MetadataBeforeRestore {
     /// Reads the store's state. Fails with `Refused` if the store has a cluster with an id other
     /// than `id`.
     pub(super) async fn read(
@@ -68,13 +68,13 @@ impl PreRestoreStoreState {
 }
 
 /// A metadata store to which one restore has exclusive access.
-pub(super) struct RestoreTargetStore<'a, E> {
+pub(super) struct RestoreTargetMetadataStore<'a, E> {
     etcd: &'a E,
     /// A transaction check that fails once a later restore has taken over the metadata store.
     guard: [MetadataTxnCheck; 1],
 }
 
-impl<'a, E: CoordinationStore> RestoreTargetStore<'a, E> {
+impl<'a, E: CoordinationStore> RestoreTargetMetadataStore<'a, E> {
     /// Takes exclusive access to the metadata store: locks out earlier restores and brokers, and
     /// deletes their keys.
     pub(super) async fn seize(
@@ -84,7 +84,7 @@ impl<'a, E: CoordinationStore> RestoreTargetStore<'a, E> {
         let ops = [put(RESTORE, cluster), MetadataTxnOp::Delete(CLUSTER.into())];
         // The loop repeats only if an earlier restore has changed the metadata store concurrently.
         let seized = loop {
-            let occupant = PreRestoreStoreState::read(etcd, cluster.id).await?;
+            let occupant = MetadataBeforeRestore::read(etcd, cluster.id).await?;
             if occupant.generation > cluster.generation {
                 return overtaken();
             }

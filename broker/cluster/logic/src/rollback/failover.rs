@@ -36,7 +36,7 @@ const SERVERS_MAX: usize = 64;
 /// Tracks which PostgreSQL server of the metadata store a broker has checked for lost changes and
 /// is using.
 #[derive(Default)]
-pub(super) struct MetadataServerTracker {
+pub(super) struct MetadataFailoverTracker {
     /// The record of the last PostgreSQL server that was verified to have lost no changes; `None`
     /// for etcd.
     record: RefCell<Option<KeyValueEntry>>,
@@ -56,7 +56,7 @@ pub(super) struct MetadataServerTracker {
     anchoring: LocalSemaphore,
 }
 
-impl MetadataServerTracker {
+impl MetadataFailoverTracker {
     pub(super) fn has_server(&self) -> bool {
         self.record.borrow().is_some()
     }

@@ -29,14 +29,14 @@ use self::expiry::{LeaseExpiryTracker, SWEEP};
 use self::renewals::LeaseRenewalCoalescer;
 use crate::PostgresConnectOptions;
 use crate::connection::{
-    PostgresConnection, PostgresSchema, RequiredServerCapability, SqlParameter, only,
+    PostgresConnection, PostgresTableSet, RequiredServerCapability, SqlParameter, only,
 };
 use crate::health::PostgresHealthState;
 use crate::pool::{PoolConnectTarget, PostgresPool};
 use crate::session::PostgresError;
 use crate::table::RedactedBytea;
 
-static SCHEMA: PostgresSchema = PostgresSchema {
+static SCHEMA: PostgresTableSet = PostgresTableSet {
     tables: &["vela_head", "vela_keys", "vela_leases"],
     create: include_str!("schema.sql"),
     probe: "insert into vela_leases values (-txid_current(), '', 0, now()); delete from vela_leases where id = -txid_current()",

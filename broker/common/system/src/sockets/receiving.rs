@@ -25,7 +25,7 @@ const ABANDONED_TIME: Duration = Duration::from_secs(60);
 const LONG_LINK: Duration = Duration::from_millis(2);
 
 /// The sizing state of one socket's receive buffer. All sizes are in bytes.
-pub(super) struct ReceiveBuffer {
+pub(super) struct SocketReceiveBufferSizer {
     /// The desired buffer size, and the actual size that is charged to the budget.
     target: u32,
     size: u32,
@@ -38,7 +38,7 @@ pub(super) struct ReceiveBuffer {
     since: Instant,
 }
 
-impl ReceiveBuffer {
+impl SocketReceiveBufferSizer {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             target: 0,

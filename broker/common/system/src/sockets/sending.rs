@@ -22,7 +22,7 @@ enum SocketWakeupCondition {
 }
 
 #[derive(Default)]
-pub(super) struct SendQueue {
+pub(super) struct SocketSendQueue {
     /// The bytes that the kernel's send queue may hold beyond the minimum that every socket gets,
     /// as of the last check of its length. They count against the memory budget for all send
     /// queues.
@@ -33,7 +33,7 @@ pub(super) struct SendQueue {
     awaited: SocketWakeupCondition,
 }
 
-impl SendQueue {
+impl SocketSendQueue {
     /// Returns the number of bytes that may be written to the socket now, or `WouldBlock`. The
     /// result includes `credit`, the bytes that were allowed earlier but not written yet.
     pub(super) fn admit(

@@ -5,17 +5,17 @@ use std::sync::{Arc, Weak};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use vela_log::sorted::{
-    BackgroundIoResult, BackgroundIoTask, SegmentBlockMap, ShardFileId, SortedTableList, TableJob,
-    TableJobLimits, TableOutputParams, run_to_completion,
+    BackgroundIoResult, BackgroundIoTask, NewSortedTableParams, SegmentBlockMap, ShardFileId,
+    SortedTableJob, SortedTableJobLimits, SortedTableList, run_to_completion,
 };
 use vela_log::wal::{WalError, WalEvent};
 
 use super::errors::wal_error;
 use super::housekeeper::HousekeepingTask;
 use super::segment::segment_path;
-use super::shared::{DiskCompletion, FileWalSharedState};
+use super::shared::{DiskIoCompletion, FileWalSharedState};
 use super::table_files::{
-    BackgroundIoBackend, BlockingIoBackend, OPEN_FOR, TableWorkerCaches, table_files,
+    BackgroundIoBackend, BlockingIoBackend, OPEN_FOR, SortedTableWorkerCaches, table_files,
 };
 use super::{FileWal, RetainedSegment, random_nonce, stub};
 
@@ -41,7 +41,7 @@ pub enum LogTaskKind {
 pub struct LogBackgroundTask {
     log: Weak<FileWalSharedState>,
     work: BackgroundIoTask,
-    output: TableOutputParams,
+    output: NewSortedTableParams,
     segments: Vec<SegmentBlockMap>,
 }
 
@@ -55,22 +55,22 @@ impl LogBackgroundTask {
         match self.work {
             BackgroundIoTask::Read(_) | BackgroundIoTask::Load(_) => LogTaskKind::Read,
             BackgroundIoTask::Ranges(_) => LogTaskKind::Ranges,
-            BackgroundIoTask::Job(TableJob::Sort(_), _) => LogTaskKind::Sort,
+            BackgroundIoTask::Job(SortedTableJob::Sort(_), _) => LogTaskKind::Sort,
             BackgroundIoTask::Job(
-                TableJob::Merge(_) | TableJob::Count(_) | TableJob::Catalog(_),
+                SortedTableJob::Merge(_) | SortedTableJob::Count(_) | SortedTableJob::Catalog(_),
                 _,
             ) => LogTaskKind::Merge,
         }
     }
 
     /// Runs the task and reports the result to its log.
-    pub async fn run<F: BackgroundIoBackend>(self, worker: &TableWorkerCaches<F>) {
+    pub async fn run<F: BackgroundIoBackend>(self, worker: &SortedTableWorkerCaches<F>) {
         let Some(log) = self.log.upgrade() else {
             return;
         };
         let limits = match &self.work {
             BackgroundIoTask::Read(_) | BackgroundIoTask::Ranges(_) | BackgroundIoTask::Load(_) => {
-                TableJobLimits::default()
+                SortedTableJobLimits::default()
             }
             BackgroundIoTask::Job(_, limits) => limits.clone(),
         };
@@ -85,14 +85,14 @@ impl LogBackgroundTask {
             files.remove_new();
         }
         drop(self);
-        log.report(DiskCompletion::Done(Box::new(done)));
+        log.report(DiskIoCompletion::Done(Box::new(done)));
     }
 
     /// Fails the task because no thread was available to run it.
     pub fn refuse(self, why: &str) {
         if let Some(log) = self.log.upgrade() {
             let done = self.work.fail(WalError::Exhausted(why.to_owned()));
-            log.report(DiskCompletion::Done(Box::new(done)));
+            log.report(DiskIoCompletion::Done(Box::new(done)));
         }
     }
 }
@@ -130,7 +130,7 @@ pub fn plain_threads(core: u16) -> LogTaskDispatcher {
 }
 
 fn serve(tasks: &Receiver<LogBackgroundTask>) {
-    let worker = TableWorkerCaches::new(BlockingIoBackend);
+    let worker = SortedTableWorkerCaches::new(BlockingIoBackend);
     while let Ok(mut task) = tasks.recv() {
         loop {
             run_to_completion(task.run(&worker));
@@ -236,10 +236,10 @@ impl FileWal {
             let done = work.fail(WalError::Closed);
             return self.events.push(WalEvent::Done(Box::new(done)));
         }
-        let (mut output, mut segments) = (TableOutputParams::default(), Vec::new());
+        let (mut output, mut segments) = (NewSortedTableParams::default(), Vec::new());
         if let BackgroundIoTask::Job(..) = &work {
             self.last_table += 1;
-            output = TableOutputParams {
+            output = NewSortedTableParams {
                 table: self.last_table,
                 salt: random_nonce() as u32,
                 file_bytes: self.shared.segment_len,

@@ -10,7 +10,7 @@ use super::checkpoints::CheckpointFiles;
 use super::errors::{is_disk_failure, is_full, wal_error};
 use super::manifest::{DroppedSegmentRange, LogEpochEndRecord, LogManifest};
 use super::segment::put_in_service;
-use super::shared::{DiskCompletion, FileWalSharedState};
+use super::shared::{DiskIoCompletion, FileWalSharedState};
 use super::spares::{LogUsageLevel, RETRY, SpareSegmentPool};
 use super::threads::DiskThreadJob;
 use super::{DiskOperation, SyncMode, stub};
@@ -43,7 +43,7 @@ pub(super) enum HousekeepingTask {
     Sync,
     /// The log has become busy: keep a spare segment file ready from now on.
     KeepSpare,
-    /// A write failed for lack of disk space or another resource: send [`DiskCompletion::Retry`] after
+    /// A write failed for lack of disk space or another resource: send [`DiskIoCompletion::Retry`] after
     /// a delay.
     RetryLater,
 }
@@ -109,7 +109,7 @@ impl LogFileHousekeeper {
         if retry {
             let pinned = std::mem::take(&mut self.pinned);
             self.discard(pinned);
-            self.shared.report(DiskCompletion::Retry);
+            self.shared.report(DiskIoCompletion::Retry);
             self.open_waiting();
         }
         if !idle {
@@ -143,7 +143,7 @@ impl LogFileHousekeeper {
                     stored.map_err(|e| self.shared.classify("writing a checkpoint in", &e))
                 });
                 self.shared
-                    .report(DiskCompletion::Checkpoint { token, result });
+                    .report(DiskIoCompletion::Checkpoint { token, result });
             }
             HousekeepingTask::Seal(seal) => {
                 let result = self.shared.sync_dirty().and_then(|()| {
@@ -151,7 +151,7 @@ impl LogFileHousekeeper {
                     let stored = self.store_manifest();
                     stored.map_err(|e| wal_error("sealing the shard in", &self.shared.dir, &e))
                 });
-                self.shared.report(DiskCompletion::Sealed { result });
+                self.shared.report(DiskIoCompletion::Sealed { result });
             }
             HousekeepingTask::KeepSpare => self.spares.raise_demand(LogUsageLevel::Busy),
             HousekeepingTask::RetryLater => {
@@ -204,7 +204,7 @@ impl LogFileHousekeeper {
             && shared.synced.load(Ordering::Acquire) + 1 < self.newest_seq
             && let Err(error) = shared.sync_dirty()
         {
-            return shared.report(DiskCompletion::OpenFailed { error });
+            return shared.report(DiskIoCompletion::OpenFailed { error });
         }
         let opened = self.spares.take(next.block_len).and_then(|(path, len)| {
             let put = || put_in_service(&shared.dir, &path, &header, dsync);
@@ -217,7 +217,7 @@ impl LogFileHousekeeper {
         match opened {
             Ok((file, len)) => {
                 let id = next.id;
-                shared.report(DiskCompletion::Opened { id, len, file });
+                shared.report(DiskIoCompletion::Opened { id, len, file });
                 self.spares.opened(next.first_seq, len);
                 (self.opened, self.newest_seq) = (Some((id, len)), next.first_seq);
             }
@@ -227,7 +227,7 @@ impl LogFileHousekeeper {
                     self.waiting = Some(next);
                     self.retry_later();
                 }
-                self.shared.report(DiskCompletion::OpenFailed { error });
+                self.shared.report(DiskIoCompletion::OpenFailed { error });
             }
         }
     }

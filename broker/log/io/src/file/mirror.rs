@@ -23,8 +23,8 @@ use vela_log::wal::{
 use super::chores::HousekeepingScheduler;
 use super::housekeeper::HousekeepingTask;
 use super::manifest::LogEpochEndRecord;
-use super::shared::{DiskCompletion, FileWalSharedState};
-use super::snapshot::{OpenCheckpoint, SnapshotFileGuard};
+use super::shared::{DiskIoCompletion, FileWalSharedState};
+use super::snapshot::{OpenedCheckpointFile, SnapshotFileGuard};
 
 /// Maximum bytes offloaded in one step under disk pressure. A single larger file may exceed it.
 const STEP_BYTES: u64 = 64 << 20;
@@ -53,7 +53,7 @@ pub type OffloadedReadSender = Arc<dyn Fn(OffloadedReadRequest) + Send + Sync>;
 /// The files to offload next, and whether to start a backup now: the result of one
 /// [`LogBackupTracker::offload`] call.
 #[derive(Debug, Default)]
-pub struct OffloadWorkBatch {
+pub struct OffloadFileBatch {
     /// Files whose uploads are to be verified before they are removed from the disk. No further
     /// files are chosen for offloading until each of these is removed, kept or reported lost.
     pub leaving: Vec<BackupFileEntry>,
@@ -83,7 +83,7 @@ pub(super) struct BackupTrackerState {
     /// The completed local files of sorted tables and of catalogs (stored idle topics), each with
     /// the values that identify its content to the backup.
     pub(super) tables: BTreeMap<ShardFileId, Vec<u64>>,
-    pub(super) checkpoint: Option<OpenCheckpoint>,
+    pub(super) checkpoint: Option<OpenedCheckpointFile>,
     uploaded: BTreeMap<ShardFileId, UploadedFile>,
     uploads: u64,
     pub(super) offloaded: BTreeMap<ShardFileId, Arc<BackupFileEntry>>,
@@ -293,10 +293,10 @@ impl LogBackupTracker {
         pressure: DiskPressureLevel,
         is_trusted: bool,
         is_working: bool,
-    ) -> OffloadWorkBatch {
+    ) -> OffloadFileBatch {
         let mut state = self.lock();
         let Some(log) = state.log.upgrade() else {
-            return OffloadWorkBatch::default();
+            return OffloadFileBatch::default();
         };
         let wanted = if is_trusted {
             state.wanted()
@@ -335,22 +335,22 @@ impl LogBackupTracker {
         drop(state);
         self.is_making_room.store(now.makes_room, Ordering::Relaxed);
         if is_news {
-            log.report(DiskCompletion::Offload);
+            log.report(DiskIoCompletion::Offload);
         }
-        OffloadWorkBatch {
+        OffloadFileBatch {
             leaving,
             wants_round,
         }
     }
 
-    /// Schedules the local removal of a file from an [`OffloadWorkBatch`], after the file was verified
+    /// Schedules the local removal of a file from an [`OffloadFileBatch`], after the file was verified
     /// in the bucket.
     pub fn remove(&self, file: &BackupFileEntry) {
         let chores = self.lock().chores.upgrade();
         (chores.iter()).for_each(|it| it.push(HousekeepingTask::Offload(ShardFileId(file.id))));
     }
 
-    /// Cancels the offloading of a file from an [`OffloadWorkBatch`], so that the file stays on disk for
+    /// Cancels the offloading of a file from an [`OffloadFileBatch`], so that the file stays on disk for
     /// now.
     pub fn keep(&self, file: &BackupFileEntry) {
         (self.lock().uploaded.entry(ShardFileId(file.id))).and_modify(|it| it.is_leaving = false);

@@ -11,14 +11,14 @@ const EXPECTED_SECONDS: u64 = 10;
 /// Tracks which of the shards on one disk have recently made small log writes, which another
 /// shard's large write would delay.
 #[derive(Debug)]
-pub struct ShortWriteTracker {
+pub struct SmallDiskWriteTracker {
     start: Instant,
     /// For each shard, the time until which it is expected to make small log writes, in seconds
     /// since `start`.
     short_until: Box<[AtomicU64]>,
 }
 
-impl ShortWriteTracker {
+impl SmallDiskWriteTracker {
     /// Creates the tracker for `shards` shards, none of which has written yet. Higher shard numbers
     /// are ignored.
     pub fn new(shards: u32) -> Self {
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn a_short_write_concerns_the_other_shards_for_a_while() {
-        let disk = ShortWriteTracker::new(2);
+        let disk = SmallDiskWriteTracker::new(2);
         let at = |seconds| disk.start + Duration::from_secs(seconds);
         let waits = |seconds| [0, 1].map(|shard| disk.would_wait_for(shard, at(seconds)));
         assert_eq!(waits(0), [false, false]);

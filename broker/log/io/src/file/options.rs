@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{DiskThreads, LogBackupTracker, ShortWriteTracker, need};
+use super::{DiskThreads, LogBackupTracker, SmallDiskWriteTracker, need};
 use vela_log::block::{PAGE, padded};
 use vela_log::wal::WalWaker;
 
@@ -114,7 +114,7 @@ pub struct FileWalOptions {
     pub hand_out: bool,
     /// Tracks which shards on the same disk make small writes, so that a large write can be split
     /// instead of delaying them.
-    pub neighbours: Arc<ShortWriteTracker>,
+    pub neighbours: Arc<SmallDiskWriteTracker>,
     /// The threads that perform the log's blocking disk IO, shared with other logs. If `None`, the
     /// log starts its own threads.
     pub threads: Option<Arc<DiskThreads>>,
@@ -143,7 +143,7 @@ impl Default for FileWalOptions {
             nonce: 0,
             close_wait: Duration::from_secs(1),
             hand_out: false,
-            neighbours: Arc::new(ShortWriteTracker::new(0)),
+            neighbours: Arc::new(SmallDiskWriteTracker::new(0)),
             threads: None,
             wake: None,
             mirror: None,

@@ -6,47 +6,47 @@ use std::time::Instant;
 use super::housekeeper::HousekeepingTask;
 use super::pending::WriteExecutor;
 use super::segment::{SEGMENT_HEADER_LEN, SegmentFile};
-use super::shared::DiskCompletion;
+use super::shared::DiskIoCompletion;
 use super::{ActiveSegment, FileWal, RetainedSegment};
 use vela_base::invariant::{invariant, subtract};
 use vela_log::block::Block;
 use vela_log::wal::{DiskSpaceState, WalError, WalEvent, WalSegment};
 
 impl FileWal {
-    pub(super) fn on_completion(&mut self, done: DiskCompletion) {
+    pub(super) fn on_completion(&mut self, done: DiskIoCompletion) {
         match done {
-            DiskCompletion::Written {
+            DiskIoCompletion::Written {
                 seq,
                 result: Ok(()),
             } => self.on_written(seq),
-            DiskCompletion::Written {
+            DiskIoCompletion::Written {
                 seq,
                 result: Err(error),
             } if error.is_transient() => self.on_refused(seq, error),
-            DiskCompletion::Opened { id, file, len } => self.on_opened(id, file, len),
-            DiskCompletion::OpenFailed { error } if error.is_transient() => self.stall(error),
-            DiskCompletion::Written {
+            DiskIoCompletion::Opened { id, file, len } => self.on_opened(id, file, len),
+            DiskIoCompletion::OpenFailed { error } if error.is_transient() => self.stall(error),
+            DiskIoCompletion::Written {
                 result: Err(error), ..
             }
-            | DiskCompletion::Sealed { result: Err(error) }
-            | DiskCompletion::OpenFailed { error }
-            | DiskCompletion::Failed { error } => self.fail(error),
-            DiskCompletion::Space(space) => {
+            | DiskIoCompletion::Sealed { result: Err(error) }
+            | DiskIoCompletion::OpenFailed { error }
+            | DiskIoCompletion::Failed { error } => self.fail(error),
+            DiskIoCompletion::Space(space) => {
                 self.outlook = space;
                 // Stay in the `Full` state until the log can write blocks again.
                 if self.space != DiskSpaceState::Full || self.can_write() {
                     self.set_space(space);
                 }
             }
-            DiskCompletion::Done(done) => self.events.push(WalEvent::Done(done)),
-            DiskCompletion::Snapshot(reply) => {
+            DiskIoCompletion::Done(done) => self.events.push(WalEvent::Done(done)),
+            DiskIoCompletion::Snapshot(reply) => {
                 if let Some(mirror) = &self.shared.options.mirror {
                     // Ignore a send error: the backup round that requested the snapshot may have
                     // been cancelled.
                     drop(reply.send(self.snapshot(mirror)));
                 }
             }
-            DiskCompletion::Offload => {
+            DiskIoCompletion::Offload => {
                 let mirror = self.shared.options.mirror.iter();
                 (self.events).extend(
                     mirror
@@ -54,20 +54,20 @@ impl FileWal {
                         .map(WalEvent::Offload),
                 );
             }
-            DiskCompletion::Flushed => self.commit(),
-            DiskCompletion::Retry => self.write_refused(),
-            DiskCompletion::Read {
+            DiskIoCompletion::Flushed => self.commit(),
+            DiskIoCompletion::Retry => self.write_refused(),
+            DiskIoCompletion::Read {
                 token,
                 seq,
                 segment,
                 result,
             } => self.on_read(token, seq, segment, result),
-            DiskCompletion::Checkpoint { token, result } => {
+            DiskIoCompletion::Checkpoint { token, result } => {
                 let requested = std::mem::replace(&mut self.checkpointing, false);
                 invariant!(requested, "checkpoint {token} was written twice");
                 self.events.push(WalEvent::Checkpoint { token, result });
             }
-            DiskCompletion::Sealed { result: Ok(()) } => self.sealed = true,
+            DiskIoCompletion::Sealed { result: Ok(()) } => self.sealed = true,
         }
         self.place_and_write_blocks();
     }

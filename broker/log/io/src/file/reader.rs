@@ -12,7 +12,7 @@ use super::recover::corrupt;
 use super::segment::{
     ExpectedBlock, SEGMENT_HEADER_LEN, read_at, read_block, read_header, segment_path,
 };
-use super::shared::{DiskCompletion, FileWalSharedState};
+use super::shared::{DiskIoCompletion, FileWalSharedState};
 use vela_log::block::salvage::salvage_records;
 use vela_log::block::{Block, HEADER_LEN, PAGE, salt_of};
 use vela_log::stored::header_in;
@@ -61,7 +61,7 @@ impl BlockReader {
             true => Err(WalError::Closed),
             false => self.try_read(log, job),
         };
-        log.report(DiskCompletion::Read {
+        log.report(DiskIoCompletion::Read {
             token: job.token,
             seq: job.block.seq,
             segment: job.block.segment.id,

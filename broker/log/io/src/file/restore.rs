@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use vela_backup::format::{BackupFileEntry, CHECKPOINT, ShardBackupSnapshot};
-use vela_log::idle::RecoveryTopicMemoryLimits;
+use vela_log::idle::RecoveryMemoryLimits;
 use vela_log::recover::recover_packing;
 use vela_log::sorted::ShardFileId;
 
@@ -60,8 +60,7 @@ impl<'a> RestoredShardDir<'a> {
             let damaged = || io::Error::other("the checkpoint is damaged");
             let raw = fs::read(self.path(file))?.into();
             let checkpoint = checkpoints::decode(raw, self.number).ok_or_else(damaged)?;
-            let packed =
-                recover_packing(Some(&checkpoint.data), [], RecoveryTopicMemoryLimits::ALL);
+            let packed = recover_packing(Some(&checkpoint.data), [], RecoveryMemoryLimits::ALL);
             blocks.extend(packed.map_err(|_| damaged())?.0.unsorted_blocks());
             upto = checkpoint.upto;
         }

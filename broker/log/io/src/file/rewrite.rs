@@ -17,7 +17,7 @@ use super::segment::{SEGMENT_HEADER_LEN, SegmentHeader, sync_dir};
 use super::{StoredShardFiles, random_nonce, stub};
 use vela_base::invariant::broken;
 use vela_log::block::{Block, BlockBuilder, BufferPool, PAGE};
-use vela_log::repair::RepairOutput;
+use vela_log::repair::ShardRepairOutput;
 use vela_log::stored::{SegmentBlockLayout, SegmentBlockRange};
 
 /// A new segment is closed at this size, in bytes.
@@ -100,7 +100,7 @@ impl<'a> ShardRepairWriter<'a> {
 
     /// Commits the repair. Moves the replaced files, the replaced placeholders of offloaded files,
     /// the old manifest and the old checkpoints into the folder `aside`.
-    pub(crate) fn finish(mut self, repaired: &RepairOutput, aside: &Path) -> io::Result<()> {
+    pub(crate) fn finish(mut self, repaired: &ShardRepairOutput, aside: &Path) -> io::Result<()> {
         let SegmentHeader {
             shard,
             epoch,
@@ -150,7 +150,7 @@ impl Drop for ShardRepairWriter<'_> {
 /// Returns the paths that a repair removes. Stubs (placeholders of offloaded files) come last,
 /// because a file that exists alongside its stub may have been recycled and must not outlive the
 /// stub.
-fn replaced_paths(dir: &Path, repaired: &RepairOutput) -> io::Result<Vec<PathBuf>> {
+fn replaced_paths(dir: &Path, repaired: &ShardRepairOutput) -> io::Result<Vec<PathBuf>> {
     let mut stubs = stub::list(dir)?;
     stubs.retain(|file| match file.as_segment() {
         Some(id) => repaired.kept.binary_search_by_key(&id, |it| it.id).is_err(),

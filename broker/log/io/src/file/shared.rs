@@ -28,7 +28,7 @@ use vela_log::wal::{DiskSpaceState, WalError, WalWaker};
 /// opening, one checkpoint, one record of a clean close, two background jobs, one backup snapshot,
 /// and one offload update.
 #[derive(Debug)]
-pub(super) enum DiskCompletion {
+pub(super) enum DiskIoCompletion {
     Written {
         seq: u64,
         result: Result<(), WalError>,
@@ -97,7 +97,7 @@ pub(super) struct FileWalSharedState {
     /// Size of a full-size segment file, in bytes.
     pub(super) segment_len: u64,
     attachment: RwLock<LogIoContext>,
-    done: Sender<DiskCompletion>,
+    done: Sender<DiskIoCompletion>,
     pub(super) stop: AtomicBool,
     pub(super) flushes: FlushCounter,
     /// Held during each disk flush, so that flushes complete in the order in which they were
@@ -126,7 +126,7 @@ impl FileWalSharedState {
         epoch: u64,
         mut options: FileWalOptions,
         upto: u64,
-        done: Sender<DiskCompletion>,
+        done: Sender<DiskIoCompletion>,
     ) -> Result<Self, WalError> {
         let threads = options
             .threads
@@ -205,7 +205,7 @@ impl FileWalSharedState {
         }
     }
 
-    pub(super) fn report(&self, done: DiskCompletion) {
+    pub(super) fn report(&self, done: DiskIoCompletion) {
         // Sending fails only if the log was dropped, in which case the result is not needed.
         let _ = self.done.send(done);
         self.wake();
@@ -216,7 +216,7 @@ impl FileWalSharedState {
     pub(super) fn classify(&self, what: &str, cause: &io::Error) -> WalError {
         let error = wal_error(what, &self.dir, cause);
         if is_disk_failure(cause) {
-            self.report(DiskCompletion::Failed {
+            self.report(DiskIoCompletion::Failed {
                 error: error.clone(),
             });
         }
@@ -235,9 +235,9 @@ impl FileWalSharedState {
         match &result {
             Err(cause) if is_disk_failure(cause) => {
                 let error = wal_error("syncing a file in", &self.dir, cause);
-                self.report(DiskCompletion::Failed { error });
+                self.report(DiskIoCompletion::Failed { error });
             }
-            _ if self.flushes.end(number) => self.report(DiskCompletion::Flushed),
+            _ if self.flushes.end(number) => self.report(DiskIoCompletion::Flushed),
             _ => {}
         }
         result
@@ -309,7 +309,7 @@ impl FileWalSharedState {
         // Drop this reference before reporting, so that the commit can free the block's memory.
         drop(bytes);
         let result = result.map_err(|e| wal_error("writing a block in", &self.dir, &e));
-        self.report(DiskCompletion::Written { seq, result });
+        self.report(DiskIoCompletion::Written { seq, result });
     }
 
     /// Registers a completed write to `file` for the next sync. Call this on the thread that uses
@@ -368,7 +368,7 @@ impl FileWalSharedState {
                 *failed = true;
                 let text = format!("syncing a segment in {}: {e}", self.dir.display());
                 let error = WalError::Unavailable(text);
-                self.report(DiskCompletion::Failed {
+                self.report(DiskIoCompletion::Failed {
                     error: error.clone(),
                 });
                 return Err(error);

@@ -26,11 +26,11 @@ use super::manifest::{DroppedSegmentRange, LogEpochEndRecord, LogManifest};
 use super::mirror::{BackupTrackerState, LogBackupTracker};
 use super::recover::corrupt;
 use super::segment::{SEGMENT_HEADER_LEN, STEP, SegmentHeader, find_block};
-use super::shared::DiskCompletion;
+use super::shared::DiskIoCompletion;
 
 /// An open checkpoint file, which stays readable even after it is deleted.
 #[derive(Clone, Debug)]
-pub(super) struct OpenCheckpoint {
+pub(super) struct OpenedCheckpointFile {
     file: Arc<fs::File>,
     /// The values by which the backup recognizes this checkpoint file: its size and its header,
     /// which includes the last block and the checksum.
@@ -43,7 +43,7 @@ pub(super) struct SnapshotFileGuard {
     /// The files that are not uploaded yet. The value is true if the upload will cover the whole
     /// file and the log still needs the file.
     pub(super) files: BTreeMap<ShardFileId, bool>,
-    checkpoint: Option<OpenCheckpoint>,
+    checkpoint: Option<OpenedCheckpointFile>,
     /// The size in bytes of each segment in the snapshot, if the log knows it without a scan.
     ends: BTreeMap<ShardFileId, u64>,
 }
@@ -65,7 +65,7 @@ impl LogBackupTracker {
         let mut identity = vec![file.metadata()?.len()];
         identity.extend(head.map(u64::from_le_bytes));
         let file = Arc::new(file);
-        self.lock().checkpoint = Some(OpenCheckpoint { file, identity });
+        self.lock().checkpoint = Some(OpenedCheckpointFile { file, identity });
         Ok(())
     }
 
@@ -81,7 +81,7 @@ impl LogBackupTracker {
     pub async fn snapshot(&self) -> Option<ShardBackupSnapshot> {
         let (reply, snapshot) = oneshot::channel();
         if let Some(log) = self.log() {
-            log.report(DiskCompletion::Snapshot(reply));
+            log.report(DiskIoCompletion::Snapshot(reply));
         } else {
             drop(reply);
         }

@@ -15,7 +15,7 @@ use super::need::{SPARES_MIN, SegmentUsageEstimator};
 use super::recover::{reserve_path, spare_path};
 use super::removal::FileRemovalQueue;
 use super::segment::{SEGMENT_HEADER_LEN, allocate, segment_path, write_zeros};
-use super::shared::{DiskCompletion, FileWalSharedState};
+use super::shared::{DiskIoCompletion, FileWalSharedState};
 use super::streaming::LargeBlockDetector;
 use super::zeroing::SegmentZeroFillThrottle;
 use super::{DiskOperation, SyncMode};
@@ -274,7 +274,7 @@ impl SpareSegmentPool {
     fn announce(&mut self, space: DiskSpaceState) {
         if self.space != space {
             self.space = space;
-            self.shared.report(DiskCompletion::Space(space));
+            self.shared.report(DiskIoCompletion::Space(space));
         }
     }
 

@@ -18,7 +18,7 @@ use futures_channel::oneshot;
 use futures_util::future::join_all;
 use rustix::fs::{AtFlags, OFlags, StatxFlags, fcntl_setfl, statx};
 use vela_log::block::{AlignedBuf, PAGE};
-use vela_log::sorted::{IndexPageCache, ShardFileId, ShardFileSystem, TableJobLimits};
+use vela_log::sorted::{IndexPageCache, ShardFileId, ShardFileSystem, SortedTableJobLimits};
 use vela_log::wal::WalError;
 
 use super::super::regular;
@@ -124,21 +124,21 @@ pub fn enable_direct_io(file: &File) -> bool {
     alignment as usize <= PAGE && enabled().is_ok()
 }
 
-enum TableReadHandle<D> {
+enum SortedTableReadHandle<D> {
     Direct(D),
     Plain(File),
 }
 
 /// A cached open file: its shard and file id, the time at which it was opened, and its handle.
-type CachedOpenFile<D> = ((u32, ShardFileId), Instant, Rc<TableReadHandle<D>>);
+type CachedOpenFile<D> = ((u32, ShardFileId), Instant, Rc<SortedTableReadHandle<D>>);
 /// A newly created file, and whether it uses direct IO.
-type TableWriteHandle = (Arc<File>, bool);
+type SortedTableWriteHandle = (Arc<File>, bool);
 /// A file created by a background job, with its handle, which becomes `None` once the file is
 /// finished.
-type CreatedTableFile = (ShardFileId, Option<TableWriteHandle>);
+type NewSortedTableFile = (ShardFileId, Option<SortedTableWriteHandle>);
 
 /// The caches that one background thread keeps between tasks.
-pub struct TableWorkerCaches<F: BackgroundIoBackend> {
+pub struct SortedTableWorkerCaches<F: BackgroundIoBackend> {
     io: F,
     /// Cache of recently read pages from the index files of sorted tables.
     pub pages: IndexPageCache,
@@ -146,13 +146,13 @@ pub struct TableWorkerCaches<F: BackgroundIoBackend> {
     open: RefCell<VecDeque<CachedOpenFile<F::Direct>>>,
 }
 
-impl<F: BackgroundIoBackend> std::fmt::Debug for TableWorkerCaches<F> {
+impl<F: BackgroundIoBackend> std::fmt::Debug for SortedTableWorkerCaches<F> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Worker").finish_non_exhaustive()
     }
 }
 
-impl<F: BackgroundIoBackend> TableWorkerCaches<F> {
+impl<F: BackgroundIoBackend> SortedTableWorkerCaches<F> {
     /// Creates the empty caches of a background thread.
     pub fn new(io: F) -> Self {
         Self {
@@ -175,7 +175,7 @@ impl<F: BackgroundIoBackend> TableWorkerCaches<F> {
             dir: dir.to_path_buf(),
             shard,
             log: None,
-            limits: TableJobLimits::default(),
+            limits: SortedTableJobLimits::default(),
             is_fitted: Cell::new(false),
             read_at: Cell::new(Instant::now()),
             new: RefCell::default(),
@@ -186,7 +186,7 @@ impl<F: BackgroundIoBackend> TableWorkerCaches<F> {
     pub(super) fn online(
         &self,
         log: Arc<FileWalSharedState>,
-        limits: TableJobLimits,
+        limits: SortedTableJobLimits,
     ) -> TableFiles<'_, F> {
         let mut files = self.offline(&log.dir, log.shard);
         (files.log, files.limits) = (Some(log), limits);
@@ -197,7 +197,7 @@ impl<F: BackgroundIoBackend> TableWorkerCaches<F> {
         &self,
         key: (u32, ShardFileId),
         dir: &Path,
-    ) -> io::Result<Rc<TableReadHandle<F::Direct>>> {
+    ) -> io::Result<Rc<SortedTableReadHandle<F::Direct>>> {
         let known = {
             let (mut open, now) = (self.open.borrow_mut(), Instant::now());
             open.retain(|(_, since, _)| now < *since + OPEN_FOR);
@@ -211,7 +211,7 @@ impl<F: BackgroundIoBackend> TableWorkerCaches<F> {
                 let file = self
                     .io
                     .direct(file)
-                    .map_or_else(TableReadHandle::Plain, TableReadHandle::Direct);
+                    .map_or_else(SortedTableReadHandle::Plain, SortedTableReadHandle::Direct);
                 (Instant::now(), Rc::new(file))
             }
         };
@@ -227,17 +227,17 @@ impl<F: BackgroundIoBackend> TableWorkerCaches<F> {
 /// Gives one background task (building, merging or reading sorted tables) access to a shard's
 /// files, as a [`ShardFileSystem`].
 pub struct TableFiles<'a, F: BackgroundIoBackend> {
-    worker: &'a TableWorkerCaches<F>,
+    worker: &'a SortedTableWorkerCaches<F>,
     dir: PathBuf,
     shard: u32,
     log: Option<Arc<FileWalSharedState>>,
-    limits: TableJobLimits,
+    limits: SortedTableJobLimits,
     /// Whether the job builds a sorted table that was sized to fit the free disk space, and that
     /// will soon be offloaded.
     is_fitted: Cell<bool>,
     /// The earliest time at which the job's rate limit allows the next read.
     read_at: Cell<Instant>,
-    new: RefCell<Vec<CreatedTableFile>>,
+    new: RefCell<Vec<NewSortedTableFile>>,
 }
 
 impl<F: BackgroundIoBackend> std::fmt::Debug for TableFiles<'_, F> {
@@ -357,7 +357,7 @@ impl<F: BackgroundIoBackend> TableFiles<'_, F> {
             .map_err(io::Error::other)?
     }
 
-    fn new_file(&self, file: ShardFileId) -> io::Result<TableWriteHandle> {
+    fn new_file(&self, file: ShardFileId) -> io::Result<SortedTableWriteHandle> {
         let known = self
             .new
             .borrow()
@@ -433,8 +433,10 @@ impl<F: BackgroundIoBackend> ShardFileSystem for TableFiles<'_, F> {
         }
         let read = async {
             match &*self.worker.open((self.shard, file), &self.dir)? {
-                TableReadHandle::Direct(direct) => self.worker.io.read(direct, offset, len).await,
-                TableReadHandle::Plain(plain) => read_at(plain, offset, len),
+                SortedTableReadHandle::Direct(direct) => {
+                    self.worker.io.read(direct, offset, len).await
+                }
+                SortedTableReadHandle::Plain(plain) => read_at(plain, offset, len),
             }
         };
         let read = read.await;

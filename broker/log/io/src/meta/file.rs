@@ -15,7 +15,7 @@ use super::{LocalMetadataError, VersionedValue};
 
 type RedbStoredValue = (u64, &'static [u8]);
 /// The redb table of metadata keys and values, open for writing.
-pub(super) type RedbEntriesTable<'a> = Table<'a, &'static str, RedbStoredValue>;
+pub(super) type RedbKeyValueTable<'a> = Table<'a, &'static str, RedbStoredValue>;
 
 const ENTRIES: TableDefinition<'_, &str, RedbStoredValue> = TableDefinition::new("entries");
 const COUNTERS: TableDefinition<'_, &str, u64> = TableDefinition::new("counters");
@@ -27,7 +27,7 @@ pub(super) const CACHE_BYTES: usize = 2 << 20;
 
 /// The monotonically increasing counters of a metadata store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct MetadataCounters {
+pub(super) struct MetadataStoreCounters {
     /// The highest version assigned to a value.
     pub(super) revision: u64,
     /// The highest epoch number assigned for opening a shard's log.
@@ -43,7 +43,7 @@ pub(super) struct MetadataCounters {
 pub(super) struct MetadataDbFile {
     path: PathBuf,
     database: Database,
-    counters: MetadataCounters,
+    counters: MetadataStoreCounters,
 }
 
 /// Converts a redb error into a `LocalMetadataError`, distinguishing a full disk and a damaged file from
@@ -145,8 +145,8 @@ impl MetadataDbFile {
     pub(super) fn create(
         path: &Path,
         control: &Arc<RedbBackendFlags>,
-        counters: MetadataCounters,
-        fill: impl FnOnce(&mut RedbEntriesTable<'_>) -> Result<(), redb::Error>,
+        counters: MetadataStoreCounters,
+        fill: impl FnOnce(&mut RedbKeyValueTable<'_>) -> Result<(), redb::Error>,
     ) -> Result<Self, LocalMetadataError> {
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(".tmp");
@@ -174,7 +174,7 @@ impl MetadataDbFile {
         })
     }
 
-    pub(super) fn counters(&self) -> MetadataCounters {
+    pub(super) fn counters(&self) -> MetadataStoreCounters {
         self.counters
     }
 
@@ -219,8 +219,8 @@ impl MetadataDbFile {
     /// Changes metadata entries and counters in one synced redb transaction.
     pub(super) fn commit(
         &mut self,
-        counters: MetadataCounters,
-        change: impl FnOnce(&mut RedbEntriesTable<'_>) -> Result<(), redb::Error>,
+        counters: MetadataStoreCounters,
+        change: impl FnOnce(&mut RedbKeyValueTable<'_>) -> Result<(), redb::Error>,
     ) -> Result<(), LocalMetadataError> {
         let commit = || -> Result<(), redb::Error> {
             let transaction = self.database.begin_write()?;
@@ -238,7 +238,7 @@ impl MetadataDbFile {
     }
 
     /// Makes `target` equal to this file's entries. Only differences are written, so little disk space is needed.
-    pub(super) fn copy_to(&self, target: &mut RedbEntriesTable<'_>) -> Result<(), redb::Error> {
+    pub(super) fn copy_to(&self, target: &mut RedbKeyValueTable<'_>) -> Result<(), redb::Error> {
         let source = self.database.begin_read()?.open_table(ENTRIES)?;
         let mut removed = Vec::new();
         for entry in target.iter()? {
@@ -261,10 +261,10 @@ impl MetadataDbFile {
     }
 }
 
-fn read_counters(database: &Database) -> Result<MetadataCounters, redb::Error> {
+fn read_counters(database: &Database) -> Result<MetadataStoreCounters, redb::Error> {
     let table = database.begin_read()?.open_table(COUNTERS)?;
     let read = |name| table.get(name).map(|n| n.map_or(0, |n| n.value()));
-    Ok(MetadataCounters {
+    Ok(MetadataStoreCounters {
         revision: read(REVISION)?,
         epoch: read(EPOCH)?,
         commits: read(COMMITS)?,

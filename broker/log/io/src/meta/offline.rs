@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::file::{MetadataCounters, MetadataDbFile, RedbEntriesTable};
+use super::file::{MetadataDbFile, MetadataStoreCounters, RedbKeyValueTable};
 use super::redb::{copy_is_newer, files_of};
 use super::{LocalMetadataError, VersionedValue};
 
@@ -67,12 +67,12 @@ pub fn inspect(path: &Path) -> Result<MetadataInspectionResult, LocalMetadataErr
 pub fn rebuild(path: &Path, contents: &MetadataContents) -> Result<(), LocalMetadataError> {
     let (old, _) = load(path)?;
     let versions = contents.entries.values().map(|entry| entry.version.max(1));
-    let counters = MetadataCounters {
+    let counters = MetadataStoreCounters {
         revision: versions.fold(contents.revision, u64::max),
         epoch: contents.epoch,
         commits: newest(&old).map_or(0, |file| file.counters().commits) + 1,
     };
-    let fill = |entries: &mut RedbEntriesTable<'_>| {
+    let fill = |entries: &mut RedbKeyValueTable<'_>| {
         for (key, entry) in &contents.entries {
             entries.insert(&key[..], (entry.version.max(1), &entry.value[..]))?;
         }

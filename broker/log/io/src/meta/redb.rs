@@ -17,7 +17,9 @@ use bytes::Bytes;
 
 use super::super::file::shard_dir;
 use super::backend::RedbBackendFlags;
-use super::file::{MetadataCounters, MetadataDbFile, RedbEntriesTable, classify, sync_parent};
+use super::file::{
+    MetadataDbFile, MetadataStoreCounters, RedbKeyValueTable, classify, sync_parent,
+};
 use super::{LocalMetadataError, LocalMetadataStore, VersionedValue, check_size, check_version};
 
 /// Returns the paths of the store at `path` and of its copy, in the order in which they are
@@ -42,7 +44,7 @@ pub struct RedbMetadataStore {
     pub(super) control: Arc<RedbBackendFlags>,
     /// The metadata store's counters of value versions, log epochs and redb commits, as of the last
     /// successful change.
-    counters: MetadataCounters,
+    counters: MetadataStoreCounters,
     /// The pending rollback of a failed change, which may or may not have reached the metadata file
     /// or its redundant copy.
     undo: Option<RedbTransactionChange>,
@@ -59,7 +61,7 @@ fn one(key: &str, value: Option<VersionedValue>) -> MetadataValueUpdates {
 #[derive(Debug)]
 struct RedbTransactionChange {
     values: MetadataValueUpdates,
-    counters: MetadataCounters,
+    counters: MetadataStoreCounters,
 }
 
 impl RedbTransactionChange {
@@ -89,7 +91,7 @@ impl RedbMetadataStore {
             files: RefCell::default(),
             without_copy: false,
             control: Arc::default(),
-            counters: MetadataCounters::default(),
+            counters: MetadataStoreCounters::default(),
             undo: None,
         };
         let exists = |path: &Path| path.try_exists().map_err(|error| classify(path, error));
@@ -180,7 +182,7 @@ impl RedbMetadataStore {
         &mut self,
         values: MetadataValueUpdates,
         old: MetadataValueUpdates,
-        mut counters: MetadataCounters,
+        mut counters: MetadataStoreCounters,
     ) -> Result<(), LocalMetadataError> {
         counters.commits += 1;
         let change = RedbTransactionChange { values, counters };
@@ -232,7 +234,7 @@ impl RedbMetadataStore {
         intact: Option<MetadataDbFile>,
         source: &MetadataDbFile,
     ) -> Result<Option<MetadataDbFile>, LocalMetadataError> {
-        let fill = |entries: &mut RedbEntriesTable<'_>| source.copy_to(entries);
+        let fill = |entries: &mut RedbKeyValueTable<'_>| source.copy_to(entries);
         if let Some(mut file) = intact {
             file.commit(source.counters(), fill)?;
             return Ok(Some(file));

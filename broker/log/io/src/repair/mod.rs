@@ -8,30 +8,37 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use vela_log::repair::{self, RepairTarget};
-pub use vela_log::repair::{LOST_AND_FOUND, LostEntryRange, RepairContext, ShardCheckReport};
+use vela_log::repair::{self, ShardRepairDestination};
+pub use vela_log::repair::{
+    LOST_AND_FOUND, LostEntryRange, ShardIntegrityReport, ShardRepairContext,
+};
 use vela_log::sorted::run_to_completion;
 use vela_log::stored::StoredShard;
 use vela_log::{Format, TopicState};
 
 use crate::file::{
-    BlockingIoBackend, OffloadedFileReader, ShardRepairWriter, StoredShardFiles, TableWorkerCaches,
+    BlockingIoBackend, OffloadedFileReader, ShardRepairWriter, SortedTableWorkerCaches,
+    StoredShardFiles,
 };
 
 /// A shard of a data directory that has been checked and can now be repaired.
 #[derive(Debug)]
-pub struct CheckedShardDir {
+pub struct InspectedShardDir {
     /// The damage and lost entries that the check found.
-    pub report: ShardCheckReport,
+    pub report: ShardIntegrityReport,
     files: StoredShardFiles,
-    checked: repair::CheckedShard,
+    checked: repair::InspectedShard,
 }
 
 /// Checks all files of a shard in the data directory `data`, without changing any.
 ///
 /// # Errors
 /// Fails if a file is offloaded, or cannot be read for a reason other than damage.
-pub fn check(data: &Path, shard: u32, cx: &RepairContext<'_>) -> io::Result<CheckedShardDir> {
+pub fn check(
+    data: &Path,
+    shard: u32,
+    cx: &ShardRepairContext<'_>,
+) -> io::Result<InspectedShardDir> {
     check_with(data, shard, None, cx)
 }
 
@@ -43,29 +50,29 @@ pub fn check_with(
     data: &Path,
     shard: u32,
     bucket: Option<Arc<dyn OffloadedFileReader>>,
-    cx: &RepairContext<'_>,
-) -> io::Result<CheckedShardDir> {
+    cx: &ShardRepairContext<'_>,
+) -> io::Result<InspectedShardDir> {
     let files = StoredShardFiles::inspect(data, shard, bucket)?;
     let mut checked = run_to_completion(repair::check(&files, cx))?;
-    Ok(CheckedShardDir {
+    Ok(InspectedShardDir {
         report: std::mem::take(&mut checked.report),
         files,
         checked,
     })
 }
 
-impl CheckedShardDir {
+impl InspectedShardDir {
     /// The highest log epoch in the shard's files. A new epoch begins each time the log is opened.
     pub fn epoch(&self) -> u64 {
         self.files.inventory().epoch
     }
 
-    /// Returns the shard's topics; see [`repair::CheckedShard::topics`].
+    /// Returns the shard's topics; see [`repair::InspectedShard::topics`].
     pub fn topics(&self) -> impl Iterator<Item = Cow<'_, TopicState>> {
         self.checked.topics()
     }
 
-    /// Calls `visit` with the full state of each topic; see [`repair::CheckedShard::read_topics`].
+    /// Calls `visit` with the full state of each topic; see [`repair::InspectedShard::read_topics`].
     ///
     /// # Errors
     /// Fails if the state of a topic cannot be read.
@@ -84,15 +91,15 @@ impl CheckedShardDir {
     /// # Errors
     /// Returns file system and bucket errors. No data is lost in that case, and the repair can be
     /// run again.
-    pub fn repair(self, epoch: u64, aside: &Path, cx: &RepairContext<'_>) -> io::Result<()> {
+    pub fn repair(self, epoch: u64, aside: &Path, cx: &ShardRepairContext<'_>) -> io::Result<()> {
         let (files, first_seq, worker) = (
             &self.files,
             self.checked.next_seq(),
-            TableWorkerCaches::new(BlockingIoBackend),
+            SortedTableWorkerCaches::new(BlockingIoBackend),
         );
         let tables = &worker.offline(&files.dir, files.inventory().shard);
         let mut rewrite = ShardRepairWriter::new(files, epoch, first_seq);
-        let to = RepairTarget {
+        let to = ShardRepairDestination {
             tables,
             epoch,
             nonce: rewrite.nonce(),

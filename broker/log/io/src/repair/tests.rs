@@ -19,7 +19,7 @@ use vela_log::block::PAGE;
 use vela_log::wal::Wal;
 use vela_log::{LogRecord, Position};
 
-const CX: RepairContext<'static> = RepairContext {
+const CX: ShardRepairContext<'static> = ShardRepairContext {
     now_ms: 99,
     // With no memory budget, every topic is packed after each record, and searches use the smallest
     // step size.
@@ -112,7 +112,7 @@ impl Sample {
 }
 
 /// Checks the shard, repairs it if needed, and asserts that a second check finds no damage.
-fn repaired(data: &Path) -> ShardCheckReport {
+fn repaired(data: &Path) -> ShardIntegrityReport {
     let mut checked = check(data, 0, &CX).unwrap();
     let report = std::mem::take(&mut checked.report);
     if !report.is_sound() {

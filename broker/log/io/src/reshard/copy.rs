@@ -2,12 +2,12 @@
 //! each old log.
 
 use super::ReshardError;
-use super::plan::{CopyProgressTracker, CopyTargetShard, ReshardedTopic, SourceShard};
+use super::plan::{CopyProgressTracker, CopyTargetShard, ReshardedTopic, ReshardingSourceShard};
 use vela_log::block::Block;
 use vela_log::record::{entry_data, entry_head, entry_of};
 use vela_log::stored::{StoredShard, VerifiedBlockReader};
 use vela_log::wal::WalError;
-use vela_log::{LogRecord, Position, RecordTooLargeError, ShardConfig, ShardLog, TopicId};
+use vela_log::{LogRecord, Position, RecordTooLargeError, ShardLog, ShardLogConfig, TopicId};
 
 /// The source of an entry: the index of the old shard and a block number in its log. Sorts in copy
 /// order.
@@ -16,7 +16,7 @@ type SourceBlockRef = (usize, u64);
 /// Copies all entries that are not yet in a sorted table from the old shards' logs into the new
 /// logs. `writers` must be sorted by shard number.
 pub(super) async fn copy_unsorted(
-    sources: &[SourceShard<impl StoredShard>],
+    sources: &[ReshardingSourceShard<impl StoredShard>],
     writers: &mut [ReshardLogWriter<impl CopyTargetShard>],
     meter: &CopyProgressTracker<'_>,
 ) -> Result<(), ReshardError> {
@@ -85,12 +85,12 @@ pub(super) struct ReshardLogWriter<N> {
 impl<N: CopyTargetShard> ReshardLogWriter<N> {
     pub(super) fn new(shard: u32, new: N, topics: Vec<ReshardedTopic>) -> Self {
         let layout = new.layout();
-        let config = ShardConfig {
+        let config = ShardLogConfig {
             // An entry may be from a time when maxMessageSize was larger.
             max_entry: layout.block_len_max,
             cache_bytes: 0,
             pool_bytes: 2 << 20,
-            ..ShardConfig::default()
+            ..ShardLogConfig::default()
         };
         let resume = |(topic, at)| Some((origin(&topics, topic, at)?, topic, at));
         Self {

@@ -4,28 +4,28 @@ use rustc_hash::FxHashMap;
 
 use super::ReshardError;
 use super::copy::entries;
-use super::plan::{CopyProgressTracker, CopyTargetShard, ReshardedTopic, SourceShard};
-use super::table::{SortedLedgerSizes, copy_sorted, read_back, written};
+use super::plan::{CopyProgressTracker, CopyTargetShard, ReshardedTopic, ReshardingSourceShard};
+use super::table::{LedgerSizesInSortedTable, copy_sorted, read_back, written};
 use vela_log::block::Block;
 use vela_log::ledgers::ENTRY_OVERHEAD;
 use vela_log::sorted::SortedTableList;
 use vela_log::stored::StoredShard;
 use vela_log::wal::Checkpoint;
-use vela_log::{BlockEntryRange, Feature, LedgerInfo, TopicId, TopicState, catalog, checkpoint};
+use vela_log::{EntryRangeInBlock, Feature, LedgerInfo, TopicId, TopicState, catalog, checkpoint};
 
 /// The entries of one ledger in the new log.
 #[derive(Default)]
 struct CopiedLedger {
     /// The ledger's extents (runs of consecutive entries in one block), each with the id of the
     /// entry that follows it.
-    extents: Vec<(BlockEntryRange, i64)>,
+    extents: Vec<(EntryRangeInBlock, i64)>,
     bytes: u64,
 }
 
 impl CopiedLedger {
     /// Returns the extents (consecutive entries in one log block) in entry order, or `None` unless
     /// they cover exactly the ledger's entries that are not in a sorted table.
-    fn extents(&mut self, ledger: &LedgerInfo) -> Option<Vec<BlockEntryRange>> {
+    fn extents(&mut self, ledger: &LedgerInfo) -> Option<Vec<EntryRangeInBlock>> {
         let mut extents = std::mem::take(&mut self.extents);
         extents.sort_unstable_by_key(|(extent, _)| extent.first);
         let end = (extents.iter()).try_fold(ledger.sorted.entries, |next, (extent, end)| {
@@ -42,7 +42,7 @@ type CopiedLedgerMap = FxHashMap<(TopicId, i64), CopiedLedger>;
 pub(super) async fn complete_shard(
     mut new: impl CopyTargetShard,
     mut topics: Vec<ReshardedTopic>,
-    sources: &[SourceShard<impl StoredShard>],
+    sources: &[ReshardingSourceShard<impl StoredShard>],
     meter: &CopyProgressTracker<'_>,
 ) -> Result<(), ReshardError> {
     let (mut ledgers, mut upto) = (CopiedLedgerMap::default(), 0);
@@ -93,7 +93,7 @@ pub(super) async fn complete_shard(
 /// Returns `None` if the copied entries do not match the topic.
 fn relocate(
     state: &mut TopicState,
-    sorted: &SortedLedgerSizes,
+    sorted: &LedgerSizesInSortedTable,
     log: &mut CopiedLedgerMap,
 ) -> Option<()> {
     let (id, ledgers) = (state.id, &mut state.ledgers);
@@ -130,7 +130,7 @@ fn index_block(ledgers: &mut CopiedLedgerMap, block: &Block) {
                 *end += 1;
             }
             _ => found.extents.push((
-                BlockEntryRange {
+                EntryRangeInBlock {
                     seq,
                     first: number as u32,
                     offset: entry.offset,

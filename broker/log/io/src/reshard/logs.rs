@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::copy::entries;
-use super::plan::{CopyProgressCallback, CopyTargetShard, NewShardParams, ReshardPlan};
+use super::plan::{CopyProgressCallback, CopyTargetShard, ReshardPlan, ShardFileWriteParams};
 use super::{ReshardError, ReshardSummary};
 use crate::file::{
-    BlockingIoBackend, FileWal, FileWalOptions, SyncMode, TableWorkerCaches, in_file, random_nonce,
-    shard_dir, table_files,
+    BlockingIoBackend, FileWal, FileWalOptions, SortedTableWorkerCaches, SyncMode, in_file,
+    random_nonce, shard_dir, table_files,
 };
 use vela_log::block::Block;
-use vela_log::sorted::{ShardFileSystem, SortedTableList, TableOutputParams};
+use vela_log::sorted::{NewSortedTableParams, ShardFileSystem, SortedTableList};
 use vela_log::stored::StoredShard;
 use vela_log::wal::{Checkpoint, Wal, WalError, WalEvent, WalRecoveryData};
 use vela_log::{Format, Position, TopicId, checkpoint};
@@ -34,13 +34,13 @@ pub async fn write_shards(
     let [writing, checking] = epochs.map(|epoch| ReshardLogOpener::new(dir, epoch, options));
     let open = |shard| {
         let (log, mut recovery) = writing.open(shard)?;
-        let layout = NewShardParams {
+        let layout = ShardFileWriteParams {
             epoch: log.0.epoch(),
             nonce: log.0.nonce(),
             next_seq: log.0.next_seq(),
             block_len_max: log.0.block_len_max(),
             last_entry: last_entry(&mut recovery)?,
-            table: TableOutputParams {
+            table: NewSortedTableParams {
                 table: 1,
                 salt: random_nonce() as u32,
                 file_bytes: options.segment_bytes as u64,
@@ -53,7 +53,7 @@ pub async fn write_shards(
             log: Some(log),
             checking: &checking,
             earlier: None,
-            worker: TableWorkerCaches::new(BlockingIoBackend),
+            worker: SortedTableWorkerCaches::new(BlockingIoBackend),
         }))
     };
     plan.copy(open, progress).await
@@ -72,18 +72,18 @@ fn last_entry(log: &mut WalRecoveryData) -> Result<Option<(TopicId, Position)>, 
 /// A new shard that is being written into a local folder.
 struct NewShardFolder<'a> {
     shard: u32,
-    layout: NewShardParams,
+    layout: ShardFileWriteParams,
     format: Format,
     /// The shard's open log, or `None` while it is being reopened.
     log: Option<BlockingFileWal>,
     checking: &'a ReshardLogOpener<'a>,
     /// The checkpoint written by an earlier, interrupted attempt.
     earlier: Option<Checkpoint>,
-    worker: TableWorkerCaches<BlockingIoBackend>,
+    worker: SortedTableWorkerCaches<BlockingIoBackend>,
 }
 
 impl CopyTargetShard for NewShardFolder<'_> {
-    fn layout(&self) -> NewShardParams {
+    fn layout(&self) -> ShardFileWriteParams {
         self.layout
     }
 

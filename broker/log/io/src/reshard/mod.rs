@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use self::logs::ReshardLogOpener;
 pub use self::logs::write_shards;
-pub use self::plan::{CopyProgressCallback, CopyTargetShard, NewShardParams, ReshardPlan};
+pub use self::plan::{CopyProgressCallback, CopyTargetShard, ReshardPlan, ShardFileWriteParams};
 use super::REMEDY;
 use super::file::{FileWal, FileWalOptions, OffloadedFileReader, StoredShardFiles, shard_dir};
 use super::lock::DataDir;
@@ -32,7 +32,7 @@ use super::meta::{LocalMetadataError, LocalMetadataStore};
 use bytes::Bytes;
 use vela_log::sorted::run_to_completion;
 use vela_log::wal::{WalError, WalRecoveryData};
-use vela_log::{Position, RecoverError};
+use vela_log::{Position, ShardRecoveryError};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
 
 /// An error during resharding. No data in the data directory has been lost.
@@ -43,7 +43,7 @@ pub enum ReshardError {
     Log(#[from] WalError),
     /// An old log is damaged.
     #[error(transparent)]
-    Recover(#[from] RecoverError),
+    Recover(#[from] ShardRecoveryError),
     /// The metadata store failed.
     #[error(transparent)]
     Meta(#[from] LocalMetadataError),
@@ -90,7 +90,7 @@ pub struct ReshardSummary {
 
 /// Complete and verified new shards in the staging directory, while the old shards are still in
 /// use.
-pub struct StagedShards {
+pub struct StagedReshardOutput {
     /// Entry counts of the new shards.
     pub summary: ReshardSummary,
     /// Identifies this resharded copy, and stays the same when copying is resumed. It cannot go
@@ -104,7 +104,7 @@ pub struct StagedShards {
     options: FileWalOptions,
 }
 
-impl StagedShards {
+impl StagedReshardOutput {
     /// Opens a new shard, and returns its directory and its recovered log. The shard's sorted
     /// tables reference none of its log segments.
     ///
@@ -127,7 +127,7 @@ impl StagedShards {
 /// The lowest log epoch number and ledger id that a resharded copy may use without reusing any from
 /// its source shards.
 #[derive(Clone, Copy, Debug)]
-pub struct CopyIdLowerBounds {
+pub struct MinEpochAndLedgerId {
     /// A log epoch number higher than any that the source shards have used. Generated producer
     /// names contain the epoch.
     pub epoch: u64,
@@ -160,7 +160,7 @@ impl ReshardPlan<StoredShardFiles> {
     }
 
     /// Marks the data directory as being copied into new shards. Returns the copy's random id (see
-    /// [`StagedShards::token`]) and the lowest log epoch number and ledger id that the copy may
+    /// [`StagedReshardOutput::token`]) and the lowest log epoch number and ledger id that the copy may
     /// use.
     ///
     /// # Errors
@@ -169,12 +169,12 @@ impl ReshardPlan<StoredShardFiles> {
         &self,
         data: &DataDir,
         meta: &mut dyn LocalMetadataStore,
-    ) -> Result<(Bytes, CopyIdLowerBounds), ReshardError> {
+    ) -> Result<(Bytes, MinEpochAndLedgerId), ReshardError> {
         let epoch = meta.new_epoch()?;
         retire_ledger_ids(meta, data.shards(), self.newest_ledger(), epoch)?;
         let token = staging::token(&staging::begin(data, self.shards())?)?;
         let ledger = ledger_floor(meta, epoch)?;
-        Ok((token, CopyIdLowerBounds { epoch, ledger }))
+        Ok((token, MinEpochAndLedgerId { epoch, ledger }))
     }
 
     /// Replaces the directory's shards with the new shards, or resumes doing so.
@@ -202,11 +202,11 @@ impl ReshardPlan<StoredShardFiles> {
         meta: &mut dyn LocalMetadataStore,
         options: &FileWalOptions,
         progress: CopyProgressCallback<'_>,
-    ) -> Result<StagedShards, ReshardError> {
+    ) -> Result<StagedReshardOutput, ReshardError> {
         let (token, floors) = self.begin(data, meta)?;
         let (dir, epochs) = (staging::path(data), [floors.epoch, meta.new_epoch()?]);
         let written = write_shards(self, &dir, data.format(), epochs, options, progress);
-        Ok(StagedShards {
+        Ok(StagedReshardOutput {
             summary: run_to_completion(written)?,
             token,
             epoch: meta.new_epoch()?,
@@ -247,7 +247,7 @@ pub fn stage(
     shards: u32,
     shard_of: &dyn Fn(&str) -> u32,
     options: &FileWalOptions,
-) -> Result<StagedShards, ReshardError> {
+) -> Result<StagedReshardOutput, ReshardError> {
     ReshardPlan::of_directory(data, None, shards, shard_of)?.stage(
         data,
         meta,

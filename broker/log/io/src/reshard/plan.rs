@@ -7,7 +7,7 @@ use std::cell::Cell;
 
 use rustc_hash::FxHashMap;
 use vela_log::block::Block;
-use vela_log::sorted::{ShardFileSystem, SortedTableList, TableOutputParams};
+use vela_log::sorted::{NewSortedTableParams, ShardFileSystem, SortedTableList};
 use vela_log::stored::{self, StoredShard};
 use vela_log::wal::Checkpoint;
 use vela_log::{Format, Position, TopicId, TopicState};
@@ -25,7 +25,7 @@ pub type CopyProgressCallback<'a> = &'a dyn Fn(&str, u64, u64);
 
 /// Parameters for writing the files of a new shard.
 #[derive(Clone, Copy, Debug)]
-pub struct NewShardParams {
+pub struct ShardFileWriteParams {
     /// The log epoch (a number that increases each time a log is opened) to write into the new
     /// shard's block headers.
     pub epoch: u64,
@@ -38,7 +38,7 @@ pub struct NewShardParams {
     /// The last entry that an earlier, interrupted attempt wrote to the log.
     pub last_entry: Option<(TopicId, Position)>,
     /// Output parameters for the shard's sorted table.
-    pub table: TableOutputParams,
+    pub table: NewSortedTableParams,
 }
 
 /// The destination shard of a copy, in a directory or in a cluster. The methods are called in the
@@ -46,7 +46,7 @@ pub struct NewShardParams {
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait CopyTargetShard {
     /// Returns the parameters for writing this shard's files.
-    fn layout(&self) -> NewShardParams;
+    fn layout(&self) -> ShardFileWriteParams;
 
     /// Returns the storage format version that may be written to this shard.
     fn format(&self) -> Format;
@@ -71,7 +71,7 @@ pub trait CopyTargetShard {
 }
 
 /// An old shard from which resharding copies topics.
-pub(super) struct SourceShard<S> {
+pub(super) struct ReshardingSourceShard<S> {
     pub(super) stored: S,
     pub(super) tables: SortedTableList,
     /// Whether the state of some of the shard's idle topics was stored in catalog files instead of
@@ -92,7 +92,7 @@ pub(super) struct ReshardedTopic {
 
 /// A copy plan, which assigns the topics of the old shards to the new shards.
 pub struct ReshardPlan<S> {
-    sources: Vec<SourceShard<S>>,
+    sources: Vec<ReshardingSourceShard<S>>,
     targets: Vec<Vec<ReshardedTopic>>,
 }
 
@@ -142,7 +142,7 @@ impl<S: StoredShard> ReshardPlan<S> {
                 state,
             });
         }
-        self.sources.push(SourceShard {
+        self.sources.push(ReshardingSourceShard {
             stored,
             tables: state.tables,
             has_stored: in_catalogs > 0,

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 
 use super::ReshardError;
-use super::plan::{CopyProgressTracker, ReshardedTopic, SourceShard};
+use super::plan::{CopyProgressTracker, ReshardedTopic, ReshardingSourceShard};
 use vela_log::sorted::{
-    ShardFileSystem, SortedTableList, StoredEntry, TableIndexRow, TableListChange,
-    TableOutputParams, TableWriter,
+    NewSortedTableParams, ShardFileSystem, SortedIndexRow, SortedTableList, SortedTableWriter,
+    SortedTablesChange, StoredEntry,
 };
 use vela_log::stored::rows::{MergedIndexRows, sorted_part, whole_piece};
 use vela_log::stored::{StoredShard, StrictReadOnlyFileSystem};
@@ -21,7 +21,7 @@ use vela_log::{Position, TopicId};
 
 /// Summary of one ledger's entries in a new shard's sorted table.
 #[derive(Copy, Clone, Default)]
-pub(super) struct SortedLedgerSize {
+pub(super) struct LedgerSizeInSortedTable {
     /// Total size in bytes of the entries that are not trimmed.
     pub(super) bytes: u64,
     /// Whether a merge of sorted tables has removed some acknowledged entries, whose sizes are no
@@ -29,17 +29,17 @@ pub(super) struct SortedLedgerSize {
     pub(super) is_purged: bool,
 }
 
-pub(super) type SortedLedgerSizes = FxHashMap<(TopicId, i64), SortedLedgerSize>;
+pub(super) type LedgerSizesInSortedTable = FxHashMap<(TopicId, i64), LedgerSizeInSortedTable>;
 
 /// Writes the sorted table of a new shard.
 pub(super) async fn copy_sorted(
-    sources: &[SourceShard<impl StoredShard>],
+    sources: &[ReshardingSourceShard<impl StoredShard>],
     topics: &[ReshardedTopic],
     disk: &impl ShardFileSystem,
-    output: TableOutputParams,
+    output: NewSortedTableParams,
     meter: &CopyProgressTracker<'_>,
 ) -> Result<SortedTableList, ReshardError> {
-    let (mut writer, mut level) = (TableWriter::new(disk, output), 0);
+    let (mut writer, mut level) = (SortedTableWriter::new(disk, output), 0);
     for topics in topics.chunk_by(|a, b| a.source == b.source) {
         let source = topics.first().and_then(|topic| sources.get(topic.source));
         let source = source.ok_or(WalError::Absent)?;
@@ -60,9 +60,9 @@ pub(super) async fn copy_sorted(
         }
     }
     let table = writer.finish((0, 0), level).await.map_err(written)?;
-    let change = TableListChange {
+    let change = SortedTablesChange {
         added: table.map(Arc::new),
-        ..TableListChange::default()
+        ..SortedTablesChange::default()
     };
     let mut tables = SortedTableList::default();
     tables.apply(&change).map_err(std::io::Error::other)?;
@@ -84,10 +84,10 @@ pub(super) fn written(error: WalError) -> ReshardError {
 /// ledger) into the new table.
 async fn copy_piece(
     old: &impl ShardFileSystem,
-    row: &TableIndexRow,
+    row: &SortedIndexRow,
     ReshardedTopic { state, .. }: &ReshardedTopic,
     before: &mut CumulativeLedgerSize,
-    writer: &mut TableWriter<'_, impl ShardFileSystem>,
+    writer: &mut SortedTableWriter<'_, impl ShardFileSystem>,
     meter: &CopyProgressTracker<'_>,
 ) -> Result<(), ReshardError> {
     let wanted = sorted_part(row, &state.ledgers);
@@ -131,10 +131,10 @@ pub(super) async fn read_back(
     tables: &SortedTableList,
     topics: &[ReshardedTopic],
     meter: &CopyProgressTracker<'_>,
-) -> Result<SortedLedgerSizes, ReshardError> {
+) -> Result<LedgerSizesInSortedTable, ReshardError> {
     let (mut rows, mut sorted) = (
         MergedIndexRows::new(tables.all()),
-        SortedLedgerSizes::default(),
+        LedgerSizesInSortedTable::default(),
     );
     for ReshardedTopic { state, .. } in topics {
         let mismatch = || ReshardError::Mismatch(state.name.clone());
@@ -142,7 +142,7 @@ pub(super) async fn read_back(
             let (mut next, mut before) = (ledger.first(), ledger.trimmed.bytes);
             let mut is_purged = false;
             while next.entry != ledger.sorted.entries {
-                let follows = |row: &TableIndexRow| {
+                let follows = |row: &SortedIndexRow| {
                     (row.topic, row.start(), row.before) == (state.id, next, before)
                 };
                 let row = rows
@@ -160,7 +160,10 @@ pub(super) async fn read_back(
                 meter.report();
             }
             let bytes = before - ledger.trimmed.bytes;
-            sorted.insert((state.id, ledger.id), SortedLedgerSize { bytes, is_purged });
+            sorted.insert(
+                (state.id, ledger.id),
+                LedgerSizeInSortedTable { bytes, is_purged },
+            );
         }
     }
     match rows.next(disk).await? {

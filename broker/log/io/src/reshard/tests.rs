@@ -13,8 +13,8 @@ use crate::meta::MemoryMetadataStore;
 use vela_log::state::whole_ids;
 use vela_log::wal::Wal;
 use vela_log::{
-    LogEntryReadResult, LogRecord, Position, SequentialReadHint, ShardConfig, ShardLog, TopicState,
-    recover_shard,
+    LogEntryReadResult, LogRecord, Position, SequentialReadHint, ShardLog, ShardLogConfig,
+    TopicState, recover_shard,
 };
 
 const TOPICS: u32 = 4;
@@ -108,9 +108,9 @@ impl Directory {
         DataDir::open(dir.path(), None, 1).unwrap();
         let epoch = meta.new_epoch().unwrap();
         let (mut wal, _) = FileWal::open(dir.path(), 0, epoch, options()).unwrap();
-        let config = ShardConfig {
+        let config = ShardLogConfig {
             in_flight: 100,
-            ..ShardConfig::default()
+            ..ShardLogConfig::default()
         };
         let mut log = ShardLog::new(0, epoch, 1, config);
         history(&mut log);
@@ -162,7 +162,7 @@ impl Directory {
 }
 
 fn read(recovery: &mut WalRecoveryData, topic: &TopicState) -> Vec<Bytes> {
-    let mut log = ShardLog::new(0, 1, recovery.last_seq + 1, ShardConfig::default());
+    let mut log = ShardLog::new(0, 1, recovery.last_seq + 1, ShardLogConfig::default());
     let (mut next, mut hint, mut entries) = (
         topic.ledgers.first(),
         SequentialReadHint::default(),

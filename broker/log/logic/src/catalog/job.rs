@@ -11,7 +11,7 @@ use crate::block::padded;
 use crate::fields::put_blob;
 use crate::idle::{CatalogLocation, IdleTopic, IdleTopicsSnapshot, TopicIds, decode_state};
 use crate::sorted::{
-    ShardFileId, ShardFileSystem, SortedTableList, TableJobReport, TableOutputParams,
+    NewSortedTableParams, ShardFileId, ShardFileSystem, SortedTableJobReport, SortedTableList,
 };
 use crate::wal::WalError;
 
@@ -92,9 +92,12 @@ impl CatalogWriteJob {
     pub(crate) async fn run(
         &self,
         disk: &impl ShardFileSystem,
-        output: TableOutputParams,
-    ) -> Result<TableJobReport, WalError> {
-        let (mut report, mut gathered) = (TableJobReport::default(), CatalogTopicBuffer::default());
+        output: NewSortedTableParams,
+    ) -> Result<SortedTableJobReport, WalError> {
+        let (mut report, mut gathered) = (
+            SortedTableJobReport::default(),
+            CatalogTopicBuffer::default(),
+        );
         for topic in self.packed.iter().filter_map(|id| self.topics.get(id)) {
             // Check the size estimate first, to avoid encoding a large state that does not fit.
             if !gathered.has_room(1, topic.state_bytes()) {
@@ -174,7 +177,7 @@ pub async fn store_all<'a>(
     topics: impl Iterator<Item = &'a TopicState>,
     tables: &mut SortedTableList,
     disk: &impl ShardFileSystem,
-    output: TableOutputParams,
+    output: NewSortedTableParams,
 ) -> Result<(), WalError> {
     let mut storer = CatalogWriter::new(tables, disk, output);
     for topic in topics {
@@ -188,7 +191,7 @@ pub async fn store_all<'a>(
 pub(crate) struct CatalogWriter<'a, D> {
     tables: &'a mut SortedTableList,
     disk: &'a D,
-    output: TableOutputParams,
+    output: NewSortedTableParams,
     gathered: CatalogTopicBuffer,
 }
 
@@ -196,7 +199,7 @@ impl<'a, D: ShardFileSystem> CatalogWriter<'a, D> {
     pub(crate) fn new(
         tables: &'a mut SortedTableList,
         disk: &'a D,
-        output: TableOutputParams,
+        output: NewSortedTableParams,
     ) -> Self {
         Self {
             tables,
@@ -235,7 +238,7 @@ impl<'a, D: ShardFileSystem> CatalogWriter<'a, D> {
 async fn write(
     mut gathered: CatalogTopicBuffer,
     disk: &impl ShardFileSystem,
-    output: TableOutputParams,
+    output: NewSortedTableParams,
 ) -> Result<CatalogJobResult, WalError> {
     if gathered.topics.is_empty() {
         return Ok(CatalogJobResult::default());

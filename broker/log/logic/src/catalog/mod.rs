@@ -26,7 +26,7 @@ pub(crate) use self::read::states_in;
 pub use self::read::{CatalogScanResult, LoadedTopicState, LostCatalogTopic, TopicLoadRequest};
 use crate::RecordDecodeError;
 use crate::block::{padded, put_at, u32_at};
-use crate::fields::{FieldReader, put_blob, put_len, put_u32, put_u64};
+use crate::fields::{BinaryFieldReader, put_blob, put_len, put_u32, put_u64};
 #[cfg(doc)]
 use crate::idle::IdleTopic;
 use crate::idle::TopicIds;
@@ -93,7 +93,7 @@ impl IdleTopicCatalog {
         let _ = self.live.serialize_into(out);
     }
 
-    pub(crate) fn decode(r: &mut FieldReader<'_>) -> Result<Self, RecordDecodeError> {
+    pub(crate) fn decode(r: &mut BinaryFieldReader<'_>) -> Result<Self, RecordDecodeError> {
         let malformed = RecordDecodeError::Inconsistent("a catalog");
         let catalog = Self {
             id: r.u64()?,
@@ -138,7 +138,7 @@ impl CatalogChange {
     /// # Errors
     /// Returns [`RecordDecodeError`] if the bytes are not a valid catalog change.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordDecodeError> {
-        let (mut r, mut change) = (FieldReader::new(bytes), Self::default());
+        let (mut r, mut change) = (BinaryFieldReader::new(bytes), Self::default());
         for _ in 0..r.count(8)? {
             change.removed.push(r.u64()?);
         }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::{FRAME_LEN, IdleTopicCatalog, SEED_LEN, frame_at, salt_of};
 use crate::block::u32_at;
-use crate::fields::FieldReader;
+use crate::fields::BinaryFieldReader;
 use crate::idle::{CatalogLocation, IdleTopic, decode_state};
 use crate::sorted::{ShardFileId, ShardFileSystem, SortedTableList};
 use crate::wal::WalError;
@@ -248,7 +248,7 @@ impl IdleTopicCatalog {
         );
         let bytes = tolerate(read.await, &mut None)?;
         let topics = frame_at(&bytes, 0, self.salt).map(|content| {
-            let mut r = FieldReader::new(content);
+            let mut r = BinaryFieldReader::new(content);
             let live =
                 std::iter::from_fn(|| r.blob().ok()).filter(|it| self.live.contains(u32_at(it, 0)));
             Vec::from_iter(live.map(IdleTopic::from_bytes))

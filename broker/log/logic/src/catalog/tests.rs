@@ -8,7 +8,8 @@ use super::*;
 use crate::idle::IdleTopic;
 use crate::sorted::tests::Files;
 use crate::sorted::{
-    FirstRetainedPositionMap, TableIndexRow, TableJobReport, TableOutputParams, run_to_completion,
+    FirstRetainedPositionMap, NewSortedTableParams, SortedIndexRow, SortedTableJobReport,
+    run_to_completion,
 };
 use crate::wal::WalError;
 use crate::{
@@ -60,14 +61,14 @@ impl Shard {
         self.model.insert(state.id, state);
     }
 
-    fn write(&mut self) -> TableJobReport {
+    fn write(&mut self) -> SortedTableJobReport {
         while self.live.idle.take_in_next() {}
         let job = self
             .live
             .idle
             .begin_catalog(self.live.tables.catalog_list().to_vec());
         self.jobs += 1;
-        let output = TableOutputParams {
+        let output = NewSortedTableParams {
             table: self.jobs,
             salt: 77,
             file_bytes: 0,
@@ -75,7 +76,7 @@ impl Shard {
         run_to_completion(job.run(&self.disk, output)).unwrap()
     }
 
-    fn adopt(&mut self, report: TableJobReport) {
+    fn adopt(&mut self, report: SortedTableJobReport) {
         let change = self.live.idle.adopt(report.catalog.unwrap());
         for gone in self.live.tables.change_catalogs(&change).unwrap() {
             self.disk.files.get_mut().remove(&gone.file());
@@ -149,11 +150,11 @@ impl Shard {
             {
                 assert_eq!(of.idle.named(&state.name).unwrap().id(), topic);
                 assert_eq!(self.load(of, topic).unwrap().state().as_ref(), Some(state));
-                assert!(floors.keep(&TableIndexRow {
+                assert!(floors.keep(&SortedIndexRow {
                     topic,
                     ledger: 1 << 20,
                     count: 1,
-                    ..TableIndexRow::default()
+                    ..SortedIndexRow::default()
                 }));
             }
         }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::super::fields::{put_blob, put_i64, put_len, put_position, put_text, put_u32, put_u64};
-use super::super::ledgers::{BlockEntryRange, put_ledger};
+use super::super::ledgers::{EntryRangeInBlock, put_ledger};
 use super::super::pieces::{EncodableSnapshot, EncoderOutput};
 use super::super::record::TopicId;
 use super::super::sorted::SortedTableList;
@@ -30,7 +30,7 @@ enum PendingCheckpointData {
     Bytes(Vec<u8>),
     /// A snapshot of a ledger's extents (the locations of its entries in log blocks), and the index
     /// of the next one to encode.
-    Extents(Arc<VecDeque<BlockEntryRange>>, usize),
+    Extents(Arc<VecDeque<EntryRangeInBlock>>, usize),
     Pieces(Box<dyn EncodableSnapshot>),
 }
 
@@ -255,7 +255,7 @@ fn put_ledgers(out: &mut Vec<u8>, topic: &TopicState) {
     }
 }
 
-fn put_runs<'a>(out: &mut Vec<u8>, extents: impl Iterator<Item = &'a BlockEntryRange>) {
+fn put_runs<'a>(out: &mut Vec<u8>, extents: impl Iterator<Item = &'a EntryRangeInBlock>) {
     for extent in extents {
         put_u64(out, extent.seq);
         put_u32(out, extent.first);

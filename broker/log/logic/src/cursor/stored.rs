@@ -1,8 +1,8 @@
 //! A cursor in a checkpoint: the mark-delete position, the acknowledged entries, the ack sets, and the redelivery counts.
 
-use super::AckState;
+use super::CursorAckState;
 use super::partials::PartialAckMap;
-use crate::fields::{FieldReader, put_i64, put_len, put_position, put_words};
+use crate::fields::{BinaryFieldReader, put_i64, put_len, put_position, put_words};
 use crate::pieces::{EncodableSnapshot, EncoderOutput};
 use crate::positions::following;
 use crate::{Position, PositionSet, RANGE_BYTES, RecordDecodeError, TopicLedgerList};
@@ -17,7 +17,7 @@ const COUNTS_VERSION: u32 = 8;
 const PIECE_BYTES: usize = 4096;
 const INCONSISTENT: RecordDecodeError = RecordDecodeError::Inconsistent("acknowledged ranges");
 
-impl AckState {
+impl CursorAckState {
     /// Encodes the cursor for checkpoint version `version`. Large parts are passed to `out` as
     /// snapshots to be encoded later.
     pub(crate) fn encode(&self, out: &mut impl EncoderOutput, version: u32) {
@@ -42,7 +42,7 @@ impl AckState {
 
     /// Reads a cursor of a checkpoint of this version, and checks it against the ledgers.
     pub(crate) fn decode(
-        r: &mut FieldReader<'_>,
+        r: &mut BinaryFieldReader<'_>,
         version: u32,
         ledgers: &TopicLedgerList,
     ) -> Result<Self, RecordDecodeError> {
@@ -86,7 +86,7 @@ impl AckState {
 
     fn decode_counts(
         &mut self,
-        r: &mut FieldReader<'_>,
+        r: &mut BinaryFieldReader<'_>,
         ledgers: &TopicLedgerList,
     ) -> Result<(), RecordDecodeError> {
         let mut last = Position::EARLIEST;
@@ -146,7 +146,7 @@ impl EncodableSnapshot for AckedRangesEncoder {
 }
 
 fn ranges(
-    r: &mut FieldReader<'_>,
+    r: &mut BinaryFieldReader<'_>,
     ledgers: &TopicLedgerList,
 ) -> Result<PositionSet, RecordDecodeError> {
     let (mut set, mut hole) = (PositionSet::new(), Position::EARLIEST);
@@ -207,7 +207,7 @@ fn put_short_set(out: &mut Vec<u8>, last: Position, at: Position, open: &[i64]) 
 }
 
 fn short_set(
-    r: &mut FieldReader<'_>,
+    r: &mut BinaryFieldReader<'_>,
     last: Position,
 ) -> Result<(Position, Vec<i64>), RecordDecodeError> {
     let at = match r.u8()? {

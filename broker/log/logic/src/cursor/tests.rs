@@ -6,7 +6,7 @@ use proptest::sample::Index;
 
 use super::*;
 use crate::RecordDecodeError;
-use crate::fields::FieldReader;
+use crate::fields::BinaryFieldReader;
 use crate::testing::{p, pick, positions};
 
 fn topic(shape: &[(i64, i64)]) -> TopicLedgerList {
@@ -23,7 +23,7 @@ fn topic(shape: &[(i64, i64)]) -> TopicLedgerList {
 #[test]
 fn holes_close_over_ledger_ends() {
     let t = topic(&[(1, 3), (4, 2), (6, 1)]);
-    let mut c = AckState::new(Position::EARLIEST);
+    let mut c = CursorAckState::new(Position::EARLIEST);
     for at in [p(4, 0), p(1, 2), p(1, 1)] {
         assert!(c.ack(&t, at).newly_acked);
     }
@@ -49,8 +49,8 @@ fn holes_close_over_ledger_ends() {
 #[test]
 fn sets_are_anded_until_empty() {
     let t = topic(&[(1, 3)]);
-    let mut c = AckState::new(Position::EARLIEST);
-    let ack = |c: &mut AckState, set: i64| {
+    let mut c = CursorAckState::new(Position::EARLIEST);
+    let ack = |c: &mut CursorAckState, set: i64| {
         let outcome = c.ack_partial(&t, p(1, 1), &[set], Some(4));
         (outcome.newly_acked, outcome.cleared)
     };
@@ -78,7 +78,7 @@ fn sets_are_anded_until_empty() {
 fn an_ack_set_is_cut_at_every_size_of_batch() {
     for size in 2..=200_u32 {
         let t = topic(&[(1, 1)]);
-        let mut c = AckState::new(Position::EARLIEST);
+        let mut c = CursorAckState::new(Position::EARLIEST);
         let mut set = [-1_i64; 4];
         set[0] = -2;
         let cleared = c.ack_partial(&t, p(1, 0), &set, Some(size)).cleared;
@@ -90,7 +90,7 @@ fn an_ack_set_is_cut_at_every_size_of_batch() {
 #[test]
 fn cumulative() {
     let mut t = topic(&[(1, 5)]);
-    let mut c = AckState::new(p(1, 0));
+    let mut c = CursorAckState::new(p(1, 0));
     c.ack(&t, p(1, 3));
     assert_eq!(
         c.ack_cumulative(&t, p(1, 0), &[]),
@@ -120,7 +120,7 @@ fn cumulative() {
 #[test]
 fn reset_with_a_set() {
     let t = topic(&[(1, 5)]);
-    let mut c = AckState::new(p(1, 3));
+    let mut c = CursorAckState::new(p(1, 3));
     c.ack(&t, p(1, 4));
     c.reset(p(1, 0), Some((p(1, 1), &[6, 0])));
     assert_eq!(
@@ -132,13 +132,13 @@ fn reset_with_a_set() {
         (Some(&[6][..]), 4, Some(p(1, 1)))
     );
     c.reset(Position::EARLIEST, Some((p(1, 0), &[0])));
-    assert_eq!(c, AckState::new(Position::EARLIEST));
+    assert_eq!(c, CursorAckState::new(Position::EARLIEST));
 }
 
 #[test]
 fn many_holes() {
     let t = topic(&[(1, 120_000)]);
-    let mut c = AckState::new(Position::EARLIEST);
+    let mut c = CursorAckState::new(Position::EARLIEST);
     for entry in (1..120_000).step_by(2) {
         assert!(c.ack(&t, p(1, entry)).newly_acked);
     }
@@ -157,21 +157,21 @@ fn many_holes() {
 /// Encodes and decodes the cursor in checkpoint version `version`. Returns the decoded cursor and
 /// its encoded size in bytes.
 fn reloaded(
-    c: &AckState,
+    c: &CursorAckState,
     version: u32,
     t: &TopicLedgerList,
-) -> Result<(AckState, usize), RecordDecodeError> {
+) -> Result<(CursorAckState, usize), RecordDecodeError> {
     let mut bytes = Vec::new();
     c.encode(&mut bytes, version);
-    let mut reader = FieldReader::new(&bytes);
-    let again = AckState::decode(&mut reader, version, t)?;
+    let mut reader = BinaryFieldReader::new(&bytes);
+    let again = CursorAckState::decode(&mut reader, version, t)?;
     reader.end().map(|()| (again, bytes.len()))
 }
 
 #[test]
 fn a_redelivery_count_takes_few_bytes_and_ends_with_any_acknowledgment() {
     let t = topic(&[(1, 10_000)]);
-    let mut c = AckState::new(Position::EARLIEST);
+    let mut c = CursorAckState::new(Position::EARLIEST);
     assert!((0..10_000).all(|entry| c.set_redeliveries(&t, p(1, entry), 3)));
     let (again, stored) = reloaded(&c, 8, &t).unwrap();
     assert!(again == c && stored < 31_000 && c.bytes() < 140_000);
@@ -185,13 +185,13 @@ fn a_redelivery_count_takes_few_bytes_and_ends_with_any_acknowledgment() {
     assert!(!c.set_redeliveries(&t, p(1, 2), 1) && !c.set_redeliveries(&t, p(2, 0), 1));
     assert!(c.redeliveries().iter().eq([(p(1, 1), 3), (p(1, 4), 3)]));
     c.ack_cumulative(&t, p(1, 4), &[]).unwrap();
-    assert_eq!(c, AckState::new(p(1, 9999)));
+    assert_eq!(c, CursorAckState::new(p(1, 9999)));
 }
 
 #[test]
 fn holes_and_sets_of_both_formats_are_read_into_little_memory() {
     let t = topic(&[(1, 50_000), (2, 10_000)]);
-    let mut c = AckState::new(Position::EARLIEST);
+    let mut c = CursorAckState::new(Position::EARLIEST);
     for entry in (1..50_000).step_by(2) {
         c.ack(&t, p(1, entry));
     }
@@ -308,7 +308,7 @@ proptest! {
         let mut marks = positions(&t);
         marks.push(Position::EARLIEST);
         let mark = *start.get(&marks);
-        let mut c = AckState::new(mark);
+        let mut c = CursorAckState::new(mark);
         let mut m = Model { mark, acked: BTreeSet::new(), open: BTreeMap::new() };
         for op in ops {
             let all = positions(&t);

@@ -27,12 +27,12 @@ pub fn bitmap_bytes(state: &TopicState) -> usize {
 /// The encoded bytes of an idle topic's record. For a topic with large acknowledgment bitmaps that
 /// is not yet stored on disk, the unencoded state is held alongside.
 #[derive(Clone)]
-pub(super) enum IdleTopicContent {
+pub(super) enum EncodedIdleTopic {
     Encoded(Arc<[u8]>),
     Large(Arc<(Box<[u8]>, TopicState)>),
 }
 
-impl IdleTopicContent {
+impl EncodedIdleTopic {
     pub(super) fn large(&self) -> Option<&TopicState> {
         match self {
             Self::Encoded(_) => None,
@@ -41,13 +41,13 @@ impl IdleTopicContent {
     }
 }
 
-impl<T: Into<Arc<[u8]>> + AsRef<[u8]>> From<T> for IdleTopicContent {
+impl<T: Into<Arc<[u8]>> + AsRef<[u8]>> From<T> for EncodedIdleTopic {
     fn from(bytes: T) -> Self {
         Self::Encoded(bytes.into())
     }
 }
 
-impl Deref for IdleTopicContent {
+impl Deref for EncodedIdleTopic {
     type Target = [u8];
 
     #[inline]

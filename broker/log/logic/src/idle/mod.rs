@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use roaring::RoaringBitmap;
 
 pub use self::by_id::IdleTopicsSnapshot;
-pub use self::start::RecoveryTopicMemoryLimits;
+pub use self::start::RecoveryMemoryLimits;
 pub use self::topic::IdleTopic;
 pub(crate) use self::topic::{CatalogLocation, decode_state, encode_state};
 use crate::catalog::{

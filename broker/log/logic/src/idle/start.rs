@@ -28,7 +28,7 @@ const REPLAYS: usize = 8;
 /// [estimated size](super::weight) in bytes. Topics beyond the limits are packed: encoded
 /// compactly, as idle topics.
 #[derive(Copy, Clone, Debug)]
-pub struct RecoveryTopicMemoryLimits {
+pub struct RecoveryMemoryLimits {
     /// The memory limit in bytes for decoded topics at the end of recovery. The topics within it
     /// become loaded topics.
     pub keep: usize,
@@ -37,7 +37,7 @@ pub struct RecoveryTopicMemoryLimits {
     pub most: usize,
 }
 
-impl RecoveryTopicMemoryLimits {
+impl RecoveryMemoryLimits {
     /// No limit: recovery keeps all topics in decoded form.
     pub const NONE: Self = Self {
         keep: usize::MAX,
@@ -69,7 +69,7 @@ impl RecoveryTopicMemoryLimits {
 
 #[derive(Clone, Debug)]
 pub(super) struct ReplayTopicEvictionState {
-    packing: RecoveryTopicMemoryLimits,
+    packing: RecoveryMemoryLimits,
     /// The estimated memory in bytes of each topic that is in decoded form. Topics that could not
     /// be packed (encoded as idle topics) are omitted.
     weights: BTreeMap<TopicId, usize>,
@@ -105,7 +105,7 @@ impl ReplayTopicEvictionState {
 }
 
 impl IdleTopics {
-    pub(crate) fn for_start(packing: RecoveryTopicMemoryLimits) -> Self {
+    pub(crate) fn for_start(packing: RecoveryMemoryLimits) -> Self {
         let start = (packing.keep < usize::MAX).then(|| ReplayTopicEvictionState {
             packing,
             weights: BTreeMap::new(),
@@ -238,7 +238,7 @@ impl ShardState {
     }
 
     /// Encodes all topics compactly, as idle topics, except the newest ones that fit within
-    /// [`RecoveryTopicMemoryLimits::keep`].
+    /// [`RecoveryMemoryLimits::keep`].
     pub(crate) fn end_replay(&mut self) {
         if let Some(mut room) = self.idle.start.as_ref().map(|it| it.packing.keep) {
             let weights = self.topics.values().map(|it| (it.id, loaded_bytes(it)));

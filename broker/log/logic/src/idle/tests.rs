@@ -49,7 +49,7 @@ proptest! {
             checkpoint::encode_as(format, seq, it.next_topic, &it.tables, it.topics.values())
         });
         let blocks = run.blocks.values().cloned().map(Ok);
-        let (mut state, _) = recover_packing(checkpoint.as_deref(), blocks, RecoveryTopicMemoryLimits { keep: keep * 6000, most: 6000 }).unwrap();
+        let (mut state, _) = recover_packing(checkpoint.as_deref(), blocks, RecoveryMemoryLimits { keep: keep * 6000, most: 6000 }).unwrap();
         prop_assert!(state.topics.len() <= 2);
         run_to_completion(state.read_directories(&Files::default())).unwrap();
         prop_assert!(state.topics.len() <= keep);
@@ -83,7 +83,7 @@ proptest! {
 
 #[test]
 fn a_start_passes_over_topics_that_cannot_be_packed() {
-    let mut state = recover_packing(None, [], RecoveryTopicMemoryLimits::ALL)
+    let mut state = recover_packing(None, [], RecoveryMemoryLimits::ALL)
         .unwrap()
         .0;
     for (topic, name) in (0..).zip(["compacted/1/t", &name(1), &name(2)]) {
@@ -121,7 +121,7 @@ fn a_start_passes_over_topics_that_cannot_be_packed() {
 
 #[test]
 fn a_replay_packs_topics_that_grow_after_all_were_created() {
-    let packing = RecoveryTopicMemoryLimits {
+    let packing = RecoveryMemoryLimits {
         keep: 400_000,
         most: 500_000,
     };

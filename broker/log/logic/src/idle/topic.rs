@@ -17,11 +17,11 @@ use std::sync::Arc;
 
 use vela_base::invariant::broken;
 
-use super::large::{BITMAPS_MAX, IdleTopicContent, LARGE_BYTES, bitmap_bytes};
+use super::large::{BITMAPS_MAX, EncodedIdleTopic, LARGE_BYTES, bitmap_bytes};
 use super::weight::{SUBSCRIPTION_BYTES, TOPIC_BYTES};
 use crate::block::u32_at;
 use crate::checkpoint::{VERSION, decode_unnamed, encode_unnamed};
-use crate::fields::{FieldReader, put_u32, put_varint, take_varint};
+use crate::fields::{BinaryFieldReader, put_u32, put_varint, take_varint};
 use crate::summary::{IdleTopicSummary, summed_ranges};
 use crate::{Position, RecordDecodeError, TopicId, TopicState};
 
@@ -86,7 +86,7 @@ pub(crate) struct CatalogLocation {
 
 /// The compact record of an idle (unloaded) topic. Records are compared by name and id only.
 #[derive(Clone)]
-pub struct IdleTopic(IdleTopicContent);
+pub struct IdleTopic(EncodedIdleTopic);
 
 impl IdleTopic {
     /// Encodes a topic's state into the compact record of an idle topic. `since` is stored
@@ -117,7 +117,7 @@ impl IdleTopic {
         put_varint(&mut out, since.into());
         out.extend([0, state.packed_version() as u8]);
         if large.is_some() {
-            return Self(IdleTopicContent::Large(Arc::new((
+            return Self(EncodedIdleTopic::Large(Arc::new((
                 out.into(),
                 state.clone(),
             ))));
@@ -394,7 +394,7 @@ fn decode_body(id: TopicId, name: &str, body: &[u8]) -> Result<TopicState, Recor
             _ => plain.push(*byte),
         }
     }
-    let mut r = FieldReader::new(&plain);
+    let mut r = BinaryFieldReader::new(&plain);
     let state = decode_unnamed(&mut r, version, id, name)?;
     r.end().map(|()| state)
 }

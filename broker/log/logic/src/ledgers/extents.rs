@@ -4,20 +4,20 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::BlockEntryRange;
+use super::EntryRangeInBlock;
 
 /// The extents (consecutive entries in one log block) of one ledger in entry order, of which a
 /// prefix may be shared with a checkpoint. New extents are appended after the shared prefix; any
 /// other change copies that prefix first.
 #[derive(Clone, Debug, Default)]
-pub struct BlockEntryRangeList {
-    shared: Option<Arc<VecDeque<BlockEntryRange>>>,
+pub struct EntryRangesInBlocks {
+    shared: Option<Arc<VecDeque<EntryRangeInBlock>>>,
     /// The extents (consecutive entries in one log block) that follow the prefix shared with a
     /// checkpoint.
-    own: VecDeque<BlockEntryRange>,
+    own: VecDeque<EntryRangeInBlock>,
 }
 
-impl BlockEntryRangeList {
+impl EntryRangesInBlocks {
     #[inline]
     /// The number of extents (consecutive entries in one log block) in the list.
     pub fn len(&self) -> usize {
@@ -31,7 +31,7 @@ impl BlockEntryRangeList {
     }
 
     /// The extents (consecutive entries in one log block), in entry order.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &BlockEntryRange> {
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &EntryRangeInBlock> {
         self.shared
             .as_deref()
             .into_iter()
@@ -40,12 +40,12 @@ impl BlockEntryRangeList {
     }
 
     #[inline]
-    pub(super) fn last(&self) -> Option<&BlockEntryRange> {
+    pub(super) fn last(&self) -> Option<&EntryRangeInBlock> {
         self.own.back().or_else(|| self.shared.as_ref()?.back())
     }
 
     #[inline]
-    pub(crate) fn get(&self, index: usize) -> Option<&BlockEntryRange> {
+    pub(crate) fn get(&self, index: usize) -> Option<&EntryRangeInBlock> {
         match &self.shared {
             Some(shared) => shared
                 .get(index)
@@ -57,7 +57,7 @@ impl BlockEntryRangeList {
     /// Returns the number of extents (consecutive entries in one log block) that start at or before
     /// entry id `entry`.
     pub(crate) fn up_to(&self, entry: i64) -> usize {
-        let begun = |extents: &VecDeque<BlockEntryRange>| {
+        let begun = |extents: &VecDeque<EntryRangeInBlock>| {
             extents.partition_point(|extent| i64::from(extent.first) <= entry)
         };
         self.shared.as_deref().map_or(0, begun) + begun(&self.own)
@@ -78,7 +78,7 @@ impl BlockEntryRangeList {
     }
 
     #[inline]
-    pub(super) fn last_mut(&mut self) -> Option<&mut BlockEntryRange> {
+    pub(super) fn last_mut(&mut self) -> Option<&mut EntryRangeInBlock> {
         match self.own.is_empty() {
             true => self.to_mut().back_mut(),
             false => self.own.back_mut(),
@@ -86,7 +86,7 @@ impl BlockEntryRangeList {
     }
 
     #[inline]
-    pub(super) fn push(&mut self, extent: BlockEntryRange) {
+    pub(super) fn push(&mut self, extent: EntryRangeInBlock) {
         // If the checkpoint has released the shared prefix of the list, join both parts now, while
         // little has been appended, rather than at the next checkpoint.
         if self.shared.as_ref().map(Arc::strong_count) == Some(1) {
@@ -96,7 +96,7 @@ impl BlockEntryRangeList {
     }
 
     /// Returns the whole list for modification, copying its prefix if a checkpoint still shares it.
-    pub(super) fn to_mut(&mut self) -> &mut VecDeque<BlockEntryRange> {
+    pub(super) fn to_mut(&mut self) -> &mut VecDeque<EntryRangeInBlock> {
         if let Some(shared) = self.shared.take() {
             let appended = std::mem::replace(&mut self.own, Arc::unwrap_or_clone(shared));
             self.own.extend(appended);
@@ -105,7 +105,7 @@ impl BlockEntryRangeList {
     }
 
     /// A snapshot of the list for a checkpoint, which later changes of the ledger do not affect.
-    pub(crate) fn share(&mut self) -> Arc<VecDeque<BlockEntryRange>> {
+    pub(crate) fn share(&mut self) -> Arc<VecDeque<EntryRangeInBlock>> {
         if self.own.is_empty()
             && let Some(shared) = &self.shared
         {
@@ -116,8 +116,8 @@ impl BlockEntryRangeList {
     }
 }
 
-impl From<Vec<BlockEntryRange>> for BlockEntryRangeList {
-    fn from(extents: Vec<BlockEntryRange>) -> Self {
+impl From<Vec<EntryRangeInBlock>> for EntryRangesInBlocks {
+    fn from(extents: Vec<EntryRangeInBlock>) -> Self {
         Self {
             shared: None,
             own: extents.into(),
@@ -125,20 +125,20 @@ impl From<Vec<BlockEntryRange>> for BlockEntryRangeList {
     }
 }
 
-impl PartialEq for BlockEntryRangeList {
+impl PartialEq for EntryRangesInBlocks {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
 }
 
-impl Eq for BlockEntryRangeList {}
+impl Eq for EntryRangesInBlocks {}
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn extent(number: u32) -> BlockEntryRange {
-        BlockEntryRange {
+    fn extent(number: u32) -> EntryRangeInBlock {
+        EntryRangeInBlock {
             seq: number.into(),
             first: 10 * number,
             offset: 64,
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn extents_are_added_after_shared_ones_without_a_copy() {
-        let mut extents = BlockEntryRangeList::from(vec![extent(0), extent(1)]);
+        let mut extents = EntryRangesInBlocks::from(vec![extent(0), extent(1)]);
         let first = extents.share();
         assert_eq!(extents.last(), Some(&extent(1)));
         extents.push(extent(2));
@@ -156,7 +156,7 @@ mod tests {
         assert_eq!(Arc::strong_count(&first), 2);
         assert_eq!(
             extents,
-            BlockEntryRangeList::from(vec![extent(0), extent(1), extent(2)])
+            EntryRangesInBlocks::from(vec![extent(0), extent(1), extent(2)])
         );
         assert_eq!(
             [9, 10, 19, 20, 99].map(|n| extents.up_to(n)),

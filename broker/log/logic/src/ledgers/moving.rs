@@ -1,7 +1,7 @@
 //! Updates of a topic's in-memory entry index that move entries to other log locations. Only
 //! recovery and the offline tools use them.
 
-use super::{BlockEntryRange, ENTRY_OVERHEAD, LedgerInfo, TopicLedgerList};
+use super::{ENTRY_OVERHEAD, EntryRangeInBlock, LedgerInfo, TopicLedgerList};
 use crate::{LogInconsistencyError, Position};
 
 impl TopicLedgerList {
@@ -31,7 +31,7 @@ impl TopicLedgerList {
         if old.first < first {
             // Split the extent (consecutive entries in one log block), leaving the earlier entries
             // in place. Both halves are in the same block, so either may carry the byte count.
-            let rest = BlockEntryRange {
+            let rest = EntryRangeInBlock {
                 first,
                 bytes: 0,
                 ..*old
@@ -47,7 +47,7 @@ impl TopicLedgerList {
                 extent.bytes = extent.bytes.saturating_add(bytes);
                 None
             }
-            None => Some(BlockEntryRange {
+            None => Some(EntryRangeInBlock {
                 seq,
                 first,
                 offset,
@@ -72,7 +72,7 @@ impl TopicLedgerList {
     /// `None` if `extents` returns `None` for any ledger.
     pub fn replace_extents(
         &mut self,
-        mut extents: impl FnMut(&LedgerInfo) -> Option<Vec<BlockEntryRange>>,
+        mut extents: impl FnMut(&LedgerInfo) -> Option<Vec<EntryRangeInBlock>>,
     ) -> Option<()> {
         for ledger in &mut self.ledgers {
             ledger.extents = extents(ledger)?.into();

@@ -5,7 +5,7 @@
 //! log block.
 
 use super::{ENTRY_OVERHEAD, LedgerInfo, Position, TopicLedgerList};
-use crate::sorted::{TableQueryTarget, UnsortedEntryRange};
+use crate::sorted::{EntryLookupTarget, UnsortedEntryRange};
 use crate::{LedgerTrimStats, TopicId};
 
 /// The size of a ledger's prefix, meaning its first entries.
@@ -143,10 +143,10 @@ impl TopicLedgerList {
     /// Returns the sequence numbers of the background jobs whose sorted tables may contain
     /// `target`, as a range, and the target's estimated relative position in that range, in units
     /// of 1/65,536.
-    pub(crate) fn sorts_with(&self, target: TableQueryTarget) -> Option<((u64, u64), u64)> {
+    pub(crate) fn sorts_with(&self, target: EntryLookupTarget) -> Option<((u64, u64), u64)> {
         let share = |part: u64, all: u64| (u128::from(part) << 16) / (u128::from(all) + 1);
         let (sorts, share) = match target {
-            TableQueryTarget::Entry(at) => {
+            EntryLookupTarget::Entry(at) => {
                 let ledger = self.sorted_ledger(at)?;
                 let (first, end) = (ledger.trimmed.entries, ledger.sorted.entries);
                 (
@@ -154,7 +154,7 @@ impl TopicLedgerList {
                     share(at.entry.abs_diff(first), end.abs_diff(first)),
                 )
             }
-            TableQueryTarget::Byte(ledger, byte) => {
+            EntryLookupTarget::Byte(ledger, byte) => {
                 let ledger = self.find(ledger).filter(|ledger| ledger.has_sorted())?;
                 let (first, end) = (ledger.trimmed.bytes, ledger.sorted.bytes);
                 (
@@ -162,10 +162,10 @@ impl TopicLedgerList {
                     share(byte.clamp(first, end) - first, end - first),
                 )
             }
-            TableQueryTarget::Published(_) | TableQueryTarget::Stored(_) => {
+            EntryLookupTarget::Published(_) | EntryLookupTarget::Stored(_) => {
                 (self.sorts()?, 1 << 15)
             }
-            TableQueryTarget::Schedule(_, first, last) => (self.sorts_between(first, last)?, 0),
+            EntryLookupTarget::Schedule(_, first, last) => (self.sorts_between(first, last)?, 0),
         };
         Some((sorts, share as u64))
     }

@@ -1,9 +1,9 @@
 //! Encodes and decodes the ledgers of a topic in a checkpoint.
 
-use super::{BlockEntryRange, ENTRY_OVERHEAD, LedgerInfo, LedgerPrefixSize, TopicLedgerList};
+use super::{ENTRY_OVERHEAD, EntryRangeInBlock, LedgerInfo, LedgerPrefixSize, TopicLedgerList};
 use crate::RecordDecodeError;
 use crate::checkpoint::{VERSION_2, VERSION_4};
-use crate::fields::{FieldReader, put_i64, put_len, put_u32, put_u64};
+use crate::fields::{BinaryFieldReader, put_i64, put_len, put_u32, put_u64};
 use crate::sorted::SORTS_MAX;
 
 /// Upper bound on the number of entries that a topic has ever had. A checkpoint that exceeds it is
@@ -27,7 +27,7 @@ pub(crate) fn put_ledger(out: &mut Vec<u8>, ledger: &LedgerInfo) {
 }
 
 fn ledger(
-    r: &mut FieldReader<'_>,
+    r: &mut BinaryFieldReader<'_>,
     version: u32,
     base: u64,
 ) -> Result<LedgerInfo, RecordDecodeError> {
@@ -44,7 +44,7 @@ fn ledger(
     let count = r.count(16)?;
     let mut extents = Vec::with_capacity(count);
     for _ in 0..count {
-        extents.push(BlockEntryRange {
+        extents.push(EntryRangeInBlock {
             seq: r.u64()?,
             first: r.u32()?,
             offset: r.u32()?,
@@ -85,7 +85,7 @@ fn ledger(
 
 /// Estimates the size of each extent (consecutive entries in one log block) from the ledger's
 /// average entry size, for old checkpoints that do not store those sizes.
-fn estimate_sizes(extents: &mut [BlockEntryRange], entries: u64, bytes: u64) {
+fn estimate_sizes(extents: &mut [EntryRangeInBlock], entries: u64, bytes: u64) {
     let each = (bytes / entries.max(1)).saturating_add(u64::from(ENTRY_OVERHEAD));
     let mut end = entries;
     for extent in extents.iter_mut().rev() {
@@ -97,7 +97,10 @@ fn estimate_sizes(extents: &mut [BlockEntryRange], entries: u64, bytes: u64) {
 
 impl TopicLedgerList {
     /// Reads the ledgers of a topic from a checkpoint of this version.
-    pub(crate) fn decode(r: &mut FieldReader<'_>, version: u32) -> Result<Self, RecordDecodeError> {
+    pub(crate) fn decode(
+        r: &mut BinaryFieldReader<'_>,
+        version: u32,
+    ) -> Result<Self, RecordDecodeError> {
         let (mut all, mut base) = (Self::new(), r.u64()?);
         let count = r.count(36)?;
         all.ledgers.reserve_exact(count);

@@ -35,7 +35,7 @@ fn entries_that_move_together_share_an_extent() {
     let bytes = 30 * (10 + ENTRY_OVERHEAD);
     assert_eq!(
         Vec::from_iter(t.current().unwrap().extents.iter().copied()),
-        [BlockEntryRange {
+        [EntryRangeInBlock {
             seq: 50,
             first: 0,
             offset: 64,

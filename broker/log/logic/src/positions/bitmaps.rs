@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::chunk::{BitmapChunk, END};
 use super::{LAST_ENTRY, following};
-use crate::fields::{FieldReader, put_len, put_position};
+use crate::fields::{BinaryFieldReader, put_len, put_position};
 use crate::pieces::{EncodableSnapshot, EncoderOutput};
 use crate::{Position, RecordDecodeError};
 
@@ -182,7 +182,7 @@ impl PositionBitmaps {
     }
 
     /// Decodes the bitmaps, and returns them with the number of entries that they contain.
-    pub(super) fn decode(r: &mut FieldReader<'_>) -> Result<(Self, u64), RecordDecodeError> {
+    pub(super) fn decode(r: &mut BinaryFieldReader<'_>) -> Result<(Self, u64), RecordDecodeError> {
         let (mut bitmaps, mut len, mut last) = (Self::default(), 0, None);
         for _ in 0..r.count(20)? {
             let base = r.position()?;

@@ -7,7 +7,7 @@ use roaring::RoaringBitmap;
 use vela_base::invariant::invariant;
 
 use crate::RecordDecodeError;
-use crate::fields::{FieldReader, put_len};
+use crate::fields::{BinaryFieldReader, put_len};
 
 /// The last entry offset in a bitmap chunk, which covers 65,536 entries of a ledger.
 pub(super) const END: u32 = u16::MAX as u32;
@@ -166,7 +166,7 @@ impl BitmapChunk {
         invariant!(written.is_ok(), "a bitmap was not encoded: {written:?}");
     }
 
-    pub(super) fn decode(r: &mut FieldReader<'_>) -> Result<Self, RecordDecodeError> {
+    pub(super) fn decode(r: &mut BinaryFieldReader<'_>) -> Result<Self, RecordDecodeError> {
         const DAMAGED: RecordDecodeError = RecordDecodeError::Inconsistent("bitmap of entries");
         let encoded = r.blob()?;
         let mut bytes = encoded;

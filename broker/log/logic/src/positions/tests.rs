@@ -13,7 +13,7 @@ fn encoded(set: &PositionSet) -> Vec<u8> {
 }
 
 fn decoded(bytes: &[u8]) -> Result<PositionSet, RecordDecodeError> {
-    let mut reader = FieldReader::new(bytes);
+    let mut reader = BinaryFieldReader::new(bytes);
     let set = PositionSet::decode(&mut reader)?;
     reader.end().map(|()| set)
 }

@@ -15,16 +15,16 @@ use std::collections::{BTreeMap, VecDeque};
 
 use vela_base::invariant::{broken, subtract};
 
-use self::outlines::BlockLayoutCache;
+use self::outlines::TopicByteRangeCache;
 use self::read::BlockByteRange;
 pub use self::read::BlockRangeReadRequest;
 use crate::ledgers::ENTRY_OVERHEAD;
-use crate::sorted::{EntryCache, TableIndexRow, VerifiedEntryBatch};
+use crate::sorted::{EntryCache, SortedIndexRow, VerifiedEntryRange};
 use crate::{Position, TopicId, TopicLedgerList};
 
 /// A queued or in-flight read of one topic's byte ranges from log blocks.
 #[derive(Debug)]
-struct PendingRangeRead {
+struct PendingByteRangeRead {
     end: Position,
     bytes: usize,
     /// The first log block to read, and the id of the entry after the topic's first consecutive
@@ -34,11 +34,11 @@ struct PendingRangeRead {
 
 /// A shard's state for reads that fetch only one topic's byte ranges from log blocks.
 #[derive(Debug)]
-pub(crate) struct RangeReadTracker {
-    pub(crate) outlines: BlockLayoutCache,
+pub(crate) struct ByteRangeReadTracker {
+    pub(crate) outlines: TopicByteRangeCache,
     pub(crate) entries: EntryCache,
     /// The queued and in-flight reads, keyed by [`BlockRangeReadRequest::from`].
-    asked: BTreeMap<(TopicId, Position), PendingRangeRead>,
+    asked: BTreeMap<(TopicId, Position), PendingByteRangeRead>,
     /// The byte range reads that have been granted memory and are ready for the IO layer to
     /// execute.
     admitted: VecDeque<BlockRangeReadRequest>,
@@ -46,10 +46,10 @@ pub(crate) struct RangeReadTracker {
     asked_bytes: usize,
 }
 
-impl RangeReadTracker {
+impl ByteRangeReadTracker {
     pub(crate) fn new(next_seq: u64, outline_bytes: usize) -> Self {
         Self {
-            outlines: BlockLayoutCache::new(next_seq, outline_bytes),
+            outlines: TopicByteRangeCache::new(next_seq, outline_bytes),
             entries: EntryCache::default(),
             asked: BTreeMap::new(),
             admitted: VecDeque::new(),
@@ -80,7 +80,7 @@ impl RangeReadTracker {
             .next_back()
             .map(|(_, it)| it.end)
             .filter(|end| at < *end);
-        asked.or_else(|| self.entries.around(topic, at).map(VerifiedEntryBatch::end))
+        asked.or_else(|| self.entries.around(topic, at).map(VerifiedEntryRange::end))
     }
 
     /// Plans a read of the extent (consecutive entries in one log block) that contains `at`, and of
@@ -94,11 +94,11 @@ impl RangeReadTracker {
         is_for_ranges: impl Fn(u64) -> bool,
     ) -> Option<BlockRangeReadRequest> {
         let (place, ledger) = (ledgers.locate(at)?, ledgers.starting_at(at.ledger).next()?);
-        let entries = TableIndexRow {
+        let entries = SortedIndexRow {
             topic,
             ledger: at.ledger,
             first: place.first as u32,
-            ..TableIndexRow::default()
+            ..SortedIndexRow::default()
         };
         let mut read = BlockRangeReadRequest {
             entries,
@@ -128,7 +128,7 @@ impl RangeReadTracker {
         let bytes = read.bytes();
         self.asked_bytes += bytes;
         self.asked
-            .insert(read.from(), PendingRangeRead { end, bytes, first });
+            .insert(read.from(), PendingByteRangeRead { end, bytes, first });
         Some(read)
     }
 
@@ -148,9 +148,9 @@ impl RangeReadTracker {
     pub(crate) fn ended(
         &mut self,
         from: (TopicId, Position),
-        entries: Option<VerifiedEntryBatch>,
+        entries: Option<VerifiedEntryRange>,
     ) -> usize {
-        let Some(PendingRangeRead {
+        let Some(PendingByteRangeRead {
             first: (seq, end),
             bytes,
             ..

@@ -7,7 +7,7 @@ use std::ops::Range;
 use crate::block::{Block, HEADER_LEN};
 use crate::record::{ENTRY_HEAD, SEQUENCED_HEAD, entry_of};
 use crate::sorted::LONG_BYTES;
-use crate::{BlockEntryRange, TopicId};
+use crate::{EntryRangeInBlock, TopicId};
 
 /// Each topic's byte ranges in a log block are remembered only if the block's records average at
 /// least this many bytes.
@@ -16,7 +16,7 @@ const RECORD_MIN: u32 = 512;
 const REQUEST_BYTES: u32 = 32 << 10;
 
 #[derive(Copy, Clone, Debug)]
-struct BlockTopicLayout {
+struct TopicRangesInBlock {
     salt: u32,
     /// Offset in the block at which its last record ends.
     len: u32,
@@ -30,16 +30,16 @@ struct BlockTopicLayout {
 
 /// The byte ranges of each topic in the newest blocks, kept within a memory limit.
 #[derive(Debug)]
-pub(crate) struct BlockLayoutCache {
+pub(crate) struct TopicByteRangeCache {
     bytes_max: usize,
     first_seq: u64,
-    blocks: VecDeque<BlockTopicLayout>,
+    blocks: VecDeque<TopicRangesInBlock>,
     /// The topic and start offset of each run of consecutive records of one topic, in block order.
     runs: VecDeque<(TopicId, u32)>,
     runs_dropped: u32,
 }
 
-impl BlockLayoutCache {
+impl TopicByteRangeCache {
     pub(super) fn new(first_seq: u64, bytes_max: usize) -> Self {
         Self {
             bytes_max,
@@ -61,7 +61,7 @@ impl BlockLayoutCache {
             return;
         }
         let header = block.header();
-        self.blocks.push_back(BlockTopicLayout {
+        self.blocks.push_back(TopicRangesInBlock {
             salt: header.salt,
             len: HEADER_LEN as u32 + header.payload_len,
             runs_before: self.runs_dropped.wrapping_add(self.runs.len() as u32),
@@ -126,8 +126,8 @@ impl BlockLayoutCache {
     pub(super) fn take_ranges(
         &mut self,
         topic: TopicId,
-        (extent, count): (&BlockEntryRange, u32),
-        next: Option<&BlockEntryRange>,
+        (extent, count): (&EntryRangeInBlock, u32),
+        next: Option<&EntryRangeInBlock>,
     ) -> Option<(u32, Vec<Range<u32>>)> {
         let index = self
             .index(extent.seq)
@@ -164,5 +164,5 @@ impl BlockLayoutCache {
 }
 
 fn memory(blocks: usize, runs: usize) -> usize {
-    blocks * size_of::<BlockTopicLayout>() + runs * size_of::<(TopicId, u32)>()
+    blocks * size_of::<TopicRangesInBlock>() + runs * size_of::<(TopicId, u32)>()
 }

@@ -4,7 +4,7 @@ use std::ops::{Range, RangeInclusive};
 
 use crate::block::PAGE;
 use crate::sorted::{
-    RANGES_MAX, SegmentBlockMap, ShardFileId, ShardFileSystem, TableIndexRow, VerifiedEntryBatch,
+    RANGES_MAX, SegmentBlockMap, ShardFileId, ShardFileSystem, SortedIndexRow, VerifiedEntryRange,
     entries_of, segment_of,
 };
 use crate::wal::WalError;
@@ -28,7 +28,7 @@ pub(super) struct BlockByteRange {
 pub struct BlockRangeReadRequest {
     /// Describes the entries to read and their size. It reuses the type of a sorted table's index
     /// row, whose file location is unused here.
-    pub(super) entries: TableIndexRow,
+    pub(super) entries: SortedIndexRow,
     pub(super) parts: Vec<BlockByteRange>,
 }
 
@@ -53,11 +53,11 @@ impl BlockRangeReadRequest {
         &self,
         disk: &impl ShardFileSystem,
         segments: &[SegmentBlockMap],
-    ) -> Result<VerifiedEntryBatch, WalError> {
+    ) -> Result<VerifiedEntryRange, WalError> {
         let place = |part: &BlockByteRange| {
             let map = segment_of(segments, part.seq)?;
             let offset = map.offset_of(part.seq)? + u64::from(part.range.start);
-            Some(TableIndexRow {
+            Some(SortedIndexRow {
                 file: ShardFileId::segment(map.segment.id),
                 offset: offset.try_into().ok()?,
                 len: part.range.end - part.range.start,
@@ -65,13 +65,13 @@ impl BlockRangeReadRequest {
                 ..self.entries
             })
         };
-        let rows: Vec<TableIndexRow> = self.parts.iter().map_while(place).collect();
+        let rows: Vec<SortedIndexRow> = self.parts.iter().map_while(place).collect();
         let (mut runs, start) = (rows.chunk_by(are_near), self.entries.start());
         let ranges: Vec<_> = runs.clone().filter_map(range_of).collect();
-        let mut entries = VerifiedEntryBatch::new(&self.entries, start, 0);
+        let mut entries = VerifiedEntryRange::new(&self.entries, start, 0);
         for ranges in ranges.chunks(RANGES_MAX) {
             for (buffer, (_, offset, _)) in disk.read_all(ranges).await?.iter().zip(ranges) {
-                let of_row = |row: &TableIndexRow| {
+                let of_row = |row: &SortedIndexRow| {
                     let at = (u64::from(row.offset) - offset) as usize;
                     entries_of(
                         row,
@@ -88,14 +88,14 @@ impl BlockRangeReadRequest {
     }
 }
 
-fn are_near(a: &TableIndexRow, b: &TableIndexRow) -> bool {
+fn are_near(a: &SortedIndexRow, b: &SortedIndexRow) -> bool {
     a.file == b.file
         && b.offset
             .checked_sub(a.offset)
             .is_some_and(|it| it < a.len + GAP_MAX as u32)
 }
 
-fn range_of(run: &[TableIndexRow]) -> Option<(ShardFileId, u64, usize)> {
+fn range_of(run: &[SortedIndexRow]) -> Option<(ShardFileId, u64, usize)> {
     let (first, last) = run.first().zip(run.last())?;
     Some((
         first.file,

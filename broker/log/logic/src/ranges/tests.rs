@@ -7,11 +7,11 @@ use crate::sorted::{SegmentBlockMap, ShardFileId, ShardFileSystem, run_to_comple
 use crate::testing::p;
 use crate::wal::{WalError, WalSegment};
 use crate::{
-    LogEntryReadResult, LogRecord, SequentialReadHint, ShardConfig, ShardLog, TopicId,
+    LogEntryReadResult, LogRecord, SequentialReadHint, ShardLog, ShardLogConfig, TopicId,
     TopicLedgerList,
 };
 
-const CONFIG: ShardConfig = ShardConfig {
+const CONFIG: ShardLogConfig = ShardLogConfig {
     block_bytes: 1 << 20,
     max_entry: 1 << 20,
     cache_bytes: 0,
@@ -59,7 +59,7 @@ impl ShardFileSystem for Lagging {
 impl Lagging {
     /// Builds a shard whose entries cycle through `sizes`, each assigned to a random topic. Every
     /// second topic uses deduplication.
-    fn new(config: ShardConfig, topics: usize, entries: usize, sizes: &[usize]) -> Self {
+    fn new(config: ShardLogConfig, topics: usize, entries: usize, sizes: &[usize]) -> Self {
         let (mut log, mut ledgers) = (ShardLog::new(0, 1, 1, config), TopicLedgerList::new());
         ledgers.open(1, 0).unwrap();
         let mut topics = vec![(ledgers, Vec::new()); topics];
@@ -172,7 +172,7 @@ fn a_reader_in_order_has_several_reads_under_way_and_none_twice() {
 
 #[test]
 fn many_lagging_topics_share_whole_blocks_in_a_cache_that_grows() {
-    let config = ShardConfig {
+    let config = ShardLogConfig {
         cache_growth: 64 << 20,
         ..CONFIG
     };
@@ -224,7 +224,7 @@ fn a_block_with_a_damaged_or_unknown_range_is_read_whole() {
 
 #[test]
 fn the_oldest_outlines_give_way_at_the_bound() {
-    let config = ShardConfig {
+    let config = ShardLogConfig {
         outline_bytes: 8 << 10,
         ..CONFIG
     };

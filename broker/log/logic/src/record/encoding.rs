@@ -2,7 +2,7 @@
 
 use super::super::Position;
 use super::super::fields::{
-    FieldReader, put_i64, put_len, put_position, put_text, put_u32, put_u64, put_words,
+    BinaryFieldReader, put_i64, put_len, put_position, put_text, put_u32, put_u64, put_words,
 };
 use super::{AckedId, LogRecord, RecordDecodeError, TopicId, entry_head, sequenced_head};
 
@@ -184,7 +184,7 @@ impl<'a> LogRecord<'a> {
     /// # Errors
     /// Returns [`RecordDecodeError`] with the cause.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, RecordDecodeError> {
-        let mut r = FieldReader::new(bytes);
+        let mut r = BinaryFieldReader::new(bytes);
         let kind = r.u8()?;
         if !(TOPIC_CREATED..=REDELIVERED).contains(&kind) {
             return Err(RecordDecodeError::UnknownKind(kind));
@@ -272,7 +272,7 @@ impl<'a> LogRecord<'a> {
     fn of_cursor(
         kind: u8,
         topic: TopicId,
-        r: &mut FieldReader<'a>,
+        r: &mut BinaryFieldReader<'a>,
     ) -> Result<Self, RecordDecodeError> {
         let cursor = r.u32()?;
         Ok(match kind {
@@ -319,7 +319,7 @@ fn put_counts(head: &mut Vec<u8>, counts: &[(Position, u32)]) {
     }
 }
 
-fn read_counts(r: &mut FieldReader<'_>) -> Result<Vec<(Position, u32)>, RecordDecodeError> {
+fn read_counts(r: &mut BinaryFieldReader<'_>) -> Result<Vec<(Position, u32)>, RecordDecodeError> {
     (0..r.count(20)?)
         .map(|_| Ok((r.position()?, r.u32()?)))
         .collect()
@@ -336,7 +336,7 @@ fn put_ids(head: &mut Vec<u8>, ids: &[AckedId<'_>]) {
     }
 }
 
-fn read_ids<'a>(r: &mut FieldReader<'a>) -> Result<Vec<AckedId<'a>>, RecordDecodeError> {
+fn read_ids<'a>(r: &mut BinaryFieldReader<'a>) -> Result<Vec<AckedId<'a>>, RecordDecodeError> {
     let count = r.count(20)?;
     let mut ids = Vec::with_capacity(count);
     for _ in 0..count {
@@ -353,7 +353,7 @@ fn read_ids<'a>(r: &mut FieldReader<'a>) -> Result<Vec<AckedId<'a>>, RecordDecod
 }
 
 fn read_properties<'a>(
-    r: &mut FieldReader<'a>,
+    r: &mut BinaryFieldReader<'a>,
 ) -> Result<Vec<(&'a str, &'a str)>, RecordDecodeError> {
     (0..r.count(8)?)
         .map(|_| Ok((r.text()?, r.text()?)))

@@ -28,7 +28,7 @@ proptest! {
             prop_assert_eq!(&recover(Some(bytes), blocks(seq + 1, last)), &Ok((run.state.clone(), last)));
             prop_assert_eq!(&recover(Some(bytes), blocks(1, last)), &Ok((run.state.clone(), last)));
             if *seq + 2 <= last {
-                let gap = Err(RecoverError::Gap { expected: seq + 1, found: seq + 2 });
+                let gap = Err(ShardRecoveryError::Gap { expected: seq + 1, found: seq + 2 });
                 prop_assert_eq!(&recover(Some(bytes), blocks(seq + 2, last)), &gap);
             }
         }
@@ -80,11 +80,11 @@ fn failures_are_named() {
     assert_eq!(recover(Some(&bytes), []), Ok((ShardState::default(), 4)));
     assert!(matches!(
         recover(Some(&bytes[1..]), []),
-        Err(RecoverError::Checkpoint(_))
+        Err(ShardRecoveryError::Checkpoint(_))
     ));
     assert_eq!(
         recover(None, [Err(WalError::Closed)]),
-        Err(RecoverError::Log(WalError::Closed))
+        Err(ShardRecoveryError::Log(WalError::Closed))
     );
     let block = |seq, bodies: &[&[u8]]| {
         let mut builder = BlockBuilder::new(&BufferPool::new(1, 0), 4096);
@@ -95,7 +95,7 @@ fn failures_are_named() {
     };
     assert_eq!(
         recover(None, [Ok(block(2, &[]))]),
-        Err(RecoverError::Gap {
+        Err(ShardRecoveryError::Gap {
             expected: 1,
             found: 2
         })
@@ -122,7 +122,7 @@ fn failures_are_named() {
         data: b"",
     }
     .to_vec();
-    let Err(RecoverError::Damage {
+    let Err(ShardRecoveryError::Damage {
         seq: 2,
         offset: 64,
         damage,

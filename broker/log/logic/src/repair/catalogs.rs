@@ -8,7 +8,7 @@ use std::io;
 use super::reader::DamageTolerantReader;
 use crate::catalog::{CatalogChange, IdleTopicCatalog, states_in};
 use crate::salvage::{DamagedLogReplayer, LedgerLastEntryMap};
-use crate::sorted::{IndexRowReader, SortedTableList};
+use crate::sorted::{SortedIndexRowReader, SortedTableList};
 use crate::stored::StoredShard;
 use crate::wal::WalError;
 
@@ -86,7 +86,7 @@ pub(super) async fn find_ledgers(
 ) -> io::Result<()> {
     reader.stored.learn_sizes(salvage.tables());
     for table in salvage.tables().all() {
-        let mut rows = IndexRowReader::new(table);
+        let mut rows = SortedIndexRowReader::new(table);
         loop {
             match rows.next(reader).await {
                 Ok(None) => break,

@@ -30,10 +30,10 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use self::reader::{DamageTolerantReader, TableChecksumSalts};
-pub use self::rescue::{RepairOutput, RepairTarget};
+use self::reader::{DamageTolerantReader, SortedTableCrcSeeds};
+pub use self::rescue::{ShardRepairDestination, ShardRepairOutput};
 use self::search::{MissingEntryFinder, TopicEntryRange};
-use self::tables::TableDamageReport;
+use self::tables::SortedTableDamage;
 use self::topics::ReplayedTopics;
 use self::verify::BlockCheckResult;
 use crate::catalog::StoredTopicLedgerIndex;
@@ -61,7 +61,7 @@ pub struct LostEntryRange {
 
 /// The findings of a check of one shard.
 #[derive(Debug, Default)]
-pub struct ShardCheckReport {
+pub struct ShardIntegrityReport {
     /// Descriptions of the damage to the shard's files, one sentence each.
     pub damage: Vec<String>,
     /// The lost entries, which a repair replaces with empty ones.
@@ -78,7 +78,7 @@ pub struct ShardCheckReport {
     pub entries: u64,
 }
 
-impl ShardCheckReport {
+impl ShardIntegrityReport {
     /// Returns the number of lost entries.
     pub fn lost_entries(&self) -> u64 {
         let count = |run: &LostEntryRange| run.last.entry.abs_diff(run.first.entry) + 1;
@@ -93,7 +93,7 @@ impl ShardCheckReport {
 
 /// The environment for a check or repair: time, memory limit, topic placement and progress
 /// reporting.
-pub struct RepairContext<'a> {
+pub struct ShardRepairContext<'a> {
     /// The current time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
     /// The command's memory limit, in bytes.
@@ -106,9 +106,9 @@ pub struct RepairContext<'a> {
 
 /// The result of checking a shard, with the state needed to repair it.
 #[derive(Debug)]
-pub struct CheckedShard {
+pub struct InspectedShard {
     /// The damage and lost entries that the check found.
-    pub report: ShardCheckReport,
+    pub report: ShardIntegrityReport,
     /// The storage format that a repair writes. Defaults to the newest format.
     pub format: Format,
     /// Whether the shard stores idle topic states in catalog files. If so, a repair writes such
@@ -117,8 +117,8 @@ pub struct CheckedShard {
     next_seq: u64,
     topics: ReplayedTopics,
     verified: BlockCheckResult,
-    findings: TableDamageReport,
-    salts: TableChecksumSalts,
+    findings: SortedTableDamage,
+    salts: SortedTableCrcSeeds,
     /// The entries that are not intact at their indexed location. Some may have intact copies
     /// elsewhere.
     missing: Vec<TopicEntryRange>,
@@ -128,15 +128,18 @@ pub struct CheckedShard {
 ///
 /// # Errors
 /// Fails if a file cannot be read for a reason other than damage.
-pub async fn check(stored: &impl StoredShard, cx: &RepairContext<'_>) -> io::Result<CheckedShard> {
+pub async fn check(
+    stored: &impl StoredShard,
+    cx: &ShardRepairContext<'_>,
+) -> io::Result<InspectedShard> {
     let inventory = stored.inventory();
     let (shard, name, proven) = (inventory.shard, &inventory.name, inventory.proven);
-    let mut report = ShardCheckReport {
+    let mut report = ShardIntegrityReport {
         damage: inventory.damage.clone(),
         torn: inventory.torn.clone(),
-        ..ShardCheckReport::default()
+        ..ShardIntegrityReport::default()
     };
-    let reader = &DamageTolerantReader::new(stored, TableChecksumSalts::default());
+    let reader = &DamageTolerantReader::new(stored, SortedTableCrcSeeds::default());
     let (salvage, has_catalogs) = replay::replay(reader, cx, &mut report).await?;
     let has_lost = salvage.has_lost();
     report.may_lose_more = has_lost;
@@ -170,7 +173,7 @@ pub async fn check(stored: &impl StoredShard, cx: &RepairContext<'_>) -> io::Res
     search.run(&mut verified.found, cx, drop).await?;
     report.entries = verified.found.entries;
     report.lost = describe_all(&verified.found.missing(), &topics, reader).await?;
-    Ok(CheckedShard {
+    Ok(InspectedShard {
         report,
         format: Format::default(),
         has_catalogs,
@@ -183,7 +186,7 @@ pub async fn check(stored: &impl StoredShard, cx: &RepairContext<'_>) -> io::Res
     })
 }
 
-impl CheckedShard {
+impl InspectedShard {
     /// Returns a block number higher than any that the shard is known to have used.
     pub fn next_seq(&self) -> u64 {
         self.next_seq
@@ -209,7 +212,7 @@ impl CheckedShard {
             visit(topic);
             Ok(())
         };
-        let reader = &DamageTolerantReader::new(stored, TableChecksumSalts::default());
+        let reader = &DamageTolerantReader::new(stored, SortedTableCrcSeeds::default());
         self.topics.read(&self.topics.ids(), reader, visit).await
     }
 }
@@ -221,7 +224,7 @@ fn adopt_all(
     stored: &StoredTopicLedgerIndex,
     assumed: Vec<LostRecordAssumption>,
     shard: u32,
-    cx: &RepairContext<'_>,
+    cx: &ShardRepairContext<'_>,
 ) -> Vec<String> {
     if assumed.is_empty() {
         return Vec::new();

@@ -6,13 +6,13 @@ use std::io;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
-use super::RepairContext;
+use super::ShardRepairContext;
 use super::verify::intact_entry;
 use crate::Position;
 use crate::block::salvage::{SalvagedRecord, salvage_records};
 use crate::block::{FRAME_LEN, HEADER_LEN, PAGE, u32_at};
 use crate::sorted::{
-    DATA_HEADER_LEN, DataFileHeader, REMOVED, ShardFileId, ShardFileSystem, TableIndexRow,
+    DATA_HEADER_LEN, REMOVED, ShardFileId, ShardFileSystem, SortedDataFileHeader, SortedIndexRow,
 };
 use crate::stored::rows::whole_piece;
 use crate::stored::{StoredShard, StrictReadOnlyFileSystem};
@@ -24,13 +24,13 @@ const WINDOW_PARTS: u64 = 128;
 
 /// The checksum seed (salt) of each sorted table's data files by table id, for those learned so far
 /// from an index row or a file header.
-pub(super) type TableChecksumSalts = FxHashMap<u64, u32>;
+pub(super) type SortedTableCrcSeeds = FxHashMap<u64, u32>;
 
 /// Damage-tolerant reader of a shard's files. A missing file reads as empty, and ranges lost by the
 /// disk or the bucket read as zeros.
 pub(super) struct DamageTolerantReader<'a, S> {
     pub(super) stored: &'a S,
-    pub(super) salts: RefCell<TableChecksumSalts>,
+    pub(super) salts: RefCell<SortedTableCrcSeeds>,
 }
 
 /// The intact entries recovered from the byte range that one index row of a sorted table points to.
@@ -59,9 +59,9 @@ pub(super) fn row_of(
     record: &SalvagedRecord,
     (file, base): (ShardFileId, i64),
     salt: u32,
-) -> Option<TableIndexRow> {
+) -> Option<SortedIndexRow> {
     let (topic, at, data) = intact_entry(record)?;
-    Some(TableIndexRow {
+    Some(SortedIndexRow {
         topic,
         ledger: at.ledger,
         first: u32::try_from(at.entry).ok()?,
@@ -71,7 +71,7 @@ pub(super) fn row_of(
         offset: u32::try_from(base + i64::from(record.offset)).ok()?,
         len: (FRAME_LEN + record.body.len()) as u32,
         salt,
-        ..TableIndexRow::default()
+        ..SortedIndexRow::default()
     })
 }
 
@@ -86,7 +86,7 @@ fn records(bytes: &[u8], salt: u32) -> Vec<SalvagedRecord> {
 }
 
 impl<'a, S: StoredShard> DamageTolerantReader<'a, S> {
-    pub(super) fn new(stored: &'a S, salts: TableChecksumSalts) -> Self {
+    pub(super) fn new(stored: &'a S, salts: SortedTableCrcSeeds) -> Self {
         let salts = RefCell::new(salts);
         Self { stored, salts }
     }
@@ -117,7 +117,7 @@ impl<'a, S: StoredShard> DamageTolerantReader<'a, S> {
 
     /// Whether a data file of a sorted table has an intact header.
     pub(super) async fn has_header(&self, file: ShardFileId) -> io::Result<bool> {
-        let header = DataFileHeader::decode(&self.bytes(file, 0, DATA_HEADER_LEN).await?);
+        let header = SortedDataFileHeader::decode(&self.bytes(file, 0, DATA_HEADER_LEN).await?);
         let header = header.filter(|header| header.file == file);
         header.inspect(|header| self.learn_salt(file, header.salt));
         Ok(header.is_some())
@@ -129,7 +129,7 @@ impl<'a, S: StoredShard> DamageTolerantReader<'a, S> {
         }
     }
 
-    pub(super) async fn piece(&self, row: &TableIndexRow) -> io::Result<SalvagedEntries> {
+    pub(super) async fn piece(&self, row: &SortedIndexRow) -> io::Result<SalvagedEntries> {
         let raw = match row.len {
             0 => Bytes::new(),
             len => {
@@ -164,8 +164,8 @@ impl<'a, S: StoredShard> DamageTolerantReader<'a, S> {
     /// locates each intact entry.
     pub(super) async fn each_entry(
         &self,
-        cx: &RepairContext<'_>,
-        mut visit: impl FnMut(TableIndexRow),
+        cx: &ShardRepairContext<'_>,
+        mut visit: impl FnMut(SortedIndexRow),
     ) -> io::Result<()> {
         let mut files = Vec::new();
         for file in self.list().await? {
@@ -196,8 +196,8 @@ impl<'a, S: StoredShard> DamageTolerantReader<'a, S> {
         &self,
         (file, size): (ShardFileId, u64),
         salt: u32,
-        cx: &RepairContext<'_>,
-        visit: &mut impl FnMut(TableIndexRow),
+        cx: &ShardRepairContext<'_>,
+        visit: &mut impl FnMut(SortedIndexRow),
     ) -> io::Result<()> {
         let least = (cx.memory / WINDOW_PARTS).max(PAGE as u64);
         let (mut at, mut window) = (DATA_HEADER_LEN as u64, least);

@@ -11,15 +11,15 @@ use std::sync::Arc;
 
 use super::reader::DamageTolerantReader;
 use super::search::EntryCopyLocations;
-use super::tables::{TableDamageReport, is_dead};
+use super::tables::{SortedTableDamage, is_dead};
 use super::topics::ReplayedTopics;
 use super::verify::BlockCheckResult;
-use super::{RepairContext, RepairTarget};
+use super::{ShardRepairContext, ShardRepairDestination};
 use crate::Position;
 use crate::block::salt_of;
 use crate::sorted::{
-    ShardFileId, ShardFileSystem, SortedTable, SortedTableList, StoredEntry, TableIndexRow,
-    TableListChange, TableOutputParams, TableWriter,
+    NewSortedTableParams, ShardFileId, ShardFileSystem, SortedIndexRow, SortedTable,
+    SortedTableList, SortedTableWriter, SortedTablesChange, StoredEntry,
 };
 use crate::stored::StoredShard;
 use crate::stored::rows::{MergedIndexRows, entry_id_range, sorted_part};
@@ -30,12 +30,12 @@ const FILE_BYTES: u64 = 64 << 20;
 
 /// The size in bytes of each ledger's untrimmed entries in sorted tables, indexed by the ledger's
 /// [position among the shard's ledgers](super::found::IntactEntryBitmap::rank).
-pub(super) type LedgerSortedBytesList = Vec<u64>;
+pub(super) type SortedBytesPerLedger = Vec<u64>;
 
 fn bytes_of<'a>(
     bytes: &'a mut [u64],
     verified: &BlockCheckResult,
-    row: &TableIndexRow,
+    row: &SortedIndexRow,
 ) -> io::Result<&'a mut u64> {
     let rank = verified.found.rank(row.topic, row.ledger);
     let unknown = || io::Error::other(format!("the check has not seen ledger {}", row.ledger));
@@ -43,24 +43,24 @@ fn bytes_of<'a>(
 }
 
 /// State for rebuilding one shard's sorted tables during a repair.
-pub(super) struct TableRebuilder<'a, S, D> {
+pub(super) struct SortedTableRebuilder<'a, S, D> {
     pub(super) reader: &'a DamageTolerantReader<'a, S>,
-    pub(super) to: &'a RepairTarget<'a, D>,
+    pub(super) to: &'a ShardRepairDestination<'a, D>,
     pub(super) topics: &'a ReplayedTopics,
     pub(super) verified: &'a BlockCheckResult,
-    pub(super) findings: &'a TableDamageReport,
+    pub(super) findings: &'a SortedTableDamage,
     pub(super) copies: &'a mut EntryCopyLocations,
     /// The size in bytes of each ledger's entries in the sorted tables processed so far.
-    pub(super) bytes: LedgerSortedBytesList,
+    pub(super) bytes: SortedBytesPerLedger,
 }
 
-impl<S: StoredShard, D: ShardFileSystem> TableRebuilder<'_, S, D> {
+impl<S: StoredShard, D: ShardFileSystem> SortedTableRebuilder<'_, S, D> {
     /// Writes the replacements for damaged sorted tables. Returns the resulting list of tables and
     /// the size of each ledger's entries in them.
     pub(super) async fn run(
         mut self,
-        cx: &RepairContext<'_>,
-    ) -> io::Result<(SortedTableList, LedgerSortedBytesList)> {
+        cx: &ShardRepairContext<'_>,
+    ) -> io::Result<(SortedTableList, SortedBytesPerLedger)> {
         let (old, mut new) = (self.topics.tables().all(), self.topics.tables().clone());
         let ids = self.reader.list().await?.into_iter().chain(new.files());
         let last_id = ids.filter_map(|file| Some(file.as_part()?.0)).max();
@@ -86,7 +86,7 @@ impl<S: StoredShard, D: ShardFileSystem> TableRebuilder<'_, S, D> {
             let table = self
                 .write(id, tables, gaps.unwrap_or_default(), sorts)
                 .await?;
-            let change = TableListChange {
+            let change = SortedTablesChange {
                 removed: tables.iter().map(|table| table.id).collect(),
                 added: table.map(Arc::new),
                 sorted: Vec::new(),
@@ -121,7 +121,7 @@ impl<S: StoredShard, D: ShardFileSystem> TableRebuilder<'_, S, D> {
 
     /// Returns the size in bytes of the trimmed entries in the ledger that the table index `row`
     /// belongs to.
-    fn trimmed_bytes(&self, row: &TableIndexRow) -> u64 {
+    fn trimmed_bytes(&self, row: &SortedIndexRow) -> u64 {
         let ledgers = self.topics.ledgers(row.topic);
         let ledger = ledgers.as_ref().and_then(|it| it.ledger(row.ledger));
         ledger.map_or(0, |ledger| ledger.trimmed.bytes)
@@ -154,7 +154,7 @@ impl<S: StoredShard, D: ShardFileSystem> TableRebuilder<'_, S, D> {
     /// Returns the next index row of the sorted tables, skipping pages that the check found
     /// damaged. New damage is an error, because the check has recorded no placeholder rows to
     /// replace it.
-    async fn next_row(&self, rows: &mut MergedIndexRows) -> io::Result<Option<TableIndexRow>> {
+    async fn next_row(&self, rows: &mut MergedIndexRows) -> io::Result<Option<SortedIndexRow>> {
         loop {
             match rows.next(self.reader).await {
                 Err(WalError::Corrupt { file, offset, .. })
@@ -168,21 +168,21 @@ impl<S: StoredShard, D: ShardFileSystem> TableRebuilder<'_, S, D> {
         &mut self,
         id: u64,
         tables: &[Arc<SortedTable>],
-        mut gaps: &[TableIndexRow],
+        mut gaps: &[SortedIndexRow],
         sorts: (u64, u64),
     ) -> io::Result<Option<SortedTable>> {
-        let output = TableOutputParams {
+        let output = NewSortedTableParams {
             table: id,
             salt: salt_of(self.to.epoch, self.to.nonce, ShardFileId::index(id).0),
             file_bytes: FILE_BYTES,
         };
-        let mut writer = TableWriter::new(self.to.tables, output);
+        let mut writer = SortedTableWriter::new(self.to.tables, output);
         let mut rows = MergedIndexRows::new(tables);
         let mut head = self.next_row(&mut rows).await?;
         let mut end = (0, Position::EARLIEST);
         loop {
-            let key = |row: &TableIndexRow| (row.topic, row.start());
-            let is_next = |gap: &TableIndexRow| head.is_none_or(|head| key(gap) < key(&head));
+            let key = |row: &SortedIndexRow| (row.topic, row.start());
+            let is_next = |gap: &SortedIndexRow| head.is_none_or(|head| key(gap) < key(&head));
             let row = match (gaps.first().is_some_and(is_next), head) {
                 (true, _) => gaps.split_off_first().copied().unwrap_or_default(),
                 (false, Some(row)) => {
@@ -211,16 +211,16 @@ impl<S: StoredShard, D: ShardFileSystem> TableRebuilder<'_, S, D> {
     /// of the row's file, or `None` if no table lists that file.
     async fn write_piece(
         &mut self,
-        row: &TableIndexRow,
+        row: &SortedIndexRow,
         wanted: Range<i64>,
         file_bytes: Option<u64>,
-        writer: &mut TableWriter<'_, D>,
+        writer: &mut SortedTableWriter<'_, D>,
     ) -> io::Result<()> {
         let (piece, trimmed) = (self.reader.piece(row).await?, self.trimmed_bytes(row));
         let stays = piece.is_whole && wanted == entry_id_range(row) && self.is_sound(row.file);
         let bytes = bytes_of(&mut self.bytes, self.verified, row)?;
         if let Some(file_bytes) = file_bytes.filter(|_| stays) {
-            let row = TableIndexRow {
+            let row = SortedIndexRow {
                 before: trimmed + *bytes,
                 bytes: piece.bytes() as u32,
                 ..*row

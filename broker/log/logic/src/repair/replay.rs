@@ -6,14 +6,14 @@ use std::io;
 use super::catalogs::{self, CatalogDamageMap};
 use super::reader::DamageTolerantReader;
 use super::walk::SegmentBlockIterator;
-use super::{RepairContext, ShardCheckReport};
+use super::{ShardIntegrityReport, ShardRepairContext};
 use crate::block::salvage::{RecordIntegrityStatus, SalvagedRecord};
 use crate::catalog::CatalogChange;
-use crate::idle::RecoveryTopicMemoryLimits;
+use crate::idle::RecoveryMemoryLimits;
 use crate::record::entry_of;
 use crate::recover::recover_packing;
 use crate::salvage::{DamagedLogReplayer, LedgerLastEntryMap};
-use crate::sorted::{ShardFileSystem, TableListChange};
+use crate::sorted::{ShardFileSystem, SortedTablesChange};
 use crate::stored::StoredShard;
 use crate::wal::WalError;
 use crate::{LogInconsistencyError, LogRecord};
@@ -22,8 +22,8 @@ use crate::{LogInconsistencyError, LogRecord};
 /// has catalogs (files of idle topic states).
 pub(super) async fn replay(
     reader: &DamageTolerantReader<'_, impl StoredShard>,
-    cx: &RepairContext<'_>,
-    report: &mut ShardCheckReport,
+    cx: &ShardRepairContext<'_>,
+    report: &mut ShardIntegrityReport,
 ) -> io::Result<(DamagedLogReplayer, bool)> {
     let mut replay = once(reader, LedgerLastEntryMap::new(), cx).await?;
     let mut orphans = replay.salvage.take_orphans();
@@ -61,11 +61,11 @@ pub(super) async fn replay(
 async fn once(
     reader: &DamageTolerantReader<'_, impl StoredShard>,
     last_entries: LedgerLastEntryMap,
-    cx: &RepairContext<'_>,
+    cx: &ShardRepairContext<'_>,
 ) -> io::Result<ShardCheckReplayer> {
     let (stored, inventory) = (reader.stored, reader.stored.inventory());
     let checkpoint = stored.checkpoint().await.map_err(io::Error::other)?;
-    let packing = RecoveryTopicMemoryLimits {
+    let packing = RecoveryMemoryLimits {
         keep: 0,
         most: usize::try_from(cx.memory / 8).unwrap_or(usize::MAX),
     };
@@ -167,7 +167,7 @@ impl ShardCheckReplayer {
     ) -> Result<(), WalError> {
         let topic = match record {
             Some(LogRecord::Tables { change }) => {
-                let sorted = TableListChange::decode(change)
+                let sorted = SortedTablesChange::decode(change)
                     .into_iter()
                     .flat_map(|it| it.sorted);
                 return self.salvage.load(sorted.map(|(id, _)| id), disk).await;

@@ -7,26 +7,26 @@ use vela_base::invariant::invariant;
 
 use super::found::IntactEntryBitmap;
 use super::reader::DamageTolerantReader;
-use super::rebuild::{LedgerSortedBytesList, TableRebuilder};
+use super::rebuild::{SortedBytesPerLedger, SortedTableRebuilder};
 use super::search::{EntryCopyLocations, MissingEntryFinder, TopicEntryRange};
 use super::topics::ReplayedTopics;
 use super::verify::{BlockCheckResult, intact_entry, is_live};
 use super::walk::SegmentBlockIterator;
-use super::{CheckedShard, RepairContext};
+use super::{InspectedShard, ShardRepairContext};
 use crate::block::{BLOCK_LEN_MAX, Block};
 use crate::catalog::CatalogWriter;
 use crate::checkpoint::CheckpointEncoder;
 use crate::idle::TopicIds;
-use crate::sorted::{ShardFileId, ShardFileSystem, SortedTableList, TableOutputParams};
+use crate::sorted::{NewSortedTableParams, ShardFileId, ShardFileSystem, SortedTableList};
 use crate::state::{BOOKMARKS, REPAIRED};
 use crate::stored::rows::entry_id_range;
 use crate::stored::{SegmentBlockRange, StoredShard};
 use crate::wal::Checkpoint;
-use crate::{Feature, Format, LogRecord, Position, ShardConfig, ShardLog, TopicId, TopicState};
+use crate::{Feature, Format, LogRecord, Position, ShardLog, ShardLogConfig, TopicId, TopicState};
 
 /// The destination for a repair's new sorted tables, and the log epoch, block number and table id
 /// with which it continues the shard.
-pub struct RepairTarget<'a, D> {
+pub struct ShardRepairDestination<'a, D> {
     /// The disk to which the files of new sorted tables are written. It is never read.
     pub tables: &'a D,
     /// The log epoch to write into the headers of the new blocks.
@@ -34,7 +34,7 @@ pub struct RepairTarget<'a, D> {
     /// The random number (nonce) for the headers of the new log blocks, which also seeds the
     /// checksums of the new sorted tables.
     pub nonce: u64,
-    /// The number of the first new block: at least [`CheckedShard::next_seq`].
+    /// The number of the first new block: at least [`InspectedShard::next_seq`].
     pub first_seq: u64,
     /// The lowest id of a new sorted table. The ids are also above those of all files that exist.
     pub first_table: u64,
@@ -43,11 +43,11 @@ pub struct RepairTarget<'a, D> {
 /// The output of a repair. After writing the new blocks and tables, the storage backend must store
 /// this to commit the repair.
 #[derive(Debug)]
-pub struct RepairOutput {
+pub struct ShardRepairOutput {
     /// The shard's sorted tables and catalogs (files of idle topic states) after the repair.
     pub tables: SortedTableList,
     /// The shard's state as of the last new block or, if there is none, as of the block before
-    /// [`RepairTarget::first_seq`].
+    /// [`ShardRepairDestination::first_seq`].
     pub checkpoint: Checkpoint,
     /// The old log segments that the repair keeps, each with its block range.
     pub kept: Vec<SegmentBlockRange>,
@@ -55,7 +55,7 @@ pub struct RepairOutput {
     pub replaced: Vec<ShardFileId>,
 }
 
-impl CheckedShard {
+impl InspectedShard {
     /// Writes the replacements for the damaged files, without changing any existing file. `append`
     /// receives the new blocks in order.
     ///
@@ -64,10 +64,10 @@ impl CheckedShard {
     pub async fn repair(
         mut self,
         stored: &impl StoredShard,
-        to: RepairTarget<'_, impl ShardFileSystem>,
+        to: ShardRepairDestination<'_, impl ShardFileSystem>,
         append: impl AsyncFnMut(Block) -> io::Result<()>,
-        cx: &RepairContext<'_>,
-    ) -> io::Result<RepairOutput> {
+        cx: &ShardRepairContext<'_>,
+    ) -> io::Result<ShardRepairOutput> {
         if !invariant!(
             to.first_seq >= self.next_seq,
             "block {} exists",
@@ -97,7 +97,7 @@ impl CheckedShard {
         copier.write().await?;
         let topics = &copier.topics;
         check_extents(topics, &kept, to.first_seq)?;
-        let rebuild = TableRebuilder {
+        let rebuild = SortedTableRebuilder {
             reader,
             to: &to,
             topics,
@@ -122,7 +122,7 @@ impl CheckedShard {
         let data = mended.checkpoint(self.format, upto, &tables).await?.into();
         replaced.retain(|file| !tables.needs(*file));
         replaced.extend(verified.damaged.iter().copied().map(ShardFileId::segment));
-        Ok(RepairOutput {
+        Ok(ShardRepairOutput {
             tables,
             checkpoint: Checkpoint { upto, data },
             kept,
@@ -137,7 +137,7 @@ struct RepairedTopicWriter<'a, S> {
     reader: &'a DamageTolerantReader<'a, S>,
     topics: &'a ReplayedTopics,
     found: &'a IntactEntryBitmap,
-    sorted: LedgerSortedBytesList,
+    sorted: SortedBytesPerLedger,
     /// The topics that have lost at least one entry.
     with_losses: TopicIds,
 }
@@ -167,14 +167,14 @@ impl<S: StoredShard> RepairedTopicWriter<'_, S> {
         &self,
         tables: &mut SortedTableList,
         listed: &[ShardFileId],
-        to: &RepairTarget<'_, impl ShardFileSystem>,
+        to: &ShardRepairDestination<'_, impl ShardFileSystem>,
     ) -> io::Result<()> {
         let files = listed.iter().copied().chain(tables.files());
         let free = files.filter_map(|file| Some(file.as_part()?.0 + 1));
-        let output = TableOutputParams {
+        let output = NewSortedTableParams {
             table: free.fold(to.first_table, u64::max),
             salt: to.nonce as u32,
-            ..TableOutputParams::default()
+            ..NewSortedTableParams::default()
         };
         let mut storer = CatalogWriter::new(tables, to.tables, output);
         let offer = async |topic| storer.offer(&self.mend(topic)).await;
@@ -264,13 +264,13 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> RepairEntryCopier<A> {
         append: A,
         topics: ReplayedTopics,
         shard: u32,
-        to: &RepairTarget<'_, impl ShardFileSystem>,
+        to: &ShardRepairDestination<'_, impl ShardFileSystem>,
     ) -> Self {
-        let config = ShardConfig {
+        let config = ShardLogConfig {
             max_entry: BLOCK_LEN_MAX,
             cache_bytes: 0,
             pool_bytes: 2 << 20,
-            ..ShardConfig::default()
+            ..ShardLogConfig::default()
         };
         Self {
             log: ShardLog::new(shard, to.epoch, to.first_seq, config).with_nonce(to.nonce),
@@ -308,7 +308,7 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> RepairEntryCopier<A> {
         &mut self,
         stored: &impl StoredShard,
         spans: &[SegmentBlockRange],
-        cx: &RepairContext<'_>,
+        cx: &ShardRepairContext<'_>,
     ) -> io::Result<()> {
         let mut walk = SegmentBlockIterator::new(stored, spans, "copying", 0);
         while let Some((_, block)) = walk.next(cx).await? {

@@ -5,12 +5,12 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::RepairContext;
+use super::ShardRepairContext;
 use super::found::IntactEntryBitmap;
 use super::reader::{DamageTolerantReader, SalvagedEntries, row_of};
 use super::topics::ReplayedTopics;
 use super::walk::SegmentBlockIterator;
-use crate::sorted::TableIndexRow;
+use crate::sorted::SortedIndexRow;
 use crate::stored::StoredShard;
 use crate::{Position, TopicId};
 
@@ -33,13 +33,13 @@ impl<S: StoredShard> MissingEntryFinder<'_, S> {
     pub(super) async fn run(
         &self,
         found: &mut IntactEntryBitmap,
-        cx: &RepairContext<'_>,
-        mut visit: impl FnMut(TableIndexRow),
+        cx: &ShardRepairContext<'_>,
+        mut visit: impl FnMut(SortedIndexRow),
     ) -> io::Result<()> {
         if self.missing.is_empty() {
             return Ok(());
         }
-        let mut offer = |row: TableIndexRow| {
+        let mut offer = |row: SortedIndexRow| {
             let (topic, at, missing) = (row.topic, row.start(), self.missing);
             let next = missing.partition_point(|(of, _, last)| (*of, *last) < (topic, at));
             let is_missing = |(of, first, _): &TopicEntryRange| *of == topic && *first <= at;
@@ -68,11 +68,11 @@ impl<S: StoredShard> MissingEntryFinder<'_, S> {
     pub(super) async fn copies(
         &self,
         topics: &ReplayedTopics,
-        cx: &RepairContext<'_>,
+        cx: &ShardRepairContext<'_>,
     ) -> io::Result<EntryCopyLocations> {
-        let mut rows: Vec<TableIndexRow> = Vec::new();
+        let mut rows: Vec<SortedIndexRow> = Vec::new();
         self.run(&mut IntactEntryBitmap::new(topics), cx, |row| {
-            let adjoins = |run: &&mut TableIndexRow| {
+            let adjoins = |run: &&mut SortedIndexRow| {
                 (run.file, run.salt, run.topic, run.end())
                     == (row.file, row.salt, row.topic, row.start())
                     && run.offset.checked_add(run.len) == Some(row.offset)
@@ -93,7 +93,7 @@ impl<S: StoredShard> MissingEntryFinder<'_, S> {
 pub(super) struct EntryCopyLocations {
     /// The locations of the entry copies, in the form of sorted table index rows, ordered by topic
     /// and position.
-    pub(super) rows: Vec<TableIndexRow>,
+    pub(super) rows: Vec<SortedIndexRow>,
     /// Cache of the most recently read entries, with the index of their row in `rows`.
     last: Option<(usize, SalvagedEntries)>,
 }

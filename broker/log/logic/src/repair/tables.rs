@@ -8,9 +8,11 @@ use std::path::PathBuf;
 use super::reader::DamageTolerantReader;
 use super::topics::ReplayedTopics;
 use super::verify::{BlockCheckResult, NAMED_MAX};
-use super::{RepairContext, ShardCheckReport};
+use super::{ShardIntegrityReport, ShardRepairContext};
 use crate::idle::TopicIds;
-use crate::sorted::{IndexRowReader, ShardFileId, SortedTable, TableIndexRow, verify_schedule};
+use crate::sorted::{
+    ShardFileId, SortedIndexRow, SortedIndexRowReader, SortedTable, verify_schedule,
+};
 use crate::stored::StoredShard;
 use crate::stored::rows::{entry_id_range, sorted_part};
 use crate::wal::WalError;
@@ -18,7 +20,7 @@ use crate::{Position, TopicId, TopicLedgerList};
 
 /// The damage found in a shard's sorted tables.
 #[derive(Debug, Default)]
-pub(super) struct TableDamageReport {
+pub(super) struct SortedTableDamage {
     /// The damaged or missing files, each with the number of problems found in it.
     pub(super) bad: BTreeMap<ShardFileId, usize>,
     /// The damaged pages of sorted table index files, as file name and offset.
@@ -27,13 +29,13 @@ pub(super) struct TableDamageReport {
     pub(super) inexact: BTreeSet<u64>,
     /// Placeholder index rows without a file location, in order, for the entries that should be in
     /// a sorted table but that no intact row covers.
-    pub(super) gaps: Vec<TableIndexRow>,
+    pub(super) gaps: Vec<SortedIndexRow>,
     /// Whether the sorted tables contradict the topics' state because log records are lost.
     pub(super) contradict: bool,
 }
 
 /// Whether all entries that a sorted table's index row covers are trimmed or deleted.
-pub(super) fn is_dead(topics: &ReplayedTopics, row: &TableIndexRow) -> bool {
+pub(super) fn is_dead(topics: &ReplayedTopics, row: &SortedIndexRow) -> bool {
     let Some(ledgers) = topics.ledgers(row.topic) else {
         return row.topic < topics.next_topic();
     };
@@ -45,16 +47,16 @@ pub(super) async fn check(
     reader: &DamageTolerantReader<'_, impl StoredShard>,
     topics: &ReplayedTopics,
     verified: &mut BlockCheckResult,
-    cx: &RepairContext<'_>,
-    report: &mut ShardCheckReport,
-) -> io::Result<TableDamageReport> {
+    cx: &ShardRepairContext<'_>,
+    report: &mut ShardIntegrityReport,
+) -> io::Result<SortedTableDamage> {
     let (tables, ids) = (topics.tables().all(), topics.ids());
     let mut pass = SortedTableChecker {
         reader,
         topics,
         verified,
         report,
-        findings: TableDamageReport::default(),
+        findings: SortedTableDamage::default(),
         ends: vec![(Position::EARLIEST, 0); ids.len() as usize],
         ids,
     };
@@ -67,7 +69,7 @@ pub(super) async fn check(
             }
             verified => verified.map_err(io::Error::other)?,
         }
-        let mut rows = IndexRowReader::new(table);
+        let mut rows = SortedIndexRowReader::new(table);
         loop {
             match rows.next(reader).await {
                 Ok(None) => break,
@@ -110,8 +112,8 @@ struct SortedTableChecker<'a, S> {
     reader: &'a DamageTolerantReader<'a, S>,
     topics: &'a ReplayedTopics,
     verified: &'a mut BlockCheckResult,
-    report: &'a mut ShardCheckReport,
-    findings: TableDamageReport,
+    report: &'a mut ShardIntegrityReport,
+    findings: SortedTableDamage,
     ids: TopicIds,
     /// For each topic in `ids`, the end position of the last sorted table index row seen so far,
     /// and the time at which that row's entries were stored.
@@ -170,7 +172,7 @@ impl<S: StoredShard> SortedTableChecker<'_, S> {
         Ok(())
     }
 
-    async fn check_row(&mut self, table: &SortedTable, row: &TableIndexRow) -> io::Result<()> {
+    async fn check_row(&mut self, table: &SortedTable, row: &SortedIndexRow) -> io::Result<()> {
         let ledgers = self.topics.ledgers(row.topic);
         let ledger = ledgers.as_ref().and_then(|it| it.ledger(row.ledger));
         let (Some(ledgers), Some(ledger)) = (&ledgers, ledger) else {
@@ -235,13 +237,13 @@ impl<S: StoredShard> SortedTableChecker<'_, S> {
             let to = next.min(Position::new(ledger.id, ledger.sorted.entries));
             self.findings
                 .gaps
-                .extend((from < to).then(|| TableIndexRow {
+                .extend((from < to).then(|| SortedIndexRow {
                     topic,
                     ledger: ledger.id,
                     first: from.entry as u32,
                     count: (to.entry - from.entry) as u32,
                     stored_ms: stored_ms.max(last_ms),
-                    ..TableIndexRow::default()
+                    ..SortedIndexRow::default()
                 }));
         }
     }

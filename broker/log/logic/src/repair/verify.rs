@@ -8,7 +8,7 @@ use super::found::IntactEntryBitmap;
 use super::reader::DamageTolerantReader;
 use super::topics::ReplayedTopics;
 use super::walk::SegmentBlockIterator;
-use super::{RepairContext, ShardCheckReport};
+use super::{ShardIntegrityReport, ShardRepairContext};
 use crate::block::salvage::{RecordIntegrityStatus, SalvagedRecord};
 use crate::record::{entry_data, entry_head, entry_of};
 use crate::stored::{SegmentBlockLayout, SegmentBlockRange, StoredShard};
@@ -45,8 +45,8 @@ pub(super) fn is_live(topics: &ReplayedTopics, topic: TopicId, at: Position, seq
 pub(super) async fn verify(
     reader: &DamageTolerantReader<'_, impl StoredShard>,
     topics: &ReplayedTopics,
-    cx: &RepairContext<'_>,
-    report: &mut ShardCheckReport,
+    cx: &ShardRepairContext<'_>,
+    report: &mut ShardIntegrityReport,
 ) -> io::Result<BlockCheckResult> {
     let inventory = reader.stored.inventory();
     let mut verified = BlockCheckResult {

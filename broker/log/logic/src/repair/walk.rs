@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::RepairContext;
+use super::ShardRepairContext;
 use crate::stored::{SegmentBlockRange, SegmentScanItem, SegmentScanner, StoredShard};
 
 /// Iterates in order over the blocks of a list of segments, and reports its progress.
@@ -40,7 +40,7 @@ impl<'a, S: StoredShard> SegmentBlockIterator<'a, S> {
 
     pub(super) async fn next(
         &mut self,
-        cx: &RepairContext<'_>,
+        cx: &ShardRepairContext<'_>,
     ) -> io::Result<Option<(SegmentBlockRange, SegmentScanItem)>> {
         while let Some((&span, rest)) = self.spans.split_first() {
             let scan = (self.scan)

@@ -9,7 +9,7 @@ pub(super) const RECORD_MAX: usize = 2 << 20;
 
 /// Size and memory limits of a shard's log. Values are in bytes unless they are counts.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub struct ShardConfig {
+pub struct ShardLogConfig {
     /// A log block takes no more records once it reaches this size. A record larger than that gets
     /// a block of its own.
     pub block_bytes: usize,
@@ -48,7 +48,7 @@ pub struct ShardConfig {
     pub beat_ms: u64,
 }
 
-impl ShardConfig {
+impl ShardLogConfig {
     /// Returns the maximum size of a block including padding, in bytes.
     pub fn block_len_max(&self) -> usize {
         let record = self.max_entry.max(RECORD_MAX);
@@ -63,7 +63,7 @@ impl ShardConfig {
     }
 }
 
-impl Default for ShardConfig {
+impl Default for ShardLogConfig {
     fn default() -> Self {
         Self {
             block_bytes: 1 << 20,

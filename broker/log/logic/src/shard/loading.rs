@@ -13,7 +13,8 @@ use crate::cache::BlockCache;
 use crate::catalog::{CatalogChange, IdleTopicCatalog};
 use crate::ranges::BlockRangeReadRequest;
 use crate::sorted::{
-    SortedTable, SortedTableList, TableListChange, TableQuery, TableQueryResult, TableQueryTarget,
+    EntryLookupTarget, SortedTable, SortedTableList, SortedTableQuery, SortedTableQueryResult,
+    SortedTablesChange,
 };
 use crate::wal::WalError;
 use crate::{LogInconsistencyError, Position, TopicId, TopicLedgerList, TopicState, given_up};
@@ -185,7 +186,7 @@ impl ShardLog {
         }
         let in_order = hint.leads_to(topic, at, 0);
         let Some(read) = self.cold.read(ledgers, topic, at, in_order) else {
-            return self.want_sorted(ledgers, topic, TableQueryTarget::Entry(at), in_order);
+            return self.want_sorted(ledgers, topic, EntryLookupTarget::Entry(at), in_order);
         };
         *hint = SequentialReadHint::after(topic, at);
         read
@@ -196,7 +197,7 @@ impl ShardLog {
         &mut self,
         ledgers: &TopicLedgerList,
         topic: TopicId,
-        target: TableQueryTarget,
+        target: EntryLookupTarget,
         in_order: bool,
     ) -> LogEntryReadResult {
         if self.cold.is_damaged(topic, target) {
@@ -266,7 +267,7 @@ impl ShardLog {
         &mut self,
         ledgers: &TopicLedgerList,
         topic: TopicId,
-        target: TableQueryTarget,
+        target: EntryLookupTarget,
     ) -> Option<Option<Range<Position>>> {
         if ledgers.last_sorted().is_none() {
             return Some(None);
@@ -290,7 +291,7 @@ impl ShardLog {
         if let Some(entries) = self.cold.entries.around(topic, at) {
             return Some(entries.bytes_before(at));
         }
-        (self.want_sorted(ledgers, topic, TableQueryTarget::Entry(at), false)
+        (self.want_sorted(ledgers, topic, EntryLookupTarget::Entry(at), false)
             != LogEntryReadResult::Miss)
             .then_some(None)
     }
@@ -307,7 +308,7 @@ impl ShardLog {
         if let Some(at) = self.cold.take_with_byte(topic, ledger, byte) {
             return Some(Some(at));
         }
-        let target = TableQueryTarget::Byte(ledger, byte);
+        let target = EntryLookupTarget::Byte(ledger, byte);
         (self.want_sorted(ledgers, topic, target, false) != LogEntryReadResult::Miss)
             .then_some(None)
     }
@@ -357,7 +358,7 @@ impl ShardLog {
     /// Returns the next query of the sorted tables to start. The caller passes its result to
     /// [`Self::on_query_result`].
     #[inline]
-    pub fn next_query(&mut self) -> Option<TableQuery> {
+    pub fn next_query(&mut self) -> Option<SortedTableQuery> {
         self.cold.next_query(&self.tables)
     }
 
@@ -412,8 +413,8 @@ impl ShardLog {
     pub fn on_query_result(
         &mut self,
         topic: TopicId,
-        target: TableQueryTarget,
-        result: Result<TableQueryResult, WalError>,
+        target: EntryLookupTarget,
+        result: Result<SortedTableQueryResult, WalError>,
     ) -> Result<(), WalError> {
         let outcome = self.cold.loaded(topic, target, result);
         if matches!(outcome, Ok(()) | Err(WalError::Corrupt { .. })) {
@@ -482,7 +483,7 @@ impl ShardLog {
     /// Same as `SortedTableList::apply`.
     pub fn change_tables(
         &mut self,
-        change: &TableListChange,
+        change: &SortedTablesChange,
     ) -> Result<Vec<std::sync::Arc<SortedTable>>, LogInconsistencyError> {
         if !change.removed.is_empty() {
             self.cold.tables_changed();

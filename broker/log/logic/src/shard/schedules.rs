@@ -4,7 +4,7 @@ use super::ShardLog;
 use crate::idle::TopicIds;
 use crate::sorted::{
     DelayIndexLookupResult, DelayIndexQuery, DelayIndexReply, DelayedEntryRows, DeliveryTimeKey,
-    SCHEDULED_MAX, SortedTable, TableQueryTarget,
+    EntryLookupTarget, SCHEDULED_MAX, SortedTable,
 };
 use crate::{Feature, Position, TopicId, TopicLedgerList};
 
@@ -87,7 +87,7 @@ impl ShardLog {
         question: DelayIndexQuery,
         (first, last): (Position, Position),
     ) -> Option<DelayIndexReply> {
-        let target = TableQueryTarget::Schedule(question, first, last);
+        let target = EntryLookupTarget::Schedule(question, first, last);
         if let Some(reply) = self.cold.schedules.take(topic, target) {
             return Some(reply);
         }

@@ -25,7 +25,7 @@ struct One {
 }
 
 impl One {
-    fn new(config: ShardConfig) -> Self {
+    fn new(config: ShardLogConfig) -> Self {
         let mut ledgers = TopicLedgerList::new();
         ledgers.open(1, 0).unwrap();
         Self {
@@ -100,7 +100,7 @@ fn blocks_fill_while_the_disk_is_busy() {
 
 #[test]
 fn budget() {
-    let mut one = One::new(ShardConfig {
+    let mut one = One::new(ShardLogConfig {
         budget_bytes: 3 * 4096,
         ..CONFIG
     });
@@ -160,7 +160,7 @@ fn checkpoints_reset_the_count() {
 
 #[test]
 fn new_blocks_take_turns_with_old_ones_that_were_wanted_before() {
-    let mut one = One::new(ShardConfig {
+    let mut one = One::new(ShardLogConfig {
         cache_bytes: 0,
         ..CONFIG
     });
@@ -176,7 +176,7 @@ fn new_blocks_take_turns_with_old_ones_that_were_wanted_before() {
 
 #[test]
 fn reads_are_bounded_and_failures_told_apart() {
-    let mut one = One::new(ShardConfig {
+    let mut one = One::new(ShardLogConfig {
         cache_bytes: 0,
         ..CONFIG
     });
@@ -267,7 +267,7 @@ fn reads_are_bounded_and_failures_told_apart() {
 
 #[test]
 fn uncommitted_blocks_are_pinned_and_the_rest_is_bounded() {
-    let mut one = One::new(ShardConfig {
+    let mut one = One::new(ShardLogConfig {
         cache_bytes: 3 * committed(2000),
         in_flight: 100,
         ..CONFIG
@@ -298,7 +298,7 @@ fn uncommitted_blocks_are_pinned_and_the_rest_is_bounded() {
 
 #[test]
 fn a_cache_gives_way_and_what_it_gave_up_is_read_again() {
-    let mut one = One::new(ShardConfig {
+    let mut one = One::new(ShardLogConfig {
         cache_bytes: 1 << 20,
         in_flight: 100,
         ..CONFIG
@@ -348,7 +348,7 @@ fn a_cache_gives_way_and_what_it_gave_up_is_read_again() {
 
 #[test]
 fn small_committed_blocks_take_what_they_hold_and_idle_memory_counts() {
-    let mut one = One::new(ShardConfig {
+    let mut one = One::new(ShardLogConfig {
         pool_bytes: 3 * BLOCK,
         cache_bytes: 1 << 20,
         ..CONFIG
@@ -384,7 +384,7 @@ fn small_committed_blocks_take_what_they_hold_and_idle_memory_counts() {
 #[test]
 fn the_slots_of_small_blocks_count() {
     const LIMIT: usize = 1 << 20;
-    let mut one = One::new(ShardConfig {
+    let mut one = One::new(ShardLogConfig {
         cache_bytes: LIMIT,
         ..CONFIG
     });
@@ -408,7 +408,7 @@ fn the_slots_of_small_blocks_count() {
 #[test]
 fn shared_blocks() {
     const TOPICS: u32 = 300;
-    let mut shard = ShardLog::new(0, 1, 1, ShardConfig::default());
+    let mut shard = ShardLog::new(0, 1, 1, ShardLogConfig::default());
     let mut topics: Vec<TopicLedgerList> = (0..TOPICS).map(|_| TopicLedgerList::new()).collect();
     topics.iter_mut().for_each(|t| t.open(7, 0).unwrap());
     for entry in 0..20 {

@@ -53,7 +53,7 @@ impl ShardLog {
     }
 
     /// Returns the next finished log block to write, if fewer than
-    /// [`ShardConfig::in_flight`](super::ShardConfig::in_flight) blocks are submitted and
+    /// [`ShardLogConfig::in_flight`](super::ShardLogConfig::in_flight) blocks are submitted and
     /// uncommitted.
     pub fn next_write(&mut self) -> Option<Block> {
         self.next_write_within(0)
@@ -84,7 +84,7 @@ impl ShardLog {
     }
 
     /// Sets the interval at which the log is written; see
-    /// [`ShardConfig::beat_ms`](super::ShardConfig::beat_ms).
+    /// [`ShardLogConfig::beat_ms`](super::ShardLogConfig::beat_ms).
     pub fn set_beat(&mut self, beat_ms: u64) {
         if std::mem::replace(&mut self.config.beat_ms, beat_ms) != beat_ms {
             self.next_beat_ms = 0;

@@ -13,7 +13,8 @@ use vela_base::invariant::{invariant, subtract};
 
 use super::schedule::DelayIndexReplies;
 use super::{
-    DelayIndexReply, EntryCache, SortedTableList, TableQuery, TableQueryResult, TableQueryTarget,
+    DelayIndexReply, EntryCache, EntryLookupTarget, SortedTableList, SortedTableQuery,
+    SortedTableQueryResult,
 };
 use crate::shard::{ReadMemoryBudget, probable_len};
 use crate::wal::WalError;
@@ -33,9 +34,9 @@ const AHEAD_MAX: usize = 512 << 10;
 
 /// A queued query of the sorted tables. The tables to search are chosen when it starts.
 #[derive(Debug)]
-struct QueuedTableQuery {
+struct QueuedSortedTableQuery {
     topic: TopicId,
-    target: TableQueryTarget,
+    target: EntryLookupTarget,
     floor: Position,
     sorts: (u64, u64),
     /// The estimated relative position of the wanted entry among the table-building jobs numbered
@@ -47,7 +48,7 @@ struct QueuedTableQuery {
 }
 
 #[derive(Debug)]
-enum CachedQueryResult {
+enum CachedEntryLookupResult {
     Piece(Option<Range<Position>>),
     /// A byte offset in the ledger, and the position of the entry that contains it.
     Byte(u64, Position),
@@ -57,36 +58,36 @@ enum CachedQueryResult {
 /// A shard's cache of entries read from sorted tables, together with its queued and in-flight table
 /// queries.
 #[derive(Debug, Default)]
-pub struct TableReadCache {
+pub struct SortedTableReadCache {
     pub(crate) entries: EntryCache,
     bytes_max: usize,
-    answers: FxHashMap<(TopicId, TableQueryTarget), CachedQueryResult>,
+    answers: FxHashMap<(TopicId, EntryLookupTarget), CachedEntryLookupResult>,
     /// Ranges of lost entries. Maps the topic and the position after each range to the range's
     /// first position.
     lost: BTreeMap<(TopicId, Position), Position>,
-    wanted: VecDeque<QueuedTableQuery>,
+    wanted: VecDeque<QueuedSortedTableQuery>,
     /// The queued and in-flight queries. The value is true if the list of sorted tables has changed
     /// since the query was made.
-    asked: FxHashMap<(TopicId, TableQueryTarget), bool>,
+    asked: FxHashMap<(TopicId, EntryLookupTarget), bool>,
     under_way: usize,
     pub(crate) read_room: ReadMemoryBudget,
     /// The pending queries that may return acknowledged entries which a table merge has removed in
     /// the meantime.
-    outdated: FxHashSet<(TopicId, TableQueryTarget)>,
+    outdated: FxHashSet<(TopicId, EntryLookupTarget)>,
     pub(crate) schedules: DelayIndexReplies,
 }
 
 /// Returns the key that identifies a sorted table query. All queries by byte offset in one ledger
 /// share a key, because the offset that backlog quota enforcement searches for changes with every
 /// publish.
-fn key(topic: TopicId, target: TableQueryTarget) -> (TopicId, TableQueryTarget) {
+fn key(topic: TopicId, target: EntryLookupTarget) -> (TopicId, EntryLookupTarget) {
     match target {
-        TableQueryTarget::Byte(ledger, _) => (topic, TableQueryTarget::Byte(ledger, 0)),
+        EntryLookupTarget::Byte(ledger, _) => (topic, EntryLookupTarget::Byte(ledger, 0)),
         other => (topic, other),
     }
 }
 
-impl TableReadCache {
+impl SortedTableReadCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self {
             bytes_max,
@@ -109,8 +110,8 @@ impl TableReadCache {
         ledger: i64,
         byte: u64,
     ) -> Option<Position> {
-        let key = key(topic, TableQueryTarget::Byte(ledger, byte));
-        let &CachedQueryResult::Byte(found, at) = self.answers.get(&key)? else {
+        let key = key(topic, EntryLookupTarget::Byte(ledger, byte));
+        let &CachedEntryLookupResult::Byte(found, at) = self.answers.get(&key)? else {
             return None;
         };
         self.answers.remove(&key);
@@ -132,7 +133,7 @@ impl TableReadCache {
         if let Some(end) = end {
             let next = ledgers.next(end.before());
             if let Some(next) = next.filter(|next| self.entries.around(topic, *next).is_none()) {
-                self.want(ledgers, topic, TableQueryTarget::Entry(next), true);
+                self.want(ledgers, topic, EntryLookupTarget::Entry(next), true);
             }
         }
         Some(LogEntryReadResult::Entry(data))
@@ -143,19 +144,19 @@ impl TableReadCache {
     pub(crate) fn piece(
         &self,
         topic: TopicId,
-        target: TableQueryTarget,
+        target: EntryLookupTarget,
     ) -> Option<Option<Range<Position>>> {
         match self.answers.get(&(topic, target))? {
-            CachedQueryResult::Piece(piece) => Some(piece.clone()),
-            CachedQueryResult::Byte(..) | CachedQueryResult::Damaged => Some(None),
+            CachedEntryLookupResult::Piece(piece) => Some(piece.clone()),
+            CachedEntryLookupResult::Byte(..) | CachedEntryLookupResult::Damaged => Some(None),
         }
     }
 
-    pub(crate) fn is_damaged(&self, topic: TopicId, target: TableQueryTarget) -> bool {
+    pub(crate) fn is_damaged(&self, topic: TopicId, target: EntryLookupTarget) -> bool {
         matches!(
             self.answers.get(&key(topic, target)),
-            Some(CachedQueryResult::Damaged)
-        ) || matches!(target, TableQueryTarget::Entry(at) if self.is_lost(topic, at))
+            Some(CachedEntryLookupResult::Damaged)
+        ) || matches!(target, EntryLookupTarget::Entry(at) if self.is_lost(topic, at))
     }
 
     pub(crate) fn is_lost(&self, topic: TopicId, at: Position) -> bool {
@@ -167,7 +168,7 @@ impl TableReadCache {
     pub(crate) fn forget_damage(&mut self) {
         self.lost.clear();
         self.answers
-            .retain(|_, it| !matches!(it, CachedQueryResult::Damaged));
+            .retain(|_, it| !matches!(it, CachedEntryLookupResult::Damaged));
     }
 
     fn note_lost(&mut self, topic: TopicId, run: Range<Position>) {
@@ -186,7 +187,7 @@ impl TableReadCache {
         &mut self,
         ledgers: &TopicLedgerList,
         topic: TopicId,
-        target: TableQueryTarget,
+        target: EntryLookupTarget,
         in_order: bool,
     ) -> bool {
         if self.asked.contains_key(&key(topic, target)) || self.is_damaged(topic, target) {
@@ -197,7 +198,7 @@ impl TableReadCache {
         }
         if let Some((sorts, share)) = ledgers.sorts_with(target) {
             self.asked.insert(key(topic, target), false);
-            self.wanted.push_back(QueuedTableQuery {
+            self.wanted.push_back(QueuedSortedTableQuery {
                 topic,
                 target,
                 floor: ledgers.first().unwrap_or(Position::LATEST),
@@ -205,7 +206,7 @@ impl TableReadCache {
                 share,
                 in_order,
                 bytes: match target {
-                    TableQueryTarget::Entry(at) => probable_len(ledgers, at),
+                    EntryLookupTarget::Entry(at) => probable_len(ledgers, at),
                     _ => 0,
                 },
             });
@@ -221,7 +222,7 @@ impl TableReadCache {
     /// Returns the next sorted table query to start. The caller passes its result to
     /// [`Self::loaded`].
     #[inline]
-    pub(crate) fn next_query(&mut self, tables: &SortedTableList) -> Option<TableQuery> {
+    pub(crate) fn next_query(&mut self, tables: &SortedTableList) -> Option<SortedTableQuery> {
         if self.under_way >= COLD_READS_MAX {
             return None;
         }
@@ -235,7 +236,7 @@ impl TableReadCache {
         let probable = first + (((last - first + 1) * wanted.share) >> 16);
         // Divide the read-ahead budget among all readers with pending queries.
         let ahead = self.bytes_max / 2 / self.asked.len().max(1);
-        Some(TableQuery {
+        Some(SortedTableQuery {
             topic: wanted.topic,
             target: wanted.target,
             floor: wanted.floor,
@@ -275,13 +276,13 @@ impl TableReadCache {
     pub(crate) fn loaded(
         &mut self,
         topic: TopicId,
-        target: TableQueryTarget,
-        result: Result<TableQueryResult, WalError>,
+        target: EntryLookupTarget,
+        result: Result<SortedTableQueryResult, WalError>,
     ) -> Result<(), WalError> {
         let key = key(topic, target);
         subtract!(self.under_way, 1, "queries under way");
         self.read_room.end(match &result {
-            Ok(TableQueryResult::Entries(entries)) => entries.memory(),
+            Ok(SortedTableQueryResult::Entries(entries)) => entries.memory(),
             _ => 0,
         });
         let stale = self.asked.remove(&key);
@@ -291,46 +292,47 @@ impl TableReadCache {
         }
         let is_outdated = self.outdated.remove(&key);
         match result {
-            Ok(TableQueryResult::Entries(_)) if is_outdated => {}
-            Ok(TableQueryResult::Entries(entries)) => {
-                if let TableQueryTarget::Byte(_, byte) = target {
+            Ok(SortedTableQueryResult::Entries(_)) if is_outdated => {}
+            Ok(SortedTableQueryResult::Entries(entries)) => {
+                if let EntryLookupTarget::Byte(_, byte) = target {
                     // If no entry contains the byte offset, an entry in the range is damaged or the
                     // recorded sizes are estimates.
                     let answer = entries
                         .with_byte(byte)
-                        .map_or(CachedQueryResult::Damaged, |at| {
-                            CachedQueryResult::Byte(byte, at)
+                        .map_or(CachedEntryLookupResult::Damaged, |at| {
+                            CachedEntryLookupResult::Byte(byte, at)
                         });
                     self.answers.insert(key, answer);
                 }
                 self.entries.insert(topic, entries);
             }
-            Ok(TableQueryResult::Piece(piece)) => {
-                self.answers.insert(key, CachedQueryResult::Piece(piece));
+            Ok(SortedTableQueryResult::Piece(piece)) => {
+                self.answers
+                    .insert(key, CachedEntryLookupResult::Piece(piece));
             }
             Ok(
-                TableQueryResult::Lost(..)
-                | TableQueryResult::Schedule(DelayIndexReply::Damaged(..)),
+                SortedTableQueryResult::Lost(..)
+                | SortedTableQueryResult::Schedule(DelayIndexReply::Damaged(..)),
             )
             | Err(_)
                 if stale == Some(true) => {}
-            Ok(TableQueryResult::Schedule(DelayIndexReply::Damaged(table, error))) => {
+            Ok(SortedTableQueryResult::Schedule(DelayIndexReply::Damaged(table, error))) => {
                 self.schedules.damaged.insert(table);
                 self.schedules
                     .insert(topic, target, DelayIndexReply::Unindexed);
                 return Err(error);
             }
-            Ok(TableQueryResult::Schedule(reply)) => {
+            Ok(SortedTableQueryResult::Schedule(reply)) => {
                 self.schedules.insert(topic, target, reply);
                 self.schedules.evict_to(self.bytes_max / 4, COLD_READS_MAX);
             }
-            Ok(TableQueryResult::Lost(run, error)) => {
+            Ok(SortedTableQueryResult::Lost(run, error)) => {
                 self.note_lost(topic, run);
                 return Err(error);
             }
             Err(error) => {
                 if matches!(error, WalError::Corrupt { .. }) {
-                    self.answers.insert(key, CachedQueryResult::Damaged);
+                    self.answers.insert(key, CachedEntryLookupResult::Damaged);
                 }
                 return Err(error);
             }

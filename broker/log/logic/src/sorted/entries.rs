@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::TableIndexRow;
+use super::SortedIndexRow;
 use crate::Position;
 
 /// Entries of at least this average size in bytes are not copied out of a read buffer that they
@@ -13,7 +13,7 @@ const SHARED_MIN: usize = 4 << 10;
 
 /// Consecutive, verified entries of one ledger.
 #[derive(Clone, Debug)]
-pub struct VerifiedEntryBatch {
+pub struct VerifiedEntryRange {
     /// The position of the first entry.
     pub start: Position,
     /// Total size in bytes of all earlier entries in the ledger. This field and `stored_ms` are
@@ -33,10 +33,10 @@ pub struct VerifiedEntryBatch {
     missing: u64,
 }
 
-impl VerifiedEntryBatch {
+impl VerifiedEntryRange {
     /// Creates an empty container for the entries of a sorted table's index `row` from `start` on.
     /// `skipped` is the size in bytes of the row's entries before `start`.
-    pub(crate) fn new(row: &TableIndexRow, start: Position, skipped: usize) -> Self {
+    pub(crate) fn new(row: &SortedIndexRow, start: Position, skipped: usize) -> Self {
         Self {
             start,
             before: row.before + skipped as u64,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use vela_base::invariant::subtract;
 
-use super::VerifiedEntryBatch;
+use super::VerifiedEntryRange;
 use crate::{Position, TopicId};
 
 /// Memory overhead in bytes of each cached group of consecutive entries.
@@ -15,8 +15,8 @@ const SLOT_COST: usize = 256;
 const UNREAD: u64 = 1 << 63;
 
 #[derive(Debug)]
-struct CachedEntryBatch {
-    entries: VerifiedEntryBatch,
+struct CachedEntryRange {
+    entries: VerifiedEntryRange,
     /// The key of this group of entries in the cache's eviction queue.
     serial: u64,
     /// Whether read-ahead has been requested for the entries that follow these.
@@ -29,7 +29,7 @@ struct CachedEntryBatch {
 pub(crate) struct EntryCache {
     /// The cached groups of consecutive entries, keyed by topic and the position after the group's
     /// last entry.
-    slots: BTreeMap<(TopicId, Position), CachedEntryBatch>,
+    slots: BTreeMap<(TopicId, Position), CachedEntryRange>,
     /// The keys of the cached groups of entries, in eviction order.
     queue: BTreeMap<u64, (TopicId, Position)>,
     /// Total bytes ever inserted, used as the serial number of the next cached group of entries.
@@ -51,7 +51,7 @@ impl EntryCache {
     }
 
     /// Returns the cached group of consecutive entries that contains the entry at `at`.
-    pub(crate) fn around(&self, topic: TopicId, at: Position) -> Option<&VerifiedEntryBatch> {
+    pub(crate) fn around(&self, topic: TopicId, at: Position) -> Option<&VerifiedEntryRange> {
         let after = Position::new(at.ledger, at.entry + 1);
         let (_, slot) = self
             .slots
@@ -104,7 +104,7 @@ impl EntryCache {
         }
     }
 
-    pub(crate) fn insert(&mut self, topic: TopicId, entries: VerifiedEntryBatch) {
+    pub(crate) fn insert(&mut self, topic: TopicId, entries: VerifiedEntryRange) {
         let (start, end) = ((topic, entries.start), (topic, entries.end()));
         // Remove cached entry groups that end inside the new one, because `around` would find them
         // instead of it.
@@ -121,7 +121,7 @@ impl EntryCache {
         self.bytes += entries.memory() + SLOT_COST;
         self.queue.insert(serial, end);
         let followed = false;
-        let slot = CachedEntryBatch {
+        let slot = CachedEntryRange {
             entries,
             serial,
             followed,
@@ -131,7 +131,7 @@ impl EntryCache {
 
     /// Evicts the cached group of consecutive entries that contains the entry at `at`.
     pub(crate) fn forget(&mut self, topic: TopicId, at: Position) {
-        if let Some(end) = self.around(topic, at).map(VerifiedEntryBatch::end) {
+        if let Some(end) = self.around(topic, at).map(VerifiedEntryRange::end) {
             self.remove((topic, end));
         }
     }

@@ -42,7 +42,7 @@ pub(super) const SCAN_BYTES: usize = 16 * PAGE;
 /// A row of a sorted table's index. It describes a *piece*: consecutive entries of one ledger,
 /// stored in one byte range of a file.
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
-pub struct TableIndexRow {
+pub struct SortedIndexRow {
     /// The id of the entries' topic.
     pub topic: TopicId,
     /// The id of the entries' ledger.
@@ -76,7 +76,7 @@ pub struct TableIndexRow {
     pub salt: u32,
 }
 
-impl TableIndexRow {
+impl SortedIndexRow {
     /// The position of the first entry.
     pub fn start(&self) -> Position {
         Position::new(self.ledger, self.first.into())
@@ -143,9 +143,9 @@ impl TableIndexRow {
 
 /// A verified page of a sorted table's index file.
 #[derive(Clone, Debug)]
-pub(super) struct TableIndexPage(Bytes);
+pub(super) struct SortedIndexPage(Bytes);
 
-impl TableIndexPage {
+impl SortedIndexPage {
     pub(super) fn verify(
         disk: &impl ShardFileSystem,
         table: u64,
@@ -180,15 +180,15 @@ impl TableIndexPage {
         rows.get(..self.count()).unwrap_or_default()
     }
 
-    pub(super) fn row(&self, index: usize) -> Option<TableIndexRow> {
-        self.rows().get(index).map(TableIndexRow::decode)
+    pub(super) fn row(&self, index: usize) -> Option<SortedIndexRow> {
+        self.rows().get(index).map(SortedIndexRow::decode)
     }
 
     /// Returns the number of leading rows for which `before` is true. The rows must be partitioned
     /// by that predicate.
-    pub(super) fn partition_point(&self, before: impl Fn(&TableIndexRow) -> bool) -> usize {
+    pub(super) fn partition_point(&self, before: impl Fn(&SortedIndexRow) -> bool) -> usize {
         self.rows()
-            .partition_point(|raw| before(&TableIndexRow::decode(raw)))
+            .partition_point(|raw| before(&SortedIndexRow::decode(raw)))
     }
 }
 
@@ -212,14 +212,14 @@ pub(super) fn put_page(
 
 /// Builds a sorted table's B-tree index from rows in ascending order.
 #[derive(Debug)]
-pub(super) struct IndexBuilder {
+pub(super) struct SortedIndexBuilder {
     table: u64,
     /// The rows of the unfinished page at each level.
-    levels: Vec<Vec<TableIndexRow>>,
+    levels: Vec<Vec<SortedIndexRow>>,
     pub(super) pages: u32,
 }
 
-impl IndexBuilder {
+impl SortedIndexBuilder {
     pub(super) fn new(table: u64) -> Self {
         Self {
             table,
@@ -230,7 +230,7 @@ impl IndexBuilder {
 
     /// Adds a row at a level of the B-tree, and appends the index pages that this completes to
     /// `out`.
-    pub(super) fn push(&mut self, level: usize, row: TableIndexRow, out: &mut Vec<u8>) {
+    pub(super) fn push(&mut self, level: usize, row: SortedIndexRow, out: &mut Vec<u8>) {
         if self.levels.get(level).map(Vec::len) == Some(ROWS_PER_PAGE) {
             let parent = self.write_page(level, out);
             self.push(level + 1, parent, out);
@@ -255,14 +255,14 @@ impl IndexBuilder {
 
     /// Writes the unfinished page of `level` to `out`, and returns the parent row that points to
     /// it.
-    fn write_page(&mut self, level: usize, out: &mut Vec<u8>) -> TableIndexRow {
+    fn write_page(&mut self, level: usize, out: &mut Vec<u8>) -> SortedIndexRow {
         let rows = self.levels.get_mut(level).map(std::mem::take);
         let (rows, number) = (rows.unwrap_or_default(), self.pages);
         put_page(out, (self.table, number), level, rows.len(), |out| {
             rows.iter().for_each(|row| row.encode(out));
         });
         self.pages += 1;
-        TableIndexRow {
+        SortedIndexRow {
             offset: number,
             ..rows.first().copied().unwrap_or_default()
         }
@@ -271,14 +271,14 @@ impl IndexBuilder {
 
 /// An iterator over all leaf rows of a sorted table's B-tree index, in order.
 #[derive(Debug)]
-pub struct IndexRowReader {
+pub struct SortedIndexRowReader {
     table: u64,
     pages: std::ops::Range<u32>,
-    leaf: Option<(TableIndexPage, usize)>,
+    leaf: Option<(SortedIndexPage, usize)>,
     pub(super) window: ReadAheadBuffer,
 }
 
-impl IndexRowReader {
+impl SortedIndexRowReader {
     /// Creates an iterator positioned before the table's first row.
     pub fn new(table: &SortedTable) -> Self {
         Self {
@@ -296,7 +296,7 @@ impl IndexRowReader {
     pub async fn next(
         &mut self,
         disk: &impl ShardFileSystem,
-    ) -> Result<Option<TableIndexRow>, WalError> {
+    ) -> Result<Option<SortedIndexRow>, WalError> {
         loop {
             if let Some((page, index)) = &mut self.leaf
                 && let Some(row) = page.row(*index)
@@ -312,7 +312,7 @@ impl IndexRowReader {
                 u64::from(number) * PAGE as u64,
             );
             let raw = self.window.get(disk, at, PAGE, SCAN_BYTES).await?;
-            let page = TableIndexPage::verify(disk, self.table, number, raw)?;
+            let page = SortedIndexPage::verify(disk, self.table, number, raw)?;
             self.leaf = (page.level() == 0).then_some((page, 0));
         }
     }
@@ -328,7 +328,7 @@ pub struct IndexPageCache {
     pages_max: usize,
     /// The cached pages, each with a flag for whether it was used since it was last considered for
     /// eviction.
-    pages: RefCell<FxHashMap<IndexPageKey, (TableIndexPage, bool)>>,
+    pages: RefCell<FxHashMap<IndexPageKey, (SortedIndexPage, bool)>>,
     queue: RefCell<VecDeque<IndexPageKey>>,
 }
 
@@ -347,7 +347,7 @@ impl IndexPageCache {
         disk: &impl ShardFileSystem,
         table: u64,
         number: u32,
-    ) -> Result<TableIndexPage, WalError> {
+    ) -> Result<SortedIndexPage, WalError> {
         let key = (disk.shard(), table, number);
         if let Some((page, used)) = self.pages.borrow_mut().get_mut(&key) {
             *used = true;
@@ -355,12 +355,12 @@ impl IndexPageCache {
         }
         let offset = u64::from(number) * PAGE as u64;
         let raw = disk.read(ShardFileId::index(table), offset, PAGE).await?;
-        let page = TableIndexPage::verify(disk, table, number, raw)?;
+        let page = SortedIndexPage::verify(disk, table, number, raw)?;
         self.insert(key, page.clone());
         Ok(page)
     }
 
-    fn insert(&self, key: IndexPageKey, page: TableIndexPage) {
+    fn insert(&self, key: IndexPageKey, page: SortedIndexPage) {
         let (mut pages, mut queue) = (self.pages.borrow_mut(), self.queue.borrow_mut());
         // Another search may have read the page meanwhile.
         if pages.insert(key, (page, false)).is_none() {

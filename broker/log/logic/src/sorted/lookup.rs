@@ -6,11 +6,11 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::index::TableIndexPage;
+use super::index::SortedIndexPage;
 use super::records::entries_of;
 use super::{
     DelayIndexQuery, DelayIndexReply, IndexPageCache, REMOVED, ShardFileId, ShardFileSystem,
-    SortedTable, TableIndexRow, VerifiedEntryBatch, salvage,
+    SortedIndexRow, SortedTable, VerifiedEntryRange, salvage,
 };
 use crate::wal::WalError;
 use crate::{Position, TopicId};
@@ -21,7 +21,7 @@ pub(crate) const RANGES_MAX: usize = 8;
 
 /// What a query looks for among a topic's entries in the sorted tables.
 #[derive(Copy, Clone, Debug, Eq, Hash, PartialEq)]
-pub enum TableQueryTarget {
+pub enum EntryLookupTarget {
     /// Read the entry at this position.
     Entry(Position),
     /// Read the entry that contains the given byte offset (second field) of the given ledger (first
@@ -38,10 +38,10 @@ pub enum TableQueryTarget {
     Schedule(DelayIndexQuery, Position, Position),
 }
 
-impl TableQueryTarget {
+impl EntryLookupTarget {
     /// Returns whether the query's target is in this `row` of a sorted table's index, or in a later
     /// row.
-    fn is_at_or_after(self, row: &TableIndexRow) -> bool {
+    fn is_at_or_after(self, row: &SortedIndexRow) -> bool {
         match self {
             Self::Entry(at) => row.start() <= at,
             Self::Byte(ledger, byte) => (row.ledger, row.before) <= (ledger, byte),
@@ -56,11 +56,11 @@ impl TableQueryTarget {
 
 /// A search among one topic's entries in the sorted tables.
 #[derive(Clone, Debug)]
-pub struct TableQuery {
+pub struct SortedTableQuery {
     /// The id of the topic to search.
     pub topic: TopicId,
     /// The entry, the time or the delayed entries to search for.
-    pub target: TableQueryTarget,
+    pub target: EntryLookupTarget,
     /// The topic's first untrimmed entry. Table index rows before it are obsolete, and their files
     /// may be deleted.
     pub floor: Position,
@@ -73,30 +73,30 @@ pub struct TableQuery {
     pub ahead: usize,
 }
 
-/// The result of a [`TableQuery`].
+/// The result of a [`SortedTableQuery`].
 #[derive(Clone, Debug)]
-pub enum TableQueryResult {
-    /// The entries read for [`TableQueryTarget::Entry`] or [`TableQueryTarget::Byte`].
-    Entries(VerifiedEntryBatch),
+pub enum SortedTableQueryResult {
+    /// The entries read for [`EntryLookupTarget::Entry`] or [`EntryLookupTarget::Byte`].
+    Entries(VerifiedEntryRange),
     /// The result of a search by time: the positions of the matching entry range, if any.
     Piece(Option<Range<Position>>),
-    /// The reply to a [`TableQueryTarget::Schedule`] query.
+    /// The reply to a [`EntryLookupTarget::Schedule`] query.
     Schedule(DelayIndexReply),
-    /// This range of entries around a [`TableQueryTarget::Entry`] is damaged or missing. Only
+    /// This range of entries around a [`EntryLookupTarget::Entry`] is damaged or missing. Only
     /// [`BackgroundIoTask`](super::BackgroundIoTask) produces this result.
     Lost(Range<Position>, WalError),
 }
 
 /// The result of searching one sorted table's index for a query's target.
-struct TableIndexLookupResult {
+struct SortedIndexLookupResult {
     /// The topic's last untrimmed index row that is not after the query's target, with its leaf
     /// page and its position in that page.
-    last: Option<(TableIndexPage, usize, TableIndexRow)>,
+    last: Option<(SortedIndexPage, usize, SortedIndexRow)>,
     /// Whether the sorted table's index has a row of the topic after the query's target.
     has_later: bool,
 }
 
-impl TableQuery {
+impl SortedTableQuery {
     /// Runs the search and, if the target is an entry, reads it.
     ///
     /// # Errors
@@ -105,33 +105,33 @@ impl TableQuery {
         &self,
         disk: &impl ShardFileSystem,
         pages: &IndexPageCache,
-    ) -> Result<TableQueryResult, WalError> {
-        if let TableQueryTarget::Schedule(question, first, last) = self.target {
+    ) -> Result<SortedTableQueryResult, WalError> {
+        if let EntryLookupTarget::Schedule(question, first, last) = self.target {
             let reply = Box::pin(question.answer(self, (first, last), disk, pages));
-            return reply.await.map(TableQueryResult::Schedule);
+            return reply.await.map(SortedTableQueryResult::Schedule);
         }
         let found = self.search(disk, pages).await?;
         let at = match (self.target, &found) {
             (
-                TableQueryTarget::Published(_)
-                | TableQueryTarget::Stored(_)
-                | TableQueryTarget::Schedule(..),
+                EntryLookupTarget::Published(_)
+                | EntryLookupTarget::Stored(_)
+                | EntryLookupTarget::Schedule(..),
                 _,
             ) => {
-                return Ok(TableQueryResult::Piece(
+                return Ok(SortedTableQueryResult::Piece(
                     found.map(|(.., row)| row.start()..row.end()),
                 ));
             }
-            (TableQueryTarget::Entry(at), _) => at,
-            (TableQueryTarget::Byte(..), Some((.., row))) => row.start(),
-            (TableQueryTarget::Byte(..), None) => Position::EARLIEST,
+            (EntryLookupTarget::Entry(at), _) => at,
+            (EntryLookupTarget::Byte(..), Some((.., row))) => row.start(),
+            (EntryLookupTarget::Byte(..), None) => Position::EARLIEST,
         };
         let Some((leaf, index, _)) = found.filter(|(.., row)| row.holds(self.topic, at)) else {
             let table = self.tables.first().map_or(0, |table| table.id);
             let what = format!("no table has {:?} of topic {}", self.target, self.topic);
             return Err(disk.damage(ShardFileId::index(table), 0, &what));
         };
-        let (mut rows, mut bytes) = (Vec::<TableIndexRow>::new(), 0);
+        let (mut rows, mut bytes) = (Vec::<SortedIndexRow>::new(), 0);
         while let Some(row) = leaf.row(index + rows.len())
             && rows.last().is_none_or(|last| {
                 bytes + memory(&row) <= self.ahead && row.holds(last.topic, last.end())
@@ -140,7 +140,9 @@ impl TableQuery {
             bytes += memory(&row);
             rows.push(row);
         }
-        read(disk, &rows, at).await.map(TableQueryResult::Entries)
+        read(disk, &rows, at)
+            .await
+            .map(SortedTableQueryResult::Entries)
     }
 
     /// Like [`Self::run`], but searches a damaged range of entries record by record. For a query
@@ -150,9 +152,9 @@ impl TableQuery {
         &self,
         disk: &impl ShardFileSystem,
         pages: &IndexPageCache,
-    ) -> Result<TableQueryResult, WalError> {
+    ) -> Result<SortedTableQueryResult, WalError> {
         let found = self.run(disk, pages).await;
-        if let (Err(WalError::Corrupt { .. }), TableQueryTarget::Entry(at)) = (&found, self.target)
+        if let (Err(WalError::Corrupt { .. }), EntryLookupTarget::Entry(at)) = (&found, self.target)
             && let Some((.., row)) = self.search(disk, pages).await?
             && row.holds(self.topic, at)
         {
@@ -165,7 +167,7 @@ impl TableQuery {
         &self,
         disk: &impl ShardFileSystem,
         pages: &IndexPageCache,
-    ) -> Result<Option<(TableIndexPage, usize, TableIndexRow)>, WalError> {
+    ) -> Result<Option<(SortedIndexPage, usize, SortedIndexRow)>, WalError> {
         let mut tables: Vec<&SortedTable> = self.tables.iter().map(Arc::as_ref).collect();
         let (mut next, mut best) = (self.guess.min(tables.len().saturating_sub(1)), None);
         let mut damage = None;
@@ -173,7 +175,7 @@ impl TableQuery {
         // neighboring table before bisecting.
         let mut is_guess = matches!(
             self.target,
-            TableQueryTarget::Entry(_) | TableQueryTarget::Byte(..)
+            EntryLookupTarget::Entry(_) | EntryLookupTarget::Byte(..)
         );
         while let Some(table) = tables.get(next) {
             let probe = match self.probe(table, disk, pages).await {
@@ -212,15 +214,15 @@ impl TableQuery {
     }
 
     /// Returns whether this `row` of a sorted table's index definitely contains the query's target.
-    fn is_in(&self, row: &TableIndexRow) -> bool {
+    fn is_in(&self, row: &SortedIndexRow) -> bool {
         match self.target {
-            TableQueryTarget::Entry(at) => row.holds(self.topic, at),
-            TableQueryTarget::Byte(ledger, byte) => {
+            EntryLookupTarget::Entry(at) => row.holds(self.topic, at),
+            EntryLookupTarget::Byte(ledger, byte) => {
                 row.ledger == ledger && byte < row.before + u64::from(row.bytes)
             }
-            TableQueryTarget::Published(_)
-            | TableQueryTarget::Stored(_)
-            | TableQueryTarget::Schedule(..) => false,
+            EntryLookupTarget::Published(_)
+            | EntryLookupTarget::Stored(_)
+            | EntryLookupTarget::Schedule(..) => false,
         }
     }
 
@@ -229,9 +231,9 @@ impl TableQuery {
         table: &SortedTable,
         disk: &impl ShardFileSystem,
         pages: &IndexPageCache,
-    ) -> Result<TableIndexLookupResult, WalError> {
-        let is_live = |row: &TableIndexRow| row.topic == self.topic && self.floor < row.end();
-        let is_passed = |row: &TableIndexRow| match is_live(row) {
+    ) -> Result<SortedIndexLookupResult, WalError> {
+        let is_live = |row: &SortedIndexRow| row.topic == self.topic && self.floor < row.end();
+        let is_passed = |row: &SortedIndexRow| match is_live(row) {
             true => self.target.is_at_or_after(row),
             false => row.topic <= self.topic,
         };
@@ -247,7 +249,7 @@ impl TableQuery {
                 Some((_, row)) if page.level() > 0 && row.offset < number => number = row.offset,
                 last => {
                     let last = last.filter(|(_, row)| page.level() == 0 && is_live(row));
-                    return Ok(TableIndexLookupResult {
+                    return Ok(SortedIndexLookupResult {
                         last: last.map(|(index, row)| (page, index, row)),
                         has_later: later.is_some_and(|row| row.topic == self.topic),
                     });
@@ -257,14 +259,14 @@ impl TableQuery {
     }
 }
 
-fn adjoin(a: &TableIndexRow, b: &TableIndexRow) -> bool {
+fn adjoin(a: &SortedIndexRow, b: &SortedIndexRow) -> bool {
     a.file == b.file && a.offset.checked_add(a.len) == Some(b.offset)
 }
 
 /// Returns one byte range for each group of index rows whose entries are adjacent in their file
 /// (see [`adjoin`]).
-fn ranges_of(rows: &[TableIndexRow]) -> Vec<(ShardFileId, u64, usize)> {
-    let range = |run: &[TableIndexRow]| {
+fn ranges_of(rows: &[SortedIndexRow]) -> Vec<(ShardFileId, u64, usize)> {
+    let range = |run: &[SortedIndexRow]| {
         let len: usize = run.iter().map(|row| row.len as usize).sum();
         let head = run.first().filter(|_| len > 0)?;
         Some((head.file, u64::from(head.offset), len))
@@ -273,7 +275,7 @@ fn ranges_of(rows: &[TableIndexRow]) -> Vec<(ShardFileId, u64, usize)> {
 }
 
 /// Returns an upper bound on the memory in bytes that the entries of `row` use once read.
-fn memory(row: &TableIndexRow) -> usize {
+fn memory(row: &SortedIndexRow) -> usize {
     row.len as usize + row.removed as usize * (REMOVED.len() + size_of::<u32>())
 }
 
@@ -281,11 +283,11 @@ fn memory(row: &TableIndexRow) -> usize {
 /// `wanted`, which must be in the first row.
 async fn read(
     disk: &impl ShardFileSystem,
-    rows: &[TableIndexRow],
+    rows: &[SortedIndexRow],
     wanted: Position,
-) -> Result<VerifiedEntryBatch, WalError> {
+) -> Result<VerifiedEntryRange, WalError> {
     let first = rows.first().copied().unwrap_or_default();
-    let mut entries = VerifiedEntryBatch::new(&first, first.start(), 0);
+    let mut entries = VerifiedEntryRange::new(&first, first.start(), 0);
     let (ranges, mut fetched) = (ranges_of(rows), Vec::new());
     for ranges in ranges.chunks(RANGES_MAX) {
         fetched.extend(disk.read_all(ranges).await?);
@@ -316,7 +318,7 @@ async fn read(
     }
     entries.stored_ms = rows.iter().map(|row| row.stored_ms).max().unwrap_or(0);
     let is_whole = entries.start == first.start()
-        && Some(entries.end()) == rows.last().map(TableIndexRow::end);
+        && Some(entries.end()) == rows.last().map(SortedIndexRow::end);
     if is_whole && rows.iter().any(|row| row.removed > 0) {
         entries.set_published_bytes(rows.iter().map(|row| u64::from(row.bytes)).sum());
     }

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use super::disk::ReadAheadBuffer;
 use super::records::entries_of;
 use super::{
-    FullyAckedEntrySet, IndexRowReader, REMOVED, ShardFileId, ShardFileSystem, SortedTable,
-    StoredEntry, TableDataFile, TableIndexRow, TableJobReport, TableListChange, TableOutputParams,
-    TableWriter,
+    FullyAckedEntrySet, NewSortedTableParams, REMOVED, ShardFileId, ShardFileSystem,
+    SortedIndexRow, SortedIndexRowReader, SortedTable, SortedTableDataFile, SortedTableJobReport,
+    SortedTableWriter, SortedTablesChange, StoredEntry,
 };
 use crate::idle::{IdleTopicsSnapshot, TopicIds};
 use crate::wal::WalError;
@@ -57,7 +57,7 @@ impl FirstRetainedPositionMap {
 
     /// Estimates the bytes that removing acknowledged entries would free in an index row whose
     /// topic still retains it.
-    fn waste(&self, row: &TableIndexRow) -> u64 {
+    fn waste(&self, row: &SortedIndexRow) -> u64 {
         self.acknowledged
             .get(&row.topic)
             .map_or(0, |it| it.waste(row))
@@ -73,15 +73,15 @@ impl FirstRetainedPositionMap {
 
     /// Returns whether the topic still retains any of the entries in this `row` of a sorted table's
     /// index.
-    pub fn keep(&self, row: &TableIndexRow) -> bool {
+    pub fn keep(&self, row: &SortedIndexRow) -> bool {
         self.first(row.topic).is_some_and(|first| first < row.end())
     }
 
     async fn next_live(
         &self,
-        rows: &mut IndexRowReader,
+        rows: &mut SortedIndexRowReader,
         disk: &impl ShardFileSystem,
-    ) -> Result<Option<TableIndexRow>, WalError> {
+    ) -> Result<Option<SortedIndexRow>, WalError> {
         loop {
             match rows.next(disk).await? {
                 Some(row) if !self.keep(&row) => {}
@@ -93,7 +93,7 @@ impl FirstRetainedPositionMap {
 
 /// A job that merges adjacent sorted tables into one.
 #[derive(Debug)]
-pub struct TableMergeJob {
+pub struct SortedTableMergeJob {
     /// The tables to merge, oldest first.
     pub tables: Vec<Arc<SortedTable>>,
     /// The files whose still retained entries the merge copies out, so that the files can be
@@ -115,21 +115,21 @@ pub struct TableMergeJob {
     pub gives_up: bool,
 }
 
-impl TableMergeJob {
+impl SortedTableMergeJob {
     pub(super) async fn run(
         &self,
         disk: &impl ShardFileSystem,
-        output: TableOutputParams,
-    ) -> Result<TableJobReport, WalError> {
-        let mut report = TableJobReport::default();
+        output: NewSortedTableParams,
+    ) -> Result<SortedTableJobReport, WalError> {
+        let mut report = SortedTableJobReport::default();
         let (mut inputs, mut heads) = (Vec::new(), BinaryHeap::new());
         for (index, table) in self.tables.iter().enumerate() {
-            let mut rows = IndexRowReader::new(table);
+            let mut rows = SortedIndexRowReader::new(table);
             let head = self.floors.next_live(&mut rows, disk).await?;
             heads.extend(head.map(|row| Reverse((row.topic, row.start(), index))));
             inputs.push((table, rows, head));
         }
-        let mut writer = TableWriter::with_schedule(disk, output, self.topics_to_schedule());
+        let mut writer = SortedTableWriter::with_schedule(disk, output, self.topics_to_schedule());
         let (mut windows, mut purged) = (
             ReadAheadBuffers::default(),
             PurgedEntryTracker::new(&self.floors),
@@ -160,7 +160,7 @@ impl TableMergeJob {
             .flat_map(SortedTable::written)
             .map(|it| it.1)
             .sum();
-        report.changes.push(TableListChange {
+        report.changes.push(SortedTablesChange {
             removed: self.tables.iter().map(|table| table.id).collect(),
             added: table.map(Arc::new),
             sorted: Vec::new(),
@@ -180,10 +180,10 @@ impl TableMergeJob {
     /// entries, and completes the new sorted table.
     async fn finish<D: ShardFileSystem>(
         &self,
-        writer: TableWriter<'_, D>,
+        writer: SortedTableWriter<'_, D>,
         purged: &PurgedEntryTracker<'_>,
         disk: &D,
-        report: &mut TableJobReport,
+        report: &mut SortedTableJobReport,
     ) -> Result<Option<SortedTable>, WalError> {
         let first = self.tables.first().map_or(0, |table| table.sorts.0);
         let last = self.tables.last().map_or(0, |table| table.sorts.1);
@@ -196,7 +196,7 @@ impl TableMergeJob {
         };
         schedule.add_tables(&self.tables, stays, report).await?;
         for table in &self.tables {
-            let (known, mut rows) = (table.schedule.topics(), IndexRowReader::new(table));
+            let (known, mut rows) = (table.schedule.topics(), SortedIndexRowReader::new(table));
             if schedule.topics().is_subset(known) {
                 continue;
             }
@@ -239,9 +239,9 @@ impl<'a> PurgedEntryTracker<'a> {
     /// acknowledged ones as removed.
     async fn write(
         &mut self,
-        row: &TableIndexRow,
+        row: &SortedIndexRow,
         entries: &[StoredEntry<'_>],
-        writer: &mut TableWriter<'_, impl ShardFileSystem>,
+        writer: &mut SortedTableWriter<'_, impl ShardFileSystem>,
     ) -> Result<(), WalError> {
         let acknowledged = self.acknowledged.get(&row.topic);
         // The sizes of entries that an earlier merge removed are unknown, so divide the index row's
@@ -262,7 +262,7 @@ impl<'a> PurgedEntryTracker<'a> {
                 writer
                     .remove(
                         entry,
-                        &TableIndexRow {
+                        &SortedIndexRow {
                             bytes,
                             before,
                             ..*row
@@ -294,11 +294,11 @@ struct ReadAheadBuffers {
 /// Copies the entries of an input table's index row into the merged table. Returns false and copies
 /// nothing if any of them is damaged or unreadable.
 async fn copy(
-    row: &TableIndexRow,
+    row: &SortedIndexRow,
     disk: &impl ShardFileSystem,
     all: &mut ReadAheadBuffers,
     purged: &mut PurgedEntryTracker<'_>,
-    writer: &mut TableWriter<'_, impl ShardFileSystem>,
+    writer: &mut SortedTableWriter<'_, impl ShardFileSystem>,
 ) -> Result<bool, WalError> {
     if row.len == 0 {
         return Ok(false);
@@ -341,15 +341,15 @@ impl LiveBytesCountJob {
     pub(super) async fn run(
         &self,
         disk: &impl ShardFileSystem,
-    ) -> Result<TableJobReport, WalError> {
-        let mut report = TableJobReport::default();
+    ) -> Result<SortedTableJobReport, WalError> {
+        let mut report = SortedTableJobReport::default();
         for table in &self.tables {
-            let mut rows = IndexRowReader::new(table);
+            let mut rows = SortedIndexRowReader::new(table);
             let counted = self.count(table, &mut rows, disk).await;
             report.read_bytes += rows.window.read_bytes;
             match counted {
                 Ok(sources) if sources == table.sources => {}
-                Ok(sources) => report.changes.push(TableListChange {
+                Ok(sources) => report.changes.push(SortedTablesChange {
                     removed: vec![table.id],
                     added: (!sources.is_empty()).then(|| {
                         Arc::new(SortedTable {
@@ -371,16 +371,16 @@ impl LiveBytesCountJob {
     async fn count(
         &self,
         table: &SortedTable,
-        rows: &mut IndexRowReader,
+        rows: &mut SortedIndexRowReader,
         disk: &impl ShardFileSystem,
-    ) -> Result<Vec<TableDataFile>, WalError> {
+    ) -> Result<Vec<SortedTableDataFile>, WalError> {
         let mut live = BTreeMap::<ShardFileId, u64>::new();
         while let Some(row) = self.floors.next_live(rows, disk).await? {
             *live.entry(row.file).or_default() += row.stored_bytes() - self.floors.waste(&row);
         }
-        let counted = |source: &TableDataFile| {
+        let counted = |source: &SortedTableDataFile| {
             let live = *live.get(&source.file)?;
-            Some(TableDataFile { live, ..*source })
+            Some(SortedTableDataFile { live, ..*source })
         };
         Ok(table.sources.iter().filter_map(counted).collect())
     }

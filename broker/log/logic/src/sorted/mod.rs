@@ -6,14 +6,14 @@
 //! original log segment.
 //!
 //! - A [`LogSortJob`] builds a table from the oldest extents of the in-memory index.
-//! - A [`TableMergeJob`] merges adjacent tables into one. It copies the pieces out of the files to be
+//! - A [`SortedTableMergeJob`] merges adjacent tables into one. It copies the pieces out of the files to be
 //!   deleted, joins consecutive pieces, and drops entries that are trimmed or [`FullyAckedEntrySet`].
-//! - A [`TableQuery`] finds a piece by position, size or time, and reads it. It can also query the
+//! - A [`SortedTableQuery`] finds a piece by position, size or time, and reads it. It can also query the
 //!   tables' [`DelayedEntryIndex`]s of delayed entries.
 //!
 //! Each is an `async` function over a [`ShardFileSystem`], so the runtime, the offline tools and the simulator
 //! run the same code. A job never modifies existing files, and its table takes effect only with the
-//! [`TableListChange`] record that lists it.
+//! [`SortedTablesChange`] record that lists it.
 
 mod cache;
 mod disk;
@@ -33,27 +33,27 @@ mod tables;
 pub(crate) mod tests;
 mod writer;
 
-pub use self::cache::{COLD_READS_MAX, TableReadCache};
+pub use self::cache::{COLD_READS_MAX, SortedTableReadCache};
 use self::disk::IoCountingFileSystem;
 pub use self::disk::{ShardFileId, ShardFileSystem, run_to_completion};
-pub use self::entries::VerifiedEntryBatch;
+pub use self::entries::VerifiedEntryRange;
 pub(crate) use self::entry_cache::EntryCache;
-pub use self::index::{IndexPageCache, IndexRowReader, TableIndexRow};
+pub use self::index::{IndexPageCache, SortedIndexRow, SortedIndexRowReader};
 pub(crate) use self::lookup::RANGES_MAX;
-pub use self::lookup::{TableQuery, TableQueryResult, TableQueryTarget};
-pub use self::merge::{FirstRetainedPositionMap, LiveBytesCountJob, TableMergeJob};
+pub use self::lookup::{EntryLookupTarget, SortedTableQuery, SortedTableQueryResult};
+pub use self::merge::{FirstRetainedPositionMap, LiveBytesCountJob, SortedTableMergeJob};
 pub use self::purge::{FullyAckedEntrySet, REMOVED};
-pub use self::records::{DATA_HEADER_LEN, DataFileHeader, StoredEntry, entries_of, entry_at};
+pub use self::records::{DATA_HEADER_LEN, SortedDataFileHeader, StoredEntry, entries_of, entry_at};
 pub use self::schedule::{
     DelayIndexLookupResult, DelayIndexQuery, DelayIndexReply, DelayedEntryIndex, DelayedEntryRow,
     DelayedEntryRows, DeliveryTimeKey,
 };
 pub(crate) use self::schedule::{SCHEDULED_MAX, verify_schedule};
 pub(crate) use self::sort::segment_of;
-pub use self::sort::{BlockFilePosition, LogSortJob, SegmentBlockMap, UnsortedEntryRange};
+pub use self::sort::{BlockOffsetInFile, LogSortJob, SegmentBlockMap, UnsortedEntryRange};
 pub(crate) use self::tables::SORTS_MAX;
-pub use self::tables::{SortedTable, SortedTableList, TableDataFile, TableListChange};
-pub use self::writer::{TableOutputParams, TableWriter};
+pub use self::tables::{SortedTable, SortedTableDataFile, SortedTableList, SortedTablesChange};
+pub use self::writer::{NewSortedTableParams, SortedTableWriter};
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -71,11 +71,11 @@ pub const LONG_BYTES: u32 = 32 << 10;
 /// A background job that changes a shard's sorted tables or catalogs (files of idle topic states).
 /// At any time, a shard runs at most one job that builds a table from the log, and one other job.
 #[derive(Debug)]
-pub enum TableJob {
+pub enum SortedTableJob {
     /// Builds a sorted table from the oldest entries of the log; see [`LogSortJob`].
     Sort(LogSortJob),
-    /// Merges adjacent sorted tables into one; see [`TableMergeJob`].
-    Merge(TableMergeJob),
+    /// Merges adjacent sorted tables into one; see [`SortedTableMergeJob`].
+    Merge(SortedTableMergeJob),
     /// Counts the bytes of sorted tables that topics still retain; see [`LiveBytesCountJob`].
     Count(LiveBytesCountJob),
     /// Writes the states of idle topics into a catalog; see [`CatalogWriteJob`].
@@ -86,19 +86,19 @@ pub enum TableJob {
 #[derive(Debug)]
 pub enum BackgroundIoTask {
     /// A read of old entries from the sorted tables.
-    Read(TableQuery),
+    Read(SortedTableQuery),
     /// A read of one topic's byte ranges from blocks that are still in the log.
     Ranges(BlockRangeReadRequest),
     /// A read of an idle topic's state from the catalog file that stores it.
     Load(TopicLoadRequest),
     /// A job that builds, merges or counts sorted tables or writes idle topic states to a file,
     /// with its resource limits.
-    Job(TableJob, TableJobLimits),
+    Job(SortedTableJob, SortedTableJobLimits),
 }
 
 /// Limits on the disk bandwidth and space that a background job may use.
 #[derive(Clone, Debug, Default)]
-pub struct TableJobLimits {
+pub struct SortedTableJobLimits {
     /// Maximum read rate in bytes per second, or 0 for no limit. The shard may change it while the
     /// job runs.
     pub rate: Arc<AtomicU64>,
@@ -111,9 +111,9 @@ pub struct TableJobLimits {
 
 /// The result of a background job.
 #[derive(Clone, Debug, Default)]
-pub struct TableJobReport {
+pub struct SortedTableJobReport {
     /// The changes to the list of sorted tables, to be appended to the log.
-    pub changes: Vec<TableListChange>,
+    pub changes: Vec<SortedTablesChange>,
     /// Number of bytes that the job read.
     pub read_bytes: u64,
     /// Number of bytes that the job wrote.
@@ -130,12 +130,12 @@ pub struct TableJobReport {
     pub rest: Option<u64>,
     /// For a job that builds a sorted table, the file position of the last log block that it found,
     /// from which the next job continues to search.
-    pub resume: BlockFilePosition,
+    pub resume: BlockOffsetInFile,
     /// The result of a [`CatalogWriteJob`].
     pub catalog: Option<CatalogJobResult>,
 }
 
-impl TableJobReport {
+impl SortedTableJobReport {
     fn note_damage(&mut self, file: ShardFileId) {
         if !self.damaged.contains(&file) {
             self.damaged.push(file);
@@ -152,21 +152,21 @@ impl TableJobReport {
 /// The outcome of [`BackgroundIoTask`].
 #[derive(Clone, Debug)]
 pub enum BackgroundIoResult {
-    /// The result of a [`TableQuery`].
+    /// The result of a [`SortedTableQuery`].
     Read {
         /// The topic of the query.
         topic: TopicId,
         /// The target of the query.
-        target: TableQueryTarget,
+        target: EntryLookupTarget,
         /// The query's result or error.
-        result: Result<TableQueryResult, WalError>,
+        result: Result<SortedTableQueryResult, WalError>,
     },
     /// The result of a [`BlockRangeReadRequest`].
     Ranges {
         /// The topic and the first requested entry.
         from: (TopicId, Position),
         /// The intact entries, starting with the first requested one.
-        result: Result<VerifiedEntryBatch, WalError>,
+        result: Result<VerifiedEntryRange, WalError>,
     },
     /// The result of a [`TopicLoadRequest`] of an idle topic's state.
     Loaded {
@@ -176,10 +176,10 @@ pub enum BackgroundIoResult {
         result: Result<LoadedTopicState, WalError>,
     },
     /// The result of a job that builds a sorted table from the log.
-    Sorted(Result<TableJobReport, WalError>),
+    Sorted(Result<SortedTableJobReport, WalError>),
     /// The result of a job that merges sorted tables, counts their retained bytes or writes idle
     /// topic states to a file.
-    Merged(Result<TableJobReport, WalError>),
+    Merged(Result<SortedTableJobReport, WalError>),
 }
 
 impl BackgroundIoTask {
@@ -187,7 +187,7 @@ impl BackgroundIoTask {
     pub fn blocks(&self) -> Option<RangeInclusive<u64>> {
         match self {
             Self::Ranges(read) => Some(read.blocks()),
-            Self::Job(TableJob::Sort(sort), _) => Some(sort.blocks.clone()),
+            Self::Job(SortedTableJob::Sort(sort), _) => Some(sort.blocks.clone()),
             Self::Read(_) | Self::Load(_) | Self::Job(..) => None,
         }
     }
@@ -198,7 +198,7 @@ impl BackgroundIoTask {
         &self,
         disk: &impl ShardFileSystem,
         pages: &IndexPageCache,
-        output: TableOutputParams,
+        output: NewSortedTableParams,
         segments: &[SegmentBlockMap],
     ) -> BackgroundIoResult {
         match self {
@@ -215,19 +215,19 @@ impl BackgroundIoTask {
                 load: load.clone(),
                 result: load.run(disk).await,
             },
-            Self::Job(TableJob::Catalog(job), limits) => BackgroundIoResult::Merged(
+            Self::Job(SortedTableJob::Catalog(job), limits) => BackgroundIoResult::Merged(
                 job.run(&IoCountingFileSystem(disk, &limits.steps), output)
                     .await,
             ),
-            Self::Job(TableJob::Sort(job), limits) => BackgroundIoResult::Sorted(
+            Self::Job(SortedTableJob::Sort(job), limits) => BackgroundIoResult::Sorted(
                 job.run(&IoCountingFileSystem(disk, &limits.steps), output, segments)
                     .await,
             ),
-            Self::Job(TableJob::Merge(job), limits) => BackgroundIoResult::Merged(
+            Self::Job(SortedTableJob::Merge(job), limits) => BackgroundIoResult::Merged(
                 job.run(&IoCountingFileSystem(disk, &limits.steps), output)
                     .await,
             ),
-            Self::Job(TableJob::Count(job), limits) => BackgroundIoResult::Merged(
+            Self::Job(SortedTableJob::Count(job), limits) => BackgroundIoResult::Merged(
                 job.run(&IoCountingFileSystem(disk, &limits.steps)).await,
             ),
         }
@@ -249,10 +249,11 @@ impl BackgroundIoTask {
                 from: read.from(),
                 result: Err(error),
             },
-            Self::Job(TableJob::Sort(_), _) => BackgroundIoResult::Sorted(Err(error)),
-            Self::Job(TableJob::Merge(_) | TableJob::Count(_) | TableJob::Catalog(_), _) => {
-                BackgroundIoResult::Merged(Err(error))
-            }
+            Self::Job(SortedTableJob::Sort(_), _) => BackgroundIoResult::Sorted(Err(error)),
+            Self::Job(
+                SortedTableJob::Merge(_) | SortedTableJob::Count(_) | SortedTableJob::Catalog(_),
+                _,
+            ) => BackgroundIoResult::Merged(Err(error)),
         }
     }
 }

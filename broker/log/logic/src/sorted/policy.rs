@@ -34,7 +34,7 @@ const SCHEDULE_FACTOR: u64 = 3;
 
 /// A merge of sorted tables, as chosen by the merge policy.
 #[derive(Debug, Eq, PartialEq)]
-pub struct TableMergePlan {
+pub struct SortedTableMergePlan {
     /// The adjacent sorted tables to merge, oldest first.
     pub tables: Vec<Arc<SortedTable>>,
     /// The files whose still retained entries the merge copies out, so that the files can be
@@ -45,7 +45,7 @@ pub struct TableMergePlan {
     pub level: u8,
 }
 
-impl TableMergePlan {
+impl SortedTableMergePlan {
     /// Returns a merge that only rewrites the index of `table`.
     pub fn index_of(table: &Arc<SortedTable>) -> Self {
         Self {
@@ -75,7 +75,7 @@ pub fn by_number(
     tables: &[Arc<SortedTable>],
     segment_bytes: u64,
     is_stuck: impl Fn(ShardFileId) -> bool,
-) -> Option<TableMergePlan> {
+) -> Option<SortedTableMergePlan> {
     let can_merge = |table: &SortedTable| {
         !is_stuck(ShardFileId::index(table.id)) && table.sources.len() <= SOURCES_MAX / INDEX_FAN_IN
     };
@@ -91,7 +91,7 @@ pub fn by_number(
             let is_small = (1..segment_bytes / SMALL_SHARE).contains(&source.bytes);
             (source.file.has_short_pieces() || is_small) && !is_stuck(source.file)
         });
-        let choice = TableMergePlan {
+        let choice = SortedTableMergePlan {
             tables: tables.to_vec(),
             empty: empty.map(|source| source.file).collect(),
             level: tables.first()?.level.saturating_add(1),
@@ -147,7 +147,7 @@ pub fn by_waste(
     reclaim: SpaceReclaimParams,
     segment: impl Fn(u64) -> Option<u64>,
     is_stuck: impl Fn(ShardFileId) -> bool,
-) -> Option<TableMergePlan> {
+) -> Option<SortedTableMergePlan> {
     let mut files = BTreeMap::<ShardFileId, FileLiveBytesStats>::new();
     for (index, table) in tables.iter().enumerate() {
         for source in &table.sources {
@@ -206,7 +206,7 @@ pub fn by_waste(
             room = room.saturating_sub(used.live);
         }
     }
-    (!empty.is_empty()).then(|| TableMergePlan {
+    (!empty.is_empty()).then(|| SortedTableMergePlan {
         tables: tables.to_vec(),
         empty,
         level: tables.iter().map(|table| table.level).max().unwrap_or(0),
@@ -236,11 +236,14 @@ pub fn by_schedule(
     tables: &[Arc<SortedTable>],
     segment_bytes: u64,
     is_stuck: impl Fn(ShardFileId) -> bool,
-) -> Option<TableMergePlan> {
+) -> Option<SortedTableMergePlan> {
     let is_due = |table: &&Arc<SortedTable>| {
         table.schedule.bytes() > segment_bytes / 2
             && table.schedule.is_outdated(table.live())
             && !is_stuck(ShardFileId::index(table.id))
     };
-    tables.iter().find(is_due).map(TableMergePlan::index_of)
+    tables
+        .iter()
+        .find(is_due)
+        .map(SortedTableMergePlan::index_of)
 }

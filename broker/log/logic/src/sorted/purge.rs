@@ -8,9 +8,9 @@
 #[cfg(test)]
 mod tests;
 
-use super::TableIndexRow;
+use super::SortedIndexRow;
 use crate::ledgers::ENTRY_OVERHEAD;
-use crate::{AckState, Position, PositionSet};
+use crate::{CursorAckState, Position, PositionSet};
 
 /// The placeholder that readers get for an acknowledged entry that a table merge has removed. No
 /// message has these bytes, and no part of them parses as message metadata.
@@ -29,7 +29,10 @@ pub struct FullyAckedEntrySet {
 impl FullyAckedEntrySet {
     /// Captures the entries up to `through` that all `cursors` have acknowledged. Returns `None` if
     /// there is no cursor.
-    pub fn new<'a>(through: Position, cursors: impl Iterator<Item = &'a AckState>) -> Option<Self> {
+    pub fn new<'a>(
+        through: Position,
+        cursors: impl Iterator<Item = &'a CursorAckState>,
+    ) -> Option<Self> {
         let cursors = Vec::from_iter(cursors.map(|it| (it.mark_delete(), it.acked().clone())));
         (!cursors.is_empty()).then_some(Self { through, cursors })
     }
@@ -44,7 +47,7 @@ impl FullyAckedEntrySet {
 
     /// Estimates the bytes freed by removing the acknowledged entries of a sorted table's index
     /// `row`, assuming that all its entries have the same size.
-    pub(super) fn waste(&self, row: &TableIndexRow) -> u64 {
+    pub(super) fn waste(&self, row: &SortedIndexRow) -> u64 {
         let stored = u64::from(row.count.saturating_sub(row.removed));
         let dead = self.count(row).saturating_sub(row.removed.into());
         let bytes = row.stored_bytes().saturating_sub(ENTRY_OVERHEAD.into());
@@ -52,7 +55,7 @@ impl FullyAckedEntrySet {
     }
 
     /// Returns the number of entries in `row` that all cursors have acknowledged.
-    fn count(&self, row: &TableIndexRow) -> u64 {
+    fn count(&self, row: &SortedIndexRow) -> u64 {
         let (first, last) = (row.start(), row.end().before());
         let all = u64::from(row.count);
         if last > self.through || self.cursors.iter().any(|it| (first..last).contains(&it.0)) {
@@ -69,7 +72,7 @@ impl FullyAckedEntrySet {
         }
     }
 
-    fn count_singly(&self, row: &TableIndexRow) -> u64 {
+    fn count_singly(&self, row: &SortedIndexRow) -> u64 {
         let positions =
             (row.start().entry..row.end().entry).map(|entry| Position::new(row.ledger, entry));
         positions

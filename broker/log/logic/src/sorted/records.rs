@@ -11,7 +11,7 @@ use crate::block::{FRAME_LEN, put_at, u32_at, u64_at};
 use crate::record::{ENTRY_HEAD, entry_data, entry_head, entry_of};
 use crate::{Position, TopicId};
 
-use super::{REMOVED, ShardFileId, TableIndexRow};
+use super::{REMOVED, ShardFileId, SortedIndexRow};
 
 /// Size of a data file's header, in bytes.
 pub const DATA_HEADER_LEN: usize = 32;
@@ -21,7 +21,7 @@ const VERSION: u32 = 1;
 /// The header of a sorted table's data file. Only a repair needs it, because the table's index rows
 /// hold the same information.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub struct DataFileHeader {
+pub struct SortedDataFileHeader {
     /// The id of the data file.
     pub file: ShardFileId,
     /// The seed for the records' checksums. No client knows it, so no message bytes can be mistaken
@@ -29,7 +29,7 @@ pub struct DataFileHeader {
     pub salt: u32,
 }
 
-impl DataFileHeader {
+impl SortedDataFileHeader {
     pub(super) fn encode(&self) -> [u8; DATA_HEADER_LEN] {
         let mut raw = [0; DATA_HEADER_LEN];
         put_at(&mut raw, 0, &MAGIC.to_le_bytes());
@@ -111,7 +111,7 @@ pub fn entry_at(bytes: &[u8], salt: u32) -> Option<(StoredEntry<'_>, usize)> {
 /// Acknowledged entries that a table merge removed are returned as [`REMOVED`]. If any other entry
 /// is missing, removed and damaged entries cannot be distinguished, and both are omitted.
 pub fn entries_of<'a>(
-    row: &TableIndexRow,
+    row: &SortedIndexRow,
     bytes: &'a [u8],
 ) -> impl Iterator<Item = StoredEntry<'a>> + use<'a> {
     match row.removed {
@@ -122,7 +122,7 @@ pub fn entries_of<'a>(
     }
 }
 
-fn with_removed<'a>(row: &TableIndexRow, bytes: &'a [u8]) -> Vec<StoredEntry<'a>> {
+fn with_removed<'a>(row: &SortedIndexRow, bytes: &'a [u8]) -> Vec<StoredEntry<'a>> {
     let stored: Vec<_> = records_of(*row, bytes).collect();
     let kept = stored.iter().filter(|it| it.data != REMOVED).count();
     if kept + row.removed as usize != row.count as usize {
@@ -138,7 +138,7 @@ fn with_removed<'a>(row: &TableIndexRow, bytes: &'a [u8]) -> Vec<StoredEntry<'a>
     (row.start().entry..row.end().entry).map(entry).collect()
 }
 
-fn records_of(row: TableIndexRow, bytes: &[u8]) -> impl Iterator<Item = StoredEntry<'_>> {
+fn records_of(row: SortedIndexRow, bytes: &[u8]) -> impl Iterator<Item = StoredEntry<'_>> {
     frames(bytes)
         .filter(move |frame| claim(frame).is_some_and(|(topic, at)| row.holds(topic, at)))
         .filter_map(move |frame| Some(entry_at(frame, row.salt)?.0))

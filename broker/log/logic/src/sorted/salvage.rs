@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::disk::ReadAheadBuffer;
-use super::{ShardFileSystem, TableIndexRow, TableQueryResult, VerifiedEntryBatch};
+use super::{ShardFileSystem, SortedIndexRow, SortedTableQueryResult, VerifiedEntryRange};
 use crate::Position;
 use crate::block::salvage::{RecordIntegrityStatus, SalvagedRecord, salvage_records};
 use crate::block::{BlockHeader, HEADER_LEN};
@@ -20,9 +20,9 @@ const AHEAD_BYTES: usize = 256 << 10;
 /// range of lost entries around it.
 pub(super) async fn read(
     disk: &impl ShardFileSystem,
-    row: &TableIndexRow,
+    row: &SortedIndexRow,
     wanted: Position,
-) -> Result<TableQueryResult, WalError> {
+) -> Result<SortedTableQueryResult, WalError> {
     let damage = |what: &str| disk.damage(row.file, row.offset.into(), what);
     let records = match (row.len, row.salt) {
         (0, 0) => return Err(damage("a sort has lost track of entries")),
@@ -31,7 +31,10 @@ pub(super) async fn read(
     };
     let records = match records {
         Err(missing @ WalError::Corrupt { .. }) => {
-            return Ok(TableQueryResult::Lost(row.start()..row.end(), missing));
+            return Ok(SortedTableQueryResult::Lost(
+                row.start()..row.end(),
+                missing,
+            ));
         }
         records => records?,
     };
@@ -49,21 +52,21 @@ pub(super) async fn read(
             .zip(wanted.entry..)
             .map_while(|((at, data), entry)| (at.entry == entry).then_some(*data));
         let skipped = before.map(|(_, data)| data.len()).sum();
-        let mut entries = VerifiedEntryBatch::new(row, wanted, skipped);
+        let mut entries = VerifiedEntryRange::new(row, wanted, skipped);
         entries.extend(&Vec::from_iter(run), None);
-        return Ok(TableQueryResult::Entries(entries));
+        return Ok(SortedTableQueryResult::Entries(entries));
     }
     let start = before.next_back().map_or(row.start(), |(at, _)| {
         Position::new(at.ledger, at.entry + 1)
     });
     let end = after.next().map_or(row.end(), |(at, _)| *at);
     let what = format!("entry {start} does not match its checksum");
-    Ok(TableQueryResult::Lost(start..end, damage(&what)))
+    Ok(SortedTableQueryResult::Lost(start..end, damage(&what)))
 }
 
 async fn of_piece(
     disk: &impl ShardFileSystem,
-    row: &TableIndexRow,
+    row: &SortedIndexRow,
 ) -> Result<Vec<SalvagedRecord>, WalError> {
     let records = disk
         .read(row.file, row.offset.into(), row.len as usize)
@@ -76,7 +79,7 @@ async fn of_piece(
 /// segment has since been restored.
 async fn of_block(
     disk: &impl ShardFileSystem,
-    row: &TableIndexRow,
+    row: &SortedIndexRow,
 ) -> Result<Vec<SalvagedRecord>, WalError> {
     let mut window = ReadAheadBuffer::default();
     // The candidate offsets of the next block, which differ between segments with and without page

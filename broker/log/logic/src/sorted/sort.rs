@@ -17,15 +17,15 @@ use super::index::ROW_LEN;
 use super::records::{StoredEntry, claim, entry_at, frames};
 use super::schedule::{SCHEDULED_MAX, UnsortedDelayedRows, due_time};
 use super::{
-    ShardFileId, ShardFileSystem, SortedTable, TableIndexRow, TableJobReport, TableListChange,
-    TableOutputParams, TableWriter,
+    NewSortedTableParams, ShardFileId, ShardFileSystem, SortedIndexRow, SortedTable,
+    SortedTableJobReport, SortedTableWriter, SortedTablesChange,
 };
 use crate::block::PAGE;
 use crate::idle::TopicIds;
 use crate::ledgers::ENTRY_OVERHEAD;
 use crate::stored::{SegmentBlockLayout, SegmentBlockRange};
 use crate::wal::{WalError, WalSegment};
-use crate::{BlockEntryRange, Position, TopicId};
+use crate::{EntryRangeInBlock, Position, TopicId};
 
 /// A job that builds a sorted table stops after reading this multiple of its buffer size from the
 /// log.
@@ -100,7 +100,7 @@ impl SegmentBlockMap {
 /// The location at which a block was found, so that the search for a later block need not start at
 /// the beginning of the segment.
 #[derive(Copy, Clone, Debug, Default)]
-pub struct BlockFilePosition {
+pub struct BlockOffsetInFile {
     segment: u64,
     seq: u64,
     offset: u64,
@@ -115,7 +115,7 @@ pub struct UnsortedEntryRange {
     /// The id of the ledger whose entries are to be sorted.
     pub ledger: i64,
     /// The location and size in the log of the consecutive entries to sort.
-    pub extent: BlockEntryRange,
+    pub extent: EntryRangeInBlock,
     /// Number of consecutive entries to sort.
     pub count: u32,
     /// Total size of all earlier entries in the ledger, in bytes.
@@ -129,16 +129,16 @@ pub struct UnsortedEntryRange {
 impl UnsortedEntryRange {
     /// Returns a sorted table index row that covers all of these consecutive entries, without a
     /// file location.
-    fn row(&self) -> TableIndexRow {
+    fn row(&self) -> SortedIndexRow {
         let overhead = self.count.saturating_mul(ENTRY_OVERHEAD);
-        TableIndexRow {
+        SortedIndexRow {
             topic: self.topic,
             ledger: self.ledger,
             first: self.extent.first,
             count: self.count,
             bytes: self.extent.bytes.saturating_sub(overhead),
             before: self.before,
-            ..TableIndexRow::default()
+            ..SortedIndexRow::default()
         }
     }
 }
@@ -164,7 +164,7 @@ pub struct LogSortJob {
     /// order. The new table points to their entries in place.
     pub dense: Vec<u64>,
     /// The location of the log block at which the previous sort job ended.
-    pub resume: BlockFilePosition,
+    pub resume: BlockOffsetInFile,
     /// Whether the job treats a few failed disk reads as damaged data instead of failing. Set after
     /// reads have failed for a long time.
     pub gives_up: bool,
@@ -173,7 +173,7 @@ pub struct LogSortJob {
     pub scheduled: Option<TopicIds>,
 }
 
-/// The location of a copied entry in [`SortBuffer::data`].
+/// The location of a copied entry in [`EntrySortBuffer::data`].
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct CopiedEntryRef {
     /// The position in [`LogSortJob::extents`] of the consecutive entries that this entry belongs
@@ -186,21 +186,21 @@ struct CopiedEntryRef {
 
 /// The entries and index rows that a sort job has collected from the blocks.
 #[derive(Debug, Default)]
-struct SortBuffer {
+struct EntrySortBuffer {
     data: Vec<u8>,
     copied: Vec<CopiedEntryRef>,
     /// The index rows for entries that stay in their log segments, each with the position of those
     /// entries in [`LogSortJob::extents`].
-    kept: Vec<(u32, TableIndexRow)>,
+    kept: Vec<(u32, SortedIndexRow)>,
     /// For each damaged log block whose entries could not all be copied, the file location of its
     /// records, as a table index row with no other fields set.
-    damaged: FxHashMap<u64, TableIndexRow>,
+    damaged: FxHashMap<u64, SortedIndexRow>,
     /// The topics whose delayed entries the new sorted table indexes by delivery time; see
     /// [`LogSortJob::scheduled`].
     scheduled: Option<TopicIds>,
 }
 
-impl SortBuffer {
+impl EntrySortBuffer {
     /// Estimates the size of the new sorted table in bytes, assuming that its index has `extents`
     /// rows.
     fn table_bytes(&self, extents: usize) -> u64 {
@@ -231,11 +231,11 @@ impl SortBuffer {
         let (offset, len) = (offset as u32 + records.start, records.end - records.start);
         self.damaged.insert(
             seq,
-            TableIndexRow {
+            SortedIndexRow {
                 offset,
                 len,
                 salt,
-                ..TableIndexRow::default()
+                ..SortedIndexRow::default()
             },
         );
     }
@@ -300,13 +300,13 @@ impl LogSortJob {
     pub(super) async fn run(
         &self,
         disk: &impl ShardFileSystem,
-        output: TableOutputParams,
+        output: NewSortedTableParams,
         segments: &[SegmentBlockMap],
-    ) -> Result<TableJobReport, WalError> {
+    ) -> Result<SortedTableJobReport, WalError> {
         let mut order: Vec<(u32, &UnsortedEntryRange)> = (0..).zip(&self.extents).collect();
         order.sort_unstable_by_key(|(index, planned)| (planned.turn, *index));
         let mut blocks = SortBlockReader::new(disk, segments, self);
-        let (mut gathered, mut taken) = (SortBuffer::default(), 0);
+        let (mut gathered, mut taken) = (EntrySortBuffer::default(), 0);
         let (mut read_max, write_max) = (u64::MAX, disk.room_for_sort().await);
         let planned = self.extents.iter().map(|it| it.extent.bytes as usize);
         let room = planned.sum::<usize>().min(self.gather_bytes + (1 << 20));
@@ -328,16 +328,16 @@ impl LogSortJob {
             read_max =
                 read_max.min(blocks.window.read_bytes + READ_FACTOR * self.gather_bytes as u64);
         }
-        let mut report = TableJobReport {
+        let mut report = SortedTableJobReport {
             read_bytes: blocks.window.read_bytes,
             resume: blocks.last,
             rest: order.get(taken).map(|(_, planned)| planned.turn),
-            ..TableJobReport::default()
+            ..SortedTableJobReport::default()
         };
         order.truncate(taken);
         order.sort_unstable_by_key(|(index, _)| *index);
         let scheduled = gathered.scheduled.take().unwrap_or_default();
-        let mut writer = TableWriter::with_schedule(disk, output, scheduled);
+        let mut writer = SortedTableWriter::with_schedule(disk, output, scheduled);
         if disk.is_hurried() {
             writer.write_at_least(self.long_request());
         }
@@ -351,7 +351,7 @@ impl LogSortJob {
             .flat_map(SortedTable::written)
             .map(|it| it.1)
             .sum();
-        report.changes.push(TableListChange {
+        report.changes.push(SortedTablesChange {
             removed: Vec::new(),
             added: table.map(Arc::new),
             sorted: lasts
@@ -364,9 +364,9 @@ impl LogSortJob {
     /// Writes the index of delayed entries, and completes the sorted table.
     async fn finish(
         &self,
-        writer: TableWriter<'_, impl ShardFileSystem>,
-        gathered: SortBuffer,
-        report: &mut TableJobReport,
+        writer: SortedTableWriter<'_, impl ShardFileSystem>,
+        gathered: EntrySortBuffer,
+        report: &mut SortedTableJobReport,
     ) -> Result<Option<SortedTable>, WalError> {
         let Some(mut schedule) = writer.end_pieces((self.sort, self.sort), 0).await? else {
             return Ok(None);
@@ -391,10 +391,10 @@ impl LogSortJob {
     async fn write(
         &self,
         extents: &[(u32, &UnsortedEntryRange)],
-        gathered: &mut SortBuffer,
+        gathered: &mut EntrySortBuffer,
         segments: &[SegmentBlockMap],
-        writer: &mut TableWriter<'_, impl ShardFileSystem>,
-        report: &mut TableJobReport,
+        writer: &mut SortedTableWriter<'_, impl ShardFileSystem>,
+        report: &mut SortedTableJobReport,
     ) -> Result<(), WalError> {
         gathered.copied.sort_unstable();
         gathered.copied.dedup_by_key(|it| (it.extent, it.entry));
@@ -404,7 +404,7 @@ impl LogSortJob {
         for &(index, planned) in extents {
             let stored_ms = self.stored_ms(planned.extent.seq);
             if let Some((_, row)) = kept.next_if(|(of, _)| *of == index) {
-                writer.keep(TableIndexRow { stored_ms, ..row }, 0).await?;
+                writer.keep(SortedIndexRow { stored_ms, ..row }, 0).await?;
                 continue;
             }
             let count = copied.iter().take_while(|it| it.extent == index).count();
@@ -414,14 +414,14 @@ impl LogSortJob {
                 // keeps the segment from being deleted, so that reads can recover the intact
                 // entries.
                 let place = gathered.damaged.get(&{ planned.extent.seq });
-                let TableIndexRow {
+                let SortedIndexRow {
                     offset, len, salt, ..
                 } = place.copied().unwrap_or_default();
                 let map = segment_of(segments, planned.extent.seq);
                 let file = ShardFileId::segment(map.map_or(0, |map| map.segment.id));
                 report.note_damage(file);
                 writer.unschedule(planned.topic);
-                let lost = TableIndexRow {
+                let lost = SortedIndexRow {
                     stored_ms,
                     file,
                     offset,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{DelayedEntryIndex, ShardFileId};
 use crate::block::PAGE;
 use crate::catalog::{CatalogChange, IdleTopicCatalog};
-use crate::fields::{FieldReader, put_i64, put_len, put_u32, put_u64};
+use crate::fields::{BinaryFieldReader, put_i64, put_len, put_u32, put_u64};
 use crate::idle::TopicIds;
 use crate::{LogInconsistencyError, Position, RecordDecodeError, TopicId};
 
@@ -19,12 +19,12 @@ const HAS_SCHEDULE: u32 = 1 << 31;
 
 /// A data file or log segment that the index rows of a sorted table point into.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub struct TableDataFile {
+pub struct SortedTableDataFile {
     /// The id of the data file or segment.
     pub file: ShardFileId,
     /// The file's size in bytes, or 0 for a log segment.
     pub bytes: u64,
-    /// The sum of [`TableIndexRow::stored_bytes`](super::TableIndexRow::stored_bytes) over the
+    /// The sum of [`SortedIndexRow::stored_bytes`](super::SortedIndexRow::stored_bytes) over the
     /// index rows that point into this file and whose entries were still retained at the last
     /// count.
     pub live: u64,
@@ -46,7 +46,7 @@ pub struct SortedTable {
     /// Number of pages in the sorted table's index file, excluding the index of delayed entries.
     pub pages: u32,
     /// The data files and segments that the table points into, sorted by id.
-    pub sources: Vec<TableDataFile>,
+    pub sources: Vec<SortedTableDataFile>,
     /// The table's index of delayed entries by delivery time.
     pub schedule: DelayedEntryIndex,
 }
@@ -85,7 +85,7 @@ impl SortedTable {
     }
 
     /// Returns the table's entry for the data file or segment `file`.
-    pub fn source(&self, file: ShardFileId) -> Option<&TableDataFile> {
+    pub fn source(&self, file: ShardFileId) -> Option<&SortedTableDataFile> {
         let index = self.sources.binary_search_by_key(&file, |it| it.file);
         self.sources.get(index.ok()?)
     }
@@ -108,12 +108,12 @@ impl SortedTable {
         }
     }
 
-    fn decode(r: &mut FieldReader<'_>) -> Result<Self, RecordDecodeError> {
+    fn decode(r: &mut BinaryFieldReader<'_>) -> Result<Self, RecordDecodeError> {
         let (id, sorts, level, pages) = (r.u64()?, (r.u64()?, r.u64()?), r.u8()?, r.u32()?);
         let mut sources = Vec::new();
         for _ in 0..r.count(24)? {
             let (file, bytes, live) = (ShardFileId(r.u64()?), r.u64()?, r.u64()?);
-            sources.push(TableDataFile { file, bytes, live });
+            sources.push(SortedTableDataFile { file, bytes, live });
         }
         let (pages, has_schedule) = (pages & !HAS_SCHEDULE, pages >= HAS_SCHEDULE);
         let schedule = match has_schedule {
@@ -141,7 +141,7 @@ impl SortedTable {
 /// The content of [`LogRecord::Tables`](crate::LogRecord::Tables): an atomic change to the list of sorted
 /// tables.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct TableListChange {
+pub struct SortedTablesChange {
     /// The ids of the sorted tables to remove.
     pub removed: Vec<u64>,
     /// The sorted table to add, if any.
@@ -151,7 +151,7 @@ pub struct TableListChange {
     pub sorted: Vec<(TopicId, Position)>,
 }
 
-impl TableListChange {
+impl SortedTablesChange {
     /// Returns the sequence number of the last table-building job whose entries the added sorted
     /// table holds, or 0 if no table is added.
     pub fn sort(&self) -> u64 {
@@ -179,7 +179,7 @@ impl TableListChange {
     /// # Errors
     /// Returns [`RecordDecodeError`] if the bytes are not a valid table change.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordDecodeError> {
-        let (mut r, mut change) = (FieldReader::new(bytes), Self::default());
+        let (mut r, mut change) = (BinaryFieldReader::new(bytes), Self::default());
         for _ in 0..r.count(8)? {
             change.removed.push(r.u64()?);
         }
@@ -333,7 +333,7 @@ impl SortedTableList {
     /// ids of the topics stored in them.
     pub(crate) fn decode_catalogs(
         &mut self,
-        r: &mut FieldReader<'_>,
+        r: &mut BinaryFieldReader<'_>,
     ) -> Result<TopicIds, RecordDecodeError> {
         let mut stored = TopicIds::new();
         for _ in 0..r.count(28)? {
@@ -354,7 +354,7 @@ impl SortedTableList {
     /// if the new table overlaps a remaining one.
     pub fn apply(
         &mut self,
-        change: &TableListChange,
+        change: &SortedTablesChange,
     ) -> Result<Vec<Arc<SortedTable>>, LogInconsistencyError> {
         let (removed, mut tables): (Vec<_>, Vec<_>) =
             (self.tables.iter().cloned()).partition(|table| change.removed.contains(&table.id));
@@ -373,7 +373,7 @@ impl SortedTableList {
         self.tables.iter().for_each(|table| table.encode(out));
     }
 
-    pub(crate) fn decode(r: &mut FieldReader<'_>) -> Result<Self, RecordDecodeError> {
+    pub(crate) fn decode(r: &mut BinaryFieldReader<'_>) -> Result<Self, RecordDecodeError> {
         let (sorts, mut tables) = (r.u64()?, Vec::new());
         for _ in 0..r.count(33)? {
             tables.push(Arc::new(SortedTable::decode(r)?));

@@ -86,9 +86,9 @@ struct Model {
 }
 
 impl Model {
-    fn output(&self) -> TableOutputParams {
+    fn output(&self) -> NewSortedTableParams {
         self.files.last_table.update(|id| id + 1);
-        TableOutputParams {
+        NewSortedTableParams {
             table: self.files.last_table.get(),
             salt: self.files.last_table.get() as u32,
             file_bytes: 100_000,
@@ -97,7 +97,7 @@ impl Model {
 
     /// Adds a table with the given number of new entries for each topic.
     fn add(&mut self, counts: &BTreeMap<TopicId, u64>) {
-        let mut writer = TableWriter::new(&self.files, self.output());
+        let mut writer = SortedTableWriter::new(&self.files, self.output());
         for (&topic, count) in counts {
             let numbers = self.topics.entry(topic).or_default();
             for number in numbers.end..numbers.end + count {
@@ -110,15 +110,15 @@ impl Model {
         }
         let sort = self.tables.next_sort();
         let table = run_to_completion(writer.finish((sort, sort), 0)).unwrap();
-        self.apply(&TableListChange {
+        self.apply(&SortedTablesChange {
             added: table.map(Arc::new),
-            ..TableListChange::default()
+            ..SortedTablesChange::default()
         });
     }
 
-    fn apply(&mut self, change: &TableListChange) {
+    fn apply(&mut self, change: &SortedTablesChange) {
         assert_eq!(
-            TableListChange::decode(&change.encode()).as_ref(),
+            SortedTablesChange::decode(&change.encode()).as_ref(),
             Ok(change)
         );
         self.tables.apply(change).unwrap();
@@ -139,9 +139,9 @@ impl Model {
         &mut self,
         tables: Vec<Arc<SortedTable>>,
         empties: impl Fn(&ShardFileId) -> bool,
-    ) -> TableJobReport {
+    ) -> SortedTableJobReport {
         let sources = tables.iter().flat_map(|table| &table.sources);
-        let job = TableMergeJob {
+        let job = SortedTableMergeJob {
             empty: sources.map(|it| it.file).filter(empties).collect(),
             tables,
             level: 1,
@@ -167,10 +167,10 @@ impl Model {
     fn find(
         &self,
         topic: TopicId,
-        target: TableQueryTarget,
+        target: EntryLookupTarget,
         guess: usize,
-    ) -> Result<TableQueryResult, WalError> {
-        let query = TableQuery {
+    ) -> Result<SortedTableQueryResult, WalError> {
+        let query = SortedTableQuery {
             topic,
             target,
             floor: position(self.topics[&topic].start),
@@ -184,11 +184,11 @@ impl Model {
     fn entries(
         &self,
         topic: TopicId,
-        target: TableQueryTarget,
+        target: EntryLookupTarget,
         guess: usize,
-    ) -> Result<VerifiedEntryBatch, WalError> {
+    ) -> Result<VerifiedEntryRange, WalError> {
         self.find(topic, target, guess).map(|found| match found {
-            TableQueryResult::Entries(entries) => entries,
+            SortedTableQueryResult::Entries(entries) => entries,
             other => panic!("{other:?}"),
         })
     }
@@ -196,20 +196,20 @@ impl Model {
     fn check(&self, topic: TopicId, number: u64, guess: usize) {
         let (at, before) = (position(number), bytes_before(topic, number));
         let entries = self
-            .entries(topic, TableQueryTarget::Entry(at), guess)
+            .entries(topic, EntryLookupTarget::Entry(at), guess)
             .unwrap();
         assert_eq!(entries.get(at).unwrap(), data(topic, number));
         assert_eq!(entries.bytes_before(at), Some(before));
-        let entries = self.entries(topic, TableQueryTarget::Byte(at.ledger, before), guess);
+        let entries = self.entries(topic, EntryLookupTarget::Byte(at.ledger, before), guess);
         assert_eq!(entries.unwrap().with_byte(before), Some(at));
         // A search by storage time must find the index row just before the row that holds this
         // entry.
         let own = self
-            .entries(topic, TableQueryTarget::Entry(at), 0)
+            .entries(topic, EntryLookupTarget::Entry(at), 0)
             .unwrap()
             .start;
-        let Ok(TableQueryResult::Piece(older)) =
-            self.find(topic, TableQueryTarget::Stored(number), guess)
+        let Ok(SortedTableQueryResult::Piece(older)) =
+            self.find(topic, EntryLookupTarget::Stored(number), guess)
         else {
             panic!("no answer");
         };
@@ -284,7 +284,7 @@ fn a_search_reads_one_page_of_each_level() {
         model.add(&(0..rows).map(|topic| (topic * 11, 1)).collect());
         for topic in [0, 59, rows / 2, rows - 1] {
             model.files.reads.set(0);
-            let entries = model.entries(topic * 11, TableQueryTarget::Entry(position(0)), 0);
+            let entries = model.entries(topic * 11, EntryLookupTarget::Entry(position(0)), 0);
             assert_eq!(
                 entries.unwrap().get(position(0)).unwrap(),
                 data(topic * 11, 0)
@@ -306,7 +306,7 @@ fn a_flipped_byte_never_changes_an_entry_and_a_merge_leaves_its_piece_in_place()
         assert_eq!(report.damaged, [file]);
         let read = |number| {
             let entries = model
-                .entries(0, TableQueryTarget::Entry(position(number)), 1)
+                .entries(0, EntryLookupTarget::Entry(position(number)), 1)
                 .ok()?;
             assert_eq!(entries.get(position(number)).unwrap(), data(0, number));
             Some(())

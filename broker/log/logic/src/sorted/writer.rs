@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use vela_base::invariant::invariant;
 use vela_codec::entry::Entry;
 
-use super::index::IndexBuilder;
-use super::records::{DataFileHeader, StoredEntry, put_entry};
+use super::index::SortedIndexBuilder;
+use super::records::{SortedDataFileHeader, StoredEntry, put_entry};
 use super::schedule::{DelayIndexWriter, INLINE_MAX, due_time};
 use super::{
-    DelayedEntryIndex, LONG_BYTES, REMOVED, ShardFileId, ShardFileSystem, SortedTable,
-    TableDataFile, TableIndexRow,
+    DelayedEntryIndex, LONG_BYTES, REMOVED, ShardFileId, ShardFileSystem, SortedIndexRow,
+    SortedTable, SortedTableDataFile,
 };
 use crate::block::{PAGE, padded};
 use crate::idle::TopicIds;
@@ -31,10 +31,10 @@ pub(super) const WRITE_BYTES: usize = 256 << 10;
 
 /// The parameters that the storage layer assigns to a new sorted table.
 #[derive(Copy, Clone, Debug, Default)]
-pub struct TableOutputParams {
+pub struct NewSortedTableParams {
     /// The table's id, which no existing file of the shard uses.
     pub table: u64,
-    /// The checksum seed, which no client knows; see [`DataFileHeader::salt`].
+    /// The checksum seed, which no client knows; see [`SortedDataFileHeader::salt`].
     pub salt: u32,
     /// The size in bytes at which a data file is closed. Disk space is freed one file at a time.
     pub file_bytes: u64,
@@ -87,7 +87,7 @@ impl BufferedFileAppender {
 /// The kind of entries that the current index row (piece) accepts. Only topics with delayed entries
 /// use kinds other than `Plain`.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-enum RowEntryKind {
+enum IndexRowContentKind {
     Plain,
     /// Large entries without a delay. They get their own index rows because the removal of
     /// acknowledged entries assumes that a row's entries have similar sizes.
@@ -99,42 +99,42 @@ enum RowEntryKind {
 /// Writes one sorted table. Short and long ranges of a topic's consecutive entries go into separate
 /// data files, so that a table merge can rewrite and delete whole files.
 #[derive(Debug)]
-pub struct TableWriter<'a, D> {
+pub struct SortedTableWriter<'a, D> {
     disk: &'a D,
-    output: TableOutputParams,
-    index: IndexBuilder,
+    output: NewSortedTableParams,
+    index: SortedIndexBuilder,
     index_file: BufferedFileAppender,
     short: Option<BufferedFileAppender>,
     long: Option<BufferedFileAppender>,
     /// Number of data files started so far.
     parts: u32,
     /// The index row that entries are currently added to, and (`records`) its encoded records.
-    piece: Option<TableIndexRow>,
+    piece: Option<SortedIndexRow>,
     records: Vec<u8>,
-    kind: RowEntryKind,
+    kind: IndexRowContentKind,
     /// Number of bytes of entries to buffer before each write.
     write_bytes: usize,
     /// The topics whose delayed entries the sorted table will index by delivery time.
     scheduled: TopicIds,
     /// The topic and end position of the last row written.
     end: (TopicId, Position),
-    sources: BTreeMap<ShardFileId, TableDataFile>,
+    sources: BTreeMap<ShardFileId, SortedTableDataFile>,
 }
 
-impl<'a, D: ShardFileSystem> TableWriter<'a, D> {
+impl<'a, D: ShardFileSystem> SortedTableWriter<'a, D> {
     /// Starts a new table. No file is created until the table has a row.
-    pub fn new(disk: &'a D, output: TableOutputParams) -> Self {
+    pub fn new(disk: &'a D, output: NewSortedTableParams) -> Self {
         Self {
             disk,
             output,
-            index: IndexBuilder::new(output.table),
+            index: SortedIndexBuilder::new(output.table),
             index_file: BufferedFileAppender::new(ShardFileId::index(output.table)),
             short: None,
             long: None,
             parts: 0,
             piece: None,
             records: Vec::new(),
-            kind: RowEntryKind::Plain,
+            kind: IndexRowContentKind::Plain,
             write_bytes: WRITE_BYTES,
             scheduled: TopicIds::new(),
             end: (0, Position::EARLIEST),
@@ -146,7 +146,7 @@ impl<'a, D: ShardFileSystem> TableWriter<'a, D> {
     /// time. That index is written after [`Self::end_pieces`].
     pub(super) fn with_schedule(
         disk: &'a D,
-        output: TableOutputParams,
+        output: NewSortedTableParams,
         scheduled: TopicIds,
     ) -> Self {
         Self {
@@ -177,21 +177,21 @@ impl<'a, D: ShardFileSystem> TableWriter<'a, D> {
         stored_ms: u64,
     ) -> Result<(), WalError> {
         if entry.data == REMOVED {
-            let piece = TableIndexRow {
+            let piece = SortedIndexRow {
                 before,
                 stored_ms,
                 bytes: REMOVED.len() as u32,
-                ..TableIndexRow::default()
+                ..SortedIndexRow::default()
             };
             return Box::pin(self.remove(entry, &piece)).await;
         }
         let kind = match entry.data.len() > INLINE_MAX && self.scheduled.contains(entry.topic) {
-            true if due_time(entry.data).is_some() => RowEntryKind::Single,
-            true => RowEntryKind::Large,
-            false => RowEntryKind::Plain,
+            true if due_time(entry.data).is_some() => IndexRowContentKind::Single,
+            true => IndexRowContentKind::Large,
+            false => IndexRowContentKind::Plain,
         };
         let is_apart =
-            std::mem::replace(&mut self.kind, kind) != kind || kind == RowEntryKind::Single;
+            std::mem::replace(&mut self.kind, kind) != kind || kind == IndexRowContentKind::Single;
         let fits = !is_apart && self.records.len() + entry.data.len() <= PIECE_BYTES;
         if !(fits && self.continues(entry)) {
             self.end_piece().await?;
@@ -206,7 +206,7 @@ impl<'a, D: ShardFileSystem> TableWriter<'a, D> {
     pub(super) async fn remove(
         &mut self,
         entry: &StoredEntry<'_>,
-        piece: &TableIndexRow,
+        piece: &SortedIndexRow,
     ) -> Result<(), WalError> {
         if !self.continues(entry) {
             self.end_piece().await?;
@@ -216,7 +216,7 @@ impl<'a, D: ShardFileSystem> TableWriter<'a, D> {
                 ..*entry
             };
             put_entry(&mut self.records, self.output.salt, &first);
-            self.kind = RowEntryKind::Plain;
+            self.kind = IndexRowContentKind::Plain;
         }
         let open = self.extend(entry, piece.bytes, piece.before, piece.stored_ms);
         open.removed += 1;
@@ -245,14 +245,14 @@ impl<'a, D: ShardFileSystem> TableWriter<'a, D> {
         bytes: u32,
         before: u64,
         stored_ms: u64,
-    ) -> &mut TableIndexRow {
-        let piece = self.piece.get_or_insert(TableIndexRow {
+    ) -> &mut SortedIndexRow {
+        let piece = self.piece.get_or_insert(SortedIndexRow {
             topic: entry.topic,
             ledger: entry.at.ledger,
             first: entry.at.entry as u32,
             before,
             salt: self.output.salt,
-            ..TableIndexRow::default()
+            ..SortedIndexRow::default()
         });
         if piece.published_ms == 0 {
             piece.published_ms = publish_time(entry.data);
@@ -274,7 +274,7 @@ impl<'a, D: ShardFileSystem> TableWriter<'a, D> {
     ///
     /// # Errors
     /// Returns any disk error.
-    pub async fn keep(&mut self, row: TableIndexRow, file_bytes: u64) -> Result<(), WalError> {
+    pub async fn keep(&mut self, row: SortedIndexRow, file_bytes: u64) -> Result<(), WalError> {
         self.end_piece().await?;
         self.add_row(row, file_bytes).await
     }
@@ -293,7 +293,7 @@ impl<'a, D: ShardFileSystem> TableWriter<'a, D> {
             let file = ShardFileId::part(self.output.table, 2 * self.parts - u32::from(is_short));
             let salt = self.output.salt;
             BufferedFileAppender {
-                buffer: DataFileHeader { file, salt }.encode().into(),
+                buffer: SortedDataFileHeader { file, salt }.encode().into(),
                 ..BufferedFileAppender::new(file)
             }
         });
@@ -315,7 +315,7 @@ impl<'a, D: ShardFileSystem> TableWriter<'a, D> {
         Ok(())
     }
 
-    async fn add_row(&mut self, row: TableIndexRow, bytes: u64) -> Result<(), WalError> {
+    async fn add_row(&mut self, row: SortedIndexRow, bytes: u64) -> Result<(), WalError> {
         let (end, parts) = (self.end, self.parts);
         if !invariant!(
             end <= (row.topic, row.start()) && parts <= ShardFileId::PART_MAX / 2,
@@ -327,7 +327,9 @@ impl<'a, D: ShardFileSystem> TableWriter<'a, D> {
         self.end = (row.topic, row.end());
         let (file, live) = (row.file, 0);
         let source = self.sources.entry(file);
-        source.or_insert(TableDataFile { file, bytes, live }).live += row.stored_bytes();
+        source
+            .or_insert(SortedTableDataFile { file, bytes, live })
+            .live += row.stored_bytes();
         self.index.push(0, row, &mut self.index_file.buffer);
         self.index_file.write(self.disk, WRITE_BYTES).await
     }

@@ -7,7 +7,7 @@ use crate::block::Block;
 use crate::recover::replay;
 use crate::sorted::{ShardFileId, ShardFileSystem};
 use crate::wal::WalError;
-use crate::{RecoverError, ShardState};
+use crate::{ShardRecoveryError, ShardState};
 
 fn corrupt(name: String, offset: u64, seq: u64, what: &str) -> WalError {
     WalError::Corrupt {
@@ -23,7 +23,7 @@ fn corrupt(name: String, offset: u64, seq: u64, what: &str) -> WalError {
 ///
 /// # Errors
 /// Fails if any data that a broker start would replay is damaged, missing or unreadable.
-pub async fn recover(stored: &impl StoredShard) -> Result<(ShardState, u64), RecoverError> {
+pub async fn recover(stored: &impl StoredShard) -> Result<(ShardState, u64), ShardRecoveryError> {
     let (state, last, _) = recover_counting(stored).await?;
     Ok((state, last))
 }
@@ -35,7 +35,7 @@ pub async fn recover(stored: &impl StoredShard) -> Result<(ShardState, u64), Rec
 /// Same as `recover`.
 pub async fn recover_counting(
     stored: &impl StoredShard,
-) -> Result<(ShardState, u64, usize), RecoverError> {
+) -> Result<(ShardState, u64, usize), ShardRecoveryError> {
     let (inventory, mut blocks) = (stored.inventory(), VerifiedBlockReader::new(stored));
     let checkpoint = stored.checkpoint().await?;
     let (mut state, mut last) = crate::recover(checkpoint.as_ref().map(|it| &*it.data), [])?;

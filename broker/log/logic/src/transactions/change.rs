@@ -3,7 +3,9 @@
 use std::num::NonZeroU64;
 
 use super::{PendingTxnAck, TxnDecision, TxnId};
-use crate::fields::{FieldReader, put_i64, put_position, put_text, put_u32, put_u64, put_words};
+use crate::fields::{
+    BinaryFieldReader, put_i64, put_position, put_text, put_u32, put_u64, put_words,
+};
 use crate::{CursorId, Position, RecordDecodeError};
 
 /// One change to a topic's [`TopicTxnState`](super::TopicTxnState) state. Times are in milliseconds
@@ -94,13 +96,13 @@ fn put_pair(out: &mut Vec<u8>, kind: u8, a: u64, b: u64) {
     put_u64(out, b);
 }
 
-fn txn(r: &mut FieldReader<'_>) -> Result<TxnId, RecordDecodeError> {
+fn txn(r: &mut BinaryFieldReader<'_>) -> Result<TxnId, RecordDecodeError> {
     NonZeroU64::new(r.u64()?)
         .map(TxnId)
         .ok_or(RecordDecodeError::Inconsistent("a transaction id"))
 }
 
-fn decision(r: &mut FieldReader<'_>) -> Result<TxnDecision, RecordDecodeError> {
+fn decision(r: &mut BinaryFieldReader<'_>) -> Result<TxnDecision, RecordDecodeError> {
     match r.u8()? {
         0 => Ok(TxnDecision::Committed),
         1 => Ok(TxnDecision::Aborted),
@@ -176,13 +178,13 @@ impl TxnStateChange {
     /// # Errors
     /// Returns [`RecordDecodeError`] if the bytes are not a valid transaction change.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordDecodeError> {
-        let mut r = FieldReader::new(bytes);
+        let mut r = BinaryFieldReader::new(bytes);
         let change = Self::decode_kind(r.u8()?, &mut r)?;
         r.end().map(|()| change)
     }
 
     #[rustfmt::skip]
-    pub(super) fn decode_kind(kind: u8, r: &mut FieldReader<'_>) -> Result<Self, RecordDecodeError> {
+    pub(super) fn decode_kind(kind: u8, r: &mut BinaryFieldReader<'_>) -> Result<Self, RecordDecodeError> {
         Ok(match kind {
             1 => Self::Joined { txn: txn(r)?, role: r.text()?.into(), deadline_ms: r.u64()? },
             2 => Self::Sent { txn: txn(r)?, first: r.position()?, last: r.i64()? },

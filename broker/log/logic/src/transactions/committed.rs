@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use crate::RecordDecodeError;
-use crate::fields::{FieldReader, put_blob, put_varint, take_varint};
+use crate::fields::{BinaryFieldReader, put_blob, put_varint, take_varint};
 
 /// Maximum number of ranges of committed transaction numbers per [`TxnRangeChunk`]. An update
 /// rewrites one whole `TxnRangeChunk`.
@@ -171,7 +171,7 @@ impl CommittedTxnRanges {
     /// Adds the ranges of committed transaction numbers from one encoded [`TxnRangeChunk`].
     pub(super) fn decode_block(
         &mut self,
-        r: &mut FieldReader<'_>,
+        r: &mut BinaryFieldReader<'_>,
     ) -> Result<(), RecordDecodeError> {
         let (mut bytes, mut before) = (r.blob()?, 0);
         while !bytes.is_empty() {

@@ -19,7 +19,7 @@ pub use self::change::TxnStateChange;
 use self::change::{ABORTED_SET, COMMITTED_BLOCK};
 pub use self::coordinator::{CoordinatorTxnRecord, OUTCOMES_MAX, TxnCoordinatorState};
 pub use self::participant::{FIRST_TRANSIENT, OpenTopicTxn, PendingTxnAck, TxnParticipantState};
-use crate::fields::FieldReader;
+use crate::fields::BinaryFieldReader;
 use crate::pieces::EncoderOutput;
 use crate::{PositionSet, RecordDecodeError};
 
@@ -128,7 +128,9 @@ impl TopicTxnState {
         out.now().push(0);
     }
 
-    pub(crate) fn decode(r: &mut FieldReader<'_>) -> Result<Option<Box<Self>>, RecordDecodeError> {
+    pub(crate) fn decode(
+        r: &mut BinaryFieldReader<'_>,
+    ) -> Result<Option<Box<Self>>, RecordDecodeError> {
         if r.u8()? == 0 {
             return Ok(None);
         }

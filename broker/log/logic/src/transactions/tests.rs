@@ -17,7 +17,7 @@ fn encoded(state: &TopicTxnState, version: u32) -> Vec<u8> {
 
 fn rebuilt(state: &TopicTxnState) -> TopicTxnState {
     let [old, new] =
-        [6, 7].map(|it| TopicTxnState::decode(&mut FieldReader::new(&encoded(state, it))));
+        [6, 7].map(|it| TopicTxnState::decode(&mut BinaryFieldReader::new(&encoded(state, it))));
     assert_eq!(old, new);
     *new.unwrap().unwrap()
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use super::compaction::{CompactionStats, CompactionStatus};
 use super::diagnosis::{DiagnosisFindingsPage, ThrottledConnectionPage};
 use super::metrics::TopicMetricsPage;
-use super::policies::{BacklogQuotaStats, ThrottleStats};
+use super::policies::{BacklogQuotaStats, DispatchThrottleStats};
 use super::transactions::TopicTransactionCounts;
 use super::wire::{self, PulsarEnumName};
 use crate::client::SessionRef;
@@ -72,9 +72,9 @@ pub enum AdminResponse {
     /// A summary of a subscription's delayed entries that are not due yet.
     Scheduled(super::DelayedEntrySummary),
     /// Entries that are damaged or missing.
-    Unreadable(Box<super::UnreadableScanResult>),
+    Unreadable(Box<super::UnreadableEntryScanResult>),
     /// The traffic and state of a segment of a scalable topic.
-    Usage(super::SegmentUsage),
+    Usage(super::TopicSegmentUsage),
     /// The state that a segment of a scalable topic passes on to its child segments.
     Heritage(Box<super::InheritedSegmentState>),
     /// The sizes of the largest consumer groups of a scalable topic.
@@ -108,7 +108,7 @@ pub enum AdminResponse {
     /// Geo-replicators that have entries to send, but whose cursor the replication sender is not
     /// reading yet.
     #[serde(skip)]
-    Wanted(Vec<super::replication::PendingReplicator>),
+    Wanted(Vec<super::replication::WaitingReplicator>),
     /// The topic counts of the requested namespaces, in request order.
     #[serde(skip)]
     Tallies(Vec<crate::watch::TopicSetDigest>),
@@ -131,7 +131,7 @@ pub enum AdminResponse {
     Internal(Box<InternalStats>),
     /// The address and client version of each requested session; `None` for a session that has
     /// ended.
-    Sessions(Vec<Option<SessionInfo>>),
+    Sessions(Vec<Option<ClientConnectionInfo>>),
 }
 
 /// The topic list of one shard, as reported by the core that owned the shard when the request
@@ -149,7 +149,7 @@ pub struct ShardTopicList {
 /// Counts of messages or entries by the result of filtering with JMS message selectors.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct FilterResultCounts {
+pub struct MessageFilterCounts {
     /// Number of messages or entries accepted by a consumer's JMS message selector.
     pub accepted: u64,
     /// Number of messages or entries rejected by a JMS message selector, and acknowledged without
@@ -159,7 +159,7 @@ pub struct FilterResultCounts {
     pub rescheduled: u64,
 }
 
-impl std::ops::AddAssign for FilterResultCounts {
+impl std::ops::AddAssign for MessageFilterCounts {
     fn add_assign(&mut self, other: Self) {
         self.accepted += other.accepted;
         self.rejected += other.rejected;
@@ -178,10 +178,10 @@ pub struct BacklogAnalysisResult {
     /// Number of scanned entries that are marker messages.
     pub markers: u64,
     /// The results of filtering with JMS message selectors, counted by message.
-    pub filtered_messages: FilterResultCounts,
+    pub filtered_messages: MessageFilterCounts,
     /// The results of filtering with JMS message selectors, counted by entry. An entry counts as
     /// the most favorable result among its messages.
-    pub filtered_entries: FilterResultCounts,
+    pub filtered_entries: MessageFilterCounts,
     /// The positions of the first and the last scanned entry.
     pub range: Option<(Position, Position)>,
     /// The scan reached a limit before the end of the backlog.
@@ -191,7 +191,7 @@ pub struct BacklogAnalysisResult {
 /// The remote address and client version of a connection.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct SessionInfo {
+pub struct ClientConnectionInfo {
     /// Address and port.
     pub address: String,
     /// The client's version string.
@@ -284,7 +284,7 @@ pub struct ProducerStats {
     pub session: SessionRef,
     /// The client's address and version. Filled in only by a remote broker that owns the
     /// connection, when it returns the statistics.
-    pub peer: Option<SessionInfo>,
+    pub peer: Option<ClientConnectionInfo>,
     /// The producer id that the client chose.
     pub id: u64,
     /// The producer's name.
@@ -356,7 +356,7 @@ pub struct SubscriptionStats {
     /// Memory used to track delayed messages, in bytes.
     pub delayed_memory: u64,
     /// Message counts by the result of filtering with JMS message selectors.
-    pub filtered: FilterResultCounts,
+    pub filtered: MessageFilterCounts,
     /// Entries that wait to be delivered again.
     pub in_replay: u64,
     /// Messages delivered and not acknowledged.
@@ -364,7 +364,7 @@ pub struct SubscriptionStats {
     /// Dispatch is blocked by too many unacknowledged messages.
     pub blocked: bool,
     /// Statistics of dispatch rate throttling.
-    pub throttle: ThrottleStats,
+    pub throttle: DispatchThrottleStats,
     /// Ranges of acknowledged entries after the mark-delete position.
     pub ack_ranges: u64,
     /// The name of the active consumer, for subscription types that deliver to a single consumer.
@@ -396,7 +396,7 @@ pub struct ConsumerStats {
     pub session: SessionRef,
     /// The client's address and version. Filled in only by a remote broker that owns the
     /// connection, when it returns the statistics.
-    pub peer: Option<SessionInfo>,
+    pub peer: Option<ClientConnectionInfo>,
     /// The consumer's name.
     pub name: String,
     /// The metadata that the client sent in its SUBSCRIBE command.

@@ -14,28 +14,28 @@ pub struct PeerBrokerRequest {
     /// The correlation id, which is returned in [`AdminRequest::CallDone`](super::AdminRequest::CallDone).
     pub id: u64,
     /// The query to send to the other brokers.
-    pub question: PeerQuery,
+    pub question: PeerBrokerQuery,
 }
 
 /// A query that only other brokers can answer.
 #[derive(Debug)]
-pub enum PeerQuery {
+pub enum PeerBrokerQuery {
     /// Asks the owner of the topic's shard whether the topic exists. The result is
-    /// [`PeerQueryResult::Exists`].
+    /// [`PeerBrokerQueryResult::Exists`].
     Exists(TopicName),
     /// Lists the topics of a namespace across all shards of the cluster. The result is
-    /// [`PeerQueryResult::Topics`].
+    /// [`PeerBrokerQueryResult::Topics`].
     Topics(String),
     /// Sends [`AdminRequest::Tallies`](super::AdminRequest::Tallies) to all other brokers and sums their
-    /// topic counts. The result is [`PeerQueryResult::Tallies`].
+    /// topic counts. The result is [`PeerBrokerQueryResult::Tallies`].
     Tallies(Vec<String>),
-    /// Sends an idempotent request to a topic on another broker. The result is [`PeerQueryResult::Answer`].
+    /// Sends an idempotent request to a topic on another broker. The result is [`PeerBrokerQueryResult::Answer`].
     Topic(TopicName, super::TopicRequest),
 }
 
-/// The result of a query to other brokers ([`PeerQuery`]).
+/// The result of a query to other brokers ([`PeerBrokerQuery`]).
 #[derive(Debug)]
-pub enum PeerQueryResult {
+pub enum PeerBrokerQueryResult {
     /// Whether the topic exists.
     Exists(bool),
     /// Full topic names, sorted and without duplicates.
@@ -48,24 +48,24 @@ pub enum PeerQueryResult {
     Failed(String),
 }
 
-impl PeerQueryResult {
+impl PeerBrokerQueryResult {
     pub(crate) fn exists(self) -> Result<bool, String> {
         match self {
-            PeerQueryResult::Exists(exists) => Ok(exists),
+            PeerBrokerQueryResult::Exists(exists) => Ok(exists),
             other => Err(other.failure()),
         }
     }
 
     pub(crate) fn topics(self) -> Result<Vec<String>, String> {
         match self {
-            PeerQueryResult::Topics(names) => Ok(names),
+            PeerBrokerQueryResult::Topics(names) => Ok(names),
             other => Err(other.failure()),
         }
     }
 
     pub(crate) fn tallies(self) -> Result<Vec<TopicSetDigest>, String> {
         match self {
-            PeerQueryResult::Tallies(tallies) => Ok(tallies),
+            PeerBrokerQueryResult::Tallies(tallies) => Ok(tallies),
             other => Err(other.failure()),
         }
     }
@@ -73,13 +73,13 @@ impl PeerQueryResult {
     /// Converts the result into an admin response. A failed call becomes a retryable error.
     pub(crate) fn answer(self) -> super::AdminResponse {
         match self {
-            PeerQueryResult::Answer(answer) => *answer,
+            PeerBrokerQueryResult::Answer(answer) => *answer,
             other => super::AdminResponse::Crowded(other.failure()),
         }
     }
 
     fn failure(self) -> String {
-        let PeerQueryResult::Failed(text) = self else {
+        let PeerBrokerQueryResult::Failed(text) = self else {
             vela_base::broken!("{self:?} does not answer its question");
             return "The request was not handled; the broker's own log names the cause".into();
         };

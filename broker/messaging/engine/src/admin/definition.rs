@@ -29,7 +29,7 @@ impl TopicCreationSpec {
 
 /// A pending client lookup that is auto-creating its missing topic by sending a [`TopicCreationSpec`].
 #[derive(Debug)]
-pub struct AutoCreatingLookup {
+pub struct TopicAutoCreateLookup {
     pub(crate) session: SessionRef,
     pub(crate) lookup: PendingTopicLookup,
     pub(crate) topic: TopicName,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::metrics::TopicPaginationCursor;
+use super::metrics::TopicPageToken;
 use super::policies::DispatchRateScope;
 use super::replication::ReplicationFailureStage;
 use crate::client::SessionRef;
@@ -86,7 +86,7 @@ pub struct DiagnosisFindingsPage {
     /// The findings, sorted by topic name.
     pub findings: Vec<DiagnosisFinding>,
     /// The start of the next page; `None` on the last page.
-    pub next: Option<TopicPaginationCursor>,
+    pub next: Option<TopicPageToken>,
 }
 
 /// One diagnosis result: a client, subscription or topic, and a reason why it waits. Each cause
@@ -245,7 +245,7 @@ pub enum LimitUnit {
 
 /// The configuration level at which a topic's limit is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LimitSource {
+pub enum LimitConfigLevel {
     /// The limit is set in the topic's policies.
     Topic,
     /// The limit is set in the policies of the topic's namespace.
@@ -276,7 +276,7 @@ pub enum WaitReason {
     LogFailed(&'static str),
     /// The topic's publish rate limit is reached. Holds the level at which the limit is set, if the
     /// topic is known.
-    TopicRate(Option<LimitSource>),
+    TopicRate(Option<LimitConfigLevel>),
     /// A resource group's publish rate limit is reached. Holds the resource group's name, if known.
     GroupRate(Option<String>),
     /// The broker's publish rate limit is reached.
@@ -376,12 +376,12 @@ pub enum WaitReason {
     Scalable(ScalableTopicWaitReason),
     /// Explains a topic's storage use: the main reason why entries are retained, and the
     /// approximate stored bytes.
-    Kept(RetentionReason, u64),
+    Kept(DeletionBlockedReason, u64),
 }
 
 /// The reason why a topic's entries cannot be deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RetentionReason {
+pub enum DeletionBlockedReason {
     /// The backlog of a durable subscription. The subscription's name is unknown for an unloaded
     /// (idle) topic.
     Subscription(Option<String>),

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 use super::compaction::CompactionStats;
-use super::policies::{BacklogQuotaStats, ThrottleStats};
-use super::transactions::{CoordinatorMetrics, TopicTransactionCounts};
+use super::policies::{BacklogQuotaStats, DispatchThrottleStats};
+use super::transactions::{TopicTransactionCounts, TxnCoordinatorMetrics};
 use crate::meter::EntryWriteStats;
 use crate::name::TopicName;
 
 /// The topic and subscription at which a page of metrics or diagnosis results begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TopicPaginationCursor {
+pub struct TopicPageToken {
     /// The page's first topic. If that topic was deleted, the page begins with the next topic.
     pub topic: String,
     /// The page's first subscription, if earlier ones were on the previous page.
@@ -27,16 +27,16 @@ pub struct TopicMetricsPage {
     /// `tenant/namespace`. These topics are not listed in `topics`.
     pub idle: Vec<(String, MetricValues)>,
     /// The start of the next page; `None` on the last page.
-    pub next: Option<TopicPaginationCursor>,
+    pub next: Option<TopicPageToken>,
     /// The traffic counters of this core (event loop thread) since the broker started. Set only on
     /// the last page.
-    pub totals: Option<Box<CoreTrafficTotals>>,
+    pub totals: Option<Box<PerCoreTrafficTotals>>,
 }
 
 /// The traffic counters of one core (event loop thread) since the broker started, including the
 /// traffic of deleted and unloaded topics.
 #[derive(Debug, Default)]
-pub struct CoreTrafficTotals {
+pub struct PerCoreTrafficTotals {
     /// Counters summed over all namespaces, including deleted namespaces.
     pub core: TrafficTotals,
     /// Counters by `tenant/namespace`. Namespaces whose counters are all zero are omitted.
@@ -97,7 +97,7 @@ pub struct TopicMetrics {
     /// Messages published since the topic was loaded, read when this page of metrics was collected.
     pub messages_in: u64,
     /// The topic's producers, if they were requested.
-    pub producers: Vec<ClientMetrics>,
+    pub producers: Vec<ProducerConsumerMetrics>,
     /// Subscriptions in the order of their names.
     pub subscriptions: Vec<SubscriptionMetrics>,
 }
@@ -112,12 +112,12 @@ pub struct SubscriptionMetrics {
     /// Entries after the mark-delete position, acknowledged or not; 0 without a backlog.
     pub backlog_span: u64,
     /// The subscription's consumers, if they were requested.
-    pub consumers: Vec<ClientMetrics>,
+    pub consumers: Vec<ProducerConsumerMetrics>,
 }
 
 /// The metrics of one producer or consumer.
 #[derive(Debug)]
-pub struct ClientMetrics {
+pub struct ProducerConsumerMetrics {
     /// The client's name.
     pub name: String,
     /// The id that the client chose.
@@ -194,7 +194,7 @@ pub struct MetricValues {
     /// the counts of backlog evictions.
     pub quota: Option<Box<BacklogQuotaStats>>,
     /// Throttling statistics, if the subscription has or had a dispatch rate limit.
-    pub throttle: Option<Box<ThrottleStats>>,
+    pub throttle: Option<Box<DispatchThrottleStats>>,
     /// Time of the last expiry, in milliseconds since the Unix epoch; 0 if never.
     pub last_expired_ms: u64,
     /// Time of the last acknowledgment, in milliseconds since the Unix epoch; 0 if never.
@@ -218,7 +218,7 @@ pub struct MetricValues {
     pub transactional_acks: Option<Box<TopicTransactionCounts>>,
     /// Transaction coordinator metrics, if this is a coordinator's topic. Omitted from aggregated
     /// metrics.
-    pub coordinator: Option<Box<CoordinatorMetrics>>,
+    pub coordinator: Option<Box<TxnCoordinatorMetrics>>,
     /// Replicators to other clusters.
     pub replicators: u64,
     /// Number of replicators that cannot send to their target cluster.

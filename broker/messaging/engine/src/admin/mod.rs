@@ -21,23 +21,23 @@ pub mod web_login;
 mod wire;
 
 pub use self::answer::{
-    AdminResponse, BacklogAnalysisResult, ConsumerStats, CursorStats, FilterResultCounts,
-    InternalStats, LedgerStats, OffloadStatus, ProducerStats, ReplicatorStats, SessionInfo,
+    AdminResponse, BacklogAnalysisResult, ClientConnectionInfo, ConsumerStats, CursorStats,
+    InternalStats, LedgerStats, MessageFilterCounts, OffloadStatus, ProducerStats, ReplicatorStats,
     ShardTopicList, SubscriptionStats, TopicStats,
 };
 pub use self::compaction::{CompactionStats, CompactionStatus};
-pub use self::definition::{AutoCreatingLookup, TopicCreationSpec};
+pub use self::definition::{TopicAutoCreateLookup, TopicCreationSpec};
 pub use self::metrics::{
-    ClientMetrics, CoreTrafficTotals, MetricValues, SubscriptionMetrics, TopicMetrics,
-    TopicMetricsPage, TopicPaginationCursor, TrafficTotals,
+    MetricValues, PerCoreTrafficTotals, ProducerConsumerMetrics, SubscriptionMetrics, TopicMetrics,
+    TopicMetricsPage, TopicPageToken, TrafficTotals,
 };
 pub use self::policies::{
-    BacklogQuotaKind, BacklogQuotaStats, DispatchRateScope, ExceededDispatchRate, QuotaExceeded,
-    RemoteResourceGroupUsage, ResourceGroupUsage, ThrottleStats,
+    BacklogQuotaKind, BacklogQuotaStats, DispatchRateScope, DispatchThrottleStats,
+    ExceededDispatchRate, QuotaExceeded, RemoteResourceGroupUsage, ResourceGroupUsage,
 };
-pub use self::scheduled::{DelayedEntrySummary, ScheduledEntry};
-pub use self::segment::{InheritedSegmentState, SegmentUsage};
-pub use self::unreadable::{UnreadableScanRequest, UnreadableScanResult};
+pub use self::scheduled::{DelayedEntrySummary, UpcomingDelayedEntry};
+pub use self::segment::{InheritedSegmentState, TopicSegmentUsage};
+pub use self::unreadable::{UnreadableEntryScanRequest, UnreadableEntryScanResult};
 
 pub use super::meter::EntryWriteStats;
 
@@ -70,7 +70,7 @@ pub(crate) struct ExternalAdminCaller {
 #[derive(Debug)]
 pub enum InternalAdminCaller {
     /// A client lookup that auto-creates its topic.
-    Lookup(AutoCreatingLookup),
+    Lookup(TopicAutoCreateLookup),
     /// A session that sent a transaction request, with the session's id for that request.
     #[allow(missing_docs)]
     Session { session: SessionRef, call: u64 },
@@ -161,7 +161,7 @@ pub enum AdminRequest {
     /// One page of the metrics of this core's topics. Answered by [`AdminResponse::Metrics`], which names the next page.
     Metrics {
         /// The start of the page; `None` begins with the first topic.
-        from: Option<TopicPaginationCursor>,
+        from: Option<TopicPageToken>,
         /// Whether to include the metrics of individual producers and consumers.
         clients: bool,
         /// Approximate number of topics, subscriptions and clients to visit for this page of
@@ -179,7 +179,7 @@ pub enum AdminRequest {
         /// The clients and topics to diagnose, and the throttled connections of all cores.
         query: Arc<diagnosis::DiagnosisQuery>,
         /// The start of the page; `None` begins with the first topic.
-        from: Option<TopicPaginationCursor>,
+        from: Option<TopicPageToken>,
     },
     /// Requests the address and client version of these sessions. Answered by [`AdminResponse::Sessions`],
     /// in the same order.
@@ -214,7 +214,7 @@ pub enum AdminRequest {
         /// The call's correlation id.
         id: u64,
         /// The call's result.
-        outcome: calls::PeerQueryResult,
+        outcome: calls::PeerBrokerQueryResult,
     },
     /// Counts the persistent topics of the given namespaces across all cores of this broker.
     /// Answered by [`AdminResponse::Tallies`].
@@ -350,7 +350,7 @@ pub enum TopicRequest {
     },
     /// Finds damaged or missing entries, and optionally marks them as lost. Answered by
     /// [`AdminResponse::Unreadable`].
-    Unreadable(UnreadableScanRequest),
+    Unreadable(UnreadableEntryScanRequest),
     /// Requests the data that decides whether a scalable topic's segment is split, merged or
     /// deleted: [`AdminResponse::Usage`]. Loads an unloaded segment only if necessary.
     Usage,

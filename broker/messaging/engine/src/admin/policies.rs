@@ -149,7 +149,7 @@ impl fmt::Display for ExceededDispatchRate {
 /// Statistics of a subscription's dispatch rate throttling.
 #[derive(Copy, Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ThrottleStats {
+pub struct DispatchThrottleStats {
     /// How often the subscription was throttled, by messages and by bytes: by its own rate, its topic's, and the
     /// broker's. Pulsar has no counter for resource groups, so they count as the broker.
     pub events: [[u64; 2]; 3],
@@ -157,7 +157,7 @@ pub struct ThrottleStats {
     pub held: Option<ExceededDispatchRate>,
 }
 
-impl ThrottleStats {
+impl DispatchThrottleStats {
     /// Counts the start of a throttling event. As in Pulsar, the event counts once for each unit
     /// (messages, bytes) that the rate limits.
     pub(crate) fn count(&mut self, level: DispatchRateScope, in_messages: bool, in_bytes: bool) {
@@ -171,7 +171,7 @@ impl ThrottleStats {
     }
 
     /// Adds the throttling statistics of the same subscription on another partition.
-    pub fn add(&mut self, other: &ThrottleStats) {
+    pub fn add(&mut self, other: &DispatchThrottleStats) {
         let sums = self.events.as_flattened_mut().iter_mut();
         for (sum, more) in sums.zip(other.events.as_flattened()) {
             *sum += more;

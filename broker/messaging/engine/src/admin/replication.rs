@@ -29,7 +29,7 @@ pub fn cursor_name(cluster: &str) -> String {
 /// A replicator that has entries to send, but whose cursor the replication sender is not reading
 /// yet.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PendingReplicator {
+pub struct WaitingReplicator {
     /// The replicated topic.
     pub topic: TopicName,
     /// The target cluster.
@@ -50,10 +50,10 @@ pub struct ReplicatorReport {
     pub dropped: u64,
     /// The state of the topic on the target cluster, if the target has accepted a producer since
     /// the last report.
-    pub greeting: Option<TargetTopicState>,
+    pub greeting: Option<RemoteTopicState>,
 }
 
-/// The key in the metadata of PRODUCER by which a replicator asks for a [`TargetTopicState`].
+/// The key in the metadata of PRODUCER by which a replicator asks for a [`RemoteTopicState`].
 pub const GREETING_WANTED: &str = "vela.replication.greeting";
 /// The PRODUCER metadata key by which a replicator declares that it shares its connection with
 /// other replicators, and can switch to another connection after the error [`SLOWED`].
@@ -67,7 +67,7 @@ pub const SLOWED: &str =
 /// producer name in PRODUCER_SUCCESS.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct TargetTopicState {
+pub struct RemoteTopicState {
     /// The topic's creation time on the target cluster; `None` if the target is Pulsar, or a Vela
     /// broker that does not accept acknowledgments that name entries by their position in the
     /// cluster where they were published.
@@ -76,7 +76,7 @@ pub struct TargetTopicState {
     pub last: Option<Position>,
 }
 
-impl TargetTopicState {
+impl RemoteTopicState {
     pub(crate) fn after(self, name: &str) -> String {
         format!("{name}\n{}", serde_json::json!(self))
     }

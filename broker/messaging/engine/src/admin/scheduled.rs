@@ -11,7 +11,7 @@ pub struct DelayedEntrySummary {
     /// bound (inclusive) and this bound. A final element counts all later entries.
     pub counts: Vec<u64>,
     /// The earliest delayed entries that were found, in order of delivery time.
-    pub next: Vec<ScheduledEntry>,
+    pub next: Vec<UpcomingDelayedEntry>,
     /// False if the backlog was too large to count. The counts may then include acknowledged
     /// entries, and may miss entries that are not in the on-disk delivery time index yet.
     pub exact: bool,
@@ -19,7 +19,7 @@ pub struct DelayedEntrySummary {
 
 /// A delayed entry that is not due yet.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd, Serialize, Deserialize)]
-pub struct ScheduledEntry {
+pub struct UpcomingDelayedEntry {
     /// The entry's delivery time, in milliseconds since the Unix epoch.
     pub deliver_at_ms: u64,
     /// The entry's position.

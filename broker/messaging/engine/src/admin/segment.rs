@@ -7,7 +7,7 @@ use crate::layout::scalable::scaling::TrafficCounts;
 /// The data that decides whether a segment of a scalable topic is split, merged or deleted.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct SegmentUsage {
+pub struct TopicSegmentUsage {
     /// The traffic counters of the scalable topic's segment since it was loaded.
     pub traffic: TrafficCounts<u64>,
     /// Whether the scalable topic's segment is terminated and rejects new messages.

@@ -107,7 +107,7 @@ pub enum TransactionResponse {
     NotFound(String),
     /// The transaction has already ended with an outcome that conflicts with the request.
     WrongState(String),
-    Coordinator(Box<CoordinatorStats>),
+    Coordinator(Box<TxnCoordinatorStats>),
     /// The state of a transaction: `active` is set until it is complete, and `is_committed` once it
     /// is known to have ended.
     Transaction {
@@ -121,7 +121,7 @@ pub enum TransactionResponse {
 /// The statistics of a transaction coordinator. The counters reset when the coordinator's shard is
 /// loaded.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct CoordinatorStats {
+pub struct TxnCoordinatorStats {
     /// The highest transaction sequence number assigned so far.
     pub last: u64,
     /// The outcomes of transactions up to this sequence number may have been discarded.
@@ -165,14 +165,14 @@ impl TopicTransactionCounts {
     }
 }
 
-/// The upper bounds of the histogram buckets of [`CoordinatorMetrics::durations`], in milliseconds.
+/// The upper bounds of the histogram buckets of [`TxnCoordinatorMetrics::durations`], in milliseconds.
 pub(crate) const DURATIONS_MS: [u64; 13] = [
     10, 20, 50, 100, 500, 1000, 5000, 15_000, 30_000, 60_000, 300_000, 1_500_000, 3_000_000,
 ];
 
 /// The metrics of a transaction coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CoordinatorMetrics {
+pub struct TxnCoordinatorMetrics {
     /// Number of transactions that are not complete yet.
     pub active: u64,
     /// Time when the oldest active transaction was opened, in milliseconds since the Unix epoch; 0

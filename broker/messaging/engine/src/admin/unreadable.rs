@@ -7,7 +7,7 @@ use vela_log::given_up::SkippedEntryRange;
 
 /// One step of the search for unreadable entries. A step is safe to retry.
 #[derive(Copy, Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
-pub struct UnreadableScanRequest {
+pub struct UnreadableEntryScanRequest {
     /// The exclusive start position of the search.
     pub after: Position,
     /// The inclusive end position of the search.
@@ -22,13 +22,13 @@ pub struct UnreadableScanRequest {
 /// The result of one step of the search for unreadable entries. If the step marked entries as lost,
 /// that change is already committed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct UnreadableScanResult {
+pub struct UnreadableEntryScanResult {
     /// The ranges of damaged or missing entries, including entries that were marked as lost
     /// earlier.
     pub runs: Vec<SkippedEntryRange>,
     /// The next search step, if any. The same step is returned while the disk or the object store
     /// keeps failing.
-    pub next: Option<UnreadableScanRequest>,
+    pub next: Option<UnreadableEntryScanRequest>,
     /// The reason why the search for unreadable entries has ended early, if it has.
     pub obstacle: Option<String>,
 }

@@ -39,13 +39,13 @@ pub struct ShardStats {
     /// Total size of the segment files of the shard's write-ahead log, in bytes.
     pub segment_bytes: u64,
     /// Statistics of the shard's on-disk tables of older entries.
-    pub tables: TableStats,
+    pub tables: SortedTableStats,
 }
 
 /// Statistics of a shard's sorted on-disk tables of older entries, and of the pending background
 /// jobs that build and merge those tables.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct TableStats {
+pub struct SortedTableStats {
     /// The number of sorted tables, which store the shard's older entries on disk.
     pub tables: u64,
     /// Total size of the sorted tables' index files and data files, in bytes.
@@ -59,7 +59,7 @@ pub struct TableStats {
 }
 
 impl CommitLog {
-    pub(crate) fn stats(&self, tables: TableStats) -> ShardStats {
+    pub(crate) fn stats(&self, tables: SortedTableStats) -> ShardStats {
         let state = match &self.failure {
             None if self.is_disk_space_low() => ShardHealth::ShortOfRoom,
             None => ShardHealth::Writable,

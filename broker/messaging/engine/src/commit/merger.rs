@@ -2,7 +2,7 @@
 //! unneeded files.
 //!
 //! Every decision is based on a scan of the shard's in-memory entry index
-//! ([`MemoryIndexScanState`]). Job results are applied only between two scans, so each scan sees a
+//! ([`EntryIndexScanState`]). Job results are applied only between two scans, so each scan sees a
 //! consistent set of tables. The actions that follow a scan are in [`decisions`].
 
 mod catalogs;
@@ -19,16 +19,17 @@ use vela_base::invariant::{broken, invariant};
 use vela_log::block::PAGE;
 use vela_log::sorted::policy::FAN_IN;
 use vela_log::sorted::{
-    BlockFilePosition, FirstRetainedPositionMap, ShardFileId, TableJobReport, TableListChange,
+    BlockOffsetInFile, FirstRetainedPositionMap, ShardFileId, SortedTableJobReport,
+    SortedTablesChange,
 };
 use vela_log::wal::{WalError, WalSegment};
 use vela_log::{LogRecord, Position, TopicId};
 
 use self::job_slot::BackgroundJobState;
 use super::CommitLog;
-use super::health::TableStats;
+use super::health::SortedTableStats;
 use super::retired::PendingFileDeletions;
-use super::survey::{MemoryIndexScanState, MemoryIndexStats, SortPlan};
+use super::survey::{EntryIndexScanState, InMemoryEntryIndexStats, SortedTableBuildPlan};
 use crate::context::EngineContext;
 use crate::settings::Settings;
 use crate::time::Now;
@@ -49,7 +50,7 @@ const TABLES_MAX: usize = 1024;
 /// Schedules one shard's background jobs that sort the log into on-disk tables and merge those tables. Moves between
 /// cores with the shard, including running jobs. Times are monotonic.
 #[derive(Debug, Default)]
-pub(crate) struct SortMergeScheduler {
+pub(crate) struct SortedTableJobScheduler {
     /// Closed log segments that a checkpoint covers. Only the message entries in these segments are
     /// still needed.
     segments: Vec<WalSegment>,
@@ -59,7 +60,7 @@ pub(crate) struct SortMergeScheduler {
     checkpointed: u64,
     retired: PendingFileDeletions,
     /// The running scan of the shard's in-memory entry index.
-    pub(crate) survey: Option<MemoryIndexScanState>,
+    pub(crate) survey: Option<EntryIndexScanState>,
     wants_survey: bool,
     /// Whether the next scan of the in-memory entry index (survey) also looks for reclaimable space in the sorted
     /// tables.
@@ -73,7 +74,7 @@ pub(crate) struct SortMergeScheduler {
 
     intake: intake::LogGrowthRate,
     sort: BackgroundJobState,
-    small_sorts: small_sorts::SmallSortDeadline,
+    small_sorts: small_sorts::SmallSortJobDeadline,
     /// The log blocks that the running job is sorting into a table, and the oldest block that the
     /// in-memory entry index refers to and that the job does not include.
     sorting: Option<(RangeInclusive<u64>, u64)>,
@@ -81,7 +82,7 @@ pub(crate) struct SortMergeScheduler {
     /// into a table, and that job's number.
     unapplied: (VecDeque<(TopicId, Position)>, u64),
     /// The position in the log files at which the last background sort job ended.
-    resume: BlockFilePosition,
+    resume: BlockOffsetInFile,
     /// The oldest log block that the in-memory entry index may still refer to.
     oldest: u64,
     /// Maximum number of log blocks, starting at `oldest`, that one background job sorts into a
@@ -119,7 +120,7 @@ pub(crate) struct SortMergeScheduler {
     stopped: bool,
 }
 
-impl SortMergeScheduler {
+impl SortedTableJobScheduler {
     /// Creates the scheduler for a shard whose in-memory entry index has `extents` items, for example after startup.
     pub(crate) fn new(extents: usize) -> Self {
         Self {
@@ -228,7 +229,11 @@ impl SortMergeScheduler {
 
     /// Records the result of a finished background job: a sort of the log into a table if `is_sort`, otherwise a table
     /// merge or a recount of the tables' live bytes.
-    pub(crate) fn job_ended(&mut self, is_sort: bool, outcome: Result<TableJobReport, WalError>) {
+    pub(crate) fn job_ended(
+        &mut self,
+        is_sort: bool,
+        outcome: Result<SortedTableJobReport, WalError>,
+    ) {
         let slot = if is_sort {
             &mut self.sort
         } else {
@@ -340,7 +345,7 @@ impl SortMergeScheduler {
 
     fn take_report(
         &mut self,
-        report: TableJobReport,
+        report: SortedTableJobReport,
         commits: &mut CommitLog,
         cx: &mut EngineContext,
         now: Now,
@@ -379,7 +384,7 @@ impl SortMergeScheduler {
         self.wants_survey = true;
     }
 
-    fn change_tables(&mut self, change: TableListChange, commits: &mut CommitLog) {
+    fn change_tables(&mut self, change: SortedTablesChange, commits: &mut CommitLog) {
         let removed = match commits.log.change_tables(&change) {
             Ok(removed) => removed,
             Err(damage) => return broken!("shard {}: {damage}", commits.number),
@@ -440,7 +445,7 @@ impl SortMergeScheduler {
             self.window = FIRST_WINDOW;
         }
         let sorts = self.can_sort(commits, settings) && goal >= self.oldest.max(1);
-        let plan = sorts.then(|| SortPlan {
+        let plan = sorts.then(|| SortedTableBuildPlan {
             upto: goal.min(self.oldest + self.window - 1),
             due: 0,
             most: commits.log.config().extents.div_ceil(3),
@@ -454,19 +459,19 @@ impl SortMergeScheduler {
         if !self.merge.is_running {
             commits.purge.clear();
         }
-        let unused = |segment: &WalSegment| (segment.clone(), MemoryIndexStats::default());
+        let unused = |segment: &WalSegment| (segment.clone(), InMemoryEntryIndexStats::default());
         commits.idle.to_survey = commits.idle().unsorted().clone();
         let idle = commits.idle();
-        self.survey = Some(MemoryIndexScanState {
+        self.survey = Some(EntryIndexScanState {
             idle: idle.snapshot(),
             newest_packed: 0,
             topics: 0..commits.next_topic,
             segments: self.segments.iter().map(unused).collect(),
             aged: self.checks[0],
             oldest: committed + 1,
-            needed: MemoryIndexStats::default(),
-            needed_aged: MemoryIndexStats::default(),
-            consumed_aged: MemoryIndexStats::default(),
+            needed: InMemoryEntryIndexStats::default(),
+            needed_aged: InMemoryEntryIndexStats::default(),
+            consumed_aged: InMemoryEntryIndexStats::default(),
             extents: 0,
             added: commits.index.added,
             sorted_bytes: idle.sorted_bytes(),
@@ -534,12 +539,12 @@ impl SortMergeScheduler {
         };
     }
 
-    pub(crate) fn stats(&self, commits: &CommitLog) -> TableStats {
+    pub(crate) fn stats(&self, commits: &CommitLog) -> SortedTableStats {
         let tables = commits.log.tables().all();
         let sources = tables.iter().flat_map(|table| &table.sources);
         let indexes = tables.iter().map(|table| table.index_bytes());
         let catalogs = commits.log.tables().catalogs().map(|(_, bytes)| bytes);
-        TableStats {
+        SortedTableStats {
             tables: tables.len() as u64,
             file_bytes: sources
                 .map(|source| source.bytes)

@@ -24,25 +24,25 @@ use vela_proto::ServerError;
 
 use self::catch_up::CatchUpReadBudget;
 pub(crate) use self::checkpoint::{Checkpoint, CheckpointedTopicState};
-pub use self::health::{ShardHealth, ShardStats, TableStats};
+pub use self::health::{ShardHealth, ShardStats, SortedTableStats};
 use self::idle::IdleTopicLoader;
 pub(crate) use self::idle::TopicLoadAction;
-pub(crate) use self::merger::SortMergeScheduler;
+pub(crate) use self::merger::SortedTableJobScheduler;
 pub(crate) use self::offload::ShardOffloadState;
-pub(crate) use self::survey::MemoryIndexScanState;
+pub(crate) use self::survey::EntryIndexScanState;
 use self::write_times::BlockWriteHistory;
 use super::admin;
 use super::idle_totals::ShardIdleTopicStats;
 use super::keys::{ProducerKey, TopicKey};
 use super::message::{
-    ClientEvent, ClientRef, PublishReceipt, SendId, SessionRef, StaticServerError,
+    ClientRef, ProducerConsumerEvent, PublishReceipt, SendCommandId, SessionRef, StaticServerError,
 };
-use super::runs::BatchVecPool;
+use super::runs::ReusableVecPool;
 use vela_base::invariant::{broken, invariant, subtract};
 use vela_log::transactions::{TxnId, TxnStateChange};
 use vela_log::wal::{DiskSpaceState, OffloadCandidates, WalError};
 use vela_log::{
-    AckedId, BlockEntryRange, CursorId, LogRecord, Position, ShardLog, TopicId, TopicState,
+    AckedId, CursorId, EntryRangeInBlock, LogRecord, Position, ShardLog, TopicId, TopicState,
 };
 
 /// Approximate maximum number of message ids and ack set words in one `Acked` log record. This is far below the record size limit.
@@ -71,7 +71,7 @@ pub(crate) enum AfterCommitAction {
     },
     /// Send the error for a rejected SEND, in order with the producer's receipts.
     Refused {
-        send: SendId,
+        send: SendCommandId,
         topic: TopicKey,
         producer: ProducerKey,
         refusal: StaticServerError,
@@ -110,7 +110,7 @@ pub(crate) enum AfterCommitResponse {
     /// The response to PRODUCER, SUBSCRIBE, or the closing of a producer or consumer.
     Client {
         client: ClientRef,
-        event: ClientEvent,
+        event: ProducerConsumerEvent,
     },
     /// The response to an ACK that requested a receipt.
     Acked {
@@ -157,7 +157,7 @@ impl AfterCommitResponse {
 /// The size of a shard's in-memory entry index, in extents (a topic's consecutive entries in one log block). Trimmed
 /// extents are subtracted only after the next scan of the index.
 #[derive(Debug)]
-pub(crate) struct MemoryIndexSize {
+pub(crate) struct InMemoryEntryIndexSize {
     /// Total number of items (a topic's consecutive entries in one log block) ever added to the in-memory entry index.
     pub(crate) added: usize,
     removed: usize,
@@ -168,7 +168,7 @@ pub(crate) struct MemoryIndexSize {
     charge: Charge,
 }
 
-impl MemoryIndexSize {
+impl InMemoryEntryIndexSize {
     pub(crate) fn new(extents: usize) -> Self {
         Self {
             added: extents,
@@ -190,7 +190,7 @@ impl MemoryIndexSize {
 
     /// Returns the memory use of the in-memory entry index in bytes, including the spare capacity of its queues.
     fn bytes(&self) -> u64 {
-        (self.extents() * size_of::<BlockEntryRange>() * 3 / 2) as u64
+        (self.extents() * size_of::<EntryRangeInBlock>() * 3 / 2) as u64
     }
 
     /// Removes the size limit of the in-memory entry index, because no further background sort job will run to shrink
@@ -236,7 +236,7 @@ pub(crate) struct CommitLog {
     /// How much free space the disk has.
     pub(crate) space: DiskSpaceState,
     pub(crate) disk: full_disk::FullDiskTracker,
-    pub(crate) index: MemoryIndexSize,
+    pub(crate) index: InMemoryEntryIndexSize,
     pub(crate) offload: ShardOffloadState,
     schedules: schedules::DelayIndexRequests,
     pub(crate) purge: purge::PurgeCandidateTopics,
@@ -283,7 +283,7 @@ impl CommitLog {
             readers_expected_until: 0,
             space: DiskSpaceState::Ok,
             disk: full_disk::FullDiskTracker::default(),
-            index: MemoryIndexSize::new(0),
+            index: InMemoryEntryIndexSize::new(0),
             offload: ShardOffloadState::default(),
             schedules: schedules::DelayIndexRequests::default(),
             purge: purge::PurgeCandidateTopics::default(),
@@ -384,7 +384,7 @@ impl CommitLog {
         topic: TopicKey,
         producer: ProducerKey,
         receipt: PublishReceipt,
-        runs: &mut BatchVecPool<PublishReceipt>,
+        runs: &mut ReusableVecPool<PublishReceipt>,
         now_ms: u64,
     ) {
         let client = receipt.send.client;

@@ -23,12 +23,12 @@ const SORT_TOPICS_MAX: usize = 65_536;
 /// A count of extents (a topic's consecutive entries in one log block), and the bytes of their
 /// entries.
 #[derive(Copy, Clone, Debug, Default)]
-pub(super) struct MemoryIndexStats {
+pub(super) struct InMemoryEntryIndexStats {
     pub(super) extents: usize,
     pub(super) bytes: u64,
 }
 
-impl MemoryIndexStats {
+impl InMemoryEntryIndexStats {
     fn add(&mut self, bytes: u32) {
         self.extents += 1;
         self.bytes += u64::from(bytes);
@@ -38,7 +38,7 @@ impl MemoryIndexStats {
 /// The extents (a topic's consecutive entries in one log block) that the next background sort job
 /// moves into a sorted table.
 #[derive(Debug)]
-pub(super) struct SortPlan {
+pub(super) struct SortedTableBuildPlan {
     /// The last log block whose entries the background job moves into the sorted table.
     pub(super) upto: u64,
     /// Number of extents (a topic's consecutive entries in one log block) in the blocks up to
@@ -59,7 +59,7 @@ pub(super) struct SortPlan {
 /// The state of an incremental scan of a shard's in-memory entry index, which drives background
 /// sort jobs, table merges and file deletion.
 #[derive(Debug)]
-pub(crate) struct MemoryIndexScanState {
+pub(crate) struct EntryIndexScanState {
     /// The ids of the topics that the scan of the in-memory entry index has yet to visit. Newer
     /// topics have no entries in the log blocks that were committed when the scan began.
     pub(crate) topics: Range<TopicId>,
@@ -69,7 +69,7 @@ pub(crate) struct MemoryIndexScanState {
     pub(super) newest_packed: u64,
     /// The closed log segment files, oldest first, each with the amount of its live data that is
     /// not in a sorted table yet.
-    pub(super) segments: Vec<(WalSegment, MemoryIndexStats)>,
+    pub(super) segments: Vec<(WalSegment, InMemoryEntryIndexStats)>,
     /// Log blocks up to this one are old enough to be sorted into on-disk tables.
     pub(super) aged: u64,
     /// The oldest log block with entries that are not in a sorted table yet, or the first block
@@ -77,16 +77,16 @@ pub(crate) struct MemoryIndexScanState {
     pub(super) oldest: u64,
     /// The entries in the in-memory index that a subscription or a retention policy needs: in
     /// total, and those old enough to sort into tables.
-    pub(super) needed: MemoryIndexStats,
-    pub(super) needed_aged: MemoryIndexStats,
+    pub(super) needed: InMemoryEntryIndexStats,
+    pub(super) needed_aged: InMemoryEntryIndexStats,
     /// The entries in the in-memory index that are old enough to sort into tables, but that no
     /// subscription or retention policy needs.
-    pub(super) consumed_aged: MemoryIndexStats,
+    pub(super) consumed_aged: InMemoryEntryIndexStats,
     /// Total number of items in the in-memory entry index (a topic's consecutive entries in one log
     /// block), counting each topic when the scan visited it.
     pub(super) extents: usize,
     /// The number of items ever added to the in-memory entry index
-    /// ([`MemoryIndexSize::added`](super::MemoryIndexSize::added)) when the scan began.
+    /// ([`InMemoryEntryIndexSize::added`](super::InMemoryEntryIndexSize::added)) when the scan began.
     pub(super) added: usize,
     /// Bytes of the visited topics' entries that are stored in sorted tables.
     pub(super) sorted_bytes: u64,
@@ -96,10 +96,10 @@ pub(crate) struct MemoryIndexScanState {
     /// The first retained position of each topic, collected for the next merge of sorted tables;
     /// `None` while a merge is running.
     pub(super) floors: Option<FirstRetainedPositionMap>,
-    pub(super) plan: Option<SortPlan>,
+    pub(super) plan: Option<SortedTableBuildPlan>,
 }
 
-impl MemoryIndexScanState {
+impl EntryIndexScanState {
     /// Whether a topic's consumed entries are to be trimmed before the scan of the in-memory entry
     /// index visits the topic.
     pub(crate) fn trims(&self) -> bool {

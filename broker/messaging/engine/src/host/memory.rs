@@ -1,7 +1,7 @@
 //! Resumes the consumers that wait for memory to buffer their deliveries, and reclaims memory from
 //! subscriptions.
 
-use super::AttachedShardRegistry;
+use super::PerCoreShardRegistry;
 use crate::context::{EngineContext, POLL_WORK};
 use crate::message::{ConnectionOutputRef, LivenessProbeRequester, SessionMessage};
 use crate::subscription::{delayed, memory};
@@ -17,7 +17,7 @@ const RECLAIMED_PER_TURN: usize = 8;
 /// The time after which an idle buffer of the log is freed, in milliseconds.
 const UNUSED_BUFFER_MS: u64 = 10_000;
 
-impl AttachedShardRegistry {
+impl PerCoreShardRegistry {
     /// Adapts buffer pools and limits to the memory that is currently available.
     pub(crate) fn follow_account(&mut self, engine: &EngineContext, now: Now) {
         if now.ms >= self.buffers_checked_ms + UNUSED_BUFFER_MS {

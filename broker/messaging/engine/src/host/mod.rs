@@ -19,17 +19,17 @@ use vela_base::rates::RateLimiterProvider;
 use vela_log::block::BufferPool;
 
 use self::reads::ReadMemoryPools;
-use self::waiting::PendingClientOpenQueue;
+use self::waiting::PendingTopicAttachQueue;
 use crate::cluster::BrokerId;
 use crate::context::{EngineContext, POLL_WORK};
 use crate::contract::EngineStats;
-use crate::grace::PolicyGraceTimer;
-use crate::limits::CoreLimits;
-use crate::message::{CoreId, ShardId, ShardMessage, ShardRoute, TopicCommand};
+use crate::grace::PolicyGracePeriodTimer;
+use crate::limits::PerCoreLimiters;
+use crate::message::{CoreId, ShardAndCoreId, ShardId, ShardMessage, TopicCommand};
 use crate::namespaces::NamespaceTracker;
 use crate::parts::ShardParts;
 use crate::shard::{
-    PeriodicCheckIntervals, PolicyChangeScope, Shard, ShardContext, ShardDestination,
+    PeriodicCheckIntervals, PolicyChangeScope, Shard, ShardContext, ShardMoveDestination,
     ShardResourceUsage, SharedShardState, definitions, unload_unused,
 };
 use crate::subscription::ORPHAN_MS;
@@ -48,16 +48,16 @@ const UNLOADS_PER_TURN: usize = 64;
 const RELEASES_PER_TURN: usize = 256;
 
 /// A shard that is attached to this core, with its scheduling state.
-struct AttachedShard {
+struct ShardOnCpuCore {
     shard: Shard,
     /// `None` while the shard has work in this event loop iteration. Otherwise the shard's next timer deadline, and its
     /// resource usage as included in the total of all inactive shards (`resting_load`).
     resting: Option<(Option<u64>, ShardResourceUsage)>,
 }
 
-pub(crate) struct AttachedShardRegistry {
+pub(crate) struct PerCoreShardRegistry {
     /// The attached shards, indexed by shard number.
-    shards: Vec<Option<Box<AttachedShard>>>,
+    shards: Vec<Option<Box<ShardOnCpuCore>>>,
     active: Vec<ShardId>,
     /// The next timer deadline of each inactive (resting) shard, in monotonic milliseconds.
     wakeups: BTreeSet<(u64, ShardId)>,
@@ -74,11 +74,11 @@ pub(crate) struct AttachedShardRegistry {
     /// way to this core.
     parked: VecDeque<(ShardId, ShardMessage)>,
     /// In a cluster, the producers and consumers whose shards have not arrived at this broker yet.
-    pub(crate) waiting: PendingClientOpenQueue,
+    pub(crate) waiting: PendingTopicAttachQueue,
     /// Whether settings or policies have changed since the core's limits and the intervals of
     /// periodic topic checks were set.
     stale: bool,
-    grace: PolicyGraceTimer,
+    grace: PolicyGracePeriodTimer,
     /// Number of log block reads that the running metrics scrape has requested to determine backlog ages.
     age_reads: usize,
     log_budget: usize,
@@ -86,9 +86,9 @@ pub(crate) struct AttachedShardRegistry {
     clock: Now,
 }
 
-impl AttachedShardRegistry {
+impl PerCoreShardRegistry {
     pub(crate) fn new(shards: u32, log_budget: usize, rates: Arc<dyn RateLimiterProvider>) -> Self {
-        AttachedShardRegistry {
+        PerCoreShardRegistry {
             shards: (0..shards).map(|_| None).collect(),
             active: Vec::new(),
             wakeups: BTreeSet::new(),
@@ -98,7 +98,7 @@ impl AttachedShardRegistry {
             reads: ReadMemoryPools::default(),
             reclaims: false,
             common: SharedShardState {
-                limits: CoreLimits::new(rates),
+                limits: PerCoreLimiters::new(rates),
                 namespaces: NamespaceTracker::default(),
                 intervals: PeriodicCheckIntervals::default(),
                 merge_work: 0,
@@ -106,9 +106,9 @@ impl AttachedShardRegistry {
                 quota_checks: Histogram::default(),
             },
             parked: VecDeque::new(),
-            waiting: PendingClientOpenQueue::default(),
+            waiting: PendingTopicAttachQueue::default(),
             stale: true,
-            grace: PolicyGraceTimer::default(),
+            grace: PolicyGracePeriodTimer::default(),
             age_reads: 0,
             log_budget,
             clock: Now::default(),
@@ -213,7 +213,7 @@ impl AttachedShardRegistry {
         }
         parts.log.share_buffers(&mut self.buffers);
         let shard = Shard::new(parts, self.log_budget);
-        *slot = Some(Box::new(AttachedShard {
+        *slot = Some(Box::new(ShardOnCpuCore {
             shard,
             resting: None,
         }));
@@ -236,7 +236,7 @@ impl AttachedShardRegistry {
             None => Err(format!("core {core} does not have shard {number}")),
             Some(_) if to >= cores => Err(format!("there is no core {to}: the broker has {cores}")),
             Some((shard, _)) if to == core && !shard.is_draining() => Ok(()),
-            Some((shard, mut cx)) => shard.begin_drain(&mut cx, ShardDestination::Core(to)),
+            Some((shard, mut cx)) => shard.begin_drain(&mut cx, ShardMoveDestination::Core(to)),
         }
     }
 
@@ -252,7 +252,7 @@ impl AttachedShardRegistry {
         let core = engine.core;
         match self.enter(engine, number, now) {
             None => Err(format!("core {core} does not have shard {number}")),
-            Some((shard, mut cx)) => shard.begin_drain(&mut cx, ShardDestination::Broker(to)),
+            Some((shard, mut cx)) => shard.begin_drain(&mut cx, ShardMoveDestination::Broker(to)),
         }
     }
 
@@ -267,7 +267,7 @@ impl AttachedShardRegistry {
     ) {
         match self.enter(engine, number, now) {
             Some((shard, mut cx)) => shard.command(&mut cx, command),
-            None if number == ShardRoute::WAITING => self.waiting.add(engine, command, now),
+            None if number == ShardAndCoreId::WAITING => self.waiting.add(engine, command, now),
             None => answer_unknown(engine, command),
         }
     }
@@ -580,14 +580,14 @@ impl AttachedShardRegistry {
 
 /// Hands a moving shard that has finished its writes to the runtime for its next core, or drops it
 /// if it goes to another broker.
-fn hand_out(engine: &mut EngineContext, parts: ShardParts, to: ShardDestination) {
+fn hand_out(engine: &mut EngineContext, parts: ShardParts, to: ShardMoveDestination) {
     let number = parts.number();
     match to {
-        ShardDestination::Core(core) => {
+        ShardMoveDestination::Core(core) => {
             engine.routing.depart(number, core);
             engine.effects.detached.push((core, parts));
         }
-        ShardDestination::Broker(_) => {
+        ShardMoveDestination::Broker(_) => {
             engine.routing.dismiss(number);
             engine.effects.released.push(number);
             engine.announce_shards();

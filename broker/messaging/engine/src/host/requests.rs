@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
-use super::AttachedShardRegistry;
+use super::PerCoreShardRegistry;
 use crate::admin::diagnosis::{DiagnosisFindingsPage, DiagnosisQuery};
 use crate::admin::{
     AdminRequest, AdminResponder, AdminResponse, ShardTopicList, TopicMetricsPage, TopicNameRange,
-    TopicPaginationCursor,
+    TopicPageToken,
 };
 use crate::context::EngineContext;
 use crate::message::{
-    ClusterTaskMessage, SessionMessage, SessionRef, ShardId, ShardMessage, ShardRoute,
+    ClusterComponentMessage, SessionMessage, SessionRef, ShardAndCoreId, ShardId, ShardMessage,
     TopicListScope,
 };
 use crate::name::{TopicDomain, shard_of_stored};
@@ -39,8 +39,8 @@ const PAGE_READS: usize = 8;
 /// Pages are ordered by shard number, then by topic name.
 fn remaining<'a>(
     engine: &EngineContext,
-    from: Option<&'a TopicPaginationCursor>,
-) -> impl Iterator<Item = (ShardId, Option<&'a TopicPaginationCursor>)> + use<'a> {
+    from: Option<&'a TopicPageToken>,
+) -> impl Iterator<Item = (ShardId, Option<&'a TopicPageToken>)> + use<'a> {
     let shards = engine.routing.shards();
     let first = from.map_or(0, |from| shard_of_stored(&from.topic, shards));
     (first..shards).map(move |number| (number, from.filter(|_| number == first)))
@@ -60,7 +60,7 @@ fn shard_of(request: &AdminRequest, shards: u32) -> Option<ShardId> {
     }
 }
 
-impl AttachedShardRegistry {
+impl PerCoreShardRegistry {
     /// Delivers a message to its shard. If the shard is moving or has moved, a request is queued or
     /// forwarded, and other messages are dropped.
     pub(crate) fn deliver(
@@ -134,7 +134,7 @@ impl AttachedShardRegistry {
             ShardMessage::Admin { ref responder, .. }
                 if responder.is_engine() && engine.is_on_other_broker(shard) =>
             {
-                engine.post_for_peers(ClusterTaskMessage::Shard(request))
+                engine.post_for_peers(ClusterComponentMessage::Shard(request))
             }
             ShardMessage::Admin { responder, .. } if engine.is_on_other_broker(shard) => {
                 engine.answer(responder, AdminResponse::NotOwner)
@@ -142,10 +142,10 @@ impl AttachedShardRegistry {
             ShardMessage::FindTopic { .. } | ShardMessage::SchemaOfTopic { .. }
                 if !engine.routing.is_here(shard) =>
             {
-                engine.post_for_peers(ClusterTaskMessage::Shard(request))
+                engine.post_for_peers(ClusterComponentMessage::Shard(request))
             }
             request if core != engine.core => {
-                engine.post_to_shard(ShardRoute { core, shard }, request)
+                engine.post_to_shard(ShardAndCoreId { core, shard }, request)
             }
             ShardMessage::Admin { responder, .. } if self.parked.len() >= MAX_PARKED => {
                 let text =
@@ -316,7 +316,7 @@ impl AttachedShardRegistry {
     fn metrics(
         &mut self,
         engine: &mut EngineContext,
-        from: Option<&TopicPaginationCursor>,
+        from: Option<&TopicPageToken>,
         clients: bool,
         units: usize,
         now: Now,
@@ -355,7 +355,7 @@ impl AttachedShardRegistry {
         &self,
         cx: &EngineContext,
         query: &DiagnosisQuery,
-        from: Option<&TopicPaginationCursor>,
+        from: Option<&TopicPageToken>,
         now: Now,
     ) -> DiagnosisFindingsPage {
         let limits = &self.common.limits;

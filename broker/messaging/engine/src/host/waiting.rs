@@ -1,6 +1,6 @@
 //! Producers and consumers that wait for their shard to arrive at this broker of a cluster.
 //!
-//! Such a client has the route [`ShardRoute::waiting`], so its commands are queued here in order, on the
+//! Such a client has the route [`ShardAndCoreId::waiting`], so its commands are queued here in order, on the
 //! core of its session. Once the shard is attached, the client gets its real route, and its open
 //! request and queued commands are forwarded to the shard.
 
@@ -11,24 +11,26 @@ use vela_proto::ServerError;
 
 use crate::admin::calls::WAIT_MS;
 use crate::context::EngineContext;
-use crate::message::{ClientKey, ClientRef, EngineMessage, ShardId, ShardRoute, TopicCommand};
+use crate::message::{
+    ClientRef, EngineMessage, ProducerConsumerKey, ShardAndCoreId, ShardId, TopicCommand,
+};
 use crate::time::Now;
-use crate::topic::clients::{ClientOpenRequest, ShardClientRegistry};
+use crate::topic::clients::{ProducerConsumerRegistry, TopicAttachRequest};
 
 /// Maximum number of producer and consumer open requests that may wait on a core. Further requests
 /// are rejected, and their clients repeat the topic lookup.
 const MAX_OPENINGS: usize = 50_000;
 
-struct PendingClientOpen {
+struct PendingTopicAttach {
     client: ClientRef,
     shard: ShardId,
-    opening: ClientOpenRequest,
+    opening: TopicAttachRequest,
     /// The deadline at which the waiting PRODUCER or SUBSCRIBE request is rejected, in monotonic
     /// milliseconds.
     until: u64,
 }
 
-impl PendingClientOpen {
+impl PendingTopicAttach {
     fn owner(&self) -> Owner {
         Owner::tenant(self.opening.topic().tenant())
     }
@@ -37,23 +39,23 @@ impl PendingClientOpen {
 /// The producers and consumers of one core that are waiting for their shard to arrive at this
 /// broker.
 #[derive(Default)]
-pub(crate) struct PendingClientOpenQueue {
+pub(crate) struct PendingTopicAttachQueue {
     /// The pending PRODUCER and SUBSCRIBE requests. Within a session, the keys sort in the order of
     /// the requests.
-    openings: BTreeMap<ClientKey, PendingClientOpen>,
+    openings: BTreeMap<ProducerConsumerKey, PendingTopicAttach>,
     shares: FixedShares<MAX_OPENINGS>,
     /// The commands that the waiting clients sent after their PRODUCER or SUBSCRIBE.
-    commands: ShardClientRegistry,
+    commands: ProducerConsumerRegistry,
 }
 
-impl PendingClientOpenQueue {
+impl PendingTopicAttachQueue {
     /// Queues a command of a producer or consumer that waits for its shard to arrive at this
-    /// broker, and so has the route [`ShardRoute::waiting`].
+    /// broker, and so has the route [`ShardAndCoreId::waiting`].
     pub(super) fn add(&mut self, cx: &mut EngineContext, command: TopicCommand, now: Now) {
         let client = command.client();
         let opening = match command {
-            TopicCommand::OpenProducer { open, .. } => ClientOpenRequest::Producer(open),
-            TopicCommand::OpenConsumer { open, .. } => ClientOpenRequest::Consumer(open),
+            TopicCommand::OpenProducer { open, .. } => TopicAttachRequest::Producer(open),
+            TopicCommand::OpenConsumer { open, .. } => TopicAttachRequest::Consumer(open),
             command => {
                 self.commands.queue(cx, command);
                 // A close command has cancelled the pending PRODUCER or SUBSCRIBE.
@@ -65,7 +67,7 @@ impl PendingClientOpenQueue {
                 return;
             }
         };
-        let waiter = PendingClientOpen {
+        let waiter = PendingTopicAttach {
             client,
             shard: opening.topic().shard(cx.routing.shards()),
             opening,
@@ -87,14 +89,14 @@ impl PendingClientOpenQueue {
         &mut self,
         cx: &mut EngineContext,
         now: Now,
-        mut reroute: impl FnMut(ClientRef, ShardRoute),
+        mut reroute: impl FnMut(ClientRef, ShardAndCoreId),
     ) {
         // First collect the waiting clients' commands that are still in the core's message queue,
         // because none may be in transit when a client is routed to its shard.
         let mut late = Vec::new();
         for message in std::mem::take(&mut cx.local) {
             match message {
-                EngineMessage::Topic(ShardRoute::WAITING, command) => late.push(command),
+                EngineMessage::Topic(ShardAndCoreId::WAITING, command) => late.push(command),
                 other => cx.local.push_back(other),
             }
         }
@@ -108,10 +110,10 @@ impl PendingClientOpenQueue {
                 let route = cx.routing.route(waiter.opening.topic());
                 reroute(client, route);
                 let opening = match waiter.opening {
-                    ClientOpenRequest::Producer(open) => {
+                    TopicAttachRequest::Producer(open) => {
                         TopicCommand::OpenProducer { client, open }
                     }
-                    ClientOpenRequest::Consumer(open) => {
+                    TopicAttachRequest::Consumer(open) => {
                         TopicCommand::OpenConsumer { client, open }
                     }
                 };
@@ -128,7 +130,7 @@ impl PendingClientOpenQueue {
         }
     }
 
-    fn refuse(&mut self, cx: &mut EngineContext, waiter: &PendingClientOpen) {
+    fn refuse(&mut self, cx: &mut EngineContext, waiter: &PendingTopicAttach) {
         let text = format!(
             "Topic {} is not served by this broker at present: look it up again",
             waiter.opening.topic()

@@ -17,7 +17,8 @@ use super::renewals::ResubscribeTimers;
 use super::scalable::scaling::ConsumerGroupSizes;
 use super::scalable::shares::deal;
 use super::{
-    AssignedSegments, ConsumerGroupMember, ConsumerGroupName, MemberAssignment, PartitionAssignment,
+    AssignedTopicSegments, ConsumerGroupMember, ConsumerGroupName, GroupMemberAssignment,
+    PartitionAssignment,
 };
 use crate::context::EngineContext;
 use crate::message::{ClientRef, SessionMessage};
@@ -45,7 +46,7 @@ struct GroupMembershipState {
     /// The id of the member's request to join the consumer group, until that request is answered.
     request_id: Option<u64>,
     /// The topic segments that the consumer group member was last told to read.
-    assigned: Option<MemberAssignment>,
+    assigned: Option<GroupMemberAssignment>,
 }
 
 impl GroupMembershipState {
@@ -54,7 +55,7 @@ impl GroupMembershipState {
     fn assign(
         &mut self,
         cx: &mut EngineContext,
-        share: Result<MemberAssignment, (ServerError, String)>,
+        share: Result<GroupMemberAssignment, (ServerError, String)>,
     ) {
         let message = SessionMessage::Assigned {
             client: self.client,
@@ -66,7 +67,7 @@ impl GroupMembershipState {
 
     /// Tells a consumer group member which topic segments it reads, if they have changed or its
     /// join request is pending.
-    fn update(&mut self, cx: &mut EngineContext, share: &MemberAssignment) {
+    fn update(&mut self, cx: &mut EngineContext, share: &GroupMemberAssignment) {
         let is_known = self
             .assigned
             .replace(share.clone())
@@ -92,7 +93,7 @@ impl GroupMembershipState {
     /// request is answered with an empty assignment.
     fn end(mut self, cx: &mut EngineContext) {
         if self.request_id.is_some() {
-            self.assign(cx, Ok(MemberAssignment::NOTHING));
+            self.assign(cx, Ok(GroupMemberAssignment::NOTHING));
         }
     }
 }
@@ -253,7 +254,7 @@ impl ConsumerGroupRegistry {
         for (index, (member, membership)) in group.iter_mut().enumerate() {
             let index = index + others.partition_point(|other| other < member);
             match shares.get(index) {
-                Some(MemberAssignment::Partitions(_)) if membership.is_scalable => {
+                Some(GroupMemberAssignment::Partitions(_)) if membership.is_scalable => {
                     membership.refuse(cx, name)
                 }
                 Some(share) => {
@@ -270,7 +271,11 @@ impl ConsumerGroupRegistry {
 
 /// Computes which topic segments each member of a consumer group reads, in the order of member
 /// names.
-fn shares(cx: &EngineContext, group: &ConsumerGroupName, members: usize) -> Vec<MemberAssignment> {
+fn shares(
+    cx: &EngineContext,
+    group: &ConsumerGroupName,
+    members: usize,
+) -> Vec<GroupMemberAssignment> {
     let path = group.topic.strip_prefix("persistent://");
     let Some(scalable) = path.and_then(|path| cx.metadata.scalable_at(path)) else {
         let partitions = cx
@@ -279,7 +284,7 @@ fn shares(cx: &EngineContext, group: &ConsumerGroupName, members: usize) -> Vec<
             .filter(|count| *count > 0);
         let members = members as u32;
         let stride = |index| {
-            MemberAssignment::Partitions(PartitionAssignment {
+            GroupMemberAssignment::Partitions(PartitionAssignment {
                 index,
                 members,
                 partitions,
@@ -295,7 +300,7 @@ fn shares(cx: &EngineContext, group: &ConsumerGroupName, members: usize) -> Vec<
         false => topic.readable(|id| scalable.is_drained(&group.subscription, id)),
     };
     let share = |parts| {
-        MemberAssignment::Segments(Arc::new(AssignedSegments {
+        GroupMemberAssignment::Segments(Arc::new(AssignedTopicSegments {
             topic: Arc::clone(topic),
             parts,
         }))

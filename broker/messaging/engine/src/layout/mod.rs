@@ -165,24 +165,24 @@ pub struct ConsumerGroupMember {
 /// The partitions or scalable topic segments that are assigned to one member of a consumer group
 /// (V5 API).
 #[derive(Clone, Debug)]
-pub enum MemberAssignment {
+pub enum GroupMemberAssignment {
     /// The assigned partitions of an ordinary topic.
     Partitions(PartitionAssignment),
     /// The assigned segments of a scalable topic.
-    Segments(Arc<AssignedSegments>),
+    Segments(Arc<AssignedTopicSegments>),
 }
 
 /// The segments of a scalable topic that are assigned to one member of a consumer group.
 #[derive(Debug)]
-pub struct AssignedSegments {
+pub struct AssignedTopicSegments {
     topic: Arc<ScalableTopic>,
     parts: Vec<AssignedSegment>,
 }
 
-impl MemberAssignment {
+impl GroupMemberAssignment {
     /// The empty segment assignment, for a consumer group member that is on standby.
-    pub(crate) const NOTHING: MemberAssignment =
-        MemberAssignment::Partitions(PartitionAssignment {
+    pub(crate) const NOTHING: GroupMemberAssignment =
+        GroupMemberAssignment::Partitions(PartitionAssignment {
             index: 1,
             members: 1,
             partitions: None,
@@ -190,8 +190,8 @@ impl MemberAssignment {
 
     /// Returns a consumer group member's assignment without the scalable topic's sealed segments
     /// that the member reads exclusively, and the ids of those segments; `None` if there are none.
-    fn without_sealed(&self) -> Option<(MemberAssignment, Vec<u64>)> {
-        let MemberAssignment::Segments(all) = self else {
+    fn without_sealed(&self) -> Option<(GroupMemberAssignment, Vec<u64>)> {
+        let GroupMemberAssignment::Segments(all) = self else {
             return None;
         };
         let is_active = |id| all.topic.segment(id).is_some_and(|it| it.is_active());
@@ -202,19 +202,19 @@ impl MemberAssignment {
         let topic = Arc::clone(&all.topic);
         (!ids.is_empty()).then(|| {
             (
-                MemberAssignment::Segments(Arc::new(AssignedSegments { topic, parts })),
+                GroupMemberAssignment::Segments(Arc::new(AssignedTopicSegments { topic, parts })),
                 ids,
             )
         })
     }
 
     /// Returns whether two assignments of a consumer group member cover the same topic segments.
-    fn is(&self, other: &MemberAssignment) -> bool {
+    fn is(&self, other: &GroupMemberAssignment) -> bool {
         match (self, other) {
-            (MemberAssignment::Partitions(one), MemberAssignment::Partitions(other)) => {
+            (GroupMemberAssignment::Partitions(one), GroupMemberAssignment::Partitions(other)) => {
                 one.is(*other)
             }
-            (MemberAssignment::Segments(one), MemberAssignment::Segments(other)) => {
+            (GroupMemberAssignment::Segments(one), GroupMemberAssignment::Segments(other)) => {
                 one.parts == other.parts
             }
             _ => false,
@@ -225,8 +225,8 @@ impl MemberAssignment {
     /// SCALABLE_TOPIC_ASSIGNMENT_UPDATE.
     pub(super) fn assignment(&self, name: &TopicName) -> proto::ScalableConsumerAssignment {
         match self {
-            MemberAssignment::Partitions(stride) => stride.assignment(name),
-            MemberAssignment::Segments(it) => it.topic.assignment(name, &it.parts),
+            GroupMemberAssignment::Partitions(stride) => stride.assignment(name),
+            GroupMemberAssignment::Segments(it) => it.topic.assignment(name, &it.parts),
         }
     }
 }

@@ -48,7 +48,7 @@ fn members_of_a_group_read_every_segment_once() {
         }
     }
     assert_eq!(
-        MemberAssignment::NOTHING
+        GroupMemberAssignment::NOTHING
             .assignment(&layout(None).topic)
             .segments,
         []

@@ -22,7 +22,7 @@ use crate::admin::{RemoteResourceGroupUsage, ResourceGroupUsage};
 use crate::context::EngineContext;
 use crate::keys::{GroupKey, SubscriptionKey, TopicKey};
 use crate::subscription::throttle::DispatchLimiterKey;
-use crate::subscription::unacked::CoreUnackedCounter;
+use crate::subscription::unacked::PerCoreUnackedCounter;
 use crate::time::Now;
 
 const NANOS_PER_MS: u64 = 1_000_000;
@@ -39,7 +39,7 @@ pub(crate) struct RunningJobCounter(Arc<()>);
 /// An RAII guard that counts one running job. Dropping it decrements the count, so a job deleted
 /// with its topic cannot leak.
 #[derive(Debug)]
-pub(crate) struct JobGuard {
+pub(crate) struct RunningJobGuard {
     _counted: Arc<()>,
 }
 
@@ -48,18 +48,18 @@ impl RunningJobCounter {
         Arc::strong_count(&self.0) - 1
     }
 
-    pub(crate) fn begin(&self) -> JobGuard {
+    pub(crate) fn begin(&self) -> RunningJobGuard {
         let _counted = Arc::clone(&self.0);
-        JobGuard { _counted }
+        RunningJobGuard { _counted }
     }
 }
 
-pub(crate) struct CoreLimits {
+pub(crate) struct PerCoreLimiters {
     rates: Arc<dyn RateLimiterProvider>,
     pub(crate) publish: PublishRateLimiters,
     pub(crate) dispatch: DispatchRateLimiters,
     pub(crate) subscribes: SubscribeRateLimiter,
-    pub(crate) unacked: CoreUnackedCounter,
+    pub(crate) unacked: PerCoreUnackedCounter,
     pub(crate) compactor: CompactionScheduler,
     pub(crate) wanted: PendingReplicatorQueue,
     /// Number of subscriptions that have a timer for delayed messages. These subscriptions share
@@ -80,14 +80,14 @@ pub(crate) struct CoreLimits {
     pub(crate) released: Vec<TopicKey>,
 }
 
-impl CoreLimits {
+impl PerCoreLimiters {
     pub(crate) fn new(rates: Arc<dyn RateLimiterProvider>) -> Self {
-        CoreLimits {
+        PerCoreLimiters {
             publish: PublishRateLimiters::new(rates.broker()),
             rates,
             dispatch: DispatchRateLimiters::default(),
             subscribes: SubscribeRateLimiter::default(),
-            unacked: CoreUnackedCounter::default(),
+            unacked: PerCoreUnackedCounter::default(),
             compactor: CompactionScheduler::default(),
             wanted: PendingReplicatorQueue::default(),
             delayed_subscriptions: 0,

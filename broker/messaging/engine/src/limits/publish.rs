@@ -14,7 +14,7 @@ use vela_limiter::{Pace, RateLimiter, Reason, SharedBucket, SharedRate};
 use super::{NANOS_PER_MS, nanos};
 use crate::admin::diagnosis::LimitUsage;
 use crate::context::EngineContext;
-use crate::keys::{GroupKey, SlotTable};
+use crate::keys::{GroupKey, KeyedSlab};
 use crate::message::SessionRef;
 use crate::metadata::MessageAndByteRate;
 use crate::time::Now;
@@ -23,7 +23,7 @@ use crate::time::Now;
 /// publishes are charged on arrival, so any excess makes the token balance negative.
 pub(crate) const RELEASES_PER_TICK: usize = 64;
 
-type SharedLimiter = RateLimiter<Arc<SharedRate>, SessionRef>;
+type SharedPublishLimiter = RateLimiter<Arc<SharedRate>, SessionRef>;
 
 /// Returns the time at which a limiter can resume its next throttled connection, if it has any.
 fn deadline<P: Pace>(limiter: &mut RateLimiter<P, SessionRef>, now: Now) -> Option<u64> {
@@ -63,10 +63,10 @@ pub(crate) fn release<P: Pace>(
 
 /// One core's view of the publish rate limiters of the broker and of resource groups.
 pub(crate) struct PublishRateLimiters {
-    broker: SharedLimiter,
+    broker: SharedPublishLimiter,
     /// For each resource group: its name, its limiter, and the traffic that this core has charged
     /// to it.
-    groups: SlotTable<GroupKey, (String, SharedLimiter, MessageAndByteRate)>,
+    groups: KeyedSlab<GroupKey, (String, SharedPublishLimiter, MessageAndByteRate)>,
     group_names: BTreeMap<String, GroupKey>,
     /// When to resume throttled connections, in monotonic milliseconds, for a resource group's
     /// limiter or (`None`) the broker's limiter.
@@ -77,7 +77,7 @@ impl PublishRateLimiters {
     pub(super) fn new(broker: Arc<SharedRate>) -> Self {
         PublishRateLimiters {
             broker: RateLimiter::new(broker),
-            groups: SlotTable::default(),
+            groups: KeyedSlab::default(),
             group_names: BTreeMap::new(),
             due: BTreeSet::new(),
         }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use crate::lapses::{DegradationReason, DegradationStats};
+use crate::lapses::{DroppedGuaranteeReason, DroppedGuaranteeStats};
 use crate::metadata::SubscribeRate;
 use crate::time::Now;
 
@@ -29,7 +29,7 @@ impl SubscribeRateLimiter {
         &mut self,
         consumer: impl Hash,
         rate: SubscribeRate,
-        lapses: &mut DegradationStats,
+        lapses: &mut DroppedGuaranteeStats,
         now: Now,
     ) -> bool {
         while let Some(&(end, first)) = self.ends.first()
@@ -47,7 +47,7 @@ impl SubscribeRateLimiter {
         {
             self.counts.remove(&first);
             let subject = format_args!("{MAX_COUNTED} consumers of a core");
-            lapses.report(DegradationReason::SubscribeRates, subject, now);
+            lapses.report(DroppedGuaranteeReason::SubscribeRates, subject, now);
         }
         let count = self.counts.entry(consumer).or_default();
         if *count == 0 {
@@ -65,8 +65,10 @@ mod tests {
 
     #[test]
     fn only_a_new_consumer_replaces_the_one_whose_period_ends_first() {
-        let (mut rates, mut lapses) =
-            (SubscribeRateLimiter::default(), DegradationStats::default());
+        let (mut rates, mut lapses) = (
+            SubscribeRateLimiter::default(),
+            DroppedGuaranteeStats::default(),
+        );
         let rate = SubscribeRate {
             attempts: 1,
             period_seconds: 60,
@@ -76,6 +78,6 @@ mod tests {
         assert!(admit(0, 0) && (1..MAX_COUNTED).all(|consumer| admit(consumer, 1)));
         let admitted = [0, MAX_COUNTED, 1, 0].map(|consumer| admit(consumer, 2));
         assert_eq!(admitted, [false, true, false, true]);
-        assert_eq!(lapses.count(DegradationReason::SubscribeRates), 2);
+        assert_eq!(lapses.count(DroppedGuaranteeReason::SubscribeRates), 2);
     }
 }

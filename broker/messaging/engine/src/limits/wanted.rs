@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::admin::replication::PendingReplicator;
+use crate::admin::replication::WaitingReplicator;
 use crate::admin::{AdminResponder, AdminResponse};
 use crate::context::EngineContext;
 
@@ -13,7 +13,7 @@ const MAX_WANTED: usize = 4096;
 
 #[derive(Default)]
 pub(crate) struct PendingReplicatorQueue {
-    waiting: BTreeSet<PendingReplicator>,
+    waiting: BTreeSet<WaitingReplicator>,
     fetcher: Option<AdminResponder>,
 }
 
@@ -23,7 +23,7 @@ impl PendingReplicatorQueue {
     }
 
     /// Queues a replicator. Returns `false` if the queue is full.
-    pub(crate) fn add(&mut self, wanted: PendingReplicator) -> bool {
+    pub(crate) fn add(&mut self, wanted: WaitingReplicator) -> bool {
         let has_room = !self.is_full();
         if has_room {
             self.waiting.insert(wanted);

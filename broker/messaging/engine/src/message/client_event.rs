@@ -9,7 +9,7 @@ use super::super::metadata::migration::MigrationTargetCluster;
 /// An event of a producer or consumer.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is; its fields are the protocol's.
-pub enum ClientEvent {
+pub enum ProducerConsumerEvent {
     /// The producer is open.
     ProducerOpened {
         request_id: u64,
@@ -18,7 +18,7 @@ pub enum ClientEvent {
         schema_version: Option<u64>,
         topic_epoch: Option<u64>,
     },
-    /// The producer is queued for exclusive access. [`ClientEvent::ProducerOpened`] or a rejection follows.
+    /// The producer is queued for exclusive access. [`ProducerConsumerEvent::ProducerOpened`] or a rejection follows.
     ProducerQueued { request_id: u64, name: String },
     /// The producer was refused.
     ProducerRefused {

@@ -6,12 +6,12 @@ use super::{CoreId, SessionMessage, SessionRef};
 
 /// An opaque value that travels with a moving session. Only its sender and its receiver know the
 /// concrete type.
-pub type SessionMovePayload = Box<dyn Any + Send>;
+pub type SessionHandoffPayload = Box<dyn Any + Send>;
 
 /// The protocol steps for moving a session to another core, in order.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
-pub enum SessionMoveStep {
+pub enum SessionHandoffStep {
     /// From the session's old core to every core: buffer all further internal messages to the
     /// session while it moves.
     Pause { session: SessionRef, from: CoreId },
@@ -20,7 +20,7 @@ pub enum SessionMoveStep {
     Paused(SessionRef),
     /// To the session's new core, after all cores have paused their messages to the session: the
     /// session itself.
-    Arrive(SessionMovePayload),
+    Arrive(SessionHandoffPayload),
     /// From the new core to every other core: send the session's messages to core `on` from now on.
     Arrived { session: SessionRef, on: CoreId },
     /// From the session's last core to every core: the session has ended, and all its SENDs are

@@ -56,7 +56,7 @@ pub struct OpenProducer {
     /// A subscription to create from the earliest message, if it is missing.
     pub initial_subscription: Option<String>,
     /// The producer's schema.
-    pub schema: ClientSchemaCheckState,
+    pub schema: SchemaCheckState,
     /// The producer is the replicator of another cluster.
     pub replicator: Option<ReplicatorDedupMode>,
 }
@@ -97,7 +97,7 @@ impl ReplicatorDedupMode {
 
 /// The schema of a producer or consumer that is being opened.
 #[derive(Debug)]
-pub enum ClientSchemaCheckState {
+pub enum SchemaCheckState {
     /// The client sent no schema, or a schema that accepts whatever the topic has.
     Absent,
     /// The schema registry has yet to check this schema.
@@ -168,7 +168,7 @@ pub struct OpenConsumer {
     /// Protocol version of the client.
     pub version: i32,
     /// The consumer's schema.
-    pub schema: ClientSchemaCheckState,
+    pub schema: SchemaCheckState,
     /// The consumer takes messages of any schema (AUTO_CONSUME).
     pub any_schema: bool,
     /// The consumer reads the compacted view of the topic.

@@ -1,7 +1,7 @@
 //! Messages to the part of a core's engine that deals with other brokers of the cluster.
 
 use super::{SessionRef, ShardId, ShardMessage, TopicListScope};
-use crate::admin::calls::PeerQueryResult;
+use crate::admin::calls::PeerBrokerQueryResult;
 
 /// A LOOKUP request that must wait because its shard is moving or has no reachable owner.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub struct PendingOwnerLookup {
 /// A message to the part of a core's engine that deals with other brokers of the cluster.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
-pub enum ClusterTaskMessage {
+pub enum ClusterComponentMessage {
     /// A lookup that must wait for its shard to have an owner.
     Lookup(PendingOwnerLookup),
     /// A request about a topic whose shard this broker does not have.
@@ -37,5 +37,8 @@ pub enum ClusterTaskMessage {
         namespace: String,
     },
     /// A call to other brokers has ended.
-    CallDone { id: u64, outcome: PeerQueryResult },
+    CallDone {
+        id: u64,
+        outcome: PeerBrokerQueryResult,
+    },
 }

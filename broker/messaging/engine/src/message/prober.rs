@@ -1,7 +1,7 @@
 //! The requesters of client liveness probes
 //! ([`SessionMessage::Probe`](super::SessionMessage::Probe)).
 
-use super::{CoreId, ShardRoute};
+use super::{CoreId, ShardAndCoreId};
 use crate::keys::OutletKey;
 
 /// The requester of a liveness probe, which checks whether a client is still connected.
@@ -9,7 +9,7 @@ use crate::keys::OutletKey;
 pub enum LivenessProbeRequester {
     /// A topic, with the probe id and the shard that receives the result. The connection is closed
     /// unless the client responds in time.
-    Topic(u64, ShardRoute),
+    Topic(u64, ShardAndCoreId),
     /// This core's memory pool for outgoing deliveries. Its liveness probe has no timeout.
     OutputPool(CoreId, ConnectionOutputRef),
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::CoreMetadataCache;
+use super::PerCoreMetadataCache;
 use crate::name::TopicName;
 
 /// A topic that clients may not open: a topic that is being deleted, or newly added partitions
@@ -50,7 +50,7 @@ pub fn intent_id(key: &str, value: &[u8]) -> String {
     format!("{key}{:08x}", crc32c::crc32c(value))
 }
 
-impl CoreMetadataCache {
+impl PerCoreMetadataCache {
     /// Returns whether a request must be rejected because the multi-step admin operation (intent)
     /// that it is a step of has ended, or is not known to this core yet.
     pub(crate) fn fences(&self, intent: Option<&str>) -> bool {

@@ -12,10 +12,11 @@ use serde_json::Value;
 use vela_metadata::JsonDocument;
 use vela_metadata::policy::namespace::{SUSPENDED, suspended_name};
 use vela_metadata::policy::{
-    AGE_QUOTA, EXPIRATION, PolicyDefinition, PolicyLevel, PolicySet, SIZE_QUOTA, TTL,
+    AGE_QUOTA, EXPIRATION, EnforcedPolicyValues, PolicyDefinition, PolicyHierarchyLevel,
+    SIZE_QUOTA, TTL,
 };
 
-use super::{BacklogQuotaLimits, CoreMetadataCache, NamespacePolicy};
+use super::{BacklogQuotaLimits, NamespacePolicy, PerCoreMetadataCache};
 use crate::admin::BacklogQuotaKind;
 use crate::name::TopicName;
 
@@ -39,8 +40,8 @@ pub(super) fn read(policies: &JsonDocument) -> Vec<String> {
 pub fn suspend(stored: &bytes::Bytes) -> Option<String> {
     let mut document: JsonDocument = serde_json::from_slice(stored).ok()?;
     // The cluster name can be empty, because none of these policies is stored per cluster.
-    let set = PolicySet::read(PolicyLevel::Namespace, &document, "");
-    let effects = effects(&set, &PolicySet::default());
+    let set = EnforcedPolicyValues::read(PolicyHierarchyLevel::Namespace, &document, "");
+    let effects = effects(&set, &EnforcedPolicyValues::default());
     let names = effects.iter().map(|(policy, _)| suspended_name(policy));
     document.insert(SUSPENDED.to_owned(), names.collect());
     (!effects.is_empty()).then(|| Value::from(document).to_string())
@@ -48,7 +49,10 @@ pub fn suspend(stored: &bytes::Bytes) -> Option<String> {
 
 /// Returns the namespace policies that would delete or reject something on a topic with topic-level
 /// policies `own`, each with a description of its effect.
-fn effects(namespace: &PolicySet, own: &PolicySet) -> Vec<(&'static PolicyDefinition, String)> {
+fn effects(
+    namespace: &EnforcedPolicyValues,
+    own: &EnforcedPolicyValues,
+) -> Vec<(&'static PolicyDefinition, String)> {
     let mut effects = Vec::new();
     if let (Some(seconds @ 1..), None) = (namespace.ttl_seconds, own.ttl_seconds) {
         let text = format!("messageTTL deletes unacknowledged messages older than {seconds} s");
@@ -75,7 +79,7 @@ fn effects(namespace: &PolicySet, own: &PolicySet) -> Vec<(&'static PolicyDefini
     effects
 }
 
-impl CoreMetadataCache {
+impl PerCoreMetadataCache {
     /// Returns whether stored policies are still suspended for the grace period after an upgrade
     /// (`policyGraceMinutes`).
     pub fn in_grace(&self) -> bool {
@@ -92,7 +96,7 @@ impl CoreMetadataCache {
     pub(super) fn without_suspended<'a>(
         &self,
         namespace: &'a NamespacePolicy,
-    ) -> Cow<'a, PolicySet> {
+    ) -> Cow<'a, EnforcedPolicyValues> {
         fn unless<T: Default>(is_suspended: bool, value: Option<T>) -> Option<T> {
             is_suspended.then(T::default).or(value)
         }
@@ -100,7 +104,7 @@ impl CoreMetadataCache {
         if !self.in_grace {
             return Cow::Borrowed(set);
         }
-        Cow::Owned(PolicySet {
+        Cow::Owned(EnforcedPolicyValues {
             ttl_seconds: unless(waits(&TTL), set.ttl_seconds),
             expiration_minutes: unless(waits(&EXPIRATION), set.expiration_minutes),
             size_quota: unless(waits(&SIZE_QUOTA), set.size_quota),

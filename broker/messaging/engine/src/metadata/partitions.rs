@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{CoreMetadataCache, document, flag};
+use super::{PerCoreMetadataCache, document, flag};
 use crate::name::TopicName;
 
 /// A partitioned topic as the metadata store has it: the number of partitions in decimal, or a JSON document
@@ -116,7 +116,7 @@ impl PartitionNameCheckResult {
     }
 }
 
-impl CoreMetadataCache {
+impl PerCoreMetadataCache {
     /// Classifies a topic name against the known partitioned topics, following the same rules as
     /// Apache Pulsar (apache/pulsar #24118).
     pub fn check_partition(&self, name: &TopicName) -> PartitionNameCheckResult {
@@ -162,9 +162,9 @@ mod tests {
 
     #[test]
     fn partitions_are_checked_by_base_and_index() {
-        let mut metadata = CoreMetadataCache::default();
+        let mut metadata = PerCoreMetadataCache::default();
         let name = |text: &str| TopicName::parse(text).unwrap();
-        let (key, value) = CoreMetadataCache::partitioned_entry(&name("t"), 3);
+        let (key, value) = PerCoreMetadataCache::partitioned_entry(&name("t"), 3);
         assert_eq!(key, "partitioned/persistent/public/default/t");
         metadata.apply(&key, Some(&value), "c");
         let check = |text: &str| metadata.check_partition(&name(text));

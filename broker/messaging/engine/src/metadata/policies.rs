@@ -8,13 +8,13 @@ use vela_config::Strategy;
 use vela_metadata::JsonDocument;
 use vela_metadata::cluster_list::ReplicationClusterList;
 use vela_metadata::policy::{
-    AppliedPolicies, DispatchRate, MessageAndByteRate, PolicyLevel, PolicySet,
+    AppliedPolicies, DispatchRate, EnforcedPolicyValues, MessageAndByteRate, PolicyHierarchyLevel,
 };
 use vela_metadata::policy::{Retention, namespace, topic};
 
 use super::migration::{self, ClusterMigrationState};
 use super::replication::ReplicationClusters;
-use super::{CoreMetadataCache, global, grace};
+use super::{PerCoreMetadataCache, global, grace};
 use crate::name::TopicName;
 use crate::schema::SchemaId;
 
@@ -22,7 +22,7 @@ use crate::schema::SchemaId;
 #[derive(Clone, Debug)]
 pub struct NamespacePolicy {
     /// The policies that the namespace sets.
-    pub set: PolicySet,
+    pub set: EnforcedPolicyValues,
     /// The names of the policies that are suspended until the grace period after an upgrade
     /// (`policyGraceMinutes`) ends.
     pub(super) suspended: Vec<String>,
@@ -38,7 +38,7 @@ pub struct NamespacePolicy {
 #[derive(Clone, Debug)]
 pub struct TopicPolicy {
     /// The policies that the topic sets, locally or globally.
-    pub set: PolicySet,
+    pub set: EnforcedPolicyValues,
     /// Dispatch rates of single subscriptions, by name.
     pub subscription_rates: BTreeMap<String, DispatchRate>,
     /// The clusters that the topic is replicated to.
@@ -74,7 +74,7 @@ impl NamespacePolicy {
         }
         let group = document.get("resource_group_name").and_then(Value::as_str);
         Some(Self {
-            set: PolicySet::read(PolicyLevel::Namespace, &document, cluster),
+            set: EnforcedPolicyValues::read(PolicyHierarchyLevel::Namespace, &document, cluster),
             suspended: grace::read(&document),
             resource_group: group.map(str::to_owned),
             replication,
@@ -91,14 +91,14 @@ impl TopicPolicy {
             ReplicationClusters::read(own.as_ref().ok(), ReplicationClusterList::of_topic);
         let own = own.unwrap_or_default();
         Self {
-            set: PolicySet::read(PolicyLevel::Topic, &own, ""),
+            set: EnforcedPolicyValues::read(PolicyHierarchyLevel::Topic, &own, ""),
             subscription_rates: topic::subscription_rates(&own),
             replication,
         }
     }
 }
 
-impl CoreMetadataCache {
+impl PerCoreMetadataCache {
     /// Returns the effective policies of a topic, with `broker` as the broker-level defaults.
     pub fn policies(&self, topic: &TopicName, broker: &AppliedPolicies) -> AppliedPolicies {
         let namespace = self.namespace(topic.namespace());
@@ -141,7 +141,7 @@ impl CoreMetadataCache {
     }
 
     /// Whether the policies of any namespace or topic pass a test.
-    pub(crate) fn any_policy(&self, test: impl Fn(&PolicySet) -> bool) -> bool {
+    pub(crate) fn any_policy(&self, test: impl Fn(&EnforcedPolicyValues) -> bool) -> bool {
         self.namespaces.values().any(|it| test(&it.set))
             || self.topics.values().any(|it| test(&it.set))
     }

@@ -1,7 +1,7 @@
 //! Backlog quotas by their kind.
 
 use vela_config::QuotaPolicy;
-use vela_metadata::policy::{AppliedPolicies, BacklogQuota, PolicySet};
+use vela_metadata::policy::{AppliedPolicies, BacklogQuota, EnforcedPolicyValues};
 
 use crate::admin::BacklogQuotaKind;
 
@@ -37,7 +37,7 @@ impl BacklogQuotaLimits {
     }
 
     /// Returns the backlog quotas that a namespace or a topic sets itself.
-    pub fn set_by(set: &PolicySet) -> BacklogQuotaLimits {
+    pub fn set_by(set: &EnforcedPolicyValues) -> BacklogQuotaLimits {
         BacklogQuotaLimits::new(set.size_quota, set.age_quota)
     }
 

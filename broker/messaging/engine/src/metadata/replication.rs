@@ -5,7 +5,7 @@
 
 use serde_json::{Map, Value};
 
-use super::CoreMetadataCache;
+use super::PerCoreMetadataCache;
 use super::cluster_list::ReplicationClusterList;
 use super::global::EVENTS;
 use crate::name::{TopicName, base_of};
@@ -60,7 +60,7 @@ impl ReplicationClusters {
 /// topics are not replicated, and `__change_events` ([`EVENTS`]) is the only replicated system
 /// topic.
 pub(crate) fn of_topic<'a>(
-    metadata: &'a CoreMetadataCache,
+    metadata: &'a PerCoreMetadataCache,
     topic: &TopicName,
 ) -> &'a ReplicationClusters {
     if is_system_topic(topic.local()) && base_of(topic.local()) != EVENTS {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use vela_metadata::Table;
 
-use super::{CoreMetadataCache, set};
+use super::{PerCoreMetadataCache, set};
 use crate::layout::scalable::{ScalableTopic, TopicSegment};
 use crate::name::{TopicDomain, TopicName};
 
@@ -131,7 +131,7 @@ pub(crate) fn parse_key(key: &str) -> Option<(&str, ScalableKeyKind<'_>)> {
     Some((path, ScalableKeyKind::Drained(id.parse().ok()?, name)))
 }
 
-impl CoreMetadataCache {
+impl PerCoreMetadataCache {
     pub(super) fn apply_scalable(
         &mut self,
         path: &str,

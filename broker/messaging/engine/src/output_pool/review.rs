@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ConnectionOutputUsage, OutputPool, OutputQueuePosition};
+use super::{ConnectionOutputUsage, OutputMemoryQueueSlot, OutputPool};
 use crate::client::SessionRef;
 use crate::keys::OutletKey;
 use crate::name::TopicDomain;
@@ -42,12 +42,12 @@ impl OutputPool {
         let tickets =
             self.candidates
                 .iter()
-                .map(|&(_, class, number, outlet)| OutputQueuePosition {
+                .map(|&(_, class, number, outlet)| OutputMemoryQueueSlot {
                     outlet,
                     class,
                     number,
                 });
-        let lacks_room = |it: &OutputQueuePosition| {
+        let lacks_room = |it: &OutputMemoryQueueSlot| {
             self.is_open(it.outlet)
                 && self
                     .waiting
@@ -103,7 +103,7 @@ impl OutputPool {
             // for them. Consumers whose entries are already cached queue again.
             for (_, (_, bytes)) in self
                 .waiting
-                .range_mut(OutputQueuePosition::from_class(key, 0))
+                .range_mut(OutputMemoryQueueSlot::from_class(key, 0))
             {
                 *bytes = 0;
             }

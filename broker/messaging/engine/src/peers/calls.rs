@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 use vela_limiter::{FixedShares, Owner};
 
-use crate::admin::calls::{PeerBrokerRequest, PeerQuery, PeerQueryResult, WAIT_MS};
+use crate::admin::calls::{PeerBrokerQuery, PeerBrokerQueryResult, PeerBrokerRequest, WAIT_MS};
 use crate::admin::{AdminResponder, AdminResponse};
 use crate::context::EngineContext;
 use crate::cost;
-use crate::message::{ClusterTaskMessage, SessionRef, ShardMessage, TopicListScope};
+use crate::message::{ClusterComponentMessage, SessionRef, ShardMessage, TopicListScope};
 use crate::time::Now;
 
 /// Maximum number of pending calls to other brokers per core. Further calls fail immediately.
@@ -47,23 +47,25 @@ pub(super) struct PendingPeerRequests {
 }
 
 fn fail(cx: &mut EngineContext, id: u64, text: String) {
-    let outcome = PeerQueryResult::Failed(text);
-    cx.post_for_peers(ClusterTaskMessage::CallDone { id, outcome });
+    let outcome = PeerBrokerQueryResult::Failed(text);
+    cx.post_for_peers(ClusterComponentMessage::CallDone { id, outcome });
 }
 
 impl PendingPeerRequests {
     pub(super) fn make(
         &mut self,
         cx: &mut EngineContext,
-        question: PeerQuery,
+        question: PeerBrokerQuery,
         purpose: PeerRequestPurpose,
         now: Now,
     ) {
         let (id, until) = (cx.next_id(), now.ms + WAIT_MS);
         let owner = match &question {
-            PeerQuery::Exists(topic) | PeerQuery::Topic(topic, _) => Owner::tenant(topic.tenant()),
-            PeerQuery::Topics(namespace) => cost::owner_of(namespace),
-            PeerQuery::Tallies(_) => Owner::BROKER,
+            PeerBrokerQuery::Exists(topic) | PeerBrokerQuery::Topic(topic, _) => {
+                Owner::tenant(topic.tenant())
+            }
+            PeerBrokerQuery::Topics(namespace) => cost::owner_of(namespace),
+            PeerBrokerQuery::Tallies(_) => Owner::BROKER,
         };
         let is_allowed = self.shares.allows(owner, 1);
         self.shares.take(owner, 1);

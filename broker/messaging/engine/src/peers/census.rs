@@ -14,12 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::calls::{PeerRequestPurpose, PendingPeerRequests};
-use crate::admin::calls::PeerQuery;
+use crate::admin::calls::PeerBrokerQuery;
 use crate::context::EngineContext;
-use crate::message::{CoreMessage, SessionMessage, SessionRef, TopicListScope};
+use crate::message::{CpuCoreMessage, SessionMessage, SessionRef, TopicListScope};
 use crate::name::TopicDomain;
 use crate::namespaces::{NamespaceTracker, OTHER_BROKERS};
-use crate::session::SessionTable;
+use crate::session::PerCoreSessions;
 use crate::time::Now;
 use crate::watch::{MAX_ALL_WATCHERS, TopicSetDigest};
 
@@ -33,7 +33,7 @@ const NAMES_PER_MS: usize = 50;
 /// A namespace that has topic list watchers on this core. At most one listing is in flight, so
 /// listings cannot be reordered.
 #[derive(Default)]
-struct PolledNamespace {
+struct WatchedNamespace {
     /// The last topic list, sorted, with its count and checksum.
     known: Option<(Vec<Arc<str>>, TopicSetDigest)>,
     /// While a listing of the namespace's topics is in flight: the sessions whose new topic list
@@ -47,7 +47,7 @@ struct PolledNamespace {
     rests_until: u64,
 }
 
-impl PolledNamespace {
+impl WatchedNamespace {
     fn list(
         &mut self,
         cx: &mut EngineContext,
@@ -57,7 +57,7 @@ impl PolledNamespace {
     ) {
         if self.listing.is_none() {
             self.listing = Some(std::mem::take(&mut self.later));
-            let question = PeerQuery::Topics(namespace.to_owned());
+            let question = PeerBrokerQuery::Topics(namespace.to_owned());
             calls.make(
                 cx,
                 question,
@@ -81,15 +81,15 @@ enum TopicPollSchedule {
 /// Periodically polls other brokers for the topics of namespaces that are watched or have a topic
 /// limit.
 #[derive(Default)]
-pub(super) struct ClusterTopicPoller {
-    watched: BTreeMap<String, PolledNamespace>,
+pub(super) struct PeerTopicListPoller {
+    watched: BTreeMap<String, WatchedNamespace>,
     /// On core 0, the cached set of namespaces that have a topic limit; `None` if it must be
     /// recomputed.
     limited: Option<BTreeSet<String>>,
     schedule: TopicPollSchedule,
 }
 
-impl ClusterTopicPoller {
+impl PeerTopicListPoller {
     pub(super) fn limits_changed(&mut self, cx: &mut EngineContext) {
         if cx.core == 0 {
             self.limited = None;
@@ -147,7 +147,7 @@ impl ClusterTopicPoller {
         let names: Vec<String> = watched.chain(limited.iter()).cloned().collect();
         if !names.is_empty() {
             self.schedule = TopicPollSchedule::Running;
-            let question = PeerQuery::Tallies(names.clone());
+            let question = PeerBrokerQuery::Tallies(names.clone());
             calls.make(cx, question, PeerRequestPurpose::Census(names), now);
         }
     }
@@ -171,7 +171,7 @@ impl ClusterTopicPoller {
                 && own.of_other_brokers(name) != tally
             {
                 for core in 0..cx.cores {
-                    let message = CoreMessage::TopicCount {
+                    let message = CpuCoreMessage::TopicCount {
                         from: OTHER_BROKERS,
                         namespace: name.clone(),
                         tally,
@@ -194,7 +194,7 @@ impl ClusterTopicPoller {
         &mut self,
         cx: &mut EngineContext,
         calls: &mut PendingPeerRequests,
-        sessions: &mut SessionTable,
+        sessions: &mut PerCoreSessions,
         namespace: &str,
         names: Result<Vec<String>, String>,
         now: Now,

@@ -18,10 +18,10 @@ use vela_metadata::Table;
 use vela_proto::ServerError;
 
 use crate::cluster::{BrokerId, ClusterTopologySnapshot};
-use crate::context::{EngineContext, MetadataRequest, MetadataRequestToken};
+use crate::context::{EngineContext, MetadataRequest, MetadataWriteRequester};
 use crate::cost::owner_of;
 use crate::layout::groups::{ConsumerGroupRegistry, MAX_MEMBERS, too_many};
-use crate::layout::{ConsumerGroupMember, ConsumerGroupName, MemberAssignment};
+use crate::layout::{ConsumerGroupMember, ConsumerGroupName, GroupMemberAssignment};
 use crate::message::{ClientRef, SessionMessage};
 use crate::name::shard_of_stored;
 use crate::time::Now;
@@ -106,7 +106,12 @@ impl LocalGroupMember {
     /// Ends a consumer group membership after the member left or was replaced.
     fn end(&self, cx: &mut EngineContext, groups: &mut ConsumerGroupRegistry) {
         match self.request_id {
-            Some(request_id) => answer(cx, self.client, request_id, Ok(MemberAssignment::NOTHING)),
+            Some(request_id) => answer(
+                cx,
+                self.client,
+                request_id,
+                Ok(GroupMemberAssignment::NOTHING),
+            ),
             None => groups.leave(cx, self.client, &self.member),
         }
     }
@@ -116,7 +121,7 @@ fn answer(
     cx: &mut EngineContext,
     client: ClientRef,
     request_id: u64,
-    share: Result<MemberAssignment, (ServerError, String)>,
+    share: Result<GroupMemberAssignment, (ServerError, String)>,
 ) {
     let message = SessionMessage::Assigned {
         client,
@@ -328,7 +333,7 @@ impl ClusterGroupMembers {
                 let token = cx.next_id();
                 self.writes.insert(token, (key.clone(), name.clone()));
                 cx.effects.metadata.push(MetadataRequest {
-                    token: MetadataRequestToken::Member(token),
+                    token: MetadataWriteRequester::Member(token),
                     key: key.clone(),
                     value: record.map(|record| record.write(name)),
                     expected: None,

@@ -16,15 +16,15 @@ use vela_metadata::Table;
 use vela_proto::ServerError;
 
 use self::calls::{PeerRequestPurpose, PendingPeerRequests};
-use self::census::ClusterTopicPoller;
+use self::census::PeerTopicListPoller;
 use self::members::ClusterGroupMembers;
 use crate::Engine;
-use crate::admin::calls::{PeerQuery, PeerQueryResult, WAIT_MS};
+use crate::admin::calls::{PeerBrokerQuery, PeerBrokerQueryResult, WAIT_MS};
 use crate::admin::{AdminRequest, AdminResponder, AdminResponse};
 use crate::cluster::{BrokerId, ClusterTopologySnapshot};
 use crate::context::EngineContext;
 use crate::message::{
-    ClientRef, ClusterTaskMessage, FindTopicResponse, PendingOwnerLookup, SessionMessage,
+    ClientRef, ClusterComponentMessage, FindTopicResponse, PendingOwnerLookup, SessionMessage,
     SessionRef, ShardId, ShardMessage, TopicListScope,
 };
 use crate::name::TopicName;
@@ -37,16 +37,16 @@ const MAX_LOOKUPS: usize = 50_000;
 /// A core's cluster state: pending lookups, calls to other brokers, topic count polls, and consumer
 /// group members.
 #[derive(Default)]
-pub(crate) struct CoreClusterState {
+pub(crate) struct PerCoreClusterState {
     /// Topic lookups that wait for their shard to have an owner, each with the time at which it
     /// fails. The oldest is first.
     lookups: VecDeque<(u64, PendingOwnerLookup)>,
     calls: PendingPeerRequests,
-    census: ClusterTopicPoller,
+    census: PeerTopicListPoller,
     pub(crate) members: ClusterGroupMembers,
 }
 
-impl CoreClusterState {
+impl PerCoreClusterState {
     /// Handles a change of policies or settings that may have set or removed a namespace's topic
     /// limit.
     pub(crate) fn limits_changed(&mut self, cx: &mut EngineContext) {
@@ -139,7 +139,7 @@ impl Engine {
         self.cx.peers_wakeup = None;
         self.review_waiting(now);
         self.peers.calls.expire(&mut self.cx, now);
-        let CoreClusterState { calls, census, .. } = &mut *self.peers;
+        let PerCoreClusterState { calls, census, .. } = &mut *self.peers;
         census.run_if_due(&mut self.cx, calls, now);
         let members = &mut self.peers.members;
         members.retry_if_due(&mut self.cx, &mut self.groups, now);
@@ -147,30 +147,31 @@ impl Engine {
 
     /// Handles a request that needs other brokers, from a session or from the code that hosts this
     /// core's shards.
-    pub(crate) fn for_peers(&mut self, message: ClusterTaskMessage, now: Now) {
+    pub(crate) fn for_peers(&mut self, message: ClusterComponentMessage, now: Now) {
         let (cx, peers) = (&mut self.cx, &mut *self.peers);
         match message {
-            ClusterTaskMessage::Lookup(lookup) => {
+            ClusterComponentMessage::Lookup(lookup) => {
                 let is_crowded = peers.lookups.len() >= MAX_LOOKUPS;
                 if !self.sessions.name_owner(cx, &lookup, is_crowded) {
                     cx.wake_for_peers(now.ms + WAIT_MS);
                     peers.lookups.push_back((now.ms + WAIT_MS, lookup));
                 }
             }
-            ClusterTaskMessage::Shard(ShardMessage::Admin { responder, request }) => match *request
-            {
-                AdminRequest::Topic { name, request } => peers.calls.make(
-                    cx,
-                    PeerQuery::Topic(name, request),
-                    PeerRequestPurpose::Answer(responder),
-                    now,
-                ),
-                request => broken!("{request:?} is not for another broker"),
-            },
-            ClusterTaskMessage::Shard(request) => match &request {
+            ClusterComponentMessage::Shard(ShardMessage::Admin { responder, request }) => {
+                match *request {
+                    AdminRequest::Topic { name, request } => peers.calls.make(
+                        cx,
+                        PeerBrokerQuery::Topic(name, request),
+                        PeerRequestPurpose::Answer(responder),
+                        now,
+                    ),
+                    request => broken!("{request:?} is not for another broker"),
+                }
+            }
+            ClusterComponentMessage::Shard(request) => match &request {
                 ShardMessage::FindTopic { topic, .. }
                 | ShardMessage::SchemaOfTopic { topic, .. } => {
-                    let question = PeerQuery::Exists(topic.clone());
+                    let question = PeerBrokerQuery::Exists(topic.clone());
                     peers
                         .calls
                         .make(cx, question, PeerRequestPurpose::Shard(request), now);
@@ -182,17 +183,17 @@ impl Engine {
                     broken!("{request:?} is not for another broker")
                 }
             },
-            ClusterTaskMessage::List { session, scope } => {
-                let question = PeerQuery::Topics(scope.namespace.clone());
+            ClusterComponentMessage::List { session, scope } => {
+                let question = PeerBrokerQuery::Topics(scope.namespace.clone());
                 peers
                     .calls
                     .make(cx, question, PeerRequestPurpose::List(session, scope), now);
             }
-            ClusterTaskMessage::Watch { session, namespace } => {
+            ClusterComponentMessage::Watch { session, namespace } => {
                 let calls = &mut peers.calls;
                 peers.census.watch(cx, calls, session, namespace, now);
             }
-            ClusterTaskMessage::CallDone { id, outcome } => self.call_done(id, outcome, now),
+            ClusterComponentMessage::CallDone { id, outcome } => self.call_done(id, outcome, now),
         }
     }
 
@@ -221,8 +222,8 @@ impl Engine {
         None
     }
 
-    fn call_done(&mut self, id: u64, outcome: PeerQueryResult, now: Now) {
-        let (cx, CoreClusterState { calls, census, .. }) = (&mut self.cx, &mut *self.peers);
+    fn call_done(&mut self, id: u64, outcome: PeerBrokerQueryResult, now: Now) {
+        let (cx, PerCoreClusterState { calls, census, .. }) = (&mut self.cx, &mut *self.peers);
         // The call to other brokers is missing if it has already timed out.
         let Some(purpose) = calls.finish(id) else {
             return;

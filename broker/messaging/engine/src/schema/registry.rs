@@ -21,7 +21,7 @@ use super::cache::SchemaCache;
 use super::decision::{SchemaRequestAction, check_deleted, decide};
 use super::request::{SchemaCheckResult, SchemaQuery, SchemaRequest, SchemaRequester};
 use super::{SchemaId, SchemaPolicy, SchemaRecord, StoredSchema};
-use crate::context::{EngineContext, MetadataRequest, MetadataRequestToken, MetadataWriteError};
+use crate::context::{EngineContext, MetadataRequest, MetadataWriteError, MetadataWriteRequester};
 use crate::cost;
 use crate::message::{SessionMessage, ShardMessage};
 use crate::time::Now;
@@ -42,7 +42,7 @@ const REPEATED_DELETIONS: u64 = 16;
 
 /// The schema registry of one core, which serves the schema ids that the core coordinates.
 #[derive(Debug, Default)]
-pub(crate) struct CoreSchemaRegistry {
+pub(crate) struct PerCoreSchemaRegistry {
     cache: SchemaCache,
     busy: BTreeMap<SchemaId, PendingSchemaRead>,
     writes: BTreeMap<SchemaId, PendingSchemaWrite>,
@@ -54,7 +54,7 @@ pub(crate) struct CoreSchemaRegistry {
     waiting_bytes: FixedShares<MAX_WAITING_BYTES>,
 }
 
-impl CoreSchemaRegistry {
+impl PerCoreSchemaRegistry {
     pub(crate) fn ask(&mut self, cx: &mut EngineContext, request: SchemaRequest, now: Now) {
         let (owner, bytes) = (cost::owner_of(request.id.as_str()), request.bytes());
         if !self.waiting.allows(owner, 1) || !self.waiting_bytes.allows(owner, bytes) {
@@ -237,7 +237,7 @@ impl CoreSchemaRegistry {
             },
         );
         cx.effects.metadata.push(MetadataRequest {
-            token: MetadataRequestToken::Schema(token),
+            token: MetadataWriteRequester::Schema(token),
             key,
             value: Some(value),
             expected,
@@ -321,7 +321,7 @@ impl CoreSchemaRegistry {
                         .into_iter()
                         .filter(|it| record.is_leftover(it, stored));
                     let delete =
-                        |key| MetadataRequest::deletion(MetadataRequestToken::Leftover, key);
+                        |key| MetadataRequest::deletion(MetadataWriteRequester::Leftover, key);
                     cx.effects.metadata.extend(leftovers.map(delete));
                     self.cache.keep(record, Some(stored));
                 })
@@ -502,7 +502,7 @@ pub(crate) fn post_request(cx: &mut EngineContext, request: Box<SchemaRequest>) 
     let core = cx
         .routing
         .coordinator(request.id.shard(cx.routing.shards()));
-    cx.post(core, crate::message::CoreMessage::Schema(request));
+    cx.post(core, crate::message::CpuCoreMessage::Schema(request));
 }
 
 /// Rejects a schema request that has not reached the schema registry.

@@ -3,7 +3,7 @@
 use vela_proto::ServerError;
 
 use super::{Schema, SchemaId};
-use crate::client::{ClientRef, SessionRef, ShardRoute};
+use crate::client::{ClientRef, SessionRef, ShardAndCoreId};
 
 /// The sender of a schema request, which receives the result.
 #[derive(Copy, Clone, Debug)]
@@ -11,7 +11,7 @@ pub enum SchemaRequester {
     /// A topic at which a producer or consumer is being opened.
     Opening {
         /// The shard of the topic.
-        route: ShardRoute,
+        route: ShardAndCoreId,
         /// The producer or consumer.
         client: ClientRef,
     },

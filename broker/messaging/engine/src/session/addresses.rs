@@ -3,7 +3,7 @@
 use vela_config::endpoints::{PULSAR, PULSAR_TLS, url};
 use vela_proto::ServerError;
 
-use super::{RequestError, SessionConnection};
+use super::{ClientRequestRejection, SessionConnection};
 use crate::cluster::ClusterBroker;
 use crate::context::EngineContext;
 use crate::message::ShardId;
@@ -15,7 +15,7 @@ pub(super) fn listener<'a>(
     conn: &SessionConnection,
     cx: &'a EngineContext,
     wanted: &'a str,
-) -> Result<&'a str, RequestError> {
+) -> Result<&'a str, ClientRequestRejection> {
     // Reject an unknown listener with `NotAllowedError`: retrying does not help, and with Pulsar's
     // `ServiceNotReady` clients would retry until they time out.
     let found = cx.service.listeners.find(wanted, conn.local.port());
@@ -58,7 +58,7 @@ pub(super) fn of_peer(
     cx: &EngineContext,
     peer: &ClusterBroker,
     listener: &str,
-) -> Result<BrokerServiceUrls, RequestError> {
+) -> Result<BrokerServiceUrls, ClientRequestRejection> {
     let service = &peer.service;
     let listener = match listener == cx.service.listeners.internal {
         true => &service.listeners.internal,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
-use super::{ConnectionStage, Session, SessionTable};
+use super::{ConnectionStage, PerCoreSessions, Session};
 use crate::admin::web_login;
 use crate::authentication::{AuthError, AuthRequest, Credentials, VerifiedIdentity};
 use crate::context::{ConnId, EngineContext};
@@ -347,7 +347,7 @@ fn challenge(protocol_version: i32) -> BaseCommand {
     }
 }
 
-impl SessionTable {
+impl PerCoreSessions {
     /// Requires a session that was just accepted to authenticate.
     pub(crate) fn require_authentication(&mut self, conn_id: ConnId, now: Now) {
         let Some(session) = self.get(conn_id) else {

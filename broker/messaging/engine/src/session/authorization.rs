@@ -13,7 +13,7 @@ use crate::time::Now;
 
 /// The resource that a command names.
 #[derive(Copy, Clone)]
-enum CommandResource<'a> {
+enum CommandTargetResource<'a> {
     Namespace(&'a str),
     Topic(&'a str),
     /// A topic and one of its subscriptions.
@@ -26,8 +26,8 @@ enum CommandResource<'a> {
 /// The match lists every command type, so a new command does not compile until it is classified
 /// here.
 #[rustfmt::skip]
-fn required(kind: Type, command: &BaseCommand) -> Option<(Operation, CommandResource<'_>, u64)> {
-    use CommandResource::{Namespace, Subscription, Topic};
+fn required(kind: Type, command: &BaseCommand) -> Option<(Operation, CommandTargetResource<'_>, u64)> {
+    use CommandTargetResource::{Namespace, Subscription, Topic};
     use Operation::{AddSchema, ListTopics, Lookup, Produce, ProduceAndSubscribe, ReadSchema, Replicate, UseSubscription};
     // Any client can use a replicator's name. It could then bypass a ban on new schemas, or claim a source position so
     // high that the real replicator's messages are dropped as duplicates.
@@ -111,7 +111,7 @@ pub(super) fn authorize(
     };
     // Allow lookups of the transaction coordinators' topic, because every client with transactions
     // makes them.
-    if let (Operation::Lookup, CommandResource::Topic(topic)) = (operation, named)
+    if let (Operation::Lookup, CommandTargetResource::Topic(topic)) = (operation, named)
         && ordinary(topic).is_ok_and(|name| cx.is_coordinator(&name))
     {
         return true;
@@ -124,9 +124,13 @@ pub(super) fn authorize(
     let mut on_topic =
         |topic, subscription| check(ProtectedResource::topic(&ordinary(topic)?, subscription));
     let checked = match named {
-        CommandResource::Namespace(namespace) => check(ProtectedResource::namespace(namespace)),
-        CommandResource::Topic(topic) => on_topic(topic, None),
-        CommandResource::Subscription(topic, subscription) => on_topic(topic, Some(subscription)),
+        CommandTargetResource::Namespace(namespace) => {
+            check(ProtectedResource::namespace(namespace))
+        }
+        CommandTargetResource::Topic(topic) => on_topic(topic, None),
+        CommandTargetResource::Subscription(topic, subscription) => {
+            on_topic(topic, Some(subscription))
+        }
     };
     let Err((error, reason)) = checked else {
         return true;

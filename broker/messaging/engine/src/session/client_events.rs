@@ -7,12 +7,12 @@ use vela_proto::{BaseCommand, ServerError};
 
 use super::rechecks::{self, ClientChosenId};
 use super::{
-    BrokerClosedProducer, ClientLifecycleState, OpenedProducerInfo, RequestError, Session,
-    SessionClientEntry, SessionClientMap, addresses, migration,
+    BrokerClosedProducer, ClientRequestRejection, OpenedProducerInfo, ProducerConsumerState,
+    ProducerOrConsumerMap, ProducerOrConsumerSlot, Session, addresses, migration,
 };
 use crate::context::EngineContext;
-use crate::lapses::DegradationReason;
-use crate::message::{ClientEvent, ClientRef, SendId, TopicCommand};
+use crate::lapses::DroppedGuaranteeReason;
+use crate::message::{ClientRef, ProducerConsumerEvent, SendCommandId, TopicCommand};
 use crate::reply;
 use crate::time::Now;
 
@@ -29,11 +29,11 @@ impl Session {
         &mut self,
         cx: &mut EngineContext,
         client: ClientRef,
-        event: ClientEvent,
+        event: ProducerConsumerEvent,
         now: Now,
     ) {
         match event {
-            ClientEvent::ProducerOpened {
+            ProducerConsumerEvent::ProducerOpened {
                 request_id,
                 name,
                 last_sequence_id,
@@ -48,12 +48,12 @@ impl Session {
                 };
                 self.producer_opened(cx, client, request_id, open);
             }
-            ClientEvent::ProducerQueued { request_id, name } => {
+            ProducerConsumerEvent::ProducerQueued { request_id, name } => {
                 if is_current(&self.producers, client) {
                     self.answer_producer(cx, client.id, reply::producer_queued(request_id, name));
                 }
             }
-            ClientEvent::ProducerRefused {
+            ProducerConsumerEvent::ProducerRefused {
                 request_id,
                 error,
                 message,
@@ -61,15 +61,15 @@ impl Session {
                 remove(&mut self.producers, client);
                 self.conn.send_error(cx, request_id, error, message);
             }
-            ClientEvent::ProducerClosed {
+            ProducerConsumerEvent::ProducerClosed {
                 request_id,
                 by_broker,
             } => self.producer_closed(cx, client, request_id, by_broker, now),
-            ClientEvent::ConsumerOpened { request_id } => {
+            ProducerConsumerEvent::ConsumerOpened { request_id } => {
                 opened(&mut self.consumers, client, OpenedProducerInfo::default());
                 self.succeed(cx, Some(request_id));
             }
-            ClientEvent::ConsumerRefused {
+            ProducerConsumerEvent::ConsumerRefused {
                 request_id,
                 error,
                 message,
@@ -77,18 +77,20 @@ impl Session {
                 remove(&mut self.consumers, client);
                 self.refuse_consumer(cx, client.id, request_id, (error, message));
             }
-            ClientEvent::ConsumerClosed {
+            ProducerConsumerEvent::ConsumerClosed {
                 request_id,
                 by_broker,
             } => self.consumer_closed(cx, client, request_id, by_broker),
-            ClientEvent::EndOfTopic => self.end_of_topic(cx, client),
-            ClientEvent::ProducerMigrated { request_id, to } => {
+            ProducerConsumerEvent::EndOfTopic => self.end_of_topic(cx, client),
+            ProducerConsumerEvent::ProducerMigrated { request_id, to } => {
                 migration::redirect_producer(self, cx, client, request_id, &to)
             }
-            ClientEvent::ConsumerMigrated { request_id, to } => {
+            ProducerConsumerEvent::ConsumerMigrated { request_id, to } => {
                 migration::redirect_consumer(self, cx, client, request_id, &to)
             }
-            ClientEvent::ActiveConsumerChange { active } => self.active_changed(cx, client, active),
+            ProducerConsumerEvent::ActiveConsumerChange { active } => {
+                self.active_changed(cx, client, active)
+            }
         }
     }
 
@@ -144,7 +146,7 @@ impl Session {
         // CLOSE_CONSUMER would seem to be about another consumer.
         if let Some(removed) = remove(&mut self.consumers, client)
             && by_broker
-            && !matches!(removed.state, ClientLifecycleState::Opening)
+            && !matches!(removed.state, ProducerConsumerState::Opening)
         {
             let assigned = addresses::assigned(&self.conn, cx, removed.route.shard);
             self.notify_closed(cx, &reply::close_consumer(client.id, assigned));
@@ -159,7 +161,7 @@ impl Session {
         cx: &mut EngineContext,
         id: u64,
         request_id: u64,
-        (error, message): RequestError,
+        (error, message): ClientRequestRejection,
     ) {
         self.conn.send_error(cx, request_id, error, message);
         let is_cpp = self.conn.peer.is_cpp();
@@ -205,7 +207,7 @@ impl Session {
             let subject = format_args!("{}", self.conn.peer.address);
             cx.counters
                 .lapses
-                .report(DegradationReason::ClosedProducers, subject, now);
+                .report(DroppedGuaranteeReason::ClosedProducers, subject, now);
         }
         // Remember the closed producer for one keep-alive interval, as Pulsar does, or for the
         // default interval if keep-alive is off.
@@ -222,7 +224,7 @@ impl Session {
         // While PRODUCER is unanswered, its response reports the close. To the client, an earlier
         // CLOSE_PRODUCER would seem to be about another producer.
         let assigned = match removed {
-            Some(removed) if matches!(removed.state, ClientLifecycleState::Opening) => return,
+            Some(removed) if matches!(removed.state, ProducerConsumerState::Opening) => return,
             Some(removed) => addresses::assigned(&self.conn, cx, removed.route.shard),
             None => reply::BrokerServiceUrls::default(),
         };
@@ -234,7 +236,7 @@ impl Session {
     pub(super) fn refuse_send(
         &mut self,
         cx: &mut EngineContext,
-        send: &SendId,
+        send: &SendCommandId,
         error: ServerError,
         message: &str,
         now: Now,
@@ -254,7 +256,7 @@ impl Session {
         }
         let open = self.producers.get(&client.id).filter(|producer| {
             producer.incarnation == client.incarnation
-                && matches!(producer.state, ClientLifecycleState::Open(_))
+                && matches!(producer.state, ProducerConsumerState::Open(_))
         });
         let Some(route) = open.map(|producer| producer.route) else {
             return;
@@ -303,26 +305,26 @@ fn forget_oldest(closed: &mut BTreeMap<u64, BrokerClosedProducer>) -> u64 {
 }
 
 /// Marks a producer or consumer as open, if it is still being opened.
-fn opened(clients: &mut SessionClientMap, client: ClientRef, open: OpenedProducerInfo) {
+fn opened(clients: &mut ProducerOrConsumerMap, client: ClientRef, open: OpenedProducerInfo) {
     if let Some(entry) = clients.get_mut(&client.id)
         && entry.incarnation == client.incarnation
-        && matches!(entry.state, ClientLifecycleState::Opening)
+        && matches!(entry.state, ProducerConsumerState::Opening)
     {
-        entry.state = ClientLifecycleState::Open(open);
+        entry.state = ProducerConsumerState::Open(open);
     }
 }
 
 /// Returns whether the session still has this very producer or consumer, rather than none or a
 /// later one with the same id.
-pub(super) fn is_current(clients: &SessionClientMap, client: ClientRef) -> bool {
+pub(super) fn is_current(clients: &ProducerOrConsumerMap, client: ClientRef) -> bool {
     let known = clients.get(&client.id);
     known.is_some_and(|known| known.incarnation == client.incarnation)
 }
 
 pub(super) fn remove(
-    clients: &mut SessionClientMap,
+    clients: &mut ProducerOrConsumerMap,
     client: ClientRef,
-) -> Option<Box<SessionClientEntry>> {
+) -> Option<Box<ProducerOrConsumerSlot>> {
     match is_current(clients, client) {
         true => clients.remove(&client.id),
         false => None,

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use super::revocation::ClientAuthorizationInfo;
-use super::{ClientLifecycleState, RequestError, Session, SessionClientEntry, memory};
+use super::revocation::AuthorizedTopicAccess;
+use super::{
+    ClientRequestRejection, ProducerConsumerState, ProducerOrConsumerSlot, Session, memory,
+};
 use crate::authorization::Operation;
 use crate::context::EngineContext;
 use crate::message::{
-    AccessMode, ClientSchemaCheckState, KeySharedMeta, MAX_NAME, OpenConsumer, OpenProducer,
-    SubType, TopicCommand, is_reserved_subscription,
+    AccessMode, KeySharedMeta, MAX_NAME, OpenConsumer, OpenProducer, SchemaCheckState, SubType,
+    TopicCommand, is_reserved_subscription,
 };
 use crate::metadata::PartitionNameCheckResult;
 use crate::name::{TopicDomain, TopicName};
@@ -31,7 +33,7 @@ impl Session {
         &self,
         cx: &EngineContext,
         text: &str,
-    ) -> Result<(TopicName, bool), RequestError> {
+    ) -> Result<(TopicName, bool), ClientRequestRejection> {
         let name = TopicName::parse_public(text)
             .map_err(|e| (ServerError::InvalidTopicName, e.to_string()))?;
         if !cx.metadata.has_namespace(name.namespace()) {
@@ -75,7 +77,7 @@ impl Session {
     }
 
     /// May the connection have one more producer or consumer?
-    fn check_clients(&self, cx: &EngineContext) -> Result<(), RequestError> {
+    fn check_clients(&self, cx: &EngineContext) -> Result<(), ClientRequestRejection> {
         let limit = cx.settings.max_clients_per_connection as usize;
         let clients = self.producers.len() + self.consumers.len();
         if limit == 0 || clients < limit {
@@ -91,7 +93,7 @@ impl Session {
     fn drop_failed_producer(&mut self, cx: &mut EngineContext, id: u64) {
         if let Some(old) = self.producers.get(&id)
             && old.failed
-            && matches!(old.state, ClientLifecycleState::Open(_))
+            && matches!(old.state, ProducerConsumerState::Open(_))
         {
             let (client, request_id) = (self.client_ref(old, id), None);
             cx.post_to_topic(
@@ -113,17 +115,17 @@ impl Session {
         let (id, request_id) = (producer.producer_id, producer.request_id);
         self.drop_failed_producer(cx, id);
         match self.producers.get(&id).map(|client| &client.state) {
-            Some(ClientLifecycleState::Closing) => {
+            Some(ProducerConsumerState::Closing) => {
                 self.conn.held_frame = Some(Box::new(frame));
                 return;
             }
-            Some(ClientLifecycleState::Opening) => {
+            Some(ProducerConsumerState::Opening) => {
                 let text = format!("Producer {id} is still being created on this connection");
                 return self
                     .conn
                     .send_error(cx, request_id, ServerError::ServiceNotReady, text);
             }
-            Some(ClientLifecycleState::Open(open)) => {
+            Some(ProducerConsumerState::Open(open)) => {
                 let answer = open.producer_success(request_id);
                 return self.answer_producer(cx, id, answer);
             }
@@ -144,10 +146,10 @@ impl Session {
             Some(_) => Operation::Replicate,
             None => Operation::Produce,
         };
-        let known = SessionClientEntry {
+        let known = ProducerOrConsumerSlot {
             sent_name,
-            authorized: ClientAuthorizationInfo::keep(cx, operation, &open.topic, None, request_id),
-            ..SessionClientEntry::opening(cx, client, &open.topic, charge)
+            authorized: AuthorizedTopicAccess::keep(cx, operation, &open.topic, None, request_id),
+            ..ProducerOrConsumerSlot::opening(cx, client, &open.topic, charge)
         };
         let route = known.route;
         self.producers.insert(id, Box::new(known));
@@ -160,7 +162,7 @@ impl Session {
         cx: &EngineContext,
         producer: proto::CommandProducer,
         now: Now,
-    ) -> Result<OpenProducer, RequestError> {
+    ) -> Result<OpenProducer, ClientRequestRejection> {
         let (topic, create) = self.check_topic(cx, &producer.topic)?;
         self.check_clients(cx)?;
         check_producer(&producer)?;
@@ -227,17 +229,17 @@ impl Session {
     ) {
         let (id, request_id) = (subscribe.consumer_id, subscribe.request_id);
         match self.consumers.get(&id).map(|client| &client.state) {
-            Some(ClientLifecycleState::Closing) => {
+            Some(ProducerConsumerState::Closing) => {
                 self.conn.held_frame = Some(Box::new(frame));
                 return;
             }
-            Some(ClientLifecycleState::Opening) => {
+            Some(ProducerConsumerState::Opening) => {
                 let text = format!("Consumer {id} is still being created on this connection");
                 return self
                     .conn
                     .send_error(cx, request_id, ServerError::ServiceNotReady, text);
             }
-            Some(ClientLifecycleState::Open(_)) => {
+            Some(ProducerConsumerState::Open(_)) => {
                 return self.conn.send(cx, &reply::success(request_id));
             }
             None => {}
@@ -252,15 +254,15 @@ impl Session {
         };
         let client = self.next_client(id);
         let (operation, subscription) = (Operation::UseSubscription, Some(&*open.subscription));
-        let known = SessionClientEntry {
-            authorized: ClientAuthorizationInfo::keep(
+        let known = ProducerOrConsumerSlot {
+            authorized: AuthorizedTopicAccess::keep(
                 cx,
                 operation,
                 &open.topic,
                 subscription,
                 request_id,
             ),
-            ..SessionClientEntry::opening(cx, client, &open.topic, charge)
+            ..ProducerOrConsumerSlot::opening(cx, client, &open.topic, charge)
         };
         let route = known.route;
         self.consumers.insert(id, Box::new(known));
@@ -273,7 +275,7 @@ impl Session {
         cx: &EngineContext,
         subscribe: proto::CommandSubscribe,
         sub_type: SubType,
-    ) -> Result<OpenConsumer, RequestError> {
+    ) -> Result<OpenConsumer, ClientRequestRejection> {
         let (topic, create_topic) = self.check_topic(cx, &subscribe.topic)?;
         let is_pump = self.conn.is_replication_sender();
         if !is_pump {
@@ -347,7 +349,7 @@ fn key_shared_meta(meta: proto::KeySharedMeta) -> KeySharedMeta {
     }
 }
 
-fn not_allowed<T>(text: impl Into<String>) -> Result<T, RequestError> {
+fn not_allowed<T>(text: impl Into<String>) -> Result<T, ClientRequestRejection> {
     Err((ServerError::NotAllowedError, text.into()))
 }
 
@@ -357,7 +359,7 @@ fn memory_of(pairs: &[proto::KeyValue]) -> usize {
     pairs.iter().map(size).sum()
 }
 
-pub(super) fn check_name(what: &str, name: Option<&str>) -> Result<(), RequestError> {
+pub(super) fn check_name(what: &str, name: Option<&str>) -> Result<(), ClientRequestRejection> {
     match name.map_or(0, str::len) {
         0..=MAX_NAME => Ok(()),
         len => not_allowed(format!(
@@ -366,7 +368,7 @@ pub(super) fn check_name(what: &str, name: Option<&str>) -> Result<(), RequestEr
     }
 }
 
-fn check_producer(producer: &proto::CommandProducer) -> Result<(), RequestError> {
+fn check_producer(producer: &proto::CommandProducer) -> Result<(), ClientRequestRejection> {
     let size = memory_of(&producer.metadata);
     if size > MAX_PRODUCER_METADATA {
         let text =
@@ -398,7 +400,7 @@ fn check_subscribe(
     cx: &EngineContext,
     subscribe: &proto::CommandSubscribe,
     domain: TopicDomain,
-) -> Result<(), RequestError> {
+) -> Result<(), ClientRequestRejection> {
     use proto::command_subscribe::SubType;
     let metadata = subscribe.metadata.iter();
     let size: usize = metadata.map(|p| p.key.len() + p.value.len()).sum();
@@ -436,10 +438,10 @@ fn check_subscribe(
 }
 
 /// Converts and checks the schema that a PRODUCER or SUBSCRIBE command carries.
-fn open_schema(schema: Option<&proto::Schema>) -> Result<ClientSchemaCheckState, RequestError> {
+fn open_schema(schema: Option<&proto::Schema>) -> Result<SchemaCheckState, ClientRequestRejection> {
     match schema.map(Schema::from_wire) {
-        None => Ok(ClientSchemaCheckState::Absent),
-        Some(Ok(schema)) => Ok(ClientSchemaCheckState::Given(schema)),
+        None => Ok(SchemaCheckState::Absent),
+        Some(Ok(schema)) => Ok(SchemaCheckState::Given(schema)),
         Some(Err(error)) => Err((ServerError::IncompatibleSchema, error.to_string())),
     }
 }

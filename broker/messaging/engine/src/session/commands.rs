@@ -7,11 +7,11 @@ use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
 use super::memory::{self, ConnectionMemoryCharge};
 use super::{
-    ClientLifecycleState, ConnectionStage, Session, authorization, layouts, lookup, rechecks,
+    ConnectionStage, ProducerConsumerState, Session, authorization, layouts, lookup, rechecks,
     scalable_lists, schemas, transactions, unsupported,
 };
 use crate::context::EngineContext;
-use crate::message::{ClientRef, SeekTarget, ShardRoute, TopicCommand};
+use crate::message::{ClientRef, SeekTarget, ShardAndCoreId, TopicCommand};
 use crate::reply;
 use crate::time::Now;
 use vela_log::Position;
@@ -159,9 +159,9 @@ impl Session {
     }
 
     /// A consumer and the route to its topic, unless it is unknown or closing.
-    fn consumer(&self, id: u64) -> Option<(ShardRoute, ClientRef)> {
+    fn consumer(&self, id: u64) -> Option<(ShardAndCoreId, ClientRef)> {
         let client = self.consumers.get(&id)?;
-        (!matches!(client.state, ClientLifecycleState::Closing))
+        (!matches!(client.state, ProducerConsumerState::Closing))
             .then(|| (client.route, self.client_ref(client, id)))
     }
 

@@ -7,7 +7,7 @@ use vela_codec::{Frame, encode};
 use vela_proto::{BaseCommand, ServerError};
 
 use super::peer::RemoteClient;
-use super::rechecks::{self, RequestRecheckTracker};
+use super::rechecks::{self, StaleMetadataRetries};
 use crate::admin::replication;
 use crate::context::{ConnId, EngineContext};
 use crate::message::SessionRef;
@@ -51,7 +51,7 @@ pub(super) struct SessionConnection {
     pub(super) long_ack: Option<Box<super::long_ack::LargeAckProgress>>,
     /// LOOKUPs that wait on this core until their shard has an owner.
     pub(super) owner_lookups: u32,
-    pub(super) rechecks: LazyBoxedCollection<RequestRecheckTracker>,
+    pub(super) rechecks: LazyBoxedCollection<StaleMetadataRetries>,
     /// Whether the current command is being handled a second time, with fresher metadata, after a
     /// rejection that has already been counted in metrics.
     pub(super) is_repeating: bool,

@@ -8,12 +8,14 @@ use vela_proto::{ServerError, command_ack::AckType};
 
 use super::long_ack::{LargeAckProgress, SHORT_BYTES};
 use super::rechecks::{self, ClientChosenId};
-use super::{ClientLifecycleState, ConnectionStage, Session, SessionClientEntry, transactions};
+use super::{
+    ConnectionStage, ProducerConsumerState, ProducerOrConsumerSlot, Session, transactions,
+};
 use crate::context::EngineContext;
-use crate::lapses::DegradationReason;
+use crate::lapses::DroppedGuaranteeReason;
 use crate::message::{
-    AckedId, ClientRef, DispatchedEntry, PublishReceipt, PublishRequest, SendId, SendKind,
-    ShardRoute, StaticServerError, TopicCommand,
+    AckedId, ClientRef, DispatchedEntry, PublishReceipt, PublishRequest, SendCommandId, SendKind,
+    ShardAndCoreId, StaticServerError, TopicCommand,
 };
 use crate::subscription::ENTRY_COST;
 use crate::time::Now;
@@ -41,7 +43,7 @@ impl Session {
             }
             return self.conn.protocol_error(cx);
         };
-        if matches!(client.state, ClientLifecycleState::Closing) {
+        if matches!(client.state, ProducerConsumerState::Closing) {
             return self.conn.protocol_error(cx);
         }
         let Ok(entry) = Entry::parse(frame.rest()) else {
@@ -67,7 +69,7 @@ impl Session {
         cx.publish(
             route,
             PublishRequest {
-                send: SendId {
+                send: SendCommandId {
                     client: client_ref,
                     sequence_id: send.sequence_id,
                     highest_sequence_id: send
@@ -104,7 +106,7 @@ impl Session {
             rechecks::cancel(self, cx, ClientChosenId::Consumer(flow.consumer_id));
         }
         if let Some(client) = self.consumers.get(&flow.consumer_id)
-            && !matches!(client.state, ClientLifecycleState::Closing)
+            && !matches!(client.state, ProducerConsumerState::Closing)
         {
             let client_ref = self.client_ref(client, flow.consumer_id);
             cx.post_to_topic(
@@ -128,7 +130,7 @@ impl Session {
         let Some(client) = self.consumers.get(&ack.consumer_id) else {
             return;
         };
-        if matches!(client.state, ClientLifecycleState::Closing) {
+        if matches!(client.state, ProducerConsumerState::Closing) {
             return;
         }
         let (client_ref, route) = (self.client_ref(client, ack.consumer_id), client.route);
@@ -188,13 +190,13 @@ impl Session {
     fn on_client_discard(
         &self,
         cx: &mut EngineContext,
-        (client, route): (ClientRef, ShardRoute),
+        (client, route): (ClientRef, ShardAndCoreId),
         at: Position,
         error: i32,
         now: Now,
     ) {
         let subject = format_args!("message {at} at {}", self.conn.peer.address);
-        (cx.counters.lapses).report(DegradationReason::DiscardedMessages, subject, now);
+        (cx.counters.lapses).report(DroppedGuaranteeReason::DiscardedMessages, subject, now);
         if !self.conn.peer.returns_permits_after(error) {
             cx.post_to_topic(route, TopicCommand::Discarded { client, at });
         }
@@ -362,7 +364,7 @@ impl Session {
 fn validate_send(
     send: &hot::SendView,
     entry: &Entry<'_>,
-    client: &SessionClientEntry,
+    client: &ProducerOrConsumerSlot,
 ) -> Option<StaticServerError> {
     if send.has_message_id {
         let text = "a SEND may name its message id on a shadow topic only";

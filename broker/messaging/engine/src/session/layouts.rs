@@ -17,8 +17,8 @@ use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 pub(super) use self::members::{join_group, leave_group};
 use super::scalable_lists::{self, ScalableTopicsWatch};
 use super::{
-    ConnectionStage, RequestError, Session, SessionConnection, SessionTable, WRITTEN_BELOW, lookup,
-    memory,
+    ClientRequestRejection, ConnectionStage, PerCoreSessions, Session, SessionConnection,
+    WRITTEN_BELOW, lookup, memory,
 };
 use crate::admin::TopicCreationSpec;
 use crate::authorization::{Operation, ProtectedResource};
@@ -26,7 +26,7 @@ use crate::context::EngineContext;
 use crate::cost;
 use crate::layout::scalable::{ScalableTopic, ScalableTopicBlockReason, name_refusal};
 use crate::layout::{
-    ConsumerGroupMember, MemberAssignment, NonScalableTopicLayout, means_scalable, ordinary,
+    ConsumerGroupMember, GroupMemberAssignment, NonScalableTopicLayout, means_scalable, ordinary,
 };
 use crate::message::{ClientRef, PendingTopicLookup, SessionRef};
 use crate::metadata::replication;
@@ -65,7 +65,7 @@ pub(super) struct SessionLayoutWatches {
     /// The ids of the client's topic layout watches that have an unsent change.
     changed: BTreeSet<u64>,
     /// The unsent assignments of topic segments to consumer group members, by consumer id.
-    shares: BTreeMap<u64, MemberAssignment>,
+    shares: BTreeMap<u64, GroupMemberAssignment>,
     /// Whether the session is queued to send layout and assignment updates in this event loop iteration or the next.
     queued: bool,
 }
@@ -134,7 +134,7 @@ fn follow(
     id: u64,
     text: &str,
     create: bool,
-) -> Result<(), RequestError> {
+) -> Result<(), ClientRequestRejection> {
     let topic = ordinary(text)?;
     NonScalableTopicLayout::check(&topic)?;
     let _charge = admit(session, cx, 2 * topic.as_str().len() as u64)?;
@@ -190,8 +190,8 @@ fn layout_of(
     cx: &EngineContext,
     topic: &TopicName,
     is_scalable: bool,
-    partitions: Result<Option<u32>, RequestError>,
-) -> Result<proto::ScalableTopicDag, RequestError> {
+    partitions: Result<Option<u32>, ClientRequestRejection>,
+) -> Result<proto::ScalableTopicDag, ClientRequestRejection> {
     if let Some(scalable) = cx.metadata.scalable(topic) {
         return Ok(scalable.record.dag(topic));
     }
@@ -213,7 +213,7 @@ pub(super) fn creation(
     cx: &EngineContext,
     id: u64,
     now: Now,
-) -> Option<Result<TopicCreationSpec, RequestError>> {
+) -> Option<Result<TopicCreationSpec, ClientRequestRejection>> {
     let topic = &session
         .layouts
         .followed
@@ -254,7 +254,7 @@ pub(super) fn admit(
     session: &Session,
     cx: &EngineContext,
     names: u64,
-) -> Result<Charge, RequestError> {
+) -> Result<Charge, ClientRequestRejection> {
     let (limit, layouts) = (
         cx.settings.max_clients_per_connection as usize,
         &session.layouts,
@@ -284,7 +284,7 @@ pub(super) fn found(
     session: &mut Session,
     cx: &mut EngineContext,
     id: u64,
-    partitions: Result<Option<u32>, RequestError>,
+    partitions: Result<Option<u32>, ClientRequestRejection>,
 ) {
     let Some(WatchedTopicLayout {
         topic, is_scalable, ..
@@ -425,7 +425,7 @@ pub(super) fn refuse(
     conn: &mut SessionConnection,
     cx: &mut EngineContext,
     id: u64,
-    (error, message): RequestError,
+    (error, message): ClientRequestRejection,
 ) {
     let update = proto::CommandScalableTopicUpdate {
         session_id: id,
@@ -440,7 +440,7 @@ pub(super) fn answer_member(
     conn: &mut SessionConnection,
     cx: &mut EngineContext,
     request_id: u64,
-    answer: Result<proto::ScalableConsumerAssignment, RequestError>,
+    answer: Result<proto::ScalableConsumerAssignment, ClientRequestRejection>,
 ) {
     let mut response = proto::CommandScalableTopicSubscribeResponse {
         request_id,
@@ -459,7 +459,7 @@ pub(super) fn answer_member(
     conn.send(cx, &command);
 }
 
-impl SessionTable {
+impl PerCoreSessions {
     /// Queues a layout update for every session that follows a topic whose segments have changed.
     pub(crate) fn layout_changed(&mut self, cx: &EngineContext, topic: &str) {
         for (target, id) in cx.followers.of(topic) {
@@ -477,7 +477,7 @@ impl SessionTable {
         cx: &mut EngineContext,
         client: ClientRef,
         request_id: Option<u64>,
-        share: Result<MemberAssignment, RequestError>,
+        share: Result<GroupMemberAssignment, ClientRequestRejection>,
         now: Now,
     ) {
         let Some(session) = self.find(client.session) else {

@@ -21,7 +21,7 @@ use vela_codec::encode;
 use super::{ConnectionStage, Session, SessionConnection};
 use crate::context::EngineContext;
 use crate::contract::SocketReadMode;
-use crate::message::{CoreMessage, LivenessProbeRequester, ShardMessage};
+use crate::message::{CpuCoreMessage, LivenessProbeRequester, ShardMessage};
 use crate::time::Now;
 use vela_base::sparse::LazyBoxedCollection;
 
@@ -66,7 +66,7 @@ impl LivenessProbe {
                 cx.post_to_shard(from, ShardMessage::Probed { probe, alive })
             }
             LivenessProbeRequester::OutputPool(core, outlet) => {
-                cx.post(core, CoreMessage::PeerAnswered(outlet))
+                cx.post(core, CpuCoreMessage::PeerAnswered(outlet))
             }
         }
     }

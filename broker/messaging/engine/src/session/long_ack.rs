@@ -8,7 +8,7 @@ use vela_log::Position;
 
 use super::{Session, turns};
 use crate::context::EngineContext;
-use crate::message::{AckPart, AckedId, ClientRef, ShardRoute, TopicCommand};
+use crate::message::{AckPart, AckedId, ClientRef, ShardAndCoreId, TopicCommand};
 use crate::subscription::ack::MAX_WORDS;
 
 /// Maximum size in bytes of an ACK that is handled in one step. Larger ACKs are handled in parts.
@@ -20,13 +20,13 @@ const PART_IDS: usize = 2048;
 #[derive(Debug)]
 pub(super) struct LargeAckProgress {
     client: ClientRef,
-    route: ShardRoute,
+    route: ShardAndCoreId,
     request_id: Option<u64>,
     next: AckMark,
 }
 
 impl LargeAckProgress {
-    pub(super) fn new(ack: &AckView<'_>, client: ClientRef, route: ShardRoute) -> Box<Self> {
+    pub(super) fn new(ack: &AckView<'_>, client: ClientRef, route: ShardAndCoreId) -> Box<Self> {
         Box::new(Self {
             client,
             route,

@@ -2,17 +2,19 @@
 
 use vela_proto::{self as proto, BaseCommand, CommandLookupTopic, ServerError};
 
-use super::{RequestError, Session, SessionConnection, SessionTable, addresses, layouts};
+use super::{
+    ClientRequestRejection, PerCoreSessions, Session, SessionConnection, addresses, layouts,
+};
 use crate::TOO_MANY;
 use crate::admin::transactions::COORDINATORS;
 use crate::admin::{
-    AdminResponse, AutoCreatingLookup, InternalAdminCaller, TopicCreationSpec, TopicRequest,
+    AdminResponse, InternalAdminCaller, TopicAutoCreateLookup, TopicCreationSpec, TopicRequest,
 };
 use crate::context::EngineContext;
 use crate::cost;
 use crate::layout::ordinary;
 use crate::message::{
-    ClusterTaskMessage, FindTopicResponse, PendingOwnerLookup, PendingTopicLookup, ShardId,
+    ClusterComponentMessage, FindTopicResponse, PendingOwnerLookup, PendingTopicLookup, ShardId,
     ShardMessage,
 };
 use crate::metadata::{PartitionNameCheckResult, footprint, may_be_partitioned};
@@ -26,7 +28,10 @@ use vela_base::invariant::subtract;
 /// disrupting all its topics.
 pub(super) const MAX_LOOKUPS: usize = 1000;
 
-pub(super) fn check_namespace(cx: &EngineContext, topic: &TopicName) -> Result<(), RequestError> {
+pub(super) fn check_namespace(
+    cx: &EngineContext,
+    topic: &TopicName,
+) -> Result<(), ClientRequestRejection> {
     if cx.metadata.has_namespace(topic.namespace()) || cx.is_coordinator(topic) {
         return Ok(());
     }
@@ -103,7 +108,7 @@ fn answer_partitions(
     session: &mut Session,
     cx: &mut EngineContext,
     lookup: PendingTopicLookup,
-    answer: Result<u32, RequestError>,
+    answer: Result<u32, ClientRequestRejection>,
 ) {
     match lookup {
         PendingTopicLookup::Partitions(request_id) => {
@@ -124,7 +129,7 @@ fn definition(
     cx: &EngineContext,
     found: &FindTopicResponse,
     now: Now,
-) -> Result<(TopicCreationSpec, Option<u32>), RequestError> {
+) -> Result<(TopicCreationSpec, Option<u32>), ClientRequestRejection> {
     let scalable = match found.lookup {
         PendingTopicLookup::Layout(id) => layouts::creation(session, cx, id, now).transpose()?,
         PendingTopicLookup::Partitions(_) => None,
@@ -166,7 +171,7 @@ pub(super) fn find_broker(
         Some(answer) => conn.send(cx, &answer),
         None => {
             conn.owner_lookups += 1;
-            cx.post_for_peers(ClusterTaskMessage::Lookup(lookup));
+            cx.post_for_peers(ClusterComponentMessage::Lookup(lookup));
         }
     }
 }
@@ -176,7 +181,7 @@ fn check_lookup(
     conn: &SessionConnection,
     cx: &EngineContext,
     request: &CommandLookupTopic,
-) -> Result<(ShardId, String), RequestError> {
+) -> Result<(ShardId, String), ClientRequestRejection> {
     let name = ordinary(&request.topic)?;
     check_namespace(cx, &name)?;
     let listener = addresses::listener(conn, cx, request.advertised_listener_name())?;
@@ -215,7 +220,7 @@ fn owner_of(
     })
 }
 
-impl SessionTable {
+impl PerCoreSessions {
     /// Answers a waiting lookup if its shard now has an owner, or with an error if `give_up` is
     /// set. Returns `true` if the lookup is finished.
     pub(crate) fn name_owner(
@@ -298,7 +303,7 @@ impl SessionTable {
         };
         // The lookup stays open until the shard has answered.
         session.lookups.insert(lookup, create);
-        let caller = InternalAdminCaller::Lookup(AutoCreatingLookup {
+        let caller = InternalAdminCaller::Lookup(TopicAutoCreateLookup {
             session: found.session,
             lookup,
             topic: topic.clone(),
@@ -311,7 +316,7 @@ impl SessionTable {
     pub(super) fn defined(
         &mut self,
         cx: &mut EngineContext,
-        (asked, answer): (AutoCreatingLookup, AdminResponse),
+        (asked, answer): (TopicAutoCreateLookup, AdminResponse),
         now: Now,
     ) {
         let (lookup, topic) = (asked.lookup, &asked.topic);

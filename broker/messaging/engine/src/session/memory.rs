@@ -4,7 +4,8 @@
 use vela_limiter::{Account, Charge, Kind, OutOfMemory, Owner};
 
 use super::{
-    ConnectionStage, RequestError, Session, SessionConnection, SessionTable, WRITTEN_BELOW,
+    ClientRequestRejection, ConnectionStage, PerCoreSessions, Session, SessionConnection,
+    WRITTEN_BELOW,
 };
 use crate::client::SubType;
 use crate::context::EngineContext;
@@ -89,7 +90,7 @@ pub(super) fn owner(session: &Session, kind: Kind) -> Owner {
 pub(super) fn of_producer(
     cx: &EngineContext,
     open: OpenProducer,
-) -> Result<(Box<OpenProducer>, Charge), RequestError> {
+) -> Result<(Box<OpenProducer>, Charge), ClientRequestRejection> {
     let length = |name: &Option<String>| name.as_ref().map_or(0, String::len);
     let names =
         3 * length(&open.name) + length(&open.initial_subscription) + open.topic.as_str().len();
@@ -105,7 +106,7 @@ pub(super) fn of_producer(
 pub(super) fn of_consumer(
     cx: &EngineContext,
     open: OpenConsumer,
-) -> Result<(Box<OpenConsumer>, Charge), RequestError> {
+) -> Result<(Box<OpenConsumer>, Charge), ClientRequestRejection> {
     let ranges = open
         .key_shared
         .as_ref()
@@ -146,7 +147,7 @@ pub(super) fn evict(session: &mut Session, cx: &mut EngineContext, now: Now) {
 /// Responses and non-persistent messages cannot wait for output memory as other deliveries do, so
 /// their total has no other bound. All cores together allow them a quarter of the memory headroom,
 /// and each core spares one connection, so that a large message can still be sent.
-pub(crate) fn shed_output(sessions: &mut SessionTable, cx: &mut EngineContext, now: Now) {
+pub(crate) fn shed_output(sessions: &mut PerCoreSessions, cx: &mut EngineContext, now: Now) {
     let (account, spared) = (&cx.account, cx.account.headroom() / 4);
     if account.held(Kind::Buffers) <= spared || account.used() <= account.full_mark() {
         return;

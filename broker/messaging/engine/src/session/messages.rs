@@ -6,16 +6,16 @@ use vela_proto::BaseCommand;
 
 use super::memory::evict;
 use super::throttling::CompletedSendTotals;
-use super::{Session, SessionTable, liveness, transactions};
+use super::{PerCoreSessions, Session, liveness, transactions};
 use crate::admin::AdminResponse;
 use crate::context::EngineContext;
 use crate::message::{
-    ClientEvent, ClientRef, LivenessProbeRequester, PublishReceipt, SendId, SessionMessage,
-    SessionRef,
+    ClientRef, LivenessProbeRequester, ProducerConsumerEvent, PublishReceipt, SendCommandId,
+    SessionMessage, SessionRef,
 };
 use crate::time::Now;
 
-impl SessionTable {
+impl PerCoreSessions {
     /// Handles an internal message to a session. It is dropped if the connection has been closed
     /// meanwhile.
     pub(crate) fn message(&mut self, cx: &mut EngineContext, message: SessionMessage, now: Now) {
@@ -85,7 +85,7 @@ impl SessionTable {
 
     /// Handles a SEND whose producer the topic does not know.
     #[inline]
-    fn send_without_producer(&mut self, cx: &mut EngineContext, send: SendId, now: Now) {
+    fn send_without_producer(&mut self, cx: &mut EngineContext, send: SendCommandId, now: Now) {
         self.send_answered(cx, send, now, |session, cx| {
             session.no_such_producer(cx, send.client);
         });
@@ -97,7 +97,7 @@ impl SessionTable {
         &mut self,
         cx: &mut EngineContext,
         client: ClientRef,
-        event: ClientEvent,
+        event: ProducerConsumerEvent,
         now: Now,
     ) {
         self.with(client.session, |session| {
@@ -156,7 +156,7 @@ impl SessionTable {
     fn send_answered(
         &mut self,
         cx: &mut EngineContext,
-        send: SendId,
+        send: SendCommandId,
         now: Now,
         respond: impl FnOnce(&mut Session, &mut EngineContext),
     ) {

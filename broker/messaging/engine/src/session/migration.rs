@@ -9,7 +9,7 @@ use vela_proto::command_topic_migrated::ResourceType;
 
 use super::client_events::{is_current, remove};
 use super::rechecks::{self, ClientChosenId};
-use super::{ClientLifecycleState, Session};
+use super::{ProducerConsumerState, Session};
 use crate::context::EngineContext;
 use crate::message::{ClientRef, TopicCommand};
 use crate::metadata::migration::MigrationTargetCluster;
@@ -72,7 +72,7 @@ pub(super) fn redirect_consumer(
             remove(&mut session.consumers, client);
             return refuse(session, cx, request_id, to);
         }
-        (None, Some(known)) if follows && matches!(known.state, ClientLifecycleState::Open(_)) => {
+        (None, Some(known)) if follows && matches!(known.state, ProducerConsumerState::Open(_)) => {
             cx.post_to_topic(
                 known.route,
                 TopicCommand::CloseConsumer { client, request_id },

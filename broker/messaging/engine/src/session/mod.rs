@@ -49,12 +49,12 @@ use self::authentication::SessionAuthState;
 use self::connection::{ConnectionStage, SessionConnection};
 use self::layouts::SessionLayoutWatches;
 use self::liveness::ConnectionKeepAliveState;
-pub(super) use self::sessions::SessionTable;
+pub(super) use self::sessions::PerCoreSessions;
 use self::throttling::SessionThrottleState;
 use self::topic_lists::SessionTopicListState;
-use self::traffic::SessionAffinityTracker;
+use self::traffic::SessionCoreAffinity;
 use super::context::EngineContext;
-use super::message::{ClientRef, PendingTopicLookup, SessionRef, ShardRoute};
+use super::message::{ClientRef, PendingTopicLookup, SessionRef, ShardAndCoreId};
 use super::name::{TopicDomain, TopicName};
 use super::reply;
 use super::time::Now;
@@ -67,10 +67,10 @@ use vela_base::sparse::LazyBoxedCollection;
 const WRITTEN_BELOW: usize = 128 << 10;
 
 /// Why a request is refused.
-type RequestError = (ServerError, String);
+type ClientRequestRejection = (ServerError, String);
 
 #[derive(Debug)]
-enum ClientLifecycleState {
+enum ProducerConsumerState {
     /// The topic has not yet answered PRODUCER or SUBSCRIBE. Later commands are forwarded to the
     /// topic in order.
     Opening,
@@ -103,9 +103,9 @@ impl OpenedProducerInfo {
 
 /// A producer or consumer of a session.
 #[derive(Debug)]
-struct SessionClientEntry {
+struct ProducerOrConsumerSlot {
     incarnation: u32,
-    route: ShardRoute,
+    route: ShardAndCoreId,
     /// The client's topic is non-persistent.
     non_persistent: bool,
     /// A SEND of the producer could not be stored, so its topic refuses all later ones.
@@ -114,14 +114,14 @@ struct SessionClientEntry {
     unwritten: u32,
     /// A producer's name as it was sent, if that is not valid UTF-8. Responses repeat it.
     sent_name: Option<Bytes>,
-    authorized: Option<Box<revocation::ClientAuthorizationInfo>>,
-    state: ClientLifecycleState,
+    authorized: Option<Box<revocation::AuthorizedTopicAccess>>,
+    state: ProducerConsumerState,
     charge: Charge,
 }
 
 /// A session's producers or consumers by id. Values are boxed because a B-tree node has space for
 /// eleven, and most connections have only one.
-type SessionClientMap = BTreeMap<u64, Box<SessionClientEntry>>;
+type ProducerOrConsumerMap = BTreeMap<u64, Box<ProducerOrConsumerSlot>>;
 
 /// A producer that the broker closed.
 #[derive(Copy, Clone, Debug)]
@@ -133,10 +133,10 @@ struct BrokerClosedProducer {
     open_again: bool,
 }
 
-impl SessionClientEntry {
+impl ProducerOrConsumerSlot {
     /// Creates the state of a producer or consumer whose open request is being sent to its topic.
     fn opening(cx: &EngineContext, client: ClientRef, topic: &TopicName, charge: Charge) -> Self {
-        SessionClientEntry {
+        ProducerOrConsumerSlot {
             incarnation: client.incarnation,
             route: cx.route_for_new_client(topic),
             non_persistent: topic.domain() == TopicDomain::NonPersistent,
@@ -144,21 +144,21 @@ impl SessionClientEntry {
             unwritten: 0,
             sent_name: None,
             authorized: None,
-            state: ClientLifecycleState::Opening,
+            state: ProducerConsumerState::Opening,
             charge,
         }
     }
 
     /// Marks the producer or consumer as closing, and returns the route to its shard and its
     /// reference. `None` if it was closing already.
-    fn begin_close(&mut self, session: SessionRef, id: u64) -> Option<(ShardRoute, ClientRef)> {
-        let before = std::mem::replace(&mut self.state, ClientLifecycleState::Closing);
+    fn begin_close(&mut self, session: SessionRef, id: u64) -> Option<(ShardAndCoreId, ClientRef)> {
+        let before = std::mem::replace(&mut self.state, ProducerConsumerState::Closing);
         let client = ClientRef {
             session,
             incarnation: self.incarnation,
             id,
         };
-        (!matches!(before, ClientLifecycleState::Closing)).then_some((self.route, client))
+        (!matches!(before, ProducerConsumerState::Closing)).then_some((self.route, client))
     }
 }
 
@@ -167,8 +167,8 @@ struct Session {
     conn: SessionConnection,
     /// The authentication state; `None` if authentication is disabled.
     authentication: Option<Box<SessionAuthState>>,
-    producers: SessionClientMap,
-    consumers: SessionClientMap,
+    producers: ProducerOrConsumerMap,
+    consumers: ProducerOrConsumerMap,
     /// Producers that the broker has closed. SENDs that race with the CLOSE_PRODUCER are dropped
     /// for a while.
     closed_by_broker: LazyBoxedCollection<BTreeMap<u64, BrokerClosedProducer>>,
@@ -185,7 +185,7 @@ struct Session {
     layouts: LazyBoxedCollection<SessionLayoutWatches>,
     topic_lists: SessionTopicListState,
     transactions: Option<Box<transactions::PendingTxnCommands>>,
-    traffic: SessionAffinityTracker,
+    traffic: SessionCoreAffinity,
     charge: memory::ConnectionMemoryCharge,
 }
 
@@ -206,7 +206,7 @@ impl Session {
             layouts: LazyBoxedCollection::default(),
             topic_lists: SessionTopicListState::default(),
             transactions: None,
-            traffic: SessionAffinityTracker::default(),
+            traffic: SessionCoreAffinity::default(),
             charge: memory::ConnectionMemoryCharge::default(),
         }
     }
@@ -220,7 +220,7 @@ impl Session {
         }
     }
 
-    fn client_ref(&self, client: &SessionClientEntry, id: u64) -> ClientRef {
+    fn client_ref(&self, client: &ProducerOrConsumerSlot, id: u64) -> ClientRef {
         ClientRef {
             session: self.conn.me,
             incarnation: client.incarnation,
@@ -233,7 +233,7 @@ impl Session {
     fn count_traffic(
         &mut self,
         cx: &mut EngineContext,
-        route: ShardRoute,
+        route: ShardAndCoreId,
         entries: usize,
         now: Now,
     ) {

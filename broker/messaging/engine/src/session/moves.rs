@@ -5,26 +5,26 @@
 //! in transit when it moves. The old core removes the session from its table, and asks every core
 //! to pause. Once all cores have responded, they have handled the session's commands, and the old
 //! core has received their messages. The old core then sends the session and those messages to the
-//! new core, which tells the other cores to resume. [`SessionMoveStep`] lists the steps.
+//! new core, which tells the other cores to resume. [`SessionHandoffStep`] lists the steps.
 
 use std::collections::BTreeMap;
 
 use rustc_hash::FxHashMap;
 use vela_base::invariant::{broken, invariant, subtract};
 
-use super::{ConnectionStage, Session, SessionTable, revocation};
-use crate::admin::SessionInfo;
+use super::{ConnectionStage, PerCoreSessions, Session, revocation};
+use crate::admin::ClientConnectionInfo;
 use crate::context::{ConnId, EngineContext};
 use crate::message::{
-    CoreId, CoreMessage, EngineMessage, SessionMessage, SessionMovePayload, SessionMoveStep,
-    SessionRef, ShardRoute,
+    CoreId, CpuCoreMessage, EngineMessage, SessionHandoffPayload, SessionHandoffStep,
+    SessionMessage, SessionRef, ShardAndCoreId,
 };
 use crate::time::Now;
 
 /// A session in transit between two cores.
 struct SessionTransferState {
     session: Box<Session>,
-    socket: SessionMovePayload,
+    socket: SessionHandoffPayload,
     to: CoreId,
     /// Number of cores that have not yet confirmed that they have paused their messages to the
     /// session.
@@ -39,7 +39,7 @@ struct SessionTransferState {
 /// A core's state about sessions that are moving or have moved. Each map has at most one entry per
 /// session.
 #[derive(Default)]
-pub(super) struct SessionMoveTracker {
+pub(super) struct SessionHandoffTracker {
     leaving: BTreeMap<SessionRef, SessionTransferState>,
     /// The sessions that have moved here, and their connections on this core.
     arrived: FxHashMap<SessionRef, ConnId>,
@@ -48,16 +48,16 @@ pub(super) struct SessionMoveTracker {
     ended: BTreeMap<SessionRef, u64>,
     /// The client details of sessions that this core accepted and that have moved away. Statistics
     /// requests still ask this core for them.
-    emigrants: BTreeMap<SessionRef, SessionInfo>,
+    emigrants: BTreeMap<SessionRef, ClientConnectionInfo>,
 }
 
-impl SessionMoveTracker {
+impl SessionHandoffTracker {
     /// The connection of a session that has moved here.
     pub(super) fn conn_of(&self, session: SessionRef) -> Option<ConnId> {
         self.arrived.get(&session).copied()
     }
 
-    pub(super) fn describe(&self, session: SessionRef) -> Option<SessionInfo> {
+    pub(super) fn describe(&self, session: SessionRef) -> Option<ClientConnectionInfo> {
         self.emigrants.get(&session).cloned()
     }
 
@@ -93,7 +93,10 @@ impl SessionMoveTracker {
         if *unanswered == 0 {
             self.ended.remove(&session);
             for core in 0..cx.cores {
-                cx.post(core, CoreMessage::Move(SessionMoveStep::Ended(session)));
+                cx.post(
+                    core,
+                    CpuCoreMessage::Move(SessionHandoffStep::Ended(session)),
+                );
             }
         }
     }
@@ -103,7 +106,7 @@ impl SessionMoveTracker {
 /// state for it: a deferred frame, a lookup, a topic listing, a watch on a topic list or topic
 /// layout, an error response held back until metadata is refreshed, or a producer or consumer
 /// waiting for its shard.
-pub(crate) fn is_possible(sessions: &mut SessionTable, conn: ConnId) -> bool {
+pub(crate) fn is_possible(sessions: &mut PerCoreSessions, conn: ConnId) -> bool {
     sessions.get(conn).is_some_and(|session| {
         let mut clients = session.producers.values().chain(session.consumers.values());
         session.conn.stage == ConnectionStage::Connected
@@ -113,18 +116,18 @@ pub(crate) fn is_possible(sessions: &mut SessionTable, conn: ConnId) -> bool {
             && session.conn.owner_lookups == 0
             && session.topic_lists.is_idle()
             && vela_base::sparse::EmptyCollection::is_empty(&*session.layouts)
-            && clients.all(|client| client.route.shard != ShardRoute::WAITING)
+            && clients.all(|client| client.route.shard != ShardAndCoreId::WAITING)
     })
 }
 
 /// Starts a move: removes the session from this core, and asks all cores to pause their messages to
 /// it.
 pub(crate) fn begin(
-    sessions: &mut SessionTable,
+    sessions: &mut PerCoreSessions,
     cx: &mut EngineContext,
     conn: ConnId,
     to: CoreId,
-    socket: SessionMovePayload,
+    socket: SessionHandoffPayload,
 ) {
     let open = sessions.get(conn).map(|_| conn.key());
     let Some(session) = open.and_then(|key| sessions.sessions.remove(key)) else {
@@ -149,36 +152,39 @@ pub(crate) fn begin(
     for core in 0..cx.cores {
         cx.post(
             core,
-            CoreMessage::Move(SessionMoveStep::Pause { session: me, from }),
+            CpuCoreMessage::Move(SessionHandoffStep::Pause { session: me, from }),
         );
     }
 }
 
 /// Handles one step of moving a session to another core.
 pub(crate) fn step(
-    sessions: &mut SessionTable,
+    sessions: &mut PerCoreSessions,
     cx: &mut EngineContext,
-    step: SessionMoveStep,
+    step: SessionHandoffStep,
     now: Now,
 ) {
     match step {
-        SessionMoveStep::Pause { session, from } => {
+        SessionHandoffStep::Pause { session, from } => {
             invariant!(cx.places.pause(session), "{session:?} moves twice at once");
-            cx.post(from, CoreMessage::Move(SessionMoveStep::Paused(session)));
+            cx.post(
+                from,
+                CpuCoreMessage::Move(SessionHandoffStep::Paused(session)),
+            );
         }
-        SessionMoveStep::Paused(session) => {
+        SessionHandoffStep::Paused(session) => {
             paused(&mut sessions.moves, cx, session);
             // The departed session's unanswered SEND bytes no longer count on this core, so
             // re-evaluate throttling now: no later receipt may arrive to resume the other
             // connections.
             sessions.check_pending_bytes(cx, now);
         }
-        SessionMoveStep::Arrive(parcel) => match parcel.downcast() {
+        SessionHandoffStep::Arrive(parcel) => match parcel.downcast() {
             Ok(traveller) => arrive(sessions, cx, *traveller, now),
             Err(_) => broken!("something other than a session arrives"),
         },
-        SessionMoveStep::Arrived { session, on } => resume(cx, session, on),
-        SessionMoveStep::Ended(session) => {
+        SessionHandoffStep::Arrived { session, on } => resume(cx, session, on),
+        SessionHandoffStep::Ended(session) => {
             cx.places.forget(session);
             sessions.moves.emigrants.remove(&session);
         }
@@ -187,7 +193,7 @@ pub(crate) fn step(
 
 /// Counts one core's confirmation that it has paused its messages to a moving session, and sends
 /// the session to its new core after the last confirmation.
-fn paused(moves: &mut SessionMoveTracker, cx: &mut EngineContext, session: SessionRef) {
+fn paused(moves: &mut SessionHandoffTracker, cx: &mut EngineContext, session: SessionRef) {
     let Some(traveller) = moves.leaving.get_mut(&session) else {
         return broken!("a core has paused for {session:?}, which is not leaving");
     };
@@ -198,7 +204,7 @@ fn paused(moves: &mut SessionMoveTracker, cx: &mut EngineContext, session: Sessi
         let to = traveller.to;
         cx.post(
             to,
-            CoreMessage::Move(SessionMoveStep::Arrive(Box::new(traveller))),
+            CpuCoreMessage::Move(SessionHandoffStep::Arrive(Box::new(traveller))),
         );
     }
 }
@@ -211,7 +217,7 @@ fn resume(cx: &mut EngineContext, session: SessionRef, on: CoreId) {
 }
 
 fn arrive(
-    sessions: &mut SessionTable,
+    sessions: &mut PerCoreSessions,
     cx: &mut EngineContext,
     traveller: SessionTransferState,
     now: Now,
@@ -234,7 +240,7 @@ fn arrive(
     for core in (0..cx.cores).filter(|core| *core != on) {
         cx.post(
             core,
-            CoreMessage::Move(SessionMoveStep::Arrived { session: me, on }),
+            CpuCoreMessage::Move(SessionHandoffStep::Arrived { session: me, on }),
         );
     }
     let session = &mut sessions.sessions[conn.key()];

@@ -7,8 +7,8 @@ use vela_log::MARK_PREFIX;
 use vela_proto::command_ack::ValidationError;
 use vela_proto::{CommandConnect, CommandProducer, ServerError};
 
-use super::RequestError;
-use crate::admin::SessionInfo;
+use super::ClientRequestRejection;
+use crate::admin::ClientConnectionInfo;
 use crate::message::ReplicatorDedupMode;
 use crate::name::{TopicDomain, TopicName};
 
@@ -46,8 +46,8 @@ impl RemoteClient {
         }
     }
 
-    pub(super) fn describe(&self) -> SessionInfo {
-        SessionInfo {
+    pub(super) fn describe(&self) -> ClientConnectionInfo {
+        ClientConnectionInfo {
             address: self.address.to_string(),
             client_version: self.client_version.to_string(),
         }
@@ -75,7 +75,7 @@ impl RemoteClient {
         &self,
         producer: &CommandProducer,
         topic: &TopicName,
-    ) -> Result<Option<ReplicatorDedupMode>, RequestError> {
+    ) -> Result<Option<ReplicatorDedupMode>, ClientRequestRejection> {
         let name = producer.producer_name();
         if name.starts_with(MARK_PREFIX) {
             let text = "The name of a replicator must have its source cluster: pulsar.repl.SOURCE-->TARGET";

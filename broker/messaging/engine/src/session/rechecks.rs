@@ -14,7 +14,7 @@ use vela_codec::{Frame, decode_command};
 use vela_limiter::{Charge, Kind};
 use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
-use super::{ConnectionStage, RequestError, Session, SessionConnection, SessionTable};
+use super::{ClientRequestRejection, ConnectionStage, PerCoreSessions, Session, SessionConnection};
 use super::{authorization, memory, transactions, turns};
 use crate::context::EngineContext;
 use crate::reply;
@@ -40,7 +40,7 @@ pub(super) enum ClientChosenId {
     ScalableWatcher(u64),
 }
 
-struct RecheckableRequest {
+struct MetadataRetryRequest {
     kind: Type,
     /// The id that the request's response carries.
     number: u64,
@@ -57,8 +57,8 @@ struct RecheckableRequest {
 }
 
 struct DeferredRequestRejection {
-    request: RecheckableRequest,
-    refusal: RequestError,
+    request: MetadataRetryRequest,
+    refusal: ClientRequestRejection,
     /// The number of the metadata cache synchronization that must finish before the rejected
     /// request is handled again.
     round: u64,
@@ -66,9 +66,9 @@ struct DeferredRequestRejection {
 
 /// The requests of one connection that are handled again with fresh metadata if they are rejected.
 #[derive(Default)]
-pub(super) struct RequestRecheckTracker {
+pub(super) struct StaleMetadataRetries {
     /// The pending requests, keyed by the id of their response.
-    unanswered: BTreeMap<ClientChosenId, RecheckableRequest>,
+    unanswered: BTreeMap<ClientChosenId, MetadataRetryRequest>,
     /// Maps each producer, consumer or watcher being opened to the id of its pending request's
     /// response.
     by_subject: BTreeMap<ClientChosenId, ClientChosenId>,
@@ -77,7 +77,7 @@ pub(super) struct RequestRecheckTracker {
     withheld: VecDeque<DeferredRequestRejection>,
 }
 
-impl EmptyCollection for RequestRecheckTracker {
+impl EmptyCollection for StaleMetadataRetries {
     const EMPTY: &'static Self = &Self {
         unanswered: BTreeMap::new(),
         by_subject: BTreeMap::new(),
@@ -89,13 +89,13 @@ impl EmptyCollection for RequestRecheckTracker {
     }
 }
 
-impl RequestRecheckTracker {
+impl StaleMetadataRetries {
     #[inline]
     pub(super) fn has_withheld(&self) -> bool {
         !self.withheld.is_empty()
     }
 
-    fn remove(&mut self, id: ClientChosenId) -> Option<RecheckableRequest> {
+    fn remove(&mut self, id: ClientChosenId) -> Option<MetadataRetryRequest> {
         let request = self.unanswered.remove(&id)?;
         if let Some(subject) = &request.subject {
             self.by_subject.remove(subject);
@@ -289,7 +289,7 @@ pub(super) fn keep(
         )
     };
     let lookup = command.partition_metadata.as_ref();
-    let request = RecheckableRequest {
+    let request = MetadataRetryRequest {
         kind,
         number,
         subject,
@@ -362,7 +362,7 @@ pub(super) fn withholds(
 
 /// Resumes the sessions that waited for the metadata cache to catch up with the store, and starts
 /// the next such synchronization.
-pub(super) fn advance(sessions: &mut SessionTable, cx: &mut EngineContext, now: Now) {
+pub(super) fn advance(sessions: &mut PerCoreSessions, cx: &mut EngineContext, now: Now) {
     while cx.turn_units > 0
         && let Some(target) = cx.metadata_sync.next_ready()
     {
@@ -419,8 +419,8 @@ fn answer(
 fn refuse_unconfirmed(
     conn: &mut SessionConnection,
     cx: &mut EngineContext,
-    request: &RecheckableRequest,
-    (error, text): RequestError,
+    request: &MetadataRetryRequest,
+    (error, text): ClientRequestRejection,
     cause: &str,
 ) {
     // While the Java client retries the schema of one message, all later messages of its producer wait.
@@ -456,8 +456,8 @@ fn repeat(session: &mut Session, cx: &mut EngineContext, kind: Type, frame: Fram
 fn refuse(
     conn: &mut SessionConnection,
     cx: &mut EngineContext,
-    request: &RecheckableRequest,
-    (error, text): RequestError,
+    request: &MetadataRetryRequest,
+    (error, text): ClientRequestRejection,
 ) {
     let (kind, number) = (request.kind, request.number);
     match request.transaction {

@@ -4,11 +4,11 @@
 use vela_proto::ServerError;
 
 use super::authorization::{check_and_record, permits};
-use super::{ClientLifecycleState, Session, SessionClientEntry, SessionClientMap};
+use super::{ProducerConsumerState, ProducerOrConsumerMap, ProducerOrConsumerSlot, Session};
 use crate::authorization::{Operation, ProtectedResource};
 use crate::context::EngineContext;
-use crate::keys::{SessionKey, SlotKey, SlotTable};
-use crate::message::{ClientRef, ShardRoute, TopicCommand};
+use crate::keys::{KeyedSlab, SessionKey, SlabKey};
+use crate::message::{ClientRef, ShardAndCoreId, TopicCommand};
 use crate::name::TopicName;
 use crate::time::Now;
 
@@ -19,7 +19,7 @@ const CHECKS_PER_TURN: usize = 1024;
 /// The operation and resource that a producer or consumer was authorized for, kept so they can be
 /// checked again.
 #[derive(Debug)]
-pub(super) struct ClientAuthorizationInfo {
+pub(super) struct AuthorizedTopicAccess {
     operation: Operation,
     topic: TopicName,
     subscription: Option<Box<str>>,
@@ -27,7 +27,7 @@ pub(super) struct ClientAuthorizationInfo {
     request_id: u64,
 }
 
-impl ClientAuthorizationInfo {
+impl AuthorizedTopicAccess {
     /// Whether the client was admitted as the replicator of another cluster.
     pub(super) fn replicates(&self) -> bool {
         matches!(self.operation, Operation::Replicate)
@@ -78,7 +78,7 @@ impl ReauthorizationScan {
     /// Re-authorizes the next batch of sessions, up to `CHECKS_PER_TURN` checks.
     pub(super) fn advance(
         &mut self,
-        sessions: &mut SlotTable<SessionKey, Box<Session>>,
+        sessions: &mut KeyedSlab<SessionKey, Box<Session>>,
         cx: &mut EngineContext,
         now: Now,
     ) {
@@ -93,9 +93,9 @@ impl ReauthorizationScan {
 }
 
 /// A producer or consumer that has lost its permission.
-struct RevokedClient {
+struct RevokedProducerOrConsumer {
     client: ClientRef,
-    route: ShardRoute,
+    route: ShardAndCoreId,
     /// The request id of the client's PRODUCER or SUBSCRIBE, if that is still unanswered.
     unanswered: Option<u64>,
     reason: String,
@@ -153,20 +153,20 @@ fn watched(session: &Session) -> impl Iterator<Item = (Operation, ProtectedResou
 fn revoked(
     session: &Session,
     cx: &mut EngineContext,
-    clients: &SessionClientMap,
+    clients: &ProducerOrConsumerMap,
     now: Now,
-) -> Vec<RevokedClient> {
-    let mut check = |id: u64, client: &SessionClientEntry| {
+) -> Vec<RevokedProducerOrConsumer> {
+    let mut check = |id: u64, client: &ProducerOrConsumerSlot| {
         let authorized = client.authorized.as_ref()?;
         let unanswered = match client.state {
-            ClientLifecycleState::Opening => Some(authorized.request_id),
-            ClientLifecycleState::Open(_) => None,
-            ClientLifecycleState::Closing => return None,
+            ProducerConsumerState::Opening => Some(authorized.request_id),
+            ProducerConsumerState::Open(_) => None,
+            ProducerConsumerState::Closing => return None,
         };
         let resource =
             ProtectedResource::topic(&authorized.topic, authorized.subscription.as_deref());
         let reason = check_and_record(session, cx, authorized.operation, resource, now).err()?;
-        Some(RevokedClient {
+        Some(RevokedProducerOrConsumer {
             reason,
             client: session.client_ref(client, id),
             route: client.route,
@@ -179,7 +179,11 @@ fn revoked(
 
 /// Logs a revocation, and answers the client's pending open request, because a topic does not
 /// answer a waiting client that gets closed.
-fn report_revoked(session: &mut Session, cx: &mut EngineContext, revoked: RevokedClient) {
+fn report_revoked(
+    session: &mut Session,
+    cx: &mut EngineContext,
+    revoked: RevokedProducerOrConsumer,
+) {
     tracing::info!(peer = %session.conn.peer.address, reason = ?revoked.reason, "permission revoked: a producer or consumer is closed");
     cx.counters.unauthorized += 1;
     if let Some(request_id) = revoked.unanswered {

@@ -7,7 +7,7 @@ use vela_limiter::Charge;
 use vela_proto::command_watch_scalable_topics_update::Event;
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
-use super::{RequestError, Session, SessionTable, layouts};
+use super::{ClientRequestRejection, PerCoreSessions, Session, layouts};
 use crate::context::EngineContext;
 use crate::layout::scalable::ScalableTopic;
 use crate::name::TopicName;
@@ -85,7 +85,7 @@ fn begin(
     session: &Session,
     cx: &mut EngineContext,
     request: proto::CommandWatchScalableTopics,
-) -> Result<(ScalableTopicsWatch, Vec<String>), RequestError> {
+) -> Result<(ScalableTopicsWatch, Vec<String>), ClientRequestRejection> {
     let namespace = request.namespace;
     if !TopicName::parse(&format!("{namespace}/t")).is_ok_and(|it| it.namespace() == namespace) {
         let text = format!("Invalid namespace name: '{namespace:.256}': expected tenant/namespace");
@@ -161,7 +161,7 @@ pub(super) fn send_next(session: &mut Session, cx: &mut EngineContext) -> Option
 
 /// Notifies the watchers of a namespace that a scalable topic was created or deleted.
 pub(crate) fn topic_changed(
-    sessions: &mut SessionTable,
+    sessions: &mut PerCoreSessions,
     cx: &mut EngineContext,
     name: &TopicName,
     topic: &ScalableTopic,

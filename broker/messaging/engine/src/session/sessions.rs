@@ -8,16 +8,16 @@ use vela_proto::ServerError;
 
 use super::liveness::{self, ConnectionKeepAliveState};
 use super::memory::ConnectionMemoryCharge;
-use super::moves::SessionMoveTracker;
+use super::moves::SessionHandoffTracker;
 use super::timers::SessionTimers;
 use super::turns::{self, SessionWorkQueues};
 use super::{ConnectionStage, Session, SessionConnection};
-use crate::admin::SessionInfo;
+use crate::admin::ClientConnectionInfo;
 use crate::admin::diagnosis::{ThrottledConnection, ThrottledConnectionPage};
 use crate::context::{ConnId, EngineContext};
 use crate::contract::SocketReadMode;
-use crate::keys::{SessionKey, SlotKey, SlotTable};
-use crate::message::{ClientRef, SessionRef, ShardRoute};
+use crate::keys::{KeyedSlab, SessionKey, SlabKey};
+use crate::message::{ClientRef, SessionRef, ShardAndCoreId};
 use crate::output::OutboundFrameQueue;
 use crate::time::Now;
 use vela_base::invariant::broken;
@@ -28,8 +28,8 @@ const SLOTS_PER_PAGE: usize = 1000;
 
 /// The sessions of one core.
 #[derive(Default)]
-pub(crate) struct SessionTable {
-    pub(super) sessions: SlotTable<SessionKey, Box<Session>>,
+pub(crate) struct PerCoreSessions {
+    pub(super) sessions: KeyedSlab<SessionKey, Box<Session>>,
     /// The generation of the newest session: a counter that tells apart sessions that use the same
     /// slot.
     generation: u32,
@@ -37,10 +37,10 @@ pub(crate) struct SessionTable {
     /// and authentication. An obsolete timer fires without effect.
     pub(super) timers: SessionTimers,
     pub(super) turns: SessionWorkQueues,
-    pub(super) moves: SessionMoveTracker,
+    pub(super) moves: SessionHandoffTracker,
 }
 
-impl SessionTable {
+impl PerCoreSessions {
     pub(crate) fn len(&self) -> usize {
         self.sessions.len()
     }
@@ -91,7 +91,7 @@ impl SessionTable {
 
     /// Sends a waiting producer's or consumer's further commands to `route`, because its shard has
     /// now arrived at this broker.
-    pub(crate) fn reroute(&mut self, client: ClientRef, route: ShardRoute) {
+    pub(crate) fn reroute(&mut self, client: ClientRef, route: ShardAndCoreId) {
         let Some(session) = self.find_or_ending(client.session) else {
             return;
         };
@@ -303,7 +303,10 @@ impl SessionTable {
 
     /// Returns the client address and version of sessions that this core has accepted; `None` for a
     /// session that has ended.
-    pub(crate) fn describe(&mut self, sessions: &[SessionRef]) -> Vec<Option<SessionInfo>> {
+    pub(crate) fn describe(
+        &mut self,
+        sessions: &[SessionRef],
+    ) -> Vec<Option<ClientConnectionInfo>> {
         let describe = |session: &SessionRef| match self.find(*session) {
             Some(found) => Some(found.conn.peer.describe()),
             None => self.moves.describe(*session),

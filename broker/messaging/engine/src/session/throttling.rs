@@ -13,10 +13,10 @@ use vela_proto::base_command::Type;
 use super::diagnosis::ThrottleHistory;
 use super::lookup::MAX_LOOKUPS;
 use super::outbound::OutboundBackpressureState;
-use super::{ConnectionStage, Session, SessionTable};
+use super::{ConnectionStage, PerCoreSessions, Session};
 use crate::context::{ConnId, EngineContext};
 use crate::contract::SocketReadMode;
-use crate::message::{SendId, SessionRef};
+use crate::message::{SendCommandId, SessionRef};
 use crate::settings::PublishThrottleMode;
 use crate::time::Now;
 use vela_base::invariant::subtract;
@@ -177,7 +177,7 @@ pub(super) struct CompletedSendTotals {
 
 impl CompletedSendTotals {
     #[inline]
-    pub(super) fn all<'a>(sends: impl IntoIterator<Item = &'a SendId>) -> Self {
+    pub(super) fn all<'a>(sends: impl IntoIterator<Item = &'a SendCommandId>) -> Self {
         let mut sum = Self::default();
         for send in sends {
             sum.sends += 1;
@@ -300,7 +300,7 @@ impl Session {
     }
 }
 
-impl SessionTable {
+impl PerCoreSessions {
     #[inline]
     pub(crate) fn wants_frames(&mut self, cx: &EngineContext, conn_id: ConnId) -> bool {
         self.get(conn_id)

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use vela_proto::{self as proto, ServerError, command_get_topics_of_namespace::Mode};
 
 use self::listing::{PendingTopicListing, TopicListingPurpose};
-use super::{ConnectionStage, SessionConnection, SessionTable, WRITTEN_BELOW};
+use super::{ConnectionStage, PerCoreSessions, SessionConnection, WRITTEN_BELOW};
 use crate::context::EngineContext;
-use crate::message::{ClusterTaskMessage, CoreMessage, TopicListScope};
+use crate::message::{ClusterComponentMessage, CpuCoreMessage, TopicListScope};
 use crate::name::{MAX_ENTITY, TopicDomain};
 use crate::reply;
 use crate::time::Now;
 use crate::watch::{
-    MAX_PATTERNS, MAX_WATCHERS, PatternError, TopicListWatcher, TopicPattern, is_full_page,
+    MAX_PATTERNS, MAX_WATCHERS, TopicListWatcher, TopicPattern, TopicPatternError, is_full_page,
     topics_hash,
 };
 use vela_base::invariant::{broken, subtract};
@@ -25,7 +25,7 @@ use vela_base::sparse::LazyBoxedCollection;
 const LONGEST_PATTERN: usize = 1000;
 
 /// The topic list watchers of a session, by the ids that its client chose.
-type SessionWatchers = BTreeMap<u64, TopicListWatcher>;
+type SessionTopicListWatchers = BTreeMap<u64, TopicListWatcher>;
 
 /// Whether the text has the form `tenant/namespace`. Watchers keep it, so it is bounded like the parts of a topic name.
 fn is_namespace(text: &str) -> bool {
@@ -39,7 +39,7 @@ pub(super) struct SessionTopicListState {
     /// The topic listing in progress. Only one runs at a time, because a short request may have a
     /// large response. Further frames wait for it.
     listing: Option<Box<PendingTopicListing>>,
-    watchers: LazyBoxedCollection<SessionWatchers>,
+    watchers: LazyBoxedCollection<SessionTopicListWatchers>,
     /// Whether a topic list watcher has changes to send, and the session is in the core's list of
     /// such sessions.
     dirty: bool,
@@ -88,7 +88,7 @@ impl SessionTopicListState {
             Some(Ok(pattern)) => Some(pattern),
             // The broker cannot apply this pattern. The response says that nothing was filtered, so
             // the client filters the topics itself.
-            Some(Err(PatternError::Unsupported(_))) => None,
+            Some(Err(TopicPatternError::Unsupported(_))) => None,
             Some(Err(error)) => {
                 // Use `NotAllowedError`, because clients would retry after any more specific error
                 // code.
@@ -124,8 +124,8 @@ impl SessionTopicListState {
         if cx.cluster.is_some() {
             let (session, scope) = (conn.me, listing.scope.clone());
             cx.post_for_peers(match listing.answer {
-                TopicListingPurpose::List(_) => ClusterTaskMessage::List { session, scope },
-                TopicListingPurpose::Watcher(_) => ClusterTaskMessage::Watch {
+                TopicListingPurpose::List(_) => ClusterComponentMessage::List { session, scope },
+                TopicListingPurpose::Watcher(_) => ClusterComponentMessage::Watch {
                     session,
                     namespace: scope.namespace,
                 },
@@ -137,7 +137,7 @@ impl SessionTopicListState {
         (listing.missing, listing.routing) = (cx.cores, cx.routing.version());
         for core in 0..cx.cores {
             let (session, scope) = (conn.me, listing.scope.clone());
-            cx.post(core, CoreMessage::ListTopics { session, scope });
+            cx.post(core, CpuCoreMessage::ListTopics { session, scope });
         }
         self.listing = Some(listing);
     }
@@ -214,7 +214,7 @@ impl SessionTopicListState {
         conn: &mut SessionConnection,
         cx: &mut EngineContext,
         mut listing: Box<PendingTopicListing>,
-        error: PatternError,
+        error: TopicPatternError,
     ) {
         if let TopicListingPurpose::Watcher(_) = listing.answer {
             return self.refuse(conn, cx, &listing, error.code(), error.to_string());
@@ -445,7 +445,7 @@ fn notify_cores(cx: &mut EngineContext, namespace: &str, on: bool) {
         return;
     }
     for core in 0..cx.cores {
-        let message = CoreMessage::WatchTopics {
+        let message = CpuCoreMessage::WatchTopics {
             core: cx.core,
             namespace: namespace.to_owned(),
             on,
@@ -478,7 +478,7 @@ fn forget_watcher(
     notify_cores(cx, &watcher.namespace, false);
 }
 
-impl SessionTable {
+impl PerCoreSessions {
     /// Notifies the watchers of a namespace that a topic was created or deleted.
     pub(crate) fn topic_changed(
         &mut self,

@@ -12,7 +12,7 @@ const PERIOD_ENTRIES: u32 = 64;
 /// Finds the core that most of a session's traffic comes from, using the Boyer-Moore majority vote,
 /// which needs no counter per core.
 #[derive(Debug, Default)]
-pub(super) struct SessionAffinityTracker {
+pub(super) struct SessionCoreAffinity {
     /// When the measurement period began, in monotonic milliseconds.
     since: u64,
     entries: u32,
@@ -22,7 +22,7 @@ pub(super) struct SessionAffinityTracker {
     lead: u32,
 }
 
-impl SessionAffinityTracker {
+impl SessionCoreAffinity {
     /// Counts `entries` of a topic on `core`. At the end of a measurement period, returns the core
     /// whose lead in the majority vote is at least half of all entries. A core with three quarters
     /// of the traffic always qualifies, and a core with less than half never does.
@@ -54,7 +54,7 @@ mod tests {
     /// Simulates one second of traffic, taking one item of `pattern` per millisecond, and returns
     /// the reported cores.
     fn reports(pattern: &[(CoreId, u32)]) -> Vec<CoreId> {
-        let mut traffic = SessionAffinityTracker::default();
+        let mut traffic = SessionCoreAffinity::default();
         let runs = (0..1010).zip(pattern.iter().cycle());
         runs.filter_map(|(ms, run)| traffic.count(run.0, run.1, Now { ms, wall_ms: 0 }))
             .collect()
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn a_few_entries_are_no_reason_to_move() {
-        let mut traffic = SessionAffinityTracker::default();
+        let mut traffic = SessionCoreAffinity::default();
         let mut count = |ms| traffic.count(1, 1, Now { ms, wall_ms: 0 });
         assert!((1..64).all(|second| count(second * 1000).is_none()));
         assert_eq!(count(64_000), Some(1));

@@ -7,7 +7,7 @@ use vela_limiter::{Charge, Kind, Owner};
 use vela_log::transactions::{TxnDecision, TxnId};
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
-use super::{RequestError, Session, addresses, authorization};
+use super::{ClientRequestRejection, Session, addresses, authorization};
 use crate::admin::transactions::{
     COORDINATORS, TransactionRequest, TransactionResponse, coordinator_topic,
 };
@@ -53,7 +53,7 @@ struct PendingTxnCommand {
     is_joining: bool,
     /// Number of responses from the coordinator or the joining topics that are still outstanding.
     awaited: usize,
-    failure: Option<RequestError>,
+    failure: Option<ClientRequestRejection>,
     _charge: Charge,
 }
 
@@ -225,7 +225,7 @@ fn reserve(
     session: &Session,
     cx: &EngineContext,
     topics: &[TopicName],
-) -> Result<Charge, RequestError> {
+) -> Result<Charge, ClientRequestRejection> {
     if topics.is_empty() {
         return Ok(Charge::default());
     }
@@ -269,13 +269,13 @@ fn ask(
     );
 }
 
-fn coordinator(number: u64) -> Result<TopicName, RequestError> {
+fn coordinator(number: u64) -> Result<TopicName, ClientRequestRejection> {
     let text =
         || format!("There is no transaction coordinator {number}: the broker has {COORDINATORS}");
     coordinator_topic(number).ok_or_else(|| (ServerError::TransactionCoordinatorNotFound, text()))
 }
 
-fn transaction(asked: TxnCommandIds) -> Result<TxnId, RequestError> {
+fn transaction(asked: TxnCommandIds) -> Result<TxnId, ClientRequestRejection> {
     let (most, least) = asked.bits;
     TxnId::new(most, least).ok_or_else(|| {
         (
@@ -314,7 +314,7 @@ fn adding<'a>(
     asked: TxnCommandIds,
     named: impl Iterator<Item = (&'a str, Option<&'a str>)>,
     now: Now,
-) -> Result<(TransactionRequest, Vec<TopicName>), RequestError> {
+) -> Result<(TransactionRequest, Vec<TopicName>), ClientRequestRejection> {
     let (txn, mut names, mut topics) = (transaction(asked)?, BTreeSet::new(), Vec::new());
     for (topic, subscription) in named {
         let topic = ordinary(topic).map_err(|(_, text)| (ServerError::NotAllowedError, text))?;
@@ -352,7 +352,7 @@ fn ending(
     cx: &EngineContext,
     asked: TxnCommandIds,
     action: Option<i32>,
-) -> Result<(TransactionRequest, Vec<TopicName>), RequestError> {
+) -> Result<(TransactionRequest, Vec<TopicName>), ClientRequestRejection> {
     let decision = match action.map(proto::TxnAction::try_from) {
         Some(Ok(proto::TxnAction::Commit)) => TxnDecision::Committed,
         Some(Ok(proto::TxnAction::Abort)) => TxnDecision::Aborted,
@@ -443,7 +443,7 @@ fn failure(
         bits: (most, least),
         ..
     }: TxnCommandIds,
-) -> RequestError {
+) -> ClientRequestRejection {
     match answer {
         AdminResponse::NoTopic => (
             ServerError::TransactionNotFound,
@@ -484,7 +484,7 @@ fn response(
         request_id,
         bits,
     }: TxnCommandIds,
-    outcome: Result<(), RequestError>,
+    outcome: Result<(), ClientRequestRejection>,
 ) -> BaseCommand {
     let (error, message) = outcome
         .err()
@@ -534,7 +534,7 @@ pub(super) fn refusal(
     kind: Type,
     request_id: u64,
     bits: (u64, u64),
-    failure: RequestError,
+    failure: ClientRequestRejection,
 ) -> BaseCommand {
     let asked = TxnCommandIds {
         kind,

@@ -12,7 +12,7 @@ use vela_codec::hot;
 use vela_proto::base_command::Type;
 
 use super::ending::ClosingSessionSet;
-use super::{Session, SessionTable, rechecks};
+use super::{PerCoreSessions, Session, rechecks};
 use crate::context::EngineContext;
 use crate::message::SessionRef;
 use crate::time::Now;
@@ -91,7 +91,7 @@ pub(super) struct SessionWorkQueues {
     pub(super) ending: ClosingSessionSet,
 }
 
-impl SessionTable {
+impl PerCoreSessions {
     /// Schedules the re-authorization of every session after permissions or super users have
     /// changed.
     pub(crate) fn permissions_changed(&mut self, cx: &EngineContext) {

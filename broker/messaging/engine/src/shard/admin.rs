@@ -11,7 +11,7 @@ use crate::admin::diagnosis::{
 use crate::admin::transactions::TransactionRequest;
 use crate::admin::{
     AdminRequest, AdminResponder, AdminResponse, SubscriptionRequest, TopicMetricsPage,
-    TopicPaginationCursor, TopicRequest,
+    TopicPageToken, TopicRequest,
 };
 use crate::commit::{AfterCommitAction, BROKEN};
 use crate::cost;
@@ -79,14 +79,14 @@ fn memory_refusal(
 
 /// Returns the subscription at which a page of metrics or findings resumes `topic`, if the previous
 /// page ended within that topic.
-fn resumed<'a>(from: Option<&'a TopicPaginationCursor>, topic: &str) -> Option<&'a str> {
+fn resumed<'a>(from: Option<&'a TopicPageToken>, topic: &str) -> Option<&'a str> {
     from.filter(|from| from.topic == topic)?
         .subscription
         .as_deref()
 }
 
-fn page_start(topic: &str, subscription: Option<String>) -> Option<TopicPaginationCursor> {
-    Some(TopicPaginationCursor {
+fn page_start(topic: &str, subscription: Option<String>) -> Option<TopicPageToken> {
+    Some(TopicPageToken {
         topic: topic.to_owned(),
         subscription,
     })
@@ -351,10 +351,10 @@ impl Shard {
     pub(crate) fn metrics(
         &mut self,
         cx: &mut ShardContext<'_>,
-        from: Option<&TopicPaginationCursor>,
+        from: Option<&TopicPageToken>,
         budget: &mut MetricsPageBudget,
         page: &mut TopicMetricsPage,
-    ) -> Option<TopicPaginationCursor> {
+    ) -> Option<TopicPageToken> {
         if from.is_none() {
             self.age_reads.clear();
         }
@@ -433,7 +433,7 @@ impl Shard {
         &self,
         from: &str,
         diagnosis: &mut DiagnosisPage<'_>,
-    ) -> Option<TopicPaginationCursor> {
+    ) -> Option<TopicPageToken> {
         let mut loaded = self.topics.names_from(from).peekable();
         let mut idle = self.commits.idle().names_from(from).peekable();
         loop {
@@ -453,9 +453,9 @@ impl Shard {
     /// the start of the next page if the page is full.
     pub(crate) fn diagnose(
         &self,
-        from: Option<&TopicPaginationCursor>,
+        from: Option<&TopicPageToken>,
         diagnosis: &mut DiagnosisPage<'_>,
-    ) -> Option<TopicPaginationCursor> {
+    ) -> Option<TopicPageToken> {
         if diagnosis.query.filter.keepers {
             return self.find_keepers(from.map_or("", |it| &it.topic), diagnosis);
         }

@@ -2,7 +2,7 @@
 //! again periodically while a reader waits for it.
 
 use rustc_hash::FxHashSet;
-use vela_log::sorted::TableQueryTarget;
+use vela_log::sorted::EntryLookupTarget;
 use vela_log::{REMEDY, TopicId};
 
 use super::ShardContext;
@@ -19,7 +19,7 @@ const REPORTED_MAX: usize = 4096;
 #[derive(Copy, Clone, Eq, Hash, PartialEq)]
 pub(super) enum DamagedDataLocation {
     Block(u64),
-    Sorted(TopicId, TableQueryTarget),
+    Sorted(TopicId, EntryLookupTarget),
 }
 
 /// The damaged locations that a shard has already reported, and whether a retry is scheduled.

@@ -12,15 +12,15 @@ use bytes::Bytes;
 use vela_base::invariant::broken;
 use vela_limiter::{Charge, FixedShares, Kind, Owner};
 
-use super::{Shard, ShardContext, ShardDestination};
+use super::{Shard, ShardContext, ShardMoveDestination};
 use crate::admin::{AdminRequest, AdminResponder, AdminResponse, TopicCreationSpec, TopicRequest};
 use crate::commit::AfterCommitAction;
-use crate::context::{EngineContext, MetadataRequest, MetadataRequestToken, MetadataWriteError};
+use crate::context::{EngineContext, MetadataRequest, MetadataWriteError, MetadataWriteRequester};
 use crate::message::ShardMessage;
 use crate::metadata::PartitionNameCheckResult;
 use crate::name::{TopicDomain, TopicName};
 use crate::timers::ShardTimerAction;
-use crate::topic::segment::{self, SegmentLookupResult};
+use crate::topic::segment::{self, TopicSegmentResolution};
 
 /// Maximum number of a shard's reserved topic names plus the requests waiting for them. Further
 /// requests get a retryable error.
@@ -121,17 +121,18 @@ impl TopicNameReservations {
                 .map(TopicCreationBlockReason::Closed)
         };
         match segment::listing(cx, name) {
-            SegmentLookupResult::Ordinary => {}
-            SegmentLookupResult::Listed => return closed(),
+            TopicSegmentResolution::Ordinary => {}
+            TopicSegmentResolution::Listed => return closed(),
             // The child segments of a scalable topic's split or merge are created before the stored
             // layout lists them.
-            SegmentLookupResult::Unknown(_) if cx.metadata.scalable(name).is_some() => {
+            TopicSegmentResolution::Unknown(_) if cx.metadata.scalable(name).is_some() => {
                 return closed();
             }
-            SegmentLookupResult::Taken((_, text)) => {
+            TopicSegmentResolution::Taken((_, text)) => {
                 return Some(TopicCreationBlockReason::OtherKind(text));
             }
-            SegmentLookupResult::Unknown((_, text)) | SegmentLookupResult::Gone((_, text)) => {
+            TopicSegmentResolution::Unknown((_, text))
+            | TopicSegmentResolution::Gone((_, text)) => {
                 return Some(TopicCreationBlockReason::Unlisted(text));
             }
         }
@@ -283,7 +284,7 @@ pub(super) fn write(shard: &mut Shard, cx: &mut ShardContext<'_>, id: u64) {
     hold.is_paused = false;
     let (key, value) = hold.entry.clone();
     cx.engine.effects.metadata.push(MetadataRequest {
-        token: MetadataRequestToken::Definition(shard.commits.number, id),
+        token: MetadataWriteRequester::Definition(shard.commits.number, id),
         key,
         value: Some(value),
         expected: Some(0),
@@ -337,7 +338,7 @@ pub(crate) fn written(
     plan_retry(shard, cx);
     // Cancel only a move of the shard to another core. A move to another broker needs the metadata
     // store anyway, so it can wait.
-    if matches!(shard.leaving_for, Some(ShardDestination::Core(_))) {
+    if matches!(shard.leaving_for, Some(ShardMoveDestination::Core(_))) {
         shard.cancel_drain(cx);
     }
 }

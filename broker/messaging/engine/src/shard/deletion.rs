@@ -12,9 +12,9 @@ use vela_metadata::keys::{self, MetadataKeySet, Table};
 
 use super::{Shard, ShardContext};
 use crate::admin::{AdminResponder, AdminResponse};
-use crate::context::{EngineContext, MetadataRequest, MetadataRequestToken};
+use crate::context::{EngineContext, MetadataRequest, MetadataWriteRequester};
 use crate::keys::TopicKey;
-use crate::limits::JobGuard;
+use crate::limits::RunningJobGuard;
 use crate::name::TopicName;
 use crate::topic::admin::metrics::take_traffic;
 use crate::topic::compaction;
@@ -36,7 +36,7 @@ pub(super) struct PendingTopicDeletion {
     /// The admin requests waiting for this deletion; empty if the topic is deleted for inactivity.
     /// The HTTP server bounds their number.
     responders: Vec<AdminResponder>,
-    _job: JobGuard,
+    _job: RunningJobGuard,
 }
 
 /// Returns the metadata keys to delete with a topic. Partitions and scalable topic segments have
@@ -121,7 +121,7 @@ impl Shard {
         let later = deletion.keys.len().saturating_sub(KEYS_AT_ONCE);
         for key in deletion.keys.drain(later..) {
             deletion.requests += 1;
-            let token = MetadataRequestToken::Deletion(shard, id);
+            let token = MetadataWriteRequester::Deletion(shard, id);
             effects.metadata.push(MetadataRequest::deletion(token, key));
         }
         self.deletions.insert(id, deletion);

@@ -8,25 +8,25 @@ use std::sync::Arc;
 use vela_log::{TopicId, TopicState};
 
 use crate::client::ShardId;
-use crate::keys::{SlotTable, TopicKey, TopicSlot};
+use crate::keys::{KeyedSlab, TopicKey, TopicSlot};
 use crate::name::TopicName;
 use crate::topic::Topic;
 
-pub(super) struct LoadedTopicTable {
+pub(super) struct LoadedTopicMap {
     shard: ShardId,
     /// The loaded topics. They are boxed, or growing the table would copy megabytes in one event
     /// loop iteration, and never free that memory.
-    topics: SlotTable<TopicSlot, Box<Topic>>,
+    topics: KeyedSlab<TopicSlot, Box<Topic>>,
     by_name: BTreeMap<Arc<str>, TopicKey>,
     /// The persistent topics.
     by_id: BTreeMap<TopicId, TopicKey>,
 }
 
-impl LoadedTopicTable {
+impl LoadedTopicMap {
     pub(super) fn new(shard: ShardId) -> Self {
-        LoadedTopicTable {
+        LoadedTopicMap {
             shard,
-            topics: SlotTable::default(),
+            topics: KeyedSlab::default(),
             by_name: BTreeMap::new(),
             by_id: BTreeMap::new(),
         }
@@ -104,7 +104,7 @@ impl LoadedTopicTable {
     }
 }
 
-impl Index<TopicKey> for LoadedTopicTable {
+impl Index<TopicKey> for LoadedTopicMap {
     type Output = Topic;
 
     #[inline]
@@ -113,7 +113,7 @@ impl Index<TopicKey> for LoadedTopicTable {
     }
 }
 
-impl IndexMut<TopicKey> for LoadedTopicTable {
+impl IndexMut<TopicKey> for LoadedTopicMap {
     #[inline]
     fn index_mut(&mut self, key: TopicKey) -> &mut Topic {
         &mut self.topics[key.slot]

@@ -14,15 +14,17 @@ use std::collections::BTreeMap;
 use vela_log::ShardState;
 
 use super::definitions::TopicNameReservations;
-use super::directory::LoadedTopicTable;
+use super::directory::LoadedTopicMap;
 use super::idle::ShardIdleTopicState;
 use super::loading::{self, PendingTopicLoads};
-use super::overdue::OverdueTopicPollQueue;
+use super::overdue::OverdueTopicQueue;
 use super::sweep::{PeriodicCheckScheduler, PolicyChangeScope};
 use super::unloading::UnusedTopicQueue;
 use super::{Shard, ShardContext};
 use crate::cluster::BrokerId;
-use crate::commit::{CheckpointedTopicState, CommitLog, MemoryIndexSize, SortMergeScheduler};
+use crate::commit::{
+    CheckpointedTopicState, CommitLog, InMemoryEntryIndexSize, SortedTableJobScheduler,
+};
 use crate::compaction::is_companion;
 use crate::message::CoreId;
 use crate::name::TopicName;
@@ -30,7 +32,7 @@ use crate::parts::ShardParts;
 use crate::subscription::ORPHAN_MS;
 use crate::timers::ShardTimerQueue;
 use crate::topic::admin::metrics::take_traffic;
-use crate::topic::clients::{ShardClientRegistry, moving_error};
+use crate::topic::clients::{ProducerConsumerRegistry, moving_error};
 use crate::topic::{Topic, compaction};
 
 /// How long a shard that is preparing to move keeps starting storage reads for GET_LAST_MESSAGE_ID,
@@ -39,18 +41,18 @@ const DRAIN_READS_MS: u64 = 5000;
 
 /// Where a moving shard goes once it has finished its pending work (drained).
 #[derive(Copy, Clone, Debug)]
-pub(crate) enum ShardDestination {
+pub(crate) enum ShardMoveDestination {
     /// To another core of this broker.
     Core(CoreId),
     /// To another broker of the cluster, which may not be chosen yet.
     Broker(Option<BrokerId>),
 }
 
-impl std::fmt::Display for ShardDestination {
+impl std::fmt::Display for ShardMoveDestination {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            ShardDestination::Core(core) => write!(f, "core {core}"),
-            ShardDestination::Broker(_) => f.write_str("another broker"),
+            ShardMoveDestination::Core(core) => write!(f, "core {core}"),
+            ShardMoveDestination::Broker(_) => f.write_str("another broker"),
         }
     }
 }
@@ -67,12 +69,12 @@ impl Shard {
         (commits.space, commits.offload) = (parts.space, parts.offload);
         let extents = state.topics.values().map(|it| it.ledgers.extents());
         let extents = extents.sum::<usize>() + commits.idle().extents();
-        commits.index = MemoryIndexSize::new(extents);
+        commits.index = InMemoryEntryIndexSize::new(extents);
         let merger = parts
             .merger
-            .unwrap_or_else(|| Box::new(SortMergeScheduler::new(extents)));
+            .unwrap_or_else(|| Box::new(SortedTableJobScheduler::new(extents)));
         commits.readers_expected_until = parts.readers_expected_until;
-        let mut topics = LoadedTopicTable::new(number);
+        let mut topics = LoadedTopicMap::new(number);
         for topic in state.topics.into_values() {
             if !is_companion(&topic.name) {
                 match TopicName::parse(&topic.name) {
@@ -93,7 +95,7 @@ impl Shard {
         idle.views = compaction::load_views(topics.iter_mut(), &mut commits);
         topics.iter_mut().for_each(|it| unused.place(it, Some(0)));
         commits.idle_totals = parts.idle_totals;
-        let mut clients = ShardClientRegistry::default();
+        let mut clients = ProducerConsumerRegistry::default();
         clients.subscriptions = topics.iter().map(Topic::subscription_count).sum();
         clients.names_generated = parts.names_generated;
         Shard {
@@ -106,7 +108,7 @@ impl Shard {
             clients,
             timers: ShardTimerQueue::default(),
             dirty: Vec::new(),
-            overdue: OverdueTopicPollQueue::new(),
+            overdue: OverdueTopicQueue::new(),
             sweep: PeriodicCheckScheduler::default(),
             deletions: BTreeMap::new(),
             definitions: TopicNameReservations::default(),
@@ -153,7 +155,7 @@ impl Shard {
     pub(crate) fn begin_drain(
         &mut self,
         cx: &mut ShardContext<'_>,
-        to: ShardDestination,
+        to: ShardMoveDestination,
     ) -> Result<(), String> {
         let number = self.commits.number;
         if let Some(to) = self.leaving_for {
@@ -162,14 +164,14 @@ impl Shard {
         if let Some((_, why)) = self.commits.refusal().filter(|_| self.commits.is_stuck()) {
             return Err(format!("shard {number} cannot move: {why}"));
         }
-        if matches!(to, ShardDestination::Core(_)) && self.definitions.has_doubts() {
+        if matches!(to, ShardMoveDestination::Core(_)) && self.definitions.has_doubts() {
             return Err(format!(
                 "shard {number} cannot move: the metadata store has not confirmed a write"
             ));
         }
         self.leaving_for = Some(to);
         self.reads_until = cx.now.ms + DRAIN_READS_MS;
-        if let ShardDestination::Broker(broker) = to {
+        if let ShardMoveDestination::Broker(broker) = to {
             cx.engine.routing.assign(number, broker);
         }
         self.release_sessions(cx);
@@ -208,7 +210,7 @@ impl Shard {
 
     /// Returns a moving shard's destination once it has nothing in flight in the log or the
     /// metadata store.
-    pub(crate) fn drained_for(&self) -> Option<ShardDestination> {
+    pub(crate) fn drained_for(&self) -> Option<ShardMoveDestination> {
         let is_quiet = || {
             self.commits.is_quiet()
                 && self.requests == 0

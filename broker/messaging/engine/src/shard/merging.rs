@@ -1,5 +1,5 @@
 //! A shard's part in the background jobs that sort the log into tables and merge them: iterating
-//! over its topics on behalf of the [`SortMergeScheduler`](crate::commit::SortMergeScheduler).
+//! over its topics on behalf of the [`SortedTableJobScheduler`](crate::commit::SortedTableJobScheduler).
 
 use vela_base::invariant::subtract;
 use vela_limiter::Reason;
@@ -10,7 +10,7 @@ use vela_log::{Feature, Position, TopicId};
 use super::damage::DamagedDataLocation;
 use super::storage::first_id;
 use super::{Shard, ShardContext, loading};
-use crate::commit::MemoryIndexScanState;
+use crate::commit::EntryIndexScanState;
 use crate::topic::lifetime::{offload, retention};
 
 /// Approximate number of extents (a topic's consecutive entries in one log block) that a core's
@@ -272,7 +272,7 @@ impl Shard {
     fn survey_topic(
         &mut self,
         cx: &ShardContext<'_>,
-        survey: &mut MemoryIndexScanState,
+        survey: &mut EntryIndexScanState,
         id: TopicId,
     ) -> usize {
         if let Some(idle) = self.commits.idle().get(id) {

@@ -27,28 +27,28 @@ use vela_base::histogram::Histogram;
 
 use self::damage::DamagedDataTracker;
 use self::deletion::PendingTopicDeletion;
-use self::directory::LoadedTopicTable;
-pub(crate) use self::lifecycle::ShardDestination;
+use self::directory::LoadedTopicMap;
+pub(crate) use self::lifecycle::ShardMoveDestination;
 pub(crate) use self::storage::ShardResourceUsage;
 use self::sweep::PeriodicCheckScheduler;
 pub(crate) use self::sweep::{PeriodicCheckIntervals, PolicyChangeScope};
 pub(crate) use self::unloading::unload_unused;
-use crate::commit::{CommitLog, ShardStats, SortMergeScheduler};
+use crate::commit::{CommitLog, ShardStats, SortedTableJobScheduler};
 use crate::context::{EngineContext, POLL_WORK, VISIT_WORK};
 use crate::keys::{SubscriptionKey, TopicKey};
-use crate::limits::CoreLimits;
+use crate::limits::PerCoreLimiters;
 use crate::message::TopicCommand;
 use crate::namespaces::NamespaceTracker;
 use crate::subscription::consumers::ConsumerPermitStats;
 use crate::time::Now;
 use crate::timers::{ShardTimerAction, ShardTimerQueue};
-use crate::topic::clients::{ShardClientRegistry, TopicClientRole};
+use crate::topic::clients::{ProducerConsumerRegistry, ProducerOrConsumerHandle};
 use crate::topic::replication::cursors;
 use crate::topic::{Topic, TopicContext};
 
 /// The state shared by all shards of a core.
 pub(crate) struct SharedShardState {
-    pub(crate) limits: CoreLimits,
+    pub(crate) limits: PerCoreLimiters,
     pub(crate) namespaces: NamespaceTracker,
     pub(crate) intervals: PeriodicCheckIntervals,
     /// Number of in-memory entry index items that the core's shards have scanned, or dropped
@@ -86,18 +86,18 @@ pub(crate) struct ShardContext<'a> {
 
 pub(crate) struct Shard {
     commits: CommitLog,
-    merger: Box<SortMergeScheduler>,
+    merger: Box<SortedTableJobScheduler>,
     /// The loaded topics. The records of unloaded topics are kept in `commits`.
-    topics: LoadedTopicTable,
+    topics: LoadedTopicMap,
     unused: unloading::UnusedTopicQueue,
     idle: idle::ShardIdleTopicState,
     loading: loading::PendingTopicLoads,
-    clients: ShardClientRegistry,
+    clients: ProducerConsumerRegistry,
     timers: ShardTimerQueue,
     /// The topics with pending events, which are polled for dispatch and other work before the
     /// event loop iteration ends.
     dirty: Vec<TopicKey>,
-    overdue: overdue::OverdueTopicPollQueue<TopicKey>,
+    overdue: overdue::OverdueTopicQueue<TopicKey>,
     sweep: PeriodicCheckScheduler,
     /// The topic deletions that wait for the metadata store, by the id in their request tokens.
     deletions: BTreeMap<u64, PendingTopicDeletion>,
@@ -114,7 +114,7 @@ pub(crate) struct Shard {
     beat_at: Option<u64>,
     /// The destination, if the shard is moving. A moving shard finishes its pending work, and
     /// accepts no new work.
-    leaving_for: Option<ShardDestination>,
+    leaving_for: Option<ShardMoveDestination>,
     /// While the shard prepares to move (drains), the deadline for starting reads for pending
     /// requests, in monotonic milliseconds.
     reads_until: u64,
@@ -126,7 +126,7 @@ impl Shard {
     fn split<'a>(
         &'a mut self,
         cx: &'a mut ShardContext<'_>,
-    ) -> (&'a mut LoadedTopicTable, TopicContext<'a>) {
+    ) -> (&'a mut LoadedTopicMap, TopicContext<'a>) {
         let context = TopicContext {
             engine: cx.engine,
             limits: &mut cx.common.limits,
@@ -159,7 +159,9 @@ impl Shard {
         let Some(client) = self.clients.get(command.client()) else {
             return self.command_of_unopened(cx, command);
         };
-        if self.sweep.has_stale_topics() && matches!(client.role, TopicClientRole::Producer(_)) {
+        if self.sweep.has_stale_topics()
+            && matches!(client.role, ProducerOrConsumerHandle::Producer(_))
+        {
             // Apply pending changes of replication clusters or scalable topic subscriptions now, so
             // that they cover the producer's next entry.
             self.with_topic(cx, client.topic, cursors::configure);
@@ -285,7 +287,7 @@ impl Shard {
 
     /// Returns the numbers of topics, subscriptions, producers and consumers in the shard.
     pub(crate) fn object_counts(&self) -> [usize; 4] {
-        let ShardClientRegistry {
+        let ProducerConsumerRegistry {
             subscriptions,
             producers,
             consumers,
@@ -309,7 +311,7 @@ impl Shard {
     /// returns the number of unacknowledged messages. An error describes an inconsistency.
     pub(crate) fn audit(
         &self,
-        limits: &CoreLimits,
+        limits: &PerCoreLimiters,
         accounts: &mut Vec<ConsumerPermitStats>,
     ) -> Result<u64, String> {
         let idle = self.commits.idle();

@@ -11,7 +11,7 @@ use crate::admin::{ShardTopicList, TopicNameRange};
 use crate::cost;
 use crate::keys::TopicKey;
 use crate::message::{
-    ClientRef, ClientSchemaCheckState, FindTopicResponse, OpenConsumer, PendingTopicLookup,
+    ClientRef, FindTopicResponse, OpenConsumer, PendingTopicLookup, SchemaCheckState,
     SessionMessage, SessionRef, TopicCommand,
 };
 use crate::name::{TopicDomain, TopicName};
@@ -19,10 +19,10 @@ use crate::namespaces::TOO_MANY;
 use crate::schema::registry::{post_request, refuse_request};
 use crate::schema::request::{SchemaCheckResult, SchemaRequest};
 use crate::topic::clients::{
-    ClientOpenError, ClientOpenRequest, ClientOpenWaitReason, host, moving_error,
+    TopicAttachError, TopicAttachRequest, TopicAttachWaitReason, host, moving_error,
 };
 use crate::topic::new_dispatcher;
-use crate::topic::segment::{self, SegmentLookupResult};
+use crate::topic::segment::{self, TopicSegmentResolution};
 
 /// Runs the SUBSCRIBE checks that do not need the topic. A SUBSCRIBE counts against the subscribe
 /// rate only once, however often it is suspended.
@@ -30,7 +30,7 @@ fn check_subscribe(
     cx: &mut ShardContext<'_>,
     client: ClientRef,
     open: &OpenConsumer,
-) -> Result<(), ClientOpenError> {
+) -> Result<(), TopicAttachError> {
     let rate = cx.engine.policies(&open.topic).subscribe_rate;
     // As in Pulsar, a consumer is identified by its host, name and id.
     let consumer = (
@@ -64,15 +64,15 @@ impl Shard {
     pub(super) fn command_of_unopened(&mut self, cx: &mut ShardContext<'_>, command: TopicCommand) {
         match command {
             TopicCommand::OpenProducer { client, open } => {
-                self.open(cx, client, ClientOpenRequest::Producer(open))
+                self.open(cx, client, TopicAttachRequest::Producer(open))
             }
             TopicCommand::OpenConsumer { client, open } => match check_subscribe(cx, client, &open)
             {
-                Ok(()) => self.open(cx, client, ClientOpenRequest::Consumer(open)),
+                Ok(()) => self.open(cx, client, TopicAttachRequest::Consumer(open)),
                 Err(error) => self.clients.refuse(
                     cx.engine,
                     client,
-                    &ClientOpenRequest::Consumer(open),
+                    &TopicAttachRequest::Consumer(open),
                     error,
                 ),
             },
@@ -84,7 +84,7 @@ impl Shard {
         &mut self,
         cx: &mut ShardContext<'_>,
         client: ClientRef,
-        opening: ClientOpenRequest,
+        opening: TopicAttachRequest,
     ) {
         let name = opening.topic();
         let check = cx.engine.metadata.check_partition(name);
@@ -113,20 +113,20 @@ impl Shard {
         &mut self,
         cx: &mut ShardContext<'_>,
         client: ClientRef,
-        opening: ClientOpenRequest,
+        opening: TopicAttachRequest,
     ) {
         let (name, create) = match &opening {
-            ClientOpenRequest::Producer(open) => (&open.topic, open.create),
-            ClientOpenRequest::Consumer(open) => (&open.topic, open.create_topic),
+            TopicAttachRequest::Producer(open) => (&open.topic, open.create),
+            TopicAttachRequest::Consumer(open) => (&open.topic, open.create_topic),
         };
         let refusal = self
             .damage(name)
             .or_else(|| cx.engine.metadata.closed(name));
         let (create, missing) = match segment::listing(cx.engine, name) {
-            SegmentLookupResult::Ordinary => (create, None),
-            SegmentLookupResult::Listed => (true, None),
-            SegmentLookupResult::Taken(error) => (false, Some(error)),
-            SegmentLookupResult::Unknown(error) if !self.is_draining() => {
+            TopicSegmentResolution::Ordinary => (create, None),
+            TopicSegmentResolution::Listed => (true, None),
+            TopicSegmentResolution::Taken(error) => (false, Some(error)),
+            TopicSegmentResolution::Unknown(error) if !self.is_draining() => {
                 return self.clients.await_metadata(
                     &mut self.timers,
                     cx.now,
@@ -135,8 +135,8 @@ impl Shard {
                     error,
                 );
             }
-            SegmentLookupResult::Unknown(_) => (false, None),
-            SegmentLookupResult::Gone(error) => {
+            TopicSegmentResolution::Unknown(_) => (false, None),
+            TopicSegmentResolution::Gone(error) => {
                 return self.clients.refuse(cx.engine, client, &opening, error);
             }
         };
@@ -145,9 +145,9 @@ impl Shard {
             (Some(text), _) => Err((ServerError::ServiceNotReady, text)),
             (None, Some(key)) => Ok(key),
             (None, None) if let Some(id) = self.idle_id(name) => {
-                let consumes = matches!(opening, ClientOpenRequest::Consumer(_));
+                let consumes = matches!(opening, TopicAttachRequest::Consumer(_));
                 self.clients
-                    .suspend(client, Some((opening, ClientOpenWaitReason::Topic)));
+                    .suspend(client, Some((opening, TopicAttachWaitReason::Topic)));
                 return loading::load_for(
                     self,
                     cx,
@@ -180,7 +180,7 @@ impl Shard {
         &mut self,
         cx: &mut ShardContext<'_>,
         name: &TopicName,
-    ) -> Result<TopicKey, ClientOpenError> {
+    ) -> Result<TopicKey, TopicAttachError> {
         match segment::initial_size(cx.engine, name).admit(&cx.engine.account, name) {
             Ok(()) => Ok(self.create_topic(cx, name)),
             Err(cause) => Err(cost::refusal(cause)),
@@ -193,7 +193,7 @@ impl Shard {
         cx: &mut ShardContext<'_>,
         key: TopicKey,
         client: ClientRef,
-        opening: ClientOpenRequest,
+        opening: TopicAttachRequest,
     ) {
         self.with_topic(cx, key, |topic, cx| {
             topic.unused_since = None;
@@ -209,7 +209,7 @@ impl Shard {
         &mut self,
         cx: &mut ShardContext<'_>,
         client: ClientRef,
-        opening: ClientOpenRequest,
+        opening: TopicAttachRequest,
         obstacle: TopicCreationBlockReason,
     ) {
         use ServerError::{MetadataError, NotAllowedError, ServiceNotReady};
@@ -280,7 +280,7 @@ impl Shard {
             return;
         };
         match self.clients.take_opening(client) {
-            Some((opening, ClientOpenWaitReason::Probe(_, error))) if alive => {
+            Some((opening, TopicAttachWaitReason::Probe(_, error))) if alive => {
                 self.clients.refuse(cx.engine, client, &opening, error)
             }
             Some((opening, _)) => self.open(cx, client, opening),
@@ -296,7 +296,7 @@ impl Shard {
         client: ClientRef,
         mut decided: SchemaCheckResult,
     ) {
-        let Some((mut opening, ClientOpenWaitReason::Schema((key, id)))) =
+        let Some((mut opening, TopicAttachWaitReason::Schema((key, id)))) =
             self.clients.take_opening(client)
         else {
             return;
@@ -309,11 +309,11 @@ impl Shard {
             decided = Err((ServerError::ServiceNotReady, text));
         }
         match (decided, &mut opening) {
-            (Ok(version), ClientOpenRequest::Producer(open)) => {
-                open.schema = ClientSchemaCheckState::Decided(version)
+            (Ok(version), TopicAttachRequest::Producer(open)) => {
+                open.schema = SchemaCheckState::Decided(version)
             }
-            (Ok(version), ClientOpenRequest::Consumer(open)) => {
-                open.schema = ClientSchemaCheckState::Decided(version)
+            (Ok(version), TopicAttachRequest::Consumer(open)) => {
+                open.schema = SchemaCheckState::Decided(version)
             }
             (Err(error), _) => return self.clients.refuse(cx.engine, client, &opening, error),
         }

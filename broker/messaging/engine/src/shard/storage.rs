@@ -12,11 +12,11 @@ use vela_metadata::Table;
 use vela_proto::ServerError;
 
 use super::damage::DamagedDataLocation;
-use super::directory::LoadedTopicTable;
+use super::directory::LoadedTopicMap;
 use super::{Shard, ShardContext, definitions, loading};
 use crate::admin::AdminResponse;
 use crate::commit::{AfterCommitAction, BROKEN, CheckpointedTopicState, TopicLoadAction};
-use crate::context::{MetadataRequest, MetadataRequestToken};
+use crate::context::{MetadataRequest, MetadataWriteRequester};
 use crate::message::SessionMessage;
 use crate::timers::ShardTimerAction;
 use crate::topic::admin::metrics::note_age;
@@ -65,7 +65,7 @@ impl ShardResourceUsage {
 /// Returns the lowest id at or above `from` among the loaded topics and the hidden topics of
 /// compacted views.
 pub(super) fn first_id(
-    topics: &LoadedTopicTable,
+    topics: &LoadedTopicMap,
     companions: &BTreeMap<TopicId, CheckpointedTopicState>,
     from: TopicId,
 ) -> Option<TopicId> {
@@ -151,7 +151,7 @@ impl Shard {
         if let Some(mark) = log.ids.wanted() {
             self.requests += 1;
             let (token, key) = (
-                MetadataRequestToken::LedgerIds(number),
+                MetadataWriteRequester::LedgerIds(number),
                 Table::Ledgers.key(number),
             );
             effects.metadata.push(MetadataRequest {

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use super::{Shard, ShardContext, idle, loading};
 use crate::commit::full_disk::PATIENCE_MS;
 use crate::context::EngineContext;
-use crate::keys::{SlotKey, TopicKey};
+use crate::keys::{SlabKey, TopicKey};
 use crate::metadata::BacklogQuotaLimits;
 use crate::name::{SEGMENT_SCHEME, TopicDomain};
 use crate::timers::{PeriodicCheckKind, ShardTimerAction};
-use crate::topic::lifetime::{self, TopicCheckOutcome};
+use crate::topic::lifetime::{self, PeriodicTopicCheckOutcome};
 
 /// Maximum number of topic name ranges with pending policy changes per shard. Beyond that, policies
 /// are reapplied to all topics of the shard.
@@ -103,12 +103,12 @@ struct PeriodicCheckTask {
 pub(super) struct PeriodicCheckScheduler {
     passes: BTreeMap<PeriodicCheckKind, PeriodicCheckTask>,
     /// The topic name ranges whose policies have changed, keyed by the end of each range.
-    stale: BTreeMap<String, PolicyUpdateTopicRange>,
+    stale: BTreeMap<String, PolicyChangeTopicRange>,
 }
 
 /// A range of topic names to which changed policies are being applied.
 #[derive(Debug)]
-struct PolicyUpdateTopicRange {
+struct PolicyChangeTopicRange {
     /// The topic name at which applying the policies continues.
     next: String,
     /// The name at which to start over after finishing, because the policies changed again
@@ -188,9 +188,9 @@ impl Shard {
     ) {
         let (topics, mut context) = self.split(cx);
         match lifetime::check(&mut topics[key], &mut context, check) {
-            TopicCheckOutcome::Keep => {}
-            TopicCheckOutcome::Delete => self.delete_topic(cx, key, None),
-            TopicCheckOutcome::Close => self.remove_topic(cx, key, Vec::new()),
+            PeriodicTopicCheckOutcome::Keep => {}
+            PeriodicTopicCheckOutcome::Delete => self.delete_topic(cx, key, None),
+            PeriodicTopicCheckOutcome::Close => self.remove_topic(cx, key, Vec::new()),
         }
     }
 
@@ -268,7 +268,7 @@ impl Shard {
             stale.retain(|end, _| ranges.iter().any(|(_, all)| all == end));
         }
         for (from, end) in ranges {
-            let range = stale.entry(end).or_insert_with(|| PolicyUpdateTopicRange {
+            let range = stale.entry(end).or_insert_with(|| PolicyChangeTopicRange {
                 next: from.clone(),
                 again: None,
             });
@@ -299,7 +299,7 @@ impl Shard {
             if let Some(next) = next.or_else(|| again.take()) {
                 self.sweep
                     .stale
-                    .insert(end, PolicyUpdateTopicRange { next, again });
+                    .insert(end, PolicyChangeTopicRange { next, again });
             }
             for key in keys {
                 self.with_topic(cx, key, |topic, cx| topic.apply_policies(cx));

@@ -110,7 +110,7 @@ struct ChunkConsumerAssignment {
 /// Routes chunks on a Shared subscription: records the consumer of each incomplete chunked message,
 /// and the chunks that wait for that consumer (parked chunks).
 #[derive(Default, Debug)]
-pub(crate) struct ChunkRouter {
+pub(crate) struct ChunkToConsumerRouter {
     /// The bindings of incomplete chunked messages to consumers, ordered by their most recently
     /// dispatched chunk; at most [`MAX_BOUND`].
     bound: VecDeque<ChunkConsumerAssignment>,
@@ -118,7 +118,7 @@ pub(crate) struct ChunkRouter {
     parked: BTreeMap<Position, ConsumerKey>,
 }
 
-impl ChunkRouter {
+impl ChunkToConsumerRouter {
     /// Finds the record of which consumer receives a chunk's message, and returns its index: the
     /// latest record with the same uuid that began at or before the chunk.
     fn find(&self, chunk: Chunk, at: Position) -> Option<usize> {
@@ -216,7 +216,7 @@ mod tests {
     #![allow(clippy::expect_used)]
 
     use super::*;
-    use crate::keys::SlotKey;
+    use crate::keys::SlabKey;
 
     fn c(place: u32) -> ConsumerKey {
         ConsumerKey::new(place)
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn chunks_follow_the_first_until_the_last() {
-        let mut chunks = ChunkRouter::default();
+        let mut chunks = ChunkToConsumerRouter::default();
         assert_eq!(chunks.owner(chunk("a", 0, 3), at(0)), None);
         chunks.sent(chunk("a", 0, 3), at(0), c(1));
         chunks.sent(chunk("b", 0, 3), at(0), c(2));
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn messages_with_one_uuid_keep_their_own_consumers() {
-        let mut chunks = ChunkRouter::default();
+        let mut chunks = ChunkToConsumerRouter::default();
         chunks.sent(chunk("a", 0, 2), at(0), c(1));
         chunks.sent(chunk("a", 0, 2), at(2), c(2));
         assert_eq!(chunks.owner(chunk("a", 1, 2), at(3)), Some(c(2)));
@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn a_leaver_frees_what_waited_for_it() {
-        let mut chunks = ChunkRouter::default();
+        let mut chunks = ChunkToConsumerRouter::default();
         chunks.sent(chunk("a", 0, 4), at(0), c(1));
         assert!(chunks.park(Position::new(1, 1), c(1)));
         assert!(chunks.park(Position::new(1, 2), c(2)));
@@ -286,7 +286,7 @@ mod tests {
 
     #[test]
     fn both_lists_are_bounded() {
-        let mut chunks = ChunkRouter::default();
+        let mut chunks = ChunkToConsumerRouter::default();
         for n in 0..=MAX_BOUND {
             chunks.sent(chunk(&n.to_string(), 0, 2), at(0), c(n as u32));
         }

@@ -9,7 +9,7 @@ use std::ops::{Index, IndexMut};
 
 use super::chunks::{Chunk, UnfinishedChunkCount};
 use super::permits::{ConsumerPermitBalance, Permits};
-use crate::keys::{ConsumerKey, FilterKey, OutletKey, SlotTable};
+use crate::keys::{ConsumerKey, FilterKey, KeyedSlab, OutletKey};
 use crate::message::{ClientRef, OpenConsumer, StaticServerError};
 use crate::meter::{EntryRateMeter, EventRateMeter, FirstLastTimestamps};
 use vela_base::invariant::subtract;
@@ -217,7 +217,7 @@ type ReadyConsumerSortKey = (i32, u64, ConsumerKey);
 
 #[derive(Default, Debug)]
 pub(crate) struct ConsumerSet {
-    consumers: SlotTable<ConsumerKey, Consumer>,
+    consumers: KeyedSlab<ConsumerKey, Consumer>,
     arrivals: u64,
     /// The sum of all consumers' available permits.
     total: i64,

@@ -9,7 +9,7 @@ use crate::context::EngineContext;
 use crate::message::{ClientRef, OpenConsumer};
 use crate::time::Now;
 use vela_base::invariant::invariant;
-use vela_log::{AckState, LogRecord, Position, TopicState};
+use vela_log::{CursorAckState, LogRecord, Position, TopicState};
 
 impl Subscription {
     pub(crate) fn mark_delete(&self, state: &TopicState) -> Position {
@@ -17,7 +17,7 @@ impl Subscription {
     }
 
     #[inline]
-    pub(crate) fn acks<'a>(&'a self, state: &'a TopicState) -> &'a AckState {
+    pub(crate) fn acks<'a>(&'a self, state: &'a TopicState) -> &'a CursorAckState {
         self.cursor
             .and_then(|cursor| state.cursors.get(&cursor))
             .map_or(&self.own, |cursor| &cursor.acks)

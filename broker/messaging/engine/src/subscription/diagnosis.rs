@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use super::Subscription;
 use super::consumers::Consumer;
-use super::unacked::CoreUnackedCounter;
+use super::unacked::PerCoreUnackedCounter;
 use super::waiting::UndeliveredEntryCounts;
 use crate::admin::diagnosis::{
     LimitUsage, ReplicatorWaitReason, STOPPED_MS, WaitDiagnosis, WaitReason, WaitSeverity,
@@ -104,7 +104,7 @@ impl Subscription {
     pub(crate) fn wait(
         &self,
         cx: &EngineContext,
-        core: &CoreUnackedCounter,
+        core: &PerCoreUnackedCounter,
         backlog: BacklogSummary,
         now: Now,
     ) -> Option<WaitDiagnosis> {
@@ -234,7 +234,7 @@ impl Subscription {
     fn reached_limit(
         &self,
         cx: &EngineContext,
-        core: &CoreUnackedCounter,
+        core: &PerCoreUnackedCounter,
         backlog: BacklogSummary,
     ) -> Option<(WaitReason, LimitUsage)> {
         if self.blocked {
@@ -243,7 +243,7 @@ impl Subscription {
             return Some((WaitReason::SubscriptionUnacked, usage));
         }
         if self.stopped {
-            let usage = LimitUsage::messages(core.total(), CoreUnackedCounter::limit(cx));
+            let usage = LimitUsage::messages(core.total(), PerCoreUnackedCounter::limit(cx));
             return Some((WaitReason::BrokerUnacked, usage));
         }
         let usage = LimitUsage::bytes(cx.account.needed(), cx.account.limit());

@@ -16,16 +16,16 @@ pub(crate) use self::outgoing::{DeliveredMessageIdentity, OutgoingEntry, prepare
 use super::chunks::Chunk;
 use super::content::{EntryContentKind, content};
 use super::delayed::{self, DelayedDeliveryRule};
-use super::dispatcher::{DispatchDecision, EntryRoutingInfo};
+use super::dispatcher::{DispatchDecision, EntryDispatchKeys};
 use super::permits::Permits;
 use super::selection::{choice, ordered_ids};
-use super::unacked::CoreUnackedCounter;
+use super::unacked::PerCoreUnackedCounter;
 use super::{Subscription, TopicLogView, held_chunks};
 use crate::commit::catch_up::{RECENT_BLOCKS, STRIDE};
 use crate::compaction::CompactedEntry;
 use crate::context::{EngineContext, POLL_WORK, VISIT_WORK};
 use crate::keys::{ConsumerKey, SubscriptionKey, TopicKey};
-use crate::lapses::DegradationReason;
+use crate::lapses::DroppedGuaranteeReason;
 use crate::message::{DispatchedEntry, SessionMessage};
 use crate::time::Now;
 use vela_log::shard::probable_len;
@@ -43,7 +43,7 @@ const BATCH_VERSION: i32 = 4;
 
 /// Where a dispatched entry comes from.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-enum DispatchSource {
+enum DispatchedEntrySource {
     /// The dispatcher had parked the entry because its consumer could not receive it.
     Aside,
     /// The entry is redelivered.
@@ -72,7 +72,7 @@ fn acknowledge_hidden(log: &mut TopicLogView<'_>, sub: &mut Subscription, hidden
 /// The result of inspecting an entry.
 enum EntryInspectionResult {
     /// The entry is to be delivered, if a consumer can take it.
-    Open(EntryRoutingInfo, OutgoingEntry),
+    Open(EntryDispatchKeys, OutgoingEntry),
     /// The entry is skipped.
     Passed,
     /// The entry cannot be read now, so the subscription waits.
@@ -85,7 +85,7 @@ impl Subscription {
         &mut self,
         cx: &mut EngineContext,
         mut log: TopicLogView<'_>,
-        unacked: &mut CoreUnackedCounter,
+        unacked: &mut PerCoreUnackedCounter,
         key: (TopicKey, SubscriptionKey),
         rule: DelayedDeliveryRule,
         now: Now,
@@ -141,11 +141,11 @@ pub(crate) struct DispatchOutcome {
 struct DispatchContext<'a, 'l> {
     log: &'a mut TopicLogView<'l>,
     sub: &'a mut Subscription,
-    unacked: &'a mut CoreUnackedCounter,
+    unacked: &'a mut PerCoreUnackedCounter,
     key: (TopicKey, SubscriptionKey),
     hidden: Vec<Position>,
     unreadable: u32,
-    /// The entry of the compacted view that is being dispatched ([`DispatchSource::Compacted`]), or
+    /// The entry of the compacted view that is being dispatched ([`DispatchedEntrySource::Compacted`]), or
     /// `None` if it is acknowledged.
     compacted: Option<CompactedEntry>,
     /// The end of a range of new entries that need no cursor lookup: all entries of this ledger from the read position
@@ -246,9 +246,11 @@ impl DispatchContext<'_, '_> {
                     }
                     if self.sub.dispatcher.sent(&candidate, consumer) {
                         let who = format_args!("{} of {}", self.sub.name, self.log.state.name);
-                        cx.counters
-                            .lapses
-                            .report(DegradationReason::ChunkedMessages, who, now);
+                        cx.counters.lapses.report(
+                            DroppedGuaranteeReason::ChunkedMessages,
+                            who,
+                            now,
+                        );
                     }
                     let bytes = chosen.data.len() + ENTRY_COST;
                     if !self.send(cx, consumer, &candidate, (chosen, label), now) {
@@ -256,7 +258,7 @@ impl DispatchContext<'_, '_> {
                             .release(self.sub.consumers[consumer].outlet, bytes);
                     }
                 }
-                DispatchDecision::Aside if source == DispatchSource::Aside => {}
+                DispatchDecision::Aside if source == DispatchedEntrySource::Aside => {}
                 DispatchDecision::Aside => self.taken(position, source),
                 DispatchDecision::Nobody => return false,
             }
@@ -270,10 +272,12 @@ impl DispatchContext<'_, '_> {
         &mut self,
         cx: &mut EngineContext,
         position: Position,
-        source: DispatchSource,
+        source: DispatchedEntrySource,
     ) -> bool {
         let (state, log, sub) = (&*self.log.state, &self.log.commits.log, &mut *self.sub);
-        if source != DispatchSource::New || log.has_cached(&state.ledgers, state.id, position) {
+        if source != DispatchedEntrySource::New
+            || log.has_cached(&state.ledgers, state.id, position)
+        {
             return true;
         }
         let bytes = probable_len(&state.ledgers, position) + ENTRY_COST;
@@ -301,7 +305,7 @@ impl DispatchContext<'_, '_> {
         &mut self,
         cx: &mut EngineContext,
         index: ConsumerKey,
-        candidate: &EntryRoutingInfo,
+        candidate: &EntryDispatchKeys,
         data: &mut Bytes,
     ) -> bool {
         let (consumer, who) = (&self.sub.consumers[index], (self.key.0, self.key.1, index));
@@ -339,7 +343,7 @@ impl DispatchContext<'_, '_> {
         &mut self,
         cx: &mut EngineContext,
         position: Position,
-        source: DispatchSource,
+        source: DispatchedEntrySource,
         now: Now,
     ) -> EntryInspectionResult {
         let mut unreserved = None;
@@ -390,7 +394,7 @@ impl DispatchContext<'_, '_> {
             // The entry's consumers have acknowledged each of its messages.
             return self.ack_hidden_entry(position, source);
         };
-        let candidate = EntryRoutingInfo {
+        let candidate = EntryDispatchKeys {
             position,
             chunk: content.chunk,
             key_hash: content.key_hash,
@@ -417,10 +421,12 @@ impl DispatchContext<'_, '_> {
 
     /// Returns the ack set of an entry's remaining messages, if the entry is partly acknowledged or partly compacted.
     #[inline(always)]
-    fn ack_set(&self, position: Position, source: DispatchSource) -> Option<&[i64]> {
+    fn ack_set(&self, position: Position, source: DispatchedEntrySource) -> Option<&[i64]> {
         match source {
-            DispatchSource::Compacted => self.compacted.as_ref().map(|entry| entry.kept.as_slice()),
-            DispatchSource::New if Some(position) <= self.untouched => None,
+            DispatchedEntrySource::Compacted => {
+                self.compacted.as_ref().map(|entry| entry.kept.as_slice())
+            }
+            DispatchedEntrySource::New if Some(position) <= self.untouched => None,
             _ => self.sub.acks(self.log.state).ack_set(position),
         }
     }
@@ -432,7 +438,7 @@ impl DispatchContext<'_, '_> {
         &mut self,
         cx: &mut EngineContext,
         index: ConsumerKey,
-        candidate: &EntryRoutingInfo,
+        candidate: &EntryDispatchKeys,
         (chosen, DeliveredMessageIdentity { id, retries }): (
             OutgoingEntry,
             DeliveredMessageIdentity,

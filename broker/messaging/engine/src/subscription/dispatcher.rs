@@ -3,7 +3,7 @@
 //! A dispatcher only decides. Permits, pending acks and redelivery are the same for all types ([`super::permits`],
 //! [`super::pending_acks`], [`super::consumers`]).
 
-use super::chunks::{Chunk, ChunkRouter};
+use super::chunks::{Chunk, ChunkToConsumerRouter};
 use super::consumers::{Consumer, ConsumerSet};
 use super::content::DispatchHashKind;
 use super::key_shared::KeySharedDispatcher;
@@ -17,7 +17,7 @@ use vela_log::Position;
 
 /// The properties of an entry that a dispatcher uses to choose a consumer.
 #[derive(Copy, Clone, Debug)]
-pub(crate) struct EntryRoutingInfo {
+pub(crate) struct EntryDispatchKeys {
     pub(crate) position: Position,
     /// Set if the entry is a chunk.
     pub(crate) chunk: Option<Chunk>,
@@ -45,7 +45,7 @@ pub(crate) enum Dispatcher {
         failover: bool,
         single: SingleActiveDispatcher,
     },
-    Shared(ChunkRouter),
+    Shared(ChunkToConsumerRouter),
     KeyShared(Box<KeySharedDispatcher>),
 }
 
@@ -75,7 +75,7 @@ impl Dispatcher {
                     single: SingleActiveDispatcher::default(),
                 }
             }
-            SubType::Shared => Dispatcher::Shared(ChunkRouter::default()),
+            SubType::Shared => Dispatcher::Shared(ChunkToConsumerRouter::default()),
             SubType::KeyShared => {
                 let keys = KeySharedDispatcher::new(open.key_shared.as_ref(), settings);
                 keys.check(open.key_shared.as_ref())?;
@@ -266,7 +266,7 @@ impl Dispatcher {
     pub(crate) fn choose(
         &mut self,
         consumers: &mut ConsumerSet,
-        candidate: &EntryRoutingInfo,
+        candidate: &EntryDispatchKeys,
         settings: &Settings,
     ) -> DispatchDecision {
         let to = match self {
@@ -295,7 +295,7 @@ impl Dispatcher {
     /// Records that an entry was sent to the chosen consumer. Returns `true` if the dispatcher had
     /// to forget which consumer receives another chunked message.
     #[inline(always)]
-    pub(crate) fn sent(&mut self, candidate: &EntryRoutingInfo, index: ConsumerKey) -> bool {
+    pub(crate) fn sent(&mut self, candidate: &EntryDispatchKeys, index: ConsumerKey) -> bool {
         match (self, candidate.chunk) {
             (Dispatcher::Shared(chunks), Some(chunk)) => {
                 chunks.sent(chunk, candidate.position, index)
@@ -305,14 +305,14 @@ impl Dispatcher {
     }
 
     /// Returns the Key_Shared hash slot of an entry's key, or 0 for other subscription types.
-    pub(crate) fn slot(&self, candidate: &EntryRoutingInfo) -> HashSlot {
+    pub(crate) fn slot(&self, candidate: &EntryDispatchKeys) -> HashSlot {
         self.keys().map_or(0, |keys| keys.slot(candidate))
     }
 
     /// Records that an entry is pending at a consumer. Returns `false` if that would break per-key
     /// ordering.
     #[inline(always)]
-    pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &EntryRoutingInfo) -> bool {
+    pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &EntryDispatchKeys) -> bool {
         match self {
             Dispatcher::KeyShared(keys) => keys.admit(index, candidate),
             _ => true,

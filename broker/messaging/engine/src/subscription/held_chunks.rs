@@ -23,7 +23,7 @@ const SWEEP_STEPS_AT_REST: usize = 256;
 const CHUNKS_BEYOND: usize = 1024;
 
 #[derive(Copy, Clone)]
-struct PendingChunk {
+struct UnackedMessageChunk {
     chunk: Chunk,
     /// The serial number of the chunk's latest delivery.
     serial: u64,
@@ -33,8 +33,8 @@ struct PendingChunk {
 /// The chunks that are pending at consumers. Acknowledged chunks are removed lazily, by an
 /// incremental sweep.
 #[derive(Default)]
-pub(super) struct PendingChunks {
-    chunks: BTreeMap<Position, PendingChunk>,
+pub(super) struct UnackedMessageChunks {
+    chunks: BTreeMap<Position, UnackedMessageChunk>,
     /// The pending chunks other than the last chunk of their message, ordered by message and then
     /// by delivery order.
     inner: BTreeSet<(u64, u64, Position)>,
@@ -45,7 +45,7 @@ pub(super) struct PendingChunks {
     swept: Option<Position>,
 }
 
-impl PendingChunks {
+impl UnackedMessageChunks {
     fn sent(&mut self, at: Position, chunk: Chunk, consumer: ConsumerKey, pending: &PendingAcks) {
         self.sweep(pending, SWEEP_STEPS);
         self.remove(at);
@@ -53,7 +53,7 @@ impl PendingChunks {
         let serial = self.deliveries;
         self.chunks.insert(
             at,
-            PendingChunk {
+            UnackedMessageChunk {
                 chunk,
                 serial,
                 consumer,
@@ -91,7 +91,7 @@ impl PendingChunks {
             .chunks
             .get(&at)
             .filter(|it| it.chunk.is_last() && pending.held_by(at, consumer).is_some());
-        let Some(&PendingChunk { chunk, serial, .. }) = last else {
+        let Some(&UnackedMessageChunk { chunk, serial, .. }) = last else {
             return Vec::new();
         };
         let key = |serial| (chunk.message(), serial, Position::EARLIEST);

@@ -8,7 +8,7 @@ use super::dispatcher::Dispatcher;
 use super::sticky::HashSlotAssignmentError;
 use crate::client::{ClientRef, SessionRef, SubType};
 use crate::context::EngineContext;
-use crate::keys::{ConsumerKey, SlotKey};
+use crate::keys::{ConsumerKey, SlabKey};
 use crate::message::OpenConsumer;
 use crate::time::Now;
 

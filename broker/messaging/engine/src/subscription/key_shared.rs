@@ -8,15 +8,15 @@
 use std::collections::BTreeMap;
 
 use super::consumers::{Consumer, ConsumerSet};
-use super::dispatcher::{DispatchDecision, EntryRoutingInfo};
+use super::dispatcher::{DispatchDecision, EntryDispatchKeys};
 use super::leftovers::DeferredDropQueue;
 use super::memory::POSITION_BYTES;
-use super::pending_acks::PendingEntry;
+use super::pending_acks::PendingAckEntry;
 use super::sticky::{
     ConsumerIndex, DrainingHashStats, HashSlot, HashSlotAssignmentError, HashSlotAssignmentMode,
-    HashSlotAssignmentPolicy, KeyRouter, KeyRoutingDecision, StickyKeySelector,
+    HashSlotAssignmentPolicy, KeySharedDispatchDecision, KeyToConsumerRouter, StickyKeySelector,
 };
-use crate::keys::{ConsumerKey, SlotKey};
+use crate::keys::{ConsumerKey, SlabKey};
 use crate::message::KeySharedMeta;
 use crate::settings::Settings;
 use vela_log::Position;
@@ -29,7 +29,7 @@ const MAX_WAITING: usize = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct KeySharedDispatcher {
     policy: HashSlotAssignmentPolicy,
-    keys: KeyRouter,
+    keys: KeyToConsumerRouter,
     /// The maximum number of entries that may wait for their key's consumer (the look-ahead limit),
     /// as computed in the last dispatch pass.
     look_ahead: usize,
@@ -100,7 +100,7 @@ impl KeySharedDispatcher {
         let selector = StickyKeySelector::new(policy.mode, ring_points);
         KeySharedDispatcher {
             policy,
-            keys: KeyRouter::new(selector, !policy.allow_out_of_order),
+            keys: KeyToConsumerRouter::new(selector, !policy.allow_out_of_order),
             look_ahead: 0,
         }
     }
@@ -163,7 +163,7 @@ impl KeySharedDispatcher {
     }
 
     /// Updates the queues of at most `lines` hash slots that have moved to another consumer. See
-    /// [`KeyRouter::settle`].
+    /// [`KeyToConsumerRouter::settle`].
     pub(crate) fn settle(&mut self, lines: usize) {
         self.keys.settle(lines);
     }
@@ -202,7 +202,7 @@ impl KeySharedDispatcher {
         self.look_ahead = look_ahead(consumers.len(), settings);
     }
 
-    pub(crate) fn slot(&self, candidate: &EntryRoutingInfo) -> HashSlot {
+    pub(crate) fn slot(&self, candidate: &EntryDispatchKeys) -> HashSlot {
         self.keys.slot(candidate.key_hash)
     }
 
@@ -211,7 +211,7 @@ impl KeySharedDispatcher {
     pub(crate) fn choose(
         &mut self,
         consumers: &ConsumerSet,
-        candidate: &EntryRoutingInfo,
+        candidate: &EntryDispatchKeys,
     ) -> DispatchDecision {
         let available = |index: ConsumerIndex| {
             consumers
@@ -227,7 +227,7 @@ impl KeySharedDispatcher {
         }
         let slot = self.slot(candidate);
         match self.keys.route(slot) {
-            KeyRoutingDecision::To(index) if available(index) => {
+            KeySharedDispatchDecision::To(index) if available(index) => {
                 DispatchDecision::Send(consumer(index))
             }
             _ => {
@@ -239,7 +239,7 @@ impl KeySharedDispatcher {
 
     /// Records that a consumer holds an entry. False if another consumer holds entries of the key.
     #[inline(always)]
-    pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &EntryRoutingInfo) -> bool {
+    pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &EntryDispatchKeys) -> bool {
         let slot = self.slot(candidate);
         let admitted = self.keys.admit(member(index), slot, candidate.chunk);
         self.keys.pass_turn();
@@ -277,7 +277,7 @@ impl KeySharedDispatcher {
     }
 
     /// Returns the consumer whose unacknowledged entries block waiting entries of the same key, or
-    /// `Some(None)` if no consumer owns the key. See [`KeyRouter::blocker`].
+    /// `Some(None)` if no consumer owns the key. See [`KeyToConsumerRouter::blocker`].
     pub(crate) fn blocker(&self) -> Option<Option<ConsumerKey>> {
         self.keys.blocker().map(|holder| holder.map(consumer))
     }
@@ -315,7 +315,7 @@ impl KeySharedDispatcher {
     /// Checks that the state of the hash slots matches the pending acks.
     pub(crate) fn audit<'a>(
         &self,
-        held: impl Iterator<Item = &'a PendingEntry>,
+        held: impl Iterator<Item = &'a PendingAckEntry>,
     ) -> Result<(), String> {
         self.keys
             .audit(held.map(|held| (held.slot, member(held.owner))))
@@ -370,8 +370,8 @@ mod tests {
         assert_eq!(look_ahead(1, &settings), MAX_WAITING);
     }
 
-    fn candidate(entry: i64, key_hash: u32) -> EntryRoutingInfo {
-        EntryRoutingInfo {
+    fn candidate(entry: i64, key_hash: u32) -> EntryDispatchKeys {
+        EntryDispatchKeys {
             position: Position::new(1, entry),
             chunk: None,
             key_hash,

@@ -13,7 +13,7 @@ use vela_log::{Position, TopicState};
 
 use super::Subscription;
 use super::chunks::Chunk;
-use super::dispatcher::EntryRoutingInfo;
+use super::dispatcher::EntryDispatchKeys;
 use super::memory::POSITION_BYTES;
 use super::redeliveries::RedeliveryCause;
 use crate::admin::diagnosis::{WaitDiagnosis, WaitReason, WaitSeverity, WorkQueueProblemKind};
@@ -176,7 +176,7 @@ pub(crate) fn note(
 pub(super) fn tries_suspect(
     sub: &mut Subscription,
     consumer: ConsumerKey,
-    entry: &EntryRoutingInfo,
+    entry: &EntryDispatchKeys,
 ) -> bool {
     let Some(losses) = &mut sub.losses else {
         return false;

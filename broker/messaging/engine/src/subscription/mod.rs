@@ -40,7 +40,7 @@ use std::collections::BTreeSet;
 
 use self::compacted::CompactedReadState;
 use self::consumers::{Consumer, ConsumerSet};
-use self::delayed::DelayedTracker;
+use self::delayed::DelayedDeliveryTracker;
 use self::dispatcher::Dispatcher;
 use self::memory::SubscriptionMemoryState;
 use self::pending_acks::{PendingAckRequeueReason, PendingAcks};
@@ -52,10 +52,10 @@ use crate::commit::CommitLog;
 use crate::compaction::CompactedView;
 use crate::context::EngineContext;
 use crate::keys::ConsumerKey;
-use crate::message::{ClientKey, ClientRef, OpenConsumer, SubType};
+use crate::message::{ClientRef, OpenConsumer, ProducerConsumerKey, SubType};
 use crate::metadata::UnackedMessageLimits;
 use crate::meter::{EventRateMeter, FirstLastTimestamps};
-use vela_log::{AckState, CursorId, CursorRole, Position, SequentialReadHint, TopicState};
+use vela_log::{CursorAckState, CursorId, CursorRole, Position, SequentialReadHint, TopicState};
 
 /// How long a non-durable subscription waits for its consumer to reconnect after a seek, in milliseconds.
 pub(crate) const ORPHAN_MS: u64 = 60_000;
@@ -83,7 +83,7 @@ pub(crate) struct Subscription {
     /// subscription. A non-durable subscription is assigned one on first use.
     pub(crate) reserver: Option<CursorId>,
     /// The cursor of a non-durable subscription.
-    pub(crate) own: AckState,
+    pub(crate) own: CursorAckState,
     /// The properties of a non-durable subscription.
     pub(crate) own_properties: Vec<(String, String)>,
     /// The dispatcher, whose type is set by the first consumer.
@@ -91,14 +91,14 @@ pub(crate) struct Subscription {
     pub(crate) consumers: ConsumerSet,
     /// The delivered but unacknowledged entries. Used only by Shared and Key_Shared subscriptions.
     pub(crate) pending_acks: PendingAcks,
-    held_chunks: Option<Box<held_chunks::PendingChunks>>,
+    held_chunks: Option<Box<held_chunks::UnackedMessageChunks>>,
     /// The read position: the last entry that was dispatched for the first time.
     pub(crate) read: Position,
     /// Entries to redeliver. The limits on pending acks bound them too, because no new entry is read while there are
     /// any.
     pub(crate) replay: BTreeSet<Position>,
     /// Entries that wait for their delivery time.
-    pub(crate) delayed: DelayedTracker,
+    pub(crate) delayed: DelayedDeliveryTracker,
     pub(crate) uncounted: PendingRedeliveryCounts,
     pub(crate) memory: SubscriptionMemoryState,
     hint: SequentialReadHint,
@@ -129,7 +129,7 @@ pub(crate) struct Subscription {
     pub(crate) resetting: bool,
     /// The consumer that asked for the seek. The seek's completion must not apply to another
     /// subscription that reuses this one's handle.
-    pub(crate) reset_for: Option<ClientKey>,
+    pub(crate) reset_for: Option<ProducerConsumerKey>,
     /// Consumers that arrived during a seek.
     pub(crate) waiting: Vec<(ClientRef, Box<OpenConsumer>)>,
     /// Messages of a non-persistent topic that no consumer could take.
@@ -160,7 +160,7 @@ pub(crate) struct Subscription {
     /// messages that crash consumers.
     pub(crate) losses: Option<Box<losses::PoisonEntryDetector>>,
     /// The message selector state, created when the first selector appears.
-    pub(crate) selection: Option<Box<selection::SelectorState>>,
+    pub(crate) selection: Option<Box<selection::MessageSelectorState>>,
     /// Whether a warning about an ignored selector has been logged.
     has_ignored_selector: bool,
     /// The replication state, if the subscription is a geo-replication cursor for another cluster.
@@ -179,14 +179,14 @@ impl Subscription {
             role,
             cursor,
             reserver: cursor,
-            own: AckState::new(mark_delete),
+            own: CursorAckState::new(mark_delete),
             own_properties: Vec::new(),
             dispatcher: Dispatcher::default(),
             consumers: ConsumerSet::default(),
             pending_acks: PendingAcks::default(),
             read: mark_delete,
             replay: BTreeSet::new(),
-            delayed: DelayedTracker::default(),
+            delayed: DelayedDeliveryTracker::default(),
             uncounted: PendingRedeliveryCounts::default(),
             memory: SubscriptionMemoryState::default(),
             hint: SequentialReadHint::default(),

@@ -48,7 +48,7 @@ fn positions_of(first: Position, mask: PendingAckBitmask) -> impl Iterator<Item 
 
 /// An entry that was delivered to a consumer and is not fully acknowledged.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) struct PendingEntry {
+pub(crate) struct PendingAckEntry {
     pub(crate) owner: ConsumerKey,
     /// The number of unacknowledged messages of the entry.
     pub(crate) open: u32,
@@ -71,7 +71,7 @@ pub(super) enum PendingAckRequeueReason {
 struct PendingAckPage {
     mask: PendingAckBitmask,
     /// One pending entry for each set bit of `mask`, in order.
-    held: Vec<PendingEntry>,
+    held: Vec<PendingAckEntry>,
 }
 
 impl PendingAckPage {
@@ -80,7 +80,7 @@ impl PendingAckPage {
         (self.mask & (bit - 1)).count_ones() as usize
     }
 
-    fn get(&self, bit: PendingAckBitmask) -> Option<&PendingEntry> {
+    fn get(&self, bit: PendingAckBitmask) -> Option<&PendingAckEntry> {
         self.held
             .get(self.index(bit))
             .filter(|_| self.mask & bit != 0)
@@ -91,7 +91,7 @@ impl PendingAckPage {
     fn take(
         &mut self,
         wanted: PendingAckBitmask,
-        mut each: impl FnMut(PendingAckBitmask, PendingEntry),
+        mut each: impl FnMut(PendingAckBitmask, PendingAckEntry),
     ) {
         let mut left = self.mask;
         self.held.retain(|held| {
@@ -182,7 +182,7 @@ pub(crate) struct PendingAcks {
     pages: BTreeMap<Position, PendingAckPage>,
     /// For batches that message selectors have split among consumers: the consumers that hold a
     /// part, besides the one recorded in `pages`. No list is empty.
-    further: BTreeMap<Position, Vec<PendingEntry>>,
+    further: BTreeMap<Position, Vec<PendingAckEntry>>,
     shares: ConsumerPendingAckMap,
     /// The consumers whose pending entries are being requeued, with the reason.
     recalls: BTreeMap<ConsumerKey, PendingAckRequeueReason>,
@@ -217,7 +217,7 @@ impl PendingAcks {
             return None;
         }
         let open = permits.get();
-        let held = PendingEntry {
+        let held = PendingAckEntry {
             owner,
             open,
             batch,
@@ -228,12 +228,12 @@ impl PendingAcks {
         Some(self.shares.add(owner, first, bit, open.into()))
     }
 
-    pub(crate) fn get(&self, position: Position) -> Option<&PendingEntry> {
+    pub(crate) fn get(&self, position: Position) -> Option<&PendingAckEntry> {
         let (first, bit) = locate(position);
         self.pages.get(&first)?.get(bit)
     }
 
-    pub(crate) fn pending_entries(&self) -> impl Iterator<Item = &PendingEntry> {
+    pub(crate) fn pending_entries(&self) -> impl Iterator<Item = &PendingAckEntry> {
         self.pages.values().flat_map(|page| &page.held)
     }
 
@@ -260,7 +260,11 @@ impl PendingAcks {
 
     /// Leaves at most `open` messages of an entry unacknowledged, and removes it at 0. Returns its record and the
     /// number of messages that this freed.
-    pub(crate) fn shrink(&mut self, position: Position, open: u32) -> Option<(PendingEntry, u32)> {
+    pub(crate) fn shrink(
+        &mut self,
+        position: Position,
+        open: u32,
+    ) -> Option<(PendingAckEntry, u32)> {
         let (first, bit) = locate(position);
         let page = self.pages.get_mut(&first)?;
         let mut held = *page.get(bit)?;
@@ -277,7 +281,11 @@ impl PendingAcks {
     }
 
     /// Removes an entry, if `owner` holds it.
-    pub(crate) fn take(&mut self, position: Position, owner: ConsumerKey) -> Option<PendingEntry> {
+    pub(crate) fn take(
+        &mut self,
+        position: Position,
+        owner: ConsumerKey,
+    ) -> Option<PendingAckEntry> {
         let held = *self.held_by(position, owner)?;
         self.shrink_of(position, owner, 0);
         Some(held)
@@ -288,7 +296,7 @@ impl PendingAcks {
         &mut self,
         first: Position,
         last: Position,
-        mut each: impl FnMut(Position, PendingEntry),
+        mut each: impl FnMut(Position, PendingAckEntry),
     ) {
         let ((from, from_bit), (to, to_bit)) = (locate(first), locate(last));
         for entry in (from.entry..=to.entry).step_by(PAGE as usize) {
@@ -329,7 +337,7 @@ impl PendingAcks {
         &mut self,
         owner: ConsumerKey,
         count: usize,
-    ) -> Vec<(Position, PendingEntry)> {
+    ) -> Vec<(Position, PendingAckEntry)> {
         let mut taken = Vec::new();
         while let Some(share) = self.shares.by_owner.get(&owner)
             && let Some((&first, &mask)) = share.pages.first_key_value()
@@ -347,7 +355,7 @@ impl PendingAcks {
     }
 
     /// Removes all entries up to and including `to`.
-    pub(crate) fn take_through(&mut self, to: Position) -> Vec<PendingEntry> {
+    pub(crate) fn take_through(&mut self, to: Position) -> Vec<PendingAckEntry> {
         let (last, bit) = locate(to);
         let mut taken = self.take_further_through(to);
         while let Some((&first, _)) = self.pages.range(..last).next() {
@@ -363,7 +371,7 @@ impl PendingAcks {
         &mut self,
         first: Position,
         wanted: PendingAckBitmask,
-        mut each: impl FnMut(Position, PendingEntry),
+        mut each: impl FnMut(Position, PendingAckEntry),
     ) {
         let Entry::Occupied(mut page) = self.pages.entry(first) else {
             return;
@@ -426,7 +434,7 @@ impl PendingAcks {
         let pages = self.pages.len();
         let entries = (pages * PAGE as usize).min(self.unacked() as usize);
         let masks = entries.min(pages * self.shares.by_owner.len());
-        pages * PAGE_BYTES + entries * size_of::<PendingEntry>() + masks * POSITION_BYTES
+        pages * PAGE_BYTES + entries * size_of::<PendingAckEntry>() + masks * POSITION_BYTES
     }
 
     pub(crate) fn clear(&mut self) {

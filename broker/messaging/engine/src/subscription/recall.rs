@@ -11,7 +11,7 @@
 use vela_log::Position;
 
 use super::dispatcher::Dispatcher;
-use super::pending_acks::{PendingAckRequeueReason, PendingEntry};
+use super::pending_acks::{PendingAckEntry, PendingAckRequeueReason};
 use super::redeliveries::RedeliveryCause;
 use super::{Subscription, TopicLogView, redeliveries};
 use crate::commit::catch_up::STRIDE;
@@ -76,7 +76,7 @@ fn step(sub: &mut Subscription) {
 pub(super) fn requeue(
     sub: &mut Subscription,
     position: Position,
-    held: PendingEntry,
+    held: PendingAckEntry,
     why: PendingAckRequeueReason,
 ) {
     sub.dispatcher.released(held.owner, held.slot);

@@ -8,7 +8,7 @@ use vela_log::{Feature, LogRecord, Position};
 use super::{Subscription, TopicLogView};
 use crate::context::EngineContext;
 use crate::keys::ConsumerKey;
-use crate::lapses::DegradationReason;
+use crate::lapses::DroppedGuaranteeReason;
 use crate::time::Now;
 
 /// Number of redelivery counts updated per step. Dispatch waits for the remaining steps, as it does
@@ -96,7 +96,7 @@ pub(crate) fn count(
             let who = format_args!("{} of {}", sub.name, state.name);
             cx.counters
                 .lapses
-                .report(DegradationReason::RedeliveryCounts, who, now);
+                .report(DroppedGuaranteeReason::RedeliveryCounts, who, now);
         } else if acks.set_redeliveries(&state.ledgers, at, count) {
             counts.push((at, count));
         }

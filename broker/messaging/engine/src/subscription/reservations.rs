@@ -19,7 +19,7 @@ use super::memory::{LowMemoryAckFilter, NO_ROOM};
 use super::redeliveries::RedeliveryCause;
 use super::{Subscription, TopicLogView};
 use crate::context::EngineContext;
-use crate::keys::{SlotKey, SubscriptionKey};
+use crate::keys::{SlabKey, SubscriptionKey};
 use crate::message::{AckedId, StaticServerError, SubType, TransactionalAck};
 use crate::time::Now;
 

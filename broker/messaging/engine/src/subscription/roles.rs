@@ -6,7 +6,7 @@ use std::ops::{Index, IndexMut};
 use vela_log::CursorRole::{self, Compaction, Durable, Reader, Replicator};
 
 use super::Subscription;
-use crate::keys::{SlotTable, SubscriptionKey};
+use crate::keys::{KeyedSlab, SubscriptionKey};
 
 /// Defines predicates on cursor roles. Each predicate lists every role, so a new role does not
 /// compile until every predicate handles it.
@@ -46,12 +46,12 @@ sets! {
     replicators: [Replicator] not [Durable | Reader | Compaction];
 }
 
-/// A [`SlotTable`] of subscriptions that can be iterated only with a predicate on their cursor
+/// A [`KeyedSlab`] of subscriptions that can be iterated only with a predicate on their cursor
 /// roles (durable, reader, compaction, replicator).
 #[derive(Default)]
-pub(crate) struct SubscriptionTable(SlotTable<SubscriptionKey, Subscription>);
+pub(crate) struct SubscriptionSlab(KeyedSlab<SubscriptionKey, Subscription>);
 
-impl SubscriptionTable {
+impl SubscriptionSlab {
     pub(crate) fn insert(&mut self, sub: Subscription) -> SubscriptionKey {
         self.0.insert(sub)
     }
@@ -118,7 +118,7 @@ impl SubscriptionTable {
     }
 }
 
-impl Index<SubscriptionKey> for SubscriptionTable {
+impl Index<SubscriptionKey> for SubscriptionSlab {
     type Output = Subscription;
 
     #[inline]
@@ -127,7 +127,7 @@ impl Index<SubscriptionKey> for SubscriptionTable {
     }
 }
 
-impl IndexMut<SubscriptionKey> for SubscriptionTable {
+impl IndexMut<SubscriptionKey> for SubscriptionSlab {
     #[inline]
     fn index_mut(&mut self, key: SubscriptionKey) -> &mut Subscription {
         &mut self.0[key]

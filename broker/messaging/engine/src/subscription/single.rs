@@ -10,7 +10,7 @@
 
 use super::consumers::{Consumer, ConsumerSet};
 use super::sticky::{FixedRangeSelector, HashSlotAssignmentError, range_slot};
-use crate::keys::{ConsumerKey, SlotKey};
+use crate::keys::{ConsumerKey, SlabKey};
 use crate::message::{OpenConsumer, SubType};
 use crate::murmur::murmur3;
 use crate::settings::Settings;

@@ -2,7 +2,7 @@
 //! much it has used.
 
 use super::Subscription;
-use crate::admin::ThrottleStats;
+use crate::admin::DispatchThrottleStats;
 use crate::keys::{GroupKey, SubscriptionKey, TopicKey};
 use crate::metadata::MessageAndByteRate;
 
@@ -28,7 +28,7 @@ pub(crate) struct DispatchThrottleState {
     /// The dispatch rate budget of the current dispatch pass, or `None` if the pass is neither
     /// limited nor charged.
     pub(crate) budget: Option<DispatchBudget>,
-    pub(crate) stats: ThrottleStats,
+    pub(crate) stats: DispatchThrottleStats,
 }
 
 /// The messages and bytes that one dispatch pass may deliver. The last entry may exceed the budget,
@@ -76,7 +76,7 @@ impl Subscription {
             .is_some_and(|throttle| throttle.queued.is_some())
     }
 
-    pub(crate) fn throttle_stats(&self) -> ThrottleStats {
+    pub(crate) fn throttle_stats(&self) -> DispatchThrottleStats {
         let stats = self.throttle.as_ref().map(|throttle| throttle.stats);
         let mut stats = stats.unwrap_or_default();
         stats.held = stats.held.filter(|_| !self.consumers.is_empty());

@@ -14,14 +14,14 @@ use vela_base::invariant::subtract;
 
 /// The unacknowledged messages of a core's subscriptions.
 #[derive(Default, Debug)]
-pub(crate) struct CoreUnackedCounter {
+pub(crate) struct PerCoreUnackedCounter {
     total: u64,
     over: bool,
     /// The subscriptions that `maxUnackedMessagesPerBroker` has stopped.
     blocked: BTreeSet<(TopicKey, SubscriptionKey)>,
 }
 
-impl CoreUnackedCounter {
+impl PerCoreUnackedCounter {
     /// Updates the core's total with a subscription's unacknowledged messages, and decides whether
     /// the subscription may read. Returns `true` if other stopped subscriptions may continue.
     #[inline(always)]

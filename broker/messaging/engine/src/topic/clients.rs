@@ -17,8 +17,9 @@ use vela_proto::ServerError;
 use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, ProducerKey, SubscriptionKey, TopicKey};
 use crate::message::{
-    ClientEvent, ClientKey, ClientRef, LivenessProbeRequester, OpenConsumer, OpenProducer,
-    PublishRequest, SendId, SessionMessage, SessionRef, ShardMessage, TopicCommand,
+    ClientRef, LivenessProbeRequester, OpenConsumer, OpenProducer, ProducerConsumerEvent,
+    ProducerConsumerKey, PublishRequest, SendCommandId, SessionMessage, SessionRef, ShardMessage,
+    TopicCommand,
 };
 use crate::name::TopicName;
 use crate::reply;
@@ -40,18 +41,18 @@ const METADATA_WAIT_MS: u64 = 2000;
 const METADATA_GRAIN_MS: u64 = 250;
 
 /// The error code and message with which a PRODUCER or SUBSCRIBE is rejected.
-pub(crate) type ClientOpenError = (ServerError, String);
+pub(crate) type TopicAttachError = (ServerError, String);
 
 /// A producer or consumer of a topic.
 #[derive(Copy, Clone, Debug)]
-pub(crate) struct TopicClient {
+pub(crate) struct ProducerOrConsumer {
     pub(crate) topic: TopicKey,
-    pub(crate) role: TopicClientRole,
+    pub(crate) role: ProducerOrConsumerHandle,
 }
 
 /// Whether a client is a producer or a consumer of its topic, with its handles.
 #[derive(Copy, Clone, Debug)]
-pub(crate) enum TopicClientRole {
+pub(crate) enum ProducerOrConsumerHandle {
     Producer(ProducerKey),
     /// A producer that waits for exclusive access.
     QueuedProducer,
@@ -59,35 +60,35 @@ pub(crate) enum TopicClientRole {
 }
 
 /// A request to open a producer (PRODUCER) or a consumer (SUBSCRIBE).
-pub(crate) enum ClientOpenRequest {
+pub(crate) enum TopicAttachRequest {
     Producer(Box<OpenProducer>),
     Consumer(Box<OpenConsumer>),
 }
 
-impl ClientOpenRequest {
+impl TopicAttachRequest {
     pub(crate) fn topic(&self) -> &TopicName {
         match self {
-            ClientOpenRequest::Producer(open) => &open.topic,
-            ClientOpenRequest::Consumer(open) => &open.topic,
+            TopicAttachRequest::Producer(open) => &open.topic,
+            TopicAttachRequest::Consumer(open) => &open.topic,
         }
     }
 
     /// Returns the subscription that the request creates if it does not exist.
     pub(crate) fn subscription(&self) -> Option<&str> {
         match self {
-            ClientOpenRequest::Producer(open) => open.initial_subscription.as_deref(),
-            ClientOpenRequest::Consumer(open) => Some(&open.subscription),
+            TopicAttachRequest::Producer(open) => open.initial_subscription.as_deref(),
+            TopicAttachRequest::Consumer(open) => Some(&open.subscription),
         }
     }
 
-    pub(super) fn refused(&self, (error, message): ClientOpenError) -> ClientEvent {
+    pub(super) fn refused(&self, (error, message): TopicAttachError) -> ProducerConsumerEvent {
         match self {
-            ClientOpenRequest::Producer(open) => ClientEvent::ProducerRefused {
+            TopicAttachRequest::Producer(open) => ProducerConsumerEvent::ProducerRefused {
                 request_id: open.request_id,
                 error,
                 message,
             },
-            ClientOpenRequest::Consumer(open) => ClientEvent::ConsumerRefused {
+            TopicAttachRequest::Consumer(open) => ProducerConsumerEvent::ConsumerRefused {
                 request_id: open.request_id,
                 error,
                 message,
@@ -97,10 +98,10 @@ impl ClientOpenRequest {
 }
 
 /// The event that a suspended PRODUCER or SUBSCRIBE request is waiting for.
-pub(crate) enum ClientOpenWaitReason {
+pub(crate) enum TopicAttachWaitReason {
     /// The result of the liveness probe with this id. If the probed connection is alive, the
     /// request is rejected with the error.
-    Probe(u64, ClientOpenError),
+    Probe(u64, TopicAttachError),
     /// The schema registry's response about a schema of this topic. The topic id identifies the
     /// topic even if it is unloaded meanwhile.
     Schema((TopicKey, TopicId)),
@@ -108,15 +109,15 @@ pub(crate) enum ClientOpenWaitReason {
     Topic,
     /// A change to the topic's keys in the metadata store. If none arrives in time, the request is
     /// rejected with the error.
-    Metadata(ClientOpenError),
+    Metadata(TopicAttachError),
 }
 
 /// A client whose open request (PRODUCER or SUBSCRIBE) is still pending.
-struct SuspendedClient {
+struct SuspendedTopicAttach {
     client: ClientRef,
     /// The request and what it waits for, or `None` while the subscription holds the request during
     /// a seek.
-    opening: Option<(ClientOpenRequest, ClientOpenWaitReason)>,
+    opening: Option<(TopicAttachRequest, TopicAttachWaitReason)>,
     commands: VecDeque<TopicCommand>,
     /// The number of queued commands, plus the message ids and ack set words in them.
     weight: usize,
@@ -128,10 +129,10 @@ struct SuspendedClient {
 /// The producers and consumers of a shard, including those whose PRODUCER or SUBSCRIBE is still
 /// pending. The counts are maintained incrementally, because metrics read them many times a second.
 #[derive(Default)]
-pub(crate) struct ShardClientRegistry {
-    open: FxHashMap<ClientKey, TopicClient>,
-    suspended: BTreeMap<ClientKey, SuspendedClient>,
-    probes: BTreeMap<u64, ClientKey>,
+pub(crate) struct ProducerConsumerRegistry {
+    open: FxHashMap<ProducerConsumerKey, ProducerOrConsumer>,
+    suspended: BTreeMap<ProducerConsumerKey, SuspendedTopicAttach>,
+    probes: BTreeMap<u64, ProducerConsumerKey>,
     /// The topics from which a client disconnected during this event loop iteration.
     pub(crate) left: BTreeSet<TopicKey>,
     pub(crate) producers: usize,
@@ -144,26 +145,36 @@ pub(crate) struct ShardClientRegistry {
     pub(crate) names_generated: u64,
 }
 
-impl ShardClientRegistry {
+impl ProducerConsumerRegistry {
     #[inline]
-    pub(crate) fn get(&self, client: ClientRef) -> Option<TopicClient> {
+    pub(crate) fn get(&self, client: ClientRef) -> Option<ProducerOrConsumer> {
         self.open.get(&client.key()).copied()
     }
 
-    pub(super) fn insert(&mut self, client: ClientRef, topic: TopicKey, role: TopicClientRole) {
+    pub(super) fn insert(
+        &mut self,
+        client: ClientRef,
+        topic: TopicKey,
+        role: ProducerOrConsumerHandle,
+    ) {
         self.remove(client);
-        self.producers += usize::from(matches!(role, TopicClientRole::Producer(_)));
-        self.consumers += usize::from(matches!(role, TopicClientRole::Consumer(..)));
-        self.open.insert(client.key(), TopicClient { topic, role });
+        self.producers += usize::from(matches!(role, ProducerOrConsumerHandle::Producer(_)));
+        self.consumers += usize::from(matches!(role, ProducerOrConsumerHandle::Consumer(..)));
+        self.open
+            .insert(client.key(), ProducerOrConsumer { topic, role });
     }
 
     pub(super) fn remove(&mut self, client: ClientRef) {
         let gone = self.open.remove(&client.key());
         self.left.extend(gone.map(|client| client.topic));
         match gone.map(|client| client.role) {
-            Some(TopicClientRole::Producer(_)) => subtract!(self.producers, 1, "producers"),
-            Some(TopicClientRole::Consumer(..)) => subtract!(self.consumers, 1, "consumers"),
-            Some(TopicClientRole::QueuedProducer) | None => {}
+            Some(ProducerOrConsumerHandle::Producer(_)) => {
+                subtract!(self.producers, 1, "producers")
+            }
+            Some(ProducerOrConsumerHandle::Consumer(..)) => {
+                subtract!(self.consumers, 1, "consumers")
+            }
+            Some(ProducerOrConsumerHandle::QueuedProducer) | None => {}
         }
     }
 
@@ -176,18 +187,18 @@ impl ShardClientRegistry {
     pub(crate) fn suspend(
         &mut self,
         client: ClientRef,
-        opening: Option<(ClientOpenRequest, ClientOpenWaitReason)>,
+        opening: Option<(TopicAttachRequest, TopicAttachWaitReason)>,
     ) {
-        let suspended = self
-            .suspended
-            .entry(client.key())
-            .or_insert_with(|| SuspendedClient {
-                client,
-                opening: None,
-                commands: VecDeque::new(),
-                weight: 0,
-                deadline: None,
-            });
+        let suspended =
+            self.suspended
+                .entry(client.key())
+                .or_insert_with(|| SuspendedTopicAttach {
+                    client,
+                    opening: None,
+                    commands: VecDeque::new(),
+                    weight: 0,
+                    deadline: None,
+                });
         suspended.opening = opening;
     }
 
@@ -197,7 +208,7 @@ impl ShardClientRegistry {
         let Some(suspended) = self.suspended.remove(&client.key()) else {
             return VecDeque::new();
         };
-        if let Some((_, ClientOpenWaitReason::Probe(probe, _))) = suspended.opening {
+        if let Some((_, TopicAttachWaitReason::Probe(probe, _))) = suspended.opening {
             self.probes.remove(&probe);
         }
         suspended.commands
@@ -209,9 +220,9 @@ impl ShardClientRegistry {
         &mut self,
         cx: &mut EngineContext,
         client: ClientRef,
-        opening: ClientOpenRequest,
+        opening: TopicAttachRequest,
         holder: SessionRef,
-        error: ClientOpenError,
+        error: TopicAttachError,
     ) {
         let (probe, from) = (cx.next_id(), cx.routing.route(opening.topic()));
         match self.probes.len() < MAX_PROBES {
@@ -227,7 +238,7 @@ impl ShardClientRegistry {
         self.probes.insert(probe, client.key());
         self.suspend(
             client,
-            Some((opening, ClientOpenWaitReason::Probe(probe, error))),
+            Some((opening, TopicAttachWaitReason::Probe(probe, error))),
         );
     }
 
@@ -236,7 +247,7 @@ impl ShardClientRegistry {
         &mut self,
         cx: &mut EngineContext,
         client: ClientRef,
-        opening: ClientOpenRequest,
+        opening: TopicAttachRequest,
         topic: (TopicKey, TopicId),
         query: SchemaQuery,
     ) {
@@ -247,7 +258,10 @@ impl ShardClientRegistry {
             query,
         };
         post_request(cx, Box::new(request));
-        self.suspend(client, Some((opening, ClientOpenWaitReason::Schema(topic))));
+        self.suspend(
+            client,
+            Some((opening, TopicAttachWaitReason::Schema(topic))),
+        );
     }
 
     /// Suspends an open request until its topic's metadata changes.
@@ -256,12 +270,12 @@ impl ShardClientRegistry {
         timers: &mut ShardTimerQueue,
         now: Now,
         client: ClientRef,
-        opening: ClientOpenRequest,
-        error: ClientOpenError,
+        opening: TopicAttachRequest,
+        error: TopicAttachError,
     ) {
         self.suspend(
             client,
-            Some((opening, ClientOpenWaitReason::Metadata(error))),
+            Some((opening, TopicAttachWaitReason::Metadata(error))),
         );
         if let Some(suspended) = self.suspended.get_mut(&client.key()) {
             let at = (now.ms + METADATA_WAIT_MS).next_multiple_of(METADATA_GRAIN_MS);
@@ -276,10 +290,10 @@ impl ShardClientRegistry {
     /// satisfy `is_wanted`.
     pub(crate) fn awaiting_metadata(
         &self,
-        is_wanted: impl Fn(&ClientOpenRequest, u64) -> bool,
+        is_wanted: impl Fn(&TopicAttachRequest, u64) -> bool,
     ) -> Vec<ClientRef> {
-        let waits = |each: &&SuspendedClient| match (&each.opening, each.deadline) {
-            (Some((opening, ClientOpenWaitReason::Metadata(_))), Some(at)) => {
+        let waits = |each: &&SuspendedTopicAttach| match (&each.opening, each.deadline) {
+            (Some((opening, TopicAttachWaitReason::Metadata(_))), Some(at)) => {
                 is_wanted(opening, at)
             }
             _ => false,
@@ -294,7 +308,7 @@ impl ShardClientRegistry {
     /// Rejects the open requests whose metadata has not arrived in time.
     pub(crate) fn refuse_overdue(&mut self, cx: &mut EngineContext, now: Now) {
         for client in self.awaiting_metadata(|_, deadline| deadline <= now.ms) {
-            if let Some((opening, ClientOpenWaitReason::Metadata(error))) =
+            if let Some((opening, TopicAttachWaitReason::Metadata(error))) =
                 self.take_opening(client)
             {
                 self.refuse(cx, client, &opening, error);
@@ -313,7 +327,7 @@ impl ShardClientRegistry {
     pub(crate) fn take_opening(
         &mut self,
         client: ClientRef,
-    ) -> Option<(ClientOpenRequest, ClientOpenWaitReason)> {
+    ) -> Option<(TopicAttachRequest, TopicAttachWaitReason)> {
         self.suspended.get_mut(&client.key())?.opening.take()
     }
 
@@ -322,8 +336,8 @@ impl ShardClientRegistry {
         &mut self,
         cx: &mut EngineContext,
         client: ClientRef,
-        opening: &ClientOpenRequest,
-        error: ClientOpenError,
+        opening: &TopicAttachRequest,
+        error: TopicAttachError,
     ) {
         self.refuse_with(cx, client, opening.refused(error));
     }
@@ -334,7 +348,7 @@ impl ShardClientRegistry {
         &mut self,
         cx: &mut EngineContext,
         client: ClientRef,
-        refused: ClientEvent,
+        refused: ProducerConsumerEvent,
     ) {
         self.remove(client);
         for command in self.resume(client) {
@@ -348,7 +362,7 @@ impl ShardClientRegistry {
     pub(crate) fn refuse_suspended(
         &mut self,
         cx: &mut EngineContext,
-        error: impl Fn(&TopicName) -> ClientOpenError,
+        error: impl Fn(&TopicName) -> TopicAttachError,
     ) {
         self.probes.clear();
         let suspended = self.suspended.values_mut();
@@ -401,7 +415,7 @@ impl ShardClientRegistry {
 pub(crate) fn answer_sends(
     cx: &mut EngineContext,
     run: &[PublishRequest],
-    answer: impl Fn(SendId) -> SessionMessage,
+    answer: impl Fn(SendCommandId) -> SessionMessage,
 ) {
     for publish in run {
         let session = publish.send.client.session;
@@ -415,22 +429,22 @@ pub(crate) fn answer_sends(
 /// Answers a command whose client is not open here: it was closed or refused, or its shard has moved.
 pub(crate) fn answer_unknown(cx: &mut EngineContext, command: TopicCommand) {
     let client = command.client();
-    let moving = |opening: ClientOpenRequest| opening.refused(moving_error(opening.topic()));
+    let moving = |opening: TopicAttachRequest| opening.refused(moving_error(opening.topic()));
     let by_broker = false;
     let event = match command {
-        TopicCommand::OpenProducer { open, .. } => moving(ClientOpenRequest::Producer(open)),
-        TopicCommand::OpenConsumer { open, .. } => moving(ClientOpenRequest::Consumer(open)),
+        TopicCommand::OpenProducer { open, .. } => moving(TopicAttachRequest::Producer(open)),
+        TopicCommand::OpenConsumer { open, .. } => moving(TopicAttachRequest::Consumer(open)),
         TopicCommand::CloseProducer {
             request_id: request_id @ Some(_),
             ..
-        } => ClientEvent::ProducerClosed {
+        } => ProducerConsumerEvent::ProducerClosed {
             request_id,
             by_broker,
         },
         TopicCommand::CloseConsumer {
             request_id: request_id @ Some(_),
             ..
-        } => ClientEvent::ConsumerClosed {
+        } => ProducerConsumerEvent::ConsumerClosed {
             request_id,
             by_broker,
         },
@@ -477,7 +491,7 @@ pub(crate) fn answer_unknown(cx: &mut EngineContext, command: TopicCommand) {
 
 /// Returns the error for open requests while the topic's shard moves to another core. Clients then
 /// look the topic up again.
-pub(crate) fn moving_error(topic: &TopicName) -> ClientOpenError {
+pub(crate) fn moving_error(topic: &TopicName) -> TopicAttachError {
     let text = format!("Topic {topic} is moving; try again");
     (ServerError::ServiceNotReady, text)
 }

@@ -4,7 +4,7 @@
 use vela_limiter::Reason;
 use vela_proto::ServerError;
 
-use super::clients::{ClientOpenRequest, TopicClientRole, answer_unknown};
+use super::clients::{ProducerOrConsumerHandle, TopicAttachRequest, answer_unknown};
 use super::consume::{cursor, selectors, stats};
 use super::produce::{access, terminate};
 use super::{Topic, TopicContext, reads, replicated_subscriptions, transactions};
@@ -13,20 +13,20 @@ use crate::commit::{AfterCommitAction, AfterCommitResponse, BROKEN};
 use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, SubscriptionKey};
 use crate::message::{
-    AckPart, ClientEvent, ClientRef, SessionMessage, StaticServerError, TopicCommand,
+    AckPart, ClientRef, ProducerConsumerEvent, SessionMessage, StaticServerError, TopicCommand,
 };
 use crate::reply;
 use crate::subscription::losses;
 
 /// A consumer, and the request id of a command from it that awaits a response.
 #[derive(Copy, Clone, Debug)]
-pub(super) struct ConsumerRequest {
+pub(super) struct ConsumerAndRequestId {
     pub(super) client: ClientRef,
     pub(super) sub: SubscriptionKey,
     pub(super) id: u64,
 }
 
-impl ConsumerRequest {
+impl ConsumerAndRequestId {
     pub(super) fn fail(self, cx: &mut EngineContext, error: ServerError, text: impl Into<String>) {
         cx.reply(self.client.session, reply::error(self.id, error, text));
     }
@@ -45,14 +45,14 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         client: ClientRef,
-        opening: ClientOpenRequest,
+        opening: TopicAttachRequest,
     ) {
         if let Some(answer) = super::migration::turn_away(self, cx.engine, &opening) {
             return cx.clients.refuse_with(cx.engine, client, answer);
         }
         match opening {
-            ClientOpenRequest::Producer(open) => self.open_producer(cx, client, open),
-            ClientOpenRequest::Consumer(open) => self.open_consumer(cx, client, open),
+            TopicAttachRequest::Producer(open) => self.open_producer(cx, client, open),
+            TopicAttachRequest::Consumer(open) => self.open_consumer(cx, client, open),
         }
     }
 
@@ -71,11 +71,14 @@ impl Topic {
     pub(crate) fn command(
         &mut self,
         cx: &mut TopicContext<'_>,
-        role: TopicClientRole,
+        role: ProducerOrConsumerHandle,
         command: TopicCommand,
     ) {
         match (role, command) {
-            (TopicClientRole::Producer(producer), TopicCommand::Publish { client, run }) => {
+            (
+                ProducerOrConsumerHandle::Producer(producer),
+                TopicCommand::Publish { client, run },
+            ) => {
                 self.publish(cx, producer, client, &run);
                 for _ in run.iter().filter(|publish| publish.awaits) {
                     // Resume the connection, which was paused until its SENDs were charged to the
@@ -86,23 +89,24 @@ impl Topic {
                 }
                 cx.engine.runs.publishes.recycle(run);
             }
-            (TopicClientRole::Consumer(sub, consumer), command) => {
+            (ProducerOrConsumerHandle::Consumer(sub, consumer), command) => {
                 self.consumer_command(cx, sub, consumer, command)
             }
             (
-                TopicClientRole::Producer(producer),
+                ProducerOrConsumerHandle::Producer(producer),
                 TopicCommand::CloseProducer { request_id, .. },
             ) => self.close_producer(cx, producer, request_id),
-            (TopicClientRole::Producer(producer), TopicCommand::RevokeProducer { .. }) => {
+            (ProducerOrConsumerHandle::Producer(producer), TopicCommand::RevokeProducer { .. }) => {
                 super::produce::closing::revoke(self, cx, producer)
             }
             (
-                TopicClientRole::QueuedProducer,
+                ProducerOrConsumerHandle::QueuedProducer,
                 TopicCommand::CloseProducer { client, request_id },
             ) => access::leave_queue(self, cx, client, request_id),
-            (TopicClientRole::Producer(_) | TopicClientRole::QueuedProducer, command) => {
-                answer_unknown(cx.engine, command)
-            }
+            (
+                ProducerOrConsumerHandle::Producer(_) | ProducerOrConsumerHandle::QueuedProducer,
+                command,
+            ) => answer_unknown(cx.engine, command),
         }
     }
 
@@ -114,7 +118,7 @@ impl Topic {
         consumer: ConsumerKey,
         command: TopicCommand,
     ) {
-        let request = |client, id| ConsumerRequest { client, sub, id };
+        let request = |client, id| ConsumerAndRequestId { client, sub, id };
         match command {
             TopicCommand::Ack {
                 client,
@@ -286,7 +290,7 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         client: ClientRef,
-        event: ClientEvent,
+        event: ProducerConsumerEvent,
     ) {
         self.respond_after_commit(cx, AfterCommitResponse::Client { client, event });
     }
@@ -300,9 +304,9 @@ pub(crate) fn respond(
 ) {
     match response {
         AfterCommitResponse::Client { client, mut event } => {
-            if let ClientEvent::ConsumerOpened { request_id } = event {
+            if let ProducerConsumerEvent::ConsumerOpened { request_id } = event {
                 match (topic, cx.clients.get(client).map(|open| open.role)) {
-                    (Some(topic), Some(TopicClientRole::Consumer(sub, consumer))) => {
+                    (Some(topic), Some(ProducerOrConsumerHandle::Consumer(sub, consumer))) => {
                         topic.subs[sub].consumers.open(consumer);
                         topic.mark_dirty(cx.dirty);
                     }
@@ -311,7 +315,7 @@ pub(crate) fn respond(
                         let message =
                             "The consumer was closed while it was being opened: subscribe again"
                                 .into();
-                        event = ClientEvent::ConsumerRefused {
+                        event = ProducerConsumerEvent::ConsumerRefused {
                             request_id,
                             error,
                             message,
@@ -404,45 +408,45 @@ fn fail_opening(
     topic: Option<&mut Topic>,
     cx: &mut TopicContext<'_>,
     client: ClientRef,
-    event: ClientEvent,
+    event: ProducerConsumerEvent,
 ) {
     let error = ServerError::PersistenceError;
     let message = BROKEN.to_owned();
     let (close, refused) = match event {
-        ClientEvent::ProducerOpened { request_id, .. }
-        | ClientEvent::ProducerQueued { request_id, .. } => {
+        ProducerConsumerEvent::ProducerOpened { request_id, .. }
+        | ProducerConsumerEvent::ProducerQueued { request_id, .. } => {
             cx.engine.counters.producers_refused += 1;
             (
                 TopicCommand::CloseProducer {
                     client,
                     request_id: None,
                 },
-                ClientEvent::ProducerRefused {
+                ProducerConsumerEvent::ProducerRefused {
                     request_id,
                     error,
                     message,
                 },
             )
         }
-        ClientEvent::ConsumerOpened { request_id } => (
+        ProducerConsumerEvent::ConsumerOpened { request_id } => (
             TopicCommand::CloseConsumer {
                 client,
                 request_id: None,
             },
-            ClientEvent::ConsumerRefused {
+            ProducerConsumerEvent::ConsumerRefused {
                 request_id,
                 error,
                 message,
             },
         ),
-        ClientEvent::ProducerRefused { .. }
-        | ClientEvent::ProducerClosed { .. }
-        | ClientEvent::ConsumerRefused { .. }
-        | ClientEvent::ConsumerClosed { .. }
-        | ClientEvent::EndOfTopic
-        | ClientEvent::ProducerMigrated { .. }
-        | ClientEvent::ConsumerMigrated { .. }
-        | ClientEvent::ActiveConsumerChange { .. } => {
+        ProducerConsumerEvent::ProducerRefused { .. }
+        | ProducerConsumerEvent::ProducerClosed { .. }
+        | ProducerConsumerEvent::ConsumerRefused { .. }
+        | ProducerConsumerEvent::ConsumerClosed { .. }
+        | ProducerConsumerEvent::EndOfTopic
+        | ProducerConsumerEvent::ProducerMigrated { .. }
+        | ProducerConsumerEvent::ConsumerMigrated { .. }
+        | ProducerConsumerEvent::ActiveConsumerChange { .. } => {
             return cx.engine.notify_client(client, event);
         }
     };

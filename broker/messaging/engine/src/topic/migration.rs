@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use vela_proto::ServerError;
 
-use super::clients::ClientOpenRequest;
+use super::clients::TopicAttachRequest;
 use super::produce::access;
 use super::produce::closing::{self, ProducerCloseReason};
 use super::{Topic, TopicContext, replication};
 use crate::context::EngineContext;
-use crate::message::ClientEvent;
+use crate::message::ProducerConsumerEvent;
 use crate::metadata::migration::{ClusterMigrationState, MigrationTargetCluster};
 use crate::watch::is_system_topic;
 
@@ -68,10 +68,10 @@ pub(super) fn holds_producers(topic: &Topic, cx: &EngineContext) -> bool {
     new_cluster(topic, cx).is_some() && is_replicating(topic)
 }
 
-fn adds_subscription(topic: &Topic, opening: &ClientOpenRequest) -> bool {
+fn adds_subscription(topic: &Topic, opening: &TopicAttachRequest) -> bool {
     let name = match opening {
-        ClientOpenRequest::Producer(open) => open.initial_subscription.as_ref(),
-        ClientOpenRequest::Consumer(open) => open.durable.then_some(&open.subscription),
+        TopicAttachRequest::Producer(open) => open.initial_subscription.as_ref(),
+        TopicAttachRequest::Consumer(open) => open.durable.then_some(&open.subscription),
     };
     name.is_some_and(|name| !topic.sub_names.contains_key(name))
 }
@@ -80,8 +80,8 @@ fn adds_subscription(topic: &Topic, opening: &ClientOpenRequest) -> bool {
 pub(super) fn turn_away(
     topic: &Topic,
     cx: &EngineContext,
-    opening: &ClientOpenRequest,
-) -> Option<ClientEvent> {
+    opening: &TopicAttachRequest,
+) -> Option<ProducerConsumerEvent> {
     let later = |why: &str| {
         let text = format!("Topic {} {why}", topic.name);
         Some(opening.refused((ServerError::ServiceNotReady, text)))
@@ -89,18 +89,18 @@ pub(super) fn turn_away(
     match (state(topic, cx)?, opening) {
         // The replicator's entries stay in the backlog of their source cluster, which may be the
         // new cluster itself.
-        (ClusterMigrationState::Moved(_), ClientOpenRequest::Producer(open))
+        (ClusterMigrationState::Moved(_), TopicAttachRequest::Producer(open))
             if open.replicator.is_some() =>
         {
             later("has migrated: remove this cluster from the source's replication clusters")
         }
-        (ClusterMigrationState::Moved(_), ClientOpenRequest::Producer(_))
+        (ClusterMigrationState::Moved(_), TopicAttachRequest::Producer(_))
             if is_replicating(topic) =>
         {
             later("migrates when its replicators have sent their backlog; try again")
         }
-        (ClusterMigrationState::Moved(to), ClientOpenRequest::Producer(open)) => {
-            Some(ClientEvent::ProducerMigrated {
+        (ClusterMigrationState::Moved(to), TopicAttachRequest::Producer(open)) => {
+            Some(ProducerConsumerEvent::ProducerMigrated {
                 request_id: open.request_id,
                 to: Arc::clone(to),
             })
@@ -112,8 +112,8 @@ pub(super) fn turn_away(
         (ClusterMigrationState::Copying, _) => {
             later("accepts no new subscription while it migrates; try again")
         }
-        (ClusterMigrationState::Moved(to), ClientOpenRequest::Consumer(open)) => {
-            Some(ClientEvent::ConsumerMigrated {
+        (ClusterMigrationState::Moved(to), TopicAttachRequest::Consumer(open)) => {
+            Some(ProducerConsumerEvent::ConsumerMigrated {
                 request_id: Some(open.request_id),
                 to: Arc::clone(to),
             })

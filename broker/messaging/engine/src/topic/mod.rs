@@ -30,9 +30,9 @@ use vela_log::replicators::target_of;
 use vela_log::{Position, TopicState};
 use vela_proto::ServerError;
 
-use self::clients::ShardClientRegistry;
+use self::clients::ProducerConsumerRegistry;
 use self::compaction::{TopicCompactionState, view_of};
-use self::consume::cursor::DisconnectReason;
+use self::consume::cursor::ConsumerDisconnectReason;
 pub(crate) use self::consume::new_dispatcher;
 use self::lifetime::quota::TopicBacklogQuotaState;
 use self::policies::TopicLimits;
@@ -47,15 +47,15 @@ use crate::commit::{CheckpointedTopicState, CommitLog};
 use crate::compaction::CompactedView;
 use crate::context::EngineContext;
 use crate::discards::{Discard, DiscardedMessageCounts};
-use crate::keys::{GroupKey, ProducerKey, SlotTable, SubscriptionKey, TopicKey};
-use crate::limits::CoreLimits;
+use crate::keys::{GroupKey, KeyedSlab, ProducerKey, SubscriptionKey, TopicKey};
+use crate::limits::PerCoreLimiters;
 use crate::metadata::Retention;
 use crate::meter::{TrafficMeters, WriteMeter};
 use crate::name::{TopicDomain, TopicName};
 use crate::subscription::consumers::ConsumerPermitStats;
 use crate::subscription::delayed::bookmark;
 use crate::subscription::replicator::Replicator;
-use crate::subscription::roles::{self, SubscriptionTable};
+use crate::subscription::roles::{self, SubscriptionSlab};
 use crate::subscription::{Subscription, TopicLogView};
 use crate::time::Now;
 use crate::timers::{ShardTimerAction, ShardTimerQueue, TopicTimerAction};
@@ -64,9 +64,9 @@ use crate::timers::{ShardTimerAction, ShardTimerQueue, TopicTimerAction};
 pub(crate) struct TopicContext<'a> {
     /// The core's settings, metadata, outgoing messages to other cores, and pending I/O requests.
     pub(crate) engine: &'a mut EngineContext,
-    pub(crate) limits: &'a mut CoreLimits,
+    pub(crate) limits: &'a mut PerCoreLimiters,
     pub(crate) commits: &'a mut CommitLog,
-    pub(crate) clients: &'a mut ShardClientRegistry,
+    pub(crate) clients: &'a mut ProducerConsumerRegistry,
     pub(crate) timers: &'a mut ShardTimerQueue,
     /// The shard's topics that must be polled before the current event loop iteration ends.
     pub(crate) dirty: &'a mut Vec<TopicKey>,
@@ -89,7 +89,7 @@ pub(crate) struct Topic {
     /// Whether the topic is being torn down and no longer writes to the log.
     deleted: bool,
 
-    producers: SlotTable<ProducerKey, Producer>,
+    producers: KeyedSlab<ProducerKey, Producer>,
     producer_names: FxHashMap<String, ProducerKey>,
     access: ProducerAccessState,
     inactive_producers: InactiveProducers,
@@ -98,7 +98,7 @@ pub(crate) struct Topic {
     /// Whether the topic is terminated or has migrated to another cluster.
     has_ended: bool,
 
-    subs: SubscriptionTable,
+    subs: SubscriptionSlab,
     sub_names: BTreeMap<String, SubscriptionKey>,
     /// The subscriptions that are replicators.
     replicators: Vec<SubscriptionKey>,
@@ -155,7 +155,7 @@ struct TopicCounters {
 
 impl Topic {
     pub(crate) fn new(name: TopicName, state: TopicState, key: TopicKey) -> Self {
-        let (mut subs, mut sub_names) = (SubscriptionTable::default(), BTreeMap::new());
+        let (mut subs, mut sub_names) = (SubscriptionSlab::default(), BTreeMap::new());
         for (id, cursor) in &state.cursors {
             let mut sub = Subscription::new(
                 &cursor.name,
@@ -175,7 +175,7 @@ impl Topic {
             dirty: false,
             deleting: false,
             deleted: false,
-            producers: SlotTable::default(),
+            producers: KeyedSlab::default(),
             producer_names: FxHashMap::default(),
             access: ProducerAccessState::new(&state),
             inactive_producers: InactiveProducers::default(),
@@ -260,7 +260,7 @@ impl Topic {
     fn subscriptions<'a>(
         &'a mut self,
         commits: &'a mut CommitLog,
-    ) -> (&'a mut SubscriptionTable, TopicLogView<'a>) {
+    ) -> (&'a mut SubscriptionSlab, TopicLogView<'a>) {
         let log = TopicLogView {
             confirmed: self.last_readable(),
             state: self.state.change(&mut commits.checkpoint),
@@ -330,8 +330,14 @@ impl Topic {
         let text = format!("Topic {} was unloaded or deleted; try again", self.name);
         access::refuse_queued(self, cx, ServerError::ServiceNotReady, &text);
         let (reason, why) = match unload {
-            true => (ProducerCloseReason::Unloaded, DisconnectReason::Unload),
-            false => (ProducerCloseReason::TopicDeleted, DisconnectReason::End),
+            true => (
+                ProducerCloseReason::Unloaded,
+                ConsumerDisconnectReason::Unload,
+            ),
+            false => (
+                ProducerCloseReason::TopicDeleted,
+                ConsumerDisconnectReason::End,
+            ),
         };
         closing::close(self, cx, reason, |_| true);
         for sub in self.subs.keys(roles::any) {
@@ -369,11 +375,11 @@ impl Topic {
                 cx.clients.refuse(
                     cx.engine,
                     client,
-                    &clients::ClientOpenRequest::Consumer(open),
+                    &clients::TopicAttachRequest::Consumer(open),
                     error,
                 );
             }
-            self.disconnect_consumers(cx, sub, None, DisconnectReason::Unload);
+            self.disconnect_consumers(cx, sub, None, ConsumerDisconnectReason::Unload);
         }
         transactions::coordinator::begin_drain(self, cx);
         reads::begin_drain(self, cx);
@@ -401,7 +407,7 @@ impl Topic {
     /// subscription that is stalled for no reason.
     pub(crate) fn audit(
         &self,
-        limits: &CoreLimits,
+        limits: &PerCoreLimiters,
         busy: bool,
     ) -> Result<(Vec<ConsumerPermitStats>, u64), String> {
         footprint::audit(self)?;

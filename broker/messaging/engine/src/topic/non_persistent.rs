@@ -26,7 +26,7 @@ use crate::metadata::MessageAndByteRate;
 use crate::output::COPY_LIMIT;
 use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::subscription::dispatch::OutgoingEntry;
-use crate::subscription::dispatcher::{DispatchDecision, EntryRoutingInfo};
+use crate::subscription::dispatcher::{DispatchDecision, EntryDispatchKeys};
 use crate::subscription::permits::Permits;
 use crate::subscription::replicator::dispatch::{ReplicationDecision, judge};
 use crate::subscription::{Subscription, prepare, roles};
@@ -114,7 +114,7 @@ fn dispatch(topic: &mut Topic, cx: &mut EngineContext, frame: &Frame, now: Now) 
         EntryContentKind::Hidden(why) => return why.report(cx, topic.name.as_str(), "", ID, false),
     };
     let key_hash = messages.key_hash;
-    let candidate = EntryRoutingInfo {
+    let candidate = EntryDispatchKeys {
         position: ID,
         chunk: messages.chunk,
         key_hash,
@@ -159,7 +159,7 @@ fn dispatch(topic: &mut Topic, cx: &mut EngineContext, frame: &Frame, now: Now) 
 fn deliver(
     sub: &mut Subscription,
     cx: &mut EngineContext,
-    candidate: &EntryRoutingInfo,
+    candidate: &EntryDispatchKeys,
     mut chosen: OutgoingEntry,
     partition: i32,
     now: Now,
@@ -205,7 +205,7 @@ fn deliver(
 fn choose(
     sub: &mut Subscription,
     cx: &mut EngineContext,
-    candidate: &EntryRoutingInfo,
+    candidate: &EntryDispatchKeys,
     chosen: &mut OutgoingEntry,
 ) -> Option<ConsumerKey> {
     let (dispatcher, consumers) = (&mut sub.dispatcher, &mut sub.consumers);

@@ -28,18 +28,18 @@ pub(crate) struct TopicUnloadState {
     /// The position and wall-clock timestamp of the backlog's first entry, as of the last TTL or
     /// backlog quota search.
     pub(super) oldest: Option<(Position, u64)>,
-    pub(crate) checked: IdleCheckTimes,
+    pub(crate) checked: IdleTopicCheckTimes,
 }
 
 /// The times at which an unloaded topic was last loaded for periodic checks that its in-memory
 /// summary cannot decide, in monotonic seconds; 0 if not since its last use.
 #[derive(Copy, Clone, Default, Eq, PartialEq)]
-pub(crate) struct IdleCheckTimes {
+pub(crate) struct IdleTopicCheckTimes {
     quota: u32,
     offload: u32,
 }
 
-impl IdleCheckTimes {
+impl IdleTopicCheckTimes {
     pub(crate) fn of(&mut self, check: PeriodicCheckKind) -> &mut u32 {
         match check {
             PeriodicCheckKind::BacklogQuota => &mut self.quota,
@@ -57,7 +57,7 @@ pub(crate) struct IdleTopicTimestamps {
     pub(crate) unused_since: Option<u64>,
     /// The time of the backlog's first entry on the wall clock, milliseconds; 0 = unknown.
     pub(crate) oldest_ms: u64,
-    pub(crate) checked: IdleCheckTimes,
+    pub(crate) checked: IdleTopicCheckTimes,
     /// The time since which each subscription (ordered by name) has had no consumer, followed by
     /// the disconnect time of each deduplicated producer (in order of disconnection), in monotonic
     /// seconds. Empty if all equal the timestamp in the unloaded topic's record.

@@ -10,12 +10,12 @@ use vela_log::Position;
 use vela_log::summary::IdleTopicSummary;
 use vela_proto::ServerError;
 
-use super::clients::ClientOpenError;
+use super::clients::TopicAttachError;
 use super::footprint::MemoryUsageByKind;
 use super::lifetime::{inactive, readers, retention};
 use super::produce::terminate;
 use super::{Topic, TopicContext, transactions};
-use crate::admin::{AdminResponder, SegmentUsage};
+use crate::admin::{AdminResponder, TopicSegmentUsage};
 use crate::commit::AfterCommitResponse;
 use crate::context::EngineContext;
 use crate::keys::SubscriptionKey;
@@ -33,37 +33,37 @@ use crate::{cost, key_writes};
 const RETRY_MS: u64 = 1000;
 
 /// How a topic name that a client opens relates to the known scalable topics.
-pub(crate) enum SegmentLookupResult {
+pub(crate) enum TopicSegmentResolution {
     /// The name belongs to no scalable topic.
     Ordinary,
     /// The name is a segment in a scalable topic's layout, and the segment is created if it is
     /// missing.
     Listed,
     /// The topic is not created, because a scalable topic has the same name.
-    Taken(ClientOpenError),
+    Taken(TopicAttachError),
     /// The name is a scalable topic segment that this core does not know. The client may have a
     /// newer segment layout.
-    Unknown(ClientOpenError),
+    Unknown(TopicAttachError),
     /// The name is a scalable topic segment that no longer exists, or never did.
-    Gone(ClientOpenError),
+    Gone(TopicAttachError),
 }
 
-pub(crate) fn listing(cx: &EngineContext, name: &TopicName) -> SegmentLookupResult {
+pub(crate) fn listing(cx: &EngineContext, name: &TopicName) -> TopicSegmentResolution {
     let record = cx.metadata.scalable(name).map(|it| it.record);
     let missing = || format!("Topic {name} does not exist");
     // In a cluster, a broker's metadata may lag for long. Clients retry after MetadataError, but
     // skip a segment that is not found.
     let unknown = || match cx.cluster {
-        Some(_) => SegmentLookupResult::Unknown((ServerError::MetadataError, missing())),
-        None => SegmentLookupResult::Unknown((ServerError::TopicNotFound, missing())),
+        Some(_) => TopicSegmentResolution::Unknown((ServerError::MetadataError, missing())),
+        None => TopicSegmentResolution::Unknown((ServerError::TopicNotFound, missing())),
     };
     match (record, name.segment()) {
-        (None, None) => SegmentLookupResult::Ordinary,
+        (None, None) => TopicSegmentResolution::Ordinary,
         (None, Some(_)) => unknown(),
-        (Some(record), _) if record.segment_of(name).is_some() => SegmentLookupResult::Listed,
+        (Some(record), _) if record.segment_of(name).is_some() => TopicSegmentResolution::Listed,
         (Some(record), Some(segment)) if segment.id >= record.next_id() => unknown(),
-        (Some(_), Some(_)) => SegmentLookupResult::Gone((ServerError::TopicNotFound, missing())),
-        (Some(_), None) => SegmentLookupResult::Taken((
+        (Some(_), Some(_)) => TopicSegmentResolution::Gone((ServerError::TopicNotFound, missing())),
+        (Some(_), None) => TopicSegmentResolution::Taken((
             ServerError::NotAllowedError,
             format!(
                 "{} is a scalable topic, which needs a client of the V5 API",
@@ -150,7 +150,7 @@ pub(super) fn register(
     topic: &Topic,
     cx: &mut TopicContext<'_>,
     wanted: &RequestedSubscription<'_>,
-) -> Result<Option<ClientOpenError>, ClientOpenError> {
+) -> Result<Option<TopicAttachError>, TopicAttachError> {
     let name = wanted.name;
     let Some((scalable, _)) = cx.engine.metadata.segment(&topic.name) else {
         return Ok(None);
@@ -307,7 +307,7 @@ fn is_retained(cx: &EngineContext, name: &TopicName, is_subscribed: bool, now: N
     })
 }
 
-pub(crate) fn usage(topic: &mut Topic, cx: &mut TopicContext<'_>) -> SegmentUsage {
+pub(crate) fn usage(topic: &mut Topic, cx: &mut TopicContext<'_>) -> TopicSegmentUsage {
     configure(topic, cx);
     let (name, inbound) = (&topic.name, &topic.counters.inbound);
     let (messages_out, bytes_out) = (topic.subs.values(roles::any).map(|sub| sub.delivered()))
@@ -331,7 +331,7 @@ pub(crate) fn usage(topic: &mut Topic, cx: &mut TopicContext<'_>) -> SegmentUsag
         .subs
         .values(roles::any)
         .filter(|sub| inactive::has_expired(sub, minutes, cx.now));
-    SegmentUsage {
+    TopicSegmentUsage {
         traffic: [
             inbound.messages.total(),
             inbound.bytes.total(),
@@ -367,7 +367,7 @@ pub(crate) fn idle_usage(
     name: &TopicName,
     summary: &IdleTopicSummary,
     now: Now,
-) -> Option<SegmentUsage> {
+) -> Option<TopicSegmentUsage> {
     let is_needed = summary.backlog > 0
         || !summary.is_terminated
         || (summary.bytes > 0 && is_retained(cx, name, true, now));
@@ -376,9 +376,9 @@ pub(crate) fn idle_usage(
         && cx.metadata.is_scalable(name)
         && !may_expire
         && !is_behind_metadata(cx, name, summary))
-    .then(|| SegmentUsage {
+    .then(|| TopicSegmentUsage {
         is_terminated: summary.is_terminated,
         is_needed,
-        ..SegmentUsage::default()
+        ..TopicSegmentUsage::default()
     })
 }

@@ -6,7 +6,7 @@ use vela_proto::ServerError;
 
 use super::{
     MAX_ALL_PATTERNS, MAX_ALL_WATCHERS, MAX_NAMES, TopicListWatcher, TopicPattern,
-    WatchSessionIndex,
+    WatchingSessionsByName,
 };
 use crate::client::SessionRef;
 use crate::cost;
@@ -14,7 +14,7 @@ use crate::cost;
 /// The topic list watchers of this core.
 #[derive(Debug, Default)]
 pub(crate) struct TopicListWatcherIndex {
-    pub(crate) by_namespace: WatchSessionIndex,
+    pub(crate) by_namespace: WatchingSessionsByName,
     count: FixedShares<MAX_ALL_WATCHERS>,
     /// Number of topic names that the watchers track, plus their unsent changes.
     names: FixedShares<MAX_NAMES>,

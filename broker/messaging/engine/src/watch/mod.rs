@@ -7,7 +7,7 @@ mod watchers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub(crate) use vela_topic_pattern::{PatternError, TopicPattern};
+pub(crate) use vela_topic_pattern::{TopicPattern, TopicPatternError};
 
 pub(crate) use self::index::TopicListWatcherIndex;
 pub use self::tally::TopicSetDigest;
@@ -36,9 +36,9 @@ pub(crate) const MAX_ALL_PATTERNS: usize = 64 << 20;
 /// The sessions on this core that watch each topic or namespace name, with the watch ids that their
 /// clients chose.
 #[derive(Debug, Default)]
-pub(crate) struct WatchSessionIndex(BTreeMap<String, BTreeSet<(SessionRef, u64)>>);
+pub(crate) struct WatchingSessionsByName(BTreeMap<String, BTreeSet<(SessionRef, u64)>>);
 
-impl WatchSessionIndex {
+impl WatchingSessionsByName {
     /// Registers a session's watch of `name`. Returns `true` if the watch is new.
     pub(crate) fn add(&mut self, name: &str, session: SessionRef, id: u64) -> bool {
         let followers = self.0.entry(name.to_owned()).or_default();

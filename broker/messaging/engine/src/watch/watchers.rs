@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use vela_limiter::Charge;
 
-use super::{PatternError, TopicPattern, topics_hash};
+use super::{TopicPattern, TopicPatternError, topics_hash};
 use crate::name::base_of;
 
 /// Maximum size of the topic names in one update, in bytes. Larger changes are split into several
@@ -79,7 +79,11 @@ impl TopicListWatcher {
 
     /// Records that a topic of the namespace was created or deleted. Returns `true` if there are
     /// changes to send. After an error, the watcher's list may be incomplete.
-    pub(crate) fn changed(&mut self, name: &Arc<str>, created: bool) -> Result<bool, PatternError> {
+    pub(crate) fn changed(
+        &mut self,
+        name: &Arc<str>,
+        created: bool,
+    ) -> Result<bool, TopicPatternError> {
         let matches = match &self.last_tried {
             Some((last, matches)) if base_of(last) == base_of(name) => *matches,
             _ => self.pattern.matches(name)?,

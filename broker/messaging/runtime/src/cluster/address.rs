@@ -9,9 +9,9 @@ use vela_cluster::ClusterMember;
 use vela_config::endpoints::{Endpoint, Listeners};
 use vela_engine::ServiceAddress;
 use vela_engine::cluster::ClusterBroker;
-use vela_http::BrokerTopology;
+use vela_http::BrokerLookupInfo;
 
-pub(super) fn encode(topology: &BrokerTopology) -> Bytes {
+pub(super) fn encode(topology: &BrokerLookupInfo) -> Bytes {
     let endpoints: Vec<_> = topology
         .listeners
         .endpoints
@@ -83,7 +83,7 @@ mod tests {
             internal: "in".into(),
             ports: Vec::new(),
         };
-        let topology = BrokerTopology {
+        let topology = BrokerLookupInfo {
             advertised: Some("b".into()),
             port: 1,
             port_tls: 2,
@@ -91,7 +91,7 @@ mod tests {
             web_port_tls: 4,
             core_ports: vec![5, 6],
             listeners: Arc::new(listeners),
-            ..BrokerTopology::default()
+            ..BrokerLookupInfo::default()
         };
         let peer = decode(&ClusterMember {
             name: "b:3".into(),

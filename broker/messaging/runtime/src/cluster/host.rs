@@ -8,16 +8,16 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use tokio::sync::watch;
 use vela_cluster::{
-    BrokerId, ClusterMembershipView, ClusterNodeHandle, LoadedClusterShard,
-    PendingMetadataChangeGuard,
+    BrokerId, ClusterMembershipView, ClusterNodeHandle, PendingMetadataChangeGuard,
+    RecoveredTopicShard,
 };
 use vela_cluster_io::{MetadataStore, PeerLivenessMonitor, PeerProbeResult};
 use vela_driver::{MeteredShardLog, ShardTransferState};
 use vela_engine::cluster::{ClusterTopologySnapshot, ShardOwnerInfo};
-use vela_engine::{RoutingTable, ShardParts};
+use vela_engine::{ShardParts, ShardToCoreMap};
 use vela_limiter::{Account, Holder, MemoryLimiter};
 use vela_log::wal::Wal;
-use vela_log::{ShardConfig, ShardLog};
+use vela_log::{ShardLog, ShardLogConfig};
 use vela_log_io::file::random_nonce;
 
 use super::address;
@@ -26,7 +26,7 @@ use crate::metadata::MetadataChangeSubscribers;
 use crate::wal::WalBackend;
 
 /// Publishes the cluster map (members and shard owners) to the cores and the HTTP thread.
-pub(super) struct ClusterMapPublisher {
+pub(super) struct ClusterTopologyNotifier {
     current: watch::Sender<Arc<ClusterTopologySnapshot>>,
     hosts: Vec<Arc<ShardLogResources>>,
     /// This broker's cluster membership component (node), which is notified of other brokers that
@@ -34,7 +34,7 @@ pub(super) struct ClusterMapPublisher {
     pub(super) node: OnceLock<ClusterNodeHandle>,
 }
 
-impl ClusterMapPublisher {
+impl ClusterTopologyNotifier {
     pub(super) fn new(
         hosts: Vec<Arc<ShardLogResources>>,
     ) -> (Arc<Self>, watch::Receiver<Arc<ClusterTopologySnapshot>>) {
@@ -80,11 +80,11 @@ impl ClusterMapPublisher {
     }
 }
 
-pub(super) struct BrokerNodeEnvironment {
-    maps: Arc<ClusterMapPublisher>,
+pub(super) struct BrokerClusterNodeEnv {
+    maps: Arc<ClusterTopologyNotifier>,
     probes: PeerLivenessMonitor,
-    routing: Arc<RoutingTable>,
-    sizes: ShardConfig,
+    routing: Arc<ShardToCoreMap>,
+    sizes: ShardLogConfig,
     subscribers: Arc<MetadataChangeSubscribers>,
     limiter: Arc<MemoryLimiter>,
     account: Account,
@@ -93,11 +93,11 @@ pub(super) struct BrokerNodeEnvironment {
     joined: SyncSender<Result<(), String>>,
 }
 
-impl BrokerNodeEnvironment {
+impl BrokerClusterNodeEnv {
     pub(super) fn new(
-        maps: Arc<ClusterMapPublisher>,
-        routing: Arc<RoutingTable>,
-        sizes: ShardConfig,
+        maps: Arc<ClusterTopologyNotifier>,
+        routing: Arc<ShardToCoreMap>,
+        sizes: ShardLogConfig,
         subscribers: Arc<MetadataChangeSubscribers>,
         limiter: Arc<MemoryLimiter>,
         account: Account,
@@ -134,8 +134,8 @@ impl BrokerNodeEnvironment {
     }
 }
 
-impl vela_cluster::ClusterNodeEnvironment for BrokerNodeEnvironment {
-    type Bucket = vela_cluster_io::ClusterStoreClient;
+impl vela_cluster::ClusterNodeEnvironment for BrokerClusterNodeEnv {
+    type Bucket = vela_cluster_io::BucketOrDatabaseClient;
     type CoordinationStore = MetadataStore;
 
     fn is_healthy(&self) -> bool {
@@ -195,7 +195,7 @@ impl vela_cluster::ClusterNodeEnvironment for BrokerNodeEnvironment {
         drop(self.joined.try_send(Ok(())));
     }
 
-    fn attach(&self, shard: LoadedClusterShard) {
+    fn attach(&self, shard: RecoveredTopicShard) {
         let (number, wal) = (shard.wal.shard(), shard.wal);
         let mut log = ShardLog::new(number, wal.epoch(), wal.next_seq(), self.sizes)
             .with_nonce(random_nonce());

@@ -14,21 +14,21 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use vela_cluster::format::ClusterRecord;
-use vela_cluster::{ClusterNodeConfig, ClusterNodeHandle, NodeExitReason};
+use vela_cluster::{ClusterNodeConfig, ClusterNodeExitReason, ClusterNodeHandle};
 use vela_cluster_io::ReadCacheSizes;
 use vela_config::endpoints::authority;
 use vela_config::record::Profile;
 use vela_config::{ClusterSettings, Settings};
 use vela_engine::metadata::grace::GRACE_OVER;
-use vela_http::BrokerTopology;
+use vela_http::BrokerLookupInfo;
 use vela_limiter::{Account, MemoryLimiter};
-use vela_log::ShardConfig;
+use vela_log::ShardLogConfig;
 use vela_log_io::file::random_nonce;
 use vela_log_io::lock::DataDir;
 use vela_metadata::Table;
 use vela_object_store_io::BucketStatusHandle;
 
-use self::host::{BrokerNodeEnvironment, ClusterMapPublisher};
+use self::host::{BrokerClusterNodeEnv, ClusterTopologyNotifier};
 use super::bootstrap::first_keys;
 use super::dynamic::read_cache;
 use super::error::StartError;
@@ -72,7 +72,7 @@ pub(super) struct DiscoveredCluster {
 
 /// This broker's running cluster node, which manages its lease, journal and shard ownership.
 pub(super) struct LocalClusterNodeHandle {
-    pub(super) http: vela_http::ClusterContext,
+    pub(super) http: vela_http::HttpClusterContext,
     joined: Receiver<Result<(), String>>,
 }
 
@@ -126,18 +126,18 @@ pub(super) fn find(
 
 /// Returns the size limits for each shard. The number of shards per core varies, so each shard may
 /// use much of its core's cache, which has its own limit.
-fn sizes(settings: &Settings, found: &DiscoveredCluster, cores: u16) -> ShardConfig {
+fn sizes(settings: &Settings, found: &DiscoveredCluster, cores: u16) -> ShardLogConfig {
     let (alone, cache) = (
         shard_config(settings, found.record.shards),
         to_usize(read_cache(settings, cores)) / usize::from(cores),
     );
-    ShardConfig {
+    ShardLogConfig {
         segment_bytes: share(settings, 128, 1, 1 << 20, SEGMENT_MAX),
         cache_bytes: cache / 2,
         cold_bytes: cache / 2,
         extents: alone
             .extents
-            .min(INDEX_MAX / size_of::<vela_log::BlockEntryRange>()),
+            .min(INDEX_MAX / size_of::<vela_log::EntryRangeInBlock>()),
         sort_bytes: share(settings, 64, 1, 1 << 20, 16 << 20),
         pool_bytes: idle_blocks(settings, cores),
         in_flight: IN_FLIGHT,
@@ -167,8 +167,8 @@ fn caches(settings: &Settings, cores: u16) -> ReadCacheSizes {
 fn node_config(
     settings: &Settings,
     found: &DiscoveredCluster,
-    topology: &BrokerTopology,
-    shard: &ShardConfig,
+    topology: &BrokerLookupInfo,
+    shard: &ShardLogConfig,
 ) -> ClusterNodeConfig {
     let cluster = &found.settings;
     let web_port = Some(topology.web_port)
@@ -198,7 +198,7 @@ impl LocalClusterNodeHandle {
     pub(super) fn start(
         settings: &Settings,
         found: &DiscoveredCluster,
-        topology: &BrokerTopology,
+        topology: &BrokerLookupInfo,
         hosts: &[Arc<ShardLogResources>],
         subscribers: Arc<MetadataChangeSubscribers>,
         limiter: Arc<MemoryLimiter>,
@@ -208,8 +208,8 @@ impl LocalClusterNodeHandle {
         let config = node_config(settings, found, topology, &shard);
         let caches = caches(settings, topology.routing.cores());
         let (sender, joined) = sync_channel(2);
-        let (maps, map) = ClusterMapPublisher::new(hosts.to_vec());
-        let host = BrokerNodeEnvironment::new(
+        let (maps, map) = ClusterTopologyNotifier::new(hosts.to_vec());
+        let host = BrokerClusterNodeEnv::new(
             Arc::clone(&maps),
             Arc::clone(&topology.routing),
             shard,
@@ -219,10 +219,10 @@ impl LocalClusterNodeHandle {
             sender.clone(),
         );
         let ended = move |end| match end {
-            NodeExitReason::Left => {}
-            NodeExitReason::Refused(text) => drop(sender.try_send(Err(text))),
-            NodeExitReason::Fenced(cause) => begin_again(&cause),
-            NodeExitReason::Replaced => give_way(),
+            ClusterNodeExitReason::Left => {}
+            ClusterNodeExitReason::Refused(text) => drop(sender.try_send(Err(text))),
+            ClusterNodeExitReason::Fenced(cause) => begin_again(&cause),
+            ClusterNodeExitReason::Replaced => give_way(),
         };
         let known = (&found.record, &found.report);
         let running = vela_cluster_io::start(
@@ -238,7 +238,7 @@ impl LocalClusterNodeHandle {
         );
         maps.node.get_or_init(|| node.clone());
         Ok(Self {
-            http: vela_http::ClusterContext { map, node, secret },
+            http: vela_http::HttpClusterContext { map, node, secret },
             joined,
         })
     }

@@ -1,23 +1,23 @@
 //! The stages through which a core shuts down.
 
 use super::super::conn::ConnectionPhase;
-use super::super::contract::{CoreEngine, CoreStorageIo, Now};
-use super::{CoreEventLoop, CoreLifecycleStage, GOODBYE_MS, STOP_MS};
+use super::super::contract::{CoreEngine, Now, PerCoreStorageIo};
+use super::{CpuCoreLifecycleStage, GOODBYE_MS, PerCoreEventLoop, STOP_MS};
 
 /// Advances the core to the next stage of its shutdown, if the current stage is complete.
 #[inline]
-pub(super) fn advance_stage<E: CoreEngine, S: CoreStorageIo<E>>(
-    event_loop: &mut CoreEventLoop<E, S>,
+pub(super) fn advance_stage<E: CoreEngine, S: PerCoreStorageIo<E>>(
+    event_loop: &mut PerCoreEventLoop<E, S>,
     now: Now,
 ) {
     match event_loop.stage {
-        CoreLifecycleStage::Running if event_loop.post.is_stopping() => {
+        CpuCoreLifecycleStage::Running if event_loop.post.is_stopping() => {
             event_loop.memory.intake.sockets.stop();
             event_loop.engine.shutdown();
-            event_loop.stage = CoreLifecycleStage::Finishing(now.ms);
+            event_loop.stage = CpuCoreLifecycleStage::Finishing(now.ms);
             event_loop.more = true;
         }
-        CoreLifecycleStage::Finishing(since) => {
+        CpuCoreLifecycleStage::Finishing(since) => {
             let quiet = is_quiet(event_loop)
                 && !event_loop.reads_held()
                 && event_loop.queues.unflushed.is_empty();
@@ -26,32 +26,32 @@ pub(super) fn advance_stage<E: CoreEngine, S: CoreStorageIo<E>>(
                 leave(event_loop, now);
             } else if event_loop.post.all_quiet() {
                 event_loop.engine.checkpoint();
-                event_loop.stage = CoreLifecycleStage::Checkpointing(since);
+                event_loop.stage = CpuCoreLifecycleStage::Checkpointing(since);
                 event_loop.more = true;
             }
         }
-        CoreLifecycleStage::Checkpointing(since)
+        CpuCoreLifecycleStage::Checkpointing(since)
             if is_quiet(event_loop) || is_late(event_loop, since, now) =>
         {
             leave(event_loop, now);
         }
-        CoreLifecycleStage::Leaving if event_loop.conns.is_empty() => {
-            event_loop.stage = CoreLifecycleStage::Ended;
+        CpuCoreLifecycleStage::Leaving if event_loop.conns.is_empty() => {
+            event_loop.stage = CpuCoreLifecycleStage::Ended;
             event_loop.more = true;
         }
-        CoreLifecycleStage::Running
-        | CoreLifecycleStage::Checkpointing(_)
-        | CoreLifecycleStage::Leaving
-        | CoreLifecycleStage::Ended => {}
+        CpuCoreLifecycleStage::Running
+        | CpuCoreLifecycleStage::Checkpointing(_)
+        | CpuCoreLifecycleStage::Leaving
+        | CpuCoreLifecycleStage::Ended => {}
     }
 }
 
-fn is_quiet<E: CoreEngine, S: CoreStorageIo<E>>(event_loop: &CoreEventLoop<E, S>) -> bool {
+fn is_quiet<E: CoreEngine, S: PerCoreStorageIo<E>>(event_loop: &PerCoreEventLoop<E, S>) -> bool {
     event_loop.engine.is_quiet() && event_loop.storage.is_idle()
 }
 
-fn is_late<E: CoreEngine, S: CoreStorageIo<E>>(
-    event_loop: &CoreEventLoop<E, S>,
+fn is_late<E: CoreEngine, S: PerCoreStorageIo<E>>(
+    event_loop: &PerCoreEventLoop<E, S>,
     since: u64,
     now: Now,
 ) -> bool {
@@ -65,7 +65,7 @@ fn is_late<E: CoreEngine, S: CoreStorageIo<E>>(
     late
 }
 
-fn leave<E: CoreEngine, S: CoreStorageIo<E>>(event_loop: &mut CoreEventLoop<E, S>, now: Now) {
+fn leave<E: CoreEngine, S: PerCoreStorageIo<E>>(event_loop: &mut PerCoreEventLoop<E, S>, now: Now) {
     event_loop.storage.close();
     let until = now.ms + GOODBYE_MS;
     // The shutdown deadline replaces the individual deadlines of closed connections that are waiting for their peers to close too.
@@ -83,6 +83,6 @@ fn leave<E: CoreEngine, S: CoreStorageIo<E>>(event_loop: &mut CoreEventLoop<E, S
             event_loop.linger(key, until);
         }
     }
-    event_loop.stage = CoreLifecycleStage::Leaving;
+    event_loop.stage = CpuCoreLifecycleStage::Leaving;
     event_loop.more = true;
 }

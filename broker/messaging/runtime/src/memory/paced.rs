@@ -6,7 +6,7 @@
 use vela_base::invariant::subtract;
 use vela_codec::Frame;
 
-use super::{ConnInboundMemoryState, CoreInboundMemory};
+use super::{ConnInboundMemoryState, PerCoreInboundMemory};
 use crate::conn::Conn;
 use crate::contract::{CoreEngine, Now, SocketReadMode};
 
@@ -49,7 +49,7 @@ impl ConnInboundMemoryState {
     }
 }
 
-impl CoreInboundMemory {
+impl PerCoreInboundMemory {
     fn paced_exceeds(&self, parts: u64) -> bool {
         self.paced > self.share / parts || self.intake.limiter.is_crowded()
     }

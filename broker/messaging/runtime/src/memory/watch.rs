@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering;
 
 use vela_limiter::Owner;
 
-use super::{CoreInboundMemory, UNAUTHENTICATED_POOL};
+use super::{PerCoreInboundMemory, UNAUTHENTICATED_POOL};
 use crate::conn::{Conn, ConnectionPhase, NextReadTrigger};
-use crate::contract::{ConnectionOutput, CoreEngine, CoreStorageIo, Now, SocketReadMode};
-use crate::core::CoreEventLoop;
+use crate::contract::{ConnectionOutput, CoreEngine, Now, PerCoreStorageIo, SocketReadMode};
+use crate::core::PerCoreEventLoop;
 use crate::reactor::SocketToken;
 
 /// The period in milliseconds over which a partly received frame's arrival rate is measured while
@@ -70,7 +70,7 @@ enum FrameTimeoutReason {
     Slow,
 }
 
-impl<E: CoreEngine, S: CoreStorageIo<E>> CoreEventLoop<E, S> {
+impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Adds a connection to the periodic scan for stalled frames, where it stays until it has no
     /// incomplete frame, unsent output or paused reads.
     pub(crate) fn watch(&mut self, key: usize, now: Now) {
@@ -285,14 +285,14 @@ impl Conn {
     /// Returns whether the broker may have missed a keep-alive command from a rate-limited
     /// connection. The command may be in or after a partly received frame, behind a queued frame
     /// that it cannot overtake, or still in the socket because reading has stopped.
-    fn may_hide_life<E: CoreEngine>(&self, engine: &E, memory: &CoreInboundMemory) -> bool {
+    fn may_hide_life<E: CoreEngine>(&self, engine: &E, memory: &PerCoreInboundMemory) -> bool {
         !self.decoder.is_between_frames()
             || engine.may_hide_life(&self.queue)
             || !memory.reads_ahead(self) && self.has_unread()
     }
 }
 
-impl CoreInboundMemory {
+impl PerCoreInboundMemory {
     /// Returns the time in milliseconds at which the next step of the scan for stalled frames is
     /// due.
     pub(crate) fn watch_due_ms(&self) -> Option<u64> {

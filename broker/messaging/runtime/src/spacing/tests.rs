@@ -1,8 +1,8 @@
-//! Tests [`ReadIntervalController`] and the cores' [`ReadBatchingController`] against simulated disks, in virtual time.
+//! Tests [`SocketReadIntervalTuner`] and the cores' [`SocketReadBatcher`] against simulated disks, in virtual time.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
-use super::super::pace::ReadBatchingController;
-use super::{ReadIntervalController, STRETCHED_MAX_US};
+use super::super::pace::SocketReadBatcher;
+use super::{STRETCHED_MAX_US, SocketReadIntervalTuner};
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -86,16 +86,16 @@ const ONE_SHARD: Model = Model {
 
 impl Model {
     fn spaced(&self, tick_us: u64, device: impl Device) -> Outcome {
-        self.run(tick_us, ReadIntervalController::new(tick_us), device)
+        self.run(tick_us, SocketReadIntervalTuner::new(tick_us), device)
     }
 
     fn run(
         &self,
         tick_us: u64,
-        mut spacing: Option<ReadIntervalController>,
+        mut spacing: Option<SocketReadIntervalTuner>,
         mut device: impl Device,
     ) -> Outcome {
-        let core = |_| (ReadBatchingController::new(tick_us), Vec::new());
+        let core = |_| (SocketReadBatcher::new(tick_us), Vec::new());
         let mut cores: Vec<_> = (0..self.cores).map(core).collect();
         let mut logs = vec![Log::default(); self.shards];
         let (mut waits, mut slowest, mut unanswered) = (Vec::new(), None, 0);
@@ -214,7 +214,7 @@ fn a_fast_device_gets_each_write_at_once() {
 
 #[test]
 fn a_slow_device_mostly_keeps_the_configured_tick() {
-    let mut spacing = ReadIntervalController::new(250).unwrap();
+    let mut spacing = SocketReadIntervalTuner::new(250).unwrap();
     let stretched = (0..10_000).filter(|period| {
         spacing.record(5000, period * 100_000);
         spacing.tick_us() != 250
@@ -236,7 +236,7 @@ fn stalls_that_ignore_the_rate_do_not_cost_the_median() {
 
 #[test]
 fn stalls_at_the_default_tick_do_not_excuse_much_longer_ones() {
-    let mut spacing = ReadIntervalController::new(0).unwrap();
+    let mut spacing = SocketReadIntervalTuner::new(0).unwrap();
     let too_short = (0..3000).filter(|period| {
         let stall_us = 10_000_000 / spacing.tick_us().max(200);
         spacing.record(WRITE_US + period % 2 * stall_us, period * 100_000);
@@ -248,7 +248,7 @@ fn stalls_at_the_default_tick_do_not_excuse_much_longer_ones() {
 
 #[test]
 fn a_device_that_gets_faster_gets_the_configured_tick_back() {
-    let (mut spacing, mut now) = (ReadIntervalController::new(0).unwrap(), 0);
+    let (mut spacing, mut now) = (SocketReadIntervalTuner::new(0).unwrap(), 0);
     for (needed_us, seconds) in [(1000, 600), (500, 240), (2000, 30), (0, 240)] {
         for _ in 0..10 * seconds {
             now += SECOND / 10;
@@ -279,7 +279,7 @@ fn a_synchronous_producer_keeps_its_rate() {
 fn the_default_tick_is_the_first_that_is_never_stretched() {
     let default = vela_config::Settings::default().tick_us;
     assert!(
-        ReadIntervalController::new(default).is_none()
-            && ReadIntervalController::new(default - 1).is_some()
+        SocketReadIntervalTuner::new(default).is_none()
+            && SocketReadIntervalTuner::new(default - 1).is_some()
     );
 }

@@ -3,10 +3,10 @@
 
 use crate::connection_limits::ConnectionLimitConfig;
 use crate::contract::*;
-use crate::cores::{CoreThreads, CoresConfig};
+use crate::cores::{CpuCoreThreads, CpuCoresConfig};
 use crate::listen::{self, BinaryProtocolListener, ConnectionAcceptor};
 use crate::memory::SharedInboundMemoryState;
-use crate::post::CoreMailboxes;
+use crate::post::CpuCoreMailboxes;
 use crate::preflight;
 use crate::reactor::ReactorKind;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -298,7 +298,7 @@ impl CoreEngine for Echo {
 
 pub(super) struct NoStorage;
 
-impl<E> CoreStorageIo<E> for NoStorage {
+impl<E> PerCoreStorageIo<E> for NoStorage {
     fn carry_out(&mut self, _: &mut E, _: Now) -> bool {
         false
     }
@@ -327,7 +327,7 @@ pub(super) struct Running<M> {
     pub(super) addr: SocketAddr,
     pub(super) core_addrs: Vec<SocketAddr>,
     pub(super) intake: Arc<SharedInboundMemoryState>,
-    pub(super) threads: CoreThreads<M>,
+    pub(super) threads: CpuCoreThreads<M>,
     stop: UnixStream,
     acceptor: JoinHandle<()>,
 }
@@ -375,7 +375,7 @@ impl<M: Send + 'static> Running<M> {
     ) -> Self
     where
         E: CoreEngine<Message = M>,
-        S: CoreStorageIo<E>,
+        S: PerCoreStorageIo<E>,
         F: Fn(CoreId) -> (E, S) + Clone + Send + 'static,
     {
         let kind = kind();
@@ -383,15 +383,15 @@ impl<M: Send + 'static> Running<M> {
         let cpus = (0..cores as usize)
             .map(|n| allowed[n % allowed.len()])
             .collect();
-        let common = CoresConfig::new(cpus, kind, tick_us, &intake);
-        let post = Arc::new(CoreMailboxes::new(cores));
+        let common = CpuCoresConfig::new(cpus, kind, tick_us, &intake);
+        let post = Arc::new(CpuCoreMailboxes::new(cores));
         let parts = (0..cores)
             .map(|core| {
                 let parts = parts.clone();
                 move || parts(core)
             })
             .collect();
-        let threads = CoreThreads::start(&common, post, parts).unwrap();
+        let threads = CpuCoreThreads::start(&common, post, parts).unwrap();
         let local = "127.0.0.1".parse().unwrap();
         let mut listeners = vec![BinaryProtocolListener {
             socket: listen::listen(local, 0).unwrap(),

@@ -6,8 +6,8 @@ use crate::clock::MonotonicClock;
 use crate::conn::NextReadTrigger;
 use crate::connection_limits::{ConnectionLimitConfig, ConnectionLimiter};
 use crate::contract::{ConnectionOutput, CoreEngine};
-use crate::core::{CoreEventLoop, CoreStartParams};
-use crate::post::{AcceptedSocket, CoreMailboxes};
+use crate::core::{CpuCoreStartParams, PerCoreEventLoop};
+use crate::post::{AcceptedSocket, CpuCoreMailboxes};
 use crate::reactor::{Reactor, ReactorKind};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -17,17 +17,17 @@ use vela_limiter::Mode;
 
 /// Returns a core and a connected client. The core has accepted the connection under key 0, but has
 /// not read from it.
-fn with_client(kind: ReactorKind) -> (CoreEventLoop<Echo, NoStorage>, Client) {
+fn with_client(kind: ReactorKind) -> (PerCoreEventLoop<Echo, NoStorage>, Client) {
     let (mut core, post) = core(kind);
     let client = connect(&mut core, &post);
     (core, client)
 }
 
-type EchoPost = CoreMailboxes<<Echo as CoreEngine>::Message>;
+type EchoPost = CpuCoreMailboxes<<Echo as CoreEngine>::Message>;
 
-fn core(kind: ReactorKind) -> (CoreEventLoop<Echo, NoStorage>, Arc<EchoPost>) {
-    let post = Arc::new(CoreMailboxes::new(1));
-    let setup = CoreStartParams {
+fn core(kind: ReactorKind) -> (PerCoreEventLoop<Echo, NoStorage>, Arc<EchoPost>) {
+    let post = Arc::new(CpuCoreMailboxes::new(1));
+    let setup = CpuCoreStartParams {
         id: 0,
         clock: MonotonicClock::start(),
         tick_us: 500,
@@ -36,7 +36,7 @@ fn core(kind: ReactorKind) -> (CoreEventLoop<Echo, NoStorage>, Arc<EchoPost>) {
         metrics: Arc::default(),
     };
     let reactor = Reactor::new(kind).unwrap();
-    let core = CoreEventLoop::new(
+    let core = PerCoreEventLoop::new(
         setup,
         Arc::clone(&post),
         reactor,
@@ -46,7 +46,7 @@ fn core(kind: ReactorKind) -> (CoreEventLoop<Echo, NoStorage>, Arc<EchoPost>) {
     (core, post)
 }
 
-fn connect(core: &mut CoreEventLoop<Echo, NoStorage>, post: &EchoPost) -> Client {
+fn connect(core: &mut PerCoreEventLoop<Echo, NoStorage>, post: &EchoPost) -> Client {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     client.set_read_timeout(Some(LIMIT)).unwrap();
@@ -72,7 +72,7 @@ fn connect(core: &mut CoreEventLoop<Echo, NoStorage>, post: &EchoPost) -> Client
 fn a_read_learns_the_size_of_frames() {
     for kind in [ReactorKind::Uring, ReactorKind::Epoll] {
         let (mut core, mut client) = with_client(kind);
-        let portion = |core: &CoreEventLoop<Echo, NoStorage>| core.conns[0].portion.bytes(true);
+        let portion = |core: &PerCoreEventLoop<Echo, NoStorage>| core.conns[0].portion.bytes(true);
         assert_eq!(portion(&core), 256 * 1024, "nothing is known yet");
         let frame = encode(&[ECHO, 0], &[1; 90]);
         client.0.write_all(&frame.repeat(200)).unwrap();
@@ -87,7 +87,7 @@ fn a_read_learns_the_size_of_frames() {
 /// Sends distinct frames, one per loop iteration, until the core reads with `MSG_PEEK`. Returns the
 /// updated count of sent frames.
 fn until_peeked(
-    core: &mut CoreEventLoop<Echo, NoStorage>,
+    core: &mut PerCoreEventLoop<Echo, NoStorage>,
     client: &mut Client,
     mut sent: u8,
 ) -> u8 {
@@ -172,7 +172,7 @@ fn a_turn_reads_all_who_send_little_and_some_of_the_large_frames() {
         core.reactor.wait(Some(Duration::ZERO), &mut core.ready);
         core.ready.len() > FLOODS
     });
-    let unread = |core: &CoreEventLoop<Echo, NoStorage>| {
+    let unread = |core: &PerCoreEventLoop<Echo, NoStorage>| {
         let conns = core.conns.iter();
         conns.filter(|(_, conn)| conn.has_unread()).count()
     };

@@ -8,7 +8,7 @@ mod classes;
 
 use regex_syntax::hir::ClassUnicode;
 
-use super::PatternError::{self, Invalid, Unsupported};
+use super::TopicPatternError::{self, Invalid, Unsupported};
 
 /// Maximum nesting depth of groups and character classes. Deeper patterns are unsupported.
 const MAX_DEPTH: usize = 20;
@@ -27,7 +27,7 @@ const LAST_LINE_END: &str = r"(?=(?:\r\n|[\n\r\x85\u2028\u2029])?\z)(?!(?<=\r)\n
 const WORD_BOUNDARY: &str = r"(?<=\w)(?!\w)|(?<!\w)(?=\w)";
 const NO_WORD_BOUNDARY: &str = r"(?<=\w)(?=\w)|(?<!\w)(?!\w)";
 
-type PatternParseResult<T> = Result<T, PatternError>;
+type PatternParseResult<T> = Result<T, TopicPatternError>;
 
 /// Translates a Java regex into an expression that matches the same texts as `Pattern.matches`. The
 /// result contains [`STEP`] markers.

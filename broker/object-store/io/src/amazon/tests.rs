@@ -11,7 +11,7 @@ use object_store::{ClientOptions, ObjectStore};
 use vela_object_store::{Bucket, BucketStatus};
 
 use super::*;
-use crate::transport::StoreHttpConnector;
+use crate::transport::ObjectStoreHttpConnector;
 use crate::{BucketStatusHandle, ObjectStoreBucket};
 
 const EXPRESS: &str = "fast--euw1-az1--x-s3";
@@ -69,7 +69,7 @@ impl Server {
         );
         ObjectStoreBucket::new(
             self.store(options, bucket),
-            StoreHttpConnector::default(),
+            ObjectStoreHttpConnector::default(),
             url.parse().unwrap(),
             report,
         )

@@ -58,7 +58,7 @@ fn serve(answers: &[(u16, &'static str)]) -> (ObjectStoreBucket, Seen) {
     // Ignore the error, which only means that another test has already installed the crypto
     // provider.
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-    let connector = StoreHttpConnector::default();
+    let connector = ObjectStoreHttpConnector::default();
     let store = AmazonS3Builder::new()
         .with_endpoint(endpoint)
         .with_allow_http(true)
@@ -106,7 +106,7 @@ async fn a_sealed_message_of_any_size_is_read_back() {
     let report = BucketStatusHandle::new(BucketStatus::default());
     let client = BucketClient(ObjectStoreBucket::new(
         store,
-        StoreHttpConnector::default(),
+        ObjectStoreHttpConnector::default(),
         url,
         report,
     ));
@@ -160,8 +160,13 @@ async fn a_client_reconnects_once_when_another_of_the_same_store_has() {
     objects.put("a", "x".into(), false).await.unwrap();
     for url in ["s3://journal", "s3://b", "s3://journal"] {
         let (store, url) = (Box::new(InMemory::new()), url.parse().unwrap());
-        ObjectStoreBucket::new(store, StoreHttpConnector::default(), url, objects.report())
-            .reconnect();
+        ObjectStoreBucket::new(
+            store,
+            ObjectStoreHttpConnector::default(),
+            url,
+            objects.report(),
+        )
+        .reconnect();
         tokio::time::sleep(POOL_AGE_MIN).await;
         objects.put("a", "x".into(), false).await.unwrap();
     }

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::ChunkCacheStorage;
+use super::ObjectChunkCacheStorage;
 
 /// Memory overhead per cached chunk, in bytes.
 const OVERHEAD: usize = 256;
 
 #[derive(Debug)]
-struct ChunkLruState<K> {
+struct ObjectChunkLru<K> {
     /// The cached chunks, each with the logical time of its last use.
     cached: BTreeMap<K, (u64, Bytes)>,
     by_use: BTreeMap<u64, K>,
@@ -19,7 +19,7 @@ struct ChunkLruState<K> {
     clock: u64,
 }
 
-impl<K: Ord> ChunkLruState<K> {
+impl<K: Ord> ObjectChunkLru<K> {
     fn remove(&mut self, key: &K) {
         if let Some((used, bytes)) = self.cached.remove(key) {
             self.by_use.remove(&used);
@@ -30,15 +30,15 @@ impl<K: Ord> ChunkLruState<K> {
 
 /// An in-memory cache of chunks with least-recently-used eviction.
 #[derive(Debug)]
-pub struct MemoryChunkCache<K> {
-    chunks: RefCell<ChunkLruState<K>>,
+pub struct InMemoryObjectChunkCache<K> {
+    chunks: RefCell<ObjectChunkLru<K>>,
     bytes_max: usize,
 }
 
-impl<K: Clone + Ord> MemoryChunkCache<K> {
+impl<K: Clone + Ord> InMemoryObjectChunkCache<K> {
     /// Creates a cache with a capacity of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
-        let chunks = RefCell::new(ChunkLruState {
+        let chunks = RefCell::new(ObjectChunkLru {
             cached: BTreeMap::new(),
             by_use: BTreeMap::new(),
             bytes: 0,
@@ -78,7 +78,7 @@ impl<K: Clone + Ord> MemoryChunkCache<K> {
     }
 }
 
-impl<K: Clone + Ord + 'static> ChunkCacheStorage<K> for MemoryChunkCache<K> {
+impl<K: Clone + Ord + 'static> ObjectChunkCacheStorage<K> for InMemoryObjectChunkCache<K> {
     fn contains(&self, key: &K) -> bool {
         self.has(key)
     }

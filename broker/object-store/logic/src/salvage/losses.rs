@@ -12,7 +12,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use rustc_hash::FxBuildHasher;
 
-use super::{FilePartObject, FrameIntegrityStatus, ObjectFrame, fetch, frames};
+use super::{FrameIntegrityStatus, ObjectFrame, ObjectHoldingFilePart, fetch, frames};
 use crate::object::{FRAME_BYTES, stored_len};
 use crate::{Bucket, BucketClient, ObjectStoreError};
 
@@ -49,7 +49,7 @@ impl DamagedObjectTracker {
         chunk: Range<u64>,
     ) -> Result<(Bytes, Option<ObjectStoreError>), ObjectStoreError> {
         let (start, len) = (chunk.start, chunk.end);
-        let part = FilePartObject {
+        let part = ObjectHoldingFilePart {
             name: name.to_owned(),
             len,
         };

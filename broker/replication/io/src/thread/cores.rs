@@ -53,12 +53,12 @@ pub(super) async fn feed(driver: Rc<ReplicationDriver>, core: CoreId) {
 /// The replicator states that have not been reported to the engine yet. Only the latest state of
 /// each replicator is kept.
 #[derive(Default)]
-pub(super) struct PendingStateReports {
+pub(super) struct PendingReplicatorReports {
     latest: RefCell<HashMap<(TopicName, Arc<str>), ReplicatorReport>>,
     added: Notify,
 }
 
-impl PendingStateReports {
+impl PendingReplicatorReports {
     pub(super) fn add(&self, mut report: ReplicatorReport) {
         let mut latest = self.latest.borrow_mut();
         let key = (report.topic.clone(), report.cluster.clone());

@@ -2,7 +2,7 @@
 //! pass I/O events to the pump, and each of the pump's actions starts a task or is forwarded to a
 //! task.
 
-use super::cores::{self, PendingStateReports};
+use super::cores::{self, PendingReplicatorReports};
 use super::link::{self, ReplicationConnection};
 use super::metadata::{self, ClusterRecordCache};
 use super::{FAILURE_PAUSE, GeoReplicationEnvironment, ReplicationSharedState};
@@ -17,7 +17,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{sleep, timeout};
 use vela_engine::Now;
-use vela_engine::admin::replication::PendingReplicator;
+use vela_engine::admin::replication::WaitingReplicator;
 use vela_engine::name::TopicName;
 use vela_replication::{
     ReplicationConnId, ReplicationIoAction, ReplicationSenderConfig, ReplicationStateMachine,
@@ -37,7 +37,7 @@ impl Drop for AbortOnDropTask {
 }
 
 /// The replication event loop's handle to an open connection ([`ReplicationConnection`]).
-struct OpenConnectionHandle {
+struct ReplicationConnHandle {
     output: UnboundedSender<Bytes>,
     _socket: AbortOnDropTask,
     /// The task that fetches credentials for the latest authentication challenge.
@@ -49,9 +49,9 @@ pub(super) struct ReplicationDriver {
     pump: RefCell<ReplicationStateMachine>,
     /// Notified when the replication state machine (pump) has received an event.
     told: Notify,
-    links: RefCell<BTreeMap<ReplicationConnId, OpenConnectionHandle>>,
+    links: RefCell<BTreeMap<ReplicationConnId, ReplicationConnHandle>>,
     records: ClusterRecordCache,
-    reports: PendingStateReports,
+    reports: PendingReplicatorReports,
 }
 
 impl ReplicationDriver {
@@ -67,7 +67,7 @@ impl ReplicationDriver {
             told: Notify::new(),
             links: RefCell::default(),
             records: ClusterRecordCache::default(),
-            reports: PendingStateReports::default(),
+            reports: PendingReplicatorReports::default(),
         });
         let knows_records = driver.read_records().await;
         driver.spawn(async move |driver| driver.follow_records(knows_records).await);
@@ -108,7 +108,7 @@ impl ReplicationDriver {
         self.told.notify_one();
     }
 
-    pub(super) fn want(&self, wanted: Vec<PendingReplicator>) {
+    pub(super) fn want(&self, wanted: Vec<WaitingReplicator>) {
         self.tell(|pump, now| {
             wanted
                 .into_iter()
@@ -211,7 +211,7 @@ impl ReplicationDriver {
             Ok(()) => driver.lose(id, "the other side has closed the connection"),
             Err(why) => driver.lose(id, &why),
         });
-        let open = OpenConnectionHandle {
+        let open = ReplicationConnHandle {
             output: sender,
             _socket: AbortOnDropTask(task),
             login: None,

@@ -16,10 +16,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::LocalSet;
 use vela_config::Settings;
-use vela_engine::admin::replication::PendingReplicator;
+use vela_engine::admin::replication::WaitingReplicator;
 use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse};
 use vela_engine::message::CoreId;
-use vela_engine::{Now, RoutingTable};
+use vela_engine::{Now, ShardToCoreMap};
 use vela_limiter::Account;
 
 /// Delay before retrying a core whose mailbox is full.
@@ -37,7 +37,7 @@ pub trait GeoReplicationEnvironment: Send + Sync + 'static {
     /// Returns the broker's memory account.
     fn account(&self) -> Account;
     /// Returns the table that maps shards to cores.
-    fn routing(&self) -> &RoutingTable;
+    fn routing(&self) -> &ShardToCoreMap;
     /// Returns the current time.
     fn now(&self) -> Now;
     /// Resets the CPU affinity and time slice that the calling thread inherited from the core that
@@ -83,7 +83,7 @@ struct ReplicationThreadState {
     thread: Option<JoinHandle<()>>,
     /// The replicators with a backlog that each core thread reported in response to the initial
     /// request for work. The replication thread requests all later work itself.
-    first_wanted: Vec<PendingReplicator>,
+    first_wanted: Vec<WaitingReplicator>,
     is_stopping: bool,
 }
 
@@ -148,7 +148,7 @@ impl ReplicationSharedState {
 
     /// Queues work for the replication thread, and starts the thread if needed. Runs on a core's
     /// thread.
-    fn hand_over(self: &Arc<Self>, wanted: Vec<PendingReplicator>) -> io::Result<()> {
+    fn hand_over(self: &Arc<Self>, wanted: Vec<WaitingReplicator>) -> io::Result<()> {
         let mut state = self.state();
         if state.thread.is_none() && !state.is_stopping {
             let shared = Arc::clone(self);

@@ -7,8 +7,8 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use vela_backup::format::{
-    BackupFileEntry, BackupMetadata, BackupMetadataEntry, BucketOwnershipRecord, ObjectIdRange,
-    ShardBackupSnapshot,
+    BackupFileEntry, BackupMetadataEntry, BucketOwnershipRecord, MetadataStoreBackup,
+    ObjectIdRange, ShardBackupSnapshot,
 };
 use vela_backup::{
     BackupDataDir, BackupSource, BucketStatus, ChosenRestorePoint, Clock, DataDirSnapshot,
@@ -182,7 +182,8 @@ impl BackupSource for Broker {
             shards: (0..SHARDS).map(shard).collect(),
             metadata_version: end,
             format: dir.format.get(),
-            metadata: (known_metadata != Some(end)).then_some((BackupMetadata { entries }, end)),
+            metadata: (known_metadata != Some(end))
+                .then_some((MetadataStoreBackup { entries }, end)),
         })
     }
 

@@ -1,6 +1,6 @@
 //! V5 groups whose members are connected to different brokers.
 
-use vela_engine::CoreMetadataCache;
+use vela_engine::PerCoreMetadataCache;
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
 use vela_proto::{self as proto, base_command::Type};
@@ -14,7 +14,7 @@ const T: &str = "persistent://public/default/t";
 
 fn cluster() -> MultiBrokerSimulation {
     let mut cluster = super::cluster();
-    let (key, value) = CoreMetadataCache::partitioned_entry(&TopicName::parse(T).unwrap(), 6);
+    let (key, value) = PerCoreMetadataCache::partitioned_entry(&TopicName::parse(T).unwrap(), 6);
     cluster.worlds[0].put_metadata(&key, &value);
     cluster.settle();
     cluster

@@ -12,7 +12,7 @@ use vela_codec::proto::{
     BaseCommand, CommandConnect, CommandProducer, CommandSend, MessageMetadata,
 };
 use vela_engine::name::TopicName;
-use vela_engine::{CoreId, CoreMetadataCache, ServiceAddress};
+use vela_engine::{CoreId, PerCoreMetadataCache, ServiceAddress};
 use vela_log::Position;
 use vela_test_support::memory::TornWrite;
 
@@ -206,7 +206,7 @@ impl Replay {
     fn prepare(&mut self, lines: &[Line]) {
         for (topic, partitions) in self.needs.partitioned {
             let name = TopicName::parse(topic).expect("a topic name");
-            let (key, value) = CoreMetadataCache::partitioned_entry(&name, *partitions);
+            let (key, value) = PerCoreMetadataCache::partitioned_entry(&name, *partitions);
             self.world.put_metadata(&key, &value);
         }
         for topic in self.needs.topics {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use vela_cluster::{MetadataError, MetadataReply, MetadataRequest, NodeExitReason};
+use vela_cluster::{ClusterNodeExitReason, MetadataError, MetadataReply, MetadataRequest};
 use vela_simulator::client::say;
 use vela_simulator::cluster::postgres::LAG;
 use vela_simulator::cluster::{InjectedClusterFault, SimulatedCluster, SimulatedProcess};
@@ -87,7 +87,7 @@ fn fail_over(run: &Run, lost: u64) {
 }
 
 fn has_noticed(broker: &SimulatedProcess) -> bool {
-    matches!(&*broker.end.borrow(), Some(NodeExitReason::Fenced(text) | NodeExitReason::Refused(text)) if text.contains("older than the bucket"))
+    matches!(&*broker.end.borrow(), Some(ClusterNodeExitReason::Fenced(text) | ClusterNodeExitReason::Refused(text)) if text.contains("older than the bucket"))
 }
 
 fn assert_brokers_agree(cluster: &SimulatedCluster) {

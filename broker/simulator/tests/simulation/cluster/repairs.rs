@@ -13,7 +13,7 @@ use bytes::Bytes;
 use vela_backup::ObjectStoreError;
 use vela_cluster::files::BucketFileService;
 use vela_cluster::format::{journal_name, parse_journal_name};
-use vela_cluster::repair::{ClusterCheckResult, ShardCheckResult, StoredClusterShard};
+use vela_cluster::repair::{BucketShardReader, ClusterIntegrityResult, ShardIntegrityResult};
 use vela_cluster::store::MetadataTxnOp;
 use vela_cluster::{CoordinationStore, LowLatencyStoreConfig};
 use vela_log::Position;
@@ -47,7 +47,7 @@ fn finish<T: 'static>(run: &Run, work: impl Future<Output = T> + 'static) -> T {
     outcome.take().unwrap()
 }
 
-fn check(run: &Run) -> ClusterCheckResult {
+fn check(run: &Run) -> ClusterIntegrityResult {
     finish(run, Operator::new(run).check()).unwrap()
 }
 
@@ -60,7 +60,7 @@ fn assert_sound(run: &Run) {
     }
 }
 
-fn mend(run: &Run, findings: ClusterCheckResult) {
+fn mend(run: &Run, findings: ClusterIntegrityResult) {
     finish(run, Operator::new(run).repair(findings)).unwrap();
     assert_sound(run);
 }
@@ -289,7 +289,7 @@ fn try_object(original: &Original, (name, bytes): (&str, &[u8]), how: Harm, mome
     let is_damaged = !findings.is_sound();
     if is_damaged {
         assert!(format!("{findings:?}").contains(name), "{findings:#?}");
-        let lines = |shard: &ShardCheckResult| {
+        let lines = |shard: &ShardIntegrityResult| {
             shard
                 .report
                 .damage
@@ -380,7 +380,7 @@ fn a_shard_of_a_cluster_keeps_the_contract_of_stored_shards() {
     let record = run.cluster.servers.shard_record(0);
     let broken = finish(run, async move {
         violations(
-            &StoredClusterShard::open(files, &record.manifest)
+            &BucketShardReader::open(files, &record.manifest)
                 .await
                 .unwrap(),
         )

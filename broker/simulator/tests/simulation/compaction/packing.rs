@@ -1,6 +1,6 @@
 //! Compaction of messages that are compressed, encrypted or chunked.
 
-use vela_engine::lapses::DegradationReason;
+use vela_engine::lapses::DroppedGuaranteeReason;
 use vela_proto::{CompressionType, EncryptionKeys};
 
 use super::*;
@@ -65,6 +65,11 @@ fn a_batch_that_stays_unopened_is_reported_once() {
     for _ in 0..2 {
         table.publish("a=1");
         assert_eq!(entries_left(&mut table), 2);
-        assert_eq!(table.world.lapses(DegradationReason::CompactionBatches), 1);
+        assert_eq!(
+            table
+                .world
+                .lapses(DroppedGuaranteeReason::CompactionBatches),
+            1
+        );
     }
 }

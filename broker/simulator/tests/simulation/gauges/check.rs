@@ -2,8 +2,8 @@
 
 use vela_engine::admin::{
     AdminResponse, BacklogQuotaStats, CompactionStats, ConsumerStats, CursorStats,
-    DispatchRateScope, ExceededDispatchRate, InternalStats, LedgerStats, MetricValues,
-    ProducerStats, ReplicatorStats, SubscriptionStats, ThrottleStats, TopicMetrics, TopicStats,
+    DispatchRateScope, DispatchThrottleStats, ExceededDispatchRate, InternalStats, LedgerStats,
+    MetricValues, ProducerStats, ReplicatorStats, SubscriptionStats, TopicMetrics, TopicStats,
 };
 use vela_log::TopicState;
 
@@ -215,8 +215,8 @@ impl Check<'_> {
 
     /// Checks the dispatch throttling statistics. A wait ends only when the rate limiter next
     /// serves its queue, even if the entries were removed earlier.
-    fn throttle(&self, stats: &ThrottleStats, is_starved: bool) {
-        fields! { self, ThrottleStats = stats; gauges: ; rates: held; below: ; others: events }
+    fn throttle(&self, stats: &DispatchThrottleStats, is_starved: bool) {
+        fields! { self, DispatchThrottleStats = stats; gauges: ; rates: held; below: ; others: events }
         let Some(held) = stats.held else {
             return assert!(!is_starved, "{}: waits for no rate", self.when);
         };

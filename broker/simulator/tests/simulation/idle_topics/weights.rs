@@ -2,7 +2,7 @@
 //! weight.
 
 use vela_limiter::{Kind, Level};
-use vela_log::idle::RecoveryTopicMemoryLimits;
+use vela_log::idle::RecoveryMemoryLimits;
 
 use super::*;
 
@@ -14,7 +14,7 @@ const EACH: u64 = 120;
 fn world() -> World {
     let mut world = World::new(SimulatedBrokerConfig {
         audits: false,
-        packing: RecoveryTopicMemoryLimits::within(LIMIT, 1),
+        packing: RecoveryMemoryLimits::within(LIMIT, 1),
         ..config(false)
     });
     world.account().set_limit(LIMIT);

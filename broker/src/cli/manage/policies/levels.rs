@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value};
 use vela_metadata::policy::{
-    AGE_QUOTA, DELAYED, EXPIRATION, OFFLOAD, PolicyDefinition, PolicyLevel, REPLICATION, RETENTION,
-    SCHEMA_ENFORCED, SIZE_QUOTA, TTL,
+    AGE_QUOTA, DELAYED, EXPIRATION, OFFLOAD, PolicyDefinition, PolicyHierarchyLevel, REPLICATION,
+    RETENTION, SCHEMA_ENFORCED, SIZE_QUOTA, TTL,
 };
 
 use crate::cli::manage::units;
@@ -13,23 +13,24 @@ use crate::cli::manage::units;
 #[derive(Clone)]
 pub(super) struct PolicyValuesByLevel {
     policy: &'static PolicyDefinition,
-    values: [(PolicyLevel, Value); 3],
+    values: [(PolicyHierarchyLevel, Value); 3],
 }
 
 impl PolicyValuesByLevel {
     /// Reads the values from one policy's entry in the `policyLevels` response.
     pub(super) fn new(policy: &'static PolicyDefinition, by_level: &Value) -> Self {
-        let values = PolicyLevel::ALL.map(|it| (it, by_level.get(it.name()).cloned().into()));
+        let values =
+            PolicyHierarchyLevel::ALL.map(|it| (it, by_level.get(it.name()).cloned().into()));
         Self { policy, values }
     }
 
     /// Returns the values after `level` is set to `new`.
-    pub(super) fn with(mut self, level: PolicyLevel, new: &Value) -> Self {
+    pub(super) fn with(mut self, level: PolicyHierarchyLevel, new: &Value) -> Self {
         // `"UNDEFINED"` and `[]` are Pulsar's ways to say that nothing is set.
         let is_unset = new == "UNDEFINED" || new.as_array().is_some_and(Vec::is_empty);
         // A namespace keeps omitted offload thresholds, because it also stores them as separate
         // policies.
-        let keeps_members = self.policy.is(&OFFLOAD) && level == PolicyLevel::Namespace;
+        let keeps_members = self.policy.is(&OFFLOAD) && level == PolicyHierarchyLevel::Namespace;
         for (_, value) in self.values.iter_mut().filter(|it| it.0 == level) {
             match (value, new) {
                 (Value::Object(old), Value::Object(new)) if keeps_members => {
@@ -42,16 +43,18 @@ impl PolicyValuesByLevel {
         self
     }
 
-    fn deciding(&self) -> Option<&(PolicyLevel, Value)> {
-        let is_forced = |(level, value): &&(PolicyLevel, Value)| {
-            self.policy.is(&SCHEMA_ENFORCED) && *level == PolicyLevel::Broker && *value == true
+    fn deciding(&self) -> Option<&(PolicyHierarchyLevel, Value)> {
+        let is_forced = |(level, value): &&(PolicyHierarchyLevel, Value)| {
+            self.policy.is(&SCHEMA_ENFORCED)
+                && *level == PolicyHierarchyLevel::Broker
+                && *value == true
         };
         let forced = self.values.iter().find(is_forced);
         forced.or_else(|| self.values.iter().find(|it| !it.1.is_null()))
     }
 
     /// Returns the level (topic, namespace or broker) that determines the policy's effective value.
-    pub(super) fn source(&self) -> Option<PolicyLevel> {
+    pub(super) fn source(&self) -> Option<PolicyHierarchyLevel> {
         self.deciding().map(|it| it.0)
     }
 
@@ -77,7 +80,7 @@ impl PolicyValuesByLevel {
 fn discarding_limit(policy: &PolicyDefinition, value: &Value) -> Option<(&'static str, u64)> {
     if policy.is(&TTL) || policy.is(&EXPIRATION) {
         let limit = value.as_u64().filter(|it| *it > 0)?;
-        return Some((policy.name(PolicyLevel::Topic), limit));
+        return Some((policy.name(PolicyHierarchyLevel::Topic), limit));
     }
     if value.get("policy")? != "consumer_backlog_eviction" {
         return None;

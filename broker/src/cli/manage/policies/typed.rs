@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use vela_config::Strategy;
 use vela_metadata::policy::{OFFLOAD, REPLICATION, SIZE_QUOTA, SUBSCRIPTION_TYPES};
 
-use super::TargetPolicy;
+use super::NamespaceOrTopicPolicy;
 use crate::cli::manage::change::report;
 use crate::cli::manage::names::{distinct, pair};
 use crate::cli::manage::{AdminCommandResult, units};
@@ -25,7 +25,7 @@ pub(super) enum PolicyValueInput {
 }
 
 pub(super) fn read(
-    row: &TargetPolicy<'_>,
+    row: &NamespaceOrTopicPolicy<'_>,
     words: &[String],
 ) -> AdminCommandResult<PolicyValueInput> {
     let known = match row.policy.is(&OFFLOAD) {
@@ -54,7 +54,7 @@ pub(super) fn read(
     }
 }
 
-fn list(row: &TargetPolicy<'_>, words: &[String]) -> AdminCommandResult<Value> {
+fn list(row: &NamespaceOrTopicPolicy<'_>, words: &[String]) -> AdminCommandResult<Value> {
     let items = words.iter().flat_map(|it| it.split(',')).map(str::trim);
     let items = Vec::from_iter(items.filter(|it| !it.is_empty()));
     match items.is_empty() {
@@ -63,13 +63,13 @@ fn list(row: &TargetPolicy<'_>, words: &[String]) -> AdminCommandResult<Value> {
     }
 }
 
-fn unknown_member(row: &TargetPolicy<'_>, known: &[&str], name: &str) -> String {
+fn unknown_member(row: &NamespaceOrTopicPolicy<'_>, known: &[&str], name: &str) -> String {
     let (policy, known) = (row.name(), known.join(", "));
     format!("{policy} has no member `{name}`; it has {known}")
 }
 
 fn object(
-    row: &TargetPolicy<'_>,
+    row: &NamespaceOrTopicPolicy<'_>,
     known: &[&str],
     mut members: Map<String, Value>,
 ) -> AdminCommandResult<Value> {
@@ -97,7 +97,7 @@ fn object(
 }
 
 fn changes(
-    row: &TargetPolicy<'_>,
+    row: &NamespaceOrTopicPolicy<'_>,
     known: &[&str],
     words: &[String],
 ) -> AdminCommandResult<Map<String, Value>> {

@@ -6,7 +6,7 @@ use vela_codec::batch::BatchReader;
 use vela_codec::entry::Entry;
 
 use super::*;
-use crate::core::layout::{ClientSegmentLayout, bucket_hash};
+use crate::core::layout::{TopicSegmentLayout, bucket_hash};
 use crate::message::MessageKey;
 
 const SCALABLE: &str = "topic://public/default/t";
@@ -266,7 +266,7 @@ impl World {
     }
 
     fn active(&self) -> Vec<usize> {
-        let layout = ClientSegmentLayout::new(SCALABLE, dag(self.segments.clone())).unwrap();
+        let layout = TopicSegmentLayout::new(SCALABLE, dag(self.segments.clone())).unwrap();
         layout.active.iter().map(|it| it.id as usize).collect()
     }
 
@@ -304,7 +304,7 @@ impl World {
 #[test]
 fn keys_go_where_the_java_client_sends_them() {
     let halves = vec![info(2, 0x8000, 0xffff), info(1, 0, 0x7fff)];
-    let layout = ClientSegmentLayout::new(SCALABLE, dag(halves)).unwrap();
+    let layout = TopicSegmentLayout::new(SCALABLE, dag(halves)).unwrap();
     assert_eq!(
         layout.active[0].topic,
         "segment://public/default/t/0000-7fff-1"
@@ -321,7 +321,7 @@ fn keys_go_where_the_java_client_sends_them() {
         legacy_topic_name: Some(format!("{TOPIC}-partition-{id}")),
         ..info(id, 0, 0)
     };
-    let layout = ClientSegmentLayout::new(SCALABLE, dag((0..3).map(partition).collect())).unwrap();
+    let layout = TopicSegmentLayout::new(SCALABLE, dag((0..3).map(partition).collect())).unwrap();
     assert_eq!(layout.index_of(0x9b97_0125), 0x1b97_0125 % 3);
 }
 
@@ -335,7 +335,7 @@ fn a_layout_must_cover_each_hash_once() {
         vec![info(0, 0, 9), info(1, 10, 9), info(2, 10, 0xffff)],
     ] {
         assert!(matches!(
-            ClientSegmentLayout::new(SCALABLE, dag(segments)),
+            TopicSegmentLayout::new(SCALABLE, dag(segments)),
             Err(Error::Protocol(_))
         ));
     }

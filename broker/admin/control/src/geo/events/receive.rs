@@ -6,7 +6,7 @@ use crate::geo::events::event::TopicPolicyEvent;
 use crate::geo::events::{ROUND, channel};
 use crate::geo::lists;
 use crate::intents::ScopedMetadataLock;
-use crate::{ControlError, ControlPlane, Result, error, schemas};
+use crate::{ControlPlane, ControlPlaneError, Result, error, schemas};
 use serde_json::{Value, json};
 use std::fmt::Display;
 use vela_codec::entry::Entry;
@@ -72,14 +72,14 @@ async fn apply_next(control: &ControlPlane, events: &TopicName) -> Result<bool> 
 
 /// Returns the message of a permanent error (a rejection) as `Ok`. Any other error is returned as
 /// `Err`.
-fn refusal(error: ControlError) -> Result<String> {
+fn refusal(error: ControlPlaneError) -> Result<String> {
     if !error.is_refusal() {
         return Err(error);
     }
     Ok(error.to_string())
 }
 
-fn unreadable(cause: impl Display) -> ControlError {
+fn unreadable(cause: impl Display) -> ControlPlaneError {
     error::invalid(&format!("It cannot be read: {cause}"))
 }
 

@@ -4,7 +4,7 @@
 //! not hold back a dead letter until an earlier one is done. Dead letters are therefore released
 //! from the gateway's memory pools immediately, and charged to the broker's memory account instead.
 
-use crate::gateway::GatewayClient;
+use crate::gateway::InternalPulsarClient;
 use crate::gateway::memory::{GatewayMemoryReservation, SEND_OVERHEAD};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -19,7 +19,7 @@ const MEASURE_EVERY: usize = 256;
 ///
 /// The client holds `window` prefetched entries, `window` entries being sent, and the batch between
 /// them. Which entries those are is unknown here, so the largest entries seen so far are charged.
-pub(super) async fn admit(link: &GatewayClient, window: usize) -> OutOfMemory {
+pub(super) async fn admit(link: &InternalPulsarClient, window: usize) -> OutOfMemory {
     let (mut largest, mut held) = (BinaryHeap::new(), None);
     let (mut entries, mut letters, mut bookkeeping) = (0_usize, 0, 0);
     loop {

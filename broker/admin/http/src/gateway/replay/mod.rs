@@ -8,8 +8,8 @@
 mod letters;
 mod recipients;
 
-use self::recipients::{ReplayTargetTopic, subscriptions_of};
-use super::{GatewayCaller, GatewayClient, reason_of, refusal, status_of};
+use self::recipients::{DeadLetterReplayTarget, subscriptions_of};
+use super::{GatewayHttpCaller, InternalPulsarClient, reason_of, refusal, status_of};
 use crate::body::{self, RequestBody};
 use crate::given::RawJsonObject;
 use crate::pool::{FairPoolPermit, HttpMemoryReservation};
@@ -56,7 +56,7 @@ pub(super) fn routes() -> AuthorizedRoutes {
 
 async fn show_plan(
     api: ApiState,
-    caller: GatewayCaller,
+    caller: GatewayHttpCaller,
     target: TopicPathParams,
     body: RequestBody,
 ) -> ApiResult {
@@ -73,7 +73,7 @@ async fn show_plan(
 
 async fn replay(
     api: ApiState,
-    caller: GatewayCaller,
+    caller: GatewayHttpCaller,
     target: TopicPathParams,
     body: RequestBody,
 ) -> ApiResult {
@@ -86,7 +86,7 @@ async fn replay(
     confirmed.sort_unstable();
     let job = DeadLetterReplayJob::open(api, caller, &target, &body).await?;
     let work = async {
-        let PreparedReplayPlan {
+        let PreparedDeadLetterReplay {
             mut plan, _lease, ..
         } = job.plan().await?;
         for topic in Vec::from_iter(plan.targets().keys().cloned()) {
@@ -122,9 +122,9 @@ async fn send(mut replay: Replay) -> ApiResult {
     Ok(response::value(&outcome))
 }
 
-struct PreparedReplayPlan {
+struct PreparedDeadLetterReplay {
     plan: Plan,
-    recipients: Vec<ReplayTargetTopic>,
+    recipients: Vec<DeadLetterReplayTarget>,
     /// The `limit` parameter that makes the actual replay cover the same dead letters as this
     /// preview. Includes the dead letters for excluded topics.
     limit: u64,
@@ -134,8 +134,8 @@ struct PreparedReplayPlan {
 /// The state of one replay request: its internal client and the selected dead letters.
 struct DeadLetterReplayJob {
     api: ApiState,
-    caller: GatewayCaller,
-    link: GatewayClient,
+    caller: GatewayHttpCaller,
+    link: InternalPulsarClient,
     selection: Selection,
     window: u64,
     _permit: FairPoolPermit,
@@ -144,7 +144,7 @@ struct DeadLetterReplayJob {
 impl DeadLetterReplayJob {
     async fn open(
         api: ApiState,
-        caller: GatewayCaller,
+        caller: GatewayHttpCaller,
         target: &TopicPathParams,
         body: &RequestBody,
     ) -> Result<Self, ApiError> {
@@ -180,13 +180,13 @@ impl DeadLetterReplayJob {
         })
     }
 
-    async fn plan(&self) -> Result<PreparedReplayPlan, ApiError> {
+    async fn plan(&self) -> Result<PreparedDeadLetterReplay, ApiError> {
         let plan = Plan::read(&self.link.client, self.selection.clone()).await;
         let mut plan = plan.map_err(|error| refusal(&error))?;
         let limit = plan.targets().values().sum();
         let principal = self.caller.principal.as_ref();
         let (recipients, lease) = recipients::find(&self.api, principal, &mut plan).await?;
-        Ok(PreparedReplayPlan {
+        Ok(PreparedDeadLetterReplay {
             plan,
             recipients,
             limit,

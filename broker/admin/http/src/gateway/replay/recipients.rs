@@ -26,7 +26,7 @@ const PRODUCER_BYTES: usize = 4 << 10;
 /// A topic or partition to which dead letters would be replayed.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct ReplayTargetTopic {
+pub(super) struct DeadLetterReplayTarget {
     topic: TopicName,
     letters: u64,
     subscriptions: Vec<String>,
@@ -39,7 +39,7 @@ pub(super) async fn find(
     api: &ApiState,
     principal: Option<&Principal>,
     plan: &mut Plan,
-) -> Result<(Vec<ReplayTargetTopic>, HttpMemoryReservation), ApiError> {
+) -> Result<(Vec<DeadLetterReplayTarget>, HttpMemoryReservation), ApiError> {
     let (mut all, mut lease, mut bytes) = (Vec::new(), api.answers.empty(api.owner()), 0);
     for (target, letters) in plan.targets().clone() {
         match examine(api, principal, target.as_str(), letters).await? {
@@ -64,7 +64,7 @@ async fn examine(
     principal: Option<&Principal>,
     topic: &str,
     letters: u64,
-) -> Result<Result<ReplayTargetTopic, &'static str>, ApiError> {
+) -> Result<Result<DeadLetterReplayTarget, &'static str>, ApiError> {
     let Ok(topic) = TopicName::parse(topic) else {
         return Ok(Err("the name is not valid"));
     };
@@ -88,7 +88,7 @@ async fn examine(
         return Ok(Err("no subscription would receive the dead letters"));
     }
     let subscriptions: BTreeSet<_> = lists.into_iter().flatten().collect();
-    Ok(Ok(ReplayTargetTopic {
+    Ok(Ok(DeadLetterReplayTarget {
         topic,
         letters,
         other_subscriptions: subscriptions.len().saturating_sub(NAMES_MAX),

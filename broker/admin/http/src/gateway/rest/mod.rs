@@ -11,9 +11,9 @@ use self::names::ProducerNameLockGuard;
 use self::request::{RestProduceMessage, RestProduceRequest, failed};
 pub(super) use self::schema::PassThroughSchema;
 use self::schema::RestPayloadEncoder;
-use super::memory::SocketMemoryAccount;
+use super::memory::GatewayRequestMemory;
 use super::{
-    CLOSE_TIMEOUT, GatewayCaller, OPEN_TIMEOUT, REOPEN_FIRST, reason_of, refusal, status_of,
+    CLOSE_TIMEOUT, GatewayHttpCaller, OPEN_TIMEOUT, REOPEN_FIRST, reason_of, refusal, status_of,
 };
 use crate::body::RequestBody;
 use crate::response::{self, ApiError};
@@ -81,12 +81,12 @@ struct RestPartitionProducer {
 
 async fn produce(
     api: ApiState,
-    caller: GatewayCaller,
+    caller: GatewayHttpCaller,
     mut target: TopicPathParams,
     body: RequestBody,
 ) -> ApiResult {
     let gateway = &api.gateway;
-    let account = SocketMemoryAccount::new(&gateway.inbound, caller.owner);
+    let account = GatewayRequestMemory::new(&gateway.inbound, caller.owner);
     // Parse only to measure the size. Parsed messages take far more memory than their text, so they
     // are not kept while the request waits for memory.
     let size = RestProduceRequest::read(&body)?.size();
@@ -141,7 +141,7 @@ async fn produce(
 }
 
 /// Returns the error for a request that timed out waiting for memory.
-fn crowded(account: &SocketMemoryAccount) -> ApiError {
+fn crowded(account: &GatewayRequestMemory) -> ApiError {
     if !account.is_over_share() {
         return response::unavailable("Other messages are using the available memory; try again");
     }

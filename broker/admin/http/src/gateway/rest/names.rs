@@ -37,7 +37,7 @@ pub(crate) struct ProducerNameLockManager {
 /// A lock on a producer name, released when this value is dropped.
 pub(super) struct ProducerNameLockGuard {
     name: String,
-    _own: LocalNameLockGuard,
+    _own: LocalProducerNameGuard,
     _at_peers: Vec<PeerTunnelStream>,
 }
 
@@ -49,7 +49,7 @@ struct LocalProducerNameLocks {
     freed: Notify,
 }
 
-struct LocalNameLockGuard {
+struct LocalProducerNameGuard {
     locks: Arc<LocalProducerNameLocks>,
     key: String,
 }
@@ -180,9 +180,9 @@ impl LocalProducerNameLocks {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn try_lock(self: &Arc<Self>, key: &str) -> Option<LocalNameLockGuard> {
+    fn try_lock(self: &Arc<Self>, key: &str) -> Option<LocalProducerNameGuard> {
         let is_free = self.taken().insert(key.to_owned());
-        is_free.then(|| LocalNameLockGuard {
+        is_free.then(|| LocalProducerNameGuard {
             locks: Arc::clone(self),
             key: key.to_owned(),
         })
@@ -192,7 +192,7 @@ impl LocalProducerNameLocks {
         self: &Arc<Self>,
         key: &str,
         deadline: Instant,
-    ) -> Result<LocalNameLockGuard, ApiError> {
+    ) -> Result<LocalProducerNameGuard, ApiError> {
         while Instant::now() < deadline {
             let freed = self.freed.notified();
             match self.try_lock(key) {
@@ -204,7 +204,7 @@ impl LocalProducerNameLocks {
     }
 }
 
-impl Drop for LocalNameLockGuard {
+impl Drop for LocalProducerNameGuard {
     fn drop(&mut self) {
         self.locks.taken().remove(&self.key);
         self.locks.freed.notify_waiters();

@@ -2,7 +2,7 @@
 //! 400, and other errors give 500.
 
 use crate::body::RequestBody;
-use crate::gateway::fields::{ClientJsonFields, ProduceMessageFields, time_at};
+use crate::gateway::fields::{JsonRequestFields, ProduceMessageFields, time_at};
 use crate::gateway::memory::SEND_OVERHEAD;
 use crate::gateway::rest::schema::RestPayloadEncoder;
 use crate::given::RawJson;
@@ -46,7 +46,7 @@ impl RestProduceRequest {
     pub(super) fn read(body: &RequestBody) -> Result<Self, ApiError> {
         let mut fields = match body.json()? {
             body if body.is_null() => return Err(failed("The request has no body")),
-            body => ClientJsonFields::of(body).map_err(malformed)?,
+            body => JsonRequestFields::of(body).map_err(malformed)?,
         };
         let messages = fields.list("messages").map_err(malformed)?;
         let messages = messages.ok_or_else(|| failed("The body has no list \"messages\""))?;
@@ -90,7 +90,7 @@ impl RestProduceRequest {
 
 impl RestProduceMessage {
     fn read(message: RawJson<'_>) -> Result<Self, ApiError> {
-        let mut fields = ClientJsonFields::of(message).map_err(malformed)?;
+        let mut fields = JsonRequestFields::of(message).map_err(malformed)?;
         let payload = fields.text("payload").map_err(malformed)?;
         let event_time = fields.positive("eventTime");
         let sequence_id = fields.integer("sequenceId").map_err(malformed)?;

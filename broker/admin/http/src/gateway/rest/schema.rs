@@ -1,7 +1,7 @@
 //! The schema of a REST produce request, and the encoding of payload text to bytes according to
 //! that schema.
 
-use crate::gateway::fields::ClientJsonFields;
+use crate::gateway::fields::JsonRequestFields;
 use bytes::{Buf, BufMut, Bytes};
 use jiff::{Timestamp, civil};
 use serde_json::value::RawValue;
@@ -56,7 +56,7 @@ pub(super) fn declared(key: Option<&str>, value: Option<&str>) -> Result<SchemaI
 }
 
 fn parse(text: &str) -> Result<SchemaInfo, String> {
-    let mut fields = ClientJsonFields::parse(text)?;
+    let mut fields = JsonRequestFields::parse(text)?;
     Ok(SchemaInfo {
         name: fields.text("name")?.unwrap_or_default(),
         kind: kind_of(&fields.text("type")?.ok_or("type is missing")?)?,

@@ -4,10 +4,10 @@
 use super::WebSocketCloseReason;
 use super::credit::ConsumerFlowControlMode;
 use super::dead_letters::DeadLetterForwarder;
-use super::socket::{WebSocketConnection, WebSocketEndpoint};
+use super::socket::{WebSocketConnection, WebSocketProducerOrConsumer};
 use super::wire::{self, DELIVERY_END, WebSocketMessageId};
-use crate::gateway::GatewayClient;
-use crate::gateway::fields::ClientJsonFields;
+use crate::gateway::InternalPulsarClient;
+use crate::gateway::fields::JsonRequestFields;
 use crate::gateway::intake::{EntryFlowController, InFlightEntryGuard};
 use crate::gateway::memory::GatewayMemoryReservation;
 use bytes::Bytes;
@@ -63,8 +63,8 @@ enum WebSocketConsumerCommand {
 
 impl WebSocketConsumerCommand {
     fn parse(text: &str, is_reader: bool) -> Result<Self, String> {
-        let mut fields = ClientJsonFields::parse(text)?;
-        let id = |fields: &mut ClientJsonFields| {
+        let mut fields = JsonRequestFields::parse(text)?;
+        let id = |fields: &mut JsonRequestFields| {
             WebSocketMessageId::parse(&fields.text("messageId")?.ok_or("messageId is missing")?)
         };
         Ok(match fields.text("type")?.as_deref() {
@@ -87,7 +87,7 @@ fn ack_set_bytes(id: MessageId) -> usize {
     usize::try_from(id.batch_size).unwrap_or(0) / 8
 }
 
-impl WebSocketEndpoint for WebSocketConsumer {
+impl WebSocketProducerOrConsumer for WebSocketConsumer {
     async fn run(&self, socket: &WebSocketConnection) -> WebSocketCloseReason {
         let Err(end) = tokio::select! {
             end = self.deliver(socket) => end,
@@ -110,7 +110,7 @@ impl WebSocketEndpoint for WebSocketConsumer {
 impl WebSocketConsumer {
     pub(super) fn new(
         consumer: Consumer<Bytes>,
-        link: &GatewayClient,
+        link: &InternalPulsarClient,
         credit: ConsumerFlowControlMode,
     ) -> Self {
         Self {

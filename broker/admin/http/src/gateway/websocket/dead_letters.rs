@@ -7,8 +7,8 @@
 use super::{WebSocketCloseReason, options};
 use crate::ApiState;
 use crate::authorization::authorize;
-use crate::gateway::memory::SocketMemoryAccount;
-use crate::gateway::{GatewayCaller, GatewayClient, MessagingGateway};
+use crate::gateway::memory::GatewayRequestMemory;
+use crate::gateway::{GatewayHttpCaller, InternalPulsarClient, WebSocketRestGateway};
 use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::OpenProducerSocket;
@@ -28,14 +28,14 @@ pub(super) struct DeadLetterForwarder {
     /// The `deadLetterTopic` query parameter.
     topic: Option<String>,
     subscription: String,
-    gateway: Arc<MessagingGateway>,
-    caller: GatewayCaller,
+    gateway: Arc<WebSocketRestGateway>,
+    caller: GatewayHttpCaller,
     /// The connection and producers for dead letters, opened on first use.
     outlet: Mutex<Option<DeadLetterProducers>>,
 }
 
 struct DeadLetterProducers {
-    link: GatewayClient,
+    link: InternalPulsarClient,
     /// Producers by dead letter topic: at most one for each topic that the socket consumes.
     producers: HashMap<String, Producer<Bytes>>,
 }
@@ -46,7 +46,7 @@ impl DeadLetterForwarder {
     /// are not yet known, and are not checked here.
     pub(super) async fn of(
         api: &ApiState,
-        caller: &GatewayCaller,
+        caller: &GatewayHttpCaller,
         params: &QueryParams,
         topics: &[&str],
         subscription: &str,
@@ -105,7 +105,7 @@ impl DeadLetterForwarder {
     pub(super) async fn store(
         &self,
         message: &Message<Bytes>,
-        account: &SocketMemoryAccount,
+        account: &GatewayRequestMemory,
     ) -> Result<(), WebSocketCloseReason> {
         let mut outlet = self.outlet.lock().await;
         let DeadLetterProducers { link, producers } = match &mut *outlet {

@@ -6,7 +6,7 @@
 
 use super::WebSocketCloseReason;
 use crate::gateway::fields::BASE64;
-use crate::gateway::memory::{GatewayMemoryReservation, SEND_OVERHEAD, SocketMemoryAccount};
+use crate::gateway::memory::{GatewayMemoryReservation, GatewayRequestMemory, SEND_OVERHEAD};
 use base64::Engine as _;
 use std::io::{self, Cursor, Read};
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub(super) enum IncomingWebSocketFrame {
 }
 
 /// A fragmented message whose last fragment has not arrived yet.
-struct FragmentedMessage {
+struct FragmentedWebSocketMessage {
     is_text: bool,
     bytes: Vec<u8>,
     charge: GatewayMemoryReservation,
@@ -43,10 +43,10 @@ struct FragmentedMessage {
 
 pub(super) struct WebSocketFrameReader<R> {
     stream: BufReader<R>,
-    account: Arc<SocketMemoryAccount>,
+    account: Arc<GatewayRequestMemory>,
     /// Maximum message size in bytes (`webSocketMaxTextFrameSize`).
     most: usize,
-    unfinished: Option<FragmentedMessage>,
+    unfinished: Option<FragmentedWebSocketMessage>,
 }
 
 fn violation(text: &str) -> WebSocketCloseReason {
@@ -54,7 +54,7 @@ fn violation(text: &str) -> WebSocketCloseReason {
 }
 
 impl<R: AsyncRead + Unpin> WebSocketFrameReader<R> {
-    pub(super) fn new(stream: R, account: Arc<SocketMemoryAccount>, most: usize) -> Self {
+    pub(super) fn new(stream: R, account: Arc<GatewayRequestMemory>, most: usize) -> Self {
         let stream = BufReader::new(stream);
         Self {
             stream,
@@ -147,7 +147,7 @@ impl<R: AsyncRead + Unpin> WebSocketFrameReader<R> {
                 // The size of a fragmented message is not yet known, so reserve the maximum size.
                 // Sockets that held a partial reservation while waiting for more could deadlock.
                 let size = if is_final { len } else { self.most };
-                FragmentedMessage {
+                FragmentedWebSocketMessage {
                     is_text: kind == Data::Text,
                     charge: self.account.admit(size + SEND_OVERHEAD).await,
                     bytes: Vec::with_capacity(size),

@@ -1,9 +1,9 @@
 //! The WebSocket producer. Each message gets one response, and responses are sent in message order.
 
-use super::socket::{WebSocketConnection, WebSocketEndpoint, WebSocketUpgradeRequest};
+use super::socket::{WebSocketConnection, WebSocketProducerOrConsumer, WebSocketUpgradeRequest};
 use super::wire::{self, COMPRESSIONS};
 use super::{WebSocketCloseReason, WebSocketTopic, options};
-use crate::gateway::fields::{ClientJsonFields, ProduceMessageFields, time_at};
+use crate::gateway::fields::{JsonRequestFields, ProduceMessageFields, time_at};
 use crate::gateway::memory::GatewayMemoryReservation;
 use crate::gateway::{reason_of, refusal, status_of};
 use crate::params::QueryParams;
@@ -144,7 +144,7 @@ struct ParsedProducerMessage {
     overhead: usize,
 }
 
-impl WebSocketEndpoint for WebSocketProducer {
+impl WebSocketProducerOrConsumer for WebSocketProducer {
     async fn run(&self, socket: &WebSocketConnection) -> WebSocketCloseReason {
         let (queue, answers) = mpsc::channel(self.pending_max);
         let Err(end) = tokio::select! {
@@ -208,7 +208,7 @@ impl WebSocketProducer {
         Option<String>,
         Result<ParsedProducerMessage, WebSocketSendError>,
     ) {
-        let fields = ClientJsonFields::parse(&text)
+        let fields = JsonRequestFields::parse(&text)
             .and_then(|mut fields| Ok((fields.text("context")?, fields)));
         match fields {
             Ok((context, fields)) => (
@@ -220,7 +220,7 @@ impl WebSocketProducer {
         }
     }
 
-    fn message(&self, mut fields: ClientJsonFields) -> Result<ParsedProducerMessage, String> {
+    fn message(&self, mut fields: JsonRequestFields) -> Result<ParsedProducerMessage, String> {
         let payload = fields.base64("payload")?.ok_or("payload is missing")?;
         let envelope = ProduceMessageFields::take(&mut fields)?;
         let keys = self.keys.iter().flatten().map(prost::Message::encoded_len);
@@ -295,7 +295,7 @@ impl WebSocketProducer {
 
 fn encryption(
     keys: &[EncryptionKeys],
-    fields: &mut ClientJsonFields,
+    fields: &mut JsonRequestFields,
 ) -> Result<Encryption, String> {
     let mut encryption = Encryption::default();
     encryption.keys = keys.to_vec();

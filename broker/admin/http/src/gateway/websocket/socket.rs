@@ -4,8 +4,8 @@
 use super::WebSocketCloseReason;
 use super::frames::{IncomingWebSocketFrame, NOTHING, WebSocketFrameReader, WebSocketFrameWriter};
 use crate::authentication::CredentialExpiryTime;
-use crate::gateway::memory::{GatewayMemoryReservation, SocketMemoryAccount};
-use crate::gateway::{CLOSE_TIMEOUT, GatewayCaller, GatewayClient};
+use crate::gateway::memory::{GatewayMemoryReservation, GatewayRequestMemory};
+use crate::gateway::{CLOSE_TIMEOUT, GatewayHttpCaller, InternalPulsarClient};
 use crate::pool::FairPoolPermit;
 use crate::response::{self, ApiError};
 use crate::server::ConnectionPermit;
@@ -40,7 +40,7 @@ const LINGER: Duration = Duration::from_secs(2);
 const SOCKET_BYTES: u64 = 96 << 10;
 
 /// The producer, consumer or reader that a WebSocket is connected to.
-pub(super) trait WebSocketEndpoint: Send + Sync + 'static {
+pub(super) trait WebSocketProducerOrConsumer: Send + Sync + 'static {
     /// Relays messages until the socket has to be closed, and returns the reason.
     fn run(
         &self,
@@ -56,7 +56,7 @@ pub(super) trait WebSocketEndpoint: Send + Sync + 'static {
 
 /// A validated WebSocket upgrade request, with its connection permits and memory charge.
 pub(super) struct WebSocketUpgradeRequest {
-    pub(super) caller: GatewayCaller,
+    pub(super) caller: GatewayHttpCaller,
     accept: String,
     upgraded: OnUpgrade,
     permits: (
@@ -75,7 +75,7 @@ impl FromRequestParts<ApiState> for WebSocketUpgradeRequest {
                 "The WebSocket API is disabled: webSocketServiceEnabled is false",
             ));
         }
-        let caller = GatewayCaller::from_request_parts(parts, api).await?;
+        let caller = GatewayHttpCaller::from_request_parts(parts, api).await?;
         let upgraded = parts
             .extensions
             .remove::<OnUpgrade>()
@@ -134,8 +134,8 @@ impl WebSocketUpgradeRequest {
     pub(super) fn accept(
         self,
         api: &ApiState,
-        link: GatewayClient,
-        endpoint: impl WebSocketEndpoint,
+        link: InternalPulsarClient,
+        endpoint: impl WebSocketProducerOrConsumer,
     ) -> Response {
         let Self {
             caller,
@@ -145,7 +145,7 @@ impl WebSocketUpgradeRequest {
         } = self;
         let (settings, account) = (
             api.settings(),
-            SocketMemoryAccount::new(&api.gateway.inbound, caller.owner),
+            GatewayRequestMemory::new(&api.gateway.inbound, caller.owner),
         );
         tokio::spawn(async move {
             let _permits = permits;
@@ -175,14 +175,14 @@ pub(super) struct WebSocketConnection {
     /// The last ping received during a write. Earlier pings need no pong (RFC 6455, 5.5.3).
     deferred_ping: watch::Sender<Vec<u8>>,
     /// The memory account for messages that the client sends.
-    pub(super) account: Arc<SocketMemoryAccount>,
+    pub(super) account: Arc<GatewayRequestMemory>,
     opened: Instant,
     /// Milliseconds from `opened` to the last frame in either direction.
     active_ms: AtomicU64,
 }
 
 impl WebSocketConnection {
-    fn new(stream: Upgraded, account: Arc<SocketMemoryAccount>, settings: &Settings) -> Self {
+    fn new(stream: Upgraded, account: Arc<GatewayRequestMemory>, settings: &Settings) -> Self {
         let (reader, writer) = tokio::io::split(TokioIo::new(stream));
         let most = settings.web_socket_max_text_frame_size as usize;
         Self {
@@ -305,9 +305,9 @@ impl WebSocketConnection {
 
     async fn serve(
         self,
-        endpoint: impl WebSocketEndpoint,
-        link: GatewayClient,
-        caller: &GatewayCaller,
+        endpoint: impl WebSocketProducerOrConsumer,
+        link: InternalPulsarClient,
+        caller: &GatewayHttpCaller,
         settings: &Settings,
     ) {
         let close = |code, text: &str| WebSocketCloseReason::Close(code, text.to_owned());
@@ -395,7 +395,7 @@ async fn expired(expiry: Option<CredentialExpiryTime>, settings: &Settings) {
 
 /// Sends keep-alives from the internal Pulsar client to its core (engine thread) while flow control
 /// keeps the client from reading.
-async fn keep_alive(link: &GatewayClient) -> Infallible {
+async fn keep_alive(link: &InternalPulsarClient) -> Infallible {
     loop {
         link.gate.stalled.notified().await;
         link.client.keep_alive();

@@ -7,7 +7,7 @@ use super::socket::WebSocketUpgradeRequest;
 use super::wire::WebSocketMessageId;
 use super::{WebSocketTopic, options};
 use crate::gateway::unpacking::UNCOMPRESSED_MAX;
-use crate::gateway::{GatewayClient, refusal};
+use crate::gateway::{InternalPulsarClient, refusal};
 use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::{ApiResult, ApiState};
@@ -117,7 +117,7 @@ fn connect(
     upgrade: &WebSocketUpgradeRequest,
     params: &QueryParams,
     name: &str,
-) -> Result<(GatewayClient, ConsumerBuilder<Bytes>, u32), ApiError> {
+) -> Result<(InternalPulsarClient, ConsumerBuilder<Bytes>, u32), ApiError> {
     let window = options::number::<u32>(params, "receiverQueueSize")?
         .unwrap_or(WINDOW_MAX)
         .clamp(1, WINDOW_MAX);

@@ -1,6 +1,6 @@
 //! Message ids, deliveries and encryption keys in the JSON of the WebSocket API.
 
-use crate::gateway::fields::{BASE64, ClientJsonFields};
+use crate::gateway::fields::{BASE64, JsonRequestFields};
 use crate::given::RawJson;
 use base64::Engine as _;
 use jiff::Timestamp;
@@ -158,7 +158,7 @@ pub(super) fn encryption_keys(text: &str) -> Result<Vec<EncryptionKeys>, String>
         "expected base64 of a JSON object of keys. The client has to encrypt: the broker has no keys of its own",
     )?;
     let key = |(key, fields)| {
-        let mut fields = ClientJsonFields::of(fields)?;
+        let mut fields = JsonRequestFields::of(fields)?;
         let metadata = fields
             .pairs("metadata")?
             .into_iter()

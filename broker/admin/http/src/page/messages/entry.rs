@@ -19,7 +19,7 @@ use vela_engine::name::TopicName;
 use vela_log::Position;
 use vela_proto::{CompressionType, MessageMetadata, SingleMessageMetadata};
 use vela_schema::read_version;
-use vela_selector::{EvaluationBudget, Selector};
+use vela_selector::{Selector, SelectorEvalBudget};
 
 /// Maximum payload size that is decompressed. A larger payload is listed as stored.
 const UNPACKED_MAX: usize = 16 << 20;
@@ -134,7 +134,7 @@ impl<'a> UnpackedSearchEntry<'a> {
         let all = batch.chain(self.batch().is_none().then(|| self.whole()));
         let in_time = self.time_ms.is_none_or(|time| query.includes_time(time));
         let only = query.id.and_then(|(_, index)| index);
-        let mut budget = EvaluationBudget::default();
+        let mut budget = SelectorEvalBudget::default();
         all.enumerate().filter(move |(index, message)| {
             in_time
                 && only.is_none_or(|only| only == *index)
@@ -213,7 +213,7 @@ impl UnpackedMessage<'_> {
 
     /// Returns whether the message matches `selector`. As in dispatch, a message counts as a match
     /// if evaluating the selector on its entry exceeds the work limit `budget`.
-    fn is_selected(&self, selector: &Selector, budget: &mut EvaluationBudget) -> bool {
+    fn is_selected(&self, selector: &Selector, budget: &mut SelectorEvalBudget) -> bool {
         let (own, mut headers) = (&self.metadata, Headers::default());
         headers.properties.extend(
             own.properties

@@ -103,9 +103,9 @@ async fn merge(
     // Start the time limit only now, so that every request makes progress beyond the previous
     // request.
     let deadline = Instant::now() + Duration::from_millis(SEARCH_MS);
-    let mut page = SearchResultPage {
+    let mut page = MessageSearchPage {
         most: if query.bulk { BULK_MESSAGES } else { MESSAGES },
-        ..SearchResultPage::default()
+        ..MessageSearchPage::default()
     };
     while let Some((_, index)) = heads.pop()
         && let Some(scan) = scans.get_mut(index)
@@ -125,14 +125,14 @@ async fn merge(
 
 /// The messages collected for one response.
 #[derive(Default)]
-struct SearchResultPage {
+struct MessageSearchPage {
     /// The messages, each serialized as JSON.
     messages: Vec<String>,
     most: usize,
     bytes: usize,
 }
 
-impl SearchResultPage {
+impl MessageSearchPage {
     fn is_full(&self) -> bool {
         self.messages.len() >= self.most || self.bytes >= RESPONSE_BYTES
     }

@@ -30,9 +30,9 @@ pub(super) struct EntrySearchResult {
 
 /// The entries still to be read, as non-empty entry ranges per ledger, in ascending order.
 #[derive(Debug, Default, PartialEq)]
-struct UnreadEntryRanges(VecDeque<(i64, Range<i64>)>);
+struct UnsearchedEntryRanges(VecDeque<(i64, Range<i64>)>);
 
-impl UnreadEntryRanges {
+impl UnsearchedEntryRanges {
     /// Returns the ranges of all committed entries of a topic.
     fn of(stats: &InternalStats) -> Self {
         let ledgers = stats.ledgers.iter();
@@ -111,7 +111,7 @@ pub(super) struct PartitionSearchState<'a> {
     api: &'a ApiState,
     query: &'a MessageSearchQuery,
     pub(super) name: &'a TopicName,
-    unread: UnreadEntryRanges,
+    unread: UnsearchedEntryRanges,
     examined: VecDeque<EntrySearchResult>,
     /// Number of entries in the next read. Starts small and doubles, because most searches need
     /// only a few entries per partition.
@@ -168,7 +168,7 @@ impl<'a> PartitionSearchState<'a> {
             api,
             query,
             name,
-            unread: UnreadEntryRanges::default(),
+            unread: UnsearchedEntryRanges::default(),
             examined: VecDeque::new(),
             window: 1,
             window_max: fitting.clamp(1, READ_AHEAD),
@@ -182,7 +182,7 @@ impl<'a> PartitionSearchState<'a> {
     /// Sets the scan range to all entries of the partition, or to a subscription's backlog. Returns
     /// whether that subscription exists.
     fn cover(&mut self, stats: &InternalStats, subscription: Option<&String>) -> bool {
-        let all = UnreadEntryRanges::of(stats);
+        let all = UnsearchedEntryRanges::of(stats);
         self.end = all.peek(false).map_or(self.end, after);
         let cursor = subscription.and_then(|name| stats.cursors.get(name));
         if subscription.is_none() || cursor.is_some() {
@@ -347,7 +347,7 @@ mod tests {
             (at(4, 1), at(7, 0)),
         ];
         for forwards in [true, false] {
-            let mut spans = UnreadEntryRanges([(1, 0..4), (4, 0..3), (7, 0..2)].into());
+            let mut spans = UnsearchedEntryRanges([(1, 0..4), (4, 0..3), (7, 0..2)].into());
             spans.remove(&acknowledged);
             let mut left: Vec<_> = std::iter::from_fn(|| spans.pop(forwards)).collect();
             if !forwards {

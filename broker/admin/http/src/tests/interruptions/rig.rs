@@ -2,7 +2,7 @@
 
 use super::super::NoDialer;
 use crate::{
-    ApiState, BrokerMetricsSnapshot, BrokerTopology, GatewayCoreDialer, HttpServerBackend,
+    AdminApiBrokerAccess, ApiState, BrokerLookupInfo, BrokerMetricsSnapshot, GatewayCoreDialer,
     SettingsSnapshot, router,
 };
 use axum::Router;
@@ -17,7 +17,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 use vela_config::Settings;
 use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse};
-use vela_engine::{CoreId, RoutingTable};
+use vela_engine::{CoreId, ShardToCoreMap};
 use vela_limiter::{BufferMemory, MemoryLimiter, Mode};
 use vela_log_io::meta::{
     LocalMetadataError, LocalMetadataRequest, LocalMetadataResponse, LocalMetadataResult,
@@ -47,7 +47,7 @@ struct Mailbox {
     sent: Mutex<VecDeque<Sent>>,
 }
 
-impl HttpServerBackend for Mailbox {
+impl AdminApiBrokerAccess for Mailbox {
     fn sample(&self) -> BrokerMetricsSnapshot {
         BrokerMetricsSnapshot::default()
     }
@@ -74,10 +74,10 @@ impl HttpServerBackend for Mailbox {
             .push_back(Sent::Store(request, done));
     }
 
-    fn topology(&self) -> BrokerTopology {
-        BrokerTopology {
-            routing: Arc::new(RoutingTable::new(SHARDS, CORES)),
-            ..BrokerTopology::default()
+    fn topology(&self) -> BrokerLookupInfo {
+        BrokerLookupInfo {
+            routing: Arc::new(ShardToCoreMap::new(SHARDS, CORES)),
+            ..BrokerLookupInfo::default()
         }
     }
 

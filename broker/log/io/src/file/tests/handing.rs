@@ -6,7 +6,7 @@ use super::*;
 /// is open.
 fn with_ring(sync: SyncMode) -> (TempDir, FileWal) {
     let (data, mut wal) = fresh(FileWalOptions {
-        neighbours: Arc::new(ShortWriteTracker::new(2)),
+        neighbours: Arc::new(SmallDiskWriteTracker::new(2)),
         segment_bytes: 2 << 20,
         sync,
         ..small()

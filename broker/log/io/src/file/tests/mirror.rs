@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use vela_backup::DiskPressureLevel;
 use vela_backup::format::{BackupFileEntry, ObjectIdRange, ShardBackupSnapshot};
 use vela_log::sorted::{
-    ShardFileId, ShardFileSystem, SortedTableList, TableJobLimits, run_to_completion,
+    ShardFileId, ShardFileSystem, SortedTableJobLimits, SortedTableList, run_to_completion,
 };
 use vela_log::stored::{StoredShard, VerifiedBlockReader};
 use vela_log::wal::OffloadCandidates;
@@ -230,8 +230,8 @@ fn an_offloaded_segment_is_read_from_the_bucket_also_after_a_crash_and_goes_when
     // A crash may leave the offloaded file on disk, overwritten by its reuse as another segment.
     fs::write(dir.join("00000001.seg"), b"recycled").unwrap();
     log.reopen(false);
-    let worker = TableWorkerCaches::new(BlockingIoBackend);
-    let files = worker.online(Arc::clone(&log.wal.shared), TableJobLimits::default());
+    let worker = SortedTableWorkerCaches::new(BlockingIoBackend);
+    let files = worker.online(Arc::clone(&log.wal.shared), SortedTableJobLimits::default());
     assert_eq!(
         run_to_completion(files.read(file, 5000, 30_000)).unwrap(),
         before[5000..35_000]

@@ -3,8 +3,8 @@
 use std::sync::atomic::AtomicU64;
 
 use vela_log::sorted::{
-    ShardFileId, ShardFileSystem, SortedTable, SortedTableList, TableDataFile, TableJobLimits,
-    TableListChange, run_to_completion,
+    ShardFileId, ShardFileSystem, SortedTable, SortedTableDataFile, SortedTableJobLimits,
+    SortedTableList, SortedTablesChange, run_to_completion,
 };
 
 use super::*;
@@ -13,11 +13,14 @@ use super::*;
 fn a_job_reads_no_faster_than_its_rate() {
     let (_data, mut wal) = fresh(small());
     put(&mut wal, &[vec![1; 100]]);
-    let limits = TableJobLimits {
+    let limits = SortedTableJobLimits {
         rate: Arc::new(AtomicU64::new(20 * PAGE as u64)),
-        ..TableJobLimits::default()
+        ..SortedTableJobLimits::default()
     };
-    let (worker, began) = (TableWorkerCaches::new(BlockingIoBackend), Instant::now());
+    let (worker, began) = (
+        SortedTableWorkerCaches::new(BlockingIoBackend),
+        Instant::now(),
+    );
     let files = worker.online(Arc::clone(&wal.shared), limits);
     for _ in 0..5 {
         run_to_completion(files.read(ShardFileId::segment(1), 0, PAGE)).unwrap();
@@ -41,11 +44,11 @@ fn only_a_job_that_frees_room_takes_the_headroom() {
         faults: Some(Arc::new(Free)),
         ..small()
     });
-    let worker = TableWorkerCaches::new(BlockingIoBackend);
+    let worker = SortedTableWorkerCaches::new(BlockingIoBackend);
     for (frees_room, pages, fits) in [(false, 1, false), (true, 14, true), (true, 15, false)] {
-        let limits = TableJobLimits {
+        let limits = SortedTableJobLimits {
             frees_room,
-            ..TableJobLimits::default()
+            ..SortedTableJobLimits::default()
         };
         let files = worker.online(Arc::clone(&wal.shared), limits);
         let written =
@@ -71,12 +74,12 @@ fn a_start_removes_the_files_of_no_table_unless_one_is_missing() {
         level: 0,
         pages: 1,
         schedule: Default::default(),
-        sources: vec![TableDataFile { file, bytes, live }],
+        sources: vec![SortedTableDataFile { file, bytes, live }],
     };
     let mut tables = SortedTableList::default();
-    let change = TableListChange {
+    let change = SortedTablesChange {
         added: Some(Arc::new(table)),
-        ..TableListChange::default()
+        ..SortedTablesChange::default()
     };
     tables.apply(&change).unwrap();
     let create = |file: ShardFileId| fs::write(dir.join(file.to_string()), b"x").unwrap();

@@ -112,7 +112,7 @@ fn stub(dir: &Path, file: ShardFileId) -> PathBuf {
     dir.join(format!("{file}.offloaded"))
 }
 
-fn try_repair(data: &Path, backup: &Arc<Backup>) -> io::Result<ShardCheckReport> {
+fn try_repair(data: &Path, backup: &Arc<Backup>) -> io::Result<ShardIntegrityReport> {
     let mut checked = check_with(data, 0, Some(backup.clone()), &CX)?;
     let (report, epoch) = (std::mem::take(&mut checked.report), checked.epoch() + 1);
     checked.repair(epoch, &data.join("aside"), &CX)?;
@@ -121,7 +121,7 @@ fn try_repair(data: &Path, backup: &Arc<Backup>) -> io::Result<ShardCheckReport>
 
 /// Repairs the shard, downloads the files that are still offloaded, and asserts that all entries
 /// are served except those reported as lost.
-fn repaired_exactly(data: &Path, backup: &Arc<Backup>) -> ShardCheckReport {
+fn repaired_exactly(data: &Path, backup: &Arc<Backup>) -> ShardIntegrityReport {
     let (report, dir) = (try_repair(data, backup).unwrap(), shard_dir(data, 0));
     let again = check_with(data, 0, Some(backup.clone()), &CX)
         .unwrap()

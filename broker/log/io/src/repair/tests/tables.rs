@@ -85,18 +85,18 @@ fn spoil(files: &mut Files, text: &str, from: usize, with: impl Fn(&mut [u8])) -
     names
 }
 
-fn lost_of(report: &ShardCheckReport) -> Vec<String> {
+fn lost_of(report: &ShardIntegrityReport) -> Vec<String> {
     let describe = |it: &LostEntryRange| format!("{} {} {}", &it.topic[17..], it.first, it.last);
     report.lost.iter().map(describe).collect()
 }
 
-fn assert_names(report: &ShardCheckReport, file: &Path) {
+fn assert_names(report: &ShardIntegrityReport, file: &Path) {
     let names = |line: &String| line.contains(file.to_str().unwrap());
     assert!(report.damage.iter().any(names), "{file:?} {report:?}");
 }
 
 /// Repairs the shard, and asserts that all entries are served except those reported as lost.
-fn repaired_exactly(sample: &Sample, data: &Path) -> ShardCheckReport {
+fn repaired_exactly(sample: &Sample, data: &Path) -> ShardIntegrityReport {
     let report = repaired(data);
     assert!(served(data) == sample.without(&report.lost), "{report:?}");
     report

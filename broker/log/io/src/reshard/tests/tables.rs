@@ -1,7 +1,7 @@
 //! Resharding of shards that have tables.
 
 use super::*;
-use crate::file::{BlockingIoBackend, TableWorkerCaches, table_files};
+use crate::file::{BlockingIoBackend, SortedTableWorkerCaches, table_files};
 use crate::testing::{Served, TOPICS, Writer};
 use vela_log::sorted::ShardFileId;
 use vela_log::stored::rows::MergedIndexRows;
@@ -23,7 +23,10 @@ fn contents(directory: &mut Directory) -> (Served, Times) {
     for number in 0..data.shards() {
         let mut shard = Writer::open_shard(data.path(), number, options().segment_bytes);
         shard.read_all(&mut served);
-        let (worker, state) = (TableWorkerCaches::new(BlockingIoBackend), &shard.state);
+        let (worker, state) = (
+            SortedTableWorkerCaches::new(BlockingIoBackend),
+            &shard.state,
+        );
         let disk = worker.offline(&shard_dir(data.path(), number), number);
         let mut rows = MergedIndexRows::new(state.tables.all());
         while let Some(row) = run_to_completion(rows.next(&disk)).unwrap() {

@@ -6,7 +6,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::sorted::schedule::tests::{ALL, Model, data, empty_all, position};
 use crate::sorted::{
-    DATA_HEADER_LEN, LiveBytesCountJob, TableQueryResult, TableQueryTarget, run_to_completion,
+    DATA_HEADER_LEN, EntryLookupTarget, LiveBytesCountJob, SortedTableQueryResult,
+    run_to_completion,
 };
 
 const ENTRIES: u64 = 2000;
@@ -31,8 +32,8 @@ fn all_but_every(step: u64) -> FullyAckedEntrySet {
 fn present(model: &Model, topic: u32) -> Vec<bool> {
     let (mut present, mut before) = (Vec::new(), 0);
     while let first @ ..ENTRIES = present.len() as u64 {
-        let TableQueryResult::Entries(entries) =
-            model.find(topic, TableQueryTarget::Entry(position(first)))
+        let SortedTableQueryResult::Entries(entries) =
+            model.find(topic, EntryLookupTarget::Entry(position(first)))
         else {
             panic!("entry {first} is lost");
         };
@@ -67,7 +68,7 @@ proptest! {
                 through: position(through),
                 cursors: cursors.iter().map(|&(mark, step)| cursor(mark, |it| !it.is_multiple_of(step))).collect(),
             };
-            let row = TableIndexRow { ledger: 1, first: 500, count: 300, ..TableIndexRow::default() };
+            let row = SortedIndexRow { ledger: 1, first: 500, count: 300, ..SortedIndexRow::default() };
             prop_assert_eq!(acknowledged.count(&row), (500..800).filter(|it| !is_needed(*it)).count() as u64);
             let report = model.merge(|job| {
                 empty_all(job);
@@ -143,11 +144,11 @@ fn a_damaged_entry_never_passes_for_a_removed_one() {
     model.flip(file, DATA_HEADER_LEN + 200);
     assert_eq!(model.merge(empty_all).damaged, [file]);
     for number in (0..90).step_by(10) {
-        match model.find(0, TableQueryTarget::Entry(position(number))) {
-            TableQueryResult::Entries(entries) => {
+        match model.find(0, EntryLookupTarget::Entry(position(number))) {
+            SortedTableQueryResult::Entries(entries) => {
                 assert_eq!(entries.get(position(number)).unwrap(), data(0, number))
             }
-            other => assert!(number == 10 && matches!(other, TableQueryResult::Lost(..))),
+            other => assert!(number == 10 && matches!(other, SortedTableQueryResult::Lost(..))),
         }
     }
 }

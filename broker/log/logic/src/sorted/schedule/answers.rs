@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::DelayIndexReply;
 use crate::TopicId;
-use crate::sorted::TableQueryTarget;
+use crate::sorted::EntryLookupTarget;
 
 /// Maximum number of replies to delayed-entry queries that no topic has fetched yet. The oldest is
 /// dropped, and its topic queries again if it still needs the reply.
@@ -16,7 +16,7 @@ const UNFETCHED_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub(crate) struct DelayIndexReplies {
     /// The replies to delayed-entry queries that their topics have not fetched yet, oldest first.
-    replies: VecDeque<(TopicId, TableQueryTarget, DelayIndexReply)>,
+    replies: VecDeque<(TopicId, EntryLookupTarget, DelayIndexReply)>,
     bytes: usize,
     /// The ids of the existing sorted tables whose index of delayed entries was found damaged.
     pub(crate) damaged: BTreeSet<u64>,
@@ -31,7 +31,7 @@ impl DelayIndexReplies {
     pub(crate) fn insert(
         &mut self,
         topic: TopicId,
-        target: TableQueryTarget,
+        target: EntryLookupTarget,
         reply: DelayIndexReply,
     ) {
         if self.replies.len() >= UNFETCHED_MAX {
@@ -44,7 +44,7 @@ impl DelayIndexReplies {
     pub(crate) fn take(
         &mut self,
         topic: TopicId,
-        target: TableQueryTarget,
+        target: EntryLookupTarget,
     ) -> Option<DelayIndexReply> {
         let index = self
             .replies

@@ -21,7 +21,7 @@ pub use self::query::{DelayIndexQuery, DelayIndexReply};
 pub(super) use self::writer::{DelayIndexWriter, UnsortedDelayedRows};
 use super::{ShardFileSystem, SortedTable};
 use crate::block::PAGE;
-use crate::fields::{FieldReader, put_len, put_u32, put_u64};
+use crate::fields::{BinaryFieldReader, put_len, put_u32, put_u64};
 use crate::idle::TopicIds;
 use crate::wal::WalError;
 use crate::{Position, RecordDecodeError, TopicId};
@@ -148,7 +148,7 @@ impl DelayedEntryIndex {
     /// Decodes the descriptor of a delayed-entry index whose first page in the sorted table's index
     /// file is `start`.
     pub(super) fn decode(
-        r: &mut FieldReader<'_>,
+        r: &mut BinaryFieldReader<'_>,
         mut start: u32,
     ) -> Result<Self, RecordDecodeError> {
         let malformed = RecordDecodeError::Inconsistent("a schedule");
@@ -176,7 +176,7 @@ pub(crate) async fn verify_schedule(
     disk: &impl ShardFileSystem,
 ) -> Result<(), WalError> {
     for tree in &table.schedule.trees {
-        let mut items = tree::DelayIndexCursor::new(table.id, tree);
+        let mut items = tree::DelayIndexRowIter::new(table.id, tree);
         while items.next(disk).await?.is_some() {}
     }
     Ok(())

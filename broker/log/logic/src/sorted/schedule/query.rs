@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use super::tree::{DelayIndexCursor, DelayIndexKey, MergedDelayIndexRows};
+use super::tree::{DelayIndexKey, DelayIndexRowIter, MergedDelayIndexRows};
 use super::{DelayedEntryRow, DelayedEntryRows, DeliveryTimeKey};
 use crate::Position;
-use crate::sorted::{IndexPageCache, ShardFileSystem, TableQuery};
+use crate::sorted::{IndexPageCache, ShardFileSystem, SortedTableQuery};
 use crate::wal::WalError;
 
 /// Maximum number of delayed entries in one reply from the sorted tables' delayed-entry indexes.
@@ -61,7 +61,7 @@ impl DelayIndexQuery {
     /// `last`.
     pub(in crate::sorted) async fn answer(
         self,
-        query: &TableQuery,
+        query: &SortedTableQuery,
         (first, last): (Position, Position),
         disk: &impl ShardFileSystem,
         cache: &IndexPageCache,
@@ -97,7 +97,7 @@ impl DelayIndexQuery {
 }
 
 struct DelayIndexSearch<'a, D> {
-    query: &'a TableQuery,
+    query: &'a SortedTableQuery,
     first: Position,
     last: Position,
     disk: &'a D,
@@ -115,7 +115,7 @@ impl<D: ShardFileSystem> DelayIndexSearch<'_, D> {
         for table in &self.query.tables {
             self.items.table = table.id;
             for tree in table.schedule.trees_of(key.topic) {
-                let mut items = DelayIndexCursor::new(table.id, tree);
+                let mut items = DelayIndexRowIter::new(table.id, tree);
                 before = before.saturating_add(items.seek(key, self.disk, self.cache).await?);
                 self.items.add(items);
             }

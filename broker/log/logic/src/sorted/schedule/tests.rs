@@ -10,9 +10,9 @@ use super::*;
 use crate::fields::put_varint;
 use crate::sorted::tests::Files;
 use crate::sorted::{
-    FirstRetainedPositionMap, IndexPageCache, ShardFileId, SortedTableList, StoredEntry,
-    TableJobReport, TableListChange, TableMergeJob, TableOutputParams, TableQuery,
-    TableQueryResult, TableQueryTarget, TableWriter, run_to_completion,
+    EntryLookupTarget, FirstRetainedPositionMap, IndexPageCache, NewSortedTableParams, ShardFileId,
+    SortedTableJobReport, SortedTableList, SortedTableMergeJob, SortedTableQuery,
+    SortedTableQueryResult, SortedTableWriter, SortedTablesChange, StoredEntry, run_to_completion,
 };
 
 const TOPICS: TopicId = 3;
@@ -59,9 +59,9 @@ pub(crate) struct Model {
 }
 
 impl Model {
-    fn output(&mut self) -> TableOutputParams {
+    fn output(&mut self) -> NewSortedTableParams {
         self.last_table += 1;
-        TableOutputParams {
+        NewSortedTableParams {
             table: self.last_table,
             salt: 7,
             file_bytes: 100_000,
@@ -71,7 +71,7 @@ impl Model {
     /// Adds a table with `count` new entries per topic and no delayed-entry schedule.
     pub(crate) fn add(&mut self, count: u64) {
         let (output, start) = (self.output(), self.numbers.end);
-        let mut writer = TableWriter::new(&self.files, output);
+        let mut writer = SortedTableWriter::new(&self.files, output);
         for topic in 0..TOPICS {
             let mut before = BTreeMap::<i64, u64>::new();
             for number in start / LEDGER * LEDGER..start + count {
@@ -93,15 +93,15 @@ impl Model {
         let added = run_to_completion(writer.finish((sort, sort), 0))
             .unwrap()
             .map(Arc::new);
-        self.apply(&TableListChange {
+        self.apply(&SortedTablesChange {
             added,
-            ..TableListChange::default()
+            ..SortedTablesChange::default()
         });
     }
 
-    pub(crate) fn apply(&mut self, change: &TableListChange) {
+    pub(crate) fn apply(&mut self, change: &SortedTablesChange) {
         assert_eq!(
-            TableListChange::decode(&change.encode()).as_ref(),
+            SortedTablesChange::decode(&change.encode()).as_ref(),
             Ok(change)
         );
         self.tables.apply(change).unwrap();
@@ -119,8 +119,11 @@ impl Model {
 
     /// Merges all tables. By default the merge builds a schedule for all topics and copies no data;
     /// `change` can alter the job.
-    pub(crate) fn merge(&mut self, change: impl FnOnce(&mut TableMergeJob)) -> TableJobReport {
-        let mut job = TableMergeJob {
+    pub(crate) fn merge(
+        &mut self,
+        change: impl FnOnce(&mut SortedTableMergeJob),
+    ) -> SortedTableJobReport {
+        let mut job = SortedTableMergeJob {
             tables: self.tables.all().to_vec(),
             empty: Default::default(),
             level: 1,
@@ -136,8 +139,8 @@ impl Model {
         report
     }
 
-    pub(crate) fn find(&self, topic: TopicId, target: TableQueryTarget) -> TableQueryResult {
-        let query = TableQuery {
+    pub(crate) fn find(&self, topic: TopicId, target: EntryLookupTarget) -> SortedTableQueryResult {
+        let query = SortedTableQuery {
             topic,
             target,
             floor: position(self.numbers.start),
@@ -154,8 +157,8 @@ impl Model {
         question: DelayIndexQuery,
         (first, last): (Position, Position),
     ) -> DelayIndexReply {
-        match self.find(topic, TableQueryTarget::Schedule(question, first, last)) {
-            TableQueryResult::Schedule(reply) => reply,
+        match self.find(topic, EntryLookupTarget::Schedule(question, first, last)) {
+            SortedTableQueryResult::Schedule(reply) => reply,
             other => panic!("{other:?}"),
         }
     }
@@ -200,7 +203,7 @@ impl Model {
     }
 }
 
-pub(crate) fn empty_all(job: &mut TableMergeJob) {
+pub(crate) fn empty_all(job: &mut SortedTableMergeJob) {
     job.empty = job.tables.iter().flat_map(|it| it.files()).collect();
 }
 
@@ -262,9 +265,9 @@ fn a_large_delayed_entry_is_read_without_its_neighbours() {
     model.merge(empty_all);
     let rows = model.check(0, ALL, |_| true);
     let at = rows.iter().find(|it| it.data.is_none()).unwrap().position;
-    let found = model.find(0, TableQueryTarget::Entry(at));
+    let found = model.find(0, EntryLookupTarget::Entry(at));
     assert!(
-        matches!(found, TableQueryResult::Entries(it) if (it.start, it.end().before()) == (at, at))
+        matches!(found, SortedTableQueryResult::Entries(it) if (it.start, it.end().before()) == (at, at))
     );
 }
 

@@ -19,7 +19,7 @@ use super::DelayIndexTree;
 use crate::block::{PAGE, u32_at, u64_at};
 use crate::fields::{put_i64, put_u32, put_u64};
 use crate::sorted::disk::ReadAheadBuffer;
-use crate::sorted::index::{BODY_LEN, SCAN_BYTES, TableIndexPage, put_page};
+use crate::sorted::index::{BODY_LEN, SCAN_BYTES, SortedIndexPage, put_page};
 use crate::sorted::{IndexPageCache, ShardFileId, ShardFileSystem};
 use crate::wal::WalError;
 use crate::{Position, TopicId};
@@ -59,7 +59,7 @@ struct DelayIndexPageRows {
 }
 
 impl DelayIndexPageRows {
-    fn of(page: &TableIndexPage) -> Self {
+    fn of(page: &SortedIndexPage) -> Self {
         Self {
             rest: page.body(),
             count: page.count(),
@@ -83,14 +83,14 @@ impl DelayIndexPageRows {
 
 /// An iterator over the leaf rows of one B-tree of a delayed-entry index, in key order.
 #[derive(Debug)]
-pub(super) struct DelayIndexCursor {
+pub(super) struct DelayIndexRowIter {
     table: u64,
     pages: Range<u32>,
     leaf: DelayIndexPageRows,
     window: ReadAheadBuffer,
 }
 
-impl DelayIndexCursor {
+impl DelayIndexRowIter {
     /// Creates an iterator positioned before the B-tree's first row.
     pub(super) fn new(table: u64, tree: &DelayIndexTree) -> Self {
         Self {
@@ -146,7 +146,7 @@ impl DelayIndexCursor {
             let ahead = (self.window.read_bytes as usize / 2 / PAGE * PAGE).min(SCAN_BYTES);
             let at = self.place(number);
             let raw = self.window.get(disk, at, PAGE, ahead).await?;
-            let page = TableIndexPage::verify(disk, self.table, number, raw)?;
+            let page = SortedIndexPage::verify(disk, self.table, number, raw)?;
             if page.level() == 0 {
                 self.leaf = DelayIndexPageRows::of(&page);
             }
@@ -165,7 +165,7 @@ impl DelayIndexCursor {
 #[derive(Debug, Default)]
 pub(super) struct MergedDelayIndexRows {
     /// The iterator over each B-tree, with the data of its current row, whose key is in `heads`.
-    inputs: Vec<(DelayIndexCursor, Bytes)>,
+    inputs: Vec<(DelayIndexRowIter, Bytes)>,
     heads: BinaryHeap<Reverse<(DelayIndexKey, usize)>>,
     /// The positions in `inputs` of the B-trees whose next row must be read.
     due: Vec<usize>,
@@ -174,7 +174,7 @@ pub(super) struct MergedDelayIndexRows {
 }
 
 impl MergedDelayIndexRows {
-    pub(super) fn add(&mut self, items: DelayIndexCursor) {
+    pub(super) fn add(&mut self, items: DelayIndexRowIter) {
         self.due.push(self.inputs.len());
         self.inputs.push((items, Bytes::new()));
     }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::tree::{DelayIndexCursor, DelayIndexKey, DelayIndexTreeBuilder, MergedDelayIndexRows};
+use super::tree::{DelayIndexKey, DelayIndexRowIter, DelayIndexTreeBuilder, MergedDelayIndexRows};
 use super::{INLINE_MAX, due_time};
 use crate::idle::TopicIds;
 use crate::sorted::disk::ReadAheadBuffer;
 use crate::sorted::writer::{BufferedFileAppender, WRITE_BYTES};
-use crate::sorted::{ShardFileSystem, SortedTable, TableIndexRow, TableJobReport};
+use crate::sorted::{ShardFileSystem, SortedIndexRow, SortedTable, SortedTableJobReport};
 use crate::stored::rows::whole_piece;
 use crate::wal::WalError;
 use crate::{Position, TopicId};
@@ -119,7 +119,7 @@ impl<'a, D: ShardFileSystem> DelayIndexWriter<'a, D> {
         &mut self,
         tables: &[Arc<SortedTable>],
         stays: impl Fn(TopicId, Position) -> bool,
-        report: &mut TableJobReport,
+        report: &mut SortedTableJobReport,
     ) -> Result<(), WalError> {
         let useful = tables
             .iter()
@@ -129,7 +129,7 @@ impl<'a, D: ShardFileSystem> DelayIndexWriter<'a, D> {
         for trees in trees.chunks(MERGED_TREES_MAX) {
             let mut items = MergedDelayIndexRows::default();
             for (table, tree) in trees {
-                items.add(DelayIndexCursor::new(table.id, tree));
+                items.add(DelayIndexRowIter::new(table.id, tree));
             }
             while !self.topics().is_empty() {
                 let (item, index) = match items.next(self.disk).await {
@@ -160,9 +160,9 @@ impl<'a, D: ShardFileSystem> DelayIndexWriter<'a, D> {
     /// topic, and adds the delayed ones that the filter `stays` accepts.
     pub(in crate::sorted) async fn add_piece(
         &mut self,
-        row: &TableIndexRow,
+        row: &SortedIndexRow,
         stays: impl Fn(TopicId, Position) -> bool,
-        report: &mut TableJobReport,
+        report: &mut SortedTableJobReport,
     ) -> Result<(), WalError> {
         if !self.topics().contains(row.topic) {
             return Ok(());

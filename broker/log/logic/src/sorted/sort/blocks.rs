@@ -4,14 +4,14 @@
 use bytes::Bytes;
 
 use super::{
-    BlockFilePosition, LogSortJob, SegmentBlockMap, SortBuffer, UnsortedEntryRange, segment_of,
+    BlockOffsetInFile, EntrySortBuffer, LogSortJob, SegmentBlockMap, UnsortedEntryRange, segment_of,
 };
-use crate::BlockEntryRange;
+use crate::EntryRangeInBlock;
 use crate::block::{BlockHeader, FRAME_LEN, HEADER_LEN, PAGE, u32_at};
 use crate::record::{entry_data, entry_head};
 use crate::sorted::disk::ReadAheadBuffer;
 use crate::sorted::writer::publish_time;
-use crate::sorted::{LONG_BYTES, ShardFileId, ShardFileSystem, TableIndexRow, entries_of};
+use crate::sorted::{LONG_BYTES, ShardFileId, ShardFileSystem, SortedIndexRow, entries_of};
 use crate::stored::{RunningShardSegment, SegmentScanItem};
 use crate::wal::WalError;
 
@@ -31,7 +31,7 @@ pub(super) struct SortBlockReader<'a, D> {
     dense: &'a [u64],
     pub(super) window: ReadAheadBuffer,
     /// The location of the most recently found block.
-    pub(super) last: BlockFilePosition,
+    pub(super) last: BlockOffsetInFile,
     /// Number of further failed disk reads that may be treated as damaged data instead of failing
     /// the job.
     may_give_up: usize,
@@ -82,7 +82,7 @@ impl<'a, D: ShardFileSystem> SortBlockReader<'a, D> {
     async fn search(
         &mut self,
         seq: u64,
-        gathered: &mut SortBuffer,
+        gathered: &mut EntrySortBuffer,
     ) -> Result<Option<(ShardFileId, u64, BlockHeader)>, WalError> {
         let span = segment_of(self.segments, seq)
             .ok_or(WalError::Trimmed)?
@@ -103,7 +103,7 @@ impl<'a, D: ShardFileSystem> SortBlockReader<'a, D> {
         };
         let (segment, offset) = (span.id, scanned.offset);
         if let Ok(block) = &scanned.block {
-            self.last = BlockFilePosition {
+            self.last = BlockOffsetInFile {
                 segment,
                 seq,
                 offset,
@@ -169,7 +169,7 @@ impl<'a, D: ShardFileSystem> SortBlockReader<'a, D> {
             };
             let is_small = header.padded_len() < LONG_BYTES as usize;
             self.ahead = if is_small { AHEAD_BYTES } else { PAGE };
-            self.last = BlockFilePosition {
+            self.last = BlockOffsetInFile {
                 segment: id,
                 seq: header.seq,
                 offset,
@@ -189,7 +189,7 @@ impl<'a, D: ShardFileSystem> SortBlockReader<'a, D> {
     pub(super) async fn gather(
         &mut self,
         group: &[(u32, &UnsortedEntryRange)],
-        gathered: &mut SortBuffer,
+        gathered: &mut EntrySortBuffer,
     ) -> Result<(), WalError> {
         let seq = group.first().map_or(0, |(_, planned)| planned.extent.seq);
         let mut found = None;
@@ -250,9 +250,9 @@ impl<'a, D: ShardFileSystem> SortBlockReader<'a, D> {
         (file, block): (ShardFileId, u64),
         header: &BlockHeader,
         is_dense: bool,
-        gathered: &mut SortBuffer,
-    ) -> Result<Option<TableIndexRow>, WalError> {
-        let BlockEntryRange { offset, bytes, .. } = planned.extent;
+        gathered: &mut EntrySortBuffer,
+    ) -> Result<Option<SortedIndexRow>, WalError> {
+        let EntryRangeInBlock { offset, bytes, .. } = planned.extent;
         let rest = (HEADER_LEN as u32 + header.payload_len).saturating_sub(offset);
         if !is_dense && (bytes < LONG_BYTES || (planned.count > 1 && bytes < rest / 2)) {
             return Ok(None);
@@ -264,7 +264,7 @@ impl<'a, D: ShardFileSystem> SortBlockReader<'a, D> {
         let body = body.unwrap_or_default();
         let begin = entry_data(body, &entry_head(row.topic, row.ledger, row.first.into()));
         let first = begin.and_then(|at| body.get(at..)).unwrap_or_default();
-        let salted = TableIndexRow {
+        let salted = SortedIndexRow {
             salt: header.salt,
             ..row
         };
@@ -277,7 +277,7 @@ impl<'a, D: ShardFileSystem> SortBlockReader<'a, D> {
         }
         let published_ms = publish_time(first);
         Ok(
-            (published_ms > 0 && record_len <= rest).then_some(TableIndexRow {
+            (published_ms > 0 && record_len <= rest).then_some(SortedIndexRow {
                 published_ms,
                 file,
                 offset: offset as u32,

@@ -7,12 +7,12 @@
 use vela_base::invariant::broken;
 use vela_limiter::{Charge, Kind, Owner};
 use vela_log::catalog::{CatalogChange, CatalogJobResult};
-use vela_log::sorted::TableJob;
+use vela_log::sorted::SortedTableJob;
 use vela_log::{Feature, LogRecord};
 
-use super::SortMergeScheduler;
+use super::SortedTableJobScheduler;
 use super::decisions::begin;
-use crate::commit::{CommitLog, MemoryIndexScanState};
+use crate::commit::{CommitLog, EntryIndexScanState};
 use crate::context::EngineContext;
 use crate::settings::Settings;
 use crate::time::Now;
@@ -57,7 +57,7 @@ pub(super) struct CatalogJobState {
     pub(super) job: Option<Charge>,
 }
 
-impl SortMergeScheduler {
+impl SortedTableJobScheduler {
     /// Records that `count` topics were unloaded, and schedules a check of whether to write their
     /// state to a catalog file.
     pub(crate) fn note_packed(&mut self, count: usize, settings: &Settings, now: Now) {
@@ -86,7 +86,7 @@ impl SortMergeScheduler {
     /// topics have unsorted entries, and drops catalog files that hold no topic's current state.
     pub(super) fn tend_catalogs(
         &mut self,
-        survey: &MemoryIndexScanState,
+        survey: &EntryIndexScanState,
         commits: &mut CommitLog,
         settings: &Settings,
     ) {
@@ -150,7 +150,13 @@ impl SortMergeScheduler {
                 Owner::BROKER,
                 job.memory().max(copies),
             ));
-            begin(&mut self.merge, TableJob::Catalog(job), false, commits, cx);
+            begin(
+                &mut self.merge,
+                SortedTableJob::Catalog(job),
+                false,
+                commits,
+                cx,
+            );
         }
     }
 

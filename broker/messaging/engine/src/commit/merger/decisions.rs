@@ -6,16 +6,16 @@ use rustc_hash::FxHashMap;
 use vela_limiter::Kind;
 use vela_log::block::PAGE;
 use vela_log::idle::TopicIds;
-use vela_log::sorted::policy::{self, DENSE_PERCENT, SpaceReclaimParams, TableMergePlan};
+use vela_log::sorted::policy::{self, DENSE_PERCENT, SortedTableMergePlan, SpaceReclaimParams};
 use vela_log::sorted::{
     BackgroundIoTask, FirstRetainedPositionMap, LiveBytesCountJob, LogSortJob, ShardFileId,
-    TableJob, TableMergeJob,
+    SortedTableJob, SortedTableMergeJob,
 };
 use vela_log::wal::{DiskSpaceState, OffloadCandidates, WalSegment};
 
-use super::{BackgroundJobState, ERRORS_MAX, SortMergeScheduler, claimed, is_pressed};
+use super::{BackgroundJobState, ERRORS_MAX, SortedTableJobScheduler, claimed, is_pressed};
 use crate::commit::retired::overlaps;
-use crate::commit::survey::{MemoryIndexScanState, MemoryIndexStats, SortPlan};
+use crate::commit::survey::{EntryIndexScanState, InMemoryEntryIndexStats, SortedTableBuildPlan};
 use crate::commit::{AfterCommitAction, CommitLog};
 use crate::context::EngineContext;
 use crate::time::Now;
@@ -25,7 +25,7 @@ use crate::time::Now;
 const SCARCE_PERCENT: u64 = 5;
 /// Old entries that are still needed are sorted into an on-disk table once they reach this number
 /// of bytes, or of extents (a topic's consecutive entries in one log block).
-const WORTH_SORTING: MemoryIndexStats = MemoryIndexStats {
+const WORTH_SORTING: InMemoryEntryIndexStats = InMemoryEntryIndexStats {
     extents: 64,
     bytes: 1 << 20,
 };
@@ -44,7 +44,7 @@ const HEADROOM_DIVISOR: u64 = 16;
 /// memory is short.
 const GATHER_MIN: u64 = 64 << 10;
 
-fn is_worth_sorting(amount: MemoryIndexStats) -> bool {
+fn is_worth_sorting(amount: InMemoryEntryIndexStats) -> bool {
     amount.extents >= WORTH_SORTING.extents || amount.bytes >= WORTH_SORTING.bytes
 }
 
@@ -79,7 +79,7 @@ fn gather_bytes(commits: &CommitLog, cx: &EngineContext) -> usize {
 
 pub(super) fn begin(
     slot: &mut BackgroundJobState,
-    job: TableJob,
+    job: SortedTableJob,
     frees_room: bool,
     commits: &CommitLog,
     cx: &mut EngineContext,
@@ -89,7 +89,7 @@ pub(super) fn begin(
     cx.effects.work.push((commits.number, work));
 }
 
-impl SortMergeScheduler {
+impl SortedTableJobScheduler {
     /// Acts on the results of the scan of the in-memory entry index (survey) after it has visited
     /// all topics.
     pub(crate) fn end_survey(&mut self, commits: &mut CommitLog, cx: &mut EngineContext, now: Now) {
@@ -175,7 +175,7 @@ impl SortMergeScheduler {
     /// which tables the offload policies select.
     fn report_offloadable(
         &self,
-        survey: &MemoryIndexScanState,
+        survey: &EntryIndexScanState,
         commits: &mut CommitLog,
         cx: &mut EngineContext,
     ) {
@@ -198,7 +198,7 @@ impl SortMergeScheduler {
     /// deletion or offloading waits only for a checkpoint.
     fn drop_segments(
         &mut self,
-        survey: &MemoryIndexScanState,
+        survey: &EntryIndexScanState,
         in_tables: &FxHashMap<u64, u64>,
         commits: &mut CommitLog,
         cx: &mut EngineContext,
@@ -237,7 +237,7 @@ impl SortMergeScheduler {
     /// is something to sort.
     fn set_goal(
         &mut self,
-        survey: &MemoryIndexScanState,
+        survey: &EntryIndexScanState,
         in_tables: &FxHashMap<u64, u64>,
         commits: &CommitLog,
     ) -> bool {
@@ -285,7 +285,7 @@ impl SortMergeScheduler {
     /// Extends the part of the log that is to be sorted into tables to the blocks that offloading
     /// waits for. On a full disk there is no space for copies, so the entries stay in their log
     /// segments.
-    fn raise_goal(&mut self, survey: &MemoryIndexScanState, commits: &CommitLog) {
+    fn raise_goal(&mut self, survey: &EntryIndexScanState, commits: &CommitLog) {
         let hurried = commits.offload.hurried;
         if !commits.is_disk_space_low() {
             self.goal = (self.goal.0.max(hurried), true);
@@ -303,7 +303,7 @@ impl SortMergeScheduler {
 
     fn begin_sort(
         &mut self,
-        plan: SortPlan,
+        plan: SortedTableBuildPlan,
         commits: &CommitLog,
         cx: &mut EngineContext,
         now: Now,
@@ -350,14 +350,20 @@ impl SortMergeScheduler {
             gather_bytes: gather_bytes(commits, cx),
         };
         let frees_room = self.goal.1 && plan.upto <= self.goal.0;
-        begin(&mut self.sort, TableJob::Sort(job), frees_room, commits, cx);
+        begin(
+            &mut self.sort,
+            SortedTableJob::Sort(job),
+            frees_room,
+            commits,
+            cx,
+        );
     }
 
     /// Starts a recount of the live (still needed) bytes in the sorted tables if enough data was
     /// deleted since the last recount. Otherwise starts the table merge that is due.
     fn begin_merge(
         &mut self,
-        survey: &MemoryIndexScanState,
+        survey: &EntryIndexScanState,
         floors: FirstRetainedPositionMap,
         commits: &mut CommitLog,
         cx: &mut EngineContext,
@@ -385,7 +391,7 @@ impl SortMergeScheduler {
             let tables = tables.to_vec();
             return begin(
                 &mut self.merge,
-                TableJob::Count(LiveBytesCountJob { tables, floors }),
+                SortedTableJob::Count(LiveBytesCountJob { tables, floors }),
                 true,
                 commits,
                 cx,
@@ -398,14 +404,14 @@ impl SortMergeScheduler {
         let lacking = commits
             .next_to_schedule(&floors, is_stuck)
             .filter(|_| !is_short);
-        let lacking = lacking.map(|table| (TableMergePlan::index_of(&table), false));
+        let lacking = lacking.map(|table| (SortedTableMergePlan::index_of(&table), false));
         let Some((choice, frees_room)) = self.choose(survey, seeks_waste, commits).or(lacking)
         else {
             return;
         };
         self.pending.1 = choice.bytes();
         self.frees_first &= frees_room;
-        let job = TableMergeJob {
+        let job = SortedTableMergeJob {
             tables: choice.tables,
             empty: choice.empty,
             level: choice.level,
@@ -416,7 +422,7 @@ impl SortMergeScheduler {
         };
         begin(
             &mut self.merge,
-            TableJob::Merge(job),
+            SortedTableJob::Merge(job),
             frees_room,
             commits,
             cx,
@@ -427,10 +433,10 @@ impl SortMergeScheduler {
     /// flag is set if the merge's purpose is to free disk space.
     fn choose(
         &self,
-        survey: &MemoryIndexScanState,
+        survey: &EntryIndexScanState,
         seeks_waste: bool,
         commits: &CommitLog,
-    ) -> Option<(TableMergePlan, bool)> {
+    ) -> Option<(SortedTableMergePlan, bool)> {
         let (tables, is_short) = (commits.log.tables().all(), commits.is_disk_space_low());
         let is_stuck = |file: ShardFileId| self.stuck.contains_key(&file);
         let segment_bytes = commits.log.segment_bytes();

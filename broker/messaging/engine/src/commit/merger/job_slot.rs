@@ -1,6 +1,6 @@
 //! The state of a shard's background job, including the retry delay after a failure.
 
-use vela_log::sorted::{TableJobLimits, TableJobReport};
+use vela_log::sorted::{SortedTableJobLimits, SortedTableJobReport};
 use vela_log::wal::WalError;
 
 use super::RETRY_MS;
@@ -11,10 +11,10 @@ use crate::time::Now;
 /// a table, and one of any other kind.
 #[derive(Debug, Default)]
 pub(super) struct BackgroundJobState {
-    pub(super) limits: TableJobLimits,
+    pub(super) limits: SortedTableJobLimits,
     pub(super) is_running: bool,
     /// The result of a finished job, kept until the running scan of the in-memory entry index (survey) ends.
-    pub(super) outcome: Option<Result<TableJobReport, WalError>>,
+    pub(super) outcome: Option<Result<SortedTableJobReport, WalError>>,
     /// After a failure, the earliest time at which the next job may start.
     pub(super) retry_at: Option<u64>,
     /// The last job has failed, and that was logged.
@@ -34,7 +34,7 @@ impl BackgroundJobState {
         shard: u32,
         cx: &mut EngineContext,
         now: Now,
-    ) -> Option<TableJobReport> {
+    ) -> Option<SortedTableJobReport> {
         let outcome = self.outcome.take()?;
         self.is_running = false;
         let is_disk_error = matches!(outcome, Err(WalError::Unavailable(_)));

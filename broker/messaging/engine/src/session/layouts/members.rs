@@ -6,13 +6,13 @@ use vela_limiter::Charge;
 use vela_proto as proto;
 
 use super::super::clients::check_name;
-use super::super::{RequestError, Session, lookup};
+use super::super::{ClientRequestRejection, Session, lookup};
 use super::{admit, answer_member};
 use crate::context::EngineContext;
 use crate::layout::{
     ConsumerGroupMember, ConsumerGroupName, NonScalableTopicLayout, means_scalable, ordinary,
 };
-use crate::message::CoreMessage;
+use crate::message::CpuCoreMessage;
 
 /// Handles SCALABLE_TOPIC_SUBSCRIBE, which joins a consumer group.
 pub(in crate::session) fn join_group(
@@ -31,7 +31,7 @@ pub(in crate::session) fn join_group(
                 .layouts
                 .change(|layouts| layouts.members.insert(id, joined));
             let core = cx.routing.coordinator(member.topic.shard(shards));
-            let message = CoreMessage::Join {
+            let message = CpuCoreMessage::Join {
                 client,
                 request_id,
                 member,
@@ -46,7 +46,7 @@ fn check_member(
     session: &Session,
     cx: &EngineContext,
     join: proto::CommandScalableTopicSubscribe,
-) -> Result<(ConsumerGroupMember, Charge), RequestError> {
+) -> Result<(ConsumerGroupMember, Charge), ClientRequestRejection> {
     let topic = ordinary(&join.topic)?;
     NonScalableTopicLayout::check(&topic)?;
     lookup::check_namespace(cx, &topic)?;
@@ -78,6 +78,6 @@ pub(in crate::session) fn leave_group(session: &mut Session, cx: &mut EngineCont
     if let Some((client, member, _)) = joined {
         let shard = member.topic.shard(cx.routing.shards());
         let core = cx.routing.coordinator(shard);
-        cx.post(core, CoreMessage::Leave { client, member });
+        cx.post(core, CpuCoreMessage::Leave { client, member });
     }
 }

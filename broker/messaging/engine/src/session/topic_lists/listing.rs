@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use vela_limiter::{Charge, Kind, OutOfMemory, Owner};
 
-use super::SessionWatchers;
+use super::SessionTopicListWatchers;
 use crate::context::EngineContext;
 use crate::cost;
-use crate::message::{CoreId, CoreMessage, TopicListScope};
+use crate::message::{CoreId, CpuCoreMessage, TopicListScope};
 use crate::name::shard_of_stored;
 use crate::session::SessionConnection;
-use crate::watch::{PatternError, TopicListWatcher, TopicPattern};
+use crate::watch::{TopicListWatcher, TopicPattern, TopicPatternError};
 
 /// The protobuf overhead (tag and length) of one topic name in a response, in bytes.
 const NAME_HEAD: usize = 3;
@@ -85,7 +85,7 @@ impl PendingTopicListing {
                 .routing
                 .owner(shard_of_stored(&after, cx.routing.shards()));
             let more = Box::new((self.scope.clone(), after));
-            cx.post(core, CoreMessage::ListMoreTopics(conn.me, more));
+            cx.post(core, CpuCoreMessage::ListMoreTopics(conn.me, more));
             self.missing += 1;
         }
     }
@@ -126,9 +126,9 @@ impl PendingTopicListing {
     /// when no names are left.
     pub(super) fn filter(
         &mut self,
-        watchers: &SessionWatchers,
+        watchers: &SessionTopicListWatchers,
         left: &mut usize,
-    ) -> Result<bool, PatternError> {
+    ) -> Result<bool, TopicPatternError> {
         let pattern = match &self.answer {
             TopicListingPurpose::List(pattern) => pattern.as_ref(),
             TopicListingPurpose::Watcher(id) => watchers.get(id).map(TopicListWatcher::pattern),

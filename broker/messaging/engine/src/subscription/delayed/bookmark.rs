@@ -12,7 +12,7 @@ use vela_log::{CursorId, Feature, Position, TopicState};
 
 use super::super::Subscription;
 use super::DelayedDeliveryRule;
-use super::queue::DelayedQueue;
+use super::queue::DelayedEntryQueue;
 use super::stretches::DelayedEntryRange;
 use crate::commit::CommitLog;
 
@@ -38,7 +38,7 @@ pub(super) struct DelayedDeliveryCheckpoint {
 impl DelayedDeliveryCheckpoint {
     /// Builds a resume point for delayed delivery from the subscription's current state. Returns
     /// `None` while an entry whose delivery time was lost to damage is due.
-    fn of(sub: &Subscription, queue: &DelayedQueue, state: &TopicState) -> Option<Self> {
+    fn of(sub: &Subscription, queue: &DelayedEntryQueue, state: &TopicState) -> Option<Self> {
         let acks = sub.acks(state);
         let from = queue
             .least_key(|at| acks.is_acked(at))

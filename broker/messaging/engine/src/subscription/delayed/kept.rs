@@ -26,7 +26,7 @@ impl DelayedEntry {
 
 /// The capacity of a [`DelayedEntryMap`].
 #[derive(Copy, Clone)]
-pub(super) struct DelayedMapCapacity {
+pub(super) struct DelayedEntryMapCapacity {
     pub(super) entries: usize,
     pub(super) bytes: usize,
 }
@@ -60,7 +60,7 @@ impl<K: Ord> DelayedEntryMap<K> {
     }
 
     /// Returns whether the map is full. The last inserted entry may exceed the byte limit.
-    pub(super) fn fills(&self, room: DelayedMapCapacity) -> bool {
+    pub(super) fn fills(&self, room: DelayedEntryMapCapacity) -> bool {
         self.entries.len() >= room.entries || self.bytes >= room.bytes
     }
 

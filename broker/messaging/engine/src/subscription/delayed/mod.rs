@@ -1,7 +1,7 @@
 //! Delayed delivery: entries whose `deliver_at_time` is in the future, on Shared and Key_Shared
 //! subscriptions.
 //!
-//! Dispatch puts such an entry aside when it first reads it ([`DelayedTracker::put_aside`]); it
+//! Dispatch puts such an entry aside when it first reads it ([`DelayedDeliveryTracker::put_aside`]); it
 //! costs no permits and stays in the backlog. At its time it is *due* and is dispatched like any
 //! other entry.
 //!
@@ -24,7 +24,7 @@ use vela_log::Position;
 use vela_log::sorted::DeliveryTimeKey;
 
 use self::bookmark::DelayedDeliveryCheckpoint;
-use self::queue::DelayedQueue;
+use self::queue::DelayedEntryQueue;
 pub(super) use self::reading::{end_pass, read_ahead, read_on};
 pub(crate) use self::timing::{is_short, limit};
 use super::leftovers::DeferredDropQueue;
@@ -76,7 +76,7 @@ impl DelayedDeliveryRule {
 /// The state of a subscription that currently has delayed entries.
 #[derive(Default)]
 struct DelayedDeliveryState {
-    queue: DelayedQueue,
+    queue: DelayedEntryQueue,
     reader: reading::DelayedQueueRefillState,
     renewal: bookmark::DelayedCheckpointTracker,
     /// Whether new entries must wait because some overdue delayed entries are not yet loaded or
@@ -86,16 +86,16 @@ struct DelayedDeliveryState {
 
 /// The delayed entries of one subscription. All times are milliseconds since the Unix epoch.
 #[derive(Default)]
-pub(crate) struct DelayedTracker {
+pub(crate) struct DelayedDeliveryTracker {
     active: Option<Box<DelayedDeliveryState>>,
     bookmark: Option<Box<DelayedDeliveryCheckpoint>>,
     /// When the subscription's timer fires, in monotonic milliseconds.
     timer: Option<u64>,
 }
 
-impl DelayedTracker {
+impl DelayedDeliveryTracker {
     #[inline]
-    fn queue(&self) -> Option<&DelayedQueue> {
+    fn queue(&self) -> Option<&DelayedEntryQueue> {
         self.active.as_ref().map(|active| &active.queue)
     }
 
@@ -134,7 +134,8 @@ impl DelayedTracker {
 
     /// Returns the number of due, undispatched entries at or after `first`.
     pub(crate) fn due_from(&self, first: Position) -> usize {
-        let count = |queue: &DelayedQueue| queue.due().len() - queue.due().range(..first).count();
+        let count =
+            |queue: &DelayedEntryQueue| queue.due().len() - queue.due().range(..first).count();
         self.queue().map_or(0, count)
     }
 

@@ -10,7 +10,7 @@ use vela_log::Position;
 use vela_log::sorted::DeliveryTimeKey;
 
 use super::DelayedDeliveryRule;
-use super::kept::{DelayedEntry, DelayedEntryMap, DelayedMapCapacity, ENTRY_BYTES};
+use super::kept::{DelayedEntry, DelayedEntryMap, DelayedEntryMapCapacity, ENTRY_BYTES};
 use super::sent::SentDelayedEntryCache;
 use super::stretches::DelayedEntryRangeSet;
 use crate::subscription::leftovers::DeferredDropQueue;
@@ -42,15 +42,15 @@ const LEAST_BYTES: usize = 16 << 10;
 /// fill less than `1 / REFILL_PARTS` of the queue's capacity.
 const REFILL_PARTS: usize = 3;
 
-fn room(rule: &DelayedDeliveryRule, bytes_each: usize) -> DelayedMapCapacity {
-    DelayedMapCapacity {
+fn room(rule: &DelayedDeliveryRule, bytes_each: usize) -> DelayedEntryMapCapacity {
+    DelayedEntryMapCapacity {
         entries: rule.limit.max(1),
         bytes: (rule.limit * bytes_each).max(LEAST_BYTES),
     }
 }
 
 #[derive(Default)]
-pub(super) struct DelayedQueue {
+pub(super) struct DelayedEntryQueue {
     /// The log ranges that contain the delayed entries that are not in memory.
     pub(super) far: DelayedEntryRangeSet,
     soon: DelayedEntryMap<DeliveryTimeKey>,
@@ -64,7 +64,7 @@ pub(super) struct DelayedQueue {
     pub(super) sent: SentDelayedEntryCache,
 }
 
-impl DelayedQueue {
+impl DelayedEntryQueue {
     /// Returns whether no entry is waiting or due.
     pub(super) fn is_empty(&self) -> bool {
         self.soon.is_empty() && self.due.is_empty() && self.far.earliest().is_none()

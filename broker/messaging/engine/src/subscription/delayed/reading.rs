@@ -6,7 +6,7 @@ use vela_log::{LogEntryReadResult, Position, SequentialReadHint, TopicState};
 
 use super::super::content::delivery_time;
 use super::super::{Subscription, TopicLogView};
-use super::queue::DelayedQueue;
+use super::queue::DelayedEntryQueue;
 use super::stretches::DelayedEntryRange;
 use super::{DelayedDeliveryRule, DelayedDeliveryState, bookmark};
 use crate::keys::TopicKey;
@@ -152,7 +152,7 @@ pub(crate) fn read_ahead(log: &mut TopicLogView<'_>, sub: &Subscription) {
 struct DelayedQueueRefillTask<'a, 'l> {
     log: &'a mut TopicLogView<'l>,
     sub: &'a mut Subscription,
-    queue: &'a mut DelayedQueue,
+    queue: &'a mut DelayedEntryQueue,
     reader: &'a mut DelayedQueueRefillState,
     rule: &'a DelayedDeliveryRule,
     now: Now,

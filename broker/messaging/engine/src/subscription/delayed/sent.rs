@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use vela_log::Position;
 use vela_log::sorted::DeliveryTimeKey;
 
-use super::kept::{DelayedEntry, DelayedEntryMap, DelayedMapCapacity, ENTRY_BYTES};
+use super::kept::{DelayedEntry, DelayedEntryMap, DelayedEntryMapCapacity, ENTRY_BYTES};
 
 #[derive(Default)]
 pub(super) struct SentDelayedEntryCache {
@@ -36,7 +36,7 @@ impl SentDelayedEntryCache {
         &mut self,
         position: Position,
         entry: DelayedEntry,
-        room: DelayedMapCapacity,
+        room: DelayedEntryMapCapacity,
     ) {
         if self.entries.contains_key(&position) {
             return;

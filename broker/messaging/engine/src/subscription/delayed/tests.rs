@@ -26,7 +26,7 @@ fn covers(stretch: &DelayedEntryRange, key: DeliveryTimeKey) -> bool {
 
 #[test]
 fn memory_has_few_distant_entries_and_a_bounded_size_of_near_ones() {
-    let mut queue = DelayedQueue::default();
+    let mut queue = DelayedEntryQueue::default();
     let spread = |n: u64| 1 + n.wrapping_mul(2_654_435_761) % 59_999;
     for n in 0..100_000 {
         queue.put((1_000_000 + spread(n), at(n)), &[0; 64], &RULE, 0);
@@ -53,7 +53,7 @@ fn joined_stretches_still_cover_every_entry() {
 #[test]
 fn a_due_entry_is_not_overtaken_for_ever_by_earlier_positions() {
     let (mut queue, rule) = (
-        DelayedQueue::default(),
+        DelayedEntryQueue::default(),
         DelayedDeliveryRule { limit: 2, ..RULE },
     );
     let mut taken = Vec::new();
@@ -71,7 +71,7 @@ fn a_due_entry_is_not_overtaken_for_ever_by_earlier_positions() {
 
 #[test]
 fn large_sent_entries_lose_their_copies_before_their_times() {
-    let mut queue = DelayedQueue::default();
+    let mut queue = DelayedEntryQueue::default();
     queue.far.add((u64::MAX, at(0)));
     for n in 1..=20_000 {
         queue.put((n, at(n)), &[0; 1000], &RULE, n);
@@ -87,7 +87,7 @@ fn large_sent_entries_lose_their_copies_before_their_times() {
 #[test]
 fn a_queue_asks_for_passes_until_it_fits_a_lower_limit() {
     let (mut queue, lower) = (
-        DelayedQueue::default(),
+        DelayedEntryQueue::default(),
         DelayedDeliveryRule { limit: 256, ..RULE },
     );
     (0..1000).for_each(|n| queue.put((50_000, at(n)), &[0; 1900], &RULE, 0));
@@ -106,7 +106,7 @@ proptest! {
         times in prop::collection::btree_map(0_u64..9_000, 1_u64..60, 1..100),
         sorted_each_step in 0_u64..200,
     ) {
-        let (mut queue, rule) = (DelayedQueue::default(), DelayedDeliveryRule { limit, ..RULE });
+        let (mut queue, rule) = (DelayedEntryQueue::default(), DelayedDeliveryRule { limit, ..RULE });
         let keys = times.iter().map(|(entry, time)| (time * 3000, at(*entry)));
         keys.clone().for_each(|key| queue.put(key, b"job", &rule, 0));
         let (mut log, mut now, mut steps) = (BTreeSet::from_iter(keys), 0, 0);

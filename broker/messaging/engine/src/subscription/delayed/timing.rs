@@ -4,7 +4,7 @@
 use vela_limiter::{Account, Kind};
 
 use super::queue::LIMIT_BYTES;
-use super::{DelayedDeliveryRule, DelayedQueue, DelayedTracker};
+use super::{DelayedDeliveryRule, DelayedDeliveryTracker, DelayedEntryQueue};
 use crate::context::EngineContext;
 use crate::settings::Settings;
 use crate::time::Now;
@@ -47,7 +47,7 @@ pub(crate) fn limit(subscriptions: usize, settings: &Settings) -> usize {
         .min(settings.delayed_delivery_max_entries_in_memory as usize)
 }
 
-impl DelayedTracker {
+impl DelayedDeliveryTracker {
     /// Returns `rule` with its entry limit adjusted to the available memory. `subscriptions` is the
     /// number of subscriptions with delayed messages.
     #[inline]
@@ -80,7 +80,7 @@ impl DelayedTracker {
         let most = if is_short {
             share(SHORT_PARTS)
         } else if account.held(Kind::Deliveries) > account.working_size() / MEMORY_PARTS {
-            share(MEMORY_PARTS).max(self.queue().map_or(0, DelayedQueue::used) / 2)
+            share(MEMORY_PARTS).max(self.queue().map_or(0, DelayedEntryQueue::used) / 2)
         } else {
             rule.limit
         };

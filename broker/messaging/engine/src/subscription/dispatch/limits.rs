@@ -2,7 +2,7 @@
 
 use crate::context::EngineContext;
 use crate::keys::ConsumerKey;
-use crate::subscription::dispatcher::EntryRoutingInfo;
+use crate::subscription::dispatcher::EntryDispatchKeys;
 use crate::subscription::held_chunks::acknowledgeable;
 use crate::subscription::{Subscription, losses};
 
@@ -13,7 +13,7 @@ pub(super) fn block_if_reached(
     sub: &mut Subscription,
     cx: &EngineContext,
     index: ConsumerKey,
-    candidate: &EntryRoutingInfo,
+    candidate: &EntryDispatchKeys,
     unacked: u64,
 ) {
     let limit = sub.max_unacked_per_consumer(cx);

@@ -2,7 +2,7 @@
 
 use vela_log::Position;
 
-use super::{DispatchContext, DispatchSource};
+use super::{DispatchContext, DispatchedEntrySource};
 use crate::compaction::CompactedView;
 use crate::subscription::selection;
 
@@ -11,9 +11,11 @@ impl DispatchContext<'_, '_> {
     /// consumer and can be delivered now; then redelivered entries, due delayed entries and entries
     /// queued by message selectors, in log order; then new entries.
     #[inline(always)]
-    pub(super) fn next<const SELECTS: bool>(&mut self) -> Option<(Position, DispatchSource)> {
+    pub(super) fn next<const SELECTS: bool>(
+        &mut self,
+    ) -> Option<(Position, DispatchedEntrySource)> {
         if let Some(position) = self.aside() {
-            return Some((position, DispatchSource::Aside));
+            return Some((position, DispatchedEntrySource::Aside));
         }
         let unblocks = !self.sub.blocked && !self.sub.stopped && self.sub.dispatcher.may_read_new();
         let due = if unblocks { self.due() } else { None };
@@ -28,22 +30,22 @@ impl DispatchContext<'_, '_> {
                 .chain(self.sub.replay.first())
                 .all(|it| queued < *it)
         {
-            return Some((queued, DispatchSource::Queued));
+            return Some((queued, DispatchedEntrySource::Queued));
         }
         while let Some(position) = self.sub.replay.first().copied() {
             if due.is_some_and(|due| due < position) {
                 break;
             }
             if !self.sub.acks(self.log.state).is_acked(position) {
-                return Some((position, DispatchSource::Replay));
+                return Some((position, DispatchedEntrySource::Replay));
             }
             self.sub.replay.pop_first();
         }
         if let Some(due) = due {
-            return Some((due, DispatchSource::Due));
+            return Some((due, DispatchedEntrySource::Due));
         }
         if let Some(queued) = queued {
-            return Some((queued, DispatchSource::Queued));
+            return Some((queued, DispatchedEntrySource::Queued));
         }
         if !unblocks || self.sub.delayed.holds_new() {
             return None;
@@ -56,7 +58,7 @@ impl DispatchContext<'_, '_> {
             }
             self.sub.pass_deferred(self.log.state);
         }
-        Some((self.next_new()?, DispatchSource::New))
+        Some((self.next_new()?, DispatchedEntrySource::New))
     }
 
     /// Returns the next entry that has never been read. The cursor is consulted only once per range
@@ -80,14 +82,17 @@ impl DispatchContext<'_, '_> {
     /// The next entry of the compacted view. After the last one, the compaction horizon is passed
     /// as if it were acknowledged.
     #[cold]
-    fn next_compacted(&mut self, view: &CompactedView) -> Option<(Position, DispatchSource)> {
+    fn next_compacted(
+        &mut self,
+        view: &CompactedView,
+    ) -> Option<(Position, DispatchedEntrySource)> {
         let position;
         (position, self.compacted) = match self.sub.next_compacted(self.log, view) {
             Ok(Some((entry, open))) => (entry.position, open.then_some(entry)),
             Ok(None) => (view.horizon, None),
             Err(why) => return self.wait(why),
         };
-        Some((position, DispatchSource::Compacted))
+        Some((position, DispatchedEntrySource::Compacted))
     }
 
     #[inline(always)]
@@ -107,7 +112,7 @@ impl DispatchContext<'_, '_> {
             if !self.sub.acks(self.log.state).is_acked(position) {
                 return Some(position);
             }
-            self.taken(position, DispatchSource::Queued);
+            self.taken(position, DispatchedEntrySource::Queued);
         }
     }
 
@@ -125,21 +130,23 @@ impl DispatchContext<'_, '_> {
     }
 
     #[inline(always)]
-    pub(super) fn taken(&mut self, position: Position, source: DispatchSource) {
+    pub(super) fn taken(&mut self, position: Position, source: DispatchedEntrySource) {
         match source {
-            DispatchSource::Aside => {
+            DispatchedEntrySource::Aside => {
                 self.sub.dispatcher.remove_parked(position);
             }
-            DispatchSource::Replay => {
+            DispatchedEntrySource::Replay => {
                 self.sub.replay.remove(&position);
             }
-            DispatchSource::Queued => self
+            DispatchedEntrySource::Queued => self
                 .sub
                 .selection
                 .iter_mut()
                 .for_each(|it| it.unqueue(position)),
-            DispatchSource::Due => _ = self.sub.delayed.take(position),
-            DispatchSource::New | DispatchSource::Compacted => self.sub.read = position,
+            DispatchedEntrySource::Due => _ = self.sub.delayed.take(position),
+            DispatchedEntrySource::New | DispatchedEntrySource::Compacted => {
+                self.sub.read = position
+            }
         }
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use vela_log::shard::probable_len;
 use vela_log::{LogEntryReadResult, Position, given_up};
 
-use super::{DispatchContext, DispatchSource, ENTRY_COST};
+use super::{DispatchContext, DispatchedEntrySource, ENTRY_COST};
 use crate::compaction::CompactedReadError;
 use crate::subscription::delayed;
 
@@ -14,20 +14,20 @@ impl DispatchContext<'_, '_> {
     pub(super) fn read(
         &mut self,
         position: Position,
-        source: DispatchSource,
+        source: DispatchedEntrySource,
     ) -> Option<Option<Bytes>> {
         let hint = match source {
-            DispatchSource::New => &mut self.sub.hint,
-            DispatchSource::Aside
-            | DispatchSource::Replay
-            | DispatchSource::Due
-            | DispatchSource::Queued => match self.sub.delayed.copy_of(position) {
+            DispatchedEntrySource::New => &mut self.sub.hint,
+            DispatchedEntrySource::Aside
+            | DispatchedEntrySource::Replay
+            | DispatchedEntrySource::Due
+            | DispatchedEntrySource::Queued => match self.sub.delayed.copy_of(position) {
                 Some(copy) if self.log.state.ledgers.contains(position) => {
                     return Some(Some(copy));
                 }
                 _ => &mut self.sub.replay_hint,
             },
-            DispatchSource::Compacted => {
+            DispatchedEntrySource::Compacted => {
                 return Some(self.compacted.as_ref().map(|entry| entry.data.clone()));
             }
         };

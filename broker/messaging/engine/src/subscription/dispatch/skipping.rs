@@ -4,7 +4,7 @@
 use vela_log::Position;
 
 use super::super::content::DispatchHashKind;
-use super::{DispatchContext, DispatchSource, EntryInspectionResult};
+use super::{DispatchContext, DispatchedEntrySource, EntryInspectionResult};
 
 impl DispatchContext<'_, '_> {
     /// Holds an entry back if its delivery time has not been reached. Returns `true` if the entry was delayed.
@@ -12,7 +12,7 @@ impl DispatchContext<'_, '_> {
     pub(super) fn delay(
         &mut self,
         key: (u64, Position),
-        source: DispatchSource,
+        source: DispatchedEntrySource,
         data: &[u8],
         now_ms: u64,
     ) -> bool {
@@ -22,15 +22,17 @@ impl DispatchContext<'_, '_> {
             // Stream subscriptions of scalable topics ignore delivery times, whether one consumer
             // reads the topic's segment or several share it.
             _ if self.sub.dispatcher.hash_kind() == DispatchHashKind::Bucket => return false,
-            DispatchSource::New => delayed.holds_back(rule, key.0, now_ms),
-            DispatchSource::Replay if self.sub.pending_acks.get(key.1).is_some() => return false,
+            DispatchedEntrySource::New => delayed.holds_back(rule, key.0, now_ms),
+            DispatchedEntrySource::Replay if self.sub.pending_acks.get(key.1).is_some() => {
+                return false;
+            }
             // A transaction abort also requeues entries that were acknowledged by id before their delivery time.
-            DispatchSource::Replay if rule.delays(key.0, now_ms) || delayed.has(key) => true,
-            DispatchSource::Replay
-            | DispatchSource::Aside
-            | DispatchSource::Queued
-            | DispatchSource::Compacted => return false,
-            DispatchSource::Due => false,
+            DispatchedEntrySource::Replay if rule.delays(key.0, now_ms) || delayed.has(key) => true,
+            DispatchedEntrySource::Replay
+            | DispatchedEntrySource::Aside
+            | DispatchedEntrySource::Queued
+            | DispatchedEntrySource::Compacted => return false,
+            DispatchedEntrySource::Due => false,
         };
         match is_early {
             true => delayed.put_aside(key, data, rule, now_ms),
@@ -45,10 +47,10 @@ impl DispatchContext<'_, '_> {
     pub(super) fn inspect_transactions(
         &mut self,
         position: Position,
-        source: DispatchSource,
+        source: DispatchedEntrySource,
         unreserved: &mut Option<Vec<i64>>,
     ) -> Option<EntryInspectionResult> {
-        if source == DispatchSource::Compacted {
+        if source == DispatchedEntrySource::Compacted {
             return None;
         }
         let transactions = self.log.state.transactions.as_ref()?;
@@ -64,13 +66,13 @@ impl DispatchContext<'_, '_> {
     pub(super) fn skip_entry(
         &mut self,
         position: Position,
-        source: DispatchSource,
+        source: DispatchedEntrySource,
     ) -> EntryInspectionResult {
         self.taken(position, source);
         EntryInspectionResult::Passed
     }
 
-    pub(super) fn pass_unselected(&mut self, position: Position, source: DispatchSource) {
+    pub(super) fn pass_unselected(&mut self, position: Position, source: DispatchedEntrySource) {
         self.taken(position, source);
         let sub = &mut *self.sub;
         let is_reserved = sub.unreserved(self.log.state, position).is_some();
@@ -83,7 +85,7 @@ impl DispatchContext<'_, '_> {
     pub(super) fn ack_hidden_entry(
         &mut self,
         position: Position,
-        source: DispatchSource,
+        source: DispatchedEntrySource,
     ) -> EntryInspectionResult {
         self.hidden.push(position);
         self.skip_entry(position, source)

@@ -6,17 +6,17 @@ use std::collections::btree_map::Entry;
 
 use vela_log::Position;
 
-use super::{PendingAckBitmask, PendingAcks, PendingEntry, locate, positions_of};
+use super::{PendingAckBitmask, PendingAckEntry, PendingAcks, locate, positions_of};
 use crate::keys::ConsumerKey;
 
 impl PendingAcks {
-    pub(crate) fn holders(&self, at: Position) -> impl Iterator<Item = &PendingEntry> {
+    pub(crate) fn holders(&self, at: Position) -> impl Iterator<Item = &PendingAckEntry> {
         self.get(at)
             .into_iter()
             .chain(self.further.get(&at).into_iter().flatten())
     }
 
-    pub(crate) fn held_by(&self, at: Position, owner: ConsumerKey) -> Option<&PendingEntry> {
+    pub(crate) fn held_by(&self, at: Position, owner: ConsumerKey) -> Option<&PendingAckEntry> {
         self.holders(at).find(|held| held.owner == owner)
     }
 
@@ -29,7 +29,7 @@ impl PendingAcks {
         owner: ConsumerKey,
         open: u32,
     ) -> Option<u64> {
-        let held = PendingEntry {
+        let held = PendingAckEntry {
             owner,
             open,
             ..*self.get(at)?
@@ -46,7 +46,7 @@ impl PendingAcks {
         at: Position,
         owner: ConsumerKey,
         open: u32,
-    ) -> Option<(PendingEntry, u32)> {
+    ) -> Option<(PendingAckEntry, u32)> {
         self.move_to_page(at, owner);
         self.get(at).filter(|held| held.owner == owner)?;
         self.shrink(at, open)
@@ -89,7 +89,7 @@ impl PendingAcks {
         }
     }
 
-    pub(super) fn take_further_through(&mut self, last: Position) -> Vec<PendingEntry> {
+    pub(super) fn take_further_through(&mut self, last: Position) -> Vec<PendingAckEntry> {
         let mut taken = Vec::new();
         while let Some(further) = self.further.first_entry().filter(|it| *it.key() <= last) {
             let (first, bit) = locate(*further.key());

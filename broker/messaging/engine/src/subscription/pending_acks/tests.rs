@@ -4,7 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::keys::SlotKey;
+use crate::keys::SlabKey;
 
 fn c(place: u32) -> ConsumerKey {
     ConsumerKey::new(place)
@@ -81,17 +81,17 @@ fn op() -> impl Strategy<Value = (Position, Op)> {
 }
 
 fn extract(
-    model: &mut BTreeMap<Position, PendingEntry>,
-    which: impl Fn(Position, &PendingEntry) -> bool,
-) -> Vec<(Position, PendingEntry)> {
+    model: &mut BTreeMap<Position, PendingAckEntry>,
+    which: impl Fn(Position, &PendingAckEntry) -> bool,
+) -> Vec<(Position, PendingAckEntry)> {
     model.extract_if(.., |at, held| which(*at, held)).collect()
 }
 
 proptest! {
     #[test]
     fn pages_are_like_a_map_of_entries(ops in vec(op(), 1..60)) {
-        let (mut pending, mut model) = (PendingAcks::default(), BTreeMap::<Position, PendingEntry>::new());
-        let unacked_of = |model: &BTreeMap<Position, PendingEntry>, owner| {
+        let (mut pending, mut model) = (PendingAcks::default(), BTreeMap::<Position, PendingAckEntry>::new());
+        let unacked_of = |model: &BTreeMap<Position, PendingAckEntry>, owner| {
             model.values().filter(|held| held.owner == owner).map(|held| u64::from(held.open)).sum::<u64>()
         };
         for (at, op) in ops {
@@ -100,7 +100,7 @@ proptest! {
                     for entry in at.entry..at.entry + entries {
                         let (at, owner, slot) = (Position::new(at.ledger, entry), c(owner), entry as HashSlot);
                         let new = !model.contains_key(&at);
-                        model.entry(at).or_insert(PendingEntry { owner, open: batch, batch, slot });
+                        model.entry(at).or_insert(PendingAckEntry { owner, open: batch, batch, slot });
                         let expected = new.then(|| unacked_of(&model, owner));
                         prop_assert_eq!(pending.admit(at, owner, permits(batch), batch, slot), expected);
                     }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use vela_log::summary::backlog_size;
-use vela_log::{AckState, Position, TopicState};
+use vela_log::{CursorAckState, Position, TopicState};
 
 use super::Subscription;
 use crate::admin::replication::{OutboundReplicationStats, ReplicatorState};
@@ -115,7 +115,7 @@ impl Replicator {
 
     /// Clears the replicator's error status if the entry that caused it has since been skipped or
     /// has expired. Returns `true` if the status was cleared.
-    pub(crate) fn end_needless_wait(&mut self, acks: &AckState) -> bool {
+    pub(crate) fn end_needless_wait(&mut self, acks: &CursorAckState) -> bool {
         let ended = self.state.take_if(|(state, _)| match state {
             ReplicatorState::Waiting { entry, .. } => entry.is_some_and(|at| acks.is_acked(at)),
             ReplicatorState::Connected { .. } => false,

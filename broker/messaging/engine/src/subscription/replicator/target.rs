@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use vela_log::Position;
 
-use crate::admin::replication::TargetTopicState;
+use crate::admin::replication::RemoteTopicState;
 
 /// A range of entries that the target cluster had confirmed but has since lost.
 #[derive(Copy, Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -74,14 +74,14 @@ impl ReplicationTargetState {
 
     /// Returns whether the state that the target cluster sent in its handshake shows that its topic
     /// was recreated since the last handshake.
-    pub(crate) fn is_replaced(&self, greeting: TargetTopicState) -> bool {
+    pub(crate) fn is_replaced(&self, greeting: RemoteTopicState) -> bool {
         self.created_ms
             .is_some_and(|it| Some(it) != greeting.created_ms)
     }
 
     /// Compares the state in the target's handshake with what the target had confirmed. Returns
     /// `true` if the target may have lost replicated subscription state.
-    pub(crate) fn greet(&mut self, greeting: TargetTopicState, wall_ms: u64) -> bool {
+    pub(crate) fn greet(&mut self, greeting: RemoteTopicState, wall_ms: u64) -> bool {
         let is_vela = greeting.created_ms.is_some();
         let lost = self
             .confirmed_before

@@ -3,7 +3,7 @@
 use vela_log::TopicState;
 use vela_selector::JmsMessageFilter;
 
-use super::SelectorState;
+use super::MessageSelectorState;
 use crate::client::SubType;
 use crate::keys::ConsumerKey;
 use crate::message::OpenConsumer;
@@ -106,7 +106,9 @@ fn note_ignored(sub: &mut Subscription, state: &TopicState) {
 
 /// Sets up the selector state when the subscription gets its first message selector.
 fn begin(sub: &mut Subscription, own: JmsMessageFilter, settings: &Settings) {
-    let selection = sub.selection.insert(Box::new(SelectorState::new(own)));
+    let selection = sub
+        .selection
+        .insert(Box::new(MessageSelectorState::new(own)));
     for key in Vec::from_iter(sub.consumers.iter().map(|it| it.0)) {
         let consumer = &mut sub.consumers[key];
         // Parsing cannot fail: the same parser accepted this consumer's SUBSCRIBE.

@@ -6,21 +6,21 @@ use vela_log::{Position, TopicState};
 
 use super::excerpts::FilteredBatch;
 use super::mask::BatchIndexBitSet;
-use super::{SelectorState, active, sole};
+use super::{MessageSelectorState, active, sole};
 use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, FilterKey};
 use crate::subscription::Subscription;
 use crate::subscription::ack::MAX_WORDS;
-use crate::subscription::chunks::ChunkRouter;
+use crate::subscription::chunks::ChunkToConsumerRouter;
 use crate::subscription::consumers::{Consumer, ConsumerSet};
 use crate::subscription::dispatch::{DeliveredMessageIdentity, OutgoingEntry};
-use crate::subscription::dispatcher::{DispatchDecision, Dispatcher, EntryRoutingInfo};
+use crate::subscription::dispatcher::{DispatchDecision, Dispatcher, EntryDispatchKeys};
 use crate::subscription::permits::Permits;
 
 /// The consumers and transactions that already hold part of a batch that message selectors have
 /// split. Always empty except on Shared subscriptions.
 #[derive(Default)]
-pub(crate) struct BatchOwnershipInfo {
+pub(crate) struct BatchMessageHolders {
     /// The consumers that hold part of the batch. This list and `groups` are sorted.
     holders: Vec<ConsumerKey>,
     /// The filters of the consumers that already hold part of the batch. No consumer with one of
@@ -32,9 +32,9 @@ pub(crate) struct BatchOwnershipInfo {
     messages: BatchIndexBitSet,
 }
 
-impl BatchOwnershipInfo {
+impl BatchMessageHolders {
     fn of(sub: &Subscription, state: &TopicState, at: Position, entry: &OutgoingEntry) -> Self {
-        let mut claims = BatchOwnershipInfo::default();
+        let mut claims = BatchMessageHolders::default();
         let (Some(selection), Dispatcher::Shared(_)) = (&sub.selection, &sub.dispatcher) else {
             return claims;
         };
@@ -81,16 +81,16 @@ impl BatchOwnershipInfo {
 }
 
 /// Chooses the consumer for an entry of a persistent topic by message selectors, using
-/// [`SelectorState::choose`].
+/// [`MessageSelectorState::choose`].
 #[inline(never)]
 pub(crate) fn choose(
     sub: &mut Subscription,
     cx: &mut EngineContext,
     state: &TopicState,
-    candidate: &EntryRoutingInfo,
+    candidate: &EntryDispatchKeys,
     chosen: &mut OutgoingEntry,
 ) -> Option<DispatchDecision> {
-    let claims = BatchOwnershipInfo::of(sub, state, candidate.position, chosen);
+    let claims = BatchMessageHolders::of(sub, state, candidate.position, chosen);
     sub.selection.as_mut()?.choose(
         cx,
         &mut sub.dispatcher,
@@ -101,7 +101,7 @@ pub(crate) fn choose(
     )
 }
 
-impl SelectorState {
+impl MessageSelectorState {
     /// Chooses a consumer and reduces the entry to the messages that it gets. Returns `None` if no
     /// ready consumer's selector matches any message.
     #[inline(never)]
@@ -110,9 +110,9 @@ impl SelectorState {
         cx: &mut EngineContext,
         dispatcher: &mut Dispatcher,
         consumers: &mut ConsumerSet,
-        candidate: &EntryRoutingInfo,
+        candidate: &EntryDispatchKeys,
         chosen: &mut OutgoingEntry,
-        claims: BatchOwnershipInfo,
+        claims: BatchMessageHolders,
     ) -> Option<DispatchDecision> {
         (self.claims, self.cut) = (claims, None);
         let (judge, claims, settings) = (&mut self.judge, &self.claims, &cx.settings);
@@ -131,7 +131,8 @@ impl SelectorState {
         let selects = |it: &Consumer| {
             self.open.common(judge.matches(it.group).words()) > 0 && claims.admits(it.group)
         };
-        let owner = |chunks: &ChunkRouter| chunks.owner(candidate.chunk?, candidate.position);
+        let owner =
+            |chunks: &ChunkToConsumerRouter| chunks.owner(candidate.chunk?, candidate.position);
         let choice = match dispatcher {
             Dispatcher::Shared(chunks)
                 if claims.is_held() || (judge.groups() > 1 && owner(chunks).is_none()) =>

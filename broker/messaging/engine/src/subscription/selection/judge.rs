@@ -4,10 +4,10 @@ use std::borrow::Cow;
 
 use vela_codec::entry::Entry;
 use vela_codec::headers::Headers;
-use vela_selector::{EvaluationBudget, JmsMessageFilter};
+use vela_selector::{JmsMessageFilter, SelectorEvalBudget};
 
 use super::mask::BatchIndexBitSet;
-use crate::keys::{FilterKey, SlotTable};
+use crate::keys::{FilterKey, KeyedSlab};
 use crate::settings::Settings;
 use crate::subscription::ack::MAX_WORDS;
 
@@ -27,7 +27,7 @@ struct ConsumerFilterGroup {
 #[derive(Default)]
 pub(super) struct FilterEvaluator {
     own: JmsMessageFilter,
-    groups: SlotTable<FilterKey, ConsumerFilterGroup>,
+    groups: KeyedSlab<FilterKey, ConsumerFilterGroup>,
     /// The messages of the last evaluated entry that some consumer's filter matches, or that are
     /// retained for a future consumer.
     kept: BatchIndexBitSet,
@@ -146,7 +146,7 @@ impl FilterEvaluator {
             None => Cow::default(),
         };
         let (mut message, mut budget, mut rest) =
-            (Headers::default(), EvaluationBudget::default(), &*payload);
+            (Headers::default(), SelectorEvalBudget::default(), &*payload);
         let is_judged = (0..size).try_for_each(|index| {
             match batch {
                 Some(_) => rest = message.read_batched(rest)?,
@@ -163,7 +163,7 @@ impl FilterEvaluator {
         message: &Headers<'_>,
         index: u32,
         only: Option<FilterKey>,
-        budget: &mut EvaluationBudget,
+        budget: &mut SelectorEvalBudget,
     ) -> Option<()> {
         if !self.own.matches(message, budget)? {
             return Some(());

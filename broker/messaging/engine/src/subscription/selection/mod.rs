@@ -23,7 +23,7 @@ use vela_log::transactions::PendingTxnAck;
 use vela_log::{Position, TopicState};
 use vela_selector::JmsMessageFilter;
 
-use self::choice::BatchOwnershipInfo;
+use self::choice::BatchMessageHolders;
 use self::entries::PagedPositionSet;
 use self::excerpts::FilteredBatchTracker;
 use self::judge::FilterEvaluator;
@@ -37,7 +37,7 @@ use super::content::EntryMessageInfo;
 use super::content::{DispatchHashKind, EntryContentKind, content};
 use super::dispatcher::Dispatcher;
 use super::leftovers::DeferredDropQueue;
-use crate::admin::FilterResultCounts;
+use crate::admin::MessageFilterCounts;
 use crate::admin::diagnosis::{WaitDiagnosis, WaitReason, WaitSeverity, WorkQueueProblemKind};
 use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, FilterKey};
@@ -68,7 +68,7 @@ impl FilteredOutAcks {
 
 /// The message filtering state of a subscription that has, or has had, a JMS message selector.
 #[derive(Default)]
-pub(crate) struct SelectorState {
+pub(crate) struct MessageSelectorState {
     judge: FilterEvaluator,
     /// The messages of the entry being dispatched that are neither acknowledged nor pending at a
     /// consumer.
@@ -76,7 +76,7 @@ pub(crate) struct SelectorState {
     /// The messages of the current entry that the chosen consumer gets, if it gets only part of the
     /// batch.
     cut: Option<BatchIndexBitSet>,
-    claims: BatchOwnershipInfo,
+    claims: BatchMessageHolders,
     /// Whether the stored filter results (in `judge`) are those of the entry being dispatched.
     is_judged: bool,
     queue: UnmatchedEntryQueue,
@@ -87,7 +87,7 @@ pub(crate) struct SelectorState {
     retries: MessageRetryCounts,
     /// Filtered-out messages, which the topic acknowledges after the current dispatch pass or ACK.
     rejected: FilteredOutAcks,
-    counts: FilterResultCounts,
+    counts: MessageFilterCounts,
     /// The number of entries delivered unfiltered because the filters could not be evaluated on
     /// them.
     unopened: u64,
@@ -105,9 +105,9 @@ fn sole<'a>(dispatcher: &Dispatcher, consumers: &'a ConsumerSet) -> Option<&'a C
     active(dispatcher).map(|it| &consumers[it])
 }
 
-impl SelectorState {
+impl MessageSelectorState {
     pub(crate) fn new(own: JmsMessageFilter) -> Self {
-        let mut it = SelectorState::default();
+        let mut it = MessageSelectorState::default();
         it.judge.set_own(own);
         it
     }
@@ -178,7 +178,7 @@ impl SelectorState {
         cx: &mut EngineContext,
         data: &[u8],
         messages: &EntryMessageInfo,
-    ) -> FilterResultCounts {
+    ) -> MessageFilterCounts {
         let (all, size) = (messages.count, messages.batch.then_some(messages.count));
         let (mut accepted, mut kept) = (all, all);
         if self.judge.selects()
@@ -194,7 +194,7 @@ impl SelectorState {
                 kept
             };
         }
-        FilterResultCounts {
+        MessageFilterCounts {
             accepted: accepted.into(),
             rejected: (all - kept).into(),
             rescheduled: (kept - accepted).into(),
@@ -323,7 +323,7 @@ impl SelectorState {
         self.passed.clear(leftovers);
     }
 
-    pub(crate) fn counts(&self) -> FilterResultCounts {
+    pub(crate) fn counts(&self) -> MessageFilterCounts {
         self.counts
     }
 

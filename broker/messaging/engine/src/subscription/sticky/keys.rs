@@ -25,7 +25,7 @@ use vela_log::Position;
 
 const FIRST: Position = Position::new(i64::MIN, i64::MIN);
 /// Number of hash slots whose queues of waiting entries are updated immediately when a consumer joins or leaves. The
-/// rest are updated [incrementally](KeyRouter::settle).
+/// rest are updated [incrementally](KeyToConsumerRouter::settle).
 const SETTLED_AT_ONCE: usize = 256;
 /// Maximum number of reassigned hash slot ranges awaiting an incremental update. Beyond this, the queues of waiting
 /// entries of all slots are updated.
@@ -43,7 +43,7 @@ struct PendingHashSlotState {
     unfinished: UnfinishedChunkCount,
     /// The number of entries that had to wait because the hash slot was draining (PIP-379).
     blocked: u32,
-    /// The total number of consumer joins and leaves ([`KeyRouter::changes`]) at the time when the
+    /// The total number of consumer joins and leaves ([`KeyToConsumerRouter::changes`]) at the time when the
     /// holding consumer got its first pending entry of this hash slot, which it then owned.
     held_since: u64,
 }
@@ -54,13 +54,13 @@ struct HashSlotQueueState {
     /// The number of waiting entries, at least 1.
     waiting: u32,
     /// If the hash slot's first waiting entry may be delivered: its consumer and position, as
-    /// listed in `KeyRouter::ready`.
+    /// listed in `KeyToConsumerRouter::ready`.
     ready: Option<(ConsumerIndex, Position)>,
 }
 
 /// The routing decision for an entry that was just read.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum KeyRoutingDecision {
+pub(crate) enum KeySharedDispatchDecision {
     /// The entry may go to this consumer.
     To(ConsumerIndex),
     /// The entry must wait in its hash slot's queue.
@@ -82,9 +82,9 @@ pub(crate) struct DrainingHashStats {
 /// Routes the keys of a Key_Shared subscription to consumers while preserving per-key order.
 ///
 /// There are at most 65,535 hash slots. The caller bounds the number of waiting entries
-/// ([`KeyRouter::waiting`]).
+/// ([`KeyToConsumerRouter::waiting`]).
 #[derive(Debug)]
-pub(crate) struct KeyRouter {
+pub(crate) struct KeyToConsumerRouter {
     selector: StickyKeySelector,
     /// Whether a reassigned hash slot's new owner must wait until the previous consumer has no entry of the slot
     /// pending (draining).
@@ -116,11 +116,11 @@ pub(crate) struct KeyRouter {
     unsettled: Vec<HashSlotRange>,
 }
 
-impl KeyRouter {
+impl KeyToConsumerRouter {
     /// Creates a Key_Shared router without consumers. If `ordered` is set, a reassigned hash slot's
     /// new consumer waits until the previous one has no entry of it pending.
     pub(crate) fn new(selector: StickyKeySelector, ordered: bool) -> Self {
-        KeyRouter {
+        KeyToConsumerRouter {
             selector,
             ordered,
             pending: FxHashMap::default(),
@@ -151,14 +151,14 @@ impl KeyRouter {
         self.selector.check(ranges)
     }
 
-    /// Adds a consumer that was [checked](KeyRouter::check).
+    /// Adds a consumer that was [checked](KeyToConsumerRouter::check).
     pub(crate) fn join(&mut self, member: ConsumerIndex, name: &str, ranges: &[(i32, i32)]) {
         let moved = self.selector.join(member, name, ranges);
         self.note_change();
         self.moved(&moved);
     }
 
-    /// Removes a consumer. Its hash slots drain until its pending entries have been [released](KeyRouter::released).
+    /// Removes a consumer. Its hash slots drain until its pending entries have been [released](KeyToConsumerRouter::released).
     pub(crate) fn leave(&mut self, member: ConsumerIndex) {
         let moved = self.selector.leave(member);
         self.note_change();
@@ -192,12 +192,14 @@ impl KeyRouter {
     }
 
     /// Decides where an entry of this hash slot goes when it is read for the first time.
-    pub(crate) fn route(&self, slot: HashSlot) -> KeyRoutingDecision {
+    pub(crate) fn route(&self, slot: HashSlot) -> KeySharedDispatchDecision {
         if self.lined.contains_key(&slot) {
-            return KeyRoutingDecision::Wait;
+            return KeySharedDispatchDecision::Wait;
         }
-        self.receiver(slot)
-            .map_or(KeyRoutingDecision::Wait, KeyRoutingDecision::To)
+        self.receiver(slot).map_or(
+            KeySharedDispatchDecision::Wait,
+            KeySharedDispatchDecision::To,
+        )
     }
 
     /// The consumer that may receive the next entry of a hash slot, if any.
@@ -317,7 +319,7 @@ impl KeyRouter {
         }
     }
 
-    /// Advances the round robin past the consumer that received the last entry from [`KeyRouter::next`].
+    /// Advances the round robin past the consumer that received the last entry from [`KeyToConsumerRouter::next`].
     pub(crate) fn pass_turn(&mut self) {
         self.turn = self.turn.saturating_add(1);
     }
@@ -382,7 +384,7 @@ impl KeyRouter {
     }
 
     /// Records that an entry is no longer pending at a consumer: it was acknowledged, or is about
-    /// to be [requeued](KeyRouter::wait). Returns `true` if a waiting entry can now be delivered.
+    /// to be [requeued](KeyToConsumerRouter::wait). Returns `true` if a waiting entry can now be delivered.
     pub(crate) fn released(&mut self, member: ConsumerIndex, slot: HashSlot) -> bool {
         if !self.ordered {
             return false;
@@ -523,7 +525,7 @@ impl KeyRouter {
 }
 
 #[cfg(test)]
-impl KeyRouter {
+impl KeyToConsumerRouter {
     /// The consumer to which a hash slot is assigned, whether or not the slot is draining.
     pub(super) fn selector_owner(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         self.selector.owner(slot)

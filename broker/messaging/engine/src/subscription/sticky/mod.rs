@@ -1,7 +1,7 @@
 //! Key_Shared: which consumer owns a key, and which entries may be dispatched without two consumers holding one key.
 //!
 //! A key is hashed to a *slot* ([`hash`], [`key`]). A [`StickyKeySelector`] assigns every slot to at most one consumer, and
-//! reports the slots that move when a consumer joins or leaves. [`KeyRouter`] tracks the holder of each slot and the waiting
+//! reports the slots that move when a consumer joins or leaves. [`KeyToConsumerRouter`] tracks the holder of each slot and the waiting
 //! entries (PIP-379, draining hashes).
 
 mod buckets;
@@ -16,7 +16,7 @@ mod selector;
 pub(crate) use self::fixed::FixedRangeSelector;
 pub(crate) use self::hash::range_slot;
 pub(crate) use self::key::key_hash;
-pub(crate) use self::keys::{DrainingHashStats, KeyRouter, KeyRoutingDecision};
+pub(crate) use self::keys::{DrainingHashStats, KeySharedDispatchDecision, KeyToConsumerRouter};
 pub(crate) use self::selector::{
     HashSlotAssignmentError, HashSlotAssignmentMode, HashSlotAssignmentPolicy, StickyKeySelector,
 };

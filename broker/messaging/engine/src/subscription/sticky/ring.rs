@@ -10,7 +10,7 @@ use crate::murmur::murmur3;
 type HashRingPoint = (HashSlot, u64, ConsumerIndex);
 
 #[derive(Debug)]
-struct RingMemberIdentity {
+struct HashRingConsumerId {
     name: String,
     /// Distinguishes consumers with the same name: the smallest index that was unused when this
     /// consumer joined.
@@ -26,7 +26,7 @@ struct RingMemberIdentity {
 pub(crate) struct ConsistentHashRing {
     points_each: u32,
     points: BTreeSet<HashRingPoint>,
-    members: BTreeMap<ConsumerIndex, RingMemberIdentity>,
+    members: BTreeMap<ConsumerIndex, HashRingConsumerId>,
     indexes: BTreeMap<String, BTreeSet<u32>>,
     arrivals: u64,
 }
@@ -69,7 +69,7 @@ impl ConsistentHashRing {
             .map_or(used.len() as u32, |(_, free)| free);
         used.insert(index);
         self.arrivals += 1;
-        let identity = RingMemberIdentity {
+        let identity = HashRingConsumerId {
             name: name.to_owned(),
             index,
             arrival: self.arrivals,
@@ -163,7 +163,7 @@ impl ConsistentHashRing {
 
 /// A consumer's points on the hash ring: the hashes of `name NUL index NUL number`, as in Pulsar,
 /// so that both brokers give a key to the same consumer.
-fn points(identity: &RingMemberIdentity, count: u32) -> impl Iterator<Item = HashSlot> + use<> {
+fn points(identity: &HashRingConsumerId, count: u32) -> impl Iterator<Item = HashSlot> + use<> {
     let prefix = format!("{}\0{}\0", identity.name, identity.index);
     (0..count).map(move |number| ring_slot(murmur3(format!("{prefix}{number}").as_bytes())))
 }

@@ -1,4 +1,4 @@
-//! Property tests of the hash range selectors and of `KeyRouter`.
+//! Property tests of the hash range selectors and of `KeyToConsumerRouter`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -273,7 +273,7 @@ struct Model {
 }
 
 struct World {
-    keys: KeyRouter,
+    keys: KeyToConsumerRouter,
     model: Model,
     ordered: bool,
 }
@@ -326,7 +326,7 @@ impl World {
             };
             self.model.read = entry;
             match self.keys.route(slot) {
-                KeyRoutingDecision::To(member) if available(member) => {
+                KeySharedDispatchDecision::To(member) if available(member) => {
                     self.send(entry, slot, member)
                 }
                 _ => self.keys.wait(World::position(entry), slot),
@@ -420,7 +420,7 @@ proptest! {
         steps in prop::collection::vec(step(), 1..120),
     ) {
         let mut world = World {
-            keys: KeyRouter::new(selector(kind), ordered),
+            keys: KeyToConsumerRouter::new(selector(kind), ordered),
             model: Model { read: -1, ..Model::default() },
             ordered,
         };
@@ -478,7 +478,7 @@ proptest! {
     }
 }
 
-fn two_keys(keys: &mut KeyRouter) -> (HashSlot, HashSlot) {
+fn two_keys(keys: &mut KeyToConsumerRouter) -> (HashSlot, HashSlot) {
     // Find one slot that moves when consumer 1 joins, and one that stays with consumer 0.
     keys.join(0, "first", &[]);
     let slots: Vec<HashSlot> = (0..50).map(|n| keys.slot(murmur3(&[n]))).collect();
@@ -497,13 +497,13 @@ fn two_keys(keys: &mut KeyRouter) -> (HashSlot, HashSlot) {
 
 #[test]
 fn a_slot_that_moves_drains_first_and_is_told_in_statistics() {
-    let mut keys = KeyRouter::new(selector(0), true);
+    let mut keys = KeyToConsumerRouter::new(selector(0), true);
     let (moves, stays) = two_keys(&mut keys);
     let at = World::position;
     assert!(keys.admit(0, moves, None) && keys.admit(0, moves, None) && keys.admit(0, stays, None));
     keys.join(1, "second", &[]);
-    assert_eq!(keys.route(moves), KeyRoutingDecision::Wait);
-    assert_eq!(keys.route(stays), KeyRoutingDecision::To(0));
+    assert_eq!(keys.route(moves), KeySharedDispatchDecision::Wait);
+    assert_eq!(keys.route(stays), KeySharedDispatchDecision::To(0));
     assert!(
         !keys.admit(1, moves, None),
         "refused at the last moment too"
@@ -529,7 +529,7 @@ fn a_slot_that_moves_drains_first_and_is_told_in_statistics() {
 
 #[test]
 fn a_slot_that_comes_back_to_its_holder_just_goes_on() {
-    let mut keys = KeyRouter::new(selector(0), true);
+    let mut keys = KeyToConsumerRouter::new(selector(0), true);
     let (moves, _) = two_keys(&mut keys);
     assert!(keys.admit(0, moves, None));
     keys.join(1, "second", &[]);
@@ -542,39 +542,39 @@ fn a_slot_that_comes_back_to_its_holder_just_goes_on() {
 
 #[test]
 fn out_of_order_delivery_waits_for_nobody() {
-    let mut keys = KeyRouter::new(selector(0), false);
+    let mut keys = KeyToConsumerRouter::new(selector(0), false);
     let (moves, _) = two_keys(&mut keys);
     assert!(keys.admit(0, moves, None));
     keys.join(1, "second", &[]);
-    assert_eq!(keys.route(moves), KeyRoutingDecision::To(1));
+    assert_eq!(keys.route(moves), KeySharedDispatchDecision::To(1));
     assert!(keys.admit(1, moves, None));
     assert_eq!(keys.draining(), vec![]);
 }
 
 #[test]
 fn a_chunked_message_keeps_its_slot_until_its_last_chunk_is_out() {
-    let mut keys = KeyRouter::new(selector(0), true);
+    let mut keys = KeyToConsumerRouter::new(selector(0), true);
     let (moves, _) = two_keys(&mut keys);
     assert!(keys.admit(0, moves, Some(Chunk::half(true))));
     keys.join(1, "second", &[]);
     assert_eq!(
         keys.route(moves),
-        KeyRoutingDecision::To(0),
+        KeySharedDispatchDecision::To(0),
         "only 0 can put it together"
     );
     keys.wait(World::position(2), moves);
     assert_eq!(keys.next(|_| true), Some((World::position(2), moves, 0)));
     keys.take(World::position(2));
     assert!(keys.admit(0, moves, Some(Chunk::half(false))));
-    assert_eq!(keys.route(moves), KeyRoutingDecision::Wait);
+    assert_eq!(keys.route(moves), KeySharedDispatchDecision::Wait);
     keys.released(0, moves);
     keys.released(0, moves);
-    assert_eq!(keys.route(moves), KeyRoutingDecision::To(1));
+    assert_eq!(keys.route(moves), KeySharedDispatchDecision::To(1));
 }
 
 #[test]
 fn what_lies_behind_the_mark_delete_position_waits_no_longer() {
-    let mut keys = KeyRouter::new(selector(2), true);
+    let mut keys = KeyToConsumerRouter::new(selector(2), true);
     keys.join(0, "", &[(0, 99)]);
     for entry in 0..6 {
         // Entries wait in two slots, one of which has no owner.
@@ -588,7 +588,7 @@ fn what_lies_behind_the_mark_delete_position_waits_no_longer() {
 
 #[test]
 fn consumers_take_turns() {
-    let mut keys = KeyRouter::new(selector(2), true);
+    let mut keys = KeyToConsumerRouter::new(selector(2), true);
     for member in 0..3 {
         keys.join(member, "", &range_of(member));
     }
@@ -616,7 +616,7 @@ fn consumers_take_turns() {
 #[test]
 fn without_order_a_slot_stays_until_the_last_chunk_or_until_its_holder_leaves() {
     for leaves in [false, true] {
-        let mut keys = KeyRouter::new(selector(0), false);
+        let mut keys = KeyToConsumerRouter::new(selector(0), false);
         let (moves, _) = two_keys(&mut keys);
         assert!(keys.admit(0, moves, Some(Chunk::half(true))));
         keys.join(1, "second", &[]);

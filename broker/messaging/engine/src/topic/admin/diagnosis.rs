@@ -9,14 +9,14 @@ use vela_log::idle::IdleTopic;
 use super::keepers;
 use crate::admin::BacklogQuotaKind;
 use crate::admin::diagnosis::{
-    DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, LimitSource, LimitUnit, LimitUsage,
+    DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, LimitConfigLevel, LimitUnit, LimitUsage,
     ReplicatorWaitReason, STOPPED_MS, ScalableTopicWaitReason, WaitDiagnosis, WaitReason,
     WaitSeverity, WorkQueueProblemKind, without_segment,
 };
 use crate::authorization::Operation;
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
-use crate::limits::{CoreLimits, nanos};
+use crate::limits::{PerCoreLimiters, nanos};
 use crate::message::ClientRef;
 use crate::name::TopicName;
 use crate::subscription::Subscription;
@@ -37,7 +37,7 @@ const EXPIRED_EARLY_MS: u64 = 86_400_000;
 /// Collects one page of diagnostic findings.
 pub(crate) struct DiagnosisPage<'a> {
     pub(crate) cx: &'a EngineContext,
-    pub(crate) limits: &'a CoreLimits,
+    pub(crate) limits: &'a PerCoreLimiters,
     pub(crate) query: &'a DiagnosisQuery,
     pub(crate) now: Now,
     pub(crate) examined: usize,
@@ -470,15 +470,15 @@ impl<'a> DiagnosisPage<'a> {
         wait.usage = usage;
     }
 
-    fn rate_origin(&self, topic: &Topic) -> LimitSource {
+    fn rate_origin(&self, topic: &Topic) -> LimitConfigLevel {
         let own = self.cx.metadata.topic_policy(&topic.name);
         let namespace = self.cx.metadata.namespace(topic.name.namespace());
         if own.is_some_and(|policy| policy.set.publish_rate.is_some()) {
-            LimitSource::Topic
+            LimitConfigLevel::Topic
         } else if namespace.is_some_and(|policy| policy.set.publish_rate.is_some()) {
-            LimitSource::Namespace
+            LimitConfigLevel::Namespace
         } else {
-            LimitSource::Setting
+            LimitConfigLevel::Setting
         }
     }
 

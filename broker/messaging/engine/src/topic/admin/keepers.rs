@@ -3,7 +3,7 @@
 use vela_log::summary::{IdleTopicSummary, backlog_size};
 use vela_log::{CursorRole, Position};
 
-use crate::admin::diagnosis::{RetentionReason, WaitReason};
+use crate::admin::diagnosis::{DeletionBlockedReason, WaitReason};
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
 use crate::name::TopicName;
@@ -47,17 +47,17 @@ pub(super) fn of(
         None => !retention::is_subscribed(topic),
     };
     let keeper = if view > bytes {
-        RetentionReason::View
+        DeletionBlockedReason::View
     } else if is_most(after(topic.last_readable()))
         && let Some(WaitReason::OpenTransaction(txn)) =
             report::topic_wait(topic, now).map(|it| it.cause)
     {
-        RetentionReason::Transaction(txn)
+        DeletionBlockedReason::Transaction(txn)
     } else if let Some(sub) = reader.filter(|_| reader_counts && !is_retained).or(holder) {
         of_subscription(sub)
     } else {
         let open = ledgers.current().map_or(0, |it| it.kept_bytes());
-        of_unneeded(UnneededEntryReasons {
+        of_unneeded(EntryRetentionReasons {
             is_retained,
             in_grace: topic.in_grace && cx.metadata.in_grace(),
             is_unclaimed: !retention::is_subscribed(topic) && !is_most(open),
@@ -71,10 +71,10 @@ pub(super) fn of(
 pub(super) fn of_idle(name: &TopicName, it: &IdleTopicSummary, cx: &EngineContext) -> WaitReason {
     let is_most = |part: u64| part > it.bytes / 2;
     let keeper = match is_most(it.held_bytes) {
-        _ if is_most(it.uncompacted_bytes) => RetentionReason::Compaction,
-        true if it.is_behind => RetentionReason::Replicator(None),
-        true => RetentionReason::Subscription(None),
-        false => of_unneeded(UnneededEntryReasons {
+        _ if is_most(it.uncompacted_bytes) => DeletionBlockedReason::Compaction,
+        true if it.is_behind => DeletionBlockedReason::Replicator(None),
+        true => DeletionBlockedReason::Subscription(None),
+        false => of_unneeded(EntryRetentionReasons {
             is_retained: retention::applied(cx, name).keeps(0, 0),
             in_grace: cx.metadata.in_grace(),
             is_unclaimed: it.cursors == 0 && !is_most(it.newest_bytes),
@@ -108,22 +108,24 @@ fn purged_bytes(
     })
 }
 
-fn of_subscription(sub: &Subscription) -> RetentionReason {
+fn of_subscription(sub: &Subscription) -> DeletionBlockedReason {
     let name = sub.name.clone();
     match sub.role {
         CursorRole::Replicator => {
-            RetentionReason::Replicator(sub.replicates_to().map(str::to_owned))
+            DeletionBlockedReason::Replicator(sub.replicates_to().map(str::to_owned))
         }
-        CursorRole::Reader => RetentionReason::Reader(name),
-        CursorRole::Compaction => RetentionReason::Compaction,
-        CursorRole::Durable if sub.delayed.next_time().is_some() => RetentionReason::Delayed(name),
-        CursorRole::Durable => RetentionReason::Subscription(Some(name)),
+        CursorRole::Reader => DeletionBlockedReason::Reader(name),
+        CursorRole::Compaction => DeletionBlockedReason::Compaction,
+        CursorRole::Durable if sub.delayed.next_time().is_some() => {
+            DeletionBlockedReason::Delayed(name)
+        }
+        CursorRole::Durable => DeletionBlockedReason::Subscription(Some(name)),
     }
 }
 
 /// The possible reasons why entries that no client needs are still stored.
 #[derive(Copy, Clone)]
-struct UnneededEntryReasons {
+struct EntryRetentionReasons {
     is_retained: bool,
     in_grace: bool,
     /// Whether most entries are in closed ledgers and the topic has no durable subscription.
@@ -131,12 +133,12 @@ struct UnneededEntryReasons {
     is_terminated: bool,
 }
 
-fn of_unneeded(it: UnneededEntryReasons) -> RetentionReason {
+fn of_unneeded(it: EntryRetentionReasons) -> DeletionBlockedReason {
     match () {
-        () if it.is_retained => RetentionReason::Retention,
-        () if it.in_grace => RetentionReason::Grace,
-        () if it.is_unclaimed => RetentionReason::FirstSubscriber,
-        () if it.is_terminated => RetentionReason::Termination,
-        () => RetentionReason::Ledger,
+        () if it.is_retained => DeletionBlockedReason::Retention,
+        () if it.in_grace => DeletionBlockedReason::Grace,
+        () if it.is_unclaimed => DeletionBlockedReason::FirstSubscriber,
+        () if it.is_terminated => DeletionBlockedReason::Termination,
+        () => DeletionBlockedReason::Ledger,
     }
 }

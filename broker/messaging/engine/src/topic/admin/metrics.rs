@@ -6,7 +6,8 @@ use std::ops::Bound;
 use vela_log::{LogEntryReadResult, Position, SequentialReadHint, TopicState};
 
 use crate::admin::{
-    ClientMetrics, MetricValues, ReplicatorStats, SubscriptionMetrics, TopicMetrics, TrafficTotals,
+    MetricValues, ProducerConsumerMetrics, ReplicatorStats, SubscriptionMetrics, TopicMetrics,
+    TrafficTotals,
 };
 use crate::commit::CommitLog;
 use crate::keys::{SubscriptionKey, TopicKey};
@@ -128,7 +129,7 @@ pub(crate) fn of_topic(
             budget.take(topic.producers.len());
             let producers = topic.producers.values_mut();
             let producers = producers.filter(|producer| producer.open.replicator.is_none());
-            let producers = producers.map(|producer| ClientMetrics {
+            let producers = producers.map(|producer| ProducerConsumerMetrics {
                 name: producer.name.clone(),
                 id: producer.client.id,
                 values: MetricValues {
@@ -270,7 +271,7 @@ fn of_subscription(
         let each = of_consumer(consumer, unacked, now);
         metrics.add(&each);
         if budget.clients {
-            consumers.push(ClientMetrics {
+            consumers.push(ProducerConsumerMetrics {
                 name: consumer.name.clone(),
                 id: consumer.client.id,
                 values: each,

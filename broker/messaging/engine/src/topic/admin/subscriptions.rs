@@ -8,7 +8,7 @@ use crate::cost;
 use crate::keys::SubscriptionKey;
 use crate::subscription::content::stored_messages;
 use crate::subscription::{Subscription, roles};
-use crate::topic::consume::cursor::{self, DisconnectReason};
+use crate::topic::consume::cursor::{self, ConsumerDisconnectReason};
 use crate::topic::consume::selectors;
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::reads::{
@@ -233,7 +233,7 @@ fn delete(
         };
         return cx.engine.answer(responder, answer);
     }
-    topic.disconnect_consumers(cx, key, None, DisconnectReason::End);
+    topic.disconnect_consumers(cx, key, None, ConsumerDisconnectReason::End);
     topic.delete_subscription(cx, key);
     topic.answer_after_commit(cx, responder, AdminResponse::Done);
 }
@@ -363,7 +363,7 @@ pub(crate) fn reset(
     if std::mem::replace(&mut topic.subs[key].resetting, true) {
         return cx.engine.answer(responder, busy(name));
     }
-    topic.disconnect_consumers(cx, key, None, DisconnectReason::Seek);
+    topic.disconnect_consumers(cx, key, None, ConsumerDisconnectReason::Seek);
     crate::topic::replication::target::reset(topic, cx, key, to);
     cursor::finish_seek(topic, cx, key, to, ack_set);
     topic.answer_after_commit(cx, responder, AdminResponse::Done);

@@ -12,7 +12,7 @@ use crate::compaction::{
     delete_companion,
 };
 use crate::context::EngineContext;
-use crate::lapses::DegradationReason;
+use crate::lapses::DroppedGuaranteeReason;
 use crate::time::Now;
 use crate::topic::consume::cursor;
 use crate::topic::{Topic, TopicContext};
@@ -143,7 +143,7 @@ fn run_pass(
         let subject = format_args!("{batches} batches of {}", topic.name);
         cx.counters
             .lapses
-            .report(DegradationReason::CompactionBatches, subject, now);
+            .report(DroppedGuaranteeReason::CompactionBatches, subject, now);
     }
     // A crash may cut the log after any record, so the new compacted view is stored before the old
     // one or any ledger is deleted.

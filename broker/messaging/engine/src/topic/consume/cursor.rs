@@ -10,14 +10,14 @@ use crate::message::SeekTarget;
 use crate::subscription::ack::MAX_WORDS;
 use crate::subscription::selection::ordered_ids;
 use crate::subscription::{Subscription, roles};
-use crate::topic::commands::ConsumerRequest;
+use crate::topic::commands::ConsumerAndRequestId;
 use crate::topic::reads::{self, TimeSearchPurpose};
 use crate::topic::replication::{FOREIGN_ID, is_foreign};
 use crate::topic::{Topic, TopicContext, discards, replicated_subscriptions};
 
 /// Why the broker closes consumers.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum DisconnectReason {
+pub(crate) enum ConsumerDisconnectReason {
     /// The cursor is moved, and the consumers reconnect. Inactive consumers of a Failover
     /// subscription stay connected.
     Seek,
@@ -32,7 +32,7 @@ pub(crate) enum DisconnectReason {
 pub(crate) fn seek(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    request: ConsumerRequest,
+    request: ConsumerAndRequestId,
     consumer: ConsumerKey,
     target: SeekTarget,
 ) {
@@ -77,7 +77,7 @@ pub(crate) fn seek(
 pub(crate) fn seek_unmapped(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    request: ConsumerRequest,
+    request: ConsumerAndRequestId,
     consumer: ConsumerKey,
     id: Position,
 ) {
@@ -100,7 +100,7 @@ pub(crate) fn seek_unmapped(
 pub(crate) fn seek_stored(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    request: ConsumerRequest,
+    request: ConsumerAndRequestId,
     target: SeekTarget,
 ) {
     if !topic.is_persistent() {
@@ -120,7 +120,7 @@ pub(crate) fn seek_stored(
         return request.fail(cx.engine, ServerError::UnknownError, text);
     }
     topic.subs[request.sub].begin_seek(request.client);
-    topic.disconnect_consumers(cx, request.sub, None, DisconnectReason::Seek);
+    topic.disconnect_consumers(cx, request.sub, None, ConsumerDisconnectReason::Seek);
     match target {
         SeekTarget::Position(position, ack_set) => {
             let to = before(topic, position);
@@ -285,7 +285,7 @@ pub(crate) fn counting_expired(
 
 /// Moves a cursor forward. Its consumers are closed and reconnect, since messages that they hold may be acknowledged.
 fn move_forward(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey, to: Position) {
-    topic.disconnect_consumers(cx, key, None, DisconnectReason::Seek);
+    topic.disconnect_consumers(cx, key, None, ConsumerDisconnectReason::Seek);
     replicated_subscriptions::skipping(topic, cx, key, to);
     discards::from_backlog(topic, cx, key, Discard::Skipped, |topic, cx| {
         let (subs, mut log) = topic.subscriptions(cx.commits);

@@ -4,13 +4,13 @@ use vela_base::invariant::subtract;
 use vela_log::Position;
 use vela_proto::ServerError;
 
-use super::cursor::DisconnectReason;
+use super::cursor::ConsumerDisconnectReason;
 use crate::discards::Discard;
 use crate::keys::{ConsumerKey, SubscriptionKey, TopicKey};
-use crate::limits::CoreLimits;
+use crate::limits::PerCoreLimiters;
 use crate::message::{AckedId, StaticServerError};
 use crate::metadata::MessageAndByteRate;
-use crate::output_pool::OutputConsumerKey;
+use crate::output_pool::PerCoreConsumerKey;
 use crate::subscription::content::stored_batch_size;
 use crate::subscription::delayed::{self, DelayedDeliveryRule};
 use crate::subscription::{Subscription, TopicLogView, memory, recall, redeliveries, roles};
@@ -29,7 +29,7 @@ fn set_delay_timer(
     (topic, key): (TopicKey, SubscriptionKey),
     at: Option<u64>,
     timers: &mut ShardTimerQueue,
-    limits: &mut CoreLimits,
+    limits: &mut PerCoreLimiters,
 ) {
     let before = sub.delayed.replace_timer(at);
     if before == at {
@@ -59,7 +59,7 @@ fn plan_delayed(
     rule: &DelayedDeliveryRule,
     now: Now,
     timers: &mut ShardTimerQueue,
-    limits: &mut CoreLimits,
+    limits: &mut PerCoreLimiters,
 ) {
     let deadline = sub.delayed.deadline(rule, now);
     set_delay_timer(sub, key, deadline, timers, limits);
@@ -241,7 +241,7 @@ impl Topic {
 
     /// Resumes dispatch to a consumer for which memory has become available in the pool for
     /// unwritten output. The consumer may have left meanwhile. Only its subscription is dispatched.
-    pub(crate) fn resume_consumer(&mut self, cx: &mut TopicContext<'_>, who: OutputConsumerKey) {
+    pub(crate) fn resume_consumer(&mut self, cx: &mut TopicContext<'_>, who: PerCoreConsumerKey) {
         let (_, key, consumer) = who;
         if let Some(sub) = self.subs.find_mut(key)
             && sub.consumers.find(consumer).is_some()
@@ -313,7 +313,7 @@ impl Topic {
         if cumulative && ids.iter().any(|id| is_foreign(self, id.position)) {
             crate::topic::replication::report_foreign(self, cx, &self.subs[key].name);
             // Until it reconnects, the client would drop all messages with lower ids as duplicates.
-            self.disconnect_consumers(cx, key, None, DisconnectReason::Seek);
+            self.disconnect_consumers(cx, key, None, ConsumerDisconnectReason::Seek);
             return Some((ServerError::UnknownError, FOREIGN_ID));
         }
         let consumption = match self.replicated_subscriptions {

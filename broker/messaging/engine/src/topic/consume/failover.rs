@@ -5,7 +5,7 @@
 //! ACTIVE_CONSUMER_CHANGE. A change during that delay shares its deadline. The first consumer waits as well.
 
 use crate::keys::SubscriptionKey;
-use crate::message::{ClientEvent, ClientRef};
+use crate::message::{ClientRef, ProducerConsumerEvent};
 use crate::subscription::single::ConsumerElectionResult;
 use crate::timers::TopicTimerAction;
 use crate::topic::{Topic, TopicContext};
@@ -28,9 +28,10 @@ pub(super) fn elect(
     };
     let pending = single.takeover_at();
     match (single.elect(topic.name.partition(), settings), newcomer) {
-        (ConsumerElectionResult::Same, Some(client)) => cx
-            .engine
-            .notify_client(client, ClientEvent::ActiveConsumerChange { active: false }),
+        (ConsumerElectionResult::Same, Some(client)) => cx.engine.notify_client(
+            client,
+            ProducerConsumerEvent::ActiveConsumerChange { active: false },
+        ),
         (ConsumerElectionResult::Same, None) => {}
         (ConsumerElectionResult::Changed, _) => {
             let at = pending.unwrap_or_else(|| cx.now.ms.saturating_add(delay));
@@ -70,7 +71,7 @@ pub(crate) fn activate(
         let active = Some(key) == elected;
         cx.engine.notify_client(
             consumer.client,
-            ClientEvent::ActiveConsumerChange { active },
+            ProducerConsumerEvent::ActiveConsumerChange { active },
         );
     }
     topic.mark_dirty(cx.dirty);

@@ -11,10 +11,10 @@ use vela_base::invariant::{broken, subtract};
 use vela_log::{CursorId, CursorRole, LogRecord, Position};
 use vela_proto::ServerError;
 
-use self::cursor::DisconnectReason;
+use self::cursor::ConsumerDisconnectReason;
 use self::policies::check_consumer_policies;
-use super::clients::{ClientOpenError, ClientOpenRequest, TopicClientRole};
-use super::commands::ConsumerRequest;
+use super::clients::{ProducerOrConsumerHandle, TopicAttachError, TopicAttachRequest};
+use super::commands::ConsumerAndRequestId;
 use super::footprint::MemoryUsageByKind;
 use super::produce::terminate;
 use super::replication::{is_foreign, reading};
@@ -22,7 +22,7 @@ use super::{Topic, TopicContext, compaction, discards, reads, replicated_subscri
 use crate::context::EngineContext;
 use crate::discards::Discard;
 use crate::keys::{ConsumerKey, SubscriptionKey};
-use crate::message::{ClientEvent, ClientRef, ClientSchemaCheckState, OpenConsumer, SubType};
+use crate::message::{ClientRef, OpenConsumer, ProducerConsumerEvent, SchemaCheckState, SubType};
 use crate::schema::request::SchemaQuery;
 use crate::subscription::delayed::bookmark;
 use crate::subscription::dispatcher::Dispatcher;
@@ -35,7 +35,7 @@ use crate::timers::TopicTimerAction;
 pub(crate) fn new_dispatcher(
     cx: &EngineContext,
     open: &OpenConsumer,
-) -> Result<Dispatcher, ClientOpenError> {
+) -> Result<Dispatcher, TopicAttachError> {
     if open.sub_type == SubType::KeyShared && !cx.settings.subscription_key_shared_enable {
         let text = "Key_Shared subscriptions are disabled: subscriptionKeySharedEnable is false";
         return Err((ServerError::NotAllowedError, text.into()));
@@ -54,7 +54,7 @@ fn parts_of(
     topic: &Topic,
     cx: &TopicContext<'_>,
     open: &OpenConsumer,
-) -> Result<(Dispatcher, SubscribeFilters), ClientOpenError> {
+) -> Result<(Dispatcher, SubscribeFilters), TopicAttachError> {
     let dispatcher = new_dispatcher(cx.engine, open)?;
 
     Ok((dispatcher, selectors::admit(topic, cx, open)?))
@@ -63,7 +63,7 @@ fn parts_of(
 /// Notifies a consumer's session that the consumer was closed without a CLOSE_CONSUMER from the
 /// client.
 fn notify_closed(cx: &mut EngineContext, client: ClientRef, by_broker: bool) {
-    let closed = ClientEvent::ConsumerClosed {
+    let closed = ProducerConsumerEvent::ConsumerClosed {
         request_id: None,
         by_broker,
     };
@@ -83,7 +83,7 @@ impl Topic {
         mut open: Box<OpenConsumer>,
     ) {
         let refuse = |cx: &mut TopicContext<'_>, open, error| {
-            let opening = ClientOpenRequest::Consumer(open);
+            let opening = TopicAttachRequest::Consumer(open);
             cx.clients.refuse(cx.engine, client, &opening, error);
         };
         let checked = match open.is_pump {
@@ -95,7 +95,7 @@ impl Topic {
             Err(error) => return refuse(cx, open, error),
         };
         if let Some(query) = self.schema_query(&mut open) {
-            let opening = ClientOpenRequest::Consumer(open);
+            let opening = TopicAttachRequest::Consumer(open);
             return cx.clients.await_schema(
                 cx.engine,
                 client,
@@ -113,7 +113,7 @@ impl Topic {
         match open.durable.then(|| segment::register(self, cx, &wanted)) {
             None | Some(Ok(None)) => {}
             Some(Ok(Some(error))) => {
-                let opening = ClientOpenRequest::Consumer(open);
+                let opening = TopicAttachRequest::Consumer(open);
                 return (cx.clients).await_metadata(cx.timers, cx.now, client, opening, error);
             }
             Some(Err(error)) => return refuse(cx, open, error),
@@ -133,7 +133,7 @@ impl Topic {
             }
             ConsumerAdmissionResult::Refused(error, text) => refuse(cx, open, (error, text)),
             ConsumerAdmissionResult::Unless(holder, error, text) => {
-                let (opening, error) = (ClientOpenRequest::Consumer(open), (error, text));
+                let (opening, error) = (TopicAttachRequest::Consumer(open), (error, text));
                 cx.clients
                     .await_probe(cx.engine, client, opening, holder, error);
             }
@@ -166,8 +166,11 @@ impl Topic {
         if crate::subscription::recall::is_in_progress(sub) || !sub.delayed.is_empty() {
             self.mark_dirty(cx.dirty);
         }
-        cx.clients
-            .insert(client, self.key, TopicClientRole::Consumer(key, consumer));
+        cx.clients.insert(
+            client,
+            self.key,
+            ProducerOrConsumerHandle::Consumer(key, consumer),
+        );
         cx.clients.pumps += usize::from(open.is_pump);
         if self.subs[key].selection.is_some() {
             self.charge_subscription(cx, key);
@@ -183,14 +186,18 @@ impl Topic {
                 .wall_ms
                 .saturating_sub(open.rollback_seconds.saturating_mul(1000));
             self.subs[key].begin_seek(client);
-            let request = ConsumerRequest {
+            let request = ConsumerAndRequestId {
                 client,
                 sub: key,
                 id: request_id,
             };
             reads::find_time(self, cx, since, reads::TimeSearchPurpose::Rollback(request));
         } else {
-            self.notify_after_commit(cx, client, ClientEvent::ConsumerOpened { request_id });
+            self.notify_after_commit(
+                cx,
+                client,
+                ProducerConsumerEvent::ConsumerOpened { request_id },
+            );
         }
         self.resume_commands(cx, client);
     }
@@ -211,8 +218,8 @@ impl Topic {
 
     /// Returns the schema registry query needed to admit a consumer, if any.
     fn schema_query(&self, open: &mut OpenConsumer) -> Option<SchemaQuery> {
-        let schema = match std::mem::replace(&mut open.schema, ClientSchemaCheckState::Absent) {
-            ClientSchemaCheckState::Given(schema) => schema,
+        let schema = match std::mem::replace(&mut open.schema, SchemaCheckState::Absent) {
+            SchemaCheckState::Given(schema) => schema,
             decided => {
                 open.schema = decided;
                 return None;
@@ -409,7 +416,7 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         key: SubscriptionKey,
         except: Option<ClientRef>,
-        why: DisconnectReason,
+        why: ConsumerDisconnectReason,
     ) {
         let Some(sub) = self.subs.find(key) else {
             return;
@@ -418,14 +425,14 @@ impl Topic {
             .consumers
             .iter()
             .filter(|(consumer, _)| {
-                why != DisconnectReason::Seek || sub.dispatcher.is_active(*consumer)
+                why != ConsumerDisconnectReason::Seek || sub.dispatcher.is_active(*consumer)
             })
             .map(|(key, consumer)| (key, consumer.client))
             .filter(|(_, client)| except.is_none_or(|kept| kept.key() != client.key()))
             .collect();
         for (consumer, client) in closed {
             notify_closed(cx.engine, client, true);
-            self.remove_consumer(cx, key, consumer, why != DisconnectReason::End);
+            self.remove_consumer(cx, key, consumer, why != ConsumerDisconnectReason::End);
         }
     }
 
@@ -433,7 +440,7 @@ impl Topic {
     pub(super) fn unsubscribe(
         &mut self,
         cx: &mut TopicContext<'_>,
-        request: ConsumerRequest,
+        request: ConsumerAndRequestId,
         consumer: ConsumerKey,
         force: bool,
     ) {
@@ -449,7 +456,7 @@ impl Topic {
         if let Some(text) = segment::deletion_refusal(self, cx.engine, name) {
             return request.fail(cx.engine, ServerError::NotAllowedError, text);
         }
-        self.disconnect_consumers(cx, key, Some(client), DisconnectReason::End);
+        self.disconnect_consumers(cx, key, Some(client), ConsumerDisconnectReason::End);
         self.remove_consumer(cx, key, consumer, false);
         self.delete_subscription(cx, key);
         notify_closed(cx.engine, client, false);

@@ -2,7 +2,7 @@
 
 use vela_proto::ServerError;
 
-use super::super::clients::{ClientOpenError, host};
+use super::super::clients::{TopicAttachError, host};
 use super::super::footprint::MemoryUsageByKind;
 use super::super::{Topic, TopicContext, segment};
 use super::is_reached;
@@ -14,7 +14,7 @@ pub(super) fn check_consumer_policies(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     open: &OpenConsumer,
-) -> Result<(), ClientOpenError> {
+) -> Result<(), TopicAttachError> {
     if let Some(text) = topic.deletion_refusal() {
         return Err((ServerError::ServiceNotReady, text));
     }

@@ -14,7 +14,7 @@ use crate::subscription::consumers::Consumer;
 use crate::subscription::selection::admission::{self, SubscribeFilters};
 use crate::subscription::selection::{FilteredOutAcks, finished_consumer};
 use crate::subscription::{properties, roles};
-use crate::topic::clients::ClientOpenError;
+use crate::topic::clients::TopicAttachError;
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::replicated_subscriptions::{CursorAckSnapshot, is_replicated};
 use crate::topic::{Topic, TopicContext, discards};
@@ -23,7 +23,7 @@ pub(super) fn admit(
     topic: &Topic,
     cx: &TopicContext<'_>,
     open: &OpenConsumer,
-) -> Result<SubscribeFilters, ClientOpenError> {
+) -> Result<SubscribeFilters, TopicAttachError> {
     let sub = topic
         .sub_names
         .get(&open.subscription)
@@ -55,7 +55,7 @@ pub(super) fn adopt(
     key: SubscriptionKey,
     open: &OpenConsumer,
     filters: SubscribeFilters,
-) -> Result<SubscribeFilters, ClientOpenError> {
+) -> Result<SubscribeFilters, TopicAttachError> {
     if JmsMessageFilter::read(&open.properties, cx.engine.settings.selectors_enabled)
         .is_ok_and(|it| it.selects())
         && !open.read_compacted

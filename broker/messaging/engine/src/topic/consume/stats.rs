@@ -6,14 +6,14 @@ use vela_proto::{self as proto, BaseCommand, base_command::Type};
 
 use crate::keys::ConsumerKey;
 use crate::reply;
-use crate::topic::commands::ConsumerRequest;
+use crate::topic::commands::ConsumerAndRequestId;
 use crate::topic::{Topic, TopicContext};
 
 /// Responds with the statistics of the requesting consumer.
 pub(crate) fn answer(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    request: ConsumerRequest,
+    request: ConsumerAndRequestId,
     consumer: ConsumerKey,
 ) {
     let backlog = super::cursor::backlog(topic, request.sub);

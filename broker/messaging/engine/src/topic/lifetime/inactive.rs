@@ -11,7 +11,7 @@
 //! **Durable subscriptions** (`subscriptionExpirationTimeMinutes`, the policy `subscriptionExpirationTime`) are deleted
 //! whatever their backlog. Their time counts from when the last consumer left, or from their creation.
 
-use super::{TopicCheckOutcome, retention};
+use super::{PeriodicTopicCheckOutcome, retention};
 use crate::context::EngineContext;
 use crate::name::{TopicDomain, TopicName};
 use crate::subscription::{Subscription, roles};
@@ -83,7 +83,10 @@ fn is_unused(topic: &Topic, caught_up: bool) -> bool {
 }
 
 /// Decides whether a topic has been unused for long enough.
-pub(super) fn check_topic(topic: &mut Topic, cx: &mut TopicContext<'_>) -> TopicCheckOutcome {
+pub(super) fn check_topic(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+) -> PeriodicTopicCheckOutcome {
     let rule = rule(
         cx.engine,
         &topic.name,
@@ -91,13 +94,13 @@ pub(super) fn check_topic(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Topic
     );
     let Some((after, _)) = rule.filter(|(_, caught_up)| is_unused(topic, *caught_up)) else {
         topic.unused_since = None;
-        return TopicCheckOutcome::Keep;
+        return PeriodicTopicCheckOutcome::Keep;
     };
     let since = *topic.unused_since.get_or_insert(cx.now.ms);
     match cx.engine.settings.broker_close_inactive_topics_enabled {
-        _ if cx.now.ms.saturating_sub(since) < after => TopicCheckOutcome::Keep,
-        true => TopicCheckOutcome::Close,
-        false => TopicCheckOutcome::Delete,
+        _ if cx.now.ms.saturating_sub(since) < after => PeriodicTopicCheckOutcome::Keep,
+        true => PeriodicTopicCheckOutcome::Close,
+        false => PeriodicTopicCheckOutcome::Delete,
     }
 }
 

@@ -11,7 +11,7 @@ pub(crate) mod retention;
 
 use super::{Topic, TopicContext, compaction};
 use crate::context::EngineContext;
-use crate::limits::CoreLimits;
+use crate::limits::PerCoreLimiters;
 use crate::timers::PeriodicCheckKind;
 
 /// Maximum number of concurrent searches for old entries per core, for each of TTL and backlog
@@ -22,7 +22,7 @@ const MAX_DELETIONS: usize = 64;
 
 /// The action that the shard must take on a topic after a periodic check.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum TopicCheckOutcome {
+pub(crate) enum PeriodicTopicCheckOutcome {
     Keep,
     Delete,
     /// The topic is removed from memory, but its policies are kept.
@@ -63,7 +63,7 @@ pub(crate) fn interval(check: PeriodicCheckKind, cx: &EngineContext) -> Option<u
 
 /// Returns how many milliseconds a periodic check must pause, if at all, because the core already
 /// runs the maximum number of searches or deletions for it.
-pub(crate) fn pause(check: PeriodicCheckKind, limits: &CoreLimits) -> Option<u64> {
+pub(crate) fn pause(check: PeriodicCheckKind, limits: &PerCoreLimiters) -> Option<u64> {
     match check {
         PeriodicCheckKind::MessageExpiry => {
             (limits.expiry_searches.running() >= MAX_SEARCHES).then_some(10)
@@ -85,9 +85,9 @@ pub(crate) fn check(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     check: PeriodicCheckKind,
-) -> TopicCheckOutcome {
+) -> PeriodicTopicCheckOutcome {
     if topic.deleting {
-        return TopicCheckOutcome::Keep;
+        return PeriodicTopicCheckOutcome::Keep;
     }
     topic.ensure_policies(cx);
     // Apply the current policies first, so that an outdated policy deletes nothing while a change
@@ -105,5 +105,5 @@ pub(crate) fn check(
         PeriodicCheckKind::BacklogQuota => quota::begin_check(topic, cx),
         PeriodicCheckKind::SubscriptionExpiry => inactive::expire_subscriptions(topic, cx),
     }
-    TopicCheckOutcome::Keep
+    PeriodicTopicCheckOutcome::Keep
 }

@@ -10,17 +10,17 @@ use vela_config::QuotaPolicy;
 use vela_log::Position;
 use vela_proto::ServerError;
 
-use super::backlog_size::{BacklogPrefixInfo, bytes_after, keeping, may_reach, measure_head};
+use super::backlog_size::{BacklogHeadEntries, bytes_after, keeping, may_reach, measure_head};
 use crate::admin::{BacklogQuotaKind, BacklogQuotaStats, QuotaExceeded};
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
 use crate::discards::Discard;
-use crate::limits::JobGuard;
+use crate::limits::RunningJobGuard;
 use crate::message::ReplicatorDedupMode;
 use crate::metadata::BacklogQuotaLimits;
 use crate::subscription::{Subscription, roles};
 use crate::time::Now;
-use crate::topic::clients::ClientOpenError;
+use crate::topic::clients::TopicAttachError;
 use crate::topic::consume::cursor;
 use crate::topic::produce::access;
 use crate::topic::produce::closing::{self, ProducerCloseReason};
@@ -33,7 +33,7 @@ pub(crate) struct TopicBacklogQuotaState {
     quotas: BacklogQuotaLimits,
     /// The exact size of the backlog's first entries, if the in-memory entry index is too coarse
     /// for the size quota.
-    head: Option<BacklogPrefixInfo>,
+    head: Option<BacklogHeadEntries>,
     /// The last entry that the latest search by age found older than the time quota allows. The
     /// quota is exceeded until this entry is acknowledged.
     overdue: Option<Position>,
@@ -50,7 +50,7 @@ pub(crate) struct TopicBacklogQuotaState {
 }
 
 /// Builds the error that a producer gets for an exceeded backlog quota.
-fn refusal(topic: &Topic, exceeded: &QuotaExceeded) -> ClientOpenError {
+fn refusal(topic: &Topic, exceeded: &QuotaExceeded) -> TopicAttachError {
     let error = match exceeded.policy {
         QuotaPolicy::Exception => ServerError::ProducerBlockedQuotaExceededException,
         QuotaPolicy::Hold | QuotaPolicy::Evict => ServerError::ProducerBlockedQuotaExceededError,
@@ -132,7 +132,7 @@ fn exceeded_quota(topic: &Topic, now: Now) -> Option<QuotaExceeded> {
 
 /// Returns the error with which the backlog quota rejects producers, if it does. Logs when
 /// rejection starts and stops.
-fn quota_refusal(topic: &mut Topic, now: Now) -> Option<ClientOpenError> {
+fn quota_refusal(topic: &mut Topic, now: Now) -> Option<TopicAttachError> {
     let exceeded = exceeded_quota(topic, now).filter(|found| found.policy != QuotaPolicy::Evict);
     let since = &mut topic.quota.as_mut()?.since_ms;
     match (&exceeded, *since) {
@@ -260,7 +260,7 @@ pub(crate) fn admit_producer(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     name: &str,
-) -> Result<(), ClientOpenError> {
+) -> Result<(), TopicAttachError> {
     if exceeded(topic, BacklogQuotaKind::Age, cx.now).is_none()
         && let Some(mut search) = age_search(topic, cx)
         && (search.poll(topic, cx) == PendingReadStatus::Done || search.old.is_some())
@@ -297,7 +297,7 @@ pub(super) fn begin_check(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 pub(crate) fn poll(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    search: &mut Option<(BacklogAgeSearchState, JobGuard)>,
+    search: &mut Option<(BacklogAgeSearchState, RunningJobGuard)>,
 ) -> PendingReadStatus {
     if topic.deleting {
         return PendingReadStatus::Done;

@@ -10,8 +10,8 @@ use vela_proto::ServerError;
 
 use super::closing::{self, ProducerCloseReason};
 use crate::commit::CommitLog;
-use crate::message::{AccessMode, ClientEvent, ClientRef, OpenProducer};
-use crate::topic::clients::TopicClientRole;
+use crate::message::{AccessMode, ClientRef, OpenProducer, ProducerConsumerEvent};
+use crate::topic::clients::ProducerOrConsumerHandle;
 use crate::topic::{Topic, TopicContext};
 
 /// The topic property that holds the epoch, in decimal, as Pulsar names it.
@@ -198,8 +198,12 @@ pub(super) fn enqueue(
     let (request_id, name) = (open.request_id, open.name.clone().unwrap_or_default());
     topic.access.queue.push_back((client, open));
     cx.clients
-        .insert(client, topic.key, TopicClientRole::QueuedProducer);
-    topic.notify_after_commit(cx, client, ClientEvent::ProducerQueued { request_id, name });
+        .insert(client, topic.key, ProducerOrConsumerHandle::QueuedProducer);
+    topic.notify_after_commit(
+        cx,
+        client,
+        ProducerConsumerEvent::ProducerQueued { request_id, name },
+    );
 }
 
 /// Removes a queued producer that its client has closed or whose connection was lost.

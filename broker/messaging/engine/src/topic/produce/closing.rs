@@ -3,7 +3,7 @@
 
 use super::{Producer, access};
 use crate::keys::ProducerKey;
-use crate::message::ClientEvent;
+use crate::message::ProducerConsumerEvent;
 use crate::topic::{Topic, TopicContext};
 
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
@@ -74,7 +74,7 @@ pub(super) fn finish(
 ) {
     if let Some(producer) = topic.remove_producer(cx, key) {
         tracing::debug!(topic = %topic.name, producer = producer.name, ?reason, "the broker closes a producer");
-        let closed = ClientEvent::ProducerClosed {
+        let closed = ProducerConsumerEvent::ProducerClosed {
             request_id: producer.closing,
             // If the client is already closing the producer, it only gets the response to its own
             // request.

@@ -25,8 +25,8 @@ use super::{chunk_mark, heritage, overlap, overtaking, seen_ids};
 use crate::commit::CommitLog;
 use crate::discards::Discard;
 use crate::keys::ProducerKey;
-use crate::lapses::DegradationReason;
-use crate::message::{OpenProducer, PublishRequest, SendId, SendKind};
+use crate::lapses::DroppedGuaranteeReason;
+use crate::message::{OpenProducer, PublishRequest, SendCommandId, SendKind};
 use crate::timers::TopicTimerAction;
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::{Topic, TopicContext, discards};
@@ -68,7 +68,7 @@ pub(super) enum DedupDecision {
 /// Pulsar 5's client builds one batch per key bucket, and sends the batches in the order of their
 /// last ids. The ids missing from one batch are in the others, so an id below the known one does
 /// not prove a duplicate. For such a batch, only the id in the SEND command counts.
-fn ids(send: &SendId, messages: u32, data: &[u8], limit: usize) -> RangeInclusive<i64> {
+fn ids(send: &SendCommandId, messages: u32, data: &[u8], limit: usize) -> RangeInclusive<i64> {
     let lowest = send.sequence_id as i64;
     let highest = send.highest_sequence_id.unwrap_or(send.sequence_id) as i64;
     let named = lowest..=highest.max(lowest);
@@ -229,7 +229,11 @@ pub(super) fn register(
         if let Some(gone) = forget(topic, commits, longest) {
             let subject = format_args!("{} of {}", gone.name, topic.name);
             let lapses = &mut cx.engine.counters.lapses;
-            lapses.report(DegradationReason::DeduplicationProducers, subject, cx.now);
+            lapses.report(
+                DroppedGuaranteeReason::DeduplicationProducers,
+                subject,
+                cx.now,
+            );
         }
     }
     topic.inactive_producers.store(commits, &mut topic.state);

@@ -9,7 +9,7 @@ use vela_codec::FRAME_PADDING;
 use vela_codec::entry::{self, Entry};
 use vela_proto::BrokerEntryMetadata;
 
-use super::publish::{SendStoreResult, TOO_LARGE};
+use super::publish::{AcceptedSendOutcome, TOO_LARGE};
 use crate::commit::CommitLog;
 use crate::compaction::CompactedEntry;
 use crate::context::EngineContext;
@@ -38,7 +38,7 @@ pub(super) fn append(
     data: &[u8],
     sequence: Option<(DedupProducerId, i64)>,
     now: Now,
-) -> Result<SendStoreResult, StaticServerError> {
+) -> Result<AcceptedSendOutcome, StaticServerError> {
     // The entry must leave enough space that compaction's larger copy of it also fits in the log.
     let room = cx.settings.max_message_size as usize + FRAME_PADDING;
     if CompactedEntry::header_len(0) + METADATA_MAX + data.len() > room {

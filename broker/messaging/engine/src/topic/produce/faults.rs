@@ -7,14 +7,14 @@ use crate::commit::CommitLog;
 use crate::keys::TopicKey;
 use crate::name::TopicName;
 use crate::topic::Topic;
-use vela_log::{AckedId, Position, ShardConfig, ShardLog, TopicState};
+use vela_log::{AckedId, Position, ShardLog, ShardLogConfig, TopicState};
 
 const NAME: &str = "persistent://public/default/t";
 
 fn shard() -> CommitLog {
     CommitLog::new(
         0,
-        ShardLog::new(0, 1, 1, ShardConfig::default()),
+        ShardLog::new(0, 1, 1, ShardLogConfig::default()),
         1,
         1 << 20,
     )

@@ -17,9 +17,9 @@ use super::replicator;
 use crate::commit::CommitLog;
 use crate::cost;
 use crate::keys::ProducerKey;
-use crate::lapses::DegradationReason;
+use crate::lapses::DroppedGuaranteeReason;
 use crate::message::{ReplicatorDedupMode, StaticServerError};
-use crate::topic::clients::ClientOpenError;
+use crate::topic::clients::TopicAttachError;
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::{Topic, TopicContext};
 
@@ -174,7 +174,7 @@ pub(super) fn register(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     replicator: &str,
-) -> Result<Option<DedupProducerId>, ClientOpenError> {
+) -> Result<Option<DedupProducerId>, TopicAttachError> {
     let format = cx.engine.format.unwrap_or_default();
     if let Err(too_old) = format.require(Feature::Replication) {
         let text = format!("Replication from Vela {too_old}");
@@ -224,7 +224,7 @@ pub(super) fn judge(
     {
         let subject = format_args!("{source} from {} to {}", producer.name, topic.name);
         let lapses = &mut cx.engine.counters.lapses;
-        lapses.report(DegradationReason::ReplicationHistory, subject, cx.now);
+        lapses.report(DroppedGuaranteeReason::ReplicationHistory, subject, cx.now);
     }
     producer.has_run = true;
     if !continues {

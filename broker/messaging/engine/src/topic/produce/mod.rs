@@ -26,14 +26,14 @@ use vela_proto::ServerError;
 
 use self::access::ProducerAccessDecision;
 use self::closing::ProducerCloseReason;
-use super::clients::{ClientOpenError, ClientOpenRequest, TopicClientRole, host};
+use super::clients::{ProducerOrConsumerHandle, TopicAttachError, TopicAttachRequest, host};
 use super::lifetime::quota;
 use super::{Topic, TopicContext, segment};
 use crate::context::EngineContext;
 use crate::keys::ProducerKey;
 use crate::message::{
-    ClientEvent, ClientRef, ClientSchemaCheckState, OpenProducer, SendId, SessionMessage,
-    SessionRef,
+    ClientRef, OpenProducer, ProducerConsumerEvent, SchemaCheckState, SendCommandId,
+    SessionMessage, SessionRef,
 };
 use crate::meter::{EventRateMeter, TrafficMeters};
 use crate::schema::SchemaId;
@@ -68,7 +68,7 @@ pub(super) struct Producer {
     has_run: bool,
     /// SENDs to a sealed segment of a scalable topic whose error responses are withheld until the
     /// child segments are available. Bounded by the session's limit on unanswered SENDs.
-    withheld: Vec<SendId>,
+    withheld: Vec<SendCommandId>,
     /// The producer's id in the topic's table of sequence ids, if it uses deduplication or is the
     /// replicator of another Vela cluster.
     sequence: Option<DedupProducerId>,
@@ -82,16 +82,16 @@ pub(super) struct Producer {
 
 /// Returns the schema registry query needed to admit a producer, if any.
 fn schema_query(cx: &EngineContext, open: &mut OpenProducer) -> Option<SchemaQuery> {
-    match std::mem::replace(&mut open.schema, ClientSchemaCheckState::Absent) {
+    match std::mem::replace(&mut open.schema, SchemaCheckState::Absent) {
         // Vela's replicator sends the target topic's own schema, which only a Pulsar target needs.
         // Storing it could undo a schema deletion.
-        ClientSchemaCheckState::Given(_) if open.has_stamps() => None,
-        ClientSchemaCheckState::Given(schema) if open.replicator.is_some() => {
+        SchemaCheckState::Given(_) if open.has_stamps() => None,
+        SchemaCheckState::Given(schema) if open.replicator.is_some() => {
             Some(SchemaQuery::Replicate(schema))
         }
-        ClientSchemaCheckState::Given(schema) => Some(SchemaQuery::Bring(schema)),
+        SchemaCheckState::Given(schema) => Some(SchemaQuery::Bring(schema)),
         // A replicator registers the schema of each message before it sends the message.
-        ClientSchemaCheckState::Absent
+        SchemaCheckState::Absent
             if open.replicator.is_none() && policy(cx, &SchemaId::of(&open.topic)).enforced =>
         {
             Some(SchemaQuery::Plain)
@@ -107,9 +107,9 @@ fn refuse(
     cx: &mut TopicContext<'_>,
     client: ClientRef,
     open: Box<OpenProducer>,
-    error: ClientOpenError,
+    error: TopicAttachError,
 ) {
-    let opening = ClientOpenRequest::Producer(open);
+    let opening = TopicAttachRequest::Producer(open);
     cx.clients.refuse(cx.engine, client, &opening, error);
 }
 
@@ -118,9 +118,9 @@ fn await_metadata(
     cx: &mut TopicContext<'_>,
     client: ClientRef,
     open: Box<OpenProducer>,
-    error: ClientOpenError,
+    error: TopicAttachError,
 ) {
-    let opening = ClientOpenRequest::Producer(open);
+    let opening = TopicAttachRequest::Producer(open);
     cx.clients
         .await_metadata(cx.timers, cx.now, client, opening, error);
 }
@@ -146,7 +146,7 @@ impl Topic {
             return refuse(cx, client, open, error);
         }
         if let Some(query) = schema_query(cx.engine, &mut open) {
-            let opening = ClientOpenRequest::Producer(open);
+            let opening = TopicAttachRequest::Producer(open);
             return cx.clients.await_schema(
                 cx.engine,
                 client,
@@ -167,7 +167,7 @@ impl Topic {
             // The name may be held by a dead earlier connection of the same client, so probe that
             // connection first.
             (Err(error), Some(holder)) if holder != client.session => {
-                let opening = ClientOpenRequest::Producer(open);
+                let opening = TopicAttachRequest::Producer(open);
                 return cx
                     .clients
                     .await_probe(cx.engine, client, opening, holder, error);
@@ -216,7 +216,7 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         open: &OpenProducer,
-    ) -> Result<Option<ClientOpenError>, ClientOpenError> {
+    ) -> Result<Option<TopicAttachError>, TopicAttachError> {
         let Some(name) = open
             .initial_subscription
             .as_deref()
@@ -242,7 +242,7 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         open: &OpenProducer,
-    ) -> Result<(), ClientOpenError> {
+    ) -> Result<(), TopicAttachError> {
         self.apply_limits(cx);
         if let Some(text) = self.deletion_refusal() {
             return Err((ServerError::ServiceNotReady, text));
@@ -305,7 +305,7 @@ impl Topic {
         &self,
         open: &OpenProducer,
         name_taken: bool,
-    ) -> Result<ProducerAccessDecision, ClientOpenError> {
+    ) -> Result<ProducerAccessDecision, TopicAttachError> {
         if self.state.terminated.is_some() {
             return Err((
                 ServerError::TopicTerminatedError,
@@ -337,7 +337,7 @@ impl Topic {
         &self,
         cx: &EngineContext,
         open: &OpenProducer,
-    ) -> Result<(), ClientOpenError> {
+    ) -> Result<(), TopicAttachError> {
         let limit = cx.settings.max_same_address_producers_per_topic;
         let from = host(&open.address);
         let producers = self.producers.values();
@@ -374,7 +374,7 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         open: &OpenProducer,
         name: &str,
-    ) -> Result<Option<DedupProducerId>, ClientOpenError> {
+    ) -> Result<Option<DedupProducerId>, TopicAttachError> {
         let sequence = if open.has_stamps() {
             marks::register(self, cx, name)?
         } else if self.limits.is_some_and(|limits| limits.dedup) {
@@ -414,7 +414,7 @@ impl Topic {
         // For a replicator, the stored value is a position in the source cluster, not a sequence
         // id.
         let own = sequence.filter(|_| open.replicator.is_none());
-        let opened = ClientEvent::ProducerOpened {
+        let opened = ProducerConsumerEvent::ProducerOpened {
             request_id: open.request_id,
             name: replicator::answered_name(self, cx, (&name, &open), sequence),
             last_sequence_id: own
@@ -422,8 +422,8 @@ impl Topic {
                 .or(open.has_stamps().then_some(STAMPS_ACCEPTED))
                 .unwrap_or(-1),
             schema_version: match open.schema {
-                ClientSchemaCheckState::Decided(version) => version,
-                ClientSchemaCheckState::Absent | ClientSchemaCheckState::Given(_) => None,
+                SchemaCheckState::Decided(version) => version,
+                SchemaCheckState::Absent | SchemaCheckState::Given(_) => None,
             },
             topic_epoch: self.access.epoch,
         };
@@ -450,7 +450,7 @@ impl Topic {
         });
         self.producer_names.insert(name, key);
         cx.clients
-            .insert(client, self.key, TopicClientRole::Producer(key));
+            .insert(client, self.key, ProducerOrConsumerHandle::Producer(key));
         self.notify_after_commit(cx, client, opened);
     }
 
@@ -508,7 +508,7 @@ impl Topic {
         client: ClientRef,
         request_id: Option<u64>,
     ) {
-        let event = ClientEvent::ProducerClosed {
+        let event = ProducerConsumerEvent::ProducerClosed {
             request_id,
             by_broker: false,
         };

@@ -13,7 +13,8 @@ use super::{chunk_mark, entry_metadata, overlap, overtaking, rate, replicator};
 use crate::commit::{AfterCommitAction, CommitLog};
 use crate::keys::ProducerKey;
 use crate::message::{
-    ClientRef, PublishReceipt, PublishRequest, SendId, SendKind, SessionMessage, StaticServerError,
+    ClientRef, PublishReceipt, PublishRequest, SendCommandId, SendKind, SessionMessage,
+    StaticServerError,
 };
 use crate::metadata::MessageAndByteRate;
 use crate::meter::EntrySizeHistogram;
@@ -116,7 +117,7 @@ impl AcceptedSendTotals {
 }
 
 /// The outcome of a SEND that is not refused.
-pub(super) enum SendStoreResult {
+pub(super) enum AcceptedSendOutcome {
     /// The entry is in block `seq` of the log.
     New { seq: u64, position: Position },
     /// The entry is a duplicate, or a marker that needs no storing.
@@ -163,7 +164,7 @@ impl Topic {
                 None => (publish.send, stored),
             };
             match stored {
-                Ok(SendStoreResult::New { seq, position }) => {
+                Ok(AcceptedSendOutcome::New { seq, position }) => {
                     let (receipt, pool) = (
                         PublishReceipt { send, position },
                         &mut cx.engine.runs.receipts,
@@ -172,7 +173,7 @@ impl Topic {
                         .push_receipt(seq, self.key, producer, receipt, pool, cx.now.ms);
                     accepted.add(publish);
                 }
-                Ok(SendStoreResult::Before) => {
+                Ok(AcceptedSendOutcome::Before) => {
                     self.answer_duplicate(cx, producer, send);
                     accepted.charge(publish);
                 }
@@ -223,7 +224,12 @@ impl Topic {
     }
 
     /// Sends the receipt for a duplicate, ordered after the original's receipt.
-    fn answer_duplicate(&mut self, cx: &mut TopicContext<'_>, producer: ProducerKey, send: SendId) {
+    fn answer_duplicate(
+        &mut self,
+        cx: &mut TopicContext<'_>,
+        producer: ProducerKey,
+        send: SendCommandId,
+    ) {
         let (client, run) = (
             send.client,
             vec![PublishReceipt {
@@ -253,7 +259,7 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         key: ProducerKey,
-        send: SendId,
+        send: SendCommandId,
         refusal: StaticServerError,
     ) {
         cx.engine.counters.publish_errors += 1;
@@ -286,7 +292,7 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         key: ProducerKey,
         publish: &PublishRequest,
-    ) -> Result<SendStoreResult, StaticServerError> {
+    ) -> Result<AcceptedSendOutcome, StaticServerError> {
         let (sent, producer) = (publish.frame.rest(), &self.producers[key]);
         let (sequence, replicated) = (producer.sequence, producer.open.replicator.is_some());
         let refusal = publish
@@ -310,7 +316,7 @@ impl Topic {
         };
         self.roll_if_due(cx.commits, cx.engine, cx.now)?;
         if replicated && replicated_subscriptions::receive(self, cx, key, sent) {
-            return Ok(SendStoreResult::Before);
+            return Ok(AcceptedSendOutcome::Before);
         }
         // Only the broker writes broker entry metadata.
         let data = sent.get(entry::broker_metadata_len(sent)..).unwrap_or(sent);
@@ -330,7 +336,7 @@ impl Topic {
         publish: &PublishRequest,
         txn: Option<TxnId>,
         data: &[u8],
-    ) -> Result<SendStoreResult, StaticServerError> {
+    ) -> Result<AcceptedSendOutcome, StaticServerError> {
         let (judgment, floor) = match self.producers[key].open.replicator {
             Some(_) => (replicator::judge(self, cx, key, publish)?, None),
             None => dedup::judge_own(self, cx, (key, id), publish),
@@ -342,7 +348,7 @@ impl Topic {
             DedupDecision::New(sequence, highest) => Some((sequence, highest)),
             DedupDecision::Duplicate => {
                 dedup::count_duplicates(self, cx, key, publish.num_messages);
-                return Ok(SendStoreResult::Before);
+                return Ok(AcceptedSendOutcome::Before);
             }
             DedupDecision::Overlap { id, known, highest } => {
                 new_part = overlap::take_new(cx.engine, data, known)?;
@@ -376,7 +382,7 @@ impl Topic {
         txn: Option<TxnId>,
         data: &[u8],
         sequence: Option<(DedupProducerId, i64)>,
-    ) -> Result<SendStoreResult, StaticServerError> {
+    ) -> Result<AcceptedSendOutcome, StaticServerError> {
         match txn {
             None => self.append_as_configured(cx, data, sequence),
             Some(txn) => participant::with_entry(self, cx, txn, |topic, cx| {
@@ -392,7 +398,9 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         data: &[u8],
     ) -> Result<(), StaticServerError> {
-        if let SendStoreResult::New { seq, position } = self.append_as_configured(cx, data, None)? {
+        if let AcceptedSendOutcome::New { seq, position } =
+            self.append_as_configured(cx, data, None)?
+        {
             cx.commits.push_marker(seq, self.key, position);
         }
         Ok(())
@@ -404,7 +412,7 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         data: &[u8],
         sequence: Option<(DedupProducerId, i64)>,
-    ) -> Result<SendStoreResult, StaticServerError> {
+    ) -> Result<AcceptedSendOutcome, StaticServerError> {
         if cx.engine.settings.broker_entry_metadata.any() {
             return entry_metadata::append(self, cx.commits, cx.engine, data, sequence, cx.now);
         }
@@ -419,7 +427,7 @@ impl Topic {
         commits: &mut CommitLog,
         data: &[u8],
         sequence: Option<(DedupProducerId, i64)>,
-    ) -> Result<SendStoreResult, StaticServerError> {
+    ) -> Result<AcceptedSendOutcome, StaticServerError> {
         let state = self.state.change(&mut commits.checkpoint);
         let (id, ledgers) = (state.id, &mut state.ledgers);
         let Some(ledger) = ledgers.current() else {
@@ -448,7 +456,7 @@ impl Topic {
             broken!("a sequence id of {} is of nobody: {damage}", self.name);
             return Err(NOT_INDEXED);
         }
-        Ok(SendStoreResult::New {
+        Ok(AcceptedSendOutcome::New {
             seq: appended.seq,
             position,
         })

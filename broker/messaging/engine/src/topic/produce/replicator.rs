@@ -18,14 +18,16 @@ use vela_proto::ServerError;
 use super::closing::{self, ProducerCloseReason};
 use super::dedup::{self, DedupDecision};
 use super::marks;
-use super::publish::SendStoreResult;
-use crate::admin::replication::{GREETING_WANTED, SHARES_LINK, SLOWED, TargetTopicState};
+use super::publish::AcceptedSendOutcome;
+use crate::admin::replication::{GREETING_WANTED, RemoteTopicState, SHARES_LINK, SLOWED};
 use crate::commit::CommitLog;
 use crate::keys::ProducerKey;
-use crate::lapses::DegradationReason;
+use crate::lapses::DroppedGuaranteeReason;
 use crate::limits::nanos;
 use crate::message::OpenProducer;
-use crate::message::{PublishRequest, ReplicatorDedupMode, SendId, SendKind, StaticServerError};
+use crate::message::{
+    PublishRequest, ReplicatorDedupMode, SendCommandId, SendKind, StaticServerError,
+};
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::ledgers::NOT_INDEXED;
 use crate::topic::replication::target;
@@ -62,7 +64,7 @@ pub(crate) fn parse_position(value: &[u8]) -> Option<Position> {
     Some(Position::new(number(ledger)?, number(entry)?))
 }
 
-fn is_marker(send: &SendId, entry: &Entry<'_>) -> bool {
+fn is_marker(send: &SendCommandId, entry: &Entry<'_>) -> bool {
     let metadata = entry.metadata_view();
     send.kind == SendKind::Marker || metadata.is_some_and(|view| view.marker_type.is_some())
 }
@@ -80,7 +82,7 @@ pub(super) fn answered_name(
         return name.to_owned();
     };
     let last = marks::end(&topic.state, mark).map(|it| it.0);
-    TargetTopicState {
+    RemoteTopicState {
         created_ms: Some(topic.state.created_ms),
         last,
     }
@@ -117,11 +119,14 @@ pub(super) fn answer(
     cx: &mut TopicContext<'_>,
     replicator: ReplicatorDedupMode,
     publish: &PublishRequest,
-    stored: Result<SendStoreResult, StaticServerError>,
-) -> (SendId, Result<SendStoreResult, StaticServerError>) {
+    stored: Result<AcceptedSendOutcome, StaticServerError>,
+) -> (
+    SendCommandId,
+    Result<AcceptedSendOutcome, StaticServerError>,
+) {
     let mut send = publish.send;
     let position = match stored {
-        Ok(SendStoreResult::New { position, .. }) => Some(position),
+        Ok(AcceptedSendOutcome::New { position, .. }) => Some(position),
         _ => None,
     };
     crate::topic::replicated_subscriptions::received(topic, cx, publish.frame.rest(), position);
@@ -178,7 +183,7 @@ pub(super) fn judge(
     let Some(origin) = origin.and_then(|name| std::str::from_utf8(name).ok()) else {
         let subject = format_args!("{} of {}", producer.name, topic.name);
         let lapses = &mut cx.engine.counters.lapses;
-        lapses.report(DegradationReason::DeduplicationOrigin, subject, cx.now);
+        lapses.report(DroppedGuaranteeReason::DeduplicationOrigin, subject, cx.now);
         return Ok(DedupDecision::Plain);
     };
     // A producer of the same name may have moved to this broker while its older messages are still being replicated.

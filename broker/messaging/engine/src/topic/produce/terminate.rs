@@ -16,7 +16,7 @@ use crate::admin::{AdminResponder, AdminResponse};
 use crate::commit::{AfterCommitResponse, BROKEN};
 use crate::keys::{ProducerKey, SubscriptionKey};
 use crate::layout::scalable::MANAGED;
-use crate::message::{ClientEvent, ClientRef};
+use crate::message::{ClientRef, ProducerConsumerEvent};
 use crate::name::shard_of_stored;
 use crate::subscription::roles;
 use crate::timers::TopicTimerAction;
@@ -144,11 +144,11 @@ pub(crate) fn is_finished(topic: &Topic, key: SubscriptionKey) -> bool {
 #[cold]
 fn announce(topic: &mut Topic, cx: &mut TopicContext<'_>, sub: SubscriptionKey, client: ClientRef) {
     let event = match migration::new_cluster(topic, cx.engine).cloned() {
-        Some(to) if !topic.subs[sub].is_replicator() => ClientEvent::ConsumerMigrated {
+        Some(to) if !topic.subs[sub].is_replicator() => ProducerConsumerEvent::ConsumerMigrated {
             request_id: None,
             to,
         },
-        None if topic.terminated => ClientEvent::EndOfTopic,
+        None if topic.terminated => ProducerConsumerEvent::EndOfTopic,
         _ => return,
     };
     topic.notify_after_commit(cx, client, event);

@@ -9,7 +9,7 @@ use crate::keys::SubscriptionKey;
 use crate::subscription::content::{
     DispatchHashKind, EntryContentKind, NonMessageEntryKind, content,
 };
-use crate::subscription::selection::SelectorState;
+use crate::subscription::selection::MessageSelectorState;
 use crate::topic::{Topic, TopicContext};
 
 /// Number of entries that a backlog scan reads before yielding to other topics.
@@ -60,7 +60,7 @@ impl BacklogScanState {
             &sub.properties(&topic.state),
             cx.engine.settings.selectors_enabled,
         ) {
-            Ok(filter) => SelectorState::new(filter),
+            Ok(filter) => MessageSelectorState::new(filter),
             Err(error) => return Some(AdminResponse::Conflict(error.to_string())),
         };
         let (found, work_end) = (&mut self.found, cx.engine.work + POLL_WORK);

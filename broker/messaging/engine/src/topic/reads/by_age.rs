@@ -6,7 +6,7 @@
 //! reading: they are old whatever their publish time, so a producer clock that runs ahead cannot
 //! retain them. With `ttlFromDeliveryTime` those entries must be read too.
 
-use vela_log::sorted::TableQueryTarget;
+use vela_log::sorted::EntryLookupTarget;
 use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 
 use super::{PendingReadStatus, READS_PER_ROUND, publish_time};
@@ -120,7 +120,7 @@ impl BacklogAgeSearchState {
     ) -> PendingReadStatus {
         let (id, ledgers) = (topic.state.id, &topic.state.ledgers);
         if self.asks_index {
-            let stored = TableQueryTarget::Stored(self.before_ms);
+            let stored = EntryLookupTarget::Stored(self.before_ms);
             let Some(piece) = cx.commits.log.find_piece(ledgers, id, stored) else {
                 return PendingReadStatus::Waiting;
             };

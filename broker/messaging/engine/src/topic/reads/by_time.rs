@@ -14,7 +14,7 @@ use crate::compaction::{CompactedEntry, CompactedReadError, CompactedViewSearchS
 use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::topic::produce::marks;
 use crate::topic::{Topic, TopicContext};
-use vela_log::sorted::{REMOVED, TableQueryTarget};
+use vela_log::sorted::{EntryLookupTarget, REMOVED};
 use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 
 /// The state of a search by publish time. After a cache miss it continues where it stopped.
@@ -84,7 +84,7 @@ impl PublishTimeSearchState {
         let (id, ledgers) = (topic.state.id, &topic.state.ledgers);
         let piece = commits
             .log
-            .find_piece(ledgers, id, TableQueryTarget::Published(self.time))?;
+            .find_piece(ledgers, id, EntryLookupTarget::Published(self.time))?;
         self.is_narrowed = true;
         let rank = |at: Position| ledgers.entries_between(Position::EARLIEST, at.before());
         // The lookup in the sorted tables' index may predate newer tables, so probe the entry after
@@ -111,7 +111,7 @@ impl PublishTimeSearchState {
                     let piece = cx.commits.log.find_piece(
                         ledgers,
                         topic.state.id,
-                        TableQueryTarget::Stored(self.time),
+                        EntryLookupTarget::Stored(self.time),
                     )?;
                     known = piece.map_or(known, |it| known.max(it.end.before()));
                 }

@@ -7,19 +7,19 @@ use vela_proto::ServerError;
 
 use super::PendingReadStatus;
 use crate::message::SeekTarget;
-use crate::topic::clients::TopicClientRole;
-use crate::topic::commands::ConsumerRequest;
+use crate::topic::clients::ProducerOrConsumerHandle;
+use crate::topic::commands::ConsumerAndRequestId;
 use crate::topic::consume::cursor;
 use crate::topic::{Topic, TopicContext};
 
 pub(super) fn poll(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    request: ConsumerRequest,
+    request: ConsumerAndRequestId,
     at: Position,
     ack_set: &[i64],
 ) -> PendingReadStatus {
-    let Some(TopicClientRole::Consumer(key, consumer)) =
+    let Some(ProducerOrConsumerHandle::Consumer(key, consumer)) =
         cx.clients.get(request.client).map(|it| it.role)
     else {
         request.fail(

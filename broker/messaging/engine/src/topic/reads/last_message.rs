@@ -8,7 +8,7 @@ use vela_proto::ServerError;
 use super::{CORRUPT, PendingReadStatus, READS_PER_ROUND};
 use crate::admin::AdminResponse;
 use crate::reply;
-use crate::topic::commands::ConsumerRequest;
+use crate::topic::commands::ConsumerAndRequestId;
 use crate::topic::{Topic, TopicContext};
 
 /// The entries at the end of the log that were found to be markers, so that they are not read again.
@@ -115,7 +115,7 @@ pub(super) fn for_admin(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<
 pub(super) fn answer_client(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    request: ConsumerRequest,
+    request: ConsumerAndRequestId,
     reads_compacted: bool,
 ) -> PendingReadStatus {
     // A reader leaves a scalable topic's sealed segment once it has read the last message, so wait

@@ -5,10 +5,12 @@
 //! cursor, and the remaining rows are only counted. Entries that no such index covers are read.
 
 use vela_log::sorted::{DelayIndexLookupResult, DeliveryTimeKey};
-use vela_log::{AckState, LogEntryReadResult, Position, SequentialReadHint, ShardLog, TopicState};
+use vela_log::{
+    CursorAckState, LogEntryReadResult, Position, SequentialReadHint, ShardLog, TopicState,
+};
 
 use super::READS_PER_ROUND;
-use crate::admin::{AdminResponse, DelayedEntrySummary, ScheduledEntry};
+use crate::admin::{AdminResponse, DelayedEntrySummary, UpcomingDelayedEntry};
 use crate::keys::SubscriptionKey;
 use crate::subscription::content::delivery_time;
 use crate::topic::{Topic, TopicContext};
@@ -42,7 +44,7 @@ impl PartialDelayedEntryCount {
             return;
         }
         self.count(deliver_at_ms, 1);
-        let entry = ScheduledEntry {
+        let entry = UpcomingDelayedEntry {
             deliver_at_ms,
             position,
         };
@@ -175,7 +177,7 @@ impl DelayedEntryCountTask {
         &mut self,
         log: &mut ShardLog,
         state: &TopicState,
-        acks: &AckState,
+        acks: &CursorAckState,
         from: DeliveryTimeKey,
         batches: usize,
     ) -> Option<DelayedEntryCountStage> {
@@ -249,7 +251,7 @@ impl DelayedEntryCountTask {
         &mut self,
         log: &mut ShardLog,
         state: &TopicState,
-        acks: &AckState,
+        acks: &CursorAckState,
     ) -> Option<DelayedEntryCountStage> {
         for _ in 0..READS_PER_ROUND {
             let next = acks.next_unacked(&state.ledgers, self.after);

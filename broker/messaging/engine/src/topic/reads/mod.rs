@@ -28,15 +28,15 @@ pub(super) use self::last_message::TrailingMarkerCache;
 pub(super) use self::look_ahead::DelayedEntryCountTask;
 pub(super) use self::skip::SkipByIdRequest;
 use super::admin::{self, subscriptions};
-use super::commands::ConsumerRequest;
+use super::commands::ConsumerAndRequestId;
 use super::consume::cursor;
 use super::lifetime::{expiry, quota};
 use super::{Topic, TopicContext, replicated_subscriptions};
 use crate::admin::{AdminResponder, AdminResponse, CursorResetTarget};
 use crate::commit::BROKEN;
 use crate::keys::SubscriptionKey;
-use crate::limits::JobGuard;
-use crate::message::ClientEvent;
+use crate::limits::RunningJobGuard;
+use crate::message::ProducerConsumerEvent;
 
 /// Maximum number of client requests that may wait for disk reads in one topic. More are refused.
 const MAX_CLIENT_READS: usize = 1000;
@@ -49,9 +49,9 @@ const CORRUPT: &str = "the stored entry cannot be read; the broker's own log say
 pub(super) enum PendingReadRequest {
     /// GET_LAST_MESSAGE_ID, and whether the consumer reads the compacted view. A shard move may
     /// close the consumer meanwhile.
-    LastMessageId(ConsumerRequest, bool),
+    LastMessageId(ConsumerAndRequestId, bool),
     /// A SEEK whose ack set refers to a batch filtered by a selector.
-    SeekInExcerpt(ConsumerRequest, Position, Vec<i64>),
+    SeekInExcerpt(ConsumerAndRequestId, Position, Vec<i64>),
     /// A search for the first entry of a publish time.
     FindTime(PublishTimeSearchState, TimeSearchPurpose),
     /// A request of the admin API.
@@ -59,11 +59,11 @@ pub(super) enum PendingReadRequest {
     /// The search for messages that the TTL has expired.
     Ttl(
         BacklogAgeSearchState,
-        #[expect(dead_code, reason = "held for its count")] JobGuard,
+        #[expect(dead_code, reason = "held for its count")] RunningJobGuard,
     ),
     /// A check of the backlog quotas, with its search for old entries if a quota limits the
     /// backlog's age.
-    Quota(Option<(BacklogAgeSearchState, JobGuard)>),
+    Quota(Option<(BacklogAgeSearchState, RunningJobGuard)>),
     /// The reads needed to apply and send the updates that replicated subscriptions exchange with
     /// other clusters.
     Updates,
@@ -75,9 +75,9 @@ pub(super) enum PendingReadRequest {
 /// The operation that continues when a search by publish time completes.
 pub(super) enum TimeSearchPurpose {
     /// A consumer's SEEK to a publish time.
-    Seek(ConsumerRequest),
+    Seek(ConsumerAndRequestId),
     /// A SUBSCRIBE that starts a given number of seconds in the past.
-    Rollback(ConsumerRequest),
+    Rollback(ConsumerAndRequestId),
     /// An admin API request for the message id at a time.
     MessageId(AdminResponder),
     /// An admin API request to reset the named subscription to a time.
@@ -91,7 +91,7 @@ pub(super) enum AdminReadRequest {
     Backlog(Box<BacklogScanState>),
     LookAhead(Box<DelayedEntryCountTask>),
     Skip(Box<SkipByIdRequest>),
-    Unreadable(Box<unreadable::UnreadableScanStep>),
+    Unreadable(Box<unreadable::UnreadableEntryScanStep>),
     /// The statistics, with the publish time of the first entry of each backlog: its position, and the time once read.
     Stats(BTreeMap<String, (Position, Option<u64>)>),
     /// Expires the old entries at the start of one subscription's backlog, or of all backlogs.
@@ -190,7 +190,7 @@ pub(super) fn find_time(
 pub(super) fn last_message_id(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    request: ConsumerRequest,
+    request: ConsumerAndRequestId,
 ) {
     if !topic.is_persistent() {
         // Respond with the same error as Pulsar 5.0.1.
@@ -273,7 +273,11 @@ fn found(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Position, then: TimeS
         TimeSearchPurpose::Rollback(request) => {
             cursor::finish_seek(topic, cx, request.sub, to, &[]);
             let (client, request_id) = (request.client, request.id);
-            topic.notify_after_commit(cx, client, ClientEvent::ConsumerOpened { request_id });
+            topic.notify_after_commit(
+                cx,
+                client,
+                ProducerConsumerEvent::ConsumerOpened { request_id },
+            );
         }
         TimeSearchPurpose::MessageId(responder) => {
             // `to` is just before the entry that was found, in the log or in the compacted view.
@@ -292,7 +296,7 @@ fn fail_search(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     then: &TimeSearchPurpose,
-    request: ConsumerRequest,
+    request: ConsumerAndRequestId,
     (error, text): (ServerError, &str),
 ) {
     if topic.subs.find(request.sub).is_some() {
@@ -301,7 +305,7 @@ fn fail_search(
     if !matches!(then, TimeSearchPurpose::Rollback(_)) {
         return request.fail(cx.engine, error, text);
     }
-    let refused = ClientEvent::ConsumerRefused {
+    let refused = ProducerConsumerEvent::ConsumerRefused {
         request_id: request.id,
         error,
         message: text.into(),

@@ -7,7 +7,7 @@
 use std::task::{Poll, ready};
 
 use vela_limiter::{Charge, Kind, Owner};
-use vela_log::{AckState, LogEntryReadResult, Position, SequentialReadHint};
+use vela_log::{CursorAckState, LogEntryReadResult, Position, SequentialReadHint};
 
 use crate::admin::{AdminResponse, SkippedMessageId};
 use crate::commit::CommitLog;
@@ -106,7 +106,7 @@ impl SkipByIdRequest {
             let subscription = sub.name.clone();
             return Some(AdminResponse::Busy { subscription });
         }
-        let mut round = SkipReadBatch {
+        let mut round = SkipByIdReads {
             topic,
             acks: sub.acks(&topic.state),
             commits: cx.commits,
@@ -124,7 +124,7 @@ impl SkipByIdRequest {
                 false
             }
         });
-        let SkipReadBatch { found, reads, .. } = round;
+        let SkipByIdReads { found, reads, .. } = round;
         if reads >= READS_PER_ROUND || !found.is_empty() {
             topic.mark_dirty(cx.dirty);
         }
@@ -164,9 +164,9 @@ impl SkipByIdRequest {
 
 /// The entries that a skip request reads in one step, and the acknowledgments that follow from
 /// them.
-struct SkipReadBatch<'a> {
+struct SkipByIdReads<'a> {
     topic: &'a Topic,
-    acks: &'a AckState,
+    acks: &'a CursorAckState,
     commits: &'a mut CommitLog,
     hint: SequentialReadHint,
     reads: usize,
@@ -175,7 +175,7 @@ struct SkipReadBatch<'a> {
     found: Vec<AckedId>,
 }
 
-impl SkipReadBatch<'_> {
+impl SkipByIdReads<'_> {
     fn resolve(&mut self, wanted: &mut MessageSkipState) -> Poll<Result<(), String>> {
         let (position, mut ack_set) = (wanted.id.position, Vec::new());
         if self.acks.is_acked(position) {

@@ -7,7 +7,9 @@ use vela_log::state::REPAIRED;
 use vela_log::{LogEntryReadResult, LogRecord, SequentialReadHint};
 
 use super::{AdminReadRequest, PendingReadRequest, PendingReadStatus, READS_PER_ROUND};
-use crate::admin::{AdminResponder, AdminResponse, UnreadableScanRequest, UnreadableScanResult};
+use crate::admin::{
+    AdminResponder, AdminResponse, UnreadableEntryScanRequest, UnreadableEntryScanResult,
+};
 use crate::topic::{Topic, TopicContext, compaction};
 
 /// Maximum duration of one step of the search for unreadable entries, in milliseconds.
@@ -16,30 +18,30 @@ const STEP_MS: u64 = 2000;
 const STEP_RUNS: usize = 1024;
 
 /// One bounded step of a search for unreadable entries.
-pub(crate) struct UnreadableScanStep {
+pub(crate) struct UnreadableEntryScanStep {
     /// The range that remains to be searched, and the search's options.
-    search: UnreadableScanRequest,
+    search: UnreadableEntryScanRequest,
     deadline_ms: u64,
     hint: SequentialReadHint,
-    found: UnreadableScanResult,
+    found: UnreadableEntryScanResult,
 }
 
 pub(crate) fn begin(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     responder: AdminResponder,
-    mut search: UnreadableScanRequest,
+    mut search: UnreadableEntryScanRequest,
 ) {
     if !search.in_view {
         search.through = search.through.min(topic.confirmed);
     }
     // Forget earlier read errors, so that only damage found from now on is reported.
     cx.commits.log.forget_damage();
-    let step = Box::new(UnreadableScanStep {
+    let step = Box::new(UnreadableEntryScanStep {
         search,
         deadline_ms: cx.now.ms + STEP_MS,
         hint: SequentialReadHint::default(),
-        found: UnreadableScanResult::default(),
+        found: UnreadableEntryScanResult::default(),
     });
     super::push(
         topic,
@@ -48,7 +50,7 @@ pub(crate) fn begin(
     );
 }
 
-impl UnreadableScanStep {
+impl UnreadableEntryScanStep {
     pub(super) fn poll(
         &mut self,
         topic: &mut Topic,
@@ -137,9 +139,9 @@ impl UnreadableScanStep {
                 "more than {GIVEN_UP_MAX} ranges of entries are unreadable. {}",
                 cx.engine.remedy()
             );
-            self.found = UnreadableScanResult {
+            self.found = UnreadableEntryScanResult {
                 obstacle: Some(text),
-                ..UnreadableScanResult::default()
+                ..UnreadableEntryScanResult::default()
             };
             return;
         };

@@ -11,12 +11,12 @@ use super::follow::RemoteCursorUpdateState;
 use super::import::AckMarkerApplyProgress;
 use super::interrupted;
 use super::marker::ReplicatedSubMarker;
-use super::origins::SourcePositionCache;
+use super::origins::OriginPositionCache;
 use super::round::{SnapshotExchangeState, SnapshotRequestId};
 use super::snapshots::ReplicatedSubSnapshots;
 use super::store::{self, ReplicatedSubsStore};
 use crate::keys::SubscriptionKey;
-use crate::limits::JobGuard;
+use crate::limits::RunningJobGuard;
 use crate::subscription::roles;
 use crate::timers::TopicTimerAction;
 use crate::topic::{Topic, TopicContext, replication};
@@ -103,14 +103,14 @@ pub(crate) struct ReplicatedSubsController {
     pub(super) following: VecDeque<SubscriptionKey>,
     /// The time since which this cluster has been waiting for responses to its snapshot request, in
     /// monotonic milliseconds. Cleared on timeout.
-    pub(super) waiting: Option<(u64, JobGuard)>,
+    pub(super) waiting: Option<(u64, RunningJobGuard)>,
     /// The other clusters may not know all replicated subscriptions.
     pub(super) has_unannounced: bool,
     /// The deadline for announcing the subscriptions to the other clusters, in monotonic
     /// milliseconds.
     pub(super) announce_at: Option<u64>,
     pub(super) has_timer: bool,
-    pub(super) origins: SourcePositionCache,
+    pub(super) origins: OriginPositionCache,
     pub(super) outbox: ReplicatedAckSendQueue,
     pub(super) interrupted: interrupted::PartialChunkedMessageList,
     pub(super) applying: Option<AckMarkerApplyProgress>,
@@ -173,7 +173,7 @@ impl ReplicatedSubsController {
             has_unannounced: true,
             announce_at: None,
             has_timer: false,
-            origins: SourcePositionCache::load(topic, &cx.engine.account),
+            origins: OriginPositionCache::load(topic, &cx.engine.account),
             outbox: ReplicatedAckSendQueue::new(topic, &cx.engine.account),
             interrupted: interrupted::load(topic),
             applying: None,

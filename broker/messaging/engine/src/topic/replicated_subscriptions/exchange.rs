@@ -4,7 +4,7 @@
 use vela_log::Position;
 
 use super::controller::{ReplicatedSubsController, next_marker, sends_markers};
-use super::marker::{ClusterPositions, ReplicatedSubMarker};
+use super::marker::{PositionsByCluster, ReplicatedSubMarker};
 use super::round::{SnapshotExchangeAction, SnapshotExchangeState, SnapshotRequestId};
 use super::snapshots::ReplicatedSubSnapshot;
 use super::store;
@@ -110,7 +110,7 @@ fn complete(
     this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    positions: ClusterPositions,
+    positions: PositionsByCluster,
 ) {
     if let Some((since, _)) = this.waiting.take() {
         cx.engine.counters.snapshots += 1;

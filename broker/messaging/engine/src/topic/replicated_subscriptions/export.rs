@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::task::{Poll, ready};
 
 use vela_limiter::{Account, Charge, Kind, Owner};
-use vela_log::{AckState, Position, PositionSet, TopicLedgerList};
+use vela_log::{CursorAckState, Position, PositionSet, TopicLedgerList};
 
 use super::controller::{ReplicatedSubsController, next_marker, sends_markers};
-use super::marker::{ReplicatedSubMarker, SubscriptionUpdate};
-use super::origins::{SourcePositionCache, last_of_page};
+use super::marker::{ReplicatedSubMarker, ReplicatedSubUpdate};
+use super::origins::{OriginPositionCache, last_of_page};
 use super::ranges::{ReplicatedAckKind, ReplicatedAcks};
 use super::start::BacklogStartSearchState;
 use super::{interrupted, unconsumed};
@@ -85,7 +85,7 @@ impl ReplicatedAckSendQueue {
     }
 
     /// Returns a position up to which no entry must be read to send the unsent acknowledgments.
-    pub(super) fn reads_after(&self, origins: &SourcePositionCache) -> Option<Position> {
+    pub(super) fn reads_after(&self, origins: &OriginPositionCache) -> Option<Position> {
         let unknown = |set: &PositionSet| {
             let mut at = set.first()?;
             while origins.known_until(at) > at {
@@ -151,7 +151,7 @@ pub(super) fn is_on(topic: &Topic, cx: &TopicContext<'_>) -> bool {
 
 /// The first range of existing entries after a position that a cursor has acknowledged.
 fn acked_range(
-    acks: &AckState,
+    acks: &CursorAckState,
     ledgers: &TopicLedgerList,
     after: Position,
 ) -> Option<(Position, Position)> {
@@ -175,7 +175,7 @@ pub(super) fn write(
     acks: ReplicatedAcks,
 ) -> Option<()> {
     let at = next_marker(topic, cx, true)?;
-    let update = SubscriptionUpdate {
+    let update = ReplicatedSubUpdate {
         subscription: topic.subs[key].name.clone(),
         positions: Vec::new(),
         asked_ms: None,

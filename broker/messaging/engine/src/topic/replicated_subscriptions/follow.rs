@@ -11,7 +11,7 @@ use vela_codec::entry::Entry;
 use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 
 use super::controller::{ReplicatedSubState, ReplicatedSubsController};
-use super::marker::{ReplicatedSubMarker, SubscriptionUpdate, position_of};
+use super::marker::{ReplicatedSubMarker, ReplicatedSubUpdate, position_of};
 use super::round::SnapshotRequestId;
 use super::{generations, is_eligible};
 use crate::commit::CommitLog;
@@ -50,7 +50,7 @@ pub(super) fn on_update(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     source: String,
-    update: SubscriptionUpdate,
+    update: ReplicatedSubUpdate,
 ) {
     let name = &update.subscription;
     let is_new = !topic.sub_names.contains_key(name);

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::controller::{ReplicatedSubState, ReplicatedSubsController};
-use super::marker::SubscriptionUpdate;
+use super::marker::ReplicatedSubUpdate;
 use super::ranges::ReplicatedAckKind;
 use super::store::{self, TOMBSTONES};
 use crate::keys::SubscriptionKey;
@@ -103,7 +103,7 @@ pub(super) fn follow_while_paused(
 }
 
 /// Whether another cluster's update is about a subscription that was deleted in this cluster.
-pub(super) fn is_buried(topic: &Topic, update: &SubscriptionUpdate) -> bool {
+pub(super) fn is_buried(topic: &Topic, update: &ReplicatedSubUpdate) -> bool {
     let is_consumed = update
         .acks
         .as_ref()

@@ -10,7 +10,7 @@ use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 
 use super::controller::ReplicatedSubsController;
 use super::follow::{acknowledge, discard};
-use super::marker::{ReplicatedSubMarker, SubscriptionUpdate};
+use super::marker::{ReplicatedSubMarker, ReplicatedSubUpdate};
 use super::origins::{last_of_page, own_source};
 use super::ranges::{ReplicatedAckKind, ReplicatedAcks};
 use super::{export, generations, unconsumed};
@@ -103,7 +103,7 @@ impl AckMarkerApplyProgress {
         at: Position,
         data: &[u8],
     ) -> Option<Self> {
-        let ReplicatedSubMarker::Update(SubscriptionUpdate {
+        let ReplicatedSubMarker::Update(ReplicatedSubUpdate {
             subscription,
             acks: Some(mut acks),
             generation,

@@ -12,7 +12,7 @@ use vela_log::Position;
 
 use super::controller::ReplicatedSubsController;
 use super::store::{self, INTERRUPTED};
-use crate::lapses::DegradationReason;
+use crate::lapses::DroppedGuaranteeReason;
 use crate::murmur::murmur3;
 use crate::subscription::Subscription;
 use crate::subscription::chunks::Chunk;
@@ -116,7 +116,7 @@ pub(super) fn arrived(
         }
         None => {
             return cx.engine.counters.lapses.report(
-                DegradationReason::ReplicatedChunks,
+                DroppedGuaranteeReason::ReplicatedChunks,
                 format_args!("{at} of {}", topic.name),
                 cx.now,
             );

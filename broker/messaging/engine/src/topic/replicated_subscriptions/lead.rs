@@ -3,7 +3,7 @@
 use vela_log::Position;
 
 use super::controller::{ReplicatedSubsController, next_marker, sends_markers};
-use super::marker::{ReplicatedSubMarker, SubscriptionUpdate};
+use super::marker::{ReplicatedSubMarker, ReplicatedSubUpdate};
 use crate::topic::{Topic, TopicContext};
 
 /// Number of entries in the topic at which a replicated subscription is announced to other clusters
@@ -71,7 +71,7 @@ pub(super) fn send_updates(
             return false;
         };
         let snapshot = this.snapshots.newest_passed(local);
-        let update = SubscriptionUpdate {
+        let update = ReplicatedSubUpdate {
             subscription: topic.subs[key].name.clone(),
             positions: snapshot.map(|it| it.positions.clone()).unwrap_or_default(),
             asked_ms: snapshot.map(|it| it.asked_ms),

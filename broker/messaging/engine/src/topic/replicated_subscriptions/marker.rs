@@ -10,16 +10,16 @@ use super::ranges::{ReplicatedAcks, UpdateMarkerExtension};
 
 /// Maximum size of a marker's payload in bytes. A larger marker is ignored.
 const PAYLOAD_MAX: usize = 16 << 10;
-/// The message property that carries [`SubscriptionUpdate::asked_ms`] in an update marker. Pulsar ignores it.
+/// The message property that carries [`ReplicatedSubUpdate::asked_ms`] in an update marker. Pulsar ignores it.
 const ASKED: &str = "vela.snapshot";
 const REQUEST: i32 = MarkerType::ReplicatedSubscriptionSnapshotRequest as i32;
 const RESPONSE: i32 = MarkerType::ReplicatedSubscriptionSnapshotResponse as i32;
 const UPDATE: i32 = MarkerType::ReplicatedSubscriptionUpdate as i32;
 
 /// Names of clusters, each with a position in its own log.
-pub(super) type ClusterPositions = Vec<(String, Position)>;
+pub(super) type PositionsByCluster = Vec<(String, Position)>;
 
-pub(super) fn position_of(positions: &ClusterPositions, cluster: &str) -> Option<Position> {
+pub(super) fn position_of(positions: &PositionsByCluster, cluster: &str) -> Option<Position> {
     positions.iter().find(|it| it.0 == cluster).map(|it| it.1)
 }
 
@@ -35,15 +35,15 @@ pub(super) enum ReplicatedSubMarker {
         to: String,
         position: Position,
     },
-    Update(SubscriptionUpdate),
+    Update(ReplicatedSubUpdate),
 }
 
 /// Announces that a subscription has acknowledged past a snapshot. Without positions, it only
 /// announces that the subscription exists.
 #[derive(Eq, PartialEq, Debug)]
-pub(super) struct SubscriptionUpdate {
+pub(super) struct ReplicatedSubUpdate {
     pub(super) subscription: String,
-    pub(super) positions: ClusterPositions,
+    pub(super) positions: PositionsByCluster,
     /// The time of the latest snapshot request that the positions respond to, by the sender's
     /// clock. Only Vela sets this.
     pub(super) asked_ms: Option<u64>,
@@ -107,7 +107,7 @@ impl ReplicatedSubMarker {
                 let update = proto::ReplicatedSubscriptionsUpdate::decode(payload).ok()?;
                 let asked = entry.property_values(ASKED).next();
                 let extension = UpdateMarkerExtension::decode(payload).ok()?;
-                ReplicatedSubMarker::Update(SubscriptionUpdate {
+                ReplicatedSubMarker::Update(ReplicatedSubUpdate {
                     subscription: update.subscription_name,
                     acks: extension.acks.filter(ReplicatedAcks::is_valid),
                     generation: extension.generation,

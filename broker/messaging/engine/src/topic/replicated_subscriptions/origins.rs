@@ -2,7 +2,7 @@
 //! in the clusters where they were published.
 //!
 //! Each entry records its origin, so this is only a cache. A page of the cache
-//! ([`SourcePositionPage`]) is read from the log when it is first needed.
+//! ([`OriginPositionPage`]) is read from the log when it is first needed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -31,7 +31,7 @@ const PAGES_MAX: u64 = 64 << 20;
 const STORE_AFTER: usize = 1024;
 const STORED_BYTES: usize = 1024;
 /// When a replicated entry is added to a page of the cache of source cluster positions, this many
-/// of the page's most recent source ledgers ([`SourceLedgerMappings`]) are searched for one that it
+/// of the page's most recent source ledgers ([`OriginLedgerMappings`]) are searched for one that it
 /// extends.
 const OPEN_RUNS: usize = 8;
 
@@ -39,9 +39,9 @@ const OPEN_RUNS: usize = 8;
 /// Holds the first entry's index in its cache page, the count, and the first entry id in the source
 /// cluster.
 #[derive(Copy, Clone, Serialize, Deserialize)]
-struct SourceEntryMapping(u16, u16, u32);
+struct OriginEntryMapping(u16, u16, u32);
 
-impl SourceEntryMapping {
+impl OriginEntryMapping {
     fn here(self) -> Range<u32> {
         self.0.into()..u32::from(self.0) + u32::from(self.1)
     }
@@ -51,23 +51,23 @@ impl SourceEntryMapping {
     }
 }
 
-/// The entries of one [`SourcePositionPage`] that come from one ledger of a source cluster, in source
+/// The entries of one [`OriginPositionPage`] that come from one ledger of a source cluster, in source
 /// order.
 #[derive(Clone, Serialize, Deserialize)]
-struct SourceLedgerMappings {
+struct OriginLedgerMappings {
     source: SourceClusterLedger,
     bounds: Range<u32>,
-    spans: Vec<SourceEntryMapping>,
+    spans: Vec<OriginEntryMapping>,
 }
 
-impl SourceLedgerMappings {
+impl OriginLedgerMappings {
     /// Translates the parts of `range` that belong to these entries of one source ledger, from
     /// local to source entry ids or back, as selected by `from` and `to`.
     fn translate(
         &self,
         range: Range<u32>,
-        from: fn(SourceEntryMapping) -> Range<u32>,
-        to: fn(SourceEntryMapping) -> Range<u32>,
+        from: fn(OriginEntryMapping) -> Range<u32>,
+        to: fn(OriginEntryMapping) -> Range<u32>,
     ) -> impl Iterator<Item = Range<u32>> {
         let rest = self.spans.iter().skip(
             self.spans
@@ -93,11 +93,11 @@ impl SourceLedgerMappings {
 /// A cache page with the origins (source cluster and position there) of [`PAGE_ENTRIES`]
 /// consecutive entries of a local ledger.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct SourcePositionPage {
+pub(super) struct OriginPositionPage {
     first: Position,
     /// The number of entries whose source cluster positions have been read into this cache page.
     len: u16,
-    runs: Vec<SourceLedgerMappings>,
+    runs: Vec<OriginLedgerMappings>,
     /// Markers and aborted entries, which no consumer gets.
     hidden: Vec<Range<u16>>,
     /// Whether this cache page is reduced to an outline: for each source ledger it has only the
@@ -147,9 +147,9 @@ pub(super) fn own_source(topic: &Topic, cx: &TopicContext<'_>, ledger: i64) -> S
     )
 }
 
-impl SourcePositionPage {
+impl OriginPositionPage {
     fn new(first: Position) -> Self {
-        SourcePositionPage {
+        OriginPositionPage {
             first,
             len: 0,
             runs: Vec::new(),
@@ -169,9 +169,9 @@ impl SourcePositionPage {
 
     fn bytes(&self) -> usize {
         let spans: usize = self.runs.iter().map(|it| it.spans.capacity()).sum();
-        2 * size_of::<SourcePositionPage>()
-            + self.runs.capacity() * size_of::<SourceLedgerMappings>()
-            + spans * size_of::<SourceEntryMapping>()
+        2 * size_of::<OriginPositionPage>()
+            + self.runs.capacity() * size_of::<OriginLedgerMappings>()
+            + spans * size_of::<OriginEntryMapping>()
             + self.hidden.capacity() * size_of::<Range<u16>>()
     }
 
@@ -233,7 +233,7 @@ impl SourcePositionPage {
             None => (own, self.at(self.len).entry),
         };
         (source.earliest_ms, source.latest_ms) = (metadata.publish_time, metadata.publish_time);
-        let span = SourceEntryMapping(
+        let span = OriginEntryMapping(
             self.len,
             1,
             number.try_into().ok().filter(|it| *it < u32::MAX)?,
@@ -241,7 +241,7 @@ impl SourcePositionPage {
         let mut open = self.runs.iter_mut().rev().take(OPEN_RUNS);
         let Some(run) = open.find(|it| it.source.key() == source.key() && it.bounds.end <= span.2)
         else {
-            self.runs.push(SourceLedgerMappings {
+            self.runs.push(OriginLedgerMappings {
                 source,
                 bounds: span.there(),
                 spans: vec![span],
@@ -271,8 +271,8 @@ impl SourcePositionPage {
         self.runs.iter().flat_map(move |run| {
             run.translate(
                 range.clone(),
-                SourceEntryMapping::here,
-                SourceEntryMapping::there,
+                OriginEntryMapping::here,
+                OriginEntryMapping::there,
             )
             .map(|it| (run.source, it))
         })
@@ -290,12 +290,12 @@ impl SourcePositionPage {
     /// acknowledges, in order.
     pub(super) fn find(&self, acks: &ReplicatedAcks) -> Vec<Position> {
         let of_run = |run| {
-            SourceLedgerMappings::named_by(run, acks).flat_map(move |it| {
-                SourceLedgerMappings::translate(
+            OriginLedgerMappings::named_by(run, acks).flat_map(move |it| {
+                OriginLedgerMappings::translate(
                     run,
                     it,
-                    SourceEntryMapping::there,
-                    SourceEntryMapping::here,
+                    OriginEntryMapping::there,
+                    OriginEntryMapping::here,
                 )
             })
         };
@@ -325,22 +325,22 @@ impl SourcePositionPage {
 
 /// A topic's cache of entry origins (source cluster and position there), in pages of consecutive
 /// entries keyed by their first position.
-pub(super) struct SourcePositionCache {
-    pages: BTreeMap<Position, SourcePositionPage>,
+pub(super) struct OriginPositionCache {
+    pages: BTreeMap<Position, OriginPositionPage>,
     /// The page of source cluster positions that was read last. It is always kept complete, never
     /// reduced to the bounds of its source ledgers.
     current: Position,
     charge: Charge,
 }
 
-impl SourcePositionCache {
+impl OriginPositionCache {
     pub(super) fn load(topic: &Topic, account: &Account) -> Self {
-        let pages: Vec<SourcePositionPage> = store::all(&topic.state, store::PAGES);
+        let pages: Vec<OriginPositionPage> = store::all(&topic.state, store::PAGES);
         let (owner, bytes) = (
             Owner::tenant(topic.name.tenant()),
-            pages.iter().map(SourcePositionPage::bytes).sum::<usize>(),
+            pages.iter().map(OriginPositionPage::bytes).sum::<usize>(),
         );
-        SourcePositionCache {
+        OriginPositionCache {
             pages: pages.into_iter().map(|it| (it.first, it)).collect(),
             current: Position::EARLIEST,
             charge: account.charge(Kind::Acknowledgments, owner, bytes as u64),
@@ -357,13 +357,13 @@ impl SourcePositionCache {
         page.map_or(at, |it| it.at(it.len).max(at))
     }
 
-    fn take(&mut self, first: Position) -> Option<SourcePositionPage> {
+    fn take(&mut self, first: Position) -> Option<OriginPositionPage> {
         let page = self.pages.remove(&first)?;
         self.charge.set(self.charge.bytes() - page.bytes() as u64);
         Some(page)
     }
 
-    fn put(&mut self, page: SourcePositionPage) -> &SourcePositionPage {
+    fn put(&mut self, page: OriginPositionPage) -> &OriginPositionPage {
         self.charge.set(self.charge.bytes() + page.bytes() as u64);
         self.pages.entry(page.first).or_insert(page)
     }
@@ -376,10 +376,10 @@ impl SourcePositionCache {
         cx: &mut TopicContext<'_>,
         through: Position,
         with_spans: bool,
-    ) -> Poll<&SourcePositionPage> {
+    ) -> Poll<&OriginPositionPage> {
         let first = first_of_page(through);
         let known = self.take(first).filter(|it| !(with_spans && it.is_outline));
-        let mut page = known.unwrap_or_else(|| SourcePositionPage::new(first));
+        let mut page = known.unwrap_or_else(|| OriginPositionPage::new(first));
         let before = page.len;
         let progress = page.read(topic, cx, through);
         let has_room = store.may_grow(&cx.engine.account);

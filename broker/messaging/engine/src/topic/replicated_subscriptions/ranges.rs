@@ -75,7 +75,7 @@ impl SourceClusterLedger {
 
 /// Ranges of entries of one source ledger, in ascending order.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub(super) struct SourceLedgerRanges {
+pub(super) struct OriginLedgerRanges {
     #[prost(message, required, tag = "1")]
     pub(super) source: SourceClusterLedger,
     /// The first entry of each range, and the one after its last.
@@ -89,7 +89,7 @@ pub(super) struct SourceLedgerRanges {
     since_entry: u32,
 }
 
-impl SourceLedgerRanges {
+impl OriginLedgerRanges {
     /// Creates the ranges for a source topic's entries after `after` and before entry `end` of the
     /// ledger `source`.
     pub(super) fn between(after: Position, source: SourceClusterLedger, end: u32) -> Self {
@@ -99,7 +99,7 @@ impl SourceLedgerRanges {
         } else {
             0
         };
-        SourceLedgerRanges {
+        OriginLedgerRanges {
             source,
             bounds: vec![start, end],
             since_ledger: Some(after.ledger),
@@ -164,7 +164,7 @@ pub(super) struct ReplicatedAcks {
     #[prost(bool, tag = "2")]
     pub(super) asks: bool,
     #[prost(message, repeated, tag = "3")]
-    pub(super) sources: Vec<SourceLedgerRanges>,
+    pub(super) sources: Vec<OriginLedgerRanges>,
 }
 
 impl ReplicatedAcks {
@@ -211,15 +211,15 @@ impl ReplicatedAcks {
     }
 
     pub(super) fn push(&mut self, source: SourceClusterLedger, entries: Range<u32>) {
-        let continues = |it: &&mut SourceLedgerRanges| {
+        let continues = |it: &&mut OriginLedgerRanges| {
             it.source.key() == source.key() && it.bounds.last() <= Some(&entries.start)
         };
         let Some(known) = self.sources.iter_mut().rfind(continues) else {
             let bounds = vec![entries.start, entries.end];
-            return self.sources.push(SourceLedgerRanges {
+            return self.sources.push(OriginLedgerRanges {
                 source,
                 bounds,
-                ..SourceLedgerRanges::default()
+                ..OriginLedgerRanges::default()
             });
         };
         known.source.widen(&source);

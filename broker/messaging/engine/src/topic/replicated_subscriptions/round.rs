@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 use vela_log::Position;
 
-use super::marker::{ClusterPositions, position_of};
+use super::marker::{PositionsByCluster, position_of};
 
 const ECHO: &str = "-echo";
 
@@ -63,16 +63,16 @@ pub(super) struct SnapshotExchangeState {
     /// Responses to requests from this time on are accepted. Repeating a request does not change
     /// the time, so late responses still count.
     asked_ms: Option<u64>,
-    answers: ClusterPositions,
+    answers: PositionsByCluster,
     /// The clusters' responses to the first snapshot request, once the second request is due.
-    first: Option<ClusterPositions>,
+    first: Option<PositionsByCluster>,
 }
 
 /// The next action in collecting the other clusters' responses for one snapshot.
 pub(super) enum SnapshotExchangeAction {
     Ask,
     Wait,
-    Done(ClusterPositions),
+    Done(PositionsByCluster),
 }
 
 impl SnapshotExchangeState {

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use vela_log::{Position, TopicLedgerList};
 
-use super::marker::{ClusterPositions, position_of};
+use super::marker::{PositionsByCluster, position_of};
 
 /// Snapshots that a topic keeps for each replicated subscription. Beyond that they are thinned out.
 const PER_SUBSCRIPTION_MAX: usize = 30;
@@ -15,7 +15,7 @@ const PER_TOPIC_MAX: usize = 1024;
 #[derive(Serialize, Deserialize)]
 pub(super) struct ReplicatedSubSnapshot {
     pub(super) local: Position,
-    pub(super) positions: ClusterPositions,
+    pub(super) positions: PositionsByCluster,
     /// The time of the last request sent for this snapshot.
     pub(super) asked_ms: u64,
 }

@@ -7,7 +7,7 @@ use vela_log::Position;
 
 use super::controller::ReplicatedSubsController;
 use super::origins::{last_of_page, own_source};
-use super::ranges::{ReplicatedAckKind, ReplicatedAcks, SourceClusterLedger, SourceLedgerRanges};
+use super::ranges::{OriginLedgerRanges, ReplicatedAckKind, ReplicatedAcks, SourceClusterLedger};
 use super::unconsumed;
 use crate::keys::SubscriptionKey;
 use crate::topic::produce::marks;
@@ -27,14 +27,14 @@ pub(super) struct BacklogStartSearchState {
     end: Position,
     /// For each origin cluster with no entry found in the backlog yet: all of its entries that the
     /// topic had when the search began.
-    missing: Vec<SourceLedgerRanges>,
+    missing: Vec<OriginLedgerRanges>,
     /// For each origin cluster with an entry in the backlog: all of its entries before the first
     /// such entry.
-    found: Vec<SourceLedgerRanges>,
+    found: Vec<OriginLedgerRanges>,
 }
 
-fn before(source: SourceClusterLedger, entry: i64) -> SourceLedgerRanges {
-    SourceLedgerRanges::between(
+fn before(source: SourceClusterLedger, entry: i64) -> OriginLedgerRanges {
+    OriginLedgerRanges::between(
         Position::EARLIEST,
         SourceClusterLedger {
             earliest_ms: 0,

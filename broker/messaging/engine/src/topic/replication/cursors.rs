@@ -13,7 +13,7 @@ use crate::metadata::replication;
 use crate::name::TopicName;
 use crate::subscription::Subscription;
 use crate::subscription::replicator::Replicator;
-use crate::topic::consume::cursor::{self, DisconnectReason};
+use crate::topic::consume::cursor::{self, ConsumerDisconnectReason};
 use crate::topic::{Topic, TopicContext};
 
 /// The property of a replicator's cursor that records its initial mark-delete position.
@@ -100,7 +100,7 @@ fn delete(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     if entries > 0 {
         tracing::warn!(topic = %topic.name, cluster, entries, "the cluster was removed from the replication list: its backlog will not be replicated");
     }
-    topic.disconnect_consumers(cx, key, None, DisconnectReason::End);
+    topic.disconnect_consumers(cx, key, None, ConsumerDisconnectReason::End);
     super::target::forget(topic, cx, key);
     topic.delete_subscription(cx, key);
 }

@@ -100,7 +100,7 @@ pub(super) fn is_foreign(topic: &Topic, at: Position) -> bool {
 pub(super) fn report_foreign(topic: &Topic, cx: &mut super::TopicContext<'_>, subscription: &str) {
     let subject = format_args!("{subscription} of {}", topic.name);
     cx.engine.counters.lapses.report(
-        crate::lapses::DegradationReason::ForeignIds,
+        crate::lapses::DroppedGuaranteeReason::ForeignIds,
         subject,
         cx.now,
     );

@@ -10,15 +10,15 @@ use std::sync::Arc;
 use vela_proto::ServerError;
 
 use super::{cursors, find};
-use crate::admin::replication::{CURSOR_PREFIX, PendingReplicator, ReplicatorReport};
+use crate::admin::replication::{CURSOR_PREFIX, ReplicatorReport, WaitingReplicator};
 use crate::discards::Discard;
 use crate::keys::SubscriptionKey;
 use crate::message::OpenConsumer;
 use crate::subscription::dispatch::DispatchOutcome;
 use crate::subscription::replicator::dispatch::ReplicatorDispatchContext;
 use crate::timers::TopicTimerAction;
-use crate::topic::clients::ClientOpenError;
-use crate::topic::consume::cursor::DisconnectReason;
+use crate::topic::clients::TopicAttachError;
+use crate::topic::consume::cursor::ConsumerDisconnectReason;
 use crate::topic::{Topic, TopicContext, discards};
 
 /// Interval at which a replicator repeats its request that the replication sender attach a consumer
@@ -34,7 +34,7 @@ pub(crate) fn admit(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     open: &mut OpenConsumer,
-) -> Result<(), ClientOpenError> {
+) -> Result<(), TopicAttachError> {
     if let Some(text) = topic.deletion_refusal() {
         return Err((ServerError::ServiceNotReady, text));
     }
@@ -105,7 +105,7 @@ pub(crate) fn dispatch(
         if end_needless_wait(topic, key) {
             // Disconnect the replication sender, so that it does not wait out its backoff for an
             // entry that is gone.
-            topic.disconnect_consumers(cx, key, None, DisconnectReason::Seek);
+            topic.disconnect_consumers(cx, key, None, ConsumerDisconnectReason::Seek);
         }
         if topic.is_persistent() {
             read_on(topic, cx, key);
@@ -162,7 +162,7 @@ fn ask_for_reader(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Subscriptio
         && !replicator.has_timer
         && (replicator.has_work() || !topic.is_persistent())
     {
-        let wanted = PendingReplicator {
+        let wanted = WaitingReplicator {
             topic: topic.name.clone(),
             cluster: Arc::clone(&replicator.cluster),
         };

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use vela_base::invariant::broken;
 use vela_log::transactions::{CoordinatorTxnRecord, TxnDecision, TxnId, TxnStateChange};
 
-use super::shares::{CoordinatorRoleQuotas, TransactionResourceCost, TransactionResourceUsage};
+use super::shares::{TransactionResourceCost, TransactionResourceUsage, TxnQuotasByRole};
 use super::{ask, change, live, report, stored};
-use crate::admin::transactions::{CoordinatorStats, TransactionRequest, TransactionResponse};
+use crate::admin::transactions::{TransactionRequest, TransactionResponse, TxnCoordinatorStats};
 use crate::admin::{AdminResponder, AdminResponse};
 use crate::commit::{AfterCommitResponse, BROKEN};
-use crate::lapses::DegradationReason;
+use crate::lapses::DroppedGuaranteeReason;
 use crate::name::TopicName;
 use crate::timers::TopicTimerAction;
 use crate::topic::{Topic, TopicContext};
@@ -54,7 +54,7 @@ fn running(topic: &mut Topic, txn: TxnId) -> &mut RunningTransaction {
     live(topic).running.entry(txn).or_default()
 }
 
-fn roles(topic: &mut Topic) -> &mut CoordinatorRoleQuotas {
+fn roles(topic: &mut Topic) -> &mut TxnQuotasByRole {
     live(topic).roles.get_or_insert_default()
 }
 
@@ -80,7 +80,7 @@ fn unknown(topic: &Topic, cx: &mut TopicContext<'_>, txn: TxnId) -> AdminRespons
     }
     let lapses = &mut cx.engine.counters.lapses;
     lapses.report(
-        DegradationReason::TransactionOutcomes,
+        DroppedGuaranteeReason::TransactionOutcomes,
         format_args!("{txn}"),
         cx.now,
     );
@@ -413,11 +413,8 @@ pub(super) fn resume(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let all = stored(topic)
         .into_iter()
         .flat_map(|it| it.coordinator.active());
-    let (account, mut roles, mut loaded) = (
-        &cx.engine.account,
-        None::<Box<CoordinatorRoleQuotas>>,
-        Vec::new(),
-    );
+    let (account, mut roles, mut loaded) =
+        (&cx.engine.account, None::<Box<TxnQuotasByRole>>, Vec::new());
     for (txn, it) in all {
         let roles = roles.get_or_insert_default();
         let mut holding = roles.open(account, &it.role);
@@ -442,7 +439,7 @@ pub(super) fn resume(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 }
 
 pub(super) fn describe(topic: &Topic) -> AdminResponse {
-    let mut stats = CoordinatorStats::default();
+    let mut stats = TxnCoordinatorStats::default();
     if let Some(coordinator) = stored(topic).map(|it| &it.coordinator) {
         (stats.last, stats.forgotten) = (coordinator.last(), coordinator.forgotten());
         stats.active = coordinator.active().iter().map(report::active).collect();

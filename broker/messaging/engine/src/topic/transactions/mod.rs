@@ -39,7 +39,7 @@ pub(crate) struct LiveTransactionState {
     next: u64,
     running: BTreeMap<TxnId, coordinator::RunningTransaction>,
     /// The coordinator's resource usage per authenticated role. Only a coordinator has this.
-    roles: Option<Box<shares::CoordinatorRoleQuotas>>,
+    roles: Option<Box<shares::TxnQuotasByRole>>,
     /// Memory charge for stored transaction state. A coordinator's running transactions are charged
     /// to the authenticated roles that opened them instead.
     charge: Option<Charge>,

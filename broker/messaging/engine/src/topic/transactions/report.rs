@@ -10,8 +10,8 @@ use super::{live, stored};
 use crate::admin::AdminResponse;
 use crate::admin::diagnosis::{BlockingTransaction, WaitDiagnosis, WaitReason, WaitSeverity};
 use crate::admin::transactions::{
-    ActiveTransaction, CoordinatorMetrics, DURATIONS_MS, EntryTransactionState,
-    TopicTransactionCounts, TransactionCounts, TransactionResponse,
+    ActiveTransaction, DURATIONS_MS, EntryTransactionState, TopicTransactionCounts,
+    TransactionCounts, TransactionResponse, TxnCoordinatorMetrics,
 };
 use crate::keys::SubscriptionKey;
 use crate::meter::WindowedHistogram;
@@ -107,13 +107,13 @@ pub(crate) fn of_subscription(
 }
 
 /// Returns the coordinator's metrics, or `None` if the topic is not a transaction coordinator.
-pub(crate) fn of_coordinator(topic: &mut Topic, now: Now) -> Option<Box<CoordinatorMetrics>> {
+pub(crate) fn of_coordinator(topic: &mut Topic, now: Now) -> Option<Box<TxnCoordinatorMetrics>> {
     let coordinator = stored(topic).map(|it| &it.coordinator);
     let active = coordinator.filter(|it| it.last() > 0)?.active();
     let oldest_ms = active.values().next().map_or(0, |it| it.opened_ms);
     let (active, live) = (active.len() as u64, live(topic));
     let durations = live.measures.durations.as_mut();
-    Some(Box::new(CoordinatorMetrics {
+    Some(Box::new(TxnCoordinatorMetrics {
         active,
         oldest_ms,
         counts: live.coordinated,

@@ -45,12 +45,12 @@ impl TransactionResourceCost {
     }
 }
 
-pub(super) struct CoordinatorRoleQuotas {
+pub(super) struct TxnQuotasByRole {
     transactions: Shares<Owner>,
     topics: Shares<Owner>,
 }
 
-impl Default for CoordinatorRoleQuotas {
+impl Default for TxnQuotasByRole {
     fn default() -> Self {
         Self {
             transactions: Shares::new(0, 0),
@@ -65,7 +65,7 @@ pub(super) fn admit(account: &Account, owner: Owner, bytes: u64) -> Result<(), A
     admitted.map_err(|shortage| AdminResponse::Crowded(shortage.to_string()))
 }
 
-impl CoordinatorRoleQuotas {
+impl TxnQuotasByRole {
     pub(super) fn may_open(
         &mut self,
         account: &Account,

@@ -197,7 +197,7 @@ pub(super) async fn make_one(scene: &Scene) {
     match outcome {
         // Without a stored intent, a call with an unknown outcome may take effect at any later
         // time.
-        Err(error) if error.kind() == vela_control::ControlErrorKind::OutcomeUnknown => {
+        Err(error) if error.kind() == vela_control::ControlPlaneErrorKind::OutcomeUnknown => {
             servers.count("unknown outcomes")
         }
         _ => note_deletion(1),

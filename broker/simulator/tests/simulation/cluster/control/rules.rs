@@ -5,7 +5,7 @@ use std::rc::Rc;
 use vela_control::topic_list::{PagedTopicIterator, WITH_SEGMENTS, parsed};
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
-use vela_metadata::keys::MetadataKeyOwnerKind;
+use vela_metadata::keys::MetadataResourceKind;
 
 use super::{NAMESPACE, Scene, producers};
 
@@ -14,22 +14,22 @@ fn owner_of(key: &str) -> Option<String> {
     let (table, name) = Table::of(key).unwrap();
     let parts = Vec::from_iter(name.split('/'));
     Some(match table.owner() {
-        MetadataKeyOwnerKind::Broker
-        | MetadataKeyOwnerKind::Call
-        | MetadataKeyOwnerKind::Tenant => {
+        MetadataResourceKind::Broker
+        | MetadataResourceKind::Call
+        | MetadataResourceKind::Tenant => {
             return None;
         }
-        MetadataKeyOwnerKind::Cluster | MetadataKeyOwnerKind::BelowCluster => {
+        MetadataResourceKind::Cluster | MetadataResourceKind::BelowCluster => {
             Table::Cluster.key(parts[0])
         }
         // The simulated cluster is founded without a tenant.
-        MetadataKeyOwnerKind::Namespace if name == "public/default" => return None,
-        MetadataKeyOwnerKind::Namespace => Table::Tenant.key(parts[0]),
-        MetadataKeyOwnerKind::Topic => Table::Namespace.key(parts[1..3].join("/")),
-        MetadataKeyOwnerKind::BelowNamespace | MetadataKeyOwnerKind::Path => {
+        MetadataResourceKind::Namespace if name == "public/default" => return None,
+        MetadataResourceKind::Namespace => Table::Tenant.key(parts[0]),
+        MetadataResourceKind::Topic => Table::Namespace.key(parts[1..3].join("/")),
+        MetadataResourceKind::BelowNamespace | MetadataResourceKind::Path => {
             Table::Namespace.key(parts[..2].join("/"))
         }
-        MetadataKeyOwnerKind::BelowPath => Table::Scalable.key(parts[..3].join("/")),
+        MetadataResourceKind::BelowPath => Table::Scalable.key(parts[..3].join("/")),
     })
 }
 

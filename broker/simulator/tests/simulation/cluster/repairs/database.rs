@@ -7,11 +7,11 @@ use prost::Message;
 use vela_backup::{BucketClient, ObjectStoreError, object};
 use vela_cluster::CoordinationStore;
 use vela_cluster::format::{
-    JournalObject, JournalObjectKind, JournalRecord, LowLatencyJournalRange, ShardManifest,
+    JournalObject, JournalObjectKind, JournalRecord, LowLatencyJournalRange, ShardStorageManifest,
     journal_name,
 };
 use vela_cluster::reader::JournalReader;
-use vela_cluster::repair::ClusterCheckResult;
+use vela_cluster::repair::ClusterIntegrityResult;
 use vela_cluster::restore::ClusterRestoreOutcome;
 use vela_cluster::store::MetadataTxnOp;
 use vela_simulator::bucket::SimulatedObjectStore;
@@ -63,7 +63,7 @@ fn restore(run: &Run, salvages: bool) -> Result<ClusterRestoreOutcome, ObjectSto
     finish(run, spare.clone().restore(false)).inspect(|it| spare.install(it))
 }
 
-fn has_empty_detour(findings: &ClusterCheckResult) -> bool {
+fn has_empty_detour(findings: &ClusterIntegrityResult) -> bool {
     findings.damaged().any(|(_, it)| it.empty_detour.is_some())
 }
 
@@ -169,9 +169,9 @@ fn journal_of_rows(rows: u64, is_open: bool) -> Run {
     run.cluster.servers.books.borrow_mut().is_closed = true;
     let stored = |number, detour| -> (String, Bytes) {
         let content = JournalObject {
-            manifests: vec![ShardManifest {
+            manifests: vec![ShardStorageManifest {
                 last_table: number,
-                ..ShardManifest::default()
+                ..ShardStorageManifest::default()
             }],
             committed: number,
             detour,

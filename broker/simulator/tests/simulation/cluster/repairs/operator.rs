@@ -4,8 +4,10 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use vela_backup::{BucketClient, ObjectStoreError};
-use vela_cluster::repair::{self, ClusterCheckResult, ClusterStores, RepairCommandHooks};
-use vela_log::repair::{CheckedShard, ShardCheckReport};
+use vela_cluster::repair::{
+    self, ClusterIntegrityResult, ClusterStorageClients, RepairCommandHooks,
+};
+use vela_log::repair::{InspectedShard, ShardIntegrityReport};
 use vela_simulator::cluster::SimulatedServerConnection;
 
 use super::Run;
@@ -21,7 +23,7 @@ impl RepairCommandHooks for Operator {
         vela_engine::name::shard_of_stored(topic, shards)
     }
 
-    fn review(&self, shard: &mut CheckedShard) -> usize {
+    fn review(&self, shard: &mut InspectedShard) -> usize {
         shard.topics().count()
     }
 
@@ -29,7 +31,7 @@ impl RepairCommandHooks for Operator {
         vec![("namespace/pulsar/lost-found".into(), "{}".into())]
     }
 
-    fn accepts(&self, _: u32, _: &ShardCheckReport) -> bool {
+    fn accepts(&self, _: u32, _: &ShardIntegrityReport) -> bool {
         self.says_yes
     }
 
@@ -54,26 +56,28 @@ impl Operator {
         }
     }
 
-    fn access(&self) -> ClusterStores<SimulatedServerConnection, SimulatedServerConnection> {
+    fn access(
+        &self,
+    ) -> ClusterStorageClients<SimulatedServerConnection, SimulatedServerConnection> {
         let bucket = || BucketClient(self.link.clone());
-        ClusterStores {
+        ClusterStorageClients {
             etcd: self.link.clone(),
             storage: Rc::new(bucket()),
             journal: bucket(),
         }
     }
 
-    pub(super) async fn check(self) -> Result<ClusterCheckResult, ObjectStoreError> {
+    pub(super) async fn check(self) -> Result<ClusterIntegrityResult, ObjectStoreError> {
         repair::check(&self.access(), &self).await
     }
 
-    pub(super) async fn check_point(self) -> Result<ClusterCheckResult, ObjectStoreError> {
+    pub(super) async fn check_point(self) -> Result<ClusterIntegrityResult, ObjectStoreError> {
         repair::check_point(&self.access().storage, None, &self).await
     }
 
     pub(super) async fn repair(
         self,
-        mut findings: ClusterCheckResult,
+        mut findings: ClusterIntegrityResult,
     ) -> Result<(), ObjectStoreError> {
         repair::save(&self.access(), &self, &mut findings).await?;
         repair::repair(&self.access(), &self, &findings).await

@@ -1,8 +1,8 @@
 //! The gauges of the coordinator, and of the topic's part in transactions.
 
 use vela_engine::admin::transactions::{
-    ActiveTransaction, CoordinatorMetrics, CoordinatorStats, ParticipantTxnInfo,
-    TopicTransactionStats, TransactionRequest, TransactionResponse, coordinator_topic,
+    ActiveTransaction, ParticipantTxnInfo, TopicTransactionStats, TransactionRequest,
+    TransactionResponse, TxnCoordinatorMetrics, TxnCoordinatorStats, coordinator_topic,
 };
 
 use super::*;
@@ -20,7 +20,7 @@ pub(super) fn coordinator(run: &mut Run, when: &str, at_rest: bool) {
     let (open, (home, _)) = (u64::from(run.txn.is_some()), run.world.home(name.as_str()));
     let page = crate::metrics::page(&mut run.world, home).topics;
     let metrics = page.into_iter().find_map(|it| it.own?.coordinator).unwrap();
-    fields! { moment, CoordinatorMetrics = &*metrics;
+    fields! { moment, TxnCoordinatorMetrics = &*metrics;
         gauges: active = open, oldest_ms = open * opened_ms; rates: durations; below: ; others: counts records
     }
     let request = TopicRequest::Transaction(TransactionRequest::DescribeCoordinator);
@@ -28,7 +28,7 @@ pub(super) fn coordinator(run: &mut Run, when: &str, at_rest: bool) {
     let Some(AdminResponse::Transaction(TransactionResponse::Coordinator(stats))) = answer else {
         panic!("{when}: {answer:?}");
     };
-    fields! { moment, CoordinatorStats = &*stats;
+    fields! { moment, TxnCoordinatorStats = &*stats;
         gauges: last = last; rates: ; below: active; others: counts forgotten
     }
     assert_eq!(active.len() as u64, open, "{when}");

@@ -1,13 +1,13 @@
-//! Checks the internal consistency of a [`KeyRouter`].
+//! Checks the internal consistency of a [`KeyToConsumerRouter`].
 
 use std::collections::BTreeMap;
 
 use vela_log::Position;
 
 use super::super::{ConsumerIndex, HashSlot, HashSlotRange};
-use super::KeyRouter;
+use super::KeyToConsumerRouter;
 
-impl KeyRouter {
+impl KeyToConsumerRouter {
     /// Checks the Key_Shared hash slots, their queues of waiting entries and the set of deliverable
     /// entries against `held`, which lists the hash slot and consumer of each pending entry.
     pub(crate) fn audit(
