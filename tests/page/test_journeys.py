@@ -51,7 +51,7 @@ def test_find_why_my_producer_is_slow_among_ten_topics(page, broker, client, loo
     look("why")
     assert admin(broker, "DELETE", rate)[0] == 204
     producer.flush()
-    expect(found).to_contain_text(["Nothing in the broker holds it"])
+    expect(found).to_contain_text(["Nothing in the broker blocks it"])
 
 
 @pytest.mark.parametrize("arguments", [["--max-unacked-messages-per-consumer", "4"]])
