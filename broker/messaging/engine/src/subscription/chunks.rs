@@ -110,7 +110,7 @@ struct ChunkConsumerAssignment {
 /// Routes chunks on a Shared subscription: records the consumer of each incomplete chunked message,
 /// and the chunks that wait for that consumer (parked chunks).
 #[derive(Default, Debug)]
-pub(crate) struct ChunkToConsumerRouter {
+pub(crate) struct ChunkRouter {
     /// The bindings of incomplete chunked messages to consumers, ordered by their most recently
     /// dispatched chunk; at most [`MAX_BOUND`].
     bound: VecDeque<ChunkConsumerAssignment>,
@@ -118,7 +118,7 @@ pub(crate) struct ChunkToConsumerRouter {
     parked: BTreeMap<Position, ConsumerKey>,
 }
 
-impl ChunkToConsumerRouter {
+impl ChunkRouter {
     /// Finds the record of which consumer receives a chunk's message, and returns its index: the
     /// latest record with the same uuid that began at or before the chunk.
     fn find(&self, chunk: Chunk, at: Position) -> Option<usize> {
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn chunks_follow_the_first_until_the_last() {
-        let mut chunks = ChunkToConsumerRouter::default();
+        let mut chunks = ChunkRouter::default();
         assert_eq!(chunks.owner(chunk("a", 0, 3), at(0)), None);
         chunks.sent(chunk("a", 0, 3), at(0), c(1));
         chunks.sent(chunk("b", 0, 3), at(0), c(2));
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn messages_with_one_uuid_keep_their_own_consumers() {
-        let mut chunks = ChunkToConsumerRouter::default();
+        let mut chunks = ChunkRouter::default();
         chunks.sent(chunk("a", 0, 2), at(0), c(1));
         chunks.sent(chunk("a", 0, 2), at(2), c(2));
         assert_eq!(chunks.owner(chunk("a", 1, 2), at(3)), Some(c(2)));
@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn a_leaver_frees_what_waited_for_it() {
-        let mut chunks = ChunkToConsumerRouter::default();
+        let mut chunks = ChunkRouter::default();
         chunks.sent(chunk("a", 0, 4), at(0), c(1));
         assert!(chunks.park(Position::new(1, 1), c(1)));
         assert!(chunks.park(Position::new(1, 2), c(2)));
@@ -286,7 +286,7 @@ mod tests {
 
     #[test]
     fn both_lists_are_bounded() {
-        let mut chunks = ChunkToConsumerRouter::default();
+        let mut chunks = ChunkRouter::default();
         for n in 0..=MAX_BOUND {
             chunks.sent(chunk(&n.to_string(), 0, 2), at(0), c(n as u32));
         }

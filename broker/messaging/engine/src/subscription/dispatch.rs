@@ -246,11 +246,8 @@ impl DispatchContext<'_, '_> {
                     }
                     if self.sub.dispatcher.sent(&candidate, consumer) {
                         let who = format_args!("{} of {}", self.sub.name, self.log.state.name);
-                        cx.counters.lapses.report(
-                            DroppedGuaranteeReason::ChunkedMessages,
-                            who,
-                            now,
-                        );
+                        let reason = DroppedGuaranteeReason::ChunkedMessages;
+                        cx.counters.lapses.report(reason, who, now);
                     }
                     let bytes = chosen.data.len() + ENTRY_COST;
                     if !self.send(cx, consumer, &candidate, (chosen, label), now) {

@@ -3,7 +3,7 @@
 //! A dispatcher only decides. Permits, pending acks and redelivery are the same for all types ([`super::permits`],
 //! [`super::pending_acks`], [`super::consumers`]).
 
-use super::chunks::{Chunk, ChunkToConsumerRouter};
+use super::chunks::{Chunk, ChunkRouter};
 use super::consumers::{Consumer, ConsumerSet};
 use super::content::DispatchHashKind;
 use super::key_shared::KeySharedDispatcher;
@@ -45,7 +45,7 @@ pub(crate) enum Dispatcher {
         failover: bool,
         single: SingleActiveDispatcher,
     },
-    Shared(ChunkToConsumerRouter),
+    Shared(ChunkRouter),
     KeyShared(Box<KeySharedDispatcher>),
 }
 
@@ -75,7 +75,7 @@ impl Dispatcher {
                     single: SingleActiveDispatcher::default(),
                 }
             }
-            SubType::Shared => Dispatcher::Shared(ChunkToConsumerRouter::default()),
+            SubType::Shared => Dispatcher::Shared(ChunkRouter::default()),
             SubType::KeyShared => {
                 let keys = KeySharedDispatcher::new(open.key_shared.as_ref(), settings);
                 keys.check(open.key_shared.as_ref())?;

@@ -11,7 +11,7 @@ use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, FilterKey};
 use crate::subscription::Subscription;
 use crate::subscription::ack::MAX_WORDS;
-use crate::subscription::chunks::ChunkToConsumerRouter;
+use crate::subscription::chunks::ChunkRouter;
 use crate::subscription::consumers::{Consumer, ConsumerSet};
 use crate::subscription::dispatch::{DeliveredMessageIdentity, OutgoingEntry};
 use crate::subscription::dispatcher::{DispatchDecision, Dispatcher, EntryDispatchKeys};
@@ -131,8 +131,7 @@ impl MessageSelectorState {
         let selects = |it: &Consumer| {
             self.open.common(judge.matches(it.group).words()) > 0 && claims.admits(it.group)
         };
-        let owner =
-            |chunks: &ChunkToConsumerRouter| chunks.owner(candidate.chunk?, candidate.position);
+        let owner = |chunks: &ChunkRouter| chunks.owner(candidate.chunk?, candidate.position);
         let choice = match dispatcher {
             Dispatcher::Shared(chunks)
                 if claims.is_held() || (judge.groups() > 1 && owner(chunks).is_none()) =>
