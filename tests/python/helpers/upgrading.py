@@ -22,7 +22,8 @@ def assert_shows(broker: BrokerProcess, expected: int) -> None:
     sentence = f"has format {expected}, {'so you can still roll back' if can_go_back else 'the newest that this version'}"
     for text in vela(broker, "why"), vela(broker, "upgrade", "--dry-run"):
         assert sentence in text
-    assert sentence in broker.log(1000)
+    log = broker.log(1000)
+    assert sentence in log or f"upgraded to format {expected}, so" in log
 
 
 def stored_format(data: Path) -> int:

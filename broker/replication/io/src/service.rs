@@ -100,8 +100,13 @@ mod tests {
             ),
             ("http://a", "https://c", true, "https://c/"),
             ("", "https://c", false, "https://c/"),
-            ("http://a", "", true, "has no serviceUrlTls configured"),
-            ("", "", false, "has no serviceUrl configured"),
+            (
+                "http://a",
+                "",
+                true,
+                "the cluster has no serviceUrlTls configured",
+            ),
+            ("", "", false, "the cluster has no serviceUrl configured"),
             ("http://me:hunter2@a", "", false, form),
             ("http://a,pulsar://b", "", false, form),
         ] {

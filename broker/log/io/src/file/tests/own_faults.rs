@@ -36,7 +36,7 @@ fn a_write_fails_that_was_never_requested() {
 }
 
 #[test]
-#[should_panic(expected = "is dropped from Manifest")]
+#[should_panic(expected = "is dropped from LogManifest")]
 fn a_segment_is_dropped_twice() {
     let run = DroppedSegmentRange {
         first_id: 3,
