@@ -1,4 +1,4 @@
-//! What a cluster stores.
+//! The objects, database rows and metadata keys that a cluster stores.
 //!
 //! ```text
 //! bucket  cluster                              the cluster's id, which etcd must have too
@@ -21,18 +21,22 @@
 //!         meta/KEY                             metadata, with the keys and values of a data directory
 //! ```
 //!
-//! [`points`](crate::points) has the names of restore points.
+//! [`points`](crate::points) lists the object names of restore points.
 //!
-//! Every object has the checksums of [`vela_object_store::object`]. Only committed blocks are uploaded, and those have one
-//! content for ever, so a segment's name determines its bytes, whoever writes it.
+//! Every object has the checksums of [`vela_object_store::object`]. Only committed log blocks are
+//! uploaded, and a committed block never changes, so a segment's name determines its content
+//! regardless of which broker writes it.
 //!
-//! Format 2 only adds fields and names. Brokers write the fields in a cluster of format 1 too, where earlier versions
-//! ignore them. The cluster's format decides who deletes objects, and whether there are restore points.
+//! Format 2 only adds fields and names. Brokers also write those fields in a cluster of format 1,
+//! where earlier versions ignore them. The cluster's format determines which broker deletes
+//! objects, and whether there are restore points.
 //!
-//! Format 3 lets a journal take a [`LowLatencyJournalRange`], and be in another bucket than the cluster was made with. Earlier versions
-//! would not find such a journal, so brokers do neither until the cluster has that format.
+//! Format 3 lets part of a journal be in a low-latency store such as PostgreSQL (`detour` above, see
+//! [`LowLatencyJournalRange`]), and lets a journal be in a different bucket than the cluster was
+//! created with. Earlier versions would not find such a journal, so brokers do neither until the
+//! cluster has that format.
 //!
-//! [`Feature`] has what the later formats allow.
+//! [`Feature`] lists what the later formats allow.
 
 mod file_id;
 

@@ -182,7 +182,7 @@ impl SimulatedServers {
         self.etcd.borrow().record(&key(JOURNALS, broker))
     }
 
-    /// Whether a broker has stopped, or its take-over has begun.
+    /// Whether a broker has stopped, or its takeover has begun.
     pub fn is_replaced(&self, broker: BrokerId) -> bool {
         self.journal_record(broker).is_none_or(|it| it.taken)
     }

@@ -164,7 +164,7 @@ pub struct ConsumerStats {
     pub granted: u64,
     /// Total number of permits used by the received MESSAGE commands.
     pub charged: u64,
-    /// Number of SUBSCRIBE commands sent. Each registers the consumer at the broker anew.
+    /// Number of SUBSCRIBE commands sent. Each registers the consumer at the broker again.
     pub incarnations: u64,
 }
 

@@ -1,7 +1,9 @@
-//! Initializes the store of `journalUrl` when a cluster uses it for the first time, and never again.
+//! Initializes the store at `journalUrl`, unless the cluster has recorded that URL as initialized.
 //!
-//! A database that later lacks the journal table is probably being restored from a dump, and creating the table would fail that
-//! restore. So the key [`JOURNAL_STORE`] records the URL of the initialized store.
+//! A database that later lacks the journal table is probably being restored from a dump, and
+//! creating the table would make that restore fail. So the key [`JOURNAL_STORE`] records the URL of
+//! the initialized store. The key holds only the latest URL, so a broker that starts with any other
+//! URL initializes its store again.
 
 use std::cell::Cell;
 
@@ -22,7 +24,7 @@ pub(super) struct Adoption {
 }
 
 impl Adoption {
-    /// Initializes the store at `url`, unless any broker of the cluster has done that.
+    /// Initializes the store at `url`, unless this broker has done so or the URL is recorded.
     pub(super) async fn initialize<H: ClusterNodeEnvironment>(
         &self,
         node: &ClusterNode<H>,
