@@ -1,10 +1,14 @@
 """What the random fault runs do to one broker of a cluster. A fault lasts within `with`."""
 
 import signal
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from harness.cluster import ClusterBroker
+
+#: A broker gives up a silent connection to the metadata store after 2 s. The fault runs' leases last as long.
+SILENCE_NOTICED_SECONDS = 4
 
 
 @contextmanager
@@ -57,11 +61,13 @@ def lose_answers(broker: ClusterBroker) -> Iterator[None]:
 
 @contextmanager
 def silence_connections(broker: ClusterBroker) -> Iterator[None]:
-    """They stay silent: the broker has to make new ones."""
+    """They stay silent: the broker has to make new ones. The fault lasts until the broker has renewed or lost its lease."""
     broker.proxy.silence()
     for relay in broker.relays:
         relay.silence()
+    noticed = time.monotonic() + SILENCE_NOTICED_SECONDS
     yield
+    time.sleep(max(0, noticed - time.monotonic()))
 
 
 @contextmanager
