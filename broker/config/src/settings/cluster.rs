@@ -42,7 +42,7 @@ macro_rules! cluster { ($($before:tt)*) => { settings! { $($before)*
     load_balancer_enabled: Option<String> = Some(true.to_string()),
     "loadBalancerEnabled";
 
-    /// Minutes after a shard has moved before it may be moved again for load balancing.
+    /// Minutes after a requested move of a shard before load balancing may move it again.
     load_balancer_shedding_grace_period_minutes: Option<String> = Some(crate::cluster::GRACE_MINUTES.to_string()),
     "loadBalancerSheddingGracePeriodMinutes" as "minutes";
 
