@@ -25,6 +25,8 @@ NEVER_ERRORS = {TYPES[name] for name in ("SUCCESS", "PRODUCER_SUCCESS", "SEND_RE
 #: An answer with only the ids of a request and a transaction is at most so long. The text of an error makes it longer.
 IDS_ONLY_BYTES = 25
 SIZE = struct.Struct(">I")
+#: The encoded field with which an ACK asks for a response.
+WITH_RESPONSE = wire.encode("CommandAck", {"request_id": 1})
 
 
 class Refused(Unable):
@@ -37,6 +39,11 @@ def require_accepted(answers: Iterable[bytes]) -> None:
             fields = Frame(answer)
             if error := fields.get("error") or fields.get("error_code"):
                 raise Refused(f"{error}: {fields.get('message') or fields.get('error_message')}")
+
+
+def connect(client_version: str, token: str | None = None) -> bytes:
+    login = {"auth_method_name": "token", "auth_data": token.encode()} if token else {}
+    return command_frame("CONNECT", client_version=client_version, protocol_version=21, **login)
 
 
 def producer(topic: str, number: int = 1, **fields: object) -> bytes:
@@ -65,10 +72,15 @@ def send(payload: bytes, number: int = 1, **metadata: object) -> bytes:
     return send_frame(entry, producer_id=number, sequence_id=0, **{name: metadata.get(key) for key, name in names.items()})
 
 
+def ack_ids(ids: Iterable[bytes], more: bytes = b"", consumer: bytes = b"\x01") -> bytes:
+    """An individual ACK. `consumer` is a varint, each id an encoded MessageIdData after its length, and `more` further encoded fields."""
+    return frame(base_command("ACK", b"\x1a".join([b"\x08%b\x10\x00" % consumer, *ids]) + more))
+
+
 def ack(message: bytes, more: bytes = b"") -> bytes:
     """The individual ACK of a MESSAGE, which begins with the consumer and the id. `more` is further encoded fields."""
     _, end = wire.read_varint(message, 9)
-    return frame(base_command("ACK", message[8:end] + b"\x10\x00\x1a" + message[end + 1 : end + 2 + message[end + 1]] + more))
+    return ack_ids([message[end + 1 : end + 2 + message[end + 1]]], more, message[9:end])
 
 
 class Pipeline:
@@ -82,9 +94,8 @@ class Pipeline:
         self._poll = select.poll()
         self._output, self._input = bytearray(), b""
         self._frames: list[bytes] = []
-        login = {"auth_method_name": "token", "auth_data": token.encode()} if token else {}
         try:
-            self.ask([command_frame("CONNECT", client_version=client_version, protocol_version=21, **login)])
+            self.ask([connect(client_version, token)])
         except BaseException:
             self.close()
             raise
@@ -142,7 +153,12 @@ class Pipeline:
 
     def acknowledge(self, messages: Sequence[bytes]) -> None:
         """Returns when the last of the acknowledgments is stored."""
-        self.exchange(b"".join(map(ack, messages[:-1])) + ack(messages[-1], wire.encode("CommandAck", {"request_id": 1})), 1)
+        self.exchange(b"".join(map(ack, messages[:-1])) + ack(messages[-1], WITH_RESPONSE), 1)
+
+    def await_ack_response(self, rest: bytes) -> None:
+        """For a caller of `read`. `rest` is what it has read and not used."""
+        while base_command("ACK_RESPONSE", b"")[:-1] not in rest:
+            rest += self.read()
 
 
 def push(links: list[Pipeline], stop: threading.Event) -> None:

@@ -1,4 +1,7 @@
-"""A connection with a speed. It decodes only the ids of receipts and messages, and skips payloads."""
+"""A connection with a speed. It decodes only the ids of receipts and messages, and skips payloads.
+
+`Pipeline` blocks its thread and keeps whole frames, so it cannot serve the hundreds of paced connections that share one event loop here.
+"""
 
 import asyncio
 import re
@@ -8,12 +11,12 @@ import time
 from collections.abc import Callable, Mapping
 from typing import cast
 
-from compare.pipeline import PONG, TYPES
+from compare.pipeline import PONG, TYPES, ack_ids, connect
 from rawpulsar import wire
 from rawpulsar.connection import Frame
-from rawpulsar.frames import base_command, command_frame, frame
+from rawpulsar.frames import base_command, frame
 
-CONNECT = command_frame("CONNECT", client_version="mixed", protocol_version=21)
+CONNECT = connect("mixed")
 MESSAGE, RECEIPT, SUCCESS, PRODUCER_SUCCESS = (TYPES[name] for name in ("MESSAGE", "SEND_RECEIPT", "SUCCESS", "PRODUCER_SUCCESS"))
 SIZES = struct.Struct(">II")
 #: In a MESSAGE or SEND_RECEIPT: the client's number, and the ledger and entry as an encoded MessageIdData.
@@ -27,7 +30,7 @@ Arrivals = dict[bytes, list[bytes]]
 
 
 def acknowledgment(consumer: bytes, positions: list[bytes]) -> bytes:
-    return frame(base_command("ACK", b"\x08%b\x10\x00%b" % (consumer, b"".join([b"\x1a%c%b" % (len(each), each) for each in positions]))))
+    return ack_ids([b"%c%b" % (len(each), each) for each in positions], consumer=consumer)
 
 
 def permits(consumer: bytes, count: int) -> bytes:

@@ -8,12 +8,9 @@ A million holes take about 130 MB of disk.
 import re
 import time
 
-from rawpulsar import wire
-from rawpulsar.frames import base_command, frame
-
 from .. import options
 from ..limited import LimitedBroker, LimitedCase, limited_broker, limited_parser
-from ..pipeline import PONG, Pipeline, flow, producer, send, subscribe
+from ..pipeline import PONG, WITH_RESPONSE, Pipeline, ack_ids, flow, producer, send, subscribe
 from ..processes import cpu_seconds, require, say
 from ..servers import call, memory_mib
 
@@ -32,7 +29,6 @@ SAMPLE = 100_000
 def make_holes(broker: LimitedBroker, blocks: int) -> None:
     """Receipts are passed over: a delivery shows that all before it is stored."""
     block = flow(BLOCK) + (send(DELAYED, deliver_at_time=int(time.time() * 1000) + WEEK_MS) + send(DUE)) * BLOCK + PONG
-    head = wire.encode("CommandAck", {"consumer_id": 1, "ack_type": "Individual"})
     with Pipeline(broker) as link:
         link.ask([subscribe(TOPIC), producer(TOPIC)])
         sent, received, rest = 0, 0, b""
@@ -46,10 +42,8 @@ def make_holes(broker: LimitedBroker, blocks: int) -> None:
             require(DELAYED not in whole, "a message was delivered before its time")
             if ids := MESSAGE_ID.findall(whole):
                 received += len(ids)
-                last = wire.encode("CommandAck", {"request_id": 1}) if received == blocks * BLOCK else b""
-                link.queue(frame(base_command("ACK", b"\x1a".join([head, *ids]) + last)))
-        while base_command("ACK_RESPONSE", b"")[:-1] not in rest:
-            rest += link.read()
+                link.queue(ack_ids(ids, WITH_RESPONSE if received == blocks * BLOCK else b""))
+        link.await_ack_response(rest)
 
 
 class Holes(LimitedCase):

@@ -7,12 +7,9 @@ acknowledges what it gets. After the last way, which keeps the other messages, i
 import statistics
 import time
 
-from rawpulsar import wire
-from rawpulsar.frames import base_command, frame
-
 from .. import options
 from ..limited import LimitedBroker, LimitedCase, limited_broker, limited_parser
-from ..pipeline import PONG, Pipeline, flow, producer, selecting, send, subscribe
+from ..pipeline import PONG, WITH_RESPONSE, Pipeline, ack_ids, flow, producer, selecting, send, subscribe
 from ..processes import cpu_seconds, require
 from ..servers import call
 from .holes import BLOCK, MESSAGE_ID
@@ -30,16 +27,14 @@ def cpu_at_rest(broker: LimitedBroker) -> float:
 
 
 def consume(link: Pipeline, count: int) -> None:
-    head, rest = wire.encode("CommandAck", {"consumer_id": 1, "ack_type": "Individual"}), b""
+    rest = b""
     link.queue(flow(BLOCK))
     while count > 0:
         whole, _, rest = (rest + link.read()).rpartition(END)
         if ids := MESSAGE_ID.findall(whole):
             count -= len(ids)
-            last = b"" if count > 0 else wire.encode("CommandAck", {"request_id": 1})
-            link.queue(frame(base_command("ACK", b"\x1a".join([head, *ids]) + last)) + flow(len(ids)) + PONG)
-    while base_command("ACK_RESPONSE", b"")[:-1] not in rest:
-        rest += link.read()
+            link.queue(ack_ids(ids, b"" if count > 0 else WITH_RESPONSE) + flow(len(ids)) + PONG)
+    link.await_ack_response(rest)
 
 
 class Selectors(LimitedCase):
