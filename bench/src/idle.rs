@@ -8,8 +8,8 @@ use crate::args::IdleBenchmarkArgs;
 use crate::connection::{BlockingConnection, ResolvedBrokerAddress, connect};
 use crate::credentials;
 use crate::error::{BenchErrorContext as _, Result};
+use crate::links::EpollConnectionSet;
 use crate::measure::{self, monotonic_ns, ns};
-use crate::net::EpollConnectionSet;
 use crate::report::{PrintableReport, TextReportTable, grouped, mebibytes};
 
 /// Number of concurrent handshakes, small enough for the backlog of any listening socket.

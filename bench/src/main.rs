@@ -7,8 +7,8 @@
 //! for each send ([`message`], [`publisher`]). Receipts and deliveries are parsed in place
 //! ([`wire`]) and matched with the sent messages ([`pending`], [`consumers`], [`verify`]). A run
 //! with missing, duplicated, corrupt or reordered messages is invalid, which its exit code reports.
-//! The sink and idle connections use one thread on epoll ([`net`]). The baseline server ([`floor`])
-//! uses one thread on io_uring.
+//! The sink and idle connections use the same socket loop in one thread on epoll. The baseline
+//! server ([`floor`]) uses one thread on io_uring.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -26,7 +26,6 @@ mod idle;
 mod links;
 mod measure;
 mod message;
-mod net;
 mod observer;
 mod pending;
 mod progress;

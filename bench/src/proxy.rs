@@ -19,9 +19,8 @@ use vela_proto::base_command::Type;
 use self::fault::{ConnectionFaultState, FaultInjectionArgs, FrameFaultSelector};
 use crate::connection::ResolvedBrokerAddress;
 use crate::error::{BenchErrorContext as _, Result};
-use crate::net::READ_SIZE;
 use crate::sink;
-use crate::wire::{FrameInputBuffer, RawFrame};
+use crate::wire::{FrameInputBuffer, READ_SIZE, RawFrame};
 
 /// Maximum number of injected faults that are printed. Later faults are injected silently.
 const TOLD_MAX: u64 = 1000;

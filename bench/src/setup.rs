@@ -19,9 +19,8 @@ use crate::error::{BenchError, BenchErrorContext as _, Result};
 use crate::measure::{self, unix_ms};
 use crate::message::{PayloadPaddingBytes, SendFrameTemplate};
 use crate::scenario::{Settings, SubscriptionType};
+use crate::wire::READ_SIZE;
 
-/// Initial size of a socket read in bytes.
-const READ_SIZE: usize = 16 * 1024;
 /// Read size in bytes for a connection that deliberately stalls in the middle of a frame, and
 /// receives only two responses.
 const STALLED_INPUT: usize = 256;

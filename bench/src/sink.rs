@@ -12,8 +12,8 @@ use vela_proto::base_command::Type;
 use crate::answers;
 use crate::args::SinkServerArgs;
 use crate::error::{BenchErrorContext as _, Result, fail};
+use crate::links::EpollConnectionSet;
 use crate::measure;
-use crate::net::EpollConnectionSet;
 use crate::wire::RawFrame;
 
 /// Timeout of one wait for socket events, in nanoseconds.

@@ -9,6 +9,8 @@ use crate::error::{Result, fail};
 /// allow larger settings.
 const MAX_FRAME: usize = 64 * 1024 * 1024;
 
+/// Initial size of a socket read in bytes.
+pub(crate) const READ_SIZE: usize = 16 * 1024;
 /// Size in bytes up to which an input buffer grows merely because reads keep filling it.
 pub(crate) const BUSY_MAX: usize = 256 * 1024;
 

@@ -12,7 +12,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use glommio::timer::Timer;
-use glommio::{LocalExecutorBuilder, Placement};
+use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 
 use crate::consumers::{LoadGenConsumerSet, LoadGenConsumerSettings};
 use crate::error::{BenchError, BenchErrorContext as _, Result, fail};
@@ -153,6 +153,19 @@ pub(crate) struct ExecutorChannels {
     pub(crate) done: mpsc::Sender<Result<ExecutorResults>>,
 }
 
+/// Creates a glommio executor for a single task on the current thread.
+pub(crate) fn executor() -> Result<LocalExecutor> {
+    let builder = LocalExecutorBuilder::new(Placement::Unbound)
+        .io_memory(IO_MEMORY)
+        .ring_depth(RING_DEPTH)
+        .preempt_timer(NEVER);
+    builder.make().map_err(|error| {
+        BenchError(format!(
+            "cannot make an executor: {error}; io_uring must be allowed and `ulimit -l` be at least 512 KiB"
+        ))
+    })
+}
+
 /// Starts an executor's thread. Its result or error is sent through `ties.done`.
 pub(crate) fn spawn(
     parcel: ExecutorWorkloadCell,
@@ -169,17 +182,9 @@ pub(crate) fn spawn(
                 let _ = ties.done.send(Err(failure));
                 return;
             }
-            let executor = LocalExecutorBuilder::new(Placement::Unbound)
-                .io_memory(IO_MEMORY)
-                .ring_depth(RING_DEPTH)
-                .preempt_timer(NEVER)
-                .make();
-            let executor = match executor {
+            let executor = match executor() {
                 Ok(executor) => executor,
-                Err(error) => {
-                    let failure = BenchError(format!(
-                        "cannot make an executor: {error}; io_uring must be allowed and `ulimit -l` be at least 512 KiB"
-                    ));
+                Err(failure) => {
                     ties.control.fail(failure.0.clone());
                     let _ = ties.done.send(Err(failure));
                     return;

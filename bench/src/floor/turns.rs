@@ -13,10 +13,8 @@ use crate::floor::log::BaselineLog;
 use crate::floor::ring::{BaselineIoUring, UringRequest};
 use crate::floor::topics::{BaselineFrameAction, BaselineTopicRegistry};
 use crate::measure::monotonic_ns;
-use crate::wire::FrameInputBuffer;
+use crate::wire::{FrameInputBuffer, READ_SIZE};
 
-/// Initial size of a socket read in bytes.
-const READ_SIZE: usize = 16 * 1024;
 /// Number of consecutive periodic polls without data after which a connection is no longer polled,
 /// and the kernel signals its next data instead.
 const QUIET: u32 = 8;
