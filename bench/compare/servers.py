@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import tempfile
 import urllib.request
 from collections.abc import Iterable, Iterator
@@ -14,6 +15,7 @@ from harness.cluster import Cluster
 from harness.minio import Minio
 from harness.postgres import Postgres
 
+from . import options, preparation
 from .processes import Server, proc_figure, require, say
 
 #: The first and the second CPU that this program may use; the same if there is only one.
@@ -26,6 +28,8 @@ ENTRY_OVERHEAD = 29
 PATIENCE = 600
 #: What a distant bucket adds to each request.
 DELAY_SECONDS = 0.05
+#: The bytes that a load must leave free on the disk.
+LEAST_FREE = 1 << 30
 
 B = TypeVar("B", bound=BrokerProcess)
 
@@ -89,6 +93,15 @@ def other_server(*command: str | Path, parent: Path | None = None, cpus: Iterabl
 
 
 @contextmanager
+def pulsar_server(*flags: str, parent: Path, cpus: Iterable[int] = (BROKER_CPU,)) -> Iterator[Server]:
+    """Apache Pulsar on free ports. `flags` go to its start script."""
+    preparation.fetch_pulsar()
+    start = options.ROOT / "bench/peers" / options.PULSAR / "start"
+    with other_server(start, "--dir", "DIR", "--port=0", "--web-port=0", *flags, parent=parent, cpus=cpus) as server:
+        yield server
+
+
+@contextmanager
 def new_minio(parent: Path) -> Iterator[Minio]:
     with new_folder(parent) as folder, Minio(folder / "minio") as server:
         yield server
@@ -121,6 +134,11 @@ def topics(broker: Broker, namespace: str = "public/default") -> list[str]:
 def memory_mib(broker: BrokerProcess, field: str = "RssAnon") -> float:
     """A field of the process's status; by default its private memory."""
     return proc_figure(broker.child.pid, "status", field) / 1024
+
+
+def require_free_space(folder: Path) -> None:
+    """Ends a load before it fills the disk."""
+    require(shutil.disk_usage(folder).free > LEAST_FREE, f"{folder} has less than 1 GiB free: name another with --dir")
 
 
 def evict(folder: Path) -> None:

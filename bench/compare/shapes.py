@@ -1,6 +1,5 @@
 """What `disk` and `omb` share: one shape of load on each build and on its references, by turns."""
 
-import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -11,11 +10,11 @@ from typing import Any
 from harness.broker import BrokerProcess
 from harness.polling import eventually
 
-from .case import GIB, Case, Parser, program
+from .case import Case, Parser, program
 from .generator import Generator, Watch, publish_ms
 from .plan import by_turns
-from .processes import Server, proc_figure, require
-from .servers import LOAD_CPU, PATIENCE, other_server, single_broker
+from .processes import Server, proc_figure
+from .servers import LOAD_CPU, PATIENCE, other_server, require_free_space, single_broker
 
 Figures = dict[str, float]
 AnyServer = BrokerProcess | Server
@@ -81,7 +80,7 @@ class Shapes(Case):
     def publish(self, server: AnyServer, flags: Mapping[str, object], watch: Watch = lambda: None) -> Any:
         """The report of a valid run, and under WRITTEN what the server wrote meanwhile, the warm-up included."""
         def look() -> None:
-            require(shutil.disk_usage(self.args.dir).free > GIB, f"{self.args.dir} has less than 1 GiB free: name another with --dir")
+            require_free_space(self.args.dir)
             watch()
 
         before = disk_bytes(server, "write")

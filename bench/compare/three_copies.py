@@ -13,10 +13,9 @@ from harness.cluster import ClusterBroker
 from harness.polling import eventually
 from harness.postgres import USER, Postgres
 
-from . import options, preparation
 from .case import Parser
 from .processes import Server, cpu_list, require
-from .servers import BROKER_CPU, DELAY_SECONDS, LOAD_CPU, call, new_cluster, new_folder, new_minio, on_cpus, other_server, topics
+from .servers import BROKER_CPU, DELAY_SECONDS, LOAD_CPU, call, new_cluster, new_folder, new_minio, on_cpus, pulsar_server, topics
 from .usage import Groups
 
 BARE_TABLE = 'create table bare (name text collate "C" primary key, data bytea, tries int default 0)'
@@ -89,10 +88,7 @@ def vela(args: argparse.Namespace, parent: Path, *flags: str) -> Iterator[Vela]:
 
 @contextmanager
 def pulsar(args: argparse.Namespace, parent: Path) -> Iterator[Server]:
-    preparation.fetch_pulsar()
-    start = options.ROOT / "bench/peers" / options.PULSAR / "start"
-    with other_server(start, "--dir", "DIR", "--port=0", "--web-port=0", "--replicated", *args.peer_arguments,
-                      parent=parent, cpus=args.server_cpus) as server:
+    with pulsar_server("--replicated", *args.peer_arguments, parent=parent, cpus=args.server_cpus) as server:
         yield server
 
 

@@ -1,6 +1,5 @@
 """A broker that keeps a backlog, and the steps that deep_backlog.py measures on it."""
 
-import shutil
 import signal
 import sys
 import time
@@ -13,6 +12,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from harness.broker import series_values
 from harness.polling import eventually
 from rawpulsar.connection import RawConnection
 from rawpulsar.frames import command_frame
@@ -21,7 +21,7 @@ from ..case import MIB
 from ..generator import Generator, all_sent, publish_ms
 from ..idle_load import idle_load
 from ..processes import proc_figure, require, say
-from ..servers import BROKER_CPU, KEEP_ALL, LOAD_CPU, PATIENCE, call, evict, memory_mib, on_cpus, single_broker
+from ..servers import BROKER_CPU, KEEP_ALL, LOAD_CPU, PATIENCE, call, evict, memory_mib, on_cpus, require_free_space, single_broker
 
 PREFIX = "persistent://public/default/deep"
 # The subscription that every topic has and nobody reads.
@@ -30,8 +30,6 @@ SETTINGS = [
     "--buffer-memory=128", "--expose-topic-level-metrics-in-prometheus=false", "--metrics-servlet-timeout-ms=0",
     "--broker-delete-inactive-topics-enabled=false",
 ]
-# A load is ended when the volume has fewer free bytes.
-LEAST_FREE = 1 << 30
 
 
 @dataclass(frozen=True)
@@ -111,8 +109,7 @@ class Backlog:
 
     def metric(self, name: str) -> int | None:
         """None if the build has no such metric. Unlike BrokerProcess.metric, a scrape that fails is an error."""
-        lines = self.broker.http("/metrics").splitlines()
-        values = [float(line.split()[-1]) for line in lines if line.startswith((name + " ", name + "{"))]
+        values = series_values(self.broker.http("/metrics").splitlines(), name)
         return round(sum(values)) if values else None
 
     def pending(self) -> int:
@@ -164,7 +161,7 @@ class Backlog:
 
     def sample(self) -> float:
         """The private memory during a load, which must leave room on the disk."""
-        require(shutil.disk_usage(self.folder).free > LEAST_FREE, "the disk is nearly full")
+        require_free_space(self.folder)
         return memory_mib(self.broker)
 
     def publish(self, **flags: object) -> tuple[Any, Memory]:

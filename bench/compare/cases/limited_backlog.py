@@ -6,7 +6,6 @@ whole, and all topics together for a hundredth of the messages, each verified. A
 `scripts/compare deep-backlog` measures the reads and writes of such a backlog.
 """
 
-import shutil
 import time
 from typing import Any
 
@@ -15,8 +14,8 @@ from ..generator import generate
 from ..limited import LimitedBroker, LimitedCase, limited_broker, limited_parser
 from ..pipeline import Pipeline, producer, send, subscribe
 from ..processes import cpu_seconds, require
-from ..servers import LOAD_CPU, call, memory_mib
-from .backlog_broker import LEAST_FREE, PREFIX, UNREAD, topic_path
+from ..servers import LOAD_CPU, call, memory_mib, require_free_space
+from .backlog_broker import PREFIX, UNREAD, topic_path
 
 
 class LimitedBacklog(LimitedCase):
@@ -46,11 +45,8 @@ class LimitedBacklog(LimitedCase):
             self.limit_rows(broker, "the start and the reads")
 
     def load(self, broker: LimitedBroker, command: str, topics: int, messages: int) -> Any:
-        def watch() -> None:
-            require(shutil.disk_usage(self.args.dir).free > LEAST_FREE, "the disk is nearly full")
-
-        return generate(self.args.bench, command, watch, url=broker.url, cpu=LOAD_CPU, topic_prefix=PREFIX, topics=topics,
-                        messages=messages, patience=120)
+        return generate(self.args.bench, command, lambda: require_free_space(self.args.dir), url=broker.url, cpu=LOAD_CPU,
+                        topic_prefix=PREFIX, topics=topics, messages=messages, patience=120)
 
 
 def main(arguments: list[str]) -> int:

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from harness.broker import BrokerProcess
+from harness.broker import BrokerProcess, series_values
 
 from ..case import MIB, Parser
 from ..generator import Generator, publish_ms
@@ -44,7 +44,7 @@ def within_bound(args: argparse.Namespace, broker: BrokerProcess) -> bool:
     lines = broker.http("/metrics").splitlines()
 
     def total(name: str) -> float:
-        return sum(float(line.split()[-1]) for line in lines if line.startswith((name + " ", name + "{")))
+        return sum(series_values(lines, name))
 
     # Each entry of the load is one message, and all have the same size.
     overhead = ENTRY_OVERHEAD * total("pulsar_in_messages_total") / max(total("pulsar_in_bytes_total"), 1)

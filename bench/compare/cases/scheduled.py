@@ -10,7 +10,6 @@ reads        read_bytes of the process with the kernel's cache emptied: from a r
 """
 
 import shlex
-import shutil
 import time
 from pathlib import Path
 from typing import Any
@@ -18,14 +17,13 @@ from typing import Any
 from harness.broker import Broker
 from harness.polling import eventually
 
-from .. import options, preparation
+from .. import options
 from ..case import MIB
 from ..generator import Generator
 from ..limited import LimitedBroker, LimitedCase, limited_broker, limited_parser
 from ..pipeline import Pipeline, flow, producer, send, subscribe
 from ..processes import proc_figure, require, say
-from ..servers import BROKER_CPU, LOAD_CPU, PATIENCE, call, evict, on_cpus, other_server
-from .backlog_broker import LEAST_FREE
+from ..servers import BROKER_CPU, LOAD_CPU, PATIENCE, call, evict, on_cpus, pulsar_server, require_free_space
 
 TOPIC, SUBSCRIPTION = "persistent://public/default/jobs", "vela-bench"
 BUCKET_TRACKER = "delayedDeliveryTrackerFactoryClassName=org.apache.pulsar.broker.delayed.BucketDelayedDeliveryTrackerFactory"
@@ -109,25 +107,19 @@ class Scheduled(LimitedCase):
         self.limit_rows(broker, f"{name}, from the start")
 
     def pulsar(self, name: str, waiting: int) -> None:
-        preparation.fetch_pulsar()
-        start = options.ROOT / "bench/peers" / options.PULSAR / "start"
-        with other_server(start, "--dir", "DIR", "--port=0", "--web-port=0", f"--set={BUCKET_TRACKER}", *self.args.peer_arguments,
-                          parent=self.args.dir) as server:
+        with pulsar_server(f"--set={BUCKET_TRACKER}", *self.args.peer_arguments, parent=self.args.dir) as server:
             settings = call(Broker(server.url, server.web_url), "GET", "brokers/configuration/runtime")
             require(BUCKET_TRACKER in (f"{key}={value}" for key, value in settings.items()), "Pulsar has another tracker")
             self.load(server.url, server.pid, 0, self.args.pulsar_fill_rate)
             self.record(name, self.load(server.url, server.pid, waiting, self.args.pulsar_fill_rate, topic=TOPIC), None)
 
     def load(self, url: str, pid: int, waiting: int, fill_rate: int, **flags: object) -> Any:
-        def watch() -> None:
-            require(shutil.disk_usage(self.args.dir).free > LEAST_FREE, "the disk is nearly full")
-
         due = max(1, round(self.args.rate * self.args.seconds))
         lead = 2 * (waiting + due) / fill_rate + self.args.rest
         say(f"publishing {waiting:,} that wait, and {due:,} that fall due after {lead:.0f} s")
         with Generator(self.args.bench, "run scheduled", url=url, broker_pid=pid, cpu=LOAD_CPU, waiting=waiting, due=due,
                        rate=self.args.rate, lead=f"{lead:.1f}", tick=TICK_MS / 1000, patience=120, **flags) as load:
-            return load.report(watch, allows_invalid=True)
+            return load.report(lambda: require_free_space(self.args.dir), allows_invalid=True)
 
     def record(self, name: str, report: Any, met: bool | None) -> None:
         """The CPU time of a run that lost messages, or still published while they fell due, is left out."""

@@ -18,7 +18,7 @@ from .. import java, options
 from ..case import Case, Parser
 from ..peer_programs import KEPT, SOURCES
 from ..processes import require
-from ..servers import leave_broker_cpu, other_server, single_broker
+from ..servers import leave_broker_cpu, pulsar_server, single_broker
 
 TITLES = {"pause": "pause, ms", "before": "longest gap before the split, ms", "call": "the admin call, ms"}
 WARM_UP_SPLITS = 2
@@ -33,8 +33,7 @@ class Split(Case):
             self.load("Vela", broker.url, broker.admin)
 
     def pulsar(self) -> None:
-        start = SOURCES / options.PULSAR / "start"
-        with other_server(start, "--dir", "DIR", "--port=0", "--web-port=0", parent=self.args.dir) as server:
+        with pulsar_server(parent=self.args.dir) as server:
             self.load("Pulsar", server.url, server.web_url)
 
     def load(self, name: str, url: str, admin: str) -> None:

@@ -21,6 +21,11 @@ from harness.ready import parse_ready
 INTERNAL_ERROR = re.compile(rb"broken invariant|internal error, the broker ends")
 
 
+def series_values(lines: Sequence[str], name: str) -> list[float]:
+    """The values of all series of a metric in the lines of a scrape."""
+    return [float(line.split()[-1]) for line in lines if line.startswith((name + " ", name + "{"))]
+
+
 class Broker:
     """Where a broker is reached: `url` and `admin`, and the parts of `url`."""
 
@@ -41,7 +46,7 @@ class Broker:
             text = self.http("/metrics")
         except urllib.error.URLError:
             return None
-        values = [float(line.split()[-1]) for line in text.splitlines() if line.startswith((name + " ", name + "{"))]
+        values = series_values(text.splitlines(), name)
         return sum(values) if values else None
 
     def throttled(self, reason: str) -> tuple[int, ...]:
