@@ -24,11 +24,6 @@ pub(crate) fn monotonic_ns() -> u64 {
     nanoseconds(ClockId::Monotonic)
 }
 
-/// Returns the Unix time in milliseconds.
-pub(crate) fn unix_ms() -> u64 {
-    nanoseconds(ClockId::Realtime) / 1_000_000
-}
-
 /// Returns the CPU seconds used by all threads of this process.
 pub(crate) fn own_cpu_seconds() -> f64 {
     nanoseconds(ClockId::ProcessCPUTime) as f64 / 1e9

@@ -7,12 +7,13 @@ use bytes::BytesMut;
 use vela_codec::hot::ReceiptView;
 use vela_codec::{decode_command, encode};
 use vela_proto::base_command::Type;
+use vela_system::wall_ms;
 
 use crate::connection::describe;
 use crate::credentials;
 use crate::error::{BenchErrorContext as _, Result, fail};
 use crate::links::LoadGenConnectionSet;
-use crate::measure::{RunLatencyRecorder, monotonic_ns, unix_ms};
+use crate::measure::{RunLatencyRecorder, monotonic_ns};
 use crate::message::{FIRST_SEQUENCE, LAST_SEQUENCE, SendFrameTemplate};
 use crate::pending::{OutstandingSend, OutstandingSendQueue};
 use crate::schedule::FixedRateSchedule;
@@ -162,7 +163,7 @@ impl LoadGenProducerSet {
     /// If a producer has used up its sequence ids, or a connection is closed.
     pub(crate) fn fill(&mut self, links: &mut LoadGenConnectionSet) -> Result<usize> {
         let mut now = monotonic_ns();
-        let mut now_ms = unix_ms();
+        let mut now_ms = wall_ms();
         let mut looks = SENDS_PER_LOOK;
         let (mut skipped, mut sends) = (0, 0);
         while self.outstanding < self.window && skipped < MAX_SKIPPED {
@@ -215,7 +216,7 @@ impl LoadGenProducerSet {
             sends += 1;
             looks -= 1;
             if looks == 0 {
-                (now, now_ms, looks) = (monotonic_ns(), unix_ms(), SENDS_PER_LOOK);
+                (now, now_ms, looks) = (monotonic_ns(), wall_ms(), SENDS_PER_LOOK);
             }
         }
         Ok(sends)

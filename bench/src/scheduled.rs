@@ -15,11 +15,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use clap::{Args, value_parser};
 use serde::Serialize;
 use vela_input::{bytes_within, seconds};
+use vela_system::wall_ms;
 
 use crate::args::TargetBrokerArgs;
 use crate::connection::{BlockingConnection, ResolvedBrokerAddress};
 use crate::error::{Result, fail};
-use crate::measure::{self, LatencySummary, unix_ms};
+use crate::measure::{self, LatencySummary};
 use crate::publish::run_id;
 use crate::report::{PrintableReport, TextReportTable, grouped};
 use consumer::DelayedBenchConsumer;
@@ -115,7 +116,7 @@ pub(crate) fn run(args: &DelayedDeliveryArgs) -> Result<bool> {
     let service = ResolvedBrokerAddress::resolve(&args.target.url)?;
     let address = BlockingConnection::open(&service, 4096)?.lookup(&service, &topic)?;
     let mut consumer = DelayedBenchConsumer::open(&address, &topic)?;
-    let began = unix_ms();
+    let began = wall_ms();
     let timetable = DeliveryTimeSchedule {
         run,
         due: args.due,
@@ -132,7 +133,7 @@ pub(crate) fn run(args: &DelayedDeliveryArgs) -> Result<bool> {
         let publisher = scope.spawn(|| {
             producer::publish(&address, &topic, timetable, &shared, millis(args.patience))
                 .inspect_err(|_| shared.has_ended.store(true, Ordering::Relaxed))
-                .map(|()| unix_ms())
+                .map(|()| wall_ms())
         });
         let consumed = consumer.run(args, timetable, &mut tally, &shared);
         if !tally.is_complete() {

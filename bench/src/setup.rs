@@ -13,10 +13,11 @@ use vela_codec::encode;
 use vela_proto::base_command::Type;
 use vela_proto::command_subscribe::{InitialPosition, SubType};
 use vela_proto::{BaseCommand, CommandSend};
+use vela_system::wall_ms;
 
 use crate::connection::{BlockingConnection, ResolvedBrokerAddress};
 use crate::error::{BenchError, BenchErrorContext as _, Result};
-use crate::measure::{self, unix_ms};
+use crate::measure;
 use crate::message::{PayloadPaddingBytes, SendFrameTemplate};
 use crate::scenario::{Settings, SubscriptionType};
 use crate::wire::READ_SIZE;
@@ -232,7 +233,7 @@ impl WorkloadBuilder<'_> {
                             &body,
                             settings.batch as usize,
                             settings.devices > 0,
-                            unix_ms(),
+                            wall_ms(),
                         )?,
                         topic: t,
                     });

@@ -5,13 +5,13 @@
 //! share one output topic. A transaction concurrently sends one output and acknowledges one input,
 //! and then commits.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
 use clap::Args;
 use tokio::task::JoinSet;
-use vela_client::message::millis_of;
 use vela_client::{Client, Consumer, Message, Producer, SubscriptionType};
+use vela_system::wall_ms;
 
 use crate::error::{BenchErrorContext as _, Result, fail};
 
@@ -85,7 +85,7 @@ async fn measure(
     count: u16,
 ) -> vela_client::Result<(Vec<Duration>, bool)> {
     let client = Client::builder(url).build().await?;
-    let prefix = format!("vela-bench-txn-{}", millis_of(SystemTime::now()));
+    let prefix = format!("vela-bench-txn-{}", wall_ms());
     let outputs = subscribe(&client, &prefix).await?;
     outputs.pause();
     let mut workers = Vec::new();

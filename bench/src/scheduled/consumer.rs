@@ -10,13 +10,14 @@ use vela_proto::command_subscribe::{InitialPosition, SubType};
 use vela_proto::{
     BaseCommand, CommandAck, CommandCloseConsumer, CommandFlow, CommandUnsubscribe, MessageIdData,
 };
+use vela_system::wall_ms;
 
 use super::tally::DelayedDeliveryVerifier;
 use super::timetable::DeliveryTimeSchedule;
 use super::{DelayedBenchProgress, DelayedDeliveryArgs, millis};
 use crate::connection::{BlockingConnection, REQUEST_TIMEOUT, ResolvedBrokerAddress, describe};
 use crate::error::{Result, fail};
-use crate::measure::{cpu_seconds, unix_ms};
+use crate::measure::cpu_seconds;
 use crate::wire::{BUSY_MAX, ParsedMessageCommand};
 
 const PERMITS: u32 = 10_000;
@@ -59,15 +60,15 @@ impl DelayedBenchConsumer {
         shared: &DelayedBenchProgress,
     ) -> Result<Option<f64>> {
         let broker_cpu = || args.target.broker_pid.map(cpu_seconds).transpose();
-        let (mut cpu_before, mut acknowledged_ms, mut progress_ms) = (None, 0, unix_ms());
+        let (mut cpu_before, mut acknowledged_ms, mut progress_ms) = (None, 0, wall_ms());
         while !tally.is_complete() && !shared.has_ended.load(Ordering::Relaxed) {
-            if cpu_before.is_none() && unix_ms() + millis(args.tick) >= timetable.first_ms {
+            if cpu_before.is_none() && wall_ms() + millis(args.tick) >= timetable.first_ms {
                 cpu_before = broker_cpu()?;
             }
             let missing = tally.missing();
             self.receive(tally)?;
             shared.plain.store(tally.plain(), Ordering::Relaxed);
-            let now_ms = unix_ms();
+            let now_ms = wall_ms();
             if self.unacknowledged.len() >= ACK_GROUP || now_ms >= acknowledged_ms + ACK_MS {
                 self.acknowledge()?;
                 acknowledged_ms = now_ms;
@@ -95,7 +96,7 @@ impl DelayedBenchConsumer {
             let sound = entry.filter(|entry| entry.verify_checksum().is_ok());
             // A corrupt entry yields an empty payload, which the verification counts as corrupt.
             let payload = sound.map(|entry| entry.payload).unwrap_or_default();
-            tally.record(payload, *read_ms.get_or_insert_with(unix_ms));
+            tally.record(payload, *read_ms.get_or_insert_with(wall_ms));
             self.unacknowledged.push(MessageIdData {
                 ledger_id: delivery.ledger,
                 entry_id: delivery.entry,

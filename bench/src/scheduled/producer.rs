@@ -8,12 +8,12 @@ use vela_codec::hot::ReceiptView;
 use vela_codec::{encode, entry};
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandSend, MessageMetadata};
+use vela_system::wall_ms;
 
 use super::DelayedBenchProgress;
 use super::timetable::DeliveryTimeSchedule;
 use crate::connection::{BlockingConnection, ResolvedBrokerAddress};
 use crate::error::{Result, fail};
-use crate::measure::unix_ms;
 use crate::wire::BUSY_MAX;
 
 /// Maximum number of SENDs without a receipt. Their receipts fit into the socket buffers, so a
@@ -38,7 +38,7 @@ pub(super) fn publish(
     encoder.command.set_type(Type::Send);
     encoder.metadata.producer_name = connection.producer(topic, 0)?;
     connection.wait_at_most(Duration::from_millis(5))?;
-    let (mut sent, mut stored, mut progress_ms) = (0, 0, unix_ms());
+    let (mut sent, mut stored, mut progress_ms) = (0, 0, wall_ms());
     let mut out = BytesMut::new();
     while stored < timetable.messages() && !shared.has_ended.load(Ordering::Relaxed) {
         let delivered = 2 * shared.plain.load(Ordering::Relaxed);
@@ -46,7 +46,7 @@ pub(super) fn publish(
             .messages()
             .min(stored + WINDOW)
             .min(delivered + AHEAD);
-        encoder.metadata.publish_time = unix_ms();
+        encoder.metadata.publish_time = wall_ms();
         while sent < end {
             encoder.send(&timetable, sent, &mut out);
             sent += 1;
@@ -63,8 +63,8 @@ pub(super) fn publish(
             is_next
         })?;
         if stored > before || stored == sent {
-            progress_ms = unix_ms();
-        } else if unix_ms() > progress_ms + patience_ms {
+            progress_ms = wall_ms();
+        } else if wall_ms() > progress_ms + patience_ms {
             return fail(format!("message {stored} got no receipt within --patience"));
         }
     }
