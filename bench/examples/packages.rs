@@ -195,7 +195,15 @@ fn histograms() -> ExampleResult {
             Ok(())
         }),
         repeated(|index| Ok(black_box(&mut package).record(value(index))?)),
-    )
+    )?;
+    // The package keeps no exact sum of the values, so the broker would need one more counter.
+    let counters = (package.distinct_values() + 1) * size_of::<u64>();
+    let (name, ours) = ("hdrhistogram: bytes of memory", size_of_val(&own));
+    println!(
+        "{name:40} {ours:10} {:10}",
+        size_of_val(&package) + counters
+    );
+    Ok(())
 }
 
 /// Measures the Prometheus exporter crate with the series of many topics. `scripts/compare scrape`
