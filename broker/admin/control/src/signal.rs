@@ -8,6 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
 /// Wakes a single waiting task. A signal raised while the task is not waiting is remembered.
+///
+/// The cluster's `LocalTaskNotifier` cannot serve here, because the control plane must be `Sync`.
+/// That type keeps a list of waiters, which would then need a lock, and logic crates use no locks.
 #[derive(Default)]
 pub(crate) struct JobWakeupSignal {
     is_raised: AtomicBool,
