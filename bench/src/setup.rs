@@ -13,15 +13,15 @@ use vela_codec::encode;
 use vela_proto::base_command::Type;
 use vela_proto::command_subscribe::{InitialPosition, SubType};
 use vela_proto::{BaseCommand, CommandSend};
+use vela_system::wall_ms;
 
 use crate::connection::{BlockingConnection, ResolvedBrokerAddress};
 use crate::error::{BenchError, BenchErrorContext as _, Result};
-use crate::measure::{self, unix_ms};
+use crate::measure;
 use crate::message::{PayloadPaddingBytes, SendFrameTemplate};
 use crate::scenario::{Settings, SubscriptionType};
+use crate::wire::READ_SIZE;
 
-/// Initial size of a socket read in bytes.
-const READ_SIZE: usize = 16 * 1024;
 /// Read size in bytes for a connection that deliberately stalls in the middle of a frame, and
 /// receives only two responses.
 const STALLED_INPUT: usize = 256;
@@ -233,7 +233,7 @@ impl WorkloadBuilder<'_> {
                             &body,
                             settings.batch as usize,
                             settings.devices > 0,
-                            unix_ms(),
+                            wall_ms(),
                         )?,
                         topic: t,
                     });
