@@ -10,6 +10,18 @@ use vela_proto::{self as proto, BaseCommand, base_command::Type};
 
 use super::{ConnectionHandle, IncomingFrame, World};
 
+/// The simulated brokers as a [`ScriptedClient`] sees them: a single broker or a whole cluster.
+pub trait ClientNetwork {
+    /// Sends bytes on a connection, without running the brokers.
+    fn feed(&mut self, peer: ConnectionHandle, bytes: &[u8]);
+    /// Removes and returns the frames that have arrived on a connection.
+    fn take(&mut self, peer: ConnectionHandle) -> Vec<IncomingFrame>;
+    /// Runs the brokers until their only remaining work waits for a timer or for the test.
+    fn run_until_idle(&mut self);
+    /// The client's wall clock, in milliseconds since the Unix epoch.
+    fn wall_ms(&self) -> u64;
+}
+
 /// A message as a consumer sees it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DeliveredTestMessage {
@@ -95,18 +107,18 @@ impl ScriptedClient {
     }
 
     /// Sends a command and does not wait.
-    pub fn say(&self, world: &mut World, command: &BaseCommand) {
+    pub fn say(&self, world: &mut impl ClientNetwork, command: &BaseCommand) {
         world.feed(self.peer, &say::bytes(command));
     }
 
     /// Collects the frames that have arrived.
-    pub fn listen(&mut self, world: &mut World) {
+    pub fn listen(&mut self, world: &mut impl ClientNetwork) {
         self.inbox.extend(world.take(self.peer));
     }
 
     /// Runs until idle, then removes and returns the first frame of this type from anywhere in the
     /// inbox.
-    pub fn expect(&mut self, world: &mut World, kind: Type) -> IncomingFrame {
+    pub fn expect(&mut self, world: &mut impl ClientNetwork, kind: Type) -> IncomingFrame {
         self.settle(world);
         match self
             .inbox
@@ -119,7 +131,7 @@ impl ScriptedClient {
     }
 
     /// Runs until idle, then removes and returns the first frame in the inbox.
-    pub fn next(&mut self, world: &mut World) -> IncomingFrame {
+    pub fn next(&mut self, world: &mut impl ClientNetwork) -> IncomingFrame {
         self.settle(world);
         assert!(!self.inbox.is_empty(), "nothing was received");
         self.inbox.remove(0)
@@ -134,19 +146,19 @@ impl ScriptedClient {
     }
 
     /// Checks that no further frame arrives.
-    pub fn expect_silence(&mut self, world: &mut World) {
+    pub fn expect_silence(&mut self, world: &mut impl ClientNetwork) {
         self.settle(world);
         assert!(self.inbox.is_empty(), "unexpected: {:?}", self.inbox);
     }
 
     /// Asserts that the request was answered with SUCCESS.
-    pub fn success(&mut self, world: &mut World, request_id: u64) {
+    pub fn success(&mut self, world: &mut impl ClientNetwork, request_id: u64) {
         let answer = self.expect(world, Type::Success);
         assert_eq!(answer.command.success.unwrap().request_id, request_id);
     }
 
     /// Opens a producer; returns its name.
-    pub fn producer(&mut self, world: &mut World, topic: &str, id: u64) -> String {
+    pub fn producer(&mut self, world: &mut impl ClientNetwork, topic: &str, id: u64) -> String {
         let request_id = self.request();
         self.say(world, &say::producer(topic, id, request_id, None));
         let answer = self.producer_success(world);
@@ -155,8 +167,14 @@ impl ScriptedClient {
     }
 
     /// Sends a message and does not wait.
-    pub fn send(&self, world: &mut World, producer: u64, sequence_id: u64, text: &str) {
-        let time = world.now.wall_ms;
+    pub fn send(
+        &self,
+        world: &mut impl ClientNetwork,
+        producer: u64,
+        sequence_id: u64,
+        text: &str,
+    ) {
+        let time = world.wall_ms();
         world.feed(
             self.peer,
             &say::send(producer, sequence_id, None, time, text.as_bytes()),
@@ -166,13 +184,13 @@ impl ScriptedClient {
     /// Sends a batch and does not wait.
     pub fn send_batch(
         &self,
-        world: &mut World,
+        world: &mut impl ClientNetwork,
         producer: u64,
         sequence_id: u64,
         count: i32,
         text: &str,
     ) {
-        let time = world.now.wall_ms;
+        let time = world.wall_ms();
         world.feed(
             self.peer,
             &say::send(producer, sequence_id, Some(count), time, text.as_bytes()),
@@ -180,7 +198,7 @@ impl ScriptedClient {
     }
 
     /// Returns the sequence id, ledger id and entry id of the next SEND_RECEIPT.
-    pub fn receipt(&mut self, world: &mut World) -> (u64, u64, u64) {
+    pub fn receipt(&mut self, world: &mut impl ClientNetwork) -> (u64, u64, u64) {
         let receipt = self
             .expect(world, Type::SendReceipt)
             .command
@@ -193,7 +211,7 @@ impl ScriptedClient {
     /// Subscribes from the earliest message on.
     pub fn subscribe(
         &mut self,
-        world: &mut World,
+        world: &mut impl ClientNetwork,
         topic: &str,
         subscription: &str,
         shared: bool,
@@ -203,12 +221,12 @@ impl ScriptedClient {
         self.subscribe_with(world, subscribe);
     }
 
-    pub fn flow(&self, world: &mut World, consumer: u64, permits: u32) {
+    pub fn flow(&self, world: &mut impl ClientNetwork, consumer: u64, permits: u32) {
         self.say(world, &say::flow(consumer, permits));
     }
 
     /// Removes and returns all received messages, in order. Other frames stay in the inbox.
-    pub fn messages(&mut self, world: &mut World) -> Vec<DeliveredTestMessage> {
+    pub fn messages(&mut self, world: &mut impl ClientNetwork) -> Vec<DeliveredTestMessage> {
         self.settle(world);
         let (messages, rest) = std::mem::take(&mut self.inbox)
             .into_iter()
@@ -221,7 +239,7 @@ impl ScriptedClient {
     }
 
     /// Removes all received messages and returns their payloads.
-    pub fn texts(&mut self, world: &mut World) -> Vec<String> {
+    pub fn texts(&mut self, world: &mut impl ClientNetwork) -> Vec<String> {
         self.messages(world)
             .iter()
             .map(DeliveredTestMessage::text)
@@ -231,7 +249,7 @@ impl ScriptedClient {
     /// Sends an ACK with a request id and checks that it succeeds.
     pub fn ack(
         &mut self,
-        world: &mut World,
+        world: &mut impl ClientNetwork,
         consumer: u64,
         ids: Vec<proto::MessageIdData>,
         cumulative: bool,
@@ -246,7 +264,11 @@ impl ScriptedClient {
     }
 
     /// Expects an ERROR for the request, and returns its code and text.
-    pub fn error(&mut self, world: &mut World, request_id: u64) -> (proto::ServerError, String) {
+    pub fn error(
+        &mut self,
+        world: &mut impl ClientNetwork,
+        request_id: u64,
+    ) -> (proto::ServerError, String) {
         let error = self.expect(world, Type::Error).command.error.unwrap();
         assert_eq!(error.request_id, request_id);
         (
@@ -259,7 +281,7 @@ impl ScriptedClient {
     #[track_caller]
     pub fn expect_error(
         &mut self,
-        world: &mut World,
+        world: &mut impl ClientNetwork,
         request_id: u64,
         code: proto::ServerError,
     ) -> String {
@@ -284,42 +306,42 @@ impl ScriptedClient {
     }
 
     /// Runs the world until it is idle, and collects the frames that have arrived.
-    pub fn settle(&mut self, world: &mut World) {
+    pub fn settle(&mut self, world: &mut impl ClientNetwork) {
         world.run_until_idle();
         self.listen(world);
     }
 
     /// Like [`ScriptedClient::settle`]; returns the kinds of all frames in the inbox.
-    pub fn settled_kinds(&mut self, world: &mut World) -> Vec<Type> {
+    pub fn settled_kinds(&mut self, world: &mut impl ClientNetwork) -> Vec<Type> {
         self.settle(world);
         self.kinds()
     }
 
     /// Drops the frames that have arrived.
-    pub fn discard(&mut self, world: &mut World) {
+    pub fn discard(&mut self, world: &mut impl ClientNetwork) {
         self.listen(world);
         self.inbox.clear();
     }
 
     /// Sends the command that `build` makes from a new request id, and expects its SUCCESS.
-    pub fn call(&mut self, world: &mut World, build: impl FnOnce(u64) -> BaseCommand) {
+    pub fn call(&mut self, world: &mut impl ClientNetwork, build: impl FnOnce(u64) -> BaseCommand) {
         let request_id = self.request();
         self.say(world, &build(request_id));
         self.success(world, request_id);
     }
 
-    pub fn close_producer(&mut self, world: &mut World, id: u64) {
+    pub fn close_producer(&mut self, world: &mut impl ClientNetwork, id: u64) {
         self.call(world, |request| say::close_producer(id, request));
     }
 
-    pub fn close_consumer(&mut self, world: &mut World, id: u64) {
+    pub fn close_consumer(&mut self, world: &mut impl ClientNetwork, id: u64) {
         self.call(world, |request| say::close_consumer(id, request));
     }
 
     /// Sends a message and returns its receipt: sequence id, ledger, entry.
     pub fn publish(
         &mut self,
-        world: &mut World,
+        world: &mut impl ClientNetwork,
         producer: u64,
         sequence_id: u64,
         text: &str,
@@ -329,14 +351,19 @@ impl ScriptedClient {
     }
 
     /// Sends the same text as producer 1 with each of these sequence ids, and does not wait.
-    pub fn send_many(&self, world: &mut World, sequence_ids: std::ops::Range<u64>, text: &str) {
+    pub fn send_many(
+        &self,
+        world: &mut impl ClientNetwork,
+        sequence_ids: std::ops::Range<u64>,
+        text: &str,
+    ) {
         sequence_ids.for_each(|sequence_id| self.send(world, 1, sequence_id, text));
     }
 
     /// Like [`ScriptedClient::send_many`], but waits for the receipt of each message.
     pub fn publish_many(
         &mut self,
-        world: &mut World,
+        world: &mut impl ClientNetwork,
         sequence_ids: std::ops::Range<u64>,
         text: &str,
     ) {
@@ -348,12 +375,12 @@ impl ScriptedClient {
     /// Publishes a message with a partition key as producer 1, and returns its receipt.
     pub fn publish_keyed(
         &mut self,
-        world: &mut World,
+        world: &mut impl ClientNetwork,
         sequence_id: u64,
         key: &str,
         text: &str,
     ) -> (u64, u64, u64) {
-        let time = world.now.wall_ms;
+        let time = world.wall_ms();
         let frame = say::send_keyed(1, sequence_id, None, time, Some(key), text.as_bytes());
         world.feed(self.peer, &frame);
         self.receipt(world)
@@ -362,7 +389,7 @@ impl ScriptedClient {
     /// Sends a message with this metadata as producer 1, and does not wait.
     pub fn send_metadata(
         &self,
-        world: &mut World,
+        world: &mut impl ClientNetwork,
         metadata: proto::MessageMetadata,
         payload: &[u8],
     ) {
@@ -370,19 +397,34 @@ impl ScriptedClient {
     }
 
     /// Sends SUBSCRIBE and does not wait.
-    pub fn send_subscribe(&self, world: &mut World, subscribe: proto::CommandSubscribe) {
+    pub fn send_subscribe(
+        &self,
+        world: &mut impl ClientNetwork,
+        subscribe: proto::CommandSubscribe,
+    ) {
         self.say(world, &say::subscribe_command(subscribe));
     }
 
     /// Sends SUBSCRIBE and expects its SUCCESS.
-    pub fn subscribe_with(&mut self, world: &mut World, subscribe: proto::CommandSubscribe) {
+    pub fn subscribe_with(
+        &mut self,
+        world: &mut impl ClientNetwork,
+        subscribe: proto::CommandSubscribe,
+    ) {
         let request_id = subscribe.request_id;
         self.send_subscribe(world, subscribe);
         self.success(world, request_id);
     }
 
     /// Adds a named consumer to the subscription `s`.
-    pub fn join(&mut self, world: &mut World, topic: &str, kind: SubType, id: u64, name: &str) {
+    pub fn join(
+        &mut self,
+        world: &mut impl ClientNetwork,
+        topic: &str,
+        kind: SubType,
+        id: u64,
+        name: &str,
+    ) {
         let mut subscribe = say::subscribe(topic, "s", false, id, self.request());
         subscribe.sub_type = kind as i32;
         subscribe.consumer_name = Some(name.into());
@@ -392,7 +434,7 @@ impl ScriptedClient {
     /// Subscribes from the earliest message on, and grants permits.
     pub fn consume(
         &mut self,
-        world: &mut World,
+        world: &mut impl ClientNetwork,
         topic: &str,
         subscription: &str,
         shared: bool,
@@ -406,7 +448,7 @@ impl ScriptedClient {
     /// Grants permits, and returns [`ScriptedClient::messages`].
     pub fn receive(
         &mut self,
-        world: &mut World,
+        world: &mut impl ClientNetwork,
         consumer: u64,
         permits: u32,
     ) -> Vec<DeliveredTestMessage> {
@@ -415,19 +457,29 @@ impl ScriptedClient {
     }
 
     /// Grants permits, and returns [`ScriptedClient::texts`].
-    pub fn receive_texts(&mut self, world: &mut World, consumer: u64, permits: u32) -> Vec<String> {
+    pub fn receive_texts(
+        &mut self,
+        world: &mut impl ClientNetwork,
+        consumer: u64,
+        permits: u32,
+    ) -> Vec<String> {
         self.flow(world, consumer, permits);
         self.texts(world)
     }
 
     /// The consumer id and the payload of each received message.
-    pub fn deliveries(&mut self, world: &mut World) -> Vec<(u64, String)> {
+    pub fn deliveries(&mut self, world: &mut impl ClientNetwork) -> Vec<(u64, String)> {
         let got = self.messages(world);
         got.iter().map(|m| (m.consumer, m.text())).collect()
     }
 
     /// Acknowledges these messages individually, in one request.
-    pub fn ack_all(&mut self, world: &mut World, consumer: u64, messages: &[DeliveredTestMessage]) {
+    pub fn ack_all(
+        &mut self,
+        world: &mut impl ClientNetwork,
+        consumer: u64,
+        messages: &[DeliveredTestMessage],
+    ) {
         self.ack(
             world,
             consumer,
@@ -438,7 +490,7 @@ impl ScriptedClient {
 
     pub fn consumer_stats(
         &mut self,
-        world: &mut World,
+        world: &mut impl ClientNetwork,
         consumer: u64,
     ) -> proto::CommandConsumerStatsResponse {
         let request_id = self.request();
@@ -450,7 +502,7 @@ impl ScriptedClient {
     /// Sends GET_LAST_MESSAGE_ID and returns the response.
     pub fn last_message_id(
         &mut self,
-        world: &mut World,
+        world: &mut impl ClientNetwork,
         consumer: u64,
         request_id: u64,
     ) -> proto::CommandGetLastMessageIdResponse {
@@ -460,19 +512,22 @@ impl ScriptedClient {
     }
 
     /// Expects and returns the next PRODUCER_SUCCESS.
-    pub fn producer_success(&mut self, world: &mut World) -> proto::CommandProducerSuccess {
+    pub fn producer_success(
+        &mut self,
+        world: &mut impl ClientNetwork,
+    ) -> proto::CommandProducerSuccess {
         let response = self.expect(world, Type::ProducerSuccess).command;
         response.producer_success.unwrap()
     }
 
     /// Expects and returns the next SEND_ERROR.
-    pub fn send_error(&mut self, world: &mut World) -> proto::CommandSendError {
+    pub fn send_error(&mut self, world: &mut impl ClientNetwork) -> proto::CommandSendError {
         let response = self.expect(world, Type::SendError).command;
         response.send_error.unwrap()
     }
 
     /// Expects and returns the next ACK_RESPONSE.
-    pub fn ack_response(&mut self, world: &mut World) -> proto::CommandAckResponse {
+    pub fn ack_response(&mut self, world: &mut impl ClientNetwork) -> proto::CommandAckResponse {
         let response = self.expect(world, Type::AckResponse).command;
         response.ack_response.unwrap()
     }

@@ -9,9 +9,9 @@ use vela_engine::{CoreEngine as _, CoreId, Settings};
 use vela_log::TopicState;
 use vela_test_support::memory::TornWrite;
 
-use crate::client::ScriptedClient;
+use crate::client::{ClientNetwork, ScriptedClient};
 use crate::rng::Rng;
-use crate::{SimulatedBrokerConfig, SimulationStep, World};
+use crate::{ConnectionHandle, IncomingFrame, SimulatedBrokerConfig, SimulationStep, World};
 
 /// The metadata key of the policies of `public/default`.
 pub const NAMESPACE: &str = "namespace/public/default";
@@ -44,6 +44,24 @@ impl SimulatedBrokerConfig {
 impl Default for World {
     fn default() -> Self {
         World::new(SimulatedBrokerConfig::default())
+    }
+}
+
+impl ClientNetwork for World {
+    fn feed(&mut self, peer: ConnectionHandle, bytes: &[u8]) {
+        World::feed(self, peer, bytes);
+    }
+
+    fn take(&mut self, peer: ConnectionHandle) -> Vec<IncomingFrame> {
+        World::take(self, peer)
+    }
+
+    fn run_until_idle(&mut self) {
+        World::run_until_idle(self);
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.now.wall_ms
     }
 }
 

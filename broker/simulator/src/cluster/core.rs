@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
+use send_wrapper::SendWrapper;
 use vela_backup::Clock;
 use vela_cluster::{BlockSubmitQueue, BrokerId, PendingMetadataChangeGuard, RecoveredTopicShard};
 use vela_driver::{MeteredShardLog, ShardIdBitSet, ShardLogMap, ShardTransferState, StorageDriver};
@@ -19,7 +20,7 @@ use vela_engine::{
 use vela_log::ShardLog;
 use vela_log::wal::Wal;
 
-use super::process::{PORT, SimulatedProcess, service};
+use super::process::SimulatedProcess;
 use super::sockets::BrokerSocketEnd;
 use super::storage::{InvariantCheckedWal, NodeMetadataChannel};
 
@@ -48,18 +49,18 @@ pub(super) struct SimClusterCpuCore {
 
 impl SimClusterCpuCore {
     pub(super) fn new(number: CoreId, process: Rc<SimulatedProcess>) -> Self {
-        let (config, servers) = (&process.config, Rc::clone(&process.link.servers));
+        let config = &process.config;
         let engine = EngineConfig {
             core: number,
             routing: Arc::clone(&process.routing),
             settings: Arc::new(config.settings.clone()),
-            service: service(&process.name),
+            service: config.service_of(&process.name),
             log_budget: config.shard.budget_bytes,
             rates: process.rates.clone(),
         };
         let ready = Arc::new(ShardIdBitSet::new(config.node.shards));
         let waker = process.cores[usize::from(number)].thread.waker();
-        let channel = NodeMetadataChannel::new(process.handle(), waker, servers);
+        let channel = NodeMetadataChannel::new(Rc::clone(&process), waker);
         Self {
             engine: Engine::new(engine, Vec::new(), PerCoreMetadataCache::default()),
             driver: StorageDriver::new(
@@ -108,24 +109,44 @@ impl SimClusterCpuCore {
         for (id, _) in self.connections.extract_if(.., |(_, it)| it.is_closed()) {
             engine.closed(id, now);
         }
+        let mut has_read = false;
         for (id, socket) in &self.connections {
             while engine.wants_frames(*id)
                 && let Some(frame) = socket.read()
             {
                 engine.frame(*id, frame, now);
+                has_read = true;
             }
             engine.end_of_read(now);
         }
         is_busy |= engine.end_of_turn(now);
+        if self.process.config.audits
+            && let Err(error) = engine.audit()
+        {
+            panic!(
+                "core {} of {} is inconsistent: {error}",
+                self.number, self.process.name
+            );
+        }
         is_busy |= self.driver.carry_out(engine, now);
         self.outbox.send();
-        is_busy | self.send(now)
+        is_busy | self.send(has_read, now)
     }
 
-    fn send(&mut self, now: Now) -> bool {
+    fn send(&mut self, has_read: bool, now: Now) -> bool {
         let (engine, mut effects) = (&mut self.engine, NetworkIoRequests::default());
         engine.take_network(&mut effects);
         let has_any = !effects.is_empty();
+        let has_traffic = has_read || !effects.dirty.is_empty();
+        for (id, payload) in effects.arrived {
+            let socket = payload
+                .downcast::<SendWrapper<BrokerSocketEnd>>()
+                .unwrap()
+                .take();
+            socket.set_core(self.process.cores[usize::from(self.number)].thread.waker());
+            self.connections.push((id, socket));
+            self.process.link.servers.count("connection moves");
+        }
         for (id, socket) in &self.connections {
             if effects.dirty.contains(id) || effects.close.contains(id) {
                 engine
@@ -145,7 +166,28 @@ impl SimClusterCpuCore {
             self.process
                 .order(to, SimCpuCoreCommand::Mail(self.number, batch));
         }
-        has_any
+        // A move causes no client traffic of its own, so the core still becomes idle.
+        has_any | (has_traffic && self.move_connection_at_random())
+    }
+
+    /// Returns `true` if a connection has begun to move to another core.
+    fn move_connection_at_random(&mut self) -> bool {
+        let (servers, one_in) = (
+            &self.process.link.servers,
+            self.process.connection_move_one_in.get(),
+        );
+        if one_in == 0 || self.connections.is_empty() || servers.below(one_in) > 0 {
+            return false;
+        }
+        let index = servers.below(self.connections.len() as u64) as usize;
+        let to = servers.below(self.process.config.cores.into()) as CoreId;
+        if to == self.number || !self.engine.may_move(self.connections[index].0) {
+            return false;
+        }
+        let (id, socket) = self.connections.remove(index);
+        self.engine
+            .depart(id, to, Box::new(SendWrapper::new(socket)));
+        true
     }
 
     fn obey(&mut self, order: SimCpuCoreCommand, now: Now) {
@@ -164,7 +206,11 @@ impl SimClusterCpuCore {
             SimCpuCoreCommand::Mail(from, batch) => engine.mail(from, batch, now),
             SimCpuCoreCommand::Accept(socket) => {
                 let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-                let id = engine.accept(address(40_000), address(PORT), now);
+                let id = engine.accept(
+                    address(40_000),
+                    address(self.process.config.service.port),
+                    now,
+                );
                 self.connections.push((id, socket));
             }
         }

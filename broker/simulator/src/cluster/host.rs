@@ -219,6 +219,7 @@ impl ShardRequestTransport for SimulatedHost {
         wanted: &ListShardTopicsRequest,
         limits: BrokerCallLimits,
     ) -> Result<Vec<ShardTopicList>, PeerBrokerCallError> {
+        self.process().link.servers.count("calls for topic lists");
         let wanted = wanted.clone();
         let answer = async |peer: &ControlPlane| forward::own_inventory(&peer.cores, wanted).await;
         self.on(|it| async move { it.call(to, limits.deadline_ms, answer).await })
@@ -231,6 +232,7 @@ impl ShardRequestTransport for SimulatedHost {
         namespaces: &[String],
         limits: BrokerCallLimits,
     ) -> Result<Vec<(u32, u32)>, PeerBrokerCallError> {
+        self.process().link.servers.count("calls for topic counts");
         let namespaces = namespaces.to_vec();
         let answer = async |peer: &ControlPlane| engine_calls::own_tallies(peer, namespaces).await;
         self.on(|it| async move { it.call(to, limits.deadline_ms, answer).await })

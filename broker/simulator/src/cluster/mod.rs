@@ -22,7 +22,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use vela_cluster::ClusterNodeExitReason;
-use vela_engine::{CoreId, Settings};
+use vela_engine::{CoreId, ServiceAddress, Settings};
 use vela_log::ShardLogConfig;
 
 pub use self::database::DATABASE;
@@ -90,11 +90,25 @@ pub struct SimClusterConfig {
     pub points: vela_cluster::points::RestorePointSchedule,
     pub shard: ShardLogConfig,
     pub settings: Settings,
+    /// The ports and listeners of all brokers. Each broker advertises its own name as the host.
+    pub service: ServiceAddress,
     /// The settings of the control plane, if its periodic jobs are to run.
     pub jobs: Option<Arc<vela_config::Settings>>,
     /// The maximum one-way latency of a request, in milliseconds.
     pub latency_ms: u64,
+    /// Whether the engine's invariants are checked after every event loop iteration, which takes
+    /// time proportional to the number of topics.
+    pub audits: bool,
     pub planted: InjectedClusterFault,
+}
+
+impl SimClusterConfig {
+    fn service_of(&self, name: &str) -> ServiceAddress {
+        ServiceAddress {
+            advertised: Some(name.into()),
+            ..self.service.clone()
+        }
+    }
 }
 
 /// A simulated machine, which restarts its broker process whenever that exits.

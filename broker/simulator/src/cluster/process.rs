@@ -1,7 +1,7 @@
 //! One simulated broker process: its cluster node, its file I/O threads, and its cores.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use vela_cluster::{
     NodeStorageClients, PendingMetadataChangeGuard, RecoveredTopicShard, create_or_read_cluster,
 };
 use vela_engine::cluster::{ClusterBroker, ClusterTopologySnapshot, ShardOwnerInfo};
-use vela_engine::{CoreId, ServiceAddress, ShardToCoreMap};
+use vela_engine::{CoreId, ShardToCoreMap};
 use vela_log::wal::Wal;
 use vela_system::RateTable;
 
@@ -26,19 +26,10 @@ use super::{
     ClientSocketEnd, DATABASE, SimClusterConfig, SimulatedMachine, SimulatedServerConnection,
 };
 
-pub(super) const PORT: u16 = 6650;
 /// The possible sizes of each thread's file cache, in bytes.
 const CACHE_BYTES: [usize; 2] = [16 << 10, 4 << 20];
 /// A core thread that is paused for longer than this many milliseconds makes its broker unhealthy.
 const STALL_MS: u64 = 2000;
-
-pub(super) fn service(name: &str) -> ServiceAddress {
-    ServiceAddress {
-        advertised: Some(name.into()),
-        port: PORT,
-        ..ServiceAddress::default()
-    }
-}
 
 /// The state of a simulated core that other threads can access.
 #[derive(Default)]
@@ -60,6 +51,13 @@ pub struct SimulatedProcess {
     /// The threads of the process: for its cluster node, its files, its cores and its web port.
     pub threads: Vec<Arc<SimulatedThread>>,
     pub end: RefCell<Option<ClusterNodeExitReason>>,
+    /// A core moves a random connection to another core after one in this many event loop
+    /// iterations with client traffic; 0 disables the moves.
+    pub connection_move_one_in: Cell<u64>,
+    /// Whether the next metadata write of a core fails without reaching the metadata store.
+    pub fails_next_metadata_write: Cell<bool>,
+    /// The brokers that appear dead to this one although their leases have not expired.
+    suspects: RefCell<BTreeSet<BrokerId>>,
     pub(super) config: Rc<SimClusterConfig>,
     pub(super) rates: Arc<RateTable>,
     pub(super) web: SimulatedHttpThread,
@@ -111,6 +109,9 @@ impl SimulatedProcess {
             threads: threads.chain([&web.thread]).cloned().collect(),
             cores,
             end: RefCell::default(),
+            connection_move_one_in: Cell::new(0),
+            fails_next_metadata_write: Cell::new(false),
+            suspects: RefCell::default(),
             config: Rc::clone(config),
             rates: Arc::default(),
             web,
@@ -194,6 +195,33 @@ impl SimulatedProcess {
         self.cores.iter().for_each(|core| drop(core.orders.take()));
     }
 
+    /// Pauses the thread that reads the shards' files for `ms`, so that no shard is loaded. 0
+    /// resumes the thread.
+    pub fn pause_shard_loads(&self, ms: u64) {
+        self.threads[1].pause(&self.link.servers, ms);
+    }
+
+    /// Pauses the HTTP thread for `ms`, so that the cores' queries to other brokers get no result.
+    pub fn pause_http_thread(&self, ms: u64) {
+        self.web.thread.pause(&self.link.servers, ms);
+    }
+
+    /// Marks another broker as suspect, as the runtime does when that broker's port first refuses a
+    /// connection. The cluster node is not told, so it does not revoke the broker's lease.
+    pub fn suspect(&self, broker: BrokerId) {
+        self.suspects.borrow_mut().insert(broker);
+        self.publish_map(ClusterTopologySnapshot::clone(&self.web.map()));
+    }
+
+    fn publish_map(&self, mut map: ClusterTopologySnapshot) {
+        for peer in &mut map.brokers {
+            peer.suspect = self.suspects.borrow().contains(&peer.id);
+        }
+        let map = Arc::new(map);
+        self.web.set_map(&map);
+        self.order_all(|| SimCpuCoreCommand::Map(Arc::clone(&map)));
+    }
+
     pub(super) fn order(&self, core: CoreId, order: SimCpuCoreCommand) {
         let post = &self.cores[usize::from(core)];
         post.orders.borrow_mut().push(order);
@@ -203,8 +231,12 @@ impl SimulatedProcess {
     /// Connects a client to a random core. Returns `None` if the broker is not accepting
     /// connections.
     pub fn connect(&self) -> Option<ClientSocketEnd> {
+        self.connect_to(self.link.servers.below(self.cores.len() as u64) as CoreId)
+    }
+
+    /// Like [`Self::connect`], to the given core.
+    pub fn connect_to(&self, core: CoreId) -> Option<ClientSocketEnd> {
         let servers = &self.link.servers;
-        let core = servers.below(self.cores.len() as u64) as CoreId;
         let waker = self.cores[usize::from(core)].thread.waker();
         (self.has_joined.get() && !self.is_dead()).then(|| {
             let (connection, accepted) = ClientSocketEnd::new(servers, self.id.get(), waker);
@@ -253,7 +285,7 @@ impl ClusterNodeEnvironment for SimulatedNodeEnvironment {
         self.0.id.set(view.me);
         let peer = |member: ClusterMember| ClusterBroker {
             id: member.id,
-            service: service(&member.name),
+            service: self.0.config.service_of(&member.name),
             name: member.name,
             leaving: member.leaving,
             ..ClusterBroker::default()
@@ -263,15 +295,12 @@ impl ClusterNodeEnvironment for SimulatedNodeEnvironment {
             next,
             epoch,
         };
-        let map = Arc::new(ClusterTopologySnapshot {
+        self.0.publish_map(ClusterTopologySnapshot {
             me: view.me,
             format: view.format,
             brokers: view.members.into_iter().map(peer).collect(),
             shards: view.shards.into_iter().map(placement).collect(),
         });
-        self.0.web.set_map(&map);
-        self.0
-            .order_all(|| SimCpuCoreCommand::Map(Arc::clone(&map)));
     }
 
     fn stuck_changed(&self, shards: &[u32]) {

@@ -21,14 +21,14 @@ struct SimulatedSocket {
     to_broker: RefCell<VecDeque<Frame>>,
     to_client: RefCell<VecDeque<IncomingFrame>>,
     is_closed: Cell<bool>,
-    core: Waker,
+    core: RefCell<Waker>,
     client: RefCell<Waker>,
 }
 
 impl SimulatedSocket {
     fn close(&self) {
         self.is_closed.set(true);
-        self.core.wake_by_ref();
+        self.core.borrow().wake_by_ref();
         self.client.borrow().wake_by_ref();
     }
 }
@@ -66,7 +66,7 @@ impl ClientSocketEnd {
             to_broker: RefCell::default(),
             to_client: RefCell::default(),
             is_closed: Cell::new(false),
-            core,
+            core: RefCell::new(core),
             client: RefCell::new(Waker::noop().clone()),
         });
         let (accepted, servers) = (BrokerSocketEnd(Rc::clone(&socket)), Rc::clone(servers));
@@ -83,11 +83,20 @@ impl ClientSocketEnd {
     /// Sends whole frames.
     pub fn send(&self, bytes: BytesMut) {
         self.socket.to_broker.borrow_mut().extend(frames(bytes));
-        self.socket.core.wake_by_ref();
+        self.socket.core.borrow().wake_by_ref();
     }
 
     pub fn say(&self, command: &BaseCommand) {
         self.send(say::bytes(command));
+    }
+
+    /// Removes and returns the frames that have arrived.
+    pub fn take(&self) -> Vec<IncomingFrame> {
+        self.socket.to_client.take().into()
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.socket.is_closed.get()
     }
 
     /// Returns the next frame, or an error if none arrives by the time `until`.
@@ -118,6 +127,11 @@ impl Drop for ClientSocketEnd {
 impl BrokerSocketEnd {
     pub(super) fn is_closed(&self) -> bool {
         self.0.is_closed.get()
+    }
+
+    /// Sets the core that the socket wakes, after the connection has moved there.
+    pub(super) fn set_core(&self, core: Waker) {
+        self.0.core.replace(core);
     }
 
     pub(super) fn read(&self) -> Option<Frame> {

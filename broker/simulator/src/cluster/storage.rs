@@ -17,7 +17,7 @@ use vela_log::block::Block;
 use vela_log::sorted::{BackgroundIoResult, BackgroundIoTask, ShardFileId};
 use vela_log::wal::{DiskSpaceState, Wal, WalError, WalEvent, WalSegment};
 
-use super::SimulatedServers;
+use super::{SimulatedProcess, SimulatedServers};
 
 pub(super) struct InvariantCheckedWal {
     pub(super) wal: BucketWal,
@@ -168,17 +168,17 @@ pub(super) struct NodeMetadataChannel {
     node: ClusterNodeHandle,
     core: Waker,
     replies: (Sender<MetadataStoreReply>, Receiver<MetadataStoreReply>),
-    servers: Rc<SimulatedServers>,
+    process: Rc<SimulatedProcess>,
 }
 
 impl NodeMetadataChannel {
-    pub(super) fn new(node: ClusterNodeHandle, core: Waker, servers: Rc<SimulatedServers>) -> Self {
+    pub(super) fn new(process: Rc<SimulatedProcess>, core: Waker) -> Self {
         let replies = channel();
         Self {
-            node,
+            node: process.handle(),
             core,
             replies,
-            servers,
+            process,
         }
     }
 }
@@ -208,11 +208,18 @@ impl MetadataTransport for NodeMetadataChannel {
         match request {
             MetadataStoreRequest::Write(write) => match (write.token, write.value) {
                 (token @ MetadataWriteRequester::LedgerIds(shard), Some(mark)) => {
-                    self.servers.count("reservations of ledger ids");
+                    self.process
+                        .link
+                        .servers
+                        .count("reservations of ledger ids");
                     answer(MetadataStoreReply::Write(
                         token,
                         Ok(self.node.reserve_ledgers(shard, mark)),
                     ));
+                }
+                (token, _) if self.process.fails_next_metadata_write.take() => {
+                    let error = MetadataWriteError::Failed("etcd has no leader".into());
+                    answer(MetadataStoreReply::Write(token, Err(error)));
                 }
                 (token, value) => {
                     let (key, expected) = (write.key, write.expected);

@@ -33,6 +33,7 @@ use vela_cluster::points::RestorePointSchedule;
 use vela_cluster::{MetadataError, MetadataRequest};
 use vela_engine::Settings;
 use vela_log::{Format, ShardLogConfig};
+use vela_simulator::SimulatedBrokerConfig;
 use vela_simulator::cluster::{
     DATABASE, InjectedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedMachine,
 };
@@ -49,7 +50,7 @@ type Counts = BTreeMap<&'static str, u64>;
 
 /// Returns a random configuration with small sizes, so that upload rounds, checkpoints, sorts,
 /// merges and deletions happen constantly.
-fn config(seed: u64, planted: InjectedClusterFault) -> SimClusterConfig {
+pub(crate) fn config(seed: u64, planted: InjectedClusterFault) -> SimClusterConfig {
     let mut rng = Rng::new(!seed);
     let (beat_ms, segment_bytes) = (rng.range(5, 100), 2048 << rng.below(6));
     let node = vela_cluster::ClusterNodeConfig {
@@ -104,6 +105,8 @@ fn config(seed: u64, planted: InjectedClusterFault) -> SimClusterConfig {
         jobs: None,
         shard,
         settings,
+        service: SimulatedBrokerConfig::default().service,
+        audits: false,
         planted,
     }
 }
