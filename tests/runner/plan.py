@@ -38,7 +38,7 @@ NOT_BASIC = f"--ignore={MESSAGING} --ignore={KILLS} --ignore={FIRST_MESSAGE}"
 SLOW_SIMULATIONS = ("cluster::", "planted_faults", "holes_survive", "what_comes_twice", "storing_keeps_up", "questions_that_wait")
 #: In both tiers: the full one runs them with debug assertions, and with all seeds.
 RUST = [
-    Step("simulation", "whole brokers in one thread, from seeds, and in the profile ci also clusters",
+    Step("simulation", "whole brokers in one thread, from seeds, and in the profile ci also clusters with store faults",
          cargo_test("--test simulation", in_dev=" ".join(f"--skip {name}" for name in SLOW_SIMULATIONS)),
          Kind.COMPUTES, after=AFTER_COMPILE),
     Step("unit", "the other Rust tests that need no server; the house rules",

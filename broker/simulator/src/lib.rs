@@ -16,7 +16,6 @@
 )]
 
 mod authentication;
-pub mod brokers;
 pub mod bucket;
 pub mod client;
 pub mod cluster;

@@ -126,14 +126,6 @@ impl World {
         self.metadata.entries.get(key).map(|entry| entry.0.clone())
     }
 
-    /// All keys of the metadata store, and their values.
-    pub(super) fn all_metadata(&self) -> BTreeMap<String, Bytes> {
-        let entries = self.metadata.entries.iter();
-        entries
-            .map(|(key, entry)| (key.clone(), entry.0.clone()))
-            .collect()
-    }
-
     /// Runs until a write reaches the metadata store, and fails that write with `error`.
     pub fn fail_next_write(&mut self, error: &str) {
         self.end_next_write(MetadataWriteError::Failed(error.into()));

@@ -1,8 +1,6 @@
 //! The simulated disks. The real driver submits work to them, and each write, read and checkpoint
 //! completes in its own simulation step.
 
-mod handover;
-
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;

@@ -33,7 +33,7 @@ const LONG_FUNCTIONS: &[(&str, usize)] = &[
 /// Files that exceed the length limit, with their allowed length.
 const LONG_FILES: &[(&str, usize)] = &[];
 /// Types whose `impl` blocks are spread over more files than the limit, with their allowed number.
-const SPREAD_TYPES: &[(&str, usize)] = &[("broker/simulator World", 10)];
+const SPREAD_TYPES: &[(&str, usize)] = &[("broker/simulator World", 9)];
 
 /// Maximum number of imports in the engine that violate the order of [`LAYERS`].
 const UPWARD: usize = 8;

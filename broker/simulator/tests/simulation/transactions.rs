@@ -242,7 +242,7 @@ fn aborted_entries_cost_no_permits_and_leave_with_their_ledgers() {
     client.expect_silence(world);
     world.pass(3000, 500);
     assert_eq!(world.stats(&output).subscriptions["s"].backlog, 0);
-    assert!(site::describe(world, &output).ranges <= 1);
+    assert!(site::describe(|it| world.ask(&output, it)).ranges <= 1);
 }
 
 #[test]

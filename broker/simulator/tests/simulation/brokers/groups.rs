@@ -5,18 +5,17 @@ use vela_engine::name::TopicName;
 use vela_metadata::Table;
 use vela_proto::{self as proto, base_command::Type};
 
-use vela_simulator::brokers::MultiBrokerSimulation;
+use vela_simulator::client::{ClientNetwork, ScriptedClient};
 
-use super::Visitor;
+use super::scripted::ScriptedCluster;
 use crate::layouts::{join, leave};
 
 const T: &str = "persistent://public/default/t";
 
-fn cluster() -> MultiBrokerSimulation {
+fn cluster() -> ScriptedCluster {
     let mut cluster = super::cluster();
     let (key, value) = PerCoreMetadataCache::partitioned_entry(&TopicName::parse(T).unwrap(), 6);
-    cluster.worlds[0].put_metadata(&key, &value);
-    cluster.settle();
+    cluster.put_metadata(&key, &value);
     cluster
 }
 
@@ -24,8 +23,10 @@ fn segments(assignment: proto::ScalableConsumerAssignment) -> Vec<u64> {
     assignment.segments.iter().map(|it| it.segment_id).collect()
 }
 
-fn joined(cluster: &mut MultiBrokerSimulation, member: &mut Visitor) -> Vec<u64> {
-    let answer = member.expect(cluster, Type::ScalableTopicSubscribeResponse);
+fn joined(cluster: &mut ScriptedCluster, member: &mut ScriptedClient) -> Vec<u64> {
+    let answer = member
+        .expect(cluster, Type::ScalableTopicSubscribeResponse)
+        .command;
     segments(
         answer
             .scalable_topic_subscribe_response
@@ -35,16 +36,18 @@ fn joined(cluster: &mut MultiBrokerSimulation, member: &mut Visitor) -> Vec<u64>
     )
 }
 
-fn member(cluster: &mut MultiBrokerSimulation, at: usize, name: &str, share: &[u64]) -> Visitor {
-    let mut member = Visitor::new(cluster, at);
+fn member(cluster: &mut ScriptedCluster, at: usize, name: &str, share: &[u64]) -> ScriptedClient {
+    let mut member = cluster.connect(at);
     member.say(cluster, &join(1, 1, T, name));
     assert_eq!(joined(cluster, &mut member), share);
     member
 }
 
 /// Expects exactly one assignment update for a group member, and returns its segments.
-fn update(cluster: &mut MultiBrokerSimulation, member: &mut Visitor) -> Vec<u64> {
-    let update = member.expect(cluster, Type::ScalableTopicAssignmentUpdate);
+fn update(cluster: &mut ScriptedCluster, member: &mut ScriptedClient) -> Vec<u64> {
+    let update = member
+        .expect(cluster, Type::ScalableTopicAssignmentUpdate)
+        .command;
     member.expect_silence(cluster);
     segments(update.scalable_topic_assignment_update.unwrap().assignment)
 }
@@ -56,27 +59,27 @@ fn members_at_all_brokers_share_the_segments_and_a_dead_broker_loses_its_own() {
     let mut a = member(&mut cluster, 1, "a", &[0, 2, 4]);
     assert_eq!(update(&mut cluster, &mut b), [1, 3, 5]);
     // A broker that starts later knows the members.
-    let late = cluster.add();
+    let late = cluster.add_broker();
     let mut c = member(&mut cluster, late, "c", &[2, 5]);
     assert_eq!(update(&mut cluster, &mut a), [0, 3]);
     assert_eq!(update(&mut cluster, &mut b), [1, 4]);
 
     for shard in 0..6 {
-        cluster.begin_move(shard, (shard as usize + 1) % 3);
+        cluster.move_shard(shard, (shard as usize + 1) % 3);
     }
     for member in [&mut a, &mut b, &mut c] {
         member.expect_silence(&mut cluster);
     }
     cluster.kill(0);
-    cluster.take_over(0, 2);
+    cluster.take_over(0);
     assert_eq!(update(&mut cluster, &mut a), [0, 2, 4]);
     assert_eq!(update(&mut cluster, &mut c), [1, 3, 5]);
     assert_eq!(cluster.keys(Table::Member.all()), 2);
 
     a.say(&mut cluster, &leave(2, 1));
     assert_eq!(update(&mut cluster, &mut c), [0, 1, 2, 3, 4, 5]);
-    cluster.worlds[late].cut(c.client.peer);
-    cluster.settle();
+    cluster.cut(c.peer);
+    cluster.run_until_idle();
     assert_eq!(cluster.keys(Table::Member.all()), 0);
 }
 
@@ -92,7 +95,7 @@ fn a_member_that_comes_back_through_another_broker_replaces_itself() {
     b.say(&mut cluster, &leave(2, 1));
     assert_eq!(update(&mut cluster, &mut again), [0, 1, 2, 3, 4, 5]);
     before.expect_silence(&mut cluster);
-    cluster.worlds[2].cut(before.client.peer);
+    cluster.cut(before.peer);
     again.expect_silence(&mut cluster);
     assert_eq!(cluster.keys(Table::Member.all()), 1);
 }
@@ -101,16 +104,16 @@ fn a_member_that_comes_back_through_another_broker_replaces_itself() {
 fn a_record_that_could_not_be_written_or_deleted_is_tried_again() {
     let mut cluster = cluster();
     let mut a = member(&mut cluster, 0, "a", &[0, 1, 2, 3, 4, 5]);
-    let mut b = Visitor::new(&mut cluster, 1);
+    let mut b = cluster.connect(1);
     b.say(&mut cluster, &join(1, 1, T, "b"));
-    cluster.worlds[1].fail_next_write("etcd has no leader");
+    cluster.brokers[1].fails_next_metadata_write.set(true);
     b.expect_silence(&mut cluster);
     cluster.pass(1000);
     assert_eq!(joined(&mut cluster, &mut b), [1, 3, 5]);
     assert_eq!(update(&mut cluster, &mut a), [0, 2, 4]);
 
     b.say(&mut cluster, &leave(2, 1));
-    cluster.worlds[1].fail_next_write("etcd has no leader");
+    cluster.brokers[1].fails_next_metadata_write.set(true);
     a.expect_silence(&mut cluster);
     cluster.pass(1000);
     assert_eq!(update(&mut cluster, &mut a), [0, 1, 2, 3, 4, 5]);

@@ -5,14 +5,16 @@ use std::collections::BTreeSet;
 
 use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
-use vela_simulator::brokers::MultiBrokerSimulation;
-use vela_simulator::client::{ScriptedClient, say};
+use vela_simulator::client::{ClientNetwork, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 
-use super::{Visitor, cluster, lists, lookup};
+use super::scripted::{ScriptedCluster, config};
+use super::{lists, lookup};
 
 const TOPICS: usize = 4;
 const STEPS: usize = 6000;
+/// A duration in which a shard move completes, even if one of its steps is retried.
+const SETTLE_MS: u64 = 500;
 
 /// A producer without deduplication that behaves like the official clients.
 struct Producer {
@@ -28,12 +30,9 @@ struct Producer {
 }
 
 impl Producer {
-    fn new(cluster: &mut MultiBrokerSimulation, topic: String, core: u16) -> Producer {
-        let worlds = cluster.worlds.iter_mut();
-        let links: Vec<ScriptedClient> = worlds
-            .map(|world| ScriptedClient::connect(world, core))
-            .collect();
-        links[0].say(&mut cluster.worlds[0], &lookup(&topic, None));
+    fn new(cluster: &mut ScriptedCluster, topic: String, core: u16) -> Producer {
+        let links = Vec::from_iter((0..3).map(|at| cluster.connect_as(at, core, "test")));
+        links[0].say(cluster, &lookup(&topic, None));
         Producer {
             topic,
             links,
@@ -44,24 +43,21 @@ impl Producer {
         }
     }
 
-    fn send(&self, cluster: &mut MultiBrokerSimulation, at: usize, number: u64) {
-        self.links[at].send(&mut cluster.worlds[at], 1, number, &number.to_string());
+    fn send(&self, cluster: &mut ScriptedCluster, at: usize, number: u64) {
+        self.links[at].send(cluster, 1, number, &number.to_string());
     }
 
-    fn open(&self, cluster: &mut MultiBrokerSimulation, url: &str) {
+    fn open(&self, cluster: &mut ScriptedCluster, url: &str) {
         let at = (0..3).find(|at| super::url(*at) == url).unwrap();
-        self.links[at].say(
-            &mut cluster.worlds[at],
-            &say::producer(&self.topic, 1, 1, None),
-        );
+        self.links[at].say(cluster, &say::producer(&self.topic, 1, 1, None));
     }
 
     /// Processes the frames received from all brokers. Returns `true` if there were any.
-    fn listen(&mut self, cluster: &mut MultiBrokerSimulation, rng: &mut Rng) -> bool {
+    fn listen(&mut self, cluster: &mut ScriptedCluster, rng: &mut Rng) -> bool {
         let mut any = false;
         for at in 0..3 {
-            assert!(cluster.worlds[at].is_open(self.links[at].peer));
-            for incoming in cluster.worlds[at].take(self.links[at].peer) {
+            assert!(cluster.is_open(self.links[at].peer));
+            for incoming in cluster.take(self.links[at].peer) {
                 self.handle(cluster, at, incoming.command, rng);
                 any = true;
             }
@@ -71,7 +67,7 @@ impl Producer {
 
     fn handle(
         &mut self,
-        cluster: &mut MultiBrokerSimulation,
+        cluster: &mut ScriptedCluster,
         at: usize,
         command: BaseCommand,
         rng: &mut Rng,
@@ -96,7 +92,7 @@ impl Producer {
                     Some(url) => self.open(cluster, &url),
                     // No URL is given if the shard has moved back before the close reached the
                     // session, so do a lookup.
-                    None => self.links[at].say(&mut cluster.worlds[at], &lookup(&self.topic, None)),
+                    None => self.links[at].say(cluster, &lookup(&self.topic, None)),
                 }
             }
             Type::Error => {
@@ -105,28 +101,27 @@ impl Producer {
                     ServerError::ServiceNotReady as i32
                 );
                 let at = rng.below(3) as usize;
-                self.links[at].say(&mut cluster.worlds[at], &lookup(&self.topic, None));
+                self.links[at].say(cluster, &lookup(&self.topic, None));
             }
             other => panic!("{other:?}: {command:?}"),
         }
     }
 
-    fn check_stored(&self, cluster: &mut MultiBrokerSimulation) {
+    fn check_stored(&self, cluster: &mut ScriptedCluster) {
         assert_eq!(self.receipts, self.sent);
         let at = self.open_at.unwrap();
-        let mut reader = Visitor::new(cluster, at).client;
-        let world = &mut cluster.worlds[at];
-        reader.consume(world, &self.topic, "s", false, 1, 100_000);
+        let mut reader = cluster.connect(at);
+        reader.consume(cluster, &self.topic, "s", false, 1, 100_000);
         let sent: Vec<String> = (0..self.sent).map(|number| number.to_string()).collect();
-        assert_eq!(reader.texts(world), sent);
+        assert_eq!(reader.texts(cluster), sent);
     }
 }
 
 /// Returns the topics reported to a watcher, each of which must be reported once. No topic is ever
 /// deleted.
-fn watched(cluster: &mut MultiBrokerSimulation, watcher: &Visitor) -> BTreeSet<String> {
+fn watched(cluster: &mut ScriptedCluster, watcher: &ScriptedClient) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    for incoming in cluster.worlds[watcher.at].take(watcher.client.peer) {
+    for incoming in cluster.take(watcher.peer) {
         let new = match (
             incoming.command.watch_topic_list_success,
             incoming.command.watch_topic_update,
@@ -140,17 +135,18 @@ fn watched(cluster: &mut MultiBrokerSimulation, watcher: &Visitor) -> BTreeSet<S
     names
 }
 
-/// Returns the number of messages, and of producers that were closed by moves.
-fn run(seed: u64) -> (u64, u64) {
-    let (mut cluster, mut rng) = (cluster(), Rng::new(seed));
-    if seed % 2 == 1 {
+/// Returns the number of messages, of producers that were closed by shard moves, and of connection
+/// moves.
+fn run(seed: u64) -> [u64; 3] {
+    let mut config = config();
+    config.latency_ms = 3;
+    let (mut cluster, mut rng) = (ScriptedCluster::new(seed, config), Rng::new(seed));
+    if seed.is_multiple_of(2) {
         // Move connections too: such a move must not lose a lookup that is waiting for a shard's
         // next owner.
-        for world in &mut cluster.worlds {
-            world.move_connections_at_random(7, 3);
-        }
+        cluster.move_connections_at_random(3);
     }
-    let watcher = Visitor::new(&mut cluster, rng.below(3) as usize);
+    let watcher = cluster.connect(rng.below(3) as usize);
     watcher.say(&mut cluster, &lists::watch(1));
     let mut producers: Vec<Producer> = Vec::new();
     for step in 0..STEPS {
@@ -160,14 +156,13 @@ fn run(seed: u64) -> (u64, u64) {
         }
         let chosen = rng.below(producers.len() as u64) as usize;
         let producer = &mut producers[chosen];
-        let shard = cluster.worlds[0].home(&producer.topic).1;
-        let placement = cluster.placement(shard);
+        let shard = cluster.shard_of(&producer.topic);
         match (rng.below(400), producer.open_at) {
-            (0, _) if placement.next.is_none() => {
-                let to = (placement.owner.unwrap() + 1 + rng.below(2)) % 3;
-                cluster.begin_move(shard, to as usize);
+            (0, _) if !cluster.is_moving(shard) => {
+                let to = cluster.owner(shard).unwrap() + 1 + rng.below(2) as usize;
+                cluster.begin_move(shard, to % 3);
             }
-            (1..=4, _) => cluster.advance(50),
+            (1..=4, _) => cluster.pass(50),
             (5..=24, Some(at)) => {
                 producer.send(&mut cluster, at, producer.sent);
                 producer.sent += 1;
@@ -176,12 +171,12 @@ fn run(seed: u64) -> (u64, u64) {
             _ => cluster.random_step(&mut rng),
         }
     }
-    cluster.settle();
+    cluster.pass(SETTLE_MS);
     while producers
         .iter_mut()
         .any(|it| it.listen(&mut cluster, &mut rng))
     {
-        cluster.settle();
+        cluster.pass(SETTLE_MS);
     }
     cluster.pass(1200);
     let topics = producers.iter().map(|it| it.topic.clone()).collect();
@@ -190,17 +185,23 @@ fn run(seed: u64) -> (u64, u64) {
         .iter()
         .for_each(|it| it.check_stored(&mut cluster));
     let sum = |of: fn(&Producer) -> u64| producers.iter().map(of).sum();
-    (sum(|it| it.sent), sum(|it| it.sent_on))
+    [
+        sum(|it| it.sent),
+        sum(|it| it.sent_on),
+        cluster.count("connection moves"),
+    ]
 }
 
 #[test]
 fn moves_between_brokers_fail_no_send_and_double_no_message() {
-    let (mut messages, mut moves) = (0, 0);
+    let mut totals = [0; 3];
     for seed in seeds(10) {
         println!("seed {seed}: VELA_SIM_SEED={seed} repeats it");
-        let outcome = run(seed);
-        (messages, moves) = (messages + outcome.0, moves + outcome.1);
+        let counts = run(seed);
+        totals = std::array::from_fn(|at| totals[at] + counts[at]);
     }
-    println!("{messages} messages, {moves} producers moved");
+    let [messages, moves, connection_moves] = totals;
+    println!("{messages} messages, {moves} producers moved, {connection_moves} connections moved");
     assert!(messages > 0 && moves > 0);
+    assert!(connection_moves > 0 || seeds(10).all(|seed| seed % 2 == 1));
 }

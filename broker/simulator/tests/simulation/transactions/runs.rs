@@ -2,51 +2,49 @@
 
 use std::collections::BTreeSet;
 
+use vela_engine::admin::{AdminResponse, TopicRequest};
+
 use super::site::{Site, describe};
 use super::worker::{INPUT, OUTPUTS, TIMEOUT_MS, Worker};
-use vela_simulator::brokers::MultiBrokerSimulation;
-use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
+use crate::brokers::scripted::{self, ScriptedCluster};
+use vela_simulator::client::{ClientNetwork, DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::{SimulatedBrokerConfig, World};
-
-const INPUTS: u64 = 16;
 
 /// A randomized run: the faults applied to the brokers, and the messages that they have delivered
 /// meanwhile.
 struct Run {
     site: Site,
     rng: Rng,
-    now: u64,
+    /// The number of input messages, which must keep the workers busy while the faults last.
+    inputs: usize,
     workers: [Worker; 3],
-    /// A consumer of an output, with its broker.
-    observer: Option<(usize, ScriptedClient)>,
+    /// A consumer of an output.
+    observer: Option<ScriptedClient>,
     observed: BTreeSet<String>,
     crashes: u64,
     moves: u64,
 }
 
 impl Run {
-    fn new(mut site: Site, seed: u64) -> Run {
+    fn new(mut site: Site, seed: u64, inputs: usize) -> Run {
         for topic in [INPUT, OUTPUTS[0], OUTPUTS[1]] {
-            let world = site.world(site.owner(topic));
-            let mut client = ScriptedClient::producing(world, 0, topic);
-            client.subscribe(world, topic, "s", true, 1);
-            for number in (0..INPUTS).filter(|_| topic == INPUT) {
-                client.send(world, 1, number, &number.to_string());
-                client.receipt(world);
+            let mut client = site.connect(topic);
+            client.producer(&mut site, topic, 1);
+            client.subscribe(&mut site, topic, "s", true, 1);
+            for number in (0..inputs as u64).filter(|_| topic == INPUT) {
+                client.publish(&mut site, 1, number, &number.to_string());
             }
-            world.cut(client.peer);
-            site.settle();
+            site.cut(client.peer);
+            site.run_until_idle();
         }
         if seed % 2 == 1 {
-            for broker in site.alive().to_vec() {
-                site.world(broker).move_connections_at_random(seed, 4);
-            }
+            site.move_connections_at_random(seed, 4);
         }
         Run {
             site,
             rng: Rng::new(seed),
-            now: 0,
+            inputs,
             workers: Default::default(),
             observer: None,
             observed: BTreeSet::new(),
@@ -55,51 +53,35 @@ impl Run {
         }
     }
 
-    fn advance(&mut self, ms: u64) {
-        self.now += ms;
-        self.site.advance(ms);
-    }
-
     /// Records the messages that the observer received, and starts reading an output topic again.
     fn observe(&mut self) {
-        if let Some((at, client)) = self.observer.take() {
-            let got = self.site.world(at).take(client.peer);
+        if let Some(client) = self.observer.take() {
+            let got = self.site.take(client.peer);
             self.observed.extend(
                 got.iter()
                     .filter_map(DeliveredTestMessage::from)
                     .map(|it| it.text()),
             );
-            if self.site.alive().contains(&at) {
-                self.site.world(at).cut(client.peer);
-            }
+            self.site.cut(client.peer);
         }
         let topic = self.rng.pick(&OUTPUTS).unwrap();
-        let at = self.site.owner(topic);
-        let world = self.site.world(at);
-        let client = ScriptedClient::open(world, 0);
-        let subscribe = say::subscribe_command(say::subscribe(topic, "s", true, 1, 1));
-        for command in [say::connect(), subscribe, say::flow(1, 1000)] {
-            client.say(world, &command);
-        }
-        self.observer = Some((at, client));
+        let client = self.site.open(self.site.owner(topic), 0);
+        client.send_subscribe(&mut self.site, say::subscribe(topic, "s", true, 1, 1));
+        client.flow(&mut self.site, 1, 1000);
+        self.observer = Some(client);
     }
 
     fn disturb(&mut self, steps: u64) {
-        // Scale the fault rate, so that a step of one broker and a round over several brokers have
-        // the same chance of a fault.
-        let pace = self.site.alive().len() as u64 * 2 - 1;
         for _ in 0..steps {
             match self.rng.below(1500) {
                 0 => self.crashes += u64::from(self.site.crash(&mut self.rng)),
                 1 | 2 => self.moves += u64::from(self.site.move_shard(&mut self.rng)),
                 3..=8 => self.observe(),
-                9..=60 => self.advance(100),
-                61..=400 => self.workers[self.rng.below(3) as usize].act(
-                    &mut self.site,
-                    &mut self.rng,
-                    self.now,
-                ),
-                _ => (0..pace).for_each(|_| self.site.step(&mut self.rng)),
+                9..=60 => self.site.advance(100),
+                61..=400 => {
+                    self.workers[self.rng.below(3) as usize].act(&mut self.site, &mut self.rng)
+                }
+                _ => self.site.step(&mut self.rng),
             }
         }
     }
@@ -116,16 +98,19 @@ impl Run {
 
     /// Lets the workers run without faults until every input is committed.
     fn finish(&mut self) {
-        let deadline = self.now + 100 * TIMEOUT_MS;
-        while self.committed().len() < INPUTS as usize
-            || self.workers.iter().any(Worker::is_committing)
+        let deadline = self.site.wall_ms() + 100 * TIMEOUT_MS;
+        while self.committed().len() < self.inputs || self.workers.iter().any(Worker::is_committing)
         {
-            assert!(self.now < deadline, "only {:?}", self.committed());
+            assert!(
+                self.site.wall_ms() < deadline,
+                "only {:?}",
+                self.committed()
+            );
             for worker in &mut self.workers {
-                worker.act(&mut self.site, &mut self.rng, self.now);
+                worker.act(&mut self.site, &mut self.rng);
             }
-            self.advance(100);
-            self.site.settle();
+            self.site.advance(100);
+            self.site.run_until_idle();
         }
         self.workers
             .iter_mut()
@@ -133,8 +118,8 @@ impl Run {
         // A topic that joined after its transaction ended asks the coordinator for the outcome
         // within a minute.
         for _ in 0..70 {
-            self.advance(1000);
-            self.site.settle();
+            self.site.advance(1000);
+            self.site.run_until_idle();
         }
         self.observe();
     }
@@ -144,37 +129,40 @@ impl Run {
         let inputs: BTreeSet<_> = committed.iter().map(|it| it.split(' ').next()).collect();
         assert_eq!(
             [inputs.len(), committed.len()],
-            [INPUTS as usize; 2],
+            [self.inputs; 2],
             "{committed:?}"
         );
         let phantom = self.observed.iter().find(|text| !committed.contains(text));
         assert_eq!(phantom, None, "it was delivered and not committed");
         let opened: Vec<_> = self.workers.iter().flat_map(|it| &it.opened).collect();
         assert_eq!(opened.iter().collect::<BTreeSet<_>>().len(), opened.len());
+        let site = &mut self.site;
         for topic in OUTPUTS {
-            let world = self.site.world(self.site.owner(topic));
-            let mut client = ScriptedClient::connect(world, 0);
-            client.consume(world, topic, "new", false, 1, 1000);
-            let mut texts = client.texts(world);
+            let mut client = site.connect(topic);
+            client.consume(site, topic, "new", false, 1, 1000);
+            let mut texts = client.texts(site);
             texts.sort();
             assert_eq!(texts, committed);
-            assert!(describe(world, topic).open.is_empty());
+            assert!(describe(|it| site.ask(topic, it)).open.is_empty());
         }
-        let world = self.site.world(self.site.owner(INPUT));
-        assert!(describe(world, INPUT).open.is_empty());
-        let subscription = &world.stats(INPUT).subscriptions["s"];
+        assert!(describe(|it| site.ask(INPUT, it)).open.is_empty());
+        let answer = site.ask(INPUT, TopicRequest::Stats { oldest: false });
+        let Some(AdminResponse::Stats(stats)) = answer else {
+            panic!("{answer:?}");
+        };
+        let subscription = &stats.subscriptions["s"];
         assert_eq!((subscription.backlog, subscription.unacked), (0, 0));
     }
 }
 
-fn runs(usual: u64, site: impl Fn(SimulatedBrokerConfig) -> Site) {
+fn runs(usual: u64, inputs: usize, site: impl Fn(u64, SimulatedBrokerConfig) -> Site) {
     let (mut crashes, mut moves, mut committed, mut observed) = (0, 0, 0, 0);
     for seed in seeds(usual) {
         println!("seed {seed}: VELA_SIM_SEED={seed} repeats it");
         let mut config = super::config();
         config.settings.checkpoint_interval_bytes = 2048;
         config.settings.unload_at_once(seed % 3 == 2);
-        let mut run = Run::new(site(config), seed);
+        let mut run = Run::new(site(seed, config), seed, inputs);
         run.disturb(5000);
         committed += run.committed().len();
         run.finish();
@@ -193,15 +181,16 @@ fn runs(usual: u64, site: impl Fn(SimulatedBrokerConfig) -> Site) {
 
 #[test]
 fn each_input_gives_one_output_through_crashes_and_moves_between_cores() {
-    runs(30, |config| Site::One(Box::new(World::new(config))));
+    runs(30, 16, |_, config| Site::One(Box::new(World::new(config))));
 }
 
 #[test]
 fn each_input_gives_one_output_through_deaths_and_moves_between_brokers() {
-    runs(12, |config| {
-        Site::Many(
-            Box::new(MultiBrokerSimulation::new(3, &config)),
-            vec![0, 1, 2],
-        )
+    runs(8, 32, |seed, broker| {
+        let mut config = scripted::config();
+        (config.node.shards, config.settings) = (broker.shards, broker.settings);
+        config.shard.block_bytes = broker.shard.block_bytes;
+        config.shard.cache_bytes = broker.shard.cache_bytes;
+        Site::Many(ScriptedCluster::new(seed, config))
     });
 }

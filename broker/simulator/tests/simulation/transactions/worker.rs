@@ -7,7 +7,7 @@ use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
 use super::site::Site;
 use vela_simulator::client::transactions::{self as txn, ClientTxnId};
-use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
+use vela_simulator::client::{ClientNetwork, DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::Rng;
 
 pub(super) const INPUT: &str = "persistent://public/default/in";
@@ -59,7 +59,8 @@ impl Worker {
         self.steps.front() == Some(&Step::Commit)
     }
 
-    pub(super) fn act(&mut self, site: &mut Site, rng: &mut Rng, now: u64) {
+    pub(super) fn act(&mut self, site: &mut Site, rng: &mut Rng) {
+        let now = site.wall_ms();
         if self.steps.is_empty() {
             self.hang_up(site);
             self.plan(rng);
@@ -69,13 +70,13 @@ impl Worker {
             return;
         };
         let peer = self.links[&at].peer;
-        for incoming in site.world(at).take(peer) {
+        for incoming in site.take(peer) {
             self.input = DeliveredTestMessage::from(&incoming).or(self.input.take());
             if self.awaited.is_some() && incoming.command.connected.is_none() {
                 self.hear(site, &incoming.command);
             }
         }
-        let is_cut = !site.alive().contains(&at) || !site.world(at).is_open(peer);
+        let is_cut = !site.is_open(peer);
         if self.awaited.is_some() && (is_cut || now > since + PATIENCE_MS) {
             self.fail(site);
         }
@@ -101,14 +102,10 @@ impl Worker {
         let at = match step {
             Step::Subscribe | Step::Receive | Step::Ack => site.owner(INPUT),
             Step::OpenProducer(to) | Step::Send(to) => site.owner(OUTPUTS[to]),
-            _ => rng.pick(site.alive()).unwrap(),
+            _ => rng.pick(&site.alive()).unwrap(),
         };
-        let world = site.world(at);
-        let link = self.links.entry(at).or_insert_with(|| {
-            let link = ScriptedClient::open(world, rng.below(2) as u16);
-            link.say(world, &say::connect());
-            link
-        });
+        let link = self.links.entry(at);
+        let link = link.or_insert_with(|| site.open(at, rng.below(2) as u16));
         let command = match step {
             Step::Subscribe => say::subscribe_command(say::subscribe(INPUT, "s", true, 1, 1)),
             Step::Receive => say::flow(1, 1),
@@ -120,14 +117,12 @@ impl Worker {
             Step::Commit | Step::Abort => txn::end(id, step == Step::Commit),
             Step::Send(to) => {
                 let text = output(&self.input.as_ref().unwrap().text(), id);
-                world.feed(
-                    link.peer,
-                    &txn::send(id, to as u64, world.now.wall_ms, &text),
-                );
+                let frame = txn::send(id, to as u64, site.wall_ms(), &text);
+                site.feed(link.peer, &frame);
                 return at;
             }
         };
-        link.say(world, &command);
+        link.say(site, &command);
         at
     }
 
@@ -174,10 +169,8 @@ impl Worker {
 
     pub(super) fn hang_up(&mut self, site: &mut Site) {
         self.awaited = None;
-        for (at, link) in std::mem::take(&mut self.links) {
-            if site.alive().contains(&at) {
-                site.world(at).cut(link.peer);
-            }
+        for link in std::mem::take(&mut self.links).into_values() {
+            site.cut(link.peer);
         }
     }
 }
