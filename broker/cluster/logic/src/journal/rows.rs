@@ -143,8 +143,8 @@ impl JournalRowTracker {
         Some((sent_ms, load))
     }
 
-    /// Stops using the low-latency journal store after its last committed row. Returns the payloads
-    /// of the uncommitted rows, newest first.
+    /// Stops writing the journal to the store of `journalUrl`, such as PostgreSQL, after the last
+    /// committed write (row). Returns the payloads of the uncommitted writes, newest first.
     pub(super) fn close(&mut self) -> Vec<JournalPayload> {
         if let Some(detour) = &mut self.detour {
             detour.is_open = false;
