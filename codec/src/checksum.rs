@@ -2,6 +2,7 @@
 
 /// Computes the CRC-32C of `bytes`.
 #[must_use]
+#[inline]
 pub fn crc32c(bytes: &[u8]) -> u32 {
     crc32c::crc32c(bytes)
 }

@@ -420,19 +420,19 @@ impl FrameDecoder {
         let Some(total_size) = self.read_total_size()? else {
             return Ok(None);
         };
-        if let Some(command_size) = self.input.get(..SIZE_FIELD).and_then(read_size) {
-            check_command_size(command_size, total_size)?;
-        }
+        let Some(command_len) = self.input.get(..SIZE_FIELD).and_then(read_size) else {
+            return Ok(None);
+        };
+        check_command_size(command_len, total_size)?;
         if self.input.len() < total_size {
             return Ok(None);
         }
         self.total_size = None;
-        let bytes = self.input.split_to(total_size);
-        Frame::from_body(Received {
-            bytes,
+        Ok(Some(Frame {
+            buf: self.input.split_to(total_size),
+            command_len,
             root_capacity: self.input_root,
-        })
-        .map(Some)
+        }))
     }
 
     fn read_total_size(&mut self) -> Result<Option<usize>, FrameError> {

@@ -123,6 +123,7 @@ impl<'a> Entry<'a> {
     ///
     /// # Errors
     /// If the checksum does not match the bytes that it covers.
+    #[inline]
     pub fn verify_checksum(&self) -> Result<(), ChecksumMismatch> {
         match self.checksum {
             None => Ok(()),

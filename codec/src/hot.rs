@@ -28,20 +28,28 @@ use crate::wire::{LEN, Malformed, NESTING, ProtobufWireReader, VARINT, key};
 #[inline]
 pub fn command_type(command: &[u8]) -> Result<Type, Malformed> {
     let mut reader = ProtobufWireReader::new(command);
-    while let Some(key) = reader.key()? {
-        if key == TYPE_KEY {
-            return read_type(&mut reader);
-        }
-        reader.skip(key, NESTING)?;
+    if !reader.next_is(TYPE_KEY) {
+        reader.on_copy(skip_to_type)?;
     }
-    Err(MISSING_TYPE)
+    read_type(&mut reader)
+}
+
+/// Advances to the value of a command's type, which encoders normally write first.
+#[cold]
+fn skip_to_type(reader: &mut ProtobufWireReader<'_>) -> Result<(), Malformed> {
+    loop {
+        match reader.key()?.ok_or(MISSING_TYPE)? {
+            TYPE_KEY => return Ok(()),
+            other => reader.skip(other, NESTING)?,
+        }
+    }
 }
 
 /// Walks a `BaseCommand`: checks its type, passes each occurrence of the command's body to `body`,
 /// and validates all other fields.
 ///
 /// A body can occur several times, because protobuf merges repeated occurrences of a message field.
-#[inline]
+#[inline(always)]
 fn walk_base_command<'a>(
     command: &'a [u8],
     expected: Type,
@@ -51,7 +59,10 @@ fn walk_base_command<'a>(
     let mut reader = ProtobufWireReader::new(command);
     let mut command_type = None;
     let mut present = false;
-    while let Some(key) = reader.key()? {
+    if reader.next_is(TYPE_KEY) {
+        command_type = Some(read_type(&mut reader)?);
+    }
+    while let Some(key) = reader.likely_key(body_key)? {
         if key == body_key {
             body(reader.bytes()?)?;
             present = true;
@@ -131,6 +142,14 @@ impl SendView {
         walk_base_command(command, Type::Send, |body| {
             let mut reader = ProtobufWireReader::new(body);
             let mut seen = 0;
+            if reader.next_is(PRODUCER_ID) {
+                view.producer_id = reader.varint()?;
+                seen |= FIRST;
+            }
+            if reader.next_is(SEQUENCE_ID) {
+                view.sequence_id = reader.varint()?;
+                seen |= SECOND;
+            }
             while let Some(key) = reader.key()? {
                 match key {
                     PRODUCER_ID => {

@@ -114,7 +114,7 @@ pub(crate) const MISSING_TYPE: Malformed = Malformed::Missing {
 };
 
 /// Reads the value of `BaseCommand.type`, whose protobuf tag was just read.
-#[inline]
+#[inline(always)]
 pub(crate) fn read_type(reader: &mut ProtobufWireReader<'_>) -> Result<Type, Malformed> {
     let value = reader.varint()? as i32;
     Type::try_from(value).map_err(|_| Malformed::UnknownEnum {
@@ -158,7 +158,17 @@ fn missing(message: &'static Message, seen: u64) -> Malformed {
 
 /// Validates and skips one protobuf field whose tag was just read. Returns the field's bit in the
 /// mask of required fields, or 0 if it is not required.
+#[inline(always)]
 pub(crate) fn check_field(
+    message: &'static Message,
+    key: u32,
+    reader: &mut ProtobufWireReader<'_>,
+    nesting: u32,
+) -> Result<u64, Malformed> {
+    reader.on_copy(|reader| check_value(message, key, reader, nesting))
+}
+
+fn check_value(
     message: &'static Message,
     key: u32,
     reader: &mut ProtobufWireReader<'_>,

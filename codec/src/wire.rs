@@ -1,5 +1,7 @@
 //! An in-place reader for the protobuf wire format.
 
+use std::num::NonZeroUsize;
+
 use thiserror::Error;
 
 /// The reason why a command or metadata cannot be decoded. A connection that sent a malformed
@@ -58,6 +60,9 @@ pub enum Malformed {
 /// Maximum nesting depth below the outermost message, as in other protobuf implementations.
 pub(crate) const NESTING: u32 = 100;
 
+/// Maximum length of a varint, in bytes.
+pub(crate) const VARINT_MAX: usize = 10;
+
 pub(crate) const VARINT: u32 = 0;
 pub(crate) const FIXED64: u32 = 1;
 pub(crate) const LEN: u32 = 2;
@@ -72,28 +77,43 @@ pub(crate) const fn key(number: u32, wire_type: u32) -> u32 {
 }
 
 /// A cursor over the unread bytes of an encoded protobuf message.
+///
+/// A parser is much faster if its reader stays in registers, which requires that no call receives
+/// the reader's address. So the methods are always inlined, and long code runs [on a
+/// copy](Self::on_copy).
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ProtobufWireReader<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> ProtobufWireReader<'a> {
-    #[inline]
+    #[inline(always)]
     pub(crate) fn new(message: &'a [u8]) -> Self {
         Self { rest: message }
     }
 
     /// Returns the unread bytes.
+    #[inline(always)]
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
+    #[inline(always)]
     pub(crate) fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
+    /// Calls `read` with a copy of the reader, and continues where that copy ends.
+    #[inline(always)]
+    pub(crate) fn on_copy<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
+        let mut copy = *self;
+        let result = read(&mut copy);
+        *self = copy;
+        result
+    }
+
     /// Reads the next field's protobuf tag, or returns `None` at the end of the message.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn key(&mut self) -> Result<Option<u32>, Malformed> {
         let key = match self.rest {
             [] => return Ok(None),
@@ -109,7 +129,32 @@ impl<'a> ProtobufWireReader<'a> {
         Ok(Some(key))
     }
 
-    #[inline]
+    /// Reads the next protobuf tag only if it is `key`, which must fit in one byte.
+    ///
+    /// Encoders write fields in the order of their numbers, so a parser can predict its first
+    /// required fields. That is cheaper than decoding, validating and matching their tags.
+    #[inline(always)]
+    pub(crate) fn next_is(&mut self, key: u32) -> bool {
+        debug_assert!(key < 0x80, "the tag {key} has more than one byte");
+        match self.rest {
+            [byte, rest @ ..] if u32::from(*byte) == key => {
+                self.rest = rest;
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Like [`Self::key`], but faster if the tag is `likely`, which must fit in one byte.
+    #[inline(always)]
+    pub(crate) fn likely_key(&mut self, likely: u32) -> Result<Option<u32>, Malformed> {
+        match self.next_is(likely) {
+            true => Ok(Some(likely)),
+            false => self.key(),
+        }
+    }
+
+    #[inline(always)]
     pub(crate) fn varint(&mut self) -> Result<u64, Malformed> {
         match self.rest {
             [byte @ 0..0x80, rest @ ..] => {
@@ -120,32 +165,29 @@ impl<'a> ProtobufWireReader<'a> {
                 self.rest = rest;
                 Ok(u64::from(low & 0x7f) | u64::from(*high) << 7)
             }
-            _ => self.long_varint(),
+            bytes => {
+                let (value, len) = long_varint(bytes).ok_or(Malformed::Varint)?;
+                self.take(len.get()).map(|_| value)
+            }
         }
     }
 
-    fn long_varint(&mut self) -> Result<u64, Malformed> {
-        let mut value = 0;
-        // A fixed iteration count lets the compiler unroll the loop.
-        for at in 0..10 {
-            let byte = *self.rest.get(at).ok_or(Malformed::Truncated)?;
-            value |= u64::from(byte & 0x7f) << (7 * at);
-            // The tenth byte of a 64-bit varint may hold only one bit.
-            if byte < if at == 9 { 2 } else { 0x80 } {
-                return self.take(at + 1).map(|_| value);
-            }
-        }
-        Err(Malformed::Varint)
+    /// Like [`Self::varint`], for a value that is always long. The decoding is inlined, so a caller
+    /// that ignores the value only searches for its end.
+    #[inline(always)]
+    pub(crate) fn timestamp(&mut self) -> Result<u64, Malformed> {
+        let (value, len) = decode_varint(self.rest).ok_or(Malformed::Varint)?;
+        self.take(len.get()).map(|_| value)
     }
 
     /// Reads the value of a length-delimited field.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn bytes(&mut self) -> Result<&'a [u8], Malformed> {
         let len = usize::try_from(self.varint()?).map_err(|_| Malformed::Truncated)?;
         self.take(len)
     }
 
-    #[inline]
+    #[inline(always)]
     fn take(&mut self, len: usize) -> Result<&'a [u8], Malformed> {
         let (taken, rest) = self
             .rest
@@ -160,7 +202,12 @@ impl<'a> ProtobufWireReader<'a> {
     }
 
     /// Skips the value of the field whose protobuf tag (`key`) was just read.
+    #[inline(always)]
     pub(crate) fn skip(&mut self, key: u32, nesting: u32) -> Result<(), Malformed> {
+        self.on_copy(|reader| reader.skip_value(key, nesting))
+    }
+
+    fn skip_value(&mut self, key: u32, nesting: u32) -> Result<(), Malformed> {
         let inner = nesting.checked_sub(1).ok_or(Malformed::Nesting)?;
         match key & 7 {
             VARINT => self.varint().map(|_| ()),
@@ -170,7 +217,7 @@ impl<'a> ProtobufWireReader<'a> {
             START_GROUP => loop {
                 let next = self.key()?.ok_or(Malformed::Group)?;
                 if next & 7 != END_GROUP {
-                    self.skip(next, inner)?;
+                    self.skip_value(next, inner)?;
                 } else if next >> 3 == key >> 3 {
                     return Ok(());
                 } else {
@@ -178,6 +225,66 @@ impl<'a> ProtobufWireReader<'a> {
                 }
             },
             _ => Err(Malformed::Group),
+        }
+    }
+}
+
+/// Decodes the varint at the start of `bytes`, and returns its value and length, or `None` if it
+/// exceeds 64 bits. The length of a truncated varint exceeds that of `bytes`. Unlike a
+/// [`Malformed`], this result is returned in registers.
+#[inline(always)]
+fn decode_varint(bytes: &[u8]) -> Option<(u64, NonZeroUsize)> {
+    let byte = |at: usize| u64::from(bytes.get(at).copied().unwrap_or(0));
+    let mut value = 0;
+    // A fixed iteration count lets the compiler unroll the loop.
+    for at in 0..VARINT_MAX - 1 {
+        value |= (byte(at) & 0x7f) << (7 * at);
+        if byte(at) < 0x80 {
+            return Some((value, NonZeroUsize::new(at + 1)?));
+        }
+    }
+    // The tenth byte of a 64-bit varint may hold only one bit.
+    let last = byte(VARINT_MAX - 1);
+    (last < 2).then_some((value | last << 63, NonZeroUsize::new(VARINT_MAX)?))
+}
+
+/// The one copy of [`decode_varint`] for all fields that are usually short.
+#[inline(never)]
+fn long_varint(bytes: &[u8]) -> Option<(u64, NonZeroUsize)> {
+    decode_varint(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Reads one varint in both ways, and returns its value and the number of bytes after it.
+    fn read(bytes: &[u8]) -> Result<(u64, usize), Malformed> {
+        let [mut short, mut long] = [ProtobufWireReader::new(bytes); 2];
+        let result = short.varint().map(|value| (value, short.rest().len()));
+        let timestamp = long.timestamp().map(|value| (value, long.rest().len()));
+        assert_eq!(timestamp, result);
+        result
+    }
+
+    #[test]
+    fn varints_of_every_length_are_read_unless_truncated() {
+        for value in (0..64).flat_map(|bits| [1 << bits, u64::MAX >> bits]) {
+            let mut bytes = Vec::new();
+            prost::encoding::encode_varint(value, &mut bytes);
+            assert_eq!(read(&bytes), Ok((value, 0)));
+            assert_eq!(read(&[&bytes[..], &[0xff]].concat()), Ok((value, 1)));
+            while bytes.pop().is_some() {
+                assert_eq!(read(&bytes), Err(Malformed::Truncated));
+            }
+        }
+    }
+
+    #[test]
+    fn a_varint_has_at_most_64_bits() {
+        for last in [2, 0x7f, 0x80, 0xff] {
+            let bytes = [&[0xff; 9][..], &[last, 0]].concat();
+            assert_eq!(read(&bytes), Err(Malformed::Varint));
         }
     }
 }

@@ -60,7 +60,7 @@ impl<'a> AckView<'a> {
         walk_base_command(command, Type::Ack, |body| {
             let mut reader = ProtobufWireReader::new(body);
             let mut seen = 0;
-            while let Some(key) = reader.key()? {
+            while let Some(key) = reader.likely_key(MESSAGE_ID)? {
                 match key {
                     MESSAGE_ID => {
                         let id = reader.bytes()?;
@@ -185,9 +185,9 @@ pub struct AckId<'a> {
 
 impl<'a> AckId<'a> {
     /// Parses an already validated message id. Any field that cannot be read keeps its default.
-    #[inline]
+    #[inline(always)]
     fn read(id: &'a [u8]) -> Self {
-        let mut out = Self {
+        let out = Self {
             ledger: 0,
             entry: 0,
             partition: -1,
@@ -196,11 +196,18 @@ impl<'a> AckId<'a> {
             ack_set: AckSet::default(),
         };
         match plain_id(id) {
-            Some(position) => (out.ledger, out.entry) = position,
-            // Checked by `check_id` when the command was parsed.
-            None => drop(out.fill(id)),
+            Some((ledger, entry)) => Self {
+                ledger,
+                entry,
+                ..out
+            },
+            None => {
+                let mut filled = out;
+                // Checked by `check_id` when the command was parsed.
+                let _ = filled.fill(id);
+                filled
+            }
         }
-        out
     }
 
     fn fill(&mut self, id: &'a [u8]) -> Result<(), Malformed> {
@@ -267,17 +274,17 @@ impl<'a> AckIds<'a> {
         }
     }
 
-    #[inline]
-    fn advance(&mut self) -> Result<Option<AckId<'a>>, Malformed> {
+    /// Advances to the value of the next message id. Returns `false` if there is none.
+    fn skip_to_id(&mut self) -> Result<bool, Malformed> {
         loop {
             while let Some(key) = self.body.key()? {
                 if key == MESSAGE_ID {
-                    return Ok(Some(AckId::read(self.body.bytes()?)));
+                    return Ok(true);
                 }
                 self.body.skip(key, NESTING)?;
             }
             match self.command.key()? {
-                None => return Ok(None),
+                None => return Ok(false),
                 Some(ACK) => self.body = ProtobufWireReader::new(self.command.bytes()?),
                 Some(key) => self.command.skip(key, NESTING)?,
             }
@@ -288,12 +295,15 @@ impl<'a> AckIds<'a> {
 impl<'a> Iterator for AckIds<'a> {
     type Item = AckId<'a>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<AckId<'a>> {
         // The command was checked when parsed, so there is no error to report.
-        let id = self.advance().ok().flatten()?;
+        if !self.body.next_is(MESSAGE_ID) && !self.skip_to_id().ok()? {
+            return None;
+        }
+        let id = self.body.bytes().ok()?;
         self.left = self.left.saturating_sub(1);
-        Some(id)
+        Some(AckId::read(id))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {

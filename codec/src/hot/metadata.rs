@@ -101,6 +101,18 @@ impl<'a> MetadataView<'a> {
         let mut view = Self::default();
         let mut reader = ProtobufWireReader::new(metadata);
         let (mut seen, mut least, mut most) = (0, false, false);
+        if reader.next_is(PRODUCER_NAME) {
+            view.producer_name = reader.bytes()?;
+            seen |= FIRST;
+        }
+        if reader.next_is(SEQUENCE_ID) {
+            view.sequence_id = reader.varint()?;
+            seen |= SECOND;
+        }
+        if reader.next_is(PUBLISH_TIME) {
+            view.publish_time = reader.timestamp()?;
+            seen |= THIRD;
+        }
         while let Some(key) = reader.key()? {
             match key {
                 PRODUCER_NAME => {
