@@ -228,6 +228,7 @@ pub fn pong(out: &mut BytesMut) {
 }
 
 /// Encodes a frame's `total_size` and `cmd_size` fields.
+#[inline]
 fn sizes(command_len: usize, rest_len: usize) -> [u8; SIZES_LEN] {
     let total = size(4 + command_len + rest_len);
     (u64::from(total) << 32 | u64::from(size(command_len))).to_be_bytes()
@@ -235,6 +236,7 @@ fn sizes(command_len: usize, rest_len: usize) -> [u8; SIZES_LEN] {
 
 /// Converts a length to a 32-bit size field. It saturates, since every peer would reject such a
 /// large frame anyway.
+#[inline]
 fn size(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }

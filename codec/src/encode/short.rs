@@ -7,10 +7,13 @@ use bytes::BytesMut;
 use vela_proto::base_command::Type;
 
 use super::{SIZES_LEN, sizes};
+use crate::wire::VARINT_MAX;
 
 /// Free bytes that the output buffer needs for writing a MESSAGE or a SEND_RECEIPT. The frames
 /// themselves are shorter, at most 81 bytes.
 pub const SHORT_ROOM: usize = 128;
+/// Maximum length of a numeric field with its protobuf tag, in bytes.
+const FIELD_MAX: usize = 1 + VARINT_MAX;
 
 /// Appends a frame whose command fields are written by `write`. The caller then appends `rest_len`
 /// more bytes.
@@ -33,8 +36,9 @@ pub(super) fn frame(
     fields.uint(1, command_type as u64);
     fields.nested(command_type as u8, write);
     let len = fields.len;
-    debug_assert!(len <= SHORT_ROOM, "{command_type:?} has {len} bytes");
-    fields.bytes[..SIZES_LEN].copy_from_slice(&sizes(len - SIZES_LEN, rest_len));
+    if let Some(head) = fields.bytes.first_chunk_mut() {
+        *head = sizes(len - SIZES_LEN, rest_len);
+    }
     out.truncate(start + len);
 }
 
@@ -46,44 +50,46 @@ pub(super) struct ShortFieldWriter<'a> {
 
 impl ShortFieldWriter<'_> {
     #[inline(always)]
-    pub(super) fn uint(&mut self, field: u8, mut value: u64) {
-        self.push(field << 3);
-        // Fast path for the value -1, which occurs in most frames.
-        if value == u64::MAX
-            && let Some(room) = self.bytes.get_mut(self.len..self.len + 10)
-        {
-            room.copy_from_slice(b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01");
-            self.len += 10;
-            return;
-        }
-        while value >= 0x80 {
-            self.push(value as u8 | 0x80);
-            value >>= 7;
-        }
-        self.push(value as u8);
+    pub(super) fn uint(&mut self, field: u8, value: u64) {
+        let [key, varint @ ..] = self.field_at(self.len);
+        *key = field << 3;
+        self.len += 1 + write_varint(varint, value);
     }
 
     #[inline(always)]
     pub(super) fn nested(&mut self, field: u8, write: impl FnOnce(&mut Self)) {
-        self.push(field << 3 | 2);
-        let at = self.len;
-        self.len += 1;
+        let start = self.len;
+        self.len += 2;
         write(self);
-        self.set(at, (self.len - at - 1) as u8);
+        let len = (self.len - start - 2) as u8;
+        let [key, prefix, ..] = self.field_at(start);
+        (*key, *prefix) = (field << 3 | 2, len);
     }
 
+    /// Returns the room for the field that starts at index `at`, so that a field needs only one
+    /// bounds check.
     #[inline(always)]
-    fn push(&mut self, byte: u8) {
-        self.set(self.len, byte);
-        self.len += 1;
+    fn field_at(&mut self, at: usize) -> &mut [u8; FIELD_MAX] {
+        let room = self.bytes.get_mut(at..).and_then(<[u8]>::first_chunk_mut);
+        room.unwrap_or_else(|| unreachable!("a short command exceeds its room"))
     }
+}
 
-    /// Sets the byte at index `at`. The modulo never changes a real index, but lets the compiler
-    /// omit the bounds check.
-    #[inline(always)]
-    fn set(&mut self, at: usize, byte: u8) {
-        if let Some(place) = self.bytes.get_mut(at % SHORT_ROOM) {
-            *place = byte;
+/// Writes `value` at the start of `room`, and returns its length in bytes.
+#[inline(always)]
+fn write_varint(room: &mut [u8; VARINT_MAX], mut value: u64) -> usize {
+    // The value -1 occurs in most frames, and has the maximum length.
+    if value == u64::MAX {
+        *room = *b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01";
+        return VARINT_MAX;
+    }
+    for (at, byte) in room.iter_mut().enumerate() {
+        *byte = value as u8;
+        if value < 0x80 {
+            return at + 1;
         }
+        *byte |= 0x80;
+        value >>= 7;
     }
+    VARINT_MAX
 }
