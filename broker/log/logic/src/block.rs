@@ -139,7 +139,7 @@ impl BlockBuilder {
         self.append_verified(parts, VerifiedSuffixCrc::default())
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn append_verified(
         &mut self,
         parts: &[&[u8]],

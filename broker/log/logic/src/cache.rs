@@ -78,7 +78,7 @@ impl CachedBlock {
     }
 
     /// Scans for an entry in the record at `offset` and in the next `steps` records.
-    #[inline]
+    #[inline(always)]
     fn scan(
         &self,
         mut offset: u32,
@@ -105,6 +105,7 @@ impl CachedBlock {
         None
     }
 
+    #[cold]
     fn make_index(&mut self) {
         let bytes = self.block.bytes();
         let places = self.block.records().filter_map(|(offset, body)| {
@@ -265,7 +266,7 @@ impl BlockCache {
 
     /// Looks up block `seq` and the entry at `at` in it, searching from the record at `offset`
     /// first and then the whole block. Returns `None` if the block is not cached.
-    #[inline]
+    #[inline(always)]
     pub(super) fn find(
         &mut self,
         seq: u64,

@@ -115,7 +115,7 @@ impl LedgerIdAllocator {
     /// Returns whether `id` was assigned since the broker last started.
     #[inline]
     pub fn is_own(&self, id: i64) -> bool {
-        u64::try_from(id).is_ok_and(|id| id / self.shards >= self.first)
+        u64::try_from(id).is_ok_and(|id| id >= self.first.saturating_mul(self.shards))
     }
 
     /// Returns the value to write to the metadata store if more ids must be reserved. The caller

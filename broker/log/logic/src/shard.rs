@@ -262,7 +262,7 @@ impl ShardLog {
     ///
     /// # Errors
     /// Returns [`RecordTooLargeError`] if the entry exceeds `max_entry`.
-    #[inline]
+    #[inline(always)]
     pub fn append_verified(
         &mut self,
         topic: TopicId,
@@ -287,7 +287,7 @@ impl ShardLog {
 
     /// Appends a record to the open block, or to a new block if it does not fit. `max` is the
     /// maximum payload size.
-    #[inline]
+    #[inline(always)]
     fn append_framed(
         &mut self,
         head: &[u8],
@@ -482,7 +482,7 @@ impl ShardLog {
 
     /// Reads one entry of a topic. `hint` is the reader's own state, which lets sequential reads
     /// step directly from record to record.
-    #[inline]
+    #[inline(always)]
     pub fn read_entry(
         &mut self,
         ledgers: &TopicLedgerList,
