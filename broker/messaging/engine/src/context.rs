@@ -505,6 +505,7 @@ impl EngineContext {
 
     /// Forwards a SEND to its topic, batching it with the previous internal message if that carries
     /// SENDs of the same producer.
+    #[inline(always)]
     pub(super) fn publish(&mut self, route: ShardAndCoreId, publish: PublishRequest) {
         let client = publish.send.client;
         if let Some(EngineMessage::Topic(_, TopicCommand::Publish { client: last, run })) =
@@ -534,6 +535,7 @@ impl EngineContext {
     }
 
     /// Returns the last internal message queued for `core` that has not been handed over to it yet.
+    #[inline]
     fn last_to(&mut self, core: CoreId) -> Option<&mut EngineMessage> {
         match core == self.core {
             true => self.local.back_mut(),

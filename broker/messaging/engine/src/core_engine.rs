@@ -56,7 +56,6 @@ impl CoreEngine for Engine {
         self.cx.settings.max_message_size as usize + FRAME_PADDING
     }
 
-    #[inline]
     fn wants_frames(&mut self, conn: ConnId) -> bool {
         self.sessions.wants_frames(&self.cx, conn)
     }

@@ -204,21 +204,26 @@ impl OutboundFrameQueue {
 
     /// Appends a payload.
     pub fn push(&mut self, payload: Bytes) {
-        self.push_entry(payload, true);
+        self.push_entry(&payload, true);
     }
 
     /// Appends an entry. A non-persistent entry (`is_stored` is false) has its own allocation,
     /// which all its consumers share.
     #[inline]
-    pub(crate) fn push_entry(&mut self, payload: Bytes, is_stored: bool) {
+    pub(crate) fn push_entry(&mut self, payload: &Bytes, is_stored: bool) {
         self.len += payload.len();
         if payload.len() <= COPY_LIMIT {
-            self.tail.extend_from_slice(&payload);
+            self.tail.extend_from_slice(payload);
         } else {
-            let gathered = (!self.tail.is_empty()).then(|| self.tail.split().freeze());
-            self.queue
-                .change(|queue| queue.push(gathered, payload, is_stored));
+            self.push_large(payload.clone(), is_stored);
         }
+    }
+
+    #[inline(never)]
+    fn push_large(&mut self, payload: Bytes, is_stored: bool) {
+        let gathered = (!self.tail.is_empty()).then(|| self.tail.split().freeze());
+        self.queue
+            .change(|queue| queue.push(gathered, payload, is_stored));
     }
 
     /// Copies the queued payloads if they keep far more memory alive than their own size. Used when
@@ -245,8 +250,8 @@ mod tests {
         let (shared, mut counted) = (Bytes::from(vec![1; 100_000]), BTreeSet::new());
         let outputs = [0, 10, 20].map(|written| {
             let mut out = OutboundFrameQueue::default();
-            out.push_entry(shared.clone(), false);
-            out.push_entry(vec![2; 5000].into(), false);
+            out.push_entry(&shared, false);
+            out.push_entry(&vec![2; 5000].into(), false);
             out.consume(written);
             out
         });

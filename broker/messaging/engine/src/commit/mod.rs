@@ -378,6 +378,7 @@ impl CommitLog {
     }
 
     /// Queues the receipt of a SEND whose entry is in block `seq`. The receipt also waits for any properties logged after the entry.
+    #[inline]
     pub(crate) fn push_receipt(
         &mut self,
         seq: u64,
@@ -499,6 +500,7 @@ impl CommitLog {
     }
 
     /// Returns whether only the disk's reserved space is left. The log then accepts all records except new entries.
+    #[inline]
     pub(crate) fn is_disk_space_low(&self) -> bool {
         self.space.is_low()
     }

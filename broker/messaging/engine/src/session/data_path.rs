@@ -267,7 +267,7 @@ impl Session {
             .reserve(run.iter().map(|delivery| delivery.data.len()));
         let exposed = self.conn.peer.reads_entry_metadata
             && cx.settings.exposing_broker_entry_metadata_to_client_enabled;
-        for mut delivery in run.drain(..) {
+        for delivery in &mut run {
             // Use the entry's stored size, before stripping broker metadata, because that is what
             // was charged against the limit on the consumer's unsent output.
             cost += delivery.data.len() + ENTRY_COST;
@@ -289,7 +289,7 @@ impl Session {
             self.conn
                 .out
                 .encode(|buf| encode::message_head(buf, &head, bytes));
-            self.conn.out.push_entry(delivery.data, is_stored);
+            self.conn.out.push_entry(&delivery.data, is_stored);
             permits += u64::from(delivery.permits);
         }
         cx.runs.deliveries.recycle(run);
@@ -374,18 +374,25 @@ fn validate_send(
         let text = "the checksum does not match the message";
         return Some((ServerError::ChecksumError, text));
     }
-    let marker_type = |metadata| Some(hot::MetadataView::parse_inline(metadata).ok()?.marker_type);
-    let Some(marker_type) = entry.metadata.and_then(marker_type) else {
+    let Some(is_marker) = entry.metadata.and_then(is_marker) else {
         // No consumer could be given this message, so it must not get a receipt.
         let text = "the metadata of the message cannot be read: a required field is missing, or it is cut off";
         return Some((ServerError::NotAllowedError, text));
     };
     let authorized = client.authorized.as_ref();
-    if marker_type.is_some() && authorized.is_some_and(|it| !it.replicates()) {
+    if is_marker && authorized.is_some_and(|it| !it.replicates()) {
         // Other clusters would treat the marker as written by this broker, and move their
         // replicated subscriptions.
         let text = "only replicators may send markers: leave marker_type unset";
         return Some((ServerError::NotAllowedError, text));
     }
     None
+}
+
+/// Returns whether an entry with this metadata is a marker, or `None` if the metadata is malformed.
+/// It is a function of its own, so that the parser has all registers.
+#[inline(never)]
+fn is_marker(metadata: &[u8]) -> Option<bool> {
+    let metadata = hot::MetadataView::parse_inline(metadata).ok()?;
+    Some(metadata.marker_type.is_some())
 }

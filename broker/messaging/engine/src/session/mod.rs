@@ -243,7 +243,7 @@ impl Session {
     }
 
     /// Handles a frame. `kind` is the command type, or `None` if the type cannot be parsed.
-    #[inline]
+    #[inline(always)]
     fn handle(&mut self, cx: &mut EngineContext, kind: Option<Type>, frame: Frame, now: Now) {
         let Some(kind) = kind else {
             return self.conn.protocol_error(cx);

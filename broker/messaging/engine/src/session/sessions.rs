@@ -55,6 +55,7 @@ impl PerCoreSessions {
     }
 
     /// Returns the session of a connection, or `None` if the connection has ended.
+    #[inline]
     pub(super) fn get(&mut self, conn_id: ConnId) -> Option<&mut Session> {
         let session = self.sessions.find_mut(conn_id.key())?;
         (session.conn.id.generation == conn_id.generation).then_some(session)

@@ -196,6 +196,7 @@ pub(crate) fn may_hide_life(frames: &VecDeque<Frame>) -> bool {
 
 impl Session {
     /// Whether the next frames wait for the response to a request.
+    #[inline]
     pub(super) fn awaits_answer(&self) -> bool {
         self.topic_lists.holds_frames()
             || self.awaits_schema
@@ -353,10 +354,7 @@ impl PerCoreSessions {
     pub(crate) fn check_pending_bytes(&mut self, cx: &mut EngineContext, now: Now) {
         let limit = cx.pending_bytes_limit;
         if cx.bytes_held && (limit == 0 || cx.pending_bytes <= limit / 2) {
-            self.hold_bytes(cx, false, now);
-            for session in self.sessions.values_mut() {
-                session.resume_if_unblocked(cx, now);
-            }
+            self.release_bytes(cx, now);
         } else if !cx.bytes_held && limit > 0 && cx.pending_bytes > limit {
             self.hold_bytes(cx, true, now);
         }
@@ -371,6 +369,15 @@ impl PerCoreSessions {
         }
     }
 
+    #[cold]
+    fn release_bytes(&mut self, cx: &mut EngineContext, now: Now) {
+        self.hold_bytes(cx, false, now);
+        for session in self.sessions.values_mut() {
+            session.resume_if_unblocked(cx, now);
+        }
+    }
+
+    #[cold]
     fn hold_bytes(&mut self, cx: &mut EngineContext, held: bool, now: Now) {
         cx.bytes_held = held;
         for session in self.sessions.values_mut() {

@@ -52,7 +52,7 @@ pub(super) fn must_yield(session: &mut Session, command_len: usize) -> bool {
 
 /// Returns the cost of a command, in units of an event loop iteration's budget for expensive
 /// commands.
-#[inline]
+#[inline(always)]
 pub(super) fn cost(kind: Type) -> u32 {
     match kind {
         Type::Subscribe

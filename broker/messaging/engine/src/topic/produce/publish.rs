@@ -51,6 +51,11 @@ impl TopicLimits {
         if !self.encryption && self.delay_ms == 0 && self.message_size == 0 {
             return None;
         }
+        self.check_entry(kind, data, is_copy)
+    }
+
+    #[inline(never)]
+    fn check_entry(&self, kind: SendKind, data: &[u8], is_copy: bool) -> Option<StaticServerError> {
         let entry = Entry::parse(data).ok();
         let metadata = entry.and_then(|entry| entry.metadata_view());
         // Markers are never encrypted, and no consumer receives one.
@@ -158,11 +163,13 @@ impl Topic {
             return replicator::close_if_failed(self, cx, producer);
         }
         for publish in run {
-            let stored = self.store(cx, producer, publish);
-            let (send, stored) = match replicator {
-                Some(replicator) => replicator::answer(self, cx, replicator, publish, stored),
-                None => (publish.send, stored),
-            };
+            let (mut send, mut stored) = (&publish.send, self.store(cx, producer, publish));
+            let rewritten;
+            if let Some(replicator) = replicator {
+                (rewritten, stored) = replicator::answer(self, cx, replicator, publish, stored);
+                send = &rewritten;
+            }
+            let send = *send;
             match stored {
                 Ok(AcceptedSendOutcome::New { seq, position }) => {
                     let (receipt, pool) = (
