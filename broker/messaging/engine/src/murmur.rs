@@ -2,6 +2,7 @@
 //! names.
 
 /// Murmur3-32 of the bytes with the sign bit cleared: 0 to 2^31 - 1.
+#[inline]
 pub(crate) fn murmur3(bytes: &[u8]) -> u32 {
     mur3::murmurhash3_x86_32(bytes, 0) & 0x7fff_ffff
 }

@@ -43,7 +43,7 @@ impl Chunk {
     }
 
     /// Returns the chunk information of an entry, or `None` if the entry is not a chunk.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn of(metadata: &MetadataView<'_>) -> Option<Self> {
         let (uuid, id, count) = (metadata.uuid?, metadata.chunk_id?, metadata.num_chunks?);
         if count < 2 {

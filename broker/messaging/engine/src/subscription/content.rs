@@ -94,12 +94,10 @@ pub(crate) enum DispatchHashKind {
     Bucket,
 }
 
-#[inline(never)]
-fn bucket_hash(encoded: &[u8], metadata: &MetadataView<'_>) -> u32 {
-    entry_hash_min(encoded).unwrap_or_else(|| key_hash(metadata))
-}
-
 /// Parses the metadata that dispatch needs from a stored entry.
+///
+/// Every function that receives the parsed metadata here is inlined, because a real call would make
+/// the parser store all fields.
 pub(crate) fn content(data: &[u8], hashed: DispatchHashKind) -> EntryContentKind {
     let Some(encoded) = Entry::parse(data).ok().and_then(|entry| entry.metadata) else {
         return EntryContentKind::Hidden(match data {
@@ -115,15 +113,16 @@ pub(crate) fn content(data: &[u8], hashed: DispatchHashKind) -> EntryContentKind
         return EntryContentKind::Hidden(NonMessageEntryKind::Marker);
     }
     let count = metadata.num_messages_in_batch;
+    let known_hash = match hashed {
+        DispatchHashKind::Nothing => Some(0),
+        DispatchHashKind::Key => None,
+        DispatchHashKind::Bucket => entry_hash_min(encoded),
+    };
     EntryContentKind::Messages(EntryMessageInfo {
         count: count.unwrap_or(1).max(1) as u32,
         batch: count.is_some(),
         chunk: Chunk::of(&metadata),
-        key_hash: match hashed {
-            DispatchHashKind::Nothing => 0,
-            DispatchHashKind::Key => key_hash(&metadata),
-            DispatchHashKind::Bucket => bucket_hash(encoded, &metadata),
-        },
+        key_hash: known_hash.unwrap_or_else(|| key_hash(&metadata)),
         deliver_at: metadata
             .deliver_at_time
             .and_then(|at| u64::try_from(at).ok()),

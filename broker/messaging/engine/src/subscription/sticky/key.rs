@@ -15,24 +15,29 @@ const NO_KEY: &[u8] = b"NONE_KEY";
 ///
 /// Only the entry's metadata counts: a batch is routed by its own key, whatever messages it contains. A partition key
 /// that is flagged as base64 but is invalid counts as one fixed key.
-#[inline]
+#[inline(always)]
 pub(crate) fn key_hash(metadata: &MetadataView<'_>) -> u32 {
     if let Some(key) = metadata.ordering_key {
         return murmur3(key);
     }
     match metadata.partition_key {
-        Some(key) if metadata.partition_key_b64 => {
-            decode_base64(key).map_or_else(|| murmur3(NO_KEY), |key| murmur3(&key))
-        }
+        Some(key) if metadata.partition_key_b64 => base64_hash(key),
         Some(key) => string_hash(key),
-        None => {
-            let mut key = Vec::with_capacity(metadata.producer_name.len() + 21);
-            key.extend_from_slice(metadata.producer_name);
-            // Java prints the 64 bits as a signed number. Writing to memory does not fail.
-            let _ = write!(key, "-{}", metadata.sequence_id as i64);
-            string_hash(&key)
-        }
+        None => sequence_hash(metadata.producer_name, metadata.sequence_id),
     }
+}
+
+fn base64_hash(text: &[u8]) -> u32 {
+    decode_base64(text).map_or_else(|| murmur3(NO_KEY), |key| murmur3(&key))
+}
+
+/// The hash of the key `producer-sequence`.
+fn sequence_hash(producer: &[u8], sequence_id: u64) -> u32 {
+    let mut key = Vec::with_capacity(producer.len() + 21);
+    key.extend_from_slice(producer);
+    // Java prints the 64 bits as a signed number. Writing to memory does not fail.
+    let _ = write!(key, "-{}", sequence_id as i64);
+    string_hash(&key)
 }
 
 /// Pulsar's hash of a string: that of its UTF-8 bytes after Java has decoded it.
