@@ -475,6 +475,7 @@ pub(super) fn messages_left(whole: bool, open: Option<&[i64]>) -> u32 {
 }
 
 impl PendingAckRemovalResult {
+    #[inline]
     pub(super) fn add(&mut self, holder: ConsumerKey, messages: u32) {
         self.messages += u64::from(messages);
         if self.holders.last() != Some(&holder) {

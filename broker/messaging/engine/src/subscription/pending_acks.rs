@@ -9,12 +9,10 @@ mod holders;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use rustc_hash::FxHashMap;
-
 use super::memory::POSITION_BYTES;
 use super::permits::Permits;
 use super::sticky::HashSlot;
-use crate::keys::ConsumerKey;
+use crate::keys::{ConsumerKey, SlabKey};
 use vela_base::invariant::{broken, subtract};
 use vela_log::Position;
 
@@ -35,6 +33,12 @@ type PendingAckBitmask = u64;
 fn locate(position: Position) -> (Position, PendingAckBitmask) {
     let first = Position::new(position.ledger, position.entry & !(PAGE - 1));
     (first, 1 << (position.entry & (PAGE - 1)))
+}
+
+/// Returns the lowest set bit of `mask`, or 0 if there is none.
+#[inline]
+fn lowest_bit(mask: PendingAckBitmask) -> PendingAckBitmask {
+    mask & mask.wrapping_neg()
 }
 
 /// Returns the positions of the bits in `mask` for the page that starts at `first`. The mask must
@@ -88,21 +92,24 @@ impl PendingAckPage {
 
     /// Removes the page's entries that are in `wanted`, and calls `each` with each entry and its
     /// bit, in order.
+    #[inline]
     fn take(
         &mut self,
         wanted: PendingAckBitmask,
         mut each: impl FnMut(PendingAckBitmask, PendingAckEntry),
     ) {
-        let mut left = self.mask;
-        self.held.retain(|held| {
-            let bit = left & left.wrapping_neg();
-            left ^= bit;
-            if wanted & bit != 0 {
-                each(bit, *held);
+        // Consecutive pending entries are removed together, without visiting the other entries.
+        let mut left = self.mask & wanted;
+        while left != 0 {
+            let start = self.index(lowest_bit(left));
+            let later_kept = self.mask & !wanted & !(lowest_bit(left) - 1);
+            let mut bits = left & lowest_bit(later_kept).wrapping_sub(1);
+            (left, self.mask) = (left ^ bits, self.mask ^ bits);
+            for held in self.held.drain(start..start + bits.count_ones() as usize) {
+                each(lowest_bit(bits), held);
+                bits &= bits - 1;
             }
-            wanted & bit == 0
-        });
-        self.mask &= !wanted;
+        }
         if self.mask != 0 && self.held.capacity() > 8 * self.held.len() {
             self.held.shrink_to(2 * self.held.len());
         }
@@ -120,11 +127,26 @@ struct ConsumerPendingAcks {
 
 #[derive(Default, Debug)]
 struct ConsumerPendingAckMap {
-    by_owner: FxHashMap<ConsumerKey, ConsumerPendingAcks>,
+    /// Indexed by the slot of the consumer's key. Slots are reused, so they are dense.
+    by_owner: Vec<ConsumerPendingAcks>,
+    /// The number of consumers that have pending entries.
+    owners: usize,
     unacked: u64,
 }
 
 impl ConsumerPendingAckMap {
+    /// Returns a consumer's pending entries, or `None` if it has none.
+    fn get(&self, owner: ConsumerKey) -> Option<&ConsumerPendingAcks> {
+        let share = self.by_owner.get(owner.slot());
+        share.filter(|share| !share.pages.is_empty())
+    }
+
+    /// Returns the pending entries of each consumer that has any, with the consumer's slot.
+    fn iter(&self) -> impl Iterator<Item = (usize, &ConsumerPendingAcks)> {
+        let shares = self.by_owner.iter().enumerate();
+        shares.filter(|(_, share)| **share != ConsumerPendingAcks::default())
+    }
+
     /// Adds an entry to a consumer's pending entries. Returns the consumer's new number of
     /// unacknowledged messages.
     #[inline(always)]
@@ -135,10 +157,19 @@ impl ConsumerPendingAckMap {
         bit: PendingAckBitmask,
         messages: u64,
     ) -> u64 {
-        let share = self.by_owner.entry(owner).or_default();
+        if self.by_owner.len() <= owner.slot() {
+            self.by_owner
+                .resize_with(owner.slot() + 1, Default::default);
+        }
+        let Some(share) = self.by_owner.get_mut(owner.slot()) else {
+            unreachable!("the slot was just added");
+        };
         match share.pages.last_entry() {
             Some(mut last) if *last.key() == page => *last.get_mut() |= bit,
-            _ => *share.pages.entry(page).or_default() |= bit,
+            last => {
+                self.owners += usize::from(last.is_none());
+                *share.pages.entry(page).or_default() |= bit;
+            }
         }
         share.unacked += messages;
         self.unacked += messages;
@@ -154,7 +185,8 @@ impl ConsumerPendingAckMap {
         mask: PendingAckBitmask,
         messages: u64,
     ) {
-        let Some(share) = self.by_owner.get_mut(&owner) else {
+        let share = self.by_owner.get_mut(owner.slot());
+        let Some(share) = share.filter(|share| !share.pages.is_empty()) else {
             return broken!("{owner:?} holds entries after {page} and has no share");
         };
         subtract!(share.unacked, messages, "pending acks of a consumer");
@@ -166,7 +198,9 @@ impl ConsumerPendingAckMap {
             }
         }
         if share.pages.is_empty() {
-            self.by_owner.remove(&owner);
+            // An empty B-tree still holds its root node.
+            *share = ConsumerPendingAcks::default();
+            subtract!(self.owners, 1, "consumers with pending acks");
         }
     }
 }
@@ -223,7 +257,10 @@ impl PendingAcks {
             batch,
             slot,
         };
-        page.held.insert(page.index(bit), held);
+        match bit > page.mask {
+            true => page.held.push(held),
+            false => page.held.insert(page.index(bit), held),
+        }
         page.mask |= bit;
         Some(self.shares.add(owner, first, bit, open.into()))
     }
@@ -246,12 +283,7 @@ impl PendingAcks {
 
     /// Returns the oldest `count` entries that are pending at a consumer.
     pub(super) fn oldest_of(&self, owner: ConsumerKey, count: usize) -> Vec<Position> {
-        let pages = self
-            .shares
-            .by_owner
-            .get(&owner)
-            .into_iter()
-            .flat_map(|it| &it.pages);
+        let pages = self.shares.get(owner).into_iter().flat_map(|it| &it.pages);
         pages
             .flat_map(|(first, mask)| positions_of(*first, *mask))
             .take(count)
@@ -339,7 +371,7 @@ impl PendingAcks {
         count: usize,
     ) -> Vec<(Position, PendingAckEntry)> {
         let mut taken = Vec::new();
-        while let Some(share) = self.shares.by_owner.get(&owner)
+        while let Some(share) = self.shares.get(owner)
             && let Some((&first, &mask)) = share.pages.first_key_value()
         {
             if taken.len() >= count {
@@ -412,7 +444,7 @@ impl PendingAcks {
 
     /// Returns the number of unacknowledged messages of a consumer.
     pub(crate) fn unacked_of(&self, owner: ConsumerKey) -> u64 {
-        let share = self.shares.by_owner.get(&owner);
+        let share = self.shares.get(owner);
         share.map_or(0, |share| share.unacked)
     }
 
@@ -422,7 +454,7 @@ impl PendingAcks {
     }
 
     /// Returns whether any entry has ever been pending. The first entry allocates the B-tree and
-    /// the hash table, which then stay allocated.
+    /// the list of consumers, which then stay allocated.
     pub(super) fn is_allocated(&self) -> bool {
         self.shares.by_owner.capacity() > 0
     }
@@ -433,7 +465,7 @@ impl PendingAcks {
     pub(super) fn bytes(&self) -> usize {
         let pages = self.pages.len();
         let entries = (pages * PAGE as usize).min(self.unacked() as usize);
-        let masks = entries.min(pages * self.shares.by_owner.len());
+        let masks = entries.min(pages * self.shares.owners);
         pages * PAGE_BYTES + entries * size_of::<PendingAckEntry>() + masks * POSITION_BYTES
     }
 
@@ -465,7 +497,9 @@ impl PendingAcks {
                 .iter()
                 .for_each(|held| _ = shares.add(held.owner, first, bit, held.open.into()));
         }
-        if (&shares.by_owner, shares.unacked) != (&self.shares.by_owner, self.shares.unacked) {
+        if !shares.iter().eq(self.shares.iter())
+            || (shares.owners, shares.unacked) != (self.shares.owners, self.shares.unacked)
+        {
             return Err(format!(
                 "pending acks by entry are {shares:?}, by consumer {:?}",
                 self.shares
