@@ -142,12 +142,12 @@ pub(crate) struct EntryRateMeter {
 }
 
 impl EntryRateMeter {
-    /// Records one entry of the given size.
+    /// Records `entries` entries with a total size of `bytes`.
     #[inline]
-    pub(crate) fn add(&mut self, bytes: u64, now_ms: u64) {
+    pub(crate) fn add(&mut self, entries: u64, bytes: u64, now_ms: u64) {
         self.turn(now_ms);
         self.counts[0] += bytes;
-        self.counts[1] += 1;
+        self.counts[1] += entries;
     }
 
     /// Returns the total bytes since the meter was created.
@@ -216,7 +216,7 @@ impl EntrySizeHistogram {
     /// Counts an entry of this size that was appended to the log.
     #[inline]
     pub(crate) fn add(&mut self, bytes: u32) {
-        let class = SIZES.iter().filter(|size| bytes > **size).count();
+        let class = SIZES.iter().take_while(|size| bytes > **size).count();
         if let Some(count) = self.0.get_mut(class) {
             *count += 1;
         }

@@ -294,7 +294,7 @@ impl OutputPool {
 
     /// Tries to take output memory for a delivery of `bytes`. If there is none, returns `false`,
     /// and the consumer waits until it is [woken](Self::next_woken).
-    #[inline]
+    #[inline(always)]
     pub(crate) fn admit(&mut self, key: OutletKey, who: PerCoreConsumerKey, bytes: usize) -> bool {
         let outlet = &self.outlets[key];
         if outlet.queued > 0

@@ -35,11 +35,18 @@ impl<T> Default for ReusableVecPool<T> {
 impl<T> ReusableVecPool<T> {
     /// Collects `items` into a vector, reusing a pooled vector if one is available.
     pub(super) fn run(&mut self, items: impl IntoIterator<Item = T>) -> Vec<T> {
-        let Some(mut run) = self.idle.pop() else {
-            return items.into_iter().collect();
+        let mut run = self.take();
+        run.extend(items);
+        run
+    }
+
+    /// Returns an empty vector. A new one has room for only one item, because many runs have no
+    /// more.
+    pub(super) fn take(&mut self) -> Vec<T> {
+        let Some(run) = self.idle.pop() else {
+            return Vec::with_capacity(1);
         };
         self.bytes -= run.capacity() * size_of::<T>();
-        run.extend(items);
         run
     }
 

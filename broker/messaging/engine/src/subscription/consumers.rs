@@ -4,14 +4,17 @@
 //! them. The ready list is in the order of service (priority level, then arrival). Finding the next consumer is
 //! logarithmic in the number of ready ones, and the others cost nothing.
 
+mod picking;
+
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
 use super::chunks::{Chunk, UnfinishedChunkCount};
 use super::permits::{ConsumerPermitBalance, Permits};
 use crate::keys::{ConsumerKey, FilterKey, KeyedSlab, OutletKey};
-use crate::message::{ClientRef, OpenConsumer, StaticServerError};
+use crate::message::{ClientRef, DispatchedEntry, OpenConsumer, StaticServerError};
 use crate::meter::{EntryRateMeter, EventRateMeter, FirstLastTimestamps};
+use crate::time::Now;
 use vela_base::invariant::subtract;
 
 /// Maximum number of bytes dispatched to a consumer but not yet written to its socket. Dispatch to
@@ -186,6 +189,25 @@ impl Consumer {
         self.unfinished.any() && self.account.balance() <= 0
     }
 
+    /// Counts deliveries that are being sent to the consumer's session.
+    #[inline]
+    pub(super) fn count_sent(&mut self, deliveries: &[DispatchedEntry], now: Now) {
+        let (mut messages, mut bytes, mut redelivered) = (0, 0, 0);
+        for delivery in deliveries {
+            messages += u64::from(delivery.permits);
+            bytes += delivery.data.len() as u64;
+            if delivery.redelivery_count > 0 {
+                redelivered += u64::from(delivery.permits);
+            }
+        }
+        self.delivered += messages;
+        self.sent.add(messages, now.ms);
+        self.sent_bytes.add(deliveries.len() as u64, bytes, now.ms);
+        if redelivered > 0 {
+            self.redelivered.add(redelivered, now.ms);
+        }
+    }
+
     fn key(&self, index: ConsumerKey) -> ReadyConsumerSortKey {
         (self.priority, self.arrival, index)
     }
@@ -224,9 +246,9 @@ pub(crate) struct ConsumerSet {
     /// The consumers that can be sent another entry, in the order of service.
     ready: BTreeSet<ReadyConsumerSortKey>,
     blocked: BTreeSet<ConsumerKey>,
-    /// The round-robin state: the priority and arrival order of the current consumer, and
-    /// (`turn_left`) how many more entries it gets.
-    turn: (i32, u64),
+    /// The round-robin state: the current consumer, which may have left, and (`turn_left`) how many
+    /// more entries it gets.
+    turn: ReadyConsumerSortKey,
     turn_left: u32,
     picks: u64,
     /// The consumers that were sent something since the last [`ConsumerSet::finish_pass`].
@@ -439,20 +461,17 @@ impl ConsumerSet {
         count: u32,
         bytes: usize,
     ) {
-        if self.consumers[index].account.is_average_current() {
+        let consumer = &mut self.consumers[index];
+        if consumer.account.is_average_current() {
             self.served.push(index);
         }
-        self.change(index, |consumer| {
-            consumer.unwritten += bytes;
-            consumer.has_reserved = false;
-            consumer.account.debit(permits, count)
-        });
-    }
-
-    /// Records that a MESSAGE command costing `permits` was sent to the consumer's session.
-    #[inline]
-    pub(crate) fn posted(&mut self, index: ConsumerKey, permits: u32) {
-        self.consumers[index].delivered += u64::from(permits);
+        consumer.unwritten += bytes;
+        consumer.has_reserved = false;
+        self.total += consumer.account.debit(permits, count);
+        // A charge never makes a consumer available, and never blocks or unblocks it.
+        if !consumer.available() {
+            self.refresh(index);
+        }
     }
 
     /// Records that the consumer's connection has written `bytes` dispatched bytes. Returns `true`
@@ -485,59 +504,6 @@ impl ConsumerSet {
                 consumer.account.update_average();
             }
         }
-    }
-
-    /// Picks the consumer for the next entry: round robin, `turn_size` entries at a time, within
-    /// the highest priority level that has a ready consumer.
-    #[inline(always)]
-    pub(crate) fn pick(&mut self, turn_size: u32) -> Option<ConsumerKey> {
-        let (best, _, _) = *self.ready.first()?;
-        let (level, at) = self.turn;
-        // Start at the consumer whose round-robin turn it is, or after it if its turn is over, and
-        // wrap around within the priority level.
-        let from = match best == level {
-            true if self.turn_left > 0 => at,
-            true => at.saturating_add(1),
-            false => 0,
-        };
-        let around = self.ready.range((best, from, ConsumerKey::default())..);
-        let (priority, arrival, index) = around
-            .take_while(|(priority, _, _)| *priority == best)
-            .next()
-            .or_else(|| self.ready.first())
-            .copied()?;
-        if (priority, arrival) != self.turn || self.turn_left == 0 {
-            self.turn = (priority, arrival);
-            self.turn_left = turn_size.max(1);
-        }
-        self.turn_left -= 1;
-        Some(index)
-    }
-
-    /// Picks the least recently picked consumer among the ready consumers of the highest priority
-    /// level for which `selects` is true. Takes linear time in the number of ready consumers.
-    pub(super) fn pick_among(
-        &mut self,
-        selects: impl Fn(&Consumer) -> bool,
-    ) -> Option<ConsumerKey> {
-        let mut ready = self
-            .ready
-            .iter()
-            .copied()
-            .filter(|it| selects(&self[it.2]))
-            .peekable();
-        let best = ready.peek()?.0;
-        let (.., index) = ready
-            .take_while(|it| it.0 == best)
-            .min_by_key(|it| self[it.2].picked)?;
-        self.picks += 1;
-        self.consumers[index].picked = self.picks;
-        Some(index)
-    }
-
-    /// Ends the current round-robin turn, so that the next entry goes to the next consumer.
-    pub(crate) fn end_turn(&mut self) {
-        self.turn_left = 0;
     }
 
     /// Returns the permit accounting of all consumers.

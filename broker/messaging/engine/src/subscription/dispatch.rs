@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 pub(crate) use self::outgoing::{DeliveredMessageIdentity, OutgoingEntry, prepare};
 use super::chunks::Chunk;
+use super::consumers::{Consumer, ConsumerSet};
 use super::content::{EntryContentKind, content};
 use super::delayed::{self, DelayedDeliveryRule};
 use super::dispatcher::{DispatchDecision, EntryDispatchKeys};
@@ -21,14 +22,13 @@ use super::permits::Permits;
 use super::selection::{choice, ordered_ids};
 use super::unacked::PerCoreUnackedCounter;
 use super::{Subscription, TopicLogView, held_chunks};
-use crate::commit::catch_up::{RECENT_BLOCKS, STRIDE};
+use crate::commit::catch_up::STRIDE;
 use crate::compaction::CompactedEntry;
 use crate::context::{EngineContext, POLL_WORK, VISIT_WORK};
 use crate::keys::{ConsumerKey, SubscriptionKey, TopicKey};
 use crate::lapses::DroppedGuaranteeReason;
 use crate::message::{DispatchedEntry, SessionMessage};
 use crate::time::Now;
-use vela_log::shard::probable_len;
 use vela_log::{AckedId, Position};
 
 /// Maximum number of entries that one subscription dispatches before yielding to other subscriptions.
@@ -102,6 +102,7 @@ impl Subscription {
             compacted: None,
             untouched: None,
             kept: 0,
+            run: DeliveryRun::default(),
             rule,
         };
         let mut again = pass.dispatch(cx, now);
@@ -155,6 +156,8 @@ struct DispatchContext<'a, 'l> {
     /// Bytes of reserved output memory that consumers keep after the dispatch pass, because the pass stopped only for a disk read or to
     /// yield.
     kept: usize,
+    /// The latest deliveries, which are not yet sent to their consumer's session.
+    run: DeliveryRun,
     rule: DelayedDeliveryRule,
 }
 
@@ -175,6 +178,7 @@ impl DispatchContext<'_, '_> {
             None => self.dispatch_entries::<false>(cx, now),
             Some(_) => self.dispatch_selected(cx, now),
         };
+        self.run.send(cx, &mut self.sub.consumers, now);
         cx.output
             .end_pass(self.key, if more { usize::MAX } else { self.kept });
         self.sub.dispatcher.end_pass();
@@ -263,38 +267,6 @@ impl DispatchContext<'_, '_> {
         true
     }
 
-    /// Reserves output memory for an entry that must be read from storage. Returns `false` if all consumers are waiting
-    /// for output memory.
-    fn reserve_for_read(
-        &mut self,
-        cx: &mut EngineContext,
-        position: Position,
-        source: DispatchedEntrySource,
-    ) -> bool {
-        let (state, log, sub) = (&*self.log.state, &self.log.commits.log, &mut *self.sub);
-        if source != DispatchedEntrySource::New
-            || log.has_cached(&state.ledgers, state.id, position)
-        {
-            return true;
-        }
-        let bytes = probable_len(&state.ledgers, position) + ENTRY_COST;
-        loop {
-            let next = sub
-                .consumers
-                .ready()
-                .find(|it| sub.dispatcher.is_served(*it));
-            let Some(index) = next else { return false };
-            let (consumer, who) = (&mut sub.consumers[index], (self.key.0, self.key.1, index));
-            // Reserve only once, so that a read that keeps failing does not block other consumers.
-            if std::mem::replace(&mut consumer.has_reserved, true)
-                || cx.output.reserve(consumer.outlet, who, bytes)
-            {
-                return true;
-            }
-            sub.consumers.await_pool(index, true);
-        }
-    }
-
     /// Charges an entry to the memory pool that all connections share for unwritten output. Returns `false` if the consumer must wait for
     /// that memory or for permits.
     #[inline(always)]
@@ -320,18 +292,6 @@ impl DispatchContext<'_, '_> {
         // so discard that range.
         self.untouched = None;
         false
-    }
-
-    /// Returns `false` if the subscription is reading old entries, and catch-up reads have used up
-    /// their budget for this event loop iteration.
-    fn may_catch_up(&mut self) -> bool {
-        self.sub.memory.note(STRIDE);
-        let commits = &mut *self.log.commits;
-        let block = self.sub.hint.block();
-        let may = block.is_some_and(|block| block + RECENT_BLOCKS > commits.log.committed())
-            || commits.catch_up.admits(self.key.0);
-        self.kept = if may { 0 } else { usize::MAX };
-        may
     }
 
     /// Reads an entry and decides whether it, or a part of it, is to be delivered now.
@@ -379,9 +339,8 @@ impl DispatchContext<'_, '_> {
             // The skipped entry costs no permits, and dispatch continues with later entries.
             return self.skip_entry(position, source);
         }
-        let ack_set = unreserved
-            .or_else(|| self.ack_set(position, source).map(<[i64]>::to_vec))
-            .unwrap_or_default();
+        let ack_set = unreserved.as_deref().or(self.ack_set(position, source));
+        let ack_set = ack_set.map_or_else(Vec::new, <[i64]>::to_vec);
         let Some(permits) = Permits::finalize(content.count, &ack_set) else {
             if self.sub.unreserved(self.log.state, position).is_some() {
                 // The ack set's remaining bits lie beyond the batch. Skip the entry without acknowledging it, because a
@@ -446,7 +405,10 @@ impl DispatchContext<'_, '_> {
         let tracks = self.sub.dispatcher.tracks_pending();
         let sub = &mut *self.sub;
         let slot = sub.dispatcher.slot(candidate);
-        if !sub.can_read(cx, index, chosen.batch) {
+        if !understands(&sub.consumers[index], chosen.batch) {
+            // The consumer still receives the entries before this one.
+            self.run.send(cx, &mut sub.consumers, now);
+            sub.disconnect(cx, index);
             // The entry goes to one of the remaining consumers.
             if tracks {
                 sub.put_back(position, slot);
@@ -465,12 +427,15 @@ impl DispatchContext<'_, '_> {
             let Some(now) = admitted else { return false };
             unacked = now;
         }
-        if !sub.dispatcher.admit(index, candidate) {
+        if !sub.dispatcher.admit(index, slot, candidate.chunk) {
             sub.pending_acks.take(position, index);
             sub.put_back(position, slot);
             return false;
         }
-        let consumer = &sub.consumers[index];
+        if let Some(chunk) = candidate.chunk {
+            held_chunks::note_sent(sub, index, position, chunk, now);
+        }
+        sub.charge(index, permits, chosen.sent_count, chosen.data.len());
         let delivery = DispatchedEntry {
             position: id,
             partition: self.log.partition,
@@ -481,14 +446,11 @@ impl DispatchContext<'_, '_> {
                 false => retries,
             },
             ack_set: chosen.ack_set,
-            epoch: if tracks { None } else { consumer.epoch },
+            epoch: sub.consumers[index].epoch.filter(|_| !tracks),
             permits: permits.get(),
             data: chosen.data,
         };
-        if let Some(chunk) = candidate.chunk {
-            held_chunks::note_sent(sub, index, position, chunk, now);
-        }
-        sub.deliver(cx, index, permits, chosen.sent_count, delivery, now);
+        self.run.push(cx, &mut sub.consumers, index, delivery, now);
         if tracks {
             limits::block_if_reached(sub, cx, index, candidate, unacked);
             // The unacked count only rises here, so no subscription can become unblocked.
@@ -496,6 +458,53 @@ impl DispatchContext<'_, '_> {
         }
         true
     }
+}
+
+/// Consecutive deliveries to one consumer, which are already charged to it. They share one lookup
+/// of the session, one internal message and one update of the statistics.
+///
+/// A run is sent at the latest when its dispatch pass ends, which bounds its length.
+#[derive(Default)]
+struct DeliveryRun {
+    /// The receiver of `entries`; meaningless while there are none.
+    consumer: ConsumerKey,
+    entries: Vec<DispatchedEntry>,
+}
+
+impl DeliveryRun {
+    /// Adds a delivery, after sending the earlier ones if they are for another consumer.
+    #[inline(always)]
+    fn push(
+        &mut self,
+        cx: &mut EngineContext,
+        consumers: &mut ConsumerSet,
+        consumer: ConsumerKey,
+        delivery: DispatchedEntry,
+        now: Now,
+    ) {
+        if self.entries.is_empty() || self.consumer != consumer {
+            self.send(cx, consumers, now);
+            (self.consumer, self.entries) = (consumer, cx.runs.deliveries.take());
+        }
+        self.entries.push(delivery);
+    }
+
+    /// Sends the collected deliveries, if there are any, to their consumer's session.
+    fn send(&mut self, cx: &mut EngineContext, consumers: &mut ConsumerSet, now: Now) {
+        if self.entries.is_empty() {
+            return;
+        }
+        let consumer = &mut consumers[self.consumer];
+        consumer.count_sent(&self.entries, now);
+        let (client, run) = (consumer.client, std::mem::take(&mut self.entries));
+        cx.post_to_session(client.session, SessionMessage::Deliver { client, run });
+    }
+}
+
+/// Returns whether the consumer's protocol version supports an entry, which may be a `batch`.
+#[inline]
+fn understands(consumer: &Consumer, batch: bool) -> bool {
+    !batch || consumer.version >= BATCH_VERSION
 }
 
 impl Subscription {
@@ -508,14 +517,27 @@ impl Subscription {
         index: ConsumerKey,
         batch: bool,
     ) -> bool {
-        let consumer = &self.consumers[index];
-        if !batch || consumer.version >= BATCH_VERSION {
-            return true;
+        let can = understands(&self.consumers[index], batch);
+        if !can {
+            self.disconnect(cx, index);
         }
-        let session = consumer.client.session;
+        can
+    }
+
+    #[cold]
+    fn disconnect(&mut self, cx: &mut EngineContext, index: ConsumerKey) {
+        let session = self.consumers[index].client.session;
         self.consumers.stop_delivery(index);
         cx.post_to_session(session, SessionMessage::Disconnect { session });
-        false
+    }
+
+    /// Charges an entry of `count` messages and `bytes` bytes to the consumer's permits and to the
+    /// dispatch rates.
+    #[inline(always)]
+    fn charge(&mut self, index: ConsumerKey, permits: Permits, count: u32, bytes: usize) {
+        self.spend(permits.get().into(), bytes as u64);
+        self.consumers
+            .charge(index, permits, count, bytes + ENTRY_COST);
     }
 
     /// Deducts the permits for an entry of `count` messages and sends the entry to the consumer's session. The entry must already be
@@ -530,18 +552,9 @@ impl Subscription {
         delivery: DispatchedEntry,
         now: Now,
     ) {
+        self.charge(index, permits, count, delivery.data.len());
         let consumer = &mut self.consumers[index];
-        let client = consumer.client;
-        let (messages, bytes) = (u64::from(permits.get()), delivery.data.len());
-        consumer.sent.add(messages, now.ms);
-        consumer.sent_bytes.add(bytes as u64, now.ms);
-        if delivery.redelivery_count > 0 {
-            consumer.redelivered.add(messages, now.ms);
-        }
-        self.spend(messages, bytes as u64);
-        self.consumers
-            .charge(index, permits, count, bytes + ENTRY_COST);
-        self.consumers.posted(index, permits.get());
-        cx.deliver(client, delivery);
+        consumer.count_sent(std::slice::from_ref(&delivery), now);
+        cx.deliver(consumer.client, delivery);
     }
 }

@@ -108,6 +108,7 @@ impl Dispatcher {
     }
 
     /// The Key_Shared state, if the subscription has that type.
+    #[inline]
     pub(crate) fn keys(&self) -> Option<&KeySharedDispatcher> {
         match self {
             Dispatcher::KeyShared(keys) => Some(keys),
@@ -116,6 +117,7 @@ impl Dispatcher {
     }
 
     /// Returns the kind of hash by which this dispatcher routes entries.
+    #[inline]
     pub(crate) fn hash_kind(&self) -> DispatchHashKind {
         match self {
             Dispatcher::Single { single, .. } if single.filters() => DispatchHashKind::Key,
@@ -130,6 +132,7 @@ impl Dispatcher {
     }
 
     /// Whether any consumer wants an entry with this key hash. Otherwise the entry is skipped, and not offered again.
+    #[inline]
     pub(crate) fn wants(&self, key_hash: u32) -> bool {
         match self {
             Dispatcher::Single { single, .. } => single.wants(key_hash),
@@ -147,6 +150,7 @@ impl Dispatcher {
     }
 
     /// Whether delivered entries are tracked as pending acks. Otherwise only the cursor knows what is unacknowledged.
+    #[inline]
     pub(crate) fn tracks_pending(&self) -> bool {
         !matches!(self, Dispatcher::Single { .. })
     }
@@ -253,6 +257,7 @@ impl Dispatcher {
     }
 
     /// Whether a consumer can receive an entry.
+    #[inline]
     pub(crate) fn is_ready(&self, consumers: &ConsumerSet) -> bool {
         match self {
             Dispatcher::Single { single, .. } => single.is_ready(consumers),
@@ -305,6 +310,7 @@ impl Dispatcher {
     }
 
     /// Returns the Key_Shared hash slot of an entry's key, or 0 for other subscription types.
+    #[inline]
     pub(crate) fn slot(&self, candidate: &EntryDispatchKeys) -> HashSlot {
         self.keys().map_or(0, |keys| keys.slot(candidate))
     }
@@ -312,9 +318,14 @@ impl Dispatcher {
     /// Records that an entry is pending at a consumer. Returns `false` if that would break per-key
     /// ordering.
     #[inline(always)]
-    pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &EntryDispatchKeys) -> bool {
+    pub(crate) fn admit(
+        &mut self,
+        index: ConsumerKey,
+        slot: HashSlot,
+        chunk: Option<Chunk>,
+    ) -> bool {
         match self {
-            Dispatcher::KeyShared(keys) => keys.admit(index, candidate),
+            Dispatcher::KeyShared(keys) => keys.admit(index, slot, chunk),
             _ => true,
         }
     }
@@ -342,6 +353,7 @@ impl Dispatcher {
     }
 
     /// Whether new entries may be read.
+    #[inline]
     pub(crate) fn may_read_new(&self) -> bool {
         self.keys().is_none_or(KeySharedDispatcher::reads_on)
     }

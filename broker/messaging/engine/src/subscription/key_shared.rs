@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use super::chunks::Chunk;
 use super::consumers::{Consumer, ConsumerSet};
 use super::dispatcher::{DispatchDecision, EntryDispatchKeys};
 use super::leftovers::DeferredDropQueue;
@@ -61,10 +62,12 @@ pub(crate) struct ConsumerKeyStatistics {
 
 /// Converts a consumer's handle to the index by which the key routing in [`super::sticky`]
 /// identifies it.
+#[inline]
 fn member(consumer: ConsumerKey) -> ConsumerIndex {
     consumer.slot() as ConsumerIndex
 }
 
+#[inline]
 fn consumer(member: ConsumerIndex) -> ConsumerKey {
     ConsumerKey::new(member)
 }
@@ -106,6 +109,7 @@ impl KeySharedDispatcher {
     }
 
     /// The Key_Shared policy that all consumers of the subscription share.
+    #[inline]
     pub(crate) fn policy(&self) -> HashSlotAssignmentPolicy {
         self.policy
     }
@@ -202,6 +206,7 @@ impl KeySharedDispatcher {
         self.look_ahead = look_ahead(consumers.len(), settings);
     }
 
+    #[inline]
     pub(crate) fn slot(&self, candidate: &EntryDispatchKeys) -> HashSlot {
         self.keys.slot(candidate.key_hash)
     }
@@ -239,15 +244,20 @@ impl KeySharedDispatcher {
 
     /// Records that a consumer holds an entry. False if another consumer holds entries of the key.
     #[inline(always)]
-    pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &EntryDispatchKeys) -> bool {
-        let slot = self.slot(candidate);
-        let admitted = self.keys.admit(member(index), slot, candidate.chunk);
+    pub(crate) fn admit(
+        &mut self,
+        index: ConsumerKey,
+        slot: HashSlot,
+        chunk: Option<Chunk>,
+    ) -> bool {
+        let admitted = self.keys.admit(member(index), slot, chunk);
         self.keys.pass_turn();
         admitted
     }
 
     /// Records that an entry is no longer pending at a consumer. Returns `true` if a waiting entry
     /// can now be delivered.
+    #[inline]
     pub(crate) fn released(&mut self, index: ConsumerKey, slot: HashSlot) -> bool {
         self.keys.released(member(index), slot)
     }
@@ -260,6 +270,9 @@ impl KeySharedDispatcher {
     /// The next waiting entry that can be delivered.
     #[inline(always)]
     pub(crate) fn next(&mut self, consumers: &ConsumerSet) -> Option<Position> {
+        if !self.keys.may_have_next() {
+            return None;
+        }
         let available = |index: ConsumerIndex| {
             consumers
                 .find(consumer(index))
@@ -297,6 +310,7 @@ impl KeySharedDispatcher {
 
     /// Whether reading may continue while entries wait. As in Pulsar, the limits on unacknowledged messages apply if
     /// both look-ahead limits are off.
+    #[inline]
     pub(crate) fn reads_on(&self) -> bool {
         self.keys.waiting() < self.look_ahead
     }
@@ -389,7 +403,8 @@ mod tests {
         );
         assert_eq!(stats.consumers[&c(0)].ranges, [(1, 65_535)]);
         for n in 0..100 {
-            assert!(keys.admit(c(0), &candidate(n, n as u32 * 600)));
+            let slot = keys.slot(&candidate(n, n as u32 * 600));
+            assert!(keys.admit(c(0), slot, None));
         }
         keys.keys.join(1, "beta", &[]);
         let stats = keys.statistics();

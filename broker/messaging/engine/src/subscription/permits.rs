@@ -16,6 +16,7 @@ impl Permits {
     /// Returns the permits needed for an entry of `count` messages. Set bits in `ack_set` are
     /// unacknowledged messages; an empty set means all. Returns `None` if no message is left, in
     /// which case the entry is not delivered.
+    #[inline]
     pub(crate) fn finalize(count: u32, ack_set: &[i64]) -> Option<Self> {
         let permits = if ack_set.is_empty() {
             count
@@ -32,6 +33,7 @@ impl Permits {
     }
 
     /// Returns the number of permits: messages, or bytes for the geo-replication sender.
+    #[inline]
     pub(crate) fn get(self) -> u32 {
         self.0
     }
@@ -167,6 +169,7 @@ impl ConsumerPermitBalance {
 
     /// Returns whether nothing was sent since [`ConsumerPermitBalance::update_average`] last updated the
     /// average number of messages per entry.
+    #[inline]
     pub(crate) fn is_average_current(&self) -> bool {
         self.recent.0 == 0
     }

@@ -61,6 +61,7 @@ impl PerCoreUnackedCounter {
     }
 
     /// Returns this core's share of the broker's unacked-message limit, or 0 if there is no limit.
+    #[inline]
     pub(crate) fn limit(cx: &EngineContext) -> u64 {
         match u64::from(cx.settings.max_unacked_messages_per_broker) {
             0 => 0,

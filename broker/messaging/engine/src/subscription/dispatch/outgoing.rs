@@ -43,15 +43,15 @@ impl DeliveredMessageIdentity {
 #[inline]
 pub(crate) fn prepare(consumer: &Consumer, data: &mut Bytes) -> usize {
     if consumer.version < CHECKSUM_VERSION {
-        strip_checksum(data);
+        *data = without_checksum(std::mem::take(data));
     }
     data.len() + ENTRY_COST
 }
 
 #[cold]
-fn strip_checksum(data: &mut Bytes) {
-    if let Ok(entry) = Entry::parse(data) {
-        let kept = entry.without_checksum().len();
-        *data = data.slice(data.len().saturating_sub(kept)..);
+fn without_checksum(data: Bytes) -> Bytes {
+    match Entry::parse(&data) {
+        Ok(entry) => data.slice_ref(entry.without_checksum()),
+        Err(_) => data,
     }
 }

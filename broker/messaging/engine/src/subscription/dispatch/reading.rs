@@ -5,10 +5,57 @@ use vela_log::shard::probable_len;
 use vela_log::{LogEntryReadResult, Position, given_up};
 
 use super::{DispatchContext, DispatchedEntrySource, ENTRY_COST};
+use crate::commit::catch_up::{RECENT_BLOCKS, STRIDE};
 use crate::compaction::CompactedReadError;
+use crate::context::EngineContext;
 use crate::subscription::delayed;
 
 impl DispatchContext<'_, '_> {
+    /// Reserves output memory for an entry that must be read from storage. Returns `false` if all consumers are waiting
+    /// for output memory.
+    pub(super) fn reserve_for_read(
+        &mut self,
+        cx: &mut EngineContext,
+        position: Position,
+        source: DispatchedEntrySource,
+    ) -> bool {
+        let (state, log, sub) = (&*self.log.state, &self.log.commits.log, &mut *self.sub);
+        if source != DispatchedEntrySource::New
+            || log.has_cached(&state.ledgers, state.id, position)
+        {
+            return true;
+        }
+        let bytes = probable_len(&state.ledgers, position) + ENTRY_COST;
+        loop {
+            let next = sub
+                .consumers
+                .ready()
+                .find(|it| sub.dispatcher.is_served(*it));
+            let Some(index) = next else { return false };
+            let (consumer, who) = (&mut sub.consumers[index], (self.key.0, self.key.1, index));
+            // Reserve only once, so that a read that keeps failing does not block other consumers.
+            if std::mem::replace(&mut consumer.has_reserved, true)
+                || cx.output.reserve(consumer.outlet, who, bytes)
+            {
+                return true;
+            }
+            sub.consumers.await_pool(index, true);
+        }
+    }
+
+    /// Returns `false` if the subscription is reading old entries, and catch-up reads have used up
+    /// their budget for this event loop iteration.
+    #[inline]
+    pub(super) fn may_catch_up(&mut self) -> bool {
+        self.sub.memory.note(STRIDE);
+        let commits = &mut *self.log.commits;
+        let block = self.sub.hint.block();
+        let may = block.is_some_and(|block| block + RECENT_BLOCKS > commits.log.committed())
+            || commits.catch_up.admits(self.key.0);
+        self.kept = if may { 0 } else { usize::MAX };
+        may
+    }
+
     /// Reads an entry. `None`: it must be read from disk first, or is damaged. `Some(None)`: it has been trimmed.
     #[inline(always)]
     pub(super) fn read(

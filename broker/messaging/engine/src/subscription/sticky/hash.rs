@@ -4,12 +4,14 @@ use super::{HashSlot, LAST_SLOT};
 
 /// Returns the Key_Shared hash slot of a key hash for consistent hashing: the hash modulo 65,535,
 /// plus 1.
+#[inline]
 pub(super) fn ring_slot(hash: u32) -> HashSlot {
     (hash % u32::from(LAST_SLOT)) as HashSlot + 1
 }
 
 /// Returns the Key_Shared hash slot of a key hash for range-based assignment: the hash modulo
 /// 65,536, with 0 mapped to 1.
+#[inline]
 pub(crate) fn range_slot(hash: u32) -> HashSlot {
     ((hash % (u32::from(LAST_SLOT) + 1)) as HashSlot).max(1)
 }

@@ -139,6 +139,7 @@ impl KeyToConsumerRouter {
     }
 
     /// Returns the Key_Shared hash slot that a key's hash falls into.
+    #[inline]
     pub(crate) fn slot(&self, hash: u32) -> HashSlot {
         self.selector.slot(hash)
     }
@@ -192,6 +193,7 @@ impl KeyToConsumerRouter {
     }
 
     /// Decides where an entry of this hash slot goes when it is read for the first time.
+    #[inline]
     pub(crate) fn route(&self, slot: HashSlot) -> KeySharedDispatchDecision {
         if self.lined.contains_key(&slot) {
             return KeySharedDispatchDecision::Wait;
@@ -203,6 +205,7 @@ impl KeyToConsumerRouter {
     }
 
     /// The consumer that may receive the next entry of a hash slot, if any.
+    #[inline]
     fn receiver(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         let owner = self.selector.owner(slot);
         match self.older {
@@ -240,6 +243,7 @@ impl KeyToConsumerRouter {
         self.waiting.len() - self.waiting.range(..first).count()
     }
 
+    #[inline]
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.len()
     }
@@ -262,8 +266,9 @@ impl KeyToConsumerRouter {
         Some(self.pending.get(slot).map(|pending| pending.holder))
     }
 
+    #[inline]
     pub(crate) fn waits(&self, position: Position) -> bool {
-        self.waiting.contains_key(&position)
+        !self.waiting.is_empty() && self.waiting.contains_key(&position)
     }
 
     /// Returns the consumer that may receive an entry, if the entry is first in its slot's queue
@@ -297,6 +302,12 @@ impl KeyToConsumerRouter {
         }
     }
 
+    /// Returns `false` if [`Self::next`] would certainly find no entry.
+    #[inline]
+    pub(crate) fn may_have_next(&self) -> bool {
+        !self.woken.is_empty()
+    }
+
     /// The next waiting entry for an available consumer: round robin over consumers, each from its lowest position on.
     pub(crate) fn next(
         &mut self,
@@ -320,6 +331,7 @@ impl KeyToConsumerRouter {
     }
 
     /// Advances the round robin past the consumer that received the last entry from [`KeyToConsumerRouter::next`].
+    #[inline]
     pub(crate) fn pass_turn(&mut self) {
         self.turn = self.turn.saturating_add(1);
     }
@@ -385,6 +397,7 @@ impl KeyToConsumerRouter {
 
     /// Records that an entry is no longer pending at a consumer: it was acknowledged, or is about
     /// to be [requeued](KeyToConsumerRouter::wait). Returns `true` if a waiting entry can now be delivered.
+    #[inline]
     pub(crate) fn released(&mut self, member: ConsumerIndex, slot: HashSlot) -> bool {
         if !self.ordered {
             return false;

@@ -51,6 +51,7 @@ impl ConsistentHashRing {
     }
 
     /// Returns the consumer if there is just one, in which case it owns all hash slots.
+    #[inline]
     pub(super) fn sole_member(&self) -> Option<ConsumerIndex> {
         let (member, _) = self.members.first_key_value()?;
         (self.members.len() == 1).then_some(*member)

@@ -115,6 +115,7 @@ impl StickyKeySelector {
     }
 
     /// Returns the Key_Shared hash slot that a key's hash falls into.
+    #[inline]
     pub(crate) fn slot(&self, hash: u32) -> HashSlot {
         match self {
             StickyKeySelector::Ring(_) => ring_slot(hash),
@@ -124,6 +125,7 @@ impl StickyKeySelector {
     }
 
     /// Returns the consumer that owns a hash slot, in logarithmic time.
+    #[inline]
     pub(crate) fn owner(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         match self {
             StickyKeySelector::Ring(ring) => ring.sole_member().or_else(|| ring.owner(slot)),
