@@ -2,7 +2,7 @@
 //! in flight at a time, and waiting changes are batched into the next. Metadata changes therefore
 //! occupy only one slot in the store's queue, next to leases, takeovers and shard moves.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
@@ -51,13 +51,16 @@ impl QueuedMetadataChange {
         value + (1 + self.checks.len()) * self.key().len()
     }
 
-    /// Returns whether two changes may share a metadata store transaction. Deletions are batched
-    /// separately, because a full etcd rejects any transaction that sets a key.
-    fn may_join(&self, other: &QueuedMetadataChange) -> bool {
+    fn is_deletion(&self) -> bool {
+        matches!(self.op, MetadataTxnOp::Delete(_))
+    }
+
+    /// Returns whether two changes may share a metadata store transaction.
+    fn may_join(&self, other: &QueuedMetadataChange, separates_deletions: bool) -> bool {
         let kind = |it: &QueuedMetadataChange| {
             (
                 it.held.as_ref().map(|it| it.revision),
-                matches!(it.op, MetadataTxnOp::Delete(_)),
+                separates_deletions && it.is_deletion(),
             )
         };
         self.key() != other.key() && kind(self) == kind(other)
@@ -87,6 +90,9 @@ impl QueuedMetadataChange {
 pub(super) struct MetadataWriteQueue {
     changes: RefCell<VecDeque<QueuedMetadataChange>>,
     has_work: LocalTaskNotifier,
+    /// Whether the last transaction that set a key has failed. Deletions are then batched
+    /// separately, because a full etcd rejects any transaction that sets a key.
+    may_be_full: Cell<bool>,
 }
 
 impl MetadataWriteQueue {
@@ -99,9 +105,10 @@ impl MetadataWriteQueue {
         let mut changes = self.changes.borrow_mut();
         while batch.len() < changes_max
             && let Some(next) = changes.pop_front_if(|next| {
-                batch
-                    .iter()
-                    .all(|it| next.may_join(it) && bytes + next.bytes() <= ENTRY_BYTES_MAX)
+                batch.iter().all(|it| {
+                    next.may_join(it, self.may_be_full.get())
+                        && bytes + next.bytes() <= ENTRY_BYTES_MAX
+                })
             })
         {
             bytes += next.bytes();
@@ -139,7 +146,12 @@ pub(crate) async fn write_changes<H: ClusterNodeEnvironment>(node: Rc<ClusterNod
             .await;
         yield_to_takeovers(&node, &mut yielded_to).await;
         let batch = queue.take_batch(node.etcd.transaction_ops_max());
-        if let Err(error) = write_batch(&node, batch).await {
+        let sets_a_key = !batch.iter().all(QueuedMetadataChange::is_deletion);
+        let outcome = write_batch(&node, batch).await;
+        if sets_a_key {
+            queue.may_be_full.set(outcome.is_err());
+        }
+        if let Err(error) = outcome {
             let mut changes = queue.changes.borrow_mut();
             while let Some(overdue) =
                 changes.pop_front_if(|it| it.queued_ms + PATIENCE_MS <= node.now())
@@ -314,5 +326,44 @@ async fn commit_as_member<H: ClusterNodeEnvironment>(
             .await
             .map_err(unavailable)?
             .ok_or_else(lost_lease)?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::SERIAL_TRANSACTION_OPS_MAX;
+
+    /// Returns the sizes of the batches for 600 changes that alternately set and delete a key.
+    fn batch_sizes(may_be_full: bool, keys: usize) -> Vec<usize> {
+        let queue = MetadataWriteQueue::default();
+        queue.may_be_full.set(may_be_full);
+        for number in 0..600 {
+            let key = (number % keys).to_string();
+            queue.changes.borrow_mut().push_back(QueuedMetadataChange {
+                checks: Vec::new(),
+                op: match number % 2 {
+                    0 => MetadataTxnOp::Put(key, "value".into(), None),
+                    _ => MetadataTxnOp::Delete(key),
+                },
+                held: None,
+                queued_ms: 0,
+                reply: oneshot::channel().0,
+            });
+        }
+        std::iter::repeat_with(|| queue.take_batch(SERIAL_TRANSACTION_OPS_MAX).len())
+            .take_while(|len| *len > 0)
+            .collect()
+    }
+
+    #[test]
+    fn deletions_share_a_transaction_with_other_changes_unless_the_store_may_be_full() {
+        assert_eq!(batch_sizes(false, 600), [252, 252, 96]);
+        assert_eq!(batch_sizes(true, 600), [1; 600]);
+    }
+
+    #[test]
+    fn a_transaction_changes_each_key_once() {
+        assert_eq!(batch_sizes(false, 200), [200; 3]);
     }
 }
