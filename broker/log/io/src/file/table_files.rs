@@ -136,6 +136,8 @@ type SortedTableWriteHandle = (Arc<File>, bool);
 /// A file created by a background job, with its handle, which becomes `None` once the file is
 /// finished.
 type NewSortedTableFile = (ShardFileId, Option<SortedTableWriteHandle>);
+/// A write that a disk thread is performing: its file, and the receiver of its result.
+type RunningWrite = (ShardFileId, oneshot::Receiver<io::Result<()>>);
 
 /// The caches that one background thread keeps between tasks.
 pub struct SortedTableWorkerCaches<F: BackgroundIoBackend> {
@@ -179,6 +181,7 @@ impl<F: BackgroundIoBackend> SortedTableWorkerCaches<F> {
             is_fitted: Cell::new(false),
             read_at: Cell::new(Instant::now()),
             new: RefCell::default(),
+            writing: Cell::new(None),
         }
     }
 
@@ -238,6 +241,9 @@ pub struct TableFiles<'a, F: BackgroundIoBackend> {
     /// The earliest time at which the job's rate limit allows the next read.
     read_at: Cell<Instant>,
     new: RefCell<Vec<NewSortedTableFile>>,
+    /// The last direct write. The job prepares its next write meanwhile, and learns the result
+    /// before it writes or syncs again. It reads only finished files.
+    writing: Cell<Option<RunningWrite>>,
 }
 
 impl<F: BackgroundIoBackend> std::fmt::Debug for TableFiles<'_, F> {
@@ -385,18 +391,23 @@ impl<F: BackgroundIoBackend> TableFiles<'_, F> {
             let (mut pages, (reply, outcome)) = (AlignedBuf::new(data.len()), oneshot::channel());
             pages.put(0, data);
             log.send(DiskThreadJob::Append(plain, offset, pages, reply));
-            return self
-                .worker
-                .io
-                .wait(outcome)
-                .await
-                .map_err(io::Error::other)?;
+            self.writing.set(Some((file, outcome)));
+            return Ok(());
         }
         plain.write_all_at(data, offset)?;
         match (offset + data.len() as u64) / SYNC_STEP > offset / SYNC_STEP {
             true => self.sync(plain).await,
             false => Ok(()),
         }
+    }
+
+    /// Waits for the last direct write, and returns its result.
+    async fn end_write(&self) -> Result<(), WalError> {
+        let Some((file, outcome)) = self.writing.take() else {
+            return Ok(());
+        };
+        let written = self.worker.io.wait(outcome).await.map_err(io::Error::other);
+        (written.flatten()).map_err(|e| wal_error("writing", &self.path(file), &e))
     }
 
     async fn sync_new(&self, file: ShardFileId) -> io::Result<()> {
@@ -474,12 +485,14 @@ impl<F: BackgroundIoBackend> ShardFileSystem for TableFiles<'_, F> {
     }
 
     async fn append(&self, file: ShardFileId, offset: u64, data: &[u8]) -> Result<(), WalError> {
+        self.end_write().await?;
         self.await_room(file, data.len()).await?;
         let written = self.write(file, offset, data).await;
         written.map_err(|e| wal_error("writing", &self.path(file), &e))
     }
 
     async fn finish(&self, file: ShardFileId) -> Result<(), WalError> {
+        self.end_write().await?;
         let synced = self.sync_new(file).await;
         synced.map_err(|e| wal_error("syncing", &self.path(file), &e))
     }
