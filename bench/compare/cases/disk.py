@@ -6,8 +6,10 @@
   lagging        A quarter of --megabytes goes to 100 topics in batches of 10 x 1 KiB. One topic is read cold and unsorted.
   drain          The publish p99 of 5,000 x 128 B a second, alone and while the sorted backlog of `cold` is read cold.
                  The reader is a second process, in the idle scheduling class.
-  kept           100 MB/s go to 100 topics in batches of 10 x 1 KiB for --seconds (60), and the disk must hold them all.
+  kept           --kept-rate MB/s go to 100 topics in batches of 10 x 1 KiB for --seconds (60), and the disk must hold them all.
                  vela_merge_pending_bytes is read after each fifth of the time. The broker renews it about every 15 s.
+  quiet-tenant   The publish latency of 1,000 x 128 B a second in another tenant, while the load of `kept` runs at full speed
+                 for --seconds (120). The quiet tenant's messages are kept too.
   shards         10,000 x 128 B a second over 100 topics with consumers, on 1 shard and on 16. A write is a block of the log.
   unsynced       One producer waits for the receipt of each 1 KiB, with --sync interval.
   threads        The broker's threads by name: when idle, and the most while it publishes, delivers and sorts.
@@ -16,7 +18,7 @@ Cold means that fadvise has dropped the broker's files from the page cache. With
 last 64 MiB. Nothing is sorted during a read.
 Bytes read and written are those of /proc/PID/io for a byte of payload, so --dir must be on a disk.
 
-Each run has a new server with one core on the first CPU; the load has the second. Timed loads but `kept` last 10 s by default.
+Each run has a new server with one core on the first CPU; the load has the second. Other timed loads last 10 s by default.
 Ends with 1 if a measurement fails.
 """
 
@@ -58,7 +60,7 @@ from ..shapes import (
     shapes_parser,
 )
 
-SHAPES = ["large-batches", "cold", "lagging", "drain", "kept", "shards", "unsynced", "threads"]
+SHAPES = ["large-batches", "cold", "lagging", "drain", "kept", "quiet-tenant", "shards", "unsynced", "threads"]
 LARGE = {"topics": 8, "clients": 8, "size": 1000, "batch": 1000, "window": 8}
 BUSY = {"topics": 100, "clients": 4, "size": 1024, "batch": 10, "window": 400}
 LIGHT = {"topic_prefix": f"{PREFIX}-light", "topics": 8, "clients": 2, "size": 128, "rate": 5000, "window": 10_000}
@@ -200,9 +202,23 @@ class Disk(Shapes):
                 if due and time.monotonic() - began >= due[0]:
                     waiting[f"MB waiting at {due.pop(0):g} s"] = metric(broker, PENDING) / MB
 
-            report = self.publish(broker, {**BUSY, "rate": 100 * MB // BUSY["size"], "duration": seconds}, sample)
+            report = self.publish(broker, {**BUSY, "rate": self.args.kept_rate * MB // BUSY["size"], "duration": seconds}, sample)
             sample()
         return {RATE: report["publish"]["megabytes_per_second"], **percentiles(report), WRITTEN: report[WRITTEN], **waiting}
+
+    def quiet_tenant(self, vela: Path) -> Figures:
+        quiet = {**PLAIN, **LIGHT, "topic_prefix": "persistent://quiet/app/light", "rate": 1000, "warmup": 1, "duration": 86_400}
+        with self.broker(vela, *KEEP_ALL) as broker:
+            call(broker, "PUT", "tenants/quiet", {"allowedClusters": ["standalone"]})
+            call(broker, "PUT", "namespaces/quiet/app")
+            with self.load(broker, "run iot", quiet) as load:
+                load.await_first_second()
+                busy = self.publish(broker, {**BUSY, "duration": self.seconds(120)})
+                load.child.send_signal(signal.SIGUSR1)
+                report = load.report()
+            waiting = metric(broker, PENDING) / MB
+        return {**percentiles(report), "busy MB/s": busy["publish"]["megabytes_per_second"],
+                "busy p99 ms": publish_ms(busy, "p99"), "MB waiting at the end": waiting}
 
     def on_shards(self, vela: Path, shards: int) -> Figures:
         with self.broker(vela, f"--shards={shards}") as broker:
@@ -253,6 +269,7 @@ class Disk(Shapes):
 def main(arguments: list[str]) -> int:
     parser = shapes_parser("disk", __doc__, SHAPES)
     parser.add_argument("--megabytes", type=options.positive, help="the size of a backlog; without it 1,600, or 160 with --quick")
+    parser.add_argument("--kept-rate", type=options.positive, default=100, help="MB/s of `kept`")
     parser.add_argument("--fio-depth", type=options.positive, default=8, help="reads or writes that fio has under way")
     args = parser.parse_args(arguments)
     args.megabytes = args.megabytes or (160 if args.quick else 1600)
