@@ -66,6 +66,7 @@ mod non_persistent;
 mod non_persistent_runs;
 mod offload;
 mod output;
+mod pacing;
 mod permits;
 mod policies;
 mod pressure;

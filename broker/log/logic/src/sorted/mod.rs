@@ -68,6 +68,12 @@ use crate::{Position, TopicId};
 /// copied to join it with others.
 pub const LONG_BYTES: u32 = 32 << 10;
 
+/// Estimates the effort of sorting `entries` with a total size of `bytes`, as a number of bytes to
+/// copy. A long entry is not copied, so its size does not matter.
+pub fn sort_work(entries: u64, bytes: u64) -> u64 {
+    bytes.min(entries * u64::from(LONG_BYTES))
+}
+
 /// A background job that changes a shard's sorted tables or catalogs (files of idle topic states).
 /// At any time, a shard runs at most one job that builds a table from the log, and one other job.
 #[derive(Debug)]
@@ -118,6 +124,8 @@ pub struct SortedTableJobReport {
     pub read_bytes: u64,
     /// Number of bytes that the job wrote.
     pub written_bytes: u64,
+    /// For a sort, the [`sort_work`] of the entries that it has sorted.
+    pub work: u64,
     /// Files in which the job found damage, and which are therefore kept.
     pub damaged: Vec<ShardFileId>,
     /// For a table merge, the topics from which acknowledged entries were removed.

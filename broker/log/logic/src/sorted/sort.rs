@@ -18,7 +18,7 @@ use super::records::{StoredEntry, claim, entry_at, frames};
 use super::schedule::{SCHEDULED_MAX, UnsortedDelayedRows, due_time};
 use super::{
     NewSortedTableParams, ShardFileId, ShardFileSystem, SortedIndexRow, SortedTable,
-    SortedTableJobReport, SortedTableWriter, SortedTablesChange,
+    SortedTableJobReport, SortedTableWriter, SortedTablesChange, sort_work,
 };
 use crate::block::PAGE;
 use crate::idle::TopicIds;
@@ -335,6 +335,8 @@ impl LogSortJob {
             ..SortedTableJobReport::default()
         };
         order.truncate(taken);
+        let rows = order.iter().map(|(_, planned)| planned.row());
+        report.work = (rows.map(|it| sort_work(it.count.into(), it.bytes.into()))).sum();
         order.sort_unstable_by_key(|(index, _)| *index);
         let scheduled = gathered.scheduled.take().unwrap_or_default();
         let mut writer = SortedTableWriter::with_schedule(disk, output, scheduled);

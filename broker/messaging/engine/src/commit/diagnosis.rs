@@ -38,7 +38,7 @@ impl CommitLog {
     /// Returns the usage of whichever log limit is closest to full: uncommitted bytes, pending
     /// responses or the size of the in-memory entry index.
     pub(crate) fn usage(&self) -> LimitUsage {
-        if self.index.is_full() {
+        if self.index.is_full() || self.index.pacer.is_pausing() {
             return LimitUsage::messages(self.index.extents() as u64, self.index.max as u64);
         }
         let bytes = self.log.uncommitted_bytes();

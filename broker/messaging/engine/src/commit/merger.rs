@@ -41,6 +41,8 @@ const RETRY_MS: u64 = 5000;
 const STUCK_MS: u64 = 3_600_000;
 /// Maximum number of log blocks that the first background sort job after startup turns into a sorted table.
 const FIRST_WINDOW: u64 = 4096;
+/// The newest `1 / RECENT_SHARE` of the unsorted log blocks are too new to indicate a backlog.
+const RECENT_SHARE: u64 = 16;
 /// Number of consecutive background jobs on sorted tables that fail with a disk error, after which
 /// the next job treats an unreadable sector as damage.
 const ERRORS_MAX: u32 = 12;
@@ -78,6 +80,8 @@ pub(crate) struct SortedTableJobScheduler {
     /// The log blocks that the running job is sorting into a table, and the oldest block that the
     /// in-memory entry index refers to and that the job does not include.
     sorting: Option<(RangeInclusive<u64>, u64)>,
+    /// When the running sort began, if it began at full speed because the index was large.
+    pressed_at: Option<u64>,
     /// The topics that have not yet been told that the last background sort job moved their entries
     /// into a table, and that job's number.
     unapplied: (VecDeque<(TopicId, Position)>, u64),
@@ -312,6 +316,10 @@ impl SortedTableJobScheduler {
             && let Some((blocks, rest)) = self.sorting.take()
             && let Some(report) = self.sort.take(commits.number, cx, now)
         {
+            if let Some(began) = self.pressed_at {
+                let took_ms = now.ms.saturating_sub(began);
+                commits.index.pacer.note_sort(report.work, took_ms);
+            }
             self.resume = report.resume;
             self.oldest = rest.min(report.rest.unwrap_or(rest));
             self.take_report(report, commits, cx, now);
@@ -447,7 +455,7 @@ impl SortedTableJobScheduler {
         let sorts = self.can_sort(commits, settings) && goal >= self.oldest.max(1);
         let plan = sorts.then(|| SortedTableBuildPlan {
             upto: goal.min(self.oldest + self.window - 1),
-            due: 0,
+            due: InMemoryEntryIndexStats::default(),
             most: commits.log.config().extents.div_ceil(3),
             trims: (is_pressed || self.has_much_consumed || self.is_hurried(commits))
                 && !commits.is_stuck(),
@@ -468,6 +476,8 @@ impl SortedTableJobScheduler {
             topics: 0..commits.next_topic,
             segments: self.segments.iter().map(unused).collect(),
             aged: self.checks[0],
+            recent: committed - committed.saturating_sub(self.oldest) / RECENT_SHARE,
+            lagging: 0,
             oldest: committed + 1,
             needed: InMemoryEntryIndexStats::default(),
             needed_aged: InMemoryEntryIndexStats::default(),
@@ -531,12 +541,13 @@ impl SortedTableJobScheduler {
         } else {
             extents
         };
-        commits.index.max = match works {
+        let max = limit.max(self.floor + limit / 2);
+        match works {
             // The log stops throttling publishes by itself if offloading makes no progress.
-            true if commits.offload.holds() => 0,
-            true => limit.max(self.floor + limit / 2),
-            false => usize::MAX,
-        };
+            true if commits.offload.holds() => commits.index.set_bound(0, 0),
+            true => commits.index.set_bound(max, limit / 2),
+            false => commits.index.lift_bound(),
+        }
     }
 
     pub(crate) fn stats(&self, commits: &CommitLog) -> SortedTableStats {

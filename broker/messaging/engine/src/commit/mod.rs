@@ -8,8 +8,10 @@ mod diagnosis;
 pub(crate) mod full_disk;
 mod health;
 mod idle;
+mod index_size;
 mod merger;
 mod offload;
+mod pacing;
 mod purge;
 mod retired;
 mod schedules;
@@ -19,7 +21,7 @@ mod write_times;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use vela_limiter::{Account, Charge, Kind, Owner};
+use vela_limiter::{Account, Kind, Owner};
 use vela_proto::ServerError;
 
 use self::catch_up::CatchUpReadBudget;
@@ -27,6 +29,7 @@ pub(crate) use self::checkpoint::{Checkpoint, CheckpointedTopicState};
 pub use self::health::{ShardHealth, ShardStats, SortedTableStats};
 use self::idle::IdleTopicLoader;
 pub(crate) use self::idle::TopicLoadAction;
+pub(crate) use self::index_size::InMemoryEntryIndexSize;
 pub(crate) use self::merger::SortedTableJobScheduler;
 pub(crate) use self::offload::ShardOffloadState;
 pub(crate) use self::survey::EntryIndexScanState;
@@ -41,9 +44,7 @@ use super::runs::ReusableVecPool;
 use vela_base::invariant::{broken, invariant, subtract};
 use vela_log::transactions::{TxnId, TxnStateChange};
 use vela_log::wal::{DiskSpaceState, OffloadCandidates, WalError};
-use vela_log::{
-    AckedId, CursorId, EntryRangeInBlock, LogRecord, Position, ShardLog, TopicId, TopicState,
-};
+use vela_log::{AckedId, CursorId, LogRecord, Position, ShardLog, TopicId, TopicState};
 
 /// Approximate maximum number of message ids and ack set words in one `Acked` log record. This is far below the record size limit.
 const IDS_PER_RECORD: usize = 4096;
@@ -154,62 +155,6 @@ impl AfterCommitResponse {
     }
 }
 
-/// The size of a shard's in-memory entry index, in extents (a topic's consecutive entries in one log block). Trimmed
-/// extents are subtracted only after the next scan of the index.
-#[derive(Debug)]
-pub(crate) struct InMemoryEntryIndexSize {
-    /// Total number of items (a topic's consecutive entries in one log block) ever added to the in-memory entry index.
-    pub(crate) added: usize,
-    removed: usize,
-    /// The size of the in-memory entry index at which publishing connections are throttled, until a background sort job
-    /// moves entries to an on-disk table.
-    max: usize,
-    /// The memory accounted to the in-memory entry index, as of the last time that background jobs were scheduled.
-    charge: Charge,
-}
-
-impl InMemoryEntryIndexSize {
-    pub(crate) fn new(extents: usize) -> Self {
-        Self {
-            added: extents,
-            removed: 0,
-            max: usize::MAX,
-            charge: Charge::default(),
-        }
-    }
-
-    #[inline]
-    pub(crate) fn extents(&self) -> usize {
-        self.added - self.removed
-    }
-
-    #[inline]
-    fn is_full(&self) -> bool {
-        self.extents() >= self.max
-    }
-
-    /// Returns the memory use of the in-memory entry index in bytes, including the spare capacity of its queues.
-    fn bytes(&self) -> u64 {
-        (self.extents() * size_of::<EntryRangeInBlock>() * 3 / 2) as u64
-    }
-
-    /// Removes the size limit of the in-memory entry index, because no further background sort job will run to shrink
-    /// it.
-    pub(crate) fn lift_bound(&mut self) {
-        self.max = usize::MAX;
-    }
-
-    pub(crate) fn remove(&mut self, extents: usize) {
-        self.removed += extents.min(self.extents());
-    }
-
-    /// Corrects the size of the in-memory entry index with the number of items (`extents`) that a scan has counted.
-    /// `added` is the value of [`Self::added`] when the scan began; the scan may also have seen later items.
-    fn counted(&mut self, extents: usize, added: usize) {
-        self.removed = self.removed.max(added.saturating_sub(extents));
-    }
-}
-
 /// A shard's write-ahead log, and the queue of responses waiting for a commit. The limit on uncommitted bytes and
 /// [`MAX_PENDING`] bound the queue.
 pub(crate) struct CommitLog {
@@ -253,8 +198,8 @@ pub(crate) struct CommitLog {
 pub(crate) struct FailedLogWaiters {
     /// The responses that were waiting for a commit, in order.
     pub(crate) pending: Vec<AfterCommitAction>,
-    /// The sessions that were throttled because the log was full.
-    pub(crate) held: BTreeSet<SessionRef>,
+    /// The sessions that the log has throttled, once for each of their holds.
+    pub(crate) held: Vec<SessionRef>,
 }
 
 impl CommitLog {
@@ -462,15 +407,22 @@ impl CommitLog {
         self.is_full() && self.held.insert(session)
     }
 
-    /// Takes the throttled sessions that may resume, once the log's usage has dropped to half of its limits.
-    pub(crate) fn take_released(&mut self) -> BTreeSet<SessionRef> {
-        if self.log.uncommitted_bytes() <= self.budget / 2
+    /// Takes the throttled sessions that may resume, once for each of their holds. Those that a full
+    /// log has stopped resume when its usage has dropped to half of its limits.
+    pub(crate) fn take_released(&mut self, now_ms: u64) -> Vec<SessionRef> {
+        let extents = self.index.extents();
+        let mut released = Vec::new();
+        if self.index.pacer.is_pausing() {
+            released.extend(self.index.pacer.take_released(extents, now_ms));
+        }
+        if !self.held.is_empty()
+            && self.log.uncommitted_bytes() <= self.budget / 2
             && self.answers <= MAX_PENDING / 2
             && !self.index.is_full()
         {
-            return std::mem::take(&mut self.held);
+            released.extend(std::mem::take(&mut self.held));
         }
-        BTreeSet::new()
+        released
     }
 
     /// Records that the blocks up to `upto` are committed, and that the blocks up to `synced` would survive a power loss.
@@ -491,9 +443,10 @@ impl CommitLog {
         lasts.then(|| {
             self.answers = 0;
             let pending = std::mem::take(&mut self.pending).into_iter();
+            let held = std::mem::take(&mut self.held).into_iter();
             FailedLogWaiters {
                 pending: pending.map(|(_, pending)| pending).collect(),
-                held: std::mem::take(&mut self.held),
+                held: held.chain(self.index.pacer.take_paused()).collect(),
             }
         })
     }

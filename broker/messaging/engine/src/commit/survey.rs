@@ -10,7 +10,7 @@
 use std::ops::Range;
 
 use vela_log::idle::IdleTopicsSnapshot;
-use vela_log::sorted::{FirstRetainedPositionMap, UnsortedEntryRange};
+use vela_log::sorted::{FirstRetainedPositionMap, LONG_BYTES, UnsortedEntryRange};
 use vela_log::wal::WalSegment;
 use vela_log::{Position, TopicId, TopicLedgerList, TopicState};
 
@@ -41,9 +41,8 @@ impl InMemoryEntryIndexStats {
 pub(super) struct SortedTableBuildPlan {
     /// The last log block whose entries the background job moves into the sorted table.
     pub(super) upto: u64,
-    /// Number of extents (a topic's consecutive entries in one log block) in the blocks up to
-    /// `upto`.
-    pub(super) due: usize,
+    /// The extents in the blocks up to `upto`, and the bytes of those that a sort would copy.
+    pub(super) due: InMemoryEntryIndexStats,
     /// Maximum number of extents (a topic's consecutive entries in one log block) that the job
     /// moves into the sorted table.
     pub(super) most: usize,
@@ -72,6 +71,10 @@ pub(crate) struct EntryIndexScanState {
     pub(super) segments: Vec<(WalSegment, InMemoryEntryIndexStats)>,
     /// Log blocks up to this one are old enough to be sorted into on-disk tables.
     pub(super) aged: u64,
+    /// Entries in later log blocks are so new that consumers which keep up may still need them.
+    pub(super) recent: u64,
+    /// Number of needed extents in the log blocks up to `recent`.
+    pub(crate) lagging: usize,
     /// The oldest log block with entries that are not in a sorted table yet, or the first block
     /// that was uncommitted when the scan began.
     pub(super) oldest: u64,
@@ -150,14 +153,17 @@ impl EntryIndexScanState {
         if let Some(floors) = &mut self.floors {
             floors.push(id, first);
         }
-        let (mut at, before, mut due) = (0, self.extents, 0);
+        let (mut at, before) = (0, self.extents);
+        let mut due = InMemoryEntryIndexStats::default();
         let upto = self.plan.as_ref().map_or(0, |plan| plan.upto);
         for ledger in ledgers.unsorted() {
             self.extents += ledger.extents.len();
             for extent in ledger.extents.iter() {
                 let (seq, bytes) = (extent.seq, extent.bytes);
                 self.oldest = self.oldest.min(seq);
-                due += usize::from(seq <= upto);
+                if seq <= upto {
+                    due.add(if bytes < LONG_BYTES { bytes } else { 0 });
+                }
                 let is_needed = Position::new(ledger.id, extent.first.into()) > consumed;
                 match (is_needed, seq <= self.aged) {
                     (true, true) => self.needed_aged.add(bytes),
@@ -166,6 +172,7 @@ impl EntryIndexScanState {
                 }
                 if is_needed {
                     self.needed.add(bytes);
+                    self.lagging += usize::from(seq <= self.recent);
                 }
                 let holds = |it: &WalSegment| (it.first_seq..=it.last_seq).contains(&seq);
                 // Avoid the binary search if possible: most items of the in-memory entry index are
@@ -179,8 +186,9 @@ impl EntryIndexScanState {
             }
         }
         if let Some(plan) = self.plan.as_mut().filter(|_| self.extents > before) {
-            plan.due += due;
-            if due > 0 && plan.extents.capacity() == 0 {
+            plan.due.extents += due.extents;
+            plan.due.bytes += due.bytes;
+            if due.extents > 0 && plan.extents.capacity() == 0 {
                 // Reserve the exact capacity, because growing the vector would need twice the
                 // memory.
                 plan.extents.reserve_exact(plan.most);

@@ -116,6 +116,8 @@ impl Shard {
     pub(super) fn merge_if_due(&mut self, cx: &mut ShardContext<'_>) {
         if self.merger.next_wakeup().is_some_and(|at| at <= cx.now.ms) {
             self.merge(cx);
+        } else if (self.commits.index.next_wakeup()).is_some_and(|at| at <= cx.now.ms) {
+            self.release_sessions(cx);
         }
     }
 
@@ -189,13 +191,13 @@ impl Shard {
         }
     }
 
-    /// Resumes the sessions that were throttled by a full log or a full in-memory entry index, if
+    /// Resumes the sessions that were throttled by a full log or a large in-memory entry index, if
     /// capacity is available again.
     pub(super) fn release_sessions(&mut self, cx: &mut ShardContext<'_>) {
         if self.is_draining() {
             self.commits.index.lift_bound();
         }
-        for session in self.commits.take_released() {
+        for session in self.commits.take_released(cx.now.ms) {
             cx.engine
                 .unthrottle_connection(session, Reason::PendingBytes);
         }
@@ -301,6 +303,9 @@ impl Shard {
             survey.allow_purge(&topic.state, through, &mut self.commits);
         }
         offload::check(topic, &mut self.commits, cx.engine, cx.now);
-        before.max(survey.visit(id, &topic.state.ledgers, consumed))
+        let lagging = survey.lagging;
+        let visited = survey.visit(id, &topic.state.ledgers, consumed);
+        topic.has_unsorted_backlog = survey.lagging > lagging;
+        before.max(visited)
     }
 }

@@ -238,6 +238,7 @@ impl Shard {
             self.unused.review_at,
             self.commits.checkpoint.next_wakeup(),
             self.merger.next_wakeup(),
+            self.commits.index.next_wakeup(),
             self.commits.next_part_at(),
             self.commits.catch_up.next_wakeup(),
         ];

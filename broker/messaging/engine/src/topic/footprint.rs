@@ -101,6 +101,7 @@ impl MemoryUsageByKind {
             key: _,
             confirmed: _,
             dirty: _,
+            has_unsorted_backlog: _,
             deleting: _,
             deleted: _,
             terminated: _,

@@ -83,6 +83,9 @@ pub(crate) struct Topic {
     confirmed: Position,
     /// Whether the topic is in the shard's list of topics to poll.
     dirty: bool,
+    /// Whether the last survey found entries of the topic that will probably have to be sorted,
+    /// because they were neither new nor consumed.
+    pub(crate) has_unsorted_backlog: bool,
     /// Whether the topic's metadata is being deleted. No client may join and nothing may change the
     /// topic meanwhile.
     pub(crate) deleting: bool,
@@ -173,6 +176,7 @@ impl Topic {
             key,
             confirmed: state.ledgers.last().unwrap_or(state.ledgers.end()),
             dirty: false,
+            has_unsorted_backlog: false,
             deleting: false,
             deleted: false,
             producers: KeyedSlab::default(),

@@ -108,6 +108,7 @@ pub(crate) fn is_busy(topic: &Topic, cx: &TopicContext<'_>) -> bool {
         // These statistics and caches are reset when the topic is loaded again.
         counters: _,
         writes: _,
+        has_unsorted_backlog: _,
         markers: _,
         end_announced: _,
         // Loading the topic restores these fields from the log and the policies.

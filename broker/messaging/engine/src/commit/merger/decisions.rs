@@ -335,8 +335,14 @@ impl SortedTableJobScheduler {
         // Adjust the log blocks per sort job so that its list of entries to move fits the size
         // limit. A truncated list omits some topics, so their blocks would be read twice.
         let blocks = (plan.upto + 1).saturating_sub(self.oldest);
-        let fitting = blocks * (plan.most - plan.most / 8) as u64 / plan.due.max(1) as u64;
-        self.window = fitting.clamp(1, WINDOW_MAX).min(4 * self.window);
+        let fitting = blocks * (plan.most - plan.most / 8) as u64 / plan.due.extents.max(1) as u64;
+        // A list that is much longer than the job's buffer allows would be built in vain. The
+        // entries of dense segments need no buffer.
+        let gather_bytes = gather_bytes(commits, cx);
+        let copied = u64::from(self.dense.is_empty()) * plan.due.bytes;
+        let buffered = blocks * 2 * gather_bytes as u64 / copied.max(1);
+        self.window = (fitting.min(buffered).clamp(1, WINDOW_MAX)).min(4 * self.window);
+        self.pressed_at = is_pressed(commits).then_some(now.ms);
         self.sorting = Some((first..=last, plan.rest));
         let job = LogSortJob {
             sort: commits.log.tables().next_sort(),
@@ -347,7 +353,7 @@ impl SortedTableJobScheduler {
             gives_up: self.sort.errors >= ERRORS_MAX,
             scheduled: scheduled(commits),
             stored: commits.write_times.wall_times(first..=last, now),
-            gather_bytes: gather_bytes(commits, cx),
+            gather_bytes,
         };
         let frees_room = self.goal.1 && plan.upto <= self.goal.0;
         begin(

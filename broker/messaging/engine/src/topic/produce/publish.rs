@@ -13,7 +13,7 @@ use super::{chunk_mark, entry_metadata, overlap, overtaking, rate, replicator};
 use crate::commit::{AfterCommitAction, CommitLog};
 use crate::keys::ProducerKey;
 use crate::message::{
-    ClientRef, PublishReceipt, PublishRequest, SendCommandId, SendKind, SessionMessage,
+    ClientRef, PublishReceipt, PublishRequest, SendCommandId, SendKind, SessionMessage, SessionRef,
     StaticServerError,
 };
 use crate::metadata::MessageAndByteRate;
@@ -184,15 +184,30 @@ impl Topic {
             }
         }
         self.count(cx, producer, &accepted);
-        if cx.commits.throttle_if_full(client.session) {
-            cx.engine
-                .throttle_connection(client.session, Reason::PendingBytes);
-        }
-        if accepted.charged.messages > 0 {
-            rate::charge(self, cx, client.session, accepted.charged);
-        }
+        self.throttle_publisher(cx, client.session, &accepted);
         if refused {
             replicator::close_if_failed(self, cx, producer);
+        }
+    }
+
+    /// Pauses a connection that has just published, if the log is full, sorting is behind, or a
+    /// publish rate is exceeded.
+    #[inline]
+    fn throttle_publisher(
+        &mut self,
+        cx: &mut TopicContext<'_>,
+        session: SessionRef,
+        accepted: &AcceptedSendTotals,
+    ) {
+        if cx.commits.throttle_if_full(session) {
+            cx.engine.throttle_connection(session, Reason::PendingBytes);
+        }
+        let added = (accepted.entries.into(), accepted.bytes);
+        if self.has_unsorted_backlog && cx.commits.index.pace(session, added, cx.now.ms) {
+            cx.engine.throttle_connection(session, Reason::PendingBytes);
+        }
+        if accepted.charged.messages > 0 {
+            rate::charge(self, cx, session, accepted.charged);
         }
     }
 
