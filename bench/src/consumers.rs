@@ -21,7 +21,7 @@ use crate::links::LoadGenConnectionSet;
 use crate::measure::RunLatencyRecorder;
 use crate::message::{BenchPayloadHeader, ParsedBenchPayload};
 use crate::scenario::Settings;
-use crate::setup::{AssignedConsumer, PreparedWorkload};
+use crate::setup::{ConnectedLoadGenClients, LoadGenConsumerSpec};
 use crate::verify::{
     DeliveryOrderStatus, DeliverySequenceTracker, DeliveryViolation, DeliveryViolationKind,
     VerificationResults,
@@ -35,7 +35,7 @@ const TICK_EVERY: u64 = 10_000_000;
 
 /// One subscription of one topic.
 #[derive(Debug)]
-struct VerifiedSubscription {
+struct SubscriptionVerificationState {
     book: DeliverySequenceTracker,
     topic: u32,
     subscription: u32,
@@ -70,7 +70,11 @@ pub(crate) struct LoadGenConsumerSettings {
 }
 
 impl LoadGenConsumerSettings {
-    pub(crate) fn new(settings: &Settings, plan: &PreparedWorkload, run: Option<u32>) -> Self {
+    pub(crate) fn new(
+        settings: &Settings,
+        plan: &ConnectedLoadGenClients,
+        run: Option<u32>,
+    ) -> Self {
         Self {
             run,
             ordered: settings.ordered(),
@@ -88,7 +92,7 @@ impl LoadGenConsumerSettings {
 /// `consumers`.
 pub(crate) struct LoadGenConsumerSet {
     consumers: Vec<LoadGenConsumer>,
-    subscribed: Vec<VerifiedSubscription>,
+    subscribed: Vec<SubscriptionVerificationState>,
     conduct: LoadGenConsumerSettings,
     pub(crate) counts: DeliveredMessageCounts,
     /// Latencies from a message's send time (or scheduled send time) to its delivery.
@@ -100,10 +104,10 @@ pub(crate) struct LoadGenConsumerSet {
 
 impl LoadGenConsumerSet {
     pub(crate) fn new(
-        parts: &[AssignedConsumer],
+        parts: &[LoadGenConsumerSpec],
         conduct: LoadGenConsumerSettings,
     ) -> Result<Self> {
-        let mut subscribed: Vec<VerifiedSubscription> = Vec::new();
+        let mut subscribed: Vec<SubscriptionVerificationState> = Vec::new();
         let mut known = rustc_hash::FxHashMap::default();
         let mut consumers = Vec::with_capacity(parts.len());
         for (part, id) in parts.iter().zip(0..) {
@@ -111,7 +115,7 @@ impl LoadGenConsumerSet {
             let book = *known
                 .entry((part.topic, part.subscription))
                 .or_insert_with(|| {
-                    subscribed.push(VerifiedSubscription {
+                    subscribed.push(SubscriptionVerificationState {
                         book: DeliverySequenceTracker::new(conduct.run.is_none()),
                         topic: part.topic,
                         subscription: part.subscription,

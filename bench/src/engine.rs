@@ -24,11 +24,11 @@ use crate::observer::{
 };
 use crate::progress::RunProgressDisplay;
 use crate::scenario::Settings;
-use crate::setup::{self, BenchRunTarget, PreparedWorkload};
+use crate::setup::{self, BenchRunTarget, ConnectedLoadGenClients};
 use crate::verify::VerificationResults;
 use crate::worker::{
-    self, ExecutorChannels, ExecutorCounters, ExecutorResults, ExecutorSettings,
-    ExecutorWorkloadCell, IntervalLatencies, SharedRunState,
+    self, IntervalLatencies, LoadGenWorkerChannels, LoadGenWorkerCounters, LoadGenWorkerResults,
+    LoadGenWorkerSettings, LoadGenWorkerWorkloadCell, SharedRunState,
 };
 
 const SECOND: u64 = 1_000_000_000;
@@ -140,12 +140,12 @@ pub(crate) struct BenchRunOutcome {
 }
 
 impl BenchRunSpec {
-    fn order(&self, plan: &PreparedWorkload) -> ExecutorSettings {
+    fn order(&self, plan: &ConnectedLoadGenClients) -> LoadGenWorkerSettings {
         let settings = &self.settings;
         let run = (!self.any_run).then_some(self.place.run);
         let paced = settings.rate > 0 || settings.clients == 0;
         let per_tick = settings.rate * u64::from(settings.tick_us) / 1_000_000;
-        ExecutorSettings {
+        LoadGenWorkerSettings {
             cpu: None,
             conduct: LoadGenConsumerSettings::new(settings, plan, run),
             batch: settings.batch,
@@ -167,11 +167,11 @@ impl BenchRunSpec {
 }
 
 struct LoadGenExecutorHandle {
-    gauges: Arc<ExecutorCounters>,
+    gauges: Arc<LoadGenWorkerCounters>,
     woken: Arc<IoReadyConnectionQueue>,
-    parcel: ExecutorWorkloadCell,
-    order: ExecutorSettings,
-    ties: ExecutorChannels,
+    parcel: LoadGenWorkerWorkloadCell,
+    order: LoadGenWorkerSettings,
+    ties: LoadGenWorkerChannels,
     /// The executor's number of event loop iterations at the last check, and the time at which that
     /// number last increased.
     turns: (u64, u64),
@@ -182,8 +182,8 @@ struct BenchRunCoordinator<'a> {
     signals: StopSignalFlags,
     control: Arc<SharedRunState>,
     executors: Vec<LoadGenExecutorHandle>,
-    done: Receiver<Result<ExecutorResults>>,
-    results: Vec<ExecutorResults>,
+    done: Receiver<Result<LoadGenWorkerResults>>,
+    results: Vec<LoadGenWorkerResults>,
     finished: usize,
     intervals_from: Receiver<IntervalLatencies>,
     intervals: BTreeMap<u64, (RunLatencyHistogram, RunLatencyHistogram)>,
@@ -224,9 +224,9 @@ pub(crate) fn run(
     let (done_to, done) = mpsc::channel();
     let mut executors = Vec::new();
     for (i, part) in std::mem::take(&mut plan.parts).into_iter().enumerate() {
-        let ties = ExecutorChannels {
+        let ties = LoadGenWorkerChannels {
             control: Arc::clone(&control),
-            gauges: Arc::new(ExecutorCounters::default()),
+            gauges: Arc::new(LoadGenWorkerCounters::default()),
             woken: Arc::new(IoReadyConnectionQueue::default()),
             intervals: intervals.clone(),
             done: done_to.clone(),
@@ -235,7 +235,7 @@ pub(crate) fn run(
             gauges: Arc::clone(&ties.gauges),
             woken: Arc::clone(&ties.woken),
             parcel: Arc::new(Mutex::new(Some(part))),
-            order: ExecutorSettings {
+            order: LoadGenWorkerSettings {
                 cpu: spec.cpus.as_ref().and_then(|cpus| cpus.get(i).copied()),
                 ..order.clone()
             },
@@ -266,7 +266,7 @@ pub(crate) fn run(
 impl BenchRunCoordinator<'_> {
     fn carry_out(
         mut self,
-        plan: &PreparedWorkload,
+        plan: &ConnectedLoadGenClients,
         progress: &mut RunProgressDisplay,
     ) -> Result<BenchRunOutcome> {
         self.spawn_workers()?;
@@ -517,7 +517,7 @@ impl BenchRunCoordinator<'_> {
 
     fn outcome(
         mut self,
-        plan: &PreparedWorkload,
+        plan: &ConnectedLoadGenClients,
         (started, start_ns): (SystemTime, u64),
         (from, to, end): (RunCounterSnapshot, RunCounterSnapshot, RunCounterSnapshot),
         drain: Option<BacklogCatchUpStats>,

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use crate::args::BaselineBrokerArgs;
 use crate::error::{BenchErrorContext as _, Result};
-use crate::floor::log::BaselineLog;
+use crate::floor::log::BaselineBrokerWal;
 use crate::{measure, sink};
 
 /// Runs the baseline server, a minimal broker for cost comparisons, until the process is
@@ -31,10 +31,18 @@ pub(crate) fn run(args: &BaselineBrokerArgs) -> Result<()> {
     measure::pin_to(args.cpu.as_ref())?;
     // Best effort: most workloads use few connections.
     let _ = measure::raise_open_files(20_000);
-    let log = args.log.as_deref().map(BaselineLog::create).transpose()?;
+    let log = args
+        .log
+        .as_deref()
+        .map(BaselineBrokerWal::create)
+        .transpose()?;
     let (listener, url) = sink::bind(args.port)?;
-    let mut turns =
-        turns::BaselineEventLoop::new(listener, &url, log, Duration::from_micros(args.tick_us))?;
+    let mut turns = turns::BaselineBrokerEventLoop::new(
+        listener,
+        &url,
+        log,
+        Duration::from_micros(args.tick_us),
+    )?;
     println!("floor is ready: {url}");
     std::io::stdout()
         .flush()

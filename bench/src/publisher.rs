@@ -17,7 +17,7 @@ use crate::measure::{RunLatencyRecorder, monotonic_ns};
 use crate::message::{FIRST_SEQUENCE, LAST_SEQUENCE, SendFrameTemplate};
 use crate::pending::{OutstandingSend, OutstandingSendQueue};
 use crate::schedule::FixedRateSchedule;
-use crate::setup::{AssignedKeySource, AssignedProducer};
+use crate::setup::{LoadGenProducerSpec, SimulatedDeviceSpec};
 use crate::verify::{DeliveryViolation, DeliveryViolationKind, VerificationResults};
 use crate::wire::RawFrame;
 
@@ -40,7 +40,7 @@ struct LoadGenProducer {
     topic: u32,
 }
 
-struct SimulatedKeySource {
+struct SimulatedDeviceState {
     producer: u32,
     id: u32,
     /// Number of messages sent, which is also the next message's sequence number.
@@ -84,7 +84,7 @@ impl LoadPacingMode {
 /// `producers`.
 pub(crate) struct LoadGenProducerSet {
     producers: Vec<LoadGenProducer>,
-    devices: Vec<SimulatedKeySource>,
+    devices: Vec<SimulatedDeviceState>,
     topics: Arc<[String]>,
     /// Index of the simulated device (message key) that sends next.
     turn: usize,
@@ -111,8 +111,8 @@ pub(crate) struct LoadGenProducerSet {
 
 impl LoadGenProducerSet {
     pub(crate) fn new(
-        producers: Vec<AssignedProducer>,
-        devices: &[AssignedKeySource],
+        producers: Vec<LoadGenProducerSpec>,
+        devices: &[SimulatedDeviceSpec],
         topics: Arc<[String]>,
         window: usize,
         batch: u32,
@@ -130,7 +130,7 @@ impl LoadGenProducerSet {
             .collect();
         let devices = devices
             .iter()
-            .map(|part| SimulatedKeySource {
+            .map(|part| SimulatedDeviceState {
                 producer: part.producer,
                 id: part.id,
                 sent: 0,

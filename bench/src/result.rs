@@ -135,7 +135,7 @@ struct SaturationCheckResult {
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct PerSecondResult {
+struct PerSecondRunStats {
     t: f64,
     phase: BenchRunPhase,
     sent_per_second: f64,
@@ -180,7 +180,7 @@ pub(crate) struct BenchResultFile {
     broker: BrokerResourceUsage,
     own: LoadGeneratorUsage,
     saturation: SaturationCheckResult,
-    series: Vec<PerSecondResult>,
+    series: Vec<PerSecondRunStats>,
 }
 
 /// The scenario name and the optional label of a benchmark run.
@@ -298,7 +298,7 @@ fn broker_usage(
     }
 }
 
-fn series(outcome: &BenchRunOutcome) -> Vec<PerSecondResult> {
+fn series(outcome: &BenchRunOutcome) -> Vec<PerSecondRunStats> {
     outcome
         .samples
         .iter()
@@ -310,7 +310,7 @@ fn series(outcome: &BenchRunOutcome) -> Vec<PerSecondResult> {
                 .get(&((sample.t.round() as u64).saturating_sub(1)));
             let publish = interval.and_then(|(publish, _)| LatencyPercentiles::of(publish));
             let delivery = interval.and_then(|(_, delivery)| LatencyPercentiles::of(delivery));
-            PerSecondResult {
+            PerSecondRunStats {
                 t: sample.t,
                 phase: sample.phase,
                 sent_per_second: sample.sent_per_second,

@@ -40,7 +40,7 @@ pub(crate) struct BenchRunTarget {
 
 /// A producer assigned to an executor thread. Its index in that thread's list is its producer id.
 #[derive(Debug)]
-pub(crate) struct AssignedProducer {
+pub(crate) struct LoadGenProducerSpec {
     pub(crate) link: usize,
     pub(crate) template: SendFrameTemplate,
     pub(crate) topic: u32,
@@ -48,7 +48,7 @@ pub(crate) struct AssignedProducer {
 
 /// A simulated device, which publishes under its own message key, assigned to an executor thread.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct AssignedKeySource {
+pub(crate) struct SimulatedDeviceSpec {
     /// Index of the simulated device's producer among those of its executor thread.
     pub(crate) producer: u32,
     /// The simulated device's number, which is unique within the benchmark run and determines its
@@ -58,7 +58,7 @@ pub(crate) struct AssignedKeySource {
 
 /// A consumer assigned to an executor thread. Its index in that thread's list is its consumer id.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct AssignedConsumer {
+pub(crate) struct LoadGenConsumerSpec {
     pub(crate) link: usize,
     pub(crate) topic: u32,
     pub(crate) subscription: u32,
@@ -66,11 +66,11 @@ pub(crate) struct AssignedConsumer {
 
 /// The connections and the share of the workload assigned to one executor thread.
 #[derive(Debug, Default)]
-pub(crate) struct ExecutorWorkload {
+pub(crate) struct LoadGenWorkerWorkload {
     pub(crate) connections: Vec<BlockingConnection>,
-    pub(crate) producers: Vec<AssignedProducer>,
-    pub(crate) devices: Vec<AssignedKeySource>,
-    pub(crate) consumers: Vec<AssignedConsumer>,
+    pub(crate) producers: Vec<LoadGenProducerSpec>,
+    pub(crate) devices: Vec<SimulatedDeviceSpec>,
+    pub(crate) consumers: Vec<LoadGenConsumerSpec>,
     /// This executor thread's share of the limit on outstanding sends.
     pub(crate) window: usize,
     /// This executor thread's share of the messages to publish before the consumers start.
@@ -84,8 +84,8 @@ pub(crate) struct ExecutorWorkload {
 /// The opened connections, producers and consumers of a benchmark run, divided among the executor
 /// threads.
 #[derive(Debug)]
-pub(crate) struct PreparedWorkload {
-    pub(crate) parts: Vec<ExecutorWorkload>,
+pub(crate) struct ConnectedLoadGenClients {
+    pub(crate) parts: Vec<LoadGenWorkerWorkload>,
     /// Total number of producers.
     pub(crate) producers: usize,
     /// Total number of consumers.
@@ -124,7 +124,7 @@ enum LoadGenConnectionOwner {
 struct WorkloadBuilder<'a> {
     settings: &'a Settings,
     place: &'a BenchRunTarget,
-    parts: Vec<ExecutorWorkload>,
+    parts: Vec<LoadGenWorkerWorkload>,
     links: HashMap<(usize, LoadGenConnectionOwner, ResolvedBrokerAddress), usize>,
 }
 
@@ -142,7 +142,7 @@ impl WorkloadBuilder<'_> {
         topic: u32,
         owner: LoadGenConnectionOwner,
         address: &ResolvedBrokerAddress,
-    ) -> Result<(&mut ExecutorWorkload, usize)> {
+    ) -> Result<(&mut LoadGenWorkerWorkload, usize)> {
         let at = self.part_of(topic);
         let Some(part) = self.parts.get_mut(at) else {
             return Err(BenchError("no executor".into()));
@@ -193,7 +193,7 @@ impl WorkloadBuilder<'_> {
                     if let Some(connection) = part.connections.get_mut(link) {
                         connection.subscribe(topic, subscription, kind, position, id)?;
                     }
-                    part.consumers.push(AssignedConsumer {
+                    part.consumers.push(LoadGenConsumerSpec {
                         link,
                         topic: t as u32,
                         subscription: s as u32,
@@ -224,7 +224,7 @@ impl WorkloadBuilder<'_> {
                         Some(connection) => connection.producer(topic, producer.into())?,
                         None => continue,
                     };
-                    part.producers.push(AssignedProducer {
+                    part.producers.push(LoadGenProducerSpec {
                         link,
                         template: SendFrameTemplate::new(
                             producer.into(),
@@ -241,7 +241,7 @@ impl WorkloadBuilder<'_> {
                     producer
                 }
             };
-            part.devices.push(AssignedKeySource { producer, id });
+            part.devices.push(SimulatedDeviceSpec { producer, id });
         }
         Ok(())
     }
@@ -253,7 +253,7 @@ pub(crate) fn open(
     settings: &Settings,
     place: &BenchRunTarget,
     executors: usize,
-) -> Result<PreparedWorkload> {
+) -> Result<ConnectedLoadGenClients> {
     let topics = settings.topics as usize;
     let sockets = sockets_needed(settings, executors);
     // Each load connection uses two file descriptors, because glommio gets a duplicate.
@@ -277,7 +277,7 @@ pub(crate) fn open(
         settings,
         place,
         parts: (0..executors.clamp(1, topics.len().max(1)))
-            .map(|_| ExecutorWorkload::default())
+            .map(|_| LoadGenWorkerWorkload::default())
             .collect(),
         links: HashMap::new(),
     };
@@ -304,7 +304,7 @@ pub(crate) fn open(
             })
             .collect()
     })?;
-    Ok(PreparedWorkload {
+    Ok(ConnectedLoadGenClients {
         producers: parts.iter().map(|part| part.producers.len()).sum(),
         consumers: parts.iter().map(|part| part.consumers.len()).sum(),
         parts,

@@ -222,7 +222,7 @@ impl DeliveryViolation {
 
 /// Identifies a simulated device, which publishes under its own message key, as (benchmark run id,
 /// device number).
-pub(crate) type KeySourceId = (u32, u32);
+pub(crate) type SimulatedDeviceId = (u32, u32);
 
 /// The classification of a delivery relative to the earlier deliveries from the same simulated
 /// device (message key).
@@ -251,7 +251,7 @@ struct KeySequenceState {
 /// (message key).
 #[derive(Debug, Default)]
 pub(crate) struct DeliverySequenceTracker {
-    devices: FxHashMap<KeySourceId, KeySequenceState>,
+    devices: FxHashMap<SimulatedDeviceId, KeySequenceState>,
     /// Whether the sequence of a simulated device (message key) starts at its first received
     /// message instead of at 0.
     begins_anywhere: bool,
@@ -268,7 +268,7 @@ impl DeliverySequenceTracker {
     }
 
     /// Records a delivery and classifies it as in order, ahead, late or duplicate.
-    pub(crate) fn enter(&mut self, key: KeySourceId, sequence: u64) -> DeliveryOrderStatus {
+    pub(crate) fn enter(&mut self, key: SimulatedDeviceId, sequence: u64) -> DeliveryOrderStatus {
         let begins_anywhere = self.begins_anywhere;
         let device = self.devices.entry(key).or_insert_with(|| {
             let first = if begins_anywhere { sequence } else { 0 };
@@ -313,7 +313,7 @@ impl DeliverySequenceTracker {
 
     /// Returns whether `sequence` is the next expected number of the simulated device `key`. This
     /// decides whether the header of a corrupt message is plausible.
-    pub(crate) fn is_next(&self, key: KeySourceId, sequence: u64) -> bool {
+    pub(crate) fn is_next(&self, key: SimulatedDeviceId, sequence: u64) -> bool {
         match self.devices.get(&key) {
             Some(device) => device.next == sequence,
             None => sequence == 0,
@@ -331,7 +331,7 @@ impl DeliverySequenceTracker {
 
     /// Returns how many of the first `sent` messages of the simulated device `key` are missing, and
     /// the first missing sequence number.
-    pub(crate) fn missing(&self, key: KeySourceId, sent: u64) -> (u64, Option<u64>) {
+    pub(crate) fn missing(&self, key: SimulatedDeviceId, sent: u64) -> (u64, Option<u64>) {
         let Some(device) = self.devices.get(&key) else {
             return (sent, (sent > 0).then_some(0));
         };
@@ -348,7 +348,7 @@ impl DeliverySequenceTracker {
 mod tests {
     use super::*;
 
-    const DEVICE: KeySourceId = (1, 7);
+    const DEVICE: SimulatedDeviceId = (1, 7);
 
     fn entered(sequences: &[u64]) -> (DeliverySequenceTracker, Vec<DeliveryOrderStatus>) {
         let mut book = DeliverySequenceTracker::new(false);

@@ -20,7 +20,7 @@ use crate::links::{IoReadyConnectionQueue, LoadGenConnectionSet};
 use crate::measure::{self, RunLatencyHistogram, monotonic_ns};
 use crate::publisher::{LoadGenProducerSet, LoadPacingMode};
 use crate::schedule::FixedRateSchedule;
-use crate::setup::ExecutorWorkload;
+use crate::setup::LoadGenWorkerWorkload;
 use crate::verify::VerificationResults;
 
 /// A glommio preemption interval that never expires. Preemption is not needed, because each
@@ -79,7 +79,7 @@ impl SharedRunState {
 
 /// Live counters that an executor thread exposes to the thread that coordinates the benchmark.
 #[derive(Debug, Default)]
-pub(crate) struct ExecutorCounters {
+pub(crate) struct LoadGenWorkerCounters {
     pub(crate) sent: AtomicU64,
     pub(crate) settled: AtomicU64,
     pub(crate) received: AtomicU64,
@@ -106,7 +106,7 @@ pub(crate) struct IntervalLatencies {
 
 /// The settings of an executor thread, apart from its assigned connections and workload.
 #[derive(Debug, Clone)]
-pub(crate) struct ExecutorSettings {
+pub(crate) struct LoadGenWorkerSettings {
     pub(crate) cpu: Option<usize>,
     pub(crate) conduct: LoadGenConsumerSettings,
     pub(crate) batch: u32,
@@ -130,7 +130,7 @@ pub(crate) struct ExecutorSettings {
 
 /// The final latencies, counts and verification results of one executor thread.
 #[derive(Debug)]
-pub(crate) struct ExecutorResults {
+pub(crate) struct LoadGenWorkerResults {
     pub(crate) publish: RunLatencyHistogram,
     pub(crate) delivery: RunLatencyHistogram,
     pub(crate) late_max: u64,
@@ -140,17 +140,17 @@ pub(crate) struct ExecutorResults {
 
 /// Holds an executor thread's connections and workload until its task takes them. If the thread
 /// parks before running its task, they remain available for a replacement thread.
-pub(crate) type ExecutorWorkloadCell = Arc<Mutex<Option<ExecutorWorkload>>>;
+pub(crate) type LoadGenWorkerWorkloadCell = Arc<Mutex<Option<LoadGenWorkerWorkload>>>;
 
 /// The shared state and channels between an executor thread and the thread that coordinates the
 /// benchmark.
 #[derive(Debug, Clone)]
-pub(crate) struct ExecutorChannels {
+pub(crate) struct LoadGenWorkerChannels {
     pub(crate) control: Arc<SharedRunState>,
-    pub(crate) gauges: Arc<ExecutorCounters>,
+    pub(crate) gauges: Arc<LoadGenWorkerCounters>,
     pub(crate) woken: Arc<IoReadyConnectionQueue>,
     pub(crate) intervals: mpsc::Sender<IntervalLatencies>,
-    pub(crate) done: mpsc::Sender<Result<ExecutorResults>>,
+    pub(crate) done: mpsc::Sender<Result<LoadGenWorkerResults>>,
 }
 
 /// Creates a glommio executor for a single task on the current thread.
@@ -168,9 +168,9 @@ pub(crate) fn executor() -> Result<LocalExecutor> {
 
 /// Starts an executor's thread. Its result or error is sent through `ties.done`.
 pub(crate) fn spawn(
-    parcel: ExecutorWorkloadCell,
-    order: ExecutorSettings,
-    ties: ExecutorChannels,
+    parcel: LoadGenWorkerWorkloadCell,
+    order: LoadGenWorkerSettings,
+    ties: LoadGenWorkerChannels,
 ) -> Result<JoinHandle<()>> {
     std::thread::Builder::new()
         .name("vela-bench-load".into())
@@ -210,7 +210,7 @@ pub(crate) fn spawn(
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ExecutorPhase {
+enum LoadGenWorkerPhase {
     /// Publishing the initial backlog, or waiting for the start time.
     Fill,
     Load,
@@ -219,8 +219,8 @@ enum ExecutorPhase {
 }
 
 struct LoadGenWorker<'a> {
-    order: &'a ExecutorSettings,
-    ties: &'a ExecutorChannels,
+    order: &'a LoadGenWorkerSettings,
+    ties: &'a LoadGenWorkerChannels,
     links: LoadGenConnectionSet,
     publisher: LoadGenProducerSet,
     consumers: LoadGenConsumerSet,
@@ -231,7 +231,7 @@ struct LoadGenWorker<'a> {
     /// Maximum number of messages that this executor publishes; 0 means no limit.
     messages: u64,
     subscriptions: u64,
-    phase: ExecutorPhase,
+    phase: LoadGenWorkerPhase,
     start: u64,
     second: u64,
     /// The number of receipts plus deliveries, and the time at which that number last changed.
@@ -239,10 +239,10 @@ struct LoadGenWorker<'a> {
 }
 
 async fn work(
-    part: ExecutorWorkload,
-    order: &ExecutorSettings,
-    ties: &ExecutorChannels,
-) -> Result<ExecutorResults> {
+    part: LoadGenWorkerWorkload,
+    order: &LoadGenWorkerSettings,
+    ties: &LoadGenWorkerChannels,
+) -> Result<LoadGenWorkerResults> {
     let mut links = LoadGenConnectionSet::new(Arc::clone(&ties.woken));
     let consuming = consuming_links(&part);
     for connection in part.connections {
@@ -275,7 +275,7 @@ async fn work(
         } else {
             0
         },
-        phase: ExecutorPhase::Fill,
+        phase: LoadGenWorkerPhase::Fill,
         start: 0,
         second: 0,
         progress: (0, monotonic_ns()),
@@ -301,7 +301,7 @@ async fn work(
 }
 
 /// Returns, for each connection of an executor thread, whether it has a consumer.
-fn consuming_links(part: &ExecutorWorkload) -> Vec<bool> {
+fn consuming_links(part: &LoadGenWorkerWorkload) -> Vec<bool> {
     let mut consuming = vec![false; part.connections.len()];
     for consumer in &part.consumers {
         if let Some(consuming) = consuming.get_mut(consumer.link) {
@@ -312,10 +312,10 @@ fn consuming_links(part: &ExecutorWorkload) -> Vec<bool> {
 }
 
 /// Combines the results of a finished worker's publisher and consumers.
-fn results(worker: LoadGenWorker<'_>) -> Result<ExecutorResults> {
+fn results(worker: LoadGenWorker<'_>) -> Result<LoadGenWorkerResults> {
     let mut verification = worker.publisher.verification;
     verification.add(worker.consumers.verification);
-    Ok(ExecutorResults {
+    Ok(LoadGenWorkerResults {
         publish: worker.publisher.latencies.total()?,
         delivery: worker.consumers.latencies.total()?,
         late_max: worker.publisher.late_max,
@@ -353,8 +353,8 @@ impl LoadGenWorker<'_> {
                 return fail(format!("connection {index} ended: {reason}"));
             }
             let tick = match self.phase {
-                ExecutorPhase::Load => self.order.tick,
-                ExecutorPhase::Fill | ExecutorPhase::Drain => 0,
+                LoadGenWorkerPhase::Load => self.order.tick,
+                LoadGenWorkerPhase::Fill | LoadGenWorkerPhase::Drain => 0,
             };
             if turn.read >= BUSY || (tick == 0 && turn.read + sends > 0) {
                 arm = false;
@@ -388,7 +388,7 @@ impl LoadGenWorker<'_> {
         if let Some(due) = self.publisher.next_due() {
             next = next.min(due);
         }
-        if self.phase == ExecutorPhase::Fill {
+        if self.phase == LoadGenWorkerPhase::Fill {
             let start = self.ties.control.start.load(Relaxed);
             if start > 0 {
                 next = next.min(start);
@@ -407,7 +407,7 @@ impl LoadGenWorker<'_> {
             self.progress = (moved, now);
         }
         match self.phase {
-            ExecutorPhase::Fill => {
+            LoadGenWorkerPhase::Fill => {
                 if let LoadPacingMode::Backlog(0) | LoadPacingMode::Stopped = self.publisher.pace
                     && self.publisher.outstanding == 0
                 {
@@ -419,7 +419,7 @@ impl LoadGenWorker<'_> {
                     self.progress.1 = now;
                 }
             }
-            ExecutorPhase::Load => {
+            LoadGenWorkerPhase::Load => {
                 self.send_interval_if_due(now)?;
                 if self.order.has_backlog
                     && self.ties.gauges.caught_up.load(Relaxed) == 0
@@ -433,12 +433,12 @@ impl LoadGenWorker<'_> {
                     measured.end = to.min(measured.end);
                     self.publisher.finish(to);
                     self.consumers.catch_up();
-                    self.phase = ExecutorPhase::Drain;
+                    self.phase = LoadGenWorkerPhase::Drain;
                 }
             }
-            ExecutorPhase::Drain => self.send_interval_if_due(now)?,
+            LoadGenWorkerPhase::Drain => self.send_interval_if_due(now)?,
         }
-        if self.phase == ExecutorPhase::Drain
+        if self.phase == LoadGenWorkerPhase::Drain
             && now > control.to.load(Relaxed) + LAST_SENDS
             && self.publisher.is_behind()
         {
@@ -446,14 +446,16 @@ impl LoadGenWorker<'_> {
         }
         let outstanding = self.publisher.outstanding > 0 || self.publisher.is_behind();
         let missing = match (self.phase, self.order.conduct.run) {
-            (ExecutorPhase::Fill, _) => 0,
+            (LoadGenWorkerPhase::Fill, _) => 0,
             // A consumer of messages from earlier benchmark runs does not know how many were sent,
             // so it only checks for sequence gaps at the end.
-            (ExecutorPhase::Drain, None) if self.order.complete => self.consumers.missing_inside(),
+            (LoadGenWorkerPhase::Drain, None) if self.order.complete => {
+                self.consumers.missing_inside()
+            }
             (_, None) => 0,
             (_, Some(_)) => undelivered,
         };
-        if self.phase == ExecutorPhase::Drain && !outstanding && missing == 0 {
+        if self.phase == LoadGenWorkerPhase::Drain && !outstanding && missing == 0 {
             return Ok(true);
         }
         Ok((outstanding || missing > 0) && now > self.progress.1 + self.order.patience)
@@ -475,7 +477,7 @@ impl LoadGenWorker<'_> {
         let control = &self.ties.control;
         let measured = control.from.load(Relaxed)..control.to.load(Relaxed);
         self.start = start;
-        self.phase = ExecutorPhase::Load;
+        self.phase = LoadGenWorkerPhase::Load;
         self.publisher.pace = match self.order.rate {
             0 if self.order.has_backlog => LoadPacingMode::Stopped,
             0 if self.messages > 0 => LoadPacingMode::Backlog(self.messages),
@@ -508,7 +510,7 @@ impl LoadGenWorker<'_> {
     }
 
     fn send_interval(&mut self) -> Result<()> {
-        if self.phase == ExecutorPhase::Fill {
+        if self.phase == LoadGenWorkerPhase::Fill {
             return Ok(());
         }
         let interval = IntervalLatencies {

@@ -30,7 +30,7 @@ use vela_broker::engine::{
     ConnId, Engine, EngineConfig, Now, PerCoreMetadataCache, ServiceAddress, Settings,
     SocketReadMode,
 };
-use vela_broker::engine::{ConnectionOutput as _, CoreEngine as _};
+use vela_broker::engine::{ConnectionOutput as _, PerCoreBrokerEngine as _};
 use vela_broker::store::log::{ShardLog, ShardLogConfig, ShardState};
 use vela_broker::store::wal::{Wal, WalEvent};
 use vela_codec::{Accounting, Cumulation, FrameDecoder, IN_PLACE_MIN, Sizes};
@@ -98,7 +98,7 @@ impl PublishPathDriver {
                 ..ServiceAddress::default()
             },
             log_budget: shard.budget_bytes,
-            rates: Arc::new(vela_broker::runtime::RateTable::default()),
+            rates: Arc::new(vela_broker::runtime::RateLimiterRegistry::default()),
         };
         let shards = vec![(
             0,

@@ -127,16 +127,16 @@ pub fn in_client_task() -> bool {
     DEPTH.get() > 0
 }
 
-struct ClientTaskGuard;
+struct InternalTaskScopeGuard;
 
-impl ClientTaskGuard {
+impl InternalTaskScopeGuard {
     fn enter() -> Self {
         DEPTH.set(DEPTH.get() + 1);
         Self
     }
 }
 
-impl Drop for ClientTaskGuard {
+impl Drop for InternalTaskScopeGuard {
     fn drop(&mut self) {
         DEPTH.set(DEPTH.get().saturating_sub(1));
     }
@@ -145,7 +145,7 @@ impl Drop for ClientTaskGuard {
 /// Runs a closure marked as internal to the client, so that sends made inside it never wait for
 /// memory. See [`in_client_task`].
 pub fn client_task<R>(run: impl FnOnce() -> R) -> R {
-    let _depth = ClientTaskGuard::enter();
+    let _depth = InternalTaskScopeGuard::enter();
     run()
 }
 
@@ -165,7 +165,7 @@ impl<F: Future> Future for AsClientTask<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        let _depth = ClientTaskGuard::enter();
+        let _depth = InternalTaskScopeGuard::enter();
         self.0.as_mut().poll(context)
     }
 }

@@ -253,7 +253,7 @@ pub struct ClientBuilder {
     auth: Option<Arc<dyn AuthProvider>>,
     tls: Option<TlsOptions>,
     seed: Option<u64>,
-    connection: Option<net::ProvidedConnection>,
+    connection: Option<net::UserSuppliedConnection>,
     other_brokers: Option<Arc<dyn net::OtherBrokers>>,
 }
 
@@ -352,7 +352,7 @@ impl ClientBuilder {
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + Send + Unpin + 'static,
     ) -> Self {
-        self.connection = Some(net::ProvidedConnection::new(
+        self.connection = Some(net::UserSuppliedConnection::new(
             Box::new(reader),
             Box::new(writer),
         ));

@@ -109,7 +109,7 @@ pub(crate) struct ClientDriver {
     pub(crate) runtime: Handle,
     pub(crate) auth: Option<Arc<dyn AuthProvider>>,
     pub(crate) tls: Option<Connector>,
-    pub(crate) provided: Option<net::ProvidedConnection>,
+    pub(crate) provided: Option<net::UserSuppliedConnection>,
     pub(crate) connection_timeout: Duration,
     pub(crate) seed: AtomicU64,
     /// The number of transaction coordinators, fetched when the first transaction begins.
@@ -129,7 +129,7 @@ pub(crate) struct ClientDriverParams {
     pub(crate) memory: MemoryLimit,
     pub(crate) auth: Option<Arc<dyn AuthProvider>>,
     pub(crate) tls: Option<Connector>,
-    pub(crate) provided: Option<net::ProvidedConnection>,
+    pub(crate) provided: Option<net::UserSuppliedConnection>,
     pub(crate) connection_timeout: Duration,
     pub(crate) seed: u64,
 }

@@ -46,14 +46,14 @@ pub trait OtherBrokers: Send + Sync {
 }
 
 /// A connection that the application has supplied to the client.
-pub(crate) struct ProvidedConnection {
+pub(crate) struct UserSuppliedConnection {
     stream: Mutex<Option<(BoxedReadHalf, BoxedWriteHalf)>>,
     /// The placeholder URL that stands for the stream supplied by the application, and the
     /// application's provider of streams to all other brokers.
     pub(crate) others: Option<(String, Arc<dyn OtherBrokers>)>,
 }
 
-impl ProvidedConnection {
+impl UserSuppliedConnection {
     pub(crate) fn new(reader: BoxedReadHalf, writer: BoxedWriteHalf) -> Self {
         Self {
             stream: Mutex::new(Some((reader, writer))),

@@ -119,7 +119,7 @@ impl Drop for SingleProducerHandle {
     }
 }
 
-pub(crate) enum ProducerBackend {
+pub(crate) enum SingleOrPartitionedProducer {
     /// A non-partitioned topic, or a scalable topic, for which the client's state machine manages
     /// the per-segment producers itself.
     Single(SingleProducerHandle),
@@ -130,7 +130,7 @@ pub(crate) enum ProducerBackend {
 pub(crate) struct UntypedProducer {
     pub(crate) client: Client,
     pub(crate) topic: TopicName,
-    pub(crate) target: ProducerBackend,
+    pub(crate) target: SingleOrPartitionedProducer,
     /// A semaphore with one permit per message allowed by `max_pending_messages`.
     pub(crate) places: Option<Arc<Semaphore>>,
     pub(crate) limit: usize,
@@ -193,8 +193,10 @@ impl UntypedProducer {
 
     fn queue(&self, message: OutgoingMessage, ticket: PendingSendContext) -> Result<()> {
         match &self.target {
-            ProducerBackend::Single(opened) => opened.send(message, ticket),
-            ProducerBackend::Partitioned(partitioned) => partitioned.send(message, ticket),
+            SingleOrPartitionedProducer::Single(opened) => opened.send(message, ticket),
+            SingleOrPartitionedProducer::Partitioned(partitioned) => {
+                partitioned.send(message, ticket)
+            }
         }
     }
 
@@ -263,15 +265,15 @@ impl UntypedProducer {
 
     async fn flush(&self) -> Result<()> {
         match &self.target {
-            ProducerBackend::Single(opened) => opened.flush().await,
-            ProducerBackend::Partitioned(partitioned) => partitioned.flush().await,
+            SingleOrPartitionedProducer::Single(opened) => opened.flush().await,
+            SingleOrPartitionedProducer::Partitioned(partitioned) => partitioned.flush().await,
         }
     }
 
     async fn close(&self) {
         match &self.target {
-            ProducerBackend::Single(opened) => opened.close().await,
-            ProducerBackend::Partitioned(partitioned) => partitioned.close().await,
+            SingleOrPartitionedProducer::Single(opened) => opened.close().await,
+            SingleOrPartitionedProducer::Partitioned(partitioned) => partitioned.close().await,
         }
     }
 }
@@ -390,8 +392,8 @@ impl<T: 'static> Producer<T> {
             _ => String::new(),
         };
         match &self.core.target {
-            ProducerBackend::Single(opened) => name(opened),
-            ProducerBackend::Partitioned(partitioned) => {
+            SingleOrPartitionedProducer::Single(opened) => name(opened),
+            SingleOrPartitionedProducer::Partitioned(partitioned) => {
                 partitioned.first().as_deref().map(name).unwrap_or_default()
             }
         }
@@ -402,11 +404,11 @@ impl<T: 'static> Producer<T> {
     #[must_use]
     pub fn schema_version(&self) -> Bytes {
         match &self.core.target {
-            ProducerBackend::Single(opened) => match &*opened.state.borrow() {
+            SingleOrPartitionedProducer::Single(opened) => match &*opened.state.borrow() {
                 ProducerState::Open { schema_version, .. } => schema_version.clone(),
                 _ => Bytes::new(),
             },
-            ProducerBackend::Partitioned(_) => Bytes::new(),
+            SingleOrPartitionedProducer::Partitioned(_) => Bytes::new(),
         }
     }
 
@@ -426,8 +428,8 @@ impl<T: 'static> Producer<T> {
             now.max(at_open(opened))
         };
         match &self.core.target {
-            ProducerBackend::Single(opened) => last(opened),
-            ProducerBackend::Partitioned(partitioned) => {
+            SingleOrPartitionedProducer::Single(opened) => last(opened),
+            SingleOrPartitionedProducer::Partitioned(partitioned) => {
                 let all = partitioned.opened();
                 all.iter().map(|opened| last(opened)).max().unwrap_or(-1)
             }
@@ -443,8 +445,8 @@ impl<T: 'static> Producer<T> {
             shared.look(|machine| machine.is_producer_connected(opened.key))
         };
         match &self.core.target {
-            ProducerBackend::Single(opened) => connected(opened),
-            ProducerBackend::Partitioned(partitioned) => {
+            SingleOrPartitionedProducer::Single(opened) => connected(opened),
+            SingleOrPartitionedProducer::Partitioned(partitioned) => {
                 partitioned.opened().iter().all(|opened| connected(opened))
             }
         }
@@ -459,8 +461,8 @@ impl<T: 'static> Producer<T> {
         let refusal =
             |opened: &SingleProducerHandle| shared.look(|machine| machine.last_refusal(opened.key));
         match &self.core.target {
-            ProducerBackend::Single(opened) => refusal(opened),
-            ProducerBackend::Partitioned(partitioned) => partitioned
+            SingleOrPartitionedProducer::Single(opened) => refusal(opened),
+            SingleOrPartitionedProducer::Partitioned(partitioned) => partitioned
                 .opened()
                 .iter()
                 .find_map(|opened| refusal(opened)),
@@ -471,8 +473,8 @@ impl<T: 'static> Producer<T> {
     #[must_use]
     pub fn partitions(&self) -> u32 {
         match &self.core.target {
-            ProducerBackend::Single(_) => 0,
-            ProducerBackend::Partitioned(partitioned) => partitioned.count(),
+            SingleOrPartitionedProducer::Single(_) => 0,
+            SingleOrPartitionedProducer::Partitioned(partitioned) => partitioned.count(),
         }
     }
 

@@ -12,7 +12,9 @@ use crate::client::{Client, nanos};
 use crate::core::{AccessMode, Batching, ProducerConfig};
 use crate::error::{Error, Result};
 use crate::partitioned::PartitionedProducer;
-use crate::producer::{Producer, ProducerBackend, SingleProducerHandle, UntypedProducer};
+use crate::producer::{
+    Producer, SingleOrPartitionedProducer, SingleProducerHandle, UntypedProducer,
+};
 use crate::routing::{HashingScheme, RoutingMode};
 use crate::schema::Schema;
 use crate::topic::TopicName;
@@ -258,9 +260,9 @@ impl<T: 'static> ProducerBuilder<T> {
                     .unwrap_or(-1),
                 ..self.settings.config.clone()
             };
-            ProducerBackend::Single(SingleProducerHandle::new(&self.client, config)?)
+            SingleOrPartitionedProducer::Single(SingleProducerHandle::new(&self.client, config)?)
         } else {
-            ProducerBackend::Partitioned(PartitionedProducer::new(
+            SingleOrPartitionedProducer::Partitioned(PartitionedProducer::new(
                 &self.client,
                 &topic,
                 self.settings.clone(),
@@ -278,8 +280,8 @@ impl<T: 'static> ProducerBuilder<T> {
             block: self.settings.block_if_queue_full,
         });
         match &core.target {
-            ProducerBackend::Single(opened) => opened.ready().await?,
-            ProducerBackend::Partitioned(partitioned) => partitioned.ready().await?,
+            SingleOrPartitionedProducer::Single(opened) => opened.ready().await?,
+            SingleOrPartitionedProducer::Partitioned(partitioned) => partitioned.ready().await?,
         }
         Ok(Producer {
             core,

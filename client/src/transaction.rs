@@ -15,7 +15,7 @@ use crate::core::{Answer, COORDINATOR_TOPIC, ProducerKey, TransactionId, Transac
 use crate::error::{Error, Result};
 use crate::message::{AsMessageId, Outgoing};
 use crate::part::PartitionConsumer;
-use crate::producer::{Producer, ProducerBackend};
+use crate::producer::{Producer, SingleOrPartitionedProducer};
 use crate::send::{PendingSendContext, SendFuture, SendResultPromise, SendResultReceiver};
 
 /// Maximum number of messages in one transactional ACK.
@@ -95,7 +95,7 @@ impl Client {
 
 /// The progress of a transaction's sends and acknowledgments.
 #[derive(Default)]
-struct TransactionProgress {
+struct TransactionPendingOpsState {
     unanswered: usize,
     /// The first error of any send or acknowledgment in the transaction.
     failure: Option<Error>,
@@ -107,7 +107,7 @@ struct TransactionProgress {
 /// counts as a failure.
 pub(crate) struct TransactionOpGuard {
     pub(crate) transaction: TransactionId,
-    progress: watch::Sender<TransactionProgress>,
+    progress: watch::Sender<TransactionPendingOpsState>,
     result: Result<()>,
 }
 
@@ -170,7 +170,7 @@ pub struct Transaction {
     client: Client,
     id: TransactionId,
     deadline: Option<Instant>,
-    progress: watch::Sender<TransactionProgress>,
+    progress: watch::Sender<TransactionPendingOpsState>,
     members: Arc<Mutex<TransactionParticipantSet>>,
 }
 
@@ -216,8 +216,8 @@ impl Transaction {
         let admitted = core.admit(&letter, core.block).await?;
         let partition;
         let (topic, opened) = match &core.target {
-            ProducerBackend::Single(opened) => (core.topic.shared(), opened),
-            ProducerBackend::Partitioned(partitioned) => {
+            SingleOrPartitionedProducer::Single(opened) => (core.topic.shared(), opened),
+            SingleOrPartitionedProducer::Partitioned(partitioned) => {
                 let index = partitioned.route(&letter.message)?;
                 partition = partitioned.producer_of(index)?;
                 // Opening the producer may create the partition, which must exist before it is

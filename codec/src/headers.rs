@@ -27,20 +27,20 @@ pub struct Headers<'a> {
 }
 
 /// The protobuf tags of the filterable fields in `MessageMetadata` or `SingleMessageMetadata`.
-struct MetadataFieldKeys {
+struct MessageMetadataFieldTags {
     properties: u32,
     key: u32,
     event_time: u32,
     sequence_id: u32,
 }
 
-const ENTRY: MetadataFieldKeys = MetadataFieldKeys {
+const ENTRY: MessageMetadataFieldTags = MessageMetadataFieldTags {
     properties: key(4, LEN),
     key: key(6, LEN),
     event_time: key(12, VARINT),
     sequence_id: key(2, VARINT),
 };
-const BATCHED: MetadataFieldKeys = MetadataFieldKeys {
+const BATCHED: MessageMetadataFieldTags = MessageMetadataFieldTags {
     properties: key(1, LEN),
     key: key(2, LEN),
     event_time: key(5, VARINT),
@@ -61,7 +61,7 @@ impl<'a> Headers<'a> {
         self.read(&BATCHED, metadata).map(|()| rest)
     }
 
-    fn read(&mut self, layout: &MetadataFieldKeys, metadata: &'a [u8]) -> Option<()> {
+    fn read(&mut self, layout: &MessageMetadataFieldTags, metadata: &'a [u8]) -> Option<()> {
         self.properties.clear();
         (self.key, self.event_time, self.sequence_id) = (None, 0, 0);
         let mut reader = ProtobufWireReader::new(metadata);

@@ -19,14 +19,14 @@ pub trait Accounting: Send + Sync {
 
 /// The memory of one receive buffer ([`Root`]). Its `Drop` is the only place that reports the
 /// memory as freed.
-struct AccountedAllocation {
+struct ReceiveBufferAllocation {
     /// The buffer, whose whole capacity counts as memory in use. The bytes beyond its length have
     /// not been touched yet.
     data: Vec<u8>,
     accounting: Option<Arc<dyn Accounting>>,
 }
 
-impl Drop for AccountedAllocation {
+impl Drop for ReceiveBufferAllocation {
     fn drop(&mut self) {
         if let Some(accounting) = &self.accounting {
             accounting.released(self.data.capacity());
@@ -35,9 +35,9 @@ impl Drop for AccountedAllocation {
 }
 
 /// The owner of a [`Bytes`] value, which keeps the allocation alive for all its slices.
-struct AllocationSliceOwner(Arc<AccountedAllocation>);
+struct ReceiveBufferBytesOwner(Arc<ReceiveBufferAllocation>);
 
-impl AsRef<[u8]> for AllocationSliceOwner {
+impl AsRef<[u8]> for ReceiveBufferBytesOwner {
     fn as_ref(&self) -> &[u8] {
         &self.0.data
     }
@@ -49,7 +49,7 @@ impl AsRef<[u8]> for AllocationSliceOwner {
 /// The whole *capacity* is accounted, not only the filled part, because that is the memory in use.
 /// It is added on allocation, and subtracted when the `Root` and its last slice have been dropped.
 pub struct Root {
-    memory: Arc<AccountedAllocation>,
+    memory: Arc<ReceiveBufferAllocation>,
 }
 
 impl Root {
@@ -70,7 +70,7 @@ impl Root {
             accounting.allocated(data.capacity());
         }
         Self {
-            memory: Arc::new(AccountedAllocation { data, accounting }),
+            memory: Arc::new(ReceiveBufferAllocation { data, accounting }),
         }
     }
 
@@ -109,7 +109,7 @@ impl Root {
     /// one small allocation, and slicing the result costs none.
     #[must_use]
     pub fn slice(&self, len: usize) -> Bytes {
-        let mut bytes = Bytes::from_owner(AllocationSliceOwner(Arc::clone(&self.memory)));
+        let mut bytes = Bytes::from_owner(ReceiveBufferBytesOwner(Arc::clone(&self.memory)));
         bytes.truncate(len);
         bytes
     }

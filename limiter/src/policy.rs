@@ -228,14 +228,14 @@ pub struct Transitions {
 }
 
 #[derive(Debug)]
-struct LimiterTransitionCounters {
+struct ThrottleStateChangeCounters {
     throttled: AtomicU64,
     cleared: AtomicU64,
     activated: AtomicU64,
     stood_down: AtomicU64,
 }
 
-impl LimiterTransitionCounters {
+impl ThrottleStateChangeCounters {
     fn new() -> Self {
         Self {
             throttled: AtomicU64::new(0),
@@ -272,7 +272,7 @@ pub struct MemoryLimiter {
     memory: Arc<BufferMemory>,
     word: AtomicU64,
     listeners: LimiterListenerList,
-    counts: LimiterTransitionCounters,
+    counts: ThrottleStateChangeCounters,
 }
 
 impl MemoryLimiter {
@@ -293,7 +293,7 @@ impl MemoryLimiter {
             word: AtomicU64::new(state.pack()),
             memory,
             listeners: LimiterListenerList::new(),
-            counts: LimiterTransitionCounters::new(),
+            counts: ThrottleStateChangeCounters::new(),
         }
     }
 

@@ -28,15 +28,15 @@ fn conduct(ordered: bool) -> LoadGenConsumerSettings {
     }
 }
 
-fn consumer(topic: u32, subscription: u32) -> AssignedConsumer {
-    AssignedConsumer {
+fn consumer(topic: u32, subscription: u32) -> LoadGenConsumerSpec {
+    LoadGenConsumerSpec {
         link: 0,
         topic,
         subscription,
     }
 }
 
-fn consumers(ordered: bool, parts: &[AssignedConsumer]) -> LoadGenConsumerSet {
+fn consumers(ordered: bool, parts: &[LoadGenConsumerSpec]) -> LoadGenConsumerSet {
     let mut all = LoadGenConsumerSet::new(parts, conduct(ordered)).unwrap();
     all.latencies.measured = 1000..1001;
     all

@@ -22,7 +22,7 @@ const HEAD: usize = 16;
 
 /// The data needed to send an entry's receipt once the entry is on disk.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct BaselinePendingReceipt {
+pub(super) struct BaselineBrokerPendingReceipt {
     pub(super) connection: usize,
     pub(super) producer_id: u64,
     pub(super) sequence_id: u64,
@@ -32,20 +32,20 @@ pub(super) struct BaselinePendingReceipt {
 
 /// Entries that are written to the baseline broker's log file in one write.
 #[derive(Debug, Default)]
-pub(super) struct BaselineLogBlock {
+pub(super) struct BaselineBrokerWalBlock {
     /// Zero-initialized buffer, over-allocated so that the data can start at a multiple of
     /// [`ALIGN`].
     bytes: Vec<u8>,
     start: usize,
     used: usize,
-    records: Vec<(BaselinePendingReceipt, usize, usize)>,
+    records: Vec<(BaselineBrokerPendingReceipt, usize, usize)>,
     /// Offset of the block in the log file.
     pub(super) offset: u64,
     /// Sequence number of the block among the writes to the log file.
     pub(super) number: u64,
 }
 
-impl BaselineLogBlock {
+impl BaselineBrokerWalBlock {
     fn append(&mut self, connection: usize, kind: u8, bytes: &[u8]) -> usize {
         let need = self.used + HEAD + bytes.len();
         if self.bytes.len() < self.start + need.next_multiple_of(ALIGN) {
@@ -86,7 +86,7 @@ impl BaselineLogBlock {
     }
 
     /// Returns the block's entries in arrival order.
-    pub(super) fn entries(&self) -> impl Iterator<Item = (&BaselinePendingReceipt, &[u8])> {
+    pub(super) fn entries(&self) -> impl Iterator<Item = (&BaselineBrokerPendingReceipt, &[u8])> {
         self.records
             .iter()
             .map(|(record, at, len)| (record, self.bytes.get(*at..at + len).unwrap_or_default()))
@@ -100,21 +100,21 @@ const CROWDED: usize = 64;
 /// written.
 const DEPTH: usize = 2;
 
-pub(super) struct BaselineLog {
+pub(super) struct BaselineBrokerWal {
     pub(super) file: Rc<File>,
     at: u64,
     number: u64,
-    open: BaselineLogBlock,
+    open: BaselineBrokerWalBlock,
     /// Full log blocks that have not yet been submitted for writing.
-    full: VecDeque<BaselineLogBlock>,
+    full: VecDeque<BaselineBrokerWalBlock>,
     /// One slot per log block submitted for writing, in log order, which becomes `Some` when the
     /// block is on disk. The first slot is block number `first`.
-    flying: VecDeque<Option<BaselineLogBlock>>,
+    flying: VecDeque<Option<BaselineBrokerWalBlock>>,
     first: u64,
-    spare: Vec<BaselineLogBlock>,
+    spare: Vec<BaselineBrokerWalBlock>,
 }
 
-impl BaselineLog {
+impl BaselineBrokerWal {
     /// Creates an unnamed log file and fills it with zeros, so that later writes change no file
     /// metadata.
     pub(super) fn create(directory: &Path) -> Result<Self> {
@@ -140,7 +140,7 @@ impl BaselineLog {
             file: Rc::new(file),
             at: 0,
             number: 0,
-            open: BaselineLogBlock::default(),
+            open: BaselineBrokerWalBlock::default(),
             full: VecDeque::new(),
             flying: VecDeque::new(),
             first: 0,
@@ -149,7 +149,7 @@ impl BaselineLog {
     }
 
     /// Appends an entry, whose receipt is sent once it is on disk.
-    pub(super) fn publish(&mut self, record: BaselinePendingReceipt, entry: &[u8]) {
+    pub(super) fn publish(&mut self, record: BaselineBrokerPendingReceipt, entry: &[u8]) {
         let at = self.open.append(record.connection, 0, entry);
         self.open.records.push((record, at, entry.len()));
         self.seal_if_full();
@@ -175,7 +175,7 @@ impl BaselineLog {
 
     /// Returns the next log block to write, unless too many writes are in flight. Called at the end
     /// of an event loop iteration.
-    pub(super) fn next(&mut self) -> Option<BaselineLogBlock> {
+    pub(super) fn next(&mut self) -> Option<BaselineBrokerWalBlock> {
         if self.flying.len() >= DEPTH {
             return None;
         }
@@ -201,7 +201,7 @@ impl BaselineLog {
     }
 
     /// Records that a block is on disk.
-    pub(super) fn written(&mut self, block: BaselineLogBlock) {
+    pub(super) fn written(&mut self, block: BaselineBrokerWalBlock) {
         let index = (block.number - self.first) as usize;
         if let Some(place) = self.flying.get_mut(index) {
             *place = Some(block);
@@ -209,7 +209,7 @@ impl BaselineLog {
     }
 
     /// Removes and returns the oldest log block submitted for writing, if it is on disk.
-    pub(super) fn durable(&mut self) -> Option<BaselineLogBlock> {
+    pub(super) fn durable(&mut self) -> Option<BaselineBrokerWalBlock> {
         let block = self.flying.front_mut()?.take()?;
         self.flying.pop_front();
         self.first += 1;
@@ -217,7 +217,7 @@ impl BaselineLog {
     }
 
     /// Recycles a block's buffer for new entries.
-    pub(super) fn reuse(&mut self, mut block: BaselineLogBlock) {
+    pub(super) fn reuse(&mut self, mut block: BaselineBrokerWalBlock) {
         // The buffer is not cleared. Stale bytes are harmless, because the entry lengths determine
         // where the last entry ends.
         block.used = 0;
@@ -231,8 +231,8 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
     use super::*;
 
-    fn record(sequence_id: u64) -> BaselinePendingReceipt {
-        BaselinePendingReceipt {
+    fn record(sequence_id: u64) -> BaselineBrokerPendingReceipt {
+        BaselineBrokerPendingReceipt {
             connection: 1,
             producer_id: 2,
             sequence_id,
@@ -241,13 +241,13 @@ mod tests {
         }
     }
 
-    fn sequences(block: &BaselineLogBlock) -> Vec<u64> {
+    fn sequences(block: &BaselineBrokerWalBlock) -> Vec<u64> {
         block.entries().map(|(it, _)| it.sequence_id).collect()
     }
 
     #[test]
     fn blocks_are_answered_in_the_order_of_the_log() {
-        let mut log = BaselineLog::over(tempfile::tempfile().unwrap());
+        let mut log = BaselineBrokerWal::over(tempfile::tempfile().unwrap());
         let mut blocks = Vec::new();
         for sequence in 0..3 {
             log.publish(record(sequence), &[7; 5000]);
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn acknowledgments_alone_are_not_written_until_there_are_many() {
-        let mut log = BaselineLog::over(tempfile::tempfile().unwrap());
+        let mut log = BaselineBrokerWal::over(tempfile::tempfile().unwrap());
         log.acknowledge(1, &[1; 100]);
         assert!(log.next().is_none());
         log.acknowledge(1, &[1; BLOCK]);
@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn a_block_is_whole_pages_and_keeps_what_it_holds_when_it_grows() {
-        let mut block = BaselineLogBlock::default();
+        let mut block = BaselineBrokerWalBlock::default();
         for (n, len) in [(1, 100), (2, 3 * BLOCK), (3, 1)] {
             let at = block.append(1, 0, &vec![n; len]);
             block.records.push((record(n.into()), at, len));

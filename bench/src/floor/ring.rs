@@ -19,7 +19,7 @@ use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags};
 use slab::Slab;
 
-use crate::floor::log::BaselineLogBlock;
+use crate::floor::log::BaselineBrokerWalBlock;
 use crate::wire::FrameInputBuffer;
 
 /// Size of the submission queue. More requests are submitted in several batches.
@@ -44,7 +44,7 @@ pub(super) enum UringRequest {
     /// Writes a block to the log. The block is durable when the request completes.
     Write {
         file: Rc<File>,
-        block: BaselineLogBlock,
+        block: BaselineBrokerWalBlock,
     },
 }
 
@@ -59,13 +59,13 @@ pub(super) struct UringCompletion {
     pub(super) accepted: Option<TcpStream>,
 }
 
-pub(super) struct BaselineIoUring {
+pub(super) struct BaselineBrokerIoUring {
     ring: IoUring,
     /// In-flight requests, keyed by their io_uring `user_data`.
     flying: Slab<(usize, UringRequest)>,
 }
 
-impl BaselineIoUring {
+impl BaselineBrokerIoUring {
     pub(super) fn new() -> io::Result<Self> {
         let mut builder = IoUring::builder();
         builder.setup_cqsize(16 * ENTRIES);
@@ -86,7 +86,7 @@ impl BaselineIoUring {
     }
 
     /// Queues an io_uring request, whose completion will carry `id`. The next
-    /// [`BaselineIoUring::enter`] submits it.
+    /// [`BaselineBrokerIoUring::enter`] submits it.
     pub(super) fn push(&mut self, id: usize, request: UringRequest) -> io::Result<()> {
         if self.ring.submission().is_full() {
             self.enter(0, Duration::ZERO)?;
@@ -192,7 +192,7 @@ impl BaselineIoUring {
     }
 }
 
-impl Drop for BaselineIoUring {
+impl Drop for BaselineBrokerIoUring {
     fn drop(&mut self) {
         // The kernel may write to these buffers after the ring's descriptor is closed.
         std::mem::forget(std::mem::take(&mut self.flying));

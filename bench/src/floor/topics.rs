@@ -12,7 +12,7 @@ use vela_proto::base_command::Type;
 
 use crate::answers;
 use crate::error::{BenchErrorContext as _, Result, fail};
-use crate::floor::log::BaselinePendingReceipt;
+use crate::floor::log::BaselineBrokerPendingReceipt;
 use crate::wire::RawFrame;
 
 /// Maximum total bytes queued for consumers without permits. Exceeding it is an error, because this
@@ -60,7 +60,7 @@ impl ConnectionOutputBuffers {
 }
 
 #[derive(Debug)]
-struct BaselineConsumer {
+struct BaselineBrokerConsumerState {
     connection: usize,
     id: u64,
     permits: i64,
@@ -69,29 +69,29 @@ struct BaselineConsumer {
 }
 
 #[derive(Debug)]
-struct BaselineSubscription {
+struct BaselineBrokerSubscriptionState {
     name: String,
-    consumers: Vec<BaselineConsumer>,
+    consumers: Vec<BaselineBrokerConsumerState>,
 }
 
 #[derive(Debug, Default)]
-struct BaselineTopic {
+struct BaselineBrokerTopicState {
     entries: u64,
-    subscriptions: Vec<BaselineSubscription>,
+    subscriptions: Vec<BaselineBrokerSubscriptionState>,
 }
 
 /// The work that remains for the event loop after the baseline broker has handled a frame.
-pub(super) enum BaselineFrameAction<'a> {
+pub(super) enum BaselineBrokerFrameAction<'a> {
     Done,
-    /// An entry to pass to [`BaselineTopicRegistry::publish`] once it is durable.
-    Publish(BaselinePendingReceipt, &'a [u8]),
+    /// An entry to pass to [`BaselineBrokerTopicRegistry::publish`] once it is durable.
+    Publish(BaselineBrokerPendingReceipt, &'a [u8]),
     Acknowledge(&'a [u8]),
 }
 
-pub(super) struct BaselineTopicRegistry {
+pub(super) struct BaselineBrokerTopicRegistry {
     url: String,
     names: FxHashMap<String, usize>,
-    topics: Vec<BaselineTopic>,
+    topics: Vec<BaselineBrokerTopicState>,
     /// The topic index of each producer, keyed by connection and producer id.
     producers: FxHashMap<(usize, u64), usize>,
     /// The topic and subscription indexes of each consumer, keyed by connection and consumer id.
@@ -100,7 +100,7 @@ pub(super) struct BaselineTopicRegistry {
     pub(super) outputs: ConnectionOutputBuffers,
 }
 
-impl BaselineTopicRegistry {
+impl BaselineBrokerTopicRegistry {
     pub(super) fn new(url: &str) -> Self {
         Self {
             url: url.to_owned(),
@@ -121,35 +121,39 @@ impl BaselineTopicRegistry {
         &mut self,
         connection: usize,
         frame: RawFrame<'a>,
-    ) -> Result<BaselineFrameAction<'a>> {
+    ) -> Result<BaselineBrokerFrameAction<'a>> {
         let damaged = || "a damaged command".into();
         match hot::command_type(frame.command).context(damaged)? {
             Type::Send => {
                 let send = SendView::parse(frame.command).context(damaged)?;
-                let record = BaselinePendingReceipt {
+                let record = BaselineBrokerPendingReceipt {
                     connection,
                     producer_id: send.producer_id,
                     sequence_id: send.sequence_id,
                     highest_sequence_id: send.highest_sequence_id.unwrap_or(u64::MAX),
                     messages: u32::try_from(send.num_messages).unwrap_or(1),
                 };
-                return Ok(BaselineFrameAction::Publish(record, frame.rest));
+                return Ok(BaselineBrokerFrameAction::Publish(record, frame.rest));
             }
-            Type::Ack => return Ok(BaselineFrameAction::Acknowledge(frame.command)),
+            Type::Ack => return Ok(BaselineBrokerFrameAction::Acknowledge(frame.command)),
             Type::Flow => {
                 let flow = FlowView::parse(frame.command).context(damaged)?;
                 self.flow(connection, flow);
             }
             _ => self.command(connection, frame.command)?,
         }
-        Ok(BaselineFrameAction::Done)
+        Ok(BaselineBrokerFrameAction::Done)
     }
 
     /// Sends the receipt for an entry, and delivers the entry to each subscription of its topic.
     ///
     /// # Errors
     /// If too many bytes are queued for consumers.
-    pub(super) fn publish(&mut self, record: &BaselinePendingReceipt, entry: &[u8]) -> Result<()> {
+    pub(super) fn publish(
+        &mut self,
+        record: &BaselineBrokerPendingReceipt,
+        entry: &[u8],
+    ) -> Result<()> {
         let producer = (record.connection, record.producer_id);
         let Some(&number) = self.producers.get(&producer) else {
             return Ok(());
@@ -257,7 +261,7 @@ impl BaselineTopicRegistry {
         }
         let request = if let Some(subscribe) = &command.subscribe {
             let number = self.topic(&subscribe.topic);
-            let consumer = BaselineConsumer {
+            let consumer = BaselineBrokerConsumerState {
                 connection,
                 id: subscribe.consumer_id,
                 permits: 0,
@@ -292,13 +296,18 @@ impl BaselineTopicRegistry {
         if let Some(&number) = self.names.get(name) {
             return number;
         }
-        self.topics.push(BaselineTopic::default());
+        self.topics.push(BaselineBrokerTopicState::default());
         let number = self.topics.len() - 1;
         self.names.insert(name.to_owned(), number);
         number
     }
 
-    fn subscribe(&mut self, topic: usize, name: &str, consumer: BaselineConsumer) -> usize {
+    fn subscribe(
+        &mut self,
+        topic: usize,
+        name: &str,
+        consumer: BaselineBrokerConsumerState,
+    ) -> usize {
         let Some(topic) = self.topics.get_mut(topic) else {
             return 0;
         };
@@ -307,7 +316,7 @@ impl BaselineTopicRegistry {
             .iter_mut()
             .position(|it| it.name == name);
         let number = known.unwrap_or_else(|| {
-            topic.subscriptions.push(BaselineSubscription {
+            topic.subscriptions.push(BaselineBrokerSubscriptionState {
                 name: name.to_owned(),
                 consumers: Vec::new(),
             });
@@ -344,7 +353,7 @@ impl BaselineTopicRegistry {
     }
 }
 
-impl BaselineConsumer {
+impl BaselineBrokerConsumerState {
     fn deliver(
         &mut self,
         outputs: &mut ConnectionOutputBuffers,

@@ -9,9 +9,9 @@ use bytes::{Buf as _, BytesMut};
 use rustix::io::Errno;
 
 use crate::error::{BenchError, BenchErrorContext as _, Result, fail};
-use crate::floor::log::BaselineLog;
-use crate::floor::ring::{BaselineIoUring, UringRequest};
-use crate::floor::topics::{BaselineFrameAction, BaselineTopicRegistry};
+use crate::floor::log::BaselineBrokerWal;
+use crate::floor::ring::{BaselineBrokerIoUring, UringRequest};
+use crate::floor::topics::{BaselineBrokerFrameAction, BaselineBrokerTopicRegistry};
 use crate::measure::monotonic_ns;
 use crate::wire::{FrameInputBuffer, READ_SIZE};
 
@@ -26,7 +26,7 @@ const LONG: Duration = Duration::from_secs(3600);
 /// The id of io_uring requests that belong to no connection (accepts and log writes).
 const OURS: usize = usize::MAX;
 
-struct BaselineConnection {
+struct BaselineBrokerConnectionState {
     socket: Rc<TcpStream>,
     /// The bytes to send. Empty while an in-flight send request owns the buffer.
     output: BytesMut,
@@ -34,37 +34,37 @@ struct BaselineConnection {
     quiet: u32,
 }
 
-pub(super) struct BaselineEventLoop {
-    ring: BaselineIoUring,
-    topics: BaselineTopicRegistry,
-    log: Option<BaselineLog>,
-    links: Vec<Option<BaselineConnection>>,
+pub(super) struct BaselineBrokerEventLoop {
+    ring: BaselineBrokerIoUring,
+    topics: BaselineBrokerTopicRegistry,
+    log: Option<BaselineBrokerWal>,
+    links: Vec<Option<BaselineBrokerConnectionState>>,
     /// Connections without an in-flight receive request, with their input buffers.
     resting: Vec<(usize, FrameInputBuffer)>,
     /// The interval at which connections are polled; zero means that every event wakes the loop.
     tick: Duration,
     /// Number of queued socket sends. They complete immediately, so the next
-    /// [`BaselineIoUring::enter`] must wait for one more completion than this in order to sleep.
+    /// [`BaselineBrokerIoUring::enter`] must wait for one more completion than this in order to sleep.
     sends: usize,
     /// Bytes read from all sockets in the current polling interval.
     read: usize,
 }
 
-impl BaselineEventLoop {
+impl BaselineBrokerEventLoop {
     pub(super) fn new(
         listener: TcpListener,
         url: &str,
-        log: Option<BaselineLog>,
+        log: Option<BaselineBrokerWal>,
         tick: Duration,
     ) -> Result<Self> {
-        let mut ring = BaselineIoUring::new().context(|| {
+        let mut ring = BaselineBrokerIoUring::new().context(|| {
             "cannot make an io_uring (this machine or container may forbid it)".into()
         })?;
         ring.push(OURS, UringRequest::Accept(Rc::new(listener)))
             .context(|| "cannot accept connections".into())?;
         Ok(Self {
             ring,
-            topics: BaselineTopicRegistry::new(url),
+            topics: BaselineBrokerTopicRegistry::new(url),
             log,
             links: Vec::new(),
             resting: Vec::new(),
@@ -132,7 +132,7 @@ impl BaselineEventLoop {
     /// Queues a receive request for each connection that has none and whose number of consecutive
     /// polls without data satisfies `which`.
     fn receive(&mut self, which: impl Fn(u32) -> bool, wait: bool) -> Result<()> {
-        if self.log.as_ref().is_some_and(BaselineLog::is_crowded) {
+        if self.log.as_ref().is_some_and(BaselineBrokerWal::is_crowded) {
             return Ok(());
         }
         let resting = std::mem::take(&mut self.resting);
@@ -193,7 +193,7 @@ impl BaselineEventLoop {
             .set_nodelay(true)
             .context(|| "cannot set up a connection".into())?;
         let id = self.topics.outputs.open();
-        self.links.push(Some(BaselineConnection {
+        self.links.push(Some(BaselineBrokerConnectionState {
             socket: Rc::new(socket),
             output: BytesMut::new(),
             sending: false,
@@ -231,16 +231,17 @@ impl BaselineEventLoop {
     fn frames(&mut self, id: usize, input: &mut FrameInputBuffer) -> Result<()> {
         while let Some(frame) = input.next()? {
             match (self.topics.frame(id, frame)?, &mut self.log) {
-                (BaselineFrameAction::Publish(record, entry), Some(log)) => {
+                (BaselineBrokerFrameAction::Publish(record, entry), Some(log)) => {
                     log.publish(record, entry)
                 }
-                (BaselineFrameAction::Publish(record, entry), None) => {
+                (BaselineBrokerFrameAction::Publish(record, entry), None) => {
                     self.topics.publish(&record, entry)?
                 }
-                (BaselineFrameAction::Acknowledge(command), Some(log)) => {
+                (BaselineBrokerFrameAction::Acknowledge(command), Some(log)) => {
                     log.acknowledge(id, command)
                 }
-                (BaselineFrameAction::Acknowledge(_), None) | (BaselineFrameAction::Done, _) => {}
+                (BaselineBrokerFrameAction::Acknowledge(_), None)
+                | (BaselineBrokerFrameAction::Done, _) => {}
             }
         }
         Ok(())

@@ -26,10 +26,10 @@ use crate::measure::monotonic_ns;
 use crate::wire::RawFrame;
 
 /// The broker connections of one executor thread. Connections must be added inside the executor.
-pub(crate) type LoadGenConnectionSet = ConnectionSet<ExecutorReadiness>;
+pub(crate) type LoadGenConnectionSet = ConnectionSet<GlommioSocketReadiness>;
 
 /// Tracks which connections are hot, and lets glommio watch the cold ones.
-pub(crate) struct ExecutorReadiness {
+pub(crate) struct GlommioSocketReadiness {
     hot: Vec<usize>,
     /// Scratch list of the connections to read, reused by each event loop iteration.
     turn: Vec<usize>,
@@ -38,7 +38,7 @@ pub(crate) struct ExecutorReadiness {
     woken: Arc<IoReadyConnectionQueue>,
 }
 
-pub(crate) struct ExecutorRegistration {
+pub(crate) struct GlommioSocketRegistration {
     /// A duplicate of the socket, used to wait for readiness.
     stream: glommio::net::TcpStream,
     hot: bool,
@@ -47,13 +47,17 @@ pub(crate) struct ExecutorRegistration {
     waker: Waker,
 }
 
-impl SocketReadiness for ExecutorReadiness {
-    type Registration = ExecutorRegistration;
+impl SocketReadiness for GlommioSocketReadiness {
+    type Registration = GlommioSocketRegistration;
 
-    fn register(&mut self, index: usize, socket: &TcpStream) -> io::Result<ExecutorRegistration> {
+    fn register(
+        &mut self,
+        index: usize,
+        socket: &TcpStream,
+    ) -> io::Result<GlommioSocketRegistration> {
         let stream = socket2::Socket::from(socket.try_clone()?);
         self.hot.push(index);
-        Ok(ExecutorRegistration {
+        Ok(GlommioSocketRegistration {
             stream: stream.into(),
             hot: true,
             empty: 0,
@@ -66,7 +70,7 @@ impl SocketReadiness for ExecutorReadiness {
 
     fn poll_read(
         &self,
-        registration: &mut ExecutorRegistration,
+        registration: &mut GlommioSocketRegistration,
         space: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         if registration.empty < self.patience {
@@ -81,7 +85,7 @@ impl SocketReadiness for ExecutorReadiness {
 
     fn poll_write(
         &self,
-        registration: &mut ExecutorRegistration,
+        registration: &mut GlommioSocketRegistration,
         _socket: &TcpStream,
         output: &[u8],
     ) -> Poll<io::Result<usize>> {
@@ -160,7 +164,7 @@ pub(crate) struct ConnectionPollResult {
 
 impl LoadGenConnectionSet {
     pub(crate) fn new(woken: Arc<IoReadyConnectionQueue>) -> Self {
-        Self::with_readiness(ExecutorReadiness {
+        Self::with_readiness(GlommioSocketReadiness {
             hot: Vec::new(),
             turn: Vec::new(),
             patience: 0,

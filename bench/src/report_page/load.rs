@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::html::grouped;
-use super::model::{HtmlReportData, ReportedRun, TimeSeriesSample};
+use super::model::{HtmlReportBenchRun, HtmlReportData, TimeSeriesSample};
 use crate::error::{BenchErrorContext as _, Result, fail};
 
 /// The supported schema version of result files.
@@ -31,22 +31,22 @@ struct ParsedResultFile {
     valid: bool,
     interrupted: bool,
     faults: Vec<String>,
-    publish: StoredThroughputStats,
-    delivery: Option<StoredThroughputStats>,
-    broker: StoredBrokerUsage,
-    own: StoredLoadGeneratorUsage,
+    publish: ResultFileThroughputStats,
+    delivery: Option<ResultFileThroughputStats>,
+    broker: ResultFileBrokerUsage,
+    own: ResultFileLoadGeneratorUsage,
     #[serde(default)]
-    series: Vec<StoredPerSecondSample>,
+    series: Vec<ResultFilePerSecondSample>,
 }
 
 #[derive(Debug, Deserialize)]
-struct StoredThroughputStats {
+struct ResultFileThroughputStats {
     messages_per_second: f64,
-    latency_us: Option<StoredLatencyStats>,
+    latency_us: Option<ResultFileLatencyStats>,
 }
 
 #[derive(Debug, Deserialize)]
-struct StoredLatencyStats {
+struct ResultFileLatencyStats {
     p50: f64,
     p75: f64,
     p90: f64,
@@ -57,7 +57,7 @@ struct StoredLatencyStats {
     count: f64,
 }
 
-impl StoredLatencyStats {
+impl ResultFileLatencyStats {
     /// Returns (percentile, milliseconds) points. The maximum latency is plotted at the percentile
     /// of the slowest message.
     fn curve(&self) -> Vec<(f64, f64)> {
@@ -80,29 +80,29 @@ impl StoredLatencyStats {
 }
 
 #[derive(Debug, Deserialize)]
-struct StoredBrokerUsage {
+struct ResultFileBrokerUsage {
     cpu_seconds_per_million: Option<f64>,
-    rss: Option<StoredPeakValue>,
-    throttled: Option<StoredThrottleStats>,
+    rss: Option<ResultFilePeakValue>,
+    throttled: Option<ResultFileThrottleStats>,
 }
 
 #[derive(Debug, Deserialize)]
-struct StoredPeakValue {
+struct ResultFilePeakValue {
     max: Option<f64>,
 }
 
 #[derive(Debug, Deserialize)]
-struct StoredThrottleStats {
+struct ResultFileThrottleStats {
     nonzero: Option<f64>,
 }
 
 #[derive(Debug, Deserialize)]
-struct StoredLoadGeneratorUsage {
+struct ResultFileLoadGeneratorUsage {
     cpu_seconds_per_million: Option<f64>,
 }
 
 #[derive(Debug, Deserialize)]
-struct StoredPerSecondSample {
+struct ResultFilePerSecondSample {
     t: f64,
     published_per_second: Option<f64>,
     delivered_per_second: Option<f64>,
@@ -139,13 +139,14 @@ impl ParsedResultFile {
             .filter(|rate| *rate > 0.0)
     }
 
-    fn run(&self, variant: String, path: &Path) -> ReportedRun {
+    fn run(&self, variant: String, path: &Path) -> HtmlReportBenchRun {
         let publish = self.publish.latency_us.as_ref();
         let delivery = self
             .delivery
             .as_ref()
             .and_then(|side| side.latency_us.as_ref());
-        let ms = |latency: Option<&StoredLatencyStats>, pick: fn(&StoredLatencyStats) -> f64| {
+        let ms = |latency: Option<&ResultFileLatencyStats>,
+                  pick: fn(&ResultFileLatencyStats) -> f64| {
             latency.map(|l| pick(l) / 1000.0)
         };
         let figures = [
@@ -163,12 +164,15 @@ impl ParsedResultFile {
                 self.broker.throttled.as_ref().and_then(|t| t.nonzero),
             ),
         ];
-        let curve = |side: &str, latency: Option<&StoredLatencyStats>| {
+        let curve = |side: &str, latency: Option<&ResultFileLatencyStats>| {
             let log = path.with_extension(format!("{side}.hlog"));
-            super::hlog::curve(&log)
-                .unwrap_or_else(|| latency.map(StoredLatencyStats::curve).unwrap_or_default())
+            super::hlog::curve(&log).unwrap_or_else(|| {
+                latency
+                    .map(ResultFileLatencyStats::curve)
+                    .unwrap_or_default()
+            })
         };
-        ReportedRun {
+        HtmlReportBenchRun {
             variant,
             rate: self.rate(),
             figures: figures
@@ -180,7 +184,7 @@ impl ParsedResultFile {
             samples: self
                 .series
                 .iter()
-                .map(StoredPerSecondSample::sample)
+                .map(ResultFilePerSecondSample::sample)
                 .collect(),
             warmup: self.settings.get("warmup").and_then(Value::as_f64),
             saturated: String::new(),
@@ -188,7 +192,7 @@ impl ParsedResultFile {
     }
 }
 
-impl StoredPerSecondSample {
+impl ResultFilePerSecondSample {
     fn sample(&self) -> TimeSeriesSample {
         TimeSeriesSample {
             time: self.t,

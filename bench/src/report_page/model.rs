@@ -8,7 +8,7 @@ pub(crate) struct HtmlReportData {
     pub(crate) title: String,
     /// Labelled facts about the runs, such as their date, machine and program version.
     pub(crate) facts: Vec<(String, String)>,
-    pub(crate) runs: Vec<ReportedRun>,
+    pub(crate) runs: Vec<HtmlReportBenchRun>,
     /// The name of each benchmark run that the report leaves out, and the reason.
     pub(crate) excluded: Vec<(String, String)>,
     /// Notes that the reader needs to interpret the figures.
@@ -18,7 +18,7 @@ pub(crate) struct HtmlReportData {
 
 /// One valid benchmark run.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ReportedRun {
+pub(crate) struct HtmlReportBenchRun {
     pub(crate) variant: String,
     /// The offered rate in messages per second. `None` means as fast as the limit on outstanding
     /// sends allows.
@@ -36,7 +36,7 @@ pub(crate) struct ReportedRun {
     pub(crate) saturated: String,
 }
 
-impl ReportedRun {
+impl HtmlReportBenchRun {
     pub(crate) fn figure(&self, name: &str) -> Option<f64> {
         self.figures
             .iter()
@@ -125,7 +125,7 @@ impl HtmlReportData {
         &self,
         variant: &str,
         rate: Option<f64>,
-    ) -> impl Iterator<Item = &ReportedRun> {
+    ) -> impl Iterator<Item = &HtmlReportBenchRun> {
         self.runs
             .iter()
             .filter(move |run| run.variant == variant && run.rate == rate)
@@ -170,9 +170,9 @@ mod tests {
 
     #[test]
     fn rates_ascend_with_the_unbounded_one_last() {
-        let run = |rate| ReportedRun {
+        let run = |rate| HtmlReportBenchRun {
             rate,
-            ..ReportedRun::default()
+            ..HtmlReportBenchRun::default()
         };
         let report = HtmlReportData {
             runs: vec![run(None), run(Some(2.0)), run(Some(1.0)), run(Some(2.0))],

@@ -2,7 +2,7 @@
 
 use super::html::{escape, grouped, table};
 use super::model::{
-    FIGURES, HtmlReportData, MedianMinMaxStats, ReportedRun, TimeSeriesSample, latency_at,
+    FIGURES, HtmlReportBenchRun, HtmlReportData, MedianMinMaxStats, TimeSeriesSample, latency_at,
 };
 use super::svg::{AxisScale, PlotLine, PlotShadedArea, SvgPlot, number};
 
@@ -40,7 +40,7 @@ const MEASURES: [TimeSeriesSpec; 5] = [
 ];
 
 /// A function that selects a run's publish or delivery latency curve.
-type LatencyCurveSelector = fn(&ReportedRun) -> &[(f64, f64)];
+type LatencyCurveSelector = fn(&HtmlReportBenchRun) -> &[(f64, f64)];
 
 /// Renders the complete HTML page.
 pub(crate) fn page(report: &HtmlReportData) -> String {

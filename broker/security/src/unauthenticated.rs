@@ -22,7 +22,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(TIMEOUT_SECONDS);
 
 /// The metrics of unauthenticated connections.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct UnauthenticatedCounts {
+pub struct UnauthenticatedConnStats {
     /// Current number of unauthenticated connections.
     pub open: u64,
     /// Number of connections closed to make room for newer connections, since startup.
@@ -49,7 +49,7 @@ struct UnauthenticatedConnState {
     /// Number of connections that were told to close, to make room or after a timeout, but have not
     /// closed yet.
     closing: usize,
-    counts: UnauthenticatedCounts,
+    counts: UnauthenticatedConnStats,
 }
 
 /// The registry of unauthenticated connections. A connection accesses the registry only when it
@@ -145,9 +145,9 @@ impl UnauthenticatedConnRegistry {
 
     /// Returns, for metrics, the numbers of unauthenticated connections that are open, were closed
     /// to make room, and timed out.
-    pub fn counts(&self) -> UnauthenticatedCounts {
+    pub fn counts(&self) -> UnauthenticatedConnStats {
         let state = self.state();
-        UnauthenticatedCounts {
+        UnauthenticatedConnStats {
             open: state.entries.len() as u64,
             ..state.counts
         }

@@ -2,7 +2,7 @@
 //! is refused, and `unavailable` cannot be verified.
 
 use vela_engine::authentication::{AuthError, Credentials, VerifiedIdentity};
-use vela_engine::{CoreEngine as _, CpuCoreMessage};
+use vela_engine::{CpuCoreMessage, PerCoreBrokerEngine as _};
 
 use super::World;
 

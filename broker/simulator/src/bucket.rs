@@ -22,7 +22,7 @@ const SILENCE_MS: u64 = 10_000;
 /// A request that has timed out takes effect within this many milliseconds, if at all.
 pub const LATE_MS: u64 = 15_000;
 
-enum ScheduledEvent {
+enum SimObjectStoreEvent {
     Wake(Waker),
     Effect(Box<dyn FnOnce(&SimulatedObjectStore)>),
 }
@@ -48,7 +48,7 @@ pub struct SimulatedObjectStore {
     /// The main store that lists this store in its `others`.
     storage: RefCell<Weak<SimulatedObjectStore>>,
     now: Cell<u64>,
-    events: RefCell<BTreeMap<(u64, u64), ScheduledEvent>>,
+    events: RefCell<BTreeMap<(u64, u64), SimObjectStoreEvent>>,
     serial: Cell<u64>,
 }
 
@@ -99,7 +99,7 @@ impl SimulatedObjectStore {
         self.now() < self.not_found_until.get() && self.below(2) == 0
     }
 
-    fn schedule(&self, at: u64, event: ScheduledEvent) {
+    fn schedule(&self, at: u64, event: SimObjectStoreEvent) {
         self.serial.update(|serial| serial + 1);
         let key = (at, self.serial.get());
         self.events.borrow_mut().insert(key, event);
@@ -107,12 +107,12 @@ impl SimulatedObjectStore {
 
     /// Schedules `effect` to run at virtual time `at`.
     pub fn at(&self, at: u64, effect: impl FnOnce() + 'static) {
-        self.schedule(at, ScheduledEvent::Effect(Box::new(|_| effect())));
+        self.schedule(at, SimObjectStoreEvent::Effect(Box::new(|_| effect())));
     }
 
     /// Schedules a task to be woken at virtual time `at`.
     pub fn wake_at(&self, at: u64, waker: &Waker) {
-        self.schedule(at, ScheduledEvent::Wake(waker.clone()));
+        self.schedule(at, SimObjectStoreEvent::Wake(waker.clone()));
     }
 
     /// An object, or a range of it. As in S3, a range may end after the object, and must begin within it.
@@ -153,8 +153,8 @@ impl SimulatedObjectStore {
         drop(events);
         self.now.set(at);
         match event {
-            ScheduledEvent::Wake(waker) => waker.wake(),
-            ScheduledEvent::Effect(effect) => effect(self),
+            SimObjectStoreEvent::Wake(waker) => waker.wake(),
+            SimObjectStoreEvent::Effect(effect) => effect(self),
         }
         true
     }
@@ -266,7 +266,7 @@ impl SimulatedBucketClient {
             let effect = move |store: &SimulatedObjectStore| answer.set(Some(effect(store)));
             store.schedule(
                 store.now() + delay,
-                ScheduledEvent::Effect(Box::new(effect)),
+                SimObjectStoreEvent::Effect(Box::new(effect)),
             );
         }
         let wait = fault.map_or(delay + 1 + store.below(60), |_| TIMEOUT_MS);
@@ -293,7 +293,7 @@ impl Clock for SimulatedBucketClient {
             }
             if !std::mem::replace(&mut is_set, true) {
                 self.store
-                    .schedule(until, ScheduledEvent::Wake(cx.waker().clone()));
+                    .schedule(until, SimObjectStoreEvent::Wake(cx.waker().clone()));
             }
             Poll::Pending
         })

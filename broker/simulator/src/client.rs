@@ -8,14 +8,14 @@ use vela_engine::CoreId;
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{self as proto, BaseCommand, base_command::Type};
 
-use super::{ConnectionHandle, IncomingFrame, World};
+use super::{IncomingFrame, SimulatedConnectionHandle, World};
 
 /// The simulated brokers as a [`ScriptedClient`] sees them: a single broker or a whole cluster.
 pub trait ClientNetwork {
     /// Sends bytes on a connection, without running the brokers.
-    fn feed(&mut self, peer: ConnectionHandle, bytes: &[u8]);
+    fn feed(&mut self, peer: SimulatedConnectionHandle, bytes: &[u8]);
     /// Removes and returns the frames that have arrived on a connection.
-    fn take(&mut self, peer: ConnectionHandle) -> Vec<IncomingFrame>;
+    fn take(&mut self, peer: SimulatedConnectionHandle) -> Vec<IncomingFrame>;
     /// Runs the brokers until their only remaining work waits for a timer or for the test.
     fn run_until_idle(&mut self);
     /// The client's wall clock, in milliseconds since the Unix epoch.
@@ -69,7 +69,7 @@ impl DeliveredTestMessage {
 /// A client with one connection.
 #[derive(Clone, Debug)]
 pub struct ScriptedClient {
-    pub peer: ConnectionHandle,
+    pub peer: SimulatedConnectionHandle,
     next_request: u64,
     /// Frames that were received and that the test has not taken yet.
     pub inbox: Vec<IncomingFrame>,
@@ -82,7 +82,7 @@ impl ScriptedClient {
     }
 
     /// Wraps an existing connection that has sent nothing yet.
-    pub fn of(peer: ConnectionHandle) -> ScriptedClient {
+    pub fn of(peer: SimulatedConnectionHandle) -> ScriptedClient {
         ScriptedClient {
             peer,
             next_request: 1,

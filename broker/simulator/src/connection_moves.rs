@@ -1,9 +1,9 @@
 //! Moves simulated client connections between cores, on a test's request or at random.
 
-use vela_engine::{ConnId, CoreEngine as _, CoreId, SessionHandoffPayload};
+use vela_engine::{ConnId, CoreId, PerCoreBrokerEngine as _, SessionHandoffPayload};
 
 use super::rng::Rng;
-use super::{ConnectionHandle, World};
+use super::{SimulatedConnectionHandle, World};
 
 /// The placeholder id of a connection that is moving between two cores. No engine uses this id.
 const IN_TRANSIT: ConnId = ConnId {
@@ -13,7 +13,7 @@ const IN_TRANSIT: ConnId = ConnId {
 
 impl World {
     /// Begins to move a connection to another core. False if it cannot move now.
-    pub fn move_connection(&mut self, peer: ConnectionHandle, to: CoreId) -> bool {
+    pub fn move_connection(&mut self, peer: SimulatedConnectionHandle, to: CoreId) -> bool {
         let conn = &mut self.conns[peer.0];
         if !conn.open || conn.core == to {
             return false;
@@ -44,12 +44,12 @@ impl World {
         let open = (0..self.conns.len()).filter(|index| self.conns[*index].open);
         if let Some(index) = rng.pick(&open.collect::<Vec<_>>()) {
             let to = rng.below(self.config.cores.into()) as CoreId;
-            self.move_connection(ConnectionHandle(index), to);
+            self.move_connection(SimulatedConnectionHandle(index), to);
         }
     }
 
     pub(super) fn take_over(&mut self, core: CoreId, id: ConnId, socket: SessionHandoffPayload) {
-        let peer = *socket.downcast::<ConnectionHandle>().unwrap();
+        let peer = *socket.downcast::<SimulatedConnectionHandle>().unwrap();
         let conn = &mut self.conns[peer.0];
         (conn.core, conn.id) = (core, id);
         (conn.asleep, conn.left_over) = (false, false);

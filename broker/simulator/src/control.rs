@@ -13,8 +13,8 @@ use futures_util::future::BoxFuture;
 use vela_config::Settings;
 use vela_control::forward::{ForwardedShardRequest, ListShardTopicsRequest};
 use vela_control::host::{
-    AdminMemoryReservation, BrokerCallLimits, MetadataStore, OpaqueLockGuard, PeerBrokerCallError,
-    ShardRequestTransport, VersionedBytes,
+    AdminCallDeadlineAndQuotaOwner, AdminMemoryReservation, MetadataStore, OpaqueLockGuard,
+    PeerBrokerCallError, ShardRequestTransport, VersionedBytes,
 };
 use vela_control::jobs::BackgroundJobReport;
 use vela_control::{ControlPlane, ControlPlaneEnvironment, ControlPlaneErrorKind, Result};
@@ -25,7 +25,7 @@ use vela_limiter::Owner;
 use vela_log::Format;
 
 use crate::World;
-use crate::isolated::{IsolatedControlPlaneEnv, UnlimitedMemoryReservation};
+use crate::isolated::{SingleClusterControlPlaneEnv, UnlimitedMemoryReservation};
 
 type QueuedSimulationStep = Box<dyn FnOnce(&mut World) + Send>;
 
@@ -36,7 +36,7 @@ struct SimControlPlaneQueues {
     spawned: Mutex<Vec<BoxFuture<'static, ()>>>,
 }
 
-type SimControlPlaneEnv = IsolatedControlPlaneEnv<SimControlPlaneQueues>;
+type SimControlPlaneEnv = SingleClusterControlPlaneEnv<SimControlPlaneQueues>;
 
 /// Runs an admin call. `goes_on` is called before each of its steps; if it returns `false`, the
 /// call is dropped as in a crash.
@@ -45,7 +45,7 @@ pub fn call<T>(
     work: impl AsyncFnOnce(&ControlPlane) -> T,
     mut goes_on: impl FnMut(&mut World) -> bool,
 ) -> Option<T> {
-    let host = Arc::new(IsolatedControlPlaneEnv(SimControlPlaneQueues {
+    let host = Arc::new(SingleClusterControlPlaneEnv(SimControlPlaneQueues {
         now: Mutex::new(world.now),
         format: world.config.format.unwrap_or_default(),
         steps: Mutex::default(),
@@ -152,7 +152,7 @@ impl ShardRequestTransport for SimControlPlaneEnv {
         &self,
         core: CoreId,
         request: AdminRequest,
-        _: BrokerCallLimits,
+        _: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<AdminResponse> {
         let answer = self.tell_core(core, request).await;
         answer.ok_or_else(|| ControlPlaneErrorKind::OutcomeUnknown.with("The core did not answer"))
@@ -169,7 +169,7 @@ impl ShardRequestTransport for SimControlPlaneEnv {
         &self,
         _: BrokerId,
         _: &ForwardedShardRequest,
-        _: BrokerCallLimits,
+        _: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<AdminResponse, PeerBrokerCallError> {
         panic!("a single broker calls another")
     }
@@ -178,7 +178,7 @@ impl ShardRequestTransport for SimControlPlaneEnv {
         &self,
         _: BrokerId,
         _: &ListShardTopicsRequest,
-        _: BrokerCallLimits,
+        _: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<Vec<ShardTopicList>, PeerBrokerCallError> {
         panic!("a single broker calls another")
     }
@@ -187,7 +187,7 @@ impl ShardRequestTransport for SimControlPlaneEnv {
         &self,
         _: BrokerId,
         _: &[String],
-        _: BrokerCallLimits,
+        _: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<Vec<(u32, u32)>, PeerBrokerCallError> {
         panic!("a single broker calls another")
     }

@@ -3,15 +3,15 @@
 
 use std::io::IoSlice;
 use std::sync::Arc;
-use vela_engine::{ConnectionOutput as _, CoreEngine as _};
+use vela_engine::{ConnectionOutput as _, PerCoreBrokerEngine as _};
 
 use bytes::{Buf, Bytes, BytesMut};
 use vela_codec::{Accounting, decode_command};
 use vela_engine::{ConnId, CoreId, SocketReadMode};
 
-use vela_test_support::memory::BackgroundWorkKind;
+use vela_test_support::memory::WalBackgroundJobKind;
 
-use super::{ConnectionHandle, IncomingFrame, InjectedEngineFault, SimulationStep, World};
+use super::{IncomingFrame, InjectedEngineFault, SimulatedConnectionHandle, SimulationStep, World};
 
 /// A connection that a rate limit has paused is still read until this many bytes of frames are
 /// queued, as in the real runtime.
@@ -27,11 +27,11 @@ impl World {
             }
             let engine = &mut self.cores[usize::from(conn.core)].engine;
             if conn.close_asked {
-                steps.push(SimulationStep::Close(ConnectionHandle(index)));
+                steps.push(SimulationStep::Close(SimulatedConnectionHandle(index)));
                 continue;
             }
             if !conn.frames.is_empty() && !conn.left_over && engine.wants_frames(conn.id) {
-                steps.push(SimulationStep::Frames(ConnectionHandle(index)));
+                steps.push(SimulationStep::Frames(SimulatedConnectionHandle(index)));
             } else if !conn.to_broker.is_empty() && !conn.asleep {
                 let queued = conn.frames.iter().map(vela_codec::Frame::len);
                 let read = match engine.read_rule(conn.id) {
@@ -40,13 +40,13 @@ impl World {
                     SocketReadMode::Stop => false,
                 };
                 if read {
-                    steps.push(SimulationStep::Read(ConnectionHandle(index)));
+                    steps.push(SimulationStep::Read(SimulatedConnectionHandle(index)));
                 } else {
                     conn.asleep = true;
                 }
             }
             if conn.dirty && !conn.stuck {
-                steps.push(SimulationStep::Output(ConnectionHandle(index)));
+                steps.push(SimulationStep::Output(SimulatedConnectionHandle(index)));
             }
         }
         let cores = self.config.cores;
@@ -84,8 +84,8 @@ impl World {
             SimulationStep::Write(shard) => self.complete_write(shard, 0),
             SimulationStep::WriteYounger(shard) => self.complete_write(shard, 1),
             SimulationStep::ReadBack(shard) => self.complete_read(shard),
-            SimulationStep::Sort(shard) => self.step_job(shard, BackgroundWorkKind::Sort),
-            SimulationStep::Merge(shard) => self.step_job(shard, BackgroundWorkKind::Merge),
+            SimulationStep::Sort(shard) => self.step_job(shard, WalBackgroundJobKind::Sort),
+            SimulationStep::Merge(shard) => self.step_job(shard, WalBackgroundJobKind::Merge),
             SimulationStep::Checkpoint(shard) => self.complete_checkpoint(shard),
             SimulationStep::Arrive(shard) => self.arrive(shard),
             SimulationStep::Metadata => self.answer_metadata(),
@@ -140,7 +140,7 @@ impl World {
         }
     }
 
-    fn read(&mut self, peer: ConnectionHandle, size: usize) {
+    fn read(&mut self, peer: SimulatedConnectionHandle, size: usize) {
         let accounting: Arc<dyn Accounting> = self.retained.clone();
         let conn = &mut self.conns[peer.0];
         let cumulation = &mut self.cores[usize::from(conn.core)].cumulation;
@@ -177,7 +177,7 @@ impl World {
 
     /// Hands a connection's decoded frames to the engine for as long as it accepts them. The
     /// remaining frames are copied if they keep a much larger receive buffer alive.
-    fn hand_frames(&mut self, peer: ConnectionHandle) {
+    fn hand_frames(&mut self, peer: SimulatedConnectionHandle) {
         let accounting: Arc<dyn Accounting> = self.retained.clone();
         let now = self.now;
         let conn = &mut self.conns[peer.0];
@@ -220,7 +220,7 @@ impl World {
         }
     }
 
-    fn write_out(&mut self, peer: ConnectionHandle, size: usize) {
+    fn write_out(&mut self, peer: SimulatedConnectionHandle, size: usize) {
         let now = self.now;
         let conn = &mut self.conns[peer.0];
         let engine = &mut self.cores[usize::from(conn.core)].engine;
@@ -295,7 +295,7 @@ impl World {
         for (id, core) in effects.traffic {
             let peer = self.peer_of(index, id);
             self.traffic
-                .extend(peer.map(|peer| (ConnectionHandle(peer), core)));
+                .extend(peer.map(|peer| (SimulatedConnectionHandle(peer), core)));
         }
         for id in effects.dirty {
             if let Some(peer) = self.peer_of(index, id) {

@@ -9,7 +9,7 @@ use vela_metadata::JsonDocument;
 
 /// An environment for the control plane (which executes admin calls) that cannot call the admin API
 /// of other clusters.
-pub(crate) struct IsolatedControlPlaneEnv<T>(pub(crate) T);
+pub(crate) struct SingleClusterControlPlaneEnv<T>(pub(crate) T);
 
 /// A memory reservation for an admin call that grants any amount.
 pub(crate) struct UnlimitedMemoryReservation;
@@ -28,7 +28,7 @@ fn away<T>() -> Result<T> {
 }
 
 #[async_trait]
-impl<T: Sync> RemoteClusterGateway for IsolatedControlPlaneEnv<T> {
+impl<T: Sync> RemoteClusterGateway for SingleClusterControlPlaneEnv<T> {
     async fn partitions(&self, _: &ControlPlane, _: &str, _: &TopicName) -> Result<Option<u32>> {
         away()
     }

@@ -34,7 +34,7 @@ mod storage;
 
 use std::collections::VecDeque;
 use std::sync::mpsc::{Receiver, channel};
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -156,7 +156,7 @@ impl Default for SimulatedBrokerConfig {
 
 /// A handle to a simulated connection, valid for the lifetime of its [`World`].
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
-pub struct ConnectionHandle(pub usize);
+pub struct SimulatedConnectionHandle(pub usize);
 
 /// One frame from the broker.
 #[derive(Clone, Debug)]
@@ -207,17 +207,17 @@ struct SimulatedCpuCore {
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
 pub enum SimulationStep {
     /// The broker reads a socket.
-    Read(ConnectionHandle),
+    Read(SimulatedConnectionHandle),
     /// A connection's queued frames are handed to the engine.
-    Frames(ConnectionHandle),
+    Frames(SimulatedConnectionHandle),
     /// A core finishes an event loop iteration.
     Turn(CoreId),
     /// A batch of messages from the first core arrives at the second.
     Mail(CoreId, CoreId),
     /// Output goes to a client.
-    Output(ConnectionHandle),
+    Output(SimulatedConnectionHandle),
     /// A connection is closed at the engine's request.
-    Close(ConnectionHandle),
+    Close(SimulatedConnectionHandle),
     /// The oldest pending log write of a shard completes.
     Write(u32),
     /// A later log write of a shard completes before the oldest one.
@@ -274,7 +274,7 @@ pub struct World {
     /// The number of connections that have moved to another core.
     pub connection_moves: u64,
     /// The engines' reports of which core owns the topics that a connection mostly uses.
-    pub traffic: Vec<(ConnectionHandle, CoreId)>,
+    pub traffic: Vec<(SimulatedConnectionHandle, CoreId)>,
     /// The number of steps performed.
     pub step_count: u64,
     /// The number of log segments deleted.
@@ -330,13 +330,13 @@ impl World {
     }
 
     /// Opens a client connection to a core.
-    pub fn open(&mut self, core: CoreId) -> ConnectionHandle {
+    pub fn open(&mut self, core: CoreId) -> SimulatedConnectionHandle {
         let local = SocketAddr::from(([127, 0, 0, 1], self.config.service.port));
         self.open_at(core, local)
     }
 
     /// Opens a client connection to a core, at the broker address `local`.
-    pub fn open_at(&mut self, core: CoreId, local: SocketAddr) -> ConnectionHandle {
+    pub fn open_at(&mut self, core: CoreId, local: SocketAddr) -> SimulatedConnectionHandle {
         let peer = SocketAddr::from(([127, 0, 0, 1], 40_000 + (self.conns.len() % 20_000) as u16));
         let now = self.now;
         let engine = &mut self.cores[usize::from(core)].engine;
@@ -358,18 +358,18 @@ impl World {
             open: true,
             stuck: false,
         });
-        ConnectionHandle(self.conns.len() - 1)
+        SimulatedConnectionHandle(self.conns.len() - 1)
     }
 
     /// The client sends bytes; the broker reads them later.
-    pub fn feed(&mut self, peer: ConnectionHandle, bytes: &[u8]) {
+    pub fn feed(&mut self, peer: SimulatedConnectionHandle, bytes: &[u8]) {
         if self.conns[peer.0].open {
             self.conns[peer.0].to_broker.extend_from_slice(bytes);
         }
     }
 
     /// The client disconnects; the bytes that the broker has not read are lost.
-    pub fn cut(&mut self, peer: ConnectionHandle) {
+    pub fn cut(&mut self, peer: SimulatedConnectionHandle) {
         let conn = &mut self.conns[peer.0];
         if conn.open {
             conn.to_broker.clear();
@@ -378,7 +378,7 @@ impl World {
     }
 
     /// The broker closes a connection.
-    pub fn hang_up(&mut self, peer: ConnectionHandle) {
+    pub fn hang_up(&mut self, peer: SimulatedConnectionHandle) {
         let now = self.now;
         let conn = &mut self.conns[peer.0];
         conn.open = false;
@@ -392,27 +392,27 @@ impl World {
     }
 
     /// Takes everything that a client has received.
-    pub fn take(&mut self, peer: ConnectionHandle) -> Vec<IncomingFrame> {
+    pub fn take(&mut self, peer: SimulatedConnectionHandle) -> Vec<IncomingFrame> {
         self.conns[peer.0].received.drain(..).collect()
     }
 
     /// Whether the broker considers the connection open.
-    pub fn is_open(&self, peer: ConnectionHandle) -> bool {
+    pub fn is_open(&self, peer: SimulatedConnectionHandle) -> bool {
         self.conns[peer.0].open
     }
 
     /// Bytes that the client has sent and the broker has not read.
-    pub fn unread(&self, peer: ConnectionHandle) -> usize {
+    pub fn unread(&self, peer: SimulatedConnectionHandle) -> usize {
         self.conns[peer.0].to_broker.len()
     }
 
     /// Returns the number of a connection's decoded frames that the engine has not accepted yet.
-    pub fn waiting_frames(&self, peer: ConnectionHandle) -> usize {
+    pub fn waiting_frames(&self, peer: SimulatedConnectionHandle) -> usize {
         self.conns[peer.0].frames.len()
     }
 
     /// Returns the bytes of a connection's output that have not been sent to the client.
-    pub fn output_len(&mut self, peer: ConnectionHandle) -> usize {
+    pub fn output_len(&mut self, peer: SimulatedConnectionHandle) -> usize {
         let conn = &self.conns[peer.0];
         if !conn.open {
             return 0;
@@ -423,7 +423,7 @@ impl World {
             .map_or(0, |out| out.len())
     }
 
-    pub fn wants_frames(&mut self, peer: ConnectionHandle) -> bool {
+    pub fn wants_frames(&mut self, peer: SimulatedConnectionHandle) -> bool {
         let conn = &self.conns[peer.0];
         conn.open
             && self.cores[usize::from(conn.core)]
@@ -433,7 +433,7 @@ impl World {
 
     /// Tells the keep-alive check not to count a connection's silence, as the real runtime does
     /// while the socket may hold unread data.
-    pub fn excuse(&mut self, peer: ConnectionHandle) {
+    pub fn excuse(&mut self, peer: SimulatedConnectionHandle) {
         let conn = &self.conns[peer.0];
         self.cores[usize::from(conn.core)]
             .engine

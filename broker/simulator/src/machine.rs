@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use vela_codec::{Accounting, Cumulation, FrameDecoder};
 use vela_driver::StorageDriver;
-use vela_engine::{CoreEngine as _, Engine, EngineConfig};
+use vela_engine::{Engine, EngineConfig, PerCoreBrokerEngine as _};
 use vela_log::recover::recover_shard_packing;
 use vela_log::wal::{DiskSpaceState, Wal, WalError, WalRecoveryData};
 use vela_log::{LedgerIdAllocator, LogRecord, ShardLog, ShardState};
@@ -49,7 +49,7 @@ impl World {
         let cluster = &self.config.settings.cluster_name;
         let metadata = self.metadata.start(cores, cluster);
         let accounting: Arc<dyn Accounting> = self.retained.clone();
-        let rates = Arc::new(vela_system::RateTable::default());
+        let rates = Arc::new(vela_system::RateLimiterRegistry::default());
         self.mail = (0..cores * cores).map(|_| VecDeque::new()).collect();
         self.cores = (0..cores)
             .zip(shards)

@@ -16,7 +16,7 @@ use vela_test_support::memory::TornWrite;
 
 use crate::rng::Rng;
 use crate::scenario::NAMESPACE;
-use crate::{ConnectionHandle, SimulatedBrokerConfig, World};
+use crate::{SimulatedBrokerConfig, SimulatedConnectionHandle, World};
 
 /// The name of each region's cluster.
 pub const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -26,7 +26,7 @@ const TRANSFER_MAX: usize = 256 << 10;
 /// A replication sender's connection, to its own broker or to another region's.
 struct SimReplicationConnection {
     to: usize,
-    peer: ConnectionHandle,
+    peer: SimulatedConnectionHandle,
     unsent: BytesMut,
     /// Whether the connection silently drops all data, without either end being notified.
     is_silent: bool,

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use vela_log::block::Block;
-use vela_log::catalog::CatalogChange;
+use vela_log::catalog::IdleTopicCatalogListChange;
 use vela_log::{LogRecord, ShardState, TopicId, TopicState, checkpoint};
 use vela_test_support::memory::MemoryWal;
 
@@ -50,7 +50,7 @@ impl LogReplayChecker {
         let mut expected = None;
         match record {
             LogRecord::Catalogs { change } => {
-                let added = CatalogChange::decode(change).unwrap().added;
+                let added = IdleTopicCatalogListChange::decode(change).unwrap().added;
                 for id in added.into_iter().flat_map(|it| it.live) {
                     assert!(self.state.has_topic(id), "the deleted topic {id} is stored");
                     if let Some(state) = self.state.topics.get(&id) {

@@ -5,13 +5,15 @@ use std::sync::Arc;
 
 use vela_engine::admin::{AdminResponse, InternalStats, TopicRequest, TopicStats};
 use vela_engine::lapses::DroppedGuaranteeReason;
-use vela_engine::{CoreEngine as _, CoreId, Settings};
+use vela_engine::{CoreId, PerCoreBrokerEngine as _, Settings};
 use vela_log::TopicState;
 use vela_test_support::memory::TornWrite;
 
 use crate::client::{ClientNetwork, ScriptedClient};
 use crate::rng::Rng;
-use crate::{ConnectionHandle, IncomingFrame, SimulatedBrokerConfig, SimulationStep, World};
+use crate::{
+    IncomingFrame, SimulatedBrokerConfig, SimulatedConnectionHandle, SimulationStep, World,
+};
 
 /// The metadata key of the policies of `public/default`.
 pub const NAMESPACE: &str = "namespace/public/default";
@@ -48,11 +50,11 @@ impl Default for World {
 }
 
 impl ClientNetwork for World {
-    fn feed(&mut self, peer: ConnectionHandle, bytes: &[u8]) {
+    fn feed(&mut self, peer: SimulatedConnectionHandle, bytes: &[u8]) {
         World::feed(self, peer, bytes);
     }
 
-    fn take(&mut self, peer: ConnectionHandle) -> Vec<IncomingFrame> {
+    fn take(&mut self, peer: SimulatedConnectionHandle) -> Vec<IncomingFrame> {
         World::take(self, peer)
     }
 

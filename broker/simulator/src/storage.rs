@@ -6,12 +6,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use vela_driver::{MeteredShardLog, ShardIdBitSet, ShardLogMap, ShardTransferState};
+use vela_driver::{CrossCoreShardTransfer, MeteredShardLog, ShardIdBitSet, ShardLogMap};
 use vela_engine::CoreId;
 use vela_log::block::Block;
 use vela_log::sorted::{BackgroundIoTask, ShardFileId};
 use vela_log::wal::{DiskSpaceState, OffloadCandidates, Wal, WalError, WalEvent, WalSegment};
-use vela_test_support::memory::{BackgroundWorkKind, MemoryWal, MemoryWalOptions};
+use vela_test_support::memory::{MemoryWal, MemoryWalOptions, WalBackgroundJobKind};
 
 use super::replay::LogReplayChecker;
 use super::{InjectedEngineFault, SimulatedBrokerConfig, SimulationStep, World};
@@ -22,7 +22,7 @@ pub(super) struct SimulatedShardLog {
     state: Rc<ObservedWalState>,
     pub(super) replay: LogReplayChecker,
     /// The shard while it is between two cores, and the core that it goes to.
-    moving: Option<(CoreId, ShardTransferState<SimulatedWal>)>,
+    moving: Option<(CoreId, CrossCoreShardTransfer<SimulatedWal>)>,
 }
 
 /// The state that the simulator observes from the storage driver's calls on a shard's log.
@@ -197,14 +197,14 @@ impl World {
                 ];
                 steps.extend(writes.into_iter().take(wal.pending_writes().len()));
             }
-            let reads = state.reads.get() > 0 || wal.has_work(BackgroundWorkKind::Read);
+            let reads = state.reads.get() > 0 || wal.has_work(WalBackgroundJobKind::Read);
             steps.extend((reads && !self.reads_paused).then_some(SimulationStep::ReadBack(index)));
             steps.extend(
-                wal.has_work(BackgroundWorkKind::Sort)
+                wal.has_work(WalBackgroundJobKind::Sort)
                     .then_some(SimulationStep::Sort(index)),
             );
             steps.extend(
-                wal.has_work(BackgroundWorkKind::Merge)
+                wal.has_work(WalBackgroundJobKind::Merge)
                     .then_some(SimulationStep::Merge(index)),
             );
             steps.extend(
@@ -299,14 +299,14 @@ impl World {
         let SimulatedShardLog { wal, state, .. } = &self.shards[shard as usize];
         if wal.complete_read() {
             state.reads.update(|reads| reads - 1);
-        } else if !wal.step_work(BackgroundWorkKind::Read) {
+        } else if !wal.step_work(WalBackgroundJobKind::Read) {
             return;
         }
         self.reads_done += 1;
         self.wake_log(shard);
     }
 
-    pub(super) fn step_job(&mut self, shard: u32, lane: BackgroundWorkKind) {
+    pub(super) fn step_job(&mut self, shard: u32, lane: WalBackgroundJobKind) {
         self.wal(shard).step_work(lane);
         self.wake_log(shard);
     }

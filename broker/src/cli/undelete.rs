@@ -23,7 +23,7 @@ use super::backup::{self, time};
 use super::manage::report;
 use super::repair::{progress, say};
 use super::web_client::BrokerHttpClient;
-use crate::offline::excerpt::{PartialRestoreDirectory, TemporaryBrokerHandle};
+use crate::offline::excerpt::{PartialRestoreDirectory, UndeleteSourceBrokerHandle};
 
 type UndeleteResult<T> = Result<T, Box<dyn Error>>;
 
@@ -292,7 +292,7 @@ impl UndeleteArgs {
 }
 
 fn copy_from(
-    broker: &TemporaryBrokerHandle,
+    broker: &UndeleteSourceBrokerHandle,
     mut command: process::Command,
 ) -> UndeleteResult<UndeleteCopyOutcome> {
     command.args(["--url", &broker.url, "--admin-url", &broker.admin_url]);

@@ -14,7 +14,7 @@ use vela_config::Settings;
 use vela_engine::name::shard_of_stored;
 use vela_log_io::file::FileWal;
 use vela_log_io::lock::CopyTargetDir;
-use vela_log_io::meta::{self, MetadataContents, VersionedValue};
+use vela_log_io::meta::{self, LocalMetadataSnapshot, VersionedValue};
 use vela_log_io::reshard::CopyProgressCallback;
 use vela_metadata::keys::LEDGER_FLOOR;
 use vela_runtime::DataVolume;
@@ -69,7 +69,7 @@ pub(super) fn fill(
     let mut keys = copied_keys(restored_keys(&source.metadata, source.floors.ledger), false);
     keys.push((LEDGER_FLOOR.into(), source.floors.ledger.to_string().into()));
     let entry = |(key, value)| (key, VersionedValue { value, version: 1 });
-    let contents = MetadataContents {
+    let contents = LocalMetadataSnapshot {
         entries: keys.into_iter().map(entry).collect(),
         epoch,
         revision: 0,

@@ -47,7 +47,7 @@ const INHERITED: [&str; 4] = ["clusterName", "maxMessageSize", "memoryLimit", "i
 
 /// The topics selected from one restore point.
 #[derive(Default)]
-pub(crate) struct RestorePointSelection {
+pub(crate) struct SelectedRestorePointTopics {
     /// The restore point's time, in milliseconds since the Unix epoch.
     pub(crate) wall_ms: u64,
     /// The full names of the selected partitions and non-partitioned topics.
@@ -89,7 +89,7 @@ impl PartialRestoreDirectory {
     pub(crate) fn fetch(
         &self,
         operator: &Settings,
-        selection: RestorePointSelection,
+        selection: SelectedRestorePointTopics,
         progress: CopyProgressCallback<'_>,
     ) -> PartialRestoreResult<()> {
         let settings = &self.0.settings;
@@ -125,7 +125,7 @@ impl PartialRestoreDirectory {
     }
 
     /// Starts a private broker on the data directory, in this process.
-    pub(crate) fn serve(mut self) -> PartialRestoreResult<TemporaryBrokerHandle> {
+    pub(crate) fn serve(mut self) -> PartialRestoreResult<UndeleteSourceBrokerHandle> {
         let auth = std::path::absolute(&self.0.settings.data_dir)?.join(AUTH_FOLDER);
         // Create the `auth` folder: without it, `authenticationBootstrap` would leave
         // authentication disabled for a directory that has data.
@@ -146,7 +146,7 @@ impl PartialRestoreDirectory {
             join(thread)?;
             return Err("it was interrupted".into());
         };
-        Ok(TemporaryBrokerHandle {
+        Ok(UndeleteSourceBrokerHandle {
             url: url.into(),
             admin_url: admin_url.into(),
             token: auth.join("admin.token"),
@@ -155,14 +155,14 @@ impl PartialRestoreDirectory {
     }
 }
 
-pub(crate) struct TemporaryBrokerHandle {
+pub(crate) struct UndeleteSourceBrokerHandle {
     pub(crate) url: String,
     pub(crate) admin_url: String,
     pub(crate) token: PathBuf,
     thread: JoinHandle<Result<bool, StartError>>,
 }
 
-impl TemporaryBrokerHandle {
+impl UndeleteSourceBrokerHandle {
     /// Returns whether the private broker has stopped, which happens when the process receives a
     /// termination signal.
     pub(crate) fn has_stopped(&self) -> bool {

@@ -11,7 +11,7 @@ use vela_engine::name::shard_of_stored;
 use vela_log::REMEDY;
 use vela_log_io::file::{DiskThreads, FileWal, FileWalOptions};
 use vela_log_io::lock::{DataDir, DataDirError};
-use vela_log_io::meta::{self, MetadataContents, RedbMetadataStore};
+use vela_log_io::meta::{self, LocalMetadataSnapshot, RedbMetadataStore};
 use vela_log_io::reshard::{ReshardPlan, ReshardSummary, staging};
 use vela_runtime::{check_epoch, segment_bytes, shard_config, wal_options};
 
@@ -90,7 +90,7 @@ pub(crate) fn inspect_directory(path: &Path) -> Result<DataDir, Box<dyn Error>> 
 
 /// Reads the metadata store for a dry run. [`open_metadata`] cannot be used, because opening the
 /// store writes to its files.
-pub(super) fn inspect_metadata(data: &DataDir) -> Result<MetadataContents, Box<dyn Error>> {
+pub(super) fn inspect_metadata(data: &DataDir) -> Result<LocalMetadataSnapshot, Box<dyn Error>> {
     let file = data.path().join("meta.redb");
     let Some(contents) = meta::inspect(&file)?.contents.filter(|_| file.exists()) else {
         return Err(format!("{} is damaged or missing. {REMEDY}", file.display()).into());

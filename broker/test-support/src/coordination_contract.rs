@@ -8,7 +8,7 @@ use std::pin::pin;
 use bytes::Bytes;
 use futures_util::future::{Either, join_all, select};
 use vela_cluster::store::{
-    CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError,
+    CoordinationStore, CoordinationStoreError, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp,
     TRANSACTION_OPS_MAX,
 };
 use vela_cluster::{ENTRY_BYTES_MAX, LocalTaskNotifier};
@@ -19,7 +19,7 @@ fn put(key: &str, value: &str) -> MetadataTxnOp {
     MetadataTxnOp::Put(key.into(), value.to_owned().into(), None)
 }
 
-struct StoreConformanceTest<'a, E> {
+struct CoordinationStoreConformanceTest<'a, E> {
     store: &'a E,
     /// The keys as reported by a watch.
     watched: RefCell<WatchedKeys>,
@@ -32,8 +32,10 @@ struct StoreConformanceTest<'a, E> {
 ///
 /// # Errors
 /// Returns the error of a failed request.
-pub async fn violations(store: &impl CoordinationStore) -> Result<Vec<&'static str>, StoreError> {
-    let trial = StoreConformanceTest {
+pub async fn violations(
+    store: &impl CoordinationStore,
+) -> Result<Vec<&'static str>, CoordinationStoreError> {
+    let trial = CoordinationStoreConformanceTest {
         store,
         watched: RefCell::default(),
         changed: LocalTaskNotifier::default(),
@@ -75,7 +77,7 @@ pub async fn violations(store: &impl CoordinationStore) -> Result<Vec<&'static s
     }
 }
 
-impl<E: CoordinationStore> StoreConformanceTest<'_, E> {
+impl<E: CoordinationStore> CoordinationStoreConformanceTest<'_, E> {
     fn expect(&self, holds: bool, promise: &'static str) {
         self.broken.borrow_mut().extend((!holds).then_some(promise));
     }
@@ -84,11 +86,11 @@ impl<E: CoordinationStore> StoreConformanceTest<'_, E> {
         self.changed.until(|| holds(&self.watched.borrow())).await;
     }
 
-    async fn write(&self, ops: &[MetadataTxnOp]) -> Result<u64, StoreError> {
+    async fn write(&self, ops: &[MetadataTxnOp]) -> Result<u64, CoordinationStoreError> {
         Ok(self.store.commit(&[], ops).await?.unwrap_or(0))
     }
 
-    async fn names(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
+    async fn names(&self, prefix: &str) -> Result<Vec<String>, CoordinationStoreError> {
         Ok(self
             .store
             .read(prefix)
@@ -99,7 +101,7 @@ impl<E: CoordinationStore> StoreConformanceTest<'_, E> {
             .collect())
     }
 
-    async fn transactions(&self) -> Result<(), StoreError> {
+    async fn transactions(&self) -> Result<(), CoordinationStoreError> {
         let first = self.write(&[put("empty", ""), put("gone", "1")]).await?;
         let second = self.write(&[MetadataTxnOp::Delete("gone".into())]).await?;
         self.expect(second == first + 1, "a change takes the next revision");
@@ -141,7 +143,7 @@ impl<E: CoordinationStore> StoreConformanceTest<'_, E> {
         Ok(())
     }
 
-    async fn sizes(&self) -> Result<(), StoreError> {
+    async fn sizes(&self) -> Result<(), CoordinationStoreError> {
         let long = String::from_iter((0..1500).map(|it| format!("{it}é")));
         let mut keys = Vec::from_iter(["k/\0", "k/%", "k/';--", "k/B", "k/a"].map(String::from));
         keys.extend((keys.len()..TRANSACTION_OPS_MAX).map(|it| format!("k/{long}{it:03}")));
@@ -165,7 +167,7 @@ impl<E: CoordinationStore> StoreConformanceTest<'_, E> {
         Ok(())
     }
 
-    async fn races(&self) -> Result<(), StoreError> {
+    async fn races(&self) -> Result<(), CoordinationStoreError> {
         let mut revision = 0;
         for round in 0..20 {
             let attempt = async |rival| {
@@ -189,7 +191,7 @@ impl<E: CoordinationStore> StoreConformanceTest<'_, E> {
         Ok(())
     }
 
-    async fn leases(&self) -> Result<(), StoreError> {
+    async fn leases(&self) -> Result<(), CoordinationStoreError> {
         let store = self.store;
         let (long, short) = (store.grant(600).await?, store.grant(3).await?);
         let leased = |key: &str, lease| MetadataTxnOp::Put(key.into(), Bytes::new(), Some(lease));
@@ -216,7 +218,7 @@ impl<E: CoordinationStore> StoreConformanceTest<'_, E> {
             .commit(&[], &[put("l/never", ""), leased("l/late", short)])
             .await;
         self.expect(
-            matches!(late, Err(StoreError::Refused(_))),
+            matches!(late, Err(CoordinationStoreError::Refused(_))),
             "a lease that has ended takes no key",
         );
         store.revoke(long).await?;

@@ -1,18 +1,20 @@
-//! A conformance check for the contract of [`StoredShard`], used by the tests of each
+//! A conformance check for the contract of [`ReadOnlyShardStorage`], used by the tests of each
 //! implementation.
 
 use vela_log::ShardRecoveryError;
 use vela_log::repair::{ShardRepairContext, check};
 use vela_log::sorted::ShardFileId;
-use vela_log::stored::{StoredShard, VerifiedBlockReader, recover};
+use vela_log::stored::{ReadOnlyShardStorage, VerifiedBlockReader, recover};
 use vela_log::wal::WalError;
 
-/// Checks a small, undamaged shard against the `StoredShard` contract, and returns a description of
+/// Checks a small, undamaged shard against the `ReadOnlyShardStorage` contract, and returns a description of
 /// each violation.
 ///
 /// # Errors
 /// Fails if the shard cannot be read.
-pub async fn violations(stored: &impl StoredShard) -> Result<Vec<String>, ShardRecoveryError> {
+pub async fn violations(
+    stored: &impl ReadOnlyShardStorage,
+) -> Result<Vec<String>, ShardRecoveryError> {
     let ((state, last), inventory) = (recover(stored).await?, stored.inventory());
     let (spans, listed) = (&inventory.spans, stored.table_files().await?);
     let mut broken = Vec::new();
@@ -70,7 +72,10 @@ pub async fn violations(stored: &impl StoredShard) -> Result<Vec<String>, ShardR
 
 /// Returns whether reads within a file, across its end and past its end are consistent with its
 /// size and with each other.
-async fn reads_right(stored: &impl StoredShard, file: ShardFileId) -> Result<bool, WalError> {
+async fn reads_right(
+    stored: &impl ReadOnlyShardStorage,
+    file: ShardFileId,
+) -> Result<bool, WalError> {
     let size = stored.size(file).await?.unwrap_or(0) as usize;
     let whole = stored.read(file, 0, size + 1).await?.bytes;
     if size == 0 || whole.len() != size {

@@ -3,7 +3,7 @@
 use super::args::{Connection, Consume, Kind, Read, Receive};
 use super::output::show;
 use super::progress::{CliProgressReporter, MessageRateLimiter};
-use super::value::CliBytesSchema;
+use super::value::CliPayloadSchema;
 use super::{CliExitError, InterruptListener, connect};
 use crate::message::Message;
 use crate::topic::SCALABLE;
@@ -37,7 +37,7 @@ pub(super) async fn consume(
     };
     let mut builder = client
         .consumer()
-        .schema(CliBytesSchema::of(&arguments.receive.schema)?)
+        .schema(CliPayloadSchema::of(&arguments.receive.schema)?)
         .subscription(&arguments.subscription_name)
         .subscription_type(match arguments.subscription_type.unwrap_or(usual) {
             Kind::Exclusive => SubscriptionType::Exclusive,
@@ -96,7 +96,7 @@ pub(super) async fn read(
     let client = connect(connection).await?;
     let builder = client
         .reader(&arguments.topic)
-        .schema(CliBytesSchema::of(&arguments.receive.schema)?)
+        .schema(CliPayloadSchema::of(&arguments.receive.schema)?)
         .receiver_queue_size(arguments.receive.receiver_queue_size)
         .start(start);
     let opening = async {

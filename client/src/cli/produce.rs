@@ -3,7 +3,7 @@
 use super::args::{Compression, Connection, Produce};
 use super::lines::InputLineReader;
 use super::progress::{CliProgressReporter, MessageRateLimiter};
-use super::value::CliBytesSchema;
+use super::value::CliPayloadSchema;
 use super::{CliExitError, InterruptListener, connect};
 use crate::message::Outgoing;
 use crate::{Client, CompressionType, Producer, SendFuture};
@@ -81,7 +81,7 @@ pub(super) async fn run(
 async fn producer(client: &Client, arguments: &Produce) -> crate::Result<Producer<Bytes>> {
     let mut builder = client
         .producer(&arguments.topic)
-        .schema(CliBytesSchema::of(&arguments.schema)?)
+        .schema(CliPayloadSchema::of(&arguments.schema)?)
         .send_timeout(arguments.send_timeout)
         .block_if_queue_full(!arguments.fail_fast)
         .compression(match arguments.compression {

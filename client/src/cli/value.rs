@@ -10,14 +10,14 @@ use vela_input::{read_text, text};
 
 /// The schema selected on the command line. Its values are bytes: the payload itself, or its JSON
 /// representation for Avro.
-pub(super) enum CliBytesSchema {
+pub(super) enum CliPayloadSchema {
     Plain,
     Text,
     Json(Json<Value>),
     Avro(Box<Avro<Value>>),
 }
 
-impl CliBytesSchema {
+impl CliPayloadSchema {
     pub(super) fn of(arguments: &SchemaArguments) -> Result<Self> {
         let definition = || match &arguments.schema_definition {
             // Trim surrounding whitespace, which would make the broker register a new schema
@@ -52,7 +52,7 @@ fn parse(value: &Bytes) -> Result<Value> {
         .map_err(|error| Error::Schema(format!("the value is not JSON: {error}")))
 }
 
-impl Schema for CliBytesSchema {
+impl Schema for CliPayloadSchema {
     type Value = Bytes;
 
     fn info(&self) -> Option<SchemaInfo> {
@@ -115,13 +115,13 @@ mod tests {
             schema_type: kind,
             schema_definition: Some(file.path().to_owned()),
         };
-        let avro = CliBytesSchema::of(&arguments(SchemaKind::Avro)).unwrap();
+        let avro = CliPayloadSchema::of(&arguments(SchemaKind::Avro)).unwrap();
         let value = Bytes::from_static(br#"{"id":7,"item":"nut"}"#);
         let encoded = avro.encode(&value).unwrap();
         assert_eq!(encoded, [2, 14, 2, 6, b'n', b'u', b't'].as_slice());
         assert_eq!(avro.decode(&encoded, None).unwrap(), value);
         avro.encode(&Bytes::from_static(b"nonsense")).unwrap_err();
-        let json = CliBytesSchema::of(&arguments(SchemaKind::Json)).unwrap();
+        let json = CliPayloadSchema::of(&arguments(SchemaKind::Json)).unwrap();
         assert_eq!(json.encode(&value).unwrap(), value);
         json.encode(&Bytes::from_static(b"{")).unwrap_err();
         // The encoding and line endings of the files must not affect the definition or the value.
@@ -130,14 +130,14 @@ mod tests {
             lines.encode_utf16().flat_map(u16::to_le_bytes).collect()
         };
         std::fs::write(file.path(), saved(definition)).unwrap();
-        let again = CliBytesSchema::of(&arguments(SchemaKind::Avro)).unwrap();
+        let again = CliPayloadSchema::of(&arguments(SchemaKind::Avro)).unwrap();
         assert_eq!(
             again.info().unwrap().data,
             definition.replace(',', ",\n").as_bytes()
         );
         let value = saved(r#"{"id":7,"item":"nut"}"#).into();
         assert_eq!(again.encode(&value).unwrap(), encoded);
-        CliBytesSchema::Text
+        CliPayloadSchema::Text
             .encode(&Bytes::from_static(b"\xff"))
             .unwrap_err();
     }

@@ -33,11 +33,11 @@ use super::{
     WatchKey,
 };
 use crate::error::{Error, Result};
-use calls::{ClientTopicListWatcher, PendingBrokerQuery};
+use calls::{ClientTopicListWatcher, PendingOneOffBrokerRequest};
 pub use consumers::ConsumerWire;
-use consumers::RegisteredConsumer;
+use consumers::ConsumerWithConnectState;
 use layouts::SegmentLayoutWatch;
-use producer_slot::RegisteredProducer;
+use producer_slot::ProducerWithConnectState;
 use scalable::ScalableProducer;
 pub(crate) use scalable::no_transactions;
 
@@ -68,9 +68,9 @@ pub struct Machine<S> {
     conns: FxHashMap<ConnKey, PooledBrokerConnection>,
     pool: FxHashMap<ConnectionPoolKey, ConnKey>,
     requests: ClientRequestTracker,
-    producers: FxHashMap<ProducerKey, RegisteredProducer<S>>,
-    consumers: FxHashMap<ConsumerKey, RegisteredConsumer>,
-    calls: FxHashMap<CallKey, PendingBrokerQuery>,
+    producers: FxHashMap<ProducerKey, ProducerWithConnectState<S>>,
+    consumers: FxHashMap<ConsumerKey, ConsumerWithConnectState>,
+    calls: FxHashMap<CallKey, PendingOneOffBrokerRequest>,
     watches: FxHashMap<WatchKey, ClientTopicListWatcher>,
     layouts: FxHashMap<WatchKey, SegmentLayoutWatch>,
     /// The producers of scalable topics. Each uses one ordinary producer per segment of its topic,

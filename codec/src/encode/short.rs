@@ -22,14 +22,14 @@ pub(super) fn frame(
     out: &mut BytesMut,
     command_type: Type,
     rest_len: usize,
-    write: impl FnOnce(&mut ShortFieldWriter<'_>),
+    write: impl FnOnce(&mut FixedBufferProtobufWriter<'_>),
 ) {
     let start = out.len();
     out.extend_from_slice(&[0; SHORT_ROOM]);
     let Some(bytes) = out.last_chunk_mut() else {
         unreachable!("the room was just added");
     };
-    let mut fields = ShortFieldWriter {
+    let mut fields = FixedBufferProtobufWriter {
         bytes,
         len: SIZES_LEN,
     };
@@ -43,12 +43,12 @@ pub(super) fn frame(
 }
 
 /// A writer of protobuf fields with numbers below 16 into a fixed-size buffer.
-pub(super) struct ShortFieldWriter<'a> {
+pub(super) struct FixedBufferProtobufWriter<'a> {
     bytes: &'a mut [u8; SHORT_ROOM],
     len: usize,
 }
 
-impl ShortFieldWriter<'_> {
+impl FixedBufferProtobufWriter<'_> {
     #[inline(always)]
     pub(super) fn uint(&mut self, field: u8, value: u64) {
         let [key, varint @ ..] = self.field_at(self.len);

@@ -1,6 +1,6 @@
 //! [`ControlPlane`], the control plane handle that every admin call uses.
 
-use crate::cores::CpuCoreAdminSender;
+use crate::cores::CpuCoreAdminRequestSender;
 use crate::host::{AdminMemoryReservation, OpaqueLockGuard};
 use crate::signal::JobWakeupSignal;
 use crate::store::MetadataStoreClient;
@@ -19,7 +19,7 @@ use vela_limiter::{Account, Owner};
 #[derive(Clone)]
 pub struct ControlPlane {
     /// Client for requests to the cores (engine threads) of this and other brokers.
-    pub cores: CpuCoreAdminSender,
+    pub cores: CpuCoreAdminRequestSender,
     /// Client of the metadata store.
     pub store: MetadataStoreClient,
     /// The broker-wide accounting of memory use against the memory limit.
@@ -44,7 +44,7 @@ impl ControlPlane {
         timeout: Duration,
     ) -> Self {
         Self {
-            cores: CpuCoreAdminSender::new(Arc::clone(&host), routing, timeout),
+            cores: CpuCoreAdminRequestSender::new(Arc::clone(&host), routing, timeout),
             store: MetadataStoreClient::new(Arc::clone(&host), account.clone()),
             cluster: host.settings().cluster_name.as_str().into(),
             account,

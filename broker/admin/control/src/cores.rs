@@ -2,7 +2,7 @@
 //! topic goes to the broker that owns the topic.
 
 use crate::forward::{self, AdminOperationFencingToken, ShardAdminRequest};
-use crate::host::BrokerCallLimits;
+use crate::host::AdminCallDeadlineAndQuotaOwner;
 use crate::{ControlPlaneEnvironment, ControlPlaneError, ControlPlaneErrorKind, Result, error};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -37,7 +37,7 @@ fn failed(text: &str) -> ControlPlaneError {
 
 /// Sends requests to the cores (engine threads), limiting their concurrency and duration.
 #[derive(Clone)]
-pub struct CpuCoreAdminSender {
+pub struct CpuCoreAdminRequestSender {
     pub(crate) host: Arc<dyn ControlPlaneEnvironment>,
     /// Maps each shard (a subset of the topics) to the core (engine thread) of this broker that
     /// serves it.
@@ -52,7 +52,7 @@ pub struct CpuCoreAdminSender {
     pub(crate) fence: Option<AdminOperationFencingToken>,
 }
 
-impl CpuCoreAdminSender {
+impl CpuCoreAdminRequestSender {
     pub(crate) fn new(
         host: Arc<dyn ControlPlaneEnvironment>,
         routing: Arc<ShardToCoreMap>,
@@ -69,9 +69,9 @@ impl CpuCoreAdminSender {
 
     /// Returns the deadline for a request that starts now, and the tenant or role that is charged
     /// for it.
-    pub(crate) fn limits(&self) -> BrokerCallLimits {
+    pub(crate) fn limits(&self) -> AdminCallDeadlineAndQuotaOwner {
         let deadline_ms = self.host.now_ms() + self.timeout.as_millis() as u64;
-        BrokerCallLimits {
+        AdminCallDeadlineAndQuotaOwner {
             owner: self.owner,
             deadline_ms,
         }

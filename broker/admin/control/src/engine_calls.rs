@@ -4,7 +4,7 @@
 //! One long-polling request is kept open to each core, which responds with its next queries. The
 //! results are sent back to the core as separate requests.
 
-use crate::host::BrokerCallLimits;
+use crate::host::AdminCallDeadlineAndQuotaOwner;
 use crate::signal::run_until;
 use crate::topic_list::PagedTopicIterator;
 use crate::{ControlPlane, ControlPlaneEnvironment, ControlPlaneErrorKind, Result, error, names};
@@ -117,7 +117,7 @@ async fn tallies_of_peers(
         host.map().unwrap_or_default(),
         vec![TopicSetDigest::default(); namespaces.len()],
     );
-    let limits = BrokerCallLimits {
+    let limits = AdminCallDeadlineAndQuotaOwner {
         owner: Owner::BROKER,
         deadline_ms: host.now_ms() + TALLIES_MS,
     };

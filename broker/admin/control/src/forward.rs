@@ -1,8 +1,8 @@
 //! Forwards shard requests in a cluster. A request goes to the broker that owns the shard, waits
 //! while the shard has no owner, and is retried if the shard moves.
 
-use crate::cores::CpuCoreAdminSender;
-use crate::host::{BrokerCallLimits, PeerBrokerCallError};
+use crate::cores::CpuCoreAdminRequestSender;
+use crate::host::{AdminCallDeadlineAndQuotaOwner, PeerBrokerCallError};
 use crate::signal::run_until;
 use crate::{ControlPlane, ControlPlaneErrorKind, Result, error};
 use futures_util::future::join_all;
@@ -77,7 +77,7 @@ pub struct AdminOperationFencingToken {
 impl AdminOperationFencingToken {
     /// Returns the id by which cores identify the stored multi-step operation (intent), or `None`
     /// if this broker's copy of the cluster metadata does not have the operation, or not yet.
-    async fn current_id(&self, cores: &CpuCoreAdminSender) -> Result<Option<String>> {
+    async fn current_id(&self, cores: &CpuCoreAdminRequestSender) -> Result<Option<String>> {
         let stored = cores
             .host
             .get(self.key.clone())
@@ -99,13 +99,13 @@ pub struct ForwardedShardRequest {
 /// Retry state of a request to a shard's owning broker. Retries continue until a deadline, and each
 /// looks up the current owner.
 struct ShardRequestRetryState<'a> {
-    cores: &'a CpuCoreAdminSender,
+    cores: &'a CpuCoreAdminRequestSender,
     map: Arc<ClusterTopologySnapshot>,
-    limits: BrokerCallLimits,
+    limits: AdminCallDeadlineAndQuotaOwner,
 }
 
 impl<'a> ShardRequestRetryState<'a> {
-    fn new(cores: &'a CpuCoreAdminSender) -> Self {
+    fn new(cores: &'a CpuCoreAdminRequestSender) -> Self {
         Self {
             cores,
             map: cores.host.map().unwrap_or_default(),
@@ -169,7 +169,7 @@ pub async fn locate(control: &ControlPlane, topic: &TopicName) -> Result<Option<
 /// Sends a request to the shard's owner and returns the response, which is never
 /// [`AdminResponse::NotOwner`].
 pub(crate) async fn ask(
-    cores: &CpuCoreAdminSender,
+    cores: &CpuCoreAdminRequestSender,
     request: ShardAdminRequest,
 ) -> Result<AdminResponse> {
     let (shard, only_reads) = (request.shard(cores.routing.shards()), request.only_reads());
@@ -216,9 +216,9 @@ pub(crate) async fn ask(
 }
 
 async fn ask_here(
-    cores: &CpuCoreAdminSender,
+    cores: &CpuCoreAdminRequestSender,
     call: ForwardedShardRequest,
-    limits: BrokerCallLimits,
+    limits: AdminCallDeadlineAndQuotaOwner,
 ) -> Result<AdminResponse> {
     let shard = call.request.shard(cores.routing.shards());
     let mut request = call.request.into_request();
@@ -247,7 +247,7 @@ async fn ask_here(
 
 /// Handles a shard request forwarded by another broker.
 pub async fn answer(
-    cores: &CpuCoreAdminSender,
+    cores: &CpuCoreAdminRequestSender,
     call: ForwardedShardRequest,
 ) -> Result<AdminResponse> {
     ask_here(cores, call, cores.limits()).await
@@ -265,7 +265,7 @@ pub struct ListShardTopicsRequest {
 /// Returns the topic listing of every shard in the cluster exactly once, as reported by the shard's
 /// owner. Shards that are moving are retried.
 pub(crate) async fn inventory(
-    cores: &CpuCoreAdminSender,
+    cores: &CpuCoreAdminRequestSender,
 
     namespace: &str,
     range: &TopicNameRange,
@@ -321,7 +321,7 @@ pub(crate) async fn inventory(
 /// moving between cores may appear twice. A shard that the broker cannot load is included if it is
 /// known to contain no topics of the namespace.
 pub async fn own_inventory(
-    cores: &CpuCoreAdminSender,
+    cores: &CpuCoreAdminRequestSender,
     ListShardTopicsRequest {
         shards,
         namespace,

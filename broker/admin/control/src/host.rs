@@ -90,7 +90,7 @@ impl From<PeerBrokerCallError> for ControlPlaneError {
 /// The deadline of an admin request, and the party whose share of the broker's memory and
 /// concurrency limits the request uses.
 #[derive(Copy, Clone)]
-pub struct BrokerCallLimits {
+pub struct AdminCallDeadlineAndQuotaOwner {
     /// The party that is charged for the request's resource use, such as a tenant or the broker
     /// itself.
     pub owner: Owner,
@@ -111,7 +111,7 @@ pub trait ShardRequestTransport {
         &self,
         core: CoreId,
         request: AdminRequest,
-        limits: BrokerCallLimits,
+        limits: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<AdminResponse>;
     /// Sends a request to a core (engine thread) without a deadline or resource limits. Returns
     /// `None` if the core has stopped.
@@ -122,7 +122,7 @@ pub trait ShardRequestTransport {
         &self,
         to: BrokerId,
         call: &ForwardedShardRequest,
-        limits: BrokerCallLimits,
+        limits: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<AdminResponse, PeerBrokerCallError>;
     /// Asks broker `to` to list a namespace's topics in its shards, with
     /// [`own_inventory`](crate::forward::own_inventory).
@@ -130,7 +130,7 @@ pub trait ShardRequestTransport {
         &self,
         to: BrokerId,
         wanted: &ListShardTopicsRequest,
-        limits: BrokerCallLimits,
+        limits: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<Vec<ShardTopicList>, PeerBrokerCallError>;
     /// Asks broker `to` for the topic count and checksum of namespaces, with
     /// [`own_tallies`](crate::engine_calls::own_tallies).
@@ -138,7 +138,7 @@ pub trait ShardRequestTransport {
         &self,
         to: BrokerId,
         namespaces: &[String],
-        limits: BrokerCallLimits,
+        limits: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<Vec<(u32, u32)>, PeerBrokerCallError>;
     /// Returns the shards that this broker cannot load, but that are known to contain no topics of
     /// `namespace`.

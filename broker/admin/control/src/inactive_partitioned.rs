@@ -2,7 +2,7 @@
 //! (`brokerDeleteInactivePartitionedTopicMetadataEnabled`). The engine deletes the inactive
 //! partitions; this task deletes the topic's metadata, policies and schema.
 
-use crate::cores::CpuCoreAdminSender;
+use crate::cores::CpuCoreAdminRequestSender;
 use crate::deletion::{TopicDeletion, TopicDeletionCondition};
 use crate::geo::lists;
 use crate::intents::{AdminOperationScope, MultiStepAdminOperation, ScopedMetadataLock};
@@ -16,11 +16,11 @@ use vela_engine::name::{TopicDomain, TopicName};
 use vela_metadata::Table;
 
 /// The partitioned topics that had no partitions at the last scan, each with its metadata version.
-type EmptyPartitionedTopics = BTreeMap<String, u64>;
+type PartitionedTopicsWithoutPartitions = BTreeMap<String, u64>;
 
 /// Periodically deletes partitioned topics that have no partitions left, until the broker stops.
 pub(crate) async fn watch(control: ControlPlane) {
-    let mut idle = EmptyPartitionedTopics::new();
+    let mut idle = PartitionedTopicsWithoutPartitions::new();
     loop {
         let every = control
             .settings()
@@ -41,7 +41,7 @@ pub(crate) async fn watch(control: ControlPlane) {
     }
 }
 
-async fn scan(control: &ControlPlane, idle: &mut EmptyPartitionedTopics) -> Result<()> {
+async fn scan(control: &ControlPlane, idle: &mut PartitionedTopicsWithoutPartitions) -> Result<()> {
     let before = std::mem::take(idle);
     for (key, stored) in control
         .store
@@ -90,7 +90,11 @@ async fn scan(control: &ControlPlane, idle: &mut EmptyPartitionedTopics) -> Resu
     Ok(())
 }
 
-async fn has_partitions(cores: &CpuCoreAdminSender, name: &TopicName, count: u32) -> Result<bool> {
+async fn has_partitions(
+    cores: &CpuCoreAdminRequestSender,
+    name: &TopicName,
+    count: u32,
+) -> Result<bool> {
     let names = partition_names(name, count);
     let answers = cores.ask_topics(&names, || TopicRequest::Clients).await?;
     let exists = |(_, answer): &(_, AdminResponse)| !matches!(answer, AdminResponse::NoTopic);

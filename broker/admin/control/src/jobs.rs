@@ -1,6 +1,6 @@
 //! The control plane's background jobs.
 
-use crate::geo::{self, DormantReplicationPolicies};
+use crate::geo::{self, InactiveReplicationClusterLists};
 use crate::{
     ControlPlane, engine_calls, inactive_partitioned, intents, migration, packages, scalable,
 };
@@ -12,7 +12,7 @@ pub enum BackgroundJobReport {
     /// The error of each scalable topic whose auto-scaling check failed, by topic path.
     Unscaled(BTreeMap<String, String>),
     /// The replication cluster lists that are stored but inactive.
-    Unconfirmed(DormantReplicationPolicies),
+    Unconfirmed(InactiveReplicationClusterLists),
     /// The namespaces that could not exchange global topic policies with other clusters.
     Exchange(NamespaceFailureSummary),
     /// The namespaces that could not be migrated to another cluster.

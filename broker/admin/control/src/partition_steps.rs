@@ -1,7 +1,7 @@
 //! The steps that create a partitioned topic or add partitions. The operation is first recorded in
 //! the metadata store, so that it can be resumed after a crash.
 
-use crate::cores::CpuCoreAdminSender;
+use crate::cores::CpuCoreAdminRequestSender;
 use crate::intents::{AdminOperationScope, MultiStepAdminOperation, ScopedMetadataLock};
 use crate::partitioned::partition_names;
 use crate::subscriptions::cursor_at;
@@ -170,7 +170,7 @@ impl PartitionCountChange {
 /// whenever the partition count is set. A consumer that is offline while partitions are added
 /// therefore misses no messages on the new partitions.
 async fn copy_subscriptions(
-    cores: &CpuCoreAdminSender,
+    cores: &CpuCoreAdminRequestSender,
     names: &[TopicName],
     existed: &BTreeSet<i32>,
 ) -> Result<()> {

@@ -11,7 +11,7 @@ use vela_engine::metadata::topic_policies_key;
 use vela_engine::name::TopicName;
 use vela_metadata::JsonDocument;
 use vela_metadata::policy::topic::{GLOBAL, LocalOrGlobalPolicy};
-use vela_metadata::policy::{PolicyDefinition, PolicyHierarchyLevel, PolicySources};
+use vela_metadata::policy::{PolicyDefinition, PolicyHierarchyLevel, TopicPolicyHierarchy};
 
 /// Modifies the policies of `tenant/namespace`. `absent` is the error message for a namespace that
 /// is missing or being deleted.
@@ -52,7 +52,7 @@ pub async fn topic_policies(
 
 /// Returns the maximum number of subscriptions of a topic. 0 means unlimited.
 pub(crate) async fn max_subscriptions(control: &ControlPlane, name: &TopicName) -> Result<u64> {
-    let sources = PolicySources {
+    let sources = TopicPolicyHierarchy {
         topic: &LocalOrGlobalPolicy::Local.applied(topic_policies(control, name).await?.0),
         namespace: &control.store.namespace_of(name).await?,
         settings: &control.settings(),
@@ -65,7 +65,7 @@ pub async fn change_topic<E: From<ControlPlaneError>>(
     control: &ControlPlane,
     name: &TopicName,
     scope: LocalOrGlobalPolicy,
-    change: impl Fn(&mut JsonDocument, &PolicySources<'_>) -> Result<(), E>,
+    change: impl Fn(&mut JsonDocument, &TopicPolicyHierarchy<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
     let _changing = control.lock().await?;
     change_locked_topic(control, name, scope, change).await
@@ -78,14 +78,14 @@ pub(crate) async fn change_locked_topic<E: From<ControlPlaneError>>(
     control: &ControlPlane,
     name: &TopicName,
     scope: LocalOrGlobalPolicy,
-    change: impl Fn(&mut JsonDocument, &PolicySources<'_>) -> Result<(), E>,
+    change: impl Fn(&mut JsonDocument, &TopicPolicyHierarchy<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
     let namespace = control.store.namespace_of(name).await?;
     for _ in 0..TRIES {
         let (before, version) = topic_policies(control, name).await?;
         let mut own = before.clone();
         scope.change(&mut own, |own| {
-            let sources = PolicySources {
+            let sources = TopicPolicyHierarchy {
                 topic: &scope.applied(before.clone()),
                 namespace: &namespace,
                 settings: &control.settings(),

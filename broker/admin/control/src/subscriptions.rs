@@ -1,6 +1,6 @@
 //! Creating subscriptions of ordinary topics.
 
-use crate::cores::CpuCoreAdminSender;
+use crate::cores::CpuCoreAdminRequestSender;
 use crate::intents::{AdminOperationResult, MultiStepAdminOperation, ScopedMetadataLock};
 use crate::namespaces::auto_creation;
 use crate::partitioned::partitions_on_first_use;
@@ -109,7 +109,7 @@ impl NewSubscription {
 /// Marks a new subscription as replicated on each topic where the subscription exists and the
 /// broker allows it.
 pub(crate) async fn replicate(
-    cores: &CpuCoreAdminSender,
+    cores: &CpuCoreAdminRequestSender,
     topics: &[TopicName],
     subscription: &str,
 ) -> Result<()> {

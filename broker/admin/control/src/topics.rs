@@ -7,7 +7,7 @@ use crate::topic_list::PagedTopicIterator;
 use crate::{ControlPlane, Result, error, scalable};
 use std::collections::BTreeSet;
 use vela_engine::TOO_MANY;
-use vela_engine::admin::{AdminResponse, SkippedMessageId, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, MessageIdToSkip, SubscriptionRequest, TopicRequest};
 use vela_engine::name::{TopicDomain, TopicName};
 use vela_engine::watch::is_system_topic;
 use vela_log::Position;
@@ -215,7 +215,7 @@ pub async fn check_change(
 async fn check_ids(
     control: &ControlPlane,
     name: &TopicName,
-    ids: &[SkippedMessageId],
+    ids: &[MessageIdToSkip],
 ) -> Result<()> {
     if !scalable::is_taken(control, name).await? {
         return Ok(());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use vela_control::geo::DormantReplicationPolicies;
+use vela_control::geo::InactiveReplicationClusterLists;
 use vela_control::jobs::{BackgroundJobReport, NamespaceFailureSummary};
 
 /// The latest [`BackgroundJobReport`] of each kind. Only the leader broker has them all; other
@@ -10,7 +10,7 @@ use vela_control::jobs::{BackgroundJobReport, NamespaceFailureSummary};
 #[derive(Default)]
 pub(super) struct LatestJobReports {
     pub(super) unscaled: BTreeMap<String, String>,
-    pub(super) unconfirmed: DormantReplicationPolicies,
+    pub(super) unconfirmed: InactiveReplicationClusterLists,
     pub(super) exchange: NamespaceFailureSummary,
     pub(super) migration: NamespaceFailureSummary,
 }

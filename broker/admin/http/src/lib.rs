@@ -2,7 +2,7 @@
 //! checks, metrics and the web UI.
 //!
 //! The server runs on its own thread, so that requests take no time from the cores (engine
-//! threads). It accesses the rest of the broker only through the [`AdminApiBrokerAccess`] trait.
+//! threads). It accesses the rest of the broker only through the [`HttpServerBrokerFacade`] trait.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -111,8 +111,8 @@ use vela_security::handshakes::TlsHandshaker;
 use vela_system::sockets::SocketBufferBudget;
 use vela_system::wall_ms;
 
-pub use self::cluster::HttpClusterContext;
-pub use self::gateway::GatewayCoreDialer;
+pub use self::cluster::HttpServerClusterView;
+pub use self::gateway::LocalBinaryProtocolConnector;
 pub use self::health::DiskCapacitySample;
 pub use self::metrics::histograms::{EventLoopHistograms, LogWriteHistograms};
 pub use self::sample::{BrokerMetricsSnapshot, CpuCoreMetricsSample, MemoryMetricsSample};
@@ -141,7 +141,7 @@ pub struct BrokerStartupInfo {
 
 /// The HTTP server's interface to the rest of the broker. The methods are called on the HTTP
 /// thread, and must not block.
-pub trait AdminApiBrokerAccess: Send + Sync + 'static {
+pub trait HttpServerBrokerFacade: Send + Sync + 'static {
     /// Returns a snapshot of the broker's current state and metrics.
     fn sample(&self) -> BrokerMetricsSnapshot;
     /// Returns the current settings.
@@ -186,7 +186,7 @@ pub trait AdminApiBrokerAccess: Send + Sync + 'static {
     }
     /// Returns the dialer that opens binary protocol connections to the cores (engine threads).
     /// Called once.
-    fn dialer(&self) -> Box<dyn GatewayCoreDialer>;
+    fn dialer(&self) -> Box<dyn LocalBinaryProtocolConnector>;
     /// Sends a request to a core (engine thread). `responder` is called once, on a core's thread.
     ///
     /// # Errors
@@ -198,7 +198,7 @@ pub trait AdminApiBrokerAccess: Send + Sync + 'static {
         request: Box<AdminRequest>,
     ) -> Result<(), (AdminResponder, Box<AdminRequest>)>;
     /// Returns the cluster that the broker belongs to, or `None` for a single broker. Called once.
-    fn cluster(&self) -> Option<HttpClusterContext> {
+    fn cluster(&self) -> Option<HttpServerClusterView> {
         None
     }
     /// Returns the data directory, or `None` in a cluster or after the broker has stopped.
@@ -239,7 +239,7 @@ type ApiResult = Result<Response, response::ApiError>;
 /// The state that every handler and middleware receives.
 #[derive(Clone)]
 struct ApiState {
-    broker: Arc<dyn AdminApiBrokerAccess>,
+    broker: Arc<dyn HttpServerBrokerFacade>,
     control: ControlPlane,
     /// Client for calls to the other brokers. `None` on a single broker.
     peers: Option<Arc<PeerBrokerClient>>,
@@ -264,7 +264,7 @@ struct ApiState {
 
 impl ApiState {
     fn new(
-        broker: Arc<dyn AdminApiBrokerAccess>,
+        broker: Arc<dyn HttpServerBrokerFacade>,
         timeout: Duration,
         header_case: Extensions,
     ) -> Self {
@@ -336,14 +336,14 @@ pub struct WebServiceListener {
 /// Fails if the thread or its event loop cannot be created.
 pub fn start(
     ports: Vec<WebServiceListener>,
-    broker: Arc<dyn AdminApiBrokerAccess>,
+    broker: Arc<dyn HttpServerBrokerFacade>,
 ) -> io::Result<HttpServerHandle> {
     start_with(ports, broker, host::TIMEOUT)
 }
 
 fn start_with(
     ports: Vec<WebServiceListener>,
-    broker: Arc<dyn AdminApiBrokerAccess>,
+    broker: Arc<dyn HttpServerBrokerFacade>,
     timeout: Duration,
 ) -> io::Result<HttpServerHandle> {
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -17,7 +17,7 @@ const PREFIX: &str = "X-Pulsar-";
 const ENCRYPTION_KEYS: &str = "Base64-encryption-keys";
 
 /// The message that the headers describe.
-pub(super) struct StoredMessage<'a> {
+pub(super) struct PeekedMessageMetadata<'a> {
     pub(super) position: Position,
     pub(super) metadata: &'a MessageMetadata,
     pub(super) broker_metadata: BrokerEntryMetadata,
@@ -26,7 +26,7 @@ pub(super) struct StoredMessage<'a> {
     pub(super) transaction: EntryTransactionState,
 }
 
-impl StoredMessage<'_> {
+impl PeekedMessageMetadata<'_> {
     /// Returns `value` as a header value if the message belongs to a transaction. The entry state
     /// is checked too, because the Go client puts no transaction id in the metadata.
     fn in_transaction(&self, value: bool) -> Option<String> {
@@ -40,7 +40,10 @@ impl StoredMessage<'_> {
     }
 }
 
-type MessageHeaderSpec = (&'static str, fn(&StoredMessage<'_>) -> Option<String>);
+type MessageHeaderSpec = (
+    &'static str,
+    fn(&PeekedMessageMetadata<'_>) -> Option<String>,
+);
 
 /// The message headers, in Pulsar's order. A field that the producer did not set gets no header.
 const HEADERS: [MessageHeaderSpec; 37] = [
@@ -157,7 +160,7 @@ pub(super) fn names() -> impl Iterator<Item = String> {
 }
 
 /// Adds the headers of a message.
-pub(super) fn add(headers: &mut HeaderMap, message: &StoredMessage<'_>) {
+pub(super) fn add(headers: &mut HeaderMap, message: &PeekedMessageMetadata<'_>) {
     let keys = message.metadata.encryption_keys.iter();
     let keys = keys.map(|key| (ENCRYPTION_KEYS, STANDARD.encode(key.encode_to_vec())));
     let others = HEADERS.iter();
@@ -218,7 +221,7 @@ mod tests {
         let mut headers = HeaderMap::new();
         let position = Position::new(5, 7);
         let size = 3;
-        let message = StoredMessage {
+        let message = PeekedMessageMetadata {
             broker_metadata: BrokerEntryMetadata::default(),
             position,
             metadata,

@@ -26,7 +26,7 @@ pub(super) fn routes(base: &str) -> AuthorizedRoutes {
     AuthorizedRoutes::under(base).route("/{topic}/getMessageIdByIndex", get(Lookup, id_by_index))
 }
 
-struct MessageIndexSearchStep {
+struct EntryMessageIndexRange {
     /// The entry's 1-based number within the topic.
     number: u64,
     position: Position,
@@ -40,7 +40,7 @@ async fn probe(
     api: &ApiState,
     target: &TopicPathParams,
     number: u64,
-) -> Result<Option<MessageIndexSearchStep>, ApiError> {
+) -> Result<Option<EntryMessageIndexRange>, ApiError> {
     for number in number..number + MARKERS_MAX {
         let request = TopicRequest::Examine {
             earliest: true,
@@ -72,7 +72,7 @@ async fn probe(
                 .decode_broker_metadata()
                 .and_then(|stored| stored.index);
             let indexes = last.map(|last| last.saturating_sub(others.into())..=last);
-            return Ok(Some(MessageIndexSearchStep {
+            return Ok(Some(EntryMessageIndexRange {
                 number,
                 position,
                 indexes,
@@ -100,12 +100,12 @@ async fn search(
     while low < high {
         let middle = u64::midpoint(low, high);
         match probe(api, target, middle).await? {
-            Some(MessageIndexSearchStep {
+            Some(EntryMessageIndexRange {
                 position,
                 indexes: Some(indexes),
                 ..
             }) if indexes.contains(&index) => return Ok(Some(position)),
-            Some(MessageIndexSearchStep {
+            Some(EntryMessageIndexRange {
                 number, indexes, ..
             }) if indexes.as_ref().is_none_or(|found| *found.end() < index) => {
                 low = number + 1;

@@ -1,6 +1,6 @@
 //! Reading single messages of a topic: peek, examine, and get by id.
 
-use crate::message_headers::{self, StoredMessage};
+use crate::message_headers::{self, PeekedMessageMetadata};
 use crate::params::QueryParams;
 use crate::pool::HttpMemoryReservation;
 use crate::response::{self, ApiError};
@@ -112,7 +112,7 @@ fn message(
         Err(_) => return Err(broken()),
     };
     let mut response = ([(header::CONTENT_TYPE, response::JSON)], payload).into_response();
-    let message = StoredMessage {
+    let message = PeekedMessageMetadata {
         position,
         metadata: &metadata,
         broker_metadata: entry.decode_broker_metadata().unwrap_or_default(),

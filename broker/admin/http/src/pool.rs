@@ -29,9 +29,9 @@ type TenantOrRoleWaitQueue = tokio::sync::Mutex<()>;
 
 /// A handle to a pool of permits that is shared fairly between owners (tenants or roles).
 #[derive(Clone)]
-pub(super) struct FairPermitPool(Arc<SharedPermitPool>);
+pub(super) struct FairPermitPool(Arc<FairPermitPoolInner>);
 
-struct SharedPermitPool {
+struct FairPermitPoolInner {
     common: u64,
     state: Mutex<PermitPoolState>,
     released: Notify,
@@ -64,7 +64,7 @@ impl FairPermitPool {
 
     fn of(common: u64, reserve: u64) -> Self {
         let (shares, queues) = (Shares::new(common, reserve), BTreeMap::new());
-        Self(Arc::new(SharedPermitPool {
+        Self(Arc::new(FairPermitPoolInner {
             common,
             state: Mutex::new(PermitPoolState { shares, queues }),
             released: Notify::new(),

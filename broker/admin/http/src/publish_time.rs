@@ -3,7 +3,7 @@
 use std::time::Duration;
 use tokio::time::Instant;
 use vela_codec::entry::Entry;
-use vela_control::cores::CpuCoreAdminSender;
+use vela_control::cores::CpuCoreAdminRequestSender;
 use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 
@@ -15,7 +15,7 @@ pub(super) const OPTIONAL_READ: Duration = Duration::from_secs(2);
 /// epoch. Returns `None` if the entry is deleted or cannot be read by the deadline, because stats
 /// and diagnoses must be served even when the disk is slow.
 pub(super) async fn publish_time(
-    cores: &CpuCoreAdminSender,
+    cores: &CpuCoreAdminRequestSender,
     name: &TopicName,
     request: TopicRequest,
     deadline: Instant,

@@ -4,7 +4,7 @@ use crate::{DiskCapacitySample, EventLoopHistograms, LogWriteHistograms};
 use vela_engine::EngineStats;
 use vela_log_io::meta::LocalMetadataStatus;
 use vela_security::tls::TlsConnectionStats;
-use vela_security::unauthenticated::UnauthenticatedCounts;
+use vela_security::unauthenticated::UnauthenticatedConnStats;
 
 /// The metrics of one core (engine thread).
 #[derive(Debug, Clone, Default)]
@@ -84,7 +84,7 @@ pub struct BrokerMetricsSnapshot {
     /// Counters of TLS handshakes and certificates.
     pub tls: TlsConnectionStats,
     /// Counters of binary protocol connections that have not authenticated.
-    pub unauthenticated: UnauthenticatedCounts,
+    pub unauthenticated: UnauthenticatedConnStats,
     /// The status of the metadata store.
     pub metadata: LocalMetadataStatus,
     /// The capacity of the data directory's volume, if the volume reports it.

@@ -18,7 +18,7 @@ use vela_control::schemas::{delete_leftovers, read_record, read_version, save};
 use vela_control::store::MetadataStoreClient;
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
-use vela_metadata::policy::PolicySources;
+use vela_metadata::policy::TopicPolicyHierarchy;
 use vela_schema::{
     Schema, SchemaError, SchemaId, SchemaPutOutcome, SchemaRecord, SchemaType, SchemaVersions,
     StoredSchema, Strategy,
@@ -106,7 +106,7 @@ async fn strategy(api: &ApiState, found: &TopicSchemas) -> Result<Strategy, ApiE
     let namespace = namespace_of(&api.store, found).await?;
     let key = Table::TopicPolicies.topic_key(&format!("persistent://{}", found.record.id()));
     let own = api.store.document(key).await?.unwrap_or_default();
-    let sources = PolicySources {
+    let sources = TopicPolicyHierarchy {
         topic: &own,
         namespace: &namespace,
         settings: &api.settings(),

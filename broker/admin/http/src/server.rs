@@ -7,7 +7,7 @@
 use crate::ApiState;
 use crate::pool::{FairPermitPool, FairPoolPermit};
 use crate::socket::BufferLimitedSocket;
-use crate::spare::{OverLimitConnectionFlag, SILENT_SPARES, SPARE_CONNECTIONS, WAITING_SPARES};
+use crate::spare::{OverLimitConnectionContext, SILENT_SPARES, SPARE_CONNECTIONS, WAITING_SPARES};
 use crate::write_timeout::WriteTimeoutSocket;
 use axum::Router;
 use axum::extract::{ConnectInfo, Request};
@@ -146,7 +146,7 @@ impl HttpConnectionLimits {
     /// request, so that it can be closed to make room for newer connections.
     fn silent(
         &self,
-        spare: Option<&OverLimitConnectionFlag>,
+        spare: Option<&OverLimitConnectionContext>,
         is_scarce: bool,
     ) -> Option<&Arc<UnauthenticatedConnRegistry>> {
         match spare {
@@ -172,7 +172,7 @@ impl HttpConnectionLimits {
         TcpStream,
         SocketAddr,
         OwnedSemaphorePermit,
-        Option<OverLimitConnectionFlag>,
+        Option<OverLimitConnectionContext>,
     )> {
         let (permit, is_spare) = tokio::select! {
             biased;
@@ -190,7 +190,7 @@ impl HttpConnectionLimits {
             false if is_spare => take(&self.permits).map_or((permit, true), |it| (it, false)),
             false => (permit, false),
         };
-        let spare = is_spare.then(|| OverLimitConnectionFlag {
+        let spare = is_spare.then(|| OverLimitConnectionContext {
             regular: Arc::clone(&self.permits),
             waiting: Arc::clone(&self.waiting_spares),
             is_borrowed,
@@ -274,9 +274,9 @@ pub(super) async fn serve(
 /// Request extension that holds the connection's permit under the connection limit. A WebSocket
 /// keeps the permit after the upgrade.
 #[derive(Clone)]
-pub(super) struct ConnectionPermit(Arc<HttpConnectionSlot>);
+pub(super) struct ConnectionPermit(Arc<HttpConnectionPermits>);
 
-struct HttpConnectionSlot {
+struct HttpConnectionPermits {
     permit: Mutex<Arc<OwnedSemaphorePermit>>,
     _charge: Charge,
     roles: FairPermitPool,
@@ -289,7 +289,7 @@ struct HttpConnectionSlot {
 impl ConnectionPermit {
     fn new(limits: &HttpConnectionLimits, permit: OwnedSemaphorePermit, has_tls: bool) -> Self {
         let bytes = CONNECTION_BYTES + if has_tls { TLS_BYTES } else { 0 };
-        Self(Arc::new(HttpConnectionSlot {
+        Self(Arc::new(HttpConnectionPermits {
             permit: Mutex::new(Arc::new(permit)),
             _charge: limits.account.charge(Kind::Web, Owner::BROKER, bytes),
             roles: limits.roles.clone(),
@@ -370,7 +370,7 @@ impl UnauthenticatedConnGuard {
 struct HttpConnection {
     peer: SocketAddr,
     permit: ConnectionPermit,
-    spare: Option<OverLimitConnectionFlag>,
+    spare: Option<OverLimitConnectionContext>,
     /// Whether the connection was accepted while memory was full, as one of the
     /// [`SCARCE_CONNECTIONS`].
     is_scarce: bool,

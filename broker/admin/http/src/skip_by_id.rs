@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use vela_client::MessageId;
 use vela_control::partitioned::partition;
 use vela_control::topics;
-use vela_engine::admin::{AdminRequest, AdminResponse, SkippedMessageId, SubscriptionRequest};
+use vela_engine::admin::{AdminRequest, AdminResponse, MessageIdToSkip, SubscriptionRequest};
 use vela_engine::name::TopicName;
 use vela_log::Position;
 
@@ -21,10 +21,10 @@ use vela_log::Position;
 const IDS_MAX: usize = 1000;
 
 pub(super) async fn skip(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
-    let mut by_partition = BTreeMap::<i32, Vec<SkippedMessageId>>::new();
+    let mut by_partition = BTreeMap::<i32, Vec<MessageIdToSkip>>::new();
     for id in read_ids(body.json()?)? {
         let ids = by_partition.entry(id.partition).or_default();
-        ids.push(SkippedMessageId {
+        ids.push(MessageIdToSkip {
             position: position((id.ledger, id.entry))?,
             batch_index: u32::try_from(id.batch_index).ok(),
             first_chunk: id.first_chunk.map(position).transpose()?,

@@ -26,7 +26,7 @@ pub(super) const WAITING_SPARES: usize = 64;
 /// Request extension that marks a request on a spare connection, that is, one beyond
 /// `maxHttpServerConnections`.
 #[derive(Clone)]
-pub(super) struct OverLimitConnectionFlag {
+pub(super) struct OverLimitConnectionContext {
     /// The permits for connections within `maxHttpServerConnections`. `waiting` has the permits for
     /// spare connections that wait for one of them ([`WAITING_SPARES`]).
     pub(super) regular: Arc<Semaphore>,
@@ -41,7 +41,7 @@ pub(super) struct OverLimitConnectionFlag {
 pub(super) async fn admit(request: Request, next: Next) -> Response {
     let extensions = request.extensions();
     if let Some((spare, connection)) = extensions
-        .get::<OverLimitConnectionFlag>()
+        .get::<OverLimitConnectionContext>()
         .zip(extensions.get::<ConnectionPermit>())
         && request.uri().path() != "/status.html"
     {

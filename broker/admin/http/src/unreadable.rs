@@ -148,8 +148,8 @@ impl SkipUnreadableEntriesJob {
         let search = self.search;
         let topics = stream::iter(names).map(|name| async move {
             let mut found = [
-                FoundUnreadableEntries::default(),
-                FoundUnreadableEntries::default(),
+                TopicUnreadableEntryRanges::default(),
+                TopicUnreadableEntryRanges::default(),
             ];
             let [in_log, in_view] = &mut found;
             let mut outcome = in_log.search(api, &name, search).await;
@@ -200,12 +200,12 @@ impl SkipUnreadableEntriesJob {
 
 /// The unreadable entries found in one topic, or in its compacted view.
 #[derive(Default)]
-struct FoundUnreadableEntries {
+struct TopicUnreadableEntryRanges {
     entries: u64,
     runs: Vec<SkippedEntryRange>,
 }
 
-impl FoundUnreadableEntries {
+impl TopicUnreadableEntryRanges {
     async fn search(
         &mut self,
         api: &ApiState,

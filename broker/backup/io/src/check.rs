@@ -4,10 +4,10 @@ use vela_backup::ObjectStoreError;
 use vela_config::Settings;
 use vela_log::repair::{self, ShardIntegrityReport, ShardRepairContext};
 use vela_log::sorted::run_to_completion;
-use vela_log::stored::StoredShard;
+use vela_log::stored::ReadOnlyShardStorage;
 use vela_object_store_io::local_error;
 
-use crate::{OpenedRestorePoint, ProgressCallback};
+use crate::{ProgressCallback, RestorePointReader};
 
 /// The result of checking a restore point.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ pub fn check_with(
     damaged: &mut dyn FnMut(u32, ShardIntegrityReport),
 ) -> Result<RestorePointCheckResult, ObjectStoreError> {
     let mut checked = RestorePointCheckResult::default();
-    let Some(point) = checked.note(OpenedRestorePoint::open(settings, at))? else {
+    let Some(point) = checked.note(RestorePointReader::open(settings, at))? else {
         return Ok(checked);
     };
     checked.wall_ms = point.restore.id.wall_ms;
@@ -92,7 +92,7 @@ impl RestorePointCheckResult {
 }
 
 async fn check_shard(
-    stored: &impl StoredShard,
+    stored: &impl ReadOnlyShardStorage,
     cx: &ShardRepairContext<'_>,
 ) -> Result<ShardIntegrityReport, ObjectStoreError> {
     let mut report = repair::check(stored, cx).await.map_err(local_error)?.report;

@@ -25,7 +25,7 @@ pub use self::relocate::{check_relocation, relocate};
 pub use self::restore::{RestoreMode, RestoreSummary, check_restore, list, restore};
 pub use self::service::{BackupLimits, BackupService};
 pub use self::source::MetadataStoreHandle;
-pub use self::stored::{OpenedRestorePoint, offloaded, offloaded_or_lost};
+pub use self::stored::{RestorePointReader, offloaded, offloaded_or_lost};
 
 /// Progress callback. Receives a description of the work, the bytes done and the total bytes.
 pub type ProgressCallback<'a> = &'a dyn Fn(&str, u64, u64);

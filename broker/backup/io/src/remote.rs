@@ -9,45 +9,45 @@ use tokio::sync::mpsc;
 use vela_backup::format::{
     BackupFileEntry, BucketOwnershipRecord, MetadataStoreBackup, ObjectIdRange,
 };
-use vela_backup::{BucketClient, BucketSentinelObject, ObjectStoreError, own_catalog};
+use vela_backup::{BucketClient, BucketReachabilityMarker, ObjectStoreError, own_catalog};
 use vela_config::Settings;
 use vela_log::sorted::ShardFileId;
 use vela_log::stored::SalvagedBytes;
 use vela_log::wal::WalError;
 use vela_log_io::file::OffloadedFileReader;
-use vela_object_store::salvage::{DamageTolerantObjectReader, ObjectHoldingFilePart};
+use vela_object_store::salvage::{DamageTolerantObjectReader, FilePartObject};
 use vela_object_store_io::{ObjectStoreBucket, local_error, run};
 
 /// Maximum memory in bytes for caching data that a command has read from the bucket.
 const CACHE_BYTES: u64 = 64 << 20;
 
-type BucketThreadTask =
-    Box<dyn for<'a> FnOnce(&'a mut BucketReaderState) -> LocalBoxFuture<'a, ()> + Send>;
+type ObjectStoreReaderTask =
+    Box<dyn for<'a> FnOnce(&'a mut ObjectStoreReaderState) -> LocalBoxFuture<'a, ()> + Send>;
 
 /// The condition under which a missing or damaged object is accepted as really lost.
 #[derive(Debug)]
-pub(crate) enum LostObjectCondition {
+pub(crate) enum ObjectLossConfirmationPolicy {
     /// A missing or damaged object is accepted as lost as long as the probe object, which proves
     /// that the bucket is reachable, exists. The string is the explanation to report if it does
     /// not.
-    While(BucketSentinelObject, String),
+    While(BucketReachabilityMarker, String),
     /// A missing or damaged object is never accepted as lost. The string gives the reason.
     Never(String),
 }
 
 /// State of the thread that sends an offline command's bucket requests.
-pub(crate) struct BucketReaderState {
+pub(crate) struct ObjectStoreReaderState {
     pub(crate) client: BucketClient<ObjectStoreBucket>,
-    pub(crate) trust: LostObjectCondition,
+    pub(crate) trust: ObjectLossConfirmationPolicy,
     reader: DamageTolerantObjectReader,
     /// The most recently read file, and the bucket objects that store it.
-    open: (BackupFileEntry, Vec<ObjectHoldingFilePart>),
+    open: (BackupFileEntry, Vec<FilePartObject>),
     /// Descriptions of the missing or damaged bucket objects that have been confirmed as really
     /// lost.
     confirmed: BTreeSet<String>,
 }
 
-impl BucketReaderState {
+impl ObjectStoreReaderState {
     /// Loads the backup's copy of the metadata store from the range of objects `run`. If an object
     /// seems lost, [`Self::confirm`] checks that it really is.
     pub(crate) async fn metadata(
@@ -74,10 +74,13 @@ impl BucketReaderState {
         let loss = loss.to_string();
         match &self.trust {
             _ if self.confirmed.contains(&loss) => {}
-            LostObjectCondition::While(witness, _) if witness.is_there(&self.client).await? => {
+            ObjectLossConfirmationPolicy::While(witness, _)
+                if witness.is_there(&self.client).await? =>
+            {
                 self.confirmed.insert(loss.clone());
             }
-            LostObjectCondition::While(_, why) | LostObjectCondition::Never(why) => {
+            ObjectLossConfirmationPolicy::While(_, why)
+            | ObjectLossConfirmationPolicy::Never(why) => {
                 return Err(local_error(format!("{loss}, but {why}")));
             }
         }
@@ -88,26 +91,26 @@ impl BucketReaderState {
 /// Blocking handle to the thread that reads files from a bucket. Dropping the handle stops the
 /// thread.
 #[derive(Debug)]
-pub(crate) struct BlockingBucketReader {
+pub(crate) struct BlockingObjectStoreReader {
     /// Queue of calls to the thread that sends the bucket requests. It is bounded in practice
     /// because each caller blocks until its call returns.
-    calls: mpsc::UnboundedSender<BucketThreadTask>,
+    calls: mpsc::UnboundedSender<ObjectStoreReaderTask>,
     /// The data directory's stored record of the bucket prefix that holds its offloaded files.
     binding: BucketOwnershipRecord,
 }
 
-impl BlockingBucketReader {
+impl BlockingObjectStoreReader {
     pub(crate) fn start(
         client: BucketClient<ObjectStoreBucket>,
         binding: BucketOwnershipRecord,
         settings: &Settings,
     ) -> Result<Self, ObjectStoreError> {
         let cache = CACHE_BYTES.min(crate::command_memory(settings) / 8);
-        let (calls, mut queue) = mpsc::unbounded_channel::<BucketThreadTask>();
+        let (calls, mut queue) = mpsc::unbounded_channel::<ObjectStoreReaderTask>();
         let serve = async move || {
-            let mut session = BucketReaderState {
+            let mut session = ObjectStoreReaderState {
                 client,
-                trust: LostObjectCondition::Never(
+                trust: ObjectLossConfirmationPolicy::Never(
                     "the bucket has not been verified as this broker's".into(),
                 ),
                 reader: DamageTolerantObjectReader::new(cache as usize),
@@ -131,10 +134,12 @@ impl BlockingBucketReader {
     /// Runs `work` on the thread that sends the bucket requests, and blocks until it returns.
     pub(crate) fn call<T: Send + 'static>(
         &self,
-        work: impl AsyncFnOnce(&mut BucketReaderState) -> Result<T, ObjectStoreError> + Send + 'static,
+        work: impl AsyncFnOnce(&mut ObjectStoreReaderState) -> Result<T, ObjectStoreError>
+        + Send
+        + 'static,
     ) -> Result<T, ObjectStoreError> {
         let (reply, outcome) = crossbeam_channel::bounded(1);
-        let call: BucketThreadTask =
+        let call: ObjectStoreReaderTask =
             Box::new(|session| Box::pin(async move { drop(reply.send(work(session).await)) }));
         let outcome = self
             .calls
@@ -145,10 +150,10 @@ impl BlockingBucketReader {
     }
 }
 
-fn parts(runs: &[ObjectIdRange]) -> Vec<ObjectHoldingFilePart> {
+fn parts(runs: &[ObjectIdRange]) -> Vec<FilePartObject> {
     let objects = runs.iter().flat_map(|run| run.objects());
     objects
-        .map(|it| ObjectHoldingFilePart {
+        .map(|it| FilePartObject {
             name: it.object.to_string(),
             len: it.len,
         })
@@ -159,7 +164,7 @@ fn failed(error: ObjectStoreError) -> WalError {
     WalError::Bucket(format!("a file: {error}"))
 }
 
-impl OffloadedFileReader for BlockingBucketReader {
+impl OffloadedFileReader for BlockingObjectStoreReader {
     fn read(&self, file: &BackupFileEntry, range: Range<u64>) -> Result<SalvagedBytes, WalError> {
         let file = file.clone();
         let read = self.call(async move |it| {

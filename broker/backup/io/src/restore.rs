@@ -11,21 +11,21 @@ use vela_backup::format::{
     BackupFileEntry, BucketOwnershipRecord, CHECKPOINT, MetadataStoreBackup,
 };
 use vela_backup::{
-    ChosenRestorePoint, ObjectStoreError, check_take_over, choose_restore_point, take_over,
+    LoadedRestorePoint, ObjectStoreError, check_take_over, choose_restore_point, take_over,
 };
 use vela_base::format::Format;
 use vela_config::Settings;
 use vela_log::sorted::{ShardFileId, run_to_completion};
-use vela_log::stored::StoredShard;
+use vela_log::stored::ReadOnlyShardStorage;
 use vela_log::wal::WalError;
 use vela_log_io::file::RestoredShardDir;
 use vela_log_io::lock::RestoreTargetDir;
-use vela_log_io::meta::{self, MetadataContents, VersionedValue};
+use vela_log_io::meta::{self, LocalMetadataSnapshot, VersionedValue};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
 use vela_object_store_io::local_error;
 
 use crate::source::writer;
-use crate::{OpenedRestorePoint, ProgressCallback, connect, run};
+use crate::{ProgressCallback, RestorePointReader, connect, run};
 
 /// Number of restarts that the broker being replaced may have had after the restore point. Each
 /// start uses a new log epoch number, and a restore skips this many because generated producer
@@ -99,8 +99,8 @@ pub fn restore(
         tokens: vec![writer.token],
         earlier: Vec::new(),
     });
-    let point = OpenedRestorePoint::of(settings, async move |client| match mode {
-        RestoreMode::Copy => ChosenRestorePoint::whole(client, at).await,
+    let point = RestorePointReader::of(settings, async move |client| match mode {
+        RestoreMode::Copy => LoadedRestorePoint::whole(client, at).await,
         RestoreMode::Salvage => choose_restore_point(client, at).await,
         RestoreMode::TakeOver { force } => {
             let note = tokio::task::spawn_local(async {
@@ -130,10 +130,10 @@ pub fn check_restore(
     settings: &Settings,
     at: Option<u64>,
     mode: RestoreMode,
-) -> Result<ChosenRestorePoint, ObjectStoreError> {
+) -> Result<LoadedRestorePoint, ObjectStoreError> {
     RestoreTargetDir::check(Path::new(&settings.data_dir)).map_err(local_error)?;
-    let point = OpenedRestorePoint::of(settings, async move |client| match mode {
-        RestoreMode::Copy => ChosenRestorePoint::whole(client, at).await,
+    let point = RestorePointReader::of(settings, async move |client| match mode {
+        RestoreMode::Copy => LoadedRestorePoint::whole(client, at).await,
         RestoreMode::Salvage => choose_restore_point(client, at).await,
         RestoreMode::TakeOver { force } => Ok(check_take_over(client, at, force).await?.0),
     })?;
@@ -148,7 +148,7 @@ fn at(path: &Path) -> impl Fn(io::Error) -> ObjectStoreError {
 /// Writes the metadata and shards of a restore point into `dir`. Depending on `mode`, downloads all
 /// files or only those needed to start.
 async fn fetch(
-    point: &OpenedRestorePoint,
+    point: &RestorePointReader,
     dir: &Path,
     mode: RestoreMode,
     progress: ProgressCallback<'_>,
@@ -202,7 +202,7 @@ async fn fetch(
 }
 
 async fn download(
-    stored: &impl StoredShard,
+    stored: &impl ReadOnlyShardStorage,
     file: &BackupFileEntry,
     path: &Path,
     mode: RestoreMode,
@@ -247,7 +247,7 @@ fn loss(file: &BackupFileEntry, damage: &str) -> ObjectStoreError {
 
 /// Builds the contents of the restored metadata store. Ledger ids and log epoch numbers continue
 /// above any that the broker being replaced may have used.
-fn contents(metadata: MetadataStoreBackup, restore: &ChosenRestorePoint) -> MetadataContents {
+fn contents(metadata: MetadataStoreBackup, restore: &LoadedRestorePoint) -> LocalMetadataSnapshot {
     let shards = &restore.catalog.shards;
     let count = shards.len().max(1) as u64;
     let epoch = shards.iter().map(|shard| shard.epoch).max().unwrap_or(0);
@@ -257,7 +257,7 @@ fn contents(metadata: MetadataStoreBackup, restore: &ChosenRestorePoint) -> Meta
         let (value, version) = (changed.map_or(entry.value, Into::into), entry.version);
         (entry.key, VersionedValue { value, version })
     });
-    let mut contents = MetadataContents {
+    let mut contents = LocalMetadataSnapshot {
         entries: entries.collect(),
         epoch: epoch + LOST_STARTS * count,
         revision: 0,

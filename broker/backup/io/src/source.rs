@@ -20,7 +20,7 @@ use vela_backup::format::{
 use vela_backup::{BackupDataDir, BackupSource, BucketStatus, DataDirSnapshot, ObjectStoreError};
 use vela_base::format::Format;
 use vela_log::sorted::ShardFileId;
-use vela_log::stored::StoredShard;
+use vela_log::stored::ReadOnlyShardStorage;
 use vela_log::wal::WalError;
 use vela_log_io::file::{LogBackupTracker, ShardSnapshotReader, random_nonce};
 use vela_log_io::lock::{self, FormatVersionFile};

@@ -10,25 +10,25 @@ use std::sync::Arc;
 use url::Url;
 use vela_backup::format::{BackupFileEntry, BucketOwnershipRecord, MetadataStoreBackup};
 use vela_backup::{
-    BucketClient, BucketSentinelObject, ChosenRestorePoint, ObjectStoreError, check_origin,
+    BucketClient, BucketReachabilityMarker, LoadedRestorePoint, ObjectStoreError, check_origin,
     choose_restore_point,
 };
 use vela_config::Settings;
 use vela_log::stored::SalvagedBytes;
 use vela_log::wal::WalError;
-use vela_log_io::file::{OffloadedFileReader, StoredShardFiles, has_offloaded};
+use vela_log_io::file::{OffloadedFileReader, ReadOnlyShardFiles, has_offloaded};
 use vela_log_io::lock::DataDir;
 use vela_object_store_io::{ObjectStoreBucket, connect, local_error};
 
-use crate::remote::{BlockingBucketReader, LostObjectCondition};
+use crate::remote::{BlockingObjectStoreReader, ObjectLossConfirmationPolicy};
 
 const REMEDY: &str = "If the bucket is permanently lost, `vela repair --bucket-is-lost` gives up the data that it held";
 
 /// Placeholder for a permanently lost bucket. Every read reports the file as damaged.
 #[derive(Debug)]
-struct LostBucketPlaceholder;
+struct LostObjectStorePlaceholder;
 
-impl OffloadedFileReader for LostBucketPlaceholder {
+impl OffloadedFileReader for LostObjectStorePlaceholder {
     fn read(&self, _: &BackupFileEntry, _: Range<u64>) -> Result<SalvagedBytes, WalError> {
         Ok(SalvagedBytes {
             damage: Some("it was offloaded to a bucket that is lost".into()),
@@ -88,7 +88,7 @@ pub fn offloaded_or_lost(
         ))),
         Err(error) if is_lost => {
             tracing::warn!("the bucket is treated as lost: {error}");
-            Ok(Some(Arc::new(LostBucketPlaceholder)))
+            Ok(Some(Arc::new(LostObjectStorePlaceholder)))
         }
         Err(error) => Err(ObjectStoreError::Refused(format!(
             "the offloaded files of {} cannot be read: {error}. {REMEDY}",
@@ -116,22 +116,25 @@ fn reach(
     let url = client.0.report().status().url;
     if url == own && folder.is_some_and(|it| is_deleted(&it, data.path())) {
         tracing::warn!("the bucket is treated as lost: {url} does not exist");
-        return Ok(Arc::new(LostBucketPlaceholder));
+        return Ok(Arc::new(LostObjectStorePlaceholder));
     }
-    let remote = BlockingBucketReader::start(client, binding.clone(), &settings)?;
+    let remote = BlockingObjectStoreReader::start(client, binding.clone(), &settings)?;
     remote.call(async move |session| {
         let empty = || {
             local_error(format!(
                 "{url} is empty. Check the endpoint, or mount its file system"
             ))
         };
-        let witness = BucketSentinelObject::find(&session.client)
+        let witness = BucketReachabilityMarker::find(&session.client)
             .await?
             .ok_or_else(empty)?;
         check_origin(&session.client, &url, &binding).await?;
         session.trust = match url == own || is_lost {
-            true => LostObjectCondition::While(witness, format!("{url} has become unreachable")),
-            false => LostObjectCondition::Never(format!(
+            true => ObjectLossConfirmationPolicy::While(
+                witness,
+                format!("{url} has become unreachable"),
+            ),
+            false => ObjectLossConfirmationPolicy::Never(format!(
                 "{url} may be an incomplete copy of {own}. {REMEDY}"
             )),
         };
@@ -163,13 +166,13 @@ fn device(path: &Path) -> Option<u64> {
 /// An open restore point of a single broker. Reads fail once the broker has expired and deleted the
 /// restore point.
 #[derive(Debug)]
-pub struct OpenedRestorePoint {
+pub struct RestorePointReader {
     /// The restore point and its list of files.
-    pub restore: ChosenRestorePoint,
-    remote: Arc<BlockingBucketReader>,
+    pub restore: LoadedRestorePoint,
+    remote: Arc<BlockingObjectStoreReader>,
 }
 
-impl OpenedRestorePoint {
+impl RestorePointReader {
     /// Opens the newest restore point, or the newest one at or before time `at`.
     ///
     /// # Errors
@@ -188,11 +191,11 @@ impl OpenedRestorePoint {
         settings: &Settings,
         find: impl AsyncFnOnce(
             &BucketClient<ObjectStoreBucket>,
-        ) -> Result<ChosenRestorePoint, ObjectStoreError>
+        ) -> Result<LoadedRestorePoint, ObjectStoreError>
         + Send
         + 'static,
     ) -> Result<Self, ObjectStoreError> {
-        let remote = Arc::new(BlockingBucketReader::start(
+        let remote = Arc::new(BlockingObjectStoreReader::start(
             connect(settings)?,
             BucketOwnershipRecord::default(),
             settings,
@@ -200,8 +203,10 @@ impl OpenedRestorePoint {
         let restore = remote.call(async move |session| {
             let restore = find(&session.client).await?;
             let expired = "the restore point has expired meanwhile".into();
-            session.trust =
-                LostObjectCondition::While(BucketSentinelObject::of_point(restore.id), expired);
+            session.trust = ObjectLossConfirmationPolicy::While(
+                BucketReachabilityMarker::of_point(restore.id),
+                expired,
+            );
             Ok(restore)
         })?;
         Ok(Self { restore, remote })
@@ -210,10 +215,10 @@ impl OpenedRestorePoint {
     /// Opens the files of shard `number` in this restore point.
     ///
     /// # Errors
-    /// Same as [`StoredShardFiles::of_point`]. Returns `Absent` if the restore point has no such shard.
-    pub fn shard(&self, number: u32) -> Result<StoredShardFiles, WalError> {
+    /// Same as [`ReadOnlyShardFiles::of_point`]. Returns `Absent` if the restore point has no such shard.
+    pub fn shard(&self, number: u32) -> Result<ReadOnlyShardFiles, WalError> {
         let shard = self.restore.catalog.shards.get(number as usize);
-        StoredShardFiles::of_point(number, shard.ok_or(WalError::Absent)?, self.remote.clone())
+        ReadOnlyShardFiles::of_point(number, shard.ok_or(WalError::Absent)?, self.remote.clone())
     }
 
     /// Downloads the restore point's copy of the metadata store.

@@ -42,5 +42,5 @@ pub use self::claim::{BackupDataDir, BucketOwnershipRequest, claim};
 pub use self::fence::BackupFencingToken;
 pub use self::pressure::{DiskPressureLevel, OffloadThresholds};
 pub use self::relocate::{BucketMigrationSummary, BucketPrefixMigration, check_origin};
-pub use self::restore::{ChosenRestorePoint, check_take_over, choose_restore_point, take_over};
-pub use self::witness::{BucketSentinelObject, own_catalog};
+pub use self::restore::{LoadedRestorePoint, check_take_over, choose_restore_point, take_over};
+pub use self::witness::{BucketReachabilityMarker, own_catalog};

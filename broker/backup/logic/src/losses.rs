@@ -35,13 +35,13 @@ pub(crate) struct LostObjectTracker {
 /// A comparison of the expected objects with a bucket listing. It starts before the listing, so
 /// that objects uploaded meanwhile are not reported as lost.
 #[derive(Debug)]
-pub(crate) struct BucketListingAudit {
+pub(crate) struct LostObjectAudit {
     unseen: ObjectIdSet,
     was_lost: ObjectIdSet,
     damaged: ObjectIdSet,
 }
 
-impl BucketListingAudit {
+impl LostObjectAudit {
     pub(crate) fn require(&mut self, objects: &ObjectIdSet) {
         self.unseen.add_all(objects);
     }
@@ -122,10 +122,10 @@ impl LostObjectTracker {
         self.replaced(id);
     }
 
-    pub(crate) fn begin_audit(&self) -> BucketListingAudit {
+    pub(crate) fn begin_audit(&self) -> LostObjectAudit {
         let (mut unseen, was_lost) = (self.named.borrow().clone(), self.lost());
         unseen.add_all(&was_lost);
-        BucketListingAudit {
+        LostObjectAudit {
             unseen,
             was_lost,
             damaged: self.unverified.borrow().clone(),
@@ -136,7 +136,7 @@ impl LostObjectTracker {
     /// listing is complete and is known to come from this backup writer's bucket.
     pub(crate) fn end_audit(
         &self,
-        audit: &BucketListingAudit,
+        audit: &LostObjectAudit,
         is_garbage: impl Fn(&ObjectId) -> bool,
     ) {
         let back = audit.was_lost.iter().filter(|id| !audit.unseen.has(*id));

@@ -17,7 +17,7 @@ const USUAL_INTERVAL_MS: u64 = 10_000;
 /// A chosen restore point, with its file list and the ledger id and format that a restored broker
 /// continues with.
 #[derive(Clone, Debug)]
-pub struct ChosenRestorePoint {
+pub struct LoadedRestorePoint {
     /// The restore point's id, which is also its object name.
     pub id: RestorePointId,
     /// The stored record of the restore point.
@@ -38,7 +38,7 @@ pub struct ChosenRestorePoint {
 pub async fn choose_restore_point(
     client: &BucketClient<impl Bucket>,
     at: Option<u64>,
-) -> Result<ChosenRestorePoint, ObjectStoreError> {
+) -> Result<LoadedRestorePoint, ObjectStoreError> {
     // A missing or damaged backup writer record must not make an intact restore point unusable.
     let writer = match client.last_writer().await {
         Err(ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)) => None,
@@ -67,7 +67,7 @@ pub async fn choose_restore_point(
         }
         break;
     }
-    Ok(ChosenRestorePoint {
+    Ok(LoadedRestorePoint {
         id,
         point,
         catalog,
@@ -76,7 +76,7 @@ pub async fn choose_restore_point(
     })
 }
 
-impl ChosenRestorePoint {
+impl LoadedRestorePoint {
     /// Returns the objects that the restore point needs but that are missing from the bucket's
     /// listing.
     ///
@@ -116,8 +116,8 @@ pub async fn check_take_over(
     client: &BucketClient<impl Bucket>,
     at: Option<u64>,
     force: bool,
-) -> Result<(ChosenRestorePoint, Option<(u64, BackupWriterRecord)>), ObjectStoreError> {
-    let planned = ChosenRestorePoint::whole(client, at).await?;
+) -> Result<(LoadedRestorePoint, Option<(u64, BackupWriterRecord)>), ObjectStoreError> {
+    let planned = LoadedRestorePoint::whole(client, at).await?;
     let last = match client.last_writer().await {
         Err(ObjectStoreError::Damaged(_)) if force => Some((
             damaged_generation(client).await?,
@@ -148,14 +148,14 @@ pub async fn check_take_over(
 /// Unless `force` is set, the previous writer must have stopped.
 ///
 /// # Errors
-/// Same as [`ChosenRestorePoint::whole`]. Returns `Refused` if another process is writing. The call may be
+/// Same as [`LoadedRestorePoint::whole`]. Returns `Refused` if another process is writing. The call may be
 /// retried with a new token.
 pub async fn take_over(
     client: &BucketClient<impl Bucket>,
     writer: &BackupWriterRecord,
     at: Option<u64>,
     force: bool,
-) -> Result<ChosenRestorePoint, ObjectStoreError> {
+) -> Result<LoadedRestorePoint, ObjectStoreError> {
     // Run all checks first, so that a restore that cannot succeed locks out no running broker.
     let (planned, last) = check_take_over(client, at, force).await?;
     let (generation, last) = last.unwrap_or_default();
@@ -174,7 +174,7 @@ pub async fn take_over(
     }
     // Choose the restore point again, because the previous backup writer may have created or
     // deleted restore points before this process claimed the bucket.
-    let restore = ChosenRestorePoint::whole(client, at).await?;
+    let restore = LoadedRestorePoint::whole(client, at).await?;
     let point = RestorePointRecord {
         next_serial: 0,
         is_partial: false,

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use vela_base::invariant::{broken, invariant};
 
 use crate::format::ObjectIdRange;
-use crate::losses::{BucketListingAudit, LostObjectTracker};
+use crate::losses::{LostObjectAudit, LostObjectTracker};
 use crate::object::{DATA, ObjectId};
 use crate::object_set::ObjectIdSet;
 use crate::records::BackupRecordReader;
@@ -44,7 +44,7 @@ impl RetainedBackupObjects {
     async fn read(
         client: &BucketClient<impl Bucket>,
         kept: &[RestorePointId],
-        audit: &mut BucketListingAudit,
+        audit: &mut LostObjectAudit,
     ) -> Result<Self, ObjectStoreError> {
         let mut needed = Self::default();
         let writers = kept.chunk_by(|a, b| a.generation == b.generation);

@@ -8,9 +8,9 @@ use crate::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 /// The name of an object whose presence proves that a prefix is reachable. With an unmounted file
 /// system or a wrong endpoint, every object appears to be missing.
 #[derive(Clone, Debug)]
-pub struct BucketSentinelObject(String);
+pub struct BucketReachabilityMarker(String);
 
-impl BucketSentinelObject {
+impl BucketReachabilityMarker {
     /// Uses a restore point's own object to prove that the prefix is reachable. That object is
     /// deleted before any object that the restore point needs.
     pub fn of_point(id: RestorePointId) -> Self {

@@ -1,7 +1,8 @@
 //! The metadata store that the settings name.
 
 use vela_cluster::store::{
-    CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, StoreError,
+    CoordinationStore, CoordinationStoreError, KeyValueEntry, LeaseId, MetadataTxnCheck,
+    MetadataTxnOp,
 };
 use vela_config::Settings;
 use vela_postgres::PostgresMetadataStore;
@@ -36,7 +37,7 @@ impl MetadataStore {
 
     /// Expires overdue leases, and returns once the keys of long-dead brokers are deleted. etcd
     /// does this automatically.
-    pub(crate) async fn end_overdue_leases(&self) -> Result<(), StoreError> {
+    pub(crate) async fn end_overdue_leases(&self) -> Result<(), CoordinationStoreError> {
         match self {
             Self::Etcd(_) => Ok(()),
             Self::Postgres(it) => it.end_overdue_leases().await,
@@ -64,15 +65,18 @@ impl CoordinationStore for MetadataStore {
         }
     }
 
-    async fn initialize(&self) -> Result<(), StoreError> {
+    async fn initialize(&self) -> Result<(), CoordinationStoreError> {
         ask!(self.initialize())
     }
 
-    async fn bind(&self) -> Result<Option<u64>, StoreError> {
+    async fn bind(&self) -> Result<Option<u64>, CoordinationStoreError> {
         ask!(self.bind())
     }
 
-    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
+    async fn read(
+        &self,
+        prefix: &str,
+    ) -> Result<(Vec<KeyValueEntry>, u64), CoordinationStoreError> {
         ask!(self.read(prefix))
     }
 
@@ -80,23 +84,27 @@ impl CoordinationStore for MetadataStore {
         &self,
         checks: &[MetadataTxnCheck],
         ops: &[MetadataTxnOp],
-    ) -> Result<Option<u64>, StoreError> {
+    ) -> Result<Option<u64>, CoordinationStoreError> {
         ask!(self.commit(checks, ops))
     }
 
-    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
+    async fn watch(
+        &self,
+        from: u64,
+        apply: &mut dyn FnMut(Vec<KeyValueEntry>),
+    ) -> CoordinationStoreError {
         ask!(self.watch(from, apply))
     }
 
-    async fn grant(&self, seconds: u64) -> Result<LeaseId, StoreError> {
+    async fn grant(&self, seconds: u64) -> Result<LeaseId, CoordinationStoreError> {
         ask!(self.grant(seconds))
     }
 
-    async fn renew(&self, lease: LeaseId) -> Result<bool, StoreError> {
+    async fn renew(&self, lease: LeaseId) -> Result<bool, CoordinationStoreError> {
         ask!(self.renew(lease))
     }
 
-    async fn revoke(&self, lease: LeaseId) -> Result<(), StoreError> {
+    async fn revoke(&self, lease: LeaseId) -> Result<(), CoordinationStoreError> {
         ask!(self.revoke(lease))
     }
 }

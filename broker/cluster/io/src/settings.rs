@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use vela_cluster::format::META;
 use vela_cluster::store::{
-    CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError,
+    CoordinationStore, CoordinationStoreError, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp,
 };
 use vela_config::Settings;
 use vela_config::record::{Allowance, Profile, Record, Values};
@@ -73,7 +73,7 @@ fn change(
         loop {
             match attempt(&etcd, decide).await {
                 Ok(verdict) => return Ok(verdict),
-                Err(StoreError::Unavailable(_) | StoreError::Compacted)
+                Err(CoordinationStoreError::Unavailable(_) | CoordinationStoreError::Compacted)
                     if waits(began.elapsed()) =>
                 {
                     tokio::time::sleep(PAUSE).await;
@@ -88,7 +88,7 @@ fn change(
 async fn attempt(
     etcd: &impl CoordinationStore,
     decide: SettingsUpdateFn<'_>,
-) -> Result<Result<(), String>, StoreError> {
+) -> Result<Result<(), String>, CoordinationStoreError> {
     let [key, prefix] =
         [Table::Settings, Table::DynamicSetting].map(|it| format!("{META}{}", it.all()));
     let setting = |entry: KeyValueEntry| {

@@ -3,7 +3,8 @@
 use std::cell::Cell;
 
 use vela_cluster::store::{
-    CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, StoreError,
+    CoordinationStore, CoordinationStoreError, KeyValueEntry, LeaseId, MetadataTxnCheck,
+    MetadataTxnOp,
 };
 use vela_config::Settings;
 use vela_object_store::ObjectStoreError;
@@ -24,7 +25,7 @@ impl DryRunMetadataStore {
     pub(crate) async fn take(settings: &Settings) -> Result<Self, ObjectStoreError> {
         let store = MetadataStore::new(settings).map_err(ObjectStoreError::Refused)?;
         let (entries, revision) = match store.read("").await {
-            Err(StoreError::Uninitialized(_)) => (Vec::new(), 0),
+            Err(CoordinationStoreError::Uninitialized(_)) => (Vec::new(), 0),
             read => read.map_err(vela_object_store_io::local_error)?,
         };
         Ok(Self {
@@ -47,20 +48,23 @@ impl DryRunMetadataStore {
         }
     }
 
-    fn refuse(&self) -> StoreError {
+    fn refuse(&self) -> CoordinationStoreError {
         self.has_refused.set(true);
-        StoreError::Refused("a dry run does not change the metadata store".into())
+        CoordinationStoreError::Refused("a dry run does not change the metadata store".into())
     }
 }
 
 impl CoordinationStore for DryRunMetadataStore {
-    async fn initialize(&self) -> Result<(), StoreError> {
+    async fn initialize(&self) -> Result<(), CoordinationStoreError> {
         self.skips_initialize
             .then_some(())
             .ok_or_else(|| self.refuse())
     }
 
-    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
+    async fn read(
+        &self,
+        prefix: &str,
+    ) -> Result<(Vec<KeyValueEntry>, u64), CoordinationStoreError> {
         let found = self.entries.iter().filter(|it| it.key.starts_with(prefix));
         Ok((found.cloned().collect(), self.revision))
     }
@@ -69,23 +73,23 @@ impl CoordinationStore for DryRunMetadataStore {
         &self,
         _: &[MetadataTxnCheck],
         _: &[MetadataTxnOp],
-    ) -> Result<Option<u64>, StoreError> {
+    ) -> Result<Option<u64>, CoordinationStoreError> {
         Err(self.refuse())
     }
 
-    async fn watch(&self, _: u64, _: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
+    async fn watch(&self, _: u64, _: &mut dyn FnMut(Vec<KeyValueEntry>)) -> CoordinationStoreError {
         self.refuse()
     }
 
-    async fn grant(&self, _: u64) -> Result<LeaseId, StoreError> {
+    async fn grant(&self, _: u64) -> Result<LeaseId, CoordinationStoreError> {
         Err(self.refuse())
     }
 
-    async fn renew(&self, _: LeaseId) -> Result<bool, StoreError> {
+    async fn renew(&self, _: LeaseId) -> Result<bool, CoordinationStoreError> {
         Err(self.refuse())
     }
 
-    async fn revoke(&self, _: LeaseId) -> Result<(), StoreError> {
+    async fn revoke(&self, _: LeaseId) -> Result<(), CoordinationStoreError> {
         Err(self.refuse())
     }
 }

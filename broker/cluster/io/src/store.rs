@@ -16,7 +16,7 @@ use vela_postgres::{JournalDatabase, PostgresConnectOptions};
 /// A bucket or database of a cluster, bound to the runtime of one thread.
 pub struct BucketOrDatabaseClient {
     kind: BucketOrDatabaseBackend,
-    shared: Rc<SharedStorageClientState>,
+    shared: Rc<BucketOrDatabaseSharedState>,
 }
 
 enum BucketOrDatabaseBackend {
@@ -25,7 +25,7 @@ enum BucketOrDatabaseBackend {
 }
 
 /// State shared by a bucket or database handle and all handles that were opened through it.
-struct SharedStorageClientState {
+struct BucketOrDatabaseSharedState {
     settings: Settings,
     /// The databases of `journalUrl` and `metadataStoreUrl`, with their passwords.
     own: Option<PostgresConnectOptions>,
@@ -85,7 +85,7 @@ impl BucketOrDatabaseClient {
             .journal_url
             .as_deref()
             .filter(|it| is_database_url(it));
-        let shared = Rc::new(SharedStorageClientState {
+        let shared = Rc::new(BucketOrDatabaseSharedState {
             settings: settings.clone(),
             of_metadata: (settings.metadata_store_url.database())
                 .map(|it| locate("metadataStoreUrl", it))
@@ -148,7 +148,7 @@ impl BucketOrDatabaseClient {
     }
 }
 
-impl SharedStorageClientState {
+impl BucketOrDatabaseSharedState {
     /// Returns the address in the settings of a database that a broker's write-ahead journal
     /// records under a different `url`. See [`Bucket::relocated`].
     fn relocated(&self, url: &str) -> Option<String> {

@@ -413,7 +413,7 @@ pub struct MetadataChange {
 /// metadata store revisions, and a large batch spans several objects of the broker's write-ahead
 /// journal.
 #[derive(Clone, Eq, Message, PartialEq)]
-pub struct MetadataBatchPart {
+pub struct MetadataChangeBatchChunk {
     /// The batch contains the metadata changes after this metadata store revision. 0 means that the batch is a full snapshot of all keys.
     #[prost(uint64, tag = 1)]
     pub after: u64,
@@ -479,7 +479,7 @@ pub struct JournalObject {
     /// The metadata changes that the broker has observed. A log block never appears in an earlier journal object than a change that was
     /// observed before the block.
     #[prost(message, repeated, tag = 6)]
-    pub metadata: Vec<MetadataBatchPart>,
+    pub metadata: Vec<MetadataChangeBatchChunk>,
     /// The rows in the low-latency store (such as PostgreSQL) that continue the broker's
     /// write-ahead journal. Valid only if this is the journal's last object in the bucket.
     #[prost(message, optional, tag = 7)]

@@ -8,7 +8,7 @@ use vela_base::format::Feature;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError, object};
 
 use crate::format::{CLUSTER, ClusterRecord, JOURNAL, META, SHARD_FOLDERS, STARTS, parse_starts};
-use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
+use crate::store::{CoordinationStore, CoordinationStoreError, MetadataTxnCheck, MetadataTxnOp};
 use crate::{generation, points, rollback};
 
 /// The number of object names that the atomic-create test uses, and the number of concurrent
@@ -72,13 +72,15 @@ pub async fn test_store(
     }
 }
 
-pub(crate) fn etcd_error(error: StoreError) -> ObjectStoreError {
+pub(crate) fn etcd_error(error: CoordinationStoreError) -> ObjectStoreError {
     match error {
-        StoreError::Refused(_) => ObjectStoreError::Refused(error.to_string()),
-        StoreError::Uninitialized(_) => ObjectStoreError::Refused(format!("{UNKNOWN} ({error})")),
-        StoreError::Unavailable(_) | StoreError::Compacted | StoreError::ServerChanged => {
-            ObjectStoreError::Local(error.to_string())
+        CoordinationStoreError::Refused(_) => ObjectStoreError::Refused(error.to_string()),
+        CoordinationStoreError::Uninitialized(_) => {
+            ObjectStoreError::Refused(format!("{UNKNOWN} ({error})"))
         }
+        CoordinationStoreError::Unavailable(_)
+        | CoordinationStoreError::Compacted
+        | CoordinationStoreError::ServerChanged => ObjectStoreError::Local(error.to_string()),
     }
 }
 
@@ -95,7 +97,7 @@ pub(crate) async fn read_key(
 
 async fn has_cluster(etcd: &impl CoordinationStore) -> Result<bool, ObjectStoreError> {
     match etcd.read(CLUSTER).await {
-        Err(StoreError::Uninitialized(_)) => Ok(false),
+        Err(CoordinationStoreError::Uninitialized(_)) => Ok(false),
         found => Ok(found
             .map_err(etcd_error)?
             .0

@@ -15,9 +15,9 @@ use crate::balance::{ShardPlacementInfo, plan};
 use crate::format::{JournalRecord, SHARDS, ShardRecord, key};
 use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, RETRY_MS};
-use crate::replica::{MetadataMirror, RevisionedRecord};
+use crate::replica::{MetadataMirror, RecordWithRevision};
 use crate::store::{
-    CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError, TRANSACTION_OPS_MAX,
+    CoordinationStore, CoordinationStoreError, MetadataTxnCheck, MetadataTxnOp, TRANSACTION_OPS_MAX,
 };
 use crate::{BrokerId, take_over};
 
@@ -42,7 +42,7 @@ pub(crate) fn items(
     replica: &MetadataMirror,
     is_movable: impl Fn(&ShardRecord) -> bool,
 ) -> Vec<ShardPlacementInfo> {
-    let item = |(record, _): &RevisionedRecord<ShardRecord>| {
+    let item = |(record, _): &RecordWithRevision<ShardRecord>| {
         let (shard, is_free) = (record.manifest.shard, record.owner == 0);
         let is_leaving = replica
             .brokers
@@ -71,11 +71,11 @@ pub(crate) fn items(
 /// outcome of the last transaction.
 pub(crate) async fn commit_records(
     etcd: &impl CoordinationStore,
-    records: &[RevisionedRecord<ShardRecord>],
-) -> Result<Option<u64>, StoreError> {
+    records: &[RecordWithRevision<ShardRecord>],
+) -> Result<Option<u64>, CoordinationStoreError> {
     let mut outcome = Some(0);
     for part in records.chunks(RECORDS_MAX) {
-        let change = |(record, revision): &RevisionedRecord<ShardRecord>| {
+        let change = |(record, revision): &RecordWithRevision<ShardRecord>| {
             let key = key(SHARDS, record.manifest.shard);
             (
                 MetadataTxnCheck::Revision(key.clone(), *revision),
@@ -111,7 +111,7 @@ fn changes(
     takers: &[BrokerId],
     balances: bool,
     wall_ms: u64,
-) -> Vec<RevisionedRecord<ShardRecord>> {
+) -> Vec<RecordWithRevision<ShardRecord>> {
     let items = items(replica, |record| {
         balances && record.pinned_until_ms <= wall_ms
     });

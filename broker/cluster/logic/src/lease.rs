@@ -21,7 +21,9 @@ use crate::node::{
     ClusterNode, ClusterNodeConfig, ClusterNodeExitReason, RETRY_MS, record_retry_outcome,
 };
 use crate::replica::{MetadataMirror, record};
-use crate::store::{self, CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
+use crate::store::{
+    self, CoordinationStore, CoordinationStoreError, MetadataTxnCheck, MetadataTxnOp,
+};
 use crate::tasks::LocalSemaphore;
 use crate::{BrokerId, metadata, rollback};
 
@@ -73,7 +75,9 @@ impl BrokerLeaseState {
     }
 }
 
-async fn grant<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> Result<(), StoreError> {
+async fn grant<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+) -> Result<(), CoordinationStoreError> {
     let asked = node.now();
     node.lease
         .id
@@ -95,7 +99,7 @@ fn put_record<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, id: BrokerId) ->
 /// journal to, so that no takeover would find the journal.
 async fn is_bucket_given_up<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-) -> Result<bool, StoreError> {
+) -> Result<bool, CoordinationStoreError> {
     let Some(url) = node.journal_url.get().filter(|it| !it.is_empty()) else {
         return Ok(false);
     };
@@ -110,7 +114,7 @@ async fn is_bucket_given_up<H: ClusterNodeEnvironment>(
 async fn take_id<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     keeps_files: bool,
-) -> Result<Option<BrokerId>, StoreError> {
+) -> Result<Option<BrokerId>, CoordinationStoreError> {
     grant(node).await?;
     let (found, _) = node.etcd.read(STARTS).await?;
     let value = found.first().and_then(|it| it.value.as_deref());
@@ -122,7 +126,7 @@ async fn take_id<H: ClusterNodeEnvironment>(
     if is_bucket_given_up(node).await? {
         let text = "the cluster has given up its journal bucket during this start";
         node.end(ClusterNodeExitReason::Fenced(text.into()));
-        return Err(StoreError::Refused(text.into()));
+        return Err(CoordinationStoreError::Refused(text.into()));
     }
     let journal = JournalRecord {
         name: node.config.name.clone(),
@@ -159,7 +163,7 @@ pub(crate) async fn register<H: ClusterNodeEnvironment>(
         outcome.map_err(|error| match error {
             // After a slow attempt, etcd may have rejected the request only because the lease had
             // expired, so that case is retried.
-            StoreError::Refused(_) if node.now() - began < node.config.lease_ms => {
+            CoordinationStoreError::Refused(_) if node.now() - began < node.config.lease_ms => {
                 ObjectStoreError::Refused(error.to_string())
             }
             _ => ObjectStoreError::Local(error.to_string()),
@@ -211,7 +215,7 @@ pub(crate) async fn end_predecessors<H: ClusterNodeEnvironment>(node: Rc<Cluster
 /// rejected once a takeover has begun.
 pub(crate) async fn publish<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-) -> Result<(), StoreError> {
+) -> Result<(), CoordinationStoreError> {
     let me = node.me.get();
     let journal = {
         let replica = node.replica.borrow();
@@ -248,7 +252,9 @@ pub(crate) async fn publish<H: ClusterNodeEnvironment>(
 /// Returns whether the metadata store still has this broker's journal record, and stops the node if
 /// not. A watch cannot detect that the store has lost its data: it would wait forever for
 /// revisions.
-async fn is_member<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> Result<bool, StoreError> {
+async fn is_member<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+) -> Result<bool, CoordinationStoreError> {
     let own = key(JOURNALS, node.me.get());
     let (found, _) = node.etcd.read(&own).await?;
     let is_known = found.iter().any(|entry| entry.key == own);
@@ -260,7 +266,9 @@ async fn is_member<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> Result<b
     Ok(is_known)
 }
 
-async fn renew<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> Result<(), StoreError> {
+async fn renew<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+) -> Result<(), CoordinationStoreError> {
     let (lease, asked, id) = (&node.lease, node.now(), node.lease.id.get());
     let was_running = node.etcd.renew(id).await?;
     match was_running {
@@ -301,7 +309,7 @@ async fn ask<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>, renews: bool) 
             false => match is_member(&node).await {
                 // Verifying a new PostgreSQL server of the metadata store needs the bucket. No
                 // lease has the id 0, so this renewal only checks that the metadata store responds.
-                Err(StoreError::ServerChanged) => node.etcd.renew(0).await.map(drop),
+                Err(CoordinationStoreError::ServerChanged) => node.etcd.renew(0).await.map(drop),
                 outcome => outcome.map(drop),
             },
         }

@@ -61,4 +61,4 @@ pub use self::status::{
 };
 pub use self::store::CoordinationStore;
 pub use self::tasks::LocalTaskNotifier;
-pub use self::wal::{BlockSubmitQueue, BucketWal};
+pub use self::wal::{BucketWal, WalBlockBatcher};

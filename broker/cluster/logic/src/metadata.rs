@@ -22,7 +22,9 @@ use crate::handle::{ClusterLockGuard, ClusterNodeReplySender};
 use crate::host::ClusterNodeEnvironment;
 use crate::node::ClusterNode;
 use crate::replica::MetadataMirror;
-use crate::store::{CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError};
+use crate::store::{
+    CoordinationStore, CoordinationStoreError, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp,
+};
 use crate::tasks::{LocalTaskNotifier, with_timeout_ms};
 
 /// Maximum size of a key and its value in bytes. etcd accepts requests of up to 1.5 MiB.
@@ -417,7 +419,7 @@ pub(crate) async fn lock<H: ClusterNodeEnvironment>(
 /// task needs it.
 pub(crate) async fn unlock<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-) -> Result<(), StoreError> {
+) -> Result<(), CoordinationStoreError> {
     let held = node
         .replica
         .borrow()

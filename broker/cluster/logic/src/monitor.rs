@@ -4,17 +4,18 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use crate::rollback::RollbackDetectingStore;
+use crate::rollback::RollbackDetectingMetadataStore;
 use crate::store::{
-    CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, StoreError,
+    CoordinationStore, CoordinationStoreError, KeyValueEntry, LeaseId, MetadataTxnCheck,
+    MetadataTxnOp,
 };
 
 /// A failure is forgotten after this many milliseconds unless it recurs, because not every request
 /// is retried.
 const MEMORY_MS: u64 = 15_000;
 
-struct StoreRequestFailureInfo {
-    error: StoreError,
+struct MetadataRequestFailure {
+    error: CoordinationStoreError,
     at_ms: u64,
     /// Whether the failure is reported. A single request without a response is normal and is not
     /// reported.
@@ -24,21 +25,21 @@ struct StoreRequestFailureInfo {
 /// A metadata store client that tracks the last failure of each kind of request. The kinds are
 /// independent: a full etcd still serves reads, deletions and lease renewals.
 pub(crate) struct MonitoredMetadataStore<E> {
-    etcd: RollbackDetectingStore<E>,
+    etcd: RollbackDetectingMetadataStore<E>,
     now_ms: Cell<u64>,
-    failures: RefCell<BTreeMap<String, StoreRequestFailureInfo>>,
+    failures: RefCell<BTreeMap<String, MetadataRequestFailure>>,
 }
 
 impl<E: CoordinationStore> MonitoredMetadataStore<E> {
     pub(crate) fn new(etcd: E) -> Self {
         Self {
-            etcd: RollbackDetectingStore::new(etcd),
+            etcd: RollbackDetectingMetadataStore::new(etcd),
             now_ms: Cell::new(0),
             failures: RefCell::default(),
         }
     }
 
-    pub(crate) fn guard(&self) -> &RollbackDetectingStore<E> {
+    pub(crate) fn guard(&self) -> &RollbackDetectingMetadataStore<E> {
         &self.etcd
     }
 
@@ -59,20 +60,23 @@ impl<E: CoordinationStore> MonitoredMetadataStore<E> {
     /// Forgets the failures that an outage caused, once the metadata store is available again.
     pub(crate) fn end_outage(&self) {
         let mut failures = self.failures.borrow_mut();
-        failures.retain(|_, it| matches!(it.error, StoreError::Refused(_)));
+        failures.retain(|_, it| matches!(it.error, CoordinationStoreError::Refused(_)));
     }
 
-    fn note(&self, kind: &str, error: Option<&StoreError>) {
+    fn note(&self, kind: &str, error: Option<&CoordinationStoreError>) {
         let mut failures = self.failures.borrow_mut();
         let before = failures.remove(kind);
         let was_reported = before.as_ref().is_some_and(|it| it.is_reported);
-        let Some(error) = error.filter(|it| **it != StoreError::Compacted).cloned() else {
+        let Some(error) = error
+            .filter(|it| **it != CoordinationStoreError::Compacted)
+            .cloned()
+        else {
             if was_reported {
                 tracing::info!("can {kind} in the metadata store again");
             }
             return;
         };
-        let is_reported = before.is_some() || matches!(error, StoreError::Refused(_));
+        let is_reported = before.is_some() || matches!(error, CoordinationStoreError::Refused(_));
         match is_reported && !was_reported {
             true => tracing::warn!("cannot {kind}: {error}"),
             false => tracing::debug!("cannot {kind}: {error}"),
@@ -80,7 +84,7 @@ impl<E: CoordinationStore> MonitoredMetadataStore<E> {
         let at_ms = self.now_ms.get();
         failures.insert(
             kind.to_owned(),
-            StoreRequestFailureInfo {
+            MetadataRequestFailure {
                 error,
                 at_ms,
                 is_reported,
@@ -88,7 +92,11 @@ impl<E: CoordinationStore> MonitoredMetadataStore<E> {
         );
     }
 
-    fn noted<T>(&self, kind: &str, outcome: Result<T, StoreError>) -> Result<T, StoreError> {
+    fn noted<T>(
+        &self,
+        kind: &str,
+        outcome: Result<T, CoordinationStoreError>,
+    ) -> Result<T, CoordinationStoreError> {
         self.note(kind, outcome.as_ref().err());
         outcome
     }
@@ -110,7 +118,10 @@ impl<E: CoordinationStore> CoordinationStore for MonitoredMetadataStore<E> {
         self.etcd.transaction_ops_max()
     }
 
-    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
+    async fn read(
+        &self,
+        prefix: &str,
+    ) -> Result<(Vec<KeyValueEntry>, u64), CoordinationStoreError> {
         self.noted("read keys", self.etcd.read(prefix).await)
     }
 
@@ -118,11 +129,15 @@ impl<E: CoordinationStore> CoordinationStore for MonitoredMetadataStore<E> {
         &self,
         checks: &[MetadataTxnCheck],
         ops: &[MetadataTxnOp],
-    ) -> Result<Option<u64>, StoreError> {
+    ) -> Result<Option<u64>, CoordinationStoreError> {
         self.noted(&kind_of(ops), self.etcd.commit(checks, ops).await)
     }
 
-    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
+    async fn watch(
+        &self,
+        from: u64,
+        apply: &mut dyn FnMut(Vec<KeyValueEntry>),
+    ) -> CoordinationStoreError {
         let kind = "follow changes";
         let mut apply = |entries| {
             self.note(kind, None);
@@ -133,17 +148,17 @@ impl<E: CoordinationStore> CoordinationStore for MonitoredMetadataStore<E> {
         error
     }
 
-    async fn grant(&self, seconds: u64) -> Result<LeaseId, StoreError> {
+    async fn grant(&self, seconds: u64) -> Result<LeaseId, CoordinationStoreError> {
         self.noted("get a lease", self.etcd.grant(seconds).await)
     }
 
     /// Renews a lease without recording failures. Renewals overlap, so only the caller knows which
     /// outcome is current, and reports it.
-    async fn renew(&self, lease: LeaseId) -> Result<bool, StoreError> {
+    async fn renew(&self, lease: LeaseId) -> Result<bool, CoordinationStoreError> {
         self.etcd.renew(lease).await
     }
 
-    async fn revoke(&self, lease: LeaseId) -> Result<(), StoreError> {
+    async fn revoke(&self, lease: LeaseId) -> Result<(), CoordinationStoreError> {
         self.noted("end a lease", self.etcd.revoke(lease).await)
     }
 }

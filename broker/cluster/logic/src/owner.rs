@@ -13,7 +13,7 @@ use vela_log::idle::RecoveryMemoryLimits;
 use vela_log::wal::WalError;
 use vela_log::{CLUSTER_REMEDY, Feature, LedgerIdAllocator, REMEDY, ShardRecoveryError};
 
-use crate::files::{BucketFileService, LiveShardFileSet, ShardStateFromBucket, load_bytes};
+use crate::files::{BucketFileService, LiveShardFileSet, RecoveredBucketShardState, load_bytes};
 use crate::format::{
     BrokerLoadRecord, LOADS, NamespaceBloomFilter, SHARDS, ShardRecord, ShardStorageManifest, key,
 };
@@ -134,7 +134,7 @@ async fn load<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     manifest: &ShardStorageManifest,
     is_wanted: impl Fn() -> bool,
-) -> Option<ShardStateFromBucket> {
+) -> Option<RecoveredBucketShardState> {
     let (number, mut loaded) = (manifest.shard, None);
     let mut backoff = Backoff::new(RELOAD_MS, STUCK_RELOAD_MS);
     let forget_error = || {
@@ -193,7 +193,7 @@ async fn load<H: ClusterNodeEnvironment>(
 async fn attach<H: ClusterNodeEnvironment>(
     node: &Rc<ClusterNode<H>>,
     mut manifest: ShardStorageManifest,
-    recovered: ShardStateFromBucket,
+    recovered: RecoveredBucketShardState,
 ) -> Rc<OwnedTopicShard> {
     let (number, epoch, last, state) = (
         manifest.shard,

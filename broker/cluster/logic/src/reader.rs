@@ -15,11 +15,11 @@ use std::fmt;
 use std::ops::Range;
 
 use prost::Message;
-use vela_object_store::{Bucket, BucketClient, DatabaseFailureStage, ObjectStoreError};
+use vela_object_store::{Bucket, BucketClient, JournalDatabaseFailureKind, ObjectStoreError};
 
 pub(crate) use self::buckets::JournalBuckets;
 use self::chain::JournalObjectReader;
-pub use self::found::JournaledShardData;
+pub use self::found::ShardDataInJournal;
 pub use self::metadata::MetadataReplayState;
 use crate::BrokerId;
 use crate::format::{
@@ -162,7 +162,7 @@ impl fmt::Display for LostJournalRange {
 #[derive(Clone, Debug, Default)]
 pub struct JournalContents {
     /// For each shard, the log blocks and the manifest of its newest ownership epoch.
-    pub shards: BTreeMap<u32, JournaledShardData>,
+    pub shards: BTreeMap<u32, ShardDataInJournal>,
     /// The metadata changes. Empty unless [`JournalReader::with_metadata`] was used.
     pub metadata: MetadataReplayState,
 }
@@ -170,12 +170,12 @@ pub struct JournalContents {
 impl JournalContents {
     /// Returns the journaled data of this ownership epoch of the shard, or `None` if a later epoch
     /// was already found.
-    fn shard(&mut self, shard: u32, epoch: u64) -> Option<&mut JournaledShardData> {
+    fn shard(&mut self, shard: u32, epoch: u64) -> Option<&mut ShardDataInJournal> {
         let found = self.shards.entry(shard).or_default();
         if found.epoch < epoch {
-            *found = JournaledShardData {
+            *found = ShardDataInJournal {
                 epoch,
-                ..JournaledShardData::default()
+                ..ShardDataInJournal::default()
             };
         }
         (found.epoch == epoch).then_some(found)
@@ -437,8 +437,8 @@ async fn read_relocated<B: Bucket>(
 
 fn detour_error(url: &str, error: ObjectStoreError, flag: Option<&str>) -> ObjectStoreError {
     let remedy = flag.map(|it| match error {
-        ObjectStoreError::Database(DatabaseFailureStage::LoginRefused, _) => " (give the brokers' --journal-url and password; stop a server that has only taken its address)".into(),
-        ObjectStoreError::Database(DatabaseFailureStage::Answered, _) => " (let it commit again, or promote a standby; stop its servers only to give the rows up)".into(),
+        ObjectStoreError::Database(JournalDatabaseFailureKind::LoginRefused, _) => " (give the brokers' --journal-url and password; stop a server that has only taken its address)".into(),
+        ObjectStoreError::Database(JournalDatabaseFailureKind::Answered, _) => " (let it commit again, or promote a standby; stop its servers only to give the rows up)".into(),
         _ => format!(" (if that store is permanently lost, add {it})"),
     });
     let cause = match error {

@@ -14,40 +14,40 @@ use crate::format::{
 use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, ClusterNodeExitReason, RETRY_MS};
 use crate::points::{COUNTER, RestorePointIdSequence};
-use crate::store::{CoordinationStore, KeyValueEntry, StoreError};
+use crate::store::{CoordinationStore, CoordinationStoreError, KeyValueEntry};
 use crate::stuck::{DamagedShardsRecord, STUCK};
 use crate::{
     BrokerId, ClusterMember, ClusterMembershipView, ShardOwnershipState, metadata, repair,
 };
 
 /// A record, and the revision of its last change.
-pub(crate) type RevisionedRecord<T> = (T, u64);
+pub(crate) type RecordWithRevision<T> = (T, u64);
 
 #[derive(Default)]
 pub(crate) struct MetadataMirror {
     /// The metadata store revision up to which this local copy has all changes, or 0 before the
     /// first read.
     pub(crate) revision: u64,
-    pub(crate) cluster: RevisionedRecord<ClusterRecord>,
-    pub(crate) counter: RevisionedRecord<RestorePointIdSequence>,
+    pub(crate) cluster: RecordWithRevision<ClusterRecord>,
+    pub(crate) counter: RecordWithRevision<RestorePointIdSequence>,
     /// The highest broker id that has been assigned.
     pub(crate) starts: BrokerId,
     pub(crate) brokers: BTreeMap<BrokerId, BrokerRecord>,
     /// The revision of each record in `brokers`.
     pub(crate) registrations: BTreeMap<BrokerId, u64>,
-    pub(crate) journals: BTreeMap<BrokerId, RevisionedRecord<JournalRecord>>,
+    pub(crate) journals: BTreeMap<BrokerId, RecordWithRevision<JournalRecord>>,
     /// The shard records, indexed by shard number. An undecodable record is `None`, and no broker
     /// touches that shard.
-    pub(crate) shards: Vec<Option<RevisionedRecord<ShardRecord>>>,
+    pub(crate) shards: Vec<Option<RecordWithRevision<ShardRecord>>>,
     /// The metadata revision that each live broker has applied.
     pub(crate) applied: BTreeMap<BrokerId, u64>,
     /// Each shard's write rate in bytes per second. A shard keeps its rate when it moves.
     pub(crate) rates: Vec<u64>,
     /// The current request of a running `vela repair`.
-    pub(crate) repair: Option<RevisionedRecord<repair::BrokerRepairRequest>>,
+    pub(crate) repair: Option<RecordWithRevision<repair::RepairRequestToBrokers>>,
     pub(crate) stuck: BTreeMap<BrokerId, DamagedShardsRecord>,
-    pub(crate) lock: Option<RevisionedRecord<BrokerId>>,
-    pub(crate) metadata: BTreeMap<String, RevisionedRecord<Bytes>>,
+    pub(crate) lock: Option<RecordWithRevision<BrokerId>>,
+    pub(crate) metadata: BTreeMap<String, RecordWithRevision<Bytes>>,
     pub(crate) metadata_bytes: u64,
     /// The URL of the `journalUrl` store that a broker of the cluster has initialized.
     pub(crate) journal_store: Option<Bytes>,
@@ -139,8 +139,8 @@ impl MetadataMirror {
         }
     }
 
-    fn set_metadata(&mut self, key: &str, value: Option<RevisionedRecord<Bytes>>) {
-        let size = |value: Option<&RevisionedRecord<Bytes>>| {
+    fn set_metadata(&mut self, key: &str, value: Option<RecordWithRevision<Bytes>>) {
+        let size = |value: Option<&RecordWithRevision<Bytes>>| {
             value.map_or(0, |(value, _)| (key.len() + value.len()) as u64)
         };
         self.metadata_bytes =
@@ -190,12 +190,12 @@ impl MetadataMirror {
         self.cluster.0.allows(Feature::RestorePoints)
     }
 
-    pub(crate) fn shard(&self, number: u32) -> Option<&RevisionedRecord<ShardRecord>> {
+    pub(crate) fn shard(&self, number: u32) -> Option<&RecordWithRevision<ShardRecord>> {
         self.shards.get(number as usize)?.as_ref()
     }
 
     /// The records of all shards.
-    pub(crate) fn records(&self) -> impl Iterator<Item = &RevisionedRecord<ShardRecord>> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = &RecordWithRevision<ShardRecord>> {
         self.shards.iter().flatten()
     }
 
@@ -251,7 +251,7 @@ impl MetadataMirror {
             address: broker.address.clone(),
             leaving: broker.leaving,
         };
-        let placement = |(record, _): &RevisionedRecord<ShardRecord>| ShardOwnershipState {
+        let placement = |(record, _): &RecordWithRevision<ShardRecord>| ShardOwnershipState {
             owner: Some(record.owner).filter(|owner| brokers.contains_key(owner)),
             next: self.move_target(record),
             epoch: record.manifest.epoch,
@@ -273,7 +273,9 @@ impl MetadataMirror {
 /// backup in the meantime, resuming would skip changes. Reading the rollback-detection key `stamp`
 /// fails in that case, unless a newly started broker has rewritten the key. To detect such a
 /// broker, the broker id counter `starts` is checked too.
-async fn can_resume<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> Result<bool, StoreError> {
+async fn can_resume<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+) -> Result<bool, CoordinationStoreError> {
     node.etcd.read(format::STAMP).await?;
     let (starts, _) = node.etcd.read(format::STARTS).await?;
     Ok(starts.first().map(starts_in) == Some(node.replica.borrow().starts))
@@ -304,7 +306,7 @@ pub(crate) async fn follow<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) 
             Ok(node.etcd.watch(from, &mut changed).await)
         };
         let (Ok(error) | Err(error)) = attempt.await;
-        is_current &= error != StoreError::Compacted;
+        is_current &= error != CoordinationStoreError::Compacted;
         node.sleep(RETRY_MS).await;
     }
 }

@@ -34,7 +34,8 @@ use crate::node::{ClusterNode, ClusterNodeExitReason};
 use crate::reader::{self, JournalBuckets};
 use crate::replica::record;
 use crate::store::{
-    CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, StoreError,
+    CoordinationStore, CoordinationStoreError, KeyValueEntry, LeaseId, MetadataTxnCheck,
+    MetadataTxnOp,
 };
 use crate::tasks::{LocalTaskNotifier, with_timeout_ms};
 
@@ -182,7 +183,7 @@ pub(crate) async fn check_start(
 
 /// Wraps the metadata store of a running broker. After a rollback is detected, all further reads
 /// and commits are rejected.
-pub(crate) struct RollbackDetectingStore<E> {
+pub(crate) struct RollbackDetectingMetadataStore<E> {
     etcd: E,
     /// The highest global revision, and the highest revision of the rollback-detection key `stamp`,
     /// that the metadata store has returned.
@@ -196,7 +197,7 @@ pub(crate) struct RollbackDetectingStore<E> {
     has_refused: LocalTaskNotifier,
 }
 
-impl<E: CoordinationStore> RollbackDetectingStore<E> {
+impl<E: CoordinationStore> RollbackDetectingMetadataStore<E> {
     pub(crate) fn new(etcd: E) -> Self {
         Self {
             etcd,
@@ -248,9 +249,9 @@ impl<E: CoordinationStore> RollbackDetectingStore<E> {
         self.refusal.get().is_some()
     }
 
-    fn verdict(&self) -> Result<(), StoreError> {
+    fn verdict(&self) -> Result<(), CoordinationStoreError> {
         let refusal = self.refusal.get().cloned();
-        refusal.map_or(Ok(()), |text| Err(StoreError::Refused(text)))
+        refusal.map_or(Ok(()), |text| Err(CoordinationStoreError::Refused(text)))
     }
 }
 
@@ -262,12 +263,15 @@ fn is_lasting(op: &MetadataTxnOp) -> bool {
     }
 }
 
-impl<E: CoordinationStore> CoordinationStore for RollbackDetectingStore<E> {
+impl<E: CoordinationStore> CoordinationStore for RollbackDetectingMetadataStore<E> {
     fn transaction_ops_max(&self) -> usize {
         self.etcd.transaction_ops_max()
     }
 
-    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
+    async fn read(
+        &self,
+        prefix: &str,
+    ) -> Result<(Vec<KeyValueEntry>, u64), CoordinationStoreError> {
         let (known, stamp) = (self.revision.get(), self.stamp.get());
         let (entries, revision) = self.binding.request(self.etcd.read(prefix)).await?;
         self.obey(&entries);
@@ -288,7 +292,7 @@ impl<E: CoordinationStore> CoordinationStore for RollbackDetectingStore<E> {
         &self,
         checks: &[MetadataTxnCheck],
         ops: &[MetadataTxnOp],
-    ) -> Result<Option<u64>, StoreError> {
+    ) -> Result<Option<u64>, CoordinationStoreError> {
         self.verdict()?;
         let is_current = MetadataTxnCheck::Revision(ended_key(self.generation.get()), 0);
         let checks = &[checks, &[is_current]].concat();
@@ -307,7 +311,11 @@ impl<E: CoordinationStore> CoordinationStore for RollbackDetectingStore<E> {
         Ok(outcome.inspect(|revision| self.note(*revision, *revision)))
     }
 
-    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
+    async fn watch(
+        &self,
+        from: u64,
+        apply: &mut dyn FnMut(Vec<KeyValueEntry>),
+    ) -> CoordinationStoreError {
         let term = self.binding.term();
         let mut apply = |entries: Vec<KeyValueEntry>| {
             if self.binding.term() != term {
@@ -325,15 +333,15 @@ impl<E: CoordinationStore> CoordinationStore for RollbackDetectingStore<E> {
         error
     }
 
-    async fn grant(&self, seconds: u64) -> Result<LeaseId, StoreError> {
+    async fn grant(&self, seconds: u64) -> Result<LeaseId, CoordinationStoreError> {
         self.etcd.grant(seconds).await
     }
 
-    async fn renew(&self, lease: LeaseId) -> Result<bool, StoreError> {
+    async fn renew(&self, lease: LeaseId) -> Result<bool, CoordinationStoreError> {
         self.etcd.renew(lease).await
     }
 
-    async fn revoke(&self, lease: LeaseId) -> Result<(), StoreError> {
+    async fn revoke(&self, lease: LeaseId) -> Result<(), CoordinationStoreError> {
         self.etcd.revoke(lease).await
     }
 }

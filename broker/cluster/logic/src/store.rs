@@ -15,7 +15,7 @@ pub type LeaseId = i64;
 
 /// The error of a request to the metadata store.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum StoreError {
+pub enum CoordinationStoreError {
     /// The store did not respond. The request may have taken effect, or may still do so.
     #[error("the metadata store is unavailable: {0}")]
     Unavailable(String),
@@ -78,20 +78,21 @@ pub trait CoordinationStore {
     }
 
     /// Prepares the store for a cluster that is being created or restored.
-    async fn initialize(&self) -> Result<(), StoreError> {
+    async fn initialize(&self) -> Result<(), CoordinationStoreError> {
         Ok(())
     }
 
     /// Binds the client to the server that currently responds, and returns a server id that changes
     /// with each restart and failover. Later reads, commits and watches fail on any other server.
     /// Returns `None` for a store whose failovers never lose data.
-    async fn bind(&self) -> Result<Option<u64>, StoreError> {
+    async fn bind(&self) -> Result<Option<u64>, CoordinationStoreError> {
         Ok(None)
     }
 
     /// Returns all keys that start with `prefix` in sorted order, and the revision at which they
     /// were read. The read is linearizable.
-    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError>;
+    async fn read(&self, prefix: &str)
+    -> Result<(Vec<KeyValueEntry>, u64), CoordinationStoreError>;
 
     /// Atomically applies `ops` if all `checks` hold, and returns the store's resulting revision.
     /// Returns `None` if a check fails.
@@ -99,20 +100,24 @@ pub trait CoordinationStore {
         &self,
         checks: &[MetadataTxnCheck],
         ops: &[MetadataTxnOp],
-    ) -> Result<Option<u64>, StoreError>;
+    ) -> Result<Option<u64>, CoordinationStoreError>;
 
     /// Calls `apply` with the changes of all keys from revision `from` on, in order, until the
     /// watch breaks or its server is partitioned. After each call, the keys are consistent as of
     /// the call's last revision. A change may be omitted if a later change in the same call
     /// supersedes it.
-    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError;
+    async fn watch(
+        &self,
+        from: u64,
+        apply: &mut dyn FnMut(Vec<KeyValueEntry>),
+    ) -> CoordinationStoreError;
 
     /// Creates a lease that expires after `seconds` without a renewal.
-    async fn grant(&self, seconds: u64) -> Result<LeaseId, StoreError>;
+    async fn grant(&self, seconds: u64) -> Result<LeaseId, CoordinationStoreError>;
 
     /// Renews a lease. Returns false if the lease has already expired or was revoked.
-    async fn renew(&self, lease: LeaseId) -> Result<bool, StoreError>;
+    async fn renew(&self, lease: LeaseId) -> Result<bool, CoordinationStoreError>;
 
     /// Revokes a lease. Succeeds even if the lease no longer exists.
-    async fn revoke(&self, lease: LeaseId) -> Result<(), StoreError>;
+    async fn revoke(&self, lease: LeaseId) -> Result<(), CoordinationStoreError>;
 }

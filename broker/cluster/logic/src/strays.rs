@@ -15,12 +15,12 @@ use crate::join::etcd_error;
 use crate::leader::commit_records;
 use crate::node::{ClusterNode, record_retry_outcome};
 use crate::reader::JournalBuckets;
-use crate::replica::{MetadataMirror, RevisionedRecord, record};
+use crate::replica::{MetadataMirror, RecordWithRevision, record};
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 
 pub(crate) fn all(
     replica: &MetadataMirror,
-) -> impl Iterator<Item = &RevisionedRecord<ShardRecord>> {
+) -> impl Iterator<Item = &RecordWithRevision<ShardRecord>> {
     (replica.records()).filter(|(it, _)| it.owner != 0 && !replica.journals.contains_key(&it.owner))
 }
 
@@ -49,7 +49,7 @@ pub(crate) async fn collect<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>)
 
 async fn collect_of_first_owner<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    strays: &[RevisionedRecord<ShardRecord>],
+    strays: &[RecordWithRevision<ShardRecord>],
 ) -> Result<Option<u64>, ObjectStoreError> {
     let Some((first, revision)) = strays.first() else {
         return Ok(None);

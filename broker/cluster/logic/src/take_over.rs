@@ -28,10 +28,10 @@ use crate::host::ClusterNodeEnvironment;
 use crate::leader::commit_records;
 use crate::lease::RECOVERY_MS;
 use crate::node::ClusterNode;
-use crate::reader::{JournalReader, JournaledShardData, LostJournalRange, get, list};
-use crate::replica::{MetadataMirror, RevisionedRecord, record};
+use crate::reader::{JournalReader, LostJournalRange, ShardDataInJournal, get, list};
+use crate::replica::{MetadataMirror, RecordWithRevision, record};
 use crate::rollback::stale_store_message;
-use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
+use crate::store::{CoordinationStore, CoordinationStoreError, MetadataTxnCheck, MetadataTxnOp};
 
 /// Delay before retrying a failed takeover, in milliseconds.
 const RETRY_MS: u64 = 500;
@@ -42,14 +42,14 @@ const BLOCKED_MS: u64 = 30_000;
 const LOOK_MS: u64 = 1000;
 
 /// All shard records in the metadata store, keyed by shard number.
-type ShardOwnershipRecords = BTreeMap<u32, RevisionedRecord<ShardRecord>>;
+type ShardOwnershipRecords = BTreeMap<u32, RecordWithRevision<ShardRecord>>;
 
 #[derive(Debug, thiserror::Error)]
 enum BrokerTakeoverError {
     #[error(transparent)]
     Bucket(#[from] ObjectStoreError),
     #[error(transparent)]
-    Etcd(#[from] StoreError),
+    Etcd(#[from] CoordinationStoreError),
     #[error(
         "its journal has a gap: {0}. Restore the missing objects, or give it up with `vela repair`"
     )]
@@ -237,7 +237,7 @@ async fn is_gone<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, name: &str) -
 async fn mark<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     dead: BrokerId,
-) -> Result<RevisionedRecord<JournalRecord>, BrokerTakeoverError> {
+) -> Result<RecordWithRevision<JournalRecord>, BrokerTakeoverError> {
     require(invariant!(
         dead != node.me.get(),
         "broker {dead} takes itself over"
@@ -380,7 +380,7 @@ async fn free_all<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     dead: BrokerId,
     records: ShardOwnershipRecords,
-    found: &BTreeMap<u32, JournaledShardData>,
+    found: &BTreeMap<u32, ShardDataInJournal>,
 ) -> Result<usize, BrokerTakeoverError> {
     let own = records.into_iter().filter(|(_, it)| it.0.owner == dead);
     let mut uploads = FuturesUnordered::from_iter(own.map(|(shard, stored)| {
@@ -406,9 +406,9 @@ async fn free_all<H: ClusterNodeEnvironment>(
 /// returns the updated record that marks the shard as unassigned.
 async fn free<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    (mut record, revision): RevisionedRecord<ShardRecord>,
-    found: JournaledShardData,
-) -> Result<RevisionedRecord<ShardRecord>, BrokerTakeoverError> {
+    (mut record, revision): RecordWithRevision<ShardRecord>,
+    found: ShardDataInJournal,
+) -> Result<RecordWithRevision<ShardRecord>, BrokerTakeoverError> {
     let (recorded, segment_bytes) = (record.manifest, node.config.segment_bytes);
     let committed = found.last().max(recorded.last);
     let upload = async move |files: Rc<BucketFileService<_>>| {

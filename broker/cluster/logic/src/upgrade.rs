@@ -25,7 +25,7 @@ use crate::node::{ClusterNode, RETRY_MS, record_retry_outcome};
 use crate::points::{self, ClusterRestorePoint, RestorePointIdSequence, newest_after};
 use crate::replica::MetadataMirror;
 use crate::rounds;
-use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
+use crate::store::{CoordinationStore, CoordinationStoreError, MetadataTxnCheck, MetadataTxnOp};
 use crate::tasks::with_timeout_ms;
 
 /// Number of lease periods that the leader waits before an automatic upgrade, so that a restarting
@@ -75,7 +75,7 @@ async fn change<H: ClusterNodeEnvironment>(
 async fn store<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     wanted: impl Fn(&MetadataMirror) -> Option<ClusterRecord>,
-) -> Result<Option<u64>, StoreError> {
+) -> Result<Option<u64>, CoordinationStoreError> {
     let (found, _) = node.etcd.read(STARTS).await?;
     let (checks, ops) = {
         let replica = node.replica.borrow();

@@ -36,7 +36,7 @@ pub(crate) enum BucketWalNotification {
 /// Batches the log blocks that the shards of one core thread submit in one event loop iteration. If
 /// they were sent individually, the first would wake the cluster node, which would store it in a
 /// write of its own if no write interval is configured.
-pub struct BlockSubmitQueue {
+pub struct WalBlockBatcher {
     /// The handle of the cluster node, or `None` until the first shard log is passed to
     /// [`Self::adopt`].
     node: Option<ClusterNodeHandle>,
@@ -44,7 +44,7 @@ pub struct BlockSubmitQueue {
     blocks: mpsc::UnboundedReceiver<Block>,
 }
 
-impl Default for BlockSubmitQueue {
+impl Default for WalBlockBatcher {
     fn default() -> Self {
         let (sender, blocks) = mpsc::unbounded();
         Self {
@@ -55,7 +55,7 @@ impl Default for BlockSubmitQueue {
     }
 }
 
-impl BlockSubmitQueue {
+impl WalBlockBatcher {
     /// Routes all further log blocks of `wal` through this queue, where they wait for
     /// [`Self::send`].
     pub fn adopt(&mut self, wal: &mut BucketWal) {

@@ -46,7 +46,7 @@ const EVICT: &str = "select pg_terminate_backend(pid) from pg_stat_activity \
 pub(crate) type SqlParameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
 /// A set of tables that are created together.
-pub(crate) struct PostgresTableSet {
+pub(crate) struct PostgresTableDefinitions {
     pub(crate) tables: &'static [&'static str],
     pub(crate) create: &'static str,
     /// A write that leaves no data behind and waits for no lock. The server's WAL is replicated in
@@ -73,7 +73,7 @@ pub(crate) struct PostgresConnection {
     /// [`Self::transact`] can conflict with each other.
     pub(crate) is_serializable: bool,
     client: Client,
-    schema: &'static PostgresTableSet,
+    schema: &'static PostgresTableDefinitions,
     begin: String,
 }
 
@@ -81,7 +81,7 @@ impl PostgresConnection {
     /// Wraps a new session, after checking the server and its tables.
     pub(crate) async fn open(
         (client, session): (Client, PostgresSocketDriver),
-        schema: &'static PostgresTableSet,
+        schema: &'static PostgresTableDefinitions,
         access: RequiredServerCapability,
     ) -> Result<Self, PostgresError> {
         let mut connection = Self {

@@ -11,13 +11,15 @@ use tokio::time::timeout;
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSql, Type};
-use vela_object_store::{Bucket, Clock, DatabaseFailureStage, DatabaseStatus, ObjectStoreError};
+use vela_object_store::{
+    Bucket, Clock, JournalDatabaseFailureKind, JournalDatabaseStatus, ObjectStoreError,
+};
 
 use crate::PostgresConnectOptions;
 use crate::bloat::TableBloatState;
 use crate::connection::{PostgresConnection, RequiredServerCapability, SILENCE, SqlParameter};
 use crate::health::PostgresHealthState;
-use crate::pool::{PoolConnectTarget, PostgresPool};
+use crate::pool::{PostgresPool, PostgresPoolSharedState};
 use crate::session::PostgresError;
 use crate::table::{self, CHORE_SILENCE, NewJournalRow, RedactedBytea, SCHEMA};
 
@@ -41,14 +43,14 @@ const LOGIN_MS: u64 = 10_000;
 /// Inserts, reads, deletions and [`Self::run_maintenance`] use separate connections, so an insert never waits
 /// for the other operations.
 pub struct JournalDatabase {
-    target: PoolConnectTarget,
+    target: PostgresPoolSharedState,
     writers: PostgresPool,
     readers: PostgresPool,
     chores: PostgresPool,
     watcher: PostgresPool,
     /// The read-only connections that are used while no server can commit. See
     /// [`Self::for_inspection`].
-    fallback: Option<(PoolConnectTarget, PostgresPool)>,
+    fallback: Option<(PostgresPoolSharedState, PostgresPool)>,
     needs_vacuum: Cell<bool>,
     /// Whether the server has ever been seen using synchronous replication. If so, it is required
     /// for all later commits.
@@ -80,7 +82,7 @@ impl JournalDatabase {
     /// Creates the client without connecting.
     pub fn new(location: PostgresConnectOptions) -> Self {
         Self {
-            target: PoolConnectTarget::new(
+            target: PostgresPoolSharedState::new(
                 location.into(),
                 &SCHEMA,
                 RequiredServerCapability::Commit,
@@ -103,7 +105,7 @@ impl JournalDatabase {
     /// so no change may be based on them.
     #[must_use]
     pub fn for_inspection(mut self) -> Self {
-        let target = PoolConnectTarget::new(
+        let target = PostgresPoolSharedState::new(
             Arc::clone(&self.target.location),
             &SCHEMA,
             RequiredServerCapability::Read,
@@ -120,8 +122,8 @@ impl JournalDatabase {
         self
     }
 
-    fn creating_target(&self) -> PoolConnectTarget {
-        PoolConnectTarget::new(
+    fn creating_target(&self) -> PostgresPoolSharedState {
+        PostgresPoolSharedState::new(
             Arc::clone(&self.target.location),
             &SCHEMA,
             RequiredServerCapability::Create,
@@ -141,7 +143,7 @@ impl JournalDatabase {
     /// Runs periodic maintenance: vacuums if rows were deleted, closes spare connections, and
     /// returns the database's status. If a new login fails, closes all connections, so that the
     /// journal leaves a database that a takeover could not read.
-    pub async fn run_maintenance(&self) -> DatabaseStatus {
+    pub async fn run_maintenance(&self) -> JournalDatabaseStatus {
         self.writers.shrink();
         self.readers.shrink();
         if self.now_ms() >= self.login_due_ms.get() {
@@ -168,7 +170,7 @@ impl JournalDatabase {
             self.reconnect();
         }
         let health = outcome.as_ref().ok();
-        DatabaseStatus {
+        JournalDatabaseStatus {
             url: self.target.location.to_string(),
             table_bytes: health.map(|it| it.table_bytes),
             has_synchronous_standby: health.map(PostgresHealthState::has_synchronous_standby),
@@ -181,12 +183,12 @@ impl JournalDatabase {
 
     /// Calls [`Self::run_maintenance`] periodically until the future is dropped, and passes each status to
     /// `report`.
-    pub async fn maintenance_loop(&self, mut report: impl FnMut(DatabaseStatus)) {
+    pub async fn maintenance_loop(&self, mut report: impl FnMut(JournalDatabaseStatus)) {
         // A new database has no table until the journal's first write, and that is no error to report.
         timeout(Duration::from_millis(TEND_MS), self.has_appended.notified())
             .await
             .unwrap_or_default();
-        let mut before = DatabaseStatus::default();
+        let mut before = JournalDatabaseStatus::default();
         loop {
             let status = self.run_maintenance().await;
             if let (None, Some(error)) = (&before.error, &status.error) {
@@ -226,7 +228,7 @@ impl JournalDatabase {
             // A server without the table does not host the journals: it has taken over their
             // address, or is still being restored.
             if failure.code == Some(SqlState::UNDEFINED_TABLE) {
-                failure.contact = DatabaseFailureStage::Unreachable;
+                failure.contact = JournalDatabaseFailureKind::Unreachable;
                 failure.text += " (if a dump has the table, finish `pg_restore` first)";
             }
             failed(failure)

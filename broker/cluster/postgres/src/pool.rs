@@ -10,7 +10,7 @@ use tokio::sync::{Mutex, Notify, Semaphore};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::connection::{PostgresConnection, PostgresTableSet, RequiredServerCapability};
+use crate::connection::{PostgresConnection, PostgresTableDefinitions, RequiredServerCapability};
 use crate::session::{PostgresError, PostgresSocketAddr};
 use crate::{PostgresConnectOptions, primary};
 
@@ -20,9 +20,9 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 const QUEUE_MAX: Duration = Duration::from_secs(5);
 
 /// The connection target and state that all pools for one set of tables share.
-pub(crate) struct PoolConnectTarget {
+pub(crate) struct PostgresPoolSharedState {
     pub(crate) location: Arc<PostgresConnectOptions>,
-    schema: &'static PostgresTableSet,
+    schema: &'static PostgresTableDefinitions,
     /// The capability that a connection requires of the server. Tables are created only before the
     /// first successful request. If they disappear later, the database is being restored.
     access: Cell<RequiredServerCapability>,
@@ -32,10 +32,10 @@ pub(crate) struct PoolConnectTarget {
     epoch: Cell<u64>,
 }
 
-impl PoolConnectTarget {
+impl PostgresPoolSharedState {
     pub(crate) fn new(
         location: Arc<PostgresConnectOptions>,
-        schema: &'static PostgresTableSet,
+        schema: &'static PostgresTableDefinitions,
         access: RequiredServerCapability,
     ) -> Self {
         Self {
@@ -93,7 +93,7 @@ impl PostgresPool {
     /// dropped.
     pub(crate) async fn run<T>(
         &self,
-        target: &PoolConnectTarget,
+        target: &PostgresPoolSharedState,
         request: impl AsyncFnOnce(&mut PostgresConnection) -> Result<T, PostgresError>,
     ) -> Result<T, PostgresError> {
         let turn = async {
@@ -142,7 +142,10 @@ impl PostgresPool {
 
     /// Returns a new connection or a released connection, whichever is available first. A server
     /// that accepts no logins may still serve existing connections.
-    async fn next(&self, target: &PoolConnectTarget) -> Result<PostgresConnection, PostgresError> {
+    async fn next(
+        &self,
+        target: &PostgresPoolSharedState,
+    ) -> Result<PostgresConnection, PostgresError> {
         let released = async {
             while self.busy.get() > 0 && self.idle.borrow().is_empty() {
                 self.released.notified().await;
@@ -160,7 +163,7 @@ impl PostgresPool {
 
     async fn connect(
         &self,
-        target: &PoolConnectTarget,
+        target: &PostgresPoolSharedState,
     ) -> Result<PostgresConnection, PostgresError> {
         let mut connecting = self.connecting.lock().await;
         // Collect the result of a connection attempt that an earlier request left behind. Return

@@ -16,9 +16,9 @@ use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
-use vela_object_store::DatabaseFailureStage;
+use vela_object_store::JournalDatabaseFailureKind;
 
-use crate::connection::{PostgresConnection, PostgresTableSet, RequiredServerCapability};
+use crate::connection::{PostgresConnection, PostgresTableDefinitions, RequiredServerCapability};
 use crate::location::{PostgresConnectOptions, PostgresHost};
 use crate::session::{PostgresEndpoint, PostgresError, PostgresSocketAddr, PostgresSocketDriver};
 use crate::{password, tls};
@@ -32,7 +32,7 @@ type PasswordLookupResult = Result<Option<String>, String>;
 
 struct PrimaryServerFinder {
     location: Arc<PostgresConnectOptions>,
-    schema: &'static PostgresTableSet,
+    schema: &'static PostgresTableDefinitions,
     access: RequiredServerCapability,
     likely: Option<PostgresSocketAddr>,
     tls: MakeRustlsConnect,
@@ -42,7 +42,7 @@ struct PrimaryServerFinder {
 /// Opens a new connection to the primary. The error describes the failure of each server.
 pub(crate) async fn connect(
     location: Arc<PostgresConnectOptions>,
-    schema: &'static PostgresTableSet,
+    schema: &'static PostgresTableDefinitions,
     access: RequiredServerCapability,
     likely: Option<PostgresSocketAddr>,
 ) -> Result<PostgresConnection, PostgresError> {
@@ -92,7 +92,7 @@ async fn first(
     let texts = BTreeSet::from_iter(errors.into_iter().map(|it| it.text));
     Err(PostgresError {
         text: Vec::from_iter(texts).join("; "),
-        contact: contact.unwrap_or(DatabaseFailureStage::Unreachable),
+        contact: contact.unwrap_or(JournalDatabaseFailureKind::Unreachable),
         code,
         is_warning: false,
     })

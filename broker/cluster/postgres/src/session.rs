@@ -22,7 +22,7 @@ use tokio_postgres::{AsyncMessage, CancelToken, Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::either::Either;
 use vela_net::{ActivityTrackedStream, LastReceiveTime};
-use vela_object_store::DatabaseFailureStage;
+use vela_object_store::JournalDatabaseFailureKind;
 
 use crate::linger::GracefulCloseStream;
 
@@ -38,7 +38,7 @@ const AUTHORIZATION_CLASS: &str = "28";
 #[derive(Debug)]
 pub(crate) struct PostgresError {
     pub(crate) text: String,
-    pub(crate) contact: DatabaseFailureStage,
+    pub(crate) contact: JournalDatabaseFailureKind,
     /// The SQLSTATE code, if the server responded with an error.
     pub(crate) code: Option<SqlState>,
     /// Whether the server executed the request but issued this warning.
@@ -49,7 +49,7 @@ impl PostgresError {
     /// Creates an error for a server that responded, and whose data may therefore still exist.
     pub(crate) fn answered(clause: impl std::fmt::Display) -> Self {
         Self {
-            contact: DatabaseFailureStage::Answered,
+            contact: JournalDatabaseFailureKind::Answered,
             ..Self::new(format!("it answers, but {clause}"))
         }
     }
@@ -64,7 +64,7 @@ impl PostgresError {
         let line = text.to_string().replace(char::is_control, " ");
         Self {
             text: line.chars().take(ERROR_CHARS).collect(),
-            contact: DatabaseFailureStage::Unreachable,
+            contact: JournalDatabaseFailureKind::Unreachable,
             code: None,
             is_warning: false,
         }
@@ -89,7 +89,7 @@ impl From<tokio_postgres::Error> for PostgresError {
         let code = error.code().cloned();
         let failure = match &code {
             _ if is_refusal => Self {
-                contact: DatabaseFailureStage::LoginRefused,
+                contact: JournalDatabaseFailureKind::LoginRefused,
                 ..Self::new(format!("it refuses the login: {text}"))
             },
             Some(code) if *code != SqlState::INVALID_CATALOG_NAME => {

@@ -6,7 +6,9 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 
-use crate::connection::{LARGE_BYTES, PostgresConnection, PostgresTableSet, SILENCE, SqlParameter};
+use crate::connection::{
+    LARGE_BYTES, PostgresConnection, PostgresTableDefinitions, SILENCE, SqlParameter,
+};
 use crate::session::PostgresError;
 
 /// A deletion or vacuum times out after this long without any data from the server.
@@ -18,7 +20,7 @@ const CREATE: &str = r#"create table vela_journal (cluster bigint, name text col
   with (vacuum_truncate = off, toast.vacuum_truncate = off, toast_tuple_target = 8160);
 alter table vela_journal alter data set storage external;"#;
 
-pub(crate) static SCHEMA: PostgresTableSet = PostgresTableSet {
+pub(crate) static SCHEMA: PostgresTableDefinitions = PostgresTableDefinitions {
     tables: &["vela_journal"],
     create: CREATE,
     probe: "insert into vela_journal values (0, 'probe-' || txid_current(), ''); \

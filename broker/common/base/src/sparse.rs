@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Deref;
 
 /// A collection that can be empty without owning memory.
-pub trait EmptyCollection: Default + 'static {
+pub trait ConstEmptyCollection: Default + 'static {
     /// An empty collection.
     const EMPTY: &'static Self;
 
@@ -16,7 +16,7 @@ pub trait EmptyCollection: Default + 'static {
 #[derive(Debug, Default)]
 pub struct LazyBoxedCollection<T>(Option<Box<T>>);
 
-impl<T: EmptyCollection> LazyBoxedCollection<T> {
+impl<T: ConstEmptyCollection> LazyBoxedCollection<T> {
     /// Changes the collection, and frees it if it is empty afterwards.
     #[inline]
     pub fn change<R>(&mut self, change: impl FnOnce(&mut T) -> R) -> R {
@@ -60,7 +60,7 @@ impl<K: Ord + 'static, V: 'static> LazyBoxedCollection<BTreeMap<K, V>> {
     }
 }
 
-impl<T: EmptyCollection> Deref for LazyBoxedCollection<T> {
+impl<T: ConstEmptyCollection> Deref for LazyBoxedCollection<T> {
     type Target = T;
 
     #[inline]
@@ -69,7 +69,7 @@ impl<T: EmptyCollection> Deref for LazyBoxedCollection<T> {
     }
 }
 
-impl<T: 'static> EmptyCollection for Vec<T> {
+impl<T: 'static> ConstEmptyCollection for Vec<T> {
     const EMPTY: &'static Self = &Self::new();
 
     fn is_empty(&self) -> bool {
@@ -77,7 +77,7 @@ impl<T: 'static> EmptyCollection for Vec<T> {
     }
 }
 
-impl<T: 'static> EmptyCollection for VecDeque<T> {
+impl<T: 'static> ConstEmptyCollection for VecDeque<T> {
     const EMPTY: &'static Self = &Self::new();
 
     fn is_empty(&self) -> bool {
@@ -85,7 +85,7 @@ impl<T: 'static> EmptyCollection for VecDeque<T> {
     }
 }
 
-impl<K: 'static, V: 'static> EmptyCollection for BTreeMap<K, V> {
+impl<K: 'static, V: 'static> ConstEmptyCollection for BTreeMap<K, V> {
     const EMPTY: &'static Self = &Self::new();
 
     fn is_empty(&self) -> bool {

@@ -16,5 +16,5 @@ mod warning;
 pub use clock::wall_ms;
 pub use descriptors::connection_descriptors;
 pub use priority::{ThreadNiceness, lower_thread_priority};
-pub use rates::RateTable;
+pub use rates::RateLimiterRegistry;
 pub use warning::RateLimitedWarning;

@@ -7,13 +7,13 @@ use vela_limiter::SharedRate;
 
 /// The broker-wide rate limiters, and the limiters of each resource group that was ever requested.
 #[derive(Debug)]
-pub struct RateTable {
+pub struct RateLimiterRegistry {
     broker: Arc<SharedRate>,
     groups: Mutex<BTreeMap<String, Arc<SharedRate>>>,
     dispatch: Mutex<BTreeMap<Option<String>, Arc<SharedRate>>>,
 }
 
-impl Default for RateTable {
+impl Default for RateLimiterRegistry {
     fn default() -> Self {
         Self {
             broker: unlimited(),
@@ -27,7 +27,7 @@ fn unlimited() -> Arc<SharedRate> {
     Arc::new(SharedRate::new(0, 0, 0))
 }
 
-impl RateLimiterProvider for RateTable {
+impl RateLimiterProvider for RateLimiterRegistry {
     fn broker(&self) -> Arc<SharedRate> {
         Arc::clone(&self.broker)
     }

@@ -69,7 +69,7 @@ impl std::fmt::Display for DetectedStall {
     }
 }
 
-struct StallMonitoredActivity {
+struct MonitoredTaskProgress {
     subject: MonitoredTaskKind,
     steps: Arc<AtomicU64>,
     /// The work's progress counter at the last check for stalls, and how long it has been
@@ -78,7 +78,7 @@ struct StallMonitoredActivity {
     still: Duration,
 }
 
-impl StallMonitoredActivity {
+impl MonitoredTaskProgress {
     fn stall(&self) -> Option<DetectedStall> {
         (self.still >= STALL_TIME).then(|| DetectedStall {
             subject: self.subject.clone(),
@@ -103,7 +103,7 @@ fn log_end(stall: DetectedStall) {
 }
 
 struct StallDetectorState {
-    watched: Slab<StallMonitoredActivity>,
+    watched: Slab<MonitoredTaskProgress>,
     checked_at: Option<Instant>,
 }
 
@@ -134,7 +134,7 @@ impl StallDetector {
         subject: MonitoredTaskKind,
         steps: Arc<AtomicU64>,
     ) -> StallDetectorHeartbeat {
-        let watched = StallMonitoredActivity {
+        let watched = MonitoredTaskProgress {
             subject,
             seen: steps.load(Relaxed),
             steps: Arc::clone(&steps),

@@ -65,24 +65,22 @@ use self::housekeeper::{HousekeepingTask, LogFileHousekeeper, OpenSegmentRequest
 pub(super) use self::inspect::in_file;
 use self::manifest::LogEpochEndRecord;
 pub use self::manifest::write_atomically;
-pub use self::mirror::{
-    LogBackupTracker, OffloadFileBatch, OffloadedReadRequest, OffloadedReadSender,
-};
+pub use self::mirror::{LogBackupTracker, OffloadPlan, OffloadedReadRequest, OffloadedReadSender};
 pub use self::neighbours::SmallDiskWriteTracker;
 pub use self::options::{DiskFaultInjector, DiskOperation, FileWalOptions, SyncMode, random_nonce};
-use self::pending::{UncommittedBlocks, WriteExecutor};
+use self::pending::{BlockWriteExecutor, UncommittedBlocks};
 pub use self::restore::{RestoredShardDir, has_offloaded};
 pub(super) use self::rewrite::ShardRepairWriter;
 pub use self::rewrite::preserve_in_folder;
 use self::segment::{SEGMENT_HEADER_LEN, SegmentFile, SegmentHeader};
 use self::shared::{BlockWriteJob, DiskIoCompletion, FileWalSharedState, LogIoContext};
-use self::spares::{BUSY_AFTER, LogUsageLevel, SpareSegmentPool};
-pub use self::stored::{OffloadedFileReader, StoredShardFiles};
+use self::spares::{BUSY_AFTER, SpareSegmentPool, WalPreallocationLevel};
+pub use self::stored::{OffloadedFileReader, ReadOnlyShardFiles};
 pub use self::stored_snapshot::ShardSnapshotReader;
 pub use self::stub::offloaded_files;
 pub use self::table_files::{
-    BackgroundIoBackend, BlockingIoBackend, OPEN_FOR, SortedTableWorkerCaches, TableFiles,
-    enable_direct_io, table_files,
+    BackgroundIoBackend, BlockingIoBackend, OPEN_FOR, SortedTableJobFileSystem,
+    SortedTableWorkerCaches, enable_direct_io, table_files,
 };
 use self::threads::DiskThreadJob;
 pub use self::threads::DiskThreads;
@@ -99,7 +97,7 @@ const OFFSETS_MAX: u64 = 65_536;
 
 /// A log segment file that the log still needs and has not dropped (deleted or recycled).
 #[derive(Debug)]
-struct RetainedSegment {
+struct RetainedWalSegment {
     segment: WalSegment,
     header: SegmentHeader,
     /// The page number at which each block starts. Empty if the reader must scan the file to locate
@@ -107,8 +105,8 @@ struct RetainedSegment {
     pages: Vec<u32>,
 }
 
-impl From<recover::LiveSegment> for RetainedSegment {
-    fn from(live: recover::LiveSegment) -> Self {
+impl From<recover::RecoveredWalSegment> for RetainedWalSegment {
+    fn from(live: recover::RecoveredWalSegment) -> Self {
         Self {
             segment: WalSegment {
                 id: live.header.id,
@@ -124,7 +122,7 @@ impl From<recover::LiveSegment> for RetainedSegment {
 }
 
 /// The log segment that new blocks are currently appended to.
-struct ActiveSegment {
+struct ActiveWalSegment {
     file: Arc<SegmentFile>,
     /// File offset at which the next block is written.
     next: u64,
@@ -152,8 +150,8 @@ pub struct FileWal {
     /// Blocks whose writes failed temporarily, to retry when disk space or other resources are
     /// available.
     refused: BTreeSet<u64>,
-    segments: Vec<RetainedSegment>,
-    active: Option<ActiveSegment>,
+    segments: Vec<RetainedWalSegment>,
+    active: Option<ActiveWalSegment>,
     next_id: u64,
     /// The id of the newest sorted table, including one that a background job is still writing.
     last_table: u64,
@@ -263,9 +261,9 @@ impl FileWal {
             .iter()
             .any(|live| live.len >= shared.segment_len);
         let demand = match opened.last_seq {
-            _ if has_whole_segment || !opened.spares.is_empty() => LogUsageLevel::Busy,
-            0 => LogUsageLevel::Unwritten,
-            _ => LogUsageLevel::Light,
+            _ if has_whole_segment || !opened.spares.is_empty() => WalPreallocationLevel::Busy,
+            0 => WalPreallocationLevel::Unwritten,
+            _ => WalPreallocationLevel::Light,
         };
         let seals = opened.manifest.seals.clone();
         let spares = SpareSegmentPool::new(Arc::clone(&shared), opened.spares, demand);
@@ -281,7 +279,11 @@ impl FileWal {
             caller_writes: shared.options.hand_out && shared.options.faults.is_none(),
             handed: Vec::new(),
             refused: BTreeSet::new(),
-            segments: opened.live.into_iter().map(RetainedSegment::from).collect(),
+            segments: opened
+                .live
+                .into_iter()
+                .map(RetainedWalSegment::from)
+                .collect(),
             active: None,
             next_id: opened.next_id,
             last_table: 0,
@@ -335,7 +337,7 @@ impl FileWal {
             let Some(active) = self.active.as_mut().filter(|a| a.next + len <= a.len) else {
                 return self.roll(seq, len);
             };
-            let follows = |known: &&mut RetainedSegment| {
+            let follows = |known: &&mut RetainedWalSegment| {
                 known.segment.open && known.segment.last_seq + 1 == seq
             };
             let Some(known) = self.segments.last_mut().filter(follows) else {
@@ -364,11 +366,11 @@ impl FileWal {
 
     /// Chooses who performs a block write. The thread that uses the log gets only writes that need
     /// a single system call; disk threads perform the rest.
-    fn writer_for(&self, job: &BlockWriteJob) -> WriteExecutor {
+    fn writer_for(&self, job: &BlockWriteJob) -> BlockWriteExecutor {
         let is_one_call = !self.shared.writes_in_pieces(&job.bytes);
         match self.caller_writes && job.file.takes_concurrent_writes() && is_one_call {
-            true => WriteExecutor::Caller,
-            false => WriteExecutor::Thread,
+            true => BlockWriteExecutor::Caller,
+            false => BlockWriteExecutor::Thread,
         }
     }
 
@@ -379,27 +381,27 @@ impl FileWal {
         self.handed.clear();
         if self.failed.is_none() {
             for seq in self.pending.blocks_to_rewrite() {
-                self.write(seq, WriteExecutor::Thread);
+                self.write(seq, BlockWriteExecutor::Thread);
             }
             self.write_refused();
         }
     }
 
     /// Starts writing a block whose file offset has been assigned.
-    fn write(&mut self, seq: u64, writer: WriteExecutor) {
+    fn write(&mut self, seq: u64, writer: BlockWriteExecutor) {
         let Some(job) = self.pending.begin_write(seq, writer) else {
             broken!("block {seq} is to be written, and is not pending");
             return self.fail(WalError::Unavailable(format!("block {seq} was lost")));
         };
         match writer {
-            WriteExecutor::Caller => self.handed.push(BlockFileWriteRequest {
+            BlockWriteExecutor::Caller => self.handed.push(BlockFileWriteRequest {
                 seq,
                 file: job.file,
                 offset: job.offset,
                 bytes: job.bytes,
             }),
-            WriteExecutor::Thread if self.closed => {}
-            WriteExecutor::Thread => self
+            BlockWriteExecutor::Thread if self.closed => {}
+            BlockWriteExecutor::Thread => self
                 .shared
                 .send(DiskThreadJob::Write(Arc::clone(&self.shared), job)),
         }
@@ -507,7 +509,7 @@ impl FileWal {
         self.take_outcomes();
     }
 
-    fn find(&self, seq: u64) -> Option<&RetainedSegment> {
+    fn find(&self, seq: u64) -> Option<&RetainedWalSegment> {
         let after = self
             .segments
             .partition_point(|k| k.segment.first_seq <= seq);

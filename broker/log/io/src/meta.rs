@@ -19,7 +19,7 @@ mod service;
 mod tests;
 
 pub use self::offline::{
-    DamagedMetadataFile, MetadataContents, MetadataInspectionResult, inspect, rebuild,
+    DamagedMetadataFile, LocalMetadataSnapshot, MetadataInspectionResult, inspect, rebuild,
 };
 pub use self::redb::{RedbMetadataStore, files_of};
 pub use self::service::{

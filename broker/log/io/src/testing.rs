@@ -10,7 +10,7 @@ use crate::file::{
     shard_dir, table_files,
 };
 use vela_log::block::PAGE;
-use vela_log::catalog::{CatalogChange, store_all};
+use vela_log::catalog::{IdleTopicCatalogListChange, store_all};
 use vela_log::idle::IdleTopic;
 use vela_log::sorted::{
     BackgroundIoResult, BackgroundIoTask, FirstRetainedPositionMap, LiveBytesCountJob, LogSortJob,
@@ -276,7 +276,7 @@ impl Writer {
         ))
         .unwrap();
         let (removed, added) = (Vec::new(), new.catalog_list().first().cloned());
-        let change = &CatalogChange { removed, added }.encode();
+        let change = &IdleTopicCatalogListChange { removed, added }.encode();
         self.append(LogRecord::Catalogs { change });
         self.commit();
         ShardFileId::catalog(table)

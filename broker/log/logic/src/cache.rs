@@ -38,7 +38,7 @@ type EntryOffsetInBlock = (TopicId, Position, u32);
 
 /// An entry found in a block.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(super) struct FoundEntry {
+pub(super) struct EntryBytesInBlock {
     /// The entry's bytes in the block.
     pub(super) data: Range<usize>,
     /// Offset of the next record in the block.
@@ -85,7 +85,7 @@ impl CachedBlock {
         steps: usize,
         topic: TopicId,
         at: Position,
-    ) -> Option<FoundEntry> {
+    ) -> Option<EntryBytesInBlock> {
         let head = entry_head(topic, at.ledger, at.entry);
         for _ in 0..=steps {
             let body = self.body(offset)?;
@@ -96,7 +96,7 @@ impl CachedBlock {
                 .get(body.clone())
                 .and_then(|bytes| entry_data(bytes, &head))
             {
-                return Some(FoundEntry {
+                return Some(EntryBytesInBlock {
                     data: body.start + begin..body.end,
                     next_offset: offset,
                 });
@@ -117,7 +117,7 @@ impl CachedBlock {
         self.index.shrink_to_fit();
     }
 
-    fn look_up(&self, topic: TopicId, at: Position) -> Option<FoundEntry> {
+    fn look_up(&self, topic: TopicId, at: Position) -> Option<EntryBytesInBlock> {
         let place = self
             .index
             .partition_point(|place| (place.0, place.1) < (topic, at));
@@ -132,8 +132,8 @@ impl CachedBlock {
     /// Looks up an entry in a block salvaged from damage. Its offsets differ from the stored
     /// block's, so no usable next offset is returned.
     #[cold]
-    fn look_up_salvaged(&self, topic: TopicId, at: Position) -> Option<FoundEntry> {
-        Some(FoundEntry {
+    fn look_up_salvaged(&self, topic: TopicId, at: Position) -> Option<EntryBytesInBlock> {
+        Some(EntryBytesInBlock {
             next_offset: HEADER_LEN as u32,
             ..self.look_up(topic, at)?
         })
@@ -273,7 +273,7 @@ impl BlockCache {
         offset: u32,
         topic: TopicId,
         at: Position,
-    ) -> Option<(&Block, Option<FoundEntry>)> {
+    ) -> Option<(&Block, Option<EntryBytesInBlock>)> {
         let slot = self.slots.get_mut(&seq)?;
         slot.used = true;
         let steps = if slot.index.is_empty() {

@@ -126,7 +126,7 @@ impl Default for LedgerRolloverPolicy {
 
 /// The block and offset from which to scan for an entry in the log.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub struct EntryLogLocation {
+pub struct EntryLocationInWal {
     /// The number of the block that holds the entry.
     pub seq: u64,
     /// Byte offset in the block at which the record of entry `first` begins.
@@ -391,7 +391,7 @@ impl TopicLedgerList {
     /// Returns the location of an entry in the log, or `None` if the entry does not exist or has
     /// been moved to a sorted table.
     #[inline]
-    pub fn locate(&self, at: Position) -> Option<EntryLogLocation> {
+    pub fn locate(&self, at: Position) -> Option<EntryLocationInWal> {
         let ledger = self.find(at.ledger)?;
         if at.entry < ledger.sorted.entries || at.entry >= ledger.entries {
             return None;
@@ -409,7 +409,7 @@ impl TopicLedgerList {
             .extents
             .get(next)
             .map_or(ledger.entries, |next| i64::from(next.first));
-        Some(EntryLogLocation {
+        Some(EntryLocationInWal {
             seq: extent.seq,
             offset: extent.offset,
             first: i64::from(extent.first),

@@ -61,7 +61,7 @@ pub use checkpoint::RANGE_BYTES;
 pub use cursor::{AckSet, AlreadyMarkDeletedError, CursorAckOutcome, CursorAckState};
 pub use ids::{LedgerIdAllocator, LedgerIdsExhaustedError};
 pub use ledgers::{
-    EntryLogLocation, EntryRangeInBlock, LedgerInfo, LedgerPrefixSize, LedgerRolloverPolicy,
+    EntryLocationInWal, EntryRangeInBlock, LedgerInfo, LedgerPrefixSize, LedgerRolloverPolicy,
     LedgerTrimStats, TopicLedgerList,
 };
 pub use position::Position;

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 /// A snapshot of some state that can be encoded incrementally.
-pub(crate) trait EncodableSnapshot: Debug + Send + Sync {
+pub(crate) trait IncrementallyEncodable: Debug + Send + Sync {
     /// Appends the next few KiB of the encoding to `out`. Returns false once everything has been
     /// written.
     fn write_next(&mut self, out: &mut Vec<u8>) -> bool;
@@ -16,7 +16,7 @@ pub(crate) trait EncoderOutput {
     fn now(&mut self) -> &mut Vec<u8>;
 
     /// Adds a snapshot, which may be encoded in later event loop iterations.
-    fn later(&mut self, pieces: impl EncodableSnapshot + 'static);
+    fn later(&mut self, pieces: impl IncrementallyEncodable + 'static);
 }
 
 impl EncoderOutput for Vec<u8> {
@@ -24,7 +24,7 @@ impl EncoderOutput for Vec<u8> {
         self
     }
 
-    fn later(&mut self, mut pieces: impl EncodableSnapshot + 'static) {
+    fn later(&mut self, mut pieces: impl IncrementallyEncodable + 'static) {
         while pieces.write_next(self) {}
     }
 }

@@ -196,7 +196,7 @@ pub enum LogRecord<'a> {
     /// The shard's list of catalog files, which store the states of idle topics, has changed. This
     /// record does not belong to a single topic.
     Catalogs {
-        /// An encoded [`CatalogChange`](crate::catalog::CatalogChange).
+        /// An encoded [`IdleTopicCatalogListChange`](crate::catalog::IdleTopicCatalogListChange).
         change: &'a [u8],
     },
     /// An idle topic was loaded from the catalog file that stored its state. The state is in the

@@ -6,7 +6,7 @@ use crate::REMEDY;
 use crate::block::Block;
 use crate::block::salvage::{RecordIntegrityStatus, SalvagedRecord};
 use crate::idle::{IdleTopics, RecoveryMemoryLimits};
-use crate::stored::SegmentScanItem;
+use crate::stored::ScannedWalBlocks;
 use crate::wal::{WalError, WalRecoveryData};
 
 /// An error that prevents recovering a shard's state. The broker must not open the shard.
@@ -120,7 +120,7 @@ pub fn replay(
 pub fn replay_damaged(
     state: &mut ShardState,
     last_seq: &mut u64,
-    block: &SegmentScanItem,
+    block: &ScannedWalBlocks,
 ) -> Option<Vec<(TopicId, Position)>> {
     let (seq, mut damaged) = (*last_seq + 1, Vec::new());
     // Require the header's record count, which proves that no damaged bytes hide a record.

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use super::catalog::{IdleTopicCatalog, StoredTopicLedgerIndex};
+use super::catalog::{IdleTopicCatalog, IdleTopicLedgerIndex};
 use super::idle::TopicIds;
 use super::idle::parts::TopicStateAssembler;
 use super::record::{CursorId, LogRecord, TopicId};
@@ -24,7 +24,7 @@ pub type LedgerLastEntryMap = BTreeMap<(TopicId, i64), i64>;
 
 /// An assumption that replay made in place of a lost record, other than for lost entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LostRecordAssumption {
+pub enum LostLogRecordPlaceholder {
     /// The topic's creation record, or its state in a catalog file of idle topics, is lost. The
     /// topic's name is empty unless it was recovered from such a file.
     Topic(TopicId),
@@ -43,7 +43,7 @@ pub struct DamagedLogReplayer {
     state: ShardState,
     /// The idle topics whose state is in catalog files. Each is [loaded](Self::load) before a
     /// record modifies it.
-    stored: StoredTopicLedgerIndex,
+    stored: IdleTopicLedgerIndex,
     /// The time that replaces lost timestamps, in milliseconds since 1970.
     now_ms: u64,
     /// Topic and cursor ids that were assigned by lost records. Any other assigned id without a
@@ -63,7 +63,7 @@ pub struct DamagedLogReplayer {
     /// The topics whose creation record or stored state is lost, that were reconstructed from their later records and
     /// entries, and whose names have not been [recovered](Self::recall).
     implied: BTreeSet<TopicId>,
-    assumed: Vec<LostRecordAssumption>,
+    assumed: Vec<LostLogRecordPlaceholder>,
 }
 
 impl DamagedLogReplayer {
@@ -241,7 +241,7 @@ impl DamagedLogReplayer {
         self.lost_states.remove(&id);
         if self.implied.remove(&id) {
             self.assumed
-                .retain(|it| *it != LostRecordAssumption::Topic(id));
+                .retain(|it| *it != LostLogRecordPlaceholder::Topic(id));
         }
     }
 
@@ -384,7 +384,7 @@ impl DamagedLogReplayer {
             let name = lost.and_then(Option::as_deref).unwrap_or_default();
             self.state.add(TopicState::new(id, name, self.now_ms));
             self.implied.insert(id);
-            self.assumed.push(LostRecordAssumption::Topic(id));
+            self.assumed.push(LostLogRecordPlaceholder::Topic(id));
         }
     }
 
@@ -411,7 +411,7 @@ impl DamagedLogReplayer {
         if !created && unseen.is_some_and(|unseen| take(unseen, id)) {
             let name = add_cursor(topic, id);
             self.assumed
-                .push(LostRecordAssumption::Cursor(topic.id, name));
+                .push(LostLogRecordPlaceholder::Cursor(topic.id, name));
         }
     }
 
@@ -463,24 +463,24 @@ impl DamagedLogReplayer {
     }
 
     /// Finishes the replay. Returns the shard's state, the idle topics whose states are in catalog files, and the
-    /// assumptions made in place of lost records. Topics listed as [`LostRecordAssumption::Topic`] may have no name
+    /// assumptions made in place of lost records. Topics listed as [`LostLogRecordPlaceholder::Topic`] may have no name
     /// yet.
     pub(crate) fn finish(
         mut self,
     ) -> (
         ShardState,
-        StoredTopicLedgerIndex,
-        Vec<LostRecordAssumption>,
+        IdleTopicLedgerIndex,
+        Vec<LostLogRecordPlaceholder>,
     ) {
         if self.written_since_loss.is_none() && self.lost_states.is_empty() {
             return (self.state, self.stored, self.assumed);
         }
         let mut written = self.written_since_loss.take().unwrap_or_default();
         written.extend(self.assumed.iter().filter_map(|it| match it {
-            LostRecordAssumption::Topic(id) => {
+            LostLogRecordPlaceholder::Topic(id) => {
                 (self.state.topic(*id)?.ledgers.entries() > 0).then_some(*id)
             }
-            LostRecordAssumption::Cursor(..) | LostRecordAssumption::Hold(..) => None,
+            LostLogRecordPlaceholder::Cursor(..) | LostLogRecordPlaceholder::Hold(..) => None,
         }));
         self.last_entries.clear();
         self.keep_newest_topics();
@@ -510,8 +510,10 @@ impl DamagedLogReplayer {
             if topic.is_served() && (skipped || topic.cursors.is_empty() && written.contains(id)) {
                 let cursor = topic.next_cursor;
                 topic.next_cursor = cursor.saturating_add(1);
-                self.assumed
-                    .push(LostRecordAssumption::Hold(id, add_cursor(topic, cursor)));
+                self.assumed.push(LostLogRecordPlaceholder::Hold(
+                    id,
+                    add_cursor(topic, cursor),
+                ));
             }
         }
         (self.state, self.stored, self.assumed)

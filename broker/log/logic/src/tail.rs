@@ -23,7 +23,7 @@ pub struct TailBlockHeader {
 /// (torn), or damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs)] // Each variant describes its fields.
-pub enum LogEndState {
+pub enum WalTailIntegrity {
     /// All scanned blocks are intact and contiguous up to `last`.
     Whole {
         /// Number of the last block.
@@ -52,7 +52,7 @@ pub fn end(
     proven: u64,
     holes: &[(u64, u64)],
     seen: &[TailBlockHeader],
-) -> LogEndState {
+) -> WalTailIntegrity {
     let step = |next: u64| {
         holes.iter().fold(next, |n, (first, last)| {
             if (*first..=*last).contains(&n) {
@@ -75,13 +75,13 @@ pub fn end(
             continue;
         }
         return match () {
-            () if synced >= next => LogEndState::Corrupt { seq: next },
-            () if block.seq == next && block.payload_len > 0 => LogEndState::Torn {
+            () if synced >= next => WalTailIntegrity::Corrupt { seq: next },
+            () if block.seq == next && block.payload_len > 0 => WalTailIntegrity::Torn {
                 last: next,
                 payload_len: Some(block.payload_len),
                 bad: next,
             },
-            () => LogEndState::Torn {
+            () => WalTailIntegrity::Torn {
                 last: next - 1,
                 payload_len: None,
                 bad: next,
@@ -89,9 +89,9 @@ pub fn end(
         };
     }
     if synced >= next {
-        LogEndState::Corrupt { seq: next }
+        WalTailIntegrity::Corrupt { seq: next }
     } else {
-        LogEndState::Whole { last: next - 1 }
+        WalTailIntegrity::Whole { last: next - 1 }
     }
 }
 
@@ -119,16 +119,16 @@ mod tests {
 
     #[test]
     fn a_stream_of_whole_blocks_ends_after_the_last() {
-        assert_eq!(end(1, 0, &[], &[]), LogEndState::Whole { last: 0 });
+        assert_eq!(end(1, 0, &[], &[]), WalTailIntegrity::Whole { last: 0 });
         assert_eq!(
             end(4, 3, &[], &[seen(4, 3), seen(5, 3)]),
-            LogEndState::Whole { last: 5 }
+            WalTailIntegrity::Whole { last: 5 }
         );
     }
 
     #[test]
     fn a_bad_block_that_no_header_calls_synced_is_the_torn_end() {
-        let torn = LogEndState::Torn {
+        let torn = WalTailIntegrity::Torn {
             last: 2,
             payload_len: Some(7),
             bad: 2,
@@ -137,7 +137,7 @@ mod tests {
             end(1, 0, &[], &[seen(1, 0), bad(2, 1, 7), seen(3, 1)]),
             torn
         );
-        let torn = LogEndState::Torn {
+        let torn = WalTailIntegrity::Torn {
             last: 1,
             payload_len: None,
             bad: 2,
@@ -150,33 +150,33 @@ mod tests {
     fn a_bad_block_that_a_later_header_calls_synced_is_damage() {
         assert_eq!(
             end(1, 0, &[], &[seen(1, 0), bad(2, 1, 7), seen(3, 2)]),
-            LogEndState::Corrupt { seq: 2 }
+            WalTailIntegrity::Corrupt { seq: 2 }
         );
         assert_eq!(
             end(1, 0, &[], &[seen(2, 1)]),
-            LogEndState::Corrupt { seq: 1 }
+            WalTailIntegrity::Corrupt { seq: 1 }
         );
         // The header of a later block proves the damage even if that block is itself torn.
         assert_eq!(
             end(1, 0, &[], &[bad(1, 0, 7), bad(2, 1, 0)]),
-            LogEndState::Corrupt { seq: 1 }
+            WalTailIntegrity::Corrupt { seq: 1 }
         );
-        assert_eq!(end(1, 1, &[], &[]), LogEndState::Corrupt { seq: 1 });
+        assert_eq!(end(1, 1, &[], &[]), WalTailIntegrity::Corrupt { seq: 1 });
     }
 
     #[test]
     fn dropped_blocks_are_stepped_over_and_prove_durability() {
         assert_eq!(
             end(1, 0, &[(2, 3)], &[seen(1, 0), seen(4, 0)]),
-            LogEndState::Whole { last: 4 }
+            WalTailIntegrity::Whole { last: 4 }
         );
         assert_eq!(
             end(1, 0, &[(2, 3)], &[seen(1, 0)]),
-            LogEndState::Whole { last: 3 }
+            WalTailIntegrity::Whole { last: 3 }
         );
         assert_eq!(
             end(1, 0, &[(2, 3)], &[bad(1, 0, 5)]),
-            LogEndState::Corrupt { seq: 1 }
+            WalTailIntegrity::Corrupt { seq: 1 }
         );
     }
 
@@ -184,7 +184,7 @@ mod tests {
     fn leftovers_with_numbers_already_passed_are_ignored() {
         assert_eq!(
             end(5, 4, &[], &[seen(5, 4), seen(3, 2), seen(5, 1)]),
-            LogEndState::Whole { last: 5 }
+            WalTailIntegrity::Whole { last: 5 }
         );
     }
 }

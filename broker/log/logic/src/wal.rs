@@ -378,7 +378,7 @@ pub struct WalRecoveryData {
     /// The incomplete final write that was cut off the log, if any.
     pub torn: Option<TruncatedLogTailInfo>,
     /// The reader that supplies the blocks.
-    pub source: Box<dyn BlockSource>,
+    pub source: Box<dyn WalRecoveryBlockSource>,
 }
 
 impl std::fmt::Debug for WalRecoveryData {
@@ -392,7 +392,7 @@ impl std::fmt::Debug for WalRecoveryData {
 }
 
 /// Supplies a log's blocks to recovery.
-pub trait BlockSource: Send {
+pub trait WalRecoveryBlockSource: Send {
     /// The first block whose number is at least `seq`; `None` at the end.
     fn next(&mut self, seq: u64) -> Option<Result<Block, WalError>>;
 }
@@ -412,7 +412,7 @@ impl WalRecoveryData {
 
 /// The iterator returned by [`WalRecoveryData::blocks`].
 pub struct RecoveryBlockIter<'a> {
-    source: &'a mut dyn BlockSource,
+    source: &'a mut dyn WalRecoveryBlockSource,
     next: u64,
     last: u64,
 }

@@ -21,11 +21,11 @@ pub use self::logs::ShardLogMap;
 use self::metadata::{MetadataTransport, PerCoreMetadataClient};
 pub use self::shard_io::{LogIoMeter, LogWriteStats, MeteredShardLog};
 pub use self::shard_set::ShardIdBitSet;
-pub use self::write_budget::WriteIntervalController;
+pub use self::write_budget::WalWriteIntervalController;
 pub use self::write_window::DiskWriteWindowEstimator;
 
 /// A shard that is being moved from one core to another.
-pub struct ShardTransferState<W, M = ()> {
+pub struct CrossCoreShardTransfer<W, M = ()> {
     /// The shard's engine state, such as its topics.
     pub parts: ShardParts,
     /// The shard's log; `None` if the log could not be opened at startup.
@@ -94,7 +94,7 @@ impl<W: Wal, T: MetadataTransport, M: LogIoMeter> StorageDriver<W, T, M> {
     pub fn next_departure(
         &mut self,
         engine: &mut Engine,
-    ) -> Option<(CoreId, ShardTransferState<W, M>)> {
+    ) -> Option<(CoreId, CrossCoreShardTransfer<W, M>)> {
         let detached = &mut engine.effects().detached;
         if self.closed {
             // The broker is stopping and the logs of the detached shards are closed, so the shards
@@ -103,12 +103,12 @@ impl<W: Wal, T: MetadataTransport, M: LogIoMeter> StorageDriver<W, T, M> {
         }
         let (to, parts) = detached.pop()?;
         let log = self.logs.remove(parts.number());
-        Some((to, ShardTransferState { parts, log }))
+        Some((to, CrossCoreShardTransfer { parts, log }))
     }
 
     /// Attaches a shard that has arrived from another core. The waker of the shard's log must
     /// already point to this core's set of logs to poll.
-    pub fn attach(&mut self, shard: ShardTransferState<W, M>, engine: &mut Engine, now: Now) {
+    pub fn attach(&mut self, shard: CrossCoreShardTransfer<W, M>, engine: &mut Engine, now: Now) {
         if let Some(log) = shard.log {
             self.logs.insert(log);
         }

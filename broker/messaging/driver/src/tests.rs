@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use vela_engine::{
-    CoreEngine, EngineConfig, MetadataRequest, MetadataWriteRequester, PerCoreMetadataCache,
-    ServiceAddress, Settings,
+    EngineConfig, MetadataRequest, MetadataWriteRequester, PerCoreBrokerEngine,
+    PerCoreMetadataCache, ServiceAddress, Settings,
 };
 use vela_log::block::{Block, BlockBuilder, BufferPool};
 use vela_log::{
@@ -67,7 +67,7 @@ fn engine_of(log: ShardLog) -> Engine {
         settings: Arc::new(Settings::default()),
         service: ServiceAddress::default(),
         log_budget: 1 << 20,
-        rates: Arc::new(vela_system::RateTable::default()),
+        rates: Arc::new(vela_system::RateLimiterRegistry::default()),
     };
     let shards = vec![(SHARD, log, ShardState::default())];
     Engine::new(config, shards, PerCoreMetadataCache::default())

@@ -64,7 +64,7 @@ impl PerCoreMessageRate {
 /// Chooses the minimum interval between a shard's small writes, to keep the broker within its
 /// budget of writes per second.
 #[derive(Debug, Default)]
-pub struct WriteIntervalController {
+pub struct WalWriteIntervalController {
     since_ms: u64,
     /// Number of small writes in the current measurement period, by shard.
     writes: BTreeMap<u32, u64>,
@@ -74,7 +74,7 @@ pub struct WriteIntervalController {
     retry_at_ms: u64,
 }
 
-impl WriteIntervalController {
+impl WalWriteIntervalController {
     /// Records a core's small log writes (by shard) and messages since its last call. Returns the
     /// minimum time between a shard's small writes (the sealing interval) in milliseconds, or 0 for
     /// none.
@@ -142,7 +142,7 @@ mod tests {
     /// Simulates five minutes and returns the sealing interval chosen in each period. `rates` are
     /// each shard's writes per second without an interval.
     fn intervals(rates: &[u64], clients_wait: bool) -> Vec<u64> {
-        let (mut budget, mut interval_ms) = (WriteIntervalController::default(), 0);
+        let (mut budget, mut interval_ms) = (WalWriteIntervalController::default(), 0);
         let period = |number: u64| {
             let most = 1000_u64.checked_div(interval_ms).unwrap_or(u64::MAX);
             let writes = Vec::from_iter((0..).zip(rates.iter().map(|it| most.min(*it) / 10)));

@@ -6,7 +6,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::message::SessionRef;
+use super::message::ClientSessionRef;
 use super::principal::{PeerCertificate, Principal};
 use vela_config::Settings;
 
@@ -33,7 +33,7 @@ impl fmt::Debug for Credentials {
 #[derive(Debug)]
 pub struct AuthRequest {
     /// The requesting session.
-    pub session: SessionRef,
+    pub session: ClientSessionRef,
     /// The client's address.
     pub peer: IpAddr,
     /// The credentials to verify.

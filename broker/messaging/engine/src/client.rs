@@ -35,7 +35,7 @@ impl ShardAndCoreId {
 #[derive(
     Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug, serde::Serialize, serde::Deserialize,
 )]
-pub struct SessionRef {
+pub struct ClientSessionRef {
     /// The core (event loop thread) that accepted the session's connection.
     pub core: CoreId,
     /// The session's index (slot) in the session table of the core that accepted it.
@@ -50,20 +50,20 @@ pub struct SessionRef {
 /// `incarnation` comes from a per-session counter, so a client id that is closed and reopened
 /// counts as a different client.
 #[derive(Copy, Clone, Debug)]
-pub struct ClientRef {
+pub struct ProducerOrConsumerRef {
     /// The client's session.
-    pub session: SessionRef,
+    pub session: ClientSessionRef,
     /// A per-session sequence number that distinguishes clients which reuse the same `id`.
     pub incarnation: u32,
     /// The producer or consumer id that the client chose.
     pub id: u64,
 }
 
-/// The map key for a [`ClientRef`]: its session and its per-session sequence number
+/// The map key for a [`ProducerOrConsumerRef`]: its session and its per-session sequence number
 /// (`incarnation`). No part of the key is chosen by the remote client.
-pub type ProducerConsumerKey = (SessionRef, u32);
+pub type ProducerConsumerKey = (ClientSessionRef, u32);
 
-impl ClientRef {
+impl ProducerOrConsumerRef {
     /// Returns the map key that identifies this producer or consumer.
     #[inline]
     pub fn key(&self) -> ProducerConsumerKey {

@@ -22,25 +22,25 @@ pub use super::counters::EngineCounters;
 use super::key_writes::BackgroundMetadataWrites;
 use super::keys::{SessionKey, SlabKey};
 use super::message::{
-    ClientRef, ClusterComponentMessage, CoreId, CpuCoreMessage, DispatchedEntry, EngineMessage,
-    ProducerConsumerEvent, PublishRequest, SendCommandId, SessionHandoffPayload, SessionMessage,
-    SessionRef, ShardAndCoreId, ShardId, ShardMessage, StaticServerError, TopicCommand,
-    TopicTransactionResponse,
+    ClientSessionRef, CoreId, CpuCoreMessage, CrossBrokerOperationMessage, DispatchedEntry,
+    EngineMessage, ProducerConsumerEvent, ProducerOrConsumerRef, PublishRequest,
+    SendReceiptContext, SessionHandoffPayload, SessionMessage, ShardAndCoreId, ShardId,
+    ShardMessage, StaticServerError, TopicCommand, TopicTransactionResponse,
 };
 use super::metadata::{MessageAndByteRate, PerCoreMetadataCache, may_be_partitioned};
 pub use super::metadata_requests::{MetadataRequest, MetadataWriteError, MetadataWriteRequester};
-use super::metadata_sync::MetadataSyncTracker;
+use super::metadata_sync::MetadataCacheSyncWaiters;
 use super::name::TopicName;
 use super::output_pool::OutputPool;
 use super::parts::ShardParts;
-use super::places::{SessionDestination, SessionLocationMap};
+use super::places::{SessionCoreLocationMap, SessionMessageDestination};
 use super::publish_window::InFlightPublishLimiter;
 use super::routing::ShardToCoreMap;
 use super::runs::ReusableVecPools;
-use super::sealing::BlockFlushScheduler;
+use super::sealing::LogBlockFlushScheduler;
 use super::settings::{ServiceAddress, Settings};
 use super::time::WallClockOffset;
-use super::watch::{TopicListWatcherIndex, WatchingSessionsByName};
+use super::watch::{TopicListWatcherIndex, TopicOrNamespaceWatcherIndex};
 use vela_base::invariant::{broken, subtract};
 use vela_log::block::Block;
 use vela_log::sorted::{BackgroundIoTask, ShardFileId};
@@ -69,8 +69,8 @@ impl ConnId {
     }
 }
 
-impl From<SessionRef> for ConnId {
-    fn from(session: SessionRef) -> Self {
+impl From<ClientSessionRef> for ConnId {
+    fn from(session: ClientSessionRef) -> Self {
         let (slot, generation) = (session.slot, session.generation);
         Self { slot, generation }
     }
@@ -190,18 +190,18 @@ pub struct EngineContext {
     pub(super) wall_offset: WallClockOffset,
     last_id: u64,
     pub(super) key_writes: BackgroundMetadataWrites,
-    pub(super) metadata_sync: MetadataSyncTracker,
+    pub(super) metadata_sync: MetadataCacheSyncWaiters,
     /// The sessions that watch for created and deleted topics.
     pub(super) watch: TopicListWatcherIndex,
     /// The sessions of V5 API clients that watch how a topic is divided into segments, or which
     /// scalable topics a namespace has.
-    pub(super) followers: WatchingSessionsByName,
+    pub(super) followers: TopicOrNamespaceWatcherIndex,
     /// The current cores of sessions that have moved between cores.
-    pub(super) places: SessionLocationMap,
+    pub(super) places: SessionCoreLocationMap,
     pub(super) local: VecDeque<EngineMessage>,
     pub(super) runs: ReusableVecPools,
     pub(super) output: OutputPool,
-    pub(super) sealing: BlockFlushScheduler,
+    pub(super) sealing: LogBlockFlushScheduler,
 }
 
 impl EngineContext {
@@ -221,7 +221,7 @@ impl EngineContext {
             cluster: None,
             format: None,
             peers_wakeup: None,
-            sealing: BlockFlushScheduler::default(),
+            sealing: LogBlockFlushScheduler::default(),
             settings: Arc::clone(&settings),
             pending_bytes_limit: 0,
             pending_bytes: 0,
@@ -245,10 +245,10 @@ impl EngineContext {
             wall_offset: WallClockOffset::default(),
             last_id: 0,
             key_writes: BackgroundMetadataWrites::default(),
-            metadata_sync: MetadataSyncTracker::default(),
+            metadata_sync: MetadataCacheSyncWaiters::default(),
             watch: TopicListWatcherIndex::default(),
-            followers: WatchingSessionsByName::default(),
-            places: SessionLocationMap::default(),
+            followers: TopicOrNamespaceWatcherIndex::default(),
+            places: SessionCoreLocationMap::default(),
             local: VecDeque::new(),
             runs: ReusableVecPools::default(),
         };
@@ -367,7 +367,7 @@ impl EngineContext {
     }
 
     /// Posts a request that involves other brokers to this core's cluster component.
-    pub(super) fn post_for_peers(&mut self, message: ClusterComponentMessage) {
+    pub(super) fn post_for_peers(&mut self, message: CrossBrokerOperationMessage) {
         self.post(self.core, CpuCoreMessage::Peers(Box::new(message)));
     }
 
@@ -520,10 +520,10 @@ impl EngineContext {
 
     /// Sends an entry to a consumer, batching it with the previous internal message if that is a
     /// delivery to the same consumer.
-    pub(super) fn deliver(&mut self, client: ClientRef, delivery: DispatchedEntry) {
+    pub(super) fn deliver(&mut self, client: ProducerOrConsumerRef, delivery: DispatchedEntry) {
         let last = match self.places.destination(client.session) {
-            SessionDestination::Core(core) => self.last_to(core),
-            SessionDestination::Kept(kept) => kept.last_mut(),
+            SessionMessageDestination::Core(core) => self.last_to(core),
+            SessionMessageDestination::Kept(kept) => kept.last_mut(),
         };
         if let Some(EngineMessage::Session(SessionMessage::Deliver { client: last, run })) = last
             && last.key() == client.key()
@@ -544,26 +544,34 @@ impl EngineContext {
     }
 
     /// Sends an internal message to a session, on whichever core it is.
-    pub(super) fn post_to_session(&mut self, session: SessionRef, message: SessionMessage) {
+    pub(super) fn post_to_session(&mut self, session: ClientSessionRef, message: SessionMessage) {
         match self.places.destination(session) {
-            SessionDestination::Core(core) => self.post(core, message),
-            SessionDestination::Kept(kept) => kept.push(message.into()),
+            SessionMessageDestination::Core(core) => self.post(core, message),
+            SessionMessageDestination::Kept(kept) => kept.push(message.into()),
         }
     }
 
     /// Sends a session an event of one of its producers or consumers.
-    pub(super) fn notify_client(&mut self, client: ClientRef, event: ProducerConsumerEvent) {
+    pub(super) fn notify_client(
+        &mut self,
+        client: ProducerOrConsumerRef,
+        event: ProducerConsumerEvent,
+    ) {
         self.post_to_session(client.session, SessionMessage::Client { client, event });
     }
 
     /// Sends a protocol command to a session's client.
-    pub(super) fn reply(&mut self, session: SessionRef, command: BaseCommand) {
+    pub(super) fn reply(&mut self, session: ClientSessionRef, command: BaseCommand) {
         let command = Box::new(command);
         self.post_to_session(session, SessionMessage::Reply { session, command });
     }
 
     /// Rejects a SEND by sending the error to the producer's session.
-    pub(super) fn refuse_send(&mut self, send: SendCommandId, (error, message): StaticServerError) {
+    pub(super) fn refuse_send(
+        &mut self,
+        send: SendReceiptContext,
+        (error, message): StaticServerError,
+    ) {
         let refused = SessionMessage::SendRefused {
             send,
             error,
@@ -574,12 +582,12 @@ impl EngineContext {
 
     /// Throttles a connection for `reason`. Each call must be matched by a call to
     /// [`EngineContext::unthrottle_connection`].
-    pub(super) fn throttle_connection(&mut self, session: SessionRef, reason: Reason) {
+    pub(super) fn throttle_connection(&mut self, session: ClientSessionRef, reason: Reason) {
         self.post_to_session(session, SessionMessage::Hold { session, reason });
     }
 
     /// Undoes one call to [`EngineContext::throttle_connection`] for the same reason.
-    pub(super) fn unthrottle_connection(&mut self, session: SessionRef, reason: Reason) {
+    pub(super) fn unthrottle_connection(&mut self, session: ClientSessionRef, reason: Reason) {
         self.post_to_session(session, SessionMessage::Release { session, reason });
     }
 }

@@ -139,7 +139,7 @@ pub struct InFlightPublishStats {
 }
 
 /// One core's broker logic: single-threaded, without IO, driven by events and the time.
-pub trait CoreEngine: 'static {
+pub trait PerCoreBrokerEngine: 'static {
     /// The type of messages that cores send to each other.
     type Message: Send + 'static;
     /// Output of one connection.
@@ -242,9 +242,9 @@ pub trait CoreEngine: 'static {
     /// Handles a batch of messages from another core, in the order in which they were sent.
     fn mail(&mut self, from: CoreId, batch: Vec<Self::Message>, now: Now);
 
-    /// Runs the timers that are due, as announced by [`CoreEngine::next_wakeup`].
+    /// Runs the timers that are due, as announced by [`PerCoreBrokerEngine::next_wakeup`].
     fn run_timers(&mut self, now: Now);
-    /// When [`CoreEngine::run_timers`] is due next, in milliseconds of [`Now::ms`].
+    /// When [`PerCoreBrokerEngine::run_timers`] is due next, in milliseconds of [`Now::ms`].
     fn next_wakeup(&self) -> Option<u64>;
     /// Finishes an event loop iteration: dispatches messages and seals the blocks to write. Returns
     /// `true` if work remains, in which case the next iteration must not wait for an event.

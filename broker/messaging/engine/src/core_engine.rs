@@ -10,7 +10,7 @@ use vela_limiter::Owner;
 
 use crate::context::POLL_WORK;
 use crate::contract::{
-    CoreEngine, EngineBufferUsage, EngineStats, InFlightPublishStats, NetworkIoRequests,
+    EngineBufferUsage, EngineStats, InFlightPublishStats, NetworkIoRequests, PerCoreBrokerEngine,
     SocketReadMode,
 };
 use crate::principal::PeerCertificate;
@@ -24,7 +24,7 @@ use crate::{
 /// handling internal messages. Remaining work waits for the next iteration.
 const ROUNDS: usize = 16;
 
-impl CoreEngine for Engine {
+impl PerCoreBrokerEngine for Engine {
     type Message = EngineMessage;
     type Out = OutboundFrameQueue;
 

@@ -10,7 +10,7 @@ use vela_limiter::{Account, Charge, Kind, Owner};
 use vela_log::TopicId;
 use vela_log::idle::{IdleTopic, IdleTopics, TopicIds};
 
-use self::scrapes::{IdleTopicMetricDeltas, PausedMetricsScrapes};
+use self::scrapes::{IdleTopicMetricDeltas, PaginatedMetricsScrapes};
 use crate::admin::MetricValues;
 use crate::name::split_stored;
 use crate::watch::{TopicSetDigest, is_system_topic};
@@ -49,7 +49,7 @@ pub(crate) struct ShardIdleTopicStats {
     small: TopicIds,
     /// The unloaded topics with a replication backlog.
     behind: TopicIds,
-    pub(crate) scrapes: PausedMetricsScrapes,
+    pub(crate) scrapes: PaginatedMetricsScrapes,
     account: Option<Account>,
 }
 

@@ -80,7 +80,7 @@ macro_rules! generational_keys {
 }
 
 slot_keys! {
-    /// Identifies a session on a core. Code that may outlive the session uses a `SessionRef`
+    /// Identifies a session on a core. Code that may outlive the session uses a `ClientSessionRef`
     /// instead, which also tells reuses of the session's slot apart.
     SessionKey;
     /// Identifies a consumer within its subscription. The key is kept small because it is stored

@@ -69,7 +69,8 @@ pub use self::context::{
     MetadataWriteRequester,
 };
 pub use self::contract::{
-    ConnectionOutput, CoreEngine, EngineBufferUsage, EngineStats, NetworkIoRequests, SocketReadMode,
+    ConnectionOutput, EngineBufferUsage, EngineStats, NetworkIoRequests, PerCoreBrokerEngine,
+    SocketReadMode,
 };
 use self::host::PerCoreShardRegistry;
 use self::layout::groups::ConsumerGroupRegistry;
@@ -109,7 +110,7 @@ pub struct Engine {
     /// Time of the next check of the broker's memory usage, in monotonic milliseconds.
     memory_check: u64,
     /// The work units (internal messages handled, entries dispatched) done since the last call of
-    /// [`CoreEngine::take_work`].
+    /// [`PerCoreBrokerEngine::take_work`].
     work: usize,
 }
 

@@ -24,14 +24,14 @@ pub use self::open::{
     KeySharedMeta, OpenConsumer, OpenProducer, ReplicatorDedupMode, SchemaCheckState,
 };
 pub(crate) use self::open::{MAX_NAME, is_reserved_subscription};
-pub use self::peers::{ClusterComponentMessage, PendingOwnerLookup};
-pub use self::prober::{ConnectionOutputRef, LivenessProbeRequester};
+pub use self::peers::{CrossBrokerOperationMessage, PendingOwnerLookup};
+pub use self::prober::{ConnectionOutputMemoryRef, LivenessProbeRequester};
 pub use self::transactions::{SendTransactionInfo, TopicTransactionResponse, TransactionalAck};
-use super::admin::{AdminRequest, AdminResponder, AdminResponse, TopicAutoCreateLookup};
+use super::admin::{AdminRequest, AdminResponder, AdminResponse, LookupAwaitingTopicCreation};
 use super::authentication::{AuthError, VerifiedIdentity};
 pub use super::client::{
-    AccessMode, ClientRef, CoreId, PendingTopicLookup, ProducerConsumerKey, SessionRef,
-    ShardAndCoreId, ShardId, SubType,
+    AccessMode, ClientSessionRef, CoreId, PendingTopicLookup, ProducerConsumerKey,
+    ProducerOrConsumerRef, ShardAndCoreId, ShardId, SubType,
 };
 use super::layout::{ConsumerGroupMember, GroupMemberAssignment};
 use super::name::{TopicDomain, TopicName};
@@ -41,9 +41,9 @@ use vela_log::Position;
 
 /// Identifies a SEND command, with the fields that its receipt or error needs.
 #[derive(Copy, Clone, Debug)]
-pub struct SendCommandId {
+pub struct SendReceiptContext {
     /// The SEND's producer.
-    pub client: ClientRef,
+    pub client: ProducerOrConsumerRef,
     /// The (lowest) sequence id.
     pub sequence_id: u64,
     /// The highest sequence id of a batch, if the client supplied it.
@@ -52,12 +52,12 @@ pub struct SendCommandId {
     /// SEND is answered.
     pub bytes: u32,
     /// Whether the SEND declares itself a message, a chunk or a marker.
-    pub kind: SendKind,
+    pub kind: SendPayloadKind,
     /// The SEND counts among its connection's unanswered SENDs to non-persistent topics.
     pub non_persistent: bool,
 }
 
-impl SendCommandId {
+impl SendReceiptContext {
     /// The sequence id that SEND_ERROR carries: the highest.
     pub fn error_sequence(&self) -> u64 {
         self.highest_sequence_id.unwrap_or(0).max(self.sequence_id)
@@ -66,7 +66,7 @@ impl SendCommandId {
 
 /// The kinds of SEND that limits and deduplication tell apart.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub enum SendKind {
+pub enum SendPayloadKind {
     /// A message or a batch.
     Message,
     /// A part of a message that is too large for one entry.
@@ -131,7 +131,7 @@ pub struct DispatchedEntry {
 #[derive(Debug)]
 pub struct PublishRequest {
     /// The SEND's identity, which is echoed in its receipt or error.
-    pub send: SendCommandId,
+    pub send: SendReceiptContext,
     /// Number of messages in the SEND, as counted by rate limits.
     pub num_messages: u32,
     /// Whether the session has stopped reading frames ([`Reason::PublishCharge`]) until this SEND
@@ -151,7 +151,7 @@ pub struct PublishRequest {
 #[derive(Copy, Clone, Debug)]
 pub struct PublishReceipt {
     /// The SEND that this receipt answers.
-    pub send: SendCommandId,
+    pub send: SendReceiptContext,
     /// The entry's position; -1:-1 for a duplicate.
     pub position: Position,
 }
@@ -191,84 +191,99 @@ impl From<CpuCoreMessage> for EngineMessage {
 pub enum TopicCommand {
     /// A PRODUCER command, which opens a producer.
     OpenProducer {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         open: Box<OpenProducer>,
     },
     /// Consecutive SENDs of one producer, batched so that the topic and producer are looked up only once.
     Publish {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         run: Vec<PublishRequest>,
     },
     /// A CLOSE_PRODUCER command, or a closed connection if `request_id` is `None`.
     CloseProducer {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: Option<u64>,
     },
     /// An open producer has lost its permission.
-    RevokeProducer { client: ClientRef },
+    RevokeProducer { client: ProducerOrConsumerRef },
     /// A SUBSCRIBE command, which opens a consumer.
     OpenConsumer {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         open: Box<OpenConsumer>,
     },
     /// A FLOW command, which grants permits.
-    Flow { client: ClientRef, permits: u32 },
+    Flow {
+        client: ProducerOrConsumerRef,
+        permits: u32,
+    },
     /// An ACK command.
     Ack {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         ids: Vec<AckedId>,
         cumulative: bool,
         request_id: Option<u64>,
     },
     /// One part of a large individual ACK that is processed in several steps.
     AckPart {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         part: Box<AckPart>,
     },
     /// An ACK command that is part of a transaction.
     Reserve {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         ack: Box<TransactionalAck>,
         request_id: Option<u64>,
     },
     /// A REDELIVER_UNACKNOWLEDGED_MESSAGES command. Without a list of positions, it covers all
     /// unacknowledged messages.
     Redeliver {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         ids: Option<Vec<Position>>,
         epoch: Option<u64>,
     },
     /// An UNSUBSCRIBE command.
     Unsubscribe {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: u64,
         force: bool,
     },
     /// A CLOSE_CONSUMER command, or a closed connection if `request_id` is `None`.
     CloseConsumer {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: Option<u64>,
     },
     /// A SEEK command.
     Seek {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: u64,
         target: SeekTarget,
     },
     /// A GET_LAST_MESSAGE_ID command.
-    LastMessageId { client: ClientRef, request_id: u64 },
+    LastMessageId {
+        client: ProducerOrConsumerRef,
+        request_id: u64,
+    },
     /// A CONSUMER_STATS command.
-    ConsumerStats { client: ClientRef, request_id: u64 },
+    ConsumerStats {
+        client: ProducerOrConsumerRef,
+        request_id: u64,
+    },
     /// The consumer's next ACK is for an entry that the client could not decode, and for which it
     /// returns a single permit.
-    Discarded { client: ClientRef, at: Position },
+    Discarded {
+        client: ProducerOrConsumerRef,
+        at: Position,
+    },
     /// Delivered bytes were written from the session's output buffer to the socket, so the consumer may be sent more.
-    Written { client: ClientRef, bytes: u32 },
+    Written {
+        client: ProducerOrConsumerRef,
+        bytes: u32,
+    },
 }
 
 impl TopicCommand {
     /// The client that sent the command.
-    pub fn client(&self) -> ClientRef {
+    pub fn client(&self) -> ProducerOrConsumerRef {
         match self {
             TopicCommand::Publish { client, .. }
             | TopicCommand::OpenProducer { client, .. }
@@ -326,9 +341,9 @@ impl TopicCommand {
 
 /// The response to [`ShardMessage::FindTopic`], which says whether a topic exists.
 #[derive(Debug)]
-pub struct FindTopicResponse {
+pub struct TopicExistsResponse {
     /// The session that asked.
-    pub session: SessionRef,
+    pub session: ClientSessionRef,
     /// The request that needs the answer.
     pub lookup: PendingTopicLookup,
     /// The topic that was looked up.
@@ -345,89 +360,98 @@ pub struct FindTopicResponse {
 pub enum SessionMessage {
     /// Receipts for SENDs of one producer, in order.
     Receipts {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         run: Vec<PublishReceipt>,
     },
     /// A SEND was refused.
     SendRefused {
-        send: SendCommandId,
+        send: SendReceiptContext,
         error: ServerError,
         message: &'static str,
     },
     /// A SEND arrived for an unknown producer. The client gets no response.
-    NoSuchProducer { send: SendCommandId },
+    NoSuchProducer { send: SendReceiptContext },
     /// A SEND arrived while its shard was leaving the core. The client gets no response: its producer is closed next,
     /// and the client resends the message.
-    SendIgnored { send: SendCommandId },
+    SendIgnored { send: SendReceiptContext },
     /// MESSAGEs for one consumer, in order.
     Deliver {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         run: Vec<DispatchedEntry>,
     },
     /// The result of an ACK, to be sent as ACK_RESPONSE.
     Acked {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: u64,
         error: Option<StaticServerError>,
     },
     /// An event of one of the session's producers or consumers.
     Client {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         event: ProducerConsumerEvent,
     },
     /// Any other protocol response, ready to be sent to the client.
     Reply {
-        session: SessionRef,
+        session: ClientSessionRef,
         command: Box<BaseCommand>,
     },
     /// The client cannot be served: close its connection.
-    Disconnect { session: SessionRef },
+    Disconnect { session: ClientSessionRef },
     /// Other connections are waiting for the memory that this session's pending output occupies.
-    OutputWanted { session: SessionRef },
+    OutputWanted { session: ClientSessionRef },
     /// Send a PING, and report whether the client shows a sign of life.
     Probe {
-        session: SessionRef,
+        session: ClientSessionRef,
         asker: LivenessProbeRequester,
     },
     /// Throttles the connection for a reason, until a matching [`SessionMessage::Release`] arrives.
-    Hold { session: SessionRef, reason: Reason },
+    Hold {
+        session: ClientSessionRef,
+        reason: Reason,
+    },
     /// Undoes one [`SessionMessage::Hold`] with the same reason.
-    Release { session: SessionRef, reason: Reason },
+    Release {
+        session: ClientSessionRef,
+        reason: Reason,
+    },
     /// Answer to [`ShardMessage::FindTopic`].
-    TopicExists(FindTopicResponse),
+    TopicExists(TopicExistsResponse),
     /// The response to [`ShardMessage::FindTopic`] if the topic's owner cannot be reached, with the error message.
-    TopicUnknown(Box<(FindTopicResponse, String)>),
+    TopicUnknown(Box<(TopicExistsResponse, String)>),
     /// A shard's answer to a lookup that auto-creates its topic as a partitioned or scalable topic.
-    Defined(Box<(TopicAutoCreateLookup, AdminResponse)>),
+    Defined(Box<(LookupAwaitingTopicCreation, AdminResponse)>),
     /// The topic segments that a consumer group member (V5 API) must read from now on. If
     /// `request_id` is set, this answers that request.
     Assigned {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: Option<u64>,
         share: Result<GroupMemberAssignment, (ServerError, String)>,
     },
     /// Answer to [`CpuCoreMessage::ListTopics`].
     Topics {
-        session: SessionRef,
+        session: ClientSessionRef,
         names: Vec<Arc<str>>,
     },
     /// The cluster cannot produce a complete topic list at the moment. Holds the error message.
-    NoTopics { session: SessionRef, text: String },
+    NoTopics {
+        session: ClientSessionRef,
+        text: String,
+    },
     /// The answer to a request that the session has made for a transaction.
     Transaction {
-        session: SessionRef,
+        session: ClientSessionRef,
         call: u64,
         answer: Box<AdminResponse>,
     },
     /// The response to a GET_SCHEMA or GET_OR_CREATE_SCHEMA. The session handles no further frames
     /// until this response arrives.
     SchemaAnswer {
-        session: SessionRef,
+        session: ClientSessionRef,
         command: Box<BaseCommand>,
     },
     /// The outcome of verifying credentials ([`CpuCoreMessage::Authenticated`]), passed on by the core that accepted the session.
     Authenticated {
-        session: SessionRef,
+        session: ClientSessionRef,
         outcome: Box<Result<VerifiedIdentity, AuthError>>,
     },
 }
@@ -440,7 +464,7 @@ pub enum ShardMessage {
     Probed { probe: u64, alive: bool },
     /// Asks whether a topic exists. Answered by [`SessionMessage::TopicExists`].
     FindTopic {
-        session: SessionRef,
+        session: ClientSessionRef,
         lookup: PendingTopicLookup,
         topic: TopicName,
     },
@@ -451,7 +475,7 @@ pub enum ShardMessage {
     },
     /// The schema registry's decision about the schema of a producer or consumer.
     SchemaDecided {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         decided: SchemaCheckResult,
     },
     /// The response to a transaction request that one of the shard's topics has sent.
@@ -492,20 +516,20 @@ impl TopicListScope {
 pub enum CpuCoreMessage {
     /// The outcome of verifying the credentials of a session that this core has accepted.
     Authenticated {
-        session: SessionRef,
+        session: ClientSessionRef,
         outcome: Result<VerifiedIdentity, AuthError>,
     },
     /// A request to the schema registry. Answered by [`ShardMessage::SchemaDecided`] or [`SessionMessage::SchemaAnswer`].
     Schema(Box<SchemaRequest>),
     /// A SCALABLE_TOPIC_SUBSCRIBE command, sent to the core that coordinates the consumer group. Answered by [`SessionMessage::Assigned`].
     Join {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: u64,
         member: Arc<ConsumerGroupMember>,
     },
     /// A member leaves its consumer group, by SCALABLE_TOPIC_UNSUBSCRIBE or because its connection has closed.
     Leave {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         member: Arc<ConsumerGroupMember>,
     },
     /// A persistent topic was created or deleted in a namespace that this core watches.
@@ -516,11 +540,11 @@ pub enum CpuCoreMessage {
     },
     /// Requests the first page of a namespace's topics on this core. Answered by [`SessionMessage::Topics`].
     ListTopics {
-        session: SessionRef,
+        session: ClientSessionRef,
         scope: TopicListScope,
     },
     /// Requests the next page of topics, after a full page that ended with this name.
-    ListMoreTopics(SessionRef, Box<(TopicListScope, Arc<str>)>),
+    ListMoreTopics(ClientSessionRef, Box<(TopicListScope, Arc<str>)>),
     /// Announces another core's current number of topics in a namespace.
     TopicCount {
         /// The core that announces its topic count.
@@ -541,11 +565,11 @@ pub enum CpuCoreMessage {
     ShardsChanged,
     /// A client has answered the PING that the memory pool for outgoing deliveries
     /// ([`LivenessProbeRequester::OutputPool`]) requested.
-    PeerAnswered(ConnectionOutputRef),
+    PeerAnswered(ConnectionOutputMemoryRef),
     /// A step in moving a session to another core.
     Move(SessionHandoffStep),
     /// A request to this core's cluster component, for work that involves other brokers.
-    Peers(Box<ClusterComponentMessage>),
+    Peers(Box<CrossBrokerOperationMessage>),
     /// A request of the admin API. The response is queued for the runtime to deliver.
     Admin {
         responder: AdminResponder,

@@ -4,28 +4,28 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::message::SessionRef;
+use crate::message::ClientSessionRef;
 
 /// Tracks the sessions that wait for the broker's metadata cache to catch up with the store.
 /// Synchronization rounds are numbered from 1.
 #[derive(Default)]
-pub(crate) struct MetadataSyncTracker {
+pub(crate) struct MetadataCacheSyncWaiters {
     started: u64,
     ended: u64,
     succeeded: u64,
-    next: BTreeSet<SessionRef>,
-    running: BTreeSet<SessionRef>,
+    next: BTreeSet<ClientSessionRef>,
+    running: BTreeSet<ClientSessionRef>,
     /// The sessions whose wait for the metadata cache to catch up has finished, to be resumed in a
     /// later event loop iteration. No duplicates.
-    ready: VecDeque<SessionRef>,
-    queued: BTreeSet<SessionRef>,
+    ready: VecDeque<ClientSessionRef>,
+    queued: BTreeSet<ClientSessionRef>,
 }
 
-impl MetadataSyncTracker {
+impl MetadataCacheSyncWaiters {
     /// Makes a session wait for the next round of synchronizing the metadata cache with the store,
     /// and returns that round's number. A round that is already running may have read the store too
     /// early.
-    pub(crate) fn join(&mut self, session: SessionRef) -> u64 {
+    pub(crate) fn join(&mut self, session: ClientSessionRef) -> u64 {
         self.next.insert(session);
         self.started + 1
     }
@@ -66,13 +66,13 @@ impl MetadataSyncTracker {
     }
 
     /// Queues a session to resume in a later event loop iteration.
-    pub(crate) fn postpone(&mut self, session: SessionRef) {
+    pub(crate) fn postpone(&mut self, session: ClientSessionRef) {
         if self.queued.insert(session) {
             self.ready.push_back(session);
         }
     }
 
-    pub(crate) fn next_ready(&mut self) -> Option<SessionRef> {
+    pub(crate) fn next_ready(&mut self) -> Option<ClientSessionRef> {
         self.queued.take(&self.ready.pop_front()?)
     }
 

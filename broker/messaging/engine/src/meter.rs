@@ -50,18 +50,18 @@ pub(crate) struct EventRateMeter {
     last: u64,
     /// Total number of events since the meter was created.
     total: u64,
-    times: FirstLastTimestamps,
+    times: FirstAndLastEventTimes,
 }
 
 /// When something happened for the first and for the last time.
 #[derive(Default, Debug, Clone, Copy)]
-pub(crate) struct FirstLastTimestamps {
+pub(crate) struct FirstAndLastEventTimes {
     /// Time of the first occurrence, in monotonic milliseconds; 0 if never.
     first_ms: u64,
     last_ms: u64,
 }
 
-impl FirstLastTimestamps {
+impl FirstAndLastEventTimes {
     pub(crate) fn note(&mut self, now_ms: u64) {
         self.last_ms = now_ms.max(1);
         if self.first_ms == 0 {

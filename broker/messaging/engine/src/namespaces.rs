@@ -29,7 +29,7 @@ pub(crate) const OTHER_BROKERS: CoreId = CoreId::MAX;
 type NamespaceCountsPerCore<T> = FxHashMap<String, BTreeMap<CoreId, T>>;
 
 #[derive(Default)]
-pub(crate) struct NamespaceTracker {
+pub(crate) struct NamespaceTopicAndTrafficStats {
     topics: NamespaceCountsPerCore<TopicSetDigest>,
     watchers: NamespaceCountsPerCore<u32>,
     /// The cumulative traffic of the core. It outlives subscriptions, unloads and topics, so it
@@ -63,7 +63,7 @@ fn is_counted(name: &TopicName) -> bool {
         && !is_system_topic(name.local())
 }
 
-impl NamespaceTracker {
+impl NamespaceTopicAndTrafficStats {
     /// A topic of this core was created, or deleted.
     pub(crate) fn topic_changed(
         &mut self,

@@ -3,7 +3,7 @@
 use super::contract::ConnectionOutput;
 use std::collections::{BTreeSet, VecDeque};
 use std::io::IoSlice;
-use vela_base::sparse::{EmptyCollection, LazyBoxedCollection};
+use vela_base::sparse::{ConstEmptyCollection, LazyBoxedCollection};
 
 use bytes::{Buf, Bytes, BytesMut};
 use vela_codec::encode::SHORT_ROOM;
@@ -39,13 +39,13 @@ pub struct OutboundFrameQueue {
 #[derive(Default, Debug)]
 struct LargePayloadQueue {
     parts: VecDeque<OutboundBufferSlice>,
-    lent: BorrowedPayloadStats,
+    lent: ZeroCopyPayloadStats,
 }
 
-impl EmptyCollection for LargePayloadQueue {
+impl ConstEmptyCollection for LargePayloadQueue {
     const EMPTY: &'static Self = &Self {
         parts: VecDeque::new(),
-        lent: BorrowedPayloadStats {
+        lent: ZeroCopyPayloadStats {
             parts: 0,
             bytes: 0,
             blocks: 0,
@@ -114,7 +114,7 @@ impl LargePayloadQueue {
 /// Statistics of the queued payloads that are slices of larger buffers, since the output queue was
 /// last empty or its payloads were copied.
 #[derive(Default, Debug)]
-struct BorrowedPayloadStats {
+struct ZeroCopyPayloadStats {
     parts: usize,
     bytes: usize,
     /// The approximate number of log blocks that the queued payloads keep in memory, and the

@@ -23,7 +23,7 @@ use rustc_hash::FxHashMap;
 use vela_base::invariant::subtract;
 use vela_limiter::{Account, Owner};
 
-use crate::client::SessionRef;
+use crate::client::ClientSessionRef;
 use crate::keys::{
     ConsumerKey, KeyedSlab, OutletKey, SlabKey, SubscriptionKey, TenantKey, TopicKey,
 };
@@ -42,13 +42,13 @@ pub(crate) type PerCoreConsumerKey = (TopicKey, SubscriptionKey, ConsumerKey);
 
 /// A waiting consumer's position in the queue for output memory.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-struct OutputMemoryQueueSlot {
+struct OutputMemoryWaitQueuePosition {
     outlet: OutletKey,
     class: u8,
     number: u64,
 }
 
-impl OutputMemoryQueueSlot {
+impl OutputMemoryWaitQueuePosition {
     /// Returns the range of queue positions that covers a connection's waiting consumers whose next
     /// entry is in size class `class` or a larger one.
     fn from_class(outlet: OutletKey, class: u8) -> RangeInclusive<Self> {
@@ -74,8 +74,8 @@ type OutputMemoryWaiterKey = (TenantKey, u8, u64, OutletKey);
 /// The memory for outgoing deliveries that one connection's consumers use, within one tenant and
 /// topic domain.
 #[derive(Debug)]
-struct ConnectionOutputUsage {
-    session: SessionRef,
+struct ConnectionOutputMemoryUsage {
+    session: ClientSessionRef,
     tenant: TenantKey,
     domain: TopicDomain,
     consumers: u32,
@@ -90,7 +90,7 @@ struct ConnectionOutputUsage {
 }
 
 #[derive(Debug)]
-struct TenantOutputUsage {
+struct TenantOutputMemoryUsage {
     owner: Owner,
     outlets: u32,
     held: usize,
@@ -124,13 +124,13 @@ pub(crate) struct OutputPool {
     /// Number of connections that hold any output memory.
     holders: usize,
     overdrafts: Vec<OutletKey>,
-    outlets: KeyedSlab<OutletKey, ConnectionOutputUsage>,
-    by_session: FxHashMap<(SessionRef, TenantKey, TopicDomain), OutletKey>,
-    tenants: KeyedSlab<TenantKey, TenantOutputUsage>,
+    outlets: KeyedSlab<OutletKey, ConnectionOutputMemoryUsage>,
+    by_session: FxHashMap<(ClientSessionRef, TenantKey, TopicDomain), OutletKey>,
+    tenants: KeyedSlab<TenantKey, TenantOutputMemoryUsage>,
     by_owner: FxHashMap<Owner, TenantKey>,
     /// The consumers that wait for output memory, each with the size of its next entry.
-    waiting: BTreeMap<OutputMemoryQueueSlot, (PerCoreConsumerKey, usize)>,
-    tickets: BTreeMap<PerCoreConsumerKey, OutputMemoryQueueSlot>,
+    waiting: BTreeMap<OutputMemoryWaitQueuePosition, (PerCoreConsumerKey, usize)>,
+    tickets: BTreeMap<PerCoreConsumerKey, OutputMemoryWaitQueuePosition>,
     /// The consumers that may get output memory next: for each connection that was below its output
     /// limit, the first waiting consumer of each entry size class. The connection may have reached
     /// the limit since.
@@ -201,7 +201,7 @@ impl OutputPool {
     /// Returns the output bytes that a connection holds and its limit, if the limit is reached or
     /// the client is unresponsive.
     pub(crate) fn full_window(&self, key: OutletKey) -> Option<(usize, usize)> {
-        let ConnectionOutputUsage {
+        let ConnectionOutputMemoryUsage {
             held, is_silent, ..
         } = self.outlets[key];
         (is_silent || (held > 0 && !self.is_open(key))).then(|| (held, self.window()))
@@ -209,10 +209,10 @@ impl OutputPool {
 
     /// Registers a consumer of this session with the output memory pool, and returns the key of the
     /// connection's record in the pool.
-    pub(crate) fn join(&mut self, session: SessionRef, topic: &TopicName) -> OutletKey {
+    pub(crate) fn join(&mut self, session: ClientSessionRef, topic: &TopicName) -> OutletKey {
         let (owner, domain) = (Owner::tenant(topic.tenant()), topic.domain());
         let tenant = *self.by_owner.entry(owner).or_insert_with(|| {
-            self.tenants.insert(TenantOutputUsage {
+            self.tenants.insert(TenantOutputMemoryUsage {
                 owner,
                 outlets: 0,
                 held: 0,
@@ -224,7 +224,7 @@ impl OutputPool {
             .entry((session, tenant, domain))
             .or_insert_with(|| {
                 self.tenants[tenant].outlets += 1;
-                self.outlets.insert(ConnectionOutputUsage {
+                self.outlets.insert(ConnectionOutputMemoryUsage {
                     session,
                     tenant,
                     domain,
@@ -370,7 +370,7 @@ impl OutputPool {
             self.report();
             return true;
         }
-        let ticket = OutputMemoryQueueSlot {
+        let ticket = OutputMemoryWaitQueuePosition {
             outlet,
             class,
             number,
@@ -382,10 +382,10 @@ impl OutputPool {
         false
     }
 
-    fn first_waiting(&self, key: OutletKey, class: u8) -> Option<OutputMemoryQueueSlot> {
+    fn first_waiting(&self, key: OutletKey, class: u8) -> Option<OutputMemoryWaitQueuePosition> {
         let mut queue = self
             .waiting
-            .range(OutputMemoryQueueSlot::from_class(key, class));
+            .range(OutputMemoryWaitQueuePosition::from_class(key, class));
         queue.next().map(|(ticket, _)| *ticket)
     }
 
@@ -396,7 +396,7 @@ impl OutputPool {
         self.candidates.range(from..).next().copied()
     }
 
-    fn candidate(&self, it: OutputMemoryQueueSlot) -> OutputMemoryWaiterKey {
+    fn candidate(&self, it: OutputMemoryWaitQueuePosition) -> OutputMemoryWaiterKey {
         (
             self.outlets[it.outlet].tenant,
             it.class,
@@ -415,7 +415,10 @@ impl OutputPool {
         }
     }
 
-    fn end_wait(&mut self, ticket: OutputMemoryQueueSlot) -> Option<(PerCoreConsumerKey, usize)> {
+    fn end_wait(
+        &mut self,
+        ticket: OutputMemoryWaitQueuePosition,
+    ) -> Option<(PerCoreConsumerKey, usize)> {
         let (who, bytes) = self.waiting.remove(&ticket)?;
         self.tickets.remove(&who);
         self.candidates.remove(&self.candidate(ticket));
@@ -545,7 +548,7 @@ impl OutputPool {
 
     /// Chooses the next consumer to get output memory, and returns whether its entry must exceed
     /// the free memory of the pool (overdraw it).
-    fn choose(&mut self, free: usize) -> Option<(OutputMemoryQueueSlot, bool)> {
+    fn choose(&mut self, free: usize) -> Option<(OutputMemoryWaitQueuePosition, bool)> {
         let (mut next, mut best) = (self.candidates.first().copied(), None);
         while let Some(candidate @ (tenant, class, number, outlet)) = next {
             if !self.is_open(outlet) {
@@ -553,7 +556,7 @@ impl OutputPool {
                 next = self.first_candidate(tenant, class);
                 continue;
             }
-            let ticket = OutputMemoryQueueSlot {
+            let ticket = OutputMemoryWaitQueuePosition {
                 outlet,
                 class,
                 number,
@@ -577,7 +580,7 @@ impl OutputPool {
         self.is_settled = chosen.is_none();
         let (ticket, overdraws) = chosen?;
         let ((who, bytes), key) = (self.end_wait(ticket)?, ticket.outlet);
-        let ConnectionOutputUsage { tenant, held, .. } = self.outlets[key];
+        let ConnectionOutputMemoryUsage { tenant, held, .. } = self.outlets[key];
         self.tenants[tenant].last_turn = self.next_serial();
         if overdraws {
             self.release(key, held);

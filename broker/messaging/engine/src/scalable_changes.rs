@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::Engine;
-use crate::metadata::scalable::{ScalableKeyKind, parse_key};
+use crate::metadata::scalable::{ScalableTopicMetadataKeyKind, parse_key};
 use crate::name::TopicName;
 use crate::session::scalable_lists;
 use crate::shard::PolicyChangeScope;
@@ -41,7 +41,7 @@ impl Engine {
         let Some(after) = after else {
             return true;
         };
-        if let ScalableKeyKind::Drained(id, subscription) = item {
+        if let ScalableTopicMetadataKeyKind::Drained(id, subscription) = item {
             if let Some(segment) = after.segment(id) {
                 self.host.invalidate(
                     cx,
@@ -54,7 +54,7 @@ impl Engine {
         self.host
             .invalidate(cx, &PolicyChangeScope::topic(name.as_str()));
         let subscription = match item {
-            ScalableKeyKind::Subscription(name) => Some(name),
+            ScalableTopicMetadataKeyKind::Subscription(name) => Some(name),
             _ => None,
         };
         self.host.resume_openings(cx, &name, subscription);

@@ -8,6 +8,6 @@ pub(crate) mod registry;
 pub(super) mod request;
 
 pub(crate) use vela_schema::{
-    Schema, SchemaChange, SchemaError, SchemaId, SchemaPolicy, SchemaPutOutcome, SchemaRecord,
-    SchemaType, SchemaVersions, StoredSchema, read_version, version_bytes,
+    Schema, SchemaError, SchemaId, SchemaMetadataWrites, SchemaPolicy, SchemaPutOutcome,
+    SchemaRecord, SchemaType, SchemaVersions, StoredSchema, read_version, version_bytes,
 };

@@ -18,7 +18,7 @@ use crate::time::Now;
 
 /// Decides when the shards of a core close their partly filled log blocks and start writing them.
 #[derive(Debug, Default)]
-pub(crate) struct BlockFlushScheduler {
+pub(crate) struct LogBlockFlushScheduler {
     /// The write interval of the write-ahead log that a broker's shards share in a cluster, in
     /// milliseconds; with `None`, each shard's log uses its own configured interval.
     beat_ms: Option<u64>,
@@ -33,7 +33,7 @@ pub(crate) struct BlockFlushScheduler {
     interval_ms: u64,
 }
 
-impl BlockFlushScheduler {
+impl LogBlockFlushScheduler {
     pub(crate) fn set_beat(&mut self, beat_ms: u64) {
         self.beat_ms = Some(beat_ms);
     }
@@ -104,7 +104,7 @@ mod tests {
     /// Runs one event loop iteration at a fixed time. Returns the number of records in the written
     /// block, and the next wakeup time.
     fn turn(
-        sealing: &mut BlockFlushScheduler,
+        sealing: &mut LogBlockFlushScheduler,
         shard: ShardId,
         log: &mut ShardLog,
     ) -> (u32, Option<u64>) {
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn an_interval_holds_back_further_short_blocks_of_each_shard() {
         let [a, b] = &mut [0, 1].map(|shard| ShardLog::new(shard, 1, 1, ShardLogConfig::default()));
-        let sealing = &mut BlockFlushScheduler::default();
+        let sealing = &mut LogBlockFlushScheduler::default();
         sealing.set_pace(0, 8);
         assert_eq!([turn(sealing, 0, a), turn(sealing, 1, b)], [(1, None); 2]);
         assert_eq!(
@@ -138,7 +138,7 @@ mod tests {
             ..ShardLogConfig::default()
         };
         let [a, b] = &mut [0, 1].map(|shard| ShardLog::new(shard, 1, 1, config));
-        let sealing = &mut BlockFlushScheduler::default();
+        let sealing = &mut LogBlockFlushScheduler::default();
         sealing.set_beat(0);
         assert_eq!(turn(sealing, 0, a), (1, None));
         assert_eq!(turn(sealing, 1, b), (0, None));

@@ -12,13 +12,13 @@ use vela_engine::{EngineMessage, PerCoreMetadataCache, ShardToCoreMap};
 use vela_limiter::{BufferMemory, MemoryLimiter};
 use vela_log_io::lock::DataDir;
 
-use super::cluster::{DiscoveredCluster, LocalClusterNodeHandle};
+use super::cluster::{ClusterBootstrapInfo, LocalClusterNodeHandle};
 use super::dynamic::{
     DynamicSettingsStore, RuntimeSettingsListener, buffer_budget, publish_buffer,
 };
 use super::error::StartError;
-use super::gauge::{BufferLimitController, MemoryMonitorThread};
-use super::hosts::ShardLogResources;
+use super::gauge::{BufferMemoryLimitController, MemoryMonitorThread};
+use super::hosts::PerCoreShardLogResources;
 use super::memory::SharedInboundMemoryState;
 use super::meta_store::MetadataBackend;
 use super::metadata::{MetadataChangeSubscribers, PerCoreMetadataChannel, SharedMetadataStore};
@@ -39,7 +39,7 @@ pub(super) struct BrokerStorageBackend {
     pub(super) routing: Arc<ShardToCoreMap>,
     /// The resources that each core provides to its shards' logs. Like `channels`, this is indexed
     /// by core.
-    pub(super) hosts: Vec<Arc<ShardLogResources>>,
+    pub(super) hosts: Vec<Arc<PerCoreShardLogResources>>,
     pub(super) channels: Vec<PerCoreMetadataChannel>,
     pub(super) store: Arc<SharedMetadataStore>,
     /// The shards that the cores start with. Empty in a cluster, where shards are assigned later.
@@ -59,8 +59,8 @@ fn start_hosts(
     post: &Arc<CpuCoreMailboxes<EngineMessage>>,
     routing: &ShardToCoreMap,
     disks: Option<ReactorKind>,
-) -> Result<Vec<Arc<ShardLogResources>>, StartError> {
-    ShardLogResources::start_all(post, routing, disks).map_err(|cause| StartError::System {
+) -> Result<Vec<Arc<PerCoreShardLogResources>>, StartError> {
+    PerCoreShardLogResources::start_all(post, routing, disks).map_err(|cause| StartError::System {
         what: "cannot start the disk threads",
         cause: std::io::Error::other(cause),
     })
@@ -120,7 +120,7 @@ impl BrokerStorageBackend {
     /// broker's lease, journal and shard ownership.
     pub(super) fn of_cluster(
         settings: &Settings,
-        found: &DiscoveredCluster,
+        found: &ClusterBootstrapInfo,
         post: &Arc<CpuCoreMailboxes<EngineMessage>>,
         ports: &BoundListenSockets,
     ) -> Result<Self, StartError> {
@@ -181,7 +181,7 @@ fn intake(
         memory,
     );
     let limiter = Arc::new(limiter);
-    let limits = Arc::new(BufferLimitController::new(
+    let limits = Arc::new(BufferMemoryLimitController::new(
         Arc::clone(&limiter),
         dynamic.account.clone(),
         settings,

@@ -31,7 +31,7 @@ use vela_system::{ThreadNiceness, lower_thread_priority};
 
 use super::raw;
 use super::reactor::ReactorKind;
-use super::read_window::{DiskReadLimiter, PIECE, PublishCount};
+use super::read_window::{BrokerPublishedMessageCounter, DiskReadLimiter, PIECE};
 
 /// Maximum number of concurrent reads of older, uncached entries per core, separately for reads
 /// from sorted tables and reads of log ranges. Further reads wait.
@@ -52,7 +52,7 @@ const IO_MEMORY: usize = 64 << 10;
 pub(super) fn start(
     core: u16,
     reactor: ReactorKind,
-    published: PublishCount,
+    published: BrokerPublishedMessageCounter,
 ) -> io::Result<LogTaskDispatcher> {
     let (sender, mut tasks) = unbounded_channel::<LogBackgroundTask>();
     let serve = move || {

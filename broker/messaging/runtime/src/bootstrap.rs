@@ -3,7 +3,7 @@
 use super::dynamic::DynamicSettingsStore;
 use super::error::StartError;
 use super::grace;
-use super::hosts::ShardLogResources;
+use super::hosts::PerCoreShardLogResources;
 use super::reactor::ReactorKind;
 use super::shards::{RecoveredShardState, check_epoch, open_shards, reserve_ids};
 use bytes::Bytes;
@@ -46,7 +46,7 @@ impl OpenedMetadataStore {
         dynamic: &DynamicSettingsStore,
         data: &DataDir,
         reactor: ReactorKind,
-        hosts: &[Arc<ShardLogResources>],
+        hosts: &[Arc<PerCoreShardLogResources>],
         routing: &ShardToCoreMap,
         mirrors: &[Arc<LogBackupTracker>],
     ) -> Result<

@@ -1,8 +1,8 @@
 //! Closes connections: drops queued connections a few at a time, and handles lingering connections
 //! until the peer closes.
 
-use super::conn::{ConnectionPhase, NextReadTrigger, SocketReadResult};
-use super::contract::{CoreEngine, Now, PerCoreStorageIo};
+use super::conn::{ConnectionPhase, NextSocketReadTrigger, SocketReadResult};
+use super::contract::{Now, PerCoreBrokerEngine, PerCoreStorageIo};
 use super::core::PerCoreEventLoop;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, Shutdown};
@@ -14,7 +14,7 @@ const CLOSING_PER_TURN_US: u64 = 100;
 /// connection still sends.
 const DISCARDS: usize = 16;
 
-impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
+impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Closes the connections whose reads are paused and whose peer has disconnected, because no
     /// read will detect their end of stream. A half-closed connection is closed only on the second
     /// check, because its pause may end soon. Unprocessed input is dropped, as after a normal end
@@ -93,7 +93,9 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         }
         conn.state = ConnectionPhase::Lingering;
         self.queues.lingering.push_back((until_ms, conn.token));
-        if std::mem::replace(&mut conn.reading, NextReadTrigger::Armed) != NextReadTrigger::Armed {
+        if std::mem::replace(&mut conn.reading, NextSocketReadTrigger::Armed)
+            != NextSocketReadTrigger::Armed
+        {
             self.reactor.arm_read(conn.token, conn.socket());
         }
     }

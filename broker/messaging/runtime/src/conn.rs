@@ -1,14 +1,14 @@
 //! A client connection: its socket, its frame decoder, and its read and write state.
 
 use super::connection_limits::ConnectionLimitPermit;
-use super::contract::{ConnId, CoreEngine, Now};
+use super::contract::{ConnId, Now, PerCoreBrokerEngine};
 use super::memory::{ConnInboundMemoryState, SocketReadBuffer};
-use super::pace::ConnSendPattern;
+use super::pace::ConnFrameArrivalPattern;
 use super::portion::{ConnReadQuota, READ_BUDGET};
 use super::post::AcceptedSocket;
 use super::raw;
 use super::reactor::SocketToken;
-use super::trickle::SlowFrameState;
+use super::trickle::SlowFrameArrivalDetector;
 use rustix::net::{RecvFlags, Shutdown};
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -39,7 +39,7 @@ pub(super) enum ConnectionPhase {
 
 /// The event that triggers the next read of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NextReadTrigger {
+pub(super) enum NextSocketReadTrigger {
     /// The reactor reports that the socket is readable.
     Armed,
     /// The next expiry of the periodic timer (`--tick-us`) at which the core reads all its
@@ -67,8 +67,8 @@ pub(super) struct Conn {
     /// connections, and the number of bytes received.
     pub(super) unauthenticated: Option<Box<(UnauthenticatedConnPermit, usize)>>,
     pub(super) state: ConnectionPhase,
-    pub(super) reading: NextReadTrigger,
-    pub(super) cadence: ConnSendPattern,
+    pub(super) reading: NextSocketReadTrigger,
+    pub(super) cadence: ConnFrameArrivalPattern,
     /// Number of bytes at the front of the socket that were already decoded with `MSG_PEEK`. If a
     /// read empties a socket of several small TCP segments, Linux sends a bare TCP ACK, which costs
     /// about as much as a send. Leaving the bytes in the socket until the next read lets the
@@ -84,7 +84,7 @@ pub(super) struct Conn {
     /// The connection's state in the accounting of inbound memory.
     pub(super) inbound: ConnInboundMemoryState,
     /// Detects whether the frame being received is arriving only a few bytes at a time.
-    pub(super) trickle: SlowFrameState,
+    pub(super) trickle: SlowFrameArrivalDetector,
     /// Whether the kernel's send buffer is full. The reactor reports when the socket is writable
     /// again.
     pub(super) write_blocked: bool,
@@ -167,15 +167,15 @@ impl Conn {
             tls: accepted.tls,
             unauthenticated: accepted.pending.map(|pending| Box::new((pending, 0))),
             state: ConnectionPhase::Open,
-            reading: NextReadTrigger::Due,
-            cadence: ConnSendPattern::default(),
+            reading: NextSocketReadTrigger::Due,
+            cadence: ConnFrameArrivalPattern::default(),
             peeked: 0,
             decoder: FrameDecoder::new(max_frame),
             portion: ConnReadQuota::default(),
             queue: LazyBoxedCollection::default(),
             queued_roots: 0,
             inbound: ConnInboundMemoryState::default(),
-            trickle: SlowFrameState::default(),
+            trickle: SlowFrameArrivalDetector::default(),
             write_blocked: false,
             receiving: false,
             sending: false,
@@ -259,7 +259,7 @@ impl Conn {
     /// Passes frames to the engine, queued frames first, for as long as the engine accepts them,
     /// and counts them in `frames`. The remaining frames are queued. A queued frame that pins much
     /// more memory than its size is copied.
-    pub(super) fn feed<E: CoreEngine>(
+    pub(super) fn feed<E: PerCoreBrokerEngine>(
         &mut self,
         engine: &mut E,
         accounting: Option<&Arc<dyn Accounting>>,
@@ -277,7 +277,7 @@ impl Conn {
     /// Lifts the pre-authentication limits if the connection has authenticated, and enforces them
     /// otherwise.
     #[cold]
-    fn check_unauthenticated<E: CoreEngine>(
+    fn check_unauthenticated<E: PerCoreBrokerEngine>(
         &mut self,
         engine: &mut E,
         fed: FrameProcessingResult,
@@ -305,7 +305,7 @@ impl Conn {
         fed
     }
 
-    fn hand_over<E: CoreEngine>(
+    fn hand_over<E: PerCoreBrokerEngine>(
         &mut self,
         engine: &mut E,
         accounting: Option<&Arc<dyn Accounting>>,
@@ -373,7 +373,12 @@ impl Conn {
 
     /// Passes to the engine the queued frames that may overtake throttled publishes, such as ACK
     /// and FLOW.
-    fn feed_overtaking_frames<E: CoreEngine>(&mut self, engine: &mut E, id: ConnId, now: Now) {
+    fn feed_overtaking_frames<E: PerCoreBrokerEngine>(
+        &mut self,
+        engine: &mut E,
+        id: ConnId,
+        now: Now,
+    ) {
         while let Some(at) = engine.passing(id, &self.queue)
             && let Some(frame) = self.queue.change(|queue| queue.remove(at))
         {
@@ -406,7 +411,7 @@ impl Conn {
     /// Returns whether the connection is queued among the high-volume publishers that wait to be
     /// read, or queued to pass frames to the engine.
     pub(super) fn awaits_turn(&self) -> bool {
-        self.reading == NextReadTrigger::Flooding || self.resumed
+        self.reading == NextSocketReadTrigger::Flooding || self.resumed
     }
 
     /// Returns whether the socket has unread bytes. Returns false if the socket has failed.

@@ -9,12 +9,12 @@ mod shutdown;
 
 use self::shutdown::advance_stage;
 use super::clock::MonotonicClock;
-use super::conn::{Conn, NextReadTrigger};
+use super::conn::{Conn, NextSocketReadTrigger};
 use super::contract::{
-    BlockFileWriteRequest, ConnId, CoreEngine, CoreId, NetworkIoRequests, Now, PerCoreMetrics,
-    PerCoreStorageIo,
+    BlockFileWriteRequest, ConnId, CoreId, NetworkIoRequests, Now, PerCoreBrokerEngine,
+    PerCoreMetrics, PerCoreStorageIo,
 };
-use super::longest_turn::{LongestIterationTracker, thread_cpu_us};
+use super::longest_turn::{LongestEventLoopIterationTracker, thread_cpu_us};
 use super::memory::{PerCoreInboundMemory, SharedInboundMemoryState};
 use super::pace::SocketReadBatcher;
 use super::placement::ConnectionToCoreBalancer;
@@ -23,7 +23,7 @@ use super::queues::{ConnWorkQueues, STRETCH_US};
 use super::reactor::{Reactor, ReactorEvent, SocketCallBatch, SocketToken};
 use super::reading::SocketReadCounts;
 use super::spacing::SocketReadIntervalTuner;
-use super::trickle::SlowFrameCheckQueue;
+use super::trickle::SlowSenderCheckQueue;
 use rustix::net::Shutdown;
 use slab::Slab;
 use std::mem;
@@ -84,7 +84,7 @@ pub(super) struct CpuCoreStartParams {
     pub(super) metrics: Arc<Mutex<PerCoreMetrics>>,
 }
 
-pub(super) struct PerCoreEventLoop<E: CoreEngine, S> {
+pub(super) struct PerCoreEventLoop<E: PerCoreBrokerEngine, S> {
     id: CoreId,
     pub(super) post: Arc<CpuCoreMailboxes<E::Message>>,
     pub(super) clock: MonotonicClock,
@@ -116,21 +116,21 @@ pub(super) struct PerCoreEventLoop<E: CoreEngine, S> {
     pub(super) spacing: Option<Arc<Mutex<SocketReadIntervalTuner>>>,
     pub(super) placement: ConnectionToCoreBalancer,
     pub(super) read_counts: SocketReadCounts,
-    pub(super) trickle_checks: SlowFrameCheckQueue,
+    pub(super) trickle_checks: SlowSenderCheckQueue,
     trickles_checked_us: u64,
     /// Whether work remains for which no event will wake the core.
     more: bool,
     stage: CpuCoreLifecycleStage,
     metrics: Arc<Mutex<PerCoreMetrics>>,
     turns: EventLoopHistograms,
-    longest_turn: LongestIterationTracker,
+    longest_turn: LongestEventLoopIterationTracker,
     /// The time in microseconds at which the metrics are next sampled and idle buffers freed
     /// (housekeeping), and the earliest time at which that may happen.
     housekeeping_us: Option<u64>,
     housekeeping_from_us: u64,
 }
 
-impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
+impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     pub(super) fn new(
         setup: CpuCoreStartParams,
         post: Arc<CpuCoreMailboxes<E::Message>>,
@@ -139,7 +139,7 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         storage: S,
     ) -> Self {
         let cores = usize::from(post.cores());
-        let trickle_checks = SlowFrameCheckQueue::new(setup.intake.frame_timeout_ms);
+        let trickle_checks = SlowSenderCheckQueue::new(setup.intake.frame_timeout_ms);
         let memory = PerCoreInboundMemory::new(setup.intake, setup.id, &post);
         engine.count_in(memory.accounting());
         post.set_waker(setup.id, &Waker::from(reactor.bell()));
@@ -173,7 +173,7 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             stage: CpuCoreLifecycleStage::Running,
             metrics: setup.metrics,
             turns: EventLoopHistograms::default(),
-            longest_turn: LongestIterationTracker::new(thread_cpu_us()),
+            longest_turn: LongestEventLoopIterationTracker::new(thread_cpu_us()),
             // Publish metrics at once, so that health checks see a shard that failed at startup.
             housekeeping_us: Some(0),
             housekeeping_from_us: 0,
@@ -515,7 +515,7 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         self.release_inbound(key);
         if let Some(conn) = self.conns.try_remove(key) {
             // Shut the socket down, because a pending readiness poll in the kernel keeps the socket alive until it has an event.
-            let armed = conn.reading == NextReadTrigger::Armed || conn.write_blocked;
+            let armed = conn.reading == NextSocketReadTrigger::Armed || conn.write_blocked;
             if armed || conn.polled_elsewhere || conn.tls.is_some() {
                 conn.shutdown(Shutdown::Both);
             }

@@ -1,7 +1,7 @@
 //! Starts and stops the core threads of one broker process.
 
 use super::clock::MonotonicClock;
-use super::contract::{CoreEngine, CoreId, PerCoreMetrics, PerCoreStorageIo};
+use super::contract::{CoreId, PerCoreBrokerEngine, PerCoreMetrics, PerCoreStorageIo};
 use super::core::CpuCoreStartParams;
 use super::error::StartError;
 use super::memory::SharedInboundMemoryState;
@@ -67,7 +67,7 @@ impl<M: Send + 'static> CpuCoreThreads<M> {
         parts: Vec<F>,
     ) -> Result<Self, StartError>
     where
-        E: CoreEngine<Message = M>,
+        E: PerCoreBrokerEngine<Message = M>,
         S: PerCoreStorageIo<E>,
         F: FnOnce() -> (E, S) + Send + 'static,
     {

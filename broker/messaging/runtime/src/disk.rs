@@ -2,7 +2,7 @@
 //! thread.
 
 use super::contract::{BlockFileWriteRequest, Now, PerCoreMetrics, PerCoreStorageIo};
-use super::hosts::ShardLogResources;
+use super::hosts::PerCoreShardLogResources;
 use super::metadata::PerCoreMetadataChannel;
 use super::shards::RecoveredShardState;
 use super::spacing::STRETCHED_MAX_US;
@@ -11,12 +11,12 @@ use super::wal::WalBackend;
 use super::write_meter::WriteMeter;
 use std::sync::{Arc, Mutex};
 use vela_base::invariant::broken;
-use vela_cluster::BlockSubmitQueue;
+use vela_cluster::WalBlockBatcher;
 use vela_config::{Settings, Sync};
 use vela_driver::{
-    DiskWriteWindowEstimator, MeteredShardLog, StorageDriver, WriteIntervalController,
+    DiskWriteWindowEstimator, MeteredShardLog, StorageDriver, WalWriteIntervalController,
 };
-use vela_engine::{CoreEngine, Engine, EngineConfig, PerCoreMetadataCache};
+use vela_engine::{Engine, EngineConfig, PerCoreBrokerEngine, PerCoreMetadataCache};
 
 /// The inputs for building a core's engine and storage.
 pub(super) struct CpuCoreSetupInputs {
@@ -26,18 +26,18 @@ pub(super) struct CpuCoreSetupInputs {
     pub(super) shards: Vec<RecoveredShardState>,
     pub(super) channel: PerCoreMetadataChannel,
     pub(super) verifier: Option<CredentialVerifier>,
-    pub(super) host: Arc<ShardLogResources>,
+    pub(super) host: Arc<PerCoreShardLogResources>,
     /// The resources that each core provides to its shards' logs, indexed by core.
-    pub(super) hosts: Vec<Arc<ShardLogResources>>,
+    pub(super) hosts: Vec<Arc<PerCoreShardLogResources>>,
     /// In a cluster, the maximum bytes that the core's shards keep cached for reads.
     pub(super) cache_max: Option<u64>,
-    pub(super) budget: Option<Arc<Mutex<WriteIntervalController>>>,
+    pub(super) budget: Option<Arc<Mutex<WalWriteIntervalController>>>,
 }
 
 /// Returns the limiter of disk writes per second that all cores share. There is none if writes are
 /// not synced, or if `--tick-us` is below its default, which asks for lower latency at the cost of
 /// more writes.
-pub(super) fn write_budget(settings: &Settings) -> Option<Arc<Mutex<WriteIntervalController>>> {
+pub(super) fn write_budget(settings: &Settings) -> Option<Arc<Mutex<WalWriteIntervalController>>> {
     (settings.sync == Sync::Always && settings.tick_us >= STRETCHED_MAX_US).then(Arc::default)
 }
 
@@ -58,7 +58,7 @@ impl CpuCoreSetupInputs {
         }
         let disk = PerCoreBrokerStorage {
             driver: StorageDriver::new(logs, self.channel),
-            outbox: BlockSubmitQueue::default(),
+            outbox: WalBlockBatcher::default(),
             verifier: self.verifier,
             host: self.host,
             hosts: self.hosts,
@@ -75,13 +75,13 @@ impl CpuCoreSetupInputs {
 /// thread.
 pub(super) struct PerCoreBrokerStorage {
     driver: StorageDriver<WalBackend, PerCoreMetadataChannel, WriteMeter>,
-    outbox: BlockSubmitQueue,
+    outbox: WalBlockBatcher,
     verifier: Option<CredentialVerifier>,
-    host: Arc<ShardLogResources>,
-    hosts: Vec<Arc<ShardLogResources>>,
+    host: Arc<PerCoreShardLogResources>,
+    hosts: Vec<Arc<PerCoreShardLogResources>>,
     cache_max: Option<u64>,
     window: DiskWriteWindowEstimator,
-    budget: Option<Arc<Mutex<WriteIntervalController>>>,
+    budget: Option<Arc<Mutex<WalWriteIntervalController>>>,
     /// The count of published messages that was last reported to the broker-wide limiter of disk
     /// writes per second.
     messages: u64,

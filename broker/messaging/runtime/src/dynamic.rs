@@ -4,7 +4,7 @@
 //! [`Table::DynamicSetting`]. The metadata thread notifies [`DynamicSettingsStore`] of the change, and then
 //! every core. Each core reads the settings from here and passes them to its engine.
 
-use super::gauge::BufferLimitController;
+use super::gauge::BufferMemoryLimitController;
 use super::memory::small_limit;
 use crate::logging;
 use std::collections::BTreeMap;
@@ -150,14 +150,18 @@ impl DynamicSettingsStore {
 /// The components of a running broker that follow dynamic settings: the memory limiter and the log
 /// level.
 pub(super) struct RuntimeSettingsListener {
-    limits: Arc<BufferLimitController>,
+    limits: Arc<BufferMemoryLimitController>,
     cores: u16,
 }
 
 impl RuntimeSettingsListener {
     /// Creates the listener, and warns if the inbound memory limit at startup is too small. Later
     /// limits are checked when they are set.
-    pub(super) fn new(limits: Arc<BufferLimitController>, cores: u16, start: &Settings) -> Self {
+    pub(super) fn new(
+        limits: Arc<BufferMemoryLimitController>,
+        cores: u16,
+        start: &Settings,
+    ) -> Self {
         let targets = Self { limits, cores };
         targets.warn_of_small_limit(start);
         targets

@@ -41,14 +41,14 @@ const WARNING_PAUSE: Duration = Duration::from_secs(60);
 
 /// Keeps the total buffer budget and the inbound memory limit within what the settings and the
 /// broker's memory account allow.
-pub(super) struct BufferLimitController {
+pub(super) struct BufferMemoryLimitController {
     limiter: Arc<MemoryLimiter>,
     account: Account,
     /// The configured buffer budget and inbound memory limit, in bytes.
     configured: Mutex<(u64, i64)>,
 }
 
-impl BufferLimitController {
+impl BufferMemoryLimitController {
     pub(super) fn new(limiter: Arc<MemoryLimiter>, account: Account, settings: &Settings) -> Self {
         let configured = Mutex::new((buffer_budget(settings), publish_buffer(settings)));
         Self {
@@ -104,7 +104,7 @@ pub(super) struct MemoryMonitorThread {
 
 impl MemoryMonitorThread {
     pub(super) fn start(
-        limits: Arc<BufferLimitController>,
+        limits: Arc<BufferMemoryLimitController>,
         sockets: Arc<SocketBufferBudget>,
     ) -> std::io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
@@ -123,7 +123,7 @@ impl MemoryMonitorThread {
 }
 
 struct MemoryMonitor {
-    limits: Arc<BufferLimitController>,
+    limits: Arc<BufferMemoryLimitController>,
     usage: MemoryUsageReader,
     buffers: Charge,
     kernel: Charge,
@@ -140,7 +140,7 @@ struct MemoryMonitor {
 }
 
 impl MemoryMonitor {
-    fn new(limits: Arc<BufferLimitController>, sockets: Arc<SocketBufferBudget>) -> Self {
+    fn new(limits: Arc<BufferMemoryLimitController>, sockets: Arc<SocketBufferBudget>) -> Self {
         let account = &limits.account;
         Self {
             usage: MemoryUsageReader::open(account.limit()),

@@ -2,7 +2,7 @@
 
 use super::post::CpuCoreMailboxes;
 use super::reactor::ReactorKind;
-use super::read_window::PublishCount;
+use super::read_window::BrokerPublishedMessageCounter;
 use super::wal::WalBackend;
 use super::write_meter::WriteMeter;
 use crossbeam_channel::{Receiver, Sender, bounded};
@@ -11,14 +11,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use vela_base::format::Format;
 use vela_base::invariant::broken;
-use vela_cluster::BlockSubmitQueue;
-use vela_driver::{ShardIdBitSet, ShardLogMap, ShardTransferState};
+use vela_cluster::WalBlockBatcher;
+use vela_driver::{CrossCoreShardTransfer, ShardIdBitSet, ShardLogMap};
 use vela_engine::cluster::{BrokerId, ClusterTopologySnapshot};
 use vela_engine::{CoreId, EngineMessage, ShardToCoreMap};
 use vela_log::wal::{WalError, WalWaker};
 use vela_log_io::file::DiskThreads;
 
-type ShardInTransit = ShardTransferState<WalBackend, WriteMeter>;
+type ShardInTransit = CrossCoreShardTransfer<WalBackend, WriteMeter>;
 
 /// The pending commands for a core from the broker's cluster component or from `vela upgrade`.
 #[derive(Default)]
@@ -38,13 +38,13 @@ pub(super) struct PendingCpuCoreCommands {
 
 /// The resources that one core provides to its shards' logs: disk threads, wakers, and an inbox for
 /// moved shards.
-pub(super) struct ShardLogResources {
+pub(super) struct PerCoreShardLogResources {
     pub(super) core: CoreId,
     shards: u32,
     post: Arc<CpuCoreMailboxes<EngineMessage>>,
     /// The core's disk threads, or `None` in a cluster.
     pub(super) threads: Option<Arc<DiskThreads>>,
-    pub(super) published: PublishCount,
+    pub(super) published: BrokerPublishedMessageCounter,
     orders: Mutex<PendingCpuCoreCommands>,
     has_orders: AtomicBool,
     /// The shards whose logs have events to report.
@@ -55,7 +55,7 @@ pub(super) struct ShardLogResources {
     arrivals: Receiver<Box<ShardInTransit>>,
 }
 
-impl ShardLogResources {
+impl PerCoreShardLogResources {
     /// Creates the log resources of every core, and returns them indexed by core. Also starts disk
     /// threads if `disks` specifies their I/O backend.
     pub(super) fn start_all(
@@ -64,7 +64,7 @@ impl ShardLogResources {
         disks: Option<ReactorKind>,
     ) -> Result<Vec<Arc<Self>>, WalError> {
         let shards = routing.shards();
-        let published = PublishCount::default();
+        let published = BrokerPublishedMessageCounter::default();
         let mut last: Option<Arc<DiskThreads>> = None;
         let mut threads = |core, reactor| {
             let background = super::background::start(core, reactor, published.clone());
@@ -147,7 +147,7 @@ impl ShardLogResources {
 
     /// Takes the next shard that has moved to this core, and connects its log to this core's disk
     /// threads, waker and queue of block writes (`outbox`).
-    pub(super) fn receive(&self, outbox: &mut BlockSubmitQueue) -> Option<ShardInTransit> {
+    pub(super) fn receive(&self, outbox: &mut WalBlockBatcher) -> Option<ShardInTransit> {
         let mut shard = self.arrivals.try_recv().ok()?;
         if let Some(log) = &mut shard.log {
             let waker = self.waker(shard.parts.number());
@@ -165,9 +165,9 @@ impl ShardLogResources {
 }
 
 /// Closes the logs of shards that arrived after their new core had stopped. Every core holds
-/// references to the `ShardLogResources` of all cores, so this runs only when no core can send a shard
+/// references to the `PerCoreShardLogResources` of all cores, so this runs only when no core can send a shard
 /// any more.
-impl Drop for ShardLogResources {
+impl Drop for PerCoreShardLogResources {
     fn drop(&mut self) {
         for mut log in self.arrivals.try_iter().filter_map(|shard| shard.log) {
             log.close();

@@ -70,7 +70,7 @@ fn canonical(mut address: SocketAddr) -> SocketAddr {
 }
 
 /// The name of a setting and the flag that sets it.
-pub(super) type PortSettingName = (&'static str, &'static str);
+pub(super) type PortSettingAndFlagNames = (&'static str, &'static str);
 
 /// Binds a port without listening yet. Port 0 selects any free port. Returns the socket and its
 /// port.
@@ -80,7 +80,7 @@ pub(super) type PortSettingName = (&'static str, &'static str);
 pub(super) fn bind(
     ip: IpAddr,
     port: u16,
-    setting: PortSettingName,
+    setting: PortSettingAndFlagNames,
 ) -> Result<(Socket, u16), StartError> {
     let at = SocketAddr::new(ip, port);
     let bind = || {
@@ -108,7 +108,7 @@ pub(super) fn open(
     socket: Socket,
     ip: IpAddr,
     port: u16,
-    setting: PortSettingName,
+    setting: PortSettingAndFlagNames,
     budget: &SocketBufferBudget,
 ) -> Result<TcpListener, StartError> {
     budget.prepare(socket.as_fd());
@@ -122,7 +122,7 @@ pub(super) fn open(
 fn refused(
     ip: IpAddr,
     port: u16,
-    (setting, flag): PortSettingName,
+    (setting, flag): PortSettingAndFlagNames,
     cause: io::Error,
 ) -> StartError {
     let address = ip.to_string();

@@ -23,7 +23,7 @@ pub(super) fn thread_cpu_us() -> u64 {
 
 /// Tracks the CPU time of a core's longest event loop iteration (turn).
 #[derive(Debug, Default)]
-pub(super) struct LongestIterationTracker {
+pub(super) struct LongestEventLoopIterationTracker {
     /// The last reading of the CPU clock, and the total duration of the iterations since then, in
     /// microseconds.
     cpu_us: u64,
@@ -31,7 +31,7 @@ pub(super) struct LongestIterationTracker {
     longest_us: u64,
 }
 
-impl LongestIterationTracker {
+impl LongestEventLoopIterationTracker {
     /// Creates the tracker for a thread that has used `cpu_us` microseconds of CPU time before its
     /// first loop iteration.
     pub(super) fn new(cpu_us: u64) -> Self {
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn a_turn_counts_without_its_wait_for_a_cpu() {
-        let mut longest = LongestIterationTracker::default();
+        let mut longest = LongestEventLoopIterationTracker::default();
         longest.record(5000, || 6000);
         assert_eq!(longest.micros(), 5000);
         longest.record(90_000, || 13_000);
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn short_turns_seldom_read_the_clock() {
-        let (mut longest, mut readings) = (LongestIterationTracker::default(), 0);
+        let (mut longest, mut readings) = (LongestEventLoopIterationTracker::default(), 0);
         for turn in 0..100 {
             longest.record(50, || {
                 readings += 1;

@@ -27,7 +27,7 @@ pub(super) use self::small_limit::small_limit;
 use self::watch::StalledConnectionScanner;
 use super::conn::Conn;
 use super::contract::{
-    ConnId, CoreEngine, CoreId, EngineBufferUsage, Now, PerCoreStorageIo, SocketReadMode,
+    ConnId, CoreId, EngineBufferUsage, Now, PerCoreBrokerEngine, PerCoreStorageIo, SocketReadMode,
 };
 use super::core::PerCoreEventLoop;
 use super::post::CpuCoreMailboxes;
@@ -249,7 +249,7 @@ impl PerCoreInboundMemory {
     /// its size by at most one frame.
     fn admit(
         &mut self,
-        engine: &mut impl CoreEngine,
+        engine: &mut impl PerCoreBrokerEngine,
         key: usize,
         conn: &mut Conn,
         total: usize,
@@ -320,7 +320,7 @@ impl PerCoreInboundMemory {
     }
 }
 
-impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
+impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Returns the buffer into which the connection's next bytes are read. Returns `None` if the connection must not be read now, in which
     /// case it is woken later.
     pub(super) fn read_destination(&mut self, key: usize, now: Now) -> Option<SocketReadBuffer> {

@@ -35,9 +35,9 @@ struct MetadataChangeNotification {
 
 /// Calls the callback of a metadata write when the last core has dropped its notification of the
 /// change.
-struct MetadataWriteNotifyGuard(Mutex<Option<(MetadataResultCallback, LocalMetadataResult)>>);
+struct MetadataWriteCallbackGuard(Mutex<Option<(MetadataResultCallback, LocalMetadataResult)>>);
 
-impl Drop for MetadataWriteNotifyGuard {
+impl Drop for MetadataWriteCallbackGuard {
     fn drop(&mut self) {
         let completion = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
         if let Some((done, result)) = completion.take() {
@@ -173,7 +173,7 @@ impl SharedMetadataStore {
             let Some(done) = take(&later) else { return };
             match change.filter(|_| result.is_ok() && announces) {
                 Some((key, value)) => {
-                    let completion = MetadataWriteNotifyGuard(Mutex::new(Some((done, result))));
+                    let completion = MetadataWriteCallbackGuard(Mutex::new(Some((done, result))));
                     subscribers.notify(&key, value.as_ref(), Some(Arc::new(completion)));
                 }
                 None => done(result),

@@ -1,8 +1,10 @@
 //! Moves connections between cores. The socket and its buffered input move together with the
 //! engine's session.
 
-use super::conn::{Conn, ConnectionPhase, NextReadTrigger};
-use super::contract::{ConnId, CoreEngine, CoreId, Now, PerCoreStorageIo, SessionHandoffPayload};
+use super::conn::{Conn, ConnectionPhase, NextSocketReadTrigger};
+use super::contract::{
+    ConnId, CoreId, Now, PerCoreBrokerEngine, PerCoreStorageIo, SessionHandoffPayload,
+};
 use super::core::PerCoreEventLoop;
 use vela_base::invariant::broken;
 
@@ -24,7 +26,7 @@ impl Conn {
     }
 }
 
-impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
+impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Moves a connection, whose traffic goes mostly to core `topics`, if another core suits it
     /// better. If it cannot move now, the engine reports it again later.
     pub(super) fn move_conn_if_better(&mut self, id: ConnId, topics: CoreId, now: Now) {
@@ -40,7 +42,7 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         }
         self.unlink_slot(key);
         let mut conn = self.conns.remove(key);
-        conn.polled_elsewhere |= conn.reading == NextReadTrigger::Armed;
+        conn.polled_elsewhere |= conn.reading == NextSocketReadTrigger::Armed;
         if to != topics {
             conn.stays_until_ms = now.ms + RELIEF_MS;
         }
@@ -55,7 +57,7 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             self.engine.closed(id, now);
             return broken!("{id:?} arrives without its socket");
         };
-        (conn.id, conn.reading) = (Some(id), NextReadTrigger::Due);
+        (conn.id, conn.reading) = (Some(id), NextSocketReadTrigger::Due);
         // The old core checked this connection for frames that stall or arrive slowly. This core
         // does not yet.
         conn.trickle.listed = false;

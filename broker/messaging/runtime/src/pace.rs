@@ -70,14 +70,14 @@ pub(super) struct SocketReadBatcher {
 /// is not included in the periodic batched reads (ticks), because it would cost an empty read each
 /// time.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct ConnSendPattern {
+pub(super) struct ConnFrameArrivalPattern {
     /// The time of the last read that returned data, in milliseconds.
     read_ms: u64,
     /// Whether the last read with data followed shortly after the previous such read.
     continued: bool,
 }
 
-impl ConnSendPattern {
+impl ConnFrameArrivalPattern {
     fn silence(self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.read_ms)
     }
@@ -182,13 +182,18 @@ impl SocketReadBatcher {
 
     /// Returns whether a connection that is about to be read had data at the last periodic batched
     /// read (tick), and so probably has data now.
-    pub(super) fn is_steady(&self, cadence: ConnSendPattern, now_ms: u64) -> bool {
+    pub(super) fn is_steady(&self, cadence: ConnFrameArrivalPattern, now_ms: u64) -> bool {
         self.ticks() && cadence.silence(now_ms) <= self.ms(3) / 2
     }
 
     /// Records a socket read, where `brought` says whether it returned data. Returns whether the
     /// connection should be included in the next periodic batched read (tick).
-    pub(super) fn awaits(&self, cadence: &mut ConnSendPattern, brought: bool, now_ms: u64) -> bool {
+    pub(super) fn awaits(
+        &self,
+        cadence: &mut ConnFrameArrivalPattern,
+        brought: bool,
+        now_ms: u64,
+    ) -> bool {
         let lately = cadence.silence(now_ms) <= self.ms(SILENT_TICKS);
         let mut worth = lately;
         if brought {
@@ -428,7 +433,7 @@ mod tests {
     fn ticks_await_those_who_went_on_the_last_time() {
         let mut pace = SocketReadBatcher::new(TICK);
         (0..100).for_each(|n| pace.turn(1, 150, n * 200));
-        let mut cadence = ConnSendPattern::default();
+        let mut cadence = ConnFrameArrivalPattern::default();
         for (ms, brought, awaited, why) in [
             (1000, true, false, "nothing is known"),
             (1001, true, true, "it goes on"),

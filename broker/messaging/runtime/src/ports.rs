@@ -3,7 +3,7 @@
 
 use super::contract::CoreId;
 use super::error::StartError;
-use super::listen::{self, BinaryProtocolListener, PortSettingName};
+use super::listen::{self, BinaryProtocolListener, PortSettingAndFlagNames};
 use socket2::Socket;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use vela_http::{BrokerLookupInfo, WebServiceListener};
 use vela_security::handshakes::TlsHandshakeThreads;
 use vela_security::tls::ServerTlsContext;
 
-const BINARY: PortSettingName = ("brokerServicePort", "--port");
-const WEB: PortSettingName = ("webServicePort", "--web-port");
-const BINARY_TLS: PortSettingName = ("brokerServicePortTls", "--port-tls");
-const WEB_TLS: PortSettingName = ("webServicePortTls", "--web-port-tls");
-const CORE: PortSettingName = ("corePorts", "--core-ports");
-const OTHER: PortSettingName = ("bindAddresses", "--bind-addresses");
+const BINARY: PortSettingAndFlagNames = ("brokerServicePort", "--port");
+const WEB: PortSettingAndFlagNames = ("webServicePort", "--web-port");
+const BINARY_TLS: PortSettingAndFlagNames = ("brokerServicePortTls", "--port-tls");
+const WEB_TLS: PortSettingAndFlagNames = ("webServicePortTls", "--web-port-tls");
+const CORE: PortSettingAndFlagNames = ("corePorts", "--core-ports");
+const OTHER: PortSettingAndFlagNames = ("bindAddresses", "--bind-addresses");
 
 /// The ports that are bound but not yet listening.
 pub(super) struct BoundListenSockets {
@@ -35,7 +35,7 @@ struct BoundListenSocket {
     ip: IpAddr,
     number: u16,
     scheme: &'static str,
-    setting: PortSettingName,
+    setting: PortSettingAndFlagNames,
     purpose: ListenerPurpose,
 }
 
@@ -113,7 +113,7 @@ impl BoundListenSockets {
         &mut self,
         (ip, number): (IpAddr, u16),
         scheme: &'static str,
-        setting: PortSettingName,
+        setting: PortSettingAndFlagNames,
         purpose: ListenerPurpose,
     ) -> Result<u16, StartError> {
         let (socket, number) = listen::bind(ip, number, setting)?;
@@ -232,8 +232,8 @@ impl BoundListenSockets {
 /// number.
 fn main_ports(
     settings: &Settings,
-) -> Result<Vec<(u16, &'static str, PortSettingName)>, StartError> {
-    let mut ports: Vec<(u16, &str, PortSettingName)> = Vec::new();
+) -> Result<Vec<(u16, &'static str, PortSettingAndFlagNames)>, StartError> {
+    let mut ports: Vec<(u16, &str, PortSettingAndFlagNames)> = Vec::new();
     for (port, scheme, second) in [
         (settings.broker_service_port, PULSAR, BINARY),
         (settings.web_service_port, HTTP, WEB),

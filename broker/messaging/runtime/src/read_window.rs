@@ -29,9 +29,9 @@ const REST_MAX: Duration = Duration::from_millis(10);
 
 /// The number of messages that have been published on all cores.
 #[derive(Clone, Default)]
-pub(super) struct PublishCount(Arc<AtomicU64>);
+pub(super) struct BrokerPublishedMessageCounter(Arc<AtomicU64>);
 
-impl PublishCount {
+impl BrokerPublishedMessageCounter {
     pub(super) fn add(&self, messages: u64) {
         if messages > 0 {
             self.0.fetch_add(messages, Ordering::Relaxed);
@@ -46,7 +46,7 @@ pub(super) struct DiskReadLimiter {
     /// glommio's semaphore is not used because short reads could starve a long read.
     permits: Semaphore,
     quickest: Cell<Option<Duration>>,
-    published: PublishCount,
+    published: BrokerPublishedMessageCounter,
     /// The last seen count of published messages, and when it was first seen. `None` while the
     /// count is 0.
     seen: Cell<Option<(u64, Instant)>>,
@@ -54,12 +54,12 @@ pub(super) struct DiskReadLimiter {
 
 impl Default for DiskReadLimiter {
     fn default() -> Self {
-        Self::new(PublishCount::default())
+        Self::new(BrokerPublishedMessageCounter::default())
     }
 }
 
 impl DiskReadLimiter {
-    pub(super) fn new(published: PublishCount) -> Self {
+    pub(super) fn new(published: BrokerPublishedMessageCounter) -> Self {
         Self {
             permits: Semaphore::new(WINDOW_MAX),
             quickest: Cell::new(None),

@@ -1,8 +1,10 @@
 //! Socket reads: decides which connections are read in each event loop iteration (turn), and what
 //! triggers each connection's next read.
 
-use super::conn::{ConnectionPhase, FrameProcessingResult, NextReadTrigger, SocketReadResult};
-use super::contract::{ConnId, CoreEngine, Now, PerCoreStorageIo};
+use super::conn::{
+    ConnectionPhase, FrameProcessingResult, NextSocketReadTrigger, SocketReadResult,
+};
+use super::contract::{ConnId, Now, PerCoreBrokerEngine, PerCoreStorageIo};
 use super::core::PerCoreEventLoop;
 use super::memory::SocketReadBuffer;
 use super::queues::STRETCH_US;
@@ -31,7 +33,7 @@ pub(super) struct SocketReadCounts {
     pub(super) bytes: usize,
 }
 
-impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
+impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Handles the reactor's events.
     pub(super) fn handle_reactor_events(&mut self) {
         let mut found = std::mem::take(&mut self.ready);
@@ -51,9 +53,9 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             };
             match (ready, conn.state) {
                 (ReactorEvent::Read(_), ConnectionPhase::Open)
-                    if conn.reading == NextReadTrigger::Armed =>
+                    if conn.reading == NextSocketReadTrigger::Armed =>
                 {
-                    conn.reading = NextReadTrigger::Due;
+                    conn.reading = NextSocketReadTrigger::Due;
                     self.queues.due.push(key);
                 }
                 (ReactorEvent::Read(_), ConnectionPhase::Lingering) => self.discard(key),
@@ -73,9 +75,9 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     pub(super) fn take_ticked(&mut self) {
         for key in self.queues.ticked.drain(..) {
             if let Some(conn) = self.conns.get_mut(key)
-                && conn.reading == NextReadTrigger::Ticked
+                && conn.reading == NextSocketReadTrigger::Ticked
             {
-                conn.reading = NextReadTrigger::Due;
+                conn.reading = NextSocketReadTrigger::Due;
                 self.queues.due.push(key);
             }
         }
@@ -107,9 +109,9 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// for the pause may have ended.
     pub(super) fn wake(&mut self, key: usize) {
         if let Some(conn) = self.conns.get_mut(key)
-            && conn.reading == NextReadTrigger::Held
+            && conn.reading == NextSocketReadTrigger::Held
         {
-            conn.reading = NextReadTrigger::Due;
+            conn.reading = NextSocketReadTrigger::Due;
             self.queues.due.push(key);
         }
     }
@@ -185,7 +187,7 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
                 continue;
             };
             if conn.state != ConnectionPhase::Open
-                || conn.reading != NextReadTrigger::Due
+                || conn.reading != NextSocketReadTrigger::Due
                 || conn.receiving
             {
                 continue;
@@ -200,7 +202,7 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             }
             // Mark the connection as paused until the read decides otherwise: reserving memory for
             // the read may wake it, and only paused connections can be woken.
-            conn.reading = NextReadTrigger::Held;
+            conn.reading = NextSocketReadTrigger::Held;
             let is_alone = conn.large_reads || conn.tls.is_some();
             if has_window && self.queue_if_flooding(key, now) {
                 continue;
@@ -260,9 +262,9 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         let key = token.key as usize;
         if let Some(conn) = self.conns.get_mut(key)
             && (conn.token, conn.state, conn.reading)
-                == (token, ConnectionPhase::Open, NextReadTrigger::Due)
+                == (token, ConnectionPhase::Open, NextSocketReadTrigger::Due)
         {
-            conn.reading = NextReadTrigger::Held;
+            conn.reading = NextSocketReadTrigger::Held;
             if !self.queue_if_flooding(key, now) {
                 self.read_unbatched(key, fair, now);
             }
@@ -286,7 +288,7 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         let waits = (conn.decoder.announced() >= Some(least) || conn.unread() >= least)
             && (conn.id).is_some_and(|id| self.engine.await_window(id, true, now));
         if waits {
-            conn.reading = NextReadTrigger::Flooding;
+            conn.reading = NextSocketReadTrigger::Flooding;
             let token = conn.token;
             self.queue_flood(token, now);
         }
@@ -321,8 +323,8 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             if let Some(conn) = self.conns.get_mut(key)
                 && let Some(id) = conn.id.filter(|_| conn.token == token)
             {
-                if conn.reading == NextReadTrigger::Flooding {
-                    conn.reading = NextReadTrigger::Held;
+                if conn.reading == NextSocketReadTrigger::Flooding {
+                    conn.reading = NextSocketReadTrigger::Held;
                     self.engine.await_window(id, false, now);
                     self.read_unbatched(key, self.engine.serves_in_small_parts(), now);
                 }
@@ -477,13 +479,13 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             .pace
             .awaits(&mut conn.cadence, read != SocketReadResult::Empty, now.ms);
         if matches!(read, SocketReadResult::Full(_)) {
-            conn.reading = NextReadTrigger::Due;
+            conn.reading = NextSocketReadTrigger::Due;
             self.queues.due.push(key);
         } else if awaited && conn.unauthenticated.is_none() && !trickles && !conn.large_reads {
-            conn.reading = NextReadTrigger::Ticked;
+            conn.reading = NextSocketReadTrigger::Ticked;
             self.queues.ticked.push(key);
         } else if conn.discard_peeked() {
-            conn.reading = NextReadTrigger::Armed;
+            conn.reading = NextSocketReadTrigger::Armed;
             self.reactor.arm_read(conn.token, conn.socket());
         } else {
             self.drop_conn(key, now);

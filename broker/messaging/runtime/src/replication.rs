@@ -13,7 +13,7 @@ use vela_config::Settings;
 use vela_engine::admin::{AdminRequest, AdminResponder};
 use vela_engine::message::CoreId;
 use vela_engine::{Now, ShardToCoreMap};
-use vela_http::AdminApiBrokerAccess;
+use vela_http::HttpServerBrokerFacade;
 use vela_limiter::Account;
 use vela_log_io::meta::{LocalMetadataRequest, LocalMetadataResponse};
 use vela_metadata::Table;

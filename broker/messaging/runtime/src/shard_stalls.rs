@@ -8,7 +8,7 @@ use vela_system::stalls::{MonitoredTaskKind, STALLS, StallDetectorHeartbeat};
 
 /// The key that matches a log request with its completion.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum LogRequestKey {
+pub(super) enum ShardLogRequestKey {
     Block(u64),
     Sorted(TopicId, EntryLookupTarget),
     Unsorted((TopicId, Position)),
@@ -18,17 +18,17 @@ pub(super) enum LogRequestKey {
     Merge,
 }
 
-pub(super) struct ShardStallTracker {
+pub(super) struct ShardIoStallTracker {
     shard: u32,
     /// The in-flight requests, oldest first. The shard limits their number.
-    requests: Vec<(LogRequestKey, StallDetectorHeartbeat)>,
+    requests: Vec<(ShardLogRequestKey, StallDetectorHeartbeat)>,
     writing: StallDetectorHeartbeat,
     /// Whether the log has reported a reason for not writing, such as a full disk. That does not
     /// count as a stall.
     is_excused: bool,
 }
 
-impl ShardStallTracker {
+impl ShardIoStallTracker {
     pub(super) fn new(shard: u32) -> Self {
         Self {
             shard,
@@ -45,20 +45,20 @@ impl ShardStallTracker {
         self.writing.set(oldest.map_or(0, |seq| seq + 1));
     }
 
-    fn subject(&self, request: LogRequestKey) -> MonitoredTaskKind {
+    fn subject(&self, request: ShardLogRequestKey) -> MonitoredTaskKind {
         let work = match request {
-            LogRequestKey::Block(_)
-            | LogRequestKey::Sorted(..)
-            | LogRequestKey::Unsorted(_)
-            | LogRequestKey::Load(_) => "A read",
-            LogRequestKey::Checkpoint => "A checkpoint",
-            LogRequestKey::Sort => "A sort",
-            LogRequestKey::Merge => "A merge",
+            ShardLogRequestKey::Block(_)
+            | ShardLogRequestKey::Sorted(..)
+            | ShardLogRequestKey::Unsorted(_)
+            | ShardLogRequestKey::Load(_) => "A read",
+            ShardLogRequestKey::Checkpoint => "A checkpoint",
+            ShardLogRequestKey::Sort => "A sort",
+            ShardLogRequestKey::Merge => "A merge",
         };
         MonitoredTaskKind::Shard(self.shard, work)
     }
 
-    pub(super) fn requested(&mut self, request: LogRequestKey) {
+    pub(super) fn requested(&mut self, request: ShardLogRequestKey) {
         self.requests
             .push((request, STALLS.watch(self.subject(request))));
     }
@@ -66,16 +66,20 @@ impl ShardStallTracker {
     pub(super) fn began(&mut self, work: &mut BackgroundIoTask) {
         match work {
             BackgroundIoTask::Read(query) => {
-                self.requested(LogRequestKey::Sorted(query.topic, query.target))
+                self.requested(ShardLogRequestKey::Sorted(query.topic, query.target))
             }
-            BackgroundIoTask::Ranges(read) => self.requested(LogRequestKey::Unsorted(read.from())),
-            BackgroundIoTask::Load(load) => self.requested(LogRequestKey::Load(load.topic.id())),
+            BackgroundIoTask::Ranges(read) => {
+                self.requested(ShardLogRequestKey::Unsorted(read.from()))
+            }
+            BackgroundIoTask::Load(load) => {
+                self.requested(ShardLogRequestKey::Load(load.topic.id()))
+            }
             BackgroundIoTask::Job(job, limits) => {
                 let request = match job {
-                    SortedTableJob::Sort(_) => LogRequestKey::Sort,
+                    SortedTableJob::Sort(_) => ShardLogRequestKey::Sort,
                     SortedTableJob::Merge(_)
                     | SortedTableJob::Count(_)
-                    | SortedTableJob::Catalog(_) => LogRequestKey::Merge,
+                    | SortedTableJob::Catalog(_) => ShardLogRequestKey::Merge,
                 };
                 // The background job's progress counter stays 0, which the watchdog treats as idle,
                 // while the job is queued behind jobs of other shards.
@@ -89,16 +93,18 @@ impl ShardStallTracker {
 
     pub(super) fn answered(&mut self, event: &WalEvent) {
         let request = match event {
-            WalEvent::Read { seq, .. } => LogRequestKey::Block(*seq),
-            WalEvent::Checkpoint { .. } => LogRequestKey::Checkpoint,
+            WalEvent::Read { seq, .. } => ShardLogRequestKey::Block(*seq),
+            WalEvent::Checkpoint { .. } => ShardLogRequestKey::Checkpoint,
             WalEvent::Done(done) => match **done {
                 BackgroundIoResult::Read { topic, target, .. } => {
-                    LogRequestKey::Sorted(topic, target)
+                    ShardLogRequestKey::Sorted(topic, target)
                 }
-                BackgroundIoResult::Ranges { from, .. } => LogRequestKey::Unsorted(from),
-                BackgroundIoResult::Loaded { ref load, .. } => LogRequestKey::Load(load.topic.id()),
-                BackgroundIoResult::Sorted(_) => LogRequestKey::Sort,
-                BackgroundIoResult::Merged(_) => LogRequestKey::Merge,
+                BackgroundIoResult::Ranges { from, .. } => ShardLogRequestKey::Unsorted(from),
+                BackgroundIoResult::Loaded { ref load, .. } => {
+                    ShardLogRequestKey::Load(load.topic.id())
+                }
+                BackgroundIoResult::Sorted(_) => ShardLogRequestKey::Sort,
+                BackgroundIoResult::Merged(_) => ShardLogRequestKey::Merge,
             },
             WalEvent::Failed { .. } | WalEvent::Space(DiskSpaceState::Full) => {
                 return self.is_excused = true;

@@ -2,7 +2,7 @@
 
 use super::dynamic::{DynamicSettingsStore, buffer_budget, read_cache, read_cache_max};
 use super::error::StartError;
-use super::hosts::ShardLogResources;
+use super::hosts::PerCoreShardLogResources;
 use super::reactor::ReactorKind;
 use super::start::{mebibytes, to_usize};
 use super::volume::DataVolume;
@@ -73,7 +73,7 @@ pub(super) fn open_shards(
     epochs: &[u64],
     used: bool,
     reactor: ReactorKind,
-    hosts: &[Arc<ShardLogResources>],
+    hosts: &[Arc<PerCoreShardLogResources>],
     (routing, mirrors): (&vela_engine::ShardToCoreMap, &[Arc<LogBackupTracker>]),
 ) -> Result<Vec<RecoveredShardState>, StartError> {
     let settings = &dynamic.settings();

@@ -33,7 +33,7 @@ use vela_http as admin;
 use vela_log_io::lock::DataDir;
 use vela_log_io::reshard::staging;
 use vela_security::handshakes::TlsHandshakeThreads;
-use vela_system::RateTable;
+use vela_system::RateLimiterRegistry;
 
 /// Runs the broker until SIGTERM, SIGINT or SIGHUP, and returns whether it stopped cleanly.
 ///
@@ -135,7 +135,7 @@ fn accept(
 /// The location of a broker's data: a local data directory or a cluster.
 enum BrokerDataLocation {
     Directory(DataDir),
-    Cluster(cluster::DiscoveredCluster),
+    Cluster(cluster::ClusterBootstrapInfo),
 }
 
 impl BrokerDataLocation {
@@ -238,7 +238,7 @@ fn core_inputs(
 ) -> Vec<CpuCoreSetupInputs> {
     let (dynamic, hosts, routing) = (&backend.dynamic, &backend.hosts, &backend.routing);
     let (cores, is_cluster) = (routing.cores(), backend.member.is_some());
-    let rates: Arc<dyn RateLimiterProvider> = Arc::new(RateTable::default());
+    let rates: Arc<dyn RateLimiterProvider> = Arc::new(RateLimiterRegistry::default());
     let metadata = std::mem::take(&mut backend.metadata);
     let budget = super::disk::write_budget(settings);
     hosts

@@ -1,6 +1,6 @@
 //! Starts a core's thread, and sets its CPU affinity and scheduler time slice.
 
-use super::contract::{CoreEngine, PerCoreStorageIo};
+use super::contract::{PerCoreBrokerEngine, PerCoreStorageIo};
 use super::core::{CpuCoreStartParams, PerCoreEventLoop};
 use super::error::StartError;
 use super::post::CpuCoreMailboxes;
@@ -31,7 +31,7 @@ pub(super) fn spawn<E, S, F>(
     ready: Sender<Result<(), StartError>>,
 ) -> std::io::Result<JoinHandle<()>>
 where
-    E: CoreEngine,
+    E: PerCoreBrokerEngine,
     S: PerCoreStorageIo<E>,
     F: FnOnce() -> (E, S) + Send + 'static,
 {

@@ -5,8 +5,8 @@
 //! frame cannot be used anyway. The socket is still read periodically, so that the frame's progress
 //! is seen.
 
-use super::conn::{Conn, NextReadTrigger, SocketReadResult};
-use super::contract::{ConnId, CoreEngine, Now, PerCoreStorageIo};
+use super::conn::{Conn, NextSocketReadTrigger, SocketReadResult};
+use super::contract::{ConnId, Now, PerCoreBrokerEngine, PerCoreStorageIo};
 use super::core::PerCoreEventLoop;
 use super::raw;
 use std::collections::VecDeque;
@@ -28,7 +28,7 @@ const CHECKS_PER_TURN: usize = 64;
 
 /// Tracks whether a connection's incomplete frame is arriving only a few bytes at a time.
 #[derive(Debug)]
-pub(super) struct SlowFrameState {
+pub(super) struct SlowFrameArrivalDetector {
     /// The number of consecutive reads in the middle of a frame that returned fewer than `TINY`
     /// bytes.
     tiny: u8,
@@ -39,7 +39,7 @@ pub(super) struct SlowFrameState {
     pub(super) listed: bool,
 }
 
-impl Default for SlowFrameState {
+impl Default for SlowFrameArrivalDetector {
     fn default() -> Self {
         Self {
             tiny: 0,
@@ -52,12 +52,12 @@ impl Default for SlowFrameState {
 /// The connections whose frames arrive a few bytes at a time, ordered by the time of their next
 /// check.
 #[derive(Debug)]
-pub(super) struct SlowFrameCheckQueue {
+pub(super) struct SlowSenderCheckQueue {
     every_ms: u64,
     due: VecDeque<(u64, usize, ConnId)>,
 }
 
-impl SlowFrameCheckQueue {
+impl SlowSenderCheckQueue {
     pub(super) fn new(frame_timeout_ms: u64) -> Self {
         Self {
             every_ms: CHECK_MS.min(frame_timeout_ms / 4).max(1),
@@ -115,7 +115,7 @@ impl Conn {
     }
 }
 
-impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
+impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Records a read whose frames were passed to the engine. Returns true if the incomplete frame
     /// is arriving a few bytes at a time, so that the core must wait for socket readiness.
     pub(super) fn note_trickle(&mut self, key: usize, read: SocketReadResult, now: Now) -> bool {
@@ -152,7 +152,7 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
                 continue;
             };
             conn.trickle.listed = false;
-            if conn.trickles() && conn.reading == NextReadTrigger::Armed {
+            if conn.trickles() && conn.reading == NextSocketReadTrigger::Armed {
                 self.read_now(key, now);
             }
             if let Some(conn) = self.conns.get_mut(key).filter(|conn| conn.id == Some(id))
@@ -184,7 +184,7 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             }
         }
         if let Some(conn) = self.conns.get_mut(key).filter(|conn| conn.has_decrypted()) {
-            conn.reading = NextReadTrigger::Due;
+            conn.reading = NextSocketReadTrigger::Due;
             self.queues.due.push(key);
         }
     }

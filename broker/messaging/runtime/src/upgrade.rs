@@ -6,16 +6,16 @@ use std::sync::Arc;
 use vela_base::format::Format;
 use vela_log_io::lock::{DataDir, DataDirError, FormatVersionFile};
 
-use super::hosts::ShardLogResources;
+use super::hosts::PerCoreShardLogResources;
 
 /// The storage format of the data directory, and the cores to notify when it changes.
 pub(super) struct DataDirFormatState {
     file: Arc<FormatVersionFile>,
-    hosts: Vec<Arc<ShardLogResources>>,
+    hosts: Vec<Arc<PerCoreShardLogResources>>,
 }
 
 impl DataDirFormatState {
-    pub(super) fn share(data: &DataDir, hosts: &[Arc<ShardLogResources>]) -> Arc<Self> {
+    pub(super) fn share(data: &DataDir, hosts: &[Arc<PerCoreShardLogResources>]) -> Arc<Self> {
         let shared = Self {
             file: data.format_file(),
             hosts: hosts.to_vec(),

@@ -9,8 +9,8 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::Semaphore;
 use vela_config::Settings;
 use vela_engine::authentication::{AuthError, AuthRequest, VerifiedIdentity};
-use vela_engine::message::SessionRef;
-use vela_engine::{CoreEngine, CpuCoreMessage, Engine, EngineMessage, Now};
+use vela_engine::message::ClientSessionRef;
+use vela_engine::{CpuCoreMessage, Engine, EngineMessage, Now, PerCoreBrokerEngine};
 use vela_security::authentication::Authenticator;
 
 /// Maximum number of in-flight verifications across all cores. Further clients get
@@ -100,6 +100,9 @@ impl CredentialVerifier {
     }
 }
 
-fn mail(session: SessionRef, outcome: Result<VerifiedIdentity, AuthError>) -> Vec<EngineMessage> {
+fn mail(
+    session: ClientSessionRef,
+    outcome: Result<VerifiedIdentity, AuthError>,
+) -> Vec<EngineMessage> {
     vec![CpuCoreMessage::Authenticated { session, outcome }.into()]
 }

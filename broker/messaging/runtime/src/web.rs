@@ -20,8 +20,8 @@ use vela_engine::admin::{AdminRequest, AdminResponder, replication, web_login};
 use vela_engine::message::CoreId;
 use vela_engine::{CpuCoreMessage, EngineMessage};
 use vela_http::{
-    AdminApiBrokerAccess, BrokerLookupInfo, BrokerMetricsSnapshot, CpuCoreMetricsSample,
-    GatewayCoreDialer, MemoryMetricsSample, SettingsSnapshot,
+    BrokerLookupInfo, BrokerMetricsSnapshot, CpuCoreMetricsSample, HttpServerBrokerFacade,
+    LocalBinaryProtocolConnector, MemoryMetricsSample, SettingsSnapshot,
 };
 use vela_limiter::{Holder, MemoryLimiter};
 use vela_log_io::meta::{LocalMetadataError, LocalMetadataRequest, LocalMetadataResult};
@@ -35,7 +35,7 @@ use vela_system::stalls::STALLS;
 /// within the call.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Implements [`AdminApiBrokerAccess`] for the HTTP server.
+/// Implements [`HttpServerBrokerFacade`] for the HTTP server.
 pub(super) struct AdminApiBrokerHandle {
     pub(super) ready: Arc<AtomicBool>,
     pub(super) post: Arc<CpuCoreMailboxes<EngineMessage>>,
@@ -49,9 +49,9 @@ pub(super) struct AdminApiBrokerHandle {
     pub(super) meta: Weak<SharedMetadataStore>,
     pub(super) bucket: Option<vela_object_store_io::BucketStatusHandle>,
     /// A weak reference to the data directory's format, because a strong one would keep the cores'
-    /// log resources (`ShardLogResources`) alive, which close logs when dropped.
+    /// log resources (`PerCoreShardLogResources`) alive, which close logs when dropped.
     pub(super) format: Option<Weak<DataDirFormatState>>,
-    pub(super) cluster: Option<vela_http::HttpClusterContext>,
+    pub(super) cluster: Option<vela_http::HttpServerClusterView>,
     pub(super) topology: BrokerLookupInfo,
     pub(super) tls: Option<Arc<ServerTlsContext>>,
     pub(super) unauthenticated: Arc<UnauthenticatedConnRegistry>,
@@ -59,8 +59,8 @@ pub(super) struct AdminApiBrokerHandle {
 }
 
 impl AdminApiBrokerHandle {
-    pub(super) fn core_dialer(&self) -> CoreDialer {
-        CoreDialer {
+    pub(super) fn core_dialer(&self) -> InProcessBrokerConnector {
+        InProcessBrokerConnector {
             post: Arc::clone(&self.post),
             dynamic: Arc::clone(&self.dynamic),
             shards: self.topology.routing.shards(),
@@ -92,7 +92,7 @@ impl AdminApiBrokerHandle {
     }
 }
 
-impl AdminApiBrokerAccess for AdminApiBrokerHandle {
+impl HttpServerBrokerFacade for AdminApiBrokerHandle {
     fn sample(&self) -> BrokerMetricsSnapshot {
         let cores: Vec<_> = (0..)
             .zip(&self.metrics)
@@ -166,7 +166,7 @@ impl AdminApiBrokerAccess for AdminApiBrokerHandle {
         self.topology.clone()
     }
 
-    fn cluster(&self) -> Option<vela_http::HttpClusterContext> {
+    fn cluster(&self) -> Option<vela_http::HttpServerClusterView> {
         self.cluster.clone()
     }
 
@@ -186,7 +186,7 @@ impl AdminApiBrokerAccess for AdminApiBrokerHandle {
         Arc::clone(&self.intake.sockets)
     }
 
-    fn dialer(&self) -> Box<dyn GatewayCoreDialer> {
+    fn dialer(&self) -> Box<dyn LocalBinaryProtocolConnector> {
         Box::new(self.core_dialer())
     }
 
@@ -214,7 +214,7 @@ impl AdminApiBrokerAccess for AdminApiBrokerHandle {
 }
 
 /// Connects the HTTP server, or the replicators, to the core that has the fewest connections.
-pub(super) struct CoreDialer {
+pub(super) struct InProcessBrokerConnector {
     post: Arc<CpuCoreMailboxes<EngineMessage>>,
     dynamic: Arc<DynamicSettingsStore>,
     shards: u32,
@@ -224,7 +224,7 @@ pub(super) struct CoreDialer {
     connections: Arc<ConnectionLimiter>,
 }
 
-impl GatewayCoreDialer for CoreDialer {
+impl LocalBinaryProtocolConnector for InProcessBrokerConnector {
     fn dial(&self, peer: SocketAddr) -> io::Result<TcpStream> {
         let settings = self.dynamic.settings();
         let limits = ConnectionLimitConfig {
@@ -236,7 +236,7 @@ impl GatewayCoreDialer for CoreDialer {
     }
 }
 
-impl CoreDialer {
+impl InProcessBrokerConnector {
     /// Opens the single connection to the local broker that all replicators share. It is exempt
     /// from connection limits, so clients cannot crowd it out.
     pub(super) fn dial_for_replicators(&self) -> io::Result<TcpStream> {

@@ -1,7 +1,7 @@
 //! Measures the write latency of one shard's log, and reports the log's in-flight requests to the
 //! stall watchdog.
 
-use super::shard_stalls::{LogRequestKey, ShardStallTracker};
+use super::shard_stalls::{ShardIoStallTracker, ShardLogRequestKey};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -18,7 +18,7 @@ pub(super) struct WriteMeter {
     in_flight: VecDeque<(u64, Instant, usize)>,
     pub(super) sample: LogWriteHistograms,
     recent: Cell<LogWriteStats>,
-    stalls: ShardStallTracker,
+    stalls: ShardIoStallTracker,
 }
 
 impl WriteMeter {
@@ -49,7 +49,7 @@ impl LogIoMeter for WriteMeter {
             in_flight: VecDeque::new(),
             sample: LogWriteHistograms::default(),
             recent: Cell::default(),
-            stalls: ShardStallTracker::new(shard),
+            stalls: ShardIoStallTracker::new(shard),
         }
     }
 
@@ -64,11 +64,11 @@ impl LogIoMeter for WriteMeter {
     }
 
     fn reading(&mut self, seq: u64) {
-        self.stalls.requested(LogRequestKey::Block(seq));
+        self.stalls.requested(ShardLogRequestKey::Block(seq));
     }
 
     fn checkpointing(&mut self) {
-        self.stalls.requested(LogRequestKey::Checkpoint);
+        self.stalls.requested(ShardLogRequestKey::Checkpoint);
     }
 
     fn beginning(&mut self, work: &mut BackgroundIoTask) {

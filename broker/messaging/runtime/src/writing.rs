@@ -2,7 +2,7 @@
 //! combined into one batch.
 
 use super::conn::Conn;
-use super::contract::{ConnId, ConnectionOutput, CoreEngine, Now, PerCoreStorageIo};
+use super::contract::{ConnId, ConnectionOutput, Now, PerCoreBrokerEngine, PerCoreStorageIo};
 use super::core::PerCoreEventLoop;
 use super::queues::STRETCH_US;
 use super::reactor::{SLOT, SocketCallBatch};
@@ -75,7 +75,7 @@ fn gather(output: &impl ConnectionOutput, slot: &mut [u8]) -> usize {
 }
 
 /// Sends a connection's output, and notifies the engine.
-fn send<E: CoreEngine>(
+fn send<E: PerCoreBrokerEngine>(
     conn: &mut Conn,
     engine: &mut E,
     scratch: &mut TlsScratchBuffer,
@@ -162,7 +162,7 @@ fn send_tls(
     Ok(SocketSendResult::Blocked)
 }
 
-impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
+impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Sends the output of the connections `ids`, which may contain duplicates. Connections that
     /// exceed the time budget are queued for the next loop iteration.
     pub(super) fn flush_all(&mut self, mut ids: impl Iterator<Item = ConnId>, now: Now) {

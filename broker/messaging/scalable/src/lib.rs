@@ -20,7 +20,7 @@ use vela_proto as proto;
 use vela_topic_name::{TopicName, TopicSegmentName, is_system_topic};
 
 pub use self::change::{LayoutChange, SegmentLayoutChangeError};
-pub use self::recover::FoundTopicSegmentLog;
+pub use self::recover::TopicSegmentRecoveryCandidate;
 
 /// The size of the key hash space that the segments of a layout divide among them.
 pub const HASHES: u32 = 1 << 16;
@@ -145,7 +145,7 @@ pub fn name_refusal(name: &TopicName) -> Option<String> {
 
 /// A condition that prevents any scalable topic from being created.
 #[derive(Copy, Clone, Debug)]
-pub enum ScalableTopicBlockReason {
+pub enum ScalableTopicCreationBlockReason {
     /// The cluster is not upgraded yet, and may have brokers that do not know scalable topics.
     Upgrade(vela_base::format::StorageFormatTooOldError),
     /// The new topic would be replicated to other clusters, which scalable topics do not support.
@@ -154,7 +154,7 @@ pub enum ScalableTopicBlockReason {
     Migration,
 }
 
-impl ScalableTopicBlockReason {
+impl ScalableTopicCreationBlockReason {
     /// Returns the error message for the failed creation of the scalable topic `name`.
     pub fn text(self, name: &TopicName) -> String {
         let reason = match self {

@@ -15,7 +15,7 @@ const ID_END: u64 = 1 << 60;
 /// A stored log found under a scalable topic's path: a segment, the original topic, or a partition
 /// of the original topic.
 #[derive(Clone, Debug)]
-pub struct FoundTopicSegmentLog {
+pub struct TopicSegmentRecoveryCandidate {
     /// The full topic name of the log.
     pub name: TopicName,
     /// Whether the log is terminated and rejects new messages.
@@ -25,7 +25,7 @@ pub struct FoundTopicSegmentLog {
     pub entries: u64,
 }
 
-impl FoundTopicSegmentLog {
+impl TopicSegmentRecoveryCandidate {
     /// Returns the log's segment id and hash range.
     fn place(&self) -> (u64, (u16, u16)) {
         let index = u64::try_from(self.name.partition()).unwrap_or(0);
@@ -76,9 +76,9 @@ impl HashRangeToSegmentsMap {
 
 /// Returns a consistent subset of the logs that can form one layout, keyed by segment id.
 fn listable(
-    logs: &[FoundTopicSegmentLog],
+    logs: &[TopicSegmentRecoveryCandidate],
     partitioned: bool,
-) -> BTreeMap<u64, &FoundTopicSegmentLog> {
+) -> BTreeMap<u64, &TopicSegmentRecoveryCandidate> {
     let mut logs = Vec::from_iter(logs);
     logs.sort_by_key(|it| (it.entries, it.place()));
     let (segments, legacy): (Vec<_>, Vec<_>) =
@@ -101,7 +101,11 @@ impl ScalableTopic {
     /// A log that is terminated, or that has lost hashes to a later log, is sealed. Hash ranges
     /// without an active log get a new segment. A log may be left out because its id is taken;
     /// [`Self::segment_of`] shows whether it was included.
-    pub fn recover(logs: &[FoundTopicSegmentLog], outdated: Option<&Self>, now_ms: u64) -> Self {
+    pub fn recover(
+        logs: &[TopicSegmentRecoveryCandidate],
+        outdated: Option<&Self>,
+        now_ms: u64,
+    ) -> Self {
         let partitioned = logs.iter().any(|it| it.name.partition() >= 0);
         let logs = listable(logs, partitioned);
         let mut topic = outdated.cloned().unwrap_or_default();
@@ -157,13 +161,13 @@ mod tests {
 
     /// Builds a log of topic `t` from a suffix: `/FIRST-LAST-ID`, `-partition-N` or nothing,
     /// followed by `!` if terminated.
-    fn log(text: &str) -> FoundTopicSegmentLog {
+    fn log(text: &str) -> TopicSegmentRecoveryCandidate {
         let rest = text.trim_end_matches('!');
         let scheme = match rest.starts_with('/') {
             true => "segment",
             false => "persistent",
         };
-        FoundTopicSegmentLog {
+        TopicSegmentRecoveryCandidate {
             name: TopicName::parse(&format!("{scheme}://a/b/t{rest}")).unwrap(),
             is_terminated: text.ends_with('!'),
             entries: 1,
@@ -202,7 +206,7 @@ mod tests {
         ];
         for change in changes {
             topic = topic.changed(change, 1).unwrap();
-            let found = |it: &TopicSegment| FoundTopicSegmentLog {
+            let found = |it: &TopicSegment| TopicSegmentRecoveryCandidate {
                 name: topic.topic_of(&log("").name, it),
                 is_terminated: !it.is_active(),
                 entries: 0,
@@ -258,7 +262,7 @@ mod tests {
     fn logs_whose_ids_are_taken_or_invalid_are_left_out() {
         let invalid = ["/ffff-0000-1", "/0000-ffff-18446744073709551615"];
         let mut logs = Vec::from_iter(["!", "/0000-7fff-0"].into_iter().chain(invalid).map(log));
-        logs.push(FoundTopicSegmentLog {
+        logs.push(TopicSegmentRecoveryCandidate {
             entries: 2,
             ..log("/0000-ffff-0")
         });

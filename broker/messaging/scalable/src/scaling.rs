@@ -63,10 +63,10 @@ policy! {
 }
 
 /// Messages in, bytes in, messages out and bytes out: as counts, or per second.
-pub type TrafficCounts<T> = [T; 4];
+pub type MessageAndByteTraffic<T> = [T; 4];
 
 impl Policy {
-    fn split_above(&self) -> TrafficCounts<f64> {
+    fn split_above(&self) -> MessageAndByteTraffic<f64> {
         [
             self.split_msg_rate_in_threshold,
             self.split_bytes_rate_in_threshold as f64,
@@ -75,7 +75,7 @@ impl Policy {
         ]
     }
 
-    fn merge_below(&self) -> TrafficCounts<f64> {
+    fn merge_below(&self) -> MessageAndByteTraffic<f64> {
         [
             self.merge_msg_rate_in_threshold,
             self.merge_bytes_rate_in_threshold as f64,
@@ -86,12 +86,12 @@ impl Policy {
 
     /// Returns the highest ratio of any traffic rate to its split threshold. A value above 1 calls
     /// for a split.
-    fn heat(&self, rates: TrafficCounts<f64>) -> f64 {
+    fn heat(&self, rates: MessageAndByteTraffic<f64>) -> f64 {
         let ratios = rates.into_iter().zip(self.split_above());
         ratios.map(|(rate, above)| rate / above).fold(0.0, f64::max)
     }
 
-    fn is_cold(&self, rates: TrafficCounts<f64>) -> bool {
+    fn is_cold(&self, rates: MessageAndByteTraffic<f64>) -> bool {
         (rates.into_iter().zip(self.merge_below())).all(|(rate, below)| rate < below)
     }
 
@@ -125,7 +125,7 @@ impl Policy {
 
 /// The member counts of a topic's largest consumer groups.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct ConsumerGroupSizes {
+pub struct LargestConsumerGroupSizes {
     /// The size of the largest group of stream consumers (V5 API), which can share a segment.
     pub stream: usize,
     /// The size of the largest group of checkpoint consumers (V5 API), which cannot share a
@@ -136,10 +136,10 @@ pub struct ConsumerGroupSizes {
 /// The sampled traffic of an active segment.
 #[derive(Copy, Clone, Debug)]
 struct SegmentLoadStats {
-    counts: TrafficCounts<u64>,
+    counts: MessageAndByteTraffic<u64>,
     at_ms: u64,
     /// The traffic per second between the last two samples.
-    rates: Option<TrafficCounts<f64>>,
+    rates: Option<MessageAndByteTraffic<f64>>,
     cold_since: Option<u64>,
 }
 
@@ -162,7 +162,7 @@ impl TopicAutoScaler {
     pub fn sample(
         &mut self,
         policy: &Policy,
-        counts: impl Iterator<Item = (u64, TrafficCounts<u64>)>,
+        counts: impl Iterator<Item = (u64, MessageAndByteTraffic<u64>)>,
         now_ms: u64,
     ) {
         let before = std::mem::take(&mut self.loads);
@@ -208,7 +208,7 @@ impl TopicAutoScaler {
         &self,
         topic: &ScalableTopic,
         policy: &Policy,
-        groups: ConsumerGroupSizes,
+        groups: LargestConsumerGroupSizes,
         now_ms: u64,
     ) -> Option<LayoutChange> {
         if !policy.enabled {
@@ -228,16 +228,16 @@ impl TopicAutoScaler {
         })
     }
 
-    fn rates(&self, segment: &TopicSegment) -> Option<TrafficCounts<f64>> {
+    fn rates(&self, segment: &TopicSegment) -> Option<MessageAndByteTraffic<f64>> {
         self.loads.get(&segment.id)?.rates
     }
 
     /// Whether a segment with these rates is split, in a topic of `count` active segments.
     fn needs_split(
         policy: &Policy,
-        rates: TrafficCounts<f64>,
+        rates: MessageAndByteTraffic<f64>,
         count: usize,
-        groups: ConsumerGroupSizes,
+        groups: LargestConsumerGroupSizes,
     ) -> bool {
         let [messages_in, ..] = rates;
         policy.heat(rates) > 1.0
@@ -249,7 +249,7 @@ impl TopicAutoScaler {
         &self,
         active: &[&TopicSegment],
         policy: &Policy,
-        groups: ConsumerGroupSizes,
+        groups: LargestConsumerGroupSizes,
     ) -> Option<LayoutChange> {
         if active.len() as u64 >= policy.max_segments {
             return None;
@@ -272,7 +272,7 @@ impl TopicAutoScaler {
         &self,
         topic: &ScalableTopic,
         policy: &Policy,
-        groups: ConsumerGroupSizes,
+        groups: LargestConsumerGroupSizes,
         now_ms: u64,
     ) -> Option<LayoutChange> {
         let (active, depths) = (topic.active(), merges_in_lineage(topic));
@@ -301,7 +301,7 @@ impl TopicAutoScaler {
 
 /// Proposes more key buckets when some stream consumers have no bucket to read, in the segment
 /// whose buckets cover the widest hash range.
-fn rebucket(active: &[&TopicSegment], groups: ConsumerGroupSizes) -> Option<LayoutChange> {
+fn rebucket(active: &[&TopicSegment], groups: LargestConsumerGroupSizes) -> Option<LayoutChange> {
     let buckets: u32 = active.iter().map(|it| it.buckets).sum();
     let missing = (groups.stream as u32)
         .checked_sub(buckets)

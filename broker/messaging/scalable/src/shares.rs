@@ -12,7 +12,7 @@ use super::{HASHES, ScalableTopic, TopicSegment};
 
 /// One segment in the assignment of a consumer group member.
 #[derive(Clone, Eq, PartialEq, Debug)]
-pub struct AssignedSegment {
+pub struct ConsumerSegmentAssignment {
     /// The segment's id.
     pub id: u64,
     /// Whether other members also read the segment, each receiving the keys of some key buckets.
@@ -39,9 +39,9 @@ impl ScalableTopic {
     pub fn assignment(
         &self,
         name: &TopicName,
-        parts: &[AssignedSegment],
+        parts: &[ConsumerSegmentAssignment],
     ) -> proto::ScalableConsumerAssignment {
-        let describe = |part: &AssignedSegment| {
+        let describe = |part: &ConsumerSegmentAssignment| {
             let segment = self.segment(part.id)?;
             Some(proto::ScalableAssignedSegment {
                 segment_id: segment.id,
@@ -79,7 +79,7 @@ pub fn deal(
     mut segments: Vec<&TopicSegment>,
     members: usize,
     by_bucket: bool,
-) -> Vec<Vec<AssignedSegment>> {
+) -> Vec<Vec<ConsumerSegmentAssignment>> {
     segments.sort_unstable_by_key(|it| (it.hashes, it.id));
     let mut places = Vec::from_iter(segments.iter().map(|it| it.id));
     let (mut shared, mut spare) = (BTreeSet::new(), segments);
@@ -92,7 +92,7 @@ pub fn deal(
         places.extend(spare.iter().map(|it| it.id));
         shared.extend(spare.iter().map(|it| it.id));
     }
-    let part = |id: &u64| AssignedSegment {
+    let part = |id: &u64| ConsumerSegmentAssignment {
         id: *id,
         is_shared: shared.contains(id),
     };

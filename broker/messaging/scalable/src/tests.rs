@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 use vela_config::Settings;
 
-use super::scaling::{ConsumerGroupSizes, Policy, TopicAutoScaler, TrafficCounts};
+use super::scaling::{LargestConsumerGroupSizes, MessageAndByteTraffic, Policy, TopicAutoScaler};
 use super::shares::deal;
 use super::*;
 
@@ -214,8 +214,8 @@ fn a_segment_outlives_its_parents() {
 struct Scaled {
     topic: ScalableTopic,
     scaler: TopicAutoScaler,
-    counts: BTreeMap<u64, TrafficCounts<u64>>,
-    groups: ConsumerGroupSizes,
+    counts: BTreeMap<u64, MessageAndByteTraffic<u64>>,
+    groups: LargestConsumerGroupSizes,
     now_ms: u64,
 }
 
@@ -299,7 +299,7 @@ fn more_consumers_get_buckets_on_a_quiet_topic_and_segments_on_a_busy_one() {
     assert_eq!(scaled.run(10, 10), [LayoutChange::Rebucket(0, 8)]);
     // Each child segment is below the merge threshold, but the merged segment would be split again.
     assert_eq!(scaled.run(60, 1_500), [LayoutChange::Split(1)]);
-    scaled.groups = ConsumerGroupSizes {
+    scaled.groups = LargestConsumerGroupSizes {
         stream: 0,
         checkpoint: 2,
     };

@@ -22,7 +22,7 @@ use vela_proto as proto;
 use vela_topic_name::TopicName;
 
 pub use self::policy::{SchemaPolicy, Strategy};
-pub use self::record::{SchemaChange, SchemaRecord};
+pub use self::record::{SchemaMetadataWrites, SchemaRecord};
 pub use self::versions::{SchemaPutOutcome, SchemaVersions, StoredSchema};
 
 /// Largest schema, bytes: definition and properties together.

@@ -44,7 +44,7 @@ pub struct SchemaRecord {
 
 /// The metadata writes that make up one schema change.
 #[derive(Clone, Debug)]
-pub struct SchemaChange {
+pub struct SchemaMetadataWrites {
     /// The metadata keys and values of earlier schema versions, to store first, in any order and
     /// without a condition.
     pub copies: Vec<(String, Bytes)>,
@@ -152,7 +152,7 @@ impl SchemaRecord {
 
     /// Returns the metadata writes that make `to` the schema's versions. `stored` is the version of
     /// the schema's main key in the metadata store.
-    pub fn change(&self, to: &SchemaVersions, stored: u64, format: Format) -> SchemaChange {
+    pub fn change(&self, to: &SchemaVersions, stored: u64, format: Format) -> SchemaMetadataWrites {
         let (series, end) = (
             self.series_at(stored),
             to.latest().map_or(to.next(), |it| it.version),
@@ -167,7 +167,7 @@ impl SchemaRecord {
         // metadata keys. That proves that the storage format allows such keys, even if this broker
         // has not seen the format upgrade yet.
         if self.series == 0 && (leaving.peek().is_none() || !format.allows(Feature::SchemaKeys)) {
-            return SchemaChange {
+            return SchemaMetadataWrites {
                 copies: Vec::new(),
                 record: to.write(),
             };
@@ -176,7 +176,7 @@ impl SchemaRecord {
         let first = first.max(end.saturating_sub(MAX_VERSIONS as u64));
         let mut record = SchemaVersions::encode(to.next(), to.latest());
         record.extend(SchemaVersionKeyRange { series, first, end }.encode_to_vec());
-        SchemaChange {
+        SchemaMetadataWrites {
             copies: leaving.map(copy).collect(),
             record: record.into(),
         }

@@ -28,14 +28,14 @@ pub(crate) fn is_directory_bucket(name: &str) -> bool {
 }
 
 /// An option's value, and the name of the environment variable or setting that supplied it.
-struct S3OptionValue {
+struct S3OptionWithSource {
     by: String,
     value: String,
 }
 
 /// The options of an S3 client, keyed by their names in the `object_store` crate.
 #[derive(Default)]
-pub(crate) struct S3ClientOptions(BTreeMap<String, S3OptionValue>);
+pub(crate) struct S3ClientOptions(BTreeMap<String, S3OptionWithSource>);
 
 impl S3ClientOptions {
     /// Builds the options for the main storage bucket.
@@ -90,10 +90,10 @@ impl S3ClientOptions {
     fn set(&mut self, key: impl AsRef<str>, by: &str, value: &str) {
         let (by, value) = (by.to_owned(), value.to_owned());
         self.0
-            .insert(key.as_ref().to_owned(), S3OptionValue { by, value });
+            .insert(key.as_ref().to_owned(), S3OptionWithSource { by, value });
     }
 
-    fn get(&self, key: impl AsRef<str>) -> Option<&S3OptionValue> {
+    fn get(&self, key: impl AsRef<str>) -> Option<&S3OptionWithSource> {
         self.0.get(key.as_ref())
     }
 
@@ -120,7 +120,7 @@ impl S3ClientOptions {
     pub(crate) fn builder(mut self, bucket: &str) -> Result<AmazonS3Builder, String> {
         self.choose_express(bucket);
         let (mut builder, mut is_plain) = (AmazonS3Builder::new(), false);
-        for (key, S3OptionValue { by, value }) in &self.0 {
+        for (key, S3OptionWithSource { by, value }) in &self.0 {
             let Ok(key) = key.parse() else { continue };
             let value = clean(by, value)?;
             if matches!(key, Key::Endpoint | Key::S3Endpoint) {
@@ -135,7 +135,7 @@ impl S3ClientOptions {
             }
             builder = builder.with_config(key, value);
         }
-        if let Some(S3OptionValue { by, value }) =
+        if let Some(S3OptionWithSource { by, value }) =
             self.get(Key::Region).or(self.get(Key::DefaultRegion))
             && self.endpoint().is_none()
             && value.contains([' ', '"'])

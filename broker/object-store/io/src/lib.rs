@@ -18,7 +18,7 @@ use vela_object_store::{BucketClient, ObjectStoreError};
 
 pub use self::amazon::JOURNAL_VARIABLES;
 pub use self::carriers::spread_connections;
-use self::location::BucketPurpose;
+use self::location::BucketSettingsSource;
 pub use self::location::prepare;
 pub use self::objects::{BucketStatusHandle, ObjectStoreBucket};
 
@@ -31,7 +31,7 @@ const BLOCKING_THREADS: usize = 4;
 /// Returns `Refused` if the URL or the credentials are unusable.
 pub fn connect(settings: &Settings) -> Result<BucketClient<ObjectStoreBucket>, ObjectStoreError> {
     let url = location::url(settings).map_err(ObjectStoreError::Refused)?;
-    location::open(url, BucketPurpose::Storage, settings)
+    location::open(url, BucketSettingsSource::Storage, settings)
         .map(|it| BucketClient(it.opening_by(settings)))
         .map_err(ObjectStoreError::Refused)
 }

@@ -33,7 +33,7 @@ const FORMS: &str = "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREF
 /// `storageUrl`, or with those of `journalUrl`, where a cluster's brokers write their new log
 /// blocks.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum BucketPurpose {
+pub(crate) enum BucketSettingsSource {
     Storage,
     Journal,
 }
@@ -50,7 +50,10 @@ pub(crate) fn url(settings: &Settings) -> Result<Url, String> {
 /// credentials to use for it. The `VELA_JOURNAL_AWS_*` environment variables apply to the bucket of
 /// `journalUrl` or, if that is not a separate S3 bucket, to a bucket that was formerly used for
 /// this.
-pub(crate) fn of_journal(text: &str, settings: &Settings) -> Result<(Url, BucketPurpose), String> {
+pub(crate) fn of_journal(
+    text: &str,
+    settings: &Settings,
+) -> Result<(Url, BucketSettingsSource), String> {
     let (storage, parse) = (url(settings)?, |text| parse("journalUrl", text, settings));
     let url = match text {
         "" => storage.clone(),
@@ -62,8 +65,8 @@ pub(crate) fn of_journal(text: &str, settings: &Settings) -> Result<(Url, Bucket
         .and_then(|it| parse(it).ok());
     let own = own.filter(|it| it.scheme() == "s3" && *it != storage);
     match url != storage && own.is_none_or(|own| own.host() == url.host()) {
-        true => Ok((url, BucketPurpose::Journal)),
-        false => Ok((url, BucketPurpose::Storage)),
+        true => Ok((url, BucketSettingsSource::Journal)),
+        false => Ok((url, BucketSettingsSource::Storage)),
     }
 }
 
@@ -175,7 +178,7 @@ fn ca_bundle(options: &S3ClientOptions) -> Vec<Certificate> {
 }
 
 fn s3(
-    role: BucketPurpose,
+    role: BucketSettingsSource,
     settings: &Settings,
 ) -> (S3ClientOptions, &'static CachedCredentials<AwsCredential>) {
     let variables = std::env::vars_os()
@@ -183,8 +186,8 @@ fn s3(
     let variables = Vec::from_iter(variables);
     let options = S3ClientOptions::new(&variables, settings);
     match role {
-        BucketPurpose::Storage => (options, &AWS_KEYS),
-        BucketPurpose::Journal => (options.for_journal(&variables), &JOURNAL_KEYS),
+        BucketSettingsSource::Storage => (options, &AWS_KEYS),
+        BucketSettingsSource::Journal => (options.for_journal(&variables), &JOURNAL_KEYS),
     }
 }
 
@@ -233,7 +236,7 @@ pub fn prepare(settings: &Settings, data: &std::path::Path) -> Result<(), String
 /// Creates the client for the objects under the prefix of `url`.
 pub(crate) fn open(
     url: Url,
-    role: BucketPurpose,
+    role: BucketSettingsSource,
     settings: &Settings,
 ) -> Result<ObjectStoreBucket, String> {
     // Ignore the error, which only means that a crypto provider is already installed.
@@ -329,17 +332,25 @@ mod tests {
     #[test]
     fn the_journals_variables_reach_neither_the_storage_nor_another_bucket() {
         for (own, asked, role) in [
-            (None, "", BucketPurpose::Storage),
-            (Some("s3://b/p"), "s3://b/p/", BucketPurpose::Storage),
-            (Some("s3://fast/p"), "", BucketPurpose::Storage),
-            (Some("s3://fast/p"), "s3://fast/p", BucketPurpose::Journal),
-            (Some("s3://fast/p"), "s3://former/p", BucketPurpose::Storage),
+            (None, "", BucketSettingsSource::Storage),
+            (Some("s3://b/p"), "s3://b/p/", BucketSettingsSource::Storage),
+            (Some("s3://fast/p"), "", BucketSettingsSource::Storage),
+            (
+                Some("s3://fast/p"),
+                "s3://fast/p",
+                BucketSettingsSource::Journal,
+            ),
+            (
+                Some("s3://fast/p"),
+                "s3://former/p",
+                BucketSettingsSource::Storage,
+            ),
             (
                 Some("postgres://host/db"),
                 "s3://former/p",
-                BucketPurpose::Journal,
+                BucketSettingsSource::Journal,
             ),
-            (None, "s3://former/p", BucketPurpose::Journal),
+            (None, "s3://former/p", BucketSettingsSource::Journal),
         ] {
             let settings = Settings {
                 storage_url: Some("s3://b/p".into()),

@@ -198,15 +198,15 @@ pub(crate) fn unless_silent<T>(
 }
 
 /// A chunk of an upload body that reports progress when the connection drops it after writing it.
-struct UploadProgressChunk(Bytes, LastReceiveTime);
+struct ProgressReportingUploadChunk(Bytes, LastReceiveTime);
 
-impl AsRef<[u8]> for UploadProgressChunk {
+impl AsRef<[u8]> for ProgressReportingUploadChunk {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl Drop for UploadProgressChunk {
+impl Drop for ProgressReportingUploadChunk {
     fn drop(&mut self) {
         self.1.note();
     }
@@ -221,7 +221,12 @@ async fn in_steps(mut body: HttpRequestBody) -> Result<HttpRequestBody, HttpErro
     let mut steps = Vec::new();
     while let Some(frame) = body.frame().await {
         let data = frame?.into_data().unwrap_or_default();
-        let step = |part| Bytes::from_owner(UploadProgressChunk(data.slice_ref(part), progress()));
+        let step = |part| {
+            Bytes::from_owner(ProgressReportingUploadChunk(
+                data.slice_ref(part),
+                progress(),
+            ))
+        };
         steps.extend(data.chunks(STEP_BYTES).map(step));
     }
     Ok(PutPayload::from_iter(steps).into())

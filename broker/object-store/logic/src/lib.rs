@@ -20,7 +20,7 @@ use bytes::Bytes;
 
 pub use self::cache::{CacheFileSlotMap, ReadAheadTracker};
 pub use self::client::{BucketClient, RestorePointId};
-pub use self::status::{BucketRequestCounts, BucketStatus, DatabaseStatus};
+pub use self::status::{BucketRequestCounts, BucketStatus, JournalDatabaseStatus};
 
 /// Number of ledger ids that a restore skips, because the broker may have assigned more ids after
 /// it last reached the bucket.
@@ -42,9 +42,9 @@ pub enum ObjectStoreError {
     #[error("a request to the bucket failed: {0}")]
     Failed(String),
     /// A request to the database configured as `journalUrl` has failed, and may or may not take
-    /// effect. `DatabaseFailureStage` says whether any database server responded.
+    /// effect. `JournalDatabaseFailureKind` says whether any database server responded.
     #[error("a request to the database failed: {1}")]
-    Database(DatabaseFailureStage, String),
+    Database(JournalDatabaseFailureKind, String),
     /// The object's bytes do not match its checksums.
     #[error("object {0} of the bucket does not match its checksum")]
     Damaged(String),
@@ -59,7 +59,7 @@ pub enum ObjectStoreError {
 /// How far a failed database request got. If several database servers were tried, the greatest
 /// value applies.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub enum DatabaseFailureStage {
+pub enum JournalDatabaseFailureKind {
     /// No server that hosts the database responded.
     Unreachable,
     /// A database server responded, but could not execute the request.
@@ -82,7 +82,7 @@ impl ObjectStoreError {
         matches!(
             self,
             Self::Database(
-                DatabaseFailureStage::Answered | DatabaseFailureStage::LoginRefused,
+                JournalDatabaseFailureKind::Answered | JournalDatabaseFailureKind::LoginRefused,
                 _
             )
         )

@@ -29,7 +29,7 @@ const REQUESTS_MAX: usize = 24;
 
 /// An object that holds one part of a file.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct ObjectHoldingFilePart {
+pub struct FilePartObject {
     /// The object's name.
     pub name: String,
     /// The object's content size, in bytes.
@@ -46,7 +46,7 @@ enum FrameIntegrityStatus {
 }
 
 impl FrameIntegrityStatus {
-    fn loss(self, part: &ObjectHoldingFilePart) -> Option<ObjectStoreError> {
+    fn loss(self, part: &FilePartObject) -> Option<ObjectStoreError> {
         match self {
             Self::Unread | Self::Intact => None,
             Self::Damaged => Some(ObjectStoreError::Damaged(part.name.clone())),
@@ -56,15 +56,15 @@ impl FrameIntegrityStatus {
 }
 
 #[derive(Clone, Copy)]
-struct ObjectFrame<'a> {
-    part: &'a ObjectHoldingFilePart,
+struct ChecksummedObjectFrame<'a> {
+    part: &'a FilePartObject,
     /// The frame's index within its object.
     number: u64,
     /// The offset of the frame's content in the file.
     offset: u64,
 }
 
-impl ObjectFrame<'_> {
+impl ChecksummedObjectFrame<'_> {
     fn key(&self) -> (String, u64) {
         (self.part.name.clone(), self.number)
     }
@@ -90,14 +90,14 @@ impl ObjectFrame<'_> {
 /// Returns the checksummed 64 KiB frames that cover `range` of the file made up of the objects
 /// `parts`.
 fn frames<'a>(
-    parts: impl IntoIterator<Item = &'a ObjectHoldingFilePart>,
+    parts: impl IntoIterator<Item = &'a FilePartObject>,
     range: Range<u64>,
-) -> Vec<ObjectFrame<'a>> {
+) -> Vec<ChecksummedObjectFrame<'a>> {
     let (mut frames, mut start) = (Vec::new(), 0);
     for part in parts {
         let [from, to] = [range.start, range.end].map(|at| at.saturating_sub(start).min(part.len));
         let numbers = (from / FRAME_BYTES..to.div_ceil(FRAME_BYTES)).filter(|_| from < to);
-        frames.extend(numbers.map(|number| ObjectFrame {
+        frames.extend(numbers.map(|number| ChecksummedObjectFrame {
             part,
             number,
             offset: start + number * FRAME_BYTES,
@@ -135,19 +135,18 @@ impl DamageTolerantObjectReader {
     pub async fn read(
         &self,
         client: &BucketClient<impl Bucket>,
-        parts: &[ObjectHoldingFilePart],
-        following: &[ObjectHoldingFilePart],
+        parts: &[FilePartObject],
+        following: &[FilePartObject],
         range: Range<u64>,
     ) -> Result<(Bytes, Option<ObjectStoreError>), ObjectStoreError> {
         let end = range.end.min(parts.iter().map(|it| it.len).sum());
         let start = range.start.min(end);
-        let id = |parts: &[ObjectHoldingFilePart]| {
-            parts.first().map(|it| FxBuildHasher.hash_one(&it.name))
-        };
+        let id =
+            |parts: &[FilePartObject]| parts.first().map(|it| FxBuildHasher.hash_one(&it.name));
         let ahead =
             (self.ahead.borrow_mut()).note(0, id(parts).unwrap_or(0), id(following), start..end);
         let mut content = vec![0; (end - start) as usize];
-        let mut take = |frame: &ObjectFrame<'_>, bytes: &[u8]| {
+        let mut take = |frame: &ChecksummedObjectFrame<'_>, bytes: &[u8]| {
             let (from, to) = (
                 start.max(frame.offset),
                 end.min(frame.offset + bytes.len() as u64),
@@ -184,17 +183,17 @@ impl DamageTolerantObjectReader {
     pub async fn verify(
         &self,
         client: &BucketClient<impl Bucket>,
-        parts: &[ObjectHoldingFilePart],
+        parts: &[FilePartObject],
     ) -> Result<Vec<ObjectStoreError>, ObjectStoreError> {
         let mut unread = frames(parts, 0..u64::MAX);
         unread.retain(|it| self.state(it) == FrameIntegrityStatus::Unread);
         self.load(client, unread, |_, _| {}).await?;
         let states = self.states.borrow();
-        let loss = |part: &ObjectHoldingFilePart| states.get(&part.name)?.iter().max()?.loss(part);
+        let loss = |part: &FilePartObject| states.get(&part.name)?.iter().max()?.loss(part);
         Ok(parts.iter().filter_map(loss).collect())
     }
 
-    fn state(&self, frame: &ObjectFrame<'_>) -> FrameIntegrityStatus {
+    fn state(&self, frame: &ChecksummedObjectFrame<'_>) -> FrameIntegrityStatus {
         let states = self.states.borrow();
         let known = states
             .get(&frame.part.name)
@@ -202,7 +201,7 @@ impl DamageTolerantObjectReader {
         known.copied().unwrap_or(FrameIntegrityStatus::Unread)
     }
 
-    fn note(&self, frame: &ObjectFrame<'_>, state: FrameIntegrityStatus) {
+    fn note(&self, frame: &ChecksummedObjectFrame<'_>, state: FrameIntegrityStatus) {
         let mut states = self.states.borrow_mut();
         let states = states.entry(frame.part.name.clone()).or_default();
         let count = frame.part.len.div_ceil(FRAME_BYTES) as usize;
@@ -218,8 +217,8 @@ impl DamageTolerantObjectReader {
     async fn load(
         &self,
         client: &BucketClient<impl Bucket>,
-        mut frames: Vec<ObjectFrame<'_>>,
-        mut take: impl FnMut(&ObjectFrame<'_>, &[u8]),
+        mut frames: Vec<ChecksummedObjectFrame<'_>>,
+        mut take: impl FnMut(&ChecksummedObjectFrame<'_>, &[u8]),
     ) -> Result<(), ObjectStoreError> {
         frames.retain(|it| self.state(it) != FrameIntegrityStatus::Absent);
         let runs = frames.chunk_by(|a, b| a.part == b.part && a.number + 1 == b.number);
@@ -244,7 +243,7 @@ impl DamageTolerantObjectReader {
 /// two responses agree.
 async fn fetch(
     client: &BucketClient<impl Bucket>,
-    run: &[ObjectFrame<'_>],
+    run: &[ChecksummedObjectFrame<'_>],
 ) -> Result<Vec<(FrameIntegrityStatus, Bytes)>, ObjectStoreError> {
     let Some((first, last)) = run.first().zip(run.last()) else {
         return Ok(Vec::new());

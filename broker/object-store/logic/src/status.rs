@@ -12,7 +12,7 @@ pub struct BucketRequestCounts {
 /// The status of the database configured as `journalUrl`. Values that could not be queried are
 /// `None`.
 #[derive(Clone, Debug, Default)]
-pub struct DatabaseStatus {
+pub struct JournalDatabaseStatus {
     /// The database's URL, without the password.
     pub url: String,
     /// Size in bytes of the database table that holds the brokers' newest log blocks, including its
@@ -87,7 +87,7 @@ pub struct BucketStatus {
     /// to run.
     pub loss: Option<String>,
     /// The status of the database configured as `journalUrl`, if there is one.
-    pub database: Option<DatabaseStatus>,
+    pub database: Option<JournalDatabaseStatus>,
 }
 
 impl BucketStatus {

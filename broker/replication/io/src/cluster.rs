@@ -1,7 +1,7 @@
 //! The client for a remote cluster, configured from its cluster record: addresses, TLS and
 //! credentials.
 
-use crate::fields::{JsonFields, flag, small_file, text};
+use crate::fields::{JsonObjectFields, flag, small_file, text};
 use crate::login::RemoteAuthMethod;
 use crate::rest::AdminConnectionPool;
 use crate::service::{RemoteServiceUrls, WEB};
@@ -36,7 +36,7 @@ impl RemoteClusterClient {
         Self::parse(name, record, settings).map_err(|why| format!("cluster {name}: {why}"))
     }
 
-    fn parse(name: &str, record: &JsonFields, settings: &Settings) -> Result<Self, String> {
+    fn parse(name: &str, record: &JsonObjectFields, settings: &Settings) -> Result<Self, String> {
         if !settings.replication_enabled {
             return Err("this broker was started with replicationEnabled=false".into());
         }
@@ -86,7 +86,7 @@ pub(crate) struct RemoteTlsConfig {
 
 impl RemoteTlsConfig {
     fn of(
-        record: &JsonFields,
+        record: &JsonObjectFields,
         settings: &Settings,
         login: Option<&RemoteAuthMethod>,
     ) -> Result<Self, &'static str> {

@@ -6,14 +6,14 @@ use serde_json::{Map, Value};
 /// Maximum size in bytes of a token, key or certificate file. Larger files are rejected.
 const FILE_MAX: u64 = 4 << 20;
 
-pub(crate) type JsonFields = Map<String, Value>;
+pub(crate) type JsonObjectFields = Map<String, Value>;
 
 /// Returns a string field, trimmed. An empty string counts as absent, as in Pulsar.
-pub(crate) fn text<'a>(fields: &'a JsonFields, name: &str) -> Option<&'a str> {
+pub(crate) fn text<'a>(fields: &'a JsonObjectFields, name: &str) -> Option<&'a str> {
     Some(fields.get(name)?.as_str()?.trim()).filter(|text| !text.is_empty())
 }
 
-pub(crate) fn flag(fields: &JsonFields, name: &str) -> bool {
+pub(crate) fn flag(fields: &JsonObjectFields, name: &str) -> bool {
     fields.get(name).and_then(Value::as_bool) == Some(true)
         || text(fields, name).is_some_and(|text| text.eq_ignore_ascii_case("true"))
 }

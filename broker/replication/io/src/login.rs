@@ -1,7 +1,7 @@
 //! Credentials for a remote cluster, parsed from the name and parameters of a Pulsar authentication
 //! plugin.
 
-use crate::fields::{JsonFields, file_of, read, small_file, text};
+use crate::fields::{JsonObjectFields, file_of, read, small_file, text};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
@@ -113,7 +113,7 @@ impl RemoteAuthMethod {
 pub(crate) struct OAuth2Grant {
     /// The path, `file:` URL or `data:` URL of the JSON key with the client's id and secret.
     key: String,
-    fields: JsonFields,
+    fields: JsonObjectFields,
     /// The OAuth 2.0 client, which caches tokens, and the key that it was created from.
     client: Mutex<Option<(String, OAuth2)>>,
 }
@@ -149,7 +149,7 @@ impl OAuth2Grant {
     }
 
     fn client_for(&self, key: &str) -> Result<OAuth2, String> {
-        let key: JsonFields =
+        let key: JsonObjectFields =
             serde_json::from_str(key).or(Err("privateKey does not hold a JSON object"))?;
         let issuer = required(&self.fields, "issuerUrl")
             .or_else(|why| text(&key, "issuer_url").ok_or(why))?;
@@ -172,7 +172,7 @@ impl OAuth2Grant {
 }
 
 /// Parses plugin parameters, which are either a JSON object or `NAME:VALUE,NAME:VALUE`.
-fn fields_of(parameters: &str) -> Result<JsonFields, &'static str> {
+fn fields_of(parameters: &str) -> Result<JsonObjectFields, &'static str> {
     if parameters.starts_with('{') {
         return serde_json::from_str(parameters)
             .or(Err("the authentication parameters are not valid JSON"));
@@ -185,7 +185,7 @@ fn fields_of(parameters: &str) -> Result<JsonFields, &'static str> {
         .collect())
 }
 
-fn required<'a>(fields: &'a JsonFields, name: &str) -> Result<&'a str, String> {
+fn required<'a>(fields: &'a JsonObjectFields, name: &str) -> Result<&'a str, String> {
     let value = fields.get(name).and_then(Value::as_str);
     value.ok_or_else(|| format!("the authentication parameters have no {name}"))
 }

@@ -1,6 +1,6 @@
 //! Parses the addresses of a remote cluster's admin API or binary protocol service.
 
-use crate::fields::{JsonFields, text};
+use crate::fields::{JsonObjectFields, text};
 use reqwest::Url;
 
 /// Describes a service: its URL field in a cluster record, and its URL schemes without and with
@@ -33,7 +33,7 @@ impl RemoteServiceUrls {
     /// Reads a service's URLs from a cluster record. Uses the TLS URLs if TLS is required or if the
     /// record has only TLS URLs.
     pub(crate) fn of(
-        record: &JsonFields,
+        record: &JsonObjectFields,
         protocol: &ServiceUrlSchemes,
         requires_tls: bool,
     ) -> Result<Self, String> {
@@ -67,7 +67,7 @@ impl RemoteServiceUrls {
 ///
 /// # Errors
 /// Fails if a field is not a valid list of addresses.
-pub fn check_urls(record: &JsonFields) -> Result<(), String> {
+pub fn check_urls(record: &JsonObjectFields) -> Result<(), String> {
     for protocol in [&WEB, &BINARY] {
         for (suffix, has_tls) in [("", false), ("Tls", true)] {
             if record.contains_key(&format!("{}{suffix}", protocol.field)) {

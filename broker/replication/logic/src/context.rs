@@ -60,7 +60,7 @@ impl ReplicatorIdentity {
 
 /// Identifies a request, producer or consumer on a replication connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReplicationRequestHandle {
+pub(crate) struct ConnectionScopedId {
     pub(crate) link: ReplicationConnId,
     pub(crate) id: u64,
 }
@@ -164,16 +164,16 @@ impl ReplicatorContext {
         pair: &ReplicatorIdentity,
         link: ReplicationConnId,
         command: impl FnOnce(u64) -> BaseCommand,
-    ) -> ReplicationRequestHandle {
+    ) -> ConnectionScopedId {
         let id = self.id(pair);
         self.links.send(link, &command(id));
-        ReplicationRequestHandle { link, id }
+        ConnectionScopedId { link, id }
     }
 
     pub(crate) fn close_producer(
         &mut self,
         pair: &ReplicatorIdentity,
-        producer: ReplicationRequestHandle,
+        producer: ConnectionScopedId,
     ) {
         self.request(pair, producer.link, |request_id| {
             let close = CommandCloseProducer {

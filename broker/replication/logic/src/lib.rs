@@ -23,7 +23,7 @@ mod wire;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use vela_engine::admin::replication::ReplicatorReport;
+use vela_engine::admin::replication::ReplicatorStatusReport;
 use vela_engine::name::TopicName;
 use vela_limiter::Account;
 
@@ -125,7 +125,7 @@ pub enum ReplicationIoAction {
         topic: TopicName,
     },
     /// Report a replicator's state to the engine.
-    Report(ReplicatorReport),
+    Report(ReplicatorStatusReport),
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use vela_codec::replication::{STAMPS_ACCEPTED, STAMPS_OFFERED};
 use vela_engine::admin::replication::{
-    GREETING_WANTED, RemoteTopicState, ReplicationFailureStage, SHARES_LINK,
+    GREETING_WANTED, ReplicationFailureStage, ReplicationTargetTopicState, SHARES_LINK,
 };
 use vela_proto::command_lookup_topic_response::LookupType;
 use vela_proto::{
@@ -12,10 +12,10 @@ use vela_proto::{
 };
 
 use crate::context::{
-    REQUEST_MS, ReplicationRequestHandle, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity,
+    ConnectionScopedId, REQUEST_MS, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity,
 };
 use crate::link::RemoteBrokerAddress;
-use crate::schemas::{SchemaFingerprint, SchemaVersionMap, fingerprint};
+use crate::schemas::{SchemaFingerprint, SourceToTargetSchemaVersions, fingerprint};
 use crate::sender::ReplicatorProducer;
 use crate::target::LookupServiceUrl;
 use crate::trust::{DeduplicationMethod, ReplicatorDedupState};
@@ -51,9 +51,9 @@ pub(crate) fn matching_url<'a>(
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ProducerOpenStep {
     Check(RemoteTopicCheckId),
-    Lookup(ReplicationRequestHandle),
-    Schema(ReplicationRequestHandle),
-    Producer(ReplicationRequestHandle),
+    Lookup(ConnectionScopedId),
+    Schema(ConnectionScopedId),
+    Producer(ConnectionScopedId),
 }
 
 pub(crate) struct ProducerOpenAttempt {
@@ -89,7 +89,7 @@ impl ProducerOpenAttempt {
     }
 
     /// Returns the pending request on a connection, if any.
-    pub(crate) fn request(&self) -> Option<ReplicationRequestHandle> {
+    pub(crate) fn request(&self) -> Option<ConnectionScopedId> {
         match self.step {
             ProducerOpenStep::Check(_) => None,
             ProducerOpenStep::Lookup(request)
@@ -147,7 +147,7 @@ impl ProducerOpenAttempt {
         pair: &ReplicatorIdentity,
         trust: &ReplicatorDedupState,
         mut answer: BaseCommand,
-    ) -> Result<Option<(ReplicatorProducer, RemoteTopicState)>, ReplicatorFailure> {
+    ) -> Result<Option<(ReplicatorProducer, ReplicationTargetTopicState)>, ReplicatorFailure> {
         let link = self.request().and_then(|it| cx.links.get(it.link));
         let peer = link.and_then(|link| link.peer());
         match (self.step, peer, &answer.lookup_topic_response) {
@@ -172,9 +172,11 @@ impl ProducerOpenAttempt {
                     _ if peer.by_position => DeduplicationMethod::Positions,
                     _ => DeduplicationMethod::SequenceIds,
                 };
-                let greeting = RemoteTopicState::of(&success.producer_name);
-                let schemas =
-                    SchemaVersionMap::new(dialect == DeduplicationMethod::Stamps, self.latest);
+                let greeting = ReplicationTargetTopicState::of(&success.producer_name);
+                let schemas = SourceToTargetSchemaVersions::new(
+                    dialect == DeduplicationMethod::Stamps,
+                    self.latest,
+                );
                 return Ok(Some((
                     ReplicatorProducer::new(
                         producer,

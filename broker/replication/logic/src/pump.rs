@@ -17,7 +17,7 @@ use vela_limiter::{Account, Charge, Kind, Owner};
 use vela_proto::base_command::Type;
 
 use crate::context::{
-    ReplicationRequestHandle, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity, SLOT_BITS,
+    ConnectionScopedId, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity, SLOT_BITS,
     slot_of,
 };
 use crate::replicator::Replicator;
@@ -45,7 +45,7 @@ const UNUSED_MS: u64 = 60_000;
 
 /// A replicator, with its registrations in the queue of replicators to run, the timers, and its
 /// target cluster's queue for opening producers.
-struct RegisteredReplicator {
+struct ReplicatorWithSchedulingState {
     replicator: Replicator,
     is_woken: bool,
     timer: Option<u64>,
@@ -57,7 +57,7 @@ struct RegisteredReplicator {
 /// advanced.
 #[derive(Default)]
 struct ActiveReplicators {
-    slots: Slab<Box<RegisteredReplicator>>,
+    slots: Slab<Box<ReplicatorWithSchedulingState>>,
     woken: VecDeque<usize>,
 }
 
@@ -190,7 +190,7 @@ impl ReplicationStateMachine {
                 self.pairs.insert(key);
                 self.replicators
                     .slots
-                    .insert(Box::new(RegisteredReplicator {
+                    .insert(Box::new(ReplicatorWithSchedulingState {
                         replicator,
                         is_woken: false,
                         timer: None,
@@ -425,7 +425,7 @@ impl ReplicationStateMachine {
                     if let Some(replicator) = self.replicators.wake(slot_of(id)) {
                         replicator.message(
                             &mut self.cx,
-                            ReplicationRequestHandle { link, id },
+                            ConnectionScopedId { link, id },
                             &view,
                             frame.rest(),
                         );
@@ -435,11 +435,7 @@ impl ReplicationStateMachine {
                     let view = ReceiptView::parse(frame.command())?;
                     let id = view.producer_id;
                     if let Some(replicator) = self.replicators.wake(slot_of(id)) {
-                        replicator.receipt(
-                            &mut self.cx,
-                            ReplicationRequestHandle { link, id },
-                            &view,
-                        );
+                        replicator.receipt(&mut self.cx, ConnectionScopedId { link, id }, &view);
                     }
                 }
                 Type::Ping => state.pong(),
@@ -491,7 +487,7 @@ impl ReplicationStateMachine {
                 closing.remove(&id);
             }
             if let Some(replicator) = self.replicators.wake(slot_of(id)) {
-                replicator.command(&mut self.cx, ReplicationRequestHandle { link, id }, command);
+                replicator.command(&mut self.cx, ConnectionScopedId { link, id }, command);
             }
         }
         Ok(())

@@ -16,7 +16,7 @@ use vela_proto::command_subscribe::SubType;
 use vela_proto::{CommandAck, CommandCloseConsumer, CommandFlow, CommandSubscribe, MessageIdData};
 
 use crate::context::{
-    REQUEST_MS, ReplicationRequestHandle, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity,
+    ConnectionScopedId, REQUEST_MS, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity,
 };
 use crate::trust::SourceEntryId;
 use crate::wire::command;
@@ -47,7 +47,7 @@ fn lost_with(pair: &ReplicatorIdentity, data: &[u8]) -> u64 {
 }
 
 pub(crate) struct ReplicatorCursorReader {
-    consumer: ReplicationRequestHandle,
+    consumer: ConnectionScopedId,
     /// The deadline for the response to SUBSCRIBE, or `None` once the response has arrived.
     open_by: Option<u64>,
     /// The target number of flow permits (in bytes) at the local broker, or 0 before the first
@@ -91,7 +91,7 @@ impl ReplicatorCursorReader {
         })
     }
 
-    pub(crate) fn consumer(&self) -> ReplicationRequestHandle {
+    pub(crate) fn consumer(&self) -> ConnectionScopedId {
         self.consumer
     }
 

@@ -5,14 +5,14 @@ use std::mem;
 
 use vela_codec::hot::{MessageView, ReceiptView};
 use vela_engine::admin::replication::{
-    RemoteTopicState, ReplicationFailureStage, ReplicatorReport, ReplicatorState,
+    ReplicationFailureStage, ReplicationTargetTopicState, ReplicatorState, ReplicatorStatusReport,
 };
 use vela_log::Position;
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandTopicMigrated, ServerError};
 
 use crate::context::{
-    REQUEST_MS, ReplicationRequestHandle, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity,
+    ConnectionScopedId, REQUEST_MS, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity,
     pause_ms,
 };
 use crate::opening::{ProducerOpenAttempt, matching_url};
@@ -57,11 +57,11 @@ pub(crate) struct Replicator {
     migrated_to: Option<String>,
     failures: u32,
     state: Option<ReplicatorState>,
-    /// The number of dropped messages that are not reported yet. See [`ReplicatorReport::dropped`].
+    /// The number of dropped messages that are not reported yet. See [`ReplicatorStatusReport::dropped`].
     dropped: u64,
     /// The topic state that the target cluster sent in its response to PRODUCER, until it is
-    /// reported to the engine. See [`ReplicatorReport::greeting`].
-    greeting: Option<RemoteTopicState>,
+    /// reported to the engine. See [`ReplicatorStatusReport::greeting`].
+    greeting: Option<ReplicationTargetTopicState>,
 }
 
 impl Replicator {
@@ -97,13 +97,13 @@ impl Replicator {
         }
     }
 
-    fn consumer(&self) -> Option<ReplicationRequestHandle> {
+    fn consumer(&self) -> Option<ConnectionScopedId> {
         self.reader.as_ref().map(ReplicatorCursorReader::consumer)
     }
 
     /// Returns the handle of the replicator's producer, or of its pending request while the
     /// producer is being opened.
-    fn remote(&self) -> Option<ReplicationRequestHandle> {
+    fn remote(&self) -> Option<ConnectionScopedId> {
         match &self.stage {
             ReplicatorStage::Opening(_, opening) => opening.request(),
             ReplicatorStage::Sending(sender) => Some(sender.producer()),
@@ -273,7 +273,7 @@ impl Replicator {
     pub(crate) fn message(
         &mut self,
         cx: &mut ReplicatorContext,
-        to: ReplicationRequestHandle,
+        to: ConnectionScopedId,
         view: &MessageView,
         data: &[u8],
     ) {
@@ -306,7 +306,7 @@ impl Replicator {
     pub(crate) fn receipt(
         &mut self,
         cx: &mut ReplicatorContext,
-        to: ReplicationRequestHandle,
+        to: ConnectionScopedId,
         receipt: &ReceiptView,
     ) {
         let sender = match &mut self.stage {
@@ -334,7 +334,7 @@ impl Replicator {
     pub(crate) fn command(
         &mut self,
         cx: &mut ReplicatorContext,
-        to: ReplicationRequestHandle,
+        to: ConnectionScopedId,
         command: BaseCommand,
     ) {
         let mut outcome = Ok(());
@@ -580,7 +580,7 @@ impl Replicator {
     fn report_again(&mut self, cx: &mut ReplicatorContext) {
         if let Some(state) = self.state.clone() {
             cx.actions
-                .push(ReplicationIoAction::Report(ReplicatorReport {
+                .push(ReplicationIoAction::Report(ReplicatorStatusReport {
                     topic: self.pair.topic.clone(),
                     cluster: self.pair.cluster.clone(),
                     state,

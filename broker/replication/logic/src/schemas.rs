@@ -15,7 +15,7 @@ use vela_proto::{
 
 use crate::ReplicationConnId;
 use crate::context::{
-    REQUEST_MS, ReplicationRequestHandle, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity,
+    ConnectionScopedId, REQUEST_MS, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity,
 };
 use crate::wire::command;
 
@@ -45,13 +45,13 @@ struct PendingSchemaLookup {
     entry: Position,
     /// The pending request: first GET_SCHEMA to the local broker, and then GET_OR_CREATE_SCHEMA to
     /// the target.
-    request: ReplicationRequestHandle,
+    request: ConnectionScopedId,
     deadline: u64,
     /// Whether a new entry has arrived from the source topic since the schema was requested.
     is_overtaken: bool,
 }
 
-pub(crate) struct SchemaVersionMap {
+pub(crate) struct SourceToTargetSchemaVersions {
     /// All schema versions below this have been offered to the target cluster. `None` if the target
     /// gets only the versions that entries use.
     offered: Option<u64>,
@@ -66,7 +66,7 @@ pub(crate) struct SchemaVersionMap {
     newest: Option<Position>,
 }
 
-impl SchemaVersionMap {
+impl SourceToTargetSchemaVersions {
     pub(crate) fn new(sends_earlier: bool, latest: Option<SchemaFingerprint>) -> Self {
         Self {
             offered: sends_earlier.then_some(0),
@@ -103,7 +103,7 @@ impl SchemaVersionMap {
             .or_else(|| self.erased.contains(&version).then_some(&None))
     }
 
-    pub(crate) fn request(&self) -> Option<ReplicationRequestHandle> {
+    pub(crate) fn request(&self) -> Option<ConnectionScopedId> {
         self.question.as_ref().map(|question| question.request)
     }
 

@@ -10,11 +10,11 @@ use vela_log::Position;
 use vela_proto::{BaseCommand, CommandSendError, ServerError};
 
 use crate::context::{
-    ReplicationRequestHandle, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity,
+    ConnectionScopedId, ReplicatorContext, ReplicatorFailure, ReplicatorIdentity,
 };
 use crate::flight::{InFlightEntries, InFlightEntry, ReplicatedEntryKind, is_duplicate};
 use crate::link::BrokerCapabilities;
-use crate::schemas::SchemaVersionMap;
+use crate::schemas::SourceToTargetSchemaVersions;
 use crate::trust::{DeduplicationMethod, ReplicatorDedupState, SourceEntryId};
 
 /// How long the oldest in-flight entry may wait for a receipt before the replicator restarts, in
@@ -46,11 +46,11 @@ pub(crate) struct ProducerCloseResult {
 }
 
 pub(crate) struct ReplicatorProducer {
-    producer: ReplicationRequestHandle,
+    producer: ConnectionScopedId,
     peer: BrokerCapabilities,
     dialect: DeduplicationMethod,
     flight: InFlightEntries,
-    schemas: SchemaVersionMap,
+    schemas: SourceToTargetSchemaVersions,
     /// Whether the target cluster requires each entry's metadata to include a tag (stamp) of its
     /// source ledger. The tag distinguishes source ledgers that had the same id at different times.
     stores_stamps: bool,
@@ -63,10 +63,10 @@ pub(crate) struct ReplicatorProducer {
 
 impl ReplicatorProducer {
     pub(crate) fn new(
-        producer: ReplicationRequestHandle,
+        producer: ConnectionScopedId,
         peer: BrokerCapabilities,
         dialect: DeduplicationMethod,
-        schemas: SchemaVersionMap,
+        schemas: SourceToTargetSchemaVersions,
         stores_stamps: bool,
         now: u64,
     ) -> Self {
@@ -83,7 +83,7 @@ impl ReplicatorProducer {
         }
     }
 
-    pub(crate) fn producer(&self) -> ReplicationRequestHandle {
+    pub(crate) fn producer(&self) -> ConnectionScopedId {
         self.producer
     }
 
@@ -334,7 +334,7 @@ impl ReplicatorProducer {
         &mut self,
         cx: &mut ReplicatorContext,
         pair: &ReplicatorIdentity,
-        request: ReplicationRequestHandle,
+        request: ConnectionScopedId,
         answer: BaseCommand,
     ) {
         if self.schemas.request() == Some(request)

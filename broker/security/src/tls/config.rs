@@ -1,7 +1,7 @@
 //! Builds the rustls server configurations from the settings and PEM files.
 
 use super::validity::CertificateValidityPeriod;
-use super::verifier::TrustFileClientVerifier;
+use super::verifier::TrustStoreClientCertVerifier;
 use super::{pem, signatures};
 use std::fmt::Display;
 use std::sync::Arc;
@@ -117,7 +117,7 @@ impl TlsPemFiles {
             builder = builder.allow_unauthenticated();
         }
         let webpki = builder.build().map_err(|fault| file.fault(fault))?;
-        Ok(Arc::new(TrustFileClientVerifier { trusted, webpki }))
+        Ok(Arc::new(TrustStoreClientCertVerifier { trusted, webpki }))
     }
 }
 
@@ -131,7 +131,7 @@ pub(super) struct TlsServerConfigs {
 
 /// The name and value of a setting that lists TLS versions or cipher suites, or `None` if the
 /// setting is empty.
-type TlsNameListSetting<'a> = Option<(&'static str, &'a str)>;
+type TlsVersionsOrCiphersSetting<'a> = Option<(&'static str, &'a str)>;
 
 impl TlsServerConfigs {
     pub(super) fn build(settings: &Settings, files: &TlsPemFiles) -> Result<Self, String> {
@@ -143,7 +143,8 @@ impl TlsServerConfigs {
             .collect();
         let identity = Arc::new(SingleCertAndKey::from(identity));
         let verifier = files.verifier(settings.tls_require_trusted_client_cert_on_connect)?;
-        let build = |protocols: TlsNameListSetting<'_>, ciphers: TlsNameListSetting<'_>| {
+        let build = |protocols: TlsVersionsOrCiphersSetting<'_>,
+                     ciphers: TlsVersionsOrCiphersSetting<'_>| {
             let versions = [
                 ("TLSv1.3".to_owned(), &TLS13),
                 ("TLSv1.2".to_owned(), &TLS12),
@@ -192,7 +193,7 @@ fn cipher_suites() -> Vec<(String, SupportedCipherSuite)> {
 /// Returns the supported items that `list` allows. Lists written for Java may name unsupported
 /// items, which is harmless as long as one supported item remains.
 fn select<T: Copy>(
-    list: TlsNameListSetting<'_>,
+    list: TlsVersionsOrCiphersSetting<'_>,
     supported: &[(String, T)],
 ) -> Result<Vec<T>, String> {
     let allows = |name: &str| {

@@ -47,10 +47,10 @@ pub struct TlsConnectionStats {
 /// by an engine thread.
 pub struct ServerTlsContext {
     settings: Settings,
-    state: Mutex<TlsState>,
+    state: Mutex<ServerTlsContextState>,
 }
 
-struct TlsState {
+struct ServerTlsContextState {
     files: Arc<TlsPemFiles>,
     configs: TlsServerConfigs,
     counts: TlsConnectionStats,
@@ -64,7 +64,7 @@ impl ServerTlsContext {
     /// Returns a message for the operator that names the faulty setting.
     pub fn load(settings: &Settings) -> Result<Self, String> {
         let files = TlsPemFiles::read(settings)?;
-        let state = TlsState {
+        let state = ServerTlsContextState {
             configs: TlsServerConfigs::build(settings, &files)?,
             files: Arc::new(files),
             counts: TlsConnectionStats::default(),
@@ -100,7 +100,7 @@ impl ServerTlsContext {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, TlsState> {
+    fn state(&self) -> MutexGuard<'_, ServerTlsContextState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -26,11 +26,11 @@ impl<S> TlsStream<S> {
         cx: &mut Context<'_>,
         call: impl FnOnce(
             &mut TlsSession,
-            PollingSocketAdapter<'_, '_, S>,
+            AsyncToSyncSocketAdapter<'_, '_, S>,
             &mut TlsScratchBuffer,
         ) -> io::Result<T>,
     ) -> Poll<io::Result<T>> {
-        let socket = PollingSocketAdapter(&mut self.socket, cx);
+        let socket = AsyncToSyncSocketAdapter(&mut self.socket, cx);
         match SCRATCH.with_borrow_mut(|scratch| call(&mut self.session, socket, scratch)) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => Poll::Pending,
             outcome => Poll::Ready(outcome),
@@ -105,7 +105,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
 
 /// Adapts an async socket to `Read` and `Write`, returning `WouldBlock` after it has registered the
 /// task's waker.
-struct PollingSocketAdapter<'a, 'b, S>(&'a mut S, &'a mut Context<'b>);
+struct AsyncToSyncSocketAdapter<'a, 'b, S>(&'a mut S, &'a mut Context<'b>);
 
 fn at_once<T>(poll: Poll<io::Result<T>>) -> io::Result<T> {
     match poll {
@@ -114,7 +114,7 @@ fn at_once<T>(poll: Poll<io::Result<T>>) -> io::Result<T> {
     }
 }
 
-impl<S: AsyncRead + Unpin> Read for PollingSocketAdapter<'_, '_, S> {
+impl<S: AsyncRead + Unpin> Read for AsyncToSyncSocketAdapter<'_, '_, S> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let mut buffer = ReadBuf::new(into);
         at_once(Pin::new(&mut *self.0).poll_read(self.1, &mut buffer))?;
@@ -122,7 +122,7 @@ impl<S: AsyncRead + Unpin> Read for PollingSocketAdapter<'_, '_, S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> Write for PollingSocketAdapter<'_, '_, S> {
+impl<S: AsyncWrite + Unpin> Write for AsyncToSyncSocketAdapter<'_, '_, S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         at_once(Pin::new(&mut *self.0).poll_write(self.1, bytes))
     }

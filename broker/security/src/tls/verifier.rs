@@ -14,12 +14,12 @@ use tokio_rustls::rustls::{DigitallySignedStruct, DistinguishedName, Error, Sign
 /// default. Accepting it grants nothing new, because the owner of a key in the trust file can issue
 /// a certificate for any role.
 #[derive(Debug)]
-pub(super) struct TrustFileClientVerifier {
+pub(super) struct TrustStoreClientCertVerifier {
     pub(super) trusted: Vec<CertificateDer<'static>>,
     pub(super) webpki: Arc<dyn ClientCertVerifier>,
 }
 
-impl ClientCertVerifier for TrustFileClientVerifier {
+impl ClientCertVerifier for TrustStoreClientCertVerifier {
     fn verify_client_cert(
         &self,
         certificate: &CertificateDer<'_>,

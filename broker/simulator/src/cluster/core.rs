@@ -10,19 +10,21 @@ use std::task::Poll;
 use bytes::Bytes;
 use send_wrapper::SendWrapper;
 use vela_backup::Clock;
-use vela_cluster::{BlockSubmitQueue, BrokerId, PendingMetadataChangeGuard, RecoveredTopicShard};
-use vela_driver::{MeteredShardLog, ShardIdBitSet, ShardLogMap, ShardTransferState, StorageDriver};
+use vela_cluster::{BrokerId, PendingMetadataChangeGuard, RecoveredTopicShard, WalBlockBatcher};
+use vela_driver::{
+    CrossCoreShardTransfer, MeteredShardLog, ShardIdBitSet, ShardLogMap, StorageDriver,
+};
 use vela_engine::cluster::ClusterTopologySnapshot;
 use vela_engine::{
-    ConnId, CoreEngine as _, CoreId, Engine, EngineConfig, EngineMessage, NetworkIoRequests, Now,
-    PerCoreMetadataCache, ShardParts,
+    ConnId, CoreId, Engine, EngineConfig, EngineMessage, NetworkIoRequests, Now,
+    PerCoreBrokerEngine as _, PerCoreMetadataCache, ShardParts,
 };
 use vela_log::ShardLog;
 use vela_log::wal::Wal;
 
 use super::process::SimulatedProcess;
 use super::sockets::BrokerSocketEnd;
-use super::storage::{InvariantCheckedWal, NodeMetadataChannel};
+use super::storage::{CoreToNodeMetadataChannel, InvariantCheckedWal};
 
 /// A command from another thread to a simulated core.
 pub(super) enum SimCpuCoreCommand {
@@ -39,8 +41,8 @@ pub(super) struct SimClusterCpuCore {
     number: CoreId,
     process: Rc<SimulatedProcess>,
     engine: Engine,
-    driver: StorageDriver<InvariantCheckedWal, NodeMetadataChannel>,
-    outbox: BlockSubmitQueue,
+    driver: StorageDriver<InvariantCheckedWal, CoreToNodeMetadataChannel>,
+    outbox: WalBlockBatcher,
     ready: Arc<ShardIdBitSet>,
     connections: Vec<(ConnId, BrokerSocketEnd)>,
     /// The times for which a wake-up of this core is scheduled.
@@ -60,7 +62,7 @@ impl SimClusterCpuCore {
         };
         let ready = Arc::new(ShardIdBitSet::new(config.node.shards));
         let waker = process.cores[usize::from(number)].thread.waker();
-        let channel = NodeMetadataChannel::new(Rc::clone(&process), waker);
+        let channel = CoreToNodeMetadataChannel::new(Rc::clone(&process), waker);
         Self {
             engine: Engine::new(engine, Vec::new(), PerCoreMetadataCache::default()),
             driver: StorageDriver::new(
@@ -69,7 +71,7 @@ impl SimClusterCpuCore {
             ),
             number,
             ready,
-            outbox: BlockSubmitQueue::default(),
+            outbox: WalBlockBatcher::default(),
             connections: Vec::new(),
             alarms: BTreeSet::new(),
             process,
@@ -247,6 +249,6 @@ impl SimClusterCpuCore {
             Some(MeteredShardLog::new(wal)),
         );
         self.driver
-            .attach(ShardTransferState { parts, log }, &mut self.engine, now);
+            .attach(CrossCoreShardTransfer { parts, log }, &mut self.engine, now);
     }
 }

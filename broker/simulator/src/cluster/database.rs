@@ -9,19 +9,22 @@ use prost::Message;
 use vela_backup::{ObjectStoreError, object};
 use vela_cluster::format::{JournalObject, parse_journal_name};
 
-use super::{InjectedClusterFault, SimulatedServerConnection, SimulatedServers};
+use super::{InjectedClusterFault, SimulatedBucketAndEtcd, SimulatedServerConnection};
 use crate::bucket::SimulatedObjectStore;
 
 /// The URL prefix of a simulated database. Any other URL names a bucket.
 pub const DATABASE: &str = "database";
 
 /// Sends a simulated broker's requests to a separate journal store instead of the main bucket.
-pub(super) struct JournalStoreConnection<'a>(pub(super) &'a SimulatedServerConnection);
+pub(super) struct SimJournalStoreConnection<'a>(pub(super) &'a SimulatedServerConnection);
 
-impl JournalStoreConnection<'_> {
+impl SimJournalStoreConnection<'_> {
     async fn ask<T: 'static>(
         &self,
-        effect: impl FnOnce(&SimulatedServers, &SimulatedObjectStore) -> Result<T, ObjectStoreError>
+        effect: impl FnOnce(
+            &SimulatedBucketAndEtcd,
+            &SimulatedObjectStore,
+        ) -> Result<T, ObjectStoreError>
         + 'static,
     ) -> Result<T, ObjectStoreError> {
         let link = self.0;
@@ -41,7 +44,7 @@ impl JournalStoreConnection<'_> {
         only_new: bool,
         earlier: Vec<String>,
     ) -> Result<(), ObjectStoreError> {
-        let put = move |servers: &SimulatedServers, store: &SimulatedObjectStore| {
+        let put = move |servers: &SimulatedBucketAndEtcd, store: &SimulatedObjectStore| {
             if only_new && store.objects.borrow().contains_key(&name) {
                 return Err(ObjectStoreError::Exists(name));
             }
@@ -71,7 +74,7 @@ impl JournalStoreConnection<'_> {
         names: RangeInclusive<String>,
         bytes_max: u64,
     ) -> Result<Vec<(String, Bytes)>, ObjectStoreError> {
-        let select = move |servers: &SimulatedServers, store: &SimulatedObjectStore| {
+        let select = move |servers: &SimulatedBucketAndEtcd, store: &SimulatedObjectStore| {
             servers.count("ranges of rows");
             let (mut rows, mut bytes) = (Vec::new(), 0);
             for (name, data) in store.objects.borrow().range(names) {
@@ -87,7 +90,7 @@ impl JournalStoreConnection<'_> {
     }
 
     pub(super) async fn names(&self, prefix: String) -> Result<Vec<String>, ObjectStoreError> {
-        let list = move |_: &SimulatedServers, store: &SimulatedObjectStore| {
+        let list = move |_: &SimulatedBucketAndEtcd, store: &SimulatedObjectStore| {
             let objects = store.objects.borrow();
             Ok(objects
                 .keys()
@@ -99,7 +102,7 @@ impl JournalStoreConnection<'_> {
     }
 
     pub(super) async fn delete(&self, names: Vec<String>) -> Result<(), ObjectStoreError> {
-        let delete = move |servers: &SimulatedServers, store: &SimulatedObjectStore| {
+        let delete = move |servers: &SimulatedBucketAndEtcd, store: &SimulatedObjectStore| {
             (names.iter()).for_each(|it| drop(store.objects.borrow_mut().remove(it)));
             servers.note_deleted_rows(&names);
             Ok(())
@@ -110,7 +113,7 @@ impl JournalStoreConnection<'_> {
 
 /// Injects the test's deliberate bug into a bucket write that switches the journal between the
 /// bucket and the database. Returns `true` if the write must be reported as successful immediately.
-pub(super) fn plant(servers: &Rc<SimulatedServers>, name: &str, data: &mut Bytes) -> bool {
+pub(super) fn plant(servers: &Rc<SimulatedBucketAndEtcd>, name: &str, data: &mut Bytes) -> bool {
     if servers.planted == InjectedClusterFault::None || parse_journal_name(name).is_none() {
         return false;
     }

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use prost::Message;
 use vela_cluster::CoordinationStore;
 use vela_cluster::store::{
-    KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, SERIAL_TRANSACTION_OPS_MAX,
-    StoreError, TRANSACTION_OPS_MAX,
+    CoordinationStoreError, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp,
+    SERIAL_TRANSACTION_OPS_MAX, TRANSACTION_OPS_MAX,
 };
 
 use super::postgres::SimulatedPostgresState;
-use super::{InjectedClusterFault, SimulatedServerConnection, SimulatedServers};
+use super::{InjectedClusterFault, SimulatedBucketAndEtcd, SimulatedServerConnection};
 
 /// A key's value and its etcd metadata.
 #[derive(Clone, Debug)]
@@ -146,7 +146,7 @@ impl EtcdState {
     }
 }
 
-impl SimulatedServers {
+impl SimulatedBucketAndEtcd {
     /// Makes changes as one revision, and returns the revision of the store.
     fn change(&self, ops: Vec<MetadataTxnOp>) -> u64 {
         ops.iter().for_each(|op| self.check_change(op));
@@ -159,10 +159,12 @@ impl SimulatedServers {
         &self,
         checks: &[MetadataTxnCheck],
         ops: Vec<MetadataTxnOp>,
-    ) -> Result<Option<u64>, StoreError> {
+    ) -> Result<Option<u64>, CoordinationStoreError> {
         let etcd = self.etcd.borrow();
         if etcd.is_full && ops.iter().any(|op| matches!(op, MetadataTxnOp::Put(..))) {
-            return Err(StoreError::Refused("database space exceeded".into()));
+            return Err(CoordinationStoreError::Refused(
+                "database space exceeded".into(),
+            ));
         }
         let is_ignored = |check: &MetadataTxnCheck| {
             let is_of_shard =
@@ -174,7 +176,9 @@ impl SimulatedServers {
         }
         let has_ended = |op: &MetadataTxnOp| matches!(op, MetadataTxnOp::Put(.., Some(id)) if !etcd.leases.contains_key(id));
         if ops.iter().any(has_ended) {
-            return Err(StoreError::Refused("requested lease not found".into()));
+            return Err(CoordinationStoreError::Refused(
+                "requested lease not found".into(),
+            ));
         }
         drop(etcd);
         Ok(Some(self.change(ops)))
@@ -247,8 +251,8 @@ fn merged(mut entries: Vec<KeyValueEntry>) -> Vec<KeyValueEntry> {
     entries
 }
 
-pub(super) fn no_answer() -> StoreError {
-    StoreError::Unavailable("no answer".into())
+pub(super) fn no_answer() -> CoordinationStoreError {
+    CoordinationStoreError::Unavailable("no answer".into())
 }
 
 impl SimulatedServerConnection {
@@ -258,8 +262,8 @@ impl SimulatedServerConnection {
 
     async fn ask_etcd<T: 'static>(
         &self,
-        effect: impl FnOnce(&Rc<SimulatedServers>) -> T + 'static,
-    ) -> Result<T, StoreError> {
+        effect: impl FnOnce(&Rc<SimulatedBucketAndEtcd>) -> T + 'static,
+    ) -> Result<T, CoordinationStoreError> {
         self.servers.sleep(self.cuts.etcd_delay_ms.get()).await;
         let answer = self.request(|| self.etcd_cut_until(), effect).await;
         self.servers.sleep(self.cuts.etcd_delay_ms.get()).await;
@@ -271,18 +275,18 @@ impl SimulatedServerConnection {
     async fn ask_bound<T: 'static>(
         &self,
         is_write: bool,
-        effect: impl FnOnce(&Rc<SimulatedServers>) -> T + 'static,
-    ) -> Result<T, StoreError> {
+        effect: impl FnOnce(&Rc<SimulatedBucketAndEtcd>) -> T + 'static,
+    ) -> Result<T, CoordinationStoreError> {
         let bound = self.server.get();
         if is_write {
             self.servers.await_commit().await?;
         }
-        let effect = move |it: &Rc<SimulatedServers>| {
+        let effect = move |it: &Rc<SimulatedBucketAndEtcd>| {
             (bound.is_none() || bound == it.server_id()).then(|| effect(it))
         };
         self.ask_etcd(effect)
             .await?
-            .ok_or(StoreError::ServerChanged)
+            .ok_or(CoordinationStoreError::ServerChanged)
     }
 }
 
@@ -294,14 +298,17 @@ impl CoordinationStore for SimulatedServerConnection {
         }
     }
 
-    async fn bind(&self) -> Result<Option<u64>, StoreError> {
+    async fn bind(&self) -> Result<Option<u64>, CoordinationStoreError> {
         if self.servers.server_id().is_some() {
             self.server.set(self.ask_etcd(|it| it.server_id()).await?);
         }
         Ok(self.server.get())
     }
 
-    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
+    async fn read(
+        &self,
+        prefix: &str,
+    ) -> Result<(Vec<KeyValueEntry>, u64), CoordinationStoreError> {
         let prefix = prefix.to_owned();
         self.ask_bound(false, move |it| it.etcd.borrow().read(&prefix))
             .await
@@ -311,14 +318,18 @@ impl CoordinationStore for SimulatedServerConnection {
         &self,
         checks: &[MetadataTxnCheck],
         ops: &[MetadataTxnOp],
-    ) -> Result<Option<u64>, StoreError> {
+    ) -> Result<Option<u64>, CoordinationStoreError> {
         check_transaction(checks, ops, self.transaction_ops_max());
         let (checks, ops) = (checks.to_vec(), ops.to_vec());
         self.ask_bound(true, move |it| it.commit(&checks, ops))
             .await?
     }
 
-    async fn watch(&self, mut from: u64, apply: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
+    async fn watch(
+        &self,
+        mut from: u64,
+        apply: &mut dyn FnMut(Vec<KeyValueEntry>),
+    ) -> CoordinationStoreError {
         let servers = &self.servers;
         let replacements = || servers.etcd.borrow().replacements;
         let before = replacements();
@@ -327,7 +338,7 @@ impl CoordinationStore for SimulatedServerConnection {
             .ask_bound(false, move |it| it.etcd.borrow().compacted)
             .await
         {
-            Ok(compacted) if from <= compacted => return StoreError::Compacted,
+            Ok(compacted) if from <= compacted => return CoordinationStoreError::Compacted,
             Ok(_) => {}
             Err(error) => return error,
         }
@@ -346,7 +357,7 @@ impl CoordinationStore for SimulatedServerConnection {
                 // The compaction's own revision has no change under this prefix, so only earlier
                 // revisions are lost.
                 if from < etcd.compacted {
-                    return StoreError::Compacted;
+                    return CoordinationStoreError::Compacted;
                 }
                 let changes = etcd.history.range(from..).map(|(_, it)| it.clone());
                 (Vec::from_iter(changes), etcd.revision)
@@ -368,8 +379,8 @@ impl CoordinationStore for SimulatedServerConnection {
         }
     }
 
-    async fn grant(&self, seconds: u64) -> Result<LeaseId, StoreError> {
-        let grant = move |servers: &Rc<SimulatedServers>| {
+    async fn grant(&self, seconds: u64) -> Result<LeaseId, CoordinationStoreError> {
+        let grant = move |servers: &Rc<SimulatedBucketAndEtcd>| {
             let mut etcd = servers.etcd.borrow_mut();
             etcd.granted += 1;
             let lease = etcd.granted;
@@ -381,11 +392,11 @@ impl CoordinationStore for SimulatedServerConnection {
         self.ask_etcd(grant).await
     }
 
-    async fn renew(&self, lease: LeaseId) -> Result<bool, StoreError> {
+    async fn renew(&self, lease: LeaseId) -> Result<bool, CoordinationStoreError> {
         self.ask_etcd(move |it| it.prolong(lease, it.now())).await
     }
 
-    async fn revoke(&self, lease: LeaseId) -> Result<(), StoreError> {
+    async fn revoke(&self, lease: LeaseId) -> Result<(), CoordinationStoreError> {
         self.ask_etcd(move |it| it.end_lease(lease)).await
     }
 }

@@ -15,8 +15,8 @@ use vela_cluster::{MetadataError, MetadataReply, MetadataRequest};
 use vela_config::Settings;
 use vela_control::forward::{self, ForwardedShardRequest, ListShardTopicsRequest};
 use vela_control::host::{
-    AdminMemoryReservation, BrokerCallLimits, MetadataStore, OpaqueLockGuard, PeerBrokerCallError,
-    ShardRequestTransport, VersionedBytes,
+    AdminCallDeadlineAndQuotaOwner, AdminMemoryReservation, MetadataStore, OpaqueLockGuard,
+    PeerBrokerCallError, ShardRequestTransport, VersionedBytes,
 };
 use vela_control::jobs::BackgroundJobReport;
 use vela_control::{
@@ -32,13 +32,13 @@ use vela_metadata::Table;
 
 use super::web::TIMEOUT_MS;
 use super::{InjectedClusterFault, SimulatedProcess};
-use crate::isolated::{IsolatedControlPlaneEnv, UnlimitedMemoryReservation};
+use crate::isolated::{SingleClusterControlPlaneEnv, UnlimitedMemoryReservation};
 
-pub(super) type SimulatedHost = IsolatedControlPlaneEnv<SimControlPlaneResources>;
+pub(super) type SimulatedHost = SingleClusterControlPlaneEnv<SimControlPlaneProcessHandle>;
 
 /// The parts of a simulated process that its control plane uses. The control plane needs `Send`
 /// futures, so the single-threaded process is held in a `SendWrapper`.
-pub(super) struct SimControlPlaneResources {
+pub(super) struct SimControlPlaneProcessHandle {
     process: SendWrapper<Weak<SimulatedProcess>>,
     settings: Arc<Settings>,
     planted: InjectedClusterFault,
@@ -47,7 +47,7 @@ pub(super) struct SimControlPlaneResources {
 
 impl SimulatedHost {
     pub(super) fn new(process: &Rc<SimulatedProcess>) -> Self {
-        Self(SimControlPlaneResources {
+        Self(SimControlPlaneProcessHandle {
             process: SendWrapper::new(Rc::downgrade(process)),
             settings: process.config.jobs.clone().unwrap_or_default(),
             planted: process.config.planted,
@@ -172,7 +172,7 @@ impl ShardRequestTransport for SimulatedHost {
         &self,
         core: CoreId,
         request: AdminRequest,
-        limits: BrokerCallLimits,
+        limits: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<AdminResponse> {
         if self.0.planted == InjectedClusterFault::RecordBeforeSeal
             && let AdminRequest::Fenced { request, .. } = &request
@@ -203,7 +203,7 @@ impl ShardRequestTransport for SimulatedHost {
         &self,
         to: BrokerId,
         call: &ForwardedShardRequest,
-        limits: BrokerCallLimits,
+        limits: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<AdminResponse, PeerBrokerCallError> {
         let mut call = call.clone();
         call.fence
@@ -217,7 +217,7 @@ impl ShardRequestTransport for SimulatedHost {
         &self,
         to: BrokerId,
         wanted: &ListShardTopicsRequest,
-        limits: BrokerCallLimits,
+        limits: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<Vec<ShardTopicList>, PeerBrokerCallError> {
         self.process().link.servers.count("calls for topic lists");
         let wanted = wanted.clone();
@@ -230,7 +230,7 @@ impl ShardRequestTransport for SimulatedHost {
         &self,
         to: BrokerId,
         namespaces: &[String],
-        limits: BrokerCallLimits,
+        limits: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<Vec<(u32, u32)>, PeerBrokerCallError> {
         self.process().link.servers.count("calls for topic counts");
         let namespaces = namespaces.to_vec();

@@ -20,18 +20,18 @@ use vela_log::block::{Block, BlockHeader, HEADER_LEN, padded};
 use vela_log::recover::replay;
 use vela_log::sorted::run_to_completion;
 
-use super::SimulatedServers;
+use super::SimulatedBucketAndEtcd;
 use crate::bucket;
 
 /// A decoded object of a broker's journal (its write-ahead log in the bucket).
-struct CheckedJournalObject {
+struct DecodedJournalObject {
     is_fence: bool,
     manifests: Vec<ShardStorageManifest>,
     blocks: Vec<(BlockHeader, Bytes)>,
     detour: Option<LowLatencyJournalRange>,
 }
 
-impl CheckedJournalObject {
+impl DecodedJournalObject {
     fn read(name: &str, data: &Bytes) -> Self {
         let object = JournalObject::read(name, data).unwrap();
         let with_header = |block: &Bytes| (BlockHeader::decode(block).unwrap(), block.clone());
@@ -44,15 +44,15 @@ impl CheckedJournalObject {
     }
 }
 
-type CheckedJournalObjects = BTreeMap<(BrokerId, u64), CheckedJournalObject>;
+type DecodedJournalObjects = BTreeMap<(BrokerId, u64), DecodedJournalObject>;
 
 /// Returns the consecutive objects of a broker's write-ahead journal from number `first` up to an
 /// end marker (fence) or a missing number.
 fn chain(
-    all: &CheckedJournalObjects,
+    all: &DecodedJournalObjects,
     broker: BrokerId,
     first: u64,
-) -> impl Iterator<Item = (u64, &CheckedJournalObject)> {
+) -> impl Iterator<Item = (u64, &DecodedJournalObject)> {
     let numbered = (first..).zip(all.range((broker, first)..));
     numbered.map_while(move |(number, (place, it))| {
         (*place == (broker, number) && !it.is_fence).then_some((number, it))
@@ -61,8 +61,8 @@ fn chain(
 
 /// An object or database row of a broker's write-ahead journal that a takeover of its shards would
 /// read now.
-struct ReadableJournalObject<'a> {
-    object: &'a CheckedJournalObject,
+struct TakeoverVisibleJournalObject<'a> {
+    object: &'a DecodedJournalObject,
     /// Whether the journal object's shard manifests are valid for recovery.
     is_newest: bool,
     /// Whether the broker can no longer abandon this write to its write-ahead journal.
@@ -80,15 +80,15 @@ pub struct InvariantCheckState {
     /// The committed log blocks of each shard, from number 1 on.
     pub(super) blocks: BTreeMap<u32, Vec<Bytes>>,
     /// The objects of the brokers' write-ahead journals that are in the bucket.
-    journals: CheckedJournalObjects,
+    journals: DecodedJournalObjects,
     /// The objects of the brokers' write-ahead journals that are rows in the database.
-    rows: CheckedJournalObjects,
+    rows: DecodedJournalObjects,
     /// For each broker whose `JournalRecord` was deleted from etcd, the object number of the end
     /// marker (fence) of its write-ahead journal.
     pub(super) ends: BTreeMap<BrokerId, u64>,
     /// The files that each shard needed when it was loaded by its current owner.
     loaded: BTreeMap<u32, BTreeSet<BucketFileId>>,
-    pub(super) points: super::points::CheckedRestorePoints,
+    pub(super) points: super::points::RestorePointsByName,
     /// The bucket's contents as written by requests, without any tampering by the test.
     pub(super) written: BTreeMap<String, Bytes>,
     /// The objects that brokers see as damaged (`Some`) or missing (`None`). The checks still see
@@ -101,8 +101,8 @@ pub struct InvariantCheckState {
 }
 
 impl InvariantCheckState {
-    fn journal(&self, broker: BrokerId, first: u64) -> Vec<ReadableJournalObject<'_>> {
-        let part = |object, is_newest, is_final| ReadableJournalObject {
+    fn journal(&self, broker: BrokerId, first: u64) -> Vec<TakeoverVisibleJournalObject<'_>> {
+        let part = |object, is_newest, is_final| TakeoverVisibleJournalObject {
             object,
             is_newest,
             is_final,
@@ -164,7 +164,7 @@ fn number_in(key: &str, prefix: &str) -> Option<u64> {
     key.strip_prefix(prefix)?.parse().ok()
 }
 
-impl SimulatedServers {
+impl SimulatedBucketAndEtcd {
     pub(super) fn is_judged(&self) -> bool {
         !self.books.borrow().is_closed
     }
@@ -195,7 +195,7 @@ impl SimulatedServers {
         let (mut manifest, mut found) = (&record.manifest, BTreeMap::new());
         let (own, books) = ((shard, manifest.epoch), self.books.borrow());
         let parts = first.map(|first| books.journal(record.owner, first));
-        for ReadableJournalObject {
+        for TakeoverVisibleJournalObject {
             object,
             is_newest,
             is_final,
@@ -304,7 +304,7 @@ impl SimulatedServers {
             return;
         }
         if let Some(place) = parse_journal_name(name) {
-            let object = CheckedJournalObject::read(name, data);
+            let object = DecodedJournalObject::read(name, data);
             self.books.borrow_mut().journals.insert(place, object);
         }
         if let Some((shard, BucketFileId::Segment(first, last))) = parse_file(name) {
@@ -436,7 +436,7 @@ impl SimulatedServers {
     pub(super) fn note_row(&self, name: &str, data: &Bytes) {
         if let Some(place) = parse_journal_name(name).filter(|_| self.is_judged()) {
             let (row, detour) = (
-                CheckedJournalObject::read(name, data),
+                DecodedJournalObject::read(name, data),
                 self.books.borrow().detour_before((place.0, u64::MAX)),
             );
             if !row.blocks.is_empty() && detour.is_some_and(|it| !it.is_open || place.1 < it.first)

@@ -26,9 +26,9 @@ use vela_engine::{CoreId, ServiceAddress, Settings};
 use vela_log::ShardLogConfig;
 
 pub use self::database::DATABASE;
-pub use self::network::{NetworkFaults, SimulatedServerConnection, SimulatedServers};
+pub use self::network::{NetworkFaults, SimulatedBucketAndEtcd, SimulatedServerConnection};
 pub use self::process::SimulatedProcess;
-pub use self::restore::{StandbyEtcdServer, SurvivingBucketSnapshot};
+pub use self::restore::{DisasterRecoveryBucketSnapshot, RestoreTargetEtcdServer};
 pub use self::sockets::{ClientSocketEnd, FrameReceiveFailure};
 use self::threads::ThreadScheduler;
 
@@ -131,7 +131,7 @@ impl SimulatedMachine {
 
 pub struct SimulatedCluster {
     pub config: Rc<SimClusterConfig>,
-    pub servers: Rc<SimulatedServers>,
+    pub servers: Rc<SimulatedBucketAndEtcd>,
     pub machines: Vec<SimulatedMachine>,
     threads: ThreadScheduler,
 }
@@ -146,7 +146,7 @@ impl SimulatedCluster {
             journal_url: RefCell::new(config.detour.iter().map(|it| &*it.url).collect()),
             process: RefCell::default(),
         };
-        let servers = SimulatedServers::new(seed, config.latency_ms, config.planted);
+        let servers = SimulatedBucketAndEtcd::new(seed, config.latency_ms, config.planted);
         // A new etcd is at revision 1.
         servers.etcd.borrow_mut().compact();
         servers.etcd.borrow_mut().merges = matches!(seed % 4, 1 | 2);

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use vela_backup::{Bucket, BucketStatus, Clock, ObjectStoreError};
 use vela_cluster::format::{BucketFileId, journal_name, parse_journal_name};
 
-use super::database::{self, JournalStoreConnection};
+use super::database::{self, SimJournalStoreConnection};
 use super::{InjectedClusterFault, SimulatedProcess, etcd, judge};
 use crate::bucket::{self, BucketNetworkConditions, EPOCH_MS, SimulatedObjectStore};
 
@@ -21,7 +21,7 @@ const TIMEOUT_MS: u64 = 2000;
 const LATE_MS: u64 = 90_000;
 
 /// The simulated bucket and etcd, and the state of the invariant checks on them.
-pub struct SimulatedServers {
+pub struct SimulatedBucketAndEtcd {
     /// The object store, which also holds the virtual clock, the random number generator and the
     /// fault rate.
     pub store: Rc<SimulatedObjectStore>,
@@ -36,7 +36,7 @@ pub struct SimulatedServers {
     pub(super) listeners: RefCell<BTreeMap<u64, Weak<SimulatedProcess>>>,
 }
 
-impl SimulatedServers {
+impl SimulatedBucketAndEtcd {
     pub(super) fn new(seed: u64, latency_ms: u64, planted: InjectedClusterFault) -> Rc<Self> {
         Rc::new(Self {
             store: SimulatedObjectStore::new(seed),
@@ -179,7 +179,7 @@ pub struct NetworkFaults {
 /// A broker process's connection to the simulated servers.
 #[derive(Clone)]
 pub struct SimulatedServerConnection {
-    pub servers: Rc<SimulatedServers>,
+    pub servers: Rc<SimulatedBucketAndEtcd>,
     pub cuts: Rc<NetworkFaults>,
     /// How far the process's wall clock is ahead, in milliseconds.
     pub skew_ms: u64,
@@ -190,7 +190,7 @@ pub struct SimulatedServerConnection {
 }
 
 impl SimulatedServerConnection {
-    pub fn new(servers: &Rc<SimulatedServers>) -> Self {
+    pub fn new(servers: &Rc<SimulatedBucketAndEtcd>) -> Self {
         Self {
             servers: Rc::clone(servers),
             cuts: Rc::default(),
@@ -200,8 +200,8 @@ impl SimulatedServerConnection {
         }
     }
 
-    fn other(&self) -> Option<JournalStoreConnection<'_>> {
-        (!self.url.is_empty()).then_some(JournalStoreConnection(self))
+    fn other(&self) -> Option<SimJournalStoreConnection<'_>> {
+        (!self.url.is_empty()).then_some(SimJournalStoreConnection(self))
     }
 
     /// Performs a request with simulated latency and faults. Returns `None` if no response arrived.
@@ -209,7 +209,7 @@ impl SimulatedServerConnection {
     pub(super) async fn request<T: 'static>(
         &self,
         cut_until: impl Fn() -> u64,
-        effect: impl FnOnce(&Rc<SimulatedServers>) -> T + 'static,
+        effect: impl FnOnce(&Rc<SimulatedBucketAndEtcd>) -> T + 'static,
     ) -> Option<T> {
         let servers = &self.servers;
         let trip = || 1 + servers.below(self.other().map_or(servers.latency_ms, |_| 3));
@@ -247,7 +247,7 @@ impl SimulatedServerConnection {
     async fn ask_bucket<T: 'static>(
         &self,
         bytes: u64,
-        effect: impl FnOnce(&Rc<SimulatedServers>) -> Result<T, ObjectStoreError> + 'static,
+        effect: impl FnOnce(&Rc<SimulatedBucketAndEtcd>) -> Result<T, ObjectStoreError> + 'static,
     ) -> Result<T, ObjectStoreError> {
         self.cuts.route.carry(self, bytes).await?;
         let throttled = self.cuts.throttled_percent.get();
@@ -297,7 +297,7 @@ impl Bucket for SimulatedServerConnection {
             return Ok(());
         }
         let (own, bytes) = (name.to_owned(), data.len() as u64);
-        let put = move |servers: &Rc<SimulatedServers>| servers.put(own, data, only_new);
+        let put = move |servers: &Rc<SimulatedBucketAndEtcd>| servers.put(own, data, only_new);
         let outcome = self.ask_bucket(bytes, put).await;
         let has_next = |(id, number): (u64, u64)| {
             let objects = self.servers.store.objects.borrow();
@@ -348,7 +348,7 @@ impl Bucket for SimulatedServerConnection {
             return other.get(name.into(), range).await;
         }
         let (own, servers) = (name.to_owned(), &self.servers);
-        let get = move |servers: &Rc<SimulatedServers>| match servers.store.is_misrouted() {
+        let get = move |servers: &Rc<SimulatedBucketAndEtcd>| match servers.store.is_misrouted() {
             true => Err(ObjectStoreError::Absent(own)),
             false => servers.get_altered(&own, range),
         };
@@ -440,7 +440,7 @@ impl Bucket for SimulatedServerConnection {
         }
         for half in names.chunks(names.len().div_ceil(2).max(1)) {
             let half = half.to_vec();
-            let delete = move |servers: &Rc<SimulatedServers>| {
+            let delete = move |servers: &Rc<SimulatedBucketAndEtcd>| {
                 servers.delete(&half);
                 Ok(())
             };

@@ -12,19 +12,19 @@ use vela_cluster::points::ClusterRestorePoint;
 use vela_log::sorted::run_to_completion;
 
 use super::judge::parse_file;
-use super::{InjectedClusterFault, SimulatedServers};
+use super::{InjectedClusterFault, SimulatedBucketAndEtcd};
 use crate::bucket;
 
 /// A restore point, and the objects that each of its shards needs.
-pub(super) struct CheckedRestorePoint {
+pub(super) struct RestorePointWithRequiredObjects {
     point: ClusterRestorePoint,
     needs: Vec<Rc<BTreeSet<String>>>,
 }
 
 /// The restore points, keyed by name. Names sort in order of creation.
-pub(super) type CheckedRestorePoints = BTreeMap<String, CheckedRestorePoint>;
+pub(super) type RestorePointsByName = BTreeMap<String, RestorePointWithRequiredObjects>;
 
-impl SimulatedServers {
+impl SimulatedBucketAndEtcd {
     /// Returns a client for the bucket that has no delays or failures.
     pub fn direct(&self) -> BucketClient<bucket::SimulatedBucketClient> {
         let (store, is_direct) = (Rc::clone(&self.store), true);
@@ -93,10 +93,10 @@ impl SimulatedServers {
             .flat_map(|(_, it)| it.needs.iter().zip(&needs));
         let doomed = Vec::from_iter(earlier.flat_map(|(old, new)| old.difference(new)).cloned());
         drop(books);
-        self.books
-            .borrow_mut()
-            .points
-            .insert(name.to_owned(), CheckedRestorePoint { point, needs });
+        self.books.borrow_mut().points.insert(
+            name.to_owned(),
+            RestorePointWithRequiredObjects { point, needs },
+        );
         self.count("points");
         self.delete(&doomed);
     }
@@ -112,7 +112,7 @@ impl SimulatedServers {
         let books = self.books.borrow();
         for name in names {
             let (file, place) = (parse_file(name), parse_journal_name(name));
-            for (age, (id, CheckedRestorePoint { point, needs })) in
+            for (age, (id, RestorePointWithRequiredObjects { point, needs })) in
                 books.points.iter().rev().enumerate()
             {
                 let is_needed = match (file, place) {

@@ -4,10 +4,10 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use vela_cluster::store::StoreError;
+use vela_cluster::store::CoordinationStoreError;
 
 use super::etcd::{EtcdValue, no_answer};
-use super::{InjectedClusterFault, SimulatedServers};
+use super::{InjectedClusterFault, SimulatedBucketAndEtcd};
 
 /// The maximum number of revisions by which a simulated PostgreSQL standby lags.
 pub const LAG: u64 = 3;
@@ -42,7 +42,7 @@ impl SimulatedPostgresState {
     }
 }
 
-impl SimulatedServers {
+impl SimulatedBucketAndEtcd {
     /// Makes the metadata store behave like PostgreSQL. Must be called before the brokers start.
     pub fn use_postgres(&self, commit_ms: u64) {
         let mut store = self.etcd.borrow_mut();
@@ -58,7 +58,7 @@ impl SimulatedServers {
         (self.planted != InjectedClusterFault::UnverifiedServer).then_some(id)
     }
 
-    pub(super) async fn await_commit(&self) -> Result<(), StoreError> {
+    pub(super) async fn await_commit(&self) -> Result<(), CoordinationStoreError> {
         let now = self.now();
         let wait = self.etcd.borrow_mut().postgres.as_mut().map(|it| {
             let wait = it.busy_until.saturating_sub(now) + it.commit_ms;

@@ -17,7 +17,7 @@ use vela_cluster::{
 use vela_engine::cluster::{ClusterBroker, ClusterTopologySnapshot, ShardOwnerInfo};
 use vela_engine::{CoreId, ShardToCoreMap};
 use vela_log::wal::Wal;
-use vela_system::RateTable;
+use vela_system::RateLimiterRegistry;
 
 use super::core::{SimClusterCpuCore, SimCpuCoreCommand};
 use super::threads::{SimulatedThread, ThreadScheduler};
@@ -59,7 +59,7 @@ pub struct SimulatedProcess {
     /// The brokers that appear dead to this one although their leases have not expired.
     suspects: RefCell<BTreeSet<BrokerId>>,
     pub(super) config: Rc<SimClusterConfig>,
-    pub(super) rates: Arc<RateTable>,
+    pub(super) rates: Arc<RateLimiterRegistry>,
     pub(super) web: SimulatedHttpThread,
     handle: OnceCell<ClusterNodeHandle>,
 }

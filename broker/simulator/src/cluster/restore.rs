@@ -10,22 +10,24 @@ use vela_backup::{Bucket, BucketClient, ObjectStoreError};
 use vela_cluster::CoordinationStore;
 use vela_cluster::files::BucketFileService;
 use vela_cluster::restore::{ClusterRestoreOutcome, ClusterRestoreRequest, restore};
-use vela_cluster::store::{KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, StoreError};
+use vela_cluster::store::{
+    CoordinationStoreError, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp,
+};
 
 use super::etcd::{EtcdState, check_transaction, no_answer};
-use super::{InjectedClusterFault, SimulatedServerConnection, SimulatedServers};
+use super::{InjectedClusterFault, SimulatedBucketAndEtcd, SimulatedServerConnection};
 use crate::bucket;
 
 /// An etcd that no broker uses yet. Its requests are delayed or lost like all others.
 #[derive(Clone)]
-pub struct StandbyEtcdServer {
+pub struct RestoreTargetEtcdServer {
     link: SimulatedServerConnection,
     pub salvages: bool,
     pub state: Rc<RefCell<EtcdState>>,
 }
 
-impl StandbyEtcdServer {
-    pub fn new(servers: &Rc<SimulatedServers>) -> Self {
+impl RestoreTargetEtcdServer {
+    pub fn new(servers: &Rc<SimulatedBucketAndEtcd>) -> Self {
         Self {
             link: SimulatedServerConnection::new(servers),
             salvages: false,
@@ -36,7 +38,7 @@ impl StandbyEtcdServer {
     async fn ask<T: 'static>(
         &self,
         effect: impl FnOnce(&mut EtcdState) -> T + 'static,
-    ) -> Result<T, StoreError> {
+    ) -> Result<T, CoordinationStoreError> {
         let state = Rc::clone(&self.state);
         let answer = self
             .link
@@ -81,8 +83,11 @@ impl StandbyEtcdServer {
     }
 }
 
-impl CoordinationStore for StandbyEtcdServer {
-    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
+impl CoordinationStore for RestoreTargetEtcdServer {
+    async fn read(
+        &self,
+        prefix: &str,
+    ) -> Result<(Vec<KeyValueEntry>, u64), CoordinationStoreError> {
         let prefix = prefix.to_owned();
         self.ask(move |it| it.read(&prefix)).await
     }
@@ -91,7 +96,7 @@ impl CoordinationStore for StandbyEtcdServer {
         &self,
         checks: &[MetadataTxnCheck],
         ops: &[MetadataTxnOp],
-    ) -> Result<Option<u64>, StoreError> {
+    ) -> Result<Option<u64>, CoordinationStoreError> {
         check_transaction(checks, ops, self.transaction_ops_max());
         let (checks, ops) = (checks.to_vec(), ops.to_vec());
         let commit = move |state: &mut EtcdState| {
@@ -101,30 +106,30 @@ impl CoordinationStore for StandbyEtcdServer {
         self.ask(commit).await
     }
 
-    async fn watch(&self, _: u64, _: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
+    async fn watch(&self, _: u64, _: &mut dyn FnMut(Vec<KeyValueEntry>)) -> CoordinationStoreError {
         panic!("a restore watches nothing")
     }
 
-    async fn grant(&self, _: u64) -> Result<LeaseId, StoreError> {
+    async fn grant(&self, _: u64) -> Result<LeaseId, CoordinationStoreError> {
         panic!("a restore has no lease")
     }
 
-    async fn renew(&self, _: LeaseId) -> Result<bool, StoreError> {
+    async fn renew(&self, _: LeaseId) -> Result<bool, CoordinationStoreError> {
         panic!("a restore has no lease")
     }
 
-    async fn revoke(&self, _: LeaseId) -> Result<(), StoreError> {
+    async fn revoke(&self, _: LeaseId) -> Result<(), CoordinationStoreError> {
         panic!("a restore has no lease")
     }
 }
 
 /// The data that would survive if etcd and all brokers were lost now: a copy of the bucket, with
 /// its own clock.
-pub struct SurvivingBucketSnapshot(pub Rc<SimulatedServers>);
+pub struct DisasterRecoveryBucketSnapshot(pub Rc<SimulatedBucketAndEtcd>);
 
-impl SurvivingBucketSnapshot {
-    pub fn of(servers: &SimulatedServers) -> Self {
-        let copy = SimulatedServers::new(servers.now(), 1, InjectedClusterFault::None);
+impl DisasterRecoveryBucketSnapshot {
+    pub fn of(servers: &SimulatedBucketAndEtcd) -> Self {
+        let copy = SimulatedBucketAndEtcd::new(servers.now(), 1, InjectedClusterFault::None);
         copy.store
             .objects
             .replace(servers.store.objects.borrow().clone());
@@ -141,7 +146,7 @@ impl SurvivingBucketSnapshot {
     /// Restores the cluster, and checks it against all log blocks that were committed.
     pub fn restore(&self) -> Result<ClusterRestoreOutcome, ObjectStoreError> {
         let (spare, store, is_direct) = (
-            StandbyEtcdServer::new(&self.0),
+            RestoreTargetEtcdServer::new(&self.0),
             Rc::clone(&self.0.store),
             true,
         );

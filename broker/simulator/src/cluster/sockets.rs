@@ -13,7 +13,7 @@ use vela_codec::{Frame, FrameDecoder, decode_command};
 use vela_engine::ConnectionOutput;
 use vela_proto::BaseCommand;
 
-use super::SimulatedServers;
+use super::SimulatedBucketAndEtcd;
 use crate::IncomingFrame;
 use crate::client::say;
 
@@ -50,7 +50,7 @@ pub enum FrameReceiveFailure {
 pub struct ClientSocketEnd {
     pub broker: BrokerId,
     socket: Rc<SimulatedSocket>,
-    servers: Rc<SimulatedServers>,
+    servers: Rc<SimulatedBucketAndEtcd>,
 }
 
 /// The broker's end of a simulated connection. Dropping it closes the connection.
@@ -58,7 +58,7 @@ pub(super) struct BrokerSocketEnd(Rc<SimulatedSocket>);
 
 impl ClientSocketEnd {
     pub(super) fn new(
-        servers: &Rc<SimulatedServers>,
+        servers: &Rc<SimulatedBucketAndEtcd>,
         broker: BrokerId,
         core: Waker,
     ) -> (Self, BrokerSocketEnd) {

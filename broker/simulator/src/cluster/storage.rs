@@ -17,11 +17,11 @@ use vela_log::block::Block;
 use vela_log::sorted::{BackgroundIoResult, BackgroundIoTask, ShardFileId};
 use vela_log::wal::{DiskSpaceState, Wal, WalError, WalEvent, WalSegment};
 
-use super::{SimulatedProcess, SimulatedServers};
+use super::{SimulatedBucketAndEtcd, SimulatedProcess};
 
 pub(super) struct InvariantCheckedWal {
     pub(super) wal: BucketWal,
-    pub(super) servers: Rc<SimulatedServers>,
+    pub(super) servers: Rc<SimulatedBucketAndEtcd>,
     /// The log blocks that are submitted and not committed.
     pub(super) submitted: VecDeque<(u64, Bytes)>,
 }
@@ -164,14 +164,14 @@ impl Wal for InvariantCheckedWal {
 
 /// Sends a core's metadata requests to the cluster node. Metadata changes reach the core
 /// separately, as commands.
-pub(super) struct NodeMetadataChannel {
+pub(super) struct CoreToNodeMetadataChannel {
     node: ClusterNodeHandle,
     core: Waker,
     replies: (Sender<MetadataStoreReply>, Receiver<MetadataStoreReply>),
     process: Rc<SimulatedProcess>,
 }
 
-impl NodeMetadataChannel {
+impl CoreToNodeMetadataChannel {
     pub(super) fn new(process: Rc<SimulatedProcess>, core: Waker) -> Self {
         let replies = channel();
         Self {
@@ -197,7 +197,7 @@ fn written(outcome: Result<MetadataReply, MetadataError>) -> Result<bool, Metada
     }
 }
 
-impl MetadataTransport for NodeMetadataChannel {
+impl MetadataTransport for CoreToNodeMetadataChannel {
     fn send(&mut self, request: MetadataStoreRequest) -> Result<(), String> {
         let (replies, core) = (self.replies.0.clone(), self.core.clone());
         let answer = move |reply| {

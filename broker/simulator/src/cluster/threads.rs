@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::task::{Context, Wake, Waker};
 
-use super::SimulatedServers;
+use super::SimulatedBucketAndEtcd;
 
 /// Number of polls within one virtual millisecond after which a thread is considered to be
 /// spinning.
@@ -42,7 +42,7 @@ impl SimulatedThread {
     }
 
     /// Pauses the thread for `ms` milliseconds; 0 resumes it.
-    pub fn pause(&self, servers: &SimulatedServers, ms: u64) {
+    pub fn pause(&self, servers: &SimulatedBucketAndEtcd, ms: u64) {
         self.paused_since.store(servers.now(), Relaxed);
         self.paused_until.store(servers.now() + ms, Relaxed);
         servers.store.at(servers.now() + ms, || {});
@@ -76,7 +76,7 @@ impl ThreadScheduler {
     }
 
     /// Polls threads until none can run at this time.
-    pub(super) fn run(&self, servers: &SimulatedServers) {
+    pub(super) fn run(&self, servers: &SimulatedBucketAndEtcd) {
         let (now, mut ready) = (servers.now(), Vec::new());
         for _ in 0..POLLS_MAX {
             let mut tasks = self.0.borrow_mut();

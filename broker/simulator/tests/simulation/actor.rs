@@ -8,7 +8,7 @@ use vela_proto::{KeySharedMeta, KeySharedMode, MessageMetadata};
 use super::model::{At, Published, Sub, key_of};
 use vela_simulator::client::say;
 use vela_simulator::rng::Rng;
-use vela_simulator::{ConnectionHandle, World};
+use vela_simulator::{SimulatedConnectionHandle, World};
 
 /// The longest delay of a delayed message.
 pub const MAX_DELAY_MS: u64 = 20_000;
@@ -68,7 +68,7 @@ pub struct AckRequest {
 /// A client with one connection.
 #[derive(Debug, Default)]
 pub struct Actor {
-    pub peer: Option<ConnectionHandle>,
+    pub peer: Option<SimulatedConnectionHandle>,
     pub connected: bool,
     pub producers: BTreeMap<u64, Producer>,
     /// Producers that are being closed and whose id may already be reused. Their receipts arrive

@@ -4,7 +4,7 @@ use vela_proto::{self as proto, ServerError, base_command::Type};
 
 use super::actor::{Actor, Shared, full};
 use vela_simulator::client::{DeliveredTestMessage, say};
-use vela_simulator::{ConnectionHandle, IncomingFrame, World};
+use vela_simulator::{IncomingFrame, SimulatedConnectionHandle, World};
 
 impl Actor {
     /// Processes the frames that have arrived.
@@ -19,7 +19,7 @@ impl Actor {
         &mut self,
         world: &mut World,
         shared: &mut Shared,
-        peer: ConnectionHandle,
+        peer: SimulatedConnectionHandle,
         incoming: &IncomingFrame,
     ) {
         let command = &incoming.command;

@@ -1,6 +1,6 @@
 //! A session before it has authenticated, and when its token expires.
 
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_engine::authentication::ProxyRoles;
 use vela_proto::ServerError::{AuthenticationError, AuthorizationError, ServiceNotReady};
 use vela_proto::{self as proto, BaseCommand, base_command::Type};

@@ -1,6 +1,6 @@
 //! Backlogs of messages of very different sizes.
 
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_engine::admin::BacklogQuotaKind;
 use vela_proto::base_command::Type;
 use vela_test_support::memory::TornWrite;

@@ -20,8 +20,8 @@ use vela_backup::format::{
 };
 use vela_backup::object::OBJECT_BYTES;
 use vela_backup::{
-    BackupConfig, BackupEndReason, BackupRunner, BucketClient, BucketOwnershipRequest,
-    ChosenRestorePoint, Clock, ObjectStoreError, choose_restore_point, claim, take_over,
+    BackupConfig, BackupEndReason, BackupRunner, BucketClient, BucketOwnershipRequest, Clock,
+    LoadedRestorePoint, ObjectStoreError, choose_restore_point, claim, take_over,
 };
 use vela_log::Format;
 use vela_log::sorted::run_to_completion;
@@ -206,7 +206,7 @@ impl World {
         at: Option<u64>,
         force: bool,
         killed_after: Option<u64>,
-    ) -> Result<(ChosenRestorePoint, Rc<Dir>), ObjectStoreError> {
+    ) -> Result<(LoadedRestorePoint, Rc<Dir>), ObjectStoreError> {
         let (client, writer) = (self.client(false), self.writer(&Dir::default()));
         let (url, tokens) = (self.url.into(), vec![writer.token]);
         let (id, outcome) = self.spawn(async move { take_over(&client, &writer, at, force).await });

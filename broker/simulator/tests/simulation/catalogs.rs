@@ -1,7 +1,7 @@
 //! Idle topics, whether packed in memory or stored in catalog files, keep their entries and cursors
 //! through sorts, merges, checkpoints, shard moves, crashes and damage.
 
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_limiter::Kind;
 use vela_log::idle::RecoveryMemoryLimits;
 use vela_log::sorted::ShardFileId;
@@ -9,7 +9,7 @@ use vela_log::wal::{DiskSpaceState, Wal, WalError};
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
-use vela_test_support::memory::{BackgroundWorkKind, TornWrite};
+use vela_test_support::memory::{TornWrite, WalBackgroundJobKind};
 
 use super::merging::{next_timer, step, topic, wait};
 use super::retention::MINUTE;
@@ -105,7 +105,7 @@ fn a_full_disk_and_a_failed_job_only_put_off_the_catalog() {
     wait(&mut world, 2 * MINUTE);
     assert_eq!(catalogs(&world), []);
     set_space(&mut world, DiskSpaceState::Ok);
-    while !world.wal(0).has_work(BackgroundWorkKind::Merge) {
+    while !world.wal(0).has_work(WalBackgroundJobKind::Merge) {
         step(&mut world);
     }
     world

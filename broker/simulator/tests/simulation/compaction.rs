@@ -5,7 +5,7 @@ mod features;
 mod packing;
 
 use vela_codec::batch::{BatchReader, BatchWriter};
-use vela_engine::CoreEngine;
+use vela_engine::PerCoreBrokerEngine;
 use vela_engine::admin::{
     AdminResponse, CompactionStatus, InternalStats, SubscriptionRequest, TopicRequest,
 };

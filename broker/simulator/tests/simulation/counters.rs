@@ -1,7 +1,7 @@
 //! Counters and gauges stay correct when messages, clients, subscriptions and topics are removed.
 
 use serde_json::json;
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_engine::admin::{
     AdminRequest, AdminResponse, CursorResetTarget, MetricValues, SubscriptionRequest,
     TopicRequest, TopicStats, TrafficTotals,

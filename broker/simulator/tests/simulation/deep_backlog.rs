@@ -1,14 +1,14 @@
 //! Backlogs that have moved from the log into sorted tables: their memory use, the cost of lookups,
 //! and the effects of crashes, damage and failing jobs.
 
-use vela_engine::{CoreEngine as _, SortedTableStats};
+use vela_engine::{PerCoreBrokerEngine as _, SortedTableStats};
 use vela_log::ledgers::AGE_STEP;
 use vela_log::sorted::ShardFileId;
 use vela_log::wal::{Wal, WalError};
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::scenario::policies_key;
 use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
-use vela_test_support::memory::{BackgroundWorkKind, TornWrite};
+use vela_test_support::memory::{TornWrite, WalBackgroundJobKind};
 
 use super::merging::{self, acknowledge_all, connect, moved, topic, wait};
 use super::retention::{HOUR, MINUTE, read_all, reader, retain};
@@ -267,7 +267,7 @@ fn a_ttl_is_exact_and_takes_a_few_reads() {
 fn a_crash_at_any_step_of_a_merge_loses_nothing() {
     for steps in 0.. {
         let mut backlog = Backlog::new(config(), 3);
-        while !backlog.world.wal(0).has_work(BackgroundWorkKind::Merge) {
+        while !backlog.world.wal(0).has_work(WalBackgroundJobKind::Merge) {
             backlog.send();
             backlog
                 .world
@@ -307,13 +307,13 @@ fn jobs_follow_their_shard_to_another_core() {
     let mut backlog = Backlog::new(config, 3);
     let is_job =
         |step: &SimulationStep| matches!(step, SimulationStep::Sort(_) | SimulationStep::Merge(_));
-    while !backlog.world.wal(0).has_work(BackgroundWorkKind::Merge) {
+    while !backlog.world.wal(0).has_work(WalBackgroundJobKind::Merge) {
         backlog.send();
         backlog
             .world
             .run_except(|step| matches!(step, SimulationStep::Merge(_)));
     }
-    while !backlog.world.wal(0).has_work(BackgroundWorkKind::Sort) {
+    while !backlog.world.wal(0).has_work(WalBackgroundJobKind::Sort) {
         backlog.send();
         backlog.world.run_except(is_job);
     }

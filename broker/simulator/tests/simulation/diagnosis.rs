@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_engine::admin::diagnosis::{
     DiagnosisFilter, DiagnosisFinding, DiagnosisQuery, LimitConfigLevel, LimitUnit, WaitDiagnosis,
     WaitReason, WaitSeverity,

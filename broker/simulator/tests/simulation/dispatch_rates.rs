@@ -1,6 +1,6 @@
 //! Dispatch rates in virtual time: their accuracy, and fairness among the subscriptions that share a rate.
 
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_engine::Settings;
 use vela_engine::admin::{AdminResponse, DispatchRateScope, TopicRequest};
 use vela_engine::metadata::{DispatchRate, MessageAndByteRate};

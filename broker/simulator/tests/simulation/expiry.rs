@@ -12,7 +12,7 @@ use super::restart::small;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_simulator::{ConnectionHandle, SimulatedBrokerConfig, World};
+use vela_simulator::{SimulatedBrokerConfig, SimulatedConnectionHandle, World};
 
 /// The interval between two expiry checks, and the TTL.
 const EVERY: u64 = 1000;
@@ -218,7 +218,7 @@ struct Run {
     world: World,
     rng: Rng,
     topic: String,
-    peer: Option<ConnectionHandle>,
+    peer: Option<SimulatedConnectionHandle>,
     /// When each message was published, by its number.
     published: Vec<u64>,
     stored: BTreeSet<usize>,

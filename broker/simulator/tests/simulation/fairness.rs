@@ -256,7 +256,7 @@ fn hundreds_of_consumers_are_closed_in_parts_and_before_their_client_is_back() {
 
 #[test]
 fn the_receipts_of_one_commit_are_spread_over_turns() {
-    use vela_engine::CoreEngine;
+    use vela_engine::PerCoreBrokerEngine;
 
     const SENDS: u64 = 10_000;
     let mut config = SimulatedBrokerConfig::sized(1, 1);

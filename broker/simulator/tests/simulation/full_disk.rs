@@ -1,7 +1,7 @@
 //! A disk that is full or has failed: the errors of producers, the metrics, and what frees space.
 
 use vela_engine::admin::{AdminResponse, CompactionStatus, TopicRequest};
-use vela_engine::{CoreEngine as _, ShardHealth};
+use vela_engine::{PerCoreBrokerEngine as _, ShardHealth};
 use vela_log::wal::{DiskSpaceState, Wal, WalError};
 use vela_proto::base_command::Type;
 use vela_proto::{MessageMetadata, ServerError};

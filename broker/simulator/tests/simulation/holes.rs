@@ -6,7 +6,7 @@ mod counts;
 
 use std::collections::BTreeMap;
 
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_engine::admin::diagnosis::{DiagnosisFilter, WaitReason};
 use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicRequest};
 use vela_limiter::{Charge, Kind, Owner};

@@ -5,7 +5,7 @@ mod floods;
 mod policies;
 mod weights;
 
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_engine::admin::{AdminRequest, AdminResponse, MetricValues, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_log::TopicState;

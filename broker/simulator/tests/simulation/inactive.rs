@@ -9,7 +9,7 @@ use vela_test_support::memory::TornWrite;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_simulator::{ConnectionHandle, SimulatedBrokerConfig, SimulationStep, World};
+use vela_simulator::{SimulatedBrokerConfig, SimulatedConnectionHandle, SimulationStep, World};
 
 /// The interval between two checks, and how long a topic must have been inactive.
 const EVERY: u64 = 200;
@@ -196,7 +196,7 @@ fn who_comes_while_a_topic_goes_is_told_to_come_again() {
 /// A client of the random runs.
 #[derive(Default)]
 struct Actor {
-    peer: Option<ConnectionHandle>,
+    peer: Option<SimulatedConnectionHandle>,
     next: u64,
     /// By request id: the topic, and whether the request opens a producer.
     asked: BTreeMap<u64, (usize, bool)>,

@@ -1,6 +1,6 @@
 //! A subscription used as a job queue never loses a message silently.
 
-use vela_engine::admin::{SkippedMessageId, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{MessageIdToSkip, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 use vela_proto::MessageMetadata;
 use vela_simulator::World;
@@ -98,7 +98,7 @@ fn left_after_cancelling(
     let world = &mut World::default();
     worker(world).close_consumer(world, 1);
     let position = Vec::from_iter(entries.into_iter().map(|it| publish(world, it)))[named];
-    let request = SubscriptionRequest::SkipIds(vec![SkippedMessageId {
+    let request = SubscriptionRequest::SkipIds(vec![MessageIdToSkip {
         position,
         batch_index: None,
         first_chunk: None,

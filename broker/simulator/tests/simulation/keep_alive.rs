@@ -5,7 +5,7 @@ use vela_proto::{ServerError, base_command::Type};
 
 use super::rates::held;
 use vela_simulator::client::{ScriptedClient, say};
-use vela_simulator::{ConnectionHandle, SimulatedBrokerConfig, World};
+use vela_simulator::{SimulatedBrokerConfig, SimulatedConnectionHandle, World};
 
 /// A topic, a client with the producer `me` on it, and a second client that competes for the name.
 fn held_name(config: SimulatedBrokerConfig) -> (World, String, ScriptedClient, ScriptedClient) {
@@ -17,7 +17,7 @@ fn held_name(config: SimulatedBrokerConfig) -> (World, String, ScriptedClient, S
 }
 
 /// Advances the clock second by second, while the runtime reports that it does not read the peer's socket.
-fn pass_unread(world: &mut World, peer: ConnectionHandle, seconds: u32) {
+fn pass_unread(world: &mut World, peer: SimulatedConnectionHandle, seconds: u32) {
     for _ in 0..seconds {
         world.excuse(peer);
         world.elapse(1_000);

@@ -1,11 +1,11 @@
 //! Sorts and merges free disk space: one topic that nobody reads does not pin the log segments that
 //! it shares with other topics.
 
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_log::block::PAGE;
 use vela_log::ledgers::ENTRY_OVERHEAD;
 use vela_log::wal::{DiskSpaceState, Wal};
-use vela_test_support::memory::{BackgroundWorkKind, TornWrite};
+use vela_test_support::memory::{TornWrite, WalBackgroundJobKind};
 
 use super::retention::{HOUR, MINUTE, read_all, reader};
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
@@ -175,7 +175,7 @@ fn a_crash_at_any_step_loses_nothing() {
     // Crash after more and more steps, until the segments are deleted before the crash.
     for steps in 0.. {
         let mut world = thin_log(config());
-        while !world.wal(0).has_work(BackgroundWorkKind::Sort) {
+        while !world.wal(0).has_work(WalBackgroundJobKind::Sort) {
             step(&mut world);
         }
         (0..steps / 3).for_each(|_| step(&mut world));

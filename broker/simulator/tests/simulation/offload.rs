@@ -1,7 +1,7 @@
 //! Tests which files a shard reports to its log as eligible for offloading to the bucket, and which
 //! as due.
 
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_engine::admin::{AdminResponse, OffloadStatus, TopicRequest};
 use vela_log::Position;
 use vela_log::wal::{DiskSpaceState, LedgerOffloadWatermark, OffloadState, Wal};

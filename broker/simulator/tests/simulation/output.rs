@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use vela_engine::CoreEngine;
+use vela_engine::PerCoreBrokerEngine;
 use vela_engine::admin::diagnosis::{DiagnosisFilter, WaitReason};
 use vela_simulator::client::ScriptedClient;
 use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};

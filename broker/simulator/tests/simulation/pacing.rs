@@ -1,6 +1,6 @@
 //! When sorting cannot keep up, the producers of large backlogs are slowed, and no others.
 
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_proto::base_command::Type;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::{SimulationStep, World};

@@ -245,7 +245,7 @@ fn holes_survive_a_restart() {
 
 #[test]
 fn discarded_batches_leave_a_consumer_the_permits_of_its_queue() {
-    use vela_engine::CoreEngine;
+    use vela_engine::PerCoreBrokerEngine;
     use vela_proto::command_ack::ValidationError::{DecompressionError, DecryptionError};
     let clients = [
         ("Pulsar-CPP-v4.2.0", DecryptionError, 1),

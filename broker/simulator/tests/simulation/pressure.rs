@@ -1,6 +1,6 @@
 //! Backpressure on one connection, and its release: unread output, and the share of unanswered publishes.
 
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_engine::Settings;
 use vela_limiter::Reason;
 use vela_proto::base_command::Type;

@@ -14,7 +14,7 @@ use super::access::{EXCLUSIVE, FENCING, WAIT};
 use super::dedup_batches::Packed;
 use vela_simulator::client::{DeliveredTestMessage, say};
 use vela_simulator::rng::{Rng, seeds};
-use vela_simulator::{ConnectionHandle, IncomingFrame, SimulatedBrokerConfig, World};
+use vela_simulator::{IncomingFrame, SimulatedBrokerConfig, SimulatedConnectionHandle, World};
 
 /// Whether a client assigns sequence ids to messages or to SENDs, and which ids it puts in a SEND.
 #[derive(Copy, Clone, Eq, PartialEq)]
@@ -44,7 +44,7 @@ struct Named {
     /// SENDs so far, not counting resends.
     sends: u64,
     /// The producer's connection, and whether its PRODUCER was answered.
-    conn: Option<(ConnectionHandle, bool)>,
+    conn: Option<(SimulatedConnectionHandle, bool)>,
     next: u64,
     /// The unanswered SENDs, lowest sequence id first.
     open: VecDeque<Sent>,
@@ -89,7 +89,7 @@ impl Named {
 
 /// A producer that requests exclusive access to a topic.
 struct Owner {
-    conn: Option<ConnectionHandle>,
+    conn: Option<SimulatedConnectionHandle>,
     mode: i32,
     /// The producer's topic epoch, once it has exclusive access.
     epoch: Option<u64>,
@@ -201,7 +201,7 @@ impl Run {
         run
     }
 
-    fn connect(&mut self) -> ConnectionHandle {
+    fn connect(&mut self) -> SimulatedConnectionHandle {
         let core = self.rng.below(u64::from(self.world.config.cores)) as u16;
         let peer = self.world.open(core);
         self.world.feed(peer, &say::bytes(&say::connect()));
@@ -245,7 +245,7 @@ impl Run {
     }
 
     fn cut(&mut self) {
-        let peers: Vec<ConnectionHandle> = self
+        let peers: Vec<SimulatedConnectionHandle> = self
             .named
             .iter()
             .filter_map(|n| n.conn.map(|(peer, _)| peer))
@@ -435,7 +435,12 @@ impl Run {
         }
     }
 
-    fn on_owner_frame(&mut self, index: usize, peer: ConnectionHandle, incoming: &IncomingFrame) {
+    fn on_owner_frame(
+        &mut self,
+        index: usize,
+        peer: SimulatedConnectionHandle,
+        incoming: &IncomingFrame,
+    ) {
         let command = &incoming.command;
         let owner = &mut self.owners[index];
         match Type::try_from(command.r#type).unwrap() {

@@ -1,6 +1,6 @@
 //! Producers: receipts, order, closing, limits.
 
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_log::wal::WalError;
 use vela_proto::{ServerError, base_command::Type};
 

@@ -316,7 +316,7 @@ fn quotas_do_exactly_what_a_model_says() {
 
 #[test]
 fn checks_are_counted_without_any_quota() {
-    use vela_engine::CoreEngine as _;
+    use vela_engine::PerCoreBrokerEngine as _;
     let mut world = Scene::new().world;
     world.pass(3 * EVERY, EVERY);
     assert_eq!(world.engine(1).stats().quota_checks.count(), 3);

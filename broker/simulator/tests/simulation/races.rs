@@ -299,7 +299,7 @@ fn sends_that_meet_no_producer_any_more_wait_for_nothing() {
 fn unload_before(
     world: &mut World,
     topic: &str,
-    peer: vela_simulator::ConnectionHandle,
+    peer: vela_simulator::SimulatedConnectionHandle,
 ) -> Option<AdminResponse> {
     let (home, _) = world.home(topic);
     let answer = world.request_topic(topic, TopicRequest::Unload);

@@ -1,7 +1,7 @@
 //! Publish rates on a virtual clock: everything read is charged in full, a limiter in debt pauses
 //! later reads, and every pause is matched by a resume.
 
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_limiter::{HoldCounts, Reason};
 use vela_proto::base_command::Type;
 

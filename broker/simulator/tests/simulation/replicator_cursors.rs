@@ -8,7 +8,7 @@ use std::sync::mpsc::Receiver;
 
 use serde_json::{Value, json};
 use vela_engine::admin::replication::{
-    LOCAL_ADDRESS, OutboundReplicationStats, ReplicatorReport, ReplicatorState, cursor_name,
+    LOCAL_ADDRESS, OutboundReplicationStats, ReplicatorState, ReplicatorStatusReport, cursor_name,
 };
 use vela_engine::admin::{AdminRequest, AdminResponse, SubscriptionRequest, TopicRequest};
 use vela_engine::name::TopicName;
@@ -108,7 +108,7 @@ fn unsent(world: &mut World) -> Vec<String> {
 
 fn report(world: &mut World, state: ReplicatorState) {
     let (topic, cluster) = (TopicName::parse(TOPIC).unwrap(), "b".into());
-    let report = ReplicatorReport {
+    let report = ReplicatorStatusReport {
         topic,
         cluster,
         state,

@@ -241,7 +241,7 @@ fn a_seek_into_a_batch_counts_what_is_delivered() {
 
 #[test]
 fn an_unload_and_a_stop_first_answer_what_they_store() {
-    use vela_engine::CoreEngine;
+    use vela_engine::PerCoreBrokerEngine;
     use vela_engine::admin::TopicRequest;
     use vela_simulator::SimulationStep;
 

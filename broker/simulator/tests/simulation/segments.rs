@@ -2,7 +2,9 @@
 
 mod renewals;
 
-use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicRequest, TopicSegmentUsage};
+use vela_engine::admin::{
+    AdminResponse, ScalableTopicSegmentUsage, SubscriptionRequest, TopicRequest,
+};
 use vela_engine::scalable::{LayoutChange, ScalableTopic};
 use vela_proto::command_subscribe::{InitialPosition, SubType};
 use vela_proto::command_watch_scalable_topics_update::Event;
@@ -275,7 +277,7 @@ fn register(world: &mut World, subscription: &str, properties: &str) {
     );
 }
 
-fn usage(world: &mut World) -> TopicSegmentUsage {
+fn usage(world: &mut World) -> ScalableTopicSegmentUsage {
     match world.ask(PARENT, TopicRequest::Usage) {
         Some(AdminResponse::Usage(usage)) => usage,
         other => panic!("{other:?}"),

@@ -3,7 +3,7 @@
 
 use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
-use vela_engine::{CoreEngine as _, ShardParts};
+use vela_engine::{PerCoreBrokerEngine as _, ShardParts};
 use vela_proto::ServerError;
 use vela_proto::base_command::Type;
 use vela_simulator::client::{ScriptedClient, say};

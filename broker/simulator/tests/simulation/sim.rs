@@ -3,7 +3,7 @@
 
 mod checks;
 
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_engine::{CoreId, Now};
 use vela_test_support::memory::TornWrite;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::mpsc::Receiver;
 
 use vela_engine::admin::{
-    AdminResponse, CursorResetTarget, SkippedMessageId, SubscriptionRequest, TopicRequest,
+    AdminResponse, CursorResetTarget, MessageIdToSkip, SubscriptionRequest, TopicRequest,
 };
 use vela_log::Position;
 use vela_proto::command_subscribe::SubType;
@@ -100,9 +100,9 @@ impl Storm {
         self.world.now.wall_ms - self.rng.below(100_000)
     }
 
-    fn skipped_id(&mut self) -> SkippedMessageId {
+    fn skipped_id(&mut self) -> MessageIdToSkip {
         let target = self.target();
-        SkippedMessageId {
+        MessageIdToSkip {
             position: target.position,
             batch_index: u32::try_from(target.batch_index).ok(),
             first_chunk: self.rng.one_in(4).then_some(Position::new(0, 0)),

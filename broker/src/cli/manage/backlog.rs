@@ -20,15 +20,15 @@ const SINGLE_SKIPS_MAX: u32 = 1000;
 
 /// How many entries to skip.
 #[derive(Clone, Copy)]
-pub(super) enum SkipCount {
+pub(super) enum BacklogSkipCount {
     All,
     Oldest(u32),
 }
 
-pub(super) fn count(text: &str) -> Result<SkipCount, &'static str> {
+pub(super) fn count(text: &str) -> Result<BacklogSkipCount, &'static str> {
     match text.parse() {
-        Ok(count) => Ok(SkipCount::Oldest(count)),
-        Err(_) if text == "all" => Ok(SkipCount::All),
+        Ok(count) => Ok(BacklogSkipCount::Oldest(count)),
+        Err(_) if text == "all" => Ok(BacklogSkipCount::All),
         Err(_) => Err("write a whole number, or `all`"),
     }
 }
@@ -119,11 +119,11 @@ fn skip_oldest(
 pub(super) fn skip(
     admin: &CliAdminClient,
     it: &SubscriptionNameArgs,
-    count: SkipCount,
+    count: BacklogSkipCount,
 ) -> AdminCommandResult {
     let before = it.backlog(admin);
     let single_skips = match count {
-        SkipCount::Oldest(count) if partitions(admin, &it.topic)? > Some(0) => Some(count),
+        BacklogSkipCount::Oldest(count) if partitions(admin, &it.topic)? > Some(0) => Some(count),
         _ => None,
     };
     if single_skips > Some(SINGLE_SKIPS_MAX) {
@@ -136,8 +136,8 @@ pub(super) fn skip(
     }
     let backlog = before.clone().ok().flatten().unwrap_or(0);
     let (skipped, route) = match count {
-        SkipCount::All => (backlog, "/skip_all".to_owned()),
-        SkipCount::Oldest(count) => (backlog.min(count.into()), format!("/skip/{count}")),
+        BacklogSkipCount::All => (backlog, "/skip_all".to_owned()),
+        BacklogSkipCount::Oldest(count) => (backlog.min(count.into()), format!("/skip/{count}")),
     };
     let (planned, loss) = match before {
         Ok(_) => (backlog_state(backlog - skipped), unacknowledged(skipped)),

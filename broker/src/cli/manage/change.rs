@@ -23,17 +23,17 @@ pub(super) struct ChangeConfirmationArgs {
 }
 
 /// A human-readable description of a resource's state, or `None` if the resource does not exist.
-pub(super) type ResourceDescription = Option<String>;
+pub(super) type AdminResourceStateText = Option<String>;
 
 /// The state that is read back from the broker after a change.
-pub(super) struct UpdatedResourceState {
-    pub(super) state: ResourceDescription,
+pub(super) struct ResourceStateAfterChange {
+    pub(super) state: AdminResourceStateText,
     /// The reason why the change did not achieve its purpose, if it failed.
     pub(super) failure: Option<String>,
 }
 
-impl From<ResourceDescription> for UpdatedResourceState {
-    fn from(state: ResourceDescription) -> Self {
+impl From<AdminResourceStateText> for ResourceStateAfterChange {
+    fn from(state: AdminResourceStateText) -> Self {
         Self {
             state,
             failure: None,
@@ -46,8 +46,8 @@ pub(super) struct PlannedAdminChange {
     subject: String,
     /// The resource's current state. A read error does not prevent the change, which may be the fix
     /// for an unreadable topic.
-    before: AdminCommandResult<ResourceDescription>,
-    planned: ResourceDescription,
+    before: AdminCommandResult<AdminResourceStateText>,
+    planned: AdminResourceStateText,
     /// A description of the messages that the change would discard, if any.
     loss: Option<String>,
     /// The reason why a dry run expects the broker to reject the change. A real run leaves that
@@ -62,7 +62,7 @@ pub(in crate::cli) fn report(line: &str) {
     let _ = writeln!(io::stderr(), "{}", printable(line));
 }
 
-fn describe(state: &ResourceDescription) -> &str {
+fn describe(state: &AdminResourceStateText) -> &str {
     state.as_deref().unwrap_or("absent")
 }
 
@@ -70,8 +70,8 @@ impl PlannedAdminChange {
     /// Plans a change to a resource that may or may not exist.
     pub(super) fn new(
         subject: String,
-        before: AdminCommandResult<ResourceDescription>,
-        planned: ResourceDescription,
+        before: AdminCommandResult<AdminResourceStateText>,
+        planned: AdminResourceStateText,
     ) -> Self {
         Self {
             subject,
@@ -85,7 +85,7 @@ impl PlannedAdminChange {
     /// Plans the creation of a resource that must not exist yet.
     pub(super) fn creation(
         subject: String,
-        before: AdminCommandResult<ResourceDescription>,
+        before: AdminCommandResult<AdminResourceStateText>,
         planned: String,
     ) -> Self {
         let exists = matches!(before, Ok(Some(_)));
@@ -95,8 +95,8 @@ impl PlannedAdminChange {
     /// Plans a change to a resource that must exist.
     pub(super) fn of_existing(
         subject: String,
-        before: AdminCommandResult<ResourceDescription>,
-        planned: ResourceDescription,
+        before: AdminCommandResult<AdminResourceStateText>,
+        planned: AdminResourceStateText,
     ) -> Self {
         let is_absent = matches!(before, Ok(None));
         Self::new(subject, before, planned).refused_if(is_absent, "it does not exist")
@@ -158,7 +158,7 @@ impl PlannedAdminChange {
         &self,
         admin: &CliAdminClient,
         send: impl FnOnce() -> AdminCommandResult<()>,
-        read_back: impl FnOnce() -> AdminCommandResult<UpdatedResourceState>,
+        read_back: impl FnOnce() -> AdminCommandResult<ResourceStateAfterChange>,
     ) -> AdminCommandResult {
         let safeguards = &admin.safeguards;
         if let Some(loss) = self.loss.as_ref().filter(|_| safeguards.no_discard) {
@@ -191,7 +191,7 @@ impl PlannedAdminChange {
         &self,
         admin: &CliAdminClient,
         send: impl FnOnce() -> AdminCommandResult<()>,
-        read: impl FnOnce() -> AdminCommandResult<ResourceDescription>,
+        read: impl FnOnce() -> AdminCommandResult<AdminResourceStateText>,
     ) -> AdminCommandResult {
         self.make(admin, send, || {
             let state = read()?;
@@ -199,7 +199,7 @@ impl PlannedAdminChange {
                 let (found, planned) = (describe(&state), describe(&self.planned));
                 format!("the broker accepted the change, but shows `{found}` in place of `{planned}`; another client may have changed it too")
             });
-            Ok(UpdatedResourceState { state, failure })
+            Ok(ResourceStateAfterChange { state, failure })
         })
     }
 }

@@ -5,7 +5,7 @@ use serde_json::Value;
 use vela_metadata::policy::PolicyHierarchyLevel;
 
 use super::change::{PlannedAdminChange, report};
-use super::names::{NamespaceOrTopicArg, PathSegmentName, check_new};
+use super::names::{NamespaceOrTopicArg, TenantSubscriptionOrRoleArg, check_new};
 use super::output::sorted;
 use super::{AdminCommandResult, CliAdminClient, CliOutput};
 
@@ -18,14 +18,14 @@ pub(super) enum GrantsCommand {
     #[command(visible_aliases = ["create", "change"])]
     Set {
         target: NamespaceOrTopicArg,
-        role: PathSegmentName,
+        role: TenantSubscriptionOrRoleArg,
         #[arg(required = true, value_delimiter = ',', value_parser = ["produce", "consume", "functions", "sources", "sinks", "packages"])]
         actions: Vec<String>,
     },
     /// Revoke a role's grant
     Delete {
         target: NamespaceOrTopicArg,
-        role: PathSegmentName,
+        role: TenantSubscriptionOrRoleArg,
     },
 }
 
@@ -33,7 +33,7 @@ pub(super) enum GrantsCommand {
 fn replace(
     admin: &CliAdminClient,
     target: &NamespaceOrTopicArg,
-    role: &PathSegmentName,
+    role: &TenantSubscriptionOrRoleArg,
     actions: Option<Value>,
 ) -> AdminCommandResult {
     let read = |query: &str| -> AdminCommandResult<Option<String>> {

@@ -13,9 +13,9 @@ use crate::cli::web_client::encoded;
 
 /// The name of a tenant, a subscription or a role.
 #[derive(Clone)]
-pub(super) struct PathSegmentName(pub(super) String);
+pub(super) struct TenantSubscriptionOrRoleArg(pub(super) String);
 
-impl FromStr for PathSegmentName {
+impl FromStr for TenantSubscriptionOrRoleArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -27,14 +27,14 @@ impl FromStr for PathSegmentName {
     }
 }
 
-impl Display for PathSegmentName {
+impl Display for TenantSubscriptionOrRoleArg {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         encoded(&self.0).fmt(f)
     }
 }
 
 #[derive(Clone)]
-pub(super) struct NamespaceArg(PathSegmentName, PathSegmentName);
+pub(super) struct NamespaceArg(TenantSubscriptionOrRoleArg, TenantSubscriptionOrRoleArg);
 
 impl FromStr for NamespaceArg {
     type Err = String;
@@ -80,7 +80,10 @@ impl FromStr for TopicArg {
             .ok_or(FORMS)?;
         path.splitn(3, '/')
             .try_fold(domain.to_owned(), |all, it| {
-                Ok(format!("{all}/{}", it.parse::<PathSegmentName>()?))
+                Ok(format!(
+                    "{all}/{}",
+                    it.parse::<TenantSubscriptionOrRoleArg>()?
+                ))
             })
             .map(|path| Self {
                 name: name.as_str().to_owned(),

@@ -17,7 +17,7 @@ use vela_metadata::policy::{
 pub(super) use self::levels::replication_loss;
 use self::levels::{PolicyValuesByLevel, loss};
 use self::typed::PolicyValueInput;
-use super::change::{PlannedAdminChange, UpdatedResourceState};
+use super::change::{PlannedAdminChange, ResourceStateAfterChange};
 use super::names::NamespaceOrTopicArg;
 use super::output::cell;
 use super::{AdminCommandResult, CliAdminClient, CliOutput, units};
@@ -308,7 +308,7 @@ impl NamespaceOrTopicPolicy<'_> {
                 None
             };
             let state = Some(self.describe(&after));
-            Ok(UpdatedResourceState { state, failure })
+            Ok(ResourceStateAfterChange { state, failure })
         };
         self.change(before, &value)
             .make(admin, || self.send(admin, &value), read_back)

@@ -4,9 +4,9 @@ use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use super::backlog::{self, SkipCount};
-use super::change::{PlannedAdminChange, UpdatedResourceState, report};
-use super::names::{PathSegmentName, TopicArg, check_new, distinct, pair};
+use super::backlog::{self, BacklogSkipCount};
+use super::change::{PlannedAdminChange, ResourceStateAfterChange, report};
+use super::names::{TenantSubscriptionOrRoleArg, TopicArg, check_new, distinct, pair};
 use super::output::DisplayedFields;
 use super::topics::{find_stats, number, stats};
 use super::units::counted;
@@ -26,7 +26,7 @@ const FIELDS: DisplayedFields = &[
 #[derive(Args)]
 pub(super) struct SubscriptionNameArgs {
     pub(super) topic: TopicArg,
-    subscription: PathSegmentName,
+    subscription: TenantSubscriptionOrRoleArg,
 }
 
 pub(super) fn backlog_state(entries: u64) -> String {
@@ -105,7 +105,7 @@ impl SubscriptionNameArgs {
     pub(super) fn read_back(
         &self,
         admin: &CliAdminClient,
-    ) -> AdminCommandResult<UpdatedResourceState> {
+    ) -> AdminCommandResult<ResourceStateAfterChange> {
         Ok(self.backlog(admin)?.map(backlog_state).into())
     }
 
@@ -213,7 +213,7 @@ pub(super) enum SubscriptionsCommand {
         it: SubscriptionNameArgs,
         /// The number of entries to skip, or `all`
         #[arg(value_parser = backlog::count)]
-        count: SkipCount,
+        count: BacklogSkipCount,
     },
     /// Reset a subscription to a time: deliver the stored messages from that time on, and discard
     /// the earlier backlog
@@ -248,7 +248,7 @@ impl SubscriptionsCommand {
             Self::Create { it, earliest } => it.create(admin, *earliest),
             Self::Show(SubscriptionNameArgs {
                 topic,
-                subscription: PathSegmentName(name),
+                subscription: TenantSubscriptionOrRoleArg(name),
             }) => {
                 let own = all(topic)?.get_mut(name).map(Value::take);
                 Ok(CliOutput::record(

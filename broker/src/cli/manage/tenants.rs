@@ -3,15 +3,15 @@
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::change::{PlannedAdminChange, ResourceDescription};
-use super::names::{NamespaceArg, PathSegmentName, items};
+use super::change::{AdminResourceStateText, PlannedAdminChange};
+use super::names::{NamespaceArg, TenantSubscriptionOrRoleArg, items};
 use super::output::sorted;
 use super::policies::replication_loss;
 use super::{AdminCommandResult, CliAdminClient, CliOutput};
 
 #[derive(Args)]
 pub(super) struct TenantArgs {
-    tenant: PathSegmentName,
+    tenant: TenantSubscriptionOrRoleArg,
     /// The tenant's admin roles, separated by commas
     #[arg(long, value_name = "ROLES", value_delimiter = ',')]
     admin_roles: Option<Vec<String>>,
@@ -31,13 +31,13 @@ fn describe_tenant(tenant: &Value) -> String {
 
 fn read_tenant(
     admin: &CliAdminClient,
-    tenant: &PathSegmentName,
-) -> AdminCommandResult<ResourceDescription> {
+    tenant: &TenantSubscriptionOrRoleArg,
+) -> AdminCommandResult<AdminResourceStateText> {
     let found = admin.find(&format!("tenants/{tenant}"))?;
     Ok(found.as_ref().map(describe_tenant))
 }
 
-fn tenant_subject(tenant: &PathSegmentName) -> String {
+fn tenant_subject(tenant: &TenantSubscriptionOrRoleArg) -> String {
     format!("Tenant {}", tenant.0)
 }
 
@@ -46,7 +46,7 @@ fn tenant_subject(tenant: &PathSegmentName) -> String {
 fn deletion(
     admin: &CliAdminClient,
     subject: String,
-    before: AdminCommandResult<ResourceDescription>,
+    before: AdminCommandResult<AdminResourceStateText>,
     contents: impl FnOnce() -> AdminCommandResult<Vec<String>>,
 ) -> AdminCommandResult<PlannedAdminChange> {
     let contents = match before {
@@ -105,11 +105,11 @@ pub(super) enum TenantsCommand {
     /// Create a tenant
     Create(TenantArgs),
     /// Show a tenant's roles and clusters
-    Show { tenant: PathSegmentName },
+    Show { tenant: TenantSubscriptionOrRoleArg },
     /// Replace a tenant's admin roles or allowed clusters
     Change(TenantArgs),
     /// Delete a tenant that has no namespaces
-    Delete { tenant: PathSegmentName },
+    Delete { tenant: TenantSubscriptionOrRoleArg },
 }
 
 impl TenantsCommand {
@@ -142,7 +142,7 @@ pub(super) enum NamespacesCommand {
     /// List the namespaces of a tenant
     List {
         #[arg(default_value = "public")]
-        tenant: PathSegmentName,
+        tenant: TenantSubscriptionOrRoleArg,
     },
     /// Create a namespace, TENANT/NAME
     Create { namespace: NamespaceArg },
@@ -168,7 +168,7 @@ fn namespace_subject(namespace: &NamespaceArg) -> String {
 fn read_namespace(
     admin: &CliAdminClient,
     namespace: &NamespaceArg,
-) -> AdminCommandResult<ResourceDescription> {
+) -> AdminCommandResult<AdminResourceStateText> {
     let found = admin.find(&format!("namespaces/{namespace}/replication"))?;
     Ok(found.map(|_| PRESENT.into()))
 }

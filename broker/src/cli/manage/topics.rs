@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use clap::Subcommand;
 use serde_json::Value;
 
-use super::change::{PlannedAdminChange, ResourceDescription, report};
+use super::change::{AdminResourceStateText, PlannedAdminChange, report};
 use super::names::{NamespaceArg, TopicArg, check_new};
 use super::output::DisplayedFields;
 use super::subscriptions::{unacknowledged, unknown_loss};
@@ -173,7 +173,7 @@ fn describe_partitions(count: u64) -> String {
 fn read_partitions(
     admin: &CliAdminClient,
     topic: &TopicArg,
-) -> AdminCommandResult<ResourceDescription> {
+) -> AdminCommandResult<AdminResourceStateText> {
     Ok(partitions(admin, topic)?.map(describe_partitions))
 }
 

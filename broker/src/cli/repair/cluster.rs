@@ -9,7 +9,7 @@ use clap::ArgMatches;
 use vela_cluster::repair::{self, ClusterIntegrityResult, RepairCommandHooks};
 use vela_config::Settings;
 use vela_engine::name::{COMPANION_PREFIX, shard_of_stored};
-use vela_log::repair::{InspectedShard, LOST_AND_FOUND, ShardIntegrityReport};
+use vela_log::repair::{LOST_AND_FOUND, ShardIntegrityCheckResult, ShardIntegrityReport};
 use vela_log_io::file::random_nonce;
 
 use super::{backup, confirmed, progress, say};
@@ -68,7 +68,7 @@ impl<P: Fn(&str, u64, u64)> RepairCommandHooks for CliRepairHooks<'_, P> {
         shard_of_stored(topic, shards)
     }
 
-    fn review(&self, shard: &mut InspectedShard) -> usize {
+    fn review(&self, shard: &mut ShardIntegrityCheckResult) -> usize {
         if !shard.report.changes.is_empty() {
             let views = orphaned_views(shard.topics());
             shard.report.changes.extend(views);

@@ -14,7 +14,7 @@ use vela_metadata::Table;
 use super::points::{RestorePointTopic, RestorePointTopicReader};
 use super::{UndeleteResult, report};
 use crate::cli::backup::time;
-use crate::offline::excerpt::RestorePointSelection;
+use crate::offline::excerpt::SelectedRestorePointTopics;
 
 /// Maximum number of restore points that the search for a deleted topic samples before it gives up
 /// and asks for `--at`.
@@ -82,8 +82,8 @@ impl UndeleteRequest<'_> {
     pub(super) fn select(
         &self,
         points: &mut RestorePointTopicReader<'_>,
-    ) -> UndeleteResult<Vec<RestorePointSelection>> {
-        let mut selections = BTreeMap::<usize, RestorePointSelection>::new();
+    ) -> UndeleteResult<Vec<SelectedRestorePointTopics>> {
+        let mut selections = BTreeMap::<usize, SelectedRestorePointTopics>::new();
         for (index, topic) in self.choose(points)?.into_values() {
             let selection = selections.entry(index).or_default();
             selection.wall_ms = points.time(index);

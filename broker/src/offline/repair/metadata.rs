@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use serde_json::json;
 
-use super::scalable::ScalableTopicLogMap;
+use super::scalable::TopicsAndSegmentsByName;
 use vela_config::record::Record;
 use vela_engine::metadata::PartitionedTopic;
 use vela_engine::metadata::grace::GRACE_OVER;
@@ -19,7 +19,7 @@ use vela_log::TopicState;
 use vela_log_io::file::preserve_in_folder;
 use vela_log_io::lock::AUTH_FOLDER;
 use vela_log_io::meta::{
-    self, LocalMetadataError, MetadataContents, MetadataInspectionResult, VersionedValue,
+    self, LocalMetadataError, LocalMetadataSnapshot, MetadataInspectionResult, VersionedValue,
 };
 use vela_log_io::repair::{InspectedShardDir, LOST_AND_FOUND};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
@@ -42,7 +42,7 @@ pub(super) struct MetadataStoreCheckResult {
     namespaces: BTreeSet<String>,
     /// The partition count of each partitioned topic, by its metadata key.
     partitions: BTreeMap<String, u32>,
-    scalable: ScalableTopicLogMap,
+    scalable: TopicsAndSegmentsByName,
 }
 
 impl MetadataStoreCheckResult {
@@ -56,7 +56,7 @@ impl MetadataStoreCheckResult {
             ledger: 0,
             namespaces: BTreeSet::new(),
             partitions: BTreeMap::new(),
-            scalable: ScalableTopicLogMap::default(),
+            scalable: TopicsAndSegmentsByName::default(),
         })
     }
 
@@ -180,7 +180,7 @@ impl MetadataStoreCheckResult {
         Ok(contents.epoch)
     }
 
-    fn complete(&self, contents: &mut MetadataContents, shards: u32) {
+    fn complete(&self, contents: &mut LocalMetadataSnapshot, shards: u32) {
         for (key, count) in &self.partitions {
             let stored = contents.entries.remove(key);
             let stored = stored.and_then(|stored| PartitionedTopic::read(&stored.value));
@@ -230,7 +230,7 @@ pub(crate) fn namespace_keys(namespace: &str, cluster: &str) -> [(String, Bytes)
 }
 
 /// Adds a key to the metadata store's contents, unless the key already exists.
-pub(super) fn add(contents: &mut MetadataContents, key: String, value: impl Into<Bytes>) {
+pub(super) fn add(contents: &mut LocalMetadataSnapshot, key: String, value: impl Into<Bytes>) {
     contents.revision += 1;
     let (value, version) = (value.into(), contents.revision);
     contents

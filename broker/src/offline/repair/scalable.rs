@@ -6,9 +6,9 @@ use vela_engine::metadata::scalable::{
     ScalableSubscriptionRecord, record_key, subscription_key, subscription_refusal,
 };
 use vela_engine::name::TopicName;
-use vela_engine::scalable::{FoundTopicSegmentLog, ScalableTopic};
+use vela_engine::scalable::{ScalableTopic, TopicSegmentRecoveryCandidate};
 use vela_log::TopicState;
-use vela_log_io::meta::MetadataContents;
+use vela_log_io::meta::LocalMetadataSnapshot;
 use vela_metadata::Table;
 
 use super::metadata::add;
@@ -16,10 +16,10 @@ use super::metadata::add;
 /// The stored ordinary topics and scalable topic segments that share one `tenant/namespace/topic`
 /// path.
 #[derive(Debug)]
-struct TopicsSharingPath {
+struct SameNameTopicsAndSegments {
     /// The name of an arbitrary stored topic or segment with this `tenant/namespace/topic` path.
     name: TopicName,
-    found: Vec<FoundTopicSegmentLog>,
+    found: Vec<TopicSegmentRecoveryCandidate>,
     /// The cursors found in the stored topics and segments with this topic path, by name, with
     /// their properties.
     cursors: BTreeMap<String, Vec<(String, String)>>,
@@ -37,10 +37,10 @@ enum SegmentLayoutRepairAction {
     Delete,
 }
 
-impl TopicsSharingPath {
+impl SameNameTopicsAndSegments {
     fn verdict(
         &self,
-        contents: Option<&MetadataContents>,
+        contents: Option<&LocalMetadataSnapshot>,
         now_ms: u64,
     ) -> SegmentLayoutRepairAction {
         let stored = contents.and_then(|it| it.entries.get(&record_key(&self.name)));
@@ -64,7 +64,7 @@ impl TopicsSharingPath {
 
     /// Registers a subscription for each cursor found. A segment without a cursor for the
     /// subscription will deliver all its messages, so that none is skipped.
-    fn register(&self, contents: &mut MetadataContents) {
+    fn register(&self, contents: &mut LocalMetadataSnapshot) {
         for (subscription, properties) in &self.cursors {
             // Skip the broker's internal cursors, which belong to a single segment rather than to
             // the whole scalable topic.
@@ -84,9 +84,9 @@ impl TopicsSharingPath {
 /// The stored topics and segments that may belong to scalable topics, by `tenant/namespace/topic`
 /// path.
 #[derive(Debug, Default)]
-pub(super) struct ScalableTopicLogMap(BTreeMap<String, TopicsSharingPath>);
+pub(super) struct TopicsAndSegmentsByName(BTreeMap<String, SameNameTopicsAndSegments>);
 
-impl ScalableTopicLogMap {
+impl TopicsAndSegmentsByName {
     /// Records a topic or segment found in a shard's log. Migration to a scalable topic terminates
     /// an ordinary topic, so an unterminated ordinary topic matters only if its path has a scalable
     /// topic's metadata record (`has_record`).
@@ -98,12 +98,12 @@ impl ScalableTopicLogMap {
         let logs = self
             .0
             .entry(name.path().to_owned())
-            .or_insert(TopicsSharingPath {
+            .or_insert(SameNameTopicsAndSegments {
                 name: name.clone(),
                 found: Vec::new(),
                 cursors: BTreeMap::new(),
             });
-        logs.found.push(FoundTopicSegmentLog {
+        logs.found.push(TopicSegmentRecoveryCandidate {
             name: name.clone(),
             is_terminated,
             entries: topic.ledgers.entries(),
@@ -113,7 +113,7 @@ impl ScalableTopicLogMap {
     }
 
     /// Returns one report line for each change that [`Self::complete`] would make.
-    pub(super) fn report(&self, contents: Option<&MetadataContents>) -> Vec<String> {
+    pub(super) fn report(&self, contents: Option<&LocalMetadataSnapshot>) -> Vec<String> {
         let mut lines = Vec::new();
         for logs in self.0.values() {
             let topic = logs.name.scalable();
@@ -135,7 +135,7 @@ impl ScalableTopicLogMap {
     }
 
     /// Updates the scalable topic keys of a lost or outdated metadata store to match the logs.
-    pub(super) fn complete(&self, contents: &mut MetadataContents, now_ms: u64) {
+    pub(super) fn complete(&self, contents: &mut LocalMetadataSnapshot, now_ms: u64) {
         // Remove all metadata keys that mark a segment as fully consumed ("drained"), because a
         // cursor may have been moved back since. Sealed segments recreate these keys.
         contents.entries.retain(|key, _| !Table::Drained.has(key));

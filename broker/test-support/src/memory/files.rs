@@ -12,10 +12,10 @@ use bytes::Bytes;
 use vela_base::invariant::invariant;
 use vela_log::ShardState;
 use vela_log::block::{BlockHeader, PAGE, padded};
-use vela_log::catalog::LostCatalogTopic;
+use vela_log::catalog::UnrecoverableIdleTopic;
 use vela_log::sorted::{
-    BackgroundIoResult, BackgroundIoTask, IndexPageCache, NewSortedTableParams, SegmentBlockMap,
-    ShardFileId, ShardFileSystem, SortedTableJob, run_to_completion,
+    BackgroundIoResult, BackgroundIoTask, IndexPageCache, NewSortedTableParams, ShardFileId,
+    ShardFileSystem, SortedTableJob, WalSegmentBlockIndex, run_to_completion,
 };
 use vela_log::wal::{WalError, WalEvent};
 
@@ -43,7 +43,7 @@ pub(super) enum MemoryWalTask {
 
 /// The kinds of background work. Jobs of the same kind run in order.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub enum BackgroundWorkKind {
+pub enum WalBackgroundJobKind {
     /// Reads of old entries and of idle topics' states.
     Read,
     /// Sort jobs, which build sorted tables from the oldest log entries.
@@ -53,7 +53,7 @@ pub enum BackgroundWorkKind {
     Merge,
 }
 
-impl BackgroundWorkKind {
+impl WalBackgroundJobKind {
     pub(super) fn of(work: &BackgroundIoTask) -> Self {
         match work {
             BackgroundIoTask::Read(_) | BackgroundIoTask::Ranges(_) | BackgroundIoTask::Load(_) => {
@@ -65,13 +65,13 @@ impl BackgroundWorkKind {
     }
 }
 
-struct RecordingDisk<'a> {
+struct WriteRecordingDisk<'a> {
     disk: &'a MemoryDisk,
     calls: RefCell<VecDeque<(ShardFileId, Option<Vec<u8>>)>>,
     inputs: RefCell<BTreeSet<ShardFileId>>,
 }
 
-impl<'a> RecordingDisk<'a> {
+impl<'a> WriteRecordingDisk<'a> {
     fn new(disk: &'a MemoryDisk) -> Self {
         Self {
             disk,
@@ -109,7 +109,7 @@ impl MemoryDisk {
         Some(found)
     }
 
-    fn segment_maps(&self, with_pages: bool) -> Vec<SegmentBlockMap> {
+    fn segment_maps(&self, with_pages: bool) -> Vec<WalSegmentBlockIndex> {
         let map = |segment: &vela_log::wal::WalSegment| {
             let mut blocks = self.blocks.range(segment.first_seq..=segment.last_seq);
             let known = blocks.clone().take_while(|_| with_pages);
@@ -120,7 +120,7 @@ impl MemoryDisk {
                 ))
             });
             let header = blocks.find_map(|(_, bytes)| BlockHeader::decode(bytes).ok());
-            SegmentBlockMap {
+            WalSegmentBlockIndex {
                 segment: segment.clone(),
                 nonce: header.map_or(0, |header| header.nonce),
                 epoch: header.map_or(0, |header| header.epoch),
@@ -132,7 +132,7 @@ impl MemoryDisk {
     }
 }
 
-impl ShardFileSystem for RecordingDisk<'_> {
+impl ShardFileSystem for WriteRecordingDisk<'_> {
     fn shard(&self) -> u32 {
         self.disk.shard
     }
@@ -174,7 +174,7 @@ impl ShardFileSystem for RecordingDisk<'_> {
 impl MemoryWalState {
     fn run(&mut self, work: &BackgroundIoTask) -> MemoryWalTask {
         self.disk.last_table += u64::from(matches!(work, BackgroundIoTask::Job(..)));
-        let recorder = RecordingDisk::new(&self.disk);
+        let recorder = WriteRecordingDisk::new(&self.disk);
         let output = NewSortedTableParams {
             table: self.disk.last_table,
             salt: self.disk.last_table as u32,
@@ -183,7 +183,7 @@ impl MemoryWalState {
         let segments = match work.blocks() {
             Some(_) => self
                 .disk
-                .segment_maps(BackgroundWorkKind::of(work) == BackgroundWorkKind::Read),
+                .segment_maps(WalBackgroundJobKind::of(work) == WalBackgroundJobKind::Read),
             None => Vec::new(),
         };
         let done =
@@ -206,7 +206,7 @@ impl MemoryWalState {
         }
     }
 
-    fn step(&mut self, lane: BackgroundWorkKind) -> Option<()> {
+    fn step(&mut self, lane: WalBackgroundJobKind) -> Option<()> {
         let index = self.tasks.iter().position(|(of, _)| *of == lane)?;
         let task = match self.tasks.remove(index)? {
             (_, MemoryWalTask::Waiting(work)) => self.run(&work),
@@ -223,7 +223,7 @@ impl MemoryWalState {
         let Some((file, data)) = calls.pop_front() else {
             let lost = inputs.iter().find(|file| !self.disk.has_file(**file));
             invariant!(
-                lane == BackgroundWorkKind::Read || lost.is_none(),
+                lane == WalBackgroundJobKind::Read || lost.is_none(),
                 "{lost:?} was deleted under a job"
             );
             self.events.push(WalEvent::Done(Box::new(done)));
@@ -244,12 +244,12 @@ impl MemoryWalState {
 
 impl MemoryWal {
     /// Returns whether any background work of this kind is pending.
-    pub fn has_work(&self, lane: BackgroundWorkKind) -> bool {
+    pub fn has_work(&self, lane: WalBackgroundJobKind) -> bool {
         self.lock().tasks.iter().any(|(of, _)| *of == lane)
     }
 
     /// Runs one step of the oldest background job of this kind. Returns `false` if there is none.
-    pub fn step_work(&self, lane: BackgroundWorkKind) -> bool {
+    pub fn step_work(&self, lane: WalBackgroundJobKind) -> bool {
         self.change(|state| state.step(lane).is_some())
     }
 
@@ -258,15 +258,18 @@ impl MemoryWal {
     /// # Errors
     /// Same as `ShardState::read_directories`.
     pub fn read_directories(&self, state: &mut ShardState) -> Result<(), WalError> {
-        run_to_completion(state.read_directories(&RecordingDisk::new(&self.lock().disk)))
+        run_to_completion(state.read_directories(&WriteRecordingDisk::new(&self.lock().disk)))
     }
 
     /// Runs [`ShardState::load_all`] on this log's files.
     ///
     /// # Errors
     /// Same as `ShardState::load_all`.
-    pub fn load_all(&self, state: &mut ShardState) -> Result<Vec<LostCatalogTopic>, WalError> {
-        run_to_completion(state.load_all(&RecordingDisk::new(&self.lock().disk)))
+    pub fn load_all(
+        &self,
+        state: &mut ShardState,
+    ) -> Result<Vec<UnrecoverableIdleTopic>, WalError> {
+        run_to_completion(state.load_all(&WriteRecordingDisk::new(&self.lock().disk)))
     }
 
     /// Makes the next background job fail with `error`.

@@ -11,9 +11,9 @@ use vela_log::block::salvage::salvage_records;
 use vela_log::block::{Block, BlockBuilder, BufferPool, HEADER_LEN, padded};
 use vela_log::sorted::ShardFileId;
 use vela_log::stored::header_in;
-use vela_log::tail::{self, LogEndState, TailBlockHeader};
+use vela_log::tail::{self, TailBlockHeader, WalTailIntegrity};
 use vela_log::wal::{
-    BlockSource, Checkpoint, DiskSpaceState, TruncatedLogTailInfo, WalError, WalEvent,
+    Checkpoint, DiskSpaceState, TruncatedLogTailInfo, WalError, WalEvent, WalRecoveryBlockSource,
     WalRecoveryData, WalSegment, WalWaker,
 };
 
@@ -22,7 +22,7 @@ mod wal;
 
 use vela_base::invariant::invariant;
 
-pub use self::files::BackgroundWorkKind;
+pub use self::files::WalBackgroundJobKind;
 use self::files::{MemorySortedTableFile, MemoryWalTask};
 
 /// Limits of a [`MemoryWal`].
@@ -99,7 +99,7 @@ struct MemoryWalState {
     reads: VecDeque<(u64, u64)>,
     checkpoints: VecDeque<(u64, Checkpoint)>,
     events: Vec<WalEvent>,
-    tasks: VecDeque<(BackgroundWorkKind, MemoryWalTask)>,
+    tasks: VecDeque<(WalBackgroundJobKind, MemoryWalTask)>,
     fail_work: Option<WalError>,
     fail_next: Option<WalError>,
     failed: Option<WalError>,
@@ -158,7 +158,7 @@ impl MemoryDisk {
             s.last_seq = s.last_seq.min(last_seq);
             s.first_seq <= s.last_seq
         });
-        let source = Box::new(MemoryBlockSource {
+        let source = Box::new(MemoryWalBlockSource {
             shard: self.shard,
             blocks: self.blocks.clone(),
         });
@@ -196,13 +196,13 @@ impl MemoryDisk {
         }
         let (last, payload_len, bad) =
             match tail::end(self.sealed + 1, self.sealed, &self.holes, &seen) {
-                LogEndState::Whole { last } => (last, None, None),
-                LogEndState::Torn {
+                WalTailIntegrity::Whole { last } => (last, None, None),
+                WalTailIntegrity::Torn {
                     last,
                     payload_len,
                     bad,
                 } => (last, payload_len, Some(bad)),
-                LogEndState::Corrupt { seq } => {
+                WalTailIntegrity::Corrupt { seq } => {
                     return Err(damage(self.shard, seq, "a synced block is damaged"));
                 }
             };
@@ -256,12 +256,12 @@ fn damage(shard: u32, seq: u64, what: &str) -> WalError {
     }
 }
 
-struct MemoryBlockSource {
+struct MemoryWalBlockSource {
     shard: u32,
     blocks: BTreeMap<u64, Bytes>,
 }
 
-impl BlockSource for MemoryBlockSource {
+impl WalRecoveryBlockSource for MemoryWalBlockSource {
     fn next(&mut self, seq: u64) -> Option<Result<Block, WalError>> {
         let (seq, bytes) = self.blocks.range(seq..).next()?;
         Some(parse_whole(self.shard, *seq, bytes))

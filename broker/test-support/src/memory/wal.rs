@@ -5,7 +5,7 @@ use vela_log::block::Block;
 use vela_log::sorted::{BackgroundIoTask, ShardFileId};
 use vela_log::wal::{Checkpoint, DiskSpaceState, Wal, WalError, WalEvent, WalSegment};
 
-use super::{BackgroundWorkKind, MemoryWal, MemoryWalTask};
+use super::{MemoryWal, MemoryWalTask, WalBackgroundJobKind};
 
 impl Wal for MemoryWal {
     fn epoch(&self) -> u64 {
@@ -107,7 +107,10 @@ impl Wal for MemoryWal {
     }
 
     fn begin(&mut self, work: BackgroundIoTask) {
-        let task = (BackgroundWorkKind::of(&work), MemoryWalTask::Waiting(work));
+        let task = (
+            WalBackgroundJobKind::of(&work),
+            MemoryWalTask::Waiting(work),
+        );
         self.lock().tasks.push_back(task);
     }
 

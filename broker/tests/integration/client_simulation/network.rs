@@ -8,12 +8,12 @@ use vela_codec::encode;
 use vela_test_support::memory::TornWrite;
 
 use vela_simulator::rng::Rng;
-use vela_simulator::{ConnectionHandle, SimulatedBrokerConfig, World};
+use vela_simulator::{SimulatedBrokerConfig, SimulatedConnectionHandle, World};
 
 /// A simulated connection, with the bytes in flight in each direction.
 struct Link {
     /// The broker's end of the connection, or `None` if it is not connected yet.
-    peer: Option<ConnectionHandle>,
+    peer: Option<SimulatedConnectionHandle>,
     up: BytesMut,
     down: VecDeque<Bytes>,
 }

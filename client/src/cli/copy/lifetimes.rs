@@ -1,7 +1,7 @@
 //! Compares the policies that limit how long messages, subscriptions and topics live.
 
-use super::TopicCopyJob;
-use super::plan::TopicCopyPair;
+use super::CopyCommandContext;
+use super::plan::SourceAndTargetTopic;
 use super::positions::LedgerEntryPosition;
 use super::quotas::{self, BY_AGE, BY_SIZE};
 use super::stats::TopicStatsSnapshot;
@@ -41,7 +41,11 @@ pub(super) async fn read(
 
 /// Returns the effective value of a policy or quota for a target topic, or `null` if the target
 /// does not report one.
-pub(super) async fn effective(job: &TopicCopyJob, topic: &TopicName, name: &str) -> Result<Value> {
+pub(super) async fn effective(
+    job: &CopyCommandContext,
+    topic: &TopicName,
+    name: &str,
+) -> Result<Value> {
     // Fall back to the namespace: a topic with one quota type of its own does not report the other
     // type, and in a dry run the topic may not exist.
     for owner in owners(topic) {
@@ -100,8 +104,8 @@ pub(super) fn is_stricter(name: &str, value: &Value, other: &Value) -> bool {
 /// Returns whether the target cluster would delete acknowledged messages that the source topic's
 /// retention policy keeps.
 pub(super) async fn drops_history(
-    job: &TopicCopyJob,
-    pair: &TopicCopyPair,
+    job: &CopyCommandContext,
+    pair: &SourceAndTargetTopic,
     source: &TopicStatsSnapshot,
 ) -> Result<bool> {
     if source.slowest(|_| true).is_some_and(|it| !it.is_entry()) {

@@ -28,7 +28,7 @@ use super::fault::ClusterOperationError;
 use super::progress::CliProgressReporter;
 use super::{CliExitError, InterruptListener};
 use args::CopyTopics;
-use plan::TopicCopyPair;
+use plan::SourceAndTargetTopic;
 use policies::PolicyCopier;
 use reader::StoredEntry;
 use serde_json::Value;
@@ -54,7 +54,7 @@ const HAS_OMISSIONS: u8 = 3;
 const HAS_OMISSIONS_FILE: &str = "has-omissions";
 
 /// The state shared by all topics of one `copy` command.
-struct TopicCopyJob {
+struct CopyCommandContext {
     source: CliClusterClient,
     target: CliClusterClient,
     state_dir: PathBuf,
@@ -91,7 +91,7 @@ pub(super) async fn run(
     } else {
         "copied"
     };
-    let job = Arc::new(TopicCopyJob {
+    let job = Arc::new(CopyCommandContext {
         source,
         target,
         planned: Mutex::default(),
@@ -145,9 +145,9 @@ fn lock(dir: &Path) -> std::io::Result<File> {
 /// topics of a backup that still exist in the target cluster, so only their messages are appended
 /// again.
 async fn choose(
-    job: &TopicCopyJob,
+    job: &CopyCommandContext,
     arguments: &CopyTopics,
-) -> Result<(Vec<TopicCopyPair>, Vec<TopicCopyPair>), CliExitError> {
+) -> Result<(Vec<SourceAndTargetTopic>, Vec<SourceAndTargetTopic>), CliExitError> {
     let (mut topics, mut survivors) = (Vec::new(), Vec::new());
     for pair in plan::topics(&job.source, arguments).await? {
         if !job.appends || !plan::has_survived(&job.source, &job.target, &pair).await? {
@@ -159,7 +159,7 @@ async fn choose(
         {
             job.warn(&pair.from, "was not deleted, and is left out");
         } else {
-            survivors.push(TopicCopyPair {
+            survivors.push(SourceAndTargetTopic {
                 has_survived: true,
                 ..pair
             });
@@ -169,7 +169,10 @@ async fn choose(
 }
 
 /// Copies all topics. A failed topic is reported and counted, and the other topics continue.
-async fn copy_all(job: &Arc<TopicCopyJob>, arguments: &CopyTopics) -> Result<(), CliExitError> {
+async fn copy_all(
+    job: &Arc<CopyCommandContext>,
+    arguments: &CopyTopics,
+) -> Result<(), CliExitError> {
     let mut running = JoinSet::new();
     let (topics, survivors) = choose(job, arguments).await?;
     for namespace in &arguments.namespace {
@@ -220,8 +223,8 @@ async fn copy_all(job: &Arc<TopicCopyJob>, arguments: &CopyTopics) -> Result<(),
     Ok(policies.finish(&topics).await?)
 }
 
-impl TopicCopyJob {
-    async fn copy(self: Arc<Self>, pair: TopicCopyPair) {
+impl CopyCommandContext {
+    async fn copy(self: Arc<Self>, pair: SourceAndTargetTopic) {
         let mut transfer = match TopicCopyTask::open(&self, &pair) {
             Ok(transfer) => transfer,
             Err(fault) => return self.fail(&pair, &fault),
@@ -242,7 +245,7 @@ impl TopicCopyJob {
     /// is permanent or the backoff exceeds the operation timeout.
     async fn retry(
         &self,
-        pair: &TopicCopyPair,
+        pair: &SourceAndTargetTopic,
         fault: &ClusterOperationError,
         pause: &mut Duration,
     ) -> bool {
@@ -275,7 +278,7 @@ impl TopicCopyJob {
         Ok(is_recorded || self.has_omissions.load(Ordering::Relaxed))
     }
 
-    fn fail(&self, pair: &TopicCopyPair, fault: &ClusterOperationError) {
+    fn fail(&self, pair: &SourceAndTargetTopic, fault: &ClusterOperationError) {
         self.progress().failed += 1;
         self.warn(&pair.from, &format!("failed: {}", fault.text));
     }

@@ -1,6 +1,6 @@
 //! Finds the topics to copy, and creates them in the target cluster.
 
-use super::TopicCopyJob;
+use super::CopyCommandContext;
 use super::args::CopyTopics;
 use crate::TopicName;
 use crate::cli::CliExitError;
@@ -16,7 +16,7 @@ const SYSTEM_TOPICS: [&str; 2] = ["__change_events", "__transaction_"];
 
 /// A source topic and the corresponding target topic.
 #[derive(Clone)]
-pub(super) struct TopicCopyPair {
+pub(super) struct SourceAndTargetTopic {
     pub(super) from: TopicName,
     pub(super) to: TopicName,
     /// Whether the source topic is a backup of the target topic, which has not been deleted since.
@@ -28,7 +28,7 @@ pub(super) struct TopicCopyPair {
 pub(super) async fn topics(
     source: &CliClusterClient,
     arguments: &CopyTopics,
-) -> std::result::Result<Vec<TopicCopyPair>, CliExitError> {
+) -> std::result::Result<Vec<SourceAndTargetTopic>, CliExitError> {
     let mut named = Vec::new();
     for topic in &arguments.topics {
         let topic = TopicName::parse(topic)?;
@@ -63,7 +63,7 @@ pub(super) async fn topics(
             .as_deref()
             .unwrap_or(from.namespace());
         let to = TopicName::parse(&format!("persistent://{namespace}/{}", from.local()))?;
-        let pair = pairs.entry(to.to_string()).or_insert(TopicCopyPair {
+        let pair = pairs.entry(to.to_string()).or_insert(SourceAndTargetTopic {
             from: from.clone(),
             to,
             has_survived: false,
@@ -110,7 +110,7 @@ pub(super) async fn partitions(cluster: &CliClusterClient, topic: &TopicName) ->
 pub(super) async fn has_survived(
     source: &CliClusterClient,
     target: &CliClusterClient,
-    pair: &TopicCopyPair,
+    pair: &SourceAndTargetTopic,
 ) -> Result<bool> {
     let is_partitioned = partitions(source, &pair.from).await? > 0;
     let created = async |cluster: &CliClusterClient, topic: &TopicName| {
@@ -130,8 +130,11 @@ pub(super) async fn has_survived(
 
 /// Creates the target topic with the source's partition count and properties. Returns its
 /// partitions, or the topic itself if it is not partitioned.
-pub(super) async fn create(job: &TopicCopyJob, pair: &TopicCopyPair) -> Result<Vec<TopicCopyPair>> {
-    let TopicCopyJob { source, target, .. } = job;
+pub(super) async fn create(
+    job: &CopyCommandContext,
+    pair: &SourceAndTargetTopic,
+) -> Result<Vec<SourceAndTargetTopic>> {
+    let CopyCommandContext { source, target, .. } = job;
     let (from, to) = (pair.from.rest_path(), pair.to.rest_path());
     let wanted = partitions(source, &pair.from).await?;
     if wanted > 0 {
@@ -179,7 +182,7 @@ pub(super) async fn create(job: &TopicCopyJob, pair: &TopicCopyPair) -> Result<V
             .create(&format!("{to}/properties"), &properties.into())
             .await?;
     }
-    let partition = |index| TopicCopyPair {
+    let partition = |index| SourceAndTargetTopic {
         from: pair.from.partition(index),
         to: pair.to.partition(index),
         has_survived: pair.has_survived,

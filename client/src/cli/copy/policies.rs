@@ -4,10 +4,10 @@
 //! set before the messages are copied. Rate limits and stricter limits are set afterwards, because
 //! they would restrict the copying itself.
 
-use super::TopicCopyJob;
+use super::CopyCommandContext;
 use super::args::CopyTopics;
 use super::lifetimes::{self, effective, is_stricter};
-use super::plan::{self, TopicCopyPair};
+use super::plan::{self, SourceAndTargetTopic};
 use super::quotas::{self, BY_AGE, BY_SIZE};
 use super::stats::{InternalStats, TopicStatsSnapshot};
 use crate::TopicName;
@@ -47,8 +47,8 @@ fn is_unset(route: &str, value: &Value) -> bool {
 
 /// A namespace or topic whose policies are copied, with its admin API paths in the source and
 /// target clusters.
-struct PolicyCopyScope<'a> {
-    job: &'a TopicCopyJob,
+struct NamespaceOrTopicPolicyCopy<'a> {
+    job: &'a CopyCommandContext,
     from: String,
     to: String,
     is_topic: bool,
@@ -60,8 +60,8 @@ struct PolicyCopyScope<'a> {
     has_newer_messages: bool,
 }
 
-impl<'a> PolicyCopyScope<'a> {
-    fn namespace(job: &'a TopicCopyJob, from: &str, to: &str) -> Self {
+impl<'a> NamespaceOrTopicPolicyCopy<'a> {
+    fn namespace(job: &'a CopyCommandContext, from: &str, to: &str) -> Self {
         Self {
             job,
             from: format!("namespaces/{from}"),
@@ -73,7 +73,7 @@ impl<'a> PolicyCopyScope<'a> {
         }
     }
 
-    fn topic(job: &'a TopicCopyJob, pair: &TopicCopyPair) -> Self {
+    fn topic(job: &'a CopyCommandContext, pair: &SourceAndTargetTopic) -> Self {
         Self {
             job,
             from: pair.from.rest_path(),
@@ -86,7 +86,7 @@ impl<'a> PolicyCopyScope<'a> {
     }
 
     async fn copy_policy(&self, route: &str) -> Result<()> {
-        let (TopicCopyJob { source, target, .. }, path) =
+        let (CopyCommandContext { source, target, .. }, path) =
             (self.job, format!("{}/{route}", self.to));
         let value = source.policy(&format!("{}/{route}", self.from)).await?;
         if is_unset(route, &value) {
@@ -235,7 +235,7 @@ impl<'a> PolicyCopyScope<'a> {
     /// Copies a topic-level list of replication clusters, which restricts where the topic is
     /// geo-replicated. If it names a cluster that the target topic does not replicate to, it is
     /// left out with a warning.
-    async fn confine(&self, pair: &TopicCopyPair) -> Result<()> {
+    async fn confine(&self, pair: &SourceAndTargetTopic) -> Result<()> {
         let own = self
             .job
             .source
@@ -273,7 +273,7 @@ impl<'a> PolicyCopyScope<'a> {
     }
 
     async fn copy_quotas(&self) -> Result<()> {
-        let TopicCopyJob { source, target, .. } = self.job;
+        let CopyCommandContext { source, target, .. } = self.job;
         let quotas = source
             .policy(&format!("{}/backlogQuotaMap", self.from))
             .await?;
@@ -358,9 +358,9 @@ impl<'a> PolicyCopyScope<'a> {
 }
 
 pub(super) struct PolicyCopier<'a> {
-    job: &'a TopicCopyJob,
+    job: &'a CopyCommandContext,
     is_wanted: bool,
-    namespaces: Vec<PolicyCopyScope<'a>>,
+    namespaces: Vec<NamespaceOrTopicPolicyCopy<'a>>,
     /// The admin API paths of the target topics that already had messages before this `copy`
     /// command started.
     with_newer_messages: BTreeSet<String>,
@@ -369,9 +369,9 @@ pub(super) struct PolicyCopier<'a> {
 impl<'a> PolicyCopier<'a> {
     /// Creates the tenants and namespaces that are missing in the target cluster.
     pub(super) async fn prepare(
-        job: &'a TopicCopyJob,
+        job: &'a CopyCommandContext,
         arguments: &CopyTopics,
-        topics: &[TopicCopyPair],
+        topics: &[SourceAndTargetTopic],
     ) -> Result<Self> {
         let mut this = Self {
             job,
@@ -391,7 +391,7 @@ impl<'a> PolicyCopier<'a> {
         }
         for from in all {
             let to = arguments.to_namespace.as_deref().unwrap_or(from);
-            let mut namespace = PolicyCopyScope::namespace(job, from, to);
+            let mut namespace = NamespaceOrTopicPolicyCopy::namespace(job, from, to);
             let within = topics.iter().filter(|it| it.from.namespace() == from);
             namespace.topics = within.map(|it| it.to.clone()).collect();
             if job.source.get::<Value>(&namespace.from).await?.is_none() {
@@ -429,11 +429,11 @@ impl<'a> PolicyCopier<'a> {
         Ok(this)
     }
 
-    pub(super) async fn before_messages(&mut self, pair: &TopicCopyPair) -> Result<()> {
+    pub(super) async fn before_messages(&mut self, pair: &SourceAndTargetTopic) -> Result<()> {
         if !self.is_wanted {
             return Ok(());
         }
-        let mut topic = PolicyCopyScope::topic(self.job, pair);
+        let mut topic = NamespaceOrTopicPolicyCopy::topic(self.job, pair);
         topic.is_before_messages = true;
         for partition in topic.partitions().await? {
             let stats = InternalStats::read(&self.job.target, &partition).await?;
@@ -453,14 +453,14 @@ impl<'a> PolicyCopier<'a> {
 
     /// Sets the policies and permissions that were deferred until after the messages, if all
     /// messages were copied. Policies that restrict roles are set before permissions are granted.
-    pub(super) async fn finish(self, topics: &[TopicCopyPair]) -> Result<()> {
+    pub(super) async fn finish(self, topics: &[SourceAndTargetTopic]) -> Result<()> {
         if !self.is_wanted || self.job.progress().failed > 0 {
             return Ok(());
         }
         // A namespace's TTL or quota takes effect immediately, so set the topic-level overrides
         // first.
         for pair in topics {
-            let mut topic = PolicyCopyScope::topic(self.job, pair);
+            let mut topic = NamespaceOrTopicPolicyCopy::topic(self.job, pair);
             topic.has_newer_messages = self.with_newer_messages.contains(&topic.to);
             if let Err(fault) = topic.copy_policies().await {
                 self.job.fail(pair, &fault);
@@ -485,12 +485,15 @@ impl<'a> PolicyCopier<'a> {
                 let grants = match inherited.entry(pair.from.namespace()) {
                     Entry::Occupied(it) => it.into_mut(),
                     Entry::Vacant(it) => {
-                        let namespace =
-                            PolicyCopyScope::namespace(self.job, it.key(), pair.to.namespace());
+                        let namespace = NamespaceOrTopicPolicyCopy::namespace(
+                            self.job,
+                            it.key(),
+                            pair.to.namespace(),
+                        );
                         it.insert(namespace.grants("permissions").await?)
                     }
                 };
-                let topic = PolicyCopyScope::topic(self.job, pair);
+                let topic = NamespaceOrTopicPolicyCopy::topic(self.job, pair);
                 topic.copy_grants("permissions", grants).await
             };
             if let Err(fault) = copy.await {
@@ -504,7 +507,7 @@ impl<'a> PolicyCopier<'a> {
 /// Creates a namespace's tenant in the target cluster with the source tenant's admin roles, unless
 /// it exists.
 async fn create_tenant(
-    TopicCopyJob { source, target, .. }: &TopicCopyJob,
+    CopyCommandContext { source, target, .. }: &CopyCommandContext,
     from: &str,
     to: &str,
 ) -> Result<()> {

@@ -6,11 +6,11 @@
 //! unacknowledged message precedes it in the target topic.
 
 use super::lifetimes::effective;
-use super::plan::TopicCopyPair;
+use super::plan::SourceAndTargetTopic;
 use super::positions::LedgerEntryPosition;
-use super::reader::{EntryReader, StoredEntry};
+use super::reader::{SourceTopicEntryReader, StoredEntry};
 use super::stats::TopicStatsSnapshot;
-use super::{NAME, TopicCopyJob};
+use super::{CopyCommandContext, NAME};
 use crate::TopicName;
 use crate::cli::cluster::CliClusterClient;
 use crate::cli::fault::{ClusterOperationError, Result};
@@ -49,7 +49,10 @@ async fn measure(
     after: LedgerEntryPosition,
     enough: u64,
 ) -> Result<u64> {
-    let (mut reader, mut bytes) = (EntryReader::open(cluster, topic, after, false).await?, 0);
+    let (mut reader, mut bytes) = (
+        SourceTopicEntryReader::open(cluster, topic, after, false).await?,
+        0,
+    );
     while bytes < enough
         && let Some(entry) = reader.next().await?
     {
@@ -65,7 +68,7 @@ pub(super) async fn age(
     topic: &TopicName,
     after: LedgerEntryPosition,
 ) -> Result<u64> {
-    let mut reader = EntryReader::open(cluster, topic, after, false).await?;
+    let mut reader = SourceTopicEntryReader::open(cluster, topic, after, false).await?;
     let first = reader.next().await?;
     reader.close().await?;
     first.as_ref().map_or(Ok(0), age_of)
@@ -79,7 +82,7 @@ async fn has_younger(
     seconds: u64,
 ) -> Result<bool> {
     let (mut reader, mut is_found) = (
-        EntryReader::open(cluster, topic, after, false).await?,
+        SourceTopicEntryReader::open(cluster, topic, after, false).await?,
         false,
     );
     while !is_found && let Some(entry) = reader.next().await? {
@@ -161,7 +164,7 @@ fn is_in_use(source: &TopicStatsSnapshot, target: &TopicStatsSnapshot) -> bool {
 
 impl TargetBacklogQuotas {
     pub(super) async fn read(
-        job: &TopicCopyJob,
+        job: &CopyCommandContext,
         topic: &TopicName,
         target: &TopicStatsSnapshot,
     ) -> Result<Self> {
@@ -203,8 +206,8 @@ impl TargetBacklogQuotas {
     /// topic's backlog quotas. Returns whether the already acknowledged entries fit too.
     pub(super) async fn admit(
         &mut self,
-        job: &TopicCopyJob,
-        pair: &TopicCopyPair,
+        job: &CopyCommandContext,
+        pair: &SourceAndTargetTopic,
         (source, target): (&TopicStatsSnapshot, &TopicStatsSnapshot),
         copied: LedgerEntryPosition,
     ) -> Result<bool> {
@@ -263,8 +266,8 @@ impl TargetBacklogQuotas {
     /// apply because copied entries keep their publish times.
     async fn check_age(
         &self,
-        job: &TopicCopyJob,
-        pair: &TopicCopyPair,
+        job: &CopyCommandContext,
+        pair: &SourceAndTargetTopic,
         backlog: LedgerEntryPosition,
     ) -> Result<()> {
         if self.blocking_age.is_none() && self.expiring_age.is_none() {
@@ -302,8 +305,8 @@ impl TargetBacklogQuotas {
     /// group of entries to copy, which has `bytes` bytes and ends at `last`.
     pub(super) async fn check_window(
         &mut self,
-        job: &TopicCopyJob,
-        pair: &TopicCopyPair,
+        job: &CopyCommandContext,
+        pair: &SourceAndTargetTopic,
         bytes: u64,
         last: LedgerEntryPosition,
     ) -> Result<()> {
@@ -335,8 +338,8 @@ impl TargetBacklogQuotas {
     /// upper bound leaves less than `wanted`.
     async fn room(
         &mut self,
-        job: &TopicCopyJob,
-        pair: &TopicCopyPair,
+        job: &CopyCommandContext,
+        pair: &SourceAndTargetTopic,
         (target, start): (&TopicStatsSnapshot, LedgerEntryPosition),
         wanted: u64,
     ) -> Result<u64> {

@@ -72,7 +72,7 @@ impl StoredEntry {
     }
 }
 
-pub(super) struct EntryReader<'a> {
+pub(super) struct SourceTopicEntryReader<'a> {
     link: RawTopicConnection<'a>,
     /// The position up to which all entries have been read.
     read: LedgerEntryPosition,
@@ -90,7 +90,7 @@ pub(super) struct EntryReader<'a> {
     complete: LedgerEntryPosition,
 }
 
-impl<'a> EntryReader<'a> {
+impl<'a> SourceTopicEntryReader<'a> {
     /// Opens a reader for the entries after `after`, using a non-durable subscription.
     pub(super) async fn open(
         cluster: &'a CliClusterClient,

@@ -1,8 +1,8 @@
 //! Decides to which of its geo-replication peers the target cluster replicates an entry that
 //! `copy --append` adds.
 
-use super::TopicCopyJob;
-use super::plan::TopicCopyPair;
+use super::CopyCommandContext;
+use super::plan::SourceAndTargetTopic;
 use super::positions::LedgerEntryPosition;
 use super::reader::StoredEntry;
 use super::stats::{TopicStatsSnapshot, is_replicated};
@@ -12,7 +12,7 @@ use vela_codec::entry::{Entry, SOURCE_POSITION};
 /// In `replicate_to`, this keeps a message in its cluster.
 const NOWHERE: &str = "__local__";
 
-pub(super) enum CopyReplicationScope {
+pub(super) enum CopiedEntryReplicationTargets {
     /// No other cluster that the target replicates to has received the original messages.
     Unrelated,
     /// The target cluster's geo-replication peers still have the original entries that they
@@ -24,10 +24,10 @@ pub(super) enum CopyReplicationScope {
     Cleared(Option<LedgerEntryPosition>),
 }
 
-impl CopyReplicationScope {
+impl CopiedEntryReplicationTargets {
     pub(super) async fn of(
-        job: &TopicCopyJob,
-        pair: &TopicCopyPair,
+        job: &CopyCommandContext,
+        pair: &SourceAndTargetTopic,
         source: &TopicStatsSnapshot,
     ) -> Result<Self> {
         let replicators = source.internal.replicators();

@@ -1,7 +1,7 @@
 //! The admin API's `stats` and `internalStats` of one topic or partition.
 
 use super::positions::LedgerEntryPosition;
-use super::subscriptions::{COMPACTION, FetchedCursorStats, cursor_name};
+use super::subscriptions::{COMPACTION, InternalStatsCursorInfo, cursor_name};
 use crate::TopicName;
 use crate::cli::cluster::CliClusterClient;
 use crate::cli::fault::Result;
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct FetchedTopicStats {
+pub(super) struct TopicStatsResponse {
     /// The statistics of the durable subscriptions, excluding the compaction subscription.
     pub(super) subscriptions: BTreeMap<String, Value>,
     #[serde(default)]
@@ -26,15 +26,15 @@ pub(super) struct FetchedTopicStats {
 #[serde(rename_all = "camelCase")]
 pub(super) struct InternalStats {
     pub(super) state: String,
-    pub(super) ledgers: Vec<FetchedLedgerStats>,
-    pub(super) cursors: BTreeMap<String, FetchedCursorStats>,
+    pub(super) ledgers: Vec<InternalStatsLedgerInfo>,
+    pub(super) cursors: BTreeMap<String, InternalStatsCursorInfo>,
     pub(super) total_size: u64,
     last_confirmed_entry: String,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct FetchedLedgerStats {
+pub(super) struct InternalStatsLedgerInfo {
     pub(super) ledger_id: i64,
     size: u64,
 }
@@ -82,7 +82,7 @@ impl InternalStats {
 /// entries or subscriptions.
 #[derive(Default)]
 pub(super) struct TopicStatsSnapshot {
-    pub(super) stats: FetchedTopicStats,
+    pub(super) stats: TopicStatsResponse,
     pub(super) internal: InternalStats,
 }
 
@@ -93,7 +93,7 @@ impl TopicStatsSnapshot {
         topic: &TopicName,
     ) -> Result<Option<Self>> {
         let Some(mut stats) = cluster
-            .get::<FetchedTopicStats>(&format!("{}/stats", topic.rest_path()))
+            .get::<TopicStatsResponse>(&format!("{}/stats", topic.rest_path()))
             .await?
         else {
             return Ok(None);
@@ -113,7 +113,7 @@ impl TopicStatsSnapshot {
         let cursors = subscriptions.map(|(name, _)| self.internal.cursors.get(&cursor_name(name)));
         cursors
             .map(|it| {
-                it.and_then(FetchedCursorStats::mark)
+                it.and_then(InternalStatsCursorInfo::mark)
                     .unwrap_or(LedgerEntryPosition::EARLIEST)
             })
             .min()

@@ -1,8 +1,8 @@
 //! Copies the durable subscriptions of a topic and their acknowledgment state.
 
-use super::TopicCopyJob;
+use super::CopyCommandContext;
 use super::link::RawTopicConnection;
-use super::plan::TopicCopyPair;
+use super::plan::SourceAndTargetTopic;
 use super::positions::{CopiedPositionMap, LedgerEntryPosition};
 use super::stats::{TopicStatsSnapshot, is_replicated};
 use crate::TopicName;
@@ -25,12 +25,12 @@ const UNLISTED: &str =
 /// A cursor as `internalStats` shows it.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct FetchedCursorStats {
+pub(super) struct InternalStatsCursorInfo {
     mark_delete_position: String,
     individually_deleted_messages: String,
 }
 
-impl FetchedCursorStats {
+impl InternalStatsCursorInfo {
     pub(super) fn mark(&self) -> Option<LedgerEntryPosition> {
         LedgerEntryPosition::parse(&self.mark_delete_position)
     }
@@ -73,8 +73,8 @@ fn path(topic: &TopicName, name: &str) -> String {
 
 /// Creates the source's subscriptions at the start of the target topic, unless they exist there.
 pub(super) async fn create(
-    job: &TopicCopyJob,
-    pair: &TopicCopyPair,
+    job: &CopyCommandContext,
+    pair: &SourceAndTargetTopic,
     source: &TopicStatsSnapshot,
     target: &TopicStatsSnapshot,
 ) -> Result<()> {
@@ -121,7 +121,7 @@ pub(super) async fn keep_until_compacted(target: &CliClusterClient, to: &TopicNa
 pub(super) async fn acknowledge(
     target: &mut RawTopicConnection<'_>,
     name: &str,
-    cursor: &FetchedCursorStats,
+    cursor: &InternalStatsCursorInfo,
     deleted: LedgerEntryPosition,
     positions: &CopiedPositionMap,
 ) -> Result<Vec<&'static str>> {
@@ -193,7 +193,7 @@ pub(super) async fn skip(
     target: &CliClusterClient,
     to: &TopicName,
     name: &str,
-    cursor: &FetchedCursorStats,
+    cursor: &InternalStatsCursorInfo,
     done: LedgerEntryPosition,
     positions: &CopiedPositionMap,
 ) -> Result<Vec<&'static str>> {

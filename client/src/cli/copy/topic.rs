@@ -1,19 +1,19 @@
 //! One attempt to copy one topic or partition. Every step is idempotent, so a failed attempt can be
 //! retried.
 
-use super::TopicCopyJob;
+use super::CopyCommandContext;
 use super::journal::{CopyProgressJournal, UnconfirmedCopiedEntry};
 use super::lifetimes;
 use super::link::RawTopicConnection;
-use super::plan::TopicCopyPair;
+use super::plan::SourceAndTargetTopic;
 use super::positions::{CopiedEntryRange, CopiedPositionMap, LedgerEntryPosition};
 use super::quotas::{TargetBacklogQuotas, show_size};
-use super::reader::{EntryReader, StoredEntry};
-use super::regions::CopyReplicationScope;
+use super::reader::{SourceTopicEntryReader, StoredEntry};
+use super::regions::CopiedEntryReplicationTargets;
 use super::schemas::CopiedSchemaVersions;
 use super::stats::{InternalStats, TopicStatsSnapshot};
 use super::subscriptions::{self, COMPACTION};
-use super::writer::EntryWriter;
+use super::writer::TargetTopicEntryWriter;
 use crate::cli::fault::{ClusterOperationError, Result};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,8 +31,8 @@ const WINDOW_BYTES: usize = 8 << 20;
 const WINDOW_TIME: Duration = Duration::from_secs(1);
 
 pub(super) struct TopicCopyTask<'a> {
-    job: &'a TopicCopyJob,
-    pair: &'a TopicCopyPair,
+    job: &'a CopyCommandContext,
+    pair: &'a SourceAndTargetTopic,
     pub(super) journal: CopyProgressJournal,
     /// Number of messages copied since the command started, including those of failed attempts.
     messages: u64,
@@ -41,7 +41,10 @@ pub(super) struct TopicCopyTask<'a> {
 }
 
 impl<'a> TopicCopyTask<'a> {
-    pub(super) fn open(job: &'a TopicCopyJob, pair: &'a TopicCopyPair) -> Result<Self> {
+    pub(super) fn open(
+        job: &'a CopyCommandContext,
+        pair: &'a SourceAndTargetTopic,
+    ) -> Result<Self> {
         let mut journal = CopyProgressJournal::open(&job.state_dir, &pair.from, &pair.to)?;
         journal.is_dry_run = job.target.is_dry_run;
         Ok(Self {
@@ -263,7 +266,7 @@ impl<'a> TopicCopyTask<'a> {
         if !stats.cursors.contains_key(COMPACTION) || positions.at_or_before(before_log).is_none() {
             return Ok(before_log);
         }
-        let mut view = EntryReader::open(
+        let mut view = SourceTopicEntryReader::open(
             &self.job.source,
             &self.pair.from,
             LedgerEntryPosition::EARLIEST,
@@ -288,19 +291,20 @@ impl<'a> TopicCopyTask<'a> {
         is_backlog_only: bool,
         quotas: &mut TargetBacklogQuotas,
     ) -> Result<()> {
-        let (TopicCopyJob { source, target, .. }, TopicCopyPair { from, to, .. }) =
+        let (CopyCommandContext { source, target, .. }, SourceAndTargetTopic { from, to, .. }) =
             (self.job, self.pair);
         self.reconcile().await?;
-        let regions = CopyReplicationScope::of(self.job, self.pair, snapshot).await?;
+        let regions = CopiedEntryReplicationTargets::of(self.job, self.pair, snapshot).await?;
         let readers = self.readers(snapshot, is_backlog_only).await?;
         // The readers' end positions are fixed by now, so the schemas copied here cover every
         // version that their entries can reference.
         let mut link = RawTopicConnection::open(target, to).await?;
         let schemas = CopiedSchemaVersions::copy(source, from, &mut link).await?;
-        if readers.iter().all(EntryReader::is_done) {
+        if readers.iter().all(SourceTopicEntryReader::is_done) {
             return Ok(());
         }
-        let mut writer = EntryWriter::open(link, schemas.newest.clone(), self.job.appends).await?;
+        let mut writer =
+            TargetTopicEntryWriter::open(link, schemas.newest.clone(), self.job.appends).await?;
         // Compare the recorded progress with the end of the target topic again. Only now that the
         // producer is open can no more entries arrive, not even from an earlier attempt.
         let before = self.journal.positions.last_source();
@@ -376,16 +380,18 @@ impl<'a> TopicCopyTask<'a> {
         &self,
         snapshot: &TopicStatsSnapshot,
         is_backlog_only: bool,
-    ) -> Result<Vec<EntryReader<'a>>> {
+    ) -> Result<Vec<SourceTopicEntryReader<'a>>> {
         let (source, from) = (&self.job.source, &self.pair.from);
         let copied = self.journal.positions.last_source();
         if is_backlog_only {
             let start = snapshot
                 .slowest(|_| true)
                 .map_or(copied, |it| it.max(copied));
-            return Ok(vec![EntryReader::open(source, from, start, false).await?]);
+            return Ok(vec![
+                SourceTopicEntryReader::open(source, from, start, false).await?,
+            ]);
         }
-        let log = EntryReader::open(source, from, copied, false).await?;
+        let log = SourceTopicEntryReader::open(source, from, copied, false).await?;
         if let Some(last) = log.last.filter(|last| *last < copied) {
             return Err(ClusterOperationError::permanent(format!(
                 "the source ends at {last}, but was copied up to {copied}: the --state-dir belongs to another cluster"
@@ -395,7 +401,7 @@ impl<'a> TopicCopyTask<'a> {
         if Some(copied) > start {
             return Ok(vec![log]);
         }
-        let mut compacted = EntryReader::open(source, from, copied, true).await?;
+        let mut compacted = SourceTopicEntryReader::open(source, from, copied, true).await?;
         compacted.last = compacted.last.min(start);
         Ok(vec![compacted, log])
     }
@@ -409,7 +415,8 @@ impl<'a> TopicCopyTask<'a> {
             return Ok(());
         }
         let known = self.journal.positions.last_target();
-        let mut reader = EntryReader::open(&self.job.target, &self.pair.to, known, false).await?;
+        let mut reader =
+            SourceTopicEntryReader::open(&self.job.target, &self.pair.to, known, false).await?;
         match reader.last {
             None if known.is_entry() => {
                 self.job.warn(
@@ -464,7 +471,7 @@ fn show_backlog(topic: &TopicStatsSnapshot, subscription: &str) -> String {
 /// Reads the next group of entries to copy. Under a backlog quota, the group also ends at
 /// `bytes_max`, and at the last entry that all source subscriptions have acknowledged.
 async fn read_window(
-    reader: &mut EntryReader<'_>,
+    reader: &mut SourceTopicEntryReader<'_>,
     schemas: &CopiedSchemaVersions,
     bytes_max: u64,
     history_end: Option<LedgerEntryPosition>,

@@ -15,12 +15,12 @@ use vela_proto::{
 /// Maximum size in bytes of the part of a SEND frame that precedes the entry.
 const SEND_HEAD: usize = 64;
 
-pub(super) struct EntryWriter<'a> {
+pub(super) struct TargetTopicEntryWriter<'a> {
     pub(super) link: RawTopicConnection<'a>,
     next_sequence: u64,
 }
 
-impl<'a> EntryWriter<'a> {
+impl<'a> TargetTopicEntryWriter<'a> {
     /// Creates the producer on the target topic. Without `--append` it is exclusive, so that the
     /// topic has exactly the entries that `copy` has recorded in `--state-dir`.
     pub(super) async fn open(

@@ -6,7 +6,7 @@
 
 use vela_proto::BaseCommand;
 
-use super::joined::ChunkedMessageTracker;
+use super::joined::ReassembledMessageChunkIds;
 use super::transactional::TransactionalAck;
 use super::{
     Call, Consumer, ConsumerAnswer, ConsumerEvent, ConsumerSubscribeState, Detached, Nanos, Wire,
@@ -161,7 +161,7 @@ impl Consumer {
     /// Discards all tracked message positions after the topic has migrated to another cluster,
     /// where the old message ids refer to different messages.
     pub(crate) fn migrated(&mut self) {
-        self.joined = ChunkedMessageTracker::new(self.config.max_tracked_batches);
+        self.joined = ReassembledMessageChunkIds::new(self.config.max_tracked_batches);
         (self.furthest, self.reserved) = (None, None);
         self.forget_positions();
         self.position.migrated();

@@ -23,7 +23,7 @@ pub const RECONSUMETIMES: &str = "RECONSUMETIMES";
 /// The message property that holds the delay of the most recent retry, in milliseconds.
 pub const DELAY_TIME: &str = "DELAY_TIME";
 
-type BatchMessageKey = (EntryId, Option<u32>);
+type EntryIdAndBatchIndex = (EntryId, Option<u32>);
 
 /// The messages of one consumer that are being moved, or may soon be moved, to the dead-letter
 /// topic.
@@ -32,12 +32,12 @@ pub(super) struct DeadLetterTracker {
     /// Messages on their last allowed delivery, which are dead-lettered if they are negatively
     /// acknowledged again.
     candidates: HashMap<EntryId, Vec<ReceivedMessage>>,
-    nacked: HashSet<BatchMessageKey>,
+    nacked: HashSet<EntryIdAndBatchIndex>,
     /// Messages that are being published to the dead-letter topic.
-    handed_over: HashSet<BatchMessageKey>,
+    handed_over: HashSet<EntryIdAndBatchIndex>,
 }
 
-fn key(id: &MessageId) -> BatchMessageKey {
+fn key(id: &MessageId) -> EntryIdAndBatchIndex {
     (EntryId::from(*id), index_of(id))
 }
 

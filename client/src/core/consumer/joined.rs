@@ -19,7 +19,7 @@ const MAX_ENDED_CHUNKS: usize = 65_536;
 const MAX_ENDED_UNKNOWN: usize = 1000;
 
 #[derive(Debug)]
-struct FinishedChunkedMessage {
+struct AckedOrSupersededChunkedMessage {
     chunks: Vec<EntryId>,
     age: u64,
     /// Whether the message was acknowledged. `false` if a seek has occurred since its delivery.
@@ -28,14 +28,14 @@ struct FinishedChunkedMessage {
 
 /// The chunk entries of one consumer's reassembled messages, keyed by each message's last chunk.
 #[derive(Debug)]
-pub(super) struct ChunkedMessageTracker {
+pub(super) struct ReassembledMessageChunkIds {
     /// The chunks of each chunked message that was delivered and is not yet acknowledged.
     open: BTreeMap<EntryId, Vec<EntryId>>,
     max_open: usize,
     /// Chunked messages that were acknowledged, or that a seek has superseded. They are remembered
     /// because the application may acknowledge a redelivered copy, after the first acknowledgment
     /// was lost with its connection.
-    ended: BTreeMap<EntryId, FinishedChunkedMessage>,
+    ended: BTreeMap<EntryId, AckedOrSupersededChunkedMessage>,
     by_age: BTreeMap<u64, EntryId>,
     next_age: u64,
     ended_chunks: usize,
@@ -43,7 +43,7 @@ pub(super) struct ChunkedMessageTracker {
     ended_unknown: VecDeque<EntryId>,
 }
 
-impl ChunkedMessageTracker {
+impl ReassembledMessageChunkIds {
     /// Creates a tracker for up to `max_open` unacknowledged chunked messages. Beyond that, the one
     /// with the lowest position is forgotten.
     pub(super) fn new(max_open: usize) -> Self {
@@ -175,7 +175,7 @@ impl ChunkedMessageTracker {
         self.next_age += 1;
         self.ended_chunks += chunks.len();
         self.by_age.insert(age, last);
-        let ended = FinishedChunkedMessage {
+        let ended = AckedOrSupersededChunkedMessage {
             chunks,
             age,
             acknowledged,
@@ -206,13 +206,13 @@ mod tests {
         EntryId { ledger: 1, entry }
     }
 
-    fn pair(joined: &mut ChunkedMessageTracker, last: u64) {
+    fn pair(joined: &mut ReassembledMessageChunkIds, last: u64) {
         joined.delivered(at(last), vec![at(last - 1), at(last)]);
     }
 
     #[test]
     fn the_oldest_that_ended_are_forgotten_and_none_that_did_not() {
-        let mut joined = ChunkedMessageTracker::new(100);
+        let mut joined = ReassembledMessageChunkIds::new(100);
         joined.max_ended_chunks = 6;
         for last in [11, 9, 7, 5, 3] {
             pair(&mut joined, last);
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn those_that_did_not_end_are_bounded_too() {
-        let mut joined = ChunkedMessageTracker::new(2);
+        let mut joined = ReassembledMessageChunkIds::new(2);
         for last in [1, 5, 3] {
             pair(&mut joined, last);
         }
@@ -249,7 +249,7 @@ mod tests {
 
     #[test]
     fn a_moved_subscription_keeps_the_chunks_but_not_that_they_ended() {
-        let mut joined = ChunkedMessageTracker::new(100);
+        let mut joined = ReassembledMessageChunkIds::new(100);
         pair(&mut joined, 1);
         pair(&mut joined, 3);
         joined.end_before(at(1), false);
@@ -266,7 +266,7 @@ mod tests {
 
     #[test]
     fn ids_of_unknown_chunks_are_bounded() {
-        let mut joined = ChunkedMessageTracker::new(100);
+        let mut joined = ReassembledMessageChunkIds::new(100);
         for entry in 0..=MAX_ENDED_UNKNOWN as u64 {
             joined.end_unknown(at(entry));
             joined.end_unknown(at(entry));

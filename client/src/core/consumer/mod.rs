@@ -49,7 +49,7 @@ use batches::BatchAckTracker;
 use calls::ClientConsumerRequest;
 use chunks::ChunkReassembler;
 use dead_letter::DeadLetterTracker;
-use joined::ChunkedMessageTracker;
+use joined::ReassembledMessageChunkIds;
 use position::ConsumerReadPosition;
 use queued::ReceiverQueueItem;
 use timers::RedeliveryTimers;
@@ -209,7 +209,7 @@ pub struct Consumer {
     /// transactional acknowledgment.
     reserved: Option<BatchAckTracker>,
     chunks: ChunkReassembler,
-    joined: ChunkedMessageTracker,
+    joined: ReassembledMessageChunkIds,
     nacks: RedeliveryTimers,
     ack_timeouts: RedeliveryTimers,
     dead_letters: DeadLetterTracker,
@@ -255,7 +255,7 @@ impl Consumer {
                 config.max_uncompressed_size,
                 config.expire_incomplete_chunked_message,
             ),
-            joined: ChunkedMessageTracker::new(config.max_tracked_batches),
+            joined: ReassembledMessageChunkIds::new(config.max_tracked_batches),
             nacks: RedeliveryTimers::default(),
             ack_timeouts: RedeliveryTimers::default(),
             dead_letters: DeadLetterTracker::default(),

@@ -35,7 +35,7 @@ const ORPHAN_DOUBLINGS: u32 = 6;
 const ORPHAN_DELAY_MAX: Nanos = 600 * SECOND;
 
 /// The state of one MESSAGE command while it is being processed.
-struct IncomingMessageState {
+struct MessageCommandContext {
     entry: EntryId,
     partition: i32,
     redelivery_count: u32,
@@ -58,7 +58,7 @@ struct BatchUnpackOutcome {
     broken: bool,
 }
 
-impl IncomingMessageState {
+impl MessageCommandContext {
     fn id(&self, batch_index: i32, batch_size: i32) -> MessageId {
         MessageId {
             first_chunk: None,
@@ -143,7 +143,7 @@ impl Consumer {
         if !self.config.is_persistent() {
             self.batches.forget(entry);
         }
-        let mut delivery = IncomingMessageState {
+        let mut delivery = MessageCommandContext {
             entry,
             partition: command.message_id.partition(),
             redelivery_count: command.redelivery_count(),
@@ -172,7 +172,7 @@ impl Consumer {
     fn open(
         &mut self,
         now: Nanos,
-        delivery: &mut IncomingMessageState,
+        delivery: &mut MessageCommandContext,
         payload: Bytes,
         wire: &mut impl Wire,
     ) -> Result<(), Violation> {
@@ -254,7 +254,7 @@ impl Consumer {
     fn join(
         &mut self,
         now: Nanos,
-        delivery: &IncomingMessageState,
+        delivery: &MessageCommandContext,
         payload: Bytes,
         wire: &mut impl Wire,
     ) -> Option<(Bytes, Vec<EntryId>)> {
@@ -324,7 +324,7 @@ impl Consumer {
     fn single(
         &mut self,
         now: Nanos,
-        delivery: &mut IncomingMessageState,
+        delivery: &mut MessageCommandContext,
         payload: Bytes,
         chunks: Option<Vec<EntryId>>,
         encrypted: bool,
@@ -367,7 +367,7 @@ impl Consumer {
     fn batch(
         &mut self,
         now: Nanos,
-        delivery: &mut IncomingMessageState,
+        delivery: &mut MessageCommandContext,
         payload: &Bytes,
         count: i32,
         wire: &mut impl Wire,
@@ -473,7 +473,7 @@ impl Consumer {
     /// queue's last item, and only its byte offset is stored.
     fn accept(
         &mut self,
-        delivery: &mut IncomingMessageState,
+        delivery: &mut MessageCommandContext,
         message: ReceivedMessage,
         place: Option<(&Bytes, u32)>,
     ) -> Result<(), Violation> {

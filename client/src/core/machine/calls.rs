@@ -17,28 +17,29 @@ use super::Machine;
 use crate::error::{Error, Result};
 
 /// A one-off request to a broker, such as a lookup or a schema request, that has not completed.
-pub(super) struct PendingBrokerQuery {
+pub(super) struct PendingOneOffBrokerRequest {
     pub(super) way: BrokerConnectState,
-    question: BrokerQuery,
+    question: OneOffBrokerRequest,
 }
 
-impl PendingBrokerQuery {
+impl PendingOneOffBrokerRequest {
     pub(super) fn lookup_topic(&self) -> Option<&str> {
         match &self.question {
-            BrokerQuery::Broker { topic } | BrokerQuery::Coordinator { topic, .. } => Some(topic),
+            OneOffBrokerRequest::Broker { topic }
+            | OneOffBrokerRequest::Coordinator { topic, .. } => Some(topic),
             _ => None,
         }
     }
 
     pub(super) fn coordinator(&self) -> Option<u64> {
         match &self.question {
-            BrokerQuery::Coordinator { request, .. } => Some(request.coordinator()),
+            OneOffBrokerRequest::Coordinator { request, .. } => Some(request.coordinator()),
             _ => None,
         }
     }
 }
 
-pub(super) enum BrokerQuery {
+pub(super) enum OneOffBrokerRequest {
     Partitions {
         topic: String,
         create: bool,
@@ -74,7 +75,7 @@ impl<S: Ticket> Machine<S> {
     /// `create`, the broker may auto-create the topic.
     pub fn partitions(&mut self, now: Nanos, topic: impl Into<String>, create: bool) -> CallKey {
         let topic = topic.into();
-        self.call(now, BrokerQuery::Partitions { topic, create })
+        self.call(now, OneOffBrokerRequest::Partitions { topic, create })
     }
 
     /// Requests the topics of a namespace (`tenant/namespace`), which are reported as
@@ -94,7 +95,7 @@ impl<S: Ticket> Machine<S> {
             topics_hash: hash,
             ..Default::default()
         };
-        self.call(now, BrokerQuery::Topics(question))
+        self.call(now, OneOffBrokerRequest::Topics(question))
     }
 
     /// Requests a topic's schema, which is reported as [`Answer::Schema`]. Without `version`,
@@ -106,7 +107,7 @@ impl<S: Ticket> Machine<S> {
         version: Option<Bytes>,
     ) -> CallKey {
         let topic = topic.into();
-        self.call(now, BrokerQuery::Schema { topic, version })
+        self.call(now, OneOffBrokerRequest::Schema { topic, version })
     }
 
     /// Registers a schema for a topic unless the broker has it. The version is reported as
@@ -118,13 +119,13 @@ impl<S: Ticket> Machine<S> {
         schema: proto::Schema,
     ) -> CallKey {
         let topic = topic.into();
-        self.call(now, BrokerQuery::Register { topic, schema })
+        self.call(now, OneOffBrokerRequest::Register { topic, schema })
     }
 
     /// Looks up the broker that serves a topic, which is reported as [`Answer::Broker`].
     pub fn lookup(&mut self, now: Nanos, topic: impl Into<String>) -> CallKey {
         let topic = topic.into();
-        self.call(now, BrokerQuery::Broker { topic })
+        self.call(now, OneOffBrokerRequest::Broker { topic })
     }
 
     /// Watches the topics of a namespace whose names match `pattern` (PIP-145). [`Event::Topics`]
@@ -174,10 +175,11 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    pub(super) fn call(&mut self, now: Nanos, question: BrokerQuery) -> CallKey {
+    pub(super) fn call(&mut self, now: Nanos, question: OneOffBrokerRequest) -> CallKey {
         let key = CallKey(self.next_key());
         let way = BrokerConnectState::new(self.config.backoff, now, self.config.operation_timeout);
-        self.calls.insert(key, PendingBrokerQuery { way, question });
+        self.calls
+            .insert(key, PendingOneOffBrokerRequest { way, question });
         self.start_attach(now, ConnectionRequester::Call(key));
         self.arm_way(ConnectionRequester::Call(key));
         key
@@ -193,7 +195,7 @@ impl<S: Ticket> Machine<S> {
             .requests
             .add(now, conn, PendingRequestKind::Open(owner));
         let command = match &call.question {
-            BrokerQuery::Partitions { topic, create } => BaseCommand {
+            OneOffBrokerRequest::Partitions { topic, create } => BaseCommand {
                 partition_metadata: Some(proto::CommandPartitionedTopicMetadata {
                     topic: topic.clone(),
                     request_id,
@@ -202,14 +204,14 @@ impl<S: Ticket> Machine<S> {
                 }),
                 ..base(Type::PartitionedMetadata)
             },
-            BrokerQuery::Topics(question) => BaseCommand {
+            OneOffBrokerRequest::Topics(question) => BaseCommand {
                 get_topics_of_namespace: Some(proto::CommandGetTopicsOfNamespace {
                     request_id,
                     ..question.clone()
                 }),
                 ..base(Type::GetTopicsOfNamespace)
             },
-            BrokerQuery::Schema { topic, version } => BaseCommand {
+            OneOffBrokerRequest::Schema { topic, version } => BaseCommand {
                 get_schema: Some(proto::CommandGetSchema {
                     request_id,
                     topic: topic.clone(),
@@ -217,7 +219,7 @@ impl<S: Ticket> Machine<S> {
                 }),
                 ..base(Type::GetSchema)
             },
-            BrokerQuery::Register { topic, schema } => BaseCommand {
+            OneOffBrokerRequest::Register { topic, schema } => BaseCommand {
                 get_or_create_schema: Some(proto::CommandGetOrCreateSchema {
                     request_id,
                     topic: topic.clone(),
@@ -226,10 +228,10 @@ impl<S: Ticket> Machine<S> {
                 }),
                 ..base(Type::GetOrCreateSchema)
             },
-            BrokerQuery::Coordinator { request, .. } => {
+            OneOffBrokerRequest::Coordinator { request, .. } => {
                 self.coordinator_command(conn, request, request_id)
             }
-            BrokerQuery::Broker { .. } => return,
+            OneOffBrokerRequest::Broker { .. } => return,
         };
         self.send_command(conn, &command);
         self.place(owner, BrokerConnectStage::Opening { conn });

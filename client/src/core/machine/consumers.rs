@@ -13,7 +13,7 @@ use super::super::{ConnKey, ConsumerKey, Nanos, Ticket};
 use super::{ClientTimerTarget, Machine, arm};
 use crate::error::{Error, Result};
 
-pub(super) struct RegisteredConsumer {
+pub(super) struct ConsumerWithConnectState {
     pub(super) way: BrokerConnectState,
     pub(super) consumer: Consumer,
     /// The deadline of the earliest timer set for this consumer.
@@ -47,7 +47,7 @@ impl<S: Ticket> Machine<S> {
     /// Opens a consumer: [`Event::Consumer`] with [`ConsumerEvent::Subscribed`], or [`Event::ConsumerFailed`] follows.
     pub fn open_consumer(&mut self, now: Nanos, config: ConsumerConfig) -> ConsumerKey {
         let key = ConsumerKey(self.next_key());
-        let mut slot = RegisteredConsumer {
+        let mut slot = ConsumerWithConnectState {
             way: BrokerConnectState::new(self.config.backoff, now, self.config.operation_timeout),
             consumer: Consumer::new(key.0, config).call_timeout(self.config.operation_timeout),
             armed: Nanos::MAX,

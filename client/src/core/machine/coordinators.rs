@@ -14,7 +14,7 @@ use super::super::requests::PendingRequestKind;
 use super::super::transaction::{COORDINATOR_TOPIC, TransactionId, TransactionRequest};
 use super::super::{CallKey, ConnKey, Nanos, Ticket};
 use super::Machine;
-use super::calls::BrokerQuery;
+use super::calls::OneOffBrokerRequest;
 use crate::error::Error;
 
 /// The fields common to all responses of a transaction coordinator.
@@ -71,7 +71,7 @@ impl<S: Ticket> Machine<S> {
     /// coordinator, until the operation timeout.
     pub fn ask_coordinator(&mut self, now: Nanos, request: TransactionRequest) -> CallKey {
         let topic = format!("{COORDINATOR_TOPIC}-partition-{}", request.coordinator());
-        self.call(now, BrokerQuery::Coordinator { topic, request })
+        self.call(now, OneOffBrokerRequest::Coordinator { topic, request })
     }
 
     /// Returns the coordinator id, if `owner` is a request to a transaction coordinator.

@@ -8,7 +8,7 @@ use super::super::producer::ProducerStateMachine;
 use super::super::{Nanos, ProducerKey, Ticket};
 use crate::error::Error;
 
-pub(super) struct RegisteredProducer<S> {
+pub(super) struct ProducerWithConnectState<S> {
     pub(super) way: BrokerConnectState,
     pub(super) producer: ProducerStateMachine<S>,
     /// Whether the producer is queued for space in its connection's output buffer.
@@ -29,7 +29,7 @@ pub(super) struct RegisteredProducer<S> {
     pub(super) outcome: Option<Error>,
 }
 
-impl<S: Ticket> RegisteredProducer<S> {
+impl<S: Ticket> ProducerWithConnectState<S> {
     pub(super) fn new(way: BrokerConnectState, producer: ProducerStateMachine<S>) -> Self {
         Self {
             way,

@@ -8,7 +8,7 @@ use super::super::producer::{ProducerStateMachine, Refused, SendResponseAction};
 use super::super::requests::PendingRequestKind;
 use super::super::{AccessMode, ConnKey, MILLIS, Nanos, ProducerConfig, ProducerKey, Ticket};
 use super::layouts::sorted;
-use super::producer_slot::RegisteredProducer;
+use super::producer_slot::ProducerWithConnectState;
 use super::scalable::ScalableProducer;
 use super::{ClientTimerTarget, Machine, arm, producer_commands};
 use crate::error::{Error, Result};
@@ -38,11 +38,11 @@ impl<S: Ticket> Machine<S> {
         &mut self,
         now: Nanos,
         config: ProducerConfig,
-        prepare: impl FnOnce(&mut RegisteredProducer<S>),
+        prepare: impl FnOnce(&mut ProducerWithConnectState<S>),
     ) -> ProducerKey {
         let key = ProducerKey(self.next_key());
         let way = BrokerConnectState::new(self.config.backoff, now, self.config.operation_timeout);
-        let mut slot = RegisteredProducer::new(way, ProducerStateMachine::new(key, config));
+        let mut slot = ProducerWithConnectState::new(way, ProducerStateMachine::new(key, config));
         prepare(&mut slot);
         self.producers.insert(key, slot);
         self.start_attach(now, ConnectionRequester::Producer(key));
@@ -452,7 +452,12 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    fn last_words(&mut self, key: ProducerKey, slot: &mut RegisteredProducer<S>, end: Event<S>) {
+    fn last_words(
+        &mut self,
+        key: ProducerKey,
+        slot: &mut ProducerWithConnectState<S>,
+        end: Event<S>,
+    ) {
         self.requests.forget(|request| {
             request == PendingRequestKind::Open(ConnectionRequester::Producer(key))
                 || request == PendingRequestKind::Lookup(ConnectionRequester::Producer(key))

@@ -16,10 +16,10 @@ use super::super::config::refuse;
 use super::super::event::{Event, SendsDone};
 use super::super::layout::{MANAGED, ScalableTopicSegment, TopicSegmentLayout, bucket_hash};
 use super::super::producer::{
-    MessageSegmentRouting, Refused, SegmentState, UnencodedMessage, abandoned,
+    Refused, ScalableTopicRoutingInfo, SegmentState, UnencodedMessage, abandoned,
 };
 use super::super::{AccessMode, MILLIS, Nanos, ProducerConfig, ProducerKey, Ticket, WatchKey};
-use super::producer_slot::RegisteredProducer;
+use super::producer_slot::ProducerWithConnectState;
 use super::{ClientTimerTarget, Machine, arm};
 use crate::error::{Error, Result};
 use crate::message::OutgoingMessage;
@@ -120,11 +120,11 @@ impl<S: Ticket> ScalableProducer<S> {
     fn slots<'a>(
         &self,
         machine: &'a Machine<S>,
-    ) -> impl Iterator<Item = &'a RegisteredProducer<S>> {
+    ) -> impl Iterator<Item = &'a ProducerWithConnectState<S>> {
         self.keys().filter_map(|key| machine.producers.get(&key))
     }
 
-    fn producer_for(&self, route: &MessageSegmentRouting) -> Option<ProducerKey> {
+    fn producer_for(&self, route: &ScalableTopicRoutingInfo) -> Option<ProducerKey> {
         *self.active.get(self.layout.index_of(route.hash))?
     }
 
@@ -172,11 +172,11 @@ impl<S: Ticket> ScalableProducer<S> {
         if let Some(next) = &mut self.next_sequence {
             *next = message.sequence_id.get_or_insert(*next).saturating_add(1);
         }
-        let route = MessageSegmentRouting {
+        let route = ScalableTopicRoutingInfo {
             number: self.next_number,
             hash: self.layout.hash_of(&message, self.next_number),
             bucket_hash: bucket_hash(&message),
-            ..MessageSegmentRouting::default()
+            ..ScalableTopicRoutingInfo::default()
         };
         self.next_number += 1;
         let queued = UnencodedMessage {

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
-use super::{Batching, MessageSegmentRouting, Nanos, Ticket, fields};
+use super::{Batching, Nanos, ScalableTopicRoutingInfo, Ticket, fields};
 use crate::message::OutgoingMessage;
 
 /// A message waiting to be encoded, with the caller's value ([`Ticket`]) that is returned when the
@@ -18,7 +18,7 @@ pub(crate) struct UnencodedMessage<S> {
     pub(crate) ticket: S,
     /// The time at which the application sent the message.
     pub(crate) at: Nanos,
-    pub(crate) route: MessageSegmentRouting,
+    pub(crate) route: ScalableTopicRoutingInfo,
 }
 
 const _: () = assert!(size_of::<UnencodedMessage<()>>() <= 32);

@@ -30,7 +30,7 @@ use crate::message::OutgoingMessage;
 use batch::OpenProducerBatches;
 pub(crate) use batch::UnencodedMessage;
 use encode::EncodedSendFrame;
-pub(crate) use segment::{MessageSegmentRouting, SegmentState};
+pub(crate) use segment::{ScalableTopicRoutingInfo, SegmentState};
 pub use settings::{AccessMode, Batching};
 
 /// A send that the producer has rejected, with everything that the caller passed in.
@@ -63,7 +63,7 @@ struct PendingSendEntry<S> {
     serial: u64,
     /// The time at which the application sent the entry's first message.
     created: Nanos,
-    /// For a scalable topic, a lower bound of the send order position ([`MessageSegmentRouting::number`]) of
+    /// For a scalable topic, a lower bound of the send order position ([`ScalableTopicRoutingInfo::number`]) of
     /// all messages in this and later entries.
     first_number: u64,
     body: PendingEntryBody<S>,
@@ -127,7 +127,7 @@ pub(crate) struct ProducerStateMachine<S> {
     ends: Vec<SendsDone<S>>,
     /// Set if the producer's topic is a segment of a scalable topic.
     pub(crate) segment: Option<SegmentState>,
-    /// For a scalable topic, the send order position ([`MessageSegmentRouting::number`]) of the first
+    /// For a scalable topic, the send order position ([`ScalableTopicRoutingInfo::number`]) of the first
     /// message in the open batches.
     first_number: u64,
 }
@@ -180,7 +180,7 @@ impl<S: Ticket> ProducerStateMachine<S> {
             message: Box::new(message),
             ticket,
             at: now,
-            route: MessageSegmentRouting::default(),
+            route: ScalableTopicRoutingInfo::default(),
         });
         Ok(())
     }

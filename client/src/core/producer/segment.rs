@@ -14,7 +14,7 @@ use crate::message::OutgoingMessage;
 /// The routing information of a message for a scalable topic. Messages for ordinary topics use the
 /// default value.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct MessageSegmentRouting {
+pub(crate) struct ScalableTopicRoutingInfo {
     /// The message's position in the send order of the scalable topic's producer.
     pub(crate) number: u64,
     /// The key hash that selects the message's segment of the scalable topic.
@@ -30,7 +30,7 @@ pub(crate) struct MessageSegmentRouting {
 pub(super) struct ReroutableMessage {
     message: Box<OutgoingMessage>,
     at: Nanos,
-    route: MessageSegmentRouting,
+    route: ScalableTopicRoutingInfo,
 }
 
 pub(crate) struct SegmentState {
@@ -55,7 +55,7 @@ impl SegmentState {
 
 impl<S: Ticket> ProducerStateMachine<S> {
     /// Accepts a message that was routed to this segment of a scalable topic. Messages must be
-    /// pushed in send order (ascending `MessageSegmentRouting::number`).
+    /// pushed in send order (ascending `ScalableTopicRoutingInfo::number`).
     pub(crate) fn push_routed(&mut self, mut queued: UnencodedMessage<S>) {
         let route = &mut queued.route;
         if let Some(state) = &self.segment {
@@ -72,7 +72,7 @@ impl<S: Ticket> ProducerStateMachine<S> {
         self.push(queued);
     }
 
-    /// Returns a lower bound of the send order position (`MessageSegmentRouting::number`) of all pending
+    /// Returns a lower bound of the send order position (`ScalableTopicRoutingInfo::number`) of all pending
     /// messages, or `None` if there are none.
     pub(crate) fn oldest_number(&self) -> Option<u64> {
         let open = (self.pending > 0).then_some(self.first_number);

@@ -7,7 +7,7 @@ use crate::{ControlPlane, ControlPlaneError, Result, error, scalable};
 use serde_json::{Value, json};
 use vela_engine::metadata::cluster_list::{OF_NAMESPACE, OF_TOPIC};
 use vela_engine::name::TopicName;
-use vela_metadata::policy::PolicySources;
+use vela_metadata::policy::TopicPolicyHierarchy;
 use vela_metadata::policy::topic::LocalOrGlobalPolicy;
 use vela_metadata::{JsonDocument, set_field};
 
@@ -92,7 +92,7 @@ pub async fn set_of_topic(
     let changing = control.lock().await?;
     check_of_topic(control, topic, list).await?;
     let before = lists::targets_of_topic(control, topic).await?;
-    let change = |own: &mut JsonDocument, _: &PolicySources<'_>| {
+    let change = |own: &mut JsonDocument, _: &TopicPolicyHierarchy<'_>| {
         set_field(own, OF_TOPIC, list.cloned());
         lists::confirm(control, own, OF_TOPIC);
         Ok(())

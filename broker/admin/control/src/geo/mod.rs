@@ -8,7 +8,7 @@ pub mod lists;
 pub(crate) mod remote_topics;
 mod survey;
 
-pub use self::survey::DormantReplicationPolicies;
+pub use self::survey::InactiveReplicationClusterLists;
 
 use crate::ControlPlane;
 use crate::jobs::BackgroundJobReport;
@@ -17,7 +17,7 @@ use crate::jobs::BackgroundJobReport;
 /// applies global topic policies.
 pub(crate) async fn watch(control: ControlPlane) {
     let (mut exchange, mut is_failing) = (events::GlobalPolicyReplicator::default(), false);
-    let mut known = DormantReplicationPolicies::default();
+    let mut known = InactiveReplicationClusterLists::default();
     loop {
         let mut pause = survey::PAUSE;
         match survey::ReplicationPolicyScanResult::take(&control).await {

@@ -23,14 +23,14 @@ const PAUSE_PER_NAMESPACE: Duration = Duration::from_millis(10);
 const NAMED: usize = 20;
 
 /// The policies of a namespace or a topic.
-pub(crate) struct ScannedPolicyDocument<'a> {
+pub(crate) struct NamespaceOrTopicPolicies<'a> {
     pub(crate) name: &'a str,
     /// The topic, or `None` if the policies belong to a namespace.
     pub(crate) topic: Option<&'a TopicName>,
     policies: JsonDocument,
 }
 
-impl ScannedPolicyDocument<'_> {
+impl NamespaceOrTopicPolicies<'_> {
     /// Returns the replication cluster lists, starting with the effective one. A topic may have
     /// both a local and a global list.
     pub(crate) fn lists(&self) -> impl Iterator<Item = ReplicationClusterList> {
@@ -49,7 +49,7 @@ impl ScannedPolicyDocument<'_> {
 pub(crate) async fn walk(
     control: &ControlPlane,
     within: &str,
-    mut visit: impl FnMut(ScannedPolicyDocument<'_>),
+    mut visit: impl FnMut(NamespaceOrTopicPolicies<'_>),
 ) -> Result<()> {
     let of_topics = DOMAINS.map(|domain| Table::TopicPolicies.below(domain));
     for table in [Table::Namespace.key("")].into_iter().chain(of_topics) {
@@ -59,7 +59,7 @@ pub(crate) async fn walk(
             let topic = topic.and_then(|it| TopicName::parse(&it).ok());
             let (topic, policies) = (topic.as_ref(), document(&stored));
             if let Some(name) = topic.map(TopicName::as_str).or(Table::Namespace.name(&key)) {
-                visit(ScannedPolicyDocument {
+                visit(NamespaceOrTopicPolicies {
                     name,
                     topic,
                     policies,
@@ -73,7 +73,7 @@ pub(crate) async fn walk(
 /// Stored replication cluster lists that name a remote cluster, but are inactive until they are set
 /// again.
 #[derive(Clone, Default, PartialEq)]
-pub struct DormantReplicationPolicies {
+pub struct InactiveReplicationClusterLists {
     /// Number of replication cluster lists that are stored but inactive.
     pub count: usize,
     /// Names of the first few namespaces and topics with an inactive replication cluster list.
@@ -83,7 +83,7 @@ pub struct DormantReplicationPolicies {
 /// The result of a policy scan: the geo-replication work that the stored policies require.
 #[derive(Default)]
 pub(crate) struct ReplicationPolicyScanResult {
-    pub(crate) unconfirmed: DormantReplicationPolicies,
+    pub(crate) unconfirmed: InactiveReplicationClusterLists,
     /// The namespaces that exchange global policies, each with the topics whose policies must be
     /// sent next.
     pub(crate) namespaces: BTreeMap<String, Vec<TopicName>>,
@@ -102,7 +102,7 @@ impl ReplicationPolicyScanResult {
         Ok(survey)
     }
 
-    fn add(&mut self, holder: &ScannedPolicyDocument<'_>, own: &str) {
+    fn add(&mut self, holder: &NamespaceOrTopicPolicies<'_>, own: &str) {
         self.documents += 1;
         let list = holder.lists().next();
         if list.as_ref().is_some_and(|it| it.awaits_confirmation(own)) {

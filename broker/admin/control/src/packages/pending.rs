@@ -16,7 +16,7 @@ const SCAN_TIMEOUTS: u64 = 4;
 
 /// The size in bytes of each topic that holds an unfinished package upload or deletion, as of one
 /// cleanup scan.
-type PendingPackageFileSizes = BTreeMap<TopicName, u64>;
+type UnfinishedPackageTopicSizes = BTreeMap<TopicName, u64>;
 
 /// Returns the topic that a package version's key points to in `table` (complete or pending
 /// packages).
@@ -72,7 +72,7 @@ pub(super) async fn mark_for_deletion(
 
 /// Periodically cleans up unfinished package uploads and deletions, until the broker stops.
 pub(crate) async fn watch(control: ControlPlane) {
-    let mut sizes = PendingPackageFileSizes::new();
+    let mut sizes = UnfinishedPackageTopicSizes::new();
     loop {
         let idle_ms = control.settings().http_server_idle_timeout;
         control
@@ -89,8 +89,8 @@ pub(crate) async fn watch(control: ControlPlane) {
 
 async fn scan(
     control: &ControlPlane,
-    before: &PendingPackageFileSizes,
-    sizes: &mut PendingPackageFileSizes,
+    before: &UnfinishedPackageTopicSizes,
+    sizes: &mut UnfinishedPackageTopicSizes,
 ) -> Result<()> {
     let table = Table::PendingPackage;
     for (key, stored) in control.store.list(table.all().into()).await? {

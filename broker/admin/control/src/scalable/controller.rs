@@ -9,9 +9,9 @@ use crate::scalable::{ScalableTopicOperation, StoredScalableTopic, policy};
 use crate::{AdminRejectionReason, ControlPlane, ControlPlaneErrorKind, Result, error};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest, TopicSegmentUsage};
+use vela_engine::admin::{AdminRequest, AdminResponse, ScalableTopicSegmentUsage, TopicRequest};
 use vela_engine::name::TopicName;
-use vela_engine::scalable::scaling::{ConsumerGroupSizes, TopicAutoScaler};
+use vela_engine::scalable::scaling::{LargestConsumerGroupSizes, TopicAutoScaler};
 use vela_engine::scalable::{LayoutChange, TopicSegment};
 use vela_metadata::Table;
 
@@ -24,7 +24,7 @@ struct TopicScalingState {
 }
 
 /// The usage of each existing segment of a scalable topic, by segment id.
-type TopicSegmentUsageMap = BTreeMap<u64, TopicSegmentUsage>;
+type TopicSegmentUsageMap = BTreeMap<u64, ScalableTopicSegmentUsage>;
 
 /// Runs the scaling controller until the broker stops.
 pub(crate) async fn watch(control: ControlPlane) {
@@ -109,7 +109,10 @@ async fn usages(
     Ok(usages)
 }
 
-async fn group_sizes(control: &ControlPlane, name: &TopicName) -> Result<ConsumerGroupSizes> {
+async fn group_sizes(
+    control: &ControlPlane,
+    name: &TopicName,
+) -> Result<LargestConsumerGroupSizes> {
     let routing = &control.cores.routing;
     let core = routing.coordinator(name.shard(routing.shards()));
     match control

@@ -3,7 +3,7 @@
 //! deduplication or producer fencing.
 
 use vela_base::format::Feature;
-use vela_engine::admin::{AdminResponse, InheritedSegmentState, TopicRequest};
+use vela_engine::admin::{AdminResponse, ParentTopicSegmentState, TopicRequest};
 use vela_engine::cost;
 use vela_engine::name::TopicName;
 use vela_limiter::{Kind, Owner};
@@ -14,9 +14,9 @@ async fn page(
     control: &ControlPlane,
     parent: &TopicName,
     from: u32,
-) -> Result<InheritedSegmentState> {
+) -> Result<ParentTopicSegmentState> {
     if !control.format().allows(Feature::SegmentHeritage) {
-        return Ok(InheritedSegmentState::default());
+        return Ok(ParentTopicSegmentState::default());
     }
     match control
         .cores
@@ -24,7 +24,7 @@ async fn page(
         .await?
     {
         AdminResponse::Heritage(heritage) => Ok(*heritage),
-        AdminResponse::NoTopic => Ok(InheritedSegmentState::default()),
+        AdminResponse::NoTopic => Ok(ParentTopicSegmentState::default()),
         other => Err(not_yet(parent, other)),
     }
 }
@@ -36,7 +36,7 @@ fn not_yet(name: &TopicName, answer: AdminResponse) -> error::ControlPlaneError 
 }
 
 /// Describes the producer state that a segment's children would lose, if any.
-fn loss(heritage: &InheritedSegmentState, is_merge: bool) -> Option<String> {
+fn loss(heritage: &ParentTopicSegmentState, is_merge: bool) -> Option<String> {
     let ended = heritage
         .sequences
         .first()

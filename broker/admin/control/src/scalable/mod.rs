@@ -23,8 +23,8 @@ use vela_engine::admin::TopicCreationSpec;
 use vela_engine::metadata::scalable::{record_key, subscription_key};
 use vela_engine::name::{TopicDomain, TopicName};
 use vela_engine::scalable::{
-    LayoutChange, MAX_PATH, ScalableTopic, ScalableTopicBlockReason, SegmentLayoutChangeError,
-    name_refusal,
+    LayoutChange, MAX_PATH, ScalableTopic, ScalableTopicCreationBlockReason,
+    SegmentLayoutChangeError, name_refusal,
 };
 use vela_engine::{TOO_MANY, cost};
 use vela_limiter::{Kind, Owner};
@@ -143,11 +143,11 @@ async fn check_new(control: &ControlPlane, name: &TopicName) -> Result<()> {
     let is_replicated = !lists::targets_of_namespace(control, &namespace).is_empty()
         || !lists::targets_of_topic(control, name).await?.is_empty();
     let obstacle = if let Err(too_old) = control.format().require(Feature::ScalableTopics) {
-        ScalableTopicBlockReason::Upgrade(too_old)
+        ScalableTopicCreationBlockReason::Upgrade(too_old)
     } else if is_replicated {
-        ScalableTopicBlockReason::Replication
+        ScalableTopicCreationBlockReason::Replication
     } else if crate::migration::is_wanted(control, name.namespace(), &namespace).await? {
-        ScalableTopicBlockReason::Migration
+        ScalableTopicCreationBlockReason::Migration
     } else {
         return Ok(());
     };

@@ -9,7 +9,7 @@
 //! cannot be relayed to another broker. The secret itself is never sent. The connection then
 //! switches to HTTP/2, with routes that clients cannot reach.
 
-use super::HttpClusterContext;
+use super::HttpServerClusterView;
 use super::peers::PeerBrokerClient;
 use crate::server::{ConnectionPermit, UnauthenticatedConnGuard};
 use crate::{ApiState, response};
@@ -57,7 +57,7 @@ struct HandshakeTranscript {
 }
 
 impl HandshakeTranscript {
-    fn new(cluster: &HttpClusterContext, called: BrokerId) -> Self {
+    fn new(cluster: &HttpServerClusterView, called: BrokerId) -> Self {
         Self {
             key: hmac::Key::new(hmac::HMAC_SHA256, &cluster.secret),
             called,
@@ -102,7 +102,7 @@ impl HandshakeTranscript {
 
 /// Connects to a peer's web port and performs the handshake. Uses TLS if the peer has a TLS port.
 pub(super) async fn connect(
-    cluster: &HttpClusterContext,
+    cluster: &HttpServerClusterView,
     peer: &ClusterBroker,
     settings: &Settings,
     progress: &LastReceiveTime,
@@ -147,7 +147,7 @@ fn tls_options(settings: &Settings) -> TlsOptions {
 }
 
 async fn upgrade(
-    cluster: &HttpClusterContext,
+    cluster: &HttpServerClusterView,
     peer: &ClusterBroker,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> Result<Upgraded, BoxedError> {

@@ -26,7 +26,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The HTTP server's view of the cluster.
 #[derive(Clone)]
-pub struct HttpClusterContext {
+pub struct HttpServerClusterView {
     /// The live brokers and the owner of each shard.
     pub map: watch::Receiver<Arc<ClusterTopologySnapshot>>,
     /// Handle to this broker's cluster node, the component that manages the broker's etcd lease,
@@ -36,7 +36,7 @@ pub struct HttpClusterContext {
     pub secret: Arc<[u8]>,
 }
 
-impl HttpClusterContext {
+impl HttpServerClusterView {
     /// Returns the current cluster map: the live brokers and the owner of each shard.
     pub(crate) fn current_map(&self) -> Arc<ClusterTopologySnapshot> {
         Arc::clone(&self.map.borrow())

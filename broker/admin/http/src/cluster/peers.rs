@@ -6,9 +6,9 @@
 //! metadata lock, or wait for anything that is held during calls to peers. The locks on REST
 //! producer names are the exception: all brokers acquire them in the same order.
 
-use super::HttpClusterContext;
+use super::HttpServerClusterView;
 use super::handshake::{self, BoxedError};
-use crate::AdminApiBrokerAccess;
+use crate::HttpServerBrokerFacade;
 use crate::pool::{FairPermitPool, HttpMemoryPool};
 use crate::response::{self};
 use axum::body::{Body, HttpBody};
@@ -75,9 +75,9 @@ pub(crate) type PeerTunnelStream = (TokioIo<Upgraded>, OwnedSemaphorePermit);
 
 /// Client for calls to the other brokers of the cluster.
 pub(crate) struct PeerBrokerClient {
-    pub(crate) cluster: HttpClusterContext,
+    pub(crate) cluster: HttpServerClusterView,
     pub(crate) call_back: super::call_back::BrokerReachabilityState,
-    broker: Arc<dyn AdminApiBrokerAccess>,
+    broker: Arc<dyn HttpServerBrokerFacade>,
     links: Mutex<BTreeMap<BrokerId, Arc<PeerBrokerConnection>>>,
     /// Memory pools for responses sent to peers and received from peers. With a single pool, two
     /// brokers could deadlock, each waiting for the other to read.
@@ -134,7 +134,10 @@ impl PeerBrokerConnection {
 }
 
 impl PeerBrokerClient {
-    pub(crate) fn new(cluster: HttpClusterContext, broker: Arc<dyn AdminApiBrokerAccess>) -> Self {
+    pub(crate) fn new(
+        cluster: HttpServerClusterView,
+        broker: Arc<dyn HttpServerBrokerFacade>,
+    ) -> Self {
         Self {
             cluster,
             outgoing: HttpMemoryPool::new(&broker.account()),
@@ -326,7 +329,7 @@ impl PeerBrokerClient {
         let settings = self.broker.configuration().settings;
         let stream = handshake::connect(&self.cluster, peer, &settings, progress).await?;
         let (cluster, id) = (self.cluster.clone(), peer.id);
-        let (sender, connection) = http2::Builder::new(PeerTaskExecutor(cluster, id))
+        let (sender, connection) = http2::Builder::new(PeerConnectionTaskExecutor(cluster, id))
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
@@ -349,9 +352,11 @@ impl PeerBrokerClient {
 /// cluster. Calls and streams to a frozen peer then fail immediately, and can be retried on the
 /// broker that takes over its shards.
 #[derive(Clone)]
-struct PeerTaskExecutor(HttpClusterContext, BrokerId);
+struct PeerConnectionTaskExecutor(HttpServerClusterView, BrokerId);
 
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for PeerTaskExecutor {
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F>
+    for PeerConnectionTaskExecutor
+{
     fn execute(&self, task: F) {
         let Self(cluster, peer) = self.clone();
         TokioExecutor::new().execute(async move {

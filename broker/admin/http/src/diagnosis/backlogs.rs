@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use vela_codec::entry::Entry;
-use vela_control::cores::CpuCoreAdminSender;
+use vela_control::cores::CpuCoreAdminRequestSender;
 use vela_engine::admin::{AdminResponse, SubscriptionMetrics, TopicMetrics, TopicRequest};
 use vela_engine::name::TopicName;
 
@@ -105,7 +105,11 @@ impl BacklogCounters {
         })
     }
 
-    async fn read(self, cores: &CpuCoreAdminSender, topic: &TopicName) -> BacklogSampleResult {
+    async fn read(
+        self,
+        cores: &CpuCoreAdminRequestSender,
+        topic: &TopicName,
+    ) -> BacklogSampleResult {
         let mut sample = BacklogSampleResult {
             of: self,
             taken: Instant::now(),

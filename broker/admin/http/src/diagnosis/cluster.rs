@@ -5,7 +5,7 @@ use super::{
     BrokerDiagnosisReport, DiagnosisRequest, FINDINGS, WHY, journal, keepers, own_report, sentences,
 };
 use crate::cluster::peers::PeerBrokerClient;
-use crate::cluster::{HttpClusterContext, own_name, placement};
+use crate::cluster::{HttpServerClusterView, own_name, placement};
 use crate::response::ApiError;
 use crate::{ApiState, BrokerMetricsSnapshot, wall_ms};
 use serde_json::{Value, json};
@@ -226,7 +226,7 @@ pub(super) fn unreachable(broker: &str, why: &str) -> Value {
 /// the case only for a super user, also adds the state of the broker's cluster membership,
 /// write-ahead log and shards.
 pub(super) async fn of_member(
-    cluster: &HttpClusterContext,
+    cluster: &HttpServerClusterView,
     own: Value,
     sample: Option<&BrokerMetricsSnapshot>,
     most: usize,

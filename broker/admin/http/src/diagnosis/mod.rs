@@ -42,7 +42,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::Mutex;
 use vela_config::record::Difference;
-use vela_control::cores::CpuCoreAdminSender;
+use vela_control::cores::CpuCoreAdminRequestSender;
 use vela_control::error::shards_moving;
 use vela_engine::admin::diagnosis::{
     DiagnosisFilter, DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, LimitUsage,
@@ -441,7 +441,7 @@ async fn collect_held(
 
 /// Passes the diagnostic findings of all cores (engine threads) to `each`.
 async fn scan_findings(
-    cores: &CpuCoreAdminSender,
+    cores: &CpuCoreAdminRequestSender,
     query: &Arc<DiagnosisQuery>,
     mut each: impl FnMut(DiagnosisFinding),
 ) -> Result<(), ApiError> {
@@ -520,7 +520,10 @@ async fn diagnose(
 }
 
 /// Reads the publish times of entries that are redelivered repeatedly.
-async fn date_poison_messages(cores: &CpuCoreAdminSender, report: &mut DiagnosticFindingCollector) {
+async fn date_poison_messages(
+    cores: &CpuCoreAdminRequestSender,
+    report: &mut DiagnosticFindingCollector,
+) {
     let deadline = tokio::time::Instant::now() + OPTIONAL_READ;
     for DiagnosisFinding { subject, wait } in &mut report.findings {
         if let WaitReason::Redelivered {
@@ -539,7 +542,7 @@ async fn date_poison_messages(cores: &CpuCoreAdminSender, report: &mut Diagnosti
 /// For clients that are throttled because of another producer on the same connection, looks up that
 /// producer's topic on all cores (engine threads).
 async fn name_limited_topics(
-    cores: &CpuCoreAdminSender,
+    cores: &CpuCoreAdminRequestSender,
     query: &DiagnosisQuery,
     report: &mut DiagnosticFindingCollector,
 ) -> Result<(), ApiError> {

@@ -6,7 +6,7 @@ use super::sentences::{entries, periodic_rate, printable, quoted, topic_path};
 use crate::ApiState;
 use crate::params::encode;
 use serde_json::Value;
-use vela_control::geo::DormantReplicationPolicies;
+use vela_control::geo::InactiveReplicationClusterLists;
 use vela_control::jobs::NamespaceFailureSummary;
 use vela_engine::admin::diagnosis::{
     DiagnosisFinding, LimitUsage, ReplicatorWaitReason, WaitReason, WaitSeverity,
@@ -178,7 +178,7 @@ fn failed(round: &NamespaceFailureSummary, reason: &'static str, task: &str) -> 
     ))
 }
 
-fn unconfirmed_lists(lists: &DormantReplicationPolicies) -> Option<Value> {
+fn unconfirmed_lists(lists: &InactiveReplicationClusterLists) -> Option<Value> {
     if lists.count == 0 {
         return None;
     }

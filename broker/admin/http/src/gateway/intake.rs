@@ -6,7 +6,7 @@
 //! messages. Further entries stay in the core, which limits how many bytes it queues for a
 //! consumer.
 
-use super::memory::{GatewayMemoryReservation, GatewayRequestMemory};
+use super::memory::{GatewayMemoryReservation, GatewayRequestMemoryAccount};
 use super::unpacking::{EntryMemoryEstimator, JOINED_MAX};
 use bytes::{Buf, Bytes};
 use std::io;
@@ -31,9 +31,9 @@ const STALL_SIGNAL: Duration = Duration::from_secs(1);
 /// Flow control gate that passes entries one at a time to the internal Pulsar client of a WebSocket
 /// or REST request.
 pub(super) struct EntryFlowController {
-    pub(super) account: Arc<GatewayRequestMemory>,
+    pub(super) account: Arc<GatewayRequestMemoryAccount>,
     /// The WebSocket's share of the memory pool for chunked messages that are being reassembled.
-    pub(super) incomplete: Arc<GatewayRequestMemory>,
+    pub(super) incomplete: Arc<GatewayRequestMemoryAccount>,
     turn: Arc<Semaphore>,
     passed: Mutex<Option<InFlightEntryGuard>>,
     has_passed: Notify,
@@ -61,8 +61,8 @@ pub(super) struct InFlightEntryGuard {
 
 impl EntryFlowController {
     pub(super) fn new(
-        account: Arc<GatewayRequestMemory>,
-        incomplete: Arc<GatewayRequestMemory>,
+        account: Arc<GatewayRequestMemoryAccount>,
+        incomplete: Arc<GatewayRequestMemoryAccount>,
     ) -> Self {
         Self {
             account,
@@ -185,7 +185,7 @@ impl EntryFlowController {
 
     /// Waits until the broker has memory for `bytes`. On failure, discards this and all later
     /// entries, because a cumulative acknowledgment of a later entry would cover the skipped one.
-    async fn afford(&self, account: &GatewayRequestMemory, bytes: usize) -> Option<()> {
+    async fn afford(&self, account: &GatewayRequestMemoryAccount, bytes: usize) -> Option<()> {
         let Err(shortage) = self.wait(account.afford(bytes)).await? else {
             return Some(());
         };
@@ -195,10 +195,10 @@ impl EntryFlowController {
     }
 }
 
-type CoreStreamReader = BufReader<Box<dyn AsyncRead + Send + Unpin>>;
+type BrokerConnectionReader = BufReader<Box<dyn AsyncRead + Send + Unpin>>;
 type FlowControlledFrame = (Bytes, Option<InFlightEntryGuard>);
 type FrameReadFuture =
-    Pin<Box<dyn Future<Output = (CoreStreamReader, io::Result<FlowControlledFrame>)> + Send>>;
+    Pin<Box<dyn Future<Output = (BrokerConnectionReader, io::Result<FlowControlledFrame>)> + Send>>;
 
 /// The byte stream from a core (engine thread) to the gateway's internal Pulsar client, with flow
 /// control by an [`EntryFlowController`].
@@ -269,7 +269,7 @@ impl Drop for FlowControlledStream {
     }
 }
 
-fn reading(mut source: CoreStreamReader, gate: Arc<EntryFlowController>) -> FrameReadFuture {
+fn reading(mut source: BrokerConnectionReader, gate: Arc<EntryFlowController>) -> FrameReadFuture {
     Box::pin(async move {
         let frame = next_frame(&mut source, &gate).await;
         (source, frame)
@@ -277,7 +277,7 @@ fn reading(mut source: CoreStreamReader, gate: Arc<EntryFlowController>) -> Fram
 }
 
 async fn next_frame(
-    source: &mut CoreStreamReader,
+    source: &mut BrokerConnectionReader,
     gate: &EntryFlowController,
 ) -> io::Result<FlowControlledFrame> {
     loop {
@@ -308,7 +308,11 @@ async fn next_frame(
     }
 }
 
-async fn read_rest(source: &mut CoreStreamReader, head: u64, rest: usize) -> io::Result<Bytes> {
+async fn read_rest(
+    source: &mut BrokerConnectionReader,
+    head: u64,
+    rest: usize,
+) -> io::Result<Bytes> {
     let mut frame = vec![0; HEAD + rest];
     let (start, end) = frame.split_at_mut(HEAD);
     start.copy_from_slice(&head.to_be_bytes());

@@ -43,7 +43,7 @@ pub(super) struct GatewayMemoryPool {
     broker: vela_limiter::Account,
     limiter: Arc<MemoryLimiter>,
     /// Ensures that only one WebSocket at a time exceeds this memory pool's capacity. See
-    /// [`GatewayRequestMemory::admit_more`].
+    /// [`GatewayRequestMemoryAccount::admit_more`].
     overdraft: Arc<Semaphore>,
 }
 
@@ -94,7 +94,7 @@ impl GatewayMemoryPool {
 }
 
 /// The memory usage of one WebSocket or REST request in one of the gateway's memory pools.
-pub(super) struct GatewayRequestMemory {
+pub(super) struct GatewayRequestMemoryAccount {
     pool: GatewayMemoryPool,
     owner: Owner,
     own: MemoryLimit,
@@ -117,14 +117,14 @@ struct GatewayReservationTracker {
 
 /// A charge of gateway memory, which is released when this value is dropped.
 pub(super) struct GatewayMemoryReservation {
-    account: Arc<GatewayRequestMemory>,
+    account: Arc<GatewayRequestMemoryAccount>,
     bytes: usize,
     _reservation: Option<Reservation>,
     /// The key in [`GatewayReservationTracker::since`], if the bytes are from the shared memory pool.
     pooled: Option<u64>,
 }
 
-impl GatewayRequestMemory {
+impl GatewayRequestMemoryAccount {
     pub(super) fn new(pool: &GatewayMemoryPool, owner: Owner) -> Arc<Self> {
         Arc::new(Self {
             pool: pool.clone(),
@@ -298,7 +298,7 @@ impl Drop for GatewayMemoryReservation {
             let mut pooled = self.account.pooled();
             pooled.since.remove(&key);
             pooled.bytes -= self.bytes;
-            let GatewayRequestMemory { pool, owner, .. } = &*self.account;
+            let GatewayRequestMemoryAccount { pool, owner, .. } = &*self.account;
             let weight = pool.weight(pooled.bytes + self.bytes) - pool.weight(pooled.bytes);
             pool.shares().give_back(owner, weight);
             if pooled.since.is_empty() {

@@ -17,8 +17,8 @@ mod unpacking;
 mod websocket;
 
 use self::intake::{EntryFlowController, FlowControlledStream};
-use self::memory::{GatewayMemoryPool, GatewayRequestMemory};
-use crate::AdminApiBrokerAccess;
+use self::memory::{GatewayMemoryPool, GatewayRequestMemoryAccount};
+use crate::HttpServerBrokerFacade;
 use crate::authentication::CredentialExpiryTime;
 use crate::cluster::peers::PeerBrokerClient;
 use crate::response::{self, ApiError};
@@ -44,7 +44,7 @@ use vela_limiter::Owner;
 use vela_proto::ServerError;
 use vela_system::sockets::SocketBufferBudget;
 
-pub(crate) use self::own_producer::InternalProducer;
+pub(crate) use self::own_producer::InternalSuperUserProducer;
 pub(crate) use self::rest::NAME_LOCK;
 pub(crate) use self::websocket::misspelled_path;
 
@@ -58,7 +58,7 @@ const REOPEN_FIRST: Duration = Duration::from_millis(50);
 const REOPEN_LAST: Duration = Duration::from_millis(500);
 
 /// Opens binary protocol connections from the HTTP server to the cores (engine threads).
-pub trait GatewayCoreDialer: Send + Sync {
+pub trait LocalBinaryProtocolConnector: Send + Sync {
     /// Returns a non-blocking socket connected to a core (engine thread). The core sees a
     /// connection from `peer`, with the local address [`web_login::LOCAL_ADDRESS`].
     ///
@@ -70,7 +70,7 @@ pub trait GatewayCoreDialer: Send + Sync {
 
 /// The state shared by all WebSockets and REST produce requests.
 pub(crate) struct WebSocketRestGateway {
-    dialer: Box<dyn GatewayCoreDialer>,
+    dialer: Box<dyn LocalBinaryProtocolConnector>,
     socket_budget: Arc<SocketBufferBudget>,
     peers: Option<Arc<PeerBrokerClient>>,
     /// Memory pool for messages being published. Separate from `outbound`, so that stalled
@@ -96,7 +96,7 @@ pub(crate) fn routes() -> AuthorizedRoutes {
 
 impl WebSocketRestGateway {
     pub(crate) fn new(
-        broker: &dyn AdminApiBrokerAccess,
+        broker: &dyn HttpServerBrokerFacade,
         peers: Option<Arc<PeerBrokerClient>>,
     ) -> Self {
         let connections = broker.configuration().settings.max_http_server_connections;
@@ -132,14 +132,14 @@ impl WebSocketRestGateway {
         })?;
         let (reader, writer) = tokio::io::split(socket);
         let (outbound, incomplete) = (
-            GatewayRequestMemory::new(&self.outbound, caller.payer),
-            GatewayRequestMemory::new(&self.incomplete, caller.payer),
+            GatewayRequestMemoryAccount::new(&self.outbound, caller.payer),
+            GatewayRequestMemoryAccount::new(&self.incomplete, caller.payer),
         );
         let gate = Arc::new(EntryFlowController::new(outbound, incomplete));
         let mut builder = Client::builder("pulsar://vela:0")
             .connection(
                 FlowControlledStream::new(reader, Arc::clone(&gate)),
-                ResetOnDropWriter(writer),
+                ShutdownIgnoringSocketWriter(writer),
             )
             .client_version(format!("Vela-{kind}-v{}", env!("CARGO_PKG_VERSION")))
             .operation_timeout(OPEN_TIMEOUT)
@@ -175,9 +175,9 @@ impl Drop for InternalPulsarClient {
 
 /// The write half of a connection to a core (engine thread). It ignores shutdown, because the
 /// socket is reset when dropped, and a FIN before the reset would leave the port in TIME_WAIT.
-struct ResetOnDropWriter(WriteHalf<BufferLimitedSocket>);
+struct ShutdownIgnoringSocketWriter(WriteHalf<BufferLimitedSocket>);
 
-impl AsyncWrite for ResetOnDropWriter {
+impl AsyncWrite for ShutdownIgnoringSocketWriter {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

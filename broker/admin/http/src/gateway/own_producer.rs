@@ -17,12 +17,12 @@ use vela_limiter::Owner;
 
 /// An internal producer that uses the role of the first super user. Dropping the producer closes
 /// its connection.
-pub(crate) struct InternalProducer {
+pub(crate) struct InternalSuperUserProducer {
     producer: Producer<Bytes>,
     _link: InternalPulsarClient,
 }
 
-impl InternalProducer {
+impl InternalSuperUserProducer {
     pub(crate) async fn open(
         gateway: &Arc<super::WebSocketRestGateway>,
         settings: &Settings,
@@ -63,7 +63,7 @@ fn failure(error: vela_client::Error) -> ControlPlaneError {
 }
 
 #[async_trait]
-impl PolicyEventProducer for InternalProducer {
+impl PolicyEventProducer for InternalSuperUserProducer {
     async fn send(
         &self,
         key: String,

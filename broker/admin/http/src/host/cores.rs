@@ -1,7 +1,7 @@
 //! Sends requests from the HTTP thread to this broker's cores (engine threads), through their
 //! request queues.
 
-use crate::AdminApiBrokerAccess;
+use crate::HttpServerBrokerFacade;
 use crate::pool::FairPermitPool;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ const RETRY: Duration = Duration::from_millis(5);
 
 /// Sends requests to the local cores (engine threads), and limits the number in flight.
 pub(super) struct CpuCoreRequestSender {
-    broker: Arc<dyn AdminApiBrokerAccess>,
+    broker: Arc<dyn HttpServerBrokerFacade>,
     in_flight: FairPermitPool,
     /// The limit on concurrent stats requests to each core (engine thread).
     reports: Vec<FairPermitPool>,
@@ -32,7 +32,7 @@ pub(super) struct CpuCoreRequestSender {
 }
 
 impl CpuCoreRequestSender {
-    pub(super) fn new(broker: Arc<dyn AdminApiBrokerAccess>, timeout: Duration) -> Self {
+    pub(super) fn new(broker: Arc<dyn HttpServerBrokerFacade>, timeout: Duration) -> Self {
         let reports = broker.account().part(MEMORY_PER_REPORT, IN_FLIGHT).max(1);
         Self {
             reports: (0..broker.topology().routing.cores())

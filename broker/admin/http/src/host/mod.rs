@@ -8,7 +8,7 @@ mod store;
 
 use self::cores::CpuCoreRequestSender;
 use self::lock::MetadataChangeLock;
-use crate::AdminApiBrokerAccess;
+use crate::HttpServerBrokerFacade;
 use crate::cluster::peers::{FENCED_SHARD, INVENTORY, PeerBrokerClient, SHARD, TALLIES};
 use crate::gateway::WebSocketRestGateway;
 use crate::job_status::BackgroundJobStatus;
@@ -24,7 +24,7 @@ use vela_base::format::Format;
 use vela_config::Settings;
 use vela_control::forward::{ForwardedShardRequest, ListShardTopicsRequest};
 use vela_control::host::{
-    AdminMemoryReservation, BrokerCallLimits, OpaqueLockGuard, PeerBrokerCallError,
+    AdminCallDeadlineAndQuotaOwner, AdminMemoryReservation, OpaqueLockGuard, PeerBrokerCallError,
     ShardRequestTransport,
 };
 use vela_control::jobs::BackgroundJobReport;
@@ -44,7 +44,7 @@ const LISTS: u64 = 16;
 const CALLS: u64 = 32;
 
 pub(super) struct HttpControlPlaneEnv {
-    broker: Arc<dyn AdminApiBrokerAccess>,
+    broker: Arc<dyn HttpServerBrokerFacade>,
     pub(super) peers: Option<Arc<PeerBrokerClient>>,
     pub(super) gateway: Arc<WebSocketRestGateway>,
     pub(super) answers: HttpMemoryPool,
@@ -62,7 +62,7 @@ fn unreached(text: String) -> ControlPlaneError {
 }
 
 impl HttpControlPlaneEnv {
-    pub(super) fn new(broker: Arc<dyn AdminApiBrokerAccess>, timeout: Duration) -> Self {
+    pub(super) fn new(broker: Arc<dyn HttpServerBrokerFacade>, timeout: Duration) -> Self {
         let peers = broker
             .cluster()
             .map(|cluster| Arc::new(PeerBrokerClient::new(cluster, Arc::clone(&broker))));
@@ -80,7 +80,7 @@ impl HttpControlPlaneEnv {
         }
     }
 
-    fn deadline(&self, limits: BrokerCallLimits) -> Instant {
+    fn deadline(&self, limits: AdminCallDeadlineAndQuotaOwner) -> Instant {
         self.start + Duration::from_millis(limits.deadline_ms)
     }
 
@@ -89,7 +89,7 @@ impl HttpControlPlaneEnv {
         to: BrokerId,
         name: &str,
         request: &impl Serialize,
-        limits: BrokerCallLimits,
+        limits: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<A, PeerBrokerCallError> {
         let alone = || PeerBrokerCallError::NotSent("The broker is not part of a cluster".into());
         let peers = self.peers.as_ref().ok_or_else(alone)?;
@@ -116,7 +116,7 @@ impl ShardRequestTransport for HttpControlPlaneEnv {
         &self,
         core: CoreId,
         request: AdminRequest,
-        limits: BrokerCallLimits,
+        limits: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<AdminResponse> {
         self.cores
             .ask(core, request, limits.owner, self.deadline(limits))
@@ -131,7 +131,7 @@ impl ShardRequestTransport for HttpControlPlaneEnv {
         &self,
         to: BrokerId,
         call: &ForwardedShardRequest,
-        limits: BrokerCallLimits,
+        limits: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<AdminResponse, PeerBrokerCallError> {
         if call.fence.is_some() {
             match self.call(to, FENCED_SHARD, call, limits).await {
@@ -149,7 +149,7 @@ impl ShardRequestTransport for HttpControlPlaneEnv {
         &self,
         to: BrokerId,
         wanted: &ListShardTopicsRequest,
-        limits: BrokerCallLimits,
+        limits: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<Vec<ShardTopicList>, PeerBrokerCallError> {
         self.call(to, INVENTORY, wanted, limits).await
     }
@@ -158,7 +158,7 @@ impl ShardRequestTransport for HttpControlPlaneEnv {
         &self,
         to: BrokerId,
         namespaces: &[String],
-        limits: BrokerCallLimits,
+        limits: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<Vec<(u32, u32)>, PeerBrokerCallError> {
         self.call(to, TALLIES, &namespaces, limits).await
     }

@@ -2,7 +2,7 @@
 
 use super::copy::NamespaceMigrationCopier;
 use super::{HttpControlPlaneEnv, unreached};
-use crate::gateway::InternalProducer;
+use crate::gateway::InternalSuperUserProducer;
 use async_trait::async_trait;
 use bytes::Bytes;
 use vela_client::SchemaInfo;
@@ -106,7 +106,7 @@ impl RemoteClusterGateway for HttpControlPlaneEnv {
         };
         let settings = self.broker.configuration().settings;
         Ok(Box::new(
-            InternalProducer::open(&self.gateway, &settings, topic, schema).await?,
+            InternalSuperUserProducer::open(&self.gateway, &settings, topic, schema).await?,
         ))
     }
 }

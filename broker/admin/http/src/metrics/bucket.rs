@@ -11,9 +11,9 @@ const ERRORS: &str = "vela_bucket_errors_total";
 const MISSING: &str = "vela_bucket_missing_objects";
 
 /// A metric's name, its help text, and the function that reads its value.
-type BucketMetricSpec<T> = (&'static str, &'static str, fn(&BucketStatus) -> T);
+type ObjectStoreMetricSpec<T> = (&'static str, &'static str, fn(&BucketStatus) -> T);
 
-const BACKUP: [BucketMetricSpec<f64>; 4] = [
+const BACKUP: [ObjectStoreMetricSpec<f64>; 4] = [
     (
         "vela_backup_lag_seconds",
         "Age of the newest restore point's contents; until this start has made one, the time since the start",
@@ -36,7 +36,7 @@ const BACKUP: [BucketMetricSpec<f64>; 4] = [
     ),
 ];
 
-const OFFLOAD: [BucketMetricSpec<f64>; 2] = [
+const OFFLOAD: [ObjectStoreMetricSpec<f64>; 2] = [
     (
         "vela_offloaded_bytes",
         "Bytes of the files that are only in the bucket",
@@ -49,7 +49,7 @@ const OFFLOAD: [BucketMetricSpec<f64>; 2] = [
     ),
 ];
 
-const COUNTERS: [BucketMetricSpec<u64>; 5] = [
+const COUNTERS: [ObjectStoreMetricSpec<u64>; 5] = [
     (
         "vela_bucket_uploaded_bytes_total",
         "Bytes that were stored in the bucket",
@@ -90,7 +90,7 @@ pub(super) fn record_offload(status: &BucketStatus) {
     record_gauges(&OFFLOAD, status);
 }
 
-fn record_gauges(metrics: &[BucketMetricSpec<f64>], status: &BucketStatus) {
+fn record_gauges(metrics: &[ObjectStoreMetricSpec<f64>], status: &BucketStatus) {
     for &(name, help, value) in metrics {
         describe_gauge!(name, help);
         gauge!(name).set(value(status));

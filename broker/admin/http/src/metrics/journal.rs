@@ -4,7 +4,7 @@
 use super::float;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use vela_cluster::LowLatencyStoreStatus;
-use vela_object_store::DatabaseStatus;
+use vela_object_store::JournalDatabaseStatus;
 
 const AVOIDED: &str = "vela_journal_store_avoided";
 
@@ -48,7 +48,7 @@ pub(super) fn record_store(detour: &LowLatencyStoreStatus) {
     }
 }
 
-pub(super) fn record_database(database: &DatabaseStatus) {
+pub(super) fn record_database(database: &JournalDatabaseStatus) {
     set(
         "vela_journal_database_table_bytes",
         "Size of the table that the journals of all brokers share",

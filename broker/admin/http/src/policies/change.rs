@@ -6,7 +6,7 @@ use crate::{ApiResult, ApiState};
 use vela_control::policies;
 use vela_metadata::JsonDocument;
 use vela_metadata::policy::topic::LocalOrGlobalPolicy;
-use vela_metadata::policy::{PolicyError, PolicySources};
+use vela_metadata::policy::{PolicyError, TopicPolicyHierarchy};
 
 /// Modifies a namespace's policies. `absent` is the 404 message for a namespace that is missing or
 /// being deleted.
@@ -26,7 +26,7 @@ pub(super) async fn change_topic(
     api: &ApiState,
     target: &TopicPathParams,
     scope: LocalOrGlobalPolicy,
-    change: impl Fn(&mut JsonDocument, &PolicySources<'_>) -> Result<(), PolicyError>,
+    change: impl Fn(&mut JsonDocument, &TopicPolicyHierarchy<'_>) -> Result<(), PolicyError>,
 ) -> ApiResult {
     let changed = policies::change_topic(api, &target.name, scope, |own, sources| {
         change(own, sources).map_err(ApiError::from)

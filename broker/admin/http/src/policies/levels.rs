@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 use vela_control::policies::topic_policies;
 use vela_metadata::JsonDocument;
 use vela_metadata::policy::topic::LocalOrGlobalPolicy;
-use vela_metadata::policy::{PolicyDefinition, PolicyHierarchyLevel, PolicySources};
+use vela_metadata::policy::{PolicyDefinition, PolicyHierarchyLevel, TopicPolicyHierarchy};
 
 pub(crate) async fn of_namespace(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResult {
-    Ok(levels(&PolicySources {
+    Ok(levels(&TopicPolicyHierarchy {
         namespace: &api.store.policies(&tenant, &name).await?,
         topic: &JsonDocument::new(),
         settings: &api.settings(),
@@ -27,7 +27,7 @@ pub(crate) async fn of_topic(api: ApiState, target: TopicPathParams) -> ApiResul
 
 /// Responds with `{"topic":...,"namespace":...,"broker":...}` for each topic policy, and for each
 /// namespace-only policy whose value is an object.
-fn levels(sources: &PolicySources<'_>) -> Response {
+fn levels(sources: &TopicPolicyHierarchy<'_>) -> Response {
     let of_namespaces =
         PolicyDefinition::all(PolicyHierarchyLevel::Namespace).filter(|(policy, _)| {
             policy.name(PolicyHierarchyLevel::Topic).is_empty() && policy.members().is_some()

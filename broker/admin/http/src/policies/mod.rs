@@ -26,7 +26,7 @@ use vela_engine::name::TopicName;
 use vela_metadata::JsonDocument;
 use vela_metadata::policy::topic::LocalOrGlobalPolicy;
 use vela_metadata::policy::{
-    OFFLOAD, PolicyDefinition, PolicyEndpointSpec, PolicyHierarchyLevel, PolicySources,
+    OFFLOAD, PolicyDefinition, PolicyEndpointSpec, PolicyHierarchyLevel, TopicPolicyHierarchy,
     UnsetPolicyResponse,
 };
 
@@ -114,9 +114,9 @@ async fn with_sources<T>(
     api: &ApiState,
     topic: &TopicName,
     own: &JsonDocument,
-    read: impl FnOnce(&PolicySources<'_>) -> T,
+    read: impl FnOnce(&TopicPolicyHierarchy<'_>) -> T,
 ) -> Result<T, ApiError> {
-    Ok(read(&PolicySources {
+    Ok(read(&TopicPolicyHierarchy {
         topic: own,
         namespace: &api.store.namespace_of(topic).await?,
         settings: &api.settings(),

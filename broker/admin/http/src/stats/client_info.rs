@@ -3,19 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use vela_control::cores::CpuCoreAdminSender;
+use vela_control::cores::CpuCoreAdminRequestSender;
 use vela_engine::admin::{AdminRequest, AdminResponse, TopicStats};
-use vela_engine::message::{CoreId, SessionRef};
+use vela_engine::message::{ClientSessionRef, CoreId};
 
 use super::SessionClientInfoMap;
 use crate::response::ApiError;
 
 /// Returns the address and client version of each connection that appears in the stats.
 pub(super) async fn find_peers(
-    cores: &CpuCoreAdminSender,
+    cores: &CpuCoreAdminRequestSender,
     stats: &[&TopicStats],
 ) -> Result<SessionClientInfoMap, ApiError> {
-    let mut sessions: BTreeMap<CoreId, BTreeSet<SessionRef>> = BTreeMap::new();
+    let mut sessions: BTreeMap<CoreId, BTreeSet<ClientSessionRef>> = BTreeMap::new();
     for stats in stats.iter().filter(|stats| stats.owner.is_none()) {
         let producers = stats.publishers.iter().map(|each| each.session);
         let subscriptions = stats.subscriptions.values();
@@ -24,7 +24,7 @@ pub(super) async fn find_peers(
             sessions.entry(session.core).or_default().insert(session);
         }
     }
-    let lists: Vec<(CoreId, Vec<SessionRef>)> = sessions
+    let lists: Vec<(CoreId, Vec<ClientSessionRef>)> = sessions
         .into_iter()
         .map(|(core, sessions)| (core, sessions.into_iter().collect()))
         .collect();
@@ -45,7 +45,7 @@ pub(super) async fn find_peers(
 /// Completes topic stats before they are sent to another broker, by adding the owner broker's name
 /// and the addresses and versions of local clients.
 pub(crate) async fn prepare_for_peer(
-    cores: &CpuCoreAdminSender,
+    cores: &CpuCoreAdminRequestSender,
     stats: &mut TopicStats,
     owner: String,
 ) -> Result<(), ApiError> {
@@ -57,7 +57,7 @@ pub(crate) async fn prepare_for_peer(
 /// Fills in the address and version of each local client. Stats from another broker already have
 /// them.
 pub(crate) async fn name_peers(
-    cores: &CpuCoreAdminSender,
+    cores: &CpuCoreAdminRequestSender,
     all: &mut [TopicStats],
 ) -> Result<(), ApiError> {
     let peers = find_peers(cores, &Vec::from_iter(&*all)).await?;

@@ -29,12 +29,12 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
-use vela_control::cores::CpuCoreAdminSender;
+use vela_control::cores::CpuCoreAdminRequestSender;
 use vela_engine::admin::{
     AdminResponse, ClientConnectionInfo, ConsumerStats, ProducerStats, SubscriptionStats,
     TopicRequest, TopicStats,
 };
-use vela_engine::message::SessionRef;
+use vela_engine::message::ClientSessionRef;
 use vela_engine::name::TopicName;
 use vela_log::RANGE_BYTES;
 
@@ -57,7 +57,7 @@ pub(super) fn routes(base: &str) -> AuthorizedRoutes {
 /// The query parameter that requests the age of backlogs.
 const OLDEST: &str = "getEarliestTimeInBacklog";
 
-type SessionClientInfoMap = BTreeMap<SessionRef, ClientConnectionInfo>;
+type SessionClientInfoMap = BTreeMap<ClientSessionRef, ClientConnectionInfo>;
 
 /// Renders statistics with the options of one request.
 #[derive(Clone)]
@@ -77,7 +77,7 @@ struct TopicStatsRenderer {
 /// Fills in the last publish time from the last stored message, if the time is unknown after a
 /// restart or an unload.
 async fn find_last_publish(
-    cores: &CpuCoreAdminSender,
+    cores: &CpuCoreAdminRequestSender,
     name: &TopicName,
     stats: &mut TopicStats,
     deadline: Instant,
@@ -363,7 +363,7 @@ impl TopicStatsRenderer {
 
     fn peer(
         &self,
-        session: SessionRef,
+        session: ClientSessionRef,
         known: Option<&ClientConnectionInfo>,
     ) -> ClientConnectionInfo {
         known

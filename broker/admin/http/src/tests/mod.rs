@@ -19,8 +19,8 @@ use std::net::TcpStream;
 use std::sync::Mutex;
 use std::time::Duration;
 use vela_engine::{
-    self, CoreEngine, CpuCoreMessage, Engine, EngineConfig, EngineCounters, EngineStats, Now,
-    PerCoreMetadataCache, ServiceAddress,
+    self, CpuCoreMessage, Engine, EngineConfig, EngineCounters, EngineStats, Now,
+    PerCoreBrokerEngine, PerCoreMetadataCache, ServiceAddress,
 };
 use vela_limiter::{Reason, Throttle};
 use vela_log::{ShardLog, ShardLogConfig, ShardState};
@@ -62,7 +62,7 @@ fn engine() -> Engine {
         settings: Arc::new(vela_engine::Settings::default()),
         service: ServiceAddress::default(),
         log_budget: 1 << 20,
-        rates: Arc::new(vela_system::RateTable::default()),
+        rates: Arc::new(vela_system::RateLimiterRegistry::default()),
     };
     let shard = ShardLog::new(0, 1, 1, ShardLogConfig::default());
     let mut metadata = PerCoreMetadataCache::default();
@@ -121,13 +121,13 @@ impl Fake {
 /// The fake broker has no sockets. The Python suite tests WebSocket and REST produce.
 struct NoDialer;
 
-impl GatewayCoreDialer for NoDialer {
+impl LocalBinaryProtocolConnector for NoDialer {
     fn dial(&self, _: std::net::SocketAddr) -> io::Result<TcpStream> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }
 
-impl AdminApiBrokerAccess for Fake {
+impl HttpServerBrokerFacade for Fake {
     fn account(&self) -> Account {
         self.account.clone()
     }
@@ -137,7 +137,7 @@ impl AdminApiBrokerAccess for Fake {
         Arc::new(MemoryLimiter::new(vela_limiter::Mode::Disabled, 0, memory))
     }
 
-    fn dialer(&self) -> Box<dyn GatewayCoreDialer> {
+    fn dialer(&self) -> Box<dyn LocalBinaryProtocolConnector> {
         Box::new(NoDialer)
     }
 
@@ -291,7 +291,7 @@ impl Http {
         }];
         let _server = start_with(
             ports,
-            Arc::clone(&fake) as Arc<dyn AdminApiBrokerAccess>,
+            Arc::clone(&fake) as Arc<dyn HttpServerBrokerFacade>,
             timeout,
         )
         .unwrap();

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use vela_control::audit::AdminCaller;
 use vela_control::forward;
 use vela_engine::admin::transactions::{
-    ActiveTransaction, COORDINATORS, ParticipantTxnInfo, TransactionRequest, TransactionResponse,
+    ActiveTransaction, COORDINATORS, TopicOpenTxnInfo, TransactionRequest, TransactionResponse,
     TxnCoordinatorStats, TxnDecision, TxnId, coordinator_topic,
 };
 use vela_engine::admin::{AdminResponse, InternalStats, TopicRequest};
@@ -181,7 +181,7 @@ async fn internal_stats(api: ApiState, Path(path): Path<PathParams>) -> ApiResul
 }
 
 /// The topic-side state of open transactions, by topic and transaction id.
-type TopicTransactionMap = BTreeMap<String, BTreeMap<TxnId, ParticipantTxnInfo>>;
+type TopicTransactionMap = BTreeMap<String, BTreeMap<TxnId, TopicOpenTxnInfo>>;
 
 /// Fetches the state of the given transactions from the topics that they involve. Each topic is
 /// queried once.

@@ -45,7 +45,7 @@ pub enum PolicyError {
 /// The three sources that determine a topic's effective policies: the topic, its namespace and the
 /// broker.
 #[derive(Copy, Clone)]
-pub struct PolicySources<'a> {
+pub struct TopicPolicyHierarchy<'a> {
     /// The topic's policies, as returned by [`topic::LocalOrGlobalPolicy::applied`].
     pub topic: &'a JsonDocument,
     /// The policies of the topic's namespace.
@@ -54,7 +54,7 @@ pub struct PolicySources<'a> {
     pub settings: &'a Settings,
 }
 
-impl<'a> PolicySources<'a> {
+impl<'a> TopicPolicyHierarchy<'a> {
     /// Returns a policy's value at one level, or `None` if that level inherits it.
     pub fn at(
         &self,

@@ -19,10 +19,10 @@ fn document(value: Value) -> JsonDocument {
 fn with<T>(
     level: PolicyHierarchyLevel,
     only: &JsonDocument,
-    read: impl FnOnce(&PolicySources<'_>) -> T,
+    read: impl FnOnce(&TopicPolicyHierarchy<'_>) -> T,
 ) -> T {
     let none = JsonDocument::new();
-    read(&PolicySources {
+    read(&TopicPolicyHierarchy {
         topic: if level == Topic { only } else { &none },
         namespace: if level == Topic { &none } else { only },
         settings: &Settings::default(),
@@ -277,7 +277,7 @@ fn the_last_offload_threshold_that_was_set_counts() {
 
 #[test]
 fn a_topic_overrides_its_namespace_unless_the_setting_wins() {
-    let sources = PolicySources {
+    let sources = TopicPolicyHierarchy {
         topic: &document(json!({
             "maxProducers": 0,
             "schemaValidationEnforced": false,

@@ -7,7 +7,9 @@ use serde_json::Value;
 
 use super::PolicyHierarchyLevel::{Broker, Topic};
 use super::values::PolicyValue;
-use super::{DispatchRate, MAX_MESSAGE_SIZE, PolicyDefinition, PolicyError, PolicySources, rules};
+use super::{
+    DispatchRate, MAX_MESSAGE_SIZE, PolicyDefinition, PolicyError, TopicPolicyHierarchy, rules,
+};
 use crate::{JsonDocument, members};
 
 /// The document member that holds a topic's global policies.
@@ -95,7 +97,7 @@ pub fn effective_policies(mut document: JsonDocument) -> JsonDocument {
 pub fn set(
     own: &mut JsonDocument,
     policy: &PolicyDefinition,
-    sources: &PolicySources<'_>,
+    sources: &TopicPolicyHierarchy<'_>,
     value: Option<Value>,
 ) -> Result<(), PolicyError> {
     if let Some(value) = &value {

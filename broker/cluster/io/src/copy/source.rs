@@ -7,7 +7,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use vela_backup::LEDGER_MARGIN;
-use vela_backup_io::OpenedRestorePoint;
+use vela_backup_io::RestorePointReader;
 use vela_base::format::Format;
 use vela_cluster::files::BucketFileService;
 use vela_cluster::format::ShardStorageManifest;
@@ -15,7 +15,7 @@ use vela_cluster::points::{ClusterRestorePoint, RestorePointDeletionLock};
 use vela_cluster::reader::brokers_after;
 use vela_cluster::repair::BucketShardReader;
 use vela_config::Settings;
-use vela_log::stored::{self, StoredShard};
+use vela_log::stored::{self, ReadOnlyShardStorage};
 use vela_log::wal::WalError;
 use vela_log::{ShardRecoveryError, TopicState};
 use vela_log_io::file::{FileWalOptions, random_nonce};
@@ -45,7 +45,7 @@ pub enum ShardCopyDestination<'a> {
 impl ShardCopyDestination<'_> {
     async fn fill(
         self,
-        plan: ReshardPlan<impl StoredShard>,
+        plan: ReshardPlan<impl ReadOnlyShardStorage>,
         progress: CopyProgressCallback<'_>,
     ) -> Result<ClusterCopyOutcome, DataCopyError> {
         match self {
@@ -66,7 +66,7 @@ struct LostObjectError(String);
 
 enum CopySourceKind {
     Cluster(ClusterRestorePoint),
-    Backup(OpenedRestorePoint),
+    Backup(RestorePointReader),
 }
 
 /// A restore point that is open as the source of a copy. The only write to its bucket is an object
@@ -174,7 +174,7 @@ impl RestorePointSource {
     }
 
     fn of_backup(settings: &Settings, id: RestorePointId) -> Result<Self, ObjectStoreError> {
-        let point = OpenedRestorePoint::open(settings, Some(id.wall_ms))?;
+        let point = RestorePointReader::open(settings, Some(id.wall_ms))?;
         let restore = &point.restore;
         if restore.point.is_partial {
             tracing::warn!(
@@ -421,7 +421,7 @@ impl RestorePointSource {
 }
 
 async fn visit_shard(
-    shard: &impl StoredShard,
+    shard: &impl ReadOnlyShardStorage,
     visit: &mut dyn FnMut(&TopicState),
 ) -> Result<(), ReshardError> {
     let (state, _) = stored::recover(shard).await?;

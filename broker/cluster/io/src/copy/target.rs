@@ -12,7 +12,7 @@ use vela_cluster::import::{self, ClusterDataImport};
 use vela_cluster::store::CoordinationStore;
 use vela_cluster::{create_or_read_cluster, test_store};
 use vela_config::Settings;
-use vela_log::stored::StoredShard;
+use vela_log::stored::ReadOnlyShardStorage;
 use vela_log_io::reshard::{
     CopyProgressCallback, MinEpochAndLedgerId, ReshardPlan, ReshardSummary, StagedReshardOutput,
 };
@@ -20,7 +20,7 @@ use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 use vela_object_store_io::{connect, run};
 
 use super::DataCopyError;
-use super::upload::NewShardUploader;
+use super::upload::CopiedShardUploader;
 use crate::snapshot::DryRunMetadataStore;
 use crate::{ClusterStorageBuckets, MetadataStore, founding};
 
@@ -207,7 +207,7 @@ impl CopyTargetCluster<'_> {
     /// Returns the error of the step that failed.
     pub async fn fill(
         &self,
-        plan: ReshardPlan<impl StoredShard>,
+        plan: ReshardPlan<impl ReadOnlyShardStorage>,
         progress: CopyProgressCallback<'_>,
     ) -> Result<ClusterCopyOutcome, DataCopyError> {
         let (etcd, storage) = (MetadataStore::new(self.settings)?, connect(self.settings)?);
@@ -219,7 +219,7 @@ impl CopyTargetCluster<'_> {
         let lacking = |shard| import.as_ref().filter(|it| !it.done.contains(&shard));
         let shards = (0..plan.shards()).filter_map(lacking).count() as u32;
         let open = |shard| {
-            Ok(lacking(shard).map(|import| NewShardUploader::new(self, import, &files, shard)))
+            Ok(lacking(shard).map(|import| CopiedShardUploader::new(self, import, &files, shard)))
         };
         // `serve` runs the read-ahead tasks, and returns only when the work channel (`ShardFileTaskSender`) is
         // dropped.

@@ -30,7 +30,7 @@ const FILE_BYTES: u64 = 64 << 20;
 /// The ownership epoch of a new shard's log blocks and checkpoint, and the id of its sorted table.
 const FIRST: u64 = 1;
 
-pub(super) struct NewShardUploader<'a> {
+pub(super) struct CopiedShardUploader<'a> {
     cluster: &'a CopyTargetCluster<'a>,
     import: &'a ClusterDataImport<'a, MetadataStore>,
     files: &'a Rc<BucketFileService<ObjectStoreBucket>>,
@@ -40,7 +40,7 @@ pub(super) struct NewShardUploader<'a> {
     waiting: (Vec<Bytes>, usize),
 }
 
-impl<'a> NewShardUploader<'a> {
+impl<'a> CopiedShardUploader<'a> {
     pub(super) fn new(
         cluster: &'a CopyTargetCluster<'a>,
         import: &'a ClusterDataImport<'a, MetadataStore>,
@@ -85,7 +85,7 @@ impl<'a> NewShardUploader<'a> {
     }
 }
 
-impl CopyTargetShard for NewShardUploader<'_> {
+impl CopyTargetShard for CopiedShardUploader<'_> {
     fn layout(&self) -> ShardFileWriteParams {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.cluster.record.secret);
         let tag = hmac::sign(
@@ -136,7 +136,7 @@ impl CopyTargetShard for NewShardUploader<'_> {
     }
 
     fn disk(&self, tables: &SortedTableList) -> impl ShardFileSystem {
-        ImportedShardStorage(self.stored(tables), self.import)
+        FencedImportShardStorage(self.stored(tables), self.import)
     }
 
     async fn commit(self, Checkpoint { upto, data }: Checkpoint) -> Result<(), ReshardError> {
@@ -196,19 +196,19 @@ fn of_target(error: WalError) -> WalError {
 
 /// The files of a new shard, with a check before uploads that no other copy has taken over the
 /// target cluster.
-struct ImportedShardStorage<'a>(
+struct FencedImportShardStorage<'a>(
     BucketShardStorage<ObjectStoreBucket>,
     &'a ClusterDataImport<'a, MetadataStore>,
 );
 
-impl ImportedShardStorage<'_> {
+impl FencedImportShardStorage<'_> {
     async fn check(&self) -> Result<(), WalError> {
         let outcome = self.1.check().await;
         outcome.map_err(|error| WalError::Unavailable(error.to_string()))
     }
 }
 
-impl ShardFileSystem for ImportedShardStorage<'_> {
+impl ShardFileSystem for FencedImportShardStorage<'_> {
     fn shard(&self) -> u32 {
         self.0.shard()
     }

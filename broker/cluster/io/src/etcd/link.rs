@@ -19,7 +19,7 @@ use tonic::body::Body;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
-use vela_cluster::store::StoreError;
+use vela_cluster::store::CoordinationStoreError;
 use vela_net::{LastReceiveTime, TcpDialer};
 
 /// Maximum response size in bytes, equal to the largest response that etcd sends.
@@ -112,7 +112,7 @@ impl EtcdConnection {
         dialer: &mut TcpDialer,
         origin: &http::Uri,
         credentials: &Arc<EtcdCredentials>,
-    ) -> Result<Self, StoreError> {
+    ) -> Result<Self, CoordinationStoreError> {
         let progress = LastReceiveTime::default();
         let steps = async {
             let socket = dialer.connect().await;
@@ -162,7 +162,7 @@ impl EtcdConnection {
         &self,
         call: C,
         limits: EtcdTimeouts,
-    ) -> Result<C::Response, StoreError> {
+    ) -> Result<C::Response, CoordinationStoreError> {
         let steps = async {
             match self.call(self.request(call.clone())).await {
                 Err(status) if self.credentials.has_user() && needs_token(status.message()) => {}
@@ -175,11 +175,11 @@ impl EtcdConnection {
         outcome.map_err(|status| self.failure(&status))
     }
 
-    /// Converts a gRPC status into a [`StoreError`]. Marks the connection as failed, unless etcd
+    /// Converts a gRPC status into a [`CoordinationStoreError`]. Marks the connection as failed, unless etcd
     /// itself rejected the request.
-    pub(super) fn failure(&self, status: &Status) -> StoreError {
+    pub(super) fn failure(&self, status: &Status) -> CoordinationStoreError {
         let error = meaning(&self.origin, status);
-        if matches!(error, StoreError::Unavailable(_)) {
+        if matches!(error, CoordinationStoreError::Unavailable(_)) {
             self.has_failed.store(true, Ordering::Relaxed);
         }
         error
@@ -263,7 +263,7 @@ pub(super) fn has_tls(origin: &http::Uri) -> bool {
     origin.scheme_str() == Some("https")
 }
 
-fn meaning(origin: &http::Uri, status: &Status) -> StoreError {
+fn meaning(origin: &http::Uri, status: &Status) -> CoordinationStoreError {
     let message = status.message();
     let is_refusal = match status.code() {
         Code::InvalidArgument | Code::NotFound | Code::PermissionDenied => true,
@@ -272,10 +272,10 @@ fn meaning(origin: &http::Uri, status: &Status) -> StoreError {
     };
     // A status that has a source was created locally from a connection error, not sent by etcd.
     if is_refusal && status.source().is_none() && !is_stale_token(message) {
-        return StoreError::Refused(message.to_owned());
+        return CoordinationStoreError::Refused(message.to_owned());
     }
     let cause = status.source().map_or_else(|| message.to_owned(), causes);
-    StoreError::Unavailable(format!("{origin}: {cause}"))
+    CoordinationStoreError::Unavailable(format!("{origin}: {cause}"))
 }
 
 async fn handshake(

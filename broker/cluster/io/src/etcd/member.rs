@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
-use vela_cluster::store::StoreError;
+use vela_cluster::store::CoordinationStoreError;
 use vela_net::TcpDialer;
 
 /// If no response has arrived after this time, the request is also sent to the next etcd member and
@@ -27,7 +27,8 @@ const PATIENCE: Duration = Duration::from_millis(400);
 const PATIENCE_MAX: Duration = Duration::from_secs(2);
 
 /// A response, and the connection on which it arrived.
-type EtcdCallResult<C> = Result<(<C as EtcdRequest>::Response, Arc<EtcdConnection>), StoreError>;
+type EtcdCallResult<C> =
+    Result<(<C as EtcdRequest>::Response, Arc<EtcdConnection>), CoordinationStoreError>;
 
 /// All etcd members. Each member has at most one connection that accepts new requests.
 #[derive(Debug)]
@@ -71,12 +72,14 @@ impl EtcdMemberPool {
                 asked.push(async move { (index, attempt.await) });
             }
             match timeout(PATIENCE, asked.next()).await {
-                Ok(Some((_, Err(StoreError::Unavailable(cause))))) => failures.push(cause),
+                Ok(Some((_, Err(CoordinationStoreError::Unavailable(cause))))) => {
+                    failures.push(cause)
+                }
                 Ok(Some((index, answer))) => {
                     self.preferred.store(index, Ordering::Relaxed);
                     return answer;
                 }
-                Ok(None) => return Err(StoreError::Unavailable(failures.join("; "))),
+                Ok(None) => return Err(CoordinationStoreError::Unavailable(failures.join("; "))),
                 Err(_) => {}
             }
         }
@@ -145,7 +148,7 @@ impl EtcdMember {
             None => select(first, second).await.factor_first(),
         };
         match answer {
-            Err(StoreError::Unavailable(_)) => other.await,
+            Err(CoordinationStoreError::Unavailable(_)) => other.await,
             answer => answer,
         }
     }
@@ -168,7 +171,7 @@ impl EtcdMember {
         &self,
         except: Option<&Arc<EtcdConnection>>,
         limits: EtcdTimeouts,
-    ) -> Result<Arc<EtcdConnection>, StoreError> {
+    ) -> Result<Arc<EtcdConnection>, CoordinationStoreError> {
         let fits = |link: &Arc<EtcdConnection>| {
             link.is_usable() && except.is_none_or(|it| !Arc::ptr_eq(it, link))
         };
@@ -177,7 +180,10 @@ impl EtcdMember {
             return Ok(link);
         }
         let late = |_| {
-            StoreError::Unavailable(format!("{}: the connection attempt timed out", self.origin))
+            CoordinationStoreError::Unavailable(format!(
+                "{}: the connection attempt timed out",
+                self.origin
+            ))
         };
         let mut dialer = timeout(limits.silence, self.dialer.lock())
             .await

@@ -27,7 +27,7 @@ calls! {
     LeaseKeepAliveRequest -> LeaseResponse = "Lease/LeaseKeepAlive";
     LeaseRevokeRequest -> () = "Lease/LeaseRevoke";
     AuthenticateRequest -> AuthenticateResponse = "Auth/Authenticate";
-    StatusRequest -> StatusResponse = "Maintenance/Status";
+    EtcdStatusRequest -> EtcdStatusResponse = "Maintenance/Status";
 }
 
 #[derive(Clone, Copy, Message)]
@@ -211,10 +211,10 @@ pub(super) struct AuthenticateResponse {
 }
 
 #[derive(Clone, Message)]
-pub(super) struct StatusRequest {}
+pub(super) struct EtcdStatusRequest {}
 
 #[derive(Clone, Message)]
-pub(super) struct StatusResponse {
+pub(super) struct EtcdStatusResponse {
     #[prost(string, tag = "2")]
     pub version: String,
 }

@@ -15,9 +15,9 @@ use futures_util::stream::StreamExt;
 use link::{EtcdConnection, EtcdTimeouts};
 use member::EtcdMemberPool;
 use messages::{
-    DeleteRangeRequest, EtcdRangeRequest, EtcdTxnCompare, EtcdTxnOp, EtcdTxnRequest, KeyValue,
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, StatusRequest,
-    WatchCreateRequest, WatchRequest,
+    DeleteRangeRequest, EtcdRangeRequest, EtcdStatusRequest, EtcdTxnCompare, EtcdTxnOp,
+    EtcdTxnRequest, KeyValue, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
+    PutRequest, WatchCreateRequest, WatchRequest,
 };
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -27,8 +27,8 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use vela_base::invariant;
 use vela_cluster::store::{
-    CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp, StoreError,
-    TRANSACTION_OPS_MAX,
+    CoordinationStore, CoordinationStoreError, KeyValueEntry, LeaseId, MetadataTxnCheck,
+    MetadataTxnOp, TRANSACTION_OPS_MAX,
 };
 use vela_config::Settings;
 
@@ -103,7 +103,9 @@ impl EtcdClient {
 
     /// Logs a warning for each etcd member whose version can revoke renewed leases.
     pub(crate) async fn check_versions(self) {
-        let mut answers = self.members.ask_each(StatusRequest {}, EtcdTimeouts::USUAL);
+        let mut answers = self
+            .members
+            .ask_each(EtcdStatusRequest {}, EtcdTimeouts::USUAL);
         while let Some(answer) = answers.next().await {
             match answer {
                 Ok((status, link)) if Self::revokes_good_leases(&status.version) => tracing::warn!(
@@ -129,7 +131,11 @@ impl EtcdClient {
 
     /// Probes `link` periodically and returns the first error. Only this connection is probed,
     /// because a response on another connection says nothing about its health.
-    async fn outage(&self, link: &EtcdConnection, mut round_trip: Duration) -> StoreError {
+    async fn outage(
+        &self,
+        link: &EtcdConnection,
+        mut round_trip: Duration,
+    ) -> CoordinationStoreError {
         // Use the long timeouts, because the response may be queued behind many watch events.
         let mut limits = EtcdTimeouts::PAGE;
         loop {
@@ -150,7 +156,7 @@ impl EtcdClient {
         link: &EtcdConnection,
         from: u64,
         apply: &mut dyn FnMut(Vec<KeyValueEntry>),
-    ) -> Result<StoreError, Status> {
+    ) -> Result<CoordinationStoreError, Status> {
         let create_request = WatchCreateRequest {
             key: self.key(""),
             range_end: self.end_of(""),
@@ -161,14 +167,14 @@ impl EtcdClient {
         let mut responses = link.open(WatchRequest { create_request }, end).await?;
         while let Some(response) = responses.message().await? {
             if response.compact_revision != 0 {
-                return Ok(StoreError::Compacted);
+                return Ok(CoordinationStoreError::Compacted);
             }
             if response.canceled {
                 let reason = response.cancel_reason;
                 // etcd also reports "permission denied" for an expired auth token, but the health
                 // probe has just shown that the token is valid.
                 return match reason.ends_with("permission denied") {
-                    true => Ok(StoreError::Refused(reason)),
+                    true => Ok(CoordinationStoreError::Refused(reason)),
                     false => Err(Status::unavailable(reason)),
                 };
             }
@@ -232,7 +238,10 @@ impl EtcdClient {
 }
 
 impl CoordinationStore for EtcdClient {
-    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
+    async fn read(
+        &self,
+        prefix: &str,
+    ) -> Result<(Vec<KeyValueEntry>, u64), CoordinationStoreError> {
         let mut request = EtcdRangeRequest {
             key: self.key(prefix),
             range_end: self.end_of(prefix),
@@ -265,7 +274,7 @@ impl CoordinationStore for EtcdClient {
         &self,
         checks: &[MetadataTxnCheck],
         ops: &[MetadataTxnOp],
-    ) -> Result<Option<u64>, StoreError> {
+    ) -> Result<Option<u64>, CoordinationStoreError> {
         let keys = ops
             .iter()
             .map(|(MetadataTxnOp::Put(key, ..) | MetadataTxnOp::Delete(key))| key);
@@ -277,7 +286,9 @@ impl CoordinationStore for EtcdClient {
             BTreeSet::from_iter(keys).len() == ops.len(),
             "a transaction changes a key twice"
         ) {
-            return Err(StoreError::Refused("the transaction is not valid".into()));
+            return Err(CoordinationStoreError::Refused(
+                "the transaction is not valid".into(),
+            ));
         }
         let request = EtcdTxnRequest {
             compare: checks.iter().map(|check| self.compare(check)).collect(),
@@ -290,7 +301,11 @@ impl CoordinationStore for EtcdClient {
         Ok(response.succeeded.then_some(response.header.revision))
     }
 
-    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
+    async fn watch(
+        &self,
+        from: u64,
+        apply: &mut dyn FnMut(Vec<KeyValueEntry>),
+    ) -> CoordinationStoreError {
         let began = Instant::now();
         let link = match self.members.ask(self.probe(), EtcdTimeouts::USUAL).await {
             Ok((_, link)) => link,
@@ -303,23 +318,25 @@ impl CoordinationStore for EtcdClient {
         }
     }
 
-    async fn grant(&self, seconds: u64) -> Result<LeaseId, StoreError> {
+    async fn grant(&self, seconds: u64) -> Result<LeaseId, CoordinationStoreError> {
         // If two attempts get a lease each, the unused one expires.
         let request = LeaseGrantRequest { ttl: seconds };
         let (response, _) = self.for_leases.ask(request, EtcdTimeouts::USUAL).await?;
         Ok(response.id)
     }
 
-    async fn renew(&self, lease: LeaseId) -> Result<bool, StoreError> {
+    async fn renew(&self, lease: LeaseId) -> Result<bool, CoordinationStoreError> {
         let request = LeaseKeepAliveRequest { id: lease };
         let (response, _) = self.for_leases.ask(request, EtcdTimeouts::USUAL).await?;
         Ok(response.ttl > 0)
     }
 
-    async fn revoke(&self, lease: LeaseId) -> Result<(), StoreError> {
+    async fn revoke(&self, lease: LeaseId) -> Result<(), CoordinationStoreError> {
         let request = LeaseRevokeRequest { id: lease };
         match self.for_leases.ask(request, EtcdTimeouts::USUAL).await {
-            Err(StoreError::Refused(reason)) if reason.ends_with("lease not found") => Ok(()),
+            Err(CoordinationStoreError::Refused(reason)) if reason.ends_with("lease not found") => {
+                Ok(())
+            }
             outcome => outcome.map(|_| ()),
         }
     }

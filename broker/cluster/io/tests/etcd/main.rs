@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use vela_cluster::store::{
-    CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError,
+    CoordinationStore, CoordinationStoreError, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp,
     TRANSACTION_OPS_MAX,
 };
 use vela_cluster_io::EtcdClient;
@@ -58,9 +58,9 @@ async fn watched(client: &EtcdClient, from: u64, count: usize) -> Vec<KeyValueEn
     all
 }
 
-fn refusal<T: std::fmt::Debug>(outcome: Result<T, StoreError>) -> String {
+fn refusal<T: std::fmt::Debug>(outcome: Result<T, CoordinationStoreError>) -> String {
     match outcome {
-        Err(StoreError::Refused(reason)) => reason,
+        Err(CoordinationStoreError::Refused(reason)) => reason,
         other => panic!("{other:?}"),
     }
 }
@@ -102,7 +102,7 @@ async fn transactions_are_checked_and_watched_within_one_cluster() {
 
     servers.control(&format!("compact {second}"));
     let error = client.watch(first, &mut |_| {}).await;
-    assert_eq!(error, StoreError::Compacted);
+    assert_eq!(error, CoordinationStoreError::Compacted);
     let large = put("a", &"x".repeat(1_700_000));
     assert!(refusal(client.commit(&[], &[large]).await).contains("too large"));
 }
@@ -170,7 +170,10 @@ async fn a_paused_dead_or_leaderless_member_is_left() {
         let mut ignore = |_| {};
         let watch = timeout(Duration::from_secs(5), watching.watch(0, &mut ignore));
         let (revision, error) = tokio::join!(fail, watch);
-        assert!(matches!(error, Ok(StoreError::Unavailable(_))), "{error:?}");
+        assert!(
+            matches!(error, Ok(CoordinationStoreError::Unavailable(_))),
+            "{error:?}"
+        );
         let change = watched(&watching, revision, 1).await;
         assert_eq!(change, [entry("a", Some("2"), revision)]);
         servers.signal(first, Signal::CONT);

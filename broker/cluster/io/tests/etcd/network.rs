@@ -9,7 +9,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-use vela_cluster::store::{CoordinationStore, StoreError};
+use vela_cluster::store::{CoordinationStore, CoordinationStoreError};
 use vela_cluster_io::EtcdClient;
 
 #[derive(Default)]
@@ -73,7 +73,10 @@ async fn silent_connections_fail_no_request_and_end_their_watch() {
         write(&client, &[put("a", "2")]).await
     };
     let (revision, end) = tokio::join!(requests, timeout(LIMIT, client.watch(0, &mut apply)));
-    assert!(matches!(end, Ok(StoreError::Unavailable(_))), "{end:?}");
+    assert!(
+        matches!(end, Ok(CoordinationStoreError::Unavailable(_))),
+        "{end:?}"
+    );
     let change = watched(&client, revision, 1).await;
     assert_eq!(change, [entry("a", Some("2"), revision)]);
     drop(client);

@@ -29,7 +29,7 @@ const AHEAD_MAX: usize = 24;
 
 /// Whether a reader needs the entries of all topics in a file or of only one topic.
 #[derive(Copy, Clone, Debug)]
-pub(super) enum FileReadScope {
+pub(super) enum FileReadTopicScope {
     All,
     OneTopic,
 }
@@ -175,7 +175,7 @@ impl<B: Bucket + 'static> BucketFileService<B> {
         (shard, file, size): (u32, BucketFileId, u64),
         (offset, len): (u64, usize),
         following: &[SegmentRef],
-        interest: FileReadScope,
+        interest: FileReadTopicScope,
     ) -> Result<Bytes, WalError> {
         let end = size.min(offset + len as u64);
         if offset >= end {
@@ -183,10 +183,10 @@ impl<B: Bucket + 'static> BucketFileService<B> {
         }
         let (first, last) = (offset / CHUNK_BYTES, (end - 1) / CHUNK_BYTES);
         let wanted = match interest {
-            FileReadScope::All => {
+            FileReadTopicScope::All => {
                 (self.cache).note((shard, file, first), last, !following.is_empty())
             }
-            FileReadScope::OneTopic => {
+            FileReadTopicScope::OneTopic => {
                 (self.cache).note_selective((shard, file, size), offset..end, following.first())
             }
         };
@@ -198,8 +198,8 @@ impl<B: Bucket + 'static> BucketFileService<B> {
         self.cache.chunks.read_ahead(self, wanted);
         let get = async |whole: ShardFileChunk| {
             let chunk = match interest {
-                FileReadScope::All => whole,
-                FileReadScope::OneTopic => self.cache.choose(whole, size, offset..end),
+                FileReadTopicScope::All => whole,
+                FileReadTopicScope::OneTopic => self.cache.choose(whole, size, offset..end),
             };
             self.chunk(chunk).await.map(|bytes| (chunk, bytes))
         };

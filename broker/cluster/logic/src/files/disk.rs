@@ -12,14 +12,14 @@ use futures_util::future::try_join_all;
 use vela_base::invariant::invariant;
 use vela_log::block::{Block, BlockHeader, HEADER_LEN};
 use vela_log::sorted::{
-    BackgroundIoResult, BackgroundIoTask, NewSortedTableParams, SegmentBlockMap, ShardFileId,
-    ShardFileSystem, SortedTable, SortedTableJob, SortedTableJobLimits,
+    BackgroundIoResult, BackgroundIoTask, NewSortedTableParams, ShardFileId, ShardFileSystem,
+    SortedTable, SortedTableJob, SortedTableJobLimits, WalSegmentBlockIndex,
 };
-use vela_log::stored::{RunningShardSegment, SegmentBlockRange};
+use vela_log::stored::{LiveWalSegmentReader, SegmentBlockRange};
 use vela_log::wal::WalError;
 use vela_object_store::{Bucket, ObjectStoreError};
 
-use super::cache::FileReadScope;
+use super::cache::FileReadTopicScope;
 use super::offsets::STRIDE;
 use super::remains::{DamagedObjectReader, is_known};
 use super::{BucketFileService, PART_BYTES, damage, log_error, packed_len, unpack};
@@ -41,7 +41,7 @@ pub struct BucketShardStorage<B> {
     /// buffered.
     writing: RefCell<BTreeMap<ShardFileId, (u64, Vec<u8>)>>,
     limits: SortedTableJobLimits,
-    interest: FileReadScope,
+    interest: FileReadTopicScope,
     /// Microseconds by which the background sort or merge job is ahead of its I/O rate limit.
     ahead_us: Cell<u64>,
     /// Set when the shard has left this broker, which makes a running sort or merge job useless.
@@ -66,7 +66,7 @@ impl<B: Bucket + 'static> BucketShardStorage<B> {
             sizes,
             writing: RefCell::default(),
             limits: SortedTableJobLimits::default(),
-            interest: FileReadScope::All,
+            interest: FileReadTopicScope::All,
             ahead_us: Cell::new(0),
             abandoned: Arc::default(),
             remains: None,
@@ -82,11 +82,11 @@ impl<B: Bucket + 'static> BucketShardStorage<B> {
     }
 
     /// Returns a scanner that searches one of the shard's log segments for intact records.
-    pub(super) fn segment(&self, segment: &SegmentRef) -> RunningShardSegment<'_, Self> {
+    pub(super) fn segment(&self, segment: &SegmentRef) -> LiveWalSegmentReader<'_, Self> {
         let span = |it: &SegmentRef| SegmentBlockRange::packed(it.first, it.last, it.bytes);
         let index = self.segments.partition_point(|it| it.first < segment.first);
         let around = self.segments.iter().skip(index.saturating_sub(1)).take(3);
-        RunningShardSegment::new(self, span(segment), around.map(span))
+        LiveWalSegmentReader::new(self, span(segment), around.map(span))
     }
 
     /// Returns a sorted table's files other than log segments, each with its size.
@@ -154,13 +154,13 @@ impl<B: Bucket + 'static> BucketShardStorage<B> {
         match &work {
             BackgroundIoTask::Job(_, limits) => self.limits = limits.clone(),
             BackgroundIoTask::Read(_) | BackgroundIoTask::Ranges(_) => {
-                self.interest = FileReadScope::OneTopic
+                self.interest = FileReadTopicScope::OneTopic
             }
             BackgroundIoTask::Load(_) => {}
         }
         let maps: Vec<_> = match work {
             BackgroundIoTask::Job(SortedTableJob::Sort(_), _) => (self.segments.iter())
-                .map(|it| SegmentBlockMap::packed(it.segment()))
+                .map(|it| WalSegmentBlockIndex::packed(it.segment()))
                 .collect(),
             BackgroundIoTask::Job(..)
             | BackgroundIoTask::Read(_)

@@ -21,7 +21,7 @@ const SEGMENTS_AHEAD: usize = 4;
 
 /// The recovered state of a shard, as of its last log block that was uploaded to the bucket.
 #[derive(Debug)]
-pub struct ShardStateFromBucket {
+pub struct RecoveredBucketShardState {
     /// The shard's topics and sorted tables.
     pub state: ShardState,
     /// All log segments of the shard, oldest first.
@@ -63,7 +63,7 @@ impl<B: Bucket + 'static> BucketFileService<B> {
     pub async fn recover(
         &self,
         manifest: &ShardStorageManifest,
-    ) -> Result<ShardStateFromBucket, ShardRecoveryError> {
+    ) -> Result<RecoveredBucketShardState, ShardRecoveryError> {
         self.replay_all(
             manifest,
             RecoveryMemoryLimits::NONE,
@@ -79,7 +79,7 @@ impl<B: Bucket + 'static> BucketFileService<B> {
         self: &Rc<Self>,
         manifest: &ShardStorageManifest,
         packing: RecoveryMemoryLimits,
-    ) -> Result<ShardStateFromBucket, ShardRecoveryError> {
+    ) -> Result<RecoveredBucketShardState, ShardRecoveryError> {
         let shard = manifest.shard;
         let salvage = async |state: &mut ShardState,
                              last: &mut u64,
@@ -126,7 +126,7 @@ impl<B: Bucket + 'static> BucketFileService<B> {
             SegmentRef,
             WalError,
         ) -> Result<(), ShardRecoveryError>,
-    ) -> Result<ShardStateFromBucket, ShardRecoveryError> {
+    ) -> Result<RecoveredBucketShardState, ShardRecoveryError> {
         let (shard, mut checkpoint) = (manifest.shard, None);
         if let Some(stored) = manifest.checkpoint {
             let bytes = self.download(shard, stored.into(), stored.bytes).await?;
@@ -175,7 +175,7 @@ impl<B: Bucket + 'static> BucketFileService<B> {
         }
         drop(downloads);
         match last == manifest.last {
-            true => Ok(ShardStateFromBucket { state, segments }),
+            true => Ok(RecoveredBucketShardState { state, segments }),
             false => Err(ShardRecoveryError::Gap {
                 expected: last + 1,
                 found: manifest.last + 1,

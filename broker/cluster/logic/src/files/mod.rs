@@ -29,7 +29,7 @@ use vela_object_store::{Bucket, BucketClient, ObjectStoreError, object};
 
 use self::cache::ShardFileCache;
 pub use self::disk::BucketShardStorage;
-pub use self::load::{ShardStateFromBucket, packed};
+pub use self::load::{RecoveredBucketShardState, packed};
 pub(crate) use self::load::{load_bytes, unpack};
 use self::offsets::BlockOffsetCache;
 pub(crate) use self::sweep::{LiveShardFileSet, may_delete};

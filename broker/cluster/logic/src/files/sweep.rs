@@ -22,12 +22,12 @@ pub(crate) struct LiveShardFileSet {
 }
 
 /// The missing and the orphaned objects in a shard's folder.
-pub(crate) struct ShardFolderDiff {
+pub(crate) struct MissingAndOrphanedObjects {
     pub(crate) missing: BTreeMap<String, BucketFileId>,
     pub(crate) orphans: BTreeSet<String>,
 }
 
-impl ShardFolderDiff {
+impl MissingAndOrphanedObjects {
     /// Removes the newest checkpoint from the orphaned files to delete, because `vela repair` falls
     /// back on it if the current checkpoint is lost.
     pub(crate) fn spare_a_checkpoint(mut self, shard: u32) -> Self {
@@ -116,7 +116,7 @@ impl<B: Bucket + 'static> BucketFileService<B> {
         shard: u32,
         expected: impl Iterator<Item = (BucketFileId, u64)>,
         is_orphan: impl Fn(BucketFileId) -> bool,
-    ) -> Result<ShardFolderDiff, ObjectStoreError> {
+    ) -> Result<MissingAndOrphanedObjects, ObjectStoreError> {
         let parts = |(file, bytes): (BucketFileId, u64)| {
             (0..bytes.div_ceil(PART_BYTES)).map(move |part| (file.name(shard, part), file))
         };
@@ -129,7 +129,7 @@ impl<B: Bucket + 'static> BucketFileService<B> {
             }
         };
         (bucket.retry(async || bucket.0.list(&folder, &mut found).await)).await?;
-        Ok(ShardFolderDiff { missing, orphans })
+        Ok(MissingAndOrphanedObjects { missing, orphans })
     }
 
     /// Deletes the orphaned files of a shard's previous owners. Used only in a cluster without

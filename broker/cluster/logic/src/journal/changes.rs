@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use prost::Message;
 
-use crate::format::{MetadataBatchPart, MetadataChange};
+use crate::format::{MetadataChange, MetadataChangeBatchChunk};
 use crate::metadata::KEYS_MAX;
-use crate::replica::{MetadataMirror, RevisionedRecord};
+use crate::replica::{MetadataMirror, RecordWithRevision};
 
 /// The metadata changes that are not yet in the journal. Each key appears once, and the values are
 /// shared with the broker's local copy of the cluster metadata.
@@ -21,7 +21,7 @@ pub(super) struct PendingMetadataChangeSet {
     wants_all: bool,
     /// The header for the next part of the current batch of metadata changes. Its list of changes
     /// is empty.
-    batch: MetadataBatchPart,
+    batch: MetadataChangeBatchChunk,
     /// The metadata changes of the current batch that are not yet written to the broker's
     /// write-ahead journal.
     rest: VecDeque<MetadataChange>,
@@ -58,7 +58,8 @@ impl PendingMetadataChangeSet {
             key,
             revision,
         };
-        let existing = |(key, it): (&String, &RevisionedRecord<Bytes>)| change((key.clone(), it.1));
+        let existing =
+            |(key, it): (&String, &RecordWithRevision<Bytes>)| change((key.clone(), it.1));
         let changed = std::mem::take(&mut self.changed).into_iter();
         (self.batch.after, self.rest) = match std::mem::take(&mut self.wants_all) {
             true => (0, replica.metadata.iter().map(existing).collect()),
@@ -69,7 +70,11 @@ impl PendingMetadataChangeSet {
 
     /// Takes the queued metadata changes for the next journal object, as batch parts of up to about
     /// `most` bytes in total.
-    pub(super) fn take(&mut self, replica: &MetadataMirror, most: u64) -> Vec<MetadataBatchPart> {
+    pub(super) fn take(
+        &mut self,
+        replica: &MetadataMirror,
+        most: u64,
+    ) -> Vec<MetadataChangeBatchChunk> {
         let (mut parts, mut bytes) = (Vec::new(), 0);
         while bytes < most && !self.is_empty() {
             if self.rest.is_empty() {

@@ -19,7 +19,7 @@ use futures_util::stream::FuturesOrdered;
 use prost::Message;
 use vela_base::format::Feature;
 use vela_base::invariant::{broken, subtract};
-use vela_object_store::{Bucket, DatabaseFailureStage, ObjectStoreError, object};
+use vela_object_store::{Bucket, JournalDatabaseFailureKind, ObjectStoreError, object};
 
 use super::adoption::{self, Adoption};
 use super::fitness::{JournalRateMeter, next_wait_ms};
@@ -137,7 +137,7 @@ pub(crate) async fn until_ended<H: ClusterNodeEnvironment>(node: &ClusterNode<H>
 
 fn failed(error: ObjectStoreError) -> JournalFallbackReason {
     JournalFallbackReason::Failed(match error {
-        ObjectStoreError::Database(DatabaseFailureStage::LoginRefused, text) => {
+        ObjectStoreError::Database(JournalDatabaseFailureKind::LoginRefused, text) => {
             return JournalFallbackReason::LoginRefused(text);
         }
         ObjectStoreError::Failed(text) | ObjectStoreError::Database(_, text) => text,

@@ -15,7 +15,7 @@ use crate::format::{BROKERS, LOCK, META, key};
 use crate::host::ClusterNodeEnvironment;
 use crate::node::ClusterNode;
 use crate::replica::MetadataMirror;
-use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp, StoreError};
+use crate::store::{CoordinationStore, CoordinationStoreError, MetadataTxnCheck, MetadataTxnOp};
 use crate::tasks::LocalTaskNotifier;
 
 /// When a metadata store transaction fails, the changes that have been queued for this many
@@ -230,7 +230,7 @@ async fn write_batch<H: ClusterNodeEnvironment>(
     Ok(())
 }
 
-fn unavailable(error: StoreError) -> MetadataError {
+fn unavailable(error: CoordinationStoreError) -> MetadataError {
     MetadataError::Unavailable(error.to_string())
 }
 
@@ -303,7 +303,7 @@ async fn commit_as_member<H: ClusterNodeEnvironment>(
             match node.etcd.commit(&is_current, &[same]).await {
                 Ok(Some(_)) => continue,
                 // A full etcd accepts only deletions, which must still be possible.
-                Ok(None) | Err(StoreError::Refused(_)) => {}
+                Ok(None) | Err(CoordinationStoreError::Refused(_)) => {}
                 Err(error) => return Err(unavailable(error)),
             }
         }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use vela_object_store::ObjectStoreError;
 
-use super::inventory::{INVENTORIES, ReferencedFileList, ReferencedFileListId};
+use super::inventory::{INVENTORIES, LiveShardFileList, LiveShardFileListId};
 use super::keeper::{failure, report, report_failures};
 use super::{has, list, losses};
 use crate::files::LiveShardFileSet;
@@ -24,7 +24,7 @@ struct ShardObjectAuditState {
     due_ms: u64,
     lost: BTreeMap<String, BucketFileId>,
     /// The last inventory (list of needed files) that was stored for the shard.
-    stored: Option<(ReferencedFileListId, LiveShardFileSet)>,
+    stored: Option<(LiveShardFileListId, LiveShardFileSet)>,
 }
 
 #[derive(Default)]
@@ -162,9 +162,8 @@ impl BucketAuditor {
         node: &ClusterNode<H>,
         mut shards: Vec<LiveShardFileSet>,
     ) -> Result<(), ObjectStoreError> {
-        let listed = (node.writes).run(async |files| {
-            list(files.bucket(), INVENTORIES, ReferencedFileListId::parse).await
-        });
+        let listed = (node.writes)
+            .run(async |files| list(files.bucket(), INVENTORIES, LiveShardFileListId::parse).await);
         let listed = listed.await?;
         shards.retain(|needed| {
             let stored = self
@@ -177,14 +176,14 @@ impl BucketAuditor {
             return Ok(());
         }
         let revision = rounds::wait_for_published_round(node, node.config.round_ms).await;
-        let id = ReferencedFileListId {
+        let id = LiveShardFileListId {
             generation: node.replica.borrow().counter.0.generation,
             revision,
             broker: node.me.get(),
         };
         let content = shards.clone();
         let put = node.writes.run(async move |files| {
-            let (name, inventory) = (id.to_string(), ReferencedFileList::of(content));
+            let (name, inventory) = (id.to_string(), LiveShardFileList::of(content));
             files.bucket().put_sealed(&name, &inventory, false).await
         });
         put.await?;

@@ -18,7 +18,7 @@ use crate::format::{SegmentRef, ShardStorageManifest};
 pub(super) const INVENTORIES: &str = "inventories";
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) struct ReferencedFileListId {
+pub(super) struct LiveShardFileListId {
     pub(super) generation: u64,
     /// The metadata store revision at which the broker published the shard manifests that this list
     /// of needed files belongs to.
@@ -26,7 +26,7 @@ pub(super) struct ReferencedFileListId {
     pub(super) broker: BrokerId,
 }
 
-impl ReferencedFileListId {
+impl LiveShardFileListId {
     pub(super) fn parse(name: &str) -> Option<Self> {
         let [generation, revision, broker] = numbers(name)?;
         let id = Self {
@@ -38,7 +38,7 @@ impl ReferencedFileListId {
     }
 }
 
-impl fmt::Display for ReferencedFileListId {
+impl fmt::Display for LiveShardFileListId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (generation, revision, broker) = (self.generation, self.revision, self.broker);
         write!(f, "{INVENTORIES}/{generation:08}-{revision:012}-{broker}")
@@ -46,7 +46,7 @@ impl fmt::Display for ReferencedFileListId {
 }
 
 #[derive(Message)]
-pub(super) struct ReferencedFileList {
+pub(super) struct LiveShardFileList {
     #[prost(message, repeated, tag = 1)]
     shards: Vec<ShardLiveFilesRecord>,
 }
@@ -64,7 +64,7 @@ struct ShardLiveFilesRecord {
     jobs: Vec<u64>,
 }
 
-impl ReferencedFileList {
+impl LiveShardFileList {
     pub(super) fn of(shards: Vec<LiveShardFileSet>) -> Self {
         let stock = |it: LiveShardFileSet| ShardLiveFilesRecord {
             manifest: it.manifest,

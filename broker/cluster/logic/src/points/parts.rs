@@ -9,7 +9,7 @@ use prost::Message;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 use super::{RestorePointIdSequence, intact, numbers};
-use crate::replica::{MetadataMirror, RevisionedRecord};
+use crate::replica::{MetadataMirror, RecordWithRevision};
 
 /// The bucket folder that contains the metadata parts of all restore points.
 pub(crate) const PARTS: &str = "metadata";
@@ -33,7 +33,7 @@ pub struct VersionedMetadataEntry {
 }
 
 impl VersionedMetadataEntry {
-    pub(super) fn of((key, (value, version)): (&String, &RevisionedRecord<Bytes>)) -> Self {
+    pub(super) fn of((key, (value, version)): (&String, &RecordWithRevision<Bytes>)) -> Self {
         Self {
             key: key.clone(),
             value: value.clone(),
@@ -43,7 +43,7 @@ impl VersionedMetadataEntry {
 }
 
 #[derive(Message)]
-struct MetadataRangeContent {
+struct MetadataKeyRangeSnapshot {
     #[prost(message, repeated, tag = 1)]
     keys: Vec<VersionedMetadataEntry>,
 }
@@ -76,7 +76,7 @@ impl MetadataRangeId {
         bucket: &BucketClient<impl Bucket>,
         keys: Vec<VersionedMetadataEntry>,
     ) -> Result<(), ObjectStoreError> {
-        let (content, names) = (MetadataRangeContent { keys }, self.names());
+        let (content, names) = (MetadataKeyRangeSnapshot { keys }, self.names());
         let puts = names
             .iter()
             .map(|it| bucket.put_sealed(it, &content, false));
@@ -88,10 +88,10 @@ impl MetadataRangeId {
         bucket: &BucketClient<impl Bucket>,
     ) -> Result<Vec<VersionedMetadataEntry>, ObjectStoreError> {
         let [first, second] = self.names();
-        match intact(bucket.get_sealed::<MetadataRangeContent>(&first).await)? {
+        match intact(bucket.get_sealed::<MetadataKeyRangeSnapshot>(&first).await)? {
             Some(content) => Ok(content.keys),
             None => Ok(bucket
-                .get_sealed::<MetadataRangeContent>(&second)
+                .get_sealed::<MetadataKeyRangeSnapshot>(&second)
                 .await?
                 .keys),
         }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError, RestorePointId};
 
-use super::inventory::{INVENTORIES, ReferencedFileList, ReferencedFileListId};
+use super::inventory::{INVENTORIES, LiveShardFileList, LiveShardFileListId};
 use super::keeper::report;
 use super::parts::PARTS;
 use super::{
@@ -216,14 +216,14 @@ impl RestorePointCleanupState {
             .take()
             .filter(|(id, _)| id.generation == generation);
         let floor = floor.map(|(_, point)| point).unwrap_or_default();
-        let mut due = list(bucket, INVENTORIES, ReferencedFileListId::parse).await?;
+        let mut due = list(bucket, INVENTORIES, LiveShardFileListId::parse).await?;
         due.retain(|it| (it.generation, it.revision) <= (generation, floor.revision));
         let mut newest = BTreeMap::<u32, LiveShardFileSet>::new();
         for id in due.iter().filter(|it| it.generation == generation) {
             let inventory = intact(bucket.get_sealed(&id.to_string()).await)?;
             for needed in inventory
                 .into_iter()
-                .flat_map(ReferencedFileList::into_shards)
+                .flat_map(LiveShardFileList::into_shards)
             {
                 let (shard, epoch) = (needed.manifest.shard, needed.manifest.epoch);
                 if newest

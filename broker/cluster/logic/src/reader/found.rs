@@ -13,7 +13,7 @@ use crate::format::ShardStorageManifest;
 /// The data of one ownership epoch of a shard that was found in a journal. Methods that take a
 /// `recorded` manifest use it if the journal has no manifest of the shard.
 #[derive(Clone, Debug, Default)]
-pub struct JournaledShardData {
+pub struct ShardDataInJournal {
     /// The shard's ownership epoch.
     pub epoch: u64,
     /// The shard's newest manifest (checkpoint and later log segments) in the broker's write-ahead
@@ -24,7 +24,7 @@ pub struct JournaledShardData {
     pub blocks: VecDeque<(u64, Bytes)>,
 }
 
-impl JournaledShardData {
+impl ShardDataInJournal {
     pub(super) fn set_manifest(&mut self, manifest: &ShardStorageManifest) {
         let covered = self.blocks.partition_point(|it| it.0 <= manifest.last);
         self.blocks.drain(..covered);

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::format::MetadataBatchPart;
+use crate::format::MetadataChangeBatchChunk;
 
 /// A metadata snapshot at one revision, plus later changes. For each key, the highest revision
 /// wins.
@@ -21,7 +21,7 @@ pub struct MetadataReplayState {
     /// start and includes its end.
     spans: Vec<(u64, u64)>,
     /// An incomplete batch of changes, whose last part has not been read yet.
-    open: Option<MetadataBatchPart>,
+    open: Option<MetadataChangeBatchChunk>,
 }
 
 impl MetadataReplayState {
@@ -37,7 +37,7 @@ impl MetadataReplayState {
 
     /// Adds the next part of a batch of metadata changes from a journal. A batch takes effect only
     /// once it is complete.
-    pub(crate) fn add(&mut self, mut part: MetadataBatchPart) {
+    pub(crate) fn add(&mut self, mut part: MetadataChangeBatchChunk) {
         // Copy the values, because a slice would keep the whole journal object in memory.
         for value in part.changes.iter_mut().filter_map(|it| it.value.as_mut()) {
             *value = Bytes::copy_from_slice(value);
@@ -50,7 +50,7 @@ impl MetadataReplayState {
         }
         changes.append(&mut part.changes);
         if !part.is_last {
-            self.open = Some(MetadataBatchPart { changes, ..part });
+            self.open = Some(MetadataChangeBatchChunk { changes, ..part });
             return;
         }
         let rows = changes.into_iter();

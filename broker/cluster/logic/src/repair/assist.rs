@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use futures_util::future::{join_all, select};
 
-use super::claim::{ASSISTED, BrokerRepairRequest, REPAIR};
+use super::claim::{ASSISTED, REPAIR, RepairRequestToBrokers};
 use crate::format::key;
 use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, RETRY_MS};
@@ -44,7 +44,7 @@ pub(crate) async fn assist<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) 
 
 async fn carry_out<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    request: &BrokerRepairRequest,
+    request: &RepairRequestToBrokers,
 ) {
     let is_own = |replica: &MetadataMirror, shard| {
         let is_owner = replica

@@ -13,7 +13,7 @@ use crate::join::etcd_error;
 use crate::replica::{number, record};
 use crate::store::{CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp};
 
-/// The key that holds the repair command's current [`BrokerRepairRequest`].
+/// The key that holds the repair command's current [`RepairRequestToBrokers`].
 pub(crate) const REPAIR: &str = "repair";
 /// The key prefix under which brokers acknowledge a repair request.
 pub(super) const ASSISTED: &str = "assisted/";
@@ -27,7 +27,7 @@ const POLL_MS: u64 = 100;
 
 /// A request from the repair command to the brokers.
 #[derive(Clone, Eq, Message, PartialEq)]
-pub(crate) struct BrokerRepairRequest {
+pub(crate) struct RepairRequestToBrokers {
     /// The shards whose owners must store a checkpoint from memory and upload their journaled
     /// blocks as log segments.
     #[prost(uint32, repeated, tag = 1)]
@@ -93,7 +93,7 @@ impl<'a, E: CoordinationStore, C: Clock> ClusterRepairLock<'a, E, C> {
     /// Acquires the `repair` key. Waits long enough for the lease of a killed repair to expire.
     async fn take(&self) -> Result<(), ObjectStoreError> {
         let until_ms = self.clock.now_ms() + 2 * LEASE_MS;
-        while !self.put(&BrokerRepairRequest::default()).await? {
+        while !self.put(&RepairRequestToBrokers::default()).await? {
             if self.clock.now_ms() >= until_ms {
                 return Err(ObjectStoreError::Refused(
                     "another `vela repair` is working on this cluster".into(),
@@ -108,7 +108,7 @@ impl<'a, E: CoordinationStore, C: Clock> ClusterRepairLock<'a, E, C> {
         MetadataTxnCheck::Revision(REPAIR.into(), self.revision.get())
     }
 
-    async fn put(&self, request: &BrokerRepairRequest) -> Result<bool, ObjectStoreError> {
+    async fn put(&self, request: &RepairRequestToBrokers) -> Result<bool, ObjectStoreError> {
         let put = MetadataTxnOp::Put(
             REPAIR.into(),
             request.encode_to_vec().into(),
@@ -139,7 +139,10 @@ impl<'a, E: CoordinationStore, C: Clock> ClusterRepairLock<'a, E, C> {
     }
 
     /// Publishes a new request, and waits until every broker has executed it or has lost its lease.
-    pub(super) async fn ask(&self, request: &BrokerRepairRequest) -> Result<(), ObjectStoreError> {
+    pub(super) async fn ask(
+        &self,
+        request: &RepairRequestToBrokers,
+    ) -> Result<(), ObjectStoreError> {
         self.put(request).await?.then_some(()).ok_or_else(lapsed)?;
         let until_ms = self.clock.now_ms() + ANSWER_MS;
         while let Some(name) = self.silent_broker().await? {
@@ -156,7 +159,7 @@ impl<'a, E: CoordinationStore, C: Clock> ClusterRepairLock<'a, E, C> {
 
     /// Allows the leader to reassign the shard that was taken out of service.
     pub(super) async fn give_back(&self) -> Result<(), ObjectStoreError> {
-        self.put(&BrokerRepairRequest::default())
+        self.put(&RepairRequestToBrokers::default())
             .await?
             .then_some(())
             .ok_or_else(lapsed)

@@ -3,12 +3,12 @@
 
 use std::rc::Rc;
 
-use vela_log::repair::{self, InspectedShard, ShardRepairContext};
+use vela_log::repair::{self, ShardIntegrityCheckResult, ShardRepairContext};
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 use super::catalog::{self, DamagedClusterObject};
 use super::create_only::{CreateOnlyBucket, files};
-use super::logs::{CurrentShardState, ShardStateReader};
+use super::logs::{ShardStateForRepair, ShardStateReader};
 use super::{
     BucketShardReader, ClusterIntegrityResult, ClusterStorageClients, RepairCommandHooks,
     ShardIntegrityResult, local, or_loss,
@@ -29,9 +29,9 @@ pub(super) struct ShardIntegrityChecker<'a, B> {
 }
 
 /// A shard that has been fully read and checked.
-pub(super) struct ShardCheckedInBucket<B> {
+pub(super) struct InspectedBucketShard<B> {
     pub(super) stored: BucketShardReader<CreateOnlyBucket<B>>,
-    pub(super) checked: InspectedShard,
+    pub(super) checked: ShardIntegrityCheckResult,
     topics: usize,
 }
 
@@ -67,8 +67,8 @@ impl<'a, B: Bucket + 'static> ShardIntegrityChecker<'a, B> {
 
     pub(super) async fn examine(
         &self,
-        present: &CurrentShardState,
-    ) -> Result<ShardCheckedInBucket<B>, ObjectStoreError> {
+        present: &ShardStateForRepair,
+    ) -> Result<InspectedBucketShard<B>, ObjectStoreError> {
         let shard = present.log.manifest.shard;
         let check = async |stored: &BucketShardReader<_>| {
             let checked = self.with_context(shard, async |cx| repair::check(stored, cx).await);
@@ -96,7 +96,7 @@ impl<'a, B: Bucket + 'static> ShardIntegrityChecker<'a, B> {
                 checked.next_seq() - 1
             ));
         }
-        Ok(ShardCheckedInBucket {
+        Ok(InspectedBucketShard {
             stored,
             checked,
             topics,
@@ -105,7 +105,7 @@ impl<'a, B: Bucket + 'static> ShardIntegrityChecker<'a, B> {
 
     async fn finding(
         &self,
-        present: &CurrentShardState,
+        present: &ShardStateForRepair,
     ) -> Result<ShardIntegrityResult, ObjectStoreError> {
         let examined = self.examine(present).await?;
         Ok(ShardIntegrityResult {
@@ -226,7 +226,7 @@ pub async fn check_point<B: Bucket + 'static>(
             .extend(catalog::check_points(storage, &[id]).await?);
         let examiner = ShardIntegrityChecker::new(storage, command, point.cluster.shards);
         for (shard, record) in (0..).zip(point.shards) {
-            let mut present = CurrentShardState::default();
+            let mut present = ShardStateForRepair::default();
             present.log.manifest = record.manifest;
             findings
                 .shards

@@ -8,7 +8,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use vela_log::checkpoint;
 use vela_log::wal::Checkpoint;
-use vela_object_store::salvage::{ObjectHoldingFilePart, content_len};
+use vela_object_store::salvage::{FilePartObject, content_len};
 use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::frames;
@@ -68,8 +68,8 @@ impl<B: Bucket + 'static> ShardFolderListing<B> {
     }
 
     /// Returns the objects (parts) that make up a file of `bytes` bytes.
-    pub(super) fn parts(&self, file: BucketFileId, bytes: u64) -> Vec<ObjectHoldingFilePart> {
-        let part = |number| ObjectHoldingFilePart {
+    pub(super) fn parts(&self, file: BucketFileId, bytes: u64) -> Vec<FilePartObject> {
+        let part = |number| FilePartObject {
             name: file.name(self.shard, number),
             len: PART_BYTES.min(bytes - number * PART_BYTES),
         };

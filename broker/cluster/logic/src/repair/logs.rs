@@ -8,14 +8,16 @@ use vela_log::stored::header_in;
 use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::claim::ClusterRepairLock;
-use super::{ClusterStorageClients, RecordedShardLog, RepairCommandHooks, catalog, frames};
+use super::{
+    ClusterStorageClients, RepairCommandHooks, ShardManifestAndJournalBlocks, catalog, frames,
+};
 use crate::format::{
     BROKERS, CLUSTER, JOURNALS, JournalObject, JournalRecord, SHARDS, ShardRecord,
     ShardStorageManifest, journal_folder, journal_name, key, shard_folder,
 };
 use crate::join::{etcd_error, has_objects, read_record};
 use crate::journal::OBJECT_BYTES_MAX;
-use crate::reader::{JournalReader, JournaledShardData};
+use crate::reader::{JournalReader, ShardDataInJournal};
 use crate::replica::MetadataMirror;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 use crate::{BrokerId, strays};
@@ -25,8 +27,8 @@ const JOURNAL_BYTES: u64 = 64 << 20;
 
 /// The current state of a shard, according to the metadata store and its owner's journal.
 #[derive(Default)]
-pub(super) struct CurrentShardState {
-    pub(super) log: RecordedShardLog,
+pub(super) struct ShardStateForRepair {
+    pub(super) log: ShardManifestAndJournalBlocks,
     /// One message for each problem with the shard's record.
     pub(super) damage: Vec<String>,
     /// One message for each gap in the journal of the shard's owner.
@@ -44,7 +46,7 @@ pub(super) struct CurrentShardState {
 struct SalvagedJournal {
     broker: BrokerId,
     is_fenced: bool,
-    shards: BTreeMap<u32, JournaledShardData>,
+    shards: BTreeMap<u32, ShardDataInJournal>,
     /// The log blocks salvaged from damaged objects of the write-ahead journal, keyed by shard,
     /// ownership epoch and sequence number.
     salvaged: BTreeMap<(u32, u64, u64), Bytes>,
@@ -55,7 +57,7 @@ struct SalvagedJournal {
 impl SalvagedJournal {
     /// Adds to `log` the log blocks and the manifest that this write-ahead journal has for the same
     /// shard and ownership epoch.
-    fn continue_log(&self, log: &mut RecordedShardLog) {
+    fn continue_log(&self, log: &mut ShardManifestAndJournalBlocks) {
         let (shard, epoch) = (log.manifest.shard, log.manifest.epoch);
         let salvaged = self
             .salvaged
@@ -239,14 +241,14 @@ impl<'a, B: Bucket, E: CoordinationStore> ShardStateReader<'a, B, E> {
     pub(super) async fn present(
         &mut self,
         shard: u32,
-    ) -> Result<CurrentShardState, ObjectStoreError> {
-        let mut present = CurrentShardState {
+    ) -> Result<ShardStateForRepair, ObjectStoreError> {
+        let mut present = ShardStateForRepair {
             revision: self
                 .revisions
                 .get(&key(SHARDS, shard))
                 .copied()
                 .unwrap_or(0),
-            ..CurrentShardState::default()
+            ..ShardStateForRepair::default()
         };
         let Some(record) = self.record(shard) else {
             return self.without_record(shard, present).await;
@@ -267,8 +269,8 @@ impl<'a, B: Bucket, E: CoordinationStore> ShardStateReader<'a, B, E> {
     async fn without_record(
         &mut self,
         shard: u32,
-        mut present: CurrentShardState,
-    ) -> Result<CurrentShardState, ObjectStoreError> {
+        mut present: ShardStateForRepair,
+    ) -> Result<ShardStateForRepair, ObjectStoreError> {
         let (storage, log) = (&*self.access.storage, &mut present.log);
         let point = catalog::newest_point(storage).await?;
         let known = point.and_then(|it| it.shards.into_iter().nth(shard as usize));

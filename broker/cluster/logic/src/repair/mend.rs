@@ -4,7 +4,7 @@ use prost::Message;
 use vela_log::repair::{LOST_AND_FOUND, LostEntryRange, ShardIntegrityReport};
 use vela_object_store::{Bucket, ObjectStoreError};
 
-use super::claim::{BrokerRepairRequest, ClusterRepairLock};
+use super::claim::{ClusterRepairLock, RepairRequestToBrokers};
 use super::examine::{ShardIntegrityChecker, check_shards};
 use super::logs::ShardStateReader;
 use super::rewrite::rewrite;
@@ -47,7 +47,7 @@ pub async fn save<B: Bucket + 'static>(
 ) -> Result<(), ObjectStoreError> {
     let owned = || findings.damaged().filter(|(_, it)| it.has_owner);
     let mut damage = Vec::from_iter(owned().flat_map(|(_, it)| it.report.damage.clone()));
-    let request = BrokerRepairRequest {
+    let request = RepairRequestToBrokers {
         save: owned().map(|(shard, _)| shard).collect(),
         take: None,
     };
@@ -158,7 +158,7 @@ async fn attempt<B: Bucket + 'static, E: CoordinationStore>(
     listed: &ShardIntegrityReport,
 ) -> Result<bool, ObjectStoreError> {
     claim
-        .ask(&BrokerRepairRequest {
+        .ask(&RepairRequestToBrokers {
             save: Vec::new(),
             take: Some(shard),
         })

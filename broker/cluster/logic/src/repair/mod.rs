@@ -1,7 +1,7 @@
 //! `vela check` and `vela repair` for a running or stopped cluster.
 //!
 //! ```text
-//! etcd    repair       a BrokerRepairRequest, attached to the command's lease
+//! etcd    repair       a RepairRequestToBrokers, attached to the command's lease
 //!         assisted/B   the revision of the last request that broker B has executed, attached to B's lease
 //! ```
 //!
@@ -25,15 +25,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use vela_log::repair::{InspectedShard, ShardIntegrityReport};
+use vela_log::repair::{ShardIntegrityCheckResult, ShardIntegrityReport};
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 pub(crate) use self::assist::assist;
-pub(crate) use self::claim::{BrokerRepairRequest, REPAIR};
+pub(crate) use self::claim::{REPAIR, RepairRequestToBrokers};
 pub use self::examine::{check, check_point};
 pub use self::mend::{repair, save};
 pub use self::stored::BucketShardReader;
-use self::stored::RecordedShardLog;
+use self::stored::ShardManifestAndJournalBlocks;
 use crate::format::ClusterRecord;
 pub use crate::join::read_record;
 use crate::reader::JournalBuckets;
@@ -45,7 +45,7 @@ pub trait RepairCommandHooks {
 
     /// Adds to a shard's report the findings that only the broker's topic engine can detect.
     /// Returns the number of topics in the shard.
-    fn review(&self, shard: &mut InspectedShard) -> usize;
+    fn review(&self, shard: &mut ShardIntegrityCheckResult) -> usize;
 
     /// Returns the metadata keys that create the lost-and-found namespace, which receives topics
     /// whose names are lost.

@@ -13,9 +13,9 @@ use vela_log::repair::ShardRepairDestination;
 use vela_object_store::{Bucket, ObjectStoreError};
 
 use super::create_only::files;
-use super::examine::{ShardCheckedInBucket, ShardIntegrityChecker};
+use super::examine::{InspectedBucketShard, ShardIntegrityChecker};
 use super::folder::BLOCKS_SKIPPED;
-use super::{RecordedShardLog, local};
+use super::{ShardManifestAndJournalBlocks, local};
 use crate::files::{BucketFileService, BucketShardStorage, packed};
 use crate::format::{BucketFileId, SegmentRef, ShardStorageManifest, StoredCheckpoint};
 
@@ -33,8 +33,8 @@ const SEGMENT_BYTES: u64 = 4 << 20;
 
 /// Returns the initial manifest of the repaired shard, before any file is written.
 fn beginning<B: Bucket + 'static>(
-    examined: &ShardCheckedInBucket<B>,
-    log: &RecordedShardLog,
+    examined: &InspectedBucketShard<B>,
+    log: &ShardManifestAndJournalBlocks,
     shards: u32,
 ) -> ShardStorageManifest {
     let (old, checked) = (&log.manifest, &examined.checked);
@@ -114,8 +114,8 @@ impl<B: Bucket + 'static> RepairSegmentUploader<'_, B> {
 /// manifest has been verified by loading it once.
 pub(super) async fn rewrite<B: Bucket + 'static>(
     examiner: &ShardIntegrityChecker<'_, B>,
-    examined: ShardCheckedInBucket<B>,
-    log: &RecordedShardLog,
+    examined: InspectedBucketShard<B>,
+    log: &ShardManifestAndJournalBlocks,
 ) -> Result<ShardStorageManifest, ObjectStoreError> {
     let (files, mut manifest) = (
         files(examiner.storage, examiner.command.memory()),
@@ -136,7 +136,7 @@ pub(super) async fn rewrite<B: Bucket + 'static>(
         bytes: 0,
     };
     let append = async |block| new.append(block).await.map_err(io::Error::other);
-    let ShardCheckedInBucket {
+    let InspectedBucketShard {
         stored, checked, ..
     } = examined;
     let repair = examiner.with_context(shard, async |cx| {

@@ -1,4 +1,4 @@
-//! The [`StoredShard`] implementation for a cluster's shard in the bucket.
+//! The [`ReadOnlyShardStorage`] implementation for a cluster's shard in the bucket.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +8,9 @@ use std::rc::Rc;
 use bytes::Bytes;
 use vela_log::TopicState;
 use vela_log::sorted::{ShardFileId, SortedTableList};
-use vela_log::stored::{SalvagedBytes, SegmentBlockRange, StoredLogSegmentList, StoredShard};
+use vela_log::stored::{
+    ReadOnlyShardStorage, SalvagedBytes, SegmentBlockRange, StoredLogSegmentList,
+};
 use vela_log::wal::{Checkpoint, WalError};
 use vela_object_store::{Bucket, ObjectStoreError};
 
@@ -18,7 +20,7 @@ use crate::format::{BucketFileId, SegmentRef, ShardStorageManifest};
 
 /// A shard's log as recorded in the metadata store and the journals.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RecordedShardLog {
+pub(super) struct ShardManifestAndJournalBlocks {
     /// The shard's newest known manifest.
     pub(super) manifest: ShardStorageManifest,
     /// The shard's log blocks from a broker's write-ahead journal, without padding and keyed by
@@ -29,7 +31,7 @@ pub(super) struct RecordedShardLog {
     pub(super) is_open_ended: bool,
 }
 
-/// Reads a cluster's shard from the bucket as a [`StoredShard`]. While brokers are running, the
+/// Reads a cluster's shard from the bucket as a [`ReadOnlyShardStorage`]. While brokers are running, the
 /// caller must protect the shard's files from deletion with a `RestorePointDeletionLock`.
 pub struct BucketShardReader<B> {
     folder: ShardFolderListing<B>,
@@ -67,9 +69,9 @@ impl<B: Bucket + 'static> BucketShardReader<B> {
         let manifest = manifest.clone();
         Self::of_log(
             files,
-            &RecordedShardLog {
+            &ShardManifestAndJournalBlocks {
                 manifest,
-                ..RecordedShardLog::default()
+                ..ShardManifestAndJournalBlocks::default()
             },
         )
         .await
@@ -81,7 +83,7 @@ impl<B: Bucket + 'static> BucketShardReader<B> {
     /// Returns the error of a failed bucket request.
     pub(super) async fn of_log(
         files: Rc<BucketFileService<B>>,
-        log: &RecordedShardLog,
+        log: &ShardManifestAndJournalBlocks,
     ) -> Result<Self, ObjectStoreError> {
         let manifest = &log.manifest;
         let or_all = |known| if log.is_open_ended { u64::MAX } else { known };
@@ -130,7 +132,7 @@ impl<B: Bucket + 'static> BucketShardReader<B> {
     /// checkpoint that an owner stored is a valid state of the shard.
     async fn choose_checkpoint(
         &mut self,
-        log: &RecordedShardLog,
+        log: &ShardManifestAndJournalBlocks,
     ) -> Result<Option<CheckpointWithSegments>, ObjectStoreError> {
         let (folder, manifest, mut named) = (&self.folder, &log.manifest, None);
         if let Some(it) = manifest.checkpoint {
@@ -287,7 +289,7 @@ impl<B: Bucket + 'static> BucketShardReader<B> {
     }
 }
 
-impl<B: Bucket + 'static> StoredShard for BucketShardReader<B> {
+impl<B: Bucket + 'static> ReadOnlyShardStorage for BucketShardReader<B> {
     fn inventory(&self) -> &StoredLogSegmentList {
         &self.inventory
     }

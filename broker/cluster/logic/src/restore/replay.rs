@@ -16,7 +16,7 @@ use crate::BrokerId;
 use crate::files::BucketFileService;
 use crate::format::{BucketFileId, JournalRecord, ShardRecord, ShardStorageManifest, shard_folder};
 use crate::points::{ClusterRestorePoint, VersionedMetadataEntry};
-use crate::reader::{JournalReader, JournaledShardData, MetadataReplayState};
+use crate::reader::{JournalReader, MetadataReplayState, ShardDataInJournal};
 use crate::replica::number;
 
 /// Target size in bytes of the log segments that a restore uploads.
@@ -60,7 +60,7 @@ async fn conclude<B: Bucket + 'static>(
     files: &BucketFileService<B>,
     record: &ShardRecord,
     owner: BrokerId,
-    found: Option<JournaledShardData>,
+    found: Option<ShardDataInJournal>,
 ) -> Result<Option<ShardStateAtEpochEnd>, ObjectStoreError> {
     let recorded = &record.manifest;
     let found = found.filter(|it| it.epoch >= recorded.epoch);

@@ -11,7 +11,9 @@ use crate::import::transactions;
 use crate::join::etcd_error;
 use crate::points::{ClusterRestorePoint, RestorePointIdSequence, VersionedMetadataEntry};
 use crate::replica::record;
-use crate::store::{CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError};
+use crate::store::{
+    CoordinationStore, CoordinationStoreError, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp,
+};
 
 /// The key that holds the [`ClusterRecord`] while a restore is in progress.
 const RESTORE: &str = "restore";
@@ -40,7 +42,7 @@ impl MetadataBeforeRestore {
         id: u64,
     ) -> Result<Self, ObjectStoreError> {
         let (entries, is_initialized) = match etcd.read("").await {
-            Err(StoreError::Uninitialized(_)) => (Vec::new(), false),
+            Err(CoordinationStoreError::Uninitialized(_)) => (Vec::new(), false),
             read => (read.map_err(etcd_error)?.0, true),
         };
         let find = |key| entries.iter().find(|it| it.key == key);

@@ -25,7 +25,9 @@ use crate::host::ClusterNodeEnvironment;
 use crate::join::{etcd_error, read_record};
 use crate::node::{ClusterNode, RETRY_MS, record_retry_outcome};
 use crate::points::refuse_older_etcd;
-use crate::store::{CoordinationStore, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp, StoreError};
+use crate::store::{
+    CoordinationStore, CoordinationStoreError, KeyValueEntry, MetadataTxnCheck, MetadataTxnOp,
+};
 use crate::tasks::{LocalSemaphore, LocalTaskNotifier};
 
 const SERVERS: &str = "servers/";
@@ -69,20 +71,20 @@ impl MetadataFailoverTracker {
     /// response that arrives after a server change is discarded.
     pub(super) async fn request<T>(
         &self,
-        request: impl Future<Output = Result<T, StoreError>>,
-    ) -> Result<T, StoreError> {
+        request: impl Future<Output = Result<T, CoordinationStoreError>>,
+    ) -> Result<T, CoordinationStoreError> {
         if !self.is_verified.get() {
-            return Err(StoreError::ServerChanged);
+            return Err(CoordinationStoreError::ServerChanged);
         }
         let term = self.term();
         let overtaken = async {
             self.changed.until(|| self.term() != term).await;
-            Err(StoreError::Unavailable(
+            Err(CoordinationStoreError::Unavailable(
                 "its server has changed during the request".into(),
             ))
         };
         let (outcome, _) = select(pin!(overtaken), pin!(request)).await.factor_first();
-        if matches!(outcome, Err(StoreError::ServerChanged)) {
+        if matches!(outcome, Err(CoordinationStoreError::ServerChanged)) {
             self.is_verified.set(false);
             self.term.set(term + 1);
             self.changed.notify();
@@ -102,7 +104,7 @@ fn beginning(record: &KeyValueEntry) -> Option<(u64, u64)> {
 
 /// Converts any metadata store error into a retriable error. A running broker waits even for a
 /// store that rejects it or whose SQL tables are being restored.
-fn unavailable(error: StoreError) -> ObjectStoreError {
+fn unavailable(error: CoordinationStoreError) -> ObjectStoreError {
     ObjectStoreError::Local(error.to_string())
 }
 

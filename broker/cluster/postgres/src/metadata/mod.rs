@@ -20,23 +20,23 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Error, Row};
 use vela_cluster::store::{
-    CoordinationStore, KeyValueEntry, LeaseId, MetadataTxnCheck, MetadataTxnOp,
-    SERIAL_TRANSACTION_OPS_MAX, StoreError,
+    CoordinationStore, CoordinationStoreError, KeyValueEntry, LeaseId, MetadataTxnCheck,
+    MetadataTxnOp, SERIAL_TRANSACTION_OPS_MAX,
 };
-use vela_object_store::DatabaseFailureStage;
+use vela_object_store::JournalDatabaseFailureKind;
 
 use self::expiry::{LeaseExpiryTracker, SWEEP};
 use self::renewals::LeaseRenewalCoalescer;
 use crate::PostgresConnectOptions;
 use crate::connection::{
-    PostgresConnection, PostgresTableSet, RequiredServerCapability, SqlParameter, only,
+    PostgresConnection, PostgresTableDefinitions, RequiredServerCapability, SqlParameter, only,
 };
 use crate::health::PostgresHealthState;
-use crate::pool::{PoolConnectTarget, PostgresPool};
+use crate::pool::{PostgresPool, PostgresPoolSharedState};
 use crate::session::PostgresError;
 use crate::table::RedactedBytea;
 
-static SCHEMA: PostgresTableSet = PostgresTableSet {
+static SCHEMA: PostgresTableDefinitions = PostgresTableDefinitions {
     tables: &["vela_head", "vela_keys", "vela_leases"],
     create: include_str!("schema.sql"),
     probe: "insert into vela_leases values (-txid_current(), '', 0, now()); delete from vela_leases where id = -txid_current()",
@@ -68,11 +68,11 @@ fn head() -> String {
     )
 }
 
-fn check_server(bound: Option<u64>, server: u64) -> Result<(), StoreError> {
+fn check_server(bound: Option<u64>, server: u64) -> Result<(), CoordinationStoreError> {
     bound
         .is_none_or(|it| it == server)
         .then_some(())
-        .ok_or(StoreError::ServerChanged)
+        .ok_or(CoordinationStoreError::ServerChanged)
 }
 
 /// A consistent set of keys as of one revision.
@@ -120,14 +120,16 @@ fn id(key: &str) -> Vec<u8> {
     }
 }
 
-fn error(failure: PostgresError) -> StoreError {
+fn error(failure: PostgresError) -> CoordinationStoreError {
     let text = failure.message();
     match failure.code == Some(SqlState::INSUFFICIENT_PRIVILEGE)
-        || failure.contact == DatabaseFailureStage::LoginRefused
+        || failure.contact == JournalDatabaseFailureKind::LoginRefused
     {
-        true => StoreError::Refused(text),
-        false if failure.code == Some(SqlState::UNDEFINED_TABLE) => StoreError::Uninitialized(text),
-        false => StoreError::Unavailable(text),
+        true => CoordinationStoreError::Refused(text),
+        false if failure.code == Some(SqlState::UNDEFINED_TABLE) => {
+            CoordinationStoreError::Uninitialized(text)
+        }
+        false => CoordinationStoreError::Unavailable(text),
     }
 }
 
@@ -137,7 +139,7 @@ fn error(failure: PostgresError) -> StoreError {
 /// The server has no timers, so leases expire only while some client runs a watch or renews its own
 /// lease.
 pub struct PostgresMetadataStore {
-    target: PoolConnectTarget,
+    target: PostgresPoolSharedState,
     cluster: String,
     /// The id of the server that this client is bound to. See [`CoordinationStore::bind`].
     server: Cell<Option<u64>>,
@@ -166,7 +168,7 @@ impl PostgresMetadataStore {
     pub fn new(location: PostgresConnectOptions, cluster: &str) -> Self {
         Self {
             witness: RefCell::new(LeaseExpiryTracker::new(location.connect_timeout)),
-            target: PoolConnectTarget::new(
+            target: PostgresPoolSharedState::new(
                 location.into(),
                 &SCHEMA,
                 RequiredServerCapability::Commit,
@@ -188,7 +190,7 @@ impl PostgresMetadataStore {
         &self,
         pool: &PostgresPool,
         request: impl AsyncFnOnce(&mut PostgresConnection) -> Result<T, PostgresError>,
-    ) -> Result<T, StoreError> {
+    ) -> Result<T, CoordinationStoreError> {
         let request = async |connection: &mut PostgresConnection| {
             // Reconnect after a failed request, because the primary may have changed. A failed
             // login closes no connection, because the open connections are then the only usable
@@ -210,7 +212,7 @@ impl PostgresMetadataStore {
         text: &str,
         parameters: &[SqlParameter<'_>],
         take: fn(Row) -> Result<T, Error>,
-    ) -> Result<Vec<T>, StoreError> {
+    ) -> Result<Vec<T>, CoordinationStoreError> {
         let cluster: SqlParameter<'_> = (&self.cluster, Type::TEXT);
         let all = [&[cluster], parameters].concat();
         self.run(pool, async |it| it.transact(limit, text, &all, take).await)
@@ -230,7 +232,7 @@ impl PostgresMetadataStore {
         pool: &PostgresPool,
         condition: &str,
         parameters: &[SqlParameter<'_>],
-    ) -> Result<MetadataKeySnapshot, StoreError> {
+    ) -> Result<MetadataKeySnapshot, CoordinationStoreError> {
         let text = format!(
             "{} union all select key, value, revision, 0, 0 from vela_keys where cluster = $1 and {condition}",
             head()
@@ -256,7 +258,7 @@ impl PostgresMetadataStore {
         &self,
         mut known: u64,
         apply: &mut dyn FnMut(Vec<KeyValueEntry>),
-    ) -> Result<Infallible, StoreError> {
+    ) -> Result<Infallible, CoordinationStoreError> {
         let (text, bound) = (head(), self.server.get());
         let poll = async |it: &mut PostgresConnection| {
             let head = only(
@@ -280,7 +282,7 @@ impl PostgresMetadataStore {
                 // If the database was rolled back, the full read that follows this error detects
                 // the rollback.
                 if !(news.compacted..=news.revision).contains(&known) {
-                    return Err(StoreError::Compacted);
+                    return Err(CoordinationStoreError::Compacted);
                 }
                 news.entries
                     .sort_unstable_by(|a, b| (a.revision, &a.key).cmp(&(b.revision, &b.key)));
@@ -297,7 +299,7 @@ impl PostgresMetadataStore {
     }
 
     /// Expires leases and compacts tombstones periodically, which etcd does on the server side.
-    async fn tend(&self) -> Result<Infallible, StoreError> {
+    async fn tend(&self) -> Result<Infallible, CoordinationStoreError> {
         loop {
             self.sweep().await?;
             if Instant::now() >= self.compaction_due.get() {
@@ -314,7 +316,7 @@ impl PostgresMetadataStore {
 
     /// Warns if the database is not durable. This is only a warning, because the metadata has no
     /// alternative store and can be restored from the bucket.
-    async fn check_durability(&self) -> Result<(), StoreError> {
+    async fn check_durability(&self) -> Result<(), CoordinationStoreError> {
         let is_durable = self
             .run(&self.keys, PostgresHealthState::read)
             .await?
@@ -328,7 +330,7 @@ impl PostgresMetadataStore {
         Ok(())
     }
 
-    async fn compact(&self) -> Result<(), StoreError> {
+    async fn compact(&self) -> Result<(), CoordinationStoreError> {
         let advance = "update vela_head set compacted = marked, marked = revision, marked_at = now() \
             where cluster = $1 and marked_at < now() - interval '1 h'";
         let delete = "delete from vela_keys where ctid = any(array(select ctid from vela_keys where cluster = $1 and value is null \
@@ -350,7 +352,7 @@ impl PostgresMetadataStore {
     ///
     /// Checking and expiring are separate requests, because a single request might execute after a
     /// long stall of the server.
-    async fn sweep(&self) -> Result<usize, StoreError> {
+    async fn sweep(&self) -> Result<usize, CoordinationStoreError> {
         let text = "select id, seconds, renewed, abs(extract(epoch from clock_timestamp() - renewed)) > seconds from vela_leases \
             where id > 0 and cluster = $1";
         let lease = |row: Row| {
@@ -389,14 +391,18 @@ impl PostgresMetadataStore {
     ///
     /// # Errors
     /// Returns the error of a failed request.
-    pub async fn end_overdue_leases(&self) -> Result<(), StoreError> {
+    pub async fn end_overdue_leases(&self) -> Result<(), CoordinationStoreError> {
         while self.sweep().await? > 0 {
             sleep(SWEEP).await;
         }
         Ok(())
     }
 
-    async fn end_lease(&self, lease: LeaseId, seen: Option<SystemTime>) -> Result<(), StoreError> {
+    async fn end_lease(
+        &self,
+        lease: LeaseId,
+        seen: Option<SystemTime>,
+    ) -> Result<(), CoordinationStoreError> {
         let parameters: [SqlParameter<'_>; _] = [(&lease, Type::INT8), (&seen, Type::TIMESTAMPTZ)];
         self.transact(
             self.of_keys(),
@@ -415,13 +421,13 @@ impl CoordinationStore for PostgresMetadataStore {
         SERIAL_TRANSACTION_OPS_MAX
     }
 
-    async fn initialize(&self) -> Result<(), StoreError> {
+    async fn initialize(&self) -> Result<(), CoordinationStoreError> {
         // Raise the cluster's current revision in `vela_head` to that of the newest key. A failed
         // `pg_restore` can leave keys above that revision, which every watch would then return
         // repeatedly.
         let text = "insert into vela_head select $1, coalesce(max(revision), 1) from vela_keys where cluster = $1 and revision > 0 \
             on conflict (cluster) do update set revision = greatest(vela_head.revision, excluded.revision)";
-        let target = PoolConnectTarget::new(
+        let target = PostgresPoolSharedState::new(
             self.target.location.clone(),
             &SCHEMA,
             RequiredServerCapability::Create,
@@ -436,7 +442,7 @@ impl CoordinationStore for PostgresMetadataStore {
             .map_err(error)
     }
 
-    async fn bind(&self) -> Result<Option<u64>, StoreError> {
+    async fn bind(&self) -> Result<Option<u64>, CoordinationStoreError> {
         // Idle connections may still be connected to the former primary.
         self.target
             .reconnect([&self.keys, &self.reads, &self.leases, &self.polls]);
@@ -448,13 +454,16 @@ impl CoordinationStore for PostgresMetadataStore {
             .await?
             .pop();
         let server = server.ok_or_else(|| {
-            StoreError::Uninitialized("its tables have no rows of this cluster".into())
+            CoordinationStoreError::Uninitialized("its tables have no rows of this cluster".into())
         })?;
         self.server.set(Some(server));
         Ok(Some(server))
     }
 
-    async fn read(&self, prefix: &str) -> Result<(Vec<KeyValueEntry>, u64), StoreError> {
+    async fn read(
+        &self,
+        prefix: &str,
+    ) -> Result<(Vec<KeyValueEntry>, u64), CoordinationStoreError> {
         let start = prefix
             .as_bytes()
             .get(..ID_BYTES)
@@ -478,7 +487,7 @@ impl CoordinationStore for PostgresMetadataStore {
         &self,
         checks: &[MetadataTxnCheck],
         ops: &[MetadataTxnOp],
-    ) -> Result<Option<u64>, StoreError> {
+    ) -> Result<Option<u64>, CoordinationStoreError> {
         let checks = checks.iter().map(|check| match check {
             MetadataTxnCheck::Revision(key, revision) => (id(key), signed(*revision)),
             MetadataTxnCheck::Exists(key) => (id(key), -1),
@@ -513,14 +522,23 @@ impl CoordinationStore for PostgresMetadataStore {
             })
             .await?;
         self.has_committed.notify_one();
-        match *outcome.first().ok_or(StoreError::ServerChanged)? {
-            ..0 => Err(StoreError::Refused("requested lease not found".into())),
+        match *outcome
+            .first()
+            .ok_or(CoordinationStoreError::ServerChanged)?
+        {
+            ..0 => Err(CoordinationStoreError::Refused(
+                "requested lease not found".into(),
+            )),
             0 => Ok(None),
             revision => Ok(Some(revision.unsigned_abs())),
         }
     }
 
-    async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<KeyValueEntry>)) -> StoreError {
+    async fn watch(
+        &self,
+        from: u64,
+        apply: &mut dyn FnMut(Vec<KeyValueEntry>),
+    ) -> CoordinationStoreError {
         let (follow, tend) = (
             pin!(self.follow(from.saturating_sub(1), apply)),
             pin!(self.tend()),
@@ -530,11 +548,13 @@ impl CoordinationStore for PostgresMetadataStore {
         error
     }
 
-    async fn grant(&self, seconds: u64) -> Result<LeaseId, StoreError> {
+    async fn grant(&self, seconds: u64) -> Result<LeaseId, CoordinationStoreError> {
         // Use a random lease id, because a sequence would repeat its numbers after a database
         // rollback.
         let random = generate(&SystemRandom::new()).map_err(|_| {
-            StoreError::Refused("the operating system's random number generator failed".into())
+            CoordinationStoreError::Refused(
+                "the operating system's random number generator failed".into(),
+            )
         })?;
         let lease = i64::from_le_bytes(random.expose()) & i64::MAX | 1;
         let text = "insert into vela_leases values ($2, $1, $3, clock_timestamp())";
@@ -548,7 +568,7 @@ impl CoordinationStore for PostgresMetadataStore {
         Ok(lease)
     }
 
-    async fn renew(&self, lease: LeaseId) -> Result<bool, StoreError> {
+    async fn renew(&self, lease: LeaseId) -> Result<bool, CoordinationStoreError> {
         let text = "update vela_leases set renewed = clock_timestamp() where id = $2 and cluster = $1 returning true";
         let request = async {
             let renewed = self
@@ -564,7 +584,7 @@ impl CoordinationStore for PostgresMetadataStore {
         Ok(is_running)
     }
 
-    async fn revoke(&self, lease: LeaseId) -> Result<(), StoreError> {
+    async fn revoke(&self, lease: LeaseId) -> Result<(), CoordinationStoreError> {
         self.end_lease(lease, None).await
     }
 }

@@ -4,9 +4,9 @@
 use std::cell::Cell;
 
 use tokio::sync::Mutex;
-use vela_cluster::store::{LeaseId, StoreError};
+use vela_cluster::store::{CoordinationStoreError, LeaseId};
 
-type LeaseRenewalResult = Result<bool, StoreError>;
+type LeaseRenewalResult = Result<bool, CoordinationStoreError>;
 
 #[derive(Default)]
 pub(super) struct LeaseRenewalCoalescer {

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use vela_object_store::{Bucket, DatabaseFailureStage, ObjectStoreError};
+use vela_object_store::{Bucket, JournalDatabaseFailureKind, ObjectStoreError};
 use vela_postgres::JournalDatabase;
 
 use super::servers::Servers;
@@ -27,7 +27,7 @@ fn assert_unfit(outcome: Result<(), ObjectStoreError>, cause: &str) {
 }
 
 #[track_caller]
-fn contact<T: std::fmt::Debug>(outcome: Result<T, ObjectStoreError>) -> DatabaseFailureStage {
+fn contact<T: std::fmt::Debug>(outcome: Result<T, ObjectStoreError>) -> JournalDatabaseFailureKind {
     match outcome {
         Err(ObjectStoreError::Database(contact, _)) => contact,
         other => panic!("{other:?} is no failure of the database"),
@@ -46,7 +46,7 @@ async fn a_row_needs_its_predecessors_a_sync_and_the_standby_that_there_was() {
     servers.sql("alter role vela set synchronous_commit = off; alter role vela set client_min_messages = error");
     let url = servers.ask("db.pool()");
     let refused = open(&format!("{url}?password=wrong")).has("1").await;
-    assert_eq!(contact(refused), DatabaseFailureStage::LoginRefused);
+    assert_eq!(contact(refused), JournalDatabaseFailureKind::LoginRefused);
     let database = open(&url);
     assert!(
         database
@@ -87,7 +87,7 @@ async fn open_connections_serve_a_fence_and_are_closed_when_a_login_fails() {
     assert!(database.run_maintenance().await.error.is_some());
     assert_eq!(
         contact(append(&database, "2", &[]).await),
-        DatabaseFailureStage::LoginRefused
+        JournalDatabaseFailureKind::LoginRefused
     );
 }
 
@@ -118,11 +118,11 @@ async fn the_wording_of_an_error_does_not_decide_whether_a_server_has_the_databa
         .has("1")
         .await;
     assert_fails(missing.clone(), "it refuses the login");
-    assert_eq!(contact(missing), DatabaseFailureStage::Unreachable);
+    assert_eq!(contact(missing), JournalDatabaseFailureKind::Unreachable);
     servers.ask("db.primary.kill()");
     assert_eq!(
         contact(open(&url).has("1").await),
-        DatabaseFailureStage::Answered
+        JournalDatabaseFailureKind::Answered
     );
 }
 

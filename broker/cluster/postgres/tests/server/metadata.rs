@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{sleep, timeout};
-use vela_cluster::store::{CoordinationStore, MetadataTxnOp, StoreError};
+use vela_cluster::store::{CoordinationStore, CoordinationStoreError, MetadataTxnOp};
 use vela_postgres::PostgresMetadataStore;
 use vela_test_support::coordination_contract::violations;
 
@@ -13,7 +13,10 @@ use super::servers::Servers;
 
 const LIMIT: Duration = Duration::from_secs(120);
 
-async fn put(store: &PostgresMetadataStore, key: &str) -> Result<Option<u64>, StoreError> {
+async fn put(
+    store: &PostgresMetadataStore,
+    key: &str,
+) -> Result<Option<u64>, CoordinationStoreError> {
     store
         .commit(&[], &[MetadataTxnOp::Put(key.into(), Bytes::new(), None)])
         .await
@@ -57,7 +60,10 @@ async fn a_silent_holder_of_the_head_is_ended_and_old_tombstones_go() {
         () = servers.until("select count(*) from vela_keys", "0") => {}
     }
     for from in [3, 9] {
-        assert_eq!(store.watch(from, &mut ignore).await, StoreError::Compacted);
+        assert_eq!(
+            store.watch(from, &mut ignore).await,
+            CoordinationStoreError::Compacted
+        );
     }
 }
 
@@ -110,7 +116,7 @@ async fn only_initializing_creates_tables_and_a_bound_client_refuses_a_copy_of_t
     let store = PostgresMetadataStore::new(locate(&servers.ask("db.url")), "c");
     assert!(matches!(
         put(&store, "a").await,
-        Err(StoreError::Uninitialized(_))
+        Err(CoordinationStoreError::Uninitialized(_))
     ));
     assert_eq!(
         servers.sql("select count(*) from pg_tables where tablename like 'vela%'"),
@@ -120,9 +126,18 @@ async fn only_initializing_creates_tables_and_a_bound_client_refuses_a_copy_of_t
     let server = store.bind().await.unwrap();
     put(&store, "a").await.unwrap();
     servers.sql("vacuum full vela_head");
-    assert_eq!(put(&store, "b").await, Err(StoreError::ServerChanged));
-    assert_eq!(store.read("").await, Err(StoreError::ServerChanged));
-    assert_eq!(store.watch(3, &mut |_| {}).await, StoreError::ServerChanged);
+    assert_eq!(
+        put(&store, "b").await,
+        Err(CoordinationStoreError::ServerChanged)
+    );
+    assert_eq!(
+        store.read("").await,
+        Err(CoordinationStoreError::ServerChanged)
+    );
+    assert_eq!(
+        store.watch(3, &mut |_| {}).await,
+        CoordinationStoreError::ServerChanged
+    );
     assert_ne!(store.bind().await.unwrap(), server);
     assert_eq!(put(&store, "b").await, Ok(Some(3)));
 }

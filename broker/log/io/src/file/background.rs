@@ -5,8 +5,8 @@ use std::sync::{Arc, Weak};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use vela_log::sorted::{
-    BackgroundIoResult, BackgroundIoTask, NewSortedTableParams, SegmentBlockMap, ShardFileId,
-    SortedTableJob, SortedTableJobLimits, SortedTableList, run_to_completion,
+    BackgroundIoResult, BackgroundIoTask, NewSortedTableParams, ShardFileId, SortedTableJob,
+    SortedTableJobLimits, SortedTableList, WalSegmentBlockIndex, run_to_completion,
 };
 use vela_log::wal::{WalError, WalEvent};
 
@@ -17,7 +17,7 @@ use super::shared::{DiskIoCompletion, FileWalSharedState};
 use super::table_files::{
     BackgroundIoBackend, BlockingIoBackend, OPEN_FOR, SortedTableWorkerCaches, table_files,
 };
-use super::{FileWal, RetainedSegment, random_nonce, stub};
+use super::{FileWal, RetainedWalSegment, random_nonce, stub};
 
 /// The kinds of background task of a shard's log. A task never waits for a task of another kind.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
@@ -42,7 +42,7 @@ pub struct LogBackgroundTask {
     log: Weak<FileWalSharedState>,
     work: BackgroundIoTask,
     output: NewSortedTableParams,
-    segments: Vec<SegmentBlockMap>,
+    segments: Vec<WalSegmentBlockIndex>,
 }
 
 /// Callback that schedules the background tasks of all logs on one core (event loop thread). It
@@ -143,9 +143,9 @@ fn serve(tasks: &Receiver<LogBackgroundTask>) {
     }
 }
 
-impl RetainedSegment {
-    fn map(&self) -> SegmentBlockMap {
-        SegmentBlockMap {
+impl RetainedWalSegment {
+    fn map(&self) -> WalSegmentBlockIndex {
+        WalSegmentBlockIndex {
             is_packed: false,
             segment: self.segment.clone(),
             nonce: self.header.nonce,
@@ -214,7 +214,7 @@ impl FileWal {
                     .map_err(|e| wal_error("opening a file in", dir, &e))?;
             }
         }
-        for RetainedSegment { segment, .. } in &self.segments {
+        for RetainedWalSegment { segment, .. } in &self.segments {
             if stubs
                 .binary_search(&ShardFileId::segment(segment.id))
                 .is_err()
@@ -250,7 +250,7 @@ impl FileWal {
                 (self.segments).partition_point(|it| it.segment.last_seq < *blocks.start());
             let read = self.segments.iter().skip(before);
             let read = read.take_while(|it| it.segment.first_seq <= *blocks.end());
-            segments.extend(read.map(RetainedSegment::map));
+            segments.extend(read.map(RetainedWalSegment::map));
         }
         self.shared.dispatch(LogBackgroundTask {
             log: Arc::downgrade(&self.shared),

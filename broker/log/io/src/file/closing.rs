@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use super::super::regular;
 use super::errors::wal_error;
 use super::manifest::LogManifest;
-use super::recover::{CheckpointedLogRange, LiveSegment, corrupt};
+use super::recover::{CheckpointedLogRange, RecoveredWalSegment, corrupt};
 use super::segment::{SEGMENT_HEADER_LEN, find_block, read_at, segment_path};
 use vela_log::block::{Block, BlockHeader};
 use vela_log::wal::{TruncatedLogTailInfo, WalError};
@@ -28,7 +28,7 @@ struct BlockLocation {
 /// it is returned as an incomplete final write (torn tail), and the log ends before it.
 pub(super) fn check(
     dir: &Path,
-    live: &[LiveSegment],
+    live: &[RecoveredWalSegment],
     manifest: &LogManifest,
     covered: Option<CheckpointedLogRange<'_>>,
 ) -> Result<Option<TruncatedLogTailInfo>, WalError> {
@@ -79,7 +79,11 @@ pub(super) fn check(
 
 /// Searches for block `seq` in the segment that should contain it. Returns `None` if there is no
 /// such segment.
-fn find(dir: &Path, live: &[LiveSegment], seq: u64) -> Result<Option<BlockLocation>, WalError> {
+fn find(
+    dir: &Path,
+    live: &[RecoveredWalSegment],
+    seq: u64,
+) -> Result<Option<BlockLocation>, WalError> {
     let Some(segment) = live.iter().rev().find(|s| s.first_seq <= seq) else {
         return Ok(None);
     };

@@ -9,10 +9,10 @@ use rustix::fs::{Advice, fadvise};
 use super::super::regular;
 use super::errors::wal_error;
 use super::manifest::LogManifest;
-use super::recover::{CheckpointedLogRange, LiveSegment, corrupt, ends_early};
+use super::recover::{CheckpointedLogRange, RecoveredWalSegment, corrupt, ends_early};
 use super::segment::{SEGMENT_HEADER_LEN, read_at, read_header, segment_path};
 use vela_log::block::{Block, BlockError, PAGE};
-use vela_log::tail::{self, LogEndState, TailBlockHeader};
+use vela_log::tail::{self, TailBlockHeader, WalTailIntegrity};
 use vela_log::wal::{TruncatedLogTailInfo, WalError};
 
 /// A readable block header met while scanning a segment.
@@ -39,7 +39,7 @@ pub(super) struct RecoveredLogEnd {
 /// they are read.
 pub(super) fn find_end(
     dir: &Path,
-    segments: &[LiveSegment],
+    segments: &[RecoveredWalSegment],
     manifest: &LogManifest,
     full_len: u64,
     covered: Option<CheckpointedLogRange<'_>>,
@@ -66,7 +66,7 @@ pub(super) fn find_end(
         blocks: &blocks,
     };
     match tail::end(expected, proven, &holes, &seen) {
-        LogEndState::Whole { last } => {
+        WalTailIntegrity::Whole { last } => {
             let torn = tail.unreadable_end(last, full_len)?;
             Ok(RecoveredLogEnd {
                 last_seq: last,
@@ -74,7 +74,7 @@ pub(super) fn find_end(
                 torn,
             })
         }
-        LogEndState::Torn {
+        WalTailIntegrity::Torn {
             last,
             payload_len,
             bad,
@@ -86,7 +86,7 @@ pub(super) fn find_end(
                 torn,
             })
         }
-        LogEndState::Corrupt { seq } => {
+        WalTailIntegrity::Corrupt { seq } => {
             let (file, offset, what) = tail.locate(seq);
             let ends = blocks.iter().all(|s| s.seen.seq < seq);
             match covered.filter(|_| ends) {
@@ -110,7 +110,7 @@ pub(super) fn find_end(
 /// found.
 fn scan_back(
     dir: &Path,
-    segments: &[LiveSegment],
+    segments: &[RecoveredWalSegment],
     proven: u64,
 ) -> Result<(usize, Vec<ScannedBlock>), WalError> {
     let mut blocks: Vec<ScannedBlock> = Vec::new();
@@ -135,7 +135,11 @@ fn scan_back(
 
 /// Finds and verifies all blocks with a readable header in the segment at index `at`. After bytes
 /// that are not a block, the scan continues page by page.
-fn scan(dir: &Path, segments: &[LiveSegment], at: usize) -> Result<Vec<ScannedBlock>, WalError> {
+fn scan(
+    dir: &Path,
+    segments: &[RecoveredWalSegment],
+    at: usize,
+) -> Result<Vec<ScannedBlock>, WalError> {
     let Some(segment) = segments.get(at) else {
         return Ok(Vec::new());
     };
@@ -185,7 +189,7 @@ fn scan(dir: &Path, segments: &[LiveSegment], at: usize) -> Result<Vec<ScannedBl
 /// The blocks found by scanning the end of a log that was not closed cleanly.
 struct ScannedLogTail<'a> {
     dir: &'a Path,
-    segments: &'a [LiveSegment],
+    segments: &'a [RecoveredWalSegment],
     blocks: &'a [ScannedBlock],
 }
 

@@ -11,7 +11,7 @@ use super::errors::{is_disk_failure, is_full, wal_error};
 use super::manifest::{DroppedSegmentRange, LogEpochEndRecord, LogManifest};
 use super::segment::put_in_service;
 use super::shared::{DiskIoCompletion, FileWalSharedState};
-use super::spares::{LogUsageLevel, RETRY, SpareSegmentPool};
+use super::spares::{RETRY, SpareSegmentPool, WalPreallocationLevel};
 use super::threads::DiskThreadJob;
 use super::{DiskOperation, SyncMode, stub};
 use vela_log::sorted::ShardFileId;
@@ -153,7 +153,7 @@ impl LogFileHousekeeper {
                 });
                 self.shared.report(DiskIoCompletion::Sealed { result });
             }
-            HousekeepingTask::KeepSpare => self.spares.raise_demand(LogUsageLevel::Busy),
+            HousekeepingTask::KeepSpare => self.spares.raise_demand(WalPreallocationLevel::Busy),
             HousekeepingTask::RetryLater => {
                 self.retry_at = Some(Instant::now() + RETRY);
                 self.spares.make_room();

@@ -9,10 +9,10 @@ use super::super::regular;
 use super::end::find_end;
 use super::errors::is_disk_failure;
 use super::manifest::{LogEpochEndRecord, LogManifest};
-use super::recover::{CheckpointedLogRange, LiveSegment, corrupt};
+use super::recover::{CheckpointedLogRange, RecoveredWalSegment, corrupt};
 use super::segment::{SegmentHeader, numbered, segment_path};
 use super::stored::{
-    CheckpointLocation, OffloadedFileReader, StoredShardFiles, read_around_errors,
+    CheckpointLocation, OffloadedFileReader, ReadOnlyShardFiles, read_around_errors,
 };
 use super::{checkpoints, shard_dir, stub};
 use vela_log::block::{BlockHeader, HEADER_LEN, PAGE};
@@ -44,7 +44,7 @@ fn read_small(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-impl StoredShardFiles {
+impl ReadOnlyShardFiles {
     /// Reads the shard's manifest, checkpoints, placeholders of offloaded files, segment headers
     /// and the end of the log. Any damage is recorded in `inventory`, the description of the
     /// shard's files.
@@ -65,8 +65,9 @@ impl StoredShardFiles {
         let covered = files.read_checkpoints()?;
         let mut manifest = files.read_manifest()?;
         let mut live = files.read_headers(&ids, manifest.as_ref())?;
-        let known =
-            |m: &LogManifest, s: &LiveSegment| s.epoch == m.epoch || m.seal_of(s.epoch).is_some();
+        let known = |m: &LogManifest, s: &RecoveredWalSegment| {
+            s.epoch == m.epoch || m.seal_of(s.epoch).is_some()
+        };
         if manifest
             .take_if(|m| !live.iter().all(|s| known(m, s)))
             .is_some()
@@ -210,7 +211,7 @@ impl StoredShardFiles {
         &mut self,
         ids: &[u64],
         manifest: Option<&LogManifest>,
-    ) -> io::Result<Vec<LiveSegment>> {
+    ) -> io::Result<Vec<RecoveredWalSegment>> {
         self.last_id = self.last_id.max(ids.last().copied().unwrap_or(0));
         let mut read = Vec::new();
         for &id in ids
@@ -232,7 +233,7 @@ impl StoredShardFiles {
             read.push((id, len, header));
         }
         let intact: Vec<_> = read.iter().filter_map(|(_, _, header)| *header).collect();
-        let mut live: Vec<LiveSegment> = Vec::new();
+        let mut live: Vec<RecoveredWalSegment> = Vec::new();
         for (id, len, header) in read {
             let before = live.last().map(|s| s.header);
             let header = match header.filter(|h| before.is_none_or(|b| b.epoch <= h.epoch)) {
@@ -251,7 +252,7 @@ impl StoredShardFiles {
             if let Some(header) = header {
                 self.inventory.epoch = self.inventory.epoch.max(header.epoch);
                 let last_seq = u64::MAX;
-                live.push(LiveSegment {
+                live.push(RecoveredWalSegment {
                     header,
                     last_seq,
                     len,
@@ -312,7 +313,7 @@ impl StoredShardFiles {
         }
     }
 
-    fn check_last_segment(&mut self, live: &[LiveSegment], manifest: &LogManifest) {
+    fn check_last_segment(&mut self, live: &[RecoveredWalSegment], manifest: &LogManifest) {
         let Some((id, len)) = manifest.required() else {
             return;
         };
@@ -330,7 +331,7 @@ impl StoredShardFiles {
     /// undetermined if that would truncate blocks that are damaged rather than partly written.
     fn end_last_epoch(
         &mut self,
-        live: &[LiveSegment],
+        live: &[RecoveredWalSegment],
         manifest: &mut LogManifest,
         covered: Option<CheckpointedLogRange<'_>>,
     ) -> io::Result<()> {
@@ -390,7 +391,7 @@ fn segment_ids(dir: &Path) -> io::Result<Vec<u64>> {
 /// Returns the block range of each non-empty log segment. A range ends where the next existing or
 /// deleted segment begins, or where the log was closed.
 pub(super) fn spans(
-    live: &[LiveSegment],
+    live: &[RecoveredWalSegment],
     manifest: Option<&LogManifest>,
 ) -> Vec<SegmentBlockRange> {
     let mut spans = Vec::new();

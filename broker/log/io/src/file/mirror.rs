@@ -53,7 +53,7 @@ pub type OffloadedReadSender = Arc<dyn Fn(OffloadedReadRequest) + Send + Sync>;
 /// The files to offload next, and whether to start a backup now: the result of one
 /// [`LogBackupTracker::offload`] call.
 #[derive(Debug, Default)]
-pub struct OffloadFileBatch {
+pub struct OffloadPlan {
     /// Files whose uploads are to be verified before they are removed from the disk. No further
     /// files are chosen for offloading until each of these is removed, kept or reported lost.
     pub leaving: Vec<BackupFileEntry>,
@@ -64,7 +64,7 @@ pub struct OffloadFileBatch {
 
 /// A file that is completely uploaded and still on the local disk.
 #[derive(Debug)]
-struct UploadedFile {
+struct OffloadCandidateFile {
     file: BackupFileEntry,
     /// The file's sequence number in upload order.
     serial: u64,
@@ -84,7 +84,7 @@ pub(super) struct BackupTrackerState {
     /// the values that identify its content to the backup.
     pub(super) tables: BTreeMap<ShardFileId, Vec<u64>>,
     pub(super) checkpoint: Option<OpenedCheckpointFile>,
-    uploaded: BTreeMap<ShardFileId, UploadedFile>,
+    uploaded: BTreeMap<ShardFileId, OffloadCandidateFile>,
     uploads: u64,
     pub(super) offloaded: BTreeMap<ShardFileId, Arc<BackupFileEntry>>,
     offloaded_bytes: u64,
@@ -176,7 +176,7 @@ impl BackupTrackerState {
         files.sort_by_key(|(file, it)| (!wanted.contains(file), is_index(**file), it.serial));
         let mut bytes = 0;
         files.truncate(STEP_FILES);
-        let fits = |(file, it): &(&ShardFileId, &UploadedFile)| {
+        let fits = |(file, it): &(&ShardFileId, &OffloadCandidateFile)| {
             let is_first = bytes == 0;
             bytes += it.file.bytes();
             is_first || (bytes <= STEP_BYTES && !is_index(**file))
@@ -259,7 +259,7 @@ impl LogBackupTracker {
         let mut state = self.lock();
         if state.pins.files.remove(&ShardFileId(file.id)) == Some(true) {
             state.uploads += 1;
-            let uploaded = UploadedFile {
+            let uploaded = OffloadCandidateFile {
                 file: file.clone(),
                 serial: state.uploads,
                 is_leaving: false,
@@ -293,10 +293,10 @@ impl LogBackupTracker {
         pressure: DiskPressureLevel,
         is_trusted: bool,
         is_working: bool,
-    ) -> OffloadFileBatch {
+    ) -> OffloadPlan {
         let mut state = self.lock();
         let Some(log) = state.log.upgrade() else {
-            return OffloadFileBatch::default();
+            return OffloadPlan::default();
         };
         let wanted = if is_trusted {
             state.wanted()
@@ -337,20 +337,20 @@ impl LogBackupTracker {
         if is_news {
             log.report(DiskIoCompletion::Offload);
         }
-        OffloadFileBatch {
+        OffloadPlan {
             leaving,
             wants_round,
         }
     }
 
-    /// Schedules the local removal of a file from an [`OffloadFileBatch`], after the file was verified
+    /// Schedules the local removal of a file from an [`OffloadPlan`], after the file was verified
     /// in the bucket.
     pub fn remove(&self, file: &BackupFileEntry) {
         let chores = self.lock().chores.upgrade();
         (chores.iter()).for_each(|it| it.push(HousekeepingTask::Offload(ShardFileId(file.id))));
     }
 
-    /// Cancels the offloading of a file from an [`OffloadFileBatch`], so that the file stays on disk for
+    /// Cancels the offloading of a file from an [`OffloadPlan`], so that the file stays on disk for
     /// now.
     pub fn keep(&self, file: &BackupFileEntry) {
         (self.lock().uploaded.entry(ShardFileId(file.id))).and_modify(|it| it.is_leaving = false);

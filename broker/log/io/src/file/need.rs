@@ -17,13 +17,13 @@ const FREE_SHARE: u64 = 8;
 /// An exponentially decaying count of recently opened segments, which estimates the demand for
 /// spare segments.
 #[derive(Debug)]
-pub(super) struct SegmentUsageEstimator {
+pub(super) struct SpareSegmentDemandEstimator {
     level: f64,
     at: Instant,
     half_life: Duration,
 }
 
-impl SegmentUsageEstimator {
+impl SpareSegmentDemandEstimator {
     /// Creates the estimator with an initial count of `level` segments.
     pub(super) fn new(level: usize, at: Instant, half_life: Duration) -> Self {
         Self {
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn need_rises_with_use_and_falls_with_time() {
         let start = Instant::now();
-        let mut need = SegmentUsageEstimator::new(0, start, HALF);
+        let mut need = SpareSegmentDemandEstimator::new(0, start, HALF);
         assert_eq!(need.spares(start, 32, plenty, LEN), SPARES_MIN);
         for _ in 0..10 {
             need.opened(start, 32);
@@ -107,7 +107,7 @@ mod tests {
     #[test]
     fn a_shard_that_opens_steadily_keeps_what_it_opens_in_some_minutes() {
         let start = Instant::now();
-        let mut need = SegmentUsageEstimator::new(0, start, HALF);
+        let mut need = SpareSegmentDemandEstimator::new(0, start, HALF);
         let mut now = start;
         for _ in 0..1000 {
             now += Duration::from_secs(20);
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn neither_the_limit_nor_the_free_room_is_exceeded() {
         let start = Instant::now();
-        let need = SegmentUsageEstimator::new(100, start, HALF);
+        let need = SpareSegmentDemandEstimator::new(100, start, HALF);
         assert_eq!(need.spares(start, 7, plenty, LEN), 7);
         assert_eq!(need.spares(start, 100, || 8 * 5 * LEN + 1, LEN), 5);
         assert_eq!(need.spares(start, 100, || 0, LEN), SPARES_MIN);
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn odd_times_are_harmless() {
         let start = Instant::now();
-        let mut need = SegmentUsageEstimator::new(9, start + HALF, Duration::ZERO);
+        let mut need = SpareSegmentDemandEstimator::new(9, start + HALF, Duration::ZERO);
         assert_eq!(need.spares(start, 32, plenty, LEN), 9);
         need.opened(start, 32);
         assert_eq!(need.spares(start + HALF, 32, plenty, LEN), SPARES_MIN);

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::housekeeper::HousekeepingTask;
-use super::pending::WriteExecutor;
+use super::pending::BlockWriteExecutor;
 use super::segment::{SEGMENT_HEADER_LEN, SegmentFile};
 use super::shared::DiskIoCompletion;
-use super::{ActiveSegment, FileWal, RetainedSegment};
+use super::{ActiveWalSegment, FileWal, RetainedWalSegment};
 use vela_base::invariant::{invariant, subtract};
 use vela_log::block::Block;
 use vela_log::wal::{DiskSpaceState, WalError, WalEvent, WalSegment};
@@ -82,7 +82,7 @@ impl FileWal {
             self.next_id
         );
         self.next_id = id + 1;
-        self.active = Some(ActiveSegment {
+        self.active = Some(ActiveWalSegment {
             file,
             next: SEGMENT_HEADER_LEN as u64,
             len,
@@ -94,7 +94,7 @@ impl FileWal {
             bytes: 0,
             open: true,
         };
-        self.segments.push(RetainedSegment {
+        self.segments.push(RetainedWalSegment {
             segment,
             header: self.shared.segment_header(id, self.pending.unplaced()),
             pages: Vec::new(),
@@ -142,14 +142,14 @@ impl FileWal {
             return;
         }
         for seq in std::mem::take(&mut self.refused) {
-            self.write(seq, WriteExecutor::Thread);
+            self.write(seq, BlockWriteExecutor::Thread);
         }
     }
 
     /// Retries the write of a block at its assigned offset.
     pub(super) fn write_again(&mut self, seq: u64) {
         if self.failed.is_none() {
-            self.write(seq, WriteExecutor::Thread);
+            self.write(seq, BlockWriteExecutor::Thread);
             // The earlier attempt to write this block has ended, which may allow blocks that were
             // written at the same time to commit.
             self.commit();

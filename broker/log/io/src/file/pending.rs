@@ -53,7 +53,7 @@ impl FlushCounter {
 
 /// The component that performs a block write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum WriteExecutor {
+pub(super) enum BlockWriteExecutor {
     /// The thread that uses the log, through its core's io_uring.
     Caller,
     Thread,
@@ -65,7 +65,7 @@ enum BlockWriteState {
     Waiting,
     /// The write is in flight. `number` is its sequence number among the log's writes, starting at
     /// 0.
-    Writing { number: u64, by: WriteExecutor },
+    Writing { number: u64, by: BlockWriteExecutor },
     /// The block is written, and commits once the log's first `writes` writes and first `flushes`
     /// flushes have completed.
     Written { writes: u64, flushes: u64 },
@@ -157,7 +157,11 @@ impl UncommittedBlocks {
 
     /// Records the start of a write of block `seq`, and returns its job. Returns `None` if the
     /// block is not pending or has no file offset.
-    pub(super) fn begin_write(&mut self, seq: u64, by: WriteExecutor) -> Option<BlockWriteJob> {
+    pub(super) fn begin_write(
+        &mut self,
+        seq: u64,
+        by: BlockWriteExecutor,
+    ) -> Option<BlockWriteJob> {
         let number = self.writes_begun;
         self.writes_begun += 1;
         let pending = self.get(seq)?;
@@ -192,7 +196,7 @@ impl UncommittedBlocks {
     /// writes: the blocks that it was writing, and the written but uncommitted blocks that a
     /// failure of those writes may have destroyed.
     pub(super) fn blocks_to_rewrite(&self) -> Vec<u64> {
-        let with_caller = |state| matches!(state, BlockWriteState::Writing { by, .. } if by == WriteExecutor::Caller);
+        let with_caller = |state| matches!(state, BlockWriteState::Writing { by, .. } if by == BlockWriteExecutor::Caller);
         if !self.blocks.iter().any(|pending| with_caller(pending.state)) {
             return Vec::new();
         }

@@ -24,20 +24,20 @@ const LINGER: Duration = Duration::from_secs(10);
 type BlockingCall = Box<dyn FnOnce() + Send>;
 
 #[derive(Copy, Clone, Debug)]
-struct BlockingQueueId(usize);
+struct BlockingCallQueueId(usize);
 
-struct BlockingQueueState {
+struct BlockingCallQueueState {
     free: usize,
     waiting: VecDeque<BlockingCall>,
 }
 
 #[derive(Default)]
 struct ThreadPoolState {
-    lanes: Vec<BlockingQueueState>,
+    lanes: Vec<BlockingCallQueueState>,
     /// Blocking calls that are within their queue's concurrency limit and are ready to run.
-    ready: VecDeque<(BlockingQueueId, BlockingCall)>,
+    ready: VecDeque<(BlockingCallQueueId, BlockingCall)>,
     /// Delayed calls, keyed by due time and a serial number.
-    timed: BTreeMap<(Instant, u64), (BlockingQueueId, BlockingCall)>,
+    timed: BTreeMap<(Instant, u64), (BlockingCallQueueId, BlockingCall)>,
     serial: u64,
     /// Number of idle threads, including threads that are still starting.
     idle: usize,
@@ -50,7 +50,7 @@ struct ThreadPoolState {
 impl ThreadPoolState {
     /// Adds `call` to queue `id` or, if `call` is `None`, releases one of that queue's concurrency
     /// slots. Returns true if a call became ready to run.
-    fn advance(&mut self, id: BlockingQueueId, call: Option<BlockingCall>) -> bool {
+    fn advance(&mut self, id: BlockingCallQueueId, call: Option<BlockingCall>) -> bool {
         let Some(lane) = self.lanes.get_mut(id.0) else {
             return false;
         };
@@ -117,7 +117,7 @@ impl ThreadPoolSharedState {
     fn next(
         self: &Arc<Self>,
         mut state: MutexGuard<'_, ThreadPoolState>,
-    ) -> Option<(BlockingQueueId, BlockingCall)> {
+    ) -> Option<(BlockingCallQueueId, BlockingCall)> {
         loop {
             let now = Instant::now();
             while let Some(due) = state.timed.first_entry().filter(|it| it.key().0 <= now) {
@@ -179,10 +179,10 @@ impl BlockingThreadPool {
     /// Creates a queue on this thread pool that runs at most `free` calls concurrently.
     pub(super) fn lane(self: &Arc<Self>, free: usize) -> BlockingCallQueue {
         let (lanes, waiting) = (&mut self.0.lock().lanes, VecDeque::new());
-        lanes.push(BlockingQueueState { free, waiting });
+        lanes.push(BlockingCallQueueState { free, waiting });
         BlockingCallQueue {
             pool: Arc::clone(self),
-            id: BlockingQueueId(lanes.len() - 1),
+            id: BlockingCallQueueId(lanes.len() - 1),
         }
     }
 }
@@ -191,7 +191,7 @@ impl BlockingThreadPool {
 /// those of another queue.
 pub(super) struct BlockingCallQueue {
     pool: Arc<BlockingThreadPool>,
-    id: BlockingQueueId,
+    id: BlockingCallQueueId,
 }
 
 impl BlockingCallQueue {

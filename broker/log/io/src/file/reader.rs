@@ -10,7 +10,7 @@ use super::DiskOperation;
 use super::errors::wal_error;
 use super::recover::corrupt;
 use super::segment::{
-    ExpectedBlock, SEGMENT_HEADER_LEN, read_at, read_block, read_header, segment_path,
+    BlockReadTarget, SEGMENT_HEADER_LEN, read_at, read_block, read_header, segment_path,
 };
 use super::shared::{DiskIoCompletion, FileWalSharedState};
 use vela_log::block::salvage::salvage_records;
@@ -32,7 +32,7 @@ const LAST_BLOCK_BYTES: usize = 8 << 20;
 #[derive(Debug)]
 pub(super) struct BlockReadJob {
     pub(super) token: u64,
-    pub(super) block: ExpectedBlock,
+    pub(super) block: BlockReadTarget,
     /// The block's offset in its segment, or `None` if the reader must scan for it.
     pub(super) offset: Option<u64>,
 }
@@ -135,8 +135,8 @@ impl SegmentBlockOffsets {
     /// Recovers the intact entries of a damaged block. If the block's header is lost, searches for
     /// records up to the next block.
     fn salvage(&mut self, file: &File, job: &BlockReadJob) -> Result<Option<Block>, WalError> {
-        let ExpectedBlock { segment, seq, .. } = job.block;
-        let mut place = |seq| match self.locate(file, ExpectedBlock { seq, ..job.block }) {
+        let BlockReadTarget { segment, seq, .. } = job.block;
+        let mut place = |seq| match self.locate(file, BlockReadTarget { seq, ..job.block }) {
             Err(WalError::Corrupt { .. }) => Ok(None),
             offset => offset.map(Some),
         };
@@ -167,7 +167,7 @@ impl SegmentBlockOffsets {
 
     /// Returns the file offset of a block. Scans from header to header, and page by page past a
     /// damaged header.
-    fn locate(&mut self, file: &File, want: ExpectedBlock) -> Result<u64, WalError> {
+    fn locate(&mut self, file: &File, want: BlockReadTarget) -> Result<u64, WalError> {
         let first_seq = want.segment.first_seq;
         let index = (want.seq - first_seq) as usize;
         let fail = |e: io::Error| wal_error("reading", &self.path, &e);

@@ -18,7 +18,7 @@ use vela_log::wal::{TruncatedLogTailInfo, WalError};
 
 /// A log segment that was found when the log was opened, and is not recorded as deleted.
 #[derive(Debug, Clone)]
-pub(super) struct LiveSegment {
+pub(super) struct RecoveredWalSegment {
     pub(super) header: SegmentHeader,
     pub(super) last_seq: u64,
     /// Size of the segment file, in bytes.
@@ -28,7 +28,7 @@ pub(super) struct LiveSegment {
     pub(super) is_offloaded: bool,
 }
 
-impl Deref for LiveSegment {
+impl Deref for RecoveredWalSegment {
     type Target = SegmentHeader;
 
     fn deref(&self) -> &SegmentHeader {
@@ -41,7 +41,7 @@ impl Deref for LiveSegment {
 #[derive(Debug)]
 pub(super) struct RecoveredLogDir {
     pub(super) manifest: LogManifest,
-    pub(super) live: Vec<LiveSegment>,
+    pub(super) live: Vec<RecoveredWalSegment>,
     /// Spare files that can be reused as segments.
     pub(super) spares: Vec<PathBuf>,
     pub(super) next_id: u64,
@@ -267,8 +267,8 @@ fn classify(
     dir: &Path,
     ids: &[u64],
     manifest: &LogManifest,
-) -> Result<(Vec<LiveSegment>, Vec<u64>), WalError> {
-    let (mut live, mut unused): (Vec<LiveSegment>, _) = (Vec::new(), Vec::new());
+) -> Result<(Vec<RecoveredWalSegment>, Vec<u64>), WalError> {
+    let (mut live, mut unused): (Vec<RecoveredWalSegment>, _) = (Vec::new(), Vec::new());
     for &id in ids {
         let path = segment_path(dir, id);
         if manifest.dropped(id) {
@@ -310,7 +310,12 @@ fn classify(
 
 /// Reads a segment's header and size from its file or its offload stub. The segment's last block is
 /// filled in later.
-fn read_segment(dir: &Path, id: u64, shard: u32, expected: u64) -> Result<LiveSegment, WalError> {
+fn read_segment(
+    dir: &Path,
+    id: u64,
+    shard: u32,
+    expected: u64,
+) -> Result<RecoveredWalSegment, WalError> {
     let path = segment_path(dir, id);
     let fail = |e: io::Error| wal_error("opening", &path, &e);
     let (header, len, is_offloaded) = match regular::open(&path) {
@@ -332,7 +337,7 @@ fn read_segment(dir: &Path, id: u64, shard: u32, expected: u64) -> Result<LiveSe
             )
         }
     };
-    Ok(LiveSegment {
+    Ok(RecoveredWalSegment {
         header: header.map_err(|what| corrupt(&path, 0, expected, what))?,
         last_seq: u64::MAX,
         len,
@@ -344,7 +349,7 @@ fn read_segment(dir: &Path, id: u64, shard: u32, expected: u64) -> Result<LiveSe
 /// manifest file lists it as deleted.
 fn check_complete(
     dir: &Path,
-    live: &[LiveSegment],
+    live: &[RecoveredWalSegment],
     manifest: &LogManifest,
 ) -> Result<(), WalError> {
     let mut next = manifest.start_id;
@@ -388,7 +393,7 @@ fn check_complete(
 
 /// Fills in each log segment's last block number. A segment ends before the next existing or
 /// deleted segment, or where the shard's manifest file says that the log was closed.
-fn set_ends(live: &mut [LiveSegment], manifest: &LogManifest) {
+fn set_ends(live: &mut [RecoveredWalSegment], manifest: &LogManifest) {
     let starts: Vec<u64> = live.iter().map(|s| s.first_seq).collect();
     for segment in live {
         let first = segment.first_seq;

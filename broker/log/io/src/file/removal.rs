@@ -22,7 +22,7 @@ const WAITING_MAX: usize = 1024;
 
 /// A file that is being truncated step by step before its deletion.
 #[derive(Debug)]
-struct TruncatingFile {
+struct IncrementalFileDeletion {
     path: PathBuf,
     file: File,
     len: u64,
@@ -35,7 +35,7 @@ pub(super) struct FileRemovalQueue {
     /// spare segment file, a log segment that the shard's manifest file lists as deleted, or a
     /// sorted table file that the newest checkpoint does not reference.
     waiting: VecDeque<PathBuf>,
-    shrinking: Option<TruncatingFile>,
+    shrinking: Option<IncrementalFileDeletion>,
     /// The number used in the most recent `*.removing` file name.
     named: u64,
     /// The time at which the last removal step finished.
@@ -116,7 +116,11 @@ impl FileRemovalQueue {
     }
 }
 
-fn begin(shared: &FileWalSharedState, path: &Path, number: u64) -> io::Result<TruncatingFile> {
+fn begin(
+    shared: &FileWalSharedState,
+    path: &Path,
+    number: u64,
+) -> io::Result<IncrementalFileDeletion> {
     shared.inject_fault(DiskOperation::Remove)?;
     let name = shared.dir.join(format!("{number:08}{REMOVING_SUFFIX}"));
     fs::rename(path, &name)?;
@@ -126,7 +130,7 @@ fn begin(shared: &FileWalSharedState, path: &Path, number: u64) -> io::Result<Tr
         Ok((file, len))
     };
     let (file, len) = open().inspect_err(|_: &io::Error| remove(&name))?;
-    Ok(TruncatingFile {
+    Ok(IncrementalFileDeletion {
         path: name,
         file,
         len,

@@ -14,7 +14,7 @@ use super::checkpoints::{self, CheckpointFiles};
 use super::inspect::in_file;
 use super::manifest::{DroppedSegmentRange, LogEpochEndRecord, LogManifest};
 use super::segment::{SEGMENT_HEADER_LEN, SegmentHeader, sync_dir};
-use super::{StoredShardFiles, random_nonce, stub};
+use super::{ReadOnlyShardFiles, random_nonce, stub};
 use vela_base::invariant::broken;
 use vela_log::block::{Block, BlockBuilder, BufferPool, PAGE};
 use vela_log::repair::ShardRepairOutput;
@@ -26,7 +26,7 @@ const SEGMENT_LEN: u64 = 64 << 20;
 /// An in-progress repair of one shard's files.
 #[derive(Debug)]
 pub(crate) struct ShardRepairWriter<'a> {
-    files: &'a StoredShardFiles,
+    files: &'a ReadOnlyShardFiles,
     /// The header for the next new segment. Its `first_seq` is the number of the next block to
     /// append.
     next: SegmentHeader,
@@ -38,7 +38,7 @@ pub(crate) struct ShardRepairWriter<'a> {
 
 impl<'a> ShardRepairWriter<'a> {
     /// Starts a repair that continues the log in `epoch` with block `first_seq`.
-    pub(crate) fn new(files: &'a StoredShardFiles, epoch: u64, first_seq: u64) -> Self {
+    pub(crate) fn new(files: &'a ReadOnlyShardFiles, epoch: u64, first_seq: u64) -> Self {
         let next = SegmentHeader {
             shard: files.inventory.shard,
             // Skip one segment id, so that the manifest file can record blocks lost from the end of

@@ -313,7 +313,7 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
 
 /// Identifies the block that a read expects to find in a segment file.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ExpectedBlock {
+pub(super) struct BlockReadTarget {
     pub(super) segment: SegmentHeader,
     pub(super) seq: u64,
     /// Number of payload bytes to keep, if recovery has truncated the block.
@@ -325,7 +325,7 @@ pub(super) fn read_block(
     file: &File,
     path: &Path,
     offset: u64,
-    want: ExpectedBlock,
+    want: BlockReadTarget,
 ) -> Result<Block, WalError> {
     let corrupt = |at: u64, what: String| WalError::Corrupt {
         file: path.to_path_buf(),

@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use super::super::regular;
 use super::errors::wal_error;
 use super::manifest::LogEpochEndRecord;
-use super::recover::LiveSegment;
-use super::segment::{ExpectedBlock, SEGMENT_HEADER_LEN, find_block, read_block, segment_path};
+use super::recover::RecoveredWalSegment;
+use super::segment::{BlockReadTarget, SEGMENT_HEADER_LEN, find_block, read_block, segment_path};
 use vela_log::block::Block;
-use vela_log::wal::{BlockSource, WalError};
+use vela_log::wal::{WalError, WalRecoveryBlockSource};
 
 /// Reads a shard's blocks in order from its segment files, for recovery.
 pub(super) struct FileBlockSource {
     dir: PathBuf,
-    segments: Vec<LiveSegment>,
+    segments: Vec<RecoveredWalSegment>,
     seals: Vec<LogEpochEndRecord>,
     /// The segment being read, and the offset of its next block.
     at: Option<SegmentReadPosition>,
@@ -23,7 +23,7 @@ pub(super) struct FileBlockSource {
 struct SegmentReadPosition {
     file: File,
     path: PathBuf,
-    segment: LiveSegment,
+    segment: RecoveredWalSegment,
     offset: u64,
     next: u64,
 }
@@ -31,7 +31,7 @@ struct SegmentReadPosition {
 impl FileBlockSource {
     pub(super) fn new(
         dir: &Path,
-        segments: Vec<LiveSegment>,
+        segments: Vec<RecoveredWalSegment>,
         seals: Vec<LogEpochEndRecord>,
     ) -> Self {
         Self {
@@ -83,7 +83,7 @@ impl FileBlockSource {
             reading.next = seq;
         }
         let cut = cut_of(&self.seals, segment.epoch, seq);
-        let want = ExpectedBlock { segment, seq, cut };
+        let want = BlockReadTarget { segment, seq, cut };
         let block = read_block(&reading.file, &reading.path, reading.offset, want)?;
         reading.offset += block.bytes().len() as u64;
         reading.next += 1;
@@ -101,7 +101,7 @@ pub(super) fn cut_of(seals: &[LogEpochEndRecord], epoch: u64, seq: u64) -> Optio
         .and_then(|s| s.cut)
 }
 
-impl BlockSource for FileBlockSource {
+impl WalRecoveryBlockSource for FileBlockSource {
     fn next(&mut self, seq: u64) -> Option<Result<Block, WalError>> {
         self.read(seq).transpose()
     }

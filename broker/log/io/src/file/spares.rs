@@ -1,7 +1,7 @@
 //! Manages the disk space that a log holds besides its segments: spare (preallocated) segment
 //! files, the reserve file that sets space aside for a full disk, and files queued for removal.
 //!
-//! A log takes more space as its usage grows; see [`LogUsageLevel`]. A new spare is allocated in
+//! A log takes more space as its usage grows; see [`WalPreallocationLevel`]. A new spare is allocated in
 //! full and then zeroed in slices, so it can become a segment at any time.
 
 use std::fs;
@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::errors::is_full;
-use super::need::{SPARES_MIN, SegmentUsageEstimator};
+use super::need::{SPARES_MIN, SpareSegmentDemandEstimator};
 use super::recover::{reserve_path, spare_path};
 use super::removal::FileRemovalQueue;
 use super::segment::{SEGMENT_HEADER_LEN, allocate, segment_path, write_zeros};
 use super::shared::{DiskIoCompletion, FileWalSharedState};
-use super::streaming::LargeBlockDetector;
+use super::streaming::LargeBlockWorkloadDetector;
 use super::zeroing::SegmentZeroFillThrottle;
 use super::{DiskOperation, SyncMode};
 use vela_log::sorted::ShardFileId;
@@ -45,7 +45,7 @@ pub(super) const BUSY_AFTER: u64 = STARTER / 8;
 /// A log's usage level, which determines how much disk space it preallocates. The level never
 /// decreases while the log is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum LogUsageLevel {
+pub(super) enum WalPreallocationLevel {
     /// No block was ever written. The log sets only a minimal amount of space aside for a full
     /// disk.
     Unwritten,
@@ -58,15 +58,15 @@ pub(super) enum LogUsageLevel {
 
 pub(super) struct SpareSegmentPool {
     shared: Arc<FileWalSharedState>,
-    demand: LogUsageLevel,
+    demand: WalPreallocationLevel,
     /// Spare segment files that are ready for use, newest last.
     ready: Vec<PathBuf>,
     /// The spare segment file that is allocated but not yet filled with zeros, and the offset at
     /// which zeroing continues.
     unzeroed: Option<(PathBuf, u64)>,
     zeroing: SegmentZeroFillThrottle,
-    streaming: LargeBlockDetector,
-    need: SegmentUsageEstimator,
+    streaming: LargeBlockWorkloadDetector,
+    need: SpareSegmentDemandEstimator,
     removals: FileRemovalQueue,
     /// The number used in the most recent spare file name.
     last_name: u64,
@@ -81,13 +81,13 @@ impl SpareSegmentPool {
     pub(super) fn new(
         shared: Arc<FileWalSharedState>,
         ready: Vec<PathBuf>,
-        demand: LogUsageLevel,
+        demand: WalPreallocationLevel,
     ) -> Self {
         Self {
             demand,
             // Initialize the estimated demand for spare segments from the existing ones, which the
             // log chose to keep when it was last open.
-            need: SegmentUsageEstimator::new(
+            need: SpareSegmentDemandEstimator::new(
                 ready.len(),
                 Instant::now(),
                 shared.options.spares_half_life,
@@ -95,7 +95,7 @@ impl SpareSegmentPool {
             ready,
             unzeroed: None,
             zeroing: SegmentZeroFillThrottle::default(),
-            streaming: LargeBlockDetector::new(shared.options.streaming_within),
+            streaming: LargeBlockWorkloadDetector::new(shared.options.streaming_within),
             removals: FileRemovalQueue::default(),
             last_name: 0,
             space: DiskSpaceState::Ok,
@@ -104,7 +104,7 @@ impl SpareSegmentPool {
         }
     }
 
-    pub(super) fn raise_demand(&mut self, demand: LogUsageLevel) {
+    pub(super) fn raise_demand(&mut self, demand: WalPreallocationLevel) {
         self.demand = self.demand.max(demand);
     }
 
@@ -195,8 +195,8 @@ impl SpareSegmentPool {
     fn make_reserve(&mut self) -> bool {
         let path = reserve_path(&self.shared.dir);
         let len = match self.demand {
-            LogUsageLevel::Unwritten => RESERVE_UNWRITTEN,
-            LogUsageLevel::Light | LogUsageLevel::Busy => RESERVE,
+            WalPreallocationLevel::Unwritten => RESERVE_UNWRITTEN,
+            WalPreallocationLevel::Light | WalPreallocationLevel::Busy => RESERVE,
         };
         let len = len.min(self.shared.segment_len);
         if fs::metadata(&path).is_ok_and(|found| !found.is_file() || found.len() >= len) {
@@ -221,10 +221,10 @@ impl SpareSegmentPool {
     fn prepare_spare(&mut self) -> bool {
         let outcome = match self.demand {
             _ if !self.ready.is_empty() => Ok(()),
-            LogUsageLevel::Busy => self
+            WalPreallocationLevel::Busy => self
                 .with_room(Self::make_spare)
                 .map(|path| self.ready.push(path)),
-            LogUsageLevel::Unwritten | LogUsageLevel::Light => self.check_room(),
+            WalPreallocationLevel::Unwritten | WalPreallocationLevel::Light => self.check_room(),
         };
         match &outcome {
             Ok(()) => {
@@ -383,7 +383,7 @@ impl SpareSegmentPool {
             }
         }
         let starter = STARTER.max(header + block_len);
-        if self.demand < LogUsageLevel::Busy && starter < len && self.check_room().is_ok() {
+        if self.demand < WalPreallocationLevel::Busy && starter < len && self.check_room().is_ok() {
             match self.make_small(starter) {
                 Err(e) if is_full(&e) => {}
                 made => return made,
@@ -418,9 +418,9 @@ impl SpareSegmentPool {
         let now = Instant::now();
         self.need.opened(now, self.shared.options.spares_max());
         self.zeroing.opened(first_seq, len, now);
-        self.raise_demand(LogUsageLevel::Light);
+        self.raise_demand(WalPreallocationLevel::Light);
         if len == self.shared.segment_len {
-            self.raise_demand(LogUsageLevel::Busy);
+            self.raise_demand(WalPreallocationLevel::Busy);
         }
     }
 

@@ -1,4 +1,4 @@
-//! Implements [`StoredShard`] for a single broker's shard, whose files may be on disk, in a bucket,
+//! Implements [`ReadOnlyShardStorage`] for a single broker's shard, whose files may be on disk, in a bucket,
 //! or both.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,20 +13,20 @@ use bytes::Bytes;
 use vela_backup::format::{BackupFileEntry, CHECKPOINT, ShardBackupSnapshot};
 use vela_log::block::PAGE;
 use vela_log::sorted::ShardFileId;
-use vela_log::stored::{SalvagedBytes, StoredLogSegmentList, StoredShard};
+use vela_log::stored::{ReadOnlyShardStorage, SalvagedBytes, StoredLogSegmentList};
 use vela_log::wal::{Checkpoint, WalError};
 
 use super::errors::{is_disk_failure, wal_error};
 use super::inspect::spans;
 use super::manifest::LogManifest;
-use super::recover::{LiveSegment, corrupt};
+use super::recover::{RecoveredWalSegment, corrupt};
 use super::segment::{SegmentHeader, read_at};
 use super::{checkpoints, table_files};
 use crate::regular;
 
 const BAD_STUB: &str = "its stub does not match its checksum";
 
-/// Blocking read access to files in a bucket. As with [`StoredShard`], an error means that the
+/// Blocking read access to files in a bucket. As with [`ReadOnlyShardStorage`], an error means that the
 /// file's state is unknown; only a confirmed loss counts as damage.
 pub trait OffloadedFileReader: Debug + Send + Sync {
     /// Reads a byte range of a file. Returns fewer bytes at the end of the file.
@@ -57,7 +57,7 @@ pub(super) enum CheckpointLocation {
 /// Read-only access to a shard in a data directory or in a single broker's restore point. Its async
 /// methods block and never return `Poll::Pending`.
 #[derive(Debug)]
-pub struct StoredShardFiles {
+pub struct ReadOnlyShardFiles {
     /// The shard's directory, or an empty path for a restore point.
     pub(crate) dir: PathBuf,
     pub(super) inventory: StoredLogSegmentList,
@@ -115,7 +115,7 @@ pub(super) fn inventory_of(
     let manifest = LogManifest::decode(&shard.manifest)
         .ok_or_else(|| corrupt(name.as_ref(), 0, 0, "its manifest cannot be read".into()))?;
     let segment = |file: &BackupFileEntry| {
-        Some(LiveSegment {
+        Some(RecoveredWalSegment {
             header: SegmentHeader::of_file(number, file)?,
             last_seq: file.version,
             len: size(file),
@@ -142,7 +142,7 @@ pub(super) fn nothing(why: &str) -> SalvagedBytes {
     }
 }
 
-impl StoredShardFiles {
+impl ReadOnlyShardFiles {
     pub(super) fn new(
         dir: PathBuf,
         shard: u32,
@@ -182,7 +182,7 @@ impl StoredShardFiles {
     }
 
     /// Opens shard `number` of a restore point. A lost checkpoint is recorded as damage in
-    /// [`StoredShard::inventory`]. The checkpoint can also be read as the file [`CHECKPOINT`].
+    /// [`ReadOnlyShardStorage::inventory`]. The checkpoint can also be read as the file [`CHECKPOINT`].
     ///
     /// # Errors
     /// Fails if the bucket cannot be read, or the restore point has no manifest for the shard.
@@ -249,7 +249,7 @@ impl StoredShardFiles {
     }
 }
 
-impl StoredShard for StoredShardFiles {
+impl ReadOnlyShardStorage for ReadOnlyShardFiles {
     fn inventory(&self) -> &StoredLogSegmentList {
         &self.inventory
     }

@@ -1,4 +1,4 @@
-//! Implements [`StoredShard`] for the snapshot of a running log.
+//! Implements [`ReadOnlyShardStorage`] for the snapshot of a running log.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use vela_backup::format::{BackupFileEntry, CHECKPOINT, ShardBackupSnapshot};
 use vela_log::sorted::ShardFileId;
-use vela_log::stored::{SalvagedBytes, StoredLogSegmentList, StoredShard};
+use vela_log::stored::{ReadOnlyShardStorage, SalvagedBytes, StoredLogSegmentList};
 use vela_log::wal::{Checkpoint, WalError};
 
 use super::checkpoints;
@@ -55,7 +55,7 @@ impl ShardSnapshotReader {
     }
 }
 
-impl StoredShard for ShardSnapshotReader {
+impl ReadOnlyShardStorage for ShardSnapshotReader {
     fn inventory(&self) -> &StoredLogSegmentList {
         // Use 0 if a segment's size cannot be determined. Reading that segment returns the error.
         let size = |it: &BackupFileEntry| {

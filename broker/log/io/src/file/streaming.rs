@@ -12,14 +12,14 @@ const LARGE_BLOCK: u64 = 32 << 10;
 /// Detects whether a log is streaming (writing large blocks), from the average block size between
 /// two checks.
 #[derive(Debug)]
-pub(super) struct LargeBlockDetector {
+pub(super) struct LargeBlockWorkloadDetector {
     lasts: Duration,
     /// The log's total block count and byte count at the previous check.
     seen: [u64; 2],
     large_at: Option<Instant>,
 }
 
-impl LargeBlockDetector {
+impl LargeBlockWorkloadDetector {
     /// Creates a detector that keeps reporting large blocks for the time `lasts` after the log last
     /// wrote them.
     pub(super) fn new(lasts: Duration) -> Self {
@@ -48,7 +48,7 @@ mod tests {
     #[test]
     fn a_log_streams_while_its_blocks_are_large_at_any_rate() {
         let (start, mut sums) = (Instant::now(), [0; 2]);
-        let mut log = LargeBlockDetector::new(Duration::from_secs(2));
+        let mut log = LargeBlockWorkloadDetector::new(Duration::from_secs(2));
         for (blocks, kib, second, streams, why) in [
             (0, 0, 0, false, "nothing is known"),
             (64, 100, 1, true, "large blocks"),

@@ -171,8 +171,8 @@ impl<F: BackgroundIoBackend> SortedTableWorkerCaches<F> {
 
     /// Returns access to a shard's files in `dir`, for an offline command that runs while the
     /// broker is stopped.
-    pub fn offline(&self, dir: &Path, shard: u32) -> TableFiles<'_, F> {
-        TableFiles {
+    pub fn offline(&self, dir: &Path, shard: u32) -> SortedTableJobFileSystem<'_, F> {
+        SortedTableJobFileSystem {
             worker: self,
             dir: dir.to_path_buf(),
             shard,
@@ -190,7 +190,7 @@ impl<F: BackgroundIoBackend> SortedTableWorkerCaches<F> {
         &self,
         log: Arc<FileWalSharedState>,
         limits: SortedTableJobLimits,
-    ) -> TableFiles<'_, F> {
+    ) -> SortedTableJobFileSystem<'_, F> {
         let mut files = self.offline(&log.dir, log.shard);
         (files.log, files.limits) = (Some(log), limits);
         files
@@ -229,7 +229,7 @@ impl<F: BackgroundIoBackend> SortedTableWorkerCaches<F> {
 
 /// Gives one background task (building, merging or reading sorted tables) access to a shard's
 /// files, as a [`ShardFileSystem`].
-pub struct TableFiles<'a, F: BackgroundIoBackend> {
+pub struct SortedTableJobFileSystem<'a, F: BackgroundIoBackend> {
     worker: &'a SortedTableWorkerCaches<F>,
     dir: PathBuf,
     shard: u32,
@@ -246,13 +246,13 @@ pub struct TableFiles<'a, F: BackgroundIoBackend> {
     writing: Cell<Option<RunningWrite>>,
 }
 
-impl<F: BackgroundIoBackend> std::fmt::Debug for TableFiles<'_, F> {
+impl<F: BackgroundIoBackend> std::fmt::Debug for SortedTableJobFileSystem<'_, F> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "TableFiles({})", self.dir.display())
+        write!(f, "SortedTableJobFileSystem({})", self.dir.display())
     }
 }
 
-impl<F: BackgroundIoBackend> TableFiles<'_, F> {
+impl<F: BackgroundIoBackend> SortedTableJobFileSystem<'_, F> {
     fn path(&self, file: ShardFileId) -> PathBuf {
         self.dir.join(file.to_string())
     }
@@ -431,7 +431,7 @@ impl<F: BackgroundIoBackend> TableFiles<'_, F> {
     }
 }
 
-impl<F: BackgroundIoBackend> ShardFileSystem for TableFiles<'_, F> {
+impl<F: BackgroundIoBackend> ShardFileSystem for SortedTableJobFileSystem<'_, F> {
     fn shard(&self) -> u32 {
         self.shard
     }

@@ -11,10 +11,10 @@ use super::errors::{wal_error, was_not_tried};
 use super::housekeeper::HousekeepingTask;
 use super::manifest::{DroppedSegmentRange, LogEpochEndRecord};
 use super::reader::BlockReadJob;
-use super::segment::{ExpectedBlock, SEGMENT_HEADER_LEN, STEP, segment_path};
+use super::segment::{BlockReadTarget, SEGMENT_HEADER_LEN, STEP, segment_path};
 use super::source::cut_of;
 use super::threads::DiskThreadJob;
-use super::{FileWal, RetainedSegment, SyncMode};
+use super::{FileWal, RetainedWalSegment, SyncMode};
 use vela_log::block::{BLOCK_LEN_MAX, Block, BlockBuilder, BufferPool, PAGE};
 use vela_log::sorted::{BackgroundIoTask, ShardFileId};
 use vela_log::wal::{
@@ -134,7 +134,7 @@ impl Wal for FileWal {
         let offset = page.map(|p| u64::from(*p) * PAGE as u64);
         let segment = known.header;
         let cut = cut_of(&self.seals, segment.epoch, seq);
-        let block = ExpectedBlock { segment, seq, cut };
+        let block = BlockReadTarget { segment, seq, cut };
         let job = BlockReadJob {
             token,
             block,
@@ -171,7 +171,7 @@ impl Wal for FileWal {
         if dropped.open || dropped.last_seq > self.synced() {
             return Err(WalError::Backpressure);
         }
-        let RetainedSegment { segment, .. } = self.segments.remove(at);
+        let RetainedWalSegment { segment, .. } = self.segments.remove(at);
         self.shared
             .send(DiskThreadJob::Forget(segment_path(&self.shared.dir, id)));
         self.forget(&[ShardFileId::segment(id)]);

@@ -19,14 +19,14 @@ pub(super) const RESERVE: u64 = 1 << 20;
 
 /// A file system call into which tests can inject a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RedbFileCall {
+pub(super) enum RedbFaultInjectionPoint {
     Allocate,
     Write,
     Sync,
 }
 
 #[cfg(test)]
-pub(super) type RedbFaultHook = Box<dyn FnMut(RedbFileCall) -> io::Result<()> + Send>;
+pub(super) type RedbFaultHook = Box<dyn FnMut(RedbFaultInjectionPoint) -> io::Result<()> + Send>;
 
 /// Flags that the metadata store shares with the backends of its files.
 #[derive(Default)]
@@ -40,12 +40,12 @@ pub(super) struct RedbBackendFlags {
 
 impl RedbBackendFlags {
     #[cfg(not(test))]
-    fn before(&self, _: RedbFileCall) -> io::Result<()> {
+    fn before(&self, _: RedbFaultInjectionPoint) -> io::Result<()> {
         Ok(())
     }
 
     #[cfg(test)]
-    fn before(&self, call: RedbFileCall) -> io::Result<()> {
+    fn before(&self, call: RedbFaultInjectionPoint) -> io::Result<()> {
         let mut fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
         fault.as_mut().map_or(Ok(()), |fault| fault(call))
     }
@@ -125,9 +125,12 @@ impl RedbFileBackend {
     /// Allocates disk space for the first `len` bytes. A full disk is not an error, and leaves
     /// `state.allocated` unchanged.
     fn allocate(&self, state: &mut RedbBackendState, len: u64) -> io::Result<()> {
-        let allocated = self.control.before(RedbFileCall::Allocate).and_then(|()| {
-            fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, len).map_err(io::Error::from)
-        });
+        let allocated = self
+            .control
+            .before(RedbFaultInjectionPoint::Allocate)
+            .and_then(|()| {
+                fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, len).map_err(io::Error::from)
+            });
         match allocated {
             Ok(()) => state.allocated = len,
             Err(error) => match Errno::from_io_error(&error) {
@@ -177,7 +180,7 @@ impl redb::StorageBackend for RedbFileBackend {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.control.before(RedbFileCall::Sync)?;
+        self.control.before(RedbFaultInjectionPoint::Sync)?;
         self.file.sync_data()
     }
 
@@ -190,7 +193,7 @@ impl redb::StorageBackend for RedbFileBackend {
         if end + RESERVE / 2 > state.allocated && self.control.adds_key.load(Ordering::Relaxed) {
             return Err(Errno::NOSPC.into());
         }
-        self.control.before(RedbFileCall::Write)?;
+        self.control.before(RedbFaultInjectionPoint::Write)?;
         self.file.write_all_at(data, offset)?;
         for (offset, page) in pages(offset, data) {
             if let Some(known) = state.checksum(offset) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::backend::{RESERVE, RedbBackendFlags, RedbFileCall};
+use super::backend::{RESERVE, RedbBackendFlags, RedbFaultInjectionPoint};
 use super::file::CACHE_BYTES;
 use super::*;
 
@@ -22,7 +22,7 @@ fn new_path() -> (tempfile::TempDir, PathBuf) {
 
 fn inject(
     control: &RedbBackendFlags,
-    mut errno: impl FnMut(RedbFileCall) -> Option<i32> + Send + 'static,
+    mut errno: impl FnMut(RedbFaultInjectionPoint) -> Option<i32> + Send + 'static,
 ) {
     let fault = move |call| errno(call).map_or(Ok(()), |n| Err(io::Error::from_raw_os_error(n)));
     *control.fault.lock().unwrap() = Some(Box::new(fault));
@@ -40,7 +40,7 @@ fn put_back(path: &Path, images: &[Vec<u8>; 2]) {
 
 /// Fills a store, and returns images of its two files after a crash and after a clean shutdown,
 /// along with the stored contents.
-fn filled(path: &Path) -> ([[Vec<u8>; 2]; 2], MetadataContents) {
+fn filled(path: &Path) -> ([[Vec<u8>; 2]; 2], LocalMetadataSnapshot) {
     let mut meta = RedbMetadataStore::open(path).unwrap();
     meta.new_epoch().unwrap();
     for n in 0..12 {
@@ -48,7 +48,7 @@ fn filled(path: &Path) -> ([[Vec<u8>; 2]; 2], MetadataContents) {
         meta.put(&format!("namespace/{n}"), value, None).unwrap();
     }
     meta.delete("namespace/3", None).unwrap();
-    let contents = MetadataContents {
+    let contents = LocalMetadataSnapshot {
         entries: meta.list("").unwrap().into_iter().collect(),
         epoch: 1,
         revision: 12,
@@ -58,7 +58,7 @@ fn filled(path: &Path) -> ([[Vec<u8>; 2]; 2], MetadataContents) {
     ([crashed, images(path)], contents)
 }
 
-fn assert_sound(path: &Path, contents: &MetadataContents, case: &str) {
+fn assert_sound(path: &Path, contents: &LocalMetadataSnapshot, case: &str) {
     let found = inspect(path).unwrap();
     assert_eq!(found.damage, [], "{case}");
     assert_eq!(found.contents.as_ref(), Some(contents), "{case}");
@@ -221,7 +221,7 @@ fn a_change_that_fails_at_any_call_does_not_happen() {
             let mut count = 0..;
             inject(&meta.control, move |call| {
                 let failing = first..first + calls;
-                (call != RedbFileCall::Allocate && failing.contains(&count.next()?))
+                (call != RedbFaultInjectionPoint::Allocate && failing.contains(&count.next()?))
                     .then_some(errno)
             });
             let Err(error) = meta.put("k", format!("{first}").into(), None) else {
@@ -282,7 +282,7 @@ fn a_full_disk_refuses_new_keys_while_deletions_and_updates_go_on() {
     let mut meta = RedbMetadataStore::open(&path).unwrap();
     meta.put("ledger-ids", "1".into(), None).unwrap();
     inject(&meta.control, |call| {
-        (call == RedbFileCall::Allocate).then_some(libc::ENOSPC)
+        (call == RedbFaultInjectionPoint::Allocate).then_some(libc::ENOSPC)
     });
     let value = Bytes::from(vec![1; 30_000]);
     let mut add = |n: &u64| meta.put(&format!("k{n}"), value.clone(), None);

@@ -10,7 +10,7 @@ use super::{LocalMetadataError, VersionedValue};
 
 /// The complete contents of a metadata store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct MetadataContents {
+pub struct LocalMetadataSnapshot {
     /// All keys with their values.
     pub entries: BTreeMap<String, VersionedValue>,
     /// The last epoch number that was assigned for opening a shard's log.
@@ -33,7 +33,7 @@ pub struct DamagedMetadataFile {
 pub struct MetadataInspectionResult {
     /// The metadata store's complete, verified contents, or `None` if neither its file nor the
     /// redundant copy is intact and no value can be trusted.
-    pub contents: Option<MetadataContents>,
+    pub contents: Option<LocalMetadataSnapshot>,
     /// The damaged files, if any. A missing copy does not count as damage, because the next start
     /// recreates it.
     pub damage: Vec<DamagedMetadataFile>,
@@ -48,7 +48,7 @@ pub struct MetadataInspectionResult {
 pub fn inspect(path: &Path) -> Result<MetadataInspectionResult, LocalMetadataError> {
     let (files, damage) = load(path)?;
     let contents = match newest(&files) {
-        Some(file) => Some(MetadataContents {
+        Some(file) => Some(LocalMetadataSnapshot {
             entries: file.list("")?.into_iter().collect(),
             epoch: file.counters().epoch,
             revision: file.counters().revision,
@@ -64,7 +64,7 @@ pub fn inspect(path: &Path) -> Result<MetadataInspectionResult, LocalMetadataErr
 ///
 /// # Errors
 /// `Full` or `Unavailable` if a file cannot be read or written.
-pub fn rebuild(path: &Path, contents: &MetadataContents) -> Result<(), LocalMetadataError> {
+pub fn rebuild(path: &Path, contents: &LocalMetadataSnapshot) -> Result<(), LocalMetadataError> {
     let (old, _) = load(path)?;
     let versions = contents.entries.values().map(|entry| entry.version.max(1));
     let counters = MetadataStoreCounters {

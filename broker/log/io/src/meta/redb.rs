@@ -47,7 +47,7 @@ pub struct RedbMetadataStore {
     counters: MetadataStoreCounters,
     /// The pending rollback of a failed change, which may or may not have reached the metadata file
     /// or its redundant copy.
-    undo: Option<RedbTransactionChange>,
+    undo: Option<RedbWriteBatch>,
 }
 
 /// Keys and their values; `None` stands for a key that does not exist.
@@ -59,12 +59,12 @@ fn one(key: &str, value: Option<VersionedValue>) -> MetadataValueUpdates {
 
 /// The key changes and new counters of one metadata transaction.
 #[derive(Debug)]
-struct RedbTransactionChange {
+struct RedbWriteBatch {
     values: MetadataValueUpdates,
     counters: MetadataStoreCounters,
 }
 
-impl RedbTransactionChange {
+impl RedbWriteBatch {
     fn commit(&self, file: &mut MetadataDbFile) -> Result<(), LocalMetadataError> {
         file.commit(self.counters, |entries| {
             for (key, value) in &self.values {
@@ -185,7 +185,7 @@ impl RedbMetadataStore {
         mut counters: MetadataStoreCounters,
     ) -> Result<(), LocalMetadataError> {
         counters.commits += 1;
-        let change = RedbTransactionChange { values, counters };
+        let change = RedbWriteBatch { values, counters };
         let adds_key = old.values().any(Option::is_none);
         self.control.adds_key.store(adds_key, Ordering::Relaxed);
         let mut failure = None;
@@ -202,7 +202,7 @@ impl RedbMetadataStore {
         };
         *slot = None;
         counters.commits += 1;
-        self.undo = Some(RedbTransactionChange {
+        self.undo = Some(RedbWriteBatch {
             values: old,
             counters,
         });

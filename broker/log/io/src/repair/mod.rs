@@ -13,12 +13,12 @@ pub use vela_log::repair::{
     LOST_AND_FOUND, LostEntryRange, ShardIntegrityReport, ShardRepairContext,
 };
 use vela_log::sorted::run_to_completion;
-use vela_log::stored::StoredShard;
+use vela_log::stored::ReadOnlyShardStorage;
 use vela_log::{Format, TopicState};
 
 use crate::file::{
-    BlockingIoBackend, OffloadedFileReader, ShardRepairWriter, SortedTableWorkerCaches,
-    StoredShardFiles,
+    BlockingIoBackend, OffloadedFileReader, ReadOnlyShardFiles, ShardRepairWriter,
+    SortedTableWorkerCaches,
 };
 
 /// A shard of a data directory that has been checked and can now be repaired.
@@ -26,8 +26,8 @@ use crate::file::{
 pub struct InspectedShardDir {
     /// The damage and lost entries that the check found.
     pub report: ShardIntegrityReport,
-    files: StoredShardFiles,
-    checked: repair::InspectedShard,
+    files: ReadOnlyShardFiles,
+    checked: repair::ShardIntegrityCheckResult,
 }
 
 /// Checks all files of a shard in the data directory `data`, without changing any.
@@ -52,7 +52,7 @@ pub fn check_with(
     bucket: Option<Arc<dyn OffloadedFileReader>>,
     cx: &ShardRepairContext<'_>,
 ) -> io::Result<InspectedShardDir> {
-    let files = StoredShardFiles::inspect(data, shard, bucket)?;
+    let files = ReadOnlyShardFiles::inspect(data, shard, bucket)?;
     let mut checked = run_to_completion(repair::check(&files, cx))?;
     Ok(InspectedShardDir {
         report: std::mem::take(&mut checked.report),
@@ -67,12 +67,12 @@ impl InspectedShardDir {
         self.files.inventory().epoch
     }
 
-    /// Returns the shard's topics; see [`repair::InspectedShard::topics`].
+    /// Returns the shard's topics; see [`repair::ShardIntegrityCheckResult::topics`].
     pub fn topics(&self) -> impl Iterator<Item = Cow<'_, TopicState>> {
         self.checked.topics()
     }
 
-    /// Calls `visit` with the full state of each topic; see [`repair::InspectedShard::read_topics`].
+    /// Calls `visit` with the full state of each topic; see [`repair::ShardIntegrityCheckResult::read_topics`].
     ///
     /// # Errors
     /// Fails if the state of a topic cannot be read.

@@ -5,18 +5,18 @@ use super::ReshardError;
 use super::plan::{CopyProgressTracker, CopyTargetShard, ReshardedTopic, ReshardingSourceShard};
 use vela_log::block::Block;
 use vela_log::record::{entry_data, entry_head, entry_of};
-use vela_log::stored::{StoredShard, VerifiedBlockReader};
+use vela_log::stored::{ReadOnlyShardStorage, VerifiedBlockReader};
 use vela_log::wal::WalError;
 use vela_log::{LogRecord, Position, RecordTooLargeError, ShardLog, ShardLogConfig, TopicId};
 
 /// The source of an entry: the index of the old shard and a block number in its log. Sorts in copy
 /// order.
-type SourceBlockRef = (usize, u64);
+type SourceShardBlockId = (usize, u64);
 
 /// Copies all entries that are not yet in a sorted table from the old shards' logs into the new
 /// logs. `writers` must be sorted by shard number.
 pub(super) async fn copy_unsorted(
-    sources: &[ReshardingSourceShard<impl StoredShard>],
+    sources: &[ReshardingSourceShard<impl ReadOnlyShardStorage>],
     writers: &mut [ReshardLogWriter<impl CopyTargetShard>],
     meter: &CopyProgressTracker<'_>,
 ) -> Result<(), ReshardError> {
@@ -35,7 +35,7 @@ pub(super) async fn copy_unsorted(
                     && let Ok(index) = writers.binary_search_by_key(&shard, |it| it.shard)
                     && let Some(writer) = writers.get_mut(index)
                     && writer
-                        .offer((number, seq), &BlockEntryRecord { topic, ..entry })
+                        .offer((number, seq), &DecodedLedgerEntry { topic, ..entry })
                         .await?
                 {
                     meter.count(entry.data);
@@ -51,7 +51,7 @@ pub(super) async fn copy_unsorted(
 /// possible.
 fn unreadable<N>(
     writers: &[ReshardLogWriter<N>],
-    (source, seq): SourceBlockRef,
+    (source, seq): SourceShardBlockId,
     cause: WalError,
 ) -> ReshardError {
     let topics = writers.iter().flat_map(|writer| &writer.topics);
@@ -79,7 +79,7 @@ pub(super) struct ReshardLogWriter<N> {
     last: Vec<(u64, Position)>,
     /// When resuming, the last entry that the interrupted attempt copied. Cleared once this attempt
     /// has passed that entry.
-    resume: Option<(SourceBlockRef, TopicId, Position)>,
+    resume: Option<(SourceShardBlockId, TopicId, Position)>,
 }
 
 impl<N: CopyTargetShard> ReshardLogWriter<N> {
@@ -123,8 +123,8 @@ impl<N: CopyTargetShard> ReshardLogWriter<N> {
     /// whether it was appended.
     async fn offer(
         &mut self,
-        from: SourceBlockRef,
-        entry: &BlockEntryRecord<'_>,
+        from: SourceShardBlockId,
+        entry: &DecodedLedgerEntry<'_>,
     ) -> Result<bool, ReshardError> {
         let (topic, at) = (entry.topic, entry.at);
         let live = origin(&self.topics, topic, at) == Some(from);
@@ -180,7 +180,7 @@ impl<N: CopyTargetShard> ReshardLogWriter<N> {
 
 /// Returns the old shard and block that hold an entry, or `None` if its topic no longer retains the
 /// entry.
-fn origin(topics: &[ReshardedTopic], topic: TopicId, at: Position) -> Option<SourceBlockRef> {
+fn origin(topics: &[ReshardedTopic], topic: TopicId, at: Position) -> Option<SourceShardBlockId> {
     let topic = topics.get(topic as usize)?;
     Some((topic.source, topic.state.ledgers.locate(at)?.seq))
 }
@@ -190,19 +190,19 @@ fn too_large(RecordTooLargeError { bytes, max }: RecordTooLargeError) -> WalErro
 }
 
 /// A decoded entry record in a log block.
-pub(super) struct BlockEntryRecord<'a> {
+pub(super) struct DecodedLedgerEntry<'a> {
     pub(super) topic: TopicId,
     pub(super) at: Position,
     pub(super) offset: u32,
     pub(super) data: &'a [u8],
 }
 
-pub(super) fn entries(block: &Block) -> impl Iterator<Item = BlockEntryRecord<'_>> {
+pub(super) fn entries(block: &Block) -> impl Iterator<Item = DecodedLedgerEntry<'_>> {
     block.records().filter_map(|(offset, body)| {
         let body = block.bytes().get(body)?;
         let (topic, at) = entry_of(body)?;
         let data = body.get(entry_data(body, &entry_head(topic, at.ledger, at.entry))?..)?;
-        Some(BlockEntryRecord {
+        Some(DecodedLedgerEntry {
             topic,
             at,
             offset,

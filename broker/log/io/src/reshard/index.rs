@@ -9,20 +9,20 @@ use super::table::{LedgerSizesInSortedTable, copy_sorted, read_back, written};
 use vela_log::block::Block;
 use vela_log::ledgers::ENTRY_OVERHEAD;
 use vela_log::sorted::SortedTableList;
-use vela_log::stored::StoredShard;
+use vela_log::stored::ReadOnlyShardStorage;
 use vela_log::wal::Checkpoint;
 use vela_log::{EntryRangeInBlock, Feature, LedgerInfo, TopicId, TopicState, catalog, checkpoint};
 
 /// The entries of one ledger in the new log.
 #[derive(Default)]
-struct CopiedLedger {
+struct CopiedLedgerIndex {
     /// The ledger's extents (runs of consecutive entries in one block), each with the id of the
     /// entry that follows it.
     extents: Vec<(EntryRangeInBlock, i64)>,
     bytes: u64,
 }
 
-impl CopiedLedger {
+impl CopiedLedgerIndex {
     /// Returns the extents (consecutive entries in one log block) in entry order, or `None` unless
     /// they cover exactly the ledger's entries that are not in a sorted table.
     fn extents(&mut self, ledger: &LedgerInfo) -> Option<Vec<EntryRangeInBlock>> {
@@ -35,14 +35,14 @@ impl CopiedLedger {
     }
 }
 
-type CopiedLedgerMap = FxHashMap<(TopicId, i64), CopiedLedger>;
+type CopiedLedgerMap = FxHashMap<(TopicId, i64), CopiedLedgerIndex>;
 
 /// Completes a new shard whose log is written, by writing its sorted table, the catalog files that
 /// store its idle topics, and its checkpoint.
 pub(super) async fn complete_shard(
     mut new: impl CopyTargetShard,
     mut topics: Vec<ReshardedTopic>,
-    sources: &[ReshardingSourceShard<impl StoredShard>],
+    sources: &[ReshardingSourceShard<impl ReadOnlyShardStorage>],
     meter: &CopyProgressTracker<'_>,
 ) -> Result<(), ReshardError> {
     let (mut ledgers, mut upto) = (CopiedLedgerMap::default(), 0);

@@ -14,7 +14,7 @@ use crate::file::{
 };
 use vela_log::block::Block;
 use vela_log::sorted::{NewSortedTableParams, ShardFileSystem, SortedTableList};
-use vela_log::stored::StoredShard;
+use vela_log::stored::ReadOnlyShardStorage;
 use vela_log::wal::{Checkpoint, Wal, WalError, WalEvent, WalRecoveryData};
 use vela_log::{Format, Position, TopicId, checkpoint};
 
@@ -24,7 +24,7 @@ use vela_log::{Format, Position, TopicId, checkpoint};
 /// # Errors
 /// See [`ReshardError`].
 pub async fn write_shards(
-    plan: ReshardPlan<impl StoredShard>,
+    plan: ReshardPlan<impl ReadOnlyShardStorage>,
     dir: &Path,
     format: Format,
     epochs: [u64; 2],
@@ -46,7 +46,7 @@ pub async fn write_shards(
                 file_bytes: options.segment_bytes as u64,
             },
         };
-        Ok(Some(NewShardFolder {
+        Ok(Some(LocalCopyTargetShard {
             shard,
             layout,
             format,
@@ -70,7 +70,7 @@ fn last_entry(log: &mut WalRecoveryData) -> Result<Option<(TopicId, Position)>, 
 }
 
 /// A new shard that is being written into a local folder.
-struct NewShardFolder<'a> {
+struct LocalCopyTargetShard<'a> {
     shard: u32,
     layout: ShardFileWriteParams,
     format: Format,
@@ -82,7 +82,7 @@ struct NewShardFolder<'a> {
     worker: SortedTableWorkerCaches<BlockingIoBackend>,
 }
 
-impl CopyTargetShard for NewShardFolder<'_> {
+impl CopyTargetShard for LocalCopyTargetShard<'_> {
     fn layout(&self) -> ShardFileWriteParams {
         self.layout
     }

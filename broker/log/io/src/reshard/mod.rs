@@ -26,7 +26,7 @@ use self::logs::ReshardLogOpener;
 pub use self::logs::write_shards;
 pub use self::plan::{CopyProgressCallback, CopyTargetShard, ReshardPlan, ShardFileWriteParams};
 use super::REMEDY;
-use super::file::{FileWal, FileWalOptions, OffloadedFileReader, StoredShardFiles, shard_dir};
+use super::file::{FileWal, FileWalOptions, OffloadedFileReader, ReadOnlyShardFiles, shard_dir};
 use super::lock::DataDir;
 use super::meta::{LocalMetadataError, LocalMetadataStore};
 use bytes::Bytes;
@@ -119,8 +119,8 @@ impl StagedReshardOutput {
     ///
     /// # Errors
     /// Fails if the shard cannot be read.
-    pub fn stored(&self, shard: u32) -> Result<StoredShardFiles, WalError> {
-        StoredShardFiles::open(&self.dir, shard, None)
+    pub fn stored(&self, shard: u32) -> Result<ReadOnlyShardFiles, WalError> {
+        ReadOnlyShardFiles::open(&self.dir, shard, None)
     }
 }
 
@@ -136,7 +136,7 @@ pub struct MinEpochAndLedgerId {
     pub ledger: i64,
 }
 
-impl ReshardPlan<StoredShardFiles> {
+impl ReshardPlan<ReadOnlyShardFiles> {
     /// Builds the copy plan for a data directory whose offloaded files are in `bucket`. `shard_of`
     /// maps a topic name to its new shard.
     ///
@@ -153,7 +153,7 @@ impl ReshardPlan<StoredShardFiles> {
             if !FileWal::exists(data.path(), shard) {
                 return Err(ReshardError::NoLog(shard));
             }
-            let stored = StoredShardFiles::open(data.path(), shard, bucket.cloned())?;
+            let stored = ReadOnlyShardFiles::open(data.path(), shard, bucket.cloned())?;
             run_to_completion(plan.add(stored, shard_of))?;
         }
         Ok(plan)

@@ -1,4 +1,4 @@
-//! Copies any set of [`StoredShard`]s into any number of [`CopyTargetShard`]s.
+//! Copies any set of [`ReadOnlyShardStorage`]s into any number of [`CopyTargetShard`]s.
 //!
 //! The same old shards always yield the same sequence of entries, so an interrupted copy can resume
 //! from the contents of the new shards alone.
@@ -8,7 +8,7 @@ use std::cell::Cell;
 use rustc_hash::FxHashMap;
 use vela_log::block::Block;
 use vela_log::sorted::{NewSortedTableParams, ShardFileSystem, SortedTableList};
-use vela_log::stored::{self, StoredShard};
+use vela_log::stored::{self, ReadOnlyShardStorage};
 use vela_log::wal::Checkpoint;
 use vela_log::{Format, Position, TopicId, TopicState};
 
@@ -96,7 +96,7 @@ pub struct ReshardPlan<S> {
     targets: Vec<Vec<ReshardedTopic>>,
 }
 
-impl<S: StoredShard> ReshardPlan<S> {
+impl<S: ReadOnlyShardStorage> ReshardPlan<S> {
     /// Creates an empty plan with `shards` new shards.
     pub fn new(shards: u32) -> Self {
         Self {

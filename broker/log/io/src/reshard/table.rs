@@ -14,8 +14,8 @@ use vela_log::sorted::{
     NewSortedTableParams, ShardFileSystem, SortedIndexRow, SortedTableList, SortedTableWriter,
     SortedTablesChange, StoredEntry,
 };
-use vela_log::stored::rows::{MergedIndexRows, sorted_part, whole_piece};
-use vela_log::stored::{StoredShard, StrictReadOnlyFileSystem};
+use vela_log::stored::rows::{SortedIndexMergeIterator, sorted_part, whole_piece};
+use vela_log::stored::{ReadOnlyShardStorage, StrictReadOnlyFileSystem};
 use vela_log::wal::WalError;
 use vela_log::{Position, TopicId};
 
@@ -33,7 +33,7 @@ pub(super) type LedgerSizesInSortedTable = FxHashMap<(TopicId, i64), LedgerSizeI
 
 /// Writes the sorted table of a new shard.
 pub(super) async fn copy_sorted(
-    sources: &[ReshardingSourceShard<impl StoredShard>],
+    sources: &[ReshardingSourceShard<impl ReadOnlyShardStorage>],
     topics: &[ReshardedTopic],
     disk: &impl ShardFileSystem,
     output: NewSortedTableParams,
@@ -49,7 +49,7 @@ pub(super) async fn copy_sorted(
         );
         level = tables.iter().map(|it| it.level).fold(level, u8::max);
         let (mut rows, mut before) = (
-            MergedIndexRows::new(tables),
+            SortedIndexMergeIterator::new(tables),
             CumulativeLedgerSize::default(),
         );
         while let Some(row) = rows.next(&old).await? {
@@ -133,7 +133,7 @@ pub(super) async fn read_back(
     meter: &CopyProgressTracker<'_>,
 ) -> Result<LedgerSizesInSortedTable, ReshardError> {
     let (mut rows, mut sorted) = (
-        MergedIndexRows::new(tables.all()),
+        SortedIndexMergeIterator::new(tables.all()),
         LedgerSizesInSortedTable::default(),
     );
     for ReshardedTopic { state, .. } in topics {

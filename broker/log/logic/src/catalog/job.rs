@@ -5,11 +5,13 @@
 use std::collections::BTreeSet;
 
 use super::read::CatalogStateReader;
-use super::{CatalogChange, FRAME_LEN, IdleTopicCatalog, SEED_LEN, put_frame, salt_of};
+use super::{
+    FRAME_LEN, IdleTopicCatalog, IdleTopicCatalogListChange, SEED_LEN, put_frame, salt_of,
+};
 use crate::TopicState;
 use crate::block::padded;
 use crate::fields::put_blob;
-use crate::idle::{CatalogLocation, IdleTopic, IdleTopicsSnapshot, TopicIds, decode_state};
+use crate::idle::{IdleTopic, IdleTopicFileLocation, IdleTopicsSnapshot, TopicIds, decode_state};
 use crate::sorted::{
     NewSortedTableParams, ShardFileId, ShardFileSystem, SortedTableJobReport, SortedTableList,
 };
@@ -45,7 +47,7 @@ pub struct CatalogWriteJob {
 pub struct CatalogJobResult {
     /// The change to the list of catalogs (files of idle topic states), assuming that none of the
     /// idle topics was loaded or deleted since the job started.
-    pub change: CatalogChange,
+    pub change: IdleTopicCatalogListChange,
     /// The catalogs (files of idle topic states) that were not merged because a read failed, which
     /// does not prove damage.
     pub unread: Vec<(ShardFileId, WalError)>,
@@ -56,12 +58,12 @@ pub struct CatalogJobResult {
 
 /// The idle topics collected for a new catalog file, each with its encoded state.
 #[derive(Default)]
-struct CatalogTopicBuffer {
+struct IdleTopicCatalogBuffer {
     topics: Vec<(IdleTopic, Vec<u8>)>,
     bytes: usize,
 }
 
-impl CatalogTopicBuffer {
+impl IdleTopicCatalogBuffer {
     fn push(&mut self, topic: &IdleTopic, state: Vec<u8>) {
         self.bytes += FRAME_LEN + state.len();
         self.topics.push((topic.clone(), state));
@@ -96,7 +98,7 @@ impl CatalogWriteJob {
     ) -> Result<SortedTableJobReport, WalError> {
         let (mut report, mut gathered) = (
             SortedTableJobReport::default(),
-            CatalogTopicBuffer::default(),
+            IdleTopicCatalogBuffer::default(),
         );
         for topic in self.packed.iter().filter_map(|id| self.topics.get(id)) {
             // Check the size estimate first, to avoid encoding a large state that does not fit.
@@ -149,7 +151,7 @@ impl CatalogWriteJob {
         &self,
         catalog: &IdleTopicCatalog,
         disk: &impl ShardFileSystem,
-        gathered: &mut CatalogTopicBuffer,
+        gathered: &mut IdleTopicCatalogBuffer,
     ) -> Result<(), WalError> {
         let (mut states, mut found) = (CatalogStateReader::new(catalog, disk), Vec::new());
         for id in &catalog.live {
@@ -192,7 +194,7 @@ pub(crate) struct CatalogWriter<'a, D> {
     tables: &'a mut SortedTableList,
     disk: &'a D,
     output: NewSortedTableParams,
-    gathered: CatalogTopicBuffer,
+    gathered: IdleTopicCatalogBuffer,
 }
 
 impl<'a, D: ShardFileSystem> CatalogWriter<'a, D> {
@@ -205,7 +207,7 @@ impl<'a, D: ShardFileSystem> CatalogWriter<'a, D> {
             tables,
             disk,
             output,
-            gathered: CatalogTopicBuffer::default(),
+            gathered: IdleTopicCatalogBuffer::default(),
         }
     }
 
@@ -236,7 +238,7 @@ impl<'a, D: ShardFileSystem> CatalogWriter<'a, D> {
 }
 
 async fn write(
-    mut gathered: CatalogTopicBuffer,
+    mut gathered: IdleTopicCatalogBuffer,
     disk: &impl ShardFileSystem,
     output: NewSortedTableParams,
 ) -> Result<CatalogJobResult, WalError> {
@@ -253,7 +255,7 @@ async fn write(
     );
     let (mut records, mut topics) = (Vec::new(), Vec::with_capacity(gathered.topics.len()));
     for (topic, state) in gathered.topics {
-        let place = CatalogLocation {
+        let place = IdleTopicFileLocation {
             catalog: output.table,
             offset: states.len() as u32,
             len: (FRAME_LEN + state.len()) as u32,
@@ -286,7 +288,7 @@ async fn write(
         }
     }
     disk.finish(catalog.file()).await?;
-    let change = CatalogChange {
+    let change = IdleTopicCatalogListChange {
         removed: Vec::new(),
         added: Some(catalog),
     };

@@ -21,9 +21,11 @@ mod tests;
 
 pub(crate) use self::job::CatalogWriter;
 pub use self::job::{CatalogJobResult, CatalogWriteJob, TOPICS_MAX, store_all};
-pub(crate) use self::outlines::StoredTopicLedgerIndex;
+pub(crate) use self::outlines::IdleTopicLedgerIndex;
 pub(crate) use self::read::states_in;
-pub use self::read::{CatalogScanResult, LoadedTopicState, LostCatalogTopic, TopicLoadRequest};
+pub use self::read::{
+    CatalogScanResult, LoadedTopicState, TopicLoadRequest, UnrecoverableIdleTopic,
+};
 use crate::RecordDecodeError;
 use crate::block::{padded, put_at, u32_at};
 use crate::fields::{BinaryFieldReader, put_blob, put_len, put_u32, put_u64};
@@ -114,7 +116,7 @@ impl IdleTopicCatalog {
 /// The content of [`LogRecord::Catalogs`](crate::LogRecord::Catalogs): an atomic change to the list
 /// of catalog files, which store the states of idle topics.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct CatalogChange {
+pub struct IdleTopicCatalogListChange {
     /// The ids of the catalog files to remove. The idle topic states in them that are still current
     /// move to the added catalog.
     pub removed: Vec<u64>,
@@ -122,7 +124,7 @@ pub struct CatalogChange {
     pub added: Option<IdleTopicCatalog>,
 }
 
-impl CatalogChange {
+impl IdleTopicCatalogListChange {
     /// Encodes the change as the payload of a log record.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();

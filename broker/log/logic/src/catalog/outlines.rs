@@ -15,30 +15,30 @@ use crate::wal::WalError;
 use crate::{TopicId, TopicState};
 
 #[derive(Debug)]
-struct TopicLedgerInfoLocation {
+struct IdleTopicLedgerInfoOffsets {
     id: TopicId,
     /// Offset of the topic's full state in the states section of its catalog file.
     frame: u32,
     /// Byte range (`start..end`) of the topic's encoded outline (its name, ledgers and compaction
-    /// state) in [`CatalogLedgerInfoList::encoded`].
+    /// state) in [`IdleTopicLedgerInfoList::encoded`].
     start: u32,
     end: u32,
 }
 
 /// The names and ledgers of the idle topics whose states are stored in one catalog file.
 #[derive(Debug)]
-struct CatalogLedgerInfoList {
+struct IdleTopicLedgerInfoList {
     /// The descriptor of the catalog file. Only the summaries of topics whose current state is
     /// still in that file are valid.
     catalog: IdleTopicCatalog,
     /// The location of each topic's outline (its name, ledgers and compaction state), sorted by
     /// topic id.
-    slots: Vec<TopicLedgerInfoLocation>,
+    slots: Vec<IdleTopicLedgerInfoOffsets>,
     encoded: Vec<u8>,
 }
 
-impl CatalogLedgerInfoList {
-    fn slot(&self, id: TopicId) -> Option<&TopicLedgerInfoLocation> {
+impl IdleTopicLedgerInfoList {
+    fn slot(&self, id: TopicId) -> Option<&IdleTopicLedgerInfoOffsets> {
         self.slots
             .get(self.slots.binary_search_by_key(&id, |it| it.id).ok()?)
     }
@@ -47,8 +47,8 @@ impl CatalogLedgerInfoList {
 /// The names and ledgers (outlines) of all idle topics stored in catalog files, kept in memory
 /// during `vela check`.
 #[derive(Debug, Default)]
-pub(crate) struct StoredTopicLedgerIndex {
-    parts: Vec<CatalogLedgerInfoList>,
+pub(crate) struct IdleTopicLedgerIndex {
+    parts: Vec<IdleTopicLedgerInfoList>,
     ids: TopicIds,
 }
 
@@ -63,7 +63,7 @@ fn outline_of(mut state: TopicState) -> TopicState {
     outline
 }
 
-impl StoredTopicLedgerIndex {
+impl IdleTopicLedgerIndex {
     /// Scans a catalog file and records the name and ledgers of each topic whose current state is
     /// intact there, replacing any from earlier catalogs. Returns the damage found and the ids of
     /// those topics.
@@ -78,7 +78,7 @@ impl StoredTopicLedgerIndex {
             let (id, start) = (state.id, encoded.len() as u32);
             encode_state(&mut encoded, &outline_of(state));
             let end = encoded.len() as u32;
-            slots.push(TopicLedgerInfoLocation {
+            slots.push(IdleTopicLedgerInfoOffsets {
                 id,
                 frame,
                 start,
@@ -95,7 +95,7 @@ impl StoredTopicLedgerIndex {
             live: intact.clone(),
             ..*catalog
         };
-        self.parts.push(CatalogLedgerInfoList {
+        self.parts.push(IdleTopicLedgerInfoList {
             catalog,
             slots,
             encoded,

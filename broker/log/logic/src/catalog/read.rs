@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::{FRAME_LEN, IdleTopicCatalog, SEED_LEN, frame_at, salt_of};
 use crate::block::u32_at;
 use crate::fields::BinaryFieldReader;
-use crate::idle::{CatalogLocation, IdleTopic, decode_state};
+use crate::idle::{IdleTopic, IdleTopicFileLocation, decode_state};
 use crate::sorted::{ShardFileId, ShardFileSystem, SortedTableList};
 use crate::wal::WalError;
 use crate::{TopicId, TopicState};
@@ -23,7 +23,7 @@ const PART_BYTES: usize = 64 << 10;
 pub struct TopicLoadRequest {
     /// The in-memory record of the idle topic to load.
     pub topic: IdleTopic,
-    place: CatalogLocation,
+    place: IdleTopicFileLocation,
     salt: u32,
     copy_at: u64,
 }
@@ -163,7 +163,7 @@ impl<'a, D: ShardFileSystem> CatalogStateReader<'a, D> {
     /// file's directory section.
     async fn search(
         &mut self,
-        mut found: impl FnMut(TopicState, CatalogLocation),
+        mut found: impl FnMut(TopicState, IdleTopicFileLocation),
     ) -> Result<(), WalError> {
         let (catalog, mut offset, mut at_frame) = (self.catalog, SEED_LEN as u32, true);
         while offset < catalog.states_len {
@@ -179,7 +179,7 @@ impl<'a, D: ShardFileSystem> CatalogStateReader<'a, D> {
             if let Some(state) = state.and_then(|it| decode_state(&it).ok()) {
                 found(
                     state,
-                    CatalogLocation {
+                    IdleTopicFileLocation {
                         catalog: catalog.id,
                         offset,
                         len,
@@ -216,7 +216,7 @@ pub(crate) fn states_in(
 
 /// An idle topic whose state is lost, because both copies of it in its catalog file are damaged.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct LostCatalogTopic {
+pub struct UnrecoverableIdleTopic {
     /// The topic's id.
     pub id: TopicId,
     /// The topic's name, if the directory section of its catalog file is intact.
@@ -229,7 +229,7 @@ pub struct LostCatalogTopic {
 #[derive(Debug, Default)]
 pub struct CatalogScanResult {
     /// The topics whose current state was in the catalog file and is lost.
-    pub lost: Vec<LostCatalogTopic>,
+    pub lost: Vec<UnrecoverableIdleTopic>,
     /// Whether any part of the file is damaged, even if no topic is lost.
     pub is_damaged: bool,
 }
@@ -291,7 +291,7 @@ impl IdleTopicCatalog {
             CatalogScanResult::default(),
             self.live.clone(),
         );
-        let found = |state: TopicState, place: CatalogLocation| {
+        let found = |state: TopicState, place: IdleTopicFileLocation| {
             if missing.remove(state.id) {
                 visit(state, place.offset);
             }
@@ -310,7 +310,7 @@ impl IdleTopicCatalog {
         for id in missing {
             let at = directory.binary_search_by_key(&id, IdleTopic::id).ok();
             let name = at.and_then(|at| Some(directory.get(at)?.name().to_owned()));
-            scan.lost.push(LostCatalogTopic {
+            scan.lost.push(UnrecoverableIdleTopic {
                 id,
                 name,
                 file: self.file(),

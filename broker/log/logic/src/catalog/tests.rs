@@ -226,7 +226,7 @@ fn damage_in_both_copies_costs_one_topic_and_names_it() {
             .to_string()
             .contains(&name)
     );
-    let lost = LostCatalogTopic {
+    let lost = UnrecoverableIdleTopic {
         id: 2,
         name: Some(name),
         file: catalog.file(),
@@ -295,7 +295,7 @@ fn small_catalogs_are_merged_and_dead_ones_go() {
 #[test]
 fn records_that_would_lose_a_stored_topic_are_damage() {
     let mut state = Shard::with_stored(1).replayed;
-    let change = &CatalogChange {
+    let change = &IdleTopicCatalogListChange {
         removed: vec![1],
         added: None,
     }

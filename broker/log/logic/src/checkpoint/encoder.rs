@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::super::fields::{put_blob, put_i64, put_len, put_position, put_text, put_u32, put_u64};
 use super::super::ledgers::{EntryRangeInBlock, put_ledger};
-use super::super::pieces::{EncodableSnapshot, EncoderOutput};
+use super::super::pieces::{EncoderOutput, IncrementallyEncodable};
 use super::super::record::TopicId;
 use super::super::sorted::SortedTableList;
 use super::super::transactions::TopicTxnState;
@@ -26,12 +26,12 @@ const EXTENT_BYTES: usize = 20;
 
 /// Checkpoint data that was added to the encoder but not yet written to the output.
 #[derive(Debug)]
-enum PendingCheckpointData {
+enum UnwrittenCheckpointData {
     Bytes(Vec<u8>),
     /// A snapshot of a ledger's extents (the locations of its entries in log blocks), and the index
     /// of the next one to encode.
     Extents(Arc<VecDeque<EntryRangeInBlock>>, usize),
-    Pieces(Box<dyn EncodableSnapshot>),
+    Pieces(Box<dyn IncrementallyEncodable>),
 }
 
 /// A checkpoint that is being encoded. Topics may be added in any order, each once.
@@ -42,7 +42,7 @@ pub struct CheckpointEncoder {
     out: Vec<u8>,
     /// The checksum of `out`.
     crc: u32,
-    parts: VecDeque<PendingCheckpointData>,
+    parts: VecDeque<UnwrittenCheckpointData>,
     /// Encoded checkpoint bytes that follow everything queued in `parts`.
     tail: Vec<u8>,
 }
@@ -115,16 +115,16 @@ impl CheckpointEncoder {
             if ledger.extents.len() <= SHARED_FROM {
                 put_runs(&mut self.tail, ledger.extents.iter());
             } else {
-                let before = PendingCheckpointData::Bytes(std::mem::take(&mut self.tail));
+                let before = UnwrittenCheckpointData::Bytes(std::mem::take(&mut self.tail));
                 self.parts.extend([
                     before,
-                    PendingCheckpointData::Extents(ledger.extents.share(), 0),
+                    UnwrittenCheckpointData::Extents(ledger.extents.share(), 0),
                 ]);
             }
         }
         end_topic(self, topic, self.version);
         if self.tail.len() >= PART_BYTES {
-            let part = PendingCheckpointData::Bytes(std::mem::take(&mut self.tail));
+            let part = UnwrittenCheckpointData::Bytes(std::mem::take(&mut self.tail));
             self.parts.push_back(part);
         }
     }
@@ -159,19 +159,20 @@ impl CheckpointEncoder {
         let start = self.out.len();
         while self.out.len() - start < *budget {
             match self.parts.pop_front() {
-                Some(PendingCheckpointData::Bytes(bytes)) => self.out.extend_from_slice(&bytes),
-                Some(PendingCheckpointData::Extents(extents, from)) => {
+                Some(UnwrittenCheckpointData::Bytes(bytes)) => self.out.extend_from_slice(&bytes),
+                Some(UnwrittenCheckpointData::Extents(extents, from)) => {
                     let fit = (*budget - (self.out.len() - start)).div_ceil(EXTENT_BYTES);
                     let to = extents.len().min(from.saturating_add(fit));
                     put_runs(&mut self.out, extents.range(from..to));
                     if to < extents.len() {
                         self.parts
-                            .push_front(PendingCheckpointData::Extents(extents, to));
+                            .push_front(UnwrittenCheckpointData::Extents(extents, to));
                     }
                 }
-                Some(PendingCheckpointData::Pieces(mut pieces)) => {
+                Some(UnwrittenCheckpointData::Pieces(mut pieces)) => {
                     if pieces.write_next(&mut self.out) {
-                        self.parts.push_front(PendingCheckpointData::Pieces(pieces));
+                        self.parts
+                            .push_front(UnwrittenCheckpointData::Pieces(pieces));
                     }
                 }
                 None => {
@@ -199,10 +200,10 @@ impl EncoderOutput for CheckpointEncoder {
         &mut self.tail
     }
 
-    fn later(&mut self, pieces: impl EncodableSnapshot + 'static) {
-        let before = PendingCheckpointData::Bytes(std::mem::take(&mut self.tail));
+    fn later(&mut self, pieces: impl IncrementallyEncodable + 'static) {
+        let before = UnwrittenCheckpointData::Bytes(std::mem::take(&mut self.tail));
         self.parts
-            .extend([before, PendingCheckpointData::Pieces(Box::new(pieces))]);
+            .extend([before, UnwrittenCheckpointData::Pieces(Box::new(pieces))]);
     }
 }
 

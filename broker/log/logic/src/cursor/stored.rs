@@ -3,7 +3,7 @@
 use super::CursorAckState;
 use super::partials::PartialAckMap;
 use crate::fields::{BinaryFieldReader, put_i64, put_len, put_position, put_words};
-use crate::pieces::{EncodableSnapshot, EncoderOutput};
+use crate::pieces::{EncoderOutput, IncrementallyEncodable};
 use crate::positions::following;
 use crate::{Position, PositionSet, RANGE_BYTES, RecordDecodeError, TopicLedgerList};
 
@@ -118,7 +118,7 @@ fn put_sets(out: &mut impl EncoderOutput, sets: &PartialAckMap, compact: bool) {
 fn put_pieces(
     out: &mut impl EncoderOutput,
     bytes: usize,
-    pieces: impl EncodableSnapshot + 'static,
+    pieces: impl IncrementallyEncodable + 'static,
 ) {
     match bytes < PIECE_BYTES {
         true => out.now().later(pieces),
@@ -131,7 +131,7 @@ fn put_pieces(
 #[derive(Debug)]
 struct AckedRangesEncoder(PositionSet, Position);
 
-impl EncodableSnapshot for AckedRangesEncoder {
+impl IncrementallyEncodable for AckedRangesEncoder {
     fn write_next(&mut self, out: &mut Vec<u8>) -> bool {
         for _ in 0..PIECE_BYTES / RANGE_BYTES as usize {
             let Some((first, last)) = self.0.range_from(self.1) else {
@@ -169,7 +169,7 @@ struct AckSetsEncoder {
     compact: bool,
 }
 
-impl EncodableSnapshot for AckSetsEncoder {
+impl IncrementallyEncodable for AckSetsEncoder {
     fn write_next(&mut self, out: &mut Vec<u8>) -> bool {
         let end = out.len() + PIECE_BYTES;
         for (at, open) in self.sets.starting_at(following(self.last)) {

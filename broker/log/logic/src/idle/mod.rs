@@ -21,9 +21,10 @@ use roaring::RoaringBitmap;
 pub use self::by_id::IdleTopicsSnapshot;
 pub use self::start::RecoveryMemoryLimits;
 pub use self::topic::IdleTopic;
-pub(crate) use self::topic::{CatalogLocation, decode_state, encode_state};
+pub(crate) use self::topic::{IdleTopicFileLocation, decode_state, encode_state};
 use crate::catalog::{
-    CatalogChange, CatalogJobResult, CatalogWriteJob, IdleTopicCatalog, TopicLoadRequest,
+    CatalogJobResult, CatalogWriteJob, IdleTopicCatalog, IdleTopicCatalogListChange,
+    TopicLoadRequest,
 };
 use crate::sorted::SortedTableList;
 use crate::{Position, TopicId};
@@ -322,7 +323,7 @@ impl IdleTopics {
     /// to the log, excluding topics that were used while it was written. The other topics count as
     /// stored in the file from that log record on, and [`Self::take_in_next`] replaces their
     /// in-memory records.
-    pub fn adopt(&mut self, written: CatalogJobResult) -> CatalogChange {
+    pub fn adopt(&mut self, written: CatalogJobResult) -> IdleTopicCatalogListChange {
         let mut change = written.change;
         if let Some((catalog, outdated)) = change.added.as_mut().zip(self.outdated.as_ref()) {
             catalog.live -= outdated;

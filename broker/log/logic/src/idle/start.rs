@@ -10,7 +10,7 @@ use vela_base::invariant::invariant;
 use super::parts::TopicStateAssembler;
 use super::weight::{growth, loaded_bytes, unpacked_bytes};
 use super::{IdleTopic, IdleTopics, TopicIds, decode_state, encode_state};
-use crate::catalog::{CatalogChange, LostCatalogTopic};
+use crate::catalog::{IdleTopicCatalogListChange, UnrecoverableIdleTopic};
 use crate::sorted::ShardFileSystem;
 use crate::wal::WalError;
 use crate::{LogInconsistencyError, LogRecord, RecordDecodeError, ShardState, TopicId, TopicState};
@@ -224,7 +224,7 @@ impl ShardState {
     pub async fn load_all(
         &mut self,
         disk: &impl ShardFileSystem,
-    ) -> Result<Vec<LostCatalogTopic>, WalError> {
+    ) -> Result<Vec<UnrecoverableIdleTopic>, WalError> {
         let mut lost = Vec::new();
         for catalog in self.tables.catalog_list() {
             let found = |state: TopicState, _| _ = self.topics.insert(state.id, state);
@@ -365,7 +365,7 @@ impl ShardState {
     /// Applies a [`LogRecord::Catalogs`](crate::LogRecord::Catalogs), which adds or removes files
     /// of idle topic states.
     pub(crate) fn change_catalogs(&mut self, change: &[u8]) -> Result<(), LogInconsistencyError> {
-        let (change, next) = (CatalogChange::decode(change)?, self.next_topic);
+        let (change, next) = (IdleTopicCatalogListChange::decode(change)?, self.next_topic);
         let live = change.added.as_ref().map(|it| &it.live);
         if let Some(topic) = live.and_then(TopicIds::max).filter(|id| *id >= next) {
             return Err(LogInconsistencyError::Topic { topic, next });

@@ -76,7 +76,7 @@ impl IdleTopicLogInfo {
 
 /// The location of an idle topic's state on disk, in a catalog file.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-pub(crate) struct CatalogLocation {
+pub(crate) struct IdleTopicFileLocation {
     pub(crate) catalog: u64,
     /// Offset and length in bytes of the topic's state, including its checksum and length fields,
     /// in the catalog file's section of states.
@@ -149,7 +149,7 @@ impl IdleTopic {
 
     /// Returns a record for the same idle topic that points to its state on disk, at `place` in a
     /// catalog file.
-    pub(crate) fn stored_at(&self, place: CatalogLocation, since: u32) -> Self {
+    pub(crate) fn stored_at(&self, place: IdleTopicFileLocation, since: u32) -> Self {
         let head = self.0.get(..self.0.len() - self.fields().1.len());
         let mut out = Vec::with_capacity(256);
         out.extend_from_slice(head.unwrap_or_default());
@@ -242,9 +242,9 @@ impl IdleTopic {
         (catalog == 0).then_some(rest)
     }
 
-    pub(crate) fn place(&self) -> Option<CatalogLocation> {
+    pub(crate) fn place(&self) -> Option<IdleTopicFileLocation> {
         let [_, catalog, offset, len] = numbers(&mut self.fields().1);
-        (catalog > 0).then_some(CatalogLocation {
+        (catalog > 0).then_some(IdleTopicFileLocation {
             catalog,
             offset: offset as u32,
             len: len as u32,
@@ -260,7 +260,7 @@ impl IdleTopic {
     /// Estimates [`loaded_bytes`](super::weight::loaded_bytes) without decoding the topic's state.
     pub fn loaded_bytes(&self) -> usize {
         let stored =
-            |place: CatalogLocation| (place.len as usize).saturating_sub(self.large_bytes());
+            |place: IdleTopicFileLocation| (place.len as usize).saturating_sub(self.large_bytes());
         let encoded = self.place().map_or(self.weight(), stored).min(STATE_MAX);
         TOPIC_BYTES + SUBSCRIPTION_BYTES * self.facts().subscriptions + 2 * encoded
     }

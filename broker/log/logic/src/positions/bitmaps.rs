@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::chunk::{BitmapChunk, END};
 use super::{LAST_ENTRY, following};
 use crate::fields::{BinaryFieldReader, put_len, put_position};
-use crate::pieces::{EncodableSnapshot, EncoderOutput};
+use crate::pieces::{EncoderOutput, IncrementallyEncodable};
 use crate::{Position, RecordDecodeError};
 
 /// Splits a position into the first position of its bitmap chunk (65,536 entries of a ledger) and
@@ -209,7 +209,7 @@ struct BitmapsEncoder {
     from: Position,
 }
 
-impl EncodableSnapshot for BitmapsEncoder {
+impl IncrementallyEncodable for BitmapsEncoder {
     fn write_next(&mut self, out: &mut Vec<u8>) -> bool {
         let Some((base, chunk)) = self.bitmaps.chunks.range(self.from..).next() else {
             return false;

@@ -19,7 +19,7 @@ use self::outlines::TopicByteRangeCache;
 use self::read::BlockByteRange;
 pub use self::read::BlockRangeReadRequest;
 use crate::ledgers::ENTRY_OVERHEAD;
-use crate::sorted::{EntryCache, SortedIndexRow, VerifiedEntryRange};
+use crate::sorted::{ChecksumVerifiedEntries, EntryCache, SortedIndexRow};
 use crate::{Position, TopicId, TopicLedgerList};
 
 /// A queued or in-flight read of one topic's byte ranges from log blocks.
@@ -80,7 +80,11 @@ impl ByteRangeReadTracker {
             .next_back()
             .map(|(_, it)| it.end)
             .filter(|end| at < *end);
-        asked.or_else(|| self.entries.around(topic, at).map(VerifiedEntryRange::end))
+        asked.or_else(|| {
+            self.entries
+                .around(topic, at)
+                .map(ChecksumVerifiedEntries::end)
+        })
     }
 
     /// Plans a read of the extent (consecutive entries in one log block) that contains `at`, and of
@@ -148,7 +152,7 @@ impl ByteRangeReadTracker {
     pub(crate) fn ended(
         &mut self,
         from: (TopicId, Position),
-        entries: Option<VerifiedEntryRange>,
+        entries: Option<ChecksumVerifiedEntries>,
     ) -> usize {
         let Some(PendingByteRangeRead {
             first: (seq, end),

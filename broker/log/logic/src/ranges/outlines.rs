@@ -16,7 +16,7 @@ const RECORD_MIN: u32 = 512;
 const REQUEST_BYTES: u32 = 32 << 10;
 
 #[derive(Copy, Clone, Debug)]
-struct TopicRangesInBlock {
+struct ByteRangeCacheBlockInfo {
     salt: u32,
     /// Offset in the block at which its last record ends.
     len: u32,
@@ -33,7 +33,7 @@ struct TopicRangesInBlock {
 pub(crate) struct TopicByteRangeCache {
     bytes_max: usize,
     first_seq: u64,
-    blocks: VecDeque<TopicRangesInBlock>,
+    blocks: VecDeque<ByteRangeCacheBlockInfo>,
     /// The topic and start offset of each run of consecutive records of one topic, in block order.
     runs: VecDeque<(TopicId, u32)>,
     runs_dropped: u32,
@@ -61,7 +61,7 @@ impl TopicByteRangeCache {
             return;
         }
         let header = block.header();
-        self.blocks.push_back(TopicRangesInBlock {
+        self.blocks.push_back(ByteRangeCacheBlockInfo {
             salt: header.salt,
             len: HEADER_LEN as u32 + header.payload_len,
             runs_before: self.runs_dropped.wrapping_add(self.runs.len() as u32),
@@ -164,5 +164,5 @@ impl TopicByteRangeCache {
 }
 
 fn memory(blocks: usize, runs: usize) -> usize {
-    blocks * size_of::<TopicRangesInBlock>() + runs * size_of::<(TopicId, u32)>()
+    blocks * size_of::<ByteRangeCacheBlockInfo>() + runs * size_of::<(TopicId, u32)>()
 }

@@ -4,8 +4,8 @@ use std::ops::{Range, RangeInclusive};
 
 use crate::block::PAGE;
 use crate::sorted::{
-    RANGES_MAX, SegmentBlockMap, ShardFileId, ShardFileSystem, SortedIndexRow, VerifiedEntryRange,
-    entries_of, segment_of,
+    ChecksumVerifiedEntries, RANGES_MAX, ShardFileId, ShardFileSystem, SortedIndexRow,
+    WalSegmentBlockIndex, entries_of, segment_of,
 };
 use crate::wal::WalError;
 use crate::{Position, TopicId};
@@ -52,8 +52,8 @@ impl BlockRangeReadRequest {
     pub(crate) async fn run(
         &self,
         disk: &impl ShardFileSystem,
-        segments: &[SegmentBlockMap],
-    ) -> Result<VerifiedEntryRange, WalError> {
+        segments: &[WalSegmentBlockIndex],
+    ) -> Result<ChecksumVerifiedEntries, WalError> {
         let place = |part: &BlockByteRange| {
             let map = segment_of(segments, part.seq)?;
             let offset = map.offset_of(part.seq)? + u64::from(part.range.start);
@@ -68,7 +68,7 @@ impl BlockRangeReadRequest {
         let rows: Vec<SortedIndexRow> = self.parts.iter().map_while(place).collect();
         let (mut runs, start) = (rows.chunk_by(are_near), self.entries.start());
         let ranges: Vec<_> = runs.clone().filter_map(range_of).collect();
-        let mut entries = VerifiedEntryRange::new(&self.entries, start, 0);
+        let mut entries = ChecksumVerifiedEntries::new(&self.entries, start, 0);
         for ranges in ranges.chunks(RANGES_MAX) {
             for (buffer, (_, offset, _)) in disk.read_all(ranges).await?.iter().zip(ranges) {
                 let of_row = |row: &SortedIndexRow| {

@@ -3,7 +3,7 @@ use std::cell::Cell;
 use bytes::Bytes;
 
 use crate::block::{Block, PAGE};
-use crate::sorted::{SegmentBlockMap, ShardFileId, ShardFileSystem, run_to_completion};
+use crate::sorted::{ShardFileId, ShardFileSystem, WalSegmentBlockIndex, run_to_completion};
 use crate::testing::p;
 use crate::wal::{WalError, WalSegment};
 use crate::{
@@ -26,7 +26,7 @@ struct Lagging {
     topics: Vec<(TopicLedgerList, Vec<Vec<u8>>)>,
     blocks: Vec<Block>,
     file: Vec<u8>,
-    map: SegmentBlockMap,
+    map: WalSegmentBlockIndex,
     range_bytes: Cell<usize>,
     whole_blocks: usize,
     /// The largest number of reads that were started together.
@@ -88,8 +88,11 @@ impl Lagging {
             bytes: 0,
             open: true,
         };
-        let (mut map, mut file, mut blocks) =
-            (SegmentBlockMap::packed(segment), Vec::new(), Vec::new());
+        let (mut map, mut file, mut blocks) = (
+            WalSegmentBlockIndex::packed(segment),
+            Vec::new(),
+            Vec::new(),
+        );
         while let Some(block) = log.next_write() {
             map.pages.push((file.len() / PAGE) as u32);
             file.extend_from_slice(block.bytes());

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::io;
 
 use super::reader::DamageTolerantReader;
-use crate::catalog::{CatalogChange, IdleTopicCatalog, states_in};
+use crate::catalog::{IdleTopicCatalog, IdleTopicCatalogListChange, states_in};
 use crate::salvage::{DamagedLogReplayer, LedgerLastEntryMap};
 use crate::sorted::{SortedIndexRowReader, SortedTableList};
-use crate::stored::StoredShard;
+use crate::stored::ReadOnlyShardStorage;
 use crate::wal::WalError;
 
 /// The catalogs (files of idle topic states) that a shard needs, by id, each with descriptions of
@@ -30,8 +30,8 @@ impl CatalogDamageMap {
 
     pub(super) async fn change(
         &mut self,
-        reader: &DamageTolerantReader<'_, impl StoredShard>,
-        change: CatalogChange,
+        reader: &DamageTolerantReader<'_, impl ReadOnlyShardStorage>,
+        change: IdleTopicCatalogListChange,
         salvage: &mut DamagedLogReplayer,
     ) -> io::Result<()> {
         self.0.retain(|id, _| !change.removed.contains(id));
@@ -45,7 +45,7 @@ impl CatalogDamageMap {
     /// `salvage`, and records any damage.
     pub(super) async fn add(
         &mut self,
-        reader: &DamageTolerantReader<'_, impl StoredShard>,
+        reader: &DamageTolerantReader<'_, impl ReadOnlyShardStorage>,
         catalog: &IdleTopicCatalog,
         salvage: &mut DamagedLogReplayer,
     ) -> io::Result<()> {
@@ -55,7 +55,7 @@ impl CatalogDamageMap {
             Some(catalog.clone()),
         );
         alone
-            .change_catalogs(&CatalogChange { removed, added })
+            .change_catalogs(&IdleTopicCatalogListChange { removed, added })
             .map_err(io::Error::other)?;
         reader.stored.learn_sizes(&alone);
         let file = catalog.file();
@@ -80,7 +80,7 @@ impl CatalogDamageMap {
 /// sorted tables are read for this, because only they list the old entries that were left in their
 /// log segments.
 pub(super) async fn find_ledgers(
-    reader: &DamageTolerantReader<'_, impl StoredShard>,
+    reader: &DamageTolerantReader<'_, impl ReadOnlyShardStorage>,
     salvage: &DamagedLogReplayer,
     found: &mut LedgerLastEntryMap,
 ) -> io::Result<()> {
@@ -107,7 +107,7 @@ pub(super) async fn find_ledgers(
 /// Searches all existing catalogs (files of idle topic states), newest first, for the names of
 /// topics whose state is lost. This includes files that the log no longer references.
 pub(super) async fn find_names(
-    reader: &DamageTolerantReader<'_, impl StoredShard>,
+    reader: &DamageTolerantReader<'_, impl ReadOnlyShardStorage>,
     salvage: &mut DamagedLogReplayer,
 ) -> io::Result<()> {
     let files = reader.list().await?;

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use super::search::TopicEntryRange;
-use super::topics::ReplayedTopics;
+use super::topics::IntegrityCheckTopicStates;
 use crate::{Position, TopicId};
 
 #[derive(Debug)]
-struct LedgerBitmapRange {
+struct LedgerRangeInEntryBitmap {
     topic: TopicId,
     id: i64,
     /// The ids of the first untrimmed entry, the first entry that is not in a sorted table, and the
@@ -20,7 +20,7 @@ struct LedgerBitmapRange {
     bit: usize,
 }
 
-impl LedgerBitmapRange {
+impl LedgerRangeInEntryBitmap {
     /// Returns the word index and mask of an entry's bit, or `None` if the ledger does not contain
     /// the entry.
     fn place(&self, entry: i64) -> Option<(usize, u64)> {
@@ -34,7 +34,7 @@ impl LedgerBitmapRange {
 #[derive(Debug)]
 pub(super) struct IntactEntryBitmap {
     /// All ledgers of the shard, sorted by topic and ledger id.
-    ledgers: Vec<LedgerBitmapRange>,
+    ledgers: Vec<LedgerRangeInEntryBitmap>,
     bits: Vec<u64>,
     /// Total size in bytes of the intact entries that are not in a sorted table, keyed by the
     /// ledger's index in `ledgers`.
@@ -45,11 +45,11 @@ pub(super) struct IntactEntryBitmap {
 
 impl IntactEntryBitmap {
     /// Creates a bitmap for the ledgers of `topics`, with no entry marked as found.
-    pub(super) fn new(topics: &ReplayedTopics) -> Self {
+    pub(super) fn new(topics: &IntegrityCheckTopicStates) -> Self {
         let (mut ledgers, mut bit) = (Vec::new(), 0);
         for topic in topics.outlines() {
             for ledger in topic.ledgers.ledgers() {
-                ledgers.push(LedgerBitmapRange {
+                ledgers.push(LedgerRangeInEntryBitmap {
                     topic: topic.id,
                     id: ledger.id,
                     first: ledger.trimmed.entries as u32,
@@ -98,7 +98,7 @@ impl IntactEntryBitmap {
         false
     }
 
-    fn is_set(&self, ledger: &LedgerBitmapRange, entry: i64) -> bool {
+    fn is_set(&self, ledger: &LedgerRangeInEntryBitmap, entry: i64) -> bool {
         let bit = ledger
             .place(entry)
             .and_then(|(word, mask)| Some(self.bits.get(word)? & mask));

@@ -1,4 +1,4 @@
-//! Finds the damage in a [stored shard](StoredShard), and produces the log blocks, sorted tables
+//! Finds the damage in a [stored shard](ReadOnlyShardStorage), and produces the log blocks, sorted tables
 //! and checkpoint that repair it.
 //!
 //! A check has four read-only passes:
@@ -34,12 +34,12 @@ use self::reader::{DamageTolerantReader, SortedTableCrcSeeds};
 pub use self::rescue::{ShardRepairDestination, ShardRepairOutput};
 use self::search::{MissingEntryFinder, TopicEntryRange};
 use self::tables::SortedTableDamage;
-use self::topics::ReplayedTopics;
+use self::topics::IntegrityCheckTopicStates;
 use self::verify::BlockCheckResult;
-use crate::catalog::StoredTopicLedgerIndex;
-use crate::salvage::LostRecordAssumption;
+use crate::catalog::IdleTopicLedgerIndex;
+use crate::salvage::LostLogRecordPlaceholder;
 use crate::sorted::ShardFileId;
-use crate::stored::StoredShard;
+use crate::stored::ReadOnlyShardStorage;
 use crate::wal::TruncatedLogTailInfo;
 use crate::{Format, Position, ShardState, TopicId, TopicState};
 
@@ -106,7 +106,7 @@ pub struct ShardRepairContext<'a> {
 
 /// The result of checking a shard, with the state needed to repair it.
 #[derive(Debug)]
-pub struct InspectedShard {
+pub struct ShardIntegrityCheckResult {
     /// The damage and lost entries that the check found.
     pub report: ShardIntegrityReport,
     /// The storage format that a repair writes. Defaults to the newest format.
@@ -115,7 +115,7 @@ pub struct InspectedShard {
     /// files too, so that the next start needs no more memory than the last.
     has_catalogs: bool,
     next_seq: u64,
-    topics: ReplayedTopics,
+    topics: IntegrityCheckTopicStates,
     verified: BlockCheckResult,
     findings: SortedTableDamage,
     salts: SortedTableCrcSeeds,
@@ -129,9 +129,9 @@ pub struct InspectedShard {
 /// # Errors
 /// Fails if a file cannot be read for a reason other than damage.
 pub async fn check(
-    stored: &impl StoredShard,
+    stored: &impl ReadOnlyShardStorage,
     cx: &ShardRepairContext<'_>,
-) -> io::Result<InspectedShard> {
+) -> io::Result<ShardIntegrityCheckResult> {
     let inventory = stored.inventory();
     let (shard, name, proven) = (inventory.shard, &inventory.name, inventory.proven);
     let mut report = ShardIntegrityReport {
@@ -148,7 +148,7 @@ pub async fn check(
     report
         .changes
         .extend(adopt_all(&mut state, &outlines, assumed, shard, cx));
-    let topics = ReplayedTopics::new(state, outlines);
+    let topics = IntegrityCheckTopicStates::new(state, outlines);
     let mut verified = verify::verify(reader, &topics, cx, &mut report).await?;
     let last = verified.segments.last().map_or(0, |span| span.last_seq);
     if last.max(inventory.dropped_upto) < proven {
@@ -173,7 +173,7 @@ pub async fn check(
     search.run(&mut verified.found, cx, drop).await?;
     report.entries = verified.found.entries;
     report.lost = describe_all(&verified.found.missing(), &topics, reader).await?;
-    Ok(InspectedShard {
+    Ok(ShardIntegrityCheckResult {
         report,
         format: Format::default(),
         has_catalogs,
@@ -186,7 +186,7 @@ pub async fn check(
     })
 }
 
-impl InspectedShard {
+impl ShardIntegrityCheckResult {
     /// Returns a block number higher than any that the shard is known to have used.
     pub fn next_seq(&self) -> u64 {
         self.next_seq
@@ -205,7 +205,7 @@ impl InspectedShard {
     /// Fails if a catalog file, which stores the states of idle topics, cannot be read again.
     pub async fn read_topics(
         &self,
-        stored: &impl StoredShard,
+        stored: &impl ReadOnlyShardStorage,
         mut visit: impl FnMut(TopicState),
     ) -> io::Result<()> {
         let visit = async |topic| {
@@ -221,8 +221,8 @@ impl InspectedShard {
 /// descriptions.
 fn adopt_all(
     state: &mut ShardState,
-    stored: &StoredTopicLedgerIndex,
-    assumed: Vec<LostRecordAssumption>,
+    stored: &IdleTopicLedgerIndex,
+    assumed: Vec<LostLogRecordPlaceholder>,
     shard: u32,
     cx: &ShardRepairContext<'_>,
 ) -> Vec<String> {
@@ -248,28 +248,28 @@ fn adopt_all(
 /// to a topic whose name is lost. Returns `None` if the topic was later deleted.
 fn adopt(
     state: &mut ShardState,
-    assumed: LostRecordAssumption,
+    assumed: LostLogRecordPlaceholder,
     free_name: impl Fn(TopicId) -> Option<String>,
 ) -> Option<String> {
     let (id, subscription, why) = match assumed {
-        LostRecordAssumption::Topic(id) if !state.topic(id)?.name.is_empty() => {
+        LostLogRecordPlaceholder::Topic(id) if !state.topic(id)?.name.is_empty() => {
             return Some(format!(
                 "{}: it is rebuilt from its entries. Acknowledged and aborted messages may be delivered, and \
                  subscriptions, properties and the state of deduplication may be lost",
                 state.topic(id)?.name.escape_debug()
             ));
         }
-        LostRecordAssumption::Topic(id) => {
+        LostLogRecordPlaceholder::Topic(id) => {
             let name = free_name(id)?;
             state.topic_mut(id)?.name.clone_from(&name);
             return Some(format!(
                 "the name of a topic is lost: its entries go to {name}"
             ));
         }
-        LostRecordAssumption::Cursor(id, name) => {
+        LostLogRecordPlaceholder::Cursor(id, name) => {
             (id, name, "stands for a subscription whose name is lost")
         }
-        LostRecordAssumption::Hold(id, name) => (
+        LostLogRecordPlaceholder::Hold(id, name) => (
             id,
             name,
             "keeps the entries, in case a subscription was lost",
@@ -289,8 +289,8 @@ fn adopt(
 /// Calls [`describe`] for each range of lost entries. `runs` must be sorted.
 async fn describe_all(
     runs: &[TopicEntryRange],
-    topics: &ReplayedTopics,
-    reader: &DamageTolerantReader<'_, impl StoredShard>,
+    topics: &IntegrityCheckTopicStates,
+    reader: &DamageTolerantReader<'_, impl ReadOnlyShardStorage>,
 ) -> io::Result<Vec<LostEntryRange>> {
     let (ids, mut lost) = (runs.iter().map(|run| run.0).collect(), BTreeMap::new());
     let visit = async |topic: TopicState| {

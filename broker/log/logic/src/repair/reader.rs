@@ -15,7 +15,7 @@ use crate::sorted::{
     DATA_HEADER_LEN, REMOVED, ShardFileId, ShardFileSystem, SortedDataFileHeader, SortedIndexRow,
 };
 use crate::stored::rows::whole_piece;
-use crate::stored::{StoredShard, StrictReadOnlyFileSystem};
+use crate::stored::{ReadOnlyShardStorage, StrictReadOnlyFileSystem};
 use crate::wal::WalError;
 
 /// A search of a sorted table's data file for intact entries reads `1 / WINDOW_PARTS` of the
@@ -85,7 +85,7 @@ fn records(bytes: &[u8], salt: u32) -> Vec<SalvagedRecord> {
     salvage_records(&block, block.len(), salt)
 }
 
-impl<'a, S: StoredShard> DamageTolerantReader<'a, S> {
+impl<'a, S: ReadOnlyShardStorage> DamageTolerantReader<'a, S> {
     pub(super) fn new(stored: &'a S, salts: SortedTableCrcSeeds) -> Self {
         let salts = RefCell::new(salts);
         Self { stored, salts }
@@ -238,7 +238,7 @@ fn whole_frames(bytes: &[u8]) -> usize {
     std::iter::successors(Some(0), next).last().unwrap_or(0)
 }
 
-impl<S: StoredShard> ShardFileSystem for DamageTolerantReader<'_, S> {
+impl<S: ReadOnlyShardStorage> ShardFileSystem for DamageTolerantReader<'_, S> {
     fn shard(&self) -> u32 {
         StrictReadOnlyFileSystem(self.stored).shard()
     }

@@ -10,9 +10,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::reader::DamageTolerantReader;
-use super::search::EntryCopyLocations;
+use super::search::IntactEntryCopyLocations;
 use super::tables::{SortedTableDamage, is_dead};
-use super::topics::ReplayedTopics;
+use super::topics::IntegrityCheckTopicStates;
 use super::verify::BlockCheckResult;
 use super::{ShardRepairContext, ShardRepairDestination};
 use crate::Position;
@@ -21,8 +21,8 @@ use crate::sorted::{
     NewSortedTableParams, ShardFileId, ShardFileSystem, SortedIndexRow, SortedTable,
     SortedTableList, SortedTableWriter, SortedTablesChange, StoredEntry,
 };
-use crate::stored::StoredShard;
-use crate::stored::rows::{MergedIndexRows, entry_id_range, sorted_part};
+use crate::stored::ReadOnlyShardStorage;
+use crate::stored::rows::{SortedIndexMergeIterator, entry_id_range, sorted_part};
 use crate::wal::WalError;
 
 /// A data file of a rebuilt sorted table is closed at this size, in bytes.
@@ -30,7 +30,7 @@ const FILE_BYTES: u64 = 64 << 20;
 
 /// The size in bytes of each ledger's untrimmed entries in sorted tables, indexed by the ledger's
 /// [position among the shard's ledgers](super::found::IntactEntryBitmap::rank).
-pub(super) type SortedBytesPerLedger = Vec<u64>;
+pub(super) type SortedTableBytesPerLedger = Vec<u64>;
 
 fn bytes_of<'a>(
     bytes: &'a mut [u64],
@@ -46,21 +46,21 @@ fn bytes_of<'a>(
 pub(super) struct SortedTableRebuilder<'a, S, D> {
     pub(super) reader: &'a DamageTolerantReader<'a, S>,
     pub(super) to: &'a ShardRepairDestination<'a, D>,
-    pub(super) topics: &'a ReplayedTopics,
+    pub(super) topics: &'a IntegrityCheckTopicStates,
     pub(super) verified: &'a BlockCheckResult,
     pub(super) findings: &'a SortedTableDamage,
-    pub(super) copies: &'a mut EntryCopyLocations,
+    pub(super) copies: &'a mut IntactEntryCopyLocations,
     /// The size in bytes of each ledger's entries in the sorted tables processed so far.
-    pub(super) bytes: SortedBytesPerLedger,
+    pub(super) bytes: SortedTableBytesPerLedger,
 }
 
-impl<S: StoredShard, D: ShardFileSystem> SortedTableRebuilder<'_, S, D> {
+impl<S: ReadOnlyShardStorage, D: ShardFileSystem> SortedTableRebuilder<'_, S, D> {
     /// Writes the replacements for damaged sorted tables. Returns the resulting list of tables and
     /// the size of each ledger's entries in them.
     pub(super) async fn run(
         mut self,
         cx: &ShardRepairContext<'_>,
-    ) -> io::Result<(SortedTableList, SortedBytesPerLedger)> {
+    ) -> io::Result<(SortedTableList, SortedTableBytesPerLedger)> {
         let (old, mut new) = (self.topics.tables().all(), self.topics.tables().clone());
         let ids = self.reader.list().await?.into_iter().chain(new.files());
         let last_id = ids.filter_map(|file| Some(file.as_part()?.0)).max();
@@ -136,7 +136,7 @@ impl<S: StoredShard, D: ShardFileSystem> SortedTableRebuilder<'_, S, D> {
         if !tables.iter().all(is_sound) {
             return Ok(false);
         }
-        let (mut rows, mut counted) = (MergedIndexRows::new(tables), self.bytes.clone());
+        let (mut rows, mut counted) = (SortedIndexMergeIterator::new(tables), self.bytes.clone());
         while let Some(row) = rows.next(self.reader).await.map_err(io::Error::other)? {
             if is_dead(self.topics, &row) {
                 continue;
@@ -154,7 +154,10 @@ impl<S: StoredShard, D: ShardFileSystem> SortedTableRebuilder<'_, S, D> {
     /// Returns the next index row of the sorted tables, skipping pages that the check found
     /// damaged. New damage is an error, because the check has recorded no placeholder rows to
     /// replace it.
-    async fn next_row(&self, rows: &mut MergedIndexRows) -> io::Result<Option<SortedIndexRow>> {
+    async fn next_row(
+        &self,
+        rows: &mut SortedIndexMergeIterator,
+    ) -> io::Result<Option<SortedIndexRow>> {
         loop {
             match rows.next(self.reader).await {
                 Err(WalError::Corrupt { file, offset, .. })
@@ -177,7 +180,7 @@ impl<S: StoredShard, D: ShardFileSystem> SortedTableRebuilder<'_, S, D> {
             file_bytes: FILE_BYTES,
         };
         let mut writer = SortedTableWriter::new(self.to.tables, output);
-        let mut rows = MergedIndexRows::new(tables);
+        let mut rows = SortedIndexMergeIterator::new(tables);
         let mut head = self.next_row(&mut rows).await?;
         let mut end = (0, Position::EARLIEST);
         loop {

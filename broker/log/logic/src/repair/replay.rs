@@ -8,20 +8,20 @@ use super::reader::DamageTolerantReader;
 use super::walk::SegmentBlockIterator;
 use super::{ShardIntegrityReport, ShardRepairContext};
 use crate::block::salvage::{RecordIntegrityStatus, SalvagedRecord};
-use crate::catalog::CatalogChange;
+use crate::catalog::IdleTopicCatalogListChange;
 use crate::idle::RecoveryMemoryLimits;
 use crate::record::entry_of;
 use crate::recover::recover_packing;
 use crate::salvage::{DamagedLogReplayer, LedgerLastEntryMap};
 use crate::sorted::{ShardFileSystem, SortedTablesChange};
-use crate::stored::StoredShard;
+use crate::stored::ReadOnlyShardStorage;
 use crate::wal::WalError;
 use crate::{LogInconsistencyError, LogRecord};
 
 /// Replays the shard's log, tolerating damage. Returns the recovered state, and whether the shard
 /// has catalogs (files of idle topic states).
 pub(super) async fn replay(
-    reader: &DamageTolerantReader<'_, impl StoredShard>,
+    reader: &DamageTolerantReader<'_, impl ReadOnlyShardStorage>,
     cx: &ShardRepairContext<'_>,
     report: &mut ShardIntegrityReport,
 ) -> io::Result<(DamagedLogReplayer, bool)> {
@@ -59,10 +59,10 @@ pub(super) async fn replay(
 }
 
 async fn once(
-    reader: &DamageTolerantReader<'_, impl StoredShard>,
+    reader: &DamageTolerantReader<'_, impl ReadOnlyShardStorage>,
     last_entries: LedgerLastEntryMap,
     cx: &ShardRepairContext<'_>,
-) -> io::Result<ShardCheckReplayer> {
+) -> io::Result<IntegrityCheckLogReplayer> {
     let (stored, inventory) = (reader.stored, reader.stored.inventory());
     let checkpoint = stored.checkpoint().await.map_err(io::Error::other)?;
     let packing = RecoveryMemoryLimits {
@@ -73,7 +73,7 @@ async fn once(
     let (mut state, mut last) = recovered.map_err(io::Error::other)?;
     let named = state.tables.catalog_list().to_vec();
     state.tables.drop_catalogs();
-    let mut replay = ShardCheckReplayer {
+    let mut replay = IntegrityCheckLogReplayer {
         catalogs: CatalogDamageMap::default(),
         salvage: DamagedLogReplayer::new(state, last_entries, cx.now_ms),
         notes: Vec::new(),
@@ -121,7 +121,7 @@ async fn once(
     Ok(replay)
 }
 
-struct ShardCheckReplayer {
+struct IntegrityCheckLogReplayer {
     catalogs: CatalogDamageMap,
     salvage: DamagedLogReplayer,
     notes: Vec<String>,
@@ -130,10 +130,10 @@ struct ShardCheckReplayer {
     unknown: Option<(u64, u64)>,
 }
 
-impl ShardCheckReplayer {
+impl IntegrityCheckLogReplayer {
     async fn take(
         &mut self,
-        reader: &DamageTolerantReader<'_, impl StoredShard>,
+        reader: &DamageTolerantReader<'_, impl ReadOnlyShardStorage>,
         piece: &SalvagedRecord,
         seq: u64,
     ) -> io::Result<()> {
@@ -143,7 +143,7 @@ impl ShardCheckReplayer {
             .ok()
             .filter(|_| piece.condition != RecordIntegrityStatus::Damaged);
         if let Some(LogRecord::Catalogs { change }) = trusted
-            && let Ok(change) = CatalogChange::decode(change)
+            && let Ok(change) = IdleTopicCatalogListChange::decode(change)
         {
             return self
                 .catalogs

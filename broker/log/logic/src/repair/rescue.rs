@@ -7,12 +7,12 @@ use vela_base::invariant::invariant;
 
 use super::found::IntactEntryBitmap;
 use super::reader::DamageTolerantReader;
-use super::rebuild::{SortedBytesPerLedger, SortedTableRebuilder};
-use super::search::{EntryCopyLocations, MissingEntryFinder, TopicEntryRange};
-use super::topics::ReplayedTopics;
+use super::rebuild::{SortedTableBytesPerLedger, SortedTableRebuilder};
+use super::search::{IntactEntryCopyLocations, MissingEntryFinder, TopicEntryRange};
+use super::topics::IntegrityCheckTopicStates;
 use super::verify::{BlockCheckResult, intact_entry, is_live};
 use super::walk::SegmentBlockIterator;
-use super::{InspectedShard, ShardRepairContext};
+use super::{ShardIntegrityCheckResult, ShardRepairContext};
 use crate::block::{BLOCK_LEN_MAX, Block};
 use crate::catalog::CatalogWriter;
 use crate::checkpoint::CheckpointEncoder;
@@ -20,7 +20,7 @@ use crate::idle::TopicIds;
 use crate::sorted::{NewSortedTableParams, ShardFileId, ShardFileSystem, SortedTableList};
 use crate::state::{BOOKMARKS, REPAIRED};
 use crate::stored::rows::entry_id_range;
-use crate::stored::{SegmentBlockRange, StoredShard};
+use crate::stored::{ReadOnlyShardStorage, SegmentBlockRange};
 use crate::wal::Checkpoint;
 use crate::{Feature, Format, LogRecord, Position, ShardLog, ShardLogConfig, TopicId, TopicState};
 
@@ -34,7 +34,7 @@ pub struct ShardRepairDestination<'a, D> {
     /// The random number (nonce) for the headers of the new log blocks, which also seeds the
     /// checksums of the new sorted tables.
     pub nonce: u64,
-    /// The number of the first new block: at least [`InspectedShard::next_seq`].
+    /// The number of the first new block: at least [`ShardIntegrityCheckResult::next_seq`].
     pub first_seq: u64,
     /// The lowest id of a new sorted table. The ids are also above those of all files that exist.
     pub first_table: u64,
@@ -55,7 +55,7 @@ pub struct ShardRepairOutput {
     pub replaced: Vec<ShardFileId>,
 }
 
-impl InspectedShard {
+impl ShardIntegrityCheckResult {
     /// Writes the replacements for the damaged files, without changing any existing file. `append`
     /// receives the new blocks in order.
     ///
@@ -63,7 +63,7 @@ impl InspectedShard {
     /// Fails if a read or write fails, or if data that the check could read has become unreadable.
     pub async fn repair(
         mut self,
-        stored: &impl StoredShard,
+        stored: &impl ReadOnlyShardStorage,
         to: ShardRepairDestination<'_, impl ShardFileSystem>,
         append: impl AsyncFnMut(Block) -> io::Result<()>,
         cx: &ShardRepairContext<'_>,
@@ -135,14 +135,14 @@ impl InspectedShard {
 /// of idle topics.
 struct RepairedTopicWriter<'a, S> {
     reader: &'a DamageTolerantReader<'a, S>,
-    topics: &'a ReplayedTopics,
+    topics: &'a IntegrityCheckTopicStates,
     found: &'a IntactEntryBitmap,
-    sorted: SortedBytesPerLedger,
+    sorted: SortedTableBytesPerLedger,
     /// The topics that have lost at least one entry.
     with_losses: TopicIds,
 }
 
-impl<S: StoredShard> RepairedTopicWriter<'_, S> {
+impl<S: ReadOnlyShardStorage> RepairedTopicWriter<'_, S> {
     fn mend(&self, mut topic: TopicState) -> TopicState {
         topic.ledgers.recount(|ledger| {
             let rank = self.found.rank(topic.id, ledger);
@@ -212,8 +212,8 @@ impl<S: StoredShard> RepairedTopicWriter<'_, S> {
 /// true sizes.
 fn replace_guessed(
     verified: &mut BlockCheckResult,
-    topics: &ReplayedTopics,
-    copies: &EntryCopyLocations,
+    topics: &IntegrityCheckTopicStates,
+    copies: &IntactEntryCopyLocations,
 ) {
     for row in &copies.rows {
         let ledgers = topics.unsorted(row.topic);
@@ -233,7 +233,7 @@ fn span_of(segments: &[SegmentBlockRange], seq: u64) -> Option<&SegmentBlockRang
 /// Checks that no topic's entry index points into a segment that the repair removes, which a new
 /// disk failure during the repair could cause.
 fn check_extents(
-    topics: &ReplayedTopics,
+    topics: &IntegrityCheckTopicStates,
     kept: &[SegmentBlockRange],
     first_seq: u64,
 ) -> io::Result<()> {
@@ -254,7 +254,7 @@ fn check_extents(
 struct RepairEntryCopier<A> {
     log: ShardLog,
     append: A,
-    topics: ReplayedTopics,
+    topics: IntegrityCheckTopicStates,
     /// For each topic, the block and position of the most recently copied entry.
     last: FxHashMap<TopicId, (u64, Position)>,
 }
@@ -262,7 +262,7 @@ struct RepairEntryCopier<A> {
 impl<A: AsyncFnMut(Block) -> io::Result<()>> RepairEntryCopier<A> {
     fn new(
         append: A,
-        topics: ReplayedTopics,
+        topics: IntegrityCheckTopicStates,
         shard: u32,
         to: &ShardRepairDestination<'_, impl ShardFileSystem>,
     ) -> Self {
@@ -306,7 +306,7 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> RepairEntryCopier<A> {
     /// end of the log.
     async fn copy_live(
         &mut self,
-        stored: &impl StoredShard,
+        stored: &impl ReadOnlyShardStorage,
         spans: &[SegmentBlockRange],
         cx: &ShardRepairContext<'_>,
     ) -> io::Result<()> {
@@ -327,8 +327,8 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> RepairEntryCopier<A> {
         &mut self,
         missing: &[TopicEntryRange],
         found: &IntactEntryBitmap,
-        copies: &mut EntryCopyLocations,
-        reader: &DamageTolerantReader<'_, impl StoredShard>,
+        copies: &mut IntactEntryCopyLocations,
+        reader: &DamageTolerantReader<'_, impl ReadOnlyShardStorage>,
     ) -> io::Result<TopicIds> {
         let mut with_losses = TopicIds::new();
         for &(id, first, last) in missing {

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use super::ShardRepairContext;
 use super::found::IntactEntryBitmap;
 use super::reader::{DamageTolerantReader, SalvagedEntries, row_of};
-use super::topics::ReplayedTopics;
+use super::topics::IntegrityCheckTopicStates;
 use super::walk::SegmentBlockIterator;
 use crate::sorted::SortedIndexRow;
-use crate::stored::StoredShard;
+use crate::stored::ReadOnlyShardStorage;
 use crate::{Position, TopicId};
 
 /// Adjacent entries found by a search are read together, up to about this many bytes.
@@ -27,7 +27,7 @@ pub(super) struct MissingEntryFinder<'a, S> {
     pub(super) missing: &'a [TopicEntryRange],
 }
 
-impl<S: StoredShard> MissingEntryFinder<'_, S> {
+impl<S: ReadOnlyShardStorage> MissingEntryFinder<'_, S> {
     /// Adds each missing entry that has an intact copy to `found`, and calls `visit` with the
     /// copy's location in the form of a sorted table index row.
     pub(super) async fn run(
@@ -67,9 +67,9 @@ impl<S: StoredShard> MissingEntryFinder<'_, S> {
     /// Searches for the missing entries and returns the locations of their intact copies.
     pub(super) async fn copies(
         &self,
-        topics: &ReplayedTopics,
+        topics: &IntegrityCheckTopicStates,
         cx: &ShardRepairContext<'_>,
-    ) -> io::Result<EntryCopyLocations> {
+    ) -> io::Result<IntactEntryCopyLocations> {
         let mut rows: Vec<SortedIndexRow> = Vec::new();
         self.run(&mut IntactEntryBitmap::new(topics), cx, |row| {
             let adjoins = |run: &&mut SortedIndexRow| {
@@ -85,12 +85,12 @@ impl<S: StoredShard> MissingEntryFinder<'_, S> {
         })
         .await?;
         rows.sort_unstable_by_key(|row| (row.topic, row.start()));
-        Ok(EntryCopyLocations { rows, last: None })
+        Ok(IntactEntryCopyLocations { rows, last: None })
     }
 }
 
 /// The locations of the intact copies that a search has found.
-pub(super) struct EntryCopyLocations {
+pub(super) struct IntactEntryCopyLocations {
     /// The locations of the entry copies, in the form of sorted table index rows, ordered by topic
     /// and position.
     pub(super) rows: Vec<SortedIndexRow>,
@@ -98,11 +98,11 @@ pub(super) struct EntryCopyLocations {
     last: Option<(usize, SalvagedEntries)>,
 }
 
-impl EntryCopyLocations {
+impl IntactEntryCopyLocations {
     /// Reads a missing entry from its copy. Returns empty bytes if the entry is lost.
     pub(super) async fn get(
         &mut self,
-        reader: &DamageTolerantReader<'_, impl StoredShard>,
+        reader: &DamageTolerantReader<'_, impl ReadOnlyShardStorage>,
         found: &IntactEntryBitmap,
         (topic, at): (TopicId, Position),
     ) -> io::Result<Bytes> {

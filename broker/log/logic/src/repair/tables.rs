@@ -6,14 +6,14 @@ use std::io;
 use std::path::PathBuf;
 
 use super::reader::DamageTolerantReader;
-use super::topics::ReplayedTopics;
+use super::topics::IntegrityCheckTopicStates;
 use super::verify::{BlockCheckResult, NAMED_MAX};
 use super::{ShardIntegrityReport, ShardRepairContext};
 use crate::idle::TopicIds;
 use crate::sorted::{
     ShardFileId, SortedIndexRow, SortedIndexRowReader, SortedTable, verify_schedule,
 };
-use crate::stored::StoredShard;
+use crate::stored::ReadOnlyShardStorage;
 use crate::stored::rows::{entry_id_range, sorted_part};
 use crate::wal::WalError;
 use crate::{Position, TopicId, TopicLedgerList};
@@ -35,7 +35,7 @@ pub(super) struct SortedTableDamage {
 }
 
 /// Whether all entries that a sorted table's index row covers are trimmed or deleted.
-pub(super) fn is_dead(topics: &ReplayedTopics, row: &SortedIndexRow) -> bool {
+pub(super) fn is_dead(topics: &IntegrityCheckTopicStates, row: &SortedIndexRow) -> bool {
     let Some(ledgers) = topics.ledgers(row.topic) else {
         return row.topic < topics.next_topic();
     };
@@ -44,8 +44,8 @@ pub(super) fn is_dead(topics: &ReplayedTopics, row: &SortedIndexRow) -> bool {
 }
 
 pub(super) async fn check(
-    reader: &DamageTolerantReader<'_, impl StoredShard>,
-    topics: &ReplayedTopics,
+    reader: &DamageTolerantReader<'_, impl ReadOnlyShardStorage>,
+    topics: &IntegrityCheckTopicStates,
     verified: &mut BlockCheckResult,
     cx: &ShardRepairContext<'_>,
     report: &mut ShardIntegrityReport,
@@ -110,7 +110,7 @@ pub(super) async fn check(
 
 struct SortedTableChecker<'a, S> {
     reader: &'a DamageTolerantReader<'a, S>,
-    topics: &'a ReplayedTopics,
+    topics: &'a IntegrityCheckTopicStates,
     verified: &'a mut BlockCheckResult,
     report: &'a mut ShardIntegrityReport,
     findings: SortedTableDamage,
@@ -120,7 +120,7 @@ struct SortedTableChecker<'a, S> {
     ends: Vec<(Position, u64)>,
 }
 
-impl<S: StoredShard> SortedTableChecker<'_, S> {
+impl<S: ReadOnlyShardStorage> SortedTableChecker<'_, S> {
     fn end_of(&mut self, topic: TopicId) -> Option<&mut (Position, u64)> {
         self.ends
             .get_mut(self.ids.rank(topic).checked_sub(1)? as usize)

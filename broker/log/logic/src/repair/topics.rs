@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io;
 
-use crate::catalog::StoredTopicLedgerIndex;
+use crate::catalog::IdleTopicLedgerIndex;
 use crate::idle::TopicIds;
 use crate::sorted::{ShardFileSystem, SortedTableList};
 use crate::wal::WalError;
@@ -13,17 +13,17 @@ use crate::{ShardState, TopicId, TopicLedgerList, TopicState};
 
 /// The topics of a checked shard, kept in compact form and decoded on demand.
 #[derive(Debug)]
-pub(super) struct ReplayedTopics {
+pub(super) struct IntegrityCheckTopicStates {
     state: ShardState,
-    stored: StoredTopicLedgerIndex,
+    stored: IdleTopicLedgerIndex,
     /// Decoded ledgers of the compactly encoded topics that have entries outside the sorted tables,
     /// because every log record is looked up in them. A repair updates these copies, not the
     /// encoded states.
     unsorted: BTreeMap<TopicId, TopicLedgerList>,
 }
 
-impl ReplayedTopics {
-    pub(super) fn new(mut state: ShardState, stored: StoredTopicLedgerIndex) -> Self {
+impl IntegrityCheckTopicStates {
+    pub(super) fn new(mut state: ShardState, stored: IdleTopicLedgerIndex) -> Self {
         state.end_replay();
         let ledgers = |id| Some((id, state.topic(id)?.into_owned().ledgers));
         let unsorted = state.idle.unsorted().iter().filter_map(ledgers).collect();
@@ -66,7 +66,7 @@ impl ReplayedTopics {
         self.unsorted(id).map(Cow::Borrowed).or_else(decoded)
     }
 
-    /// Returns a topic's state, or only its [name and ledgers](StoredTopicLedgerIndex) if it is an
+    /// Returns a topic's state, or only its [name and ledgers](IdleTopicLedgerIndex) if it is an
     /// idle topic whose state is in a catalog file on disk.
     fn outline(&self, id: TopicId) -> Option<Cow<'_, TopicState>> {
         let Some(mut topic) = self.state.topic(id) else {

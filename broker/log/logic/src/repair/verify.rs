@@ -6,12 +6,12 @@ use std::io;
 
 use super::found::IntactEntryBitmap;
 use super::reader::DamageTolerantReader;
-use super::topics::ReplayedTopics;
+use super::topics::IntegrityCheckTopicStates;
 use super::walk::SegmentBlockIterator;
 use super::{ShardIntegrityReport, ShardRepairContext};
 use crate::block::salvage::{RecordIntegrityStatus, SalvagedRecord};
 use crate::record::{entry_data, entry_head, entry_of};
-use crate::stored::{SegmentBlockLayout, SegmentBlockRange, StoredShard};
+use crate::stored::{ReadOnlyShardStorage, SegmentBlockLayout, SegmentBlockRange};
 use crate::{Position, TopicId};
 
 /// Maximum number of damaged locations reported for one file.
@@ -37,14 +37,19 @@ pub(super) fn intact_entry(piece: &SalvagedRecord) -> Option<(TopicId, Position,
 }
 
 /// Returns whether the topic's entry index locates the entry at `at` in block `seq`.
-pub(super) fn is_live(topics: &ReplayedTopics, topic: TopicId, at: Position, seq: u64) -> bool {
+pub(super) fn is_live(
+    topics: &IntegrityCheckTopicStates,
+    topic: TopicId,
+    at: Position,
+    seq: u64,
+) -> bool {
     let place = topics.unsorted(topic).and_then(|it| it.locate(at));
     place.is_some_and(|place| place.seq == seq)
 }
 
 pub(super) async fn verify(
-    reader: &DamageTolerantReader<'_, impl StoredShard>,
-    topics: &ReplayedTopics,
+    reader: &DamageTolerantReader<'_, impl ReadOnlyShardStorage>,
+    topics: &IntegrityCheckTopicStates,
     cx: &ShardRepairContext<'_>,
     report: &mut ShardIntegrityReport,
 ) -> io::Result<BlockCheckResult> {

@@ -3,7 +3,7 @@
 use std::io;
 
 use super::ShardRepairContext;
-use crate::stored::{SegmentBlockRange, SegmentScanItem, SegmentScanner, StoredShard};
+use crate::stored::{ReadOnlyShardStorage, ScannedWalBlocks, SegmentBlockRange, SegmentScanner};
 
 /// Iterates in order over the blocks of a list of segments, and reports its progress.
 pub(super) struct SegmentBlockIterator<'a, S> {
@@ -19,7 +19,7 @@ pub(super) struct SegmentBlockIterator<'a, S> {
     all: u64,
 }
 
-impl<'a, S: StoredShard> SegmentBlockIterator<'a, S> {
+impl<'a, S: ReadOnlyShardStorage> SegmentBlockIterator<'a, S> {
     pub(super) fn new(
         stored: &'a S,
         spans: &'a [SegmentBlockRange],
@@ -41,7 +41,7 @@ impl<'a, S: StoredShard> SegmentBlockIterator<'a, S> {
     pub(super) async fn next(
         &mut self,
         cx: &ShardRepairContext<'_>,
-    ) -> io::Result<Option<(SegmentBlockRange, SegmentScanItem)>> {
+    ) -> io::Result<Option<(SegmentBlockRange, ScannedWalBlocks)>> {
         while let Some((&span, rest)) = self.spans.split_first() {
             let scan = (self.scan)
                 .get_or_insert_with(|| SegmentScanner::new(self.stored, span, self.from));

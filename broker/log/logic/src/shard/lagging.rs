@@ -4,7 +4,7 @@
 use super::loading::NEW_BLOCKS;
 use super::{LogEntryReadResult, SequentialReadHint, ShardLog};
 use crate::ranges::BlockRangeReadRequest;
-use crate::sorted::VerifiedEntryRange;
+use crate::sorted::ChecksumVerifiedEntries;
 use crate::{Position, TopicId, TopicLedgerList};
 
 /// Maximum size in bytes of one read of a topic's byte ranges for a sequential reader. The topic's
@@ -85,7 +85,11 @@ impl ShardLog {
 
     /// Handles the result of reading one topic's byte ranges from log blocks. `entries` is `None`
     /// if the read failed.
-    pub fn ranges_read(&mut self, from: (TopicId, Position), entries: Option<VerifiedEntryRange>) {
+    pub fn ranges_read(
+        &mut self,
+        from: (TopicId, Position),
+        entries: Option<ChecksumVerifiedEntries>,
+    ) {
         let bytes = self.ranges.ended(from, entries);
         self.ranges.entries.abandon_after(self.config.cold_bytes);
         self.loading.ranges_read(from.0, bytes);

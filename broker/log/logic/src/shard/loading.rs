@@ -10,7 +10,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use super::{LogEntryReadResult, ReadMemoryBudget, SequentialReadHint, ShardLog, probable_len};
 use crate::block::Block;
 use crate::cache::BlockCache;
-use crate::catalog::{CatalogChange, IdleTopicCatalog};
+use crate::catalog::{IdleTopicCatalog, IdleTopicCatalogListChange};
 use crate::ranges::BlockRangeReadRequest;
 use crate::sorted::{
     EntryLookupTarget, SortedTable, SortedTableList, SortedTableQuery, SortedTableQueryResult,
@@ -471,7 +471,7 @@ impl ShardLog {
     /// Same as `SortedTableList::change_catalogs`.
     pub fn change_catalogs(
         &mut self,
-        change: &CatalogChange,
+        change: &IdleTopicCatalogListChange,
     ) -> Result<Vec<IdleTopicCatalog>, LogInconsistencyError> {
         self.tables.change_catalogs(change)
     }

@@ -13,7 +13,7 @@ const SHARED_MIN: usize = 4 << 10;
 
 /// Consecutive, verified entries of one ledger.
 #[derive(Clone, Debug)]
-pub struct VerifiedEntryRange {
+pub struct ChecksumVerifiedEntries {
     /// The position of the first entry.
     pub start: Position,
     /// Total size in bytes of all earlier entries in the ledger. This field and `stored_ms` are
@@ -33,7 +33,7 @@ pub struct VerifiedEntryRange {
     missing: u64,
 }
 
-impl VerifiedEntryRange {
+impl ChecksumVerifiedEntries {
     /// Creates an empty container for the entries of a sorted table's index `row` from `start` on.
     /// `skipped` is the size in bytes of the row's entries before `start`.
     pub(crate) fn new(row: &SortedIndexRow, start: Position, skipped: usize) -> Self {

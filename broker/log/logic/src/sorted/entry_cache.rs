@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use vela_base::invariant::subtract;
 
-use super::VerifiedEntryRange;
+use super::ChecksumVerifiedEntries;
 use crate::{Position, TopicId};
 
 /// Memory overhead in bytes of each cached group of consecutive entries.
@@ -16,7 +16,7 @@ const UNREAD: u64 = 1 << 63;
 
 #[derive(Debug)]
 struct CachedEntryRange {
-    entries: VerifiedEntryRange,
+    entries: ChecksumVerifiedEntries,
     /// The key of this group of entries in the cache's eviction queue.
     serial: u64,
     /// Whether read-ahead has been requested for the entries that follow these.
@@ -51,7 +51,7 @@ impl EntryCache {
     }
 
     /// Returns the cached group of consecutive entries that contains the entry at `at`.
-    pub(crate) fn around(&self, topic: TopicId, at: Position) -> Option<&VerifiedEntryRange> {
+    pub(crate) fn around(&self, topic: TopicId, at: Position) -> Option<&ChecksumVerifiedEntries> {
         let after = Position::new(at.ledger, at.entry + 1);
         let (_, slot) = self
             .slots
@@ -104,7 +104,7 @@ impl EntryCache {
         }
     }
 
-    pub(crate) fn insert(&mut self, topic: TopicId, entries: VerifiedEntryRange) {
+    pub(crate) fn insert(&mut self, topic: TopicId, entries: ChecksumVerifiedEntries) {
         let (start, end) = ((topic, entries.start), (topic, entries.end()));
         // Remove cached entry groups that end inside the new one, because `around` would find them
         // instead of it.
@@ -131,7 +131,7 @@ impl EntryCache {
 
     /// Evicts the cached group of consecutive entries that contains the entry at `at`.
     pub(crate) fn forget(&mut self, topic: TopicId, at: Position) {
-        if let Some(end) = self.around(topic, at).map(VerifiedEntryRange::end) {
+        if let Some(end) = self.around(topic, at).map(ChecksumVerifiedEntries::end) {
             self.remove((topic, end));
         }
     }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use super::index::SortedIndexPage;
 use super::records::entries_of;
 use super::{
-    DelayIndexQuery, DelayIndexReply, IndexPageCache, REMOVED, ShardFileId, ShardFileSystem,
-    SortedIndexRow, SortedTable, VerifiedEntryRange, salvage,
+    ChecksumVerifiedEntries, DelayIndexQuery, DelayIndexReply, IndexPageCache, REMOVED,
+    ShardFileId, ShardFileSystem, SortedIndexRow, SortedTable, salvage,
 };
 use crate::wal::WalError;
 use crate::{Position, TopicId};
@@ -77,7 +77,7 @@ pub struct SortedTableQuery {
 #[derive(Clone, Debug)]
 pub enum SortedTableQueryResult {
     /// The entries read for [`EntryLookupTarget::Entry`] or [`EntryLookupTarget::Byte`].
-    Entries(VerifiedEntryRange),
+    Entries(ChecksumVerifiedEntries),
     /// The result of a search by time: the positions of the matching entry range, if any.
     Piece(Option<Range<Position>>),
     /// The reply to a [`EntryLookupTarget::Schedule`] query.
@@ -285,9 +285,9 @@ async fn read(
     disk: &impl ShardFileSystem,
     rows: &[SortedIndexRow],
     wanted: Position,
-) -> Result<VerifiedEntryRange, WalError> {
+) -> Result<ChecksumVerifiedEntries, WalError> {
     let first = rows.first().copied().unwrap_or_default();
-    let mut entries = VerifiedEntryRange::new(&first, first.start(), 0);
+    let mut entries = ChecksumVerifiedEntries::new(&first, first.start(), 0);
     let (ranges, mut fetched) = (ranges_of(rows), Vec::new());
     for ranges in ranges.chunks(RANGES_MAX) {
         fetched.extend(disk.read_all(ranges).await?);

@@ -36,7 +36,7 @@ mod writer;
 pub use self::cache::{COLD_READS_MAX, SortedTableReadCache};
 use self::disk::IoCountingFileSystem;
 pub use self::disk::{ShardFileId, ShardFileSystem, run_to_completion};
-pub use self::entries::VerifiedEntryRange;
+pub use self::entries::ChecksumVerifiedEntries;
 pub(crate) use self::entry_cache::EntryCache;
 pub use self::index::{IndexPageCache, SortedIndexRow, SortedIndexRowReader};
 pub(crate) use self::lookup::RANGES_MAX;
@@ -50,7 +50,7 @@ pub use self::schedule::{
 };
 pub(crate) use self::schedule::{SCHEDULED_MAX, verify_schedule};
 pub(crate) use self::sort::segment_of;
-pub use self::sort::{BlockOffsetInFile, LogSortJob, SegmentBlockMap, UnsortedEntryRange};
+pub use self::sort::{BlockOffsetInFile, LogSortJob, UnsortedEntryRange, WalSegmentBlockIndex};
 pub(crate) use self::tables::SORTS_MAX;
 pub use self::tables::{SortedTable, SortedTableDataFile, SortedTableList, SortedTablesChange};
 pub use self::writer::{NewSortedTableParams, SortedTableWriter};
@@ -174,7 +174,7 @@ pub enum BackgroundIoResult {
         /// The topic and the first requested entry.
         from: (TopicId, Position),
         /// The intact entries, starting with the first requested one.
-        result: Result<VerifiedEntryRange, WalError>,
+        result: Result<ChecksumVerifiedEntries, WalError>,
     },
     /// The result of a [`TopicLoadRequest`] of an idle topic's state.
     Loaded {
@@ -207,7 +207,7 @@ impl BackgroundIoTask {
         disk: &impl ShardFileSystem,
         pages: &IndexPageCache,
         output: NewSortedTableParams,
-        segments: &[SegmentBlockMap],
+        segments: &[WalSegmentBlockIndex],
     ) -> BackgroundIoResult {
         match self {
             Self::Read(query) => BackgroundIoResult::Read {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::disk::ReadAheadBuffer;
-use super::{ShardFileSystem, SortedIndexRow, SortedTableQueryResult, VerifiedEntryRange};
+use super::{ChecksumVerifiedEntries, ShardFileSystem, SortedIndexRow, SortedTableQueryResult};
 use crate::Position;
 use crate::block::salvage::{RecordIntegrityStatus, SalvagedRecord, salvage_records};
 use crate::block::{BlockHeader, HEADER_LEN};
@@ -52,7 +52,7 @@ pub(super) async fn read(
             .zip(wanted.entry..)
             .map_while(|((at, data), entry)| (at.entry == entry).then_some(*data));
         let skipped = before.map(|(_, data)| data.len()).sum();
-        let mut entries = VerifiedEntryRange::new(row, wanted, skipped);
+        let mut entries = ChecksumVerifiedEntries::new(row, wanted, skipped);
         entries.extend(&Vec::from_iter(run), None);
         return Ok(SortedTableQueryResult::Entries(entries));
     }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
-use self::blocks::SortBlockReader;
+use self::blocks::LogSortJobBlockReader;
 use super::index::ROW_LEN;
 use super::records::{StoredEntry, claim, entry_at, frames};
 use super::schedule::{SCHEDULED_MAX, UnsortedDelayedRows, due_time};
@@ -37,7 +37,7 @@ const SAMPLE_STEP: i64 = 13;
 
 /// A log segment, with the information needed to locate its blocks.
 #[derive(Clone, Debug)]
-pub struct SegmentBlockMap {
+pub struct WalSegmentBlockIndex {
     /// The segment's id, block range and size.
     pub segment: WalSegment,
     /// The random number (nonce) that the headers of the segment's blocks carry.
@@ -51,7 +51,7 @@ pub struct SegmentBlockMap {
     pub is_packed: bool,
 }
 
-impl SegmentBlockMap {
+impl WalSegmentBlockIndex {
     /// Creates the map of a segment whose blocks are contiguous and unpadded.
     pub fn packed(segment: WalSegment) -> Self {
         Self {
@@ -175,7 +175,7 @@ pub struct LogSortJob {
 
 /// The location of a copied entry in [`EntrySortBuffer::data`].
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
-struct CopiedEntryRef {
+struct EntryLocationInSortBuffer {
     /// The position in [`LogSortJob::extents`] of the consecutive entries that this entry belongs
     /// to.
     extent: u32,
@@ -188,7 +188,7 @@ struct CopiedEntryRef {
 #[derive(Debug, Default)]
 struct EntrySortBuffer {
     data: Vec<u8>,
-    copied: Vec<CopiedEntryRef>,
+    copied: Vec<EntryLocationInSortBuffer>,
     /// The index rows for entries that stay in their log segments, each with the position of those
     /// entries in [`LogSortJob::extents`].
     kept: Vec<(u32, SortedIndexRow)>,
@@ -275,7 +275,7 @@ impl EntrySortBuffer {
                 && let Some((entry, _)) = entry_at(frame, salt)
             {
                 *expected = index;
-                self.copied.push(CopiedEntryRef {
+                self.copied.push(EntryLocationInSortBuffer {
                     extent,
                     entry: at.entry as u32,
                     offset: self.data.len() as u32,
@@ -301,11 +301,11 @@ impl LogSortJob {
         &self,
         disk: &impl ShardFileSystem,
         output: NewSortedTableParams,
-        segments: &[SegmentBlockMap],
+        segments: &[WalSegmentBlockIndex],
     ) -> Result<SortedTableJobReport, WalError> {
         let mut order: Vec<(u32, &UnsortedEntryRange)> = (0..).zip(&self.extents).collect();
         order.sort_unstable_by_key(|(index, planned)| (planned.turn, *index));
-        let mut blocks = SortBlockReader::new(disk, segments, self);
+        let mut blocks = LogSortJobBlockReader::new(disk, segments, self);
         let (mut gathered, mut taken) = (EntrySortBuffer::default(), 0);
         let (mut read_max, write_max) = (u64::MAX, disk.room_for_sort().await);
         let planned = self.extents.iter().map(|it| it.extent.bytes as usize);
@@ -394,7 +394,7 @@ impl LogSortJob {
         &self,
         extents: &[(u32, &UnsortedEntryRange)],
         gathered: &mut EntrySortBuffer,
-        segments: &[SegmentBlockMap],
+        segments: &[WalSegmentBlockIndex],
         writer: &mut SortedTableWriter<'_, impl ShardFileSystem>,
         report: &mut SortedTableJobReport,
     ) -> Result<(), WalError> {
@@ -455,7 +455,10 @@ impl LogSortJob {
     }
 }
 
-pub(crate) fn segment_of(segments: &[SegmentBlockMap], seq: u64) -> Option<&SegmentBlockMap> {
+pub(crate) fn segment_of(
+    segments: &[WalSegmentBlockIndex],
+    seq: u64,
+) -> Option<&WalSegmentBlockIndex> {
     let index = segments.partition_point(|map| map.segment.last_seq < seq);
     segments
         .get(index)

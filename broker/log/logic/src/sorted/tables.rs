@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{DelayedEntryIndex, ShardFileId};
 use crate::block::PAGE;
-use crate::catalog::{CatalogChange, IdleTopicCatalog};
+use crate::catalog::{IdleTopicCatalog, IdleTopicCatalogListChange};
 use crate::fields::{BinaryFieldReader, put_i64, put_len, put_u32, put_u64};
 use crate::idle::TopicIds;
 use crate::{LogInconsistencyError, Position, RecordDecodeError, TopicId};
@@ -307,7 +307,7 @@ impl SortedTableList {
     /// or if a stored topic would end up in no catalog or in two.
     pub fn change_catalogs(
         &mut self,
-        change: &CatalogChange,
+        change: &IdleTopicCatalogListChange,
     ) -> Result<Vec<IdleTopicCatalog>, LogInconsistencyError> {
         let goes = |catalog: &IdleTopicCatalog| change.removed.contains(&catalog.id);
         let fits = |old: &IdleTopicCatalog| match (&change.added, goes(old)) {

@@ -186,7 +186,7 @@ impl Model {
         topic: TopicId,
         target: EntryLookupTarget,
         guess: usize,
-    ) -> Result<VerifiedEntryRange, WalError> {
+    ) -> Result<ChecksumVerifiedEntries, WalError> {
         self.find(topic, target, guess).map(|found| match found {
             SortedTableQueryResult::Entries(entries) => entries,
             other => panic!("{other:?}"),

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{SegmentScanner, StoredShard};
+use super::{ReadOnlyShardStorage, SegmentScanner};
 use crate::block::Block;
 use crate::recover::replay;
 use crate::sorted::{ShardFileId, ShardFileSystem};
@@ -23,7 +23,9 @@ fn corrupt(name: String, offset: u64, seq: u64, what: &str) -> WalError {
 ///
 /// # Errors
 /// Fails if any data that a broker start would replay is damaged, missing or unreadable.
-pub async fn recover(stored: &impl StoredShard) -> Result<(ShardState, u64), ShardRecoveryError> {
+pub async fn recover(
+    stored: &impl ReadOnlyShardStorage,
+) -> Result<(ShardState, u64), ShardRecoveryError> {
     let (state, last, _) = recover_counting(stored).await?;
     Ok((state, last))
 }
@@ -34,7 +36,7 @@ pub async fn recover(stored: &impl StoredShard) -> Result<(ShardState, u64), Sha
 /// # Errors
 /// Same as `recover`.
 pub async fn recover_counting(
-    stored: &impl StoredShard,
+    stored: &impl ReadOnlyShardStorage,
 ) -> Result<(ShardState, u64, usize), ShardRecoveryError> {
     let (inventory, mut blocks) = (stored.inventory(), VerifiedBlockReader::new(stored));
     let checkpoint = stored.checkpoint().await?;
@@ -68,7 +70,7 @@ pub struct VerifiedBlockReader<'a, S> {
     scan: Option<SegmentScanner<'a, S>>,
 }
 
-impl<'a, S: StoredShard> VerifiedBlockReader<'a, S> {
+impl<'a, S: ReadOnlyShardStorage> VerifiedBlockReader<'a, S> {
     /// Creates a block reader for `stored`.
     pub fn new(stored: &'a S) -> Self {
         Self { stored, scan: None }
@@ -112,7 +114,7 @@ impl<'a, S: StoredShard> VerifiedBlockReader<'a, S> {
 /// Adapts a stored shard into a read-only [`ShardFileSystem`] that reports any damage as an error.
 pub struct StrictReadOnlyFileSystem<'a, S>(pub &'a S);
 
-impl<S: StoredShard> ShardFileSystem for StrictReadOnlyFileSystem<'_, S> {
+impl<S: ReadOnlyShardStorage> ShardFileSystem for StrictReadOnlyFileSystem<'_, S> {
     fn shard(&self) -> u32 {
         self.0.inventory().shard
     }

@@ -1,18 +1,20 @@
 //! Exposes one segment of a running shard as a stored shard, so that a broker can salvage a damaged
 //! segment in the same way as a repair.
 
-use super::{SalvagedBytes, SegmentBlockRange, SegmentScanner, StoredLogSegmentList, StoredShard};
+use super::{
+    ReadOnlyShardStorage, SalvagedBytes, SegmentBlockRange, SegmentScanner, StoredLogSegmentList,
+};
 use crate::sorted::{ShardFileId, ShardFileSystem};
 use crate::wal::{Checkpoint, WalError};
 
 /// One segment of a running shard, read through a `ShardFileSystem` that returns damaged bytes unchanged.
-pub struct RunningShardSegment<'a, D> {
+pub struct LiveWalSegmentReader<'a, D> {
     disk: &'a D,
     span: SegmentBlockRange,
     inventory: StoredLogSegmentList,
 }
 
-impl<'a, D: ShardFileSystem> RunningShardSegment<'a, D> {
+impl<'a, D: ShardFileSystem> LiveWalSegmentReader<'a, D> {
     /// Wraps the log segment `span` of the shard on `disk`. A segment with unpadded blocks has no
     /// file header, so the random number (nonce) that identifies its blocks is taken from the
     /// shard's other segments in `others` if necessary.
@@ -40,7 +42,7 @@ impl<'a, D: ShardFileSystem> RunningShardSegment<'a, D> {
     }
 }
 
-impl<D: ShardFileSystem> StoredShard for RunningShardSegment<'_, D> {
+impl<D: ShardFileSystem> ReadOnlyShardStorage for LiveWalSegmentReader<'_, D> {
     fn inventory(&self) -> &StoredLogSegmentList {
         &self.inventory
     }

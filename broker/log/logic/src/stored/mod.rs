@@ -1,7 +1,7 @@
 //! Read-only access to a stored shard, for the commands that check, repair or copy it.
 //!
 //! A data directory, a restore point and a cluster store the same blocks and tables in different
-//! layouts. Each implements [`StoredShard`], which returns whatever bytes survive. [`SegmentScanner`] finds
+//! layouts. Each implements [`ReadOnlyShardStorage`], which returns whatever bytes survive. [`SegmentScanner`] finds
 //! the records in those bytes despite damage, whereas [`recover`], [`VerifiedBlockReader`] and [`StrictReadOnlyFileSystem`] fail
 //! at the first damage.
 
@@ -18,8 +18,8 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 pub use self::intact::{StrictReadOnlyFileSystem, VerifiedBlockReader, recover, recover_counting};
-pub use self::live::RunningShardSegment;
-pub use self::scan::{SegmentScanItem, SegmentScanner, header_in};
+pub use self::live::LiveWalSegmentReader;
+pub use self::scan::{ScannedWalBlocks, SegmentScanner, header_in};
 use crate::sorted::{ShardFileId, SortedTableList};
 use crate::wal::{Checkpoint, TruncatedLogTailInfo, WalError};
 
@@ -29,7 +29,7 @@ use crate::wal::{Checkpoint, TruncatedLogTailInfo, WalError};
 /// to be lost is never reported as an error, and a repair may discard it. An implementation must
 /// therefore protect its files from deletion while it exists, or fail once it no longer can.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
-pub trait StoredShard {
+pub trait ReadOnlyShardStorage {
     /// Returns the list of segments and the damage found when the shard was opened.
     fn inventory(&self) -> &StoredLogSegmentList;
 

@@ -5,7 +5,7 @@
 //! real block headers distinguishes them, because it is never revealed to clients. Such a segment
 //! has no file header that holds the nonce, so it is taken from the blocks around the damage.
 
-use super::{SegmentBlockRange, StoredShard, header_in};
+use super::{ReadOnlyShardStorage, SegmentBlockRange, header_in};
 use crate::block::{BlockHeader, HEADER_LEN};
 use crate::wal::WalError;
 
@@ -20,7 +20,7 @@ pub(super) fn len(header: &BlockHeader) -> usize {
 /// Returns the header of block `seq` if it is at `offset`, and whether one of its bytes had to be
 /// corrected.
 pub(super) async fn header_at(
-    stored: &impl StoredShard,
+    stored: &impl ReadOnlyShardStorage,
     span: &SegmentBlockRange,
     (seq, offset): (u64, u64),
 ) -> Result<Option<(BlockHeader, bool)>, WalError> {
@@ -31,7 +31,7 @@ pub(super) async fn header_at(
 /// Returns the log epoch and the random number (nonce) from the first block header in each of the
 /// segments before and after `span`.
 pub(super) async fn neighbours(
-    stored: &impl StoredShard,
+    stored: &impl ReadOnlyShardStorage,
     span: &SegmentBlockRange,
 ) -> Result<Vec<(u64, u64)>, WalError> {
     let (spans, mut nonces) = (&stored.inventory().spans, Vec::new());
@@ -50,7 +50,7 @@ pub(super) async fn neighbours(
 /// header whose log epoch and random number (nonce) are not among the `known` pairs is accepted
 /// only if the blocks from there on fill the rest of the segment exactly.
 pub(super) async fn search(
-    stored: &impl StoredShard,
+    stored: &impl ReadOnlyShardStorage,
     span: &SegmentBlockRange,
     (seq, offset): (u64, u64),
     known: &[(u64, u64)],
@@ -83,7 +83,7 @@ pub(super) async fn search(
 }
 
 async fn fills(
-    stored: &impl StoredShard,
+    stored: &impl ReadOnlyShardStorage,
     span: &SegmentBlockRange,
     mut next: (u64, u64),
 ) -> Result<bool, WalError> {

@@ -12,7 +12,7 @@ use crate::wal::WalError;
 use crate::{Position, TopicId, TopicLedgerList};
 
 /// Merges the index rows of several sorted tables in topic and position order.
-pub struct MergedIndexRows {
+pub struct SortedIndexMergeIterator {
     /// The row iterator of each table, with its most recently read row.
     inputs: Vec<(SortedIndexRowReader, SortedIndexRow)>,
     heads: BinaryHeap<Reverse<(TopicId, Position, usize)>>,
@@ -20,7 +20,7 @@ pub struct MergedIndexRows {
     due: Vec<usize>,
 }
 
-impl MergedIndexRows {
+impl SortedIndexMergeIterator {
     /// Creates an iterator positioned before the first row of `tables`.
     pub fn new(tables: &[Arc<SortedTable>]) -> Self {
         let inputs = tables

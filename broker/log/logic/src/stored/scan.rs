@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::{SalvagedBytes, SegmentBlockLayout, SegmentBlockRange, StoredShard, packed};
+use super::{ReadOnlyShardStorage, SalvagedBytes, SegmentBlockLayout, SegmentBlockRange, packed};
 use crate::block::salvage::{
     RecordIntegrityStatus, SalvagedRecord, corrected_header, salvage_records,
 };
@@ -11,7 +11,7 @@ use crate::wal::WalError;
 
 /// One result of a segment scan: a block, or a run of consecutive blocks whose headers are lost.
 #[derive(Debug)]
-pub struct SegmentScanItem {
+pub struct ScannedWalBlocks {
     /// The numbers of the blocks. `pieces` holds the records of the last one.
     pub seqs: RangeInclusive<u64>,
     /// The file offset at which the first of the blocks begins.
@@ -45,7 +45,7 @@ pub fn header_in(raw: &[u8]) -> Option<(BlockHeader, bool)> {
 
 /// The result of searching for a block header: its offset, the header, and whether a corrupted byte
 /// in it was corrected.
-type FoundBlockHeader = Option<(u64, BlockHeader, bool)>;
+type BlockHeaderSearchResult = Option<(u64, BlockHeader, bool)>;
 
 /// A damage-tolerant scan over the blocks of one segment, in order.
 pub struct SegmentScanner<'a, S> {
@@ -60,7 +60,7 @@ pub struct SegmentScanner<'a, S> {
     nonces: Vec<(u64, u64)>,
 }
 
-impl<'a, S: StoredShard> SegmentScanner<'a, S> {
+impl<'a, S: ReadOnlyShardStorage> SegmentScanner<'a, S> {
     /// A scan that skips the blocks below number `from`.
     pub fn new(stored: &'a S, span: SegmentBlockRange, from: u64) -> Self {
         let (offset, nonces) = match span.framing {
@@ -96,7 +96,7 @@ impl<'a, S: StoredShard> SegmentScanner<'a, S> {
     }
 
     /// The next block; `None` at the end.
-    pub async fn next(&mut self) -> Result<Option<SegmentScanItem>, WalError> {
+    pub async fn next(&mut self) -> Result<Option<ScannedWalBlocks>, WalError> {
         while self.seq <= self.span.last_seq {
             let (seq, offset) = (self.seq, self.offset);
             let found = match self.span.framing {
@@ -125,7 +125,7 @@ impl<'a, S: StoredShard> SegmentScanner<'a, S> {
 
     /// Finds the next header that can belong to this padded segment, and its offset. Each skipped
     /// block must occupy at least one page.
-    async fn find_padded(&self) -> Result<FoundBlockHeader, WalError> {
+    async fn find_padded(&self) -> Result<BlockHeaderSearchResult, WalError> {
         for (pages, at) in (0..).zip((self.offset..self.span.bytes).step_by(PAGE)) {
             let possible = self.seq + pages.min(1)..=self.seq + pages;
             let raw = self.read(at, HEADER_LEN).await?.bytes;
@@ -143,7 +143,7 @@ impl<'a, S: StoredShard> SegmentScanner<'a, S> {
         Ok(None)
     }
 
-    async fn find_packed(&mut self) -> Result<FoundBlockHeader, WalError> {
+    async fn find_packed(&mut self) -> Result<BlockHeaderSearchResult, WalError> {
         let (stored, span, next) = (self.stored, self.span, (self.seq, self.offset));
         let found = match packed::header_at(stored, &span, next).await? {
             Some((header, corrected)) => Some((self.offset, header, corrected)),
@@ -170,7 +170,7 @@ impl<'a, S: StoredShard> SegmentScanner<'a, S> {
         offset: u64,
         header: &BlockHeader,
         corrected: bool,
-    ) -> Result<SegmentScanItem, WalError> {
+    ) -> Result<ScannedWalBlocks, WalError> {
         let SalvagedBytes {
             bytes: mut raw,
             damage,
@@ -213,7 +213,7 @@ impl<'a, S: StoredShard> SegmentScanner<'a, S> {
             None if corrected => Err("the block header does not match its checksum".to_owned()),
             None => block.map_err(|what| what.to_string()),
         };
-        Ok(SegmentScanItem {
+        Ok(ScannedWalBlocks {
             seqs: header.seq..=header.seq,
             offset,
             end: self.offset,
@@ -233,7 +233,7 @@ impl<'a, S: StoredShard> SegmentScanner<'a, S> {
         seqs: RangeInclusive<u64>,
         offset: u64,
         end: u64,
-    ) -> Result<SegmentScanItem, WalError> {
+    ) -> Result<ScannedWalBlocks, WalError> {
         let len = (end - offset).min(BLOCK_LEN_MAX as u64) as usize;
         let SalvagedBytes { bytes: raw, damage } = self.read(offset, len).await?;
         let search = |&(epoch, nonce): &(u64, u64)| {
@@ -250,7 +250,7 @@ impl<'a, S: StoredShard> SegmentScanner<'a, S> {
             true => "the file ends before it",
             false => "no block header is left",
         };
-        Ok(SegmentScanItem {
+        Ok(ScannedWalBlocks {
             seqs,
             offset,
             end,

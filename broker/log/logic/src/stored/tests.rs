@@ -10,7 +10,7 @@ use crate::sorted::run_to_completion;
 /// An in-memory shard with a single packed segment.
 struct Packed(StoredLogSegmentList, Vec<u8>);
 
-impl StoredShard for Packed {
+impl ReadOnlyShardStorage for Packed {
     fn inventory(&self) -> &StoredLogSegmentList {
         &self.0
     }

@@ -11,15 +11,15 @@ use std::collections::VecDeque;
 use crate::RecordDecodeError;
 use crate::fields::{BinaryFieldReader, put_blob, put_varint, take_varint};
 
-/// Maximum number of ranges of committed transaction numbers per [`TxnRangeChunk`]. An update
-/// rewrites one whole `TxnRangeChunk`.
+/// Maximum number of ranges of committed transaction numbers per [`EncodedTxnIdRanges`]. An update
+/// rewrites one whole `EncodedTxnIdRanges`.
 const BLOCK_RANGES: usize = 128;
 
 /// An inclusive range of transaction numbers.
 type TxnSequenceRange = (u64, u64);
 
 #[derive(Clone, Debug, Default)]
-struct TxnRangeChunk {
+struct EncodedTxnIdRanges {
     /// Two varints per range: its zigzag-encoded distance from the previous range, and its length
     /// minus one.
     bytes: Vec<u8>,
@@ -37,7 +37,7 @@ fn unpack(bytes: &mut &[u8], before: &mut u64) -> Option<TxnSequenceRange> {
     Some((first, *before))
 }
 
-impl TxnRangeChunk {
+impl EncodedTxnIdRanges {
     fn push(&mut self, (first, last): TxnSequenceRange) {
         let distance = first.wrapping_sub(self.newest).cast_signed();
         put_varint(
@@ -64,7 +64,7 @@ impl TxnRangeChunk {
 #[derive(Clone, Debug, Default)]
 pub(super) struct CommittedTxnRanges {
     /// The ranges of committed transaction numbers, encoded in non-empty groups, oldest first.
-    blocks: VecDeque<TxnRangeChunk>,
+    blocks: VecDeque<EncodedTxnIdRanges>,
     ranges: usize,
     /// Total capacity of the buffers in `blocks`, in bytes.
     bytes: usize,
@@ -88,7 +88,7 @@ impl CommittedTxnRanges {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.bytes + self.blocks.capacity() * size_of::<TxnRangeChunk>()
+        self.bytes + self.blocks.capacity() * size_of::<EncodedTxnIdRanges>()
     }
 
     pub(super) fn contains(&self, number: u64) -> bool {
@@ -156,10 +156,10 @@ impl CommittedTxnRanges {
 
     /// Iterates over the ranges of committed transaction numbers, oldest first.
     pub(super) fn iter(&self) -> impl Iterator<Item = TxnSequenceRange> {
-        self.blocks.iter().flat_map(TxnRangeChunk::iter)
+        self.blocks.iter().flat_map(EncodedTxnIdRanges::iter)
     }
 
-    /// Encodes each [`TxnRangeChunk`] of committed transaction numbers into `out`, prefixed with
+    /// Encodes each [`EncodedTxnIdRanges`] of committed transaction numbers into `out`, prefixed with
     /// the byte `kind`.
     pub(super) fn encode(&self, kind: u8, out: &mut Vec<u8>) {
         for block in &self.blocks {
@@ -168,7 +168,7 @@ impl CommittedTxnRanges {
         }
     }
 
-    /// Adds the ranges of committed transaction numbers from one encoded [`TxnRangeChunk`].
+    /// Adds the ranges of committed transaction numbers from one encoded [`EncodedTxnIdRanges`].
     pub(super) fn decode_block(
         &mut self,
         r: &mut BinaryFieldReader<'_>,

@@ -10,7 +10,7 @@ use super::metrics::TopicMetricsPage;
 use super::policies::{BacklogQuotaStats, DispatchThrottleStats};
 use super::transactions::TopicTransactionCounts;
 use super::wire::{self, PulsarEnumName};
-use crate::client::SessionRef;
+use crate::client::ClientSessionRef;
 use vela_log::Position;
 
 /// The response to an admin [`super::Request`].
@@ -74,11 +74,11 @@ pub enum AdminResponse {
     /// Entries that are damaged or missing.
     Unreadable(Box<super::UnreadableEntryScanResult>),
     /// The traffic and state of a segment of a scalable topic.
-    Usage(super::TopicSegmentUsage),
+    Usage(super::ScalableTopicSegmentUsage),
     /// The state that a segment of a scalable topic passes on to its child segments.
-    Heritage(Box<super::InheritedSegmentState>),
+    Heritage(Box<super::ParentTopicSegmentState>),
     /// The sizes of the largest consumer groups of a scalable topic.
-    GroupSizes(crate::layout::scalable::scaling::ConsumerGroupSizes),
+    GroupSizes(crate::layout::scalable::scaling::LargestConsumerGroupSizes),
     /// A list of topic or subscription names.
     Names(Vec<String>),
     /// Publish and delivery counters, by resource group name.
@@ -108,7 +108,7 @@ pub enum AdminResponse {
     /// Geo-replicators that have entries to send, but whose cursor the replication sender is not
     /// reading yet.
     #[serde(skip)]
-    Wanted(Vec<super::replication::WaitingReplicator>),
+    Wanted(Vec<super::replication::ReplicatorAwaitingCursorRead>),
     /// The topic counts of the requested namespaces, in request order.
     #[serde(skip)]
     Tallies(Vec<crate::watch::TopicSetDigest>),
@@ -281,7 +281,7 @@ pub struct ReplicatorStats {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ProducerStats {
     /// The producer's connection.
-    pub session: SessionRef,
+    pub session: ClientSessionRef,
     /// The client's address and version. Filled in only by a remote broker that owns the
     /// connection, when it returns the statistics.
     pub peer: Option<ClientConnectionInfo>,
@@ -393,7 +393,7 @@ pub struct SubscriptionStats {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ConsumerStats {
     /// The consumer's connection.
-    pub session: SessionRef,
+    pub session: ClientSessionRef,
     /// The client's address and version. Filled in only by a remote broker that owns the
     /// connection, when it returns the statistics.
     pub peer: Option<ClientConnectionInfo>,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use vela_metadata::Table;
 
-use crate::client::{PendingTopicLookup, SessionRef};
+use crate::client::{ClientSessionRef, PendingTopicLookup};
 use crate::name::TopicName;
 
 /// The kind of topic to create under an unused name, with the metadata value to store.
@@ -29,8 +29,8 @@ impl TopicCreationSpec {
 
 /// A pending client lookup that is auto-creating its missing topic by sending a [`TopicCreationSpec`].
 #[derive(Debug)]
-pub struct TopicAutoCreateLookup {
-    pub(crate) session: SessionRef,
+pub struct LookupAwaitingTopicCreation {
+    pub(crate) session: ClientSessionRef,
     pub(crate) lookup: PendingTopicLookup,
     pub(crate) topic: TopicName,
     /// The number of partitions; `None` for a scalable topic.

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use super::metrics::TopicPageToken;
 use super::policies::DispatchRateScope;
 use super::replication::ReplicationFailureStage;
-use crate::client::SessionRef;
+use crate::client::ClientSessionRef;
 use crate::name::TopicName;
 use crate::time::Now;
 use vela_log::Position;
@@ -56,7 +56,7 @@ pub struct DiagnosisQuery {
     /// The clients and topics to diagnose.
     pub filter: DiagnosisFilter,
     /// The throttled connections of the whole broker.
-    pub held: BTreeMap<SessionRef, ThrottledConnection>,
+    pub held: BTreeMap<ClientSessionRef, ThrottledConnection>,
 }
 
 /// A connection that is throttled, or was throttled a moment ago.
@@ -74,7 +74,7 @@ pub struct ThrottledConnection {
 #[derive(Debug, Default)]
 pub struct ThrottledConnectionPage {
     /// The throttled connections on this page.
-    pub held: Vec<(SessionRef, ThrottledConnection)>,
+    pub held: Vec<(ClientSessionRef, ThrottledConnection)>,
     /// The index in the core's session table at which the next page begins; `None` on the last
     /// page.
     pub next: Option<usize>,
@@ -119,7 +119,7 @@ pub struct DiagnosisSubject {
     /// The segment id, if the topic is a segment of a scalable topic.
     pub segment: Option<u64>,
     /// The session, and the client's address.
-    pub connection: Option<(SessionRef, String)>,
+    pub connection: Option<(ClientSessionRef, String)>,
 }
 
 /// Returns a producer's or consumer's name without the `-seg-ID` suffix that Pulsar's V5 client

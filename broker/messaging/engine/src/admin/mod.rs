@@ -26,7 +26,7 @@ pub use self::answer::{
     ShardTopicList, SubscriptionStats, TopicStats,
 };
 pub use self::compaction::{CompactionStats, CompactionStatus};
-pub use self::definition::{TopicAutoCreateLookup, TopicCreationSpec};
+pub use self::definition::{LookupAwaitingTopicCreation, TopicCreationSpec};
 pub use self::metrics::{
     MetricValues, PerCoreTrafficTotals, ProducerConsumerMetrics, SubscriptionMetrics, TopicMetrics,
     TopicMetricsPage, TopicPageToken, TrafficTotals,
@@ -36,7 +36,7 @@ pub use self::policies::{
     ExceededDispatchRate, QuotaExceeded, RemoteResourceGroupUsage, ResourceGroupUsage,
 };
 pub use self::scheduled::{DelayedEntrySummary, UpcomingDelayedEntry};
-pub use self::segment::{InheritedSegmentState, TopicSegmentUsage};
+pub use self::segment::{ParentTopicSegmentState, ScalableTopicSegmentUsage};
 pub use self::unreadable::{UnreadableEntryScanRequest, UnreadableEntryScanResult};
 
 pub use super::meter::EntryWriteStats;
@@ -44,7 +44,7 @@ pub use super::meter::EntryWriteStats;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-use super::client::SessionRef;
+use super::client::ClientSessionRef;
 use super::name::TopicName;
 use vela_log::Position;
 
@@ -70,10 +70,13 @@ pub(crate) struct ExternalAdminCaller {
 #[derive(Debug)]
 pub enum InternalAdminCaller {
     /// A client lookup that auto-creates its topic.
-    Lookup(TopicAutoCreateLookup),
+    Lookup(LookupAwaitingTopicCreation),
     /// A session that sent a transaction request, with the session's id for that request.
     #[allow(missing_docs)]
-    Session { session: SessionRef, call: u64 },
+    Session {
+        session: ClientSessionRef,
+        call: u64,
+    },
     /// A transaction coordinator that sent a transaction's outcome to the topic `participant`, or,
     /// if that is `None`, a topic that queried the outcome.
     #[allow(missing_docs)]
@@ -183,7 +186,7 @@ pub enum AdminRequest {
     },
     /// Requests the address and client version of these sessions. Answered by [`AdminResponse::Sessions`],
     /// in the same order.
-    Sessions(Vec<SessionRef>),
+    Sessions(Vec<ClientSessionRef>),
     /// Requests the sizes of the largest consumer groups of a scalable topic that this core
     /// coordinates. Answered by [`AdminResponse::GroupSizes`].
     GroupSizes(TopicName),
@@ -227,7 +230,7 @@ pub enum AdminRequest {
     NextWanted,
     /// Reports a replicator's state from the replication sender, which sends entries to other
     /// clusters. Answered by [`AdminResponse::Done`], even if the topic is unloaded or missing.
-    ReplicatorState(replication::ReplicatorReport),
+    ReplicatorState(replication::ReplicatorStatusReport),
     /// Creates topics. Answered by [`AdminResponse::Created`]. A name that is taken by another kind of
     /// topic counts as existing. If the metadata has no capacity for one of the topics, none is
     /// created and the response is [`AdminResponse::Crowded`].
@@ -359,7 +362,7 @@ pub enum TopicRequest {
     Heritage(u32),
     /// Applies the state of a scalable topic's parent segment to a child segment that has not had a
     /// client yet.
-    Inherit(Box<InheritedSegmentState>),
+    Inherit(Box<ParentTopicSegmentState>),
     /// Makes the topic's replicators connect to their target clusters, and announces its replicated
     /// subscriptions again.
     CompareTargets,
@@ -445,7 +448,7 @@ pub struct CursorResetTarget {
 
 /// A message that is to be skipped.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SkippedMessageId {
+pub struct MessageIdToSkip {
     /// The message's entry; for a chunked message, the entry of the last chunk.
     pub position: Position,
     /// The message's batch index; `None` skips the whole entry.
@@ -479,7 +482,7 @@ pub enum SubscriptionRequest {
     /// Acknowledges the subscription's whole backlog.
     SkipAll,
     /// Acknowledges single messages, and leaves consumers connected. [`AdminResponse::Conflict`] if one does not exist.
-    SkipIds(Vec<SkippedMessageId>),
+    SkipIds(Vec<MessageIdToSkip>),
     /// Resets the cursor to the first message published at or after this time, in milliseconds
     /// since the Unix epoch.
     ResetToTime(u64),

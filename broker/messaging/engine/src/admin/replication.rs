@@ -29,7 +29,7 @@ pub fn cursor_name(cluster: &str) -> String {
 /// A replicator that has entries to send, but whose cursor the replication sender is not reading
 /// yet.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct WaitingReplicator {
+pub struct ReplicatorAwaitingCursorRead {
     /// The replicated topic.
     pub topic: TopicName,
     /// The target cluster.
@@ -38,7 +38,7 @@ pub struct WaitingReplicator {
 
 /// A status report from the replication sender (pump) about one replicator.
 #[derive(Clone, Debug)]
-pub struct ReplicatorReport {
+pub struct ReplicatorStatusReport {
     /// The replicated topic.
     pub topic: TopicName,
     /// The target cluster.
@@ -50,10 +50,10 @@ pub struct ReplicatorReport {
     pub dropped: u64,
     /// The state of the topic on the target cluster, if the target has accepted a producer since
     /// the last report.
-    pub greeting: Option<RemoteTopicState>,
+    pub greeting: Option<ReplicationTargetTopicState>,
 }
 
-/// The key in the metadata of PRODUCER by which a replicator asks for a [`RemoteTopicState`].
+/// The key in the metadata of PRODUCER by which a replicator asks for a [`ReplicationTargetTopicState`].
 pub const GREETING_WANTED: &str = "vela.replication.greeting";
 /// The PRODUCER metadata key by which a replicator declares that it shares its connection with
 /// other replicators, and can switch to another connection after the error [`SLOWED`].
@@ -67,7 +67,7 @@ pub const SLOWED: &str =
 /// producer name in PRODUCER_SUCCESS.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct RemoteTopicState {
+pub struct ReplicationTargetTopicState {
     /// The topic's creation time on the target cluster; `None` if the target is Pulsar, or a Vela
     /// broker that does not accept acknowledgments that name entries by their position in the
     /// cluster where they were published.
@@ -76,7 +76,7 @@ pub struct RemoteTopicState {
     pub last: Option<Position>,
 }
 
-impl RemoteTopicState {
+impl ReplicationTargetTopicState {
     pub(crate) fn after(self, name: &str) -> String {
         format!("{name}\n{}", serde_json::json!(self))
     }

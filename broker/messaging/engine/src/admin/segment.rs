@@ -2,14 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::layout::scalable::scaling::TrafficCounts;
+use crate::layout::scalable::scaling::MessageAndByteTraffic;
 
 /// The data that decides whether a segment of a scalable topic is split, merged or deleted.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct TopicSegmentUsage {
+pub struct ScalableTopicSegmentUsage {
     /// The traffic counters of the scalable topic's segment since it was loaded.
-    pub traffic: TrafficCounts<u64>,
+    pub traffic: MessageAndByteTraffic<u64>,
     /// Whether the scalable topic's segment is terminated and rejects new messages.
     pub is_terminated: bool,
     /// Whether the scalable topic's segment still accepts messages, or has messages that a
@@ -27,7 +27,7 @@ pub struct TopicSegmentUsage {
 /// state that cannot be inherited.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct InheritedSegmentState {
+pub struct ParentTopicSegmentState {
     /// The last topic epoch of exclusive producer access.
     pub epoch: Option<u64>,
     /// The addresses of the connections whose producers were fenced by an exclusive producer.

@@ -48,7 +48,7 @@ pub enum TransactionRequest {
         #[serde(with = "id")]
         txn: TxnId,
         role: Option<String>,
-        #[serde(with = "TxnDecisionWire")]
+        #[serde(with = "SerializedTxnDecision")]
         decision: TxnDecision,
     },
     /// Asks whether a transaction has ended: [`TransactionResponse::Outcome`].
@@ -72,7 +72,7 @@ pub enum TransactionRequest {
     Finish {
         #[serde(with = "id")]
         txn: TxnId,
-        #[serde(with = "TxnDecisionWire")]
+        #[serde(with = "SerializedTxnDecision")]
         decision: TxnDecision,
     },
     /// Requests a topic's transaction state. Answered by [`TransactionResponse::Topic`].
@@ -102,7 +102,7 @@ pub enum TransactionResponse {
     Open,
     /// The transaction has ended. A transaction that the coordinator does not know counts as
     /// cancelled.
-    Outcome(#[serde(with = "TxnDecisionWire")] TxnDecision),
+    Outcome(#[serde(with = "SerializedTxnDecision")] TxnDecision),
     /// The transaction does not exist or was aborted. The error message says which.
     NotFound(String),
     /// The transaction has already ended with an outcome that conflicts with the request.
@@ -211,7 +211,7 @@ pub struct TopicTransactionStats {
     /// The last entry that consumers may receive (Pulsar's max read position).
     pub readable: Position,
     /// The open transactions.
-    pub open: Vec<ParticipantTxnInfo>,
+    pub open: Vec<TopicOpenTxnInfo>,
     /// Number of entry ranges that belong to open or aborted transactions.
     pub ranges: u64,
     /// The topic's transaction counters.
@@ -220,7 +220,7 @@ pub struct TopicTransactionStats {
 
 /// A participating topic's view of an open transaction.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ParticipantTxnInfo {
+pub struct TopicOpenTxnInfo {
     /// The transaction's id.
     #[serde(with = "id")]
     pub txn: TxnId,
@@ -253,7 +253,7 @@ pub struct EntryTransactionState {
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "TxnDecision")]
-enum TxnDecisionWire {
+enum SerializedTxnDecision {
     Committed,
     Aborted,
     Cancelled,

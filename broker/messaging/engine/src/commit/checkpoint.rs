@@ -36,14 +36,14 @@ const ROOM_STEP: u64 = 16 << 10;
 /// A topic's state, guarded for checkpointing. Reads are unrestricted, but a change first lets the
 /// running checkpoint copy the old state.
 #[derive(Debug)]
-pub(crate) struct CheckpointedTopicState {
+pub(crate) struct CopyOnWriteTopicState {
     state: TopicState,
     /// The number of the last checkpoint that already contains this topic state, or does not need
     /// it.
     cut: u64,
 }
 
-impl CheckpointedTopicState {
+impl CopyOnWriteTopicState {
     /// Wraps the state of a persistent topic.
     pub(crate) fn new(state: TopicState) -> Self {
         Self { state, cut: 0 }
@@ -79,7 +79,7 @@ impl CheckpointedTopicState {
     }
 }
 
-impl Deref for CheckpointedTopicState {
+impl Deref for CopyOnWriteTopicState {
     type Target = TopicState;
 
     #[inline]
@@ -246,7 +246,7 @@ impl Checkpoint {
     }
 
     /// Adds a topic, if the checkpoint that is being encoded lacks it.
-    pub(crate) fn add(&mut self, topic: &mut CheckpointedTopicState) {
+    pub(crate) fn add(&mut self, topic: &mut CopyOnWriteTopicState) {
         if topic.cut >= self.cuts {
             return;
         }

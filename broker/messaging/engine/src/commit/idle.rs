@@ -12,7 +12,7 @@ use vela_log::idle::{IdleTopic, IdleTopics, TopicIds};
 use vela_log::wal::WalError;
 use vela_log::{LogRecord, Position, TopicId, TopicState};
 
-use super::{CheckpointedTopicState, CommitLog};
+use super::{CommitLog, CopyOnWriteTopicState};
 
 /// Maximum number of concurrent reads per shard from catalog files, which store the state of
 /// unloaded topics. Further topics are queued in order.
@@ -80,7 +80,7 @@ impl CommitLog {
 
     /// Unloads a topic by packing its state into a compact record. Returns `false` if the state
     /// cannot be packed; otherwise the caller must drop the state in the same event loop iteration.
-    pub(crate) fn pack(&mut self, state: &mut CheckpointedTopicState, since: u32) -> bool {
+    pub(crate) fn pack(&mut self, state: &mut CopyOnWriteTopicState, since: u32) -> bool {
         if !self
             .log
             .format()

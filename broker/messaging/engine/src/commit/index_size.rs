@@ -6,7 +6,7 @@ use vela_log::EntryRangeInBlock;
 use vela_log::sorted::sort_work;
 
 use super::pacing::BacklogPublishPacer;
-use crate::message::SessionRef;
+use crate::message::ClientSessionRef;
 
 /// The size of a shard's in-memory entry index, in extents (a topic's consecutive entries in one log block). Trimmed
 /// extents are subtracted only after the next scan of the index.
@@ -71,7 +71,7 @@ impl InMemoryEntryIndexSize {
     #[inline]
     pub(crate) fn pace(
         &mut self,
-        session: SessionRef,
+        session: ClientSessionRef,
         (entries, bytes): (u64, u64),
         now_ms: u64,
     ) -> bool {

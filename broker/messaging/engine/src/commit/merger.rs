@@ -25,7 +25,7 @@ use vela_log::sorted::{
 use vela_log::wal::{WalError, WalSegment};
 use vela_log::{LogRecord, Position, TopicId};
 
-use self::job_slot::BackgroundJobState;
+use self::job_slot::BackgroundStorageJobState;
 use super::CommitLog;
 use super::health::SortedTableStats;
 use super::retired::PendingFileDeletions;
@@ -75,8 +75,8 @@ pub(crate) struct SortedTableJobScheduler {
     checks: [u64; 3],
 
     intake: intake::LogGrowthRate,
-    sort: BackgroundJobState,
-    small_sorts: small_sorts::SmallSortJobDeadline,
+    sort: BackgroundStorageJobState,
+    small_sorts: small_sorts::SmallSortedTableWriteDeadline,
     /// The log blocks that the running job is sorting into a table, and the oldest block that the
     /// in-memory entry index refers to and that the job does not include.
     sorting: Option<(RangeInclusive<u64>, u64)>,
@@ -105,7 +105,7 @@ pub(crate) struct SortedTableJobScheduler {
     /// unavailable, in index items (a topic's consecutive entries in one log block).
     floor: usize,
 
-    merge: BackgroundJobState,
+    merge: BackgroundStorageJobState,
     /// Set after a merge of sorted tables failed, possibly for lack of disk space. Merges that free
     /// space then take priority until none is left.
     frees_first: bool,

@@ -25,7 +25,7 @@ use vela_limiter::{Account, Kind, Owner};
 use vela_proto::ServerError;
 
 use self::catch_up::CatchUpReadBudget;
-pub(crate) use self::checkpoint::{Checkpoint, CheckpointedTopicState};
+pub(crate) use self::checkpoint::{Checkpoint, CopyOnWriteTopicState};
 pub use self::health::{ShardHealth, ShardStats, SortedTableStats};
 use self::idle::IdleTopicLoader;
 pub(crate) use self::idle::TopicLoadAction;
@@ -38,7 +38,8 @@ use super::admin;
 use super::idle_totals::ShardIdleTopicStats;
 use super::keys::{ProducerKey, TopicKey};
 use super::message::{
-    ClientRef, ProducerConsumerEvent, PublishReceipt, SendCommandId, SessionRef, StaticServerError,
+    ClientSessionRef, ProducerConsumerEvent, ProducerOrConsumerRef, PublishReceipt,
+    SendReceiptContext, StaticServerError,
 };
 use super::runs::ReusableVecPool;
 use vela_base::invariant::{broken, invariant, subtract};
@@ -65,14 +66,14 @@ pub(crate) enum AfterCommitAction {
     Receipts {
         topic: TopicKey,
         producer: ProducerKey,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         run: Vec<PublishReceipt>,
         /// Arrival time of the first SEND, in monotonic milliseconds.
         arrived_ms: u64,
     },
     /// Send the error for a rejected SEND, in order with the producer's receipts.
     Refused {
-        send: SendCommandId,
+        send: SendReceiptContext,
         topic: TopicKey,
         producer: ProducerKey,
         refusal: StaticServerError,
@@ -110,17 +111,20 @@ impl AfterCommitAction {
 pub(crate) enum AfterCommitResponse {
     /// The response to PRODUCER, SUBSCRIBE, or the closing of a producer or consumer.
     Client {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         event: ProducerConsumerEvent,
     },
     /// The response to an ACK that requested a receipt.
     Acked {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: u64,
         error: Option<StaticServerError>,
     },
     /// The response to SEEK or UNSUBSCRIBE.
-    Done { client: ClientRef, request_id: u64 },
+    Done {
+        client: ProducerOrConsumerRef,
+        request_id: u64,
+    },
     /// The response to a topic termination, with the topic's last position.
     Terminated {
         at: Position,
@@ -141,7 +145,7 @@ pub(crate) enum AfterCommitResponse {
 
 impl AfterCommitResponse {
     /// Returns the session that is waiting for this response, if any.
-    pub(crate) fn session(&self) -> Option<SessionRef> {
+    pub(crate) fn session(&self) -> Option<ClientSessionRef> {
         match self {
             AfterCommitResponse::Client { client, .. }
             | AfterCommitResponse::Acked { client, .. }
@@ -168,13 +172,13 @@ pub(crate) struct CommitLog {
     answers: usize,
     /// The sequence number of the log block that contains the newest record.
     last_seq: u64,
-    held: BTreeSet<SessionRef>,
+    held: BTreeSet<ClientSessionRef>,
     failure: Option<WalError>,
     /// The last block in flight when a log write failed. A transient failure is over once that block is committed.
     failed_at: u64,
     pub(crate) next_topic: TopicId,
     /// Topics in the log that clients cannot address: the storage of compacted views, and topics whose stored name is invalid.
-    pub(crate) companions: BTreeMap<TopicId, CheckpointedTopicState>,
+    pub(crate) companions: BTreeMap<TopicId, CopyOnWriteTopicState>,
     idle: IdleTopicLoader,
     pub(crate) idle_totals: ShardIdleTopicStats,
     pub(crate) checkpoint: Checkpoint,
@@ -195,11 +199,11 @@ pub(crate) struct CommitLog {
 }
 
 /// The responses and throttled sessions left over when a log fails permanently.
-pub(crate) struct FailedLogWaiters {
+pub(crate) struct CommitWaitersAfterWalFailure {
     /// The responses that were waiting for a commit, in order.
     pub(crate) pending: Vec<AfterCommitAction>,
     /// The sessions that the log has throttled, once for each of their holds.
-    pub(crate) held: Vec<SessionRef>,
+    pub(crate) held: Vec<ClientSessionRef>,
 }
 
 impl CommitLog {
@@ -404,13 +408,13 @@ impl CommitLog {
     }
 
     /// Registers a session as throttled if the log is full. Returns `true` if the session was newly registered.
-    pub(crate) fn throttle_if_full(&mut self, session: SessionRef) -> bool {
+    pub(crate) fn throttle_if_full(&mut self, session: ClientSessionRef) -> bool {
         self.is_full() && self.held.insert(session)
     }
 
     /// Takes the throttled sessions that may resume, once for each of their holds. Those that a full
     /// log has stopped resume when its usage has dropped to half of its limits.
-    pub(crate) fn take_released(&mut self, now_ms: u64) -> Vec<SessionRef> {
+    pub(crate) fn take_released(&mut self, now_ms: u64) -> Vec<ClientSessionRef> {
         let extents = self.index.extents();
         let mut released = Vec::new();
         if self.index.pacer.is_pausing() {
@@ -437,7 +441,7 @@ impl CommitLog {
 
     /// Handles a failed log write. If the failure is permanent, drains and returns the queue of responses that wait for
     /// a commit.
-    pub(crate) fn fail(&mut self, error: WalError) -> Option<FailedLogWaiters> {
+    pub(crate) fn fail(&mut self, error: WalError) -> Option<CommitWaitersAfterWalFailure> {
         let lasts = !error.is_transient();
         self.failure = Some(error);
         self.failed_at = self.log.submitted();
@@ -445,7 +449,7 @@ impl CommitLog {
             self.answers = 0;
             let pending = std::mem::take(&mut self.pending).into_iter();
             let held = std::mem::take(&mut self.held).into_iter();
-            FailedLogWaiters {
+            CommitWaitersAfterWalFailure {
                 pending: pending.map(|(_, pending)| pending).collect(),
                 held: held.chain(self.index.pacer.take_paused()).collect(),
             }

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use crate::message::SessionRef;
+use crate::message::ClientSessionRef;
 
 /// The period over which the bytes of connections are compared, in milliseconds.
 const PERIOD_MS: u64 = 100;
@@ -34,10 +34,10 @@ pub(super) struct BacklogPublishPacer {
     debt: u64,
     paid_at: u64,
     /// The number of the current period, and each connection's bytes in that period.
-    period: (u64, BTreeMap<SessionRef, u64>),
+    period: (u64, BTreeMap<ClientSessionRef, u64>),
     /// Number of connections that published in the previous period.
     publishers: usize,
-    paused: BTreeSet<SessionRef>,
+    paused: BTreeSet<ClientSessionRef>,
 }
 
 impl BacklogPublishPacer {
@@ -92,7 +92,7 @@ impl BacklogPublishPacer {
     #[cold]
     pub(super) fn charge(
         &mut self,
-        session: SessionRef,
+        session: ClientSessionRef,
         work: u64,
         extents: usize,
         now_ms: u64,
@@ -112,7 +112,11 @@ impl BacklogPublishPacer {
     }
 
     /// Takes the paused connections that may continue.
-    pub(super) fn take_released(&mut self, extents: usize, now_ms: u64) -> BTreeSet<SessionRef> {
+    pub(super) fn take_released(
+        &mut self,
+        extents: usize,
+        now_ms: u64,
+    ) -> BTreeSet<ClientSessionRef> {
         if !self.is_active(extents) {
             return self.take_paused();
         }
@@ -124,7 +128,7 @@ impl BacklogPublishPacer {
     }
 
     /// Takes all paused connections, and forgives the debt.
-    pub(super) fn take_paused(&mut self) -> BTreeSet<SessionRef> {
+    pub(super) fn take_paused(&mut self) -> BTreeSet<ClientSessionRef> {
         self.debt = 0;
         std::mem::take(&mut self.paused)
     }

@@ -15,7 +15,7 @@ use vela_codec::{FRAME_PADDING, compress, weight};
 use vela_proto::{CompressionType, SingleMessageMetadata};
 
 use super::CompactedEntry;
-use super::keys::{LatestKeyIndex, MessageId};
+use super::keys::{LatestMessageByKeyIndex, MessageId};
 use crate::settings::Settings;
 
 /// Maximum number of messages in a batch that compaction unpacks, which is the maximum number of
@@ -43,12 +43,12 @@ enum CompactionEntryKind<'a> {
 /// The compaction filter. It first indexes the keys of a topic's new entries, then filters the old
 /// compacted view and the new entries in order.
 pub(super) struct CompactionFilter {
-    keys: LatestKeyIndex,
+    keys: LatestMessageByKeyIndex,
     /// The position of each chunked message's last chunk, keyed by the message's uuid.
-    chunked: LatestKeyIndex,
+    chunked: LatestMessageByKeyIndex,
     /// For each chunked message's uuid, the number of chunks seen in order, starting with the first
     /// chunk.
-    begun: LatestKeyIndex,
+    begun: LatestMessageByKeyIndex,
     retain_keyless: bool,
     /// Maximum uncompressed size of a batch, in bytes.
     unpacked_max: usize,
@@ -71,9 +71,9 @@ pub(super) struct CompactionFilter {
 impl CompactionFilter {
     pub(super) fn new(settings: &Settings, decoded_max: usize, keeps_deletions: bool) -> Self {
         CompactionFilter {
-            keys: LatestKeyIndex::default(),
-            chunked: LatestKeyIndex::default(),
-            begun: LatestKeyIndex::default(),
+            keys: LatestMessageByKeyIndex::default(),
+            chunked: LatestMessageByKeyIndex::default(),
+            begun: LatestMessageByKeyIndex::default(),
             retain_keyless: settings.topic_compaction_retain_null_key,
             unpacked_max: settings.max_message_size as usize,
             decoded_max,

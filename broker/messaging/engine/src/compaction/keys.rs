@@ -15,12 +15,12 @@ pub(super) type MessageId = (Position, usize);
 /// Maps each key to its latest message. A B-tree is used because it grows without rehashing pauses
 /// and has no worst-case keys.
 #[derive(Default)]
-pub(super) struct LatestKeyIndex {
+pub(super) struct LatestMessageByKeyIndex {
     last: BTreeMap<Box<[u8]>, MessageId>,
     bytes: usize,
 }
 
-impl LatestKeyIndex {
+impl LatestMessageByKeyIndex {
     pub(super) fn set(&mut self, key: &[u8], id: MessageId) {
         if let Some(last) = self.last.get_mut(key) {
             *last = id;

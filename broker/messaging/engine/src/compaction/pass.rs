@@ -71,7 +71,7 @@ enum CompactionPhase {
 
 /// The entries that a compaction pass has appended to the log and that may not be committed yet.
 #[derive(Default)]
-struct CompactionWriteWindow {
+struct UncommittedCompactionWrites {
     entries: usize,
     bytes: usize,
     /// The log block of the last entry that the compaction appended. `since_ms` is the time when it
@@ -100,7 +100,7 @@ pub(crate) struct CompactionRunState {
     charge: Charge,
     reader: CompactedViewReader,
     hint: SequentialReadHint,
-    window: CompactionWriteWindow,
+    window: UncommittedCompactionWrites,
     buffer: Vec<u8>,
 }
 
@@ -131,7 +131,7 @@ impl CompactionRunState {
             charge: cx.account.charge(Kind::Compaction, Owner::BROKER, 0),
             reader: CompactedViewReader::default(),
             hint: SequentialReadHint::default(),
-            window: CompactionWriteWindow::default(),
+            window: UncommittedCompactionWrites::default(),
             buffer: Vec::new(),
         })
     }

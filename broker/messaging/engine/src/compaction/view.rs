@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use bytes::{Buf, BufMut};
 
 use super::{CompactedEntry, SUBSCRIPTION};
-use crate::commit::{CheckpointedTopicState, CommitLog};
+use crate::commit::{CommitLog, CopyOnWriteTopicState};
 use crate::name::COMPANION_PREFIX;
 use vela_log::state::REPAIRED;
 use vela_log::{LogRecord, Position, TopicId, TopicState};
@@ -104,7 +104,7 @@ impl CompactedView {
         });
         commits
             .companions
-            .insert(companion, CheckpointedTopicState::new(state));
+            .insert(companion, CopyOnWriteTopicState::new(state));
         Ok(CompactedView {
             companion,
             ledger,

@@ -3,7 +3,7 @@
 
 use super::PerCoreShardRegistry;
 use crate::context::{EngineContext, POLL_WORK};
-use crate::message::{ConnectionOutputRef, LivenessProbeRequester, SessionMessage};
+use crate::message::{ConnectionOutputMemoryRef, LivenessProbeRequester, SessionMessage};
 use crate::subscription::{delayed, memory};
 use crate::time::Now;
 use vela_log::block::BufferPool;
@@ -68,7 +68,7 @@ pub(super) fn review_output(engine: &mut EngineContext, now: Now) {
         }
         for (session, outlet) in shortage.to_probe {
             let asker =
-                LivenessProbeRequester::OutputPool(engine.core, ConnectionOutputRef(outlet));
+                LivenessProbeRequester::OutputPool(engine.core, ConnectionOutputMemoryRef(outlet));
             engine.post_to_session(session, SessionMessage::Probe { session, asker });
         }
     }

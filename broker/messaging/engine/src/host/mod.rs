@@ -19,18 +19,18 @@ use vela_base::rates::RateLimiterProvider;
 use vela_log::block::BufferPool;
 
 use self::reads::ReadMemoryPools;
-use self::waiting::PendingTopicAttachQueue;
+use self::waiting::TopicAttachShardWaitQueue;
 use crate::cluster::BrokerId;
 use crate::context::{EngineContext, POLL_WORK};
 use crate::contract::EngineStats;
 use crate::grace::PolicyGracePeriodTimer;
 use crate::limits::PerCoreLimiters;
 use crate::message::{CoreId, ShardAndCoreId, ShardId, ShardMessage, TopicCommand};
-use crate::namespaces::NamespaceTracker;
+use crate::namespaces::NamespaceTopicAndTrafficStats;
 use crate::parts::ShardParts;
 use crate::shard::{
-    PeriodicCheckIntervals, PolicyChangeScope, Shard, ShardContext, ShardMoveDestination,
-    ShardResourceUsage, SharedShardState, definitions, unload_unused,
+    PerCoreSharedShardState, PeriodicCheckIntervals, PolicyChangeScope, Shard, ShardContext,
+    ShardMoveDestination, ShardResourceUsage, definitions, unload_unused,
 };
 use crate::subscription::ORPHAN_MS;
 use crate::subscription::consumers::ConsumerPermitStats;
@@ -48,7 +48,7 @@ const UNLOADS_PER_TURN: usize = 64;
 const RELEASES_PER_TURN: usize = 256;
 
 /// A shard that is attached to this core, with its scheduling state.
-struct ShardOnCpuCore {
+struct ShardWithSchedulingState {
     shard: Shard,
     /// `None` while the shard has work in this event loop iteration. Otherwise the shard's next timer deadline, and its
     /// resource usage as included in the total of all inactive shards (`resting_load`).
@@ -57,7 +57,7 @@ struct ShardOnCpuCore {
 
 pub(crate) struct PerCoreShardRegistry {
     /// The attached shards, indexed by shard number.
-    shards: Vec<Option<Box<ShardOnCpuCore>>>,
+    shards: Vec<Option<Box<ShardWithSchedulingState>>>,
     active: Vec<ShardId>,
     /// The next timer deadline of each inactive (resting) shard, in monotonic milliseconds.
     wakeups: BTreeSet<(u64, ShardId)>,
@@ -66,7 +66,7 @@ pub(crate) struct PerCoreShardRegistry {
     /// is inactive, so it is not counted in any shard's resource usage.
     buffers: Option<BufferPool>,
     buffers_checked_ms: u64,
-    pub(crate) common: SharedShardState,
+    pub(crate) common: PerCoreSharedShardState,
     reads: ReadMemoryPools,
     /// Whether subscriptions may have to release the memory in which they track delayed entries.
     reclaims: bool,
@@ -74,7 +74,7 @@ pub(crate) struct PerCoreShardRegistry {
     /// way to this core.
     parked: VecDeque<(ShardId, ShardMessage)>,
     /// In a cluster, the producers and consumers whose shards have not arrived at this broker yet.
-    pub(crate) waiting: PendingTopicAttachQueue,
+    pub(crate) waiting: TopicAttachShardWaitQueue,
     /// Whether settings or policies have changed since the core's limits and the intervals of
     /// periodic topic checks were set.
     stale: bool,
@@ -97,16 +97,16 @@ impl PerCoreShardRegistry {
             buffers_checked_ms: 0,
             reads: ReadMemoryPools::default(),
             reclaims: false,
-            common: SharedShardState {
+            common: PerCoreSharedShardState {
                 limits: PerCoreLimiters::new(rates),
-                namespaces: NamespaceTracker::default(),
+                namespaces: NamespaceTopicAndTrafficStats::default(),
                 intervals: PeriodicCheckIntervals::default(),
                 merge_work: 0,
                 idle_loads_paid_at: 0,
                 quota_checks: Histogram::default(),
             },
             parked: VecDeque::new(),
-            waiting: PendingTopicAttachQueue::default(),
+            waiting: TopicAttachShardWaitQueue::default(),
             stale: true,
             grace: PolicyGracePeriodTimer::default(),
             age_reads: 0,
@@ -213,7 +213,7 @@ impl PerCoreShardRegistry {
         }
         parts.log.share_buffers(&mut self.buffers);
         let shard = Shard::new(parts, self.log_budget);
-        *slot = Some(Box::new(ShardOnCpuCore {
+        *slot = Some(Box::new(ShardWithSchedulingState {
             shard,
             resting: None,
         }));

@@ -11,15 +11,15 @@ use crate::admin::{
 };
 use crate::context::EngineContext;
 use crate::message::{
-    ClusterComponentMessage, SessionMessage, SessionRef, ShardAndCoreId, ShardId, ShardMessage,
-    TopicListScope,
+    ClientSessionRef, CrossBrokerOperationMessage, SessionMessage, ShardAndCoreId, ShardId,
+    ShardMessage, TopicListScope,
 };
 use crate::name::{TopicDomain, shard_of_stored};
 use crate::shard::replication;
 use crate::time::Now;
 use crate::timers::PeriodicCheckKind;
-use crate::topic::admin::diagnosis::DiagnosisPage;
-use crate::topic::admin::metrics::MetricsPageBudget;
+use crate::topic::admin::diagnosis::DiagnosisFindingCollector;
+use crate::topic::admin::metrics::MetricsCollectionWorkBudget;
 use crate::watch::{is_full_page, is_system_topic};
 
 /// Maximum number of requests that may wait on a core for moving shards. Further admin requests are
@@ -134,7 +134,7 @@ impl PerCoreShardRegistry {
             ShardMessage::Admin { ref responder, .. }
                 if responder.is_engine() && engine.is_on_other_broker(shard) =>
             {
-                engine.post_for_peers(ClusterComponentMessage::Shard(request))
+                engine.post_for_peers(CrossBrokerOperationMessage::Shard(request))
             }
             ShardMessage::Admin { responder, .. } if engine.is_on_other_broker(shard) => {
                 engine.answer(responder, AdminResponse::NotOwner)
@@ -142,7 +142,7 @@ impl PerCoreShardRegistry {
             ShardMessage::FindTopic { .. } | ShardMessage::SchemaOfTopic { .. }
                 if !engine.routing.is_here(shard) =>
             {
-                engine.post_for_peers(ClusterComponentMessage::Shard(request))
+                engine.post_for_peers(CrossBrokerOperationMessage::Shard(request))
             }
             request if core != engine.core => {
                 engine.post_to_shard(ShardAndCoreId { core, shard }, request)
@@ -282,7 +282,7 @@ impl PerCoreShardRegistry {
     pub(crate) fn list(
         &self,
         cx: &mut EngineContext,
-        session: SessionRef,
+        session: ClientSessionRef,
         scope: &TopicListScope,
         after: &str,
     ) {
@@ -326,7 +326,7 @@ impl PerCoreShardRegistry {
         }
         let reads = PAGE_READS.min(SCRAPE_READS - self.age_reads);
         let (left, steady) = (units.clamp(1, PAGE_UNITS), engine.wall_offset.steady(now));
-        let mut budget = MetricsPageBudget {
+        let mut budget = MetricsCollectionWorkBudget {
             left,
             reads,
             requested: Vec::new(),
@@ -359,7 +359,7 @@ impl PerCoreShardRegistry {
         now: Now,
     ) -> DiagnosisFindingsPage {
         let limits = &self.common.limits;
-        let mut diagnosis = DiagnosisPage {
+        let mut diagnosis = DiagnosisFindingCollector {
             cx,
             limits,
             query,

@@ -12,7 +12,8 @@ use vela_proto::ServerError;
 use crate::admin::calls::WAIT_MS;
 use crate::context::EngineContext;
 use crate::message::{
-    ClientRef, EngineMessage, ProducerConsumerKey, ShardAndCoreId, ShardId, TopicCommand,
+    EngineMessage, ProducerConsumerKey, ProducerOrConsumerRef, ShardAndCoreId, ShardId,
+    TopicCommand,
 };
 use crate::time::Now;
 use crate::topic::clients::{ProducerConsumerRegistry, TopicAttachRequest};
@@ -21,8 +22,8 @@ use crate::topic::clients::{ProducerConsumerRegistry, TopicAttachRequest};
 /// are rejected, and their clients repeat the topic lookup.
 const MAX_OPENINGS: usize = 50_000;
 
-struct PendingTopicAttach {
-    client: ClientRef,
+struct TopicAttachAwaitingShard {
+    client: ProducerOrConsumerRef,
     shard: ShardId,
     opening: TopicAttachRequest,
     /// The deadline at which the waiting PRODUCER or SUBSCRIBE request is rejected, in monotonic
@@ -30,7 +31,7 @@ struct PendingTopicAttach {
     until: u64,
 }
 
-impl PendingTopicAttach {
+impl TopicAttachAwaitingShard {
     fn owner(&self) -> Owner {
         Owner::tenant(self.opening.topic().tenant())
     }
@@ -39,16 +40,16 @@ impl PendingTopicAttach {
 /// The producers and consumers of one core that are waiting for their shard to arrive at this
 /// broker.
 #[derive(Default)]
-pub(crate) struct PendingTopicAttachQueue {
+pub(crate) struct TopicAttachShardWaitQueue {
     /// The pending PRODUCER and SUBSCRIBE requests. Within a session, the keys sort in the order of
     /// the requests.
-    openings: BTreeMap<ProducerConsumerKey, PendingTopicAttach>,
+    openings: BTreeMap<ProducerConsumerKey, TopicAttachAwaitingShard>,
     shares: FixedShares<MAX_OPENINGS>,
     /// The commands that the waiting clients sent after their PRODUCER or SUBSCRIBE.
     commands: ProducerConsumerRegistry,
 }
 
-impl PendingTopicAttachQueue {
+impl TopicAttachShardWaitQueue {
     /// Queues a command of a producer or consumer that waits for its shard to arrive at this
     /// broker, and so has the route [`ShardAndCoreId::waiting`].
     pub(super) fn add(&mut self, cx: &mut EngineContext, command: TopicCommand, now: Now) {
@@ -67,7 +68,7 @@ impl PendingTopicAttachQueue {
                 return;
             }
         };
-        let waiter = PendingTopicAttach {
+        let waiter = TopicAttachAwaitingShard {
             client,
             shard: opening.topic().shard(cx.routing.shards()),
             opening,
@@ -89,7 +90,7 @@ impl PendingTopicAttachQueue {
         &mut self,
         cx: &mut EngineContext,
         now: Now,
-        mut reroute: impl FnMut(ClientRef, ShardAndCoreId),
+        mut reroute: impl FnMut(ProducerOrConsumerRef, ShardAndCoreId),
     ) {
         // First collect the waiting clients' commands that are still in the core's message queue,
         // because none may be in transit when a client is routed to its shard.
@@ -130,7 +131,7 @@ impl PendingTopicAttachQueue {
         }
     }
 
-    fn refuse(&mut self, cx: &mut EngineContext, waiter: &PendingTopicAttach) {
+    fn refuse(&mut self, cx: &mut EngineContext, waiter: &TopicAttachAwaitingShard) {
         let text = format!(
             "Topic {} is not served by this broker at present: look it up again",
             waiter.opening.topic()

@@ -18,9 +18,9 @@ pub(crate) type IdleTopicMetricDeltas = BTreeMap<String, IdleTopicCounters<i64>>
 /// The metrics scrapes that are paused between two pages, each with the topic name at which it
 /// resumes.
 #[derive(Debug, Default)]
-pub(crate) struct PausedMetricsScrapes(Vec<(String, IdleTopicMetricDeltas)>);
+pub(crate) struct PaginatedMetricsScrapes(Vec<(String, IdleTopicMetricDeltas)>);
 
-impl PausedMetricsScrapes {
+impl PaginatedMetricsScrapes {
     pub(crate) fn pause(&mut self, at: &str, corrections: IdleTopicMetricDeltas) {
         if self.0.len() == SCRAPES {
             self.0.remove(0);

@@ -14,14 +14,14 @@ use std::sync::Arc;
 use vela_proto::ServerError;
 
 use super::renewals::ResubscribeTimers;
-use super::scalable::scaling::ConsumerGroupSizes;
+use super::scalable::scaling::LargestConsumerGroupSizes;
 use super::scalable::shares::deal;
 use super::{
     AssignedTopicSegments, ConsumerGroupMember, ConsumerGroupName, GroupMemberAssignment,
     PartitionAssignment,
 };
 use crate::context::EngineContext;
-use crate::message::{ClientRef, SessionMessage};
+use crate::message::{ProducerOrConsumerRef, SessionMessage};
 use crate::time::Now;
 use vela_base::invariant::broken;
 
@@ -40,7 +40,7 @@ pub(crate) fn too_many(group: &ConsumerGroupName) -> (ServerError, String) {
 
 #[derive(Debug)]
 struct GroupMembershipState {
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
     /// Whether the consumer group member addressed the topic as a scalable topic.
     is_scalable: bool,
     /// The id of the member's request to join the consumer group, until that request is answered.
@@ -115,7 +115,7 @@ impl ConsumerGroupRegistry {
     pub(crate) fn join(
         &mut self,
         cx: &mut EngineContext,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: u64,
         member: &Arc<ConsumerGroupMember>,
     ) {
@@ -139,7 +139,7 @@ impl ConsumerGroupRegistry {
     pub(crate) fn leave(
         &mut self,
         cx: &mut EngineContext,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         member: &ConsumerGroupMember,
     ) {
         let Some(group) = self.groups.get_mut(&member.group) else {
@@ -168,10 +168,10 @@ impl ConsumerGroupRegistry {
     }
 
     /// Returns the sizes of a topic's largest consumer groups, including members on other brokers.
-    pub(crate) fn sizes(&self, topic: &str) -> ConsumerGroupSizes {
+    pub(crate) fn sizes(&self, topic: &str) -> LargestConsumerGroupSizes {
         let (first, mut sizes) = (
             ConsumerGroupName::first_of(topic),
-            ConsumerGroupSizes::default(),
+            LargestConsumerGroupSizes::default(),
         );
         let is_of_topic = |name: &&ConsumerGroupName| &*name.topic == topic;
         let own = self

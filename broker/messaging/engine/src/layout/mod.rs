@@ -13,7 +13,7 @@ use std::sync::Arc;
 use vela_proto::{self as proto, ServerError};
 pub use vela_scalable as scalable;
 
-use self::scalable::shares::AssignedSegment;
+use self::scalable::shares::ConsumerSegmentAssignment;
 use self::scalable::{SEGMENT_BYTES, ScalableTopic, equal_range};
 use super::name::{TopicDomain, TopicName};
 
@@ -176,7 +176,7 @@ pub enum GroupMemberAssignment {
 #[derive(Debug)]
 pub struct AssignedTopicSegments {
     topic: Arc<ScalableTopic>,
-    parts: Vec<AssignedSegment>,
+    parts: Vec<ConsumerSegmentAssignment>,
 }
 
 impl GroupMemberAssignment {
@@ -195,7 +195,7 @@ impl GroupMemberAssignment {
             return None;
         };
         let is_active = |id| all.topic.segment(id).is_some_and(|it| it.is_active());
-        let is_kept = |it: &&AssignedSegment| it.is_shared || is_active(it.id);
+        let is_kept = |it: &&ConsumerSegmentAssignment| it.is_shared || is_active(it.id);
         let sealed = all.parts.iter().filter(|it| !is_kept(it));
         let ids = Vec::from_iter(sealed.map(|it| it.id));
         let parts = all.parts.iter().filter(is_kept).cloned().collect();

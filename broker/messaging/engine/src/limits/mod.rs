@@ -17,7 +17,7 @@ pub(crate) use self::compactor::CompactionScheduler;
 pub(crate) use self::dispatch::DispatchRateLimiters;
 pub(crate) use self::publish::{PublishRateLimiters, RELEASES_PER_TICK, charge, release};
 use self::subscribes::SubscribeRateLimiter;
-use self::wanted::PendingReplicatorQueue;
+use self::wanted::ReplicatorCursorReadWaitQueue;
 use crate::admin::{RemoteResourceGroupUsage, ResourceGroupUsage};
 use crate::context::EngineContext;
 use crate::keys::{GroupKey, SubscriptionKey, TopicKey};
@@ -61,7 +61,7 @@ pub(crate) struct PerCoreLimiters {
     pub(crate) subscribes: SubscribeRateLimiter,
     pub(crate) unacked: PerCoreUnackedCounter,
     pub(crate) compactor: CompactionScheduler,
-    pub(crate) wanted: PendingReplicatorQueue,
+    pub(crate) wanted: ReplicatorCursorReadWaitQueue,
     /// Number of subscriptions that have a timer for delayed messages. These subscriptions share
     /// the memory for delivery times.
     pub(crate) delayed_subscriptions: usize,
@@ -89,7 +89,7 @@ impl PerCoreLimiters {
             subscribes: SubscribeRateLimiter::default(),
             unacked: PerCoreUnackedCounter::default(),
             compactor: CompactionScheduler::default(),
-            wanted: PendingReplicatorQueue::default(),
+            wanted: ReplicatorCursorReadWaitQueue::default(),
             delayed_subscriptions: 0,
             dispensable: BTreeSet::new(),
             is_memory_pressed: false,

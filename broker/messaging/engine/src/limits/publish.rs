@@ -15,7 +15,7 @@ use super::{NANOS_PER_MS, nanos};
 use crate::admin::diagnosis::LimitUsage;
 use crate::context::EngineContext;
 use crate::keys::{GroupKey, KeyedSlab};
-use crate::message::SessionRef;
+use crate::message::ClientSessionRef;
 use crate::metadata::MessageAndByteRate;
 use crate::time::Now;
 
@@ -23,10 +23,10 @@ use crate::time::Now;
 /// publishes are charged on arrival, so any excess makes the token balance negative.
 pub(crate) const RELEASES_PER_TICK: usize = 64;
 
-type SharedPublishLimiter = RateLimiter<Arc<SharedRate>, SessionRef>;
+type SharedPublishLimiter = RateLimiter<Arc<SharedRate>, ClientSessionRef>;
 
 /// Returns the time at which a limiter can resume its next throttled connection, if it has any.
-fn deadline<P: Pace>(limiter: &mut RateLimiter<P, SessionRef>, now: Now) -> Option<u64> {
+fn deadline<P: Pace>(limiter: &mut RateLimiter<P, ClientSessionRef>, now: Now) -> Option<u64> {
     let wait = limiter.wait(nanos(now))?;
     Some(now.ms + wait.div_ceil(NANOS_PER_MS).max(1))
 }
@@ -35,9 +35,9 @@ fn deadline<P: Pace>(limiter: &mut RateLimiter<P, SessionRef>, now: Now) -> Opti
 /// [`release`] must be called.
 #[inline]
 pub(crate) fn charge<P: Pace>(
-    limiter: &mut RateLimiter<P, SessionRef>,
+    limiter: &mut RateLimiter<P, ClientSessionRef>,
     cx: &mut EngineContext,
-    (session, reason): (SessionRef, Reason),
+    (session, reason): (ClientSessionRef, Reason),
     published: MessageAndByteRate,
     now: Now,
 ) -> Option<u64> {
@@ -49,7 +49,7 @@ pub(crate) fn charge<P: Pace>(
 /// Resumes up to `most` connections that a publish rate limiter has throttled, as its token balance
 /// allows. If others remain, returns the time to call again.
 pub(crate) fn release<P: Pace>(
-    limiter: &mut RateLimiter<P, SessionRef>,
+    limiter: &mut RateLimiter<P, ClientSessionRef>,
     cx: &mut EngineContext,
     reason: Reason,
     most: usize,
@@ -131,7 +131,7 @@ impl PublishRateLimiters {
     pub(crate) fn charge(
         &mut self,
         cx: &mut EngineContext,
-        session: SessionRef,
+        session: ClientSessionRef,
         group: Option<GroupKey>,
         published: MessageAndByteRate,
         now: Now,

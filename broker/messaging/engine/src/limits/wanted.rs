@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::admin::replication::WaitingReplicator;
+use crate::admin::replication::ReplicatorAwaitingCursorRead;
 use crate::admin::{AdminResponder, AdminResponse};
 use crate::context::EngineContext;
 
@@ -12,18 +12,18 @@ use crate::context::EngineContext;
 const MAX_WANTED: usize = 4096;
 
 #[derive(Default)]
-pub(crate) struct PendingReplicatorQueue {
-    waiting: BTreeSet<WaitingReplicator>,
+pub(crate) struct ReplicatorCursorReadWaitQueue {
+    waiting: BTreeSet<ReplicatorAwaitingCursorRead>,
     fetcher: Option<AdminResponder>,
 }
 
-impl PendingReplicatorQueue {
+impl ReplicatorCursorReadWaitQueue {
     pub(crate) fn is_full(&self) -> bool {
         self.waiting.len() >= MAX_WANTED
     }
 
     /// Queues a replicator. Returns `false` if the queue is full.
-    pub(crate) fn add(&mut self, wanted: WaitingReplicator) -> bool {
+    pub(crate) fn add(&mut self, wanted: ReplicatorAwaitingCursorRead) -> bool {
         let has_room = !self.is_full();
         if has_room {
             self.waiting.insert(wanted);

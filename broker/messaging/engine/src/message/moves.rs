@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use super::{CoreId, SessionMessage, SessionRef};
+use super::{ClientSessionRef, CoreId, SessionMessage};
 
 /// An opaque value that travels with a moving session. Only its sender and its receiver know the
 /// concrete type.
@@ -14,23 +14,29 @@ pub type SessionHandoffPayload = Box<dyn Any + Send>;
 pub enum SessionHandoffStep {
     /// From the session's old core to every core: buffer all further internal messages to the
     /// session while it moves.
-    Pause { session: SessionRef, from: CoreId },
+    Pause {
+        session: ClientSessionRef,
+        from: CoreId,
+    },
     /// The response to `Pause`. The sending core has handled all of the moving session's commands,
     /// and its earlier messages to the session precede this one.
-    Paused(SessionRef),
+    Paused(ClientSessionRef),
     /// To the session's new core, after all cores have paused their messages to the session: the
     /// session itself.
     Arrive(SessionHandoffPayload),
     /// From the new core to every other core: send the session's messages to core `on` from now on.
-    Arrived { session: SessionRef, on: CoreId },
+    Arrived {
+        session: ClientSessionRef,
+        on: CoreId,
+    },
     /// From the session's last core to every core: the session has ended, and all its SENDs are
     /// answered.
-    Ended(SessionRef),
+    Ended(ClientSessionRef),
 }
 
 impl SessionMessage {
     /// The session that the message is for.
-    pub(crate) fn session(&self) -> SessionRef {
+    pub(crate) fn session(&self) -> ClientSessionRef {
         match self {
             SessionMessage::Receipts { client, .. }
             | SessionMessage::Deliver { client, .. }

@@ -1,13 +1,13 @@
 //! Messages to the part of a core's engine that deals with other brokers of the cluster.
 
-use super::{SessionRef, ShardId, ShardMessage, TopicListScope};
+use super::{ClientSessionRef, ShardId, ShardMessage, TopicListScope};
 use crate::admin::calls::PeerBrokerQueryResult;
 
 /// A LOOKUP request that must wait because its shard is moving or has no reachable owner.
 #[derive(Debug)]
 pub struct PendingOwnerLookup {
     /// The session that asked.
-    pub session: SessionRef,
+    pub session: ClientSessionRef,
     /// The request to answer.
     pub request_id: u64,
     /// The topic's shard.
@@ -19,7 +19,7 @@ pub struct PendingOwnerLookup {
 /// A message to the part of a core's engine that deals with other brokers of the cluster.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
-pub enum ClusterComponentMessage {
+pub enum CrossBrokerOperationMessage {
     /// A lookup that must wait for its shard to have an owner.
     Lookup(PendingOwnerLookup),
     /// A request about a topic whose shard this broker does not have.
@@ -27,13 +27,13 @@ pub enum ClusterComponentMessage {
     /// The topics of a namespace in the whole cluster. Answered by [`SessionMessage::Topics`](super::SessionMessage::Topics) or
     /// [`SessionMessage::NoTopics`](super::SessionMessage::NoTopics).
     List {
-        session: SessionRef,
+        session: ClientSessionRef,
         scope: TopicListScope,
     },
     /// Like `List`, lists a namespace's topics in the whole cluster, but for a new topic list
     /// watcher, which then receives all changes after that list.
     Watch {
-        session: SessionRef,
+        session: ClientSessionRef,
         namespace: String,
     },
     /// A call to other brokers has ended.

@@ -11,9 +11,9 @@ pub enum LivenessProbeRequester {
     /// unless the client responds in time.
     Topic(u64, ShardAndCoreId),
     /// This core's memory pool for outgoing deliveries. Its liveness probe has no timeout.
-    OutputPool(CoreId, ConnectionOutputRef),
+    OutputPool(CoreId, ConnectionOutputMemoryRef),
 }
 
 /// An opaque reference to a connection's record in a core's memory pool for outgoing deliveries.
 #[derive(Copy, Clone, Debug)]
-pub struct ConnectionOutputRef(pub(crate) OutletKey);
+pub struct ConnectionOutputMemoryRef(pub(crate) OutletKey);

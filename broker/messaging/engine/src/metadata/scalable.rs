@@ -107,7 +107,7 @@ impl<'a> ScalableTopicView<'a> {
 
 /// The kind of data that a scalable topic's metadata key stores.
 #[derive(Copy, Clone)]
-pub(crate) enum ScalableKeyKind<'a> {
+pub(crate) enum ScalableTopicMetadataKeyKind<'a> {
     Record,
     Subscription(&'a str),
     Drained(u64, &'a str),
@@ -115,32 +115,36 @@ pub(crate) enum ScalableKeyKind<'a> {
 
 /// Parses a scalable topic's metadata key into the topic's path and the kind of key. Returns `None`
 /// for other keys.
-pub(crate) fn parse_key(key: &str) -> Option<(&str, ScalableKeyKind<'_>)> {
+pub(crate) fn parse_key(key: &str) -> Option<(&str, ScalableTopicMetadataKeyKind<'_>)> {
     fn split(rest: &str) -> Option<(&str, &str)> {
         let (end, _) = rest.match_indices('/').nth(2)?;
         Some((rest.get(..end)?, rest.get(end + 1..)?))
     }
     if let Some(path) = Table::Scalable.name(key) {
-        return Some((path, ScalableKeyKind::Record));
+        return Some((path, ScalableTopicMetadataKeyKind::Record));
     }
     if let Some(rest) = Table::ScalableSubscription.name(key) {
-        return split(rest).map(|(path, name)| (path, ScalableKeyKind::Subscription(name)));
+        return split(rest)
+            .map(|(path, name)| (path, ScalableTopicMetadataKeyKind::Subscription(name)));
     }
     let (path, rest) = split(Table::Drained.name(key)?)?;
     let (id, name) = rest.split_once('/')?;
-    Some((path, ScalableKeyKind::Drained(id.parse().ok()?, name)))
+    Some((
+        path,
+        ScalableTopicMetadataKeyKind::Drained(id.parse().ok()?, name),
+    ))
 }
 
 impl PerCoreMetadataCache {
     pub(super) fn apply_scalable(
         &mut self,
         path: &str,
-        item: ScalableKeyKind<'_>,
+        item: ScalableTopicMetadataKeyKind<'_>,
         value: Option<&Bytes>,
     ) {
         let keys = self.scalable.entry(path.to_owned()).or_default();
         match item {
-            ScalableKeyKind::Record => {
+            ScalableTopicMetadataKeyKind::Record => {
                 let unreadable = |error: &String| {
                     tracing::error!(
                         path,
@@ -151,7 +155,7 @@ impl PerCoreMetadataCache {
                 let read = |value: &Bytes| ScalableTopic::read(value).inspect_err(unreadable).ok();
                 keys.record = value.and_then(read).map(Arc::new);
             }
-            ScalableKeyKind::Subscription(name) => {
+            ScalableTopicMetadataKeyKind::Subscription(name) => {
                 // Treat an unreadable subscription record as starting from the earliest message, so
                 // that no message is skipped.
                 let from_the_start = |_| ScalableSubscriptionRecord {
@@ -163,7 +167,7 @@ impl PerCoreMetadataCache {
                     |value: &Bytes| serde_json::from_slice(value).unwrap_or_else(from_the_start);
                 set(&mut keys.subscriptions, name, value.map(read));
             }
-            ScalableKeyKind::Drained(id, name) => {
+            ScalableTopicMetadataKeyKind::Drained(id, name) => {
                 let mut ids = keys.drained.remove(name).unwrap_or_default();
                 match value {
                     Some(_) => ids.insert(id),

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use super::{ConnectionOutputUsage, OutputMemoryQueueSlot, OutputPool};
-use crate::client::SessionRef;
+use super::{ConnectionOutputMemoryUsage, OutputMemoryWaitQueuePosition, OutputPool};
+use crate::client::ClientSessionRef;
 use crate::keys::OutletKey;
 use crate::name::TopicDomain;
 
@@ -18,11 +18,11 @@ const REVIEW_MS: u64 = 1000;
 pub(crate) struct OutputMemoryCheckResult {
     /// The sessions whose unsent output causes the memory shortage. They are closed if their
     /// clients have stopped reading.
-    pub(crate) holders: Vec<SessionRef>,
+    pub(crate) holders: Vec<ClientSessionRef>,
     /// The sessions that have waited for output memory since the last review, and get none until
     /// their clients [respond](OutputPool::answered) to a liveness probe. Otherwise each stalled
     /// client among them would delay the others by seconds.
-    pub(crate) to_probe: Vec<(SessionRef, OutletKey)>,
+    pub(crate) to_probe: Vec<(ClientSessionRef, OutletKey)>,
 }
 
 impl OutputPool {
@@ -39,15 +39,14 @@ impl OutputPool {
         let [before_last, last] = self.reviewed_serials;
         self.reviewed_serials = [last, self.serial];
         let free = self.report();
-        let tickets =
-            self.candidates
-                .iter()
-                .map(|&(_, class, number, outlet)| OutputMemoryQueueSlot {
-                    outlet,
-                    class,
-                    number,
-                });
-        let lacks_room = |it: &OutputMemoryQueueSlot| {
+        let tickets = self.candidates.iter().map(|&(_, class, number, outlet)| {
+            OutputMemoryWaitQueuePosition {
+                outlet,
+                class,
+                number,
+            }
+        });
+        let lacks_room = |it: &OutputMemoryWaitQueuePosition| {
             self.is_open(it.outlet)
                 && self
                     .waiting
@@ -55,7 +54,7 @@ impl OutputPool {
                     .is_some_and(|(_, bytes)| !self.has_room(it.outlet, *bytes, free))
         };
         let short = Vec::from_iter(tickets.filter(|it| it.number <= last).filter(lacks_room));
-        let of_tenant = |outlet: &ConnectionOutputUsage| self.tenants[outlet.tenant].held;
+        let of_tenant = |outlet: &ConnectionOutputMemoryUsage| self.tenants[outlet.tenant].held;
         let Some(least) = short
             .iter()
             .map(|it| of_tenant(&self.outlets[it.outlet]))
@@ -63,7 +62,7 @@ impl OutputPool {
         else {
             return OutputMemoryCheckResult::default();
         };
-        let causes = |(key, it): &(OutletKey, &ConnectionOutputUsage)| {
+        let causes = |(key, it): &(OutletKey, &ConnectionOutputMemoryUsage)| {
             self.overdrafts.contains(key)
                 || it.domain != TopicDomain::NonPersistent
                     && it.held > self.minimum()
@@ -103,7 +102,7 @@ impl OutputPool {
             // for them. Consumers whose entries are already cached queue again.
             for (_, (_, bytes)) in self
                 .waiting
-                .range_mut(OutputMemoryQueueSlot::from_class(key, 0))
+                .range_mut(OutputMemoryWaitQueuePosition::from_class(key, 0))
             {
                 *bytes = 0;
             }
@@ -113,10 +112,11 @@ impl OutputPool {
     /// Checks the output memory pool's counters against the bytes that consumers have yet to be
     /// sent, and that no waiting consumer has been forgotten.
     pub(crate) fn audit(&self, consumers: usize, unwritten: usize) -> Result<(), String> {
-        let sum =
-            |of: fn(&ConnectionOutputUsage) -> usize| self.outlets.values().map(of).sum::<usize>();
+        let sum = |of: fn(&ConnectionOutputMemoryUsage) -> usize| {
+            self.outlets.values().map(of).sum::<usize>()
+        };
         let granted: usize = self.grants.values().map(|it| it.bytes).sum();
-        let is_forgotten = |(key, it): (OutletKey, &ConnectionOutputUsage)| {
+        let is_forgotten = |(key, it): (OutletKey, &ConnectionOutputMemoryUsage)| {
             let first = self
                 .first_waiting(key, 0)
                 .filter(|_| it.held == 0 && !it.is_silent);

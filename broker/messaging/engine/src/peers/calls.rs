@@ -12,7 +12,7 @@ use crate::admin::calls::{PeerBrokerQuery, PeerBrokerQueryResult, PeerBrokerRequ
 use crate::admin::{AdminResponder, AdminResponse};
 use crate::context::EngineContext;
 use crate::cost;
-use crate::message::{ClusterComponentMessage, SessionRef, ShardMessage, TopicListScope};
+use crate::message::{ClientSessionRef, CrossBrokerOperationMessage, ShardMessage, TopicListScope};
 use crate::time::Now;
 
 /// Maximum number of pending calls to other brokers per core. Further calls fail immediately.
@@ -26,7 +26,7 @@ pub(super) enum PeerRequestPurpose {
     /// A request for a shard that this broker does not have.
     Shard(ShardMessage),
     /// A client's GET_TOPICS_OF_NAMESPACE request.
-    List(SessionRef, TopicListScope),
+    List(ClientSessionRef, TopicListScope),
     /// A listing of this namespace's topics, for its topic list watchers.
     Watched(String),
     /// A poll of the topic counts of these namespaces.
@@ -48,7 +48,7 @@ pub(super) struct PendingPeerRequests {
 
 fn fail(cx: &mut EngineContext, id: u64, text: String) {
     let outcome = PeerBrokerQueryResult::Failed(text);
-    cx.post_for_peers(ClusterComponentMessage::CallDone { id, outcome });
+    cx.post_for_peers(CrossBrokerOperationMessage::CallDone { id, outcome });
 }
 
 impl PendingPeerRequests {

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use super::calls::{PeerRequestPurpose, PendingPeerRequests};
 use crate::admin::calls::PeerBrokerQuery;
 use crate::context::EngineContext;
-use crate::message::{CpuCoreMessage, SessionMessage, SessionRef, TopicListScope};
+use crate::message::{ClientSessionRef, CpuCoreMessage, SessionMessage, TopicListScope};
 use crate::name::TopicDomain;
-use crate::namespaces::{NamespaceTracker, OTHER_BROKERS};
+use crate::namespaces::{NamespaceTopicAndTrafficStats, OTHER_BROKERS};
 use crate::session::PerCoreSessions;
 use crate::time::Now;
 use crate::watch::{MAX_ALL_WATCHERS, TopicSetDigest};
@@ -38,10 +38,10 @@ struct WatchedNamespace {
     known: Option<(Vec<Arc<str>>, TopicSetDigest)>,
     /// While a listing of the namespace's topics is in flight: the sessions whose new topic list
     /// watchers start with its result.
-    listing: Option<Vec<SessionRef>>,
+    listing: Option<Vec<ClientSessionRef>>,
     /// The sessions whose topic list watchers arrived after the running topic listing was
     /// requested. They start with the next listing.
-    later: Vec<SessionRef>,
+    later: Vec<ClientSessionRef>,
     /// The earliest time at which the periodic poll may list the namespace's topics again, in
     /// monotonic milliseconds.
     rests_until: u64,
@@ -109,7 +109,7 @@ impl PeerTopicListPoller {
         &mut self,
         cx: &mut EngineContext,
         calls: &mut PendingPeerRequests,
-        session: SessionRef,
+        session: ClientSessionRef,
         namespace: String,
         now: Now,
     ) {
@@ -158,7 +158,7 @@ impl PeerTopicListPoller {
         &mut self,
         cx: &mut EngineContext,
         calls: &mut PendingPeerRequests,
-        own: &NamespaceTracker,
+        own: &NamespaceTopicAndTrafficStats,
         names: &[String],
         others: Result<Vec<TopicSetDigest>, String>,
         now: Now,

@@ -22,7 +22,7 @@ use crate::context::{EngineContext, MetadataRequest, MetadataWriteRequester};
 use crate::cost::owner_of;
 use crate::layout::groups::{ConsumerGroupRegistry, MAX_MEMBERS, too_many};
 use crate::layout::{ConsumerGroupMember, ConsumerGroupName, GroupMemberAssignment};
-use crate::message::{ClientRef, SessionMessage};
+use crate::message::{ProducerOrConsumerRef, SessionMessage};
 use crate::name::shard_of_stored;
 use crate::time::Now;
 
@@ -38,7 +38,7 @@ const RETRY_MS: u64 = 1000;
 
 /// The stored record of a consumer group member, apart from its group name.
 #[derive(Clone, Eq, PartialEq, Debug)]
-struct GroupMemberRecord {
+struct ConsumerGroupMemberRecord {
     name: String,
     /// A number higher than that of all earlier consumer group members with the same name, which
     /// this member replaces.
@@ -49,18 +49,20 @@ struct GroupMemberRecord {
 /// The serialized form of a consumer group member's record: topic, subscription, whether the group
 /// has checkpoint consumers, member name, member generation (which orders members of the same
 /// name), broker.
-type StoredMemberRecord = (String, String, bool, String, u64, BrokerId);
+type SerializedConsumerGroupMember = (String, String, bool, String, u64, BrokerId);
 
-impl GroupMemberRecord {
-    fn read(value: &[u8]) -> Result<(ConsumerGroupName, GroupMemberRecord), serde_json::Error> {
-        let (topic, subscription, checkpoint, name, generation, broker): StoredMemberRecord =
+impl ConsumerGroupMemberRecord {
+    fn read(
+        value: &[u8],
+    ) -> Result<(ConsumerGroupName, ConsumerGroupMemberRecord), serde_json::Error> {
+        let (topic, subscription, checkpoint, name, generation, broker): SerializedConsumerGroupMember =
             serde_json::from_slice(value)?;
         let group = ConsumerGroupName {
             topic: topic.into(),
             subscription,
             checkpoint,
         };
-        let record = GroupMemberRecord {
+        let record = ConsumerGroupMemberRecord {
             name,
             generation,
             broker,
@@ -84,19 +86,19 @@ impl GroupMemberRecord {
 }
 
 /// A consumer group member that is connected to this broker.
-struct LocalGroupMember {
+struct LocalConsumerGroupMember {
     key: String,
     generation: u64,
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
     member: Arc<ConsumerGroupMember>,
     /// The id of the member's request to join the consumer group, which is pending until the
     /// member's record is in the metadata store.
     request_id: Option<u64>,
 }
 
-impl LocalGroupMember {
-    fn record(&self, broker: BrokerId) -> GroupMemberRecord {
-        GroupMemberRecord {
+impl LocalConsumerGroupMember {
+    fn record(&self, broker: BrokerId) -> ConsumerGroupMemberRecord {
+        ConsumerGroupMemberRecord {
             name: self.member.name.clone(),
             generation: self.generation,
             broker,
@@ -119,7 +121,7 @@ impl LocalGroupMember {
 
 fn answer(
     cx: &mut EngineContext,
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
     request_id: u64,
     share: Result<GroupMemberAssignment, (ServerError, String)>,
 ) {
@@ -134,9 +136,9 @@ fn answer(
 #[derive(Default)]
 struct ClusterConsumerGroup {
     /// The records of the consumer group's members in the metadata store, by key.
-    stored: BTreeMap<String, GroupMemberRecord>,
+    stored: BTreeMap<String, ConsumerGroupMemberRecord>,
     /// The consumer group's members that are connected to this broker, by name.
-    local: BTreeMap<String, LocalGroupMember>,
+    local: BTreeMap<String, LocalConsumerGroupMember>,
 }
 
 impl ClusterConsumerGroup {
@@ -155,7 +157,10 @@ impl ClusterConsumerGroup {
 
     /// Returns the writes that bring the consumer group's member records in the metadata store up
     /// to date: each key with its new record, or `None` to delete it.
-    fn repairs(&self, map: &ClusterTopologySnapshot) -> Vec<(&String, Option<GroupMemberRecord>)> {
+    fn repairs(
+        &self,
+        map: &ClusterTopologySnapshot,
+    ) -> Vec<(&String, Option<ConsumerGroupMemberRecord>)> {
         let is_oldest = map.brokers.first().is_some_and(|peer| peer.id == map.me);
         let missing = self.local.values().filter_map(|local| {
             let record = Some(local.record(map.me));
@@ -174,7 +179,7 @@ impl ClusterConsumerGroup {
 
 /// The cluster-wide members of the consumer groups that this core coordinates.
 #[derive(Default)]
-pub(crate) struct ClusterGroupMembers {
+pub(crate) struct ClusterConsumerGroupRegistry {
     groups: BTreeMap<ConsumerGroupName, ClusterConsumerGroup>,
     /// The consumer group of each member record in the metadata store, by the record's key.
     keys: BTreeMap<String, ConsumerGroupName>,
@@ -189,14 +194,14 @@ pub(crate) struct ClusterGroupMembers {
     paused_until: Option<u64>,
 }
 
-impl ClusterGroupMembers {
+impl ClusterConsumerGroupRegistry {
     /// Adds a member to a consumer group. In a cluster, the member joins only after its record is
     /// in the metadata store.
     pub(crate) fn join(
         &mut self,
         cx: &mut EngineContext,
         groups: &mut ConsumerGroupRegistry,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: u64,
         member: Arc<ConsumerGroupMember>,
     ) {
@@ -231,7 +236,7 @@ impl ClusterGroupMembers {
         };
         match place {
             Ok((key, generation)) => {
-                let local = LocalGroupMember {
+                let local = LocalConsumerGroupMember {
                     key,
                     generation,
                     client,
@@ -250,7 +255,7 @@ impl ClusterGroupMembers {
         &mut self,
         cx: &mut EngineContext,
         groups: &mut ConsumerGroupRegistry,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         member: &ConsumerGroupMember,
     ) {
         if cx.cluster.is_none() {
@@ -281,7 +286,7 @@ impl ClusterGroupMembers {
             return Some(name);
         };
         let unreadable = |error: &_| tracing::warn!(key, %error, "a group's member is unreadable");
-        let (name, record) = GroupMemberRecord::read(value)
+        let (name, record) = ConsumerGroupMemberRecord::read(value)
             .inspect_err(unreadable)
             .ok()?;
         let shard = shard_of_stored(&name.topic, cx.routing.shards());

@@ -17,15 +17,15 @@ use vela_proto::ServerError;
 
 use self::calls::{PeerRequestPurpose, PendingPeerRequests};
 use self::census::PeerTopicListPoller;
-use self::members::ClusterGroupMembers;
+use self::members::ClusterConsumerGroupRegistry;
 use crate::Engine;
 use crate::admin::calls::{PeerBrokerQuery, PeerBrokerQueryResult, WAIT_MS};
 use crate::admin::{AdminRequest, AdminResponder, AdminResponse};
 use crate::cluster::{BrokerId, ClusterTopologySnapshot};
 use crate::context::EngineContext;
 use crate::message::{
-    ClientRef, ClusterComponentMessage, FindTopicResponse, PendingOwnerLookup, SessionMessage,
-    SessionRef, ShardId, ShardMessage, TopicListScope,
+    ClientSessionRef, CrossBrokerOperationMessage, PendingOwnerLookup, ProducerOrConsumerRef,
+    SessionMessage, ShardId, ShardMessage, TopicExistsResponse, TopicListScope,
 };
 use crate::name::TopicName;
 use crate::schema::registry::{post_request, refuse_request};
@@ -43,7 +43,7 @@ pub(crate) struct PerCoreClusterState {
     lookups: VecDeque<(u64, PendingOwnerLookup)>,
     calls: PendingPeerRequests,
     census: PeerTopicListPoller,
-    pub(crate) members: ClusterGroupMembers,
+    pub(crate) members: ClusterConsumerGroupRegistry,
 }
 
 impl PerCoreClusterState {
@@ -124,7 +124,7 @@ impl Engine {
     pub(crate) fn review_waiting(&mut self, now: Now) {
         let (cx, sessions) = (&mut self.cx, &mut self.sessions);
         self.host.unpark(cx, now);
-        let reroute = |client: ClientRef, route| sessions.reroute(client, route);
+        let reroute = |client: ProducerOrConsumerRef, route| sessions.reroute(client, route);
         self.host.waiting.review(cx, now, reroute);
         let lookups = &mut self.peers.lookups;
         lookups.retain(|(until, lookup)| !sessions.name_owner(cx, lookup, *until <= now.ms));
@@ -147,17 +147,17 @@ impl Engine {
 
     /// Handles a request that needs other brokers, from a session or from the code that hosts this
     /// core's shards.
-    pub(crate) fn for_peers(&mut self, message: ClusterComponentMessage, now: Now) {
+    pub(crate) fn for_peers(&mut self, message: CrossBrokerOperationMessage, now: Now) {
         let (cx, peers) = (&mut self.cx, &mut *self.peers);
         match message {
-            ClusterComponentMessage::Lookup(lookup) => {
+            CrossBrokerOperationMessage::Lookup(lookup) => {
                 let is_crowded = peers.lookups.len() >= MAX_LOOKUPS;
                 if !self.sessions.name_owner(cx, &lookup, is_crowded) {
                     cx.wake_for_peers(now.ms + WAIT_MS);
                     peers.lookups.push_back((now.ms + WAIT_MS, lookup));
                 }
             }
-            ClusterComponentMessage::Shard(ShardMessage::Admin { responder, request }) => {
+            CrossBrokerOperationMessage::Shard(ShardMessage::Admin { responder, request }) => {
                 match *request {
                     AdminRequest::Topic { name, request } => peers.calls.make(
                         cx,
@@ -168,7 +168,7 @@ impl Engine {
                     request => broken!("{request:?} is not for another broker"),
                 }
             }
-            ClusterComponentMessage::Shard(request) => match &request {
+            CrossBrokerOperationMessage::Shard(request) => match &request {
                 ShardMessage::FindTopic { topic, .. }
                 | ShardMessage::SchemaOfTopic { topic, .. } => {
                     let question = PeerBrokerQuery::Exists(topic.clone());
@@ -183,17 +183,19 @@ impl Engine {
                     broken!("{request:?} is not for another broker")
                 }
             },
-            ClusterComponentMessage::List { session, scope } => {
+            CrossBrokerOperationMessage::List { session, scope } => {
                 let question = PeerBrokerQuery::Topics(scope.namespace.clone());
                 peers
                     .calls
                     .make(cx, question, PeerRequestPurpose::List(session, scope), now);
             }
-            ClusterComponentMessage::Watch { session, namespace } => {
+            CrossBrokerOperationMessage::Watch { session, namespace } => {
                 let calls = &mut peers.calls;
                 peers.census.watch(cx, calls, session, namespace, now);
             }
-            ClusterComponentMessage::CallDone { id, outcome } => self.call_done(id, outcome, now),
+            CrossBrokerOperationMessage::CallDone { id, outcome } => {
+                self.call_done(id, outcome, now)
+            }
         }
     }
 
@@ -265,7 +267,7 @@ fn answer_for_shard(
             lookup,
             topic,
         } => {
-            let found = FindTopicResponse {
+            let found = TopicExistsResponse {
                 session,
                 lookup,
                 exists: exists == Ok(true),
@@ -297,7 +299,7 @@ fn answer_for_shard(
 
 fn send_list(
     cx: &mut EngineContext,
-    session: SessionRef,
+    session: ClientSessionRef,
     scope: &TopicListScope,
     names: Result<Vec<String>, String>,
 ) {

@@ -3,7 +3,7 @@
 use vela_proto::ServerError;
 
 use super::{Schema, SchemaId};
-use crate::client::{ClientRef, SessionRef, ShardAndCoreId};
+use crate::client::{ClientSessionRef, ProducerOrConsumerRef, ShardAndCoreId};
 
 /// The sender of a schema request, which receives the result.
 #[derive(Copy, Clone, Debug)]
@@ -13,12 +13,12 @@ pub enum SchemaRequester {
         /// The shard of the topic.
         route: ShardAndCoreId,
         /// The producer or consumer.
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
     },
     /// A session: GET_SCHEMA or GET_OR_CREATE_SCHEMA.
     Session {
         /// The session that sent the request.
-        session: SessionRef,
+        session: ClientSessionRef,
         /// The id of the session's request.
         request_id: u64,
     },

@@ -11,7 +11,7 @@ use super::{ConnectionStage, PerCoreSessions, Session};
 use crate::admin::web_login;
 use crate::authentication::{AuthError, AuthRequest, Credentials, VerifiedIdentity};
 use crate::context::{ConnId, EngineContext};
-use crate::message::SessionRef;
+use crate::message::ClientSessionRef;
 use crate::principal::{PeerCertificate, Principal};
 use crate::reply;
 use crate::time::Now;
@@ -389,7 +389,7 @@ impl PerCoreSessions {
     pub(super) fn authenticated(
         &mut self,
         cx: &mut EngineContext,
-        target: SessionRef,
+        target: ClientSessionRef,
         outcome: Result<VerifiedIdentity, AuthError>,
         now: Now,
     ) {

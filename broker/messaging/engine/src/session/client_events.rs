@@ -7,12 +7,15 @@ use vela_proto::{BaseCommand, ServerError};
 
 use super::rechecks::{self, ClientChosenId};
 use super::{
-    BrokerClosedProducer, ClientRequestRejection, OpenedProducerInfo, ProducerConsumerState,
-    ProducerOrConsumerMap, ProducerOrConsumerSlot, Session, addresses, migration,
+    BrokerClosedProducer, ClientRequestRejection, OpenedProducerInfo,
+    ProducerOrConsumerLifecycleStage, ProducerOrConsumerMap, ProducerOrConsumerSlot, Session,
+    addresses, migration,
 };
 use crate::context::EngineContext;
 use crate::lapses::DroppedGuaranteeReason;
-use crate::message::{ClientRef, ProducerConsumerEvent, SendCommandId, TopicCommand};
+use crate::message::{
+    ProducerConsumerEvent, ProducerOrConsumerRef, SendReceiptContext, TopicCommand,
+};
 use crate::reply;
 use crate::time::Now;
 
@@ -28,7 +31,7 @@ impl Session {
     pub(super) fn client_event(
         &mut self,
         cx: &mut EngineContext,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         event: ProducerConsumerEvent,
         now: Now,
     ) {
@@ -94,7 +97,12 @@ impl Session {
         }
     }
 
-    fn active_changed(&mut self, cx: &mut EngineContext, client: ClientRef, active: bool) {
+    fn active_changed(
+        &mut self,
+        cx: &mut EngineContext,
+        client: ProducerOrConsumerRef,
+        active: bool,
+    ) {
         if is_current(&self.consumers, client) && self.conn.peer.version >= ACTIVE_CONSUMER_VERSION
         {
             self.conn
@@ -105,7 +113,7 @@ impl Session {
     fn producer_opened(
         &mut self,
         cx: &mut EngineContext,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: u64,
         open: OpenedProducerInfo,
     ) {
@@ -123,7 +131,7 @@ impl Session {
     fn producer_closed(
         &mut self,
         cx: &mut EngineContext,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: Option<u64>,
         by_broker: bool,
         now: Now,
@@ -138,7 +146,7 @@ impl Session {
     pub(super) fn consumer_closed(
         &mut self,
         cx: &mut EngineContext,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: Option<u64>,
         by_broker: bool,
     ) {
@@ -146,7 +154,7 @@ impl Session {
         // CLOSE_CONSUMER would seem to be about another consumer.
         if let Some(removed) = remove(&mut self.consumers, client)
             && by_broker
-            && !matches!(removed.state, ProducerConsumerState::Opening)
+            && !matches!(removed.state, ProducerOrConsumerLifecycleStage::Opening)
         {
             let assigned = addresses::assigned(&self.conn, cx, removed.route.shard);
             self.notify_closed(cx, &reply::close_consumer(client.id, assigned));
@@ -174,7 +182,7 @@ impl Session {
         }
     }
 
-    fn end_of_topic(&mut self, cx: &mut EngineContext, client: ClientRef) {
+    fn end_of_topic(&mut self, cx: &mut EngineContext, client: ProducerOrConsumerRef) {
         let knows = self.conn.peer.version >= END_OF_TOPIC_VERSION && !self.conn.peer.brittle;
         if knows && is_current(&self.consumers, client) {
             self.conn.send(cx, &reply::end_of_topic(client.id));
@@ -198,7 +206,12 @@ impl Session {
 
     /// Removes a producer that the broker closes, and notifies the client. SENDs that race with the
     /// notification are dropped for a while.
-    pub(super) fn closed_by_broker(&mut self, cx: &mut EngineContext, client: ClientRef, now: Now) {
+    pub(super) fn closed_by_broker(
+        &mut self,
+        cx: &mut EngineContext,
+        client: ProducerOrConsumerRef,
+        now: Now,
+    ) {
         let removed = self.producers.remove(&client.id);
         if self.closed_by_broker.len() >= MAX_CLOSED_BY_BROKER
             && !self.closed_by_broker.contains_key(&client.id)
@@ -224,7 +237,9 @@ impl Session {
         // While PRODUCER is unanswered, its response reports the close. To the client, an earlier
         // CLOSE_PRODUCER would seem to be about another producer.
         let assigned = match removed {
-            Some(removed) if matches!(removed.state, ProducerConsumerState::Opening) => return,
+            Some(removed) if matches!(removed.state, ProducerOrConsumerLifecycleStage::Opening) => {
+                return;
+            }
             Some(removed) => addresses::assigned(&self.conn, cx, removed.route.shard),
             None => reply::BrokerServiceUrls::default(),
         };
@@ -236,7 +251,7 @@ impl Session {
     pub(super) fn refuse_send(
         &mut self,
         cx: &mut EngineContext,
-        send: &SendCommandId,
+        send: &SendReceiptContext,
         error: ServerError,
         message: &str,
         now: Now,
@@ -256,7 +271,7 @@ impl Session {
         }
         let open = self.producers.get(&client.id).filter(|producer| {
             producer.incarnation == client.incarnation
-                && matches!(producer.state, ProducerConsumerState::Open(_))
+                && matches!(producer.state, ProducerOrConsumerLifecycleStage::Open(_))
         });
         let Some(route) = open.map(|producer| producer.route) else {
             return;
@@ -270,7 +285,11 @@ impl Session {
 
     /// Handles a SEND that reached a topic which does not know its producer. This is a protocol
     /// error, unless the SEND raced with the broker's CLOSE_PRODUCER.
-    pub(super) fn no_such_producer(&mut self, cx: &mut EngineContext, client: ClientRef) {
+    pub(super) fn no_such_producer(
+        &mut self,
+        cx: &mut EngineContext,
+        client: ProducerOrConsumerRef,
+    ) {
         if !self.was_closed(client) {
             self.conn.protocol_error(cx);
         }
@@ -279,7 +298,7 @@ impl Session {
     /// Returns whether the broker recently closed this producer, or a later producer with the same
     /// id. SENDs to a shard's former core may be answered after the producer was reopened and
     /// closed again on the new core.
-    fn was_closed(&self, client: ClientRef) -> bool {
+    fn was_closed(&self, client: ProducerOrConsumerRef) -> bool {
         let closed = self.closed_by_broker.get(&client.id);
         closed.is_some_and(|closed| closed.incarnation >= client.incarnation)
     }
@@ -305,25 +324,29 @@ fn forget_oldest(closed: &mut BTreeMap<u64, BrokerClosedProducer>) -> u64 {
 }
 
 /// Marks a producer or consumer as open, if it is still being opened.
-fn opened(clients: &mut ProducerOrConsumerMap, client: ClientRef, open: OpenedProducerInfo) {
+fn opened(
+    clients: &mut ProducerOrConsumerMap,
+    client: ProducerOrConsumerRef,
+    open: OpenedProducerInfo,
+) {
     if let Some(entry) = clients.get_mut(&client.id)
         && entry.incarnation == client.incarnation
-        && matches!(entry.state, ProducerConsumerState::Opening)
+        && matches!(entry.state, ProducerOrConsumerLifecycleStage::Opening)
     {
-        entry.state = ProducerConsumerState::Open(open);
+        entry.state = ProducerOrConsumerLifecycleStage::Open(open);
     }
 }
 
 /// Returns whether the session still has this very producer or consumer, rather than none or a
 /// later one with the same id.
-pub(super) fn is_current(clients: &ProducerOrConsumerMap, client: ClientRef) -> bool {
+pub(super) fn is_current(clients: &ProducerOrConsumerMap, client: ProducerOrConsumerRef) -> bool {
     let known = clients.get(&client.id);
     known.is_some_and(|known| known.incarnation == client.incarnation)
 }
 
 pub(super) fn remove(
     clients: &mut ProducerOrConsumerMap,
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
 ) -> Option<Box<ProducerOrConsumerSlot>> {
     match is_current(clients, client) {
         true => clients.remove(&client.id),

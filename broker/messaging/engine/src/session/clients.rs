@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::revocation::AuthorizedTopicAccess;
 use super::{
-    ClientRequestRejection, ProducerConsumerState, ProducerOrConsumerSlot, Session, memory,
+    ClientRequestRejection, ProducerOrConsumerLifecycleStage, ProducerOrConsumerSlot, Session,
+    memory,
 };
 use crate::authorization::Operation;
 use crate::context::EngineContext;
@@ -93,7 +94,7 @@ impl Session {
     fn drop_failed_producer(&mut self, cx: &mut EngineContext, id: u64) {
         if let Some(old) = self.producers.get(&id)
             && old.failed
-            && matches!(old.state, ProducerConsumerState::Open(_))
+            && matches!(old.state, ProducerOrConsumerLifecycleStage::Open(_))
         {
             let (client, request_id) = (self.client_ref(old, id), None);
             cx.post_to_topic(
@@ -115,17 +116,17 @@ impl Session {
         let (id, request_id) = (producer.producer_id, producer.request_id);
         self.drop_failed_producer(cx, id);
         match self.producers.get(&id).map(|client| &client.state) {
-            Some(ProducerConsumerState::Closing) => {
+            Some(ProducerOrConsumerLifecycleStage::Closing) => {
                 self.conn.held_frame = Some(Box::new(frame));
                 return;
             }
-            Some(ProducerConsumerState::Opening) => {
+            Some(ProducerOrConsumerLifecycleStage::Opening) => {
                 let text = format!("Producer {id} is still being created on this connection");
                 return self
                     .conn
                     .send_error(cx, request_id, ServerError::ServiceNotReady, text);
             }
-            Some(ProducerConsumerState::Open(open)) => {
+            Some(ProducerOrConsumerLifecycleStage::Open(open)) => {
                 let answer = open.producer_success(request_id);
                 return self.answer_producer(cx, id, answer);
             }
@@ -229,17 +230,17 @@ impl Session {
     ) {
         let (id, request_id) = (subscribe.consumer_id, subscribe.request_id);
         match self.consumers.get(&id).map(|client| &client.state) {
-            Some(ProducerConsumerState::Closing) => {
+            Some(ProducerOrConsumerLifecycleStage::Closing) => {
                 self.conn.held_frame = Some(Box::new(frame));
                 return;
             }
-            Some(ProducerConsumerState::Opening) => {
+            Some(ProducerOrConsumerLifecycleStage::Opening) => {
                 let text = format!("Consumer {id} is still being created on this connection");
                 return self
                     .conn
                     .send_error(cx, request_id, ServerError::ServiceNotReady, text);
             }
-            Some(ProducerConsumerState::Open(_)) => {
+            Some(ProducerOrConsumerLifecycleStage::Open(_)) => {
                 return self.conn.send(cx, &reply::success(request_id));
             }
             None => {}

@@ -7,11 +7,11 @@ use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
 use super::memory::{self, ConnectionMemoryCharge};
 use super::{
-    ConnectionStage, ProducerConsumerState, Session, authorization, layouts, lookup, rechecks,
-    scalable_lists, schemas, transactions, unsupported,
+    ConnectionStage, ProducerOrConsumerLifecycleStage, Session, authorization, layouts, lookup,
+    rechecks, scalable_lists, schemas, transactions, unsupported,
 };
 use crate::context::EngineContext;
-use crate::message::{ClientRef, SeekTarget, ShardAndCoreId, TopicCommand};
+use crate::message::{ProducerOrConsumerRef, SeekTarget, ShardAndCoreId, TopicCommand};
 use crate::reply;
 use crate::time::Now;
 use vela_log::Position;
@@ -159,9 +159,9 @@ impl Session {
     }
 
     /// A consumer and the route to its topic, unless it is unknown or closing.
-    fn consumer(&self, id: u64) -> Option<(ShardAndCoreId, ClientRef)> {
+    fn consumer(&self, id: u64) -> Option<(ShardAndCoreId, ProducerOrConsumerRef)> {
         let client = self.consumers.get(&id)?;
-        (!matches!(client.state, ProducerConsumerState::Closing))
+        (!matches!(client.state, ProducerOrConsumerLifecycleStage::Closing))
             .then(|| (client.route, self.client_ref(client, id)))
     }
 
@@ -183,7 +183,7 @@ impl Session {
         cx: &mut EngineContext,
         id: u64,
         request_id: u64,
-        message: impl FnOnce(ClientRef) -> TopicCommand,
+        message: impl FnOnce(ProducerOrConsumerRef) -> TopicCommand,
     ) {
         match self.consumer(id) {
             Some((route, client)) => cx.post_to_topic(route, message(client)),

@@ -2,15 +2,15 @@
 
 use std::net::SocketAddr;
 
-use vela_base::sparse::{EmptyCollection, LazyBoxedCollection};
+use vela_base::sparse::{ConstEmptyCollection, LazyBoxedCollection};
 use vela_codec::{Frame, encode};
 use vela_proto::{BaseCommand, ServerError};
 
-use super::peer::RemoteClient;
+use super::peer::ConnectedClientInfo;
 use super::rechecks::{self, StaleMetadataRetries};
 use crate::admin::replication;
 use crate::context::{ConnId, EngineContext};
-use crate::message::SessionRef;
+use crate::message::ClientSessionRef;
 use crate::output::OutboundFrameQueue;
 use crate::reply;
 
@@ -38,10 +38,10 @@ impl ConnectionStage {
 }
 
 pub(super) struct SessionConnection {
-    pub(super) me: SessionRef,
+    pub(super) me: ClientSessionRef,
     /// The connection's id on the core that currently serves it.
     pub(super) id: ConnId,
-    pub(super) peer: RemoteClient,
+    pub(super) peer: ConnectedClientInfo,
     pub(super) local: SocketAddr,
     pub(super) stage: ConnectionStage,
     /// A deferred frame, which waits for the close of the producer or consumer id that it names, or
@@ -61,11 +61,11 @@ pub(super) struct SessionConnection {
 }
 
 impl SessionConnection {
-    pub(super) fn new(me: SessionRef, peer: SocketAddr, local: SocketAddr) -> Self {
+    pub(super) fn new(me: ClientSessionRef, peer: SocketAddr, local: SocketAddr) -> Self {
         SessionConnection {
             me,
             id: me.into(),
-            peer: RemoteClient::new(peer),
+            peer: ConnectedClientInfo::new(peer),
             local,
             stage: ConnectionStage::Start,
             held_frame: None,

@@ -1,7 +1,7 @@
 //! The data path of a session: SEND, FLOW and ACK come in; SEND_RECEIPT, MESSAGE and ACK_RESPONSE go out.
 
 use bytes::Buf;
-use vela_base::sparse::EmptyCollection;
+use vela_base::sparse::ConstEmptyCollection;
 use vela_codec::entry::{self, Entry};
 use vela_codec::{Frame, encode, hot};
 use vela_proto::{ServerError, command_ack::AckType};
@@ -9,13 +9,14 @@ use vela_proto::{ServerError, command_ack::AckType};
 use super::long_ack::{LargeAckProgress, SHORT_BYTES};
 use super::rechecks::{self, ClientChosenId};
 use super::{
-    ConnectionStage, ProducerConsumerState, ProducerOrConsumerSlot, Session, transactions,
+    ConnectionStage, ProducerOrConsumerLifecycleStage, ProducerOrConsumerSlot, Session,
+    transactions,
 };
 use crate::context::EngineContext;
 use crate::lapses::DroppedGuaranteeReason;
 use crate::message::{
-    AckedId, ClientRef, DispatchedEntry, PublishReceipt, PublishRequest, SendCommandId, SendKind,
-    ShardAndCoreId, StaticServerError, TopicCommand,
+    AckedId, DispatchedEntry, ProducerOrConsumerRef, PublishReceipt, PublishRequest,
+    SendPayloadKind, SendReceiptContext, ShardAndCoreId, StaticServerError, TopicCommand,
 };
 use crate::subscription::ENTRY_COST;
 use crate::time::Now;
@@ -43,7 +44,7 @@ impl Session {
             }
             return self.conn.protocol_error(cx);
         };
-        if matches!(client.state, ProducerConsumerState::Closing) {
+        if matches!(client.state, ProducerOrConsumerLifecycleStage::Closing) {
             return self.conn.protocol_error(cx);
         }
         let Ok(entry) = Entry::parse(frame.rest()) else {
@@ -69,7 +70,7 @@ impl Session {
         cx.publish(
             route,
             PublishRequest {
-                send: SendCommandId {
+                send: SendReceiptContext {
                     client: client_ref,
                     sequence_id: send.sequence_id,
                     highest_sequence_id: send
@@ -77,9 +78,9 @@ impl Session {
                         .filter(|highest| *highest >= send.sequence_id),
                     bytes,
                     kind: match (send.marker, send.is_chunk) {
-                        (true, _) => SendKind::Marker,
-                        (_, true) => SendKind::Chunk,
-                        _ => SendKind::Message,
+                        (true, _) => SendPayloadKind::Marker,
+                        (_, true) => SendPayloadKind::Chunk,
+                        _ => SendPayloadKind::Message,
                     },
                     non_persistent: client.non_persistent && !surplus,
                 },
@@ -106,7 +107,7 @@ impl Session {
             rechecks::cancel(self, cx, ClientChosenId::Consumer(flow.consumer_id));
         }
         if let Some(client) = self.consumers.get(&flow.consumer_id)
-            && !matches!(client.state, ProducerConsumerState::Closing)
+            && !matches!(client.state, ProducerOrConsumerLifecycleStage::Closing)
         {
             let client_ref = self.client_ref(client, flow.consumer_id);
             cx.post_to_topic(
@@ -130,7 +131,7 @@ impl Session {
         let Some(client) = self.consumers.get(&ack.consumer_id) else {
             return;
         };
-        if matches!(client.state, ProducerConsumerState::Closing) {
+        if matches!(client.state, ProducerOrConsumerLifecycleStage::Closing) {
             return;
         }
         let (client_ref, route) = (self.client_ref(client, ack.consumer_id), client.route);
@@ -190,7 +191,7 @@ impl Session {
     fn on_client_discard(
         &self,
         cx: &mut EngineContext,
-        (client, route): (ClientRef, ShardAndCoreId),
+        (client, route): (ProducerOrConsumerRef, ShardAndCoreId),
         at: Position,
         error: i32,
         now: Now,
@@ -205,7 +206,7 @@ impl Session {
     /// Returns whether a receipt must be dropped because its producer was closed in the meantime.
     /// The C++ and Go clients would attribute it to the next producer with that id, and close the
     /// connection over the wrong sequence id.
-    fn is_stale_receipt(&self, client: ClientRef) -> bool {
+    fn is_stale_receipt(&self, client: ProducerOrConsumerRef) -> bool {
         self.conn.peer.brittle
             && !self.closed_by_broker.is_empty()
             && self
@@ -214,7 +215,7 @@ impl Session {
                 .is_none_or(|producer| producer.incarnation != client.incarnation)
     }
 
-    pub(super) fn write_receipts(&mut self, client: ClientRef, run: &[PublishReceipt]) {
+    pub(super) fn write_receipts(&mut self, client: ProducerOrConsumerRef, run: &[PublishReceipt]) {
         if self.is_stale_receipt(client) {
             return;
         }
@@ -236,7 +237,7 @@ impl Session {
     pub(super) fn ack_response(
         &mut self,
         cx: &mut EngineContext,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: u64,
         error: Option<StaticServerError>,
     ) {
@@ -249,7 +250,7 @@ impl Session {
     pub(super) fn deliver(
         &mut self,
         cx: &mut EngineContext,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         mut run: Vec<DispatchedEntry>,
         now: Now,
     ) {
@@ -348,7 +349,7 @@ impl Session {
             if bytes > 0 {
                 written -= u64::from(bytes);
                 consumer.unwritten -= bytes;
-                let client = ClientRef {
+                let client = ProducerOrConsumerRef {
                     session: self.conn.me,
                     incarnation: consumer.incarnation,
                     id,

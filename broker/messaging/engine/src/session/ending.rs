@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::{Session, layouts};
 use crate::context::EngineContext;
-use crate::message::{SessionRef, TopicCommand};
+use crate::message::{ClientSessionRef, TopicCommand};
 
 /// Maximum number of producers and consumers of an ended session that are closed per event loop
 /// iteration.
@@ -38,7 +38,7 @@ impl ClosingSessionSet {
         self.0.is_empty()
     }
 
-    pub(super) fn find(&mut self, session: SessionRef) -> Option<&mut Session> {
+    pub(super) fn find(&mut self, session: ClientSessionRef) -> Option<&mut Session> {
         Some(self.0.iter_mut().find(|it| it.conn.me == session)?)
     }
 }

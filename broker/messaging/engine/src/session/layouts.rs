@@ -24,17 +24,17 @@ use crate::admin::TopicCreationSpec;
 use crate::authorization::{Operation, ProtectedResource};
 use crate::context::EngineContext;
 use crate::cost;
-use crate::layout::scalable::{ScalableTopic, ScalableTopicBlockReason, name_refusal};
+use crate::layout::scalable::{ScalableTopic, ScalableTopicCreationBlockReason, name_refusal};
 use crate::layout::{
     ConsumerGroupMember, GroupMemberAssignment, NonScalableTopicLayout, means_scalable, ordinary,
 };
-use crate::message::{ClientRef, PendingTopicLookup, SessionRef};
+use crate::message::{ClientSessionRef, PendingTopicLookup, ProducerOrConsumerRef};
 use crate::metadata::replication;
 use crate::name::TopicName;
 use crate::reply;
 use crate::time::Now;
 use vela_base::invariant::broken;
-use vela_base::sparse::EmptyCollection;
+use vela_base::sparse::ConstEmptyCollection;
 
 /// Maximum number of topic segments in the layout updates sent to V5 clients per event loop iteration. Remaining updates follow in later
 /// iterations.
@@ -45,7 +45,7 @@ pub(super) const SEGMENTS_PER_UNIT: u32 = 256;
 
 /// A topic whose segment layout a V5 client watches for changes.
 #[derive(Debug)]
-struct WatchedTopicLayout {
+struct TopicSegmentLayoutWatch {
     topic: TopicName,
     /// Whether the client addressed the topic as a scalable topic.
     is_scalable: bool,
@@ -55,13 +55,13 @@ struct WatchedTopicLayout {
 /// The topic layouts, consumer groups and lists of scalable topics that a V5 API connection
 /// watches, by the ids that its client chose.
 #[derive(Debug, Default)]
-pub(super) struct SessionLayoutWatches {
-    followed: BTreeMap<u64, WatchedTopicLayout>,
+pub(super) struct SessionScalableTopicState {
+    followed: BTreeMap<u64, TopicSegmentLayoutWatch>,
     pub(super) watches: BTreeMap<u64, ScalableTopicsWatch>,
     /// The ids of the watches on a namespace's scalable topics that have unsent changes.
     pub(super) changed_lists: BTreeSet<u64>,
     /// The connection's consumers that are members of consumer groups, by consumer id.
-    members: BTreeMap<u64, (ClientRef, Arc<ConsumerGroupMember>, Charge)>,
+    members: BTreeMap<u64, (ProducerOrConsumerRef, Arc<ConsumerGroupMember>, Charge)>,
     /// The ids of the client's topic layout watches that have an unsent change.
     changed: BTreeSet<u64>,
     /// The unsent assignments of topic segments to consumer group members, by consumer id.
@@ -70,7 +70,7 @@ pub(super) struct SessionLayoutWatches {
     queued: bool,
 }
 
-impl EmptyCollection for SessionLayoutWatches {
+impl ConstEmptyCollection for SessionScalableTopicState {
     const EMPTY: &'static Self = &Self {
         followed: BTreeMap::new(),
         watches: BTreeMap::new(),
@@ -91,7 +91,7 @@ impl EmptyCollection for SessionLayoutWatches {
     }
 }
 
-impl SessionLayoutWatches {
+impl SessionScalableTopicState {
     /// The operations that the connection must stay authorized for.
     pub(super) fn operations(&self) -> impl Iterator<Item = (Operation, ProtectedResource<'_>)> {
         let followed = self.followed.values();
@@ -173,7 +173,7 @@ fn follow(
         send_layout(session, cx, id, (&topic, dag));
     }
     cx.followers.add(topic.as_str(), session.conn.me, id);
-    let followed = WatchedTopicLayout {
+    let followed = TopicSegmentLayoutWatch {
         topic,
         is_scalable,
         _charge,
@@ -236,11 +236,11 @@ fn creation_refusal(cx: &EngineContext, topic: &TopicName) -> Option<String> {
     let namespace = cx.metadata.namespace(topic.namespace());
     let format = cx.format.unwrap_or_default();
     let obstacle = if let Err(too_old) = format.require(Feature::ScalableTopics) {
-        ScalableTopicBlockReason::Upgrade(too_old)
+        ScalableTopicCreationBlockReason::Upgrade(too_old)
     } else if targets.next().is_some() {
-        ScalableTopicBlockReason::Replication
+        ScalableTopicCreationBlockReason::Replication
     } else if namespace.is_some_and(|it| it.migration.is_some()) {
-        ScalableTopicBlockReason::Migration
+        ScalableTopicCreationBlockReason::Migration
     } else {
         return None;
     };
@@ -286,7 +286,7 @@ pub(super) fn found(
     id: u64,
     partitions: Result<Option<u32>, ClientRequestRejection>,
 ) {
-    let Some(WatchedTopicLayout {
+    let Some(TopicSegmentLayoutWatch {
         topic, is_scalable, ..
     }) = session.layouts.followed.get(&id)
     else {
@@ -332,7 +332,7 @@ pub(super) fn unfollow(session: &mut Session, cx: &mut EngineContext, id: u64) {
         layouts.changed.remove(&id);
         layouts.followed.remove(&id)
     });
-    if let Some(WatchedTopicLayout { topic, .. }) = followed {
+    if let Some(TopicSegmentLayoutWatch { topic, .. }) = followed {
         cx.followers.remove(topic.as_str(), session.conn.me, id);
         session.lookups.remove(&PendingTopicLookup::Layout(id));
     }
@@ -341,7 +341,7 @@ pub(super) fn unfollow(session: &mut Session, cx: &mut EngineContext, id: u64) {
 /// Ends all of a session's topic layout watches and consumer group memberships (V5 API), when the
 /// session ends.
 pub(super) fn close_all(session: &mut Session, cx: &mut EngineContext) {
-    while let Some((id, WatchedTopicLayout { topic, .. })) = session
+    while let Some((id, TopicSegmentLayoutWatch { topic, .. })) = session
         .layouts
         .change(|layouts| layouts.followed.pop_first())
     {
@@ -375,7 +375,7 @@ pub(super) fn send_updates(
             .layouts
             .change(|layouts| layouts.changed.pop_first())
         {
-            let Some(WatchedTopicLayout {
+            let Some(TopicSegmentLayoutWatch {
                 topic, is_scalable, ..
             }) = session.layouts.followed.get(&id)
             else {
@@ -475,7 +475,7 @@ impl PerCoreSessions {
     pub(super) fn assigned(
         &mut self,
         cx: &mut EngineContext,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: Option<u64>,
         share: Result<GroupMemberAssignment, ClientRequestRejection>,
         now: Now,
@@ -513,7 +513,7 @@ impl PerCoreSessions {
         }
     }
 
-    pub(super) fn queue_layouts(&mut self, target: SessionRef) {
+    pub(super) fn queue_layouts(&mut self, target: ClientSessionRef) {
         if let Some(session) = self.find(target)
             && !session
                 .layouts

@@ -8,7 +8,7 @@ use vela_log::Position;
 
 use super::{Session, turns};
 use crate::context::EngineContext;
-use crate::message::{AckPart, AckedId, ClientRef, ShardAndCoreId, TopicCommand};
+use crate::message::{AckPart, AckedId, ProducerOrConsumerRef, ShardAndCoreId, TopicCommand};
 use crate::subscription::ack::MAX_WORDS;
 
 /// Maximum size in bytes of an ACK that is handled in one step. Larger ACKs are handled in parts.
@@ -19,14 +19,18 @@ const PART_IDS: usize = 2048;
 /// The progress of a large ACK whose frame is being handled in parts.
 #[derive(Debug)]
 pub(super) struct LargeAckProgress {
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
     route: ShardAndCoreId,
     request_id: Option<u64>,
     next: AckMark,
 }
 
 impl LargeAckProgress {
-    pub(super) fn new(ack: &AckView<'_>, client: ClientRef, route: ShardAndCoreId) -> Box<Self> {
+    pub(super) fn new(
+        ack: &AckView<'_>,
+        client: ProducerOrConsumerRef,
+        route: ShardAndCoreId,
+    ) -> Box<Self> {
         Box::new(Self {
             client,
             route,

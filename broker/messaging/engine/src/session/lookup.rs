@@ -8,14 +8,15 @@ use super::{
 use crate::TOO_MANY;
 use crate::admin::transactions::COORDINATORS;
 use crate::admin::{
-    AdminResponse, InternalAdminCaller, TopicAutoCreateLookup, TopicCreationSpec, TopicRequest,
+    AdminResponse, InternalAdminCaller, LookupAwaitingTopicCreation, TopicCreationSpec,
+    TopicRequest,
 };
 use crate::context::EngineContext;
 use crate::cost;
 use crate::layout::ordinary;
 use crate::message::{
-    ClusterComponentMessage, FindTopicResponse, PendingOwnerLookup, PendingTopicLookup, ShardId,
-    ShardMessage,
+    CrossBrokerOperationMessage, PendingOwnerLookup, PendingTopicLookup, ShardId, ShardMessage,
+    TopicExistsResponse,
 };
 use crate::metadata::{PartitionNameCheckResult, footprint, may_be_partitioned};
 use crate::name::TopicName;
@@ -127,7 +128,7 @@ fn answer_partitions(
 fn definition(
     session: &Session,
     cx: &EngineContext,
-    found: &FindTopicResponse,
+    found: &TopicExistsResponse,
     now: Now,
 ) -> Result<(TopicCreationSpec, Option<u32>), ClientRequestRejection> {
     let scalable = match found.lookup {
@@ -171,7 +172,7 @@ pub(super) fn find_broker(
         Some(answer) => conn.send(cx, &answer),
         None => {
             conn.owner_lookups += 1;
-            cx.post_for_peers(ClusterComponentMessage::Lookup(lookup));
+            cx.post_for_peers(CrossBrokerOperationMessage::Lookup(lookup));
         }
     }
 }
@@ -253,7 +254,7 @@ impl PerCoreSessions {
     pub(super) fn topic_unknown(
         &mut self,
         cx: &mut EngineContext,
-        (asked, text): (FindTopicResponse, String),
+        (asked, text): (TopicExistsResponse, String),
         now: Now,
     ) {
         if let Some(session) = self.find(asked.session)
@@ -271,7 +272,7 @@ impl PerCoreSessions {
     pub(super) fn topic_exists(
         &mut self,
         cx: &mut EngineContext,
-        found: &FindTopicResponse,
+        found: &TopicExistsResponse,
         now: Now,
     ) {
         let (lookup, topic) = (found.lookup, &found.topic);
@@ -303,7 +304,7 @@ impl PerCoreSessions {
         };
         // The lookup stays open until the shard has answered.
         session.lookups.insert(lookup, create);
-        let caller = InternalAdminCaller::Lookup(TopicAutoCreateLookup {
+        let caller = InternalAdminCaller::Lookup(LookupAwaitingTopicCreation {
             session: found.session,
             lookup,
             topic: topic.clone(),
@@ -316,7 +317,7 @@ impl PerCoreSessions {
     pub(super) fn defined(
         &mut self,
         cx: &mut EngineContext,
-        (asked, answer): (TopicAutoCreateLookup, AdminResponse),
+        (asked, answer): (LookupAwaitingTopicCreation, AdminResponse),
         now: Now,
     ) {
         let (lookup, topic) = (asked.lookup, &asked.topic);

@@ -10,8 +10,8 @@ use super::{PerCoreSessions, Session, liveness, transactions};
 use crate::admin::AdminResponse;
 use crate::context::EngineContext;
 use crate::message::{
-    ClientRef, LivenessProbeRequester, ProducerConsumerEvent, PublishReceipt, SendCommandId,
-    SessionMessage, SessionRef,
+    ClientSessionRef, LivenessProbeRequester, ProducerConsumerEvent, ProducerOrConsumerRef,
+    PublishReceipt, SendReceiptContext, SessionMessage,
 };
 use crate::time::Now;
 
@@ -85,7 +85,12 @@ impl PerCoreSessions {
 
     /// Handles a SEND whose producer the topic does not know.
     #[inline]
-    fn send_without_producer(&mut self, cx: &mut EngineContext, send: SendCommandId, now: Now) {
+    fn send_without_producer(
+        &mut self,
+        cx: &mut EngineContext,
+        send: SendReceiptContext,
+        now: Now,
+    ) {
         self.send_answered(cx, send, now, |session, cx| {
             session.no_such_producer(cx, send.client);
         });
@@ -96,7 +101,7 @@ impl PerCoreSessions {
     fn notify_client(
         &mut self,
         cx: &mut EngineContext,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         event: ProducerConsumerEvent,
         now: Now,
     ) {
@@ -108,7 +113,7 @@ impl PerCoreSessions {
 
     /// Applies `action` to a session, unless its connection has been closed.
     #[inline]
-    fn with(&mut self, target: SessionRef, action: impl FnOnce(&mut Session)) {
+    fn with(&mut self, target: ClientSessionRef, action: impl FnOnce(&mut Session)) {
         if let Some(session) = self.find(target) {
             action(session);
         }
@@ -117,7 +122,7 @@ impl PerCoreSessions {
     fn probe(
         &mut self,
         cx: &mut EngineContext,
-        target: SessionRef,
+        target: ClientSessionRef,
         asker: LivenessProbeRequester,
         now: Now,
     ) {
@@ -132,7 +137,7 @@ impl PerCoreSessions {
     fn receipts(
         &mut self,
         cx: &mut EngineContext,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         run: &[PublishReceipt],
         now: Now,
     ) {
@@ -156,7 +161,7 @@ impl PerCoreSessions {
     fn send_answered(
         &mut self,
         cx: &mut EngineContext,
-        send: SendCommandId,
+        send: SendReceiptContext,
         now: Now,
         respond: impl FnOnce(&mut Session, &mut EngineContext),
     ) {
@@ -175,7 +180,7 @@ impl PerCoreSessions {
     fn reply(
         &mut self,
         cx: &mut EngineContext,
-        target: SessionRef,
+        target: ClientSessionRef,
         answer: &BaseCommand,
         now: Now,
     ) {
@@ -190,7 +195,7 @@ impl PerCoreSessions {
     fn transaction(
         &mut self,
         cx: &mut EngineContext,
-        target: SessionRef,
+        target: ClientSessionRef,
         call: u64,
         answer: AdminResponse,
         now: Now,
@@ -205,7 +210,7 @@ impl PerCoreSessions {
     fn schema(
         &mut self,
         cx: &mut EngineContext,
-        target: SessionRef,
+        target: ClientSessionRef,
         answer: &BaseCommand,
         now: Now,
     ) {
@@ -216,7 +221,13 @@ impl PerCoreSessions {
         });
     }
 
-    fn not_listed(&mut self, cx: &mut EngineContext, target: SessionRef, text: String, now: Now) {
+    fn not_listed(
+        &mut self,
+        cx: &mut EngineContext,
+        target: ClientSessionRef,
+        text: String,
+        now: Now,
+    ) {
         self.with(target, |session| {
             session.topic_lists.fail(&mut session.conn, cx, text);
             session.resume_if_unblocked(cx, now);
@@ -225,7 +236,7 @@ impl PerCoreSessions {
 
     /// Adds a core's part of a topic list. The complete list is filtered at the end of the event
     /// loop iteration.
-    fn listed(&mut self, cx: &mut EngineContext, target: SessionRef, names: Vec<Arc<str>>) {
+    fn listed(&mut self, cx: &mut EngineContext, target: ClientSessionRef, names: Vec<Arc<str>>) {
         if let Some(session) = self.find(target)
             && session.topic_lists.add_names(&session.conn, cx, names)
         {

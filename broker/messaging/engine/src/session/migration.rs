@@ -9,9 +9,9 @@ use vela_proto::command_topic_migrated::ResourceType;
 
 use super::client_events::{is_current, remove};
 use super::rechecks::{self, ClientChosenId};
-use super::{ProducerConsumerState, Session};
+use super::{ProducerOrConsumerLifecycleStage, Session};
 use crate::context::EngineContext;
-use crate::message::{ClientRef, TopicCommand};
+use crate::message::{ProducerOrConsumerRef, TopicCommand};
 use crate::metadata::migration::MigrationTargetCluster;
 use crate::reply::{self, BrokerServiceUrls};
 
@@ -37,7 +37,7 @@ fn refuse(
 pub(super) fn redirect_producer(
     session: &mut Session,
     cx: &mut EngineContext,
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
     request_id: u64,
     to: &MigrationTargetCluster,
 ) {
@@ -59,7 +59,7 @@ pub(super) fn redirect_producer(
 pub(super) fn redirect_consumer(
     session: &mut Session,
     cx: &mut EngineContext,
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
     request_id: Option<u64>,
     to: &MigrationTargetCluster,
 ) {
@@ -72,7 +72,9 @@ pub(super) fn redirect_consumer(
             remove(&mut session.consumers, client);
             return refuse(session, cx, request_id, to);
         }
-        (None, Some(known)) if follows && matches!(known.state, ProducerConsumerState::Open(_)) => {
+        (None, Some(known))
+            if follows && matches!(known.state, ProducerOrConsumerLifecycleStage::Open(_)) =>
+        {
             cx.post_to_topic(
                 known.route,
                 TopicCommand::CloseConsumer { client, request_id },

@@ -47,14 +47,14 @@ use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
 use self::authentication::SessionAuthState;
 use self::connection::{ConnectionStage, SessionConnection};
-use self::layouts::SessionLayoutWatches;
+use self::layouts::SessionScalableTopicState;
 use self::liveness::ConnectionKeepAliveState;
 pub(super) use self::sessions::PerCoreSessions;
 use self::throttling::SessionThrottleState;
 use self::topic_lists::SessionTopicListState;
 use self::traffic::SessionCoreAffinity;
 use super::context::EngineContext;
-use super::message::{ClientRef, PendingTopicLookup, SessionRef, ShardAndCoreId};
+use super::message::{ClientSessionRef, PendingTopicLookup, ProducerOrConsumerRef, ShardAndCoreId};
 use super::name::{TopicDomain, TopicName};
 use super::reply;
 use super::time::Now;
@@ -70,7 +70,7 @@ const WRITTEN_BELOW: usize = 128 << 10;
 type ClientRequestRejection = (ServerError, String);
 
 #[derive(Debug)]
-enum ProducerConsumerState {
+enum ProducerOrConsumerLifecycleStage {
     /// The topic has not yet answered PRODUCER or SUBSCRIBE. Later commands are forwarded to the
     /// topic in order.
     Opening,
@@ -115,7 +115,7 @@ struct ProducerOrConsumerSlot {
     /// A producer's name as it was sent, if that is not valid UTF-8. Responses repeat it.
     sent_name: Option<Bytes>,
     authorized: Option<Box<revocation::AuthorizedTopicAccess>>,
-    state: ProducerConsumerState,
+    state: ProducerOrConsumerLifecycleStage,
     charge: Charge,
 }
 
@@ -135,7 +135,12 @@ struct BrokerClosedProducer {
 
 impl ProducerOrConsumerSlot {
     /// Creates the state of a producer or consumer whose open request is being sent to its topic.
-    fn opening(cx: &EngineContext, client: ClientRef, topic: &TopicName, charge: Charge) -> Self {
+    fn opening(
+        cx: &EngineContext,
+        client: ProducerOrConsumerRef,
+        topic: &TopicName,
+        charge: Charge,
+    ) -> Self {
         ProducerOrConsumerSlot {
             incarnation: client.incarnation,
             route: cx.route_for_new_client(topic),
@@ -144,21 +149,26 @@ impl ProducerOrConsumerSlot {
             unwritten: 0,
             sent_name: None,
             authorized: None,
-            state: ProducerConsumerState::Opening,
+            state: ProducerOrConsumerLifecycleStage::Opening,
             charge,
         }
     }
 
     /// Marks the producer or consumer as closing, and returns the route to its shard and its
     /// reference. `None` if it was closing already.
-    fn begin_close(&mut self, session: SessionRef, id: u64) -> Option<(ShardAndCoreId, ClientRef)> {
-        let before = std::mem::replace(&mut self.state, ProducerConsumerState::Closing);
-        let client = ClientRef {
+    fn begin_close(
+        &mut self,
+        session: ClientSessionRef,
+        id: u64,
+    ) -> Option<(ShardAndCoreId, ProducerOrConsumerRef)> {
+        let before = std::mem::replace(&mut self.state, ProducerOrConsumerLifecycleStage::Closing);
+        let client = ProducerOrConsumerRef {
             session,
             incarnation: self.incarnation,
             id,
         };
-        (!matches!(before, ProducerConsumerState::Closing)).then_some((self.route, client))
+        (!matches!(before, ProducerOrConsumerLifecycleStage::Closing))
+            .then_some((self.route, client))
     }
 }
 
@@ -182,7 +192,7 @@ struct Session {
     /// Whether a schema request is pending. Further frames wait for its response, because that
     /// response may be large.
     awaits_schema: bool,
-    layouts: LazyBoxedCollection<SessionLayoutWatches>,
+    layouts: LazyBoxedCollection<SessionScalableTopicState>,
     topic_lists: SessionTopicListState,
     transactions: Option<Box<transactions::PendingTxnCommands>>,
     traffic: SessionCoreAffinity,
@@ -211,17 +221,17 @@ impl Session {
         }
     }
 
-    fn next_client(&mut self, id: u64) -> ClientRef {
+    fn next_client(&mut self, id: u64) -> ProducerOrConsumerRef {
         self.next_incarnation = self.next_incarnation.wrapping_add(1);
-        ClientRef {
+        ProducerOrConsumerRef {
             session: self.conn.me,
             incarnation: self.next_incarnation,
             id,
         }
     }
 
-    fn client_ref(&self, client: &ProducerOrConsumerSlot, id: u64) -> ClientRef {
-        ClientRef {
+    fn client_ref(&self, client: &ProducerOrConsumerSlot, id: u64) -> ProducerOrConsumerRef {
+        ProducerOrConsumerRef {
             session: self.conn.me,
             incarnation: client.incarnation,
             id,

@@ -1,5 +1,5 @@
 //! Moves a session to another core. The client and its topics are unaffected, because the session
-//! keeps its [`SessionRef`].
+//! keeps its [`ClientSessionRef`].
 //!
 //! Messages are ordered only between a pair of cores, so no message to or from the session may be
 //! in transit when it moves. The old core removes the session from its table, and asks every core
@@ -16,13 +16,13 @@ use super::{ConnectionStage, PerCoreSessions, Session, revocation};
 use crate::admin::ClientConnectionInfo;
 use crate::context::{ConnId, EngineContext};
 use crate::message::{
-    CoreId, CpuCoreMessage, EngineMessage, SessionHandoffPayload, SessionHandoffStep,
-    SessionMessage, SessionRef, ShardAndCoreId,
+    ClientSessionRef, CoreId, CpuCoreMessage, EngineMessage, SessionHandoffPayload,
+    SessionHandoffStep, SessionMessage, ShardAndCoreId,
 };
 use crate::time::Now;
 
 /// A session in transit between two cores.
-struct SessionTransferState {
+struct SessionInTransit {
     session: Box<Session>,
     socket: SessionHandoffPayload,
     to: CoreId,
@@ -40,24 +40,24 @@ struct SessionTransferState {
 /// session.
 #[derive(Default)]
 pub(super) struct SessionHandoffTracker {
-    leaving: BTreeMap<SessionRef, SessionTransferState>,
+    leaving: BTreeMap<ClientSessionRef, SessionInTransit>,
     /// The sessions that have moved here, and their connections on this core.
-    arrived: FxHashMap<SessionRef, ConnId>,
+    arrived: FxHashMap<ClientSessionRef, ConnId>,
     /// Sessions that moved here and have ended, with the bytes of their unanswered SENDs. The
     /// responses must still come to this core, where those bytes are counted.
-    ended: BTreeMap<SessionRef, u64>,
+    ended: BTreeMap<ClientSessionRef, u64>,
     /// The client details of sessions that this core accepted and that have moved away. Statistics
     /// requests still ask this core for them.
-    emigrants: BTreeMap<SessionRef, ClientConnectionInfo>,
+    emigrants: BTreeMap<ClientSessionRef, ClientConnectionInfo>,
 }
 
 impl SessionHandoffTracker {
     /// The connection of a session that has moved here.
-    pub(super) fn conn_of(&self, session: SessionRef) -> Option<ConnId> {
+    pub(super) fn conn_of(&self, session: ClientSessionRef) -> Option<ConnId> {
         self.arrived.get(&session).copied()
     }
 
-    pub(super) fn describe(&self, session: SessionRef) -> Option<ClientConnectionInfo> {
+    pub(super) fn describe(&self, session: ClientSessionRef) -> Option<ClientConnectionInfo> {
         self.emigrants.get(&session).cloned()
     }
 
@@ -75,7 +75,12 @@ impl SessionHandoffTracker {
     }
 
     /// Records that a session on this core has ended, with `unanswered` bytes of SENDs.
-    pub(super) fn end(&mut self, cx: &mut EngineContext, session: SessionRef, unanswered: u64) {
+    pub(super) fn end(
+        &mut self,
+        cx: &mut EngineContext,
+        session: ClientSessionRef,
+        unanswered: u64,
+    ) {
         if self.arrived.remove(&session).is_some() {
             self.ended.insert(session, unanswered);
             self.answered(cx, session, 0);
@@ -84,7 +89,12 @@ impl SessionHandoffTracker {
 
     /// Records that `bytes` of an ended session's SENDs were answered. After the last one, all
     /// cores are told to forget the session.
-    pub(super) fn answered(&mut self, cx: &mut EngineContext, session: SessionRef, bytes: u64) {
+    pub(super) fn answered(
+        &mut self,
+        cx: &mut EngineContext,
+        session: ClientSessionRef,
+        bytes: u64,
+    ) {
         // The session is not tracked here if it never moved between cores.
         let Some(unanswered) = self.ended.get_mut(&session) else {
             return;
@@ -115,7 +125,7 @@ pub(crate) fn is_possible(sessions: &mut PerCoreSessions, conn: ConnId) -> bool 
             && !session.conn.rechecks.has_withheld()
             && session.conn.owner_lookups == 0
             && session.topic_lists.is_idle()
-            && vela_base::sparse::EmptyCollection::is_empty(&*session.layouts)
+            && vela_base::sparse::ConstEmptyCollection::is_empty(&*session.layouts)
             && clients.all(|client| client.route.shard != ShardAndCoreId::WAITING)
     })
 }
@@ -140,7 +150,7 @@ pub(crate) fn begin(
     }
     cx.release_pending_bytes(session.holds.unanswered);
     session.holds.throttle.count_out(&mut cx.counters.holds);
-    let traveller = SessionTransferState {
+    let traveller = SessionInTransit {
         session,
         socket,
         to,
@@ -193,7 +203,7 @@ pub(crate) fn step(
 
 /// Counts one core's confirmation that it has paused its messages to a moving session, and sends
 /// the session to its new core after the last confirmation.
-fn paused(moves: &mut SessionHandoffTracker, cx: &mut EngineContext, session: SessionRef) {
+fn paused(moves: &mut SessionHandoffTracker, cx: &mut EngineContext, session: ClientSessionRef) {
     let Some(traveller) = moves.leaving.get_mut(&session) else {
         return broken!("a core has paused for {session:?}, which is not leaving");
     };
@@ -209,7 +219,7 @@ fn paused(moves: &mut SessionHandoffTracker, cx: &mut EngineContext, session: Se
     }
 }
 
-fn resume(cx: &mut EngineContext, session: SessionRef, on: CoreId) {
+fn resume(cx: &mut EngineContext, session: ClientSessionRef, on: CoreId) {
     match cx.places.resume(session, on) {
         Some(kept) => kept.into_iter().for_each(|message| cx.post(on, message)),
         None => broken!("{session:?} has arrived without having left"),
@@ -219,7 +229,7 @@ fn resume(cx: &mut EngineContext, session: SessionRef, on: CoreId) {
 fn arrive(
     sessions: &mut PerCoreSessions,
     cx: &mut EngineContext,
-    traveller: SessionTransferState,
+    traveller: SessionInTransit,
     now: Now,
 ) {
     let me = traveller.session.conn.me;

@@ -19,7 +19,7 @@ const VERSION_MAX: usize = 256;
 /// Since this protocol version a peer may be sent broker entry metadata.
 const ENTRY_METADATA_VERSION: i32 = 18;
 
-pub(super) struct RemoteClient {
+pub(super) struct ConnectedClientInfo {
     pub(super) address: SocketAddr,
     /// The negotiated protocol version.
     pub(super) version: i32,
@@ -34,9 +34,9 @@ pub(super) struct RemoteClient {
     pub(super) reads_entry_metadata: bool,
 }
 
-impl RemoteClient {
+impl ConnectedClientInfo {
     pub(super) fn new(address: SocketAddr) -> Self {
-        RemoteClient {
+        ConnectedClientInfo {
             address,
             version: 0,
             client_version: Box::default(),

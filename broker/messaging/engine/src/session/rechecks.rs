@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use vela_base::invariant::broken;
-use vela_base::sparse::EmptyCollection;
+use vela_base::sparse::ConstEmptyCollection;
 use vela_codec::{Frame, decode_command};
 use vela_limiter::{Charge, Kind};
 use vela_proto::{BaseCommand, ServerError, base_command::Type};
@@ -40,7 +40,7 @@ pub(super) enum ClientChosenId {
     ScalableWatcher(u64),
 }
 
-struct MetadataRetryRequest {
+struct RequestAwaitingMetadataSync {
     kind: Type,
     /// The id that the request's response carries.
     number: u64,
@@ -57,7 +57,7 @@ struct MetadataRetryRequest {
 }
 
 struct DeferredRequestRejection {
-    request: MetadataRetryRequest,
+    request: RequestAwaitingMetadataSync,
     refusal: ClientRequestRejection,
     /// The number of the metadata cache synchronization that must finish before the rejected
     /// request is handled again.
@@ -68,7 +68,7 @@ struct DeferredRequestRejection {
 #[derive(Default)]
 pub(super) struct StaleMetadataRetries {
     /// The pending requests, keyed by the id of their response.
-    unanswered: BTreeMap<ClientChosenId, MetadataRetryRequest>,
+    unanswered: BTreeMap<ClientChosenId, RequestAwaitingMetadataSync>,
     /// Maps each producer, consumer or watcher being opened to the id of its pending request's
     /// response.
     by_subject: BTreeMap<ClientChosenId, ClientChosenId>,
@@ -77,7 +77,7 @@ pub(super) struct StaleMetadataRetries {
     withheld: VecDeque<DeferredRequestRejection>,
 }
 
-impl EmptyCollection for StaleMetadataRetries {
+impl ConstEmptyCollection for StaleMetadataRetries {
     const EMPTY: &'static Self = &Self {
         unanswered: BTreeMap::new(),
         by_subject: BTreeMap::new(),
@@ -95,7 +95,7 @@ impl StaleMetadataRetries {
         !self.withheld.is_empty()
     }
 
-    fn remove(&mut self, id: ClientChosenId) -> Option<MetadataRetryRequest> {
+    fn remove(&mut self, id: ClientChosenId) -> Option<RequestAwaitingMetadataSync> {
         let request = self.unanswered.remove(&id)?;
         if let Some(subject) = &request.subject {
             self.by_subject.remove(subject);
@@ -289,7 +289,7 @@ pub(super) fn keep(
         )
     };
     let lookup = command.partition_metadata.as_ref();
-    let request = MetadataRetryRequest {
+    let request = RequestAwaitingMetadataSync {
         kind,
         number,
         subject,
@@ -419,7 +419,7 @@ fn answer(
 fn refuse_unconfirmed(
     conn: &mut SessionConnection,
     cx: &mut EngineContext,
-    request: &MetadataRetryRequest,
+    request: &RequestAwaitingMetadataSync,
     (error, text): ClientRequestRejection,
     cause: &str,
 ) {
@@ -456,7 +456,7 @@ fn repeat(session: &mut Session, cx: &mut EngineContext, kind: Type, frame: Fram
 fn refuse(
     conn: &mut SessionConnection,
     cx: &mut EngineContext,
-    request: &MetadataRetryRequest,
+    request: &RequestAwaitingMetadataSync,
     (error, text): ClientRequestRejection,
 ) {
     let (kind, number) = (request.kind, request.number);

@@ -4,11 +4,13 @@
 use vela_proto::ServerError;
 
 use super::authorization::{check_and_record, permits};
-use super::{ProducerConsumerState, ProducerOrConsumerMap, ProducerOrConsumerSlot, Session};
+use super::{
+    ProducerOrConsumerLifecycleStage, ProducerOrConsumerMap, ProducerOrConsumerSlot, Session,
+};
 use crate::authorization::{Operation, ProtectedResource};
 use crate::context::EngineContext;
 use crate::keys::{KeyedSlab, SessionKey, SlabKey};
-use crate::message::{ClientRef, ShardAndCoreId, TopicCommand};
+use crate::message::{ProducerOrConsumerRef, ShardAndCoreId, TopicCommand};
 use crate::name::TopicName;
 use crate::time::Now;
 
@@ -94,7 +96,7 @@ impl ReauthorizationScan {
 
 /// A producer or consumer that has lost its permission.
 struct RevokedProducerOrConsumer {
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
     route: ShardAndCoreId,
     /// The request id of the client's PRODUCER or SUBSCRIBE, if that is still unanswered.
     unanswered: Option<u64>,
@@ -159,9 +161,9 @@ fn revoked(
     let mut check = |id: u64, client: &ProducerOrConsumerSlot| {
         let authorized = client.authorized.as_ref()?;
         let unanswered = match client.state {
-            ProducerConsumerState::Opening => Some(authorized.request_id),
-            ProducerConsumerState::Open(_) => None,
-            ProducerConsumerState::Closing => return None,
+            ProducerOrConsumerLifecycleStage::Opening => Some(authorized.request_id),
+            ProducerOrConsumerLifecycleStage::Open(_) => None,
+            ProducerOrConsumerLifecycleStage::Closing => return None,
         };
         let resource =
             ProtectedResource::topic(&authorized.topic, authorized.subscription.as_deref());

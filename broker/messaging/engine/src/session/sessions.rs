@@ -17,7 +17,7 @@ use crate::admin::diagnosis::{ThrottledConnection, ThrottledConnectionPage};
 use crate::context::{ConnId, EngineContext};
 use crate::contract::SocketReadMode;
 use crate::keys::{KeyedSlab, SessionKey, SlabKey};
-use crate::message::{ClientRef, SessionRef, ShardAndCoreId};
+use crate::message::{ClientSessionRef, ProducerOrConsumerRef, ShardAndCoreId};
 use crate::output::OutboundFrameQueue;
 use crate::time::Now;
 use vela_base::invariant::broken;
@@ -63,7 +63,7 @@ impl PerCoreSessions {
 
     /// Returns a session by reference, or `None` if it has ended or is not on this core.
     #[inline]
-    pub(super) fn find(&mut self, session: SessionRef) -> Option<&mut Session> {
+    pub(super) fn find(&mut self, session: ClientSessionRef) -> Option<&mut Session> {
         let conn_id = self.moves.conn_of(session).unwrap_or(session.into());
         let found = self.sessions.find_mut(conn_id.key())?;
         (found.conn.me == session).then_some(found)
@@ -71,7 +71,7 @@ impl PerCoreSessions {
 
     /// Like `find`, but also returns an ended session whose producers and consumers are still being
     /// closed.
-    pub(super) fn find_or_ending(&mut self, session: SessionRef) -> Option<&mut Session> {
+    pub(super) fn find_or_ending(&mut self, session: ClientSessionRef) -> Option<&mut Session> {
         match self.find(session).is_some() {
             true => self.find(session),
             false => self.turns.ending.find(session),
@@ -92,7 +92,7 @@ impl PerCoreSessions {
 
     /// Sends a waiting producer's or consumer's further commands to `route`, because its shard has
     /// now arrived at this broker.
-    pub(crate) fn reroute(&mut self, client: ClientRef, route: ShardAndCoreId) {
+    pub(crate) fn reroute(&mut self, client: ProducerOrConsumerRef, route: ShardAndCoreId) {
         let Some(session) = self.find_or_ending(client.session) else {
             return;
         };
@@ -114,7 +114,7 @@ impl PerCoreSessions {
     ) -> ConnId {
         cx.counters.connections_created += 1;
         let conn_id = self.insert(|ConnId { slot, generation }| {
-            let me = SessionRef {
+            let me = ClientSessionRef {
                 core: cx.core,
                 slot,
                 generation,
@@ -268,7 +268,7 @@ impl PerCoreSessions {
     }
 
     /// Starts or ends a connection's wait for room under the core's limit on unanswered SEND bytes.
-    /// See [`CoreEngine::await_window`](crate::CoreEngine::await_window).
+    /// See [`PerCoreBrokerEngine::await_window`](crate::PerCoreBrokerEngine::await_window).
     pub(crate) fn await_window(&mut self, conn_id: ConnId, waits: bool, now: Now) -> bool {
         self.get(conn_id).is_some_and(|session| {
             let waits = waits && !session.producers.is_empty();
@@ -306,9 +306,9 @@ impl PerCoreSessions {
     /// session that has ended.
     pub(crate) fn describe(
         &mut self,
-        sessions: &[SessionRef],
+        sessions: &[ClientSessionRef],
     ) -> Vec<Option<ClientConnectionInfo>> {
-        let describe = |session: &SessionRef| match self.find(*session) {
+        let describe = |session: &ClientSessionRef| match self.find(*session) {
             Some(found) => Some(found.conn.peer.describe()),
             None => self.moves.describe(*session),
         };

@@ -16,7 +16,7 @@ use super::outbound::OutboundBackpressureState;
 use super::{ConnectionStage, PerCoreSessions, Session};
 use crate::context::{ConnId, EngineContext};
 use crate::contract::SocketReadMode;
-use crate::message::{SendCommandId, SessionRef};
+use crate::message::{ClientSessionRef, SendReceiptContext};
 use crate::settings::PublishThrottleMode;
 use crate::time::Now;
 use vela_base::invariant::subtract;
@@ -177,7 +177,7 @@ pub(super) struct CompletedSendTotals {
 
 impl CompletedSendTotals {
     #[inline]
-    pub(super) fn all<'a>(sends: impl IntoIterator<Item = &'a SendCommandId>) -> Self {
+    pub(super) fn all<'a>(sends: impl IntoIterator<Item = &'a SendReceiptContext>) -> Self {
         let mut sum = Self::default();
         for send in sends {
             sum.sends += 1;
@@ -323,7 +323,7 @@ impl PerCoreSessions {
     pub(super) fn throttle(
         &mut self,
         cx: &mut EngineContext,
-        target: SessionRef,
+        target: ClientSessionRef,
         reason: Reason,
         hold: bool,
         now: Now,

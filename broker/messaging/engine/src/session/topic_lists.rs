@@ -10,7 +10,7 @@ use vela_proto::{self as proto, ServerError, command_get_topics_of_namespace::Mo
 use self::listing::{PendingTopicListing, TopicListingPurpose};
 use super::{ConnectionStage, PerCoreSessions, SessionConnection, WRITTEN_BELOW};
 use crate::context::EngineContext;
-use crate::message::{ClusterComponentMessage, CpuCoreMessage, TopicListScope};
+use crate::message::{CpuCoreMessage, CrossBrokerOperationMessage, TopicListScope};
 use crate::name::{MAX_ENTITY, TopicDomain};
 use crate::reply;
 use crate::time::Now;
@@ -124,8 +124,10 @@ impl SessionTopicListState {
         if cx.cluster.is_some() {
             let (session, scope) = (conn.me, listing.scope.clone());
             cx.post_for_peers(match listing.answer {
-                TopicListingPurpose::List(_) => ClusterComponentMessage::List { session, scope },
-                TopicListingPurpose::Watcher(_) => ClusterComponentMessage::Watch {
+                TopicListingPurpose::List(_) => {
+                    CrossBrokerOperationMessage::List { session, scope }
+                }
+                TopicListingPurpose::Watcher(_) => CrossBrokerOperationMessage::Watch {
                     session,
                     namespace: scope.namespace,
                 },

@@ -14,7 +14,7 @@ use vela_proto::base_command::Type;
 use super::ending::ClosingSessionSet;
 use super::{PerCoreSessions, Session, rechecks};
 use crate::context::EngineContext;
-use crate::message::SessionRef;
+use crate::message::ClientSessionRef;
 use crate::time::Now;
 
 /// The budget for expensive commands per event loop iteration, in cost units. This allows sixteen
@@ -78,14 +78,14 @@ pub(super) fn cost(kind: Type) -> u32 {
 pub(super) struct SessionWorkQueues {
     /// The sessions whose next command is expensive, and waits for a later event loop iteration's
     /// budget.
-    pub(super) commands: VecDeque<SessionRef>,
+    pub(super) commands: VecDeque<ClientSessionRef>,
     /// The sessions that [had to yield](must_yield) to others after many cheap frames, such as
     /// SENDs. They resume without using the budget for expensive commands.
-    pub(super) paused: VecDeque<SessionRef>,
+    pub(super) paused: VecDeque<ClientSessionRef>,
     /// The sessions whose topic list is being filtered.
-    pub(super) lists: VecDeque<SessionRef>,
+    pub(super) lists: VecDeque<ClientSessionRef>,
     /// The sessions that have topic layout updates to send to V5 clients.
-    pub(super) layouts: VecDeque<SessionRef>,
+    pub(super) layouts: VecDeque<ClientSessionRef>,
     /// The scan that re-authorizes all sessions after a permission change.
     recheck: super::revocation::ReauthorizationScan,
     pub(super) ending: ClosingSessionSet,

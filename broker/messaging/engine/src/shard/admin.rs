@@ -19,8 +19,8 @@ use crate::keys::TopicKey;
 use crate::message::TopicTransactionResponse;
 use crate::name::{SEGMENT_SCHEME, TopicDomain, TopicName};
 use crate::namespaces::TOO_MANY;
-use crate::topic::admin::diagnosis::DiagnosisPage;
-use crate::topic::admin::metrics::{self, MetricsPageBudget};
+use crate::topic::admin::diagnosis::DiagnosisFindingCollector;
+use crate::topic::admin::metrics::{self, MetricsCollectionWorkBudget};
 use crate::topic::admin::{self, properties};
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::segment;
@@ -352,7 +352,7 @@ impl Shard {
         &mut self,
         cx: &mut ShardContext<'_>,
         from: Option<&TopicPageToken>,
-        budget: &mut MetricsPageBudget,
+        budget: &mut MetricsCollectionWorkBudget,
         page: &mut TopicMetricsPage,
     ) -> Option<TopicPageToken> {
         if from.is_none() {
@@ -409,7 +409,7 @@ impl Shard {
         &self,
         wanted: &str,
         segments: Option<&str>,
-        diagnosis: &mut DiagnosisPage<'_>,
+        diagnosis: &mut DiagnosisFindingCollector<'_>,
     ) {
         let (idle, prefix) = (self.commits.idle(), format!("{wanted}-partition-"));
         let partitions = [&*prefix].into_iter().chain(segments).flat_map(|prefix| {
@@ -432,7 +432,7 @@ impl Shard {
     fn find_keepers(
         &self,
         from: &str,
-        diagnosis: &mut DiagnosisPage<'_>,
+        diagnosis: &mut DiagnosisFindingCollector<'_>,
     ) -> Option<TopicPageToken> {
         let mut loaded = self.topics.names_from(from).peekable();
         let mut idle = self.commits.idle().names_from(from).peekable();
@@ -454,7 +454,7 @@ impl Shard {
     pub(crate) fn diagnose(
         &self,
         from: Option<&TopicPageToken>,
-        diagnosis: &mut DiagnosisPage<'_>,
+        diagnosis: &mut DiagnosisFindingCollector<'_>,
     ) -> Option<TopicPageToken> {
         if diagnosis.query.filter.keepers {
             return self.find_keepers(from.map_or("", |it| &it.topic), diagnosis);

@@ -20,7 +20,7 @@ use crate::message::ShardMessage;
 use crate::metadata::PartitionNameCheckResult;
 use crate::name::{TopicDomain, TopicName};
 use crate::timers::ShardTimerAction;
-use crate::topic::segment::{self, TopicSegmentResolution};
+use crate::topic::segment::{self, ScalableSegmentNameResolution};
 
 /// Maximum number of a shard's reserved topic names plus the requests waiting for them. Further
 /// requests get a retryable error.
@@ -121,18 +121,18 @@ impl TopicNameReservations {
                 .map(TopicCreationBlockReason::Closed)
         };
         match segment::listing(cx, name) {
-            TopicSegmentResolution::Ordinary => {}
-            TopicSegmentResolution::Listed => return closed(),
+            ScalableSegmentNameResolution::Ordinary => {}
+            ScalableSegmentNameResolution::Listed => return closed(),
             // The child segments of a scalable topic's split or merge are created before the stored
             // layout lists them.
-            TopicSegmentResolution::Unknown(_) if cx.metadata.scalable(name).is_some() => {
+            ScalableSegmentNameResolution::Unknown(_) if cx.metadata.scalable(name).is_some() => {
                 return closed();
             }
-            TopicSegmentResolution::Taken((_, text)) => {
+            ScalableSegmentNameResolution::Taken((_, text)) => {
                 return Some(TopicCreationBlockReason::OtherKind(text));
             }
-            TopicSegmentResolution::Unknown((_, text))
-            | TopicSegmentResolution::Gone((_, text)) => {
+            ScalableSegmentNameResolution::Unknown((_, text))
+            | ScalableSegmentNameResolution::Gone((_, text)) => {
                 return Some(TopicCreationBlockReason::Unlisted(text));
             }
         }

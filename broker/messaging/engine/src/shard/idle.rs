@@ -19,7 +19,7 @@ use crate::name::{TopicName, is_package_topic, split_stored};
 use crate::timers::{PeriodicCheckKind, ShardTimerAction};
 use crate::topic::lifetime;
 use crate::topic::lifetime::idle::{IdleTopicCheckResult, IdleTopicInfo, IdleTopicPolicies};
-use crate::topic::residence::{IdleTopicTimestamps, seconds};
+use crate::topic::residence::{IdleTopicPolicyTimestamps, seconds};
 
 /// Maximum number of unloaded topics that a core's periodic checks, such as retention and expiry,
 /// load per second.
@@ -50,7 +50,7 @@ struct IdleTopicCheckTask {
 /// over them.
 #[derive(Default)]
 pub(super) struct ShardIdleTopicState {
-    notes: BTreeMap<TopicId, IdleTopicTimestamps>,
+    notes: BTreeMap<TopicId, IdleTopicPolicyTimestamps>,
     notes_bytes: usize,
     /// Pairs of an unloaded topic and the hidden topic (companion) that stores its compacted view.
     pub(super) views: BTreeSet<(TopicId, TopicId)>,
@@ -66,8 +66,8 @@ pub(super) struct ShardIdleTopicState {
     charge: Charge,
 }
 
-fn size(notes: &IdleTopicTimestamps) -> usize {
-    2 * size_of::<IdleTopicTimestamps>() + size_of_val(&*notes.absences)
+fn size(notes: &IdleTopicPolicyTimestamps) -> usize {
+    2 * size_of::<IdleTopicPolicyTimestamps>() + size_of_val(&*notes.absences)
 }
 
 impl ShardIdleTopicState {
@@ -75,15 +75,15 @@ impl ShardIdleTopicState {
         self.charge = account.charge(Kind::IdleTopics, Owner::BROKER, 0);
     }
 
-    pub(super) fn put_notes(&mut self, id: TopicId, notes: IdleTopicTimestamps) {
-        if notes != IdleTopicTimestamps::default() {
+    pub(super) fn put_notes(&mut self, id: TopicId, notes: IdleTopicPolicyTimestamps) {
+        if notes != IdleTopicPolicyTimestamps::default() {
             self.notes_bytes += size(&notes);
             self.charge.set_roughly(self.notes_bytes as u64);
             self.notes.insert(id, notes);
         }
     }
 
-    pub(super) fn take_notes(&mut self, id: TopicId) -> IdleTopicTimestamps {
+    pub(super) fn take_notes(&mut self, id: TopicId) -> IdleTopicPolicyTimestamps {
         let notes = self.notes.remove(&id);
         subtract!(
             self.notes_bytes,
@@ -244,7 +244,7 @@ fn find_due(
     let (mut last, mut offload, none) = (
         TopicLifecyclePolicyCache::default(),
         commits.offload,
-        IdleTopicTimestamps::default(),
+        IdleTopicPolicyTimestamps::default(),
     );
     let outdated = state
         .changed

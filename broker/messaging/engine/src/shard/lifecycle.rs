@@ -17,13 +17,13 @@ use super::definitions::TopicNameReservations;
 use super::directory::LoadedTopicMap;
 use super::idle::ShardIdleTopicState;
 use super::loading::{self, PendingTopicLoads};
-use super::overdue::OverdueTopicQueue;
+use super::overdue::OverdueTopicPollQueue;
 use super::sweep::{PeriodicCheckScheduler, PolicyChangeScope};
 use super::unloading::UnusedTopicQueue;
 use super::{Shard, ShardContext};
 use crate::cluster::BrokerId;
 use crate::commit::{
-    CheckpointedTopicState, CommitLog, InMemoryEntryIndexSize, SortedTableJobScheduler,
+    CommitLog, CopyOnWriteTopicState, InMemoryEntryIndexSize, SortedTableJobScheduler,
 };
 use crate::compaction::is_companion;
 use crate::message::CoreId;
@@ -89,7 +89,7 @@ impl Shard {
             }
             commits
                 .companions
-                .insert(topic.id, CheckpointedTopicState::new(topic));
+                .insert(topic.id, CopyOnWriteTopicState::new(topic));
         }
         let (mut idle, mut unused) = (ShardIdleTopicState::default(), UnusedTopicQueue::default());
         idle.views = compaction::load_views(topics.iter_mut(), &mut commits);
@@ -108,7 +108,7 @@ impl Shard {
             clients,
             timers: ShardTimerQueue::default(),
             dirty: Vec::new(),
-            overdue: OverdueTopicQueue::new(),
+            overdue: OverdueTopicPollQueue::new(),
             sweep: PeriodicCheckScheduler::default(),
             deletions: BTreeMap::new(),
             definitions: TopicNameReservations::default(),
@@ -233,7 +233,7 @@ impl Shard {
         namespaces.count(cx.engine, names, false);
         let idle = self.commits.take_idle();
         namespaces.count_tallies(cx.engine, self.commits.idle_totals.tallies(), false);
-        let mut states: Vec<CheckpointedTopicState> =
+        let mut states: Vec<CopyOnWriteTopicState> =
             self.commits.companions.into_values().collect();
         for mut topic in self.topics.into_topics() {
             let traffic = take_traffic(&mut topic, cx.now);

@@ -21,7 +21,7 @@ use crate::admin::{AdminRequest, AdminResponder, AdminResponse, TopicRequest};
 use crate::compaction::delete_companion;
 use crate::cost;
 use crate::keys::TopicKey;
-use crate::message::{ClientRef, ShardMessage};
+use crate::message::{ProducerOrConsumerRef, ShardMessage};
 use crate::name::TopicName;
 use crate::timers::PeriodicCheckKind;
 use crate::topic::lifetime::idle::IdleTopicCheckResult;
@@ -43,7 +43,7 @@ const REPORT_MS: u64 = 10_000;
 pub(super) enum TopicLoadWaiter {
     /// A producer or consumer whose open request is suspended.
     Opening {
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         consumes: bool,
     },
     Request(Box<(AdminResponder, TopicName, TopicRequest)>),

@@ -38,7 +38,7 @@ use crate::context::{EngineContext, POLL_WORK, VISIT_WORK};
 use crate::keys::{SubscriptionKey, TopicKey};
 use crate::limits::PerCoreLimiters;
 use crate::message::TopicCommand;
-use crate::namespaces::NamespaceTracker;
+use crate::namespaces::NamespaceTopicAndTrafficStats;
 use crate::subscription::consumers::ConsumerPermitStats;
 use crate::time::Now;
 use crate::timers::{ShardTimerAction, ShardTimerQueue};
@@ -47,9 +47,9 @@ use crate::topic::replication::cursors;
 use crate::topic::{Topic, TopicContext};
 
 /// The state shared by all shards of a core.
-pub(crate) struct SharedShardState {
+pub(crate) struct PerCoreSharedShardState {
     pub(crate) limits: PerCoreLimiters,
-    pub(crate) namespaces: NamespaceTracker,
+    pub(crate) namespaces: NamespaceTopicAndTrafficStats,
     pub(crate) intervals: PeriodicCheckIntervals,
     /// Number of in-memory entry index items that the core's shards have scanned, or dropped
     /// because their entries are now in a sorted table, in this event loop iteration.
@@ -61,7 +61,7 @@ pub(crate) struct SharedShardState {
     pub(crate) quota_checks: Histogram,
 }
 
-impl SharedShardState {
+impl PerCoreSharedShardState {
     #[inline]
     pub(crate) fn context<'a>(
         &'a mut self,
@@ -80,7 +80,7 @@ impl SharedShardState {
 pub(crate) struct ShardContext<'a> {
     /// The engine's settings, metadata, message queues and pending IO requests.
     pub(crate) engine: &'a mut EngineContext,
-    pub(crate) common: &'a mut SharedShardState,
+    pub(crate) common: &'a mut PerCoreSharedShardState,
     pub(crate) now: Now,
 }
 
@@ -97,7 +97,7 @@ pub(crate) struct Shard {
     /// The topics with pending events, which are polled for dispatch and other work before the
     /// event loop iteration ends.
     dirty: Vec<TopicKey>,
-    overdue: overdue::OverdueTopicQueue<TopicKey>,
+    overdue: overdue::OverdueTopicPollQueue<TopicKey>,
     sweep: PeriodicCheckScheduler,
     /// The topic deletions that wait for the metadata store, by the id in their request tokens.
     deletions: BTreeMap<u64, PendingTopicDeletion>,

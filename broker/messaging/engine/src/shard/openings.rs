@@ -11,8 +11,8 @@ use crate::admin::{ShardTopicList, TopicNameRange};
 use crate::cost;
 use crate::keys::TopicKey;
 use crate::message::{
-    ClientRef, FindTopicResponse, OpenConsumer, PendingTopicLookup, SchemaCheckState,
-    SessionMessage, SessionRef, TopicCommand,
+    ClientSessionRef, OpenConsumer, PendingTopicLookup, ProducerOrConsumerRef, SchemaCheckState,
+    SessionMessage, TopicCommand, TopicExistsResponse,
 };
 use crate::name::{TopicDomain, TopicName};
 use crate::namespaces::TOO_MANY;
@@ -22,13 +22,13 @@ use crate::topic::clients::{
     TopicAttachError, TopicAttachRequest, TopicAttachWaitReason, host, moving_error,
 };
 use crate::topic::new_dispatcher;
-use crate::topic::segment::{self, TopicSegmentResolution};
+use crate::topic::segment::{self, ScalableSegmentNameResolution};
 
 /// Runs the SUBSCRIBE checks that do not need the topic. A SUBSCRIBE counts against the subscribe
 /// rate only once, however often it is suspended.
 fn check_subscribe(
     cx: &mut ShardContext<'_>,
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
     open: &OpenConsumer,
 ) -> Result<(), TopicAttachError> {
     let rate = cx.engine.policies(&open.topic).subscribe_rate;
@@ -83,7 +83,7 @@ impl Shard {
     pub(super) fn open(
         &mut self,
         cx: &mut ShardContext<'_>,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         opening: TopicAttachRequest,
     ) {
         let name = opening.topic();
@@ -112,7 +112,7 @@ impl Shard {
     fn open_listed(
         &mut self,
         cx: &mut ShardContext<'_>,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         opening: TopicAttachRequest,
     ) {
         let (name, create) = match &opening {
@@ -123,10 +123,10 @@ impl Shard {
             .damage(name)
             .or_else(|| cx.engine.metadata.closed(name));
         let (create, missing) = match segment::listing(cx.engine, name) {
-            TopicSegmentResolution::Ordinary => (create, None),
-            TopicSegmentResolution::Listed => (true, None),
-            TopicSegmentResolution::Taken(error) => (false, Some(error)),
-            TopicSegmentResolution::Unknown(error) if !self.is_draining() => {
+            ScalableSegmentNameResolution::Ordinary => (create, None),
+            ScalableSegmentNameResolution::Listed => (true, None),
+            ScalableSegmentNameResolution::Taken(error) => (false, Some(error)),
+            ScalableSegmentNameResolution::Unknown(error) if !self.is_draining() => {
                 return self.clients.await_metadata(
                     &mut self.timers,
                     cx.now,
@@ -135,8 +135,8 @@ impl Shard {
                     error,
                 );
             }
-            TopicSegmentResolution::Unknown(_) => (false, None),
-            TopicSegmentResolution::Gone(error) => {
+            ScalableSegmentNameResolution::Unknown(_) => (false, None),
+            ScalableSegmentNameResolution::Gone(error) => {
                 return self.clients.refuse(cx.engine, client, &opening, error);
             }
         };
@@ -192,7 +192,7 @@ impl Shard {
         &mut self,
         cx: &mut ShardContext<'_>,
         key: TopicKey,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         opening: TopicAttachRequest,
     ) {
         self.with_topic(cx, key, |topic, cx| {
@@ -208,7 +208,7 @@ impl Shard {
     fn meet_obstacle(
         &mut self,
         cx: &mut ShardContext<'_>,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         opening: TopicAttachRequest,
         obstacle: TopicCreationBlockReason,
     ) {
@@ -258,7 +258,7 @@ impl Shard {
         &self,
         topic: &TopicName,
         subscription: Option<&str>,
-    ) -> Vec<ClientRef> {
+    ) -> Vec<ProducerOrConsumerRef> {
         self.clients.awaiting_metadata(|opening, _| {
             (subscription.is_none() || opening.subscription() == subscription)
                 && opening.topic().base() == topic.as_str()
@@ -266,7 +266,11 @@ impl Shard {
     }
 
     /// Retries the suspended open request of a producer or consumer.
-    pub(crate) fn resume_opening(&mut self, cx: &mut ShardContext<'_>, client: ClientRef) {
+    pub(crate) fn resume_opening(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        client: ProducerOrConsumerRef,
+    ) {
         if let Some((opening, _)) = self.clients.take_opening(client) {
             self.open(cx, client, opening);
         }
@@ -293,7 +297,7 @@ impl Shard {
     pub(crate) fn schema_decided(
         &mut self,
         cx: &mut ShardContext<'_>,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         mut decided: SchemaCheckResult,
     ) {
         let Some((mut opening, TopicAttachWaitReason::Schema((key, id)))) =
@@ -344,7 +348,7 @@ impl Shard {
     pub(crate) fn find_topic(
         &self,
         cx: &mut ShardContext<'_>,
-        session: SessionRef,
+        session: ClientSessionRef,
         lookup: PendingTopicLookup,
         topic: TopicName,
     ) {
@@ -356,7 +360,7 @@ impl Shard {
         let full = !known && cx.common.namespaces.is_full(cx.engine, &topic, partitions);
         cx.engine.post_to_session(
             session,
-            SessionMessage::TopicExists(FindTopicResponse {
+            SessionMessage::TopicExists(TopicExistsResponse {
                 session,
                 lookup,
                 topic,

@@ -9,12 +9,12 @@ use rustc_hash::FxBuildHasher;
 
 /// A queue of topics that are overdue for polling, served round-robin by namespace. Namespaces with
 /// the same hash share one queue.
-pub(super) struct OverdueTopicQueue<T> {
+pub(super) struct OverdueTopicPollQueue<T> {
     queues: BTreeMap<u64, VecDeque<T>>,
     turns: VecDeque<u64>,
 }
 
-impl<T> OverdueTopicQueue<T> {
+impl<T> OverdueTopicPollQueue<T> {
     pub(super) fn new() -> Self {
         Self {
             queues: BTreeMap::new(),
@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn a_topic_waits_for_one_topic_of_each_other_namespace() {
-        let mut overdue = OverdueTopicQueue::new();
+        let mut overdue = OverdueTopicPollQueue::new();
         (1..=4).for_each(|topic| overdue.push("large/a", topic));
         (8..=9).for_each(|topic| overdue.push("small/a", topic));
         let order = Vec::from_iter(std::iter::from_fn(|| overdue.pop()));

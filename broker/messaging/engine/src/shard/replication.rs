@@ -7,7 +7,7 @@ use vela_log::TopicId;
 use super::idle::{self, PAUSE_MS, STEP_LOADS};
 use super::loading::{self, TopicLoadWaiter};
 use super::{Shard, ShardContext};
-use crate::admin::replication::ReplicatorReport;
+use crate::admin::replication::ReplicatorStatusReport;
 use crate::timers::ShardTimerAction;
 use crate::topic::replication::reading::{self, REPEAT_MS};
 
@@ -62,7 +62,7 @@ pub(super) fn load_behind(
 
 /// Passes a status report from the replication sender to its topic. Reports for unloaded topics are
 /// dropped.
-pub(crate) fn report(shard: &mut Shard, cx: &mut ShardContext<'_>, report: ReplicatorReport) {
+pub(crate) fn report(shard: &mut Shard, cx: &mut ShardContext<'_>, report: ReplicatorStatusReport) {
     if let Some(key) = shard.topics.named(&report.topic) {
         shard.with_topic(cx, key, |topic, cx| reading::report(topic, cx, report));
     }

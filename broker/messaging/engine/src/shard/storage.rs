@@ -15,7 +15,7 @@ use super::damage::DamagedDataLocation;
 use super::directory::LoadedTopicMap;
 use super::{Shard, ShardContext, definitions, loading};
 use crate::admin::AdminResponse;
-use crate::commit::{AfterCommitAction, BROKEN, CheckpointedTopicState, TopicLoadAction};
+use crate::commit::{AfterCommitAction, BROKEN, CopyOnWriteTopicState, TopicLoadAction};
 use crate::context::{MetadataRequest, MetadataWriteRequester};
 use crate::message::SessionMessage;
 use crate::timers::ShardTimerAction;
@@ -66,7 +66,7 @@ impl ShardResourceUsage {
 /// compacted views.
 pub(super) fn first_id(
     topics: &LoadedTopicMap,
-    companions: &BTreeMap<TopicId, CheckpointedTopicState>,
+    companions: &BTreeMap<TopicId, CopyOnWriteTopicState>,
     from: TopicId,
 ) -> Option<TopicId> {
     let topic = topics.logged().range(from..).next().map(|(id, _)| *id);

@@ -103,12 +103,12 @@ struct PeriodicCheckTask {
 pub(super) struct PeriodicCheckScheduler {
     passes: BTreeMap<PeriodicCheckKind, PeriodicCheckTask>,
     /// The topic name ranges whose policies have changed, keyed by the end of each range.
-    stale: BTreeMap<String, PolicyChangeTopicRange>,
+    stale: BTreeMap<String, PolicyChangeApplyProgress>,
 }
 
 /// A range of topic names to which changed policies are being applied.
 #[derive(Debug)]
-struct PolicyChangeTopicRange {
+struct PolicyChangeApplyProgress {
     /// The topic name at which applying the policies continues.
     next: String,
     /// The name at which to start over after finishing, because the policies changed again
@@ -268,10 +268,12 @@ impl Shard {
             stale.retain(|end, _| ranges.iter().any(|(_, all)| all == end));
         }
         for (from, end) in ranges {
-            let range = stale.entry(end).or_insert_with(|| PolicyChangeTopicRange {
-                next: from.clone(),
-                again: None,
-            });
+            let range = stale
+                .entry(end)
+                .or_insert_with(|| PolicyChangeApplyProgress {
+                    next: from.clone(),
+                    again: None,
+                });
             range.again = (range.next != from).then_some(from);
         }
     }
@@ -299,7 +301,7 @@ impl Shard {
             if let Some(next) = next.or_else(|| again.take()) {
                 self.sweep
                     .stale
-                    .insert(end, PolicyChangeTopicRange { next, again });
+                    .insert(end, PolicyChangeApplyProgress { next, again });
             }
             for key in keys {
                 self.with_topic(cx, key, |topic, cx| topic.apply_policies(cx));

@@ -21,7 +21,7 @@ use crate::context::EngineContext;
 use crate::keys::TopicKey;
 use crate::topic::admin::metrics::take_traffic;
 use crate::topic::replication::reading::REPEAT_MS;
-use crate::topic::residence::{self, IdleTopicCheckTimes};
+use crate::topic::residence::{self, IdleTopicPolicyCheckTimes};
 use crate::topic::{Topic, compaction};
 
 /// Bytes of topics without clients that a broker keeps loaded however short memory is.
@@ -152,7 +152,7 @@ fn kept(cx: &EngineContext) -> usize {
 pub(super) fn note_use(shard: &mut Shard, key: TopicKey, now_ms: u64) {
     if let Some(topic) = shard.topics.find_mut(key) {
         (topic.residence.used_ms, topic.residence.checked) =
-            (Some(now_ms), IdleTopicCheckTimes::default());
+            (Some(now_ms), IdleTopicPolicyCheckTimes::default());
         let at = (!residence::has_clients(topic)).then_some(now_ms);
         shard.unused.place(topic, at);
     }

@@ -10,7 +10,7 @@
 use vela_proto::ServerError;
 
 use super::ack::{UNCHECKED_WORDS, WIDE_SET};
-use super::deferred::{DEFERRED_MAX, DeferredAcks};
+use super::deferred::{DEFERRED_MAX, DeferredCompactedEntryAcks};
 use super::dispatcher::Dispatcher;
 use super::{Subscription, TopicLogView, roles, view_position};
 use crate::commit::CommitLog;
@@ -33,7 +33,7 @@ const TOO_MANY: StaticServerError = (
 pub(crate) struct CompactedReadState {
     delivery: CompactedViewReader,
     catch_up: CompactedViewReader,
-    deferred: DeferredAcks,
+    deferred: DeferredCompactedEntryAcks,
     /// Whether the mark-delete position still has to catch up with the acknowledgments in the
     /// compacted view.
     lags: bool,
@@ -114,7 +114,7 @@ impl Subscription {
     fn take_compacted(&mut self, state: &TopicState) -> Box<CompactedReadState> {
         self.compacted.take().unwrap_or_else(|| {
             Box::new(CompactedReadState {
-                deferred: DeferredAcks::load(state, self.cursor),
+                deferred: DeferredCompactedEntryAcks::load(state, self.cursor),
                 ..CompactedReadState::default()
             })
         })

@@ -12,8 +12,8 @@ use std::ops::{Index, IndexMut};
 use super::chunks::{Chunk, UnfinishedChunkCount};
 use super::permits::{ConsumerPermitBalance, Permits};
 use crate::keys::{ConsumerKey, FilterKey, KeyedSlab, OutletKey};
-use crate::message::{ClientRef, DispatchedEntry, OpenConsumer, StaticServerError};
-use crate::meter::{EntryRateMeter, EventRateMeter, FirstLastTimestamps};
+use crate::message::{DispatchedEntry, OpenConsumer, ProducerOrConsumerRef, StaticServerError};
+use crate::meter::{EntryRateMeter, EventRateMeter, FirstAndLastEventTimes};
 use crate::time::Now;
 use vela_base::invariant::subtract;
 
@@ -29,7 +29,7 @@ const WINDOW_MIN: usize = 64 << 10;
 /// A connected consumer.
 #[derive(Debug)]
 pub(crate) struct Consumer {
-    pub(crate) client: ClientRef,
+    pub(crate) client: ProducerOrConsumerRef,
     pub(crate) name: String,
     pub(crate) address: String,
     pub(crate) metadata: Vec<(String, String)>,
@@ -86,14 +86,14 @@ pub(crate) struct Consumer {
     pub(crate) redelivered: EventRateMeter,
     pub(crate) acked: EventRateMeter,
     /// The times at which the consumer sent FLOW commands.
-    pub(crate) flowed: FirstLastTimestamps,
+    pub(crate) flowed: FirstAndLastEventTimes,
     /// The error from an earlier part of a large ACK that is processed in several parts.
     pub(crate) refused_part: Option<StaticServerError>,
 }
 
 impl Consumer {
     pub(crate) fn new(
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         outlet: OutletKey,
         open: &OpenConsumer,
         wall_ms: u64,
@@ -132,7 +132,7 @@ impl Consumer {
             sent_chunks: EventRateMeter::default(),
             redelivered: EventRateMeter::default(),
             acked: EventRateMeter::default(),
-            flowed: FirstLastTimestamps::default(),
+            flowed: FirstAndLastEventTimes::default(),
             refused_part: None,
         }
     }
@@ -217,7 +217,7 @@ impl Consumer {
 #[derive(Copy, Clone, Debug)]
 pub struct ConsumerPermitStats {
     /// The consumer to which these statistics belong.
-    pub client: ClientRef,
+    pub client: ProducerOrConsumerRef,
     /// The total permits granted by the consumer's FLOW commands.
     pub granted: u64,
     /// The total permits consumed by the MESSAGE commands sent to the consumer's session.

@@ -6,7 +6,7 @@ use super::delayed::bookmark;
 use super::{Subscription, TopicLogView, properties, roles};
 
 use crate::context::EngineContext;
-use crate::message::{ClientRef, OpenConsumer};
+use crate::message::{OpenConsumer, ProducerOrConsumerRef};
 use crate::time::Now;
 use vela_base::invariant::invariant;
 use vela_log::{CursorAckState, LogRecord, Position, TopicState};
@@ -65,7 +65,7 @@ impl Subscription {
     }
 
     /// Suspends the subscription while the target of `client`'s seek is looked up.
-    pub(crate) fn begin_seek(&mut self, client: ClientRef) {
+    pub(crate) fn begin_seek(&mut self, client: ProducerOrConsumerRef) {
         self.resetting = true;
         self.reset_for = Some(client.key());
     }
@@ -95,7 +95,7 @@ impl Subscription {
     }
 
     /// Resumes the subscription, and returns the consumers that waited for the seek.
-    pub(crate) fn end_seek(&mut self) -> Vec<(ClientRef, Box<OpenConsumer>)> {
+    pub(crate) fn end_seek(&mut self) -> Vec<(ProducerOrConsumerRef, Box<OpenConsumer>)> {
         self.resetting = false;
         self.reset_for = None;
         std::mem::take(&mut self.waiting)

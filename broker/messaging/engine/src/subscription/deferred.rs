@@ -22,7 +22,7 @@ const ENTRY_BYTES: usize = 96;
 /// Acknowledgments of compacted entries that the cursor cannot record yet: for each such entry, its
 /// unacknowledged messages.
 #[derive(Default)]
-pub(super) struct DeferredAcks {
+pub(super) struct DeferredCompactedEntryAcks {
     /// The subscription's cursor, or `None` if the subscription is not durable.
     cursor: Option<CursorId>,
     saved: BTreeMap<Position, Vec<i64>>,
@@ -35,10 +35,10 @@ fn prefix(cursor: CursorId) -> String {
     format!("ack/{cursor}/")
 }
 
-impl DeferredAcks {
+impl DeferredCompactedEntryAcks {
     pub(super) fn load(state: &TopicState, cursor: Option<CursorId>) -> Self {
         let Some(prefix) = cursor.map(prefix) else {
-            return DeferredAcks::default();
+            return DeferredCompactedEntryAcks::default();
         };
         let stored = state.properties.range(prefix.clone()..);
         let saved = stored.map_while(|(key, value)| {
@@ -47,7 +47,7 @@ impl DeferredAcks {
             let words = value.as_chunks().0.iter().copied().map(i64::from_le_bytes);
             Some((position, words.collect()))
         });
-        DeferredAcks {
+        DeferredCompactedEntryAcks {
             cursor,
             saved: saved.collect(),
             new: BTreeMap::new(),

@@ -12,11 +12,11 @@ mod skipping;
 
 use bytes::Bytes;
 
-pub(crate) use self::outgoing::{DeliveredMessageIdentity, OutgoingEntry, prepare};
+pub(crate) use self::outgoing::{MessageIdAndRetryCount, OutgoingEntry, prepare};
 use super::chunks::Chunk;
 use super::consumers::{Consumer, ConsumerSet};
 use super::content::{EntryContentKind, content};
-use super::delayed::{self, DelayedDeliveryRule};
+use super::delayed::{self, DelayedDeliveryConfig};
 use super::dispatcher::{DispatchDecision, EntryDispatchKeys};
 use super::permits::Permits;
 use super::selection::{choice, ordered_ids};
@@ -70,7 +70,7 @@ fn acknowledge_hidden(log: &mut TopicLogView<'_>, sub: &mut Subscription, hidden
 }
 
 /// The result of inspecting an entry.
-enum EntryInspectionResult {
+enum EntryDispatchEligibility {
     /// The entry is to be delivered, if a consumer can take it.
     Open(EntryDispatchKeys, OutgoingEntry),
     /// The entry is skipped.
@@ -87,7 +87,7 @@ impl Subscription {
         mut log: TopicLogView<'_>,
         unacked: &mut PerCoreUnackedCounter,
         key: (TopicKey, SubscriptionKey),
-        rule: DelayedDeliveryRule,
+        rule: DelayedDeliveryConfig,
         now: Now,
     ) -> DispatchOutcome {
         let mut pass = DispatchContext {
@@ -158,7 +158,7 @@ struct DispatchContext<'a, 'l> {
     kept: usize,
     /// The latest deliveries, which are not yet sent to their consumer's session.
     run: DeliveryRun,
-    rule: DelayedDeliveryRule,
+    rule: DelayedDeliveryConfig,
 }
 
 impl DispatchContext<'_, '_> {
@@ -218,9 +218,9 @@ impl DispatchContext<'_, '_> {
                 return false;
             }
             let (candidate, mut chosen) = match self.inspect(cx, position, source, now) {
-                EntryInspectionResult::Open(candidate, chosen) => (candidate, chosen),
-                EntryInspectionResult::Passed => continue,
-                EntryInspectionResult::Waits => return false,
+                EntryDispatchEligibility::Open(candidate, chosen) => (candidate, chosen),
+                EntryDispatchEligibility::Passed => continue,
+                EntryDispatchEligibility::Waits => return false,
             };
             let sub = &mut *self.sub;
             let choice = if SELECTS {
@@ -240,7 +240,7 @@ impl DispatchContext<'_, '_> {
                 }
                 DispatchDecision::Send(consumer) => {
                     self.taken(position, source);
-                    let mut label = DeliveredMessageIdentity::whole(position);
+                    let mut label = MessageIdAndRetryCount::whole(position);
                     if SELECTS && let Some(selection) = &mut self.sub.selection {
                         let (dispatcher, who) =
                             (&self.sub.dispatcher, &self.sub.consumers[consumer]);
@@ -302,7 +302,7 @@ impl DispatchContext<'_, '_> {
         position: Position,
         source: DispatchedEntrySource,
         now: Now,
-    ) -> EntryInspectionResult {
+    ) -> EntryDispatchEligibility {
         let mut unreserved = None;
         if self.log.state.transactions.is_some()
             && let Some(passed) = self.inspect_transactions(position, source, &mut unreserved)
@@ -310,7 +310,7 @@ impl DispatchContext<'_, '_> {
             return passed;
         }
         let Some(data) = self.read(position, source) else {
-            return EntryInspectionResult::Waits;
+            return EntryDispatchEligibility::Waits;
         };
         let Some(data) = data else {
             return self.skip_entry(position, source);
@@ -331,7 +331,7 @@ impl DispatchContext<'_, '_> {
         if !self.sub.dispatcher.wants(content.key_hash) {
             // No consumer wants this key hash. Skip the entry without acknowledging it, because a later consumer may want it.
             self.taken(position, source);
-            return EntryInspectionResult::Passed;
+            return EntryDispatchEligibility::Passed;
         }
         if let Some(at) = content.deliver_at
             && self.delay((at, position), source, &data, now.wall_ms)
@@ -363,7 +363,7 @@ impl DispatchContext<'_, '_> {
             permits,
             ack_set,
         };
-        EntryInspectionResult::Open(candidate, chosen)
+        EntryDispatchEligibility::Open(candidate, chosen)
     }
 
     #[inline]
@@ -395,10 +395,7 @@ impl DispatchContext<'_, '_> {
         cx: &mut EngineContext,
         index: ConsumerKey,
         candidate: &EntryDispatchKeys,
-        (chosen, DeliveredMessageIdentity { id, retries }): (
-            OutgoingEntry,
-            DeliveredMessageIdentity,
-        ),
+        (chosen, MessageIdAndRetryCount { id, retries }): (OutgoingEntry, MessageIdAndRetryCount),
         now: Now,
     ) -> bool {
         let (position, count, permits) = (candidate.position, chosen.count, chosen.permits);

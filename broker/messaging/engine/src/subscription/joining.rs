@@ -6,7 +6,7 @@ use super::Subscription;
 use super::consumers::Consumer;
 use super::dispatcher::Dispatcher;
 use super::sticky::HashSlotAssignmentError;
-use crate::client::{ClientRef, SessionRef, SubType};
+use crate::client::{ClientSessionRef, ProducerOrConsumerRef, SubType};
 use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, SlabKey};
 use crate::message::OpenConsumer;
@@ -22,7 +22,7 @@ pub(crate) enum ConsumerAdmissionResult {
     Later,
     Refused(ServerError, String),
     /// The consumer is rejected if this session, whose consumer conflicts with it, is still alive.
-    Unless(SessionRef, ServerError, String),
+    Unless(ClientSessionRef, ServerError, String),
 }
 
 impl Subscription {
@@ -30,7 +30,7 @@ impl Subscription {
     /// consumer requests.
     pub(crate) fn admission(
         &self,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         open: &OpenConsumer,
         dispatcher: &Dispatcher,
         non_persistent: bool,
@@ -62,7 +62,7 @@ impl Subscription {
     /// Decides whether a consumer may join a subscription that already has consumers.
     fn admission_beside(
         &self,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         open: &OpenConsumer,
         dispatcher: &Dispatcher,
         named: &str,
@@ -104,7 +104,7 @@ impl Subscription {
     /// Adds a consumer that was [admitted](Self::admission).
     pub(crate) fn join(
         &mut self,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         open: &OpenConsumer,
         dispatcher: Dispatcher,
         cx: &mut EngineContext,
@@ -133,7 +133,7 @@ impl Subscription {
 /// conditional.
 fn taken_by(
     holder: Option<&Consumer>,
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
     error: ServerError,
     text: String,
 ) -> ConsumerAdmissionResult {

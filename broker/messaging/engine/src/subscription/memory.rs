@@ -362,7 +362,7 @@ pub(crate) fn measure(
 }
 
 /// Decides which acknowledgments a large cursor accepts while memory is full.
-pub(super) struct LowMemoryAckFilter<'a> {
+pub(super) struct LowMemoryAckAdmissionPolicy<'a> {
     sub: &'a Subscription,
     state: &'a TopicState,
     /// Whether the broker's memory reserve is used up too, so that no further batch may be
@@ -370,7 +370,7 @@ pub(super) struct LowMemoryAckFilter<'a> {
     is_severe: bool,
 }
 
-impl<'a> LowMemoryAckFilter<'a> {
+impl<'a> LowMemoryAckAdmissionPolicy<'a> {
     /// Returns a filter for the message ids of an ACK, or `None` if there is enough memory to
     /// record all of them.
     pub(super) fn of<'i>(
@@ -386,7 +386,7 @@ impl<'a> LowMemoryAckFilter<'a> {
         if cursor + more <= LEAST_BYTES || account.has_room(kind, owner, more as u64) {
             return None;
         }
-        (cursor + more > allowance(account, kind)).then(|| LowMemoryAckFilter {
+        (cursor + more > allowance(account, kind)).then(|| LowMemoryAckAdmissionPolicy {
             sub,
             state,
             is_severe: cursor + more > MUCH_BYTES && is_exhausted(account, kind),
@@ -419,7 +419,7 @@ pub(super) fn screen(
     account: &Account,
     ids: &mut Vec<AckedId>,
 ) -> Option<StaticServerError> {
-    let shortage = LowMemoryAckFilter::of(sub, state, account, ids.iter())?;
+    let shortage = LowMemoryAckAdmissionPolicy::of(sub, state, account, ids.iter())?;
     ids.sort_unstable_by_key(|id| id.position);
     let mut taken = Vec::with_capacity(ids.len());
     for run in ids.chunk_by(is_next_whole_entry) {

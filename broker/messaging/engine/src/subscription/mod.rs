@@ -52,9 +52,9 @@ use crate::commit::CommitLog;
 use crate::compaction::CompactedView;
 use crate::context::EngineContext;
 use crate::keys::ConsumerKey;
-use crate::message::{ClientRef, OpenConsumer, ProducerConsumerKey, SubType};
+use crate::message::{OpenConsumer, ProducerConsumerKey, ProducerOrConsumerRef, SubType};
 use crate::metadata::UnackedMessageLimits;
-use crate::meter::{EventRateMeter, FirstLastTimestamps};
+use crate::meter::{EventRateMeter, FirstAndLastEventTimes};
 use vela_log::{CursorAckState, CursorId, CursorRole, Position, SequentialReadHint, TopicState};
 
 /// How long a non-durable subscription waits for its consumer to reconnect after a seek, in milliseconds.
@@ -131,13 +131,13 @@ pub(crate) struct Subscription {
     /// subscription that reuses this one's handle.
     pub(crate) reset_for: Option<ProducerConsumerKey>,
     /// Consumers that arrived during a seek.
-    pub(crate) waiting: Vec<(ClientRef, Box<OpenConsumer>)>,
+    pub(crate) waiting: Vec<(ProducerOrConsumerRef, Box<OpenConsumer>)>,
     /// Messages of a non-persistent topic that no consumer could take.
     pub(crate) dropped: EventRateMeter,
     /// The times at which consumers sent FLOW, including consumers that have since left.
-    pub(crate) flowed: FirstLastTimestamps,
+    pub(crate) flowed: FirstAndLastEventTimes,
     /// The times at which the mark-delete position advanced.
-    pub(crate) advanced: FirstLastTimestamps,
+    pub(crate) advanced: FirstAndLastEventTimes,
     /// Entries that were acknowledged because of their age.
     pub(crate) expired: EventRateMeter,
     /// The first entry of the backlog at the last metrics scrape, and its publish time.
@@ -210,8 +210,8 @@ impl Subscription {
             reset_for: None,
             waiting: Vec::new(),
             dropped: EventRateMeter::default(),
-            flowed: FirstLastTimestamps::default(),
-            advanced: FirstLastTimestamps::default(),
+            flowed: FirstAndLastEventTimes::default(),
+            advanced: FirstAndLastEventTimes::default(),
             expired: EventRateMeter::default(),
             oldest: (Position::EARLIEST, 0),
             orphaned_until: None,

@@ -15,7 +15,7 @@ use vela_log::{self as log, CursorId, Position, TopicState};
 use vela_proto::ServerError;
 
 use super::ack::{MAX_WORDS, PendingAckRemovalResult, WIDE_SET};
-use super::memory::{LowMemoryAckFilter, NO_ROOM};
+use super::memory::{LowMemoryAckAdmissionPolicy, NO_ROOM};
 use super::redeliveries::RedeliveryCause;
 use super::{Subscription, TopicLogView};
 use crate::context::EngineContext;
@@ -216,7 +216,7 @@ fn check_room(
         return Err(TOO_MANY);
     }
     let mut ids = ack.ids.iter().map(|(id, _)| id);
-    let shortage = LowMemoryAckFilter::of(sub, log.state, &cx.account, ids.clone());
+    let shortage = LowMemoryAckAdmissionPolicy::of(sub, log.state, &cx.account, ids.clone());
     if shortage.is_some_and(|it| !ids.all(|id| it.takes(id))) {
         return Err(NO_ROOM);
     }

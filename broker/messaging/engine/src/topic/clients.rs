@@ -17,9 +17,9 @@ use vela_proto::ServerError;
 use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, ProducerKey, SubscriptionKey, TopicKey};
 use crate::message::{
-    ClientRef, LivenessProbeRequester, OpenConsumer, OpenProducer, ProducerConsumerEvent,
-    ProducerConsumerKey, PublishRequest, SendCommandId, SessionMessage, SessionRef, ShardMessage,
-    TopicCommand,
+    ClientSessionRef, LivenessProbeRequester, OpenConsumer, OpenProducer, ProducerConsumerEvent,
+    ProducerConsumerKey, ProducerOrConsumerRef, PublishRequest, SendReceiptContext, SessionMessage,
+    ShardMessage, TopicCommand,
 };
 use crate::name::TopicName;
 use crate::reply;
@@ -113,8 +113,8 @@ pub(crate) enum TopicAttachWaitReason {
 }
 
 /// A client whose open request (PRODUCER or SUBSCRIBE) is still pending.
-struct SuspendedTopicAttach {
-    client: ClientRef,
+struct PendingProducerOrConsumer {
+    client: ProducerOrConsumerRef,
     /// The request and what it waits for, or `None` while the subscription holds the request during
     /// a seek.
     opening: Option<(TopicAttachRequest, TopicAttachWaitReason)>,
@@ -131,7 +131,7 @@ struct SuspendedTopicAttach {
 #[derive(Default)]
 pub(crate) struct ProducerConsumerRegistry {
     open: FxHashMap<ProducerConsumerKey, ProducerOrConsumer>,
-    suspended: BTreeMap<ProducerConsumerKey, SuspendedTopicAttach>,
+    suspended: BTreeMap<ProducerConsumerKey, PendingProducerOrConsumer>,
     probes: BTreeMap<u64, ProducerConsumerKey>,
     /// The topics from which a client disconnected during this event loop iteration.
     pub(crate) left: BTreeSet<TopicKey>,
@@ -147,13 +147,13 @@ pub(crate) struct ProducerConsumerRegistry {
 
 impl ProducerConsumerRegistry {
     #[inline]
-    pub(crate) fn get(&self, client: ClientRef) -> Option<ProducerOrConsumer> {
+    pub(crate) fn get(&self, client: ProducerOrConsumerRef) -> Option<ProducerOrConsumer> {
         self.open.get(&client.key()).copied()
     }
 
     pub(super) fn insert(
         &mut self,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         topic: TopicKey,
         role: ProducerOrConsumerHandle,
     ) {
@@ -164,7 +164,7 @@ impl ProducerConsumerRegistry {
             .insert(client.key(), ProducerOrConsumer { topic, role });
     }
 
-    pub(super) fn remove(&mut self, client: ClientRef) {
+    pub(super) fn remove(&mut self, client: ProducerOrConsumerRef) {
         let gone = self.open.remove(&client.key());
         self.left.extend(gone.map(|client| client.topic));
         match gone.map(|client| client.role) {
@@ -178,7 +178,7 @@ impl ProducerConsumerRegistry {
         }
     }
 
-    pub(crate) fn is_suspended(&self, client: ClientRef) -> bool {
+    pub(crate) fn is_suspended(&self, client: ProducerOrConsumerRef) -> bool {
         self.suspended.contains_key(&client.key())
     }
 
@@ -186,13 +186,13 @@ impl ProducerConsumerRegistry {
     /// queued. Commands that are already queued are kept.
     pub(crate) fn suspend(
         &mut self,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         opening: Option<(TopicAttachRequest, TopicAttachWaitReason)>,
     ) {
         let suspended =
             self.suspended
                 .entry(client.key())
-                .or_insert_with(|| SuspendedTopicAttach {
+                .or_insert_with(|| PendingProducerOrConsumer {
                     client,
                     opening: None,
                     commands: VecDeque::new(),
@@ -204,7 +204,7 @@ impl ProducerConsumerRegistry {
 
     /// Ends the suspension of a client's PRODUCER or SUBSCRIBE, and returns the commands that it
     /// has sent meanwhile.
-    pub(crate) fn resume(&mut self, client: ClientRef) -> VecDeque<TopicCommand> {
+    pub(crate) fn resume(&mut self, client: ProducerOrConsumerRef) -> VecDeque<TopicCommand> {
         let Some(suspended) = self.suspended.remove(&client.key()) else {
             return VecDeque::new();
         };
@@ -219,9 +219,9 @@ impl ProducerConsumerRegistry {
     pub(super) fn await_probe(
         &mut self,
         cx: &mut EngineContext,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         opening: TopicAttachRequest,
-        holder: SessionRef,
+        holder: ClientSessionRef,
         error: TopicAttachError,
     ) {
         let (probe, from) = (cx.next_id(), cx.routing.route(opening.topic()));
@@ -246,7 +246,7 @@ impl ProducerConsumerRegistry {
     pub(super) fn await_schema(
         &mut self,
         cx: &mut EngineContext,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         opening: TopicAttachRequest,
         topic: (TopicKey, TopicId),
         query: SchemaQuery,
@@ -269,7 +269,7 @@ impl ProducerConsumerRegistry {
         &mut self,
         timers: &mut ShardTimerQueue,
         now: Now,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         opening: TopicAttachRequest,
         error: TopicAttachError,
     ) {
@@ -291,8 +291,8 @@ impl ProducerConsumerRegistry {
     pub(crate) fn awaiting_metadata(
         &self,
         is_wanted: impl Fn(&TopicAttachRequest, u64) -> bool,
-    ) -> Vec<ClientRef> {
-        let waits = |each: &&SuspendedTopicAttach| match (&each.opening, each.deadline) {
+    ) -> Vec<ProducerOrConsumerRef> {
+        let waits = |each: &&PendingProducerOrConsumer| match (&each.opening, each.deadline) {
             (Some((opening, TopicAttachWaitReason::Metadata(_))), Some(at)) => {
                 is_wanted(opening, at)
             }
@@ -318,7 +318,7 @@ impl ProducerConsumerRegistry {
 
     /// Returns the client that was waiting for a finished liveness probe, unless the client was
     /// closed meanwhile.
-    pub(crate) fn probed(&mut self, probe: u64) -> Option<ClientRef> {
+    pub(crate) fn probed(&mut self, probe: u64) -> Option<ProducerOrConsumerRef> {
         Some(self.suspended.get(&self.probes.remove(&probe)?)?.client)
     }
 
@@ -326,7 +326,7 @@ impl ProducerConsumerRegistry {
     /// client's commands stay queued.
     pub(crate) fn take_opening(
         &mut self,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
     ) -> Option<(TopicAttachRequest, TopicAttachWaitReason)> {
         self.suspended.get_mut(&client.key())?.opening.take()
     }
@@ -335,7 +335,7 @@ impl ProducerConsumerRegistry {
     pub(crate) fn refuse(
         &mut self,
         cx: &mut EngineContext,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         opening: &TopicAttachRequest,
         error: TopicAttachError,
     ) {
@@ -347,7 +347,7 @@ impl ProducerConsumerRegistry {
     pub(super) fn refuse_with(
         &mut self,
         cx: &mut EngineContext,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         refused: ProducerConsumerEvent,
     ) {
         self.remove(client);
@@ -415,7 +415,7 @@ impl ProducerConsumerRegistry {
 pub(crate) fn answer_sends(
     cx: &mut EngineContext,
     run: &[PublishRequest],
-    answer: impl Fn(SendCommandId) -> SessionMessage,
+    answer: impl Fn(SendReceiptContext) -> SessionMessage,
 ) {
     for publish in run {
         let session = publish.send.client.session;

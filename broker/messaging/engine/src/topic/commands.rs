@@ -13,7 +13,8 @@ use crate::commit::{AfterCommitAction, AfterCommitResponse, BROKEN};
 use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, SubscriptionKey};
 use crate::message::{
-    AckPart, ClientRef, ProducerConsumerEvent, SessionMessage, StaticServerError, TopicCommand,
+    AckPart, ProducerConsumerEvent, ProducerOrConsumerRef, SessionMessage, StaticServerError,
+    TopicCommand,
 };
 use crate::reply;
 use crate::subscription::losses;
@@ -21,7 +22,7 @@ use crate::subscription::losses;
 /// A consumer, and the request id of a command from it that awaits a response.
 #[derive(Copy, Clone, Debug)]
 pub(super) struct ConsumerAndRequestId {
-    pub(super) client: ClientRef,
+    pub(super) client: ProducerOrConsumerRef,
     pub(super) sub: SubscriptionKey,
     pub(super) id: u64,
 }
@@ -44,7 +45,7 @@ impl Topic {
     pub(crate) fn open(
         &mut self,
         cx: &mut TopicContext<'_>,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         opening: TopicAttachRequest,
     ) {
         if let Some(answer) = super::migration::turn_away(self, cx.engine, &opening) {
@@ -57,7 +58,11 @@ impl Topic {
     }
 
     /// Handles the commands that a client sent while its open request was suspended.
-    pub(super) fn resume_commands(&mut self, cx: &mut TopicContext<'_>, client: ClientRef) {
+    pub(super) fn resume_commands(
+        &mut self,
+        cx: &mut TopicContext<'_>,
+        client: ProducerOrConsumerRef,
+    ) {
         for command in cx.clients.resume(client) {
             match cx.clients.get(client) {
                 Some(open) => self.command(cx, open.role, command),
@@ -202,7 +207,7 @@ impl Topic {
     }
 
     #[inline]
-    fn hold_if_log_is_full(&self, cx: &mut TopicContext<'_>, client: ClientRef) {
+    fn hold_if_log_is_full(&self, cx: &mut TopicContext<'_>, client: ProducerOrConsumerRef) {
         if self.is_persistent() && cx.commits.throttle_if_full(client.session) {
             cx.engine
                 .throttle_connection(client.session, Reason::PendingBytes);
@@ -213,7 +218,7 @@ impl Topic {
     fn respond_to_ack(
         &mut self,
         cx: &mut TopicContext<'_>,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: Option<u64>,
         error: Option<StaticServerError>,
     ) {
@@ -236,7 +241,7 @@ impl Topic {
     fn ack_part(
         &mut self,
         cx: &mut TopicContext<'_>,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         sub: SubscriptionKey,
         consumer: ConsumerKey,
         mut part: AckPart,
@@ -289,7 +294,7 @@ impl Topic {
     pub(super) fn notify_after_commit(
         &mut self,
         cx: &mut TopicContext<'_>,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         event: ProducerConsumerEvent,
     ) {
         self.respond_after_commit(cx, AfterCommitResponse::Client { client, event });
@@ -407,7 +412,7 @@ pub(crate) fn respond_failed(
 fn fail_opening(
     topic: Option<&mut Topic>,
     cx: &mut TopicContext<'_>,
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
     event: ProducerConsumerEvent,
 ) {
     let error = ServerError::PersistenceError;

@@ -41,9 +41,9 @@ use self::produce::closing::{self, ProducerCloseReason};
 use self::produce::inactive::InactiveProducers;
 use self::produce::rate::{self, TopicRate};
 use self::produce::{Producer, dedup, terminate};
-use self::reads::{PendingReadRequest, TrailingMarkerCache};
+use self::reads::{PendingReadRequest, TrailingMarkerEntryRange};
 use crate::admin::TrafficTotals;
-use crate::commit::{CheckpointedTopicState, CommitLog};
+use crate::commit::{CommitLog, CopyOnWriteTopicState};
 use crate::compaction::CompactedView;
 use crate::context::EngineContext;
 use crate::discards::{Discard, DiscardedMessageCounts};
@@ -77,7 +77,7 @@ pub(crate) struct Topic {
     pub(crate) name: TopicName,
     pub(crate) key: TopicKey,
     /// The topic's persisted state: ledgers, cursors, sequence ids and properties.
-    pub(crate) state: CheckpointedTopicState,
+    pub(crate) state: CopyOnWriteTopicState,
     /// The last committed entry: consumers see the topic up to here at most. While there is none, it is `ledger:-1` of the
     /// oldest ledger, as a restart finds it, or [`Position::EARLIEST`] without ledgers.
     confirmed: Position,
@@ -110,9 +110,9 @@ pub(crate) struct Topic {
 
     /// Requests and periodic checks that wait for a log block to be read from disk.
     reads: Vec<PendingReadRequest>,
-    markers: Option<Box<TrailingMarkerCache>>,
+    markers: Option<Box<TrailingMarkerEntryRange>>,
     compaction: Option<Box<TopicCompactionState>>,
-    transactions: Option<Box<transactions::LiveTransactionState>>,
+    transactions: Option<Box<transactions::InMemoryTopicTxnState>>,
     replicated_subscriptions: Option<Box<replicated_subscriptions::ReplicatedSubsController>>,
 
     /// `None` until settings and policies were first applied.
@@ -208,8 +208,8 @@ impl Topic {
             counters: TopicCounters::default(),
             writes: None,
             state: match name.domain() {
-                TopicDomain::Persistent => CheckpointedTopicState::new(state),
-                TopicDomain::NonPersistent => CheckpointedTopicState::unlogged(state),
+                TopicDomain::Persistent => CopyOnWriteTopicState::new(state),
+                TopicDomain::NonPersistent => CopyOnWriteTopicState::unlogged(state),
             },
             name,
         }

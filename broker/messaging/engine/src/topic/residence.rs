@@ -28,18 +28,18 @@ pub(crate) struct TopicUnloadState {
     /// The position and wall-clock timestamp of the backlog's first entry, as of the last TTL or
     /// backlog quota search.
     pub(super) oldest: Option<(Position, u64)>,
-    pub(crate) checked: IdleTopicCheckTimes,
+    pub(crate) checked: IdleTopicPolicyCheckTimes,
 }
 
 /// The times at which an unloaded topic was last loaded for periodic checks that its in-memory
 /// summary cannot decide, in monotonic seconds; 0 if not since its last use.
 #[derive(Copy, Clone, Default, Eq, PartialEq)]
-pub(crate) struct IdleTopicCheckTimes {
+pub(crate) struct IdleTopicPolicyCheckTimes {
     quota: u32,
     offload: u32,
 }
 
-impl IdleTopicCheckTimes {
+impl IdleTopicPolicyCheckTimes {
     pub(crate) fn of(&mut self, check: PeriodicCheckKind) -> &mut u32 {
         match check {
             PeriodicCheckKind::BacklogQuota => &mut self.quota,
@@ -51,13 +51,13 @@ impl IdleTopicCheckTimes {
 /// The timestamps that time-based policies, such as subscription expiry, keep in memory for an
 /// unloaded topic. Most topics need none.
 #[derive(Default, Eq, PartialEq)]
-pub(crate) struct IdleTopicTimestamps {
+pub(crate) struct IdleTopicPolicyTimestamps {
     /// Since when inactivity checks have found the topic unused: the saved value of
     /// [`Topic::unused_since`].
     pub(crate) unused_since: Option<u64>,
     /// The time of the backlog's first entry on the wall clock, milliseconds; 0 = unknown.
     pub(crate) oldest_ms: u64,
-    pub(crate) checked: IdleTopicCheckTimes,
+    pub(crate) checked: IdleTopicPolicyCheckTimes,
     /// The time since which each subscription (ordered by name) has had no consumer, followed by
     /// the disconnect time of each deduplicated producer (in order of disconnection), in monotonic
     /// seconds. Empty if all equal the timestamp in the unloaded topic's record.
@@ -183,7 +183,7 @@ fn first_held(topic: &Topic) -> Option<Position> {
 pub(crate) fn take_notes(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-) -> (u32, IdleTopicTimestamps) {
+) -> (u32, IdleTopicPolicyTimestamps) {
     topic.inactive_producers.store(cx.commits, &mut topic.state);
     let consumers = expiring(topic).map(|key| topic.subs[key].idle_since.unwrap_or(cx.now.ms));
     let mut absences: Vec<u32> = consumers.map(seconds).collect();
@@ -194,7 +194,7 @@ pub(crate) fn take_notes(
     }
     let oldest = topic.residence.oldest;
     let oldest = oldest.filter(|(at, _)| Some(*at) == first_held(topic));
-    let notes = IdleTopicTimestamps {
+    let notes = IdleTopicPolicyTimestamps {
         unused_since: topic.unused_since,
         oldest_ms: oldest.map_or(0, |(_, ms)| ms.max(1)),
         checked: topic.residence.checked,
@@ -209,7 +209,7 @@ pub(crate) fn resume(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     since: u32,
-    notes: &IdleTopicTimestamps,
+    notes: &IdleTopicPolicyTimestamps,
 ) {
     // `notes.absences` has one idle time for each subscription that existed at the unload, in the
     // order of their names. List those first: applying the policies may create further

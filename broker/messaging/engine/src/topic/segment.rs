@@ -15,7 +15,7 @@ use super::footprint::MemoryUsageByKind;
 use super::lifetime::{inactive, readers, retention};
 use super::produce::terminate;
 use super::{Topic, TopicContext, transactions};
-use crate::admin::{AdminResponder, TopicSegmentUsage};
+use crate::admin::{AdminResponder, ScalableTopicSegmentUsage};
 use crate::commit::AfterCommitResponse;
 use crate::context::EngineContext;
 use crate::keys::SubscriptionKey;
@@ -33,7 +33,7 @@ use crate::{cost, key_writes};
 const RETRY_MS: u64 = 1000;
 
 /// How a topic name that a client opens relates to the known scalable topics.
-pub(crate) enum TopicSegmentResolution {
+pub(crate) enum ScalableSegmentNameResolution {
     /// The name belongs to no scalable topic.
     Ordinary,
     /// The name is a segment in a scalable topic's layout, and the segment is created if it is
@@ -48,22 +48,26 @@ pub(crate) enum TopicSegmentResolution {
     Gone(TopicAttachError),
 }
 
-pub(crate) fn listing(cx: &EngineContext, name: &TopicName) -> TopicSegmentResolution {
+pub(crate) fn listing(cx: &EngineContext, name: &TopicName) -> ScalableSegmentNameResolution {
     let record = cx.metadata.scalable(name).map(|it| it.record);
     let missing = || format!("Topic {name} does not exist");
     // In a cluster, a broker's metadata may lag for long. Clients retry after MetadataError, but
     // skip a segment that is not found.
     let unknown = || match cx.cluster {
-        Some(_) => TopicSegmentResolution::Unknown((ServerError::MetadataError, missing())),
-        None => TopicSegmentResolution::Unknown((ServerError::TopicNotFound, missing())),
+        Some(_) => ScalableSegmentNameResolution::Unknown((ServerError::MetadataError, missing())),
+        None => ScalableSegmentNameResolution::Unknown((ServerError::TopicNotFound, missing())),
     };
     match (record, name.segment()) {
-        (None, None) => TopicSegmentResolution::Ordinary,
+        (None, None) => ScalableSegmentNameResolution::Ordinary,
         (None, Some(_)) => unknown(),
-        (Some(record), _) if record.segment_of(name).is_some() => TopicSegmentResolution::Listed,
+        (Some(record), _) if record.segment_of(name).is_some() => {
+            ScalableSegmentNameResolution::Listed
+        }
         (Some(record), Some(segment)) if segment.id >= record.next_id() => unknown(),
-        (Some(_), Some(_)) => TopicSegmentResolution::Gone((ServerError::TopicNotFound, missing())),
-        (Some(_), None) => TopicSegmentResolution::Taken((
+        (Some(_), Some(_)) => {
+            ScalableSegmentNameResolution::Gone((ServerError::TopicNotFound, missing()))
+        }
+        (Some(_), None) => ScalableSegmentNameResolution::Taken((
             ServerError::NotAllowedError,
             format!(
                 "{} is a scalable topic, which needs a client of the V5 API",
@@ -136,7 +140,7 @@ pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 }
 
 /// A durable subscription that a client requests on a segment of a scalable topic.
-pub(super) struct RequestedSubscription<'a> {
+pub(super) struct TopicSegmentSubscribeRequest<'a> {
     pub(super) name: &'a str,
     pub(super) earliest: bool,
     pub(super) queue: bool,
@@ -149,7 +153,7 @@ pub(super) struct RequestedSubscription<'a> {
 pub(super) fn register(
     topic: &Topic,
     cx: &mut TopicContext<'_>,
-    wanted: &RequestedSubscription<'_>,
+    wanted: &TopicSegmentSubscribeRequest<'_>,
 ) -> Result<Option<TopicAttachError>, TopicAttachError> {
     let name = wanted.name;
     let Some((scalable, _)) = cx.engine.metadata.segment(&topic.name) else {
@@ -307,7 +311,7 @@ fn is_retained(cx: &EngineContext, name: &TopicName, is_subscribed: bool, now: N
     })
 }
 
-pub(crate) fn usage(topic: &mut Topic, cx: &mut TopicContext<'_>) -> TopicSegmentUsage {
+pub(crate) fn usage(topic: &mut Topic, cx: &mut TopicContext<'_>) -> ScalableTopicSegmentUsage {
     configure(topic, cx);
     let (name, inbound) = (&topic.name, &topic.counters.inbound);
     let (messages_out, bytes_out) = (topic.subs.values(roles::any).map(|sub| sub.delivered()))
@@ -331,7 +335,7 @@ pub(crate) fn usage(topic: &mut Topic, cx: &mut TopicContext<'_>) -> TopicSegmen
         .subs
         .values(roles::any)
         .filter(|sub| inactive::has_expired(sub, minutes, cx.now));
-    TopicSegmentUsage {
+    ScalableTopicSegmentUsage {
         traffic: [
             inbound.messages.total(),
             inbound.bytes.total(),
@@ -367,7 +371,7 @@ pub(crate) fn idle_usage(
     name: &TopicName,
     summary: &IdleTopicSummary,
     now: Now,
-) -> Option<TopicSegmentUsage> {
+) -> Option<ScalableTopicSegmentUsage> {
     let is_needed = summary.backlog > 0
         || !summary.is_terminated
         || (summary.bytes > 0 && is_retained(cx, name, true, now));
@@ -376,9 +380,9 @@ pub(crate) fn idle_usage(
         && cx.metadata.is_scalable(name)
         && !may_expire
         && !is_behind_metadata(cx, name, summary))
-    .then(|| TopicSegmentUsage {
+    .then(|| ScalableTopicSegmentUsage {
         is_terminated: summary.is_terminated,
         is_needed,
-        ..TopicSegmentUsage::default()
+        ..ScalableTopicSegmentUsage::default()
     })
 }

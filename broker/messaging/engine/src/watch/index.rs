@@ -5,23 +5,23 @@ use vela_limiter::{Account, FixedShares, Kind};
 use vela_proto::ServerError;
 
 use super::{
-    MAX_ALL_PATTERNS, MAX_ALL_WATCHERS, MAX_NAMES, TopicListWatcher, TopicPattern,
-    WatchingSessionsByName,
+    MAX_ALL_PATTERNS, MAX_ALL_WATCHERS, MAX_NAMES, TopicListWatcher, TopicOrNamespaceWatcherIndex,
+    TopicPattern,
 };
-use crate::client::SessionRef;
+use crate::client::ClientSessionRef;
 use crate::cost;
 
 /// The topic list watchers of this core.
 #[derive(Debug, Default)]
 pub(crate) struct TopicListWatcherIndex {
-    pub(crate) by_namespace: WatchingSessionsByName,
+    pub(crate) by_namespace: TopicOrNamespaceWatcherIndex,
     count: FixedShares<MAX_ALL_WATCHERS>,
     /// Number of topic names that the watchers track, plus their unsent changes.
     names: FixedShares<MAX_NAMES>,
     /// Total memory of the watchers' compiled patterns, in bytes.
     patterns: FixedShares<MAX_ALL_PATTERNS>,
     /// Sessions with topic list changes to send before the event loop iteration ends.
-    pub(crate) dirty: Vec<SessionRef>,
+    pub(crate) dirty: Vec<ClientSessionRef>,
 }
 
 fn memory_of(watcher: &TopicListWatcher) -> u64 {
@@ -39,7 +39,7 @@ impl TopicListWatcherIndex {
     pub(crate) fn add(
         &mut self,
         account: &Account,
-        (session, id): (SessionRef, u64),
+        (session, id): (ClientSessionRef, u64),
         namespace: &str,
         pattern: TopicPattern,
     ) -> Result<TopicListWatcher, (ServerError, String)> {
@@ -89,7 +89,11 @@ impl TopicListWatcherIndex {
         !self.names.allows(watcher.charge.owner(), 0)
     }
 
-    pub(crate) fn remove(&mut self, (session, id): (SessionRef, u64), watcher: &TopicListWatcher) {
+    pub(crate) fn remove(
+        &mut self,
+        (session, id): (ClientSessionRef, u64),
+        watcher: &TopicListWatcher,
+    ) {
         let owner = watcher.charge.owner();
         self.by_namespace.remove(&watcher.namespace, session, id);
         self.count.give_back(owner, 1);

@@ -12,7 +12,7 @@ pub(crate) use vela_topic_pattern::{TopicPattern, TopicPatternError};
 pub(crate) use self::index::TopicListWatcherIndex;
 pub use self::tally::TopicSetDigest;
 pub(crate) use self::watchers::TopicListWatcher;
-use super::client::SessionRef;
+use super::client::ClientSessionRef;
 pub use super::name::is_system_topic;
 
 /// Maximum number of topic names that a core returns per page of a listing. The next page is
@@ -36,17 +36,17 @@ pub(crate) const MAX_ALL_PATTERNS: usize = 64 << 20;
 /// The sessions on this core that watch each topic or namespace name, with the watch ids that their
 /// clients chose.
 #[derive(Debug, Default)]
-pub(crate) struct WatchingSessionsByName(BTreeMap<String, BTreeSet<(SessionRef, u64)>>);
+pub(crate) struct TopicOrNamespaceWatcherIndex(BTreeMap<String, BTreeSet<(ClientSessionRef, u64)>>);
 
-impl WatchingSessionsByName {
+impl TopicOrNamespaceWatcherIndex {
     /// Registers a session's watch of `name`. Returns `true` if the watch is new.
-    pub(crate) fn add(&mut self, name: &str, session: SessionRef, id: u64) -> bool {
+    pub(crate) fn add(&mut self, name: &str, session: ClientSessionRef, id: u64) -> bool {
         let followers = self.0.entry(name.to_owned()).or_default();
         followers.insert((session, id))
     }
 
     /// Removes a session's watch of `name`. Returns `true` if the watch existed.
-    pub(crate) fn remove(&mut self, name: &str, session: SessionRef, id: u64) -> bool {
+    pub(crate) fn remove(&mut self, name: &str, session: ClientSessionRef, id: u64) -> bool {
         let followers = self.0.get_mut(name);
         let known = followers.is_some_and(|followers| followers.remove(&(session, id)));
         if self.0.get(name).is_some_and(BTreeSet::is_empty) {
@@ -59,7 +59,7 @@ impl WatchingSessionsByName {
         self.0.contains_key(name)
     }
 
-    pub(crate) fn of(&self, name: &str) -> Vec<(SessionRef, u64)> {
+    pub(crate) fn of(&self, name: &str) -> Vec<(ClientSessionRef, u64)> {
         self.0.get(name).into_iter().flatten().copied().collect()
     }
 }

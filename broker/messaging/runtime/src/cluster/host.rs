@@ -12,7 +12,7 @@ use vela_cluster::{
     RecoveredTopicShard,
 };
 use vela_cluster_io::{MetadataStore, PeerLivenessMonitor, PeerProbeResult};
-use vela_driver::{MeteredShardLog, ShardTransferState};
+use vela_driver::{CrossCoreShardTransfer, MeteredShardLog};
 use vela_engine::cluster::{ClusterTopologySnapshot, ShardOwnerInfo};
 use vela_engine::{ShardParts, ShardToCoreMap};
 use vela_limiter::{Account, Holder, MemoryLimiter};
@@ -21,14 +21,14 @@ use vela_log::{ShardLog, ShardLogConfig};
 use vela_log_io::file::random_nonce;
 
 use super::address;
-use crate::hosts::ShardLogResources;
+use crate::hosts::PerCoreShardLogResources;
 use crate::metadata::MetadataChangeSubscribers;
 use crate::wal::WalBackend;
 
 /// Publishes the cluster map (members and shard owners) to the cores and the HTTP thread.
 pub(super) struct ClusterTopologyNotifier {
     current: watch::Sender<Arc<ClusterTopologySnapshot>>,
-    hosts: Vec<Arc<ShardLogResources>>,
+    hosts: Vec<Arc<PerCoreShardLogResources>>,
     /// This broker's cluster membership component (node), which is notified of other brokers that
     /// refuse connections.
     pub(super) node: OnceLock<ClusterNodeHandle>,
@@ -36,7 +36,7 @@ pub(super) struct ClusterTopologyNotifier {
 
 impl ClusterTopologyNotifier {
     pub(super) fn new(
-        hosts: Vec<Arc<ShardLogResources>>,
+        hosts: Vec<Arc<PerCoreShardLogResources>>,
     ) -> (Arc<Self>, watch::Receiver<Arc<ClusterTopologySnapshot>>) {
         let (current, receiver) = watch::channel(Arc::default());
         (
@@ -119,11 +119,11 @@ impl BrokerClusterNodeEnv {
         }
     }
 
-    /// Returns the `ShardLogResources` of the core with the fewest shards, which should get the
+    /// Returns the `PerCoreShardLogResources` of the core with the fewest shards, which should get the
     /// next shard.
-    fn emptiest(&self) -> Option<&Arc<ShardLogResources>> {
+    fn emptiest(&self) -> Option<&Arc<PerCoreShardLogResources>> {
         let routing = &self.routing;
-        let is_on = |host: &ShardLogResources, shard| {
+        let is_on = |host: &PerCoreShardLogResources, shard| {
             routing.is_here(shard) && routing.owner(shard) == host.core
         };
         (self.maps.hosts.iter()).min_by_key(|host| {
@@ -204,7 +204,7 @@ impl vela_cluster::ClusterNodeEnvironment for BrokerClusterNodeEnv {
         let parts = ShardParts::new(number, log, shard.state);
         if let Some(host) = self.emptiest() {
             self.routing.admit(number, host.core);
-            host.send(ShardTransferState {
+            host.send(CrossCoreShardTransfer {
                 parts,
                 log: Some(MeteredShardLog::new(WalBackend::Bucket(wal))),
             });

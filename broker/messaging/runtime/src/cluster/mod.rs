@@ -32,7 +32,7 @@ use self::host::{BrokerClusterNodeEnv, ClusterTopologyNotifier};
 use super::bootstrap::first_keys;
 use super::dynamic::read_cache;
 use super::error::StartError;
-use super::hosts::ShardLogResources;
+use super::hosts::PerCoreShardLogResources;
 use super::metadata::MetadataChangeSubscribers;
 use super::shards::{idle_blocks, shard_config, share};
 use super::start::to_usize;
@@ -64,7 +64,7 @@ const INDEX_MAX: usize = 1 << 20;
 const IN_FLIGHT: usize = 32;
 
 /// The configured cluster, as found or created at startup.
-pub(super) struct DiscoveredCluster {
+pub(super) struct ClusterBootstrapInfo {
     settings: ClusterSettings,
     pub(super) record: ClusterRecord,
     pub(super) report: BucketStatusHandle,
@@ -72,7 +72,7 @@ pub(super) struct DiscoveredCluster {
 
 /// This broker's running cluster node, which manages its lease, journal and shard ownership.
 pub(super) struct LocalClusterNodeHandle {
-    pub(super) http: vela_http::HttpClusterContext,
+    pub(super) http: vela_http::HttpServerClusterView,
     joined: Receiver<Result<(), String>>,
 }
 
@@ -106,7 +106,7 @@ pub(super) fn find(
     settings: &Settings,
     cluster: ClusterSettings,
     stop: &UnixStream,
-) -> Result<DiscoveredCluster, StartError> {
+) -> Result<ClusterBootstrapInfo, StartError> {
     if DataDir::exists(Path::new(&settings.data_dir)) {
         tracing::warn!(
             "a broker of a cluster does not use the data directory {}; `vela migrate` copies it into a new cluster",
@@ -117,7 +117,7 @@ pub(super) fn find(
     keys.push((Table::Grace.all().to_owned(), GRACE_OVER.into()));
     let read = vela_cluster_io::read_cluster(settings, keys, &waits(stop));
     let (record, report) = read.map_err(StartError::Cluster)?;
-    Ok(DiscoveredCluster {
+    Ok(ClusterBootstrapInfo {
         settings: cluster,
         record,
         report,
@@ -126,7 +126,7 @@ pub(super) fn find(
 
 /// Returns the size limits for each shard. The number of shards per core varies, so each shard may
 /// use much of its core's cache, which has its own limit.
-fn sizes(settings: &Settings, found: &DiscoveredCluster, cores: u16) -> ShardLogConfig {
+fn sizes(settings: &Settings, found: &ClusterBootstrapInfo, cores: u16) -> ShardLogConfig {
     let (alone, cache) = (
         shard_config(settings, found.record.shards),
         to_usize(read_cache(settings, cores)) / usize::from(cores),
@@ -166,7 +166,7 @@ fn caches(settings: &Settings, cores: u16) -> ReadCacheSizes {
 
 fn node_config(
     settings: &Settings,
-    found: &DiscoveredCluster,
+    found: &ClusterBootstrapInfo,
     topology: &BrokerLookupInfo,
     shard: &ShardLogConfig,
 ) -> ClusterNodeConfig {
@@ -197,9 +197,9 @@ impl LocalClusterNodeHandle {
     /// joining the cluster once the cores are running.
     pub(super) fn start(
         settings: &Settings,
-        found: &DiscoveredCluster,
+        found: &ClusterBootstrapInfo,
         topology: &BrokerLookupInfo,
-        hosts: &[Arc<ShardLogResources>],
+        hosts: &[Arc<PerCoreShardLogResources>],
         subscribers: Arc<MetadataChangeSubscribers>,
         limiter: Arc<MemoryLimiter>,
         account: Account,
@@ -238,7 +238,7 @@ impl LocalClusterNodeHandle {
         );
         maps.node.get_or_init(|| node.clone());
         Ok(Self {
-            http: vela_http::HttpClusterContext { map, node, secret },
+            http: vela_http::HttpServerClusterView { map, node, secret },
             joined,
         })
     }

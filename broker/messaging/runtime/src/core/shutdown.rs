@@ -1,12 +1,12 @@
 //! The stages through which a core shuts down.
 
 use super::super::conn::ConnectionPhase;
-use super::super::contract::{CoreEngine, Now, PerCoreStorageIo};
+use super::super::contract::{Now, PerCoreBrokerEngine, PerCoreStorageIo};
 use super::{CpuCoreLifecycleStage, GOODBYE_MS, PerCoreEventLoop, STOP_MS};
 
 /// Advances the core to the next stage of its shutdown, if the current stage is complete.
 #[inline]
-pub(super) fn advance_stage<E: CoreEngine, S: PerCoreStorageIo<E>>(
+pub(super) fn advance_stage<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>>(
     event_loop: &mut PerCoreEventLoop<E, S>,
     now: Now,
 ) {
@@ -46,11 +46,13 @@ pub(super) fn advance_stage<E: CoreEngine, S: PerCoreStorageIo<E>>(
     }
 }
 
-fn is_quiet<E: CoreEngine, S: PerCoreStorageIo<E>>(event_loop: &PerCoreEventLoop<E, S>) -> bool {
+fn is_quiet<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>>(
+    event_loop: &PerCoreEventLoop<E, S>,
+) -> bool {
     event_loop.engine.is_quiet() && event_loop.storage.is_idle()
 }
 
-fn is_late<E: CoreEngine, S: PerCoreStorageIo<E>>(
+fn is_late<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>>(
     event_loop: &PerCoreEventLoop<E, S>,
     since: u64,
     now: Now,
@@ -65,7 +67,10 @@ fn is_late<E: CoreEngine, S: PerCoreStorageIo<E>>(
     late
 }
 
-fn leave<E: CoreEngine, S: PerCoreStorageIo<E>>(event_loop: &mut PerCoreEventLoop<E, S>, now: Now) {
+fn leave<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>>(
+    event_loop: &mut PerCoreEventLoop<E, S>,
+    now: Now,
+) {
     event_loop.storage.close();
     let until = now.ms + GOODBYE_MS;
     // The shutdown deadline replaces the individual deadlines of closed connections that are waiting for their peers to close too.

@@ -8,7 +8,7 @@ use vela_codec::Frame;
 
 use super::{ConnInboundMemoryState, PerCoreInboundMemory};
 use crate::conn::Conn;
-use crate::contract::{CoreEngine, Now, SocketReadMode};
+use crate::contract::{Now, PerCoreBrokerEngine, SocketReadMode};
 
 /// The socket of a rate-limited connection is still read until this many bytes of frames are
 /// queued, so that its other commands, such as ACK and FLOW, are seen.
@@ -73,7 +73,12 @@ impl PerCoreInboundMemory {
     /// Accounts for a connection's rate-limited frames, and passes them to the engine anyway if
     /// memory is short.
     #[inline]
-    pub(crate) fn settle_paced(&mut self, conn: &mut Conn, engine: &mut impl CoreEngine, now: Now) {
+    pub(crate) fn settle_paced(
+        &mut self,
+        conn: &mut Conn,
+        engine: &mut impl PerCoreBrokerEngine,
+        now: Now,
+    ) {
         let has_any = !conn.queue.is_empty() || !conn.inbound.paced.is_empty();
         let Some(id) = conn.id.filter(|_| has_any) else {
             return;

@@ -6,8 +6,10 @@ use std::sync::atomic::Ordering;
 use vela_limiter::Owner;
 
 use super::{PerCoreInboundMemory, UNAUTHENTICATED_POOL};
-use crate::conn::{Conn, ConnectionPhase, NextReadTrigger};
-use crate::contract::{ConnectionOutput, CoreEngine, Now, PerCoreStorageIo, SocketReadMode};
+use crate::conn::{Conn, ConnectionPhase, NextSocketReadTrigger};
+use crate::contract::{
+    ConnectionOutput, Now, PerCoreBrokerEngine, PerCoreStorageIo, SocketReadMode,
+};
 use crate::core::PerCoreEventLoop;
 use crate::reactor::SocketToken;
 
@@ -70,7 +72,7 @@ enum FrameTimeoutReason {
     Slow,
 }
 
-impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
+impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Adds a connection to the periodic scan for stalled frames, where it stays until it has no
     /// incomplete frame, unsent output or paused reads.
     pub(crate) fn watch(&mut self, key: usize, now: Now) {
@@ -156,7 +158,7 @@ impl<E: CoreEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         let unfinished = conn.state == ConnectionPhase::Open
             && (matches!(
                 conn.reading,
-                NextReadTrigger::Held | NextReadTrigger::Flooding
+                NextSocketReadTrigger::Held | NextSocketReadTrigger::Flooding
             ) || conn.inbound.held
                 || conn.write_blocked
                 || !conn.queue.is_empty()
@@ -285,7 +287,11 @@ impl Conn {
     /// Returns whether the broker may have missed a keep-alive command from a rate-limited
     /// connection. The command may be in or after a partly received frame, behind a queued frame
     /// that it cannot overtake, or still in the socket because reading has stopped.
-    fn may_hide_life<E: CoreEngine>(&self, engine: &E, memory: &PerCoreInboundMemory) -> bool {
+    fn may_hide_life<E: PerCoreBrokerEngine>(
+        &self,
+        engine: &E,
+        memory: &PerCoreInboundMemory,
+    ) -> bool {
         !self.decoder.is_between_frames()
             || engine.may_hide_life(&self.queue)
             || !memory.reads_ahead(self) && self.has_unread()
@@ -317,7 +323,7 @@ impl PerCoreInboundMemory {
         still_ms: u64,
         now: Now,
     ) -> Option<FrameTimeoutReason> {
-        if conn.reading == NextReadTrigger::Due && conn.has_unread() {
+        if conn.reading == NextSocketReadTrigger::Due && conn.has_unread() {
             // The connection has unread bytes and is only waiting for the core to read them.
             return None;
         }

@@ -145,7 +145,7 @@ impl Echo {
     }
 }
 
-impl CoreEngine for Echo {
+impl PerCoreBrokerEngine for Echo {
     type Message = Traveller;
     type Out = Out;
 
@@ -374,7 +374,7 @@ impl<M: Send + 'static> Running<M> {
         parts: F,
     ) -> Self
     where
-        E: CoreEngine<Message = M>,
+        E: PerCoreBrokerEngine<Message = M>,
         S: PerCoreStorageIo<E>,
         F: Fn(CoreId) -> (E, S) + Clone + Send + 'static,
     {

@@ -55,7 +55,7 @@ struct Told {
     out: Out,
 }
 
-impl CoreEngine for Told {
+impl PerCoreBrokerEngine for Told {
     type Message = ();
     type Out = Out;
 

@@ -18,7 +18,7 @@ struct Hoarder {
     out: Out,
 }
 
-impl CoreEngine for Hoarder {
+impl PerCoreBrokerEngine for Hoarder {
     type Message = ();
     type Out = Out;
 

@@ -1,7 +1,7 @@
 //! Stress tests that no core stalls while it has pending work.
 
 use super::echo::*;
-use crate::contract::{ConnId, CoreEngine, Now};
+use crate::contract::{ConnId, Now, PerCoreBrokerEngine};
 use std::time::Duration;
 
 /// Runs thousands of short scenarios on more cores than CPUs, mixing mailboxes, timers and sockets,

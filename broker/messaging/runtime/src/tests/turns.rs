@@ -3,9 +3,9 @@
 use super::echo::*;
 use super::network::eventually;
 use crate::clock::MonotonicClock;
-use crate::conn::NextReadTrigger;
+use crate::conn::NextSocketReadTrigger;
 use crate::connection_limits::{ConnectionLimitConfig, ConnectionLimiter};
-use crate::contract::{ConnectionOutput, CoreEngine};
+use crate::contract::{ConnectionOutput, PerCoreBrokerEngine};
 use crate::core::{CpuCoreStartParams, PerCoreEventLoop};
 use crate::post::{AcceptedSocket, CpuCoreMailboxes};
 use crate::reactor::{Reactor, ReactorKind};
@@ -23,7 +23,7 @@ fn with_client(kind: ReactorKind) -> (PerCoreEventLoop<Echo, NoStorage>, Client)
     (core, client)
 }
 
-type EchoPost = CpuCoreMailboxes<<Echo as CoreEngine>::Message>;
+type EchoPost = CpuCoreMailboxes<<Echo as PerCoreBrokerEngine>::Message>;
 
 fn core(kind: ReactorKind) -> (PerCoreEventLoop<Echo, NoStorage>, Arc<EchoPost>) {
     let post = Arc::new(CpuCoreMailboxes::new(1));
@@ -133,7 +133,7 @@ fn bytes_that_were_peeked_at_count_once_whatever_follows() {
         until_peeked(&mut core, &mut client, sent);
         eventually("the socket is armed", || {
             core.turn_after(Duration::from_millis(1));
-            core.conns[0].reading == NextReadTrigger::Armed
+            core.conns[0].reading == NextSocketReadTrigger::Armed
         });
         assert!(!core.conns[0].has_unread() && core.conns[0].peeked == 0);
         // Closing a connection with peeked bytes must not reset it.
@@ -162,7 +162,7 @@ fn a_turn_reads_all_who_send_little_and_some_of_the_large_frames() {
         core.turn_after(Duration::from_millis(1));
         core.conns
             .iter()
-            .all(|(_, conn)| conn.reading == NextReadTrigger::Armed)
+            .all(|(_, conn)| conn.reading == NextSocketReadTrigger::Armed)
     });
     for client in &mut floods {
         client.0.write_all(&flood[1000..60_000]).unwrap();
@@ -208,7 +208,7 @@ fn who_sends_little_is_answered_before_a_large_frame_is_read() {
         core.turn_after(Duration::from_millis(1));
         core.conns
             .iter()
-            .all(|(_, conn)| conn.reading == NextReadTrigger::Armed)
+            .all(|(_, conn)| conn.reading == NextSocketReadTrigger::Armed)
     });
     flood.0.write_all(&large[at..]).unwrap();
     quiet.0.write_all(&encode(&[ECHO, 0], b"me")).unwrap();

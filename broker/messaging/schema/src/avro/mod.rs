@@ -123,24 +123,24 @@ impl ParsedAvroSchema {
     pub fn canonical(&self) -> String {
         let mut text = String::new();
         let mut defined = BTreeSet::new();
-        let mut left = vec![CanonicalFormPart::Node(self.root)];
+        let mut left = vec![AvroCanonicalFormPart::Node(self.root)];
         while let Some(part) = left.pop() {
             let (node, properties) = match part {
-                CanonicalFormPart::Text(part) => {
+                AvroCanonicalFormPart::Text(part) => {
                     text.push_str(part);
                     continue;
                 }
-                CanonicalFormPart::Field(field) => {
+                AvroCanonicalFormPart::Field(field) => {
                     let default = field.default.as_ref().map(|default| json!([default]));
                     let about = json!([field.name, default, field.order, field.properties]);
                     text.push_str(&about.to_string());
                     continue;
                 }
-                CanonicalFormPart::Properties(properties) => {
+                AvroCanonicalFormPart::Properties(properties) => {
                     text.push_str(&json!(properties).to_string());
                     continue;
                 }
-                CanonicalFormPart::Node(node) => match self.nodes.get(node) {
+                AvroCanonicalFormPart::Node(node) => match self.nodes.get(node) {
                     Some(AvroTypeNode { kind, properties }) => ((node, kind), properties),
                     None => continue,
                 },
@@ -165,7 +165,7 @@ impl ParsedAvroSchema {
 }
 
 /// A part of a canonical form that is yet to be written.
-enum CanonicalFormPart<'a> {
+enum AvroCanonicalFormPart<'a> {
     Text(&'static str),
     Field(&'a AvroField),
     Properties(&'a Map<String, Value>),
@@ -178,57 +178,57 @@ impl AvroTypeKind {
         &'a self,
         properties: &'a Map<String, Value>,
         text: &mut String,
-        left: &mut Vec<CanonicalFormPart<'a>>,
+        left: &mut Vec<AvroCanonicalFormPart<'a>>,
     ) {
         match self {
             AvroTypeKind::Union(branches) => {
-                left.push(CanonicalFormPart::Text("["));
+                left.push(AvroCanonicalFormPart::Text("["));
                 for branch in branches {
                     left.extend([
-                        CanonicalFormPart::Node(*branch),
-                        CanonicalFormPart::Text(","),
+                        AvroCanonicalFormPart::Node(*branch),
+                        AvroCanonicalFormPart::Text(","),
                     ]);
                 }
-                left.push(CanonicalFormPart::Text("]"));
+                left.push(AvroCanonicalFormPart::Text("]"));
             }
             AvroTypeKind::Array(inner) | AvroTypeKind::Map(inner) => {
                 left.extend([
-                    CanonicalFormPart::Text("{"),
-                    CanonicalFormPart::Text(self.name()),
-                    CanonicalFormPart::Text(" "),
-                    CanonicalFormPart::Node(*inner),
-                    CanonicalFormPart::Properties(properties),
-                    CanonicalFormPart::Text("}"),
+                    AvroCanonicalFormPart::Text("{"),
+                    AvroCanonicalFormPart::Text(self.name()),
+                    AvroCanonicalFormPart::Text(" "),
+                    AvroCanonicalFormPart::Node(*inner),
+                    AvroCanonicalFormPart::Properties(properties),
+                    AvroCanonicalFormPart::Text("}"),
                 ]);
             }
             AvroTypeKind::Record { name, fields, .. } => {
                 text.push_str(&json!({"record": name}).to_string());
-                left.push(CanonicalFormPart::Text("{"));
+                left.push(AvroCanonicalFormPart::Text("{"));
                 for field in fields {
                     left.extend([
-                        CanonicalFormPart::Field(field),
-                        CanonicalFormPart::Text(":"),
-                        CanonicalFormPart::Node(field.schema),
+                        AvroCanonicalFormPart::Field(field),
+                        AvroCanonicalFormPart::Text(":"),
+                        AvroCanonicalFormPart::Node(field.schema),
                     ]);
                 }
                 left.extend([
-                    CanonicalFormPart::Properties(properties),
-                    CanonicalFormPart::Text("}"),
+                    AvroCanonicalFormPart::Properties(properties),
+                    AvroCanonicalFormPart::Text("}"),
                 ]);
             }
             AvroTypeKind::Enum { name, symbols, .. } => {
                 text.push_str(&json!({"enum": name, "symbols": symbols}).to_string());
-                left.push(CanonicalFormPart::Properties(properties));
+                left.push(AvroCanonicalFormPart::Properties(properties));
             }
             AvroTypeKind::Fixed { name, size, .. } => {
                 text.push_str(&json!({"fixed": name, "size": size}).to_string());
-                left.push(CanonicalFormPart::Properties(properties));
+                left.push(AvroCanonicalFormPart::Properties(properties));
             }
             primitive => left.extend([
-                CanonicalFormPart::Text("{"),
-                CanonicalFormPart::Text(primitive.name()),
-                CanonicalFormPart::Properties(properties),
-                CanonicalFormPart::Text("}"),
+                AvroCanonicalFormPart::Text("{"),
+                AvroCanonicalFormPart::Text(primitive.name()),
+                AvroCanonicalFormPart::Properties(properties),
+                AvroCanonicalFormPart::Text("}"),
             ]),
         }
     }

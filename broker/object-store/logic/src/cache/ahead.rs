@@ -19,7 +19,7 @@ const NEAR: u64 = 2 * CHUNK_BYTES;
 const ACTIVE_READS: u64 = 256;
 
 #[derive(Debug)]
-struct SequentialReader {
+struct ReadAheadStreamState {
     shard: u32,
     file: u64,
     /// The file that the reader will probably read next.
@@ -72,7 +72,7 @@ impl ReadAheadBudget {
 #[derive(Debug)]
 pub struct ReadAheadTracker {
     /// The tracked sequential readers, most recently active last.
-    streams: VecDeque<SequentialReader>,
+    streams: VecDeque<ReadAheadStreamState>,
     reads: u64,
     /// Total read-ahead budget of all sequential readers, in bytes.
     budget: u64,
@@ -107,7 +107,7 @@ impl ReadAheadTracker {
         range: Range<u64>,
     ) -> u64 {
         self.reads += 1;
-        let continues = |it: &SequentialReader| match it.file == file {
+        let continues = |it: &ReadAheadStreamState| match it.file == file {
             true => it.shard == shard && it.end.abs_diff(range.start) <= self.near,
             false => it.shard == shard && it.next_file == Some(file) && range.start <= self.near,
         };
@@ -125,7 +125,7 @@ impl ReadAheadTracker {
         let others = self.streams.iter().rev();
         let others = others.take_while(|it| it.last_read + ACTIVE_READS > self.reads);
         let share = self.budget / (1 + others.filter(|it| it.passed > 0).count() as u64);
-        self.streams.push_back(SequentialReader {
+        self.streams.push_back(ReadAheadStreamState {
             shard,
             file,
             next_file,

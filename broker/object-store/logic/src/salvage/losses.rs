@@ -12,7 +12,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use rustc_hash::FxBuildHasher;
 
-use super::{FrameIntegrityStatus, ObjectFrame, ObjectHoldingFilePart, fetch, frames};
+use super::{ChecksummedObjectFrame, FilePartObject, FrameIntegrityStatus, fetch, frames};
 use crate::object::{FRAME_BYTES, stored_len};
 use crate::{Bucket, BucketClient, ObjectStoreError};
 
@@ -49,7 +49,7 @@ impl DamagedObjectTracker {
         chunk: Range<u64>,
     ) -> Result<(Bytes, Option<ObjectStoreError>), ObjectStoreError> {
         let (start, len) = (chunk.start, chunk.end);
-        let part = ObjectHoldingFilePart {
+        let part = FilePartObject {
             name: name.to_owned(),
             len,
         };
@@ -84,7 +84,7 @@ impl DamagedObjectTracker {
 async fn ask_once(
     client: &BucketClient<impl Bucket>,
     name: &str,
-    frames: &[ObjectFrame<'_>],
+    frames: &[ChecksummedObjectFrame<'_>],
     chunk: Range<u64>,
 ) -> Result<Vec<(FrameIntegrityStatus, Bytes)>, ObjectStoreError> {
     let range = stored_len(chunk.start)..stored_len(chunk.end);
@@ -106,7 +106,7 @@ async fn ask_once(
 }
 
 fn join(
-    frames: &[ObjectFrame<'_>],
+    frames: &[ChecksummedObjectFrame<'_>],
     found: Vec<(FrameIntegrityStatus, Bytes)>,
 ) -> (Bytes, Option<ObjectStoreError>) {
     let (mut content, mut loss) = (Vec::new(), None);

@@ -68,16 +68,14 @@ impl Bucket for Store {
 
 /// Stores a sample file as the objects `a`, `b` and `c`, and returns the client, those parts and
 /// the file's content.
-fn sample() -> (BucketClient<Store>, [ObjectHoldingFilePart; 3], Vec<u8>) {
+fn sample() -> (BucketClient<Store>, [FilePartObject; 3], Vec<u8>) {
     let content: Vec<_> = (0..3 * LEN).map(|n| (n % 251) as u8 + 1).collect();
-    let parts = ["a", "b", "c"].map(|name| ObjectHoldingFilePart {
+    let parts = ["a", "b", "c"].map(|name| FilePartObject {
         name: name.into(),
         len: LEN,
     });
     let mut store = Store::default();
-    for (ObjectHoldingFilePart { name, .. }, content) in
-        parts.iter().zip(content.chunks(LEN as usize))
-    {
+    for (FilePartObject { name, .. }, content) in parts.iter().zip(content.chunks(LEN as usize)) {
         store
             .objects
             .insert(name.clone(), object::encode(name, content).into());
@@ -92,7 +90,7 @@ fn now<T>(work: impl Future<Output = T>) -> T {
 /// Reads the file in steps, and then verifies it.
 fn read_all(
     client: &BucketClient<Store>,
-    parts: &[ObjectHoldingFilePart],
+    parts: &[FilePartObject],
     cache_bytes: usize,
 ) -> Result<(Vec<u8>, Vec<ObjectStoreError>), ObjectStoreError> {
     let (reader, mut content, mut losses) = (

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::{Notify, oneshot};
-use vela_engine::admin::replication::ReplicatorReport;
+use vela_engine::admin::replication::ReplicatorStatusReport;
 use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse};
 use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
@@ -54,12 +54,12 @@ pub(super) async fn feed(driver: Rc<ReplicationDriver>, core: CoreId) {
 /// each replicator is kept.
 #[derive(Default)]
 pub(super) struct PendingReplicatorReports {
-    latest: RefCell<HashMap<(TopicName, Arc<str>), ReplicatorReport>>,
+    latest: RefCell<HashMap<(TopicName, Arc<str>), ReplicatorStatusReport>>,
     added: Notify,
 }
 
 impl PendingReplicatorReports {
-    pub(super) fn add(&self, mut report: ReplicatorReport) {
+    pub(super) fn add(&self, mut report: ReplicatorStatusReport) {
         let mut latest = self.latest.borrow_mut();
         let key = (report.topic.clone(), report.cluster.clone());
         report.dropped += latest.get(&key).map_or(0, |earlier| earlier.dropped);

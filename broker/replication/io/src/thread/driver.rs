@@ -17,7 +17,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{sleep, timeout};
 use vela_engine::Now;
-use vela_engine::admin::replication::WaitingReplicator;
+use vela_engine::admin::replication::ReplicatorAwaitingCursorRead;
 use vela_engine::name::TopicName;
 use vela_replication::{
     ReplicationConnId, ReplicationIoAction, ReplicationSenderConfig, ReplicationStateMachine,
@@ -108,7 +108,7 @@ impl ReplicationDriver {
         self.told.notify_one();
     }
 
-    pub(super) fn want(&self, wanted: Vec<WaitingReplicator>) {
+    pub(super) fn want(&self, wanted: Vec<ReplicatorAwaitingCursorRead>) {
         self.tell(|pump, now| {
             wanted
                 .into_iter()

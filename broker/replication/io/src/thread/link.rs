@@ -1,7 +1,7 @@
 //! One binary protocol connection, to a core of this broker or to a broker of a remote cluster.
 
 use super::driver::ReplicationDriver;
-use super::metadata::ReplicationDestination;
+use super::metadata::ValidatedTargetCluster;
 use crate::RemoteClusterClient;
 use crate::service::{BINARY, is_address};
 use bytes::{Buf, Bytes, BytesMut};
@@ -45,7 +45,7 @@ impl ReplicationConnection {
 
     pub(super) async fn run_remote(
         self,
-        to: &ReplicationDestination,
+        to: &ValidatedTargetCluster,
         url: &str,
     ) -> Result<(), String> {
         let (host, port, has_tls) = address(url, to.binary.has_tls)?;

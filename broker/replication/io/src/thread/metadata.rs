@@ -3,7 +3,7 @@
 
 use super::{GeoReplicationEnvironment, MetadataReadCallback};
 use crate::RemoteClusterClient;
-use crate::fields::{JsonFields, text};
+use crate::fields::{JsonObjectFields, text};
 use crate::service::{BINARY, RemoteServiceUrls};
 use bytes::Bytes;
 use std::cell::RefCell;
@@ -56,16 +56,16 @@ pub(super) async fn check_topic(
 }
 
 /// A target cluster whose record is valid for replication.
-pub(super) struct ReplicationDestination {
+pub(super) struct ValidatedTargetCluster {
     pub(super) cluster: RemoteClusterClient,
     pub(super) binary: RemoteServiceUrls,
     listener: Option<String>,
 }
 
-impl ReplicationDestination {
+impl ValidatedTargetCluster {
     fn parse(name: &str, stored: &[u8], settings: &Settings) -> Result<Self, String> {
         let named = |why: &str| format!("cluster {name}: {why}");
-        let record: JsonFields = serde_json::from_slice(stored)
+        let record: JsonObjectFields = serde_json::from_slice(stored)
             .map_err(|_| named("the cluster's configuration is not valid JSON"))?;
         let cluster = RemoteClusterClient::new(name, &record, settings)?;
         Ok(Self {
@@ -79,12 +79,12 @@ impl ReplicationDestination {
 
 struct CachedClusterRecord {
     stored: Bytes,
-    parsed: Result<Rc<ReplicationDestination>, String>,
+    parsed: Result<Rc<ValidatedTargetCluster>, String>,
 }
 
 impl CachedClusterRecord {
     fn target(&self) -> Result<TargetClusterConfig, &str> {
-        let ReplicationDestination {
+        let ValidatedTargetCluster {
             binary, listener, ..
         } = self.parsed.as_deref().map_err(String::as_str)?;
         let urls = binary
@@ -103,7 +103,7 @@ impl CachedClusterRecord {
 pub(super) struct ClusterRecordCache(RefCell<BTreeMap<String, CachedClusterRecord>>);
 
 impl ClusterRecordCache {
-    pub(super) fn get(&self, name: &str) -> Result<Rc<ReplicationDestination>, String> {
+    pub(super) fn get(&self, name: &str) -> Result<Rc<ValidatedTargetCluster>, String> {
         match self.0.borrow().get(name) {
             Some(record) => record.parsed.clone(),
             None => Err(format!("cluster {name} does not exist")),
@@ -127,7 +127,7 @@ impl ClusterRecordCache {
                 .remove(&name)
                 .filter(|record| record.stored == stored);
             let record = same.unwrap_or_else(|| {
-                let parsed = ReplicationDestination::parse(&name, &stored, &settings).map(Rc::new);
+                let parsed = ValidatedTargetCluster::parse(&name, &stored, &settings).map(Rc::new);
                 let record = CachedClusterRecord { stored, parsed };
                 changed(&name, record.target().map(Some));
                 record

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::LocalSet;
 use vela_config::Settings;
-use vela_engine::admin::replication::WaitingReplicator;
+use vela_engine::admin::replication::ReplicatorAwaitingCursorRead;
 use vela_engine::admin::{AdminRequest, AdminResponder, AdminResponse};
 use vela_engine::message::CoreId;
 use vela_engine::{Now, ShardToCoreMap};
@@ -83,7 +83,7 @@ struct ReplicationThreadState {
     thread: Option<JoinHandle<()>>,
     /// The replicators with a backlog that each core thread reported in response to the initial
     /// request for work. The replication thread requests all later work itself.
-    first_wanted: Vec<WaitingReplicator>,
+    first_wanted: Vec<ReplicatorAwaitingCursorRead>,
     is_stopping: bool,
 }
 
@@ -148,7 +148,7 @@ impl ReplicationSharedState {
 
     /// Queues work for the replication thread, and starts the thread if needed. Runs on a core's
     /// thread.
-    fn hand_over(self: &Arc<Self>, wanted: Vec<WaitingReplicator>) -> io::Result<()> {
+    fn hand_over(self: &Arc<Self>, wanted: Vec<ReplicatorAwaitingCursorRead>) -> io::Result<()> {
         let mut state = self.state();
         if state.thread.is_none() && !state.is_stopping {
             let shared = Arc::clone(self);

@@ -11,7 +11,7 @@ use vela_backup::format::{
     ObjectIdRange, ShardBackupSnapshot,
 };
 use vela_backup::{
-    BackupDataDir, BackupSource, BucketStatus, ChosenRestorePoint, Clock, DataDirSnapshot,
+    BackupDataDir, BackupSource, BucketStatus, Clock, DataDirSnapshot, LoadedRestorePoint,
     ObjectStoreError,
 };
 use vela_log::Format;
@@ -54,7 +54,7 @@ pub(super) struct Dir {
 
 impl Dir {
     /// Builds the directory that a restore creates, in which all files remain in the bucket.
-    pub(super) fn restored(restore: &ChosenRestorePoint, binding: BucketOwnershipRecord) -> Self {
+    pub(super) fn restored(restore: &LoadedRestorePoint, binding: BucketOwnershipRecord) -> Self {
         let shards = (0..).zip(&restore.catalog.shards);
         let files = shards.flat_map(|(number, it)| {
             it.files

@@ -17,7 +17,7 @@ use vela_simulator::cluster::{
     ClientSocketEnd, InjectedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedProcess,
 };
 use vela_simulator::rng::Rng;
-use vela_simulator::{ConnectionHandle, IncomingFrame};
+use vela_simulator::{IncomingFrame, SimulatedConnectionHandle};
 
 /// Maximum number of brokers started in one cluster.
 pub(crate) const BROKERS_MAX: usize = 7;
@@ -66,13 +66,13 @@ impl Drop for ScriptedCluster {
 }
 
 impl ClientNetwork for ScriptedCluster {
-    fn feed(&mut self, peer: ConnectionHandle, bytes: &[u8]) {
+    fn feed(&mut self, peer: SimulatedConnectionHandle, bytes: &[u8]) {
         if let Some(connection) = &self.connections[peer.0] {
             connection.send(BytesMut::from(bytes));
         }
     }
 
-    fn take(&mut self, peer: ConnectionHandle) -> Vec<IncomingFrame> {
+    fn take(&mut self, peer: SimulatedConnectionHandle) -> Vec<IncomingFrame> {
         let connection = self.connections[peer.0].as_ref();
         connection.map(ClientSocketEnd::take).unwrap_or_default()
     }
@@ -304,7 +304,7 @@ impl ScriptedCluster {
     pub(crate) fn open(&mut self, at: usize, core: CoreId) -> ScriptedClient {
         let connection = self.brokers[at].connect_to(core).unwrap();
         self.connections.push(Some(connection));
-        ScriptedClient::of(ConnectionHandle(self.connections.len() - 1))
+        ScriptedClient::of(SimulatedConnectionHandle(self.connections.len() - 1))
     }
 
     /// Connects to a broker and completes the CONNECT handshake.
@@ -321,11 +321,11 @@ impl ScriptedCluster {
     }
 
     /// The client disconnects.
-    pub(crate) fn cut(&mut self, peer: ConnectionHandle) {
+    pub(crate) fn cut(&mut self, peer: SimulatedConnectionHandle) {
         self.connections[peer.0] = None;
     }
 
-    pub(crate) fn is_open(&self, peer: ConnectionHandle) -> bool {
+    pub(crate) fn is_open(&self, peer: SimulatedConnectionHandle) -> bool {
         let connection = self.connections[peer.0].as_ref();
         connection.is_some_and(|it| !it.is_closed())
     }

@@ -20,7 +20,7 @@ use super::compare::{Names, set_fields};
 use super::party::{Class, Party, named, request_id};
 use super::recording::{self, Content, Line, Side, What, Wire, position};
 use vela_simulator::client::ScriptedClient;
-use vela_simulator::{ConnectionHandle, SimulatedBrokerConfig, SimulationStep, World};
+use vela_simulator::{SimulatedBrokerConfig, SimulatedConnectionHandle, SimulationStep, World};
 
 /// The preconditions of a recording.
 #[derive(Clone, Default)]
@@ -59,7 +59,7 @@ struct Arrival {
 }
 
 struct Conn {
-    peer: ConnectionHandle,
+    peer: SimulatedConnectionHandle,
     open: bool,
     arrived: BTreeMap<Party, Vec<Arrival>>,
     /// The frames already compared, per party: their class and time of arrival.
@@ -72,7 +72,7 @@ struct Conn {
 
 /// The client that was not recorded.
 struct Elsewhere {
-    peer: ConnectionHandle,
+    peer: SimulatedConnectionHandle,
     /// Producers by topic: id, name, last sequence id.
     producers: BTreeMap<String, (u64, String, u64)>,
     requests: u64,
@@ -537,7 +537,7 @@ fn command(kind: Type) -> BaseCommand {
 }
 
 /// Waits for an answer on a connection of our own.
-fn wait_for(world: &mut World, peer: ConnectionHandle, kind: Type) -> Wire {
+fn wait_for(world: &mut World, peer: SimulatedConnectionHandle, kind: Type) -> Wire {
     world.run_until_idle();
     let mut answers = world.take(peer);
     let last = answers.pop().expect("an answer");

@@ -9,7 +9,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use vela_cluster::{MetadataError, MetadataReply, MetadataRequest};
-use vela_simulator::cluster::{SimulatedCluster, SimulatedProcess, SimulatedServers};
+use vela_simulator::cluster::{SimulatedBucketAndEtcd, SimulatedCluster, SimulatedProcess};
 
 /// Keys whose values count their changes.
 const COMPARED: &str = "compared";
@@ -135,7 +135,7 @@ impl Admins {
 
     /// Checks that a restored etcd has every confirmed change, and continues its version counts
     /// from there.
-    pub fn check_restored(&self, servers: &SimulatedServers) {
+    pub fn check_restored(&self, servers: &SimulatedBucketAndEtcd) {
         let (mut etcd, answered) = (servers.etcd.borrow_mut(), self.answered.borrow());
         for key in [COMPARED, LOCKED] {
             let stored = etcd.keys.get_mut(&format!("meta/{key}"));

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use vela_backup::Clock;
 use vela_simulator::client::{DeliveredTestMessage, say};
 use vela_simulator::cluster::{
-    ClientSocketEnd, FrameReceiveFailure, SimulatedCluster, SimulatedServers,
+    ClientSocketEnd, FrameReceiveFailure, SimulatedBucketAndEtcd, SimulatedCluster,
 };
 
 use super::opening::open;
@@ -93,7 +93,7 @@ impl Topic {
         topic
     }
 
-    fn servers(&self) -> &SimulatedServers {
+    fn servers(&self) -> &SimulatedBucketAndEtcd {
         &self.cluster.servers
     }
 

@@ -22,7 +22,7 @@ use vela_engine::scalable::ScalableTopic;
 use vela_log::Format;
 use vela_metadata::Table;
 use vela_simulator::cluster::{
-    InjectedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedServers,
+    InjectedClusterFault, SimClusterConfig, SimulatedBucketAndEtcd, SimulatedCluster,
 };
 
 use super::features::finish;
@@ -74,7 +74,7 @@ fn kind_of(intent: &[u8]) -> &'static str {
 }
 
 impl Scene {
-    fn servers(&self) -> &SimulatedServers {
+    fn servers(&self) -> &SimulatedBucketAndEtcd {
         &self.cluster.servers
     }
 

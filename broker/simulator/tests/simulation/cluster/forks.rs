@@ -5,7 +5,9 @@ use std::sync::mpsc::channel;
 
 use bytes::Bytes;
 use vela_cluster::restore::ClusterRestoreOutcome;
-use vela_simulator::cluster::{DATABASE, SimulatedCluster, SimulatedProcess, StandbyEtcdServer};
+use vela_simulator::cluster::{
+    DATABASE, RestoreTargetEtcdServer, SimulatedCluster, SimulatedProcess,
+};
 use vela_simulator::rng::seeds;
 
 use super::detours::{await_database, busiest, send_for, steady, try_sending};
@@ -110,7 +112,7 @@ fn set_back(cluster: &Rc<SimulatedCluster>) -> Rc<SimulatedProcess> {
 }
 
 pub fn restore(cluster: &SimulatedCluster) -> ClusterRestoreOutcome {
-    let spare = StandbyEtcdServer::new(&cluster.servers);
+    let spare = RestoreTargetEtcdServer::new(&cluster.servers);
     let restored = outcome(cluster, spare.clone().restore(true)).unwrap();
     spare.install(&restored);
     restored

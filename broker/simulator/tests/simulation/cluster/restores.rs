@@ -11,8 +11,8 @@ use vela_backup::ObjectStoreError;
 use vela_cluster::format::{ClusterRecord, JournalObject, parse_journal_name};
 use vela_cluster::restore::ClusterRestoreOutcome;
 use vela_simulator::cluster::{
-    DATABASE, InjectedClusterFault, SimClusterConfig, SimulatedCluster, SimulatedServers,
-    StandbyEtcdServer, SurvivingBucketSnapshot,
+    DATABASE, DisasterRecoveryBucketSnapshot, InjectedClusterFault, RestoreTargetEtcdServer,
+    SimClusterConfig, SimulatedBucketAndEtcd, SimulatedCluster,
 };
 use vela_simulator::rng::seeds;
 
@@ -24,7 +24,7 @@ use super::{Counts, MINUTE, Run, config, detours, run_all};
 
 type Outcome = Result<ClusterRestoreOutcome, ObjectStoreError>;
 
-fn names(servers: &SimulatedServers, prefix: &str) -> Vec<String> {
+fn names(servers: &SimulatedBucketAndEtcd, prefix: &str) -> Vec<String> {
     let objects = servers.store.objects.borrow();
     objects
         .keys()
@@ -46,7 +46,7 @@ fn assert_whole(restored: &ClusterRestoreOutcome) {
 pub(super) fn check_remains(cluster: &SimulatedCluster, admins: &Admins) {
     let (servers, remains) = (
         &cluster.servers,
-        SurvivingBucketSnapshot::of(&cluster.servers),
+        DisasterRecoveryBucketSnapshot::of(&cluster.servers),
     );
     if names(servers, "points/").is_empty() {
         assert!(matches!(
@@ -65,7 +65,7 @@ pub(super) fn check_remains(cluster: &SimulatedCluster, admins: &Admins) {
 /// then has no outcome.
 fn command(
     cluster: &SimulatedCluster,
-    spares: &[StandbyEtcdServer],
+    spares: &[RestoreTargetEtcdServer],
     force: bool,
     waits: u64,
 ) -> Vec<Option<Outcome>> {
@@ -91,8 +91,8 @@ fn command(
 }
 
 /// An empty etcd, or one with the keys that the cluster has now.
-fn spare(servers: &Rc<SimulatedServers>, is_stale: bool) -> StandbyEtcdServer {
-    let spare = StandbyEtcdServer::new(servers);
+fn spare(servers: &Rc<SimulatedBucketAndEtcd>, is_stale: bool) -> RestoreTargetEtcdServer {
+    let spare = RestoreTargetEtcdServer::new(servers);
     if is_stale {
         let (mut state, etcd) = (spare.state.borrow_mut(), servers.etcd.borrow());
         (state.keys, state.revision) = (etcd.keys.clone(), etcd.revision);
@@ -101,7 +101,7 @@ fn spare(servers: &Rc<SimulatedServers>, is_stale: bool) -> StandbyEtcdServer {
 }
 
 /// Whether brokers can start on an etcd.
-fn is_current(servers: &SimulatedServers, spare: &StandbyEtcdServer) -> bool {
+fn is_current(servers: &SimulatedBucketAndEtcd, spare: &RestoreTargetEtcdServer) -> bool {
     let record = spare.state.borrow().record::<ClusterRecord>("cluster");
     record.is_some_and(|it| it.generation == names(servers, "generations/").len() as u64)
 }
@@ -293,7 +293,7 @@ fn the_bucket_has_everything_at_each_moment_of_the_first_start_and_of_a_clean_st
 }
 
 /// Returns whether a later journal object records that this object was committed.
-fn is_attested(servers: &SimulatedServers, name: &str) -> bool {
+fn is_attested(servers: &SimulatedBucketAndEtcd, name: &str) -> bool {
     let (_, number) = parse_journal_name(name).unwrap();
     let read =
         |name: &String| JournalObject::read(name, &servers.store.objects.borrow()[name]).unwrap();
@@ -321,7 +321,7 @@ fn one_bad_object_costs_nothing_or_is_named_and_its_shards_wait() {
         let others =
             ["cluster", "points/", "metadata/"].map(|it| names(servers, it).pop().unwrap());
         for name in some.chain(others) {
-            let remains = SurvivingBucketSnapshot::of(servers);
+            let remains = DisasterRecoveryBucketSnapshot::of(servers);
             let stored = remains.0.store.objects.borrow_mut().remove(&name).unwrap();
             if servers.below(2) == 0 {
                 remains
@@ -421,7 +421,7 @@ fn errors_after_pauses(meanwhile: fn(&Run)) -> Vec<(u64, String)> {
         run.cluster.pass(2000);
         let (servers, spare) = (
             &run.cluster.servers,
-            StandbyEtcdServer::new(&run.cluster.servers),
+            RestoreTargetEtcdServer::new(&run.cluster.servers),
         );
         let restore = spare.clone().restore(true);
         match with_pause(&run.cluster, restore, waits, || meanwhile(&run)).map(|(it, ())| it) {
@@ -450,7 +450,7 @@ fn a_slow_restore_reports_no_loss_when_a_leader_deletes_old_points_and_journals(
 #[test]
 fn a_slow_restore_reports_no_loss_when_another_has_brought_the_cluster_back() {
     let mut errors = errors_after_pauses(|run| {
-        let spares = [StandbyEtcdServer::new(&run.cluster.servers)];
+        let spares = [RestoreTargetEtcdServer::new(&run.cluster.servers)];
         let outcome = command(&run.cluster, &spares, true, u64::MAX).remove(0);
         spares[0].install(&outcome.unwrap().unwrap());
         run.cluster.processes().for_each(|it| it.kill());

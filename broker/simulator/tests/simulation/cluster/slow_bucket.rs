@@ -6,7 +6,7 @@ use std::rc::Rc;
 use vela_cluster::format::journal_name;
 use vela_simulator::bucket::BucketNetworkConditions;
 use vela_simulator::cluster::{
-    InjectedClusterFault, NetworkFaults, SimulatedCluster, SimulatedServers,
+    InjectedClusterFault, NetworkFaults, SimulatedBucketAndEtcd, SimulatedCluster,
 };
 use vela_simulator::rng::seeds;
 
@@ -16,7 +16,7 @@ use super::{MINUTE, Run, config};
 
 /// Occasionally adds bucket slowness or errors to another fault on a machine. Slowness and
 /// throttling last until the machine's next fault.
-pub(super) fn strike(servers: &SimulatedServers, cuts: &NetworkFaults, until: u64) {
+pub(super) fn strike(servers: &SimulatedBucketAndEtcd, cuts: &NetworkFaults, until: u64) {
     let route = &cuts.route;
     route.heal();
     cuts.throttled_percent.set(0);

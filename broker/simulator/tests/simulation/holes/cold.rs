@@ -1,7 +1,7 @@
 //! The large acknowledgment bitmaps of a topic without clients are evicted when memory is short,
 //! and are reloaded intact.
 
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_limiter::Kind;
 use vela_proto::MessageMetadata;

@@ -110,7 +110,7 @@ fn a_quota_by_age_refuses_the_first_producer_of_an_idle_topic() {
     world.pass(2000, 1000);
     world.pass(HOUR, STEP);
     assert_eq!((loads(&world), scrape(&mut world).0), (before + 1, 0));
-    vela_engine::CoreEngine::shrink_cache(world.engine_mut(0), 1 << 30);
+    vela_engine::PerCoreBrokerEngine::shrink_cache(world.engine_mut(0), 1 << 30);
     let mut client = ScriptedClient::connect(&mut world, 0);
     client.say(&mut world, &say::producer(&topic, 1, 1, None));
     client.expect_error(

@@ -1,7 +1,7 @@
 //! The consumers are in `a`, which takes snapshots and sends updates.
 
 use prost::Message;
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_engine::admin::SubscriptionRequest;
 use vela_proto as proto;
 

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use vela_config::ReplicationStart;
-use vela_engine::CoreEngine as _;
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_engine::admin::{
     AdminRequest, AdminResponse, CursorResetTarget, SubscriptionRequest, TopicRequest,
 };

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde_json::json;
 use vela_codec::replication::stamp;
 use vela_engine::admin::replication::{ReplicationFailureStage, ReplicatorState};
-use vela_engine::admin::{SkippedMessageId, SubscriptionRequest};
+use vela_engine::admin::{MessageIdToSkip, SubscriptionRequest};
 use vela_engine::authorization::Authorizer;
 use vela_engine::metadata::{DispatchRate, MessageAndByteRate};
 use vela_log::Position;
@@ -161,7 +161,7 @@ fn a_refused_entry_is_named_until_it_is_skipped() {
     );
     assert_eq!(stats.state, Some(waiting(170)));
 
-    let id = SkippedMessageId {
+    let id = MessageIdToSkip {
         position,
         batch_index: None,
         first_chunk: None,

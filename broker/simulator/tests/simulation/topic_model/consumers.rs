@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use vela_codec::batch::BatchReader;
 use vela_codec::entry::Entry;
-use vela_engine::admin::{AdminResponse, SkippedMessageId, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, MessageIdToSkip, SubscriptionRequest, TopicRequest};
 use vela_proto::base_command::Type;
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{CommandSubscribe, MessageIdData};
@@ -223,7 +223,7 @@ impl Run {
         else {
             return;
         };
-        let request = SubscriptionRequest::SkipIds(vec![SkippedMessageId {
+        let request = SubscriptionRequest::SkipIds(vec![MessageIdToSkip {
             position,
             batch_index: None,
             first_chunk: None,

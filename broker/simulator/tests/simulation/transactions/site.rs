@@ -10,7 +10,7 @@ use vela_test_support::memory::TornWrite;
 
 use vela_simulator::client::{ClientNetwork, ScriptedClient, say};
 use vela_simulator::rng::Rng;
-use vela_simulator::{ConnectionHandle, IncomingFrame, World};
+use vela_simulator::{IncomingFrame, SimulatedConnectionHandle, World};
 
 use crate::brokers::scripted::{BROKERS_MAX, ScriptedCluster};
 
@@ -30,11 +30,11 @@ pub(super) fn describe(
 }
 
 impl ClientNetwork for Site {
-    fn feed(&mut self, peer: ConnectionHandle, bytes: &[u8]) {
+    fn feed(&mut self, peer: SimulatedConnectionHandle, bytes: &[u8]) {
         self.network().feed(peer, bytes);
     }
 
-    fn take(&mut self, peer: ConnectionHandle) -> Vec<IncomingFrame> {
+    fn take(&mut self, peer: SimulatedConnectionHandle) -> Vec<IncomingFrame> {
         self.network().take(peer)
     }
 
@@ -93,14 +93,14 @@ impl Site {
         client
     }
 
-    pub(super) fn is_open(&self, peer: ConnectionHandle) -> bool {
+    pub(super) fn is_open(&self, peer: SimulatedConnectionHandle) -> bool {
         match self {
             Site::One(world) => world.is_open(peer),
             Site::Many(cluster) => cluster.is_open(peer),
         }
     }
 
-    pub(super) fn cut(&mut self, peer: ConnectionHandle) {
+    pub(super) fn cut(&mut self, peer: SimulatedConnectionHandle) {
         match self {
             Site::One(world) => world.cut(peer),
             Site::Many(cluster) => cluster.cut(peer),

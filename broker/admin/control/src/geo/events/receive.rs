@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use std::fmt::Display;
 use vela_codec::entry::Entry;
 use vela_codec::weight;
-use vela_engine::admin::{AdminResponse, SkippedMessageId, SubscriptionRequest};
+use vela_engine::admin::{AdminResponse, MessageIdToSkip, SubscriptionRequest};
 use vela_engine::cost::json_tree;
 use vela_engine::metadata::cluster_list::{CONFIRMED, OF_TOPIC};
 use vela_engine::metadata::topic_policies_key;
@@ -58,7 +58,7 @@ async fn apply_next(control: &ControlPlane, events: &TopicName) -> Result<bool> 
         let error = refusal(error)?;
         tracing::warn!(topic = %events, %position, error, "an event of global topic policies is skipped");
     }
-    let id = SkippedMessageId {
+    let id = MessageIdToSkip {
         position,
         batch_index: None,
         first_chunk: None,

@@ -86,7 +86,7 @@ async fn replay(
     confirmed.sort_unstable();
     let job = DeadLetterReplayJob::open(api, caller, &target, &body).await?;
     let work = async {
-        let PreparedDeadLetterReplay {
+        let DeadLetterReplayPlan {
             mut plan, _lease, ..
         } = job.plan().await?;
         for topic in Vec::from_iter(plan.targets().keys().cloned()) {
@@ -122,7 +122,7 @@ async fn send(mut replay: Replay) -> ApiResult {
     Ok(response::value(&outcome))
 }
 
-struct PreparedDeadLetterReplay {
+struct DeadLetterReplayPlan {
     plan: Plan,
     recipients: Vec<DeadLetterReplayTarget>,
     /// The `limit` parameter that makes the actual replay cover the same dead letters as this
@@ -180,13 +180,13 @@ impl DeadLetterReplayJob {
         })
     }
 
-    async fn plan(&self) -> Result<PreparedDeadLetterReplay, ApiError> {
+    async fn plan(&self) -> Result<DeadLetterReplayPlan, ApiError> {
         let plan = Plan::read(&self.link.client, self.selection.clone()).await;
         let mut plan = plan.map_err(|error| refusal(&error))?;
         let limit = plan.targets().values().sum();
         let principal = self.caller.principal.as_ref();
         let (recipients, lease) = recipients::find(&self.api, principal, &mut plan).await?;
-        Ok(PreparedDeadLetterReplay {
+        Ok(DeadLetterReplayPlan {
             plan,
             recipients,
             limit,

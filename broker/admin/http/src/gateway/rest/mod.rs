@@ -11,7 +11,7 @@ use self::names::ProducerNameLockGuard;
 use self::request::{RestProduceMessage, RestProduceRequest, failed};
 pub(super) use self::schema::PassThroughSchema;
 use self::schema::RestPayloadEncoder;
-use super::memory::GatewayRequestMemory;
+use super::memory::GatewayRequestMemoryAccount;
 use super::{
     CLOSE_TIMEOUT, GatewayHttpCaller, OPEN_TIMEOUT, REOPEN_FIRST, reason_of, refusal, status_of,
 };
@@ -86,7 +86,7 @@ async fn produce(
     body: RequestBody,
 ) -> ApiResult {
     let gateway = &api.gateway;
-    let account = GatewayRequestMemory::new(&gateway.inbound, caller.owner);
+    let account = GatewayRequestMemoryAccount::new(&gateway.inbound, caller.owner);
     // Parse only to measure the size. Parsed messages take far more memory than their text, so they
     // are not kept while the request waits for memory.
     let size = RestProduceRequest::read(&body)?.size();
@@ -141,7 +141,7 @@ async fn produce(
 }
 
 /// Returns the error for a request that timed out waiting for memory.
-fn crowded(account: &GatewayRequestMemory) -> ApiError {
+fn crowded(account: &GatewayRequestMemoryAccount) -> ApiError {
     if !account.is_over_share() {
         return response::unavailable("Other messages are using the available memory; try again");
     }

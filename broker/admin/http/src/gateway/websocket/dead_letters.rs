@@ -7,7 +7,7 @@
 use super::{WebSocketCloseReason, options};
 use crate::ApiState;
 use crate::authorization::authorize;
-use crate::gateway::memory::GatewayRequestMemory;
+use crate::gateway::memory::GatewayRequestMemoryAccount;
 use crate::gateway::{GatewayHttpCaller, InternalPulsarClient, WebSocketRestGateway};
 use crate::params::QueryParams;
 use crate::response::{self, ApiError};
@@ -105,7 +105,7 @@ impl DeadLetterForwarder {
     pub(super) async fn store(
         &self,
         message: &Message<Bytes>,
-        account: &GatewayRequestMemory,
+        account: &GatewayRequestMemoryAccount,
     ) -> Result<(), WebSocketCloseReason> {
         let mut outlet = self.outlet.lock().await;
         let DeadLetterProducers { link, producers } = match &mut *outlet {

@@ -6,7 +6,9 @@
 
 use super::WebSocketCloseReason;
 use crate::gateway::fields::BASE64;
-use crate::gateway::memory::{GatewayMemoryReservation, GatewayRequestMemory, SEND_OVERHEAD};
+use crate::gateway::memory::{
+    GatewayMemoryReservation, GatewayRequestMemoryAccount, SEND_OVERHEAD,
+};
 use base64::Engine as _;
 use std::io::{self, Cursor, Read};
 use std::sync::Arc;
@@ -43,7 +45,7 @@ struct FragmentedWebSocketMessage {
 
 pub(super) struct WebSocketFrameReader<R> {
     stream: BufReader<R>,
-    account: Arc<GatewayRequestMemory>,
+    account: Arc<GatewayRequestMemoryAccount>,
     /// Maximum message size in bytes (`webSocketMaxTextFrameSize`).
     most: usize,
     unfinished: Option<FragmentedWebSocketMessage>,
@@ -54,7 +56,7 @@ fn violation(text: &str) -> WebSocketCloseReason {
 }
 
 impl<R: AsyncRead + Unpin> WebSocketFrameReader<R> {
-    pub(super) fn new(stream: R, account: Arc<GatewayRequestMemory>, most: usize) -> Self {
+    pub(super) fn new(stream: R, account: Arc<GatewayRequestMemoryAccount>, most: usize) -> Self {
         let stream = BufReader::new(stream);
         Self {
             stream,

@@ -4,7 +4,7 @@
 use super::WebSocketCloseReason;
 use super::frames::{IncomingWebSocketFrame, NOTHING, WebSocketFrameReader, WebSocketFrameWriter};
 use crate::authentication::CredentialExpiryTime;
-use crate::gateway::memory::{GatewayMemoryReservation, GatewayRequestMemory};
+use crate::gateway::memory::{GatewayMemoryReservation, GatewayRequestMemoryAccount};
 use crate::gateway::{CLOSE_TIMEOUT, GatewayHttpCaller, InternalPulsarClient};
 use crate::pool::FairPoolPermit;
 use crate::response::{self, ApiError};
@@ -145,7 +145,7 @@ impl WebSocketUpgradeRequest {
         } = self;
         let (settings, account) = (
             api.settings(),
-            GatewayRequestMemory::new(&api.gateway.inbound, caller.owner),
+            GatewayRequestMemoryAccount::new(&api.gateway.inbound, caller.owner),
         );
         tokio::spawn(async move {
             let _permits = permits;
@@ -175,14 +175,18 @@ pub(super) struct WebSocketConnection {
     /// The last ping received during a write. Earlier pings need no pong (RFC 6455, 5.5.3).
     deferred_ping: watch::Sender<Vec<u8>>,
     /// The memory account for messages that the client sends.
-    pub(super) account: Arc<GatewayRequestMemory>,
+    pub(super) account: Arc<GatewayRequestMemoryAccount>,
     opened: Instant,
     /// Milliseconds from `opened` to the last frame in either direction.
     active_ms: AtomicU64,
 }
 
 impl WebSocketConnection {
-    fn new(stream: Upgraded, account: Arc<GatewayRequestMemory>, settings: &Settings) -> Self {
+    fn new(
+        stream: Upgraded,
+        account: Arc<GatewayRequestMemoryAccount>,
+        settings: &Settings,
+    ) -> Self {
         let (reader, writer) = tokio::io::split(TokioIo::new(stream));
         let most = settings.web_socket_max_text_frame_size as usize;
         Self {

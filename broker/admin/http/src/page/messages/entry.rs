@@ -29,11 +29,11 @@ const FIELD_BYTES: usize = 512 << 10;
 const ABRIDGED: &str = "the properties or the key are too large, and are not shown in full";
 
 /// The bytes of an entry, or the reason why the entry cannot be read.
-pub(super) type SearchedEntryBytes = Result<Bytes, String>;
+pub(super) type EntryBytesOrReadError = Result<Bytes, String>;
 
 /// A parsed entry, with its payload decompressed where possible.
 #[derive(Default)]
-pub(super) struct UnpackedSearchEntry<'a> {
+pub(super) struct DecodedEntry<'a> {
     metadata: MessageMetadata,
     payload: Cow<'a, [u8]>,
     /// The timestamp that a seek by time uses for the entry, in milliseconds since the Unix epoch.
@@ -46,15 +46,15 @@ pub(super) struct UnpackedSearchEntry<'a> {
 
 /// One message of an entry.
 #[derive(Default)]
-pub(super) struct UnpackedMessage<'a> {
+pub(super) struct SingleMessageInEntry<'a> {
     metadata: SingleMessageMetadata,
     payload: &'a [u8],
     problem: Option<String>,
 }
 
-impl<'a> UnpackedSearchEntry<'a> {
+impl<'a> DecodedEntry<'a> {
     pub(super) fn of(
-        stored: &'a SearchedEntryBytes,
+        stored: &'a EntryBytesOrReadError,
         mut lease: HttpMemoryReservation,
     ) -> Result<Self, ApiError> {
         let parsed = stored.as_ref().map_err(String::clone).and_then(|data| {
@@ -93,7 +93,7 @@ impl<'a> UnpackedSearchEntry<'a> {
         count.filter(|count| *count > 0 && self.problem.is_none())
     }
 
-    fn whole(&self) -> UnpackedMessage<'_> {
+    fn whole(&self) -> SingleMessageInEntry<'_> {
         let entry = &self.metadata;
         let metadata = SingleMessageMetadata {
             properties: entry.properties.clone(),
@@ -104,7 +104,7 @@ impl<'a> UnpackedSearchEntry<'a> {
             null_value: entry.null_value,
             ..SingleMessageMetadata::default()
         };
-        UnpackedMessage {
+        SingleMessageInEntry {
             metadata,
             payload: &self.payload,
             problem: self
@@ -118,17 +118,17 @@ impl<'a> UnpackedSearchEntry<'a> {
     pub(super) fn matching(
         &self,
         query: &MessageSearchQuery,
-    ) -> impl Iterator<Item = (usize, UnpackedMessage<'_>)> {
+    ) -> impl Iterator<Item = (usize, SingleMessageInEntry<'_>)> {
         let batch = BatchReader::new(&self.payload, self.batch().unwrap_or(0));
         let batch = batch.abridged(FIELD_BYTES).map(|read| match read {
-            Ok((message, is_abridged)) => UnpackedMessage {
+            Ok((message, is_abridged)) => SingleMessageInEntry {
                 metadata: message.metadata,
                 payload: message.payload,
                 problem: is_abridged.then(|| ABRIDGED.into()),
             },
-            Err(error) => UnpackedMessage {
+            Err(error) => SingleMessageInEntry {
                 problem: Some(error.to_string()),
-                ..UnpackedMessage::default()
+                ..SingleMessageInEntry::default()
             },
         });
         let all = batch.chain(self.batch().is_none().then(|| self.whole()));
@@ -151,7 +151,7 @@ impl<'a> UnpackedSearchEntry<'a> {
         topic: &TopicName,
         position: Position,
         index: usize,
-        message: &UnpackedMessage<'_>,
+        message: &SingleMessageInEntry<'_>,
         query: &MessageSearchQuery,
     ) -> Value {
         let (entry, own, payload) = (&self.metadata, &message.metadata, message.payload);
@@ -199,7 +199,7 @@ fn payload<'a>(metadata: &MessageMetadata, stored: &'a [u8]) -> Result<Cow<'a, [
     }
 }
 
-impl UnpackedMessage<'_> {
+impl SingleMessageInEntry<'_> {
     fn matches(&self, query: &MessageSearchQuery) -> bool {
         let has_property = |(name, value): &(String, Option<String>)| {
             let mut all = self.metadata.properties.iter();

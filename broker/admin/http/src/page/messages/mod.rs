@@ -14,7 +14,7 @@ mod query;
 mod scan;
 mod text;
 
-use self::entry::UnpackedSearchEntry;
+use self::entry::DecodedEntry;
 use self::query::{MessageSearchQuery, SearchResumePosition};
 use self::scan::{EntrySearchResult, PartitionSearchState};
 use crate::body::RequestBody;
@@ -149,7 +149,7 @@ impl MessageSearchPage {
         let Some(stored) = scan.read(head.position).await? else {
             return Ok(true);
         };
-        let entry = UnpackedSearchEntry::of(&stored, scan.lease())?;
+        let entry = DecodedEntry::of(&stored, scan.lease())?;
         let left = entry.matching(query).count().saturating_sub(scan.taken);
         let wanted = left.min(self.most - self.messages.len());
         let first = if query.oldest_first {

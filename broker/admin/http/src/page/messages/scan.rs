@@ -1,6 +1,6 @@
 //! Scans the entries of one partition for a message search, forwards or backwards.
 
-use super::entry::{SearchedEntryBytes, UnpackedSearchEntry};
+use super::entry::{DecodedEntry, EntryBytesOrReadError};
 use super::query::{MessageSearchQuery, SearchResumePosition};
 use crate::ApiState;
 use crate::pool::HttpMemoryReservation;
@@ -259,9 +259,7 @@ impl<'a> PartitionSearchState<'a> {
         let answers = self.api.cores.ask_all(requests.collect()).await?;
         for (position, answer) in positions.into_iter().zip(answers) {
             let stored = self.stored(answer)?;
-            let entry = stored
-                .as_ref()
-                .map(|it| UnpackedSearchEntry::of(it, self.lease()));
+            let entry = stored.as_ref().map(|it| DecodedEntry::of(it, self.lease()));
             let entry = entry.transpose()?;
             let time_ms = entry.as_ref().and_then(|entry| entry.time_ms);
             self.time_ms = time_ms.unwrap_or(self.time_ms);
@@ -285,12 +283,12 @@ impl<'a> PartitionSearchState<'a> {
     pub(super) async fn read(
         &self,
         position: Position,
-    ) -> Result<Option<SearchedEntryBytes>, ApiError> {
+    ) -> Result<Option<EntryBytesOrReadError>, ApiError> {
         let request = TopicRequest::Entry(position);
         self.stored(self.api.cores.ask(self.name, request).await?)
     }
 
-    fn stored(&self, answer: AdminResponse) -> Result<Option<SearchedEntryBytes>, ApiError> {
+    fn stored(&self, answer: AdminResponse) -> Result<Option<EntryBytesOrReadError>, ApiError> {
         match answer {
             AdminResponse::Entry { data, .. } => Ok(Some(Ok(data))),
             AdminResponse::Failed(reason) => Ok(Some(Err(reason))),

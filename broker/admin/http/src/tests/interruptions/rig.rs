@@ -2,8 +2,8 @@
 
 use super::super::NoDialer;
 use crate::{
-    AdminApiBrokerAccess, ApiState, BrokerLookupInfo, BrokerMetricsSnapshot, GatewayCoreDialer,
-    SettingsSnapshot, router,
+    ApiState, BrokerLookupInfo, BrokerMetricsSnapshot, HttpServerBrokerFacade,
+    LocalBinaryProtocolConnector, SettingsSnapshot, router,
 };
 use axum::Router;
 use axum::body::Body;
@@ -47,7 +47,7 @@ struct Mailbox {
     sent: Mutex<VecDeque<Sent>>,
 }
 
-impl AdminApiBrokerAccess for Mailbox {
+impl HttpServerBrokerFacade for Mailbox {
     fn sample(&self) -> BrokerMetricsSnapshot {
         BrokerMetricsSnapshot::default()
     }
@@ -89,7 +89,7 @@ impl AdminApiBrokerAccess for Mailbox {
         ))
     }
 
-    fn dialer(&self) -> Box<dyn GatewayCoreDialer> {
+    fn dialer(&self) -> Box<dyn LocalBinaryProtocolConnector> {
         Box::new(NoDialer)
     }
 

@@ -9,7 +9,7 @@ use vela_backup::format::{BackupFileEntry, ObjectIdRange, ShardBackupSnapshot};
 use vela_log::sorted::{
     ShardFileId, ShardFileSystem, SortedTableJobLimits, SortedTableList, run_to_completion,
 };
-use vela_log::stored::{StoredShard, VerifiedBlockReader};
+use vela_log::stored::{ReadOnlyShardStorage, VerifiedBlockReader};
 use vela_log::wal::OffloadCandidates;
 use vela_test_support::stored_shard_contract::violations;
 

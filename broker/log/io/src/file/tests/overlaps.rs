@@ -23,7 +23,7 @@ fn committed_after(steps: &str, synced_writes: bool) -> String {
     for step in steps.split(' ') {
         let seq = step.trim_start_matches(['+', '-']).parse().unwrap_or(0);
         match &step[..1] {
-            "+" => drop(pending.begin_write(seq, WriteExecutor::Thread)),
+            "+" => drop(pending.begin_write(seq, BlockWriteExecutor::Thread)),
             "-" => assert!(pending.refused(seq)),
             "(" => flush = flushes.begin(),
             ")" => _ = flushes.end(flush),

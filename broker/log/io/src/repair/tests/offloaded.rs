@@ -59,7 +59,7 @@ impl OffloadedFileReader for Backup {
 /// offloaded.
 fn restored() -> (Backup, TempDir, Vec<ShardFileId>) {
     let (whole, files, mut backup) = (sample().damaged(|_| {}), &sample().files, Backup::default());
-    let stored = StoredShardFiles::open(whole.path(), 0, None).unwrap();
+    let stored = ReadOnlyShardFiles::open(whole.path(), 0, None).unwrap();
     let mut add = |id, name: &Path, identity, version| {
         let runs = vec![ObjectIdRange {
             bytes: files[name].len() as u64,
@@ -146,9 +146,9 @@ fn each_layout_of_a_single_broker_keeps_the_contract() {
     let ((backup, data, _), whole) = (restored(), sample().damaged(|_| {}));
     let backup = Arc::new(backup);
     for stored in [
-        StoredShardFiles::open(whole.path(), 0, None),
-        StoredShardFiles::open(data.path(), 0, Some(backup.clone())),
-        StoredShardFiles::of_point(0, &backup.shard, backup.clone()),
+        ReadOnlyShardFiles::open(whole.path(), 0, None),
+        ReadOnlyShardFiles::open(data.path(), 0, Some(backup.clone())),
+        ReadOnlyShardFiles::of_point(0, &backup.shard, backup.clone()),
     ] {
         assert_eq!(run_to_completion(violations(&stored.unwrap())), Ok(vec![]));
     }
@@ -160,7 +160,7 @@ fn a_lost_bucket_costs_only_the_offloaded_entries_and_leaves_the_stubs_aside() {
     let (mut backup, data, offloaded) = restored();
     backup.is_lost = true;
     let backup = Arc::new(backup);
-    assert!(StoredShardFiles::open(data.path(), 0, Some(backup.clone())).is_err());
+    assert!(ReadOnlyShardFiles::open(data.path(), 0, Some(backup.clone())).is_err());
     let report = repaired_exactly(data.path(), &backup);
     assert_eq!(report.entries, u64::from(crate::testing::TOPICS - 1) * 4);
     assert!(!has_offloaded(data.path(), 1).unwrap());
@@ -195,7 +195,7 @@ fn no_unsorted_entry_stays_offloaded_after_the_checkpoint_is_lost() {
     let (backup, dir) = (Arc::new(backup), shard_dir(data.path(), 0));
     fs::remove_file(files_in(&dir).find(|it| is_checkpoint(it)).unwrap()).unwrap();
     try_repair(data.path(), &backup).unwrap();
-    let stored = StoredShardFiles::open(data.path(), 0, Some(backup)).unwrap();
+    let stored = ReadOnlyShardFiles::open(data.path(), 0, Some(backup)).unwrap();
     let (state, _) = run_to_completion(vela_log::stored::recover(&stored)).unwrap();
     let ledgers = state.topics.values().flat_map(|it| it.ledgers.ledgers());
     for seq in ledgers.flat_map(|it| it.extents.iter()).map(|it| it.seq) {
@@ -229,7 +229,7 @@ proptest! {
         prop_assert!(report.damage.iter().any(|it| it.contains(&file.to_string())), "{report:?}");
         prop_assert!(report.lost_entries() <= check(on_disk.path(), 0, &CX).unwrap().report.lost_entries());
         prop_assert!(stub(&data.path().join("aside"), file).exists());
-        let point = StoredShardFiles::of_point(0, &backup.shard, backup.clone()).unwrap();
+        let point = ReadOnlyShardFiles::of_point(0, &backup.shard, backup.clone()).unwrap();
         prop_assert_eq!(run_to_completion(repair::check(&point, &CX)).unwrap().report.lost, report.lost);
     }
 }

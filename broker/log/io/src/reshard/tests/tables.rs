@@ -4,7 +4,7 @@ use super::*;
 use crate::file::{BlockingIoBackend, SortedTableWorkerCaches, table_files};
 use crate::testing::{Served, TOPICS, Writer};
 use vela_log::sorted::ShardFileId;
-use vela_log::stored::rows::MergedIndexRows;
+use vela_log::stored::rows::SortedIndexMergeIterator;
 
 fn with_tables() -> Directory {
     let (dir, meta) = (tempfile::tempdir().unwrap(), MemoryMetadataStore::default());
@@ -28,7 +28,7 @@ fn contents(directory: &mut Directory) -> (Served, Times) {
             &shard.state,
         );
         let disk = worker.offline(&shard_dir(data.path(), number), number);
-        let mut rows = MergedIndexRows::new(state.tables.all());
+        let mut rows = SortedIndexMergeIterator::new(state.tables.all());
         while let Some(row) = run_to_completion(rows.next(&disk)).unwrap() {
             if let Some(topic) = state.topics.get(&row.topic) {
                 times.insert((topic.name.clone(), row.end()), row.stored_ms);

@@ -207,7 +207,7 @@ impl MergedDelayIndexRows {
 
 /// The unfinished page at one level of a tree being built.
 #[derive(Debug, Default)]
-struct UnfinishedTreePage {
+struct DelayIndexPageBuilder {
     /// The page's first key, and the number of leaf rows before that key.
     first: Option<(DelayIndexKey, u64)>,
     count: usize,
@@ -221,7 +221,7 @@ pub(super) struct DelayIndexTreeBuilder {
     table: u64,
     pages: Range<u32>,
     topics: Option<RangeInclusive<TopicId>>,
-    levels: Vec<UnfinishedTreePage>,
+    levels: Vec<DelayIndexPageBuilder>,
     rows: u64,
 }
 
@@ -269,9 +269,9 @@ impl DelayIndexTreeBuilder {
                 self.write_page(level, false, out)
             }
             Some(_) => {}
-            None => self.levels.push(UnfinishedTreePage::default()),
+            None => self.levels.push(DelayIndexPageBuilder::default()),
         }
-        if let Some(UnfinishedTreePage { first, count, body }) = self.levels.get_mut(level) {
+        if let Some(DelayIndexPageBuilder { first, count, body }) = self.levels.get_mut(level) {
             first.get_or_insert((key, before));
             *count += 1;
             put_u32(body, key.topic);

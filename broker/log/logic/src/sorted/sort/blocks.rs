@@ -4,7 +4,8 @@
 use bytes::Bytes;
 
 use super::{
-    BlockOffsetInFile, EntrySortBuffer, LogSortJob, SegmentBlockMap, UnsortedEntryRange, segment_of,
+    BlockOffsetInFile, EntrySortBuffer, LogSortJob, UnsortedEntryRange, WalSegmentBlockIndex,
+    segment_of,
 };
 use crate::EntryRangeInBlock;
 use crate::block::{BlockHeader, FRAME_LEN, HEADER_LEN, PAGE, u32_at};
@@ -12,7 +13,7 @@ use crate::record::{entry_data, entry_head};
 use crate::sorted::disk::ReadAheadBuffer;
 use crate::sorted::writer::publish_time;
 use crate::sorted::{LONG_BYTES, ShardFileId, ShardFileSystem, SortedIndexRow, entries_of};
-use crate::stored::{RunningShardSegment, SegmentScanItem};
+use crate::stored::{LiveWalSegmentReader, ScannedWalBlocks};
 use crate::wal::WalError;
 
 /// Read-ahead size in bytes when blocks are small.
@@ -25,9 +26,9 @@ const UNREADABLE_MAX: usize = 16;
 const SAMPLES: usize = 4;
 
 /// Locates and reads log blocks for a sort job, mostly in ascending order.
-pub(super) struct SortBlockReader<'a, D> {
+pub(super) struct LogSortJobBlockReader<'a, D> {
     disk: &'a D,
-    segments: &'a [SegmentBlockMap],
+    segments: &'a [WalSegmentBlockIndex],
     dense: &'a [u64],
     pub(super) window: ReadAheadBuffer,
     /// The location of the most recently found block.
@@ -40,12 +41,16 @@ pub(super) struct SortBlockReader<'a, D> {
     long_request: usize,
     /// The result of the most recent damage-tolerant scan of a log segment, which is needed when a
     /// block header is damaged.
-    scanned: Option<SegmentScanItem>,
+    scanned: Option<ScannedWalBlocks>,
     gives_up: bool,
 }
 
-impl<'a, D: ShardFileSystem> SortBlockReader<'a, D> {
-    pub(super) fn new(disk: &'a D, segments: &'a [SegmentBlockMap], job: &'a LogSortJob) -> Self {
+impl<'a, D: ShardFileSystem> LogSortJobBlockReader<'a, D> {
+    pub(super) fn new(
+        disk: &'a D,
+        segments: &'a [WalSegmentBlockIndex],
+        job: &'a LogSortJob,
+    ) -> Self {
         Self {
             disk,
             segments,
@@ -88,10 +93,10 @@ impl<'a, D: ShardFileSystem> SortBlockReader<'a, D> {
             .ok_or(WalError::Trimmed)?
             .span();
         if !self.has_scanned(seq) {
-            let segment = RunningShardSegment::new(
+            let segment = LiveWalSegmentReader::new(
                 self.disk,
                 span,
-                self.segments.iter().map(SegmentBlockMap::span),
+                self.segments.iter().map(WalSegmentBlockIndex::span),
             );
             self.scanned = match segment.scan(seq).next().await {
                 Err(WalError::Unavailable(_)) if self.gives_up => None,

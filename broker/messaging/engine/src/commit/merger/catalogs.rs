@@ -6,7 +6,7 @@
 
 use vela_base::invariant::broken;
 use vela_limiter::{Charge, Kind, Owner};
-use vela_log::catalog::{CatalogChange, CatalogJobResult};
+use vela_log::catalog::{CatalogJobResult, IdleTopicCatalogListChange};
 use vela_log::sorted::SortedTableJob;
 use vela_log::{Feature, LogRecord};
 
@@ -107,7 +107,7 @@ impl SortedTableJobScheduler {
                 .map(|it| it.id)
                 .collect();
             self.change_catalogs(
-                &CatalogChange {
+                &IdleTopicCatalogListChange {
                     removed,
                     added: None,
                 },
@@ -187,8 +187,8 @@ impl SortedTableJobScheduler {
         }
     }
 
-    fn change_catalogs(&mut self, change: &CatalogChange, commits: &mut CommitLog) {
-        if *change == CatalogChange::default() {
+    fn change_catalogs(&mut self, change: &IdleTopicCatalogListChange, commits: &mut CommitLog) {
+        if *change == IdleTopicCatalogListChange::default() {
             return;
         }
         let removed = match commits.log.change_catalogs(change) {

@@ -13,7 +13,7 @@ use vela_log::sorted::{
 };
 use vela_log::wal::{DiskSpaceState, OffloadCandidates, WalSegment};
 
-use super::{BackgroundJobState, ERRORS_MAX, SortedTableJobScheduler, claimed, is_pressed};
+use super::{BackgroundStorageJobState, ERRORS_MAX, SortedTableJobScheduler, claimed, is_pressed};
 use crate::commit::retired::overlaps;
 use crate::commit::survey::{EntryIndexScanState, InMemoryEntryIndexStats, SortedTableBuildPlan};
 use crate::commit::{AfterCommitAction, CommitLog};
@@ -78,7 +78,7 @@ fn gather_bytes(commits: &CommitLog, cx: &EngineContext) -> usize {
 }
 
 pub(super) fn begin(
-    slot: &mut BackgroundJobState,
+    slot: &mut BackgroundStorageJobState,
     job: SortedTableJob,
     frees_room: bool,
     commits: &CommitLog,

@@ -10,7 +10,7 @@ use crate::time::Now;
 /// The state of one background job. A shard runs at most two at a time: one that sorts the log into
 /// a table, and one of any other kind.
 #[derive(Debug, Default)]
-pub(super) struct BackgroundJobState {
+pub(super) struct BackgroundStorageJobState {
     pub(super) limits: SortedTableJobLimits,
     pub(super) is_running: bool,
     /// The result of a finished job, kept until the running scan of the in-memory entry index (survey) ends.
@@ -23,7 +23,7 @@ pub(super) struct BackgroundJobState {
     pub(super) errors: u32,
 }
 
-impl BackgroundJobState {
+impl BackgroundStorageJobState {
     pub(super) fn is_free(&self) -> bool {
         !self.is_running && self.retry_at.is_none()
     }

@@ -15,11 +15,11 @@ const AGE_MS_MIN: u64 = 30_000;
 /// The deadline until which writing a small sorted table is postponed, to save object store
 /// requests.
 #[derive(Debug, Default)]
-pub(super) struct SmallSortJobDeadline {
+pub(super) struct SmallSortedTableWriteDeadline {
     due_ms: Option<u64>,
 }
 
-impl SmallSortJobDeadline {
+impl SmallSortedTableWriteDeadline {
     /// Updates the deadline of the postponed sort job, given the bytes of old entries that a scan
     /// of the in-memory entry index found worth sorting into a table.
     pub(super) fn note(

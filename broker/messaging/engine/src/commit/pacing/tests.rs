@@ -3,8 +3,8 @@ use super::*;
 const LIMIT: usize = 80_000;
 const ENTRY: u64 = 10_000;
 
-fn session(slot: u32) -> SessionRef {
-    SessionRef {
+fn session(slot: u32) -> ClientSessionRef {
+    ClientSessionRef {
         core: 0,
         slot,
         generation: 0,

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use vela_limiter::Charge;
 
-use super::super::SchemaChange;
+use super::super::SchemaMetadataWrites;
 use super::super::decision::SchemaRequestAction;
 use super::super::request::SchemaRequest;
 
@@ -26,7 +26,7 @@ pub(super) enum SchemaReadState {
 #[derive(Debug)]
 pub(super) struct NewSchemaVersion {
     pub(super) version: u64,
-    pub(super) change: SchemaChange,
+    pub(super) change: SchemaMetadataWrites,
     /// Number of earlier schema versions that have been copied to their own metadata keys so far.
     pub(super) copied: usize,
     /// The metadata store version of the schema's old record, which the final compare-and-set expects.

@@ -11,7 +11,7 @@ use vela_log::state::BOOKMARKS;
 use vela_log::{CursorId, Feature, Position, TopicState};
 
 use super::super::Subscription;
-use super::DelayedDeliveryRule;
+use super::DelayedDeliveryConfig;
 use super::queue::DelayedEntryQueue;
 use super::stretches::DelayedEntryRange;
 use crate::commit::CommitLog;
@@ -114,7 +114,7 @@ impl DelayedCheckpointTracker {
 
     /// Returns whether the bookmark (the resume point for delayed delivery) should be updated now,
     /// and resets the entry count if so.
-    pub(super) fn is_due(&mut self, rule: &DelayedDeliveryRule, now_ms: u64) -> bool {
+    pub(super) fn is_due(&mut self, rule: &DelayedDeliveryConfig, now_ms: u64) -> bool {
         let is_old = self.entries > 0 && now_ms >= self.at_ms + RENEW_MS;
         let is_due = is_old || self.entries > rule.limit.min(RENEW_ENTRIES);
         if is_due {

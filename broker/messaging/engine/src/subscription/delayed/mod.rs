@@ -31,7 +31,7 @@ use super::leftovers::DeferredDropQueue;
 
 /// The policy for delayed delivery.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) struct DelayedDeliveryRule {
+pub(crate) struct DelayedDeliveryConfig {
     /// If false, all entries are delivered at once.
     pub(crate) enabled: bool,
     /// `delayedDeliveryTickTimeMillis`, at least 1.
@@ -47,7 +47,7 @@ pub(crate) struct DelayedDeliveryRule {
     pub(crate) is_short: bool,
 }
 
-impl DelayedDeliveryRule {
+impl DelayedDeliveryConfig {
     /// Whether an entry with the delivery time `at_ms` is delayed at `now_ms`, both since the Unix epoch.
     pub(crate) fn delays(&self, at_ms: u64, now_ms: u64) -> bool {
         let early = if self.strict { 0 } else { self.tick_ms };
@@ -175,7 +175,7 @@ impl DelayedDeliveryTracker {
     /// Whether a new entry with the delivery time `at_ms` must wait. One that is due within
     /// `delayedDeliveryTickTimeMillis` may be delivered early, but must not overtake an entry that
     /// waits for the same or an earlier time.
-    pub(super) fn holds_back(&self, rule: &DelayedDeliveryRule, at_ms: u64, now_ms: u64) -> bool {
+    pub(super) fn holds_back(&self, rule: &DelayedDeliveryConfig, at_ms: u64, now_ms: u64) -> bool {
         rule.delays(at_ms, now_ms)
             || (rule.enabled && self.next_time().is_some_and(|at| at <= at_ms))
     }
@@ -185,7 +185,7 @@ impl DelayedDeliveryTracker {
         &mut self,
         key: DeliveryTimeKey,
         data: &[u8],
-        rule: &DelayedDeliveryRule,
+        rule: &DelayedDeliveryConfig,
         now_ms: u64,
     ) {
         let active = self.active.get_or_insert_default();
@@ -194,7 +194,12 @@ impl DelayedDeliveryTracker {
     }
 
     /// Records that an entry with a delivery time was dispatched.
-    pub(super) fn let_go(&mut self, key: DeliveryTimeKey, rule: &DelayedDeliveryRule, now_ms: u64) {
+    pub(super) fn let_go(
+        &mut self,
+        key: DeliveryTimeKey,
+        rule: &DelayedDeliveryConfig,
+        now_ms: u64,
+    ) {
         if let Some(active) = &mut self.active {
             active.renewal.note();
             active.queue.let_go(key, rule, now_ms);

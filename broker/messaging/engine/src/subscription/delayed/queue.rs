@@ -9,7 +9,7 @@ use bytes::Bytes;
 use vela_log::Position;
 use vela_log::sorted::DeliveryTimeKey;
 
-use super::DelayedDeliveryRule;
+use super::DelayedDeliveryConfig;
 use super::kept::{DelayedEntry, DelayedEntryMap, DelayedEntryMapCapacity, ENTRY_BYTES};
 use super::sent::SentDelayedEntryCache;
 use super::stretches::DelayedEntryRangeSet;
@@ -30,7 +30,7 @@ const MANY: usize = 256;
 /// The largest delayed entry whose data is copied into memory, in bytes.
 const COPY_MAX: usize = 2000;
 /// The byte budget of each in-memory stage of the delayed queue (waiting, due, recently sent), per
-/// entry allowed by [`DelayedDeliveryRule::limit`].
+/// entry allowed by [`DelayedDeliveryConfig::limit`].
 const SOON_BYTES: usize = 128;
 const DUE_BYTES: usize = 32;
 const SENT_BYTES: usize = 96;
@@ -42,7 +42,7 @@ const LEAST_BYTES: usize = 16 << 10;
 /// fill less than `1 / REFILL_PARTS` of the queue's capacity.
 const REFILL_PARTS: usize = 3;
 
-fn room(rule: &DelayedDeliveryRule, bytes_each: usize) -> DelayedEntryMapCapacity {
+fn room(rule: &DelayedDeliveryConfig, bytes_each: usize) -> DelayedEntryMapCapacity {
     DelayedEntryMapCapacity {
         entries: rule.limit.max(1),
         bytes: (rule.limit * bytes_each).max(LEAST_BYTES),
@@ -78,7 +78,7 @@ impl DelayedEntryQueue {
         self.soon.bytes() + self.due.bytes() + self.sent.memory() + self.far.memory()
     }
 
-    /// Returns the smallest [`DelayedDeliveryRule::limit`] that would hold the waiting entries.
+    /// Returns the smallest [`DelayedDeliveryConfig::limit`] that would hold the waiting entries.
     pub(super) fn used(&self) -> usize {
         self.soon.bytes() / SOON_BYTES
     }
@@ -130,7 +130,7 @@ impl DelayedEntryQueue {
         &mut self,
         key: DeliveryTimeKey,
         data: &[u8],
-        rule: &DelayedDeliveryRule,
+        rule: &DelayedDeliveryConfig,
         now_ms: u64,
     ) {
         // Copy the data, because a slice would keep its whole log block in memory.
@@ -146,7 +146,7 @@ impl DelayedEntryQueue {
         &mut self,
         key: DeliveryTimeKey,
         copy: impl FnOnce() -> Option<Bytes>,
-        rule: &DelayedDeliveryRule,
+        rule: &DelayedDeliveryConfig,
         now_ms: u64,
     ) -> bool {
         let is_distant = key.0 > rule.due(now_ms).saturating_add(NEAR_MS);
@@ -166,14 +166,14 @@ impl DelayedEntryQueue {
         true
     }
 
-    fn has_too_many(&self, rule: &DelayedDeliveryRule) -> bool {
+    fn has_too_many(&self, rule: &DelayedDeliveryConfig) -> bool {
         let room = room(rule, SOON_BYTES);
         self.soon.len() > room.entries || self.soon.bytes() > room.bytes + 2 * COPY_MAX
     }
 
     /// Drops from memory up to `most` of the delayed entries with the latest delivery times, while
     /// the queue is over capacity. If memory is low, then also drops the copies of entry data.
-    pub(super) fn shrink(&mut self, rule: &DelayedDeliveryRule, most: usize) {
+    pub(super) fn shrink(&mut self, rule: &DelayedDeliveryConfig, most: usize) {
         for _ in 0..most {
             if !self.has_too_many(rule) {
                 break;
@@ -219,7 +219,7 @@ impl DelayedEntryQueue {
     /// `waits` is false are dropped instead.
     pub(super) fn promote(
         &mut self,
-        rule: &DelayedDeliveryRule,
+        rule: &DelayedDeliveryConfig,
         now_ms: u64,
         waits: impl Fn(Position) -> bool,
     ) {
@@ -246,7 +246,12 @@ impl DelayedEntryQueue {
 
     /// Records an entry as sent. An entry that was never delayed and is long overdue is omitted,
     /// because it would move the subscription's resume point (bookmark) far back.
-    pub(super) fn let_go(&mut self, key: DeliveryTimeKey, rule: &DelayedDeliveryRule, now_ms: u64) {
+    pub(super) fn let_go(
+        &mut self,
+        key: DeliveryTimeKey,
+        rule: &DelayedDeliveryConfig,
+        now_ms: u64,
+    ) {
         let (at_ms, position) = key;
         let (due, oldest) = (self.due.get(&position), self.sent.oldest());
         let is_recent = at_ms.saturating_add(NEAR_MS) > now_ms || oldest.is_some_and(|it| it < key);
@@ -263,7 +268,7 @@ impl DelayedEntryQueue {
 
     /// Returns when to read the log range with the earliest delayed entries, or `None` if there is
     /// none or enough entries are in memory for now.
-    fn refill_time(&self, rule: &DelayedDeliveryRule) -> Option<u64> {
+    fn refill_time(&self, rule: &DelayedDeliveryConfig) -> Option<u64> {
         let far = self.far.earliest()?;
         let first = self.soon.keys().next().copied();
         let has_enough = first
@@ -275,14 +280,14 @@ impl DelayedEntryQueue {
     }
 
     /// Returns whether the earliest log range of delayed entries should be read now.
-    pub(super) fn wants_refill(&self, rule: &DelayedDeliveryRule, now_ms: u64) -> bool {
+    pub(super) fn wants_refill(&self, rule: &DelayedDeliveryConfig, now_ms: u64) -> bool {
         self.refill_time(rule)
             .is_some_and(|at| at <= rule.due(now_ms))
     }
 
     /// Postpones reading further delayed entries from the log if enough in-memory entries are due
     /// before the earliest of them. Takes linear time in the number of those in-memory entries.
-    pub(super) fn plan_refill(&mut self, rule: &DelayedDeliveryRule) {
+    pub(super) fn plan_refill(&mut self, rule: &DelayedDeliveryConfig) {
         let room = room(rule, SOON_BYTES);
         let (mut entries, mut bytes) = (0, 0);
         self.refill_after = self.far.earliest().and_then(|far| {
@@ -296,7 +301,7 @@ impl DelayedEntryQueue {
 
     /// Returns the next time at which an entry becomes due or a log range must be read. A pending
     /// read is ignored, because its completion wakes the topic.
-    pub(super) fn next_work(&self, rule: &DelayedDeliveryRule, is_reading: bool) -> Option<u64> {
+    pub(super) fn next_work(&self, rule: &DelayedDeliveryConfig, is_reading: bool) -> Option<u64> {
         if self.has_too_many(rule) {
             return Some(0);
         }

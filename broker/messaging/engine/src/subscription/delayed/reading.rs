@@ -8,7 +8,7 @@ use super::super::content::delivery_time;
 use super::super::{Subscription, TopicLogView};
 use super::queue::DelayedEntryQueue;
 use super::stretches::DelayedEntryRange;
-use super::{DelayedDeliveryRule, DelayedDeliveryState, bookmark};
+use super::{DelayedDeliveryConfig, DelayedDeliveryState, bookmark};
 use crate::keys::TopicKey;
 use crate::time::Now;
 
@@ -36,7 +36,7 @@ pub(super) struct DelayedQueueRefillState {
 
 impl DelayedDeliveryState {
     /// Returns when the next dispatch pass has work to do, in milliseconds since the Unix epoch.
-    pub(super) fn next_work(&self, rule: &DelayedDeliveryRule) -> Option<u64> {
+    pub(super) fn next_work(&self, rule: &DelayedDeliveryConfig) -> Option<u64> {
         self.queue.next_work(rule, self.reader.is_waiting)
     }
 }
@@ -53,7 +53,7 @@ pub(crate) fn read_on(
     log: &mut TopicLogView<'_>,
     sub: &mut Subscription,
     topic: TopicKey,
-    rule: &DelayedDeliveryRule,
+    rule: &DelayedDeliveryConfig,
     now: Now,
 ) -> usize {
     let Some(mut active) = sub.delayed.active.take() else {
@@ -97,7 +97,7 @@ pub(crate) fn read_on(
 pub(crate) fn end_pass(
     log: &mut TopicLogView<'_>,
     sub: &mut Subscription,
-    rule: &DelayedDeliveryRule,
+    rule: &DelayedDeliveryConfig,
     now: Now,
 ) -> bool {
     sub.memory.note(usize::MAX);
@@ -154,7 +154,7 @@ struct DelayedQueueRefillTask<'a, 'l> {
     sub: &'a mut Subscription,
     queue: &'a mut DelayedEntryQueue,
     reader: &'a mut DelayedQueueRefillState,
-    rule: &'a DelayedDeliveryRule,
+    rule: &'a DelayedDeliveryConfig,
     now: Now,
 }
 

@@ -8,7 +8,7 @@ use super::queue::DISTANT_MAX;
 use super::stretches::{DelayedEntryRange, DelayedEntryRangeSet, MAX};
 use super::*;
 
-const RULE: DelayedDeliveryRule = DelayedDeliveryRule {
+const RULE: DelayedDeliveryConfig = DelayedDeliveryConfig {
     is_short: false,
     enabled: true,
     tick_ms: 1000,
@@ -54,7 +54,7 @@ fn joined_stretches_still_cover_every_entry() {
 fn a_due_entry_is_not_overtaken_for_ever_by_earlier_positions() {
     let (mut queue, rule) = (
         DelayedEntryQueue::default(),
-        DelayedDeliveryRule { limit: 2, ..RULE },
+        DelayedDeliveryConfig { limit: 2, ..RULE },
     );
     let mut taken = Vec::new();
     for time in 1..=4 {
@@ -88,7 +88,7 @@ fn large_sent_entries_lose_their_copies_before_their_times() {
 fn a_queue_asks_for_passes_until_it_fits_a_lower_limit() {
     let (mut queue, lower) = (
         DelayedEntryQueue::default(),
-        DelayedDeliveryRule { limit: 256, ..RULE },
+        DelayedDeliveryConfig { limit: 256, ..RULE },
     );
     (0..1000).for_each(|n| queue.put((50_000, at(n)), &[0; 1900], &RULE, 0));
     while queue.next_work(&lower, false) == Some(0) {
@@ -106,7 +106,7 @@ proptest! {
         times in prop::collection::btree_map(0_u64..9_000, 1_u64..60, 1..100),
         sorted_each_step in 0_u64..200,
     ) {
-        let (mut queue, rule) = (DelayedEntryQueue::default(), DelayedDeliveryRule { limit, ..RULE });
+        let (mut queue, rule) = (DelayedEntryQueue::default(), DelayedDeliveryConfig { limit, ..RULE });
         let keys = times.iter().map(|(entry, time)| (time * 3000, at(*entry)));
         keys.clone().for_each(|key| queue.put(key, b"job", &rule, 0));
         let (mut log, mut now, mut steps) = (BTreeSet::from_iter(keys), 0, 0);

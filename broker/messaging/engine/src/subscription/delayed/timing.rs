@@ -4,7 +4,7 @@
 use vela_limiter::{Account, Kind};
 
 use super::queue::LIMIT_BYTES;
-use super::{DelayedDeliveryRule, DelayedDeliveryTracker, DelayedEntryQueue};
+use super::{DelayedDeliveryConfig, DelayedDeliveryTracker, DelayedEntryQueue};
 use crate::context::EngineContext;
 use crate::settings::Settings;
 use crate::time::Now;
@@ -53,10 +53,10 @@ impl DelayedDeliveryTracker {
     #[inline]
     pub(crate) fn within_memory(
         &self,
-        rule: DelayedDeliveryRule,
+        rule: DelayedDeliveryConfig,
         cx: &EngineContext,
         subscriptions: usize,
-    ) -> DelayedDeliveryRule {
+    ) -> DelayedDeliveryConfig {
         match holds_little(&cx.account) {
             true => rule,
             false => self.within_share(rule, cx, subscriptions),
@@ -68,10 +68,10 @@ impl DelayedDeliveryTracker {
     /// equal shares.
     fn within_share(
         &self,
-        rule: DelayedDeliveryRule,
+        rule: DelayedDeliveryConfig,
         cx: &EngineContext,
         subscriptions: usize,
-    ) -> DelayedDeliveryRule {
+    ) -> DelayedDeliveryConfig {
         let (account, is_short) = (&cx.account, is_short(&cx.account));
         let share = |parts: u64| {
             let of_core = account.working_size() / parts / u64::from(cx.cores.max(1));
@@ -85,7 +85,7 @@ impl DelayedDeliveryTracker {
             rule.limit
         };
         let limit = rule.limit.min(most);
-        DelayedDeliveryRule {
+        DelayedDeliveryConfig {
             limit,
             is_short,
             ..rule
@@ -95,13 +95,13 @@ impl DelayedDeliveryTracker {
     /// Returns whether, after a dispatch pass with `rule`, another pass could free memory of
     /// delayed entries if memory [becomes short](is_short).
     #[inline]
-    pub(crate) fn could_give_way(&self, rule: &DelayedDeliveryRule) -> bool {
+    pub(crate) fn could_give_way(&self, rule: &DelayedDeliveryConfig) -> bool {
         !self.is_empty() && !rule.is_short
     }
 
     /// Returns when the next messages may be due, in monotonic milliseconds.
     #[inline]
-    pub(crate) fn deadline(&self, rule: &DelayedDeliveryRule, now: Now) -> Option<u64> {
+    pub(crate) fn deadline(&self, rule: &DelayedDeliveryConfig, now: Now) -> Option<u64> {
         let at = rule.check_time(self.active.as_ref()?.next_work(rule)?);
         let ahead = at.saturating_sub(now.wall_ms).clamp(1, RECHECK_MS);
         Some(now.ms.saturating_add(ahead))

@@ -25,16 +25,16 @@ pub(crate) struct OutgoingEntry {
 
 /// The message id and extra redelivery count of a MESSAGE. They distinguish the part of a batch
 /// that a message selector picked from other parts of the same entry.
-pub(crate) struct DeliveredMessageIdentity {
+pub(crate) struct MessageIdAndRetryCount {
     pub(crate) id: Position,
     /// Added to the redelivery count of the entry.
     pub(crate) retries: u32,
 }
 
-impl DeliveredMessageIdentity {
+impl MessageIdAndRetryCount {
     #[inline]
     pub(crate) fn whole(id: Position) -> Self {
-        DeliveredMessageIdentity { id, retries: 0 }
+        MessageIdAndRetryCount { id, retries: 0 }
     }
 }
 

@@ -4,7 +4,7 @@
 use vela_log::Position;
 
 use super::super::content::DispatchHashKind;
-use super::{DispatchContext, DispatchedEntrySource, EntryInspectionResult};
+use super::{DispatchContext, DispatchedEntrySource, EntryDispatchEligibility};
 
 impl DispatchContext<'_, '_> {
     /// Holds an entry back if its delivery time has not been reached. Returns `true` if the entry was delayed.
@@ -49,7 +49,7 @@ impl DispatchContext<'_, '_> {
         position: Position,
         source: DispatchedEntrySource,
         unreserved: &mut Option<Vec<i64>>,
-    ) -> Option<EntryInspectionResult> {
+    ) -> Option<EntryDispatchEligibility> {
         if source == DispatchedEntrySource::Compacted {
             return None;
         }
@@ -67,9 +67,9 @@ impl DispatchContext<'_, '_> {
         &mut self,
         position: Position,
         source: DispatchedEntrySource,
-    ) -> EntryInspectionResult {
+    ) -> EntryDispatchEligibility {
         self.taken(position, source);
-        EntryInspectionResult::Passed
+        EntryDispatchEligibility::Passed
     }
 
     pub(super) fn pass_unselected(&mut self, position: Position, source: DispatchedEntrySource) {
@@ -86,7 +86,7 @@ impl DispatchContext<'_, '_> {
         &mut self,
         position: Position,
         source: DispatchedEntrySource,
-    ) -> EntryInspectionResult {
+    ) -> EntryDispatchEligibility {
         self.hidden.push(position);
         self.skip_entry(position, source)
     }

@@ -3,11 +3,11 @@
 use serde::{Deserialize, Serialize};
 use vela_log::Position;
 
-use crate::admin::replication::RemoteTopicState;
+use crate::admin::replication::ReplicationTargetTopicState;
 
 /// A range of entries that the target cluster had confirmed but has since lost.
 #[derive(Copy, Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(crate) struct RemoteLostEntryRange {
+pub(crate) struct TargetClusterLostEntryRange {
     pub(crate) after: Position,
     pub(crate) through: Position,
     /// The wall-clock time at which the target cluster's loss of these entries was detected.
@@ -26,7 +26,7 @@ pub(crate) struct ReplicationTargetState {
     /// The latest message known to be confirmed by the target, which may have confirmed later ones
     /// too.
     confirmed: Option<Position>,
-    pub(crate) gap: Option<RemoteLostEntryRange>,
+    pub(crate) gap: Option<TargetClusterLostEntryRange>,
     /// The range (exclusive start, inclusive end) that the target has confirmed since it last lost
     /// data. These entries are skipped when the lost entries (`gap`) are resent.
     pub(crate) intact: Option<(Position, Position)>,
@@ -74,14 +74,14 @@ impl ReplicationTargetState {
 
     /// Returns whether the state that the target cluster sent in its handshake shows that its topic
     /// was recreated since the last handshake.
-    pub(crate) fn is_replaced(&self, greeting: RemoteTopicState) -> bool {
+    pub(crate) fn is_replaced(&self, greeting: ReplicationTargetTopicState) -> bool {
         self.created_ms
             .is_some_and(|it| Some(it) != greeting.created_ms)
     }
 
     /// Compares the state in the target's handshake with what the target had confirmed. Returns
     /// `true` if the target may have lost replicated subscription state.
-    pub(crate) fn greet(&mut self, greeting: RemoteTopicState, wall_ms: u64) -> bool {
+    pub(crate) fn greet(&mut self, greeting: ReplicationTargetTopicState, wall_ms: u64) -> bool {
         let is_vela = greeting.created_ms.is_some();
         let lost = self
             .confirmed_before
@@ -93,7 +93,7 @@ impl ReplicationTargetState {
                 (it.after.min(after), it.through.max(through))
             });
             (self.gap, self.confirmed) = (
-                Some(RemoteLostEntryRange {
+                Some(TargetClusterLostEntryRange {
                     after,
                     through,
                     since_ms: wall_ms,

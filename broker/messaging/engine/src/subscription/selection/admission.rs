@@ -17,7 +17,7 @@ const GROUPS_MAX: usize = 256;
 const COMPACTED: &str = "readCompacted cannot be combined with a selector, which would hide the updates and deletions of keys";
 
 /// The checked filters of a new consumer and its subscription.
-pub(crate) struct SubscribeFilters {
+pub(crate) struct SubscriptionAndConsumerFilters {
     own: JmsMessageFilter,
     consumer: JmsMessageFilter,
     is_ignored: bool,
@@ -27,7 +27,7 @@ fn read(properties: &[(String, String)], settings: &Settings) -> Result<JmsMessa
     JmsMessageFilter::read(properties, settings.selectors_enabled).map_err(|it| it.to_string())
 }
 
-impl SubscribeFilters {
+impl SubscriptionAndConsumerFilters {
     /// Parses and validates the filters of a SUBSCRIBE. `sub` is `None` if the consumer creates the
     /// subscription.
     pub(crate) fn check(
@@ -67,7 +67,7 @@ impl SubscribeFilters {
         let is_ignored = [properties, &open.metadata]
             .iter()
             .any(|it| JmsMessageFilter::is_ignored(it, settings.selectors_enabled));
-        Ok(SubscribeFilters {
+        Ok(SubscriptionAndConsumerFilters {
             own,
             consumer,
             is_ignored,

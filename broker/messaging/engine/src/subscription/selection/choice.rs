@@ -13,14 +13,14 @@ use crate::subscription::Subscription;
 use crate::subscription::ack::MAX_WORDS;
 use crate::subscription::chunks::ChunkRouter;
 use crate::subscription::consumers::{Consumer, ConsumerSet};
-use crate::subscription::dispatch::{DeliveredMessageIdentity, OutgoingEntry};
+use crate::subscription::dispatch::{MessageIdAndRetryCount, OutgoingEntry};
 use crate::subscription::dispatcher::{DispatchDecision, Dispatcher, EntryDispatchKeys};
 use crate::subscription::permits::Permits;
 
 /// The consumers and transactions that already hold part of a batch that message selectors have
 /// split. Always empty except on Shared subscriptions.
 #[derive(Default)]
-pub(crate) struct BatchMessageHolders {
+pub(crate) struct FilteredBatchOwners {
     /// The consumers that hold part of the batch. This list and `groups` are sorted.
     holders: Vec<ConsumerKey>,
     /// The filters of the consumers that already hold part of the batch. No consumer with one of
@@ -32,9 +32,9 @@ pub(crate) struct BatchMessageHolders {
     messages: BatchIndexBitSet,
 }
 
-impl BatchMessageHolders {
+impl FilteredBatchOwners {
     fn of(sub: &Subscription, state: &TopicState, at: Position, entry: &OutgoingEntry) -> Self {
-        let mut claims = BatchMessageHolders::default();
+        let mut claims = FilteredBatchOwners::default();
         let (Some(selection), Dispatcher::Shared(_)) = (&sub.selection, &sub.dispatcher) else {
             return claims;
         };
@@ -90,7 +90,7 @@ pub(crate) fn choose(
     candidate: &EntryDispatchKeys,
     chosen: &mut OutgoingEntry,
 ) -> Option<DispatchDecision> {
-    let claims = BatchMessageHolders::of(sub, state, candidate.position, chosen);
+    let claims = FilteredBatchOwners::of(sub, state, candidate.position, chosen);
     sub.selection.as_mut()?.choose(
         cx,
         &mut sub.dispatcher,
@@ -112,7 +112,7 @@ impl MessageSelectorState {
         consumers: &mut ConsumerSet,
         candidate: &EntryDispatchKeys,
         chosen: &mut OutgoingEntry,
-        claims: BatchMessageHolders,
+        claims: FilteredBatchOwners,
     ) -> Option<DispatchDecision> {
         (self.claims, self.cut) = (claims, None);
         let (judge, claims, settings) = (&mut self.judge, &self.claims, &cx.settings);
@@ -197,12 +197,12 @@ impl MessageSelectorState {
         key: ConsumerKey,
         consumer: &Consumer,
         permits: Permits,
-    ) -> DeliveredMessageIdentity {
+    ) -> MessageIdAndRetryCount {
         self.count_sent(permits);
         self.excerpts
             .retain(at, |it| self.claims.holders.binary_search(&it).is_ok());
         let Some(mask) = self.cut.take() else {
-            return DeliveredMessageIdentity::whole(at);
+            return MessageIdAndRetryCount::whole(at);
         };
         let divides = matches!(dispatcher, Dispatcher::Shared(_))
             && (self.judge.has_selector(consumer.group) || self.claims.messages.len() > 0);
@@ -220,7 +220,7 @@ impl MessageSelectorState {
         if has_rest {
             self.enqueue(at);
         }
-        DeliveredMessageIdentity { id, retries }
+        MessageIdAndRetryCount { id, retries }
     }
 
     fn keep_excerpt(

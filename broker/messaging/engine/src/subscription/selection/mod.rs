@@ -23,7 +23,7 @@ use vela_log::transactions::PendingTxnAck;
 use vela_log::{Position, TopicState};
 use vela_selector::JmsMessageFilter;
 
-use self::choice::BatchMessageHolders;
+use self::choice::FilteredBatchOwners;
 use self::entries::PagedPositionSet;
 use self::excerpts::FilteredBatchTracker;
 use self::judge::FilterEvaluator;
@@ -52,12 +52,12 @@ const ASSURED_RETRY_BYTES: usize = 32 << 10;
 
 /// The message ids that acknowledge filtered-out messages, and the number of those messages.
 #[derive(Default)]
-pub(crate) struct FilteredOutAcks {
+pub(crate) struct FilteredOutMessageAcks {
     pub(crate) ids: Vec<AckedId>,
     pub(crate) count: u64,
 }
 
-impl FilteredOutAcks {
+impl FilteredOutMessageAcks {
     fn add(&mut self, position: Position, rejection: Option<(Vec<i64>, u32)>) {
         if let Some((ack_set, count)) = rejection {
             self.ids.push(AckedId { position, ack_set });
@@ -76,7 +76,7 @@ pub(crate) struct MessageSelectorState {
     /// The messages of the current entry that the chosen consumer gets, if it gets only part of the
     /// batch.
     cut: Option<BatchIndexBitSet>,
-    claims: BatchMessageHolders,
+    claims: FilteredBatchOwners,
     /// Whether the stored filter results (in `judge`) are those of the entry being dispatched.
     is_judged: bool,
     queue: UnmatchedEntryQueue,
@@ -86,7 +86,7 @@ pub(crate) struct MessageSelectorState {
     passed: PagedPositionSet,
     retries: MessageRetryCounts,
     /// Filtered-out messages, which the topic acknowledges after the current dispatch pass or ACK.
-    rejected: FilteredOutAcks,
+    rejected: FilteredOutMessageAcks,
     counts: MessageFilterCounts,
     /// The number of entries delivered unfiltered because the filters could not be evaluated on
     /// them.
@@ -201,7 +201,7 @@ impl MessageSelectorState {
         }
     }
 
-    pub(crate) fn take_rejected(&mut self) -> FilteredOutAcks {
+    pub(crate) fn take_rejected(&mut self) -> FilteredOutMessageAcks {
         self.counts.rejected += self.rejected.count;
         std::mem::take(&mut self.rejected)
     }

@@ -33,7 +33,7 @@ const UNSETTLED_MAX: usize = 1024;
 
 /// A hash slot that has unacknowledged entries at a consumer.
 #[derive(Debug)]
-struct PendingHashSlotState {
+struct HashSlotPendingAckState {
     /// The consumer at which the slot's entries are pending.
     holder: ConsumerIndex,
     /// The number of pending entries, at least 1.
@@ -89,7 +89,7 @@ pub(crate) struct KeyToConsumerRouter {
     /// Whether a reassigned hash slot's new owner must wait until the previous consumer has no entry of the slot
     /// pending (draining).
     ordered: bool,
-    pending: FxHashMap<HashSlot, PendingHashSlotState>,
+    pending: FxHashMap<HashSlot, HashSlotPendingAckState>,
     /// With out-of-order delivery: the hash slots in which a consumer has an incomplete chunked
     /// message. The consumer keeps the hash slot until the last chunk.
     chunking: FxHashMap<HashSlot, (ConsumerIndex, UnfinishedChunkCount)>,
@@ -179,7 +179,7 @@ impl KeyToConsumerRouter {
 
     /// The memory of the hash maps that hold the state of the hash slots, in bytes.
     pub(crate) fn table_bytes(&self) -> usize {
-        self.pending.capacity() * size_of::<(HashSlot, PendingHashSlotState)>()
+        self.pending.capacity() * size_of::<(HashSlot, HashSlotPendingAckState)>()
             + self.chunking.capacity()
                 * size_of::<(HashSlot, (ConsumerIndex, UnfinishedChunkCount))>()
             + self.lined.capacity() * size_of::<(HashSlot, HashSlotQueueState)>()
@@ -361,7 +361,7 @@ impl KeyToConsumerRouter {
         chunk: Option<Chunk>,
     ) -> bool {
         if self.ordered {
-            let pending = self.pending.entry(slot).or_insert(PendingHashSlotState {
+            let pending = self.pending.entry(slot).or_insert(HashSlotPendingAckState {
                 holder: member,
                 count: 0,
                 unfinished: UnfinishedChunkCount::default(),

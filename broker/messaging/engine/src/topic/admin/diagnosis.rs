@@ -17,7 +17,7 @@ use crate::authorization::Operation;
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
 use crate::limits::{PerCoreLimiters, nanos};
-use crate::message::ClientRef;
+use crate::message::ProducerOrConsumerRef;
 use crate::name::TopicName;
 use crate::subscription::Subscription;
 use crate::time::Now;
@@ -35,7 +35,7 @@ const PAGE_ITEMS: usize = 500;
 const EXPIRED_EARLY_MS: u64 = 86_400_000;
 
 /// Collects one page of diagnostic findings.
-pub(crate) struct DiagnosisPage<'a> {
+pub(crate) struct DiagnosisFindingCollector<'a> {
     pub(crate) cx: &'a EngineContext,
     pub(crate) limits: &'a PerCoreLimiters,
     pub(crate) query: &'a DiagnosisQuery,
@@ -103,7 +103,7 @@ fn for_consumer(hold: &WaitDiagnosis) -> WaitDiagnosis {
     wait
 }
 
-impl<'a> DiagnosisPage<'a> {
+impl<'a> DiagnosisFindingCollector<'a> {
     pub(crate) fn is_full(&self) -> bool {
         self.examined >= PAGE_ITEMS
     }
@@ -347,7 +347,7 @@ impl<'a> DiagnosisPage<'a> {
         }
     }
 
-    fn holds(&self, client: ClientRef) -> &'a [WaitDiagnosis] {
+    fn holds(&self, client: ProducerOrConsumerRef) -> &'a [WaitDiagnosis] {
         self.query
             .held
             .get(&client.session)
@@ -374,7 +374,7 @@ impl<'a> DiagnosisPage<'a> {
             );
         }
         self.examined += topic.producers.len() + topic.access.queue.len();
-        let named = |name: &str, client: ClientRef, address: &str| DiagnosisSubject {
+        let named = |name: &str, client: ProducerOrConsumerRef, address: &str| DiagnosisSubject {
             producer: Some(name.to_owned()),
             connection: Some((client.session, address.to_owned())),
             ..subject(topic)

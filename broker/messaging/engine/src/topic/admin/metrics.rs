@@ -22,14 +22,14 @@ use crate::topic::transactions::report;
 use crate::topic::{Topic, TopicCounters, compaction, replication};
 
 /// Cost of locating and reading the first entry of a backlog, in units of the work budget for one
-/// page of metrics ([`MetricsPageBudget`]).
+/// page of metrics ([`MetricsCollectionWorkBudget`]).
 const FINDING: usize = 8;
 /// Number of a backlog's ledgers that cost one unit of the work budget for a page of metrics.
 const LEDGERS: usize = 8;
 
 /// The remaining work budget for one page of metrics. A topic, a subscription and a client each
 /// cost one unit.
-pub(crate) struct MetricsPageBudget {
+pub(crate) struct MetricsCollectionWorkBudget {
     pub(crate) left: usize,
     /// The number of log blocks that may still be read to determine backlog ages.
     pub(crate) reads: usize,
@@ -40,7 +40,7 @@ pub(crate) struct MetricsPageBudget {
     pub(crate) now: Now,
 }
 
-impl MetricsPageBudget {
+impl MetricsCollectionWorkBudget {
     fn take(&mut self, units: usize) {
         self.left = self.left.saturating_sub(units);
     }
@@ -110,7 +110,7 @@ pub(crate) fn of_topic(
     topic: &mut Topic,
     commits: &mut CommitLog,
     from: Option<&str>,
-    budget: &mut MetricsPageBudget,
+    budget: &mut MetricsCollectionWorkBudget,
 ) -> (TopicMetrics, Option<String>) {
     let now = budget.now;
     let mut metrics = TopicMetrics {
@@ -229,7 +229,7 @@ fn of_subscription(
     sub: &mut Subscription,
     state: &TopicState,
     confirmed: Position,
-    budget: &mut MetricsPageBudget,
+    budget: &mut MetricsCollectionWorkBudget,
 ) -> SubscriptionMetrics {
     let now = budget.now;
     let ledgers = &state.ledgers;
@@ -299,7 +299,7 @@ fn published_ms(
     (topic, key): (TopicKey, SubscriptionKey),
     state: &TopicState,
     commits: &mut CommitLog,
-    budget: &mut MetricsPageBudget,
+    budget: &mut MetricsCollectionWorkBudget,
 ) -> u64 {
     let Some(first) = first_of_backlog(sub, state) else {
         return 0;

@@ -12,7 +12,7 @@ use crate::message::{AckedId, StaticServerError};
 use crate::metadata::MessageAndByteRate;
 use crate::output_pool::PerCoreConsumerKey;
 use crate::subscription::content::stored_batch_size;
-use crate::subscription::delayed::{self, DelayedDeliveryRule};
+use crate::subscription::delayed::{self, DelayedDeliveryConfig};
 use crate::subscription::{Subscription, TopicLogView, memory, recall, redeliveries, roles};
 use crate::time::Now;
 use crate::timers::{ShardTimerAction, ShardTimerQueue, TopicTimerAction};
@@ -56,7 +56,7 @@ fn set_delay_timer(
 fn plan_delayed(
     sub: &mut Subscription,
     key: (TopicKey, SubscriptionKey),
-    rule: &DelayedDeliveryRule,
+    rule: &DelayedDeliveryConfig,
     now: Now,
     timers: &mut ShardTimerQueue,
     limits: &mut PerCoreLimiters,
@@ -182,9 +182,9 @@ impl Topic {
     }
 
     #[inline]
-    fn delay_rule(&self, cx: &TopicContext<'_>) -> DelayedDeliveryRule {
+    fn delay_rule(&self, cx: &TopicContext<'_>) -> DelayedDeliveryConfig {
         let (limits, settings) = (self.limits.unwrap_or_default(), &cx.engine.settings);
-        DelayedDeliveryRule {
+        DelayedDeliveryConfig {
             enabled: limits.delayed,
             tick_ms: limits.delay_tick_ms.max(1),
             strict: settings.is_delayed_delivery_deliver_at_time_strict,

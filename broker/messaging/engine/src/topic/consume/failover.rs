@@ -5,7 +5,7 @@
 //! ACTIVE_CONSUMER_CHANGE. A change during that delay shares its deadline. The first consumer waits as well.
 
 use crate::keys::SubscriptionKey;
-use crate::message::{ClientRef, ProducerConsumerEvent};
+use crate::message::{ProducerConsumerEvent, ProducerOrConsumerRef};
 use crate::subscription::single::ConsumerElectionResult;
 use crate::timers::TopicTimerAction;
 use crate::topic::{Topic, TopicContext};
@@ -15,7 +15,7 @@ pub(super) fn elect(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
-    newcomer: Option<ClientRef>,
+    newcomer: Option<ProducerOrConsumerRef>,
 ) {
     let settings = &cx.engine.settings;
     // A non-persistent topic never redelivers, so no failover delay is needed.

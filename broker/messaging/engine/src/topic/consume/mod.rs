@@ -22,12 +22,14 @@ use super::{Topic, TopicContext, compaction, discards, reads, replicated_subscri
 use crate::context::EngineContext;
 use crate::discards::Discard;
 use crate::keys::{ConsumerKey, SubscriptionKey};
-use crate::message::{ClientRef, OpenConsumer, ProducerConsumerEvent, SchemaCheckState, SubType};
+use crate::message::{
+    OpenConsumer, ProducerConsumerEvent, ProducerOrConsumerRef, SchemaCheckState, SubType,
+};
 use crate::schema::request::SchemaQuery;
 use crate::subscription::delayed::bookmark;
 use crate::subscription::dispatcher::Dispatcher;
 use crate::subscription::joining::ConsumerAdmissionResult;
-use crate::subscription::selection::admission::SubscribeFilters;
+use crate::subscription::selection::admission::SubscriptionAndConsumerFilters;
 use crate::subscription::{ORPHAN_MS, Subscription, properties, reservations, roles};
 use crate::timers::TopicTimerAction;
 
@@ -54,7 +56,7 @@ fn parts_of(
     topic: &Topic,
     cx: &TopicContext<'_>,
     open: &OpenConsumer,
-) -> Result<(Dispatcher, SubscribeFilters), TopicAttachError> {
+) -> Result<(Dispatcher, SubscriptionAndConsumerFilters), TopicAttachError> {
     let dispatcher = new_dispatcher(cx.engine, open)?;
 
     Ok((dispatcher, selectors::admit(topic, cx, open)?))
@@ -62,7 +64,7 @@ fn parts_of(
 
 /// Notifies a consumer's session that the consumer was closed without a CLOSE_CONSUMER from the
 /// client.
-fn notify_closed(cx: &mut EngineContext, client: ClientRef, by_broker: bool) {
+fn notify_closed(cx: &mut EngineContext, client: ProducerOrConsumerRef, by_broker: bool) {
     let closed = ProducerConsumerEvent::ConsumerClosed {
         request_id: None,
         by_broker,
@@ -79,7 +81,7 @@ impl Topic {
     pub(super) fn open_consumer(
         &mut self,
         cx: &mut TopicContext<'_>,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         mut open: Box<OpenConsumer>,
     ) {
         let refuse = |cx: &mut TopicContext<'_>, open, error| {
@@ -104,7 +106,7 @@ impl Topic {
                 query,
             );
         }
-        let wanted = segment::RequestedSubscription {
+        let wanted = segment::TopicSegmentSubscribeRequest {
             name: &open.subscription,
             earliest: open.earliest,
             queue: open.sub_type == SubType::Shared,
@@ -148,10 +150,10 @@ impl Topic {
     fn join(
         &mut self,
         cx: &mut TopicContext<'_>,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         key: SubscriptionKey,
         open: &OpenConsumer,
-        (dispatcher, filters): (Dispatcher, SubscribeFilters),
+        (dispatcher, filters): (Dispatcher, SubscriptionAndConsumerFilters),
     ) {
         let persistent = self.is_persistent();
         let sub = &mut self.subs[key];
@@ -415,13 +417,13 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         key: SubscriptionKey,
-        except: Option<ClientRef>,
+        except: Option<ProducerOrConsumerRef>,
         why: ConsumerDisconnectReason,
     ) {
         let Some(sub) = self.subs.find(key) else {
             return;
         };
-        let closed: Vec<(ConsumerKey, ClientRef)> = sub
+        let closed: Vec<(ConsumerKey, ProducerOrConsumerRef)> = sub
             .consumers
             .iter()
             .filter(|(consumer, _)| {
@@ -523,7 +525,11 @@ impl Topic {
 
     /// Resumes the SUBSCRIBE requests that waited for a seek, except those whose consumer was
     /// closed meanwhile.
-    fn reopen(&mut self, cx: &mut TopicContext<'_>, waiting: Vec<(ClientRef, Box<OpenConsumer>)>) {
+    fn reopen(
+        &mut self,
+        cx: &mut TopicContext<'_>,
+        waiting: Vec<(ProducerOrConsumerRef, Box<OpenConsumer>)>,
+    ) {
         for (client, open) in waiting {
             if cx.clients.is_suspended(client) {
                 self.open_consumer(cx, client, open);

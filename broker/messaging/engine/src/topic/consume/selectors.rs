@@ -11,8 +11,8 @@ use crate::keys::SubscriptionKey;
 use crate::layout::scalable::MANAGED;
 use crate::message::OpenConsumer;
 use crate::subscription::consumers::Consumer;
-use crate::subscription::selection::admission::{self, SubscribeFilters};
-use crate::subscription::selection::{FilteredOutAcks, finished_consumer};
+use crate::subscription::selection::admission::{self, SubscriptionAndConsumerFilters};
+use crate::subscription::selection::{FilteredOutMessageAcks, finished_consumer};
 use crate::subscription::{properties, roles};
 use crate::topic::clients::TopicAttachError;
 use crate::topic::footprint::MemoryUsageByKind;
@@ -23,21 +23,22 @@ pub(super) fn admit(
     topic: &Topic,
     cx: &TopicContext<'_>,
     open: &OpenConsumer,
-) -> Result<SubscribeFilters, TopicAttachError> {
+) -> Result<SubscriptionAndConsumerFilters, TopicAttachError> {
     let sub = topic
         .sub_names
         .get(&open.subscription)
         .map(|key| &topic.subs[*key]);
     let filters =
-        SubscribeFilters::check(sub, &topic.state, open, &cx.engine.settings).map_err(|why| {
-            (
-                ServerError::NotAllowedError,
-                format!(
-                    "Subscription '{}' of {}: {why}",
-                    open.subscription, open.topic
-                ),
-            )
-        })?;
+        SubscriptionAndConsumerFilters::check(sub, &topic.state, open, &cx.engine.settings)
+            .map_err(|why| {
+                (
+                    ServerError::NotAllowedError,
+                    format!(
+                        "Subscription '{}' of {}: {why}",
+                        open.subscription, open.topic
+                    ),
+                )
+            })?;
     if filters.bytes() > 0 {
         MemoryUsageByKind::properties(filters.bytes() as u64)
             .admit(&cx.engine.account, &topic.name)
@@ -54,8 +55,8 @@ pub(super) fn adopt(
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
     open: &OpenConsumer,
-    filters: SubscribeFilters,
-) -> Result<SubscribeFilters, TopicAttachError> {
+    filters: SubscriptionAndConsumerFilters,
+) -> Result<SubscriptionAndConsumerFilters, TopicAttachError> {
     if JmsMessageFilter::read(&open.properties, cx.engine.settings.selectors_enabled)
         .is_ok_and(|it| it.selects())
         && !open.read_compacted
@@ -105,7 +106,8 @@ pub(crate) fn acknowledge_rejected(
         .selection
         .as_mut()
         .map(|it| it.take_rejected());
-    let Some(FilteredOutAcks { ids, count }) = rejected.filter(|it| !it.ids.is_empty()) else {
+    let Some(FilteredOutMessageAcks { ids, count }) = rejected.filter(|it| !it.ids.is_empty())
+    else {
         return;
     };
     discards::count(topic, cx.engine, Discard::Selector, count);

@@ -13,7 +13,7 @@ use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 /// The first entries of a backlog, whose size the in-memory entry index knows only as a total
 /// together with acknowledged entries.
 #[derive(Copy, Clone)]
-pub(super) struct BacklogHeadEntries {
+pub(super) struct BacklogPrefixSize {
     /// The mark-delete position.
     from: Position,
     /// The position of the last of these first backlog entries.
@@ -23,7 +23,7 @@ pub(super) struct BacklogHeadEntries {
     bytes: Option<u64>,
 }
 
-impl BacklogHeadEntries {
+impl BacklogPrefixSize {
     /// Returns whether the log block with the backlog's first entries still has to be read.
     pub(super) fn is_unread(&self) -> bool {
         self.bytes.is_none()
@@ -73,7 +73,7 @@ pub(super) fn may_reach(topic: &Topic, from: Position, limit: u64) -> bool {
 
 /// Returns the bytes of the backlog after `from`. Its first entries (`head`), whose exact size
 /// needs a disk read, count as empty until then, so they cause no producer to be rejected.
-pub(super) fn bytes_after(topic: &Topic, from: Position, head: Option<BacklogHeadEntries>) -> u64 {
+pub(super) fn bytes_after(topic: &Topic, from: Position, head: Option<BacklogPrefixSize>) -> u64 {
     let ledgers = &topic.state.ledgers;
     match head.filter(|head| head.from == from) {
         Some(head) => head.bytes.unwrap_or(0) + ledgers.bytes_between(head.last, topic.confirmed),
@@ -88,12 +88,12 @@ pub(super) fn measure_head(
     commits: &mut CommitLog,
     from: Position,
     limit: u64,
-    known: Option<BacklogHeadEntries>,
-) -> Option<BacklogHeadEntries> {
+    known: Option<BacklogPrefixSize>,
+) -> Option<BacklogPrefixSize> {
     let ledgers = &topic.state.ledgers;
     // Once the entries move into a sorted table, the entry index may have only one total for the
     // measured first entries of the backlog and later ones.
-    let is_valid = |head: &BacklogHeadEntries| {
+    let is_valid = |head: &BacklogPrefixSize| {
         let ledger = ledgers.sorted_ledger(head.last);
         head.from == from && ledger.is_none_or(|it| it.sorted.entries == head.last.entry + 1)
     };
@@ -116,7 +116,7 @@ pub(super) fn measure_head(
             }
             None => sizes(topic, commits, first.before(), last).map(|sizes| sizes.iter().sum()),
         };
-        BacklogHeadEntries { from, last, bytes }
+        BacklogPrefixSize { from, last, bytes }
     })
 }
 

@@ -20,7 +20,7 @@ use crate::timers::PeriodicCheckKind;
 use crate::topic::ledgers::roll_policy;
 use crate::topic::policies::TopicLimits;
 use crate::topic::replication::cursors;
-use crate::topic::residence::IdleTopicTimestamps;
+use crate::topic::residence::IdleTopicPolicyTimestamps;
 
 /// Whether a periodic check, such as retention or expiry, has work for an unloaded topic.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
@@ -48,7 +48,7 @@ pub(crate) struct IdleTopicInfo<'a> {
     /// The time stored in the unloaded topic's record, since which the topic is known to have had
     /// no client, in monotonic seconds.
     pub(crate) since: u32,
-    pub(crate) notes: &'a IdleTopicTimestamps,
+    pub(crate) notes: &'a IdleTopicPolicyTimestamps,
     /// Whether the topic has a non-empty compacted view.
     pub(crate) has_view: bool,
 }

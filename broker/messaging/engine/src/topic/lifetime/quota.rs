@@ -10,7 +10,7 @@ use vela_config::QuotaPolicy;
 use vela_log::Position;
 use vela_proto::ServerError;
 
-use super::backlog_size::{BacklogHeadEntries, bytes_after, keeping, may_reach, measure_head};
+use super::backlog_size::{BacklogPrefixSize, bytes_after, keeping, may_reach, measure_head};
 use crate::admin::{BacklogQuotaKind, BacklogQuotaStats, QuotaExceeded};
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
@@ -33,7 +33,7 @@ pub(crate) struct TopicBacklogQuotaState {
     quotas: BacklogQuotaLimits,
     /// The exact size of the backlog's first entries, if the in-memory entry index is too coarse
     /// for the size quota.
-    head: Option<BacklogHeadEntries>,
+    head: Option<BacklogPrefixSize>,
     /// The last entry that the latest search by age found older than the time quota allows. The
     /// quota is exceeded until this entry is acknowledged.
     overdue: Option<Position>,

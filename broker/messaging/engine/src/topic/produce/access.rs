@@ -10,7 +10,7 @@ use vela_proto::ServerError;
 
 use super::closing::{self, ProducerCloseReason};
 use crate::commit::CommitLog;
-use crate::message::{AccessMode, ClientRef, OpenProducer, ProducerConsumerEvent};
+use crate::message::{AccessMode, OpenProducer, ProducerConsumerEvent, ProducerOrConsumerRef};
 use crate::topic::clients::ProducerOrConsumerHandle;
 use crate::topic::{Topic, TopicContext};
 
@@ -38,7 +38,7 @@ pub(crate) struct ProducerAccessState {
     /// segment, because they send no topic epoch for it.
     pub(super) barred: Vec<String>,
     /// Producers that wait for exclusive access, in order of arrival. Their `name` is set.
-    pub(crate) queue: VecDeque<(ClientRef, Box<OpenProducer>)>,
+    pub(crate) queue: VecDeque<(ProducerOrConsumerRef, Box<OpenProducer>)>,
 }
 
 /// The access that a producer gets.
@@ -192,7 +192,7 @@ pub(super) fn inherit(
 pub(super) fn enqueue(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
     open: Box<OpenProducer>,
 ) {
     let (request_id, name) = (open.request_id, open.name.clone().unwrap_or_default());
@@ -210,7 +210,7 @@ pub(super) fn enqueue(
 pub(crate) fn leave_queue(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
     request_id: Option<u64>,
 ) {
     topic

@@ -15,7 +15,7 @@ use crate::topic::Topic;
 
 /// Identifies a producer's latest non-final chunk. The field names are part of the stored format.
 #[derive(Serialize, Deserialize)]
-struct LastChunkRecord {
+struct ProducerLastChunkRecord {
     /// The hash of the message's uuid, and its publish time, because a restarted application may
     /// reuse a uuid.
     message: (u32, u64),
@@ -28,9 +28,9 @@ fn property(id: DedupProducerId) -> String {
 }
 
 /// Builds the deduplication record for a chunk that is about to be stored.
-fn mark_of(topic: &Topic, data: &[u8]) -> Option<LastChunkRecord> {
+fn mark_of(topic: &Topic, data: &[u8]) -> Option<ProducerLastChunkRecord> {
     let metadata = Entry::parse(data).ok()?.metadata_view()?;
-    Some(LastChunkRecord {
+    Some(ProducerLastChunkRecord {
         message: (murmur3(metadata.uuid?), metadata.publish_time),
         chunk: metadata.chunk_id?,
         at: topic.state.ledgers.next_position()?,
@@ -54,7 +54,7 @@ pub(super) fn admit(
         .state
         .properties
         .get(&property(id))
-        .and_then(|it| serde_json::from_slice::<LastChunkRecord>(it).ok());
+        .and_then(|it| serde_json::from_slice::<ProducerLastChunkRecord>(it).ok());
     let stored = last.filter(|it| it.message == new.message).map_or(0, |it| {
         it.chunk
             .saturating_add(topic.state.ledgers.contains(it.at).into())

@@ -26,7 +26,7 @@ use crate::commit::CommitLog;
 use crate::discards::Discard;
 use crate::keys::ProducerKey;
 use crate::lapses::DroppedGuaranteeReason;
-use crate::message::{OpenProducer, PublishRequest, SendCommandId, SendKind};
+use crate::message::{OpenProducer, PublishRequest, SendPayloadKind, SendReceiptContext};
 use crate::timers::TopicTimerAction;
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::{Topic, TopicContext, discards};
@@ -68,11 +68,11 @@ pub(super) enum DedupDecision {
 /// Pulsar 5's client builds one batch per key bucket, and sends the batches in the order of their
 /// last ids. The ids missing from one batch are in the others, so an id below the known one does
 /// not prove a duplicate. For such a batch, only the id in the SEND command counts.
-fn ids(send: &SendCommandId, messages: u32, data: &[u8], limit: usize) -> RangeInclusive<i64> {
+fn ids(send: &SendReceiptContext, messages: u32, data: &[u8], limit: usize) -> RangeInclusive<i64> {
     let lowest = send.sequence_id as i64;
     let highest = send.highest_sequence_id.unwrap_or(send.sequence_id) as i64;
     let named = lowest..=highest.max(lowest);
-    if messages <= 1 || highest > lowest || send.kind != SendKind::Message {
+    if messages <= 1 || highest > lowest || send.kind != SendPayloadKind::Message {
         return named;
     }
     let may_interleave = |ids: &RangeInclusive<i64>| {
@@ -107,7 +107,7 @@ pub(super) fn judge_send(
 ) -> DedupDecision {
     let (send, data) = (&publish.send, publish.frame.rest());
     let is_inner = is_inner_chunk(publish);
-    if send.kind == SendKind::Marker || (is_inner && send.sequence_id as i64 > known) {
+    if send.kind == SendPayloadKind::Marker || (is_inner && send.sequence_id as i64 > known) {
         return DedupDecision::Plain;
     }
     let ids = ids(send, publish.num_messages, data, limit as usize);
@@ -157,7 +157,7 @@ pub(super) fn judge_own(
     if floor.is_none() {
         move_floor(topic, cx.commits, (key, id), new_floor);
     }
-    let is_inner = send.kind == SendKind::Chunk && judgment == DedupDecision::Plain;
+    let is_inner = send.kind == SendPayloadKind::Chunk && judgment == DedupDecision::Plain;
     match is_inner && !chunk_mark::admit(topic, cx.commits, id, publish.frame.rest()) {
         true => (DedupDecision::Duplicate, floor),
         false => (judgment, new_floor),
@@ -184,7 +184,7 @@ pub(super) fn last_sequence_id(topic: &Topic, id: DedupProducerId, open: &OpenPr
 }
 
 pub(super) fn is_inner_chunk(publish: &PublishRequest) -> bool {
-    publish.send.kind == SendKind::Chunk && !is_last_chunk(publish.frame.rest())
+    publish.send.kind == SendPayloadKind::Chunk && !is_last_chunk(publish.frame.rest())
 }
 
 /// Whether this is the last chunk of its message. An entry whose metadata is unreadable counts as one.

@@ -9,7 +9,7 @@ use vela_log::sequences::DedupProducerId;
 
 use super::{access, dedup};
 use crate::admin::diagnosis::without_segment;
-use crate::admin::{AdminResponder, AdminResponse, InheritedSegmentState};
+use crate::admin::{AdminResponder, AdminResponse, ParentTopicSegmentState};
 use crate::commit::CommitLog;
 use crate::topic::{Topic, TopicContext};
 
@@ -62,12 +62,12 @@ pub(crate) fn report(
 ) {
     let owners = Vec::from_iter(topic.producers.values().map(|it| &it.open.address));
     let fenced = topic.access.fenced.iter().filter(|it| !owners.contains(it));
-    let mut heritage = InheritedSegmentState {
+    let mut heritage = ParentTopicSegmentState {
         epoch: topic.access.epoch,
         fenced: fenced.cloned().collect(),
         is_terminated: topic.terminated,
         is_compacted: topic.view().is_some(),
-        ..InheritedSegmentState::default()
+        ..ParentTopicSegmentState::default()
     };
     let mut bytes = 0;
     for (id, sequence) in topic.state.sequences.iter().filter(|(id, _)| *id >= from) {
@@ -94,7 +94,7 @@ pub(crate) fn inherit(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     responder: AdminResponder,
-    heritage: InheritedSegmentState,
+    heritage: ParentTopicSegmentState,
 ) {
     access::inherit(topic, cx.commits, heritage.epoch, heritage.fenced);
     let segment = topic

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Buf;
 use vela_log::{DedupProducerId, TopicState};
 
-use crate::commit::{CheckpointedTopicState, CommitLog};
+use crate::commit::{CommitLog, CopyOnWriteTopicState};
 
 const PROPERTY: &str = "left/";
 /// The time within which a client is expected to reconnect, in milliseconds.
@@ -25,7 +25,7 @@ fn property(id: DedupProducerId) -> String {
 
 fn set_property(
     commits: &mut CommitLog,
-    state: &mut CheckpointedTopicState,
+    state: &mut CopyOnWriteTopicState,
     key: &str,
     value: &[u8],
 ) {
@@ -74,7 +74,7 @@ impl InactiveProducers {
     pub(super) fn load(
         &mut self,
         commits: &mut CommitLog,
-        state: &mut CheckpointedTopicState,
+        state: &mut CopyOnWriteTopicState,
         cluster: &str,
         now_ms: u64,
     ) {
@@ -116,7 +116,7 @@ impl InactiveProducers {
     pub(super) fn take(
         &mut self,
         commits: &mut CommitLog,
-        state: &mut CheckpointedTopicState,
+        state: &mut CopyOnWriteTopicState,
         id: DedupProducerId,
     ) {
         if let Some(rank) = self.ranks.remove(&id) {
@@ -130,7 +130,7 @@ impl InactiveProducers {
 
     /// Appends to the log the rank (place in the order of disconnection) of each producer that has
     /// left since the last call.
-    pub(crate) fn store(&mut self, commits: &mut CommitLog, state: &mut CheckpointedTopicState) {
+    pub(crate) fn store(&mut self, commits: &mut CommitLog, state: &mut CopyOnWriteTopicState) {
         for (rank, (_, id)) in self.order.range(self.unstored..) {
             set_property(commits, state, &property(*id), &rank.to_le_bytes());
         }

@@ -1,7 +1,7 @@
 //! Replication marks: which entries a topic has stored from each Vela cluster that replicates to
 //! it.
 //!
-//! A mark is a list of ranges of source entries ([`SourceEntryRange`]s), stored in a topic property. The end of
+//! A mark is a list of ranges of source entries ([`ReplicatedSourceEntryRange`]s), stored in a topic property. The end of
 //! the last range is stored like a producer's sequence id, so it is committed together with its
 //! entry. Unlike deduplication state, a mark is kept regardless of policies, for the lifetime of
 //! the topic.
@@ -35,7 +35,7 @@ pub(crate) const COST: u64 = cost::ITEM + (RUNS_MAX * RUN_BYTES) as u64;
 /// A range of one ledger in the source cluster, from which all entries that are to be replicated
 /// have been stored here.
 #[derive(Copy, Clone)]
-struct SourceEntryRange {
+struct ReplicatedSourceEntryRange {
     /// The source ledger's [stamp](vela_codec::replication) (topic creation and ledger opening
     /// times), which distinguishes it from other ledgers with the same id.
     stamp: u64,
@@ -44,7 +44,7 @@ struct SourceEntryRange {
     last: i64,
 }
 
-impl SourceEntryRange {
+impl ReplicatedSourceEntryRange {
     fn is_of(&self, source: Position, stamp: u64) -> bool {
         (self.first.ledger, self.stamp) == (source.ledger, stamp)
     }
@@ -69,20 +69,20 @@ impl SourceEntryRange {
 
 /// The ranges of source entries that are stored from one cluster. The last range is the one being
 /// extended.
-struct ReplicatedRangesRecord(Vec<SourceEntryRange>);
+struct ReplicatedSourceEntryRanges(Vec<ReplicatedSourceEntryRange>);
 
 fn property(id: DedupProducerId) -> String {
     format!("runs/{id}")
 }
 
-impl ReplicatedRangesRecord {
+impl ReplicatedSourceEntryRanges {
     fn of(state: &TopicState, id: DedupProducerId) -> Self {
         let stored = state.properties.get(&property(id));
         let stored = stored.map(Vec::as_slice).unwrap_or_default();
         let (runs, _) = stored.as_chunks::<RUN_BYTES>();
         let mut runs = Vec::from_iter(runs.iter().map(|run| {
             let mut run = run.as_slice();
-            SourceEntryRange {
+            ReplicatedSourceEntryRange {
                 stamp: run.get_u64_le(),
                 first: Position::new(run.get_i64_le(), run.get_i64_le()),
                 last: run.get_i64_le(),
@@ -106,7 +106,7 @@ impl ReplicatedRangesRecord {
         commits.set_property(state, &property(id), &value);
     }
 
-    fn oldest_if_full(&self) -> Option<(usize, &SourceEntryRange)> {
+    fn oldest_if_full(&self) -> Option<(usize, &ReplicatedSourceEntryRange)> {
         let runs = (self.0.len() >= RUNS_MAX).then(|| self.0.iter().enumerate())?;
         runs.min_by_key(|(_, run)| (opened_ms(run.stamp), run.first))
     }
@@ -126,14 +126,15 @@ impl ReplicatedRangesRecord {
             self.0.remove(index);
         }
         let last = first.entry - 1;
-        self.0.push(SourceEntryRange { stamp, first, last });
+        self.0
+            .push(ReplicatedSourceEntryRange { stamp, first, last });
     }
 }
 
 /// Returns the last entry stored from the source cluster's topic since that topic was last created,
 /// and its ledger's stamp (topic creation and ledger opening times).
 pub(super) fn end(state: &TopicState, id: DedupProducerId) -> Option<(Position, u64)> {
-    let ReplicatedRangesRecord(runs) = ReplicatedRangesRecord::of(state, id);
+    let ReplicatedSourceEntryRanges(runs) = ReplicatedSourceEntryRanges::of(state, id);
     let topic = runs.last()?.stamp;
     let stored = runs
         .iter()
@@ -205,7 +206,7 @@ pub(super) fn judge(
     (source, stamp): (Position, u64),
 ) -> Result<DedupDecision, StaticServerError> {
     let (mut mark, producer) = (
-        ReplicatedRangesRecord::of(&topic.state, id),
+        ReplicatedSourceEntryRanges::of(&topic.state, id),
         &mut topic.producers[producer],
     );
     if mark.0.iter().any(|run| run.contains(source, stamp)) {

@@ -32,8 +32,8 @@ use super::{Topic, TopicContext, segment};
 use crate::context::EngineContext;
 use crate::keys::ProducerKey;
 use crate::message::{
-    ClientRef, OpenProducer, ProducerConsumerEvent, SchemaCheckState, SendCommandId,
-    SessionMessage, SessionRef,
+    ClientSessionRef, OpenProducer, ProducerConsumerEvent, ProducerOrConsumerRef, SchemaCheckState,
+    SendReceiptContext, SessionMessage,
 };
 use crate::meter::{EventRateMeter, TrafficMeters};
 use crate::schema::SchemaId;
@@ -45,7 +45,7 @@ pub(super) use self::replicator::parse_position;
 /// A connected producer.
 #[derive(Debug)]
 pub(super) struct Producer {
-    pub(super) client: ClientRef,
+    pub(super) client: ProducerOrConsumerRef,
     pub(super) name: String,
     /// The number of SENDs that wait for the log to commit.
     pub(super) pending: u32,
@@ -68,7 +68,7 @@ pub(super) struct Producer {
     has_run: bool,
     /// SENDs to a sealed segment of a scalable topic whose error responses are withheld until the
     /// child segments are available. Bounded by the session's limit on unanswered SENDs.
-    withheld: Vec<SendCommandId>,
+    withheld: Vec<SendReceiptContext>,
     /// The producer's id in the topic's table of sequence ids, if it uses deduplication or is the
     /// replicator of another Vela cluster.
     sequence: Option<DedupProducerId>,
@@ -105,7 +105,7 @@ fn schema_query(cx: &EngineContext, open: &mut OpenProducer) -> Option<SchemaQue
 
 fn refuse(
     cx: &mut TopicContext<'_>,
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
     open: Box<OpenProducer>,
     error: TopicAttachError,
 ) {
@@ -116,7 +116,7 @@ fn refuse(
 /// Suspends a PRODUCER command until the metadata changes. `error` is the answer after a timeout.
 fn await_metadata(
     cx: &mut TopicContext<'_>,
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
     open: Box<OpenProducer>,
     error: TopicAttachError,
 ) {
@@ -131,7 +131,7 @@ impl Topic {
     pub(super) fn open_producer(
         &mut self,
         cx: &mut TopicContext<'_>,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         mut open: Box<OpenProducer>,
     ) {
         if let Some(error) =
@@ -191,7 +191,7 @@ impl Topic {
     fn grant(
         &mut self,
         cx: &mut TopicContext<'_>,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         mut open: Box<OpenProducer>,
         verdict: ProducerAccessDecision,
     ) {
@@ -225,7 +225,7 @@ impl Topic {
             return Ok(None);
         };
         segment::configure(self, cx);
-        let wanted = segment::RequestedSubscription {
+        let wanted = segment::TopicSegmentSubscribeRequest {
             name,
             earliest: true,
             queue: true,
@@ -295,7 +295,7 @@ impl Topic {
     }
 
     /// Returns the session of the producer that already has the requested name, if any.
-    fn name_holder(&self, open: &OpenProducer) -> Option<SessionRef> {
+    fn name_holder(&self, open: &OpenProducer) -> Option<ClientSessionRef> {
         let key = self.producer_names.get(open.name.as_ref()?)?;
         Some(self.producers[*key].client.session)
     }
@@ -398,7 +398,7 @@ impl Topic {
     fn admit(
         &mut self,
         cx: &mut TopicContext<'_>,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         mut open: Box<OpenProducer>,
         epoch: Option<u64>,
     ) {
@@ -505,7 +505,7 @@ impl Topic {
     fn answer_close(
         &mut self,
         cx: &mut TopicContext<'_>,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         request_id: Option<u64>,
     ) {
         let event = ProducerConsumerEvent::ProducerClosed {

@@ -11,7 +11,7 @@ use vela_log::{DedupProducerId, TopicState};
 
 use super::dedup::{self, DedupDecision, PENDING_IDS};
 use crate::commit::CommitLog;
-use crate::message::{PublishRequest, SendKind};
+use crate::message::{PublishRequest, SendPayloadKind};
 use crate::subscription::content::delivery_time;
 use crate::topic::Topic;
 
@@ -70,7 +70,7 @@ fn bypasses_batch(publish: &PublishRequest) -> bool {
 
 /// Returns the sequence id of a SEND if it is a single, unchunked delayed message.
 fn delayed_id(publish: &PublishRequest) -> Option<i64> {
-    let is_single = publish.num_messages == 1 && publish.send.kind == SendKind::Message;
+    let is_single = publish.num_messages == 1 && publish.send.kind == SendPayloadKind::Message;
     (is_single && bypasses_batch(publish)).then_some(publish.send.sequence_id as i64)
 }
 

@@ -13,8 +13,8 @@ use super::{chunk_mark, entry_metadata, overlap, overtaking, rate, replicator};
 use crate::commit::{AfterCommitAction, CommitLog};
 use crate::keys::ProducerKey;
 use crate::message::{
-    ClientRef, PublishReceipt, PublishRequest, SendCommandId, SendKind, SessionMessage, SessionRef,
-    StaticServerError,
+    ClientSessionRef, ProducerOrConsumerRef, PublishReceipt, PublishRequest, SendPayloadKind,
+    SendReceiptContext, SessionMessage, StaticServerError,
 };
 use crate::metadata::MessageAndByteRate;
 use crate::meter::EntrySizeHistogram;
@@ -44,7 +44,7 @@ impl TopicLimits {
     #[inline]
     pub(crate) fn refusal(
         &self,
-        kind: SendKind,
+        kind: SendPayloadKind,
         data: &[u8],
         is_copy: bool,
     ) -> Option<StaticServerError> {
@@ -55,7 +55,12 @@ impl TopicLimits {
     }
 
     #[inline(never)]
-    fn check_entry(&self, kind: SendKind, data: &[u8], is_copy: bool) -> Option<StaticServerError> {
+    fn check_entry(
+        &self,
+        kind: SendPayloadKind,
+        data: &[u8],
+        is_copy: bool,
+    ) -> Option<StaticServerError> {
         let entry = Entry::parse(data).ok();
         let metadata = entry.and_then(|entry| entry.metadata_view());
         // Markers are never encrypted, and no consumer receives one.
@@ -70,7 +75,7 @@ impl TopicLimits {
             .and_then(|view| view.replicated_from)
             .filter(|_| is_copy);
         if self.message_size > 0
-            && kind != SendKind::Chunk
+            && kind != SendPayloadKind::Chunk
             && metadata.is_none_or(|view| view.marker_type.is_none())
             && data.len() > self.message_size as usize + source.map_or(0, entry::replica_growth)
         {
@@ -110,7 +115,7 @@ impl AcceptedSendTotals {
         self.messages += u64::from(publish.num_messages);
         self.bytes += u64::from(publish.send.bytes);
         self.sizes.add(publish.send.bytes);
-        self.chunks += u64::from(publish.send.kind == SendKind::Chunk);
+        self.chunks += u64::from(publish.send.kind == SendPayloadKind::Chunk);
         self.charge(publish);
     }
 
@@ -137,7 +142,7 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         producer: ProducerKey,
-        client: ClientRef,
+        client: ProducerOrConsumerRef,
         run: &[PublishRequest],
     ) {
         if !self.is_persistent() {
@@ -203,7 +208,7 @@ impl Topic {
     fn throttle_publisher(
         &mut self,
         cx: &mut TopicContext<'_>,
-        session: SessionRef,
+        session: ClientSessionRef,
         accepted: &AcceptedSendTotals,
     ) {
         if cx.commits.throttle_if_full(session) {
@@ -250,7 +255,7 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         producer: ProducerKey,
-        send: SendCommandId,
+        send: SendReceiptContext,
     ) {
         let (client, run) = (
             send.client,
@@ -281,7 +286,7 @@ impl Topic {
         &mut self,
         cx: &mut TopicContext<'_>,
         key: ProducerKey,
-        send: SendCommandId,
+        send: SendReceiptContext,
         refusal: StaticServerError,
     ) {
         cx.engine.counters.publish_errors += 1;

@@ -4,19 +4,19 @@
 use vela_limiter::{PublishRate, RateLimiter, Reason};
 
 use crate::limits::{self, RELEASES_PER_TICK, nanos};
-use crate::message::SessionRef;
+use crate::message::ClientSessionRef;
 use crate::metadata::MessageAndByteRate;
 use crate::timers::TopicTimerAction;
 use crate::topic::{Topic, TopicContext};
 
-pub(crate) type TopicRate = RateLimiter<PublishRate, SessionRef>;
+pub(crate) type TopicRate = RateLimiter<PublishRate, ClientSessionRef>;
 
 /// Charges a publish to the rates of the topic, its resource group and the broker.
 #[inline]
 pub(crate) fn charge(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    session: SessionRef,
+    session: ClientSessionRef,
     published: MessageAndByteRate,
 ) {
     if let Some(rate) = &mut topic.rate

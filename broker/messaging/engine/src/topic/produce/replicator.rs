@@ -19,14 +19,16 @@ use super::closing::{self, ProducerCloseReason};
 use super::dedup::{self, DedupDecision};
 use super::marks;
 use super::publish::AcceptedSendOutcome;
-use crate::admin::replication::{GREETING_WANTED, RemoteTopicState, SHARES_LINK, SLOWED};
+use crate::admin::replication::{
+    GREETING_WANTED, ReplicationTargetTopicState, SHARES_LINK, SLOWED,
+};
 use crate::commit::CommitLog;
 use crate::keys::ProducerKey;
 use crate::lapses::DroppedGuaranteeReason;
 use crate::limits::nanos;
 use crate::message::OpenProducer;
 use crate::message::{
-    PublishRequest, ReplicatorDedupMode, SendCommandId, SendKind, StaticServerError,
+    PublishRequest, ReplicatorDedupMode, SendPayloadKind, SendReceiptContext, StaticServerError,
 };
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::ledgers::NOT_INDEXED;
@@ -64,9 +66,9 @@ pub(crate) fn parse_position(value: &[u8]) -> Option<Position> {
     Some(Position::new(number(ledger)?, number(entry)?))
 }
 
-fn is_marker(send: &SendCommandId, entry: &Entry<'_>) -> bool {
+fn is_marker(send: &SendReceiptContext, entry: &Entry<'_>) -> bool {
     let metadata = entry.metadata_view();
-    send.kind == SendKind::Marker || metadata.is_some_and(|view| view.marker_type.is_some())
+    send.kind == SendPayloadKind::Marker || metadata.is_some_and(|view| view.marker_type.is_some())
 }
 
 /// Returns the producer name for PRODUCER_SUCCESS. For a Vela replicator that asks for it, the name
@@ -82,7 +84,7 @@ pub(super) fn answered_name(
         return name.to_owned();
     };
     let last = marks::end(&topic.state, mark).map(|it| it.0);
-    RemoteTopicState {
+    ReplicationTargetTopicState {
         created_ms: Some(topic.state.created_ms),
         last,
     }
@@ -121,7 +123,7 @@ pub(super) fn answer(
     publish: &PublishRequest,
     stored: Result<AcceptedSendOutcome, StaticServerError>,
 ) -> (
-    SendCommandId,
+    SendReceiptContext,
     Result<AcceptedSendOutcome, StaticServerError>,
 ) {
     let mut send = publish.send;

@@ -11,7 +11,7 @@ use vela_log::DedupProducerId;
 use super::dedup::DedupDecision;
 use super::{Producer, heritage, overlap};
 use crate::commit::CommitLog;
-use crate::message::{PublishRequest, SendKind};
+use crate::message::{PublishRequest, SendPayloadKind};
 use crate::topic::Topic;
 
 /// Maximum number of ranges of skipped sequence ids per producer. Beyond this the lowest range is
@@ -108,7 +108,7 @@ pub(super) fn review(
     publish: &PublishRequest,
     limit: u32,
 ) -> DedupDecision {
-    producer.seen.reorders |= publish.send.kind == SendKind::Chunk;
+    producer.seen.reorders |= publish.send.kind == SendPayloadKind::Chunk;
     let highest = match judgment {
         DedupDecision::Plain | DedupDecision::New(..) => return judgment,
         DedupDecision::Duplicate => known,

@@ -16,7 +16,7 @@ use crate::admin::{AdminResponder, AdminResponse};
 use crate::commit::{AfterCommitResponse, BROKEN};
 use crate::keys::{ProducerKey, SubscriptionKey};
 use crate::layout::scalable::MANAGED;
-use crate::message::{ClientRef, ProducerConsumerEvent};
+use crate::message::{ProducerConsumerEvent, ProducerOrConsumerRef};
 use crate::name::shard_of_stored;
 use crate::subscription::roles;
 use crate::timers::TopicTimerAction;
@@ -142,7 +142,12 @@ pub(crate) fn is_finished(topic: &Topic, key: SubscriptionKey) -> bool {
 
 /// Notifies a consumer that its topic is terminated or has migrated to another cluster.
 #[cold]
-fn announce(topic: &mut Topic, cx: &mut TopicContext<'_>, sub: SubscriptionKey, client: ClientRef) {
+fn announce(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    sub: SubscriptionKey,
+    client: ProducerOrConsumerRef,
+) {
     let event = match migration::new_cluster(topic, cx.engine).cloned() {
         Some(to) if !topic.subs[sub].is_replicator() => ProducerConsumerEvent::ConsumerMigrated {
             request_id: None,
@@ -169,7 +174,7 @@ pub(crate) fn announce_on_flow(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     sub: SubscriptionKey,
-    client: ClientRef,
+    client: ProducerOrConsumerRef,
 ) {
     if is_finished(topic, sub) {
         announce(topic, cx, sub, client);

@@ -13,7 +13,7 @@ use crate::topic::{Topic, TopicContext};
 
 /// The entries at the end of the log that were found to be markers, so that they are not read again.
 #[derive(Copy, Clone, Debug)]
-pub(crate) struct TrailingMarkerCache {
+pub(crate) struct TrailingMarkerEntryRange {
     /// The entry before the first of the trailing markers; [`Position::EARLIEST`] if there is none.
     after: Position,
     /// The last marker.
@@ -52,7 +52,7 @@ fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessageResult {
             topic.mark_dirty(cx.dirty);
             break LastMessageResult::Waiting;
         }
-        if let Some(TrailingMarkerCache { after, through }) = known
+        if let Some(TrailingMarkerEntryRange { after, through }) = known
             && after < at
             && at <= through
         {
@@ -90,7 +90,8 @@ fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessageResult {
         at = entry_before(&topic.state.ledgers, at);
     };
     let (after, through) = (at, topic.last_readable());
-    topic.markers = (after < through).then(|| Box::new(TrailingMarkerCache { after, through }));
+    topic.markers =
+        (after < through).then(|| Box::new(TrailingMarkerEntryRange { after, through }));
     found
 }
 

@@ -26,7 +26,7 @@ const BATCHES_MAX: usize = 32;
 const READ_MS: u64 = 3000;
 
 /// The partial result of counting delayed entries.
-struct PartialDelayedEntryCount {
+struct DelayedEntryCountProgress {
     /// Entries with an earlier delivery time are already due and are not counted.
     from_ms: u64,
     bounds_ms: Vec<u64>,
@@ -34,7 +34,7 @@ struct PartialDelayedEntryCount {
     found: DelayedEntrySummary,
 }
 
-impl PartialDelayedEntryCount {
+impl DelayedEntryCountProgress {
     /// Counts an unacknowledged entry, unless it is due or aborted.
     fn add(&mut self, state: &TopicState, deliver_at_ms: u64, position: Position) {
         let transactions = state.transactions.as_ref();
@@ -76,7 +76,7 @@ enum DelayedEntryCountStage {
 /// The state of a request that counts a subscription's delayed entries.
 pub(crate) struct DelayedEntryCountTask {
     subscription: SubscriptionKey,
-    tally: PartialDelayedEntryCount,
+    tally: DelayedEntryCountProgress,
     stage: DelayedEntryCountStage,
     /// The delivery time of the last row read from a delivery-time index, and the number of rows
     /// read with that time.
@@ -115,7 +115,7 @@ impl DelayedEntryCountTask {
         let rows = DelayedEntryCountStage::Rows((from_ms, Position::EARLIEST), BATCHES_MAX);
         Ok(Box::new(DelayedEntryCountTask {
             subscription,
-            tally: PartialDelayedEntryCount {
+            tally: DelayedEntryCountProgress {
                 from_ms,
                 bounds_ms,
                 listed,

@@ -24,7 +24,7 @@ pub(super) use self::backlog::BacklogScanState;
 pub(super) use self::by_age::BacklogAgeSearchState;
 use self::by_time::PublishTimeSearchState;
 pub(super) use self::by_time::publish_time;
-pub(super) use self::last_message::TrailingMarkerCache;
+pub(super) use self::last_message::TrailingMarkerEntryRange;
 pub(super) use self::look_ahead::DelayedEntryCountTask;
 pub(super) use self::skip::SkipByIdRequest;
 use super::admin::{self, subscriptions};

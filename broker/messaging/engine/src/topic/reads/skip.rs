@@ -9,7 +9,7 @@ use std::task::{Poll, ready};
 use vela_limiter::{Charge, Kind, Owner};
 use vela_log::{CursorAckState, LogEntryReadResult, Position, SequentialReadHint};
 
-use crate::admin::{AdminResponse, SkippedMessageId};
+use crate::admin::{AdminResponse, MessageIdToSkip};
 use crate::commit::CommitLog;
 use crate::discards::Discard;
 use crate::keys::SubscriptionKey;
@@ -40,7 +40,7 @@ pub(crate) struct SkipByIdRequest {
 }
 
 struct MessageSkipState {
-    id: SkippedMessageId,
+    id: MessageIdToSkip,
     /// The message's last chunk once it is read, and the position up to which its other chunks were
     /// searched for.
     search: Option<(Chunk, Position)>,
@@ -58,7 +58,7 @@ impl SkipByIdRequest {
         topic: &Topic,
         cx: &TopicContext<'_>,
         subscription: SubscriptionKey,
-        mut ids: Vec<SkippedMessageId>,
+        mut ids: Vec<MessageIdToSkip>,
     ) -> Result<Box<Self>, String> {
         let (name, acks) = (&topic.name, topic.subs[subscription].acks(&topic.state));
         for at in ids.iter().map(|id| id.position) {
@@ -106,7 +106,7 @@ impl SkipByIdRequest {
             let subscription = sub.name.clone();
             return Some(AdminResponse::Busy { subscription });
         }
-        let mut round = SkipByIdReads {
+        let mut round = SkipByIdEntryReader {
             topic,
             acks: sub.acks(&topic.state),
             commits: cx.commits,
@@ -124,7 +124,7 @@ impl SkipByIdRequest {
                 false
             }
         });
-        let SkipByIdReads { found, reads, .. } = round;
+        let SkipByIdEntryReader { found, reads, .. } = round;
         if reads >= READS_PER_ROUND || !found.is_empty() {
             topic.mark_dirty(cx.dirty);
         }
@@ -164,7 +164,7 @@ impl SkipByIdRequest {
 
 /// The entries that a skip request reads in one step, and the acknowledgments that follow from
 /// them.
-struct SkipByIdReads<'a> {
+struct SkipByIdEntryReader<'a> {
     topic: &'a Topic,
     acks: &'a CursorAckState,
     commits: &'a mut CommitLog,
@@ -175,7 +175,7 @@ struct SkipByIdReads<'a> {
     found: Vec<AckedId>,
 }
 
-impl SkipByIdReads<'_> {
+impl SkipByIdEntryReader<'_> {
     fn resolve(&mut self, wanted: &mut MessageSkipState) -> Poll<Result<(), String>> {
         let (position, mut ack_set) = (wanted.id.position, Vec::new());
         if self.acks.is_acked(position) {

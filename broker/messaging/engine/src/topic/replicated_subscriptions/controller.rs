@@ -8,10 +8,10 @@ use vela_log::{CursorId, Position};
 
 use super::export::ReplicatedAckSendQueue;
 use super::follow::RemoteCursorUpdateState;
-use super::import::AckMarkerApplyProgress;
+use super::import::ReplicatedAckApplyProgress;
 use super::interrupted;
 use super::marker::ReplicatedSubMarker;
-use super::origins::OriginPositionCache;
+use super::origins::SourceClusterPositionCache;
 use super::round::{SnapshotExchangeState, SnapshotRequestId};
 use super::snapshots::ReplicatedSubSnapshots;
 use super::store::{self, ReplicatedSubsStore};
@@ -110,10 +110,10 @@ pub(crate) struct ReplicatedSubsController {
     /// milliseconds.
     pub(super) announce_at: Option<u64>,
     pub(super) has_timer: bool,
-    pub(super) origins: OriginPositionCache,
+    pub(super) origins: SourceClusterPositionCache,
     pub(super) outbox: ReplicatedAckSendQueue,
     pub(super) interrupted: interrupted::PartialChunkedMessageList,
-    pub(super) applying: Option<AckMarkerApplyProgress>,
+    pub(super) applying: Option<ReplicatedAckApplyProgress>,
     /// Whether sending or applying replicated acknowledgments is blocked until the next snapshot
     /// interval.
     pub(super) is_stalled: bool,
@@ -173,7 +173,7 @@ impl ReplicatedSubsController {
             has_unannounced: true,
             announce_at: None,
             has_timer: false,
-            origins: OriginPositionCache::load(topic, &cx.engine.account),
+            origins: SourceClusterPositionCache::load(topic, &cx.engine.account),
             outbox: ReplicatedAckSendQueue::new(topic, &cx.engine.account),
             interrupted: interrupted::load(topic),
             applying: None,

@@ -12,9 +12,9 @@ use vela_log::{CursorAckState, Position, PositionSet, TopicLedgerList};
 
 use super::controller::{ReplicatedSubsController, next_marker, sends_markers};
 use super::marker::{ReplicatedSubMarker, ReplicatedSubUpdate};
-use super::origins::{OriginPositionCache, last_of_page};
+use super::origins::{SourceClusterPositionCache, last_of_page};
 use super::ranges::{ReplicatedAckKind, ReplicatedAcks};
-use super::start::BacklogStartSearchState;
+use super::start::SourceClusterBacklogStartSearch;
 use super::{interrupted, unconsumed};
 use crate::keys::SubscriptionKey;
 use crate::topic::replication::target;
@@ -35,7 +35,7 @@ struct PendingReplicatedAcks {
     due: PositionSet,
     /// If set, all of the cursor's acknowledgments after this position must be resent too.
     repeat_after: Option<Position>,
-    start: Option<BacklogStartSearchState>,
+    start: Option<SourceClusterBacklogStartSearch>,
     /// The acknowledgment marker that is being filled, and the position before the entries that it
     /// acknowledges.
     open: Option<(Position, ReplicatedAcks)>,
@@ -85,7 +85,7 @@ impl ReplicatedAckSendQueue {
     }
 
     /// Returns a position up to which no entry must be read to send the unsent acknowledgments.
-    pub(super) fn reads_after(&self, origins: &OriginPositionCache) -> Option<Position> {
+    pub(super) fn reads_after(&self, origins: &SourceClusterPositionCache) -> Option<Position> {
         let unknown = |set: &PositionSet| {
             let mut at = set.first()?;
             while origins.known_until(at) > at {
@@ -227,7 +227,7 @@ pub(super) fn poll(
         if topic.subs.find(key).is_none() {
             continue;
         }
-        let progress = AckMarkerSender {
+        let progress = ReplicatedAckMarkerSender {
             this,
             topic,
             cx,
@@ -249,7 +249,7 @@ pub(super) fn poll(
     Poll::Ready(())
 }
 
-struct AckMarkerSender<'a, 'c> {
+struct ReplicatedAckMarkerSender<'a, 'c> {
     this: &'a mut ReplicatedSubsController,
     topic: &'a mut Topic,
     cx: &'a mut TopicContext<'c>,
@@ -257,7 +257,7 @@ struct AckMarkerSender<'a, 'c> {
     unsent: &'a mut PendingReplicatedAcks,
 }
 
-impl AckMarkerSender<'_, '_> {
+impl ReplicatedAckMarkerSender<'_, '_> {
     fn take_turn(&mut self) -> Poll<()> {
         match self.cx.commits.catch_up.admits(self.topic.key) {
             true => Poll::Ready(()),
@@ -357,10 +357,9 @@ impl AckMarkerSender<'_, '_> {
 
     /// Sends the marker that tells other clusters where the subscription's backlog begins.
     fn send_start(&mut self) -> Poll<Option<()>> {
-        let search = self
-            .unsent
-            .start
-            .get_or_insert_with(|| BacklogStartSearchState::new(self.topic, self.cx, self.key));
+        let search = self.unsent.start.get_or_insert_with(|| {
+            SourceClusterBacklogStartSearch::new(self.topic, self.cx, self.key)
+        });
         ready!(search.poll(self.this, self.topic, self.cx));
         let start = search.finish();
         self.unsent.start = None;

@@ -19,7 +19,7 @@ use crate::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext, replication};
 
 /// The progress of applying one acknowledgment marker from another cluster.
-pub(super) struct AckMarkerApplyProgress {
+pub(super) struct ReplicatedAckApplyProgress {
     at: Position,
     key: SubscriptionKey,
     acks: ReplicatedAcks,
@@ -75,7 +75,7 @@ pub(super) fn poll(
                 .read_skipping_lost(&topic.state, at, &mut hint)
             {
                 LogEntryReadResult::Entry(data) => {
-                    AckMarkerApplyProgress::begin(this, topic, cx, at, &data)
+                    ReplicatedAckApplyProgress::begin(this, topic, cx, at, &data)
                 }
                 LogEntryReadResult::Miss => return Poll::Pending,
                 LogEntryReadResult::Gone | LogEntryReadResult::Corrupt => None,
@@ -93,7 +93,7 @@ pub(super) fn poll(
     Poll::Ready(())
 }
 
-impl AckMarkerApplyProgress {
+impl ReplicatedAckApplyProgress {
     /// Starts applying another cluster's acknowledgments from an entry. Returns `None` if the entry
     /// is not an acknowledgment marker, or its subscription is not replicated here.
     fn begin(
@@ -127,7 +127,7 @@ impl AckMarkerApplyProgress {
         }
         acks.remove_inferred();
         let missing = acks.entries();
-        Some(AckMarkerApplyProgress {
+        Some(ReplicatedAckApplyProgress {
             at,
             key,
             acks,

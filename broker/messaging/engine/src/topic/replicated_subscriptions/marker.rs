@@ -6,7 +6,7 @@ use vela_codec::entry::{self, Entry};
 use vela_log::Position;
 use vela_proto::{self as proto, MarkerType};
 
-use super::ranges::{ReplicatedAcks, UpdateMarkerExtension};
+use super::ranges::{ReplicatedAcks, ReplicatedSubUpdateExtension};
 
 /// Maximum size of a marker's payload in bytes. A larger marker is ignored.
 const PAYLOAD_MAX: usize = 16 << 10;
@@ -106,7 +106,7 @@ impl ReplicatedSubMarker {
             UPDATE => {
                 let update = proto::ReplicatedSubscriptionsUpdate::decode(payload).ok()?;
                 let asked = entry.property_values(ASKED).next();
-                let extension = UpdateMarkerExtension::decode(payload).ok()?;
+                let extension = ReplicatedSubUpdateExtension::decode(payload).ok()?;
                 ReplicatedSubMarker::Update(ReplicatedSubUpdate {
                     subscription: update.subscription_name,
                     acks: extension.acks.filter(ReplicatedAcks::is_valid),
@@ -150,7 +150,7 @@ impl ReplicatedSubMarker {
                         key: ASKED.into(),
                         value: ms.to_string(),
                     }));
-                let extension = UpdateMarkerExtension {
+                let extension = ReplicatedSubUpdateExtension {
                     acks: update.acks,
                     generation: update.generation,
                 };

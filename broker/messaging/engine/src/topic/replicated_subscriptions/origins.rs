@@ -2,7 +2,7 @@
 //! in the clusters where they were published.
 //!
 //! Each entry records its origin, so this is only a cache. A page of the cache
-//! ([`OriginPositionPage`]) is read from the log when it is first needed.
+//! ([`SourceClusterPositionCachePage`]) is read from the log when it is first needed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -31,7 +31,7 @@ const PAGES_MAX: u64 = 64 << 20;
 const STORE_AFTER: usize = 1024;
 const STORED_BYTES: usize = 1024;
 /// When a replicated entry is added to a page of the cache of source cluster positions, this many
-/// of the page's most recent source ledgers ([`OriginLedgerMappings`]) are searched for one that it
+/// of the page's most recent source ledgers ([`SourceLedgerEntryMappings`]) are searched for one that it
 /// extends.
 const OPEN_RUNS: usize = 8;
 
@@ -39,9 +39,9 @@ const OPEN_RUNS: usize = 8;
 /// Holds the first entry's index in its cache page, the count, and the first entry id in the source
 /// cluster.
 #[derive(Copy, Clone, Serialize, Deserialize)]
-struct OriginEntryMapping(u16, u16, u32);
+struct LocalToSourceEntryRange(u16, u16, u32);
 
-impl OriginEntryMapping {
+impl LocalToSourceEntryRange {
     fn here(self) -> Range<u32> {
         self.0.into()..u32::from(self.0) + u32::from(self.1)
     }
@@ -51,23 +51,23 @@ impl OriginEntryMapping {
     }
 }
 
-/// The entries of one [`OriginPositionPage`] that come from one ledger of a source cluster, in source
+/// The entries of one [`SourceClusterPositionCachePage`] that come from one ledger of a source cluster, in source
 /// order.
 #[derive(Clone, Serialize, Deserialize)]
-struct OriginLedgerMappings {
+struct SourceLedgerEntryMappings {
     source: SourceClusterLedger,
     bounds: Range<u32>,
-    spans: Vec<OriginEntryMapping>,
+    spans: Vec<LocalToSourceEntryRange>,
 }
 
-impl OriginLedgerMappings {
+impl SourceLedgerEntryMappings {
     /// Translates the parts of `range` that belong to these entries of one source ledger, from
     /// local to source entry ids or back, as selected by `from` and `to`.
     fn translate(
         &self,
         range: Range<u32>,
-        from: fn(OriginEntryMapping) -> Range<u32>,
-        to: fn(OriginEntryMapping) -> Range<u32>,
+        from: fn(LocalToSourceEntryRange) -> Range<u32>,
+        to: fn(LocalToSourceEntryRange) -> Range<u32>,
     ) -> impl Iterator<Item = Range<u32>> {
         let rest = self.spans.iter().skip(
             self.spans
@@ -93,11 +93,11 @@ impl OriginLedgerMappings {
 /// A cache page with the origins (source cluster and position there) of [`PAGE_ENTRIES`]
 /// consecutive entries of a local ledger.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct OriginPositionPage {
+pub(super) struct SourceClusterPositionCachePage {
     first: Position,
     /// The number of entries whose source cluster positions have been read into this cache page.
     len: u16,
-    runs: Vec<OriginLedgerMappings>,
+    runs: Vec<SourceLedgerEntryMappings>,
     /// Markers and aborted entries, which no consumer gets.
     hidden: Vec<Range<u16>>,
     /// Whether this cache page is reduced to an outline: for each source ledger it has only the
@@ -147,9 +147,9 @@ pub(super) fn own_source(topic: &Topic, cx: &TopicContext<'_>, ledger: i64) -> S
     )
 }
 
-impl OriginPositionPage {
+impl SourceClusterPositionCachePage {
     fn new(first: Position) -> Self {
-        OriginPositionPage {
+        SourceClusterPositionCachePage {
             first,
             len: 0,
             runs: Vec::new(),
@@ -169,9 +169,9 @@ impl OriginPositionPage {
 
     fn bytes(&self) -> usize {
         let spans: usize = self.runs.iter().map(|it| it.spans.capacity()).sum();
-        2 * size_of::<OriginPositionPage>()
-            + self.runs.capacity() * size_of::<OriginLedgerMappings>()
-            + spans * size_of::<OriginEntryMapping>()
+        2 * size_of::<SourceClusterPositionCachePage>()
+            + self.runs.capacity() * size_of::<SourceLedgerEntryMappings>()
+            + spans * size_of::<LocalToSourceEntryRange>()
             + self.hidden.capacity() * size_of::<Range<u16>>()
     }
 
@@ -233,7 +233,7 @@ impl OriginPositionPage {
             None => (own, self.at(self.len).entry),
         };
         (source.earliest_ms, source.latest_ms) = (metadata.publish_time, metadata.publish_time);
-        let span = OriginEntryMapping(
+        let span = LocalToSourceEntryRange(
             self.len,
             1,
             number.try_into().ok().filter(|it| *it < u32::MAX)?,
@@ -241,7 +241,7 @@ impl OriginPositionPage {
         let mut open = self.runs.iter_mut().rev().take(OPEN_RUNS);
         let Some(run) = open.find(|it| it.source.key() == source.key() && it.bounds.end <= span.2)
         else {
-            self.runs.push(OriginLedgerMappings {
+            self.runs.push(SourceLedgerEntryMappings {
                 source,
                 bounds: span.there(),
                 spans: vec![span],
@@ -271,8 +271,8 @@ impl OriginPositionPage {
         self.runs.iter().flat_map(move |run| {
             run.translate(
                 range.clone(),
-                OriginEntryMapping::here,
-                OriginEntryMapping::there,
+                LocalToSourceEntryRange::here,
+                LocalToSourceEntryRange::there,
             )
             .map(|it| (run.source, it))
         })
@@ -290,12 +290,12 @@ impl OriginPositionPage {
     /// acknowledges, in order.
     pub(super) fn find(&self, acks: &ReplicatedAcks) -> Vec<Position> {
         let of_run = |run| {
-            OriginLedgerMappings::named_by(run, acks).flat_map(move |it| {
-                OriginLedgerMappings::translate(
+            SourceLedgerEntryMappings::named_by(run, acks).flat_map(move |it| {
+                SourceLedgerEntryMappings::translate(
                     run,
                     it,
-                    OriginEntryMapping::there,
-                    OriginEntryMapping::here,
+                    LocalToSourceEntryRange::there,
+                    LocalToSourceEntryRange::here,
                 )
             })
         };
@@ -325,22 +325,25 @@ impl OriginPositionPage {
 
 /// A topic's cache of entry origins (source cluster and position there), in pages of consecutive
 /// entries keyed by their first position.
-pub(super) struct OriginPositionCache {
-    pages: BTreeMap<Position, OriginPositionPage>,
+pub(super) struct SourceClusterPositionCache {
+    pages: BTreeMap<Position, SourceClusterPositionCachePage>,
     /// The page of source cluster positions that was read last. It is always kept complete, never
     /// reduced to the bounds of its source ledgers.
     current: Position,
     charge: Charge,
 }
 
-impl OriginPositionCache {
+impl SourceClusterPositionCache {
     pub(super) fn load(topic: &Topic, account: &Account) -> Self {
-        let pages: Vec<OriginPositionPage> = store::all(&topic.state, store::PAGES);
+        let pages: Vec<SourceClusterPositionCachePage> = store::all(&topic.state, store::PAGES);
         let (owner, bytes) = (
             Owner::tenant(topic.name.tenant()),
-            pages.iter().map(OriginPositionPage::bytes).sum::<usize>(),
+            pages
+                .iter()
+                .map(SourceClusterPositionCachePage::bytes)
+                .sum::<usize>(),
         );
-        OriginPositionCache {
+        SourceClusterPositionCache {
             pages: pages.into_iter().map(|it| (it.first, it)).collect(),
             current: Position::EARLIEST,
             charge: account.charge(Kind::Acknowledgments, owner, bytes as u64),
@@ -357,13 +360,13 @@ impl OriginPositionCache {
         page.map_or(at, |it| it.at(it.len).max(at))
     }
 
-    fn take(&mut self, first: Position) -> Option<OriginPositionPage> {
+    fn take(&mut self, first: Position) -> Option<SourceClusterPositionCachePage> {
         let page = self.pages.remove(&first)?;
         self.charge.set(self.charge.bytes() - page.bytes() as u64);
         Some(page)
     }
 
-    fn put(&mut self, page: OriginPositionPage) -> &OriginPositionPage {
+    fn put(&mut self, page: SourceClusterPositionCachePage) -> &SourceClusterPositionCachePage {
         self.charge.set(self.charge.bytes() + page.bytes() as u64);
         self.pages.entry(page.first).or_insert(page)
     }
@@ -376,10 +379,10 @@ impl OriginPositionCache {
         cx: &mut TopicContext<'_>,
         through: Position,
         with_spans: bool,
-    ) -> Poll<&OriginPositionPage> {
+    ) -> Poll<&SourceClusterPositionCachePage> {
         let first = first_of_page(through);
         let known = self.take(first).filter(|it| !(with_spans && it.is_outline));
-        let mut page = known.unwrap_or_else(|| OriginPositionPage::new(first));
+        let mut page = known.unwrap_or_else(|| SourceClusterPositionCachePage::new(first));
         let before = page.len;
         let progress = page.read(topic, cx, through);
         let has_room = store.may_grow(&cx.engine.account);

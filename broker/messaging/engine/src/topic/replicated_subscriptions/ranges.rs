@@ -75,7 +75,7 @@ impl SourceClusterLedger {
 
 /// Ranges of entries of one source ledger, in ascending order.
 #[derive(Clone, Eq, PartialEq, Message)]
-pub(super) struct OriginLedgerRanges {
+pub(super) struct SourceLedgerEntryRanges {
     #[prost(message, required, tag = "1")]
     pub(super) source: SourceClusterLedger,
     /// The first entry of each range, and the one after its last.
@@ -89,7 +89,7 @@ pub(super) struct OriginLedgerRanges {
     since_entry: u32,
 }
 
-impl OriginLedgerRanges {
+impl SourceLedgerEntryRanges {
     /// Creates the ranges for a source topic's entries after `after` and before entry `end` of the
     /// ledger `source`.
     pub(super) fn between(after: Position, source: SourceClusterLedger, end: u32) -> Self {
@@ -99,7 +99,7 @@ impl OriginLedgerRanges {
         } else {
             0
         };
-        OriginLedgerRanges {
+        SourceLedgerEntryRanges {
             source,
             bounds: vec![start, end],
             since_ledger: Some(after.ledger),
@@ -164,7 +164,7 @@ pub(super) struct ReplicatedAcks {
     #[prost(bool, tag = "2")]
     pub(super) asks: bool,
     #[prost(message, repeated, tag = "3")]
-    pub(super) sources: Vec<OriginLedgerRanges>,
+    pub(super) sources: Vec<SourceLedgerEntryRanges>,
 }
 
 impl ReplicatedAcks {
@@ -211,15 +211,15 @@ impl ReplicatedAcks {
     }
 
     pub(super) fn push(&mut self, source: SourceClusterLedger, entries: Range<u32>) {
-        let continues = |it: &&mut OriginLedgerRanges| {
+        let continues = |it: &&mut SourceLedgerEntryRanges| {
             it.source.key() == source.key() && it.bounds.last() <= Some(&entries.start)
         };
         let Some(known) = self.sources.iter_mut().rfind(continues) else {
             let bounds = vec![entries.start, entries.end];
-            return self.sources.push(OriginLedgerRanges {
+            return self.sources.push(SourceLedgerEntryRanges {
                 source,
                 bounds,
-                ..OriginLedgerRanges::default()
+                ..SourceLedgerEntryRanges::default()
             });
         };
         known.source.widen(&source);
@@ -233,7 +233,7 @@ impl ReplicatedAcks {
 /// Extra fields in Pulsar's `ReplicatedSubscriptionsUpdate`, which Pulsar and older Vela releases
 /// ignore.
 #[derive(Message)]
-pub(super) struct UpdateMarkerExtension {
+pub(super) struct ReplicatedSubUpdateExtension {
     #[prost(message, optional, tag = "100")]
     pub(super) acks: Option<ReplicatedAcks>,
     #[prost(uint64, optional, tag = "101")]

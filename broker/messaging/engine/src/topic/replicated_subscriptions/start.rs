@@ -7,7 +7,9 @@ use vela_log::Position;
 
 use super::controller::ReplicatedSubsController;
 use super::origins::{last_of_page, own_source};
-use super::ranges::{OriginLedgerRanges, ReplicatedAckKind, ReplicatedAcks, SourceClusterLedger};
+use super::ranges::{
+    ReplicatedAckKind, ReplicatedAcks, SourceClusterLedger, SourceLedgerEntryRanges,
+};
 use super::unconsumed;
 use crate::keys::SubscriptionKey;
 use crate::topic::produce::marks;
@@ -20,21 +22,21 @@ const SEARCHED_MAX: u64 = 32_768;
 /// reported.
 const ORIGINS_MAX: usize = 16;
 
-pub(super) struct BacklogStartSearchState {
+pub(super) struct SourceClusterBacklogStartSearch {
     /// The mark-delete position, the last entry that was searched, and the end of the log when the search began.
     passed: Position,
     after: Position,
     end: Position,
     /// For each origin cluster with no entry found in the backlog yet: all of its entries that the
     /// topic had when the search began.
-    missing: Vec<OriginLedgerRanges>,
+    missing: Vec<SourceLedgerEntryRanges>,
     /// For each origin cluster with an entry in the backlog: all of its entries before the first
     /// such entry.
-    found: Vec<OriginLedgerRanges>,
+    found: Vec<SourceLedgerEntryRanges>,
 }
 
-fn before(source: SourceClusterLedger, entry: i64) -> OriginLedgerRanges {
-    OriginLedgerRanges::between(
+fn before(source: SourceClusterLedger, entry: i64) -> SourceLedgerEntryRanges {
+    SourceLedgerEntryRanges::between(
         Position::EARLIEST,
         SourceClusterLedger {
             earliest_ms: 0,
@@ -44,13 +46,13 @@ fn before(source: SourceClusterLedger, entry: i64) -> OriginLedgerRanges {
     )
 }
 
-impl BacklogStartSearchState {
+impl SourceClusterBacklogStartSearch {
     pub(super) fn new(topic: &Topic, cx: &TopicContext<'_>, key: SubscriptionKey) -> Self {
         let (passed, ledgers) = (
             topic.subs[key].mark_delete(&topic.state),
             &topic.state.ledgers,
         );
-        let mut this = BacklogStartSearchState {
+        let mut this = SourceClusterBacklogStartSearch {
             passed,
             after: passed,
             end: ledgers.last().unwrap_or(passed),

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use vela_proto::ServerError;
 
 use super::{cursors, find};
-use crate::admin::replication::{CURSOR_PREFIX, ReplicatorReport, WaitingReplicator};
+use crate::admin::replication::{
+    CURSOR_PREFIX, ReplicatorAwaitingCursorRead, ReplicatorStatusReport,
+};
 use crate::discards::Discard;
 use crate::keys::SubscriptionKey;
 use crate::message::OpenConsumer;
@@ -60,7 +62,7 @@ pub(crate) fn admit(
 
 /// Handles a status report from the replication sender. The replicator may have been deleted
 /// meanwhile.
-pub(crate) fn report(topic: &mut Topic, cx: &mut TopicContext<'_>, report: ReplicatorReport) {
+pub(crate) fn report(topic: &mut Topic, cx: &mut TopicContext<'_>, report: ReplicatorStatusReport) {
     cx.engine.counters.messages_dropped += report.dropped;
     if let Some(key) = find(topic, &report.cluster)
         && let Some(replicator) = &mut topic.subs[key].replicator
@@ -162,7 +164,7 @@ fn ask_for_reader(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Subscriptio
         && !replicator.has_timer
         && (replicator.has_work() || !topic.is_persistent())
     {
-        let wanted = WaitingReplicator {
+        let wanted = ReplicatorAwaitingCursorRead {
             topic: topic.name.clone(),
             cluster: Arc::clone(&replicator.cluster),
         };

@@ -7,7 +7,7 @@ use vela_log::{CursorId, Position, TopicState};
 use super::{find, listed};
 use crate::EngineContext;
 use crate::admin::diagnosis::{ReplicatorWaitReason, WaitDiagnosis, WaitReason, WaitSeverity};
-use crate::admin::replication::RemoteTopicState;
+use crate::admin::replication::ReplicationTargetTopicState;
 use crate::admin::{AdminResponder, AdminResponse};
 use crate::keys::SubscriptionKey;
 use crate::subscription::replicator::target::ReplicationTargetState;
@@ -120,7 +120,7 @@ pub(super) fn greeted(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
-    greeting: RemoteTopicState,
+    greeting: ReplicationTargetTopicState,
 ) {
     let (wall_ms, cursor) = (cx.now.wall_ms, topic.subs[key].mark_delete(&topic.state));
     let Some((before, is_replaced, true, gap)) = change(topic, cx, key, |it| {

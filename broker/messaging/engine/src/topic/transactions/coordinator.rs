@@ -33,7 +33,7 @@ const SILENCE_MS: u64 = 30_000;
 
 /// The in-memory state of a transaction that is not completed yet.
 #[derive(Default)]
-pub(super) struct RunningTransaction {
+pub(super) struct CoordinatorActiveTxnState {
     /// The deadline of the transaction's timer.
     timer_at: Option<u64>,
     holding: TransactionResourceUsage,
@@ -50,7 +50,7 @@ fn active(topic: &Topic, txn: TxnId) -> Option<&CoordinatorTxnRecord> {
     stored(topic)?.coordinator.active().get(&txn)
 }
 
-fn running(topic: &mut Topic, txn: TxnId) -> &mut RunningTransaction {
+fn running(topic: &mut Topic, txn: TxnId) -> &mut CoordinatorActiveTxnState {
     live(topic).running.entry(txn).or_default()
 }
 

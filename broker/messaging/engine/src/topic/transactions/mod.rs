@@ -27,7 +27,7 @@ use crate::name::TopicName;
 /// A topic's in-memory transaction state, which is not in the log and is reset when the shard is
 /// loaded.
 #[derive(Default)]
-pub(crate) struct LiveTransactionState {
+pub(crate) struct InMemoryTopicTxnState {
     /// The counts of transactions in which the topic was a participant.
     pub(crate) counts: TransactionCounts,
     /// The transactions that were open at the last check; `None` if no check is planned.
@@ -37,7 +37,7 @@ pub(crate) struct LiveTransactionState {
     /// The number of the next transaction, or 0 if a new range of transaction numbers must be
     /// reserved.
     next: u64,
-    running: BTreeMap<TxnId, coordinator::RunningTransaction>,
+    running: BTreeMap<TxnId, coordinator::CoordinatorActiveTxnState>,
     /// The coordinator's resource usage per authenticated role. Only a coordinator has this.
     roles: Option<Box<shares::TxnQuotasByRole>>,
     /// Memory charge for stored transaction state. A coordinator's running transactions are charged
@@ -47,7 +47,7 @@ pub(crate) struct LiveTransactionState {
     measures: report::TopicTransactionMetrics,
 }
 
-fn live(topic: &mut Topic) -> &mut LiveTransactionState {
+fn live(topic: &mut Topic) -> &mut InMemoryTopicTxnState {
     topic.transactions.get_or_insert_default()
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn recharge(topic: &mut Topic, account: &Account) {
     let Some(stored) = stored(topic) else {
         return;
     };
-    let fixed = size_of::<LiveTransactionState>() + size_of::<TopicTxnState>();
+    let fixed = size_of::<InMemoryTopicTxnState>() + size_of::<TopicTxnState>();
     let bytes = (fixed + stored.participant.bytes() + stored.coordinator.outcome_bytes()) as u64;
     match &mut live(topic).charge {
         Some(charge) => charge.set_roughly(bytes),

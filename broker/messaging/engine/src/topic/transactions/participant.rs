@@ -12,7 +12,7 @@ use vela_proto::ServerError;
 use super::{ask, change, live, payer, recharge, report, shares, stored};
 use crate::admin::AdminResponse;
 use crate::admin::transactions::{
-    ParticipantTxnInfo, TopicTransactionStats, TransactionRequest, TransactionResponse,
+    TopicOpenTxnInfo, TopicTransactionStats, TransactionRequest, TransactionResponse,
     coordinator_topic,
 };
 use crate::keys::{ConsumerKey, ProducerKey, SubscriptionKey};
@@ -388,7 +388,7 @@ pub(super) fn describe(topic: &Topic) -> AdminResponse {
             .iter()
             .filter(|(_, (holder, ..))| holder == txn);
         cursors.extend(through.map(|(cursor, (_, at, _))| (*cursor, Some(*at))));
-        ParticipantTxnInfo {
+        TopicOpenTxnInfo {
             txn: *txn,
             role: joined.role.clone(),
             deadline_ms: joined.deadline_ms,

@@ -15,7 +15,7 @@ use vela_cluster::repair::ClusterIntegrityResult;
 use vela_cluster::restore::ClusterRestoreOutcome;
 use vela_cluster::store::MetadataTxnOp;
 use vela_simulator::bucket::SimulatedObjectStore;
-use vela_simulator::cluster::{DATABASE, SimulatedServerConnection, StandbyEtcdServer};
+use vela_simulator::cluster::{DATABASE, RestoreTargetEtcdServer, SimulatedServerConnection};
 
 use super::super::{Run, detours};
 use super::{
@@ -58,7 +58,7 @@ fn give_up_database(run: &Run) {
 }
 
 fn restore(run: &Run, salvages: bool) -> Result<ClusterRestoreOutcome, ObjectStoreError> {
-    let mut spare = StandbyEtcdServer::new(&run.cluster.servers);
+    let mut spare = RestoreTargetEtcdServer::new(&run.cluster.servers);
     spare.salvages = salvages;
     finish(run, spare.clone().restore(false)).inspect(|it| spare.install(it))
 }

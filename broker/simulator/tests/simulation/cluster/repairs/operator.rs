@@ -7,7 +7,7 @@ use vela_backup::{BucketClient, ObjectStoreError};
 use vela_cluster::repair::{
     self, ClusterIntegrityResult, ClusterStorageClients, RepairCommandHooks,
 };
-use vela_log::repair::{InspectedShard, ShardIntegrityReport};
+use vela_log::repair::{ShardIntegrityCheckResult, ShardIntegrityReport};
 use vela_simulator::cluster::SimulatedServerConnection;
 
 use super::Run;
@@ -23,7 +23,7 @@ impl RepairCommandHooks for Operator {
         vela_engine::name::shard_of_stored(topic, shards)
     }
 
-    fn review(&self, shard: &mut InspectedShard) -> usize {
+    fn review(&self, shard: &mut ShardIntegrityCheckResult) -> usize {
         shard.topics().count()
     }
 

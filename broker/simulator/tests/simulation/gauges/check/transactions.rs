@@ -1,7 +1,7 @@
 //! The gauges of the coordinator, and of the topic's part in transactions.
 
 use vela_engine::admin::transactions::{
-    ActiveTransaction, ParticipantTxnInfo, TopicTransactionStats, TransactionRequest,
+    ActiveTransaction, TopicOpenTxnInfo, TopicTransactionStats, TransactionRequest,
     TransactionResponse, TxnCoordinatorMetrics, TxnCoordinatorStats, coordinator_topic,
 };
 
@@ -68,7 +68,7 @@ impl Check<'_> {
             let cursors = self.log.cursors.iter();
             let cursors =
                 cursors.filter(|(number, _)| part.reserved_entries(**number).next().is_some());
-            fields! { self, ParticipantTxnInfo = each;
+            fields! { self, TopicOpenTxnInfo = each;
                 gauges: first = first, acknowledged = BTreeMap::from_iter(cursors.map(|(_, it)| (it.name.clone(), None)));
                 rates: ; below: ; others: txn role deadline_ms
             }
