@@ -1,10 +1,11 @@
 //! Slows the producers of backlogs while sorting falls behind, so that the in-memory entry index
 //! stays below its limit, at which all connections of the shard would stop.
 //!
-//! Publishes to topics with a backlog run up a *debt* of bytes to sort. The debt is paid off at a
-//! rate that falls as the index grows: from unlimited, where pacing begins, to a fraction of the
-//! measured sort rate. So the index levels off where publishing is as fast as sorting. Connections
-//! that add much to the debt are paused until it is paid, and the others continue.
+//! Each connection may publish a small share to topics with a backlog. What it publishes beyond that
+//! adds to the shard's *debt* of bytes to sort, and the connection is paused until the debt is paid
+//! off. The rate of payment falls as the index grows: from unlimited, where pacing begins, to a
+//! fraction of the measured sort rate. So the index levels off where publishing is as fast as
+//! sorting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -97,8 +98,6 @@ impl BacklogPublishPacer {
         extents: usize,
         now_ms: u64,
     ) -> bool {
-        self.pay(extents, now_ms);
-        self.debt += work;
         if self.period.0 != now_ms / PERIOD_MS {
             self.publishers = self.period.1.len();
             self.period = (now_ms / PERIOD_MS, BTreeMap::new());
@@ -106,9 +105,13 @@ impl BacklogPublishPacer {
         let used = self.period.1.entry(session).or_default();
         *used += work;
         let (used, publishers) = (*used, self.publishers.max(self.period.1.len()));
-        // All exempt connections together get at most half of the sort rate.
-        let exempt = self.sort_rate() * PERIOD_MS / (2 * publishers as u64);
-        used > exempt && self.debt > self.rate(extents) * STEP_MS && self.paused.insert(session)
+        // The shares of all connections together are half of the sort rate.
+        if used <= self.sort_rate() * PERIOD_MS / (2 * publishers as u64) {
+            return false;
+        }
+        self.pay(extents, now_ms);
+        self.debt += work;
+        self.debt > self.rate(extents) * STEP_MS && self.paused.insert(session)
     }
 
     /// Takes the paused connections that may continue.
