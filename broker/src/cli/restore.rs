@@ -113,16 +113,10 @@ fn plan<'a>(
             Err("--salvage cannot be used with --force: a salvaged copy does not replace a broker")
         }
         // Restoring a backup would take its prefix away from the single broker that uses it.
-        None if !is_cluster
-            && settings.is_cluster()
-            && names("metadataStoreUrl")
-            && !wants_directory =>
-        {
-            Err(
-                "--metadata-store-url restores a cluster, but this prefix holds none: check --storage-url, or omit \
-             --metadata-store-url to restore a single broker",
-            )
-        }
+        None if !is_cluster && settings.is_cluster() && !wants_directory => Err(
+            "the settings name the metadata store of a cluster, but this prefix holds no cluster: check \
+             --storage-url, or add --data-dir to restore a single broker",
+        ),
         None if !is_cluster => Ok(RestoreKind::Backup),
         None if wants_directory && names("metadataStoreUrl") => Err(
             "--data-dir and --copy make a single broker, and --metadata-store-url restores the cluster: give only one",
@@ -291,13 +285,13 @@ mod tests {
     fn the_prefix_and_the_flags_choose_what_is_restored() {
         for (line, of_backup, of_cluster) in [
             ("", "Backup", "add --metadata-store-url"),
-            ("ETCD", "holds none", "InPlace"),
-            ("ENV", "Backup", "InPlace"),
+            ("ETCD", "holds no cluster", "InPlace"),
+            ("ENV", "holds no cluster", "InPlace"),
             ("ENV --force --salvage", "cannot be used", "InPlace"),
             ("ENV --data-dir d --at 10m", "Backup", "Directory"),
             ("ETCD --data-dir d", "Backup", "give only one"),
             ("--data-dir d --force", "Backup", "do not apply"),
-            ("ETCD --at 10m", "holds none", "cannot go back"),
+            ("ETCD --at 10m", "holds no cluster", "cannot go back"),
             ("ETCD --to b", "Cluster", "Cluster"),
             (
                 "--to b",
