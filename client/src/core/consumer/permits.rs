@@ -201,7 +201,7 @@ pub enum BadPermits {
     /// `message_permits` is zero or does not fit in 31 bits.
     #[error("message_permits is {0}; it must be between 1 and 2147483647")]
     OutOfRange(u32),
-    /// `message_permits` differs from the number of messages that the command delivers.
+    /// `message_permits` differs from the number of messages that the MESSAGE command delivers.
     #[error("message_permits is {sent}, but the command delivers {deliverable} messages")]
     Mismatch {
         /// The value of `message_permits`.

@@ -15,7 +15,7 @@ use crate::name::TopicName;
 use crate::time::Now;
 
 /// Maximum number of permission checks per event loop iteration. The session that reaches the limit
-/// is finished, and the others follow in later iterations.
+/// is still checked completely, and the other sessions follow in later iterations.
 const CHECKS_PER_TURN: usize = 1024;
 
 /// The operation and resource that a producer or consumer was authorized for, kept so they can be
