@@ -32,8 +32,7 @@ macro_rules! machine { ($($before:tt)*) => { settings! { $($before)*
     "corePorts";
 
     /// Maximum time that input on a lightly loaded connection waits to be read together with other
-    /// connections. 0: lowest latency, highest CPU cost per message. Below the default, busy shards
-    /// also stop delaying their writes to save disk operations.
+    /// connections. 0: lowest latency, highest CPU cost per message.
     tick_us: u64 = 2000,
     "tickUs" in 0..=10000 as "microseconds";
 

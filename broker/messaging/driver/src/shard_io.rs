@@ -41,8 +41,6 @@ pub struct LogWriteStats {
     pub long: u64,
     /// The shortest time from submission to commit, microseconds.
     pub fastest_us: Option<u64>,
-    /// The longest time from submission to commit, in microseconds.
-    pub slowest_us: Option<u64>,
 }
 
 /// One shard's write-ahead log, and the [`LogIoMeter`] that measures its IO.

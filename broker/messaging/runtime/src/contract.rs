@@ -34,17 +34,8 @@ pub(super) trait PerCoreStorageIo<E>: 'static {
     /// Reports the result of a log block write from `take_writes`: whether the whole block was
     /// written, or the kernel's error.
     fn wrote(&mut self, _shard: u32, _seq: u64, _result: std::io::Result<bool>) {}
-    /// Updates the shards' write metrics, and adapts the engine's write limits to them. Returns the
-    /// duration in microseconds of the slowest local disk write that has completed since the last
-    /// call.
-    fn review_writes(
-        &mut self,
-        _engine: &mut E,
-        _metrics: &mut PerCoreMetrics,
-        _now_us: u64,
-    ) -> Option<u64> {
-        None
-    }
+    /// Updates the shards' write metrics, and adapts the engine's write limits to them.
+    fn review_writes(&mut self, _engine: &mut E, _metrics: &mut PerCoreMetrics, _now_us: u64) {}
     /// Returns whether no storage operation is in flight.
     fn is_idle(&self) -> bool;
     /// Closes the logs. Storage IO that the engine requests afterwards is discarded.

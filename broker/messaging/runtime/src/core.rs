@@ -22,7 +22,6 @@ use super::post::{AcceptedSocket, CpuCoreMailboxes};
 use super::queues::{ConnWorkQueues, STRETCH_US};
 use super::reactor::{Reactor, ReactorEvent, SocketCallBatch, SocketToken};
 use super::reading::SocketReadCounts;
-use super::spacing::SocketReadIntervalTuner;
 use super::trickle::SlowSenderCheckQueue;
 use rustix::net::Shutdown;
 use slab::Slab;
@@ -79,7 +78,6 @@ pub(super) struct CpuCoreStartParams {
     pub(super) id: CoreId,
     pub(super) clock: MonotonicClock,
     pub(super) tick_us: u64,
-    pub(super) spacing: Option<Arc<Mutex<SocketReadIntervalTuner>>>,
     pub(super) intake: Arc<SharedInboundMemoryState>,
     pub(super) metrics: Arc<Mutex<PerCoreMetrics>>,
 }
@@ -113,7 +111,6 @@ pub(super) struct PerCoreEventLoop<E: PerCoreBrokerEngine, S> {
     pub(super) ready: Vec<ReactorEvent>,
     pub(super) queues: ConnWorkQueues,
     pub(super) pace: SocketReadBatcher,
-    pub(super) spacing: Option<Arc<Mutex<SocketReadIntervalTuner>>>,
     pub(super) placement: ConnectionToCoreBalancer,
     pub(super) read_counts: SocketReadCounts,
     pub(super) trickle_checks: SlowSenderCheckQueue,
@@ -165,7 +162,6 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             ready: Vec::new(),
             queues: ConnWorkQueues::default(),
             pace: SocketReadBatcher::new(setup.tick_us),
-            spacing: setup.spacing,
             read_counts: SocketReadCounts::default(),
             trickle_checks,
             trickles_checked_us: 0,
@@ -524,19 +520,16 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         }
     }
 
-    /// Frees idle receive buffers, publishes the metrics, and adapts the interval of batched socket reads (the tick) to the disk's write
-    /// latency.
+    /// Frees idle receive buffers, publishes the metrics, and adapts the write limits to the disk.
     fn housekeeping(&mut self, began_us: u64) {
         self.cumulation.release_idle();
         let stats = self.engine.stats();
-        let mut slowest_us = None;
         if let Ok(mut shown) = self.metrics.lock() {
             shown.stats = stats;
             shown.turn_sample = self.turns;
             shown.turn_sample.longest_cpu_micros = self.longest_turn.micros();
-            slowest_us = (self.storage).review_writes(&mut self.engine, &mut shown, began_us);
+            (self.storage).review_writes(&mut self.engine, &mut shown, began_us);
         }
-        self.adapt_tick_to_disk(slowest_us, began_us);
         let cost = self.clock.us().saturating_sub(began_us);
         self.longest_turn.record(cost, thread_cpu_us);
         self.housekeeping_from_us = began_us + cost * HOUSEKEEPING_PART;

@@ -7,7 +7,6 @@ use super::error::StartError;
 use super::memory::SharedInboundMemoryState;
 use super::post::CpuCoreMailboxes;
 use super::reactor::ReactorKind;
-use super::spacing::SocketReadIntervalTuner;
 use super::threads;
 use super::watchdog;
 use std::sync::mpsc::{Sender, channel};
@@ -79,8 +78,6 @@ impl<M: Send + 'static> CpuCoreThreads<M> {
             _watched: watched,
         };
         let (ready, outcomes) = channel();
-        let spacing =
-            SocketReadIntervalTuner::new(config.tick_us).map(|it| Arc::new(Mutex::new(it)));
         for ((id, cpu), parts) in (0..).zip(&config.cpus).zip(parts) {
             let metrics = Arc::new(Mutex::new(PerCoreMetrics::default()));
             cores.metrics.push(Arc::clone(&metrics));
@@ -88,7 +85,6 @@ impl<M: Send + 'static> CpuCoreThreads<M> {
                 id,
                 clock: config.clock,
                 tick_us: config.tick_us,
-                spacing: spacing.clone(),
                 intake: Arc::clone(&config.intake),
                 metrics,
             };

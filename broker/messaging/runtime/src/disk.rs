@@ -5,7 +5,6 @@ use super::contract::{BlockFileWriteRequest, Now, PerCoreMetrics, PerCoreStorage
 use super::hosts::PerCoreShardLogResources;
 use super::metadata::PerCoreMetadataChannel;
 use super::shards::RecoveredShardState;
-use super::spacing::STRETCHED_MAX_US;
 use super::verifier::CredentialVerifier;
 use super::wal::WalBackend;
 use super::write_meter::WriteMeter;
@@ -35,10 +34,9 @@ pub(super) struct CpuCoreSetupInputs {
 }
 
 /// Returns the limiter of disk writes per second that all cores share. There is none if writes are
-/// not synced, or if `--tick-us` is below its default, which asks for lower latency at the cost of
-/// more writes.
+/// not synced.
 pub(super) fn write_budget(settings: &Settings) -> Option<Arc<Mutex<WalWriteIntervalController>>> {
-    (settings.sync == Sync::Always && settings.tick_us >= STRETCHED_MAX_US).then(Arc::default)
+    (settings.sync == Sync::Always).then(Arc::default)
 }
 
 impl CpuCoreSetupInputs {
@@ -171,11 +169,10 @@ impl PerCoreStorageIo<Engine> for PerCoreBrokerStorage {
         engine: &mut Engine,
         metrics: &mut PerCoreMetrics,
         now_us: u64,
-    ) -> Option<u64> {
-        let (mut slowest_us, mut short, mut busy) = (None, Vec::new(), 0);
+    ) {
+        let (mut short, mut busy) = (Vec::new(), 0);
         self.driver.logs.changed_meters(|shard, meter| {
             let writes = meter.map(WriteMeter::take_recent).unwrap_or_default();
-            slowest_us = slowest_us.max(writes.slowest_us);
             short.push((shard, writes.short));
             busy += usize::from(writes.long > 0);
             self.window.record(&writes);
@@ -187,7 +184,7 @@ impl PerCoreStorageIo<Engine> for PerCoreBrokerStorage {
         // In a cluster, the broker's shared write-ahead journal paces the writes, so no disk pacing
         // is needed.
         if self.cache_max.is_some() {
-            return None;
+            return;
         }
         let messages = metrics.stats.counters.messages_in;
         let messages = messages.saturating_sub(std::mem::replace(&mut self.messages, messages));
@@ -197,7 +194,6 @@ impl PerCoreStorageIo<Engine> for PerCoreBrokerStorage {
             it.record(self.host.core, &short, messages, now_us / 1000)
         });
         engine.pace_writes(self.window.at(now_us), busy, interval_ms);
-        slowest_us
     }
 
     fn is_idle(&self) -> bool {

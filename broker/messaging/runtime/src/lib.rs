@@ -48,7 +48,6 @@ mod reading;
 mod replication;
 mod shard_stalls;
 mod shards;
-mod spacing;
 mod start;
 mod threads;
 mod trickle;

@@ -8,13 +8,9 @@
 //! compares the frame rate with and without ticks. Ticks also stop when one tick brings enough
 //! bytes to justify separate iterations.
 //!
-//! A tick may be *stretched* beyond the configured interval ([`super::spacing`]). The user did not
-//! ask for that delay, so a stretched tick must batch more frames than one synchronous client
-//! sends. But the disk stalls without it, so a single bad measurement does not disable it. The tick
-//! is also stretched by half while writes go to a database, whose servers spend far more CPU per
-//! write than the core does per iteration.
-
-use super::spacing::STRETCHED_MAX_US;
+//! While writes go to a database, whose servers spend far more CPU per write than the core does per
+//! iteration, the tick is longer by half. The user did not ask for that delay, so such a tick must
+//! batch more frames than a few synchronous clients send.
 
 /// The length of a measurement of the rate of received frames: `FRAMES` frames while sockets are
 /// read as soon as they are ready, and `TICKS` timer periods while sockets are read together on a
@@ -34,10 +30,6 @@ const AGAIN_US: u64 = 1_000_000;
 /// timer, after that had lowered the rate of received frames. It doubles from the first value up to
 /// the second.
 const RETRY_US: (u64, u64) = (100_000, 3_200_000);
-/// Number of consecutive measurements that show no benefit from reading sockets on a timer whose
-/// period was raised above `--tick-us`, after which the timer is suspended for the maximum retry
-/// delay.
-const STRIKES: u32 = 3;
 /// While log writes go to a database, up to this many frames per period of the read timer may come
 /// from a few synchronous clients, which the timer would only slow down.
 const DATABASE_FRAMES: u64 = 8;
@@ -60,9 +52,6 @@ pub(super) struct SocketReadBatcher {
     /// off, in microseconds.
     change_at_us: u64,
     retry_us: u64,
-    /// The number of consecutive measurements that showed no benefit from reading sockets on a
-    /// timer whose period was raised above `--tick-us`.
-    strikes: u32,
     writes_to_database: bool,
 }
 
@@ -113,64 +102,37 @@ impl SocketReadBatcher {
             free_rate: 0,
             change_at_us: 0,
             retry_us: RETRY_US.0,
-            strikes: 0,
             writes_to_database: false,
         }
     }
 
-    /// Sets the interval of batched socket reads (the tick) to `every_us`, which is at least the
-    /// configured interval. Batching pauses until the next frame rate measurement is complete.
-    pub(super) fn stretch_to(&mut self, every_us: u64) {
-        let every_us = match self.writes_to_database {
-            true => every_us.max(self.configured_us * 3 / 2),
-            false => every_us,
-        };
-        if every_us == self.every_us {
-            return;
-        }
-        if self.strikes < STRIKES || every_us == STRETCHED_MAX_US {
-            self.change_at_us = 0;
-        }
-        (self.every_us, self.tick_us) = (every_us, None);
-        self.measurement = FrameRateMeasurement::default();
-    }
-
     /// Sets whether the core's log writes go to a database, which lengthens the interval of batched
-    /// socket reads.
+    /// socket reads. After a change, batching pauses until the frame rate has been measured again.
     #[inline]
     pub(super) fn suit_database(&mut self, writes_to_database: bool) {
-        if std::mem::replace(&mut self.writes_to_database, writes_to_database) != writes_to_database
-        {
-            self.strikes = 0;
-            self.stretch_to(self.configured_us);
+        if self.writes_to_database != writes_to_database {
+            let extra_us = u64::from(writes_to_database) * self.configured_us / 2;
+            *self = Self {
+                every_us: self.configured_us + extra_us,
+                writes_to_database,
+                ..Self::new(self.configured_us)
+            };
         }
     }
 
-    fn is_stretched(&self) -> bool {
-        self.every_us > self.configured_us
-    }
-
-    /// Returns whether one period of the read timer, which was raised above `--tick-us`, collects
-    /// less than `percent` percent of the frames that one synchronous client sends. Such a client
-    /// sends a SEND and an ACK. At the longest period only the SEND counts, so that reads are
-    /// batched wherever they would be by default.
+    /// Returns whether log writes go to a database, and one period of the read timer collects less
+    /// than `percent` percent of [`DATABASE_FRAMES`].
     fn gathers_less_than(&self, percent: u64, now_us: u64) -> bool {
-        let lone = if self.writes_to_database {
-            DATABASE_FRAMES
-        } else if self.every_us < STRETCHED_MAX_US {
-            2
-        } else {
-            1
-        };
         let frames = 100 * self.measurement.frames;
-        self.is_stretched() && self.measurement.each(frames, self.every_us, now_us) < lone * percent
+        self.writes_to_database
+            && self.measurement.each(frames, self.every_us, now_us) < DATABASE_FRAMES * percent
     }
 
-    /// Stops the periodic timer for batched socket reads after an idle period or a burst. A disk
-    /// stall causes both, so the timer may resume immediately if its period was raised to relieve
-    /// the disk.
+    /// Stops the periodic timer for batched socket reads after an idle period or a burst. A stalled
+    /// database causes both, and needs the batching most afterwards, so its timer may resume
+    /// immediately.
     fn interrupt(&mut self) {
-        if self.tick_us.take().is_some() && self.is_stretched() {
+        if self.tick_us.take().is_some() && self.writes_to_database {
             self.change_at_us = 0;
         }
     }
@@ -274,19 +236,12 @@ impl SocketReadBatcher {
         }
         let rate = measurement.each(measurement.frames, 1_000_000, now_us);
         let slows = rate * 5 < self.free_rate * 3;
-        if self.is_stretched() && (slows || self.gathers_less_than(115, now_us)) {
-            self.tick_us = None;
-            self.strikes = (self.strikes + 1).min(STRIKES);
-            self.change_at_us = match self.strikes {
-                STRIKES => now_us + RETRY_US.1,
-                _ => now_us,
-            };
-        } else if slows {
+        if slows || self.gathers_less_than(115, now_us) {
             self.tick_us = None;
             self.change_at_us = now_us + self.retry_us;
             self.retry_us = (2 * self.retry_us).min(RETRY_US.1);
         } else {
-            (self.retry_us, self.strikes) = (RETRY_US.0, 0);
+            self.retry_us = RETRY_US.0;
             if now_us >= self.change_at_us {
                 self.tick_us = None;
             }
@@ -304,13 +259,7 @@ impl SocketReadBatcher {
         let often = measurement.each(measurement.turns, self.every_us, now_us) >= 1;
         let flood = measurement.each(measurement.bytes, self.every_us, now_us) >= WORTH / 2;
         if often && !flood && now_us >= self.change_at_us && !self.gathers_less_than(150, now_us) {
-            let rate = measurement.each(measurement.frames, 1_000_000, now_us);
-            self.free_rate = match self.strikes {
-                // If a disk stall made batched socket reads look bad in the last measurement, this
-                // measurement includes the burst that followed, so keep the lower frame rate.
-                1..STRIKES => rate.min(self.free_rate),
-                _ => rate,
-            };
+            self.free_rate = measurement.each(measurement.frames, 1_000_000, now_us);
             self.tick_us = Some(now_us + self.every_us);
             self.tick_bytes = 0;
             self.change_at_us = now_us + AGAIN_US;

@@ -83,28 +83,6 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         }
     }
 
-    /// Reports the core's slowest recent disk write, and adopts the interval between batched socket
-    /// reads that all cores' write latencies call for. A longer interval causes fewer disk writes.
-    pub(super) fn adapt_tick_to_disk(&mut self, slowest_us: Option<u64>, now_us: u64) {
-        let (before_us, tick_us) = {
-            let Some(Ok(mut spacing)) = self.spacing.as_ref().map(|shared| shared.lock()) else {
-                return;
-            };
-            let before_us = spacing.tick_us();
-            if let Some(slowest_us) = slowest_us {
-                spacing.record(slowest_us, now_us);
-            }
-            (before_us, spacing.tick_us())
-        };
-        if tick_us != before_us {
-            tracing::debug!(tick_us, "the tick was adjusted to the write latency");
-        }
-        self.pace.stretch_to(tick_us);
-        if !self.pace.ticks() {
-            self.take_ticked();
-        }
-    }
-
     /// Queues a connection whose reads are paused for the next loop iteration, because the reason
     /// for the pause may have ended.
     pub(super) fn wake(&mut self, key: usize) {

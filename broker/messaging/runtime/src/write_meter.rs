@@ -37,7 +37,6 @@ impl WriteMeter {
             recent.short += u64::from(bytes < WORTH_A_WRITE);
             recent.long += u64::from(bytes >= WORTH_A_WRITE);
             recent.fastest_us = Some(recent.fastest_us.map_or(us, |it| it.min(us)));
-            recent.slowest_us = recent.slowest_us.max(Some(us));
         }
         self.sample.waiting_since = (!self.in_flight.is_empty()).then_some(now);
     }

@@ -31,7 +31,6 @@ fn core(kind: ReactorKind) -> (PerCoreEventLoop<Echo, NoStorage>, Arc<EchoPost>)
         id: 0,
         clock: MonotonicClock::start(),
         tick_us: 500,
-        spacing: None,
         intake: Server::intake(Mode::Tracking, 0, 30_000),
         metrics: Arc::default(),
     };
