@@ -164,12 +164,7 @@ impl PerCoreStorageIo<Engine> for PerCoreBrokerStorage {
         self.driver.logs.wrote(shard, seq, result);
     }
 
-    fn review_writes(
-        &mut self,
-        engine: &mut Engine,
-        metrics: &mut PerCoreMetrics,
-        now_us: u64,
-    ) {
+    fn review_writes(&mut self, engine: &mut Engine, metrics: &mut PerCoreMetrics, now_us: u64) {
         let (mut short, mut busy) = (Vec::new(), 0);
         self.driver.logs.changed_meters(|shard, meter| {
             let writes = meter.map(WriteMeter::take_recent).unwrap_or_default();

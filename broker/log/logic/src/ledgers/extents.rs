@@ -39,6 +39,13 @@ impl EntryRangesInBlocks {
             .chain(&self.own)
     }
 
+    /// The extents in entry order, as contiguous, non-empty slices.
+    pub fn slices(&self) -> impl Iterator<Item = &[EntryRangeInBlock]> {
+        let queues = self.shared.as_deref().into_iter().chain([&self.own]);
+        let slices = queues.flat_map(|it| <[_; 2]>::from(it.as_slices()));
+        slices.filter(|it| !it.is_empty())
+    }
+
     #[inline]
     pub(super) fn last(&self) -> Option<&EntryRangeInBlock> {
         self.own.back().or_else(|| self.shared.as_ref()?.back())

@@ -182,8 +182,11 @@ impl TopicLedgerList {
     ) -> Option<u64> {
         let backwards = || self.unsorted().rev().flat_map(|it| it.extents.iter().rev());
         let all = self.extents();
-        let count = most.min(all - backwards().take_while(|extent| extent.seq > upto).count());
-        let rest = backwards().take(all - count).map(|extent| extent.seq).min();
+        let later = backwards().map(|it| it.seq).take_while(|seq| *seq > upto);
+        let (due, oldest) = later.fold((all, u64::MAX), |(due, min), seq| (due - 1, min.min(seq)));
+        let count = most.min(due);
+        let omitted = backwards().skip(all - due).take(due - count);
+        let rest = (count < all).then(|| omitted.map(|it| it.seq).fold(oldest, u64::min));
         let start = plan.len();
         for ledger in self.unsorted() {
             let (mut before, left) = (ledger.sorted.bytes, start + count - plan.len());

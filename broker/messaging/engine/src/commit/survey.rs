@@ -7,18 +7,22 @@
 //! Unloaded topics with no entries in the in-memory index are skipped. A snapshot provides their
 //! first retained positions, and a running total provides their bytes.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use vela_log::idle::IdleTopicsSnapshot;
 use vela_log::sorted::{FirstRetainedPositionMap, LONG_BYTES, UnsortedEntryRange};
 use vela_log::wal::WalSegment;
-use vela_log::{Position, TopicId, TopicLedgerList, TopicState};
+use vela_log::{EntryRangeInBlock, Position, TopicId, TopicLedgerList, TopicState};
 
 use super::CommitLog;
 
 /// Maximum number of topics whose entries one background job sorts into a table, because the job's
 /// log record lists them all.
 const SORT_TOPICS_MAX: usize = 65_536;
+/// The work of scanning, in units of one dropped extent: the cost of each run of extents that are
+/// treated alike, and the number of extents in a run that cost one unit.
+const RUN_WORK: usize = 2;
+const EXTENTS_PER_WORK: usize = 8;
 
 /// A count of extents (a topic's consecutive entries in one log block), and the bytes of their
 /// entries.
@@ -29,9 +33,36 @@ pub(super) struct InMemoryEntryIndexStats {
 }
 
 impl InMemoryEntryIndexStats {
-    fn add(&mut self, bytes: u32) {
-        self.extents += 1;
-        self.bytes += u64::from(bytes);
+    fn add(&mut self, extents: usize, bytes: u64) {
+        self.extents += extents;
+        self.bytes += bytes;
+    }
+}
+
+/// The totals of a topic's consecutive extents that the scan treats alike.
+#[derive(Debug, Default)]
+struct ExtentRunTotals {
+    extents: usize,
+    bytes: u64,
+    /// The bytes of the extents that a sort would copy.
+    short_bytes: u64,
+    oldest: u64,
+}
+
+impl ExtentRunTotals {
+    /// Adds up the leading `extents` that are in `blocks`.
+    fn of(extents: &[EntryRangeInBlock], blocks: &RangeInclusive<u64>) -> Self {
+        let mut run = Self {
+            oldest: u64::MAX,
+            ..Self::default()
+        };
+        for it in extents.iter().take_while(|it| blocks.contains(&{ it.seq })) {
+            run.extents += 1;
+            run.bytes += u64::from(it.bytes);
+            run.short_bytes += u64::from(it.bytes) * u64::from(it.bytes < LONG_BYTES);
+            run.oldest = run.oldest.min(it.seq);
+        }
+        run
     }
 }
 
@@ -137,7 +168,7 @@ impl EntryIndexScanState {
     }
 
     /// Adds a topic to the totals of the scan of the in-memory entry index. Entries up to
-    /// `consumed` are no longer needed. Returns the number of the topic's items in that index.
+    /// `consumed` are no longer needed. Returns the work done, in units of one dropped extent.
     pub(crate) fn visit(
         &mut self,
         id: TopicId,
@@ -153,36 +184,16 @@ impl EntryIndexScanState {
         if let Some(floors) = &mut self.floors {
             floors.push(id, first);
         }
-        let (mut at, before) = (0, self.extents);
+        let (mut runs, before) = (0, self.extents);
         let mut due = InMemoryEntryIndexStats::default();
-        let upto = self.plan.as_ref().map_or(0, |plan| plan.upto);
         for ledger in ledgers.unsorted() {
             self.extents += ledger.extents.len();
-            for extent in ledger.extents.iter() {
-                let (seq, bytes) = (extent.seq, extent.bytes);
-                self.oldest = self.oldest.min(seq);
-                if seq <= upto {
-                    due.add(if bytes < LONG_BYTES { bytes } else { 0 });
-                }
-                let is_needed = Position::new(ledger.id, extent.first.into()) > consumed;
-                match (is_needed, seq <= self.aged) {
-                    (true, true) => self.needed_aged.add(bytes),
-                    (false, true) => self.consumed_aged.add(bytes),
-                    (_, false) => {}
-                }
-                if is_needed {
-                    self.needed.add(bytes);
-                    self.lagging += usize::from(seq <= self.recent);
-                }
-                let holds = |it: &WalSegment| (it.first_seq..=it.last_seq).contains(&seq);
-                // Avoid the binary search if possible: most items of the in-memory entry index are
-                // in the same log segment as the previous item.
-                if !self.segments.get(at).is_some_and(|(it, _)| holds(it)) {
-                    at = self.segments.partition_point(|(it, _)| it.last_seq < seq);
-                }
-                if let Some((_, live)) = self.segments.get_mut(at).filter(|(it, _)| holds(it)) {
-                    live.add(bytes);
-                }
+            let is_consumed =
+                |it: &EntryRangeInBlock| Position::new(ledger.id, it.first.into()) <= consumed;
+            for extents in ledger.extents.slices() {
+                let (unneeded, needed) = extents.split_at(extents.partition_point(is_consumed));
+                runs += self.add_extents(unneeded, false, &mut due);
+                runs += self.add_extents(needed, true, &mut due);
             }
         }
         if let Some(plan) = self.plan.as_mut().filter(|_| self.extents > before) {
@@ -199,6 +210,68 @@ impl EntryIndexScanState {
             plan.rest = plan.rest.min(rest.unwrap_or(u64::MAX));
             plan.topics += usize::from(plan.extents.len() > planned);
         }
-        self.extents - before
+        RUN_WORK * runs + (self.extents - before) / EXTENTS_PER_WORK
+    }
+
+    /// Adds `extents` to the totals, and returns the number of runs that they form.
+    fn add_extents(
+        &mut self,
+        mut extents: &[EntryRangeInBlock],
+        is_needed: bool,
+        due: &mut InMemoryEntryIndexStats,
+    ) -> usize {
+        let mut runs = 0;
+        while let count @ 1.. = self.add_run(extents, is_needed, due) {
+            (extents, runs) = (extents.split_at(count).1, runs + 1);
+        }
+        runs
+    }
+
+    /// Adds the leading `extents` that share a segment and an age class to the totals, and to `due`
+    /// if they are to be sorted. Returns their number, which is 0 only for an empty slice.
+    fn add_run(
+        &mut self,
+        extents: &[EntryRangeInBlock],
+        is_needed: bool,
+        due: &mut InMemoryEntryIndexStats,
+    ) -> usize {
+        let Some(seq) = extents.first().map(|it| it.seq) else {
+            return 0;
+        };
+        let at = self.segments.partition_point(|(it, _)| it.last_seq < seq);
+        let before = at.checked_sub(1).and_then(|at| self.segments.get(at));
+        let mut blocks = before.map_or(0, |(it, _)| it.last_seq + 1)..=u64::MAX;
+        let segment = self.segments.get_mut(at);
+        let (gap_end, segment_end) = segment.as_ref().map_or((0, 0), |(it, _)| {
+            (it.first_seq.saturating_sub(1), it.last_seq)
+        });
+        let upto = self.plan.as_ref().map_or(0, |plan| plan.upto);
+        for last in [gap_end, segment_end, upto, self.aged, self.recent] {
+            blocks = match seq <= last {
+                true => *blocks.start()..=last.min(*blocks.end()),
+                false => (last + 1).max(*blocks.start())..=*blocks.end(),
+            };
+        }
+        let run = ExtentRunTotals::of(extents, &blocks);
+        self.oldest = self.oldest.min(run.oldest);
+        if seq <= upto {
+            due.add(run.extents, run.short_bytes);
+        }
+        match (is_needed, seq <= self.aged) {
+            (true, true) => self.needed_aged.add(run.extents, run.bytes),
+            (false, true) => self.consumed_aged.add(run.extents, run.bytes),
+            (_, false) => {}
+        }
+        if is_needed {
+            self.needed.add(run.extents, run.bytes);
+            self.lagging += usize::from(seq <= self.recent) * run.extents;
+        }
+        if let Some((_, live)) = segment.filter(|(it, _)| it.first_seq <= seq) {
+            live.add(run.extents, run.bytes);
+        }
+        run.extents
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -15,7 +15,7 @@ use crate::topic::lifetime::{offload, retention};
 
 /// Approximate number of extents (a topic's consecutive entries in one log block) that a core's
 /// shards scan or drop from their in-memory entry indexes per event loop iteration. The other costs
-/// in this file use the same unit.
+/// in this file use the same unit. A scan handles runs of similar extents at a fraction of that cost.
 const STEP_EXTENTS: usize = 16_384;
 /// Minimum number of in-memory entry index items that a shard may scan or drop in one step, when
 /// other shards have used up the core's budget.
@@ -252,8 +252,8 @@ impl Shard {
             let next = next.into_iter().chain(idle).min();
             match next.filter(|id| survey.topics.contains(id)) {
                 Some(id) if *budget > 0 => {
-                    let extents = self.survey_topic(cx, &mut survey, id);
-                    *budget = budget.saturating_sub(extents + self.cost_of(id, 1));
+                    let work = self.survey_topic(cx, &mut survey, id);
+                    *budget = budget.saturating_sub(work + self.cost_of(id, 1));
                     survey.topics.start = id + 1;
                 }
                 next => break next.is_none(),
@@ -269,8 +269,8 @@ impl Shard {
         }
     }
 
-    /// Adds one topic to the scan of the in-memory entry index (survey). Returns the number of
-    /// index items (extents) visited.
+    /// Adds one topic to the scan of the in-memory entry index (survey). Returns the work done, in
+    /// the unit of [`STEP_EXTENTS`].
     fn survey_topic(
         &mut self,
         cx: &ShardContext<'_>,
@@ -304,8 +304,8 @@ impl Shard {
         }
         offload::check(topic, &mut self.commits, cx.engine, cx.now);
         let lagging = survey.lagging;
-        let visited = survey.visit(id, &topic.state.ledgers, consumed);
+        let work = survey.visit(id, &topic.state.ledgers, consumed);
         topic.has_unsorted_backlog = survey.lagging > lagging;
-        before.max(visited)
+        work + before.saturating_sub(topic.state.ledgers.extents())
     }
 }
