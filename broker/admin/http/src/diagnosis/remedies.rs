@@ -32,7 +32,7 @@ pub(super) fn remedy(wait: &WaitDiagnosis) -> &'static str {
         }
         WaitReason::FairShare => "send less at once, or turn `memoryFairness` off",
         WaitReason::LogBuffer => {
-            "publish less or use a faster disk, or raise `logBufferMb` for bursts"
+            "publish less or use a faster disk; for short bursts, raise `logBufferMb`"
         }
         WaitReason::SlowDisk | WaitReason::Reading => "check the load and the health of the disk",
         WaitReason::LogFailed(text) => text,

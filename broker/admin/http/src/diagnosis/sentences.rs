@@ -212,7 +212,7 @@ pub(super) fn cause(wait: &WaitDiagnosis) -> String {
         WaitReason::PendingRequests => pending_requests(&used),
         WaitReason::FairShare => fair_share(&used),
         WaitReason::PublishBuffer => format!("the publish buffer of its core is full{used}"),
-        WaitReason::LogBuffer => format!("the disk is behind and the log buffer is full{used}"),
+        WaitReason::LogBuffer => format!("the disk is behind with writing or sorting{used}"),
         WaitReason::SlowDisk => "a write to the log has not finished".into(),
         WaitReason::LogFailed(_) => "messages cannot be stored".into(),
         WaitReason::TopicRate(Some(_)) => format!("the topic is at its publish rate limit{rate}"),
