@@ -1,8 +1,8 @@
 """Runs a load under an official client (bench/peers/go, bench/peers/apache-kafka), and measures the broker meanwhile.
 
-A load connects, says `ready`, and stays for any number of rounds, so that a JVM keeps its compiled code. A line `LEAD MEASURED` on its
-standard input, in milliseconds, starts a round. It says `begin` and `end` around the measured window, waits for what is outstanding,
-writes its records (records.py) and says `done SENT STRANGE`.
+A load connects, says `ready`, and stays for any number of rounds, so that a JVM keeps its compiled code. A line `LEAD MEASURED RATE` on
+its standard input starts a round; the times are milliseconds. It says `begin` and `end` around the measured window, waits for what is
+outstanding, writes its records (records.py) and says `done SENT STRANGE`.
 """
 
 import argparse
@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from . import manifest, options, peer_programs, records
 from .load import GRACE_SECONDS, Result
-from .peer_plan import KAFKA, Setup
+from .peer_plan import KAFKA, WORKLOADS, Setup
 from .processes import Process, Unable, cpu_list, cpu_seconds
 
 SCENARIO = options.ROOT / "bench" / "scenarios" / "iot.toml"
@@ -32,10 +32,10 @@ def program(setup: Setup) -> list[str]:
 
 
 def flags(args: argparse.Namespace, setup: Setup, url: str) -> list[str]:
-    """The shape is that of the scenario `iot`."""
+    """The shape is that of the scenario `iot`, with the changes of the workload."""
     scenario = tomllib.loads(SCENARIO.read_text())
-    values = {"url": url, "rate": args.rate, "tick-us": args.load_tick_us, "patience-ms": PATIENCE_MS}
-    values |= {key: scenario[key] for key in SHAPE}
+    values = {"url": url, "tick-us": args.load_tick_us, "patience-ms": PATIENCE_MS}
+    values |= {key: scenario[key] for key in SHAPE} | dict(WORKLOADS[args.workload].shape)
     return [*setup.flags, *(word for name, value in values.items() for word in (f"--{name}", str(value)))]
 
 
@@ -46,8 +46,8 @@ def resident(pid: int) -> int:
 class Client(Process):
     """A load that is ready for its rounds."""
 
-    def __init__(self, command: list[str], output: pathlib.Path, cpus: str, rate: int, broker_pid: int) -> None:
-        self.rate, self.broker_pid, self.records = rate, broker_pid, output.with_suffix(".records")
+    def __init__(self, command: list[str], output: pathlib.Path, cpus: str, broker_pid: int) -> None:
+        self.broker_pid, self.records = broker_pid, output.with_suffix(".records")
         super().__init__([*command, "--records", self.records], output, cpu_list(cpus), piped=True)
         try:
             self._await("ready", 0)
@@ -55,9 +55,9 @@ class Client(Process):
             self.stop()
             raise
 
-    def round(self, lead: float, seconds: float) -> Result:
+    def round(self, lead: float, seconds: float, rate: int) -> Result:
         try:
-            self.child.stdin.write(f"{round(lead * 1000)} {round(seconds * 1000)}\n".encode())
+            self.child.stdin.write(f"{round(lead * 1000)} {round(seconds * 1000)} {rate}\n".encode())
         except BrokenPipeError:
             raise Unable(f"the load has ended by itself:\n{self.last_words()}") from None
         self._await("begin", lead)
@@ -66,7 +66,7 @@ class Client(Process):
         wall, broker, load = (after - earlier for after, earlier in zip(self._clocks(), before, strict=True))
         recorded = records.parse(self._await("done", 0), self.records.read_bytes())
         self.records.unlink()
-        return records.judge(recorded, records.Usage(broker / wall, load / wall, max(sizes)), self.rate, lead, seconds)
+        return records.judge(recorded, records.Usage(broker / wall, load / wall, max(sizes)), rate, lead, seconds)
 
     def stop(self) -> None:  # type: ignore[override]
         super().stop()

@@ -98,9 +98,9 @@ def parser():
     return p
 
 
-def add_common(p, name):
+def add_common(p, name, rate=10_000):
     """The options that `peers` and `ticks` share."""
-    p.add_argument("--rate", type=positive, default=10_000, metavar="N", help="messages per second to offer (default: %(default)s)")
+    p.add_argument("--rate", type=positive, default=rate, metavar="N", help=f"messages per second to offer (default: {rate or 'by the workload'})")
     p.add_argument("-o", "--output", type=pathlib.Path, default=new_output(name), metavar="DIR", help=f"new directory of the results (default: target/compare/{name}-TIME)")
     p.add_argument("--vela", type=pathlib.Path, metavar="PATH", help="a broker built before (default: build it, release)")
     p.add_argument("--vela-bench", type=pathlib.Path, metavar="PATH", help="a vela-bench built before (default: build it, release)")

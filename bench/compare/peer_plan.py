@@ -1,5 +1,6 @@
-"""The rows of `scripts/compare peers`, and their order."""
+"""The workloads and rows of `scripts/compare peers`, and their order."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from .brokers import VELA
@@ -8,6 +9,20 @@ from .options import PULSAR
 
 NATS, KAFKA = "nats-jetstream", "apache-kafka"
 MODES = {"synced": True, "unsynced": False}
+
+
+@dataclass(frozen=True)
+class Workload:
+    """The default rate, and the flags of the load that differ from the scenario `iot`."""
+
+    rate: int
+    shape: Mapping[str, int]
+
+
+WORKLOADS = {
+    "iot": Workload(2000, {"linger-ms": 0}),
+    "batched": Workload(20_000, {"linger-ms": 10, "size": 1024, "clients": 1, "window": 8000}),
+}
 
 
 @dataclass(frozen=True)

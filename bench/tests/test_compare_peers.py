@@ -49,8 +49,14 @@ class Plan(Quiet):
     def test_all_loads_get_the_same_shape(self):
         shapes = {tuple(clients.flags(peers.read([]), setup, "URL")[len(setup.flags):]) for setup in peer_plan.SETUPS.values()}
         self.assertEqual(len(shapes), 1)
-        for words in ("--rate 10000", "--size 128", "--clients 10", "--topics 8"):
-            self.assertIn(f"{words} ", " ".join(*shapes))
+        for words in ("--linger-ms 0", "--size 128", "--clients 10", "--topics 8"):
+            self.assertIn(f"{words} ", " ".join(*shapes) + " ")
+
+    def test_a_workload_has_its_own_shape_and_default_rate(self):
+        batched = peers.read(["--workload", "batched"])
+        self.assertEqual((peers.read([]).rate, batched.rate, peers.read(["--rate", "7"]).rate), (2000, 20_000, 7))
+        for words in ("--linger-ms 10", "--size 1024", "--clients 1", "--topics 8"):
+            self.assertIn(f"{words} ", " ".join(clients.flags(batched, peer_plan.SETUPS["vela"], "URL")) + " ")
 
     def test_wrong_arguments_are_refused(self):
         for words in ("--brokers rabbit", "--brokers vela,vela", "--modes always", "--duration 0", "--rate 0", "--load-cpu 0",
@@ -124,8 +130,17 @@ class WarmUp(Quiet):
     def test_a_loss_in_the_warm_up_makes_the_row_invalid(self):
         costs = {"broker_cpu": 50}
         client = mock.Mock(**{"round.side_effect": [Result(INVALID, "1 lost", costs), *[Result(VALID, "", costs)] * 3]})
-        result, _ = peers.rounds(peers.read(["--settle-least", "0"]), peer_plan.Row("apache-pulsar", True, 1), client, {"warm_ups": []})
-        self.assertEqual((result.state, result.reason), (INVALID, "warm-up window 1: 1 lost"))
+        args = peers.read(["--settle-least", "0", "--highest-duration", "0"])
+        measured, _ = peers.rounds(args, peer_plan.Row("apache-pulsar", True, 1), client, {"warm_ups": []})
+        self.assertEqual([(it.state, it.reason) for it in measured], [(INVALID, "warm-up window 1: 1 lost")] * 3)
+
+    def test_each_round_gets_a_highest_rate_and_is_invalid_if_that_lost_a_message(self):
+        floods = [Result(VALID, "", {"achieved": 90}), Result(INVALID, "1 lost", {"achieved": 99}), Result(VALID, "", {"achieved": 80})]
+        client = mock.Mock(**{"round.side_effect": [*[Result(VALID, "", {"achieved": 5})] * 3, *floods]})
+        measured, _ = peers.rounds(peers.read(["--rate", "5"]), peer_plan.Row("vela", True, 1), client, {})
+        self.assertEqual([(it.reason, it.figures.get("achieved"), it.figures.get("highest")) for it in measured],
+                         [("", 5, 90), ("at the highest rate: 1 lost", None, None), ("", 5, 80)])
+        self.assertEqual([call.args[2] for call in client.round.call_args_list], [5] * 3 + [peers.FLOOD_RATE] * 3)
 
 
 class Settings(unittest.TestCase):
@@ -166,7 +181,7 @@ PRETENDED_LOAD = """
 import array, sys
 print("ready", flush=True)
 for line in sys.stdin:
-    if line != "1000 2000\\n":
+    if line != "1000 2000 1000\\n":
         sys.exit("the broker is gone")
     open(sys.argv[-1], "wb").write(array.array("q", [1_500_000_000, 1_600_000_000, 1]))
     print("begin\\nend\\ndone 1 0", flush=True)
@@ -176,11 +191,11 @@ for line in sys.stdin:
 class Talk(Quiet):
     def test_a_load_stays_for_its_rounds_and_its_last_words_are_told(self):
         cpu = str(min(os.sched_getaffinity(0)))
-        client = clients.Client([sys.executable, "-c", PRETENDED_LOAD], self.directory / "load", cpu, 1000, os.getpid())
+        client = clients.Client([sys.executable, "-c", PRETENDED_LOAD], self.directory / "load", cpu, os.getpid())
         self.addCleanup(client.stop)
         for _ in range(2):
-            result = client.round(1, 2)
+            result = client.round(1, 2, 1000)
             self.assertEqual((result.state, result.figures["achieved"]), (VALID, 0.5))
             self.assertGreater(result.figures["rss"], 1 << 20)
         with self.assertRaisesRegex(Unable, "ended before 'begin':\nthe broker is gone"):
-            client.round(1, 3)
+            client.round(1, 3, 1000)

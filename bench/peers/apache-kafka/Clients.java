@@ -14,18 +14,20 @@ import org.apache.kafka.common.serialization.ByteArraySerializer;
 /** The producers and the consumer of the load, on one topic. Settings that are not named here are the client's defaults. */
 final class Clients {
     private static final String TOPIC = "peers";
+    /** The size limit of a batch in Pulsar's client. */
+    private static final int BATCH_BYTES = 128 << 10;
     private static final Duration POLL = Duration.ofMillis(100);
 
     private final List<KafkaProducer<byte[], byte[]>> producers = new ArrayList<>();
 
-    Clients(String address, int clients, int partitions, int batchSize, Consumer<byte[]> deliver) throws Exception {
+    Clients(String address, int clients, int partitions, int batchSize, int lingerMs, Consumer<byte[]> deliver) throws Exception {
         try (Admin admin = Admin.create(Map.of("bootstrap.servers", address))) {
             admin.createTopics(List.of(new NewTopic(TOPIC, partitions, (short) 1))).all().get();
         }
         subscribe(address, partitions, deliver);
         // Idempotence is deduplication, which the other brokers are not asked for.
         Map<String, Object> settings = Map.of("bootstrap.servers", address, "acks", "all", "enable.idempotence", false,
-                "linger.ms", 0, "batch.size", batchSize);
+                "linger.ms", lingerMs, "batch.size", lingerMs > 0 ? BATCH_BYTES : batchSize);
         while (producers.size() < clients) {
             var producer = new KafkaProducer<>(settings, new ByteArraySerializer(), new ByteArraySerializer());
             producer.partitionsFor(TOPIC);

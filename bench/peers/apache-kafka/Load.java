@@ -23,7 +23,7 @@ public final class Load {
     /** The fields of a message's record. Times are nanoseconds since the round began; 0 is never. */
     private static final int RECEIPT = 0, DELIVERY = 1, DELIVERIES = 2, FIELDS = 3;
 
-    private final int rate, clients, topics, window;
+    private final int clients, topics, window;
     private final long tick, patience;
     private final Path records;
     private final byte[][] keys;
@@ -32,12 +32,11 @@ public final class Load {
     private final Clients kafka;
 
     // Written under this object's lock.
-    private int round, events, strange;
+    private int round, rate, events, strange;
     private long began;
     private long[] seen = {};
 
     private Load(Map<String, String> flags) throws Exception {
-        rate = Integer.parseInt(flags.get("--rate"));
         clients = Integer.parseInt(flags.get("--clients"));
         topics = Integer.parseInt(flags.get("--topics"));
         window = Integer.parseInt(flags.get("--window"));
@@ -50,7 +49,8 @@ public final class Load {
         for (int i = 0; i < pattern.length; i++) {
             pattern[i] = (byte) i;
         }
-        kafka = new Clients(flags.get("--url"), clients, topics, Integer.parseInt(flags.get("--batch-size")), this::deliver);
+        kafka = new Clients(flags.get("--url"), clients, topics, Integer.parseInt(flags.get("--batch-size")),
+                Integer.parseInt(flags.get("--linger-ms")), this::deliver);
     }
 
     /** Runs one round for each line of standard input. */
@@ -67,14 +67,15 @@ public final class Load {
         Load load = new Load(flags);
         System.out.println("ready");
         for (Scanner commands = new Scanner(System.in); commands.hasNextLong(); ) {
-            load.run(commands.nextLong() * 1_000_000, commands.nextLong() * 1_000_000);
+            load.run(commands.nextLong() * 1_000_000, commands.nextLong() * 1_000_000, commands.nextInt());
         }
     }
 
     /** One round: load for lead and measured nanoseconds, the wait for what is outstanding, and the records. */
-    private void run(long lead, long measured) throws InterruptedException, IOException {
+    private void run(long lead, long measured, int offered) throws InterruptedException, IOException {
         synchronized (this) {
             round++;
+            rate = offered;
             seen = new long[FIELDS * due(lead + measured)];
             events = strange = 0;
             began = System.nanoTime();

@@ -22,6 +22,7 @@ type record struct{ Receipt, Delivery, Deliveries int64 }
 
 type load struct {
 	shape
+	rate        int // messages a second in this round
 	publish     publish
 	ticks       *ticker
 	keys        []string

@@ -14,8 +14,8 @@ import (
 
 // shape is the load as the command line describes it.
 type shape struct {
-	url, records                                                 string
-	rate, size, clients, topics, devices, window, tick, patience int
+	url, records                                                   string
+	size, clients, topics, devices, window, tick, patience, linger int
 }
 
 // publish sends a message without waiting.
@@ -39,7 +39,6 @@ func main() {
 	protocol := flag.String("protocol", "", "pulsar, floor (vela-bench floor), nats or nats-ack-all")
 	flag.StringVar(&s.url, "url", "", "address of the broker")
 	flag.StringVar(&s.records, "records", "", "file for the records of the last round")
-	flag.IntVar(&s.rate, "rate", 0, "messages a second")
 	flag.IntVar(&s.size, "size", 0, "bytes of a payload")
 	flag.IntVar(&s.clients, "clients", 0, "publishing connections")
 	flag.IntVar(&s.topics, "topics", 0, "topics or streams")
@@ -47,8 +46,9 @@ func main() {
 	flag.IntVar(&s.window, "window", 0, "most messages without a receipt, over all clients")
 	flag.IntVar(&s.tick, "tick-us", 0, "microseconds between two looks at the schedule")
 	flag.IntVar(&s.patience, "patience-ms", 0, "milliseconds without progress after which a round ends")
+	flag.IntVar(&s.linger, "linger-ms", 0, "milliseconds for which a producer collects a batch; 0: no batches")
 	flag.Parse()
-	if protocols[*protocol] == nil || s.size < headBytes || min(s.rate, s.clients, s.topics, s.devices, s.window, s.tick) < 1 {
+	if protocols[*protocol] == nil || s.size < headBytes || min(s.clients, s.topics, s.devices, s.window, s.tick) < 1 {
 		flag.Usage()
 		os.Exit(2)
 	}
@@ -76,10 +76,10 @@ func serve(s shape, open connect) error {
 	fmt.Println("ready")
 	for {
 		var lead, measured int64
-		if _, err := fmt.Scanln(&lead, &measured); err == io.EOF {
+		if _, err := fmt.Scanln(&lead, &measured, &l.rate); err == io.EOF {
 			return nil
 		} else if err != nil {
-			return fmt.Errorf("a command is two numbers of milliseconds: %w", err)
+			return fmt.Errorf("a command is two numbers of milliseconds and a rate: %w", err)
 		}
 		if err := l.run(time.Duration(lead)*time.Millisecond, time.Duration(measured)*time.Millisecond); err != nil {
 			return err

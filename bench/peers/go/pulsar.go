@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"time"
 
 	"github.com/apache/pulsar-client-go/pulsar"
 	"github.com/apache/pulsar-client-go/pulsar/log"
@@ -33,7 +34,8 @@ func connectPulsar(s shape, to observer) (publish, error) {
 			return nil, err
 		}
 		for topic := range s.topics {
-			producer, err := client.CreateProducer(pulsar.ProducerOptions{Topic: pulsarTopic(topic), DisableBatching: true})
+			producer, err := client.CreateProducer(pulsar.ProducerOptions{Topic: pulsarTopic(topic), DisableBatching: s.linger == 0,
+				BatchingMaxPublishDelay: time.Duration(s.linger) * time.Millisecond})
 			if err != nil {
 				return nil, err
 			}
@@ -55,8 +57,13 @@ func subscribePulsar(s shape, to observer) error {
 		return err
 	}
 	messages := make(chan pulsar.ConsumerMessage, s.window)
+	kind := pulsar.KeyShared
+	if s.linger > 0 {
+		// A batch mixes keys, so order is kept by topic, as Kafka keeps it by partition.
+		kind = pulsar.Failover
+	}
 	for topic := range s.topics {
-		options := pulsar.ConsumerOptions{Topic: pulsarTopic(topic), SubscriptionName: "application", Type: pulsar.KeyShared, MessageChannel: messages}
+		options := pulsar.ConsumerOptions{Topic: pulsarTopic(topic), SubscriptionName: "application", Type: kind, MessageChannel: messages}
 		if _, err := client.Subscribe(options); err != nil {
 			return err
 		}
