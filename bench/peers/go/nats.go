@@ -52,9 +52,11 @@ func openNATS(s shape, to observer, policy jetstream.AckPolicy) (publish, error)
 			return nil, err
 		}
 	}
+	// While 4,000 publishes are pending, the client waits. By default, it fails the publish after 200 ms.
+	wait := jetstream.WithStallWait(time.Minute)
 	return func(client, topic int, key string, payload []byte) {
 		message := &nats.Msg{Subject: subjects[topic], Header: nats.Header{"Key": {key}}, Data: payload}
-		if _, err := clients[client].PublishMsgAsync(message); err != nil {
+		if _, err := clients[client].PublishMsgAsync(message, wait); err != nil {
 			to.answered(payload, err)
 		}
 	}, nil
