@@ -13,7 +13,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
 use glommio::io::BufferedFile;
 use glommio::sync::Semaphore;
 use glommio::timer::sleep;
@@ -29,6 +28,7 @@ use vela_log_io::file::{
 use vela_system::stalls::{MonitoredTaskKind, STALLS};
 use vela_system::{ThreadNiceness, lower_thread_priority};
 
+use super::long_reads::LongReadRing;
 use super::raw;
 use super::reactor::ReactorKind;
 use super::read_window::{BrokerPublishedMessageCounter, DiskReadLimiter, PIECE};
@@ -64,9 +64,9 @@ pub(super) fn start(
             .then(|| executor(core))
             .flatten()
         {
-            Some(executor) => serve_on(
+            Some((executor, long_reads)) => serve_on(
                 &executor,
-                DiskReadLimiter::new(published),
+                (DiskReadLimiter::new(published), Rc::new(long_reads)),
                 first,
                 &mut tasks,
             ),
@@ -101,12 +101,15 @@ fn probe_ring() -> io::Result<()> {
     }
 }
 
-fn executor(core: u16) -> Option<LocalExecutor> {
+fn executor(core: u16) -> Option<(LocalExecutor, LongReadRing)> {
     let builder = LocalExecutorBuilder::new(Placement::Unbound);
     let builder = builder.io_memory(IO_MEMORY).preempt_timer(PREEMPT);
     // Create no blocking thread pool, because the broker's disk threads make the blocking calls.
     let builder = builder.blocking_thread_pool_placement(PoolPlacement::Custom(Vec::new()));
-    let made = probe_ring().and_then(|()| builder.make().map_err(io_error));
+    let made = probe_ring().and_then(|()| {
+        let long_reads = LongReadRing::new()?;
+        Ok((builder.make().map_err(io_error)?, long_reads))
+    });
     made.inspect_err(|error| {
         tracing::info!(
             core,
@@ -148,7 +151,7 @@ fn start_heartbeats() {
 
 fn serve_on(
     executor: &LocalExecutor,
-    window: DiskReadLimiter,
+    (window, long_reads): (DiskReadLimiter, Rc<LongReadRing>),
     first: LogBackgroundTask,
     tasks: &mut UnboundedReceiver<LogBackgroundTask>,
 ) {
@@ -165,6 +168,7 @@ fn serve_on(
     });
     let worker = Rc::new(SortedTableWorkerCaches::new(DirectIoBackend {
         window,
+        long_reads: long_reads.clone(),
         of_consumers: vec![reads.queue, ranges.queue],
     }));
     let running = Rc::new(Cell::new(0_usize));
@@ -193,19 +197,10 @@ fn serve_on(
     while let Some(task) = next.take().or_else(|| tasks.blocking_recv()) {
         executor.run(async {
             spawn(task);
-            let (mut is_open, activity) = (true, STALLS.watch(MonitoredTaskKind::this_thread()));
-            loop {
-                activity.step();
-                tokio::select! {
-                    biased;
-                    task = tasks.recv(), if is_open => match task {
-                        Some(task) => spawn(task),
-                        None => is_open = false,
-                    },
-                    () = sleep(OPEN_FOR) => if running.get() == 0 {
-                        break;
-                    },
-                }
+            tokio::select! {
+                biased;
+                never = long_reads.complete_requests() => match never {},
+                () = accept_until_idle(tasks, &spawn, &running) => {}
             }
             worker.close_files();
             // Sleep briefly, because the files are closed only in the io_uring's next iteration.
@@ -214,10 +209,32 @@ fn serve_on(
     }
 }
 
+/// Spawns the arriving tasks. Returns when none has arrived for a while, and none is running.
+async fn accept_until_idle(
+    tasks: &mut UnboundedReceiver<LogBackgroundTask>,
+    spawn: &impl Fn(LogBackgroundTask),
+    running: &Cell<usize>,
+) {
+    let (mut is_open, activity) = (true, STALLS.watch(MonitoredTaskKind::this_thread()));
+    loop {
+        activity.step();
+        tokio::select! {
+            biased;
+            task = tasks.recv(), if is_open => match task {
+                Some(task) => spawn(task),
+                None => is_open = false,
+            },
+            () = sleep(OPEN_FOR) => if running.get() == 0 {
+                return;
+            },
+        }
+    }
+}
+
 /// Direct IO on the background thread's glommio executor.
-#[derive(Default)]
 struct DirectIoBackend {
     window: DiskReadLimiter,
+    long_reads: Rc<LongReadRing>,
     /// The executor's task queues that read for consumers, rather than for background jobs.
     of_consumers: Vec<glommio::TaskQueueHandle>,
 }
@@ -233,45 +250,37 @@ fn io_error(error: GlommioError<()>) -> io::Error {
 /// and 6.1 retry a request forever if it must be split (DataDog/glommio#635). `BufferedFile` uses
 /// the normal ring, and reads into the same aligned buffers.
 impl BackgroundIoBackend for DirectIoBackend {
-    type Direct = BufferedFile;
+    type Direct = Rc<BufferedFile>;
 
     const WRITES_DIRECTLY: bool = true;
 
-    fn direct(&self, file: File) -> Result<BufferedFile, File> {
+    fn direct(&self, file: File) -> Result<Self::Direct, File> {
         match enable_direct_io(&file) {
-            true => Ok(raw::on_executor(file)),
+            true => Ok(Rc::new(raw::on_executor(file))),
             false => Err(file),
         }
     }
 
-    async fn read(&self, file: &BufferedFile, offset: u64, len: usize) -> io::Result<Bytes> {
-        let mut skip = (offset % PAGE as u64) as usize;
+    async fn read(&self, file: &Self::Direct, offset: u64, len: usize) -> io::Result<Bytes> {
+        let skip = (offset % PAGE as u64) as usize;
         let (start, all) = (offset - skip as u64, padded(skip + len));
+        let wanted = |read: usize| skip.min(read)..read.min(skip + len);
         let is_for_consumer = self
             .of_consumers
             .contains(&glommio::executor().current_task_queue());
-        let read = |at: usize| {
-            let bytes = PIECE.min(all - at);
-            self.window.run(
-                bytes,
-                is_for_consumer,
-                file.read_at(start + at as u64, bytes),
-            )
-        };
-        let mut pieces = stream::iter((0..all).step_by(PIECE)).map(read).buffered(8);
-        let mut data = Vec::with_capacity(len);
-        while let Some(piece) = pieces.try_next().await.map_err(io_error)? {
-            let end = piece.len().min(skip + len - data.len());
-            data.extend_from_slice(
-                piece
-                    .get(std::mem::take(&mut skip)..end)
-                    .unwrap_or_default(),
-            );
-            if piece.len() < PIECE {
-                break;
-            }
+        if len == 0 {
+            Ok(Bytes::new())
+        } else if all > PIECE {
+            let read = (self.long_reads).read(file, (start, all), &self.window, is_for_consumer);
+            read.await.map(|pages| pages.slice(wanted(pages.len())))
+        } else {
+            // A short result is copied, so that a cache does not keep the rest of its pages.
+            let read = file.read_at(start, all);
+            let pages = self.window.run(all, is_for_consumer, read).await;
+            let pages = pages.map_err(io_error)?;
+            let data = pages.get(wanted(pages.len())).unwrap_or_default();
+            Ok(Bytes::copy_from_slice(data))
         }
-        Ok(data.into())
     }
 
     async fn pause(&self, time: Duration) {
@@ -283,38 +292,4 @@ impl BackgroundIoBackend for DirectIoBackend {
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-
-    use super::*;
-    use std::os::unix::fs::FileExt;
-
-    #[test]
-    fn a_long_read_is_joined_from_its_pieces_and_ends_with_the_file() {
-        let Some(executor) = executor(0) else { return };
-        let (file, io) = (
-            tempfile::NamedTempFile::new().unwrap(),
-            DirectIoBackend::default(),
-        );
-        let bytes = Vec::from_iter((0..6 * PIECE).map(|n| (n % 251) as u8));
-        file.as_file().write_all_at(&bytes, 0).unwrap();
-        executor.run(async {
-            let Ok(direct) = io.direct(file.reopen().unwrap()) else {
-                return;
-            };
-            for (at, len) in [
-                (5, 0),
-                (5, PIECE),
-                (PAGE + 1, 5 * PIECE),
-                (PIECE, 20 * PIECE),
-                (PAGE, 9 * PIECE),
-            ] {
-                let read = io.read(&direct, at as u64, len).await.unwrap();
-                assert!(
-                    bytes.get(at..bytes.len().min(at + len)) == Some(&read),
-                    "{len} at {at}"
-                );
-            }
-        });
-    }
-}
+mod tests;

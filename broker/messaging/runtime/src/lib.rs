@@ -28,6 +28,7 @@ mod grace;
 mod hosts;
 mod listen;
 pub mod logging;
+mod long_reads;
 mod longest_turn;
 mod memory;
 mod meta_charges;
