@@ -20,6 +20,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use vela_base::invariant::{broken, invariant};
+use vela_codec::checksum::append as crc32c_append;
 
 mod checksum;
 mod header;
@@ -27,7 +28,7 @@ mod pool;
 pub mod salvage;
 
 pub use self::header::BlockHeader;
-pub(crate) use checksum::VerifiedSuffixCrc;
+pub(crate) use checksum::RecordPayloadKind;
 pub use pool::BufferPool;
 pub use pool::{AlignedBuf, salt_of};
 use pool::{PooledBlockBuffer, size_class};
@@ -134,18 +135,19 @@ impl BlockBuilder {
 
     /// Appends one record whose body is the concatenation of `parts`. Returns the record's offset in the block, or `None` if it does not
     /// fit (see [`BlockBuilder::fits`]), in which case the block is unchanged.
-    #[inline]
     pub fn append(&mut self, parts: &[&[u8]]) -> Option<u32> {
-        self.append_verified(parts, VerifiedSuffixCrc::default())
+        self.append_record(&[], &parts.concat(), RecordPayloadKind::Unverified)
     }
 
+    /// Like [`Self::append`], for a body of two parts.
     #[inline(always)]
-    pub(crate) fn append_verified(
+    pub(crate) fn append_record(
         &mut self,
-        parts: &[&[u8]],
-        tail: VerifiedSuffixCrc,
+        head: &[u8],
+        payload: &[u8],
+        kind: RecordPayloadKind,
     ) -> Option<u32> {
-        let body: usize = parts.iter().map(|p| p.len()).sum();
+        let body = head.len() + payload.len();
         if !self.fits(body) {
             return None;
         }
@@ -163,16 +165,12 @@ impl BlockBuilder {
             return None;
         };
         let len = (body as u32).to_le_bytes();
-        let mut at = FRAME_LEN;
-        for part in parts {
-            put_at(record, at, part);
-            at += part.len();
-        }
-        // Temporarily write the length into the checksum field, so that one contiguous pass checksums both the length and the body.
-        put_at(record, 4, &len);
-        let crc = tail.checksum(self.salt, record.get(4..).unwrap_or_default());
+        // Checksum the parts and not their copy: reading the copy would wait for the block's memory.
+        let crc = kind.checksum(crc32c_append(crc32c_append(self.salt, &len), head), payload);
         put_at(record, 0, &len);
         put_at(record, 4, &crc.to_le_bytes());
+        put_at(record, FRAME_LEN, head);
+        put_at(record, FRAME_LEN + head.len(), payload);
         self.len = end;
         self.records += 1;
         Some(offset as u32)
@@ -512,8 +510,8 @@ fn check_record(bytes: &[u8], at: usize, end: usize, salt: u32) -> Result<usize,
     if stop > end {
         return Err(BlockError::RecordLength);
     }
-    let crc = crc32c::crc32c_append(salt, frame.get(..4).unwrap_or_default());
-    let crc = crc32c::crc32c_append(crc, bytes.get(body..stop).ok_or(BlockError::Short)?);
+    let crc = crc32c_append(salt, frame.get(..4).unwrap_or_default());
+    let crc = crc32c_append(crc, bytes.get(body..stop).ok_or(BlockError::Short)?);
     if crc != u32_at(frame, 4) {
         return Err(BlockError::RecordChecksum);
     }

@@ -8,7 +8,6 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use vela_codec::entry::MAGIC_CHECKSUM;
 
 use self::config::RECORD_MAX;
 pub use self::config::ShardLogConfig;
@@ -27,7 +26,7 @@ use super::sorted::{SortedTableList, SortedTableReadCache};
 use super::{Position, TopicLedgerList};
 use crate::Format;
 use crate::block::{
-    BLOCK_LEN_MAX, Block, BlockBuilder, BufferPool, FRAME_LEN, HEADER_LEN, VerifiedSuffixCrc,
+    BLOCK_LEN_MAX, Block, BlockBuilder, BufferPool, FRAME_LEN, HEADER_LEN, RecordPayloadKind,
     padded,
 };
 use vela_base::invariant::{broken, invariant, subtract};
@@ -35,9 +34,6 @@ use vela_base::invariant::{broken, invariant, subtract};
 /// Maximum number of remembered log positions at which a checkpoint may have been taken, for
 /// [`ShardLog::bytes_since_checkpoint`].
 const CUTS_MAX: usize = 4;
-/// Minimum entry size in bytes for deriving a log record's checksum from the entry's own CRC-32C.
-/// For shorter entries, checksumming the bytes again is faster.
-const COMBINED_MIN: usize = 8 << 10;
 
 /// The location of an appended record.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
@@ -203,7 +199,7 @@ impl ShardLog {
             _ => self.record_max(),
         };
         let appended =
-            self.append_framed(&head, record.payload(), VerifiedSuffixCrc::default(), max);
+            self.append_framed(&head, record.payload(), RecordPayloadKind::Unverified, max);
         self.head = head;
         appended
     }
@@ -229,7 +225,7 @@ impl ShardLog {
         self.append_framed(
             &head,
             data,
-            VerifiedSuffixCrc::default(),
+            RecordPayloadKind::Unverified,
             self.config.max_entry,
         )
     }
@@ -251,13 +247,13 @@ impl ShardLog {
         self.append_framed(
             &head,
             data,
-            VerifiedSuffixCrc::default(),
+            RecordPayloadKind::Unverified,
             self.config.max_entry,
         )
     }
 
     /// Appends an entry, with deduplication fields if `sequence` is given. The entry's own
-    /// checksum, if present, must already be verified, because the record's checksum may be derived
+    /// checksum, if present, must already be verified, because the record's checksum is derived
     /// from it.
     ///
     /// # Errors
@@ -270,18 +266,12 @@ impl ShardLog {
         sequence: Option<(DedupProducerId, i64)>,
         data: &[u8],
     ) -> Result<AppendLocation, RecordTooLargeError> {
-        let (mut tail, max) = (VerifiedSuffixCrc::default(), self.config.max_entry);
-        if data.len() >= COMBINED_MIN
-            && let Some(rest) = data.strip_prefix(&MAGIC_CHECKSUM.to_be_bytes())
-            && let Some((crc, covered)) = rest.split_first_chunk()
-        {
-            (tail.len, tail.crc) = (covered.len() as u32, u32::from_be_bytes(*crc));
-        }
+        let (kind, max) = (RecordPayloadKind::VerifiedEntry, self.config.max_entry);
         match sequence {
             Some((id, highest)) => {
-                self.append_framed(&sequenced_head(topic, at, id, highest), data, tail, max)
+                self.append_framed(&sequenced_head(topic, at, id, highest), data, kind, max)
             }
-            None => self.append_framed(&entry_head(topic, at.ledger, at.entry), data, tail, max),
+            None => self.append_framed(&entry_head(topic, at.ledger, at.entry), data, kind, max),
         }
     }
 
@@ -292,18 +282,18 @@ impl ShardLog {
         &mut self,
         head: &[u8],
         payload: &[u8],
-        tail: VerifiedSuffixCrc,
+        kind: RecordPayloadKind,
         max: usize,
     ) -> Result<AppendLocation, RecordTooLargeError> {
         if let Some(open) = &mut self.open
-            && let Some(offset) = open.append_verified(&[head, payload], tail)
+            && let Some(offset) = open.append_record(head, payload, kind)
         {
             return Ok(AppendLocation {
                 seq: self.open_seq,
                 offset,
             });
         }
-        self.place_in_new(head, payload, tail, max)
+        self.place_in_new(head, payload, kind, max)
     }
 
     #[cold]
@@ -311,7 +301,7 @@ impl ShardLog {
         &mut self,
         head: &[u8],
         payload: &[u8],
-        tail: VerifiedSuffixCrc,
+        kind: RecordPayloadKind,
         max: usize,
     ) -> Result<AppendLocation, RecordTooLargeError> {
         let body = head.len().saturating_add(payload.len());
@@ -334,7 +324,7 @@ impl ShardLog {
         if expected > whole {
             open.presize(expected);
         }
-        let Some(offset) = open.append_verified(&[head, payload], tail) else {
+        let Some(offset) = open.append_record(head, payload, kind) else {
             broken!("a block made for a record of {body} bytes does not take it");
             return Err(RecordTooLargeError { bytes: body, max });
         };

@@ -43,8 +43,9 @@ impl AlignedBuf {
             .unwrap_or_default()
     }
 
+    /// The whole buffer, for writing.
     #[inline]
-    pub(super) fn bytes_mut(&mut self) -> &mut [u8] {
+    pub fn bytes_mut(&mut self) -> &mut [u8] {
         self.memory
             .get_mut(self.start..self.start + self.capacity)
             .unwrap_or_default()
@@ -53,6 +54,12 @@ impl AlignedBuf {
     /// Copies `data` to offset `at`.
     pub fn put(&mut self, at: usize, data: &[u8]) {
         put_at(self.bytes_mut(), at, data);
+    }
+}
+
+impl AsRef<[u8]> for AlignedBuf {
+    fn as_ref(&self) -> &[u8] {
+        self.bytes()
     }
 }
 

@@ -80,6 +80,19 @@ proptest! {
 }
 
 #[test]
+fn a_checksum_that_is_derived_from_the_entry_equals_that_of_one_pass() {
+    for len in (0..800).chain([8191, 65_536, 1 << 20]) {
+        let covered = Vec::from_iter((0..len).map(|n| (n % 251) as u8));
+        let sum = crc32c::crc32c(&covered).to_be_bytes();
+        let with_checksum = [&[0x0e, 0x01], &sum[..], &covered].concat();
+        for entry in [&with_checksum[..], &with_checksum[..5], &covered] {
+            let derived = RecordPayloadKind::VerifiedEntry.checksum(7, entry);
+            assert_eq!(derived, crc32c::crc32c_append(7, entry), "{len}");
+        }
+    }
+}
+
+#[test]
 fn old_records_behind_a_new_header_do_not_pass() {
     let pool = BufferPool::new(1, 0);
     let rows: Vec<Vec<u8>> = (0..200).map(|i| vec![i as u8; 100]).collect();
