@@ -9,7 +9,7 @@ use roaring::RoaringBitmap;
 use rustc_hash::FxHashMap;
 
 use super::Position;
-use super::record::{TopicId, entry_data, entry_head, entry_of};
+use super::record::{TopicId, entry_data, entry_of};
 use crate::block::{Block, FRAME_LEN, HEADER_LEN, u32_at};
 use vela_base::invariant::{broken, invariant, subtract};
 
@@ -86,7 +86,6 @@ impl CachedBlock {
         topic: TopicId,
         at: Position,
     ) -> Option<EntryBytesInBlock> {
-        let head = entry_head(topic, at.ledger, at.entry);
         for _ in 0..=steps {
             let body = self.body(offset)?;
             offset = u32::try_from(body.end).ok()?;
@@ -94,7 +93,7 @@ impl CachedBlock {
                 .block
                 .bytes()
                 .get(body.clone())
-                .and_then(|bytes| entry_data(bytes, &head))
+                .and_then(|bytes| entry_data(bytes, topic, at))
             {
                 return Some(EntryBytesInBlock {
                     data: body.start + begin..body.end,

@@ -482,6 +482,7 @@ impl EngineContext {
 
     /// Sends a message to a core. A message to this core is handled within the current event loop
     /// iteration.
+    #[inline]
     pub fn post(&mut self, core: CoreId, message: impl Into<EngineMessage>) {
         let message = message.into();
         if core == self.core {
@@ -494,6 +495,7 @@ impl EngineContext {
     }
 
     /// Sends a command of a producer or consumer to its topic.
+    #[inline]
     pub(super) fn post_to_topic(&mut self, route: ShardAndCoreId, command: TopicCommand) {
         self.post(route.core, EngineMessage::Topic(route.shard, command));
     }
@@ -544,6 +546,7 @@ impl EngineContext {
     }
 
     /// Sends an internal message to a session, on whichever core it is.
+    #[inline]
     pub(super) fn post_to_session(&mut self, session: ClientSessionRef, message: SessionMessage) {
         match self.places.destination(session) {
             SessionMessageDestination::Core(core) => self.post(core, message),

@@ -4,7 +4,7 @@
 use super::ReshardError;
 use super::plan::{CopyProgressTracker, CopyTargetShard, ReshardedTopic, ReshardingSourceShard};
 use vela_log::block::Block;
-use vela_log::record::{entry_data, entry_head, entry_of};
+use vela_log::record::{entry_data, entry_of};
 use vela_log::stored::{ReadOnlyShardStorage, VerifiedBlockReader};
 use vela_log::wal::WalError;
 use vela_log::{LogRecord, Position, RecordTooLargeError, ShardLog, ShardLogConfig, TopicId};
@@ -201,7 +201,7 @@ pub(super) fn entries(block: &Block) -> impl Iterator<Item = DecodedLedgerEntry<
     block.records().filter_map(|(offset, body)| {
         let body = block.bytes().get(body)?;
         let (topic, at) = entry_of(body)?;
-        let data = body.get(entry_data(body, &entry_head(topic, at.ledger, at.entry))?..)?;
+        let data = body.get(entry_data(body, topic, at)?..)?;
         Some(DecodedLedgerEntry {
             topic,
             at,

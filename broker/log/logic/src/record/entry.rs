@@ -46,17 +46,14 @@ pub fn sequenced_head(
     head
 }
 
-/// Returns the offset of the entry's data in a record's `body`, given the expected [`entry_head`].
-/// Returns `None` if the record is not that entry.
+/// Returns the offset of the entry's data in a record's `body`, or `None` if the record is not the
+/// entry of `topic` at `at`.
 #[inline]
-pub fn entry_data(body: &[u8], head: &[u8; ENTRY_HEAD]) -> Option<usize> {
-    let (kind, rest) = body.split_first()?;
-    let (_, wanted) = head.split_first()?;
-    match *kind {
-        _ if !rest.starts_with(wanted) => None,
-        ENTRY | MOVED => Some(ENTRY_HEAD),
-        SEQUENCED if body.len() >= SEQUENCED_HEAD => Some(SEQUENCED_HEAD),
-        _ => None,
+pub fn entry_data(body: &[u8], topic: TopicId, at: Position) -> Option<usize> {
+    match *body.first()? {
+        _ if entry_of(body)? != (topic, at) => None,
+        SEQUENCED => (body.len() >= SEQUENCED_HEAD).then_some(SEQUENCED_HEAD),
+        _ => Some(ENTRY_HEAD),
     }
 }
 

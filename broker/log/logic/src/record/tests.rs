@@ -142,10 +142,11 @@ proptest! {
             let entry = entry_of(&bytes);
             assert_eq!(entry.is_some(), matches!(o.kind, 4 | 13));
             if let Some((topic, at)) = entry {
-                let begin = entry_data(&bytes, &entry_head(topic, at.ledger, at.entry));
+                let begin = entry_data(&bytes, topic, at);
                 assert_eq!(begin.map(|begin| &bytes[begin..]), Some(record.payload()));
-                let other = entry_head(topic, at.ledger, at.entry.wrapping_add(1));
-                assert_eq!(entry_data(&bytes, &other), None);
+                let other = Position::new(at.ledger, at.entry.wrapping_add(1));
+                assert_eq!(entry_data(&bytes, topic, other), None);
+                assert_eq!(entry_data(&bytes, topic.wrapping_add(1), at), None);
                 assert_eq!((topic, at.ledger, at.entry), (o.ids.0, o.numbers.0, o.numbers.1));
             }
         });
@@ -164,7 +165,7 @@ proptest! {
         bytes.truncate(cut.index(bytes.len()));
         let _ = LogRecord::decode(&bytes);
         if let Some((topic, at)) = entry_of(&bytes) {
-            let begin = entry_data(&bytes, &entry_head(topic, at.ledger, at.entry));
+            let begin = entry_data(&bytes, topic, at);
             prop_assert!(begin.is_none_or(|begin| begin <= bytes.len()));
         }
     }

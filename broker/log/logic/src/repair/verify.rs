@@ -10,7 +10,7 @@ use super::topics::IntegrityCheckTopicStates;
 use super::walk::SegmentBlockIterator;
 use super::{ShardIntegrityReport, ShardRepairContext};
 use crate::block::salvage::{RecordIntegrityStatus, SalvagedRecord};
-use crate::record::{entry_data, entry_head, entry_of};
+use crate::record::{entry_data, entry_of};
 use crate::stored::{ReadOnlyShardStorage, SegmentBlockLayout, SegmentBlockRange};
 use crate::{Position, TopicId};
 
@@ -32,7 +32,7 @@ pub(super) struct BlockCheckResult {
 pub(super) fn intact_entry(piece: &SalvagedRecord) -> Option<(TopicId, Position, &[u8])> {
     let (topic, at) =
         entry_of(&piece.body).filter(|_| piece.condition == RecordIntegrityStatus::Intact)?;
-    let begin = entry_data(&piece.body, &entry_head(topic, at.ledger, at.entry))?;
+    let begin = entry_data(&piece.body, topic, at)?;
     Some((topic, at, piece.body.get(begin..)?))
 }
 

@@ -7,6 +7,8 @@
 //! header     magic u32 | version u32 | salt u32 | file id u64 | crc32c u32 | zeros up to 32
 //! ```
 
+use vela_codec::checksum;
+
 use crate::block::{FRAME_LEN, put_at, u32_at, u64_at};
 use crate::record::{ENTRY_HEAD, entry_data, entry_head, entry_of};
 use crate::{Position, TopicId};
@@ -72,7 +74,7 @@ pub(super) fn put_entry(out: &mut Vec<u8>, salt: u32, entry: &StoredEntry<'_>) {
     out.extend_from_slice(&len);
     out.extend_from_slice(&entry_head(entry.topic, entry.at.ledger, entry.at.entry));
     out.extend_from_slice(entry.data);
-    let crc = crc32c::crc32c_append(salt, out.get(start + 4..).unwrap_or_default());
+    let crc = checksum::append(salt, out.get(start + 4..).unwrap_or_default());
     put_at(out, start + 4, &crc.to_le_bytes());
 }
 
@@ -99,8 +101,8 @@ pub fn entry_at(bytes: &[u8], salt: u32) -> Option<(StoredEntry<'_>, usize)> {
     let frame = frames(bytes).next()?;
     let (topic, at) = claim(frame)?;
     let (head, body) = frame.split_at_checked(FRAME_LEN)?;
-    let crc = crc32c::crc32c_append(crc32c::crc32c_append(salt, head.get(..4)?), body);
-    let begin = entry_data(body, &entry_head(topic, at.ledger, at.entry))?;
+    let crc = checksum::append(checksum::append(salt, head.get(..4)?), body);
+    let begin = entry_data(body, topic, at)?;
     let data = body.get(begin..).filter(|_| crc == u32_at(head, 4))?;
     Some((StoredEntry { topic, at, data }, frame.len()))
 }

@@ -10,7 +10,7 @@ use super::{ChecksumVerifiedEntries, ShardFileSystem, SortedIndexRow, SortedTabl
 use crate::Position;
 use crate::block::salvage::{RecordIntegrityStatus, SalvagedRecord, salvage_records};
 use crate::block::{BlockHeader, HEADER_LEN};
-use crate::record::{entry_data, entry_head, entry_of};
+use crate::record::{entry_data, entry_of};
 use crate::wal::WalError;
 
 /// Read-ahead size in bytes when searching a segment for a block.
@@ -43,7 +43,7 @@ pub(super) async fn read(
         .filter(|it| it.condition == RecordIntegrityStatus::Intact);
     let intact = BTreeMap::from_iter(intact.filter_map(|SalvagedRecord { body, .. }| {
         let (topic, at) = entry_of(body).filter(|(topic, at)| row.holds(*topic, *at))?;
-        let begin = entry_data(body, &entry_head(topic, at.ledger, at.entry))?;
+        let begin = entry_data(body, topic, at)?;
         Some((at, body.get(begin..)?))
     }));
     let (mut before, mut after) = (intact.range(..wanted), intact.range(wanted..));

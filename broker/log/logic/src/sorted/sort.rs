@@ -6,6 +6,8 @@
 //! position order.
 
 mod blocks;
+#[cfg(test)]
+mod tests;
 
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
@@ -20,7 +22,7 @@ use super::{
     NewSortedTableParams, ShardFileId, ShardFileSystem, SortedIndexRow, SortedTable,
     SortedTableJobReport, SortedTableWriter, SortedTablesChange, sort_work,
 };
-use crate::block::PAGE;
+use crate::block::{BlockHeader, HEADER_LEN, PAGE};
 use crate::idle::TopicIds;
 use crate::ledgers::ENTRY_OVERHEAD;
 use crate::stored::{SegmentBlockLayout, SegmentBlockRange};
@@ -69,6 +71,20 @@ impl WalSegmentBlockIndex {
         Some(u64::from(*page) * PAGE as u64)
     }
 
+    /// Returns the location of the block that has `header` and begins at `offset`.
+    fn place(&self, header: &BlockHeader, offset: u64) -> BlockOffsetInFile {
+        let len = match self.is_packed {
+            true => HEADER_LEN + header.payload_len as usize,
+            false => header.padded_len(),
+        };
+        BlockOffsetInFile {
+            segment: self.segment.id,
+            seq: header.seq,
+            offset,
+            end: offset + len as u64,
+        }
+    }
+
     fn span(&self) -> SegmentBlockRange {
         let WalSegment {
             id,
@@ -104,6 +120,8 @@ pub struct BlockOffsetInFile {
     segment: u64,
     seq: u64,
     offset: u64,
+    /// The offset of the following block.
+    end: u64,
 }
 
 /// An extent (a topic's consecutive entries in one log block) that a sort job will move from the

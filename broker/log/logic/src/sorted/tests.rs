@@ -16,6 +16,7 @@ pub(crate) struct Files {
     pub(crate) files: RefCell<BTreeMap<ShardFileId, Vec<u8>>>,
     pub(crate) reads: Cell<u64>,
     pub(crate) read_error: Option<WalError>,
+    pub(crate) is_hurried: bool,
     last_table: Cell<u64>,
 }
 
@@ -42,6 +43,10 @@ impl ShardFileSystem for Files {
 
     async fn finish(&self, _: ShardFileId) -> Result<(), WalError> {
         Ok(())
+    }
+
+    fn is_hurried(&self) -> bool {
+        self.is_hurried
     }
 
     fn damage(&self, file: ShardFileId, offset: u64, what: &str) -> WalError {

@@ -7,14 +7,14 @@ use super::{
     BlockOffsetInFile, EntrySortBuffer, LogSortJob, UnsortedEntryRange, WalSegmentBlockIndex,
     segment_of,
 };
-use crate::EntryRangeInBlock;
-use crate::block::{BlockHeader, FRAME_LEN, HEADER_LEN, PAGE, u32_at};
-use crate::record::{entry_data, entry_head};
+use crate::block::{BlockHeader, FRAME_LEN, HEADER_LEN, PAGE, padded, u32_at};
+use crate::record::entry_data;
 use crate::sorted::disk::ReadAheadBuffer;
 use crate::sorted::writer::publish_time;
 use crate::sorted::{LONG_BYTES, ShardFileId, ShardFileSystem, SortedIndexRow, entries_of};
 use crate::stored::{LiveWalSegmentReader, ScannedWalBlocks};
 use crate::wal::WalError;
+use crate::{EntryRangeInBlock, Position};
 
 /// Read-ahead size in bytes when blocks are small.
 const AHEAD_BYTES: usize = 256 << 10;
@@ -89,9 +89,8 @@ impl<'a, D: ShardFileSystem> LogSortJobBlockReader<'a, D> {
         seq: u64,
         gathered: &mut EntrySortBuffer,
     ) -> Result<Option<(ShardFileId, u64, BlockHeader)>, WalError> {
-        let span = segment_of(self.segments, seq)
-            .ok_or(WalError::Trimmed)?
-            .span();
+        let map = segment_of(self.segments, seq).ok_or(WalError::Trimmed)?;
+        let span = map.span();
         if !self.has_scanned(seq) {
             let segment = LiveWalSegmentReader::new(
                 self.disk,
@@ -106,13 +105,9 @@ impl<'a, D: ShardFileSystem> LogSortJobBlockReader<'a, D> {
         let Some(scanned) = &self.scanned else {
             return Ok(None);
         };
-        let (segment, offset) = (span.id, scanned.offset);
+        let offset = scanned.offset;
         if let Ok(block) = &scanned.block {
-            self.last = BlockOffsetInFile {
-                segment,
-                seq,
-                offset,
-            };
+            self.last = map.place(block.header(), offset);
             return Ok(Some((span.file(), offset, *block.header())));
         }
         let (start, end, salt) = match scanned.pieces.first().zip(scanned.pieces.last()) {
@@ -127,15 +122,18 @@ impl<'a, D: ShardFileSystem> LogSortJobBlockReader<'a, D> {
         Ok(None)
     }
 
-    /// Returns the length of a large read that starts at offset `at` in block `seq` and covers
-    /// whole blocks plus the next header.
-    fn whole_blocks(&self, seq: u64, at: u64) -> usize {
+    /// Returns the length of a large read of the `len` bytes at offset `at` in block `seq`, and of
+    /// the following blocks. A block that the read covers only in part is read again. So the read
+    /// ends behind a header if the blocks' offsets are known, and otherwise is large only if this
+    /// block is small.
+    fn long_read(&self, seq: u64, at: u64, len: usize) -> usize {
         let map = segment_of(self.segments, seq);
         let ends = (seq + 1..).map_while(|next| map?.offset_of(next)?.checked_sub(at));
-        let len = ends
-            .take_while(|len| *len <= self.long_request as u64)
-            .last();
-        len.unwrap_or(0) as usize + PAGE
+        match ends.take_while(|it| *it <= self.long_request as u64).last() {
+            Some(whole_blocks) => whole_blocks as usize + PAGE,
+            None if len <= self.long_request / 8 => self.long_request,
+            None => padded(len) + 2 * PAGE,
+        }
     }
 
     fn has_scanned(&self, seq: u64) -> bool {
@@ -155,7 +153,8 @@ impl<'a, D: ShardFileSystem> LogSortJobBlockReader<'a, D> {
         let known = map.offset_of(seq);
         let mut offset = match (known, self.last) {
             (Some(offset), _) => offset,
-            (None, last) if last.segment == id && last.seq <= seq => last.offset,
+            (None, last) if last.segment == id && last.seq == seq => last.offset,
+            (None, last) if last.segment == id && last.seq < seq => last.end,
             (None, _) if map.is_packed => 0,
             (None, _) => PAGE as u64,
         };
@@ -174,18 +173,11 @@ impl<'a, D: ShardFileSystem> LogSortJobBlockReader<'a, D> {
             };
             let is_small = header.padded_len() < LONG_BYTES as usize;
             self.ahead = if is_small { AHEAD_BYTES } else { PAGE };
-            self.last = BlockOffsetInFile {
-                segment: id,
-                seq: header.seq,
-                offset,
-            };
+            self.last = map.place(&header, offset);
             if header.seq >= seq {
                 return Ok((header.seq == seq).then_some((file, offset, header)));
             }
-            offset += match map.is_packed {
-                true => (HEADER_LEN + header.payload_len as usize) as u64,
-                false => header.padded_len() as u64,
-            };
+            offset = self.last.end;
         }
     }
 
@@ -230,8 +222,10 @@ impl<'a, D: ShardFileSystem> LogSortJobBlockReader<'a, D> {
         };
         let len = (HEADER_LEN + header.payload_len as usize).saturating_sub(start as usize);
         let at = offset + u64::from(start);
-        if len >= LONG_BYTES as usize && self.disk.is_hurried() && to_copy.len() == group.len() {
-            self.ahead = self.ahead.max(self.whole_blocks(seq, at));
+        // Large reads pay off only if most of what the job reads is needed.
+        let is_useful = 2 * (gathered.data.len() + len) as u64 >= self.window.read_bytes;
+        if is_useful && self.disk.is_hurried() && to_copy.len() == group.len() {
+            self.ahead = self.ahead.max(self.long_read(seq, at, len));
         }
         let records = self.get((file, at), len).await?;
         let wanted: usize = to_copy.iter().map(|(_, it)| it.count as usize).sum();
@@ -267,7 +261,7 @@ impl<'a, D: ShardFileSystem> LogSortJobBlockReader<'a, D> {
         let record_len = u32_at(&head, 0).saturating_add(FRAME_LEN as u32);
         let body = head.get(FRAME_LEN..head.len().min(record_len as usize));
         let body = body.unwrap_or_default();
-        let begin = entry_data(body, &entry_head(row.topic, row.ledger, row.first.into()));
+        let begin = entry_data(body, row.topic, Position::new(row.ledger, row.first.into()));
         let first = begin.and_then(|at| body.get(at..)).unwrap_or_default();
         let salted = SortedIndexRow {
             salt: header.salt,

@@ -70,6 +70,9 @@ impl DispatchContext<'_, '_> {
         if self.untouched.is_some_and(within) {
             return Some(Position::new(read.ledger, read.entry + 1));
         }
+        if read >= self.log.confirmed {
+            return None;
+        }
         let (acks, ledgers) = (self.sub.acks(self.log.state), &self.log.state.ledgers);
         let next = acks.next_unacked(ledgers, read)?;
         let end = self.log.confirmed.min(self.sub.memory.reads_through());

@@ -361,17 +361,20 @@ impl KeyToConsumerRouter {
         chunk: Option<Chunk>,
     ) -> bool {
         if self.ordered {
-            let pending = self.pending.entry(slot).or_insert(HashSlotPendingAckState {
-                holder: member,
-                count: 0,
-                unfinished: UnfinishedChunkCount::default(),
-                blocked: 0,
-                held_since: self.changes,
-            });
-            if pending.holder != member {
-                return false;
+            // A new state is only written: reading it back would wait for a cache miss.
+            match self.pending.entry(slot) {
+                Entry::Vacant(vacant) => {
+                    vacant.insert(HashSlotPendingAckState {
+                        holder: member,
+                        count: 1,
+                        unfinished: UnfinishedChunkCount::default(),
+                        blocked: 0,
+                        held_since: self.changes,
+                    });
+                }
+                Entry::Occupied(pending) if pending.get().holder != member => return false,
+                Entry::Occupied(pending) => pending.into_mut().count += 1,
             }
-            pending.count += 1;
         }
         if let Some(chunk) = chunk {
             self.note_chunk(member, slot, chunk);
