@@ -5,16 +5,21 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::io::{Errno, pread};
+
 use super::super::regular;
-use super::DiskOperation;
 use super::errors::wal_error;
 use super::recover::corrupt;
 use super::segment::{
-    BlockReadTarget, SEGMENT_HEADER_LEN, read_at, read_block, read_header, segment_path,
+    BlockReadTarget, ReadRange, SEGMENT_HEADER_LEN, read_at, read_block, read_header, segment_path,
 };
 use super::shared::{DiskIoCompletion, FileWalSharedState};
+use super::table_files::enable_direct_io;
+use super::{DiskOperation, SyncMode};
 use vela_log::block::salvage::salvage_records;
-use vela_log::block::{Block, HEADER_LEN, PAGE, salt_of};
+use vela_log::block::{AlignedBuf, Block, HEADER_LEN, PAGE, salt_of};
 use vela_log::stored::header_in;
 use vela_log::wal::WalError;
 
@@ -27,6 +32,10 @@ const FILES_MAX: usize = 16;
 /// Number of bytes to search for the records of a block whose header is damaged and that has no
 /// following block.
 const LAST_BLOCK_BYTES: usize = 8 << 20;
+
+/// Minimum size of a block that is read with direct IO, in bytes. Smaller blocks gain from the
+/// kernel's read-ahead.
+const DIRECT_MIN: usize = 256 << 10;
 
 /// A request to read one block.
 #[derive(Debug)]
@@ -111,7 +120,12 @@ impl BlockReader {
         let offset = job
             .offset
             .map_or_else(|| table.locate(&file, job.block), Ok);
-        let mut result = offset.and_then(|at| read_block(&file, &table.path, at, job.block));
+        let read: ReadRange = match log.options.sync {
+            SyncMode::Always => read_long_directly,
+            // Unsynced blocks are written to the page cache, and may still be there.
+            SyncMode::Interval(_) | SyncMode::Never => read_at,
+        };
+        let mut result = offset.and_then(|at| read_block(&file, &table.path, at, job.block, read));
         if let Err(damage @ WalError::Corrupt { .. }) = result {
             // Do not keep the damaged file open, because an intact copy may replace it.
             result = table
@@ -128,6 +142,23 @@ impl BlockReader {
             self.tables.pop_front();
         }
         result
+    }
+}
+
+/// Reads whole pages like [`read_at`], but a long range with direct IO if the file system allows
+/// it. Copying the range out of the page cache would take more CPU time than delivering it.
+fn read_long_directly(file: &File, offset: u64, len: usize) -> io::Result<Bytes> {
+    if len < DIRECT_MIN || !enable_direct_io(file) {
+        return read_at(file, offset, len);
+    }
+    let mut pages = AlignedBuf::new(len);
+    let read = pread(file, pages.bytes_mut(), offset);
+    fcntl_setfl(file, OFlags::empty())?;
+    match read {
+        Ok(read) if read == len => Ok(Bytes::from_owner(pages)),
+        // The file ends inside the range, or the file system needs another alignment.
+        Ok(_) | Err(Errno::INVAL | Errno::INTR) => read_at(file, offset, len),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -197,5 +228,31 @@ impl SegmentBlockOffsets {
                 seq: want.seq,
                 what: "no block of that number is left in the file".into(),
             })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::fcntl_getfl;
+
+    use super::*;
+
+    #[test]
+    fn a_long_read_returns_the_bytes_up_to_the_end_and_leaves_the_file_buffered() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("segment");
+        let bytes = Vec::from_iter((0..3 * DIRECT_MIN + 100).map(|n| (n % 251) as u8));
+        std::fs::write(&path, &bytes).unwrap();
+        let file = File::open(&path).unwrap();
+        for offset in [0, PAGE, 7, 2 * DIRECT_MIN, 3 * DIRECT_MIN] {
+            for len in [PAGE, DIRECT_MIN, 2 * DIRECT_MIN] {
+                let read = read_long_directly(&file, offset as u64, len).unwrap();
+                assert!(
+                    read == bytes[offset..bytes.len().min(offset + len)],
+                    "{len} at {offset}"
+                );
+                assert!(!fcntl_getfl(&file).unwrap().contains(OFlags::DIRECT));
+            }
+        }
     }
 }

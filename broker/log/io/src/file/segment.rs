@@ -320,12 +320,16 @@ pub(super) struct BlockReadTarget {
     pub(super) cut: Option<u32>,
 }
 
-/// Reads and verifies one block of a segment file.
+/// A function that reads a range of a file, like [`read_at`].
+pub(super) type ReadRange = fn(&File, u64, usize) -> io::Result<Bytes>;
+
+/// Reads and verifies one block of a segment file. `read` fetches the block's pages.
 pub(super) fn read_block(
     file: &File,
     path: &Path,
     offset: u64,
     want: BlockReadTarget,
+    read: ReadRange,
 ) -> Result<Block, WalError> {
     let corrupt = |at: u64, what: String| WalError::Corrupt {
         file: path.to_path_buf(),
@@ -346,7 +350,7 @@ pub(super) fn read_block(
         return Err(corrupt(0, what));
     }
     let raw =
-        read_at(file, offset, header.padded_len()).map_err(|e| wal_error("reading", path, &e))?;
+        read(file, offset, header.padded_len()).map_err(|e| wal_error("reading", path, &e))?;
     let parsed = Block::parse(raw).map_err(|e| corrupt(0, e.to_string()))?;
     let mut block = parsed.block;
     match (want.cut, parsed.damage) {

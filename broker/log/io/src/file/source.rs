@@ -7,7 +7,9 @@ use super::super::regular;
 use super::errors::wal_error;
 use super::manifest::LogEpochEndRecord;
 use super::recover::RecoveredWalSegment;
-use super::segment::{BlockReadTarget, SEGMENT_HEADER_LEN, find_block, read_block, segment_path};
+use super::segment::{
+    BlockReadTarget, SEGMENT_HEADER_LEN, find_block, read_at, read_block, segment_path,
+};
 use vela_log::block::Block;
 use vela_log::wal::{WalError, WalRecoveryBlockSource};
 
@@ -84,7 +86,7 @@ impl FileBlockSource {
         }
         let cut = cut_of(&self.seals, segment.epoch, seq);
         let want = BlockReadTarget { segment, seq, cut };
-        let block = read_block(&reading.file, &reading.path, reading.offset, want)?;
+        let block = read_block(&reading.file, &reading.path, reading.offset, want, read_at)?;
         reading.offset += block.bytes().len() as u64;
         reading.next += 1;
         self.at = Some(reading);
