@@ -13,7 +13,7 @@ use super::super::regular;
 use super::errors::wal_error;
 use super::recover::corrupt;
 use super::segment::{
-    BlockReadTarget, ReadRange, SEGMENT_HEADER_LEN, read_at, read_block, read_header, segment_path,
+    BlockReadTarget, SEGMENT_HEADER_LEN, read_at, read_block, read_header, segment_path,
 };
 use super::shared::{DiskIoCompletion, FileWalSharedState};
 use super::table_files::enable_direct_io;
@@ -55,6 +55,25 @@ struct SegmentBlockOffsets {
     pages: Vec<u32>,
     /// The file offset at which the scan for blocks continues.
     next: u64,
+    direct: DirectReadHistory,
+}
+
+/// Remembers which long blocks of a segment have been read, by their offset in units of
+/// [`DIRECT_MIN`]. A block that is read again has several readers, so it belongs in the page cache.
+#[derive(Default)]
+struct DirectReadHistory(Vec<bool>);
+
+impl DirectReadHistory {
+    /// Records the read of a block. Returns `true` if the block is long and was not read before.
+    fn is_first_read(&mut self, offset: u64, len: usize) -> bool {
+        if len < DIRECT_MIN {
+            return false;
+        }
+        let index = offset as usize / DIRECT_MIN;
+        self.0.resize(self.0.len().max(index + 1), false);
+        let was_read = self.0.get_mut(index);
+        was_read.is_some_and(|it| !std::mem::replace(it, true))
+    }
 }
 
 #[derive(Default)]
@@ -101,6 +120,7 @@ impl BlockReader {
                     file: None,
                     pages: Vec::new(),
                     next: SEGMENT_HEADER_LEN as u64,
+                    direct: DirectReadHistory::default(),
                 });
         let file = table
             .file
@@ -120,10 +140,11 @@ impl BlockReader {
         let offset = job
             .offset
             .map_or_else(|| table.locate(&file, job.block), Ok);
-        let read: ReadRange = match log.options.sync {
-            SyncMode::Always => read_long_directly,
-            // Unsynced blocks are written to the page cache, and may still be there.
-            SyncMode::Interval(_) | SyncMode::Never => read_at,
+        // Unsynced blocks are written to the page cache, and may still be there.
+        let is_synced = log.options.sync == SyncMode::Always;
+        let read = |file: &File, at, len| match is_synced && table.direct.is_first_read(at, len) {
+            true => read_directly(file, at, len),
+            false => read_at(file, at, len),
         };
         let mut result = offset.and_then(|at| read_block(&file, &table.path, at, job.block, read));
         if let Err(damage @ WalError::Corrupt { .. }) = result {
@@ -145,10 +166,10 @@ impl BlockReader {
     }
 }
 
-/// Reads whole pages like [`read_at`], but a long range with direct IO if the file system allows
-/// it. Copying the range out of the page cache would take more CPU time than delivering it.
-fn read_long_directly(file: &File, offset: u64, len: usize) -> io::Result<Bytes> {
-    if len < DIRECT_MIN || !enable_direct_io(file) {
+/// Reads whole pages like [`read_at`], but with direct IO if the file system allows
+/// it. Copying a long range out of the page cache would take more CPU time than delivering it.
+fn read_directly(file: &File, offset: u64, len: usize) -> io::Result<Bytes> {
+    if !enable_direct_io(file) {
         return read_at(file, offset, len);
     }
     let mut pages = AlignedBuf::new(len);
@@ -238,7 +259,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_read_returns_the_bytes_up_to_the_end_and_leaves_the_file_buffered() {
+    fn only_the_first_read_of_a_long_block_is_direct() {
+        let (mut history, long) = (DirectReadHistory::default(), DIRECT_MIN);
+        let reads = [
+            (long, long),
+            (0, PAGE),
+            (PAGE, long),
+            (long, long),
+            (PAGE, long),
+        ];
+        let direct = reads.map(|(at, len)| history.is_first_read(at as u64, len));
+        assert_eq!(direct, [true, false, true, false, false]);
+    }
+
+    #[test]
+    fn a_direct_read_returns_the_bytes_up_to_the_end_and_leaves_the_file_buffered() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("segment");
         let bytes = Vec::from_iter((0..3 * DIRECT_MIN + 100).map(|n| (n % 251) as u8));
@@ -246,7 +281,7 @@ mod tests {
         let file = File::open(&path).unwrap();
         for offset in [0, PAGE, 7, 2 * DIRECT_MIN, 3 * DIRECT_MIN] {
             for len in [PAGE, DIRECT_MIN, 2 * DIRECT_MIN] {
-                let read = read_long_directly(&file, offset as u64, len).unwrap();
+                let read = read_directly(&file, offset as u64, len).unwrap();
                 assert!(
                     read == bytes[offset..bytes.len().min(offset + len)],
                     "{len} at {offset}"

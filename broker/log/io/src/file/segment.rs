@@ -320,16 +320,13 @@ pub(super) struct BlockReadTarget {
     pub(super) cut: Option<u32>,
 }
 
-/// A function that reads a range of a file, like [`read_at`].
-pub(super) type ReadRange = fn(&File, u64, usize) -> io::Result<Bytes>;
-
-/// Reads and verifies one block of a segment file. `read` fetches the block's pages.
+/// Reads and verifies one block of a segment file. `read` fetches the block's pages, like [`read_at`].
 pub(super) fn read_block(
     file: &File,
     path: &Path,
     offset: u64,
     want: BlockReadTarget,
-    read: ReadRange,
+    read: impl FnOnce(&File, u64, usize) -> io::Result<Bytes>,
 ) -> Result<Block, WalError> {
     let corrupt = |at: u64, what: String| WalError::Corrupt {
         file: path.to_path_buf(),
