@@ -1,6 +1,7 @@
 //! Tests of the `vela` process as an operator sees it: startup, the ready line, startup errors and
 //! shutdown.
 
+mod descriptors;
 mod settings;
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};

@@ -19,6 +19,7 @@ use glommio::timer::sleep;
 use glommio::{
     GlommioError, Latency, LocalExecutor, LocalExecutorBuilder, Placement, PoolPlacement, Shares,
 };
+use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use vela_log::block::{PAGE, padded};
 use vela_log_io::file::{
@@ -46,6 +47,9 @@ const HEARTBEATS_MS: [u64; 3] = [50, 800, 12_800];
 /// The minimum I/O memory in bytes that glommio registers with the kernel. Larger buffers are
 /// allocated from the heap.
 const IO_MEMORY: usize = 64 << 10;
+/// Number of descriptors that must be free before an executor is created. It opens four, and the
+/// rest is a margin for what other threads open meanwhile.
+const EXECUTOR_DESCRIPTORS: usize = 16;
 
 /// Starts the background thread for a core. The thread inherits the caller's CPU affinity, and
 /// exits when the returned value is dropped.
@@ -88,13 +92,13 @@ pub(super) fn start(
     }))
 }
 
-/// Checks that io_uring supports all operations that glommio needs. glommio itself aborts the
-/// process if probing fails or an operation is missing.
+/// Checks that io_uring supports all operations that glommio needs, and that glommio can open its
+/// descriptors. glommio itself aborts the process if its own probe fails or an operation is missing.
 fn probe_ring() -> io::Result<()> {
-    let mut probe = io_uring::Probe::new();
-    io_uring::IoUring::new(2)?
-        .submitter()
-        .register_probe(&mut probe)?;
+    let (ring, mut probe) = (io_uring::IoUring::new(2)?, io_uring::Probe::new());
+    ring.submitter().register_probe(&mut probe)?;
+    let spare = (0..EXECUTOR_DESCRIPTORS).map(|_| eventfd(0, EventfdFlags::CLOEXEC));
+    spare.collect::<Result<Vec<_>, _>>()?;
     match (0..=io_uring::opcode::Recv::CODE).all(|code| probe.is_supported(code)) {
         true => Ok(()),
         false => Err(io::Error::other("io_uring lacks an operation")),
@@ -106,8 +110,9 @@ fn executor(core: u16) -> Option<(LocalExecutor, LongReadRing)> {
     let builder = builder.io_memory(IO_MEMORY).preempt_timer(PREEMPT);
     // Create no blocking thread pool, because the broker's disk threads make the blocking calls.
     let builder = builder.blocking_thread_pool_placement(PoolPlacement::Custom(Vec::new()));
-    let made = probe_ring().and_then(|()| {
-        let long_reads = LongReadRing::new()?;
+    let made = LongReadRing::new().and_then(|long_reads| {
+        // Probe last, so that what the probe frees is still free for glommio.
+        probe_ring()?;
         Ok((builder.make().map_err(io_error)?, long_reads))
     });
     made.inspect_err(|error| {
