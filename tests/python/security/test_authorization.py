@@ -91,6 +91,35 @@ def test_permissions_of_a_topic_last_as_long_as_the_topic(secured, role, suffix,
     assert not looks_up(secured, role, topic)
 
 
+@pytest.mark.parametrize("in_a_batch", [False, True])
+def test_revoking_on_a_partitioned_topic_covers_its_partitions(secured, role, in_a_batch):
+    path, topic = f"{TOPICS}/{role}", f"sec/ns/{role}"
+    secured.do("PUT", f"{path}/partitions", 2)
+    for suffix in "", "-partition-0", "-partition-1":
+        secured.do("POST", f"{path}{suffix}/permissions/{role}", ["consume"])
+    secured.do("POST", f"{path}-partition-0/permissions/{role}-other", ["consume"])
+    secured.do("DELETE", f"{path}-partition-1/permissions/{role}")
+    assert looks_up(secured, role, topic)
+    if in_a_batch:
+        secured.do("POST", "/admin/v2/namespaces/revokePermissionsOnTopics", [{"topic": topic, "role": role, "actions": ["consume"]}])
+    else:
+        secured.do("DELETE", f"{path}/permissions/{role}")
+    assert not any(looks_up(secured, role, topic + suffix) for suffix in ("", "-partition-0", "-partition-1"))
+    assert looks_up(secured, f"{role}-other", f"{topic}-partition-0")
+
+
+def test_the_subscription_of_compaction_needs_a_tenant_admin(secured, role):
+    cursor = f"{TOPICS}/{role}/subscription/__compaction"
+    secured.do("PUT", f"{TOPICS}/{role}")
+    secured.do("PUT", cursor)
+    for method, path in ("DELETE", cursor), ("POST", f"{cursor}/skip_all"), ("POST", f"{NAMESPACE}/unsubscribe/__compaction"):
+        assert secured.call("consumer", method, path)[0] in (401, 403), path
+    with secured.connect("consumer") as connection:
+        subscribe = COMMANDS["SUBSCRIBE"][1] | {"topic": f"sec/ns/{role}", "subscription": "__compaction"}
+        assert answer(connection, command_frame("SUBSCRIBE", **subscribe)) == "ERROR AuthorizationError"
+    assert secured.call("admin", "DELETE", cursor)[0] == 204
+
+
 def test_a_namespace_is_created_with_the_permissions_of_its_own_topics_only(secured, role):
     grants = {topic: {role: ["produce"]} for topic in (f"persistent://other/{role}/t", TOPIC)}
     document = {"auth_policies": {"destination_auth": grants}}

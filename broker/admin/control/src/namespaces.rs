@@ -120,7 +120,7 @@ impl NewNamespace {
         }
         for (topic, given) in &self.of_topics {
             let change = |by_role: &mut JsonDocument| by_role.clone_from(given);
-            change_topic_permissions(&control.store, actor, topic, change).await?;
+            change_topic_permissions(&control.store, actor, topic, false, change).await?;
         }
         Ok(())
     }

@@ -81,22 +81,28 @@ pub async fn change_permissions(
     Ok(())
 }
 
-/// Modifies a topic's permissions (actions by role). The caller must hold the metadata lock.
+/// Modifies a topic's permissions (actions by role). If the change `revokes`, it also applies to
+/// the permissions on the topic's individual partitions. The caller must hold the metadata lock.
 pub(crate) async fn change_topic_permissions(
     store: &MetadataStoreClient,
     actor: &AdminCaller,
     topic: &TopicName,
-    change: impl FnOnce(&mut JsonDocument),
+    revokes: bool,
+    change: impl Fn(&mut JsonDocument),
 ) -> Result<()> {
     let key = topic_policies_key(topic);
     let found = store.get(key.clone()).await?;
     let (mut own, version) =
         found.map_or_else(Default::default, |found| (document(&found), found.version));
-    let before = granted_on(topic, own.clone());
+    let mut before = take(&mut own.clone(), DESTINATION_AUTH);
+    let names: Vec<String> = match revokes && topic.as_str() == topic.base() {
+        true => before.keys().cloned().collect(),
+        false => vec![topic.as_str().to_owned()],
+    };
     edit(&mut own, DESTINATION_AUTH, |by_name| {
-        edit(by_name, topic.as_str(), change)
+        names.iter().for_each(|name| edit(by_name, name, &change))
     });
-    let after = granted_on(topic, own.clone());
+    let mut after = take(&mut own.clone(), DESTINATION_AUTH);
     if own.is_empty() {
         store.delete(key).await?;
     } else if !store
@@ -106,7 +112,10 @@ pub(crate) async fn change_topic_permissions(
         // The topic was deleted meanwhile.
         return Err(error::concurrent_modification());
     }
-    actor.log_changes(DESTINATION_AUTH, topic.as_str(), &before, &after);
+    for name in &names {
+        let (before, after) = (take(&mut before, name), take(&mut after, name));
+        actor.log_changes(DESTINATION_AUTH, name, &before, &after);
+    }
     Ok(())
 }
 
@@ -158,10 +167,8 @@ pub async fn set_on_topic(
 ) -> Result<()> {
     let _changing = control.lock().await?;
     check_changeable(control, topic, actions.is_some()).await?;
-    change_topic_permissions(&control.store, actor, topic, |by_role| {
-        assign(by_role, role, actions)
-    })
-    .await
+    let change = |by_role: &mut JsonDocument| assign(by_role, role, actions.clone());
+    change_topic_permissions(&control.store, actor, topic, actions.is_none(), change).await
 }
 
 /// Grants or revokes actions by role on several topics of one namespace. Either all topics are
@@ -211,7 +218,8 @@ impl TopicGrants {
                     assign(by_role, role, self.grants.then(|| actions.clone()));
                 }
             };
-            change_topic_permissions(&control.store, &self.actor, topic, change).await?;
+            change_topic_permissions(&control.store, &self.actor, topic, !self.grants, change)
+                .await?;
         }
         Ok(())
     }

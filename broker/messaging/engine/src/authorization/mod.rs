@@ -15,6 +15,7 @@ use super::name::TopicName;
 use super::principal::Principal;
 use vela_config as config;
 use vela_log::replicators::CURSOR_PREFIX;
+use vela_log::summary::COMPACTION_CURSOR;
 
 /// The resource that an operation acts on. The default is the broker as a whole.
 #[derive(Copy, Clone, Debug, Default)]
@@ -48,9 +49,10 @@ impl<'a> ProtectedResource<'a> {
         }
     }
 
-    /// Returns the permission required for an operation on this resource. Two cases need a tenant
-    /// admin: `__change_events`, whose messages are policies, and a replicator's cursor, whose
-    /// backlog serves all subscriptions on the target cluster.
+    /// Returns the permission required for an operation on this resource. Three cases need a tenant
+    /// admin: `__change_events`, whose messages are policies; a replicator's cursor, whose backlog
+    /// serves all subscriptions on the target cluster; and the compaction's cursor, without which
+    /// all readers lose the compacted view.
     fn need(&self, operation: Operation) -> RequiredPermission {
         match operation.need() {
             RequiredPermission::Produce
@@ -64,7 +66,7 @@ impl<'a> ProtectedResource<'a> {
             RequiredPermission::Consume | RequiredPermission::ConsumeAll
                 if self
                     .subscription
-                    .is_some_and(|it| it.starts_with(CURSOR_PREFIX)) =>
+                    .is_some_and(|it| it.starts_with(CURSOR_PREFIX) || it == COMPACTION_CURSOR) =>
             {
                 RequiredPermission::TenantAdmin
             }
