@@ -5,7 +5,7 @@ use vela_proto::ServerError;
 use super::content::stored_batch_size;
 use super::pending_acks::PendingAckRequeueReason;
 use super::selection::excerpts::FilteredBatchAckMapper;
-use super::{Subscription, TopicLogView, memory, recall, selection};
+use super::{Subscription, TopicLogView, memory, recall, reservations, selection};
 use crate::context::EngineContext;
 use crate::keys::ConsumerKey;
 use crate::message::{AckedId, StaticServerError};
@@ -95,6 +95,7 @@ impl Subscription {
             .view
             .and_then(|view| self.defer_acks(log, view, ids, cumulative));
         if !cumulative {
+            reservations::exclude_reserved(self, log.state, ids);
             if self.memory.screens(ids.len()) {
                 done.refusal = memory::screen(self, log.state, &cx.account, ids);
             }
@@ -305,7 +306,7 @@ impl Subscription {
         if id.position > log.confirmed || id.position.is_excerpt() {
             return Err(BEYOND);
         }
-        if is_partial(self, cx, &id.ack_set) {
+        if is_partial(self, cx, &id.ack_set) && self.unreserved(log.state, id.position).is_none() {
             return Ok(None);
         }
         let id = log::AckedId {

@@ -197,6 +197,30 @@ pub(crate) fn reserve(
     Ok(())
 }
 
+/// Removes the reserved messages of batches from the ids of an ACK outside any transaction.
+///
+/// A redelivery marks a batch's reserved messages as acknowledged, and clients repeat that in
+/// their own ack sets. Applying it would lose those messages if the transaction aborts.
+pub(super) fn exclude_reserved(sub: &Subscription, state: &TopicState, ids: &mut [AckedId]) {
+    let Some((transactions, cursor)) = state.transactions.as_ref().zip(sub.reserver) else {
+        return;
+    };
+    for id in ids {
+        let held = transactions.participant.reservations(cursor, id.position);
+        for (_, held) in held.filter(|(_, it)| !it.ack_set.is_empty()) {
+            let size = match held.batch_size {
+                0 => 64 * held.ack_set.len() as u32,
+                size => size,
+            };
+            let words = id.ack_set.len().max(size.div_ceil(64) as usize);
+            id.ack_set.resize(words, 0);
+            for (index, word) in id.ack_set.iter_mut().enumerate() {
+                *word |= taken(&held.ack_set, size, index);
+            }
+        }
+    }
+}
+
 fn check_room(
     sub: &Subscription,
     cx: &EngineContext,

@@ -197,3 +197,32 @@ fn what_a_cumulative_ack_covers_cannot_be_acknowledged_again() {
     it.end(id, true);
     assert_eq!(it.backlog(), 0);
 }
+
+#[test]
+fn a_plain_ack_that_repeats_a_reserved_message_leaves_it_to_the_transaction() {
+    let acks: [&[i64]; 2] = [&[0], &[0b100, 0]];
+    let cases = acks.into_iter().flat_map(|it| [(it, false), (it, true)]);
+    for (kind, (sets, commit)) in cases.flat_map(|it| KINDS.map(|kind| (kind, it))) {
+        let mut it = Consumer::new(kind, Some(3));
+        let id = it.begin(TIMEOUT_MS);
+        assert!(it.ack(id, &[0b101], Some(3)));
+        it.reconnect();
+        assert_eq!(it.receive().ack_set, [0b101]);
+        for set in sets {
+            let mut command = txn::ack(id, 1, it.entry.clone());
+            let ack = command.ack.as_mut().unwrap();
+            (ack.txnid_least_bits, ack.txnid_most_bits) = (None, None);
+            ack.message_id[0].ack_set = Vec::from_iter((*set != 0).then_some(*set));
+            it.call(&command);
+        }
+        it.end(id, commit);
+        it.reconnect();
+        it.client.inbox.clear();
+        it.world.pass(2000, 1000);
+        it.client.flow(&mut it.world, 1, 100);
+        let left = it.client.messages(&mut it.world);
+        let left = Vec::from_iter(left.into_iter().flat_map(|it| it.ack_set));
+        let expected = Vec::from_iter((!commit).then_some(0b010));
+        assert_eq!(left, expected, "{kind:?}, {sets:?}");
+    }
+}
