@@ -32,3 +32,10 @@ mod main_e3657dfb;
 #[rustfmt::skip]
 #[path = "../programs/e3657dfb/libraries.rs"]
 mod libraries_e3657dfb;
+
+#[rustfmt::skip]
+#[path = "../programs/41455c9a/main.rs"]
+mod main_41455c9a;
+#[rustfmt::skip]
+#[path = "../programs/41455c9a/libraries.rs"]
+mod libraries_41455c9a;
