@@ -51,7 +51,8 @@ def test_nothing_is_lost_doubled_or_reordered(make_broker):
         client.subscribe(topic, "all").close()
     publishers = [Publisher(client, topic, batched=index % 2 == 0) for index, topic in enumerate(TOPICS)]
     progress(publishers)
-    connections = broker.metric("pulsar_connection_created_total_count")
+    # Metrics are up to a heartbeat old.
+    connections = eventually(lambda: broker.metric("pulsar_connection_created_total_count"), "the connection is counted")
     move_around(broker, publishers, 8)
     assert broker.metric("pulsar_connection_created_total_count") == connections, "clients keep their connections"
     for publisher in publishers:
