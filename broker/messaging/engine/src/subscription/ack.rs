@@ -5,7 +5,7 @@ use vela_proto::ServerError;
 use super::content::stored_batch_size;
 use super::pending_acks::PendingAckRequeueReason;
 use super::selection::excerpts::FilteredBatchAckMapper;
-use super::{Subscription, TopicLogView, memory, recall, reservations, selection};
+use super::{Subscription, TopicLogView, masked, memory, recall, selection};
 use crate::context::EngineContext;
 use crate::keys::ConsumerKey;
 use crate::message::{AckedId, StaticServerError};
@@ -95,12 +95,12 @@ impl Subscription {
             .view
             .and_then(|view| self.defer_acks(log, view, ids, cumulative));
         if !cumulative {
-            reservations::exclude_reserved(self, log.state, ids);
+            // The Go client lists ids in no order. The order has no effect on the outcome.
+            ids.sort_unstable_by_key(|id| id.position);
+            masked::exclude(self, log.state, ids);
             if self.memory.screens(ids.len()) {
                 done.refusal = memory::screen(self, log.state, &cx.account, ids);
             }
-            // The Go client lists ids in no order. The order has no effect on the outcome.
-            ids.sort_unstable_by_key(|id| id.position);
             for ids in ids.chunks(APPENDED_IDS) {
                 let messages = self.ack_individually(cx, log, ids, &mut done);
                 self.consumers[consumer].acked.add(messages, now.ms);
@@ -306,7 +306,10 @@ impl Subscription {
         if id.position > log.confirmed || id.position.is_excerpt() {
             return Err(BEYOND);
         }
-        if is_partial(self, cx, &id.ack_set) && self.unreserved(log.state, id.position).is_none() {
+        if is_partial(self, cx, &id.ack_set)
+            && self.unreserved(log.state, id.position).is_none()
+            && !(self.masked.as_ref()).is_some_and(|it| it.contains(id.position))
+        {
             return Ok(None);
         }
         let id = log::AckedId {
@@ -408,6 +411,13 @@ impl Subscription {
         self.release(position, done, open.as_deref(), released);
         if self.selection.is_some() {
             selection::acknowledged(self, log.state, position);
+        }
+        if self.masked.is_some() {
+            let holder = self.pending_acks.get(position).map(|it| it.owner);
+            if masked::settle(self, log.state, position) {
+                released.holders.extend(holder);
+                released.unblocks = true;
+            }
         }
     }
 

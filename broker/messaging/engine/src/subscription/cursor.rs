@@ -91,6 +91,7 @@ impl Subscription {
             }
         }
         self.selection.iter_mut().for_each(|it| it.forget_retries());
+        self.masked = None;
         self.rewind(to);
     }
 

@@ -21,7 +21,7 @@ use super::dispatcher::{DispatchDecision, EntryDispatchKeys};
 use super::permits::Permits;
 use super::selection::{choice, ordered_ids};
 use super::unacked::PerCoreUnackedCounter;
-use super::{Subscription, TopicLogView, held_chunks};
+use super::{Subscription, TopicLogView, held_chunks, masked};
 use crate::commit::catch_up::STRIDE;
 use crate::compaction::CompactedEntry;
 use crate::context::{EngineContext, POLL_WORK, VISIT_WORK};
@@ -350,6 +350,9 @@ impl DispatchContext<'_, '_> {
             // The entry's consumers have acknowledged each of its messages.
             return self.ack_hidden_entry(position, source);
         };
+        if let Some(left) = &unreserved {
+            masked::note_delivery(self.sub, self.log.state, position, content.count, left);
+        }
         let candidate = EntryDispatchKeys {
             position,
             chunk: content.chunk,
@@ -449,7 +452,7 @@ impl DispatchContext<'_, '_> {
         };
         self.run.push(cx, &mut sub.consumers, index, delivery, now);
         if tracks {
-            limits::block_if_reached(sub, cx, index, candidate, unacked);
+            limits::block_if_reached(sub, cx, index, candidate, unacked, now.ms);
             // The unacked count only rises here, so no subscription can become unblocked.
             self.unacked.update_unacked(cx, self.key, sub);
         }

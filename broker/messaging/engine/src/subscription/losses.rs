@@ -4,8 +4,8 @@
 //! A consumer's pending entries also include messages that it has only prefetched or has just
 //! finished. So its oldest entries become *suspects*, and a consumer that receives a suspect gets
 //! no further entry until it has handled that one (a *trial*). A loss is counted only for a message
-//! that was the consumer's only pending message, or for the first suspect once its trial has timed
-//! out.
+//! that was the consumer's only pending message. A trial times out, because a consumer may wait for
+//! several messages. If the connection is lost after that, the next trial of that suspect is longer.
 
 use std::collections::BTreeMap;
 
@@ -28,22 +28,23 @@ const SUSPECTS_MAX: usize = 4096;
 /// that entry.
 const NAMED_FROM: u32 = 3;
 
-/// The period of the timer that unblocks consumers, in milliseconds. A consumer that receives an
-/// entry suspected of crashing consumers gets no further entry for at most one to two periods,
-/// because it may only acknowledge once it has several messages.
+/// The period of the timer that ends trials, in milliseconds. A first trial lasts for one to two
+/// periods.
 const TRIAL_MS: u64 = 15_000;
+/// Maximum number of periods by which a trial is extended: one hour. The lost deliveries of a
+/// message that takes longer to crash its consumer count only if no other message is available.
+const EXTENSION_MAX: u8 = 240;
 
 #[derive(Copy, Clone)]
 struct PoisonEntryProbeState {
     entry: Position,
-    /// The number of [`TRIAL_MS`] timer periods that have ended since the consumer received the
-    /// entry that is suspected of crashing consumers.
-    age: u8,
+    /// The number of [`TRIAL_MS`] timer periods until the trial times out.
+    periods_left: u8,
 }
 
 impl PoisonEntryProbeState {
     fn is_over(self) -> bool {
-        self.age >= 2
+        self.periods_left == 0
     }
 }
 
@@ -51,7 +52,10 @@ impl PoisonEntryProbeState {
 #[derive(Copy, Clone, Default)]
 struct PoisonEntryDeliveryRecord {
     serial: u64,
+    sent_ms: u64,
     chunk: Option<Chunk>,
+    /// The number of [`TRIAL_MS`] periods by which the entry's trials are extended.
+    extension: u8,
 }
 
 #[derive(Default)]
@@ -83,7 +87,7 @@ impl PoisonEntryDetector {
         self.has_timer = false;
         self.trials
             .values_mut()
-            .for_each(|it| it.age = it.age.saturating_add(1));
+            .for_each(|it| it.periods_left = it.periods_left.saturating_sub(1));
     }
 
     /// Stops suspecting an entry of crashing consumers, because a consumer that negatively
@@ -116,8 +120,19 @@ impl PoisonEntryDetector {
         suspects.filter(|it| belongs(it.1)).map(|it| it.0).collect()
     }
 
+    /// Makes the next trial of a message twice as long as its consumer has held it.
+    fn extend_trial(&mut self, message: &[Position], now_ms: u64) {
+        for at in message {
+            if let Some(suspect) = self.suspects.get_mut(at).filter(|it| it.serial > 0) {
+                let periods = 2 * now_ms.saturating_sub(suspect.sent_ms) / TRIAL_MS;
+                let periods = periods.min(EXTENSION_MAX.into()) as u8;
+                suspect.extension = suspect.extension.max(periods);
+            }
+        }
+    }
+
     pub(super) fn bytes(&self) -> usize {
-        size_of::<Self>() + (2 * self.suspects.len() + self.trials.len()) * POSITION_BYTES
+        size_of::<Self>() + (3 * self.suspects.len() + self.trials.len()) * POSITION_BYTES
     }
 }
 
@@ -128,6 +143,7 @@ pub(crate) fn note(
     state: &TopicState,
     consumer: ConsumerKey,
     counts: bool,
+    now_ms: u64,
 ) {
     let held = sub.pending_acks.oldest_of(consumer, SUSPECTS_EACH + 1);
     let (Some(&first), passed) = (held.first(), sub.mark_delete(state)) else {
@@ -142,32 +158,26 @@ pub(crate) fn note(
     if !counts {
         return;
     }
-    // An entry suspected of crashing consumers was not merely prefetched if it was pending for a
-    // whole `TRIAL_MS` period.
-    let trial = losses
-        .trials
-        .remove(&consumer)
-        .filter(|it| it.is_over() || Some(&it.entry) == held.last());
-    let tried = trial.and_then(|it| held.get(..=held.binary_search(&it.entry).ok()?));
-    let is_tried = tried.is_some_and(|it| it.iter().all(|at| losses.suspects.contains_key(at)));
-    let counted = match held.len() {
-        1 => vec![first],
-        _ if is_tried => losses.first_message(&held),
-        _ => Vec::new(),
-    };
-    counted
-        .iter()
-        .for_each(|at| sub.uncounted.push(*at, RedeliveryCause::Of(consumer)));
+    let trial = losses.trials.remove(&consumer);
+    let message = losses.first_message(&held);
+    let has_all_chunks = message == held && trial.is_some_and(|it| Some(&it.entry) == held.last());
+    if held.len() == 1 || has_all_chunks {
+        held.iter()
+            .for_each(|at| sub.uncounted.push(*at, RedeliveryCause::Of(consumer)));
+    }
+    losses.extend_trial(&message, now_ms);
     losses
         .trials
         .retain(|key, _| sub.consumers.find(*key).is_some());
     let is_full = losses.suspects.len() >= SUSPECTS_MAX;
     losses.suspects.retain(|at, _| *at > passed && !is_full);
-    losses.suspects.extend(
-        held.into_iter()
-            .take(SUSPECTS_EACH)
-            .map(|at| (at, PoisonEntryDeliveryRecord::default())),
-    );
+    for at in held.into_iter().take(SUSPECTS_EACH) {
+        let suspect = losses.suspects.entry(at).or_default();
+        *suspect = PoisonEntryDeliveryRecord {
+            extension: suspect.extension,
+            ..PoisonEntryDeliveryRecord::default()
+        };
+    }
 }
 
 /// Records a delivery. Returns `true` if the entry is suspected of crashing consumers, so that this
@@ -177,6 +187,7 @@ pub(super) fn tries_suspect(
     sub: &mut Subscription,
     consumer: ConsumerKey,
     entry: &EntryDispatchKeys,
+    now_ms: u64,
 ) -> bool {
     let Some(losses) = &mut sub.losses else {
         return false;
@@ -185,13 +196,13 @@ pub(super) fn tries_suspect(
         return false;
     };
     losses.deliveries += 1;
-    (suspect.serial, suspect.chunk) = (losses.deliveries, entry.chunk);
+    (suspect.serial, suspect.sent_ms, suspect.chunk) = (losses.deliveries, now_ms, entry.chunk);
     let is_trial = entry.chunk.is_none_or(|it| it.is_last());
     losses.trials.extend(is_trial.then_some((
         consumer,
         PoisonEntryProbeState {
             entry: entry.position,
-            age: 0,
+            periods_left: 2 + suspect.extension,
         },
     )));
     // Force a memory measurement, because it also starts the timer that unblocks this consumer.

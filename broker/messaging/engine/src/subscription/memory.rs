@@ -240,6 +240,7 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         memory,
         compacted,
         losses,
+        masked,
         held_chunks,
         selection,
         // These fields are charged as acknowledgment state.
@@ -296,6 +297,7 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         + dispatcher.kept_bytes()
         + selectors
         + losses.as_ref().map_or(0, |it| it.bytes())
+        + masked.as_ref().map_or(0, |it| it.bytes())
         + compacted.as_ref().map_or(0, |it| it.bytes());
     (in_flight, waiting)
 }
@@ -311,6 +313,9 @@ pub(crate) fn measure(
     let acks = sub.acks(state);
     let (cursor, passed) = (acks.bytes(), acks.mark_delete());
     sub.selection
+        .iter_mut()
+        .for_each(|it| it.remove_through(passed));
+    sub.masked
         .iter_mut()
         .for_each(|it| it.remove_through(passed));
     let is_pressed = is_pressed(account) && sub.dispatcher.tracks_pending();

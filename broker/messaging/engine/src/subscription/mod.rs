@@ -16,6 +16,7 @@ pub(crate) mod joining;
 pub(crate) mod key_shared;
 mod leftovers;
 pub(crate) mod losses;
+mod masked;
 pub(crate) mod memory;
 pub(crate) mod pending_acks;
 pub(crate) mod permits;
@@ -159,6 +160,8 @@ pub(crate) struct Subscription {
     /// Tracks the entries that were pending at consumers whose connections were lost, to detect
     /// messages that crash consumers.
     pub(crate) losses: Option<Box<losses::PoisonEntryDetector>>,
+    /// The batches that were delivered without the messages that a transaction had reserved.
+    masked: Option<Box<masked::MaskedBatches>>,
     /// The message selector state, created when the first selector appears.
     pub(crate) selection: Option<Box<selection::MessageSelectorState>>,
     /// Whether a warning about an ignored selector has been logged.
@@ -204,6 +207,7 @@ impl Subscription {
             awaits_acks: false,
             whole_message: Position::EARLIEST,
             losses: None,
+            masked: None,
             held_chunks: None,
             selection: None,
             has_ignored_selector: false,
@@ -283,6 +287,7 @@ impl Subscription {
             awaits_acks: _,
             whole_message: _,
             losses: _,
+            masked: _,
             held_chunks: _,
             selection: _,
             has_ignored_selector: _,

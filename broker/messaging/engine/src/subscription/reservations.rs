@@ -97,7 +97,7 @@ pub(crate) fn held_by(
 
 /// Returns word `index` of the bit set of messages that `ack_set` acknowledges in a batch of `size`
 /// messages. An empty set acknowledges all.
-fn taken(ack_set: &[i64], size: u32, index: usize) -> i64 {
+pub(super) fn taken(ack_set: &[i64], size: u32, index: usize) -> i64 {
     let bits = size.saturating_sub(64 * index as u32).min(64);
     let batch = u64::MAX.checked_shr(64 - bits).unwrap_or(0).cast_signed();
     batch & !ack_set.get(index).copied().unwrap_or(0)
@@ -195,30 +195,6 @@ pub(crate) fn reserve(
     }
     sub.unblock(cx, None);
     Ok(())
-}
-
-/// Removes the reserved messages of batches from the ids of an ACK outside any transaction.
-///
-/// A redelivery marks a batch's reserved messages as acknowledged, and clients repeat that in
-/// their own ack sets. Applying it would lose those messages if the transaction aborts.
-pub(super) fn exclude_reserved(sub: &Subscription, state: &TopicState, ids: &mut [AckedId]) {
-    let Some((transactions, cursor)) = state.transactions.as_ref().zip(sub.reserver) else {
-        return;
-    };
-    for id in ids {
-        let held = transactions.participant.reservations(cursor, id.position);
-        for (_, held) in held.filter(|(_, it)| !it.ack_set.is_empty()) {
-            let size = match held.batch_size {
-                0 => 64 * held.ack_set.len() as u32,
-                size => size,
-            };
-            let words = id.ack_set.len().max(size.div_ceil(64) as usize);
-            id.ack_set.resize(words, 0);
-            for (index, word) in id.ack_set.iter_mut().enumerate() {
-                *word |= taken(&held.ack_set, size, index);
-            }
-        }
-    }
 }
 
 fn check_room(

@@ -200,6 +200,7 @@ impl Topic {
                 &self.state,
                 consumer,
                 cx.engine.settings.count_lost_deliveries,
+                cx.now.ms,
             );
             self.update_unacked_state(cx, sub);
         }

@@ -6,6 +6,7 @@ use vela_proto::{BaseCommand, MessageIdData, ServerError};
 use vela_simulator::World;
 use vela_simulator::client::transactions::{self as txn, ClientTxnId};
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
+use vela_simulator::rng::{Rng, seeds};
 
 use super::{TIMEOUT_MS, config};
 
@@ -100,6 +101,23 @@ impl Consumer {
 
     fn ack(&mut self, id: ClientTxnId, sets: &[i64], batch_size: Option<i32>) -> bool {
         self.ack_as(AckType::Individual, id, sets, batch_size)
+    }
+
+    /// Sends an ACK outside any transaction. The ack set 0 means the whole entry.
+    fn ack_plainly(&mut self, set: i64) {
+        let mut command = txn::ack(ClientTxnId::default(), 1, self.entry.clone());
+        let ack = command.ack.as_mut().unwrap();
+        (ack.txnid_least_bits, ack.txnid_most_bits) = (None, None);
+        ack.message_id[0].ack_set = Vec::from_iter((set != 0).then_some(set));
+        self.call(&command);
+    }
+
+    /// Returns the ack sets of the new deliveries of a batch of four messages.
+    fn copies(&mut self) -> Vec<i64> {
+        self.client.flow(&mut self.world, 1, 100);
+        self.world.pass(2000, 1000);
+        let got = self.client.messages(&mut self.world);
+        Vec::from_iter(got.iter().map(|it| *it.ack_set.first().unwrap_or(&0b1111)))
     }
 
     fn reconnect(&mut self) {
@@ -209,11 +227,7 @@ fn a_plain_ack_that_repeats_a_reserved_message_leaves_it_to_the_transaction() {
         it.reconnect();
         assert_eq!(it.receive().ack_set, [0b101]);
         for set in sets {
-            let mut command = txn::ack(id, 1, it.entry.clone());
-            let ack = command.ack.as_mut().unwrap();
-            (ack.txnid_least_bits, ack.txnid_most_bits) = (None, None);
-            ack.message_id[0].ack_set = Vec::from_iter((*set != 0).then_some(*set));
-            it.call(&command);
+            it.ack_plainly(*set);
         }
         it.end(id, commit);
         it.reconnect();
@@ -224,5 +238,52 @@ fn a_plain_ack_that_repeats_a_reserved_message_leaves_it_to_the_transaction() {
         let left = Vec::from_iter(left.into_iter().flat_map(|it| it.ack_set));
         let expected = Vec::from_iter((!commit).then_some(0b010));
         assert_eq!(left, expected, "{kind:?}, {sets:?}");
+    }
+}
+
+/// The client keeps an ack set for each copy, as the Java client does. The application acknowledges
+/// each message at most once outside transactions, from any copy, however old. One transaction
+/// reserves a message.
+#[test]
+fn a_message_comes_again_unless_the_application_has_acknowledged_it() {
+    for seed in seeds(200) {
+        let mut rng = Rng::new(seed);
+        let mut it = Consumer::new(rng.pick(&KINDS).unwrap(), Some(4));
+        let (mut copies, mut open, mut owed) = (vec![0b1111], None, 0b1111);
+        let mut has_ended = false;
+        for _ in 0..16 {
+            let (message, copy) = (1 << rng.below(4), rng.below(copies.len() as u64) as usize);
+            match (rng.below(4), open) {
+                (0, None) if !has_ended => {
+                    let id = it.begin(TIMEOUT_MS);
+                    let is_reserved = it.ack(id, &[0b1111 & !message], Some(4));
+                    open = Some((id, message * i64::from(is_reserved)));
+                }
+                (0, Some((id, reserved))) => {
+                    let commit = rng.one_in(4);
+                    it.end(id, commit);
+                    has_ended = true;
+                    (open, owed) = (None, owed & !(reserved * i64::from(commit)));
+                }
+                (1, _) => it.reconnect(),
+                _ if copies[copy] & owed & message != 0 => {
+                    copies[copy] &= !message;
+                    it.ack_plainly(copies[copy]);
+                    owed &= !message;
+                }
+                _ => {}
+            }
+            copies.extend(it.copies());
+        }
+        open.iter().for_each(|(id, _)| it.end(*id, false));
+        it.reconnect();
+        let mut again = it.copies();
+        let left = again.iter().fold(0, |all, it| all | it);
+        assert_eq!(owed & !left, 0, "seed {seed}: lost");
+        for _ in 0..2 {
+            again.iter().for_each(|_| it.ack_plainly(0));
+            again = it.copies();
+        }
+        assert_eq!(it.backlog(), 0, "seed {seed}: stalled");
     }
 }

@@ -15,10 +15,11 @@ pub(super) fn block_if_reached(
     index: ConsumerKey,
     candidate: &EntryDispatchKeys,
     unacked: u64,
+    now_ms: u64,
 ) {
     let limit = sub.max_unacked_per_consumer(cx);
     if (limit > 0 && unacked >= limit && acknowledgeable(sub, Some(index)) >= limit)
-        || losses::tries_suspect(sub, index, candidate)
+        || losses::tries_suspect(sub, index, candidate, now_ms)
     {
         sub.consumers.block(index);
     }
