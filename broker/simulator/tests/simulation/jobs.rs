@@ -1,10 +1,13 @@
 //! A subscription used as a job queue never loses a message silently.
 
+use std::collections::VecDeque;
+
 use vela_engine::admin::{MessageIdToSkip, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 use vela_proto::MessageMetadata;
 use vela_simulator::World;
 use vela_simulator::client::{ScriptedClient, say};
+use vela_simulator::rng::{Rng, seeds};
 
 const TOPIC: &str = "persistent://public/default/jobs";
 
@@ -124,6 +127,19 @@ fn cancelling_a_part_of_a_job_spares_a_whole_one_with_the_same_uuid() {
 }
 
 #[test]
+fn a_skip_that_cuts_a_chunked_job_skips_its_other_chunks() {
+    for (count, left) in [(1, 3..6), (2, 3..6), (3, 3..6), (4, 6..6)] {
+        let world = &mut World::default();
+        worker(world).close_consumer(world, 1);
+        (0..6).for_each(|n| _ = publish(world, chunk(&(n / 3).to_string(), n % 3, 3)));
+        let (name, request) = ("s".into(), SubscriptionRequest::Skip(count));
+        world.expect_done(TOPIC, TopicRequest::Subscription { name, request });
+        let got = worker(world).messages(world);
+        assert!(got.iter().map(|it| it.entry).eq(left), "skip {count}");
+    }
+}
+
+#[test]
 fn producers_without_names_do_not_push_a_named_one_out_of_deduplication() {
     let world = &mut World::with_settings(|it| {
         (
@@ -144,22 +160,54 @@ fn producers_without_names_do_not_push_a_named_one_out_of_deduplication() {
     }
 }
 
-#[test]
-fn a_job_that_kills_its_worker_after_minutes_raises_no_other_count() {
-    let world = &mut World::with_settings(|it| {
-        (it.count_lost_deliveries, it.keep_alive_interval_seconds) = (true, 0)
-    });
+/// Runs a worker with `threads` threads until a job kills it or the backlog is empty. `jobs` holds
+/// the seconds that each job takes, and whether it then kills the worker. Returns the dead letters.
+fn work(world: &mut World, jobs: &[(u64, bool)], threads: usize) -> Vec<u64> {
     let mut client = worker(world);
-    ScriptedClient::producing(world, 0, TOPIC).publish_many(world, 0..10, "job");
-    for expected in [0, 0, 1, 2] {
-        world.pass(100_000, 1000);
-        let got = client.messages(world);
-        assert_eq!(
-            Vec::from_iter(got[..3].iter().map(|it| it.redelivery_count)),
-            [expected, 0, 0]
-        );
-        world.cut(client.peer);
-        client = worker(world);
+    let (mut queue, mut running, mut dead) = (VecDeque::new(), Vec::new(), Vec::new());
+    for second in (0..10_000).step_by(5) {
+        queue.extend(client.messages(world));
+        while running.len() < threads
+            && let Some(job) = queue.pop_front()
+        {
+            if job.redelivery_count > 1 {
+                dead.push(job.entry);
+                client.ack_all(world, 1, &[job]);
+            } else {
+                running.push((second + jobs[job.entry as usize].0, job));
+            }
+        }
+        let ended = Vec::from_iter(running.extract_if(.., |it| it.0 <= second).map(|it| it.1));
+        let (fatal, done): (Vec<_>, Vec<_>) =
+            ended.into_iter().partition(|it| jobs[it.entry as usize].1);
+        if fatal.is_empty() && !done.is_empty() {
+            client.ack_all(world, 1, &done);
+        }
+        if !fatal.is_empty() || world.stats(TOPIC).subscriptions["s"].backlog == 0 {
+            world.cut(client.peer);
+            return dead;
+        }
+        world.pass(5000, 5000);
+    }
+    panic!("the worker is stalled: {jobs:?}");
+}
+
+#[test]
+fn only_fatal_jobs_become_dead_letters_however_long_jobs_take() {
+    for seed in seeds(30) {
+        let mut rng = Rng::new(seed);
+        let world = &mut World::with_settings(|it| {
+            (it.count_lost_deliveries, it.keep_alive_interval_seconds) = (true, 0)
+        });
+        let mut job = || (rng.pick(&[0, 10, 35, 100]).unwrap(), rng.one_in(3));
+        let jobs = [(); 5].map(|()| job());
+        let threads = rng.pick(&[1, 4]).unwrap();
+        worker(world).close_consumer(world, 1);
+        ScriptedClient::producing(world, 0, TOPIC).publish_many(world, 0..5, "job");
+        let mut dead = Vec::from_iter((0..30).flat_map(|_| work(world, &jobs, threads)));
+        dead.sort_unstable();
+        let fatal = Vec::from_iter((0..5).filter(|it| jobs[*it as usize].1));
+        assert_eq!(dead, fatal, "seed {seed}: {threads} threads, {jobs:?}");
     }
 }
 

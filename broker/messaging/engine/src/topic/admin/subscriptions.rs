@@ -141,6 +141,9 @@ fn handle_existing(
         SubscriptionRequest::Skip(count) => {
             let to = nth_unacked(topic, key, count).unwrap_or(topic.confirmed);
             cursor::consuming(topic, cx, key, |topic, cx| cursor::skip(topic, cx, key, to));
+            if let Some(rest) = SkipByIdRequest::for_cut_messages(topic, cx, key, to) {
+                return read(topic, cx, responder, AdminReadRequest::Skip(rest));
+            }
         }
         SubscriptionRequest::SkipAll => skip_all(topic, cx, key),
         SubscriptionRequest::ExpireTo(target) => expire_to(topic, cx, key, target),

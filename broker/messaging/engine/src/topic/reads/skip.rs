@@ -36,6 +36,8 @@ pub(crate) struct SkipByIdRequest {
     subscription: SubscriptionKey,
     left: Vec<MessageSkipState>,
     deadline_ms: u64,
+    /// Whether the request only removes the remaining chunks of messages that were just skipped.
+    is_cleanup: bool,
     _charge: Charge,
 }
 
@@ -88,8 +90,29 @@ impl SkipByIdRequest {
                 })
                 .collect(),
             deadline_ms: cx.now.ms + SKIP_MS,
+            is_cleanup: false,
             _charge: cx.engine.account.charge(Kind::Web, owner, bytes),
         }))
+    }
+
+    /// Creates a request for the remaining chunks of the messages that a skip through `last` has
+    /// cut, which no consumer could receive. Returns `None` if no backlog is left.
+    pub(crate) fn for_cut_messages(
+        topic: &Topic,
+        cx: &TopicContext<'_>,
+        subscription: SubscriptionKey,
+        last: Position,
+    ) -> Option<Box<Self>> {
+        let acks = topic.subs[subscription].acks(&topic.state);
+        let next = acks.next_unacked(&topic.state.ledgers, acks.mark_delete())?;
+        let ids = [last, next].map(|position| MessageIdToSkip {
+            position,
+            batch_index: None,
+            first_chunk: None,
+        });
+        let mut request = Self::new(topic, cx, subscription, ids.into()).ok()?;
+        request.is_cleanup = true;
+        Some(request)
     }
 
     /// Continues the request. Returns the response, which must be sent only after the commit, or
@@ -99,6 +122,15 @@ impl SkipByIdRequest {
         topic: &mut Topic,
         cx: &mut TopicContext<'_>,
     ) -> Option<AdminResponse> {
+        let response = self.advance(topic, cx)?;
+        // The skip itself has succeeded, and a caller that repeated it would skip more messages.
+        Some(match self.is_cleanup {
+            true => AdminResponse::Done,
+            false => response,
+        })
+    }
+
+    fn advance(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<AdminResponse> {
         let Some(sub) = topic.subs.find(self.subscription) else {
             return Some(AdminResponse::NoSubscription);
         };
@@ -114,6 +146,7 @@ impl SkipByIdRequest {
             reads: 0,
             misses: 0,
             is_late: cx.now.ms >= self.deadline_ms,
+            is_cleanup: self.is_cleanup,
             found: Vec::new(),
         };
         let mut failure = None;
@@ -172,13 +205,15 @@ struct SkipByIdEntryReader<'a> {
     reads: usize,
     misses: usize,
     is_late: bool,
+    is_cleanup: bool,
     found: Vec<AckedId>,
 }
 
 impl SkipByIdEntryReader<'_> {
     fn resolve(&mut self, wanted: &mut MessageSkipState) -> Poll<Result<(), String>> {
         let (position, mut ack_set) = (wanted.id.position, Vec::new());
-        if self.acks.is_acked(position) {
+        let is_acked = self.acks.is_acked(position);
+        if is_acked && !self.is_cleanup {
             return Poll::Ready(Ok(()));
         }
         if let Some(first) = wanted.id.first_chunk {
@@ -197,6 +232,9 @@ impl SkipByIdEntryReader<'_> {
             wanted.around = messages
                 .and_then(|it| it.chunk)
                 .map(|it| (it, position, !it.is_first()));
+        }
+        if self.is_cleanup && wanted.around.is_none_or(|it| it.0.is_first() && !is_acked) {
+            return Poll::Ready(Ok(()));
         }
         // Past the deadline, skip the search for the other chunks, since a retry would restart it.
         // Without the named chunk, no consumer can receive the message anyway.
