@@ -80,6 +80,14 @@ def test_each_role_gets_what_it_may(secured, guarded):
         assert status_of(guarded, path) == 401
 
 
+def test_a_reader_is_admitted_where_subscriptions_must_begin_with_the_role(secured, guarded):
+    secured.do("POST", f"{NAMESPACE}/subscriptionAuthMode", "Prefix")
+    try:
+        assert [status_of(guarded, f"{READER}?token={secured.token(role)}") for role in ("consumer", "producer")] == [101, 403]
+    finally:
+        secured.do("POST", f"{NAMESPACE}/subscriptionAuthMode", "None")
+
+
 def test_a_token_is_taken_from_the_query_only_for_sockets_without_a_header(secured, guarded):
     token = secured.token("producer")
     assert status_of(guarded, PRODUCER, headers=bearer(token)) == 101

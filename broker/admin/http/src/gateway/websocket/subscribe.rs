@@ -12,6 +12,7 @@ use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
+use axum::http::StatusCode;
 use bytes::Bytes;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -92,16 +93,25 @@ pub(super) async fn reader(
             }
         }
     };
-    let (link, builder, window) = connect(&api, &upgrade, &params, "readerName")?;
-    let subscription = format!(
-        "reader-{:010x}",
-        RandomState::new().hash_one(upgrade.caller.peer) >> 24
-    );
-    let builder = builder
-        .topic(target.name.as_str())
-        .subscription(subscription)
-        .non_durable(start);
-    let consumer = open(builder).await?;
+    let number = RandomState::new().hash_one(upgrade.caller.peer) >> 24;
+    let reader = |prefix: &str| {
+        let (link, builder, window) = connect(&api, &upgrade, &params, "readerName")?;
+        let builder = builder
+            .topic(target.name.as_str())
+            .subscription(format!("{prefix}reader-{number:010x}"))
+            .non_durable(start);
+        Ok::<_, ApiError>(async move { open(builder).await.map(|it| (link, it, window)) })
+    };
+    let plain = reader("")?;
+    let (link, consumer, window) = match (plain.await, &upgrade.caller.principal) {
+        // With `subscriptionAuthMode` Prefix, a subscription's name must begin with the role.
+        (Err(error), Some(caller)) if error.status() == StatusCode::FORBIDDEN => {
+            let role = caller.original.as_ref().unwrap_or(&caller.role);
+            let prefixed = reader(&format!("{role}-"))?;
+            prefixed.await.map_err(|_| error)?
+        }
+        (opened, _) => opened?,
+    };
     let credit = ConsumerFlowControlMode::Reader {
         unanswered: 0,
         most: window.into(),
