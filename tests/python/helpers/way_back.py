@@ -1,4 +1,4 @@
-"""What the tests share that go back and forth between this build and the last release."""
+"""What the tests share that go back and forth between this build and an earlier release."""
 
 import json
 import os
@@ -10,10 +10,13 @@ import pytest
 from harness.broker import Broker, BrokerProcess
 from vocabulary import RELEASED_FORMAT
 
+#: Whether the release in VELA_OLD_BIN reads this build's newest format, which leaves nothing to do for `vela upgrade`.
+SAME_FORMAT = "VELA_OLD_SAME_FORMAT" in os.environ
+
 
 def old_binary() -> Path:
     if "VELA_OLD_BIN" not in os.environ:
-        pytest.skip("needs a build of the last release in VELA_OLD_BIN")
+        pytest.skip("needs a build of an earlier release in VELA_OLD_BIN")
     return Path(os.environ["VELA_OLD_BIN"])
 
 
