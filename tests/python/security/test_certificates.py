@@ -111,6 +111,15 @@ def test_a_self_signed_certificate_counts_while_it_is_valid_and_in_the_trust_fil
     assert [signs_in(broker, authority, each) for each in (listed, namesake, expired)] == [True, False, False]
 
 
+@pytest.mark.parametrize("with_issuer", [False, True])
+def test_a_trusted_certificate_that_is_no_authority_admits_only_its_holder(trusting, authority, tmp_path, with_issuer):
+    issuer = make(tmp_path, "issuer", curve("P-256"))
+    listed = make(tmp_path, "app", curve("P-256"), issuer)
+    forged, sibling = (make(tmp_path, name, curve("P-256"), signer) for name, signer in [("admin", listed), ("other", issuer)])
+    broker = trusting(listed, *[issuer] * with_issuer)
+    assert [signs_in(broker, authority, each) for each in (listed, forged, sibling)] == [True, False, with_issuer]
+
+
 def test_a_client_certificate_of_version_1_is_refused_with_the_remedy_in_the_log(trusting, authority, tmp_path):
     pem, key = make(tmp_path, "app", curve("P-256"))
     # OpenSSL writes version 1 for a certificate without extensions; from 3.2 on only if it is asked to.

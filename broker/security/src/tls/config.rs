@@ -1,7 +1,7 @@
 //! Builds the rustls server configurations from the settings and PEM files.
 
 use super::validity::CertificateValidityPeriod;
-use super::verifier::TrustStoreClientCertVerifier;
+use super::verifier::{TrustStoreClientCertVerifier, is_authority};
 use super::{pem, signatures};
 use std::fmt::Display;
 use std::sync::Arc;
@@ -111,13 +111,30 @@ impl TlsPemFiles {
                 );
             }
         }
-        let provider = Arc::new(signatures::provider());
-        let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-        if !required {
-            builder = builder.allow_unauthenticated();
+        let mut authorities = RootCertStore::empty();
+        for (number, (certificate, root)) in (1..).zip(trusted.iter().zip(&roots.roots)) {
+            match is_authority(certificate) {
+                true => authorities.roots.push(root.clone()),
+                false => tracing::info!(
+                    "{}: certificate {number} is not marked as a CA, so it admits only its own holder",
+                    file.origin
+                ),
+            }
         }
-        let webpki = builder.build().map_err(|fault| file.fault(fault))?;
-        Ok(Arc::new(TrustStoreClientCertVerifier { trusted, webpki }))
+        let build = |roots: RootCertStore| {
+            let provider = Arc::new(signatures::provider());
+            let mut builder = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
+            if !required {
+                builder = builder.allow_unauthenticated();
+            }
+            builder.build().map_err(|fault| file.fault(fault))
+        };
+        let authorities = Some(authorities).filter(|it| !it.is_empty());
+        Ok(Arc::new(TrustStoreClientCertVerifier {
+            trusted,
+            webpki: build(roots)?,
+            authorities: authorities.map(build).transpose()?,
+        }))
     }
 }
 

@@ -58,7 +58,7 @@ impl CertificateValidityPeriod {
 }
 
 /// Returns the DER-encoded members of an ASN.1 SEQUENCE.
-fn members(sequence: &[u8]) -> Option<Vec<Vec<u8>>> {
+pub(super) fn members(sequence: &[u8]) -> Option<Vec<Vec<u8>>> {
     yasna::parse_ber(sequence, |reader| {
         reader.collect_sequence_of(|member| member.read_der())
     })
