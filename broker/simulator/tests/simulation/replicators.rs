@@ -419,12 +419,16 @@ fn with_authorization_only_a_tenant_admin_is_a_replicator() {
     world.put_metadata(NAMESPACE, grants.to_string().as_bytes());
     let mut app = ScriptedClient::connect_with(&mut world, 0, &say::connect_with("app"));
     app.producer(&mut world, &topic, 1);
-    app.send_metadata(&mut world, marker(), b"\n\x01x");
-    assert!(
-        app.send_error(&mut world)
-            .message
-            .contains("only replicators may send markers")
-    );
+    let replica = proto::MessageMetadata {
+        marker_type: None,
+        replicated_from: Some("west".into()),
+        ..marker()
+    };
+    for metadata in [marker(), replica] {
+        app.send_metadata(&mut world, metadata, b"\n\x01x");
+        let error = app.send_error(&mut world);
+        assert!(error.message.contains("only replicators may send markers"));
+    }
 
     app.say(&mut world, &say::producer(&topic, 2, 50, Some(NAME)));
     let text = app.expect_error(&mut world, 50, ServerError::AuthorizationError);

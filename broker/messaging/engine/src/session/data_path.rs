@@ -375,25 +375,25 @@ fn validate_send(
         let text = "the checksum does not match the message";
         return Some((ServerError::ChecksumError, text));
     }
-    let Some(is_marker) = entry.metadata.and_then(is_marker) else {
+    let Some(is_replicated) = entry.metadata.and_then(has_replication_fields) else {
         // No consumer could be given this message, so it must not get a receipt.
         let text = "the metadata of the message cannot be read: a required field is missing, or it is cut off";
         return Some((ServerError::NotAllowedError, text));
     };
     let authorized = client.authorized.as_ref();
-    if is_marker && authorized.is_some_and(|it| !it.replicates()) {
-        // Other clusters would treat the marker as written by this broker, and move their
-        // replicated subscriptions.
-        let text = "only replicators may send markers: leave marker_type unset";
+    if is_replicated && authorized.is_some_and(|it| !it.replicates()) {
+        // Either field could move replicated subscriptions: other clusters would treat a marker as
+        // written by this broker, and a replica's acknowledgment as that of its original.
+        let text = "only replicators may send markers and replicas: leave marker_type and replicated_from unset";
         return Some((ServerError::NotAllowedError, text));
     }
     None
 }
 
-/// Returns whether an entry with this metadata is a marker, or `None` if the metadata is malformed.
-/// It is a function of its own, so that the parser has all registers.
+/// Returns whether an entry with this metadata is a marker or a replica, or `None` if the metadata
+/// is malformed. It is a function of its own, so that the parser has all registers.
 #[inline(never)]
-fn is_marker(metadata: &[u8]) -> Option<bool> {
+fn has_replication_fields(metadata: &[u8]) -> Option<bool> {
     let metadata = hot::MetadataView::parse_inline(metadata).ok()?;
-    Some(metadata.marker_type.is_some())
+    Some(metadata.marker_type.is_some() || metadata.replicated_from.is_some())
 }
