@@ -374,6 +374,52 @@ def test_the_ttl_of_a_namespace_spares_a_topic_that_overrides_it(broker, target,
     assert (get(target, topic, "stats")["subscriptions"]["s"]["msgBacklog"], target.http(ttl)) == (1, "60")
 
 
+@pytest.mark.vela_only
+@pytest.mark.parametrize("level", ["namespace", "topic"])
+@pytest.mark.parametrize("flags", [[], ["--append"]], ids=" ".join)
+def test_schemas_arrive_that_need_the_strategy_of_the_source(broker, client, copy, level, flags):
+    namespace = f"public/copy-{uuid.uuid4().hex[:8]}"
+    topic, path = f"persistent://{namespace}/t", f"/admin/v2/namespaces/{namespace}"
+    call(broker, "PUT", path)
+    call(broker, "PUT", f"{rest(topic)}/subscription/s", EARLIEST)
+    call(broker, "PUT", f"{rest(topic) if level == 'topic' else path}/schemaCompatibilityStrategy", "BACKWARD")
+    for names in ("ab", "a"):
+        definition = {"type": "record", "name": "Order", "fields": [{"name": it, "type": "int"} for it in names]}
+        publish(client, topic, [dict.fromkeys(names, 1)], schema=pulsar.schema.AvroSchema(None, schema_definition=definition))
+    assert finish(copy(topic, "--with-policies", *flags)) == (2, "")
+
+
+@pytest.mark.vela_only
+def test_subscriptions_do_not_expire_in_the_target_while_the_source_is_in_use(broker, target, client, copy):
+    namespace = f"public/copy-{uuid.uuid4().hex[:8]}"
+    topic, policy = f"persistent://{namespace}/t", f"/admin/v2/namespaces/{namespace}/subscriptionExpirationTime"
+    call(broker, "PUT", f"/admin/v2/namespaces/{namespace}")
+    call(broker, "POST", policy, 60)
+    consumer = client.subscribe(topic, "s")
+    assert "is left out while the source has clients" in finish(copy(topic, "--with-policies"))[1]
+    assert target.http(policy) != "60"
+    consumer.close()
+    assert finish(copy(topic, "--with-policies")) == (0, "")
+    assert target.http(policy) == "60"
+
+
+def test_a_backlog_that_the_target_has_deleted_fails_the_copy(broker, make_broker, client, topic, copy):
+    to = make_broker(arguments=[*SMALL, "--managed-ledger-max-entries-per-ledger", "3"]).start()
+    for name in ("fast", "slow"):
+        call(broker, "PUT", f"{rest(topic)}/subscription/{name}", EARLIEST)
+    publish(client, topic, numbered(range(10)))
+    call(broker, "POST", f"{rest(topic)}/subscription/fast/skip/8")
+    assert finish(copy(topic, to=to)) == (10, "")
+    call(to, "DELETE", f"{rest(topic)}/subscription/slow")
+    call(to, "POST", f"{rest(topic)}/trim")
+    eventually(lambda: get(to, topic, "internalStats")["numberOfEntries"] < 10)
+    for _ in range(2):
+        assert "has deleted copied messages of its backlog" in finish(copy(topic, to=to), 1)[1]
+    call(to, "DELETE", rest(topic))
+    assert finish(copy(topic, to=to))[0] == 10
+    assert get(to, topic, "stats")["subscriptions"]["slow"]["msgBacklog"] == 10
+
+
 DISPATCH = "dispatchThrottlingRateInMsg=700 ratePeriodInSecond=1"
 POLICIES = {
     "retention": "retentionSizeInMB=-1 retentionTimeInMinutes=-1", "publishRate": "publishThrottlingRateInMsg=700",

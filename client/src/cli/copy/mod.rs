@@ -32,7 +32,7 @@ use plan::SourceAndTargetTopic;
 use policies::PolicyCopier;
 use reader::StoredEntry;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -68,6 +68,8 @@ struct CopyCommandContext {
     /// The policies that a dry run would have set so far, keyed by the admin API path of their
     /// namespace or topic and the policy name.
     planned: Mutex<BTreeMap<String, Value>>,
+    /// The target names of the topics that had producers or consumers in the source cluster.
+    in_use: Mutex<BTreeSet<String>>,
     progress: Mutex<CliProgressReporter>,
 }
 
@@ -95,6 +97,7 @@ pub(super) async fn run(
         source,
         target,
         planned: Mutex::default(),
+        in_use: Mutex::default(),
         is_quiet: connection.quiet,
         has_omissions: AtomicBool::new(false),
         state_dir: arguments.state_dir.clone(),
@@ -309,6 +312,10 @@ impl CopyCommandContext {
 
     fn planned(&self) -> MutexGuard<'_, BTreeMap<String, Value>> {
         self.planned.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn in_use(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.in_use.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn progress(&self) -> MutexGuard<'_, CliProgressReporter> {

@@ -1,8 +1,8 @@
 //! Copies tenants, namespaces, policies and permissions for `vela-client copy --with-policies`.
 //!
-//! Only retention, and topic TTLs and backlog quotas that are looser than the target cluster's, are
-//! set before the messages are copied. Rate limits and stricter limits are set afterwards, because
-//! they would restrict the copying itself.
+//! Only retention, lenient schema compatibility strategies, and topic TTLs and backlog quotas that
+//! are looser than the target cluster's, are set before the messages are copied. Rate limits and
+//! stricter limits are set afterwards, because they would restrict the copying itself.
 
 use super::CopyCommandContext;
 use super::args::CopyTopics;
@@ -26,6 +26,8 @@ const OF_BOTH: &str = "messageTTL subscriptionExpirationTime inactiveTopicPolici
 const OF_NAMESPACES: &str = "maxProducersPerTopic maxConsumersPerTopic maxUnackedMessagesPerConsumer \
     maxUnackedMessagesPerSubscription maxTopicsPerNamespace deduplication autoTopicCreation encryptionRequired \
     subscriptionAuthMode schemaAutoUpdateCompatibilityStrategy isAllowAutoUpdateSchema properties";
+const BEFORE_MESSAGES: &str =
+    "retention schemaCompatibilityStrategy schemaAutoUpdateCompatibilityStrategy";
 const OF_TOPICS: &str = "maxProducers maxConsumers maxUnackedMessagesOnConsumer maxUnackedMessagesOnSubscription \
     maxMessageSize deduplicationEnabled";
 
@@ -43,6 +45,14 @@ fn is_unset(route: &str, value: &Value) -> bool {
         _ => Value::Null,
     };
     [own, Value::Null, json!([]), json!({})].contains(value)
+}
+
+/// Returns whether a schema compatibility strategy admits versions that the default rejects.
+fn is_lenient(strategy: &Value) -> bool {
+    let name = strategy.as_str().unwrap_or_default().to_ascii_lowercase();
+    name.starts_with("backward")
+        || name.starts_with("forward")
+        || name.replace('_', "") == "alwayscompatible"
 }
 
 /// A namespace or topic whose policies are copied, with its admin API paths in the source and
@@ -150,6 +160,20 @@ impl<'a> NamespaceOrTopicPolicyCopy<'a> {
         {
             return Ok(false);
         }
+        if name.ends_with("CompatibilityStrategy") && self.is_before_messages && !is_lenient(value)
+        {
+            return Ok(false);
+        }
+        if matches!(name, "subscriptionExpirationTime" | "inactiveTopicPolicies")
+            && self.is_source_in_use()
+        {
+            let text = format!(
+                "{name}: {value} is left out while the source has clients, because the target has none. \
+                 Use --with-policies again for the final copy"
+            );
+            self.job.warn(&self.to, &text);
+            return Ok(false);
+        }
         let limits_backlog = matches!(name, "messageTTL" | BY_SIZE | BY_AGE);
         let deletes = matches!(
             name,
@@ -184,6 +208,11 @@ impl<'a> NamespaceOrTopicPolicyCopy<'a> {
             &format!("{name}: {value} is left out, because {reason}"),
         );
         Ok(false)
+    }
+
+    fn is_source_in_use(&self) -> bool {
+        let in_use = self.job.in_use();
+        !self.job.appends && self.topics.iter().any(|it| in_use.contains(it.as_str()))
     }
 
     /// Returns a target topic or partition whose backlog already exceeds the given TTL or quota, if
@@ -417,7 +446,11 @@ impl<'a> PolicyCopier<'a> {
             // An existing namespace that is in use is left unchanged, so that revoked permissions
             // are not restored.
             if !job.appends || is_missing || created.exists() {
-                namespace.copy_policy("retention").await?;
+                namespace.is_before_messages = true;
+                for route in BEFORE_MESSAGES.split(' ') {
+                    namespace.copy_policy(route).await?;
+                }
+                namespace.is_before_messages = false;
                 this.namespaces.push(namespace);
             } else {
                 job.report(
@@ -447,6 +480,7 @@ impl<'a> PolicyCopier<'a> {
             topic.confine(pair).await?;
         }
         topic.copy_policy("retention").await?;
+        topic.copy_policy("schemaCompatibilityStrategy").await?;
         topic.copy_policy("messageTTL").await?;
         topic.copy_quotas().await
     }

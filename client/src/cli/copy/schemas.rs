@@ -96,6 +96,13 @@ async fn register(target: &mut RawTopicConnection<'_>, schema: Schema) -> Result
         .answer(|command| command.get_or_create_schema_response)
         .await?;
     match answer.error_code {
+        Some(_) if answer.error_code() == ServerError::IncompatibleSchema => {
+            let text = format!(
+                "{}. To admit it, set the target's schemaCompatibilityStrategy to ALWAYS_COMPATIBLE during the copy",
+                answer.error_message()
+            );
+            Err(target.refused(answer.error_code(), &text))
+        }
         Some(_) => Err(target.refused(answer.error_code(), answer.error_message())),
         None => Ok(answer.schema_version.unwrap_or_default()),
     }

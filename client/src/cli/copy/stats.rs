@@ -128,6 +128,12 @@ impl TopicStatsSnapshot {
             .min()
     }
 
+    /// Returns whether a producer or the consumer of a durable subscription is connected.
+    pub(super) fn has_clients(&self) -> bool {
+        let consumers = |it: &Value| it.pointer("/consumers/0").is_some();
+        !self.stats.publishers.is_empty() || self.stats.subscriptions.values().any(consumers)
+    }
+
     /// Returns a subscription's number of unacknowledged entries.
     pub(super) fn backlog(&self, subscription: &str) -> Option<u64> {
         self.stats

@@ -63,6 +63,9 @@ impl<'a> TopicCopyTask<'a> {
             job.warn(&pair.from, "does not exist in the source");
             return Ok(());
         };
+        if source.has_clients() {
+            job.in_use().insert(pair.to.base().to_string());
+        }
         let found = TopicStatsSnapshot::read(&job.target, &pair.to).await?;
         if found.is_some() {
             self.reconcile().await?;
@@ -70,6 +73,7 @@ impl<'a> TopicCopyTask<'a> {
             self.journal.clear()?;
         }
         let before = found.unwrap_or_default();
+        self.check_backlogs_kept(&source, &before)?;
         let mut quotas = TargetBacklogQuotas::read(job, &pair.to, &before).await?;
         let is_backlog_only = self.plan(&source, &before, &mut quotas).await?;
         // Create the subscriptions first. Without them, the target broker may delete the copied
@@ -207,6 +211,42 @@ impl<'a> TopicCopyTask<'a> {
             );
         }
         self.job.report(&self.pair.to, &text);
+        Ok(())
+    }
+
+    /// Fails if the target topic has deleted copied entries that a source subscription still needs,
+    /// because that subscription does not exist in the target.
+    fn check_backlogs_kept(
+        &self,
+        source: &TopicStatsSnapshot,
+        before: &TopicStatsSnapshot,
+    ) -> Result<()> {
+        let positions = &self.journal.positions;
+        let (Some(source_start), Some(target_start), false) = (
+            source.internal.ledgers.first(),
+            before.internal.ledgers.first(),
+            self.job.appends,
+        ) else {
+            return Ok(());
+        };
+        let names = source.stats.subscriptions.keys();
+        for name in names.filter(|it| !before.stats.subscriptions.contains_key(*it)) {
+            let cursor = source
+                .internal
+                .cursors
+                .get(&subscriptions::cursor_name(name));
+            let mark = cursor.and_then(subscriptions::InternalStatsCursorInfo::mark);
+            let start = LedgerEntryPosition(source_start.ledger_id, -1);
+            let done = mark.map_or(start, |it| it.max(start));
+            let needed = positions.between(done, positions.last_source()).next();
+            if needed.is_some_and(|it| it.0 < target_start.ledger_id) {
+                return Err(ClusterOperationError::permanent(format!(
+                    "the target had no subscription {name:?}, and has deleted copied messages of its backlog. If the \
+                     subscription expired there, remove subscriptionExpirationTime. Then delete {} there to copy it again",
+                    self.pair.to
+                )));
+            }
+        }
         Ok(())
     }
 
