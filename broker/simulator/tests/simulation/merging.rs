@@ -51,7 +51,7 @@ pub(crate) fn moved(world: &World) -> u64 {
     world.engine(0).stats().counters.cleaning_moved_bytes
 }
 
-fn disk(world: &World) -> u64 {
+pub(crate) fn disk(world: &World) -> u64 {
     let (segments, files) = (world.wal(0).segments(), world.wal(0).files());
     let segments = segments.iter().map(|segment| segment.bytes);
     // Exclude one page per file: with segments this small, file padding would distort the result.

@@ -2,6 +2,7 @@
 
 use vela_engine::admin::TopicRequest;
 use vela_log::sorted::ShardFileId;
+use vela_log::wal::DiskSpaceState;
 use vela_proto::{CommandSubscribe, MessageMetadata};
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say, transactions as txn};
 use vela_simulator::rng::{Rng, seeds};
@@ -115,6 +116,37 @@ fn a_crash_during_a_purge_loses_no_message_that_waits() {
             [TornWrite::Nothing, TornWrite::Prefix(100), TornWrite::All][seed as usize % 3]
         });
         assert_delivered(&mut world, &delayed());
+    }
+}
+
+#[test]
+fn a_full_disk_is_freed_whichever_few_messages_are_unacknowledged() {
+    for seed in seeds(24) {
+        let (mut rng, mut config) = (Rng::new(seed), merging::config());
+        config.settings.managed_ledger_max_entries_per_ledger = 50_000;
+        config.settings.retention_check_interval_ms = MINUTE;
+        let mut world = World::new(config);
+        let mut client = ScriptedClient::producing(&mut world, 0, &topic(0));
+        client.consume(&mut world, &topic(0), "s", true, 1, 10_000);
+        let (size, sorted) = (rng.pick(&[1000, 5000]).unwrap(), rng.below(3) * 200);
+        let mut got = Vec::new();
+        for number in 0..=400 {
+            client.send(&mut world, 1, number, &format!("{number:size$}"));
+            got.extend(client.messages(&mut world));
+            if number == sorted {
+                wait(&mut world, 5 * MINUTE);
+            }
+        }
+        let (before, now) = (merging::disk(&world), world.now);
+        (world.engine_mut(0)).space_changed(0, DiskSpaceState::Low, now);
+        let left = [0..1, 400..401, 200..201, 350..401][seed as usize % 4].clone();
+        got.retain(|it| !left.contains(&it.entry));
+        client.ack_all(&mut world, 1, &got);
+        wait(&mut world, 10 * MINUTE);
+        let after = merging::disk(&world);
+        assert!(after < before / 2, "seed {seed}: {after} of {before} bytes");
+        world.crash(|_, _| TornWrite::Nothing);
+        assert_delivered(&mut world, &Vec::from_iter(left));
     }
 }
 

@@ -486,6 +486,7 @@ impl SortedTableJobScheduler {
             added: commits.index.added,
             sorted_bytes: idle.sorted_bytes(),
             purgeable_bytes: 0,
+            unsorted_acked_bytes: 0,
             floors: merges.then(|| FirstRetainedPositionMap::new(idle.snapshot(), Vec::new())),
             plan,
         });

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use vela_log::sorted::{FirstRetainedPositionMap, FullyAckedEntrySet};
-use vela_log::{Position, ShardLog, TopicId, TopicState};
+use vela_log::{CursorAckState, Position, ShardLog, TopicId, TopicState};
 
 use super::CommitLog;
 
@@ -40,7 +40,7 @@ impl CommitLog {
     /// Returns whether removing a topic's acknowledged entries while merging sorted tables may be
     /// worthwhile: the topic has delayed entries, or its slowest cursor has acknowledged many
     /// entries beyond an unacknowledged one. A backlog that is consumed in order is deleted with
-    /// its ledgers, without copying.
+    /// its ledgers, without copying, unless the disk is full.
     pub(crate) fn may_purge(&self, state: &TopicState, now_ms: u64) -> bool {
         let has_holes = || {
             let cursors = state.cursors.values().map(|it| &it.acks);
@@ -53,8 +53,31 @@ impl CommitLog {
         // ledger either.
         let scheduled = self.log.scheduled();
         (self.disk.is_full() || !self.purge.is_paused(now_ms))
-            && scheduled.is_some_and(|it| it.contains(state.id) || has_holes())
+            && scheduled
+                .is_some_and(|it| it.contains(state.id) || self.must_purge(now_ms) || has_holes())
     }
+
+    /// Returns whether the disk is or recently was full. A ledger's last entries may then wait for
+    /// a publish, such as a dead letter, which in turn waits for the ledger's space.
+    pub(super) fn must_purge(&self, now_ms: u64) -> bool {
+        self.disk.is_full() || self.disk.purges_unread(now_ms)
+    }
+}
+
+/// Returns the approximate bytes of a topic's entries up to `through` that all cursors have
+/// acknowledged, but that no merge can remove because they are not in a sorted table yet.
+pub(super) fn unsorted_acked_bytes(state: &TopicState, through: Position) -> u64 {
+    let ledgers = &state.ledgers;
+    let sorted = ledgers.last_sorted().unwrap_or(Position::EARLIEST);
+    if through <= sorted {
+        return 0;
+    }
+    let cursors = state.cursors.values().map(|it| &it.acks);
+    let backlog = |it: &CursorAckState, to| it.backlog(ledgers, to);
+    let waiting = cursors.map(|it| backlog(it, through).saturating_sub(backlog(it, sorted)));
+    let all = ledgers.entries_between(sorted, through);
+    let acked = all.saturating_sub(waiting.max().unwrap_or(all));
+    ledgers.bytes() / ledgers.entries().max(1) * acked
 }
 
 impl PurgeCandidateTopics {
@@ -73,6 +96,7 @@ impl PurgeCandidateTopics {
         through: Position,
         log: &ShardLog,
         floors: &mut FirstRetainedPositionMap,
+        is_urgent: bool,
     ) -> Option<u64> {
         let (ledgers, cursors) = (&state.ledgers, || state.cursors.values().map(|it| &it.acks));
         if through == Position::EARLIEST || self.cursors + state.cursors.len() > CURSORS_MAX {
@@ -86,7 +110,7 @@ impl PurgeCandidateTopics {
         let waiting = cursors().map(|it| it.backlog(ledgers, through)).max()?;
         let bytes =
             ledgers.sorted_bytes() / count(last).max(1) * count(through).saturating_sub(waiting);
-        if waiting == 0 || bytes < log.segment_bytes() / WORTH_SHARE {
+        if (waiting == 0 && !is_urgent) || bytes < log.segment_bytes() / WORTH_SHARE {
             return None;
         }
         floors.allow_purge(state.id, FullyAckedEntrySet::new(through, cursors())?);

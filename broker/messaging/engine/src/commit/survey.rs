@@ -15,6 +15,7 @@ use vela_log::wal::WalSegment;
 use vela_log::{EntryRangeInBlock, Position, TopicId, TopicLedgerList, TopicState};
 
 use super::CommitLog;
+use super::purge::unsorted_acked_bytes;
 
 /// Maximum number of topics whose entries one background job sorts into a table, because the job's
 /// log record lists them all.
@@ -127,6 +128,9 @@ pub(crate) struct EntryIndexScanState {
     /// The approximate bytes of entries that a merge of sorted tables has removed or could remove
     /// because all cursors have acknowledged them. Part of `sorted_bytes`.
     pub(super) purgeable_bytes: u64,
+    /// On a full disk, the approximate bytes of entries that a merge could remove once they are in
+    /// a sorted table.
+    pub(super) unsorted_acked_bytes: u64,
     /// The first retained position of each topic, collected for the next merge of sorted tables;
     /// `None` while a merge is running.
     pub(super) floors: Option<FirstRetainedPositionMap>,
@@ -147,9 +151,14 @@ impl EntryIndexScanState {
         state: &TopicState,
         through: Position,
         commits: &mut CommitLog,
+        now_ms: u64,
     ) {
+        let is_urgent = commits.must_purge(now_ms);
+        if is_urgent {
+            self.unsorted_acked_bytes += unsorted_acked_bytes(state, through);
+        }
         if let Some(floors) = &mut self.floors {
-            let bytes = commits.purge.add(state, through, &commits.log, floors);
+            let bytes = (commits.purge).add(state, through, &commits.log, floors, is_urgent);
             self.purgeable_bytes += bytes.unwrap_or(0);
         }
     }

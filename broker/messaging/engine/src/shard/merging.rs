@@ -300,7 +300,7 @@ impl Shard {
         }
         if self.commits.may_purge(&topic.state, cx.now.ms) {
             let through = retention::purgeable(topic, &self.commits, cx.engine, cx.now);
-            survey.allow_purge(&topic.state, through, &mut self.commits);
+            survey.allow_purge(&topic.state, through, &mut self.commits, cx.now.ms);
         }
         offload::check(topic, &mut self.commits, cx.engine, cx.now);
         let lagging = survey.lagging;

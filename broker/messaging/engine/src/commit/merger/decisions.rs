@@ -245,10 +245,11 @@ impl SortedTableJobScheduler {
             .segments
             .iter()
             .filter(|(segment, live)| live.extents > 0 && segment.last_seq <= survey.aged);
+        let last_aged = aged.clone().next_back().map_or(0, |it| it.0.last_seq);
         let (mut live, mut wasted, mut thin) = (0, 0, None);
         let is_short = commits.is_disk_space_low();
         self.dense.clear();
-        for (segment, own) in aged {
+        for (segment, own) in aged.clone() {
             let own = own.bytes + in_tables.get(&segment.id).unwrap_or(&0);
             live += own;
             wasted += segment.bytes.saturating_sub(own);
@@ -263,6 +264,12 @@ impl SortedTableJobScheduler {
         let segment_bytes = commits.log.segment_bytes();
         self.goal = match thin.filter(|_| policy::is_wasteful(wasted, live, segment_bytes)) {
             Some(last) => (last, true),
+            // The index counts acknowledged entries as live. Index their segments in place, so that
+            // they are trimmed or a merge can purge them.
+            None if is_short && survey.unsorted_acked_bytes >= segment_bytes / 2 => {
+                self.dense = aged.map(|(segment, _)| segment.id).collect();
+                (last_aged, true)
+            }
             None if is_short => (0, false),
             None if self.small_sorts.is_waiting() => self.goal,
             None if is_worth_sorting(survey.needed_aged) => (survey.aged, false),

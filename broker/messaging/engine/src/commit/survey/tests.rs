@@ -20,6 +20,7 @@ fn scan(segments: &[WalSegment], [aged, recent, upto]: [u64; 3]) -> EntryIndexSc
         added: 0,
         sorted_bytes: 0,
         purgeable_bytes: 0,
+        unsorted_acked_bytes: 0,
         floors: None,
         plan: Some(SortedTableBuildPlan {
             upto,
