@@ -95,6 +95,19 @@ fn either_limit_lets_whole_ledgers_go() {
 }
 
 #[test]
+fn a_publish_under_a_slow_clock_does_not_age_earlier_messages() {
+    let mut world = World::new(config());
+    retain_in_namespace(&mut world, (60, -1));
+    pass_through(&mut world, 5, 10);
+    world.now.wall_ms -= 2 * HOUR;
+    world.restart();
+    pass_through(&mut world, 1, 10);
+    world.now.wall_ms += 2 * HOUR;
+    world.pass(30 * MINUTE, MINUTE);
+    assert_eq!(kept(&mut world), 6);
+}
+
+#[test]
 fn the_topic_wins_over_the_namespace_and_that_over_the_broker() {
     let mut config = config();
     config.settings.policies.retention.time_ms = None;

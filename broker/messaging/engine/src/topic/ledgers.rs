@@ -62,7 +62,9 @@ impl Topic {
             let text = "the metadata store has not reserved ledger ids yet; try again";
             return Err((ServerError::PersistenceError, text));
         };
-        let (topic, opened_ms) = (self.state.id, now.wall_ms);
+        // This time also dates the entries of the closed ledger, which a slow clock would expire.
+        let before = self.state.ledgers.current().map_or(0, |it| it.opened_ms);
+        let (topic, opened_ms) = (self.state.id, now.wall_ms.max(before));
         commits.append(&LogRecord::LedgerOpened {
             topic,
             ledger,
