@@ -203,6 +203,23 @@ fn clients_of_a_shard_that_moves_are_sent_on_and_wait_there_in_order() {
 }
 
 #[test]
+fn an_unused_connection_that_keeps_asking_the_wrong_broker_is_closed() {
+    for is_used in [false, true] {
+        let mut cluster = cluster();
+        let [(own, _), (foreign, _)] = [0, 1].map(|at| cluster.topic_on(at, "t"));
+        let mut client = cluster.connect(0);
+        if is_used {
+            client.producer(&mut cluster, &own, 2);
+        }
+        for is_late in [false, false, true] {
+            client.say(&mut cluster, &say::producer(&foreign, 1, 1, None));
+            cluster.pass(8000);
+            assert_eq!(cluster.is_open(client.peer), is_used || !is_late);
+        }
+    }
+}
+
+#[test]
 fn an_opening_waits_for_a_while_and_only_for_a_shard_that_may_come() {
     let mut cluster = cluster();
     let (topic, shard) = cluster.topic_on(0, "t");

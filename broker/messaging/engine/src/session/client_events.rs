@@ -9,7 +9,7 @@ use super::rechecks::{self, ClientChosenId};
 use super::{
     BrokerClosedProducer, ClientRequestRejection, OpenedProducerInfo,
     ProducerOrConsumerLifecycleStage, ProducerOrConsumerMap, ProducerOrConsumerSlot, Session,
-    addresses, migration,
+    addresses, migration, misdirection,
 };
 use crate::context::EngineContext;
 use crate::lapses::DroppedGuaranteeReason;
@@ -61,8 +61,9 @@ impl Session {
                 error,
                 message,
             } => {
-                remove(&mut self.producers, client);
+                let removed = remove(&mut self.producers, client);
                 self.conn.send_error(cx, request_id, error, message);
+                misdirection::note_refusal(self, cx, removed.as_deref(), error, now);
             }
             ProducerConsumerEvent::ProducerClosed {
                 request_id,
@@ -77,8 +78,9 @@ impl Session {
                 error,
                 message,
             } => {
-                remove(&mut self.consumers, client);
+                let removed = remove(&mut self.consumers, client);
                 self.refuse_consumer(cx, client.id, request_id, (error, message));
+                misdirection::note_refusal(self, cx, removed.as_deref(), error, now);
             }
             ProducerConsumerEvent::ConsumerClosed {
                 request_id,

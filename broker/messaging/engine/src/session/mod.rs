@@ -22,6 +22,7 @@ mod lookup;
 pub(super) mod memory;
 mod messages;
 mod migration;
+mod misdirection;
 pub(super) mod moves;
 mod outbound;
 mod peer;
@@ -196,6 +197,7 @@ struct Session {
     topic_lists: SessionTopicListState,
     transactions: Option<Box<transactions::PendingTxnCommands>>,
     traffic: SessionCoreAffinity,
+    misdirection: misdirection::MisdirectedRequests,
     charge: memory::ConnectionMemoryCharge,
 }
 
@@ -217,6 +219,7 @@ impl Session {
             topic_lists: SessionTopicListState::default(),
             transactions: None,
             traffic: SessionCoreAffinity::default(),
+            misdirection: misdirection::MisdirectedRequests::default(),
             charge: memory::ConnectionMemoryCharge::default(),
         }
     }
