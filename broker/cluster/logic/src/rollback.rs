@@ -54,10 +54,19 @@ const UPLOAD_MS: u64 = 60_000;
 /// milliseconds.
 const MARK_MS: u64 = 30_000;
 
+/// The beginning of every message that reports evidence of a rollback.
+const STALE_STORE: &str = "the metadata store is older than the bucket";
+
+/// Returns whether an error is evidence of a rollback. Other refusals, such as a rejected login,
+/// may be temporary.
+fn is_stale_store(error: &ObjectStoreError) -> bool {
+    matches!(error, ObjectStoreError::Refused(text) if text.starts_with(STALE_STORE))
+}
+
 /// Returns the operator-facing error message for a metadata store that was rolled back.
 pub(crate) fn stale_store_message(evidence: &str) -> String {
     format!(
-        "the metadata store is older than the bucket, as after a restore from a snapshot or the \
+        "{STALE_STORE}, as after a restore from a snapshot or the \
          promotion of a standby that lagged: {evidence}. Its records would lose acknowledged \
          messages. When all brokers have stopped, refill it with `vela restore` and --force"
     )
@@ -138,9 +147,11 @@ pub(crate) async fn check_journals(
         bucket.0.open(url).map(BucketClient)
     });
     if let Some(reason) = read_key(etcd, &ended_key(cluster.generation)).await? {
-        return Err(ObjectStoreError::Refused(
-            String::from_utf8_lossy(&reason).into(),
-        ));
+        let reason = String::from_utf8_lossy(&reason).into_owned();
+        return match reason.starts_with(STALE_STORE) {
+            true => Err(ObjectStoreError::Refused(reason)),
+            false => refuse(reason),
+        };
     }
     let (storage, founding) = (open("")?, open(&cluster.journal_url)?);
     let buckets = JournalBuckets::new(&cluster, &storage, &founding);

@@ -42,6 +42,8 @@ pub struct EtcdState {
     pub granted: LeaseId,
     /// The store is unavailable until this time.
     pub away_until: u64,
+    /// Until this time, a quarter of the reads are refused, as by an unreliable login service.
+    pub refuses_until: u64,
     /// Whether the storage quota is exhausted, so that all puts are rejected.
     pub is_full: bool,
     /// Whether watches report only the last state of each changed key, as with PostgreSQL.
@@ -309,6 +311,10 @@ impl CoordinationStore for SimulatedServerConnection {
         &self,
         prefix: &str,
     ) -> Result<(Vec<KeyValueEntry>, u64), CoordinationStoreError> {
+        let refuses = self.servers.now() < self.servers.etcd.borrow().refuses_until;
+        if refuses && self.servers.below(4) == 0 {
+            return Err(CoordinationStoreError::Refused("login failed".into()));
+        }
         let prefix = prefix.to_owned();
         self.ask_bound(false, move |it| it.etcd.borrow().read(&prefix))
             .await

@@ -18,7 +18,7 @@ use futures_util::future::select;
 use vela_base::format::Feature;
 use vela_object_store::ObjectStoreError;
 
-use super::{check_start, stale_store_message, stamp_in};
+use super::{check_start, is_stale_store, stale_store_message, stamp_in};
 use crate::format::{ClusterRecord, STAMP, key};
 use crate::generation::ended_key;
 use crate::host::ClusterNodeEnvironment;
@@ -217,13 +217,7 @@ async fn compare_with_bucket<H: ClusterNodeEnvironment>(
         .await?;
         refuse_older_etcd(store, &node.open("")?).await
     };
-    let outcome = Box::pin(compare).await;
-    if matches!(outcome, Err(ObjectStoreError::Refused(_))) {
-        // Confirm that the metadata store is accessible, because a rejected login is no evidence of
-        // lost changes.
-        store.read(STAMP).await.map_err(unavailable)?;
-    }
-    outcome
+    Box::pin(compare).await
 }
 
 /// Runs the task that checks the metadata store's PostgreSQL server for lost changes after each
@@ -240,7 +234,7 @@ pub(super) async fn follow<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) 
             return;
         }
         let error = match verify(&node).await {
-            Err(ObjectStoreError::Refused(reason)) => return guard.stop(reason),
+            Err(error) if is_stale_store(&error) => return guard.stop(error.to_string()),
             outcome => outcome.err(),
         };
         record_retry_outcome(
@@ -284,7 +278,7 @@ pub(super) async fn stop_all<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
         if store.bind().await.map_err(etcd_error)? != stale {
             guard.binding.is_verified.set(false);
             match Box::pin(verify(node)).await {
-                Err(ObjectStoreError::Refused(_)) => {}
+                Err(error) if is_stale_store(&error) => {}
                 outcome => return outcome,
             }
         }

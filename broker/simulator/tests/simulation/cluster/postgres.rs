@@ -110,6 +110,20 @@ fn assert_brokers_agree(cluster: &SimulatedCluster) {
     }
 }
 
+#[test]
+fn refused_logins_after_a_restart_of_the_database_stop_no_broker() {
+    for seed in seeds(5) {
+        let run = start(seed, InjectedClusterFault::default(), 3);
+        let (cluster, topics) = (&run.cluster, load(&run.cluster));
+        let (servers, brokers) = (&cluster.servers, Vec::from_iter(cluster.processes()));
+        servers.etcd.borrow_mut().refuses_until = servers.now() + 3000;
+        servers.fail_over(0, LEASE_MS);
+        cluster.pass(25_000);
+        assert!(brokers.iter().all(|it| it.end.borrow().is_none()));
+        assert_all_delivered(&run, &topics);
+    }
+}
+
 fn run_with_failover(seed: u64, planted: InjectedClusterFault) {
     let run = start(seed, planted, [3, 20][seed as usize % 2]);
     let (cluster, topics) = (&run.cluster, load(&run.cluster));
