@@ -85,9 +85,7 @@ pub(super) struct HttpConnectionLimits {
     authentication: bool,
     header: usize,
     idle: Duration,
-    /// A socket whose file descriptor number is at least this value serves only health probes,
-    /// because the remaining descriptors are reserved for message log files.
-    descriptors: u64,
+    shards: u32,
 }
 
 impl HttpConnectionLimits {
@@ -122,7 +120,7 @@ impl HttpConnectionLimits {
             authentication: settings.authentication_enabled,
             header: usize::try_from(settings.http_max_request_header_size).unwrap_or(8192),
             idle: Duration::from_millis(settings.http_server_idle_timeout),
-            descriptors: vela_system::connection_descriptors(shards),
+            shards,
         }
     }
 
@@ -180,8 +178,10 @@ impl HttpConnectionLimits {
             permit = Arc::clone(&self.spare).acquire_owned() => (permit.ok()?, true),
         };
         let (socket, peer) = listener.accept().await.ok()?;
-        let is_borrowed =
-            u64::try_from(socket.as_raw_fd()).is_ok_and(|number| number >= self.descriptors);
+        // Higher descriptors are reserved for message log files, and serve only health probes. The
+        // limit is read each time, because an operator can raise it while the broker runs.
+        let descriptors = vela_system::connection_descriptors(self.shards);
+        let is_borrowed = u64::try_from(socket.as_raw_fd()).is_ok_and(|it| it >= descriptors);
         let take = |permits: &Arc<Semaphore>| Arc::clone(permits).try_acquire_owned().ok();
         let (permit, is_spare) = match is_borrowed {
             true => (Arc::clone(&self.borrowed).acquire_owned().await.ok()?, true),

@@ -47,6 +47,8 @@ const HEARTBEATS_MS: [u64; 3] = [50, 800, 12_800];
 /// The minimum I/O memory in bytes that glommio registers with the kernel. Larger buffers are
 /// allocated from the heap.
 const IO_MEMORY: usize = 64 << 10;
+/// Bytes of locked memory that must be free for glommio's own probe, which takes two pages.
+const PROBE_MEMORY: usize = 4 * PAGE;
 /// Number of descriptors that must be free before an executor is created. It opens four, and the
 /// rest is a margin for what other threads open meanwhile.
 const EXECUTOR_DESCRIPTORS: usize = 16;
@@ -113,6 +115,7 @@ fn executor(core: u16) -> Option<(LocalExecutor, LongReadRing)> {
     let made = LongReadRing::new().and_then(|long_reads| {
         // Probe last, so that what the probe frees is still free for glommio.
         probe_ring()?;
+        long_reads.check_lockable(PROBE_MEMORY)?;
         Ok((builder.make().map_err(io_error)?, long_reads))
     });
     made.inspect_err(|error| {

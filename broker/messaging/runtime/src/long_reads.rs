@@ -62,6 +62,19 @@ impl LongReadRing {
         })
     }
 
+    /// Checks that `bytes` more memory can be locked. Unlike the memory of a closed ring, which the
+    /// kernel releases later, this memory is available again on return.
+    pub(super) fn check_lockable(&self, bytes: usize) -> io::Result<()> {
+        let (ring, mut buffer) = (self.ring.borrow(), vec![0_u8; bytes]);
+        let range = libc::iovec {
+            iov_base: buffer.as_mut_ptr().cast(),
+            iov_len: bytes,
+        };
+        // SAFETY: no request of this ring names a registered buffer, so the kernel never accesses it.
+        unsafe { ring.submitter().register_buffers(&[range]) }?;
+        ring.submitter().unregister_buffers()
+    }
+
     /// Reads `len` bytes at `offset`, which are both multiples of a page. Returns fewer bytes only
     /// at the end of the file. It finishes only while [`Self::complete_requests`] runs.
     pub(super) async fn read(

@@ -59,11 +59,13 @@ fn assign(
 /// # Errors
 /// Returns [`StartError::Uring`], with the likely cause and a fix, if io_uring is required but
 /// unavailable.
-pub(super) fn reactor(wanted: Uring) -> Result<ReactorKind, StartError> {
+pub(super) fn reactor(wanted: Uring, cores: u16) -> Result<ReactorKind, StartError> {
     if wanted == Uring::Off {
         return Ok(ReactorKind::Epoll);
     }
-    let Err(error) = Reactor::new(ReactorKind::Uring) else {
+    // Probe one ring for each core, because rings may count against the limit on locked memory.
+    let rings = (0..cores).map(|_| Reactor::new(ReactorKind::Uring));
+    let Err(error) = rings.collect::<Result<Vec<_>, _>>() else {
         return Ok(ReactorKind::Uring);
     };
     let error = Errno::from_io_error(&error).unwrap_or(Errno::NOSYS);

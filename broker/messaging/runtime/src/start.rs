@@ -52,7 +52,7 @@ pub fn serve(
     raise_open_files();
     let cpus = preflight::cpus_of(settings)?;
     let cores = u16::try_from(cpus.len()).unwrap_or(u16::MAX);
-    let reactor = preflight::reactor(settings.io_uring)?;
+    let reactor = preflight::reactor(settings.io_uring, cores)?;
     let ip = listen::address(&settings.bind_address)?;
     let source = BrokerDataLocation::open(settings, cores, &stop)?;
     // Bind the ports now, so that a port conflict is reported before the logs are recovered.

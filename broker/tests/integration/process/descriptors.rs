@@ -64,3 +64,17 @@ fn a_shortage_at_the_first_cold_read_does_not_end_the_broker() {
     }
     assert!(said.contains("use blocking file I/O"), "{said}");
 }
+
+#[test]
+fn the_http_port_follows_a_changed_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut running = Running::start(&mut broker(dir.path()));
+    let (web, pid) = (running.address("http://"), Pid::from_child(&running.child));
+    // The last quarter of the descriptors is reserved for the logs.
+    let usual = leave_free(pid, 2);
+    assert!(get(web, "/admin/v2/clusters").starts_with("HTTP/1.1 503"));
+    prlimit(Some(pid), Resource::Nofile, usual).unwrap();
+    assert!(get(web, "/admin/v2/clusters").starts_with("HTTP/1.1 200"));
+    running.signal(Signal::TERM);
+    assert_eq!(running.end().code(), Some(0));
+}

@@ -20,6 +20,10 @@ use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// How often, and after what delay, a ring's creation is repeated for lack of locked memory.
+const RING_RETRIES: u32 = 10;
+const RING_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(50);
+
 /// The reactor implementation that the cores use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReactorKind {
@@ -100,7 +104,19 @@ impl Reactor {
     pub(super) fn new(kind: ReactorKind) -> io::Result<Self> {
         let bell = Arc::new(WakeupEventFd::new()?);
         match kind {
-            ReactorKind::Uring => IoUringReactor::new(bell).map(Self::Ring),
+            ReactorKind::Uring => {
+                // The kernel releases the locked memory of closed rings with a delay, such as those
+                // of the startup probe.
+                for _ in 0..RING_RETRIES {
+                    match IoUringReactor::new(Arc::clone(&bell)) {
+                        Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {
+                            std::thread::sleep(RING_RETRY_DELAY);
+                        }
+                        made => return made.map(Self::Ring),
+                    }
+                }
+                IoUringReactor::new(bell).map(Self::Ring)
+            }
             ReactorKind::Epoll => EpollReactor::new(bell).map(Self::Epoll),
         }
     }
