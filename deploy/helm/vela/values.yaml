@@ -101,7 +101,7 @@ broker:
       memory: 1Gi
 
   volumes:
-    # false: messages are lost with the pod.
+    # false: messages are lost with the pod, and readers that outlive it can ignore new messages.
     persistence: true
     data:
       name: data
