@@ -239,6 +239,22 @@ fn a_reset_of_the_replicator_fills_the_gap_of_a_rebuilt_region() {
 }
 
 #[test]
+fn filling_a_gap_does_not_repeat_acknowledgments_that_a_seek_has_revoked() {
+    let regions = &mut two_regions();
+    create(regions, 0, Position::EARLIEST);
+    replicate(regions, 0);
+    publish(regions, TOPIC, &["1", "2"]);
+    work(regions, 0, |_| true);
+    regions.pass(PATIENCE, 1000);
+    (0..2).for_each(|region| admin(regions, region, "r", SubscriptionRequest::ResetTo(FIRST)));
+    regions.replace(1);
+    publish(regions, TOPIC, &["3"]);
+    let fill = SubscriptionRequest::ResetTo(FIRST);
+    admin(regions, 0, "pulsar.repl.b", fill);
+    assert_eq!(backlog(regions, 1), ["3", "1", "2"]);
+}
+
+#[test]
 fn a_publish_rate_on_the_target_slows_only_its_topic() {
     let regions = &mut two_regions();
     let rate =
@@ -380,8 +396,11 @@ fn a_deleted_subscription_returns_only_for_a_successor_or_for_later_use() {
 
 #[test]
 fn a_chunked_message_that_is_given_up_while_incomplete_stays_in_its_source() {
-    for is_given_up in [false, true] {
+    for (is_given_up, trims) in [(false, false), (true, false), (true, true)] {
         let regions = &mut two_regions();
+        if trims {
+            crate::retention::retain(regions.world(1), TOPIC, (0, 0));
+        }
         create(regions, 0, Position::EARLIEST);
         replicate(regions, 0);
         for n in 0..3 {
@@ -396,6 +415,12 @@ fn a_chunked_message_that_is_given_up_while_incomplete_stays_in_its_source() {
             publish(regions, TOPIC, &["other"]);
             regions.crash(1, |_, _| TornWrite::All);
             work(regions, 1, |_| is_given_up || n == 2);
+            if trims {
+                // The next entry closes the ledger, which is then deleted.
+                publish(regions, TOPIC, &["other"]);
+                work(regions, 1, |_| true);
+                regions.pass(PATIENCE, 1000);
+            }
         }
         assert_eq!(
             backlog(regions, 0),

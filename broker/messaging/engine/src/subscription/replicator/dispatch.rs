@@ -130,6 +130,7 @@ impl ReplicatorDispatchContext<'_> {
             if let Some(data) = stored
                 && let Some((messages, published_ms, is_marker)) =
                     self.select(position, &data, &replicator.cluster)
+                && !(is_marker && replicator.target.is_resent(position))
             {
                 let Some(reader) = self.taker(reader) else {
                     replicator.ahead = ReplicatorReadAheadState::Entry(position, published_ms);

@@ -56,6 +56,12 @@ impl ReplicationTargetState {
         self.in_flight = [self.in_flight[0].or(Some(at)), Some(at)];
     }
 
+    /// Returns whether an entry was first sent before the target lost data. Such a marker is not
+    /// sent again: a seek may have revoked its acknowledgments, and the current ones follow.
+    pub(super) fn is_resent(&self, at: Position) -> bool {
+        self.intact.is_some_and(|(after, _)| at <= after)
+    }
+
     /// Records that the target has confirmed everything sent up to `through`.
     pub(crate) fn confirm(&mut self, through: Position, now_ms: u64) {
         let confirmed = self

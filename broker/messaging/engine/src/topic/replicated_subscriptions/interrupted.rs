@@ -125,6 +125,9 @@ pub(super) fn arrived(
     if chunk.is_first() {
         message.rejected_by = rejecting(this, topic, cx, data);
         message.given_up_by.clear();
+        // A reopened producer repeats its uuids, so these may be chunks of an abandoned message.
+        let trimmed = topic.state.ledgers.trimmed_through();
+        message.stretches.retain(|it| Some(it.1) > trimmed);
     }
     if let Some(&(first, _)) = message.stretches.first().filter(|_| chunk.is_last()) {
         let subs = this.cursors(topic).map(|it| &topic.subs[it.0]);
@@ -146,15 +149,18 @@ pub(super) fn arrived(
     this.interrupted.insert(id, message);
 }
 
-/// Forgets the interrupted chunked messages whose chunks are trimmed.
+/// Forgets the interrupted chunked messages whose chunks are trimmed. An incomplete message may
+/// still get its last chunk, so it is forgotten only to make room for others.
 pub(super) fn forget_trimmed(
     this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
 ) {
     let trimmed = topic.state.ledgers.trimmed_through();
-    let is_gone =
-        |_: &u32, it: &mut PartialChunkedMessage| it.stretches.last().map(|it| it.1) <= trimmed;
+    let is_crowded = this.interrupted.len() > MESSAGES_MAX / 2;
+    let is_gone = |_: &u32, it: &mut PartialChunkedMessage| {
+        it.stretches.last().map(|it| it.1) <= trimmed && (is_crowded || !it.given_up_by.is_empty())
+    };
     for (id, _) in this.interrupted.extract_if(.., is_gone) {
         this.store.remove(topic, cx.commits, &property(id));
     }
