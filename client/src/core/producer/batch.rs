@@ -36,6 +36,8 @@ pub(crate) struct OpenProducerBatches<S> {
     buckets: Vec<u16>,
     messages: usize,
     bytes: usize,
+    /// Whether the application has set the sequence id of a message in the open batches.
+    has_sequence_ids: bool,
     /// The time at which the oldest message of the open batches was added.
     since: Nanos,
 }
@@ -49,6 +51,7 @@ impl<S: Ticket> OpenProducerBatches<S> {
             buckets: Vec::new(),
             messages: 0,
             bytes: 0,
+            has_sequence_ids: false,
             since: 0,
         }
     }
@@ -58,13 +61,17 @@ impl<S: Ticket> OpenProducerBatches<S> {
         self.limits.is_some() && fields::can_be_batched(message)
     }
 
-    /// Returns whether the message can join the open batches: it must fit the size limit and have
-    /// the same schema version and transaction.
+    /// Returns whether the message can join the open batches: it must fit the size limit, have the
+    /// same schema version and transaction, and keep the application's sequence ids in order.
     pub(crate) fn fits(&self, queued: &UnencodedMessage<S>) -> bool {
         let (message, transaction) = (&queued.message, queued.ticket.transaction());
         let Some(limits) = &self.limits else {
             return false;
         };
+        // Deduplication would drop a message that a higher sequence id has overtaken.
+        if (self.has_sequence_ids || message.sequence_id.is_some()) && self.would_overtake(queued) {
+            return false;
+        }
         self.messages == 0
             || (self.bytes + fields::batch_len(message) <= limits.max_bytes && {
                 let first = self.open.front().and_then(|batch| batch.first());
@@ -78,7 +85,9 @@ impl<S: Ticket> OpenProducerBatches<S> {
     pub(crate) fn push(&mut self, queued: UnencodedMessage<S>) {
         if self.messages == 0 {
             self.since = queued.at;
+            self.has_sequence_ids = false;
         }
+        self.has_sequence_ids |= queued.message.sequence_id.is_some();
         self.messages += 1;
         self.bytes += fields::batch_len(&queued.message);
         let by_key = self.limits.is_some_and(|limits| limits.by_key);
@@ -103,7 +112,7 @@ impl<S: Ticket> OpenProducerBatches<S> {
 
     /// Returns whether the message would join a batch that is sent before another open batch, and
     /// so overtake earlier messages.
-    pub(crate) fn would_overtake(&self, queued: &UnencodedMessage<S>) -> bool {
+    fn would_overtake(&self, queued: &UnencodedMessage<S>) -> bool {
         let at = match self.limits.is_some_and(|limits| limits.by_key) {
             true => self
                 .keys

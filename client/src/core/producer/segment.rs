@@ -63,12 +63,6 @@ impl<S: Ticket> ProducerStateMachine<S> {
             let bucket = splits.partition_point(|first| *first <= route.bucket_hash.into());
             route.bucket = u16::try_from(bucket).unwrap_or(u16::MAX);
         }
-
-        // Keep explicit sequence ids in order, because deduplication would drop a message that a
-        // higher id has overtaken.
-        if queued.message.sequence_id.is_some() && self.batches.would_overtake(&queued) {
-            self.seal();
-        }
         self.push(queued);
     }
 

@@ -1,4 +1,4 @@
-//! Tests of how a producer skips abandoned sends.
+//! Tests of how a producer skips abandoned sends, and orders its batches.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing)]
 
 use std::cell::Cell;
@@ -150,4 +150,30 @@ fn a_damaged_copy_of_our_own_is_not_sent_again() {
     let damaged = producer.send_error(0, ServerError::ChecksumError, String::new());
     assert_eq!(damaged, SendResponseAction::Fine);
     assert_eq!(ended(&mut producer), [(0, false)]);
+}
+
+proptest::proptest! {
+    /// Deduplication drops an entry unless its sequence ids exceed all earlier ones.
+    #[test]
+    fn batches_by_key_keep_sequence_ids_ascending(
+        sends in proptest::collection::vec((0..4u8, proptest::bool::ANY), 1..40),
+    ) {
+        let mut producer = producer(Some(Batching { by_key: true, ..Batching::default() }));
+        for (number, &(key, has_id)) in (0..).zip(&sends) {
+            let mut message = OutgoingMessage::new("x");
+            message.key = Some(crate::MessageKey::text(key.to_string()));
+            message.sequence_id = has_id.then_some(number);
+            assert!(producer.send(0, message, Token(number, Rc::default())).is_ok());
+        }
+        producer.seal();
+        open(&mut producer);
+        producer.fill(|_| 0, &mut ClientOutputQueue::default());
+        let mut next = 0;
+        for op in &producer.ops {
+            let entry = op.encoded().unwrap();
+            assert_eq!(entry.sequence, next);
+            next += entry.sends.len() as u64;
+            assert_eq!(entry.highest, next - 1);
+        }
+    }
 }
