@@ -4,10 +4,11 @@
 //! limits of their own. The reservation stays with the message, even when it moves from a failed
 //! producer to its replacement, and is released when the send completes.
 
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use tokio::task::AbortHandle;
+use vela_proto::ServerError;
 
 use crate::client::Client;
 use crate::core::{ProducerConfig, Refused};
@@ -27,8 +28,12 @@ struct PartitionedProducerState {
     client: Client,
     topic: TopicName,
     settings: ProducerBuilderSettings,
-    /// The producer of each partition. `None` if it has not been started yet or has failed.
+    /// The producer of each partition. `None` if it has not been started yet. Producers are opened
+    /// under the write lock, so that two of one partition cannot fence each other.
     partitions: RwLock<Vec<Option<Arc<SingleProducerHandle>>>>,
+    /// Set once the producer is closed or any partition is fenced. It then neither sends nor opens
+    /// producers.
+    ended: OnceLock<Error>,
     router: Mutex<Router>,
 }
 
@@ -54,6 +59,7 @@ impl PartitionedProducer {
             topic: topic.clone(),
             settings,
             partitions: RwLock::new(Vec::new()),
+            ended: OnceLock::new(),
             router: Mutex::new(router),
         });
         inner.grow(partitions)?;
@@ -62,7 +68,8 @@ impl PartitionedProducer {
             let task = async move {
                 loop {
                     tokio::time::sleep(interval.max(Duration::from_millis(10))).await;
-                    let Some(inner) = watched.upgrade() else {
+                    let Some(inner) = watched.upgrade().filter(|it| it.ended.get().is_none())
+                    else {
                         return;
                     };
                     inner.update().await;
@@ -125,18 +132,16 @@ impl PartitionedProducer {
                 error,
             } = *refused;
             match error {
-                // The partition's producer has just failed. Discard it, and keep the reservation
-                // with the message for the retry.
+                // The partition's producer has just failed. Keep the reservation with the message
+                // for the retry.
                 Error::Closed(_) if !shared.is_closed() => {
                     last = opened.ended().unwrap_or(Error::Closed("the producer"));
                     if !matches!(
                         last,
                         Error::Closed(_) | Error::Connection(_) | Error::Timeout { .. }
                     ) {
-                        inner.forget(partition, &opened);
                         return Err(last);
                     }
-                    inner.forget(partition, &opened);
                     (message, ticket) = (back, held);
                 }
                 error => return Err(error),
@@ -146,6 +151,7 @@ impl PartitionedProducer {
     }
 
     pub(crate) async fn flush(&self) -> Result<()> {
+        self.inner.check_usable(&self.inner.read())?;
         // Start all flushes before awaiting any, so that the last batch of every partition is sent
         // concurrently.
         let mut flushes: Vec<_> = self
@@ -181,6 +187,9 @@ impl PartitionedProducer {
     }
 
     pub(crate) async fn close(&self) {
+        self.inner
+            .ended
+            .get_or_init(|| Error::Closed("the producer"));
         for opened in self.opened() {
             opened.close().await;
         }
@@ -215,6 +224,17 @@ impl PartitionedProducerState {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Fails if the producer is closed or one of its `partitions` is fenced. A replacement for a
+    /// fenced producer would have no topic epoch, so the broker would let it write again.
+    fn check_usable(&self, partitions: &[Option<Arc<SingleProducerHandle>>]) -> Result<()> {
+        let mut errors = partitions.iter().flatten().filter_map(|it| it.ended());
+        let ended = match errors.find(is_fenced) {
+            Some(fenced) => Some(self.ended.get_or_init(|| fenced)),
+            None => self.ended.get(),
+        };
+        ended.cloned().map_or(Ok(()), Err)
+    }
+
     /// Opens the producer of a partition.
     fn open(&self, partition: u32) -> Result<Arc<SingleProducerHandle>> {
         let config = ProducerConfig {
@@ -228,21 +248,21 @@ impl PartitionedProducerState {
 
     /// Extends the list of partitions to `count`, opening their producers unless they start lazily.
     fn grow(&self, count: u32) -> Result<()> {
-        let known = u32::try_from(self.read().len()).unwrap_or(u32::MAX);
-        let lazy = self.settings.lazy_partitions;
-        let mut new = Vec::new();
+        let mut partitions = self
+            .partitions
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        let known = u32::try_from(partitions.len()).unwrap_or(u32::MAX);
+        if known < count {
+            self.check_usable(&partitions)?;
+        }
         for partition in known..count {
-            new.push(if lazy {
+            partitions.push(if self.settings.lazy_partitions {
                 None
             } else {
                 Some(self.open(partition)?)
             });
         }
-        let mut partitions = self
-            .partitions
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
-        partitions.extend(new);
         Ok(())
     }
 
@@ -265,37 +285,34 @@ impl PartitionedProducerState {
         let there = self.read().get(at).cloned().flatten();
         if let Some(opened) = there
             && opened.ended().is_none()
+            && self.ended.get().is_none()
         {
             return Ok(opened);
         }
-        // Open the producer before taking the lock. If another task wins the race, this producer is
-        // dropped and thereby closed.
-        let new = self.open(partition)?;
         let mut partitions = self
             .partitions
             .write()
             .unwrap_or_else(PoisonError::into_inner);
+        // Read the state before the check, so that a producer fenced in between is not replaced.
+        let there = partitions.get(at).cloned().flatten();
+        let there = there.filter(|opened| opened.ended().is_none());
+        self.check_usable(&partitions)?;
+        if let Some(opened) = there {
+            return Ok(opened);
+        }
         let slot = partitions.get_mut(at);
         let slot = slot.ok_or(Error::Closed("the partition"))?;
-        if let Some(other) = slot.as_ref().filter(|opened| opened.ended().is_none()) {
-            return Ok(Arc::clone(other));
-        }
-        let old = slot.replace(Arc::clone(&new));
-        drop(partitions);
-        drop(old);
-        Ok(new)
+        Ok(Arc::clone(slot.insert(self.open(partition)?)))
     }
+}
 
-    /// Removes a failed partition producer, so that the next send opens a new one.
-    fn forget(&self, partition: u32, ended: &Arc<SingleProducerHandle>) {
-        let mut partitions = self
-            .partitions
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
-        let old = partitions
-            .get_mut(partition as usize)
-            .and_then(|slot| slot.take_if(|opened| Arc::ptr_eq(opened, ended)));
-        drop(partitions);
-        drop(old);
-    }
+fn is_fenced(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Fenced(_)
+            | Error::Broker {
+                code: ServerError::ProducerFenced,
+                ..
+            }
+    )
 }
