@@ -149,6 +149,18 @@ impl Consumer {
             self.in_flight.insert(request_id, (call, request));
             self.flow(wire);
         }
+        let is_leaving = |(_, request): &(Call, ClientConsumerRequest)| {
+            matches!(
+                request,
+                ClientConsumerRequest::Seek(_) | ClientConsumerRequest::Close
+            )
+        };
+        // The response has the cursor's position, where the reader resumes after a reconnect.
+        if self.position.needs_resolving() && !self.in_flight.values().any(is_leaving) {
+            let request_id = wire.request_id();
+            wire.command(commands::last_message_id(self.id, request_id));
+            self.position.asked(request_id);
+        }
     }
 
     fn begin_seek(&mut self, target: StartPosition) {
@@ -196,6 +208,13 @@ impl Consumer {
         result: Result<BaseCommand, Error>,
         wire: &mut impl Wire,
     ) -> bool {
+        if self.position.awaits(request_id) {
+            // After an error, the first message or the next SUBSCRIBE resolves the start.
+            if let Ok((_, mark_delete)) = result.and_then(last_ids) {
+                self.position.resolve_after(mark_delete);
+            }
+            return true;
+        }
         let Some((call, request)) = self.in_flight.remove(&request_id) else {
             return false;
         };

@@ -24,8 +24,8 @@ pub(super) fn subscribe(
     config: &ConsumerConfig,
     consumer_id: u64,
     request_id: u64,
-    consumer_name: Option<String>,
     start_message_id: Option<MessageIdData>,
+    rollback: Option<u64>,
     epoch: u64,
 ) -> BaseCommand {
     let key_shared = match (config.subscription_type, &config.key_shared) {
@@ -41,8 +41,6 @@ pub(super) fn subscribe(
         StartPosition::Earliest => InitialPosition::Earliest,
         _ => InitialPosition::Latest,
     };
-    let rollback = (!config.durable && config.start_rollback_seconds > 0)
-        .then_some(config.start_rollback_seconds);
     BaseCommand {
         subscribe: Some(CommandSubscribe {
             topic: config.topic.to_string(),
@@ -50,7 +48,7 @@ pub(super) fn subscribe(
             sub_type: config.subscription_type.wire() as i32,
             consumer_id,
             request_id,
-            consumer_name,
+            consumer_name: config.consumer_name.clone(),
             priority_level: Some(config.priority_level),
             durable: Some(config.durable),
             start_message_id,

@@ -302,8 +302,8 @@ impl Consumer {
             &self.config,
             self.id,
             request_id,
-            self.config.consumer_name.clone(),
             start,
+            self.position.rollback(),
             self.epoch,
         ));
     }

@@ -18,12 +18,27 @@ struct DeliveryStartPosition {
     whole: bool,
 }
 
+/// Whether a reader knows where it started. Only the broker can tell which message "latest", a time
+/// or a rollback duration means, and it forgets a reader's cursor with the connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum StartResolution {
+    /// The start means the same in every SUBSCRIBE, or the broker keeps the position.
+    Known,
+    /// The broker has not been asked since the last SUBSCRIBE or seek.
+    Unknown,
+    /// The broker was asked in the request with this id.
+    Asked(u64),
+}
+
 /// The position of one consumer.
 #[derive(Debug, Clone)]
 pub(super) struct ConsumerReadPosition {
     durable: bool,
     persistent: bool,
     start: StartPosition,
+    /// The start rollback duration in seconds, or 0 once it no longer defines the start.
+    rollback: u64,
+    resolution: StartResolution,
     floor: Option<DeliveryStartPosition>,
     taken: Option<MessageId>,
 }
@@ -34,17 +49,79 @@ impl ConsumerReadPosition {
             durable: config.durable,
             persistent: config.is_persistent(),
             start: named_ends(config.start),
+            rollback: config.start_rollback_seconds,
+            resolution: StartResolution::Known,
             floor: None,
             taken: None,
         };
         if !config.durable {
             position.set_floor();
         }
+        position.reset_resolution();
         position
+    }
+
+    fn reset_resolution(&mut self) {
+        let is_relative = self.rollback > 0
+            || matches!(self.start, StartPosition::Latest | StartPosition::Time(_));
+        self.resolution = if is_relative && !self.durable && self.persistent {
+            StartResolution::Unknown
+        } else {
+            StartResolution::Known
+        };
+    }
+
+    /// Returns whether the broker must be asked where this reader starts.
+    pub(super) fn needs_resolving(&self) -> bool {
+        self.resolution == StartResolution::Unknown
+    }
+
+    /// Records the id of the request that asks where this reader starts.
+    pub(super) fn asked(&mut self, request_id: u64) {
+        self.resolution = StartResolution::Asked(request_id);
+    }
+
+    /// Returns whether the response to `request_id` tells where this reader starts.
+    pub(super) fn awaits(&self, request_id: u64) -> bool {
+        self.resolution == StartResolution::Asked(request_id)
+    }
+
+    /// Fixes a relative start at the cursor's mark-delete position. A cursor before all messages
+    /// has none.
+    pub(super) fn resolve_after(&mut self, mark_delete: Option<MessageId>) {
+        self.resolve(mark_delete.map_or(StartPosition::Earliest, StartPosition::after));
+    }
+
+    /// Fixes a relative start at `entry`, if that arrives before the broker has told the start.
+    pub(super) fn arrived(&mut self, entry: EntryId) {
+        self.resolve(StartPosition::at(MessageId::entry(
+            entry.ledger,
+            entry.entry,
+        )));
+    }
+
+    fn resolve(&mut self, start: StartPosition) {
+        if self.resolution != StartResolution::Known {
+            (self.start, self.rollback) = (named_ends(start), 0);
+            self.resolution = StartResolution::Known;
+        }
+    }
+
+    /// Returns the start rollback duration for SUBSCRIBE, in seconds.
+    pub(super) fn rollback(&self) -> Option<u64> {
+        (!self.durable && self.rollback > 0).then_some(self.rollback)
     }
 
     fn set_floor(&mut self) {
         self.floor = match self.start {
+            // Entry -1 is the position before the first entry of its ledger.
+            StartPosition::Message { id, .. } if id.entry == u64::MAX => {
+                Some(DeliveryStartPosition {
+                    id: MessageId::entry(id.ledger, 0),
+                    inclusive: true,
+                    whole: !self.durable,
+                })
+            }
             StartPosition::Message { id, inclusive } => Some(DeliveryStartPosition {
                 // A chunked message begins with its first chunk.
                 id: if inclusive { id.first_chunk_id() } else { id },
@@ -63,14 +140,15 @@ impl ConsumerReadPosition {
     /// Sets a new start position and forgets the last received message.
     pub(super) fn seek(&mut self, target: StartPosition) {
         self.start = named_ends(target);
-        self.taken = None;
+        (self.taken, self.rollback) = (None, 0);
         self.set_floor();
+        self.reset_resolution();
     }
 
     /// Restarts from the earliest position after a topic migration, because all messages in the new
     /// cluster follow those in the old one.
     pub(super) fn migrated(&mut self) {
-        if self.taken.is_some() || self.floor.is_some() {
+        if self.taken.is_some() || matches!(self.start, StartPosition::Message { .. }) {
             self.seek(StartPosition::Earliest);
         }
     }
@@ -118,16 +196,27 @@ impl ConsumerReadPosition {
                 None => wire_id(&taken),
             });
         }
+        self.set_floor();
+        self.reset_resolution();
         Some(wire_start(self.start))
     }
 
     /// Returns whether the topic has a message after this position. `last` is the topic's last
     /// message, and `mark_delete` is the broker's position for this consumer.
     pub(super) fn is_behind(&self, last: &MessageId, mark_delete: Option<&MessageId>) -> bool {
+        let is_unacknowledged = mark_delete.is_none_or(|at| {
+            let (last, at) = (order(last), order(at));
+            (last.0, last.1) > (at.0, at.1)
+        });
+        // A reader's cursor does not count here: a compacted topic has messages before it.
+        if self.durable && !is_unacknowledged {
+            return false;
+        }
         if let Some(taken) = self.taken {
             return order(last) > order(&taken);
         }
         match self.start {
+            _ if self.rollback().is_some() => is_unacknowledged,
             StartPosition::Earliest => true,
             StartPosition::Message { id, inclusive } => {
                 // An id without a batch index refers to its whole entry.
@@ -135,10 +224,7 @@ impl ConsumerReadPosition {
                 let same = last.0 == id.0 && last.1 == id.1 && (id.2 < 0 || id.2 == last.2);
                 if same { inclusive } else { last > id }
             }
-            StartPosition::Latest | StartPosition::Time(_) => mark_delete.is_some_and(|at| {
-                let (last, at) = (order(last), order(at));
-                (last.0, last.1) > (at.0, at.1)
-            }),
+            StartPosition::Latest | StartPosition::Time(_) => is_unacknowledged,
         }
     }
 }

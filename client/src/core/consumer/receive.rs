@@ -140,6 +140,7 @@ impl Consumer {
             self.ledger.give_back(permits);
             return Ok(());
         }
+        self.position.arrived(entry);
         if !self.config.is_persistent() {
             self.batches.forget(entry);
         }

@@ -250,3 +250,82 @@ fn a_refused_subscribe_can_be_repeated() {
     assert!(consumer.handle_answer(0, 2, Ok(success()), &mut wire));
     assert!(consumer.is_ready());
 }
+
+/// Reconnects, and returns the start entry and the rollback duration of the new SUBSCRIBE.
+fn reconnect(bench: &mut Bench) -> (u64, Option<u64>) {
+    bench.consumer.detached(0, Detached::ConnectionLost);
+    bench.consumer.subscribe(0, &mut bench.wire);
+    let sent = bench
+        .sent(Type::Subscribe)
+        .pop()
+        .unwrap()
+        .subscribe
+        .unwrap();
+    bench.reply(sent.request_id, Ok(success()));
+    let start = sent.start_message_id.unwrap().entry_id;
+    (start, sent.start_message_rollback_duration_sec)
+}
+
+/// Returns readers that start at the latest message, at a time, and some seconds back.
+fn relative_readers() -> [Bench; 3] {
+    let starts = [
+        (StartPosition::Latest, 0),
+        (StartPosition::Time(9), 0),
+        (EARLIEST, 2),
+    ];
+    starts.map(|(start, seconds)| {
+        Bench::new(|c| (c.durable, c.start, c.start_rollback_seconds) = (false, start, seconds))
+    })
+}
+
+fn entries_of(bench: &mut Bench, delivered: std::ops::Range<u64>) -> Vec<u64> {
+    for entry in delivered {
+        bench.deliver(entry, build::single("x"), |_| {}).unwrap();
+    }
+    bench.take_all().iter().map(|it| it.id.entry).collect()
+}
+
+#[test]
+fn a_reader_resumes_where_its_cursor_began() {
+    for (mark_delete, expected) in [(1, &[2][..]), (u64::MAX, &[0, 1, 2])] {
+        for mut bench in relative_readers() {
+            last(&mut bench, 2, -1, mark_delete);
+            assert_eq!(reconnect(&mut bench), (mark_delete, None));
+            assert!(bench.sent(Type::GetLastMessageId).is_empty());
+            assert_eq!(entries_of(&mut bench, 0..3), expected);
+            assert_eq!(reconnect(&mut bench), (2, None));
+        }
+    }
+}
+
+#[test]
+fn a_reader_that_was_not_told_its_start_resumes_at_its_first_queued_message() {
+    for mut bench in relative_readers() {
+        for entry in 4..6 {
+            bench.deliver(entry, build::single("x"), |_| {}).unwrap();
+        }
+        assert_eq!(reconnect(&mut bench), (4, None));
+        assert_eq!(entries_of(&mut bench, 3..6), [4, 5]);
+    }
+}
+
+#[test]
+fn a_seek_to_a_time_is_resolved_again() {
+    for mut bench in relative_readers() {
+        last(&mut bench, 8, -1, 8);
+        let request = seek(&mut bench, StartPosition::Time(1), 1);
+        assert!(bench.sent(Type::GetLastMessageId).is_empty());
+        bench.reply(request, Ok(success()));
+        last(&mut bench, 8, -1, 3);
+        assert_eq!(reconnect(&mut bench), (3, None));
+    }
+}
+
+#[test]
+fn nothing_is_left_behind_a_cursor_at_the_end() {
+    let durable = Bench::new(|c| c.start = EARLIEST);
+    for mut bench in relative_readers().into_iter().chain([durable]) {
+        assert!(!has_message(&mut bench, 5, -1, 5));
+        assert!(has_message(&mut bench, 6, -1, 5));
+    }
+}
