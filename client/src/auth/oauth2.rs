@@ -8,12 +8,13 @@ use bytes::Bytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use std::fmt;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio_rustls::rustls::crypto::ring;
-use ureq::http::Response;
+use ureq::http::{Response, StatusCode};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, Body};
 
@@ -27,6 +28,7 @@ const MAX_ANSWER: u64 = 1 << 20;
 ///
 /// New connections share a token for half of its lifetime. A challenge or rejection by the broker
 /// fetches a new token. While the issuer is unavailable, the last token is used until it expires.
+/// Without a valid token, that outage is an [`Error::Connection`], which the client retries.
 pub struct OAuth2 {
     grant: ClientCredentialsGrant,
     /// The cached token. The lock is held during a fetch, so that connections opened together cause
@@ -148,10 +150,10 @@ impl ClientCredentialsGrant {
         {
             let request = agent.post(url).header("authorization", self.basic());
             match request.send_form(form.filter(|(name, _)| !name.starts_with("client_"))) {
-                Ok(second) if second.status().is_success() => answer = Ok(second),
-                second => {
-                    tracing::debug!(outcome = ?second.map(|it| it.status()), "HTTP Basic gets no token either")
+                Ok(second) if second.status().is_client_error() && !is_outage(second.status()) => {
+                    tracing::debug!(status = %second.status(), "HTTP Basic gets no token either");
                 }
+                second => answer = second,
             }
         }
         let answer = document(url, answer)?;
@@ -200,9 +202,11 @@ impl ClientCredentialsGrant {
 
 /// Parses the JSON body of a successful response, or converts a failed response into an error.
 fn document(url: &str, answer: std::result::Result<Response<Body>, ureq::Error>) -> Result<Value> {
-    let (head, body) = answer.map_err(|error| fault(url, error))?.into_parts();
+    let (head, body) = answer
+        .map_err(|error| request_fault(url, &error))?
+        .into_parts();
     let body = body.into_with_config().limit(MAX_ANSWER).read_to_vec();
-    let json = serde_json::from_slice::<Value>(&body.map_err(|error| fault(url, error))?);
+    let json = serde_json::from_slice::<Value>(&body.map_err(|error| request_fault(url, &error))?);
     if head.status.is_success() {
         return json.map_err(|error| fault(url, error));
     }
@@ -213,7 +217,33 @@ fn document(url: &str, answer: std::result::Result<Response<Body>, ureq::Error>)
     let text = reasons.fold(head.status.to_string(), |text, reason| {
         format!("{text}, {reason}")
     });
-    Err(fault(url, format!("{text:.300}")))
+    let text = format!("{text:.300}");
+    Err(if is_outage(head.status) {
+        outage(url, text)
+    } else {
+        fault(url, text)
+    })
+}
+
+fn is_outage(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 408 | 429 | 500..)
+}
+
+/// Converts the error of a request that got no complete response.
+fn request_fault(url: &str, error: &ureq::Error) -> Error {
+    match error {
+        // TLS reports a rejected certificate as invalid data, and a retry would not change it.
+        ureq::Error::Io(io) if io.kind() != ErrorKind::InvalidData => outage(url, error),
+        ureq::Error::Timeout(_) | ureq::Error::HostNotFound | ureq::Error::ConnectionFailed => {
+            outage(url, error)
+        }
+        _ => fault(url, error),
+    }
+}
+
+/// Returns a retriable error, for an issuer that has not judged the credentials.
+fn outage(url: &str, error: impl fmt::Display) -> Error {
+    Error::Connection(format!("OAuth 2.0: {url}: {error}"))
 }
 
 fn field<'a>(place: &str, document: &'a Value, name: &str) -> Result<&'a str> {
