@@ -116,6 +116,16 @@ impl Drop for SingleProducerHandle {
     fn drop(&mut self) {
         let shared = self.client.shared();
         shared.with(|inner, now| inner.machine.retire_producer(now, self.key));
+        if self.ended().is_some() {
+            return;
+        }
+        // This may be the client's last handle, so keep the client open for the pending sends.
+        let (client, mut state) = (self.client.clone(), self.state.clone());
+        shared.runtime.spawn(async move {
+            let ended = state.wait_for(|state| matches!(state, ProducerState::Ended(_)));
+            drop(ended.await);
+            drop(client);
+        });
     }
 }
 
@@ -279,7 +289,8 @@ impl UntypedProducer {
 }
 
 /// Publishes messages to a topic, including all its partitions. Clones refer to the same producer.
-/// When the last clone is dropped, the producer is closed after its pending sends have completed.
+/// When the last clone is dropped, the producer is closed after its pending sends have completed,
+/// provided that the client's runtime keeps running until then.
 pub struct Producer<T> {
     pub(crate) core: Arc<UntypedProducer>,
     pub(crate) schema: Arc<dyn Schema<Value = T>>,
@@ -346,7 +357,7 @@ impl<T: 'static> Producer<T> {
 
     /// Sends a message and passes the result to `callback`. Callbacks run in send order. Blocks
     /// like [`send_blocking`](Self::send_blocking), except that sends made inside a callback never
-    /// wait.
+    /// wait. A callback that panics does not affect the others.
     ///
     /// # Errors
     /// As [`send_blocking`](Self::send_blocking). The callback is then not called.

@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::future::Future;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -94,7 +95,12 @@ impl PendingSendContext {
             step.finish(&result);
         }
         match done {
-            SendResultReceiver::Callback(callback) => callback(result),
+            SendResultReceiver::Callback(callback) => {
+                // One task runs all callbacks of the client, and must outlive a panic in any.
+                if catch_unwind(AssertUnwindSafe(|| callback(result))).is_err() {
+                    tracing::error!("the callback of a send panicked");
+                }
+            }
             SendResultReceiver::Future(promise) => {
                 let waker = {
                     let mut cell = promise.cell.lock().unwrap_or_else(PoisonError::into_inner);
