@@ -145,6 +145,13 @@ impl<T: DeserializeOwned> Avro<T> {
     fn read(&self, mut payload: &[u8], topic: &str, version: Option<&[u8]>) -> Result<T> {
         let datum = match version.and_then(|version| self.writer(topic, version)) {
             Some(writer) => from_avro_datum(&writer, &mut payload, Some(&self.reader)),
+            // Avro data has no field names, so another schema could read it as wrong values.
+            None if version.is_some_and(|version| !version.is_empty()) => {
+                return Err(Error::Schema(format!(
+                    "the writer's definition, version {:02x?}, is unknown or could not be fetched",
+                    version.unwrap_or_default()
+                )));
+            }
             None => from_avro_datum(&self.reader, &mut payload, None),
         };
         datum

@@ -142,6 +142,9 @@ mod records {
         let old = bytes::Bytes::from_static(&[2, 6, b'n', b'u', b't', 2, 14]);
         assert!(newer.wants_version(b"0"));
         newer.decode(&old, Some(b"0")).unwrap_err();
+        // The payload fits the reader's definition, but its writer's may be another.
+        newer.decode(&encoded, Some(b"0")).unwrap_err();
+        assert_eq!(newer.decode(&encoded, Some(b"")).unwrap(), order);
         let writer = SchemaInfo {
             name: "Order".to_owned(),
             kind: SchemaType::Avro,
