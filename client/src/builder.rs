@@ -1,7 +1,7 @@
 //! [`ConsumerBuilder`], which configures and creates consumers.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,12 +12,14 @@ use crate::core::consumer::{
     ConsumerConfig, CryptoFailureAction, DeadLetterPolicy, KeySharedPolicy, RedeliveryBackoff,
     SubscriptionType,
 };
-use crate::dead_letter::{DeadLetterPublisher, PublishingDeadLetterHandler, default_topic};
+use crate::dead_letter::{
+    DeadLetterPublisher, PublishingDeadLetterHandler, default_topic, retry_suffix,
+};
 use crate::error::{Error, Result};
 use crate::id::{InitialPosition, StartPosition};
 use crate::multi::{PartitionConsumerSet, watch_partitions};
 use crate::part::DeadLetterHandler;
-use crate::pattern::{RegexSubscriptionMode, TopicPattern, keep, reconcile};
+use crate::pattern::{RegexSubscriptionMode, RetryTopics, TopicPattern, keep, reconcile};
 use crate::queue::add_topic;
 use crate::schema::Schema;
 use crate::topic::TopicName;
@@ -190,6 +192,7 @@ impl<T: 'static> ConsumerBuilder<T> {
     }
 
     /// Makes the subscription non-durable: it begins at `start`, and is deleted with its last consumer.
+    /// A time applies only to an Exclusive subscription; other types then begin at the earliest message.
     #[must_use]
     pub fn non_durable(self, start: StartPosition) -> Self {
         self.set(|config| (config.durable, config.start) = (false, start))
@@ -316,7 +319,8 @@ impl<T: 'static> ConsumerBuilder<T> {
     }
 
     /// Sets whether the retry topic is also consumed, which [`Consumer::reconsume_later`] requires.
-    /// Default: false.
+    /// With a pattern, each matching topic has its own retry topic, unless the dead-letter policy
+    /// names one. Default: false.
     #[must_use]
     pub fn enable_retry(mut self, enabled: bool) -> Self {
         self.settings.enable_retry = enabled;
@@ -439,26 +443,14 @@ impl<T: 'static> ConsumerBuilder<T> {
         for topic in &settings.topics {
             topics.push(TopicName::parse_any(topic)?);
         }
-        let pattern = match &settings.pattern {
+        let mut pattern = match &settings.pattern {
             Some(pattern) => Some(TopicPattern::parse(pattern, settings.regex_mode)?),
             None => None,
         };
-        let subscription = settings.config.subscription.clone();
-        if settings.enable_retry
-            && let Some(first) = topics.first().cloned()
-        {
-            let policy = settings
-                .config
-                .dead_letter
-                .get_or_insert_with(|| DeadLetterPolicy::new(DEFAULT_RECONSUME_TIMES));
-            let retry = policy
-                .retry_letter_topic
-                .get_or_insert_with(|| default_topic(&first, &subscription, "RETRY"));
-            topics.push(TopicName::parse_any(retry)?);
-            policy
-                .dead_letter_topic
-                .get_or_insert_with(|| default_topic(&first, &subscription, "DLQ"));
+        if settings.enable_retry {
+            add_retry_topics(&mut settings.config, &mut topics, pattern.as_mut())?;
         }
+        let subscription = settings.config.subscription.clone();
         let letters = settings
             .config
             .dead_letter
@@ -475,16 +467,12 @@ impl<T: 'static> ConsumerBuilder<T> {
             pattern.is_none(),
         ));
         let mut tasks = Vec::new();
-        match pattern {
-            Some(pattern) => {
-                reconcile(client, &parts, &pattern, false).await?;
-                tasks.push(keep(client, &parts, pattern, settings.discovery_period));
-            }
-            None => {
-                for topic in &topics {
-                    tasks.extend(add_topic(client, &parts, topic).await?);
-                }
-            }
+        for topic in &topics {
+            tasks.extend(add_topic(client, &parts, topic).await?);
+        }
+        if let Some(pattern) = pattern {
+            reconcile(client, &parts, &pattern, false).await?;
+            tasks.push(keep(client, &parts, pattern, settings.discovery_period));
         }
         if let Some(period) = settings.auto_update_partitions {
             tasks.push(watch_partitions(&parts, period));
@@ -495,9 +483,48 @@ impl<T: 'static> ConsumerBuilder<T> {
             settings: settings.clone(),
             letters,
             tasks,
+            schema_fetch: Mutex::default(),
         };
+        // SUBSCRIBE cannot carry a time. Only an exclusive consumer seeks, because with other types
+        // that would move the cursor of the consumers that are already there.
+        if let start @ StartPosition::Time(_) = settings.config.start
+            && settings.config.subscription_type == SubscriptionType::Exclusive
+        {
+            core.seek(start).await?;
+        }
         Ok(Consumer::new(Arc::new(core), self.schema))
     }
+}
+
+/// Completes the dead-letter policy of a consumer with `enable_retry`, and adds the retry topics to
+/// its `topics` or its `pattern`.
+fn add_retry_topics(
+    config: &mut ConsumerConfig,
+    topics: &mut Vec<TopicName>,
+    pattern: Option<&mut TopicPattern>,
+) -> Result<()> {
+    let subscription = &config.subscription;
+    let policy = config
+        .dead_letter
+        .get_or_insert_with(|| DeadLetterPolicy::new(DEFAULT_RECONSUME_TIMES));
+    if let Some(first) = topics.first() {
+        policy
+            .retry_letter_topic
+            .get_or_insert_with(|| default_topic(first, subscription, "RETRY"));
+        policy
+            .dead_letter_topic
+            .get_or_insert_with(|| default_topic(first, subscription, "DLQ"));
+    }
+    let named = policy.retry_letter_topic.as_deref();
+    let named = named.map(TopicName::parse_any).transpose()?;
+    if let Some(pattern) = pattern {
+        pattern.retry = Some(match &named {
+            Some(topic) => RetryTopics::Named(topic.clone()),
+            None => RetryTopics::Suffixed(retry_suffix(subscription)),
+        });
+    }
+    topics.extend(named);
+    Ok(())
 }
 
 fn pair(name: impl Into<String>, value: impl Into<String>) -> vela_proto::KeyValue {

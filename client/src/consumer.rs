@@ -34,6 +34,29 @@ pub(crate) struct UntypedConsumer {
     pub(crate) settings: ConsumerBuilderSettings,
     pub(crate) letters: Option<Arc<DeadLetterPublisher>>,
     pub(crate) tasks: Vec<AbortHandle>,
+    pub(crate) schema_fetch: Mutex<Option<BackgroundSchemaFetch>>,
+}
+
+/// The task that fetches a writer's schema for [`Consumer::try_receive`], which cannot wait.
+pub(crate) struct BackgroundSchemaFetch {
+    topic: Arc<str>,
+    version: Bytes,
+    task: AbortHandle,
+}
+
+/// Fetches the schema version that a message was written with, and passes it to the consumer's own
+/// `schema` for decoding.
+async fn learn<T: 'static>(
+    client: &Client,
+    schema: &dyn Schema<Value = T>,
+    topic: &str,
+    version: Bytes,
+) {
+    let info = client.schema(topic, Some(version.clone())).await;
+    let learnt = info.and_then(|(info, _)| schema.learn_version_of(topic, &version, &info));
+    if let Err(error) = learnt {
+        tracing::debug!(topic, %error, "the schema of a message");
+    }
 }
 
 impl Drop for UntypedConsumer {
@@ -93,6 +116,9 @@ impl UntypedConsumer {
     }
 
     pub(crate) async fn has_message_available(&self) -> Result<bool> {
+        if self.parts.inbox().has_stash() {
+            return Ok(true);
+        }
         for part in self.parts.all() {
             let asked = part
                 .call(|consumer, now, call, wire| consumer.has_message_available(now, call, wire));
@@ -160,7 +186,7 @@ impl<T: 'static> Consumer<T> {
             // Put the message back while its schema is fetched, so that it is not lost if this
             // future is dropped.
             self.core.parts.inbox().put_back(message);
-            self.learn(&topic, version).await;
+            learn(&self.core.client, &*self.schema, &topic, version).await;
         }
     }
 
@@ -170,26 +196,44 @@ impl<T: 'static> Consumer<T> {
         is_wanted.then(|| version.clone())
     }
 
-    /// Fetches the schema version that a message was written with, and passes it to the consumer's
-    /// own schema for decoding.
-    async fn learn(&self, topic: &str, version: Bytes) {
-        let info = self.core.client.schema(topic, Some(version.clone())).await;
-        let learnt =
-            info.and_then(|(info, _)| self.schema.learn_version_of(topic, &version, &info));
-        if let Err(error) = learnt {
-            tracing::debug!(topic, %error, "the schema of a message");
+    /// Returns whether the attempt to fetch a writer's schema in the background has ended. Starts
+    /// the attempt if there is none.
+    fn has_tried(&self, topic: &Arc<str>, version: Bytes) -> bool {
+        let fetch = &self.core.schema_fetch;
+        let mut fetch = fetch.lock().unwrap_or_else(PoisonError::into_inner);
+        if fetch
+            .as_ref()
+            .is_some_and(|it| it.topic == *topic && it.version == version)
+        {
+            return fetch.take_if(|it| it.task.is_finished()).is_some();
         }
+        let (client, schema) = (self.core.client.clone(), Arc::clone(&self.schema));
+        let (name, wanted) = (Arc::clone(topic), version.clone());
+        let task = async move { learn(&client, &*schema, &name, wanted).await };
+        *fetch = Some(BackgroundSchemaFetch {
+            topic: Arc::clone(topic),
+            version,
+            task: self.core.client.shared().runtime.spawn(task).abort_handle(),
+        });
+        false
     }
 
-    /// Returns the next message if one is available immediately.
+    /// Returns the next message if one is available immediately. A message that needs its writer's
+    /// schema becomes available once that has been fetched in the background.
     ///
     /// # Errors
     /// If the consumer is closed.
     pub fn try_receive(&self) -> Result<Option<Message<T>>> {
-        match self.core.parts.try_take() {
-            Some(message) => Ok(Some(Message::new(message, Arc::clone(&self.schema)))),
-            None => self.core.parts.inbox().ended().map_or(Ok(None), Err),
+        let Some(message) = self.core.parts.try_take() else {
+            return self.core.parts.inbox().ended().map_or(Ok(None), Err);
+        };
+        if let Some(version) = self.unknown_version(&message)
+            && !self.has_tried(&message.topic, version)
+        {
+            self.core.parts.inbox().put_back(message);
+            return Ok(None);
         }
+        Ok(Some(Message::new(message, Arc::clone(&self.schema))))
     }
 
     /// Collects messages until `timeout` expires, or until there are `max_messages` or about 10
@@ -309,7 +353,9 @@ impl<T: 'static> Consumer<T> {
                 });
             }
         };
-        letters.reconsume_later(message.raw(), delay).await?;
+        letters
+            .reconsume_later(&self.core.parts, message.raw(), delay)
+            .await?;
         self.ack(message).await
     }
 

@@ -17,6 +17,7 @@ use crate::core::consumer::{
 use crate::error::{Error, Result};
 use crate::forward::{PreEncodedSchema, copy_of, version_of};
 use crate::message::{RawOutgoingMessage, millis_of};
+use crate::multi::PartitionConsumerSet;
 use crate::part::{DeadLetterHandler, PartitionConsumer};
 use crate::producer::Producer;
 use crate::topic::TopicName;
@@ -44,6 +45,11 @@ pub(crate) fn default_topic(topic: &TopicName, subscription: &str, suffix: &str)
     format!("{}-{subscription}-{suffix}", topic.base().ordinary())
 }
 
+/// Returns the suffix of the default names of a subscription's retry topics.
+pub(crate) fn retry_suffix(subscription: &str) -> String {
+    format!("-{subscription}-RETRY")
+}
+
 impl DeadLetterPublisher {
     pub(crate) fn new(client: &Client, subscription: &str, policy: DeadLetterPolicy) -> Self {
         Self {
@@ -60,7 +66,7 @@ impl DeadLetterPublisher {
         let is_retry = match &self.policy.retry_letter_topic {
             Some(retry) => TopicName::parse_any(retry)?.base() == topic.base(),
             None => {
-                let suffix = format!("-{}-RETRY", self.subscription);
+                let suffix = retry_suffix(&self.subscription);
                 topic.base().as_str().ends_with(&suffix)
             }
         };
@@ -72,14 +78,21 @@ impl DeadLetterPublisher {
 
     /// Opens a producer with the schema of `message`. If the broker rejects the schema, the message
     /// is published without one, so that it does not stay with the consumer forever.
-    async fn open(&self, topic: &str, message: &ReceivedMessage) -> Result<Producer<Bytes>> {
+    async fn open(
+        &self,
+        topic: &str,
+        subscription: Option<&str>,
+        message: &ReceivedMessage,
+    ) -> Result<Producer<Bytes>> {
         let builder = || {
             let builder = self
                 .client
                 .producer(topic)
                 .batching(false)
+                // A message that arrived chunked or compressed may exceed the broker's size limit.
+                .chunking(true)
                 .block_if_queue_full(false);
-            match &self.policy.initial_subscription_name {
+            match subscription {
                 Some(name) => builder.initial_subscription_name(name),
                 None => builder,
             }
@@ -97,9 +110,11 @@ impl DeadLetterPublisher {
         }
     }
 
+    /// Publishes `letter`, the copy of `message`. A new producer creates `subscription` on `topic`.
     async fn send(
         &self,
         topic: String,
+        subscription: Option<&str>,
         message: &ReceivedMessage,
         letter: RawOutgoingMessage,
     ) -> Result<()> {
@@ -110,7 +125,7 @@ impl DeadLetterPublisher {
             let producer = match producers.get(&key) {
                 Some(producer) => producer.clone(),
                 None => {
-                    let producer = self.open(&key.0, message).await?;
+                    let producer = self.open(&key.0, subscription, message).await?;
                     producers.insert(key.clone(), producer.clone());
                     producer
                 }
@@ -144,13 +159,15 @@ impl DeadLetterPublisher {
             None => default_topic(&self.origin(message)?, &self.subscription, "DLQ"),
         };
         let outgoing = self.outgoing(message, reconsumed, None);
-        self.send(topic, message, outgoing).await
+        let subscription = self.policy.initial_subscription_name.as_deref();
+        self.send(topic, subscription, message, outgoing).await
     }
 
     /// Publishes a message to the retry topic, or to the dead-letter topic if its retries are
-    /// exhausted.
+    /// exhausted. `parts` are the internal consumers that must get the message back.
     pub(crate) async fn reconsume_later(
         &self,
+        parts: &PartitionConsumerSet,
         message: &ReceivedMessage,
         delay: Duration,
     ) -> Result<()> {
@@ -162,8 +179,14 @@ impl DeadLetterPublisher {
             Some(topic) => topic.clone(),
             None => default_topic(&self.origin(message)?, &self.subscription, "RETRY"),
         };
+        // A pattern consumer may not have this retry topic yet. Subscribe first, because a topic
+        // without a subscription does not retain the message.
+        let name = TopicName::parse_any(&topic)?;
+        if !name.is_scalable() && parts.partitions_known(name.as_str()).is_none() {
+            parts.add(&name, true, true).await?;
+        }
         let outgoing = self.outgoing(message, Some(times), Some(delay));
-        self.send(topic, message, outgoing).await
+        self.send(topic, None, message, outgoing).await
     }
 }
 

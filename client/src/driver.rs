@@ -8,7 +8,7 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use crate::core::{
     TopicsChanged, WatchKey,
 };
 use crate::error::{Error, Result};
+use crate::inbox::ConsumerReceiveQueue;
 use crate::message::millis_of;
 use crate::net;
 use crate::producer::ProducerState;
@@ -50,6 +51,9 @@ pub(crate) struct MutexGuardedClientState {
     pub(crate) flushes: FxHashMap<(ProducerKey, u64), oneshot::Sender<()>>,
     pub(crate) consumers: FxHashMap<ConsumerKey, Arc<dyn ConsumerEventHandler>>,
     pub(crate) watches: FxHashMap<WatchKey, mpsc::Sender<TopicWatchUpdate>>,
+    /// The receive queues that end with the client. Their internal consumers cannot end them,
+    /// because a pattern may match no topic.
+    inboxes: Vec<Weak<ConsumerReceiveQueue>>,
     conns: FxHashMap<ConnKey, Arc<net::ConnectionTaskSignals>>,
     /// The queue of the task that runs the application's send callbacks. It is filled under the
     /// state machine's lock, which preserves the order of completions. Queued sends keep their
@@ -146,6 +150,7 @@ impl ClientDriver {
                 flushes: FxHashMap::default(),
                 consumers: FxHashMap::default(),
                 watches: FxHashMap::default(),
+                inboxes: Vec::new(),
                 conns: FxHashMap::default(),
                 callbacks,
             }),
@@ -237,8 +242,26 @@ impl ClientDriver {
     pub(crate) fn close(self: &Arc<Self>) {
         if !self.closed.swap(true, Ordering::AcqRel) {
             self.with(|inner, now| inner.machine.close(now));
+            let inboxes = std::mem::take(&mut self.lock().inboxes);
+            for inbox in inboxes.iter().filter_map(Weak::upgrade) {
+                inbox.end(Error::Closed("the client"));
+            }
             self.timer.notify_one();
         }
+    }
+
+    /// Registers a consumer's receive queue, to be ended when the client is closed.
+    pub(crate) fn end_on_close(&self, inbox: &Arc<ConsumerReceiveQueue>) {
+        let mut inner = self.lock();
+        if self.is_closed() {
+            drop(inner);
+            return inbox.end(Error::Closed("the client"));
+        }
+        // Remove the queues of dropped consumers only before the list grows, to amortize the scan.
+        if inner.inboxes.len() == inner.inboxes.capacity() {
+            inner.inboxes.retain(|inbox| inbox.strong_count() > 0);
+        }
+        inner.inboxes.push(Arc::downgrade(inbox));
     }
 
     /// Schedules the removal of unwritten sends whose futures have been dropped.

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, Waker};
 
 use crate::core::consumer::ReceivedMessage;
@@ -16,8 +16,9 @@ use crate::part::PartitionConsumer;
 #[derive(Default)]
 struct ConsumerReceiveQueueState {
     /// The per-partition consumers that have messages, each listed once, in the order in which they
-    /// are served.
-    ready: VecDeque<Arc<PartitionConsumer>>,
+    /// are served. The references are weak, because each of these consumers owns this queue and is
+    /// closed by being dropped.
+    ready: VecDeque<Weak<PartitionConsumer>>,
     /// Messages that were put back while their schema was being fetched.
     stash: VecDeque<ReceivedMessage>,
     /// The wakers of the tasks that wait for a message.
@@ -49,7 +50,7 @@ impl ConsumerReceiveQueue {
     pub(crate) fn ready(&self, part: &Arc<PartitionConsumer>) {
         if !part.listed.swap(true, Ordering::AcqRel) {
             let mut state = self.lock();
-            state.ready.push_back(Arc::clone(part));
+            state.ready.push_back(Arc::downgrade(part));
             Self::wake(state);
         }
     }
@@ -73,7 +74,14 @@ impl ConsumerReceiveQueue {
 
     /// Puts a message back, so that it is the next one received.
     pub(crate) fn put_back(&self, message: ReceivedMessage) {
-        self.lock().stash.push_front(message);
+        let mut state = self.lock();
+        state.stash.push_front(message);
+        Self::wake(state);
+    }
+
+    /// Returns whether a message that was put back waits to be received.
+    pub(crate) fn has_stash(&self) -> bool {
+        !self.lock().stash.is_empty()
     }
 
     /// Discards the messages that were put back during a schema fetch. Called after a seek or a
@@ -92,6 +100,10 @@ impl ConsumerReceiveQueue {
                     return Some(message);
                 }
                 state.ready.pop_front()?
+            };
+            // The per-partition consumer may have been removed since it was listed.
+            let Some(part) = part.upgrade() else {
+                continue;
             };
             // Clear the `listed` flag before taking a message, so that a message arriving from now
             // on lists this per-partition consumer again.

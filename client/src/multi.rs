@@ -36,8 +36,7 @@ pub(crate) struct PartitionConsumerSet {
     /// Whether the consumer is paused. Per-partition consumers that are added later inherit this
     /// state.
     pub(crate) paused: AtomicBool,
-    /// Set when the consumer is being closed, so that no more consumers are opened for new segments
-    /// of a scalable topic.
+    /// Set when the consumer is being closed, so that no more internal consumers are opened.
     pub(crate) closed: AtomicBool,
     has_scalable: AtomicBool,
 }
@@ -50,6 +49,8 @@ impl PartitionConsumerSet {
         dead_letters: Option<Arc<dyn DeadLetterHandler>>,
         essential: bool,
     ) -> Self {
+        let inbox = Arc::default();
+        client.shared().end_on_close(&inbox);
         Self {
             client: client.clone(),
             paused: AtomicBool::new(config.start_paused),
@@ -57,7 +58,7 @@ impl PartitionConsumerSet {
             has_scalable: AtomicBool::new(false),
             config,
             max_total_queue,
-            inbox: Arc::default(),
+            inbox,
             dead_letters,
             parts: RwLock::default(),
             topics: RwLock::default(),
@@ -83,7 +84,7 @@ impl PartitionConsumerSet {
         topics.keys().cloned().collect()
     }
 
-    fn partitions_known(&self, topic: &str) -> Option<u32> {
+    pub(crate) fn partitions_known(&self, topic: &str) -> Option<u32> {
         let topics = self.topics.read().unwrap_or_else(PoisonError::into_inner);
         topics.get(topic).copied()
     }
@@ -107,16 +108,43 @@ impl PartitionConsumerSet {
         } else {
             (0..count).map(|index| topic.partition(index)).collect()
         };
-        let known = self.all().len() + names.len();
         let mut opened = Vec::new();
+        let subscribed = async {
+            for part in self.open_missing(&names, later, &mut opened)? {
+                part.ready().await?;
+            }
+            Ok(())
+        };
+        if let Err(error) = subscribed.await {
+            for part in &opened {
+                self.remove_part(&part.topic);
+            }
+            return Err(error);
+        }
+        let mut topics = self.topics.write().unwrap_or_else(PoisonError::into_inner);
+        topics.insert(topic.as_str().to_owned(), count);
+        Ok(())
+    }
+
+    /// Returns a consumer for each of `names`. Those that had to be opened are also added to
+    /// `opened`.
+    fn open_missing(
+        &self,
+        names: &[TopicName],
+        later: bool,
+        opened: &mut Vec<Arc<PartitionConsumer>>,
+    ) -> Result<Vec<Arc<PartitionConsumer>>> {
+        // A consumer delivers as soon as it is subscribed. Open it under the lock, so that a
+        // concurrent acknowledgment, pause or close finds it.
+        let mut parts = self.parts.write().unwrap_or_else(PoisonError::into_inner);
+        if self.closed.load(Ordering::Acquire) {
+            return Err(Error::Closed("the consumer"));
+        }
+        let (known, mut all) = (parts.len() + names.len(), Vec::new());
         for name in names {
-            let there = {
-                let parts = self.parts.read().unwrap_or_else(PoisonError::into_inner);
-                parts
-                    .get(name.as_str())
-                    .is_some_and(|part| part.ended().is_none())
-            };
-            if there {
+            let there = parts.get(name.as_str());
+            if let Some(part) = there.filter(|part| part.ended().is_none()) {
+                all.push(Arc::clone(part));
                 continue;
             }
             let mut config = self.config_for(name.shared(), known, later);
@@ -137,19 +165,11 @@ impl PartitionConsumerSet {
                 self.essential,
                 self.dead_letters.clone(),
             )?;
+            parts.insert(Arc::clone(&part.topic), Arc::clone(&part));
+            all.push(Arc::clone(&part));
             opened.push(part);
         }
-        for part in &opened {
-            part.ready().await?;
-        }
-        let mut parts = self.parts.write().unwrap_or_else(PoisonError::into_inner);
-        for part in opened {
-            parts.insert(Arc::clone(&part.topic), part);
-        }
-        drop(parts);
-        let mut topics = self.topics.write().unwrap_or_else(PoisonError::into_inner);
-        topics.insert(topic.as_str().to_owned(), count);
-        Ok(())
+        Ok(all)
     }
 
     /// Returns the settings for one of `count` per-partition consumers, which share the total
@@ -209,10 +229,6 @@ impl PartitionConsumerSet {
             parts.insert(Arc::clone(&part.topic), Arc::clone(&part));
             opened.push(part);
         }
-        drop(parts);
-        // Wake the tasks in `receive`: with a receiver queue size of 0, a newly opened consumer
-        // requests a message only when it is polled.
-        self.inbox.wake_all();
         Ok(opened)
     }
 

@@ -69,6 +69,18 @@ impl ConsumerEventHandler for PartitionEventHandler {
     }
 }
 
+/// Replaces the event handler of a dropped consumer. It keeps the client open until the broker has
+/// got that consumer's last acknowledgments.
+struct ClosingConsumerHandler {
+    _client: Client,
+}
+
+impl ConsumerEventHandler for ClosingConsumerHandler {
+    fn event(&self, _event: ConsumerEvent) {}
+
+    fn failed(&self, _error: Error) {}
+}
+
 impl PartitionConsumer {
     /// Opens a consumer in the state machine. [`ready`](Self::ready) waits until it is subscribed.
     pub(crate) fn open(
@@ -120,6 +132,9 @@ impl PartitionConsumer {
                     }
                     opening
                 });
+                // With a receiver queue size of 0, a new registration at the broker requests a
+                // message only when it is polled.
+                self.inbox.wake_all();
             }
             // The state machine retries a failed SUBSCRIBE itself.
             ConsumerEvent::SubscribeFailed(_) => {}
@@ -271,7 +286,17 @@ impl PartitionConsumer {
 
 impl Drop for PartitionConsumer {
     fn drop(&mut self) {
+        let Some(&key) = self.key.get() else { return };
         // Close the consumer without waiting for the response.
-        self.with(|consumer, now, wire| consumer.close(now, Call::MAX, wire));
+        self.client.shared().with(|inner, now| {
+            if let Some(handler) = inner.consumers.get_mut(&key) {
+                *handler = Arc::new(ClosingConsumerHandler {
+                    _client: self.client.clone(),
+                });
+            }
+            inner.machine.with_consumer(now, key, |consumer, wire| {
+                consumer.close(now, Call::MAX, wire);
+            });
+        });
     }
 }

@@ -30,6 +30,15 @@ pub enum RegexSubscriptionMode {
     AllTopics,
 }
 
+/// The retry topics that a consumer subscribes to in addition to the topics of its pattern.
+#[derive(Debug, Clone)]
+pub(crate) enum RetryTopics {
+    /// One retry topic for all matching topics.
+    Named(TopicName),
+    /// One for each matching topic, whose name it extends by this suffix.
+    Suffixed(String),
+}
+
 /// A pattern over the topics of one namespace.
 #[derive(Debug, Clone)]
 pub(crate) struct TopicPattern {
@@ -39,6 +48,7 @@ pub(crate) struct TopicPattern {
     pub(crate) text: String,
     regex: Regex,
     mode: RegexSubscriptionMode,
+    pub(crate) retry: Option<RetryTopics>,
 }
 
 impl TopicPattern {
@@ -69,6 +79,7 @@ impl TopicPattern {
             text: text.clone(),
             regex,
             mode,
+            retry: None,
         })
     }
 
@@ -91,15 +102,28 @@ impl TopicPattern {
         };
         // System topics never match.
         let own = topic.local().starts_with("__") || local.contains("/__change_events");
-        (wanted && !own && self.regex.is_match(local)).then_some(topic)
+        let origin = match &self.retry {
+            Some(RetryTopics::Suffixed(suffix)) => local.strip_suffix(suffix),
+            _ => None,
+        };
+        let matches =
+            self.regex.is_match(local) || origin.is_some_and(|it| self.regex.is_match(it));
+        (wanted && !own && matches).then_some(topic)
     }
 
-    /// Fetches the topics that currently match the pattern.
+    /// Fetches the topics that currently match the pattern, and their retry topics.
     async fn list(&self, client: &Client) -> Result<BTreeSet<String>> {
         let topics = client
             .topics_of_namespace(&self.namespace, self.list_mode())
             .await?;
-        Ok(self.of(&topics))
+        let mut found = self.of(&topics);
+        // A scalable topic is followed by its own task.
+        if let Some(RetryTopics::Named(retry)) = &self.retry
+            && !retry.is_scalable()
+        {
+            found.insert(retry.as_str().to_owned());
+        }
+        Ok(found)
     }
 
     fn of(&self, topics: &[String]) -> BTreeSet<String> {
@@ -118,14 +142,16 @@ pub(crate) async fn reconcile(
     pattern: &TopicPattern,
     later: bool,
 ) -> Result<()> {
+    // A retry topic that is added during the request may be missing from the list.
+    let before = parts.topics();
     let found = pattern.list(client).await?;
     parts.drop_ended();
-    let known: BTreeSet<String> = parts.topics().into_iter().collect();
-    for gone in known.difference(&found) {
+    for gone in before.iter().filter(|topic| !found.contains(*topic)) {
         if let Ok(topic) = TopicName::parse(gone) {
             parts.remove(&topic);
         }
     }
+    let known: BTreeSet<String> = parts.topics().into_iter().collect();
     add(parts, found.difference(&known), later).await
 }
 

@@ -62,7 +62,7 @@ impl<T: 'static> ReaderBuilder<T> {
     #[must_use]
     pub fn start_from_rollback_duration(mut self, duration: Duration) -> Self {
         self.start = StartPosition::Earliest;
-        self.consumer.settings.config.start_rollback_seconds = duration.as_secs();
+        self.consumer.settings.config.start_rollback_seconds = duration.as_secs().max(1);
         self
     }
 
@@ -134,9 +134,6 @@ impl<T: 'static> ReaderBuilder<T> {
         config.durable = false;
         config.start = self.start;
         let consumer = self.consumer.subscription(name).build().await?;
-        if let StartPosition::Time(_) = self.start {
-            consumer.seek(self.start).await?;
-        }
         Ok(Reader { consumer })
     }
 }

@@ -25,7 +25,6 @@ const LONG_FUNCTIONS: &[(&str, usize)] = &[
     ("broker/log/io/src/file/recover.rs open", 105),
     ("broker/log/logic/src/record/encoding.rs decode", 84),
     ("broker/log/logic/src/record/encoding.rs encode_head", 124),
-    ("client/src/builder.rs build", 71),
     ("client/src/cli/produce.rs send_all", 72),
     ("client/src/core/machine/calls.rs on_answer", 101),
     ("client/src/core/machine/incoming.rs on_command", 143),
