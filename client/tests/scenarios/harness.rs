@@ -193,6 +193,14 @@ impl Broker {
         (status, body.unwrap_or_default())
     }
 
+    /// Sends a request without a body to a topic's admin resource, and returns the response.
+    pub fn admin(&self, method: &str, topic: &str, resource: &str) -> String {
+        let path = topic.replacen("://", "/", 1);
+        let (status, body) = self.http(method, &format!("/admin/v2/{path}/{resource}"), "");
+        assert!(status < 300, "{status} {body}");
+        body
+    }
+
     /// Creates a partitioned topic.
     pub fn create_partitions(&self, topic: &str, partitions: u32) {
         let path = topic.replacen("://", "/", 1);

@@ -1,6 +1,6 @@
 //! End-to-end tests of the Rust client against Vela (`VELA_BIN`, or the latest build) or against
 //! any broker at `TEST_ENV_PULSAR_URL` and `TEST_ENV_PULSAR_WEB_URL`. Run them with
-//! `scripts/test client`. The modules `careless` and `promises` need no broker.
+//! `scripts/test client`. The modules `careless`, `oauth` and `promises` need no broker.
 
 #![allow(
     clippy::unwrap_used,
@@ -16,6 +16,9 @@ mod admission;
 mod careless;
 mod command_line;
 mod harness;
+mod letters;
+mod lifecycle;
+mod oauth;
 mod permits;
 mod promises;
 mod publishing;

@@ -1,7 +1,7 @@
 //! Tests of schemas: values round-trip, incompatible schemas are rejected, and messages of older
 //! schema versions stay readable.
 
-use crate::harness::{in_time, run, topic};
+use crate::harness::{eventually, in_time, run, topic};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, UNIX_EPOCH};
 use vela_client::replay::{Plan, Replay, Selection};
@@ -133,7 +133,14 @@ fn records_grow_and_old_messages_are_read() {
             .subscription("s")
             .subscription_initial_position(InitialPosition::Earliest);
         let consumer = consumer.build().await.unwrap();
-        let first = in_time("a message", consumer.receive()).await.unwrap();
+        // `try_receive` must also get the writer's schema.
+        let mut first = None;
+        eventually("a message", || {
+            first = consumer.try_receive().unwrap();
+            first.is_some()
+        })
+        .await;
+        let first = first.unwrap();
         assert_eq!(first.value().unwrap(), &Order { id: 1, item: None });
         let second = in_time("a message", consumer.receive()).await.unwrap();
         assert_eq!(second.value().unwrap(), &order);

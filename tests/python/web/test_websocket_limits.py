@@ -370,6 +370,24 @@ def test_acknowledgments_of_invented_batches_cost_bounded_memory(start):
     assert resident(web) - before < 100 * MIB
 
 
+def test_readers_that_leave_with_unread_messages_leave_no_memory_behind(start):
+    web = start()
+    web.consumer(OPEN).close()
+    web.producer(OPEN).publish(b"read", b"unread")
+
+    def visit(readers):
+        for _ in range(readers):
+            reader = web.reader(OPEN, "messageId=earliest&receiverQueueSize=1")
+            reader.receive()
+            reader.close()
+        eventually(lambda: list(web.admin("GET", f"{OPEN}/stats")["subscriptions"]) == ["s"])
+        return resident(web)
+
+    before = visit(100)
+    # An internal client that outlives its socket takes 19 KiB.
+    assert visit(600) - before < 5 * MIB
+
+
 def test_a_lost_socket_counts_as_a_lost_delivery_and_a_closed_one_does_not(start):
     web, topic = start("--count-lost-deliveries"), "persistent://public/default/jobs"
     worker = web.consumer(topic, "subscriptionType=Shared")
