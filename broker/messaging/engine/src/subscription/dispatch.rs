@@ -309,11 +309,10 @@ impl DispatchContext<'_, '_> {
         {
             return passed;
         }
-        let Some(data) = self.read(position, source) else {
-            return EntryDispatchEligibility::Waits;
-        };
-        let Some(data) = data else {
-            return self.skip_entry(position, source);
+        let data = match self.read(position, source) {
+            Some(Some(data)) => data,
+            Some(None) => return self.skip_entry(position, source),
+            None => return EntryDispatchEligibility::Waits,
         };
         cx.work += 1;
         if data.len() >= 1 << 10 {
@@ -330,8 +329,7 @@ impl DispatchContext<'_, '_> {
         };
         if !self.sub.dispatcher.wants(content.key_hash) {
             // No consumer wants this key hash. Skip the entry without acknowledging it, because a later consumer may want it.
-            self.taken(position, source);
-            return EntryDispatchEligibility::Passed;
+            return self.skip_entry(position, source);
         }
         if let Some(at) = content.deliver_at
             && self.delay((at, position), source, &data, now.wall_ms)
