@@ -142,6 +142,20 @@ def test_a_plan_under_the_name_of_another_cluster_is_refused(two_regions):
     assert [blue.call("POST", f"clusters/{name}/migrate", {"brokerServiceUrl": green.url})[0] for name in ("b", "unknown")] == [412, 404]
 
 
+def test_schemas_move_with_their_numbers_and_expiry_policies_stay_behind(two_regions, client_of):
+    blue, green = two_regions
+    topic, client = new_topic(blue), client_of(blue)
+    for names in ("b", "ab"):
+        definition = {"type": "record", "name": "Order", "fields": [{"name": it, "type": "int", "default": 0} for it in names]}
+        client.create_producer(topic, schema=pulsar.schema.AvroSchema(None, schema_definition=definition)).close()
+    blue.admin("POST", f"{namespace_of(topic)}/subscriptionExpirationTime", 60)
+    migrate(blue, green, topic)
+    path = f"{topic.replace('persistent', 'schemas', 1)}/schemas"
+    here, there = ([(it["version"], it["data"]) for it in region.admin("GET", path)["getSchemaResponses"]] for region in two_regions)
+    assert here == there and len(here) == 2
+    assert green.admin("GET", namespace_of(topic)).get("subscription_expiration_time_minutes") is None
+
+
 def test_a_namespace_is_not_sent_to_its_own_cluster(regions):
     blue = regions.vela("a")
     plan(blue, blue)

@@ -248,6 +248,18 @@ def test_a_changed_record_takes_effect_on_every_broker_of_a_cluster(regions: Reg
         assert read_until(b, topic, b"2") == [b"1", b"2"]
 
 
+def test_a_migration_waits_for_the_grants_of_a_namespace_that_the_destination_has(regions: Regions) -> None:
+    green = SecureRegion(regions, "b")
+    blue = SecureRegion(regions, "a", "--broker-client-authentication-plugin=token",
+                        f"--broker-client-authentication-parameters=token:{green.key.token('super')}")
+    grant = "namespaces/public/default/permissions/app"
+    blue.admin("POST", grant, ["consume"])
+    blue.admin("POST", "clusters/a/migrate?migrated=true", {"serviceUrl": green.broker.admin, "brokerServiceUrl": green.url})
+    assert 'lacks "consume" for the role "app"' in await_finding(blue, "migration-fails")["cause"]
+    green.admin("POST", grant, ["consume"])
+    eventually(lambda: not blue.admin("GET", "clusters/a/migrate")["pendingNamespaces"], "the migration goes on", pause=0.1)
+
+
 @pytest.mark.long
 def test_a_migration_needs_a_super_users_token_and_takes_the_permissions_along(regions: Regions, tmp_path: Path) -> None:
     green, token = SecureRegion(regions, "b"), tmp_path / "token"

@@ -7,11 +7,12 @@ use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use vela_control::migration::ClusterMigrationConfig;
+use vela_control::schemas::{read_record, read_version};
 use vela_control::store::document;
 use vela_control::topic_list::{PagedTopicIterator, parsed};
 use vela_control::{ControlPlane, Result};
 use vela_engine::admin::{AdminResponse, TopicRequest};
-use vela_engine::authorization::permissions::{AUTH_POLICIES, DESTINATION_AUTH};
+use vela_engine::authorization::permissions::{AUTH_POLICIES, DESTINATION_AUTH, NAMESPACE_AUTH};
 use vela_engine::name::TopicName;
 use vela_engine::watch::is_system_topic;
 use vela_log::summary::COMPACTION_CURSOR;
@@ -19,17 +20,42 @@ use vela_metadata::keys::DOMAINS;
 use vela_metadata::policy::namespace;
 use vela_metadata::{JsonDocument, Table};
 use vela_replication_io::{RemoteClusterClient, encode, topic_path};
+use vela_schema::{SchemaId, SchemaType, StoredSchema};
 
 /// Number of topics that are created concurrently on the target cluster.
 const AT_ONCE: usize = 8;
 /// Policies that are not copied, because they refer to this cluster's resources or may contain its
-/// credentials.
-const NOT_COPIED: [&str; 4] = [
+/// credentials, or would delete the subscriptions whose consumers have not moved yet.
+const NOT_COPIED: [&str; 6] = [
     "allowed_clusters",
+    "inactive_topic_policies",
+    "subscription_expiration_time_minutes",
     "migrated",
     "offload_policies",
     "resource_group_name",
 ];
+
+/// Describes a permission that the `auth_policies` document `own` grants and `there` does not.
+fn missing_grant(own: &Value, there: &Value) -> Option<String> {
+    let of_topics = own.get(DESTINATION_AUTH).and_then(Value::as_object);
+    let of_topics = of_topics
+        .into_iter()
+        .flatten()
+        .map(|it| (it.0.as_str(), it.1));
+    let of_namespace = own.get(NAMESPACE_AUTH).map(|it| ("the namespace", it));
+    for (subject, roles) in of_namespace.into_iter().chain(of_topics) {
+        let of_topic = there.get(DESTINATION_AUTH).and_then(|it| it.get(subject));
+        let granted = [there.get(NAMESPACE_AUTH), of_topic];
+        for (role, actions) in roles.as_object().into_iter().flatten() {
+            let lists = granted.iter().filter_map(|it| (*it)?.get(role)?.as_array());
+            let is_missing = |action: &&Value| !lists.clone().any(|it| it.contains(action));
+            if let Some(action) = actions.as_array().into_iter().flatten().find(is_missing) {
+                return Some(format!("{action} for the role {role:?} on {subject}"));
+            }
+        }
+    }
+    None
+}
 
 pub(super) struct NamespaceMigrationCopier<'a> {
     api: &'a ControlPlane,
@@ -95,7 +121,7 @@ impl<'a> NamespaceMigrationCopier<'a> {
                 Some(true) => Err(unreached(format!(
                     "the namespace is marked as migrated on the new cluster too: POST false to its {path}/migration"
                 ))),
-                _ => Ok(()),
+                _ => self.check_grants(policies, &there).await,
             };
         }
         let settings = self.get("/admin/v2/brokers/configuration/runtime").await?;
@@ -113,6 +139,31 @@ impl<'a> NamespaceMigrationCopier<'a> {
         }
         let policies = self.policies_for(cluster, policies.clone()).await?;
         self.create(&path, policies.into()).await
+    }
+
+    /// Fails if a role would lose access by being redirected, because the namespace already exists
+    /// on the target cluster with the policies `there`.
+    async fn check_grants(&self, policies: &JsonDocument, there: &Value) -> Result<()> {
+        if !self.api.settings().authorization_enabled {
+            return Ok(());
+        }
+        let own = self.policies_for("", policies.clone()).await?;
+        let missing = own
+            .get(AUTH_POLICIES)
+            .and_then(|own| missing_grant(own, there.get(AUTH_POLICIES).unwrap_or(&Value::Null)));
+        let Some(missing) = missing else {
+            return Ok(());
+        };
+        let settings = self.get("/admin/v2/brokers/configuration/runtime").await?;
+        let is_enabled = settings
+            .as_ref()
+            .and_then(|it| it.get("authorizationEnabled"));
+        match is_enabled.is_some_and(|it| it == "true" || it == true) {
+            true => Err(unreached(format!(
+                "the namespace already exists on the new cluster, but lacks {missing}: grant the permissions there"
+            ))),
+            false => Ok(()),
+        }
     }
 
     async fn policies_for(&self, cluster: &str, policies: JsonDocument) -> Result<JsonDocument> {
@@ -134,8 +185,8 @@ impl<'a> NamespaceMigrationCopier<'a> {
         Ok(policies)
     }
 
-    /// Creates the namespace's topics, with their partitions and durable subscriptions, on the
-    /// target cluster.
+    /// Creates the namespace's topics, with their partitions, schemas and durable subscriptions,
+    /// on the target cluster.
     pub(super) async fn topics(&self) -> Result<()> {
         // Fail if a shard's stored data is damaged, because the topic list would omit that shard's
         // topics.
@@ -149,6 +200,7 @@ impl<'a> NamespaceMigrationCopier<'a> {
                         .ensure_topic(name.as_str(), found.topic.count, true)
                         .await
                         .map_err(|why| unreached(format!("{name}: {why}")))?;
+                    self.schemas(&name).await?;
                 }
             }
         }
@@ -165,6 +217,49 @@ impl<'a> NamespaceMigrationCopier<'a> {
         }
     }
 
+    /// Adds a topic's schema versions on the target cluster, oldest first. Redirected consumers
+    /// still look versions up here, so an Avro version must have the same number there.
+    async fn schemas(&self, name: &TopicName) -> Result<()> {
+        let store = &self.api.store;
+        let (mut record, _) = read_record(store, SchemaId::of(name)).await?;
+        while let Some((version, _)) = record.missing() {
+            let stored = read_version(store, &record, version).await?;
+            record.fill(stored);
+        }
+        let path = topic_path(&format!("schemas://{}/{}", name.namespace(), name.local()));
+        let path = format!("{path}/schema");
+        for StoredSchema {
+            version, schema, ..
+        } in record.versions().all()
+        {
+            let fail =
+                |why: String| unreached(format!("schema version {version} of {name}: {why}"));
+            let text = schema.to_text().map_err(|it| fail(it.to_string()))?;
+            let properties = Value::from_iter(schema.properties.clone());
+            let body =
+                json!({ "type": schema.kind.name(), "schema": text, "properties": properties });
+            let answer = self.remote.call(Method::POST, &path, Some(&body)).await;
+            let answer = answer.map_err(unreached)?;
+            if !answer.status.is_success() {
+                return Err(fail(format!(
+                    "the new cluster refused it: {}",
+                    answer.refusal()
+                )));
+            }
+            let there = answer
+                .json()
+                .pointer("/version/version")
+                .and_then(Value::as_u64);
+            if schema.kind == SchemaType::Avro && there.is_some_and(|it| it != *version) {
+                return Err(fail(
+                    "it has another number on the new cluster, so redirected consumers would misread messages; \
+                     change the applications' service URL instead".to_owned(),
+                ));
+            }
+        }
+        Ok(())
+    }
+
     async fn topic(&self, name: &TopicName) -> Result<()> {
         let request = TopicRequest::Stats { oldest: false };
         let mut subscriptions = match self.api.cores.ask(name, request).await? {
@@ -177,6 +272,7 @@ impl<'a> NamespaceMigrationCopier<'a> {
                 .ensure_topic(name.as_str(), 0, true)
                 .await
                 .map_err(|why| unreached(format!("{name}: {why}")))?;
+            self.schemas(name).await?;
         }
         let topic = topic_path(name.as_str());
         let there = self.get(&format!("{topic}/subscriptions")).await?;
