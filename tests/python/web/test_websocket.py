@@ -132,6 +132,22 @@ def test_a_message_that_keeps_failing_becomes_a_dead_letter(web, topic):
     assert consumer.is_quiet()
 
 
+@pytest.mark.vela_only
+def test_a_dead_letter_that_cannot_be_stored_does_not_stop_its_worker(web, topic):
+    web.consumer(f"{topic}-s-DLQ")
+    web.admin("POST", f"{topic}-s-DLQ/terminate")
+    consumer = web.consumer(topic, "subscriptionType=Shared&negativeAckRedeliveryDelay=10&maxRedeliverCount=1")
+    producer = web.producer(topic)
+    producer.publish(b"poison")
+    for _ in range(2):
+        consumer.ack(consumer.receive(), type="negativeAcknowledge")
+    eventually(lambda: web.subscription(topic)["msgOutCounter"] > 3)
+    producer.publish(b"healthy")
+    consumer.ack(delivery := consumer.receive())
+    assert payload_of(delivery) == b"healthy"
+    eventually(lambda: web.subscription(topic)["msgBacklog"] == 1)
+
+
 def test_ack_timeout_and_delayed_delivery(web, topic):
     consumer, producer = web.consumer(topic, "subscriptionType=Shared&ackTimeoutMillis=100"), web.producer(topic)
     producer.publish(b"later", deliverAfterMs=600_000)

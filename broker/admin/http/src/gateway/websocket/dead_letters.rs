@@ -15,12 +15,20 @@ use crate::routes::Operation::OpenProducerSocket;
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
 use vela_client::core::consumer::origin_properties;
 use vela_client::{Encryption, Error, Message, Outgoing, Producer};
 use vela_engine::authorization::ProtectedResource;
 use vela_engine::name::TopicName;
+
+/// How long a socket's deliveries wait for a producer of dead letters to open.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a socket stores no dead letter after a failure, so that its other messages go on.
+const PAUSE: Duration = Duration::from_secs(30);
 
 pub(super) struct DeadLetterForwarder {
     /// The `maxRedeliverCount` query parameter.
@@ -30,8 +38,14 @@ pub(super) struct DeadLetterForwarder {
     subscription: String,
     gateway: Arc<WebSocketRestGateway>,
     caller: GatewayHttpCaller,
+    outlet: Mutex<DeadLetterOutlet>,
+}
+
+#[derive(Default)]
+struct DeadLetterOutlet {
     /// The connection and producers for dead letters, opened on first use.
-    outlet: Mutex<Option<DeadLetterProducers>>,
+    open: Option<DeadLetterProducers>,
+    paused_until: Option<Instant>,
 }
 
 struct DeadLetterProducers {
@@ -102,12 +116,38 @@ impl DeadLetterForwarder {
     }
 
     /// Publishes a copy of the message to the dead letter topic, and waits until it is stored.
+    /// Returns `false` if that has failed, now or recently.
     pub(super) async fn store(
         &self,
         message: &Message<Bytes>,
         account: &GatewayRequestMemoryAccount,
-    ) -> Result<(), WebSocketCloseReason> {
+    ) -> bool {
         let mut outlet = self.outlet.lock().await;
+        if outlet.paused_until.is_some_and(|it| Instant::now() < it) {
+            return false;
+        }
+        let reason = match self.publish(&mut outlet.open, message, account).await {
+            Ok(()) => return true,
+            Err(WebSocketCloseReason::Lost(error)) => error.to_string(),
+            Err(WebSocketCloseReason::Close(_, text)) => text,
+        };
+        tracing::warn!(
+            topic = message.topic(),
+            subscription = self.subscription,
+            dead_letter_topic = self.topic_for(message.topic()).ok(),
+            reason,
+            "a WebSocket's dead letter cannot be stored, so its message stays in the backlog"
+        );
+        (outlet.open, outlet.paused_until) = (None, Some(Instant::now() + PAUSE));
+        false
+    }
+
+    async fn publish(
+        &self,
+        outlet: &mut Option<DeadLetterProducers>,
+        message: &Message<Bytes>,
+        account: &GatewayRequestMemoryAccount,
+    ) -> Result<(), WebSocketCloseReason> {
         let DeadLetterProducers { link, producers } = match &mut *outlet {
             Some(outlet) => outlet,
             None => outlet.insert(DeadLetterProducers {
@@ -123,7 +163,8 @@ impl DeadLetterForwarder {
                     .producer(place.key())
                     .batching(false)
                     .chunking(true);
-                place.insert(builder.build().await?)
+                let opened = timeout(OPEN_TIMEOUT, builder.build()).await;
+                place.insert(opened.map_err(io::Error::from)??)
             }
         };
         let (payload, _charge) = match message.raw().compressed() {
