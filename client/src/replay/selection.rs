@@ -79,7 +79,12 @@ impl Selection {
 
     /// Returns a dead letter's target topic, or the reason why it cannot be replayed.
     pub(super) fn target_of(&self, letter: &ReceivedMessage) -> Result<TopicName, &'static str> {
-        let origin = || TopicName::of_source(letter.property(REAL_TOPIC)?).ok();
+        // The V5 API names an ordinary topic like a scalable one. A topic that really is scalable
+        // refuses the ordinary name.
+        let origin = || {
+            let named = TopicName::of_source(letter.property(REAL_TOPIC)?).ok()?;
+            TopicName::parse(&named.ordinary()).ok()
+        };
         match self.to.clone().or_else(origin) {
             None => Err("the property REAL_TOPIC names no topic"),
             Some(topic) if topic.is_scalable() => Err("a replay does not send to scalable topics"),

@@ -9,6 +9,7 @@ import pytest
 from pulsar.schema import Integer, JsonSchema, Record, String
 
 from harness.polling import LIMIT_MS, LIMIT_SECONDS, eventually
+from helpers.scalable_topic import ScalableTopic
 from helpers.secured import NAMESPACE, TOPIC, secured_broker
 from helpers.topic_entries import entries, get, numbered, rest
 from rawpulsar.frames import parse_entry
@@ -137,6 +138,17 @@ def test_letters_that_nobody_would_get_stay_until_a_target_is_named(letters, bro
     assert all(reason in str(printed) for reason in reasons.values()), printed
     assert (letters.backlog(), letters.returned()) == (5, [topic.encode()])
     assert (letters.replay("--to", topic), letters.backlog()) == (5, 0)
+
+
+@pytest.mark.vela_only
+def test_the_name_that_a_v5_consumer_writes_reaches_only_an_ordinary_topic(vela_binary, make_broker, make_client):
+    broker = make_broker(cores=1).start()
+    letters = Letters(vela_binary.with_name("vela-client"), broker, "persistent://public/default/plain").create()
+    ScalableTopic(broker, "scaled").create(1, ["workers"])
+    for name in ("plain", "scaled"):
+        letters.add(make_client(broker.url), [name.encode()], origin=f"topic://public/default/{name}")
+    assert letters.replay(code=1) == 1
+    assert (letters.returned(), letters.backlog()) == ([b"plain"], 1)
 
 
 def test_letters_of_all_partitions_return_to_the_partition_that_they_name(uncreated, broker, client, topic):
