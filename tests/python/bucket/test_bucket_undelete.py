@@ -234,6 +234,7 @@ def test_neither_an_empty_successor_nor_a_revoked_permission_comes_back(shop):
         shop.delete()
     await_backup(shop.process)
     shop.do("DELETE", f"{NAMESPACE}/permissions/consumer")
+    shop.do("POST", f"{NAMESPACE}/subscriptionAuthMode", "Prefix")
     await_backup(shop.process)
     for path in (f"{TOPICS}/s", *(f"/admin/v2/{domain}/sec/ns/{name}" for domain in ("persistent", "non-persistent")
                                   for name in ("t", "p/partitions"))):
@@ -242,6 +243,7 @@ def test_neither_an_empty_successor_nor_a_revoked_permission_comes_back(shop):
     shop.at = None
     shop.undelete()
     assert (shop.backlog(), shop.do("GET", f"{NAMESPACE}/permissions")) == (5, {"producer": ["produce"]})
+    assert shop.do("GET", f"{NAMESPACE}/subscriptionAuthMode") == "Prefix"
 
 
 @pytest.mark.long

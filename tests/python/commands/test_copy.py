@@ -455,12 +455,15 @@ def test_a_tenant_arrives_with_every_policy_and_its_permissions(vela_binary, bro
         for name in policies(target, "public/default") if owner == namespace else policies(broker, topic):
             vela(broker, "policies", "set", owner, name, *POLICIES.get(name, "70000").split())
 
+    for owner in (topic, namespace):
+        vela(broker, "grants", "set", owner, "both", "consume")
     for count in (20, 0):
         assert finish(copy("--namespace", namespace, "--with-policies"))[0] == count
     for owner in (namespace, topic):
         assert policies(target, owner) == policies(broker, owner)
     assert vela(target, "tenants", "show", tenant)["adminRoles"] == ["owner"]
     assert vela(target, "api", "GET", reserved) == {"s": ["app"]}
-    assert vela(target, "grants", "list", namespace) == {"app": ["consume"]}
-    vela(target, "grants", "delete", namespace, "app")
-    assert get(target, topic, "permissions") == {"app": ["produce"]}
+    assert vela(target, "grants", "list", namespace) == {"app": ["consume"], "both": ["consume"]}
+    for role in ("app", "both"):
+        vela(target, "grants", "delete", namespace, role)
+    assert get(target, topic, "permissions") == {"app": ["produce"], "both": ["consume"]}

@@ -37,6 +37,18 @@ def looks_up(secured, role, topic="sec/ns/t", original=None):
     return status != 401
 
 
+def test_a_non_persistent_topic_takes_its_permissions_along_after_a_restart(make_broker, tmp_path, role):
+    path = "/admin/v2/non-persistent/sec/ns/fleeting"
+    with secured_broker(make_broker, tmp_path) as secured:
+        secured.do("PUT", path)
+        secured.do("POST", f"{path}/permissions/{role}", ["consume"])
+        secured.process.kill()
+        secured.process.start()
+        secured.do("DELETE", path)
+        secured.do("PUT", path)
+        assert role not in secured.do("GET", f"{path}/permissions")
+
+
 def test_a_permission_may_precede_its_topic_and_goes_with_its_namespace(make_broker, tmp_path, role):
     with secured_broker(make_broker, tmp_path, "--allow-acl-changes-on-non-existent-topics", "true") as secured:
         secured.do("POST", f"{TOPICS}/later/permissions/{role}", ["produce"])

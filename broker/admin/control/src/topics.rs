@@ -122,6 +122,13 @@ pub async fn delete(control: &ControlPlane, name: &TopicName, force: bool) -> Re
             };
             return deletion.run(control, turn).await;
         }
+        // A restart forgets a non-persistent topic, but not its policies and permissions.
+        if name.domain() == TopicDomain::NonPersistent {
+            return control
+                .store
+                .delete_all(keys::of_topic(name.as_str()))
+                .await;
+        }
     }
     match control
         .cores

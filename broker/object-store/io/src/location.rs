@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::os::unix::fs::DirBuilderExt;
 use std::str::FromStr;
 
 use object_store::aws::AwsCredential;
@@ -225,7 +226,8 @@ pub fn prepare(settings: &Settings, data: &std::path::Path) -> Result<(), String
             "{url} is in the data directory: a backup has to be on another disk"
         ));
     }
-    match dir.map(fs::create_dir) {
+    // Like the data directory, the backup contains all messages, so other users must not enter it.
+    match dir.map(|dir| fs::DirBuilder::new().mode(0o700).create(dir)) {
         Some(Err(e)) if e.kind() != ErrorKind::AlreadyExists => {
             Err(format!("{url} cannot be made: {e}"))
         }
@@ -315,6 +317,19 @@ mod tests {
             ..Settings::default()
         };
         url(&settings).map(String::from)
+    }
+
+    #[test]
+    fn a_new_backup_directory_is_private() {
+        let dir = std::env::temp_dir().join(format!("vela-backup-{}", std::process::id()));
+        let settings = Settings {
+            storage_url: Some(format!("file://{}", dir.display())),
+            ..Settings::default()
+        };
+        assert_eq!(prepare(&settings, "/nonexistent".as_ref()), Ok(()));
+        let mode = fs::metadata(&dir).map(|it| std::os::unix::fs::MetadataExt::mode(&it) & 0o777);
+        assert!(fs::remove_dir(&dir).is_ok());
+        assert_eq!(mode.ok(), Some(0o700));
     }
 
     #[test]

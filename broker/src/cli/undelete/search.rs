@@ -334,16 +334,16 @@ fn with_last_permissions(
         return Ok(newest);
     }
     let mut policies: Map<String, Value> = serde_json::from_slice(document)?;
-    let last = serde_json::from_slice::<Map<String, Value>>(&newest)?.remove(AUTH_POLICIES);
-    if let Some(old) = policies
-        .remove(AUTH_POLICIES)
-        .filter(|it| Some(it) != last.as_ref())
-    {
-        report(&format!(
-            "{key}: its permissions were changed later, so this earlier state is not restored: {old}"
-        ));
+    let mut newest: Map<String, Value> = serde_json::from_slice(&newest)?;
+    for field in [AUTH_POLICIES, "subscription_auth_mode"] {
+        let (old, last) = (policies.remove(field), newest.remove(field));
+        if let Some(old) = old.filter(|it| Some(it) != last.as_ref()) {
+            report(&format!(
+                "{key}: its permissions were changed later, so this earlier state is not restored: {old}"
+            ));
+        }
+        policies.extend(last.map(|it| (field.to_owned(), it)));
     }
-    policies.extend(last.map(|it| (AUTH_POLICIES.to_owned(), it)));
     Ok(serde_json::to_vec(&policies)?.into())
 }
 

@@ -47,6 +47,17 @@ fn is_unset(route: &str, value: &Value) -> bool {
     [own, Value::Null, json!([]), json!({})].contains(value)
 }
 
+/// Returns a topic's own permissions from its namespace's policy document. The topic's route would
+/// mix them with the inherited ones.
+fn topic_grants(namespace: &Value, topic: &TopicName) -> Result<PermissionGrants> {
+    let own = namespace
+        .pointer("/auth_policies/destination_auth")
+        .and_then(|it| it.get(topic.as_str()));
+    own.map_or(Ok(PermissionGrants::new()), |it| {
+        serde_json::from_value(it.clone()).map_err(ClusterOperationError::permanent)
+    })
+}
+
 /// Returns whether a schema compatibility strategy admits versions that the default rejects.
 fn is_lenient(strategy: &Value) -> bool {
     let name = strategy.as_str().unwrap_or_default().to_ascii_lowercase();
@@ -343,7 +354,7 @@ impl<'a> NamespaceOrTopicPolicyCopy<'a> {
     }
 
     /// Returns the permissions set directly on the target namespace or topic, without inherited
-    /// ones. For a topic, only the namespace's policy document distinguishes the two.
+    /// ones.
     async fn own_grants(&self, route: &str) -> Result<PermissionGrants> {
         let target = &self.job.target;
         let Some(topic) = self.topics.first().filter(|_| self.is_topic) else {
@@ -355,17 +366,11 @@ impl<'a> NamespaceOrTopicPolicyCopy<'a> {
         let namespace = target
             .policy(&format!("namespaces/{}", topic.namespace()))
             .await?;
-        let own = namespace
-            .pointer("/auth_policies/destination_auth")
-            .and_then(|it| it.get(topic.as_str()));
-        own.map_or(Ok(PermissionGrants::new()), |it| {
-            serde_json::from_value(it.clone()).map_err(ClusterOperationError::permanent)
-        })
+        topic_grants(&namespace, topic)
     }
 
-    async fn copy_grants(&self, route: &str, inherited: &PermissionGrants) -> Result<()> {
-        for (name, mut own) in self.grants(route).await? {
-            own.retain(|it| !inherited.get(&name).is_some_and(|all| all.contains(it)));
+    async fn copy_grants(&self, route: &str, grants: PermissionGrants) -> Result<()> {
+        for (name, own) in grants {
             if own.is_empty() {
                 continue;
             }
@@ -506,28 +511,22 @@ impl<'a> PolicyCopier<'a> {
         for namespace in &self.namespaces {
             namespace.copy_policies().await?;
             for route in ["permissions/subscription", "permissions"] {
-                namespace
-                    .copy_grants(route, &PermissionGrants::new())
-                    .await?;
+                let grants = namespace.grants(route).await?;
+                namespace.copy_grants(route, grants).await?;
             }
         }
-        // A topic's permissions include those inherited from its namespace, which must not be
-        // copied to the topic.
-        let mut inherited = BTreeMap::new();
+        let mut documents = BTreeMap::new();
         for pair in topics {
             let copy = async {
-                let grants = match inherited.entry(pair.from.namespace()) {
+                let namespace = match documents.entry(pair.from.namespace()) {
                     Entry::Occupied(it) => it.into_mut(),
                     Entry::Vacant(it) => {
-                        let namespace = NamespaceOrTopicPolicyCopy::namespace(
-                            self.job,
-                            it.key(),
-                            pair.to.namespace(),
-                        );
-                        it.insert(namespace.grants("permissions").await?)
+                        let path = format!("namespaces/{}", it.key());
+                        it.insert(self.job.source.policy(&path).await?)
                     }
                 };
                 let topic = NamespaceOrTopicPolicyCopy::topic(self.job, pair);
+                let grants = topic_grants(namespace, &pair.from)?;
                 topic.copy_grants("permissions", grants).await
             };
             if let Err(fault) = copy.await {
