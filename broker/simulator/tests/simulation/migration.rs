@@ -81,6 +81,27 @@ fn a_consumer_leaves_when_it_has_acknowledged_all_that_its_producer_was_confirme
 }
 
 #[test]
+fn a_producer_leaves_only_between_two_chunked_messages() {
+    for turn in 0..7 {
+        let (mut world, topic, mut producer) = World::default().with_producer(1);
+        let mut consumer = ScriptedClient::connect(&mut world, 0);
+        consumer.subscribe(&mut world, &topic, "s", true, 7);
+        for number in 0..9 {
+            let chunk = crate::jobs::chunk(&(number / 3).to_string(), number % 3, 3);
+            producer.send_metadata(&mut world, chunk, b"chunk");
+            world.run_until_idle();
+            if number == turn {
+                world.apply_metadata(NAMESPACE, moved().to_string());
+            }
+        }
+        let mut kinds = producer.settled_kinds(&mut world);
+        assert_eq!(kinds.pop(), Some(Type::CloseProducer));
+        assert_eq!(kinds, vec![Type::SendReceipt; (turn as usize / 3 + 1) * 3]);
+        assert_eq!(consumer.receive(&mut world, 7, 100).len(), kinds.len());
+    }
+}
+
+#[test]
 fn an_idle_topic_has_migrated_after_a_crash_until_that_is_taken_back() {
     let world = World::with_settings(|it| it.unload_at_once(true));
     let (mut world, topic, mut client) = world.with_producer(1);

@@ -321,3 +321,24 @@ fn checks_are_counted_without_any_quota() {
     world.pass(3 * EVERY, EVERY);
     assert_eq!(world.engine(1).stats().quota_checks.count(), 3);
 }
+
+#[test]
+fn a_quota_lets_a_producer_complete_its_chunked_message_within_a_bound() {
+    for (chunks, stored) in [(3, 3), (1000, 256)] {
+        let mut scene = Scene::new();
+        assert_eq!(scene.open(), None);
+        let Scene { world, client, .. } = &mut scene;
+        for number in 0..=chunks.min(300) {
+            let chunk = crate::jobs::chunk(&(number / chunks).to_string(), number % chunks, chunks);
+            client.send_metadata(world, chunk, b"chunk");
+            world.run_until_idle();
+            if number == 0 {
+                world.apply_metadata(NAMESPACE, quota(BacklogQuotaKind::Size, 1, HOLD));
+                world.pass(20 * EVERY, EVERY);
+            }
+        }
+        let mut kinds = client.settled_kinds(world);
+        assert_eq!(kinds.pop(), Some(Type::CloseProducer));
+        assert_eq!(kinds, vec![Type::SendReceipt; stored]);
+    }
+}

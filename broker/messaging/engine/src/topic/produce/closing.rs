@@ -3,8 +3,14 @@
 
 use super::{Producer, access};
 use crate::keys::ProducerKey;
-use crate::message::ProducerConsumerEvent;
+use crate::message::{
+    ProducerConsumerEvent, ProducerOrConsumerRef, PublishRequest, SendPayloadKind, SessionMessage,
+};
 use crate::topic::{Topic, TopicContext};
+
+/// Maximum number of chunks that a producer may store to complete its message while it is being
+/// closed. The producer is then closed within the message.
+const LATE_CHUNKS_MAX: u8 = 255;
 
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum ProducerCloseReason {
@@ -60,8 +66,50 @@ fn begin(
 ) {
     let producer = &mut topic.producers[key];
     producer.draining = Some(reason);
-    if producer.pending == 0 || reason.is_immediate() {
+    if (producer.pending == 0 && !awaits_chunks(producer)) || reason.is_immediate() {
         finish(topic, cx, key, reason);
+    }
+}
+
+/// Returns whether a producer that is being closed may still complete a chunked message. Otherwise
+/// the remaining chunks would go to the cluster that the topic has migrated to, or wait for a quota
+/// until consumers have given the message up.
+pub(super) fn awaits_chunks(producer: &Producer) -> bool {
+    producer.is_within_message
+        && matches!(
+            producer.draining,
+            Some(ProducerCloseReason::Migrated | ProducerCloseReason::Policy)
+        )
+        && producer.late_chunks < LATE_CHUNKS_MAX
+        && producer.open.replicator.is_none()
+}
+
+/// Handles the SENDs of a producer that is being closed. The client resends the ignored ones.
+#[cold]
+pub(super) fn publish(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    key: ProducerKey,
+    client: ProducerOrConsumerRef,
+    run: &[PublishRequest],
+) {
+    let producer = &topic.producers[key];
+    let postponed = producer.draining.filter(|_| awaits_chunks(producer));
+    for publish in run {
+        let (producer, send) = (&mut topic.producers[key], publish.send);
+        if awaits_chunks(producer) && send.kind == SendPayloadKind::Chunk {
+            producer.draining = None;
+            producer.late_chunks += 1;
+            topic.publish(cx, key, client, std::slice::from_ref(publish));
+            topic.producers[key].draining = postponed;
+        } else {
+            producer.is_within_message = false;
+            (cx.engine).post_to_session(client.session, SessionMessage::SendIgnored { send });
+        }
+    }
+    if let Some(reason) = postponed {
+        begin(topic, cx, key, reason);
+        access::promote(topic, cx);
     }
 }
 

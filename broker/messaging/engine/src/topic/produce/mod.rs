@@ -63,6 +63,10 @@ pub(super) struct Producer {
     /// Set while the broker is closing the producer. New SENDs are ignored, and the producer is
     /// closed once `pending` is 0.
     draining: Option<ProducerCloseReason>,
+    /// Whether the last SEND was a chunk, and not the last of its message.
+    is_within_message: bool,
+    /// The number of chunks that were stored while the producer was being closed.
+    late_chunks: u8,
     /// Whether this replicator's producer has started or extended the last range of entries stored
     /// from its cluster (see [replication marks](marks)).
     has_run: bool,
@@ -441,6 +445,8 @@ impl Topic {
             repeated_ids: 0,
             failed: false,
             draining: None,
+            is_within_message: false,
+            late_chunks: 0,
             has_run: false,
             withheld: Vec::new(),
             transaction: None,
@@ -537,6 +543,7 @@ impl Topic {
             self.close_producer(cx, key, request_id);
         } else if producer.pending == 0
             && let Some(reason) = producer.draining
+            && !closing::awaits_chunks(producer)
         {
             closing::finish(self, cx, key, reason);
             access::promote(self, cx);

@@ -9,7 +9,7 @@ use vela_log::{DedupProducerId, Position};
 use vela_proto::ServerError;
 
 use super::dedup::{self, DUPLICATE, DedupDecision};
-use super::{chunk_mark, entry_metadata, overlap, overtaking, rate, replicator};
+use super::{chunk_mark, closing, entry_metadata, overlap, overtaking, rate, replicator};
 use crate::commit::{AfterCommitAction, CommitLog};
 use crate::keys::ProducerKey;
 use crate::message::{
@@ -151,13 +151,9 @@ impl Topic {
                 .for_each(|publish| non_persistent::publish(self, cx, producer, publish));
         }
         if self.producers[producer].draining.is_some() {
-            return run.iter().for_each(|publish| {
-                cx.engine.post_to_session(
-                    client.session,
-                    SessionMessage::SendIgnored { send: publish.send },
-                )
-            });
+            return closing::publish(self, cx, producer, client, run);
         }
+        self.producers[producer].is_within_message = run.last().is_some_and(dedup::is_inner_chunk);
         let (mut accepted, mut refused) = (AcceptedSendTotals::default(), false);
         let replicator = self.producers[producer].open.replicator;
         if replicator.is_some()
