@@ -117,6 +117,7 @@ async fn subscriptions(
     let path = format!("{}/subscriptions", topic.rest_path());
     let names: Option<Vec<String>> = broker.get(&path).await?;
     let mut names = names.ok_or_else(|| CliExitError::new(format!("{topic} does not exist")))?;
+    names.retain(|it| it != "__compaction");
     names.sort_unstable();
     Ok(names)
 }

@@ -420,6 +420,20 @@ def test_a_backlog_that_the_target_has_deleted_fails_the_copy(broker, make_broke
     assert get(to, topic, "stats")["subscriptions"]["slow"]["msgBacklog"] == 10
 
 
+def test_a_later_run_updates_properties_and_reports_a_backlog_that_the_target_has_passed(broker, target, client, topic, copy):
+    path = f"{rest(topic)}/subscription/s"
+    call(broker, "PUT", path, {**EARLIEST, "properties": {"team": "a"}})
+    publish(client, topic, numbered(range(10)))
+    assert finish(copy(topic)) == (10, "")
+    call(broker, "PUT", f"{path}/properties", {"team": "b"})
+    assert finish(copy(topic)) == (0, "")
+    assert get(target, topic, "subscription/s/properties") == {"team": "b"}
+    call(target, "POST", f"{path}/skip/1")
+    assert "still owes in the source" in finish(copy(topic), 3)[1]
+    call(broker, "POST", f"{path}/skip/1")
+    assert finish(copy(topic)) == (0, "")
+
+
 DISPATCH = "dispatchThrottlingRateInMsg=700 ratePeriodInSecond=1"
 POLICIES = {
     "retention": "retentionSizeInMB=-1 retentionTimeInMinutes=-1", "publishRate": "publishThrottlingRateInMsg=700",

@@ -61,6 +61,26 @@ pub(super) fn cursor_name(subscription: &str) -> String {
         .replace('~', "%7E")
 }
 
+/// Returns the target position of the first copied entry that a source subscription has not
+/// acknowledged.
+pub(super) fn first_needed(
+    source: &TopicStatsSnapshot,
+    name: &str,
+    positions: &CopiedPositionMap,
+) -> Option<LedgerEntryPosition> {
+    let cursor = source.internal.cursors.get(&cursor_name(name))?;
+    let start = LedgerEntryPosition(source.internal.ledgers.first()?.ledger_id, -1);
+    let mut done = cursor.mark()?.max(start);
+    // Entries that are not copied, such as markers, may lie between the acknowledged ranges.
+    for (after, last) in ranges(&cursor.individually_deleted_messages).flatten() {
+        if positions.between(done, after).next().is_some() {
+            break;
+        }
+        done = done.max(last);
+    }
+    positions.between(done, positions.last_source()).next()
+}
+
 /// Returns a subscription's admin API path. The name is encoded twice, because the admin API
 /// decodes it twice.
 fn path(topic: &TopicName, name: &str) -> String {
@@ -87,9 +107,21 @@ pub(super) async fn create(
                 .await?;
             continue;
         };
-        // A consumer may have recreated the deleted subscription without the replication flag that
-        // an operator had set.
-        if job.appends && !pair.has_survived && replicated && !is_replicated(existing) {
+        // The properties may have changed since an earlier run, and a selector is one of them.
+        let [own, copied] = [stats, existing].map(|it| {
+            let properties = it.get("subscriptionProperties").filter(|it| !it.is_null());
+            properties.cloned().unwrap_or_else(|| json!({}))
+        });
+        if !job.appends && own != copied {
+            job.target.put(&format!("{path}/properties"), &own).await?;
+            job.report(
+                &pair.to,
+                &format!("subscription {name:?}: {copied} -> {own}"),
+            );
+        }
+        // A consumer may have recreated a deleted subscription without the replication flag that an
+        // operator had set, or the flag was set since an earlier run.
+        if !pair.has_survived && replicated && !is_replicated(existing) {
             job.target
                 .post(
                     &format!("{path}/replicatedSubscriptionStatus"),

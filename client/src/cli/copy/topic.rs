@@ -214,32 +214,33 @@ impl<'a> TopicCopyTask<'a> {
         Ok(())
     }
 
-    /// Fails if the target topic has deleted copied entries that a source subscription still needs,
-    /// because that subscription does not exist in the target.
+    /// Checks that the target still has the copied entries that the source's subscriptions need.
+    /// Fails if they were deleted because a subscription does not exist in the target.
     fn check_backlogs_kept(
-        &self,
+        &mut self,
         source: &TopicStatsSnapshot,
-        before: &TopicStatsSnapshot,
+        target: &TopicStatsSnapshot,
     ) -> Result<()> {
-        let positions = &self.journal.positions;
-        let (Some(source_start), Some(target_start), false) = (
-            source.internal.ledgers.first(),
-            before.internal.ledgers.first(),
-            self.job.appends,
-        ) else {
-            return Ok(());
-        };
         let names = source.stats.subscriptions.keys();
-        for name in names.filter(|it| !before.stats.subscriptions.contains_key(*it)) {
-            let cursor = source
+        for name in names.filter(|_| !self.job.appends) {
+            let positions = &self.journal.positions;
+            let Some(needed) = subscriptions::first_needed(source, name, positions) else {
+                continue;
+            };
+            let cursor = target
                 .internal
                 .cursors
                 .get(&subscriptions::cursor_name(name));
-            let mark = cursor.and_then(subscriptions::InternalStatsCursorInfo::mark);
-            let start = LedgerEntryPosition(source_start.ledger_id, -1);
-            let done = mark.map_or(start, |it| it.max(start));
-            let needed = positions.between(done, positions.last_source()).next();
-            if needed.is_some_and(|it| it.0 < target_start.ledger_id) {
+            let first = target.internal.ledgers.first();
+            if let Some(cursor) = cursor {
+                if cursor.mark() >= Some(needed) {
+                    self.job.note_omission()?;
+                    self.warn_once(format!(
+                        "subscription {name:?} has passed messages in the target that it still owes in the source, for \
+                         example through a TTL or a reset. To get them back, delete the topic in the target and copy again"
+                    ));
+                }
+            } else if first.is_some_and(|it| needed.0 < it.ledger_id) {
                 return Err(ClusterOperationError::permanent(format!(
                     "the target had no subscription {name:?}, and has deleted copied messages of its backlog. If the \
                      subscription expired there, remove subscriptionExpirationTime. Then delete {} there to copy it again",
