@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::message::millis_of;
 use crate::net;
 use crate::producer_builder::ProducerBuilder;
-use crate::tls::TlsOptions;
+use crate::tls::{RenewingConnector, TlsOptions};
 
 /// The default `memory_limit` for pending sends, in bytes.
 pub const DEFAULT_MEMORY_LIMIT: u64 = 64 << 20;
@@ -407,8 +407,8 @@ impl ClientBuilder {
         self.config.check()?;
         let secure = self.service_url.starts_with("pulsar+ssl://");
         let tls = match self.tls {
-            Some(tls) => Some(tls.connector()?),
-            None if secure => Some(TlsOptions::new().connector()?),
+            Some(tls) => Some(RenewingConnector::new(tls)?),
+            None if secure => Some(RenewingConnector::new(TlsOptions::new())?),
             None => None,
         };
         let connection_timeout = Duration::from_nanos(self.config.connection_timeout);

@@ -29,7 +29,7 @@ use crate::message::millis_of;
 use crate::net;
 use crate::producer::ProducerState;
 use crate::send::PendingSendContext;
-use crate::tls::Connector;
+use crate::tls::RenewingConnector;
 use vela_limiter::MemoryLimit;
 
 /// Receives a consumer's events in order, after the state machine's lock is released.
@@ -112,7 +112,7 @@ pub(crate) struct ClientDriver {
     pub(crate) memory: MemoryLimit,
     pub(crate) runtime: Handle,
     pub(crate) auth: Option<Arc<dyn AuthProvider>>,
-    pub(crate) tls: Option<Connector>,
+    pub(crate) tls: Option<RenewingConnector>,
     pub(crate) provided: Option<net::UserSuppliedConnection>,
     pub(crate) connection_timeout: Duration,
     pub(crate) seed: AtomicU64,
@@ -132,7 +132,7 @@ pub(crate) struct ClientDriverParams {
     pub(crate) machine: Machine<PendingSendContext>,
     pub(crate) memory: MemoryLimit,
     pub(crate) auth: Option<Arc<dyn AuthProvider>>,
-    pub(crate) tls: Option<Connector>,
+    pub(crate) tls: Option<RenewingConnector>,
     pub(crate) provided: Option<net::UserSuppliedConnection>,
     pub(crate) connection_timeout: Duration,
     pub(crate) seed: u64,

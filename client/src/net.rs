@@ -181,7 +181,7 @@ pub(crate) async fn open(
     let tls = shared.tls.as_ref();
     let tls = tls.ok_or_else(|| Error::Tls("TLS is not set up for this client".into()))?;
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let stream = tls.connect(stream, host).await?;
+    let stream = tls.current().connect(stream, host).await?;
     let (reader, writer) = tokio::io::split(stream);
     Ok((Box::new(reader), Box::new(writer)))
 }

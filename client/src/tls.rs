@@ -3,7 +3,7 @@
 use crate::{Error, Result};
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -182,6 +182,33 @@ fn fault(error: impl fmt::Display) -> Error {
     Error::Tls(error.to_string())
 }
 
+/// Reads the TLS files for each connection, because certificates are renewed while a client runs.
+pub(crate) struct RenewingConnector {
+    options: TlsOptions,
+    last_valid: Mutex<Connector>,
+}
+
+impl RenewingConnector {
+    pub(crate) fn new(options: TlsOptions) -> Result<Self> {
+        Ok(Self {
+            last_valid: Mutex::new(options.connector()?),
+            options,
+        })
+    }
+
+    /// Returns a connector for the current files. While they are missing or invalid, as they may be
+    /// during a renewal, returns the last valid one.
+    pub(crate) fn current(&self) -> Connector {
+        let renewed = self.options.connector();
+        let mut last_valid = (self.last_valid.lock()).unwrap_or_else(PoisonError::into_inner);
+        match renewed {
+            Ok(connector) => *last_valid = connector,
+            Err(error) => tracing::warn!(%error, "the previous TLS files stay in use"),
+        }
+        last_valid.clone()
+    }
+}
+
 /// Establishes TLS sessions with brokers.
 #[derive(Clone)]
 pub struct Connector(TlsConnector);
@@ -345,7 +372,10 @@ mod tests {
 
     /// Connects to a TLS server with `options`, and checks that four bytes are echoed.
     fn talks(acceptor: &TlsAcceptor, options: &TlsOptions, host: &str) -> Result<()> {
-        let connector = options.connector()?;
+        talks_through(acceptor, &options.connector()?, host)
+    }
+
+    fn talks_through(acceptor: &TlsAcceptor, connector: &Connector, host: &str) -> Result<()> {
         tokio::runtime::Builder::new_current_thread()
             .build()
             .unwrap()
@@ -395,6 +425,21 @@ mod tests {
         .unwrap_err();
         talks(&acceptor, &TlsOptions::new(), "broker.test").unwrap_err();
         talks(&acceptor, &strange.allow_insecure(true), "whoever").unwrap();
+    }
+
+    #[test]
+    fn renewed_files_are_used_and_invalid_ones_are_not() {
+        let (old, new) = (authority(), authority());
+        let acceptor = server(&new, "broker.test", false);
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("trust.pem");
+        std::fs::write(&path, &old.pem).unwrap();
+        let tls = RenewingConnector::new(TlsOptions::new().trust_certs_file(&path)).unwrap();
+        talks_through(&acceptor, &tls.current(), "broker.test").unwrap_err();
+        for content in [new.pem.as_str(), ""] {
+            std::fs::write(&path, content).unwrap();
+            talks_through(&acceptor, &tls.current(), "broker.test").unwrap();
+        }
     }
 
     #[test]
