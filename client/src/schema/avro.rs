@@ -4,6 +4,7 @@
 use super::{Schema, SchemaInfo, SchemaType, value_of};
 use crate::{Error, ReceivedMessage, Result};
 use apache_avro::schema::Name;
+use apache_avro::types::Value as Datum;
 use apache_avro::{
     AvroSchema, Schema as Definition, from_avro_datum, from_value, to_avro_datum, to_value,
 };
@@ -17,6 +18,9 @@ use std::marker::PhantomData;
 use std::sync::{Arc, PoisonError, RwLock};
 
 /// The `AVRO` schema, for any type that serde can serialize and deserialize.
+///
+/// A `Vec<u8>` for an Avro `bytes` field needs `#[serde(with = "serde_bytes")]`, because serde
+/// otherwise treats it as an array.
 pub struct Avro<T> {
     info: SchemaInfo,
     reader: Definition,
@@ -110,6 +114,49 @@ fn fault(what: &str, error: &apache_avro::Error) -> Error {
     Error::Schema(format!("{what}: {error}"))
 }
 
+/// Converts a value to `definition`. The Avro library truncates a `long` that does not fit an
+/// `int`, which is an error here.
+fn resolve(value: &Datum, definition: &Definition, what: &str) -> Result<Datum> {
+    let resolved = value.clone().resolve(definition);
+    let resolved = resolved.map_err(|error| fault(what, &error))?;
+    match truncated(value, &resolved) {
+        Some(number) => Err(Error::Schema(format!(
+            "{what}: {number} does not fit an int"
+        ))),
+        None => Ok(resolved),
+    }
+}
+
+/// Returns a number in `given` that has another value in `resolved`.
+fn truncated(given: &Datum, resolved: &Datum) -> Option<i64> {
+    match (given, resolved) {
+        (Datum::Union(_, given), _) => truncated(given, resolved),
+        (_, Datum::Union(_, resolved)) => truncated(given, resolved),
+        (Datum::Long(long), Datum::Int(int)) => (*long != i64::from(*int)).then_some(*long),
+        (Datum::Array(given), Datum::Array(resolved)) => given
+            .iter()
+            .zip(resolved)
+            .find_map(|(a, b)| truncated(a, b)),
+        (Datum::Record(fields), _) => {
+            let mut fields = fields.iter();
+            fields.find_map(|(name, it)| truncated(it, member(resolved, name)?))
+        }
+        (Datum::Map(items), _) => {
+            let mut items = items.iter();
+            items.find_map(|(name, it)| truncated(it, member(resolved, name)?))
+        }
+        _ => None,
+    }
+}
+
+fn member<'a>(value: &'a Datum, name: &str) -> Option<&'a Datum> {
+    match value {
+        Datum::Record(fields) => fields.iter().find(|it| it.0 == name).map(|it| &it.1),
+        Datum::Map(items) => items.get(name),
+        _ => None,
+    }
+}
+
 impl<T> Avro<T> {
     /// Creates the schema from a definition in JSON.
     ///
@@ -143,8 +190,13 @@ impl<T> Avro<T> {
 
 impl<T: DeserializeOwned> Avro<T> {
     fn read(&self, mut payload: &[u8], topic: &str, version: Option<&[u8]>) -> Result<T> {
+        let what = "not a valid Avro value of this type";
+        let invalid = |error| fault(what, &error);
         let datum = match version.and_then(|version| self.writer(topic, version)) {
-            Some(writer) => from_avro_datum(&writer, &mut payload, Some(&self.reader)),
+            Some(writer) => {
+                let written = from_avro_datum(&writer, &mut payload, None).map_err(invalid)?;
+                resolve(&written, &self.reader, what)?
+            }
             // Avro data has no field names, so another schema could read it as wrong values.
             None if version.is_some_and(|version| !version.is_empty()) => {
                 return Err(Error::Schema(format!(
@@ -152,11 +204,9 @@ impl<T: DeserializeOwned> Avro<T> {
                     version.unwrap_or_default()
                 )));
             }
-            None => from_avro_datum(&self.reader, &mut payload, None),
+            None => from_avro_datum(&self.reader, &mut payload, None).map_err(invalid)?,
         };
-        datum
-            .and_then(|value| from_value(&value))
-            .map_err(|error| fault("not a valid Avro value of this type", &error))
+        from_value(&datum).map_err(invalid)
     }
 }
 
@@ -182,11 +232,10 @@ impl<T: Serialize + DeserializeOwned + 'static> Schema for Avro<T> {
     }
 
     fn encode(&self, value: &T) -> Result<Bytes> {
-        let datum = to_value(value)
-            .and_then(|value| value.resolve(&self.reader))
-            .and_then(|value| to_avro_datum(&self.reader, value))
-            .map_err(|error| fault("cannot be written as Avro", &error))?;
-        Ok(datum.into())
+        let what = "cannot be written as Avro";
+        let invalid = |error| fault(what, &error);
+        let datum = resolve(&to_value(value).map_err(invalid)?, &self.reader, what)?;
+        Ok(to_avro_datum(&self.reader, datum).map_err(invalid)?.into())
     }
 
     fn decode(&self, payload: &Bytes, version: Option<&[u8]>) -> Result<T> {
@@ -226,5 +275,50 @@ impl<T: Serialize + DeserializeOwned + 'static> Schema for Avro<T> {
 impl<T> fmt::Debug for Avro<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Avro").field(&self.info.name).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+    use crate::schema::{KeyValue, Text};
+    use std::collections::BTreeMap;
+
+    #[derive(Debug, PartialEq, Serialize, serde::Deserialize)]
+    struct Item {
+        price: i64,
+    }
+
+    fn record<T>(fields: &[(&str, &str)]) -> Avro<T> {
+        let field = |(name, kind): &(&str, &str)| serde_json::json!({"name": name, "type": kind});
+        let fields: Vec<_> = fields.iter().map(field).collect();
+        let definition = serde_json::json!({"type": "record", "name": "Item", "fields": fields});
+        Avro::with_definition(&definition.to_string()).unwrap()
+    }
+
+    #[test]
+    fn a_long_is_not_truncated_to_an_int() {
+        let (narrow, wide) = (record(&[("price", "int")]), record(&[("price", "long")]));
+        let large = Item { price: 1 << 32 };
+        assert!(narrow.encode(&Item { price: -1 }).is_ok());
+        assert!(narrow.encode(&large).is_err());
+        narrow.learn(b"1", &wide.info).unwrap();
+        let written = wide.encode(&large).unwrap();
+        assert!(narrow.decode(&written, Some(b"1")).is_err());
+    }
+
+    #[test]
+    fn a_part_of_a_pair_is_read_with_the_writers_definition() {
+        let fields = [("discount", "long"), ("price", "long")];
+        let writer = KeyValue::inline(Text, record::<BTreeMap<String, i64>>(&fields));
+        let reader = KeyValue::inline(Text, record::<Item>(&[("price", "long")]));
+        let value = [("discount".to_owned(), 5), ("price".to_owned(), 100)];
+        let payload = writer.encode(&("k".to_owned(), value.into())).unwrap();
+        assert!(reader.wants_version(b"1"));
+        reader.learn(b"1", &writer.info().unwrap()).unwrap();
+        let (_, item) = reader.decode(&payload, Some(b"1")).unwrap();
+        assert_eq!(item, Item { price: 100 });
     }
 }

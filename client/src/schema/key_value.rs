@@ -1,6 +1,9 @@
 //! The key-value schema. Key and value are either both in the payload, or the key is stored as the
 //! message key.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use super::{Schema, SchemaInfo, SchemaType};
 use crate::message::{MessageKey, OutgoingMessage, ReceivedMessage, key_bytes_of};
 use crate::{Error, Result};
@@ -97,12 +100,12 @@ impl<K: Schema, V: Schema> Schema for KeyValue<K, V> {
         Ok(both.freeze())
     }
 
-    fn decode(&self, payload: &Bytes, _version: Option<&[u8]>) -> Result<Self::Value> {
+    fn decode(&self, payload: &Bytes, version: Option<&[u8]>) -> Result<Self::Value> {
         let mut rest = payload.clone();
         let (key, value) = (take(&mut rest)?, take(&mut rest)?);
         Ok((
-            self.key.decode(&key, None)?,
-            self.value.decode(&value, None)?,
+            self.key.decode(&key, version)?,
+            self.value.decode(&value, version)?,
         ))
     }
 
@@ -118,19 +121,82 @@ impl<K: Schema, V: Schema> Schema for KeyValue<K, V> {
     }
 
     fn decode_message(&self, message: &ReceivedMessage) -> Result<Self::Value> {
-        match self.encoding {
-            KeyValueEncoding::Inline => self.decode(&message.payload, None),
+        let (key, value) = match self.encoding {
+            KeyValueEncoding::Inline => {
+                let mut rest = message.payload.clone();
+                (take(&mut rest)?, take(&mut rest)?)
+            }
             KeyValueEncoding::Separated => {
                 let Some(key) = key_bytes_of(message) else {
                     return Err(Error::Schema(format!("message {} has no key", message.id)));
                 };
-                Ok((
-                    self.key.decode(&key, None)?,
-                    self.value.decode(&message.payload, None)?,
-                ))
+                (key, message.payload.clone())
             }
-        }
+        };
+        Ok((
+            self.key.decode_message(&part_of(message, key))?,
+            self.value.decode_message(&part_of(message, value))?,
+        ))
     }
+
+    fn wants_version(&self, version: &[u8]) -> bool {
+        self.key.wants_version(version) || self.value.wants_version(version)
+    }
+
+    fn learn(&self, version: &[u8], writer: &SchemaInfo) -> Result<()> {
+        let (key, value) = parts_of(writer)?;
+        self.key.learn(version, &key)?;
+        self.value.learn(version, &value)
+    }
+
+    fn wants_version_of(&self, topic: &str, version: &[u8]) -> bool {
+        self.key.wants_version_of(topic, version) || self.value.wants_version_of(topic, version)
+    }
+
+    fn learn_version_of(&self, topic: &str, version: &[u8], writer: &SchemaInfo) -> Result<()> {
+        let (key, value) = parts_of(writer)?;
+        self.key.learn_version_of(topic, version, &key)?;
+        self.value.learn_version_of(topic, version, &value)
+    }
+}
+
+/// Returns one part of a pair as a message, so that its schema sees the topic and the schema
+/// version. The null flag is cleared, because a pair with a null value still has a key.
+fn part_of(message: &ReceivedMessage, payload: Bytes) -> ReceivedMessage {
+    let mut part = ReceivedMessage {
+        topic: Arc::clone(&message.topic),
+        metadata: Arc::clone(&message.metadata),
+        payload,
+        single: None,
+        ..*message
+    };
+    if part.is_null() {
+        Arc::make_mut(&mut part.metadata).null_value = None;
+    }
+    part
+}
+
+/// Splits the description of a key-value schema into those of its key and its value.
+fn parts_of(pair: &SchemaInfo) -> Result<(SchemaInfo, SchemaInfo)> {
+    let mut rest = pair.data.clone();
+    let mut part = |side: &str| {
+        let property = |name: &str| {
+            let name = format!("{side}.schema.{name}");
+            let found = pair.properties.iter().find(|(it, _)| *it == name);
+            found.map_or("", |(_, value)| value.as_str())
+        };
+        let mut kinds = (0..=i32::from(u8::MAX)).filter_map(|it| SchemaType::try_from(it).ok());
+        let kind = kinds.find(|kind| type_name(*kind) == property("type"));
+        let properties: BTreeMap<String, String> =
+            serde_json::from_str(property("properties")).unwrap_or_default();
+        take(&mut rest).map(|data| SchemaInfo {
+            name: property("name").to_owned(),
+            kind: kind.unwrap_or(SchemaType::None),
+            data,
+            properties: properties.into_iter().collect(),
+        })
+    };
+    Ok((part("key")?, part("value")?))
 }
 
 fn put(to: &mut BytesMut, part: &[u8]) -> Option<()> {
