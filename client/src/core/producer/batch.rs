@@ -56,6 +56,16 @@ impl<S: Ticket> OpenProducerBatches<S> {
         }
     }
 
+    /// Keeps batches below the broker's message size limit, with room for their metadata and for
+    /// compression that enlarges them.
+    pub(crate) fn limit_to(&mut self, max_message_size: usize) {
+        if let Some(limits) = self.limits.as_mut().filter(|_| max_message_size > 0) {
+            limits.max_bytes = limits
+                .max_bytes
+                .min(max_message_size - max_message_size / 8);
+        }
+    }
+
     /// Returns whether batching is enabled and the message can be batched.
     pub(crate) fn takes(&self, message: &OutgoingMessage) -> bool {
         self.limits.is_some() && fields::can_be_batched(message)

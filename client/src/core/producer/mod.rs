@@ -276,6 +276,7 @@ impl<S: Ticket> ProducerStateMachine<S> {
         self.schema_version = success.schema_version.unwrap_or_default();
         self.topic_epoch = success.topic_epoch.or(self.topic_epoch);
         self.max_message_size = max_message_size;
+        self.batches.limit_to(max_message_size);
         if !self.opened_once && self.config.initial_sequence_id.is_none() {
             let known = u64::try_from(self.last_sequence_id).ok();
             self.next_sequence = known.map_or(0, |last| last.saturating_add(1));
