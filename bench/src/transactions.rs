@@ -60,6 +60,11 @@ pub(crate) fn run(args: &TransactionsArgs) -> Result<bool> {
             let [Some(p50), Some(p99)] =
                 [50, 99].map(|percent| commits.get(commits.len() * percent / 100))
             else {
+                if !exact {
+                    println!("| {url} | {workers} | 0 | - | - | NO |");
+                    valid = false;
+                    continue;
+                }
                 return fail(format!(
                     "{url}: no transaction was committed in the measured time"
                 ));
@@ -173,7 +178,12 @@ impl TransactionLoadWorker {
         let (mut commits, mut committed, mut in_order) = (Vec::new(), 0, true);
         while Instant::now() < end {
             let input = self.input().await?;
-            in_order &= *input.payload() == self.payload(committed);
+            if *input.payload() != self.payload(committed) {
+                // The broker would refuse to acknowledge a duplicate, and that error would hide
+                // the finding.
+                in_order = false;
+                break;
+            }
             self.feeder
                 .send(self.payload(committed + AHEAD))
                 .await?

@@ -293,6 +293,11 @@ impl DeliverySequenceTracker {
             device.received += 1;
             return DeliveryOrderStatus::Ahead(expected);
         }
+        if sequence < device.first && device.gaps.len() < MAX_GAPS {
+            // The first message to arrive was not the device's first.
+            device.gaps.insert(0, (sequence, device.first));
+            device.first = sequence;
+        }
         let at = device
             .gaps
             .iter()
@@ -466,5 +471,16 @@ mod tests {
         let mut sum = all.clone();
         sum.add(all);
         assert_eq!((sum.lost, sum.offences.len()), (4, 2));
+    }
+
+    #[test]
+    fn a_message_before_the_first_received_one_is_late_once() {
+        let mut book = DeliverySequenceTracker::new(true);
+        assert_eq!(book.enter(DEVICE, 7), DeliveryOrderStatus::Next);
+        assert_eq!(book.enter(DEVICE, 5), DeliveryOrderStatus::Late(8));
+        assert_eq!(book.missing_inside(), 1);
+        assert_eq!(book.enter(DEVICE, 6), DeliveryOrderStatus::Late(8));
+        assert_eq!(book.enter(DEVICE, 5), DeliveryOrderStatus::Again(8));
+        assert_eq!(book.missing_inside(), 0);
     }
 }
