@@ -359,8 +359,8 @@ impl<T: 'static> ConsumerBuilder<T> {
         self.set(|config| config.crypto_failure_action = action)
     }
 
-    /// Sets the maximum payload size after decompression, in bytes. A larger payload is treated as
-    /// corrupt. Default: 256 MiB.
+    /// Sets the maximum payload size after decompression, in bytes. A larger message stays
+    /// unacknowledged, and `receive` reports it with an error. Default: 256 MiB.
     #[must_use]
     pub fn max_uncompressed_size(self, bytes: usize) -> Self {
         self.set(|config| config.max_uncompressed_size = bytes)

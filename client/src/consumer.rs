@@ -19,6 +19,7 @@ use crate::core::consumer::{ConsumerAnswer, ConsumerStats, ReceivedMessage};
 use crate::dead_letter::DeadLetterPublisher;
 use crate::error::{Error, Result};
 use crate::id::{MessageId, StartPosition};
+use crate::inbox::CollectedMessages;
 use crate::message::{AsMessageId, Message};
 use crate::multi::PartitionConsumerSet;
 use crate::part::PartitionConsumer;
@@ -107,8 +108,8 @@ impl UntypedConsumer {
             }
             _ => self.parts.all(),
         };
-        self.parts.inbox().clear_stash();
         for part in parts {
+            part.clear_stash();
             part.call(|consumer, now, call, wire| consumer.seek(now, position, call, wire))
                 .await?;
         }
@@ -170,7 +171,8 @@ impl<T: 'static> Consumer<T> {
     /// Waits for the next message. This method is cancel safe.
     ///
     /// # Errors
-    /// If the consumer is closed or has terminated.
+    /// If the consumer is closed or has terminated. [`Error::Config`] for a message above
+    /// `max_uncompressed_size`, after which the consumer continues.
     pub async fn receive(&self) -> Result<Message<T>> {
         let mut tried = None;
         loop {
@@ -222,9 +224,10 @@ impl<T: 'static> Consumer<T> {
     /// schema becomes available once that has been fetched in the background.
     ///
     /// # Errors
-    /// If the consumer is closed.
+    /// As [`receive`](Self::receive).
     pub fn try_receive(&self) -> Result<Option<Message<T>>> {
         let Some(message) = self.core.parts.try_take() else {
+            self.core.parts.inbox().take_reported()?;
             return self.core.parts.inbox().ended().map_or(Ok(None), Err);
         };
         if let Some(version) = self.unknown_version(&message)
@@ -237,7 +240,7 @@ impl<T: 'static> Consumer<T> {
     }
 
     /// Collects messages until `timeout` expires, or until there are `max_messages` or about 10
-    /// MiB. The result may be empty.
+    /// MiB. The result may be empty. This method is cancel safe.
     ///
     /// # Errors
     /// As [`receive`](Self::receive).
@@ -247,7 +250,9 @@ impl<T: 'static> Consumer<T> {
         timeout: Duration,
     ) -> Result<Vec<Message<T>>> {
         let end = Instant::now() + timeout;
-        let (mut messages, mut bytes) = (Vec::new(), 0);
+        let (inbox, messages, mut bytes) = (self.core.parts.inbox(), Vec::new(), 0);
+        let mut collected = CollectedMessages { inbox, messages };
+        let messages = &mut collected.messages;
         while messages.len() < max_messages && bytes < BATCH_RECEIVE_BYTES {
             match tokio::time::timeout_at(end.into(), self.receive()).await {
                 Ok(Ok(message)) => {
@@ -257,10 +262,14 @@ impl<T: 'static> Consumer<T> {
                 // If messages were already collected, return them. The next call reports the error
                 // again.
                 Ok(Err(error)) if messages.is_empty() => return Err(error),
-                Ok(Err(_)) | Err(_) => break,
+                Ok(Err(error)) => {
+                    inbox.report(error);
+                    break;
+                }
+                Err(_) => break,
             }
         }
-        Ok(messages)
+        Ok(std::mem::take(messages))
     }
 
     /// Acknowledges a message, so that it is not delivered to this subscription again.
@@ -364,8 +373,8 @@ impl<T: 'static> Consumer<T> {
     /// # Errors
     /// If the consumer is closed.
     pub async fn redeliver_unacknowledged_messages(&self) -> Result<()> {
-        self.core.parts.inbox().clear_stash();
         for part in self.core.parts.all() {
+            part.clear_stash();
             part.with(|consumer, _, wire| consumer.redeliver_unacknowledged(wire))
                 .ok_or(Error::Closed("the consumer"))?;
         }

@@ -11,6 +11,7 @@ use std::task::{Context, Poll, Waker};
 
 use crate::core::consumer::ReceivedMessage;
 use crate::error::{Error, Result};
+use crate::message::Message;
 use crate::part::PartitionConsumer;
 
 #[derive(Default)]
@@ -19,12 +20,28 @@ struct ConsumerReceiveQueueState {
     /// are served. The references are weak, because each of these consumers owns this queue and is
     /// closed by being dropped.
     ready: VecDeque<Weak<PartitionConsumer>>,
-    /// Messages that were put back while their schema was being fetched.
+    /// Messages that were put back during a schema fetch, or by a cancelled call.
     stash: VecDeque<ReceivedMessage>,
     /// The wakers of the tasks that wait for a message.
     wakers: Vec<Waker>,
     /// The reason why the consumer has ended, if it has.
     ended: Option<Error>,
+    /// An error that one `receive` call returns, and that does not end the consumer.
+    reported: Option<Error>,
+}
+
+/// Messages that a call has collected but not yet returned. Dropping the guard puts them back.
+pub(crate) struct CollectedMessages<'a, T: 'static> {
+    pub(crate) inbox: &'a ConsumerReceiveQueue,
+    pub(crate) messages: Vec<Message<T>>,
+}
+
+impl<T: 'static> Drop for CollectedMessages<'_, T> {
+    fn drop(&mut self) {
+        for message in self.messages.iter().rev() {
+            self.inbox.put_back(message.raw().clone());
+        }
+    }
 }
 
 #[derive(Default)]
@@ -72,6 +89,17 @@ impl ConsumerReceiveQueue {
         self.lock().ended.clone()
     }
 
+    /// Makes one `receive` call fail with `error`.
+    pub(crate) fn report(&self, error: Error) {
+        let mut state = self.lock();
+        state.reported.get_or_insert(error);
+        Self::wake(state);
+    }
+
+    pub(crate) fn take_reported(&self) -> Result<()> {
+        self.lock().reported.take().map_or(Ok(()), Err)
+    }
+
     /// Puts a message back, so that it is the next one received.
     pub(crate) fn put_back(&self, message: ReceivedMessage) {
         let mut state = self.lock();
@@ -84,18 +112,20 @@ impl ConsumerReceiveQueue {
         !self.lock().stash.is_empty()
     }
 
-    /// Discards the messages that were put back during a schema fetch. Called after a seek or a
-    /// redelivery request.
-    pub(crate) fn clear_stash(&self) {
-        self.lock().stash.clear();
+    /// Discards the messages of one topic or partition that were put back.
+    pub(crate) fn clear_stash(&self, topic: &str) {
+        self.lock().stash.retain(|it| *it.topic != *topic);
     }
 
     /// Removes the next available message, serving the per-partition consumers in round-robin
-    /// order.
+    /// order. None is available while an error waits to be returned.
     pub(crate) fn try_take(&self) -> Option<ReceivedMessage> {
         loop {
             let part = {
                 let mut state = self.lock();
+                if state.reported.is_some() {
+                    return None;
+                }
                 if let Some(message) = state.stash.pop_front() {
                     return Some(message);
                 }
@@ -136,7 +166,7 @@ impl ConsumerReceiveQueue {
         // Try again, in case a message arrived before the waker was registered.
         match take() {
             Some(message) => Poll::Ready(Ok(message)),
-            None => match self.ended() {
+            None => match self.take_reported().err().or_else(|| self.ended()) {
                 Some(error) => Poll::Ready(Err(error)),
                 None => Poll::Pending,
             },

@@ -210,8 +210,23 @@ impl PartitionConsumer {
         })
     }
 
-    pub(crate) fn take(&self) -> Option<ReceivedMessage> {
-        self.with(|consumer, now, wire| consumer.take(now, wire))?
+    /// Removes the next message. A pending error goes to the inbox instead, so that the application
+    /// gets it before any later message.
+    pub(crate) fn take(self: &Arc<Self>) -> Option<ReceivedMessage> {
+        let taken = self.with(|consumer, now, wire| match consumer.take_error() {
+            Some(error) => Err(error),
+            None => Ok(consumer.take(now, wire)),
+        });
+        taken?.unwrap_or_else(|error| {
+            self.inbox.report(error);
+            self.inbox.ready(self);
+            None
+        })
+    }
+
+    /// Discards this consumer's messages that were put back, before a seek or a redelivery request.
+    pub(crate) fn clear_stash(&self) {
+        self.inbox.clear_stash(&self.topic);
     }
 
     /// Starts an operation, such as a seek, on the consumer and waits for its result, across

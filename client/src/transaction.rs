@@ -11,8 +11,10 @@ use vela_proto::command_ack::AckType;
 
 use crate::client::{Client, unexpected};
 use crate::consumer::Consumer;
+use crate::core::consumer::ConsumerAnswer;
 use crate::core::{Answer, COORDINATOR_TOPIC, ProducerKey, TransactionId, TransactionRequest};
 use crate::error::{Error, Result};
+use crate::id::MessageId;
 use crate::message::{AsMessageId, Outgoing};
 use crate::part::PartitionConsumer;
 use crate::producer::{Producer, SingleOrPartitionedProducer};
@@ -54,9 +56,9 @@ impl Client {
     /// role. Pulsar also returns that for an already committed transaction, whereas Vela returns
     /// `Ok` again. After [`Error::Timeout`] or [`Error::Connection`], the outcome is unknown.
     pub async fn commit_transaction(&self, id: TransactionId) -> Result<()> {
-        self.ask_coordinator(TransactionRequest::Commit(id))
-            .await
-            .map(drop)
+        self.ask_coordinator(TransactionRequest::Commit(id)).await?;
+        self.settle(id, false);
+        Ok(())
     }
 
     /// Aborts a transaction by its id. Another client may have opened it.
@@ -64,9 +66,23 @@ impl Client {
     /// # Errors
     /// If the transaction was committed, or is unknown.
     pub async fn abort_transaction(&self, id: TransactionId) -> Result<()> {
-        self.ask_coordinator(TransactionRequest::Abort(id))
-            .await
-            .map(drop)
+        self.ask_coordinator(TransactionRequest::Abort(id)).await?;
+        self.settle(id, true);
+        Ok(())
+    }
+
+    /// Tells this client's consumers the outcome of a transaction that was ended by its id.
+    fn settle(&self, id: TransactionId, is_aborted: bool) {
+        self.shared().with(|inner, now| {
+            for &key in inner.consumers.keys() {
+                inner.machine.with_consumer(now, key, |consumer, wire| {
+                    if let Some(message) = consumer.settle(id).filter(|_| is_aborted) {
+                        consumer.expect_again(&message);
+                        consumer.redeliver_unacknowledged(wire);
+                    }
+                });
+            }
+        });
     }
 
     async fn count_coordinators(&self) -> Result<u32> {
@@ -141,8 +157,8 @@ struct TransactionParticipantSet {
     /// The producers that may have an open batch with this transaction's messages.
     producers: HashSet<ProducerKey>,
     /// The consumers of Exclusive and Failover subscriptions, which must request redelivery after
-    /// an abort.
-    ordered: Vec<Weak<PartitionConsumer>>,
+    /// an abort, each with the first message that the transaction has tried to acknowledge.
+    ordered: Vec<(Weak<PartitionConsumer>, MessageId)>,
 }
 
 /// A group of sends and acknowledgments that take effect together on commit, or not at all. Clones
@@ -276,6 +292,9 @@ impl Transaction {
     ///
     /// # Errors
     /// As [`ack`](Self::ack). Always fails on Shared and Key_Shared subscriptions.
+    /// [`Error::Transaction`] if an earlier message was negatively acknowledged, or was acknowledged
+    /// cumulatively by a transaction that is not known to have committed. This transaction is then
+    /// aborted, and all unacknowledged messages are redelivered.
     pub async fn ack_cumulative<T>(
         &self,
         consumer: &Consumer<T>,
@@ -286,6 +305,11 @@ impl Transaction {
             .acknowledge(consumer, [message], AckType::Cumulative)
             .await;
         step.finish(&result);
+        if matches!(result, Err(Error::Transaction(_))) {
+            // The broker may have accepted the acknowledgment, and then holds back its messages
+            // until the transaction ends.
+            self.abort_failed().await;
+        }
         result
     }
 
@@ -296,20 +320,33 @@ impl Transaction {
         kind: AckType,
     ) -> Result<()> {
         let config = &consumer.core.settings.config;
-        for (part, ids) in consumer.core.by_part(messages)? {
-            self.add((Arc::clone(&part.topic), Some(config.subscription.clone())))
-                .await?;
-            if !config.subscription_type.is_shared() {
-                let (part, mut members) = (Arc::downgrade(&part), self.members());
-                if !members.ordered.iter().any(|known| known.ptr_eq(&part)) {
-                    members.ordered.push(part);
+        let parts = consumer.core.by_part(messages)?;
+        // Record the consumers before the first wait, at which the call may be cancelled.
+        if !config.subscription_type.is_shared() {
+            let ordered = &mut self.members().ordered;
+            for (part, ids) in &parts {
+                let part = Arc::downgrade(part);
+                if !ordered.iter().any(|(known, _)| known.ptr_eq(&part)) {
+                    ordered.extend(ids.first().map(|id| (part, *id)));
                 }
             }
+        }
+        for (part, ids) in parts {
+            self.add((Arc::clone(&part.topic), Some(config.subscription.clone())))
+                .await?;
             for ids in ids.chunks(MAX_IDS) {
+                let mut unsettled = None;
                 part.call(|consumer, now, call, wire| {
+                    if let (AckType::Cumulative, [id]) = (kind, ids) {
+                        unsettled = consumer.unsettled_before(self.id, id);
+                    }
                     consumer.acknowledge_in_transaction(now, (self.id, kind), ids, call, wire);
                 })
                 .await?;
+                // Only one open transaction may acknowledge cumulatively, so the other has ended.
+                if let Some(earlier) = unsettled {
+                    check_committed(&part, earlier).await?;
+                }
             }
         }
         Ok(())
@@ -339,20 +376,16 @@ impl Transaction {
     /// retried.
     pub async fn commit(&self) -> Result<()> {
         if let Err(failure) = self.close().await {
-            if let Err(error) = self.abort().await {
-                tracing::warn!(transaction = %self.id, %error, "a failed transaction is left to time out");
-            }
+            self.abort_failed().await;
             return Err(failure);
         }
-        let result = self.client.commit_transaction(self.id).await;
-        if let Err(Error::Broker {
-            code: ServerError::TransactionNotFound,
-            ..
-        }) = result
-        {
-            self.rewind();
+        self.end(TransactionRequest::Commit(self.id)).await
+    }
+
+    async fn abort_failed(&self) {
+        if let Err(error) = self.abort().await {
+            tracing::warn!(transaction = %self.id, %error, "a failed transaction is left to time out");
         }
-        result
     }
 
     /// Aborts the transaction. Its sent messages are never delivered, and its acknowledged messages
@@ -367,9 +400,7 @@ impl Transaction {
         if let Err(failure) = self.close().await {
             tracing::debug!(transaction = %self.id, %failure, "a failed transaction is aborted");
         }
-        let result = self.client.abort_transaction(self.id).await;
-        self.rewind();
-        result
+        self.end(TransactionRequest::Abort(self.id)).await
     }
 
     /// Rejects further sends and acknowledgments in this transaction, and waits for the pending
@@ -380,14 +411,43 @@ impl Transaction {
         self.flush().await
     }
 
-    /// Requests redelivery for Exclusive and Failover consumers after an abort. The broker then
-    /// redelivers either everything or, after a cumulative acknowledgment, nothing. The explicit
-    /// request covers both cases and keeps duplicates out of the receiver queue.
-    fn rewind(&self) {
-        let ordered = std::mem::take(&mut self.members().ordered);
-        for part in ordered.iter().filter_map(Weak::upgrade) {
-            part.with(|consumer, _, wire| consumer.redeliver_unacknowledged(wire));
+    /// Commits or aborts, and tells the Exclusive and Failover consumers the outcome.
+    ///
+    /// After an abort they request redelivery. The broker by itself redelivers either everything
+    /// or, after a cumulative acknowledgment, nothing. The explicit request covers both cases and
+    /// keeps duplicates out of the receiver queue.
+    async fn end(&self, request: TransactionRequest) -> Result<()> {
+        let is_abort = matches!(request, TransactionRequest::Abort(_));
+        let result = self.client.ask_coordinator(request).await.map(drop);
+        let is_gone = matches!(
+            result,
+            Err(Error::Broker {
+                code: ServerError::TransactionNotFound,
+                ..
+            })
+        );
+        let has_ended = is_gone || result.is_ok();
+        if !has_ended && !is_abort {
+            return result;
         }
+        let ordered = std::mem::take(&mut self.members().ordered);
+        for (part, first) in ordered {
+            let Some(part) = part.upgrade() else { continue };
+            let rewinds = is_abort || is_gone;
+            if rewinds {
+                part.clear_stash();
+            }
+            part.with(|consumer, _, wire| {
+                if has_ended {
+                    consumer.settle(self.id);
+                }
+                if rewinds {
+                    consumer.expect_again(&first);
+                    consumer.redeliver_unacknowledged(wire);
+                }
+            });
+        }
+        result
     }
 
     fn seal_batches(&self) {
@@ -454,6 +514,26 @@ impl Transaction {
 
     fn members(&self) -> MutexGuard<'_, TransactionParticipantSet> {
         self.members.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Fails unless the subscription has passed `earlier`, which proves that the transaction that
+/// acknowledged it has committed. Within a batch, the subscription's position proves nothing.
+async fn check_committed(part: &PartitionConsumer, earlier: MessageId) -> Result<()> {
+    let asked = part.call(|consumer, now, call, wire| consumer.last_message_id(now, call, wire));
+    match asked.await? {
+        // Entry -1 is the position before the first entry of its ledger.
+        ConsumerAnswer::LastMessageId {
+            mark_delete: Some(at),
+            ..
+        } if (at.ledger as i64, at.entry as i64)
+            >= (earlier.ledger as i64, earlier.entry as i64) =>
+        {
+            Ok(())
+        }
+        _ => Err(Error::Transaction(format!(
+            "the transaction that acknowledged {earlier} is not known to have committed; the unacknowledged messages are redelivered"
+        ))),
     }
 }
 

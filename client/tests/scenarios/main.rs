@@ -33,3 +33,4 @@ mod tamper;
 mod tls;
 mod traffic;
 mod transactions;
+mod unsettled;

@@ -151,9 +151,10 @@ impl Consumer {
     }
 
     /// Returns the chunks up to `entry` that belong to messages that end after it or are still
-    /// incomplete.
+    /// incomplete, and the entries of messages that were too large to deliver.
     pub(super) fn unended_before(&self, entry: EntryId) -> BTreeSet<EntryId> {
         let mut found = self.joined.ending_behind(entry);
+        found.extend(self.oversized.entries.range(..=entry));
         for chunks in self.chunks.begun_before(entry) {
             // An earlier delivery of the same message may have revealed its last chunk.
             if !self.joined.ends_by(chunks, entry) {

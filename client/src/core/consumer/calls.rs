@@ -7,7 +7,7 @@
 use vela_proto::BaseCommand;
 
 use super::joined::ReassembledMessageChunkIds;
-use super::transactional::TransactionalAck;
+use super::transactional::{TransactionalAck, UnsettledMessages};
 use super::{
     Call, Consumer, ConsumerAnswer, ConsumerEvent, ConsumerSubscribeState, Detached, Nanos, Wire,
     acks, commands,
@@ -182,6 +182,8 @@ impl Consumer {
     fn forget_positions(&mut self) {
         self.clear_queue();
         self.chunks.clear();
+        self.oversized.entries.clear();
+        self.unsettled = UnsettledMessages::default();
         self.batches.clear();
         self.nacks.clear();
         self.ack_timeouts.clear();
@@ -245,8 +247,11 @@ impl Consumer {
             ClientConsumerRequest::HasMessage => {
                 result.and_then(last_ids).map(|(last, mark_delete)| {
                     let more = last.is_some_and(|last| {
+                        // In order of delivery, nothing follows the chunks of an unfinished message.
+                        let is_torn = !self.config.subscription_type.is_shared()
+                            && self.chunks.is_incomplete_at(last.into());
                         !self.queue.is_empty()
-                            || self.position.is_behind(&last, mark_delete.as_ref())
+                            || (!is_torn && self.position.is_behind(&last, mark_delete.as_ref()))
                     });
                     ConsumerAnswer::HasMessage(more)
                 })

@@ -3,6 +3,11 @@
 //! The number and the age of incomplete messages are bounded. Each chunk returns its permit on
 //! arrival, except for the last chunk, whose permit the complete message keeps. Otherwise a message
 //! with more chunks than the receiver queue size could never complete.
+//!
+//! An Exclusive or Failover subscription can neither request single entries nor deliver out of
+//! order. Beyond the limit, its consumer therefore drops only a message's payload. If the last chunk
+//! of that message arrives, the consumer replays the subscription with a buffer reserved for the
+//! message, so each replay completes at least one message.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -10,7 +15,7 @@ use bytes::Bytes;
 use vela_proto::MessageMetadata;
 
 use super::Nanos;
-use super::config::MILLI;
+use super::config::{ConsumerConfig, MILLI};
 use super::message::EntryId;
 
 /// Maximum length of a chunked message's uuid in bytes. The limit matters because a uuid is
@@ -23,6 +28,9 @@ const MAX_CHUNKS: i32 = 1 << 20;
 /// Maximum number of remembered uuids of chunked messages whose reassembly was given up.
 const MAX_ABANDONED: usize = 1000;
 
+/// Maximum number of incomplete messages that are tracked without their payloads.
+const MAX_UNBUFFERED: usize = 1000;
+
 /// Maximum time in milliseconds by which a chunk's publish time may follow the first chunk's. Some
 /// clients give each chunk its own publish time.
 const PUBLISH_SPREAD_MS: u64 = 1000;
@@ -34,8 +42,13 @@ struct IncompleteChunkedMessage {
     /// The concatenated chunks received so far. They are copied, so that they do not keep larger
     /// receive buffers alive.
     whole: Vec<u8>,
+    /// Whether the payload was dropped to make space. The entries of further chunks are still
+    /// recorded.
+    unbuffered: bool,
     ids: Vec<EntryId>,
     since: Nanos,
+    /// Whether the consumer has been disconnected since the timer started.
+    was_detached: bool,
     /// Whether the message will be redelivered from its first chunk. The buffered payload has then
     /// been dropped.
     again: bool,
@@ -44,6 +57,10 @@ struct IncompleteChunkedMessage {
 }
 
 impl IncompleteChunkedMessage {
+    fn is_buffered(&self) -> bool {
+        !self.again && !self.unbuffered
+    }
+
     /// Appends a chunk, which must fit into the announced total size. The buffer grows by doubling
     /// but never exceeds that total.
     fn append(&mut self, chunk: &[u8]) {
@@ -73,6 +90,8 @@ pub(super) enum ChunkAssemblyResult {
     /// The message is complete. Holds the still compressed payload and the entries of its chunks in
     /// order.
     Whole(Bytes, Vec<EntryId>),
+    /// The last chunk of a message whose payload was dropped. The subscription must be replayed.
+    Replay,
     /// The same entry was delivered again.
     Repeated,
     /// The same chunk arrived in another entry, because the producer sent it twice.
@@ -96,6 +115,12 @@ pub(super) struct ChunkReassembler {
     /// Maximum size of a reassembled message in bytes.
     max_size: usize,
     expiry: Nanos,
+    /// Whether messages beyond `max_pending` are replayed instead of given up.
+    replays: bool,
+    /// During a replay, the last chunk and the key of the message that it is for.
+    replay: Option<(EntryId, String)>,
+    /// The latest chunk that left its message incomplete, since delivery last restarted.
+    last_kept: Option<EntryId>,
     pending: HashMap<String, IncompleteChunkedMessage>,
     /// The keys of the incomplete chunked messages in `pending`, oldest first. May include messages
     /// that have since completed.
@@ -105,14 +130,19 @@ pub(super) struct ChunkReassembler {
 }
 
 impl ChunkReassembler {
-    /// Creates an empty buffer for reassembling chunked messages. `max_size` limits the
-    /// uncompressed message size. A margin is added, because compression can enlarge a message
-    /// slightly.
-    pub(super) fn new(max_pending: usize, max_size: usize, expiry: Nanos) -> Self {
+    /// Creates an empty buffer for reassembling chunked messages. A margin is added to the limit
+    /// on the uncompressed size, because compression can enlarge a message slightly.
+    pub(super) fn new(config: &ConsumerConfig) -> Self {
+        let max_size = config.max_uncompressed_size;
         Self {
             max_size: max_size.saturating_add(max_size / 4 + 1024),
-            max_pending: max_pending.max(1),
-            expiry,
+            max_pending: config.max_pending_chunked_messages.max(1),
+            expiry: config.expire_incomplete_chunked_message,
+            replays: !config.subscription_type.is_shared()
+                && config.is_persistent()
+                && !config.auto_ack_oldest_chunked_message,
+            replay: None,
+            last_kept: None,
             pending: HashMap::new(),
             order: VecDeque::new(),
             abandoned: HashSet::new(),
@@ -197,11 +227,50 @@ impl ChunkReassembler {
         if !consistent || bytes > partial.total {
             return ChunkAssemblyResult::Invalid(self.forget(&uuid));
         }
-        partial.append(&payload);
-        if index + 1 < chunks {
-            return ChunkAssemblyResult::Kept;
+        if !partial.unbuffered {
+            partial.append(&payload);
         }
-        self.finish_message(&uuid)
+        if index + 1 < chunks {
+            return self.keep(now, entry, uuid);
+        }
+        self.finish_message(entry, &uuid)
+    }
+
+    /// Records that the chunk in `entry` has left its message incomplete.
+    fn keep(&mut self, now: Nanos, entry: EntryId, uuid: String) -> ChunkAssemblyResult {
+        self.last_kept = Some(entry);
+        if let Some(partial) = self.pending.get_mut(&uuid)
+            && (1..partial.ids.len()).contains(&partial.before.len())
+        {
+            // The redelivery has brought a new chunk, so the earlier wait says nothing about the
+            // producer.
+            partial.since = now;
+            self.order.retain(|known| *known != uuid);
+            self.order.push_back(uuid);
+        }
+        ChunkAssemblyResult::Kept
+    }
+
+    /// Returns whether a chunk belongs to a message above the size limit.
+    pub(super) fn is_too_large(&self, metadata: &MessageMetadata) -> bool {
+        usize::try_from(metadata.total_chunk_msg_size()).is_ok_and(|total| total > self.max_size)
+    }
+
+    /// Returns whether delivery has reached `entry`, and that is a chunk of an incomplete message.
+    pub(super) fn is_incomplete_at(&self, entry: EntryId) -> bool {
+        self.replay.is_none() && self.last_kept == Some(entry)
+    }
+
+    pub(super) fn is_replaying(&self) -> bool {
+        self.replay.is_some()
+    }
+
+    /// Returns whether `entry` arrives only because of a replay, and has been handled before. Ends
+    /// the replay at the position where it was requested.
+    pub(super) fn skips_replayed(&mut self, entry: EntryId) -> bool {
+        self.replay.take_if(|(last, _)| *last <= entry);
+        let is_needed = |it: &IncompleteChunkedMessage| it.known().binary_search(&entry).is_ok();
+        self.replay.is_some() && !self.pending.values().any(is_needed)
     }
 
     /// Returns the declared size of a chunk's whole message, or `None` if the chunk's metadata is
@@ -227,30 +296,65 @@ impl ChunkReassembler {
         (chunks, total): (i32, usize),
         given_up: &mut Vec<EntryId>,
     ) {
-        let before = self.pending.get(uuid).map(IncompleteChunkedMessage::known);
-        let same = before.filter(|before| before.first() == Some(&entry));
-        let before = same.map(<[_]>::to_vec).unwrap_or_default();
-        self.forget(uuid);
-        if self.pending.len() >= self.max_pending {
-            self.give_up_oldest(given_up);
+        let earlier = self.pending.get(uuid);
+        let same = earlier.filter(|earlier| earlier.known().first() == Some(&entry));
+        // A redelivery keeps the timer. Otherwise a message that its producer never finished would
+        // not expire while redeliveries recur. Time without a connection proves no such thing.
+        let since = same.filter(|it| !it.was_detached).map(|it| it.since);
+        let before = same.map(|it| it.known().to_vec()).unwrap_or_default();
+        if since.is_none() {
+            self.forget(uuid);
+            let unbuffered = if self.replays { MAX_UNBUFFERED } else { 0 };
+            if self.pending.len() >= self.max_pending.saturating_add(unbuffered) {
+                self.give_up_oldest(given_up);
+            }
+            self.order.push_back(uuid.to_owned());
         }
         self.unabandon(uuid);
-        self.order.push_back(uuid.to_owned());
         let partial = IncompleteChunkedMessage {
             chunks,
             total,
             whole: Vec::new(),
             ids: Vec::new(),
-            since: now,
+            unbuffered: false,
+            since: since.unwrap_or(now),
+            was_detached: false,
             again: false,
             before,
         };
         self.pending.insert(uuid.to_owned(), partial);
+        self.limit_buffers();
+    }
+
+    /// Drops one payload if too many are buffered. That is normally the oldest, which its producer
+    /// may have abandoned. A replay is for the older messages, so it drops the newest.
+    fn limit_buffers(&mut self) {
+        let is_buffered = |uuid: &&String| {
+            let partial = self.pending.get(*uuid);
+            partial.is_some_and(IncompleteChunkedMessage::is_buffered)
+        };
+        let mut buffered = self.order.iter().filter(is_buffered);
+        if buffered.clone().count() <= self.max_pending {
+            return;
+        }
+        let dropped = match &self.replay {
+            Some((_, wanted)) => buffered.rfind(|uuid| *uuid != wanted),
+            None => buffered.next(),
+        };
+        if let Some(partial) = dropped.and_then(|uuid| self.pending.get_mut(uuid)) {
+            partial.unbuffered = true;
+            partial.whole = Vec::new();
+        }
     }
 
     /// Removes a message whose last chunk has arrived, and checks its size.
     #[inline]
-    fn finish_message(&mut self, uuid: &str) -> ChunkAssemblyResult {
+    fn finish_message(&mut self, last: EntryId, uuid: &str) -> ChunkAssemblyResult {
+        if self.pending.get(uuid).is_some_and(|it| it.unbuffered) {
+            self.drop_payloads();
+            self.replay = Some((last, uuid.to_owned()));
+            return ChunkAssemblyResult::Replay;
+        }
         let Some(partial) = self.pending.remove(uuid) else {
             return ChunkAssemblyResult::Kept;
         };
@@ -336,12 +440,25 @@ impl ChunkReassembler {
     /// Drops the buffered payloads because all chunks will be redelivered. The entries of each
     /// message stay known until it is redelivered or expires.
     pub(super) fn come_again(&mut self) {
+        self.drop_payloads();
+        self.abandoned.clear();
+        self.abandoned_order.clear();
+    }
+
+    /// As [`come_again`](Self::come_again), but each timer restarts with its message's redelivery.
+    pub(super) fn detached(&mut self) {
+        self.come_again();
+        for partial in self.pending.values_mut() {
+            partial.was_detached = true;
+        }
+    }
+
+    fn drop_payloads(&mut self) {
+        (self.replay, self.last_kept) = (None, None);
         for partial in self.pending.values_mut() {
             partial.again = true;
             partial.whole = Vec::new();
         }
-        self.abandoned.clear();
-        self.abandoned_order.clear();
     }
 
     /// Returns the known chunk entries of each incomplete message that starts at or before `entry`.
@@ -352,7 +469,7 @@ impl ChunkReassembler {
 
     /// Returns the total size in bytes that the incomplete messages will have once complete.
     pub(super) fn announced_bytes(&self) -> usize {
-        let growing = self.pending.values().filter(|partial| !partial.again);
+        let growing = self.pending.values().filter(|it| it.is_buffered());
         growing.map(|partial| partial.total).sum()
     }
 
@@ -369,8 +486,7 @@ impl ChunkReassembler {
     pub(super) fn clear(&mut self) {
         self.pending.clear();
         self.order.clear();
-        self.abandoned.clear();
-        self.abandoned_order.clear();
+        self.come_again();
     }
 
     #[cfg(test)]
@@ -386,7 +502,7 @@ mod tests {
     #[test]
     fn a_uuid_that_is_used_again_begins_another_message() {
         for spread in [0, 3] {
-            let mut chunks = ChunkReassembler::new(10, 100, 0);
+            let mut chunks = ChunkReassembler::new(&ConsumerConfig::new("t", "s"));
             let mut add = |entry, publish_time, index, text: &'static str| {
                 let metadata = MessageMetadata {
                     uuid: Some("p-0".into()),

@@ -188,7 +188,8 @@ pub struct ConsumerConfig {
     pub crypto_failure_action: CryptoFailureAction,
     /// The dead-letter policy, if any.
     pub dead_letter: Option<DeadLetterPolicy>,
-    /// Maximum payload size after decompression, in bytes. A larger payload is treated as corrupt.
+    /// Maximum payload size after decompression, in bytes. A larger message is not delivered and
+    /// stays unacknowledged.
     pub max_uncompressed_size: usize,
     /// Maximum number of partially acknowledged batches that are tracked. Beyond it the oldest is
     /// forgotten, and its acknowledged messages may be delivered again. The same limit applies to

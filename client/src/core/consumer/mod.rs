@@ -16,6 +16,7 @@ mod config;
 mod dead_letter;
 mod joined;
 mod message;
+mod oversized;
 mod permits;
 mod position;
 mod queued;
@@ -208,6 +209,8 @@ pub struct Consumer {
     /// The messages of each batch that no transaction has acknowledged. `None` until the first
     /// transactional acknowledgment.
     reserved: Option<BatchAckTracker>,
+    unsettled: transactional::UnsettledMessages,
+    oversized: oversized::OversizedMessages,
     chunks: ChunkReassembler,
     joined: ReassembledMessageChunkIds,
     nacks: RedeliveryTimers,
@@ -250,11 +253,9 @@ impl Consumer {
             acks: AckGroupingTracker::new(id, config.ack_receipt),
             batches: BatchAckTracker::new(config.max_tracked_batches),
             reserved: None,
-            chunks: ChunkReassembler::new(
-                config.max_pending_chunked_messages,
-                config.max_uncompressed_size,
-                config.expire_incomplete_chunked_message,
-            ),
+            chunks: ChunkReassembler::new(&config),
+            oversized: oversized::OversizedMessages::default(),
+            unsettled: transactional::UnsettledMessages::default(),
             joined: ReassembledMessageChunkIds::new(config.max_tracked_batches),
             nacks: RedeliveryTimers::default(),
             ack_timeouts: RedeliveryTimers::default(),
@@ -354,7 +355,8 @@ impl Consumer {
         self.ledger.begin();
         self.queue.clear();
         self.copies.clear();
-        self.chunks.come_again();
+        self.chunks.detached();
+        self.unsettled.redelivery_requested();
         self.nacks.clear();
         self.ack_timeouts.clear();
     }
@@ -410,6 +412,7 @@ impl Consumer {
         self.ledger.give_back(first.permits);
         self.left_queue(message.entry(), first.copy, 1);
         self.position.taken(message.id);
+        self.unsettled.taken(&message.id);
         self.stats.taken += 1;
         if let Some(timeout) = self.config.ack_timeout_of(message.redelivery_count) {
             self.ack_timeouts

@@ -135,7 +135,11 @@ impl Consumer {
         let stale = command
             .consumer_epoch
             .is_some_and(|epoch| epoch < self.epoch && !self.config.subscription_type.is_shared());
-        if stale || self.is_seeking() || self.acks.covers(entry, None) {
+        if stale
+            || self.is_seeking()
+            || self.chunks.skips_replayed(entry)
+            || self.acks.covers(entry, None)
+        {
             self.stats.skipped += u64::from(charged);
             self.ledger.give_back(permits);
             return Ok(());
@@ -192,7 +196,17 @@ impl Consumer {
                 }
             }
         }
+        // The gateway, which unpacks lazily, has a fixed limit and discards what exceeds it.
+        let keeps_oversized = !self.unpacks_lazily;
         let (payload, chunks) = if metadata.num_chunks_from_msg() > 1 {
+            if keeps_oversized && self.chunks.is_too_large(&metadata) {
+                let size = metadata.total_chunk_msg_size() as usize;
+                self.leave_oversized(
+                    &[delivery.entry],
+                    (metadata.chunk_id() == 0).then_some(size),
+                );
+                return Ok(());
+            }
             match self.join(now, delivery, payload, wire) {
                 Some((payload, chunks)) => (payload, Some(chunks)),
                 None => return Ok(()),
@@ -205,6 +219,11 @@ impl Consumer {
         }
         let payload = match self.decompress(&metadata, payload) {
             Ok(payload) => payload,
+            Err(ValidationError::UncompressedSizeCorruption) if keeps_oversized => {
+                let entries = chunks.unwrap_or_else(|| vec![delivery.entry]);
+                self.leave_oversized(&entries, Some(metadata.uncompressed_size() as usize));
+                return Ok(());
+            }
             Err(error) => {
                 self.damaged(delivery.entry, error, wire);
                 for &chunk in chunks.iter().flatten() {
@@ -272,6 +291,7 @@ impl Consumer {
                 }
                 return Some((payload, entries));
             }
+            ChunkAssemblyResult::Replay => self.request_all_again(wire),
             ChunkAssemblyResult::Kept | ChunkAssemblyResult::Repeated => {}
             ChunkAssemblyResult::Copy => {
                 self.acks.add(entry, None);
@@ -514,6 +534,17 @@ impl Consumer {
                 .push_back(ReceiverQueueItem::new(message, permit, delivery.again)),
         }
         Ok(())
+    }
+
+    fn leave_oversized(&mut self, entries: &[EntryId], size: Option<usize>) {
+        if self.oversized.add(&self.config, entries, size) {
+            self.events.push_back(ConsumerEvent::MessagesReady);
+        }
+    }
+
+    /// Removes and returns the error about a message that is too large.
+    pub(crate) fn take_error(&mut self) -> Option<crate::Error> {
+        self.oversized.error.take()
     }
 
     fn damaged(&mut self, entry: EntryId, error: ValidationError, wire: &mut impl Wire) {

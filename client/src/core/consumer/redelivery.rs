@@ -22,6 +22,7 @@ impl Consumer {
     /// [`acknowledge`](Self::acknowledge)), no request is sent, because the message has not been
     /// delivered to this consumer since and will arrive anyway.
     pub fn negative_acknowledge(&mut self, now: Nanos, id: &MessageId, redelivery_count: u32) {
+        self.expect_again(id);
         // While disconnected, no request is needed: the next SUBSCRIBE redelivers all
         // unacknowledged messages.
         if self.state != ConsumerSubscribeState::Ready || !self.config.is_persistent() {
@@ -48,24 +49,30 @@ impl Consumer {
         if self.state != ConsumerSubscribeState::Ready {
             return;
         }
+        self.clear_queue();
+        self.chunks.come_again();
+        self.unsettled.redelivery_requested();
+        self.nacks.clear();
+        self.ack_timeouts.clear();
+        self.dead_letters.detached();
+        self.request_all_again(wire);
+        self.flow(wire);
+    }
+
+    /// Asks the broker to send all unacknowledged entries again.
+    pub(super) fn request_all_again(&mut self, wire: &mut impl Wire) {
         self.asked_again = true;
         let shared = self.config.subscription_type.is_shared();
         if !shared {
             // Increment the consumer epoch, so that messages still in flight are dropped.
             self.epoch += 1;
         }
-        self.clear_queue();
-        self.chunks.come_again();
-        self.nacks.clear();
-        self.ack_timeouts.clear();
-        self.dead_letters.detached();
         self.flush_acks(wire);
         wire.command(commands::redeliver(
             self.id,
             &[],
             (!shared).then_some(self.epoch),
         ));
-        self.flow(wire);
     }
 
     /// Requests redelivery of messages that could not be published to the dead-letter topic.
@@ -84,8 +91,10 @@ impl Consumer {
     /// dead-lettering the messages or requesting their redelivery.
     pub(super) fn redeliver_due(&mut self, now: Nanos, wire: &mut impl Wire) {
         // While the broker has no permits it cannot send the missing chunks, so incomplete messages
-        // must not expire.
-        if self.state == ConsumerSubscribeState::Ready && self.ledger.is_spent() {
+        // must not expire. Neither can it during a replay, which repeats earlier entries first.
+        if self.state == ConsumerSubscribeState::Ready
+            && (self.ledger.is_spent() || self.chunks.is_replaying())
+        {
             self.chunks.postpone(now);
         }
         let incomplete = self.chunks.expired(now);

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use vela_proto::command_ack::AckType;
 use vela_proto::{BaseCommand, MessageIdData};
 
+use super::acks::position;
 use super::batches::{BatchAckTracker, UnackedBatchIndexes};
 use super::calls::ClientConsumerRequest;
 use super::{AckSet, Call, Consumer, EntryId, Nanos, Wire, acks};
@@ -38,7 +39,63 @@ impl TransactionalAck {
     }
 }
 
+/// The received messages that a transaction's cumulative acknowledgment must not pass, because
+/// their processing may not have taken effect.
+#[derive(Debug, Default)]
+pub(super) struct UnsettledMessages {
+    /// The first message that was negatively acknowledged or whose transaction was aborted, until
+    /// delivery has restarted.
+    expected: Option<MessageId>,
+    /// Whether the next message taken from the queue comes from a restarted delivery.
+    is_requested: bool,
+    /// The last cumulative acknowledgment in a transaction whose outcome is unknown. The broker does
+    /// not redeliver its messages when the transaction is aborted.
+    cumulative: Option<(TransactionId, MessageId)>,
+}
+
+impl UnsettledMessages {
+    pub(super) fn redelivery_requested(&mut self) {
+        self.is_requested = true;
+    }
+
+    /// Records that the application has received the message `id`.
+    #[inline]
+    pub(super) fn taken(&mut self, id: &MessageId) {
+        let has_restarted = std::mem::take(&mut self.is_requested);
+        let is_again = |earlier: &MessageId| position(id) <= position(earlier);
+        self.expected.take_if(|it| has_restarted || is_again(it));
+        self.cumulative.take_if(|(_, it)| is_again(it));
+    }
+}
+
 impl Consumer {
+    /// Keeps transactions from acknowledging cumulatively past `id` until delivery has restarted.
+    pub(crate) fn expect_again(&mut self, id: &MessageId) {
+        let expected = self.unsettled.expected.get_or_insert(*id);
+        if position(id) < position(expected) {
+            *expected = *id;
+        }
+    }
+
+    /// Returns the message up to which another transaction has acknowledged cumulatively, if its
+    /// outcome is unknown and `id` comes later.
+    pub(crate) fn unsettled_before(
+        &self,
+        transaction: TransactionId,
+        id: &MessageId,
+    ) -> Option<MessageId> {
+        let (other, earlier) = self.unsettled.cumulative?;
+        (other != transaction && position(&earlier) < position(id)).then_some(earlier)
+    }
+
+    /// Records that a transaction has ended. Returns the message up to which it had acknowledged
+    /// cumulatively, if any.
+    pub(crate) fn settle(&mut self, transaction: TransactionId) -> Option<MessageId> {
+        let cumulative = &mut self.unsettled.cumulative;
+        let (_, id) = cumulative.take_if(|(it, _)| *it == transaction)?;
+        Some(id)
+    }
+
     /// Acknowledges messages in a transaction with a single command. The subscription must already
     /// be added to the transaction. [`AckType::Cumulative`] takes one id. `call` completes when the
     /// broker responds.
@@ -53,6 +110,15 @@ impl Consumer {
         let cumulative = kind == AckType::Cumulative;
         if let Some(result) = self.refuse_acks(ids, cumulative) {
             return self.end(Some(call), result);
+        }
+        if let (true, Some(expected), [id]) = (cumulative, self.unsettled.expected, ids)
+            && position(&expected) < position(id)
+        {
+            if !self.unsettled.is_requested {
+                self.redeliver_unacknowledged(wire);
+            }
+            let error = format!("{expected} is being redelivered and lies before {id}; abort");
+            return self.answer(call, Err(Error::Transaction(error)));
         }
         let entries = match self.entries_of(ids, cumulative) {
             Ok(entries) => entries,
@@ -92,7 +158,7 @@ impl Consumer {
             }
             if cumulative && !self.unended_before(entry).is_empty() {
                 return Err(Error::Transaction(format!(
-                    "chunks of a later message lie before {id}; acknowledge the messages one by one"
+                    "an undelivered message or its chunks lie before {id}; acknowledge the messages one by one"
                 )));
             }
             if let Some((index, size)) = self.known_index(id) {
@@ -138,6 +204,9 @@ impl Consumer {
         for id in &ack.messages {
             let entry = EntryId::from(*id);
             self.dead_letters.forget(id);
+            if cumulative {
+                self.unsettled.cumulative = Some((ack.transaction, *id));
+            }
             let is_whole = match (self.known_index(id), &mut self.reserved) {
                 (Some((index, size)), Some(reserved)) => {
                     reserved.delivered(entry, size, None);

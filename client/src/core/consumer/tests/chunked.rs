@@ -409,3 +409,109 @@ fn a_message_is_not_given_up_while_the_application_takes_nothing() {
         assert_eq!(bench.take().unwrap().id.entry, 4);
     }
 }
+
+#[test]
+fn more_interleaved_messages_than_buffers_arrive_once_and_in_order() {
+    for (buffers, messages, acknowledges) in [(1, 3, true), (2, 7, false), (10, 12, true)] {
+        let mut bench = Bench::new(|c| {
+            c.subscription_type = SubscriptionType::Exclusive;
+            c.max_pending_chunked_messages = buffers;
+        });
+        let (mut next, mut taken, mut replays) = (0, Vec::new(), 0);
+        while next < 3 * messages {
+            let (uuid, index) = (format!("u{}", next % messages), next / messages);
+            deliver_chunk(&mut bench, next + 1, &uuid, index as i32, 3);
+            assert!(bench.consumer.incomplete_message_bytes() <= buffers * 6);
+            next += 1;
+            for message in bench.take_all() {
+                taken.push(message.id.entry);
+                if acknowledges {
+                    acknowledge_through(&mut bench, &message.id);
+                }
+            }
+            if !bench.sent(Type::RedeliverUnacknowledgedMessages).is_empty() {
+                (next, replays) = (0, replays + 1);
+                assert!(replays <= messages);
+            }
+        }
+        assert_eq!(taken, Vec::from_iter(2 * messages + 1..=3 * messages));
+    }
+}
+
+#[test]
+fn a_cumulative_acknowledgement_leaves_out_a_message_without_a_buffer() {
+    let mut bench = Bench::new(|c| {
+        c.subscription_type = SubscriptionType::Exclusive;
+        c.max_pending_chunked_messages = 1;
+    });
+    deliver_chunk(&mut bench, 2, "a", 0, 2);
+    let message = take_chunked(&mut bench, 3, 2);
+    acknowledge_through(&mut bench, &message.id);
+    assert_eq!(acked_how(&mut bench), [-1, 3, 4]);
+}
+
+#[test]
+fn redeliveries_do_not_keep_an_unfinished_message_from_expiring() {
+    let mut bench = Bench::new(|c| c.subscription_type = SubscriptionType::Exclusive);
+    for _ in 0..3 {
+        bench.consumer.redeliver_unacknowledged(&mut bench.wire);
+        deliver_chunk(&mut bench, 1, "a", 0, 3);
+        deliver_chunk(&mut bench, 2, "a", 1, 3);
+        bench.advance(20 * SECOND);
+    }
+    assert_eq!(bench.consumer.chunks.pending(), 0);
+}
+
+#[test]
+fn an_unfinished_message_at_the_end_is_not_available() {
+    let mut bench = Bench::new(|c| c.subscription_type = SubscriptionType::Exclusive);
+    deliver_chunk(&mut bench, 1, "a", 0, 2);
+    bench.consumer.has_message_available(0, 1, &mut bench.wire);
+    let asked = bench.sent(Type::GetLastMessageId).pop().unwrap();
+    let mut response = success();
+    let last = response
+        .get_last_message_id_response
+        .get_or_insert_default();
+    (
+        last.last_message_id.ledger_id,
+        last.last_message_id.entry_id,
+    ) = (1, 1);
+    bench.reply(asked.get_last_message_id.unwrap().request_id, Ok(response));
+    assert!(matches!(
+        bench.events()[..],
+        [ConsumerEvent::Answer {
+            result: Ok(ConsumerAnswer::HasMessage(false)),
+            ..
+        }]
+    ));
+}
+
+#[test]
+fn an_oversized_message_is_reported_and_stays_unacknowledged() {
+    let mut bench = Bench::new(|c| {
+        c.subscription_type = SubscriptionType::Exclusive;
+        c.max_uncompressed_size = 100;
+    });
+    for (entry, index) in [(2, 0), (3, 1)] {
+        let data = build::chunk("u", index, 2, 10_000, &[0; 5000]);
+        bench.deliver(entry, data, |_| {}).unwrap();
+        assert_eq!(bench.consumer.take_error().is_some(), index == 0);
+    }
+    bench.deliver(4, build::single("x"), |_| {}).unwrap();
+    let message = bench.take().unwrap();
+    acknowledge_through(&mut bench, &message.id);
+    assert_eq!(acked_how(&mut bench), [-1, 4]);
+}
+
+#[test]
+fn time_without_a_connection_does_not_shorten_a_redelivery() {
+    let mut bench = Bench::new(|c| c.subscription_type = SubscriptionType::Exclusive);
+    deliver_chunk(&mut bench, 1, "a", 0, 2);
+    bench.consumer.detached(bench.now, Detached::ConnectionLost);
+    bench.advance(59 * SECOND);
+    bench.subscribe();
+    deliver_chunk(&mut bench, 1, "a", 0, 2);
+    bench.advance(2 * SECOND);
+    deliver_chunk(&mut bench, 2, "a", 1, 2);
+    assert!(bench.take().is_some());
+}

@@ -265,10 +265,9 @@ fn calls_of_a_consumer_without_a_connection_end() {
 fn chunks_that_cannot_be_are_refused_and_hold_nothing() {
     let mut bench = Bench::new();
     let (key, conn) = consumer(&mut bench, |_| {});
-    for (entry, (chunks, total)) in [(i32::MAX, 100), (3, i32::MAX), (1 << 21, 100)]
-        .into_iter()
-        .enumerate()
-    {
+    // The second message is merely too large, so it is not discarded as damaged.
+    let cases = [(i32::MAX, 100, 1), (3, i32::MAX, 1), (1 << 21, 100, 2)];
+    for (entry, (chunks, total, damaged)) in cases.into_iter().enumerate() {
         let metadata = MessageMetadata {
             uuid: Some("u".into()),
             chunk_id: Some(0),
@@ -278,7 +277,8 @@ fn chunks_that_cannot_be_are_refused_and_hold_nothing() {
         };
         let bytes = message(key, entry as u64, &metadata);
         bench.machine.handle_bytes(0, conn, bytes);
-        let stats = bench.machine.consumer(key).unwrap().stats();
-        assert_eq!(stats.damaged, entry as u64 + 1);
+        let consumer = bench.machine.consumer(key).unwrap();
+        assert_eq!(consumer.stats().damaged, damaged);
+        assert_eq!(consumer.incomplete_message_bytes(), 0);
     }
 }
