@@ -331,6 +331,12 @@ impl Consumer {
                     self.nacks.set_earlier(entry, due);
                 }
             }
+            // Producers encrypt each chunk on its own, which makes the chunks longer than their
+            // message. They are not damaged, and a consumer with the key can read them.
+            ChunkAssemblyResult::Invalid(dropped) if !metadata.encryption_keys.is_empty() => {
+                self.stats.undecryptable += 1;
+                self.leave_oversized(&dropped, None);
+            }
             ChunkAssemblyResult::Invalid(dropped) => {
                 for other in dropped.into_iter().filter(|&other| other != entry) {
                     self.acks

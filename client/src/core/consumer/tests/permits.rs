@@ -296,3 +296,18 @@ fn dead_letters_hold_no_permits() {
     bench.advance(100 * MILLI);
     assert_eq!(bench.acked(), [(0, vec![])]);
 }
+
+#[test]
+fn chunks_that_are_encrypted_separately_stay_unacknowledged() {
+    let mut bench =
+        Bench::new(|config| config.crypto_failure_action = CryptoFailureAction::Consume);
+    for chunk in 0..2_u8 {
+        let mut metadata = build::metadata();
+        (metadata.uuid, metadata.chunk_id) = (Some("u".into()), Some(chunk.into()));
+        (metadata.num_chunks_from_msg, metadata.total_chunk_msg_size) = (Some(2), Some(10));
+        metadata.encryption_keys.push(EncryptionKeys::default());
+        let data = build::entry(&metadata, b"secret");
+        bench.deliver(chunk.into(), data, |_| {}).unwrap();
+    }
+    assert!(bench.take_all().is_empty() && bench.acked().is_empty());
+}
