@@ -266,6 +266,19 @@ fn a_negative_acknowledgment_of_the_last_chunk_brings_the_whole_job_again() {
     }
 }
 
+/// Sends chunk `number` of producer 1, whose messages have `count` chunks each.
+pub fn send_chunk(world: &mut World, producer: &ScriptedClient, number: i32, count: i32) {
+    let command = vela_proto::CommandSend {
+        producer_id: 1,
+        is_chunk: Some(true),
+        ..Default::default()
+    };
+    let metadata = chunk(&(number / count).to_string(), number % count, count);
+    let frame = say::send_frame(command, &metadata, b"chunk");
+    world.feed(producer.peer, &frame);
+    world.run_until_idle();
+}
+
 pub fn chunk(uuid: &str, id: i32, count: i32) -> MessageMetadata {
     MessageMetadata {
         uuid: Some(uuid.into()),

@@ -87,9 +87,7 @@ fn a_producer_leaves_only_between_two_chunked_messages() {
         let mut consumer = ScriptedClient::connect(&mut world, 0);
         consumer.subscribe(&mut world, &topic, "s", true, 7);
         for number in 0..9 {
-            let chunk = crate::jobs::chunk(&(number / 3).to_string(), number % 3, 3);
-            producer.send_metadata(&mut world, chunk, b"chunk");
-            world.run_until_idle();
+            crate::jobs::send_chunk(&mut world, &producer, number, 3);
             if number == turn {
                 world.apply_metadata(NAMESPACE, moved().to_string());
             }

@@ -329,9 +329,7 @@ fn a_quota_lets_a_producer_complete_its_chunked_message_within_a_bound() {
         assert_eq!(scene.open(), None);
         let Scene { world, client, .. } = &mut scene;
         for number in 0..=chunks.min(300) {
-            let chunk = crate::jobs::chunk(&(number / chunks).to_string(), number % chunks, chunks);
-            client.send_metadata(world, chunk, b"chunk");
-            world.run_until_idle();
+            crate::jobs::send_chunk(world, client, number, chunks);
             if number == 0 {
                 world.apply_metadata(NAMESPACE, quota(BacklogQuotaKind::Size, 1, HOLD));
                 world.pass(20 * EVERY, EVERY);
