@@ -157,7 +157,9 @@ impl PrimaryServerFinder {
         let mut if_late = PostgresError::new("it does not answer");
         let attempt = async {
             let login = self.log_in(route, password).await?;
-            if_late = PostgresError::answered("did not find or create the tables in time");
+            if_late = PostgresError::answered(
+                "did not find or create the tables in time: is a connection pooler full?",
+            );
             let mut connection = PostgresConnection::open(login, self.schema, self.access).await?;
             if_late =
                 PostgresError::answered("does not commit: is its synchronous standby unavailable?");
