@@ -150,6 +150,43 @@ fn a_full_disk_is_freed_whichever_few_messages_are_unacknowledged() {
     }
 }
 
+#[test]
+fn a_full_disk_is_freed_by_many_small_topics_or_by_a_deleted_minority() {
+    for seed in seeds(8) {
+        let (mut rng, mut config) = (Rng::new(seed), merging::config());
+        config.settings.managed_ledger_max_entries_per_ledger = 50_000;
+        config.settings.retention_check_interval_ms = MINUTE;
+        let (mut world, deletes) = (World::new(config), seed % 2 == 0);
+        let (topics, each) = if deletes { (6, 250) } else { (150, 4) };
+        let mut client = ScriptedClient::connect(&mut world, 0);
+        for number in 0..topics {
+            client.producer(&mut world, &topic(number), number);
+            client.subscribe(&mut world, &topic(number), "s", true, number);
+        }
+        for number in 0..topics * each {
+            client.send(&mut world, number % topics, number, &"x".repeat(SIZE));
+            world.run_until_idle();
+        }
+        wait(&mut world, rng.below(2) * 5 * MINUTE);
+        let (before, now) = (merging::disk(&world), world.now);
+        (world.engine_mut(0)).space_changed(0, DiskSpaceState::Low, now);
+        if deletes {
+            world.expect_done(&topic(0), TopicRequest::Delete { force: true });
+        }
+        for number in (0..topics).filter(|_| !deletes) {
+            let got = client.receive(&mut world, number, 100);
+            client.ack_all(&mut world, number, &got[1..]);
+        }
+        wait(&mut world, 10 * MINUTE);
+        let (after, segment) = (merging::disk(&world), world.config.shard.segment_bytes);
+        assert!(
+            after + (segment as u64) < before,
+            "seed {seed}: {after} of {before} bytes"
+        );
+        assert!(!read_all(&mut world, &topic(1)).is_empty());
+    }
+}
+
 fn files(world: &World) -> Vec<ShardFileId> {
     world.wal(0).files().iter().map(|(file, _)| *file).collect()
 }

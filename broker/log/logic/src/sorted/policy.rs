@@ -7,9 +7,11 @@ use std::sync::Arc;
 use super::{DATA_HEADER_LEN, ShardFileId, SortedTable};
 use crate::block::PAGE;
 
-/// A table merge never rewrites a file to reclaim space if topics still retain at least this
-/// percentage of its bytes.
+/// A table merge does not rewrite a file to reclaim space if topics still retain at least this
+/// percentage of its bytes, unless the disk is full.
 pub const DENSE_PERCENT: u64 = 80;
+/// The same percentage while publishes are rejected for lack of disk space.
+pub const FULL_DISK_PERCENT: u64 = 90;
 /// Number of sorted tables that are merged at once if the merge copies much data. They must have
 /// the same level, meaning that they were merged equally often. Each level copies a short range of
 /// a topic's entries once, and makes it this many times longer.
@@ -134,9 +136,10 @@ impl FileLiveBytesStats {
 }
 
 /// Returns whether `wasted` bytes of obsolete entries exceed the tolerated amount, which is a fifth
-/// of the retained (`live`) bytes plus half a log segment.
-pub fn is_wasteful(wasted: u64, live: u64, segment_bytes: u64) -> bool {
-    wasted > live / 5 + segment_bytes / 2
+/// of the retained (`live`) bytes plus half a log segment. With [`FULL_DISK_PERCENT`] as `percent`,
+/// it is one log segment.
+pub fn is_wasteful(wasted: u64, live: u64, segment_bytes: u64, percent: u64) -> bool {
+    wasted > live / 5 + segment_bytes / 2 || (percent > DENSE_PERCENT && wasted > segment_bytes)
 }
 
 /// Chooses a table merge that rewrites the files with the least retained data, if too much space is
@@ -195,9 +198,11 @@ pub fn by_waste(
     };
     let mut empty = BTreeSet::new();
     for (file, used) in &thin {
-        let is_needed = (reclaim.one_file && file.as_segment().is_some())
+        let is_thin_segment = file.as_segment().is_some() && used.percent_alive() < DENSE_PERCENT;
+        let is_needed = (reclaim.one_file && is_thin_segment)
             || (schedule_bytes(tables) > 0 && !empty.is_empty());
-        if room == 0 || !(is_needed || is_wasteful(wasted, live, reclaim.segment_bytes)) {
+        let is_wasteful = is_wasteful(wasted, live, reclaim.segment_bytes, reclaim.percent);
+        if room == 0 || !(is_needed || is_wasteful) {
             break;
         }
         if first <= used.tables.0 && used.tables.1 <= last {

@@ -110,7 +110,9 @@ impl PurgeCandidateTopics {
         let waiting = cursors().map(|it| it.backlog(ledgers, through)).max()?;
         let bytes =
             ledgers.sorted_bytes() / count(last).max(1) * count(through).saturating_sub(waiting);
-        if (waiting == 0 && !is_urgent) || bytes < log.segment_bytes() / WORTH_SHARE {
+        let is_worthwhile = waiting > 0 && bytes >= log.segment_bytes() / WORTH_SHARE;
+        // Many small topics can fill a disk together.
+        if !(is_worthwhile || (is_urgent && bytes > 0)) {
             return None;
         }
         floors.allow_purge(state.id, FullyAckedEntrySet::new(through, cursors())?);

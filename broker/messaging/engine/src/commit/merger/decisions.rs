@@ -6,7 +6,9 @@ use rustc_hash::FxHashMap;
 use vela_limiter::Kind;
 use vela_log::block::PAGE;
 use vela_log::idle::TopicIds;
-use vela_log::sorted::policy::{self, DENSE_PERCENT, SortedTableMergePlan, SpaceReclaimParams};
+use vela_log::sorted::policy::{
+    self, DENSE_PERCENT, FULL_DISK_PERCENT, SortedTableMergePlan, SpaceReclaimParams,
+};
 use vela_log::sorted::{
     BackgroundIoTask, FirstRetainedPositionMap, LiveBytesCountJob, LogSortJob, ShardFileId,
     SortedTableJob, SortedTableMergeJob,
@@ -51,7 +53,8 @@ fn is_worth_sorting(amount: InMemoryEntryIndexStats) -> bool {
 /// Returns the percentage of live data below which a file may be rewritten to reclaim space.
 fn percent(space: DiskSpaceState) -> u64 {
     match space {
-        DiskSpaceState::Ok | DiskSpaceState::Low => DENSE_PERCENT,
+        DiskSpaceState::Ok => DENSE_PERCENT,
+        DiskSpaceState::Low => FULL_DISK_PERCENT,
         DiskSpaceState::Scarce | DiskSpaceState::Full => SCARCE_PERCENT,
     }
 }
@@ -262,7 +265,8 @@ impl SortedTableJobScheduler {
             }
         }
         let segment_bytes = commits.log.segment_bytes();
-        self.goal = match thin.filter(|_| policy::is_wasteful(wasted, live, segment_bytes)) {
+        let is_wasteful = policy::is_wasteful(wasted, live, segment_bytes, percent(commits.space));
+        self.goal = match thin.filter(|_| is_wasteful) {
             Some(last) => (last, true),
             // The index counts acknowledged entries as live. Index their segments in place, so that
             // they are trimmed or a merge can purge them.
