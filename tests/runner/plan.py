@@ -240,7 +240,8 @@ LONG = {
              only_here=("tests/python/bucket/test_bucket_way_back.py", "tests/python/cluster/test_cluster_way_back.py")),
         Step("last-build", "builds release 0.3.0", LAST_BUILD, Kind.COMPILES),
         Step("way-back-last", "from 0.3.0 to this build, back and forward again: a broker, a backup, a cluster under load",
-             given(WAY_BACK, VELA_OLD_BIN=f"$({LAST_BUILD})", VELA_OLD_SAME_FORMAT=1), Kind.TIMED, "cluster", ("setup", "binary", "last-build")),
+             given(WAY_BACK, VELA_OLD_BIN=f"$({LAST_BUILD})", VELA_OLD_SAME_FORMAT=1), Kind.TIMED, "cluster",
+             ("setup", "binary", "last-build")),
     ],
     "seeds": [
         Step("loom-whole", "`loom`, with a third preemption in its largest model", LOOM, after=("setup", "compile-loom")),
