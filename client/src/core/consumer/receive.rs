@@ -331,21 +331,29 @@ impl Consumer {
                     self.nacks.set_earlier(entry, due);
                 }
             }
-            // Producers encrypt each chunk on its own, which makes the chunks longer than their
-            // message. They are not damaged, and a consumer with the key can read them.
-            ChunkAssemblyResult::Invalid(dropped) if !metadata.encryption_keys.is_empty() => {
-                self.stats.undecryptable += 1;
-                self.leave_oversized(&dropped, None);
-            }
-            ChunkAssemblyResult::Invalid(dropped) => {
-                for other in dropped.into_iter().filter(|&other| other != entry) {
-                    self.acks
-                        .invalid(wire, other, None, ValidationError::BatchDeSerializeError);
-                }
-                self.damaged(entry, ValidationError::BatchDeSerializeError, wire);
-            }
+            ChunkAssemblyResult::Invalid(dropped) => self.reject_chunks(delivery, dropped, wire),
         }
         None
+    }
+
+    /// Handles the chunks that do not add up to their message, of which `delivery` is the last.
+    fn reject_chunks(
+        &mut self,
+        delivery: &MessageCommandContext,
+        dropped: Vec<EntryId>,
+        wire: &mut impl Wire,
+    ) {
+        // Producers encrypt each chunk on its own, which makes the chunks longer than their
+        // message. They are not damaged, and a consumer with the key can read them.
+        if !delivery.metadata.encryption_keys.is_empty() {
+            self.stats.undecryptable += 1;
+            return self.leave_oversized(&dropped, None);
+        }
+        let error = ValidationError::BatchDeSerializeError;
+        for other in dropped.into_iter().filter(|it| *it != delivery.entry) {
+            self.acks.invalid(wire, other, None, error);
+        }
+        self.damaged(delivery.entry, error, wire);
     }
 
     fn single(

@@ -142,15 +142,12 @@ pub fn is_wasteful(wasted: u64, live: u64, segment_bytes: u64, percent: u64) -> 
     wasted > live / 5 + segment_bytes / 2 || (percent > DENSE_PERCENT && wasted > segment_bytes)
 }
 
-/// Chooses a table merge that rewrites the files with the least retained data, if too much space is
-/// wasted. `segment` returns the size of a log segment if only sorted tables keep it from being
-/// deleted.
-pub fn by_waste(
+/// Returns the usage of the undamaged files that a merge of `tables` could free.
+fn file_usage(
     tables: &[Arc<SortedTable>],
-    reclaim: SpaceReclaimParams,
     segment: impl Fn(u64) -> Option<u64>,
     is_stuck: impl Fn(ShardFileId) -> bool,
-) -> Option<SortedTableMergePlan> {
+) -> BTreeMap<ShardFileId, FileLiveBytesStats> {
     let mut files = BTreeMap::<ShardFileId, FileLiveBytesStats>::new();
     for (index, table) in tables.iter().enumerate() {
         for source in &table.sources {
@@ -169,6 +166,19 @@ pub fn by_waste(
             }
         }
     }
+    files
+}
+
+/// Chooses a table merge that rewrites the files with the least retained data, if too much space is
+/// wasted. `segment` returns the size of a log segment if only sorted tables keep it from being
+/// deleted.
+pub fn by_waste(
+    tables: &[Arc<SortedTable>],
+    reclaim: SpaceReclaimParams,
+    segment: impl Fn(u64) -> Option<u64>,
+    is_stuck: impl Fn(ShardFileId) -> bool,
+) -> Option<SortedTableMergePlan> {
+    let files = file_usage(tables, segment, &is_stuck);
     let live: u64 = tables.iter().map(|table| table.live()).sum();
     let mut wasted: u64 = files.values().map(FileLiveBytesStats::waste).sum();
     let span = |used: &FileLiveBytesStats| {

@@ -228,11 +228,12 @@ impl WebSocketConsumer {
             .as_ref()
             .filter(|letters| message.redelivery_count() > letters.redeliveries)
         {
-            return Ok(match letters.store(message, &self.gate.account).await {
+            match letters.store(message, &self.gate.account).await {
                 true => self.consumer.ack(message).await?,
                 // Closing the socket would let this message stop one worker after another.
                 false => self.consumer.nack(message).await?,
-            });
+            }
+            return Ok(());
         }
         let is_persistent = !message.topic().starts_with("non-persistent://");
         self.credit()
