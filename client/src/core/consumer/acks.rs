@@ -232,6 +232,16 @@ impl AckGroupingTracker {
             || self.in_flight.contains_key(&entry)
     }
 
+    /// Queues the acknowledgment of a delivered entry again if its ACK has no response yet. The
+    /// broker may have refused that ACK before the delivery, and would then wait for another.
+    pub(super) fn repeat_unanswered(&mut self, entry: EntryId) -> bool {
+        let is_unanswered = self.in_flight.contains_key(&entry);
+        if is_unanswered {
+            self.add(entry, None);
+        }
+        is_unanswered
+    }
+
     /// Returns whether an unsent acknowledgment refers to this entry.
     pub(super) fn is_pending(&self, entry: EntryId) -> bool {
         let cumulative = self.cumulative.as_ref();

@@ -142,6 +142,9 @@ impl Consumer {
         {
             self.stats.skipped += u64::from(charged);
             self.ledger.give_back(permits);
+            if !stale && !self.is_seeking() && self.acks.repeat_unanswered(entry) {
+                self.collect_acks(now, wire);
+            }
             return Ok(());
         }
         self.position.arrived(entry);

@@ -37,6 +37,7 @@ struct World {
     from: u64,
     seeks: usize,
     fail_dead_letters: bool,
+    has_refused: bool,
 }
 
 impl World {
@@ -70,6 +71,7 @@ impl World {
             from: 0,
             seeks: 0,
             fail_dead_letters: false,
+            has_refused: false,
         };
         world.connect();
         world
@@ -89,7 +91,7 @@ impl World {
             match event {
                 ConsumerEvent::Answer { call, result } => {
                     let ids = self.calls.remove(&call);
-                    if let Some(ids) = ids {
+                    if let Some(ids) = ids.filter(|_| result.is_ok() || !self.has_refused) {
                         result.unwrap();
                         for id in ids {
                             self.known_of(&id).confirmed = true;
@@ -208,6 +210,23 @@ impl World {
         self.settle();
     }
 
+    /// The broker reads on, and refuses the first ACK that it may refuse.
+    fn refuse(&mut self, dispatches: u8) {
+        while let Some(command) = self.to_broker.pop_front() {
+            let Some(request_id) = self.broker.refusable(&command) else {
+                self.broker.handle(command);
+                continue;
+            };
+            // The FLOW that follows it is read before the response is sent.
+            if let Some(flow) = self.to_broker.pop_front_if(|it| it.flow.is_some()) {
+                self.broker.handle(flow);
+            }
+            self.run(Step::Dispatch(dispatches));
+            self.has_refused = true;
+            return self.broker.refuse(request_id);
+        }
+    }
+
     fn lose_connection(&mut self) {
         self.to_broker.clear();
         self.broker.to_client.clear();
@@ -227,6 +246,7 @@ impl World {
                     self.broker.handle(command);
                 }
             }),
+            Step::BrokerRefuses(n) => self.refuse(n),
             Step::ClientReads(n) => (0..n).for_each(|_| {
                 self.receive();
             }),

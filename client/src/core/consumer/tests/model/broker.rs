@@ -207,6 +207,24 @@ impl Broker {
         }
     }
 
+    /// Returns the request id of an individual ACK of entries that the consumer does not hold. A
+    /// broker can refuse such an ACK if the consumer has a selector.
+    pub(super) fn refusable(&self, command: &BaseCommand) -> Option<u64> {
+        let ack = command.ack.as_ref().filter(|it| it.ack_type == 0)?;
+        let is_held = |id: &MessageIdData| self.pending.contains(&(id.entry_id as usize));
+        ack.request_id
+            .filter(|_| self.attached && !ack.message_id.iter().any(is_held))
+    }
+
+    pub(super) fn refuse(&mut self, request_id: u64) {
+        let error = Error::Broker {
+            code: vela_proto::ServerError::UnknownError,
+            message: "the message is delivered again".to_owned(),
+        };
+        self.to_client
+            .push_back(ToClient::Reply(request_id, Box::new(Err(error))));
+    }
+
     pub(super) fn reply(&mut self, request_id: u64, command: BaseCommand) {
         self.to_client
             .push_back(ToClient::Reply(request_id, Box::new(Ok(command))));

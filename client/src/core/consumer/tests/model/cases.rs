@@ -14,6 +14,8 @@ use super::broker::Kind;
 pub(super) enum Step {
     Dispatch(u8),
     BrokerReads(u8),
+    /// The broker refuses an acknowledgment, and dispatches this many entries before it responds.
+    BrokerRefuses(u8),
     ClientReads(u8),
     Take(u8),
     Ack(u8),
@@ -33,6 +35,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         20 => (1u8..8).prop_map(Step::Dispatch),
         20 => (1u8..8).prop_map(Step::BrokerReads),
+        10 => (0u8..8).prop_map(Step::BrokerRefuses),
         20 => (1u8..8).prop_map(Step::ClientReads),
         20 => (1u8..12).prop_map(Step::Take),
         15 => any::<u8>().prop_map(Step::Ack),
