@@ -336,3 +336,31 @@ fn small_jobs_between_chunks_do_not_stop_a_worker_at_its_limit() {
         assert!(last >= 8, "{limits:?}: stopped after entry {last}");
     }
 }
+
+#[test]
+fn chunks_whose_first_chunk_is_gone_do_not_use_up_a_limit_of_unacknowledged_messages() {
+    for limits in [(3, 0), (0, 3)] {
+        let world = &mut World::with_settings(|it| {
+            (
+                it.policies.max_unacked_per_consumer,
+                it.policies.max_unacked_per_subscription,
+            ) = limits
+        });
+        let mut client = worker(world);
+        // What remains of a message if the backlog is cleared while it is being published.
+        for n in 1..5 {
+            let chunk = MessageMetadata {
+                uuid: Some("cleared".to_owned()),
+                chunk_id: Some(n),
+                num_chunks_from_msg: Some(5),
+                ..Default::default()
+            };
+            publish(world, chunk);
+        }
+        assert_eq!(client.messages(world).len(), 4);
+        for _ in 0..5 {
+            publish(world, MessageMetadata::default());
+        }
+        assert_eq!(client.messages(world).len(), 3, "{limits:?}");
+    }
+}

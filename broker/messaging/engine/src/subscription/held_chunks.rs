@@ -19,7 +19,7 @@ const SWEEP_STEPS: usize = 4;
 const SWEEP_STEPS_AT_REST: usize = 256;
 
 /// Maximum number of chunks of incomplete messages that are exempt from the unacked-message limits.
-/// Clients acknowledge no chunk before they have the last one.
+/// Clients acknowledge no chunk before they have all of them.
 const CHUNKS_BEYOND: usize = 1024;
 
 #[derive(Copy, Clone)]
@@ -38,8 +38,8 @@ pub(super) struct UnackedMessageChunks {
     /// The pending chunks other than the last chunk of their message, ordered by message and then
     /// by delivery order.
     inner: BTreeSet<(u64, u64, Position)>,
-    /// The chunks of messages whose last chunk has not been delivered yet, ordered by consumer and
-    /// message.
+    /// The chunks of messages whose first or last chunk their consumer has not received, ordered
+    /// by consumer and message.
     incomplete: BTreeSet<(ConsumerKey, u64, Position)>,
     deliveries: u64,
     swept: Option<Position>,
@@ -60,15 +60,20 @@ impl UnackedMessageChunks {
             },
         );
         let key = |at| (consumer, chunk.message(), at);
-        if chunk.is_last() {
-            let completed = key(Position::EARLIEST)..key(at);
-            self.incomplete
-                .extract_if(completed, |_| true)
-                .for_each(drop);
+        let earlier = key(Position::EARLIEST)..key(at);
+        let earliest = self.incomplete.range(earlier.clone()).next();
+        if chunk.is_last() && earliest.is_some_and(|it| self.is_first(it.2)) {
+            self.incomplete.extract_if(earlier, |_| true).for_each(drop);
         } else {
-            self.inner.insert((chunk.message(), serial, at));
             self.incomplete.insert(key(at));
         }
+        if !chunk.is_last() {
+            self.inner.insert((chunk.message(), serial, at));
+        }
+    }
+
+    fn is_first(&self, at: Position) -> bool {
+        self.chunks.get(&at).is_some_and(|it| it.chunk.is_first())
     }
 
     fn remove(&mut self, at: Position) {
@@ -98,8 +103,11 @@ impl UnackedMessageChunks {
         let delivered = self.inner.range(key(0)..key(serial)).map(|it| it.2);
         let mut earlier = Vec::from_iter(delivered.filter(|it| *it < at));
         // Chunks before the latest first chunk belong to another message with the same uuid.
-        let is_first = |it: &&Position| self.chunks.get(it).is_some_and(|it| it.chunk.is_first());
-        let first = earlier.iter().filter(is_first).max().copied();
+        let first = earlier
+            .iter()
+            .copied()
+            .filter(|it| self.is_first(*it))
+            .max();
         earlier.retain(|it| Some(*it) >= first);
         earlier.iter().for_each(|it| self.remove(*it));
         earlier
