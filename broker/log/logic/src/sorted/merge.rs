@@ -363,7 +363,7 @@ impl LiveBytesCountJob {
                     report.damaged.push(ShardFileId::index(table.id))
                 }
                 // The other tables must free their space during an outage of the bucket too.
-                Err(WalError::Bucket(_)) => {}
+                Err(error @ WalError::Bucket(_)) => report.uncounted = Some(error),
                 Err(error) => return Err(error),
             }
         }

@@ -133,6 +133,8 @@ pub struct SortedTableJobReport {
     /// For a table merge, the error that prevented carrying over the input tables' indexes of
     /// delayed entries.
     pub lost_schedule: Option<WalError>,
+    /// For a count of live bytes, the error of a table that it could not read from the bucket.
+    pub uncounted: Option<WalError>,
     /// For a job that builds a sorted table, the oldest log block with entries that did not fit
     /// into the table and are left for the next job.
     pub rest: Option<u64>,

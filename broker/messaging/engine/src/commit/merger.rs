@@ -379,6 +379,9 @@ impl SortedTableJobScheduler {
                 .replace(vela_log::REMEDY, "No entry is lost");
             tracing::warn!(shard = commits.number, %error, "an index of delivery times cannot be read, and is rebuilt");
         }
+        if let Some(error) = report.uncounted {
+            tracing::warn!(shard = commits.number, %error, "a sorted table cannot be read, and keeps its space until more data is deleted");
+        }
         if !report.purged.is_empty() {
             commits.log.evict_purged_topics(&report.purged);
         }
