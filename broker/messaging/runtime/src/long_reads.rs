@@ -16,6 +16,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{Aborted, abortable};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use glommio::io::BufferedFile;
 use io_uring::{IoUring, opcode, types::Fd};
@@ -148,9 +149,12 @@ impl LongReadRing {
         // This needs a task of its own. glommio keeps one more waker each time that a pending read
         // is polled, and aborts the process at 32,767 of them.
         let ring = Rc::clone(self);
-        let completions = glommio::spawn_local(async move { ring.complete_requests().await });
+        let (completions, handle) = abortable(async move { ring.complete_requests().await });
+        let task = glommio::spawn_local(completions);
         work.await;
-        completions.cancel().await;
+        // The task has to end by itself, because glommio never frees a task that it has cancelled.
+        handle.abort();
+        let Err(Aborted) = task.await;
     }
 
     async fn complete_requests(&self) -> Infallible {

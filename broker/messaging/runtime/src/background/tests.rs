@@ -48,6 +48,27 @@ fn any_number_of_wakeups_may_pass_without_a_long_read() {
 }
 
 #[test]
+fn idle_periods_leave_no_memory_allocated() {
+    let Some((executor, long_reads)) = executor(0) else {
+        return;
+    };
+    executor.run(async { start_heartbeats() });
+    let long_reads = Rc::new(long_reads);
+    let work_and_rest = |times| {
+        for _ in 0..times {
+            executor.run(async {
+                long_reads.run(sleep(Duration::from_micros(100))).await;
+                sleep(Duration::from_millis(1)).await;
+            });
+        }
+    };
+    // The executor's tables reach their size first.
+    work_and_rest(20);
+    let kept = allocation_counter::measure(|| work_and_rest(200)).count_current;
+    assert!(kept < 20, "{kept} allocations remain");
+}
+
+#[test]
 fn concurrent_reads_return_their_bytes_and_end_with_the_file() {
     with_file(async |io, direct, _| {
         let (bytes, direct) = (&content(), &direct);
