@@ -108,15 +108,19 @@ def test_an_unusable_record_and_a_refused_producer_and_schema_are_named_until_th
     topic, record = new_topic(a, b, sources=[a]), a.admin("GET", "clusters/b")
     a.admin("POST", "clusters/b", {"serviceUrl": record["serviceUrl"]})
     with a.connect(topic) as source, b.connect(topic) as local:
-        local.producer(topic, producer_access_mode="Exclusive", schema={"name": "n", "type": "Int32", "schema_data": b""})
+        b.admin("PUT", f"{topic}/subscription/behind")
+        local.producer(topic, schema={"name": "n", "type": "Int32", "schema_data": b""})
+        local.publish(b"four")
+        b.admin("POST", f"{topic}/backlogQuota", {"limitSize": 1, "policy": "producer_exception"})
         version = source.producer(topic, schema={"name": "s", "type": "String", "schema_data": b""})["schema_version"]
         ledger, entry = source.publish(b"text", schema_version=version).position
         assert "has no brokerServiceUrl" in await_finding(a, "replication-cluster", topic)["cause"]
         a.admin("POST", "clusters/b", record)
-        assert "exclusive" in await_finding(a, "replication-producer", topic)["cause"]
+        assert "backlog quota" in await_finding(a, "replication-producer", topic)["cause"]
+    b.admin("DELETE", f"{topic}/backlogQuota")
     assert "skipByMessageIds" in await_finding(a, "replication-schema", topic, f"{ledger}:{entry}")["remedy"]
     b.admin("PUT", f"{namespace_of(topic)}/schemaCompatibilityStrategy", "ALWAYS_COMPATIBLE")
-    assert read_until(b, topic, b"text") == [b"text"]
+    assert read_until(b, topic, b"text") == [b"four", b"text"]
 
 
 def test_a_dispatch_rate_is_named_with_its_limit(two_regions):
