@@ -54,6 +54,16 @@ struct InFlightAckCommand {
     cumulative: Option<PendingCumulativeAck>,
 }
 
+/// A fully acknowledged entry whose ACKs are waiting for their responses.
+#[derive(Debug, Default)]
+struct InFlightEntry {
+    acks: usize,
+    /// Whether a delivery of the entry was skipped meanwhile.
+    was_skipped: bool,
+    /// Whether such a delivery had only a part of its batch.
+    was_partial: bool,
+}
+
 /// The acknowledgment grouping tracker of one consumer.
 #[derive(Debug)]
 pub(super) struct AckGroupingTracker {
@@ -68,9 +78,7 @@ pub(super) struct AckGroupingTracker {
     flights: HashMap<u64, InFlightAckCommand>,
     groups: HashMap<u64, AckReceiptGroup>,
     next_group: u64,
-    /// Fully acknowledged entries whose ACK is waiting for a response, with the number of such
-    /// ACKs.
-    in_flight: HashMap<EntryId, usize>,
+    in_flight: HashMap<EntryId, InFlightEntry>,
     /// The furthest cumulative acknowledgement since the last seek.
     last_cumulative: Option<MessageId>,
     /// The chunks that precede the last cumulative acknowledgment but were excluded from it,
@@ -232,14 +240,12 @@ impl AckGroupingTracker {
             || self.in_flight.contains_key(&entry)
     }
 
-    /// Queues the acknowledgment of a delivered entry again if its ACK has no response yet. The
-    /// broker may have refused that ACK before the delivery, and would then wait for another.
-    pub(super) fn repeat_unanswered(&mut self, entry: EntryId) -> bool {
-        let is_unanswered = self.in_flight.contains_key(&entry);
-        if is_unanswered {
-            self.add(entry, None);
+    /// Records that a delivery of the entry, or of a part of its batch, was skipped.
+    pub(super) fn skipped(&mut self, entry: EntryId, is_partial: bool) {
+        if let Some(waiting) = self.in_flight.get_mut(&entry) {
+            waiting.was_skipped = true;
+            waiting.was_partial |= is_partial;
         }
-        is_unanswered
     }
 
     /// Returns whether an unsent acknowledgment refers to this entry.
@@ -307,7 +313,7 @@ impl AckGroupingTracker {
         if let Some(request_id) = request_id {
             for (entry, left) in &entries {
                 if left.is_none() {
-                    *self.in_flight.entry(*entry).or_default() += 1;
+                    self.in_flight.entry(*entry).or_default().acks += 1;
                 }
             }
             let flight = InFlightAckCommand {
@@ -319,28 +325,37 @@ impl AckGroupingTracker {
         }
     }
 
-    fn landed(&mut self, flight: &InFlightAckCommand) {
+    fn landed(&mut self, flight: &InFlightAckCommand, is_refused: bool, again: &mut Vec<EntryId>) {
         for (entry, left) in &flight.entries {
             if left.is_none()
-                && let Some(count) = self.in_flight.get_mut(entry)
+                && let Some(waiting) = self.in_flight.get_mut(entry)
             {
-                *count -= 1;
-                if *count == 0 {
-                    self.in_flight.remove(entry);
+                waiting.acks -= 1;
+                if waiting.acks > 0 {
+                    continue;
                 }
+                if waiting.was_partial || (waiting.was_skipped && is_refused) {
+                    again.push(*entry);
+                }
+                self.in_flight.remove(entry);
             }
         }
     }
 
     /// Handles the broker's response to an ACK, and returns the calls that it completes. Returns
     /// `None` if the request was not an ACK.
+    ///
+    /// Adds to `again` the entries whose skipped delivery the ACK may not cover. A broker can
+    /// deliver before it responds: the whole entry if it refuses the ACK, or else the messages of a
+    /// batch that an aborted transaction had reserved.
     pub(super) fn answered(
         &mut self,
         request_id: u64,
         result: Result<(), Error>,
+        again: &mut Vec<EntryId>,
     ) -> Option<Vec<(Call, Result<(), Error>)>> {
         let flight = self.flights.remove(&request_id)?;
-        self.landed(&flight);
+        self.landed(&flight, result.is_err(), again);
         let Some(group) = self.groups.get_mut(&flight.group) else {
             return Some(Vec::new());
         };

@@ -328,10 +328,12 @@ impl Consumer {
             }
             return true;
         }
-        if let Some(ended) = self.acks.answered(request_id, acks::outcome(&result)) {
+        let (outcome, mut again) = (acks::outcome(&result), Vec::new());
+        if let Some(ended) = self.acks.answered(request_id, outcome, &mut again) {
             for (call, result) in ended {
                 self.answer(call, result.map(|()| ConsumerAnswer::Done));
             }
+            self.redeliver(again, wire);
             return true;
         }
         self.handle_call_answer(now, request_id, result, wire)

@@ -142,8 +142,8 @@ impl Consumer {
         {
             self.stats.skipped += u64::from(charged);
             self.ledger.give_back(permits);
-            if !stale && !self.is_seeking() && self.acks.repeat_unanswered(entry) {
-                self.collect_acks(now, wire);
+            if !stale && !self.is_seeking() {
+                self.acks.skipped(entry, ack_set.is_some());
             }
             return Ok(());
         }

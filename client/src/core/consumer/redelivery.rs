@@ -162,7 +162,7 @@ impl Consumer {
         self.collect_acks(now, wire);
     }
 
-    fn redeliver(&mut self, entries: Vec<EntryId>, wire: &mut impl Wire) {
+    pub(super) fn redeliver(&mut self, entries: Vec<EntryId>, wire: &mut impl Wire) {
         if entries.is_empty() || self.state != ConsumerSubscribeState::Ready {
             return;
         }

@@ -180,6 +180,30 @@ fn unanswered_ones_are_sent_again_after_reconnecting() {
     assert!(bench.take().is_none());
     respond(&mut bench, again.request_id.unwrap(), None);
     assert_eq!(answers(&mut bench), [(1, true), (2, true)]);
+    assert!(bench.sent(Type::RedeliverUnacknowledgedMessages).is_empty());
+}
+
+#[test]
+fn a_message_that_an_abort_releases_before_the_response_is_requested_again() {
+    for kind in [SubscriptionType::Shared, SubscriptionType::Exclusive] {
+        let mut bench = Bench::new(|c| (c.ack_receipt, c.subscription_type) = (true, kind));
+        let deliver = |bench: &mut Bench, open: i64| {
+            let only = |it: &mut CommandMessage| it.ack_set = vec![open];
+            bench.deliver(0, build::batch(2), only).unwrap();
+            bench.take()
+        };
+        // A transaction has reserved the first message.
+        let second = deliver(&mut bench, 0b10).unwrap();
+        bench.ack(&second.id, Some(1));
+        bench.advance(100 * MILLI);
+        let ack = bench.sent(Type::Ack).pop().unwrap().ack.unwrap();
+        assert!(deliver(&mut bench, 0b01).is_none());
+        respond(&mut bench, ack.request_id.unwrap(), None);
+        bench.advance(100 * MILLI);
+        assert!(bench.acked().is_empty());
+        assert_eq!(bench.sent(Type::RedeliverUnacknowledgedMessages).len(), 1);
+        assert_eq!(deliver(&mut bench, 0b01).unwrap().id.batch_index, 0);
+    }
 }
 
 #[test]
