@@ -37,7 +37,7 @@ pub(super) enum MemoryWalTask {
     Writing {
         calls: VecDeque<(ShardFileId, Option<Vec<u8>>)>,
         inputs: BTreeSet<ShardFileId>,
-        done: BackgroundIoResult,
+        done: Box<BackgroundIoResult>,
     },
 }
 
@@ -202,7 +202,7 @@ impl MemoryWalState {
         MemoryWalTask::Writing {
             calls,
             inputs,
-            done,
+            done: Box::new(done),
         }
     }
 
@@ -226,7 +226,7 @@ impl MemoryWalState {
                 lane == WalBackgroundJobKind::Read || lost.is_none(),
                 "{lost:?} was deleted under a job"
             );
-            self.events.push(WalEvent::Done(Box::new(done)));
+            self.events.push(WalEvent::Done(done));
             return Some(());
         };
         let file = self.disk.files.entry(file).or_default();
