@@ -37,6 +37,8 @@ const OPEN_MAX: usize = 32;
 pub const OPEN_FOR: Duration = Duration::from_secs(1);
 /// Size of each background thread's cache of pages from the index files of sorted tables, in bytes.
 const PAGES_BYTES: usize = 4 << 20;
+/// Minimum interval between evictions of the unused pages in that cache.
+const PAGES_EVICTION_INTERVAL: Duration = Duration::from_secs(120);
 /// Number of bytes of a buffered file that are synced at a time. Kept small because log commits
 /// wait for any sync in progress.
 const SYNC_STEP: u64 = 1 << 20;
@@ -144,6 +146,8 @@ pub struct SortedTableWorkerCaches<F: BackgroundIoBackend> {
     io: F,
     /// Cache of recently read pages from the index files of sorted tables.
     pub pages: IndexPageCache,
+    /// When the unused pages were last evicted.
+    pages_evicted_at: Cell<Instant>,
     /// Files kept open for reading, with the most recently read file last.
     open: RefCell<VecDeque<CachedOpenFile<F::Direct>>>,
 }
@@ -160,6 +164,7 @@ impl<F: BackgroundIoBackend> SortedTableWorkerCaches<F> {
         Self {
             io,
             pages: IndexPageCache::new(PAGES_BYTES),
+            pages_evicted_at: Cell::new(Instant::now()),
             open: RefCell::default(),
         }
     }
@@ -191,6 +196,10 @@ impl<F: BackgroundIoBackend> SortedTableWorkerCaches<F> {
         log: Arc<FileWalSharedState>,
         limits: SortedTableJobLimits,
     ) -> SortedTableJobFileSystem<'_, F> {
+        if self.pages_evicted_at.get().elapsed() >= PAGES_EVICTION_INTERVAL {
+            self.pages.evict_unused();
+            self.pages_evicted_at.set(Instant::now());
+        }
         let mut files = self.offline(&log.dir, log.shard);
         (files.log, files.limits) = (Some(log), limits);
         files

@@ -360,6 +360,14 @@ impl IndexPageCache {
         Ok(page)
     }
 
+    /// Evicts the pages that have not been found in the cache since the previous call. The cache
+    /// does not learn when a table is deleted, so without such calls it fills up with dead pages.
+    pub fn evict_unused(&self) {
+        let (mut pages, mut queue) = (self.pages.borrow_mut(), self.queue.borrow_mut());
+        pages.retain(|_, (_, used)| std::mem::take(used));
+        queue.retain(|key| pages.contains_key(key));
+    }
+
     fn insert(&self, key: IndexPageKey, page: SortedIndexPage) {
         let (mut pages, mut queue) = (self.pages.borrow_mut(), self.queue.borrow_mut());
         // Another search may have read the page meanwhile.

@@ -300,6 +300,23 @@ fn a_search_reads_one_page_of_each_level() {
 }
 
 #[test]
+fn the_cache_evicts_only_the_pages_that_were_not_used_since_the_last_eviction() {
+    let mut model = Model::default();
+    (0..2).for_each(|_| model.add(&BTreeMap::from([(0, 1)])));
+    let cache = IndexPageCache::new(1 << 20);
+    let is_cached = |table| {
+        model.files.reads.set(0);
+        run_to_completion(cache.get(&model.files, table, 0)).unwrap();
+        model.files.reads.get() == 0
+    };
+    assert_eq!([1, 2, 1, 2].map(is_cached), [false, false, true, true]);
+    cache.evict_unused();
+    assert!(is_cached(1));
+    cache.evict_unused();
+    assert_eq!([1, 2].map(is_cached), [true, false]);
+}
+
+#[test]
 fn a_flipped_byte_never_changes_an_entry_and_a_merge_leaves_its_piece_in_place() {
     let (file, counts) = (ShardFileId::part(1, 1), BTreeMap::from([(0, 4), (1, 4)]));
     let piece_len = (0..4).map(|it| data(0, it).len() + 29).sum::<usize>();
