@@ -57,6 +57,8 @@ PRODUCERS: Rules[Producer] = {
         lambda it: it.language == "python" and it.app.has("deduplication") and it.is_named and not it.is_numbered,
     "Python repeats the encryption key in each further chunk, and Java consumers then drop their connections (docs/compatibility.md)":
         lambda it: (it.language, it.packing) == ("python", "chunks") and it.app.has("encryption"),
+    "Go sets the schema version only in batches, so its other messages bring no schema to another region (docs/compatibility.md)":
+        lambda it: it.language == "go" and it.region == 1 and it.app.has("schema") and (not it.batches or it.app.has("delays")),
     # Limits of the check.
     "exclusive access holds in one region only, and splits limit its fence":
         lambda it: it.is_exclusive and it.app.has("regions", "scalable"),

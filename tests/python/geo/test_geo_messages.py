@@ -5,7 +5,7 @@ import time
 
 import pulsar
 import pytest
-from pulsar.schema import Integer, JsonSchema, Record, String
+from pulsar.schema import Integer, JsonSchema, Record, String, StringSchema
 
 from harness.polling import LIMIT_MS, eventually
 from harness.regions import new_name
@@ -161,6 +161,21 @@ def test_schemas_get_the_versions_of_the_target_and_no_message_comes_twice(pair,
     for region, versions in ((a, [0, 1]), (b, [1, 0])):
         assert [int.from_bytes(each.entry[1]["schema_version"]) for each in messages_until(region, topic, last)] == versions * 3
     assert b.admin("GET", f"schemas/{topic.partition('://')[2]}/schema/1")["data"].count('"item"') == 1
+
+
+@both_ways
+def test_a_message_without_a_schema_version_brings_no_schema_and_an_upload_admits_consumers(pair, client_of):
+    """The Go client sends such messages outside batches, even if its producer has a schema."""
+    a, b = pair
+    topic = new_topic(a, b)
+    path, schema = f"schemas/{topic.partition('://')[2]}/schema", {"type": "STRING", "schema": "", "properties": {}}
+    a.admin("POST", path, schema)
+    publish(a, topic, b"text")
+    messages_until(b, topic, b"text")
+    with pytest.raises(pulsar.IncompatibleSchema):
+        client_of(b).subscribe(topic, "typed", schema=StringSchema(), **EARLIEST)
+    b.admin("POST", path, schema)
+    assert client_of(b).subscribe(topic, "typed", schema=StringSchema(), **EARLIEST).receive(LIMIT_MS).value() == "text"
 
 
 @both_ways
