@@ -114,11 +114,17 @@ impl Consumer {
         let batch_index = if whole { -1 } else { id.batch_index };
         self.acks
             .add_cumulative(MessageId { batch_index, ..*id }, cumulative, left_out);
+        self.drop_copies_through(id);
+        self.acknowledged(now, call, wire);
+    }
+
+    /// Drops the redelivered messages in the receiver queue that a cumulative acknowledgment of
+    /// `id` covers.
+    pub(super) fn drop_copies_through(&mut self, id: &MessageId) {
         if !self.copies.is_empty() {
             let through = position(id);
             self.drop_queued(|queued| position(queued) <= through);
         }
-        self.acknowledged(now, call, wire);
     }
 
     pub(super) fn refuse_acks(

@@ -13,8 +13,18 @@ use super::message::EntryId;
 /// lowest position is forgotten, and its acknowledged messages may then be delivered again.
 #[derive(Debug)]
 pub(super) struct BatchAckTracker {
-    remaining: BTreeMap<EntryId, AckSet>,
+    remaining: BTreeMap<EntryId, TrackedBatch>,
     max: usize,
+}
+
+/// The two sets stay apart, because a delivery also omits the messages that open transactions have
+/// reserved. After an abort, a later delivery contains them.
+#[derive(Debug)]
+struct TrackedBatch {
+    /// The messages that this client has neither acknowledged nor skipped.
+    unacknowledged: AckSet,
+    /// The messages of the latest delivery, or `None` for all.
+    delivered: Option<AckSet>,
 }
 
 /// The messages of a batch that remain unacknowledged after an acknowledgment.
@@ -34,18 +44,23 @@ impl BatchAckTracker {
         }
     }
 
-    /// Records the delivery of a batch. `from_broker` is the set of messages that the broker
-    /// considers unacknowledged, or `None` for all.
+    fn track(&mut self, entry: EntryId, size: u32) -> &mut TrackedBatch {
+        self.remaining.entry(entry).or_insert_with(|| TrackedBatch {
+            unacknowledged: AckSet::full(size),
+            delivered: None,
+        })
+    }
+
+    /// Records the delivery of a batch. `from_broker` is the set of its messages that the broker
+    /// delivers, or `None` for all.
     pub(super) fn delivered(&mut self, entry: EntryId, size: u32, from_broker: Option<&AckSet>) {
-        let set = self
-            .remaining
-            .entry(entry)
-            .or_insert_with(|| AckSet::full(size));
-        if let Some(from_broker) = from_broker {
-            set.intersect(from_broker);
-        }
+        self.track(entry, size).delivered = from_broker.cloned();
+        self.trim_around(entry);
+    }
+
+    /// Forgets the batches beyond the limit, but never `entry`.
+    pub(super) fn trim_around(&mut self, entry: EntryId) {
         while self.remaining.len() > self.max {
-            // Never stop tracking the batch that was just delivered.
             let lowest = self.remaining.keys().find(|&&other| other != entry);
             let Some(&lowest) = lowest else { break };
             self.remaining.remove(&lowest);
@@ -55,27 +70,24 @@ impl BatchAckTracker {
     /// Returns whether a message is unacknowledged and should be delivered. All messages of an
     /// untracked batch are.
     pub(super) fn contains(&self, entry: EntryId, index: u32) -> bool {
-        self.remaining
-            .get(&entry)
-            .is_none_or(|set| set.contains(index))
+        self.remaining.get(&entry).is_none_or(|batch| {
+            let delivered = batch.delivered.as_ref();
+            batch.unacknowledged.contains(index) && delivered.is_none_or(|it| it.contains(index))
+        })
     }
 
     /// Marks one message as acknowledged and returns the remainder of its batch. A completed batch
     /// is no longer tracked.
     pub(super) fn done(&mut self, entry: EntryId, index: u32, size: u32) -> UnackedBatchIndexes {
-        let set = self
-            .remaining
-            .entry(entry)
-            .or_insert_with(|| AckSet::full(size));
-        set.clear(index);
+        self.track(entry, size).unacknowledged.clear(index);
         self.left(entry)
     }
 
     /// Marks a message of the batch being unpacked as not to be delivered. The batch stays tracked
     /// even if no message remains.
     pub(super) fn skip(&mut self, entry: EntryId, index: u32) {
-        if let Some(set) = self.remaining.get_mut(&entry) {
-            set.clear(index);
+        if let Some(batch) = self.remaining.get_mut(&entry) {
+            batch.unacknowledged.clear(index);
         }
     }
 
@@ -87,24 +99,25 @@ impl BatchAckTracker {
         index: u32,
         size: u32,
     ) -> UnackedBatchIndexes {
-        let set = self
-            .remaining
-            .entry(entry)
-            .or_insert_with(|| AckSet::full(size));
-        set.clear_through(index);
+        self.track(entry, size).unacknowledged.clear_through(index);
         self.left(entry)
     }
 
     /// Returns the unacknowledged remainder of a delivered batch, and stops tracking the batch if
     /// it is empty.
     pub(super) fn left(&mut self, entry: EntryId) -> UnackedBatchIndexes {
-        match self.remaining.get(&entry) {
-            Some(set) if !set.is_empty() => UnackedBatchIndexes::Some(set.clone()),
-            _ => {
-                self.remaining.remove(&entry);
-                UnackedBatchIndexes::Nothing
-            }
+        let Some(batch) = self.remaining.get(&entry) else {
+            return UnackedBatchIndexes::Nothing;
+        };
+        let mut left = batch.unacknowledged.clone();
+        if let Some(delivered) = &batch.delivered {
+            left.intersect(delivered);
         }
+        if left.is_empty() {
+            self.remaining.remove(&entry);
+            return UnackedBatchIndexes::Nothing;
+        }
+        UnackedBatchIndexes::Some(left)
     }
 
     /// Stops tracking all batches before `entry`, and `entry` too if `itself` is set.
@@ -123,7 +136,10 @@ impl BatchAckTracker {
 
     /// Returns the approximate memory usage in bytes.
     pub(super) fn bytes(&self) -> usize {
-        let each = |set: &AckSet| 2 * size_of::<(EntryId, AckSet)>() + set.bytes();
+        let each = |batch: &TrackedBatch| {
+            let delivered = batch.delivered.as_ref().map_or(0, AckSet::bytes);
+            2 * size_of::<(EntryId, TrackedBatch)>() + batch.unacknowledged.bytes() + delivered
+        };
         self.remaining.values().map(each).sum()
     }
 

@@ -206,10 +206,12 @@ impl Consumer {
             self.dead_letters.forget(id);
             if cumulative {
                 self.unsettled.cumulative = Some((ack.transaction, *id));
+                // The next cumulative acknowledgment would cover such a copy without a conflict.
+                self.drop_copies_through(id);
             }
             let is_whole = match (self.known_index(id), &mut self.reserved) {
                 (Some((index, size)), Some(reserved)) => {
-                    reserved.delivered(entry, size, None);
+                    reserved.trim_around(entry);
                     let done = if cumulative {
                         BatchAckTracker::done_through
                     } else {
@@ -231,9 +233,8 @@ impl Consumer {
         }
     }
 
-    /// Records the delivery of a batch. The broker's ack set also omits messages acknowledged in
-    /// open transactions, which are redelivered after an abort. So once the consumer uses
-    /// transactions, the latest ack set replaces the locally tracked one.
+    /// Records the delivery of a batch. An abort takes acknowledgments back, so once the consumer
+    /// uses transactions, the latest ack set replaces the locally tracked one.
     pub(super) fn batch_delivered(
         &mut self,
         entry: EntryId,

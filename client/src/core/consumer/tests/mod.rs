@@ -16,6 +16,7 @@ mod model;
 mod permits;
 mod receiving;
 mod requests;
+mod transactional;
 
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandMessage, MessageIdData};
