@@ -4,7 +4,7 @@
 //! A request made while disconnected waits for the next connection. A request in flight when the
 //! connection is lost is sent again.
 
-use vela_proto::BaseCommand;
+use vela_proto::{BaseCommand, ServerError};
 
 use super::joined::ReassembledMessageChunkIds;
 use super::transactional::{TransactionalAck, UnsettledMessages};
@@ -216,6 +216,18 @@ impl Consumer {
         self.seeking.is_some() && self.seeking == self.current_incarnation()
     }
 
+    /// Returns whether a request has failed because the broker closed the consumer before it read
+    /// the request. A broker reports an unknown consumer as `MetadataError`.
+    fn has_crossed_close(&self, request: &ClientConsumerRequest, error: &Error) -> bool {
+        let is_unknown = self.state != ConsumerSubscribeState::Ready
+            && matches!(error, Error::Broker { code, .. } if *code == ServerError::MetadataError);
+        match request {
+            ClientConsumerRequest::Seek(_) => is_unknown || !self.is_seeking(),
+            ClientConsumerRequest::Unsubscribe { .. } => is_unknown,
+            _ => false,
+        }
+    }
+
     pub(super) fn handle_call_answer(
         &mut self,
         now: Nanos,
@@ -233,21 +245,22 @@ impl Consumer {
         let Some((call, request)) = self.in_flight.remove(&request_id) else {
             return false;
         };
+        if let Err(error) = &result
+            && self.has_crossed_close(&request, error)
+        {
+            self.seeking = None;
+            self.waiting.push_front((call, request));
+            self.call_waits(now, call);
+            self.send_waiting(now, wire);
+            return true;
+        }
         let answer = match request {
             ClientConsumerRequest::Acknowledge(ref ack) => acks::outcome(&result).map(|()| {
                 self.on_reserved(ack);
                 ConsumerAnswer::Done
             }),
             ClientConsumerRequest::Seek(_) => {
-                let attached = self.is_seeking();
                 self.seeking = None;
-                if result.is_err() && !attached {
-                    // The broker closed the consumer before it read the seek, so retry the seek.
-                    self.waiting.push_front((call, request));
-                    self.call_waits(now, call);
-                    self.send_waiting(now, wire);
-                    return true;
-                }
                 if result.is_err() {
                     self.seek_failed(wire);
                 }

@@ -37,7 +37,9 @@ struct World {
     from: u64,
     seeks: usize,
     fail_dead_letters: bool,
-    has_refused: bool,
+    /// The entries of refused ACKs. Such an ACK can also carry messages of a batch that the client
+    /// had confirmed by itself.
+    refused: BTreeSet<u64>,
 }
 
 impl World {
@@ -71,7 +73,7 @@ impl World {
             from: 0,
             seeks: 0,
             fail_dead_letters: false,
-            has_refused: false,
+            refused: BTreeSet::new(),
         };
         world.connect();
         world
@@ -91,8 +93,9 @@ impl World {
             match event {
                 ConsumerEvent::Answer { call, result } => {
                     let ids = self.calls.remove(&call);
-                    if let Some(ids) = ids.filter(|_| result.is_ok() || !self.has_refused) {
-                        result.unwrap();
+                    let (is_ok, may_fail) = (result.is_ok(), !self.refused.is_empty());
+                    assert!(is_ok || may_fail, "call {call}: {result:?}");
+                    if let Some(ids) = ids.filter(|_| is_ok) {
                         for id in ids {
                             self.known_of(&id).confirmed = true;
                         }
@@ -150,6 +153,11 @@ impl World {
             }
             ToClient::Closed => {
                 self.bench.consumer.detached(now, Detached::ClosedByBroker);
+                // Responses can arrive during the backoff, or after the next SUBSCRIBE.
+                let is_reply = |it: &ToClient| matches!(it, ToClient::Reply(..));
+                while self.seeks % 2 == 1 && self.broker.to_client.front().is_some_and(is_reply) {
+                    self.receive();
+                }
                 self.connect();
             }
         }
@@ -165,7 +173,8 @@ impl World {
         self.settle();
         let entry = message.id.entry;
         let sent = self.sent.get(&entry).copied().unwrap_or(0);
-        let receipts = self.broker.config.ack_receipt;
+        let is_refused = message.id.batch_index >= 0 && self.refused.contains(&entry);
+        let receipts = self.broker.config.ack_receipt && !is_refused;
         let reader = !self.broker.config.durable;
         let seeks = self.seeks;
         let known = self.known_of(&message.id);
@@ -213,16 +222,20 @@ impl World {
     /// The broker reads on, and refuses the first ACK that it may refuse.
     fn refuse(&mut self, dispatches: u8) {
         while let Some(command) = self.to_broker.pop_front() {
-            let Some(request_id) = self.broker.refusable(&command) else {
+            let ids = command.ack.iter().flat_map(|ack| &ack.message_id);
+            let entries: BTreeSet<_> = ids.map(|id| id.entry_id).collect();
+            // Only the next cumulative acknowledgment would repeat the ACKs that stand for one.
+            let is_individual = entries.first().is_some_and(|first| *first >= self.from);
+            let Some(request_id) = self.broker.refusable(&command).filter(|_| is_individual) else {
                 self.broker.handle(command);
                 continue;
             };
+            self.refused.extend(entries);
             // The FLOW that follows it is read before the response is sent.
             if let Some(flow) = self.to_broker.pop_front_if(|it| it.flow.is_some()) {
                 self.broker.handle(flow);
             }
             self.run(Step::Dispatch(dispatches));
-            self.has_refused = true;
             return self.broker.refuse(request_id);
         }
     }

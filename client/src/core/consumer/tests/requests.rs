@@ -80,6 +80,34 @@ fn a_refused_seek_asks_for_what_it_dropped() {
 }
 
 #[test]
+fn a_request_that_crosses_the_close_of_its_consumer_is_sent_again() {
+    for kind in [Type::Seek, Type::Unsubscribe] {
+        let mut bench = Bench::new(|_| {});
+        let (consumer, wire) = (&mut bench.consumer, &mut bench.wire);
+        match kind {
+            Type::Seek => consumer.seek(0, EARLIEST, 1, wire),
+            _ => consumer.unsubscribe(0, false, 1, wire),
+        }
+        let request_id = |bench: &mut Bench| {
+            let sent = bench.sent(kind).pop().unwrap();
+            let of_seek = sent.seek.map(|it| it.request_id);
+            of_seek.unwrap_or_else(|| sent.unsubscribe.unwrap().request_id)
+        };
+        let first = request_id(&mut bench);
+        bench.consumer.detached(0, Detached::ClosedByBroker);
+        let not_found = Error::Broker {
+            code: ServerError::MetadataError,
+            message: "Consumer not found".to_owned(),
+        };
+        bench.reply(first, Err(not_found));
+        bench.subscribe();
+        let second = request_id(&mut bench);
+        bench.reply(second, Ok(success()));
+        assert_eq!(answers(&mut bench), [(1, Ok(ConsumerAnswer::Done))]);
+    }
+}
+
+#[test]
 fn a_seek_cut_off_is_sent_again() {
     let mut bench = Bench::new(|_| {});
     seek(&mut bench, EARLIEST, 1);
