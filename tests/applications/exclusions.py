@@ -137,6 +137,12 @@ SUBSCRIPTIONS: Rules[Subscription] = {
         lambda it: it.language == "v5" and it.retries and it.app.has(*LOSE_RECEIPTS, "restart", "restore"),
     "Java leaves chunks unacknowledged if a message's acknowledgment crosses its timeout":
         lambda it: it.language in ("java", "v5") and it.failure == "timeout" and gets(it, "chunks"),
+    "Java acknowledges all chunks only with the first of two copies of a message, whose transaction can abort (docs/compatibility.md)":
+        lambda it: it.language in ("java", "v5") and it.success == "transaction" and gets(it, "chunks") and does(it, "reset", "seek"),
+    "Java 4.2.4 returns no permit for the last chunk of a message whose first chunk was cleared (docs/compatibility.md)":
+        lambda it: it.language == "java" and gets(it, "chunks") and does(it, "clear"),
+    "Java 4.2.4 was seen to leave a consumer on a partition that was added while it closed (docs/compatibility.md)":
+        lambda it: it.language == "java" and it.app.has("grow") and does(it, "reopen", "recreate"),
     "after an acknowledgment timeout, Java drops the messages of partitions that are added later (docs/compatibility.md)":
         lambda it: it.language == "java" and it.failure == "timeout" and it.type in ("Exclusive", "Failover") and it.app.has("grow"),
     "Java 4.2.4 was seen to stay connected to a partition after it had unsubscribed or closed during an outage":
