@@ -62,6 +62,7 @@ struct InFlightEntry {
     was_skipped: bool,
     /// Whether such a delivery had only a part of its batch.
     was_partial: bool,
+    is_batch: bool,
 }
 
 /// The acknowledgment grouping tracker of one consumer.
@@ -241,10 +242,11 @@ impl AckGroupingTracker {
     }
 
     /// Records that a delivery of the entry, or of a part of its batch, was skipped.
-    pub(super) fn skipped(&mut self, entry: EntryId, is_partial: bool) {
+    pub(super) fn skipped(&mut self, entry: EntryId, is_batch: bool, is_partial: bool) {
         if let Some(waiting) = self.in_flight.get_mut(&entry) {
             waiting.was_skipped = true;
             waiting.was_partial |= is_partial;
+            waiting.is_batch = is_batch;
         }
     }
 
@@ -334,8 +336,12 @@ impl AckGroupingTracker {
                 if waiting.acks > 0 {
                     continue;
                 }
-                if waiting.was_partial || (waiting.was_skipped && is_refused) {
+                let is_held = waiting.was_skipped && is_refused;
+                if waiting.was_partial || (is_held && waiting.is_batch) {
                     again.push(*entry);
+                } else if is_held {
+                    // A redelivery would count as a failure of the entry's only message.
+                    self.add(*entry, None);
                 }
                 self.in_flight.remove(entry);
             }
@@ -345,7 +351,7 @@ impl AckGroupingTracker {
     /// Handles the broker's response to an ACK, and returns the calls that it completes. Returns
     /// `None` if the request was not an ACK.
     ///
-    /// Adds to `again` the entries whose skipped delivery the ACK may not cover. A broker can
+    /// Adds to `again` the batches whose skipped delivery the ACK may not cover. A broker can
     /// deliver before it responds: the whole entry if it refuses the ACK, or else the messages of a
     /// batch that an aborted transaction had reserved.
     pub(super) fn answered(

@@ -334,6 +334,7 @@ impl Consumer {
                 self.answer(call, result.map(|()| ConsumerAnswer::Done));
             }
             self.redeliver(again, wire);
+            self.collect_acks(now, wire);
             return true;
         }
         self.handle_call_answer(now, request_id, result, wire)

@@ -143,7 +143,8 @@ impl Consumer {
             self.stats.skipped += u64::from(charged);
             self.ledger.give_back(permits);
             if !stale && !self.is_seeking() {
-                self.acks.skipped(entry, ack_set.is_some());
+                let is_batch = metadata.num_messages_in_batch.is_some();
+                self.acks.skipped(entry, is_batch, ack_set.is_some());
             }
             return Ok(());
         }

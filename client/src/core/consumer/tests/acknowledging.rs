@@ -207,6 +207,19 @@ fn a_message_that_an_abort_releases_before_the_response_is_requested_again() {
 }
 
 #[test]
+fn a_refused_ack_of_a_single_message_is_repeated_after_its_skipped_delivery() {
+    let mut bench = Bench::new(|c| (c.ack_receipt, c.ack_group_time) = (true, 0));
+    let id = take_singles(&mut bench, 1)[0].id;
+    bench.ack(&id, None);
+    let ack = bench.sent(Type::Ack).pop().unwrap().ack.unwrap();
+    assert!(take_singles(&mut bench, 1).is_empty());
+    let refusal = Some(ServerError::UnknownError);
+    respond(&mut bench, ack.request_id.unwrap(), refusal);
+    assert_eq!(bench.acked(), [(0, vec![])]);
+    assert!(bench.sent(Type::RedeliverUnacknowledgedMessages).is_empty());
+}
+
+#[test]
 fn many_go_out_in_commands_of_a_thousand() {
     let mut bench = Bench::new(|c| {
         c.ack_receipt = true;
