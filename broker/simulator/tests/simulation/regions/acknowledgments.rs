@@ -369,6 +369,23 @@ fn a_subscription_that_was_paused_while_its_peer_was_recreated_is_followed_again
 }
 
 #[test]
+fn a_recreated_subscription_is_followed_although_its_announcement_was_discarded() {
+    let regions = &mut two_regions();
+    create(regions, 0, Position::EARLIEST);
+    replicate(regions, 0);
+    regions.set_reachable(0, 1, false);
+    admin(regions, 0, "r", DELETE);
+    create(regions, 0, Position::EARLIEST);
+    replicate(regions, 0);
+    admin(regions, 0, "pulsar.repl.b", SubscriptionRequest::SkipAll);
+    regions.set_reachable(0, 1, true);
+    publish(regions, TOPIC, &["1", "2"]);
+    regions.pass(PATIENCE, 1000);
+    assert_eq!(work(regions, 1, |it| it == "1"), ["1", "2"]);
+    assert_eq!(backlog(regions, 0), ["2"]);
+}
+
+#[test]
 fn a_deleted_subscription_returns_only_for_a_successor_or_for_later_use() {
     let regions = &mut two_regions();
     let exists = |regions: &mut SimulatedRegions| {

@@ -7,7 +7,7 @@ use std::task::{Poll, ready};
 use vela_log::Position;
 use vela_log::replicators::{UNSETTLED_PROPERTY, position_property};
 
-use super::controller::{ReplicatedSubsController, next_marker};
+use super::controller::{ReplicatedSubsController, next_marker, sends_markers};
 use super::marker::ReplicatedSubMarker;
 use super::{export, follow, import, with};
 use crate::keys::SubscriptionKey;
@@ -172,12 +172,14 @@ pub(crate) fn tell_again(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// Returns whether any acknowledgments still have to be written to the replicators' backlogs.
+/// Returns whether any acknowledgments, or requests for them, still have to be written to the
+/// replicators' backlogs.
 pub(crate) fn has_unsent(topic: &Topic) -> bool {
-    topic
-        .replicated_subscriptions
-        .as_ref()
-        .is_some_and(|it| it.outbox.after().is_some() || it.stored.inbox.is_some())
+    topic.replicated_subscriptions.as_ref().is_some_and(|this| {
+        this.outbox.after().is_some()
+            || this.stored.inbox.is_some()
+            || (sends_markers(topic) && this.cursors(topic).any(|it| it.1.lacks_acks))
+    })
 }
 
 /// Returns the position up to which acknowledged entries need not be read any more to replicate

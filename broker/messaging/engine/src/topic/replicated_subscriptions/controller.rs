@@ -81,8 +81,9 @@ pub(super) struct ReplicatedSubState {
     pub(super) is_shared: bool,
     /// Whether the other clusters still have to be told where the subscription's backlog begins.
     pub(super) owes_start: bool,
-    /// Whether received acknowledgments were dropped for lack of memory. All acknowledgments are
-    /// requested again once memory is available.
+    /// Whether received acknowledgments were dropped, for lack of memory or because their sender
+    /// knew only a deleted predecessor. All acknowledgments are requested again once memory is
+    /// available.
     pub(super) lacks_acks: bool,
     /// The cluster whose announcement created this subscription, until that cluster has sent the
     /// start of the backlog.

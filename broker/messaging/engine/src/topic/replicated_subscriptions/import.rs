@@ -116,8 +116,14 @@ impl ReplicatedAckApplyProgress {
         let member = this.members.get(&key).filter(|it| it.replicated)?;
         let sender = Entry::parse(data).ok()?.metadata_view()?.replicated_from;
         let is_original = member.copied_from.as_ref().map(String::as_bytes) == sender;
+        let is_outdated = sender.is_some() && generations::is_outdated(member, generation);
+        if is_outdated {
+            // The sender may never get this subscription's announcement, because a quota, a TTL or
+            // an operator can discard that marker from the replication backlog.
+            this.change(topic, cx, key, |member| member.lacks_acks = true);
+        }
         if sender.is_none()
-            || generations::is_outdated(member, generation)
+            || is_outdated
             || (acks.kind() == ReplicatedAckKind::Start && !is_original)
         {
             acks = ReplicatedAcks::new(ReplicatedAckKind::Repeated);
