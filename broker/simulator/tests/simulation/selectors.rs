@@ -8,8 +8,9 @@ use vela_codec::batch::{BatchReader, BatchWriter};
 use vela_engine::admin::{SubscriptionRequest, TopicRequest};
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{CommandSubscribe, KeyValue, MessageMetadata, ServerError, SingleMessageMetadata};
-use vela_simulator::World;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
+use vela_simulator::rng::{Rng, seeds};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 const TOPIC: &str = "persistent://public/default/selected";
 
@@ -437,4 +438,63 @@ fn chunks_keep_their_order_while_their_worker_lacks_permits() {
     publish(world, TOPIC, (2..4).map(chunk));
     got.extend(client.receive(world, 1, 10));
     assert_eq!(Vec::from_iter(got.iter().map(|it| it.entry)), [0, 1, 2, 3]);
+}
+
+/// Publishes chunked messages that exceed the cache, and returns the number of chunks of each.
+fn publish_chunked(world: &mut World, rng: &mut Rng) -> Vec<usize> {
+    let counts = Vec::from_iter((0..12).map(|_| rng.range(1, 4) as usize));
+    for (number, count) in counts.iter().enumerate() {
+        let chunks = (0..*count).map(|index| {
+            let metadata = MessageMetadata {
+                properties: vec![pair("n", number)],
+                ..crate::jobs::chunk(&number.to_string(), index as i32, *count as i32)
+            };
+            (metadata, format!("{number:01500}").into_bytes())
+        });
+        publish(world, TOPIC, chunks);
+    }
+    counts
+}
+
+#[test]
+fn a_late_acknowledgment_takes_all_chunks_of_a_message_or_none() {
+    let number = |it: &DeliveredTestMessage| it.text().parse::<usize>().unwrap();
+    for seed in seeds(200) {
+        let (rng, mut config) = (&mut Rng::new(seed), SimulatedBrokerConfig::small_cache());
+        config.settings.selectors_enabled = true;
+        let world = &mut World::new(config);
+        let is_shared = rng.one_in(2);
+        let library = ["Pulsar-Java-v4.2.4", "test"][usize::from(is_shared && rng.one_in(2))];
+        let open = |world: &mut World| {
+            let mut client = ScriptedClient::connect_as(world, 0, library);
+            let mut command = subscribe(TOPIC, "n >= 0");
+            command.set_sub_type([SubType::Exclusive, SubType::Shared][usize::from(is_shared)]);
+            client.subscribe_with(world, command);
+            client
+        };
+        let mut client = open(world);
+        let counts = publish_chunked(world, rng);
+        let got = client.receive(world, 1, 100);
+        assert_eq!(got.len(), counts.iter().sum::<usize>());
+        client.close_consumer(world, 1);
+
+        let mut client = open(world);
+        client.flow(world, 1, rng.range(1, 20) as u32);
+        (0..rng.below(60)).for_each(|_| _ = world.random_step(rng));
+        let is_done = Vec::from_iter(counts.iter().map(|_| !rng.one_in(4)));
+        let done = got.iter().filter(|it| is_done[number(it)]);
+        let ack = say::ack(1, done.map(DeliveredTestMessage::id).collect(), false, None);
+        client.say(world, &ack);
+        client.discard(world);
+        client.close_consumer(world, 1);
+
+        let left = open(world).receive(world, 1, 100);
+        for (n, count) in counts.into_iter().enumerate() {
+            let left = left.iter().filter(|it| number(it) == n).count();
+            assert!(
+                left == count || (left == 0 && is_done[n]),
+                "seed {seed}: {left} of the {count} chunks of message {n} are left"
+            );
+        }
+    }
 }

@@ -18,7 +18,7 @@ use crate::keys::ConsumerKey;
 use crate::message::{AckedId, StaticServerError};
 use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::subscription::leftovers::DeferredDropQueue;
-use crate::subscription::{Subscription, TopicLogView};
+use crate::subscription::{Subscription, TopicLogView, held_chunks};
 
 /// Approximate bytes for one excerpt (a batch filtered by a selector) and its pending ack,
 /// excluding their bit sets.
@@ -125,6 +125,8 @@ pub(crate) struct FilteredBatchAckMapper<'a, 'l> {
     log: &'a mut TopicLogView<'l>,
     consumer: ConsumerKey,
     work: usize,
+    /// The chunks that the ACK names and the consumer does not hold.
+    read_chunks: Vec<Position>,
 }
 
 impl<'a, 'l> FilteredBatchAckMapper<'a, 'l> {
@@ -140,16 +142,29 @@ impl<'a, 'l> FilteredBatchAckMapper<'a, 'l> {
             log,
             consumer,
             work: 0,
+            read_chunks: Vec::new(),
         }
     }
 
     /// Translates the ids of a non-transactional ACK from filtered batches to stored entries, and
     /// removes those that cannot be translated.
+    ///
+    /// A removed id may belong to a chunk, which no client would acknowledge again without the rest
+    /// of its message. So the ids of all chunks are then removed too, unless the consumer holds
+    /// their whole message.
     #[inline(never)]
     pub(crate) fn plain(mut self, ids: &mut Vec<AckedId>) -> Option<StaticServerError> {
         let count = ids.len();
         ids.retain_mut(|id| self.map(id, &mut 0).is_some());
-        (ids.len() < count).then_some(UNKNOWN)
+        if ids.len() == count {
+            return None;
+        }
+        self.read_chunks.sort_unstable();
+        ids.retain(|id| {
+            self.read_chunks.binary_search(&id.position).is_err()
+                && !held_chunks::may_be_incomplete(self.sub, self.consumer, id.position)
+        });
+        Some(UNKNOWN)
     }
 
     /// Translates the ids of a transactional ACK from filtered batches to stored entries. Each id
@@ -202,7 +217,11 @@ impl<'a, 'l> FilteredBatchAckMapper<'a, 'l> {
                 let data = read_cached(self.log, at)?;
                 self.work += 1 + (data.len() >> 10);
                 let judge = &mut selection.judge;
-                let is_cut = matches!(content(&data, DispatchHashKind::Nothing), EntryContentKind::Messages(it) if it.batch
+                let content = content(&data, DispatchHashKind::Nothing);
+                if matches!(content, EntryContentKind::Messages(it) if it.chunk.is_some()) {
+                    self.read_chunks.push(at);
+                }
+                let is_cut = matches!(content, EntryContentKind::Messages(it) if it.batch
                     && judge.examine(&data, Some(it.count), Some(consumer.group), &self.cx.settings, &mut self.work).is_some());
                 if !is_cut {
                     return (named == at).then_some(());
