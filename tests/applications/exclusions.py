@@ -139,8 +139,6 @@ SUBSCRIPTIONS: Rules[Subscription] = {
         lambda it: it.language in ("java", "v5") and it.failure == "timeout" and gets(it, "chunks"),
     "Java acknowledges all chunks only with the first of two copies of a message, whose transaction can abort (docs/compatibility.md)":
         lambda it: it.language in ("java", "v5") and it.success == "transaction" and gets(it, "chunks") and does(it, "reset", "seek"),
-    "Java 4.2.4 returns no permit for the last chunk of a message whose first chunk was cleared (docs/compatibility.md)":
-        lambda it: it.language == "java" and gets(it, "chunks") and does(it, "clear"),
     "Java 4.2.4 was seen to leave a consumer on a partition that was added while it closed (docs/compatibility.md)":
         lambda it: it.language == "java" and it.app.has("grow") and does(it, "reopen", "recreate"),
     "after an acknowledgment timeout, Java drops the messages of partitions that are added later (docs/compatibility.md)":

@@ -25,6 +25,11 @@ def key_policy(c: Context[Subscription]) -> Any:
     return when(c.it.type == "Key_Shared", sticky if c.it.key_mode == "sticky" else automatic)
 
 
+def loses_permits(c: Context[Subscription]) -> bool:
+    """4.2.4 returns no permit for the last chunk of a message whose first chunk was cleared (docs/compatibility.md)."""
+    return c.it.app.has("chunks") and "clear" in c.it.actions
+
+
 def pools_messages(c: Context[Subscription]) -> Any:
     """A pooled message that was compressed can return its payload only once, so it would be empty in a retry or dead letter topic."""
     return when(not c.it.retries, c.maybe(True))
@@ -74,7 +79,7 @@ PRODUCER: ProducerTable = {
 RECEIVER: ConsumerTable = {
     **ALL,
     "defaultCryptoKeyReader": lambda c: when(c.it.app.has("encryption"), f"file://{PRIVATE_KEY}"),
-    "receiverQueueSize": choices.queue_size,
+    "receiverQueueSize": lambda c: c.one(50, None) if loses_permits(c) else choices.queue_size(c),
     "startMessageIdInclusive": [[]],
     "maxPendingChunkedMessage": lambda c: c.one(100, 1000),
     "autoAckOldestChunkedMessageOnQueueFull": [True],
@@ -116,7 +121,7 @@ CONSUMER: ConsumerTable = {
     "keySharedPolicy": key_policy,
     "enableBatchIndexAcknowledgment": lambda c: c.it.has_index_acks,
     "startPaused": [True],
-    "autoScaledReceiverQueueSizeEnabled": [True],
+    "autoScaledReceiverQueueSizeEnabled": lambda c: when(not loses_permits(c), c.maybe(True)),
     **excluded(choices.NON_DURABLE, "subscriptionMode"),
     **excluded("the misspelled former name of maxPendingChunkedMessage", "maxPendingChuckedMessage"),
     **excluded(choices.LISTENER, "messageListener messageListenerExecutor batchReceivePolicy"),
