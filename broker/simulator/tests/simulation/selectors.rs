@@ -463,12 +463,12 @@ fn a_late_acknowledgment_takes_all_chunks_of_a_message_or_none() {
         let (rng, mut config) = (&mut Rng::new(seed), SimulatedBrokerConfig::small_cache());
         config.settings.selectors_enabled = true;
         let world = &mut World::new(config);
-        let is_shared = rng.one_in(2);
-        let library = ["Pulsar-Java-v4.2.4", "test"][usize::from(is_shared && rng.one_in(2))];
+        let kind = rng.pick(&[SubType::Exclusive, SubType::Shared]).unwrap();
+        let library = rng.pick(&["Pulsar-Java-v4.2.4", "test"]).unwrap();
         let open = |world: &mut World| {
             let mut client = ScriptedClient::connect_as(world, 0, library);
             let mut command = subscribe(TOPIC, "n >= 0");
-            command.set_sub_type([SubType::Exclusive, SubType::Shared][usize::from(is_shared)]);
+            command.set_sub_type(kind);
             client.subscribe_with(world, command);
             client
         };
@@ -484,17 +484,24 @@ fn a_late_acknowledgment_takes_all_chunks_of_a_message_or_none() {
         let is_done = Vec::from_iter(counts.iter().map(|_| !rng.one_in(4)));
         let done = got.iter().filter(|it| is_done[number(it)]);
         let ack = say::ack(1, done.map(DeliveredTestMessage::id).collect(), false, None);
+        client.listen(world);
+        let earlier = client.inbox.len();
         client.say(world, &ack);
-        client.discard(world);
+        // The client acknowledges again each message that it completes after that ACK.
+        let again = client.receive(world, 1, 100);
+        for n in (0..counts.len()).filter(|n| is_done[*n]) {
+            let chunks = Vec::from_iter(again.iter().filter(|it| number(it) == n));
+            if chunks.len() == counts[n] && again[earlier..].iter().any(|it| number(it) == n) {
+                client.ack(world, 1, chunks.iter().map(|it| it.id()).collect(), false);
+            }
+        }
         client.close_consumer(world, 1);
 
         let left = open(world).receive(world, 1, 100);
         for (n, count) in counts.into_iter().enumerate() {
             let left = left.iter().filter(|it| number(it) == n).count();
-            assert!(
-                left == count || (left == 0 && is_done[n]),
-                "seed {seed}: {left} of the {count} chunks of message {n} are left"
-            );
+            let expected = if is_done[n] { 0 } else { count };
+            assert_eq!(left, expected, "seed {seed}: the chunks of message {n}");
         }
     }
 }

@@ -182,11 +182,6 @@ impl Consumer {
         self.accepts_entries() && (self.account.balance() > 0 || self.unfinished.any())
     }
 
-    /// Whether the consumer is known to have a partly delivered chunked message.
-    pub(super) fn awaits_chunks(&self) -> bool {
-        self.unfinished.any()
-    }
-
     /// Whether the consumer is available only for the remaining chunks of its partly delivered
     /// chunked messages.
     #[inline]

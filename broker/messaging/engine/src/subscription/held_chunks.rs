@@ -153,19 +153,6 @@ pub(super) fn acknowledgeable(sub: &Subscription, consumer: Option<ConsumerKey>)
     unacked.saturating_sub(incomplete as u64)
 }
 
-/// Returns whether an entry may be a chunk of a message that the consumer has received only in
-/// part. Exclusive and Failover subscriptions do not track positions, so for them any entry may be
-/// such a chunk while the consumer has an incomplete message.
-pub(super) fn may_be_incomplete(sub: &Subscription, consumer: ConsumerKey, at: Position) -> bool {
-    if !sub.dispatcher.tracks_pending() {
-        return sub.consumers[consumer].awaits_chunks();
-    }
-    sub.held_chunks.as_ref().is_some_and(|held| {
-        let key = |it: &UnackedMessageChunk| (consumer, it.chunk.message(), at);
-        (held.chunks.get(&at)).is_some_and(|it| held.incomplete.contains(&key(it)))
-    })
-}
-
 /// Records that a chunk was sent to a consumer. Called for all subscription types.
 #[cold]
 pub(super) fn note_sent(
@@ -178,6 +165,9 @@ pub(super) fn note_sent(
     sub.consumers[consumer].sent_chunks.add(1, now.ms);
     sub.consumers.note_chunk(consumer, chunk);
     sub.memory.note_chunk();
+    if let Some(selection) = &mut sub.selection {
+        selection.note_chunk(at, chunk);
+    }
     if sub.dispatcher.tracks_pending() {
         sub.held_chunks
             .get_or_insert_default()

@@ -18,7 +18,7 @@ use crate::keys::ConsumerKey;
 use crate::message::{AckedId, StaticServerError};
 use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::subscription::leftovers::DeferredDropQueue;
-use crate::subscription::{Subscription, TopicLogView, held_chunks};
+use crate::subscription::{Subscription, TopicLogView};
 
 /// Approximate bytes for one excerpt (a batch filtered by a selector) and its pending ack,
 /// excluding their bit sets.
@@ -160,9 +160,10 @@ impl<'a, 'l> FilteredBatchAckMapper<'a, 'l> {
             return None;
         }
         self.read_chunks.sort_unstable();
+        let selection = self.sub.selection.as_ref();
         ids.retain(|id| {
             self.read_chunks.binary_search(&id.position).is_err()
-                && !held_chunks::may_be_incomplete(self.sub, self.consumer, id.position)
+                && selection.is_none_or(|it| !it.unfinished_chunks.contains_key(&id.position))
         });
         Some(UNKNOWN)
     }

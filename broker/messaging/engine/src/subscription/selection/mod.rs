@@ -16,7 +16,7 @@ pub(crate) mod ordered_ids;
 mod queue;
 mod retries;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use vela_base::invariant::broken;
 use vela_log::transactions::PendingTxnAck;
@@ -32,11 +32,13 @@ use self::queue::UnmatchedEntryQueue;
 use self::retries::MessageRetryCounts;
 use super::Subscription;
 use super::ack::{PendingAckRemovalResult, messages_left};
+use super::chunks::Chunk;
 use super::consumers::{Consumer, ConsumerSet};
 use super::content::EntryMessageInfo;
 use super::content::{DispatchHashKind, EntryContentKind, content};
 use super::dispatcher::Dispatcher;
 use super::leftovers::DeferredDropQueue;
+use super::memory::POSITION_BYTES;
 use crate::admin::MessageFilterCounts;
 use crate::admin::diagnosis::{WaitDiagnosis, WaitReason, WaitSeverity, WorkQueueProblemKind};
 use crate::context::EngineContext;
@@ -49,6 +51,8 @@ const PAUSED_PENDING: u64 = 1024;
 /// Bytes of per-message redelivery counts ([`MessageRetryCounts`]) that a subscription may use even
 /// when memory is full.
 const ASSURED_RETRY_BYTES: usize = 32 << 10;
+/// Maximum number of sent chunks that are tracked until their message's last chunk is sent.
+const UNFINISHED_CHUNKS_MAX: usize = 1024;
 
 /// The message ids that acknowledge filtered-out messages, and the number of those messages.
 #[derive(Default)]
@@ -85,6 +89,8 @@ pub(crate) struct MessageSelectorState {
     /// active consumer.
     passed: PagedPositionSet,
     retries: MessageRetryCounts,
+    /// The sent chunks whose message's last chunk has not followed yet, each with that message.
+    unfinished_chunks: BTreeMap<Position, u64>,
     /// Filtered-out messages, which the topic acknowledges after the current dispatch pass or ACK.
     rejected: FilteredOutMessageAcks,
     counts: MessageFilterCounts,
@@ -310,6 +316,18 @@ impl MessageSelectorState {
         )
     }
 
+    /// Records that a chunk was sent to a consumer.
+    pub(super) fn note_chunk(&mut self, at: Position, chunk: Chunk) {
+        let chunks = &mut self.unfinished_chunks;
+        if chunk.is_last() {
+            return chunks.retain(|_, message| *message != chunk.message());
+        }
+        chunks.insert(at, chunk.message());
+        if chunks.len() > UNFINISHED_CHUNKS_MAX {
+            chunks.pop_first();
+        }
+    }
+
     pub(super) fn remove_through(&mut self, last: Position) {
         self.queue.remove_through(last);
         self.excerpts.remove_through(last);
@@ -330,9 +348,10 @@ impl MessageSelectorState {
     /// Returns the memory of the selector state: the bytes that grow with the number of entries
     /// read, and the remaining bytes.
     pub(super) fn bytes(&self) -> (usize, usize) {
+        let chunks = self.unfinished_chunks.len() * POSITION_BYTES;
         (
             self.queue.bytes() + self.excerpts.bytes() + self.passed.bytes(),
-            size_of::<Self>() + self.judge.bytes() + self.retries.bytes(),
+            size_of::<Self>() + self.judge.bytes() + self.retries.bytes() + chunks,
         )
     }
 }
