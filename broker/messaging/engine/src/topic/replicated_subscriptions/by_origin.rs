@@ -7,7 +7,7 @@ use std::task::{Poll, ready};
 use vela_log::Position;
 use vela_log::replicators::{UNSETTLED_PROPERTY, position_property};
 
-use super::controller::{ReplicatedSubsController, next_marker, sends_markers};
+use super::controller::{ReplicatedSubsController, next_marker};
 use super::marker::ReplicatedSubMarker;
 use super::{export, follow, import, with};
 use crate::keys::SubscriptionKey;
@@ -178,7 +178,7 @@ pub(crate) fn has_unsent(topic: &Topic) -> bool {
     topic.replicated_subscriptions.as_ref().is_some_and(|this| {
         this.outbox.after().is_some()
             || this.stored.inbox.is_some()
-            || (sends_markers(topic) && this.cursors(topic).any(|it| it.1.lacks_acks))
+            || (export::has_receivers(topic) && this.cursors(topic).any(|it| it.1.lacks_acks))
     })
 }
 

@@ -144,9 +144,12 @@ impl ReplicatedAckSendQueue {
 /// cluster where they were published). A target of unknown type is assumed to be a Vela cluster
 /// that supports this.
 pub(super) fn is_on(topic: &Topic, cx: &TopicContext<'_>) -> bool {
-    target::is_allowed(cx.engine)
-        && sends_markers(topic)
-        && target::take_acks(topic).any(|it| it != Some(false))
+    target::is_allowed(cx.engine) && has_receivers(topic)
+}
+
+/// Returns whether the topic can send acknowledgment markers to a cluster that may accept them.
+pub(super) fn has_receivers(topic: &Topic) -> bool {
+    sends_markers(topic) && target::take_acks(topic).any(|it| it != Some(false))
 }
 
 /// The first range of existing entries after a position that a cursor has acknowledged.
