@@ -386,6 +386,24 @@ fn a_recreated_subscription_is_followed_although_its_announcement_was_discarded(
 }
 
 #[test]
+fn a_copy_whose_start_was_discarded_does_not_take_the_start_of_a_successor() {
+    let regions = &mut two_regions();
+    publish(regions, TOPIC, &["1", "2", "3"]);
+    regions.pass(10_000, 500);
+    (0..2).for_each(|from| regions.set_reachable(from, 1 - from, false));
+    create(regions, 0, Position::EARLIEST);
+    replicate(regions, 0);
+    admin(regions, 0, "pulsar.repl.b", SubscriptionRequest::SkipAll);
+    regions.set_reachable(0, 1, true);
+    work(regions, 0, |it| it == "1");
+    regions.pass(PATIENCE, 1000);
+    admin(regions, 0, "r", DELETE);
+    create(regions, 0, Position::LATEST);
+    replicate(regions, 0);
+    assert_eq!(backlog(regions, 1), ["2", "3"]);
+}
+
+#[test]
 fn a_deleted_subscription_returns_only_for_a_successor_or_for_later_use() {
     let regions = &mut two_regions();
     let exists = |regions: &mut SimulatedRegions| {

@@ -85,11 +85,11 @@ pub(super) fn on_update(
         .map(str::to_owned)
         .collect();
     this.change(topic, cx, key, |member| {
+        generations::adopt(member, update.generation);
         if is_new {
             (member.replicated, member.copied_from) = (true, is_by_origin.then(|| source.clone()));
         }
         member.sent.get_or_insert(0);
-        member.generation = member.generation.max(update.generation.unwrap_or(0));
         let before = member.goal.as_ref().filter(|it| it.source == source);
         let Some(to) = to.filter(|_| to > member.reset_at.max(before.map(|it| it.to))) else {
             return;

@@ -86,6 +86,14 @@ pub(super) fn begin(
     });
 }
 
+/// Adopts a newer generation from another cluster's update. A copy then stops waiting for the start
+/// of its original's backlog, because any start that follows is a successor's.
+pub(super) fn adopt(member: &mut ReplicatedSubState, generation: Option<u64>) {
+    if let Some(newer) = generation.filter(|it| *it > member.generation) {
+        (member.generation, member.copied_from) = (newer, None);
+    }
+}
+
 /// Adopts a newer generation (the number that tells subscriptions of the same name apart) from
 /// another cluster's update, even while the subscription's replication is turned off. Otherwise the
 /// sender would ignore this subscription's later updates.
@@ -97,8 +105,8 @@ pub(super) fn follow_while_paused(
     generation: Option<u64>,
 ) {
     let own = this.members.get(&key).map_or(0, |it| it.generation);
-    if let Some(newer) = generation.filter(|it| own > 0 && *it > own) {
-        this.change(topic, cx, key, |member| member.generation = newer);
+    if own > 0 && generation > Some(own) {
+        this.change(topic, cx, key, |member| adopt(member, generation));
     }
 }
 
