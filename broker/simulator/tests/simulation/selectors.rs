@@ -480,7 +480,7 @@ fn a_late_acknowledgment_takes_all_chunks_of_a_message_or_none() {
 
         let mut client = open(world);
         client.flow(world, 1, rng.range(1, 20) as u32);
-        (0..rng.below(60)).for_each(|_| _ = world.random_step(rng));
+        (0..rng.below(60)).for_each(|_| world.random_step(rng));
         let is_done = Vec::from_iter(counts.iter().map(|_| !rng.one_in(4)));
         let done = got.iter().filter(|it| is_done[number(it)]);
         let ack = say::ack(1, done.map(DeliveredTestMessage::id).collect(), false, None);
