@@ -61,8 +61,9 @@ class Clients:
         """Tries again after an error that may pass, as a supervisor would."""
         options = json.loads(json.dumps(options).replace(KEYS, str(self.site.drivers.folder)))
         end = time.monotonic() + 2 * self.patience
-        # A Go producer that was closed during an outage can reconnect and keep its name (docs/compatibility.md).
-        unload_at = time.monotonic() + 15 if language == "go" and self.app.has("restart", "kill", "restore") else end
+        # A Go producer that was closed while it reconnected can keep its name and its exclusive access (docs/compatibility.md).
+        may_linger = language == "go" and self.app.has("restart", "kill", "restore", "unload")
+        unload_at = time.monotonic() + 15 if may_linger else end
         while True:
             try:
                 client = await self._client(language, region, who if kind == "stream" else "")
@@ -70,10 +71,11 @@ class Clients:
             except (Failed, Killed) as error:
                 self.history.note(who, f"cannot open: {error!r}")
                 await self.close_client_of(who)
+                lingers = may_linger and re.search("ProducerBusy|ProducerFenced", str(error))
                 # The V5 API shows the text of a refusal without its code.
-                if FINAL.search(str(error)) or re.search("selector|schema", str(error)) or time.monotonic() > end:
+                if (FINAL.search(str(error)) and not lingers) or re.search("selector|schema", str(error)) or time.monotonic() > end:
                     raise Refused(f"{who} ({language}) is refused: {error}") from None
-                if "ProducerBusy" in str(error) and time.monotonic() > unload_at:
+                if lingers and time.monotonic() > unload_at:
                     unload_at = end
                     await self.site.admin(region or self.region, "PUT", f"{self.app.path}/unload")
                 await asyncio.sleep(0.5)
