@@ -13,6 +13,7 @@ from typing import Any
 from harness.link import Link
 
 from .driver import Failed, Handle, Killed, Stuck
+from .go_log import has_closed_a_reconnecting_producer
 from .history import History
 from .model import KEYS, Application
 from .rules import FINAL
@@ -61,9 +62,7 @@ class Clients:
         """Tries again after an error that may pass, as a supervisor would."""
         options = json.loads(json.dumps(options).replace(KEYS, str(self.site.drivers.folder)))
         end = time.monotonic() + 2 * self.patience
-        # A Go producer that was closed while it reconnected can keep its name and its exclusive access (docs/compatibility.md).
-        may_linger = language == "go" and self.app.has("restart", "kill", "restore", "unload")
-        unload_at = time.monotonic() + 15 if may_linger else end
+        unload_at = time.monotonic() + 15
         while True:
             try:
                 client = await self._client(language, region, who if kind == "stream" else "")
@@ -71,7 +70,7 @@ class Clients:
             except (Failed, Killed) as error:
                 self.history.note(who, f"cannot open: {error!r}")
                 await self.close_client_of(who)
-                lingers = may_linger and re.search("ProducerBusy|ProducerFenced", str(error))
+                lingers = language == "go" and re.search("ProducerBusy|ProducerFenced", str(error)) and self._go_may_linger()
                 # The V5 API shows the text of a refusal without its code.
                 if (FINAL.search(str(error)) and not lingers) or re.search("selector|schema", str(error)) or time.monotonic() > end:
                     raise Refused(f"{who} ({language}) is refused: {error}") from None
@@ -82,6 +81,10 @@ class Clients:
             else:
                 self.history.note(who, "is open")
                 return handle
+
+    def _go_may_linger(self) -> bool:
+        with open(self.site.drivers["go"].log_path, errors="replace") as log:
+            return has_closed_a_reconnecting_producer(log, self.app.topic)
 
     async def close_client_of(self, who: str) -> None:
         """A stream consumer has its own client, which is closed with it, as docs/compatibility.md advises."""
