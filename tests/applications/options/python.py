@@ -1,10 +1,11 @@
 """The keyword arguments of the Python client, in the form that drivers/python_driver.py reads."""
 
+from random import Random
 from typing import Any
 
 from .. import choices
 from ..choices import ConsumerTable, Context, ProducerTable, excluded, when
-from ..model import PRIVATE_KEY, PUBLIC_KEY, Subscription
+from ..model import PRIVATE_KEY, PUBLIC_KEY, Producer, Subscription
 
 
 def member(name: str) -> dict[str, Any]:
@@ -21,6 +22,16 @@ def key_policy(c: Context[Subscription]) -> Any:
                                                c.it.key_mode == "unordered", when(is_sticky, [choices.hash_range(c)])))
 
 
+def is_lazy(c: Context[Producer]) -> bool:
+    """The same for all rows, because the size of the queue depends on it."""
+    return Random(f"{c.it.app.seed}/{c.it.name}/0/lazy_start_partitioned_producers").random() < 0.4
+
+
+def pending_messages(c: Context[Producer]) -> Any:
+    """A lazy producer that blocks can deadlock if a burst does not fit into its queue (docs/compatibility.md)."""
+    return c.maybe(200) if is_lazy(c) and c.it.is_patient and c.it.app.has("partitioned") else choices.pending_messages(c)
+
+
 ALL: choices.Table[Any] = {
     "topic": lambda c: c.it.app.topic,
     "schema": lambda c: when(c.it.app.has("schema"), new("schema.StringSchema")),
@@ -34,7 +45,7 @@ PRODUCER: ProducerTable = {
     "initial_sequence_id": lambda c: choices.first_sequence_id(c) or when(not c.it.is_named and c.it.app.has("deduplication"), 1),
     "send_timeout_millis": choices.send_timeout_millis,
     "compression_type": [member(f"CompressionType.{name}") for name in ("LZ4", "ZLib", "ZSTD", "SNAPPY")],
-    "max_pending_messages": choices.pending_messages,
+    "max_pending_messages": pending_messages,
     "max_pending_messages_across_partitions": [1000],
     "block_if_queue_full": lambda c: c.it.is_patient,
     "batching_enabled": lambda c: c.it.batches,
@@ -44,7 +55,7 @@ PRODUCER: ProducerTable = {
     "batching_type": lambda c: when(c.it.packing == "key_batches", member("BatchingType.KeyBased")),
     "chunking_enabled": lambda c: c.it.packing == "chunks",
     "message_routing_mode": [member("PartitionsRoutingMode.UseSinglePartition")],
-    "lazy_start_partitioned_producers": [True],
+    "lazy_start_partitioned_producers": lambda c: when(is_lazy(c)),
     "properties": [{"team": "shop"}],
     "encryption_key": lambda c: when(c.it.app.has("encryption"), "key"),
     "access_mode": lambda c: when(c.it.is_exclusive,
