@@ -139,6 +139,11 @@ class Subscription(Party):
         return any(it.packing == "chunks" for it in self.app.producers) and (self.language == "python" or self.type == "Reader")
 
     @property
+    def drops_replay(self) -> bool:
+        """Whether its client leaves the replay after a reset in the backlog, until it is opened again (docs/compatibility.md)."""
+        return (self.language, self.success) == ("go", "cumulative") and "reset" in self.actions
+
+    @property
     def dead_topic(self) -> str:
         return f"persistent://{self.app.tenant}/side/{self.name}-dead"
 

@@ -92,7 +92,7 @@ class Run:
         for team in self.teams:
             await team.await_open()
         least, since = None, time.monotonic()
-        dropping = [team for team in self.teams if team.it.drops_chunks]
+        dropping = [team for team in self.teams if team.it.drops_chunks or team.it.drops_replay]
         while True:
             await self.operator.observe()
             left = (sum(len(rules.missing(self.history, it)) for it in self.app.subscriptions),
