@@ -21,13 +21,22 @@ def missing(history: History, it: Subscription) -> list[str]:
             if sent.outcome == "confirmed" and name not in done and sent.at > seen.waived_until.get(sent.kind, 0)]
 
 
+def has_two_copies_of_a_failure(history: History, it: Subscription) -> bool:
+    """Java forgets the chunks of one copy of a message when it asks for the other again (docs/compatibility.md)."""
+    if it.language not in ("java", "v5") or it.failure != "nack" or not it.is_shared:
+        return False
+    seen = history.subscriptions[it.name]
+    copies = Counter((got.id, got.worker, got.redeliveries) for got in seen.deliveries if seen.failures[got.id] and got.id in history.sent)
+    return any(count > 1 and history.sent[name].producer.packing == "chunks" for (name, *_), count in copies.items())
+
+
 def must_drain(history: History, it: Subscription) -> bool:
     """Unselected messages may stay. So may the chunks of a message that was given up, repeated or cleared in part.
 
     The Go client acknowledges the chunks one by one, so any reconnect can leave some."""
     chunked = [sent for sent in history.sent.values() if sent.producer.packing == "chunks"]
     has_stray_chunks = chunked and (any(sent.outcome == "unknown" for sent in chunked) or "clear" in it.actions
-                                    or it.app.has("kill", "cut", "kill_driver", "scalable")
+                                    or it.app.has("kill", "cut", "kill_driver", "scalable") or has_two_copies_of_a_failure(history, it)
                                     or (it.language == "go" and (it.app.has(*DISCONNECT) or does(it, "reset", "seek", "reopen"))))
     return not (it.type == "Reader" or (it.selector == "keep" and not it.is_divided) or has_stray_chunks)
 

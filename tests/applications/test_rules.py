@@ -56,3 +56,11 @@ def test_discards_balance(count, broken):
     case.it.selector, case.seen.waived_until, case.history.discards = "drop", {0: float("inf")}, {"selector": count}
     case.seen.finished.remove(case.got.pop(0).id)
     assert case.broken() == broken
+
+
+@pytest.mark.parametrize(("redeliveries", "failures", "broken"), [(0, 1, []), (1, 1, ["delivery"]), (0, 0, ["delivery"])])
+def test_chunks_may_stay_only_after_two_copies_of_a_failed_message(redeliveries, failures, broken):
+    case = Case("Shared")
+    case.app.producers[0].packing, case.seen.backlog, case.seen.failures["p.0"] = "chunks", 2, failures
+    case.got.append(replace(case.got[0], redeliveries=redeliveries))
+    assert case.broken() == broken
