@@ -468,7 +468,7 @@ def seeks(both):
             for at in (0, 5, 9, 13, 19):
                 both.do(f"seek {c} {batched} {at}", lambda s: (s.keep[c].seek(s.keep["got"][at].message_id()), [seen(m) for m in drain(s.keep[c])])[1])
                 both.do(f"stats {c} {at}", lambda s: _numbers(s.rest("GET", both.path(topic) + "/stats")[1], ("msgBacklog", "unackedMessages")), eventually=True)
-            both.do("seek time", lambda s: (s.keep[c].seek(s.keep["got"][12].publish_timestamp()), [seen(m) for m in drain(s.keep[c])][-10:])[1][-1:])
+            both.do("seek time", lambda s: (s.keep[c].seek(s.keep["got"][10].publish_timestamp()), [seen(m) for m in drain(s.keep[c])][-10:])[1][-1:])
             both.do("seek time 0", lambda s: (s.keep[c].seek(0), len(drain(s.keep[c])))[1])
             both.do("seek time far", lambda s: (s.keep[c].seek(1 << 45), len(drain(s.keep[c])))[1])
             both.do("earliest", lambda s: (s.keep[c].seek(pulsar.MessageId.earliest), len(drain(s.keep[c])))[1])
