@@ -12,6 +12,8 @@ Rules = dict[str, Callable[[T], object]]
 LOSE_RECEIPTS = ("kill", "cut")
 #: These make clients reconnect. A cluster may also move a shard by itself.
 DISCONNECT = (*LOSE_RECEIPTS, "unload", "restart", "restore", "postgres")
+#: These actions on a subscription make its workers close their consumers.
+CLOSE = ("reopen", "recreate", "seek", "reselect")
 
 
 def applies(rules: Rules[T], it: T) -> bool:
@@ -130,7 +132,7 @@ SUBSCRIPTIONS: Rules[Subscription] = {
     "a consumer of Go 0.19 that has failed to open a new partition keeps nil for it, and panics in `Close`":
         lambda it: it.language == "go" and it.app.has("grow") and it.app.has(*DISCONNECT),
     "Python was seen to crash, and to alter a dead letter, when its consumer reconnected or closed meanwhile (docs/compatibility.md)":
-        lambda it: it.language == "python" and it.retries and (it.app.has(*DISCONNECT) or does(it, "reopen", "recreate", "seek", "reset")),
+        lambda it: it.language == "python" and it.retries and (it.app.has(*DISCONNECT) or does(it, *CLOSE, "reset", "clear")),
     "Python aborts its process if a seek fails on two partitions (docs/compatibility.md)":
         lambda it: it.language == "python" and does(it, "seek") and it.app.has("partitioned") and it.app.has(*DISCONNECT),
     "a queue consumer of 5.0.1 never tries again to create its producer of dead letters, and then keeps such messages":
@@ -140,7 +142,7 @@ SUBSCRIPTIONS: Rules[Subscription] = {
     "Java acknowledges all chunks only with the first of two copies of a message, whose transaction can abort (docs/compatibility.md)":
         lambda it: it.language in ("java", "v5") and it.success == "transaction" and gets(it, "chunks") and does(it, "reset", "seek"),
     "Java 4.2.4 was seen to leave a consumer on a partition that was added while it closed (docs/compatibility.md)":
-        lambda it: it.language == "java" and it.app.has("grow") and does(it, "reopen", "recreate"),
+        lambda it: it.language == "java" and it.app.has("grow") and does(it, *CLOSE),
     "after an acknowledgment timeout, Java drops the messages of partitions that are added later (docs/compatibility.md)":
         lambda it: it.language == "java" and it.failure == "timeout" and it.type in ("Exclusive", "Failover") and it.app.has("grow"),
     "Java 4.2.4 was seen to stay connected to a partition after it had unsubscribed or closed during an outage":
