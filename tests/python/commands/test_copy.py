@@ -92,6 +92,21 @@ def test_a_namespace_arrives_byte_for_byte_and_can_be_copied_back(broker, target
     assert get(target, plain, "internalStats")["state"] == "Terminated"
 
 
+def test_a_subscription_with_a_selector_gets_acknowledgments_of_entries_that_are_not_cached(make_broker, broker, client, topic, copy):
+    to = make_broker(arguments=[*SMALL, "--entry-filter-names", "jms", "--managed-ledger-cache-size-mb", "1"]).start()
+    selector = {"jms.filtering": "true", "jms.selector": "n <> 'none'"}
+    call(broker, "PUT", f"{rest(topic)}/subscription/s", {**EARLIEST, "properties": selector})
+    publish(client, topic, [bytes(400_000)] * 20)
+    consumer = client.subscribe(topic, "s", consumer_type=pulsar.ConsumerType.Shared)
+    for message in [consumer.receive(LIMIT_MS) for _ in range(20)][3:]:
+        consumer.acknowledge(message)
+    consumer.close()
+    eventually(lambda: get(broker, topic, "stats")["subscriptions"]["s"]["msgBacklog"] == 3)
+
+    assert finish(copy(topic, to=to)) == (20, "")
+    assert get(to, topic, "stats")["subscriptions"]["s"]["msgBacklog"] == 3
+
+
 @pytest.mark.parametrize("direction", ["there", "back"])
 def test_subscriptions_go_on_where_they_were(broker, target, make_client, topic, copy, direction):
     source, to = (broker, target) if direction == "there" else (target, broker)

@@ -11,9 +11,9 @@ use crate::cli::fault::{ClusterOperationError, Result};
 use crate::topic::percent_encode;
 use serde::Deserialize;
 use serde_json::json;
-use vela_proto::CommandSubscribe;
 use vela_proto::command_ack::AckType;
 use vela_proto::command_subscribe::SubType;
+use vela_proto::{CommandSubscribe, ServerError};
 
 /// The broker's own subscription on a compacted topic.
 pub(super) const COMPACTION: &str = "__compaction";
@@ -152,6 +152,7 @@ pub(super) async fn keep_until_compacted(target: &CliClusterClient, to: &TopicNa
 /// recreated. Returns warnings.
 pub(super) async fn acknowledge(
     target: &mut RawTopicConnection<'_>,
+    to: &TopicName,
     name: &str,
     cursor: &InternalStatsCursorInfo,
     deleted: LedgerEntryPosition,
@@ -180,7 +181,7 @@ pub(super) async fn acknowledge(
     let through = positions.at_or_before(mark.max(deleted));
     if let Some(through) = through.filter(|through| Some(*through) > reached) {
         if kind == SubType::Exclusive {
-            confirmed(target, AckType::Cumulative, &[through]).await?;
+            acknowledge_through(target, through).await?;
         }
         if Some(through) > positions.at_or_before(mark) {
             warnings.push(
@@ -206,12 +207,12 @@ pub(super) async fn acknowledge(
         {
             entries.push(entry);
             if entries.len() == ACK_ENTRIES {
-                confirmed(target, AckType::Individual, &std::mem::take(&mut entries)).await?;
+                acknowledge_each(target, to, name, &std::mem::take(&mut entries)).await?;
             }
         }
     }
     if !entries.is_empty() {
-        confirmed(target, AckType::Individual, &entries).await?;
+        acknowledge_each(target, to, name, &entries).await?;
     }
     target.close_consumer().await?;
     warnings.extend(warning);
@@ -229,7 +230,6 @@ pub(super) async fn skip(
     done: LedgerEntryPosition,
     positions: &CopiedPositionMap,
 ) -> Result<Vec<&'static str>> {
-    let path = format!("{}/skipByMessageIds", path(to, name));
     let marked = cursor
         .mark()
         .map(|mark| (LedgerEntryPosition::EARLIEST, mark));
@@ -238,25 +238,55 @@ pub(super) async fn skip(
     );
     let mut ids = Vec::new();
     for (after, last) in listed.iter().flatten() {
-        for LedgerEntryPosition(ledger, entry) in positions.between(done.max(*after), *last) {
-            ids.push(json!({ "ledgerId": ledger, "entryId": entry }));
+        for entry in positions.between(done.max(*after), *last) {
+            ids.push(entry);
             if ids.len() == ACK_ENTRIES {
-                target.post(&path, &std::mem::take(&mut ids).into()).await?;
+                skip_each(target, to, name, &std::mem::take(&mut ids)).await?;
             }
         }
     }
     if !ids.is_empty() {
-        target.post(&path, &ids.into()).await?;
+        skip_each(target, to, name, &ids).await?;
     }
     Ok(Vec::from_iter(listed.contains(&None).then_some(UNLISTED)))
 }
 
-async fn confirmed(
-    target: &mut RawTopicConnection<'_>,
-    kind: AckType,
+async fn skip_each(
+    target: &CliClusterClient,
+    to: &TopicName,
+    name: &str,
     entries: &[LedgerEntryPosition],
 ) -> Result<()> {
-    target.acknowledge(kind, entries);
+    let ids = entries
+        .iter()
+        .map(|LedgerEntryPosition(ledger, entry)| json!({ "ledgerId": ledger, "entryId": entry }));
+    let path = format!("{}/skipByMessageIds", path(to, name));
+    target.post(&path, &ids.collect()).await
+}
+
+/// Acknowledges entries individually. If the subscription has a selector, Vela answers with
+/// `UnknownError` for entries that it has not delivered, unless they are in its cache. The entries
+/// are then skipped through the admin API, which needs no selector.
+async fn acknowledge_each(
+    target: &mut RawTopicConnection<'_>,
+    to: &TopicName,
+    name: &str,
+    entries: &[LedgerEntryPosition],
+) -> Result<()> {
+    target.acknowledge(AckType::Individual, entries);
+    let answer = target.answer(|command| command.ack_response).await?;
+    match answer.error.map(|_| answer.error()) {
+        None => Ok(()),
+        Some(ServerError::UnknownError) => skip_each(target.cluster, to, name, entries).await,
+        Some(code) => Err(target.refused(code, answer.message())),
+    }
+}
+
+async fn acknowledge_through(
+    target: &mut RawTopicConnection<'_>,
+    last: LedgerEntryPosition,
+) -> Result<()> {
+    target.acknowledge(AckType::Cumulative, &[last]);
     let answer = target.answer(|command| command.ack_response).await?;
     answer.error.map_or(Ok(()), |_| {
         Err(target.refused(answer.error(), answer.message()))

@@ -287,7 +287,7 @@ impl<'a> TopicCopyTask<'a> {
                     subscriptions::skip(&self.job.target, to, name, cursor, done, positions).await?
                 }
                 (Some(cursor), Some(link)) => {
-                    subscriptions::acknowledge(link, name, cursor, deleted, positions).await?
+                    subscriptions::acknowledge(link, to, name, cursor, deleted, positions).await?
                 }
                 (None, _) => vec!["has no cursor in the source any more"],
             };
