@@ -135,6 +135,8 @@ SUBSCRIPTIONS: Rules[Subscription] = {
         lambda it: it.language == "python" and it.retries and (it.app.has(*DISCONNECT) or does(it, *CLOSE, "reset", "clear")),
     "Python aborts its process if a seek fails on two partitions (docs/compatibility.md)":
         lambda it: it.language == "python" and does(it, "seek") and it.app.has("partitioned") and it.app.has(*DISCONNECT),
+    "a stream consumer of 5.0.1 acknowledges the older messages that it has prefetched from a moved key bucket (docs/guarantees.md)":
+        lambda it: it.builder == "stream" and it.size > 1 and it.app.has("scalable") and it.app.has("kill_driver"),
     "a queue consumer of 5.0.1 never tries again to create its producer of dead letters, and then keeps such messages":
         lambda it: it.language == "v5" and it.retries and it.app.has(*LOSE_RECEIPTS, "restart", "restore"),
     "Java leaves chunks unacknowledged if a message's acknowledgment crosses its timeout":
