@@ -4,6 +4,7 @@ from typing import Any
 
 from .. import choices
 from ..choices import ConsumerTable, Context, ProducerTable, excluded, when
+from ..exclusions import LOSE_RECEIPTS
 from ..model import PRIVATE_KEY, PUBLIC_KEY, Subscription
 
 
@@ -26,8 +27,9 @@ def key_policy(c: Context[Subscription]) -> Any:
 
 
 def loses_permits(c: Context[Subscription]) -> bool:
-    """4.2.4 returns no permit for the last chunk of a message whose first chunk was cleared (docs/compatibility.md)."""
-    return c.it.app.has("chunks") and "clear" in c.it.actions
+    """4.2.4 returns no permit for a last chunk without its first, as after a clear or a resend (docs/compatibility.md)."""
+    may_store_twice = c.it.app.has(*LOSE_RECEIPTS, "postgres") and not c.it.app.has("deduplication")
+    return c.it.app.has("chunks") and ("clear" in c.it.actions or may_store_twice)
 
 
 def pools_messages(c: Context[Subscription]) -> Any:
