@@ -92,13 +92,16 @@ def test_a_namespace_arrives_byte_for_byte_and_can_be_copied_back(broker, target
     assert get(target, plain, "internalStats")["state"] == "Terminated"
 
 
-def test_a_subscription_with_a_selector_gets_acknowledgments_of_entries_that_are_not_cached(make_broker, broker, client, topic, copy):
+@pytest.mark.parametrize("first_left", [0, 5])
+def test_a_selector_does_not_prevent_acknowledgments_of_entries_that_are_not_cached(make_broker, broker, client, topic, copy, first_left):
     to = make_broker(arguments=[*SMALL, "--entry-filter-names", "jms", "--managed-ledger-cache-size-mb", "1"]).start()
     selector = {"jms.filtering": "true", "jms.selector": "n <> 'none'"}
     call(broker, "PUT", f"{rest(topic)}/subscription/s", {**EARLIEST, "properties": selector})
+    call(broker, "PUT", f"{rest(topic)}/subscription/idle", EARLIEST)
     publish(client, topic, [bytes(400_000)] * 20)
     consumer = client.subscribe(topic, "s", consumer_type=pulsar.ConsumerType.Shared)
-    for message in [consumer.receive(LIMIT_MS) for _ in range(20)][3:]:
+    messages = [consumer.receive(LIMIT_MS) for _ in range(20)]
+    for message in messages[:first_left] + messages[first_left + 3:]:
         consumer.acknowledge(message)
     consumer.close()
     eventually(lambda: get(broker, topic, "stats")["subscriptions"]["s"]["msgBacklog"] == 3)

@@ -177,12 +177,10 @@ pub(super) async fn acknowledge(
         .consumer_mark_delete_position
         .as_ref()
         .map(LedgerEntryPosition::of);
-    let mut warnings = Vec::new();
+    let (mut warnings, mut is_marked) = (Vec::new(), kind == SubType::Exclusive);
     let through = positions.at_or_before(mark.max(deleted));
     if let Some(through) = through.filter(|through| Some(*through) > reached) {
-        if kind == SubType::Exclusive {
-            acknowledge_through(target, through).await?;
-        }
+        is_marked = is_marked && try_acknowledge(target, AckType::Cumulative, &[through]).await?;
         if Some(through) > positions.at_or_before(mark) {
             warnings.push(
                 "skips messages of an earlier run that the source no longer has. If the topic was deleted and created \
@@ -191,8 +189,7 @@ pub(super) async fn acknowledge(
         }
     }
     let (mut entries, mut warning) = (Vec::new(), None);
-    let marked = (kind != SubType::Exclusive)
-        .then_some(Some((LedgerEntryPosition::EARLIEST, mark.max(deleted))));
+    let marked = (!is_marked).then_some(Some((LedgerEntryPosition::EARLIEST, mark.max(deleted))));
     for range in marked
         .into_iter()
         .chain(ranges(&cursor.individually_deleted_messages))
@@ -264,31 +261,32 @@ async fn skip_each(
     target.post(&path, &ids.collect()).await
 }
 
-/// Acknowledges entries individually. If the subscription has a selector, Vela answers with
-/// `UnknownError` for entries that it has not delivered, unless they are in its cache. The entries
-/// are then skipped through the admin API, which needs no selector.
+/// Acknowledges entries individually, or skips them through the admin API if the target's selector
+/// prevents that.
 async fn acknowledge_each(
     target: &mut RawTopicConnection<'_>,
     to: &TopicName,
     name: &str,
     entries: &[LedgerEntryPosition],
 ) -> Result<()> {
-    target.acknowledge(AckType::Individual, entries);
-    let answer = target.answer(|command| command.ack_response).await?;
-    match answer.error.map(|_| answer.error()) {
-        None => Ok(()),
-        Some(ServerError::UnknownError) => skip_each(target.cluster, to, name, entries).await,
-        Some(code) => Err(target.refused(code, answer.message())),
+    match try_acknowledge(target, AckType::Individual, entries).await? {
+        true => Ok(()),
+        false => skip_each(target.cluster, to, name, entries).await,
     }
 }
 
-async fn acknowledge_through(
+/// Returns `false` on `UnknownError`. That is Vela's answer if the subscription has a selector, and
+/// an entry was neither delivered nor is in the broker's cache.
+async fn try_acknowledge(
     target: &mut RawTopicConnection<'_>,
-    last: LedgerEntryPosition,
-) -> Result<()> {
-    target.acknowledge(AckType::Cumulative, &[last]);
+    kind: AckType,
+    entries: &[LedgerEntryPosition],
+) -> Result<bool> {
+    target.acknowledge(kind, entries);
     let answer = target.answer(|command| command.ack_response).await?;
-    answer.error.map_or(Ok(()), |_| {
-        Err(target.refused(answer.error(), answer.message()))
-    })
+    match answer.error.map(|_| answer.error()) {
+        None => Ok(true),
+        Some(ServerError::UnknownError) => Ok(false),
+        Some(code) => Err(target.refused(code, answer.message())),
+    }
 }
