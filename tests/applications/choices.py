@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Generic, TypeVar
 
+from .exclusions import DISCONNECT
 from .model import Producer, Subscription, selecting
 
 T = TypeVar("T")
@@ -76,7 +77,9 @@ def hash_range(c: Context[Subscription]) -> list[int]:
 
 
 def queue_size(c: Context[Subscription]) -> Any:
-    return c.one(1, 3, 10, 50, None)
+    """A reader in Java or Python that reconnects keeps the permit of the entry that it has read last (docs/compatibility.md)."""
+    loses_a_permit = c.it.type == "Reader" and c.it.language in ("java", "python") and c.it.app.has(*DISCONNECT)
+    return c.one(2 if loses_a_permit else 1, 3, 10, 50, None)
 
 
 def has_ack_receipts(c: Context[Subscription]) -> bool:
