@@ -14,7 +14,7 @@ from typing import Any
 
 from harness.bucket_broker import BucketBroker
 from harness.regions import Region
-from rawpulsar.connection import ConnectionClosed
+from rawpulsar.connection import ConnectionClosed, RawConnection, UnexpectedFrame
 
 from .clients import Clients
 from .driver import Stuck
@@ -48,23 +48,35 @@ Entry = tuple[Any, ...]
 
 
 def read_archive(region: Region, topic: str) -> list[Entry]:
-    """Publishes a marker, and returns the backlog up to and including it. Nothing is acknowledged.
+    """Publishes a marker, and returns the backlog up to and including it. A topic that moves meanwhile is read from its new broker."""
+    end, is_marked = uuid.uuid4().hex.encode(), False
+    while True:
+        with region.connect(topic) as connection:
+            try:
+                if not is_marked:
+                    connection.producer(topic)
+                    connection.publish(end, producer_name=MARKER, replicate_to=["__local__"])
+                    is_marked = True
+                    connection.request("CLOSE_PRODUCER", producer_id=1)
+                return read_backlog(connection, topic, end)
+            except UnexpectedFrame:
+                with region.connect(topic) as current:
+                    if current.port == connection.port:
+                        raise
 
-    The rest of a message whose first chunk was skipped is left out, because no consumer can receive it."""
-    end, entries, begun = uuid.uuid4().hex, list[Entry](), set[object]()
-    with region.connect(topic) as connection:
-        connection.producer(topic)
-        connection.publish(end.encode(), producer_name=MARKER, replicate_to=["__local__"])
-        connection.request("CLOSE_PRODUCER", producer_id=1)
-        connection.subscribe(topic, ARCHIVE)
-        connection.flow(1_000_000)
-        while not entries or entries[-1][-1] != end.encode():
-            _, metadata, payload = connection.expect("MESSAGE").entry
-            if not metadata.get("chunk_id"):
-                begun.add(metadata.get("uuid"))
-            if metadata.get("uuid") in begun:
-                entries.append((*map(metadata.get, ("producer_name", "sequence_id", "partition_key", "publish_time")), payload))
-        connection.request("CLOSE_CONSUMER", consumer_id=1)
+
+def read_backlog(connection: RawConnection, topic: str, end: bytes) -> list[Entry]:
+    """Nothing is acknowledged. The rest of a message whose first chunk was skipped is left out, because no consumer can receive it."""
+    entries, begun = list[Entry](), set[object]()
+    connection.subscribe(topic, ARCHIVE)
+    connection.flow(1_000_000)
+    while not entries or entries[-1][-1] != end:
+        _, metadata, payload = connection.expect("MESSAGE").entry
+        if not metadata.get("chunk_id"):
+            begun.add(metadata.get("uuid"))
+        if metadata.get("uuid") in begun:
+            entries.append((*map(metadata.get, ("producer_name", "sequence_id", "partition_key", "publish_time")), payload))
+    connection.request("CLOSE_CONSUMER", consumer_id=1)
     return entries
 
 
