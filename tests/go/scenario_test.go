@@ -14,6 +14,7 @@ import (
 	"os"
 	"runtime"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -38,6 +39,9 @@ var (
 
 // checkout is the root of the repository, as tests/isolation/run names it.
 var checkout = os.Getenv("TEST_CHECKOUT")
+
+// failures holds why each failed scenario failed. It is repeated after the run, because CI shows only the end of a log.
+var failures sync.Map
 
 func TestMain(m *testing.M) { os.Exit(runAll(m)) }
 
@@ -65,6 +69,10 @@ func runAll(m *testing.M) int {
 	under = broker.address
 	code := m.Run()
 	if code != 0 {
+		failures.Range(func(name, reason any) bool {
+			fmt.Fprintf(os.Stderr, "%s failed: %s\n", name, reason)
+			return true
+		})
 		fmt.Fprintln(os.Stderr, broker.log())
 	}
 	if err := broker.stop(); err != nil {
@@ -132,6 +140,7 @@ func newScenario(t *testing.T, feature string) *scenario {
 func (s *scenario) Fatalf(format string, arguments ...any) {
 	s.Helper()
 	if s.later == "" {
+		failures.Store(s.Name(), fmt.Sprintf(format, arguments...))
 		s.TB.Fatalf(format, arguments...)
 	}
 	if s.reason == "" {
