@@ -1,9 +1,11 @@
 """`vela-client copy` from the broker under test, which may be Apache Pulsar, to a Vela of its own."""
 
 import json
+import re
 import subprocess
 import uuid
 from datetime import timedelta
+from random import Random
 
 import pulsar
 import pytest
@@ -13,6 +15,7 @@ from harness.broker import Broker, BrokerProcess
 from harness.polling import LIMIT_MS, LIMIT_SECONDS, eventually
 from harness.ports import free_port
 from helpers.topic_entries import entries, get, numbered, rest
+from rawpulsar import RawConnection
 from rawpulsar.frames import parse_entry
 from stored_data.stored_directory import call
 from tokens import SecretKey
@@ -92,22 +95,70 @@ def test_a_namespace_arrives_byte_for_byte_and_can_be_copied_back(broker, target
     assert get(target, plain, "internalStats")["state"] == "Terminated"
 
 
-@pytest.mark.parametrize("first_left", [0, 5])
-def test_a_selector_does_not_prevent_acknowledgments_of_entries_that_are_not_cached(make_broker, broker, client, topic, copy, first_left):
-    to = make_broker(arguments=[*SMALL, "--entry-filter-names", "jms", "--managed-ledger-cache-size-mb", "1"]).start()
-    selector = {"jms.filtering": "true", "jms.selector": "n <> 'none'"}
-    call(broker, "PUT", f"{rest(topic)}/subscription/s", {**EARLIEST, "properties": selector})
-    call(broker, "PUT", f"{rest(topic)}/subscription/idle", EARLIEST)
-    publish(client, topic, [bytes(400_000)] * 20)
-    consumer = client.subscribe(topic, "s", consumer_type=pulsar.ConsumerType.Shared)
-    messages = [consumer.receive(LIMIT_MS) for _ in range(20)]
-    for message in messages[:first_left] + messages[first_left + 3:]:
-        consumer.acknowledge(message)
-    consumer.close()
-    eventually(lambda: get(broker, topic, "stats")["subscriptions"]["s"]["msgBacklog"] == 3)
+@pytest.fixture(scope="module")
+def selecting_target(make_broker):
+    process = make_broker(arguments=[*SMALL, "--entry-filter-names", "jms", "--managed-ledger-cache-size-mb", "1"]).start()
+    yield process
+    process.kill()
 
-    assert finish(copy(topic, to=to)) == (20, "")
-    assert get(to, topic, "stats")["subscriptions"]["s"]["msgBacklog"] == 3
+
+def publish_any(random, client, raw, topic):
+    """Batches that a selector divides, entries that fill the target's cache, or a message with a chunk that was sent twice."""
+    kind = random.choice(["batches", "batches", "large", "chunks"])
+    if kind == "batches":
+        publish(client, topic, numbered(range(9)), batching_enabled=True, batching_max_messages=3, batching_max_publish_delay_ms=5000)
+    elif kind == "large":
+        publish(client, topic, [bytes(300_000)] * random.randint(1, 5))
+    else:
+        message = {"uuid": uuid.uuid4().hex, "num_chunks_from_msg": 3, "total_chunk_msg_size": 3}
+        for chunk in (0, 1, 1, 2):
+            raw.publish(b"c", chunk_id=chunk, **message)
+
+
+def positions(broker, topic):
+    with RawConnection(broker.host, broker.port) as raw:
+        raw.connect()
+        raw.subscribe(topic, "idle")
+        raw.flow(1_000_000)
+        ids = [frame["message_id"] for frame in raw.messages(get(broker, topic, "internalStats")["numberOfEntries"])]
+        raw.request("CLOSE_CONSUMER", consumer_id=1)
+    return [(it["ledgerId"], it["entryId"]) for it in ids]
+
+
+def acknowledged(broker, topic, name):
+    """The numbers of the entries that a subscription has acknowledged whole."""
+    cursor = get(broker, topic, "internalStats")["cursors"][name]
+    text = f"-1:-1 {cursor['markDeletePosition']} {cursor['individuallyDeletedMessages']}"
+    ends = [(int(ledger), int(entry)) for ledger, entry in re.findall(r"(-?\d+):(-?\d+)", text)]
+    ranges = list(zip(ends[::2], ends[1::2], strict=True))
+    return {number for number, at in enumerate(positions(broker, topic)) if any(after < at <= last for after, last in ranges)}
+
+
+@pytest.mark.parametrize("seed", range(16))
+def test_the_target_owes_the_same_entries_as_the_source_or_the_copy_says_so(broker, selecting_target, client, raw, topic, copy, seed):
+    random, path, done = Random(seed), f"{rest(topic)}/subscription/s", set()
+    selector = {"jms.filtering": "true", "jms.selector": "n NOT IN ('1', '4', '7')"} if seed % 2 else {}
+    flags = ["--append"] if seed % 8 < 2 else []
+    call(broker, "PUT", f"{rest(topic)}/subscription/idle", EARLIEST)
+    call(broker, "PUT", path, {**EARLIEST, "properties": selector})
+    raw.producer(topic)
+    for _ in range(2):
+        for _ in range(3):
+            publish_any(random, client, raw, topic)
+        stored = positions(broker, topic)
+        done |= {*range(random.choice([0, 0, 4])), *random.sample(range(len(stored)), len(stored) // 2)} & {*range(len(stored))}
+        raw.subscribe(topic, "s")
+        raw.ack(*(stored[number] for number in done))
+        raw.request("CLOSE_CONSUMER", consumer_id=1)
+        finish(copy(topic, *flags, to=selecting_target))
+        assert acknowledged(selecting_target, topic, "s") == done
+    if not flags:
+        back = random.choice([0, max(done), max(done) + 1])
+        call(broker, "POST", f"{path}/resetcursor/1")
+        raw.subscribe(topic, "s")
+        raw.ack(*(stored[number] for number in done - {back}))
+        raw.request("CLOSE_CONSUMER", consumer_id=1)
+        assert ("still owes in the source" in finish(copy(topic, to=selecting_target), 3 * (back in done))[1]) == (back in done)
 
 
 @pytest.mark.parametrize("direction", ["there", "back"])

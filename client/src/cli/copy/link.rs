@@ -36,6 +36,7 @@ pub(super) struct RawTopicConnection<'a> {
     writing: Bytes,
     /// The data of an AUTH_CHALLENGE that has not been answered yet.
     challenge: Option<Bytes>,
+    pub(super) is_vela: bool,
 }
 
 impl<'a> RawTopicConnection<'a> {
@@ -127,12 +128,12 @@ impl<'a> RawTopicConnection<'a> {
             received: Cumulation::new(Sizes::default(), None),
             writing: Bytes::new(),
             challenge: None,
+            is_vela: false,
         };
-        let limit = link
-            .answer(|command| command.connected)
-            .await?
-            .max_message_size;
-        link.connection.max_message_size = limit
+        let connected = link.answer(|command| command.connected).await?;
+        link.is_vela = connected.server_version.contains("Vela");
+        link.connection.max_message_size = connected
+            .max_message_size
             .and_then(|limit| limit.try_into().ok())
             .unwrap_or(5 << 20);
         Ok(link)
@@ -318,6 +319,19 @@ impl<'a> RawTopicConnection<'a> {
             ack,
             ..base(Type::Ack)
         });
+    }
+
+    pub(super) async fn acknowledge_and_wait(
+        &mut self,
+        kind: AckType,
+        entries: &[LedgerEntryPosition],
+    ) -> Result<()> {
+        self.acknowledge(kind, entries);
+        let answer = self.answer(|command| command.ack_response).await?;
+        match answer.error {
+            None => Ok(()),
+            Some(_) => Err(self.refused(answer.error(), answer.message())),
+        }
     }
 
     pub(super) fn refused(&self, code: ServerError, message: &str) -> ClusterOperationError {

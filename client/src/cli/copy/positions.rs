@@ -82,6 +82,16 @@ impl CopiedPositionMap {
         }
     }
 
+    /// Returns the mapping from the target topic to the source topic.
+    pub(super) fn inverse(&self) -> Self {
+        let runs = self.0.iter().map(|run| CopiedEntryRange {
+            source: run.target,
+            target: run.source,
+            entries: run.entries,
+        });
+        Self(runs.collect())
+    }
+
     pub(super) fn last_source(&self) -> LedgerEntryPosition {
         self.0.last().map_or(LedgerEntryPosition::EARLIEST, |run| {
             run.source.plus(run.entries - 1)

@@ -9,11 +9,13 @@ use crate::TopicName;
 use crate::cli::cluster::CliClusterClient;
 use crate::cli::fault::{ClusterOperationError, Result};
 use crate::topic::percent_encode;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use prost::Message as _;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
+use vela_proto::CommandSubscribe;
 use vela_proto::command_ack::AckType;
 use vela_proto::command_subscribe::SubType;
-use vela_proto::{CommandSubscribe, ServerError};
 
 /// The broker's own subscription on a compacted topic.
 pub(super) const COMPACTION: &str = "__compaction";
@@ -21,6 +23,9 @@ pub(super) const COMPACTION: &str = "__compaction";
 const ACK_ENTRIES: usize = 1000;
 const UNLISTED: &str =
     "has more acknowledged ranges than the source lists: the others are delivered again";
+
+/// The entries after the first position, up to and including the second.
+type PositionRange = (LedgerEntryPosition, LedgerEntryPosition);
 
 /// A cursor as `internalStats` shows it.
 #[derive(Deserialize)]
@@ -34,13 +39,25 @@ impl InternalStatsCursorInfo {
     pub(super) fn mark(&self) -> Option<LedgerEntryPosition> {
         LedgerEntryPosition::parse(&self.mark_delete_position)
     }
+
+    fn checked_mark(&self) -> Result<LedgerEntryPosition> {
+        let mark = &self.mark_delete_position;
+        self.mark().ok_or_else(|| {
+            ClusterOperationError::permanent(format!("source: {mark:?} is not a position"))
+        })
+    }
+
+    /// Returns the range of all entries through `mark`, followed by the individually acknowledged
+    /// ranges. `None` stands for those that the broker does not list.
+    fn acknowledged(&self, mark: LedgerEntryPosition) -> Vec<Option<PositionRange>> {
+        let marked = Some((LedgerEntryPosition::EARLIEST, mark));
+        Vec::from_iter(std::iter::once(marked).chain(ranges(&self.individually_deleted_messages)))
+    }
 }
 
 /// Parses ranges such as `[(1:2..1:5],(1:7..2:3]]`, each with an exclusive start and an inclusive
 /// end. Yields `None` for an item that is not a range.
-pub(super) fn ranges(
-    text: &str,
-) -> impl Iterator<Item = Option<(LedgerEntryPosition, LedgerEntryPosition)>> {
+pub(super) fn ranges(text: &str) -> impl Iterator<Item = Option<PositionRange>> {
     let items = text.trim_matches(['[', ']']).split_terminator(',');
     items.map(|item| {
         let (after, last) = item
@@ -79,6 +96,38 @@ pub(super) fn first_needed(
         done = done.max(last);
     }
     positions.between(done, positions.last_source()).next()
+}
+
+/// Returns whether the `target` cursor has individually acknowledged a copied entry that the source
+/// subscription still owes.
+pub(super) fn has_acknowledged_owed(
+    source: &TopicStatsSnapshot,
+    name: &str,
+    target: &InternalStatsCursorInfo,
+    positions: &CopiedPositionMap,
+) -> bool {
+    let (Some(cursor), Some(needed)) = (
+        source.internal.cursors.get(&cursor_name(name)),
+        first_needed(source, name, positions),
+    ) else {
+        return false;
+    };
+    let listed = Vec::from_iter(ranges(&cursor.individually_deleted_messages));
+    let (is_complete, listed) = (
+        !listed.contains(&None),
+        Vec::from_iter(listed.into_iter().flatten()),
+    );
+    let originals = positions.inverse();
+    ranges(&target.individually_deleted_messages)
+        .flatten()
+        .flat_map(|(after, last)| {
+            let before_needed = LedgerEntryPosition(needed.0, needed.1 - 1);
+            originals.between(after.max(before_needed), last)
+        })
+        .any(|entry| {
+            let next = listed.get(listed.partition_point(|(_, last)| *last < entry));
+            next.map_or(is_complete, |(after, _)| entry <= *after)
+        })
 }
 
 /// Returns a subscription's admin API path. The name is encoded twice, because the admin API
@@ -153,15 +202,18 @@ pub(super) async fn keep_until_compacted(target: &CliClusterClient, to: &TopicNa
 pub(super) async fn acknowledge(
     target: &mut RawTopicConnection<'_>,
     to: &TopicName,
-    name: &str,
+    (name, stats): (&str, &Value),
     cursor: &InternalStatsCursorInfo,
     deleted: LedgerEntryPosition,
     positions: &CopiedPositionMap,
 ) -> Result<Vec<&'static str>> {
-    let mark = &cursor.mark_delete_position;
-    let mark = LedgerEntryPosition::parse(mark).ok_or_else(|| {
-        ClusterOperationError::permanent(format!("source: {mark:?} is not a position"))
-    })?;
+    let mark = cursor.checked_mark()?;
+    // With a selector, Vela applies an ACK only to the matching messages of a batch, and refuses it
+    // if the entry is not cached.
+    let is_selecting = target.is_vela
+        && stats
+            .pointer("/subscriptionProperties/jms.filtering")
+            .is_some();
     let subscribe = CommandSubscribe {
         subscription: name.to_owned(),
         ..Default::default()
@@ -177,10 +229,14 @@ pub(super) async fn acknowledge(
         .consumer_mark_delete_position
         .as_ref()
         .map(LedgerEntryPosition::of);
-    let (mut warnings, mut is_marked) = (Vec::new(), kind == SubType::Exclusive);
+    let (mut warnings, is_marked) = (Vec::new(), kind == SubType::Exclusive && !is_selecting);
     let through = positions.at_or_before(mark.max(deleted));
     if let Some(through) = through.filter(|through| Some(*through) > reached) {
-        is_marked = is_marked && try_acknowledge(target, AckType::Cumulative, &[through]).await?;
+        if is_marked {
+            target
+                .acknowledge_and_wait(AckType::Cumulative, &[through])
+                .await?;
+        }
         if Some(through) > positions.at_or_before(mark) {
             warnings.push(
                 "skips messages of an earlier run that the source no longer has. If the topic was deleted and created \
@@ -188,31 +244,22 @@ pub(super) async fn acknowledge(
             );
         }
     }
-    let (mut entries, mut warning) = (Vec::new(), None);
-    let marked = (!is_marked).then_some(Some((LedgerEntryPosition::EARLIEST, mark.max(deleted))));
-    for range in marked
-        .into_iter()
-        .chain(ranges(&cursor.individually_deleted_messages))
-    {
-        let Some((after, last)) = range else {
-            warning = Some(UNLISTED);
-            continue;
-        };
-        for entry in positions
-            .between(after, last)
-            .filter(|it| Some(*it) > reached)
-        {
-            entries.push(entry);
-            if entries.len() == ACK_ENTRIES {
-                acknowledge_each(target, to, name, &std::mem::take(&mut entries)).await?;
+    let ranges = cursor.acknowledged(mark.max(deleted));
+    let entries = (ranges.iter().flatten().skip(is_marked.into()))
+        .flat_map(|(after, last)| positions.between(*after, *last))
+        .filter(|it| Some(*it) > reached);
+    for entries in in_requests(entries) {
+        match is_selecting {
+            true => skip_each(target.cluster, to, name, &entries).await?,
+            false => {
+                target
+                    .acknowledge_and_wait(AckType::Individual, &entries)
+                    .await?
             }
         }
     }
-    if !entries.is_empty() {
-        acknowledge_each(target, to, name, &entries).await?;
-    }
     target.close_consumer().await?;
-    warnings.extend(warning);
+    warnings.extend(ranges.contains(&None).then_some(UNLISTED));
     Ok(warnings)
 }
 
@@ -227,66 +274,35 @@ pub(super) async fn skip(
     done: LedgerEntryPosition,
     positions: &CopiedPositionMap,
 ) -> Result<Vec<&'static str>> {
-    let marked = cursor
-        .mark()
-        .map(|mark| (LedgerEntryPosition::EARLIEST, mark));
-    let listed = Vec::from_iter(
-        std::iter::once(marked).chain(ranges(&cursor.individually_deleted_messages)),
-    );
-    let mut ids = Vec::new();
-    for (after, last) in listed.iter().flatten() {
-        for entry in positions.between(done.max(*after), *last) {
-            ids.push(entry);
-            if ids.len() == ACK_ENTRIES {
-                skip_each(target, to, name, &std::mem::take(&mut ids)).await?;
-            }
-        }
+    let ranges = cursor.acknowledged(cursor.checked_mark()?);
+    let entries = (ranges.iter().flatten())
+        .flat_map(|(after, last)| positions.between(done.max(*after), *last));
+    for entries in in_requests(entries) {
+        skip_each(target, to, name, &entries).await?;
     }
-    if !ids.is_empty() {
-        skip_each(target, to, name, &ids).await?;
-    }
-    Ok(Vec::from_iter(listed.contains(&None).then_some(UNLISTED)))
+    Ok(Vec::from_iter(ranges.contains(&None).then_some(UNLISTED)))
 }
 
+fn in_requests(
+    mut entries: impl Iterator<Item = LedgerEntryPosition>,
+) -> impl Iterator<Item = Vec<LedgerEntryPosition>> {
+    std::iter::repeat_with(move || Vec::from_iter(entries.by_ref().take(ACK_ENTRIES)))
+        .take_while(|it| !it.is_empty())
+}
+
+/// Skips exactly these entries. Each id names itself as its first chunk, or the broker would also
+/// skip the other chunks of its message, which is still owed if the entry is a resent chunk.
 async fn skip_each(
     target: &CliClusterClient,
     to: &TopicName,
     name: &str,
     entries: &[LedgerEntryPosition],
 ) -> Result<()> {
-    let ids = entries
-        .iter()
-        .map(|LedgerEntryPosition(ledger, entry)| json!({ "ledgerId": ledger, "entryId": entry }));
+    let ids = entries.iter().map(|entry| {
+        let mut id = entry.id();
+        id.first_chunk_message_id = Some(Box::new(entry.id()));
+        BASE64_STANDARD.encode(id.encode_to_vec())
+    });
     let path = format!("{}/skipByMessageIds", path(to, name));
     target.post(&path, &ids.collect()).await
-}
-
-/// Acknowledges entries individually, or skips them through the admin API if the target's selector
-/// prevents that.
-async fn acknowledge_each(
-    target: &mut RawTopicConnection<'_>,
-    to: &TopicName,
-    name: &str,
-    entries: &[LedgerEntryPosition],
-) -> Result<()> {
-    match try_acknowledge(target, AckType::Individual, entries).await? {
-        true => Ok(()),
-        false => skip_each(target.cluster, to, name, entries).await,
-    }
-}
-
-/// Returns `false` on `UnknownError`. That is Vela's answer if the subscription has a selector, and
-/// an entry was neither delivered nor is in the broker's cache.
-async fn try_acknowledge(
-    target: &mut RawTopicConnection<'_>,
-    kind: AckType,
-    entries: &[LedgerEntryPosition],
-) -> Result<bool> {
-    target.acknowledge(kind, entries);
-    let answer = target.answer(|command| command.ack_response).await?;
-    match answer.error.map(|_| answer.error()) {
-        None => Ok(true),
-        Some(ServerError::UnknownError) => Ok(false),
-        Some(code) => Err(target.refused(code, answer.message())),
-    }
 }

@@ -235,7 +235,9 @@ impl<'a> TopicCopyTask<'a> {
                 .get(&subscriptions::cursor_name(name));
             let first = target.internal.ledgers.first();
             if let Some(cursor) = cursor {
-                if cursor.mark() >= Some(needed) {
+                if cursor.mark() >= Some(needed)
+                    || subscriptions::has_acknowledged_owed(source, name, cursor, positions)
+                {
                     self.job.note_omission()?;
                     self.warn_once(format!(
                         "subscription {name:?} has passed messages in the target that it still owes in the source, for \
@@ -280,14 +282,15 @@ impl<'a> TopicCopyTask<'a> {
             true => None,
             false => Some(RawTopicConnection::open(&self.job.target, to).await?),
         };
-        for name in source.stats.subscriptions.keys() {
+        for (name, stats) in &source.stats.subscriptions {
             let positions = &self.journal.positions;
             let warnings = match (cursors.get(&subscriptions::cursor_name(name)), &mut link) {
                 (Some(cursor), None) => {
                     subscriptions::skip(&self.job.target, to, name, cursor, done, positions).await?
                 }
                 (Some(cursor), Some(link)) => {
-                    subscriptions::acknowledge(link, to, name, cursor, deleted, positions).await?
+                    subscriptions::acknowledge(link, to, (name, stats), cursor, deleted, positions)
+                        .await?
                 }
                 (None, _) => vec!["has no cursor in the source any more"],
             };
