@@ -95,6 +95,12 @@ def order(history: History, it: Subscription) -> Iterator[str]:
             last[line] = sent
 
 
+def may_be_replayed_with_gaps(history: History, sent: Sent) -> bool:
+    """A delayed message leaves a gap in the ids of its burst's batch, whose replay is then not deduplicated (docs/compatibility.md)."""
+    burst = (each for each in history.sent.values() if each.producer is sent.producer and each.burst == sent.burst)
+    return sent.producer.is_numbered and sent.producer.batches and not sent.delay_millis and any(each.delay_millis for each in burst)
+
+
 def deduplication(history: History, it: Subscription) -> Iterator[str]:
     """No message has two positions. Another region, a child segment and a retry topic give it a new one.
 
@@ -109,7 +115,8 @@ def deduplication(history: History, it: Subscription) -> Iterator[str]:
             is_part = int(got.position.partition(":")[2] or 0) >= 1 << 62
             is_resent = go_may_resend and got.id in history.sent and history.sent[got.id].producer.language == "go"
             if not is_part and not is_resent and positions.setdefault(got.id, got.position) != got.position:
-                yield f"{got.id} is stored at {positions[got.id]} and at {got.position}"
+                if got.id not in history.sent or not may_be_replayed_with_gaps(history, history.sent[got.id]):
+                    yield f"{got.id} is stored at {positions[got.id]} and at {got.position}"
 
 
 def retries(history: History, it: Subscription) -> Iterator[str]:

@@ -8,6 +8,8 @@ from . import rules
 from .history import Delivery, History, Sent
 from .model import Application, Installation, Producer, Subscription
 
+TWICE = ["deduplication"]
+
 
 class Case:
     """Three messages, of the kinds 0 to 2, have been delivered and acknowledged."""
@@ -63,4 +65,13 @@ def test_chunks_may_stay_only_after_two_copies_of_a_failed_message(redeliveries,
     case = Case("Shared")
     case.app.producers[0].packing, case.seen.backlog, case.seen.failures["p.0"] = "chunks", 2, failures
     case.got.append(replace(case.got[0], redeliveries=redeliveries))
+    assert case.broken() == broken
+
+
+@pytest.mark.parametrize(("is_numbered", "delay", "broken"), [(True, 100, []), (True, 0, TWICE), (False, 100, TWICE)])
+def test_a_replayed_batch_may_be_stored_again_only_around_a_delayed_message(is_numbered, delay, broken):
+    case = Case()
+    producer = case.app.producers[0]
+    producer.packing, producer.is_numbered, case.history.sent["p.1"].delay_millis = "batches", is_numbered, delay
+    case.got.append(replace(case.got[2], position="1:3"))
     assert case.broken() == broken
