@@ -155,8 +155,10 @@ impl CliClusterClient {
                         .collect();
                     return Err(ClusterOperationError {
                         text: format!("{place}: {status} {reason}"),
+                        // A POST conflicts with a concurrent change or an open transaction.
                         transient: status.is_server_error()
-                            || status == StatusCode::TOO_MANY_REQUESTS,
+                            || status == StatusCode::TOO_MANY_REQUESTS
+                            || (status == StatusCode::CONFLICT && method == Method::POST),
                     });
                 }
             }

@@ -224,7 +224,9 @@ def test_keys_that_only_the_compacted_view_has_are_copied(broker, target, make_b
         return get(broker, topic, "internalStats")["numberOfEntries"] == 1
 
     eventually(trimmed)
+    call(broker, "PUT", f"{rest(topic)}/subscription/late", EARLIEST)
     assert finish(copy(topic, source=broker))[0] == 3
+    assert get(target, topic, "stats")["subscriptions"]["late"]["msgBacklog"] == 3
     reader = make_client(target.url).create_reader(topic, pulsar.MessageId.earliest)
     assert [reader.read_next(LIMIT_MS).data() for _ in range(3)] == [b"kept", b"new", b"newer"]
 
@@ -279,14 +281,15 @@ def test_a_topic_that_was_created_again_delivers_only_its_new_messages(broker, t
     assert [consumer.receive(LIMIT_MS).data() for _ in fresh] == fresh
 
 
-def test_a_new_subscription_keeps_what_only_the_compacted_view_has(make_broker, target, make_client, topic, copy):
+@pytest.mark.parametrize("flags", [[], ["--append", "--backlog-only"]])
+def test_a_new_subscription_keeps_what_only_the_compacted_view_has(make_broker, target, make_client, topic, copy, flags):
     source = make_broker(arguments=[*SMALL, "--managed-ledger-max-entries-per-ledger", "3"]).start()
     call(source, "PUT", f"{rest(topic)}/subscription/__compaction", EARLIEST)
     publish(make_client(source.url), topic, numbered(range(10)))
     compact_and_trim(source, topic)
     eventually(lambda: get(source, topic, "internalStats")["numberOfEntries"] == 1)
     call(source, "PUT", f"{rest(topic)}/subscription/s", EARLIEST)
-    assert finish(copy(topic, source=source)) == (10, "")
+    assert finish(copy(topic, *flags, source=source)) == (10, "")
     assert get(target, topic, "stats")["subscriptions"]["s"]["msgBacklog"] == 10
     source.kill()
 
@@ -384,6 +387,28 @@ def test_an_open_transaction_fails_a_topic_and_the_next_run_goes_on(target, raw,
     assert without_transactions(target, topic) == numbered(range(3))
 
 
+def test_an_append_waits_for_the_targets_transactions_and_names_properties_that_it_leaves(broker, target, client, topic, copy):
+    call(broker, "PUT", f"{rest(topic)}/subscription/s", {**EARLIEST, "properties": {"team": "a"}})
+    call(broker, "PUT", f"{rest(topic)}/subscription/idle", EARLIEST)
+    publish(client, topic, numbered(range(10)))
+    call(broker, "POST", f"{rest(topic)}/subscription/s/skip/4")
+    call(target, "PUT", f"{rest(topic)}/subscription/s", EARLIEST)
+    with RawConnection(target.host, target.port) as there:
+        there.connect()
+        there.producer(topic)
+        transaction, running = sending(there, topic, b"new"), copy(topic, "--append")
+        assert 'it has {"team":"a"}' in running.stderr.readline()
+        assert "trying again" in running.stderr.readline()
+        assert transaction.abort() is None
+    assert finish(running)[0] == 10
+    assert get(target, topic, "subscription/s/properties") == {}
+    with RawConnection(target.host, target.port) as there:
+        there.connect()
+        there.subscribe(topic, "s")
+        there.flow(100)
+        assert [frame.entry[2] for frame in there.messages(6)] == numbered(range(4, 10))
+
+
 def test_history_passes_through_a_quota_and_a_larger_backlog_is_refused(broker, target, client, topic, copy):
     call(broker, "PUT", f"{rest(topic)}/subscription/s", EARLIEST)
     call(broker, "POST", f"{rest(topic)}/retention", {"retentionTimeInMinutes": -1, "retentionSizeInMB": -1})
@@ -397,6 +422,10 @@ def test_history_passes_through_a_quota_and_a_larger_backlog_is_refused(broker, 
     call(broker, "POST", f"{rest(topic)}/subscription/s/skip/17")
     assert finish(copy(topic)) == (20, "")
     assert get(target, topic, "stats")["subscriptions"]["s"]["msgBacklog"] == 3
+    publish(client, topic, [bytes(60_000)])
+    call(broker, "POST", f"{rest(topic)}/subscription/s/skip_all")
+    warnings = finish(copy(topic), code=1)[1]
+    assert "too large for the target's backlog quota" in warnings and "trying again" not in warnings
 
 
 @pytest.mark.vela_only

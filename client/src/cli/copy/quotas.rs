@@ -313,6 +313,12 @@ impl TargetBacklogQuotas {
         let Some(limit) = self.size else {
             return Ok(());
         };
+        if bytes > usable(limit) {
+            return Err(ClusterOperationError::permanent(format!(
+                "entry {last} is too large for the target's backlog quota of {}. Raise the quota, or use --to-namespace",
+                show_size(limit)
+            )));
+        }
         let target = TopicStatsSnapshot::read(&job.target, &pair.to)
             .await?
             .unwrap_or_default();

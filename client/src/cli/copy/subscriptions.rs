@@ -40,6 +40,10 @@ impl InternalStatsCursorInfo {
         LedgerEntryPosition::parse(&self.mark_delete_position)
     }
 
+    pub(super) fn clear_mark(&mut self) {
+        self.mark_delete_position = LedgerEntryPosition::EARLIEST.to_string();
+    }
+
     fn checked_mark(&self) -> Result<LedgerEntryPosition> {
         let mark = &self.mark_delete_position;
         self.mark().ok_or_else(|| {
@@ -167,6 +171,11 @@ pub(super) async fn create(
                 &pair.to,
                 &format!("subscription {name:?}: {copied} -> {own}"),
             );
+        } else if own != copied && !pair.has_survived {
+            let text = format!(
+                "subscription {name:?} keeps its properties {copied}; in the source it has {own}"
+            );
+            job.warn(&pair.to, &text);
         }
         // A consumer may have recreated a deleted subscription without the replication flag that an
         // operator had set, or the flag was set since an earlier run.

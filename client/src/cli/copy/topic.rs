@@ -272,8 +272,11 @@ impl<'a> TopicCopyTask<'a> {
     ) -> Result<()> {
         let to = &self.pair.to;
         let (cursors, deleted) = match self.internal_stats().await? {
-            Some(stats) => {
+            Some(mut stats) => {
                 let deleted = self.deleted_through(&stats).await?;
+                if stats.compacted_before() > Some(deleted) {
+                    self.keep_compacted_view_owed(source, &mut stats).await?;
+                }
                 (stats.cursors, deleted)
             }
             None => (BTreeMap::new(), LedgerEntryPosition::EARLIEST),
@@ -296,6 +299,29 @@ impl<'a> TopicCopyTask<'a> {
             };
             for warning in warnings {
                 self.warn_once(format!("subscription {name:?} {warning}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Pulsar shows a cursor that is anywhere in the compacted view at the start of the oldest
+    /// ledger, and then delivers the whole view again. So such a mark acknowledges nothing.
+    async fn keep_compacted_view_owed(
+        &mut self,
+        source: &TopicStatsSnapshot,
+        stats: &mut InternalStats,
+    ) -> Result<()> {
+        let (job, from) = (self.job, &self.pair.from);
+        let start = stats.compacted_before();
+        for name in source.stats.subscriptions.keys() {
+            if let Some(cursor) = stats.cursors.get_mut(&subscriptions::cursor_name(name))
+                && cursor.mark() == start
+                && !RawTopicConnection::open(&job.source, from).await?.is_vela
+            {
+                cursor.clear_mark();
+                self.warn_once(format!(
+                    "subscription {name:?} may not have read the compacted view, so the target can deliver that again"
+                ));
             }
         }
         Ok(())
@@ -429,25 +455,19 @@ impl<'a> TopicCopyTask<'a> {
     ) -> Result<Vec<SourceTopicEntryReader<'a>>> {
         let (source, from) = (&self.job.source, &self.pair.from);
         let copied = self.journal.positions.last_source();
-        if is_backlog_only {
-            let start = snapshot
-                .slowest(|_| true)
-                .map_or(copied, |it| it.max(copied));
-            return Ok(vec![
-                SourceTopicEntryReader::open(source, from, start, false).await?,
-            ]);
-        }
-        let log = SourceTopicEntryReader::open(source, from, copied, false).await?;
+        let history_end = snapshot.slowest(|_| true).filter(|_| is_backlog_only);
+        let after = history_end.map_or(copied, |it| it.max(copied));
+        let log = SourceTopicEntryReader::open(source, from, after, false).await?;
         if let Some(last) = log.last.filter(|last| *last < copied) {
             return Err(ClusterOperationError::permanent(format!(
                 "the source ends at {last}, but was copied up to {copied}: the --state-dir belongs to another cluster"
             )));
         }
         let start = snapshot.internal.compacted_before();
-        if Some(copied) > start {
+        if Some(after) > start {
             return Ok(vec![log]);
         }
-        let mut compacted = SourceTopicEntryReader::open(source, from, copied, true).await?;
+        let mut compacted = SourceTopicEntryReader::open(source, from, after, true).await?;
         compacted.last = compacted.last.min(start);
         Ok(vec![compacted, log])
     }
