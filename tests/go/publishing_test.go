@@ -122,7 +122,10 @@ func TestChunkedMessages(t *testing.T) {
 	for name, kinds := range map[string]pulsar.SubscriptionType{"exclusive": pulsar.Exclusive, "shared": pulsar.Shared} {
 		t.Run(name, func(t *testing.T) {
 			run(t, func(s *scenario) {
-				consumer := s.consumer(kind(kinds))
+				// This client groups the acks of chunks despite AckWithResponse, and its Close can overtake a group.
+				consumer := s.consumer(kind(kinds), func(o *pulsar.ConsumerOptions) {
+					o.AckGroupingOptions = &pulsar.AckGroupingOptions{MaxSize: 1}
+				})
 				chunking := func(o *pulsar.ProducerOptions) { o.EnableChunking, o.ChunkMaxMessageSize = true, 100_000 }
 				// Two producers at once: their chunks are interleaved.
 				sizes := []int{1_500_000, 99_000, 350_001}
