@@ -28,6 +28,11 @@ def gets(it: Subscription, *packings: str) -> bool:
     return any(producer.packing in packings for producer in it.app.producers)
 
 
+def may_miss_epoch(it: Subscription) -> bool:
+    """Java does not send a redelivery request while it resubscribes, but then drops all of the earlier epoch (docs/compatibility.md)."""
+    return it.language == "java" and not it.is_shared and it.failure in ("nack", "timeout") and it.app.has(*DISCONNECT)
+
+
 APPLICATIONS: Rules[Application] = {
     # What does not exist.
     "scalable topics are not replicated": lambda it: it.has("scalable") and it.has("regions"),

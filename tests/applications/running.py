@@ -11,6 +11,7 @@ from .clients import Clients
 from .commanding import Commander
 from .consuming import Team
 from .driver import Failed, Stuck
+from .exclusions import may_miss_epoch
 from .model import ACTIVE_SECONDS
 from .operating import Operator
 from .producing import Sender
@@ -92,7 +93,7 @@ class Run:
         for team in self.teams:
             await team.await_open()
         least, since = None, time.monotonic()
-        dropping = [team for team in self.teams if team.it.drops_chunks or team.it.drops_replay]
+        dropping = [team for team in self.teams if team.it.drops_chunks or team.it.drops_replay or may_miss_epoch(team.it)]
         while True:
             await self.operator.observe()
             left = (sum(len(rules.missing(self.history, it)) for it in self.app.subscriptions),
