@@ -12,7 +12,7 @@ class Scrape:
 
     def __init__(self, text: str) -> None:
         self.samples = defaultdict(list)
-        for line in text.splitlines():
+        for line in text.split("\n"):
             if line and line[0] != "#":
                 sample = LINE.fullmatch(line)
                 assert sample, line
