@@ -440,17 +440,19 @@ async fn put_checkpoint<H: ClusterNodeEnvironment>(
     shard: &OwnedTopicShard,
     data: Bytes,
 ) -> Result<(), ObjectStoreError> {
+    // A block that is committed during the upload can free a log segment. The manifest ends before
+    // that block, so a restore point, which has no journal, still needs the segment.
+    let (mut segments, uploaded) = {
+        let state = shard.state.borrow();
+        (state.segments.to_vec(), state.manifest.last)
+    };
     upload(node, shard).await?;
-    let (number, name, last, segments) = {
+    let (number, name, last) = {
         let mut state = shard.state.borrow_mut();
         state.checkpoints += 1;
+        segments.extend(state.segments.iter().filter(|it| it.first > uploaded));
         let name = (state.manifest.epoch, state.checkpoints);
-        (
-            shard.number,
-            name,
-            state.manifest.last,
-            state.segments.to_vec(),
-        )
+        (shard.number, name, state.manifest.last)
     };
     let checkpoint = StoredCheckpoint { segments, data };
     let put = async move |files: Rc<BucketFileService<_>>| {

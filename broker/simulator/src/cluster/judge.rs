@@ -88,6 +88,8 @@ pub struct InvariantCheckState {
     pub(super) ends: BTreeMap<BrokerId, u64>,
     /// The files that each shard needed when it was loaded by its current owner.
     loaded: BTreeMap<u32, BTreeSet<BucketFileId>>,
+    /// The names of the checkpoints whose first manifest was loaded without the journal.
+    checked_checkpoints: BTreeSet<String>,
     pub(super) points: super::points::RestorePointsByName,
     /// The bucket's contents as written by requests, without any tampering by the test.
     pub(super) written: BTreeMap<String, Bytes>,
@@ -299,12 +301,26 @@ impl SimulatedBucketAndEtcd {
         self.stored(shard);
     }
 
+    /// Asserts that a manifest with a new checkpoint lists the log segments that it needs without
+    /// the journal, since a restore point may record it.
+    fn check_alone(&self, manifest: &ShardStorageManifest) {
+        let Some(checkpoint) = manifest.checkpoint else {
+            return;
+        };
+        let name = BucketFileId::from(checkpoint).name(manifest.shard, 0);
+        if self.books.borrow_mut().checked_checkpoints.insert(name) {
+            // An object may be missing if the broker was replaced, but a missing reference panics.
+            drop(self.load(manifest, Vec::new()));
+        }
+    }
+
     pub(super) fn note_put(&self, name: &str, data: &Bytes) {
         if !self.is_judged() {
             return;
         }
         if let Some(place) = parse_journal_name(name) {
             let object = DecodedJournalObject::read(name, data);
+            object.manifests.iter().for_each(|it| self.check_alone(it));
             self.books.borrow_mut().journals.insert(place, object);
         }
         if let Some((shard, BucketFileId::Segment(first, last))) = parse_file(name) {

@@ -401,6 +401,12 @@ fn no_order_of_faults_loses_a_message_or_an_ack_or_leaves_a_shard_without_an_own
 }
 
 #[test]
+fn a_restore_point_keeps_a_segment_that_is_freed_during_a_checkpoint() {
+    let counts = run(16_172_759_799_497, false, InjectedClusterFault::None);
+    assert!(counts.contains_key("points"));
+}
+
+#[test]
 fn planned_moves_and_stops_fail_no_send_and_double_no_message() {
     run_all(
         10,
