@@ -96,6 +96,9 @@ pub struct InvariantCheckState {
     /// The objects that brokers see as damaged (`Some`) or missing (`None`). The checks still see
     /// the originals.
     pub altered: BTreeMap<String, Option<Bytes>>,
+    /// The original bytes of the objects that a test has damaged in the bucket. A broker may write
+    /// these bytes again, as when a takeover uploads a segment that no manifest names.
+    pub undamaged: BTreeMap<String, Bytes>,
     /// The key and value of every stored intent (record of a multi-step admin operation) so far.
     pub intents: Vec<(String, Bytes)>,
     /// Counts of notable events, so that a test can verify that it has exercised them.

@@ -118,7 +118,10 @@ impl SimulatedBucketAndEtcd {
             // A repair replaces damaged cluster markers, end markers of write-ahead journals, and
             // copies of restore point metadata.
             Some(_) if !self.is_judged() && !name.starts_with("shards/") => {}
-            Some(old) => assert!(*old == data, "{name} is written again with other bytes"),
+            Some(old) => assert!(
+                *self.books.borrow().undamaged.get(&name).unwrap_or(old) == data,
+                "{name} is written again with other bytes"
+            ),
             None => {}
         }
         self.note_put(&name, &data);

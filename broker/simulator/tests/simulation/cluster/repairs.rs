@@ -19,7 +19,7 @@ use vela_cluster::{CoordinationStore, LowLatencyStoreConfig};
 use vela_log::Position;
 use vela_simulator::client::{DeliveredTestMessage, say};
 use vela_simulator::cluster::{DATABASE, InjectedClusterFault, SimulatedCluster};
-use vela_simulator::rng::seeds;
+use vela_simulator::rng::{seeds, seeds_with_fresh};
 use vela_test_support::stored_shard_contract::violations;
 
 use self::operator::Operator;
@@ -261,9 +261,10 @@ enum Harm {
 fn harm(run: &Run, name: &str, how: Harm) {
     let store = &run.cluster.servers.store;
     let mut objects = store.objects.borrow_mut();
-    let Some(mut bytes) = objects.remove(name).map(Vec::from) else {
+    let Some(original) = objects.remove(name) else {
         return;
     };
+    let mut bytes = original.to_vec();
     let at = store.below(bytes.len() as u64) as usize;
     match how {
         Harm::Lose => return,
@@ -271,6 +272,8 @@ fn harm(run: &Run, name: &str, how: Harm) {
         Harm::Cut => bytes.truncate(at.max(1)),
     }
     objects.insert(name.into(), bytes.into());
+    let undamaged = &mut run.cluster.servers.books.borrow_mut().undamaged;
+    undamaged.entry(name.into()).or_insert(original);
 }
 
 /// Damages an object and repairs the cluster. `moment` selects whether brokers start before the
@@ -330,7 +333,8 @@ fn try_object(original: &Original, (name, bytes): (&str, &[u8]), how: Harm, mome
 
 #[test]
 fn each_lost_or_damaged_object_is_harmless_or_is_named_and_costs_only_its_messages() {
-    for seed in seeds(1) {
+    // In the regression seed, a takeover replaces a damaged segment that no manifest names.
+    for seed in seeds_with_fresh(1, &[19_159_056_958_465], 0) {
         let (original, mut named) = (Original::new(seed), Vec::new());
         let (objects, servers) = (original.objects(), &original.run.cluster.servers);
         for (name, bytes) in &objects {
