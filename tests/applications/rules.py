@@ -4,7 +4,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 
-from .exclusions import DISCONNECT, LOSE_RECEIPTS, does
+from .exclusions import DISCONNECT, LOSE_RECEIPTS, does, gets
 from .history import History, Sent
 from .model import Application, Subscription
 
@@ -30,6 +30,12 @@ def has_two_copies_of_a_failure(history: History, it: Subscription) -> bool:
     return any(count > 1 and history.sent[name].producer.packing == "chunks" for (name, *_), count in copies.items())
 
 
+def has_ignored_index_acks(history: History, it: Subscription) -> bool:
+    """A client skips the parts of a redelivered batch that it has acknowledged, even if the broker ignores that (docs/compatibility.md)."""
+    is_ignored = it.has_index_acks and it.app.installation.settings.get("acknowledgmentAtBatchIndexLevelEnabled") is False
+    return is_ignored and gets(it, "batches", "key_batches") and (it.app.has(*DISCONNECT) or does(it, "reset", "seek"))
+
+
 def must_drain(history: History, it: Subscription) -> bool:
     """Unselected messages may stay. So may the chunks of a message that was given up, repeated or cleared in part.
 
@@ -38,7 +44,8 @@ def must_drain(history: History, it: Subscription) -> bool:
     has_stray_chunks = chunked and (any(sent.outcome == "unknown" for sent in chunked) or "clear" in it.actions
                                     or it.app.has("kill", "cut", "kill_driver", "scalable") or has_two_copies_of_a_failure(history, it)
                                     or (it.language == "go" and (it.app.has(*DISCONNECT) or does(it, "reset", "seek", "reopen"))))
-    return not (it.type == "Reader" or (it.selector == "keep" and not it.is_divided) or has_stray_chunks)
+    has_unselected = it.selector == "keep" and not it.is_divided
+    return not (it.type == "Reader" or has_unselected or has_stray_chunks or has_ignored_index_acks(history, it))
 
 
 def delivery(history: History, it: Subscription) -> Iterator[str]:

@@ -68,6 +68,15 @@ def test_chunks_may_stay_only_after_two_copies_of_a_failed_message(redeliveries,
     assert case.broken() == broken
 
 
+@pytest.mark.parametrize(("setting", "actions", "broken"),
+                         [(False, ["unload"], []), (True, ["unload"], ["delivery"]), (False, [], ["delivery"])])
+def test_a_batch_may_stay_only_after_a_reconnect_with_ignored_index_acknowledgments(setting, actions, broken):
+    case = Case()
+    case.app.installation.settings["acknowledgmentAtBatchIndexLevelEnabled"] = setting
+    case.app.producers[0].packing, case.app.actions, case.seen.backlog = "batches", actions, 1
+    assert case.broken() == broken
+
+
 @pytest.mark.parametrize(("is_numbered", "delay", "broken"), [(True, 100, []), (True, 0, TWICE), (False, 100, TWICE)])
 def test_a_replayed_batch_may_be_stored_again_only_around_a_delayed_message(is_numbered, delay, broken):
     case = Case()
