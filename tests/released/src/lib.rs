@@ -39,3 +39,10 @@ mod main_41455c9a;
 #[rustfmt::skip]
 #[path = "../programs/41455c9a/libraries.rs"]
 mod libraries_41455c9a;
+
+#[rustfmt::skip]
+#[path = "../programs/88f15ecf/main.rs"]
+mod main_88f15ecf;
+#[rustfmt::skip]
+#[path = "../programs/88f15ecf/libraries.rs"]
+mod libraries_88f15ecf;
