@@ -128,8 +128,10 @@ fn running_brokers_end_before_they_change_an_etcd_that_has_gone_back() {
         };
         assert!(change(cluster, &brokers[0], "key", Some(Bytes::new())));
         keep_down(cluster);
-        // Wait for the requests in flight, which in reality would be lost with the old etcd.
-        while servers.last_effect.get() > servers.now() {
+        // Wait for the requests in flight, which in reality would be lost with the old etcd. Wait
+        // for their responses too: a rollback between a broker's check and its commit is a known
+        // fault (docs/guarantees.md).
+        while servers.last_effect.get() + servers.latency_ms >= servers.now() {
             cluster.pass(1);
         }
         // Break the connections for only some seeds, because behind a proxy they would survive.
