@@ -171,6 +171,8 @@ class FaultyDisk:
 
     def __init__(self, folder: Path, seed: int, journal: bool) -> None:
         self.served, self.volume, self.loop = folder / "fuse", folder / "volume", ""
+        #: What e2fsck printed at the last reboot.
+        self.last_check = ""
         self.served.mkdir()
         self.volume.mkdir()
         command = [sys.executable, "-m", __name__, str(self.served), str(seed)]
@@ -218,7 +220,7 @@ class FaultyDisk:
         self.detach()
         self.tell("on")
         self.attach()
-        run("e2fsck", "-f", "-y", self.loop, allowed=(0, 1))
+        self.last_check = run("e2fsck", "-f", "-y", self.loop, allowed=(0, 1))
         run("mount", self.loop, self.volume)
 
     def close(self) -> None:

@@ -117,7 +117,7 @@ def make_rig(vela_binary, tmp_path):
 
     yield make
     for rig in rigs:
-        print(dict(rig.counts))
+        print(dict(rig.counts), rig.disk.last_check, sep="\n")
         rig.broker.kill()
         rig.disk.close()
 
