@@ -10,7 +10,7 @@ from playwright.sync_api import expect
 
 from controls import BOTH, button, column, confirm, link, region
 from harness.cluster import SUITE_FLAGS, cluster_with_minio, folder_for_a_server
-from harness.postgres import PASSWORD, Postgres
+from harness.postgres import DECLARED_REPLICATED, PASSWORD, Postgres
 from helpers.database_faults import QUICK_RETURN, restart_primary
 from publishing import make_partitions
 
@@ -87,7 +87,7 @@ def test_a_stop_is_no_loss_and_an_outage_of_etcd_is_red_while_it_lasts(page, clu
 @pytest.mark.long
 def test_the_store_of_the_journals_is_shown_with_its_outage_and_its_missing_standby(page, cluster, look):
     with folder_for_a_server() as data, Postgres(data, standbys=0) as database:
-        added = cluster.add(f"--journal-url={database.url}", QUICK_RETURN).start()
+        added = cluster.add(f"--journal-url={database.url}", QUICK_RETURN, DECLARED_REPLICATED).start()
         page.goto("/#/cluster")
         store, events = region(page, "Journal store"), region(page, "Recent events")
         expect(store).to_contain_text(re.compile("1 of 4 brokers.*Table.*only as safe as the primary's disk"))

@@ -197,12 +197,6 @@ fn journal(journal: &Value) -> Option<String> {
     if journal.get("synchronousStandby") == Some(&Value::Bool(false)) {
         notes.push("no standby is synchronous".into());
     }
-    let warnings = journal
-        .get("warnings")
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten();
-    notes.extend(warnings.filter_map(Value::as_str).map(str::to_owned));
     let notes = notes.join(", ");
     Some(printable(&format!(
         "The journal of {broker} is {place} {url} ({notes})."

@@ -10,6 +10,8 @@ broker:
   configData:
     storageUrl: s3://my-bucket/prod    # yours
     metadataStoreUrl: postgres://vela@db.example/vela    # yours
+    # Without a synchronous standby, publishes wait for the bucket. If a managed service replicates the storage instead, add
+    # journalDatabaseStorageReplicated: true
 
   tlsSecret: vela-tls
   ports: {pulsar: "off", http: "off"}

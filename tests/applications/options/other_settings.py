@@ -40,6 +40,7 @@ SETTINGS = {
         brokerAdaptiveRecvByteBufAllocatorMaximumSize compactionKeyMemoryMB pulsarChannelWriteBufferHighWaterMark
         pulsarChannelWriteBufferLowWaterMark pulsarChannelPauseReceivingCooldownMs pulsarChannelPauseReceivingCooldownRateLimitPermits
         pulsarChannelPauseReceivingCooldownRateLimitPeriodMs"""),
+    **excluded("the cluster's single database server always needs it", "journalDatabaseStorageReplicated"),
     **excluded("it gives up a guarantee that the rules demand", "sync syncIntervalMillis brokerDeduplicationMaxNumberOfProducers"),
     **excluded("it turns off what applications use, or refuses them", """
         replicationEnabled createTopicToRemoteClusterForReplication enableReplicatedSubscriptions enablePersistentTopics

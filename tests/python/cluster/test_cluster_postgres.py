@@ -11,7 +11,7 @@ from certificates import Authority
 from harness.children import run
 from harness.cluster import Cluster, folder_for_a_server
 from harness.minio import Minio
-from harness.postgres import PASSWORD, Postgres
+from harness.postgres import DECLARED_REPLICATED, PASSWORD, Postgres
 from harness.programs import ROOT
 from helpers.bucket_rig import until
 from helpers.cluster_administrator import Administrator
@@ -203,7 +203,7 @@ def test_a_cluster_starts_without_its_database_and_leaves_it_while_the_rate_is_t
 
 @pytest.mark.long
 def test_rolling_restarts_add_change_and_remove_the_journal_url_and_fail_no_send(make_cluster, database, minio):
-    cluster = make_cluster(url="").start()
+    cluster = make_cluster(DECLARED_REPLICATED, url="").start()
     with Load(cluster, official=True) as load, folder_for_a_server() as data, Postgres(data, standbys=0, cheap_logins=True) as other:
         for url, former in [(database.url, None), (other.url, database),
                             (f"s3://{minio.bucket().name}/journals", other), ("", None)]:
@@ -285,7 +285,7 @@ def test_a_database_is_used_only_with_its_authority_and_password_and_a_missing_s
     authority, stranger = (Authority(tmp_path_factory.mktemp("authority")) for _ in range(2))
     with folder_for_a_server() as data, Postgres(data, standbys=0, tls=authority.issue("database")) as database:
         url = f"{database.url}?sslmode=verify-full&sslrootcert={authority.pem}"
-        cluster = make_cluster(url=url).start(1)
+        cluster = make_cluster(DECLARED_REPLICATED, url=url).start(1)
         [broker] = cluster.brokers
         with Load(cluster, topics=2) as load:
             await_rows(cluster, load)
@@ -301,10 +301,38 @@ def test_a_database_is_used_only_with_its_authority_and_password_and_a_missing_s
     assert PASSWORD not in broker.log_path.read_text()
 
 
+def test_the_journal_is_in_the_database_only_while_its_commits_wait_for_a_named_standby(make_cluster, database):
+    named = database.settings["synchronous_standby_names"]
+
+    def await_bucket(cause):
+        until(lambda: cause in why(cluster), lambda: why(cluster), pause=0.2)
+        rows = broker.figure("vela_journal_store_objects_total")
+        with connected(broker) as connection:
+            furnish(connection, TOPIC)
+            connection.publish(b"unproven")
+        assert broker.figure("vela_journal_store_objects_total") == rows
+        assert database.sql("select count(*) from vela_journal where position('unproven' in data) > 0") == "0"
+
+    try:
+        database.primary.configure("synchronous_standby_names", "")
+        cluster = make_cluster().start(1)
+        [broker] = cluster.brokers
+        await_bucket("wait for no standby")
+        for text in (why(cluster), broker.log(1000)):
+            for part in ("tens of milliseconds", "40 times", "synchronous_standby_names", "journalDatabaseStorageReplicated=true"):
+                assert part in text
+        database.primary.configure("synchronous_standby_names", named)
+        await_store(cluster)
+        database.primary.configure("synchronous_standby_names", "any 1 (*)")
+        await_bucket("also matches backup tools")
+    finally:
+        database.primary.configure("synchronous_standby_names", named)
+
+
 def test_only_the_first_use_of_a_database_creates_the_journal_table(make_cluster):
     """A table that appears during a `pg_restore` would fail that restore."""
     with folder_for_a_server() as data, Postgres(data, standbys=0, cheap_logins=True) as database:
-        cluster = make_cluster(url=database.url).start(1)
+        cluster = make_cluster(DECLARED_REPLICATED, url=database.url).start(1)
         [broker] = cluster.brokers
         await_store(cluster)
         assert "has no table" not in broker.log(1000)
@@ -326,7 +354,7 @@ def test_only_the_first_use_of_a_database_creates_the_journal_table(make_cluster
 
 def test_no_command_creates_the_journal_table_and_a_repair_needs_none(make_cluster):
     with folder_for_a_server() as data, Postgres(data, standbys=0, cheap_logins=True) as database:
-        cluster = make_cluster(url=database.url, lease=2).start(1)
+        cluster = make_cluster(DECLARED_REPLICATED, url=database.url, lease=2).start(1)
         [broker] = cluster.brokers
         await_store(cluster)
         with connected(broker) as connection:

@@ -12,7 +12,7 @@ from harness.cluster import Cluster, cluster_with_minio, folder_for_a_server
 from harness.cluster_proxies import Relay
 from harness.etcd import Etcd
 from harness.polling import LIMIT_MS
-from harness.postgres import PASSWORD, Postgres
+from harness.postgres import DECLARED_REPLICATED, PASSWORD, Postgres
 from helpers.bucket_rig import until
 from helpers.cluster_administrator import Administrator
 from helpers.cluster_load import Load
@@ -72,7 +72,7 @@ def test_a_fail_over_of_several_leases_fails_no_send_and_ends_no_lease(cluster):
 
 @pytest.mark.long
 def test_brokers_stop_when_the_database_has_gone_back_and_a_restore_loses_nothing(cluster):
-    database = cluster.database
+    database, cluster.flags = cluster.database, [*FLAGS, DECLARED_REPLICATED]
     for server in database.servers:
         server.configure("synchronous_standby_names", "")
     with Load(cluster.start(2), topics=2) as load:
@@ -165,7 +165,7 @@ def test_another_server_at_the_old_address_does_not_hide_the_rows_at_the_new_one
 
 @pytest.mark.long
 def test_a_repair_keeps_the_rows_of_a_lagging_standby_at_a_new_address(cluster):
-    database = cluster.database
+    database, cluster.flags = cluster.database, [*FLAGS, DECLARED_REPLICATED]
     for server in database.servers:
         server.configure("synchronous_standby_names", "")
     broker = cluster.add(f"--metadata-store-url={url_of(database.primary)}").start()

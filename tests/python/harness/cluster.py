@@ -21,7 +21,7 @@ from harness.etcd import Etcd
 from harness.minio import Bucket, Minio
 from harness.polling import LIMIT_SECONDS, eventually
 from harness.ports import HOST, free_port
-from harness.postgres import Postgres
+from harness.postgres import DECLARED_REPLICATED, Postgres
 from rawpulsar.frames import crc32c
 
 PREFIX = "vela"
@@ -72,7 +72,7 @@ class ClusterBroker(BucketBroker):
 class Cluster:
     """Runs within `with`, and begins without brokers. With `proxies`, each broker reaches the stores through its own.
 
-    The metadata is in `database`, or else in an etcd of its own."""
+    The metadata is in `database`, or else in an etcd of its own. A `database` of one server is declared replicated."""
 
     def __init__(self, binary: Path, folder: Path, bucket: Bucket, flags: Sequence[str] = (), *, cores: int = 1,
                  members: int = 1, proxies: bool = False, database: Postgres | None = None) -> None:
@@ -134,6 +134,8 @@ class Cluster:
             bucket_port = proxy.port
         if self.database and self.has_proxies:
             flags = (f"--journal-url={self.database.url}", *flags)  # Other brokers could not follow a journal's URL through this relay.
+        if self.database and len(self.database.servers) == 1:
+            flags = (DECLARED_REPLICATED, *flags)
         arguments = [
             f"--storage-url={self.url}", f"--advertised-address={HOST}",
             f"--metadata-store-url={url}", *self.flags, *flags,

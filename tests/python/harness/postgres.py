@@ -22,6 +22,8 @@ from harness.programs import program
 
 #: The user owns the database of the same name. As in a managed service, it is no superuser.
 USER, PASSWORD = "vela", "password-of-the-journal"
+#: Without this flag, brokers keep their journals out of a database that has no synchronous standby.
+DECLARED_REPLICATED = "--journal-database-storage-replicated=true"
 NOBODY = 65534
 SETTINGS = {
     "listen_addresses": HOST, "unix_socket_directories": "", "wal_keep_size": "256MB", "wal_retrieve_retry_interval": "100ms",
@@ -159,8 +161,9 @@ class Postgres:
     def __init__(self, folder: Path, standbys: int = 2, *, tls: tuple[str, str] | None = None, cpus: Iterable[int] = (),
                  settings: Mapping[str, str] | None = None, cheap_logins: bool = False) -> None:
         self.folder, self.tls, self.cpus = folder.absolute(), tls, list(cpus)
-        self.settings = {**SETTINGS, "synchronous_standby_names": "any 1 (*)" if standbys else "", **(settings or {})}
         self.servers = [Server(self, f"postgres-{number}") for number in range(1 + standbys)]
+        names = ", ".join(f'"{server.name}"' for server in self.servers)
+        self.settings = {**SETTINGS, "synchronous_standby_names": f"any 1 ({names})" if standbys else "", **(settings or {})}
         self.primary = self.servers[0]
         #: A former primary is not among them before `heal`.
         self.standbys: list[Server] = []

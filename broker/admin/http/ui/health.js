@@ -72,6 +72,7 @@ function journalCards(brokers) {
   const journals = brokers.flatMap(({ name, vitals }) => (vitals?.journal ? { ...vitals.journal, name } : []));
   return [...Map.groupBy(journals, ({ url }) => url)].map(([url, rows]) => {
     const avoiding = rows.filter((row) => !row.inUse);
+    const atRisk = avoiding.length < rows.length ? " A receipt is only as safe as the primary's disk." : "";
     const { tableBytes = null, synchronousStandby = null } = rows.find((row) => row.tableBytes !== null) ?? {};
     return card("Journal store", avoiding.length ? badge("slowed", "using the bucket") : badge("ok"), h("div.body", null, facts([
       ["Address", name(url)],
@@ -79,7 +80,7 @@ function journalCards(brokers) {
       ["Switches", count(sum(rows, "switches"))],
       ["Table", tableBytes !== null && bytes(tableBytes)],
       ["Synchronous standby", synchronousStandby !== null &&
-        (synchronousStandby ? "yes" : [badge("slowed", "none"), " A receipt is only as safe as the primary's disk."])],
+        (synchronousStandby ? "yes" : [badge("slowed", "none"), atRisk])],
       ...avoiding.map((row) => [name(row.name), sentence(row.cause)]),
     ])));
   });

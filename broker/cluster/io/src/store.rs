@@ -172,6 +172,9 @@ impl BucketOrDatabaseSharedState {
         let known = databases.entry(location.to_string()).or_default();
         let database = known.upgrade().unwrap_or_else(|| {
             let mut database = JournalDatabase::new(location);
+            if self.settings.journal_database_storage_replicated {
+                database = database.with_replicated_storage();
+            }
             if self.only_inspects.get() {
                 database = database.for_inspection();
             }

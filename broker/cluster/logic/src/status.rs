@@ -69,6 +69,9 @@ pub enum JournalFallbackReason {
 }
 
 impl JournalFallbackReason {
+    /// Describes for the operator what a journal in the bucket costs.
+    pub const COST: &str = "a publish takes tens of milliseconds, and the journal makes up to 40 times as many bucket requests";
+
     /// Returns a one-word label for metrics.
     pub fn label(&self) -> &'static str {
         match self {

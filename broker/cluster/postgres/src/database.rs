@@ -52,9 +52,8 @@ pub struct JournalDatabase {
     /// [`Self::for_inspection`].
     fallback: Option<(PostgresPoolSharedState, PostgresPool)>,
     needs_vacuum: Cell<bool>,
-    /// Whether the server has ever been seen using synchronous replication. If so, it is required
-    /// for all later commits.
-    needs_standby: Cell<bool>,
+    /// Whether the journal is appended only to a server whose commits wait for a standby.
+    needs_standby: bool,
     bloat: Cell<TableBloatState>,
     login_due_ms: Cell<u64>,
     started: Instant,
@@ -93,7 +92,7 @@ impl JournalDatabase {
             watcher: PostgresPool::new(1),
             fallback: None,
             needs_vacuum: Cell::new(false),
-            needs_standby: Cell::new(false),
+            needs_standby: true,
             bloat: Cell::default(),
             login_due_ms: Cell::new(0),
             started: Instant::now(),
@@ -114,6 +113,14 @@ impl JournalDatabase {
         self
     }
 
+    /// Allows appends without a synchronous standby, because the operator has declared that the
+    /// database's storage is replicated.
+    #[must_use]
+    pub fn with_replicated_storage(mut self) -> Self {
+        self.needs_standby = false;
+        self
+    }
+
     /// Lets the first request create a missing journal table, for tests. Otherwise only
     /// [`Bucket::initialize`] creates the table.
     #[must_use]
@@ -128,16 +135,6 @@ impl JournalDatabase {
             &SCHEMA,
             RequiredServerCapability::Create,
         )
-    }
-
-    async fn health(
-        &self,
-        connection: &mut PostgresConnection,
-    ) -> Result<PostgresHealthState, PostgresError> {
-        let health = PostgresHealthState::read(connection).await?;
-        self.needs_standby
-            .update(|it| it || health.waits_for_standby());
-        Ok(health)
     }
 
     /// Runs periodic maintenance: vacuums if rows were deleted, closes spare connections, and
@@ -156,7 +153,7 @@ impl JournalDatabase {
             if self.needs_vacuum.take() {
                 table::vacuum(connection, false).await?;
             }
-            let health = self.health(connection).await?;
+            let health = PostgresHealthState::read(connection).await?;
             self.bloat.set(
                 self.bloat
                     .get()
@@ -174,9 +171,6 @@ impl JournalDatabase {
             url: self.target.location.to_string(),
             table_bytes: health.map(|it| it.table_bytes),
             has_synchronous_standby: health.map(PostgresHealthState::has_synchronous_standby),
-            warnings: health
-                .map(PostgresHealthState::warnings)
-                .unwrap_or_default(),
             error: outcome.err().map(|it| it.text),
         }
     }
@@ -193,21 +187,6 @@ impl JournalDatabase {
             let status = self.run_maintenance().await;
             if let (None, Some(error)) = (&before.error, &status.error) {
                 tracing::warn!("cannot use the journal's database: {error}");
-            }
-            if status.has_synchronous_standby == Some(false)
-                && before.has_synchronous_standby != Some(false)
-            {
-                tracing::warn!(
-                    "the journal's database has no synchronous standby: unless its disk is replicated, \
-                     a failover can lose confirmed messages. Check synchronous_standby_names"
-                );
-            }
-            for warning in status
-                .warnings
-                .iter()
-                .filter(|it| !before.warnings.contains(it))
-            {
-                tracing::warn!("a failover can lose confirmed messages: {warning}");
             }
             before = status.clone();
             report(status);
@@ -329,20 +308,21 @@ impl Bucket for JournalDatabase {
         pieces: &[Bytes],
         earlier: &[String],
     ) -> Result<(), ObjectStoreError> {
-        let (row, needs_standby) = (self.row(name, pieces), self.needs_standby.get());
+        let (row, needs_standby) = (self.row(name, pieces), self.needs_standby);
         let append = async |it: &mut PostgresConnection| {
             if row.append(it, earlier, needs_standby).await? {
                 return Ok(None);
             }
-            let obstacle = Box::pin(self.health(it)).await?.obstacle(needs_standby);
-            Ok(obstacle.or(Some("the database has lost rows that it had committed")))
+            let health = Box::pin(PostgresHealthState::read(it)).await?;
+            let lost = || Some("the database has lost rows that it had committed".to_owned());
+            Ok(health.obstacle(needs_standby).or_else(lost))
         };
         let obstacle = match self.bloat.get().obstacle() {
             None => self.run(&self.writers, append).await,
-            obstacle => Ok(obstacle),
+            Some(obstacle) => Ok(Some(obstacle.to_owned())),
         };
         self.has_appended.notify_one();
-        obstacle?.map_or(Ok(()), |text| Err(ObjectStoreError::Refused(text.into())))
+        obstacle?.map_or(Ok(()), |text| Err(ObjectStoreError::Refused(text)))
     }
 
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, ObjectStoreError> {

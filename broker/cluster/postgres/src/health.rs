@@ -12,6 +12,12 @@ const HEALTH: &str = "select coalesce(pg_total_relation_size(to_regclass('vela_j
     exists (select from pg_stat_replication where coalesce(sync_state, 'sync') in ('sync', 'quorum')), \
     current_setting('fsync') = 'on', current_setting('server_version_num')::int";
 
+/// The bounds of the ranges of `server_version_num` in which a commit always waits for its standby.
+/// Each range starts with a release of May 2025; earlier releases can skip the wait after a start.
+pub(crate) const SAFE_RELEASES: &[i32] = &[
+    130_021, 140_000, 140_018, 150_000, 150_013, 160_000, 160_009, 170_000, 170_005,
+];
+
 #[derive(Default)]
 pub(crate) struct PostgresHealthState {
     /// The size of the journal table in bytes, including its indexes.
@@ -52,36 +58,39 @@ impl PostgresHealthState {
         self.has_fsync && self.waits_for_standby()
     }
 
-    /// Returns the reason why a commit is not durable enough for a send receipt, if any.
-    pub(crate) fn obstacle(&self, needs_standby: bool) -> Option<&'static str> {
+    /// Returns the reason why a commit is not durable enough for a send receipt, if any, with its
+    /// remedy. The statement that appends a journal row checks the same conditions.
+    pub(crate) fn obstacle(&self, needs_standby: bool) -> Option<String> {
         if !self.has_fsync {
-            Some("the database runs with fsync=off")
-        } else if needs_standby && !self.waits_for_standby() {
-            Some(
-                "the database no longer waits for a standby: set synchronous_standby_names again, or restart the broker to run without a standby",
-            )
+            return Some("the database runs with fsync=off".to_owned());
+        }
+        let (doubt, remedy) = self.standby_doubt().filter(|_| needs_standby)?;
+        Some(format!(
+            "a failover of the database could lose confirmed messages: {doubt}. {remedy}, or set \
+             journalDatabaseStorageReplicated=true if the database's storage is replicated"
+        ))
+    }
+
+    /// Returns why a commit does not prove that a standby has it, and the remedy.
+    fn standby_doubt(&self) -> Option<(&'static str, &'static str)> {
+        if !self.waits_for_standby() {
+            Some((
+                "its commits wait for no standby",
+                "List its standbys in synchronous_standby_names",
+            ))
+        } else if self.standby_names.contains('*') {
+            Some((
+                "the * in synchronous_standby_names also matches backup tools and subscribers",
+                "List its standbys there by name",
+            ))
+        } else if SAFE_RELEASES.partition_point(|it| *it <= self.version) % 2 == 0 {
+            Some((
+                "a PostgreSQL from before May 2025 can skip the wait for its standby after a start",
+                "Install a newer minor release",
+            ))
         } else {
             None
         }
-    }
-
-    /// Returns warnings about configurations that can confirm a commit without a real standby.
-    pub(crate) fn warnings(&self) -> Vec<&'static str> {
-        let is_old = matches!(
-            (self.version / 10_000, self.version % 10_000),
-            (..13, _) | (13, ..21) | (14, ..18) | (15, ..13) | (16, ..9) | (17, ..5)
-        );
-        let all = [
-            (
-                self.standby_names.contains('*'),
-                "the * in synchronous_standby_names also matches backup tools",
-            ),
-            (
-                is_old && self.waits_for_standby(),
-                "a PostgreSQL from before May 2025 can skip the wait for its standby after a start",
-            ),
-        ];
-        all.into_iter().filter(|it| it.0).map(|it| it.1).collect()
     }
 }
 
@@ -90,20 +99,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wildcard_and_an_old_release_are_warned_of() {
-        for (names, version, count) in [
-            ("a", 150_013, 0),
-            ("a", 150_012, 1),
-            ("", 150_012, 0),
-            ("any 1 (*)", 180_000, 1),
-            ("*", 170_004, 2),
+    fn only_named_standbys_of_a_recent_release_or_the_declaration_are_trusted() {
+        for (names, version, doubt) in [
+            ("a", 150_013, ""),
+            ("any 1 (a, b)", 170_005, ""),
+            ("a", 180_000, ""),
+            ("", 180_000, "no standby"),
+            ("*", 180_000, "backup tools"),
+            ("any 1 (a, *)", 180_000, "backup tools"),
+            ("a", 120_022, "May 2025"),
+            ("a", 150_012, "May 2025"),
+            ("a", 160_000, "May 2025"),
+            ("a", 170_004, "May 2025"),
         ] {
-            let health = PostgresHealthState {
+            let mut health = PostgresHealthState {
                 standby_names: names.into(),
                 version,
+                has_fsync: true,
                 ..PostgresHealthState::default()
             };
-            assert_eq!(health.warnings().len(), count, "{names} {version}");
+            let found = health.obstacle(true).unwrap_or_default();
+            assert!(found.contains(doubt), "{names} {version}: {found}");
+            assert_eq!(found.is_empty(), doubt.is_empty(), "{names} {version}");
+            assert_eq!(health.obstacle(false), None);
+            health.has_fsync = false;
+            assert!(health.obstacle(false).unwrap().contains("fsync=off"));
         }
     }
 }

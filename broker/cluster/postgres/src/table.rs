@@ -9,6 +9,7 @@ use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 use crate::connection::{
     LARGE_BYTES, PostgresConnection, PostgresTableDefinitions, SILENCE, SqlParameter,
 };
+use crate::health::SAFE_RELEASES;
 use crate::session::PostgresError;
 
 /// A deletion or vacuum times out after this long without any data from the server.
@@ -31,10 +32,13 @@ const INSERT: &str =
     "insert into vela_journal values ($1, $2, $3) on conflict do nothing returning true";
 
 /// Appends a journal row. Send receipts wait for this insert, so it is a single statement that sets
-/// and checks all durability conditions.
+/// and checks all durability conditions. Nothing is remembered about a server, so the conditions
+/// also hold after a restart, a promotion or a change of its settings.
 const APPEND: &str = "insert into vela_journal select $1, $2, $3 \
     where set_config('synchronous_commit', 'on', true) || set_config('client_min_messages', 'warning', true) <> '' \
-    and current_setting('fsync') = 'on' and (current_setting('synchronous_standby_names') <> '' or not $4) \
+    and current_setting('fsync') = 'on' and (not $4 or (current_setting('synchronous_standby_names') <> '' \
+        and strpos(current_setting('synchronous_standby_names'), '*') = 0 \
+        and width_bucket(current_setting('server_version_num')::int, $8) % 2 = 1)) \
     and (select count(*) from vela_journal where cluster = $1 and name between $5 and $6) = $7 returning true";
 
 /// A `bytea` parameter made of several buffers. Its `Debug` output hides the content, because
@@ -118,6 +122,7 @@ impl NewJournalRow<'_> {
             (&first, Type::TEXT),
             (&last, Type::TEXT),
             (&count, Type::INT8),
+            (&SAFE_RELEASES, Type::INT4_ARRAY),
         ];
         let all = [&columns[..], &conditions].concat();
         let rows = match connection.is_serializable {

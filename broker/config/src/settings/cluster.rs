@@ -27,6 +27,12 @@ macro_rules! cluster { ($($before:tt)*) => { settings! { $($before)*
     journal_interval_millis: u64 = crate::cluster::BUCKET_INTERVAL_MS,
     "journalIntervalMillis" in 0..=1000 as "milliseconds";
 
+    /// Declares that PostgreSQL's storage is replicated synchronously, as in some managed services,
+    /// so that a failover loses no commit. Otherwise a journal stays in storageUrl unless the
+    /// database's commits wait for a named standby.
+    journal_database_storage_replicated: bool = false,
+    "journalDatabaseStorageReplicated";
+
     /// Write rate of one broker's journal above which the journal switches from PostgreSQL to
     /// storageUrl. Bursts of up to 10 seconds' worth of bytes are allowed. 0: no limit.
     journal_database_max_byte_rate: u64 = 8 << 20,

@@ -20,8 +20,6 @@ pub struct JournalDatabaseStatus {
     pub table_bytes: Option<u64>,
     /// Whether the database's commits wait for a synchronous standby.
     pub has_synchronous_standby: Option<bool>,
-    /// Descriptions of conditions under which a commit can succeed without the synchronous standby.
-    pub warnings: Vec<&'static str>,
     /// The error from querying the database's status, if that failed.
     pub error: Option<String>,
 }

@@ -265,7 +265,7 @@ groups:
           summary: "{{ $labels.instance }} keeps switching its journal between journalUrl and the bucket"
           description: The database stalls, or the rate is near journalDatabaseMaxByteRate. The log has the causes.
 
-      # Remove this alert if your service replicates the disk instead.
+      # Remove this alert if your service replicates the storage, and you have set journalDatabaseStorageReplicated.
       - alert: VelaJournalWithoutStandby
         expr: vela_journal_database_synchronous_standby == 0
         for: 5m
@@ -273,7 +273,7 @@ groups:
           severity: warning
         annotations:
           summary: "The database of {{ $labels.instance }} has no synchronous standby"
-          description: A failover can lose messages that had a receipt. Set synchronous_standby_names.
+          description: The journals stay in the slower bucket unless journalDatabaseStorageReplicated is set. Set synchronous_standby_names.
 
       - alert: VelaJournalTableGrowing
         expr: vela_journal_database_table_bytes > 2^30 and delta(vela_journal_database_table_bytes[10m]) > 2^24

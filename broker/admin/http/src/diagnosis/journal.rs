@@ -19,7 +19,6 @@ pub(super) fn json(detour: &LowLatencyStoreStatus, sample: &BrokerMetricsSnapsho
         "switches": detour.switches,
         "tableBytes": database.and_then(|it| it.table_bytes),
         "synchronousStandby": database.and_then(|it| it.has_synchronous_standby),
-        "warnings": database.map(|it| &it.warnings),
     })
 }
 
@@ -54,6 +53,7 @@ pub(super) fn condition(detour: &LowLatencyStoreStatus) -> Option<String> {
 
 pub(super) fn in_bucket(subject: &str, detour: &LowLatencyStoreStatus) -> Option<Value> {
     let (reason, remedy) = trouble(detour)?;
-    let cause = format!("its journal is in the bucket ({reason})");
+    let cost = JournalFallbackReason::COST;
+    let cause = format!("its journal is in the bucket ({reason}), so {cost}");
     Some(finding(("store-avoided", Slowed, remedy), subject, &cause))
 }

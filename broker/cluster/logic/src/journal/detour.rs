@@ -165,7 +165,8 @@ fn report<H: ClusterNodeEnvironment>(
         Some(JournalFallbackReason::Stopping) => {}
         Some(reason) => tracing::warn!(
             url,
-            "the journal is written to the bucket, because {reason}"
+            "the journal is written to the bucket, because {reason}. Meanwhile {}",
+            JournalFallbackReason::COST
         ),
     }
     status.switches += u64::from(avoided.is_some() != status.avoided.is_some());

@@ -323,8 +323,8 @@ impl PostgresMetadataStore {
             .is_durable();
         if self.is_durable.replace(is_durable) && !is_durable {
             tracing::warn!(
-                "the metadata's database runs without fsync or a synchronous standby: if it loses a change, all brokers stop \
-                 until `vela restore` has run"
+                "the metadata's database runs without fsync or a synchronous standby: unless its storage is replicated, \
+                 it can lose a change, and all brokers then stop until `vela restore` has run"
             );
         }
         Ok(())

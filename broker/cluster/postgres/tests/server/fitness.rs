@@ -41,21 +41,13 @@ async fn set(servers: &mut Servers, name: &str, value: &str) {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
-async fn a_row_needs_its_predecessors_a_sync_and_the_standby_that_there_was() {
+async fn a_row_needs_its_predecessors_a_sync_and_a_named_standby() {
     let mut servers = Servers::start(1, false);
     servers.sql("alter role vela set synchronous_commit = off; alter role vela set client_min_messages = error");
     let url = servers.ask("db.pool()");
     let refused = open(&format!("{url}?password=wrong")).has("1").await;
     assert_eq!(contact(refused), JournalDatabaseFailureKind::LoginRefused);
     let database = open(&url);
-    assert!(
-        database
-            .run_maintenance()
-            .await
-            .warnings
-            .concat()
-            .contains("backup tools")
-    );
     append(&database, "1", &[]).await.unwrap();
     append(&database, "2", &["1"]).await.unwrap();
     servers.sql("delete from vela_journal where name = '1'");
@@ -67,18 +59,25 @@ async fn a_row_needs_its_predecessors_a_sync_and_the_standby_that_there_was() {
         tokio::join!(append(&database, "4", &[]), servers.until(&cancel, "t")).0,
         "canceling wait",
     );
-    set(&mut servers, "synchronous_standby_names", "").await;
-    assert_unfit(append(&database, "5", &[]).await, "no longer waits");
+    servers.ask("db.heal()");
+    for (names, cause) in [("any 1 (*)", "backup tools"), ("", "no standby")] {
+        set(&mut servers, "synchronous_standby_names", names).await;
+        assert_unfit(append(&database, "5", &[]).await, cause);
+        // A restarted broker has never seen the standby.
+        assert_unfit(append(&open(&url), "5", &[]).await, cause);
+    }
     create(&database, "a fence").await.unwrap();
+    let declared = open(&url).with_replicated_storage();
+    append(&declared, "5", &[]).await.unwrap();
     set(&mut servers, "fsync", "off").await;
-    assert_unfit(append(&database, "5", &[]).await, "fsync=off");
+    assert_unfit(append(&declared, "6", &[]).await, "fsync=off");
 }
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
 async fn open_connections_serve_a_fence_and_are_closed_when_a_login_fails() {
     let mut servers = Servers::start(0, false);
-    let database = open(&servers.ask("db.url"));
+    let database = open(&servers.ask("db.url")).with_replicated_storage();
     append(&database, "1", &[]).await.unwrap();
     servers.sql("alter role vela password 'another'");
     try_join_all(["a", "b", "c", "d"].map(|it| create(&database, it)))
@@ -130,7 +129,7 @@ async fn the_wording_of_an_error_does_not_decide_whether_a_server_has_the_databa
 #[ignore = "needs PostgreSQL"]
 async fn a_table_that_a_snapshot_swells_is_left_and_shrinks_afterwards() {
     let mut servers = Servers::start(0, false);
-    let database = open(&servers.ask("db.url"));
+    let database = open(&servers.ask("db.url")).with_replicated_storage();
     database.run_maintenance().await;
     servers.leave_open("select txid_current()");
     servers.sql("insert into vela_journal select 0, 'j/' || n, repeat('x', 100000)::bytea from generate_series(1, 400) n");
