@@ -34,9 +34,10 @@ pub fn copy_to_directory(
     progress: CopyProgressCallback<'_>,
 ) -> Result<Vec<String>, Box<dyn Error>> {
     let path = Path::new(&settings.data_dir);
-    let filling = CopyTargetDir::lock(path)?;
-    let source = RestorePointSource::open(settings, at, filling.token().unwrap_or_default())?;
+    let source = RestorePointSource::open(settings, at, &CopyTargetDir::check(path)?)?;
     let shards = directory_shards(settings)?;
+    // Lock last, because locking creates the staging folder, which blocks a start.
+    let filling = CopyTargetDir::lock(path)?;
     let copied = fill(settings, filling, &source, shards, &|_| true, progress)?;
     let start = "Start a broker on it without metadataStoreUrl and journalUrl, and without storageUrl or with a new prefix.";
     Ok(report(&source, &settings.data_dir, shards, &copied, start))
@@ -93,10 +94,11 @@ pub fn copy_to_cluster(
     progress: CopyProgressCallback<'_>,
 ) -> Result<Vec<String>, Box<dyn Error>> {
     let new = &new_cluster(settings, to)?;
-    let source = RestorePointSource::open(settings, at, &copy::unfinished_copy(new)?)?;
+    let source = RestorePointSource::open(settings, at, &copy::check_unfinished_copy(new)?)?;
     source.refuse_overlap(new)?;
     copy::refuse_foreign_objects(new)?;
     let metadata = &copied_keys(restored_keys(&source.metadata, source.floors.ledger), true);
+    find_cluster(new, source.cluster_shards(), metadata, copy::check_target)?;
     let cluster = CopyTargetCluster {
         settings: new,
         record: open_cluster(new, source.format(), source.cluster_shards(), metadata)?,

@@ -39,7 +39,12 @@ pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
     let bucket = vela_backup_io::offloaded(&with_own_bucket(settings, &data), &data)?;
     let metadata = &migrated_keys(&data, meta.list("")?);
 
-    let record = open_cluster(settings, data.format(), None, metadata)?;
+    let record = find_cluster(
+        settings,
+        None,
+        metadata,
+        vela_cluster_io::copy::check_target,
+    )?;
     if !record.migrating && !staging::exists(&data) {
         return Err(EXISTS.into());
     }
@@ -47,6 +52,15 @@ pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
     let plan = ReshardPlan::of_directory(&data, bucket.as_ref(), shards, &|name| {
         shard_of_stored(name, shards)
     })?;
+    // Create the cluster only after all checks, and with the shards that the plan has.
+    let settings = &Settings {
+        shards,
+        ..settings.clone()
+    };
+    let record = open_cluster(settings, data.format(), None, metadata)?;
+    if !record.migrating && !staging::exists(&data) {
+        return Err(EXISTS.into());
+    }
     let (token, floors) = plan.begin(&data, &mut meta)?;
     let cluster = CopyTargetCluster {
         settings,

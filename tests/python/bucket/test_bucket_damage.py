@@ -67,7 +67,7 @@ def test_a_salvage_and_a_repair_keep_what_a_lost_object_did_not_have(rig):
     assert broker.stop() == 0
     rig.bucket.request("DELETE", whole_objects(rig)[2])
     assert "--salvage" in rig.restore("second", "--copy", status=2)
-    assert "`vela restore` has not finished" in rig.refusal(rig.broker("second", storage_url=None))
+    assert not (rig.folder / "second").exists()
     assert "zeros" in rig.restore("second", "--salvage")
     rig.vela("repair", "--data-dir", rig.folder / "second", "--yes")
     left = waiting(rig.start("second", storage_url=None), TOPIC)

@@ -1,5 +1,6 @@
 """Clusters without etcd. test_cluster_faults.py has their random faults."""
 
+import socket
 import subprocess
 import time
 from contextlib import closing, suppress
@@ -8,6 +9,7 @@ import pulsar
 import pytest
 
 from certificates import Authority
+from harness.bucket_broker import BucketBroker
 from harness.cluster import Cluster, cluster_with_minio, folder_for_a_server
 from harness.cluster_proxies import Relay
 from harness.etcd import Etcd
@@ -312,3 +314,17 @@ def test_a_dry_run_changes_no_row_and_creates_no_table(cluster):
         assert "no table vela_journal" in cluster.run("restore", "--dry-run", "--force", status=2)
         assert "replace 0 keys" in cluster.run("restore", "--dry-run", "--force", "--salvage")
         assert "would restore" in cluster.run("restore", "--dry-run", f"--to={cluster.url}-new")
+
+
+def test_a_refused_start_or_copy_creates_no_cluster(vela_binary, tmp_path):
+    with (folder_for_a_server() as data, Postgres(data, standbys=0, cheap_logins=True) as database,
+          cluster_with_minio(vela_binary, tmp_path, FLAGS, database=database) as cluster):
+        backup = f"s3://{cluster.bucket.name}/backup"
+        single = BucketBroker(vela_binary, tmp_path / "single", tmp_path / "single.log", cluster.bucket.port, [f"--storage-url={backup}"])
+        single.start()
+        assert single.stop() == 0
+        with unchanged(cluster), socket.create_server(("127.0.0.1", 0)) as taken:
+            with pytest.raises(RuntimeError, match="is taken"):
+                cluster.add(port=taken.getsockname()[1]).start()
+            assert "has the backup" in cluster.run("migrate", f"--data-dir={single.data}", f"--storage-url={backup}", status=2)
+            assert "overlaps" in cluster.run("restore", f"--storage-url={backup}", f"--to={backup}", status=2)

@@ -9,6 +9,7 @@
 mod cache_file;
 mod check;
 mod offload;
+mod preflight;
 mod reads;
 mod relocate;
 mod remote;
@@ -21,6 +22,7 @@ pub use vela_backup::ObjectStoreError;
 pub use vela_object_store_io::{BucketStatusHandle, ObjectStoreBucket, connect, run};
 
 pub use self::check::{RestorePointCheckResult, check, check_with};
+pub use self::preflight::check_start;
 pub use self::relocate::{check_relocation, relocate};
 pub use self::restore::{RestoreMode, RestoreSummary, check_restore, list, restore};
 pub use self::service::{BackupLimits, BackupService};

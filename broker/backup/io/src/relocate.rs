@@ -107,9 +107,7 @@ fn move_directory(
     }
     let from = connect(&old)?;
     let (url, writer) = (to.0.report().status().url, writer(dir)?);
-    if url != binding.url && !is_dry_run {
-        prepare(settings, dir).map_err(ObjectStoreError::Refused)?;
-    }
+    let is_new = url != binding.url;
     let binding = RefCell::new(binding);
     let relocation = BucketPrefixMigration {
         directory: &OfflineDataDirectory {
@@ -122,8 +120,12 @@ fn move_directory(
         applicant: &BucketOwnershipRequest { url, writer },
         salvages,
     };
-    match is_dry_run {
-        true => run(relocation.dry_run()),
-        false => run(relocation.run(|done, all| progress("copying", done, all))),
+    let planned = run(relocation.dry_run())?;
+    if is_dry_run {
+        return Ok(planned);
     }
+    if is_new {
+        prepare(settings, dir).map_err(ObjectStoreError::Refused)?;
+    }
+    run(relocation.run(|done, all| progress("copying", done, all)))
 }

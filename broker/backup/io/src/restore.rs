@@ -92,6 +92,8 @@ pub fn restore(
         connect(settings)?.0.report().status().url,
         Path::new(&settings.data_dir),
     );
+    // Locking creates the staging folder, which would block a start after a refused restore.
+    check_restore(settings, at, mode)?;
     let vacancy = RestoreTargetDir::lock(dir).map_err(local_error)?;
     let writer = writer(dir)?;
     let binding = matches!(mode, RestoreMode::TakeOver { .. }).then(|| BucketOwnershipRecord {
@@ -102,17 +104,7 @@ pub fn restore(
     let point = RestorePointReader::of(settings, async move |client| match mode {
         RestoreMode::Copy => LoadedRestorePoint::whole(client, at).await,
         RestoreMode::Salvage => choose_restore_point(client, at).await,
-        RestoreMode::TakeOver { force } => {
-            let note = tokio::task::spawn_local(async {
-                tokio::time::sleep(Duration::from_secs(2)).await;
-                tracing::info!(
-                    "the restore verifies the backup, and may wait to see whether its broker still runs"
-                );
-            });
-            let restore = take_over(client, &writer, at, force).await;
-            note.abort();
-            restore
-        }
+        RestoreMode::TakeOver { force } => take_over(client, &writer, at, force).await,
     })?;
     let restored = run_to_completion(fetch(&point, &vacancy.staging(), mode, progress))?;
     let shards = point.restore.catalog.shards.len() as u32;
@@ -135,7 +127,17 @@ pub fn check_restore(
     let point = RestorePointReader::of(settings, async move |client| match mode {
         RestoreMode::Copy => LoadedRestorePoint::whole(client, at).await,
         RestoreMode::Salvage => choose_restore_point(client, at).await,
-        RestoreMode::TakeOver { force } => Ok(check_take_over(client, at, force).await?.0),
+        RestoreMode::TakeOver { force } => {
+            let note = tokio::task::spawn_local(async {
+                tokio::time::sleep(Duration::from_secs(2)).await;
+                tracing::info!(
+                    "the restore verifies the backup, and may wait to see whether its broker still runs"
+                );
+            });
+            let checked = check_take_over(client, at, force).await;
+            note.abort();
+            Ok(checked?.0)
+        }
     })?;
     point.metadata()?;
     Ok(point.restore)

@@ -31,7 +31,7 @@ use crate::source::{BackupSignals, BrokerBackupSource, MetadataStoreHandle, writ
 /// Startup continues without the bucket if the bucket has not responded for this long.
 const START_WAIT: Duration = Duration::from_secs(3);
 /// The first startup with a new bucket fails if the bucket has not responded for this long.
-const FIRST_START_WAIT: Duration = Duration::from_secs(15);
+pub(crate) const FIRST_START_WAIT: Duration = Duration::from_secs(15);
 /// How long shutdown waits for the final restore point. `FAILING_STOP_WAIT` applies if the backup
 /// is already failing.
 const STOP_WAIT: Duration = Duration::from_secs(8);
@@ -195,24 +195,14 @@ impl BackupService {
         } else {
             FIRST_START_WAIT
         };
-        let answers = || {
-            let status = self.report.status();
-            let kinds = [status.gets, status.lists, status.puts];
-            kinds.iter().map(|it| it.made - it.failed).sum::<u64>()
-        };
         let outcome = loop {
-            let before = answers();
+            let before = answers(&self.report);
             match self.claimed.recv_timeout(wait) {
                 Ok(outcome) => break outcome,
-                Err(RecvTimeoutError::Timeout) if answers() > before => {
-                    tracing::info!(
-                        "startup is waiting to see whether another broker writes to the bucket"
-                    );
-                }
                 Err(RecvTimeoutError::Timeout) => {
-                    break Err(ObjectStoreError::Failed(format!(
-                        "no answer within {wait:?}"
-                    )));
+                    if let Err(error) = note_waiting(answers(&self.report) > before, wait) {
+                        break Err(error);
+                    }
                 }
                 Err(RecvTimeoutError::Disconnected) => return Err(ended()),
             }
@@ -223,13 +213,7 @@ impl BackupService {
                 (self.report).change(|status| status.failure = Some(error.to_string()));
                 Ok(())
             }
-            Err(error @ ObjectStoreError::Failed(_)) => {
-                let url = self.report.status().url;
-                Err(local_error(format!(
-                    "the first start with {url} needs the bucket, and {error}"
-                )))
-            }
-            outcome => outcome,
+            outcome => outcome.map_err(|it| first_start_error(&self.report.status().url, it)),
         }
     }
 
@@ -251,6 +235,33 @@ impl BackupService {
                 tracing::warn!("the backup lacks the last changes until the next start: {why}")
             }
         }
+    }
+}
+
+/// Returns the number of requests that the bucket has answered.
+pub(crate) fn answers(report: &BucketStatusHandle) -> u64 {
+    let status = report.status();
+    let kinds = [status.gets, status.lists, status.puts];
+    kinds.iter().map(|it| it.made - it.failed).sum()
+}
+
+/// Logs why a startup keeps waiting, or fails if the bucket has not answered during `wait`.
+pub(crate) fn note_waiting(has_answered: bool, wait: Duration) -> Result<(), ObjectStoreError> {
+    if !has_answered {
+        let text = format!("no answer within {wait:?}");
+        return Err(ObjectStoreError::Failed(text));
+    }
+    tracing::info!("startup is waiting to see whether another broker writes to the bucket");
+    Ok(())
+}
+
+/// Adds to the error of a failed request that this startup cannot continue without the bucket.
+pub(crate) fn first_start_error(url: &str, error: ObjectStoreError) -> ObjectStoreError {
+    match error {
+        ObjectStoreError::Failed(_) => local_error(format!(
+            "the first start with {url} needs the bucket, and {error}"
+        )),
+        error => error,
     }
 }
 

@@ -81,35 +81,17 @@ pub async fn claim(
     let (url, token) = (&applicant.url, applicant.writer.token);
     let (generation, format) = loop {
         let mut binding = directory.binding();
-        let last = match client.last_writer().await {
-            Err(ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)) => {
-                Some(own_damaged(client, &binding, applicant).await?)
-            }
-            last => last?,
-        };
+        let last = last_writer(client, &binding, applicant).await?;
         let earlier = last.as_ref().map(|(_, it)| it.format()).unwrap_or_default();
-        let next = match last {
-            Some((generation, last)) if last.token == token => break (generation, earlier),
-            Some((generation, last))
-                if binding.tokens.contains(&last.token)
-                    || (binding.earlier.contains(&last.token) && !directory.has_offloaded()) =>
-            {
-                if last.place != applicant.writer.place {
-                    await_silence(client, generation, &last).await?;
-                }
-                check_not_older(client, directory, generation).await?;
-                check_whole_copy(client, directory, url).await?;
-                generation + 1
-            }
-            Some((_, last)) => {
-                return Err(ObjectStoreError::Refused(format!(
-                    "{url} belongs to another broker ({}). Give each broker a prefix of its own, or use `vela restore` \
-                     to take the other's place. {RELOCATE}",
-                    last.description
-                )));
-            }
-            None => check_vacant(client, directory, url).await.map(|()| 1)?,
-        };
+        let previous = last.as_ref().map(|(generation, _)| *generation);
+        if let Some((generation, _)) = last.as_ref().filter(|(_, it)| it.token == token) {
+            break (*generation, earlier);
+        }
+        check_successor(client, directory, applicant, last).await?;
+        if let Some(generation) = previous {
+            check_not_older(client, directory, generation).await?;
+        }
+        let next = previous.map_or(1, |it| it + 1);
         // Persist the random id of this claim of the prefix before creating the writer record in
         // the bucket, so that after a crash the broker recognizes the record as its own.
         if !binding.tokens.contains(&token) {
@@ -139,6 +121,59 @@ pub async fn claim(
         format,
     };
     Ok((fence, or_nothing(uploaded)?))
+}
+
+/// Runs the checks of [`claim`] that need no open log. Changes neither the directory nor the bucket.
+///
+/// # Errors
+/// Same as `claim`, except that an outdated copy of the data directory is not detected.
+pub async fn check_claim(
+    client: &BucketClient<impl Bucket>,
+    directory: &impl BackupDataDir,
+    applicant: &BucketOwnershipRequest,
+) -> Result<(), ObjectStoreError> {
+    let last = last_writer(client, &directory.binding(), applicant).await?;
+    check_successor(client, directory, applicant, last).await
+}
+
+/// Returns the generation and the record of the prefix's last backup writer, if it has had one.
+async fn last_writer(
+    client: &BucketClient<impl Bucket>,
+    binding: &BucketOwnershipRecord,
+    applicant: &BucketOwnershipRequest,
+) -> Result<Option<(u64, BackupWriterRecord)>, ObjectStoreError> {
+    match client.last_writer().await {
+        Err(ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)) => {
+            own_damaged(client, binding, applicant).await.map(Some)
+        }
+        last => last,
+    }
+}
+
+/// Checks that the data directory may follow the prefix's `last` backup writer.
+async fn check_successor(
+    client: &BucketClient<impl Bucket>,
+    directory: &impl BackupDataDir,
+    applicant: &BucketOwnershipRequest,
+    last: Option<(u64, BackupWriterRecord)>,
+) -> Result<(), ObjectStoreError> {
+    let (url, binding) = (&applicant.url, directory.binding());
+    let Some((generation, last)) = last else {
+        return check_vacant(client, directory, url).await;
+    };
+    let is_own = binding.tokens.contains(&last.token)
+        || (binding.earlier.contains(&last.token) && !directory.has_offloaded());
+    if !is_own {
+        return Err(ObjectStoreError::Refused(format!(
+            "{url} belongs to another broker ({}). Give each broker a prefix of its own, or use `vela restore` \
+             to take the other's place. {RELOCATE}",
+            last.description
+        )));
+    }
+    if last.place != applicant.writer.place {
+        await_silence(client, generation, &last).await?;
+    }
+    check_whole_copy(client, directory, url).await
 }
 
 /// Checks that the data directory may start a new backup at a bucket prefix that has no record of

@@ -38,7 +38,7 @@ pub use vela_object_store::{
 pub use self::backup::{
     BackupConfig, BackupEndReason, BackupRunner, BackupSource, DataDirSnapshot,
 };
-pub use self::claim::{BackupDataDir, BucketOwnershipRequest, claim};
+pub use self::claim::{BackupDataDir, BucketOwnershipRequest, check_claim, claim};
 pub use self::fence::BackupFencingToken;
 pub use self::pressure::{DiskPressureLevel, OffloadThresholds};
 pub use self::relocate::{BucketMigrationSummary, BucketPrefixMigration, check_origin};

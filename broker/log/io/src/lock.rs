@@ -287,6 +287,17 @@ impl DataDir {
         path.join(FORMAT).exists()
     }
 
+    /// Returns whether [`Self::open`] would create a new data directory at `path`.
+    pub fn is_vacant(path: &Path) -> bool {
+        let is_missing = |path: &Path| matches!(path.try_exists(), Ok(false));
+        let signs = [
+            path.join(FORMAT),
+            path.join(bucket::STAGING),
+            crate::file::shard_dir(path, 0),
+        ];
+        (path.is_dir() || is_missing(path)) && signs.iter().all(|it| !it.exists())
+    }
+
     /// Returns the path of the data directory.
     pub fn path(&self) -> &Path {
         &self.path

@@ -75,9 +75,9 @@ impl BrokerStorageBackend {
         post: &Arc<CpuCoreMailboxes<EngineMessage>>,
         reactor: ReactorKind,
     ) -> Result<Self, StartError> {
-        let mut bucket = bucket::start(settings, data)?;
         let (opened, overrides) = bootstrap::open_metadata(data, settings, profile)?;
-        let epoch = opened.epochs.first().copied();
+        let epoch = Some(opened.meta.epoch() + 1);
+        let mut bucket = bucket::start(settings, data)?;
         let dynamic = Arc::new(DynamicSettingsStore::new(settings.clone(), overrides));
         allocator::tune(dynamic.account.working_size());
         let subscribers = MetadataChangeSubscribers::new(Arc::clone(&dynamic), &post.wakers());

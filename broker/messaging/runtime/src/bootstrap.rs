@@ -18,6 +18,7 @@ use vela_log_io::lock::DataDir;
 use vela_log_io::meta::{
     LocalMetadataError, LocalMetadataService, LocalMetadataStore, RedbMetadataStore,
 };
+use vela_log_io::reshard::staging;
 use vela_metadata::Table;
 
 /// The namespaces of a new data directory, as in a Pulsar standalone.
@@ -33,8 +34,9 @@ type StoredSettingOverrides = BTreeMap<String, String>;
 /// The opened metadata store of a data directory, and the shard state recorded in it.
 pub(super) struct OpenedMetadataStore {
     pub(super) meta: RedbMetadataStore,
-    /// Each shard's new log epoch, a number that increases each time the shard's log is opened.
-    pub(super) epochs: Vec<u64>,
+    /// The stored settings record, or the one that replaces it if the startup succeeds.
+    record: Bytes,
+    is_record_new: bool,
     /// Whether an earlier startup has opened all shards, so that all shards must exist.
     used: bool,
 }
@@ -58,15 +60,21 @@ impl OpenedMetadataStore {
         StartError,
     > {
         let fail = |cause: LocalMetadataError| StartError::metadata(data.path(), &cause);
+        staging::discard(data).map_err(|cause| StartError::System {
+            what: "cannot remove the copy of an unfinished `vela reshard`",
+            cause,
+        })?;
+        let epochs = Vec::from_iter(self.meta.new_epochs(data.shards()).map_err(fail)?);
         let mut shards = open_shards(
             dynamic,
             data,
-            &self.epochs,
+            &epochs,
             self.used,
             reactor,
             hosts,
             (routing, mirrors),
         )?;
+        self.store_record(data.path()).map_err(fail)?;
         reserve_ids(
             &mut self.meta,
             &mut shards,
@@ -78,10 +86,29 @@ impl OpenedMetadataStore {
             LocalMetadataService::spawn(Box::new(self.meta), META_REQUESTS).map_err(fail)?;
         Ok((shards, metadata, service))
     }
+
+    /// Records the settings of this startup, which the next startup must not weaken by mistake.
+    fn store_record(&mut self, dir: &Path) -> Result<(), LocalMetadataError> {
+        copy_record(dir, &self.record);
+        if !self.is_record_new {
+            return Ok(());
+        }
+        match self
+            .meta
+            .put(Table::Settings.all(), self.record.clone(), None)
+        {
+            // Continue despite a full disk, because only a running broker can free space.
+            Err(error @ LocalMetadataError::Full(_)) => {
+                tracing::warn!("the settings are not recorded until the next start: {error}");
+                self.meta.recover()
+            }
+            outcome => outcome.map(drop),
+        }
+    }
 }
 
-/// Opens the metadata store, checks the settings against those recorded by the previous startup,
-/// and allocates a new log epoch for each shard.
+/// Opens the metadata store, and checks the settings against those recorded by the previous
+/// startup. Changes no key.
 pub(super) fn open_metadata(
     data: &DataDir,
     settings: &Settings,
@@ -89,7 +116,7 @@ pub(super) fn open_metadata(
 ) -> Result<(OpenedMetadataStore, StoredSettingOverrides), StartError> {
     let dir = data.path();
     let fail = |cause: LocalMetadataError| StartError::metadata(dir, &cause);
-    let mut meta = RedbMetadataStore::open(&dir.join("meta.redb")).map_err(fail)?;
+    let meta = RedbMetadataStore::open(&dir.join("meta.redb")).map_err(fail)?;
     check_epoch(&meta, data).map_err(|cause| StartError::DataDir {
         path: dir.to_path_buf(),
         cause,
@@ -110,22 +137,13 @@ pub(super) fn open_metadata(
         path: dir.to_path_buf(),
         cause,
     })?;
-    copy_record(
-        dir,
-        record.as_deref().or(stored.as_deref()).unwrap_or_default(),
-    );
-    if let Some(record) = record {
-        match meta.put(Table::Settings.all(), record.into(), None) {
-            // Continue despite a full disk, because only a running broker can free space.
-            Err(error @ LocalMetadataError::Full(_)) => {
-                tracing::warn!("the settings are not recorded until the next start: {error}");
-                meta.recover().map_err(fail)?;
-            }
-            outcome => outcome.map(drop).map_err(fail)?,
-        }
-    }
-    let epochs = meta.new_epochs(data.shards()).map_err(fail)?.collect();
-    Ok((OpenedMetadataStore { meta, epochs, used }, overrides))
+    let opened = OpenedMetadataStore {
+        meta,
+        is_record_new: record.is_some(),
+        record: record.map(Bytes::from).or(stored).unwrap_or_default(),
+        used,
+    };
+    Ok((opened, overrides))
 }
 
 /// The name of the file in a data directory that holds a copy of the settings [`Record`], for a

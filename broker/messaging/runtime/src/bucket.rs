@@ -22,13 +22,22 @@ pub(super) fn refusal(error: impl ToString) -> StartError {
     StartError::Bucket(error.to_string())
 }
 
+/// Rejects a startup that cannot use its bucket, or needs one and has none. `data` is `None` if the
+/// data directory has yet to be created.
+pub(super) fn check(settings: &Settings, data: Option<&DataDir>) -> Result<(), StartError> {
+    if settings.storage_url.is_none() {
+        return Ok(data.map_or(Ok(()), DataDir::check_nothing_offloaded)?);
+    }
+    OffloadPolicy::of(settings).map_err(refusal)?;
+    vela_backup_io::check_start(settings, data).map_err(refusal)
+}
+
 /// Starts the backup and offload thread. Must be called before the logs are opened.
 pub(super) fn start(
     settings: &Settings,
     data: &DataDir,
 ) -> Result<Option<BackupService>, StartError> {
     if settings.storage_url.is_none() {
-        data.check_nothing_offloaded()?;
         if data.has_used_bucket() {
             tracing::warn!(
                 "this data directory had a backup, which is not continued without --storage-url"
@@ -40,7 +49,6 @@ pub(super) fn start(
         }
         return Ok(None);
     }
-    OffloadPolicy::of(settings).map_err(refusal)?;
     let (dir, shards): (&Path, _) = (data.path(), data.shards());
     let segment = segment_bytes(settings, dir, shards, &shard_config(settings, shards)) as u64;
     let headroom = DataVolume::of(dir).headroom(segment, shards);

@@ -126,8 +126,6 @@ pub(super) fn open_shards(
             Err(error) => return Err(refuse(format!("log of shard {number}: {error}"))),
         });
     }
-    let mut wals = shards.iter().filter_map(|shard| shard.wal.as_ref().ok());
-    wals.try_for_each(|wal| check_segment(settings, &config, wal))?;
     // Store the data directory's storage format version last, so that a failed startup leaves a
     // directory that the previous build can still open.
     data.store_format()?;
@@ -301,12 +299,17 @@ pub fn wal_options(settings: &Settings, config: &ShardLogConfig) -> FileWalOptio
 }
 
 /// Checks that the largest message fits in a log segment file.
-fn check_segment(
+pub(super) fn check_segment(
     settings: &Settings,
-    config: &ShardLogConfig,
-    wal: &FileWal,
+    dir: &Path,
+    shards: u32,
 ) -> Result<(), StartError> {
-    let max = wal.block_len_max();
+    let config = shard_config(settings, shards);
+    let options = FileWalOptions {
+        segment_bytes: segment_bytes(settings, dir, shards, &config),
+        ..wal_options(settings, &config)
+    };
+    let max = options.block_len_max();
     if max >= config.max_entry + BLOCK_OVERHEAD {
         return Ok(());
     }

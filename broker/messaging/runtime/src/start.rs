@@ -14,7 +14,7 @@ use super::post::CpuCoreMailboxes;
 use super::preflight;
 use super::reactor::ReactorKind;
 use super::replication;
-use super::shards::RecoveredShardState;
+use super::shards::{RecoveredShardState, check_segment};
 use super::verifier::CredentialVerifier;
 use super::volume::DataVolume;
 use super::web::AdminApiBrokerHandle;
@@ -31,7 +31,6 @@ use vela_config::record::Profile;
 use vela_engine::{EngineConfig, EngineMessage, RateLimiterProvider, ServiceAddress};
 use vela_http as admin;
 use vela_log_io::lock::DataDir;
-use vela_log_io::reshard::staging;
 use vela_security::handshakes::TlsHandshakeThreads;
 use vela_system::RateLimiterRegistry;
 
@@ -54,12 +53,12 @@ pub fn serve(
     let cores = u16::try_from(cpus.len()).unwrap_or(u16::MAX);
     let reactor = preflight::reactor(settings.io_uring, cores)?;
     let ip = listen::address(&settings.bind_address)?;
-    let source = BrokerDataLocation::open(settings, cores, &stop)?;
-    // Bind the ports now, so that a port conflict is reported before the logs are recovered.
+    // Bind the ports now, so that a port conflict is reported before any data is changed.
     // Listening starts once the broker is ready.
     let ports = BoundListenSockets::bind(settings, ip, cores)?;
     let post = Arc::new(CpuCoreMailboxes::new(cores));
     let verifier = CredentialVerifier::start(settings, &post)?;
+    let source = BrokerDataLocation::open(settings, cores, &stop)?;
     let startup = source.startup(settings, commit, verifier.as_ref());
     let profile = &startup.profile;
     let mut backend = open_backend(settings, profile, &source, &post, &ports, reactor, &stop)?;
@@ -367,10 +366,23 @@ pub fn raise_open_files() {
     }
 }
 
+/// Locks the data directory, and checks the settings against it and its bucket. A new directory is
+/// created only after these checks, so that a refused start leaves nothing in a restore's way.
 fn open_data_dir(settings: &Settings, cores: u16) -> Result<DataDir, StartError> {
     let asked = (settings.shards > 0).then_some(settings.shards);
     let dir = Path::new(&settings.data_dir);
-    let data = DataDir::open(dir, asked, DataVolume::of(dir).shards(cores))?;
+    let (usual, is_new) = (DataVolume::of(dir).shards(cores), DataDir::is_vacant(dir));
+    let check = |shards, data: Option<&DataDir>| {
+        check_segment(settings, dir, shards)?;
+        super::bucket::check(settings, data)
+    };
+    if is_new {
+        check(asked.unwrap_or(usual), None)?;
+    }
+    let data = DataDir::open(dir, asked, usual)?;
+    if !is_new {
+        check(data.shards(), Some(&data))?;
+    }
     let (shards, fit) = (data.shards(), DataVolume::of(dir).shards(u16::MAX));
     if shards > fit {
         tracing::warn!(
@@ -379,10 +391,6 @@ fn open_data_dir(settings: &Settings, cores: u16) -> Result<DataDir, StartError>
             vela_base::counted(fit, "shard")
         );
     }
-    staging::discard(&data).map_err(|cause| StartError::System {
-        what: "cannot remove the copy of an unfinished `vela reshard`",
-        cause,
-    })?;
     Ok(data)
 }
 

@@ -220,8 +220,9 @@ fn azure() -> Result<MicrosoftAzureBuilder, String> {
 pub fn prepare(settings: &Settings, data: &std::path::Path) -> Result<(), String> {
     let url = url(settings)?;
     let dir = url.to_file_path().ok().filter(|_| url.scheme() == "file");
-    if (dir.as_ref().zip(data.canonicalize().ok())).is_some_and(|(dir, data)| dir.starts_with(data))
-    {
+    // The data directory may have yet to be created.
+    let data = data.canonicalize().or_else(|_| std::path::absolute(data));
+    if (dir.as_ref().zip(data.ok())).is_some_and(|(dir, data)| dir.starts_with(data)) {
         return Err(format!(
             "{url} is in the data directory: a backup has to be on another disk"
         ));

@@ -10,7 +10,7 @@ pub use self::choice::RestoreTimeArg;
 pub use self::source::{RestorePointSource, ShardCopyDestination};
 pub use self::target::{
     ClusterCopyOutcome, CopyTargetCluster, check_target, check_unfinished_copy, migrate,
-    open_target, refuse_foreign_objects, unfinished_copy,
+    open_target, refuse_foreign_objects,
 };
 
 type DataCopyError = Box<dyn std::error::Error>;

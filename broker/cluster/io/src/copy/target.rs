@@ -28,17 +28,6 @@ use crate::{ClusterStorageBuckets, MetadataStore, founding};
 /// for the target.
 pub(super) const CACHE_BYTES: usize = 64 << 20;
 
-/// Returns the resume token of the unfinished copy into the configured cluster, or empty bytes if
-/// there is no such copy.
-///
-/// # Errors
-/// Fails if the metadata store is unavailable or already has an active cluster of this name.
-pub fn unfinished_copy(settings: &Settings) -> Result<Bytes, ObjectStoreError> {
-    run(async {
-        import::unfinished(&MetadataStore::new(settings).map_err(ObjectStoreError::Refused)?).await
-    })
-}
-
 async fn is_marked(bucket: &BucketClient<impl Bucket>) -> Result<bool, ObjectStoreError> {
     bucket.retry(async || bucket.0.has(CLUSTER).await).await
 }
@@ -119,10 +108,11 @@ async fn check_prefix(
     Ok(())
 }
 
-/// Like [`unfinished_copy`], but does not create the tables of a PostgreSQL metadata store.
+/// Returns the resume token of the unfinished copy into the configured cluster, or empty bytes if
+/// there is no such copy. Does not create the tables of a PostgreSQL metadata store.
 ///
 /// # Errors
-/// Fails like [`unfinished_copy`].
+/// Fails if the metadata store is unavailable or already has an active cluster of this name.
 pub fn check_unfinished_copy(settings: &Settings) -> Result<Bytes, ObjectStoreError> {
     run(async {
         let mut snapshot = DryRunMetadataStore::take(settings).await?;

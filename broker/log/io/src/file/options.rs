@@ -5,8 +5,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::segment::SEGMENT_HEADER_LEN;
 use super::{DiskThreads, LogBackupTracker, SmallDiskWriteTracker, need};
-use vela_log::block::{PAGE, padded};
+use vela_log::block::{BLOCK_LEN_MAX, PAGE, padded};
 use vela_log::wal::WalWaker;
 
 /// The durability that a block must reach to count as committed.
@@ -156,6 +157,12 @@ impl FileWalOptions {
     /// Size of a segment file, bytes.
     pub(super) fn segment_len(&self) -> u64 {
         padded(self.segment_bytes).max(2 * PAGE) as u64
+    }
+
+    /// Returns the size in bytes of the largest block that a log with these options accepts.
+    pub fn block_len_max(&self) -> usize {
+        let segment = self.segment_len() as usize - SEGMENT_HEADER_LEN;
+        segment.min(self.uncommitted_bytes_max).min(BLOCK_LEN_MAX)
     }
 
     /// Returns the maximum number of spare segments to keep.

@@ -11,11 +11,11 @@ use super::errors::{wal_error, was_not_tried};
 use super::housekeeper::HousekeepingTask;
 use super::manifest::{DroppedSegmentRange, LogEpochEndRecord};
 use super::reader::BlockReadJob;
-use super::segment::{BlockReadTarget, SEGMENT_HEADER_LEN, STEP, segment_path};
+use super::segment::{BlockReadTarget, STEP, segment_path};
 use super::source::cut_of;
 use super::threads::DiskThreadJob;
 use super::{FileWal, RetainedWalSegment, SyncMode};
-use vela_log::block::{BLOCK_LEN_MAX, Block, BlockBuilder, BufferPool, PAGE};
+use vela_log::block::{Block, BlockBuilder, BufferPool, PAGE};
 use vela_log::sorted::{BackgroundIoTask, ShardFileId};
 use vela_log::wal::{
     BlockFileWriteRequest, Checkpoint, DiskSpaceState, OffloadCandidates, Wal, WalError, WalEvent,
@@ -58,10 +58,7 @@ impl Wal for FileWal {
     }
 
     fn block_len_max(&self) -> usize {
-        let segment = self.shared.segment_len as usize - SEGMENT_HEADER_LEN;
-        segment
-            .min(self.shared.options.uncommitted_bytes_max)
-            .min(BLOCK_LEN_MAX)
+        self.shared.options.block_len_max()
     }
 
     fn submit(&mut self, block: Block) -> Result<(), WalError> {
