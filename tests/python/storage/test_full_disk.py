@@ -5,7 +5,6 @@ import subprocess
 import time
 import urllib.error
 import urllib.request
-from pathlib import Path
 
 import pulsar
 import pytest
@@ -21,10 +20,10 @@ QUICK = ("--retention-check-interval-in-seconds", "1", "--segment-cleaning-inter
 
 
 @pytest.fixture
-def volume(tmp_path):
+def volume(tmp_path, request):
     path = tmp_path / "volume"
     path.mkdir()
-    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "tmpfs", path], capture_output=True, check=False).returncode:
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={getattr(request, 'param', 64)}m", "tmpfs", path], capture_output=True, check=False).returncode:
         pytest.skip("cannot mount a tmpfs")
     yield path
     subprocess.run(["umount", "--lazy", path], check=True)
@@ -77,18 +76,55 @@ def test_a_send_times_out_and_a_lower_retention_frees_the_disk(broker, client):
     eventually(lambda: result_of_send(producer, 1) == pulsar.Result.Ok, "publishing goes on")
 
 
-def test_a_reader_that_fills_the_disk_is_named_and_overtaken(broker: BrokerProcess, client: pulsar.Client, vela_binary: Path) -> None:
-    def why(*flags: str) -> str:
-        return subprocess.check_output([vela_binary, "why", "--admin-url", broker.admin, *flags], text=True)
+def why(broker, vela_binary, *flags):
+    return subprocess.check_output([vela_binary, "why", "--admin-url", broker.admin, *flags], text=True)
 
-    assert "No topic stores" in why("--disk")
+
+def send_numbered(producer, numbers):
+    """Sends a megabyte for each number, about 30 per second."""
+    for number in numbers:
+        producer.send(str(number).encode().ljust(1_000_000))
+        time.sleep(0.03)
+
+
+def read_to_the_end(reader):
+    numbers = []
+    while reader.has_message_available():
+        numbers.append(int(reader.read_next(10_000).data()))
+    return numbers
+
+
+@pytest.mark.parametrize("volume", [256], indirect=True)
+def test_unclaimed_messages_make_way_oldest_first_and_stop_no_producer(broker, client, vela_binary):
+    old, flood, kept = (client.create_producer(name) for name in ("old", "flood", "kept"))
+    client.subscribe("kept", "s").close()
+    send_numbered(old, range(20))
+    assert "wait for a first durable subscription" in why(broker, vela_binary, "--disk")
+    send_numbered(kept, range(20))
+    send_numbered(flood, range(300))
+    assert broker.metric("vela_publish_errors_total") == 0
+
+    old, flood, kept = (read_to_the_end(client.create_reader(name, pulsar.MessageId.earliest)) for name in ("old", "flood", "kept"))
+    assert (old, kept) == ([], list(range(20)))
+    assert len(flood) >= 10 and flood == list(range(300 - len(flood), 300))
+    eventually(lambda: broker.metric("vela_discarded_messages_total") >= 320 - len(flood), "the deletions are counted")
+    assert "has discarded 20 of its messages because the disk was filling up" in why(broker, vela_binary)
+    assert "messages are deleted because the disk was filling up" in broker.log()
+
+
+@pytest.mark.parametrize("volume", [256], indirect=True)
+def test_a_reader_that_would_fill_the_disk_is_named_and_overtaken(broker, client, vela_binary):
+    assert "No topic stores" in why(broker, vela_binary, "--disk")
     reader = client.create_reader(TOPIC, pulsar.MessageId.earliest, receiver_queue_size=2, subscription_role_prefix="forgotten")
-    producer = client.create_producer(TOPIC, send_timeout_millis=1000)
-    while not broker.metric("vela_shard_disk_full"):
-        result_of_send(producer, 1_000_000)
-    assert 'MiB because reader "forgotten' in why()
-    eventually(lambda: result_of_send(producer, 1) == pulsar.Result.Ok, "publishing goes on")
-    assert [len(reader.read_next(10_000).data()) for _ in range(3)] == [1_000_000, 1_000_000, 1]
+    producer = client.create_producer(TOPIC)
+    client.subscribe(TOPIC, "s", message_listener=lambda consumer, message: consumer.acknowledge(message))
+    send_numbered(producer, range(30))
+    assert 'MiB because reader "forgotten' in why(broker, vela_binary, "--disk")
+    send_numbered(producer, range(30, 300))
+    assert broker.metric("vela_publish_errors_total") == 0
+    read = read_to_the_end(reader)
+    assert read[:2] == [0, 1] and 30 < read[2] < 290 and read[2:] == list(range(read[2], 300))
+    assert "because the disk was filling up" in why(broker, vela_binary)
 
 
 @pytest.mark.long

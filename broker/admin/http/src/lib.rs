@@ -379,6 +379,7 @@ fn start_with(
                     .map(cluster::call_back::call_new_members)
                     .map(tokio::spawn);
                 tokio::spawn(diagnosis::events::watch(api.clone()));
+                tokio::spawn(diagnosis::eviction::watch(api.clone()));
                 tokio::spawn(diagnosis::forget_old(api.clone()));
                 tokio::spawn(diagnosis::tally::renew(api.clone()));
                 let served: JoinSet<()> = served.into_iter().collect();

@@ -34,7 +34,8 @@ macro_rules! topics { ($($before:tt)*) => { settings! { $($before)*
     max_concurrent_non_persistent_message_per_connection: u64 = 1000,
     "maxConcurrentNonPersistentMessagePerConnection" in 0..=10000000 as "messages", dynamic;
 
-    /// Delete inactive topics, unless a topic or namespace policy overrides this.
+    /// Delete inactive topics, unless a topic or namespace policy overrides this. If unset, only
+    /// empty, unconfigured topics that were created automatically are deleted.
     broker_delete_inactive_topics_enabled: bool = true,
     "brokerDeleteInactiveTopicsEnabled", dynamic;
 
@@ -147,7 +148,7 @@ macro_rules! topics { ($($before:tt)*) => { settings! { $($before)*
     "managedLedgerMaxEntriesPerLedger" in 1..=1000000000 as "entries";
 
     /// How long a topic keeps acknowledged messages. -1: no limit. Nothing is kept if this or the
-    /// size is 0.
+    /// size is 0. If unset, a topic without durable subscriptions keeps its messages for seven days.
     default_retention_time_in_minutes: i64 = 0,
     "defaultRetentionTimeInMinutes" in 0..=2147483647 as "minutes", dynamic;
 
@@ -165,7 +166,8 @@ macro_rules! topics { ($($before:tt)*) => { settings! { $($before)*
     managed_ledger_max_ledger_rollover_time_minutes: u64 = 240,
     "managedLedgerMaxLedgerRolloverTimeMinutes" in 1..=5256000 as "minutes";
 
-    /// Size after which a ledger is closed and a new ledger is started.
+    /// Size after which a ledger is closed and a new ledger is started. If unset, at most 1/32 of
+    /// a single broker's volume.
     managed_ledger_max_size_per_ledger_mbytes: u64 = 2048,
     "managedLedgerMaxSizePerLedgerMbytes" in 1..=1048576 as "MiB";
 

@@ -43,6 +43,19 @@ reasons! {
     IncompleteChunks "incomplete_chunks" "their segment was sealed before the last chunk came",
     Unreadable "unreadable" "they were damaged, or given up",
     NonPersistent "non_persistent" "a non-persistent topic could not deliver them at once",
+    Unclaimed "unclaimed" "no durable subscription claimed them in time",
+    Unread "unread" "a reader did not read them in time",
+    DiskSpace "disk_space" "the disk was filling up, and no durable subscription needed them",
+}
+
+impl Discard {
+    /// Whether the messages were kept only for a first subscription or for a reader.
+    pub(crate) fn is_of_unclaimed(self) -> bool {
+        matches!(
+            self,
+            Discard::Unclaimed | Discard::Unread | Discard::DiskSpace
+        )
+    }
 }
 
 /// Counts of the messages that a topic or a core has discarded, by reason.

@@ -52,6 +52,13 @@ settings! {
     /// The broker-level default policies, which apply where neither a topic nor its namespace sets
     /// any.
     policies: AppliedPolicies = AppliedPolicies::of(settings),
+    /// Whether the operator has turned the broker's retention off, instead of leaving it unset.
+    retention_is_stated: bool = [
+        ("defaultRetentionTimeInMinutes", settings.default_retention_time_in_minutes),
+        ("defaultRetentionSizeInMB", settings.default_retention_size_in_mb),
+    ].iter().any(|(name, limit)| *limit == 0 && is_stated(settings, name)),
+    /// Whether the operator has set `brokerDeleteInactiveTopicsEnabled`, instead of leaving it unset.
+    inactive_deletion_is_stated: bool = is_stated(settings, "brokerDeleteInactiveTopicsEnabled"),
     /// The authorizer; `None` if authorization is disabled.
     authorizer: Option<Authorizer> = Authorizer::of(settings),
     /// Largest message, bytes.
@@ -305,6 +312,10 @@ impl Default for Settings {
     fn default() -> Self {
         Settings::from(&config::Settings::default())
     }
+}
+
+fn is_stated(settings: &config::Settings, name: &str) -> bool {
+    settings.sources.of(name) != config::Source::Default
 }
 
 /// Converts the interval of a periodic check from minutes to milliseconds; 0 minutes means every

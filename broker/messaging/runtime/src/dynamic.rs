@@ -6,11 +6,13 @@
 
 use super::gauge::BufferMemoryLimitController;
 use super::memory::small_limit;
+use super::volume::DataVolume;
 use crate::logging;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use vela_base::invariant::invariant;
-use vela_config::{BufferSize, CacheSize, Settings, definition};
+use vela_config::{BufferSize, CacheSize, Settings, Source, definition};
 use vela_engine as engine;
 use vela_http::SettingsSnapshot;
 use vela_limiter::Account;
@@ -120,6 +122,9 @@ impl DynamicSettingsStore {
                     if let Some(definition) = definition(name) {
                         let value = definition.get(&self.start);
                         let set = definition.set(&mut settings, &value);
+                        settings
+                            .sources
+                            .set(definition.name, self.start.sources.of(name));
                         invariant!(
                             set,
                             "{name} was {value:?} at the start, and cannot be that now"
@@ -270,10 +275,17 @@ fn half_retention(settings: &Settings) -> Option<String> {
 
 /// Extracts the subset of the settings that the engine uses.
 fn engine_settings(settings: &Settings) -> engine::Settings {
-    engine::Settings {
+    let mut engine = engine::Settings {
         max_message_publish_buffer_bytes: publish_buffer(settings),
         ..engine::Settings::from(settings)
+    };
+    if !settings.is_cluster()
+        && settings.sources.of("managedLedgerMaxSizePerLedgerMbytes") == Source::Default
+    {
+        let bytes = &mut engine.managed_ledger_max_size_per_ledger;
+        *bytes = DataVolume::of(Path::new(&settings.data_dir)).ledger_bytes(*bytes);
     }
+    engine
 }
 
 /// Sets a dynamic setting from text. The admin API rejects invalid values, but an invalid value in
@@ -281,7 +293,10 @@ fn engine_settings(settings: &Settings) -> engine::Settings {
 fn set(settings: &mut Settings, name: &str, text: &str) {
     match definition(name) {
         Some(definition) if definition.dynamic => {
-            if !definition.set(settings, text) {
+            if definition.set(settings, text) {
+                // An override is as explicit as a flag.
+                settings.sources.set(definition.name, Source::Flag);
+            } else {
                 tracing::warn!(
                     "{name} was set to the invalid value {:?}: expected {}; it stays {:?}. Set \
                      it again, or delete it (DELETE /admin/v2/brokers/configuration/{name})",

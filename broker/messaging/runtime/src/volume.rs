@@ -14,6 +14,8 @@ const SEGMENTS_PER_SHARD: u64 = 16;
 const SEGMENT_MIN: u64 = 8 << 20;
 /// The minimum share of the volume per shard, in bytes.
 const SHARD_MIN: u64 = 8 * SEGMENT_MIN;
+/// Number of full ledgers that must fit in the volume. Space is freed in whole ledgers.
+const LEDGERS_PER_VOLUME: u64 = 32;
 
 /// A file system, represented by its total size in bytes.
 #[derive(Copy, Clone, Debug)]
@@ -57,6 +59,11 @@ impl DataVolume {
         let segment_bytes = shards.first().map_or(0, |shard| shard.segment_bytes);
         let count = u32::try_from(shards.len()).unwrap_or(u32::MAX);
         free.saturating_sub(self.headroom(segment_bytes, count))
+    }
+
+    /// Returns the size at which a ledger is closed, in bytes: `wanted`, or less on a small volume.
+    pub(super) fn ledger_bytes(self, wanted: u64) -> u64 {
+        wanted.min(self.0 / LEDGERS_PER_VOLUME)
     }
 
     /// Returns the size of a log segment file in bytes: `wanted`, or less on a small volume,

@@ -32,7 +32,7 @@ fn publish(world: &mut World, client: &ScriptedClient, count: u64, size: usize) 
     world.run_until_idle();
 }
 
-fn ask(world: &mut World, core: u16, request: AdminRequest) -> AdminResponse {
+pub(crate) fn ask(world: &mut World, core: u16, request: AdminRequest) -> AdminResponse {
     let answer = world.request(core, request);
     world.run_until_idle();
     answer.try_recv().unwrap()
@@ -45,7 +45,11 @@ fn pages(world: &mut World, filter: DiagnosisFilter) -> Vec<Vec<DiagnosisFinding
         panic!("no connections");
     };
     let held = page.held.into_iter().collect();
-    let query = Arc::new(DiagnosisQuery { filter, held });
+    let query = Arc::new(DiagnosisQuery {
+        filter,
+        held,
+        ..DiagnosisQuery::default()
+    });
     let mut pages = Vec::new();
     for core in 0..world.config.cores {
         let mut next = Some(None);

@@ -20,6 +20,7 @@ fn config() -> SimulatedBrokerConfig {
     let settings = &mut config.settings;
     settings.broker_delete_inactive_topics_frequency_ms = EVERY;
     settings.policies.inactive.after_ms = AFTER;
+    settings.inactive_deletion_is_stated = true;
     config
 }
 
@@ -216,6 +217,8 @@ struct Of {
     subscribed: bool,
     /// Messages whose producer got a receipt while the subscription could not be deleted.
     owed: BTreeSet<u64>,
+    /// Messages whose producer got a receipt.
+    confirmed: BTreeSet<u64>,
     /// Messages that a consumer has acknowledged, perhaps before their producer read the receipt.
     acked: BTreeSet<u64>,
 }
@@ -247,6 +250,7 @@ impl Run {
         config.cores = rng.range(1, 3) as u16;
         config.shards = u32::from(config.cores);
         config.settings.policies.inactive.caught_up = caught_up;
+        config.settings.inactive_deletion_is_stated = !seed.is_multiple_of(3);
         Run {
             world: World::new(config),
             rng,
@@ -418,6 +422,7 @@ impl Run {
                     let number = actor.sent.remove(&key).unwrap();
                     let topic = receipt.producer_id as usize - 1;
                     self.done.receipts += 1;
+                    self.of[topic].confirmed.insert(number);
                     // If the producer has closed, the topic may have been deleted before this receipt was read.
                     let open = actor.producers.contains_key(&receipt.producer_id);
                     let acked = self.of[topic].acked.contains(&number);
@@ -473,7 +478,11 @@ impl Run {
         wait(&mut self.world);
         for topic in 0..3 {
             let name = self.topics[topic].clone();
-            let of = &self.of[topic];
+            let of = &mut self.of[topic];
+            if !self.world.config.settings.inactive_deletion_is_stated {
+                // By default a message stays even if no subscription existed.
+                of.owed.extend(of.confirmed.difference(&of.acked));
+            }
             if !exists(&mut self.world, &name) {
                 assert!(of.owed.is_empty(), "{:?} are lost with {name}", of.owed);
                 assert!(!of.subscribed || self.caught_up, "a subscription is lost");

@@ -99,5 +99,6 @@ mod terminate;
 mod topic_model;
 mod transactions;
 mod truncate;
+mod unclaimed;
 mod unreadable;
 mod watching;

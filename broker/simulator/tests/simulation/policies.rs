@@ -12,6 +12,7 @@ pub fn world_with(settings: &[(&str, &str)]) -> World {
     for (name, value) in settings {
         let definition = vela_config::definition(name).unwrap();
         assert!(definition.set(&mut all, value), "{name}={value}");
+        all.sources.set(definition.name, vela_config::Source::Flag);
     }
     all.keep_alive_interval_seconds = 0;
     World::new(SimulatedBrokerConfig {

@@ -219,7 +219,7 @@ fn a_reader_that_seeks_has_a_minute_to_come_back() {
 }
 
 #[test]
-fn a_reader_that_stands_still_keeps_no_ledgers() {
+fn a_reader_that_stands_still_keeps_its_ledgers_until_they_are_evicted() {
     let (mut world, topic, mut client) = World::new(small()).with_producer(1);
     client.consume(&mut world, &topic, "s", false, 7, 100_000);
     client.say(
@@ -234,6 +234,10 @@ fn a_reader_that_stands_still_keeps_no_ledgers() {
         let mine = got.iter().filter(|m| m.consumer == 7);
         client.ack(&mut world, 7, mine.map(|m| m.id()).collect(), false);
     }
+    assert!(world.internal_stats(&topic).entries >= 199);
+    world.pass(10_000, 10_000);
+    world.ask(&topic, vela_engine::admin::TopicRequest::Evict(180 * 3000));
+    world.pass(10_000, 1000);
     assert!(world.dropped_segments > 3, "{}", world.dropped_segments);
     // The reader continues at the oldest remaining entry, in order and to the end.
     let texts = client.receive_texts(&mut world, 8, 1000);
@@ -244,6 +248,6 @@ fn a_reader_that_stands_still_keeps_no_ledgers() {
     let first = *numbers
         .first()
         .expect("the ledger that is written is there");
-    assert!(first >= 180, "{first}");
+    assert!(first >= 170, "{first}");
     assert_eq!(numbers, (first..200).collect::<Vec<_>>());
 }

@@ -137,7 +137,7 @@ pub(super) fn cause(keeper: &DeletionBlockedReason) -> String {
         DeletionBlockedReason::Retention => "its retention keeps messages".into(),
         DeletionBlockedReason::Grace => "retention pauses after an upgrade".into(),
         DeletionBlockedReason::FirstSubscriber => {
-            "closed ledgers wait ten minutes for a first subscription".into()
+            "its messages wait for a first durable subscription".into()
         }
         DeletionBlockedReason::Termination => {
             "it is terminated, and its last ledger is kept".into()
@@ -163,7 +163,9 @@ pub(super) fn remedy(keeper: &DeletionBlockedReason) -> &'static str {
         DeletionBlockedReason::Grace => {
             "this ends after `policyGraceMinutes`, or when its retention is changed"
         }
-        DeletionBlockedReason::FirstSubscriber => "set a retention with a size",
+        DeletionBlockedReason::FirstSubscriber => {
+            "they go when the disk needs the space; to delete them sooner, set a retention"
+        }
         DeletionBlockedReason::Termination => "delete it when it is no longer needed",
         DeletionBlockedReason::Ledger => "lower `managedLedgerMaxSizePerLedgerMbytes`",
     }

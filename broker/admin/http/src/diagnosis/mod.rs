@@ -6,6 +6,7 @@ mod backlogs;
 mod bucket;
 mod cluster;
 pub(crate) mod events;
+pub(crate) mod eviction;
 mod idle_names;
 mod jobs;
 mod journal;
@@ -45,10 +46,11 @@ use vela_config::record::Difference;
 use vela_control::cores::CpuCoreAdminRequestSender;
 use vela_control::error::shards_moving;
 use vela_engine::admin::diagnosis::{
-    DiagnosisFilter, DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, LimitUsage,
-    ObjectStoreProblemKind, WaitReason, WaitSeverity,
+    DiagnosisFilter, DiagnosisFinding, DiagnosisFindingsPage, DiagnosisQuery, DiagnosisSubject,
+    LimitUsage, ObjectStoreProblemKind, WaitReason, WaitSeverity,
 };
 use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
+use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
 use vela_system::stalls::DetectedStall;
@@ -436,7 +438,11 @@ async fn collect_held(
             _ => {}
         }
     }
-    Ok(Arc::new(DiagnosisQuery { filter, held }))
+    Ok(Arc::new(DiagnosisQuery {
+        filter,
+        held,
+        ..DiagnosisQuery::default()
+    }))
 }
 
 /// Passes the diagnostic findings of all cores (engine threads) to `each`.
@@ -446,25 +452,37 @@ async fn scan_findings(
     mut each: impl FnMut(DiagnosisFinding),
 ) -> Result<(), ApiError> {
     let scan = cores.scan();
+    scan_pages(cores, query, |core, page| {
+        for finding in page.findings {
+            // An authorization denial is reported by the core (engine thread) of the client's
+            // connection, regardless of which core owns the topic.
+            let refusal = matches!(finding.wait.cause, WaitReason::Unauthorized { .. });
+            let topic = finding.subject.topic.as_ref();
+            if refusal || topic.is_none_or(|topic| scan.includes(core, topic)) {
+                each(finding);
+            }
+        }
+    })
+    .await
+}
+
+/// Passes every core's pages of a diagnosis to `each`.
+async fn scan_pages(
+    cores: &CpuCoreAdminRequestSender,
+    query: &Arc<DiagnosisQuery>,
+    mut each: impl FnMut(CoreId, DiagnosisFindingsPage),
+) -> Result<(), ApiError> {
     for core in cores.ids() {
         let mut next = Some(None);
         while let Some(from) = next {
             let query = Arc::clone(query);
             let request = AdminRequest::Diagnose { query, from };
-            let page = match cores.ask_core(core, request).await? {
+            let mut page = match cores.ask_core(core, request).await? {
                 AdminResponse::Findings(page) => page,
                 other => return Err(unexpected(&other)),
             };
-            for finding in page.findings {
-                // An authorization denial is reported by the core (engine thread) of the client's
-                // connection, regardless of which core owns the topic.
-                let refusal = matches!(finding.wait.cause, WaitReason::Unauthorized { .. });
-                let topic = finding.subject.topic.as_ref();
-                if refusal || topic.is_none_or(|topic| scan.includes(core, topic)) {
-                    each(finding);
-                }
-            }
-            next = page.next.map(Some);
+            next = page.next.take().map(Some);
+            each(core, page);
         }
     }
     Ok(())
@@ -556,8 +574,8 @@ async fn name_limited_topics(
         .filter_map(session);
     let held = open.filter_map(|session| Some((session, query.held.get(&session)?.clone())));
     let others = Arc::new(DiagnosisQuery {
-        filter: DiagnosisFilter::default(),
         held: held.collect(),
+        ..DiagnosisQuery::default()
     });
     if others.held.is_empty() {
         return Ok(());

@@ -57,6 +57,29 @@ pub struct DiagnosisQuery {
     pub filter: DiagnosisFilter,
     /// The throttled connections of the whole broker.
     pub held: BTreeMap<ClientSessionRef, ThrottledConnection>,
+    /// With [`DiagnosisFilter::keepers`], fills [`DiagnosisFindingsPage::unclaimed`] instead of
+    /// reporting findings.
+    pub lists_unclaimed: bool,
+}
+
+/// The ledgers of a topic that only wait for a first subscription or a reader.
+#[derive(Debug, Clone)]
+pub struct UnclaimedLedgers {
+    /// The topic.
+    pub topic: TopicName,
+    /// The oldest of these ledgers, in order.
+    pub oldest: Vec<UnclaimedLedger>,
+    /// The size of all of them on the local disk, in bytes.
+    pub bytes: u64,
+}
+
+/// One of a topic's [`UnclaimedLedgers`].
+#[derive(Debug, Copy, Clone)]
+pub struct UnclaimedLedger {
+    /// About when its newest entry was stored, in milliseconds since the Unix epoch.
+    pub newest_ms: u64,
+    /// Its size on the local disk, in bytes.
+    pub bytes: u64,
 }
 
 /// A connection that is throttled, or was throttled a moment ago.
@@ -85,6 +108,8 @@ pub struct ThrottledConnectionPage {
 pub struct DiagnosisFindingsPage {
     /// The findings, sorted by topic name.
     pub findings: Vec<DiagnosisFinding>,
+    /// See [`DiagnosisQuery::lists_unclaimed`].
+    pub unclaimed: Vec<UnclaimedLedgers>,
     /// The start of the next page; `None` on the last page.
     pub next: Option<TopicPageToken>,
 }

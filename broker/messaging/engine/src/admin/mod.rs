@@ -334,6 +334,9 @@ pub enum TopicRequest {
     /// Closes the ledgers that are due for rollover, and removes those that are due for deletion,
     /// without waiting for the periodic check.
     Trim,
+    /// Deletes the oldest ledgers that only wait for a first subscription or a reader, up to about
+    /// this many bytes. Answered by [`AdminResponse::Size`], with the bytes that were given up.
+    Evict(u64),
     /// Requests the topic's properties. Answered by [`AdminResponse::Properties`].
     Properties,
     /// Sets properties; `None` removes one.
@@ -429,6 +432,7 @@ impl TopicRequest {
             | Self::Offload(_)
             | Self::Truncate
             | Self::Trim
+            | Self::Evict(_)
             | Self::SetProperties(_)
             | Self::ClearBacklog
             | Self::ExpireAll { .. } => false,

@@ -4,20 +4,17 @@
 //! occupied by a shard that is no longer written to. So retention treats the disk as full if any
 //! shard is short of space.
 
-/// The time that readers get to catch up on a full disk, and the interval of retention checks while
-/// it is full, in milliseconds.
+/// The interval of retention checks while the disk is full, and the time after which a reader that
+/// does not advance counts as stopped, in milliseconds.
 pub(crate) const PATIENCE_MS: u64 = 5000;
-/// How long, after the disk was full, acknowledged entries keep being deleted although readers have
-/// not read them, in milliseconds. Without this, the first freed file would end the shortage and
-/// stop the deletion.
+/// How long, after the disk was full, acknowledged entries keep being removed from their ledgers,
+/// in milliseconds. Without this, the first freed file would end the shortage and stop the removal.
 const PURGE_MS: u64 = 600_000;
 
-/// Tracks how long the disk has been full, which decides when retention ignores slow readers. Times
-/// are monotonic milliseconds.
+/// Tracks how long the disk has been full. Times are monotonic milliseconds.
 #[derive(Debug, Default)]
 pub(crate) struct FullDiskTracker {
     since: Option<u64>,
-    overtakes_readers: bool,
     purges_until: u64,
 }
 
@@ -26,8 +23,7 @@ impl FullDiskTracker {
     pub(crate) fn note(&mut self, is_full: bool, now_ms: u64) -> bool {
         let before = self.since;
         self.since = is_full.then(|| before.unwrap_or(now_ms));
-        self.overtakes_readers = self.since.is_some_and(|at| at + PATIENCE_MS <= now_ms);
-        if self.overtakes_readers {
+        if self.since.is_some_and(|at| at + PATIENCE_MS <= now_ms) {
             self.purges_until = now_ms + PURGE_MS;
         }
         is_full && before.is_none()
@@ -37,14 +33,8 @@ impl FullDiskTracker {
         self.since.is_some()
     }
 
-    /// Whether, because the disk is full, ledgers are deleted although readers have not read them.
-    pub(crate) fn overtakes_readers(&self) -> bool {
-        self.overtakes_readers
-    }
-
-    /// Whether, because the disk is or recently was full, acknowledged entries are removed from
-    /// storage although readers have not read them.
-    pub(crate) fn purges_unread(&self, now_ms: u64) -> bool {
+    /// Whether the disk has recently been full for a while.
+    pub(crate) fn was_full(&self, now_ms: u64) -> bool {
         now_ms < self.purges_until
     }
 }

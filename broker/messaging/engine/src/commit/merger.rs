@@ -226,6 +226,15 @@ impl SortedTableJobScheduler {
         (self.wants_survey, self.step_at) = (true, Some(now.ms));
     }
 
+    /// Deletes or rewrites the files of entries that were just deleted for their disk space.
+    pub(crate) fn reclaim_soon(&mut self, commits: &mut CommitLog, now: Now) {
+        self.seeks_waste = true;
+        self.survey_soon(now);
+        if commits.log.bytes_since_checkpoint() > commits.checkpoint.last_len {
+            commits.checkpoint.request();
+        }
+    }
+
     /// Whether offloading waits for log blocks to be sorted into a table.
     fn is_hurried(&self, commits: &CommitLog) -> bool {
         commits.offload.hurried >= self.oldest.max(1)

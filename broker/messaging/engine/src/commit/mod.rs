@@ -13,6 +13,7 @@ mod merger;
 mod offload;
 mod pacing;
 mod purge;
+mod recent_discards;
 mod retired;
 mod schedules;
 mod survey;
@@ -185,6 +186,7 @@ pub(crate) struct CommitLog {
     /// How much free space the disk has.
     pub(crate) space: DiskSpaceState,
     pub(crate) disk: full_disk::FullDiskTracker,
+    pub(crate) discards: recent_discards::RecentDiscards,
     pub(crate) index: InMemoryEntryIndexSize,
     pub(crate) offload: ShardOffloadState,
     schedules: schedules::DelayIndexRequests,
@@ -193,8 +195,8 @@ pub(crate) struct CommitLog {
     pub(crate) catch_up: CatchUpReadBudget,
     /// Topics that wait for a log block to be read from the disk.
     pub(crate) readers: BTreeSet<TopicKey>,
-    /// Deadline (monotonic milliseconds) until which topics without cursors keep their ledgers, so that readers disconnected by a shard
-    /// move can reconnect.
+    /// Deadline (monotonic milliseconds) until which topics keep their ledgers for the readers that a restart or a shard move
+    /// has disconnected.
     pub(crate) readers_expected_until: u64,
 }
 
@@ -232,6 +234,7 @@ impl CommitLog {
             readers_expected_until: 0,
             space: DiskSpaceState::Ok,
             disk: full_disk::FullDiskTracker::default(),
+            discards: recent_discards::RecentDiscards::default(),
             index: InMemoryEntryIndexSize::new(0),
             offload: ShardOffloadState::default(),
             schedules: schedules::DelayIndexRequests::default(),

@@ -60,7 +60,7 @@ impl CommitLog {
     /// Returns whether the disk is or recently was full. A ledger's last entries may then wait for
     /// a publish, such as a dead letter, which in turn waits for the ledger's space.
     pub(super) fn must_purge(&self, now_ms: u64) -> bool {
-        self.disk.is_full() || self.disk.purges_unread(now_ms)
+        self.disk.is_full() || self.disk.was_full(now_ms)
     }
 }
 

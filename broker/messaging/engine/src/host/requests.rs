@@ -366,6 +366,7 @@ impl PerCoreShardRegistry {
             now,
             examined: 0,
             findings: Vec::new(),
+            unclaimed: Vec::new(),
         };
         if from.is_none() {
             diagnosis.unauthorized();
@@ -380,6 +381,7 @@ impl PerCoreShardRegistry {
             .find_map(|(number, from)| self.get(number)?.diagnose(from, &mut diagnosis));
         DiagnosisFindingsPage {
             findings: diagnosis.findings,
+            unclaimed: diagnosis.unclaimed,
             next,
         }
     }

@@ -140,6 +140,17 @@ impl PerCoreMetadataCache {
         broker.with(namespace.map(|it| &it.set), own.map(|it| &it.set))
     }
 
+    /// Whether the policies of a topic or of its namespace pass a test.
+    pub(crate) fn has_policy(
+        &self,
+        topic: &TopicName,
+        test: impl Fn(&EnforcedPolicyValues) -> bool,
+    ) -> bool {
+        let namespace = self.namespace(topic.namespace());
+        namespace.is_some_and(|it| test(&self.without_suspended(it)))
+            || self.topic_policy(topic).is_some_and(|it| test(&it.set))
+    }
+
     /// Whether the policies of any namespace or topic pass a test.
     pub(crate) fn any_policy(&self, test: impl Fn(&EnforcedPolicyValues) -> bool) -> bool {
         self.namespaces.values().any(|it| test(&it.set))

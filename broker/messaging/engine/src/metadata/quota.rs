@@ -54,6 +54,13 @@ impl BacklogQuotaLimits {
         self.get(kind)?.limit
     }
 
+    /// Returns the limit of a quota that evicts, in bytes or seconds.
+    pub(crate) fn evicts_at(&self, kind: BacklogQuotaKind) -> Option<u64> {
+        self.get(kind)
+            .filter(|it| it.policy == QuotaPolicy::Evict)?
+            .limit
+    }
+
     /// Whether either quota has a limit.
     pub fn is_limited(&self) -> bool {
         BacklogQuotaKind::ALL

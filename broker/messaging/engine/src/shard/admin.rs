@@ -207,7 +207,7 @@ impl Shard {
                 return self.idle_request(cx, responder, (name, id), request);
             }
             None if is_made_for_transaction(self, cx, name, &request) => {
-                self.create_topic(cx, name)
+                self.create_on_first_use(cx, name)
             }
             None if matches!(request, TopicRequest::Delete { .. }) => {
                 return definitions::answer_missing(self, cx, responder, name.clone(), u64::MAX);
@@ -241,7 +241,7 @@ impl Shard {
         if let Some(refusal) = refusal {
             return cx.engine.answer(responder, refusal);
         }
-        let key = self.create_topic(cx, name);
+        let key = self.create_on_first_use(cx, name);
         self.loaded_request(cx, responder, (name, key), request);
     }
 
@@ -304,6 +304,12 @@ impl Shard {
                 cx.engine.answer(responder, answer);
             }
             TopicRequest::Delete { .. } => self.delete_topic(cx, key, Some(responder)),
+            TopicRequest::Evict(_) => {
+                self.with_topic(cx, key, |topic, cx| {
+                    admin::handle(topic, cx, responder, request)
+                });
+                self.merger.reclaim_soon(&mut self.commits, cx.now);
+            }
             // Unloading closes the clients, which then reconnect, and resets the topic's counters.
             TopicRequest::Unload => {
                 self.with_topic(cx, key, |topic, cx| {
@@ -468,6 +474,7 @@ impl Shard {
         let start = from.map_or(wanted, |from| &from.topic);
         if from.is_none() {
             self.diagnose_idle(wanted, segments.as_deref(), diagnosis);
+            diagnosis.recent_discards(&self.commits);
         }
         let names = [wanted]
             .into_iter()

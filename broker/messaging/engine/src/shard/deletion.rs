@@ -18,6 +18,7 @@ use crate::limits::RunningJobGuard;
 use crate::name::TopicName;
 use crate::topic::admin::metrics::take_traffic;
 use crate::topic::compaction;
+use crate::topic::lifetime::inactive;
 
 /// Maximum number of metadata store keys that a topic deletion removes concurrently.
 const KEYS_AT_ONCE: usize = 8;
@@ -36,7 +37,24 @@ pub(super) struct PendingTopicDeletion {
     /// The admin requests waiting for this deletion; empty if the topic is deleted for inactivity.
     /// The HTTP server bounds their number.
     responders: Vec<AdminResponder>,
+    /// The key of the topic's schema, while the store is asked for it. If it exists, the topic stays.
+    unless_exists: Option<String>,
     _job: RunningJobGuard,
+}
+
+impl PendingTopicDeletion {
+    fn new(cx: &mut ShardContext<'_>, topic: TopicKey, sets: Vec<MetadataKeySet>) -> Self {
+        Self {
+            topic,
+            sets: sets.into_iter(),
+            keys: Vec::new(),
+            requests: 0,
+            error: None,
+            responders: Vec::new(),
+            unless_exists: None,
+            _job: cx.common.limits.deletions.begin(),
+        }
+    }
 }
 
 /// Returns the metadata keys to delete with a topic. Partitions and scalable topic segments have
@@ -86,17 +104,55 @@ impl Shard {
             topic.deleting = true;
             topic.close_clients(cx, false);
         });
-        let (id, _job) = (cx.engine.next_id(), cx.common.limits.deletions.begin());
-        let deletion = PendingTopicDeletion {
-            topic,
-            sets: keys.into_iter(),
-            keys: Vec::new(),
-            requests: 0,
-            error: None,
-            responders,
-            _job,
-        };
+        let (id, mut deletion) = (
+            cx.engine.next_id(),
+            PendingTopicDeletion::new(cx, topic, keys),
+        );
+        deletion.responders = responders;
         self.delete_keys(cx, id, deletion);
+    }
+
+    /// Deletes an inactive topic that has no policies, unless it has a schema. No metadata key is
+    /// deleted, so whatever an admin stores meanwhile remains.
+    pub(super) fn delete_without_schema(&mut self, cx: &mut ShardContext<'_>, topic: TopicKey) {
+        if !self.topics[topic].is_persistent() {
+            return self.remove_inactive(cx, topic);
+        }
+        let key = Table::Schema.key(self.topics[topic].name.path());
+        self.topics[topic].deleting = true;
+        let (id, mut deletion) = (
+            cx.engine.next_id(),
+            PendingTopicDeletion::new(cx, topic, Vec::new()),
+        );
+        cx.engine
+            .effects
+            .metadata_lists
+            .push((topic.shard, id, key.clone()));
+        deletion.unless_exists = Some(key);
+        self.deletions.insert(id, deletion);
+    }
+
+    fn remove_inactive(&mut self, cx: &mut ShardContext<'_>, topic: TopicKey) {
+        self.with_topic(cx, topic, inactive::report_deletion);
+        self.remove_topic(cx, topic, Vec::new());
+    }
+
+    /// Continues [`Self::delete_without_schema`]. `has_schema` is `None` if the store has failed.
+    fn schema_checked(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        deletion: PendingTopicDeletion,
+        has_schema: Option<bool>,
+    ) {
+        let (key, topic) = (deletion.topic, &mut self.topics[deletion.topic]);
+        (topic.deleting, topic.unused_since) = (false, None);
+        topic.residence.checked.is_wanted = has_schema == Some(true);
+        if deletion.responders.is_empty() && has_schema == Some(false) {
+            return self.remove_inactive(cx, key);
+        }
+        for responder in deletion.responders {
+            self.delete_topic(cx, key, Some(responder));
+        }
     }
 
     /// Issues the next metadata requests of a topic deletion, or removes the topic if no key is
@@ -134,6 +190,14 @@ impl Shard {
         id: u64,
         mut keys: Result<Vec<String>, String>,
     ) {
+        if let Some(key) = self
+            .deletions
+            .get_mut(&id)
+            .and_then(|it| it.unless_exists.take())
+            && let Some(deletion) = self.deletions.remove(&id)
+        {
+            return self.schema_checked(cx, deletion, keys.ok().map(|it| it.contains(&key)));
+        }
         if let (Some(deletion), Ok(keys)) = (self.deletions.get_mut(&id), &mut keys) {
             deletion.keys.append(keys);
         }

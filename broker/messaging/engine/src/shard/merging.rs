@@ -292,7 +292,7 @@ impl Shard {
         };
         let topic = &mut self.topics[key];
         let (consumed, before) = (
-            retention::consumed(topic, cx.engine),
+            retention::consumed(topic, &self.commits, cx.engine, cx.now),
             topic.state.ledgers.extents(),
         );
         if survey.trims() {

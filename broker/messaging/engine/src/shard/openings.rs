@@ -21,6 +21,7 @@ use crate::schema::request::{SchemaCheckResult, SchemaRequest};
 use crate::topic::clients::{
     TopicAttachError, TopicAttachRequest, TopicAttachWaitReason, host, moving_error,
 };
+use crate::topic::lifetime::inactive;
 use crate::topic::new_dispatcher;
 use crate::topic::segment::{self, ScalableSegmentNameResolution};
 
@@ -182,7 +183,7 @@ impl Shard {
         name: &TopicName,
     ) -> Result<TopicKey, TopicAttachError> {
         match segment::initial_size(cx.engine, name).admit(&cx.engine.account, name) {
-            Ok(()) => Ok(self.create_topic(cx, name)),
+            Ok(()) => Ok(self.create_on_first_use(cx, name)),
             Err(cause) => Err(cost::refusal(cause)),
         }
     }
@@ -226,6 +227,17 @@ impl Shard {
             true => clients.await_metadata(&mut self.timers, cx.now, client, opening, error),
             false => clients.refuse(cx.engine, client, &opening, error),
         }
+    }
+
+    /// Creates a topic that no admin has asked for, which may be deleted again when it is inactive.
+    pub(super) fn create_on_first_use(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        name: &TopicName,
+    ) -> TopicKey {
+        let key = self.create_topic(cx, name);
+        inactive::mark_automatic(&mut self.topics[key], &mut self.commits);
+        key
     }
 
     /// Creates a topic that does not exist.

@@ -6,6 +6,7 @@ use vela_proto::ServerError;
 
 use super::clients::{ProducerOrConsumerHandle, TopicAttachRequest, answer_unknown};
 use super::consume::{cursor, selectors, stats};
+use super::lifetime::readers;
 use super::produce::{access, terminate};
 use super::{Topic, TopicContext, reads, replicated_subscriptions, transactions};
 use crate::admin::{AdminResponder, AdminResponse};
@@ -17,7 +18,7 @@ use crate::message::{
     TopicCommand,
 };
 use crate::reply;
-use crate::subscription::losses;
+use crate::subscription::{losses, roles};
 
 /// A consumer, and the request id of a command from it that awaits a response.
 #[derive(Copy, Clone, Debug)]
@@ -203,6 +204,9 @@ impl Topic {
                 cx.now.ms,
             );
             self.update_unacked_state(cx, sub);
+        }
+        if is_lost && roles::readers(self.subs[sub].role) && self.is_persistent() {
+            readers::expect_again(self, readers::position(&self.subs[sub]), cx.now);
         }
         self.remove_consumer(cx, sub, consumer, false);
     }

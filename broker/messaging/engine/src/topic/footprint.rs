@@ -109,6 +109,8 @@ impl MemoryUsageByKind {
             markers: _,
             limits: _,
             retention: _,
+            given_up: _,
+            absent_readers: _,
             quota: _,
             rate: _,
             group: _,

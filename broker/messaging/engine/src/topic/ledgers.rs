@@ -87,9 +87,7 @@ impl Topic {
     /// Deletes the ledgers that neither a subscription nor retention keeps.
     pub(super) fn trim(&mut self, commits: &mut CommitLog, now: Now) {
         if let Some(last) = retention::last_expendable(self, commits, now) {
-            if !retention::is_subscribed(self) {
-                readers::report_overtaken(self, last);
-            }
+            readers::report_overtaken(self, last);
             self.delete_ledgers(commits, last.ledger);
         }
     }

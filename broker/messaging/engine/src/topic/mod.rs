@@ -35,6 +35,7 @@ use self::compaction::{TopicCompactionState, view_of};
 use self::consume::cursor::ConsumerDisconnectReason;
 pub(crate) use self::consume::new_dispatcher;
 use self::lifetime::quota::TopicBacklogQuotaState;
+use self::lifetime::readers::AbsentReaders;
 use self::policies::TopicLimits;
 use self::produce::access::{self, ProducerAccessState};
 use self::produce::closing::{self, ProducerCloseReason};
@@ -118,6 +119,10 @@ pub(crate) struct Topic {
     /// `None` until settings and policies were first applied.
     limits: Option<TopicLimits>,
     retention: Option<Retention>,
+    /// The position up to which no entries are kept for a first subscription or for readers that
+    /// have fallen behind.
+    given_up: Position,
+    absent_readers: AbsentReaders,
     quota: Option<Box<TopicBacklogQuotaState>>,
     /// The topic's publish rate limiter, if it has or had a limit.
     rate: Option<Box<TopicRate>>,
@@ -196,6 +201,8 @@ impl Topic {
             replicated_subscriptions: None,
             limits: None,
             retention: None,
+            given_up: Position::EARLIEST,
+            absent_readers: AbsentReaders::of(&state),
             quota: None,
             rate: None,
             group: None,

@@ -1,5 +1,6 @@
 //! Applying settings and policies to a topic. Its own policy overrides its namespace's, and that the broker's setting.
 
+use super::lifetime::unclaimed::UnclaimedEntryPolicy;
 use super::lifetime::{expiry, quota, retention};
 use super::produce::closing::{self, ProducerCloseReason};
 use super::produce::{dedup, rate};
@@ -41,6 +42,7 @@ pub(super) struct TopicLimits {
     pub(super) delay_tick_ms: u64,
     /// The age at which messages expire, seconds.
     pub(super) ttl_seconds: u32,
+    pub(super) unclaimed: UnclaimedEntryPolicy,
     /// A counter that changes whenever the topic's schema is deleted.
     schema_erasures: u32,
 }
@@ -64,6 +66,7 @@ impl TopicLimits {
             delayed: is_persistent && policies.delayed.active == Some(true),
             delay_tick_ms: policies.delayed.tick_ms,
             ttl_seconds: policies.ttl_seconds,
+            unclaimed: UnclaimedEntryPolicy::of(cx, name, &policies),
             schema_erasures: cx.metadata.schema_erasures.count(name.path()),
         }
     }

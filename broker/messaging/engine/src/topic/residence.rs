@@ -5,7 +5,7 @@ use vela_limiter::TokenBucket;
 use vela_log::Position;
 use vela_log::summary::IdleTopicSummary;
 
-use super::lifetime::{offload, quota};
+use super::lifetime::{offload, quota, readers};
 use super::{Topic, TopicContext, compaction};
 use crate::admin::{CompactionStatus, OffloadStatus};
 use crate::keys::SubscriptionKey;
@@ -37,6 +37,8 @@ pub(crate) struct TopicUnloadState {
 pub(crate) struct IdleTopicPolicyCheckTimes {
     quota: u32,
     offload: u32,
+    /// Whether the inactivity check has found that somebody created or configured the topic.
+    pub(crate) is_wanted: bool,
 }
 
 impl IdleTopicPolicyCheckTimes {
@@ -101,6 +103,7 @@ pub(crate) fn is_busy(topic: &Topic, cx: &TopicContext<'_>) -> bool {
         replicators: _,
         offload_before: _,
         quota: _,
+        absent_readers: _,
         rate: _,
         // `take_notes` saves these fields.
         inactive_producers: _,
@@ -111,6 +114,7 @@ pub(crate) fn is_busy(topic: &Topic, cx: &TopicContext<'_>) -> bool {
         has_unsorted_backlog: _,
         markers: _,
         end_announced: _,
+        given_up: _,
         // Loading the topic restores these fields from the log and the policies.
         name: _,
         key: _,
@@ -140,6 +144,7 @@ pub(crate) fn is_busy(topic: &Topic, cx: &TopicContext<'_>) -> bool {
         )
         || subs.values(roles::any).any(|sub| sub.is_busy())
         || is_in_debt(topic, cx)
+        || readers::is_expected(topic, cx.now)
         || residence.used_ms.map(stays_until) > Some(cx.now.ms)
 }
 

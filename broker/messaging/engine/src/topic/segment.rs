@@ -12,6 +12,7 @@ use vela_proto::ServerError;
 
 use super::clients::TopicAttachError;
 use super::footprint::MemoryUsageByKind;
+use super::lifetime::unclaimed::UnclaimedEntryPolicy;
 use super::lifetime::{inactive, readers, retention};
 use super::produce::terminate;
 use super::{Topic, TopicContext, transactions};
@@ -308,8 +309,11 @@ fn sealed_for(cx: &EngineContext, name: &TopicName, now: Now) -> Option<u64> {
 /// Whether time or a policy keeps the entries of a scalable topic's sealed segment.
 fn is_retained(cx: &EngineContext, name: &TopicName, is_subscribed: bool, now: Now) -> bool {
     sealed_for(cx, name, now).is_none_or(|age_ms| {
-        retention::applied(cx, name).keeps(age_ms, 0)
-            || (!is_subscribed && age_ms < retention::UNCLAIMED_MS)
+        let policies = cx.policies(name);
+        let unclaimed = UnclaimedEntryPolicy::of(cx, name, &policies);
+        let awaits_subscription = age_ms < retention::FIRST_SUBSCRIBER_MS
+            || (unclaimed.awaits_subscription && unclaimed.keeps(age_ms, 0));
+        policies.retention.keeps(age_ms, 0) || (!is_subscribed && awaits_subscription)
     })
 }
 
@@ -338,8 +342,7 @@ pub(crate) fn usage(topic: &mut Topic, cx: &mut TopicContext<'_>) -> ScalableTop
         || topic.view().is_some_and(|view| view.entries > 0)
         || (topic.subs.iter(roles::any)).any(|(key, sub)| {
             !terminate::is_finished(topic, key)
-                && (sub.cursor.is_some()
-                    || readers::keeps_segment(topic, sub, cx.commits, age_ms, cx.now))
+                && (sub.cursor.is_some() || readers::keeps_segment(topic, sub, age_ms, cx.now))
         })
         || (topic.state.ledgers.entries() > 0
             && is_retained(cx.engine, name, is_subscribed, cx.now));
@@ -386,9 +389,12 @@ pub(crate) fn idle_usage(
     summary: &IdleTopicSummary,
     now: Now,
 ) -> Option<ScalableTopicSegmentUsage> {
+    // The segment gets the subscriptions that it lacks when it is loaded.
+    let is_subscribed = summary.cursors > 0
+        || (cx.metadata.segment(name)).is_some_and(|(it, _)| !it.subscriptions().is_empty());
     let is_needed = summary.backlog > 0
         || !summary.is_terminated
-        || (summary.bytes > 0 && is_retained(cx, name, true, now));
+        || (summary.bytes > 0 && is_retained(cx, name, is_subscribed, now));
     let may_expire = inactive::expiration_minutes(cx, name) > 0;
     (is_needed
         && cx.metadata.is_scalable(name)

@@ -6,12 +6,11 @@ use vela_config::QuotaPolicy;
 use vela_limiter::TokenBucket;
 use vela_log::idle::IdleTopic;
 
-use super::keepers;
 use crate::admin::BacklogQuotaKind;
 use crate::admin::diagnosis::{
     DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, LimitConfigLevel, LimitUnit, LimitUsage,
-    ReplicatorWaitReason, STOPPED_MS, ScalableTopicWaitReason, WaitDiagnosis, WaitReason,
-    WaitSeverity, WorkQueueProblemKind, without_segment,
+    ReplicatorWaitReason, STOPPED_MS, ScalableTopicWaitReason, UnclaimedLedgers, WaitDiagnosis,
+    WaitReason, WaitSeverity, WorkQueueProblemKind, without_segment,
 };
 use crate::authorization::Operation;
 use crate::commit::CommitLog;
@@ -22,7 +21,6 @@ use crate::name::TopicName;
 use crate::subscription::Subscription;
 use crate::time::Now;
 use crate::topic::lifetime::quota;
-use crate::topic::lifetime::retention::WORTH_FREEING;
 use crate::topic::produce::Producer;
 use crate::topic::replication::target;
 use crate::topic::transactions::report;
@@ -42,6 +40,7 @@ pub(crate) struct DiagnosisFindingCollector<'a> {
     pub(crate) now: Now,
     pub(crate) examined: usize,
     pub(crate) findings: Vec<DiagnosisFinding>,
+    pub(crate) unclaimed: Vec<UnclaimedLedgers>,
 }
 
 fn selects(wanted: &Option<String>, name: &str) -> bool {
@@ -84,6 +83,8 @@ fn quota_wait(topic: &Topic, now: Now) -> Option<WaitDiagnosis> {
 
 fn discards(topic: &Topic) -> impl Iterator<Item = WaitDiagnosis> {
     let counts = topic.counters.discards.iter().flat_map(|it| it.iter());
+    // The shard reports the unclaimed messages.
+    let counts = counts.filter(|(reason, _)| !reason.is_of_unclaimed());
     counts.map(|(reason, count)| {
         WaitDiagnosis::new(
             WaitReason::Job(WorkQueueProblemKind::Discarded(reason, count)),
@@ -210,37 +211,6 @@ impl<'a> DiagnosisFindingCollector<'a> {
         );
     }
 
-    /// Adds a finding on what prevents a topic's entries from being deleted.
-    pub(crate) fn keeper(&mut self, topic: &Topic, commits: &CommitLog) {
-        self.examined += 1 + topic.subs.len();
-        if let Some(cause) = keepers::of(topic, commits, self.cx, self.now) {
-            self.add_keeper(topic.name.clone(), cause);
-        }
-    }
-
-    /// Adds a finding on what prevents an unloaded topic's entries from being deleted.
-    pub(crate) fn idle_keeper(&mut self, topic: &IdleTopic) {
-        self.examined += 1;
-        let summary = topic.summary();
-        if summary.bytes >= WORTH_FREEING
-            && let Ok(name) = TopicName::parse(topic.name())
-        {
-            let cause = keepers::of_idle(&name, &summary, self.cx);
-            self.add_keeper(name, cause);
-        }
-    }
-
-    fn add_keeper(&mut self, name: TopicName, cause: WaitReason) {
-        let wanted = self.query.filter.topic.as_ref();
-        if wanted.is_none_or(|it| [name.as_str(), name.base()].contains(&it.as_str())) {
-            let subject = DiagnosisSubject {
-                topic: Some(name),
-                ..DiagnosisSubject::default()
-            };
-            self.add(subject, WaitDiagnosis::new(cause, WaitSeverity::Waiting, 0));
-        }
-    }
-
     /// Adds findings for this core's clients that were recently denied authorization and would be
     /// denied again. Their topics may be on any core.
     pub(crate) fn unauthorized(&mut self) {
@@ -303,7 +273,7 @@ impl<'a> DiagnosisFindingCollector<'a> {
         }
     }
 
-    fn add(&mut self, mut subject: DiagnosisSubject, wait: WaitDiagnosis) {
+    pub(super) fn add(&mut self, mut subject: DiagnosisSubject, wait: WaitDiagnosis) {
         if let Some(topic) = &subject.topic {
             subject.is_scalable = self.cx.metadata.is_scalable(topic);
             subject.segment = self.cx.metadata.segment_id(topic);

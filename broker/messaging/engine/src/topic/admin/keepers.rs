@@ -1,27 +1,93 @@
-//! Finds what prevents most of a topic's entries from being deleted (the topic's *keeper*).
+//! Finds what prevents most of a topic's entries from being deleted (the topic's *keeper*), and
+//! reports the entries that only wait for a first subscription or a reader.
 
 use vela_log::summary::{IdleTopicSummary, backlog_size};
 use vela_log::{CursorRole, Position};
 
-use crate::admin::diagnosis::{DeletionBlockedReason, WaitReason};
+use super::diagnosis::DiagnosisFindingCollector;
+use crate::admin::diagnosis::{
+    DeletionBlockedReason, DiagnosisSubject, UnclaimedLedgers, WaitDiagnosis, WaitReason,
+    WaitSeverity, WorkQueueProblemKind,
+};
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
+use crate::discards::Discard;
 use crate::name::TopicName;
 use crate::subscription::{Subscription, roles};
 use crate::time::Now;
 use crate::topic::Topic;
 use crate::topic::lifetime::readers;
 use crate::topic::lifetime::retention::{self, WORTH_FREEING};
+use crate::topic::lifetime::unclaimed::{self, UnclaimedEntryPolicy};
 use crate::topic::transactions::report;
+use vela_log::idle::IdleTopic;
+
+impl DiagnosisFindingCollector<'_> {
+    /// Adds a finding on what prevents a topic's entries from being deleted.
+    pub(crate) fn keeper(&mut self, topic: &Topic, commits: &CommitLog) {
+        self.examined += 1 + topic.subs.len();
+        if self.query.lists_unclaimed {
+            self.add_unclaimed(Some(unclaimed::list(topic, commits, self.now)));
+        } else if let Some(cause) = of(topic, commits, self.cx, self.now) {
+            self.add_of_topic(&topic.name, cause, WaitSeverity::Waiting);
+        }
+    }
+
+    /// Adds a finding on what prevents an unloaded topic's entries from being deleted.
+    pub(crate) fn idle_keeper(&mut self, topic: &IdleTopic) {
+        self.examined += 1;
+        let summary = topic.summary();
+        if self.query.lists_unclaimed {
+            self.add_unclaimed(unclaimed::list_idle(topic.name(), &summary, self.cx));
+        } else if summary.bytes >= WORTH_FREEING
+            && let Ok(name) = TopicName::parse(topic.name())
+        {
+            self.add_of_topic(
+                &name,
+                of_idle(&name, &summary, self.cx),
+                WaitSeverity::Waiting,
+            );
+        }
+    }
+
+    fn add_unclaimed(&mut self, ledgers: Option<UnclaimedLedgers>) {
+        if let Some(ledgers) = ledgers.filter(|it| it.bytes > 0) {
+            self.examined += ledgers.oldest.len() / 8;
+            self.unclaimed.push(ledgers);
+        }
+    }
+
+    /// Adds a finding for each of a shard's recent deletions of unclaimed messages. Their expiry is
+    /// routine in a topic that only has readers.
+    pub(crate) fn recent_discards(&mut self, commits: &CommitLog) {
+        if self.query.filter.is_below_topic() {
+            return;
+        }
+        for it in commits.discards.iter(self.now) {
+            let cause = WaitReason::Job(WorkQueueProblemKind::Discarded(it.reason, it.entries));
+            let severity = match it.reason {
+                Discard::Unclaimed => WaitSeverity::Ok,
+                _ => WaitSeverity::Waiting,
+            };
+            self.add_of_topic(&it.topic, cause, severity);
+        }
+    }
+
+    fn add_of_topic(&mut self, name: &TopicName, cause: WaitReason, severity: WaitSeverity) {
+        let wanted = self.query.filter.topic.as_ref();
+        if wanted.is_none_or(|it| [name.as_str(), name.base()].contains(&it.as_str())) {
+            let subject = DiagnosisSubject {
+                topic: Some(name.clone()),
+                ..DiagnosisSubject::default()
+            };
+            self.add(subject, WaitDiagnosis::new(cause, severity, 0));
+        }
+    }
+}
 
 /// Returns what retains most of a loaded topic's data, or `None` if the topic is too small to
 /// matter.
-pub(super) fn of(
-    topic: &Topic,
-    commits: &CommitLog,
-    cx: &EngineContext,
-    now: Now,
-) -> Option<WaitReason> {
+fn of(topic: &Topic, commits: &CommitLog, cx: &EngineContext, now: Now) -> Option<WaitReason> {
     let (state, ledgers) = (&topic.state, &topic.state.ledgers);
     let view = topic.view().map_or(0, |view| view.bytes);
     if ledgers.bytes() + view < WORTH_FREEING {
@@ -37,14 +103,17 @@ pub(super) fn of(
         |sub: &&Subscription| is_most(after(sub.mark_delete(state)).saturating_sub(purged));
     let holder = slowest.filter(holds_most);
     let reader = readers::of(topic)
-        .min_by_key(|it| it.mark_delete(state))
-        .filter(holds_most);
+        .min_by_key(|it| readers::position(it))
+        .filter(|it| {
+            is_most(after(readers::position(it).max(topic.given_up)).saturating_sub(purged))
+        });
+    let awaits_subscription =
+        !retention::is_subscribed(topic) && unclaimed::policy(topic).awaits_subscription;
     let is_retained = retention::applied(cx, &topic.name).keeps(0, 0);
-    // If there are durable subscriptions, a reader retains only the entries that they have
-    // acknowledged out of order.
+    // Closing a reader frees only the entries that nothing else keeps.
     let reader_counts = match holder {
         Some(sub) => !is_most(backlog_size(sub.acks(state), ledgers, topic.confirmed)),
-        None => !retention::is_subscribed(topic),
+        None => !awaits_subscription,
     };
     let keeper = if view > bytes {
         DeletionBlockedReason::View
@@ -60,7 +129,8 @@ pub(super) fn of(
         of_unneeded(EntryRetentionReasons {
             is_retained,
             in_grace: topic.in_grace && cx.metadata.in_grace(),
-            is_unclaimed: !retention::is_subscribed(topic) && !is_most(open),
+            is_unclaimed: (awaits_subscription && !topic.terminated)
+                || (!retention::is_subscribed(topic) && !is_most(open)),
             is_terminated: topic.terminated,
         })
     };
@@ -68,16 +138,19 @@ pub(super) fn of(
 }
 
 /// Returns what retains most of an unloaded topic's data, based on the topic's in-memory summary.
-pub(super) fn of_idle(name: &TopicName, it: &IdleTopicSummary, cx: &EngineContext) -> WaitReason {
+fn of_idle(name: &TopicName, it: &IdleTopicSummary, cx: &EngineContext) -> WaitReason {
     let is_most = |part: u64| part > it.bytes / 2;
+    let policies = cx.policies(name);
+    let awaits_subscription = UnclaimedEntryPolicy::of(cx, name, &policies).awaits_subscription;
     let keeper = match is_most(it.held_bytes) {
         _ if is_most(it.uncompacted_bytes) => DeletionBlockedReason::Compaction,
         true if it.is_behind => DeletionBlockedReason::Replicator(None),
         true => DeletionBlockedReason::Subscription(None),
         false => of_unneeded(EntryRetentionReasons {
-            is_retained: retention::applied(cx, name).keeps(0, 0),
+            is_retained: policies.retention.keeps(0, 0),
             in_grace: cx.metadata.in_grace(),
-            is_unclaimed: it.cursors == 0 && !is_most(it.newest_bytes),
+            is_unclaimed: it.cursors == 0
+                && ((awaits_subscription && !it.is_terminated) || !is_most(it.newest_bytes)),
             is_terminated: it.is_terminated,
         }),
     };
@@ -128,7 +201,7 @@ fn of_subscription(sub: &Subscription) -> DeletionBlockedReason {
 struct EntryRetentionReasons {
     is_retained: bool,
     in_grace: bool,
-    /// Whether most entries are in closed ledgers and the topic has no durable subscription.
+    /// Whether most entries wait for the topic's first durable subscription.
     is_unclaimed: bool,
     is_terminated: bool,
 }

@@ -12,7 +12,7 @@ use vela_log::Position;
 
 use super::consume::cursor;
 use super::ledgers::roll_policy;
-use super::lifetime::{offload, retention};
+use super::lifetime::{offload, retention, unclaimed};
 use super::produce::{heritage, package, terminate};
 use super::reads::{self, AdminReadRequest, PendingReadRequest, TimeSearchPurpose, unreadable};
 use super::replication::target;
@@ -52,6 +52,7 @@ pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<AdminResp
         | TopicRequest::Entry(_) => (true, false),
         TopicRequest::ClearBacklog
         | TopicRequest::Compact
+        | TopicRequest::Evict(_)
         | TopicRequest::Inherit(_)
         | TopicRequest::StorePart { .. }
         | TopicRequest::Offload(_)
@@ -136,6 +137,7 @@ pub(crate) fn handle(
         TopicRequest::Terminate => return terminate::terminate(topic, cx, responder),
         TopicRequest::Truncate => return truncate(topic, cx, responder),
         TopicRequest::Trim => return trim(topic, cx, responder),
+        TopicRequest::Evict(bytes) => AdminResponse::Size(unclaimed::evict(topic, cx, bytes)),
         TopicRequest::SetProperties(changes) => {
             return properties::set(topic, cx, responder, &changes);
         }

@@ -93,11 +93,16 @@ pub(crate) fn store(topic: &mut Topic, commits: &mut CommitLog, key: &str, value
         MemoryUsageByKind::properties(value.map_or(0, |value| cost::pair(&key, value.len())))
     };
     let before = size(&topic.state);
+    put(topic, commits, &key, value.as_bytes());
+    topic.footprint.replace(before, size(&topic.state));
+}
+
+/// Sets a property of the topic's state under its full key. Only a persistent topic logs it.
+pub(crate) fn put(topic: &mut Topic, commits: &mut CommitLog, key: &str, value: &[u8]) {
     let is_persistent = topic.is_persistent();
     let state = topic.state.change(&mut commits.checkpoint);
     match is_persistent {
-        true => commits.set_property(state, &key, value.as_bytes()),
-        false => state.set_property(&key, value.as_bytes()),
+        true => commits.set_property(state, key, value),
+        false => state.set_property(key, value),
     }
-    topic.footprint.replace(before, size(state));
 }

@@ -281,7 +281,9 @@ impl Topic {
         }
         let mut sub = Subscription::new(&open.subscription, CursorRole::Reader, None, mark_delete);
         sub.own_properties.clone_from(&open.properties);
-        self.insert_subscription(cx, sub)
+        let key = self.insert_subscription(cx, sub);
+        super::lifetime::readers::store_presence(self, cx.commits, cx.now);
+        key
     }
 
     /// Creates a durable subscription.

@@ -4,11 +4,12 @@
 //! a false positive only costs a load. The check must clear every condition that makes a topic due,
 //! or the topic would be loaded again and again.
 
-use vela_config::{OffloadPolicy, QuotaPolicy, ReplicationStart};
+use vela_config::{OffloadPolicy, ReplicationStart};
 use vela_log::summary::IdleTopicSummary;
 use vela_log::wal::LedgerOffloadWatermark;
 
-use super::retention::{self, WORTH_FREEING};
+use super::inactive::InactivityRule;
+use super::retention::{self, FIRST_SUBSCRIBER_MS, WORTH_FREEING};
 use super::{inactive, offload};
 use crate::admin::BacklogQuotaKind;
 use crate::commit::{CommitLog, ShardOffloadState};
@@ -93,7 +94,7 @@ pub(crate) struct IdleTopicPolicies {
     replicates_earliest: bool,
     /// The rule for deleting inactive topics ([`inactive::rule`]), for a topic that never had
     /// entries and for one that had.
-    inactive: [Option<(u64, bool)>; 2],
+    inactive: [Option<InactivityRule>; 2],
 }
 
 impl IdleTopicPolicies {
@@ -117,13 +118,16 @@ impl IdleTopicPolicies {
     /// it is never deleted in its current state.
     pub(crate) fn unused_for_at_most(&self, topic: &IdleTopicInfo<'_>) -> Option<u64> {
         let [empty, other] = self.inactive;
-        let (after, caught_up) = if topic.summary.ever_had_entries {
+        let rule = if topic.summary.ever_had_entries {
             other?
         } else {
             empty?
         };
-        let is_unused = topic.summary.backlog == 0 && (caught_up || topic.subscriptions() == 0);
-        (is_unused && !topic.has_view).then_some(after)
+        let is_unused =
+            topic.summary.backlog == 0 && (rule.caught_up || topic.subscriptions() == 0);
+        let has_unclaimed = topic.summary.cursors == 0 && topic.summary.bytes > 0;
+        let is_spared = !rule.is_stated && (has_unclaimed || topic.notes.checked.is_wanted);
+        (is_unused && !is_spared && !topic.has_view).then_some(rule.after_ms)
     }
 
     /// Returns whether `check` has work for the unloaded topic. Ledgers that are due for offloading
@@ -224,10 +228,19 @@ impl IdleTopicPolicies {
         let newer =
             it.bytes.saturating_sub(it.oldest_bytes) + u64::from(urgent) * it.oldest_bytes / 2;
         let age_ms = now.wall_ms.saturating_sub(it.oldest_closed_ms);
-        let unclaimed = it.cursors == 0
-            && !urgent
-            && retention::awaits_subscriber(self.retention, (age_ms, newer), commits, now);
-        it.is_oldest_passed && !unclaimed && !self.retention.keeps(age_ms, newer)
+        let unclaimed = self.limits.unclaimed;
+        let waits = match unclaimed.awaits_subscription {
+            _ if it.cursors > 0 => false,
+            true => {
+                age_ms < FIRST_SUBSCRIBER_MS
+                    || unclaimed.keeps(age_ms, it.bytes.saturating_sub(it.oldest_bytes))
+            }
+            false => {
+                !urgent
+                    && retention::awaits_subscriber(self.retention, (age_ms, newer), commits, now)
+            }
+        };
+        it.is_oldest_passed && !waits && !self.retention.keeps(age_ms, newer)
     }
 
     fn offloads(
@@ -255,11 +268,7 @@ impl IdleTopicPolicies {
     /// Returns whether the backlog quota check has work. A quota that rejects producers is enforced
     /// when a producer opens, but the backlog's age must be known by then.
     fn exceeds_quota(&self, topic: &IdleTopicInfo<'_>, now: Now) -> IdleTopicCheckResult {
-        let evicts = |kind| {
-            self.quotas
-                .get(kind)
-                .is_some_and(|it| it.policy == QuotaPolicy::Evict)
-        };
+        let evicts = |kind| self.quotas.evicts_at(kind).is_some();
         let [size, age] = BacklogQuotaKind::ALL.map(|kind| self.quotas.limit(kind));
         if age.is_some_and(|seconds| topic.is_older_than(seconds, now))
             && (evicts(BacklogQuotaKind::Age) || topic.notes.oldest_ms == 0)

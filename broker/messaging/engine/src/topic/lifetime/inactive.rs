@@ -5,32 +5,64 @@
 //! subscriptions with a backlog count. A topic that two checks, far enough apart, have found unused, and that was not
 //! used in between, is deleted with its subscriptions.
 //!
+//! Unless a setting or a policy asks for that deletion, it spares every topic that somebody may want: one that was not
+//! created automatically, or that has unclaimed messages, policies, permissions, properties or a schema.
+//!
 //! With `brokerCloseInactiveTopicsEnabled` (PIP-470) nothing stored is deleted, whatever policies say. An unused
 //! non-persistent topic leaves memory and keeps its policies. A persistent one is unloaded when memory calls for it.
 //!
 //! **Durable subscriptions** (`subscriptionExpirationTimeMinutes`, the policy `subscriptionExpirationTime`) are deleted
 //! whatever their backlog. Their time counts from when the last consumer left, or from their creation.
 
-use super::{PeriodicTopicCheckOutcome, retention};
+use super::{PeriodicTopicCheckOutcome, retention, unclaimed};
+use crate::commit::CommitLog;
 use crate::context::EngineContext;
+use crate::discards::Discard;
 use crate::name::{TopicDomain, TopicName};
 use crate::subscription::{Subscription, roles};
 use crate::time::Now;
+use crate::topic::admin::properties;
 use crate::topic::reads::PendingReadRequest;
 use crate::topic::replication::cursors;
 use crate::topic::{Topic, TopicContext, replicated_subscriptions};
 use vela_log::CursorRole;
 
-/// For how many milliseconds a topic may be unused, and whether subscriptions without a backlog count as unused.
-/// `None` if the topic is never deleted.
-pub(super) fn rule(cx: &EngineContext, name: &TopicName, had_entries: bool) -> Option<(u64, bool)> {
+/// The topic property that marks a topic as created automatically. A topic of unknown origin does not have it.
+const AUTOMATIC: &str = "auto";
+
+/// When an unused topic is deleted.
+#[derive(Copy, Clone)]
+pub(super) struct InactivityRule {
+    /// How long the topic may be unused, in milliseconds.
+    pub(super) after_ms: u64,
+    /// Whether subscriptions without a backlog count as unused.
+    pub(super) caught_up: bool,
+    /// Whether a setting or a policy asks for the deletion, so that it spares no topic.
+    pub(super) is_stated: bool,
+}
+
+/// Records that a new topic was created by its first use, and not by an admin.
+pub(crate) fn mark_automatic(topic: &mut Topic, commits: &mut CommitLog) {
+    properties::put(topic, commits, AUTOMATIC, b"1");
+}
+
+/// Returns `None` if the topic is never deleted.
+pub(super) fn rule(
+    cx: &EngineContext,
+    name: &TopicName,
+    had_entries: bool,
+) -> Option<InactivityRule> {
     if cx.metadata.is_scalable(name) {
         return None;
     }
     let own = cx.metadata.topic_policy(name);
     let policy = cx.policies(name).inactive;
     if cx.settings.broker_close_inactive_topics_enabled {
-        return (name.domain() == TopicDomain::NonPersistent).then_some((policy.after_ms, false));
+        return (name.domain() == TopicDomain::NonPersistent).then_some(InactivityRule {
+            after_ms: policy.after_ms,
+            caught_up: false,
+            is_stated: true,
+        });
     }
     // A standby cluster has no clients, but must keep its replicated topics and their
     // subscriptions.
@@ -42,9 +74,14 @@ pub(super) fn rule(cx: &EngineContext, name: &TopicName, had_entries: bool) -> O
         true => retention::applied(cx, name).time_ms?,
         false => 0,
     };
-    policy
-        .delete
-        .then_some((policy.after_ms.max(retained_ms), policy.caught_up))
+    let is_stated = cx.settings.inactive_deletion_is_stated
+        || cx.metadata.has_policy(name, |it| it.inactive.is_some());
+    // A topic's permissions are stored with its policies.
+    (policy.delete && (is_stated || own.is_none())).then_some(InactivityRule {
+        after_ms: policy.after_ms.max(retained_ms),
+        caught_up: policy.caught_up,
+        is_stated,
+    })
 }
 
 /// Whether consumers are about to join a subscription, as they do after a seek.
@@ -92,15 +129,32 @@ pub(super) fn check_topic(
         &topic.name,
         topic.state.ledgers.ever_had_entries(),
     );
-    let Some((after, _)) = rule.filter(|(_, caught_up)| is_unused(topic, *caught_up)) else {
+    topic.residence.checked.is_wanted |=
+        !topic.state.properties.contains_key(AUTOMATIC) || properties::bytes(&topic.state) > 0;
+    let is_spared = topic.residence.checked.is_wanted || unclaimed_entries(topic) > 0;
+    let rule = rule.filter(|it| (it.is_stated || !is_spared) && is_unused(topic, it.caught_up));
+    let Some(rule) = rule else {
         topic.unused_since = None;
         return PeriodicTopicCheckOutcome::Keep;
     };
     let since = *topic.unused_since.get_or_insert(cx.now.ms);
     match cx.engine.settings.broker_close_inactive_topics_enabled {
-        _ if cx.now.ms.saturating_sub(since) < after => PeriodicTopicCheckOutcome::Keep,
+        _ if cx.now.ms.saturating_sub(since) < rule.after_ms => PeriodicTopicCheckOutcome::Keep,
         true => PeriodicTopicCheckOutcome::Close,
-        false => PeriodicTopicCheckOutcome::Delete,
+        false if rule.is_stated => PeriodicTopicCheckOutcome::Delete,
+        false => PeriodicTopicCheckOutcome::DeleteWithoutSchema,
+    }
+}
+
+fn unclaimed_entries(topic: &Topic) -> u64 {
+    u64::from(!retention::is_subscribed(topic)) * topic.state.ledgers.entries()
+}
+
+/// Logs that a topic is deleted for inactivity, and counts the unclaimed messages that go with it.
+pub(crate) fn report_deletion(topic: &mut Topic, cx: &mut TopicContext<'_>) {
+    tracing::info!(topic = %topic.name, "the topic is inactive, so it is deleted");
+    if let entries @ 1.. = unclaimed_entries(topic) {
+        unclaimed::report(topic, cx, Discard::Unclaimed, entries);
     }
 }
 

@@ -3,11 +3,12 @@
 pub(super) mod backlog_size;
 pub(super) mod expiry;
 pub(crate) mod idle;
-pub(super) mod inactive;
+pub(crate) mod inactive;
 pub(crate) mod offload;
 pub(super) mod quota;
 pub(super) mod readers;
 pub(crate) mod retention;
+pub(crate) mod unclaimed;
 
 use super::{Topic, TopicContext, compaction};
 use crate::context::EngineContext;
@@ -25,6 +26,8 @@ const MAX_DELETIONS: usize = 64;
 pub(crate) enum PeriodicTopicCheckOutcome {
     Keep,
     Delete,
+    /// The topic is deleted unless it has a schema, which only the metadata store knows.
+    DeleteWithoutSchema,
     /// The topic is removed from memory, but its policies are kept.
     Close,
 }

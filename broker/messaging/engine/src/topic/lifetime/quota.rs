@@ -81,10 +81,8 @@ pub(crate) fn configure(topic: &mut Topic, cx: &EngineContext) {
 }
 
 /// The limit of a quota that evicts, in bytes or seconds.
-pub(super) fn evicts_at(topic: &Topic, kind: BacklogQuotaKind) -> Option<u64> {
-    let quotas = &topic.quota.as_ref()?.quotas;
-    let evicts = quotas.get(kind)?.policy == QuotaPolicy::Evict;
-    quotas.limit(kind).filter(|_| evicts)
+fn evicts_at(topic: &Topic, kind: BacklogQuotaKind) -> Option<u64> {
+    topic.quota.as_ref()?.quotas.evicts_at(kind)
 }
 
 /// The durable subscription that is furthest behind, and its mark-delete position, if it has a backlog.

@@ -1,85 +1,147 @@
-//! Which entries readers retain. Unlike a durable subscription, a reader has no delivery guarantee:
-//! its unread entries are kept only within the topic's retention, TTL and evicting quotas, and
-//! while the disk has space.
+//! Which entries readers retain: those that they were not sent yet, until the topic
+//! [gives them up](super::unclaimed).
 //!
 //! A reader whose unread entries are deleted is not disturbed. It keeps its permits, and dispatch
 //! continues at the first remaining entry.
+//!
+//! A reader's subscription ends with its connection, although its client reconnects. So the topic
+//! keeps the reader's position for a while. After a restart it knows only that it had readers.
 
-use vela_log::Position;
+use vela_log::{Position, TopicState};
 
-use super::quota;
-use super::retention::{WORTH_FREEING, last_beyond};
-use crate::admin::BacklogQuotaKind;
+use super::retention::WORTH_FREEING;
+use super::unclaimed;
 use crate::commit::CommitLog;
 use crate::commit::full_disk::PATIENCE_MS;
-use crate::metadata::Retention;
-use crate::subscription::{Subscription, roles};
+use crate::subscription::{ORPHAN_MS, Subscription, roles};
 use crate::time::Now;
 use crate::topic::Topic;
+
+/// The topic property that is set while the topic has readers.
+const HAS_READERS: &str = "readers";
+
+/// The readers that are expected to reconnect to a topic.
+#[derive(Default)]
+pub(crate) struct AbsentReaders {
+    /// Deadlines in monotonic milliseconds, each with the slowest position of the readers that are
+    /// expected until then. The deadlines are multiples of [`ORPHAN_MS`], so there are at most two.
+    lost: Vec<(u64, Position)>,
+    /// Whether the topic had readers when it was last stored.
+    were_stored: bool,
+}
+
+impl AbsentReaders {
+    pub(crate) fn of(state: &TopicState) -> Self {
+        Self {
+            lost: Vec::new(),
+            were_stored: state.properties.contains_key(HAS_READERS),
+        }
+    }
+
+    fn lost_at(&self, now: Now) -> Option<Position> {
+        let expected = self.lost.iter().filter(|(until, _)| now.ms < *until);
+        expected.map(|(_, at)| *at).min()
+    }
+
+    fn slowest(&self, commits: &CommitLog, now: Now) -> Option<Position> {
+        match self.were_stored && now.ms < commits.readers_expected_until {
+            true => Some(Position::EARLIEST),
+            false => self.lost_at(now),
+        }
+    }
+}
 
 /// Returns the topic's non-durable subscriptions.
 pub(crate) fn of(topic: &Topic) -> impl Iterator<Item = &Subscription> {
     topic.subs.values(roles::readers)
 }
 
-/// Returns the strictest of the topic's retention, TTL and evicting quotas. The default retention,
-/// which keeps nothing, imposes no limit.
-fn limits(topic: &Topic) -> Retention {
-    let retention = topic.retention.filter(|it| it.keeps(0, 0));
-    let ttl = topic
-        .limits
-        .map(|it| u64::from(it.ttl_seconds))
-        .filter(|it| *it > 0);
-    let seconds = ttl
-        .into_iter()
-        .chain(quota::evicts_at(topic, BacklogQuotaKind::Age));
-    let times = seconds.map(|it| it.saturating_mul(1000));
-    let sizes = quota::evicts_at(topic, BacklogQuotaKind::Size).into_iter();
-    Retention {
-        time_ms: times.chain(retention.and_then(|it| it.time_ms)).min(),
-        bytes: sizes.chain(retention.and_then(|it| it.bytes)).min(),
+/// Returns the position up to which a reader has read. Some clients' readers acknowledge nothing,
+/// so what was sent counts as read. A non-durable Shared subscription gets entries out of order,
+/// and cannot work without acknowledgments.
+pub(crate) fn position(reader: &Subscription) -> Position {
+    match reader.dispatcher.tracks_pending() {
+        true => reader.own.mark_delete(),
+        false => reader.read,
     }
 }
 
-/// Returns the position after which a reader retains entries. If disk space is short
-/// (`lacks_room`), only a reader that keeps up with the topic retains any.
-fn claim(topic: &Topic, reader: &Subscription, lacks_room: bool, now: Now) -> Option<Position> {
-    let ledgers = &topic.state.ledgers;
-    if !lacks_room || ledgers.bytes() < WORTH_FREEING {
-        return Some(reader.own.mark_delete());
-    }
-    let is_near = |at: &Position| ledgers.bytes_between(*at, topic.last_readable()) < WORTH_FREEING;
+/// Whether a reader is reading, and is so near the end of the topic that it loses nothing.
+fn keeps_up(topic: &Topic, reader: &Subscription, now: Now) -> bool {
     let has_moved = now.wall_ms < reader.advanced.last_wall_ms(now) + PATIENCE_MS;
-    let reads = has_moved || reader.dispatcher.is_ready(&reader.consumers);
-    reads.then_some(reader.read).filter(is_near)
+    let ledgers = &topic.state.ledgers;
+    (has_moved || reader.dispatcher.is_ready(&reader.consumers))
+        && ledgers.bytes_between(position(reader), topic.last_readable()) < WORTH_FREEING
 }
 
-/// The position up to which no reader keeps the entries.
-pub(super) fn passed(topic: &Topic, lacks_room: bool, now: Now) -> Position {
-    let claims = of(topic).filter_map(|reader| claim(topic, reader, lacks_room, now));
-    claims.min().map_or(Position::LATEST, |slowest| {
-        slowest.max(last_beyond(&topic.state.ledgers, limits(topic), now))
-    })
+/// Returns the position of the slowest reader that does not [keep up](keeps_up), if there is one.
+pub(super) fn slowest_behind(topic: &Topic, commits: &CommitLog, now: Now) -> Option<Position> {
+    let behind = of(topic).filter(|reader| !keeps_up(topic, reader, now));
+    let absent = topic.absent_readers.slowest(commits, now);
+    behind.map(position).chain(absent).min()
+}
+
+/// Returns the position up to which no reader keeps the entries. A retention policy that keeps
+/// entries decides alone.
+pub(super) fn passed(topic: &Topic, commits: &CommitLog, now: Now) -> Position {
+    if topic.retention.is_some_and(|it| it.keeps(0, 0)) {
+        return Position::LATEST;
+    }
+    let connected = of(topic).map(|reader| match position(reader) {
+        at if at >= topic.given_up || keeps_up(topic, reader, now) => at,
+        _ => topic.given_up,
+    });
+    let absent = topic.absent_readers.slowest(commits, now);
+    let claims = connected.chain(absent.map(|at| at.max(topic.given_up)));
+    claims.min().unwrap_or(Position::LATEST)
 }
 
 /// Returns whether a reader with unread entries keeps a scalable topic's segment from being
 /// deleted, given that the segment was sealed `age_ms` ago.
-pub(crate) fn keeps_segment(
-    topic: &Topic,
-    reader: &Subscription,
-    commits: &CommitLog,
-    age_ms: u64,
-    now: Now,
-) -> bool {
-    limits(topic).keeps(age_ms, 0)
-        && claim(topic, reader, commits.disk.overtakes_readers(), now).is_some()
+pub(crate) fn keeps_segment(topic: &Topic, reader: &Subscription, age_ms: u64, now: Now) -> bool {
+    topic.retention.is_none_or(|it| !it.keeps(0, 0))
+        && unclaimed::policy(topic).keeps(age_ms, 0)
+        && (topic.given_up < topic.confirmed || keeps_up(topic, reader, now))
 }
 
-/// Logs that entries up to `last` are being deleted although a reader has not read them.
-pub(crate) fn report_overtaken(topic: &Topic, last: Position) {
-    if let Some(slowest) = of(topic).min_by_key(|it| it.read)
-        && let entries @ 1.. = topic.state.ledgers.entries_between(slowest.read, last)
+/// Keeps the entries after `at` for a reader that has lost its connection.
+pub(crate) fn expect_again(topic: &mut Topic, at: Position, now: Now) {
+    let until = (now.ms + ORPHAN_MS).next_multiple_of(ORPHAN_MS);
+    let lost = &mut topic.absent_readers.lost;
+    lost.retain(|(deadline, _)| now.ms < *deadline);
+    match lost.last_mut() {
+        Some((deadline, slowest)) if *deadline == until => *slowest = at.min(*slowest),
+        _ => lost.push((until, at)),
+    }
+}
+
+/// Whether the topic keeps entries for a reader that has lost its connection. Unloading the topic
+/// would forget that.
+pub(crate) fn is_expected(topic: &Topic, now: Now) -> bool {
+    let slowest = topic.absent_readers.lost_at(now);
+    slowest.is_some_and(|at| at < topic.confirmed.min(topic.state.slowest_mark_delete()))
+}
+
+/// Stores whether the topic has readers, if that has changed.
+pub(crate) fn store_presence(topic: &mut Topic, commits: &mut CommitLog, now: Now) {
+    let is_read =
+        of(topic).next().is_some() || topic.absent_readers.slowest(commits, now).is_some();
+    // A reader must not have to wait for a log that cannot be written.
+    if is_read != topic.state.properties.contains_key(HAS_READERS)
+        && topic.is_persistent()
+        && !commits.is_stuck()
     {
-        tracing::info!(topic = %topic.name, reader = slowest.name, entries, "a policy or a full disk deletes entries that a reader has not read");
+        let state = topic.state.change(&mut commits.checkpoint);
+        commits.set_property(state, HAS_READERS, if is_read { b"1" } else { b"" });
+    }
+}
+
+/// Logs that a retention policy deletes entries up to `last` although a reader has not read them.
+pub(crate) fn report_overtaken(topic: &Topic, last: Position) {
+    if let Some(slowest) = of(topic).min_by_key(|it| position(it))
+        && let entries @ 1.. =
+            (topic.state.ledgers).entries_between(position(slowest).max(topic.given_up), last)
+    {
+        tracing::info!(topic = %topic.name, reader = slowest.name, entries, "the retention policy deletes entries that a reader has not read");
     }
 }

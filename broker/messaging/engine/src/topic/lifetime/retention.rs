@@ -1,11 +1,12 @@
-//! Which ledgers are deleted: closed ones that every durable subscription has passed and retention does not keep.
+//! Which ledgers are deleted: closed ones that every durable subscription has passed, that retention does not keep,
+//! and that do not wait for a first subscription or a reader as [`unclaimed`] entries.
 //!
 //! A busy topic is trimmed when a cursor leaves a ledger and when a ledger is opened. A periodic check finds what has
 //! become due by time alone, and closes the ledgers of topics that get no more entries.
 
 use vela_log::{LedgerInfo, LogRecord, Position, TopicLedgerList};
 
-use super::readers;
+use super::{readers, unclaimed};
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
 use crate::metadata::Retention;
@@ -16,11 +17,10 @@ use crate::topic::ledgers::roll_policy;
 use crate::topic::replicated_subscriptions::by_origin;
 use crate::topic::{Topic, TopicContext};
 
-/// How long a closed ledger stays in a topic without subscriptions, milliseconds: a first subscriber finds what was
-/// just published, even after a restart. Pulsar's default managedLedgerMinLedgerRolloverTimeMinutes.
-pub(crate) const UNCLAIMED_MS: u64 = 10 * 60_000;
-/// Topic size in bytes from which, on a full disk, ledgers are deleted without waiting for a first
-/// subscriber or for readers.
+/// How long a closed ledger stays at least in a topic without subscriptions, milliseconds: a first subscriber finds what
+/// was just published, even after a restart. Pulsar's default managedLedgerMinLedgerRolloverTimeMinutes.
+pub(crate) const FIRST_SUBSCRIBER_MS: u64 = 10 * 60_000;
+/// The size in bytes from which deleting entries can help a full disk.
 pub(crate) const WORTH_FREEING: u64 = 1 << 20;
 
 /// The topic's own retention, else its namespace's, else the broker's.
@@ -48,7 +48,7 @@ pub(crate) fn is_subscribed(topic: &Topic) -> bool {
 }
 
 /// Returns whether a closed ledger of a topic without subscriptions is still kept for a first
-/// subscriber. Exceeding the retention size ends the wait.
+/// subscriber, although a stated retention does not keep it. Exceeding the retention size ends the wait.
 pub(super) fn awaits_subscriber(
     retention: Retention,
     (age_ms, newer): (u64, u64),
@@ -56,7 +56,7 @@ pub(super) fn awaits_subscriber(
     now: Now,
 ) -> bool {
     let is_beyond_size = retention.keeps(0, 0) && !retention.keeps(0, newer);
-    !is_beyond_size && (age_ms < UNCLAIMED_MS || now.ms < commits.readers_expected_until)
+    !is_beyond_size && (age_ms < FIRST_SUBSCRIBER_MS || now.ms < commits.readers_expected_until)
 }
 
 /// Returns the last position of the newest ledger that can be deleted together with all earlier
@@ -71,10 +71,11 @@ pub(crate) fn last_expendable(topic: &Topic, commits: &CommitLog, now: Now) -> O
         // On a full disk no newer ledger can grow to the size limit, so one that is mostly beyond the limit is deleted.
         let newer = newer + if urgent { ledger.kept_bytes() / 2 } else { 0 };
         let age_ms = now.wall_ms.saturating_sub(ledger.closed_ms);
-        let unclaimed = !is_subscribed(topic)
-            && !urgent
-            && awaits_subscriber(retention, (age_ms, newer), commits, now);
-        Some(ledger.id) <= passed && !unclaimed && !retention.keeps(age_ms, newer)
+        let waits = !is_subscribed(topic)
+            && ledger.last() > topic.given_up
+            && (unclaimed::policy(topic).awaits_subscription
+                || (!urgent && awaits_subscriber(retention, (age_ms, newer), commits, now)));
+        Some(ledger.id) <= passed && !waits && !retention.keeps(age_ms, newer)
     };
     ledgers
         .ledgers()
@@ -83,32 +84,24 @@ pub(crate) fn last_expendable(topic: &Topic, commits: &CommitLog, now: Now) -> O
         .map(LedgerInfo::last)
 }
 
-/// The position up to which no subscription needs the entries.
+/// The position up to which no subscription or reader needs the entries.
 fn passed(topic: &Topic, commits: &CommitLog, now: Now) -> Position {
     // An entry that waits for its receipt, or for the end of a transaction, stays.
     let passed = topic.state.slowest_mark_delete().min(topic.last_readable());
-    // Readers do not keep what every durable subscription has passed: they continue after it, as in Apache Pulsar.
-    match is_subscribed(topic) {
-        true => passed,
-        false => passed.min(readers::passed(
-            topic,
-            commits.disk.overtakes_readers(),
-            now,
-        )),
-    }
+    passed.min(readers::passed(topic, commits, now))
 }
 
 /// The position up to which every subscription has consumed the entries, if no retention keeps them and the topic has a
 /// durable subscription. They stay readable until their ledger goes, unless [`trim_consumed`] is called.
-pub(crate) fn consumed(topic: &Topic, cx: &EngineContext) -> Position {
+pub(crate) fn consumed(
+    topic: &Topic,
+    commits: &CommitLog,
+    cx: &EngineContext,
+    now: Now,
+) -> Position {
     match topic.retention.is_none_or(|it| it.keeps(0, 0)) {
         true => Position::EARLIEST,
-        false => readers::of(topic)
-            .map(|reader| reader.own.mark_delete())
-            .fold(
-                left_to_cursors(topic, cx).min(topic.state.slowest_mark_delete()),
-                Position::min,
-            ),
+        false => left_to_cursors(topic, cx).min(passed(topic, commits, now)),
     }
 }
 
@@ -126,7 +119,7 @@ pub(crate) fn purgeable(
     {
         return Position::EARLIEST;
     }
-    let read = readers::passed(topic, commits.disk.purges_unread(now.ms), now);
+    let read = readers::passed(topic, commits, now);
     let through = left_to_cursors(topic, cx)
         .min(read)
         .min(by_origin::purgeable(topic));
@@ -212,6 +205,8 @@ pub(crate) fn roll_and_trim(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         // If no ledger id is available, the next check closes the ledger.
         let _ = topic.roll(cx.commits, cx.now);
     }
+    unclaimed::expire(topic, cx);
+    readers::store_presence(topic, cx.commits, cx.now);
     topic.trim(cx.commits, cx.now);
     if topic.state.ledgers.first() != first {
         // Readers continue after the deleted ledgers.
@@ -238,6 +233,7 @@ pub(crate) fn warn_of_grace_end(topic: &Topic, cx: &TopicContext<'_>) {
         _ => wall_ms.saturating_sub(oldest.closed_ms),
     };
     if oldest.last() <= passed(topic, cx.commits, cx.now)
+        && (is_subscribed(topic) || !unclaimed::policy(topic).awaits_subscription)
         && !retention.keeps(age_ms, ledgers.bytes() - oldest.kept_bytes())
     {
         tracing::info!(

@@ -1,0 +1,217 @@
+//! Frees disk space by deleting the oldest unclaimed messages: those that only wait for a first
+//! subscription or for a reader.
+//!
+//! All shards share the disk, so no core can choose the oldest ledgers alone. This job finds them
+//! with the scan of a diagnosis, and tells each of their topics how much to give up.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use vela_engine::admin::diagnosis::{DiagnosisFilter, DiagnosisQuery, UnclaimedLedgers};
+use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
+use vela_engine::name::TopicName;
+
+use super::scan_pages;
+use crate::response::ApiError;
+use crate::{ApiState, BrokerMetricsSnapshot};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The interval while unclaimed messages may soon have to go.
+const SHORT_INTERVAL: Duration = Duration::from_millis(250);
+/// After a scan, the job pauses this many times as long as the scan took.
+const PAUSE_FACTOR: u32 = 4;
+/// With this much room for publishes, in bytes, nothing is deleted.
+const AMPLE_BYTES: u64 = 4 << 30;
+/// Unclaimed messages that have fewer bytes in total cannot be the cause of a full disk.
+const NEGLIGIBLE_BYTES: u64 = 1 << 20;
+/// How long deleted ledgers count as free space, because their files are not deleted yet.
+const RECLAIM_TIME: Duration = Duration::from_secs(10);
+/// Maximum number of ledgers that one round deletes. The next round continues with the others.
+const LEDGERS_MAX: usize = 16_384;
+
+/// The room for publishes on the data directory's volume, in bytes.
+#[derive(Copy, Clone, PartialEq, Debug)]
+struct DiskRoom {
+    left: u64,
+    /// The room that the shards need for their next log segment files.
+    least: u64,
+}
+
+impl DiskRoom {
+    /// Returns `None` if no unclaimed message can have to go.
+    fn if_short(sample: &BrokerMetricsSnapshot) -> Option<Self> {
+        let disk = sample.disk?;
+        let shards = sample.cores.iter().flat_map(|core| &core.engine.shards);
+        let room = Self {
+            left: disk.room,
+            least: shards.map(|shard| shard.segment_bytes).sum(),
+        };
+        // With a bucket, offloading frees the disk, unless publishes are already rejected.
+        let is_offloaded = sample.bucket.is_some() && room.left > 0;
+        let used = disk.size.saturating_sub(disk.room);
+        (!is_offloaded && room.missing(used) > 0).then_some(room)
+    }
+
+    /// Returns how many of `unclaimed` bytes must go, so that they take no more room than they
+    /// leave.
+    fn missing(self, unclaimed: u64) -> u64 {
+        let half = self.left.midpoint(unclaimed).min(AMPLE_BYTES);
+        match unclaimed < NEGLIGIBLE_BYTES {
+            true => 0,
+            false => half.max(self.least).saturating_sub(self.left),
+        }
+    }
+}
+
+/// The oldest unclaimed ledgers of the broker.
+#[derive(Default)]
+struct OldestLedgers {
+    /// Each ledger's time, topic and size.
+    ledgers: Vec<(u64, TopicName, u64)>,
+    /// The size of all unclaimed ledgers, in bytes.
+    bytes: u64,
+}
+
+impl OldestLedgers {
+    fn add(&mut self, found: UnclaimedLedgers) {
+        self.bytes += found.bytes;
+        let each = found.oldest.iter();
+        self.ledgers
+            .extend(each.map(|it| (it.newest_ms, found.topic.clone(), it.bytes)));
+        if self.ledgers.len() >= 2 * LEDGERS_MAX {
+            self.keep_oldest();
+        }
+    }
+
+    fn keep_oldest(&mut self) {
+        self.ledgers.sort_by_key(|(newest_ms, ..)| *newest_ms);
+        self.ledgers.truncate(LEDGERS_MAX);
+    }
+
+    /// Returns how many bytes each topic must give up, so that the oldest `missing` bytes go.
+    fn shares(mut self, mut missing: u64) -> BTreeMap<TopicName, u64> {
+        self.keep_oldest();
+        let mut shares = BTreeMap::new();
+        for (_, topic, bytes) in self.ledgers {
+            if missing == 0 {
+                break;
+            }
+            let share = bytes.min(missing);
+            *shares.entry(topic).or_default() += share;
+            missing -= share;
+        }
+        shares
+    }
+}
+
+/// Deletes as many unclaimed messages as `room` requires, and returns their bytes.
+async fn evict(api: &ApiState, room: DiskRoom) -> Result<u64, ApiError> {
+    let query = Arc::new(DiagnosisQuery {
+        filter: DiagnosisFilter {
+            keepers: true,
+            ..DiagnosisFilter::default()
+        },
+        lists_unclaimed: true,
+        ..DiagnosisQuery::default()
+    });
+    let (scan, mut oldest) = (api.cores.scan(), OldestLedgers::default());
+    scan_pages(&api.cores, &query, |core, page| {
+        let found = page.unclaimed.into_iter();
+        (found.filter(|it| scan.includes(core, &it.topic))).for_each(|it| oldest.add(it));
+    })
+    .await?;
+    let missing = room.missing(oldest.bytes);
+    let requests = oldest.shares(missing).into_iter().map(|(name, bytes)| {
+        let (core, request) = (api.cores.core_of(&name), TopicRequest::Evict(bytes));
+        (core, AdminRequest::Topic { name, request })
+    });
+    let answers = api.cores.ask_all(requests.collect()).await?;
+    let sizes = answers.iter().map(|answer| match answer {
+        AdminResponse::Size(bytes) => *bytes,
+        _ => 0,
+    });
+    Ok(sizes.sum())
+}
+
+/// Watches the volume of a single broker. A cluster has none.
+pub(crate) async fn watch(api: ApiState) {
+    let (mut pending, mut settled) = (VecDeque::<(Instant, u64)>::new(), None);
+    let mut pause = INTERVAL;
+    while api.peers.is_none() {
+        tokio::time::sleep(std::mem::replace(&mut pause, INTERVAL)).await;
+        let began = Instant::now();
+        pending.retain(|(until, _)| began < *until);
+        let Some(mut room) = DiskRoom::if_short(&api.broker.sample()) else {
+            continue;
+        };
+        room.left += pending.iter().map(|(_, bytes)| bytes).sum::<u64>();
+        // A disk that neither fills nor is full needs no further scan.
+        if room.left > 0 && settled == Some(room) {
+            continue;
+        }
+        settled = None;
+        match evict(&api, room).await {
+            Ok(0) => settled = Some(room),
+            Ok(bytes) => pending.push_back((Instant::now() + RECLAIM_TIME, bytes)),
+            Err(_) => tracing::debug!("a core did not answer the search for unclaimed messages"),
+        }
+        pause = SHORT_INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use vela_engine::admin::diagnosis::UnclaimedLedger;
+
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn unclaimed_messages_leave_as_much_room_as_they_take_up_to_an_ample_amount() {
+        for (left, unclaimed, missing) in [
+            (3000, 50, 0),
+            (3000, 3000, 0),
+            (300, 500, 100),
+            (4096, 1_000_000, 0),
+            (4000, 1_000_000, 96),
+            (10, 20, 54),
+            (0, 0, 0),
+        ] {
+            let (left, least) = (left * MIB, 64 * MIB);
+            assert_eq!(
+                DiskRoom { left, least }.missing(unclaimed * MIB),
+                missing * MIB
+            );
+        }
+    }
+
+    #[test]
+    fn the_oldest_ledgers_go_first_whatever_their_topics() {
+        let mut oldest = OldestLedgers::default();
+        for (name, times) in [("a", [3, 4, 9]), ("b", [1, 5, 6]), ("c", [7, 8, 10])] {
+            oldest.add(UnclaimedLedgers {
+                topic: TopicName::parse(name).unwrap(),
+                oldest: times
+                    .map(|newest_ms| UnclaimedLedger {
+                        newest_ms,
+                        bytes: 10,
+                    })
+                    .into(),
+                bytes: 30,
+            });
+        }
+        let shares = oldest.shares(35).into_iter();
+        let shares = Vec::from_iter(shares.map(|(name, bytes)| (name.path().to_owned(), bytes)));
+        assert_eq!(
+            shares,
+            [
+                ("public/default/a".into(), 20),
+                ("public/default/b".into(), 15)
+            ]
+        );
+    }
+}
