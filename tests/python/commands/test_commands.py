@@ -353,6 +353,15 @@ def test_each_change_has_a_dry_run_and_a_report(vela):
     assert "0 producers and 0 consumers" in vela.report
 
 
+def test_a_policy_is_not_changed_through_one_partition(vela):
+    vela("topics create t --partitions 2")
+    vela("policies set t messageTTL 1d")
+    for change in "set t-partition-0 messageTTL 1", "delete t-partition-0 messageTTL":
+        for flag in "--dry-run", "":
+            assert "name the topic persistent://public/default/t" in vela(f"policies {change} {flag}", code=1)
+    assert vela("policies show t-partition-0 messageTTL --json") == 86400
+
+
 def test_a_lower_retention_counts_as_discarding(vela):
     vela("policies set public/default retention retentionTimeInMinutes=-1 retentionSizeInMB=1G --no-discard")
     for line in ("set public/default retention retentionSizeInMB=1", "set public/default retention retentionTimeInMinutes=7d",

@@ -178,10 +178,10 @@ function edit(level, subject, policy) {
     ? menu(label, name, kind.map(([value, text]) => [`${value}`, text]), `${before[name]}`)
     : field(label, { name, type: "number", min: kind, value: before[name] })));
   const above = sourceOf(levels, LEVELS[LEVELS.indexOf(level) + 1]);
-  const path = `${pathOf(level, subject)}/${(level === "namespace" && policy.inNamespace) || policy.path || key}`;
-  const method = (level === "namespace" && policy.namespaceMethod) || policy.method || "POST";
   // Partitions have the policies of their topic.
   const owner = level === "topic" ? parseTopic(subject).base : subject;
+  const path = `${pathOf(level, owner)}/${(level === "namespace" && policy.inNamespace) || policy.path || key}`;
+  const method = (level === "namespace" && policy.namespaceMethod) || policy.method || "POST";
   return confirm({
     title: label,
     text: [`This changes the ${level} `, strong(owner), ". ", policy.help],

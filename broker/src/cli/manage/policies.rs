@@ -8,6 +8,7 @@ use std::io::{IsTerminal, stdout};
 
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
+use vela_engine::name::base_of;
 use vela_metadata::policy::{
     AUTO_CREATION, EXPIRATION, MAX_TOPICS, OFFLOAD, OFFLOAD_BYTES, OFFLOAD_LAG, OFFLOAD_SECONDS,
     PolicyDefinition, PolicyEndpointSpec, PolicyError, PolicyHierarchyLevel, QUOTAS, SIZE_QUOTA,
@@ -70,6 +71,18 @@ fn rows(target: &NamespaceOrTopicArg) -> impl Iterator<Item = NamespaceOrTopicPo
 }
 
 impl PolicyNameArgs {
+    /// Like [`Self::row`], but fails for a partition, as the broker would. A dry run must not
+    /// promise that change.
+    fn changeable_row(&self) -> AdminCommandResult<NamespaceOrTopicPolicy<'_>> {
+        let (name, topic) = (&self.target.name, base_of(&self.target.name));
+        if self.target.level == PolicyHierarchyLevel::Topic && topic != name {
+            return Err(format!(
+                "{name} is a partition, and has no policies of its own: to change all partitions, name the topic {topic}"
+            ));
+        }
+        self.row()
+    }
+
     fn row(&self) -> AdminCommandResult<NamespaceOrTopicPolicy<'_>> {
         let is_typed = |name: &str| !name.is_empty() && name.eq_ignore_ascii_case(&self.policy);
         // Also accept a policy's name at the other level, such as `deduplicationEnabled`, the
@@ -374,8 +387,8 @@ impl PoliciesCommand {
                 let text = shown(row.place.name, &value);
                 Ok(CliOutput::Table(value, vec![vec![text]]))
             }
-            Self::Set { it, value } => it.row()?.set(admin, &value),
-            Self::Delete(it) => it.row()?.delete(admin),
+            Self::Set { it, value } => it.changeable_row()?.set(admin, &value),
+            Self::Delete(it) => it.changeable_row()?.delete(admin),
         }
     }
 }
