@@ -182,7 +182,8 @@ def random_clients(both):
         elif what == "reset" and not attached:
             both.do(f"reset {sub}", lambda s: s.rest("POST", path + "/resetcursor/0")[0])
         elif what == "expire":
-            both.do(f"expire {sub}", lambda s: s.rest("POST", path + "/expireMessages/100000")[0])
+            # Pulsar answers 409 for an empty backlog, and Vela 204: documented.
+            both.do(f"expire {sub}", lambda s: 204 if (status := s.rest("POST", path + "/expireMessages/100000")[0]) == 409 else status)
         elif what == "delete":
             force = r.choice(["", "?force=true"])
             if force and attached:

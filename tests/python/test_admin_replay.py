@@ -37,10 +37,7 @@ DIFFERS = {
     361: "offload thresholds are kept where they were set, not in offload policies",
     446: "Vela has no system topics",
     481: "ledgers have no metadata of their own",
-    589: "subscriptions are looked at in the order of their names: another one is named",
     496: "partitions of a non-persistent topic come with their first client",
-    590: "another partition may be named",
-    591: "another partition may be named",
     758: "so small a compaction may be over before anybody can ask",
     483: "ledgers and cursors have no records in the metadata store, with versions and dates",
     761: "follows 760",
@@ -54,6 +51,8 @@ STATUS_DIFFERS = {
     93: (200, "the page for operators is at /"),
     118: (412, "a cluster stays while a namespace is replicated to it"),
     121: (409, "follows 118"),
+    577: (409, "the topic has not issued this id; Pulsar skips the whole backlog"),
+    **{n: (204, "an expiry with nothing to do succeeds") for n in (584, 587, 589, 590, 591)},
     779: (204, "topics without the subscription are passed over; Pulsar fails"),
     918: (204, "replication_clusters null counts as not given; Pulsar fails"),
 }
@@ -156,6 +155,7 @@ class Replay:
             swap = {"1": str(self.partition), str(self.partition): "1"}
             text = re.sub(r"(/pt-partition-)(\d)", lambda found: found[1] + swap.get(found[2], found[2]), text)
         if self.ledger is not None:
+            text = text.replace('"ledgerId":999999,', f'"ledgerId":{self.ledger + 999999},')
             text = re.sub(rf'("ledgerId": ?){LEDGER}\b', rf"\g<1>{self.ledger}", text)
             text = re.sub(rf"\b{LEDGER}:(\d+)", rf"{self.ledger}:\1", text)
         return text

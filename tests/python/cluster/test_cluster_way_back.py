@@ -11,6 +11,9 @@ from helpers.cluster_load import Load
 from helpers.feature_load import CLUSTER_FLAGS, FeatureLoad
 from helpers.feature_tour import tour
 from helpers.way_back import SAME_FORMAT, assert_refused, can_go_back, old_binary, upgrade
+from helpers.web_port import WebPort
+from publishing import admin_path
+from rawpulsar import RawConnection
 
 pytestmark = [pytest.mark.restart, pytest.mark.long, pytest.mark.timeout(1500)]
 
@@ -27,6 +30,28 @@ def joined(tmp_path):
         regions.join(region, remote)
         yield cluster, region, remote
         print(*(broker.log(30) for broker in cluster.brokers), sep="\n")
+
+
+def test_a_member_of_the_last_release_does_not_take_a_check_for_the_change(tmp_path, vela_binary):
+    topic = "persistent://public/default/t"
+    with cluster_with_minio(old_binary(), tmp_path, FLAGS) as cluster:
+        old, new = cluster.add().start(), cluster.add().use(vela_binary).start()
+        web, partitions = WebPort(new), [f"{topic}-partition-{index}" for index in range(12)]
+        web.admin("PUT", f"{topic}/partitions", len(partitions))
+        web.admin("PUT", f"{topic}/subscription/s")
+        elsewhere = next(it for it in partitions if cluster.shard(it) != cluster.shard(partitions[0]))
+        cluster.move(partitions[0], new)
+        cluster.move(elsewhere, old)
+        subscription = f"{admin_path(topic)}/subscription/s"
+        with RawConnection(new.host, new.port) as raw:
+            raw.connect()
+            raw.subscribe(partitions[0], "s")
+            assert web.call("DELETE", subscription)[0] == 412
+            assert [web.admin("GET", f"{it}/subscriptions") for it in partitions] == [["s"]] * len(partitions)
+            raw.request("CLOSE_CONSUMER", consumer_id=1)
+        assert web.call("POST", f"{subscription}/expireMessages/60")[0] == 204
+        assert web.call("DELETE", subscription)[0] == 204
+        assert web.admin("GET", f"{topic}/subscriptions") == []
 
 
 def test_a_cluster_goes_back_without_a_failed_send_until_it_is_upgraded(joined, vela_binary):

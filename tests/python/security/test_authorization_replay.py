@@ -37,6 +37,10 @@ CALLS_DIFFER = {
         (f"POST namespaces/sec/ns/{bundle}clearBacklog/sub" for bundle in ("", f"{NAMES['BUNDLE']}/")),
         ([403, 204, 403, 204, 204], "topics without the subscription are passed over: Pulsar says 500"),
     ),
+    **dict.fromkeys(
+        (f"POST persistent/sec/ns/t/{which}/expireMessages/9999" for which in ("subscription/sub", "all_subscription")),
+        ([401, 204, 401, 204, 204], "an expiry with nothing to do succeeds: Pulsar says 409"),
+    ),
     "DELETE non-persistent/sec/ns/t/truncate": ([401, 401, 401, 412, 412], "Pulsar says 412 before it looks at rights"),
     **dict.fromkeys(
         (f"POST scalable/sec/ns/x/{change}" for change in ("split/99", "merge/98/99")),

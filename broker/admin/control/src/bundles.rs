@@ -5,7 +5,6 @@ use crate::topic_list::{PagedTopicIterator, WITH_SEGMENTS};
 use crate::{ControlPlane, Result, error};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use vela_engine::admin::TopicRequest;
 use vela_metadata::JsonDocument;
 
 /// Number of bundles of a namespace whose stored policies specify none.
@@ -180,11 +179,14 @@ pub async fn split(
     let stored = control.store.change_policies(full, |policies| {
         policies.insert("bundles".into(), bundles.clone());
     });
-    stored.await?;
-    drop(changing);
+    let store = async {
+        stored.await?;
+        drop(changing);
+        Ok(())
+    };
     match unload {
-        true => unloaded.change(|| TopicRequest::Unload).await,
-        false => Ok(()),
+        true => crate::topics::unload_after(control, unloaded, store).await,
+        false => store.await,
     }
 }
 

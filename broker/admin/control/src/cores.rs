@@ -130,8 +130,26 @@ impl CpuCoreAdminRequestSender {
         &self,
         requests: Vec<(CoreId, AdminRequest)>,
     ) -> Result<Vec<AdminResponse>> {
-        let mut running = FuturesUnordered::new();
         let mut answers: Vec<Option<AdminResponse>> = requests.iter().map(|_| None).collect();
+        let store = |index, answer: Result<AdminResponse>| {
+            if let Some(slot) = answers.get_mut(index) {
+                *slot = Some(answer?);
+            }
+            Ok(true)
+        };
+        self.ask_each(requests, store).await?;
+        Ok(answers.into_iter().flatten().collect())
+    }
+
+    /// Sends several requests concurrently, and passes each outcome to `take` with the request's
+    /// index. Once `take` returns false, the requests in flight are awaited and no more are sent.
+    /// An error of `take` ends the call at once.
+    pub(crate) async fn ask_each(
+        &self,
+        requests: Vec<(CoreId, AdminRequest)>,
+        mut take: impl FnMut(usize, Result<AdminResponse>) -> Result<bool>,
+    ) -> Result<()> {
+        let mut running = FuturesUnordered::new();
         let (mut requests, mut window) = (requests.into_iter().enumerate(), FIRST_WINDOW);
         let widest = self.host.map().map_or(LOCAL_WINDOW, |_| WINDOW);
         loop {
@@ -140,18 +158,17 @@ impl CpuCoreAdminRequestSender {
                 running.push(async move { (index, begun, self.ask_core(core, request).await) });
             }
             let Some((index, begun, answer)) = running.next().await else {
-                break;
+                return Ok(());
             };
 
             window = match Duration::from_millis(self.host.now_ms() - begun) < self.timeout / 8 {
                 true => widest.min(window + 1),
                 false => FIRST_WINDOW.max(window - 1),
             };
-            if let Some(slot) = answers.get_mut(index) {
-                *slot = Some(answer?);
+            if !take(index, answer)? {
+                requests.by_ref().for_each(drop);
             }
         }
-        Ok(answers.into_iter().flatten().collect())
     }
 
     /// Sends a request to every core (engine thread), and retries until no shard moved between
@@ -279,6 +296,7 @@ impl CpuCoreAdminRequestSender {
     }
 
     /// Sends a modifying request to each topic in `names`, ignoring topics that no longer exist.
+    /// Only for work that is repeated until it succeeds; an admin call uses [`crate::changes`].
     pub(crate) async fn change_topics(
         &self,
         names: &[TopicName],

@@ -46,6 +46,8 @@ impl TopicDeletion {
     pub(crate) async fn run(self, control: &ControlPlane, turn: ScopedMetadataLock) -> Result<()> {
         // Check first: a rejected deletion should not close the topic to clients, even briefly.
         check_clients(control, &self.names(), self.when).await?;
+        let subject = format!("Topic {}", self.topic);
+        check_coordinators(control, &subject, |it| it.base() == self.topic.as_str()).await?;
         turn.run(MultiStepAdminOperation::DeleteTopic(self)).await
     }
 
@@ -127,19 +129,24 @@ pub(crate) async fn delete_topics(control: &ControlPlane, names: &[TopicName]) -
 /// Fails if the namespace cannot be deleted.
 pub(crate) async fn check_namespace(control: &ControlPlane, name: &str, force: bool) -> Result<()> {
     control.cores.check_shards(name).await?;
-    check_coordinators(control, name).await?;
+    let subject = format!("Namespace {name}");
+    check_coordinators(control, &subject, |it| it.namespace() == name).await?;
     if !force && !is_empty(control, name).await? {
         return Err(error::conflict("Cannot delete non empty namespace"));
     }
     Ok(())
 }
 
-/// Rejects deleting the transaction coordinators' namespace once any coordinator has opened a
-/// transaction. The coordinator topics also reject deletion, but only after the rest of the
-/// namespace has been deleted.
-async fn check_coordinators(control: &ControlPlane, namespace: &str) -> Result<()> {
+/// Rejects deleting `subject`, a namespace or a partitioned topic, if it `contains` a transaction
+/// coordinator that has opened a transaction. The coordinator's topic also rejects deletion, but
+/// only after the rest has been deleted.
+async fn check_coordinators(
+    control: &ControlPlane,
+    subject: &str,
+    contains: impl Fn(&TopicName) -> bool,
+) -> Result<()> {
     let names = (0..COORDINATORS).filter_map(|id| coordinator_topic(id.into()));
-    let names = Vec::from_iter(names.filter(|name| name.namespace() == namespace));
+    let names = Vec::from_iter(names.filter(contains));
     let request = || TopicRequest::Transaction(TransactionRequest::DescribeCoordinator);
     for (name, answer) in control.cores.ask_topics(&names, request).await? {
         match answer {
@@ -147,7 +154,7 @@ async fn check_coordinators(control: &ControlPlane, namespace: &str) -> Result<(
                 if stats.last > 0 =>
             {
                 return Err(error::not_allowed(&format!(
-                    "Namespace {namespace} stores transaction outcomes, and cannot be deleted"
+                    "{subject} stores transaction outcomes, and cannot be deleted"
                 )));
             }
             AdminResponse::Transaction(TransactionResponse::Coordinator(_))

@@ -4,6 +4,9 @@ use vela_engine::admin::AdminResponse;
 use vela_engine::name::{TopicDomain, TopicName};
 use vela_limiter::OutOfMemory;
 
+/// Error message for deleting a subscription that has connected consumers.
+pub(crate) const CONNECTED: &str = "Subscription has active connected consumers";
+
 /// The result of a control plane call.
 pub type Result<T, E = ControlPlaneError> = std::result::Result<T, E>;
 
@@ -178,12 +181,7 @@ pub fn from_topic_answer(
         AdminResponse::Busy { subscription } => conflict(&format!(
             "The cursor of subscription {subscription} of topic {name} is being moved; try again"
         )),
-        // The double space matches Pulsar's message.
-        AdminResponse::NothingToExpire { subscription } => conflict(&format!(
-            "Expire message by timestamp not issued on topic {name} for subscription {subscription} due to ongoing \
-             message expiration not finished or subscription almost catch  up. If it's performed on a partitioned \
-             topic operation might succeeded on other partitions, please check stats of individual partition."
-        )),
+        AdminResponse::Clients { .. } if !subscription.is_empty() => precondition(CONNECTED),
         AdminResponse::Clients {
             producers,
             consumers,

@@ -6,6 +6,7 @@
 
 pub mod audit;
 pub mod bundles;
+pub mod changes;
 pub mod clusters;
 pub mod configuration;
 mod control;

@@ -4,6 +4,7 @@
 use crate::geo::events;
 use crate::names::{self, TopicNameKind};
 use crate::store::{TRIES, document};
+use crate::topics::refuse_partition;
 use crate::{ControlPlane, ControlPlaneError, Result, error};
 use serde_json::Value;
 use vela_engine::authorization::permissions::DESTINATION_AUTH;
@@ -80,6 +81,7 @@ pub(crate) async fn change_locked_topic<E: From<ControlPlaneError>>(
     scope: LocalOrGlobalPolicy,
     change: impl Fn(&mut JsonDocument, &TopicPolicyHierarchy<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
+    refuse_partition(name, "policies")?;
     let namespace = control.store.namespace_of(name).await?;
     for _ in 0..TRIES {
         let (before, version) = topic_policies(control, name).await?;
@@ -108,6 +110,7 @@ pub(crate) async fn change_locked_topic<E: From<ControlPlaneError>>(
 
 /// Removes a topic's local and global policies, but keeps its permissions.
 pub async fn remove_all(control: &ControlPlane, name: &TopicName) -> Result<()> {
+    refuse_partition(name, "policies")?;
     let _changing = control.lock().await?;
     let (mut own, _) = topic_policies(control, name).await?;
     if own.remove(GLOBAL).is_some() {

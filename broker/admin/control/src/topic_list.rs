@@ -63,6 +63,17 @@ impl PagedTopicIterator {
         self
     }
 
+    /// Returns a second iterator over the topics that this one has not listed yet.
+    pub(crate) fn fork(&self) -> Self {
+        Self {
+            control: self.control.clone(),
+            namespace: self.namespace.clone(),
+            ranges: self.ranges.clone(),
+            bundle: self.bundle.clone(),
+            lease: None,
+        }
+    }
+
     /// Returns the next page of names, which may be empty. Never fails for lack of memory, because
     /// deletions depend on listing.
     pub async fn next(&mut self) -> Result<Option<Vec<String>>> {
@@ -109,7 +120,7 @@ impl PagedTopicIterator {
     }
 
     /// Sends a modifying request to every listed topic that still exists.
-    pub async fn change(mut self, request: fn() -> TopicRequest) -> Result<()> {
+    pub(crate) async fn change(mut self, request: fn() -> TopicRequest) -> Result<()> {
         while let Some(names) = self.next_parsed().await? {
             self.control.cores.change_topics(&names, request).await?;
         }

@@ -1,10 +1,11 @@
-//! Creating, deleting and terminating topics.
+//! Creating, deleting, terminating and unloading topics.
 
+use crate::changes::MultiTopicChange;
 use crate::deletion::{TopicDeletion, TopicDeletionCondition};
 use crate::geo::{events, lists, remote_topics};
 use crate::intents::{AdminOperationResult, MultiStepAdminOperation, ScopedMetadataLock};
 use crate::topic_list::PagedTopicIterator;
-use crate::{ControlPlane, Result, error, scalable};
+use crate::{ControlPlane, ControlPlaneError, Result, error, scalable};
 use std::collections::BTreeSet;
 use vela_engine::TOO_MANY;
 use vela_engine::admin::{AdminResponse, MessageIdToSkip, SubscriptionRequest, TopicRequest};
@@ -160,6 +161,9 @@ pub async fn terminate_partitions(
     name: &TopicName,
 ) -> Result<Vec<Position>> {
     let turn = ScopedMetadataLock::of_topic(control, name).await?;
+    let names = control.store.partition_names(name).await?;
+    let change = MultiTopicChange::new(control, TopicRequest::Terminate);
+    change.check(&names).await?;
     turn.run_for_answer(MultiStepAdminOperation::Terminate(name.clone()))
         .await
 }
@@ -171,15 +175,38 @@ pub(crate) async fn terminate_all(
     topic: &TopicName,
 ) -> Result<AdminOperationResult> {
     let names = control.store.partition_names(topic).await?;
-    let answers = control
-        .cores
-        .ask_topics(&names, || TopicRequest::Terminate)
-        .await?;
-    let last = answers.into_iter().map(|(name, answer)| match answer {
+    let mut change = MultiTopicChange::new(control, TopicRequest::Terminate);
+    let last = |answer| match answer {
         AdminResponse::Id { position, .. } => Ok(position),
-        other => Err(error::from_topic_answer(name, "", other)),
-    });
-    Ok(last.collect())
+        other => Err(error::unexpected(&other)),
+    };
+    let answers = change.apply(&names).await?;
+    Ok(answers.and_then(|all| all.into_iter().map(last).collect()))
+}
+
+/// Fails if one of the listed topics cannot be unloaded. Otherwise awaits `first`, which is the
+/// rest of the caller's change, and then closes the clients of the topics.
+pub async fn unload_after<E: From<ControlPlaneError>>(
+    control: &ControlPlane,
+    topics: PagedTopicIterator,
+    first: impl Future<Output = Result<(), E>>,
+) -> Result<(), E> {
+    let mut change = MultiTopicChange::new(control, TopicRequest::Unload).passing_over_missing();
+    change.check_listed(&topics, |_| true).await?;
+    first.await?;
+    Ok(change.apply_listed(topics, |_| true).await?)
+}
+
+/// Rejects a change of `what`, which the partitions of a topic share, through the name of one
+/// partition.
+pub fn refuse_partition(name: &TopicName, what: &str) -> Result<()> {
+    match name.partition() < 0 {
+        true => Ok(()),
+        false => Err(error::precondition(&format!(
+            "{name} is a partition, and has no {what} of its own: to change all partitions, name the topic {}",
+            name.base()
+        ))),
+    }
 }
 
 /// Rejects cursor changes that address a scalable topic by its ordinary name, because that name

@@ -6,19 +6,15 @@ use crate::response::{self, ApiError, no_content};
 use crate::routes::Operation::{ClearNamespace, ReadMessages, UseSubscription};
 use crate::routes::{AuthorizedRoutes, post, put};
 use crate::subscriptions::cursor_target;
-use crate::target::{self, TopicPathParams, about};
+use crate::target::{TopicPathParams, about};
 use crate::{ApiResult, ApiState};
 use axum::extract::Path;
-use axum::http::StatusCode;
-use axum::response::IntoResponse;
 use serde_json::json;
 use std::collections::HashMap;
 use vela_control::bundles::topics_of_bundle;
-use vela_control::scalable::subscriptions::unsubscribe_namespace;
-use vela_control::subscriptions::CONNECTED;
+use vela_control::subscriptions;
 use vela_control::topic_list::{PagedTopicIterator, WITH_SEGMENTS};
 use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicRequest};
-use vela_engine::metadata::global::is_events_topic;
 use vela_log::Position;
 
 type PathParams = HashMap<String, String>;
@@ -92,70 +88,31 @@ async fn analyze(api: ApiState, target: TopicPathParams, body: RequestBody) -> A
 }
 
 async fn clear(api: ApiState, Path(parts): Path<PathParams>) -> ApiResult {
-    let request = || match parts.get("subscription").cloned() {
-        Some(name) => TopicRequest::Subscription {
-            name,
-            request: SubscriptionRequest::SkipAll,
-        },
-        None => TopicRequest::ClearBacklog,
-    };
-    change_all(&api, &parts, request).await
+    let (_, topics) = named_topics(&api, &parts).await?;
+    let name = parts.get("subscription").map(String::as_str);
+    no_content(subscriptions::clear_backlogs(&api, topics, name).await)
 }
 
 async fn unsubscribe(api: ApiState, Path(parts): Path<PathParams>) -> ApiResult {
-    let request = || TopicRequest::Subscription {
-        name: parts.get("subscription").cloned().unwrap_or_default(),
-        request: SubscriptionRequest::Delete { force: false },
-    };
-    change_all(&api, &parts, request).await
+    let (namespace, topics) = named_topics(&api, &parts).await?;
+    let whole = (!parts.contains_key("bundle")).then_some(namespace.as_str());
+    let name = parts.get("subscription").map_or("", String::as_str);
+    no_content(subscriptions::unsubscribe(&api, topics, whole, name).await)
 }
 
-/// Sends a request to every topic of the namespace or bundle named in the path. A failure on one
-/// topic does not stop the others.
-async fn change_all(
+/// Returns the namespace in the path, and the topics of that namespace or of the path's bundle.
+async fn named_topics(
     api: &ApiState,
     parts: &PathParams,
-    request: impl Fn() -> TopicRequest,
-) -> ApiResult {
+) -> Result<(String, PagedTopicIterator), ApiError> {
     let part = |name: &str| parts.get(name).map_or("", String::as_str);
     let namespace = format!("{}/{}", part("tenant"), part("namespace"));
     if api.store.namespace(&namespace).await?.is_none() {
         return Err(response::not_found("Namespace not found"));
     }
-    let mut topics = match parts.get("bundle") {
+    let topics = match parts.get("bundle") {
         Some(bundle) => topics_of_bundle(api, &namespace, bundle).await?,
         None => PagedTopicIterator::new(api, &namespace, &WITH_SEGMENTS),
     };
-    let mut outcome = Ok(StatusCode::NO_CONTENT.into_response());
-    if let TopicRequest::Subscription {
-        name,
-        request: SubscriptionRequest::Delete { .. },
-    } = request()
-        && !parts.contains_key("bundle")
-    {
-        // A scalable topic's subscription must be deleted from all segments together. A request for
-        // a single bundle is rejected by the segments.
-        outcome = no_content(unsubscribe_namespace(api, &namespace, &name).await);
-    }
-    while let Some(mut names) = topics.next_parsed().await? {
-        // Skip `__change_events`: its backlog consists of policy changes, which a client must not
-        // be able to drop.
-        names.retain(|name| !is_events_topic(name));
-        for (name, answer) in api.cores.ask_topics(&names, &request).await? {
-            match answer {
-                // `NotAllowed`: the topic is non-persistent, and has no backlog.
-                AdminResponse::Done
-                | AdminResponse::NoTopic
-                | AdminResponse::NoSubscription
-                | AdminResponse::NotAllowed(_) => {}
-                AdminResponse::Clients { .. } => {
-                    outcome = Err(response::precondition_failed(CONNECTED))
-                }
-                // Deleting the subscription from a scalable topic was already rejected above.
-                AdminResponse::Conflict(_) if outcome.is_err() => {}
-                other => outcome = Err(target::error(name, part("subscription"), other)),
-            }
-        }
-    }
-    outcome
+    Ok((namespace, topics))
 }

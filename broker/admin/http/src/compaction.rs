@@ -16,7 +16,7 @@ pub(super) fn routes(base: &str) -> AuthorizedRoutes {
 }
 
 async fn start(api: ApiState, target: TopicPathParams) -> ApiResult {
-    change(&api, &target, || TopicRequest::Compact).await
+    change(&api, &target, TopicRequest::Compact).await
 }
 
 /// Returns a topic's compaction status. For a partitioned topic, returns the status of the

@@ -4,7 +4,7 @@
 use crate::body::{self, RequestBody};
 use crate::params::QueryParams;
 use crate::permissions::show_with_permissions;
-use crate::response::{self, no_content, not_found};
+use crate::response::{self, ApiError, no_content, not_found};
 use crate::routes::Operation::{ListTopics, ManageNamespaces, ManagePolicies, UnloadNamespace};
 use crate::routes::{AuthorizedRoutes, get, put};
 use crate::target::NamespacePath;
@@ -16,7 +16,7 @@ use vela_control::audit::AdminCaller;
 use vela_control::bundles::{boundaries, topics_of_bundle};
 use vela_control::namespaces;
 use vela_control::topic_list::{PagedTopicIterator, WITH_SEGMENTS};
-use vela_engine::admin::TopicRequest;
+use vela_control::topics::unload_after;
 use vela_engine::metadata::cluster_list::OF_NAMESPACE;
 use vela_metadata::keys::DOMAINS;
 use vela_metadata::policy::namespace;
@@ -151,7 +151,7 @@ fn bundles_json(stored: &JsonDocument) -> Value {
 async fn unload(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResult {
     api.store.policies(&tenant, &name).await?;
     let topics = PagedTopicIterator::new(&api, &format!("{tenant}/{name}"), &WITH_SEGMENTS);
-    no_content(topics.change(|| TopicRequest::Unload).await)
+    no_content(unload_after(&api, topics, async { Ok::<_, ApiError>(()) }).await)
 }
 
 async fn unload_bundle(
@@ -161,6 +161,6 @@ async fn unload_bundle(
 ) -> ApiResult {
     let full = format!("{tenant}/{name}");
     let topics = || topics_of_bundle(&api, &full, &bundle);
-    crate::cluster::placement::move_to_destination(&api, &params, topics().await?).await?;
-    no_content(topics().await?.change(|| TopicRequest::Unload).await)
+    let moved = crate::cluster::placement::move_to_destination(&api, &params, topics().await?);
+    no_content(unload_after(&api, topics().await?, moved).await)
 }

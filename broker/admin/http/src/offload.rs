@@ -44,7 +44,7 @@ async fn start(api: ApiState, target: TopicPathParams, body: RequestBody) -> Api
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let before = Position::new(ledger, 0);
-    topics::change(&api, &target, || TopicRequest::Offload(before)).await
+    topics::change(&api, &target, TopicRequest::Offload(before)).await
 }
 
 /// Returns the offload status of the topic, or of each of its partitions.

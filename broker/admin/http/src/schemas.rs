@@ -16,6 +16,7 @@ use std::collections::HashMap;
 use vela_control::error;
 use vela_control::schemas::{delete_leftovers, read_record, read_version, save};
 use vela_control::store::MetadataStoreClient;
+use vela_control::topics::refuse_partition;
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
 use vela_metadata::policy::TopicPolicyHierarchy;
@@ -59,16 +60,21 @@ fn unreadable(error: SchemaError) -> ApiError {
     response::internal(&error.to_string()).into()
 }
 
+fn topic_of(path: &HashMap<String, String>) -> Result<TopicName, ApiError> {
+    let part = |name: &str| path.get(name).map(String::as_str).unwrap_or_default();
+    let (tenant, namespace) = (part("tenant"), part("namespace"));
+    let full = format!("persistent://{tenant}/{namespace}/{}", part("topic"));
+    TopicName::parse_public(&full)
+        .map_err(|_| response::precondition_failed("Topic name is not valid"))
+}
+
 /// Loads a topic's schema record, which includes the latest schema version.
 async fn load(
     store: &MetadataStoreClient,
     path: &HashMap<String, String>,
 ) -> Result<TopicSchemas, ApiError> {
-    let part = |name: &str| path.get(name).map(String::as_str).unwrap_or_default();
-    let namespace = format!("{}/{}", part("tenant"), part("namespace"));
-    let full = format!("persistent://{namespace}/{}", part("topic"));
-    let name = TopicName::parse_public(&full)
-        .map_err(|_| response::precondition_failed("Topic name is not valid"))?;
+    let name = topic_of(path)?;
+    let namespace = name.namespace().to_owned();
     let (record, stored) = read_record(store, SchemaId::of(&name)).await?;
     Ok(TopicSchemas {
         namespace,
@@ -232,6 +238,7 @@ fn refused(error: &SchemaError) -> Response {
 }
 
 async fn add(api: ApiState, Path(path): PathParams, body: RequestBody) -> ApiResult {
+    refuse_partition(&topic_of(&path)?, "schema")?;
     let uploaded = admitted(&api, &body)?;
     for _ in 0..TRIES {
         let found = load_all(&api.store, &path).await?;
@@ -254,6 +261,7 @@ async fn add(api: ApiState, Path(path): PathParams, body: RequestBody) -> ApiRes
 }
 
 async fn remove(api: ApiState, Path(path): PathParams, params: QueryParams) -> ApiResult {
+    refuse_partition(&topic_of(&path)?, "schema")?;
     for _ in 0..TRIES {
         let found = load(&api.store, &path).await?;
         // A deletion also writes the schema's record (its list of versions), so require the

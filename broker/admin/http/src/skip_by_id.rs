@@ -4,16 +4,16 @@
 use crate::body::{self, RequestBody};
 use crate::given::RawJson;
 use crate::response::{self, ApiError};
-use crate::target::{self, TopicPathParams, about};
+use crate::target::{TopicPathParams, about};
 use crate::{ApiResult, ApiState};
 use axum::http::StatusCode;
-use axum::response::IntoResponse;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use std::collections::BTreeMap;
 use vela_client::MessageId;
+use vela_control::changes::MultiTopicChange;
 use vela_control::partitioned::partition;
 use vela_control::topics;
-use vela_engine::admin::{AdminRequest, AdminResponse, MessageIdToSkip, SubscriptionRequest};
+use vela_engine::admin::{MessageIdToSkip, SubscriptionRequest};
 use vela_engine::name::TopicName;
 use vela_log::Position;
 
@@ -30,28 +30,21 @@ pub(super) async fn skip(api: ApiState, target: TopicPathParams, body: RequestBo
             first_chunk: id.first_chunk.map(position).transpose()?,
         });
     }
-    let (mut names, mut requests) = (Vec::new(), Vec::new());
+    let mut by_topic = BTreeMap::<TopicName, Vec<MessageIdToSkip>>::new();
     for (index, ids) in by_partition {
         let name = topic_of(&target, index)?;
-        let request = about(&target, SubscriptionRequest::SkipIds(ids));
-        topics::check_change(&api, &name, &request).await?;
-        names.push(name.clone());
-        requests.push((
-            api.cores.core_of(&name),
-            AdminRequest::Topic { name, request },
-        ));
+        by_topic.entry(name).or_default().extend(ids);
     }
-    let answers = api.cores.ask_all(requests).await?;
-    for (name, answer) in names.iter().zip(answers) {
-        if !matches!(answer, AdminResponse::Done) {
-            return Err(target::error(
-                name,
-                target.path_param("subscription"),
-                answer,
-            ));
-        }
+    let request = |name: &TopicName| {
+        let ids = by_topic.get(name).cloned().unwrap_or_default();
+        about(&target, SubscriptionRequest::SkipIds(ids))
+    };
+    let names = Vec::from_iter(by_topic.keys().cloned());
+    for name in &names {
+        topics::check_change(&api, name, &request(name)).await?;
     }
-    Ok(StatusCode::NO_CONTENT.into_response())
+    let change = MultiTopicChange::by_topic(&api, request);
+    response::no_content(change.run(&names).await.map(drop))
 }
 
 /// Returns the topic or partition to which message ids with partition `index` belong. Index 0 is

@@ -13,10 +13,9 @@ use crate::target::{self, TopicPathParams, about};
 use crate::topics::change;
 use crate::{ApiResult, ApiState, reports, scheduled, skip_by_id, wall_ms};
 use axum::http::StatusCode;
-use axum::response::IntoResponse;
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
-use vela_control::subscriptions::{CONNECTED, NewSubscription, cursor_at};
+use vela_control::subscriptions::{self, NewSubscription, cursor_at};
 use vela_engine::admin::{AdminResponse, CursorResetTarget, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 
@@ -61,9 +60,9 @@ pub(super) fn routes(base: &str) -> AuthorizedRoutes {
 async fn change_subscription(
     api: &ApiState,
     target: &TopicPathParams,
-    request: impl Fn() -> SubscriptionRequest,
+    request: SubscriptionRequest,
 ) -> ApiResult {
-    change(api, target, || about(target, request())).await
+    change(api, target, about(target, request)).await
 }
 
 async fn list(api: ApiState, target: TopicPathParams) -> ApiResult {
@@ -122,6 +121,21 @@ pub(super) fn cursor_target(body: RawJson<'_>) -> Result<Option<CursorPositionBo
     }
 }
 
+/// Parses the position to which an existing cursor is to move. No part of an id has a default here,
+/// because the cursor would follow an id that the caller has not named.
+fn named_target(body: RawJson<'_>) -> Result<CursorResetTarget, ApiError> {
+    let Some((at, _)) = cursor_target(body)? else {
+        return Err(response::internal("the request specifies no position").into());
+    };
+    let lacks = |name| body.field(name).is_null();
+    if body.object().is_some() && (lacks("ledgerId") || lacks("entryId")) {
+        return Err(response::invalid(
+            "A message id needs both ledgerId and entryId",
+        ));
+    }
+    Ok(at)
+}
+
 async fn create(
     api: ApiState,
     target: TopicPathParams,
@@ -153,60 +167,32 @@ async fn create(
 }
 
 async fn remove(api: ApiState, target: TopicPathParams, params: QueryParams) -> ApiResult {
-    let force = params.flag("force");
-    let names = target.topics();
-    let request = || about(&target, SubscriptionRequest::Delete { force });
-    let answers = api.cores.ask_topics(&names, request).await?;
-    let mut deleted = false;
-    let mut missing = None;
-    for (name, answer) in answers {
-        match answer {
-            AdminResponse::Done => deleted = true,
-            AdminResponse::Clients { .. } => return Err(response::precondition_failed(CONNECTED)),
-            AdminResponse::NoTopic | AdminResponse::NoSubscription
-                if target.partitions.is_some() =>
-            {
-                missing = Some(answer);
-            }
-            other => {
-                return Err(target::error(
-                    name,
-                    target.path_param("subscription"),
-                    other,
-                ));
-            }
-        }
-    }
-    match missing {
-        Some(missing) if !deleted => Err(target.error(missing)),
-        _ => Ok(StatusCode::NO_CONTENT.into_response()),
-    }
+    let (name, force) = (target.path_param("subscription"), params.flag("force"));
+    no_content(subscriptions::delete(&api, &target.name, &target.topics(), name, force).await)
 }
 
 async fn skip_all(api: ApiState, target: TopicPathParams) -> ApiResult {
-    change_subscription(&api, &target, || SubscriptionRequest::SkipAll).await
+    change_subscription(&api, &target, SubscriptionRequest::SkipAll).await
 }
 
 async fn skip(api: ApiState, target: TopicPathParams) -> ApiResult {
     let count: i32 = target.number("count")?;
     target.reject_partitioned("Skip messages on a partitioned topic is not allowed")?;
     let count = u64::try_from(count).unwrap_or(0);
-    change_subscription(&api, &target, || SubscriptionRequest::Skip(count)).await
+    change_subscription(&api, &target, SubscriptionRequest::Skip(count)).await
 }
 
 async fn reset_to_time(api: ApiState, target: TopicPathParams) -> ApiResult {
     let time: i64 = target.number("timestamp")?;
     let time = u64::try_from(time).unwrap_or(0);
-    change_subscription(&api, &target, || SubscriptionRequest::ResetToTime(time)).await
+    change_subscription(&api, &target, SubscriptionRequest::ResetToTime(time)).await
 }
 
 async fn reset_to(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
     let body = body.json()?;
     target.reject_partitioned("Reset-cursor at position is not allowed for partitioned-topic")?;
-    let Some((at, _)) = cursor_target(body)? else {
-        return Ok(response::internal("the request specifies no position"));
-    };
-    change_subscription(&api, &target, || SubscriptionRequest::ResetTo(at)).await
+    let request = SubscriptionRequest::ResetTo(named_target(body)?);
+    change_subscription(&api, &target, request).await
 }
 
 /// Returns the publish time cutoff for messages older than `seconds`, in milliseconds since the
@@ -220,22 +206,20 @@ fn before(seconds: i64) -> u64 {
 
 async fn expire(api: ApiState, target: TopicPathParams) -> ApiResult {
     let before = before(target.number("seconds")?);
-    change_subscription(&api, &target, || SubscriptionRequest::ExpireBefore(before)).await
+    change_subscription(&api, &target, SubscriptionRequest::ExpireBefore(before)).await
 }
 
 async fn expire_all(api: ApiState, target: TopicPathParams) -> ApiResult {
     let before_ms = before(target.number("seconds")?);
-    change(&api, &target, || TopicRequest::ExpireAll { before_ms }).await
+    change(&api, &target, TopicRequest::ExpireAll { before_ms }).await
 }
 
 async fn expire_to(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
     let body = body.json()?;
     target
         .reject_partitioned("Expire message at position is not supported for partitioned-topic")?;
-    let Some((at, _)) = cursor_target(body)? else {
-        return Ok(response::internal("the request specifies no position"));
-    };
-    change_subscription(&api, &target, || SubscriptionRequest::ExpireTo(at)).await
+    let request = SubscriptionRequest::ExpireTo(named_target(body)?);
+    change_subscription(&api, &target, request).await
 }
 
 async fn properties(api: ApiState, target: TopicPathParams) -> ApiResult {
@@ -262,7 +246,7 @@ async fn properties(api: ApiState, target: TopicPathParams) -> ApiResult {
 
 async fn set_properties(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
     let properties = checked_properties(&api, body.json()?)?;
-    let request = || SubscriptionRequest::SetProperties(properties.clone());
+    let request = SubscriptionRequest::SetProperties(properties);
     change_subscription(&api, &target, request).await
 }
 
@@ -287,7 +271,7 @@ async fn replicated(api: ApiState, target: TopicPathParams) -> ApiResult {
 
 async fn set_replicated(api: ApiState, target: TopicPathParams, body: RequestBody) -> ApiResult {
     let on = body::boolean(body.json()?, "the status")?;
-    change_subscription(&api, &target, || SubscriptionRequest::SetReplicated(on)).await
+    change_subscription(&api, &target, SubscriptionRequest::SetReplicated(on)).await
 }
 
 fn checked_properties(

@@ -7,11 +7,12 @@ use crate::routes::Operation::{
     InspectTopic, ListTopics, MaintainTopic, ManageProperties, ManageTopics, ReadMessages,
 };
 use crate::routes::{AuthorizedRoutes, delete, get, post, put};
-use crate::target::{self, NamespacePathParams, TopicPathParams};
+use crate::target::{NamespacePathParams, TopicPathParams};
 use crate::{ApiResult, ApiState, topic_list};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
+use vela_control::changes::MultiTopicChange;
 use vela_control::topic_list::PagedTopicIterator;
 use vela_control::{partitioned, topics};
 use vela_engine::admin::{AdminResponse, TopicRequest};
@@ -72,29 +73,19 @@ async fn remove(api: ApiState, target: TopicPathParams, params: QueryParams) -> 
 pub(super) async fn change(
     api: &ApiState,
     target: &TopicPathParams,
-    request: impl Fn() -> TopicRequest,
+    request: TopicRequest,
 ) -> Result<Response, ApiError> {
-    topics::check_change(api, &target.name, &request()).await?;
-    let names = target.topics();
-    for (name, answer) in api.cores.ask_topics(&names, request).await? {
-        match answer {
-            AdminResponse::Done => {}
-            // Skip a missing partition: partitions are created by their first client.
-            AdminResponse::NoTopic if target.partitions.is_some() => {}
-            other => {
-                return Err(target::error(
-                    name,
-                    target.path_param("subscription"),
-                    other,
-                ));
-            }
-        }
+    topics::check_change(api, &target.name, &request).await?;
+    let mut change = MultiTopicChange::new(api, request);
+    if target.partitions.is_some() {
+        // Partitions are created by their first client.
+        change = change.passing_over_missing();
     }
-    Ok(StatusCode::NO_CONTENT.into_response())
+    no_content(change.run(&target.topics()).await.map(drop))
 }
 
 async fn unload(api: ApiState, target: TopicPathParams) -> ApiResult {
-    change(&api, &target, || TopicRequest::Unload).await
+    change(&api, &target, TopicRequest::Unload).await
 }
 
 async fn truncate(api: ApiState, target: TopicPathParams) -> ApiResult {
@@ -103,7 +94,7 @@ async fn truncate(api: ApiState, target: TopicPathParams) -> ApiResult {
             "A non-persistent topic cannot be truncated",
         ));
     }
-    change(&api, &target, || TopicRequest::Truncate).await
+    change(&api, &target, TopicRequest::Truncate).await
 }
 
 async fn trim(api: ApiState, target: TopicPathParams) -> ApiResult {
@@ -111,7 +102,7 @@ async fn trim(api: ApiState, target: TopicPathParams) -> ApiResult {
         let text = "Trim on a non-persistent topic is not allowed";
         return Err(response::not_allowed(text));
     }
-    change(&api, &target, || TopicRequest::Trim).await?;
+    change(&api, &target, TopicRequest::Trim).await?;
     Ok(StatusCode::OK.into_response())
 }
 

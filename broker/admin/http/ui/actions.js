@@ -169,12 +169,7 @@ export const skip = ({ full, partitions }, { name, ...backlog }) => confirm({
   danger: true,
   run({ what, count, age }) {
     const action = { some: `skip/${Number(count)}`, old: `expireMessages/${60 * age}`, all: "skip_all" }[what];
-    return change("POST", `${subscriptionPath(full, name)}/${action}`, undefined, `Skipped messages of ${name}`)
-      .catch((error) => {
-        if (!error.message.startsWith("Expire message by timestamp not issued")) throw error;
-        const others = partitions ? " on at least one partition. Old messages of the others were skipped" : "";
-        throw new Error(`The backlog has no message of that age${others}.`);
-      });
+    return change("POST", `${subscriptionPath(full, name)}/${action}`, undefined, `Skipped messages of ${name}`);
   },
 });
 

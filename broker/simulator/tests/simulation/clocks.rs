@@ -50,10 +50,7 @@ fn left(world: &mut World, topic: &str, policy: Option<&str>, ms: u64) -> u64 {
     if policy.is_none() {
         let before_ms = world.now.wall_ms - MINUTE;
         let answer = world.ask(topic, TopicRequest::ExpireAll { before_ms });
-        assert!(matches!(
-            answer,
-            Some(AdminResponse::Done | AdminResponse::NothingToExpire { .. })
-        ));
+        assert!(matches!(answer, Some(AdminResponse::Done)));
     }
     world.stats(topic).subscriptions["s"].backlog
 }

@@ -163,7 +163,10 @@ impl Storm {
 
     fn administer(&mut self) {
         let topic = self.topic();
-        let request = self.question();
+        let mut request = self.question();
+        if self.rng.one_in(8) {
+            request = TopicRequest::Check(Box::new(request));
+        }
         let question = format!("{request:?} of {topic}");
         let answer = self.world.request_topic(topic, request);
         self.asked.push((question, answer));

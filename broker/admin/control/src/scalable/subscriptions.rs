@@ -1,9 +1,10 @@
 //! Subscriptions of scalable topics. Each subscription is a key in the metadata store, plus a
 //! cursor on every segment.
 
+use crate::changes::MultiTopicChange;
 use crate::intents::{MultiStepAdminOperation, ScopedMetadataLock};
 use crate::scalable::{ScalableTopicOperation, StoredScalableTopic};
-use crate::subscriptions::CONNECTED;
+use crate::subscriptions::about;
 use crate::{ControlPlane, Result, error, policies};
 use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicRequest};
 use vela_engine::cost;
@@ -87,13 +88,14 @@ pub async fn unsubscribe(control: &ControlPlane, topic: &TopicName, name: &str) 
     .await
 }
 
-/// Deletes a subscription from all scalable topics of a namespace. Stops at the first topic where
-/// the subscription has consumers.
-pub async fn unsubscribe_namespace(
+/// Returns the scalable topics of a namespace that have the subscription. Fails if the subscription
+/// has consumers on any of them.
+pub(crate) async fn unused_in(
     control: &ControlPlane,
     namespace: &str,
     name: &str,
-) -> Result<()> {
+) -> Result<Vec<TopicName>> {
+    let mut topics = Vec::new();
     for local in control
         .store
         .names(&Table::Scalable.below(namespace))
@@ -114,17 +116,12 @@ pub async fn unsubscribe_namespace(
                     .get(name)
                     .is_some_and(|it| !it.consumers.is_empty())
             {
-                return Err(error::precondition(CONNECTED));
+                return Err(error::precondition(error::CONNECTED));
             }
         }
-        error::ignore_rejection(unsubscribe(control, &topic, name).await)?;
+        topics.push(topic);
     }
-    Ok(())
-}
-
-fn about(name: &str, request: SubscriptionRequest) -> TopicRequest {
-    let name = name.to_owned();
-    TopicRequest::Subscription { name, request }
+    Ok(topics)
 }
 
 /// Executes the steps that delete a subscription. The metadata key is deleted first, because the
@@ -182,34 +179,21 @@ pub async fn move_cursors(
             "Subscription {name} not found for topic {topic}"
         )));
     }
+    let is_seek = matches!(request, SubscriptionRequest::ResetToTime(_));
+    let mut change = MultiTopicChange::new(control, about(name, request)).passing_over_missing();
+    change.check(&record.topics(topic)).await?;
     let mut together = Vec::new();
     for segment in record.segments() {
         let log = record.topic_of(topic, segment);
-        if segment.is_active() || !matches!(request, SubscriptionRequest::ResetToTime(_)) {
+        if segment.is_active() || !is_seek {
             together.push(log);
             continue;
         }
         // A group of stream consumers must return to a segment before any of its descendants
         // redelivers messages. Parents have lower ids, so they are handled first.
-        ask_each(control, &[log], name, &request).await?;
-        (control.store.delete(drained_key(topic, segment.id, name))).await?;
+        change.apply(&[log]).await??;
+        let forgotten = control.store.delete(drained_key(topic, segment.id, name));
+        forgotten.await.map_err(|it| change.explain(it))?;
     }
-    ask_each(control, &together, name, &request).await?;
-    Ok(())
-}
-
-async fn ask_each(
-    control: &ControlPlane,
-    segments: &[TopicName],
-    name: &str,
-    request: &SubscriptionRequest,
-) -> Result<()> {
-    let request = || about(name, request.clone());
-    for (segment, answer) in control.cores.ask_topics(segments, request).await? {
-        match answer {
-            AdminResponse::Done | AdminResponse::NoTopic => {}
-            other => return Err(error::from_topic_answer(segment, name, other)),
-        }
-    }
-    Ok(())
+    change.apply(&together).await?.map(drop)
 }

@@ -137,7 +137,7 @@ fn subscriptions_are_made_moved_and_deleted() {
         r#"{"ledgerId":9,"entryId":9}"#,
         204,
     );
-    http.is_status("POST", &format!("{sub}/expireMessages/1"), "", 409);
+    http.is_status("POST", &format!("{sub}/expireMessages/1"), "", 204);
     http.is_status("GET", &format!("{sub}/position/1"), "", 404);
     http.is_status("GET", &format!("{sub}/position/0"), "", 500);
     http.is_status("GET", &format!("{sub}/position/x"), "", 404);

@@ -340,7 +340,12 @@ async fn abort_role(api: ApiState, actor: AdminCaller, params: QueryParams) -> A
         by,
         "the transactions of a role were aborted through the admin API"
     );
-    outcome.map(|()| response::value(&json!({ "aborted": aborted })))
+    let Err(error) = outcome else {
+        return Ok(response::value(&json!({ "aborted": aborted })));
+    };
+    let (status, text) = response::status_and_text(error).await;
+    let text = format!("{text}. {aborted} transactions were aborted; repeat the call for the rest");
+    Ok(response::reason(status, &text))
 }
 
 async fn abort_at(api: &ApiState, id: u64, role: &str, aborted: &mut u64) -> Result<(), ApiError> {

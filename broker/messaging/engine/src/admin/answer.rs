@@ -43,7 +43,8 @@ pub enum AdminResponse {
         /// Full names of the topics that already existed.
         existed: Vec<String>,
     },
-    /// The subscription has no message old enough to expire.
+    /// An expiry has succeeded, and found no message that is old enough. Only brokers of earlier
+    /// versions send this.
     NothingToExpire {
         /// The subscription's name.
         subscription: String,

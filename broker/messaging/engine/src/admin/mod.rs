@@ -398,6 +398,10 @@ pub enum TopicRequest {
         /// The operation to perform on the subscription.
         request: SubscriptionRequest,
     },
+    /// Tests whether the topic's state permits a request, without carrying it out. Answered by
+    /// [`AdminResponse::Done`], or by the request's refusal. A broker of an earlier version cannot
+    /// parse this variant, whereas it would ignore a flag and make the change.
+    Check(Box<TopicRequest>),
 }
 
 impl From<transactions::TransactionRequest> for TopicRequest {
@@ -407,11 +411,20 @@ impl From<transactions::TransactionRequest> for TopicRequest {
 }
 
 impl TopicRequest {
+    /// Returns the request that a [`Self::Check`] is about, and any other request itself.
+    pub(crate) fn subject(&self) -> &Self {
+        match self {
+            Self::Check(request) => request.subject(),
+            other => other,
+        }
+    }
+
     /// Returns whether the request is idempotent, so it can safely be retried when its response is
     /// lost.
     pub fn only_reads(&self) -> bool {
         match self {
             Self::Clients
+            | Self::Check(_)
             | Self::Stats { .. }
             | Self::InternalStats
             | Self::Usage
@@ -503,7 +516,7 @@ pub enum SubscriptionRequest {
     /// Resets the cursor backward or forward to a message.
     ResetTo(CursorResetTarget),
     /// Acknowledges the messages published before this time, in milliseconds since the Unix epoch.
-    /// Answered by [`AdminResponse::NothingToExpire`] if there are none.
+    /// Succeeds also if there are none.
     ExpireBefore(u64),
     /// Acknowledges everything up to a message, that one included if it is not `excluded`.
     ExpireTo(CursorResetTarget),

@@ -23,6 +23,7 @@ use crate::topic::admin::diagnosis::DiagnosisFindingCollector;
 use crate::topic::admin::metrics::{self, MetricsCollectionWorkBudget};
 use crate::topic::admin::{self, properties};
 use crate::topic::footprint::MemoryUsageByKind;
+use crate::topic::replication::cursors;
 use crate::topic::segment;
 use crate::topic::transactions;
 
@@ -57,8 +58,18 @@ fn is_made_for_transaction(
     }
 }
 
-/// Returns the error if a limit prevents a subscription request from creating its topic.
-fn creation_refusal(cx: &ShardContext<'_>, name: &TopicName) -> Option<AdminResponse> {
+/// Returns the error if a request for a new subscription may not create its topic.
+fn creation_refusal(
+    cx: &ShardContext<'_>,
+    name: &TopicName,
+    request: &TopicRequest,
+) -> Option<AdminResponse> {
+    if let TopicRequest::Subscription { name, request } = request.subject()
+        && let SubscriptionRequest::Create { properties, .. } = request
+        && let Some(text) = cursors::creation_refusal(name, properties)
+    {
+        return Some(AdminResponse::NotAllowed(text));
+    }
     match cx.common.namespaces.is_full(cx.engine, name, 1) {
         true => Some(AdminResponse::Conflict(TOO_MANY.into())),
         false => memory_refusal(cx, name, &[]),
@@ -189,7 +200,7 @@ impl Shard {
             return definitions::define(self, cx, responder, name, definition);
         }
         let creates = matches!(
-            request,
+            request.subject(),
             TopicRequest::Subscription {
                 request: SubscriptionRequest::Create {
                     create_topic: true,
@@ -226,7 +237,7 @@ impl Shard {
         request: TopicRequest,
     ) {
         let refusal = match self.definitions.obstacle(cx.engine, name) {
-            None => creation_refusal(cx, name),
+            None => creation_refusal(cx, name, &request),
             Some(TopicCreationBlockReason::OtherKind(text)) => Some(AdminResponse::Conflict(text)),
             Some(
                 TopicCreationBlockReason::Unlisted(text) | TopicCreationBlockReason::Closed(text),
@@ -240,6 +251,9 @@ impl Shard {
         };
         if let Some(refusal) = refusal {
             return cx.engine.answer(responder, refusal);
+        }
+        if matches!(request, TopicRequest::Check(_)) {
+            return cx.engine.answer(responder, AdminResponse::Done);
         }
         let key = self.create_on_first_use(cx, name);
         self.loaded_request(cx, responder, (name, key), request);
@@ -266,6 +280,9 @@ impl Shard {
                 responder,
                 AdminResponse::Done,
             ),
+            TopicRequest::Check(request) if matches!(*request, TopicRequest::Unload) => {
+                cx.engine.answer(responder, AdminResponse::Done)
+            }
             TopicRequest::Usage
                 if let Some(idle) = self.commits.idle().get(id)
                     && let Some(usage) =
@@ -295,14 +312,6 @@ impl Shard {
             return cx.engine.answer(responder, refusal);
         }
         match request {
-            TopicRequest::Delete { force: false } if self.topics[key].client_counts() != (0, 0) => {
-                let (producers, consumers) = self.topics[key].client_counts();
-                let answer = AdminResponse::Clients {
-                    producers,
-                    consumers,
-                };
-                cx.engine.answer(responder, answer);
-            }
             TopicRequest::Delete { .. } => self.delete_topic(cx, key, Some(responder)),
             TopicRequest::Evict(_) => {
                 self.with_topic(cx, key, |topic, cx| {

@@ -327,6 +327,25 @@ fn a_deletion_that_finds_a_client_after_all_deletes_no_partition() {
 }
 
 #[test]
+fn a_call_that_a_race_leaves_half_done_says_what_it_changed() {
+    let rig = &mut Rig::new();
+    prepare(rig, 0);
+    let call = rig.begin(("DELETE", "persistent/t/n/p/subscription/s", ""));
+    // Both partitions have passed the check, and only the first has got the deletion.
+    rig.run(1);
+    let mut client = ScriptedClient::connect(&mut rig.world, 0);
+    client.subscribe(&mut rig.world, "t/n/p-partition-1", "s", false, 1);
+    let (status, text) = rig.finish(call);
+    assert_eq!(status, 500, "{text}");
+    for part in [
+        "Changed: persistent://t/n/p-partition-0.",
+        "Refused by: persistent://t/n/p-partition-1.",
+    ] {
+        assert!(text.contains(part), "{text}");
+    }
+}
+
+#[test]
 fn no_topic_is_created_in_a_namespace_that_is_being_deleted() {
     let rig = &mut Rig::new();
     let delete = ("DELETE", "namespaces/t/n?force=true", "");

@@ -116,6 +116,19 @@ fn begin(sub: &mut Subscription, own: JmsMessageFilter, settings: &Settings) {
     }
 }
 
+/// Returns the filter in a subscription's new properties, or why it is rejected.
+pub(crate) fn check_change(
+    sub: &Subscription,
+    properties: &[(String, String)],
+    settings: &Settings,
+) -> Result<JmsMessageFilter, String> {
+    let own = read(properties, settings)?;
+    if own.selects() && sub.consumers.iter().any(|it| it.1.read_compacted) {
+        return Err(COMPACTED.into());
+    }
+    Ok(own)
+}
+
 /// Applies the filter in a subscription's new properties, or returns why it is rejected.
 pub(crate) fn change(
     sub: &mut Subscription,
@@ -123,10 +136,7 @@ pub(crate) fn change(
     properties: &[(String, String)],
     settings: &Settings,
 ) -> Result<(), String> {
-    let own = read(properties, settings)?;
-    if own.selects() && sub.consumers.iter().any(|it| it.1.read_compacted) {
-        return Err(COMPACTED.into());
-    }
+    let own = check_change(sub, properties, settings)?;
     if JmsMessageFilter::is_ignored(properties, settings.selectors_enabled) {
         note_ignored(sub, state);
     }

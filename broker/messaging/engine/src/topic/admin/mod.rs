@@ -3,6 +3,7 @@
 pub(crate) mod diagnosis;
 mod keepers;
 pub(crate) mod metrics;
+pub(super) mod preconditions;
 pub(crate) mod properties;
 pub(super) mod stats;
 pub(super) mod subscriptions;
@@ -20,13 +21,13 @@ use super::{Topic, TopicContext, compaction, segment, transactions};
 use crate::admin::{
     AdminResponder, AdminResponse, CompactionStatus, SubscriptionRequest, TopicRequest,
 };
-use crate::commit::BROKEN;
 use crate::subscription::roles;
 
 /// Returns the error response if the topic rejects the request.
 pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<AdminResponse> {
     // Whether the request is about entries or cursors, and whether it changes the topic.
     let (needs_log, changes) = match request {
+        TopicRequest::Check(request) => return refusal(topic, request),
         TopicRequest::Clients
         | TopicRequest::Define(_)
         | TopicRequest::Delete { .. }
@@ -83,6 +84,9 @@ pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<AdminResp
             topic.name
         )));
     }
+    if matches!(request, TopicRequest::Delete { force: false }) && topic.client_counts() != (0, 0) {
+        return Some(client_counts(topic));
+    }
     if needs_log && !topic.is_persistent() {
         return Some(AdminResponse::NotAllowed(format!(
             "topic {} is non-persistent: it keeps nothing",
@@ -102,7 +106,11 @@ pub(crate) fn handle(
     responder: AdminResponder,
     request: TopicRequest,
 ) {
+    if let Some(refusal) = preconditions::refusal(topic, cx, &request) {
+        return preconditions::refuse(topic, cx, responder, &request, refusal);
+    }
     let answer = match request {
+        TopicRequest::Check(_) => AdminResponse::Done,
         TopicRequest::Clients => client_counts(topic),
         TopicRequest::Stats { oldest: true } if topic.is_persistent() => {
             return read(topic, cx, responder, stats::oldest_entries(topic));
@@ -270,18 +278,6 @@ fn trim(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminResponder)
 fn truncate(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminResponder) {
     if !topic.is_persistent() {
         return cx.engine.answer(responder, AdminResponse::Done);
-    }
-    if cx.commits.is_broken() {
-        return cx
-            .engine
-            .answer(responder, AdminResponse::Failed(BROKEN.into()));
-    }
-    if transactions::participant::has_open_entries(topic) {
-        let text = format!(
-            "topic {} has messages of an open transaction: abort it first",
-            topic.name
-        );
-        return cx.engine.answer(responder, AdminResponse::Conflict(text));
     }
     let last = topic.state.ledgers.last().unwrap_or(topic.confirmed);
     if topic

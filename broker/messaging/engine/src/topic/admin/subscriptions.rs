@@ -2,21 +2,19 @@
 
 use vela_log::{LogEntryReadResult, Position};
 
+use super::preconditions::busy;
 use super::{read, read_entry};
 use crate::admin::{AdminResponder, AdminResponse, CursorResetTarget, SubscriptionRequest};
-use crate::cost;
 use crate::keys::SubscriptionKey;
 use crate::subscription::content::stored_messages;
 use crate::subscription::{Subscription, roles};
 use crate::topic::consume::cursor::{self, ConsumerDisconnectReason};
 use crate::topic::consume::selectors;
-use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::reads::{
     self, AdminReadRequest, BacklogAgeSearchState, BacklogScanState, DelayedEntryCountTask,
     SkipByIdRequest, TimeSearchPurpose,
 };
-use crate::topic::replication::{FOREIGN_ID, cursors, is_foreign};
-use crate::topic::{Topic, TopicContext, replicated_subscriptions, segment};
+use crate::topic::{Topic, TopicContext, replicated_subscriptions};
 
 /// Largest batch size for which a cursor can be reset to a position inside the batch; equal to the
 /// maximum number of bits in a client's ack set.
@@ -29,7 +27,7 @@ pub(super) fn names(topic: &Topic) -> Vec<String> {
     shown.map(|(name, _)| name.clone()).collect()
 }
 
-/// Handles a request about the subscription of this name.
+/// Handles a request about the subscription of this name, once its preconditions are met.
 pub(super) fn handle(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -37,33 +35,6 @@ pub(super) fn handle(
     name: String,
     request: SubscriptionRequest,
 ) {
-    if let Some(text) = cursors::refusal(topic, &name, &request) {
-        return cx.engine.answer(responder, AdminResponse::NotAllowed(text));
-    }
-    segment::configure(topic, cx);
-    let refusal = match request {
-        SubscriptionRequest::ResetTo(at)
-        | SubscriptionRequest::ExpireTo(at)
-        | SubscriptionRequest::Create { at, .. }
-            if is_foreign(topic, at.position) =>
-        {
-            Some(FOREIGN_ID.to_owned())
-        }
-        SubscriptionRequest::Delete { .. } => segment::deletion_refusal(topic, cx.engine, &name),
-        SubscriptionRequest::Create { .. } | SubscriptionRequest::Peek(_) => {
-            segment::creation_refusal(topic, cx.engine, &name)
-        }
-        _ => None,
-    };
-    if let Some(text) = refusal {
-        return cx.engine.answer(responder, AdminResponse::Conflict(text));
-    }
-    if let Some(size) = growth(topic, &name, &request)
-        && let Err(cause) = size.admit(&cx.engine.account, &topic.name)
-    {
-        let refusal = AdminResponse::Crowded(cause.to_string());
-        return cx.engine.answer(responder, refusal);
-    }
     let key = match (topic.sub_names.get(&name), &request) {
         (Some(key), _) => *key,
         (None, SubscriptionRequest::Create { at, properties, .. }) => {
@@ -72,11 +43,6 @@ pub(super) fn handle(
         // As in Pulsar, a peek creates the subscription.
         (None, SubscriptionRequest::Peek(_)) => {
             topic.create_durable(cx, &name, Position::EARLIEST, &[])
-        }
-        // The deletion record of an earlier attempt may not be committed yet, so wait for the
-        // commit.
-        (None, SubscriptionRequest::Delete { .. }) => {
-            return topic.answer_after_commit(cx, responder, AdminResponse::NoSubscription);
         }
         (None, _) => return cx.engine.answer(responder, AdminResponse::NoSubscription),
     };
@@ -124,16 +90,16 @@ fn handle_existing(
         SubscriptionRequest::ExpireBefore(time) => {
             return expire_before(topic, cx, responder, Some(name), time);
         }
-        SubscriptionRequest::Delete { force } => return delete(topic, cx, responder, key, force),
+        SubscriptionRequest::Delete { .. } => {
+            topic.disconnect_consumers(cx, key, None, ConsumerDisconnectReason::End);
+            topic.delete_subscription(cx, key);
+        }
         SubscriptionRequest::SetProperties(properties) => {
             return set_properties(topic, cx, responder, key, &properties);
         }
-        _ if topic.subs[key].resetting => return cx.engine.answer(responder, busy(&name)),
         SubscriptionRequest::SkipIds(ids) => {
-            return match SkipByIdRequest::new(topic, cx, key, ids) {
-                Ok(skip) => read(topic, cx, responder, AdminReadRequest::Skip(skip)),
-                Err(text) => cx.engine.answer(responder, AdminResponse::Conflict(text)),
-            };
+            let skip = SkipByIdRequest::new(topic, cx, key, ids);
+            return read(topic, cx, responder, AdminReadRequest::Skip(skip));
         }
         SubscriptionRequest::Skip(0) => {
             crate::topic::replication::target::dismiss_gap(topic, cx, key)
@@ -155,27 +121,6 @@ fn skip_all(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) 
     cursor::consuming(topic, cx, key, |topic, cx| {
         cursor::advance(topic, cx, key, Position::LATEST)
     });
-}
-
-/// Returns the memory that the request would add to the topic, or `None` if the request needs no
-/// admission check.
-fn growth(topic: &Topic, name: &str, request: &SubscriptionRequest) -> Option<MemoryUsageByKind> {
-    use SubscriptionRequest::{Create, Peek, SetProperties};
-    match (topic.sub_names.get(name), request) {
-        // This request is one step of adding partitions, which was admitted as a whole and must not
-        // stop halfway.
-        (None, Create { create_topic, .. }) if !create_topic && topic.name.partition() >= 0 => None,
-        (None, Create { properties, .. }) => {
-            Some(MemoryUsageByKind::subscription(name, properties))
-        }
-        (None, Peek(_)) => Some(MemoryUsageByKind::subscription(name, &[])),
-        (Some(_), SetProperties(new)) => {
-            let before = crate::subscription::properties::replaced_bytes(&topic.state, name);
-            let growth = cost::pairs(new).saturating_sub(before);
-            (growth > 0).then(|| MemoryUsageByKind::properties(growth))
-        }
-        _ => None,
-    }
 }
 
 fn look_ahead(
@@ -204,41 +149,10 @@ fn set_properties(
     key: SubscriptionKey,
     properties: &[(String, String)],
 ) {
-    if topic.subs[key].cursor.is_none() {
-        let text = "a non-durable subscription has no properties";
-        return cx
-            .engine
-            .answer(responder, AdminResponse::NotAllowed(text.into()));
-    }
     match selectors::set_properties(topic, cx, key, properties) {
         Ok(()) => topic.answer_after_commit(cx, responder, AdminResponse::Done),
         Err(text) => cx.engine.answer(responder, AdminResponse::Conflict(text)),
     }
-}
-
-fn busy(name: &str) -> AdminResponse {
-    let subscription = name.to_owned();
-    AdminResponse::Busy { subscription }
-}
-
-fn delete(
-    topic: &mut Topic,
-    cx: &mut TopicContext<'_>,
-    responder: AdminResponder,
-    key: SubscriptionKey,
-    force: bool,
-) {
-    let consumers = topic.subs[key].consumers.len();
-    if consumers > 0 && !force {
-        let answer = AdminResponse::Clients {
-            producers: 0,
-            consumers,
-        };
-        return cx.engine.answer(responder, answer);
-    }
-    topic.disconnect_consumers(cx, key, None, ConsumerDisconnectReason::End);
-    topic.delete_subscription(cx, key);
-    topic.answer_after_commit(cx, responder, AdminResponse::Done);
 }
 
 fn expire_to(
@@ -266,14 +180,6 @@ fn create(
     at: CursorResetTarget,
     properties: &[(String, String)],
 ) {
-    topic.apply_limits(cx);
-    if let Err(text) = topic.check_subscription_limit() {
-        return cx.engine.answer(responder, AdminResponse::Conflict(text));
-    }
-    // A policy that was just applied may have created the compaction subscription.
-    if topic.sub_names.contains_key(&name) {
-        return topic.answer_after_commit(cx, responder, AdminResponse::Exists);
-    }
     topic.create_durable(cx, &name, cursor::start_of(topic, at), properties);
     match at.batch_index >= 0 {
         true => read(topic, cx, responder, AdminReadRequest::Reset(name, at)),
@@ -287,16 +193,10 @@ pub(super) fn clear_backlogs(
     cx: &mut TopicContext<'_>,
     responder: AdminResponder,
 ) {
-    let mut answer = AdminResponse::Done;
     for key in topic.subs.keys(roles::of_applications) {
-        let sub = &topic.subs[key];
-        if sub.resetting {
-            answer = busy(&sub.name);
-        } else {
-            skip_all(topic, cx, key);
-        }
+        skip_all(topic, cx, key);
     }
-    topic.answer_after_commit(cx, responder, answer);
+    topic.answer_after_commit(cx, responder, AdminResponse::Done);
 }
 
 /// Returns whether an admin request applies to a subscription. Any role that may consume can send a
@@ -339,16 +239,14 @@ pub(crate) fn expire(
     if keys.is_empty() && only.is_some() {
         return cx.engine.answer(responder, AdminResponse::NoSubscription);
     }
-    let mut answer = AdminResponse::Done;
-    for key in keys {
-        let moved = !topic.subs[key].resetting && cursor::expire(topic, cx, key, to);
-        if !moved && matches!(answer, AdminResponse::Done) {
-            answer = AdminResponse::NothingToExpire {
-                subscription: topic.subs[key].name.clone(),
-            };
-        }
+    // A seek may have begun during the search.
+    if let Some(refusal) = keys.iter().find_map(|key| busy(&topic.subs[*key])) {
+        return cx.engine.answer(responder, refusal);
     }
-    topic.answer_after_commit(cx, responder, answer);
+    for key in keys {
+        cursor::expire(topic, cx, key, to);
+    }
+    topic.answer_after_commit(cx, responder, AdminResponse::Done);
 }
 
 /// Closes a subscription's consumers and moves its cursor, as a seek does.
@@ -363,9 +261,10 @@ pub(crate) fn reset(
     let Some(&key) = topic.sub_names.get(name) else {
         return cx.engine.answer(responder, AdminResponse::NoSubscription);
     };
-    if std::mem::replace(&mut topic.subs[key].resetting, true) {
-        return cx.engine.answer(responder, busy(name));
+    if let Some(refusal) = busy(&topic.subs[key]) {
+        return cx.engine.answer(responder, refusal);
     }
+    topic.subs[key].resetting = true;
     topic.disconnect_consumers(cx, key, None, ConsumerDisconnectReason::Seek);
     crate::topic::replication::target::reset(topic, cx, key, to);
     cursor::finish_seek(topic, cx, key, to, ack_set);

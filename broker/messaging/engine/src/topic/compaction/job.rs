@@ -34,18 +34,25 @@ impl CompactionJob {
     }
 }
 
+/// Returns the refusal if a compaction of the topic cannot start now.
+pub(crate) fn refusal(topic: &Topic) -> Option<AdminResponse> {
+    if topic.sub_names.contains_key(SUBSCRIPTION) && super::subscription(topic).is_none() {
+        return Some(AdminResponse::Conflict(format!(
+            "A reader has the subscription name {SUBSCRIPTION}: close it"
+        )));
+    }
+    let is_running = topic.compaction.as_ref().is_some_and(|it| it.job.is_some());
+    is_running.then(|| AdminResponse::Conflict("Compaction already in progress".into()))
+}
+
 /// Queues a compaction of a topic up to its present end.
 pub(crate) fn start(topic: &mut Topic, cx: &mut TopicContext<'_>) -> AdminResponse {
-    if super::ensure_subscription(topic, cx).is_none() {
-        return AdminResponse::Conflict(format!(
-            "A reader has the subscription name {SUBSCRIPTION}: close it"
-        ));
+    if let Some(refusal) = refusal(topic) {
+        return refusal;
     }
+    super::ensure_subscription(topic, cx);
     let target = topic.last_readable();
     let compaction = topic.compaction.get_or_insert_default();
-    if compaction.job.is_some() {
-        return AdminResponse::Conflict("Compaction already in progress".into());
-    }
     compaction.status = CompactionStatus::Running;
     compaction.job = Some(CompactionJob {
         target,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use vela_log::{Position, TopicId, TopicState};
 
 use self::job::CompactionJob;
-pub(crate) use self::job::{cancel, start};
+pub(crate) use self::job::{cancel, refusal, start};
 use super::lifetime::backlog_size::backlog_size;
 use super::{Topic, TopicContext};
 use crate::admin::{CompactionStats, CompactionStatus};

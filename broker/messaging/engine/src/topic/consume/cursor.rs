@@ -250,16 +250,16 @@ pub(crate) fn skip(
     }
 }
 
-/// Expires the backlog up to `to`, and leaves the compacted view unacknowledged. False if the backlog begins later.
+/// Expires the backlog up to `to`, and leaves the compacted view unacknowledged.
 pub(crate) fn expire(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     key: SubscriptionKey,
     to: Position,
-) -> bool {
+) {
     let to = to.min(topic.last_readable());
     if to <= topic.subs[key].mark_delete(&topic.state) {
-        return false;
+        return;
     }
     replicated_subscriptions::discarding(topic, cx, to);
     counting_expired(topic, cx, key, |topic, cx| {
@@ -267,7 +267,6 @@ pub(crate) fn expire(
         subs[key].keep_view(&mut log);
         move_forward(topic, cx, key, to);
     });
-    true
 }
 
 /// Counts the entries that `change` removes from a backlog as expired.

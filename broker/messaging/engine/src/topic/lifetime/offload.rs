@@ -39,6 +39,17 @@ pub(crate) fn check(topic: &Topic, commits: &mut CommitLog, cx: &EngineContext, 
     }
 }
 
+/// Returns the refusal if an admin request cannot start to offload the topic now.
+pub(crate) fn refusal(topic: &Topic, offload: &ShardOffloadState) -> Option<AdminResponse> {
+    if offload.state.is_none() {
+        return Some(AdminResponse::NotAllowed(
+            "offloading needs a bucket: start the broker with --storage-url".into(),
+        ));
+    }
+    matches!(status(topic, offload), OffloadStatus::Running)
+        .then(|| AdminResponse::Conflict("Offload already in progress".into()))
+}
+
 /// Handles an admin request to offload the closed ledgers that precede the ledger of `before`.
 pub(crate) fn request(
     topic: &mut Topic,
@@ -47,14 +58,6 @@ pub(crate) fn request(
     now: Now,
     before: Position,
 ) -> AdminResponse {
-    if commits.offload.state.is_none() {
-        return AdminResponse::NotAllowed(
-            "offloading needs a bucket: start the broker with --storage-url".into(),
-        );
-    }
-    if matches!(status(topic, &commits.offload), OffloadStatus::Running) {
-        return AdminResponse::Conflict("Offload already in progress".into());
-    }
     let current = topic.state.ledgers.current().map_or(0, |ledger| ledger.id);
     topic.offload_before = Some(before.ledger.min(current));
     check(topic, commits, cx, now);

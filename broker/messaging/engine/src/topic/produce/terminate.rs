@@ -12,8 +12,8 @@ use vela_proto::ServerError;
 
 use super::access;
 use super::closing::{self, ProducerCloseReason};
-use crate::admin::{AdminResponder, AdminResponse};
-use crate::commit::{AfterCommitResponse, BROKEN};
+use crate::admin::AdminResponder;
+use crate::commit::AfterCommitResponse;
 use crate::keys::{ProducerKey, SubscriptionKey};
 use crate::layout::scalable::MANAGED;
 use crate::message::{ProducerConsumerEvent, ProducerOrConsumerRef};
@@ -28,19 +28,8 @@ const REVIEW_MS: u64 = 250;
 
 /// Terminates a topic, and answers with its last position once that is committed. A repeat gets the same answer.
 pub(crate) fn terminate(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminResponder) {
-    if !topic.is_persistent() {
-        let text = "the topic was not terminated: it is not persistent";
-        return cx
-            .engine
-            .answer(responder, AdminResponse::Failed(text.into()));
-    }
     let at = match topic.state.terminated {
         Some(at) => at,
-        None if cx.commits.is_broken() => {
-            return cx
-                .engine
-                .answer(responder, AdminResponse::Failed(BROKEN.into()));
-        }
         None => {
             let ledgers = &topic.state.ledgers;
             let at = ledgers.last().unwrap_or(ledgers.end());

@@ -18,6 +18,7 @@ use crate::subscription::ack::MAX_WORDS;
 use crate::subscription::chunks::Chunk;
 use crate::subscription::content::{DispatchHashKind, EntryContentKind, EntryMessageInfo, content};
 use crate::subscription::skip::acknowledge;
+use crate::topic::admin::preconditions::skip_refusal;
 use crate::topic::{Topic, TopicContext, discards, replicated_subscriptions};
 
 /// Number of entries that a skip request reads before yielding to other topics.
@@ -52,34 +53,17 @@ struct MessageSkipState {
 }
 
 impl SkipByIdRequest {
-    /// Validates the ids and creates the request.
-    ///
-    /// # Errors
-    /// An id names no message that the subscription could receive. Nothing is skipped in that case.
+    /// Creates the request for ids that have passed [`skip_refusal`].
     pub(crate) fn new(
         topic: &Topic,
         cx: &TopicContext<'_>,
         subscription: SubscriptionKey,
         mut ids: Vec<MessageIdToSkip>,
-    ) -> Result<Box<Self>, String> {
-        let (name, acks) = (&topic.name, topic.subs[subscription].acks(&topic.state));
-        for at in ids.iter().map(|id| id.position) {
-            if acks.is_acked(at) {
-                continue;
-            }
-            if at > topic.confirmed || !topic.state.ledgers.contains(at) {
-                return Err(format!("Topic {name} has no message {at}"));
-            }
-            if at > topic.last_readable() {
-                return Err(format!(
-                    "Message {at} of topic {name} waits for an open transaction; try again"
-                ));
-            }
-        }
+    ) -> Box<Self> {
         ids.sort_unstable_by_key(|id| id.position);
         let bytes = (ids.len() * size_of::<MessageSkipState>()) as u64;
-        let owner = Owner::tenant(name.tenant());
-        Ok(Box::new(Self {
+        let owner = Owner::tenant(topic.name.tenant());
+        Box::new(Self {
             subscription,
             left: ids
                 .into_iter()
@@ -92,7 +76,7 @@ impl SkipByIdRequest {
             deadline_ms: cx.now.ms + SKIP_MS,
             is_cleanup: false,
             _charge: cx.engine.account.charge(Kind::Web, owner, bytes),
-        }))
+        })
     }
 
     /// Creates a request for the remaining chunks of the messages that a skip through `last` has
@@ -110,7 +94,10 @@ impl SkipByIdRequest {
             batch_index: None,
             first_chunk: None,
         });
-        let mut request = Self::new(topic, cx, subscription, ids.into()).ok()?;
+        if (ids.iter()).any(|id| skip_refusal(topic, subscription, id.position).is_some()) {
+            return None;
+        }
+        let mut request = Self::new(topic, cx, subscription, ids.into());
         request.is_cleanup = true;
         Some(request)
     }

@@ -248,6 +248,22 @@ fn is_member(topic: &Topic, key: SubscriptionKey) -> bool {
         .is_some_and(|it| it.members.contains_key(&key))
 }
 
+/// Returns the refusal if the replication of a subscription cannot be turned on or off.
+pub(super) fn refusal(
+    topic: &Topic,
+    cx: &TopicContext<'_>,
+    key: SubscriptionKey,
+) -> Option<AdminResponse> {
+    let text = if !cx.engine.settings.enable_replicated_subscriptions {
+        "replicated subscriptions are disabled: enableReplicatedSubscriptions is false"
+    } else if !is_eligible(&topic.subs[key]) {
+        "only a durable subscription of an application can be replicated"
+    } else {
+        return None;
+    };
+    Some(AdminResponse::NotAllowed(text.into()))
+}
+
 /// Turns the replication of a subscription on or off.
 pub(super) fn set_replicated(
     topic: &mut Topic,
@@ -255,15 +271,8 @@ pub(super) fn set_replicated(
     key: SubscriptionKey,
     on: bool,
 ) -> AdminResponse {
-    if !cx.engine.settings.enable_replicated_subscriptions {
-        return AdminResponse::NotAllowed(
-            "replicated subscriptions are disabled: enableReplicatedSubscriptions is false".into(),
-        );
-    }
-    if !is_eligible(&topic.subs[key]) {
-        return AdminResponse::NotAllowed(
-            "only a durable subscription of an application can be replicated".into(),
-        );
+    if let Some(refusal) = refusal(topic, cx, key) {
+        return refusal;
     }
     if on || is_member(topic, key) {
         let has_consumers = !topic.subs[key].consumers.is_empty();

@@ -105,15 +105,19 @@ fn delete(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     topic.delete_subscription(cx, key);
 }
 
+/// Returns an error text if a new subscription would pass for a replicator.
+pub(crate) fn creation_refusal(name: &str, properties: &[(String, String)]) -> Option<String> {
+    let is_reserved = target_of(name, properties).is_some();
+    is_reserved.then(|| format!("the property {TARGET_PROPERTY} is reserved for replicators"))
+}
+
 /// Returns why the admin API may not apply `request` to the named subscription, if it is forbidden.
 /// A replicator's backlog can be read and skipped, which is how to get past an entry that the
 /// target rejects. It can be reset only to resend entries that the target has lost.
 pub(crate) fn refusal(topic: &Topic, name: &str, request: &SubscriptionRequest) -> Option<String> {
     use SubscriptionRequest::{Create, Delete, ResetTo, ResetToTime, Scheduled, SetProperties};
-    if matches!(request, Create { properties, .. } if target_of(name, properties).is_some()) {
-        return Some(format!(
-            "the property {TARGET_PROPERTY} is reserved for replicators"
-        ));
+    if let Create { properties, .. } = request {
+        return creation_refusal(name, properties);
     }
     let replicator = topic.subs[*topic.sub_names.get(name)?]
         .replicator
