@@ -22,7 +22,7 @@ def http_service_url(both):
     both.do("pattern", lambda s: sorted(m.data() for m in drain(client(s).subscribe(re.compile(both.topic + ".*"), "r", initial_position=P.Earliest))))
     both.do("missing namespace", lambda s: client(s).create_producer("persistent://public/nowhere/x") and None)
     both.do("missing partition", lambda s: client(s).create_producer(both.topic + "-p-partition-7") and None)
-    both.do("np", lambda s: client(s).create_producer(both.topic.replace("persistent", "non-persistent")).send(b"x").entry_id())
+    both.do("np", lambda s: client(s).create_producer(both.topic.replace("persistent", "non-persistent")).send(b"x").partition())
     from pulsar import schema as S
 
     class R(S.Record):

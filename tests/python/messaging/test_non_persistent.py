@@ -64,12 +64,11 @@ class TestDelivery:
     @pytest.mark.parametrize("kind", KINDS)
     def test_two_permits_and_four_messages(self, raw, topic, writer, kind):
         join(raw, topic, kind, permits=2)
-        for n in range(4):
-            receipt = writer.publish(b"%d" % n, sequence_id=n)
-            assert receipt.position == (0, 0)
+        ids = [writer.publish(b"%d" % n, sequence_id=n).position for n in range(4)]
+        assert NO_ID not in [entry for _, entry in ids]
         for n in range(2):
             message = raw.expect("MESSAGE", skip=NOTICE)
-            assert (int(message.payload), message.position, message.get("redelivery_count", 0)) == (n, (0, 0), 0)
+            assert (int(message.payload), message.position, message.get("redelivery_count", 0)) == (n, ids[n], 0)
         now = grant(raw, 10)
         assert (now["availablePermits"], now["unackedMessages"], now["msgBacklog"]) == (10, 0, 0)
         # What was dropped does not come later.
@@ -80,7 +79,7 @@ class TestDelivery:
     def test_a_batch_larger_than_the_credit_is_owed(self, raw, topic, writer, kind):
         join(raw, topic, kind, permits=5)
         for n in range(2):
-            assert writer.publish_batch([b"x"] * 10, sequence_id=10 * n).position == (0, 0)
+            assert writer.publish_batch([b"x"] * 10, sequence_id=10 * n).position[1] != NO_ID
         raw.expect("MESSAGE", skip=NOTICE)
         assert stats(raw)["availablePermits"] == -5
         grant(raw, 6)
@@ -163,7 +162,7 @@ class TestDelivery:
         join(other, topic, subscription="other", permits=1_000_000)
         count, payload = 400, b"." * 100_000
         for n in range(count):
-            assert writer.publish(payload, sequence_id=n, checksum="none").position == (0, 0)
+            assert writer.publish(payload, sequence_id=n, checksum="none").position[1] != NO_ID
             other.messages(1)
         # It missed some, and gets what comes when it has caught up.
         numbers = iter(range(count, 1_000_000))
@@ -209,7 +208,7 @@ class TestWhatMeansNothing:
     def test_a_sequence_id_that_was_there_before(self, raw, topic, writer):
         join(raw, topic, permits=10)
         for _ in range(2):
-            assert writer.publish(b"3", sequence_id=3).position == (0, 0)
+            assert writer.publish(b"3", sequence_id=3).position[1] != NO_ID
         assert bodies(raw, 2) == [3, 3]
 
 

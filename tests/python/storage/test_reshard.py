@@ -55,7 +55,7 @@ def test_ids_cursors_deduplication_and_compacted_views_survive_kills(filled):
         took = took or time.monotonic() - begun
         assert seen(filled.start()) == before
         ledgers = publish(filled)
-        assert max(filled.ledgers) < min(ledgers) <= max(ledgers) < 2**27
+        assert max(filled.ledgers) < min(ledgers) <= max(ledgers) < max(filled.ledgers) + 2**24
         filled.ledgers = ledgers
 
 

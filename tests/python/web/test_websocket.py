@@ -245,7 +245,7 @@ def test_several_topics(web, query):
     eventually(lambda: [web.subscription(name)["msgBacklog"] for name in names] == [0, 0])
 
 
-def test_non_persistent_messages_all_have_one_id_and_none_is_lost(web, topic):
+def test_no_non_persistent_message_is_lost(web, topic):
     topic = f"non-{topic}"
     producer = web.producer(topic)
     sockets = [web.consumer(topic), web.reader(topic)]

@@ -6,30 +6,53 @@
 //! up many ids: shard `s` of `n` assigns the ids `k * n + s`, where the counter `k` continues from
 //! the value in the metadata store. Counter values are reserved there before use: one batch at
 //! startup, and another whenever half of the last batch is used.
+//!
+//! Clients outlive a broker's data, so the counter alone is not enough: at each start it also
+//! catches up with the clock, which advances slowly enough to stay within those 35 bits.
 
 use bytes::Bytes;
 
 use vela_base::invariant::{broken, invariant};
 
+use crate::Position;
+
 /// Minimum number of ledger ids that a shard reserves at startup. It can open half as many ledgers
 /// while waiting for the next reservation from the metadata store.
 pub const RESERVED_MIN: u64 = 1 << 14;
 
-/// Returns the lowest ledger id for the cluster `name`, which is below 2^31. A client that fails
-/// over still holds message ids of another cluster, and those must not match entries here. The
-/// default name keeps small ids, since paired clusters have different names. The start time
-/// distinguishes a rebuilt cluster from its predecessor.
+/// The time from which ledger ids follow the clock: the start of 2024, in Unix milliseconds.
+const CLOCK_START_MS: u64 = 1_704_067_200_000;
+/// Milliseconds per ledger id. A broker that uses ids faster on average runs ahead of the clock.
+const TICK_MS: u64 = 32;
+/// The clock's highest contribution to a ledger id, reached in 2054. It keeps a wrong clock from
+/// using up the 35 bits.
+const TICKS_MAX: u64 = (1 << 35) - (1 << 32);
+/// Number of entry ids per ledger id of non-persistent topics. Pulsar's utilities allow 28 bits.
+const UNSTORED_ENTRIES: i64 = 1 << 28;
+
+/// Returns the lowest ledger id for a broker of the cluster `name` that starts at `wall_ms`.
+///
+/// The time puts the ids above those of lost data, which clients may still acknowledge, and below
+/// which they ignore messages. The name separates regions, because a client that fails over still
+/// holds message ids of the other cluster.
 pub fn floor_of_cluster(name: &str, wall_ms: u64) -> i64 {
-    match name {
-        "standalone" => 0,
-        // The multiplier spreads out similar cluster names. The first term keeps the result above
-        // the small ledger ids of a cluster with the default name.
-        _ => {
-            (1 << 30)
-                + i64::from(crc32c::crc32c(name.as_bytes()).wrapping_mul(0x9e37_79b9) >> 3)
-                + (wall_ms % (1 << 28)) as i64
-        }
-    }
+    let ticks = (wall_ms.saturating_sub(CLOCK_START_MS) / TICK_MS).min(TICKS_MAX);
+    // The multiplier spreads out similar cluster names.
+    let region = crc32c::crc32c(name.as_bytes()).wrapping_mul(0x9e37_79b9) >> 3;
+    // Versions up to 0.4.0 started below 2^31.
+    (1 << 31) + i64::from(region) + ticks as i64
+}
+
+/// Returns the lowest ledger id for a shard that has reserved the ids up to the value `stored`,
+/// given the result `clock` of [`floor_of_cluster`].
+///
+/// The directory may be a copy whose original has continued from the same value. So the result
+/// depends on the time even while the reservation is ahead of the clock.
+pub fn floor_after(stored: &[u8], shards: u32, clock: i64) -> i64 {
+    let shards = i64::from(shards.max(1));
+    let end = parse_mark(stored).map_or(0, |it| i64::try_from(it).unwrap_or(i64::MAX));
+    let skipped = clock % (RESERVED_MIN as i64 * shards);
+    clock.max(end.saturating_mul(shards).saturating_add(skipped))
 }
 
 /// The error returned when a shard has no reserved ledger id left.
@@ -56,6 +79,8 @@ pub struct LedgerIdAllocator {
     /// The upper bound of the ledger id reservation that is being written to the metadata store, if
     /// any.
     requested: Option<u64>,
+    /// The next message id for non-persistent topics, once they have a ledger id.
+    unstored: Option<Position>,
 }
 
 impl LedgerIdAllocator {
@@ -72,7 +97,7 @@ impl LedgerIdAllocator {
         reserve: u64,
     ) -> (Self, Bytes) {
         let shards = u64::from(shards.max(1));
-        let stored = stored.and_then(|text| std::str::from_utf8(text).ok()?.parse::<u64>().ok());
+        let stored = stored.and_then(parse_mark);
         let floor = u64::try_from(floor).unwrap_or(0).div_ceil(shards);
         let first = stored.unwrap_or(0).max(floor);
         let more = reserve.max(2);
@@ -85,6 +110,7 @@ impl LedgerIdAllocator {
             more,
             short: false,
             requested: None,
+            unstored: None,
         };
         let mark = mark(ids.end);
         (ids, mark)
@@ -109,6 +135,21 @@ impl LedgerIdAllocator {
         let id = id.and_then(|id| i64::try_from(id.checked_add(self.shard)?).ok());
         let id = id.ok_or(LedgerIdsExhaustedError)?;
         self.next += 1;
+        Ok(id)
+    }
+
+    /// Assigns a message id to an entry of a non-persistent topic. All such topics of the shard
+    /// share one ledger id, so that short-lived ones use up no ledger ids.
+    ///
+    /// # Errors
+    /// As [`Self::assign`].
+    #[inline]
+    pub fn assign_unstored(&mut self) -> Result<Position, LedgerIdsExhaustedError> {
+        let id = match self.unstored.filter(|it| it.entry < UNSTORED_ENTRIES) {
+            Some(id) => id,
+            None => Position::new(self.assign()?, 0),
+        };
+        self.unstored = Some(Position::new(id.ledger, id.entry + 1));
         Ok(id)
     }
 
@@ -140,6 +181,10 @@ impl LedgerIdAllocator {
             None => broken!("the store answered about ledger ids unasked: {self:?}"),
         }
     }
+}
+
+fn parse_mark(text: &[u8]) -> Option<u64> {
+    std::str::from_utf8(text).ok()?.parse().ok()
 }
 
 fn mark(end: u64) -> Bytes {
@@ -204,6 +249,47 @@ mod tests {
         assert_eq!((ids.assign(), ids.wanted()), (Ok(209), None));
         let (mut next, _) = LedgerIdAllocator::begin(1, 2, Some(b"112"), 0, 4);
         assert!(next.assign().unwrap() > ids.assign().unwrap());
+    }
+
+    const DAY_MS: u64 = 86_400_000;
+
+    #[test]
+    fn the_floor_follows_the_clock_for_thirty_years_and_no_clock_takes_it_beyond_35_bits() {
+        for name in ["standalone", "east", "west"] {
+            for day in 0..30 * 365 {
+                let now = CLOCK_START_MS + day * DAY_MS;
+                let floors = [0, 1000, DAY_MS].map(|later| floor_of_cluster(name, now + later));
+                assert!(floors.is_sorted_by(|a, b| a + 30 < *b), "{floors:?}");
+            }
+            assert!(floor_of_cluster(name, 0) >= 1 << 31);
+            assert!(floor_of_cluster(name, u64::MAX) < (1 << 35) - (1 << 30));
+        }
+        let [east, west] = ["east", "west"].map(|it| floor_of_cluster(it, CLOCK_START_MS));
+        assert!(east.abs_diff(west) > 1 << 20);
+    }
+
+    #[test]
+    fn two_starts_from_one_reservation_get_different_ids_even_if_it_is_ahead_of_the_clock() {
+        let (shards, stored) = (4, b"5000000000");
+        let first_id = |wall_ms| {
+            let floor = floor_after(stored, shards, floor_of_cluster("standalone", wall_ms));
+            let (mut ids, _) = LedgerIdAllocator::begin(1, shards, Some(stored), floor, 2);
+            ids.assign().unwrap()
+        };
+        let ids = Vec::from_iter((0..2000).map(|it| first_id(CLOCK_START_MS + 1000 * it)));
+        let skipped = 20_000_000_000..20_000_000_004 + 4 * RESERVED_MIN as i64;
+        assert!(ids.iter().all(|it| skipped.contains(it)));
+        assert_eq!(std::collections::BTreeSet::from_iter(&ids).len(), ids.len());
+    }
+
+    #[test]
+    fn unstored_entries_share_a_ledger_of_their_own_until_it_is_full() {
+        let (mut ids, _) = LedgerIdAllocator::begin(1, 2, Some(b"100"), 0, 4);
+        assert_eq!(ids.assign_unstored(), Ok(Position::new(201, 0)));
+        assert_eq!(ids.assign(), Ok(203));
+        assert_eq!(ids.assign_unstored(), Ok(Position::new(201, 1)));
+        ids.unstored = Some(Position::new(201, UNSTORED_ENTRIES));
+        assert_eq!(ids.assign_unstored(), Ok(Position::new(205, 0)));
     }
 
     #[test]

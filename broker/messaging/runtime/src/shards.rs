@@ -14,7 +14,7 @@ use vela_codec::FRAME_PADDING;
 use vela_config::{Settings, Sync};
 use vela_log::REMEDY;
 use vela_log::idle::RecoveryMemoryLimits;
-use vela_log::ids::{LedgerIdAllocator, RESERVED_MIN};
+use vela_log::ids::{LedgerIdAllocator, RESERVED_MIN, floor_after};
 use vela_log::sorted::run_to_completion;
 use vela_log::wal::{Wal, WalError};
 use vela_log::{
@@ -342,11 +342,12 @@ pub(super) fn reserve_ids(
     {
         let key = Table::Ledgers.key(*number);
         let stored = meta.get(&key)?;
-        let newest = first_ledger(cluster).max(state.last_ledger() + 1);
-        let floor = match stored {
-            Some(_) => newest,
-            None => newest.max(ledger_floor(meta, shard.epoch())?),
+        let clock = first_ledger(cluster);
+        let floor = match &stored {
+            Some(stored) => floor_after(&stored.value, count, clock),
+            None => clock.max(ledger_floor(meta, shard.epoch())?),
         };
+        let floor = floor.max(state.last_ledger() + 1);
         // Each topic opens a ledger with its first message after a start.
         let reserve = RESERVED_MIN.max(2 * state.topic_count() as u64);
         let stored = stored.as_ref().map(|stored| &stored.value[..]);

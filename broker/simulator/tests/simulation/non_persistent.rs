@@ -56,8 +56,8 @@ fn credit_is_looked_at_before_every_entry() {
         let got = client.messages(&mut world);
         let texts: Vec<_> = got.iter().map(|m| m.text()).collect();
         assert_eq!(texts, ["1", "2"], "{kind:?}");
+        assert!(got.is_sorted_by(|a, b| (a.ledger, a.entry) < (b.ledger, b.entry)));
         for message in &got {
-            assert_eq!((message.ledger, message.entry), (0, 0));
             let rest = (message.redelivery_count, message.permits, message.epoch);
             assert_eq!(rest, (0, Some(1), None));
         }

@@ -58,6 +58,8 @@ struct Run {
     counts: BTreeMap<u64, u64>,
     /// All deliveries: subscription and number.
     seen: BTreeSet<(usize, u64)>,
+    /// The message ids of all receipts.
+    ids: BTreeSet<(u64, u64)>,
     done: Outcome,
 }
 
@@ -106,6 +108,7 @@ impl Run {
             next_id: 1,
             next_number: 0,
             counts: BTreeMap::new(),
+            ids: BTreeSet::new(),
             seen: BTreeSet::new(),
             done: Outcome::default(),
         }
@@ -298,7 +301,8 @@ impl Run {
                 Type::SendReceipt => {
                     let receipt = incoming.command.send_receipt.unwrap();
                     let id = receipt.message_id.unwrap();
-                    assert!([0, u64::MAX].contains(&id.entry_id));
+                    let id = (id.ledger_id, id.entry_id);
+                    assert!(id.1 == u64::MAX || self.ids.insert(id), "{id:?} is reused");
                     self.done.receipts += 1;
                 }
                 Type::Error => {
@@ -336,7 +340,7 @@ impl Run {
         );
         let permits = got.permits.unwrap();
         assert_eq!(u64::from(permits), self.counts[&number]);
-        assert_eq!((got.ledger, got.entry, got.redelivery_count), (0, 0, 0));
+        assert_eq!(got.redelivery_count, 0);
         self.done.delivered += u64::from(permits);
         let Some(consumer) = self.actors[actor].consumers.get_mut(&got.consumer) else {
             return;

@@ -236,8 +236,8 @@ impl ConsumerConfig {
         }
     }
 
-    /// Returns whether the topic is persistent. On a non-persistent topic, all entries have the
-    /// same id and none is acknowledged or redelivered.
+    /// Returns whether the topic is persistent. On a non-persistent topic, Pulsar gives all entries
+    /// the same id, and none is acknowledged or redelivered.
     pub(crate) fn is_persistent(&self) -> bool {
         !self.topic.starts_with("non-persistent://")
     }

@@ -19,6 +19,12 @@ pub(super) const NOT_INDEXED: StaticServerError = (
     "the message cannot be stored; the broker's own log names the cause",
 );
 
+/// The error for a SEND while the shard has no reserved ledger id.
+pub(super) const NO_LEDGER_ID: StaticServerError = (
+    ServerError::PersistenceError,
+    "the metadata store has not reserved ledger ids yet; try again",
+);
+
 /// Returns the ledger rollover policy from the settings.
 #[inline]
 pub(super) fn roll_policy(cx: &EngineContext) -> LedgerRolloverPolicy {
@@ -58,10 +64,7 @@ impl Topic {
         commits: &mut CommitLog,
         now: Now,
     ) -> Result<(), StaticServerError> {
-        let Ok(ledger) = commits.log.ids.assign() else {
-            let text = "the metadata store has not reserved ledger ids yet; try again";
-            return Err((ServerError::PersistenceError, text));
-        };
+        let ledger = commits.log.ids.assign().map_err(|_| NO_LEDGER_ID)?;
         // This time also dates the entries of the closed ledger, which a slow clock would expire.
         let before = self.state.ledgers.current().map_or(0, |it| it.opened_ms);
         let (topic, opened_ms) = (self.state.id, now.wall_ms.max(before));

@@ -4,8 +4,8 @@
 //! Nothing of such a topic is in the log. So no response waits for a disk, a receipt says only that
 //! the entry was dispatched, and the topic does not survive a restart. Subscriptions, permits and
 //! dispatchers are those of persistent topics, without everything that needs an entry twice:
-//! cursors, pending acks, redelivery, the limits of unacknowledged messages. Every entry has the id
-//! 0:0.
+//! cursors, pending acks, redelivery, the limits of unacknowledged messages. Entries still get rising
+//! ids that are never reused, because the Go client drops a message whose id it has just acknowledged.
 //!
 //! An entry is dropped, and counted, if the chosen consumer has no permits or its connection has
 //! not taken its earlier deliveries. So entries are held only in the output buffers of consumers. A
@@ -15,6 +15,7 @@ use bytes::{Buf, Bytes};
 use vela_codec::{Frame, entry};
 use vela_log::Position;
 
+use super::ledgers::NO_LEDGER_ID;
 use super::produce::dedup::DUPLICATE;
 use super::produce::rate;
 use super::{Topic, TopicContext, discards};
@@ -32,8 +33,9 @@ use crate::subscription::replicator::dispatch::{ReplicationDecision, judge};
 use crate::subscription::{Subscription, prepare, roles};
 use crate::time::Now;
 
-/// The message id of every entry of a non-persistent topic.
-const ID: Position = Position::new(0, 0);
+/// The position under which dispatchers see every entry. No acknowledgment would remove what they
+/// keep for each position.
+const UNTRACKED: Position = Position::new(0, 0);
 
 /// Answers one SEND and dispatches its entry.
 pub(super) fn publish(
@@ -60,23 +62,34 @@ pub(super) fn publish(
             .engine
             .post_to_session(client.session, receipt(DUPLICATE));
     }
-    if let Some(refusal) = publish.refused.or_else(|| {
+    let refusal = publish.refused.or_else(|| {
         topic.limits?.refusal(
             send.kind,
             data,
             topic.producers[producer].open.replicator.is_some(),
         )
-    }) {
-        cx.engine.counters.publish_errors += 1;
-        return cx.engine.refuse_send(send, refusal);
-    }
+    });
+    let assign = || {
+        cx.commits
+            .log
+            .ids
+            .assign_unstored()
+            .map_err(|_| NO_LEDGER_ID)
+    };
+    let id = match refusal.map_or_else(assign, Err) {
+        Ok(id) => id,
+        Err(refusal) => {
+            cx.engine.counters.publish_errors += 1;
+            return cx.engine.refuse_send(send, refusal);
+        }
+    };
     cx.engine.counters.messages_in += messages;
     cx.engine.counters.bytes_in += bytes;
     topic.counters.inbound.add(messages, bytes, now);
     topic.counters.entries_added += 1;
     topic.producers[producer].inbound.add(messages, bytes, now);
-    cx.engine.post_to_session(client.session, receipt(ID));
-    dispatch(topic, cx.engine, &publish.frame, now);
+    cx.engine.post_to_session(client.session, receipt(id));
+    dispatch(topic, cx.engine, &publish.frame, id, now);
     rate::charge(
         topic,
         cx,
@@ -99,7 +112,7 @@ fn entry_of(cx: &EngineContext, frame: &Frame) -> Bytes {
 }
 
 /// Delivers an entry to one consumer of each subscription. Its delivery time is ignored, since nothing is kept.
-fn dispatch(topic: &mut Topic, cx: &mut EngineContext, frame: &Frame, now: Now) {
+fn dispatch(topic: &mut Topic, cx: &mut EngineContext, frame: &Frame, id: Position, now: Now) {
     let partition = topic.name.partition();
     let hashed = match topic
         .subs
@@ -111,11 +124,11 @@ fn dispatch(topic: &mut Topic, cx: &mut EngineContext, frame: &Frame, now: Now) 
     };
     let messages = match content(frame.rest(), hashed) {
         EntryContentKind::Messages(messages) => messages,
-        EntryContentKind::Hidden(why) => return why.report(cx, topic.name.as_str(), "", ID, false),
+        EntryContentKind::Hidden(why) => return why.report(cx, topic.name.as_str(), "", id, false),
     };
     let key_hash = messages.key_hash;
     let candidate = EntryDispatchKeys {
-        position: ID,
+        position: UNTRACKED,
         chunk: messages.chunk,
         key_hash,
     };
@@ -144,7 +157,7 @@ fn dispatch(topic: &mut Topic, cx: &mut EngineContext, frame: &Frame, now: Now) 
                 permits,
                 ack_set,
             };
-            open = deliver(sub, cx, &candidate, chosen, partition, now);
+            open = deliver(sub, cx, &candidate, chosen, (id, partition), now);
         }
     }
     discards::count(
@@ -161,7 +174,7 @@ fn deliver(
     cx: &mut EngineContext,
     candidate: &EntryDispatchKeys,
     mut chosen: OutgoingEntry,
-    partition: i32,
+    (position, partition): (Position, i32),
     now: Now,
 ) -> Option<Vec<i64>> {
     let open = chosen.permits.get();
@@ -188,7 +201,7 @@ fn deliver(
         count = permits.get();
     }
     let delivery = DispatchedEntry {
-        position: ID,
+        position,
         partition,
         redelivery_count: 0,
         ack_set: chosen.ack_set,

@@ -80,8 +80,8 @@ impl ConsumerFlowControlMode {
         }
     }
 
-    /// Counts one delivery against the flow control limit. Non-persistent messages all have the
-    /// same id and are never redelivered, so each is tracked separately.
+    /// Counts one delivery against the flow control limit. Non-persistent messages are never
+    /// redelivered, so none replaces an earlier delivery.
     pub(super) fn charge(&mut self, id: MessageId, is_persistent: bool, now: Instant) {
         match self {
             Self::Push(window) => {
