@@ -153,6 +153,8 @@ def faults(rounds: int, tests: str, workers: int = 0) -> str:
 OLD_BUILD = "tests/runner/old-build 652b71df00bcbd618ce96e5fb2ebc0e60ab040ab"
 #: Release 0.3.0, which reads this build's newest format.
 LAST_BUILD = "tests/runner/old-build 41455c9ad24b5d8d0701105a1ad3855eb4e6896f"
+#: Release 0.4.0, which does too.
+LATEST_BUILD = "tests/runner/old-build 5b6536bafdd3ef82012981ff4222aee979e49b85"
 WAY_BACK = pytest("-raP tests/python/{bucket/test_bucket,cluster/test_cluster}_way_back.py")
 #: The earliest release to which an upgrade can be taken back.
 RELEASED_BUILD = "tests/runner/old-build e3657dfb33381b815a04d4a438a336a882238120"
@@ -243,6 +245,10 @@ LONG = {
         Step("way-back-last", "from 0.3.0 to this build, back and forward again: a broker, a backup, a cluster under load",
              given(WAY_BACK, VELA_OLD_BIN=f"$({LAST_BUILD})", VELA_OLD_SAME_FORMAT=1), Kind.TIMED, "cluster",
              ("setup", "binary", "last-build")),
+        Step("latest-build", "builds release 0.4.0", LATEST_BUILD, Kind.COMPILES),
+        Step("way-back-latest", "from 0.4.0 to this build, back and forward again: a broker, a backup, a cluster under load",
+             given(WAY_BACK, VELA_OLD_BIN=f"$({LATEST_BUILD})", VELA_OLD_SAME_FORMAT=1), Kind.TIMED, "cluster",
+             ("setup", "binary", "latest-build")),
     ],
     "seeds": [
         Step("loom-whole", "`loom`, with a third preemption in its largest model", LOOM, after=("setup", "compile-loom")),

@@ -96,9 +96,9 @@ def test_a_rolling_upgrade_fails_no_send_and_makes_the_cluster_restorable(vela_b
         for broker, binary in [(first, vela_binary), (second, vela_binary), (last, old), (first, old), (first, vela_binary)]:
             restart(broker, binary)
         restart(last, vela_binary)
-        until(lambda: "upgraded to format 9" in last.log(1000), "the format has risen")
+        until(lambda: "upgraded to format 11" in last.log(1000), "the format has risen")
         until(lambda: cluster.objects("points"), "the cluster has a restore point")
-        with pytest.raises(RuntimeError, match="the cluster has format 7"):
+        with pytest.raises(RuntimeError, match="the cluster has format 11"):
             cluster.add().start()
         cluster.brokers.pop()
         load.finish()

@@ -102,7 +102,7 @@ def test_the_first_format_is_upgraded_and_then_restored_from_the_bucket(empty):
     load(empty, CLUSTER_1)
     broker = empty.start(1).brokers[0]
     eventually(lambda: empty.objects("points"), "the cluster has a restore point", 120)
-    assert "the cluster was upgraded to format 9" in broker.log(1000)
+    assert "the cluster was upgraded to format 11" in broker.log(1000)
     empty.destroy()
     empty.run("restore")
     assert_whole(empty.start(1).brokers[0], CLUSTER_1)

@@ -8,13 +8,17 @@ import pytest
 from harness.polling import LIMIT_SECONDS, eventually
 from numbered import offline
 from sorting import tables
-from stored_data.archives import SMALL, STORED, assert_whole, number, run, unpack
+from stored_data.archives import NEWEST, SMALL, STORED, assert_whole, number, run, unpack
 from stored_data.stored_directory import CLEANING, connect, first_entry
 from stored_data.stored_large import SETS, assert_ack_sets
 from stored_data.stored_scalable import assert_scalable
 from stored_data.stored_topics import catalogs
 
 pytestmark = pytest.mark.restart
+
+
+def continued(version):
+    return version if version >= 9 else NEWEST
 
 
 @pytest.mark.parametrize("how", ["as found", pytest.param("resharded", marks=pytest.mark.long)])
@@ -26,7 +30,7 @@ def test_everything_that_was_not_acknowledged_is_there(make_broker, stored, how)
     if how == "resharded":
         run(broker, "reshard", data, "--shards", "3", *SMALL)
     broker.start()
-    assert f"version={max(9, number(stored))}" in (data / "format").read_text()
+    assert f"version={continued(number(stored))}" in (data / "format").read_text()
     assert_whole(broker, stored)
 
 
@@ -118,7 +122,7 @@ def test_each_format_of_a_bucket_has_everything(make_broker, tmp_path, name, ver
     if how == "copied":
         run(broker, "reshard", data, "--shards", "3", *SMALL)
     broker.start()
-    assert broker.metric("vela_storage_format") == max(9, version)
+    assert broker.metric("vela_storage_format") == continued(version)
     if version >= 9:
         assert_scalable(broker)
     assert_whole(broker, stored)

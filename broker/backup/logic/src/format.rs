@@ -142,7 +142,7 @@ pub struct RestorePointRecord {
     #[prost(uint64, tag = "6")]
     pub ledger_end: u64,
     /// The storage format version of the files and metadata. Omitted for versions up to
-    /// [`Format::AUTOMATIC`].
+    /// [`Format::OLDEST_KEPT`].
     #[prost(uint32, tag = "7")]
     pub format: u32,
 }
@@ -150,7 +150,7 @@ pub struct RestorePointRecord {
 impl RestorePointRecord {
     /// Returns the storage format of a data directory restored from this restore point.
     pub fn format(&self) -> Format {
-        Format::of_single_broker(self.format)
+        Format::of_backup(self.format)
     }
 }
 
@@ -188,7 +188,7 @@ pub struct BackupWriterRecord {
 impl BackupWriterRecord {
     /// Returns the storage format in which the backup continues.
     pub fn format(&self) -> Format {
-        Format::of_single_broker(self.format)
+        Format::of_backup(self.format)
     }
 }
 

@@ -20,7 +20,7 @@ const USUAL_INTERVAL_MS: u64 = 10_000;
 pub struct LoadedRestorePoint {
     /// The restore point's id, which is also its object name.
     pub id: RestorePointId,
-    /// The stored record of the restore point.
+    /// The record of the restore point, with the format in which its data is continued.
     pub point: RestorePointRecord,
     /// The list of files in the restore point.
     pub catalog: BackupCatalog,
@@ -51,7 +51,10 @@ pub async fn choose_restore_point(
         ));
     }
     let id = RestorePointId::choose(&points, at)?;
-    let (point, catalog) = client.catalog(id).await?;
+    let (mut point, catalog) = client.catalog(id).await?;
+    if point.format == 0 && is_outdated(client, id).await? {
+        point.format = Format::NEWEST.in_backup();
+    }
     let (_, writer) = writer.unwrap_or_default();
     let mut ledger_end = writer.ledger_end.max(point.ledger_end);
     let mut backup_format = writer.format().max(point.format());
@@ -74,6 +77,19 @@ pub async fn choose_restore_point(
         first_ledger: ledger_end + LEDGER_MARGIN,
         backup_format,
     })
+}
+
+/// Returns whether a restore point is older than [`Format::OLDEST_KEPT`]. Such a point states no
+/// format, so only the record of its writer tells.
+async fn is_outdated(
+    client: &BucketClient<impl Bucket>,
+    id: RestorePointId,
+) -> Result<bool, ObjectStoreError> {
+    match client.writer(id.generation).await {
+        Ok(writer) => Ok(writer.is_some_and(|it| Format::is_outdated_backup(it.format))),
+        Err(ObjectStoreError::Absent(_) | ObjectStoreError::Damaged(_)) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 impl LoadedRestorePoint {

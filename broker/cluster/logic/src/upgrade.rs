@@ -5,10 +5,10 @@
 //! appends a format suffix to the value of `starts`. An earlier version treats such a value as a
 //! missing key, so its registration fails.
 //!
-//! Beyond [`Format::AUTOMATIC`], only `vela upgrade` raises the format, in two steps. The first
-//! step locks out earlier versions. The second step allows brokers to write the new format, once
-//! the restore points have it. Otherwise a restore could replay journals of the new format onto a
-//! restore point of the old format.
+//! The leader raises a format below [`Format::OLDEST_KEPT`], and `vela upgrade` any other. Both go
+//! to the newest format, in two steps. The first step locks out earlier versions. The second step
+//! allows brokers to write the new format, once the restore points have it. Otherwise a restore
+//! could replay journals of the new format onto a restore point of the old format.
 
 use std::rc::Rc;
 
@@ -43,19 +43,14 @@ fn due<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     replica: &MetadataMirror,
 ) -> Option<ClusterRecord> {
-    let (old, journals) = (&replica.cluster.0, replica.journals.values());
+    let (old, mut journals) = (&replica.cluster.0, replica.journals.values());
     if old.format == 0 || replica.leader() != Some(node.me.get()) {
         return None;
     }
-    let known = journals
-        .clone()
-        .map(|(it, _)| it.format)
-        .fold(Format::AUTOMATIC.in_cluster(), u32::min);
-    let mut new = ClusterRecord {
-        format: old.format.max(known),
-        ..old.clone()
-    };
-    if journals.clone().all(|(it, _)| it.in_storage) {
+    let is_outdated = old.format() < Format::OLDEST_KEPT;
+    let raised = is_outdated.then(|| raised(replica)).flatten();
+    let mut new = raised.unwrap_or_else(|| old.clone());
+    if journals.all(|(it, _)| it.in_storage) {
         new.journal_url.clear();
     }
     (new != *old).then_some(new)
@@ -135,14 +130,14 @@ pub(crate) fn obstacle(replica: &MetadataMirror) -> Option<String> {
     Some(Vec::from_iter(brokers.chain(repair)).join("; ")).filter(|it| !it.is_empty())
 }
 
-/// Returns the cluster record after the first step of `vela upgrade`, or `None` if that step is
+/// Returns the cluster record after the first step of an upgrade, or `None` if that step is
 /// blocked or already done.
 fn raised(replica: &MetadataMirror) -> Option<ClusterRecord> {
     let old = &replica.cluster.0;
     let is_due = old.format > 0 && old.format() < Format::NEWEST && obstacle(replica).is_none();
     is_due.then(|| ClusterRecord {
         format: Format::NEWEST.in_cluster(),
-        earlier_format: old.written_format().max(Format::AUTOMATIC).in_cluster(),
+        earlier_format: old.written_format().max(Format::OLDEST_KEPT).in_cluster(),
         ..old.clone()
     })
 }
@@ -279,7 +274,7 @@ mod tests {
     #[test]
     fn an_upgrade_waits_for_a_running_repair() {
         let mut replica = MetadataMirror::default();
-        replica.cluster.0.format = Format::AUTOMATIC.in_cluster();
+        replica.cluster.0.format = Format::OLDEST_KEPT.in_cluster();
         assert!(raised(&replica).is_some());
         replica.repair = Some(Default::default());
         assert!(raised(&replica).is_none());

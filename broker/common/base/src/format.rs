@@ -40,8 +40,8 @@ pub enum Feature {
     /// Acknowledgments that are replicated between regions by the entries' original positions, and
     /// each region's stored state about the other regions.
     RegionState,
-    /// The state that a segment of a scalable topic passes on to its child segments: its epoch,
-    /// fenced producers and sequence ids.
+    /// The requests between brokers by which a segment of a scalable topic passes on its epoch,
+    /// fenced producers and sequence ids to its child segments.
     SegmentHeritage,
     /// The metadata keys of packages, and the topics that store their files.
     Packages,
@@ -52,7 +52,7 @@ impl Feature {
     /// once it is on the main branch.
     pub const fn format(self) -> Format {
         Format(match self {
-            // Only clusters run in formats below `Format::AUTOMATIC`, so these are the format
+            // Only clusters run in formats below `Format::OLDEST_KEPT`, so these are the format
             // numbers that clusters store.
             Self::RestorePoints => 2,
             Self::Detours => 3,
@@ -66,15 +66,15 @@ impl Feature {
     }
 }
 
-/// The numbers that a cluster and a backup store for [`Format::AUTOMATIC`]. Later formats use the
+/// The numbers that a cluster and a backup store for [`Format::OLDEST_KEPT`]. Later formats use the
 /// same number everywhere.
-const AUTOMATIC_IN_CLUSTER: u32 = 7;
-const AUTOMATIC_IN_BACKUP: u32 = 5;
+const OLDEST_KEPT_IN_CLUSTER: u32 = 7;
+const OLDEST_KEPT_IN_BACKUP: u32 = 5;
 
 impl Format {
-    /// Data in an older storage format is upgraded to this format automatically. Later formats
-    /// require `vela upgrade`.
-    pub const AUTOMATIC: Self = Self(9);
+    /// The oldest format that data keeps until `vela upgrade`. Older data is raised to
+    /// [`Self::NEWEST`] automatically.
+    pub const OLDEST_KEPT: Self = Self(9);
     /// The format of new installations, and the newest format that this release reads.
     pub const NEWEST: Self = Self(11);
 
@@ -103,15 +103,34 @@ impl Format {
         self.0
     }
 
-    /// Returns the format to use for a data directory or backup that has stored this number.
-    pub fn of_single_broker(stored: u32) -> Self {
-        Self(stored).max(Self::AUTOMATIC)
+    /// Returns the format in which data of this format is continued.
+    #[must_use]
+    pub fn continued(self) -> Self {
+        match self < Self::OLDEST_KEPT {
+            true => Self::NEWEST,
+            false => self,
+        }
+    }
+
+    /// Returns the format in which a data directory that has stored this number is continued.
+    pub fn of_directory(stored: u32) -> Self {
+        Self(stored).continued()
+    }
+
+    /// Returns whether a backup that has stored this number is older than [`Self::OLDEST_KEPT`].
+    pub fn is_outdated_backup(stored: u32) -> bool {
+        stored < OLDEST_KEPT_IN_BACKUP
+    }
+
+    /// Returns the lowest format that may continue a backup that has stored this number.
+    pub fn of_backup(stored: u32) -> Self {
+        Self(stored).max(Self::OLDEST_KEPT)
     }
 
     /// Returns the format of a cluster that has stored this number.
     pub const fn of_cluster(stored: u32) -> Self {
         match stored {
-            AUTOMATIC_IN_CLUSTER => Self::AUTOMATIC,
+            OLDEST_KEPT_IN_CLUSTER => Self::OLDEST_KEPT,
             other => Self(other),
         }
     }
@@ -119,24 +138,24 @@ impl Format {
     /// Returns the number that a cluster stores for this format.
     pub const fn in_cluster(self) -> u32 {
         match self {
-            Self::AUTOMATIC => AUTOMATIC_IN_CLUSTER,
+            Self::OLDEST_KEPT => OLDEST_KEPT_IN_CLUSTER,
             Self(other) => other,
         }
     }
 
     /// Returns the number that a backup stores for this format.
     pub fn in_backup(self) -> u32 {
-        match self > Self::AUTOMATIC {
+        match self > Self::OLDEST_KEPT {
             true => self.0,
-            false => AUTOMATIC_IN_BACKUP,
+            false => OLDEST_KEPT_IN_BACKUP,
         }
     }
 
     /// Returns whether `stored` is a format number that this or an earlier release writes to a
     /// backup.
     pub fn is_known_in_backup(stored: u32) -> bool {
-        (1..=AUTOMATIC_IN_BACKUP).contains(&stored)
-            || (Self::AUTOMATIC.0 + 1..=Self::NEWEST.0).contains(&stored)
+        (1..=OLDEST_KEPT_IN_BACKUP).contains(&stored)
+            || (Self::OLDEST_KEPT.0 + 1..=Self::NEWEST.0).contains(&stored)
     }
 
     /// Returns whether a rollback is possible, that is, whether a release without the newest format
@@ -149,13 +168,12 @@ impl Format {
     /// possible.
     pub fn describe(self) -> String {
         let back = "so you can still roll back to any version that supports this format";
+        let next = Self::NEWEST;
         let rest = if !self.can_go_back() {
             "the newest that this version of Vela supports".to_owned()
-        } else if self < Self::AUTOMATIC {
-            let next = Self::AUTOMATIC;
+        } else if self < Self::OLDEST_KEPT {
             format!("{back}. It is raised to {next} automatically when all brokers are upgraded")
         } else {
-            let next = Self::NEWEST;
             format!("{back}. `vela upgrade` raises it to {next}, which cannot be undone")
         };
         format!("The stored data has format {self}, {rest}.")
@@ -165,7 +183,7 @@ impl Format {
 /// The default format allows only the features that need no `vela upgrade`.
 impl Default for Format {
     fn default() -> Self {
-        Self::AUTOMATIC
+        Self::OLDEST_KEPT
     }
 }
 
@@ -186,7 +204,7 @@ pub struct StorageFormatTooOldError {
 impl fmt::Display for StorageFormatTooOldError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { found, needed } = *self;
-        let remedy = match needed > Format::AUTOMATIC {
+        let remedy = match needed > Format::OLDEST_KEPT {
             true => "run `vela upgrade`, after which earlier versions cannot open the data",
             false => {
                 "the format is raised automatically when all brokers of this cluster are upgraded"
@@ -208,12 +226,19 @@ mod tests {
     #[test]
     fn stores_keep_their_released_numbers_and_share_later_ones() {
         let stored = |it: Format| [it.number(), it.in_backup(), it.in_cluster()];
-        assert_eq!(stored(Format::AUTOMATIC), [9, 5, 7]);
+        assert_eq!(stored(Format::OLDEST_KEPT), [9, 5, 7]);
         assert_eq!(stored(Format::NEWEST), [Format::NEWEST.number(); 3]);
-        for format in [Format::AUTOMATIC, Format::NEWEST] {
-            assert_eq!(Format::of_single_broker(format.in_backup()), format);
+        for format in [Format::OLDEST_KEPT, Format::NEWEST] {
+            assert_eq!(Format::of_backup(format.in_backup()), format);
             assert_eq!(Format::of_cluster(format.in_cluster()), format);
         }
+    }
+
+    #[test]
+    fn only_a_format_that_cannot_be_kept_is_raised_and_then_to_the_newest() {
+        let continued = (1..=11).map(|it| Format::of_directory(it).number());
+        let expected = [11, 11, 11, 11, 11, 11, 11, 11, 9, 10, 11];
+        assert_eq!(Vec::from_iter(continued), expected);
     }
 
     #[test]
@@ -229,8 +254,11 @@ mod tests {
     fn a_refusal_names_the_command_only_if_the_format_waits_for_it() {
         let refusal = |it: Format, feature| it.require(feature).err().map(|it| it.to_string());
         let names = |it, feature| refusal(it, feature).map(|it| it.contains("`vela upgrade`"));
-        assert_eq!(names(Format::AUTOMATIC, Feature::FormatCopies), Some(true));
+        assert_eq!(
+            names(Format::OLDEST_KEPT, Feature::FormatCopies),
+            Some(true)
+        );
         assert_eq!(names(Format(6), Feature::ScalableTopics), Some(false));
-        assert_eq!(names(Format::AUTOMATIC, Feature::ScalableTopics), None);
+        assert_eq!(names(Format::OLDEST_KEPT, Feature::ScalableTopics), None);
     }
 }

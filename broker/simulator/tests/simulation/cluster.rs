@@ -99,7 +99,7 @@ pub(crate) fn config(seed: u64, planted: InjectedClusterFault) -> SimClusterConf
             interval_ms: 1000 << rng.below(3),
             retention_ms: 4000 << rng.below(4),
         },
-        format: [Format::AUTOMATIC, Format::NEWEST][seed as usize % 2],
+        format: [Format::OLDEST_KEPT, Format::NEWEST][seed as usize % 2],
         node,
         detour: None,
         jobs: None,

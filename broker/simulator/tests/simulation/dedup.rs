@@ -559,7 +559,18 @@ fn own_ids_may_follow_a_batch_that_python_has_renumbered() {
 
 #[test]
 fn a_batch_of_one_local_message_may_follow_the_delayed_message_that_overtook_it() {
-    let (mut world, _, mut client) = with_named_producer();
+    for format in [vela_log::Format::OLDEST_KEPT, vela_log::Format::NEWEST] {
+        let config = SimulatedBrokerConfig {
+            format: Some(format),
+            ..config()
+        };
+        overtake_and_crash(World::new(config));
+    }
+}
+
+fn overtake_and_crash(world: World) {
+    let (mut world, topic, mut client) = world.with_client(1);
+    open(&mut world, &mut client, &topic, 1, "p");
     let command = proto::CommandSend {
         producer_id: 1,
         sequence_id: 1,
@@ -572,6 +583,9 @@ fn a_batch_of_one_local_message_may_follow_the_delayed_message_that_overtook_it(
     };
     world.feed(client.peer, &say::send_frame(command, &delayed, b"later"));
     assert_ne!(client.receipt(&mut world).1, NONE);
+    world.crash(|_, _| TornWrite::Nothing);
+    let mut client = ScriptedClient::connect(&mut world, 0);
+    open(&mut world, &mut client, &topic, 1, "p");
     for is_new in [true, false] {
         assert_eq!(
             cpp_batch(&mut world, &mut client, &[0], &["__local__"]),

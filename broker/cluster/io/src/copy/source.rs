@@ -201,7 +201,7 @@ impl RestorePointSource {
     /// Returns the storage format in which the copy is written.
     pub fn format(&self) -> Format {
         match &self.kind {
-            CopySourceKind::Cluster(point) => point.cluster.format().max(Format::AUTOMATIC),
+            CopySourceKind::Cluster(point) => point.cluster.format().continued(),
             CopySourceKind::Backup(point) => point.restore.point.format(),
         }
     }

@@ -38,7 +38,7 @@ impl FormatVersionFile {
 
     /// Returns the storage format version that may be written to the directory. Never blocks.
     pub fn get(&self) -> Format {
-        Format::of_single_broker(self.number.load(Ordering::SeqCst))
+        Format::of_directory(self.number.load(Ordering::SeqCst))
     }
 
     /// Durably upgrades the directory to the newest format. Returns false if it already had that
@@ -100,8 +100,8 @@ pub(super) fn read(dir: &Path) -> Result<Option<(u32, u32)>, DataDirError> {
     }
 }
 
-/// Returns the higher of the versions in `format` and `format.copy`, either of which may be
-/// damaged. A repair by an older build lowers only one of them.
+/// Returns the format that continues the higher version of `format` and `format.copy`, either of
+/// which may be damaged. A repair by an older build lowers only one of them.
 pub(crate) fn of_directory(dir: &Path) -> Result<Format, DataDirError> {
     use DataDirError::{Format as Damaged, Io};
     let own = match read_file(dir, FORMAT) {
@@ -117,8 +117,9 @@ pub(crate) fn of_directory(dir: &Path) -> Result<Format, DataDirError> {
         Err(Damaged { .. }) => return Ok(Format::NEWEST),
         found => found?,
     };
-    let (version, _) = own.max(copy).unwrap_or_default();
-    Ok(Format::of_single_broker(version))
+    // Later formats would have left a copy.
+    let stored = own.max(copy).map(|(version, _)| version);
+    Ok(stored.map_or(Format::OLDEST_KEPT, Format::of_directory))
 }
 
 fn read_file(dir: &Path, name: &str) -> Result<Option<(u32, u32)>, DataDirError> {
@@ -184,7 +185,7 @@ mod tests {
 
     #[test]
     fn a_repair_of_the_file_keeps_the_format() {
-        for format in [Format::AUTOMATIC, Format::NEWEST] {
+        for format in [Format::OLDEST_KEPT, Format::NEWEST] {
             let dir = directory(format);
             fs::write(dir.path().join(FORMAT), "?").unwrap();
             let (data, _) = DataDir::inspect(dir.path(), true).unwrap();
@@ -213,11 +214,11 @@ mod tests {
 
     #[test]
     fn a_start_undoes_the_lower_format_that_an_earlier_repair_has_written() {
-        let dir = directory(Format::AUTOMATIC);
+        let dir = directory(Format::OLDEST_KEPT);
         let file = start(dir.path()).format_file();
         assert!(!dir.path().join(COPY).exists());
         assert!(file.upgrade().unwrap() && !file.upgrade().unwrap());
-        write(dir.path(), Format::AUTOMATIC, 1).unwrap();
+        write(dir.path(), Format::OLDEST_KEPT, 1).unwrap();
         start(dir.path());
         assert_eq!(
             read(dir.path()).unwrap(),

@@ -277,22 +277,6 @@ impl CommitLog {
 
     /// Sets a topic property in the log and in the topic's state. An empty value removes the property.
     pub(crate) fn set_property(&mut self, state: &mut TopicState, key: &str, value: &[u8]) {
-        /// Key prefixes of optional properties that are not stored in storage formats before version 11.
-        const HINTS: [&str; 8] = [
-            "chunk/",
-            "last-delayed/",
-            "ordered-ids",
-            "overtaken/",
-            "refilled/",
-            "replicated/deleted/",
-            "replicated/interrupted/",
-            "seen/",
-        ];
-        if !self.log.format().allows(vela_log::Feature::RegionState)
-            && HINTS.iter().any(|it| key.starts_with(it))
-        {
-            return;
-        }
         let topic = state.id;
         self.append(&LogRecord::TopicProperty { topic, key, value });
         state.set_property(key, value);

@@ -145,7 +145,7 @@ fn an_upgrade_without_the_bucket_is_completed_by_a_later_leader() {
     store.away_until.set(u64::MAX);
     assert!(upgrade(cluster).unwrap_err().contains("can no longer join"));
     let written = || record(cluster).unwrap().written_format();
-    assert_eq!(written(), Format::AUTOMATIC);
+    assert_eq!(written(), Format::OLDEST_KEPT);
     cluster.processes().for_each(|it| it.kill());
     store.away_until.set(0);
     assert!(cluster.pass_until(MINUTE, || written() == Format::NEWEST));
@@ -204,10 +204,11 @@ fn outdate_objects(cluster: &SimulatedCluster, broker: BrokerId) {
 fn await_automatic_format(cluster: &SimulatedCluster) {
     let keeps_files = |id| (cluster.servers.journal_record(id)).is_some_and(|it| it.keeps_files);
     let is_done = || {
-        format(cluster) == Format::AUTOMATIC.in_cluster()
+        record(cluster).unwrap().written_format() == Format::NEWEST
             && cluster.processes().all(|it| keeps_files(it.id.get()))
     };
     assert!(cluster.pass_until(MINUTE, is_done));
+    check_points(cluster);
     // A broker of format 1 can register only if the `starts` key is a number or does not exist.
     let starts = cluster.servers.etcd.borrow().keys["starts"].bytes.clone();
     assert!(
@@ -321,7 +322,7 @@ fn running_shards_write_the_new_format_when_the_last_broker_of_format_3_has_gone
         cluster.pass(30_000);
         assert!(
             has_checkpoint(Format::of_cluster(3))
-                && !has_checkpoint(Format::AUTOMATIC)
+                && !has_checkpoint(Format::OLDEST_KEPT)
                 && !has_catalog()
         );
         earlier.kill();

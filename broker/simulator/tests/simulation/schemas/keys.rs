@@ -115,7 +115,7 @@ fn check_entries(scene: &mut Scene) -> usize {
 fn each_entry_keeps_its_schema_through_an_upgrade_deletions_and_crashes() {
     for seed in seeds(60) {
         println!("seed {seed}");
-        let (mut rng, mut format) = (Rng::new(seed), Format::AUTOMATIC);
+        let (mut rng, mut format) = (Rng::new(seed), Format::OLDEST_KEPT);
         let mut scene = with_versions(0, format);
         for round in 0..16 {
             assert_eq!(check_entries(&mut scene), round);
@@ -150,7 +150,7 @@ fn each_entry_keeps_its_schema_through_an_upgrade_deletions_and_crashes() {
 #[test]
 fn a_crash_after_any_write_of_a_conversion_keeps_all_numbers() {
     for requests in 0..7 {
-        let mut scene = with_versions(4, Format::AUTOMATIC);
+        let mut scene = with_versions(4, Format::OLDEST_KEPT);
         set_format(&mut scene.world, Format::NEWEST);
         scene
             .client

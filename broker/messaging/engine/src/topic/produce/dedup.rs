@@ -139,8 +139,6 @@ pub(super) fn judge_own(
     };
     if judgment == DedupDecision::Duplicate
         && topic.producers[key].open.delays_late
-        // Older storage formats do not record the sequence id of the last delayed message.
-        && cx.commits.log.format().allows(vela_log::Feature::RegionState)
         && overtaking::is_late(&topic.state, id, known, publish)
     {
         return (DedupDecision::New(id, known), floor);

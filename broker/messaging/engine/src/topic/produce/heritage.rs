@@ -4,7 +4,6 @@
 //! with an initial sequence id even restarts at that id, with new messages. So sequence ids are
 //! passed on only for producers that have *ended* with CLOSE_PRODUCER.
 
-use vela_base::format::Feature;
 use vela_log::sequences::DedupProducerId;
 
 use super::{access, dedup};
@@ -34,12 +33,7 @@ fn has_ended(topic: &Topic, id: DedupProducerId) -> bool {
 /// Records that a client has closed its producer. Ignored on a sealed segment of a scalable topic,
 /// where clients close producers only to continue on the child segments.
 pub(super) fn note_end(topic: &mut Topic, cx: &mut TopicContext<'_>, id: DedupProducerId) {
-    let is_allowed = cx
-        .engine
-        .format
-        .unwrap_or_default()
-        .allows(Feature::SegmentHeritage);
-    if is_allowed && topic.name.segment().is_some() && topic.state.terminated.is_none() {
+    if topic.name.segment().is_some() && topic.state.terminated.is_none() {
         let state = topic.state.change(&mut cx.commits.checkpoint);
         cx.commits.set_property(state, &ended_key(id), b"1");
     }
