@@ -301,6 +301,20 @@ func TestPatternConsumerFindsNewTopics(t *testing.T) {
 	})
 }
 
+func TestPatternConsumerGetsANewTopicFromItsFirstMessage(t *testing.T) {
+	if external {
+		t.Skip("Pulsar starts at the latest message")
+	}
+	run(t, func(s *scenario) {
+		consumer := s.consumer(func(o *pulsar.ConsumerOptions) {
+			o.Topic, o.TopicsPattern, o.AutoDiscoveryPeriod = "", s.topic+"-.*", 500*time.Millisecond
+			o.SubscriptionInitialPosition = pulsar.SubscriptionPositionLatest
+		})
+		s.send(s.producer(func(o *pulsar.ProducerOptions) { o.Topic = s.topic + "-late" }), &pulsar.ProducerMessage{Payload: []byte("first")})
+		s.equal(string(s.receive(consumer).Payload()), "first", "message of a new topic")
+	})
+}
+
 func TestUnsubscribe(t *testing.T) {
 	run(t, func(s *scenario) {
 		one, two := s.consumer(kind(pulsar.Shared)), s.consumer(kind(pulsar.Shared))

@@ -437,6 +437,8 @@ pub enum SessionMessage {
         session: ClientSessionRef,
         names: Vec<Arc<str>>,
     },
+    /// The answer to [`ShardMessage::Announce`].
+    Announced(Box<(PendingOwnerLookup, Result<(), String>)>),
     /// The cluster cannot produce a complete topic list at the moment. Holds the error message.
     NoTopics {
         session: ClientSessionRef,
@@ -473,6 +475,8 @@ pub enum ShardMessage {
         lookup: PendingTopicLookup,
         topic: TopicName,
     },
+    /// Pattern consumers are about to subscribe to a topic. Answered by [`SessionMessage::Announced`].
+    Announce(Box<(PendingOwnerLookup, crate::watch::SubscriberAnnouncement)>),
     /// A GET_OR_CREATE_SCHEMA request, routed through the topic's shard to check that the topic exists.
     SchemaOfTopic {
         topic: TopicName,

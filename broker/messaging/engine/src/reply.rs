@@ -202,6 +202,15 @@ pub(crate) fn lookup(
     }
 }
 
+/// Tells the client to repeat its LOOKUP at another broker, with the flag `authoritative`.
+pub(crate) fn redirect(request_id: u64, urls: BrokerServiceUrls) -> BaseCommand {
+    let mut command = lookup(request_id, urls, false);
+    if let Some(response) = &mut command.lookup_topic_response {
+        response.set_response(proto::command_lookup_topic_response::LookupType::Redirect);
+    }
+    command
+}
+
 pub(crate) fn lookup_failed(request_id: u64, error: ServerError, text: String) -> BaseCommand {
     use proto::command_lookup_topic_response::LookupType;
     BaseCommand {

@@ -11,8 +11,8 @@ use crate::admin::{
 };
 use crate::context::EngineContext;
 use crate::message::{
-    ClientSessionRef, CrossBrokerOperationMessage, SessionMessage, ShardAndCoreId, ShardId,
-    ShardMessage, TopicListScope,
+    ClientSessionRef, CrossBrokerOperationMessage, PendingOwnerLookup, SessionMessage,
+    ShardAndCoreId, ShardId, ShardMessage, TopicListScope,
 };
 use crate::name::{TopicDomain, shard_of_stored};
 use crate::shard::replication;
@@ -60,6 +60,18 @@ fn shard_of(request: &AdminRequest, shards: u32) -> Option<ShardId> {
     }
 }
 
+fn continue_lookup(
+    engine: &mut EngineContext,
+    lookup: PendingOwnerLookup,
+    outcome: Result<(), String>,
+) {
+    let session = lookup.session;
+    engine.post_to_session(
+        session,
+        SessionMessage::Announced(Box::new((lookup, outcome))),
+    );
+}
+
 impl PerCoreShardRegistry {
     /// Delivers a message to its shard. If the shard is moving or has moved, a request is queued or
     /// forwarded, and other messages are dropped.
@@ -72,6 +84,7 @@ impl PerCoreShardRegistry {
     ) {
         let is_request = match &message {
             ShardMessage::FindTopic { .. }
+            | ShardMessage::Announce(_)
             | ShardMessage::SchemaOfTopic { .. }
             | ShardMessage::Admin { .. } => true,
             // The results of connection liveness probes and schema checks can be dropped: their
@@ -103,6 +116,11 @@ impl PerCoreShardRegistry {
                 lookup,
                 topic,
             } => shard.find_topic(&mut cx, session, lookup, topic),
+            ShardMessage::Announce(announced) => {
+                let ((lookup, what), expected) = (*announced, &mut engine.watch.expected);
+                let recorded = expected.announce(&engine.account, lookup.session, what, now.ms);
+                continue_lookup(engine, lookup, recorded.map_err(|it| it.to_string()));
+            }
             ShardMessage::SchemaOfTopic { topic, request } => {
                 shard.schema_of_topic(&mut cx, &topic, request)
             }
@@ -143,6 +161,10 @@ impl PerCoreShardRegistry {
                 if !engine.routing.is_here(shard) =>
             {
                 engine.post_for_peers(CrossBrokerOperationMessage::Shard(request))
+            }
+            // The lookup's redirect tells the other broker.
+            ShardMessage::Announce(announced) if !engine.routing.is_here(shard) => {
+                continue_lookup(engine, announced.0, Ok(()))
             }
             request if core != engine.core => {
                 engine.post_to_shard(ShardAndCoreId { core, shard }, request)

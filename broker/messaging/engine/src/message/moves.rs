@@ -57,6 +57,7 @@ impl SessionMessage {
             | SessionMessage::Transaction { session, .. }
             | SessionMessage::SchemaAnswer { session, .. }
             | SessionMessage::Authenticated { session, .. } => *session,
+            SessionMessage::Announced(outcome) => outcome.0.session,
             SessionMessage::TopicExists(found) => found.session,
             SessionMessage::TopicUnknown(asked) => asked.0.session,
             SessionMessage::Defined(answered) => answered.0.session,

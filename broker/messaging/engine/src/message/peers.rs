@@ -3,7 +3,8 @@
 use super::{ClientSessionRef, ShardId, ShardMessage, TopicListScope};
 use crate::admin::calls::PeerBrokerQueryResult;
 
-/// A LOOKUP request that must wait because its shard is moving or has no reachable owner.
+/// A LOOKUP request that must wait, because its shard is moving or has no reachable owner, or for
+/// [`ShardMessage::Announce`].
 #[derive(Debug)]
 pub struct PendingOwnerLookup {
     /// The session that asked.
@@ -14,6 +15,9 @@ pub struct PendingOwnerLookup {
     pub shard: ShardId,
     /// The advertised listener name that the client requested.
     pub listener: String,
+    /// Whether another broker that has the topic must see the LOOKUP, because a pattern consumer
+    /// has just discovered the topic.
+    pub redirects: bool,
 }
 
 /// A message to the part of a core's engine that deals with other brokers of the cluster.

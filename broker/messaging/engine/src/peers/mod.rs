@@ -177,6 +177,7 @@ impl Engine {
                         .make(cx, question, PeerRequestPurpose::Shard(request), now);
                 }
                 ShardMessage::Admin { .. }
+                | ShardMessage::Announce(_)
                 | ShardMessage::Probed { .. }
                 | ShardMessage::SchemaDecided { .. }
                 | ShardMessage::Transaction(_) => {
@@ -289,6 +290,7 @@ fn answer_for_shard(
             Err(text) => refuse_request(cx, &request, (ServerError::MetadataError, text)),
         },
         ShardMessage::Admin { .. }
+        | ShardMessage::Announce(_)
         | ShardMessage::Probed { .. }
         | ShardMessage::SchemaDecided { .. }
         | ShardMessage::Transaction(_) => {

@@ -75,14 +75,14 @@ impl Session {
             Type::PartitionedMetadata => {
                 lookup::partitioned_metadata(self, cx, &command.partition_metadata?)
             }
-            Type::Lookup => lookup::find_broker(conn, cx, &command.lookup_topic?),
+            Type::Lookup => lookup::find_broker(self, cx, &command.lookup_topic?, now),
             Type::GetTopicsOfNamespace | Type::WatchTopicList | Type::WatchTopicListClose
                 if lists.is_listing() =>
             {
                 conn.held_frame = Some(Box::new(frame))
             }
             Type::GetTopicsOfNamespace => lists.list(conn, cx, command.get_topics_of_namespace?),
-            Type::WatchTopicList => lists.watch(conn, cx, command.watch_topic_list?),
+            Type::WatchTopicList => lists.watch(conn, cx, command.watch_topic_list?, now),
             Type::WatchTopicListClose => {
                 lists.close_watcher(conn, cx, &command.watch_topic_list_close?)
             }

@@ -15,13 +15,14 @@ use crate::context::EngineContext;
 use crate::cost;
 use crate::layout::ordinary;
 use crate::message::{
-    CrossBrokerOperationMessage, PendingOwnerLookup, PendingTopicLookup, ShardId, ShardMessage,
+    CrossBrokerOperationMessage, PendingOwnerLookup, PendingTopicLookup, ShardMessage,
     TopicExistsResponse,
 };
 use crate::metadata::{PartitionNameCheckResult, footprint, may_be_partitioned};
 use crate::name::TopicName;
 use crate::reply;
 use crate::time::Now;
+use crate::watch::SubscriberAnnouncement;
 use vela_base::invariant::subtract;
 
 /// Maximum number of pending lookups per connection. At the limit, further frames wait. Answering
@@ -153,21 +154,40 @@ fn is_current(session: &Session, lookup: PendingTopicLookup, topic: &str) -> boo
 }
 
 pub(super) fn find_broker(
-    conn: &mut SessionConnection,
+    session: &mut Session,
     cx: &mut EngineContext,
     request: &CommandLookupTopic,
+    now: Now,
 ) {
-    let request_id = request.request_id;
-    let (shard, listener) = match check_lookup(conn, cx, request) {
+    let (conn, request_id) = (&mut session.conn, request.request_id);
+    let (topic, listener) = match check_lookup(conn, cx, request) {
         Ok(checked) => checked,
         Err((error, text)) => return conn.send(cx, &reply::lookup_failed(request_id, error, text)),
     };
+    // The only redirect that a broker sends is the one for a discovered topic.
+    let is_redirected = request.authoritative() && cx.cluster.is_some();
+    let sightings = session.topic_lists.looked_up(&topic, now);
     let lookup = PendingOwnerLookup {
         session: conn.me,
         request_id,
-        shard,
+        shard: topic.shard(cx.routing.shards()),
         listener,
+        redirects: sightings.is_some() && !is_redirected,
     };
+    if sightings.is_none() && !is_redirected {
+        return answer_or_wait(conn, cx, lookup);
+    }
+    conn.owner_lookups += 1;
+    let announcement = SubscriberAnnouncement::new(&topic, sightings.filter(|_| !is_redirected));
+    let message = ShardMessage::Announce(Box::new((lookup, announcement)));
+    cx.post_to_shard(cx.routing.route(&topic), message);
+}
+
+fn answer_or_wait(
+    conn: &mut SessionConnection,
+    cx: &mut EngineContext,
+    lookup: PendingOwnerLookup,
+) {
     match owner_of(conn, cx, &lookup) {
         Some(answer) => conn.send(cx, &answer),
         None => {
@@ -177,16 +197,16 @@ pub(super) fn find_broker(
     }
 }
 
-/// Validates a LOOKUP, and returns the topic's shard and the listener name.
+/// Validates a LOOKUP, and returns the topic and the listener name.
 fn check_lookup(
     conn: &SessionConnection,
     cx: &EngineContext,
     request: &CommandLookupTopic,
-) -> Result<(ShardId, String), ClientRequestRejection> {
+) -> Result<(TopicName, String), ClientRequestRejection> {
     let name = ordinary(&request.topic)?;
     check_namespace(cx, &name)?;
     let listener = addresses::listener(conn, cx, request.advertised_listener_name())?;
-    Ok((name.shard(cx.routing.shards()), listener.to_owned()))
+    Ok((name, listener.to_owned()))
 }
 
 /// The answer to a lookup; `None` while no broker of the cluster serves its shard.
@@ -216,12 +236,34 @@ fn owner_of(
         )),
     };
     Some(match found {
+        Ok((urls, _)) if peer.is_some() && lookup.redirects => {
+            reply::redirect(lookup.request_id, urls)
+        }
         Ok((urls, through)) => reply::lookup(lookup.request_id, urls, through),
         Err((error, text)) => reply::lookup_failed(lookup.request_id, error, text),
     })
 }
 
 impl PerCoreSessions {
+    /// Continues a LOOKUP after its [`ShardMessage::Announce`].
+    pub(super) fn announced(
+        &mut self,
+        cx: &mut EngineContext,
+        (lookup, recorded): (PendingOwnerLookup, Result<(), String>),
+    ) {
+        let Some(Session { conn, .. }) = self.find(lookup.session) else {
+            return;
+        };
+        subtract!(conn.owner_lookups, 1, "lookups that wait for an owner");
+        match recorded {
+            Ok(()) => answer_or_wait(conn, cx, lookup),
+            Err(text) => {
+                let error = ServerError::MetadataError;
+                conn.send(cx, &reply::lookup_failed(lookup.request_id, error, text));
+            }
+        }
+    }
+
     /// Answers a waiting lookup if its shard now has an owner, or with an error if `give_up` is
     /// set. Returns `true` if the lookup is finished.
     pub(crate) fn name_owner(

@@ -43,6 +43,7 @@ impl PerCoreSessions {
                 self.throttle(cx, session, reason, false, now);
             }
             SessionMessage::Probe { session, asker } => self.probe(cx, session, asker, now),
+            SessionMessage::Announced(outcome) => self.announced(cx, *outcome),
             SessionMessage::TopicExists(found) => self.topic_exists(cx, &found, now),
             SessionMessage::TopicUnknown(asked) => self.topic_unknown(cx, *asked, now),
             SessionMessage::Defined(answered) => self.defined(cx, *answered, now),

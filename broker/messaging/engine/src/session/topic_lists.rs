@@ -7,13 +7,14 @@ use std::sync::Arc;
 
 use vela_proto::{self as proto, ServerError, command_get_topics_of_namespace::Mode};
 
-use self::listing::{PendingTopicListing, TopicListingPurpose};
+use self::listing::{PendingTopicListing, TopicListingPurpose, pattern_fingerprint};
 use super::{ConnectionStage, PerCoreSessions, SessionConnection, WRITTEN_BELOW};
 use crate::context::EngineContext;
 use crate::message::{CpuCoreMessage, CrossBrokerOperationMessage, TopicListScope};
-use crate::name::{MAX_ENTITY, TopicDomain};
+use crate::name::{MAX_ENTITY, TopicDomain, TopicName};
 use crate::reply;
 use crate::time::Now;
+use crate::watch::discovery::{TopicDiscoveries, TopicSightings};
 use crate::watch::{
     MAX_PATTERNS, MAX_WATCHERS, TopicListWatcher, TopicPattern, TopicPatternError, is_full_page,
     topics_hash,
@@ -40,6 +41,7 @@ pub(super) struct SessionTopicListState {
     /// large response. Further frames wait for it.
     listing: Option<Box<PendingTopicListing>>,
     watchers: LazyBoxedCollection<SessionTopicListWatchers>,
+    discoveries: Option<Box<TopicDiscoveries>>,
     /// Whether a topic list watcher has changes to send, and the session is in the core's list of
     /// such sessions.
     dirty: bool,
@@ -66,6 +68,11 @@ impl SessionTopicListState {
         self.watchers.values().map(|watcher| &*watcher.namespace)
     }
 
+    /// Returns the sightings of a new topic that have led to its LOOKUP, if any.
+    pub(super) fn looked_up(&mut self, topic: &TopicName, now: Now) -> Option<TopicSightings> {
+        self.discoveries.as_mut()?.looked_up(topic, now.ms)
+    }
+
     pub(super) fn list(
         &mut self,
         conn: &mut SessionConnection,
@@ -78,6 +85,10 @@ impl SessionTopicListState {
         }
         let settings = &cx.settings;
         let limit = settings.subscription_pattern_max_length as usize;
+        let asked = (
+            pattern_fingerprint(request.topics_pattern()),
+            request.topics_hash,
+        );
         let mut pattern = request.topics_pattern.filter(|pattern| {
             settings.enable_broker_side_subscription_pattern_evaluation
                 && TopicPattern::length(pattern) <= LONGEST_PATTERN
@@ -105,7 +116,7 @@ impl SessionTopicListState {
             },
         };
         let answer = TopicListingPurpose::List(pattern);
-        let mut listing = PendingTopicListing::new(request_id, request.topics_hash, answer, scope);
+        let mut listing = PendingTopicListing::new(request_id, asked, answer, scope);
         listing.long_pattern = long_pattern;
         self.collect(conn, cx, listing);
     }
@@ -232,6 +243,7 @@ impl SessionTopicListState {
         conn: &mut SessionConnection,
         cx: &mut EngineContext,
         left: &mut usize,
+        now: Now,
     ) -> bool {
         let Some(mut listing) = self.listing.take() else {
             broken!("{:?} is queued without a topic list", conn.me);
@@ -262,38 +274,39 @@ impl SessionTopicListState {
             self.listing = Some(listing);
             return true;
         }
-        let PendingTopicListing {
-            request_id,
-            matched: mut names,
-            hash,
-            answer,
-            ..
-        } = *listing;
-        match answer {
-            TopicListingPurpose::List(pattern) => {
-                let filtered = pattern.is_some();
-                // The list consists of sequences that each shard has already sorted, which this
-                // stable sort merges cheaply.
-                names.sort();
-                let new_hash = topics_hash(names.iter());
-                let changed = hash.as_deref() != Some(new_hash.as_str());
-                if !changed {
-                    names.clear();
-                }
-                // Persistent topics first.
-                let (first, then): (Vec<&Arc<str>>, Vec<&Arc<str>>) = names
-                    .iter()
-                    .partition(|name| name.starts_with("persistent"));
-                let names = first.into_iter().chain(then);
-                let names = names.map(|name| name.to_string()).collect();
-                let answer = reply::topics(request_id, names, filtered, new_hash, changed);
-                conn.send(cx, &answer);
-            }
-            TopicListingPurpose::Watcher(id) => {
-                self.begin_watch(conn, cx, request_id, id, names, hash)
-            }
+        match listing.answer {
+            TopicListingPurpose::List(_) => self.send_list(conn, cx, *listing, now),
+            TopicListingPurpose::Watcher(id) => self.begin_watch(conn, cx, *listing, id, now),
         }
         true
+    }
+
+    fn send_list(
+        &mut self,
+        conn: &mut SessionConnection,
+        cx: &mut EngineContext,
+        mut listing: PendingTopicListing,
+        now: Now,
+    ) {
+        let filtered = matches!(listing.answer, TopicListingPurpose::List(Some(_)));
+        // The list consists of sequences that each shard has already sorted, which this stable sort
+        // merges cheaply.
+        listing.matched.sort();
+        let hash = topics_hash(listing.matched.iter());
+        let question = listing.question(&hash);
+        // Persistent topics first.
+        let (first, then): (Vec<&str>, Vec<&str>) = (listing.matched.iter().map(|name| &**name))
+            .partition(|name| name.starts_with("persistent"));
+        if listing.scope.domains.contains(&TopicDomain::Persistent) {
+            let asked = (&*listing.scope.namespace, question);
+            let discoveries = self.discoveries.get_or_insert_default();
+            discoveries.listed(&cx.account, asked, &first, now.ms);
+        }
+        let changed = question.is_known != Some(true);
+        let names = first.into_iter().chain(then).filter(|_| changed);
+        let names = names.map(str::to_owned).collect();
+        let answer = reply::topics(listing.request_id, names, filtered, hash, changed);
+        conn.send(cx, &answer);
     }
 
     pub(super) fn watch(
@@ -301,6 +314,7 @@ impl SessionTopicListState {
         conn: &mut SessionConnection,
         cx: &mut EngineContext,
         watch: proto::CommandWatchTopicList,
+        now: Now,
     ) {
         let (request_id, id) = (watch.request_id, watch.watcher_id);
         if !is_namespace(&watch.namespace) {
@@ -324,6 +338,8 @@ impl SessionTopicListState {
         if let Some(watcher) = self.watchers.get_mut(&id) {
             // The client asks for the full topic list again (PIP-145, reconcile). The watcher keeps
             // its pattern.
+            let discoveries = self.discoveries.get_or_insert_default();
+            discoveries.told(&cx.account, &watcher.namespace, &watcher.untold(), now.ms);
             let snapshot = cx.watch.change(watcher, TopicListWatcher::snapshot);
             return send_snapshot(conn, cx, request_id, id, snapshot, watch.topics_hash);
         }
@@ -350,7 +366,11 @@ impl SessionTopicListState {
             domains: &[TopicDomain::Persistent],
         };
         let answer = TopicListingPurpose::Watcher(id);
-        let listing = PendingTopicListing::new(request_id, watch.topics_hash, answer, scope);
+        let asked = (
+            pattern_fingerprint(&watch.topics_pattern),
+            watch.topics_hash,
+        );
+        let listing = PendingTopicListing::new(request_id, asked, answer, scope);
         self.collect(conn, cx, listing);
     }
 
@@ -379,19 +399,21 @@ impl SessionTopicListState {
         &mut self,
         conn: &mut SessionConnection,
         cx: &mut EngineContext,
-        request_id: u64,
+        mut listing: PendingTopicListing,
         id: u64,
-        names: Vec<Arc<str>>,
-        hash: Option<String>,
+        now: Now,
     ) {
         let Some(watcher) = self.watchers.get_mut(&id) else {
             broken!("watcher {id} was closed while frames waited for its list");
             return conn.close(cx);
         };
-        cx.watch
-            .change(watcher, |watcher| watcher.begin(names.into_iter()));
+        let names = listing.matched.drain(..);
+        cx.watch.change(watcher, |watcher| watcher.begin(names));
         let snapshot = watcher.snapshot();
-        send_snapshot(conn, cx, request_id, id, snapshot, hash);
+        let asked = (&*listing.scope.namespace, listing.question(&snapshot.1));
+        let discoveries = self.discoveries.get_or_insert_default();
+        discoveries.listed(&cx.account, asked, &snapshot.0, now.ms);
+        send_snapshot(conn, cx, listing.request_id, id, snapshot, listing.hash);
     }
 
     pub(super) fn close_watcher(
@@ -429,6 +451,8 @@ impl SessionTopicListState {
             while conn.out.len() < WRITTEN_BELOW
                 && let Some(update) = cx.watch.change(watcher, |w| w.take_update(now.ms, count))
             {
+                let discoveries = self.discoveries.get_or_insert_default();
+                discoveries.told(&cx.account, &watcher.namespace, &update.new, now.ms);
                 let command = reply::topic_update(*id, update.new, update.deleted, update.hash);
                 conn.send(cx, &command);
             }
@@ -518,6 +542,7 @@ impl PerCoreSessions {
 
     /// Sends the topic changes of this event loop iteration to their watchers.
     pub(crate) fn send_watcher_updates(&mut self, cx: &mut EngineContext, now: Now) {
+        cx.watch.expected.expire(now.ms);
         for target in std::mem::take(&mut cx.watch.dirty) {
             let Some(session) = self.find(target) else {
                 continue;

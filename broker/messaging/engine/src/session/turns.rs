@@ -145,7 +145,10 @@ impl PerCoreSessions {
             let Some(session) = self.find(target) else {
                 continue;
             };
-            if session.topic_lists.filter(&mut session.conn, cx, &mut left) {
+            if session
+                .topic_lists
+                .filter(&mut session.conn, cx, &mut left, now)
+            {
                 session.resume_if_unblocked(cx, now);
             } else {
                 // Requeue the session at the back, so that other sessions' topic listings are

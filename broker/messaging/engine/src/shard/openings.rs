@@ -67,16 +67,26 @@ impl Shard {
             TopicCommand::OpenProducer { client, open } => {
                 self.open(cx, client, TopicAttachRequest::Producer(open))
             }
-            TopicCommand::OpenConsumer { client, open } => match check_subscribe(cx, client, &open)
-            {
-                Ok(()) => self.open(cx, client, TopicAttachRequest::Consumer(open)),
-                Err(error) => self.clients.refuse(
-                    cx.engine,
-                    client,
-                    &TopicAttachRequest::Consumer(open),
-                    error,
-                ),
-            },
+            TopicCommand::OpenConsumer { client, mut open } => {
+                match check_subscribe(cx, client, &open) {
+                    Ok(()) => {
+                        // A reader names its start, so it is no pattern consumer.
+                        let (expected, wanted) = (
+                            &mut cx.engine.watch.expected,
+                            (&open.topic, &*open.subscription),
+                        );
+                        open.earliest |= (open.durable || open.start.is_none())
+                            && expected.claim(wanted, client.session, cx.now.ms);
+                        self.open(cx, client, TopicAttachRequest::Consumer(open))
+                    }
+                    Err(error) => self.clients.refuse(
+                        cx.engine,
+                        client,
+                        &TopicAttachRequest::Consumer(open),
+                        error,
+                    ),
+                }
+            }
             command => self.clients.queue(cx.engine, command),
         }
     }

@@ -4,6 +4,7 @@
 use vela_limiter::{Account, FixedShares, Kind};
 use vela_proto::ServerError;
 
+use super::expected::ExpectedSubscribers;
 use super::{
     MAX_ALL_PATTERNS, MAX_ALL_WATCHERS, MAX_NAMES, TopicListWatcher, TopicOrNamespaceWatcherIndex,
     TopicPattern,
@@ -22,6 +23,7 @@ pub(crate) struct TopicListWatcherIndex {
     patterns: FixedShares<MAX_ALL_PATTERNS>,
     /// Sessions with topic list changes to send before the event loop iteration ends.
     pub(crate) dirty: Vec<ClientSessionRef>,
+    pub(crate) expected: ExpectedSubscribers,
 }
 
 fn memory_of(watcher: &TopicListWatcher) -> u64 {

@@ -1,5 +1,7 @@
 //! Topic lists as clients see them: patterns, the hash of a list, and watchers of changes (PIP-145).
 
+pub(crate) mod discovery;
+mod expected;
 mod index;
 mod tally;
 mod watchers;
@@ -9,6 +11,7 @@ use std::sync::Arc;
 
 pub(crate) use vela_topic_pattern::{TopicPattern, TopicPatternError};
 
+pub use self::expected::SubscriberAnnouncement;
 pub(crate) use self::index::TopicListWatcherIndex;
 pub use self::tally::TopicSetDigest;
 pub(crate) use self::watchers::TopicListWatcher;

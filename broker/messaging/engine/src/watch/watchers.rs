@@ -129,6 +129,12 @@ impl TopicListWatcher {
         (names, topics_hash(self.names.iter()))
     }
 
+    /// Returns the new topics that the client has not been told about.
+    pub(crate) fn untold(&self) -> Vec<Arc<str>> {
+        let created = self.unsent.iter().filter(|(_, created)| **created);
+        created.map(|(name, _)| Arc::clone(name)).collect()
+    }
+
     /// When the next update may be sent, in monotonic milliseconds. `None` if there are no changes.
     pub(crate) fn due(&self) -> Option<u64> {
         (!self.unsent.is_empty()).then_some(self.rests_until)

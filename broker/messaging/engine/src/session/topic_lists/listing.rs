@@ -10,6 +10,7 @@ use crate::cost;
 use crate::message::{CoreId, CpuCoreMessage, TopicListScope};
 use crate::name::shard_of_stored;
 use crate::session::SessionConnection;
+use crate::watch::discovery::{LIST_BYTES, TopicListQuestion, fingerprint};
 use crate::watch::{TopicListWatcher, TopicPattern, TopicPatternError};
 
 /// The protobuf overhead (tag and length) of one topic name in a response, in bytes.
@@ -29,6 +30,8 @@ pub(super) struct PendingTopicListing {
     pub(super) matched: Vec<Arc<str>>,
     /// The hash of the topic list that the client already has.
     pub(super) hash: Option<String>,
+    /// The fingerprint of the client's pattern, whether or not the broker applies it.
+    pub(super) pattern: u64,
     pub(super) answer: TopicListingPurpose,
     pub(super) scope: TopicListScope,
     /// The version of the shard routing table when the cores were asked, which shows whether a
@@ -54,10 +57,25 @@ pub(super) enum TopicListingPurpose {
     Watcher(u64),
 }
 
+/// Identifies a pattern, which clients send with or without its domain.
+pub(super) fn pattern_fingerprint(pattern: &str) -> u64 {
+    fingerprint(pattern.strip_prefix("persistent://").unwrap_or(pattern))
+}
+
 impl PendingTopicListing {
+    /// Describes the request, given the hash of the list that answers it.
+    pub(super) fn question(&self, answer_hash: &str) -> TopicListQuestion {
+        let known = self.hash.as_deref().filter(|it| !it.is_empty());
+        TopicListQuestion {
+            pattern: self.pattern,
+            is_known: known.map(|it| it == answer_hash),
+            watches: matches!(self.answer, TopicListingPurpose::Watcher(_)),
+        }
+    }
+
     pub(super) fn new(
         request_id: u64,
-        hash: Option<String>,
+        (pattern, hash): (u64, Option<String>),
         answer: TopicListingPurpose,
         scope: TopicListScope,
     ) -> Box<Self> {
@@ -68,6 +86,7 @@ impl PendingTopicListing {
             unfinished: Vec::new(),
             matched: Vec::new(),
             hash,
+            pattern,
             answer,
             scope,
             routing: None,
@@ -97,6 +116,8 @@ impl PendingTopicListing {
         if self.charged == 0 {
             let owner = Owner::consumers_of(cost::tenant_of(&self.scope.namespace));
             self.charge = cx.account.charge(Kind::Consumers, owner, 0);
+            let remembered = LIST_BYTES + self.scope.namespace.len() as u64;
+            self.charge.try_grow(remembered)?;
         }
         let new = self.matched.iter().skip(self.charged);
         self.charged = self.matched.len();

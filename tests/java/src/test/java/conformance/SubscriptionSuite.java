@@ -4,6 +4,7 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertNotEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
+import static org.junit.jupiter.api.Assumptions.assumeTrue;
 
 import java.util.ArrayList;
 import java.util.HashMap;
@@ -289,6 +290,20 @@ class SubscriptionSuite extends Scenario {
         assertEquals("early", text(receive(consumer)));
         producer(builder -> builder.topic(topic + "-late")).send(bytes("late"));
         assertEquals("late", text(receive(consumer)));
+    }
+
+    @Test
+    void patternConsumersGetANewTopicFromItsFirstMessage() throws Exception {
+        assumeTrue(UnderTest.VELA, "Pulsar starts at the latest message");
+        List<Consumer<byte[]>> consumers = new ArrayList<>();
+        for (String name : List.of("billing", "shipping")) {
+            consumers.add(keep(client.newConsumer().topicsPattern(Pattern.compile(topic + "-.*")).subscriptionName(name)
+                    .patternAutoDiscoveryPeriod(1, TimeUnit.SECONDS).subscribe()));
+        }
+        producer(builder -> builder.topic(topic + "-late")).send(bytes("first"));
+        for (Consumer<byte[]> consumer : consumers) {
+            assertEquals("first", text(receive(consumer)));
+        }
     }
 
     @Test

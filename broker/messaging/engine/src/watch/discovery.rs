@@ -1,0 +1,182 @@
+//! The topics that a connection's pattern consumers have just discovered.
+//!
+//! A SUBSCRIBE does not say that it comes from a pattern consumer. But a topic that a connection
+//! finds in a list, after an earlier list lacked it, is younger than the consumer that asked. The
+//! client then looks the topic up on the same connection, which [announces](super::expected) its
+//! SUBSCRIBE. No clocks of different brokers are compared.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use vela_limiter::{Account, Charge, Kind, Owner};
+
+use crate::cost;
+use crate::name::{TopicName, base_of};
+
+/// Time that a client has for its next step, from a list to the LOOKUP and from there to the
+/// SUBSCRIBE, in milliseconds.
+pub(super) const STEP_MS: u64 = 15_000;
+/// For how long a new topic also counts as new in further lists, in milliseconds. Several consumers
+/// may share a connection, and each polls on its own schedule, by default once a minute.
+const SHARED_MS: u64 = 300_000;
+/// Memory for remembering a list, without its topics and the name of its namespace.
+pub(crate) const LIST_BYTES: u64 = 16 * cost::ITEM;
+
+/// Returns the hash under which a topic, a pattern or a subscription is remembered.
+pub(crate) fn fingerprint(text: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    text.hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Lists or updates that have named a new topic in close succession. Each is for one consumer.
+#[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct TopicSightings {
+    /// The time of the first, in monotonic milliseconds.
+    pub(super) since: u64,
+    pub(super) count: u32,
+}
+
+#[derive(Debug, Default)]
+struct DiscoveredTopic {
+    sightings: TopicSightings,
+    /// Until when a LOOKUP belongs to the sightings, in monotonic milliseconds.
+    awaited_until: u64,
+    /// Until when each list that names the topic is a sighting.
+    shared_until: u64,
+}
+
+impl DiscoveredTopic {
+    fn sight(&mut self, now_ms: u64) {
+        if self.awaited_until <= now_ms {
+            self.sightings = TopicSightings {
+                since: now_ms,
+                count: 0,
+            };
+        }
+        self.sightings.count = self.sightings.count.saturating_add(1);
+        self.awaited_until = now_ms + STEP_MS;
+    }
+}
+
+#[derive(Debug, Default)]
+struct NamespaceDiscoveries {
+    /// The sorted topics of the last list, for each pattern that the connection polls with.
+    lists: BTreeMap<u64, Vec<u64>>,
+    /// The number of topics in `lists`.
+    listed: usize,
+    topics: BTreeMap<u64, DiscoveredTopic>,
+    charge: Charge,
+}
+
+/// A request for a topic list, as far as it tells which topics are new to its client.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct TopicListQuestion {
+    /// The [`fingerprint`] of the pattern.
+    pub(crate) pattern: u64,
+    /// Whether the list equals the one that the client has. `None` if it has sent no hash.
+    pub(crate) is_known: Option<bool>,
+    /// Whether the client learns of later topics from a watcher, and not from further lists.
+    pub(crate) watches: bool,
+}
+
+/// What one connection has been told about each namespace. Partitions count as their topic.
+#[derive(Debug, Default)]
+pub(crate) struct TopicDiscoveries(BTreeMap<String, NamespaceDiscoveries>);
+
+fn fingerprints(names: &[impl AsRef<str>]) -> Vec<u64> {
+    let mut all = Vec::from_iter(names.iter().map(|it| fingerprint(base_of(it.as_ref()))));
+    all.sort_unstable();
+    all.dedup();
+    all.shrink_to_fit();
+    all
+}
+
+impl TopicDiscoveries {
+    /// Records the answer to a request for a list of persistent topics.
+    pub(crate) fn listed(
+        &mut self,
+        account: &Account,
+        (namespace, question): (&str, TopicListQuestion),
+        names: &[impl AsRef<str>],
+        now_ms: u64,
+    ) {
+        self.change(account, namespace, now_ms, |all| {
+            let (before, topics) = (all.lists.remove(&question.pattern), fingerprints(names));
+            all.listed -= before.as_ref().map_or(0, Vec::len);
+            for key in topics.iter().filter(|_| question.is_known != Some(true)) {
+                let is_new = match &before {
+                    Some(before) => before.binary_search(key).is_err(),
+                    // A client that got its list on an earlier connection has already subscribed
+                    // to the topics in it, so all others are new.
+                    None => question.is_known.is_some(),
+                };
+                if is_new {
+                    let topic = all.topics.entry(*key).or_default();
+                    if before.is_some() && !question.watches {
+                        topic.shared_until = now_ms + SHARED_MS;
+                    }
+                    topic.sight(now_ms);
+                } else if let Some(topic) = all.topics.get_mut(key)
+                    && topic.shared_until > now_ms
+                {
+                    topic.sight(now_ms);
+                }
+            }
+            if !question.watches {
+                all.listed += topics.len();
+                all.lists.insert(question.pattern, topics);
+            }
+        });
+    }
+
+    /// Records the new topics that a watcher is told about.
+    pub(crate) fn told(
+        &mut self,
+        account: &Account,
+        namespace: &str,
+        new: &[impl AsRef<str>],
+        now_ms: u64,
+    ) {
+        self.change(account, namespace, now_ms, |all| {
+            for key in fingerprints(new) {
+                all.topics.entry(key).or_default().sight(now_ms);
+            }
+        });
+    }
+
+    /// Returns the sightings that have led to a LOOKUP of this topic, if any.
+    pub(crate) fn looked_up(&mut self, name: &TopicName, now_ms: u64) -> Option<TopicSightings> {
+        let topics = &mut self.0.get_mut(name.namespace())?.topics;
+        let topic = topics.get_mut(&fingerprint(base_of(name.as_str())))?;
+        (topic.awaited_until > now_ms).then(|| {
+            // The client repeats its LOOKUP if the SUBSCRIBE fails.
+            topic.awaited_until = now_ms + STEP_MS;
+            topic.sightings
+        })
+    }
+
+    /// The memory needs no admission: the list's own reservation, or the watcher's, is larger.
+    fn change(
+        &mut self,
+        account: &Account,
+        namespace: &str,
+        now_ms: u64,
+        change: impl FnOnce(&mut NamespaceDiscoveries),
+    ) {
+        let owner = Owner::consumers_of(cost::tenant_of(namespace));
+        let all = self.0.entry(namespace.to_owned());
+        let all = all.or_insert_with(|| NamespaceDiscoveries {
+            charge: account.charge(Kind::Consumers, owner, 0),
+            ..NamespaceDiscoveries::default()
+        });
+        (all.topics).retain(|_, it| it.awaited_until.max(it.shared_until) > now_ms);
+        change(all);
+        let text = namespace.len() + all.listed * size_of::<u64>();
+        let lists = all.lists.len().max(1) as u64 * LIST_BYTES;
+        (all.charge).set(text as u64 + lists + all.topics.len() as u64 * cost::ITEM);
+        if all.lists.is_empty() && all.topics.is_empty() {
+            self.0.remove(namespace);
+        }
+    }
+}

@@ -1,0 +1,84 @@
+"""A pattern consumer gets a topic that appears later from its first message. Other consumers start where they ask."""
+
+import random
+import re
+import uuid
+
+import pytest
+
+from harness.polling import LIMIT_MS
+from helpers.discovery import Lister, first_message, publish
+from helpers.web_port import WebPort
+
+pytestmark = [pytest.mark.vela_only, pytest.mark.embedded("test_cluster_new_topics.py covers redirects")]
+
+WAYS = ["polls", "polls with a hash", "watches"]
+
+
+@pytest.fixture
+def namespace(broker):
+    name = f"public/new-{uuid.uuid4().hex[:8]}"
+    broker.http(f"/admin/v2/namespaces/{name}", "PUT")
+    return name
+
+
+@pytest.mark.parametrize("how", WAYS)
+def test_a_subscription_starts_at_the_first_message_only_for_a_consumer_that_was_there_first(broker, namespace, make_raw, how):
+    old, new = (f"persistent://{namespace}/{name}" for name in ("old", "new"))
+    publish(broker, old)
+    lister = Lister(make_raw(), namespace, how)
+    publish(broker, new)
+    assert first_message(broker, new, "before") == b"latest"
+    lister.find(new)
+    assert first_message(broker, new, "without-a-lookup") == b"latest"
+    for topic in old, new:
+        lister.look_up(topic)
+    assert first_message(broker, old, "pattern") == b"latest"
+    assert first_message(broker, new, "pattern") == b"first"
+    lister.look_up(new)
+    assert first_message(broker, new, "after") == b"latest"
+
+
+def test_a_client_that_sends_its_hash_is_recognized_on_a_new_connection(broker, namespace, make_raw):
+    topic = f"persistent://{namespace}/new"
+    lister = Lister(make_raw(), namespace, "polls with a hash")
+    publish(broker, topic)
+    lister.connection = make_raw()
+    lister.find(topic)
+    lister.look_up(topic)
+    assert first_message(broker, topic, "pattern") == b"first"
+
+
+def test_consumers_that_start_and_find_topics_in_random_order(broker, namespace, make_raw):
+    rng, topics, consumers = random.Random(1), [], []
+    for step in range(30):
+        if rng.random() < 0.3:
+            consumers.append((Lister(make_raw(), namespace, rng.choice(WAYS)), set(topics), set()))
+        elif rng.random() < 0.4:
+            topics.append(f"persistent://{namespace}/t{step}")
+            publish(broker, topics[-1])
+        for number, (lister, earlier, subscribed) in enumerate(consumers):
+            for topic in sorted(set(topics) - subscribed) if rng.random() < 0.4 else ():
+                if topic not in earlier:
+                    lister.find(topic)
+                lister.look_up(topic)
+                assert first_message(broker, topic, f"s{number}") == (b"latest" if topic in earlier else b"first"), (step, number, topic)
+                subscribed.add(topic)
+    assert sum(len(subscribed - earlier) for _, earlier, subscribed in consumers) > 10
+
+
+@pytest.mark.parametrize("partitions", [0, 3])
+def test_two_consumers_of_an_official_client_miss_nothing(broker, namespace, make_client, partitions):
+    """With a host name, the client subscribes on another connection than it lists on."""
+    topic, client = f"persistent://{namespace}/orders", make_client(f"pulsar://localhost:{broker.port}")
+    consumers = [client.subscribe(re.compile(f"{topic}.*"), name, pattern_auto_discovery_period=1) for name in ("billing", "shipping")]
+    if partitions:
+        WebPort(broker).admin("PUT", f"persistent/{namespace}/orders/partitions", partitions)
+    producer, sent = make_client().create_producer(topic), {b"%d" % n for n in range(9)}
+    for each in sent:
+        producer.send(each)
+    for consumer in consumers:
+        assert {consumer.receive(2 * LIMIT_MS).data() for _ in sent} == sent
+    latest = make_client().subscribe(topic, "latest")
+    producer.send(b"later")
+    assert latest.receive(LIMIT_MS).data() == b"later"
