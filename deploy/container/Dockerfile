@@ -20,6 +20,8 @@ USER 10001:10001
 ENV VELA_DATA_DIR=/data
 # A new volume gets a key and a super user's token in /data/auth, and clients need a token.
 ENV VELA_AUTHENTICATION_BOOTSTRAP=true
+# It has the address to listen on. As a file, it yields to every setting that you give, and to a file of your own.
+ENV VELA_CONF=/etc/vela.conf
 VOLUME /data
 EXPOSE 6650 8080
 STOPSIGNAL SIGTERM

@@ -30,6 +30,7 @@ def test_the_guide_has_six_steps_and_creates_the_three_secrets_of_the_values():
     manifests = production()
     named = {volume["secret"]["secretName"] for volume in pod(manifests)["volumes"] if "secret" in volume}
     named |= {each["secretRef"]["name"] for each in container(manifests)["envFrom"]}
+    assert manifests["ServiceMonitor"]["spec"]["endpoints"][0]["authorization"]["credentials"]["name"] in named
     assert named == set(re.findall(r"create secret generic (\S+)", guide)) and len(named) == 3
     assert f"DNS:{manifests['ServiceMonitor']['spec']['endpoints'][0]['tlsConfig']['serverName']}," in guide
 

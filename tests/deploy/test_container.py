@@ -81,6 +81,12 @@ class Container(unittest.TestCase):
         self.stop(broker, name)
         self.assertEqual([line for line in broker.warnings() if "authentication failed" not in line], [])
 
+    def test_mapped_ports_reach_it_unless_a_setting_names_an_address(self) -> None:
+        variables = dict(each.split("=") for each in image_settings()["env"]) | {"VELA_AUTHENTICATION_ENABLED": "false"}
+        variables["VELA_CONF"] = f"{self.place}/rootfs{variables['VELA_CONF']}"
+        for more, address in (({}, "0.0.0.0"), ({"PULSAR_PREFIX_bindAddress": "127.0.0.1"}, "127.0.0.1")):
+            self.assertEqual(json.loads(run(VELA, "config", "--json", env=variables | more))["bindAddress"]["value"], address)
+
     def test_without_io_uring_it_says_so_once_and_serves(self) -> None:
         broker, name = self.start(self.profile(RING))
         self.assertEqual(get(f"{broker.web}/status.html").strip(), "OK")

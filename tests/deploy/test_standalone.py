@@ -118,6 +118,14 @@ class Standalone(unittest.TestCase):
         self.inside("/vela-bench", "publish", "--connections", "1", "--rate", "100", "--warmup", "0", "--duration", "1")
         self.stop(broker)
 
+    def test_mapped_ports_and_service_names_reach_it_unless_a_setting_names_an_address(self) -> None:
+        for variables, address in (({}, "0.0.0.0"), ({"PULSAR_PREFIX_bindAddress": "127.0.0.1"}, "127.0.0.1")):
+            broker = self.start(None, **variables)
+            self.assertEqual(json.loads(self.admin("brokers/configuration/runtime"))["bindAddress"], address)
+            if not variables:
+                self.assertEqual(self.admin("clusters", "--header", "Host: pulsar:8080"), '["standalone"]')
+            self.stop(broker)
+
     def test_standard_output_has_the_lines_that_set_ups_wait_for(self) -> None:
         self.start(TESTCONTAINERS)
         until(lambda: all(re.search(it, (self.place / "out").read_text()) for it in AWAITED_LINES.values()), f"{AWAITED_LINES} appear")
@@ -225,11 +233,11 @@ class Standalone(unittest.TestCase):
     def test_variables_arrive_as_they_are_and_a_second_run_adds_nothing(self) -> None:
         value = "a\\b $(c) 'd'=e\nclusterName=f"
         twice = ["/bin/bash", "-c", f"{APPLY} && {APPLY} && bin/pulsar standalone"]
-        broker = self.start(twice, anonymousUserRole=value, functionsWorkerEnabled="true", unrelated="1")
+        broker = self.start(twice, httpAllowedOrigins=value, functionsWorkerEnabled="true", unrelated="1")
         values = json.loads(self.admin("brokers/configuration/runtime"))
-        self.assertEqual((values["anonymousUserRole"], values["clusterName"]), (value, "standalone"))
+        self.assertEqual((values["httpAllowedOrigins"], values["clusterName"]), (value, "standalone"))
         conf = (self.root / "pulsar/conf/standalone.conf").read_text()
-        self.assertEqual((conf.count("anonymousUserRole"), conf.count("unrelated")), (1, 0))
+        self.assertEqual((conf.count("httpAllowedOrigins"), conf.count("unrelated")), (1, 0))
         until(lambda: re.search("without effect.*functionsWorkerEnabled=true", broker.log()), "a warning")
 
     def test_what_it_cannot_do_is_refused_with_the_reason(self) -> None:

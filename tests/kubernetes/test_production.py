@@ -152,10 +152,13 @@ def test_the_monitor_leads_to_the_metrics_of_each_pod(site):
     name, source = endpoint["tlsConfig"]["serverName"], endpoint["tlsConfig"]["ca"]["secret"]
     authority = site.plane.call("GET", f"{API}/secrets/{source['name']}")["data"][source["key"]]
     (site.folder / "monitor.pem").write_bytes(b64decode(authority))
+    secret = endpoint["authorization"]["credentials"]
+    token = b64decode(site.plane.call("GET", f"{API}/secrets/{secret['name']}")["data"][secret["key"]]).decode()
+    assert any('namespace="public/default"' in site.call(pod, "GET", "/metrics", token)[1] for pod in site.pods)
     for pod in site.pods:
         target = f"{name}:{pod.port(endpoint['port'])}"
         page = site.shell(f"curl -sSf --cacert monitor.pem --resolve {target}:{pod.address} https://{target}{endpoint['path']}")
-        assert "\nvela_cluster_brokers 3\n" in page
+        assert "\nvela_cluster_brokers 3\n" in page and "public/default" not in page
 
 
 def test_a_new_certificate_is_served_without_a_restart(site):

@@ -70,6 +70,7 @@ def follow_the_readme(user):
     serving = user.start("run", first)
     measure(first, user, lambda: serving.poll() is not None or parse_ready(user.output("run")))
     assert (ready := parse_ready(user.output("run"))), user.output("run")
+    assert ready.url == f"pulsar://{HOST}:{PORTS[0]}", "the README's broker must listen on loopback only"
     broker = Broker(ready.url, ready.admin)
     expected = dict.fromkeys(topics_by_namespace(broker), []) | {"public/default": ["persistent://public/default/greetings"]}
     send_a_message(user, readme)

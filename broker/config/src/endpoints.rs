@@ -20,6 +20,19 @@ pub fn authority(host: &str, port: u16) -> String {
     }
 }
 
+/// Returns the host of `HOST[:PORT]`. An IPv6 address keeps its brackets.
+#[must_use]
+pub fn without_port(authority: &str) -> &str {
+    match authority.rsplit_once(':') {
+        Some((host, port))
+            if port.bytes().all(|byte| byte.is_ascii_digit()) && !host.ends_with(':') =>
+        {
+            host
+        }
+        _ => authority,
+    }
+}
+
 /// Returns the URL of one of the broker's ports, or `None` for port 0, which means that the port is
 /// disabled.
 #[must_use]
@@ -182,6 +195,14 @@ impl Listeners {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_host_is_what_stands_before_the_port() {
+        assert_eq!(without_port("a.b:80"), "a.b");
+        assert_eq!(without_port("[::1]:8080"), "[::1]");
+        assert_eq!(without_port("[::1]"), "[::1]");
+        assert_eq!(without_port("localhost"), "localhost");
+    }
 
     #[test]
     fn endpoints_are_read_as_people_write_them() {

@@ -10,6 +10,8 @@
 //!
 //! This crate is stable in part: what a program needs to start a broker, as `vela_broker::config`.
 
+#[doc(hidden)]
+pub mod access;
 mod cluster;
 mod conf;
 mod definition;

@@ -28,6 +28,7 @@ broker:
 
   serviceMonitor:
     enabled: true
+    tokenSecret: vela-token-key
     labels: {release: prometheus}    # yours: what your Prometheus selects monitors and rules by
   prometheusRule: {enabled: true}
   dashboard: {enabled: true}

@@ -30,7 +30,7 @@ broker:
   #   brokerDeduplicationEnabled: true
   configData:
     # A new volume gets a key and a super user's token, and clients need a token. A volume that has served without
-    # authentication stays open until you add authenticationEnabled: true. With false there, a new one is open too.
+    # authentication does not start until you add authenticationEnabled: true, or false. With false, a new one is open too.
     authenticationBootstrap: true
     # IPv4 and IPv6, whichever the pod has.
     bindAddress: "::"
@@ -156,7 +156,8 @@ broker:
     metricRelabelings: []
     # The operator's tlsConfig, used if ports.http is off. Empty: it follows from tlsSecret.
     tlsConfig: {}
-    # For authenticateMetricsEndpoint: a Secret with the key token.
+    # A Secret with the key token, of a role that needs no permission. If the broker authenticates, a scrape without a token
+    # gets only the broker's totals.
     tokenSecret: ""
 
   # The alerts, for this release alone. Needs serviceMonitor, whose series then get the label vela_release.

@@ -97,5 +97,5 @@ def test_a_migrated_directory_stays_protected(empty, make_broker, tmp_path, has_
         (data / "auth").mkdir()
     migrate(empty, data, "--shards=2")
     only_key = f"--token-secret-key={key.path}"
-    assert 'authenticationEnabled was "true"' in refusal(empty, only_key)
+    assert 'authenticationEnabled was "true"' in refusal(empty)
     assert status(empty.add(only_key, "--authentication-bootstrap", f"--data-dir={data}").start()) == 401

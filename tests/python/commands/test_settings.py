@@ -59,7 +59,9 @@ def test_a_restored_broker_without_its_key_is_refused_and_can_make_a_new_one(res
     assert offline(vela_binary, "restore", data, flags[0]).returncode == 0
     for more in ([], [f"--conf={stock}"]):
         with pytest.raises(RuntimeError, match=r'authenticationEnabled was "true".*put it back.*\n$'):
-            restart(*flags, *more)
+            restart(flags[0], *more)
+    with pytest.raises(RuntimeError, match=r"has no folder `auth`.*put it back.*\n$"):
+        restart(*flags)
     broker = restart(*flags, "--authentication-enabled")
     assert status(broker) == 401 and accepts(broker, (data / "auth/admin.token").read_text())
 
@@ -81,7 +83,9 @@ def test_bootstrap_brings_back_no_replaced_key_or_super_user(restart, data, tmp_
     with pytest.raises(RuntimeError, match=r'tokenSecretKey was .*superUserRoles was "ops"'):
         restart()
     (data / "auth/secret.key").unlink()
-    assert accepts(restart("--super-user-roles=admin"), (data / "auth/admin.token").read_text())
+    with pytest.raises(RuntimeError, match="tokenSecretKey was set at the last start"):
+        restart("--super-user-roles=admin")
+    assert accepts(restart("--settings-revision=1"), (data / "auth/admin.token").read_text())
 
 
 def test_a_forgotten_retention_is_refused_and_a_stated_one_is_taken(restart):

@@ -179,7 +179,7 @@ def test_only_proxies_name_an_original_principal_over_http(start, key):
         assert status(broker, headers) == expected, (role, original)
 
 
-def test_bootstrap_locks_nobody_out_on_an_upgrade_and_never_reopens_by_itself(start, tmp_path):
+def test_bootstrap_asks_for_a_choice_on_an_open_directory_and_never_reopens_by_itself(start, tmp_path):
     broker = start("--data-dir", str(tmp_path))
     command, token = [*broker.command, "--authentication-bootstrap"], tmp_path / "auth/admin.token"
 
@@ -188,7 +188,9 @@ def test_bootstrap_locks_nobody_out_on_an_upgrade_and_never_reopens_by_itself(st
         broker.command = [*command, *arguments]
         return status(broker.start()) == 200
 
-    assert is_open_after_restart()
+    with pytest.raises(RuntimeError, match="has been used.*--authentication-enabled=false"):
+        is_open_after_restart()
+    assert is_open_after_restart("--authentication-enabled=false") and not token.parent.exists()
     assert not is_open_after_restart("--authentication-enabled")
     first = token.read_text()
     assert token.stat().st_mode & 0o777 == 0o600 and first not in broker.log(1000)

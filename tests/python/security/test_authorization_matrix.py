@@ -65,7 +65,8 @@ def test_every_route(make_broker, tmp_path):
             path = re.sub(r"\{(\w+)\}", lambda name: names.get(name[1], "1"), route["path"])
             statuses = {role: broker.call(role, route["method"], path)[0] for role in UNKNOWN + KNOWN}
             let_in = [role for role, status in statuses.items() if status not in (401, 403)]
-            assert let_in == ALLOWED[route["needs"]], (route, statuses)
+            # A scrape may leave out its credentials, but those that it has must be valid.
+            assert let_in == (["nobody", *KNOWN] if path == "/metrics" else ALLOWED[route["needs"]]), (route, statuses)
             assert "stranger" not in let_in or OPEN.get(route["path"]) == route["needs"], route
 
 

@@ -26,6 +26,8 @@ use vela_security::authentication::Authenticator;
 const DRAIN_BYTES: u64 = 32 << 10;
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
+const REQUIRED: &str = "Authentication required";
+
 /// Request extension with the expiry time of the request's credentials, in milliseconds since the
 /// Unix epoch.
 #[derive(Clone, Copy)]
@@ -38,13 +40,20 @@ pub(super) async fn authenticate(api: ApiState, request: Request, next: Next) ->
     };
     let settings = api.settings();
     let (mut parts, body) = request.into_parts();
-    if is_public(parts.uri.path(), &settings) {
+    let presented = credentials(&parts);
+    // A scrape needs credentials of its own to see names. The anonymous role is not enough.
+    let is_anonymous_scrape =
+        parts.uri.path() == "/metrics" && !authenticator.recognizes(&presented);
+    if is_anonymous_scrape || is_public(parts.uri.path()) {
         // Discard the body: public routes take none, and unauthenticated clients must not use the
         // memory pool shared by all request bodies.
         discard(body, DRAIN_BYTES, DRAIN_TIME).await;
+        if is_anonymous_scrape && settings.authenticate_metrics_endpoint {
+            return response::error_page(StatusCode::UNAUTHORIZED, REQUIRED).into_response();
+        }
         return next.run(Request::from_parts(parts, Body::empty())).await;
     }
-    match principal(authenticator, &settings, &parts).await {
+    match principal(authenticator, &settings, &parts, &presented).await {
         Ok((principal, expiry)) => {
             if let Some(permit) = parts.extensions.get::<ConnectionPermit>() {
                 permit.assign(role_of(&principal));
@@ -65,38 +74,28 @@ pub(super) async fn authenticate(api: ApiState, request: Request, next: Next) ->
     next.run(Request::from_parts(parts, body)).await
 }
 
-/// Returns whether a path needs no authentication: health probes, metrics scrapes and the web UI's
-/// static files.
-fn is_public(path: &str, settings: &Settings) -> bool {
-    match path {
-        "/" | "/ui" | "/status.html" => true,
-        "/metrics" => !settings.authenticate_metrics_endpoint,
-        _ => path.starts_with("/ui/"),
-    }
+/// Returns whether a path needs no authentication: health probes and the web UI's static files.
+fn is_public(path: &str) -> bool {
+    matches!(path, "/" | "/ui" | "/status.html") || path.starts_with("/ui/")
 }
 
 async fn principal(
     authenticator: &Authenticator,
     settings: &Settings,
     request: &Parts,
+    presented: &[Credentials],
 ) -> Result<(Principal, Option<CredentialExpiryTime>), ApiError> {
     let unauthorized = |text| response::error_page(StatusCode::UNAUTHORIZED, text);
-    let mut presented = credentials(request);
-    let named = header(request, "x-pulsar-auth-method-name");
-    match named.or_else(|| query_token(request).map(|_| "token")) {
-        Some(method) => presented.retain(|credentials| credentials.method == method),
-        None if settings.strict_auth_method => {
-            return Err(unauthorized("Authentication method missing").into());
-        }
-        None => {}
+    if settings.strict_auth_method && named_method(request).is_none() {
+        return Err(unauthorized("Authentication method missing").into());
     }
     let peer = request.extensions.get::<ConnectInfo<SocketAddr>>();
     let peer = peer.map_or(Ipv4Addr::UNSPECIFIED.into(), |peer| peer.ip());
     let identity = authenticator
-        .verify(&presented, peer)
+        .verify(presented, peer)
         .await
         .map_err(|error| match error {
-            AuthError::Refused => unauthorized("Authentication required"),
+            AuthError::Refused => unauthorized(REQUIRED),
             AuthError::Unavailable => response::reason(
                 StatusCode::SERVICE_UNAVAILABLE,
                 "Credentials cannot be verified at the moment; try again",
@@ -124,8 +123,14 @@ fn query_token(request: &Parts) -> Option<Vec<u8>> {
     Some(token.strip_prefix("Bearer ").unwrap_or(token).into())
 }
 
+/// Returns the authentication method that a request names, or that its query token implies.
+fn named_method(request: &Parts) -> Option<&str> {
+    let named = header(request, "x-pulsar-auth-method-name");
+    named.or_else(|| query_token(request).map(|_| "token"))
+}
+
 /// Returns a request's credentials: the Authorization header or query token, and the connection's
-/// client certificate.
+/// client certificate. If the request names a method, only those of that method count.
 fn credentials(request: &Parts) -> Vec<Credentials> {
     let certificate = request.extensions.get::<PeerCertificate>();
     let authorization = header(request, "authorization").and_then(|value| {
@@ -144,6 +149,8 @@ fn credentials(request: &Parts) -> Vec<Credentials> {
         .or_else(|| Some(("token", query_token(request)?)))
         .into_iter()
         .chain(certificate.map(|_| ("tls", Vec::new())));
+    let named = named_method(request);
+    let all = all.filter(|(method, _)| named.is_none_or(|named| named == *method));
     all.map(|(method, data)| Credentials {
         method: method.to_owned(),
         data,

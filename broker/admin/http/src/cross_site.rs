@@ -3,11 +3,12 @@
 //!
 //! Such a request comes from inside the firewall, and carries the user's client certificate.
 //! Browsers mark it with `Sec-Fetch-Site`, or over plain HTTP only with `Origin`. Other clients
-//! send neither header and are not affected.
+//! send neither header and are not affected. A page that has rebound its own host name to this
+//! machine is marked only by its `Host` header: see [`vela_config::access::OwnHosts`].
 
 use crate::{ApiState, response};
 use axum::extract::Request;
-use axum::http::{HeaderMap, Method, StatusCode};
+use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
 
@@ -15,6 +16,16 @@ const REFUSED: &str =
     "Cross-site request refused; to allow a site, add its origin to httpAllowedOrigins";
 
 pub(super) async fn refuse(api: ApiState, request: Request, next: Next) -> Response {
+    if let Some(own) = &api.broker.startup().hosts
+        && let Some(host) = request.headers().get(header::HOST)
+        && !host.to_str().is_ok_and(|host| own.contains(host))
+    {
+        let text = format!(
+            "Host {host:?} refused: without authentication, this broker serves only localhost and its IP addresses; \
+             to allow a name, add its origin to httpAllowedOrigins"
+        );
+        return response::reason(StatusCode::FORBIDDEN, &text);
+    }
     let settings = api.settings();
     if is_allowed(
         request.method(),

@@ -137,6 +137,8 @@ pub struct BrokerStartupInfo {
     /// The startup time, if the data directory was previously backed up but the current settings
     /// configure no backup.
     pub backup_off_since: Option<std::time::Instant>,
+    /// The only hosts that a request may name, if the broker is on loopback without authentication.
+    pub hosts: Option<vela_config::access::OwnHosts>,
 }
 
 /// The HTTP server's interface to the rest of the broker. The methods are called on the HTTP

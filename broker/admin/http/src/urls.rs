@@ -2,7 +2,7 @@
 
 use crate::ApiState;
 use axum::http::{HeaderMap, header};
-use vela_config::endpoints::{HTTP, HTTPS, PULSAR, PULSAR_TLS, authority, url};
+use vela_config::endpoints::{HTTP, HTTPS, PULSAR, PULSAR_TLS, authority, url, without_port};
 use vela_engine::cluster::ClusterBroker;
 use vela_engine::message::CoreId;
 
@@ -72,29 +72,5 @@ impl ApiState {
             core_ports: topology.core_ports,
             host,
         }
-    }
-}
-
-fn without_port(host: &str) -> &str {
-    match host.rsplit_once(':') {
-        Some((name, port))
-            if port.bytes().all(|byte| byte.is_ascii_digit()) && !name.ends_with(':') =>
-        {
-            name
-        }
-        _ => host,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::without_port;
-
-    #[test]
-    fn a_host_is_what_stands_before_the_port() {
-        assert_eq!(without_port("a.b:80"), "a.b");
-        assert_eq!(without_port("[::1]:8080"), "[::1]");
-        assert_eq!(without_port("[::1]"), "[::1]");
-        assert_eq!(without_port("localhost"), "localhost");
     }
 }

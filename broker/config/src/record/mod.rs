@@ -11,7 +11,8 @@ pub use self::allowance::Allowance;
 pub use self::profile::{Difference, Profile, Trust};
 
 use self::guards::{GUARDS, items, text};
-use self::profile::{BESIDE_PLAIN_PORT, has_forgotten_port};
+use self::profile::BESIDE_PLAIN_PORT;
+use crate::access::has_forgotten_port;
 use crate::{Definition, Settings, Source, definition};
 use serde::Deserialize;
 use serde_json::json;
@@ -19,6 +20,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The metadata store key of the [`Record`] of the settings that protect stored data.
 pub const KEY: &str = "settings";
+/// The file in a data directory that holds a copy of the [`Record`], for those who cannot read the
+/// metadata store.
+pub const COPY: &str = "settings-record";
 /// The name under which the stored settings record keeps the last `tokenSecretKey` that came from
 /// the data directory's `auth` folder.
 const BOOTSTRAP_KEY: &str = "bootstrapKey";
@@ -165,6 +169,36 @@ impl Record {
         Ok(Some(record.encode()).filter(|bytes| Some(&bytes[..]) != stored))
     }
 
+    /// Decides whether `authenticationBootstrap` may generate a token key, given the `stored`
+    /// record. It applies the rule of [`Self::admit`] before any file is written.
+    ///
+    /// # Errors
+    /// Returns a message for the operator if the last start had a key of the operator's own.
+    pub fn admit_new_key(stored: &[u8], settings: &Settings) -> Result<(), String> {
+        let record = Self::decode(stored).unwrap_or_default();
+        // An alternate key may be the recorded one. Only `admit` can compare them.
+        let has_alternate = settings.token_alternate_secret_key.expose().is_some()
+            || settings.token_alternate_public_key.expose().is_some();
+        let Some(name) = record.configured_keys().next() else {
+            return Ok(());
+        };
+        if has_alternate || settings.settings_revision > record.revision {
+            return Ok(());
+        }
+        Err(format!(
+            "{name} was set at the last start, and is missing now: give it again. To replace it with a generated key, \
+             which makes all issued tokens invalid, add --settings-revision {}",
+            record.revision.saturating_add(1)
+        ))
+    }
+
+    /// Returns the settings for which the record has a token key that the broker did not generate.
+    fn configured_keys(&self) -> impl Iterator<Item = &'static str> {
+        let generated = text(&self.values, BOOTSTRAP_KEY);
+        let names = ["tokenSecretKey", "tokenPublicKey"].into_iter();
+        names.filter(move |name| !["", generated].contains(&text(&self.values, name)))
+    }
+
     fn check(
         &self,
         overrides: &Values,
@@ -224,16 +258,18 @@ impl Record {
         if value == BESIDE_PLAIN_PORT {
             return !has_forgotten_port(settings);
         }
-        let has_alternate = settings.token_alternate_secret_key.expose().is_some();
         match (settings.sources.of(name), name) {
             (Source::Flag | Source::Environment, _) => true,
             // Pulsar's files list every setting, so a file's value may take effect only because a
             // flag was forgotten.
             (Source::File, _) => !self.flags.contains(name),
-            // A new token key in the `auth` folder is a deliberate renewal. Falling back to the key
-            // that `authenticationBootstrap` generated, after a configured key replaced it, is not.
-            (Source::Default, "tokenSecretKey") => {
-                has_alternate || !items(text(&self.values, BOOTSTRAP_KEY)).contains(value)
+            // A new key in the `auth` folder is a deliberate renewal of the generated key. It does
+            // not stand in for a key that the operator had configured.
+            (Source::Default, "tokenSecretKey") if settings.token_secret_key.expose().is_some() => {
+                let keys = |values, name| items(text(values, name));
+                let is_kept =
+                    |name| keys(&self.values, name).is_subset(&keys(&profile.values, name));
+                self.configured_keys().all(is_kept)
             }
             // `authenticationBootstrap` fills in these settings, even where the operator's own
             // values were lost.

@@ -2,8 +2,8 @@
 
 use super::Values;
 use super::guards::{items, list};
-use crate::endpoints::{HTTP, PULSAR};
-use crate::{CommaList, DEFINITIONS, Definition, Settings, Source, Value};
+use crate::access::has_plain_port;
+use crate::{CommaList, DEFINITIONS, Definition, Settings, Value};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -104,23 +104,4 @@ impl Profile {
             .filter_map(|it| difference(it.name))
             .collect()
     }
-}
-
-fn has_plain_port(settings: &Settings) -> bool {
-    let mut further = settings.bind_addresses.0.iter();
-    settings
-        .broker_service_port
-        .or(settings.web_service_port)
-        .is_some()
-        || further.any(|it| it.scheme == PULSAR || it.scheme == HTTP)
-}
-
-/// Returns whether a port without TLS is open only by default, or by a configuration file that
-/// repeats the default.
-pub(super) fn has_forgotten_port(settings: &Settings) -> bool {
-    let default = Settings::default();
-    let is_left_out = |name| matches!(settings.sources.of(name), Source::Default | Source::File);
-    (settings.broker_service_port == default.broker_service_port
-        && is_left_out("brokerServicePort"))
-        || (settings.web_service_port == default.web_service_port && is_left_out("webServicePort"))
 }

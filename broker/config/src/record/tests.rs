@@ -318,6 +318,43 @@ fn a_value_in_a_file_does_not_stand_in_for_a_forgotten_flag() {
 }
 
 #[test]
+fn a_generated_key_replaces_only_a_generated_key_unless_that_is_confirmed() {
+    let generated = |key: &str, revision| {
+        let flags = pairs(&format!("{TOKENS} settingsRevision={revision}"));
+        let effective = resolve_with(
+            &|it| flags.get(it.name).cloned(),
+            &|_| None,
+            &Conf::default(),
+        );
+        Settings {
+            token_secret_key: key.to_owned().into(),
+            ..effective.unwrap().settings
+        }
+    };
+    let admit = |stored: Option<&[u8]>, settings: &Settings| {
+        Record::admit(stored, &Values::new(), settings, &profile(settings))
+    };
+    let first = admit(None, &generated("a", 0)).unwrap();
+    for (own, is_renewal) in [
+        ("", true),
+        ("tokenSecretKey=b", false),
+        ("tokenPublicKey=b", false),
+    ] {
+        let mut site = Site::with(TOKENS);
+        site.stored.clone_from(&first);
+        if !is_renewal {
+            site.start(own).unwrap();
+        }
+        let stored = site.stored.unwrap();
+        for (revision, expected) in [(0, is_renewal), (1, true)] {
+            let settings = generated("c", revision);
+            assert_eq!(admit(Some(&stored), &settings).is_ok(), expected, "{own}");
+            assert_eq!(Record::admit_new_key(&stored, &settings).is_ok(), expected);
+        }
+    }
+}
+
+#[test]
 fn a_port_that_needs_no_certificate_opens_only_if_it_is_stated() {
     let mut site = Site::with("tlsRequireTrustedClientCertOnConnect=true");
     site.start("brokerServicePort=off webServicePort=off")

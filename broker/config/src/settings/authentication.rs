@@ -8,8 +8,8 @@ macro_rules! authentication { ($($before:tt)*) => { settings! { $($before)*
 
     /// Enable token authentication and authorization for a new data directory. Creates a key, and a
     /// token for the super user admin, in DATA_DIR/auth. A data directory that has already been
-    /// used without them also needs authenticationEnabled. Later starts with that directory do not
-    /// need this setting.
+    /// used without them does not start until authenticationEnabled is true or false. Later starts
+    /// with that directory do not need this setting.
     authentication_bootstrap: bool = false,
     "authenticationBootstrap";
 
@@ -27,7 +27,8 @@ macro_rules! authentication { ($($before:tt)*) => { settings! { $($before)*
     authentication_refresh_check_seconds: u64 = 60,
     "authenticationRefreshCheckSeconds" in 0..=2147483647 as "seconds";
 
-    /// Require authentication for /metrics too.
+    /// Refuse a scrape of /metrics without credentials. Off: such a scrape gets the broker's totals,
+    /// but no names.
     authenticate_metrics_endpoint: bool = false,
     "authenticateMetricsEndpoint";
 
@@ -45,8 +46,8 @@ macro_rules! authentication { ($($before:tt)*) => { settings! { $($before)*
     authenticate_original_auth_data: bool = true,
     "authenticateOriginalAuthData";
 
-    /// Secret key for tokens signed with HMAC: file:///PATH or data:;base64,DATA. Takes precedence
-    /// over tokenPublicKey.
+    /// Secret key for tokens signed with HMAC: file:///PATH or data:;base64,DATA. Set either this
+    /// or tokenPublicKey.
     token_secret_key: Secret = Secret::default(),
     "tokenSecretKey";
 

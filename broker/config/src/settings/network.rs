@@ -80,8 +80,9 @@ macro_rules! network { ($($before:tt)*) => { settings! { $($before)*
     load_balancer_override_broker_nic_speed_gbps: f64 = 0.0,
     "loadBalancerOverrideBrokerNicSpeedGbps" in 0..=100000;
 
-    /// Address that all ports listen on.
-    bind_address: String = "0.0.0.0".to_owned(),
+    /// Address that all ports listen on; 0.0.0.0 accepts remote clients. auto: 127.0.0.1, or 0.0.0.0
+    /// if clients must authenticate or a remote address is advertised.
+    bind_address: String = crate::access::AUTO.to_owned(),
     "bindAddress" aka "bind";
 
     /// Host name or address that lookups return. Empty: the address that the client connected to.

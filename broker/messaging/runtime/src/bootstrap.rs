@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use vela_config::Settings;
-use vela_config::record::{Profile, Record};
+use vela_config::record::{self, Profile, Record};
 use vela_engine::{PerCoreMetadataCache, ShardToCoreMap};
 use vela_log_io::file::LogBackupTracker;
 use vela_log_io::lock::DataDir;
@@ -146,17 +146,13 @@ pub(super) fn open_metadata(
     Ok((opened, overrides))
 }
 
-/// The name of the file in a data directory that holds a copy of the settings [`Record`], for a
-/// repair that must rebuild the metadata.
-pub const RECORD_COPY: &str = "settings-record";
-
 /// Writes a copy of the recorded settings to a file, for a repair that must rebuild the metadata. A
 /// failure does not abort the startup, because only a running broker can free disk space.
 fn copy_record(dir: &Path, record: &[u8]) {
-    let file = dir.join(RECORD_COPY);
+    let file = dir.join(record::COPY);
     let is_current = file.is_file() && std::fs::read(&file).is_ok_and(|it| it == record);
     if !is_current
-        && let Err(error) = vela_log_io::file::write_atomically(dir, RECORD_COPY, &[record])
+        && let Err(error) = vela_log_io::file::write_atomically(dir, record::COPY, &[record])
     {
         tracing::warn!(
             "{} is not written until the next start: {error}",

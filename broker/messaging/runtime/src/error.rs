@@ -132,8 +132,8 @@ pub enum StartError {
         /// The number of ports needed, one per core.
         cores: u16,
     },
-    /// An authentication provider cannot be initialized.
-    #[error("authentication: {0}")]
+    /// A security setting would have no effect, or an authentication provider cannot be initialized.
+    #[error("security settings: {0}")]
     Authentication(String),
     /// Authorization cannot be enforced as configured.
     #[error("{0}")]

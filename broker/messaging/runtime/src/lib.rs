@@ -7,6 +7,7 @@
 // `println!` is denied because it panics if stdout is a closed pipe.
 #![cfg_attr(not(test), deny(clippy::print_stdout))]
 
+mod access;
 mod allocator;
 mod backend;
 mod background;
@@ -62,7 +63,6 @@ mod write_meter;
 mod writing;
 
 pub use allocator::tune as tune_allocator;
-pub use bootstrap::RECORD_COPY;
 pub use error::StartError;
 pub use preflight::cpus;
 pub use shards::{check_epoch, segment_bytes, shard_config, wal_options};

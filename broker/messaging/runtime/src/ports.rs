@@ -39,6 +39,12 @@ struct BoundListenSocket {
     purpose: ListenerPurpose,
 }
 
+impl BoundListenSocket {
+    fn is_local(&self) -> bool {
+        self.ip.to_canonical().is_loopback()
+    }
+}
+
 /// The clients that a port serves.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ListenerPurpose {
@@ -137,13 +143,20 @@ impl BoundListenSockets {
             Some(
                 "brokerServicePort is off, but corePorts would open ports without TLS: turn corePorts off",
             )
-        } else if settings.tls_enabled && self.tls.is_none() {
-            Some(
-                "tlsEnabled is true, but no port has TLS: set brokerServicePortTls and webServicePortTls",
-            )
         } else {
             None
         }
+    }
+
+    /// Returns whether only this machine can connect.
+    pub(super) fn is_local(&self) -> bool {
+        self.ports.iter().all(BoundListenSocket::is_local)
+    }
+
+    /// Returns whether only this machine can connect to the HTTP server.
+    pub(super) fn is_web_local(&self) -> bool {
+        let mut ports = self.ports.iter();
+        ports.all(|port| port.is_local() || !matches!(port.scheme, HTTP | HTTPS))
     }
 
     fn shared(&self, scheme: &str) -> Option<&BoundListenSocket> {

@@ -78,7 +78,7 @@ pub(super) fn reactor(wanted: Uring, cores: u16) -> Result<ReactorKind, StartErr
     Ok(ReactorKind::Epoll)
 }
 
-/// Checks the settings that name Pulsar's Java plugin classes.
+/// Checks the settings that name Pulsar's Java plugin classes, and the security settings.
 pub(super) fn settings(settings: &vela_config::Settings) -> Result<(), StartError> {
     vela_config::Interceptors::warn_of_unknown(settings);
     for name in settings
@@ -89,29 +89,7 @@ pub(super) fn settings(settings: &vela_config::Settings) -> Result<(), StartErro
     {
         tracing::warn!("entryFilterNames: {name} is ignored; Vela has only jms");
     }
-    authorization(settings)
-}
-
-/// Rejects authorization settings under which roles would get different permissions than the
-/// operator expects.
-fn authorization(settings: &vela_config::Settings) -> Result<(), StartError> {
-    const PROVIDER: &str = "org.apache.pulsar.broker.authorization.PulsarAuthorizationProvider";
-    if !settings.authorization_enabled {
-        return Ok(());
-    }
-    if settings
-        .authorization_provider
-        .as_ref()
-        .is_some_and(|name| name != PROVIDER)
-    {
-        return Err(StartError::Authorization(
-            "authorizationProvider names a provider that Vela does not have: leave it empty for Pulsar's default rules",
-        ));
-    }
-    if settings.super_user_roles.0.is_empty() {
-        tracing::warn!("superUserRoles is empty: nobody can manage tenants or the broker");
-    }
-    Ok(())
+    super::access::check(settings)
 }
 
 fn uring_refused(error: Errno, sysctl: Option<&str>) -> StartError {

@@ -27,6 +27,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 use vela_backup_io::BackupService;
 use vela_config::Settings;
+use vela_config::access::{self, OwnHosts};
 use vela_config::record::Profile;
 use vela_engine::{EngineConfig, EngineMessage, RateLimiterProvider, ServiceAddress};
 use vela_http as admin;
@@ -52,14 +53,14 @@ pub fn serve(
     let cpus = preflight::cpus_of(settings)?;
     let cores = u16::try_from(cpus.len()).unwrap_or(u16::MAX);
     let reactor = preflight::reactor(settings.io_uring, cores)?;
-    let ip = listen::address(&settings.bind_address)?;
+    let ip = listen::address(access::bind_address(settings))?;
     // Bind the ports now, so that a port conflict is reported before any data is changed.
     // Listening starts once the broker is ready.
     let ports = BoundListenSockets::bind(settings, ip, cores)?;
     let post = Arc::new(CpuCoreMailboxes::new(cores));
     let verifier = CredentialVerifier::start(settings, &post)?;
     let source = BrokerDataLocation::open(settings, cores, &stop)?;
-    let startup = source.startup(settings, commit, verifier.as_ref());
+    let startup = source.startup(settings, commit, &ports, verifier.as_ref());
     let profile = &startup.profile;
     let mut backend = open_backend(settings, profile, &source, &post, &ports, reactor, &stop)?;
     let (threads, acceptor, web) =
@@ -89,7 +90,6 @@ pub fn serve(
     };
     let replication = replication::start(broker, clusters_changed);
     ready.store(true, Ordering::Release);
-    vela_security::authentication::warn_if_open(&dynamic.settings(), &addresses);
     announce(&addresses);
     source.log_ready(cores, shards, epoch, &addresses);
 
@@ -156,6 +156,7 @@ impl BrokerDataLocation {
         &self,
         settings: &Settings,
         commit: &'static str,
+        ports: &BoundListenSockets,
         verifier: Option<&CredentialVerifier>,
     ) -> admin::BrokerStartupInfo {
         let trust = verifier.map(|it| it.authenticator.trust());
@@ -164,6 +165,7 @@ impl BrokerDataLocation {
             commit,
             profile: Profile::new(settings, &trust.unwrap_or_default()),
             backup_off_since: (had_backup && settings.storage_url.is_none()).then(Instant::now),
+            hosts: (verifier.is_none() && ports.is_web_local()).then(|| OwnHosts::of(settings)),
         }
     }
 
@@ -315,6 +317,7 @@ fn open_listeners(
     web: &Arc<AdminApiBrokerHandle>,
 ) -> Result<(admin::HttpServerHandle, Vec<BinaryProtocolListener>, String), StartError> {
     let addresses = ports.addresses();
+    super::access::warn_if_open(&web.dynamic.settings(), ports.is_local(), &addresses);
     let (listeners, web_ports) = ports.open(handshakes, &web.intake.sockets)?;
     let web = admin::start(web_ports, web.clone()).map_err(|cause| StartError::System {
         what: "cannot start the HTTP server",

@@ -36,11 +36,7 @@ impl CredentialVerifier {
         post: &Arc<CpuCoreMailboxes<EngineMessage>>,
     ) -> Result<Option<Self>, StartError> {
         if !settings.authentication_enabled {
-            let text = "authorizationEnabled is true, but without authenticationEnabled no client has a role: set both";
-            return match settings.authorization_enabled {
-                true => Err(StartError::Authentication(text.to_owned())),
-                false => Ok(None),
-            };
+            return Ok(None);
         }
         let authenticator = Authenticator::new(settings).map_err(StartError::Authentication)?;
         let fail = |cause| StartError::System {

@@ -2,8 +2,8 @@
 //!
 //! The data directory's `auth` folder holds a key and a super user's token. As long as the folder
 //! exists, the broker requires authentication. A data directory that has been used without the
-//! folder stays open, so that an upgrade locks no client out. A data directory that has lost the
-//! folder is rejected by [`vela_config::record`].
+//! folder does not start until the operator chooses: to secure it would lock its clients out, and
+//! to leave it open would ignore the setting.
 
 use super::algorithm::JwtAlgorithm;
 use super::keys::{self, SigningKey};
@@ -12,21 +12,26 @@ use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use vela_config::{DEFINITIONS, Effective, Settings, Source};
+use vela_config::record::{self, Record};
+use vela_config::{DEFINITIONS, Effective, Settings, Source, access};
 use vela_log_io::lock::{AUTH_FOLDER, DataDir};
 
 /// The role of the generated super user token.
 const ADMIN: &str = "admin";
+/// The file of the generated key in the `auth` folder.
+const KEY: &str = "secret.key";
 /// Advice for the operator. Pulsar's stock configuration files set all these settings to values
 /// that disable security.
 const FILE_REMEDY: &str = "Remove that setting from the file, along with authenticationProviders, authorizationEnabled and superUserRoles";
+const STAY_OPEN: &str = "To serve without authentication, add --authentication-enabled=false or VELA_AUTHENTICATION_ENABLED=false";
 
 /// Creates the token signing key and the super user's token if needed, and fills in the
 /// authentication settings that the operator has left at their defaults. A cluster broker that has
 /// a key is always secured, regardless of the history of its unused data directory.
 ///
 /// # Errors
-/// Returns a message for the operator if the files cannot be created.
+/// Returns a message for the operator if the setting would have no effect, if a configured key is
+/// missing, or if the files cannot be created.
 pub fn apply(effective: &mut Effective) -> Result<(), String> {
     let Effective { settings, sources } = effective;
     let set_by = |name: &str, wanted: Source| {
@@ -65,20 +70,14 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
         return Ok(());
     }
     if !wanted {
-        if !settings.authentication_enabled
-            && set_by("authenticationEnabled", Source::File).is_some()
-        {
-            tracing::warn!(
-                "authenticationBootstrap has no effect, because the configuration file has authenticationEnabled=false. {FILE_REMEDY}"
-            );
-        }
-        return Ok(());
+        return check_skipped(settings);
     }
+    let authorizes = settings.authorization_enabled || unset("authorizationEnabled").is_some();
     match settings.is_cluster() {
         true => require_key(settings)?,
         false => provide_key(&folder, settings)?,
     }
-    for (name, value) in secure_defaults(settings) {
+    for (name, value) in secure_defaults(settings, authorizes) {
         if unset(name).is_some_and(|definition| !definition.set(settings, value)) {
             return Err(format!(
                 "authenticationBootstrap cannot set {name} to {value}"
@@ -95,9 +94,45 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
     Ok(())
 }
 
+/// Fails unless the operator has chosen the settings that keep `authenticationBootstrap` from
+/// securing the broker.
+fn check_skipped(settings: &Settings) -> Result<(), String> {
+    let is_stated = |name| access::is_stated(settings, name);
+    let cause = if settings.authentication_enabled {
+        // Packages and images always set the variable, also for an operator's own providers.
+        let is_preset = settings.sources.of("authenticationBootstrap") == Source::Environment;
+        if is_preset || settings.authorization_enabled || is_stated("authorizationEnabled") {
+            return Ok(());
+        }
+        "authenticationProviders is set, so every authenticated client would have full access. Set \
+         authorizationEnabled and superUserRoles, or remove authenticationBootstrap"
+            .to_owned()
+    } else if is_stated("authenticationEnabled") {
+        return Ok(());
+    } else if settings.sources.of("authenticationEnabled") == Source::File {
+        let cause =
+            format!("the configuration file has authenticationEnabled=false. {FILE_REMEDY}");
+        if !settings.authentication_bootstrap {
+            tracing::warn!("the folder `{AUTH_FOLDER}` has no effect, because {cause}");
+            return Ok(());
+        }
+        format!("{cause}. {STAY_OPEN}")
+    } else {
+        format!(
+            "the data directory {} has been used, and has no folder `{AUTH_FOLDER}`. If that folder is missing, as after a \
+             restore, put it back. To create a key and require tokens, add --authentication-enabled or \
+             VELA_AUTHENTICATION_ENABLED=true. {STAY_OPEN}",
+            settings.data_dir
+        )
+    };
+    Err(format!(
+        "authenticationBootstrap would have no effect, because {cause}"
+    ))
+}
+
 /// Returns the names and values of the settings with which `authenticationBootstrap` secures a
 /// broker.
-fn secure_defaults(settings: &Settings) -> Vec<(&'static str, &'static str)> {
+fn secure_defaults(settings: &Settings, authorizes: bool) -> Vec<(&'static str, &'static str)> {
     let defaults = [
         ("authenticationEnabled", "true"),
         ("authenticationProviders", "token"),
@@ -105,7 +140,7 @@ fn secure_defaults(settings: &Settings) -> Vec<(&'static str, &'static str)> {
     ];
     // Make `admin` a super user only with the token provider. Otherwise any client with that name
     // at an OpenID issuer or in a certificate would get the role.
-    let super_user = has_tokens(settings).then_some(("superUserRoles", ADMIN));
+    let super_user = (authorizes && has_tokens(settings)).then_some(("superUserRoles", ADMIN));
     defaults.into_iter().chain(super_user).collect()
 }
 
@@ -113,7 +148,7 @@ fn secure_defaults(settings: &Settings) -> Vec<(&'static str, &'static str)> {
 /// key, so no broker can generate it.
 fn require_key(settings: &Settings) -> Result<(), String> {
     let mut providers = settings.authentication_providers.0.iter();
-    if has_key(settings) || !providers.all(|name| super::is_token_provider(name)) {
+    if has_key(settings) || providers.any(|name| access::provider(name) != Some("token")) {
         return Ok(());
     }
     Err("authenticationBootstrap does not create a key in a cluster, since all brokers need the same one: give \
@@ -122,8 +157,7 @@ fn require_key(settings: &Settings) -> Result<(), String> {
 }
 
 fn has_tokens(settings: &Settings) -> bool {
-    let providers = &settings.authentication_providers.0;
-    providers.is_empty() || providers.iter().any(|name| super::is_token_provider(name))
+    settings.authentication_providers.0.is_empty() || access::has_provider(settings, "token")
 }
 
 fn has_key(settings: &Settings) -> bool {
@@ -135,7 +169,7 @@ fn has_key(settings: &Settings) -> bool {
 }
 
 /// Creates the `auth` folder, and a token signing key in that folder unless the operator has
-/// configured a key.
+/// configured a key or only other providers.
 fn provide_key(folder: &Path, settings: &mut Settings) -> Result<(), String> {
     let fail = |error| {
         format!(
@@ -143,12 +177,18 @@ fn provide_key(folder: &Path, settings: &mut Settings) -> Result<(), String> {
             folder.display()
         )
     };
+    let generates = has_tokens(settings) && !has_key(settings);
+    if generates && !folder.join(KEY).exists() {
+        // The metadata store is not open yet. If the copy is missing, the guard still refuses.
+        let recorded = fs::read(folder.with_file_name(record::COPY)).unwrap_or_default();
+        Record::admit_new_key(&recorded, settings)?;
+    }
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(folder)
         .map_err(fail)?;
-    if !has_key(settings) {
+    if generates {
         let key = key_and_token(folder).map_err(fail)?;
         settings.token_secret_key = format!("file://{}", key.display()).into();
     }
@@ -159,8 +199,7 @@ fn provide_key(folder: &Path, settings: &mut Settings) -> Result<(), String> {
 /// key's path. The key is written last and atomically, so the next start redoes an interrupted
 /// attempt.
 fn key_and_token(folder: &Path) -> io::Result<PathBuf> {
-    let [key, draft, token] =
-        ["secret.key", "secret.key.new", "admin.token"].map(|name| folder.join(name));
+    let [key, draft, token] = [KEY, "secret.key.new", "admin.token"].map(|name| folder.join(name));
     // Lock the folder, because the data directory is not locked yet.
     let handle = File::open(folder)?;
     handle.lock()?;

@@ -22,8 +22,8 @@ mod token;
 use self::outcomes::{AuthFailureReason, AuthOutcomeCounters};
 use std::net::IpAddr;
 use std::time::Duration;
-use vela_config::Settings;
 use vela_config::record::Trust;
+use vela_config::{Settings, access};
 use vela_engine::authentication::{AuthError, Credentials, ProxyRoles, VerifiedIdentity};
 use vela_system::wall_ms;
 
@@ -32,16 +32,6 @@ const ROLE_MAX: usize = 1024;
 /// Timeout in seconds for one provider's verification. On timeout, the client is told to retry,
 /// before its own handshake times out.
 const VERIFY_SECONDS: u64 = 8;
-
-/// The Java package of Pulsar's authentication provider classes.
-const PACKAGE: &str = "org.apache.pulsar.broker.authentication.";
-
-fn is_token_provider(name: &str) -> bool {
-    matches!(
-        name.trim_start_matches(PACKAGE),
-        "token" | "AuthenticationProviderToken"
-    )
-}
 
 enum AuthenticationProvider {
     Token(token::TokenAuthProvider),
@@ -53,24 +43,11 @@ enum AuthenticationProvider {
 impl AuthenticationProvider {
     /// Creates the provider with this name, which is either Pulsar's class name or a short name.
     fn new(name: &str, settings: &Settings) -> Result<Self, String> {
-        match name.trim_start_matches(PACKAGE) {
-            _ if is_token_provider(name) => {
-                token::TokenAuthProvider::new(settings).map(Self::Token)
-            }
-            "tls" | "AuthenticationProviderTls" => {
-                if settings.tls_trust_certs_file_path.is_none() {
-                    tracing::warn!(
-                        "the tls provider rejects all clients, because tlsTrustCertsFilePath is empty"
-                    );
-                }
-                Ok(Self::Tls)
-            }
-            "basic" | "AuthenticationProviderBasic" => {
-                basic::BasicAuthProvider::new(settings).map(Self::Basic)
-            }
-            "openid" | "oidc.AuthenticationProviderOpenID" => {
-                openid::OpenIdAuthProvider::new(settings).map(Self::OpenId)
-            }
+        match access::provider(name) {
+            Some("token") => token::TokenAuthProvider::new(settings).map(Self::Token),
+            Some("tls") => Ok(Self::Tls),
+            Some("basic") => basic::BasicAuthProvider::new(settings).map(Self::Basic),
+            Some("openid") => openid::OpenIdAuthProvider::new(settings).map(Self::OpenId),
             _ => Err(format!(
                 "authenticationProviders names {name:?}, which Vela does not have: use token, tls, basic or openid"
             )),
@@ -187,6 +164,13 @@ impl Authenticator {
         }
     }
 
+    /// Returns whether a provider would verify any of these credentials. If not, their client is
+    /// anonymous.
+    pub fn recognizes(&self, presented: &[Credentials]) -> bool {
+        let mut methods = self.providers.iter().map(|provider| provider.names().1);
+        methods.any(|method| presented.iter().any(|each| each.method == method))
+    }
+
     /// Returns the names of the providers and the fingerprints of the loaded keys.
     pub fn trust(&self) -> Trust {
         let mut trust = Trust::default();
@@ -230,20 +214,6 @@ pub fn record_metrics(authenticator: Option<&Authenticator>) {
     metrics::gauge!(ENABLED).set(u8::from(authenticator.is_some()));
     if let Some(authenticator) = authenticator {
         authenticator.outcomes.record();
-    }
-}
-
-/// Logs a warning if the broker lets any client do anything.
-pub fn warn_if_open(settings: &Settings, addresses: &str) {
-    if !settings.authentication_enabled {
-        tracing::warn!(
-            "authentication is off: anyone who can reach {addresses} has full access. To turn it on \
-             and create an admin token, start with --authentication-enabled --authentication-bootstrap"
-        );
-    } else if !settings.authorization_enabled {
-        tracing::warn!(
-            "authorization is off: every authenticated client has full access. See authorizationEnabled"
-        );
     }
 }
 

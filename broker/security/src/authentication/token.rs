@@ -39,13 +39,7 @@ impl TokenAuthProvider {
                     "tokenAudienceClaim is set, so tokenAudience must be set too".to_owned(),
                 );
             }
-            (None, Some(_)) => {
-                tracing::warn!(
-                    "tokenAudience is not checked, because tokenAudienceClaim is empty: set it to aud"
-                );
-                None
-            }
-            (None, None) => None,
+            (None, _) => None,
         };
         Ok(Self {
             keys,

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde_json::json;
 
 use super::scalable::TopicsAndSegmentsByName;
-use vela_config::record::Record;
+use vela_config::record::{self, Record};
 use vela_engine::metadata::PartitionedTopic;
 use vela_engine::metadata::grace::GRACE_OVER;
 use vela_engine::metadata::scalable::record_key;
@@ -23,7 +23,6 @@ use vela_log_io::meta::{
 };
 use vela_log_io::repair::{InspectedShardDir, LOST_AND_FOUND};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
-use vela_runtime::RECORD_COPY;
 
 /// Number of ledger ids to skip after the metadata store was lost, because topics that have since
 /// been deleted may have used them.
@@ -109,7 +108,7 @@ impl MetadataStoreCheckResult {
     /// Returns the settings record to store in an incomplete metadata store, so that a later
     /// startup cannot expose or delete its data by accident.
     fn settings_record(&self) -> Option<Vec<u8>> {
-        let copy = self.file.with_file_name(RECORD_COPY);
+        let copy = self.file.with_file_name(record::COPY);
         if copy.is_file() {
             // If the copy of the settings record is unreadable, store an invalid record, which
             // makes the next startup ask for confirmation of the settings.

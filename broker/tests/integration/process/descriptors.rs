@@ -51,7 +51,7 @@ fn a_shortage_at_the_first_cold_read_does_not_end_the_broker() {
         let (web, pid) = (running.address("http://"), Pid::from_child(&running.child));
         let usual = leave_free(pid, free);
         let mut stream = TcpStream::connect(web).unwrap();
-        write!(stream, "GET {first} HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
+        write!(stream, "GET {first} HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
         // Without a descriptor for the table, there is no answer until the shortage ends.
         let patience = Duration::from_millis(300);
         stream.set_read_timeout(Some(patience)).unwrap();

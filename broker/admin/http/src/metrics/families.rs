@@ -13,6 +13,8 @@ pub(super) enum MetricAggregationLevel {
     Namespace,
     /// Namespace totals, which replace the topic series when topic-level metrics are disabled.
     Sum,
+    /// Broker totals that only a scrape without names has, beside those of `Namespace` and `Sum`.
+    Anonymous,
     /// Totals of a namespace's idle (unloaded) topics, which have no series of their own.
     Idle,
     Topic,
@@ -72,6 +74,10 @@ const SUBSCRIPTION: &[(MetricAggregationLevel, &str)] =
 const SUBSCRIPTIONS: &[(MetricAggregationLevel, &str)] = &[
     (MetricAggregationLevel::Subscription, ""),
     (MetricAggregationLevel::Sum, ""),
+];
+const BLOCKED: &[(MetricAggregationLevel, &str)] = &[
+    (MetricAggregationLevel::Subscription, ""),
+    (MetricAggregationLevel::Anonymous, ""),
 ];
 const DELIVERED: &[(MetricAggregationLevel, &str)] = &[
     (MetricAggregationLevel::Subscription, ""),
@@ -280,7 +286,7 @@ families! {
     "subscription_delayed" SUBSCRIPTIONS, "Delayed messages that are not due yet", count |of| of.delayed;
     "subscription_in_replay" SUBSCRIPTIONS, "Entries waiting for redelivery", count |of| of.in_replay;
     "subscription_unacked_messages" SUBSCRIPTION, "Messages delivered and not acknowledged", count |of| of.unacked;
-    "subscription_blocked_on_unacked_messages" SUBSCRIPTION, "1 while dispatch is blocked by unacknowledged messages", count |of| of.blocked;
+    "subscription_blocked_on_unacked_messages" BLOCKED, "1 while dispatch is blocked by unacknowledged messages", count |of| of.blocked;
     "subscription_consumers_count" SUBSCRIPTION, "Connected consumers", count |of| of.consumers;
     "subscription_msg_rate_out" SUBSCRIPTION, "Messages delivered per second, over the last whole minute", rate |of| of.rate_out;
     "subscription_msg_throughput_out" SUBSCRIPTION, "Bytes delivered per second, over the last whole minute", rate |of| of.throughput_out;

@@ -24,6 +24,7 @@ use self::text::MetricsResponseBody;
 use crate::pool::{FairPermitPool, FairPoolPermit};
 use crate::response::{self, ApiError};
 use crate::{ApiResult, ApiState, BrokerMetricsSnapshot, CpuCoreMetricsSample};
+use axum::Extension;
 use axum::body::Body;
 use axum::http::header;
 use axum::response::IntoResponse;
@@ -34,6 +35,7 @@ use tokio::sync::Mutex;
 use vela_base::invariant;
 use vela_engine::discards::Discard;
 use vela_engine::lapses::DroppedGuaranteeReason;
+use vela_engine::principal::Principal;
 use vela_limiter::{Charge, HoldCounts, Kind, Reason};
 
 /// Maximum number of concurrent scrapes, each of which holds the metrics of all topics. Further scrapes wait, and get 503 on timeout.
@@ -51,11 +53,13 @@ impl MetricsScrapePermit {
     }
 }
 
-pub(super) async fn scrape(api: ApiState) -> ApiResult {
+pub(super) async fn scrape(api: ApiState, caller: Option<Extension<Principal>>) -> ApiResult {
     let permit = api.metrics.admit(&api).await?;
     let settings = api.settings();
+    let names = caller.is_some() || api.broker.authenticator().is_none();
     let exposed = EnabledMetricLevels {
-        topics: settings.expose_topic_level_metrics_in_prometheus,
+        names,
+        topics: names && settings.expose_topic_level_metrics_in_prometheus,
         consumers: settings.expose_consumer_level_metrics_in_prometheus,
         producers: settings.expose_producer_level_metrics_in_prometheus,
         partitions: settings.split_topic_and_partition_label_in_prometheus,

@@ -30,6 +30,9 @@ const WAIT_PER_ITEM_US: u128 = 6;
 /// The groups of metric series that the settings enable.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EnabledMetricLevels {
+    /// Whether the caller may see the names of namespaces and remote clusters. Otherwise only the
+    /// broker's totals are exported, and `topics` is false.
+    pub(super) names: bool,
     /// Whether topics and subscriptions get their own series. Otherwise only namespace totals are
     /// exported.
     pub(super) topics: bool,
@@ -258,19 +261,23 @@ fn totals(
     counters: TrafficTotals,
     exposed: EnabledMetricLevels,
     now_ms: u64,
-) -> [MetricValueTable; 4] {
+) -> [MetricValueTable; 5] {
     let levels = [
         MetricAggregationLevel::Broker,
         MetricAggregationLevel::Namespace,
         MetricAggregationLevel::Sum,
         MetricAggregationLevel::Replication,
+        MetricAggregationLevel::Anonymous,
     ];
     let mut sheets = levels.map(|level| MetricValueTable::new(level, now_ms));
-    let [broker, namespaces, for_topics, replication] = &mut sheets;
+    let [broker, namespaces, for_topics, replication, anonymous] = &mut sheets;
     let cluster = with("", "cluster", cluster);
     let mut all = MetricValues::default();
     for (namespace, values) in sums {
         all.add(values);
+        if !exposed.names {
+            continue;
+        }
         let labels = with(&cluster, "namespace", namespace);
         namespaces.push(&labels, values);
         if !exposed.topics {
@@ -280,6 +287,17 @@ fn totals(
     }
     all.set_totals(counters);
     broker.push(&cluster, &all);
+    if !exposed.names {
+        // The totals keep the names of the metrics that they sum up, so that alerts still fire.
+        for sheet in [namespaces, for_topics, anonymous] {
+            sheet.push(&cluster, &all);
+        }
+        let mut remotes = all.replication.values();
+        if let Some(mut sum) = remotes.next().cloned() {
+            remotes.for_each(|more| sum.add(more));
+            replication.push(&cluster, &sum);
+        }
+    }
     sheets
 }
 
