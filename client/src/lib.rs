@@ -44,6 +44,8 @@ mod sink;
 pub mod tls;
 pub mod topic;
 mod transaction;
+#[doc(hidden)]
+pub mod trust;
 
 pub use auth::AuthProvider;
 pub use builder::{ConsumerBuilder, IntoTopics};

@@ -1,13 +1,12 @@
 //! TLS for `pulsar+ssl://` URLs, implemented with rustls and ring.
 
-use crate::{Error, Result};
+use crate::{Error, Result, trust};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
@@ -55,7 +54,7 @@ impl TlsOptions {
     }
 
     /// Trusts the certificates in the given PEM file instead of the public authorities
-    /// (`tlsTrustCertsFilePath`).
+    /// (`tlsTrustCertsFilePath`). A certificate that is not a CA admits only its own holder.
     #[must_use]
     pub fn trust_certs_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.roots = TlsTrustRootSource::File(path.into());
@@ -102,29 +101,22 @@ impl TlsOptions {
     /// [`Error::Tls`] if a file cannot be read, or its content is invalid.
     pub fn connector(&self) -> Result<Connector> {
         let provider = Arc::new(ring::default_provider());
-        let roots = Arc::new(self.root_store()?);
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(fault)?;
-        let strict = (!self.allow_insecure)
-            .then(|| {
-                WebPkiServerVerifier::builder_with_provider(
-                    Arc::clone(&roots),
-                    Arc::clone(&provider),
-                )
-                .build()
-            })
-            .transpose()
-            .map_err(fault)?;
-        let builder = match strict {
-            Some(verifier) if self.verify_hostname => builder.with_webpki_verifier(verifier),
-            inner => builder
-                .dangerous()
-                .with_custom_certificate_verifier(Arc::new(LenientCertVerifier {
-                    inner,
-                    provider,
-                })),
+        let strict = match self.allow_insecure {
+            true => None,
+            false => Some(
+                trust::verifier(self.trusted()?.as_deref(), &provider, |it| it).map_err(fault)?,
+            ),
         };
+        let verifier: Arc<dyn ServerCertVerifier> = match strict {
+            Some(verifier) if self.verify_hostname => verifier,
+            inner => Arc::new(LenientCertVerifier { inner, provider }),
+        };
+        let builder = builder
+            .dangerous()
+            .with_custom_certificate_verifier(verifier);
         let config = match &self.client {
             None => builder.with_no_client_auth(),
             Some((certificates, key)) => {
@@ -140,28 +132,25 @@ impl TlsOptions {
         Ok(Connector(TlsConnector::from(Arc::new(config))))
     }
 
-    fn root_store(&self) -> Result<RootCertStore> {
-        let mut store = RootCertStore::empty();
+    /// Returns the trusted certificates, or `None` for the public authorities.
+    fn trusted(&self) -> Result<Option<Vec<CertificateDer<'static>>>> {
         let certificates = match &self.roots {
-            _ if self.allow_insecure => return Ok(store),
-            TlsTrustRootSource::Public => {
-                store.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
-                return Ok(store);
-            }
+            TlsTrustRootSource::Public => return Ok(None),
             TlsTrustRootSource::File(path) => read_certificates(path)?,
             TlsTrustRootSource::Pem(pem) => CertificateDer::pem_slice_iter(pem)
                 .collect::<std::result::Result<_, _>>()
                 .map_err(|error| Error::Tls(format!("the trusted certificates: {error}")))?,
         };
-        for certificate in certificates {
-            store.add(certificate).map_err(fault)?;
+        let mut store = RootCertStore::empty();
+        for certificate in &certificates {
+            store.add(certificate.clone()).map_err(fault)?;
         }
         if store.is_empty() {
             return Err(Error::Tls(
                 "there is no certificate to trust in what was given".to_owned(),
             ));
         }
-        Ok(store)
+        Ok(Some(certificates))
     }
 }
 
@@ -247,7 +236,7 @@ impl fmt::Debug for Connector {
 /// is `None`. Handshake signatures are always checked.
 #[derive(Debug)]
 struct LenientCertVerifier {
-    inner: Option<Arc<WebPkiServerVerifier>>,
+    inner: Option<Arc<dyn ServerCertVerifier>>,
     provider: Arc<CryptoProvider>,
 }
 
@@ -356,10 +345,9 @@ mod tests {
             .with_safe_default_protocol_versions()
             .unwrap();
         let builder = if asks_client {
-            let roots = TlsOptions::new()
-                .trust_certs_pem(authority.pem.as_str())
-                .root_store()
-                .unwrap();
+            let mut roots = RootCertStore::empty();
+            let trusted = CertificateDer::from_pem_slice(authority.pem.as_bytes());
+            roots.add(trusted.unwrap()).unwrap();
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
                 .build()
                 .unwrap();
@@ -368,6 +356,29 @@ mod tests {
             builder.with_no_client_auth()
         };
         TlsAcceptor::from(Arc::new(builder.with_single_cert(chain, key).unwrap()))
+    }
+
+    #[test]
+    fn a_trusted_certificate_that_is_no_ca_admits_only_its_holder() {
+        let key = KeyPair::generate().unwrap();
+        let params = CertificateParams::new(vec!["own".to_owned()]).unwrap();
+        let own = params.self_signed(&key).unwrap();
+        let der = PrivateKeyDer::from_pem_slice(key.serialize_pem().as_bytes()).unwrap();
+        let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![own.der().clone()], der);
+        let holder = TlsAcceptor::from(Arc::new(config.unwrap()));
+        let (issuer, pem) = (Issuer::new(params, key), own.pem());
+        let (forger, real) = (Authority { issuer, pem }, authority());
+        let both = TlsOptions::new().trust_certs_pem(format!("{}{}", forger.pem, real.pem));
+        talks(&server(&real, "other", false), &both, "other").unwrap();
+        for options in [both, TlsOptions::new().trust_certs_pem(own.pem())] {
+            talks(&holder, &options, "own").unwrap();
+            talks(&holder, &options, "other").unwrap_err();
+            talks(&server(&forger, "other", false), &options, "other").unwrap_err();
+        }
     }
 
     /// Connects to a TLS server with `options`, and checks that four bytes are echoed.

@@ -13,9 +13,10 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::sign::CertifiedKey;
 use ureq::Agent;
 use ureq::http::{HeaderValue, Request, StatusCode, Uri, header};
-use ureq::tls::{Certificate, ClientCert, PrivateKey};
-use vela_security::tls::{agent_builder, pem};
+use vela_security::tls::{ClientIdentity, agent, pem, provider};
 
+/// The header that names the authentication method. A broker with `strictAuthMethod` requires it.
+const AUTH_METHOD: &str = "x-pulsar-auth-method-name";
 /// Request timeout. Longer than the broker's internal timeout for requests to its engine threads,
 /// so that the broker's error message arrives first.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -136,19 +137,19 @@ impl BrokerHttpClient {
 
     fn agent(&self) -> Result<Agent, String> {
         let roots = self.tls_trust_cert_path.as_deref().map(certificates);
-        let roots = roots.transpose()?.map(|roots| for_ureq(&roots));
+        let roots = roots.transpose()?;
         let files = self
             .tls_certificate_file
             .as_ref()
             .zip(self.tls_key_file.as_ref());
         let identity = files.map(|(chain, key)| identity(chain, key)).transpose()?;
-        // Disable proxies and redirects, so that credentials are sent only to the given address.
-        let config = agent_builder(roots, identity)
+        // Disable redirects, so that credentials are sent only to the given address.
+        let config = Agent::config_builder()
             .max_redirects(0)
             .timeout_global(Some(TIMEOUT))
             .http_status_as_error(false)
             .accept("application/json, */*");
-        Ok(config.build().new_agent())
+        agent(config, provider(), roots.as_deref(), identity)
     }
 
     /// Sends a request and returns the body of a successful response.
@@ -179,7 +180,12 @@ impl BrokerHttpClient {
             .method(method)
             .uri(format!("{url}{path}"));
         if let Some(authorization) = self.authorization()? {
-            request = request.header(header::AUTHORIZATION, authorization);
+            let name = self.basic.as_ref().map_or("token", |_| "basic");
+            request = request
+                .header(AUTH_METHOD, name)
+                .header(header::AUTHORIZATION, authorization);
+        } else if self.tls_certificate_file.is_some() {
+            request = request.header(AUTH_METHOD, "tls");
         }
         let failed = |error| format!("no answer from {url}: {error}");
         let agent = self.agent()?;
@@ -282,21 +288,11 @@ fn certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     pem::certificates(&pem::read(path).map_err(unusable(path))?).map_err(unusable(path))
 }
 
-fn for_ureq(certificates: &[CertificateDer<'_>]) -> Vec<Certificate<'static>> {
-    certificates
-        .iter()
-        .map(|der| Certificate::from_der(der).to_owned())
-        .collect()
-}
-
-fn identity(chain_path: &str, key_path: &str) -> Result<ClientCert, String> {
+fn identity(chain_path: &str, key_path: &str) -> Result<ClientIdentity, String> {
     let chain = certificates(chain_path)?;
     let bytes = pem::read(key_path).map_err(unusable(key_path))?;
-    // Check the key here, because ureq panics if a key does not match its certificate.
     let key = pem::private_key(&bytes).map_err(unusable(key_path))?;
-    CertifiedKey::from_der(chain.clone(), key, &ring::default_provider())
+    CertifiedKey::from_der(chain.clone(), key.clone_key(), &ring::default_provider())
         .map_err(|error| format!("cannot use {key_path} as the key of {chain_path}: {error}"))?;
-    let key =
-        PrivateKey::from_pem(pem::normalize(&bytes).as_bytes()).map_err(unusable(key_path))?;
-    Ok(ClientCert::new_with_certs(&for_ureq(&chain), key))
+    Ok((chain, key))
 }

@@ -10,12 +10,10 @@ use serde_json::Value;
 use std::fmt;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio_rustls::rustls::crypto::ring;
 use ureq::http::{Response, StatusCode};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, Body};
 
 /// Timeout for one request to the issuer.
@@ -175,28 +173,16 @@ impl ClientCredentialsGrant {
     }
 
     fn agent(&self) -> Result<Agent> {
-        let roots = match &self.trusted {
-            Some(path) => {
-                let trusted = crate::tls::read_certificates(path)?;
-                trusted
-                    .iter()
-                    .map(|der| Certificate::from_der(der).to_owned())
-                    .into()
-            }
-            None => RootCerts::WebPki,
-        };
-        let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(ring::default_provider()))
-            .root_certs(roots);
+        let trusted = self.trusted.as_deref().map(crate::tls::read_certificates);
+        let trusted = trusted.transpose()?;
         let config = Agent::config_builder()
-            .tls_config(tls.build())
             // If the issuer uses HTTPS, never send the secret in plain text, even if its metadata
             // names an HTTP endpoint.
             .https_only(!self.issuer_url.starts_with("http://"))
             .http_status_as_error(false)
-            .timeout_global(Some(TIMEOUT))
-            .proxy(None);
-        Ok(config.build().into())
+            .timeout_global(Some(TIMEOUT));
+        crate::trust::agent(config, ring::default_provider(), trusted.as_deref(), None)
+            .map_err(Error::Tls)
     }
 }
 

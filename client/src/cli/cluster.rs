@@ -181,6 +181,10 @@ impl CliClusterClient {
             .uri(uri.path_and_query().map_or("/", |path| path.as_str()))
             .header(header::HOST, &address)
             .header(header::CONTENT_TYPE, "application/json");
+        if let Some(auth) = &self.client.shared().auth {
+            // A broker with `strictAuthMethod` requires this header.
+            request = request.header("x-pulsar-auth-method-name", auth.method());
+        }
         if let Some(credentials) = self.authorization().await? {
             request = request.header(header::AUTHORIZATION, credentials);
         }

@@ -10,13 +10,14 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
-use tokio_rustls::rustls::client::{WebPkiServerVerifier, verify_server_name};
+use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::crypto::{self, CryptoProvider};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::pki_types::{
+    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
+};
 use tokio_rustls::rustls::{
-    self, CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore,
-    SignatureScheme,
+    self, CertificateError, ClientConfig, DigitallySignedStruct, Error, SignatureScheme,
 };
 use vela_net::tls::{read_pem, system_roots};
 
@@ -107,23 +108,23 @@ fn chains(
     location: &PostgresConnectOptions,
     roots: &[CertificateDer<'static>],
     provider: &Arc<CryptoProvider>,
-) -> Result<Arc<WebPkiServerVerifier>, String> {
-    let mut store = RootCertStore::empty();
-    store.add_parsable_certificates(roots.iter().cloned());
+) -> Result<Arc<dyn ServerCertVerifier>, String> {
     let revoked = location
         .file("sslcrl", ".postgresql/root.crl")
         .map(|path| read("sslcrl", &path));
-    WebPkiServerVerifier::builder_with_provider(store.into(), Arc::clone(provider))
-        .with_crls(revoked.transpose()?.unwrap_or_default())
-        .enforce_revocation_expiration()
-        .build()
-        .map_err(|error| format!("sslrootcert or sslcrl cannot be used: {error}"))
+    let revoked: Vec<CertificateRevocationListDer<'static>> =
+        revoked.transpose()?.unwrap_or_default();
+    vela_client::trust::verifier(Some(roots), provider, |it| {
+        it.with_crls(revoked.clone())
+            .enforce_revocation_expiration()
+    })
+    .map_err(|error| format!("sslrootcert or sslcrl cannot be used: {error}"))
 }
 
 #[derive(Debug)]
 struct SslModeCertVerifier {
     /// The certificate chain verifier, or `None` to accept any certificate.
-    chains: Option<Arc<WebPkiServerVerifier>>,
+    chains: Option<Arc<dyn ServerCertVerifier>>,
     roots: Vec<CertificateDer<'static>>,
     checks_name: bool,
     provider: Arc<CryptoProvider>,

@@ -11,7 +11,8 @@ use serde_json::Value;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
-use ureq::tls::{Certificate, PemItem};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use ureq::tls::PemItem;
 use vela_config::Settings;
 
 /// Maximum number of clients waiting for one issuer's keys. Further clients are told to retry, so
@@ -211,19 +212,20 @@ fn agent(settings: &Settings) -> Result<ureq::Agent, String> {
     let roots = roots.map_err(|cause| format!("openIDTokenIssuerTrustCertsFilePath: {cause}"))?;
     let connect = Duration::from_millis(settings.open_id_http_connection_timeout_millis);
     let read = Duration::from_millis(settings.open_id_http_read_timeout_millis);
-    let config = crate::tls::agent_builder(roots, None)
+    let config = ureq::Agent::config_builder()
         .https_only(settings.open_id_require_issuers_use_https)
         .timeout_connect(Some(connect))
         .timeout_global(Some(connect + read))
         .max_idle_connections(0);
-    Ok(config.build().into())
+    crate::tls::agent(config, crate::tls::provider(), roots.as_deref(), None)
+        .map_err(|cause| format!("openIDTokenIssuerTrustCertsFilePath: {cause}"))
 }
 
-fn roots(path: &str) -> Result<Vec<Certificate<'static>>, String> {
+fn roots(path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let mut certificates = Vec::new();
     for item in ureq::tls::parse_pem(&source::read_file(path)?) {
         if let PemItem::Certificate(certificate) = item.map_err(|_| format!("{path} is not PEM"))? {
-            certificates.push(certificate);
+            certificates.push(certificate.der().to_vec().into());
         }
     }
     match certificates.is_empty() {

@@ -1,7 +1,7 @@
 //! Builds the rustls server configurations from the settings and PEM files.
 
 use super::validity::CertificateValidityPeriod;
-use super::verifier::{TrustStoreClientCertVerifier, is_authority};
+use super::verifier::TrustStoreClientCertVerifier;
 use super::{pem, signatures};
 use std::fmt::Display;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier}
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{Error, RootCertStore, ServerConfig, SupportedCipherSuite};
+use vela_client::trust::is_authority;
 use vela_config::Settings;
 
 /// The contents of a PEM file, with its setting name and path for error messages.

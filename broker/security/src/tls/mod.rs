@@ -1,7 +1,6 @@
 //! TLS for the binary protocol and for HTTP: certificates, their renewal, and the record layer of a
 //! connection.
 
-mod agent;
 mod config;
 pub mod pem;
 mod session;
@@ -12,10 +11,10 @@ mod tests;
 mod validity;
 mod verifier;
 
-pub use self::agent::agent_builder;
 pub use self::session::{MAX_WRITE, TlsScratchBuffer, TlsSession};
 pub use self::signatures::provider;
 pub use self::stream::TlsStream;
+pub use vela_client::trust::{ClientIdentity, agent};
 
 use self::config::{TlsPemFiles, TlsServerConfigs};
 use std::io;

@@ -1,6 +1,7 @@
 //! The validity period of a certificate (RFC 5280, section 4.1.2.5).
 
 use std::time::{Duration, UNIX_EPOCH};
+use vela_client::trust::members;
 use yasna::models::TaggedDerValue;
 use yasna::tags::{TAG_GENERALIZEDTIME, TAG_UTCTIME};
 
@@ -55,14 +56,6 @@ impl CertificateValidityPeriod {
             None
         }
     }
-}
-
-/// Returns the DER-encoded members of an ASN.1 SEQUENCE.
-pub(super) fn members(sequence: &[u8]) -> Option<Vec<Vec<u8>>> {
-    yasna::parse_ber(sequence, |reader| {
-        reader.collect_sequence_of(|member| member.read_der())
-    })
-    .ok()
 }
 
 /// Parses `YYMMDDHHMMSSZ` or `YYYYMMDDHHMMSSZ` to seconds since the Unix epoch. A time before 1970

@@ -1,6 +1,6 @@
 //! Verifies client certificates against the trust file.
 
-use super::validity::{CertificateValidityPeriod, members};
+use super::validity::CertificateValidityPeriod;
 use std::sync::Arc;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
@@ -8,30 +8,6 @@ use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifie
 use tokio_rustls::rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
 };
-
-/// The encoded object identifier of the extension `basicConstraints`, 2.5.29.19.
-const BASIC_CONSTRAINTS: [u8; 5] = [6, 3, 0x55, 0x1d, 0x13];
-
-/// Returns whether a certificate may issue others. As in Java, it must be marked as a CA, or have
-/// version 1, which has no such mark. webpki does not check this for a trusted certificate.
-pub(super) fn is_authority(certificate: &[u8]) -> bool {
-    let read = || {
-        let signed = members(members(certificate)?.first()?)?;
-        // The version has the tag [0] and is omitted if it is 1. The extensions have the tag [3].
-        if !signed.first()?.starts_with(&[0xa0]) {
-            return Some(true);
-        }
-        let extensions = yasna::parse_ber(signed.last()?, |reader| {
-            reader.read_tagged(yasna::Tag::context(3), |it| it.read_der())
-        });
-        let extensions = members(&extensions.ok()?)?;
-        let mut extensions = extensions.iter().filter_map(|it| members(it));
-        let found = extensions.find(|it| it.first().is_some_and(|id| *id == BASIC_CONSTRAINTS))?;
-        let constraints = yasna::parse_ber(found.last()?, |it| it.read_bytes()).ok()?;
-        yasna::parse_ber(members(&constraints)?.first()?, |it| it.read_bool()).ok()
-    };
-    read().unwrap_or(false)
-}
 
 /// Accepts a client certificate that chains to a CA in the trust file or, as in Java, that is
 /// itself in the trust file.

@@ -46,10 +46,13 @@ impl EtcdCredentials {
 
     pub(super) fn tls(&self) -> Result<TlsConnector, String> {
         let provider = Arc::new(crypto::ring::default_provider());
+        let verifier = vela_client::trust::verifier(Some(&self.roots()?), &provider, |it| it)
+            .map_err(|error| format!("TLS for etcd: {error}"))?;
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| format!("TLS for etcd: {error}"))?
-            .with_root_certificates(self.roots()?);
+            .dangerous()
+            .with_custom_certificate_verifier(verifier);
         let mut config = match &self.identity {
             None => builder.with_no_client_auth(),
             Some((certificate, key)) => {
@@ -66,10 +69,9 @@ impl EtcdCredentials {
         Ok(Arc::new(config).into())
     }
 
-    fn roots(&self) -> Result<RootCertStore, String> {
-        let mut roots = RootCertStore::empty();
+    fn roots(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let Some(path) = &self.authorities else {
-            roots.add_parsable_certificates(system_roots());
+            let roots = system_roots();
             if roots.is_empty() {
                 return Err(
                     "the system has no trusted CA certificates: set etcdTrustCertsFilePath"
@@ -78,8 +80,9 @@ impl EtcdCredentials {
             }
             return Ok(roots);
         };
-        for certificate in certificates("etcdTrustCertsFilePath", path)? {
-            let added = roots.add(certificate);
+        let roots = certificates("etcdTrustCertsFilePath", path)?;
+        for certificate in &roots {
+            let added = RootCertStore::empty().add(certificate.clone());
             added.map_err(|error| format!("etcdTrustCertsFilePath {path}: {error}"))?;
         }
         Ok(roots)
