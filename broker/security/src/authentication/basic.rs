@@ -3,7 +3,8 @@
 //! Password hashes are slow by design, and unauthenticated clients control how many are computed. A
 //! single thread with a bounded queue therefore computes all hashes, and sleeps after each wrong
 //! password. A correct password is cached together with the client's address, so that client no
-//! longer needs the thread, and no other address can guess against the cache.
+//! longer needs the thread, and no other address can guess against the cache. A wrong password is cached
+//! too, so that clients that keep retrying it do not delay other logins.
 
 use super::htpasswd::HtpasswdFile;
 use super::{AuthFailureReason, VerifiedIdentity, crypto, identity, lock, source};
@@ -26,8 +27,8 @@ pub(super) const QUEUE_PER_ADDRESS: usize = 16;
 /// Maximum password length in bytes, the same as in `htpasswd`. The cost of SHA crypt grows with
 /// the square of the length.
 const PASSWORD_MAX: usize = 256;
-/// Maximum number of successful logins that are cached to avoid hashing their passwords again. At
-/// the limit, the cache is cleared.
+/// Maximum number of successful logins, and of failed ones, that are cached to avoid hashing their
+/// passwords again. At the limit, that cache is cleared.
 const REMEMBERED: usize = 4096;
 /// After a wrong password, the hashing thread sleeps for this multiple of the CPU time used, so
 /// that guessing gets at most a quarter of one CPU.
@@ -46,6 +47,8 @@ struct BasicAuthState {
     waiting: HashMap<IpAddr, usize>,
     /// The fingerprints of verified logins, each covering the address, user and password.
     verified: HashSet<Vec<u8>>,
+    /// The fingerprints of failed logins. They are kept apart, so that they evict no verified login.
+    refused: HashSet<Vec<u8>>,
 }
 
 struct PasswordCheckRequest {
@@ -104,8 +107,10 @@ impl BasicAuthProvider {
             &self.fingerprint_key,
             format!("{peer} {user}:{password}").as_bytes(),
         );
-        if lock(&self.state).verified.contains(fingerprint.as_ref()) {
-            return Ok(identity);
+        if let Some(is_right) = lock(&self.state).verdict(fingerprint.as_ref()) {
+            return is_right
+                .then_some(identity)
+                .ok_or(AuthFailureReason::WrongPassword);
         }
         let (verdict, answer) = oneshot::channel();
         self.enqueue(PasswordCheckRequest {
@@ -141,11 +146,13 @@ fn check_all(
     for check in checks {
         let _activity = STALLS.watch(MonitoredTaskKind::this_thread());
         let began = cpu_time();
-        // While the check was queued, the same login may have been verified, or the client may have
+        // While the check was queued, the same login may have been checked, or the client may have
         // disconnected.
-        let known = lock(state).verified.contains(&check.fingerprint);
-        let right = known || !check.verdict.is_closed() && is_right(&check.user, &check.password);
-        lock(state).finish(check.peer, right.then_some(check.fingerprint));
+        let known = lock(state).verdict(&check.fingerprint);
+        let is_wanted = !check.verdict.is_closed();
+        let verdict = known.or_else(|| is_wanted.then(|| is_right(&check.user, &check.password)));
+        lock(state).finish(check.peer, check.fingerprint, verdict);
+        let right = verdict == Some(true);
         let _ = check.verdict.send(right);
         if !right {
             std::thread::sleep(cpu_time().saturating_sub(began) * REST);
@@ -154,15 +161,23 @@ fn check_all(
 }
 
 impl BasicAuthState {
-    fn finish(&mut self, peer: IpAddr, verified: Option<Vec<u8>>) {
+    fn verdict(&self, fingerprint: &[u8]) -> Option<bool> {
+        let is_right = self.verified.contains(fingerprint);
+        (is_right || self.refused.contains(fingerprint)).then_some(is_right)
+    }
+
+    fn finish(&mut self, peer: IpAddr, fingerprint: Vec<u8>, verdict: Option<bool>) {
         if let Some(waiting @ 2..) = self.waiting.remove(&peer) {
             self.waiting.insert(peer, waiting - 1);
         }
-        if let Some(fingerprint) = verified {
-            if self.verified.len() >= REMEMBERED {
-                self.verified.clear();
-            }
-            self.verified.insert(fingerprint);
+        let cache = match verdict {
+            Some(true) => &mut self.verified,
+            Some(false) => &mut self.refused,
+            None => return,
+        };
+        if cache.len() >= REMEMBERED {
+            cache.clear();
         }
+        cache.insert(fingerprint);
     }
 }

@@ -240,3 +240,22 @@ fn wrong_passwords_from_one_address_lock_nobody_else_out() {
         "another address gets a place in the queue"
     );
 }
+
+#[test]
+fn a_wrong_password_that_is_retried_is_hashed_once() {
+    let (hashed, hashes) = crossbeam_channel::unbounded();
+    let is_right = move |_: &str, password: &str| hashed.send(()).is_ok() && password == "right";
+    let basic = BasicAuthProvider::start(is_right).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
+    let login = |data| runtime.block_on(basic.verify(data, IpAddr::from([192, 0, 2, 1])));
+    for _ in 0..10 {
+        assert_eq!(
+            login(b"ann:wrong").err(),
+            Some(AuthFailureReason::WrongPassword)
+        );
+    }
+    assert!(login(b"ann:right").is_ok());
+    assert_eq!(hashes.len(), 2);
+}
