@@ -22,6 +22,7 @@ pub struct ReaderBuilder<T> {
     consumer: ConsumerBuilder<T>,
     start: StartPosition,
     subscription: Option<String>,
+    role_prefix: Option<String>,
 }
 
 impl ReaderBuilder<Bytes> {
@@ -30,6 +31,7 @@ impl ReaderBuilder<Bytes> {
             consumer: ConsumerBuilder::new(client).topic(topic),
             start: StartPosition::Latest,
             subscription: None,
+            role_prefix: None,
         }
     }
 }
@@ -47,6 +49,7 @@ impl<T: 'static> ReaderBuilder<T> {
             consumer: self.consumer.schema(schema),
             start: self.start,
             subscription: self.subscription,
+            role_prefix: self.role_prefix,
         }
     }
 
@@ -83,6 +86,14 @@ impl<T: 'static> ReaderBuilder<T> {
     #[must_use]
     pub fn reader_name(self, name: impl Into<String>) -> Self {
         self.set(|consumer| consumer.consumer_name(name))
+    }
+
+    /// Begins the generated subscription name with the client's role, as a namespace with
+    /// `subscriptionAuthMode` `Prefix` requires (`subscriptionRolePrefix`).
+    #[must_use]
+    pub fn subscription_role_prefix(mut self, role: impl Into<String>) -> Self {
+        self.role_prefix = Some(role.into());
+        self
     }
 
     /// Sets the subscription name. Default: `reader-` followed by a random number.
@@ -129,7 +140,11 @@ impl<T: 'static> ReaderBuilder<T> {
     pub async fn build(mut self) -> Result<Reader<T>> {
         let name = self.subscription.take().unwrap_or_else(|| {
             let number = self.consumer.client.shared().draw();
-            format!("reader-{:010x}", number & 0xff_ffff_ffff)
+            let prefix = self
+                .role_prefix
+                .take()
+                .map_or_else(String::new, |it| it + "-");
+            format!("{prefix}reader-{:010x}", number & 0xff_ffff_ffff)
         });
         let config = &mut self.consumer.settings.config;
         config.durable = false;

@@ -268,6 +268,9 @@ pub struct Read {
     /// Exit after reading the last available message
     #[arg(long)]
     pub until_end: bool,
+    /// Your role, if the namespace has subscriptionAuthMode Prefix
+    #[arg(long, value_name = "ROLE")]
+    pub subscription_role_prefix: Option<String>,
     /// Options shared by consume and read
     #[command(flatten)]
     pub receive: Receive,

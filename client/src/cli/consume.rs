@@ -94,11 +94,14 @@ pub(super) async fn read(
         },
     };
     let client = connect(connection).await?;
-    let builder = client
+    let mut builder = client
         .reader(&arguments.topic)
         .schema(CliPayloadSchema::of(&arguments.receive.schema)?)
         .receiver_queue_size(arguments.receive.receiver_queue_size)
         .start(start);
+    if let Some(role) = &arguments.subscription_role_prefix {
+        builder = builder.subscription_role_prefix(role);
+    }
     let opening = async {
         let mut reader = builder.build().await?;
         if start == StartPosition::Latest && arguments.start_message_id_inclusive {
