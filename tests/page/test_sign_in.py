@@ -224,3 +224,26 @@ def test_a_tenant_is_set_up_and_removed_by_keyboard(page, broker, key, look):
     enter("Delete shop", [], "Delete")
     expect(link(page, "shop")).to_have_count(0)
     assert secured.call("admin", "GET", "/admin/v2/tenants/shop")[0] == 404
+
+
+class TestAnonymousRole:
+    @pytest.fixture
+    def arguments(self, arguments):
+        return [*arguments, "--anonymous-user-role", "viewer"]
+
+    def test_a_page_that_it_may_read_offers_to_sign_in(self, page, key):
+        page.goto("/#/topics")
+        page.get_by_role("button", name="Sign in").click()
+        page.get_by_label("Token", exact=True).fill(key.token("admin"))
+        confirm(page, "Sign in")
+        expect(page.get_by_role("button", name="Sign out")).to_have_attribute("title", "Signed in as admin")
+
+
+class TestStrictAuthMethod:
+    @pytest.fixture
+    def arguments(self, arguments):
+        return [*arguments, "--strict-auth-method"]
+
+    def test_the_page_names_its_method(self, page, key):
+        sign_in(page, key.token("admin"))
+        expect(page.get_by_role("button", name="Sign out")).to_have_attribute("title", "Signed in as admin")

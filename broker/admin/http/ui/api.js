@@ -43,7 +43,10 @@ export async function signIn({ token, user, password }) {
 export async function request(path, options = {}) {
   const { method = "GET", changes = method !== "GET", base = "admin/v2", body, header = authorization } = options;
   const headers = { Accept: "application/json" };
-  if (header) headers.Authorization = header;
+  if (header) {
+    headers.Authorization = header;
+    headers["X-Pulsar-Auth-Method-Name"] = header.startsWith("Basic ") ? "basic" : "token";
+  }
   if (body !== undefined) headers["Content-Type"] = "application/json";
   const signal = AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), options.signal].filter(Boolean));
   const init = { method, headers, signal, body: JSON.stringify(body), cache: "no-store" };

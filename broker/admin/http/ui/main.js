@@ -134,7 +134,8 @@ async function refresh() {
   if (!error || error.isDenied || error.status === 404) Object.assign(current, { data, time: new Date() });
   const age = current.data ? ` Showing the state of ${current.time.toLocaleTimeString()}.` : "";
   report(error ? error.message + age : "");
-  account.hidden = !isSignedIn() && !error?.isDenied;
+  // A role without signing in is the anonymous one, or that of a certificate.
+  account.hidden = !isSignedIn() && !access.role && !error?.isDenied;
   account.textContent = isSignedIn() ? "Sign out" : "Sign in";
   account.title = access.role ? `Signed in as ${access.role}` : "";
   if (error?.isDenied) askForCredentials();
