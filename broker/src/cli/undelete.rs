@@ -1,6 +1,7 @@
 //! `vela undelete`: fetches deleted topics from a restore point, and runs `vela-client copy` to
 //! append them to the running broker.
 
+mod grants;
 mod points;
 mod search;
 
@@ -37,6 +38,7 @@ pub(super) const SHOWN: &[&str] = &[
     "backlog-only",
     "to-namespace",
     "republish",
+    "with-permissions",
     "dry-run",
     "memory-limit",
     "admin-url",
@@ -88,6 +90,10 @@ struct UndeleteArgs {
     /// backlog
     #[arg(long, requires = "at")]
     republish: bool,
+    /// Also restore the permissions that the backup shows, which may have been revoked since.
+    /// Without this flag, they are only printed
+    #[arg(long)]
+    with_permissions: bool,
     /// Report what would be restored, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -209,9 +215,14 @@ impl UndeleteArgs {
     fn fetch(&self, settings: &Settings, at: Option<&RestoreTimeArg>) -> UndeleteResult<()> {
         let (name, file) = (&self.name, self.work_dir.join(REQUEST));
         let request = format!(
-            "{name} at {}, backlog only: {}\n",
+            "{name} at {}, backlog only: {}{}\n",
             at.map_or("its deletion", |it| &it.text),
-            self.backlog_only
+            self.backlog_only,
+            if self.with_permissions {
+                ", with permissions"
+            } else {
+                ""
+            }
         );
         if file.try_exists()? {
             return match (fs::read_to_string(&file)? == request, self.excerpts()?.is_empty()) {
@@ -230,11 +241,16 @@ impl UndeleteArgs {
                     && at.is_some()
                     && self.to_namespace.as_ref().is_some_and(|it| it != name)),
         };
-        for selection in search.select(&mut RestorePointTopicReader::list(
+        for mut selection in search.select(&mut RestorePointTopicReader::list(
             settings,
             &self.connection,
             name,
         )?)? {
+            if !self.with_permissions {
+                grants::withhold(&mut selection.metadata, |path| {
+                    Ok(self.to_namespace.is_none() && self.connection.find(path)?.is_some())
+                })?;
+            }
             let (data, as_of) = (
                 self.work_dir.join(format!("{DATA}@{}", selection.wall_ms)),
                 time(selection.wall_ms),

@@ -85,6 +85,7 @@ def test_a_topic_in_use_gets_its_messages_behind_the_new_ones(shop, flags, first
     producer.send("new")
     assert connected.receive(LIMIT_MS).value() == "new"
 
+    flags = (*flags, "--with-permissions")
     assert "is back" in shop.undelete(*flags)
     assert "done already" in shop.undelete(*flags, status=2)
     producer.send("end")
@@ -186,7 +187,7 @@ def test_the_deletion_is_found_and_newer_settings_stay(shop):
     shop.at = None
     assert "would get 20 messages" in shop.undelete("--dry-run")
     assert shop.backlog() == 3 and "audit" not in shop.do("GET", f"{PATH}/permissions")
-    assert 'got 20 messages; backlog of "s": 3 -> 23' in shop.undelete()
+    assert 'got 20 messages; backlog of "s": 3 -> 23' in shop.undelete("--with-permissions")
     grants = shop.do("GET", f"{PATH}/permissions")
     assert (grants["partner"], sorted(grants["audit"])) == (["produce"], ["consume", "produce"])
     assert shop.do("GET", f"{PATH}/properties") == {"owner": "new", "team": "a"}
@@ -222,7 +223,7 @@ def test_each_topic_of_a_namespace_returns_as_it_was_before_its_own_deletion(sho
     shop.do("DELETE", f"{TOPICS}/later?force=true")
     await_backup(shop.process)
     shop.at = None
-    shop.undelete(name="sec/ns")
+    shop.undelete("--with-permissions", name="sec/ns")
     assert (shop.backlog(), shop.backlog("later")) == (5, 6)
     assert "revoked" not in shop.do("GET", f"{TOPICS}/later/permissions")
 
@@ -241,9 +242,27 @@ def test_neither_an_empty_successor_nor_a_revoked_permission_comes_back(shop):
         shop.do("DELETE", f"{path}?force=true")
     shop.do("DELETE", NAMESPACE)
     shop.at = None
-    shop.undelete()
+    shop.undelete("--with-permissions")
     assert (shop.backlog(), shop.do("GET", f"{NAMESPACE}/permissions")) == (5, {"producer": ["produce"]})
     assert shop.do("GET", f"{NAMESPACE}/subscriptionAuthMode") == "Prefix"
+
+
+def test_permissions_that_may_have_been_revoked_are_only_printed(shop):
+    shop.do("PUT", "/admin/v2/tenants/gone", {"adminRoles": ["former"], "allowedClusters": ["standalone"]})
+    namespace, topic = "/admin/v2/namespaces/gone/ns", "/admin/v2/persistent/gone/ns/t"
+    shop.do("PUT", namespace, {"subscription_auth_mode": "Prefix"})
+    shop.do("PUT", f"{topic}/subscription/s")
+    shop.do("POST", f"{topic}/maxConsumers", 7)
+    for path, role in ((namespace, "partner"), (topic, "audit")):
+        shop.do("POST", f"{path}/permissions/{role}", ["consume"])
+    await_backup(shop.process)
+    shop.at = str(int(time.time() * 1000))
+    for path in (f"{topic}/permissions/audit", f"{topic}?force=true", namespace, "/admin/v2/tenants/gone"):
+        shop.do("DELETE", path)
+    report = shop.undelete(name="gone/ns/t")
+    assert all(f'"{role}"' in report for role in ("former", "partner", "audit")), report
+    assert (shop.do("GET", "/admin/v2/tenants/gone")["adminRoles"], shop.do("GET", f"{topic}/permissions")) == ([], {})
+    assert (shop.do("GET", f"{topic}/maxConsumers"), shop.do("GET", f"{namespace}/subscriptionAuthMode")) == (7, "Prefix")
 
 
 def test_a_run_starts_again_if_its_target_was_deleted_meanwhile(shop):
