@@ -256,7 +256,13 @@ def test_a_migration_waits_for_the_grants_of_a_namespace_that_the_destination_ha
     blue.admin("POST", grant, ["consume"])
     blue.admin("POST", "clusters/a/migrate?migrated=true", {"serviceUrl": green.broker.admin, "brokerServiceUrl": green.url})
     assert 'lacks "consume" for the role "app"' in await_finding(blue, "migration-fails")["cause"]
+    tenant = green.admin("GET", "tenants/public")
+    green.admin("POST", grant, ["consume", "produce"])
+    eventually(lambda: 'grants "produce" for the role "app"' in await_finding(blue, "migration-fails")["cause"], pause=0.1)
+    green.admin("POST", "tenants/public", tenant | {"adminRoles": ["former"]})
     green.admin("POST", grant, ["consume"])
+    eventually(lambda: 'admin role "former"' in await_finding(blue, "migration-fails")["cause"], pause=0.1)
+    green.admin("POST", "tenants/public", tenant)
     eventually(lambda: not blue.admin("GET", "clusters/a/migrate")["pendingNamespaces"], "the migration goes on", pause=0.1)
 
 

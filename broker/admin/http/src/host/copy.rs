@@ -57,6 +57,13 @@ fn missing_grant(own: &Value, there: &Value) -> Option<String> {
     None
 }
 
+/// Returns an admin role that the tenant document `there` has and `own` lacks.
+fn extra_admin<'a>(own: &JsonDocument, there: &'a Value) -> Option<&'a Value> {
+    let own = own.get("adminRoles").and_then(Value::as_array);
+    let mut there = there.get("adminRoles")?.as_array()?.iter();
+    there.find(|role| !own.is_some_and(|own| own.contains(role)))
+}
+
 pub(super) struct NamespaceMigrationCopier<'a> {
     api: &'a ControlPlane,
     remote: RemoteClusterClient,
@@ -114,6 +121,14 @@ impl<'a> NamespaceMigrationCopier<'a> {
     pub(super) async fn namespace(&self, policies: &JsonDocument) -> Result<()> {
         let (tenant, local) = self.name.split_once('/').unwrap_or_default();
         let path = format!("/admin/v2/namespaces/{}/{}", encode(tenant), encode(local));
+        let of_tenant = format!("/admin/v2/tenants/{}", encode(tenant));
+        let mut owner = self.api.store.tenant(tenant).await?.unwrap_or_default();
+        let owner_there = self.get(&of_tenant).await?;
+        if let Some(role) = owner_there.as_ref().and_then(|it| extra_admin(&owner, it)) {
+            self.refuse_difference(format!(
+                "the tenant already exists on the new cluster, and has the admin role {role} only there: remove it there, or add it here"
+            )).await?;
+        }
         if let Some(there) = self.get(&path).await? {
             // Reject a namespace that is also marked as migrated on the target cluster, because its
             // clients would be redirected back and forth.
@@ -131,9 +146,7 @@ impl<'a> NamespaceMigrationCopier<'a> {
         let cluster = cluster.ok_or_else(|| {
             unreached("the new cluster does not report its clusterName".to_owned())
         })?;
-        let of_tenant = format!("/admin/v2/tenants/{}", encode(tenant));
-        if self.get(&of_tenant).await?.is_none() {
-            let mut owner = self.api.store.tenant(tenant).await?.unwrap_or_default();
+        if owner_there.is_none() {
             owner.insert("allowedClusters".into(), json!([cluster]));
             self.create(&of_tenant, owner.into()).await?;
         }
@@ -141,27 +154,36 @@ impl<'a> NamespaceMigrationCopier<'a> {
         self.create(&path, policies.into()).await
     }
 
-    /// Fails if a role would lose access by being redirected, because the namespace already exists
-    /// on the target cluster with the policies `there`.
+    /// Fails if a role would lose or gain access by being redirected, because the namespace already
+    /// exists on the target cluster with the policies `there`.
     async fn check_grants(&self, policies: &JsonDocument, there: &Value) -> Result<()> {
+        let own = self.policies_for("", policies.clone()).await?;
+        let [own, there] =
+            [own.get(AUTH_POLICIES), there.get(AUTH_POLICIES)].map(|it| it.unwrap_or(&Value::Null));
+        let difference = match (missing_grant(own, there), missing_grant(there, own)) {
+            (Some(missing), _) => format!("but lacks {missing}: grant the permissions there"),
+            (_, Some(extra)) => {
+                format!("and grants {extra} only there: revoke it there, or grant it here")
+            }
+            (None, None) => return Ok(()),
+        };
+        self.refuse_difference(format!(
+            "the namespace already exists on the new cluster, {difference}"
+        ))
+        .await
+    }
+
+    /// Fails with a `difference` in permissions, if both clusters use authorization.
+    async fn refuse_difference(&self, difference: String) -> Result<()> {
         if !self.api.settings().authorization_enabled {
             return Ok(());
         }
-        let own = self.policies_for("", policies.clone()).await?;
-        let missing = own
-            .get(AUTH_POLICIES)
-            .and_then(|own| missing_grant(own, there.get(AUTH_POLICIES).unwrap_or(&Value::Null)));
-        let Some(missing) = missing else {
-            return Ok(());
-        };
         let settings = self.get("/admin/v2/brokers/configuration/runtime").await?;
         let is_enabled = settings
             .as_ref()
             .and_then(|it| it.get("authorizationEnabled"));
         match is_enabled.is_some_and(|it| it == "true" || it == true) {
-            true => Err(unreached(format!(
-                "the namespace already exists on the new cluster, but lacks {missing}: grant the permissions there"
-            ))),
+            true => Err(unreached(difference)),
             false => Ok(()),
         }
     }
