@@ -158,6 +158,26 @@ fn an_expired_token_is_refreshed_while_messages_flow() {
 }
 
 #[test]
+fn a_fresh_token_passes_the_publishes_that_a_rate_holds() {
+    let mut world = World::with_settings(|settings| {
+        settings.authentication_enabled = true;
+        settings.keep_alive_interval_seconds = 0;
+        settings.policies.publish_rate.messages = 1;
+    });
+    let connect = say::connect_with(&expiring(&world, "app", 1000));
+    let mut client = ScriptedClient::connect_with(&mut world, 0, &connect);
+    client.producer(&mut world, TOPIC, 1);
+    world.pass(3000, 1000);
+    client.expect(&mut world, Type::AuthChallenge);
+    client.send_many(&mut world, 0..5, "x");
+    world.run_until_idle();
+    client.send_many(&mut world, 5..200, "x");
+    client.say(&mut world, &response("app"));
+    world.pass(90_000, 1000);
+    assert!(world.is_open(client.peer));
+}
+
+#[test]
 fn a_connection_that_has_moved_is_challenged_and_gets_its_verdict() {
     for (token, stays) in [("app", true), ("wrong", false)] {
         let mut world = world(true);

@@ -214,8 +214,8 @@ impl Session {
     }
 
     /// Returns the index of a queued frame that may be handled although the session is throttled.
-    /// While only a rate limit throttles it, PING, PONG, FLOW, ACK and CLOSE_CONSUMER overtake
-    /// earlier SENDs. They overtake nothing else, so that dependent commands keep their order.
+    /// While only a rate limit throttles it, PING, PONG, FLOW, ACK, CLOSE_CONSUMER and AUTH_RESPONSE
+    /// overtake earlier SENDs. They overtake nothing else, so that dependent commands keep their order.
     fn passing(&self, frames: &VecDeque<Frame>) -> Option<usize> {
         if self.conn.stage != ConnectionStage::Connected
             || self.conn.held_frame.is_some()
@@ -230,7 +230,12 @@ impl Session {
             .position(|frame| kind(frame) != Ok(Type::Send))?;
         let free = matches!(
             kind(frames.get(at)?),
-            Ok(Type::Ping | Type::Pong | Type::Flow | Type::Ack | Type::CloseConsumer)
+            Ok(Type::Ping
+                | Type::Pong
+                | Type::Flow
+                | Type::Ack
+                | Type::CloseConsumer
+                | Type::AuthResponse)
         );
         free.then_some(at)
     }
