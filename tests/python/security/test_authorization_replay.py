@@ -46,6 +46,10 @@ CALLS_DIFFER = {
         (f"POST scalable/sec/ns/x/{change}" for change in ("split/99", "merge/98/99")),
         ([403, 403, 403, 404, 404], "no such segment: Pulsar says 500"),
     ),
+    **dict.fromkeys(
+        ("DELETE namespaces/sec/ns/resourcegroup", "POST namespaces/sec/ns/resourcegroup/keep"),
+        ([403, 403, 403, 403, 204], "a group's rates are shared between tenants, so a tenant admin may not, unlike in Pulsar"),
+    ),
     "POST scalable/sec/ns/nosuch/migrate": ([401, 401, 401, 404, 404], "it terminates the topic, so a producer may not, unlike in Pulsar"),
     "GET persistent/sec/ns/t/examinemessage": ([401, 404, 401, 404, 404], "an empty topic: Pulsar says 412"),
     **dict.fromkeys(

@@ -10,7 +10,9 @@ use axum::extract::{FromRequestParts, Path, Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use std::collections::HashMap;
-use vela_engine::authorization::{Authorizer, Operation, ProtectedResource, RolePermissions};
+use vela_engine::authorization::{
+    Authorizer, Operation, ProtectedResource, RolePermissions, schema_owner,
+};
 use vela_engine::metadata::topic_policies_key;
 use vela_engine::name::TopicName;
 use vela_engine::principal::Principal;
@@ -44,6 +46,10 @@ pub(super) async fn guard(
     let topic = path
         .get("topic")
         .and_then(|local| TopicName::parse(&format!("{domain}://{namespace}/{local}")).ok());
+    let topic = match operation {
+        Operation::AddSchema => topic.as_ref().map(schema_owner),
+        _ => topic,
+    };
     let shows_secrets = operation == Operation::ReadMessages
         && topic.as_ref().map_or(&*namespace, TopicName::namespace) == FUNCTIONS_NAMESPACE;
     if only_looks && !shows_secrets && authorizer.may_look(parts.extensions.get()) {

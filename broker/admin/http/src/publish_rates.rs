@@ -3,7 +3,7 @@
 use crate::body::{RequestBody, object};
 use crate::given::RawJson;
 use crate::response::{self, ApiError, is_name, no_content, not_found, precondition_failed};
-use crate::routes::Operation::{ManageBroker, ManagePolicies};
+use crate::routes::Operation::{AssignResourceGroup, ManageBroker, ManagePolicies};
 use crate::routes::{AuthorizedRoutes, get, post};
 use crate::target::NamespacePath;
 use crate::{ApiResult, ApiState};
@@ -26,9 +26,12 @@ pub(super) fn routes() -> AuthorizedRoutes {
     let of_namespace = AuthorizedRoutes::under("/admin/v2/namespaces/{tenant}/{namespace}")
         .route(
             "/resourcegroup",
-            get(ManagePolicies, group_of).delete(ManagePolicies, leave_group),
+            get(ManagePolicies, group_of).delete(AssignResourceGroup, leave_group),
         )
-        .route("/resourcegroup/{group}", post(ManagePolicies, join_group));
+        .route(
+            "/resourcegroup/{group}",
+            post(AssignResourceGroup, join_group),
+        );
     let of_groups = AuthorizedRoutes::under("/admin/v2/resourcegroups")
         .route("", get(ManageBroker, groups))
         .route(

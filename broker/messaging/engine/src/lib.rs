@@ -343,6 +343,11 @@ impl Engine {
         }
         if self.cx.metadata.permissions.revision() != revision {
             self.sessions.permissions_changed(&self.cx);
+            // Topics check their open transactions when they apply their policies.
+            if let Some(tenant) = Table::Tenant.name(key) {
+                let scope = PolicyChangeScope::namespace(tenant);
+                self.host.invalidate(&mut self.cx, &scope);
+            }
         }
         for name in growing.iter().flatten() {
             self.host.retry_openings(&mut self.cx, name, None);

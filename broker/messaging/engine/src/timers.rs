@@ -65,6 +65,8 @@ pub(crate) enum TopicTimerAction {
     Transaction(TxnId),
     /// Ask the coordinators for the outcome of transactions that are still open on this topic.
     OpenTransactions,
+    /// Ask the coordinators again to abort the transactions whose role has lost a permission.
+    RevokedTransactions,
     /// Replicated subscriptions take a snapshot, and send their updates.
     ReplicatedSubscriptions,
 }

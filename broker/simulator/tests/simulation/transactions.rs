@@ -2,6 +2,7 @@
 
 mod copies;
 mod memory;
+mod roles;
 mod runs;
 mod site;
 mod worker;

@@ -18,7 +18,9 @@ use std::num::NonZeroU64;
 pub use self::change::TxnStateChange;
 use self::change::{ABORTED_SET, COMMITTED_BLOCK};
 pub use self::coordinator::{CoordinatorTxnRecord, OUTCOMES_MAX, TxnCoordinatorState};
-pub use self::participant::{FIRST_TRANSIENT, OpenTopicTxn, PendingTxnAck, TxnParticipantState};
+pub use self::participant::{
+    FIRST_TRANSIENT, OpenTopicTxn, PendingTxnAck, RoleTxnUsage, TxnParticipantState,
+};
 use crate::fields::BinaryFieldReader;
 use crate::pieces::EncoderOutput;
 use crate::{PositionSet, RecordDecodeError};

@@ -60,11 +60,24 @@ impl OpenTopicTxn {
     }
 }
 
+/// What the open transactions of one role hold on a topic.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct RoleTxnUsage {
+    /// Number of open transactions.
+    pub open: usize,
+    /// Number of their entry ranges.
+    pub ranges: usize,
+    /// The total [weight](PendingTxnAck::weight) of their pending individual acknowledgments.
+    pub reserved_weight: usize,
+}
+
 /// A topic's state as a transaction participant: open transactions, aborted entries and pending
 /// acknowledgments.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct TxnParticipantState {
     open: BTreeMap<TxnId, OpenTopicTxn>,
+    /// The usage of each role that has an open transaction.
+    roles: BTreeMap<String, RoleTxnUsage>,
     /// The first entry of each open transaction that has published to this topic.
     firsts: BTreeSet<(Position, TxnId)>,
     /// Total number of entry ranges of all open transactions.
@@ -85,13 +98,24 @@ pub struct TxnParticipantState {
     /// The transactions most recently aborted without their clients, oldest first, each with its
     /// deadline.
     cancelled: VecDeque<(TxnId, u64)>,
-    /// Total size in bytes of the role names in `open` and the ack sets in `through`.
+    /// Total size in bytes of the role names in `open` and `roles`, and the ack sets in `through`.
     variable_bytes: usize,
 }
 
 fn remove_holder(holders: &mut Vec<(TxnId, PendingTxnAck)>, txn: TxnId) -> Option<PendingTxnAck> {
     let index = holders.iter().position(|(holder, _)| *holder == txn)?;
     Some(holders.remove(index).1)
+}
+
+/// Changes the usage of the role of an open transaction.
+fn count(
+    roles: &mut BTreeMap<String, RoleTxnUsage>,
+    joined: &OpenTopicTxn,
+    change: impl FnOnce(&mut RoleTxnUsage),
+) {
+    if let Some(usage) = roles.get_mut(&joined.role) {
+        change(usage);
+    }
 }
 
 fn set_bytes((.., ack_set): (TxnId, Position, Vec<i64>)) -> usize {
@@ -123,6 +147,30 @@ impl TxnParticipantState {
     /// The open transactions.
     pub fn open(&self) -> &BTreeMap<TxnId, OpenTopicTxn> {
         &self.open
+    }
+
+    /// Returns what the open transactions of `role` hold.
+    pub fn usage_of(&self, role: &str) -> RoleTxnUsage {
+        self.roles.get(role).copied().unwrap_or_default()
+    }
+
+    /// Returns what the role that opened `txn` holds in all its open transactions.
+    pub fn usage_of_owner(&self, txn: TxnId) -> RoleTxnUsage {
+        let joined = self.open.get(&txn);
+        joined.map_or_else(RoleTxnUsage::default, |it| self.usage_of(&it.role))
+    }
+
+    /// Iterates over the transactions with pending acknowledgments, each with one of the cursors
+    /// on which it has any. The time does not depend on the number of acknowledgments.
+    pub fn reservers(&self) -> impl Iterator<Item = (TxnId, CursorId)> {
+        let individual = self.open.iter().flat_map(|(txn, joined)| {
+            let after = |(cursor, _): &&(CursorId, Position)| {
+                let next = (cursor.checked_add(1)?, Position::EARLIEST);
+                joined.reserved.range(next..).next()
+            };
+            std::iter::successors(joined.reserved.first(), after).map(|it| (*txn, it.0))
+        });
+        individual.chain(self.through.iter().map(|(cursor, it)| (it.0, *cursor)))
     }
 
     /// Returns the earliest entry of any open transaction, and that transaction. No entry from
@@ -259,7 +307,9 @@ impl TxnParticipantState {
                     deadline_ms: *deadline_ms,
                     ..OpenTopicTxn::default()
                 };
-                self.variable_bytes += role.len();
+                let usage = self.roles.entry(role.clone()).or_default();
+                usage.open += 1;
+                self.variable_bytes += role.len() * (1 + usize::from(usage.open == 1));
                 self.open.insert(*txn, joined);
             }
             TxnStateChange::Sent { txn, first, last } => self.add_entries(*txn, *first, *last),
@@ -277,9 +327,12 @@ impl TxnParticipantState {
                     let index = holders.partition_point(|(holder, _)| holder < txn);
                     holders.reserve_exact(1);
                     holders.insert(index, (*txn, reservation.clone()));
-                    self.reserved_weight += PendingTxnAck::weight(&reservation.ack_set);
-                    self.reserved_weight -=
-                        before.map_or(0, |it| PendingTxnAck::weight(&it.ack_set));
+                    let new = PendingTxnAck::weight(&reservation.ack_set);
+                    let old = before.map_or(0, |it| PendingTxnAck::weight(&it.ack_set));
+                    self.reserved_weight = self.reserved_weight + new - old;
+                    count(&mut self.roles, joined, |it| {
+                        it.reserved_weight = it.reserved_weight + new - old;
+                    });
                 }
             }
             TxnStateChange::ReservedThrough {
@@ -315,18 +368,20 @@ impl TxnParticipantState {
             _ => {
                 joined.entries.push((first, last));
                 self.open_ranges += 1;
+                count(&mut self.roles, joined, |it| it.ranges += 1);
             }
         }
     }
 
     fn remove_last_entry(&mut self, txn: TxnId) {
-        let Some(entries) = self.open.get_mut(&txn).map(|joined| &mut joined.entries) else {
+        let Some(joined) = self.open.get_mut(&txn) else {
             return;
         };
-        if let Some((first, _)) = entries.pop_if(|(first, last)| first.entry >= *last) {
+        if let Some((first, _)) = joined.entries.pop_if(|(first, last)| first.entry >= *last) {
             self.open_ranges -= 1;
+            count(&mut self.roles, joined, |it| it.ranges -= 1);
             self.firsts.remove(&(first, txn));
-        } else if let Some((_, last)) = entries.last_mut() {
+        } else if let Some((_, last)) = joined.entries.last_mut() {
             *last -= 1;
         }
     }
@@ -335,7 +390,8 @@ impl TxnParticipantState {
         let Some(joined) = self.open.remove(&txn) else {
             return;
         };
-        self.open_ranges -= joined.entries.len();
+        let (ranges, weight_before) = (joined.entries.len(), self.reserved_weight);
+        self.open_ranges -= ranges;
         if let Some(first) = joined.first() {
             self.firsts.remove(&(first, txn));
             if decision != TxnDecision::Cancelled {
@@ -368,6 +424,15 @@ impl TxnParticipantState {
             .extract_if(.., |_, (holder, ..)| *holder == txn);
         self.variable_bytes -= through.map(|(_, it)| set_bytes(it)).sum::<usize>();
         self.variable_bytes -= joined.role.len();
+        if let Entry::Occupied(mut of_role) = self.roles.entry(joined.role) {
+            let usage = of_role.get_mut();
+            usage.open -= 1;
+            usage.ranges -= ranges;
+            usage.reserved_weight -= weight_before - self.reserved_weight;
+            if usage.open == 0 {
+                self.variable_bytes -= of_role.remove_entry().0.len();
+            }
+        }
     }
 
     fn note_end(&mut self, txn: TxnId) {
@@ -389,9 +454,14 @@ impl TxnParticipantState {
         if self.reserved_entries(cursor).next().is_none() {
             return;
         }
-        self.reserved.retain(|(of, _), _| *of != cursor);
-        let left = self.reserved.values().flatten().map(|(_, it)| it);
-        self.reserved_weight = left.map(|it| PendingTxnAck::weight(&it.ack_set)).sum();
+        let removed = self.reserved.extract_if(.., |(of, _), _| *of == cursor);
+        for (txn, held) in removed.flat_map(|(_, holders)| holders) {
+            let weight = PendingTxnAck::weight(&held.ack_set);
+            self.reserved_weight -= weight;
+            if let Some(joined) = self.open.get(&txn) {
+                count(&mut self.roles, joined, |it| it.reserved_weight -= weight);
+            }
+        }
         self.open
             .values_mut()
             .for_each(|joined| joined.reserved.retain(|(of, _)| *of != cursor));

@@ -4,6 +4,7 @@
 mod operation;
 pub mod permissions;
 pub(crate) mod refusals;
+pub(crate) mod shares;
 
 use std::collections::BTreeSet;
 
@@ -82,6 +83,13 @@ impl<'a> ProtectedResource<'a> {
             _ => self.topic.map_or(self.namespace, TopicName::as_str),
         }
     }
+}
+
+/// Returns the topic on which a role needs `produce` to change the schema of `topic`. Partitions,
+/// segments and the non-persistent topic of the same name all use that topic's schema.
+pub fn schema_owner(topic: &TopicName) -> TopicName {
+    // The name is a part of a valid name, so it is valid.
+    TopicName::parse(&format!("persistent://{}", topic.path())).unwrap_or_else(|_| topic.clone())
 }
 
 /// Why a role is refused.

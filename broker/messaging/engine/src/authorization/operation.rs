@@ -117,5 +117,6 @@ operations! {
     ManageTenants           SuperUser         401 "manage tenants";
     ManageBroker            SuperUser         401 "inspect and manage the broker";
     UnloadNamespace         SuperUser         401 "unload a namespace";
+    AssignResourceGroup     SuperUser         403 "change the resource group of a namespace";
     SetDelayedDelivery      SuperUser         401 "change delayed delivery of a namespace";
 }

@@ -104,7 +104,12 @@ pub enum SchemaCheckState {
     /// The client sent no schema, or a schema that accepts whatever the topic has.
     Absent,
     /// The schema registry has yet to check this schema.
-    Given(Schema),
+    Given {
+        /// The client's schema.
+        schema: Schema,
+        /// Why the client's role may not add the schema as a new version; `None` if it may.
+        denial: Option<String>,
+    },
     /// The schema registry has accepted the schema. Holds the schema version, if it is stored under
     /// one.
     Decided(Option<u64>),
@@ -172,7 +177,8 @@ pub struct OpenConsumer {
     pub version: i32,
     /// The consumer's schema.
     pub schema: SchemaCheckState,
-    /// The consumer takes messages of any schema (AUTO_CONSUME).
+    /// The consumer does not keep others from defining the topic's first schema: it takes any
+    /// schema (AUTO_CONSUME), or may not add its own.
     pub any_schema: bool,
     /// The consumer reads the compacted view of the topic.
     pub read_compacted: bool,

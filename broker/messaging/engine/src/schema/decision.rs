@@ -33,7 +33,8 @@ pub(super) fn decide(
     if let (Some(schema), Some((version, key))) = (request.schema(), record.missing()) {
         // Most producers send the latest schema version, which can be answered without reading
         // earlier versions.
-        if let SchemaQuery::Bring(_) | SchemaQuery::Replicate(_) = request.query
+        if let SchemaQuery::Bring(_) | SchemaQuery::Find { .. } | SchemaQuery::Replicate(_) =
+            request.query
             && let Some(latest) = versions.latest()
             && (latest.schema.kind, &latest.schema.data) == (schema.kind, &schema.data)
             && versions.validate(schema).is_ok()
@@ -61,12 +62,22 @@ pub(super) fn decide(
             }
         }
         SchemaQuery::Bring(schema) | SchemaQuery::Replicate(schema) => bring(schema),
+        SchemaQuery::Find { schema, denial } => match bring(schema) {
+            // The producer works like one without a schema, whose messages have no version.
+            SchemaRequestAction::Store(..) if versions.latest().is_none() => {
+                SchemaRequestAction::Answer(Ok(None))
+            }
+            SchemaRequestAction::Store(..) => {
+                SchemaRequestAction::Answer(Err((ServerError::AuthorizationError, denial.clone())))
+            }
+            action => action,
+        },
         SchemaQuery::Consume {
             schema,
             idle,
-            is_replicated,
+            is_read_only,
         } if *idle && versions.latest().is_none() => {
-            if *is_replicated {
+            if *is_read_only {
                 SchemaRequestAction::Answer(Ok(None))
             } else {
                 bring(schema)

@@ -33,6 +33,13 @@ pub enum SchemaQuery {
     GetLive(u64),
     /// The schema of a producer, or of GET_OR_CREATE_SCHEMA.
     Bring(Schema),
+    /// Like `Bring`, for a client that may not add a version.
+    Find {
+        /// The client's schema.
+        schema: Schema,
+        /// The error message if the topic has a schema, and this one would be a new version.
+        denial: String,
+    },
     /// The schema of a replicator, which the source cluster has accepted already.
     Replicate(Schema),
     /// The schema of a consumer.
@@ -42,13 +49,23 @@ pub enum SchemaQuery {
         /// The topic has no clients and no entries, so the consumer's schema may be added as a new
         /// version.
         idle: bool,
-        /// Whether the topic is geo-replicated. The consumer's schema is then not added even if the
-        /// topic is unused (`idle`), because it could contradict the schema in another cluster.
-        is_replicated: bool,
+        /// Whether the consumer's schema is accepted without being added, if the topic is `idle`.
+        /// Its role may not add it, or it could contradict the schema in another cluster.
+        is_read_only: bool,
     },
     /// A producer without a schema, if the namespace enforces schemas; or GET_OR_CREATE_SCHEMA for a message without
     /// one.
     Plain,
+}
+
+impl SchemaQuery {
+    /// Returns the query for a producer's schema. `denial` says why its role may not add a version.
+    pub(crate) fn of_producer(schema: Schema, denial: Option<String>) -> Self {
+        match denial {
+            None => Self::Bring(schema),
+            Some(denial) => Self::Find { schema, denial },
+        }
+    }
 }
 
 /// A schema request on its way to the core that coordinates its schema.
@@ -76,6 +93,7 @@ impl SchemaRequest {
     pub(super) fn schema(&self) -> Option<&Schema> {
         match &self.query {
             SchemaQuery::Bring(schema)
+            | SchemaQuery::Find { schema, .. }
             | SchemaQuery::Replicate(schema)
             | SchemaQuery::Consume { schema, .. } => Some(schema),
             SchemaQuery::Get(_) | SchemaQuery::GetLive(_) | SchemaQuery::Plain => None,

@@ -155,8 +155,12 @@ impl Session {
         };
         let original = if named.trim().is_empty() {
             None
-        } else if named == WEBSOCKET_PROXY && forwarded.is_empty() {
-            // Only without credentials: a forwarded client's role may have the placeholder's name.
+        } else if named == WEBSOCKET_PROXY
+            && forwarded.is_empty()
+            && connect.proxy_version().is_empty()
+        {
+            // A client's role may have the placeholder's name. The proxy that forwards such a client
+            // sends its credentials or a proxy version, and the WebSocket proxy sends neither.
             Some(ProxiedClient::Itself)
         } else if cx.settings.authenticate_original_auth_data {
             Some(ProxiedClient::Forwarded(Credentials {

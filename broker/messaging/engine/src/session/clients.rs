@@ -167,7 +167,7 @@ impl Session {
         let (topic, create) = self.check_topic(cx, &producer.topic)?;
         self.check_clients(cx)?;
         check_producer(&producer)?;
-        let schema = open_schema(producer.schema.as_ref())?;
+        let schema = open_schema(self, cx, &topic, producer.schema.as_ref())?;
         check_name("Producer", producer.producer_name.as_deref())?;
         let replicator = self.conn.peer.replicator_of(&producer, &topic)?;
         let initial = producer.initial_subscription_name;
@@ -286,7 +286,7 @@ impl Session {
         }
         let schema = subscribe.schema.as_ref();
         let any_schema = schema.is_some_and(|schema| schema.r#type == AUTO_CONSUME);
-        let schema = open_schema(schema.filter(|_| !any_schema))?;
+        let schema = open_schema(self, cx, &topic, schema.filter(|_| !any_schema))?;
         let create_subscription = cx.auto_subscriptions(&topic);
         let properties = subscribe.subscription_properties.into_iter();
         // The metadata size limit counts only key and value bytes, so a frame full of empty pairs
@@ -447,10 +447,18 @@ fn check_subscribe(
 }
 
 /// Converts and checks the schema that a PRODUCER or SUBSCRIBE command carries.
-fn open_schema(schema: Option<&proto::Schema>) -> Result<SchemaCheckState, ClientRequestRejection> {
+fn open_schema(
+    session: &Session,
+    cx: &EngineContext,
+    topic: &TopicName,
+    schema: Option<&proto::Schema>,
+) -> Result<SchemaCheckState, ClientRequestRejection> {
     match schema.map(Schema::from_wire) {
         None => Ok(SchemaCheckState::Absent),
-        Some(Ok(schema)) => Ok(SchemaCheckState::Given(schema)),
+        Some(Ok(schema)) => Ok(SchemaCheckState::Given {
+            schema,
+            denial: super::schemas::denial(session, cx, topic),
+        }),
         Some(Err(error)) => Err((ServerError::IncompatibleSchema, error.to_string())),
     }
 }

@@ -3,7 +3,9 @@
 use vela_proto::{self as proto, ServerError};
 
 use super::Session;
+use super::authorization::permits;
 use crate::admin::replication::UNLESS_DELETED;
+use crate::authorization::{Operation, ProtectedResource, schema_owner};
 use crate::context::EngineContext;
 use crate::layout::ordinary;
 use crate::message::{ReplicatorDedupMode, ShardMessage};
@@ -28,6 +30,14 @@ fn begin(
         },
         query,
     })
+}
+
+/// Returns why the session may not add a version to the schema that `topic` uses; `None` if it may.
+pub(super) fn denial(session: &Session, cx: &EngineContext, topic: &TopicName) -> Option<String> {
+    cx.settings.authorizer.as_ref()?;
+    let owner = schema_owner(topic);
+    let resource = ProtectedResource::topic(&owner, None);
+    permits(session, cx, Operation::AddSchema, resource).err()
 }
 
 pub(super) fn get(
@@ -83,7 +93,7 @@ pub(super) fn get_or_create(
         _ if ReplicatorDedupMode::source(request.producer_name()).is_some() => {
             SchemaQuery::Replicate(schema)
         }
-        _ => SchemaQuery::Bring(schema),
+        _ => SchemaQuery::of_producer(schema, denial(session, cx, &topic)),
     };
     let request = begin(session, &topic, request_id, query);
     let route = cx.routing.route(&topic);

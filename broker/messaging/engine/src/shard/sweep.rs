@@ -62,7 +62,7 @@ impl PolicyChangeScope {
         PolicyChangeScope(vec![with_prefix(String::new())])
     }
 
-    /// Returns the scope that covers all topics of `tenant/namespace`.
+    /// Returns the scope that covers all topics of `tenant/namespace`, or of `tenant`.
     pub(crate) fn namespace(namespace: &str) -> Self {
         let prefixes = TopicDomain::ALL.map(|domain| domain.prefix(namespace));
         let segments = format!("{SEGMENT_SCHEME}{namespace}/");

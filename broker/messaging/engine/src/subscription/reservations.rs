@@ -18,6 +18,7 @@ use super::ack::{MAX_WORDS, PendingAckRemovalResult, WIDE_SET};
 use super::memory::{LowMemoryAckAdmissionPolicy, NO_ROOM};
 use super::redeliveries::RedeliveryCause;
 use super::{Subscription, TopicLogView};
+use crate::authorization::shares::allows_role;
 use crate::context::EngineContext;
 use crate::keys::{SlabKey, SubscriptionKey};
 use crate::message::{AckedId, StaticServerError, SubType, TransactionalAck};
@@ -25,7 +26,7 @@ use crate::time::Now;
 
 /// Maximum number of pending transactional acknowledgments per topic; a batch counts once per 64
 /// messages. Bounded because all of a transaction's acknowledgments are applied within one event
-/// loop iteration.
+/// loop iteration. Roles that use little share an additional [reserve](allows_role).
 const RESERVED_MAX: usize = 100_000;
 
 const ACKNOWLEDGED: StaticServerError = (
@@ -203,16 +204,18 @@ fn check_room(
     log: &TopicLogView<'_>,
     ack: &TransactionalAck,
 ) -> Result<(), StaticServerError> {
-    let reserved = log
-        .state
-        .transactions
-        .as_ref()
-        .map_or(0, |it| it.participant.reserved_weight());
+    let part = log.state.transactions.as_ref().map(|it| &it.participant);
+    let (all, own) = part.map_or((0, 0), |it| {
+        (
+            it.reserved_weight(),
+            it.usage_of_owner(ack.txn).reserved_weight,
+        )
+    });
     let weights = ack
         .ids
         .iter()
         .map(|(id, _)| PendingTxnAck::weight(&id.ack_set));
-    if reserved + weights.sum::<usize>() > RESERVED_MAX {
+    if !allows_role(RESERVED_MAX, all, own, weights.sum()) {
         return Err(TOO_MANY);
     }
     let mut ids = ack.ids.iter().map(|(id, _)| id);

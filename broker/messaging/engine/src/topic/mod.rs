@@ -325,6 +325,7 @@ impl Topic {
                 transactions::coordinator::on_timer(self, cx, txn)
             }
             TopicTimerAction::OpenTransactions => transactions::participant::check(self, cx),
+            TopicTimerAction::RevokedTransactions => transactions::revocation::retry(self, cx),
             TopicTimerAction::Replicator(sub) => replication::reading::on_timer(self, cx, sub),
             TopicTimerAction::ReplicatedSubscriptions => {
                 replicated_subscriptions::on_timer(self, cx)

@@ -83,6 +83,7 @@ impl Topic {
             super::transactions::resume(self, cx);
             super::replicated_subscriptions::resume(self, cx);
         }
+        super::transactions::revocation::check_all(self, cx);
         super::replication::cursors::configure(self, cx);
         super::segment::configure(self, cx);
         rate::configure(self, cx);

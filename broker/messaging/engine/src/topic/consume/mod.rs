@@ -220,8 +220,8 @@ impl Topic {
 
     /// Returns the schema registry query needed to admit a consumer, if any.
     fn schema_query(&self, open: &mut OpenConsumer) -> Option<SchemaQuery> {
-        let schema = match std::mem::replace(&mut open.schema, SchemaCheckState::Absent) {
-            SchemaCheckState::Given(schema) => schema,
+        let (schema, denial) = match std::mem::replace(&mut open.schema, SchemaCheckState::Absent) {
+            SchemaCheckState::Given { schema, denial } => (schema, denial),
             decided => {
                 open.schema = decided;
                 return None;
@@ -246,10 +246,12 @@ impl Topic {
             && !replicated_subscriptions::may_have_messages(self)
             && (self.is_persistent() || self.counters.entries_added == 0)
             && (is_replicated || consumers.all(|(_, consumer)| consumer.any_schema));
+        // A consumer that may not add its schema must still be able to reconnect once the topic is in use.
+        open.any_schema |= denial.is_some();
         Some(SchemaQuery::Consume {
             schema,
-            idle,
-            is_replicated,
+            idle: idle || denial.is_some(),
+            is_read_only: is_replicated || denial.is_some(),
         })
     }
 

@@ -89,11 +89,13 @@ fn schema_query(cx: &EngineContext, open: &mut OpenProducer) -> Option<SchemaQue
     match std::mem::replace(&mut open.schema, SchemaCheckState::Absent) {
         // Vela's replicator sends the target topic's own schema, which only a Pulsar target needs.
         // Storing it could undo a schema deletion.
-        SchemaCheckState::Given(_) if open.has_stamps() => None,
-        SchemaCheckState::Given(schema) if open.replicator.is_some() => {
+        SchemaCheckState::Given { .. } if open.has_stamps() => None,
+        SchemaCheckState::Given { schema, .. } if open.replicator.is_some() => {
             Some(SchemaQuery::Replicate(schema))
         }
-        SchemaCheckState::Given(schema) => Some(SchemaQuery::Bring(schema)),
+        SchemaCheckState::Given { schema, denial } => {
+            Some(SchemaQuery::of_producer(schema, denial))
+        }
         // A replicator registers the schema of each message before it sends the message.
         SchemaCheckState::Absent
             if open.replicator.is_none() && policy(cx, &SchemaId::of(&open.topic)).enforced =>
@@ -427,7 +429,7 @@ impl Topic {
                 .unwrap_or(-1),
             schema_version: match open.schema {
                 SchemaCheckState::Decided(version) => version,
-                SchemaCheckState::Absent | SchemaCheckState::Given(_) => None,
+                SchemaCheckState::Absent | SchemaCheckState::Given { .. } => None,
             },
             topic_epoch: self.access.epoch,
         };

@@ -12,6 +12,7 @@
 pub(crate) mod coordinator;
 pub(crate) mod participant;
 pub(crate) mod report;
+pub(crate) mod revocation;
 pub(crate) mod sends;
 mod shares;
 
@@ -33,6 +34,9 @@ pub(crate) struct InMemoryTopicTxnState {
     pub(crate) counts: TransactionCounts,
     /// The transactions that were open at the last check; `None` if no check is planned.
     seen: Option<BTreeSet<TxnId>>,
+    /// The transactions that the topic is having aborted for lack of a permission. A retry is
+    /// planned while there are any.
+    revoked: BTreeSet<TxnId>,
     /// The counts of transactions that the topic has coordinated.
     pub(crate) coordinated: TransactionCounts,
     /// The number of the next transaction, or 0 if a new range of transaction numbers must be

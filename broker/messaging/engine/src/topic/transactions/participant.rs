@@ -8,12 +8,13 @@ use vela_log::transactions::{TxnDecision, TxnId, TxnParticipantState, TxnStateCh
 use vela_log::{CursorId, Feature};
 use vela_proto::ServerError;
 
-use super::{ask, change, live, payer, recharge, report, sends, shares, stored};
+use super::{ask, change, live, payer, recharge, report, revocation, sends, shares, stored};
 use crate::admin::AdminResponse;
 use crate::admin::transactions::{
     TopicOpenTxnInfo, TopicTransactionStats, TransactionRequest, TransactionResponse,
     coordinator_topic,
 };
+use crate::authorization::shares::allows_role;
 use crate::keys::{ConsumerKey, SubscriptionKey};
 use crate::message::{StaticServerError, TransactionalAck};
 use crate::subscription::selection::excerpts::FilteredBatchAckMapper;
@@ -24,7 +25,8 @@ use crate::topic::produce::terminate;
 use crate::topic::replicated_subscriptions::CursorAckSnapshot;
 use crate::topic::{Topic, TopicContext};
 
-/// Maximum number of transactions that may be open on a topic.
+/// Maximum number of transactions that may be open on a topic. Like the next limit, it has an
+/// additional [reserve](allows_role) for roles that use little.
 const OPEN_MAX: usize = 10_000;
 /// Maximum number of entry ranges in open transactions per topic. The ranges of aborted
 /// transactions count too in older storage formats, whose shard checkpoints list them individually.
@@ -77,13 +79,23 @@ fn admit(topic: &Topic, cx: &TopicContext<'_>, bytes: usize) -> Result<(), Stati
     admitted.map_err(|_| NO_MEMORY)
 }
 
-/// Checks that the topic may have one more range of transactional entries.
-pub(super) fn admit_range(topic: &Topic, cx: &TopicContext<'_>) -> Result<(), StaticServerError> {
-    let counted = match cx.commits.log.format().allows(Feature::Bitmaps) {
-        false => TxnParticipantState::ranges,
-        true => TxnParticipantState::open_ranges,
-    };
-    if part(topic).map_or(0, counted) >= RANGES_MAX {
+/// Checks that the topic may have one more range of entries of the open transaction `txn`.
+pub(super) fn admit_range(
+    topic: &Topic,
+    cx: &TopicContext<'_>,
+    txn: TxnId,
+) -> Result<(), StaticServerError> {
+    let has_room =
+        |part: &TxnParticipantState| match cx.commits.log.format().allows(Feature::Bitmaps) {
+            false => part.ranges() < RANGES_MAX,
+            true => allows_role(
+                RANGES_MAX,
+                part.open_ranges(),
+                part.usage_of_owner(txn).ranges,
+                1,
+            ),
+        };
+    if !part(topic).is_none_or(has_room) {
         return Err(TOO_MANY_RANGES);
     }
     admit(topic, cx, TxnParticipantState::RANGE_BYTES)
@@ -101,9 +113,10 @@ pub(super) fn join(
     if is_open(topic, txn) || !topic.is_persistent() {
         return AdminResponse::Done;
     }
-    if part(topic).is_some_and(|part| part.open().len() >= OPEN_MAX) {
+    let (all, own) = part(topic).map_or((0, 0), |it| (it.open().len(), it.usage_of(&role).open));
+    if !allows_role(OPEN_MAX, all, own, 1) {
         return AdminResponse::NotAllowed(format!(
-            "Topic {} has {OPEN_MAX} open transactions",
+            "Topic {} has {all} open transactions, {own} of them of this role; the limit is {OPEN_MAX}",
             topic.name
         ));
     }
@@ -144,7 +157,9 @@ pub(crate) fn with_entry<T>(
             last: first.entry,
         },
     );
-    append(topic, cx).inspect_err(|_| change(topic, cx, &TxnStateChange::Unsent { txn }))
+    append(topic, cx)
+        .inspect(|_| revocation::check(topic, cx, txn, None))
+        .inspect_err(|_| change(topic, cx, &TxnStateChange::Unsent { txn }))
 }
 
 /// Handles a transactional ACK. Either all of its message ids become pending acknowledgments of the
@@ -181,6 +196,9 @@ pub(crate) fn ack(
     recharge(topic, &cx.engine.account);
     topic.mark_dirty(cx.dirty);
     topic.update_unacked_state(cx, key);
+    if refusal.is_none() {
+        revocation::check(topic, cx, ack.txn, Some(key));
+    }
     refusal
 }
 

@@ -91,7 +91,7 @@ pub(crate) fn classify(
             let ahead_ms = last.map_or(ahead_ms, |last| last.ahead_ms.min(ahead_ms));
             topic.producers[key].transaction = record(ahead_ms, u64::MAX);
         }
-        return admit_range(topic, cx).map(|()| SendTxnMembership::Open(txn));
+        return admit_range(topic, cx, txn).map(|()| SendTxnMembership::Open(txn));
     }
     let Some(part) = part(topic) else {
         return Err(NOT_OPEN);
