@@ -1,11 +1,15 @@
 //! `/admin/v2/namespaces`: listing, creating, deleting and unloading. Individual policies are in
 //! `policies`.
 
+use crate::authorization::authorize;
 use crate::body::{self, RequestBody};
 use crate::params::QueryParams;
 use crate::permissions::show_with_permissions;
 use crate::response::{self, ApiError, no_content, not_found};
-use crate::routes::Operation::{ListTopics, ManageNamespaces, ManagePolicies, UnloadNamespace};
+use crate::routes::Operation::{
+    AssignResourceGroup, ListTopics, ManageBroker, ManageNamespaces, ManagePolicies,
+    UnloadNamespace,
+};
 use crate::routes::{AuthorizedRoutes, get, put};
 use crate::target::NamespacePath;
 use crate::{ApiResult, ApiState, topic_list};
@@ -15,8 +19,10 @@ use serde_json::{Value, json};
 use vela_control::audit::AdminCaller;
 use vela_control::bundles::{boundaries, topics_of_bundle};
 use vela_control::namespaces;
+use vela_control::resource_groups::GROUP;
 use vela_control::topic_list::{PagedTopicIterator, WITH_SEGMENTS};
 use vela_control::topics::unload_after;
+use vela_engine::authorization::ProtectedResource;
 use vela_engine::metadata::cluster_list::OF_NAMESPACE;
 use vela_metadata::keys::DOMAINS;
 use vela_metadata::policy::namespace;
@@ -108,6 +114,13 @@ async fn create(
     stored.remove("deleted");
     let name = format!("{tenant}/{name}");
     namespace::parse(&mut stored, &api.cluster)?;
+    // These fields need the same permissions as their own routes.
+    for (field, operation) in [(GROUP, AssignResourceGroup), ("migrated", ManageBroker)] {
+        if stored.get(field).is_some_and(|it| *it != false) {
+            let resource = ProtectedResource::namespace(&name);
+            authorize(&api, actor.principal.as_ref(), operation, resource).await?;
+        }
+    }
     let clusters = body::string_set(body.field(OF_NAMESPACE), OF_NAMESPACE)?;
     no_content(namespaces::create(&api, actor, &name, stored, &clusters).await)
 }
