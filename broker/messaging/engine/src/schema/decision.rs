@@ -62,16 +62,7 @@ pub(super) fn decide(
             }
         }
         SchemaQuery::Bring(schema) | SchemaQuery::Replicate(schema) => bring(schema),
-        SchemaQuery::Find { schema, denial } => match bring(schema) {
-            // The producer works like one without a schema, whose messages have no version.
-            SchemaRequestAction::Store(..) if versions.latest().is_none() => {
-                SchemaRequestAction::Answer(Ok(None))
-            }
-            SchemaRequestAction::Store(..) => {
-                SchemaRequestAction::Answer(Err((ServerError::AuthorizationError, denial.clone())))
-            }
-            action => action,
-        },
+        SchemaQuery::Find { schema, denial } => without_storing(bring(schema), versions, denial),
         SchemaQuery::Consume {
             schema,
             idle,
@@ -99,6 +90,22 @@ pub(super) fn decide(
         }
         SchemaQuery::Plain => SchemaRequestAction::Answer(Ok(None)),
     }
+}
+
+/// Replaces an action that would add a version, for a producer whose role may not do that.
+fn without_storing(
+    action: SchemaRequestAction,
+    versions: &SchemaVersions,
+    denial: &str,
+) -> SchemaRequestAction {
+    let SchemaRequestAction::Store(..) = action else {
+        return action;
+    };
+    SchemaRequestAction::Answer(match versions.latest() {
+        // The producer works like one without a schema, whose messages have no version.
+        None => Ok(None),
+        Some(_) => Err((ServerError::AuthorizationError, denial.to_owned())),
+    })
 }
 
 fn refused(error: SchemaError) -> SchemaRequestAction {
