@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use vela_engine::PerCoreBrokerEngine as _;
 use vela_engine::admin::diagnosis::{
     DiagnosisFilter, DiagnosisQuery, WaitReason, WorkQueueProblemKind,
 };
@@ -249,13 +250,13 @@ fn an_eviction_takes_the_oldest_ledgers_and_nothing_that_is_claimed() {
         world.pass(5 * MINUTE, MINUTE);
 
         retain(&mut world, TOPIC, (60, -1));
-        assert_eq!(evictable(&mut world), []);
+        assert!(evictable(&mut world).is_empty());
         world.ask(TOPIC, TopicRequest::Evict(u64::MAX));
         world.apply_metadata(&policies_key(TOPIC), "{}");
         let mut client = ScriptedClient::connect(&mut world, 0);
         client.subscribe(&mut world, TOPIC, "s", false, 1);
         client.close_consumer(&mut world, 1);
-        assert_eq!(evictable(&mut world), []);
+        assert!(evictable(&mut world).is_empty());
         world.ask(TOPIC, TopicRequest::Evict(u64::MAX));
         assert_eq!(consume(&mut world), Vec::from_iter(20..45));
     }
