@@ -447,8 +447,8 @@ fn policies_and_schemas_go_with_their_topic() {
         ),
     ] {
         http.is_status("PUT", make, body, 204);
-        http.is_status("POST", &format!("{topic}/maxProducers"), "9", 204);
-        assert_eq!(http.value(&format!("{TOPIC}/maxProducers")), 9);
+        http.is_status("POST", &format!("{TOPIC}/maxProducers"), "9", 204);
+        assert_eq!(http.value(&format!("{topic}/maxProducers")), 9);
         http.is_status("POST", schemas, schema, 200);
         http.is_status("DELETE", delete, "", 204);
         http.is_status("GET", schemas, "", 404);
