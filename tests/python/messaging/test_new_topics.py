@@ -35,8 +35,18 @@ def test_a_subscription_starts_at_the_first_message_only_for_a_consumer_that_was
         lister.look_up(topic)
     assert first_message(broker, old, "pattern") == b"latest"
     assert first_message(broker, new, "pattern") == b"first"
-    lister.look_up(new)
     assert first_message(broker, new, "after") == b"latest"
+
+
+def test_one_list_and_one_lookup_may_serve_several_consumers_of_a_client(broker, namespace, make_raw):
+    topic, lister, consuming = f"persistent://{namespace}/new", Lister(make_raw(), namespace, "polls"), make_raw()
+    publish(broker, topic)
+    lister.find(topic)
+    lister.look_up(topic)
+    for number in range(2):
+        consuming.subscribe(topic, f"s{number}", consumer_id=number, position="Latest")
+        consuming.flow(1, number)
+        assert consuming.expect("MESSAGE").payload == b"first"
 
 
 def test_a_client_that_sends_its_hash_is_recognized_on_a_new_connection(broker, namespace, make_raw):

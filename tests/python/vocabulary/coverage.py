@@ -9,7 +9,7 @@ _LOG = {
     "record": ["10", "16", "18", "22"],
     "transaction-change": ["3", "7", "13", "14", "15", "16"],
     "topic-property": ["", r"ack/\d+/\d+:\d+", r"bookmark/\d+", "given-up", "repaired", "replicated/snapshot/.+", r"view/\d+",
-                       r"auto|ordered-ids|(chunk|ended|inherited|last-delayed|overtaken|refilled|seen)/\d+|replicated/(deleted|interrupted)/.+"],
+                       r"auto|readers|ordered-ids|(chunk|ended|inherited|last-delayed|overtaken|refilled|seen)/\d+|replicated/(deleted|interrupted)/.+"],
 }
 OF_A_BROKER = _LOG | {
     "format-line": [], "redb-table": [], "manifest-header": [], "segment-header": [], "backup-object": [], "backup-file": [],

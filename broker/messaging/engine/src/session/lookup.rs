@@ -166,19 +166,19 @@ pub(super) fn find_broker(
     };
     // The only redirect that a broker sends is the one for a discovered topic.
     let is_redirected = request.authoritative() && cx.cluster.is_some();
-    let sightings = session.topic_lists.looked_up(&topic, now);
+    let is_discovered = session.topic_lists.looked_up(&topic, now);
     let lookup = PendingOwnerLookup {
         session: conn.me,
         request_id,
         shard: topic.shard(cx.routing.shards()),
         listener,
-        redirects: sightings.is_some() && !is_redirected,
+        redirects: is_discovered && !is_redirected,
     };
-    if sightings.is_none() && !is_redirected {
+    if !is_discovered && !is_redirected {
         return answer_or_wait(conn, cx, lookup);
     }
     conn.owner_lookups += 1;
-    let announcement = SubscriberAnnouncement::new(&topic, sightings.filter(|_| !is_redirected));
+    let announcement = SubscriberAnnouncement::new(&topic, is_redirected);
     let message = ShardMessage::Announce(Box::new((lookup, announcement)));
     cx.post_to_shard(cx.routing.route(&topic), message);
 }

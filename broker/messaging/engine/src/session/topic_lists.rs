@@ -14,7 +14,7 @@ use crate::message::{CpuCoreMessage, CrossBrokerOperationMessage, TopicListScope
 use crate::name::{MAX_ENTITY, TopicDomain, TopicName};
 use crate::reply;
 use crate::time::Now;
-use crate::watch::discovery::{TopicDiscoveries, TopicSightings};
+use crate::watch::discovery::TopicDiscoveries;
 use crate::watch::{
     MAX_PATTERNS, MAX_WATCHERS, TopicListWatcher, TopicPattern, TopicPatternError, is_full_page,
     topics_hash,
@@ -68,9 +68,9 @@ impl SessionTopicListState {
         self.watchers.values().map(|watcher| &*watcher.namespace)
     }
 
-    /// Returns the sightings of a new topic that have led to its LOOKUP, if any.
-    pub(super) fn looked_up(&mut self, topic: &TopicName, now: Now) -> Option<TopicSightings> {
-        self.discoveries.as_mut()?.looked_up(topic, now.ms)
+    /// Returns whether a LOOKUP may come from a pattern consumer that has just found the topic.
+    pub(super) fn looked_up(&mut self, topic: &TopicName, now: Now) -> bool {
+        (self.discoveries.as_mut()).is_some_and(|it| it.looked_up(topic, now.ms))
     }
 
     pub(super) fn list(

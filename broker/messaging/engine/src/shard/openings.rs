@@ -71,12 +71,9 @@ impl Shard {
                 match check_subscribe(cx, client, &open) {
                     Ok(()) => {
                         // A reader names its start, so it is no pattern consumer.
-                        let (expected, wanted) = (
-                            &mut cx.engine.watch.expected,
-                            (&open.topic, &*open.subscription),
-                        );
+                        let expected = &mut cx.engine.watch.expected;
                         open.earliest |= (open.durable || open.start.is_none())
-                            && expected.claim(wanted, client.session, cx.now.ms);
+                            && expected.claim(&open.topic, client.session, cx.now.ms);
                         self.open(cx, client, TopicAttachRequest::Consumer(open))
                     }
                     Err(error) => self.clients.refuse(

@@ -22,39 +22,23 @@ const SHARED_MS: u64 = 300_000;
 /// Memory for remembering a list, without its topics and the name of its namespace.
 pub(crate) const LIST_BYTES: u64 = 16 * cost::ITEM;
 
-/// Returns the hash under which a topic, a pattern or a subscription is remembered.
+/// Returns the hash under which a topic or a pattern is remembered.
 pub(crate) fn fingerprint(text: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     text.hash(&mut hasher);
     hasher.finish()
 }
 
-/// Lists or updates that have named a new topic in close succession. Each is for one consumer.
-#[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
-pub(crate) struct TopicSightings {
-    /// The time of the first, in monotonic milliseconds.
-    pub(super) since: u64,
-    pub(super) count: u32,
-}
-
 #[derive(Debug, Default)]
 struct DiscoveredTopic {
-    sightings: TopicSightings,
-    /// Until when a LOOKUP belongs to the sightings, in monotonic milliseconds.
+    /// Until when a LOOKUP counts as a pattern consumer's, in monotonic milliseconds.
     awaited_until: u64,
-    /// Until when each list that names the topic is a sighting.
+    /// Until when the topic counts as new in each list that names it.
     shared_until: u64,
 }
 
 impl DiscoveredTopic {
     fn sight(&mut self, now_ms: u64) {
-        if self.awaited_until <= now_ms {
-            self.sightings = TopicSightings {
-                since: now_ms,
-                count: 0,
-            };
-        }
-        self.sightings.count = self.sightings.count.saturating_add(1);
         self.awaited_until = now_ms + STEP_MS;
     }
 }
@@ -145,15 +129,13 @@ impl TopicDiscoveries {
         });
     }
 
-    /// Returns the sightings that have led to a LOOKUP of this topic, if any.
-    pub(crate) fn looked_up(&mut self, name: &TopicName, now_ms: u64) -> Option<TopicSightings> {
-        let topics = &mut self.0.get_mut(name.namespace())?.topics;
-        let topic = topics.get_mut(&fingerprint(base_of(name.as_str())))?;
-        (topic.awaited_until > now_ms).then(|| {
-            // The client repeats its LOOKUP if the SUBSCRIBE fails.
-            topic.awaited_until = now_ms + STEP_MS;
-            topic.sightings
-        })
+    /// Returns whether the discovery of this topic may have led to a LOOKUP.
+    pub(crate) fn looked_up(&mut self, name: &TopicName, now_ms: u64) -> bool {
+        let topics = self.0.get_mut(name.namespace()).map(|it| &mut it.topics);
+        let topic = topics.and_then(|it| it.get_mut(&fingerprint(base_of(name.as_str()))));
+        // The client repeats its LOOKUP if the SUBSCRIBE fails, so each one extends the time.
+        let awaited = topic.filter(|it| it.awaited_until > now_ms);
+        awaited.map(|it| it.sight(now_ms)).is_some()
     }
 
     /// The memory needs no admission: the list's own reservation, or the watcher's, is larger.

@@ -2,19 +2,20 @@
 //! [discovered](super::discovery) one of its topics. Their subscriptions start at the first message.
 //!
 //! Clients often subscribe on another connection than the one that they list and look up on. So a
-//! LOOKUP is answered only after the topic's core has its announcement, and the next SUBSCRIBE of
-//! each discovering consumer claims it.
+//! LOOKUP is answered only after the topic's core has its announcement, and the next connection that
+//! subscribes claims it. It may do so several times, because clients merge the lists and the
+//! lookups of their consumers.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use vela_limiter::{Account, Charge, Kind, OutOfMemory, Owner};
 
-use super::discovery::{STEP_MS, TopicSightings, fingerprint};
+use super::discovery::{STEP_MS, fingerprint};
 use crate::client::ClientSessionRef;
 use crate::cost;
 use crate::name::TopicName;
 
-/// Memory of one announcement, without its subscriptions.
+/// Memory of one announcement.
 const ANNOUNCEMENT_BYTES: u64 = 4 * cost::ITEM;
 
 /// A LOOKUP's notice that pattern consumers are about to subscribe to a topic.
@@ -22,17 +23,16 @@ const ANNOUNCEMENT_BYTES: u64 = 4 * cost::ITEM;
 pub struct SubscriberAnnouncement {
     topic: u64,
     payer: Owner,
-    /// `None` if another broker has redirected the LOOKUP. The number of consumers is then unknown,
-    /// but they use the LOOKUP's own connection.
-    sightings: Option<TopicSightings>,
+    /// Whether another broker has redirected the LOOKUP, so that the consumers use its connection.
+    is_redirected: bool,
 }
 
 impl SubscriberAnnouncement {
-    pub(crate) fn new(topic: &TopicName, sightings: Option<TopicSightings>) -> Self {
+    pub(crate) fn new(topic: &TopicName, is_redirected: bool) -> Self {
         SubscriberAnnouncement {
             topic: fingerprint(topic.as_str()),
             payer: Owner::tenant(topic.tenant()),
-            sightings,
+            is_redirected,
         }
     }
 }
@@ -40,9 +40,7 @@ impl SubscriberAnnouncement {
 #[derive(Debug)]
 struct ExpectedSubscriptions {
     until: u64,
-    sightings: Option<TopicSightings>,
-    /// The subscriptions that have claimed a sighting.
-    claimed: Vec<u64>,
+    claimed_by: Option<ClientSessionRef>,
 }
 
 /// A topic, and the session that has looked it up.
@@ -65,27 +63,19 @@ impl ExpectedSubscribers {
         announcement: SubscriberAnnouncement,
         now_ms: u64,
     ) -> Result<(), OutOfMemory> {
-        let (sightings, until) = (announcement.sightings, now_ms + STEP_MS);
-        let bytes = ANNOUNCEMENT_BYTES + 16 * sightings.map_or(0, |it| u64::from(it.count));
-        let charge = account.reserve(Kind::Watchers, announcement.payer, bytes)?;
-        let key = (announcement.topic, session);
-        let since = |it: Option<TopicSightings>| it.map(|it| it.since);
-        let earlier = self.by_topic.remove(&key);
-        let earlier = earlier.filter(|it| since(it.sightings) == since(sightings));
-        let expected = ExpectedSubscriptions {
-            until,
-            sightings,
-            claimed: earlier.map(|it| it.claimed).unwrap_or_default(),
-        };
+        let charge = account.reserve(Kind::Watchers, announcement.payer, ANNOUNCEMENT_BYTES)?;
+        let (key, until) = ((announcement.topic, session), now_ms + STEP_MS);
+        let claimed_by = announcement.is_redirected.then_some(session);
+        let expected = ExpectedSubscriptions { until, claimed_by };
         self.by_topic.insert(key, expected);
         self.ends.push_back((until, key, charge));
         Ok(())
     }
 
-    /// Returns whether a SUBSCRIBE is an announced one. The same subscription may ask again.
+    /// Returns whether a SUBSCRIBE is an announced one.
     pub(crate) fn claim(
         &mut self,
-        (topic, subscription): (&TopicName, &str),
+        topic: &TopicName,
         session: ClientSessionRef,
         now_ms: u64,
     ) -> bool {
@@ -93,7 +83,7 @@ impl ExpectedSubscribers {
         if self.by_topic.is_empty() {
             return false;
         }
-        let (topic, subscription) = (fingerprint(topic.as_str()), fingerprint(subscription));
+        let topic = fingerprint(topic.as_str());
         let first = ClientSessionRef {
             core: 0,
             slot: 0,
@@ -101,17 +91,14 @@ impl ExpectedSubscribers {
         };
         let all = self.by_topic.range_mut((topic, first)..);
         let mut unclaimed = None;
-        for ((_, announcer), expected) in all.take_while(|(key, _)| key.0 == topic) {
-            match expected.sightings {
-                None if *announcer == session => return true,
-                Some(_) if expected.claimed.contains(&subscription) => return true,
-                Some(it) if expected.claimed.len() < it.count as usize => {
-                    unclaimed = Some(expected)
-                }
-                None | Some(_) => {}
+        for (_, expected) in all.take_while(|(key, _)| key.0 == topic) {
+            match expected.claimed_by {
+                Some(claimant) if claimant == session => return true,
+                Some(_) => {}
+                None => unclaimed = Some(expected),
             }
         }
-        unclaimed.map(|it| it.claimed.push(subscription)).is_some()
+        unclaimed.map(|it| it.claimed_by = Some(session)).is_some()
     }
 
     #[inline]
