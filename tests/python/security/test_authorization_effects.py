@@ -58,7 +58,7 @@ def test_only_a_producer_of_the_persistent_topic_adds_to_the_shared_schema(secur
         assert ask(guest, "GET_OR_CREATE_SCHEMA", topic=topic) == "GET_OR_CREATE_SCHEMA_RESPONSE"
         assert secured.call("guest", "POST", upload, UPLOADED)[0] == 401
         assert not has_schema(secured, name)
-        assert secured.call("producer", "POST", upload, UPLOADED)[0] < 300
+        assert secured.call("producer", "POST", f"/admin/v2/schemas/sec/ns/{name}/schema", UPLOADED)[0] < 300
         secured.do("PUT", f"{NAMESPACE}/schemaCompatibilityStrategy", "ALWAYS_COMPATIBLE")
         new = {"topic": topic, "schema": TEXT | {"type": "Int64"}}
         assert ask(guest, "PRODUCER", topic=topic, schema=TEXT, producer_id=2) == "PRODUCER_SUCCESS"
