@@ -77,18 +77,29 @@ def test_consumers_that_start_and_find_topics_in_random_order(broker, namespace,
     assert sum(len(subscribed - earlier) for _, earlier, subscribed in consumers) > 10
 
 
-@pytest.mark.parametrize("partitions", [0, 3])
-def test_two_consumers_of_an_official_client_miss_nothing(broker, namespace, make_client, partitions):
-    """With a host name, the client subscribes on another connection than it lists on."""
-    topic, client = f"persistent://{namespace}/orders", make_client(f"pulsar://localhost:{broker.port}")
-    consumers = [client.subscribe(re.compile(f"{topic}.*"), name, pattern_auto_discovery_period=1) for name in ("billing", "shipping")]
-    if partitions:
-        WebPort(broker).admin("PUT", f"persistent/{namespace}/orders/partitions", partitions)
-    producer, sent = make_client().create_producer(topic), {b"%d" % n for n in range(9)}
-    for each in sent:
-        producer.send(each)
+@pytest.mark.long
+def test_two_consumers_of_the_python_client_miss_nothing(broker, namespace, make_client):
+    """The client polls once a minute. With a host name, it subscribes on another connection than it lists on."""
+    prefix, client = f"persistent://{namespace}/orders", make_client(f"pulsar://localhost:{broker.port}")
+    consumers = [client.subscribe(re.compile(f"{prefix}.*"), name) for name in ("billing", "shipping")]
+    WebPort(broker).admin("PUT", f"persistent/{namespace}/orders-eu/partitions", 3)
+    producers = [make_client().create_producer(f"{prefix}-{region}") for region in ("eu", "us")]
+    sent = [b"%d" % n for n in range(18)]
+    for n, each in enumerate(sent):
+        producers[n % 2].send(each)
     for consumer in consumers:
-        assert {consumer.receive(2 * LIMIT_MS).data() for _ in sent} == sent
-    latest = make_client().subscribe(topic, "latest")
-    producer.send(b"later")
+        assert {consumer.receive(60_000 + LIMIT_MS).data() for _ in sent} == set(sent)
+    latest = make_client().subscribe(f"{prefix}-us", "latest")
+    producers[1].send(b"later")
     assert latest.receive(LIMIT_MS).data() == b"later"
+
+
+def test_every_partition_of_a_new_topic_starts_at_its_first_message(broker, namespace, make_raw):
+    """A client subscribes to all partitions as soon as it has found one."""
+    partitions, lister = [f"persistent://{namespace}/t-partition-{n}" for n in range(3)], Lister(make_raw(), namespace, "watches")
+    WebPort(broker).admin("PUT", f"persistent/{namespace}/t/partitions", 3)
+    lister.find(partitions[0])
+    for partition in partitions:
+        publish(broker, partition)
+        lister.look_up(partition)
+        assert first_message(broker, partition, "pattern") == b"first"
