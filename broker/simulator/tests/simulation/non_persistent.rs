@@ -34,8 +34,12 @@ fn world(change: impl Fn(&mut Settings)) -> (World, String, ScriptedClient) {
 
 /// Sends numbered messages and checks their receipts.
 fn send(client: &mut ScriptedClient, world: &mut World, numbers: std::ops::Range<u64>) {
+    let mut last = (0, 0);
     for n in numbers {
-        assert_eq!(client.publish(world, 1, n, &n.to_string()), (n, 0, 0));
+        let (sequence, ledger, entry) = client.publish(world, 1, n, &n.to_string());
+        assert_eq!(sequence, n);
+        assert!(last < (ledger, entry) && entry != u64::MAX);
+        last = (ledger, entry);
     }
 }
 
@@ -285,8 +289,9 @@ fn too_many_unanswered_sends_are_dropped() {
     }
     const NONE: u64 = u64::MAX;
     for n in 0..6 {
-        let id = if n < 3 { 0 } else { NONE };
-        assert_eq!(client.receipt(&mut world), (n, id, id));
+        let (sequence, ledger, entry) = client.receipt(&mut world);
+        let expected = if n < 3 { n } else { NONE };
+        assert_eq!((sequence, ledger == NONE, entry), (n, n >= 3, expected));
     }
     assert_eq!(client.texts(&mut world), ["0", "1", "2"]);
     assert_eq!(dropped(&world), 3);
