@@ -23,11 +23,10 @@ use crate::admin::{
 };
 use crate::subscription::roles;
 
-/// Returns the error response if the topic rejects the request.
-pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<AdminResponse> {
-    // Whether the request is about entries or cursors, and whether it changes the topic.
-    let (needs_log, changes) = match request {
-        TopicRequest::Check(request) => return refusal(topic, request),
+/// Returns whether a request is about entries or cursors, and whether it changes the topic.
+fn demands(request: &TopicRequest) -> (bool, bool) {
+    match request {
+        TopicRequest::Check(request) => demands(request),
         TopicRequest::Clients
         | TopicRequest::Define(_)
         | TopicRequest::Delete { .. }
@@ -77,7 +76,12 @@ pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<AdminResp
             | SubscriptionRequest::SetReplicated(_)
             | SubscriptionRequest::SetProperties(_) => (true, true),
         },
-    };
+    }
+}
+
+/// Returns the error response if the topic rejects the request.
+pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<AdminResponse> {
+    let (request, (needs_log, changes)) = (request.subject(), demands(request));
     if matches!(request, TopicRequest::Delete { .. }) && transactions::is_coordinator(topic) {
         return Some(AdminResponse::NotAllowed(format!(
             "topic {} stores transaction outcomes",
@@ -106,9 +110,18 @@ pub(crate) fn handle(
     responder: AdminResponder,
     request: TopicRequest,
 ) {
-    if let Some(refusal) = preconditions::refusal(topic, cx, &request) {
-        return preconditions::refuse(topic, cx, responder, &request, refusal);
+    match preconditions::refusal(topic, cx, &request) {
+        Some(refusal) => preconditions::refuse(topic, cx, responder, &request, refusal),
+        None => carry_out(topic, cx, responder, request),
     }
+}
+
+fn carry_out(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    responder: AdminResponder,
+    request: TopicRequest,
+) {
     let answer = match request {
         TopicRequest::Check(_) => AdminResponse::Done,
         TopicRequest::Clients => client_counts(topic),
