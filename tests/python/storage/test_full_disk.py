@@ -23,7 +23,8 @@ QUICK = ("--retention-check-interval-in-seconds", "1", "--segment-cleaning-inter
 def volume(tmp_path, request):
     path = tmp_path / "volume"
     path.mkdir()
-    if subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={getattr(request, 'param', 64)}m", "tmpfs", path], capture_output=True, check=False).returncode:
+    size = f"size={getattr(request, 'param', 64)}m"
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", size, "tmpfs", path], capture_output=True, check=False).returncode:
         pytest.skip("cannot mount a tmpfs")
     yield path
     subprocess.run(["umount", "--lazy", path], check=True)

@@ -4,7 +4,7 @@ use vela_log::wal::DiskSpaceState;
 use vela_log::{ShardLog, ShardState};
 
 use crate::client::ShardId;
-use crate::commit::{ShardOffloadState, SortedTableJobScheduler};
+use crate::commit::{RecentDiscards, ShardOffloadState, SortedTableJobScheduler};
 use crate::idle_totals::ShardIdleTopicStats;
 
 /// The durable part of a shard: what recovery finds, or what is left of a shard that was detached from a core. It can
@@ -26,6 +26,9 @@ pub struct ShardParts {
     /// The deadline until which readers disconnected by a shard move are expected to reconnect, in
     /// monotonic milliseconds.
     pub(crate) readers_expected_until: u64,
+    /// When the shard is attached, in monotonic milliseconds.
+    pub(crate) attached_ms: u64,
+    pub(crate) discards: RecentDiscards,
 }
 
 impl ShardParts {
@@ -41,6 +44,8 @@ impl ShardParts {
             merger: None,
             names_generated: 0,
             readers_expected_until: 0,
+            attached_ms: 0,
+            discards: RecentDiscards::default(),
         }
     }
 

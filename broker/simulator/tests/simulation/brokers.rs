@@ -392,6 +392,7 @@ fn generated_producer_names_differ_when_a_shard_leaves_and_comes_back() {
 fn the_next_owner_keeps_for_a_while_what_a_reader_has_not_read() {
     let mut config = config();
     config.settings.managed_ledger_max_entries_per_ledger = 1;
+    config.settings.retention_is_stated = true;
     config.brokers = 2;
     let mut cluster = ScriptedCluster::new(0, config);
     let (topic, shard) = cluster.topic_on(0, "t");

@@ -398,8 +398,9 @@ fn a_reader_goes_on_in_the_next_view_and_seeks_where_the_ledgers_are_gone() {
     assert_eq!(table.receive(2).len(), 2);
     table.publish("a=2");
     table.compact();
-    assert_eq!(table.internal().entries, 1);
     assert_eq!(table.texts(), ["c=1", "d=1", "a=2"]);
+    table.world.pass(120_000, 120_000);
+    assert_eq!(table.internal().entries, 1);
     for (seek, first) in [
         (
             say::seek_id(CONSUMER, 0, say::id(u64::MAX, u64::MAX)),

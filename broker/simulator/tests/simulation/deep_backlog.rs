@@ -418,6 +418,7 @@ fn a_seek_by_time_does_not_pass_over_what_is_before_a_damaged_block() {
 #[test]
 fn a_read_of_what_was_deleted_meanwhile_is_no_damage() {
     let mut backlog = Backlog::filled(20, 20);
+    backlog.world.configure(|it| it.retention_is_stated = true);
     let is_read = |step: &SimulationStep| matches!(step, SimulationStep::ReadBack(_));
     let (world, client) = (&mut backlog.world, &mut backlog.client);
     (0..20).for_each(|number| client.flow(world, number, 1));

@@ -123,7 +123,7 @@ fn the_index_continues_after_all_entries_were_trimmed_and_after_a_time_without_i
     let mut client = ScriptedClient::producing(&mut world, 0, &topic);
     client.send_batch(&mut world, 1, 0, 5, "m");
     client.receipt(&mut world);
-    merging::wait(&mut world, 5 * HOUR);
+    world.pass(8 * 24 * HOUR, 6 * HOUR);
     assert_eq!(world.internal_stats(&topic).entries, 0);
     world.config.settings.broker_entry_metadata = Interceptors::default();
     world.restart();

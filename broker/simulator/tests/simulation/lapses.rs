@@ -65,9 +65,14 @@ fn deduplication_replaces_producers_in_the_order_in_which_they_left() {
         world.cut(client.peer);
         assert_eq!(open(&mut world, &mut others, &topic, 0, "p0"), 7);
         // Only `p3` can be disconnected and still remembered.
-        let ranks = world.logged(&topic).properties;
-        assert!(ranks.keys().all(|key| key == "left/3"), "{ranks:?}");
+        let ranks = ranks(&world, &topic);
+        assert!(ranks.iter().all(|key| key == "left/3"), "{ranks:?}");
     }
+}
+
+fn ranks(world: &World, topic: &str) -> Vec<String> {
+    let keys = world.logged(topic).properties.into_keys();
+    keys.filter(|key| key.starts_with("left/")).collect()
 }
 
 #[test]
@@ -75,7 +80,7 @@ fn ranks_of_producers_that_an_older_release_forgot_are_removed() {
     let (mut world, topic, client) = three_producers();
     world.cut(client.peer);
     world.pass(60_000, 60_000);
-    assert_eq!(world.logged(&topic).properties.len(), 3);
+    assert_eq!(ranks(&world, &topic).len(), 3);
     world.crash_and_alter(
         |_, _| TornWrite::Nothing,
         |shard| {
@@ -86,13 +91,7 @@ fn ranks_of_producers_that_an_older_release_forgot_are_removed() {
         },
     );
     world.stats(&topic);
-    assert!(
-        world
-            .logged(&topic)
-            .properties
-            .keys()
-            .eq(["left/0", "left/2"])
-    );
+    assert_eq!(ranks(&world, &topic), ["left/0", "left/2"]);
 }
 
 fn call(world: &mut World, command: &BaseCommand) -> BaseCommand {

@@ -29,15 +29,19 @@ fn world() -> World {
 }
 
 fn split_record() -> String {
+    record_of_split_at(0)
+}
+
+fn record_of_split_at(wall_ms: u64) -> String {
     ScalableTopic::new(1, 4, 0)
-        .changed(LayoutChange::Split(0), 0)
+        .changed(LayoutChange::Split(0), wall_ms)
         .unwrap()
         .write()
 }
 
 fn split(world: &mut World) {
     world.terminate(PARENT).unwrap().unwrap();
-    world.apply_metadata(RECORD, split_record());
+    world.apply_metadata(RECORD, record_of_split_at(world.now.wall_ms));
 }
 
 fn at_latest(topic: &str, shared: bool) -> proto::CommandSubscribe {
@@ -248,6 +252,19 @@ fn a_reader_keeps_a_sealed_segment_no_longer_than_the_retention() {
     world.pass(31 * MINUTE, MINUTE);
     assert!(usage(&mut world).is_needed);
     super::retention::retain(&mut world, "persistent://public/default/t", (30, -1));
+    assert!(!usage(&mut world).is_needed);
+}
+
+#[test]
+fn a_sealed_segment_waits_seven_days_for_a_first_subscription() {
+    let mut world = unloading_world();
+    let mut client = ScriptedClient::producing(&mut world, 0, PARENT);
+    client.publish(&mut world, 1, 0, "m");
+    split(&mut world);
+    world.cut(client.peer);
+    world.pass(167 * 60 * MINUTE, 60 * MINUTE);
+    assert!(usage(&mut world).is_needed);
+    world.pass(120 * MINUTE, 60 * MINUTE);
     assert!(!usage(&mut world).is_needed);
 }
 

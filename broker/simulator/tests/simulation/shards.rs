@@ -116,6 +116,7 @@ fn a_move_keeps_what_a_reader_has_not_read_until_it_is_back() {
     let mut config = SimulatedBrokerConfig::default();
     config.settings.managed_ledger_max_entries_per_ledger = 1;
     config.settings.keep_alive_interval_seconds = 0;
+    config.settings.retention_is_stated = true;
     let mut world = World::new(config);
     let topic = world.topic_on(0, "t");
     let mut client = ScriptedClient::connect(&mut world, 0);

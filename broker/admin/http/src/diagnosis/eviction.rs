@@ -13,7 +13,7 @@ use vela_engine::admin::diagnosis::{DiagnosisFilter, DiagnosisQuery, UnclaimedLe
 use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 
-use super::scan_pages;
+use super::scan::scan_pages;
 use crate::response::ApiError;
 use crate::{ApiState, BrokerMetricsSnapshot};
 

@@ -16,6 +16,7 @@ mod remedies;
 mod replication;
 mod rows;
 mod scalable;
+mod scan;
 mod sentences;
 pub(crate) mod settings;
 mod stalls;
@@ -27,10 +28,11 @@ mod vitals;
 pub(crate) use self::overview::{OVERVIEW, forget_old, own_part};
 
 use self::overview::DashboardSnapshot;
+use self::scan::{collect_held, scan_findings};
 use crate::params::QueryParams;
 use crate::pool::FairPermitPool;
 use crate::publish_time::{OPTIONAL_READ, publish_time};
-use crate::response::{self, ApiError, unexpected};
+use crate::response::{self, ApiError};
 use crate::routes::Operation::{InspectTopic, ManageBroker, ReadTenant};
 use crate::routes::{AuthorizedRoutes, get};
 use crate::upgrade::StorageFormatStatus;
@@ -45,12 +47,11 @@ use tokio::sync::Mutex;
 use vela_config::record::Difference;
 use vela_control::cores::CpuCoreAdminRequestSender;
 use vela_control::error::shards_moving;
+use vela_engine::admin::TopicRequest;
 use vela_engine::admin::diagnosis::{
-    DiagnosisFilter, DiagnosisFinding, DiagnosisFindingsPage, DiagnosisQuery, DiagnosisSubject,
-    LimitUsage, ObjectStoreProblemKind, WaitReason, WaitSeverity,
+    DiagnosisFilter, DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, ObjectStoreProblemKind,
+    WaitReason, WaitSeverity,
 };
-use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
-use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
 use vela_system::stalls::DetectedStall;
@@ -396,96 +397,6 @@ impl DiagnosticFindingCollector {
             "omitted": self.counts.values().sum::<usize>() - self.findings.len().min(most),
         })
     }
-}
-
-/// Collects the throttled client connections of all cores (engine threads).
-async fn collect_held(
-    api: &ApiState,
-    filter: DiagnosisFilter,
-) -> Result<Arc<DiagnosisQuery>, ApiError> {
-    let mut held = BTreeMap::new();
-    for core in api.cores.ids() {
-        let mut next = Some(0);
-        while let Some(from) = next {
-            let page = match api
-                .cores
-                .ask_core(core, AdminRequest::Held { from })
-                .await?
-            {
-                AdminResponse::Held(page) => page,
-                other => return Err(unexpected(&other)),
-            };
-            held.extend(page.held);
-            next = page.next;
-        }
-    }
-    // The engine knows neither inbound memory usage nor free disk space, so add those details to
-    // the diagnostic findings here.
-    let BrokerMetricsSnapshot { memory, bucket, .. } = api.broker.sample();
-    let is_offloading = bucket.is_some_and(|bucket| bucket.holds_publishes);
-    let waits = held
-        .values_mut()
-        .flat_map(|connection| &mut connection.waits);
-    for wait in waits {
-        match wait.cause {
-            WaitReason::Memory if memory.limit > 0 => {
-                wait.usage = Some(LimitUsage::bytes(memory.retained, memory.limit));
-            }
-            WaitReason::LogBuffer if is_offloading => {
-                (wait.cause, wait.usage) =
-                    (WaitReason::Bucket(ObjectStoreProblemKind::Offloading), None)
-            }
-            _ => {}
-        }
-    }
-    Ok(Arc::new(DiagnosisQuery {
-        filter,
-        held,
-        ..DiagnosisQuery::default()
-    }))
-}
-
-/// Passes the diagnostic findings of all cores (engine threads) to `each`.
-async fn scan_findings(
-    cores: &CpuCoreAdminRequestSender,
-    query: &Arc<DiagnosisQuery>,
-    mut each: impl FnMut(DiagnosisFinding),
-) -> Result<(), ApiError> {
-    let scan = cores.scan();
-    scan_pages(cores, query, |core, page| {
-        for finding in page.findings {
-            // An authorization denial is reported by the core (engine thread) of the client's
-            // connection, regardless of which core owns the topic.
-            let refusal = matches!(finding.wait.cause, WaitReason::Unauthorized { .. });
-            let topic = finding.subject.topic.as_ref();
-            if refusal || topic.is_none_or(|topic| scan.includes(core, topic)) {
-                each(finding);
-            }
-        }
-    })
-    .await
-}
-
-/// Passes every core's pages of a diagnosis to `each`.
-async fn scan_pages(
-    cores: &CpuCoreAdminRequestSender,
-    query: &Arc<DiagnosisQuery>,
-    mut each: impl FnMut(CoreId, DiagnosisFindingsPage),
-) -> Result<(), ApiError> {
-    for core in cores.ids() {
-        let mut next = Some(None);
-        while let Some(from) = next {
-            let query = Arc::clone(query);
-            let request = AdminRequest::Diagnose { query, from };
-            let mut page = match cores.ask_core(core, request).await? {
-                AdminResponse::Findings(page) => page,
-                other => return Err(unexpected(&other)),
-            };
-            next = page.next.take().map(Some);
-            each(core, page);
-        }
-    }
-    Ok(())
 }
 
 /// Collects the diagnostic findings of all cores (engine threads). If `tenant` is given, includes

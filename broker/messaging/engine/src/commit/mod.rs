@@ -33,6 +33,7 @@ pub(crate) use self::idle::TopicLoadAction;
 pub(crate) use self::index_size::InMemoryEntryIndexSize;
 pub(crate) use self::merger::SortedTableJobScheduler;
 pub(crate) use self::offload::ShardOffloadState;
+pub(crate) use self::recent_discards::RecentDiscards;
 pub(crate) use self::survey::EntryIndexScanState;
 use self::write_times::BlockWriteHistory;
 use super::admin;
@@ -186,7 +187,7 @@ pub(crate) struct CommitLog {
     /// How much free space the disk has.
     pub(crate) space: DiskSpaceState,
     pub(crate) disk: full_disk::FullDiskTracker,
-    pub(crate) discards: recent_discards::RecentDiscards,
+    pub(crate) discards: RecentDiscards,
     pub(crate) index: InMemoryEntryIndexSize,
     pub(crate) offload: ShardOffloadState,
     schedules: schedules::DelayIndexRequests,
@@ -195,9 +196,11 @@ pub(crate) struct CommitLog {
     pub(crate) catch_up: CatchUpReadBudget,
     /// Topics that wait for a log block to be read from the disk.
     pub(crate) readers: BTreeSet<TopicKey>,
-    /// Deadline (monotonic milliseconds) until which topics keep their ledgers for the readers that a restart or a shard move
-    /// has disconnected.
+    /// Deadline (monotonic milliseconds) until which topics without cursors keep their ledgers, so that readers disconnected by a shard
+    /// move can reconnect.
     pub(crate) readers_expected_until: u64,
+    /// When the shard was attached to this core, in monotonic milliseconds.
+    pub(crate) attached_ms: u64,
 }
 
 /// The responses and throttled sessions left over when a log fails permanently.
@@ -232,9 +235,10 @@ impl CommitLog {
             catch_up: CatchUpReadBudget::default(),
             readers: BTreeSet::new(),
             readers_expected_until: 0,
+            attached_ms: 0,
             space: DiskSpaceState::Ok,
             disk: full_disk::FullDiskTracker::default(),
-            discards: recent_discards::RecentDiscards::default(),
+            discards: RecentDiscards::default(),
             index: InMemoryEntryIndexSize::new(0),
             offload: ShardOffloadState::default(),
             schedules: schedules::DelayIndexRequests::default(),

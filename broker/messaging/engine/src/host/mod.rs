@@ -204,6 +204,7 @@ impl PerCoreShardRegistry {
                 "shard {number} cannot be attached: it does not exist, or is attached already"
             );
         };
+        parts.attached_ms = now.ms;
         if engine.cluster.is_some() {
             // The shard's readers were just connected to another broker, so give them time to reconnect.
             parts.readers_expected_until = now.ms + ORPHAN_MS;

@@ -74,6 +74,7 @@ impl Shard {
             .merger
             .unwrap_or_else(|| Box::new(SortedTableJobScheduler::new(extents)));
         commits.readers_expected_until = parts.readers_expected_until;
+        (commits.attached_ms, commits.discards) = (parts.attached_ms, parts.discards);
         let mut topics = LoadedTopicMap::new(number);
         for topic in state.topics.into_values() {
             if !is_companion(&topic.name) {
@@ -261,6 +262,8 @@ impl Shard {
             offload: self.commits.offload,
             names_generated: self.clients.names_generated,
             readers_expected_until: cx.now.ms + ORPHAN_MS,
+            attached_ms: cx.now.ms,
+            discards: self.commits.discards,
         }
     }
 }

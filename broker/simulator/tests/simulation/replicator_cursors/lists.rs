@@ -241,7 +241,9 @@ fn a_backlog_outlasts_retention_compaction_and_the_expiry_of_what_is_unused() {
 
 #[test]
 fn a_replicator_takes_no_entries_away_from_a_reader() {
-    let (mut world, mut client) = replicating(config(), json!({}));
+    let mut config = config();
+    config.settings.retention_is_stated = true;
+    let (mut world, mut client) = replicating(config, json!({}));
     client.subscribe_with(&mut world, say::reader(TOPIC, "r", 1, 99));
     publish(&mut world, &mut client, "kept", foreign);
     world.pass(12 * HOUR, 20 * MINUTE);

@@ -44,7 +44,7 @@ impl AbsentReaders {
     }
 
     fn slowest(&self, commits: &CommitLog, now: Now) -> Option<Position> {
-        match self.were_stored && now.ms < commits.readers_expected_until {
+        match self.were_stored && now.ms < commits.attached_ms + ORPHAN_MS {
             true => Some(Position::EARLIEST),
             false => self.lost_at(now),
         }
