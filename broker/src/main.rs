@@ -134,7 +134,9 @@ fn run_broker(mut effective: config::Effective) -> Result<bool, runtime::StartEr
     if let Some(line) = effective.settings.cluster_warning() {
         tracing::warn!("{line}");
     }
+    let before = authentication::bootstrap::StateBeforeBootstrap::of(&effective.settings);
     authentication::bootstrap::apply(&mut effective)
-        .map_err(runtime::StartError::Authentication)?;
-    runtime::run(&effective.settings)
+        .map_err(runtime::StartError::Authentication)
+        .and_then(|()| runtime::run(&effective.settings))
+        .inspect_err(|_| before.restore())
 }

@@ -108,6 +108,25 @@ def test_the_bootstrap_of_a_package_does_not_yield_silently_to_a_stock_file(rest
     assert status(restart(f"--conf={stock}")) == 200
 
 
+def test_the_bootstrap_of_a_package_does_not_leave_authorization_off_silently(restart, tmp_path, monkeypatch):
+    monkeypatch.setenv("VELA_AUTHENTICATION_BOOTSTRAP", "true")
+    own = ("--authentication-enabled", "--authentication-providers=token", f"--token-secret-key={SecretKey(tmp_path).path}")
+    with pytest.raises(RuntimeError, match="every authenticated client would have full access"):
+        restart(*own)
+    assert status(restart(*own, "--authorization-enabled=false")) == 401
+
+
+def test_a_refused_start_leaves_no_key(restart):
+    refused = ("--authentication-enabled", BOOTSTRAP, "--tls-protocols=TLSv1.3")
+    with pytest.raises(RuntimeError, match="no port has TLS"):
+        restart(*refused)
+    assert not restart.data.exists()
+    restart()
+    with pytest.raises(RuntimeError, match="no port has TLS"):
+        restart(*refused)
+    assert not (restart.data / "auth").exists() and status(restart()) == 200
+
+
 @pytest.mark.parametrize("kind", ["secret", "public"])
 def test_no_key_is_generated_in_place_of_a_forgotten_one(restart, tmp_path, kind):
     key, pair, spare = SecretKey(tmp_path), KeyPair(tmp_path, "ES256"), SecretKey(tmp_path)

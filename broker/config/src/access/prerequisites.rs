@@ -155,7 +155,7 @@ fn contradiction(settings: &Settings) -> Option<&'static str> {
     let mut providers = settings.authentication_providers.0.iter();
     if settings.authorization_enabled && !authenticates {
         Some(
-            "authorizationEnabled is true, but without authenticationEnabled no client has a role: set both",
+            "authorizationEnabled is true, but without authenticationEnabled no client has a role: set both, or turn both off",
         )
     } else if authenticates
         && providers.any(|it| provider(it) == Some("tls"))

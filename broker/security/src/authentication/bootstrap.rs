@@ -20,6 +20,8 @@ use vela_log_io::lock::{AUTH_FOLDER, DataDir};
 const ADMIN: &str = "admin";
 /// The file of the generated key in the `auth` folder.
 const KEY: &str = "secret.key";
+/// The file of the generated token in the `auth` folder.
+const TOKEN: &str = "admin.token";
 /// Advice for the operator. Pulsar's stock configuration files set all these settings to values
 /// that disable security.
 const FILE_REMEDY: &str = "Remove that setting from the file, along with authenticationProviders, authorizationEnabled and superUserRoles";
@@ -94,18 +96,61 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
     Ok(())
 }
 
+/// What a data directory had before [`apply`], so that a refused start can remove the rest. A
+/// leftover `auth` folder would secure the next start, with a key that no client has a token of.
+pub struct StateBeforeBootstrap {
+    data: PathBuf,
+    had_directory: bool,
+    had_folder: bool,
+    had_key: bool,
+    record: Option<Vec<u8>>,
+}
+
+impl StateBeforeBootstrap {
+    /// Looks at the data directory of `settings`.
+    #[must_use]
+    pub fn of(settings: &Settings) -> Self {
+        let data = PathBuf::from(&settings.data_dir);
+        let has = |path: &Path| !matches!(path.try_exists(), Ok(false));
+        Self {
+            had_directory: has(&data),
+            had_folder: has(&data.join(AUTH_FOLDER)),
+            had_key: has(&data.join(AUTH_FOLDER).join(KEY)),
+            record: fs::read(data.join(record::COPY)).ok(),
+            data,
+        }
+    }
+
+    /// Removes what [`apply`] has created, unless a broker has meanwhile recorded settings that
+    /// rely on it.
+    pub fn restore(self) {
+        if self.had_key || fs::read(self.data.join(record::COPY)).ok() != self.record {
+            return;
+        }
+        // Each step fails, as it should, if its file is absent or its folder has other files.
+        let folder = self.data.join(AUTH_FOLDER);
+        if fs::remove_file(folder.join(KEY)).is_ok() {
+            let _ = fs::remove_file(folder.join(TOKEN));
+        }
+        if !self.had_folder && fs::remove_dir(folder).is_ok() && !self.had_directory {
+            let _ = fs::remove_dir(self.data);
+        }
+    }
+}
+
 /// Fails unless the operator has chosen the settings that keep `authenticationBootstrap` from
 /// securing the broker.
 fn check_skipped(settings: &Settings) -> Result<(), String> {
     let is_stated = |name| access::is_stated(settings, name);
     let cause = if settings.authentication_enabled {
-        // Packages and images always set the variable, also for an operator's own providers.
-        let is_preset = settings.sources.of("authenticationBootstrap") == Source::Environment;
-        if is_preset || settings.authorization_enabled || is_stated("authorizationEnabled") {
+        // Packages and images always set the variable, so an operator's file overrides it.
+        let is_in_file = settings.sources.of("authenticationBootstrap") == Source::Environment
+            && settings.sources.of("authorizationEnabled") == Source::File;
+        if is_in_file || settings.authorization_enabled || is_stated("authorizationEnabled") {
             return Ok(());
         }
         "authenticationProviders is set, so every authenticated client would have full access. Set \
-         authorizationEnabled and superUserRoles, or remove authenticationBootstrap"
+         authorizationEnabled and superUserRoles, or confirm it with authorizationEnabled=false"
             .to_owned()
     } else if is_stated("authenticationEnabled") {
         return Ok(());
@@ -199,7 +244,7 @@ fn provide_key(folder: &Path, settings: &mut Settings) -> Result<(), String> {
 /// key's path. The key is written last and atomically, so the next start redoes an interrupted
 /// attempt.
 fn key_and_token(folder: &Path) -> io::Result<PathBuf> {
-    let [key, draft, token] = [KEY, "secret.key.new", "admin.token"].map(|name| folder.join(name));
+    let [key, draft, token] = [KEY, "secret.key.new", TOKEN].map(|name| folder.join(name));
     // Lock the folder, because the data directory is not locked yet.
     let handle = File::open(folder)?;
     handle.lock()?;
