@@ -10,7 +10,8 @@ const HEALTH: &str = "select coalesce(pg_total_relation_size(to_regclass('vela_j
     coalesce(pg_stat_get_dead_tuples(to_regclass('vela_journal')), 0), \
     current_setting('synchronous_standby_names'), \
     exists (select from pg_stat_replication where coalesce(sync_state, 'sync') in ('sync', 'quorum')), \
-    current_setting('fsync') = 'on', current_setting('server_version_num')::int";
+    current_setting('fsync') = 'on', current_setting('server_version_num')::int, \
+    current_setting('max_wal_senders') = '0'";
 
 /// The bounds of the ranges of `server_version_num` in which a commit always waits for its standby.
 /// Each range starts with a release of May 2025; earlier releases can skip the wait after a start.
@@ -28,6 +29,8 @@ pub(crate) struct PostgresHealthState {
     has_standby: bool,
     has_fsync: bool,
     version: i32,
+    /// Whether no standby can connect. Commits then ignore `synchronous_standby_names`.
+    lacks_senders: bool,
 }
 
 impl PostgresHealthState {
@@ -40,6 +43,7 @@ impl PostgresHealthState {
             has_standby: row.try_get(3)?,
             has_fsync: row.try_get(4)?,
             version: row.try_get(5)?,
+            lacks_senders: row.try_get(6)?,
         })
     }
 
@@ -77,6 +81,11 @@ impl PostgresHealthState {
             Some((
                 "its commits wait for no standby",
                 "List its standbys in synchronous_standby_names",
+            ))
+        } else if self.lacks_senders {
+            Some((
+                "with max_wal_senders=0 its commits wait for no standby",
+                "Raise max_wal_senders and connect a standby",
             ))
         } else if self.standby_names.contains('*') {
             Some((
@@ -122,6 +131,8 @@ mod tests {
             assert!(found.contains(doubt), "{names} {version}: {found}");
             assert_eq!(found.is_empty(), doubt.is_empty(), "{names} {version}");
             assert_eq!(health.obstacle(false), None);
+            health.lacks_senders = true;
+            assert!(health.obstacle(true).unwrap().contains("no standby"));
             health.has_fsync = false;
             assert!(health.obstacle(false).unwrap().contains("fsync=off"));
         }

@@ -37,6 +37,7 @@ const INSERT: &str =
 const APPEND: &str = "insert into vela_journal select $1, $2, $3 \
     where set_config('synchronous_commit', 'on', true) || set_config('client_min_messages', 'warning', true) <> '' \
     and current_setting('fsync') = 'on' and (not $4 or (current_setting('synchronous_standby_names') <> '' \
+        and current_setting('max_wal_senders') <> '0' \
         and strpos(current_setting('synchronous_standby_names'), '*') = 0 \
         and width_bucket(current_setting('server_version_num')::int, $8) % 2 = 1)) \
     and (select count(*) from vela_journal where cluster = $1 and name between $5 and $6) = $7 returning true";
