@@ -109,6 +109,8 @@ fn normalize(request: &mut Request) -> Result<(), StatusCode> {
     let path = uri.path();
     let short = match path.trim_end_matches('/') {
         "" => "/",
+        // An empty subscription name must not clear all subscriptions.
+        short if short.ends_with("/clearBacklog") && request.method() == Method::POST => path,
         short => short,
     };
     let mut normalized = path_encoding::plain(short).ok_or(StatusCode::BAD_REQUEST)?;
