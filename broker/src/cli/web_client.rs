@@ -180,10 +180,12 @@ impl BrokerHttpClient {
             .method(method)
             .uri(format!("{url}{path}"));
         if let Some(authorization) = self.authorization()? {
-            let name = self.basic.as_ref().map_or("token", |_| "basic");
-            request = request
-                .header(AUTH_METHOD, name)
-                .header(header::AUTHORIZATION, authorization);
+            request = request.header(header::AUTHORIZATION, authorization);
+            // With a certificate too, the broker may use either.
+            if self.tls_certificate_file.is_none() {
+                let name = self.basic.as_ref().map_or("token", |_| "basic");
+                request = request.header(AUTH_METHOD, name);
+            }
         } else if self.tls_certificate_file.is_some() {
             request = request.header(AUTH_METHOD, "tls");
         }
