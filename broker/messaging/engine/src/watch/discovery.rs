@@ -19,6 +19,9 @@ pub(super) const STEP_MS: u64 = 15_000;
 /// For how long a new topic also counts as new in further lists, in milliseconds. Several consumers
 /// may share a connection, and each polls on its own schedule, by default once a minute.
 const SHARED_MS: u64 = 300_000;
+/// For how long a list shows that a consumer is polling, in milliseconds. A list that follows later
+/// is taken for the first one of a new consumer.
+const POLL_MS: u64 = 3_600_000;
 /// Memory for remembering a list, without its topics and the name of its namespace.
 pub(crate) const LIST_BYTES: u64 = 16 * cost::ITEM;
 
@@ -45,8 +48,8 @@ impl DiscoveredTopic {
 
 #[derive(Debug, Default)]
 struct NamespaceDiscoveries {
-    /// The sorted topics of the last list, for each pattern that the connection polls with.
-    lists: BTreeMap<u64, Vec<u64>>,
+    /// The time and the sorted topics of the last list, for each pattern that the connection polls with.
+    lists: BTreeMap<u64, (u64, Vec<u64>)>,
     /// The number of topics in `lists`.
     listed: usize,
     topics: BTreeMap<u64, DiscoveredTopic>,
@@ -87,7 +90,8 @@ impl TopicDiscoveries {
     ) {
         self.change(account, namespace, now_ms, |all| {
             let (before, topics) = (all.lists.remove(&question.pattern), fingerprints(names));
-            all.listed -= before.as_ref().map_or(0, Vec::len);
+            all.listed -= before.as_ref().map_or(0, |(_, topics)| topics.len());
+            let before = before.and_then(|(ms, topics)| (now_ms < ms + POLL_MS).then_some(topics));
             for key in topics.iter().filter(|_| question.is_known != Some(true)) {
                 let is_new = match &before {
                     Some(before) => before.binary_search(key).is_err(),
@@ -109,7 +113,7 @@ impl TopicDiscoveries {
             }
             if !question.watches {
                 all.listed += topics.len();
-                all.lists.insert(question.pattern, topics);
+                all.lists.insert(question.pattern, (now_ms, topics));
             }
         });
     }
