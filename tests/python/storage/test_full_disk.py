@@ -114,6 +114,22 @@ def test_unclaimed_messages_make_way_oldest_first_and_stop_no_producer(broker, c
 
 
 @pytest.mark.parametrize("volume", [256], indirect=True)
+def test_unclaimed_messages_make_way_although_they_share_their_files_with_a_backlog(vela_binary, volume, tmp_path):
+    broker = BrokerProcess(vela_binary, volume / "data", tmp_path / "broker.log").start()
+    client = pulsar.Client(broker.url)
+    try:
+        producers = [client.create_producer(f"t{number}") for number in range(5)]
+        client.subscribe("t0", "s").close()
+        for number in range(3000):
+            producers[number % 5].send(bytes(100_000))
+            time.sleep(0.008)
+        assert broker.metric("vela_publish_errors_total") == 0
+    finally:
+        client.close()
+        broker.kill()
+
+
+@pytest.mark.parametrize("volume", [256], indirect=True)
 def test_a_reader_that_would_fill_the_disk_is_named_and_overtaken(broker, client, vela_binary):
     assert "No topic stores" in why(broker, vela_binary, "--disk")
     reader = client.create_reader(TOPIC, pulsar.MessageId.earliest, receiver_queue_size=2, subscription_role_prefix="forgotten")

@@ -228,6 +228,8 @@ impl SortedTableJobScheduler {
 
     /// Deletes or rewrites the files of entries that were just deleted for their disk space.
     pub(crate) fn reclaim_soon(&mut self, commits: &mut CommitLog, now: Now) {
+        // The disk may fill before the files have reached the age at which they are rewritten.
+        self.checks = [commits.log.committed(); 3];
         self.seeks_waste = true;
         self.survey_soon(now);
         if commits.log.bytes_since_checkpoint() > commits.checkpoint.last_len {
