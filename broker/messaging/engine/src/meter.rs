@@ -69,6 +69,10 @@ impl FirstAndLastEventTimes {
         }
     }
 
+    pub(crate) fn has_happened(self) -> bool {
+        self.first_ms > 0
+    }
+
     /// Returns the time of the first occurrence, in milliseconds since the Unix epoch; 0 if never.
     pub(crate) fn first_wall_ms(self, now: Now) -> u64 {
         wall(self.first_ms, now)

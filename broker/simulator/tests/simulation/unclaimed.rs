@@ -212,6 +212,20 @@ fn a_reader_keeps_its_unread_messages_beside_a_subscription_for_seven_days() {
 }
 
 #[test]
+fn the_receiver_queue_of_a_reader_that_acknowledges_is_not_read_yet() {
+    for is_cumulative in [false, true] {
+        let mut world = start(false);
+        let mut slow = reader(&mut world, TOPIC);
+        publish(&mut world, 0..45);
+        let got = slow.receive(&mut world, 1, 100);
+        slow.ack(&mut world, 1, vec![got[14].id()], is_cumulative);
+        consume(&mut world);
+        world.pass(HOUR, HOUR);
+        assert_eq!(world.internal_stats(TOPIC).entries, 35);
+    }
+}
+
+#[test]
 fn unread_messages_wait_for_a_reader_to_reconnect_but_not_for_one_that_has_closed() {
     for leaving in ["cut", "restart", "crash", "close"] {
         let mut world = start(false);

@@ -302,6 +302,7 @@ impl Topic {
             self.state.next_cursor,
             mark_delete,
         );
+        super::lifetime::unclaimed::report_first_subscription(self, name, mark_delete);
         let cursor = self.create_cursor(cx, name, mark_delete, properties);
         let sub = Subscription::new(name, CursorRole::named(name), Some(cursor), mark_delete);
         self.insert_subscription(cx, sub)

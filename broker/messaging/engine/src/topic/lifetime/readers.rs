@@ -57,12 +57,16 @@ pub(crate) fn of(topic: &Topic) -> impl Iterator<Item = &Subscription> {
 }
 
 /// Returns the position up to which a reader has read. Some clients' readers acknowledge nothing,
-/// so what was sent counts as read. A non-durable Shared subscription gets entries out of order,
-/// and cannot work without acknowledgments.
+/// so what was sent counts as read. The acknowledgments of the others tell what is still in their
+/// receiver queues, which they drop when they reconnect. A non-durable Shared subscription gets
+/// entries out of order, and cannot work without acknowledgments.
 pub(crate) fn position(reader: &Subscription) -> Position {
-    match reader.dispatcher.tracks_pending() {
-        true => reader.own.mark_delete(),
-        false => reader.read,
+    let passed = reader.own.mark_delete();
+    match reader.own.acked().last() {
+        _ if reader.dispatcher.tracks_pending() => passed,
+        Some(acknowledged) => acknowledged.min(reader.read),
+        None if reader.advanced.has_happened() => passed.min(reader.read),
+        None => reader.read,
     }
 }
 

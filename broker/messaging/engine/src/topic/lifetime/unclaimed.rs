@@ -121,6 +121,17 @@ pub(super) fn report(topic: &mut Topic, cx: &mut TopicContext<'_>, reason: Disca
     discards::count(topic, cx.engine, reason, entries);
 }
 
+/// Logs that a topic's first subscription, which starts after `start`, ends the wait of the entries
+/// before it.
+pub(crate) fn report_first_subscription(topic: &Topic, subscription: &str, start: Position) {
+    if !is_subscribed(topic)
+        && policy(topic).awaits_subscription
+        && let entries @ 1.. = (topic.state.ledgers).entries_between(Position::EARLIEST, start)
+    {
+        tracing::info!(topic = %topic.name, subscription, entries, "the first subscription starts after stored messages, so they are not kept any longer");
+    }
+}
+
 /// Returns the end of the last of these ranges, and their number of entries.
 fn sum<'a>(ranges: impl Iterator<Item = UnclaimedRange<'a>>) -> Option<(Position, u64)> {
     let each = ranges.map(|it| (it.ledger.last(), it.entries));
