@@ -100,6 +100,13 @@ pub(super) static GUARDS: &[DataSafetySetting] = &[
     guard("backupRetentionSeconds", Lower, continues_backup),
 ];
 
+/// The default values that delete more if they are stated than if the setting is left unset.
+pub(super) const WEAKER_IF_STATED: [(&str, &str); 3] = [
+    ("defaultRetentionTimeInMinutes", "0"),
+    ("defaultRetentionSizeInMB", "0"),
+    ("brokerDeleteInactiveTopicsEnabled", "true"),
+];
+
 pub(super) fn items(list: &str) -> BTreeSet<&str> {
     list.split(',').filter(|item| !item.is_empty()).collect()
 }

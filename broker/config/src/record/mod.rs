@@ -10,7 +10,7 @@ mod tests;
 pub use self::allowance::Allowance;
 pub use self::profile::{Difference, Profile, Trust};
 
-use self::guards::{GUARDS, items, text};
+use self::guards::{GUARDS, WEAKER_IF_STATED, items, text};
 use self::profile::BESIDE_PLAIN_PORT;
 use crate::access::has_forgotten_port;
 use crate::{Definition, Settings, Source, definition};
@@ -45,6 +45,8 @@ pub struct Record {
     values: Values,
     /// The settings that a single broker got from a flag or an environment variable.
     flags: BTreeSet<String>,
+    /// The settings of [`WEAKER_IF_STATED`] that no broker of a cluster states with that value.
+    unstated: BTreeSet<String>,
     allowance: Option<Allowance>,
 }
 
@@ -76,9 +78,12 @@ impl Record {
             cluster: true,
             ..Self::default()
         };
-        members
-            .into_iter()
-            .for_each(|member| record.include(member));
+        for (index, member) in members.into_iter().enumerate() {
+            if index == 0 {
+                record.unstated.clone_from(&member.unstated);
+            }
+            record.include(member);
+        }
         record
     }
 
@@ -100,6 +105,7 @@ impl Record {
             // flags, so that a configuration file cannot weaken any.
             record.flags = record.values.keys().cloned().collect();
             record.cluster = false;
+            record.unstated.clear();
         }
         record.encode()
     }
@@ -112,6 +118,9 @@ impl Record {
         let mut json = json!({ "cluster": self.cluster, "flags": self.flags, "revision": self.revision, "values": values });
         if let Some((json, allowance)) = json.as_object_mut().zip(allowance) {
             json.insert("allowance".into(), json!(allowance));
+        }
+        if let Some(json) = json.as_object_mut().filter(|_| !self.unstated.is_empty()) {
+            json.insert("unstated".into(), json!(self.unstated));
         }
         json.to_string().into()
     }
@@ -159,6 +168,7 @@ impl Record {
             Some(Err(_)) | None => Self::default(),
         };
         record.check(overrides, settings, profile)?;
+        record.check_unstated(overrides, profile)?;
         if record.cluster {
             record.include(profile);
         } else if settings.is_cluster() {
@@ -248,6 +258,28 @@ impl Record {
         ))
     }
 
+    /// Refuses a cluster's broker that states a default value which the others leave unset. Pulsar's
+    /// configuration files state them all.
+    fn check_unstated(&self, overrides: &Values, profile: &Profile) -> Result<(), String> {
+        let newly = WEAKER_IF_STATED.iter().filter(|(name, weak)| {
+            self.unstated.contains(*name)
+                && !profile.unstated.contains(*name)
+                // `check` has judged a change of the value.
+                && text(&self.values, name) == *weak
+                && !overrides.contains_key(*name)
+        });
+        let newly = Vec::from_iter(newly.map(|(name, weak)| format!("{name}={weak}")));
+        if newly.is_empty() || profile.revision > self.revision {
+            return Ok(());
+        }
+        Err(format!(
+            "these settings would delete messages and topics that the cluster keeps while they are unset: {}. Remove \
+             them. To change the cluster's settings, restart each broker with the new ones and --settings-revision {}",
+            newly.join(", "),
+            self.revision.saturating_add(1)
+        ))
+    }
+
     /// Returns whether the operator set the value explicitly, rather than losing a setting by
     /// accident. Always false in a cluster, where one broker may have an outdated configuration.
     fn is_stated(&self, name: &str, settings: &Settings, profile: &Profile) -> bool {
@@ -289,6 +321,7 @@ impl Record {
     /// Weakens the settings record just enough to let a broker with the settings `member` start.
     fn include(&mut self, member: &Profile) {
         self.revision = self.revision.max(member.revision);
+        self.unstated.retain(|name| member.unstated.contains(name));
         for guard in GUARDS {
             if let Some(value) = member.values.get(guard.name) {
                 let before = self.values.get(guard.name).unwrap_or(value);

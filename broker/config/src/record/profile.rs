@@ -1,11 +1,11 @@
 //! One broker's settings in the normalized form that is used to compare them.
 
 use super::Values;
-use super::guards::{items, list};
+use super::guards::{WEAKER_IF_STATED, items, list};
 use crate::access::has_plain_port;
-use crate::{CommaList, DEFINITIONS, Definition, Settings, Value};
+use crate::{CommaList, DEFINITIONS, Definition, Settings, Source, Value};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 /// The recorded value of `tlsRequireTrustedClientCertOnConnect` if clients can bypass it through a
@@ -39,6 +39,9 @@ pub struct Trust {
 pub struct Profile {
     pub(super) revision: u64,
     pub(super) values: Values,
+    /// The settings of [`WEAKER_IF_STATED`] that the broker does not state with that value.
+    #[serde(default)]
+    pub(super) unstated: BTreeSet<String>,
 }
 
 /// A cluster-wide setting on which brokers disagree.
@@ -77,8 +80,13 @@ impl Profile {
             Some(url) => set("storageUrl", url.trim_end_matches('/').to_owned()),
             None => values.remove("backupRetentionSeconds"),
         };
+        let unstated = WEAKER_IF_STATED.iter().filter(|(name, weak)| {
+            settings.sources.of(name) == Source::Default
+                || values.get(*name).is_some_and(|it| it != weak)
+        });
         Self {
             revision: settings.settings_revision,
+            unstated: unstated.map(|(name, _)| (*name).to_owned()).collect(),
             values,
         }
     }

@@ -132,6 +132,21 @@ impl Site {
 }
 
 #[test]
+fn a_cluster_refuses_a_default_that_deletes_more_once_it_is_stated() {
+    for (name, weak) in guards::WEAKER_IF_STATED {
+        let (mut site, stated) = (Site::with(CLUSTER), format!("{name}={weak}"));
+        site.start("").unwrap();
+        assert!(site.start(&stated).unwrap_err().contains(&stated));
+        site.start(&format!("{stated} settingsRevision=1")).unwrap();
+        site.start("settingsRevision=1").unwrap();
+        site.start(&format!("{stated} settingsRevision=1")).unwrap();
+        let mut single = Site::default();
+        single.start("").unwrap();
+        single.start(&stated).unwrap();
+    }
+}
+
+#[test]
 fn a_copy_is_as_protected_as_its_source_and_can_become_stricter() {
     for (from, to) in [(CLUSTER, ""), (CLUSTER, CLUSTER), ("", CLUSTER)] {
         let (mut source, mut copy) = (Site::with(from), Site::with(to));
