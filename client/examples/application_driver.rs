@@ -219,6 +219,7 @@ fn reader_option(
         ("receiver_queue_size", _) => it.receiver_queue_size(read(value)?),
         ("reader_name", text) => it.reader_name(text),
         ("subscription_name", text) => it.subscription_name(text),
+        ("subscription_role_prefix", text) => it.subscription_role_prefix(text),
         ("property", _) => with_pairs(it, value, ReaderBuilder::property)?,
         ("max_pending_chunked_messages", _) => it.max_pending_chunked_messages(read(value)?),
         _ => return Err(format!("a reader has no option {name} = {value}").into()),

@@ -77,5 +77,6 @@ READER: ConsumerTable = {
     "start": lambda c: "Earliest",
     "reader_name": choices.consumer_name,
     "subscription_name": lambda c: c.maybe(c.it.name),
+    "subscription_role_prefix": ["role"],
     **excluded(choices.PART, "start_from_rollback_duration key_hash_ranges"),
 }
