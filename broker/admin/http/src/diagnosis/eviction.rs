@@ -24,6 +24,9 @@ const SHORT_INTERVAL: Duration = Duration::from_millis(250);
 const PAUSE_FACTOR: u32 = 4;
 /// With this much room for publishes, in bytes, nothing is deleted.
 const AMPLE_BYTES: u64 = 4 << 30;
+/// The room, in log segment files, for copying a backlog out of the files that it shares with
+/// deleted messages.
+const COPY_SEGMENTS: u64 = 2;
 /// Unclaimed messages that have fewer bytes in total cannot be the cause of a full disk.
 const NEGLIGIBLE_BYTES: u64 = 1 << 20;
 /// How long deleted ledgers count as free space, because their files are not deleted yet.
@@ -35,7 +38,7 @@ const LEDGERS_MAX: usize = 16_384;
 #[derive(Copy, Clone, PartialEq, Debug)]
 struct DiskRoom {
     left: u64,
-    /// The room that the shards need for their next log segment files.
+    /// The room for each shard's next log segment file, and for [`COPY_SEGMENTS`].
     least: u64,
 }
 
@@ -44,9 +47,10 @@ impl DiskRoom {
     fn if_short(sample: &BrokerMetricsSnapshot) -> Option<Self> {
         let disk = sample.disk?;
         let shards = sample.cores.iter().flat_map(|core| &core.engine.shards);
+        let segments = Vec::from_iter(shards.map(|shard| shard.segment_bytes));
         let room = Self {
             left: disk.room,
-            least: shards.map(|shard| shard.segment_bytes).sum(),
+            least: segments.iter().sum::<u64>() + COPY_SEGMENTS * segments.first()?,
         };
         // With a bucket, offloading frees the disk, unless publishes are already rejected.
         let is_offloaded = sample.bucket.is_some() && room.left > 0;

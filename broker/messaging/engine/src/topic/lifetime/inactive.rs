@@ -6,7 +6,7 @@
 //! used in between, is deleted with its subscriptions.
 //!
 //! Unless a setting or a policy asks for that deletion, it spares every topic that somebody may want: one that was not
-//! created automatically, or that has unclaimed messages, policies, permissions, properties or a schema.
+//! created automatically, that is terminated, or that has unclaimed messages, policies, permissions, properties or a schema.
 //!
 //! With `brokerCloseInactiveTopicsEnabled` (PIP-470) nothing stored is deleted, whatever policies say. An unused
 //! non-persistent topic leaves memory and keeps its policies. A persistent one is unloaded when memory calls for it.
@@ -129,8 +129,9 @@ pub(super) fn check_topic(
         &topic.name,
         topic.state.ledgers.ever_had_entries(),
     );
-    topic.residence.checked.is_wanted |=
-        !topic.state.properties.contains_key(AUTOMATIC) || properties::bytes(&topic.state) > 0;
+    topic.residence.checked.is_wanted |= !topic.state.properties.contains_key(AUTOMATIC)
+        || properties::bytes(&topic.state) > 0
+        || topic.terminated;
     let is_spared = topic.residence.checked.is_wanted || unclaimed_entries(topic) > 0;
     let rule = rule.filter(|it| (it.is_stated || !is_spared) && is_unused(topic, it.caught_up));
     let Some(rule) = rule else {
