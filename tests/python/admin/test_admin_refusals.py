@@ -191,13 +191,13 @@ def test_an_empty_subscription_name_clears_no_backlog(make_broker):
         raw.connect()
         web.admin("PUT", f"{topic}/subscription/s")
         publish_raw(raw, topic, 5)
-    for route, status, backlog in [("clearBacklog/", 404, 5), ("clearBacklog", 204, 0)]:
+    for route, status, backlog in [("clearBacklog/", 400, 5), ("clearBacklog", 204, 0)]:
         assert web.call("POST", f"/admin/v2/namespaces/public/default/{route}")[0] == status
         assert web.subscription(topic)["msgBacklog"] == backlog
 
 
 def test_a_cursor_follows_only_the_ids_of_its_topic(make_broker):
-    broker = make_broker(arguments=["--managed-ledger-max-entries-per-ledger", "10"]).start()
+    broker = make_broker(arguments=["--shards=1", "--managed-ledger-max-entries-per-ledger", "10"]).start()
     web, topic = WebPort(broker), "persistent://public/default/t"
     with RawConnection(broker.host, broker.port) as raw:
         raw.connect()

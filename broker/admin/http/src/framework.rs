@@ -103,14 +103,16 @@ pub(super) async fn wrap(mut request: Request, next: Next) -> Response {
 /// Removes trailing slashes and normalizes the encoding of names.
 ///
 /// # Errors
-/// 400 if a name is not UTF-8.
+/// 400 if a name is not UTF-8, or if the subscription's name for `clearBacklog` is empty.
 fn normalize(request: &mut Request) -> Result<(), StatusCode> {
     let uri = request.uri();
     let path = uri.path();
     let short = match path.trim_end_matches('/') {
         "" => "/",
         // An empty subscription name must not clear all subscriptions.
-        short if short.ends_with("/clearBacklog") && request.method() == Method::POST => path,
+        short if short.ends_with("/clearBacklog") && short != path => {
+            return Err(StatusCode::BAD_REQUEST);
+        }
         short => short,
     };
     let mut normalized = path_encoding::plain(short).ok_or(StatusCode::BAD_REQUEST)?;
