@@ -328,7 +328,7 @@ class TestReadersLeftOver:
         eventually(lambda: topic_stats(broker, topic)["subscriptions"] == {})
 
     @pytest.mark.restart
-    def test_do_not_keep_what_all_subscriptions_have_read(self, make_broker, topic):
+    def test_keep_only_what_a_connected_one_has_not_read(self, make_broker, topic):
         broker = make_broker(arguments=["--managed-ledger-max-entries-per-ledger", "10"]).start()
         ledgers = lambda: len(admin(broker, "GET", admin_path(topic) + "/internalStats")[1]["ledgers"])  # noqa: E731
         client = official(broker)
@@ -340,12 +340,12 @@ class TestReadersLeftOver:
                 producer.send_async(b"x", lambda *_: None)
             producer.flush()
             take(consumer, 20)
-        eventually(lambda: ledgers() <= 2, lambda: f"{ledgers()} ledgers are left")
-        # They skip forward, without an error.
         producer.send(b"last")
-        for reader in readers:
-            while reader.read_next(LIMIT_SECONDS * 1000).data() != b"last":
-                pass
+        assert [readers[0].read_next(LIMIT_SECONDS * 1000).data() for _ in range(201)] == [b"x"] * 200 + [b"last"]
+        assert ledgers() >= 20
+        for reader in readers[1:]:
+            reader.close()
+        eventually(lambda: ledgers() <= 2, lambda: f"{ledgers()} ledgers are left")
         client.close()
 
 

@@ -121,7 +121,8 @@ def test_no_client_finds_or_names_the_topic_of_a_file(start: Start) -> None:
 def test_no_policy_removes_a_file(start: Start) -> None:
     broker = start("--broker-delete-inactive-topics-frequency-seconds=1", "--broker-delete-inactive-topics-max-inactive-duration-seconds=1",
                    "--retention-check-interval-in-seconds=1", "--ttl-duration-default-in-seconds=1",
-                   "--broker-service-compaction-threshold-in-bytes=1", "--managed-ledger-max-entries-per-ledger=1")
+                   "--broker-service-compaction-threshold-in-bytes=1", "--managed-ledger-max-entries-per-ledger=1",
+                   "--broker-delete-inactive-topics-enabled=true")
     packages, namespace = Packages(broker), "/admin/v2/namespaces/public/default"
     packages.upload("a/1", FILE)
     retention = json.dumps({"retentionTimeInMinutes": 1, "retentionSizeInMB": 1}).encode()

@@ -90,7 +90,7 @@ def test_a_topic_that_nobody_reads_does_not_keep_the_segments_of_others(make_bro
 
 @pytest.mark.restart
 def test_an_upgrade_names_the_topics_that_will_lose_messages(make_broker):
-    broker = make_broker(arguments=["--managed-ledger-max-ledger-rollover-time-minutes", "30"])
+    broker = make_broker(arguments=["--managed-ledger-max-ledger-rollover-time-minutes", "30", "--default-retention-time-in-minutes=0"])
     with tarfile.open(ROOT / "tests/data/format-1/data.tar.gz") as archive:
         extract(archive, Path(broker.log_path).parent)
     client = connect(broker.start())

@@ -242,15 +242,17 @@ def test_a_compacted_topic_that_is_acknowledged_loses_no_key(make_broker, make_c
     arguments = [*SMALL, "--managed-ledger-max-entries-per-ledger", "3"]
     source, to = (make_broker(arguments=arguments).start() for _ in range(2))
     call(source, "PUT", f"{rest(topic)}/subscription/s", EARLIEST)
-    publish(make_client(source.url), topic, numbered(range(100)))
+    publish(make_client(source.url), topic, [each.ljust(30_000) for each in numbered(range(100))])
     rate = "/admin/v2/brokers/configuration/dispatchThrottlingRatePerSubscriptionInMsg"
     if moment == "during":
+        # Without a retention policy, the source would keep what the copy has not read.
+        call(source, "POST", f"{rest(topic)}/retention", {"retentionTimeInMinutes": -1, "retentionSizeInMB": 1})
         call(source, "POST", f"{rate}/1")
         running = copy(topic, source=source, to=to)
         eventually(lambda: get(source, topic, "stats")["msgOutCounter"] > 0)
     compact_and_trim(source, topic)
     call(source, "POST", f"{rest(topic)}/subscription/s/skip_all")
-    eventually(lambda: get(source, topic, "internalStats")["numberOfEntries"] == 1)
+    eventually(lambda: get(source, topic, "internalStats")["numberOfEntries"] == (37 if moment == "during" else 1))
     call(source, "DELETE", rate)
     assert finish(running if moment == "during" else copy(topic, source=source, to=to))[0] == 100
     compact_and_trim(to, topic)

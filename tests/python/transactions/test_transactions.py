@@ -101,7 +101,8 @@ class TestRights:
 
     def test_only_its_role_and_a_super_user_send_and_acknowledge_in_a_transaction(self, secured):
         topic = f"{TOPIC}-foreign"
-        with secured.connect("producer") as owner, secured.connect("admin") as other, secured.connect("super") as root:
+        secured.do("POST", "/admin/v2/namespaces/sec/ns/permissions/both", ["produce", "consume"])
+        with secured.connect("both") as owner, secured.connect("admin") as other, secured.connect("super") as root:
             for each in (other, root):
                 each.subscribe(topic, "sub", "Shared")
                 each.producer(topic)
@@ -206,7 +207,7 @@ class TestBadInput:
         assert steps == ["TransactionCoordinatorNotFound"] * 3
         assert [unknown.send(b"m"), unknown.ack(position)] == [NOT_ALLOWED] * 2
 
-    @pytest.mark.parametrize("least", [2**47, 2**56, 2**63, HUGE])
+    @pytest.mark.parametrize("least", [2**52, 2**56, 2**63, HUGE])
     def test_an_id_that_was_never_given(self, broker, raw, topic, least):
         [position] = furnish(raw, topic, b"before")
         unknown = replace(begin(raw), least=least)
