@@ -312,6 +312,8 @@ fn the_view_equals_the_model_across_crashes() {
                 );
             }
         }
+        // After a crash, the ledgers wait a minute for the topic's readers.
+        table.world.pass(61_000, 61_000);
         table.compact();
         assert!(table.internal().entries <= 10, "seed {seed}");
         dropped += table.world.dropped_segments;
@@ -399,8 +401,8 @@ fn a_reader_goes_on_in_the_next_view_and_seeks_where_the_ledgers_are_gone() {
     table.publish("a=2");
     table.compact();
     assert_eq!(table.texts(), ["c=1", "d=1", "a=2"]);
-    table.world.pass(120_000, 120_000);
-    assert_eq!(table.internal().entries, 1);
+    table.world.expect_done(&table.topic, TopicRequest::Trim);
+    assert_eq!(table.internal().entries, 0);
     for (seek, first) in [
         (
             say::seek_id(CONSUMER, 0, say::id(u64::MAX, u64::MAX)),

@@ -176,7 +176,7 @@ impl Topic {
                 stats::answer(self, cx, request(client, request_id), consumer)
             }
             command @ TopicCommand::CloseConsumer { is_lost, .. } => {
-                self.close_consumer(cx, sub, consumer, is_lost);
+                self.close_consumer(cx, (sub, consumer), is_lost, &command);
                 answer_unknown(cx.engine, command);
             }
             TopicCommand::OpenProducer { .. }
@@ -191,10 +191,22 @@ impl Topic {
     fn close_consumer(
         &mut self,
         cx: &mut TopicContext<'_>,
-        sub: SubscriptionKey,
-        consumer: ConsumerKey,
+        (sub, consumer): (SubscriptionKey, ConsumerKey),
         is_lost: bool,
+        command: &TopicCommand,
     ) {
+        // Without a request, the client has not closed a reader, and reconnects it.
+        if matches!(
+            command,
+            TopicCommand::CloseConsumer {
+                request_id: None,
+                ..
+            }
+        ) && roles::readers(self.subs[sub].role)
+            && self.is_persistent()
+        {
+            readers::expect_again(self, readers::position(&self.subs[sub]), cx.now);
+        }
         if is_lost && self.subs[sub].pending_acks.unacked_of(consumer) > 0 {
             losses::note(
                 &mut self.subs[sub],
@@ -204,9 +216,6 @@ impl Topic {
                 cx.now.ms,
             );
             self.update_unacked_state(cx, sub);
-        }
-        if is_lost && roles::readers(self.subs[sub].role) && self.is_persistent() {
-            readers::expect_again(self, readers::position(&self.subs[sub]), cx.now);
         }
         self.remove_consumer(cx, sub, consumer, false);
     }
