@@ -315,6 +315,7 @@ fn the_view_equals_the_model_across_crashes() {
         // After a crash, the ledgers wait a minute for the topic's readers.
         table.world.pass(61_000, 61_000);
         table.compact();
+        table.world.expect_done(&table.topic, TopicRequest::Trim);
         assert!(table.internal().entries <= 10, "seed {seed}");
         dropped += table.world.dropped_segments;
     }

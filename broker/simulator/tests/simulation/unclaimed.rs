@@ -229,7 +229,7 @@ fn the_receiver_queue_of_a_reader_that_acknowledges_is_not_read_yet() {
 fn unread_messages_wait_for_a_reader_to_reconnect_but_not_for_one_that_has_closed() {
     for leaving in ["cut", "restart", "crash", "close"] {
         let mut world = start(false);
-        world.pass(HOUR, HOUR);
+        // A new process counts its minute from 0, but the simulated clock does not start again.
         let mut slow = reader(&mut world, TOPIC);
         publish(&mut world, 0..45);
         consume(&mut world);
@@ -238,7 +238,7 @@ fn unread_messages_wait_for_a_reader_to_reconnect_but_not_for_one_that_has_close
             "close" => slow.close_consumer(&mut world, 1),
             _ => world.restart_or_crash(leaving == "restart"),
         }
-        world.pass(50_000, 10_000);
+        world.pass(40_000, 10_000);
         publish(&mut world, 45..46);
         let expected = if leaving == "close" { 6 } else { 46 };
         assert_eq!(world.internal_stats(TOPIC).entries, expected, "{leaving}");
