@@ -170,17 +170,36 @@ class EmptyBucket(http.server.BaseHTTPRequestHandler):
         self.wfile.write(body)
 
 
-@pytest.mark.parametrize(("bundle", "outcome"), [("ca.pem", "there is no backup"), ("damaged.pem", "UnknownIssuer")])
-def test_aws_ca_bundle_is_trusted_and_a_damaged_one_is_ignored(vela_binary, authority, tmp_path, bundle, outcome):
-    (tmp_path / "damaged.pem").write_text("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
+def list_backups(vela_binary, tmp_path, certificate, **trust):
+    """What `vela restore --list` says about an empty bucket whose server has this certificate and key."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(*authority.issue("bucket"))
+    context.load_cert_chain(*certificate)
     with http.server.HTTPServer(("127.0.0.1", 0), EmptyBucket) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         variables = {"AWS_ENDPOINT_URL": f"https://127.0.0.1:{server.server_port}", "AWS_ACCESS_KEY_ID": "test",
-                     "AWS_SECRET_ACCESS_KEY": "test", "AWS_CA_BUNDLE": str(tmp_path / bundle)}
+                     "AWS_SECRET_ACCESS_KEY": "test", **trust}
         ended = subprocess.run([vela_binary, "restore", "--list", "--storage-url", "s3://bucket/prefix"], env=variables,
                                cwd=tmp_path, capture_output=True, text=True, timeout=LIMIT_SECONDS, check=False)
         server.shutdown()
-    assert outcome in ended.stderr
+    return ended.stderr
+
+
+@pytest.mark.parametrize(("bundle", "outcome"), [("ca.pem", "there is no backup"), ("damaged.pem", "UnknownIssuer")])
+def test_aws_ca_bundle_is_trusted_and_a_damaged_one_is_ignored(vela_binary, authority, tmp_path, bundle, outcome):
+    (tmp_path / "damaged.pem").write_text("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
+    assert outcome in list_backups(vela_binary, tmp_path, authority.issue("bucket"), AWS_CA_BUNDLE=str(tmp_path / bundle))
+
+
+@pytest.mark.parametrize("variable", ["AWS_CA_BUNDLE", "SSL_CERT_FILE"])
+def test_a_trusted_certificate_that_is_no_authority_admits_only_its_own_bucket(vela_binary, tmp_path, variable):
+    def server(name, address, *signer):
+        pem, key = (str(tmp_path / f"{name}.{ending}") for ending in ("pem", "key"))
+        openssl("req", "-x509", "-config", "/dev/null", "-noenc", "-subj", f"/CN={name}", "-newkey", *curve("P-256"), *signer,
+                "-addext", "basicConstraints=critical,CA:false", "-addext", f"subjectAltName={address}", "-keyout", key, "-out", pem)
+        return pem, key
+
+    own, other = server("own", "IP:127.0.0.1"), server("other", "DNS:other.example")
+    issued = server("issued", "IP:127.0.0.1", "-CA", other[0], "-CAkey", other[1])
+    assert "there is no backup" in list_backups(vela_binary, tmp_path, own, **{variable: own[0]})
+    assert "UnknownIssuer" in list_backups(vela_binary, tmp_path, issued, **{variable: other[0]})

@@ -10,6 +10,7 @@ mod keys;
 mod location;
 mod objects;
 mod transport;
+mod trust;
 
 use std::fmt::Display;
 

@@ -7,12 +7,13 @@ use std::str::FromStr;
 
 use object_store::aws::AwsCredential;
 use object_store::azure::{AzureConfigKey, AzureCredential, MicrosoftAzureBuilder};
-use object_store::client::HttpConnector;
 use object_store::gcp::{GcpCredential, GoogleCloudStorageBuilder};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{Certificate, ClientOptions, ObjectStore, RetryConfig};
+use object_store::{ObjectStore, RetryConfig};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use url::Url;
 use vela_config::Settings;
 use vela_object_store::BucketStatus;
@@ -162,16 +163,17 @@ fn with_clean_variables<B, K: FromStr>(
 }
 
 /// Loads the extra root certificates from the file named by `AWS_CA_BUNDLE`, as Amazon's tools do.
-fn ca_bundle(options: &S3ClientOptions) -> Vec<Certificate> {
+fn ca_bundle(options: &S3ClientOptions) -> Vec<CertificateDer<'static>> {
     let (variable, path) = options.ca_bundle().unwrap_or_default();
     let read = || -> Result<_, Box<dyn std::error::Error>> {
         let roots = match path {
             "" => return Ok(Vec::new()),
-            path => Certificate::from_pem_bundle(&fs::read(path)?)?,
+            path => CertificateDer::pem_file_iter(path)?.collect::<Result<Vec<_>, _>>()?,
         };
-        // Build a client to validate the certificates, which are parsed only at that point.
-        ObjectStoreHttpConnector::trusting(roots.clone()).connect(&ClientOptions::new())?;
-        Ok(roots)
+        match roots.iter().all(crate::trust::is_usable) {
+            true => Ok(roots),
+            false => Err("it has a damaged certificate".into()),
+        }
     };
     // Only warn about an unusable bundle, because the variable may be meant for another program.
     let warn = |error| tracing::warn!(path, "{variable} is ignored: {error}");

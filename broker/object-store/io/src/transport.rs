@@ -1,6 +1,7 @@
 //! The HTTP transport for the `object_store` crate. It reports transfer progress for idle timeouts,
 //! and replaces connections that may be dead.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -12,10 +13,12 @@ use object_store::client::{
     DnsFuture, DnsResolver, HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest,
     HttpRequestBody, HttpResponse, HttpResponseBody, HttpService, ReqwestConnector,
 };
-use object_store::{Certificate, ClientConfigKey, ClientOptions, PutPayload};
+use object_store::{ClientConfigKey, ClientOptions, PutPayload};
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use vela_net::LastReceiveTime;
 
 use crate::carriers::carry;
+use crate::trust;
 
 /// An upload reports its progress after every `STEP_BYTES` bytes.
 const STEP_BYTES: usize = 64 << 10;
@@ -26,20 +29,19 @@ pub(crate) const POOL_AGE_MIN: Duration = Duration::from_secs(1);
 /// Creates the HTTP clients for one object store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ObjectStoreHttpConnector {
-    /// Extra root certificates. They are trusted in addition to the system's roots, which a minimal
-    /// image lacks, and Mozilla's.
-    roots: Vec<Certificate>,
+    /// Certificates that are [trusted](trust) in addition to the usual ones.
+    roots: Vec<CertificateDer<'static>>,
     is_for_keys: bool,
     is_stale: Arc<AtomicBool>,
     /// The shared connection pool, or `None` if each client has its own.
     pool: Option<HttpConnectionPool>,
 }
 
-/// A connection pool, with the time at which it was created.
-type HttpConnectionPool = Arc<Mutex<Option<(HttpClient, Instant)>>>;
+/// A connection pool for each host that the settings name, with the time at which it was created.
+type HttpConnectionPool = Arc<Mutex<BTreeMap<String, (HttpClient, Instant)>>>;
 
 impl ObjectStoreHttpConnector {
-    pub(crate) fn trusting(roots: Vec<Certificate>) -> Self {
+    pub(crate) fn trusting(roots: Vec<CertificateDer<'static>>) -> Self {
         Self {
             roots,
             ..Self::default()
@@ -78,8 +80,11 @@ impl HttpConnector for ObjectStoreHttpConnector {
         };
         match self.is_for_keys {
             true => transport.options = transport.options.with_pool_max_idle_per_host(0),
-            // Create the pool now, so that an invalid option fails the broker's startup.
-            false => drop(transport.pool()?),
+            // Create a client now, so that an invalid option fails the broker's startup.
+            false => {
+                let options = transport.options.clone().with_no_system_certificates(true);
+                ReqwestConnector::default().connect(&options)?;
+            }
         }
         Ok(HttpClient::new(transport))
     }
@@ -95,12 +100,19 @@ impl LoadBalancingDnsResolver {
     /// Reads the `AWS_RANDOMIZE_ADDRESSES` option or its equivalent, which the library ignores once
     /// it is given a custom resolver.
     fn of(options: &ClientOptions) -> Self {
-        let spreads = options.get_config_value(&ClientConfigKey::RandomizeAddresses);
-        let spreads = spreads.unwrap_or_default().to_ascii_lowercase();
         Self {
-            keeps_order: matches!(&*spreads, "0" | "false" | "off" | "no" | "n"),
+            keeps_order: !is_on(options, ClientConfigKey::RandomizeAddresses),
         }
     }
+}
+
+/// Reads a boolean option, which the library returns as it was given.
+pub(crate) fn is_on(options: &ClientOptions, key: ClientConfigKey) -> bool {
+    let value = options.get_config_value(&key).unwrap_or_default();
+    !matches!(
+        &*value.to_ascii_lowercase(),
+        "0" | "false" | "off" | "no" | "n"
+    )
 }
 
 impl DnsResolver for LoadBalancingDnsResolver {
@@ -124,22 +136,20 @@ struct ObjectStoreHttpTransport {
 }
 
 impl ObjectStoreHttpTransport {
-    fn pool(&self) -> object_store::Result<HttpClient> {
+    fn pool(&self, host: &str) -> object_store::Result<HttpClient> {
         let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
         let is_stale = &self.connector.is_stale;
-        if let Some((client, made)) = &*pool
+        if let Some((client, made)) = pool.get(host)
             && (!is_stale.load(Ordering::Relaxed) || made.elapsed() < POOL_AGE_MIN)
         {
             return Ok(client.clone());
         }
-        let roots = self.connector.roots.iter().cloned();
-        let mut options = roots.fold(self.options.clone(), ClientOptions::with_root_certificate);
-        for root in webpki_root_certs::TLS_SERVER_ROOT_CERTS {
-            options = options.with_root_certificate(Certificate::from_der(root)?);
-        }
+        let options = trust::for_host(&self.options, &self.connector.roots, host)?;
         let client = ReqwestConnector::default().connect(&options)?;
-        is_stale.store(false, Ordering::Relaxed);
-        *pool = Some((client.clone(), Instant::now()));
+        if is_stale.swap(false, Ordering::Relaxed) {
+            pool.clear();
+        }
+        pool.insert(host.to_owned(), (client.clone(), Instant::now()));
         Ok(client)
     }
 }
@@ -149,7 +159,8 @@ impl HttpService for ObjectStoreHttpTransport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (head, body) = request.into_parts();
         let request = HttpRequest::from_parts(head, in_steps(body).await?);
-        let pool = (self.pool()).map_err(|error| HttpError::new(HttpErrorKind::Connect, error))?;
+        let pool = self.pool(request.uri().host().unwrap_or_default());
+        let pool = pool.map_err(|error| HttpError::new(HttpErrorKind::Connect, error))?;
         let response = carry(async move { pool.execute(request).await }).await;
         let response =
             response.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error))?;
