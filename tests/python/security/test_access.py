@@ -54,6 +54,7 @@ def listening(pid):
     (("--advertised-address=broker.example",), "0.0.0.0", "200", "anyone who can reach"),
     (("--conf={folder}/broker.conf",), "0.0.0.0", "200", "anyone who can reach"),
     ((BOOTSTRAP,), "0.0.0.0", "401", "authentication is on"),
+    ((BOOTSTRAP, "--authorization-enabled=false", "--anonymous-user-role=guest"), "127.0.0.1", "403", "anonymousUserRole has full access"),
 ])
 def test_all_ports_are_local_unless_an_address_is_named_or_clients_sign_in(make_broker, tmp_path, flags, address, foreign_host_gets, says):
     if subprocess.run([*OWN_NETWORK, "true"], check=False).returncode != 0:
@@ -181,3 +182,9 @@ def test_the_anonymous_role_does_not_open_closed_metrics(restart, tmp_path):
     key = SecretKey(tmp_path)
     broker = restart(*key.arguments, "--authenticate-metrics-endpoint", "--anonymous-user-role=guest")
     assert [status(broker, headers, "/metrics") for headers in ({}, bearer(key.token("a")))] == [401, 200]
+
+
+def test_a_scrape_need_not_name_its_authentication_method(restart, tmp_path):
+    key = SecretKey(tmp_path)
+    broker, token = restart(*key.arguments, "--strict-auth-method"), bearer(key.token("a"))
+    assert [status(broker, token, "/metrics"), status(broker, token)] == [200, 401]

@@ -86,7 +86,9 @@ async fn principal(
     presented: &[Credentials],
 ) -> Result<(Principal, Option<CredentialExpiryTime>), ApiError> {
     let unauthorized = |text| response::error_page(StatusCode::UNAUTHORIZED, text);
-    if settings.strict_auth_method && named_method(request).is_none() {
+    // A ServiceMonitor cannot add the header that names the method.
+    let is_strict = settings.strict_auth_method && request.uri.path() != "/metrics";
+    if is_strict && named_method(request).is_none() {
         return Err(unauthorized("Authentication method missing").into());
     }
     let peer = request.extensions.get::<ConnectInfo<SocketAddr>>();

@@ -18,23 +18,30 @@ use std::net::IpAddr;
 /// The value of `bindAddress` that leaves the choice to [`bind_address`].
 pub const AUTO: &str = "auto";
 
-/// Returns the address on which the broker's ports listen. Unless the operator has named one, a
-/// broker that admits anybody listens only on loopback.
+/// Returns the address on which the broker's ports listen. Unless the operator has named one, an
+/// [open](is_open) broker listens only on loopback.
 #[must_use]
 pub fn bind_address(settings: &Settings) -> &str {
     if settings.bind_address != AUTO {
         return &settings.bind_address;
     }
-    let needs_certificate =
-        settings.tls_require_trusted_client_cert_on_connect && !has_plain_port(settings);
-    if settings.authentication_enabled
-        || needs_certificate
-        || !advertised_hosts(settings).all(is_loopback)
-    {
+    if !is_open(settings) || !advertised_hosts(settings).all(is_loopback) {
         return "0.0.0.0";
     }
     let address = advertised_hosts(settings).find(|host| ip_address(host).is_some());
     address.unwrap_or("127.0.0.1")
+}
+
+/// Returns whether a client without any credentials has full access.
+#[must_use]
+pub fn is_open(settings: &Settings) -> bool {
+    if settings.tls_require_trusted_client_cert_on_connect && !has_plain_port(settings) {
+        return false;
+    }
+    let has_full_access =
+        |role| !settings.authorization_enabled || settings.super_user_roles.0.contains(role);
+    let anonymous = settings.anonymous_user_role.as_ref();
+    !settings.authentication_enabled || anonymous.is_some_and(has_full_access)
 }
 
 /// Returns the short name of an entry of `authenticationProviders`, which may be Pulsar's class
@@ -60,7 +67,7 @@ pub fn has_provider(settings: &Settings, name: &str) -> bool {
 /// Returns whether a flag or an environment variable gives this setting. A value in a file does not
 /// show a choice, because Pulsar's files list every setting with its least secure value.
 #[must_use]
-pub fn is_stated(settings: &Settings, name: &str) -> bool {
+pub fn is_flag_or_variable(settings: &Settings, name: &str) -> bool {
     matches!(
         settings.sources.of(name),
         Source::Flag | Source::Environment
@@ -78,7 +85,7 @@ pub(crate) fn has_plain_port(settings: &Settings) -> bool {
 /// repeats the default.
 pub(crate) fn has_forgotten_port(settings: &Settings) -> bool {
     let default = Settings::default();
-    let is_left_out = |name| !is_stated(settings, name);
+    let is_left_out = |name| !is_flag_or_variable(settings, name);
     (settings.broker_service_port == default.broker_service_port
         && is_left_out("brokerServicePort"))
         || (settings.web_service_port == default.web_service_port && is_left_out("webServicePort"))

@@ -4,7 +4,7 @@
 use self::Prerequisite::{
     AudienceClaim, Authentication, Authorization, HttpsPort, Nothing, Provider, SoleKey, TlsPort,
 };
-use super::{binds, has_forgotten_port, has_provider, is_stated, provider};
+use super::{binds, has_forgotten_port, has_provider, is_flag_or_variable, provider};
 use crate::endpoints::{HTTPS, PULSAR_TLS};
 use crate::groups::position;
 use crate::{DEFINITIONS, Definition, Settings};
@@ -129,7 +129,7 @@ pub fn check(settings: &Settings) -> Result<Vec<&'static str>, String> {
         if value == definition.get(&defaults) || value == AUTHORIZATION_PROVIDER {
             continue;
         }
-        if (missing.switch()).is_some_and(|(name, _)| is_stated(settings, name)) {
+        if (missing.switch()).is_some_and(|(name, _)| is_flag_or_variable(settings, name)) {
             suspended.push(definition.name);
         } else if let Some((_, names)) = lacking.iter_mut().find(|(it, _)| *it == missing) {
             names.push(definition.name);

@@ -178,6 +178,12 @@ fn a_broker_that_admits_anybody_listens_on_loopback_unless_an_address_is_named()
         ("advertisedAddress=localhost.example", "0.0.0.0"),
         ("advertisedListeners=a:pulsar://192.0.2.1:1", "0.0.0.0"),
         (LOGIN, "0.0.0.0"),
+        (&format!("{LOGIN} anonymousUserRole=a"), "127.0.0.1"),
+        (&format!("{ROLES} anonymousUserRole=a"), "0.0.0.0"),
+        (
+            &format!("{ROLES} anonymousUserRole=a superUserRoles=b,a"),
+            "127.0.0.1",
+        ),
         (&only_tls, "0.0.0.0"),
         ("bindAddress=0.0.0.0", "0.0.0.0"),
         ("bindAddress=::1 advertisedAddress=broker.example", "::1"),

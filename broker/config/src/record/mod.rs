@@ -223,7 +223,7 @@ impl Record {
         let weakened = GUARDS.iter().filter(|it| it.is_weakened(&old, &new));
         let (deliberate, mistaken): (Vec<_>, Vec<_>) = weakened.clone().partition(|guard| {
             profile.revision > self.revision
-                || self.is_stated(guard.name, settings, profile)
+                || self.is_deliberate(guard.name, settings, profile)
                 || self.allowance.iter().any(|it| it.admits(guard, &old, &new))
         });
         if mistaken.is_empty() {
@@ -282,7 +282,7 @@ impl Record {
 
     /// Returns whether the operator set the value explicitly, rather than losing a setting by
     /// accident. Always false in a cluster, where one broker may have an outdated configuration.
-    fn is_stated(&self, name: &str, settings: &Settings, profile: &Profile) -> bool {
+    fn is_deliberate(&self, name: &str, settings: &Settings, profile: &Profile) -> bool {
         if self.cluster {
             return false;
         }

@@ -32,12 +32,17 @@ pub(super) fn check(settings: &Settings) -> Result<(), StartError> {
 /// Logs a warning if the broker lets any client do anything. `is_local` means that all its ports are
 /// on loopback.
 pub(super) fn warn_if_open(settings: &Settings, is_local: bool, addresses: &str) {
-    if settings.authentication_enabled {
+    if !access::is_open(settings) {
         if !settings.authorization_enabled {
             tracing::warn!(
                 "authorization is off: every authenticated client has full access. See authorizationEnabled"
             );
         }
+    } else if settings.authentication_enabled {
+        tracing::warn!(
+            "anonymousUserRole has full access, and so has anyone who can reach {addresses}. Limit that role with \
+             authorizationEnabled and superUserRoles, or accept remote clients as they are with --bind 0.0.0.0"
+        );
     } else if is_local {
         tracing::warn!(
             "authentication is off, and only this machine can connect. To accept remote clients, start with \

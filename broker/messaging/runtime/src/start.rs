@@ -165,7 +165,8 @@ impl BrokerDataLocation {
             commit,
             profile: Profile::new(settings, &trust.unwrap_or_default()),
             backup_off_since: (had_backup && settings.storage_url.is_none()).then(Instant::now),
-            hosts: (verifier.is_none() && ports.is_web_local()).then(|| OwnHosts::of(settings)),
+            hosts: (access::is_open(settings) && ports.is_web_local())
+                .then(|| OwnHosts::of(settings)),
         }
     }
 

@@ -141,18 +141,18 @@ impl StateBeforeBootstrap {
 /// Fails unless the operator has chosen the settings that keep `authenticationBootstrap` from
 /// securing the broker.
 fn check_skipped(settings: &Settings) -> Result<(), String> {
-    let is_stated = |name| access::is_stated(settings, name);
+    let is_chosen = |name| access::is_flag_or_variable(settings, name);
     let cause = if settings.authentication_enabled {
         // Packages and images always set the variable, so an operator's file overrides it.
         let is_in_file = settings.sources.of("authenticationBootstrap") == Source::Environment
             && settings.sources.of("authorizationEnabled") == Source::File;
-        if is_in_file || settings.authorization_enabled || is_stated("authorizationEnabled") {
+        if is_in_file || settings.authorization_enabled || is_chosen("authorizationEnabled") {
             return Ok(());
         }
         "authenticationProviders is set, so every authenticated client would have full access. Set \
          authorizationEnabled and superUserRoles, or confirm it with authorizationEnabled=false"
             .to_owned()
-    } else if is_stated("authenticationEnabled") {
+    } else if is_chosen("authenticationEnabled") {
         return Ok(());
     } else if settings.sources.of("authenticationEnabled") == Source::File {
         let cause =
