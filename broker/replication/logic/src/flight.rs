@@ -21,6 +21,9 @@ const WINDOW_ENTRIES: usize = 131_072;
 /// Maximum number of in-flight entries when receipts must be matched by a linear search for their
 /// sequence id.
 const WINDOW_SEARCHED: usize = 1_000;
+/// Maximum number of ledgers with in-flight entries for a Vela target. The target recognizes resent
+/// entries of only its last 16 ledgers, and the stored cursor may lag behind the receipts.
+const WINDOW_LEDGERS: usize = 8;
 /// Number of entries that a topic may have in flight even if the memory pool for tracking them is
 /// exhausted.
 const WINDOW_MIN: usize = 16;
@@ -41,10 +44,18 @@ pub(crate) struct InFlightEntry {
     pub(crate) is_confirmed: bool,
 }
 
+impl InFlightEntry {
+    fn shares_ledger(&self, other: Option<&Self>) -> bool {
+        other.is_some_and(|it| it.origin.position.ledger == self.origin.position.ledger)
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct InFlightEntries {
     entries: VecDeque<InFlightEntry>,
     bytes: usize,
+    /// The number of different ledgers in `entries`.
+    ledgers: usize,
     unanswered: usize,
     refused_ids: BTreeSet<u64>,
 }
@@ -74,7 +85,8 @@ impl InFlightEntries {
         let len = self.entries.len();
         let has_memory = len < self.entries.capacity().max(WINDOW_MIN)
             || pools.records + self.footprint() <= pools.size;
-        self.bytes < WINDOW_BYTES && len < most && has_memory
+        let is_recognized = dialect != DeduplicationMethod::Stamps || self.ledgers < WINDOW_LEDGERS;
+        self.bytes < WINDOW_BYTES && len < most && has_memory && is_recognized
     }
 
     pub(crate) fn footprint(&self) -> usize {
@@ -85,6 +97,7 @@ impl InFlightEntries {
         let before = self.footprint();
         self.bytes += sent.size as usize;
         self.unanswered += 1;
+        self.ledgers += usize::from(!sent.shares_ledger(self.entries.back()));
         self.entries.push_back(sent);
         pools.records += self.footprint() - before;
     }
@@ -158,6 +171,7 @@ impl InFlightEntries {
         let mut last = None;
         while let Some(sent) = self.entries.pop_front_if(|sent| sent.is_confirmed) {
             self.bytes -= sent.size as usize;
+            self.ledgers -= usize::from(!sent.shares_ledger(self.entries.front()));
             last = Some(sent.origin);
         }
         let needed = (2 * self.entries.len()).max(WINDOW_MIN);
@@ -201,4 +215,36 @@ impl InFlightEntries {
 
 pub(crate) fn is_duplicate(receipt: &ReceiptView) -> bool {
     receipt.message_id == Some((u64::MAX, u64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_more_ledgers_are_in_flight_than_a_vela_target_recognizes() {
+        let (mut flight, mut pools) =
+            (InFlightEntries::default(), ReplicatorMemoryPools::default());
+        pools.size = 1 << 20;
+        let mut positions = (0..).map(|it| Position::new(it / 7, it % 7));
+        for round in 0..20 {
+            while flight.has_room(DeduplicationMethod::Stamps, &pools)
+                && let Some(position) = positions.next()
+            {
+                let sent = InFlightEntry {
+                    origin: SourceEntryId { position, stamp: 0 },
+                    sequence_id: 0,
+                    size: 1,
+                    kind: ReplicatedEntryKind::Message,
+                    is_confirmed: false,
+                };
+                flight.push(sent, &mut pools);
+            }
+            let ledgers = flight.entries.iter().map(|it| it.origin.position.ledger);
+            assert_eq!(BTreeSet::from_iter(ledgers).len(), WINDOW_LEDGERS);
+            assert!(flight.has_room(DeduplicationMethod::Positions, &pools));
+            (flight.entries.iter_mut().take(5 * round)).for_each(|it| it.is_confirmed = true);
+            flight.pop_confirmed(&mut pools);
+        }
+    }
 }
