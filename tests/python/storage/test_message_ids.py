@@ -30,14 +30,16 @@ def assert_rising(*rounds):
         assert list(ids) == sorted(set(ids))
 
 
-def test_ids_rise_after_a_start_on_an_empty_directory(make_broker):
-    broker = make_broker(cores=1)
-    before = issue(broker.start())
-    # The clock passes the three ledger ids that were used.
-    time.sleep(0.2)
-    broker.kill()
+@pytest.mark.parametrize("restarts", [0, 2])
+def test_ids_rise_after_a_start_on_an_empty_directory(make_broker, restarts):
+    broker, rounds = make_broker(cores=1, arguments=["--shards=2"]), []
+    for left in reversed(range(restarts + 1)):
+        rounds.append(issue(broker.start()))
+        # The clock passes the three ledger ids that were used.
+        time.sleep(0.4)
+        broker.stop() if left else broker.kill()
     shutil.rmtree(broker.data)
-    assert_rising(before, issue(broker.start()))
+    assert_rising(*rounds, issue(broker.start()))
 
 
 def test_ids_rise_across_unloads_and_restarts(make_broker):

@@ -47,12 +47,16 @@ pub fn floor_of_cluster(name: &str, wall_ms: u64) -> i64 {
 /// given the result `clock` of [`floor_of_cluster`].
 ///
 /// The directory may be a copy whose original has continued from the same value. So the result
-/// depends on the time even while the reservation is ahead of the clock.
+/// depends on the time even while the reservation is ahead of the clock. That at most doubles its
+/// lead.
 pub fn floor_after(stored: &[u8], shards: u32, clock: i64) -> i64 {
     let shards = i64::from(shards.max(1));
     let end = parse_mark(stored).map_or(0, |it| i64::try_from(it).unwrap_or(i64::MAX));
-    let skipped = clock % (RESERVED_MIN as i64 * shards);
-    clock.max(end.saturating_mul(shards).saturating_add(skipped))
+    let end = end.saturating_mul(shards);
+    match end.saturating_sub(clock).min(RESERVED_MIN as i64 * shards) {
+        lead @ 1.. => end.saturating_add(clock % lead),
+        _ => clock,
+    }
 }
 
 /// The error returned when a shard has no reserved ledger id left.
@@ -172,6 +176,14 @@ impl LedgerIdAllocator {
         Some(mark(end))
     }
 
+    /// Gives back the unused ids before a stop, so that the next start need not run ahead of the
+    /// clock. [`Self::wanted`] then asks to store a reservation of nothing.
+    pub fn release(&mut self) {
+        if self.requested.is_none() {
+            (self.end, self.more, self.short) = (self.next, 0, true);
+        }
+    }
+
     /// Records whether the metadata store has stored a ledger id reservation. After a failure, the
     /// next id assignment triggers a retry.
     pub fn reserved(&mut self, done: bool) {
@@ -280,6 +292,27 @@ mod tests {
         let skipped = 20_000_000_000..20_000_000_004 + 4 * RESERVED_MIN as i64;
         assert!(ids.iter().all(|it| skipped.contains(it)));
         assert_eq!(std::collections::BTreeSet::from_iter(&ids).len(), ids.len());
+    }
+
+    #[test]
+    fn orderly_restarts_leave_the_ids_below_those_of_a_later_empty_directory() {
+        for shards in [1, 8, 64] {
+            let (mut stored, mut highest) = (None::<Bytes>, 0);
+            for start in 0..100 {
+                let clock = floor_of_cluster("standalone", CLOCK_START_MS + 10_000 * start);
+                assert!(highest < clock, "{shards} shards, start {start}");
+                let old = stored.as_deref();
+                let floor = old.map_or(clock, |it| floor_after(it, shards, clock));
+                let (mut ids, _) = LedgerIdAllocator::begin(0, shards, old, floor, RESERVED_MIN);
+                for _ in 0..3 {
+                    let id = ids.assign().unwrap();
+                    assert!(std::mem::replace(&mut highest, id) < id);
+                }
+                ids.release();
+                stored = ids.wanted();
+                assert_eq!(ids.assign(), Err(LedgerIdsExhaustedError));
+            }
+        }
     }
 
     #[test]

@@ -478,6 +478,10 @@ impl Shard {
                 .begin_checkpoint(self.topics.logged().len(), cx.now.ms);
             self.encode_checkpoint(cx, Some(usize::MAX));
         }
+        // In a cluster, the shard's next owner may already have reserved further ids.
+        if cx.engine.is_stopping && cx.engine.cluster.is_none() {
+            self.commits.log.ids.release();
+        }
     }
 
     /// Encodes about `budget` more bytes of the running checkpoint, if any are due.
