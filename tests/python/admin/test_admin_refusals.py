@@ -10,6 +10,7 @@ import time
 import pytest
 
 from checks.growth.coverage import short, under
+from harness.polling import eventually
 from helpers.refusing_states import STRING, RefusingStates
 from helpers.web_port import WebPort
 from publishing import make_partitions, message_ids, publish_raw
@@ -225,6 +226,41 @@ def test_a_cursor_follows_only_the_ids_of_its_topic(make_broker):
     assert move("expireMessages", own[12]) == (204, 7)
     web.admin("DELETE", f"{topic}/truncate")
     web.admin("POST", f"{topic}/subscription/s/resetcursor", own[2])
+
+
+def test_a_cursor_follows_only_the_ids_of_its_topic_through_a_compacted_view(make_broker):
+    broker = make_broker(arguments=["--shards=1", "--managed-ledger-max-entries-per-ledger", "10"]).start()
+    web, topic, own = WebPort(broker), "persistent://public/default/t", []
+    with RawConnection(broker.host, broker.port) as raw:
+        raw.connect()
+        older = message_ids(publish_raw(raw, f"{topic}-older", 1, producer_id=1))
+        web.admin("PUT", f"{topic}/subscription/s")
+        for number in range(35):
+            own += message_ids(publish_raw(raw, topic, 1, start=number, partition_key=f"k{number}"))
+            if number == 19:
+                between = message_ids(publish_raw(raw, f"{topic}-between", 1, producer_id=2))
+    web.admin("PUT", f"{topic}/compaction")
+    eventually(lambda: web.admin("GET", f"{topic}/compaction")["status"] == "SUCCESS")
+    web.admin("POST", f"{topic}/subscription/s/skip_all")
+    web.admin("POST", f"{topic}/trim")
+    assert web.admin("GET", f"{topic}/internalStats")["ledgers"][0]["ledgerId"] > between[0]["ledgerId"]
+    # The second round reads the view from disk.
+    for name in "warm", "cold":
+        for to, status in (between[0], 409), (own[25], 204), (older[0], 204):
+            calls = [("POST", "s/resetcursor"), ("POST", "s/expireMessages"), ("PUT", f"{name}-{to['ledgerId']}")]
+            path = "/admin/v2/persistent/public/default/t/subscription"
+            assert [web.call(method, f"{path}/{route}", to)[0] for method, route in calls] == [status] * 3, to
+        broker.stop()
+        web = WebPort(broker.start())
+
+
+@pytest.mark.parametrize("kind", ["partitioned", "non-partitioned"])
+def test_a_refused_subscription_creates_no_topic(make_broker, kind):
+    web = WebPort(make_broker(arguments=[f"--allow-auto-topic-creation-type={kind}"]).start())
+    reserved = {"properties": {"vela.replicates_to": "x"}}
+    for domain, name, body, status in ("persistent", "pulsar.repl.x", reserved, 405), ("non-persistent", "s", {}, 400):
+        assert web.call("PUT", f"/admin/v2/{domain}/public/default/t/subscription/{name}", body)[0] == status
+        assert [web.admin("GET", f"{domain}/public/default{route}") for route in ("", "/partitioned")] == [[], []], domain
 
 
 def test_an_expiry_succeeds_where_there_is_nothing_to_expire(broker, raw, topic):

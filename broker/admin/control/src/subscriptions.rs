@@ -50,6 +50,10 @@ impl NewSubscription {
     /// Creates the subscription, and also its topic if auto-creation is allowed.
     pub async fn create(self, control: &ControlPlane) -> Result<()> {
         let (store, topic) = (&control.store, &self.topic);
+        // The partitions would refuse this only after their topic has been created.
+        if let Some(text) = vela_engine::subscription_refusal(&self.name, &self.properties) {
+            return self.outcome(vec![(topic, AdminResponse::NotAllowed(text))]);
+        }
         if store.partitions(topic).await?.is_some()
             || partitions_on_first_use(control, topic, AdminRejectionReason::Precondition)
                 .await?

@@ -93,6 +93,7 @@ pub use self::setup::EngineConfig;
 use self::shard::PolicyChangeScope;
 pub use self::subscription::consumers::ConsumerPermitStats;
 pub use self::time::Now;
+pub use self::topic::replication::cursors::creation_refusal as subscription_refusal;
 pub use vela_base::rates::RateLimiterProvider;
 use vela_log::block::Block;
 use vela_log::sorted::BackgroundIoResult;
@@ -408,6 +409,7 @@ impl Engine {
             }
             CpuCoreMessage::Move(step) => moves::step(&mut self.sessions, cx, step, now),
             CpuCoreMessage::ListTopics { session, scope } => {
+                cx.watch.polled.note(&scope.namespace, now.ms);
                 self.host.list(cx, session, &scope, "")
             }
             CpuCoreMessage::ListMoreTopics(session, more) => {

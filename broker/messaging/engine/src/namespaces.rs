@@ -87,6 +87,11 @@ impl NamespaceTopicAndTrafficStats {
         }
     }
 
+    /// Whether a client of this broker has a topic list watcher for the namespace.
+    pub(crate) fn is_watched(&self, namespace: &str) -> bool {
+        self.watchers.contains_key(namespace)
+    }
+
     /// Adds topics to this core's counts, or removes them, and announces the new counts to the other cores.
     pub(crate) fn count<'a>(
         &mut self,

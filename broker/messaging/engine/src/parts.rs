@@ -23,11 +23,8 @@ pub struct ShardParts {
     /// Number of producer names generated in the log's current epoch (which changes when the log is
     /// reopened). Names must stay unique, or deduplication would confuse two producers.
     pub(crate) names_generated: u64,
-    /// The deadline until which readers disconnected by a shard move are expected to reconnect, in
-    /// monotonic milliseconds.
-    pub(crate) readers_expected_until: u64,
-    /// When the shard is attached, in monotonic milliseconds.
-    pub(crate) attached_ms: u64,
+    /// Whether another core or broker may have just served the shard.
+    pub(crate) has_moved: bool,
     pub(crate) discards: RecentDiscards,
 }
 
@@ -43,8 +40,7 @@ impl ShardParts {
             offload: ShardOffloadState::default(),
             merger: None,
             names_generated: 0,
-            readers_expected_until: 0,
-            attached_ms: 0,
+            has_moved: false,
             discards: RecentDiscards::default(),
         }
     }

@@ -11,7 +11,7 @@ use vela_engine::admin::diagnosis::{
 use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
 use vela_engine::discards::Discard;
 use vela_engine::name::TopicName;
-use vela_simulator::client::{DeliveredTestMessage, ScriptedClient};
+use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
 use vela_simulator::{SimulatedBrokerConfig, World};
@@ -154,6 +154,19 @@ fn a_stated_deletion_of_an_inactive_topic_counts_its_messages() {
 }
 
 #[test]
+fn a_terminated_topic_is_not_deleted_for_inactivity() {
+    for is_terminated in [false, true] {
+        let mut world = start(false);
+        publish(&mut world, 0..0);
+        if is_terminated {
+            world.ask(TOPIC, TopicRequest::Terminate);
+        }
+        world.pass(10 * MINUTE, MINUTE);
+        assert_eq!(exists(&mut world, TOPIC), is_terminated);
+    }
+}
+
+#[test]
 fn only_an_automatic_topic_without_configuration_is_deleted_for_inactivity() {
     for is_idle in [false, true] {
         let mut world = start(is_idle);
@@ -244,6 +257,31 @@ fn unread_messages_wait_for_a_reader_to_reconnect_but_not_for_one_that_has_close
         assert_eq!(world.internal_stats(TOPIC).entries, expected, "{leaving}");
         world.pass(5 * MINUTE, MINUTE);
         assert!(world.internal_stats(TOPIC).entries <= 6, "{leaving}");
+    }
+}
+
+#[test]
+fn a_new_topic_keeps_consumed_messages_until_a_pattern_consumer_can_have_found_it() {
+    let list = say::list_topics(1, |_| {});
+    let other = say::list_topics(1, |it| it.namespace = "public/other".into());
+    let watch = say::watch(1, 1, "public/default", "public/default/.*", None);
+    for (request, minutes, kept) in [
+        (&list, 1, 45),
+        (&list, 6, 5),
+        (&other, 1, 5),
+        (&watch, 6, 45),
+    ] {
+        let mut world = start(false);
+        let pattern = ScriptedClient::connect(&mut world, 0);
+        pattern.say(&mut world, request);
+        world.pass(minutes * MINUTE, MINUTE);
+        publish(&mut world, 0..45);
+        consume(&mut world);
+        world.pass(75_000, 5_000);
+        assert_eq!(world.internal_stats(TOPIC).entries, kept, "{request:?}");
+        world.pass(5 * MINUTE, MINUTE);
+        assert_eq!(world.internal_stats(TOPIC).entries, 5, "{request:?}");
+        assert_eq!(shown(&mut world), []);
     }
 }
 

@@ -44,6 +44,7 @@ use super::message::{
     SendReceiptContext, StaticServerError,
 };
 use super::runs::ReusableVecPool;
+use super::time::Now;
 use vela_base::invariant::{broken, invariant, subtract};
 use vela_log::transactions::{TxnId, TxnStateChange};
 use vela_log::wal::{DiskSpaceState, OffloadCandidates, WalError};
@@ -196,11 +197,11 @@ pub(crate) struct CommitLog {
     pub(crate) catch_up: CatchUpReadBudget,
     /// Topics that wait for a log block to be read from the disk.
     pub(crate) readers: BTreeSet<TopicKey>,
-    /// Deadline (monotonic milliseconds) until which topics without cursors keep their ledgers, so that readers disconnected by a shard
-    /// move can reconnect.
-    pub(crate) readers_expected_until: u64,
-    /// When the shard was attached to this core, in monotonic milliseconds.
-    pub(crate) attached_ms: u64,
+    /// Until when the clients from before the shard's start or move are expected to reconnect, in
+    /// monotonic milliseconds.
+    pub(crate) clients_expected_until: u64,
+    /// Whether another core or broker may have served the shard just before this one.
+    pub(crate) has_moved: bool,
 }
 
 /// The responses and throttled sessions left over when a log fails permanently.
@@ -234,8 +235,8 @@ impl CommitLog {
             checkpoint,
             catch_up: CatchUpReadBudget::default(),
             readers: BTreeSet::new(),
-            readers_expected_until: 0,
-            attached_ms: 0,
+            clients_expected_until: 0,
+            has_moved: false,
             space: DiskSpaceState::Ok,
             disk: full_disk::FullDiskTracker::default(),
             discards: RecentDiscards::default(),
@@ -245,6 +246,11 @@ impl CommitLog {
             purge: purge::PurgeCandidateTopics::default(),
             write_times: BlockWriteHistory::default(),
         }
+    }
+
+    /// Whether the clients from before a move of the shard may still be reconnecting.
+    pub(crate) fn has_just_moved(&self, now: Now) -> bool {
+        self.has_moved && now.ms < self.clients_expected_until
     }
 
     /// Charges the memory of the in-memory entry index and of checkpoints to the broker's memory account.

@@ -32,7 +32,6 @@ use crate::shard::{
     PerCoreSharedShardState, PeriodicCheckIntervals, PolicyChangeScope, Shard, ShardContext,
     ShardMoveDestination, ShardResourceUsage, definitions, unload_unused,
 };
-use crate::subscription::ORPHAN_MS;
 use crate::subscription::consumers::ConsumerPermitStats;
 use crate::time::Now;
 use crate::topic::clients::answer_unknown;
@@ -204,16 +203,12 @@ impl PerCoreShardRegistry {
                 "shard {number} cannot be attached: it does not exist, or is attached already"
             );
         };
-        parts.attached_ms = now.ms;
-        if engine.cluster.is_some() {
-            // The shard's readers were just connected to another broker, so give them time to reconnect.
-            parts.readers_expected_until = now.ms + ORPHAN_MS;
-        }
+        parts.has_moved |= engine.cluster.is_some();
         if let Some(format) = engine.format {
             parts.log.set_format(format.max(parts.log.format()));
         }
         parts.log.share_buffers(&mut self.buffers);
-        let shard = Shard::new(parts, self.log_budget);
+        let shard = Shard::new(parts, self.log_budget, now);
         *slot = Some(Box::new(ShardWithSchedulingState {
             shard,
             resting: None,

@@ -98,7 +98,7 @@ impl Shard {
             Vec::from_iter(responder),
         );
         if keys.is_empty() {
-            return self.remove_topic(cx, topic, responders);
+            return self.finish_deletion(cx, topic, responders);
         }
         self.with_topic(cx, topic, |topic, cx| {
             topic.deleting = true;
@@ -116,7 +116,7 @@ impl Shard {
     /// deleted, so whatever an admin stores meanwhile remains.
     pub(super) fn delete_without_schema(&mut self, cx: &mut ShardContext<'_>, topic: TopicKey) {
         if !self.topics[topic].is_persistent() {
-            return self.remove_inactive(cx, topic);
+            return self.finish_deletion(cx, topic, Vec::new());
         }
         let key = Table::Schema.key(self.topics[topic].name.path());
         self.topics[topic].deleting = true;
@@ -132,9 +132,17 @@ impl Shard {
         self.deletions.insert(id, deletion);
     }
 
-    fn remove_inactive(&mut self, cx: &mut ShardContext<'_>, topic: TopicKey) {
-        self.with_topic(cx, topic, inactive::report_deletion);
-        self.remove_topic(cx, topic, Vec::new());
+    /// Removes a topic whose metadata keys are gone. If no request waits, it was inactive.
+    fn finish_deletion(
+        &mut self,
+        cx: &mut ShardContext<'_>,
+        topic: TopicKey,
+        responders: Vec<AdminResponder>,
+    ) {
+        if responders.is_empty() {
+            self.with_topic(cx, topic, inactive::report_deletion);
+        }
+        self.remove_topic(cx, topic, responders);
     }
 
     /// Continues [`Self::delete_without_schema`]. `has_schema` is `None` if the store has failed.
@@ -148,7 +156,7 @@ impl Shard {
         (topic.deleting, topic.unused_since) = (false, None);
         topic.residence.checked.is_wanted = has_schema == Some(true);
         if deletion.responders.is_empty() && has_schema == Some(false) {
-            return self.remove_inactive(cx, key);
+            return self.finish_deletion(cx, key, Vec::new());
         }
         for responder in deletion.responders {
             self.delete_topic(cx, key, Some(responder));
@@ -166,7 +174,7 @@ impl Shard {
         let (shard, effects) = (deletion.topic.shard, &mut cx.engine.effects);
         if deletion.keys.is_empty() {
             match deletion.sets.next() {
-                None => return self.remove_topic(cx, deletion.topic, deletion.responders),
+                None => return self.finish_deletion(cx, deletion.topic, deletion.responders),
                 Some(MetadataKeySet::One(key)) => deletion.keys.push(key),
                 Some(MetadataKeySet::Below(prefix)) => {
                     deletion.requests += 1;

@@ -30,6 +30,7 @@ use crate::message::CoreId;
 use crate::name::TopicName;
 use crate::parts::ShardParts;
 use crate::subscription::ORPHAN_MS;
+use crate::time::Now;
 use crate::timers::ShardTimerQueue;
 use crate::topic::admin::metrics::take_traffic;
 use crate::topic::clients::{ProducerConsumerRegistry, moving_error};
@@ -60,7 +61,7 @@ impl std::fmt::Display for ShardMoveDestination {
 impl Shard {
     /// Builds a shard from its recovered or moved state. At `log_budget` uncommitted bytes, the
     /// shard throttles the sessions that append to its log.
-    pub(crate) fn new(parts: ShardParts, log_budget: usize) -> Self {
+    pub(crate) fn new(parts: ShardParts, log_budget: usize, now: Now) -> Self {
         let (number, state) = (parts.number, parts.state);
         let mut commits = CommitLog::new(number, parts.log, state.next_topic, log_budget);
         commits.log.set_tables(state.tables);
@@ -73,8 +74,8 @@ impl Shard {
         let merger = parts
             .merger
             .unwrap_or_else(|| Box::new(SortedTableJobScheduler::new(extents)));
-        commits.readers_expected_until = parts.readers_expected_until;
-        (commits.attached_ms, commits.discards) = (parts.attached_ms, parts.discards);
+        commits.clients_expected_until = now.ms + ORPHAN_MS;
+        (commits.has_moved, commits.discards) = (parts.has_moved, parts.discards);
         let mut topics = LoadedTopicMap::new(number);
         for topic in state.topics.into_values() {
             if !is_companion(&topic.name) {
@@ -261,8 +262,7 @@ impl Shard {
             space: self.commits.space,
             offload: self.commits.offload,
             names_generated: self.clients.names_generated,
-            readers_expected_until: cx.now.ms + ORPHAN_MS,
-            attached_ms: cx.now.ms,
+            has_moved: true,
             discards: self.commits.discards,
         }
     }

@@ -21,7 +21,7 @@ use crate::schema::request::{SchemaCheckResult, SchemaRequest};
 use crate::topic::clients::{
     TopicAttachError, TopicAttachRequest, TopicAttachWaitReason, host, moving_error,
 };
-use crate::topic::lifetime::inactive;
+use crate::topic::lifetime::{inactive, readers};
 use crate::topic::new_dispatcher;
 use crate::topic::segment::{self, ScalableSegmentNameResolution};
 
@@ -263,6 +263,11 @@ impl Shard {
             .topics
             .insert(name.clone(), TopicState::new(id, name.as_str(), created_ms));
         cx.common.namespaces.topic_changed(cx.engine, name, true);
+        if cx.common.namespaces.is_watched(name.namespace())
+            || cx.engine.watch.polled.contains(name.namespace(), cx.now.ms)
+        {
+            readers::expect_pattern_consumers(&mut self.topics[key], cx.now);
+        }
         if self.topics.len() == 1 {
             self.schedule(cx);
         }

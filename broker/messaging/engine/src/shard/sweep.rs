@@ -10,7 +10,7 @@ use crate::keys::{SlabKey, TopicKey};
 use crate::metadata::BacklogQuotaLimits;
 use crate::name::{SEGMENT_SCHEME, TopicDomain};
 use crate::timers::{PeriodicCheckKind, ShardTimerAction};
-use crate::topic::lifetime::{self, PeriodicTopicCheckOutcome, inactive};
+use crate::topic::lifetime::{self, PeriodicTopicCheckOutcome};
 
 /// Maximum number of topic name ranges with pending policy changes per shard. Beyond that, policies
 /// are reapplied to all topics of the shard.
@@ -189,10 +189,7 @@ impl Shard {
         let (topics, mut context) = self.split(cx);
         match lifetime::check(&mut topics[key], &mut context, check) {
             PeriodicTopicCheckOutcome::Keep => {}
-            PeriodicTopicCheckOutcome::Delete => {
-                inactive::report_deletion(&mut topics[key], &mut context);
-                self.delete_topic(cx, key, None);
-            }
+            PeriodicTopicCheckOutcome::Delete => self.delete_topic(cx, key, None),
             PeriodicTopicCheckOutcome::DeleteWithoutSchema => self.delete_without_schema(cx, key),
             PeriodicTopicCheckOutcome::Close => self.remove_topic(cx, key, Vec::new()),
         }

@@ -22,6 +22,11 @@ const SHARED_MS: u64 = 300_000;
 /// For how long a list shows that a consumer is polling, in milliseconds. A list that follows later
 /// is taken for the first one of a new consumer.
 const POLL_MS: u64 = 3_600_000;
+/// Time that a pattern consumer needs to find a new topic and subscribe, in milliseconds. Clients
+/// poll once a minute by default.
+pub(crate) const FINDING_MS: u64 = 60_000 + 2 * STEP_MS;
+/// Number of slots of [`PolledNamespaces`].
+const POLLED_SLOTS: usize = 1024;
 /// Memory for remembering a list, without its topics and the name of its namespace.
 pub(crate) const LIST_BYTES: u64 = 16 * cost::ITEM;
 
@@ -30,6 +35,29 @@ pub(crate) fn fingerprint(text: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     text.hash(&mut hasher);
     hasher.finish()
+}
+
+/// The namespaces that clients have listed in the last [`SHARED_MS`]. Clients choose the names, so
+/// the table has a fixed size, and a namespace may be taken for another one with the same slot.
+#[derive(Debug, Default)]
+pub(crate) struct PolledNamespaces {
+    /// Deadlines in monotonic milliseconds; empty before the first list.
+    until: Vec<u64>,
+}
+
+impl PolledNamespaces {
+    fn slot(namespace: &str) -> usize {
+        fingerprint(namespace) as usize % POLLED_SLOTS
+    }
+
+    pub(crate) fn note(&mut self, namespace: &str, now_ms: u64) {
+        self.until.resize(POLLED_SLOTS, 0);
+        self.until[Self::slot(namespace)] = now_ms + SHARED_MS;
+    }
+
+    pub(crate) fn contains(&self, namespace: &str, now_ms: u64) -> bool {
+        (self.until.get(Self::slot(namespace))).is_some_and(|until| now_ms < *until)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -164,5 +192,28 @@ impl TopicDiscoveries {
         if all.lists.is_empty() && all.topics.is_empty() {
             self.0.remove(namespace);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_topic_is_new_only_against_a_list_of_the_last_hour()
+    -> Result<(), Box<dyn std::error::Error>> {
+        let topic = TopicName::parse("persistent://t/n/new")?;
+        let question = TopicListQuestion {
+            pattern: 0,
+            is_known: None,
+            watches: false,
+        };
+        for (later_ms, is_new) in [(POLL_MS - 1, true), (POLL_MS, false)] {
+            let (account, mut all) = (Account::default(), TopicDiscoveries::default());
+            all.listed(&account, ("t/n", question), &["persistent://t/n/old"], 0);
+            all.listed(&account, ("t/n", question), &[topic.as_str()], later_ms);
+            assert_eq!(all.looked_up(&topic, later_ms), is_new);
+        }
+        Ok(())
     }
 }

@@ -4,6 +4,7 @@
 use vela_limiter::{Account, FixedShares, Kind};
 use vela_proto::ServerError;
 
+use super::discovery::PolledNamespaces;
 use super::expected::ExpectedSubscribers;
 use super::{
     MAX_ALL_PATTERNS, MAX_ALL_WATCHERS, MAX_NAMES, TopicListWatcher, TopicOrNamespaceWatcherIndex,
@@ -24,6 +25,7 @@ pub(crate) struct TopicListWatcherIndex {
     /// Sessions with topic list changes to send before the event loop iteration ends.
     pub(crate) dirty: Vec<ClientSessionRef>,
     pub(crate) expected: ExpectedSubscribers,
+    pub(crate) polled: PolledNamespaces,
 }
 
 fn memory_of(watcher: &TopicListWatcher) -> u64 {

@@ -15,7 +15,9 @@ use super::consume::cursor;
 use super::ledgers::roll_policy;
 use super::lifetime::{offload, retention, unclaimed};
 use super::produce::{heritage, package, terminate};
-use super::reads::{self, AdminReadRequest, PendingReadRequest, TimeSearchPurpose, unreadable};
+use super::reads::{
+    self, AdminReadRequest, PendingReadRequest, TimeSearchPurpose, ViewIdCheck, unreadable,
+};
 use super::replication::target;
 use super::{Topic, TopicContext, compaction, segment, transactions};
 use crate::admin::{
@@ -110,6 +112,26 @@ pub(crate) fn handle(
     responder: AdminResponder,
     request: TopicRequest,
 ) {
+    match ViewIdCheck::of(topic, &request) {
+        Some(check) => {
+            let verify = AdminReadRequest::Verify(Box::new((check, request)));
+            read(topic, cx, responder, verify)
+        }
+        None => handle_verified(topic, cx, responder, request),
+    }
+}
+
+/// Handles an admin request that needs no further [`ViewIdCheck`].
+pub(super) fn handle_verified(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    responder: AdminResponder,
+    request: TopicRequest,
+) {
+    // The topic's deletion may have begun while the request waited.
+    if let Some(refusal) = refusal(topic, &request) {
+        return cx.engine.answer(responder, refusal);
+    }
     match preconditions::refusal(topic, cx, &request) {
         Some(refusal) => preconditions::refuse(topic, cx, responder, &request, refusal),
         None => carry_out(topic, cx, responder, request),

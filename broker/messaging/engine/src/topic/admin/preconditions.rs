@@ -176,7 +176,7 @@ pub(crate) fn skip_refusal(topic: &Topic, key: SubscriptionKey, at: Position) ->
 ///
 /// The positions just before and after a ledger's entries count as issued. Once the topic has
 /// deleted entries, so does any id before its oldest ledger: such an id cannot be told from one of a
-/// deleted ledger, and passes no entry of the log.
+/// deleted ledger, and passes no entry of the log. `ViewIdCheck` protects the compacted view.
 fn id_refusal(topic: &Topic, at: Position) -> Option<String> {
     if is_foreign(topic, at) {
         return Some(FOREIGN_ID.to_owned());

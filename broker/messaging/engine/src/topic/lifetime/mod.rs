@@ -6,7 +6,7 @@ pub(crate) mod idle;
 pub(crate) mod inactive;
 pub(crate) mod offload;
 pub(super) mod quota;
-pub(super) mod readers;
+pub(crate) mod readers;
 pub(crate) mod retention;
 pub(crate) mod unclaimed;
 

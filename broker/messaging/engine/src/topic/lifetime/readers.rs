@@ -6,6 +6,7 @@
 //!
 //! A reader's subscription ends with its connection, although its client reconnects. So the topic
 //! keeps the reader's position for a while. After a restart it knows only that it had readers.
+//! A pattern consumer that has yet to find a new topic counts as such a reader.
 
 use vela_log::{Position, TopicState};
 
@@ -16,6 +17,7 @@ use crate::commit::full_disk::PATIENCE_MS;
 use crate::subscription::{ORPHAN_MS, Subscription, roles};
 use crate::time::Now;
 use crate::topic::Topic;
+use crate::watch::discovery::FINDING_MS;
 
 /// The topic property that is set while the topic has readers.
 const HAS_READERS: &str = "readers";
@@ -28,13 +30,15 @@ pub(crate) struct AbsentReaders {
     lost: Vec<(u64, Position)>,
     /// Whether the topic had readers when it was last stored.
     were_stored: bool,
+    /// Until when pattern consumers are expected to find the topic, in monotonic milliseconds.
+    found_by: u64,
 }
 
 impl AbsentReaders {
     pub(crate) fn of(state: &TopicState) -> Self {
         Self {
-            lost: Vec::new(),
             were_stored: state.properties.contains_key(HAS_READERS),
+            ..Self::default()
         }
     }
 
@@ -43,10 +47,18 @@ impl AbsentReaders {
         expected.map(|(_, at)| *at).min()
     }
 
-    fn slowest(&self, commits: &CommitLog, now: Now) -> Option<Position> {
-        match self.were_stored && now.ms < commits.attached_ms + ORPHAN_MS {
+    /// Returns the position of the slowest reader that is expected to come back.
+    fn returning(&self, commits: &CommitLog, now: Now) -> Option<Position> {
+        match self.were_stored && now.ms < commits.clients_expected_until {
             true => Some(Position::EARLIEST),
             false => self.lost_at(now),
+        }
+    }
+
+    fn slowest(&self, commits: &CommitLog, now: Now) -> Option<Position> {
+        match now.ms < self.found_by {
+            true => Some(Position::EARLIEST),
+            false => self.returning(commits, now),
         }
     }
 }
@@ -119,6 +131,12 @@ pub(crate) fn expect_again(topic: &mut Topic, at: Position, now: Now) {
     }
 }
 
+/// Keeps the entries of a new topic until the pattern consumers of its namespace can have found it,
+/// even if another subscription consumes them first.
+pub(crate) fn expect_pattern_consumers(topic: &mut Topic, now: Now) {
+    topic.absent_readers.found_by = now.ms + FINDING_MS;
+}
+
 /// Whether the topic keeps entries for a reader that has lost its connection. Unloading the topic
 /// would forget that.
 pub(crate) fn is_expected(topic: &Topic, now: Now) -> bool {
@@ -129,7 +147,7 @@ pub(crate) fn is_expected(topic: &Topic, now: Now) -> bool {
 /// Stores whether the topic has readers, if that has changed.
 pub(crate) fn store_presence(topic: &mut Topic, commits: &mut CommitLog, now: Now) {
     let is_read =
-        of(topic).next().is_some() || topic.absent_readers.slowest(commits, now).is_some();
+        of(topic).next().is_some() || topic.absent_readers.returning(commits, now).is_some();
     // A reader must not have to wait for a log that cannot be written.
     if is_read != topic.state.properties.contains_key(HAS_READERS)
         && topic.is_persistent()

@@ -56,7 +56,7 @@ pub(super) fn awaits_subscriber(
     now: Now,
 ) -> bool {
     let is_beyond_size = retention.keeps(0, 0) && !retention.keeps(0, newer);
-    !is_beyond_size && (age_ms < FIRST_SUBSCRIBER_MS || now.ms < commits.readers_expected_until)
+    !is_beyond_size && (age_ms < FIRST_SUBSCRIBER_MS || commits.has_just_moved(now))
 }
 
 /// Returns the last position of the newest ledger that can be deleted together with all earlier

@@ -13,6 +13,7 @@ mod last_message;
 mod look_ahead;
 mod skip;
 pub(super) mod unreadable;
+mod view_id;
 
 use std::collections::BTreeMap;
 
@@ -27,12 +28,13 @@ pub(super) use self::by_time::publish_time;
 pub(super) use self::last_message::TrailingMarkerEntryRange;
 pub(super) use self::look_ahead::DelayedEntryCountTask;
 pub(super) use self::skip::SkipByIdRequest;
+pub(super) use self::view_id::ViewIdCheck;
 use super::admin::{self, subscriptions};
 use super::commands::ConsumerAndRequestId;
 use super::consume::cursor;
 use super::lifetime::{expiry, quota};
 use super::{Topic, TopicContext, replicated_subscriptions};
-use crate::admin::{AdminResponder, AdminResponse, CursorResetTarget};
+use crate::admin::{AdminResponder, AdminResponse, CursorResetTarget, TopicRequest};
 use crate::commit::BROKEN;
 use crate::keys::SubscriptionKey;
 use crate::limits::RunningJobGuard;
@@ -98,6 +100,8 @@ pub(super) enum AdminReadRequest {
     Expire(BacklogAgeSearchState, Option<String>),
     /// Resets a subscription to a message, whose batch size has to be read.
     Reset(String, CursorResetTarget),
+    /// A request that is handled once its message id is verified.
+    Verify(Box<(ViewIdCheck, TopicRequest)>),
     /// A truncation, which waits until this entry is committed.
     Truncate(Position),
 }
@@ -361,6 +365,14 @@ fn poll_admin(
             Some(Err(too_large)) => Some(AdminResponse::TooLarge(too_large)),
             Some(Ok((to, ack_set))) => {
                 subscriptions::reset(topic, cx, responder, name, to, &ack_set);
+                return None;
+            }
+        },
+        AdminReadRequest::Verify(waiting) => match waiting.0.poll(topic, cx) {
+            None => None,
+            Some(Err(text)) => Some(AdminResponse::Conflict(text)),
+            Some(Ok(())) => {
+                admin::handle_verified(topic, cx, responder, waiting.1.clone());
                 return None;
             }
         },

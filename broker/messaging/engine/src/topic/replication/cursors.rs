@@ -65,7 +65,7 @@ fn review(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         (false, true) => topic.mark_dirty(cx.dirty),
         // Delay the deletion: the shard has just moved here, and its former owner may have seen a
         // newer cluster list than this core has.
-        (false, false) if cx.now.ms < cx.commits.readers_expected_until => {
+        (false, false) if cx.commits.has_just_moved(cx.now) => {
             reading::set_timer(topic, cx, key, reading::REPEAT_MS);
         }
         (_, false) => delete(topic, cx, key),
@@ -106,7 +106,7 @@ fn delete(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
 }
 
 /// Returns an error text if a new subscription would pass for a replicator.
-pub(crate) fn creation_refusal(name: &str, properties: &[(String, String)]) -> Option<String> {
+pub fn creation_refusal(name: &str, properties: &[(String, String)]) -> Option<String> {
     let is_reserved = target_of(name, properties).is_some();
     is_reserved.then(|| format!("the property {TARGET_PROPERTY} is reserved for replicators"))
 }
