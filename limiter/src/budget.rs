@@ -1,8 +1,11 @@
 //! Admission control for the memory of partially received frames, and the check whether a
 //! connection exceeds its fair share.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod queue;
 
+use std::collections::BTreeMap;
+
+use self::queue::FairQueue;
 use crate::Owner;
 
 /// The result of a request for memory.
@@ -16,57 +19,42 @@ pub enum Admission {
     Waits,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+/// Who asks for memory. Requesters take turns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Requester {
+    /// The tenant of the connection.
+    pub tenant: Owner,
+    /// Whether the connection has completed an earlier frame that needed a reservation. Such
+    /// connections do not wait behind those that never complete one.
+    pub is_proven: bool,
+}
+
+impl From<Owner> for Requester {
+    fn from(tenant: Owner) -> Self {
+        let is_proven = false;
+        Self { tenant, is_proven }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
 struct MemoryBudgetReservation {
     granted: u64,
     wanted: u64,
     /// Whether the connection holds, or waits for, memory for only the first part of a frame.
     is_partial: bool,
-}
-
-/// A queue of connections that wait for memory to receive a frame, each with its tenant. It is
-/// round-robin between tenants and FIFO within a tenant.
-#[derive(Debug)]
-struct TenantFairQueue<O>(VecDeque<(O, Owner)>);
-
-impl<O: Copy + Ord> TenantFairQueue<O> {
-    /// Queues a connection (`owner`) so that tenants take turns. If it is its tenant's n-th waiting
-    /// request, it goes before any other tenant's request number n + 1, but after its own tenant's
-    /// earlier requests.
-    fn insert(&mut self, owner: O, tenant: Owner) {
-        let own = self.count(tenant);
-        let mut seen = BTreeMap::<Owner, usize>::new();
-        let is_later = |(_, other): &(O, Owner)| {
-            let count = seen.entry(*other).or_default();
-            *count += 1;
-            *count > own + 1
-        };
-        let first_later = self.0.iter().position(is_later).unwrap_or(self.0.len());
-        let after_own = self
-            .0
-            .iter()
-            .rposition(|it| it.1 == tenant)
-            .map_or(0, |at| at + 1);
-        self.0.insert(first_later.max(after_own), (owner, tenant));
-    }
-
-    fn count(&self, tenant: Owner) -> usize {
-        self.0.iter().filter(|it| it.1 == tenant).count()
-    }
-
-    fn remove(&mut self, owner: O) {
-        self.0.retain(|it| it.0 != owner);
-    }
+    requester: Requester,
+    /// The number of the frame in the order of first requests.
+    arrival: u64,
 }
 
 /// A byte limit shared by several owners (the connections of one broker thread), each of which
 /// reserves memory for a frame whose size it has read but whose bytes are still arriving.
 ///
-/// * A tenant's requests are served in order. A small request does not overtake a large one, so
-///   none starves.
+/// * A requester's oldest and newest request are served alternately, whatever their size. So none
+///   starves, and a new frame does not wait for all the frames that began earlier and fell silent.
 /// * An owner that has a reservation and needs more goes before owners without one, because it
 ///   finishes sooner.
-/// * Tenants are served round-robin, so a tenant with many slow connections delays another tenant's
+/// * Requesters are served round-robin, so a tenant with many slow connections delays another tenant's
 ///   request by only a few of its own.
 /// * Reservations for the first part of a frame take at most about half of the limit, which leaves
 ///   memory for completing frames.
@@ -85,12 +73,16 @@ pub struct Budget<O> {
     partial: u64,
     accounts: BTreeMap<O, MemoryBudgetReservation>,
     /// Connections that have a memory reservation and wait for more.
-    growing: TenantFairQueue<O>,
+    growing: FairQueue<O>,
     /// Waiting connections that have no memory reservation yet.
-    fresh: TenantFairQueue<O>,
+    fresh: FairQueue<O>,
     /// The one connection that may exceed the byte limit until it releases its reservation, to
     /// break a deadlock in which all holders of memory wait for more.
     favourite: Option<O>,
+    /// The number of frames that have asked for memory.
+    arrivals: u64,
+    /// The connection of the last of those frames.
+    newest: Option<O>,
 }
 
 impl<O: Copy + Ord> Budget<O> {
@@ -102,9 +94,11 @@ impl<O: Copy + Ord> Budget<O> {
             used: 0,
             partial: 0,
             accounts: BTreeMap::new(),
-            growing: TenantFairQueue(VecDeque::new()),
-            fresh: TenantFairQueue(VecDeque::new()),
+            growing: FairQueue::default(),
+            fresh: FairQueue::default(),
             favourite: None,
+            arrivals: 0,
+            newest: None,
         }
     }
 
@@ -120,25 +114,45 @@ impl<O: Copy + Ord> Budget<O> {
     }
 
     /// Reserves `more` bytes like [`grow`](Self::grow), for a connection (`owner`) that belongs to
-    /// `tenant`.
-    pub fn grow_for(&mut self, tenant: Owner, owner: O, more: u64) -> Admission {
-        self.request(tenant, owner, more, false)
+    /// `requester`. The first request of a reservation decides its requester.
+    pub fn grow_for(&mut self, requester: impl Into<Requester>, owner: O, more: u64) -> Admission {
+        self.request(requester.into(), owner, more, false)
     }
 
     /// Reserves memory for the first part of a frame. The connection `owner` later reserves the
     /// rest with [`grow_for`](Self::grow_for).
-    pub fn begin_for(&mut self, tenant: Owner, owner: O, bytes: u64) -> Admission {
-        self.request(tenant, owner, bytes, true)
+    pub fn begin_for(
+        &mut self,
+        requester: impl Into<Requester>,
+        owner: O,
+        bytes: u64,
+    ) -> Admission {
+        self.request(requester.into(), owner, bytes, true)
     }
 
-    fn request(&mut self, tenant: Owner, owner: O, more: u64, is_partial: bool) -> Admission {
+    fn request(
+        &mut self,
+        requester: Requester,
+        owner: O,
+        more: u64,
+        is_partial: bool,
+    ) -> Admission {
         if more == 0 {
             return match self.accounts.get(&owner) {
                 Some(account) if account.wanted > 0 => Admission::Waits,
                 _ => Admission::Granted,
             };
         }
-        let account = self.accounts.entry(owner).or_default();
+        let account = self.accounts.entry(owner).or_insert_with(|| {
+            (self.arrivals, self.newest) = (self.arrivals + 1, Some(owner));
+            MemoryBudgetReservation {
+                granted: 0,
+                wanted: 0,
+                is_partial,
+                requester,
+                arrival: self.arrivals,
+            }
+        });
         let waits = account.wanted > 0;
         if account.granted == 0 {
             account.is_partial = is_partial;
@@ -147,11 +161,11 @@ impl<O: Copy + Ord> Budget<O> {
         if waits {
             return Admission::Waits;
         }
-        if account.granted > 0 {
-            self.growing.insert(owner, tenant);
-        } else {
-            self.fresh.insert(owner, tenant);
-        }
+        let queue = match account.granted {
+            0 => &mut self.fresh,
+            _ => &mut self.growing,
+        };
+        queue.insert(account.requester, account.arrival, owner);
         // Grant the request immediately only if it is next in the queue.
         if self.next_in_turn() == Some(owner) {
             self.grant(owner);
@@ -175,8 +189,8 @@ impl<O: Copy + Ord> Budget<O> {
             self.favourite = None;
         }
         if account.wanted > 0 {
-            self.growing.remove(owner);
-            self.fresh.remove(owner);
+            self.growing.remove(account.requester, account.arrival);
+            self.fresh.remove(account.requester, account.arrival);
         }
         account.granted
     }
@@ -224,28 +238,46 @@ impl<O: Copy + Ord> Budget<O> {
     /// Returns the number of connections that wait for memory.
     #[must_use]
     pub fn waiting(&self) -> usize {
-        self.growing.0.len() + self.fresh.0.len()
+        self.growing.len() + self.fresh.len()
     }
 
     /// Returns the number of `tenant`'s connections that wait for memory.
     #[must_use]
     pub fn waiting_of(&self, tenant: Owner) -> usize {
-        self.growing.count(tenant) + self.fresh.count(tenant)
+        let requesters = [false, true].map(|is_proven| Requester { tenant, is_proven });
+        let count = |it: &Requester| self.growing.count(*it) + self.fresh.count(*it);
+        requesters.iter().map(count).sum()
+    }
+
+    /// Returns whether a connection waits that may well be sending: a proven one, or the one whose
+    /// frame began last. Any other may have fallen silent long ago, which only reading it can tell.
+    #[must_use]
+    pub fn is_urgent(&self) -> bool {
+        let newest = self.newest.and_then(|it| self.accounts.get(&it));
+        newest.is_some_and(|it| it.wanted > 0)
+            || self.growing.has_proven()
+            || self.fresh.has_proven()
+    }
+
+    /// Returns the connections that are not proven, and hold memory without waiting for more.
+    pub fn unproven_holders(&self) -> impl Iterator<Item = O> {
+        let accounts = self.accounts.iter();
+        let holders = accounts.filter(|(_, it)| it.wanted == 0 && !it.requester.is_proven);
+        holders.map(|(owner, _)| *owner)
     }
 
     /// Returns the connection whose request for memory is served next. Connections that extend an
-    /// existing reservation go first. But if the first of these belongs to a tenant with several
-    /// such requests, a tenant with none may start a new frame before it.
+    /// existing reservation go first. But if the first of these belongs to a requester with several
+    /// such requests, a requester with none may start a new frame before it.
     fn first_waiting(&self) -> Option<O> {
-        let Some(&(grower, tenant)) = self.growing.0.front() else {
-            let (first, _) = *self.fresh.0.front()?;
+        let Some((requester, grower)) = self.growing.heads().next() else {
+            let (_, first) = self.fresh.heads().next()?;
             let is_partial = self.accounts.get(&first).is_some_and(|it| it.is_partial);
             return (!is_partial || self.partial <= self.limit / 2).then_some(first);
         };
-        let growing = BTreeSet::from_iter(self.growing.0.iter().map(|it| it.1));
-        let other = self.fresh.0.iter().find(|it| !growing.contains(&it.1));
-        let passing = other.filter(|_| self.growing.count(tenant) > 1);
-        Some(passing.map_or(grower, |it| it.0))
+        let other = self.fresh.heads().find(|it| self.growing.count(it.0) == 0);
+        let passing = other.filter(|_| self.growing.count(requester) > 1);
+        Some(passing.map_or(grower, |it| it.1))
     }
 
     /// Returns the next waiting connection to serve, if its request for memory can be granted now.
@@ -254,10 +286,10 @@ impl<O: Copy + Ord> Budget<O> {
         if self.fits(first) {
             return Some(first);
         }
-        let holders = self.accounts.len().saturating_sub(self.fresh.0.len());
+        let holders = self.accounts.len().saturating_sub(self.fresh.len());
         // Deadlock: every connection that holds memory waits for more. If there are no holders, the
         // request of `first` exceeds the whole limit.
-        let stuck = holders == self.growing.0.len();
+        let stuck = holders == self.growing.len();
         stuck.then(|| self.favourite.unwrap_or(first))
     }
 
@@ -283,9 +315,7 @@ impl<O: Copy + Ord> Budget<O> {
         } else {
             &mut self.fresh
         };
-        // The connection is at the front of the queue, unless it is the one allowed past the byte
-        // limit.
-        queue.remove(owner);
+        queue.serve(account.requester, account.arrival);
         if account.is_partial && account.granted == 0 {
             self.partial = self.partial.saturating_add(account.wanted);
         } else if std::mem::take(&mut account.is_partial) {

@@ -2,6 +2,7 @@
 
 use super::*;
 use proptest::prelude::*;
+use std::collections::VecDeque;
 
 fn granted(budget: &mut Budget<u32>) -> Vec<u32> {
     std::iter::from_fn(|| budget.next_granted()).collect()
@@ -80,7 +81,7 @@ fn first_parts_leave_room_to_complete_frames() {
     for owner in 0..3 {
         assert_eq!(budget.grow(owner, 10), Admission::Granted);
     }
-    assert_eq!(granted(&mut budget), [11, 12, 13]);
+    assert_eq!(granted(&mut budget), [11, 19, 12]);
     assert_eq!((budget.used(), budget.partial), (100, 55));
 }
 
@@ -109,11 +110,10 @@ fn ten_thousand_silent_announcements_stay_inside() {
     assert!(budget.used() <= 256 << 20);
     assert_eq!(budget.used(), 51 * (5 << 20));
     assert_eq!(budget.waiting(), 10_000 - 51);
-    // As the owners release their memory, every owner is served in order.
-    for owner in 0..10_000 {
-        assert_eq!(budget.held_by(owner), 5 << 20);
-        budget.release(owner);
-        granted(&mut budget);
+    let mut holders = VecDeque::from_iter(0..51);
+    for _ in 0..10_000 {
+        assert_eq!(budget.release(holders.pop_front().unwrap()), 5 << 20);
+        holders.extend(granted(&mut budget));
     }
     assert_eq!(
         (budget.used(), budget.waiting(), budget.accounts.len()),
@@ -170,8 +170,9 @@ proptest! {
                 let (_, bytes) = wanted.remove(at);
                 let fresh = !held.contains_key(&owner);
                 if fresh {
-                    let before = wanted.iter().take(at).filter(|(other, _)| !held.contains_key(other)).count();
-                    prop_assert_eq!(before, 0, "fresh owners in their order");
+                    let (before, after) = wanted.split_at(at);
+                    let is_end = |side: &[(u32, u64)]| side.iter().all(|(other, _)| held.contains_key(other));
+                    prop_assert!(is_end(before) || is_end(after), "the oldest or the newest fresh owner");
                 }
                 *held.entry(owner).or_default() += bytes;
             }
@@ -236,7 +237,8 @@ fn many_slow_frames_of_other_tenants_delay_a_tenant_by_few() {
             let mut is_granted =
                 budget.grow_for(Owner::tenant("fast"), 100, more) == Admission::Granted;
             while !is_granted {
-                assert_eq!(budget.release(finished), 20);
+                let whole = (0..80).find(|it| budget.held_by(*it) == 20);
+                budget.release(whole.unwrap());
                 finished += 1;
                 is_granted = granted(&mut budget).contains(&100);
             }
@@ -249,6 +251,43 @@ fn many_slow_frames_of_other_tenants_delay_a_tenant_by_few() {
 }
 
 proptest! {
+    /// Silent frames hold their first parts until they are closed. With `keep_coming`, each is
+    /// replaced by a new one.
+    #[test]
+    fn the_wait_of_a_sender_does_not_grow_with_the_silent_frames_of_its_tenant(
+        silent in 10..2000_u32, closed_before in 0..5_usize, is_proven: bool, keep_coming: bool,
+    ) {
+        let (mut budget, tenant, sender) = (Budget::new(100), Owner::tenant("t"), u32::MAX);
+        for owner in 0..silent {
+            let _ = budget.begin_for(tenant, owner, 10);
+        }
+        let mut next = silent;
+        let mut close_one = |budget: &mut Budget<u32>| {
+            let holder = budget.unproven_holders().find(|it| *it != sender);
+            budget.release(holder.unwrap());
+            granted(budget);
+            if keep_coming && is_proven {
+                let _ = budget.begin_for(tenant, next, 10);
+                next += 1;
+            }
+        };
+        (0..closed_before).for_each(|_| close_one(&mut budget));
+        let (requester, mut closed) = (Requester { tenant, is_proven }, 0);
+        for (more, whole) in [(10, 10), (60, 70)] {
+            let _ = match whole {
+                10 => budget.begin_for(requester, sender, more),
+                _ => budget.grow_for(requester, sender, more),
+            };
+            while budget.held_by(sender) < whole {
+                prop_assert!(budget.is_urgent());
+                close_one(&mut budget);
+                closed += 1;
+            }
+        }
+        prop_assert!(closed <= 4, "{} frames were closed", closed);
+        prop_assert!(keep_coming || !budget.is_urgent());
+    }
+
     #[test]
     fn frames_of_any_tenants_all_finish_and_overdraw_by_one_at_most(
         frames in prop::collection::vec((0..4_u8, 1..10_u64, 1..60_u64), 1..40),

@@ -33,7 +33,7 @@ pub mod waiters;
 
 pub use account::{Account, Charge, Kind, Level, OutOfMemory, Owner, Promise};
 pub use bucket::{Pace, PublishRate, TokenBucket};
-pub use budget::{Admission, Budget, over_share};
+pub use budget::{Admission, Budget, Requester, over_share};
 pub use frames::FrameBudget;
 pub use memory::{BufferMemory, Holder};
 pub use notify::Listener;

@@ -7,14 +7,15 @@
 //! * A frame's announced size allocates nothing. Its buffer (root) grows as bytes arrive. Beyond a small allowance, it grows only as the
 //!   core's pool admits it: a first part, then the whole frame. A connection that waits for admission is not read.
 //! * A connection is closed if its frame makes no progress for `frameTimeout`. While other connections wait for the frame's memory, it is
-//!   also closed if the frame arrives too slowly to complete within that time.
+//!   also closed if the frame arrives too slowly to complete within that time, or has fallen silent (`silence`).
 //!
 //! A waiting connection is woken by the event that ends its wait: a change of the limiter's state, or memory released to the pool. Only the
-//! scan for stalled frames (`watch`) uses the clock.
+//! checks for stalled frames (`watch`, `silence`) use the clock.
 
 mod intake;
 mod paced;
 mod per_conn;
+mod silence;
 mod small_limit;
 #[cfg(test)]
 mod tests;
@@ -36,7 +37,7 @@ use std::sync::atomic::Ordering;
 use vela_base::invariant::broken;
 use vela_codec::{Accounting, IN_PLACE_MIN, PARTIAL_MIN, Sizes};
 use vela_limiter::{
-    Admission, Budget, Holder, Listener, MemoryLimiter, Mode, Owner, over_share,
+    Admission, Budget, Holder, Listener, MemoryLimiter, Mode, Owner, Requester, over_share,
     policy::State as Policy,
 };
 
@@ -127,6 +128,8 @@ pub(super) struct PerCoreInboundMemory {
     /// The bytes of queued output as last reported to the memory limiter.
     outbound: usize,
     watch: StalledConnectionScanner,
+    /// When to look for silent frames, in milliseconds; `None` while no connection needs that.
+    silence_due_ms: Option<u64>,
 }
 
 impl PerCoreInboundMemory {
@@ -153,6 +156,7 @@ impl PerCoreInboundMemory {
             reported: EngineBufferUsage::default(),
             outbound: 0,
             watch: StalledConnectionScanner::default(),
+            silence_due_ms: None,
             intake,
         };
         memory.size_pools(memory.intake.limiter.state());
@@ -273,17 +277,22 @@ impl PerCoreInboundMemory {
             let tenant = conn
                 .id
                 .map_or(Owner::BROKER, |id| engine.publishing_tenant(id));
+            let is_proven = conn.inbound.is_proven;
+            let requester = Requester { tenant, is_proven };
             match self.pools.get_mut(usize::from(claim.pool)) {
                 Some(pool) => {
                     let admission = match wanted < total {
-                        true => pool.begin_for(tenant, key, more),
-                        false => pool.grow_for(tenant, key, more),
+                        true => pool.begin_for(requester, key, more),
+                        false => pool.grow_for(requester, key, more),
                     };
                     claim.granted = admission == Admission::Granted;
                 }
                 None => broken!("a frame of {total} bytes has no pool"),
             }
             (claim.bytes, self.has_new_request) = (wanted, true);
+            if !claim.granted {
+                self.silence_due_ms.get_or_insert(0);
+            }
         }
         conn.inbound.claim = Some(claim);
         claim.granted
@@ -430,6 +439,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         {
             conn.inbound.pace = None;
             if let Some(claim) = claim {
+                conn.inbound.is_proven |= usize::from(claim.pool) < UNAUTHENTICATED_POOL;
                 self.memory.watch.note_completed(claim.pool);
                 // A new frame has begun, so release the previous frame's memory reservation. Otherwise a busy producer
                 // would keep that pool memory from other connections forever.

@@ -9,6 +9,8 @@ use super::{FrameMemoryRequest, ThrottledFrameMemoryUsage};
 pub(crate) struct ConnInboundMemoryState {
     /// The inbound memory reserved for the connection's incomplete frame.
     pub(super) claim: Option<FrameMemoryRequest>,
+    /// Whether the connection has completed a frame that needed such a reservation.
+    pub(super) is_proven: bool,
     /// Whether the connection is listed among those waiting for the memory limiter (`PerCoreInboundMemory::waiting`).
     pub(super) listed: bool,
     /// Whether the connection is counted among the connections that retain inbound bytes.
