@@ -403,3 +403,19 @@ def test_a_lost_socket_counts_as_a_lost_delivery_and_a_closed_one_does_not(start
         assert worker.receive()["redeliveryCount"] == count
         (worker.socket if is_lost else worker).close()
         worker = web.consumer(topic, "subscriptionType=Shared")
+
+
+def test_a_batch_that_waits_for_its_worker_keeps_no_other_worker_waiting(start):
+    web = start("--memory-limit=128")
+    workers = [web.consumer(OPEN, "subscriptionType=Shared&receiverQueueSize=1") for _ in range(12)]
+    with RawConnection(web.broker.host, web.broker.port) as raw:
+        raw.connect()
+        raw.producer(OPEN)
+        # Together the batches are larger than the gateway's pool.
+        for number in range(len(workers)):
+            raw.publish_batch([bytes(20_000)] * 60, sequence_id=60 * number)
+    jobs = [worker.receive() for worker in workers]
+    time.sleep(6)
+    for worker, job in zip(workers, jobs, strict=True):
+        worker.ack(job)
+        assert len(payload_of(worker.receive())) == 20_000

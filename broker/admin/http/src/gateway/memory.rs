@@ -122,6 +122,8 @@ pub(super) struct GatewayMemoryReservation {
     _reservation: Option<Reservation>,
     /// The key in [`GatewayReservationTracker::since`], if the bytes are from the shared memory pool.
     pooled: Option<u64>,
+    /// The charge that has taken the place of buffer memory; see [`Self::park`].
+    parked: Option<vela_limiter::Charge>,
 }
 
 impl GatewayRequestMemoryAccount {
@@ -282,6 +284,7 @@ impl GatewayRequestMemoryAccount {
             bytes,
             _reservation: reservation,
             pooled,
+            parked: None,
         }
     }
 }
@@ -290,10 +293,29 @@ impl GatewayMemoryReservation {
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
+
+    /// Moves the bytes from the shared pool to the broker's memory account, because they wait for
+    /// the application and not for a transfer. While the account has no room, they stay in the pool.
+    pub(super) fn park(&mut self) {
+        if self.pooled.is_some()
+            && let Ok(charge) = self.account.reserve(self.bytes)
+        {
+            *self = Self {
+                account: Arc::clone(&self.account),
+                bytes: self.bytes,
+                _reservation: None,
+                pooled: None,
+                parked: Some(charge),
+            };
+        }
+    }
 }
 
 impl Drop for GatewayMemoryReservation {
     fn drop(&mut self) {
+        if self.parked.is_some() {
+            return;
+        }
         if let Some(key) = self.pooled {
             let mut pooled = self.account.pooled();
             pooled.since.remove(&key);

@@ -143,8 +143,13 @@ impl WebSocketConsumer {
         &self,
         socket: &WebSocketConnection,
     ) -> Result<Infallible, WebSocketCloseReason> {
-        let (mut entry, mut incomplete) = (None, Vec::new());
+        let (mut entry, mut incomplete) = (None::<InFlightEntryGuard>, Vec::new());
         loop {
+            if !self.credit().is_left(Instant::now()) {
+                let charge = entry.as_mut().and_then(|it| it.charge.as_mut());
+                (charge.into_iter().chain(&mut incomplete))
+                    .for_each(GatewayMemoryReservation::park);
+            }
             tokio::select! {
                 biased;
                 () = self.wait_for_credit() => {}
