@@ -1,10 +1,23 @@
 //! The schemas that a core keeps in memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use vela_base::invariant::subtract;
 
-use super::{SchemaId, SchemaRecord, StoredSchema};
+use super::request::{SchemaCheckResult, SchemaQuery, SchemaRequest};
+use super::{SchemaId, SchemaPolicy, SchemaRecord, StoredSchema};
+
+/// Number of recent checks whose result a record remembers. A client asks once for each partition,
+/// and a check may compare all versions.
+const VERDICTS_MAX: usize = 4;
+
+#[derive(Debug)]
+struct SchemaVerdict {
+    query: SchemaQuery,
+    policy: SchemaPolicy,
+    result: SchemaCheckResult,
+    size: usize,
+}
 
 #[derive(Debug)]
 pub(super) struct CachedSchemaRecord {
@@ -12,8 +25,23 @@ pub(super) struct CachedSchemaRecord {
     /// The version of the schema record's key in the metadata store, 0 if the key is absent; `None`
     /// (unknown) after a change notification.
     pub(super) stored: Option<u64>,
+    /// The last checks against this record, oldest first; at most [`VERDICTS_MAX`].
+    verdicts: VecDeque<SchemaVerdict>,
     size: usize,
     used: u64,
+}
+
+impl CachedSchemaRecord {
+    /// Returns the result of an equal check against this record, if it is remembered.
+    pub(super) fn verdict(
+        &self,
+        query: &SchemaQuery,
+        policy: SchemaPolicy,
+    ) -> Option<SchemaCheckResult> {
+        let mut verdicts = self.verdicts.iter();
+        let found = verdicts.find(|it| it.policy == policy && it.query == *query)?;
+        Some(found.result.clone())
+    }
 }
 
 #[derive(Debug, Default)]
@@ -48,10 +76,36 @@ impl SchemaCache {
         let cached = CachedSchemaRecord {
             record,
             stored,
+            verdicts: VecDeque::new(),
             size,
             used: self.clock,
         };
         self.known.insert(id, cached);
+    }
+
+    /// Remembers the result of a check until the record changes.
+    pub(super) fn remember(
+        &mut self,
+        request: &SchemaRequest,
+        policy: SchemaPolicy,
+        result: &SchemaCheckResult,
+    ) {
+        let Some(known) = self.known.get_mut(&request.id) else {
+            return;
+        };
+        let text = result.as_ref().err().map_or(0, |(_, text)| text.len());
+        let size = size_of::<SchemaVerdict>() + request.bytes() + text;
+        let is_full = known.verdicts.len() == VERDICTS_MAX;
+        let oldest = known.verdicts.pop_front_if(|_| is_full);
+        let freed = oldest.map_or(0, |it| it.size);
+        known.verdicts.push_back(SchemaVerdict {
+            query: request.query.clone(),
+            policy,
+            result: result.clone(),
+            size,
+        });
+        known.size = known.size + size - freed;
+        self.bytes = self.bytes + size - freed;
     }
 
     /// Adds the schema version that was read from metadata key `key` to the cached schema record,

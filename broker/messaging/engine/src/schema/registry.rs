@@ -96,7 +96,11 @@ impl PerCoreSchemaRegistry {
                 return self.read(cx, id, Vec::new(), waiting, tries);
             };
             let policy = policy_for(cx, request);
-            match decide(&cx.account, policy, request, &known.record, now) {
+            let verdict = known.verdict(&request.query, policy);
+            // With all versions at hand, the answer depends on nothing but the record and the policy.
+            let is_new = verdict.is_none() && known.record.missing().is_none();
+            let decide = || decide(&cx.account, policy, request, &known.record, now);
+            match verdict.map_or_else(decide, SchemaRequestAction::Answer) {
                 decision
                     if let Some(write) =
                         self.writes.get_mut(&id).filter(|it| it.delays(&decision)) =>
@@ -135,7 +139,14 @@ impl PerCoreSchemaRegistry {
                     break;
                 }
                 SchemaRequestAction::Schema(found) => answer_schema(cx, request, found),
-                SchemaRequestAction::Answer(decided) => answer(cx, request, decided),
+                SchemaRequestAction::Answer(decided) => {
+                    let is_final =
+                        matches!(decided, Ok(_) | Err((ServerError::IncompatibleSchema, _)));
+                    if is_new && is_final && request.schema().is_some() {
+                        self.cache.remember(request, policy, &decided);
+                    }
+                    answer(cx, request, decided)
+                }
             }
             self.done(waiting.pop_front());
             tries = 0;

@@ -25,7 +25,7 @@ pub enum SchemaRequester {
 }
 
 /// The kinds of schema requests.
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SchemaQuery {
     /// A GET_SCHEMA for this schema version, or for the newest if `None`.
     Get(Option<u64>),
