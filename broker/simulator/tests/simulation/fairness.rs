@@ -174,10 +174,11 @@ fn questions_about_topics_wait_for_slow_answers_and_none_is_refused() {
     assert!(answered.into_iter().eq(0..QUESTIONS));
 }
 
-/// Patterns count by their compiled size: large ones fill a connection's share sooner, and closing one makes room.
+/// Patterns count by their compiled size: large ones fill the memory sooner, and closing one makes room.
 #[test]
 fn the_patterns_of_watchers_are_bounded_by_their_bytes() {
     let mut world = world();
+    world.account().set_limit(32 << 20);
     let mut client = ScriptedClient::connect(&mut world, 0);
     let large = r"(\w{1,50}){1,20}";
     let mut refused = None;
@@ -190,8 +191,7 @@ fn the_patterns_of_watchers_are_bounded_by_their_bytes() {
         client.settle(&mut world);
         let got = client.inbox.remove(0).command;
         if let Some(error) = got.error {
-            assert_eq!(error.error, ServerError::TooManyRequests as i32);
-            assert!(error.message.contains("bytes"), "{}", error.message);
+            assert!(error.message.contains("memory"), "{}", error.message);
             refused = Some(id);
             break;
         }
@@ -199,14 +199,6 @@ fn the_patterns_of_watchers_are_bounded_by_their_bytes() {
     }
     let refused = refused.expect("256 of them are too much");
     assert!((16..=200).contains(&refused), "{refused}");
-    // Another connection has its own share.
-    let mut other = ScriptedClient::connect(&mut world, 0);
-    let request = other.request();
-    other.say(
-        &mut world,
-        &say::watch(request, 1, "public/default", large, None),
-    );
-    other.expect(&mut world, Type::WatchTopicListSuccess);
     client.call(&mut world, |request| say::close_watcher(0, request));
     let request = client.request();
     client.say(

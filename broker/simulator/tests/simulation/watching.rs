@@ -161,16 +161,12 @@ fn what_cannot_be_watched_is_refused() {
         client.say(&mut world, &say::watch(60, 1, NAMESPACE, pattern, None));
         assert_eq!(client.error(&mut world, 60).0, error, "{pattern}");
     }
-    // A connection has a limit of watchers.
-    for id in 0..256 {
+    // A connection has no limit of its own.
+    for id in 0..3000 {
         watch(&mut world, &mut client, id, A, None);
     }
-    client.say(&mut world, &say::watch(61, 256, NAMESPACE, A, None));
-    client.expect_error(&mut world, 61, ServerError::TooManyRequests);
     // An existing watcher may be restarted.
     watch(&mut world, &mut client, 255, A, None);
-    client.call(&mut world, |id| say::close_watcher(0, id));
-    watch(&mut world, &mut client, 256, A, None);
     client.say(&mut world, &say::watch(62, 1, "nonsense", A, None));
     world.run_until_idle();
     assert!(!world.conns[client.peer.0].open);

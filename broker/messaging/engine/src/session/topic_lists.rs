@@ -15,10 +15,7 @@ use crate::name::{MAX_ENTITY, TopicDomain, TopicName};
 use crate::reply;
 use crate::time::Now;
 use crate::watch::discovery::TopicDiscoveries;
-use crate::watch::{
-    MAX_PATTERNS, MAX_WATCHERS, TopicListWatcher, TopicPattern, TopicPatternError, is_full_page,
-    topics_hash,
-};
+use crate::watch::{TopicListWatcher, TopicPattern, TopicPatternError, is_full_page, topics_hash};
 use vela_base::invariant::{broken, subtract};
 use vela_base::sparse::LazyBoxedCollection;
 
@@ -349,9 +346,6 @@ impl SessionTopicListState {
                 return conn.send_error(cx, request_id, error.code(), error.to_string());
             }
         };
-        if let Some(text) = self.watch_limit_error(&pattern) {
-            return conn.send_error(cx, request_id, ServerError::TooManyRequests, text);
-        }
         match cx
             .watch
             .add(&cx.account, (conn.me, id), &watch.namespace, pattern)
@@ -372,27 +366,6 @@ impl SessionTopicListState {
         );
         let listing = PendingTopicListing::new(request_id, asked, answer, scope);
         self.collect(conn, cx, listing);
-    }
-
-    /// Returns the error message if a new topic list watcher with this pattern would exceed a limit
-    /// of the connection.
-    fn watch_limit_error(&self, pattern: &TopicPattern) -> Option<String> {
-        if self.watchers.len() >= MAX_WATCHERS {
-            Some(format!(
-                "This connection has {MAX_WATCHERS} topic list watchers, which is the limit"
-            ))
-        } else if self.pattern_bytes() + pattern.bytes() > MAX_PATTERNS {
-            Some(format!(
-                "The patterns of the topic list watchers of this connection take {} bytes; with this one it would be more than {MAX_PATTERNS}. Close some, or use simpler patterns",
-                self.pattern_bytes()
-            ))
-        } else {
-            None
-        }
-    }
-
-    fn pattern_bytes(&self) -> usize {
-        self.watchers.values().map(|w| w.pattern().bytes()).sum()
     }
 
     fn begin_watch(

@@ -7,8 +7,7 @@ use vela_proto::ServerError;
 use super::discovery::PolledNamespaces;
 use super::expected::ExpectedSubscribers;
 use super::{
-    MAX_ALL_PATTERNS, MAX_ALL_WATCHERS, MAX_NAMES, TopicListWatcher, TopicOrNamespaceWatcherIndex,
-    TopicPattern,
+    MAX_ALL_WATCHERS, MAX_NAMES, TopicListWatcher, TopicOrNamespaceWatcherIndex, TopicPattern,
 };
 use crate::client::ClientSessionRef;
 use crate::cost;
@@ -20,8 +19,6 @@ pub(crate) struct TopicListWatcherIndex {
     count: FixedShares<MAX_ALL_WATCHERS>,
     /// Number of topic names that the watchers track, plus their unsent changes.
     names: FixedShares<MAX_NAMES>,
-    /// Total memory of the watchers' compiled patterns, in bytes.
-    patterns: FixedShares<MAX_ALL_PATTERNS>,
     /// Sessions with topic list changes to send before the event loop iteration ends.
     pub(crate) dirty: Vec<ClientSessionRef>,
     pub(crate) expected: ExpectedSubscribers,
@@ -47,18 +44,11 @@ impl TopicListWatcherIndex {
         namespace: &str,
         pattern: TopicPattern,
     ) -> Result<TopicListWatcher, (ServerError, String)> {
-        let (owner, bytes) = (cost::owner_of(namespace), pattern.bytes());
+        let owner = cost::owner_of(namespace);
         if !self.count.allows(owner, 1) || !self.names.allows(owner, 1) {
             let (count, names) = (self.count(), self.names.total());
             let text = format!(
                 "The broker has {count} topic list watchers with {names} topics on this core; the limits are {MAX_ALL_WATCHERS} watchers and {MAX_NAMES} topics"
-            );
-            return Err((ServerError::TooManyRequests, text));
-        }
-        if !self.patterns.allows(owner, bytes) {
-            let text = format!(
-                "The patterns of the topic list watchers on this core take {} bytes; with this one it would be more than {MAX_ALL_PATTERNS}. Close some, or use simpler patterns",
-                self.patterns.total()
             );
             return Err((ServerError::TooManyRequests, text));
         }
@@ -67,7 +57,6 @@ impl TopicListWatcherIndex {
         watcher.charge = charge.map_err(cost::refusal)?;
         self.by_namespace.add(namespace, session, id);
         self.count.take(owner, 1);
-        self.patterns.take(owner, bytes);
         Ok(watcher)
     }
 
@@ -101,7 +90,6 @@ impl TopicListWatcherIndex {
         let owner = watcher.charge.owner();
         self.by_namespace.remove(&watcher.namespace, session, id);
         self.count.give_back(owner, 1);
-        self.patterns.give_back(owner, watcher.pattern().bytes());
         self.names.give_back(owner, watcher.weight());
     }
 }

@@ -23,18 +23,11 @@ pub use super::name::is_system_topic;
 const PAGE_NAMES: usize = 4096;
 /// Total size of topic names, in bytes, after which a listing page ends.
 const PAGE_BYTES: usize = 256 << 10;
-/// Maximum number of topic list watchers per connection.
-pub(crate) const MAX_WATCHERS: usize = 256;
-/// Maximum number of topic list watchers per core.
+/// Maximum number of topic list watchers per core, which bounds the work that a new topic causes.
 pub(crate) const MAX_ALL_WATCHERS: usize = 8192;
 /// Maximum number of topic names tracked by all watchers of one core. Beyond this, new watchers are
 /// rejected, and a watcher that grows loses its connection so that its client starts over.
 pub(crate) const MAX_NAMES: usize = 4_000_000;
-
-/// Maximum memory of the compiled patterns of one connection's watchers, in bytes.
-pub(crate) const MAX_PATTERNS: usize = 8 << 20;
-/// Maximum memory of the compiled patterns of all watchers on one core, in bytes.
-pub(crate) const MAX_ALL_PATTERNS: usize = 64 << 20;
 
 /// The sessions on this core that watch each topic or namespace name, with the watch ids that their
 /// clients chose.
