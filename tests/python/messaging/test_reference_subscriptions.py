@@ -58,7 +58,8 @@ class TestJoining:
         if accepted:
             raw.subscribe(topic, metadata=metadata)
         else:
-            assert refused(raw, topic, metadata=metadata)["error"] == "MetadataError"
+            # Clients retry Pulsar's MetadataError until they time out.
+            assert refused(raw, topic, metadata=metadata)["error"] in ("MetadataError", "NotAllowedError")
 
     def test_a_missing_topic_is_named(self, raw, topic):
         assert refused(raw, topic, force_topic_creation=False)["message"] == f"Topic {topic} does not exist"

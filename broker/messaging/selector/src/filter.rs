@@ -50,6 +50,12 @@ impl JmsMessageFilter {
         })
     }
 
+    /// Returns how many bytes of a property are within the limit of a selector's length, and so
+    /// need no other limit.
+    pub fn selector_bytes(key: &str, value: &str) -> usize {
+        usize::from(key == SELECTOR && value.len() <= crate::LENGTH_MAX) * value.len()
+    }
+
     /// Returns whether the properties contain a selector that is ignored, because filtering is not
     /// enabled.
     pub fn is_ignored(properties: &[(String, String)], enabled: bool) -> bool {

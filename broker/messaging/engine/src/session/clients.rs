@@ -20,6 +20,7 @@ use crate::schema::Schema;
 use crate::time::Now;
 use vela_codec::Frame;
 use vela_proto::{self as proto, ServerError};
+use vela_selector::JmsMessageFilter;
 
 /// Schema type of a consumer that takes whatever schema the topic has.
 const AUTO_CONSUME: i32 = proto::schema::Type::AutoConsume as i32;
@@ -412,12 +413,13 @@ fn check_subscribe(
 ) -> Result<(), ClientRequestRejection> {
     use proto::command_subscribe::SubType;
     let metadata = subscribe.metadata.iter();
-    let size: usize = metadata.map(|p| p.key.len() + p.value.len()).sum();
+    let size: usize = metadata.clone().map(|p| p.key.len() + p.value.len()).sum();
+    let selectors = metadata.map(|p| JmsMessageFilter::selector_bytes(&p.key, &p.value));
+    let size = size - selectors.max().unwrap_or(0);
     let limit = cx.settings.max_consumer_metadata_size as usize;
     if size > limit {
-        return Err((
-            ServerError::MetadataError,
-            format!("Consumer metadata is {size} bytes, maxConsumerMetadataSize is {limit}"),
+        return not_allowed(format!(
+            "Consumer metadata is {size} bytes, maxConsumerMetadataSize is {limit}. A selector of up to 8 KiB does not count"
         ));
     }
     check_name("Subscription", Some(&subscribe.subscription))?;
