@@ -119,11 +119,23 @@ impl Subscription {
         }
         let before = self.backlog(log);
         self.keep_view(log);
+        self.pass_through(cx, log, to, now);
+        Some(before.saturating_sub(self.backlog(log)))
+    }
+
+    /// Acknowledges everything up to `to`, including pending and delayed entries, while consumers
+    /// may be connected.
+    pub(crate) fn pass_through(
+        &mut self,
+        cx: &EngineContext,
+        log: &mut TopicLogView<'_>,
+        to: Position,
+        now: Now,
+    ) {
         self.move_cursor(log, to);
         self.release_passed(log, now);
         self.delayed.remove_through(self.mark_delete(log.state));
         self.unblock(cx, None);
-        Some(before.saturating_sub(self.backlog(log)))
     }
 
     /// The number of unacknowledged entries.

@@ -282,16 +282,21 @@ pub(crate) fn counting_expired(
     topic.subs[key].expired.add(expired, cx.now.ms);
 }
 
-/// Moves a cursor forward. Its consumers are closed and reconnect, since messages that they hold may be acknowledged.
+/// Moves a cursor forward. Consumers stay connected and keep what they have received. Only a
+/// replicator starts again, because it may be stuck at an entry that is skipped.
 fn move_forward(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey, to: Position) {
-    topic.disconnect_consumers(cx, key, None, ConsumerDisconnectReason::Seek);
+    let restarts = topic.subs[key].replicator.is_some();
+    if restarts {
+        topic.disconnect_consumers(cx, key, None, ConsumerDisconnectReason::Seek);
+    }
     replicated_subscriptions::skipping(topic, cx, key, to);
     discards::from_backlog(topic, cx, key, Discard::Skipped, |topic, cx| {
         let (subs, mut log) = topic.subscriptions(cx.commits);
         let sub = &mut subs[key];
-        sub.move_cursor(&mut log, to);
-        sub.advanced.note(cx.now.ms);
-        sub.rewind(sub.mark_delete(log.state));
+        sub.pass_through(cx.engine, &mut log, to, cx.now);
+        if restarts {
+            sub.rewind(sub.mark_delete(log.state));
+        }
     });
     topic.trim(cx.commits, cx.now);
     topic.mark_dirty(cx.dirty);
