@@ -170,17 +170,20 @@ impl PartitionConsumerSet {
                 all.push(Arc::clone(part));
                 continue;
             }
-            let mut config = self.config_for(name.shared(), known, later);
+            let config = self.config_for(name.shared(), known, later);
             if let StartPosition::Message { id, .. } = config.start
                 && let Some(index) = name.partition_index()
-                && i64::from(id.partition) != i64::from(index)
-                && (id.partition >= 0 || names.len() > 1)
+                && (names.len() > 1 || u32::try_from(id.partition).is_ok_and(|it| it != index))
                 && id != MessageId::EARLIEST
                 && id != MessageId::LATEST
             {
-                // A start message id applies only to its own partition. The other partitions start
-                // at the earliest message. If only one is read, the id need not name it.
-                config.start = StartPosition::Earliest;
+                return Err(Error::Config {
+                    setting: "start position",
+                    value: id.to_string(),
+                    reason: "a message id is a position in only one partition. Read each partition from its own id, \
+                             or start at the earliest or the latest message"
+                        .to_owned(),
+                });
             }
             let part = PartitionConsumer::open(
                 &self.client,

@@ -227,6 +227,18 @@ def test_partitions_with_a_backlog(web, topic):
     eventually(lambda: web.subscription(topic, "partitioned-stats")["msgBacklog"] == 0)
 
 
+@pytest.mark.vela_only
+def test_a_reader_resumes_by_id_only_in_the_partition_of_that_id(web, topic):
+    web.admin("PUT", f"{topic}/partitions", 2)
+    ids = web.producer(topic, "messageRoutingMode=RoundRobinPartition").publish(*NUMBERS)
+    start = f"messageId={quote(ids[0], safe='')}"
+    assert web.refusal(f"v2/reader/{path_of(topic)}?{start}").status == 400
+    first = {payload_of(web.reader(f"{topic}-partition-{n}", "messageId=earliest").receive()): n for n in range(2)}
+    own = first[NUMBERS[0]]
+    assert web.refusal(f"v2/reader/{path_of(topic)}-partition-{1 - own}?{start}").status == 400
+    assert payload_of(web.reader(f"{topic}-partition-{own}", start).receive()) == NUMBERS[2]
+
+
 @pytest.mark.parametrize("query", ["topics={0}-a,{0}-b", "topicsPattern={0}-.*"])
 def test_several_topics(web, query):
     # The broker watches only short patterns; the others are polled once a minute.
