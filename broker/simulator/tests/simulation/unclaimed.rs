@@ -11,6 +11,7 @@ use vela_engine::admin::diagnosis::{
 use vela_engine::admin::{AdminRequest, AdminResponse, TopicRequest};
 use vela_engine::discards::Discard;
 use vela_engine::name::TopicName;
+use vela_proto::base_command::Type;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
@@ -167,6 +168,17 @@ fn a_terminated_topic_is_not_deleted_for_inactivity() {
 }
 
 #[test]
+fn compaction_does_not_make_a_topic_with_messages_inactive() {
+    for is_idle in [false, true] {
+        let mut world = start(is_idle);
+        publish(&mut world, 0..3);
+        world.expect_done(TOPIC, TopicRequest::Compact);
+        world.pass(30 * MINUTE, MINUTE);
+        assert_eq!(consume(&mut world), [0, 1, 2]);
+    }
+}
+
+#[test]
 fn only_an_automatic_topic_without_configuration_is_deleted_for_inactivity() {
     for is_idle in [false, true] {
         let mut world = start(is_idle);
@@ -235,6 +247,29 @@ fn the_receiver_queue_of_a_reader_that_acknowledges_is_not_read_yet() {
         consume(&mut world);
         world.pass(HOUR, HOUR);
         assert_eq!(world.internal_stats(TOPIC).entries, 35);
+    }
+}
+
+#[test]
+fn a_known_library_has_read_nothing_before_its_first_acknowledgment() {
+    for (version, kept) in [
+        ("Pulsar-Java-v4.0.0", 45),
+        ("Pulsar-CPP-v3.7.0", 45),
+        ("Pulsar Go v0.19.0", 45),
+        ("Vela-0.4.0", 45),
+        ("DotPulsar 6.0.1", 5),
+    ] {
+        let mut world = start(false);
+        let mut paused = ScriptedClient::connect_as(&mut world, 0, version);
+        let mut subscribe = say::subscribe(TOPIC, "r", false, 1, paused.request());
+        subscribe.durable = Some(false);
+        paused.say(&mut world, &say::subscribe_command(subscribe));
+        publish(&mut world, 0..45);
+        paused.expect(&mut world, Type::Success);
+        assert_eq!(paused.receive(&mut world, 1, 100).len(), 45);
+        consume(&mut world);
+        world.pass(HOUR, HOUR);
+        assert_eq!(world.internal_stats(TOPIC).entries, kept, "{version}");
     }
 }
 

@@ -188,6 +188,8 @@ pub struct OpenConsumer {
     pub returns_whole_batches: bool,
     /// The client discards an incomplete chunked message after a timeout, even while the broker has no permit for the rest.
     pub expires_chunks: bool,
+    /// The client's readers acknowledge the messages that the application takes.
+    pub reader_acknowledges: bool,
     /// The subscription is to be replicated to the other clusters of its topic.
     pub replicate: bool,
     /// Whether the consumer is this broker's geo-replication sender (pump), reading a replicator's

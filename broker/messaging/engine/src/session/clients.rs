@@ -323,6 +323,7 @@ impl Session {
             skips_lower_ids: self.conn.peer.is_go(),
             returns_whole_batches: self.conn.peer.is_cpp() || self.conn.peer.is_go(),
             expires_chunks: self.conn.peer.is_official(),
+            reader_acknowledges: self.conn.peer.is_official() || self.conn.peer.is_vela(),
             replicate: subscribe.replicate_subscription_state == Some(true),
             is_pump,
         })

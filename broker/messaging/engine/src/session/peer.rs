@@ -70,6 +70,10 @@ impl ConnectedClientInfo {
         self.client_version.starts_with("Pulsar-Java") || self.is_cpp() || self.is_go()
     }
 
+    pub(super) fn is_vela(&self) -> bool {
+        self.client_version.starts_with("Vela-")
+    }
+
     /// How a producer of this peer identifies its entries, if it is a replicator.
     pub(super) fn replicator_of(
         &self,
@@ -94,8 +98,7 @@ impl ConnectedClientInfo {
     pub(super) fn returns_permits_after(&self, error: i32) -> bool {
         let java = self.client_version.strip_prefix("Pulsar-Java-v");
         let major = java.and_then(|it| it.split('.').next()?.parse::<u32>().ok());
-        self.client_version.starts_with("Vela-")
-            || error == ValidationError::DecryptionError as i32 && major >= Some(5)
+        self.is_vela() || error == ValidationError::DecryptionError as i32 && major >= Some(5)
     }
 
     /// Records what the peer says about itself in CONNECT.

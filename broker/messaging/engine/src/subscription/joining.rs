@@ -117,6 +117,7 @@ impl Subscription {
         }
         self.orphaned_until = None;
         self.idle_since = None;
+        self.reader_acknowledges = open.reader_acknowledges;
         let consumer = self
             .consumers
             .add(Consumer::new(client, outlet, open, now.wall_ms));

@@ -277,16 +277,16 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         orphaned_until: _,
         idle_since: _,
         awaits_mark: _,
+        reader_acknowledges: _,
         awaits_acks: _,
         whole_message: _,
         replicator: _,
     } = sub;
     held_chunks.take_if(|_| pending_acks.unacked() == 0);
     let (selected, selectors) = selection.as_ref().map_or((0, 0), |it| it.bytes());
-    let chunks = held_chunks.as_mut();
     let in_flight = pending_acks.bytes()
         + selected
-        + chunks.map_or(0, |it| it.measure(pending_acks))
+        + (held_chunks.as_mut()).map_or(0, |it| it.measure(pending_acks))
         + dispatcher.bytes()
         + uncounted.bytes()
         + replay.len() * POSITION_BYTES;

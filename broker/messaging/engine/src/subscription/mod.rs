@@ -150,6 +150,8 @@ pub(crate) struct Subscription {
     /// Whether the metadata store's record that this subscription has fully consumed a sealed
     /// segment of a scalable topic must be updated after the next log commit.
     pub(crate) awaits_mark: bool,
+    /// For a reader: whether its client is known to acknowledge what the application takes.
+    pub(crate) reader_acknowledges: bool,
     /// Whether dispatch waits until the acknowledgments replicated from other clusters have been
     /// applied.
     pub(crate) awaits_acks: bool,
@@ -204,6 +206,7 @@ impl Subscription {
             sent_to_departed: (0, 0),
             resetting: false,
             awaits_mark: false,
+            reader_acknowledges: false,
             awaits_acks: false,
             whole_message: Position::EARLIEST,
             losses: None,
@@ -245,6 +248,7 @@ impl Subscription {
             role,
             resetting,
             awaits_mark,
+            reader_acknowledges: _,
             waiting,
             // Only readers and seeks use these fields.
             own: _,

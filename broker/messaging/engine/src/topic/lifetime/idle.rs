@@ -125,7 +125,7 @@ impl IdleTopicPolicies {
         };
         let is_unused =
             topic.summary.backlog == 0 && (rule.caught_up || topic.subscriptions() == 0);
-        let has_unclaimed = topic.summary.cursors == 0 && topic.summary.bytes > 0;
+        let has_unclaimed = topic.subscriptions() == 0 && topic.summary.bytes > 0;
         let is_spared = !rule.is_stated && (has_unclaimed || topic.notes.checked.is_wanted);
         (is_unused && !is_spared && !topic.has_view).then_some(rule.after_ms)
     }

@@ -147,8 +147,11 @@ pub(super) fn check_topic(
     }
 }
 
+/// Returns the number of entries, unless an application's subscription has had its chance at them.
 fn unclaimed_entries(topic: &Topic) -> u64 {
-    u64::from(!retention::is_subscribed(topic)) * topic.state.ledgers.entries()
+    let mut subscriptions = topic.subs.values(roles::any);
+    u64::from(!subscriptions.any(|it| it.role == CursorRole::Durable))
+        * topic.state.ledgers.entries()
 }
 
 /// Logs that a topic is deleted for inactivity, and counts the unclaimed messages that go with it.

@@ -68,16 +68,18 @@ pub(crate) fn of(topic: &Topic) -> impl Iterator<Item = &Subscription> {
     topic.subs.values(roles::readers)
 }
 
-/// Returns the position up to which a reader has read. Some clients' readers acknowledge nothing,
-/// so what was sent counts as read. The acknowledgments of the others tell what is still in their
-/// receiver queues, which they drop when they reconnect. A non-durable Shared subscription gets
+/// Returns the position up to which a reader has read. Acknowledgments tell what is still in its
+/// receiver queue, which it drops when it reconnects. But an unknown client's reader may acknowledge
+/// nothing, so until it does, what was sent counts as read. A non-durable Shared subscription gets
 /// entries out of order, and cannot work without acknowledgments.
 pub(crate) fn position(reader: &Subscription) -> Position {
     let passed = reader.own.mark_delete();
     match reader.own.acked().last() {
         _ if reader.dispatcher.tracks_pending() => passed,
         Some(acknowledged) => acknowledged.min(reader.read),
-        None if reader.advanced.has_happened() => passed.min(reader.read),
+        None if reader.reader_acknowledges || reader.advanced.has_happened() => {
+            passed.min(reader.read)
+        }
         None => reader.read,
     }
 }
