@@ -244,12 +244,23 @@ def test_a_cursor_follows_only_the_ids_of_its_topic_through_a_compacted_view(mak
     web.admin("POST", f"{topic}/subscription/s/skip_all")
     web.admin("POST", f"{topic}/trim")
     assert web.admin("GET", f"{topic}/internalStats")["ledgers"][0]["ledgerId"] > between[0]["ledgerId"]
+
+    def first_key(name):
+        with RawConnection(broker.host, broker.port) as raw:
+            raw.connect()
+            raw.subscribe(topic, name, read_compacted=True)
+            raw.flow(1)
+            return int(raw.expect("MESSAGE").payload)
+
     # The second round reads the view from disk.
-    for name in "warm", "cold":
-        for to, status in (between[0], 409), (own[25], 204), (older[0], 204):
-            calls = [("POST", "s/resetcursor"), ("POST", "s/expireMessages"), ("PUT", f"{name}-{to['ledgerId']}")]
-            path = "/admin/v2/persistent/public/default/t/subscription"
-            assert [web.call(method, f"{path}/{route}", to)[0] for method, route in calls] == [status] * 3, to
+    for state in "warm", "cold":
+        for number, (to, first) in enumerate([(between[0], 0), (own[25], 25), (older[0], 0)]):
+            created, reset, expired = (f"{state}-{number}-{name}" for name in ("created", "reset", "expired"))
+            web.admin("PUT", f"{topic}/subscription/{created}", to)
+            for name, route in (reset, "resetcursor"), (expired, "expireMessages"):
+                web.admin("PUT", f"{topic}/subscription/{name}", "earliest")
+                web.admin("POST", f"{topic}/subscription/{name}/{route}", to)
+            assert [first_key(name) for name in (created, reset, expired)] == [first, first, first + bool(first)], to
         broker.stop()
         web = WebPort(broker.start())
 

@@ -15,9 +15,8 @@ use super::consume::cursor;
 use super::ledgers::roll_policy;
 use super::lifetime::{offload, retention, unclaimed};
 use super::produce::{heritage, package, terminate};
-use super::reads::{
-    self, AdminReadRequest, PendingReadRequest, TimeSearchPurpose, ViewIdCheck, unreadable,
-};
+use super::reads::view_id::{self, ViewIdCheck};
+use super::reads::{self, AdminReadRequest, PendingReadRequest, TimeSearchPurpose, unreadable};
 use super::replication::target;
 use super::{Topic, TopicContext, compaction, segment, transactions};
 use crate::admin::{
@@ -110,15 +109,13 @@ pub(crate) fn handle(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     responder: AdminResponder,
-    request: TopicRequest,
+    mut request: TopicRequest,
 ) {
-    match ViewIdCheck::of(topic, &request) {
-        Some(check) => {
-            let verify = AdminReadRequest::Verify(Box::new((check, request)));
-            read(topic, cx, responder, verify)
-        }
-        None => handle_verified(topic, cx, responder, request),
+    if view_id::is_needed(topic, &mut request) {
+        let verify = AdminReadRequest::Verify(ViewIdCheck::new(request));
+        return read(topic, cx, responder, verify);
     }
+    handle_verified(topic, cx, responder, request)
 }
 
 /// Handles an admin request that needs no further [`ViewIdCheck`].

@@ -13,7 +13,7 @@ mod last_message;
 mod look_ahead;
 mod skip;
 pub(super) mod unreadable;
-mod view_id;
+pub(super) mod view_id;
 
 use std::collections::BTreeMap;
 
@@ -28,13 +28,12 @@ pub(super) use self::by_time::publish_time;
 pub(super) use self::last_message::TrailingMarkerEntryRange;
 pub(super) use self::look_ahead::DelayedEntryCountTask;
 pub(super) use self::skip::SkipByIdRequest;
-pub(super) use self::view_id::ViewIdCheck;
 use super::admin::{self, subscriptions};
 use super::commands::ConsumerAndRequestId;
 use super::consume::cursor;
 use super::lifetime::{expiry, quota};
 use super::{Topic, TopicContext, replicated_subscriptions};
-use crate::admin::{AdminResponder, AdminResponse, CursorResetTarget, TopicRequest};
+use crate::admin::{AdminResponder, AdminResponse, CursorResetTarget};
 use crate::commit::BROKEN;
 use crate::keys::SubscriptionKey;
 use crate::limits::RunningJobGuard;
@@ -101,7 +100,7 @@ pub(super) enum AdminReadRequest {
     /// Resets a subscription to a message, whose batch size has to be read.
     Reset(String, CursorResetTarget),
     /// A request that is handled once its message id is verified.
-    Verify(Box<(ViewIdCheck, TopicRequest)>),
+    Verify(Box<view_id::ViewIdCheck>),
     /// A truncation, which waits until this entry is committed.
     Truncate(Position),
 }
@@ -317,6 +316,21 @@ fn fail_search(
     cx.clients.refuse_with(cx.engine, request.client, refused);
 }
 
+/// Returns `None` while the entry is being read from disk.
+fn stored_entry(
+    topic: &Topic,
+    cx: &mut TopicContext<'_>,
+    position: Position,
+) -> Option<AdminResponse> {
+    match topic.read(cx.commits, position) {
+        LogEntryReadResult::Entry(data) if data == REMOVED => Some(AdminResponse::NoMessage),
+        LogEntryReadResult::Entry(data) => Some(AdminResponse::Entry { position, data }),
+        LogEntryReadResult::Miss => None,
+        LogEntryReadResult::Gone => Some(AdminResponse::NoMessage),
+        LogEntryReadResult::Corrupt => Some(AdminResponse::Failed(CORRUPT.into())),
+    }
+}
+
 fn poll_admin(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -325,16 +339,7 @@ fn poll_admin(
 ) -> Option<PendingReadRequest> {
     let answer = match &mut what {
         AdminReadRequest::LastMessageId => last_message::for_admin(topic, cx),
-        AdminReadRequest::Entry(position) => match topic.read(cx.commits, *position) {
-            LogEntryReadResult::Entry(data) if data == REMOVED => Some(AdminResponse::NoMessage),
-            LogEntryReadResult::Entry(data) => Some(AdminResponse::Entry {
-                position: *position,
-                data,
-            }),
-            LogEntryReadResult::Miss => None,
-            LogEntryReadResult::Gone => Some(AdminResponse::NoMessage),
-            LogEntryReadResult::Corrupt => Some(AdminResponse::Failed(CORRUPT.into())),
-        },
+        AdminReadRequest::Entry(position) => stored_entry(topic, cx, *position),
         AdminReadRequest::Backlog(scan) => scan.poll(topic, cx),
         AdminReadRequest::LookAhead(count) => count.poll(topic, cx),
         AdminReadRequest::Skip(skip) => match skip.poll(topic, cx) {
@@ -368,11 +373,10 @@ fn poll_admin(
                 return None;
             }
         },
-        AdminReadRequest::Verify(waiting) => match waiting.0.poll(topic, cx) {
-            None => None,
-            Some(Err(text)) => Some(AdminResponse::Conflict(text)),
-            Some(Ok(())) => {
-                admin::handle_verified(topic, cx, responder, waiting.1.clone());
+        AdminReadRequest::Verify(check) => match check.poll(topic, cx) {
+            false => None,
+            true => {
+                admin::handle_verified(topic, cx, responder, check.request.clone());
                 return None;
             }
         },

@@ -1,69 +1,58 @@
 //! Verifies a message id from before a compacted topic's oldest ledger. Only the compacted view can
 //! still tell whether the topic issued it, and a cursor that followed it would pass the view's keys.
+//!
+//! An id that the view cannot confirm may be foreign, or that of a superseded message. It stands for
+//! the earliest message, as the id of a deleted message does in any topic.
 
 use vela_log::Position;
 
-use crate::admin::{SubscriptionRequest, TopicRequest};
+use crate::admin::{CursorResetTarget, SubscriptionRequest, TopicRequest};
 use crate::compaction::{CompactedReadError, CompactedViewSearchState};
 use crate::topic::{Topic, TopicContext};
 
-/// The search for the ledger of an admin request's message id in the compacted view.
+/// An admin request that waits for the search for its message id's ledger in the compacted view.
 pub(in crate::topic) struct ViewIdCheck {
-    at: Position,
-    first: CompactedViewSearchState,
-    of_ledger: CompactedViewSearchState,
+    pub(super) request: TopicRequest,
+    search: CompactedViewSearchState,
+}
+
+fn target(request: &mut TopicRequest) -> Option<&mut CursorResetTarget> {
+    use SubscriptionRequest::{Create, ExpireTo, ResetTo};
+    match request {
+        TopicRequest::Subscription {
+            request: ResetTo(at) | ExpireTo(at) | Create { at, .. },
+            ..
+        } => Some(at),
+        _ => None,
+    }
+}
+
+/// Returns whether a request has an id that needs a [`ViewIdCheck`].
+pub(in crate::topic) fn is_needed(topic: &Topic, request: &mut TopicRequest) -> bool {
+    let oldest = topic.state.ledgers.ledgers().next();
+    let both = target(request).zip(oldest.filter(|_| topic.view().is_some()));
+    both.is_some_and(|(at, oldest)| (1..oldest.id).contains(&at.position.ledger))
 }
 
 impl ViewIdCheck {
-    /// Returns `None` if the request has no id that needs the search.
-    pub(in crate::topic) fn of(topic: &Topic, request: &TopicRequest) -> Option<Self> {
-        use SubscriptionRequest::{Create, ExpireTo, ResetTo};
-        let TopicRequest::Subscription {
-            request: ResetTo(target) | ExpireTo(target) | Create { at: target, .. },
-            ..
-        } = request.subject()
-        else {
-            return None;
-        };
-        let (at, oldest) = (target.position, topic.state.ledgers.ledgers().next()?.id);
-        (topic.view().is_some() && (1..oldest).contains(&at.ledger)).then(|| Self {
-            at,
-            first: CompactedViewSearchState::default(),
-            of_ledger: CompactedViewSearchState::default(),
-        })
+    pub(in crate::topic) fn new(request: TopicRequest) -> Box<Self> {
+        let search = CompactedViewSearchState::default();
+        Box::new(Self { request, search })
     }
 
-    /// Returns `None` while the view is being read from disk, and otherwise the reason for refusing
-    /// the id, if any.
-    pub(super) fn poll(
-        &mut self,
-        topic: &Topic,
-        cx: &mut TopicContext<'_>,
-    ) -> Option<Result<(), String>> {
-        match self.is_safe(topic, cx) {
-            Ok(true) => Some(Ok(())),
-            Err(CompactedReadError::Miss) => None,
-            Ok(false) | Err(CompactedReadError::Damaged(_)) => Some(Err(format!(
-                "Topic {} has no message of the ledger of the id {}, also not in its compacted view. Use the id of a stored message, a time, \"earliest\" or \"latest\"",
-                topic.name, self.at
-            ))),
-        }
-    }
-
-    /// Whether the id passes no entry of the view, or the view has an entry of its ledger.
-    fn is_safe(
-        &mut self,
-        topic: &Topic,
-        cx: &mut TopicContext<'_>,
-    ) -> Result<bool, CompactedReadError> {
-        let (Some(view), ledger) = (topic.view(), self.at.ledger) else {
-            return Ok(true);
+    /// Corrects the request's id if needed. Returns `false` while the view is being read from disk.
+    pub(super) fn poll(&mut self, topic: &Topic, cx: &mut TopicContext<'_>) -> bool {
+        let (Some(view), Some(at)) = (topic.view(), target(&mut self.request)) else {
+            return true;
         };
-        let first = self.first.first(view, cx.commits, |_| true)?;
-        if first.is_none_or(|it| it.position.ledger >= ledger) {
-            return Ok(true);
+        let ledger = at.position.ledger;
+        match (self.search).first(view, cx.commits, |it| it.position.ledger >= ledger) {
+            Err(CompactedReadError::Miss) => return false,
+            Ok(Some(entry)) if entry.position.ledger == ledger => {}
+            Ok(_) | Err(CompactedReadError::Damaged(_)) => {
+                (at.position, at.batch_index, at.excluded) = (Position::EARLIEST, -1, false);
+            }
         }
-        let next = (self.of_ledger).first(view, cx.commits, |it| it.position.ledger >= ledger)?;
-        Ok(next.is_some_and(|it| it.position.ledger == ledger))
+        true
     }
 }
