@@ -144,10 +144,11 @@ def test_the_runbook_brings_a_deleted_namespace_back(cluster, tmp_path):
     (tmp_path / "new").mkdir()
     with Cluster(cluster.binary, tmp_path / "new", Bucket(cluster.bucket.port), FLAGS) as new:
         follow("Taking a cluster back in time", cluster, at, NEW_BUCKET=new.url, NEW_STORE=new.etcd.url)
-        for each in (broker, new.start(1).brokers[0]):
+        # `vela undelete` restores permissions only on request.
+        for each, permissions in (broker, {}), (new.start(1).brokers[0], {"billing": ["consume"]}):
             assert waiting(each, TOPIC) == numbers
             assert each.call("GET", f"{NAMESPACE}/messageTTL") == 86400
-            assert each.call("GET", f"{NAMESPACE}/permissions") == {"billing": ["consume"]}
+            assert each.call("GET", f"{NAMESPACE}/permissions") == permissions
 
 
 @pytest.mark.long
