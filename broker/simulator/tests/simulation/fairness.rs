@@ -2,8 +2,8 @@
 //! does not delay other connections.
 
 use bytes::BytesMut;
+use vela_proto::base_command::Type;
 use vela_proto::command_subscribe::SubType;
-use vela_proto::{ServerError, base_command::Type};
 
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use vela_base::invariant::subtract;
+use vela_proto::ServerError;
 
 use super::request::{SchemaCheckResult, SchemaQuery, SchemaRequest};
 use super::{SchemaId, SchemaPolicy, SchemaRecord, StoredSchema};
@@ -93,6 +94,14 @@ impl SchemaCache {
         let Some(known) = self.known.get_mut(&request.id) else {
             return;
         };
+        // Other results may depend on the free memory, and other requests are cheap.
+        let is_final = matches!(result, Ok(_) | Err((ServerError::IncompatibleSchema, _)));
+        if !is_final
+            || request.schema().is_none()
+            || known.verdict(&request.query, policy).is_some()
+        {
+            return;
+        }
         let text = result.as_ref().err().map_or(0, |(_, text)| text.len());
         let size = size_of::<SchemaVerdict>() + request.bytes() + text;
         let is_full = known.verdicts.len() == VERDICTS_MAX;

@@ -97,8 +97,6 @@ impl PerCoreSchemaRegistry {
             };
             let policy = policy_for(cx, request);
             let verdict = known.verdict(&request.query, policy);
-            // With all versions at hand, the answer depends on nothing but the record and the policy.
-            let is_new = verdict.is_none() && known.record.missing().is_none();
             let decide = || decide(&cx.account, policy, request, &known.record, now);
             match verdict.map_or_else(decide, SchemaRequestAction::Answer) {
                 decision
@@ -140,11 +138,7 @@ impl PerCoreSchemaRegistry {
                 }
                 SchemaRequestAction::Schema(found) => answer_schema(cx, request, found),
                 SchemaRequestAction::Answer(decided) => {
-                    let is_final =
-                        matches!(decided, Ok(_) | Err((ServerError::IncompatibleSchema, _)));
-                    if is_new && is_final && request.schema().is_some() {
-                        self.cache.remember(request, policy, &decided);
-                    }
+                    self.cache.remember(request, policy, &decided);
                     answer(cx, request, decided)
                 }
             }

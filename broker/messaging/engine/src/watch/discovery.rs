@@ -52,7 +52,9 @@ impl PolledNamespaces {
 
     pub(crate) fn note(&mut self, namespace: &str, now_ms: u64) {
         self.until.resize(POLLED_SLOTS, 0);
-        self.until[Self::slot(namespace)] = now_ms + SHARED_MS;
+        if let Some(until) = self.until.get_mut(Self::slot(namespace)) {
+            *until = now_ms + SHARED_MS;
+        }
     }
 
     pub(crate) fn contains(&self, namespace: &str, now_ms: u64) -> bool {

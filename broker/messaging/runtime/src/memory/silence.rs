@@ -15,54 +15,63 @@ use crate::core::PerCoreEventLoop;
 const SILENCE_MS: u64 = 250;
 const ROUND_TRIPS: u32 = 4;
 
-impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
-    /// Closes at most one silent connection of each pool, and plans the next check.
-    pub(super) fn close_silent(&mut self, now: Now) {
-        let pools = self.memory.pools.iter().take(UNAUTHENTICATED_POOL);
-        let pools = pools.filter(|it| it.is_urgent());
-        let holders = Vec::from_iter(pools.map(|it| Vec::from_iter(it.unproven_holders())));
-        let (mut silent, mut next) = (Vec::new(), None::<u64>);
-        for holders in holders {
-            let found = self.longest_silent(&holders, now);
-            silent.extend(found.ok());
-            // The connection releases its memory in the next iteration.
-            let due = found.map_or_else(|due| due, |_| now.ms + 1);
-            next = Some(next.map_or(due, |it| it.min(due)));
-        }
-        self.memory.silence_due_ms = next;
-        self.end_frames(&silent, FrameTimeoutReason::Slow, now);
+/// Closes at most one silent connection of each pool, and plans the next check.
+pub(super) fn close_silent<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>>(
+    event_loop: &mut PerCoreEventLoop<E, S>,
+    now: Now,
+) {
+    let pools = event_loop.memory.pools.iter().take(UNAUTHENTICATED_POOL);
+    let pools = pools.filter(|it| it.is_urgent());
+    let holders = Vec::from_iter(pools.map(|it| Vec::from_iter(it.unproven_holders())));
+    let (mut silent, mut next) = (Vec::new(), None::<u64>);
+    for holders in holders {
+        let found = longest_silent(event_loop, &holders, now);
+        silent.extend(found.ok());
+        // The connection releases its memory in the next iteration.
+        let due = found.map_or_else(|due| due, |_| now.ms + 1);
+        next = Some(next.map_or(due, |it| it.min(due)));
     }
+    event_loop.memory.silence_due_ms = next;
+    event_loop.end_frames(&silent, FrameTimeoutReason::Slow, now);
+}
 
-    /// Returns the connection to close, or else the earliest time at which there can be one.
-    fn longest_silent(&mut self, holders: &[usize], now: Now) -> Result<usize, u64> {
-        let holders = holders.iter().filter_map(|key| {
-            let inbound = &self.conns.get(*key)?.inbound;
-            Some((inbound.moved_ms + SILENCE_MS, *key, inbound.closing))
-        });
-        let mut holders = Vec::from_iter(holders);
-        holders.sort_unstable();
-        for (due, key, is_closing) in holders {
-            if due > now.ms {
-                return Err(due);
-            } else if is_closing {
-                return Err(now.ms + 1);
-            } else if self.is_silent(key, now) {
-                return Ok(key);
-            }
+/// Returns the connection to close, or else the earliest time at which there can be one.
+fn longest_silent<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>>(
+    event_loop: &mut PerCoreEventLoop<E, S>,
+    holders: &[usize],
+    now: Now,
+) -> Result<usize, u64> {
+    let holders = holders.iter().filter_map(|key| {
+        let inbound = &event_loop.conns.get(*key)?.inbound;
+        Some((inbound.moved_ms + SILENCE_MS, *key, inbound.closing))
+    });
+    let mut holders = Vec::from_iter(holders);
+    holders.sort_unstable();
+    for (due, key, is_closing) in holders {
+        if due > now.ms {
+            return Err(due);
+        } else if is_closing {
+            return Err(now.ms + 1);
+        } else if is_silent(event_loop, key, now) {
+            return Ok(key);
         }
-        Err(now.ms + SILENCE_MS)
     }
+    Err(now.ms + SILENCE_MS)
+}
 
-    /// Whether the core waits for the peer, and the peer has had time to send more.
-    fn is_silent(&mut self, key: usize, now: Now) -> bool {
-        let Some(conn) = self.conns.get(key) else {
-            return false;
-        };
-        let patience = || ROUND_TRIPS * vela_system::sockets::round_trip(conn.socket());
-        conn.state == ConnectionPhase::Open
-            && conn.reading == NextSocketReadTrigger::Armed
-            && (conn.id).is_some_and(|id| self.engine.read_rule(id) == SocketReadMode::Read)
-            && !conn.has_unread()
-            && u128::from(now.ms - conn.inbound.moved_ms) >= patience().as_millis()
-    }
+/// Whether the core waits for the peer, and the peer has had time to send more.
+fn is_silent<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>>(
+    event_loop: &mut PerCoreEventLoop<E, S>,
+    key: usize,
+    now: Now,
+) -> bool {
+    let Some(conn) = event_loop.conns.get(key) else {
+        return false;
+    };
+    let patience = || ROUND_TRIPS * vela_system::sockets::round_trip(conn.socket());
+    conn.state == ConnectionPhase::Open
+        && conn.reading == NextSocketReadTrigger::Armed
+        && (conn.id).is_some_and(|id| event_loop.engine.read_rule(id) == SocketReadMode::Read)
+        && !conn.has_unread()
+        && u128::from(now.ms - conn.inbound.moved_ms) >= patience().as_millis()
 }

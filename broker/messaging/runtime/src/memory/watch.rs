@@ -94,7 +94,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// many connections do not delay the core.
     pub(crate) fn watch_memory(&mut self, now: Now) {
         if self.memory.silence_due_ms.is_some_and(|due| due <= now.ms) {
-            self.close_silent(now);
+            super::silence::close_silent(self, now);
         }
         let watch = &mut self.memory.watch;
         if watch.list.is_empty() || now.ms < watch.due_ms {
