@@ -81,8 +81,6 @@ pub struct Budget<O> {
     favourite: Option<O>,
     /// The number of frames that have asked for memory.
     arrivals: u64,
-    /// The connection of the last of those frames.
-    newest: Option<O>,
 }
 
 impl<O: Copy + Ord> Budget<O> {
@@ -98,7 +96,6 @@ impl<O: Copy + Ord> Budget<O> {
             fresh: FairQueue::default(),
             favourite: None,
             arrivals: 0,
-            newest: None,
         }
     }
 
@@ -144,7 +141,7 @@ impl<O: Copy + Ord> Budget<O> {
             };
         }
         let account = self.accounts.entry(owner).or_insert_with(|| {
-            (self.arrivals, self.newest) = (self.arrivals + 1, Some(owner));
+            self.arrivals += 1;
             MemoryBudgetReservation {
                 granted: 0,
                 wanted: 0,
@@ -247,23 +244,6 @@ impl<O: Copy + Ord> Budget<O> {
         let requesters = [false, true].map(|is_proven| Requester { tenant, is_proven });
         let count = |it: &Requester| self.growing.count(*it) + self.fresh.count(*it);
         requesters.iter().map(count).sum()
-    }
-
-    /// Returns whether a connection waits that may well be sending: a proven one, or the one whose
-    /// frame began last. Any other may have fallen silent long ago, which only reading it can tell.
-    #[must_use]
-    pub fn is_urgent(&self) -> bool {
-        let newest = self.newest.and_then(|it| self.accounts.get(&it));
-        newest.is_some_and(|it| it.wanted > 0)
-            || self.growing.has_proven()
-            || self.fresh.has_proven()
-    }
-
-    /// Returns the connections that are not proven, and hold memory without waiting for more.
-    pub fn unproven_holders(&self) -> impl Iterator<Item = O> {
-        let accounts = self.accounts.iter();
-        let holders = accounts.filter(|(_, it)| it.wanted == 0 && !it.requester.is_proven);
-        holders.map(|(owner, _)| *owner)
     }
 
     /// Returns the connection whose request for memory is served next. Connections that extend an

@@ -263,7 +263,7 @@ proptest! {
         }
         let mut next = silent;
         let mut close_one = |budget: &mut Budget<u32>| {
-            let holder = budget.unproven_holders().find(|it| *it != sender);
+            let holder = (0..next).find(|it| budget.held_by(*it) > 0);
             budget.release(holder.unwrap());
             granted(budget);
             if keep_coming && is_proven {
@@ -279,13 +279,11 @@ proptest! {
                 _ => budget.grow_for(requester, sender, more),
             };
             while budget.held_by(sender) < whole {
-                prop_assert!(budget.is_urgent());
                 close_one(&mut budget);
                 closed += 1;
             }
         }
         prop_assert!(closed <= 4, "{} frames were closed", closed);
-        prop_assert!(keep_coming || !budget.is_urgent());
     }
 
     #[test]

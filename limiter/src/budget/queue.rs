@@ -41,10 +41,6 @@ impl<O: Copy> FairQueue<O> {
         (self.lines.get(&requester)).map_or(0, |it| it.by_arrival.len())
     }
 
-    pub(super) fn has_proven(&self) -> bool {
-        self.turns.iter().any(|it| it.is_proven)
-    }
-
     /// Returns each requester with its next connection, in the order of their turns.
     pub(super) fn heads(&self) -> impl Iterator<Item = (Requester, O)> {
         self.turns.iter().filter_map(|requester| {

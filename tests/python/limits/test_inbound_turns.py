@@ -31,7 +31,7 @@ def test_producers_that_never_pause_do_not_keep_that_memory_from_another(make_br
     pushing.result()
 
 
-@pytest.mark.parametrize("size", [100_000, 200_000, 5_000_000])
+@pytest.mark.parametrize("size", [100_000, 5_000_000])
 def test_a_sender_does_not_wait_for_the_silent_frames_before_it(make_broker, size):
     broker = make_broker(cores=1, arguments=["--memory-limit", "128", "--sync", "never"]).start()
     frame = send(bytes(size))

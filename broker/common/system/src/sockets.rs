@@ -373,8 +373,3 @@ pub fn first_bytes<'a>(slices: &'a [io::IoSlice<'a>], mut bytes: usize) -> Vec<i
     };
     slices.iter().map_while(cut).collect()
 }
-
-/// Returns the shortest recent round-trip time of a TCP connection; zero if the socket has failed.
-pub fn round_trip(socket: BorrowedFd<'_>) -> Duration {
-    kernel::path(socket).map_or(Duration::ZERO, |it| it.round_trip)
-}

@@ -7,15 +7,14 @@
 //! * A frame's announced size allocates nothing. Its buffer (root) grows as bytes arrive. Beyond a small allowance, it grows only as the
 //!   core's pool admits it: a first part, then the whole frame. A connection that waits for admission is not read.
 //! * A connection is closed if its frame makes no progress for `frameTimeout`. While other connections wait for the frame's memory, it is
-//!   also closed if the frame arrives too slowly to complete within that time, or has fallen silent (`silence`).
+//!   also closed if the frame arrives too slowly to complete within that time.
 //!
 //! A waiting connection is woken by the event that ends its wait: a change of the limiter's state, or memory released to the pool. Only the
-//! checks for stalled frames (`watch`, `silence`) use the clock.
+//! scan for stalled frames (`watch`) uses the clock.
 
 mod intake;
 mod paced;
 mod per_conn;
-mod silence;
 mod small_limit;
 #[cfg(test)]
 mod tests;
@@ -128,8 +127,6 @@ pub(super) struct PerCoreInboundMemory {
     /// The bytes of queued output as last reported to the memory limiter.
     outbound: usize,
     watch: StalledConnectionScanner,
-    /// When to look for silent frames, in milliseconds; `None` while no connection needs that.
-    silence_due_ms: Option<u64>,
 }
 
 impl PerCoreInboundMemory {
@@ -156,7 +153,6 @@ impl PerCoreInboundMemory {
             reported: EngineBufferUsage::default(),
             outbound: 0,
             watch: StalledConnectionScanner::default(),
-            silence_due_ms: None,
             intake,
         };
         memory.size_pools(memory.intake.limiter.state());
@@ -290,9 +286,6 @@ impl PerCoreInboundMemory {
                 None => broken!("a frame of {total} bytes has no pool"),
             }
             (claim.bytes, self.has_new_request) = (wanted, true);
-            if !claim.granted {
-                self.silence_due_ms.get_or_insert(0);
-            }
         }
         conn.inbound.claim = Some(claim);
         claim.granted

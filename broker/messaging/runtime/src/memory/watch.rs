@@ -51,8 +51,6 @@ pub(super) struct StalledConnectionScanner {
     /// connections that were closed for sending too slowly since a frame last arrived completely.
     /// Capped at [`HALVINGS`].
     evictions: [u8; UNAUTHENTICATED_POOL],
-    /// The time in milliseconds before which further closed connections are only counted.
-    unlogged_until: u64,
 }
 
 impl StalledConnectionScanner {
@@ -67,7 +65,7 @@ impl StalledConnectionScanner {
 
 /// The reason why a connection is closed because of its incomplete frame.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum FrameTimeoutReason {
+enum FrameTimeoutReason {
     /// The frame made no progress for `frameTimeout`.
     Stood,
     /// The frame arrived too slowly while other connections waited for its memory.
@@ -93,9 +91,6 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// has stalled or whose peer has disconnected. Each call checks only some connections, so that
     /// many connections do not delay the core.
     pub(crate) fn watch_memory(&mut self, now: Now) {
-        if self.memory.silence_due_ms.is_some_and(|due| due <= now.ms) {
-            super::silence::close_silent(self, now);
-        }
         let watch = &mut self.memory.watch;
         if watch.list.is_empty() || now.ms < watch.due_ms {
             return;
@@ -240,11 +235,11 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             }
         }
         self.find_closed_peers(&held);
-        self.end_frames(&stood, FrameTimeoutReason::Stood, now);
-        self.end_frames(&slow, FrameTimeoutReason::Slow, now);
+        self.end_frames(&stood, FrameTimeoutReason::Stood);
+        self.end_frames(&slow, FrameTimeoutReason::Slow);
     }
 
-    pub(super) fn end_frames(&mut self, keys: &[usize], lag: FrameTimeoutReason, now: Now) {
+    fn end_frames(&mut self, keys: &[usize], lag: FrameTimeoutReason) {
         let Some(conn) = keys.first().and_then(|key| self.conns.get(*key)) else {
             return;
         };
@@ -264,17 +259,13 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
                 (&intake.evicted, why.to_owned())
             }
         };
-        let total = count.fetch_add(keys.len() as u64, Ordering::Relaxed) + keys.len() as u64;
-        if now.ms >= self.memory.watch.unlogged_until {
-            self.memory.watch.unlogged_until = now.ms + WATCH_MS;
-            tracing::warn!(
-                core = self.number(),
-                connections = keys.len(),
-                total,
-                peer = peer.as_deref().unwrap_or("unknown"),
-                "connection closed: {why}"
-            );
-        }
+        tracing::warn!(
+            core = self.number(),
+            connections = keys.len(),
+            peer = peer.as_deref().unwrap_or("unknown"),
+            "connection closed: {why}"
+        );
+        count.fetch_add(keys.len() as u64, Ordering::Relaxed);
         for key in keys {
             if let Some(conn) = self.conns.get(*key) {
                 tracing::debug!(
@@ -311,8 +302,7 @@ impl PerCoreInboundMemory {
     /// Returns the time in milliseconds at which the next step of the scan for stalled frames is
     /// due.
     pub(crate) fn watch_due_ms(&self) -> Option<u64> {
-        let scan = (!self.watch.list.is_empty()).then_some(self.watch.due_ms);
-        scan.into_iter().chain(self.silence_due_ms).min()
+        (!self.watch.list.is_empty()).then_some(self.watch.due_ms)
     }
 
     /// Returns whether partly received frames alone use so much memory that the memory limiter

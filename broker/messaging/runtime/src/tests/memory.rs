@@ -567,9 +567,6 @@ fn a_stalled_frame_makes_room_for_one_that_comes() {
     let body = vec![3; 5 << 20];
     let whole = encode(&[ECHO, 0], &body);
     let mut stalled = server.connect();
-    // A connection that has completed a large frame may pause.
-    stalled.call(ECHO, &body);
-    eventually("no memory is held", || server.retained() == 0);
     stalled.0.write_all(&whole[..1 << 20]).unwrap();
     eventually("it is read", || server.retained() >= 1 << 20);
     let mut honest = server.connect();
