@@ -303,6 +303,14 @@ impl Account {
         needed < ceiling && is_small(self.held_by(owner), bytes, ceiling - needed)
     }
 
+    /// Returns whether `bytes` more would leave a quarter of the memory below the
+    /// [full mark](Self::full_mark) free. State that a client can do without needs that much room, so
+    /// that it never causes the refusal of other requests.
+    #[must_use]
+    pub fn has_spare_room(&self, bytes: u64) -> bool {
+        self.needed().saturating_add(bytes) <= self.full_mark() / 4 * 3
+    }
+
     /// Checks whether `owner` may be granted `bytes` more memory, without recording them as used.
     ///
     /// # Errors

@@ -23,6 +23,14 @@ fn a_greedy_tenant_stops_at_the_full_mark_and_others_go_on() {
 }
 
 #[test]
+fn spare_room_ends_well_before_the_full_mark() {
+    let account = Account::new(128 * MIB);
+    let _held = account.charge(Kind::Web, Owner::tenant("a"), 70 * MIB);
+    assert!(account.has_spare_room(2 * MIB) && !account.has_spare_room(3 * MIB));
+    assert!(Account::default().has_spare_room(1 << 40));
+}
+
+#[test]
 fn any_number_of_tenants_leaves_room_for_consumers() {
     let account = Account::new(128 * MIB);
     let owners = (0..100).map(|it| Owner::tenant(&it.to_string()));

@@ -115,7 +115,7 @@ fn create(properties: Vec<(String, String)>) -> SubscriptionRequest {
 
 #[test]
 fn each_repeated_command_is_refused_in_time_and_its_charges_come_back() {
-    let commands: [fn(u64) -> BaseCommand; 7] = [
+    let commands: [fn(u64) -> BaseCommand; 6] = [
         |n| say::producer(GREEDY, n, n, Some(&long(n))),
         |n| say::subscribe_command(say::subscribe(GREEDY, &long(n), true, n, n)),
         |n| say::subscribe_command(say::reader(GREEDY, &long(n), n, n)),
@@ -125,7 +125,6 @@ fn each_repeated_command_is_refused_in_time_and_its_charges_come_back() {
                 ..say::subscribe(GREEDY, "s", true, n, n)
             })
         },
-        |n| say::watch(n, n, "greedy/n", "persistent://greedy/n/.*", None),
         |n| layouts::look_up(n, &format!("{GREEDY}{}", long(n))),
         |n| layouts::join(n, n, &format!("{GREEDY}{n}"), &long(n)),
     ];
@@ -155,6 +154,22 @@ fn each_repeated_command_is_refused_in_time_and_its_charges_come_back() {
             (kept, 0)
         );
     }
+}
+
+#[test]
+fn watchers_leave_memory_for_consumers_and_their_charges_come_back() {
+    let mut world = world();
+    let (account, mut greedy) = (world.account(), ScriptedClient::connect(&mut world, 0));
+    let refused = (1..400).find(|n| {
+        let watch = say::watch(*n, *n, "greedy/n", "persistent://greedy/n/.*", None);
+        answer(&mut world, &mut greedy, &watch).contains(REASON)
+    });
+    let spared = account.needed().abs_diff(account.full_mark() / 4 * 3);
+    assert!(refused.is_some() && spared < LIMIT / 16, "{account:?}");
+    greedy.producer(&mut world, &format!("{GREEDY}-new"), 1);
+    world.cut(greedy.peer);
+    world.run_until_idle();
+    assert_eq!(account.held(Kind::Watchers), 0);
 }
 
 #[test]

@@ -295,9 +295,10 @@ impl GatewayMemoryReservation {
     }
 
     /// Moves the bytes from the shared pool to the broker's memory account, because they wait for
-    /// the application and not for a transfer. While the account has no room, they stay in the pool.
+    /// the application and not for a transfer. Unless the account has room to spare, they stay in the pool.
     pub(super) fn park(&mut self) {
         if self.pooled.is_some()
+            && self.account.pool.broker.has_spare_room(self.bytes as u64)
             && let Ok(charge) = self.account.reserve(self.bytes)
         {
             *self = Self {

@@ -53,8 +53,13 @@ impl TopicListWatcherIndex {
             return Err((ServerError::TooManyRequests, text));
         }
         let mut watcher = TopicListWatcher::new(namespace.to_owned(), pattern);
-        let charge = account.reserve(Kind::Watchers, owner, memory_of(&watcher));
-        watcher.charge = charge.map_err(cost::refusal)?;
+        let bytes = memory_of(&watcher);
+        // A client without a watcher polls, so consumers need the memory more.
+        if !account.has_spare_room(bytes) {
+            let text = "The broker is short of memory for topic list watchers (memoryLimit)";
+            return Err((ServerError::MetadataError, text.to_owned()));
+        }
+        watcher.charge = account.charge(Kind::Watchers, owner, bytes);
         self.by_namespace.add(namespace, session, id);
         self.count.take(owner, 1);
         Ok(watcher)
