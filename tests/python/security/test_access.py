@@ -182,9 +182,3 @@ def test_the_anonymous_role_does_not_open_closed_metrics(restart, tmp_path):
     key = SecretKey(tmp_path)
     broker = restart(*key.arguments, "--authenticate-metrics-endpoint", "--anonymous-user-role=guest")
     assert [status(broker, headers, "/metrics") for headers in ({}, bearer(key.token("a")))] == [401, 200]
-
-
-def test_a_scrape_need_not_name_its_authentication_method(restart, tmp_path):
-    key = SecretKey(tmp_path)
-    broker, token = restart(*key.arguments, "--strict-auth-method"), bearer(key.token("a"))
-    assert [status(broker, token, "/metrics"), status(broker, token)] == [200, 401]

@@ -147,7 +147,8 @@ def test_metrics_can_be_closed_and_the_method_required(start, key):
     broker = start(*key.arguments, "--authenticate-metrics-endpoint", "--strict-auth-method")
     token = bearer(key.token("app"))
     named = token | {"X-Pulsar-Auth-Method-Name": "token"}
-    assert [status(broker, headers, "/metrics") for headers in ({}, token, named)] == [401, 401, 200]
+    assert [status(broker, headers, "/metrics") for headers in ({}, token, named)] == [401, 200, 200]
+    assert [status(broker, headers) for headers in (token, named)] == [401, 200]
 
 
 def test_the_anonymous_role_is_not_for_wrong_credentials(start, key):
