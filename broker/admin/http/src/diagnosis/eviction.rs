@@ -110,8 +110,44 @@ impl OldestLedgers {
     }
 }
 
+/// The deleted ledgers that count as free space, because their files may not be deleted yet.
+#[derive(Default)]
+struct PendingSpace {
+    /// The bytes of each round, with the time until which they count. [`RECLAIM_TIME`] bounds it.
+    rounds: VecDeque<(Instant, u64)>,
+    /// The size of the unclaimed ledgers after the last round, in bytes.
+    unclaimed: u64,
+}
+
+impl PendingSpace {
+    fn bytes(&self) -> u64 {
+        self.rounds.iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Takes off the unclaimed messages that have arrived since the last round. Otherwise space that
+    /// is free already would count twice, and a steady producer would outrun the deletions.
+    fn note_unclaimed(&mut self, unclaimed: u64) {
+        let mut arrived = unclaimed.saturating_sub(self.unclaimed);
+        for (_, bytes) in &mut self.rounds {
+            let used = arrived.min(*bytes);
+            (*bytes, arrived) = (*bytes - used, arrived - used);
+        }
+        self.unclaimed = unclaimed;
+    }
+
+    fn note_deleted(&mut self, bytes: u64) {
+        self.unclaimed = self.unclaimed.saturating_sub(bytes);
+        self.rounds
+            .push_back((Instant::now() + RECLAIM_TIME, bytes));
+    }
+}
+
 /// Deletes as many unclaimed messages as `room` requires, and returns their bytes.
-async fn evict(api: &ApiState, room: DiskRoom) -> Result<u64, ApiError> {
+async fn evict(
+    api: &ApiState,
+    room: DiskRoom,
+    pending: &mut PendingSpace,
+) -> Result<u64, ApiError> {
     let query = Arc::new(DiagnosisQuery {
         filter: DiagnosisFilter {
             keepers: true,
@@ -126,7 +162,9 @@ async fn evict(api: &ApiState, room: DiskRoom) -> Result<u64, ApiError> {
         (found.filter(|it| scan.includes(core, &it.topic))).for_each(|it| oldest.add(it));
     })
     .await?;
-    let missing = room.missing(oldest.bytes);
+    pending.note_unclaimed(oldest.bytes);
+    let left = room.left + pending.bytes();
+    let missing = DiskRoom { left, ..room }.missing(oldest.bytes);
     let requests = oldest.shares(missing).into_iter().map(|(name, bytes)| {
         let (core, request) = (api.cores.core_of(&name), TopicRequest::Evict(bytes));
         (core, AdminRequest::Topic { name, request })
@@ -141,24 +179,24 @@ async fn evict(api: &ApiState, room: DiskRoom) -> Result<u64, ApiError> {
 
 /// Watches the volume of a single broker. A cluster has none.
 pub(crate) async fn watch(api: ApiState) {
-    let (mut pending, mut settled) = (VecDeque::<(Instant, u64)>::new(), None);
+    let (mut pending, mut settled) = (PendingSpace::default(), None);
     let mut pause = INTERVAL;
     while api.peers.is_none() {
         tokio::time::sleep(std::mem::replace(&mut pause, INTERVAL)).await;
         let began = Instant::now();
-        pending.retain(|(until, _)| began < *until);
-        let Some(mut room) = DiskRoom::if_short(&api.broker.sample()) else {
+        pending.rounds.retain(|(until, _)| began < *until);
+        let Some(room) = DiskRoom::if_short(&api.broker.sample()) else {
             continue;
         };
-        room.left += pending.iter().map(|(_, bytes)| bytes).sum::<u64>();
+        let left = room.left + pending.bytes();
         // A disk that neither fills nor is full needs no further scan.
-        if room.left > 0 && settled == Some(room) {
+        if left > 0 && settled == Some(DiskRoom { left, ..room }) {
             continue;
         }
         settled = None;
-        match evict(&api, room).await {
-            Ok(0) => settled = Some(room),
-            Ok(bytes) => pending.push_back((Instant::now() + RECLAIM_TIME, bytes)),
+        match evict(&api, room, &mut pending).await {
+            Ok(0) => settled = Some(DiskRoom { left, ..room }),
+            Ok(bytes) => pending.note_deleted(bytes),
             Err(_) => tracing::debug!("a core did not answer the search for unclaimed messages"),
         }
         pause = SHORT_INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
@@ -190,6 +228,18 @@ mod tests {
                 DiskRoom { left, least }.missing(unclaimed * MIB),
                 missing * MIB
             );
+        }
+    }
+
+    #[test]
+    fn deleted_ledgers_count_as_free_only_until_new_messages_have_replaced_them() {
+        let mut pending = PendingSpace::default();
+        pending.note_unclaimed(100);
+        pending.note_deleted(10);
+        pending.note_deleted(20);
+        for (unclaimed, free) in [(70, 30), (85, 15), (60, 15), (200, 0)] {
+            pending.note_unclaimed(unclaimed);
+            assert_eq!(pending.bytes(), free);
         }
     }
 
