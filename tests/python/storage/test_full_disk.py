@@ -88,6 +88,16 @@ def send_numbered(producer, numbers):
         time.sleep(0.03)
 
 
+def await_last_eviction(broker):
+    """The broker checks its disk every second, so the last messages can still cause a deletion, also under a reader."""
+    def is_steady():
+        before = broker.metric("vela_discarded_messages_total")
+        time.sleep(2.5)
+        return broker.metric("vela_discarded_messages_total") == before
+
+    eventually(is_steady, "no more messages are deleted")
+
+
 def read_to_the_end(reader):
     numbers = []
     while reader.has_message_available():
@@ -104,6 +114,7 @@ def test_unclaimed_messages_make_way_oldest_first_and_stop_no_producer(broker, c
     send_numbered(kept, range(20))
     send_numbered(flood, range(300))
     assert broker.metric("vela_publish_errors_total") == 0
+    await_last_eviction(broker)
 
     old, flood, kept = (read_to_the_end(client.create_reader(name, pulsar.MessageId.earliest)) for name in ("old", "flood", "kept"))
     assert (old, kept) == ([], list(range(20)))
@@ -139,6 +150,7 @@ def test_a_reader_that_would_fill_the_disk_is_named_and_overtaken(broker, client
     assert 'MiB because reader "forgotten' in why(broker, vela_binary, "--disk")
     send_numbered(producer, range(30, 300))
     assert broker.metric("vela_publish_errors_total") == 0
+    await_last_eviction(broker)
     read = read_to_the_end(reader)
     assert read[:2] == [0, 1] and 30 < read[2] < 290 and read[2:] == list(range(read[2], 300))
     assert "because the disk was filling up" in why(broker, vela_binary)
