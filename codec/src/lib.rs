@@ -8,7 +8,7 @@
 //!
 //! Protocol: <https://pulsar.apache.org/docs/next/developing-binary-protocol/>.
 //!
-//! This crate is stable: a program that is written against a release works with later ones.
+//! This crate is stable: what the manual shows of it keeps working in later releases.
 
 pub mod batch;
 pub mod checksum;

@@ -13,7 +13,7 @@
 //!   message.
 //! * [`FrameBudget`] and [`Budget`] admit the memory for partially received frames.
 //!
-//! This crate is stable: a program that is written against a release works with later ones.
+//! This crate is stable: what the manual shows of it keeps working in later releases.
 
 pub mod account;
 pub mod bucket;

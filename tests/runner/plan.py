@@ -74,9 +74,9 @@ FULL = [
          f"cargo-nextest nextest list {WORKSPACE} --cargo-profile $TEST_PROFILE --list-type binaries-only -T json "
          f">{COMPILED}/binaries.json; "
          f"cargo metadata --locked --no-deps --format-version 1 >{COMPILED}/cargo.json", Kind.COMPILES, "compile", AFTER_COMPILE),
-    Step("clippy", "the lints of the Rust code; whether the programs of earlier releases compile",
+    Step("clippy", "the lints of the Rust code",
          f"cargo clippy {WORKSPACE} --profile $TEST_PROFILE --all-targets "
-         "--features vela-fuzz/programs,vela-released/programs -- -D warnings",
+         "--features vela-fuzz/programs -- -D warnings",
          Kind.COMPILES, "clippy", AFTER_SETUP),
     Step("compile-loom", "builds the limiter for loom", f"{LOOM} --no-run", Kind.COMPILES, "loom", AFTER_SETUP),
     Step("examples", "the examples in the crates' documentation", f"cargo test {WORKSPACE} --profile $TEST_PROFILE --doc", Kind.COMPILES),
@@ -124,7 +124,7 @@ FULL = [
     Step("compare", "what scripts/compare decides and calculates",
          pytest("bench/tests/test_compare*.py"), needs="compare", after=AFTER_SETUP),
     Step("dependencies", "licenses, bans and sources of the crates", "scripts/check-dependencies", needs="dependencies", after=AFTER_SETUP),
-    Step("runner", "the code of scripts/test, the isolation of tests, the checksums of the released programs",
+    Step("runner", "the code of scripts/test and the isolation of tests",
          pytest("tests/runner"), needs="compare"),
 ]
 
@@ -330,10 +330,6 @@ LONG = {
              f"tests/functions/run {REPORT}", Kind.TIMED, "functions", only_here=("tests/functions/",)),
         Step("large-packages", "a package of 200 MiB through brokers with 128 MiB, and through a restore",
              pytest("-raP -m long tests/python/{bucket/test_bucket,cluster/test_cluster}_packages.py"), Kind.TIMED, "cluster"),
-    ],
-    "api": [
-        Step("semver", "cargo-semver-checks on the stable crates, against each release since 0.2.0", "tests/released/semver",
-             Kind.COMPILES, "semver", AFTER_SETUP),
     ],
     "kubernetes": [
         Step("production", "the guide for production under load, against Kubernetes' API server; upgrades of the chart; needs root",

@@ -30,7 +30,7 @@ impl MessageView {
     }
 
     /// Parses a MESSAGE like [`Self::parse`], and also returns its redelivery count, which
-    /// `vela-bench` needs. Adding that as a field would break the stable API.
+    /// `vela-bench` needs.
     #[doc(hidden)]
     pub fn parse_with_redelivery_count(command: &[u8]) -> Result<(Self, u32), Malformed> {
         const CONSUMER_ID: u32 = key(1, VARINT);

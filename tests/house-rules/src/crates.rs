@@ -31,7 +31,7 @@ const LAYERS: &[&[&str]] = &[
     &["http", "cluster-io"],
     &["runtime"],
     &["broker"],
-    &["manual", "fuzz", "house-rules", "released"],
+    &["manual", "fuzz", "house-rules"],
 ];
 
 /// The folders of the workspace's crates.
