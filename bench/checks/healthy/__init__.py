@@ -1,0 +1,1 @@
+"""The healthy clients that run beside the offenders of every overload check, and the verdict on their waits."""
