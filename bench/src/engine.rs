@@ -14,6 +14,7 @@ use self::ending::StopSignalFlags;
 pub(crate) use self::phase::BenchRunPhase;
 use crate::consumers::{DeliveredMessageCounts, LoadGenConsumerSettings};
 use crate::error::{BenchError, Result, fail};
+use crate::healthy::{HealthySenderStats, HealthySenders};
 use crate::links::IoReadyConnectionQueue;
 use crate::measure::{
     self, RssSummary, RunLatencyHistogram, RunResourceUsage, monotonic_ns, ns, own_cpu_seconds,
@@ -134,6 +135,7 @@ pub(crate) struct BenchRunOutcome {
     /// Number of messages that were due in the measurement window but never sent.
     pub(crate) unsent: u64,
     pub(crate) verification: VerificationResults,
+    pub(crate) healthy: Vec<HealthySenderStats>,
     pub(crate) interrupted: bool,
     /// The reasons why the benchmark run is invalid, such as lost messages. Empty for a valid run.
     pub(crate) faults: Vec<String>,
@@ -213,13 +215,14 @@ pub(crate) fn run(
         .map(BrokerMetricsScraper::start)
         .transpose()?;
     progress.note("opening connections");
+    let control = Arc::new(SharedRunState::default());
+    let healthy = HealthySenders::start(spec, &control)?;
     let mut plan = setup::open(
         &spec.settings,
         &spec.place,
         spec.cpus.as_ref().map_or(1, Vec::len),
     )?;
     let order = spec.order(&plan);
-    let control = Arc::new(SharedRunState::default());
     let (intervals, intervals_from) = mpsc::channel();
     let (done_to, done) = mpsc::channel();
     let mut executors = Vec::new();
@@ -260,7 +263,7 @@ pub(crate) fn run(
         rss: Vec::new(),
         samples: Vec::new(),
     };
-    run.carry_out(&plan, progress)
+    healthy.finish(run.carry_out(&plan, progress)?)
 }
 
 impl BenchRunCoordinator<'_> {
@@ -569,6 +572,7 @@ impl BenchRunCoordinator<'_> {
             late_max,
             unsent,
             verification,
+            healthy: Vec::new(),
             interrupted,
             faults,
         })

@@ -21,6 +21,7 @@ mod credentials;
 mod engine;
 mod error;
 mod floor;
+mod healthy;
 mod hlog;
 mod idle;
 mod links;

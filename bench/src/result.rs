@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use crate::engine::{BacklogCatchUpStats, BenchRunOutcome, BenchRunPhase, BenchRunSpec};
 use crate::error::{BenchErrorContext as _, Result};
+use crate::healthy::HealthySenderStats;
 use crate::measure::{RssSummary, RunLatencyHistogram, own_rss_max};
 use crate::report::{PrintableReport, TextReportTable, grouped, mebibytes, time};
 use crate::scenario::Settings;
@@ -34,7 +35,7 @@ pub(crate) struct LatencyPercentiles {
 }
 
 impl LatencyPercentiles {
-    fn of(latencies: &RunLatencyHistogram) -> Option<Self> {
+    pub(crate) fn of(latencies: &RunLatencyHistogram) -> Option<Self> {
         let summary = latencies.summary();
         (summary.messages > 0).then_some(Self {
             count: summary.messages,
@@ -175,6 +176,7 @@ pub(crate) struct BenchResultFile {
     seconds: f64,
     publish: PublishResultStats,
     delivery: Option<ThroughputLatencyStats>,
+    healthy: Vec<HealthySenderStats>,
     drain: Option<BacklogCatchUpStats>,
     verification: VerificationResults,
     broker: BrokerResourceUsage,
@@ -239,6 +241,7 @@ impl BenchResultFile {
                 late_max_us: outcome.late_max as f64 / 1e3,
             },
             delivery: (settings.subscriptions > 0).then_some(delivery),
+            healthy: outcome.healthy.clone(),
             drain: outcome.drain,
             verification: outcome.verification.clone(),
             broker: broker_usage(spec, outcome, million),
@@ -336,14 +339,9 @@ fn series(outcome: &BenchRunOutcome) -> Vec<PerSecondRunStats> {
 
 impl PrintableReport for BenchResultFile {
     fn rows(&self, table: &mut TextReportTable) {
-        match self.faults.split_first() {
-            None => table.verdict(None),
-            Some((first, rest)) => {
-                table.verdict(Some(first));
-                for fault in rest {
-                    table.row("", fault.clone());
-                }
-            }
+        table.verdict(self.faults.first().map(String::as_str));
+        for fault in self.faults.iter().skip(1) {
+            table.row("", fault.clone());
         }
         table.row("scenario", self.scenario.clone());
         let side = |table: &mut TextReportTable, name: &str, side: &ThroughputLatencyStats| {
@@ -374,6 +372,9 @@ impl PrintableReport for BenchResultFile {
         side(table, "published", &self.publish.side);
         if let Some(delivery) = &self.delivery {
             side(table, "delivered", delivery);
+        }
+        for sender in &self.healthy {
+            sender.row(table);
         }
         if let Some(drain) = &self.drain {
             table.row(

@@ -124,6 +124,9 @@ settings! {
     stalled_connections: u32 = 0, "N";
     /// Bytes of the frame that each stalled connection sends
     stalled_bytes: u32 = 65_536, "BYTES" by bytes::<u32>;
+    /// Run a healthy sender of each size class beside the load, and invalidate the run if one waits
+    /// longer than this for a receipt; 0 runs none
+    healthy_within: f64 = 0.0, "SECONDS" by seconds;
     /// Accept duplicate deliveries that are marked as redeliveries, instead of invalidating the run
     expect_redelivered: bool = false, "BOOL";
     /// With a fixed rate: interval in microseconds at which sockets are polled and due messages are
@@ -203,6 +206,7 @@ impl Settings {
             ("warmup", self.warmup),
             ("duration", self.duration),
             ("patience", self.patience),
+            ("healthy_within", self.healthy_within),
         ] {
             if !(0.0..=1_000_000.0).contains(&value) {
                 return fail(format!(
@@ -304,6 +308,7 @@ mod tests {
             ("window = 0", "window"),
             ("slow_subscriptions = 2", "slow_subscriptions"),
             ("warmup = -1.0", "warmup"),
+            ("healthy_within = -1.0", "healthy_within"),
             (
                 "subscription_type = 'exclusive'\nconsumers = 2",
                 "consumers",

@@ -36,6 +36,10 @@ struct Broker {
 
 impl Broker {
     fn start(program: &Path) -> Self {
+        Self::with_flags(program, &[])
+    }
+
+    fn with_flags(program: &Path, flags: &[&str]) -> Self {
         let data = tempfile::tempdir().unwrap();
         let mut child = Command::new(program)
             .args([
@@ -51,6 +55,7 @@ impl Broker {
                 "--data-dir",
             ])
             .arg(data.path().join("data"))
+            .args(flags)
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
@@ -146,6 +151,7 @@ fn a_short_iot_is_valid_and_leaves_its_files() {
         (&1.into(), &true.into(), &"test".into())
     );
     assert_eq!(result["settings"]["devices"], 500);
+    assert_eq!(result["healthy"].as_array().unwrap().len(), 0);
     assert_eq!(result["faults"].as_array().unwrap().len(), 0);
     let publish = &result["publish"];
     let sent = publish["sent"].as_u64().unwrap();
@@ -261,6 +267,57 @@ fn a_number_of_messages_is_published_and_single_topics_are_read_back() {
     }
     let (code, _) = report(&broker, &format!("{read} 8 --messages 1 --patience 0.5"));
     assert_eq!(code, Some(3));
+}
+
+/// A second of light load, for any scenario.
+const SHORT: &str = "--topics 1 --clients 1 --rate 20 --warmup 0 --duration 1 --patience 60";
+const HEALTHY_SIZES: [&str; 4] = ["128", "100 000", "500 000", "5 000 000"];
+
+fn faults(result: &Value) -> Vec<&str> {
+    let faults = result["faults"].as_array().unwrap();
+    faults.iter().map(|fault| fault.as_str().unwrap()).collect()
+}
+
+#[test]
+fn the_overload_scenarios_report_a_healthy_sender_of_each_size() {
+    let broker = Broker::start(&broker_program());
+    for scenario in ["pressure", "slow-consumer"] {
+        let shown = text(&bench(&["run", scenario, "--show"]).stdout);
+        assert!(shown.contains("healthy_within = 1.0"), "{shown}");
+        let line = format!("run {scenario} {SHORT} --stalled-connections 2 --healthy-within 60");
+        let (code, result) = report(&broker, &line);
+        assert_eq!((code, faults(&result)), (Some(0), Vec::new()));
+        let senders = result["healthy"].as_array().unwrap();
+        assert_eq!(senders.len(), HEALTHY_SIZES.len());
+        for (sender, size) in senders.iter().zip(HEALTHY_SIZES) {
+            assert_eq!(sender["size"].to_string(), size.replace(' ', ""));
+            assert!(sender["latency_us"]["count"].as_u64().unwrap() > 0);
+        }
+    }
+}
+
+#[test]
+fn a_healthy_sender_that_stalls_in_the_warm_up_makes_the_run_invalid() {
+    let broker = Broker::with_flags(&broker_program(), &["--fault-sync-delay-millis", "100"]);
+    let short = SHORT.replace("--warmup 0 --duration 1", "--warmup 1 --duration 0");
+    let line = format!("run slow-consumer {short} --healthy-within 50ms");
+    let (code, result) = report(&broker, &line);
+    let faults = faults(&result);
+    assert_eq!((code, faults.len()), (Some(3), 4), "{faults:?}");
+    for (fault, size) in faults.iter().zip(HEALTHY_SIZES) {
+        let start = format!("a healthy send of {size} B ");
+        assert!(fault.starts_with(&start), "{fault}");
+    }
+}
+
+#[test]
+fn a_healthy_sender_that_is_refused_makes_the_run_invalid() {
+    let broker = Broker::with_flags(&broker_program(), &["--max-message-size", "1M"]);
+    let line = format!("run slow-consumer {SHORT} --healthy-within 60");
+    let (code, result) = report(&broker, &line);
+    let faults = faults(&result);
+    assert_eq!((code, faults.len()), (Some(3), 1), "{faults:?}");
+    assert!(faults[0].starts_with("a healthy send of 5 000 000 B failed"));
 }
 
 #[test]
