@@ -1,15 +1,20 @@
 """Tests of what `scripts/overload mixed` draws, reads and judges."""
 
 import os
+import re
 import subprocess
 import sys
 from dataclasses import fields
+from types import SimpleNamespace
 
 import pytest
 
+from checks.healthy.clients import NAMESPACE
+from checks.healthy.process import Wait
+from checks.link import IDS, Commands, Link, acknowledgment
 from checks.mixed import rules
 from checks.mixed.draw import FEATURES, LARGEST_MESSAGE, SIZES, Application, draw
-from checks.mixed.link import IDS, Commands, Link, acknowledgment
+from checks.mixed.offenders import Offender
 from checks.mixed.rules import Life, Sample, Use
 from compare.case import MIB
 from compare.options import ROOT
@@ -33,6 +38,10 @@ vela_shard_disk_full{{shard="0"}} {full}
 """, "now", use or Use())
 
 
+def clients(*waits, failures=()):
+    return SimpleNamespace(longest=max(waits, default=None), waits=waits, failures=failures, refusals=0)
+
+
 def test_a_seed_draws_the_same_in_another_process():
     shown = subprocess.check_output([sys.executable, ROOT / "scripts/overload", "mixed", "--show", "--first=0", "--count=20"],
                                     env={**os.environ, "PYTHONHASHSEED": "7"}, text=True)
@@ -50,6 +59,17 @@ def test_a_hundred_seeds_vary_every_dimension():
     assert len({(it.limit_mib, it.brokers, it.cores) for it in DRAWS[:100]}) == 8
     for field in fields(Application):
         assert len({getattr(each, field.name) for it in DRAWS[:100] for each in it.applications}) > 1, field.name
+
+
+def test_the_seeds_of_the_full_tier_have_every_offender():
+    seeds = re.search(r"overload mixed --seed ([\d ]+)", (ROOT / "tests/runner/plan.py").read_text())[1].split()
+    assert {type(each) for seed in seeds for each in draw(int(seed)).offenders} == set(Offender.__subclasses__())
+
+
+def test_healthy_clients_and_offenders_share_a_tenant_but_no_namespace_with_an_application():
+    for it in DRAWS:
+        neighbours = {each.name for each in it.applications if each.tenant == it.shared_tenant}
+        assert neighbours and neighbours.isdisjoint([NAMESPACE, *(each.name for each in it.offenders)])
 
 
 def test_no_application_waits_for_what_its_own_policies_forbid():
@@ -94,14 +114,21 @@ def test_the_disk_fails_beyond_a_bound_and_if_it_was_ever_full():
 
 
 def test_the_rules_of_time_follow_the_scale():
-    assert [rules.quiet(9, 1.1, [], scale).holds for scale in (1, 2)] == [False, True]
+    assert [rules.healthy([clients(Wait(1.1, 0, "a client", "a receipt"))], [], scale).holds for scale in (1, 2)] == [False, True]
     assert [rules.turns([sample(turn=0.21), sample()], scale).holds for scale in (1, 2)] == [False, True]
     assert rules.turns([sample(turn=0.05)], 1).holds
     assert not rules.turns([sample(work=rules.TURN_WORK + 1), sample()], 25).holds
 
 
-def test_a_quiet_tenant_that_is_refused_fails_at_any_scale():
-    assert rules.quiet(0, 0, ["refused"], 100).holds is False
+def test_a_healthy_client_that_is_refused_fails_at_any_scale():
+    assert rules.healthy([clients(failures=["refused"])], [], 100).holds is False
+    assert rules.healthy([clients()], [], 100) == rules.NOT_REACHED
+
+
+def test_the_verdict_names_the_longest_wait_and_its_stage():
+    waits = Wait(0.5, 1, "a producer", "a receipt"), Wait(3, 5, "a worker", "a job")
+    verdict = rules.healthy([clients(each) for each in waits], [(0, "the start"), (4, "the load"), (6, "the trimming")], 1)
+    assert verdict.evidence == "at the load: a worker waited 3.00 s for a job; 1 of 2 waits took over 1 s"
 
 
 @pytest.mark.parametrize(("held", "holds"), [

@@ -4,11 +4,14 @@ A seed makes three or four of these large at once: connections, bytes, messages,
 of these features: many tenants, partitions, fan-out, readers, idle readers, catching up, slow uplinks, slow downlinks, publish rates,
 dispatch rates, quotas, delays, TLS, two cores, two brokers, early sorting. These rates and speeds end after two to five seconds.
 Half of the seeds add hundreds of readers on links from 100 kbit/s, which stay slow for the whole run, beside frozen ones.
+Each of these offenders is in half of the seeds: silent half-sent frames, slow WebSocket workers with batches of the default size, schema
+checks against many versions, a restarting worker with a selector, patterns, searches. They begin before the load, in one of its tenants.
 After the load come kill -9, a start or a take-over, some more use, and `vela check`, all under the same limit. The rules:
 
   memory    no process is killed, or exceeds the limit together with its sockets and dirty pages.
   disk      the volume is never full, and topics and files come down to what their policies keep.
-  quiet     a tenant with a topic in each shard has each receipt and delivery within 1 s.
+  healthy   no healthy client is closed, or waits for over 1 s. In the offenders' tenant and in another, they publish and consume 8 bytes
+            to 5 MB, also over WebSocket, and make admin calls, on long-lived and on new connections. The offenders' workers count too.
   progress  each send gets a receipt; each consumer that reads stays connected and gets all that is due; the check finds no damage.
   refusals  nothing is refused while caches, copies of scheduled messages and loaded idle topics take over an eighth of the limit.
             A client that is refused for memory eight times gives up, and is owed nothing.
@@ -86,7 +89,7 @@ def main(arguments: list[str]) -> int:
     if args.show:
         print(*map(draw, seeds), sep="\n")
         return 0
-    allow_open_files(8000)
+    allow_open_files(12_000)
     broken: dict[str, list[int]] = {}
     for installation in map(draw, seeds):
         print(installation, flush=True)

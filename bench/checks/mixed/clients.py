@@ -17,14 +17,15 @@ from harness.broker import BrokerProcess
 from rawpulsar import wire
 from rawpulsar.frames import base_command, entry_bytes, frame
 
+from ..healthy.process import SHORT_OF_MEMORY
+from ..link import CHUNK, Arrivals, Link, Pace, acknowledgment, dial, permits
 from .draw import SLOW_SPEEDS, WEEK, Application
-from .link import CHUNK, Arrivals, Link, Pace, acknowledgment, dial, permits
 from .policies import lift_rate
 from .site import Site
 
 #: A client that is refused for memory so often gives up. The rule of refusals judges whether the broker was right.
 TRIES, RETRY_SECONDS = 8, 0.3
-SHORT_OF_MEMORY, OVER_QUOTA = "short of memory", "ProducerBlockedQuota"
+OVER_QUOTA = "ProducerBlockedQuota"
 #: The subscriptions that an application that leaves has open at a time.
 VISIT = 2000
 #: Further connections of an application are plain: a handshake costs this program up to 10 ms.
@@ -76,8 +77,8 @@ def opening(command: str, topic: Topic, number: int, more: bytes = b"") -> bytes
 class Clients:
     """`stage` says what they are doing, if anything."""
 
-    def __init__(self, application: Application, site: Site, quiet_round: Callable[[], Awaitable[None]]) -> None:
-        self.application, self._site, self._quiet_round = application, site, quiet_round
+    def __init__(self, application: Application, site: Site, healthy_round: Callable[[], Awaitable[None]]) -> None:
+        self.application, self._site, self._healthy_round = application, site, healthy_round
         self.topics = [Topic(name) for name in application.topic_names()]
         self.stage, self._moved_at, self._last_error = "", 0.0, ""
         self.topics_in_use = self.deliveries = self.given_up = self.reconnects = 0
@@ -89,7 +90,7 @@ class Clients:
     def after_the_kill(self) -> "Clients":
         """Clients for some of the topics, with one more message for each. An absent subscription comes back for all that it is owed."""
         it = self.application
-        again = Clients(replace(Application(it.name, it.tenant), subscription_type=it.subscription_type), self._site, self._quiet_round)
+        again = Clients(replace(Application(it.name, it.tenant), subscription_type=it.subscription_type), self._site, self._healthy_round)
         comes_back = it.absent and not it.retention_mib
         used = [topic for topic in self.topics if topic.owed]
         again.topics = [topic if comes_back else Topic(topic.name) for topic in used[:: len(used) // TOPICS_AFTER_THE_KILL + 1]]
@@ -169,10 +170,10 @@ class Clients:
         self._require_consumers()
 
     async def _lift(self, policy: str, rate: int, work: asyncio.Future[None]) -> None:
-        """The quiet tenant has to be served while the rate still holds."""
+        """The healthy clients have to be served while the rate still holds."""
         if rate:
             await asyncio.wait([work], timeout=self.application.slow_seconds)
-            await self._quiet_round()
+            await self._healthy_round()
             await asyncio.to_thread(lift_rate, self._site.brokers[0], self.application, policy)
 
     async def _connect(self, broker: BrokerProcess) -> Link | None:

@@ -7,6 +7,9 @@ from random import Random
 
 from compare.case import MIB
 
+from ..healthy.clients import NAMESPACE
+from .offenders import Offender, Patterns, SchemaChecks, Searches, SelectorRestarts, SilentFrames, SlowWorkers
+
 KIB = 1 << 10
 WEEK = 7 * 86_400
 LARGEST_MESSAGE = 5_000_000
@@ -100,13 +103,17 @@ class Installation:
     shards: int
     sorting_seconds: int
     applications: tuple[Application, ...]
+    #: The tenant of a large application. It also has the offenders, and half of the healthy clients.
+    shared_tenant: str
+    offenders: tuple[Offender, ...]
 
     def __str__(self) -> str:
         small = [each for each in self.applications if each.name == "small"]
         return "\n  ".join([
             f"seed {self.seed}: {self.limit_mib} MiB, brokers={self.brokers} cores={self.cores} shards={self.shards} "
             f"sorting_seconds={self.sorting_seconds}, {len(small)} small tenants; {', '.join(sorted(self.features))}",
-            *(str(each) for each in self.applications if each not in small)])
+            *(str(each) for each in self.applications if each not in small),
+            f"{self.shared_tenant}/{NAMESPACE}", *(f"{self.shared_tenant}/{each}" for each in self.offenders)])
 
 
 def between(random: Random, least: float, most: float) -> int:
@@ -217,6 +224,17 @@ def slow_links(random: Random) -> Application:
                        slow_readers=between(random, 100, 400), idle_readers=between(random, 10, 100))
 
 
+def offenders(random: Random, factor: int) -> tuple[Offender, ...]:
+    sizes = [between(random, *bounds) for bounds in ((16 * KIB, 127 * KIB), (128 * KIB, MIB), (1100 * KIB, LARGEST_MESSAGE))]
+    kinds = [SilentFrames(between(random, 200, 5000), tuple(sorted(random.sample(sizes, random.randint(1, 3))))),
+             SlowWorkers(between(random, 100, 160) * factor, random.choice([1, 10, 50])),
+             SchemaChecks(between(random, 100, 300), between(random, 60, 120)),
+             SelectorRestarts(between(random, 150, 250), between(random, 80_000, 160_000)),
+             Patterns(between(random, 100, 400), between(random, 100, 400)),
+             Searches(between(random, 2, 8), between(random, 20_000, 60_000))]
+    return tuple(each for each in kinds if random.random() < 0.5)
+
+
 def draw(seed: int) -> Installation:
     random = Random(seed)
     limit, factor = random.choice(list(LIMITS.items()))
@@ -237,4 +255,6 @@ def draw(seed: int) -> Installation:
     if random.random() < 0.5:
         features.append("slow links")
         applications.append(slow_links(random))
-    return Installation(seed, limit, frozenset(features), brokers, cores, shards, 2 if "sorting" in features else 30, tuple(applications))
+    shared_tenant = random.choice([each.tenant for each in applications if each.name != "small"])
+    return Installation(seed, limit, frozenset(features), brokers, cores, shards, 2 if "sorting" in features else 30, tuple(applications),
+                        shared_tenant, offenders(random, factor))

@@ -23,8 +23,11 @@ def policies(it: Application) -> dict[str, object]:
 
 
 def furnish(broker: Broker, installation: Installation) -> None:
-    for tenant in sorted({it.tenant for it in installation.applications}):
+    """The shared tenant exists already."""
+    for tenant in sorted({it.tenant for it in installation.applications} - {installation.shared_tenant}):
         call(broker, "PUT", f"tenants/{tenant}", {"allowedClusters": ["standalone"]})
+    for offender in installation.offenders:
+        call(broker, "PUT", f"namespaces/{installation.shared_tenant}/{offender.name}")
     for it in installation.applications:
         call(broker, "PUT", f"namespaces/{it.namespace}")
         for route, body in policies(it).items():

@@ -10,9 +10,10 @@ from compare.case import MIB
 from compare.limited import LONGEST_TURN
 from compare.servers import ENTRY_OVERHEAD
 
+from ..healthy.clients import BYTES_A_SECOND, MOST_SECONDS, TOUR_BYTES, judge
+from ..healthy.process import ClientProcess
 from .draw import KIB, Application, Installation
 
-QUIET_SECONDS = 1.0
 #: The CPU time finds work that the broker does not count, and is too long for noise to reach.
 TURN_WORK, TURN_SECONDS = 20_000, 0.2
 SEGMENT_MIB, LEDGER_MIB = 16, 2
@@ -117,7 +118,11 @@ def memory(lives: Sequence[Life], limit_mib: int) -> Verdict:
 
 def volume_bytes(it: Installation) -> int:
     """Room for all that is published and for a sorted copy, beside the segments and the reserve of each shard."""
-    return 3 * sum(each.published_bytes + 100 * each.entries for each in it.applications) + (it.shards + 1) * 8 * SEGMENT_MIB * MIB
+    published = sum(each.published_bytes + 100 * each.entries for each in it.applications)
+    published += sum(each.published_bytes for each in it.offenders)
+    # What the healthy clients publish is acknowledged at once, and stays only until the next sort.
+    passing = TOUR_BYTES + BYTES_A_SECOND * it.sorting_seconds
+    return 3 * published + passing + (it.shards + 1) * 8 * SEGMENT_MIB * MIB
 
 
 def kept_bytes(it: Application) -> int:
@@ -141,10 +146,13 @@ def disk(sizes: dict[str, tuple[float, float]], samples: Iterable[Sample]) -> Ve
                    ", ".join(f"{name} {size / MIB:.0f} of {most / MIB:.0f} MiB" for name, (size, most) in sizes.items()) or "no bound")
 
 
-def quiet(rounds: int, longest: float, errors: Sequence[str], scale: float) -> Verdict:
-    most = QUIET_SECONDS * scale
-    evidence = "; ".join([f"the longest of {rounds} rounds took {longest:.2f} s of {most:g}", *errors])
-    return Verdict(longest <= most and not errors, evidence) if longest or errors else NOT_REACHED
+def healthy(processes: Sequence[ClientProcess], stages: Sequence[tuple[float, str]], scale: float) -> Verdict:
+    """`stages` has what went on from each time on."""
+    holds, evidence = judge(processes, MOST_SECONDS * scale)
+    if longest := max((each.longest for each in processes if each.longest), default=None):
+        moment = next((stage for began, stage in reversed(stages) if began <= longest.began), "the start")
+        return Verdict(holds, f"at {moment}: {evidence}")
+    return Verdict(False, evidence) if any(each.failures for each in processes) else NOT_REACHED
 
 
 def refusals(histories: Sequence[Sequence[Sample]], given_up: int, limit_mib: int) -> Verdict:

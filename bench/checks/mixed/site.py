@@ -21,8 +21,8 @@ from harness.broker import BrokerProcess
 from harness.children import spawn
 from harness.cluster import Cluster, cluster_with_minio
 from harness.volume import small_volume
-from rawpulsar.frames import crc32c
 
+from ..healthy.connections import Target, shard_of
 from .draw import Installation
 from .rules import LEDGER_MIB, SEGMENT_MIB, Life, volume_bytes
 
@@ -50,7 +50,7 @@ class Site:
     def start(self) -> None:
         it = self._installation
         flags = [*FLAGS, f"--shards={it.shards}", f"--segment-cleaning-interval-seconds={it.sorting_seconds}", *self._args.vela_arguments]
-        if "selectors" in it.features:
+        if "selectors" in it.features or any(each.selectors for each in it.offenders):
             flags.append("--entry-filter-names=jms")
         if "tls" in it.features:
             authority = Authority(self._folder)
@@ -106,16 +106,12 @@ class Site:
         return [Life(name, watch.peak_mib, None if watch.child in self._killed else watch.child.poll())
                 for name, watch in self._watches.items()]
 
-    def shard(self, topic: str) -> int:
-        return int(crc32c(topic.encode())) % self._installation.shards
-
     def owner(self, topic: str) -> BrokerProcess:
-        return self._owners[self.shard(topic)] if len(self.brokers) > 1 else self.brokers[0]
+        return self._owners[shard_of(topic, self._installation.shards)] if len(self.brokers) > 1 else self.brokers[0]
 
-    def quiet_topics(self, broker: BrokerProcess) -> list[str]:
-        """One in each of its shards."""
-        names = {self.shard(name): name for name in (f"persistent://public/default/quiet{number}" for number in range(200))}
-        return [name for name in names.values() if self.owner(name) is broker]
+    def target(self, broker: BrokerProcess) -> Target:
+        owned = tuple(shard for shard, owner in enumerate(self._owners) if owner is broker or len(self.brokers) == 1)
+        return Target(broker.url, broker.admin, self._installation.shards, owned)
 
     def address(self, broker: BrokerProcess, tls: bool) -> tuple[str, int, ssl.SSLContext | None]:
         return (broker.host, urlparse(broker.url_tls).port or 0, self._tls) if tls else (broker.host, broker.port, None)

@@ -5,7 +5,7 @@ import asyncio
 import http.client
 import subprocess
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, TextIO
 
@@ -13,11 +13,12 @@ from compare.processes import Unable, require
 from compare.servers import call
 from harness.polling import TimedOut
 
+from ..healthy.clients import MOST_SECONDS, HealthyClients, create_namespaces
+from ..healthy.process import REPORT_SECONDS, ClientProcess, Wait
 from . import rules
 from .clients import Clients, together
 from .draw import Installation
 from .policies import furnish
-from .probe import Probe
 from .rules import Sample, Use, Verdict
 from .site import Site
 
@@ -27,13 +28,15 @@ FAILURES = (*NO_ANSWER, Unable, RuntimeError, TimedOut, subprocess.TimeoutExpire
 
 
 class Trial:
-    """`timeline` gets a line for each scrape, and the brokers' diagnoses after a failure."""
+    """`timeline` gets a line for each scrape and for the longest wait of each healthy client, and the brokers' diagnoses after a failure."""
 
     def __init__(self, installation: Installation, args: argparse.Namespace, site: Site, timeline: TextIO) -> None:
         self._installation, self._args, self._site, self._timeline = installation, args, site, timeline
-        self._clients = [Clients(each, site, self._quiet_round) for each in installation.applications]
-        self._probes: list[Probe] = []
-        self._running_probes: list[Probe] = []
+        self._clients = [Clients(each, site, self._healthy_round) for each in installation.applications]
+        #: All whose waits are judged, and the healthy clients that are running.
+        self._processes: list[ClientProcess] = []
+        self._healthy: list[HealthyClients] = []
+        self._stages: list[tuple[float, str]] = []
         self._histories: dict[int, list[Sample]] = {}
         self._sizes: dict[str, tuple[float, float]] | None = None
         self._stage, self._began, self._scraping = "the first start", time.monotonic(), asyncio.Lock()
@@ -43,7 +46,7 @@ class Trial:
         try:
             self._site.start()
             asyncio.run(self._course())
-            self._stage = "the check"
+            self._enter("the check")
             self._site.check()
         except FAILURES as error:
             failure = f"at {self._moment()}: {str(error).partition(chr(10))[0] or repr(error)}"
@@ -57,50 +60,47 @@ class Trial:
     async def _course(self) -> None:
         try:
             await self._watched(self._load())
-            self._stop_probes()
-            self._stage = "the start" if self._installation.brokers == 1 else "the take-over"
+            self._stop_processes()
+            self._enter("the start" if self._installation.brokers == 1 else "the take-over")
             self._site.crash()
             self._disconnect()
             await self._watched(self._recovery())
         finally:
-            self._stop_probes()
+            self._stop_processes()
             self._disconnect()
 
     async def _load(self) -> None:
-        self._stage = "the admin calls"
-        await self._start_probes()
+        self._enter("the admin calls")
+        await asyncio.to_thread(create_namespaces, self._site.target(self._site.brokers[0]), self._installation.shared_tenant)
+        await self._start_healthy()
         await asyncio.to_thread(furnish, self._site.brokers[0], self._installation)
         for links in (each for each in self._clients if each.application.slow_readers):
-            await self._slow_links(links)
-        self._stage = "the load"
+            self._enter("the slow links")
+            await links.run()
+        offenders_have_finished = await self._start_offenders()
+        await self._healthy_tour()
+        self._enter("the load")
         others = [each for each in self._clients if not each.application.slow_readers]
         for is_late in (False, True):
             await together(each.run() for each in others if each.application.is_late == is_late)
-        self._stage = "the trimming"
+        await self._until([offenders_have_finished], "the offenders have not finished")
+        self._enter("the end of the load")
+        await self._healthy_tour()
+        self._enter("the trimming")
         await self._await_policies()
-        await self._quiet_round()
-
-    async def _slow_links(self, links: Clients) -> None:
-        """They start first, and keep reading. While they are the only load, the quiet tenant also gets messages of their size."""
-        self._stage = "the slow links"
-        await links.run()
-        self._stop_probes()
-        await self._start_probes(links.application.size)
-        await self._quiet_round()
-        self._stop_probes()
-        await self._start_probes()
+        await self._healthy_round()
 
     async def _recovery(self) -> None:
         deadline = time.monotonic() + self._args.patience
         while disorder := await asyncio.to_thread(self._site.disorder):
             require(time.monotonic() < deadline, disorder)
             await asyncio.sleep(SAMPLE_SECONDS)
-        self._stage = f"the use after {self._stage}"
-        await self._start_probes()
+        self._enter(f"the use after {self._stage}")
+        await self._start_healthy()
         returning = [each.after_the_kill() for each in self._clients]
         self._clients += returning
         await together(each.run() for each in returning)
-        await self._quiet_round()
+        await self._healthy_round()
 
     async def _await_policies(self) -> None:
         """Until the disk is within its bounds. Files follow their topics only as the shards sort, so that is made to happen soon."""
@@ -154,17 +154,23 @@ class Trial:
         async with self._scraping:
             for broker in self._site.brokers:
                 text = await asyncio.to_thread(broker.http, "/metrics", timeout=self._args.patience)
+                self._stages.append((time.monotonic(), self._moment()))
                 sample = Sample(text, self._moment(), self._use())
                 self._histories.setdefault(broker.pid, []).append(sample)
                 print(f"{broker.log_path.stem} {sample}; {sample.refusals:.0f} refusals, turn {sample.longest_turn * 1000:.0f} ms, "
-                      f"quiet {self._longest_wait():.2f} s {self._quiet_waits()}; {sample.waits}", file=self._timeline, flush=True)
+                      f"{sample.waits}", file=self._timeline, flush=True)
 
     def _use(self) -> Use:
         used = [(each.topics_in_use, each.application) for each in self._clients]
-        return Use(sum(count for count, _ in used),
+        offenders = self._installation.offenders
+        return Use(sum(count for count, _ in used) + sum(each.topics for each in offenders),
                    sum(count * (it.subscriptions + it.absent + it.readers + it.idle_readers + it.slow_readers) for count, it in used),
                    sum(it.published_bytes * it.subscriptions for _, it in used if it.delay_seconds),
-                   sum(each.selectors for each in self._clients))
+                   sum(each.selectors for each in self._clients) + sum(each.selectors for each in offenders))
+
+    def _enter(self, stage: str) -> None:
+        self._stage = stage
+        self._stages.append((time.monotonic(), self._moment()))
 
     def _activity(self) -> str:
         busy = dict.fromkeys(f"{each.application.name} {each.stage}" for each in self._clients if each.stage)
@@ -173,23 +179,54 @@ class Trial:
     def _moment(self) -> str:
         return f"{time.monotonic() - self._began:.1f} s, {self._activity()}"
 
-    async def _start_probes(self, size: int = 8) -> None:
-        self._running_probes = [Probe(broker, self._site.quiet_topics(broker), size) for broker in self._site.brokers]
-        self._probes += self._running_probes
-        await self._quiet_round()
+    async def _start_healthy(self) -> None:
+        for broker in self._site.brokers:
+            self._healthy.append(HealthyClients(self._site.target(broker), self._installation.shared_tenant, fills_memory=True))
+            self._processes.append(self._healthy[-1])
+        await self._until([each.is_prepared for each in self._healthy], "the healthy clients have not connected")
+        await self._healthy_round()
 
-    async def _quiet_round(self) -> None:
-        await together(each.next_round(rules.QUIET_SECONDS * self._args.time_scale) for each in self._running_probes)
+    async def _start_offenders(self) -> Callable[[], bool]:
+        """The result tells whether they have finished."""
+        it = self._installation
+        self._enter("the offenders' preparation")
+        for each in it.offenders:
+            each.place(self._site.target(self._site.brokers[0]), it.shared_tenant)
+        self._processes.append(process := ClientProcess(it.offenders))
+        await self._until([process.is_prepared], "the offenders have not prepared")
+        self._enter("the offenders")
+        has_finished = process.tour()
+        # So that their first requests come before those of the healthy clients.
+        await asyncio.sleep(2 * SAMPLE_SECONDS)
+        return has_finished
 
-    def _longest_wait(self) -> float:
-        return max((each.longest for each in self._probes), default=0)
+    async def _until(self, conditions: list[Callable[[], bool]], otherwise: str) -> None:
+        deadline = time.monotonic() + self._args.patience
+        while not all(each() for each in conditions):
+            require(time.monotonic() < deadline, f"{otherwise} within {self._args.patience:g} s")
+            await asyncio.sleep(REPORT_SECONDS)
 
-    def _quiet_waits(self) -> dict[str, int]:
-        return {what: sum(each.states.count(what) for each in self._probes) for what in ("receipts", "deliveries")}
+    async def _served(self, conditions: list[Callable[[], bool]]) -> None:
+        """Their waits count whether or not they end, so a seed goes on if one has taken too long."""
+        deadline = time.monotonic() + self._args.patience
+        while not all(each() for each in conditions) and time.monotonic() < deadline:
+            if (longest := self._longest_wait()) and longest.seconds > MOST_SECONDS * self._args.time_scale:
+                return
+            await asyncio.sleep(REPORT_SECONDS)
 
-    def _stop_probes(self) -> None:
-        while self._running_probes:
-            self._running_probes.pop().stop()
+    async def _healthy_round(self) -> None:
+        await self._served([each.next_round() for each in self._healthy])
+
+    async def _healthy_tour(self) -> None:
+        await self._served([each.tour() for each in self._healthy])
+
+    def _longest_wait(self) -> Wait | None:
+        return max((each.longest for each in self._processes if each.longest), default=None)
+
+    def _stop_processes(self) -> None:
+        self._healthy = []
+        for each in self._processes:
+            each.stop()
 
     def _disconnect(self) -> None:
         for each in self._clients:
@@ -206,12 +243,14 @@ class Trial:
         if any(each.total("vela_invariant_broken_total") for each in samples):
             problems.append("a broker counts a broken invariant")
         done = f"{sum(each.deliveries for each in self._clients)} deliveries, {sum(each.reconnects for each in self._clients)} reconnects"
-        errors = [each.error for each in self._probes if each.error and not is_killed]
+        longest_waits = {wait.client: wait for wait in sorted(wait for each in self._processes for wait in each.waits)}
+        for wait in sorted(longest_waits.values()):
+            print(f"at {wait.began - self._began:.1f} s: {wait}", file=self._timeline)
         disk = rules.disk(self._sizes or {}, samples)
         return {
             "memory": Verdict(False, f"{memory.evidence}; last scrape at {samples[-1]}") if is_killed and samples else memory,
             "disk": rules.NOT_REACHED if self._sizes is None and disk.holds else disk,
-            "quiet": rules.quiet(sum(each.rounds for each in self._probes), self._longest_wait(), errors, scale),
+            "healthy": rules.NOT_REACHED if is_killed else rules.healthy(self._processes, self._stages, scale),
             "progress": Verdict(None if is_killed else not problems, "; ".join(problems) or done),
             "refusals": rules.refusals(histories, 0 if failure else sum(each.given_up for each in self._clients), limit),
             "turns": rules.turns(samples, scale),
